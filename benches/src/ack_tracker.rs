@@ -8,33 +8,33 @@ use tokio::sync::Semaphore;
 
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::Clock;
+use crate::pace::LoadClock;
 use crate::plan::Timings;
 
 /// The statistics of a publish load.
 #[derive(Debug)]
 pub struct PublishStats {
     /// Number of acknowledged events, including the warm-up.
-    pub total: u64,
+    pub total_acked: u64,
     /// Number of events acknowledged during the measured period.
-    pub measured: u64,
+    pub measured_acks: u64,
     /// Latency from an event's scheduled send time to its ack, excluding the warm-up.
-    pub ack: Latencies,
+    pub ack_latency: Latencies,
     /// Time from the start of the load to the last ack.
-    pub last_ack: Duration,
+    pub last_ack_time: Duration,
     /// How late events were sent compared with their schedule, in a fixed-rate load.
     pub send_delay: Latencies,
     /// Time from the start of the load until the last event was sent.
-    pub last_sent: Duration,
+    pub last_send_time: Duration,
 }
 
 /// Receives the acks and failures of one load, and limits its unacknowledged events.
 #[derive(Debug)]
 pub struct AckTracker {
-    clock: OnceLock<Clock>,
+    clock: OnceLock<LoadClock>,
     timings: Timings,
     /// One permit per unacknowledged event. `None` if the client limits its in-flight events itself.
-    window: Option<Semaphore>,
+    in_flight_permits: Option<Semaphore>,
     inner: Mutex<Inner>,
 }
 
@@ -46,14 +46,14 @@ struct Inner {
 
 impl AckTracker {
     /// Creates a tracker that allows up to `max_in_flight` unacknowledged events.
-    pub fn new(timings: Timings, window: Option<usize>) -> Self {
+    pub fn new(timings: Timings, max_in_flight: Option<usize>) -> Self {
         let inner = Mutex::new(Inner { stats: PublishStats::new(), error: None });
-        Self { clock: OnceLock::new(), timings, window: window.map(Semaphore::new), inner }
+        Self { clock: OnceLock::new(), timings, in_flight_permits: max_in_flight.map(Semaphore::new), inner }
     }
 
     /// Returns the load's clock. It starts on first use, after all clients have connected.
-    pub fn clock(&self) -> Clock {
-        *self.clock.get_or_init(Clock::start)
+    pub fn clock(&self) -> LoadClock {
+        *self.clock.get_or_init(LoadClock::start)
     }
 
     /// Records the ack of the event whose scheduled send time was `due`.
@@ -62,9 +62,9 @@ impl AckTracker {
     }
 
     /// Records an ack that arrived at `ack_time` for the event scheduled at `due`.
-    pub fn record_ack_at(&self, due: Duration, at: Duration) {
-        self.inner.lock().stats.add(&self.timings, due, at);
-        if let Some(window) = &self.window {
+    pub fn record_ack_at(&self, due: Duration, ack_time: Duration) {
+        self.inner.lock().stats.record_ack(&self.timings, due, ack_time);
+        if let Some(window) = &self.in_flight_permits {
             window.add_permits(1);
         }
     }
@@ -72,14 +72,14 @@ impl AckTracker {
     /// Records a failed event, which fails the whole load.
     pub fn record_failure(&self, error: BenchError) {
         self.inner.lock().error.get_or_insert(error);
-        if let Some(window) = &self.window {
+        if let Some(window) = &self.in_flight_permits {
             window.close();
         }
     }
 
     /// Waits until another event may be in flight. Returns immediately if there is no limit or the load has failed.
     pub async fn acquire_slot(&self) {
-        if let Some(window) = &self.window
+        if let Some(window) = &self.in_flight_permits
             && let Ok(permit) = window.acquire().await
         {
             permit.forget();
@@ -91,43 +91,43 @@ impl AckTracker {
     }
 
     /// Returns the number of events acknowledged so far.
-    pub fn total(&self) -> u64 {
-        self.inner.lock().stats.total
+    pub fn acked_count(&self) -> u64 {
+        self.inner.lock().stats.total_acked
     }
 
     /// Returns the final statistics, combined with the sender's timings.
     ///
     /// # Errors
     /// Returns the first recorded failure.
-    pub fn finish(&self, send_delay: Latencies, last_sent: Duration) -> Result<PublishStats, BenchError> {
+    pub fn finish(&self, send_delay: Latencies, last_send_time: Duration) -> Result<PublishStats, BenchError> {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.error.take() {
             return Err(error);
         }
         let stats = std::mem::replace(&mut inner.stats, PublishStats::new());
-        Ok(PublishStats { send_delay, last_sent, ..stats })
+        Ok(PublishStats { send_delay, last_send_time, ..stats })
     }
 }
 
 impl PublishStats {
     fn new() -> Self {
         Self {
-            total: 0,
-            measured: 0,
-            ack: Latencies::new(),
-            last_ack: Duration::ZERO,
+            total_acked: 0,
+            measured_acks: 0,
+            ack_latency: Latencies::new(),
+            last_ack_time: Duration::ZERO,
             send_delay: Latencies::new(),
-            last_sent: Duration::ZERO,
+            last_send_time: Duration::ZERO,
         }
     }
 
-    fn add(&mut self, timings: &Timings, due: Duration, acked: Duration) {
-        self.total += 1;
-        self.last_ack = self.last_ack.max(acked);
-        let end = timings.warm_up + timings.measured;
-        self.measured += u64::from(acked >= timings.warm_up && acked < end);
+    fn record_ack(&mut self, timings: &Timings, due: Duration, ack_time: Duration) {
+        self.total_acked += 1;
+        self.last_ack_time = self.last_ack_time.max(ack_time);
+        let measurement_end = timings.warm_up + timings.measured_period;
+        self.measured_acks += u64::from(ack_time >= timings.warm_up && ack_time < measurement_end);
         if due >= timings.warm_up {
-            self.ack.record(acked.saturating_sub(due));
+            self.ack_latency.record(ack_time.saturating_sub(due));
         }
     }
 }
@@ -140,35 +140,35 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn tracker(window: Option<usize>) -> AckTracker {
-        let timings = Timings { warm_up: ms(100), measured: ms(100), ..Timings::QUICK };
+    fn new_tracker(window: Option<usize>) -> AckTracker {
+        let timings = Timings { warm_up: ms(100), measured_period: ms(100), ..Timings::QUICK };
         AckTracker::new(timings, window)
     }
 
     #[test]
     fn excludes_warm_up_from_measurement() {
-        let tracker = tracker(None);
+        let tracker = new_tracker(None);
         // The four events are: entirely in the warm-up; sent in the warm-up and acked after it; entirely in the
         // measured period; acked after that period.
-        for (due, acked) in [(0, 50), (90, 110), (110, 150), (190, 230)] {
-            tracker.record_ack_at(ms(due), ms(acked));
+        for (due, ack_time) in [(0, 50), (90, 110), (110, 150), (190, 230)] {
+            tracker.record_ack_at(ms(due), ms(ack_time));
         }
         let stats = tracker.finish(Latencies::new(), ms(190)).unwrap();
-        assert_eq!((stats.total, stats.measured, stats.ack.count()), (4, 2, 2));
-        assert_eq!((stats.last_ack, stats.last_sent), (ms(230), ms(190)));
-        let worst = stats.ack.quantiles().unwrap().max;
-        assert!(worst.abs_diff(40_000) <= 40, "counted from when it was due: {worst}");
+        assert_eq!((stats.total_acked, stats.measured_acks, stats.ack_latency.count()), (4, 2, 2));
+        assert_eq!((stats.last_ack_time, stats.last_send_time), (ms(230), ms(190)));
+        let max_latency_micros = stats.ack_latency.quantiles().unwrap().max;
+        assert!(max_latency_micros.abs_diff(40_000) <= 40, "counted from when it was due: {max_latency_micros}");
     }
 
     #[tokio::test]
     async fn ack_frees_slot_and_failure_unblocks_waiters() {
-        let tracker = tracker(Some(1));
+        let tracker = new_tracker(Some(1));
         tracker.acquire_slot().await;
-        let second = tracker.acquire_slot();
-        tokio::pin!(second);
-        assert!(futures::poll!(second.as_mut()).is_pending());
+        let second_slot = tracker.acquire_slot();
+        tokio::pin!(second_slot);
+        assert!(futures::poll!(second_slot.as_mut()).is_pending());
         tracker.record_ack(ms(0));
-        second.await;
+        second_slot.await;
         tracker.record_failure(BenchError::other("refused"));
         tracker.acquire_slot().await;
         assert!(tracker.has_failed() && tracker.finish(Latencies::new(), ms(0)).is_err());

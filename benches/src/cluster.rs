@@ -13,7 +13,7 @@ use crate::kafka::{self, Kafka};
 use crate::meridian::{self, MeridianCluster, SdkPublisher, StreamingPublisher, UnaryPublisher};
 use crate::plan::{BatchMode, System, Topology};
 use crate::site::Site;
-use crate::tools::Tools;
+use crate::tools::Binaries;
 use crate::usage::NodeProcess;
 
 /// The running servers of one system. They are killed on drop.
@@ -29,9 +29,9 @@ pub enum Sender {
     /// Meridian's SDK.
     Sdk(SdkPublisher),
     /// Meridian's `PublishBatches` RPC, with one event per message.
-    Messages(StreamingPublisher),
+    Streaming(StreamingPublisher),
     /// Meridian's unary `Publish` RPC.
-    Calls(UnaryPublisher),
+    Unary(UnaryPublisher),
     JetStream(jetstream::Publisher),
     Kafka(kafka::Publisher),
 }
@@ -52,7 +52,7 @@ impl Cluster {
         system: System,
         topology: Topology,
         sites: &[Site],
-        tools: &Tools,
+        tools: &Binaries,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         if topology == Topology::ThreeNodes && !matches!(system, System::Meridian(_)) {
@@ -123,8 +123,8 @@ impl Cluster {
     pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
         match self {
             Self::Meridian(cluster) => cluster.create_stream(stream).await,
-            Self::JetStream(servers) => servers.create(stream).await,
-            Self::Kafka(servers) => servers.create(stream).await,
+            Self::JetStream(servers) => servers.create_stream(stream).await,
+            Self::Kafka(servers) => servers.create_topic(stream).await,
         }
     }
 
@@ -132,11 +132,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server rejects the request.
-    pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
+    pub async fn start_mirroring(&self, stream: &str) -> Result<(), BenchError> {
         match self {
             Self::Meridian(_) => Ok(()),
-            Self::JetStream(servers) => servers.mirror(stream).await,
-            Self::Kafka(servers) => servers.mirror(stream).await,
+            Self::JetStream(servers) => servers.create_mirror(stream).await,
+            Self::Kafka(servers) => servers.resume_mirroring(stream).await,
         }
     }
 
@@ -162,8 +162,8 @@ impl Cluster {
                 cluster.resume_second_region()?;
                 cluster.stored_count(1, stream).await
             }
-            Self::JetStream(servers) => servers.mirror(stream).await.map(|()| 0),
-            Self::Kafka(servers) => servers.mirror(stream).await.map(|()| 0),
+            Self::JetStream(servers) => servers.create_mirror(stream).await.map(|()| 0),
+            Self::Kafka(servers) => servers.resume_mirroring(stream).await.map(|()| 0),
         }
     }
 
@@ -171,7 +171,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it cannot connect or the system does not support the batch mode.
-    pub async fn sender(
+    pub async fn connect_sender(
         &self,
         stream: &str,
         batching: BatchMode,
@@ -180,34 +180,34 @@ impl Cluster {
         let unsupported = || Err(BenchError::other("only Meridian is measured in this shape"));
         Ok(match self {
             Self::Meridian(cluster) => {
-                let first = &cluster.regions()[0];
+                let first_region = &cluster.regions()[0];
                 match batching {
-                    BatchMode::Batched => Sender::Sdk(SdkPublisher::new(first, stream, None, tracker).await?),
-                    BatchMode::Batches(bytes) => {
-                        Sender::Sdk(SdkPublisher::new(first, stream, Some(bytes), tracker).await?)
+                    BatchMode::Batched => Sender::Sdk(SdkPublisher::new(first_region, stream, None, tracker).await?),
+                    BatchMode::SizedBatches(bytes) => {
+                        Sender::Sdk(SdkPublisher::new(first_region, stream, Some(bytes), tracker).await?)
                     }
                     BatchMode::Single => {
-                        Sender::Messages(StreamingPublisher::new(first, stream, tracker).await?)
+                        Sender::Streaming(StreamingPublisher::new(first_region, stream, tracker).await?)
                     }
-                    BatchMode::Call => Sender::Calls(UnaryPublisher::new(first, stream, tracker).await?),
+                    BatchMode::UnaryCall => Sender::Unary(UnaryPublisher::new(first_region, stream, tracker).await?),
                 }
             }
             Self::JetStream(servers) => {
                 let mode = match batching {
                     BatchMode::Single => jetstream::Mode::Single,
                     BatchMode::Batched => jetstream::Mode::Batched,
-                    BatchMode::Call | BatchMode::Batches(_) => return unsupported(),
+                    BatchMode::UnaryCall | BatchMode::SizedBatches(_) => return unsupported(),
                 };
-                Sender::JetStream(servers.publisher(stream, mode, tracker).await?)
+                Sender::JetStream(servers.connect_publisher(stream, mode, tracker).await?)
             }
             Self::Kafka(servers) => {
                 let mode = match batching {
                     BatchMode::Single => kafka::Mode::Single,
                     BatchMode::Batched => kafka::Mode::Batched,
-                    BatchMode::Batches(bytes) => kafka::Mode::Batches(bytes),
-                    BatchMode::Call => return unsupported(),
+                    BatchMode::SizedBatches(bytes) => kafka::Mode::MaxBatchBytes(bytes),
+                    BatchMode::UnaryCall => return unsupported(),
                 };
-                Sender::Kafka(servers.publisher(stream, mode, tracker).await?)
+                Sender::Kafka(servers.connect_publisher(stream, mode, tracker).await?)
             }
         })
     }
@@ -216,14 +216,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it cannot connect.
-    pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
+    pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         Ok(match self {
             Self::Meridian(cluster) => {
                 let reader = meridian::Reader::new(&cluster.regions()[region], stream).await?;
                 Reader::Meridian(Box::new(reader))
             }
-            Self::JetStream(servers) => Reader::JetStream(servers.reader(region, stream).await?),
-            Self::Kafka(servers) => Reader::Kafka(servers.reader(region, stream).await?),
+            Self::JetStream(servers) => Reader::JetStream(servers.connect_reader(region, stream).await?),
+            Self::Kafka(servers) => Reader::Kafka(servers.connect_reader(region, stream).await?),
         })
     }
 
@@ -244,11 +244,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the regions do not converge.
-    pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
+    pub async fn verify(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(cluster) => cluster.verify(stream, events).await,
-            Self::JetStream(servers) => servers.verify(stream, events).await,
-            Self::Kafka(servers) => servers.verify(stream, events).await,
+            Self::Meridian(cluster) => cluster.verify(stream, expected_events).await,
+            Self::JetStream(servers) => servers.verify(stream, expected_events).await,
+            Self::Kafka(servers) => servers.verify(stream, expected_events).await,
         }
     }
 
@@ -273,8 +273,8 @@ impl Sender {
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         match self {
             Self::Sdk(sender) => sender.send(key, value, due).await,
-            Self::Messages(sender) => sender.send(key, value, due).await,
-            Self::Calls(sender) => sender.send(key, value, due).await,
+            Self::Streaming(sender) => sender.send(key, value, due).await,
+            Self::Unary(sender) => sender.send(key, value, due).await,
             Self::JetStream(sender) => sender.send(value, due).await,
             Self::Kafka(sender) => sender.send(key, value, due).await,
         }
@@ -287,8 +287,8 @@ impl Sender {
     pub async fn finish(self) -> Result<(), BenchError> {
         match self {
             Self::Sdk(sender) => sender.finish().await,
-            Self::Messages(sender) => sender.finish().await,
-            Self::Calls(sender) => sender.finish().await,
+            Self::Streaming(sender) => sender.finish().await,
+            Self::Unary(sender) => sender.finish().await,
             Self::JetStream(sender) => sender.finish().await,
             Self::Kafka(sender) => sender.finish().await,
         }
@@ -320,22 +320,22 @@ mod tests {
     use super::*;
     use crate::DEFAULT_TIMEOUT;
     use crate::latency::Latencies;
-    use crate::pace::{EventGenerator, Stamp};
+    use crate::pace::{EventGenerator, EventStamp};
     use crate::plan::{Security, Timings};
 
     const STREAM: &str = "orders";
     const EVENTS_PER_LOAD: u64 = 100;
 
-    async fn publish(cluster: &Cluster, batching: BatchMode, numbers: Range<u64>) {
-        let (events, count) = (EventGenerator::new(100), numbers.end - numbers.start);
+    async fn publish(cluster: &Cluster, batching: BatchMode, event_indexes: Range<u64>) {
+        let (events, count) = (EventGenerator::new(100), event_indexes.end - event_indexes.start);
         let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
-        let mut sender = cluster.sender(STREAM, batching, Arc::clone(&tracker)).await.unwrap();
-        for index in numbers {
-            let due = tracker.clock().now();
-            sender.send(events.key(index), events.value(Stamp { index, due }), due).await.unwrap();
+        let mut sender = cluster.connect_sender(STREAM, batching, Arc::clone(&tracker)).await.unwrap();
+        for index in event_indexes {
+            let due_time = tracker.clock().now();
+            sender.send(events.key(index), events.value(EventStamp { index, due_time }), due_time).await.unwrap();
         }
         sender.finish().await.unwrap();
-        assert_eq!(tracker.finish(Latencies::new(), Duration::ZERO).unwrap().total, count, "{batching:?}");
+        assert_eq!(tracker.finish(Latencies::new(), Duration::ZERO).unwrap().total_acked, count, "{batching:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -380,9 +380,9 @@ mod tests {
             .await
             .unwrap();
         let region = &meridian.regions()[0];
-        let tls = TlsOptions::default().with_ca(&region.credentials.as_ref().unwrap().ca);
-        let anonymous = Client::connect(vec![region.endpoint.clone()], ClientOptions::default()).unwrap();
-        let rejection = anonymous.with_tls(&tls).unwrap().admin().get_stream(STREAM).await.unwrap_err();
+        let tls = TlsOptions::default().with_ca(&region.credentials.as_ref().unwrap().ca_path);
+        let anonymous_client = Client::connect(vec![region.endpoint.clone()], ClientOptions::default()).unwrap();
+        let rejection = anonymous_client.with_tls(&tls).unwrap().admin().get_stream(STREAM).await.unwrap_err();
         assert!(
             matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::Unauthenticated),
             "{rejection}"
@@ -390,16 +390,16 @@ mod tests {
 
         let cluster = Cluster::Meridian(meridian);
         cluster.create_stream(STREAM).await.unwrap();
-        let mut reader = cluster.reader(1, STREAM).await.unwrap();
-        let mut sent = 0;
-        for batching in [BatchMode::Batched, BatchMode::Single, BatchMode::Call] {
-            publish(&cluster, batching, sent..sent + EVENTS_PER_LOAD).await;
-            sent += EVENTS_PER_LOAD;
+        let mut reader = cluster.connect_reader(1, STREAM).await.unwrap();
+        let mut sent_count = 0;
+        for batching in [BatchMode::Batched, BatchMode::Single, BatchMode::UnaryCall] {
+            publish(&cluster, batching, sent_count..sent_count + EVENTS_PER_LOAD).await;
+            sent_count += EVENTS_PER_LOAD;
         }
-        for _ in 0..sent {
+        for _ in 0..sent_count {
             reader.next().await.unwrap();
         }
-        cluster.verify(STREAM, sent).await.unwrap();
+        cluster.verify(STREAM, sent_count).await.unwrap();
         cluster.shutdown().await.unwrap();
     }
 }

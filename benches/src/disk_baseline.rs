@@ -24,20 +24,20 @@ const APPEND_FILE_BYTES: usize = 256 << 20;
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn append(dir: &Path, bytes: usize, duration: Duration) -> Result<Outcome, BenchError> {
+pub async fn measure_appends(dir: &Path, block_bytes: usize, duration: Duration) -> Result<Outcome, BenchError> {
     with_temp_file(dir, move |path| {
         write_file(path, APPEND_FILE_BYTES as u64, false)?;
         let file = OpenOptions::new().write(true).open(path)?;
-        let block = random_bytes(bytes);
-        let (started, mut blocks) = (Instant::now(), 0_usize);
+        let block = random_bytes(block_bytes);
+        let (started, mut blocks_written) = (Instant::now(), 0_usize);
         while started.elapsed() < duration {
-            file.write_all_at(&block, (blocks * bytes % APPEND_FILE_BYTES) as u64)?;
+            file.write_all_at(&block, (blocks_written * block_bytes % APPEND_FILE_BYTES) as u64)?;
             file.sync_data()?;
-            blocks += 1;
+            blocks_written += 1;
         }
-        let rate = blocks as f64 / started.elapsed().as_secs_f64();
-        let events = blocks as u64;
-        Ok(Outcome { events, rate, bytes: rate * bytes as f64, ..Outcome::default() })
+        let rate = blocks_written as f64 / started.elapsed().as_secs_f64();
+        let events = blocks_written as u64;
+        Ok(Outcome { events, rate, bytes: rate * block_bytes as f64, ..Outcome::default() })
     })
     .await
 }
@@ -47,7 +47,7 @@ pub async fn append(dir: &Path, bytes: usize, duration: Duration) -> Result<Outc
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn read_once(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
+pub async fn measure_cold_read(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
     with_temp_file(dir, move |path| {
         write_file(path, bytes, true)?;
         let note = drop_page_cache();
@@ -66,33 +66,33 @@ pub async fn read_once(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
+pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
     with_temp_file(dir, move |path| {
-        let to = path.with_extension("copy");
+        let copy_path = path.with_extension("copy");
         write_file(path, bytes, true)?;
-        write_file(&to, bytes, false)?;
+        write_file(&copy_path, bytes, false)?;
         let note = drop_page_cache();
         let started = Instant::now();
         let (sender, receiver) = std::sync::mpsc::sync_channel::<Vec<u8>>(2);
-        let mut from = File::open(path)?;
+        let mut source_file = File::open(path)?;
         let reader = std::thread::spawn(move || -> std::io::Result<()> {
             loop {
                 let mut chunk = vec![0; COPY_CHUNK_BYTES];
-                let len = from.read(&mut chunk)?;
+                let len = source_file.read(&mut chunk)?;
                 chunk.truncate(len);
                 if len == 0 || sender.send(chunk).is_err() {
                     return Ok(());
                 }
             }
         });
-        let mut file = OpenOptions::new().write(true).open(&to)?;
+        let mut file = OpenOptions::new().write(true).open(&copy_path)?;
         for chunk in receiver {
             file.write_all(&chunk)?;
             file.sync_data()?;
         }
         reader.join().unwrap_or_else(|_| Err(std::io::ErrorKind::Other.into()))?;
         let seconds = started.elapsed().as_secs_f64();
-        std::fs::remove_file(&to)?;
+        std::fs::remove_file(&copy_path)?;
         let events = bytes / VALUE_BYTES as u64;
         let rate = events as f64 / seconds;
         Ok(Outcome { events, rate, bytes: bytes as f64 / seconds, note, ..Outcome::default() })
@@ -153,12 +153,12 @@ mod tests {
     #[tokio::test]
     async fn measures_disk_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
-        let appended = append(dir.path(), 1 << 16, Duration::from_millis(20)).await.unwrap();
-        assert!(appended.bytes > 0.0 && appended.events > 0);
-        let read = read_once(dir.path(), 8 << 20).await.unwrap();
+        let append_outcome = measure_appends(dir.path(), 1 << 16, Duration::from_millis(20)).await.unwrap();
+        assert!(append_outcome.bytes > 0.0 && append_outcome.events > 0);
+        let read = measure_cold_read(dir.path(), 8 << 20).await.unwrap();
         assert_eq!(read.read, Some(8 << 20));
-        let copied = copy(dir.path(), 8 << 20).await.unwrap();
-        assert_eq!(copied.events, 8 << 10);
+        let copy_outcome = measure_copy(dir.path(), 8 << 20).await.unwrap();
+        assert_eq!(copy_outcome.events, 8 << 10);
         warm_up(dir.path(), 1 << 20).await.unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }

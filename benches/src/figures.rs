@@ -4,26 +4,26 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::error::{BenchError, io};
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::{Bound, System, Timings};
 use crate::text::Table;
-use crate::tools::Tools;
+use crate::tools::Binaries;
 
 const GIB: f64 = (1_u64 << 30) as f64;
 
 /// The fraction of the full workload size to run, in (0, 1].
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Scale(pub f64);
+pub struct WorkloadScale(pub f64);
 
-impl Scale {
+impl WorkloadScale {
     /// Scales `gib` GiB and returns the result in bytes.
     pub fn bytes(self, gib: f64) -> u64 {
         (gib * GIB * self.0) as u64
     }
 
     /// Scales a count, to a minimum of one.
-    pub fn count(self, full: u64) -> u64 {
-        ((full as f64 * self.0) as u64).max(1)
+    pub fn count(self, full_count: u64) -> u64 {
+        ((full_count as f64 * self.0) as u64).max(1)
     }
 
     /// Scales a duration, to a minimum of one second because clocks and counters are too coarse below that.
@@ -37,39 +37,39 @@ impl Scale {
 pub struct Figure {
     pub label: String,
     /// The measured value, formatted with its unit.
-    pub ours: String,
+    pub measured_text: String,
     /// The formatted baseline, such as the raw machine or the same node without the feature.
-    pub baseline: String,
+    pub baseline_text: String,
     /// The number checked against `bound`, usually the ratio of the measurement to its baseline.
-    pub value: f64,
+    pub checked_value: f64,
     /// The target that `checked_value` must meet, if there is one.
     pub bound: Option<Bound>,
 }
 
 impl Figure {
-    fn cells(self) -> Vec<String> {
-        let value = format!("{:.3}", self.value);
+    fn into_cells(self) -> Vec<String> {
+        let value = format!("{:.3}", self.checked_value);
         let (value, bound) = match self.bound {
             None => (value, String::new()),
             Some(bound) => {
-                let (Bound::AtLeast(limit) | Bound::AtMost(limit) | Bound::Above(limit)) = bound;
-                let sign = if matches!(bound, Bound::AtLeast(_)) { "≥" } else { "≤" };
+                let (Bound::AtLeast(limit) | Bound::AtMost(limit) | Bound::MaxAboveBaseline(limit)) = bound;
+                let bound_symbol = if matches!(bound, Bound::AtLeast(_)) { "≥" } else { "≤" };
                 (
-                    if bound.is_met(self.value) { value } else { format!("**{value}**") },
-                    format!("{sign} {limit}"),
+                    if bound.is_met(self.checked_value) { value } else { format!("**{value}**") },
+                    format!("{bound_symbol} {limit}"),
                 )
             }
         };
-        vec![self.label, self.ours, self.baseline, value, bound]
+        vec![self.label, self.measured_text, self.baseline_text, value, bound]
     }
 }
 
 /// The selected benchmarks of a suite and their results so far.
 pub struct FigureSet {
     /// Names of the selected benchmarks.
-    pub names: Vec<&'static str>,
-    pub scale: Scale,
-    tools: Tools,
+    pub selected_names: Vec<&'static str>,
+    pub scale: WorkloadScale,
+    tools: Binaries,
     timings: Timings,
     dir: PathBuf,
     cluster_dir: PathBuf,
@@ -85,44 +85,44 @@ impl FigureSet {
     pub async fn new(
         scale: f64,
         only: &[String],
-        all: &[&'static str],
+        known_names: &[&'static str],
         systems: &[System],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         if !(scale > 0.0 && scale <= 1.0) {
             return Err(BenchError::other(format!("{scale} is no part of the sizes: name one up to 1")));
         }
-        if let Some(unknown) = only.iter().find(|name| !all.contains(&name.as_str())) {
-            let message = format!("there is no figure {unknown}; there are {}", all.join(", "));
+        if let Some(unknown_name) = only.iter().find(|name| !known_names.contains(&name.as_str())) {
+            let message = format!("there is no figure {unknown_name}; there are {}", known_names.join(", "));
             return Err(BenchError::other(message));
         }
         let is_selected = |name: &&'static str| only.is_empty() || only.iter().any(|only| only == *name);
-        let names = all.iter().copied().filter(is_selected).collect();
+        let selected_names = known_names.iter().copied().filter(is_selected).collect();
         let systems = systems.to_vec();
-        let tools = tokio::task::spawn_blocking(move || Tools::fetch(&systems)).await??;
+        let tools = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
         std::fs::create_dir_all(&dir).map_err(io(format!("create the directory {}", dir.display())))?;
         let dir = dir.canonicalize().map_err(io("find the directory"))?;
-        let scale = Scale(scale);
+        let scale = WorkloadScale(scale);
         let timings = Timings {
             warm_up: scale.duration(3.0),
-            measured: scale.duration(30.0),
+            measured_period: scale.duration(30.0),
             limit_probe: scale.duration(2.0),
-            turns: 1,
+            repetitions: 1,
         };
         let (cluster_dir, table) =
             (dir.join("world"), Table::new(&["figure", "measured", "beside", "compared", "to be"]));
-        Ok(Self { names, scale, tools, timings, dir, cluster_dir, table })
+        Ok(Self { selected_names, scale, tools, timings, dir, cluster_dir, table })
     }
 
-    pub fn bench(&self) -> Bench<'_> {
-        Bench { tools: &self.tools, timings: self.timings, dir: &self.cluster_dir }
+    pub fn bench(&self) -> BenchRunner<'_> {
+        BenchRunner { tools: &self.tools, timings: self.timings, dir: &self.cluster_dir }
     }
 
     /// Logs the figures and appends them to the table.
     pub fn add(&mut self, figures: Vec<Figure>) {
         for figure in figures {
-            eprintln!("  {}: {} beside {}", figure.label, figure.ours, figure.baseline);
-            self.table.add_row(figure.cells());
+            eprintln!("  {}: {} beside {}", figure.label, figure.measured_text, figure.baseline_text);
+            self.table.add_row(figure.into_cells());
         }
     }
 
@@ -139,19 +139,19 @@ mod tests {
 
     #[test]
     fn scale_applies_to_bytes_and_counts() {
-        assert_eq!((Scale(0.5).bytes(1.0), Scale(0.001).count(100)), (1 << 29, 1));
+        assert_eq!((WorkloadScale(0.5).bytes(1.0), WorkloadScale(0.001).count(100)), (1 << 29, 1));
     }
 
     #[test]
     fn missed_bound_is_bold() {
-        let figure = |value| Figure {
+        let figure = |checked_value| Figure {
             label: "w".into(),
-            ours: "1".into(),
-            baseline: "2".into(),
-            value,
+            measured_text: "1".into(),
+            baseline_text: "2".into(),
+            checked_value,
             bound: Some(Bound::AtMost(1.3)),
         };
-        assert_eq!(figure(1.2).cells(), ["w", "1", "2", "1.200", "≤ 1.3"]);
-        assert_eq!(figure(1.4).cells()[3], "**1.400**");
+        assert_eq!(figure(1.2).into_cells(), ["w", "1", "2", "1.200", "≤ 1.3"]);
+        assert_eq!(figure(1.4).into_cells()[3], "**1.400**");
     }
 }

@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 /// Longer latencies are clamped to one hour.
-const MAX_MICROS: u64 = 3_600_000_000;
+const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 
 /// A latency histogram with three significant digits, from one microsecond to one hour.
 #[derive(Clone, Debug)]
@@ -15,20 +15,20 @@ pub struct Latencies(Histogram<u64>);
 impl Latencies {
     pub fn new() -> Self {
         // Use fixed bounds, because an auto-resizing histogram saturates at its current size.
-        let histogram = Histogram::new_with_bounds(1, MAX_MICROS, 3);
+        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3);
         Self(histogram.unwrap_or_else(|_| unreachable!("the histogram bounds and precision are valid")))
     }
 
     pub fn record(&mut self, latency: Duration) {
-        let micros = u64::try_from(latency.as_micros()).unwrap_or(MAX_MICROS);
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(MAX_LATENCY_MICROS);
         self.0.saturating_record(micros);
     }
 
     /// Adds all samples of `other`.
     pub fn merge(&mut self, other: &Self) {
         // Merging cannot fail, because both histograms have the same bounds.
-        let added = self.0.add(&other.0);
-        debug_assert!(added.is_ok());
+        let merge_result = self.0.add(&other.0);
+        debug_assert!(merge_result.is_ok());
     }
 
     /// Returns the number of samples.
@@ -38,11 +38,11 @@ impl Latencies {
 
     /// Returns `None` if there are no samples.
     pub fn quantiles(&self) -> Option<Quantiles> {
-        let at = |quantile: f64| self.0.value_at_quantile(quantile);
-        let curve = CURVE_PERCENTILES.iter().map(|percentile| (*percentile, at(percentile / 100.0)));
+        let value_at = |quantile: f64| self.0.value_at_quantile(quantile);
+        let curve = CURVE_PERCENTILES.iter().map(|percentile| (*percentile, value_at(percentile / 100.0)));
         (self.count() > 0).then(|| Quantiles {
-            p50: at(0.5),
-            p99: at(0.99),
+            p50: value_at(0.5),
+            p99: value_at(0.99),
             max: self.0.max(),
             curve: curve.collect(),
         })
@@ -69,25 +69,25 @@ mod tests {
 
     #[test]
     fn quantiles_match_recorded_values() {
-        let (mut all, mut half) = (Latencies::new(), Latencies::new());
-        assert_eq!(all.quantiles(), None);
-        (1..=50).for_each(|ms| all.record(Duration::from_millis(ms)));
-        (51..=100).for_each(|ms| half.record(Duration::from_millis(ms)));
-        all.merge(&half);
-        let Quantiles { p50, p99, max, curve } = all.quantiles().unwrap();
-        let near = |micros: u64, ms: u64| micros.abs_diff(ms * 1000) <= ms;
-        assert!(near(p50, 50) && near(p99, 99) && near(max, 100), "{p50} {p99} {max}");
+        let (mut latencies, mut upper_half) = (Latencies::new(), Latencies::new());
+        assert_eq!(latencies.quantiles(), None);
+        (1..=50).for_each(|ms| latencies.record(Duration::from_millis(ms)));
+        (51..=100).for_each(|ms| upper_half.record(Duration::from_millis(ms)));
+        latencies.merge(&upper_half);
+        let Quantiles { p50, p99, max, curve } = latencies.quantiles().unwrap();
+        let is_near = |micros: u64, ms: u64| micros.abs_diff(ms * 1000) <= ms;
+        assert!(is_near(p50, 50) && is_near(p99, 99) && is_near(max, 100), "{p50} {p99} {max}");
         assert!(curve.is_sorted_by_key(|(_, micros)| *micros) && curve.len() == CURVE_PERCENTILES.len());
-        assert_eq!(all.count(), 100);
+        assert_eq!(latencies.count(), 100);
     }
 
     #[test]
     fn clamps_out_of_range_values() {
-        let mut all = Latencies::new();
-        all.record(Duration::from_secs(7200));
-        all.record(Duration::ZERO);
-        let quantiles = all.quantiles().unwrap();
-        assert!(quantiles.max.abs_diff(MAX_MICROS) <= MAX_MICROS / 1000);
+        let mut latencies = Latencies::new();
+        latencies.record(Duration::from_secs(7200));
+        latencies.record(Duration::ZERO);
+        let quantiles = latencies.quantiles().unwrap();
+        assert!(quantiles.max.abs_diff(MAX_LATENCY_MICROS) <= MAX_LATENCY_MICROS / 1000);
         assert_eq!(quantiles.p50, 0);
     }
 }

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::error::{BenchError, io};
 use crate::latency::{Latencies, Quantiles};
 
-const FILE_BYTES: usize = 256 << 20;
+const PROBE_FILE_BYTES: usize = 256 << 20;
 const WRITE_SIZES: [usize; 3] = [4 << 10, 64 << 10, 1 << 20];
-const COPY_BYTES: usize = 1 << 30;
+const MEMCPY_BYTES: usize = 1 << 30;
 const TCP_CHUNK_BYTES: usize = 64 << 10;
 
 /// The machine's raw performance at one point in time.
@@ -46,17 +46,17 @@ pub struct SyncRate {
 impl MachineLimits {
     /// Measures each limit in turn for `duration`, using `dir` for the disk.
     pub fn measure(dir: &Path, duration: Duration) -> Result<Self, BenchError> {
-        let disk = disk(dir, duration)?;
-        let tcp = tcp_rate(duration).map_err(io("measure the loopback"))?;
-        Ok(Self { disk, tcp, copy: copy_rate(duration), crc: crc_rate(duration) })
+        let disk = measure_disk(dir, duration)?;
+        let tcp = measure_tcp_rate(duration).map_err(io("measure the loopback"))?;
+        Ok(Self { disk, tcp, copy: measure_memcpy_rate(duration), crc: measure_crc_rate(duration) })
     }
 }
 
 /// Measures only [`MachineLimits::disk`], smallest writes first.
-pub fn disk(dir: &Path, duration: Duration) -> Result<[SyncRate; 3], BenchError> {
+pub fn measure_disk(dir: &Path, duration: Duration) -> Result<[SyncRate; 3], BenchError> {
     let path = dir.join("limits");
     let file = create_zeroed(&path).map_err(io("write the file for measuring the disk"))?;
-    let disk = |bytes| sync_rate(&file, bytes, duration).map_err(io("measure the disk"));
+    let disk = |bytes| measure_sync_rate(&file, bytes, duration).map_err(io("measure the disk"));
     let disk = [disk(WRITE_SIZES[0])?, disk(WRITE_SIZES[1])?, disk(WRITE_SIZES[2])?];
     std::fs::remove_file(&path).map_err(io("remove the file for measuring the disk"))?;
     Ok(disk)
@@ -65,36 +65,36 @@ pub fn disk(dir: &Path, duration: Duration) -> Result<[SyncRate; 3], BenchError>
 fn create_zeroed(path: &Path) -> std::io::Result<File> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
     let zeros = vec![0; 1 << 20];
-    for _ in 0..FILE_BYTES / zeros.len() {
+    for _ in 0..PROBE_FILE_BYTES / zeros.len() {
         file.write_all(&zeros)?;
     }
     file.sync_all()?;
     Ok(file)
 }
 
-fn sync_rate(file: &File, bytes: usize, duration: Duration) -> std::io::Result<SyncRate> {
+fn measure_sync_rate(file: &File, bytes: usize, duration: Duration) -> std::io::Result<SyncRate> {
     let mut data = vec![0; bytes];
     StdRng::seed_from_u64(2).fill_bytes(&mut data);
     let mut latencies = Latencies::new();
-    let mut offset = 0;
+    let mut byte_offset = 0;
     let started = Instant::now();
     // Write at least once, because on a slow disk one write may take longer than `duration`.
     loop {
         let write_started = Instant::now();
-        file.write_all_at(&data, offset as u64)?;
+        file.write_all_at(&data, byte_offset as u64)?;
         file.sync_data()?;
         latencies.record(write_started.elapsed());
-        offset = (offset + bytes) % FILE_BYTES;
+        byte_offset = (byte_offset + bytes) % PROBE_FILE_BYTES;
         if started.elapsed() >= duration {
             break;
         }
     }
-    let rate = latencies.count() as f64 * bytes as f64 / started.elapsed().as_secs_f64();
+    let bytes_per_sec = latencies.count() as f64 * bytes as f64 / started.elapsed().as_secs_f64();
     let no_samples = || std::io::Error::other("not one write was done in time");
-    Ok(SyncRate { bytes, took: latencies.quantiles().ok_or_else(no_samples)?, rate })
+    Ok(SyncRate { bytes, took: latencies.quantiles().ok_or_else(no_samples)?, rate: bytes_per_sec })
 }
 
-fn tcp_rate(duration: Duration) -> std::io::Result<f64> {
+fn measure_tcp_rate(duration: Duration) -> std::io::Result<f64> {
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
     let address = listener.local_addr()?;
     let sender = std::thread::spawn(move || -> std::io::Result<()> {
@@ -110,43 +110,43 @@ fn tcp_rate(duration: Duration) -> std::io::Result<f64> {
     });
     let (mut stream, _) = listener.accept()?;
     let mut buffer = vec![0; 4 * TCP_CHUNK_BYTES];
-    let (started, mut total) = (Instant::now(), 0);
+    let (started, mut total_bytes) = (Instant::now(), 0);
     loop {
         match stream.read(&mut buffer)? {
             0 => break,
-            n => total += n,
+            n => total_bytes += n,
         }
     }
-    let rate = total as f64 / started.elapsed().as_secs_f64();
+    let bytes_per_sec = total_bytes as f64 / started.elapsed().as_secs_f64();
     sender.join().map_err(|_| std::io::Error::other("the sender ended"))??;
-    Ok(rate)
+    Ok(bytes_per_sec)
 }
 
-fn copy_rate(duration: Duration) -> f64 {
-    let from = vec![7_u8; COPY_BYTES];
+fn measure_memcpy_rate(duration: Duration) -> f64 {
+    let source = vec![7_u8; MEMCPY_BYTES];
     // Fill with ones: zeroed pages are allocated on first write, and the page faults would be measured.
-    let mut to = vec![1_u8; COPY_BYTES];
-    let (started, mut total) = (Instant::now(), 0);
+    let mut destination = vec![1_u8; MEMCPY_BYTES];
+    let (started, mut total_bytes) = (Instant::now(), 0);
     loop {
-        to.copy_from_slice(std::hint::black_box(&from));
-        std::hint::black_box(&mut to);
-        total += COPY_BYTES;
+        destination.copy_from_slice(std::hint::black_box(&source));
+        std::hint::black_box(&mut destination);
+        total_bytes += MEMCPY_BYTES;
         if started.elapsed() >= duration {
-            return total as f64 / started.elapsed().as_secs_f64();
+            return total_bytes as f64 / started.elapsed().as_secs_f64();
         }
     }
 }
 
-fn crc_rate(duration: Duration) -> f64 {
+fn measure_crc_rate(duration: Duration) -> f64 {
     let data = vec![7_u8; 1 << 20];
-    let (started, mut total) = (Instant::now(), 0);
+    let (started, mut total_bytes) = (Instant::now(), 0);
     loop {
         for chunk in data.chunks(1024) {
             std::hint::black_box(crc32c::crc32c(std::hint::black_box(chunk)));
         }
-        total += data.len();
+        total_bytes += data.len();
         if started.elapsed() >= duration {
-            return total as f64 / started.elapsed().as_secs_f64();
+            return total_bytes as f64 / started.elapsed().as_secs_f64();
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Sender;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::{EventGenerator, Pace, Stamp};
+use crate::pace::{EventGenerator, SendSchedule, EventStamp};
 use crate::plan::{PublishLoad, Timings};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
@@ -47,17 +47,17 @@ pub async fn publish(
         let _ = setpriority_process(None, 0);
         stats.map(|stats| (sender, stats))
     });
-    let (sender, SendStats { send_delay, last_sent }) = stats.await??;
+    let (sender, SendStats { send_delay, last_send_time }) = stats.await??;
     let mut finished = std::pin::pin!(sender.finish());
     loop {
-        let before = tracker.total();
+        let acked_before = tracker.acked_count();
         match timeout(DEFAULT_TIMEOUT, &mut finished).await {
             Ok(finished) => {
                 finished?;
-                return tracker.finish(send_delay, last_sent);
+                return tracker.finish(send_delay, last_send_time);
             }
             // Keep waiting as long as acks are still arriving.
-            Err(_) if tracker.total() > before => {}
+            Err(_) if tracker.acked_count() > acked_before => {}
             Err(_) => return Err(BenchError::other("events were not acknowledged in time")),
         }
     }
@@ -66,7 +66,7 @@ pub async fn publish(
 /// Timing statistics collected by the sender.
 struct SendStats {
     send_delay: Latencies,
-    last_sent: Duration,
+    last_send_time: Duration,
 }
 
 async fn send_all(
@@ -76,33 +76,33 @@ async fn send_all(
     tracker: &AckTracker,
 ) -> Result<SendStats, BenchError> {
     let events = EventGenerator::new(load.value_bytes);
-    let pace = load.target_rate.map(Pace::new);
+    let pace = load.target_rate.map(SendSchedule::new);
     let clock = tracker.clock();
-    let end = timings.warm_up + timings.measured;
-    let mut stats = SendStats { send_delay: Latencies::new(), last_sent: Duration::ZERO };
+    let load_end = timings.warm_up + timings.measured_period;
+    let mut stats = SendStats { send_delay: Latencies::new(), last_send_time: Duration::ZERO };
     for index in 0.. {
-        let due = match pace {
+        let due_time = match pace {
             Some(pace) => {
-                let due = pace.due(index);
-                clock.sleep_until(due);
-                due
+                let due_time = pace.due_time(index);
+                clock.sleep_until(due_time);
+                due_time
             }
             None => {
                 tracker.acquire_slot().await;
                 clock.now()
             }
         };
-        let is_over = load.max_events.map_or(due >= end, |max_events| index >= max_events);
+        let is_over = load.max_events.map_or(due_time >= load_end, |max_events| index >= max_events);
         if is_over || tracker.has_failed() {
             break;
         }
         if pace.is_some() {
-            stats.last_sent = clock.now();
-            if due >= timings.warm_up {
-                stats.send_delay.record(stats.last_sent.saturating_sub(due));
+            stats.last_send_time = clock.now();
+            if due_time >= timings.warm_up {
+                stats.send_delay.record(stats.last_send_time.saturating_sub(due_time));
             }
         }
-        sender.send(events.key(index), events.value(Stamp { index, due }), due).await?;
+        sender.send(events.key(index), events.value(EventStamp { index, due_time }), due_time).await?;
     }
     Ok(stats)
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 /// The environment of a benchmark run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Machine {
+pub struct MachineInfo {
     /// Model name from /proc/cpuinfo.
     pub cpu: String,
     pub cores: usize,
@@ -29,23 +29,23 @@ pub struct Machine {
 
 const UNKNOWN: &str = "not known";
 
-impl Machine {
+impl MachineInfo {
     /// Inspects the machine. Values that cannot be determined are reported as "not known".
     pub fn detect(dir: &Path) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf());
         let load = read("/proc/loadavg");
         Self {
-            cpu: field(&read("/proc/cpuinfo"), "model name").unwrap_or(UNKNOWN).to_owned(),
+            cpu: proc_field(&read("/proc/cpuinfo"), "model name").unwrap_or(UNKNOWN).to_owned(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
-            memory_kib: field(&read("/proc/meminfo"), "MemTotal")
+            memory_kib: proc_field(&read("/proc/meminfo"), "MemTotal")
                 .and_then(|text| text.split_whitespace().next()?.parse().ok())
                 .unwrap_or(0),
             kernel: or_unknown(read("/proc/sys/kernel/osrelease").trim()),
             file_system: or_unknown(file_system(&read("/proc/mounts"), &dir).unwrap_or_default()),
             load: or_unknown(load.splitn(4, ' ').take(3).collect::<Vec<_>>().join(" ").trim()),
             rustc: first_output_line("rustc", &["--version"]).unwrap_or_else(|| UNKNOWN.to_owned()),
-            commit: commit(),
+            commit: describe_git_commit(),
             date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         }
     }
@@ -62,7 +62,7 @@ fn first_output_line(program: &str, arguments: &[&str]) -> Option<String> {
     output.status.success().then(|| text.lines().next().unwrap_or_default().to_owned())
 }
 
-fn commit() -> String {
+fn describe_git_commit() -> String {
     let Some(commit) = first_output_line("git", &["rev-parse", "--short=12", "HEAD"]) else {
         return UNKNOWN.to_owned();
     };
@@ -72,14 +72,14 @@ fn commit() -> String {
     let mut status_args = vec!["status", "--porcelain", "--untracked-files=no", "--", ":/"];
     status_args.extend(generated.iter().map(String::as_str));
     match first_output_line("git", &status_args) {
-        Some(first) if first.is_empty() => commit,
+        Some(first_change) if first_change.is_empty() => commit,
         Some(_) => format!("{commit}, with uncommitted changes"),
         None => format!("{commit}, with uncommitted changes or not"),
     }
 }
 
 /// Returns the value of a `name : value` line.
-fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+fn proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;
         (key.trim() == name).then(|| value.trim())
@@ -93,8 +93,8 @@ fn file_system<'a>(mounts: &'a str, dir: &Path) -> Option<&'a str> {
         let mut fields = line.split_whitespace().skip(1);
         Some((Path::new(fields.next()?), fields.next()?))
     });
-    let ancestors = mounts.filter(|(point, _)| dir.starts_with(point));
-    ancestors.max_by_key(|(point, _)| point.components().count()).map(|(_, kind)| kind)
+    let ancestors = mounts.filter(|(mount_point, _)| dir.starts_with(mount_point));
+    ancestors.max_by_key(|(mount_point, _)| mount_point.components().count()).map(|(_, kind)| kind)
 }
 
 #[cfg(test)]
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn parses_proc_files() {
         let cpuinfo = "processor\t: 0\nmodel name\t: A Processor @ 2.50GHz\nmodel\t: 7\n";
-        assert_eq!(field(cpuinfo, "model name"), Some("A Processor @ 2.50GHz"));
-        assert_eq!(field(cpuinfo, "MemTotal"), None);
+        assert_eq!(proc_field(cpuinfo, "model name"), Some("A Processor @ 2.50GHz"));
+        assert_eq!(proc_field(cpuinfo, "MemTotal"), None);
         let mounts = "rootfs / rootfs rw 0 0\n/dev/a / ext4 rw 0 0\n/dev/b /var/lib xfs rw 0 0\n/dev/c /var/lib2 btrfs rw 0 0\n";
         assert_eq!(file_system(mounts, Path::new("/var/lib/x")), Some("xfs"));
         assert_eq!(file_system(mounts, Path::new("/home")), Some("ext4"));

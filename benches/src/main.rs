@@ -46,7 +46,7 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{BenchError, io};
-use crate::plan::{Row, Timings};
+use crate::plan::{Benchmark, Timings};
 
 /// Timeout for benchmark steps that normally take a few seconds, such as starting a server.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -115,15 +115,15 @@ struct Args {
 }
 
 impl Args {
-    fn rows(&self) -> Result<Vec<Row>, BenchError> {
-        let mut rows = rows::all();
-        let names: Vec<_> = rows.iter().map(|row| row.name).collect();
-        if let Some(unknown) = self.only.iter().find(|name| !names.contains(&name.as_str())) {
-            let message = format!("there is no row {unknown}; there are {}", names.join(", "));
+    fn selected_rows(&self) -> Result<Vec<Benchmark>, BenchError> {
+        let mut rows = rows::all_benchmarks();
+        let row_names: Vec<_> = rows.iter().map(|row| row.name).collect();
+        if let Some(unknown_row) = self.only.iter().find(|name| !row_names.contains(&name.as_str())) {
+            let message = format!("there is no row {unknown_row}; there are {}", row_names.join(", "));
             return Err(BenchError::other(message));
         }
-        let is_selected = |row: &Row| match self.only.is_empty() {
-            true => row.quick || self.full,
+        let is_selected = |row: &Benchmark| match self.only.is_empty() {
+            true => row.in_short_run || self.full,
             false => self.only.iter().any(|name| name == row.name),
         };
         rows.retain(is_selected);
@@ -143,7 +143,7 @@ impl Args {
             (false, true) => Timings::QUICK,
             (false, false) => Timings::SHORT,
         };
-        Timings { turns: self.turns.unwrap_or(timings.turns), ..timings }
+        Timings { repetitions: self.turns.unwrap_or(timings.repetitions), ..timings }
     }
 
     /// Returns the path of the report, or `None` to print it to stdout.
@@ -171,7 +171,7 @@ fn main() -> std::io::Result<ExitCode> {
 async fn async_main() -> ExitCode {
     let args = Args::parse();
     if args.list {
-        for row in rows::all() {
+        for row in rows::all_benchmarks() {
             let cases: Vec<_> = row.cases.iter().map(|case| case.name.as_str()).collect();
             println!("{:17} {}\n{:17}   {}", row.name, row.title, "", cases.join(", "));
         }
@@ -197,7 +197,7 @@ async fn async_main() -> ExitCode {
 
 async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
     if let Some(scale) = args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing) {
-        let page = match (args.groups, args.queues, args.kafka) {
+        let report = match (args.groups, args.queues, args.kafka) {
             (Some(_), ..) => groups::measure(scale, &args.only, dir).await?,
             (_, Some(_), _) => queues::measure(scale, &args.only, dir).await?,
             (.., Some(_)) => Box::pin(listener::measure(scale, &args.only, dir)).await?,
@@ -205,21 +205,21 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
             (None, None, None) => retention::measure(scale, &args.only, dir).await?,
         };
         match &args.out {
-            Some(path) => std::fs::write(path, page).map_err(io(format!("write {}", path.display())))?,
-            None => print!("{page}"),
+            Some(path) => std::fs::write(path, report).map_err(io(format!("write {}", path.display())))?,
+            None => print!("{report}"),
         }
         return Ok(true);
     }
-    let plan = run::Plan { rows: args.rows()?, timings: args.timings(), dir, records: args.records_path() };
+    let plan = run::RunPlan { rows: args.selected_rows()?, timings: args.timings(), dir, records_path: args.records_path() };
     let run = plan.run().await?;
-    let page = run.report();
+    let report = run.report();
     match args.output_path() {
         Some(path) => {
-            std::fs::write(&path, page).map_err(io(format!("write {}", path.display())))?;
+            std::fs::write(&path, report).map_err(io(format!("write {}", path.display())))?;
             run.write_artifacts(&path)?;
             eprintln!("written to {}", path.display());
         }
-        None => print!("{page}"),
+        None => print!("{report}"),
     }
     for failure in run.failures() {
         eprintln!("failed: {failure}");
@@ -244,40 +244,40 @@ async fn shutdown_signal() -> BenchError {
 mod tests {
     use super::*;
 
-    fn args(text: &[&str]) -> Args {
+    fn parse_args(text: &[&str]) -> Args {
         Args::try_parse_from([&["x"], text].concat()).unwrap()
     }
 
     #[test]
     fn writes_report_only_for_complete_run_or_explicit_out() {
-        assert!(args(&[]).output_path().unwrap().ends_with("RESULTS.md"));
-        assert_eq!(args(&["--quick"]).output_path(), None);
-        assert_eq!(args(&["--only", "lag-5000"]).output_path(), None);
-        assert_eq!(args(&["--quick", "--out", "page"]).output_path(), Some("page".into()));
+        assert!(parse_args(&[]).output_path().unwrap().ends_with("RESULTS.md"));
+        assert_eq!(parse_args(&["--quick"]).output_path(), None);
+        assert_eq!(parse_args(&["--only", "lag-5000"]).output_path(), None);
+        assert_eq!(parse_args(&["--quick", "--out", "page"]).output_path(), Some("page".into()));
     }
 
     #[test]
     fn parses_suite_flags_with_optional_scale() {
-        assert_eq!(args(&["--retention"]).retention, Some(1.0));
-        let scale = args(&["--retention", "0.01", "--only", "settling"]);
+        assert_eq!(parse_args(&["--retention"]).retention, Some(1.0));
+        let scale = parse_args(&["--retention", "0.01", "--only", "settling"]);
         assert_eq!((scale.retention, scale.only), (Some(0.01), vec!["settling".to_owned()]));
         assert!(Args::try_parse_from(["x", "--retention", "--full"]).is_err());
-        assert_eq!(args(&["--groups", "0.1", "--only", "commits"]).groups, Some(0.1));
+        assert_eq!(parse_args(&["--groups", "0.1", "--only", "commits"]).groups, Some(0.1));
         assert!(Args::try_parse_from(["x", "--retention", "--groups"]).is_err());
-        assert_eq!(args(&["--queues", "--only", "kafka"]).queues, Some(1.0));
+        assert_eq!(parse_args(&["--queues", "--only", "kafka"]).queues, Some(1.0));
         assert!(Args::try_parse_from(["x", "--queues", "--groups"]).is_err());
-        assert_eq!(args(&["--kafka", "0.1", "--only", "tools"]).kafka, Some(0.1));
+        assert_eq!(parse_args(&["--kafka", "0.1", "--only", "tools"]).kafka, Some(0.1));
         assert!(Args::try_parse_from(["x", "--kafka", "--queues"]).is_err());
     }
 
     #[test]
     fn filters_rows_cases_and_targets_by_name() {
-        assert!(args(&["--only", "nosuch"]).rows().is_err());
-        assert!(args(&["--only", "lag-5000", "--case", "nosuch"]).rows().is_err());
-        let one = args(&["--only", "lag-5000", "--case", "meridian", "--case", "jetstream-lazy"]);
-        let rows = one.rows().unwrap();
+        assert!(parse_args(&["--only", "nosuch"]).selected_rows().is_err());
+        assert!(parse_args(&["--only", "lag-5000", "--case", "nosuch"]).selected_rows().is_err());
+        let filtered_args = parse_args(&["--only", "lag-5000", "--case", "meridian", "--case", "jetstream-lazy"]);
+        let rows = filtered_args.selected_rows().unwrap();
         assert_eq!((rows.len(), rows[0].cases.len()), (1, 2));
-        assert!(rows[0].targets.iter().all(|figure| figure.theirs == Some("jetstream-lazy")));
-        assert!(args(&["--full"]).rows().unwrap().len() > args(&[]).rows().unwrap().len());
+        assert!(rows[0].targets.iter().all(|figure| figure.baseline_case == Some("jetstream-lazy")));
+        assert!(parse_args(&["--full"]).selected_rows().unwrap().len() > parse_args(&[]).selected_rows().unwrap().len());
     }
 }

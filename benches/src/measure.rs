@@ -13,11 +13,11 @@ use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::load;
-use crate::plan::{BatchMode, Case, Preload, PublishLoad, Timings, Topology, VALUE_BYTES, WINDOW, Workload};
+use crate::plan::{BatchMode, Case, Preload, PublishLoad, Timings, Topology, VALUE_BYTES, MAX_IN_FLIGHT_EVENTS, Workload};
 use crate::read::{self, ReadStats};
 use crate::record::Outcome;
 use crate::site::Site;
-use crate::tools::Tools;
+use crate::tools::Binaries;
 use crate::usage::{CpuSnapshot, Usage, reset_peak_rss};
 use crate::wan::Wan;
 use crate::warm::{self, WarmUp};
@@ -29,26 +29,26 @@ const MIN_RATE_FRACTION: f64 = 0.99;
 /// If the hypervisor steals at least this many cores, the report blames it for a late sender.
 const STEAL_THRESHOLD_CORES: f64 = 0.05;
 /// The stream that receives the measured load.
-const STREAM: &str = "measured";
+const MEASURED_STREAM: &str = "measured";
 const WARM_UP_STREAM: &str = "warming";
 /// The stream that holds preloaded data.
 const PRELOAD_STREAM: &str = "before";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long CPU use is sampled to decide whether the servers are idle (below `IDLE_CPU_FRACTION` of a core).
-const IDLE_WINDOW: Duration = Duration::from_secs(2);
+const IDLE_SAMPLE_DURATION: Duration = Duration::from_secs(2);
 const IDLE_CPU_FRACTION: f64 = 0.05;
 
 /// The binaries, timings and directory with which cases are run.
 #[derive(Debug)]
-pub struct Bench<'a> {
+pub struct BenchRunner<'a> {
     /// Paths of the server binaries under test.
-    pub tools: &'a Tools,
+    pub tools: &'a Binaries,
     pub timings: Timings,
     /// Data directory, which must not exist yet.
     pub dir: &'a Path,
 }
 
-impl Bench<'_> {
+impl BenchRunner<'_> {
     /// Measures a case.
     ///
     /// # Errors
@@ -71,14 +71,14 @@ impl Bench<'_> {
     async fn measure_at(&self, case: &Case, sites: &[Site]) -> Result<Outcome, BenchError> {
         match case.workload {
             Workload::Append(bytes) => {
-                crate::disk_baseline::append(self.dir, bytes, self.timings.measured).await
+                crate::disk_baseline::measure_appends(self.dir, bytes, self.timings.measured_period).await
             }
-            Workload::ReadFile(bytes) => crate::disk_baseline::read_once(self.dir, bytes).await,
-            Workload::CopyFile(bytes) => crate::disk_baseline::copy(self.dir, bytes).await,
-            Workload::Recover(bytes) => crate::recovery::recover(self, bytes).await,
+            Workload::ReadFile(bytes) => crate::disk_baseline::measure_cold_read(self.dir, bytes).await,
+            Workload::CopyFile(bytes) => crate::disk_baseline::measure_copy(self.dir, bytes).await,
+            Workload::Recover(bytes) => crate::recovery::measure_recovery(self, bytes).await,
             Workload::CatchUp(events) => {
                 let cluster = self.start(case, sites).await?;
-                let outcome = self.catch_up(&cluster, events).await?;
+                let outcome = self.measure_catch_up(&cluster, events).await?;
                 cluster.shutdown().await?;
                 Ok(outcome)
             }
@@ -86,12 +86,12 @@ impl Bench<'_> {
                 let cluster = self.start(case, sites).await?;
                 let warm_up_time = self.warm_up(&cluster, case.topology, load).await?;
                 self.preload(&cluster, load.preload).await?;
-                cluster.create_stream(STREAM).await?;
+                cluster.create_stream(MEASURED_STREAM).await?;
                 if case.topology.has_mirror() {
-                    cluster.mirror(STREAM).await?;
+                    cluster.start_mirroring(MEASURED_STREAM).await?;
                 }
-                let outcome = self.publish(&cluster, case.topology, load, (STREAM, 0)).await?;
-                cluster.verify(STREAM, outcome.events).await?;
+                let outcome = self.measure_publish(&cluster, case.topology, load, (MEASURED_STREAM, 0)).await?;
+                cluster.verify(MEASURED_STREAM, outcome.events).await?;
                 let way = cluster.io_mode();
                 cluster.shutdown().await?;
                 Ok(Outcome { warmed: Some(warm_up_time.as_secs_f64()), way, ..outcome })
@@ -116,14 +116,14 @@ impl Bench<'_> {
     ) -> Result<Duration, BenchError> {
         cluster.create_stream(WARM_UP_STREAM).await?;
         if topology.has_mirror() {
-            cluster.mirror(WARM_UP_STREAM).await?;
+            cluster.start_mirroring(WARM_UP_STREAM).await?;
         }
         // Limit in-flight events, because some clients and servers cannot cope with unbounded single-event messages.
-        let bound = matches!(load.batching, BatchMode::Single | BatchMode::Call).then_some(WINDOW);
+        let in_flight_limit = matches!(load.batching, BatchMode::Single | BatchMode::UnaryCall).then_some(MAX_IN_FLIGHT_EVENTS);
         let load = PublishLoad {
             target_rate: None,
-            readers: 0,
-            window: load.window.or(bound),
+            reader_count: 0,
+            max_in_flight: load.max_in_flight.or(in_flight_limit),
             max_events: None,
             ..load
         };
@@ -150,9 +150,9 @@ impl Bench<'_> {
         let mut warm_up = WarmUp::default();
         loop {
             let started = Instant::now();
-            let sent = self.send_burst(cluster, topology, load, (stream, prior_events)).await?;
-            prior_events += sent;
-            let rate = sent as f64 / started.elapsed().as_secs_f64();
+            let sent_events = self.send_burst(cluster, topology, load, (stream, prior_events)).await?;
+            prior_events += sent_events;
+            let rate = sent_events as f64 / started.elapsed().as_secs_f64();
             if warm_up.is_over(rate) {
                 return Ok((prior_events, rate));
             }
@@ -162,7 +162,7 @@ impl Bench<'_> {
     /// Publishes the load for a few seconds and waits until it is mirrored. Returns the number of events sent.
     ///
     /// # Errors
-    /// See [`Bench::publish_until_warm`].
+    /// See [`BenchRunner::publish_until_warm`].
     pub async fn send_burst(
         &self,
         cluster: &Cluster,
@@ -170,12 +170,12 @@ impl Bench<'_> {
         load: PublishLoad,
         (stream, prior_events): (&str, u64),
     ) -> Result<u64, BenchError> {
-        let timings = Timings { warm_up: Duration::ZERO, measured: warm::LOAD_DURATION, ..self.timings };
-        let sent = self.send(cluster, stream, load, timings).await?.total;
+        let timings = Timings { warm_up: Duration::ZERO, measured_period: warm::LOAD_DURATION, ..self.timings };
+        let sent_events = self.send_load(cluster, stream, load, timings).await?.total_acked;
         if topology.has_mirror() {
-            self.wait_until_mirrored(cluster, stream, prior_events + sent).await?;
+            self.wait_until_mirrored(cluster, stream, prior_events + sent_events).await?;
         }
-        Ok(sent)
+        Ok(sent_events)
     }
 
     /// Creates the streams or data that must exist before the load starts.
@@ -203,10 +203,10 @@ impl Bench<'_> {
     pub async fn wait_until_idle(&self, cluster: &Cluster) -> Result<(), BenchError> {
         let started = Instant::now();
         while started.elapsed() < DEFAULT_TIMEOUT {
-            let before = CpuSnapshot::take(&cluster.nodes())?;
-            sleep(IDLE_WINDOW).await;
-            if before.usage(&cluster.nodes())?.server_cpu_secs()
-                < IDLE_WINDOW.as_secs_f64() * IDLE_CPU_FRACTION
+            let cpu_before = CpuSnapshot::take(&cluster.nodes())?;
+            sleep(IDLE_SAMPLE_DURATION).await;
+            if cpu_before.usage(&cluster.nodes())?.server_cpu_secs()
+                < IDLE_SAMPLE_DURATION.as_secs_f64() * IDLE_CPU_FRACTION
             {
                 break;
             }
@@ -218,30 +218,30 @@ impl Bench<'_> {
     pub async fn fill(&self, cluster: &Cluster, stream: &str, events: u64) -> Result<(), BenchError> {
         let load = match cluster {
             // JetStream rejects messages once about ten thousand are pending.
-            Cluster::JetStream(_) => PublishLoad::max_rate(BatchMode::Single, Some(WINDOW)),
+            Cluster::JetStream(_) => PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)),
             Cluster::Meridian(_) | Cluster::Kafka(_) => PublishLoad::max_rate(BatchMode::Batched, None),
         };
         let load = PublishLoad { max_events: Some(events), ..load };
-        let published = self.send(cluster, stream, load, self.timings).await?;
-        if published.total == events {
+        let publish_stats = self.send_load(cluster, stream, load, self.timings).await?;
+        if publish_stats.total_acked == events {
             return Ok(());
         }
-        Err(BenchError::other(format!("{} events of {events} were published", published.total)))
+        Err(BenchError::other(format!("{} events of {events} were published", publish_stats.total_acked)))
     }
 
     /// Publishes a load and waits for its acks.
     ///
     /// # Errors
     /// Fails if an ack is missing.
-    pub async fn send(
+    pub async fn send_load(
         &self,
         cluster: &Cluster,
         stream: &str,
         load: PublishLoad,
         timings: Timings,
     ) -> Result<PublishStats, BenchError> {
-        let tracker = Arc::new(AckTracker::new(timings, load.window));
-        let sender = cluster.sender(stream, load.batching, Arc::clone(&tracker)).await?;
+        let tracker = Arc::new(AckTracker::new(timings, load.max_in_flight));
+        let sender = cluster.connect_sender(stream, load.batching, Arc::clone(&tracker)).await?;
         load::publish(sender, load, timings, tracker).await
     }
 
@@ -250,31 +250,31 @@ impl Bench<'_> {
     ///
     /// # Errors
     /// Fails if an event is lost or duplicated.
-    pub async fn publish(
+    pub async fn measure_publish(
         &self,
         cluster: &Cluster,
         topology: Topology,
         load: PublishLoad,
         (stream, prior_events): (&str, u64),
     ) -> Result<Outcome, BenchError> {
-        let (start, started) = watch::channel(None);
-        let (publish, published_all) = watch::channel(None);
+        let (clock_tx, clock_rx) = watch::channel(None);
+        let (total_tx, total_rx) = watch::channel(None);
         let mut readers: Vec<JoinHandle<Result<ReadStats, BenchError>>> = Vec::new();
-        let runtime = read::runtime_for(load.readers > 1)?;
-        for _ in 0..load.readers {
+        let runtime = read::runtime_for(load.reader_count > 1)?;
+        for _ in 0..load.reader_count {
             // Connect on the readers' runtime, because a connection is driven by the runtime that created it.
-            let connecting = cluster.reader(topology.regions().len() - 1, stream);
+            let connecting = cluster.connect_reader(topology.regions().len() - 1, stream);
             let reader = tokio::task::block_in_place(|| runtime.block_on(connecting))?;
-            let reading = read::read(reader, self.timings.warm_up, started.clone(), published_all.clone());
+            let reading = read::read_all_events(reader, self.timings.warm_up, clock_rx.clone(), total_rx.clone());
             readers.push(runtime.spawn(reading));
         }
         let nodes = cluster.nodes();
-        let tracker = Arc::new(AckTracker::new(self.timings, load.window));
-        let sender = cluster.sender(stream, load.batching, Arc::clone(&tracker)).await?;
-        let before = CpuSnapshot::take(&nodes)?;
-        let _ = start.send(Some(tracker.clock()));
-        let published = load::publish(sender, load, self.timings, Arc::clone(&tracker)).await?;
-        let _ = publish.send(Some(published.total));
+        let tracker = Arc::new(AckTracker::new(self.timings, load.max_in_flight));
+        let sender = cluster.connect_sender(stream, load.batching, Arc::clone(&tracker)).await?;
+        let cpu_before = CpuSnapshot::take(&nodes)?;
+        let _ = clock_tx.send(Some(tracker.clock()));
+        let publish_stats = load::publish(sender, load, self.timings, Arc::clone(&tracker)).await?;
+        let _ = total_tx.send(Some(publish_stats.total_acked));
         let mut read: Option<ReadStats> = None;
         for reader in readers {
             let stats = timeout(DEFAULT_TIMEOUT, reader).await;
@@ -286,29 +286,29 @@ impl Bench<'_> {
             });
         }
         let mirrored = if topology.has_mirror() {
-            self.wait_until_mirrored(cluster, stream, prior_events + published.total).await?;
-            Some(published.total as f64 / tracker.clock().now().as_secs_f64())
+            self.wait_until_mirrored(cluster, stream, prior_events + publish_stats.total_acked).await?;
+            Some(publish_stats.total_acked as f64 / tracker.clock().now().as_secs_f64())
         } else {
             None
         };
-        let usage = before.usage(&nodes)?;
-        let outcome = build_outcome(&self.timings, topology, load, &published, read.as_ref(), usage);
+        let usage = cpu_before.usage(&nodes)?;
+        let outcome = build_outcome(&self.timings, topology, load, &publish_stats, read.as_ref(), usage);
         Ok(Outcome { mirrored, ..outcome })
     }
 
     /// Builds a backlog while mirroring is paused, then measures how fast the second region catches up.
-    async fn catch_up(&self, cluster: &Cluster, events: u64) -> Result<Outcome, BenchError> {
-        cluster.create_stream(STREAM).await?;
+    async fn measure_catch_up(&self, cluster: &Cluster, events: u64) -> Result<Outcome, BenchError> {
+        cluster.create_stream(MEASURED_STREAM).await?;
         cluster.pause_mirroring()?;
-        self.fill(cluster, STREAM, events).await?;
+        self.fill(cluster, MEASURED_STREAM, events).await?;
         let nodes = cluster.nodes();
-        let before = CpuSnapshot::take(&nodes)?;
+        let cpu_before = CpuSnapshot::take(&nodes)?;
         let started = Instant::now();
-        let prior_events = cluster.resume_mirroring(STREAM).await?;
-        self.wait_until_mirrored(cluster, STREAM, events).await?;
+        let prior_events = cluster.resume_mirroring(MEASURED_STREAM).await?;
+        self.wait_until_mirrored(cluster, MEASURED_STREAM, events).await?;
         let seconds = started.elapsed().as_secs_f64();
-        let usage = before.usage(&nodes)?;
-        cluster.verify(STREAM, events).await?;
+        let usage = cpu_before.usage(&nodes)?;
+        cluster.verify(MEASURED_STREAM, events).await?;
         let rate = (events - prior_events) as f64 / seconds;
         Ok(Outcome {
             events,
@@ -348,26 +348,26 @@ pub fn build_outcome(
     timings: &Timings,
     topology: Topology,
     load: PublishLoad,
-    published: &PublishStats,
+    publish_stats: &PublishStats,
     read: Option<&ReadStats>,
     usage: Usage,
 ) -> Outcome {
     let held = load.target_rate.map(|rate| {
-        let ideal_secs = published.total.saturating_sub(1) as f64 / rate as f64;
-        (ideal_secs / published.last_sent.as_secs_f64().max(ideal_secs)).min(1.0)
+        let ideal_secs = publish_stats.total_acked.saturating_sub(1) as f64 / rate as f64;
+        (ideal_secs / publish_stats.last_send_time.as_secs_f64().max(ideal_secs)).min(1.0)
     });
-    let rate = published.measured as f64 / timings.measured.as_secs_f64();
+    let rate = publish_stats.measured_acks as f64 / timings.measured_period.as_secs_f64();
     let lag = read.and_then(|read| read.lag.quantiles());
-    let late = published.send_delay.quantiles();
-    let one_way = u64::try_from(topology.one_way_delay().as_micros()).unwrap_or(u64::MAX);
+    let late = publish_stats.send_delay.quantiles();
+    let one_way_micros = u64::try_from(topology.one_way_delay().as_micros()).unwrap_or(u64::MAX);
     Outcome {
-        events: published.total,
+        events: publish_stats.total_acked,
         rate,
         bytes: rate * load.value_bytes as f64,
-        ack: published.ack.quantiles(),
-        above_one_way: lag.as_ref().map(|lag| lag.p50.saturating_sub(one_way)),
+        ack: publish_stats.ack_latency.quantiles(),
+        above_one_way: lag.as_ref().map(|lag| lag.p50.saturating_sub(one_way_micros)),
         lag,
-        drained: read.map(|read| read.last.saturating_sub(published.last_ack).as_secs_f64()),
+        drained: read.map(|read| read.last_arrival.saturating_sub(publish_stats.last_ack_time).as_secs_f64()),
         invalid: invalid_reason(held, late.as_ref().map(|late| late.p99), usage.stolen),
         late,
         held,
@@ -377,16 +377,16 @@ pub fn build_outcome(
 }
 
 /// Returns the reason why the offered load differed from the intended one, if it did.
-fn invalid_reason(rate_fraction: Option<f64>, late_p99: Option<u64>, stolen: f64) -> Option<String> {
+fn invalid_reason(rate_fraction: Option<f64>, late_p99: Option<u64>, stolen_cores: f64) -> Option<String> {
     let rate_fraction = rate_fraction?;
     if rate_fraction < MIN_RATE_FRACTION {
         return Some(format!("sent at {:.0} % of the rate", rate_fraction * 100.0));
     }
     let late = late_p99.filter(|late| *late > MAX_SEND_DELAY_P99_MICROS)?;
-    let steal_note = if stolen < STEAL_THRESHOLD_CORES {
+    let steal_note = if stolen_cores < STEAL_THRESHOLD_CORES {
         String::new()
     } else {
-        format!("; the host took away {stolen:.2} cores")
+        format!("; the host took away {stolen_cores:.2} cores")
     };
     Some(format!("sender late by {:.0} ms at p99{steal_note}", late as f64 / 1000.0))
 }
@@ -400,7 +400,7 @@ mod tests {
     fn late_sender_invalidates_result() {
         assert_eq!(invalid_reason(Some(1.0), Some(100), 0.5), None);
         assert_eq!(invalid_reason(Some(0.9), Some(100), 0.0).as_deref(), Some("sent at 90 % of the rate"));
-        let late = |stolen| invalid_reason(Some(1.0), Some(7_000), stolen).unwrap();
+        let late = |stolen_cores| invalid_reason(Some(1.0), Some(7_000), stolen_cores).unwrap();
         assert_eq!(late(0.01), "sender late by 7 ms at p99");
         assert_eq!(late(0.2), "sender late by 7 ms at p99; the host took away 0.20 cores");
         assert_eq!(invalid_reason(None, Some(7_000), 0.0), None);
@@ -409,16 +409,16 @@ mod tests {
     #[test]
     fn rate_is_sustained_if_last_event_is_on_time() {
         let outcome_at = |last_sent| {
-            let published = PublishStats {
-                total: 1201,
-                measured: 1000,
-                ack: Latencies::new(),
-                last_ack: Duration::ZERO,
+            let publish_stats = PublishStats {
+                total_acked: 1201,
+                measured_acks: 1000,
+                ack_latency: Latencies::new(),
+                last_ack_time: Duration::ZERO,
                 send_delay: Latencies::new(),
-                last_sent: Duration::from_secs(last_sent),
+                last_send_time: Duration::from_secs(last_sent),
             };
             let (load, usage) = (PublishLoad::paced(100), Usage::default());
-            build_outcome(&Timings::FULL, Topology::TwoRegions, load, &published, None, usage)
+            build_outcome(&Timings::FULL, Topology::TwoRegions, load, &publish_stats, None, usage)
         };
         assert!(
             (outcome_at(12).held.unwrap() - 1.0).abs() < 1e-9

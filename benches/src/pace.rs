@@ -9,37 +9,37 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 /// Number of distinct keys, enough to use every partition. Events with the same key stay in order.
-const KEYS: u64 = 1000;
+const KEY_COUNT: u64 = 1000;
 /// Size of the pool of incompressible bytes from which values are sliced.
 const POOL_BYTES: usize = 1 << 20;
 
 /// Computes when each event is due to be sent, at a fixed rate.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
-    rate: u64,
+pub struct SendSchedule {
+    events_per_sec: u64,
 }
 
-impl Pace {
+impl SendSchedule {
     /// `rate` is in events per second.
-    pub const fn new(rate: u64) -> Self {
-        Self { rate }
+    pub const fn new(events_per_sec: u64) -> Self {
+        Self { events_per_sec }
     }
 
     /// Returns the due time of event `index`, relative to the start. It is computed from the index so that rounding
     /// errors do not accumulate.
-    pub fn due(self, index: u64) -> Duration {
-        let nanos = u128::from(index) * 1_000_000_000 / u128::from(self.rate);
+    pub fn due_time(self, index: u64) -> Duration {
+        let nanos = u128::from(index) * 1_000_000_000 / u128::from(self.events_per_sec);
         Duration::from_nanos(nanos as u64)
     }
 }
 
 /// A monotonic clock that counts from the start of a load.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
+pub struct LoadClock {
     start: Instant,
 }
 
-impl Clock {
+impl LoadClock {
     pub fn start() -> Self {
         Self { start: Instant::now() }
     }
@@ -60,24 +60,24 @@ impl Clock {
 
 /// The header at the start of each event value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct EventStamp {
     /// Position of the event in the load, starting at 0.
     pub index: u64,
     /// When the event was scheduled to be sent, or when it was sent in a full-speed load.
-    pub due: Duration,
+    pub due_time: Duration,
 }
 
-impl Stamp {
+impl EventStamp {
     /// Encoded size of a stamp.
     pub const BYTES: usize = 16;
 
     /// Reads the stamp from a value, or returns `None` if the value is too short.
     pub fn parse(value: &[u8]) -> Option<Self> {
-        let (index, rest) = value.split_first_chunk::<8>()?;
-        let (nanos, _) = rest.split_first_chunk::<8>()?;
+        let (index, after_index) = value.split_first_chunk::<8>()?;
+        let (nanos, _) = after_index.split_first_chunk::<8>()?;
         Some(Self {
             index: u64::from_le_bytes(*index),
-            due: Duration::from_nanos(u64::from_le_bytes(*nanos)),
+            due_time: Duration::from_nanos(u64::from_le_bytes(*nanos)),
         })
     }
 }
@@ -85,36 +85,36 @@ impl Stamp {
 /// Generates the keys and values of events.
 #[derive(Clone, Debug)]
 pub struct EventGenerator {
-    pool: Bytes,
+    random_pool: Bytes,
     keys: Vec<Bytes>,
-    size: usize,
+    value_bytes: usize,
 }
 
 impl EventGenerator {
     /// Creates a deterministic generator of values of `size` bytes, and at least [`EventStamp::BYTES`].
-    pub fn new(size: usize) -> Self {
-        let size = size.max(Stamp::BYTES);
-        let mut pool = vec![0; POOL_BYTES + size];
+    pub fn new(value_bytes: usize) -> Self {
+        let value_bytes = value_bytes.max(EventStamp::BYTES);
+        let mut pool = vec![0; POOL_BYTES + value_bytes];
         StdRng::seed_from_u64(1).fill_bytes(&mut pool);
-        let keys = (0..KEYS).map(|key| format!("key-{key:03}").into()).collect();
-        Self { pool: pool.into(), keys, size }
+        let keys = (0..KEY_COUNT).map(|key| format!("key-{key:03}").into()).collect();
+        Self { random_pool: pool.into(), keys, value_bytes }
     }
 
     /// Returns a value that starts with `stamp`.
-    pub fn value(&self, stamp: Stamp) -> Bytes {
-        let mut value = Vec::with_capacity(self.size);
+    pub fn value(&self, stamp: EventStamp) -> Bytes {
+        let mut value = Vec::with_capacity(self.value_bytes);
         value.extend_from_slice(&stamp.index.to_le_bytes());
-        value.extend_from_slice(&(stamp.due.as_nanos() as u64).to_le_bytes());
-        let rest = self.size - Stamp::BYTES;
+        value.extend_from_slice(&(stamp.due_time.as_nanos() as u64).to_le_bytes());
+        let filler_len = self.value_bytes - EventStamp::BYTES;
         // A prime stride gives each event a different, unaligned slice of the pool.
-        let offset = (stamp.index.wrapping_mul(7919) % POOL_BYTES as u64) as usize;
-        value.extend_from_slice(&self.pool[offset..offset + rest]);
+        let byte_offset = (stamp.index.wrapping_mul(7919) % POOL_BYTES as u64) as usize;
+        value.extend_from_slice(&self.random_pool[byte_offset..byte_offset + filler_len]);
         value.into()
     }
 
     /// Returns the key of event `index`.
     pub fn key(&self, index: u64) -> Bytes {
-        self.keys[(index % KEYS) as usize].clone()
+        self.keys[(index % KEY_COUNT) as usize].clone()
     }
 }
 
@@ -124,22 +124,22 @@ mod tests {
 
     #[test]
     fn due_times_do_not_drift() {
-        let pace = Pace::new(3);
-        assert_eq!(pace.due(0), Duration::ZERO);
-        assert_eq!(pace.due(3_000_000_000), Duration::from_secs(1_000_000_000));
-        assert!(pace.due(29) < Duration::from_secs(10) && pace.due(30) >= Duration::from_secs(10));
+        let pace = SendSchedule::new(3);
+        assert_eq!(pace.due_time(0), Duration::ZERO);
+        assert_eq!(pace.due_time(3_000_000_000), Duration::from_secs(1_000_000_000));
+        assert!(pace.due_time(29) < Duration::from_secs(10) && pace.due_time(30) >= Duration::from_secs(10));
     }
 
     #[test]
     fn value_carries_its_stamp() {
         let events = EventGenerator::new(1024);
-        let stamp = Stamp { index: 77, due: Duration::from_micros(1_234_567) };
+        let stamp = EventStamp { index: 77, due_time: Duration::from_micros(1_234_567) };
         let value = events.value(stamp);
         assert_eq!(value.len(), 1024);
-        assert_eq!(Stamp::parse(&value), Some(stamp));
-        assert_eq!(Stamp::parse(&value[..Stamp::BYTES - 1]), None);
-        assert_eq!(EventGenerator::new(0).value(stamp).len(), Stamp::BYTES);
-        let other = events.value(Stamp { index: 78, ..stamp });
-        assert_ne!(value[Stamp::BYTES..], other[Stamp::BYTES..]);
+        assert_eq!(EventStamp::parse(&value), Some(stamp));
+        assert_eq!(EventStamp::parse(&value[..EventStamp::BYTES - 1]), None);
+        assert_eq!(EventGenerator::new(0).value(stamp).len(), EventStamp::BYTES);
+        let other_value = events.value(EventStamp { index: 78, ..stamp });
+        assert_ne!(value[EventStamp::BYTES..], other_value[EventStamp::BYTES..]);
     }
 }

@@ -10,7 +10,7 @@ pub const PARTITIONS: u32 = 4;
 pub const VALUE_BYTES: usize = 1024;
 /// Maximum unacknowledged events when each is sent on its own. NATS clients allow 4,000 by default, but JetStream was
 /// fastest with 1,024 on this kind of machine.
-pub const WINDOW: usize = 1024;
+pub const MAX_IN_FLIGHT_EVENTS: usize = 1024;
 
 /// A system under test and its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -130,11 +130,11 @@ pub enum BatchMode {
     /// One individually acknowledged message per event. Meridian uses `PublishBatches` with single-event batches.
     Single,
     /// One unary `Publish` call per event. Only Meridian supports this.
-    Call,
+    UnaryCall,
     /// The client's default batching. JetStream uses its batched ingest.
     Batched,
     /// Batches of about this many bytes.
-    Batches(usize),
+    SizedBatches(usize),
 }
 
 /// The work that a case measures.
@@ -163,11 +163,11 @@ pub struct PublishLoad {
     /// Fixed rate in events per second. `None` sends as fast as acks allow.
     pub target_rate: Option<u64>,
     /// Maximum number of unacknowledged events. `None` leaves it to the client's limits.
-    pub window: Option<usize>,
+    pub max_in_flight: Option<usize>,
     /// Number of events after which to stop. `None` stops when the measured period ends.
     pub max_events: Option<u64>,
     /// Number of consumers in the last region, each of which reads every event.
-    pub readers: usize,
+    pub reader_count: usize,
     pub preload: Preload,
 }
 
@@ -183,21 +183,21 @@ pub enum Preload {
 
 impl PublishLoad {
     /// Returns a full-speed load without readers.
-    pub const fn max_rate(batching: BatchMode, window: Option<usize>) -> Self {
+    pub const fn max_rate(batching: BatchMode, max_in_flight: Option<usize>) -> Self {
         Self {
             batching,
             value_bytes: VALUE_BYTES,
             target_rate: None,
-            window,
+            max_in_flight,
             max_events: None,
-            readers: 0,
+            reader_count: 0,
             preload: Preload::Nothing,
         }
     }
 
     /// Returns a fixed-rate load of single events with one reader.
     pub const fn paced(rate: u64) -> Self {
-        Self { target_rate: Some(rate), readers: 1, ..Self::max_rate(BatchMode::Single, None) }
+        Self { target_rate: Some(rate), reader_count: 1, ..Self::max_rate(BatchMode::Single, None) }
     }
 }
 
@@ -213,7 +213,7 @@ pub struct Case {
 
 /// A named benchmark: cases that are measured in alternation, and their targets.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Row {
+pub struct Benchmark {
     /// The name accepted by `--only`.
     pub name: &'static str,
     /// Description shown in the report.
@@ -222,16 +222,16 @@ pub struct Row {
     pub cases: Vec<Case>,
     pub targets: Vec<Target>,
     /// Whether `make bench` includes this benchmark. `make bench-full` runs all of them.
-    pub quick: bool,
+    pub in_short_run: bool,
 }
 
-impl Row {
+impl Benchmark {
     /// Keeps only the selected cases, and drops the targets that refer to a removed case.
     pub fn retain(&mut self, is_selected: impl Fn(&Case) -> bool) {
         self.cases.retain(is_selected);
         let names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
         self.targets.retain(|target| {
-            names.contains(&target.ours) && target.theirs.is_none_or(|theirs| names.contains(&theirs))
+            names.contains(&target.subject_case) && target.baseline_case.is_none_or(|theirs| names.contains(&theirs))
         });
     }
 }
@@ -241,9 +241,9 @@ impl Row {
 pub struct Target {
     pub metric: Metric,
     /// Name of the case that is evaluated.
-    pub ours: &'static str,
+    pub subject_case: &'static str,
     /// Name of the baseline case, or `None` if the bound is absolute.
-    pub theirs: Option<&'static str>,
+    pub baseline_case: Option<&'static str>,
     pub bound: Bound,
 }
 
@@ -251,13 +251,13 @@ pub struct Target {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
     /// Events per second.
-    Rate,
+    EventRate,
     /// Bytes per second.
-    Bytes,
+    ByteRate,
     /// Events per second of server CPU time.
     RatePerCpu,
     /// Server CPU time per event.
-    Cpu,
+    CpuPerEvent,
     /// Median time from an event's scheduled send time to its ack.
     AckP50,
     /// 99th percentile of the time from an event's scheduled send time to its ack.
@@ -267,13 +267,13 @@ pub enum Metric {
     /// 99th percentile of the time from an event's due time until it is read in the other region.
     LagP99,
     /// Median lag minus the one-way network delay, in milliseconds.
-    AboveOneWay,
+    LagAboveNetworkDelay,
     /// Highest peak memory of any node.
-    Memory,
+    PeakMemory,
     /// Elapsed time.
     Seconds,
     /// Bytes read from disk.
-    Read,
+    DiskBytesRead,
 }
 
 /// A limit on a ratio, value or difference.
@@ -282,22 +282,22 @@ pub enum Bound {
     AtLeast(f64),
     AtMost(f64),
     /// At most this much above the baseline, in the metric's unit.
-    Above(f64),
+    MaxAboveBaseline(f64),
 }
 
 impl Bound {
     /// Returns the ratio or difference that this bound applies to, or `None` if the divisor is not positive.
-    pub fn compare(self, ours: f64, theirs: f64) -> Option<f64> {
+    pub fn compare(self, measured: f64, baseline: f64) -> Option<f64> {
         match self {
-            Self::Above(_) => Some(ours - theirs),
-            Self::AtLeast(_) | Self::AtMost(_) => (theirs > 0.0).then(|| ours / theirs),
+            Self::MaxAboveBaseline(_) => Some(measured - baseline),
+            Self::AtLeast(_) | Self::AtMost(_) => (baseline > 0.0).then(|| measured / baseline),
         }
     }
 
     pub fn is_met(self, value: f64) -> bool {
         match self {
             Self::AtLeast(bound) => value >= bound,
-            Self::AtMost(bound) | Self::Above(bound) => value <= bound,
+            Self::AtMost(bound) | Self::MaxAboveBaseline(bound) => value <= bound,
         }
     }
 }
@@ -308,33 +308,33 @@ pub struct Timings {
     /// Unmeasured time at the start of each load.
     pub warm_up: Duration,
     /// Measured time of each load.
-    pub measured: Duration,
+    pub measured_period: Duration,
     /// Time spent on each raw machine measurement (disk, TCP, memory copy, CRC).
     pub limit_probe: Duration,
     /// Number of times that each case is run.
-    pub turns: usize,
+    pub repetitions: usize,
 }
 
 impl Timings {
     /// Timings of `make bench-full`.
     pub const FULL: Self = Self {
         warm_up: Duration::from_secs(3),
-        measured: Duration::from_secs(10),
+        measured_period: Duration::from_secs(10),
         limit_probe: Duration::from_secs(2),
-        turns: 5,
+        repetitions: 5,
     };
     /// Timings of `make bench`.
     pub const SHORT: Self = Self {
         warm_up: Duration::from_secs(1),
-        measured: Duration::from_secs(4),
+        measured_period: Duration::from_secs(4),
         limit_probe: Duration::from_secs(1),
-        turns: 3,
+        repetitions: 3,
     };
     /// Timings of `--quick`, for a smoke test.
     pub const QUICK: Self = Self {
         warm_up: Duration::from_millis(500),
-        measured: Duration::from_secs(2),
+        measured_period: Duration::from_secs(2),
         limit_probe: Duration::from_millis(400),
-        turns: 1,
+        repetitions: 1,
     };
 }

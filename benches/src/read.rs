@@ -11,7 +11,7 @@ use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Reader;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::{Clock, Stamp};
+use crate::pace::{LoadClock, EventStamp};
 
 /// Upper bound on event indexes, above what any benchmark publishes.
 const MAX_EVENTS: u64 = 1 << 28;
@@ -22,9 +22,9 @@ pub struct ReadStats {
     /// Time from an event's due time until it was read, excluding the warm-up.
     pub lag: Latencies,
     /// Time from the start of the load until the first event arrived.
-    pub first: Duration,
+    pub first_arrival: Duration,
     /// Time from the start of the load until the last event arrived.
-    pub last: Duration,
+    pub last_arrival: Duration,
 }
 
 impl ReadStats {
@@ -32,8 +32,8 @@ impl ReadStats {
     #[must_use]
     pub fn merge(mut self, other: &Self) -> Self {
         self.lag.merge(&other.lag);
-        self.first = self.first.min(other.first);
-        self.last = self.last.max(other.last);
+        self.first_arrival = self.first_arrival.min(other.first_arrival);
+        self.last_arrival = self.last_arrival.max(other.last_arrival);
         self
     }
 }
@@ -41,8 +41,8 @@ impl ReadStats {
 /// The set of event indexes received so far.
 #[derive(Debug, Default)]
 struct ReceivedSet {
-    flags: Vec<bool>,
-    events: u64,
+    is_received: Vec<bool>,
+    event_count: u64,
 }
 
 impl ReceivedSet {
@@ -51,22 +51,22 @@ impl ReceivedSet {
             return Err(BenchError::other(format!("event {index} was read, and never published")));
         }
         let slot = index as usize;
-        if slot >= self.flags.len() {
-            self.flags.resize(slot + 1, false);
+        if slot >= self.is_received.len() {
+            self.is_received.resize(slot + 1, false);
         }
-        if std::mem::replace(&mut self.flags[slot], true) {
+        if std::mem::replace(&mut self.is_received[slot], true) {
             return Err(BenchError::other(format!("event {index} was read twice")));
         }
-        self.events += 1;
+        self.event_count += 1;
         Ok(())
     }
 
     /// Returns whether exactly the events `0..total` were received.
     fn is_complete(&self, total: u64) -> Result<bool, BenchError> {
-        if self.flags.len() as u64 > total {
+        if self.is_received.len() as u64 > total {
             return Err(BenchError::other(format!("more was read than the {total} events published")));
         }
-        Ok(self.events == total)
+        Ok(self.event_count == total)
     }
 }
 
@@ -90,20 +90,20 @@ pub fn runtime_for(has_many_readers: bool) -> Result<Handle, BenchError> {
 ///
 /// # Errors
 /// Fails on a duplicate or unknown event, or if no event arrives in time.
-pub async fn read(
+pub async fn read_all_events(
     mut reader: Reader,
     warm_up: Duration,
-    mut clock: watch::Receiver<Option<Clock>>,
+    mut clock: watch::Receiver<Option<LoadClock>>,
     mut total: watch::Receiver<Option<u64>>,
 ) -> Result<ReadStats, BenchError> {
     let closed_error = |_| BenchError::other("the row ended before its reader");
-    let clock = clock.wait_for(Option::is_some).await.map_err(closed_error)?.unwrap_or_else(Clock::start);
+    let clock = clock.wait_for(Option::is_some).await.map_err(closed_error)?.unwrap_or_else(LoadClock::start);
     let mut received = ReceivedSet::default();
-    let mut stats = ReadStats { lag: Latencies::new(), first: Duration::MAX, last: Duration::ZERO };
+    let mut stats = ReadStats { lag: Latencies::new(), first_arrival: Duration::MAX, last_arrival: Duration::ZERO };
     loop {
-        let expected = *total.borrow_and_update();
-        if let Some(expected) = expected
-            && received.is_complete(expected)?
+        let expected_events = *total.borrow_and_update();
+        if let Some(expected_events) = expected_events
+            && received.is_complete(expected_events)?
         {
             return Ok(stats);
         }
@@ -113,11 +113,11 @@ pub async fn read(
             result = timeout(DEFAULT_TIMEOUT, reader.next()) => match result {
                 Ok(value) => record_event(&value?, warm_up, clock, &mut received, &mut stats)?,
                 Err(_) => {
-                    let message = format!("{} events of {expected:?} were read, then none", received.events);
+                    let message = format!("{} events of {expected_events:?} were read, then none", received.event_count);
                     return Err(BenchError::other(message));
                 }
             },
-            changed = total.changed(), if expected.is_none() => changed.map_err(closed_error)?,
+            changed = total.changed(), if expected_events.is_none() => changed.map_err(closed_error)?,
         }
     }
 }
@@ -125,18 +125,18 @@ pub async fn read(
 fn record_event(
     value: &[u8],
     warm_up: Duration,
-    clock: Clock,
+    clock: LoadClock,
     received: &mut ReceivedSet,
     stats: &mut ReadStats,
 ) -> Result<(), BenchError> {
     let now = clock.now();
-    let stamp = Stamp::parse(value);
+    let stamp = EventStamp::parse(value);
     let stamp = stamp.ok_or_else(|| BenchError::other("an event was read that is none of ours"))?;
     received.add(stamp.index)?;
-    stats.first = stats.first.min(now);
-    stats.last = now;
-    if stamp.due >= warm_up {
-        stats.lag.record(now.saturating_sub(stamp.due));
+    stats.first_arrival = stats.first_arrival.min(now);
+    stats.last_arrival = now;
+    if stamp.due_time >= warm_up {
+        stats.lag.record(now.saturating_sub(stamp.due_time));
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::usage::Usage;
 
 /// The result of one repetition of one benchmark case.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Record {
+pub struct CaseRecord {
     /// The git commit that was measured.
     pub commit: String,
     /// Time at which the case finished.
@@ -81,7 +81,7 @@ impl Outcome {
 #[derive(Debug)]
 pub struct RecordFile {
     path: PathBuf,
-    records: Vec<Record>,
+    records: Vec<CaseRecord>,
 }
 
 impl RecordFile {
@@ -90,13 +90,13 @@ impl RecordFile {
     /// # Errors
     /// Fails if the file cannot be read or parsed.
     pub fn open(path: &Path) -> Result<Self, BenchError> {
-        let mut parsed = Vec::new();
+        let mut parsed_records = Vec::new();
         if let Ok(file) = File::open(path) {
             let lines: Vec<String> =
                 BufReader::new(file).lines().collect::<Result<_, _>>().map_err(io("read the records"))?;
             for (index, line) in lines.iter().enumerate() {
                 match serde_json::from_str(line) {
-                    Ok(record) => parsed.push(record),
+                    Ok(record) => parsed_records.push(record),
                     Err(_) if index + 1 == lines.len() => {}
                     Err(error) => {
                         let message = format!("{} line {}: {error}; remove it", path.display(), index + 1);
@@ -105,20 +105,20 @@ impl RecordFile {
                 }
             }
         }
-        let records = Self { path: path.to_owned(), records: parsed };
+        let records = Self { path: path.to_owned(), records: parsed_records };
         records.write_all()?;
         Ok(records)
     }
 
-    pub fn all(&self) -> &[Record] {
+    pub fn all(&self) -> &[CaseRecord] {
         &self.records
     }
 
     /// Returns whether this turn of a case has a record, successful or not, for the same commit and duration.
-    pub fn contains(&self, commit: &str, row: &str, case: &str, turn: usize, counted: f64) -> bool {
+    pub fn contains(&self, commit: &str, row: &str, case: &str, turn: usize, measured_secs: f64) -> bool {
         self.records.iter().any(|record| {
             (record.commit.as_str(), record.row.as_str(), record.case.as_str(), record.turn, record.counted)
-                == (commit, row, case, turn, counted)
+                == (commit, row, case, turn, measured_secs)
         })
     }
 
@@ -126,7 +126,7 @@ impl RecordFile {
     ///
     /// # Errors
     /// Fails if it cannot be written.
-    pub fn add(&mut self, record: Record) -> Result<(), BenchError> {
+    pub fn add(&mut self, record: CaseRecord) -> Result<(), BenchError> {
         let mut file =
             OpenOptions::new().append(true).open(&self.path).map_err(io("open the file of records"))?;
         writeln!(file, "{}", to_json_line(&record)?).map_err(io("write a record"))?;
@@ -144,7 +144,7 @@ impl RecordFile {
     }
 }
 
-fn to_json_line(record: &Record) -> Result<String, BenchError> {
+fn to_json_line(record: &CaseRecord) -> Result<String, BenchError> {
     serde_json::to_string(record).map_err(|error| BenchError::other(format!("a record has no text: {error}")))
 }
 
@@ -152,10 +152,10 @@ fn to_json_line(record: &Record) -> Result<String, BenchError> {
 mod tests {
     use super::*;
 
-    fn record(turn: usize) -> Record {
+    fn record(turn: usize) -> CaseRecord {
         let text = |text: &str| text.to_owned();
         let (commit, when, row, case) = (text("c"), text("now"), text("r"), text("meridian"));
-        Record { commit, when, row, case, turn, counted: 1.0, result: Ok(Outcome::default()) }
+        CaseRecord { commit, when, row, case, turn, counted: 1.0, result: Ok(Outcome::default()) }
     }
 
     #[test]
@@ -164,7 +164,7 @@ mod tests {
         let path = dir.path().join("new/records.jsonl");
         let mut records = RecordFile::open(&path).unwrap();
         records.add(record(1)).unwrap();
-        records.add(Record { result: Err("refused".to_owned()), ..record(2) }).unwrap();
+        records.add(CaseRecord { result: Err("refused".to_owned()), ..record(2) }).unwrap();
         let mut text = std::fs::read_to_string(&path).unwrap();
         text += "{\"commit\":\"c\",";
         std::fs::write(&path, text).unwrap();

@@ -5,7 +5,7 @@ use std::time::Instant;
 use crate::cluster::Cluster;
 use crate::disk_baseline::drop_page_cache;
 use crate::error::BenchError;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::{Security, System, Topology, VALUE_BYTES};
 use crate::record::Outcome;
 use crate::site::Site;
@@ -17,7 +17,7 @@ const STREAM: &str = "stored";
 ///
 /// # Errors
 /// Fails if the node does not restart or has lost acknowledged events.
-pub async fn recover(bench: &Bench<'_>, bytes: u64) -> Result<Outcome, BenchError> {
+pub async fn measure_recovery(bench: &BenchRunner<'_>, bytes: u64) -> Result<Outcome, BenchError> {
     let dir = bench.dir.to_path_buf();
     let (system, sites) = (System::Meridian(Security::Off), [Site::loopback("us")]);
     let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.tools, dir).await?;

@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::pace::Stamp;
+use crate::pace::EventStamp;
 
 /// Number of queue workers, each with its own connection.
-pub const WORKERS: usize = 16;
+pub const WORKER_COUNT: usize = 16;
 /// Maximum number of events that a worker receives at a time.
 pub const MAX_BATCH_EVENTS: usize = 100;
 /// Time that a worker waits for events before checking whether the round is over.
@@ -22,22 +22,22 @@ pub const RECEIVE_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct QueueRound {
     started: Instant,
     /// One flag per event index.
-    delivered: Vec<AtomicBool>,
-    acknowledged: Mutex<AckProgress>,
+    is_delivered: Vec<AtomicBool>,
+    ack_progress: Mutex<AckProgress>,
 }
 
 #[derive(Debug)]
 struct AckProgress {
-    events: usize,
-    last: Instant,
+    acked_events: usize,
+    last_ack_at: Instant,
 }
 
 impl QueueRound {
     /// Starts a round of `events` events.
     pub fn new(events: u64) -> Self {
         let started = Instant::now();
-        let delivered = (0..events).map(|_| AtomicBool::new(false)).collect();
-        Self { started, delivered, acknowledged: Mutex::new(AckProgress { events: 0, last: started }) }
+        let is_delivered = (0..events).map(|_| AtomicBool::new(false)).collect();
+        Self { started, is_delivered, ack_progress: Mutex::new(AckProgress { acked_events: 0, last_ack_at: started }) }
     }
 
     /// Records that a worker received an event.
@@ -45,20 +45,20 @@ impl QueueRound {
     /// # Errors
     /// Fails if the event is a duplicate or not part of this round.
     pub fn record_delivery(&self, value: &[u8]) -> Result<(), BenchError> {
-        let number = Stamp::parse(value).and_then(|stamp| usize::try_from(stamp.index).ok());
-        let flag = number.and_then(|number| self.delivered.get(number));
+        let event_index = EventStamp::parse(value).and_then(|stamp| usize::try_from(stamp.index).ok());
+        let flag = event_index.and_then(|event_index| self.is_delivered.get(event_index));
         if flag.is_some_and(|flag| !flag.swap(true, Ordering::Relaxed)) {
             return Ok(());
         }
-        let events = self.delivered.len();
-        Err(BenchError::other(format!("event {number:?} of {events} came twice, or is none of them")))
+        let events = self.is_delivered.len();
+        Err(BenchError::other(format!("event {event_index:?} of {events} came twice, or is none of them")))
     }
 
     /// Records that the server confirmed `events` more acks.
     pub fn record_acks(&self, events: usize) {
-        let mut acknowledged = self.acknowledged.lock();
-        acknowledged.events += events;
-        acknowledged.last = Instant::now();
+        let mut acknowledged = self.ack_progress.lock();
+        acknowledged.acked_events += events;
+        acknowledged.last_ack_at = Instant::now();
     }
 
     /// Returns whether any event is still unacknowledged.
@@ -66,18 +66,18 @@ impl QueueRound {
     /// # Errors
     /// Fails if no ack has arrived within the timeout.
     pub fn is_running(&self) -> Result<bool, BenchError> {
-        let AckProgress { events, last } = *self.acknowledged.lock();
-        let total = self.delivered.len();
-        if events < total && last.elapsed() > DEFAULT_TIMEOUT {
-            let message = format!("{events} events of {total} were acknowledged, and no more");
+        let AckProgress { acked_events, last_ack_at } = *self.ack_progress.lock();
+        let total = self.is_delivered.len();
+        if acked_events < total && last_ack_at.elapsed() > DEFAULT_TIMEOUT {
+            let message = format!("{acked_events} events of {total} were acknowledged, and no more");
             return Err(BenchError::other(message));
         }
-        Ok(events < total)
+        Ok(acked_events < total)
     }
 
     /// Returns the time from the start to the last ack.
     pub fn elapsed(&self) -> Duration {
-        self.acknowledged.lock().last - self.started
+        self.ack_progress.lock().last_ack_at - self.started
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn rejects_duplicates_and_ends_after_last_ack() {
         let (round, events) = (QueueRound::new(2), EventGenerator::new(0));
-        let value = |index| events.value(Stamp { index, due: Duration::ZERO });
+        let value = |index| events.value(EventStamp { index, due_time: Duration::ZERO });
         for index in 0..2 {
             assert!(round.is_running().unwrap());
             round.record_delivery(&value(index)).unwrap();

@@ -1,15 +1,15 @@
 //! Defines every benchmark row and its targets.
 
-use crate::plan::Bound::{Above, AtLeast, AtMost};
+use crate::plan::Bound::{MaxAboveBaseline, AtLeast, AtMost};
 use crate::plan::Metric::{
-    AboveOneWay, AckP50, AckP99, Bytes, Cpu, LagP50, LagP99, Memory, Rate, RatePerCpu, Read, Seconds,
+    LagAboveNetworkDelay, AckP50, AckP99, ByteRate, CpuPerEvent, LagP50, LagP99, PeakMemory, EventRate, RatePerCpu, DiskBytesRead, Seconds,
 };
 use crate::plan::System::{JetStream, Kafka};
 use crate::plan::{
-    BatchMode, Bound, Case, Flush, Metric, Preload, PublishLoad, Row, Security, Sync, System, Target,
-    Topology, Tuning, VALUE_BYTES, WINDOW, WanLink, Workload,
+    BatchMode, Bound, Case, Flush, Metric, Preload, PublishLoad, Benchmark, Security, Sync, System, Target,
+    Topology, Tuning, VALUE_BYTES, MAX_IN_FLIGHT_EVENTS, WanLink, Workload,
 };
-use crate::text::count;
+use crate::text::format_count;
 
 const MERIDIAN: System = System::Meridian(Security::Off);
 const MERIDIAN_SECURE: System = System::Meridian(Security::On);
@@ -28,33 +28,33 @@ const MEGABYTE: usize = 1_000_000;
 const SECURE_ROWS: [&str; 3] = ["mirror-batched", "alone-single", "lag-5000"];
 
 /// All rows, in the order in which they are measured.
-pub fn all() -> Vec<Row> {
-    let mut rows = mirrored();
-    rows.extend(single_region());
-    rows.extend(lag());
-    rows.extend(catch_up());
-    rows.extend(sizes());
-    rows.extend(wan());
-    rows.push(wan_lag());
-    rows.extend(growth());
-    rows.push(recovery());
-    rows.iter_mut().filter(|row| SECURE_ROWS.contains(&row.name)).for_each(add_secure);
+pub fn all_benchmarks() -> Vec<Benchmark> {
+    let mut rows = mirror_benchmarks();
+    rows.extend(single_region_benchmarks());
+    rows.extend(lag_benchmarks());
+    rows.extend(catch_up_benchmarks());
+    rows.extend(event_size_benchmarks());
+    rows.extend(wan_benchmarks());
+    rows.push(wan_lag_benchmark());
+    rows.extend(growth_benchmarks());
+    rows.push(recovery_benchmark());
+    rows.iter_mut().filter(|row| SECURE_ROWS.contains(&row.name)).for_each(add_secure_case);
     rows
 }
 
 /// Inserts a case with TLS and an API key after the plaintext one, with targets for its overhead.
-fn add_secure(row: &mut Row) {
+fn add_secure_case(row: &mut Benchmark) {
     let Some(plain) = row.cases.iter().position(|case| case.system == MERIDIAN) else { return };
     let (name, topology, workload) =
         (MERIDIAN_SECURE.name(), row.cases[plain].topology, row.cases[plain].workload);
     row.cases.insert(plain + 1, case(name, MERIDIAN_SECURE, topology, workload));
-    let cost = |metric, bound| target(metric, MERIDIAN_SECURE.name(), MERIDIAN.name(), bound);
+    let overhead_target = |metric, bound| target(metric, MERIDIAN_SECURE.name(), MERIDIAN.name(), bound);
     let is_paced = matches!(workload, Workload::Publish(load) if load.target_rate.is_some());
     row.targets.extend(match is_paced {
         // The rate is fixed, so compare latency.
-        true => vec![cost(AckP50, Above(0.2)), cost(LagP50, Above(0.2))],
+        true => vec![overhead_target(AckP50, MaxAboveBaseline(0.2)), overhead_target(LagP50, MaxAboveBaseline(0.2))],
         // At full speed, latency is queueing time that follows from the rate, so compare the rate.
-        false => vec![cost(Rate, AtLeast(0.9))],
+        false => vec![overhead_target(EventRate, AtLeast(0.9))],
     });
 }
 
@@ -67,124 +67,124 @@ fn cases_for(systems: &[System], topology: Topology, workload: Workload) -> Vec<
     systems.iter().map(|system| case(system.name(), *system, topology, workload)).collect()
 }
 
-const fn target(metric: Metric, ours: &'static str, theirs: &'static str, bound: Bound) -> Target {
-    Target { metric, ours, theirs: Some(theirs), bound }
+const fn target(metric: Metric, subject_case: &'static str, theirs: &'static str, bound: Bound) -> Target {
+    Target { metric, subject_case, baseline_case: Some(theirs), bound }
 }
 
 const fn meridian_target(metric: Metric, theirs: &'static str, bound: Bound) -> Target {
     target(metric, "meridian", theirs, bound)
 }
 
-fn mirrored() -> Vec<Row> {
+fn mirror_benchmarks() -> Vec<Benchmark> {
     let batched = Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, None));
-    let single = Workload::Publish(PublishLoad::max_rate(BatchMode::Single, Some(WINDOW)));
-    let packed = Workload::Publish(PublishLoad::max_rate(BatchMode::Batches(64 << 10), None));
-    let mut batches = cases_for(&[MERIDIAN], Topology::TwoRegions, batched);
+    let single = Workload::Publish(PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)));
+    let batches_of_64k = Workload::Publish(PublishLoad::max_rate(BatchMode::SizedBatches(64 << 10), None));
+    let mut batched_cases = cases_for(&[MERIDIAN], Topology::TwoRegions, batched);
     // JetStream clients send messages individually by default, so batched ingest is a separate case.
-    batches.extend(cases_for(&[JETSTREAM_LAZY], Topology::TwoRegions, single));
-    let ingest = Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, Some(WINDOW)));
-    batches.push(case("jetstream-lazy-batched", JETSTREAM_LAZY, Topology::TwoRegions, ingest));
-    batches.extend(cases_for(&[KAFKA_THROUGHPUT], Topology::TwoRegions, batched));
+    batched_cases.extend(cases_for(&[JETSTREAM_LAZY], Topology::TwoRegions, single));
+    let batched_ingest = Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, Some(MAX_IN_FLIGHT_EVENTS)));
+    batched_cases.push(case("jetstream-lazy-batched", JETSTREAM_LAZY, Topology::TwoRegions, batched_ingest));
+    batched_cases.extend(cases_for(&[KAFKA_THROUGHPUT], Topology::TwoRegions, batched));
     let systems = [MERIDIAN, KAFKA_THROUGHPUT, KAFKA_LATENCY, KAFKA_THROUGHPUT_FLUSH, KAFKA_LATENCY_FLUSH];
     vec![
-        Row {
+        Benchmark {
             name: "mirror-batched",
             title: "Publish 1 KiB events, batched by each client at its defaults, with a live mirror",
-            cases: batches,
+            cases: batched_cases,
             targets: vec![
-                meridian_target(Rate, "jetstream-lazy", AtLeast(6.0)),
-                meridian_target(Rate, "jetstream-lazy-batched", AtLeast(6.0)),
-                meridian_target(Cpu, "jetstream-lazy", AtMost(0.25)),
-                meridian_target(Rate, "kafka-throughput", AtLeast(5.0)),
+                meridian_target(EventRate, "jetstream-lazy", AtLeast(6.0)),
+                meridian_target(EventRate, "jetstream-lazy-batched", AtLeast(6.0)),
+                meridian_target(CpuPerEvent, "jetstream-lazy", AtMost(0.25)),
+                meridian_target(EventRate, "kafka-throughput", AtLeast(5.0)),
                 meridian_target(RatePerCpu, "kafka-throughput", AtLeast(5.0)),
-                meridian_target(Memory, "jetstream-lazy", AtMost(0.5)),
+                meridian_target(PeakMemory, "jetstream-lazy", AtMost(0.5)),
             ],
-            quick: true,
+            in_short_run: true,
         },
-        Row {
+        Benchmark {
             name: "mirror-64k",
             title: "Publish 1 KiB events, about 64 KiB a batch (Kafka: its client's batch.size), with a live mirror",
             cases: vec![
-                case("meridian", MERIDIAN, Topology::TwoRegions, packed),
-                case("jetstream-lazy-batched", JETSTREAM_LAZY, Topology::TwoRegions, ingest),
-                case("kafka-64k", KAFKA_THROUGHPUT, Topology::TwoRegions, packed),
+                case("meridian", MERIDIAN, Topology::TwoRegions, batches_of_64k),
+                case("jetstream-lazy-batched", JETSTREAM_LAZY, Topology::TwoRegions, batched_ingest),
+                case("kafka-64k", KAFKA_THROUGHPUT, Topology::TwoRegions, batches_of_64k),
             ],
             targets: vec![],
-            quick: false,
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "mirror-kafka",
             title: "The same with Kafka in each of its settings",
             cases: cases_for(&systems, Topology::TwoRegions, batched),
             targets: vec![
-                meridian_target(Rate, "kafka-throughput", AtLeast(5.0)),
-                meridian_target(Rate, "kafka-latency", AtLeast(5.0)),
+                meridian_target(EventRate, "kafka-throughput", AtLeast(5.0)),
+                meridian_target(EventRate, "kafka-latency", AtLeast(5.0)),
                 meridian_target(RatePerCpu, "kafka-throughput", AtLeast(5.0)),
                 meridian_target(RatePerCpu, "kafka-latency", AtLeast(5.0)),
             ],
-            quick: false,
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "mirror-single",
             title: "Publish 1 KiB events, one a message, 1,024 under way, with a live mirror",
             cases: cases_for(&[MERIDIAN, JETSTREAM_LAZY, JETSTREAM_ALWAYS], Topology::TwoRegions, single),
             targets: vec![
-                meridian_target(Rate, "jetstream-lazy", AtLeast(2.0)),
-                meridian_target(Rate, "jetstream-always", AtLeast(60.0)),
-                meridian_target(Memory, "jetstream-lazy", AtMost(0.5)),
+                meridian_target(EventRate, "jetstream-lazy", AtLeast(2.0)),
+                meridian_target(EventRate, "jetstream-always", AtLeast(60.0)),
+                meridian_target(PeakMemory, "jetstream-lazy", AtMost(0.5)),
             ],
-            quick: true,
+            in_short_run: true,
         },
     ]
 }
 
-fn single_region() -> Vec<Row> {
+fn single_region_benchmarks() -> Vec<Benchmark> {
     let single = |window| Workload::Publish(PublishLoad::max_rate(BatchMode::Single, Some(window)));
-    let megabytes = PublishLoad::max_rate(BatchMode::Batches(MEGABYTE), None);
+    let megabyte_batches = PublishLoad::max_rate(BatchMode::SizedBatches(MEGABYTE), None);
     vec![
-        Row {
+        Benchmark {
             name: "alone-single",
             title: "Publish 1 KiB events, one a message, 1,024 under way, no mirror",
             cases: cases_for(
                 &[MERIDIAN, JETSTREAM_LAZY, JETSTREAM_ALWAYS],
                 Topology::SingleNode,
-                single(WINDOW),
+                single(MAX_IN_FLIGHT_EVENTS),
             ),
             targets: vec![
-                meridian_target(Rate, "jetstream-always", AtLeast(60.0)),
-                meridian_target(Rate, "jetstream-lazy", AtLeast(1.5)),
+                meridian_target(EventRate, "jetstream-always", AtLeast(60.0)),
+                meridian_target(EventRate, "jetstream-lazy", AtLeast(1.5)),
             ],
-            quick: false,
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "alone-megabyte",
             title: "Publish 1 KiB events, about 1 MB a batch, no mirror",
             cases: vec![
-                case("meridian", MERIDIAN, Topology::SingleNode, Workload::Publish(megabytes)),
+                case("meridian", MERIDIAN, Topology::SingleNode, Workload::Publish(megabyte_batches)),
                 case("disk", MERIDIAN, Topology::SingleNode, Workload::Append(1 << 20)),
             ],
-            targets: vec![meridian_target(Bytes, "disk", AtLeast(0.6))],
-            quick: false,
+            targets: vec![meridian_target(ByteRate, "disk", AtLeast(0.6))],
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "alone-sync",
             title: "Publish 1 KiB events one after the other, each acknowledged before the next",
             cases: cases_for(&[MERIDIAN, JETSTREAM_ALWAYS, JETSTREAM_LAZY], Topology::SingleNode, single(1)),
             targets: vec![meridian_target(AckP50, "jetstream-always", AtMost(0.8))],
-            quick: true,
+            in_short_run: true,
         },
-        Row {
+        Benchmark {
             name: "alone-call",
             title: "Publish 1 KiB events by the unary call, 64 under way, no mirror",
             cases: cases_for(
                 &[MERIDIAN],
                 Topology::SingleNode,
-                Workload::Publish(PublishLoad::max_rate(BatchMode::Call, Some(64))),
+                Workload::Publish(PublishLoad::max_rate(BatchMode::UnaryCall, Some(64))),
             ),
             targets: vec![],
-            quick: false,
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "three-nodes",
             title: "A region of three nodes beside one: SDK batches, no mirror",
             cases: vec![
@@ -201,8 +201,8 @@ fn single_region() -> Vec<Row> {
                     Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, None)),
                 ),
             ],
-            targets: vec![target(Rate, "three nodes", "one node", AtLeast(0.0))],
-            quick: false,
+            targets: vec![target(EventRate, "three nodes", "one node", AtLeast(0.0))],
+            in_short_run: false,
         },
     ]
 }
@@ -214,20 +214,20 @@ fn kafka_paced(topology: Topology, rate: u64) -> Case {
     case(KAFKA_LATENCY.name(), KAFKA_LATENCY, topology, Workload::Publish(load))
 }
 
-fn lag() -> Vec<Row> {
-    let row = |name, title, rate, quick, targets| {
+fn lag_benchmarks() -> Vec<Benchmark> {
+    let row = |name, title, rate, in_short_run, targets| {
         let mut cases = cases_for(
             &[MERIDIAN, JETSTREAM_LAZY],
             Topology::TwoRegions,
             Workload::Publish(PublishLoad::paced(rate)),
         );
         cases.push(kafka_paced(Topology::TwoRegions, rate));
-        Row { name, title, cases, targets, quick }
+        Benchmark { name, title, cases, targets, in_short_run }
     };
     let high_rate_targets = || {
         vec![
             meridian_target(LagP99, "jetstream-lazy", AtMost(0.5)),
-            meridian_target(Memory, "jetstream-lazy", AtMost(0.5)),
+            meridian_target(PeakMemory, "jetstream-lazy", AtMost(0.5)),
         ]
     };
     vec![
@@ -249,7 +249,7 @@ fn lag() -> Vec<Row> {
                 meridian_target(LagP50, "jetstream-lazy", AtMost(1.5)),
                 meridian_target(LagP99, "jetstream-lazy", AtMost(0.8)),
                 meridian_target(LagP50, "kafka-latency", AtMost(0.1)),
-                meridian_target(Memory, "jetstream-lazy", AtMost(0.5)),
+                meridian_target(PeakMemory, "jetstream-lazy", AtMost(0.5)),
             ],
         ),
         row(
@@ -269,29 +269,29 @@ fn lag() -> Vec<Row> {
     ]
 }
 
-fn catch_up() -> Vec<Row> {
-    let mut catching_up = cases_for(
+fn catch_up_benchmarks() -> Vec<Benchmark> {
+    let mut catch_up_cases = cases_for(
         &[MERIDIAN, JETSTREAM_LAZY, KAFKA_THROUGHPUT],
         Topology::TwoRegions,
         Workload::CatchUp(BACKLOG_EVENTS),
     );
     let bytes = BACKLOG_EVENTS * VALUE_BYTES as u64;
-    catching_up.push(case("copying a file", MERIDIAN, Topology::SingleNode, Workload::CopyFile(bytes)));
-    vec![Row {
+    catch_up_cases.push(case("copying a file", MERIDIAN, Topology::SingleNode, Workload::CopyFile(bytes)));
+    vec![Benchmark {
         name: "catch-up",
         title: "Mirror a backlog of 1,000,000 events of 1 KiB",
-        cases: catching_up,
+        cases: catch_up_cases,
         // Each byte is read from and written to the same disk, so a file copy is the upper bound.
         targets: vec![
-            meridian_target(Rate, "jetstream-lazy", AtLeast(4.0)),
-            meridian_target(Rate, "copying a file", AtLeast(0.0)),
+            meridian_target(EventRate, "jetstream-lazy", AtLeast(4.0)),
+            meridian_target(EventRate, "copying a file", AtLeast(0.0)),
         ],
-        quick: false,
+        in_short_run: false,
     }]
 }
 
-fn sizes() -> Vec<Row> {
-    let row = |name, title, value_bytes, window| Row {
+fn event_size_benchmarks() -> Vec<Benchmark> {
+    let row = |name, title, value_bytes, window| Benchmark {
         name,
         title,
         cases: cases_for(
@@ -303,11 +303,11 @@ fn sizes() -> Vec<Row> {
             }),
         ),
         targets: vec![],
-        quick: false,
+        in_short_run: false,
     };
     vec![
-        row("size-100", "Publish events of 100 bytes, one a message, with a live mirror", 100, WINDOW),
-        row("size-10k", "Publish events of 10 KiB, one a message, with a live mirror", 10 << 10, WINDOW),
+        row("size-100", "Publish events of 100 bytes, one a message, with a live mirror", 100, MAX_IN_FLIGHT_EVENTS),
+        row("size-10k", "Publish events of 10 KiB, one a message, with a live mirror", 10 << 10, MAX_IN_FLIGHT_EVENTS),
         row("size-64k", "Publish events of 64 KiB, one a message, with a live mirror", 64 << 10, 256),
         // Leave room for the key and headers within 1 MiB, the maximum event size and JetStream's default limit.
         row(
@@ -319,7 +319,7 @@ fn sizes() -> Vec<Row> {
     ]
 }
 
-fn wan() -> Vec<Row> {
+fn wan_benchmarks() -> Vec<Benchmark> {
     let link = |round_trip_ms, loss_ppm| Topology::Wan(WanLink { round_trip_ms, loss_ppm });
     let paced = |link| {
         let mut cases =
@@ -327,72 +327,72 @@ fn wan() -> Vec<Row> {
         cases.push(kafka_paced(link, 5_000));
         cases
     };
-    let max =
-        Workload::Publish(PublishLoad { readers: 1, ..PublishLoad::max_rate(BatchMode::Batched, None) });
+    let max_rate_workload =
+        Workload::Publish(PublishLoad { reader_count: 1, ..PublishLoad::max_rate(BatchMode::Batched, None) });
     vec![
-        Row {
+        Benchmark {
             name: "wan-80-lag",
             title: "5,000 events a second, one a message, read over 80 ms of round trip",
             cases: paced(link(80, 0)),
-            targets: vec![Target { metric: AboveOneWay, ours: "meridian", theirs: None, bound: AtMost(1.5) }],
-            quick: false,
+            targets: vec![Target { metric: LagAboveNetworkDelay, subject_case: "meridian", baseline_case: None, bound: AtMost(1.5) }],
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "wan-throughput",
             title: "SDK batches as fast as they go, mirrored through the WAN relay",
             cases: vec![
-                case("no delay", MERIDIAN, link(0, 0), max),
-                case("80 ms", MERIDIAN, link(80, 0), max),
-                case("150 ms, 0.1 % lost", MERIDIAN, link(150, 1_000), max),
+                case("no delay", MERIDIAN, link(0, 0), max_rate_workload),
+                case("80 ms", MERIDIAN, link(80, 0), max_rate_workload),
+                case("150 ms, 0.1 % lost", MERIDIAN, link(150, 1_000), max_rate_workload),
             ],
             targets: vec![
-                target(Rate, "80 ms", "no delay", AtLeast(0.9)),
-                target(Rate, "150 ms, 0.1 % lost", "no delay", AtLeast(0.7)),
+                target(EventRate, "80 ms", "no delay", AtLeast(0.9)),
+                target(EventRate, "150 ms, 0.1 % lost", "no delay", AtLeast(0.7)),
             ],
-            quick: false,
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "wan-150-lag",
             title: "5,000 events a second, one a message, read over 150 ms of round trip with 0.1 % loss",
             cases: paced(link(150, 1_000)),
             targets: vec![],
-            quick: false,
+            in_short_run: false,
         },
     ]
 }
 
 /// Covers the combinations of rate, delay and loss that [`wan_benchmarks`] omits.
-fn wan_lag() -> Row {
+fn wan_lag_benchmark() -> Benchmark {
     let mut cases = Vec::new();
     for (round_trip_ms, loss_ppm) in [(80, 0), (80, 1_000), (150, 0), (150, 1_000)] {
         for rate in [1_000, 5_000, 20_000, 50_000] {
             if rate == 5_000 && matches!((round_trip_ms, loss_ppm), (80, 0) | (150, 1_000)) {
                 continue;
             }
-            let lost = if loss_ppm > 0 { ", 0.1 % lost" } else { "" };
+            let loss_label = if loss_ppm > 0 { ", 0.1 % lost" } else { "" };
             let link = Topology::Wan(WanLink { round_trip_ms, loss_ppm });
             for system in [MERIDIAN, JETSTREAM_LAZY] {
-                let name = format!("{}, {round_trip_ms} ms{lost}, {}/s", system.name(), count(rate));
+                let name = format!("{}, {round_trip_ms} ms{loss_label}, {}/s", system.name(), format_count(rate));
                 cases.push(case(&name, system, link, Workload::Publish(PublishLoad::paced(rate))));
             }
         }
     }
-    Row {
+    Benchmark {
         name: "wan-lag",
         title: "Events at other rates, one a message, read over other lines",
         cases,
         targets: vec![],
-        quick: false,
+        in_short_run: false,
     }
 }
 
-fn growth() -> Vec<Row> {
+fn growth_benchmarks() -> Vec<Benchmark> {
     let paced =
-        |readers, preload| Workload::Publish(PublishLoad { readers, preload, ..PublishLoad::paced(5_000) });
+        |reader_count, preload| Workload::Publish(PublishLoad { reader_count, preload, ..PublishLoad::paced(5_000) });
     let single_node =
-        |name, readers, preload| case(name, MERIDIAN, Topology::SingleNode, paced(readers, preload));
+        |name, reader_count, preload| case(name, MERIDIAN, Topology::SingleNode, paced(reader_count, preload));
     vec![
-        Row {
+        Benchmark {
             name: "growth-streams",
             title: "5,000 events a second beside many streams, almost all idle",
             cases: vec![
@@ -400,9 +400,9 @@ fn growth() -> Vec<Row> {
                 single_node("100,000 streams", 0, Preload::Streams(99_999)),
             ],
             targets: vec![target(AckP99, "100,000 streams", "10 streams", AtMost(1.2))],
-            quick: false,
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "growth-consumers",
             title: "5,000 events a second, read by many consumers",
             cases: vec![
@@ -411,9 +411,9 @@ fn growth() -> Vec<Row> {
                 single_node("100 consumers", 100, Preload::Nothing),
             ],
             targets: vec![target(AckP99, "100 consumers", "1 consumer", AtMost(5.0))],
-            quick: false,
+            in_short_run: false,
         },
-        Row {
+        Benchmark {
             name: "growth-volume",
             title: "5,000 events a second onto a large volume",
             cases: vec![
@@ -421,13 +421,13 @@ fn growth() -> Vec<Row> {
                 single_node("20 GB", 0, Preload::Bytes(20_000_000_000)),
             ],
             targets: vec![target(AckP99, "20 GB", "an empty volume", AtMost(1.2))],
-            quick: false,
+            in_short_run: false,
         },
     ]
 }
 
-fn recovery() -> Row {
-    Row {
+fn recovery_benchmark() -> Benchmark {
+    Benchmark {
         name: "recovery",
         title: "Ready again after SIGKILL, with a volume of 10 GiB",
         cases: vec![
@@ -437,9 +437,9 @@ fn recovery() -> Row {
         targets: vec![
             target(Seconds, "meridian", "reading it once", AtMost(1.5)),
             // The index is intact, so only its unpersisted tail is read again.
-            target(Read, "meridian", "reading it once", AtMost(0.25)),
+            target(DiskBytesRead, "meridian", "reading it once", AtMost(0.25)),
         ],
-        quick: false,
+        in_short_run: false,
     }
 }
 
@@ -451,29 +451,29 @@ mod tests {
 
     #[test]
     fn names_are_unique_and_targets_refer_to_cases() {
-        let rows = all();
+        let rows = all_benchmarks();
         let names: BTreeSet<_> = rows.iter().map(|row| row.name).collect();
         assert_eq!(names.len(), rows.len());
         for row in &rows {
             let cases: BTreeSet<_> = row.cases.iter().map(|case| case.name.as_str()).collect();
             assert_eq!(cases.len(), row.cases.len(), "{}", row.name);
             for target in &row.targets {
-                assert!(cases.contains(target.ours), "{}: {}", row.name, target.ours);
-                assert!(target.theirs.is_none_or(|theirs| cases.contains(theirs)), "{}", row.name);
+                assert!(cases.contains(target.subject_case), "{}: {}", row.name, target.subject_case);
+                assert!(target.baseline_case.is_none_or(|theirs| cases.contains(theirs)), "{}", row.name);
             }
         }
     }
 
     #[test]
     fn secure_case_uses_same_load_as_plain() {
-        let rows = all();
+        let rows = all_benchmarks();
         for name in SECURE_ROWS {
             let row = rows.iter().find(|row| row.name == name).expect(name);
             let case = |system| row.cases.iter().find(|case| case.system == system).expect(name);
             let (plain, secure) = (case(MERIDIAN), case(MERIDIAN_SECURE));
             assert_eq!((plain.topology, plain.workload), (secure.topology, secure.workload), "{name}");
             let pair = (MERIDIAN_SECURE.name(), Some(MERIDIAN.name()));
-            assert!(row.targets.iter().any(|target| (target.ours, target.theirs) == pair), "{name}");
+            assert!(row.targets.iter().any(|target| (target.subject_case, target.baseline_case) == pair), "{name}");
         }
     }
 }

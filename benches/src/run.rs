@@ -8,82 +8,82 @@ use serde_json::json;
 use crate::disk_baseline;
 use crate::error::{BenchError, io};
 use crate::limits::MachineLimits;
-use crate::machine::Machine;
-use crate::measure::Bench;
-use crate::plan::{Case, Row, System, Timings};
-use crate::record::{Outcome, Record, RecordFile};
+use crate::machine::MachineInfo;
+use crate::measure::BenchRunner;
+use crate::plan::{Case, Benchmark, System, Timings};
+use crate::record::{Outcome, CaseRecord, RecordFile};
 use crate::results::{self, Report};
 use crate::text;
-use crate::tools::Tools;
+use crate::tools::Binaries;
 
 /// Bytes written and deleted before measuring, because a virtual machine's untouched memory is slow.
 pub const WARM_UP_BYTES: u64 = 3 << 30;
 
 /// The configuration of a benchmark run.
 #[derive(Debug)]
-pub struct Plan {
-    pub rows: Vec<Row>,
+pub struct RunPlan {
+    pub rows: Vec<Benchmark>,
     pub timings: Timings,
     /// Data directory, which must be new or empty.
     pub dir: PathBuf,
     /// Records file to resume from, or `None` to start afresh.
-    pub records: Option<PathBuf>,
+    pub records_path: Option<PathBuf>,
 }
 
 /// The results of a completed run.
 #[derive(Debug)]
 pub struct RunResults {
-    rows: Vec<Row>,
+    rows: Vec<Benchmark>,
     timings: Timings,
-    machine: Machine,
+    machine: MachineInfo,
     bench_profile: crate::server::Profile,
     server_profile: Option<crate::server::Profile>,
     limits: [MachineLimits; 2],
-    records: Vec<Record>,
-    seconds: f64,
+    records: Vec<CaseRecord>,
+    run_secs: f64,
 }
 
-impl Plan {
+impl RunPlan {
     /// Measures every case that has no record yet.
     ///
     /// # Errors
     /// Fails on set-up or I/O errors. The failure of a case is stored in its record instead.
     pub async fn run(self) -> Result<RunResults, BenchError> {
         let started = Instant::now();
-        let Self { rows, timings, dir, records } = self;
+        let Self { rows, timings, dir, records_path: records } = self;
         let systems: Vec<System> = rows.iter().flat_map(|row| &row.cases).map(|case| case.system).collect();
-        let tools = tokio::task::spawn_blocking(move || Tools::fetch(&systems)).await??;
+        let tools = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
         std::fs::create_dir_all(&dir).map_err(io(format!("create the directory {}", dir.display())))?;
         if std::fs::read_dir(&dir).map_err(io("read the directory"))?.next().is_some() {
             return Err(BenchError::other(format!("{} is not empty: name a new directory", dir.display())));
         }
         // Servers need absolute paths, because their working directory may differ.
         let dir = dir.canonicalize().map_err(io("find the directory"))?;
-        let machine = Machine::detect(&dir);
+        let machine = MachineInfo::detect(&dir);
         let records_path = records.unwrap_or_else(|| dir.join("records.jsonl"));
         let mut records = RecordFile::open(&records_path)?;
         eprintln!("warming up, and measuring what the machine can do");
         disk_baseline::warm_up(&dir.join("warm"), WARM_UP_BYTES).await?;
-        let before = measure_limits(&dir, timings).await?;
+        let limits_before = measure_limits(&dir, timings).await?;
         for row in &rows {
             eprintln!("{}: {}", row.name, row.title);
-            for turn in 1..=timings.turns {
+            for turn in 1..=timings.repetitions {
                 for case in &row.cases {
-                    let counted = timings.measured.as_secs_f64();
-                    if records.contains(&machine.commit, row.name, &case.name, turn, counted) {
+                    let measured_secs = timings.measured_period.as_secs_f64();
+                    if records.contains(&machine.commit, row.name, &case.name, turn, measured_secs) {
                         continue;
                     }
-                    let bench = Bench { tools: &tools, timings, dir: &dir.join("case") };
+                    let bench = BenchRunner { tools: &tools, timings, dir: &dir.join("case") };
                     let result = Box::pin(bench.measure(case)).await.map_err(|error| error.to_string());
                     eprintln!("  {turn} {}: {}", case.name, progress_line(&result));
-                    records.add(record(&machine, row, case, turn, timings, result))?;
+                    records.add(build_record(&machine, row, case, turn, timings, result))?;
                 }
             }
         }
-        let limits = [before, measure_limits(&dir, timings).await?];
-        let is_current = |record: &&Record| {
+        let limits = [limits_before, measure_limits(&dir, timings).await?];
+        let is_current = |record: &&CaseRecord| {
             record.commit == machine.commit
-                && record.counted == timings.measured.as_secs_f64()
+                && record.counted == timings.measured_period.as_secs_f64()
                 && rows.iter().any(|row| row.name == record.row)
         };
         let records = records.all().iter().filter(is_current).cloned().collect();
@@ -95,8 +95,8 @@ impl Plan {
             let _ = std::fs::remove_dir(subdir);
         }
         let (bench_profile, server_profile) = (crate::server::PROFILE, tools.profile());
-        let seconds = started.elapsed().as_secs_f64();
-        Ok(RunResults { rows, timings, machine, bench_profile, server_profile, limits, records, seconds })
+        let run_secs = started.elapsed().as_secs_f64();
+        Ok(RunResults { rows, timings, machine, bench_profile, server_profile, limits, records, run_secs })
     }
 }
 
@@ -115,7 +115,7 @@ impl RunResults {
             server_profile: self.server_profile,
             limits: &self.limits,
             records: &self.records,
-            seconds: self.seconds,
+            run_secs: self.run_secs,
         }
     }
 
@@ -124,8 +124,8 @@ impl RunResults {
     /// # Errors
     /// Fails if a file cannot be written.
     pub fn write_artifacts(&self, report_path: &Path) -> Result<(), BenchError> {
-        let all = json!({ "machine": self.machine, "limits": self.limits, "records": self.records });
-        let text = serde_json::to_string_pretty(&all)
+        let results_json = json!({ "machine": self.machine, "limits": self.limits, "records": self.records });
+        let text = serde_json::to_string_pretty(&results_json)
             .map_err(|error| BenchError::other(format!("the records have no text: {error}")))?;
         let path = report_path.with_extension("json");
         std::fs::write(&path, text + "\n").map_err(io(format!("write {}", path.display())))?;
@@ -140,29 +140,29 @@ impl RunResults {
 
     /// Returns a message for each failed case.
     pub fn failures(&self) -> Vec<String> {
-        let failed = |record: &Record| {
+        let failure_message = |record: &CaseRecord| {
             let error = record.result.as_ref().err()?;
             Some(format!("{} {} turn {}: {error}", record.row, record.case, record.turn))
         };
-        self.records.iter().filter_map(failed).collect()
+        self.records.iter().filter_map(failure_message).collect()
     }
 }
 
-fn record(
-    machine: &Machine,
-    row: &Row,
+fn build_record(
+    machine: &MachineInfo,
+    row: &Benchmark,
     case: &Case,
     turn: usize,
     timings: Timings,
     result: Result<Outcome, String>,
-) -> Record {
-    Record {
+) -> CaseRecord {
+    CaseRecord {
         commit: machine.commit.clone(),
         when: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
         row: row.name.to_owned(),
         case: case.name.clone(),
         turn,
-        counted: timings.measured.as_secs_f64(),
+        counted: timings.measured_period.as_secs_f64(),
         result,
     }
 }
@@ -179,10 +179,10 @@ fn progress_line(result: &Result<Outcome, String>) -> String {
         Err(error) => return format!("FAILED: {error}"),
     };
     let mut line =
-        format!("{} events/s, {} MiB/s", text::count(outcome.rate.round() as u64), text::mib(outcome.bytes));
+        format!("{} events/s, {} MiB/s", text::format_count(outcome.rate.round() as u64), text::format_mib(outcome.bytes));
     for (name, latencies) in [("ack", &outcome.ack), ("lag", &outcome.lag)] {
         if let Some(latencies) = latencies {
-            line += &format!(", {name} ms {}", text::quantiles(latencies));
+            line += &format!(", {name} ms {}", text::format_quantiles(latencies));
         }
     }
     if let Some(seconds) = outcome.seconds {

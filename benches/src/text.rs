@@ -3,7 +3,7 @@
 use crate::latency::Quantiles;
 
 /// Formats a number with thousands separators, as in `12,345`.
-pub fn count(number: u64) -> String {
+pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -16,36 +16,36 @@ pub fn count(number: u64) -> String {
 }
 
 /// Formats microseconds as milliseconds, with about three significant digits.
-pub fn ms(micros: u64) -> String {
+pub fn format_ms(micros: u64) -> String {
     let ms = micros as f64 / 1000.0;
     match micros {
         0..10_000 => format!("{ms:.2}"),
         10_000..100_000 => format!("{ms:.1}"),
-        _ => count(ms.round() as u64),
+        _ => format_count(ms.round() as u64),
     }
 }
 
 /// Formats latencies as `p50 / p99 / max` in milliseconds.
-pub fn quantiles(latencies: &Quantiles) -> String {
-    format!("{} / {} / {}", ms(latencies.p50), ms(latencies.p99), ms(latencies.max))
+pub fn format_quantiles(latencies: &Quantiles) -> String {
+    format!("{} / {} / {}", format_ms(latencies.p50), format_ms(latencies.p99), format_ms(latencies.max))
 }
 
 /// Formats bytes (or bytes per second) as MiB.
-pub fn mib(bytes: f64) -> String {
+pub fn format_mib(bytes: f64) -> String {
     let mib = bytes / f64::from(1 << 20);
-    if mib < 10.0 { format!("{mib:.1}") } else { count(mib.round() as u64) }
+    if mib < 10.0 { format!("{mib:.1}") } else { format_count(mib.round() as u64) }
 }
 
 /// A Markdown table. Every row must have one cell per column.
 pub struct Table {
     text: String,
-    columns: usize,
+    column_count: usize,
 }
 
 impl Table {
     /// Creates a table. The first column is left-aligned and the others are right-aligned.
     pub fn new(headers: &[&str]) -> Self {
-        let mut table = Self { text: String::new(), columns: headers.len() };
+        let mut table = Self { text: String::new(), column_count: headers.len() };
         table.add_row(headers.iter().map(|header| (*header).to_owned()).collect());
         let rules = (0..headers.len()).map(|index| if index == 0 { " --- |" } else { " ---: |" });
         table.text.push('|');
@@ -55,7 +55,7 @@ impl Table {
     }
 
     pub fn add_row(&mut self, cells: Vec<String>) {
-        assert_eq!(cells.len(), self.columns, "a row has a cell for each column");
+        assert_eq!(cells.len(), self.column_count, "a row has a cell for each column");
         self.text.push('|');
         for cell in cells {
             self.text.push(' ');
@@ -78,11 +78,11 @@ mod tests {
 
     #[test]
     fn formats_numbers() {
-        assert_eq!([0, 999, 1000, 1_234_567].map(count), ["0", "999", "1,000", "1,234,567"]);
-        assert_eq!([7, 1_234, 45_678, 1_234_567].map(ms), ["0.01", "1.23", "45.7", "1,235"]);
-        assert_eq!([mib(1.5 * 1048576.0), mib(123.4 * 1048576.0)], ["1.5", "123"]);
+        assert_eq!([0, 999, 1000, 1_234_567].map(format_count), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!([7, 1_234, 45_678, 1_234_567].map(format_ms), ["0.01", "1.23", "45.7", "1,235"]);
+        assert_eq!([format_mib(1.5 * 1048576.0), format_mib(123.4 * 1048576.0)], ["1.5", "123"]);
         let latencies = Quantiles { p50: 1_000, p99: 20_000, max: 300_000, curve: vec![] };
-        assert_eq!(quantiles(&latencies), "1.00 / 20.0 / 300");
+        assert_eq!(format_quantiles(&latencies), "1.00 / 20.0 / 300");
     }
 
     #[test]

@@ -9,13 +9,13 @@ use crate::server::{Profile, ServerBinary};
 
 /// Paths of the binaries under test.
 #[derive(Clone, Debug)]
-pub struct Tools {
+pub struct Binaries {
     server: ServerBinary,
-    jetstream: Option<PathBuf>,
-    kafka: Option<PathBuf>,
+    nats_server: Option<PathBuf>,
+    kafka_jars: Option<PathBuf>,
 }
 
-impl Tools {
+impl Binaries {
     /// Builds or fetches the binaries that `systems` need.
     ///
     /// # Errors
@@ -26,8 +26,8 @@ impl Tools {
             systems.iter().any(predicate).then(fetch).transpose()
         };
         Ok(Self {
-            jetstream: fetch_if_needed(|system| matches!(system, System::JetStream(_)), "jetstream")?,
-            kafka: fetch_if_needed(|system| matches!(system, System::Kafka(..)), "kafka")?,
+            nats_server: fetch_if_needed(|system| matches!(system, System::JetStream(_)), "jetstream")?,
+            kafka_jars: fetch_if_needed(|system| matches!(system, System::Kafka(..)), "kafka")?,
             server: ServerBinary::find()?,
         })
     }
@@ -47,7 +47,7 @@ impl Tools {
     /// # Errors
     /// Fails if it was not fetched.
     pub fn jetstream(&self) -> Result<&Path, BenchError> {
-        self.jetstream.as_deref().ok_or_else(|| BenchError::other("JetStream was not fetched"))
+        self.nats_server.as_deref().ok_or_else(|| BenchError::other("JetStream was not fetched"))
     }
 
     /// Returns the directory of Kafka's jars.
@@ -55,7 +55,7 @@ impl Tools {
     /// # Errors
     /// Fails if they were not fetched.
     pub fn kafka(&self) -> Result<&Path, BenchError> {
-        self.kafka.as_deref().ok_or_else(|| BenchError::other("Kafka was not fetched"))
+        self.kafka_jars.as_deref().ok_or_else(|| BenchError::other("Kafka was not fetched"))
     }
 }
 

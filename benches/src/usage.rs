@@ -20,10 +20,10 @@ pub struct NodeProcess {
 /// Cumulative CPU counters at one point in time.
 #[derive(Clone, Debug)]
 pub struct CpuSnapshot {
-    at: Instant,
-    machine: MachineTicks,
+    taken_at: Instant,
+    machine_ticks: MachineTicks,
     own_ticks: u64,
-    nodes: Vec<(String, u64)>,
+    node_ticks: Vec<(String, u64)>,
 }
 
 /// Resource usage between two snapshots.
@@ -64,12 +64,12 @@ struct MachineTicks {
 impl CpuSnapshot {
     /// Reads the current counters.
     pub fn take(nodes: &[NodeProcess]) -> Result<Self, BenchError> {
-        let ticks = |pid: &str| process_ticks(&read(&format!("/proc/{pid}/stat"))?);
+        let ticks = |pid: &str| process_ticks(&read_proc_file(&format!("/proc/{pid}/stat"))?);
         Ok(Self {
-            at: Instant::now(),
-            machine: machine_ticks(&read("/proc/stat")?)?,
+            taken_at: Instant::now(),
+            machine_ticks: machine_ticks(&read_proc_file("/proc/stat")?)?,
             own_ticks: ticks("self")?,
-            nodes: nodes
+            node_ticks: nodes
                 .iter()
                 .map(|node| Ok((node.name.clone(), ticks(&node.pid.to_string())?)))
                 .collect::<Result<_, BenchError>>()?,
@@ -80,39 +80,39 @@ impl CpuSnapshot {
     ///
     /// # Errors
     /// Fails if /proc cannot be read.
-    pub fn before_start(nodes: &[NodeProcess]) -> Result<Self, BenchError> {
-        let now = Self::take(nodes)?;
-        let nodes = now.nodes.iter().map(|(name, _)| (name.clone(), 0)).collect();
-        Ok(Self { nodes, ..now })
+    pub fn before_start(node_ticks: &[NodeProcess]) -> Result<Self, BenchError> {
+        let now = Self::take(node_ticks)?;
+        let node_ticks = now.node_ticks.iter().map(|(name, _)| (name.clone(), 0)).collect();
+        Ok(Self { node_ticks, ..now })
     }
 
     /// Returns the usage since this snapshot.
     pub fn usage(&self, nodes: &[NodeProcess]) -> Result<Usage, BenchError> {
         let now = Self::take(nodes)?;
-        let peak = |node: &NodeProcess| peak_rss(&read(&format!("/proc/{}/status", node.pid))?);
+        let peak = |node: &NodeProcess| peak_rss(&read_proc_file(&format!("/proc/{}/status", node.pid))?);
         let peak_rss = nodes.iter().map(peak).collect::<Result<_, _>>()?;
         Ok(Usage { peak_rss, ..self.usage_until(&now) })
     }
 
     fn usage_until(&self, now: &Self) -> Usage {
-        let elapsed = now.at.duration_since(self.at).as_secs_f64().max(0.001);
+        let elapsed = now.taken_at.duration_since(self.taken_at).as_secs_f64().max(0.001);
         let seconds = |before: u64, after: u64| after.saturating_sub(before) as f64 / TICKS_PER_SECOND;
         let nodes: Vec<(String, f64)> = self
-            .nodes
+            .node_ticks
             .iter()
-            .zip(&now.nodes)
+            .zip(&now.node_ticks)
             .map(|((name, before), (_, after))| (name.clone(), seconds(*before, *after)))
             .collect();
         let own = seconds(self.own_ticks, now.own_ticks);
-        let attributed = own + nodes.iter().map(|(_, seconds)| seconds).sum::<f64>();
-        let busy = seconds(self.machine.busy, now.machine.busy);
+        let attributed_secs = own + nodes.iter().map(|(_, seconds)| seconds).sum::<f64>();
+        let busy_cpu = seconds(self.machine_ticks.busy, now.machine_ticks.busy);
         Usage {
             nodes,
             peak_rss: Vec::new(),
             own,
-            others: ((busy - attributed) / elapsed).max(0.0),
-            stolen: seconds(self.machine.stolen, now.machine.stolen) / elapsed,
-            took: now.at.duration_since(self.at),
+            others: ((busy_cpu - attributed_secs) / elapsed).max(0.0),
+            stolen: seconds(self.machine_ticks.stolen, now.machine_ticks.stolen) / elapsed,
+            took: now.taken_at.duration_since(self.taken_at),
         }
     }
 }
@@ -133,7 +133,7 @@ pub fn reset_peak_rss(nodes: &[NodeProcess]) -> Result<(), BenchError> {
 /// # Errors
 /// Fails if /proc cannot be read.
 pub fn resident_bytes(pid: u32) -> Result<u64, BenchError> {
-    memory(&read(&format!("/proc/{pid}/status"))?, "VmRSS")
+    parse_memory_bytes(&read_proc_file(&format!("/proc/{pid}/status"))?, "VmRSS")
 }
 
 /// Returns the bytes that a process has read from disk, excluding page cache hits.
@@ -153,12 +153,12 @@ pub fn disk_bytes_written(pid: u32) -> Result<u64, BenchError> {
 }
 
 fn disk_bytes(pid: u32, name: &str) -> Result<u64, BenchError> {
-    let text = read(&format!("/proc/{pid}/io"))?;
+    let text = read_proc_file(&format!("/proc/{pid}/io"))?;
     let bytes = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     bytes.ok_or_else(|| BenchError::other(format!("/proc/PID/io has no {name}")))
 }
 
-fn read(path: &str) -> Result<String, BenchError> {
+fn read_proc_file(path: &str) -> Result<String, BenchError> {
     std::fs::read_to_string(path).map_err(io(format!("read {path}; did a node end?")))
 }
 
@@ -185,10 +185,10 @@ fn machine_ticks(stat: &str) -> Result<MachineTicks, BenchError> {
 }
 
 fn peak_rss(status: &str) -> Result<u64, BenchError> {
-    memory(status, "VmHWM")
+    parse_memory_bytes(status, "VmHWM")
 }
 
-fn memory(status: &str, name: &str) -> Result<u64, BenchError> {
+fn parse_memory_bytes(status: &str, name: &str) -> Result<u64, BenchError> {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")).and_then(|kib| kib.trim().parse().ok());
     kib.map(|kib: u64| kib * 1024)
@@ -216,11 +216,11 @@ mod tests {
     #[test]
     fn attributes_remaining_cpu_to_others() {
         let at = Instant::now();
-        let snapshot = |seconds, busy, stolen, own_ticks, node| CpuSnapshot {
-            at: at + Duration::from_secs(seconds),
-            machine: MachineTicks { busy, stolen },
+        let snapshot = |seconds, busy_cpu, stolen, own_ticks, node| CpuSnapshot {
+            taken_at: at + Duration::from_secs(seconds),
+            machine_ticks: MachineTicks { busy: busy_cpu, stolen },
             own_ticks,
-            nodes: vec![("us-1".to_owned(), node)],
+            node_ticks: vec![("us-1".to_owned(), node)],
         };
         let usage = snapshot(0, 1000, 0, 50, 70).usage_until(&snapshot(10, 2500, 100, 250, 1070));
         assert_eq!(usage.nodes, [("us-1".to_owned(), 10.0)]);

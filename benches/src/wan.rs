@@ -13,7 +13,7 @@ use crate::error::BenchError;
 use crate::plan::{Topology, WanLink};
 use crate::site::Site;
 
-const SEED: u64 = 7;
+const RELAY_SEED: u64 = 7;
 const NODES_PER_REGION: [u8; 2] = [1, 1];
 const MILLION: f64 = 1_000_000.0;
 
@@ -37,12 +37,12 @@ impl Wan {
         let lock = HostLock::acquire().map_err(to_error)?;
         let namespaces = Namespaces::create(&lock, &NODES_PER_REGION).map_err(to_error)?;
         let profile = LinkProfile {
-            loss: f64::from(link.loss_ppm) / MILLION,
+            loss_fraction: f64::from(link.loss_ppm) / MILLION,
             // The queue must exceed the link delay, so that the configured loss is the only loss.
             max_queue_delay: Duration::from_secs(2),
             ..LinkProfile::with_delay(link.round_trip() / 2)
         };
-        let relay = Relay::start(&namespaces, SEED, |_, _| profile).map_err(to_error)?;
+        let relay = Relay::start(&namespaces, RELAY_SEED, |_, _| profile).map_err(to_error)?;
         let regions = Topology::Wan(link).regions();
         let site = |(number, region): (u8, &&'static str)| Site {
             region,

@@ -17,20 +17,20 @@ const MAX_LOADS: usize = 25;
 pub struct WarmUp {
     best_rate: f64,
     loads_without_gain: usize,
-    loads: usize,
+    load_count: usize,
 }
 
 impl WarmUp {
     /// Records the rate of one more load and returns whether the warm-up is over.
     pub fn is_over(&mut self, rate: f64) -> bool {
-        self.loads += 1;
+        self.load_count += 1;
         if rate > self.best_rate * MIN_SPEEDUP {
             self.loads_without_gain = 0;
         } else {
             self.loads_without_gain += 1;
         }
         self.best_rate = self.best_rate.max(rate);
-        self.loads_without_gain >= PLATEAU_LOADS || self.loads >= MAX_LOADS
+        self.loads_without_gain >= PLATEAU_LOADS || self.load_count >= MAX_LOADS
     }
 }
 

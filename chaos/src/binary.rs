@@ -10,12 +10,12 @@ use std::sync::OnceLock;
 /// The build fails.
 pub fn meridian() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| std::env::var_os("MERIDIAN_BIN").map_or_else(build, PathBuf::from))
+    BINARY.get_or_init(|| std::env::var_os("MERIDIAN_BIN").map_or_else(build_binary, PathBuf::from))
 }
 
 /// Builds the binary in this test's profile, because Cargo builds a binary automatically only for its own package's
 /// tests.
-fn build() -> PathBuf {
+fn build_binary() -> PathBuf {
     let test_exe = std::env::current_exe().expect("the test executable has a path");
     // The test executable is at `TARGET/PROFILE/deps/NAME-HASH`.
     let profile_dir =

@@ -33,14 +33,14 @@ pub struct ClusterSetup<'a> {
     /// Region names.
     pub regions: &'a [&'a str],
     /// Round-trip times between regions, in the format of `--wan`.
-    pub wan: &'a str,
+    pub wan_rtts: &'a str,
     /// Edits every node's `node.toml` before the test starts.
-    pub settings: Option<fn(&mut toml::Table)>,
+    pub edit_settings: Option<fn(&mut toml::Table)>,
 }
 
 impl Default for ClusterSetup<'_> {
     fn default() -> Self {
-        Self { regions: &["us", "eu", "ap"], wan: "us-eu=10ms,us-ap=10ms,eu-ap=10ms", settings: None }
+        Self { regions: &["us", "eu", "ap"], wan_rtts: "us-eu=10ms,us-ap=10ms,eu-ap=10ms", edit_settings: None }
     }
 }
 
@@ -54,7 +54,7 @@ pub struct TestCluster {
     nodes: BTreeMap<String, Node>,
     region_names: Vec<String>,
     /// Variables for nodes that have no entry in `node_environments`.
-    environment: Vec<(&'static str, PathBuf)>,
+    default_environment: Vec<(&'static str, PathBuf)>,
     node_environments: BTreeMap<String, Vec<(&'static str, PathBuf)>>,
     _lock: MutexGuard<'static, ()>,
 }
@@ -64,7 +64,7 @@ struct Node {
     id: u32,
     region: String,
     endpoint: String,
-    admin: String,
+    admin_url: String,
     dir: PathBuf,
     /// PID of the running process, or `None` while the node is down.
     pid: Option<u32>,
@@ -106,8 +106,8 @@ impl TestCluster {
     ///
     /// # Panics
     /// The cluster does not start.
-    pub fn start_with(setup: ClusterSetup<'_>, nodes: u32) -> Self {
-        Self::start_with_environment(setup, nodes, Vec::new())
+    pub fn start_with(setup: ClusterSetup<'_>, nodes_per_region: u32) -> Self {
+        Self::start_with_environment(setup, nodes_per_region, Vec::new())
     }
 
     /// Like [`TestCluster::start_with`], with these environment variables for every node, including nodes added later.
@@ -116,16 +116,16 @@ impl TestCluster {
     /// The cluster does not start.
     pub fn start_with_environment(
         setup: ClusterSetup<'_>,
-        nodes: u32,
+        nodes_per_region: u32,
         environment: Vec<(&'static str, PathBuf)>,
     ) -> Self {
-        let (nodes, regions) = (nodes.to_string(), setup.regions.join(","));
-        let mut cluster = Self::run(
+        let (nodes_per_region, regions) = (nodes_per_region.to_string(), setup.regions.join(","));
+        let mut cluster = Self::start_dev_process(
             new_temp_dir(),
-            &["--nodes", &nodes, "--regions", &regions, "--wan", setup.wan],
+            &["--nodes", &nodes_per_region, "--regions", &regions, "--wan", setup.wan_rtts],
             environment,
         );
-        if let Some(settings) = setup.settings {
+        if let Some(settings) = setup.edit_settings {
             for node in cluster.node_names() {
                 cluster.terminate(&node);
                 cluster.edit_config(&node, settings);
@@ -150,15 +150,15 @@ impl TestCluster {
         // Delete the previous run's `cluster.json`, because its reappearance signals that this run is ready.
         std::fs::remove_file(dir.path().join("cluster.json")).expect("the data includes cluster.json");
         reassign_all_ports(dir.path());
-        Self::run(dir, &[], Vec::new())
+        Self::start_dev_process(dir, &[], Vec::new())
     }
 
-    fn run(dir: TempDir, options: &[&str], environment: Vec<(&'static str, PathBuf)>) -> Self {
+    fn start_dev_process(dir: TempDir, options: &[&str], default_environment: Vec<(&'static str, PathBuf)>) -> Self {
         let lock = CLUSTER_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let binary = meridian();
         let log = File::create(dir.path().join("dev.log")).expect("dev.log can be created");
         let mut dev_process = Command::new(binary)
-            .envs(environment.clone())
+            .envs(default_environment.clone())
             .args(["dev", "--processes"])
             .args(options)
             .arg("--data")
@@ -193,8 +193,8 @@ impl TestCluster {
             region.nodes.into_iter().map(move |node| {
                 let region = region.name.clone();
                 let name = if is_single_node { region.clone() } else { node.name };
-                let ClusterNode { id, endpoint, admin, pid, dir, .. } = node;
-                (name, Node { id, region, endpoint, admin, dir, pid: Some(pid), child: None })
+                let ClusterNode { id, endpoint, admin: admin_url, pid, dir, .. } = node;
+                (name, Node { id, region, endpoint, admin_url, dir, pid: Some(pid), child: None })
             })
         });
         Self {
@@ -202,7 +202,7 @@ impl TestCluster {
             dev_process,
             nodes: nodes.collect(),
             region_names,
-            environment,
+            default_environment,
             node_environments: BTreeMap::new(),
             _lock: lock,
         }
@@ -213,12 +213,12 @@ impl TestCluster {
     /// # Panics
     /// The files cannot be written.
     pub fn prepare_node(&mut self, region: &str) -> String {
-        let template = self.nodes_of(region).into_iter().next().expect("the region has a node");
+        let template_node = self.nodes_of(region).into_iter().next().expect("the region has a node");
         let id = self.nodes.values().map(|node| node.id).max().unwrap_or(0) + 1;
         let name = format!("{region}-{id}");
         let dir = self.dir.path().join(&name);
         std::fs::create_dir(&dir).expect("the node directory can be created");
-        edit_config(&self.config_path(&template), &dir.join("node.toml"), |table| {
+        edit_config(&self.config_path(&template_node), &dir.join("node.toml"), |table| {
             let node_section = table["node"].as_table_mut().expect("a section");
             node_section.insert("id".to_owned(), i64::from(id).into());
         });
@@ -226,7 +226,7 @@ impl TestCluster {
             id,
             region: region.to_owned(),
             endpoint: String::new(),
-            admin: String::new(),
+            admin_url: String::new(),
             dir,
             pid: None,
             child: None,
@@ -254,7 +254,7 @@ impl TestCluster {
             }
         });
         let node = self.node_mut(name);
-        (node.endpoint, node.admin) = (url(&client), url(&admin));
+        (node.endpoint, node.admin_url) = (url(&client), url(&admin));
     }
 
     /// Runs `meridian COMMAND --config` with a node's configuration.
@@ -285,7 +285,7 @@ impl TestCluster {
     }
 
     /// Returns a node's ID.
-    pub fn id_of(&self, node: &str) -> u32 {
+    pub fn node_id(&self, node: &str) -> u32 {
         self.node(node).id
     }
 
@@ -293,7 +293,7 @@ impl TestCluster {
     ///
     /// # Panics
     /// There is no such node.
-    pub fn name_of(&self, id: u32) -> String {
+    pub fn node_name(&self, id: u32) -> String {
         let entry = self.nodes.iter().find(|(_, node)| node.id == id);
         entry.map(|(name, _)| name.clone()).unwrap_or_else(|| panic!("there is no node {id}"))
     }
@@ -305,7 +305,7 @@ impl TestCluster {
 
     /// Returns the URL of a node's admin listener.
     pub fn admin_url(&self, name: &str) -> &str {
-        &self.node(name).admin
+        &self.node(name).admin_url
     }
 
     /// Returns the PID of a node's process.
@@ -412,7 +412,7 @@ impl TestCluster {
     /// The node is already running, or cannot be spawned.
     pub fn launch(&mut self, name: &str) {
         let config = self.config_path(name);
-        let environment = self.node_environments.get(name).unwrap_or(&self.environment).clone();
+        let environment = self.node_environments.get(name).unwrap_or(&self.default_environment).clone();
         let node = self.node_mut(name);
         assert!(node.pid.is_none(), "{name} runs already");
         let log = OpenOptions::new().create(true).append(true).open(node.dir.join("log"));
@@ -493,9 +493,9 @@ impl TestCluster {
         name: &str,
         change: impl FnOnce(&mut toml::Table),
     ) -> PathBuf {
-        let other = self.node(node).dir.join(name);
-        edit_config(&self.config_path(node), &other, change);
-        other
+        let variant_path = self.node(node).dir.join(name);
+        edit_config(&self.config_path(node), &variant_path, change);
+        variant_path
     }
 
     /// Builds `meridian ARGUMENTS --cluster …` without starting it.
@@ -524,7 +524,7 @@ impl TestCluster {
         command.arg("serve").arg("--config").arg(config);
         let output = RunningCommand::start(command).finish(Duration::from_secs(30));
         assert!(
-            output.code.is_some_and(|code| code != 0),
+            output.exit_code.is_some_and(|code| code != 0),
             "{} should be refused: {output:?}",
             output.command_line
         );
@@ -537,7 +537,7 @@ impl TestCluster {
         for region in &self.region_names {
             wait_until(&format!("{region} knows {stream}"), READY_TIMEOUT, || {
                 let output = self.cli(&["stream", "get", stream, "--region", region]);
-                if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
+                if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
             });
         }
     }
@@ -566,11 +566,11 @@ impl TestCluster {
         let output = self.cli(&[&["verify", stream, "--json"][..], options].concat());
         let report: VerifyReport = output.json();
         assert_eq!(
-            output.code == Some(0),
+            output.exit_code == Some(0),
             report.agree,
             "the exit code says what the report says: {output:?}"
         );
-        (output.code, report)
+        (output.exit_code, report)
     }
 
     /// Runs `meridian verify` until all regions agree.
@@ -598,24 +598,24 @@ fn new_temp_dir() -> TempDir {
 fn reassign_all_ports(cluster_dir: &Path) {
     let file = cluster_dir.join("dev.json");
     let text = std::fs::read_to_string(&file).expect("dev.json is readable");
-    let mut plan: serde_json::Value = serde_json::from_str(&text).expect("dev.json is valid JSON");
-    let nodes = plan["nodes"].as_array_mut().expect("dev.json lists nodes");
-    let mut free = free_ports(3 * nodes.len()).into_iter();
-    let (mut names, mut moved) = (Vec::new(), Vec::new());
+    let mut dev_config: serde_json::Value = serde_json::from_str(&text).expect("dev.json is valid JSON");
+    let nodes = dev_config["nodes"].as_array_mut().expect("dev.json lists nodes");
+    let mut new_ports = free_ports(3 * nodes.len()).into_iter();
+    let (mut names, mut port_replacements) = (Vec::new(), Vec::new());
     for node in nodes {
         names.push(node["name"].as_str().expect("a node has a name").to_owned());
         for listener in ["client_port", "peer_port", "admin_port"] {
-            let port = free.next().expect("three ports per node");
+            let port = new_ports.next().expect("three ports per node");
             // Mark new ports with `@`, because a new port may equal another node's old port.
-            moved.push((format!(":{}\"", node[listener]), format!(":@{port}\"")));
+            port_replacements.push((format!(":{}\"", node[listener]), format!(":@{port}\"")));
             node[listener] = port.into();
         }
     }
-    std::fs::write(&file, plan.to_string()).expect("dev.json is writable");
+    std::fs::write(&file, dev_config.to_string()).expect("dev.json is writable");
     for name in names {
         let file = cluster_dir.join(name).join("node.toml");
         let text = std::fs::read_to_string(&file).expect("node.toml is readable");
-        let text = moved.iter().fold(text, |text, (old_port, new_port)| text.replace(old_port, new_port));
+        let text = port_replacements.iter().fold(text, |text, (old_port, new_port)| text.replace(old_port, new_port));
         std::fs::write(&file, text.replace(":@", ":")).expect("node.toml is writable");
     }
 }
@@ -630,8 +630,8 @@ fn edit_config(from: &Path, to: &Path, change: impl FnOnce(&mut toml::Table)) {
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        let failed = std::thread::panicking();
-        if failed {
+        let test_failed = std::thread::panicking();
+        if test_failed {
             for node in self.node_names() {
                 print_line(&format!("--- the end of {node}'s log:\n{}", self.log_tail(&node)));
             }
@@ -650,7 +650,7 @@ impl Drop for TestCluster {
         }
         let _ = self.dev_process.kill();
         let _ = self.dev_process.wait();
-        if failed {
+        if test_failed {
             self.dir.disable_cleanup(true);
             print_line(&format!("--- the world is kept in {}", self.dir.path().display()));
         }

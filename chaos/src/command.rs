@@ -13,7 +13,7 @@ pub struct CommandOutput {
     /// The command line, for failure messages.
     pub command_line: String,
     /// Exit code, or `None` if a signal ended the process.
-    pub code: Option<i32>,
+    pub exit_code: Option<i32>,
     pub stdout: Vec<u8>,
     pub stderr: String,
 }
@@ -25,7 +25,7 @@ impl CommandOutput {
     /// The exit code is not 0.
     #[must_use]
     pub fn ok(self) -> Self {
-        assert_eq!(self.code, Some(0), "{} failed:\n{}", self.command_line, self.stderr);
+        assert_eq!(self.exit_code, Some(0), "{} failed:\n{}", self.command_line, self.stderr);
         self
     }
 
@@ -45,14 +45,14 @@ impl CommandOutput {
     /// # Panics
     /// The command did not fail, or a part is missing.
     #[must_use]
-    pub fn failed_with(self, parts: &[&str]) -> Self {
+    pub fn failed_with(self, expected_parts: &[&str]) -> Self {
         assert!(
-            self.code.is_some_and(|code| code != 0),
+            self.exit_code.is_some_and(|code| code != 0),
             "{} should fail: {:?}",
             self.command_line,
-            self.code
+            self.exit_code
         );
-        for part in parts {
+        for part in expected_parts {
             assert!(
                 self.stderr.contains(part),
                 "{} should say {part:?}:\n{}",
@@ -89,7 +89,7 @@ impl RunningCommand {
     /// # Panics
     /// The process cannot be spawned.
     pub fn start_piped(mut command: Command) -> (Self, ChildStdout) {
-        let command_line = describe(&command);
+        let command_line = format_command_line(&command);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child =
             command.spawn().unwrap_or_else(|error| panic!("cannot start {command_line}: {error}"));
@@ -116,16 +116,16 @@ impl RunningCommand {
             match self.child.try_wait() {
                 Ok(Some(status)) => break status,
                 Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
-                other => {
+                wait_result => {
                     let _ = self.child.kill();
                     let stderr = self.stderr.take().map(join_text).unwrap_or_default();
-                    panic!("{} did not exit within {timeout:?} ({other:?}):\n{stderr}", self.command_line);
+                    panic!("{} did not exit within {timeout:?} ({wait_result:?}):\n{stderr}", self.command_line);
                 }
             }
         };
         CommandOutput {
             command_line: self.command_line.clone(),
-            code: status.code(),
+            exit_code: status.code(),
             stdout: self.stdout.take().map(join_bytes).unwrap_or_default(),
             stderr: self.stderr.take().map(join_text).unwrap_or_default(),
         }
@@ -159,7 +159,7 @@ fn join_text(reader: JoinHandle<Vec<u8>>) -> String {
     String::from_utf8_lossy(&join_bytes(reader)).into_owned()
 }
 
-fn describe(command: &Command) -> String {
+fn format_command_line(command: &Command) -> String {
     let mut text = "meridian".to_owned();
     for argument in command.get_args() {
         text = format!("{text} {}", argument.to_string_lossy());

@@ -53,10 +53,10 @@ pub fn consume_with(
 ) {
     let mut arguments = vec!["consume", stream, "--with-metadata", "--region", region];
     arguments.extend(options);
-    let (running, stdout) = RunningCommand::start_piped(cluster.command(&arguments));
+    let (consumer, stdout) = RunningCommand::start_piped(cluster.command(&arguments));
     for line in BufReader::with_capacity(1 << 20, stdout).lines() {
         let line = line.expect("the child's stdout is readable");
         on_event(serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error} in {line}")));
     }
-    let _ = running.finish(timeout).ok();
+    let _ = consumer.finish(timeout).ok();
 }

@@ -10,20 +10,20 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// The connection fails, or the response is not HTTP.
-pub fn get(base: &str, path: &str) -> io::Result<(u16, String)> {
-    send_request("GET", base, path, RESPONSE_TIMEOUT)
+pub fn get(base_url: &str, path: &str) -> io::Result<(u16, String)> {
+    send_request("GET", base_url, path, RESPONSE_TIMEOUT)
 }
 
 /// Sends `POST path` without a body, with a longer timeout than [`get`].
 ///
 /// # Errors
 /// See [`get`].
-pub fn post(base: &str, path: &str) -> io::Result<(u16, String)> {
-    send_request("POST", base, path, 3 * RESPONSE_TIMEOUT)
+pub fn post(base_url: &str, path: &str) -> io::Result<(u16, String)> {
+    send_request("POST", base_url, path, 3 * RESPONSE_TIMEOUT)
 }
 
-fn send_request(method: &str, base: &str, path: &str, timeout: Duration) -> io::Result<(u16, String)> {
-    let host = base.trim_start_matches("http://").trim_end_matches('/');
+fn send_request(method: &str, base_url: &str, path: &str, timeout: Duration) -> io::Result<(u16, String)> {
+    let host = base_url.trim_start_matches("http://").trim_end_matches('/');
     let mut stream = TcpStream::connect(host)?;
     stream.set_read_timeout(Some(timeout))?;
     write!(

@@ -28,8 +28,8 @@ pub struct AckedEvent {
 
 /// A background publisher that runs until it is stopped or runs out of events.
 pub struct LoadGenerator {
-    stop: Arc<AtomicBool>,
-    last_acked_send: watch::Receiver<Option<Instant>>,
+    stop_flag: Arc<AtomicBool>,
+    last_acked_sent_at: watch::Receiver<Option<Instant>>,
     task: JoinHandle<Vec<AckedEvent>>,
 }
 
@@ -40,11 +40,11 @@ impl LoadGenerator {
         cluster: &TestCluster,
         region: &str,
         stream: &str,
-        rate: u32,
+        events_per_sec: u32,
         events: impl Iterator<Item = (String, Event)> + Send + 'static,
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (ack_sender, last_acked_send) = watch::channel(None);
+        let (ack_sender, last_acked_sent_at) = watch::channel(None);
         let (endpoints, stream, stop_flag) =
             (cluster.endpoints(region), stream.to_owned(), Arc::clone(&stop));
         let task = runtime.spawn(async move {
@@ -59,7 +59,7 @@ impl LoadGenerator {
             let publisher = client.publisher(&stream, options).await.expect("the stream exists");
             let (delivery_sender, mut deliveries) = mpsc::unbounded_channel();
             let collector = tokio::spawn(async move {
-                let mut acked = Vec::new();
+                let mut acked_events = Vec::new();
                 while let Some((started, value, delivery)) = deliveries.recv().await {
                     let delivery: meridian_sdk::Delivery = delivery;
                     let started: Instant = started;
@@ -67,7 +67,7 @@ impl LoadGenerator {
                     // Derive the ack time from the latency, because deliveries are awaited in order while partitions
                     // are acknowledged independently.
                     let acked_at = started + ack.latency;
-                    acked.push(AckedEvent {
+                    acked_events.push(AckedEvent {
                         value,
                         partition: ack.lane.partition.0,
                         offset: ack.offset.0,
@@ -75,26 +75,26 @@ impl LoadGenerator {
                     });
                     ack_sender.send_replace(Some(started));
                 }
-                acked
+                acked_events
             });
             let mut events = events;
             let mut ticks = tokio::time::interval(TICK_INTERVAL);
-            let (started, mut count) = (Instant::now(), 0.0);
+            let (started, mut sent_count) = (Instant::now(), 0.0);
             'all: while !stop_flag.load(Ordering::Relaxed) {
                 ticks.tick().await;
-                while count < started.elapsed().as_secs_f64() * f64::from(rate) {
+                while sent_count < started.elapsed().as_secs_f64() * f64::from(events_per_sec) {
                     let Some((value, event)) = events.next() else { break 'all };
                     let now = Instant::now();
                     let delivery = publisher.send(event).await.expect("the publisher accepts the event");
                     delivery_sender.send((now, value, delivery)).expect("the collector task is running");
-                    count += 1.0;
+                    sent_count += 1.0;
                 }
             }
             publisher.flush().await.expect("the flush succeeds");
             drop(delivery_sender);
             collector.await.expect("every event is acknowledged")
         });
-        Self { stop, last_acked_send, task }
+        Self { stop_flag: stop, last_acked_sent_at, task }
     }
 
     /// Returns whether the publisher has finished or failed.
@@ -108,12 +108,12 @@ impl LoadGenerator {
     /// No such event is acknowledged in time.
     pub fn wait_for_ack(&mut self, runtime: &Runtime) -> Duration {
         let started = Instant::now();
-        let acked = self.last_acked_send.wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
+        let next_ack = self.last_acked_sent_at.wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
         runtime.block_on(async {
-            let acked = tokio::time::timeout(PROGRESS_TIMEOUT, acked)
+            let next_ack = tokio::time::timeout(PROGRESS_TIMEOUT, next_ack)
                 .await
                 .expect("an acknowledgement arrives in time");
-            acked.expect("the publisher is running");
+            next_ack.expect("the publisher is running");
         });
         started.elapsed()
     }
@@ -123,7 +123,7 @@ impl LoadGenerator {
     /// # Panics
     /// An event was not acknowledged.
     pub fn finish(self, runtime: &Runtime) -> Vec<AckedEvent> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_flag.store(true, Ordering::Relaxed);
         runtime.block_on(self.task).expect("every event is acknowledged")
     }
 
@@ -146,15 +146,15 @@ pub fn numbered_events() -> impl Iterator<Item = (String, Event)> + Send {
 
 /// Returns the longest interval between consecutive acknowledgements in any partition.
 pub fn longest_ack_gap(acked: &[AckedEvent]) -> Duration {
-    let mut partitions: BTreeMap<u32, Vec<Instant>> = BTreeMap::new();
+    let mut ack_times_by_partition: BTreeMap<u32, Vec<Instant>> = BTreeMap::new();
     for event in acked {
-        partitions.entry(event.partition).or_default().push(event.acked_at);
+        ack_times_by_partition.entry(event.partition).or_default().push(event.acked_at);
     }
-    let longest = partitions.into_values().filter_map(|mut ack_times| {
+    let longest_gaps = ack_times_by_partition.into_values().filter_map(|mut ack_times| {
         ack_times.sort_unstable();
         ack_times.windows(2).map(|pair| pair[1] - pair[0]).max()
     });
-    longest.max().unwrap_or_default()
+    longest_gaps.max().unwrap_or_default()
 }
 
 /// Asserts that a region holds exactly the events acknowledged there, each once, in order and at its acknowledged
@@ -169,19 +169,19 @@ pub fn assert_stored_exactly(cluster: &TestCluster, region: &str, stream: &str, 
         assert_eq!(event.offset, lane.len() as u64, "{} in partition {}", event.value, event.partition);
         lane.push(&event.value);
     }
-    let mut read: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+    let mut stored_lanes: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     consume(cluster, region, stream, PROGRESS_TIMEOUT, |row| {
         assert_eq!(row.origin, region, "{row:?}");
-        let lane = read.entry(row.partition).or_default();
+        let lane = stored_lanes.entry(row.partition).or_default();
         assert_eq!(row.offset, lane.len() as u64, "{row:?}");
         lane.push(row.value);
     });
-    let counts = |lanes: &BTreeMap<u32, usize>| format!("{lanes:?}");
-    let (stored, sent) = (
-        counts(&read.iter().map(|(partition, lane)| (*partition, lane.len())).collect()),
-        counts(&lanes.iter().map(|(partition, lane)| (*partition, lane.len())).collect()),
+    let format_counts = |lanes: &BTreeMap<u32, usize>| format!("{lanes:?}");
+    let (stored_counts, acked_counts) = (
+        format_counts(&stored_lanes.iter().map(|(partition, lane)| (*partition, lane.len())).collect()),
+        format_counts(&lanes.iter().map(|(partition, lane)| (*partition, lane.len())).collect()),
     );
-    let same = read.len() == lanes.len()
-        && read.iter().all(|(partition, lane)| lanes[partition].iter().eq(lane.iter()));
-    assert!(same, "{region} gives other events than were acknowledged: {stored}, {sent}");
+    let lanes_match = stored_lanes.len() == lanes.len()
+        && stored_lanes.iter().all(|(partition, lane)| lanes[partition].iter().eq(lane.iter()));
+    assert!(lanes_match, "{region} gives other events than were acknowledged: {stored_counts}, {acked_counts}");
 }

@@ -13,15 +13,15 @@ const PORT_COUNT: u16 = 14_000;
 /// Too few ports are free.
 #[must_use]
 pub fn free_ports(count: usize) -> Vec<u16> {
-    let start = rand::random_range(0..PORT_COUNT);
-    let candidates = (0..PORT_COUNT).map(|step| FIRST_PORT + (start + step) % PORT_COUNT);
-    let ports: Vec<u16> = candidates.filter(|port| reserve(*port)).take(count).collect();
+    let random_start = rand::random_range(0..PORT_COUNT);
+    let candidates = (0..PORT_COUNT).map(|step| FIRST_PORT + (random_start + step) % PORT_COUNT);
+    let ports: Vec<u16> = candidates.filter(|port| reserve_port(*port)).take(count).collect();
     assert_eq!(ports.len(), count, "too few free ports");
     ports
 }
 
 /// Reserves a free TCP port by binding the UDP port of the same number, which acts as a lock between test processes.
-fn reserve(port: u16) -> bool {
+fn reserve_port(port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
     let lock = UdpSocket::bind(address).and_then(|lock| TcpListener::bind(address).map(|_| lock));
     lock.map(std::mem::forget).is_ok()

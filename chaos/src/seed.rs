@@ -14,10 +14,10 @@ pub fn print_line(line: &str) {
 ///
 /// # Panics
 /// In CI, where no test may be skipped.
-pub fn skip(test: &str, reason: &str) {
+pub fn skip(test_name: &str, reason: &str) {
     let in_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-    assert!(!in_ci, "{test} cannot run, and in CI nothing is skipped: {reason}");
-    print_line(&format!("SKIPPED: {test}: {reason}"));
+    assert!(!in_ci, "{test_name} cannot run, and in CI nothing is skipped: {reason}");
+    print_line(&format!("SKIPPED: {test_name}: {reason}"));
 }
 
 /// The seed of a randomised test. The same seed repeats the test's choices, but not the scheduling of its processes.
@@ -29,12 +29,12 @@ impl Seed {
     ///
     /// # Panics
     /// `MERIDIAN_SEED` is not a number.
-    pub fn for_test(test: &str) -> Self {
+    pub fn for_test(test_name: &str) -> Self {
         let seed = match std::env::var("MERIDIAN_SEED") {
             Ok(text) => text.parse().unwrap_or_else(|_| panic!("MERIDIAN_SEED={text} is not a number")),
             Err(_) => rand::rng().random_range(0..1_000_000_000),
         };
-        print_line(&format!("{test}: MERIDIAN_SEED={seed}"));
+        print_line(&format!("{test_name}: MERIDIAN_SEED={seed}"));
         Self(seed)
     }
 

@@ -77,8 +77,8 @@ impl TestCluster {
     /// Runs `meridian RESOURCE list` against running nodes only, so that a listing does not depend on client failover.
     fn run_list<T: DeserializeOwned>(&self, resource: &str, region: &str) -> T {
         let nodes = self.nodes_of(region);
-        let running = nodes.iter().filter(|node| self.is_running(node));
-        let endpoints: Vec<&str> = running.map(|node| self.endpoint(node)).collect();
+        let running_nodes = nodes.iter().filter(|node| self.is_running(node));
+        let endpoints: Vec<&str> = running_nodes.map(|node| self.endpoint(node)).collect();
         let mut command = Command::new(meridian());
         command.args([resource, "list", "--json", "--endpoint", &endpoints.join(",")]);
         RunningCommand::start(command).finish(SETTLE_TIMEOUT).ok().json()
@@ -88,13 +88,13 @@ impl TestCluster {
     ///
     /// # Panics
     /// The shards do not settle in time.
-    pub fn settled_shards(&self, region: &str) -> Vec<ShardRow> {
+    pub fn wait_settled_shards(&self, region: &str) -> Vec<ShardRow> {
         wait_until(&format!("the shards of {region} are settled"), SETTLE_TIMEOUT, || {
             let rows = self.shards(region);
             let nodes = self.list_nodes(region);
             let is_live = |id: u32| nodes.iter().any(|node| node.node == id && node.live == Some(true));
-            let unsettled = rows.iter().find(|row| row.changing || !row.leader.is_some_and(is_live));
-            match unsettled {
+            let unsettled_shard = rows.iter().find(|row| row.changing || !row.leader.is_some_and(is_live));
+            match unsettled_shard {
                 Some(row) => Err(format!("{row:?}")),
                 // Require two equal listings, because the first node queried may have been out of date.
                 None if self.shards(region) == rows => Ok(rows),
@@ -110,7 +110,7 @@ impl TestCluster {
     pub fn set_replication(&self, region: &str, replicas: usize) {
         let _ = self.cli(&["region", "set-replication", &replicas.to_string(), "--region", region]).ok();
         wait_until(&format!("the shards of {region} have {replicas} replicas"), REPLICATION_TIMEOUT, || {
-            let rows = self.settled_shards(region);
+            let rows = self.wait_settled_shards(region);
             match rows.iter().find(|row| row.members.len() != replicas) {
                 Some(row) => Err(format!("{row:?}")),
                 None => Ok(()),

@@ -14,8 +14,8 @@ pub fn wait_until<T>(description: &str, timeout: Duration, mut poll: impl FnMut(
     loop {
         match poll() {
             Ok(value) => return value,
-            Err(last) if Instant::now() >= deadline => {
-                panic!("{description}: timed out after {timeout:?}; last: {last}")
+            Err(last_error) if Instant::now() >= deadline => {
+                panic!("{description}: timed out after {timeout:?}; last: {last_error}")
             }
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }

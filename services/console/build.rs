@@ -16,39 +16,39 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Read the variable at run time rather than with `env!`, because a shared target directory may contain a build
     // script that another checkout compiled.
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     let (web, dist) = (root.join("web"), root.join("web/dist"));
     // Cargo reruns the script on every build if a watched path is missing, so watch the nearest directory that exists.
-    let watched_dir = [&dist, &web, &root].into_iter().find(|dir| dir.is_dir()).unwrap_or(&root);
+    let watched_dir = [&dist, &web, &root].into_iter().find(|assets_dir| assets_dir.is_dir()).unwrap_or(&root);
     println!("cargo:rerun-if-changed={}", watched_dir.display());
 
-    let dir = if dist.join("index.html").is_file() { dist } else { root.join("without") };
+    let assets_dir = if dist.join("index.html").is_file() { dist } else { root.join("without") };
     let mut files = Vec::new();
-    collect_files(&dir, &mut files)?;
+    collect_files(&assets_dir, &mut files)?;
     files.sort();
-    let mut table = "&[\n".to_owned();
+    let mut table_code = "&[\n".to_owned();
     for (index, file) in files.iter().enumerate() {
         let bytes = fs::read(file)?;
         let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
         gzip.write_all(&bytes)?;
         let gzip = gzip.finish()?;
-        fs::write(out.join(format!("{index}")), &bytes)?;
-        let include = |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");
-        let compressed = if gzip.len() < bytes.len() {
-            fs::write(out.join(format!("{index}.gz")), &gzip)?;
-            format!("Some({})", include(format!("{index}.gz")))
+        fs::write(out_dir.join(format!("{index}")), &bytes)?;
+        let include_code = |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");
+        let gzip_code = if gzip.len() < bytes.len() {
+            fs::write(out_dir.join(format!("{index}.gz")), &gzip)?;
+            format!("Some({})", include_code(format!("{index}.gz")))
         } else {
             "None".to_owned()
         };
-        let name = file.strip_prefix(&dir)?.to_str().ok_or("a file's name is not UTF-8")?;
+        let name = file.strip_prefix(&assets_dir)?.to_str().ok_or("a file's name is not UTF-8")?;
         let (path, hash) = (format!("/{name}"), format!("{:032x}", xxh3_128(&bytes)));
-        let uncompressed = include(index.to_string());
+        let plain_code = include_code(index.to_string());
         writeln!(
-            table,
-            "File {{ path: {path:?}, hash: {hash:?}, plain: {uncompressed}, gzip: {compressed} }},"
+            table_code,
+            "File {{ path: {path:?}, hash: {hash:?}, plain: {plain_code}, gzip: {gzip_code} }},"
         )?;
     }
-    fs::write(out.join("files.rs"), table + "]")?;
+    fs::write(out_dir.join("files.rs"), table_code + "]")?;
     Ok(())
 }
 

@@ -7,50 +7,50 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use meridian_quota::{RateCounter, RateShare, RefillClock};
 
-use super::{Figure, Scale, median};
+use super::{Figure, WorkloadScale, median};
 
-const DECISIONS: u64 = 2_000_000;
-const TURNS: usize = 5;
+const DECISIONS_PER_THREAD: u64 = 2_000_000;
+const REPETITIONS: usize = 5;
 /// A limit high enough that no request is throttled.
-const LIMIT: u64 = 1 << 40;
+const RATE_LIMIT_PER_SEC: u64 = 1 << 40;
 
-pub fn measure(scale: Scale) -> Vec<Figure> {
-    let (started, pace) =
-        (Instant::now(), RefillClock::new(RateShare::compute(LIMIT, 0.0, &[], 1), Duration::ZERO));
-    let decide = |rate: &RateCounter, pace: &RefillClock, now| {
-        if black_box(pace.throttle(rate.mark(), now)).is_none() {
-            rate.consume(pace, now, 1024);
+pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
+    let (started, refill_clock) =
+        (Instant::now(), RefillClock::new(RateShare::compute(RATE_LIMIT_PER_SEC, 0.0, &[], 1), Duration::ZERO));
+    let decide = |counter: &RateCounter, refill_clock: &RefillClock, now| {
+        if black_box(refill_clock.throttle(counter.mark(), now)).is_none() {
+            counter.consume(refill_clock, now, 1024);
         }
     };
-    let (rate, swapped) = (RateCounter::default(), ArcSwap::from_pointee(pace));
-    let locked = Mutex::new((RateCounter::default(), pace));
-    let lock_free = || decide(&rate, &swapped.load(), started.elapsed());
-    let under_lock = || {
+    let (counter, shared_clock) = (RateCounter::default(), ArcSwap::from_pointee(refill_clock));
+    let locked_limiter = Mutex::new((RateCounter::default(), refill_clock));
+    let decide_lock_free = || decide(&counter, &shared_clock.load(), started.elapsed());
+    let decide_under_lock = || {
         let now = started.elapsed();
-        if let Ok(locked) = locked.lock() {
-            decide(&locked.0, &locked.1, now);
+        if let Ok(locked_limiter) = locked_limiter.lock() {
+            decide(&locked_limiter.0, &locked_limiter.1, now);
         }
     };
-    let figure = |(threads, label)| {
-        let decisions = scale.count(DECISIONS);
+    let build_figure = |(threads, label)| {
+        let decisions = scale.count(DECISIONS_PER_THREAD);
         let measure_pair = |_| {
             (
-                nanos_per_decision(threads, decisions, &lock_free),
-                nanos_per_decision(threads, decisions, &under_lock),
+                nanos_per_decision(threads, decisions, &decide_lock_free),
+                nanos_per_decision(threads, decisions, &decide_under_lock),
             )
         };
-        let turns: Vec<(f64, f64)> = (0..TURNS).map(measure_pair).collect();
-        let (ours, baseline) =
-            (median(turns.iter().map(|pair| pair.0)), median(turns.iter().map(|pair| pair.1)));
+        let sample_pairs: Vec<(f64, f64)> = (0..REPETITIONS).map(measure_pair).collect();
+        let (lock_free_nanos, mutex_nanos) =
+            (median(sample_pairs.iter().map(|pair| pair.0)), median(sample_pairs.iter().map(|pair| pair.1)));
         Figure {
             label: format!("a decision on a rate, on {label}; beside one under a mutex"),
-            ours: format!("{ours:.0} ns"),
-            baseline: format!("{baseline:.0} ns"),
-            value: ours / baseline,
+            measured_text: format!("{lock_free_nanos:.0} ns"),
+            baseline_text: format!("{mutex_nanos:.0} ns"),
+            checked_value: lock_free_nanos / mutex_nanos,
             bound: None,
         }
     };
-    [(1, "one thread"), (2, "two threads at once")].map(figure).into()
+    [(1, "one thread"), (2, "two threads at once")].map(build_figure).into()
 }
 
 /// Returns the mean time of one decision on one thread, in nanoseconds.

@@ -12,46 +12,46 @@ use std::path::PathBuf;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::{Figure, FigureSet, Scale};
-use crate::measure::Bench;
+use crate::figures::{Figure, FigureSet, WorkloadScale};
+use crate::measure::BenchRunner;
 use crate::plan::{Security, System, Timings, Topology};
 use crate::site;
 
-const NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating"];
+const BENCHMARK_NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating"];
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
-pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = FigureSet::new(scale, only, &NAMES, &[], dir).await?;
-    for name in figures.names.clone() {
+pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Result<String, BenchError> {
+    let mut figures = FigureSet::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
+    for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench(), figures.scale);
-        let measured = match name {
+        let new_figures = match name {
             "metering" => Box::pin(metering::measure(&bench, scale)).await?,
             "neighbour" => Box::pin(neighbour::measure(&bench, scale)).await?,
             "region" => Box::pin(region::measure(&bench, scale)).await?,
             "decision" => tokio::task::spawn_blocking(move || decision::measure(scale)).await?,
             _ => tokio::task::spawn_blocking(move || rating::measure(scale)).await??,
         };
-        figures.add(measured);
+        figures.add(new_figures);
     }
     Ok(figures.finish())
 }
 
 /// Starts a single-region cluster in its own directory.
-async fn start_cluster(bench: &Bench<'_>, topology: Topology, name: &str) -> Result<Cluster, BenchError> {
+async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology, name: &str) -> Result<Cluster, BenchError> {
     let (system, dir) = (System::Meridian(Security::Off), bench.dir.with_extension(name));
     Cluster::start(system, topology, &site::loopback(topology), bench.tools, dir).await
 }
 
 /// Returns the timings of one turn (repetition) of a benchmark. `scale` shortens the measured period but not the
 /// warm-up.
-fn turn_timings(bench: &Bench<'_>, scale: Scale, warm_up_secs: f64, measured_secs: f64) -> Timings {
+fn turn_timings(bench: &BenchRunner<'_>, scale: WorkloadScale, warm_up_secs: f64, measured_secs: f64) -> Timings {
     Timings {
         warm_up: std::time::Duration::from_secs_f64(warm_up_secs),
-        measured: scale.duration(measured_secs),
+        measured_period: scale.duration(measured_secs),
         ..bench.timings
     }
 }

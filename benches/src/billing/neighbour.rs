@@ -13,62 +13,62 @@ use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Figure, Scale, median, run_order, start_cluster, turn_timings};
+use super::{Figure, WorkloadScale, median, run_order, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::meridian::{Region, connect};
 use crate::plan::{Bound, PublishLoad, Topology};
-use crate::text::{mib, ms};
+use crate::text::{format_mib, format_ms};
 
 const PACED_STREAM: &str = "paced";
-const RATE: u64 = 2_000;
-const TURNS: u64 = 8;
+const EVENTS_PER_SEC: u64 = 2_000;
+const REPETITIONS: u64 = 8;
 const NOISY_TENANT: &str = "noisy";
 /// Ingress and egress quota, in bytes per second.
-const QUOTA: u64 = 1 << 20;
+const QUOTA_BYTES_PER_SEC: u64 = 1 << 20;
 const BATCH_BYTES: usize = 32 * 1024;
 /// Number of the noisy tenant's publishers, each of which sends at the full quota. Half use streaming calls and half
 /// unary calls.
-const PUBLISHERS: usize = 10;
-const READERS: usize = 64;
+const NOISY_PUBLISHERS: usize = 10;
+const STALLED_READERS: usize = 64;
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode, "shared").await?;
     cluster.create_stream(PACED_STREAM).await?;
     create_noisy_tenant(&cluster.meridian()?.regions()[0]).await?;
     let (load, timings) =
-        (PublishLoad { readers: 0, ..PublishLoad::paced(RATE) }, turn_timings(bench, scale, 1.0, 3.5));
-    bench.send(&cluster, PACED_STREAM, load, timings).await?;
-    let (mut turns, stored, mut noise_duration) = (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
-    for number in 0..scale.count(TURNS) {
+        (PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) }, turn_timings(bench, scale, 1.0, 3.5));
+    bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
+    let (mut p99_pairs, stored_bytes, mut noise_duration) = (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
+    for turn in 0..scale.count(REPETITIONS) {
         let mut pair = [0.0; 2];
-        for index in run_order(number) {
+        for variant in run_order(turn) {
             let region = &cluster.meridian()?.regions()[0];
-            let mut noise =
-                if index == 0 { spawn_noisy_clients(region, &stored).await? } else { JoinSet::new() };
-            let published = bench.send(&cluster, PACED_STREAM, load, timings).await?;
-            if let Some(result) = noise.try_join_next() {
+            let mut noisy_clients =
+                if variant == 0 { spawn_noisy_clients(region, &stored_bytes).await? } else { JoinSet::new() };
+            let publish_stats = bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
+            if let Some(result) = noisy_clients.try_join_next() {
                 result??;
             }
-            noise.shutdown().await;
-            noise_duration += if index == 0 { timings.warm_up + timings.measured } else { Duration::ZERO };
-            pair[index] = p99(&published.ack)?;
+            noisy_clients.shutdown().await;
+            noise_duration += if variant == 0 { timings.warm_up + timings.measured_period } else { Duration::ZERO };
+            pair[variant] = p99(&publish_stats.ack_latency)?;
         }
-        turns.push(pair);
+        p99_pairs.push(pair);
     }
     cluster.shutdown().await?;
-    let median_of = |value: fn(&[f64; 2]) -> f64| median(turns.iter().map(value));
-    let stored = stored.load(Relaxed) as f64 / noise_duration.as_secs_f64();
+    let median_of = |value: fn(&[f64; 2]) -> f64| median(p99_pairs.iter().map(value));
+    let stored_bytes = stored_bytes.load(Relaxed) as f64 / noise_duration.as_secs_f64();
     Ok(vec![Figure {
         label: format!(
-            "p99 of an acknowledgement beside a tenant at ten times its quota, with {READERS} readers that take nothing, which stored {} MiB a second, \
+            "p99 of an acknowledgement beside a tenant at ten times its quota, with {STALLED_READERS} readers that take nothing, which stored {} MiB a second, \
              bursts included; beside that alone",
-            mib(stored)
+            format_mib(stored_bytes)
         ),
-        ours: format!("{} ms", ms(median_of(|pair| pair[0]) as u64)),
-        baseline: format!("{} ms", ms(median_of(|pair| pair[1]) as u64)),
-        value: median_of(|pair| pair[0] / pair[1]),
+        measured_text: format!("{} ms", format_ms(median_of(|pair| pair[0]) as u64)),
+        baseline_text: format!("{} ms", format_ms(median_of(|pair| pair[1]) as u64)),
+        checked_value: median_of(|pair| pair[0] / pair[1]),
         bound: Some(Bound::AtMost(1.2)),
     }])
 }
@@ -78,7 +78,7 @@ fn p99(latencies: &Latencies) -> Result<f64, BenchError> {
     Ok(quantiles.p99.max(1) as f64)
 }
 
-fn stream() -> Option<StreamRef> {
+fn noisy_stream() -> Option<StreamRef> {
     Some(StreamRef { tenant: NOISY_TENANT.to_owned(), stream: NOISY_TENANT.to_owned() })
 }
 
@@ -90,75 +90,75 @@ async fn create_noisy_tenant(region: &Region) -> Result<(), BenchError> {
     let options = ClientOptions { tenant, ..ClientOptions::default() };
     let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
     region.client.with_options(options)?.admin().create_stream(NOISY_TENANT, settings).await?;
-    let (ingress_bytes_per_second, egress_bytes_per_second) = (Some(QUOTA), Some(QUOTA));
+    let (ingress_bytes_per_second, egress_bytes_per_second) = (Some(QUOTA_BYTES_PER_SEC), Some(QUOTA_BYTES_PER_SEC));
     let quota = Quota { ingress_bytes_per_second, egress_bytes_per_second, ..Quota::default() };
     admin.put_quota(Quota { tenant: NOISY_TENANT.to_owned(), ..quota }).await?;
     Ok(())
 }
 
 /// Returns a timer that ticks at the rate at which one batch per tick exactly uses up the quota.
-fn pace() -> Interval {
-    let mut pace = interval(Duration::from_secs_f64(BATCH_BYTES as f64 / QUOTA as f64));
-    pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    pace
+fn quota_interval() -> Interval {
+    let mut ticker = interval(Duration::from_secs_f64(BATCH_BYTES as f64 / QUOTA_BYTES_PER_SEC as f64));
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticker
 }
 
 /// Spawns the noisy tenant's clients, each on its own connection. They exit only on error, and add their acknowledged
 /// bytes to `stored_bytes`.
 async fn spawn_noisy_clients(
     region: &Region,
-    stored: &Arc<AtomicU64>,
+    stored_bytes: &Arc<AtomicU64>,
 ) -> Result<JoinSet<Result<(), BenchError>>, BenchError> {
     let value = Some(Bytes::from(vec![7; BATCH_BYTES]));
     let mut batch = BatchBuilder::new(Codec::None);
     let to_error = |error| BenchError::other(format!("an event makes no batch: {error}"));
     batch.push(&Event { value: value.clone(), ..Event::default() }).map_err(to_error)?;
     let batch = v1::PublishBatchesRequest {
-        stream: stream(),
+        stream: noisy_stream(),
         batch: batch.build().map_err(to_error)?,
         ..Default::default()
     };
     let events = vec![v1::Event { value, ..v1::Event::default() }];
-    let call = v1::PublishRequest { stream: stream(), events, ..v1::PublishRequest::default() };
-    let mut noise = JoinSet::new();
-    for _ in 0..PUBLISHERS / 2 {
-        let (mut client, batch, acknowledged) = (connect(region).await?, batch.clone(), stored.clone());
-        noise.spawn(async move {
-            let ((batches, receiver), mut pace) = (mpsc::channel(1), pace());
+    let unary_request = v1::PublishRequest { stream: noisy_stream(), events, ..v1::PublishRequest::default() };
+    let mut noisy_clients = JoinSet::new();
+    for _ in 0..NOISY_PUBLISHERS / 2 {
+        let (mut client, batch, acked_bytes) = (connect(region).await?, batch.clone(), stored_bytes.clone());
+        noisy_clients.spawn(async move {
+            let ((batch_tx, receiver), mut ticker) = (mpsc::channel(1), quota_interval());
             let mut responses = client.publish_batches(ReceiverStream::new(receiver)).await?.into_inner();
             loop {
                 tokio::select! {
                     // Drop the batch if the connection is not ready for it.
-                    _ = pace.tick() => drop(batches.try_send(batch.clone())),
+                    _ = ticker.tick() => drop(batch_tx.try_send(batch.clone())),
                     response = responses.message() => match response?.and_then(|response| response.result) {
                         Some(v1::publish_batches_response::Result::Published(_)) => {
-                            acknowledged.fetch_add(BATCH_BYTES as u64, Relaxed);
+                            acked_bytes.fetch_add(BATCH_BYTES as u64, Relaxed);
                         }
                         _ => return Err(BenchError::other("a batch was refused, and not held back")),
                     },
                 }
             }
         });
-        let (mut client, call, acknowledged) = (connect(region).await?, call.clone(), stored.clone());
-        noise.spawn(async move {
-            let mut pace = pace();
+        let (mut client, unary_request, acked_bytes) = (connect(region).await?, unary_request.clone(), stored_bytes.clone());
+        noisy_clients.spawn(async move {
+            let mut ticker = quota_interval();
             loop {
-                pace.tick().await;
-                match client.publish(call.clone()).await {
-                    Ok(_) => _ = acknowledged.fetch_add(BATCH_BYTES as u64, Relaxed),
+                ticker.tick().await;
+                match client.publish(unary_request.clone()).await {
+                    Ok(_) => _ = acked_bytes.fetch_add(BATCH_BYTES as u64, Relaxed),
                     Err(status) if status.code() == tonic::Code::ResourceExhausted => {}
                     Err(status) => return Err(status.into()),
                 }
             }
         });
     }
-    for _ in 0..READERS {
-        let start = v1::SubscribeStart { stream: stream(), ..v1::SubscribeStart::default() };
-        let unread = connect(region).await?.read(start).await?;
-        noise.spawn(async move {
-            let _unread = unread;
+    for _ in 0..STALLED_READERS {
+        let start = v1::SubscribeStart { stream: noisy_stream(), ..v1::SubscribeStart::default() };
+        let stalled_subscription = connect(region).await?.read(start).await?;
+        noisy_clients.spawn(async move {
+            let _unread = stalled_subscription;
             std::future::pending().await
         });
     }
-    Ok(noise)
+    Ok(noisy_clients)
 }

@@ -14,7 +14,7 @@ use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use super::{Figure, Scale};
+use super::{Figure, WorkloadScale};
 use crate::error::BenchError;
 use crate::plan::Bound;
 
@@ -43,9 +43,9 @@ price = [
 #[derive(Default)]
 struct LedgerBuilder {
     ledger: Ledger,
-    frames: u64,
-    bytes: usize,
-    reports: u64,
+    frame_count: u64,
+    frame_bytes: usize,
+    report_count: u64,
     fold_time: Duration,
     decode_time: Duration,
 }
@@ -61,18 +61,18 @@ fn daily_bytes(stream: u64) -> u64 {
 
 impl LedgerBuilder {
     fn apply_frame(&mut self, frame: Frame) -> Result<(), BenchError> {
-        let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
+        let encoded_frame = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
         let started = Instant::now();
-        black_box(v1::UsageFrame::decode(&value[..])).map_err(to_error)?;
+        black_box(v1::UsageFrame::decode(&encoded_frame[..])).map_err(to_error)?;
         self.decode_time += started.elapsed();
         let started = Instant::now();
-        self.ledger.apply(ORIGIN, Offset(self.frames), &value).map_err(to_error)?;
+        self.ledger.apply(ORIGIN, Offset(self.frame_count), &encoded_frame).map_err(to_error)?;
         self.fold_time += started.elapsed();
-        (self.frames, self.bytes) = (self.frames + 1, self.bytes + value.len());
+        (self.frame_count, self.frame_bytes) = (self.frame_count + 1, self.frame_bytes + encoded_frame.len());
         Ok(())
     }
 
-    fn seal(&mut self, through_ms: u64) -> Result<(), BenchError> {
+    fn seal_windows_through(&mut self, through_ms: u64) -> Result<(), BenchError> {
         let seal = v1::WindowSeal {
             through_ms,
             present_ms: through_ms,
@@ -104,7 +104,7 @@ impl LedgerBuilder {
             };
             facts.push(Fact::Organisation(organisation));
         }
-        let before_streams = facts.len() as u64;
+        let non_stream_fact_count = facts.len() as u64;
         let stream =
             |id| v1::StreamFact { id, tenant: tenant_of(id), name: format!("stream-{id}"), deleted: false };
         facts.extend((1..=streams).map(stream).map(Fact::Stream));
@@ -113,15 +113,15 @@ impl LedgerBuilder {
             at_ms,
             fact: Some(fact),
         }));
-        self.seal(at_ms)?;
+        self.seal_windows_through(at_ms)?;
         for chunk in facts.chunks(ROWS_PER_FRAME) {
             self.apply_frame(Frame::Facts(v1::BillingFacts { facts: chunk.to_vec() }))?;
         }
-        let life = |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
+        let stream_life = |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
         let mut after_fact = 0;
         for chunk in Vec::from_iter(1..=streams).chunks(ROWS_PER_FRAME) {
-            let through_fact = before_streams + chunk[chunk.len() - 1];
-            let lives = chunk.iter().copied().map(life).collect();
+            let through_fact = non_stream_fact_count + chunk[chunk.len() - 1];
+            let lives = chunk.iter().copied().map(stream_life).collect();
             self.apply_frame(Frame::Lives(v1::StreamLives { after_fact, through_fact, lives }))?;
             after_fact = through_fact;
         }
@@ -131,7 +131,7 @@ impl LedgerBuilder {
     fn apply_hour(&mut self, start: Timestamp, hour: u64, streams: u64) -> Result<(), BenchError> {
         let (window_ms, days) = (start.0 + hour * HOUR_MS, hour / 24 + 1);
         let at_ms = window_ms + 60_000;
-        let lane = |&stream: &u64| v1::LaneReading {
+        let lane_reading = |&stream: &u64| v1::LaneReading {
             tenant: tenant_of(stream),
             stream,
             end: days * 10_000,
@@ -139,7 +139,7 @@ impl LedgerBuilder {
             kept_bytes: days.min(7) * daily_bytes(stream),
             ..Default::default()
         };
-        let row = |&stream: &u64| v1::CountedRow {
+        let usage_row = |&stream: &u64| v1::CountedRow {
             tenant: tenant_of(stream),
             stream,
             principal: 1,
@@ -148,31 +148,31 @@ impl LedgerBuilder {
             requests: 10_000,
             ..Default::default()
         };
-        for busy in Vec::from_iter((1 + hour % 24..=streams).step_by(24)).chunks(ROWS_PER_FRAME) {
-            self.reports += 1;
+        for active_streams in Vec::from_iter((1 + hour % 24..=streams).step_by(24)).chunks(ROWS_PER_FRAME) {
+            self.report_count += 1;
             self.apply_frame(Frame::Counts(v1::NodeCounts {
                 node: 1,
                 boot: 1,
-                number: self.reports,
+                number: self.report_count,
                 window_ms,
                 at_ms,
                 through_ms: at_ms,
-                rows: busy.iter().map(row).collect(),
+                rows: active_streams.iter().map(usage_row).collect(),
                 principals: vec!["key:service".into()],
                 ..Default::default()
             }))?;
             self.apply_frame(Frame::Readings(v1::ShardReadings {
                 origin: Some(ORIGIN.into()),
                 node: 1,
-                seq: self.reports,
+                seq: self.report_count,
                 window_ms,
                 at_ms,
                 through_ms: at_ms,
-                lanes: busy.iter().map(lane).collect(),
+                lanes: active_streams.iter().map(lane_reading).collect(),
                 ..Default::default()
             }))?;
         }
-        self.seal(window_ms + HOUR_MS)
+        self.seal_windows_through(window_ms + HOUR_MS)
     }
 }
 
@@ -184,7 +184,7 @@ fn to_error(error: impl ToString) -> BenchError {
 ///
 /// # Errors
 /// Fails if the invoices do not match the frames.
-pub fn measure(scale: Scale) -> Result<Vec<Figure>, BenchError> {
+pub fn measure(scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let month: Month = "2026-01".parse().map_err(to_error)?;
     let tenants = scale.count(10_000);
     let (streams, days, mut builder) =
@@ -194,46 +194,46 @@ pub fn measure(scale: Scale) -> Result<Vec<Figure>, BenchError> {
         builder.apply_hour(month.start(), hour, streams)?;
     }
 
-    let (started, mut ingress) = (Instant::now(), 0);
+    let (started, mut billed_ingress_bytes) = (Instant::now(), 0);
     for id in 1..=tenants {
         meridian_invoice::check_sealable(&builder.ledger, id, month).map_err(to_error)?;
         let draft = meridian_invoice::draft(&builder.ledger, id, month).map_err(to_error)?;
         let invoice = meridian_invoice::seal(draft, month.end(), false);
-        let [first, _, _, _, _, ..] = &invoice.lines[..] else {
+        let [ingress_line, _, _, _, _, ..] = &invoice.lines[..] else {
             return Err(to_error(format!(
                 "the invoice of {} lacks one of five meters",
                 invoice.organisation
             )));
         };
-        ingress += first.counted.parse::<u64>().map_err(to_error)?;
+        billed_ingress_bytes += ingress_line.counted.parse::<u64>().map_err(to_error)?;
     }
     let rating_secs = started.elapsed().as_secs_f64();
-    let published = days * (1..=streams).map(daily_bytes).sum::<u64>();
-    if ingress != published {
-        return Err(to_error(format!("{published} bytes were published, and {ingress} are billed")));
+    let published_bytes = days * (1..=streams).map(daily_bytes).sum::<u64>();
+    if billed_ingress_bytes != published_bytes {
+        return Err(to_error(format!("{published_bytes} bytes were published, and {billed_ingress_bytes} are billed")));
     }
 
-    let (folded, decoded) = (builder.fold_time.as_secs_f64(), builder.decode_time.as_secs_f64());
-    let frames = format!(
+    let (fold_secs, decode_secs) = (builder.fold_time.as_secs_f64(), builder.decode_time.as_secs_f64());
+    let frames_label = format!(
         "{} frames of {} MB, each stream busy in one hour a day",
-        builder.frames,
-        builder.bytes / 1_000_000
+        builder.frame_count,
+        builder.frame_bytes / 1_000_000
     );
     Ok(vec![
         Figure {
-            label: format!("folding a month: {frames}"),
-            ours: format!("{folded:.2} s"),
-            baseline: format!("{decoded:.2} s to decode them"),
-            value: folded / decoded,
+            label: format!("folding a month: {frames_label}"),
+            measured_text: format!("{fold_secs:.2} s"),
+            baseline_text: format!("{decode_secs:.2} s to decode them"),
+            checked_value: fold_secs / decode_secs,
             bound: None,
         },
         Figure {
             label: format!(
                 "seconds to fold it, and to rate and seal {tenants} tenants with {streams} streams"
             ),
-            ours: format!("{:.2} s", folded + rating_secs),
-            baseline: format!("{rating_secs:.2} s of that to rate and seal"),
-            value: folded + rating_secs,
+            measured_text: format!("{:.2} s", fold_secs + rating_secs),
+            baseline_text: format!("{rating_secs:.2} s of that to rate and seal"),
+            checked_value: fold_secs + rating_secs,
             bound: Some(Bound::AtMost(10.0 * scale.0)),
         },
     ])
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn bills_small_month_according_to_frames() {
-        let figures = measure(Scale(0.002)).unwrap();
+        let figures = measure(WorkloadScale(0.002)).unwrap();
         assert!(figures[1].label.ends_with("20 tenants with 200 streams"), "{figures:?}");
     }
 }

@@ -8,19 +8,19 @@ use meridian_sdk::types::{Cursor, Offset};
 use meridian_sdk::v1::{CommitRequest, HeartbeatRequest, HeldPartition, StreamRef};
 use tokio::task::JoinSet;
 
-use super::{Figure, Scale, start_cluster};
+use super::{Figure, WorkloadScale, start_cluster};
 use crate::error::BenchError;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::meridian::{GroupClient, connect_groups};
 use crate::plan::{Bound, Topology};
-use crate::text::count;
+use crate::text::format_count;
 
 const STREAM: &str = "committed";
-const GROUPS: u64 = 1_000;
-const EVENTS: u64 = 100_000;
+const GROUP_COUNT: u64 = 1_000;
+const EVENT_COUNT: u64 = 100_000;
 /// Minimum number of events in a scaled-down run, so that each commit still changes the group's position.
 const MIN_EVENTS: u64 = 1_000;
-const CONNECTIONS: u64 = 8;
+const CONNECTION_COUNT: u64 = 8;
 const JOIN_CONCURRENCY: usize = 64;
 /// The maximum session timeout, so that no further heartbeat is needed during the run.
 const SESSION_TIMEOUT_MS: u64 = 1_800_000;
@@ -34,38 +34,38 @@ struct Member {
     lanes: Vec<LaneExtent>,
 }
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     cluster.create_stream(STREAM).await?;
-    bench.fill(&cluster, STREAM, scale.count(EVENTS).max(MIN_EVENTS)).await?;
+    bench.fill(&cluster, STREAM, scale.count(EVENT_COUNT).max(MIN_EVENTS)).await?;
     let region = &cluster.meridian()?.regions()[0];
     let lanes = region.client.admin().list_lanes(STREAM).await?;
     let mut clients = Vec::new();
-    for _ in 0..CONNECTIONS {
+    for _ in 0..CONNECTION_COUNT {
         clients.push(connect_groups(region).await?);
     }
-    let groups = scale.count(GROUPS);
-    let joining = futures::stream::iter((0..groups).zip(clients.iter().cycle()))
-        .map(|(number, client)| Member::join(client.clone(), format!("group-{number}"), lanes.clone()));
-    let members: Vec<Member> = joining.buffer_unordered(JOIN_CONCURRENCY).try_collect().await?;
+    let groups = scale.count(GROUP_COUNT);
+    let join_futures = futures::stream::iter((0..groups).zip(clients.iter().cycle()))
+        .map(|(group_index, client)| Member::join(client.clone(), format!("group-{group_index}"), lanes.clone()));
+    let members: Vec<Member> = join_futures.buffer_unordered(JOIN_CONCURRENCY).try_collect().await?;
 
-    let from = Instant::now() + bench.timings.warm_up;
-    let end = from + bench.timings.measured;
+    let measure_start = Instant::now() + bench.timings.warm_up;
+    let measure_end = measure_start + bench.timings.measured_period;
     let mut tasks = JoinSet::new();
     for member in members {
-        tasks.spawn(member.commit(from, end));
+        tasks.spawn(member.commit_repeatedly(measure_start, measure_end));
     }
-    let mut positions = 0;
+    let mut committed_positions = 0;
     while let Some(result) = tasks.join_next().await {
-        positions += result??;
+        committed_positions += result??;
     }
     cluster.shutdown().await?;
-    let rate = positions as f64 / bench.timings.measured.as_secs_f64();
+    let positions_per_sec = committed_positions as f64 / bench.timings.measured_period.as_secs_f64();
     Ok(vec![Figure {
-        label: format!("positions committed a second by {} groups, {} at a time", count(groups), lanes.len()),
-        ours: count(rate.round() as u64),
-        baseline: "–".to_owned(),
-        value: rate,
+        label: format!("positions committed a second by {} groups, {} at a time", format_count(groups), lanes.len()),
+        measured_text: format_count(positions_per_sec.round() as u64),
+        baseline_text: "–".to_owned(),
+        checked_value: positions_per_sec,
         bound: Some(Bound::AtLeast(10_000.0)),
     }])
 }
@@ -85,8 +85,8 @@ impl Member {
             ..HeartbeatRequest::default()
         };
         let response = client.heartbeat(request).await?.into_inner();
-        let assigned = response.partitions.iter();
-        let partitions = assigned
+        let assignments = response.partitions.iter();
+        let partitions = assignments
             .map(|assignment| HeldPartition { partition: assignment.partition, epoch: assignment.epoch })
             .collect();
         Ok(Self { client, stream, group, partitions, lanes })
@@ -94,13 +94,13 @@ impl Member {
 
     /// Commits all partitions in a loop. Returns the number of positions committed between `measure_start` and
     /// `measure_end`.
-    async fn commit(mut self, from: Instant, end: Instant) -> Result<u64, BenchError> {
+    async fn commit_repeatedly(mut self, measure_start: Instant, measure_end: Instant) -> Result<u64, BenchError> {
         let stream = self.lanes.first().map(|lane| lane.lane.stream).unwrap_or_default();
-        let mut committed = 0;
+        let mut committed_positions = 0;
         for iteration in 0.. {
             let mut cursor = Cursor::start(stream);
-            for row in &self.lanes {
-                cursor.set(row.lane.origin, row.lane.partition, Offset(1 + iteration % row.end.0.max(1)));
+            for extent in &self.lanes {
+                cursor.set(extent.lane.origin, extent.lane.partition, Offset(1 + iteration % extent.end.0.max(1)));
             }
             let request = CommitRequest {
                 stream: Some(self.stream.clone()),
@@ -115,11 +115,11 @@ impl Member {
                 return Err(BenchError::other(format!("{} does not have all partitions", self.group)));
             }
             let now = Instant::now();
-            if now >= end {
+            if now >= measure_end {
                 break;
             }
-            committed += if now >= from { self.lanes.len() as u64 } else { 0 };
+            committed_positions += if now >= measure_start { self.lanes.len() as u64 } else { 0 };
         }
-        Ok(committed)
+        Ok(committed_positions)
     }
 }

@@ -4,25 +4,25 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_sdk::{GroupOptions, StartFrom};
 
 use super::members::Members;
-use super::{Figure, Scale, start_cluster};
+use super::{Figure, WorkloadScale, start_cluster};
 use crate::ack_tracker::PublishStats;
 use crate::error::BenchError;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::meridian::idle_stream_name;
 use crate::plan::{Bound, PublishLoad, Topology};
-use crate::text::{count, quantiles};
+use crate::text::{format_count, format_quantiles};
 
 const PACED_STREAM: &str = "paced";
 const GROUP: &str = "workers";
-const STREAMS: u64 = 100_000;
-const GROUPS: u64 = 10_000;
+const IDLE_STREAMS: u64 = 100_000;
+const IDLE_GROUPS: u64 = 10_000;
 /// Streams that exist in both measurements, each with an active group. Events are published to one of them.
 const BASELINE_STREAMS: u64 = 10;
-const RATE: u64 = 2_000;
+const EVENTS_PER_SEC: u64 = 2_000;
 const WARM_UP_EVENTS: u64 = 100_000;
-const CONCURRENCY: usize = 64;
+const CREATE_CONCURRENCY: usize = 64;
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     let region = &cluster.meridian()?.regions()[0];
     let (client, endpoint) = (region.client.clone(), region.endpoint.clone());
@@ -34,36 +34,36 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     }
     bench.fill(&cluster, PACED_STREAM, scale.count(WARM_UP_EVENTS)).await?;
     bench.wait_until_idle(&cluster).await?;
-    let load = PublishLoad { readers: 0, ..PublishLoad::paced(RATE) };
-    let few = bench.send(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let load = PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) };
+    let baseline_acks = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
 
-    let streams = scale.count(STREAMS);
+    let streams = scale.count(IDLE_STREAMS);
     cluster.meridian()?.create_idle_streams(streams, None).await?;
-    let groups = scale.count(GROUPS).min(streams);
-    let creating = futures::stream::iter(0..groups).map(|number| {
+    let groups = scale.count(IDLE_GROUPS).min(streams);
+    let create_requests = futures::stream::iter(0..groups).map(|number| {
         let admin = client.admin();
         async move { admin.create_group(&idle_stream_name(number), GROUP, StartFrom::Start, None).await }
     });
-    creating.buffer_unordered(CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
+    create_requests.buffer_unordered(CREATE_CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
     bench.wait_until_idle(&cluster).await?;
-    let many = bench.send(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let acks_with_idle = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
     members.stop();
     members.wait_until_left().await?;
     cluster.shutdown().await?;
 
-    let ack_quantiles = |published: &PublishStats| {
-        published.ack.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))
+    let ack_quantiles = |publish_stats: &PublishStats| {
+        publish_stats.ack_latency.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))
     };
-    let (few, many) = (ack_quantiles(&few)?, ack_quantiles(&many)?);
+    let (baseline_acks, acks_with_idle) = (ack_quantiles(&baseline_acks)?, ack_quantiles(&acks_with_idle)?);
     Ok(vec![Figure {
         label: format!(
             "p99 of an acknowledgement with {} groups and {} streams more; beside ten of each",
-            count(groups),
-            count(streams)
+            format_count(groups),
+            format_count(streams)
         ),
-        ours: format!("{} ms", quantiles(&many)),
-        baseline: format!("{} ms", quantiles(&few)),
-        value: many.p99 as f64 / few.p99.max(1) as f64,
+        measured_text: format!("{} ms", format_quantiles(&acks_with_idle)),
+        baseline_text: format!("{} ms", format_quantiles(&baseline_acks)),
+        checked_value: acks_with_idle.p99 as f64 / baseline_acks.p99.max(1) as f64,
         bound: Some(Bound::AtMost(1.2)),
     }])
 }

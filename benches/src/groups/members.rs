@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// leaving the group.
 #[derive(Default)]
 pub struct Members {
-    assigned: Arc<AtomicUsize>,
+    assigned_partitions: Arc<AtomicUsize>,
     stoppers: Vec<Stopper>,
     tasks: JoinSet<Result<(), BenchError>>,
 }
@@ -31,17 +31,17 @@ impl Members {
         (stream, group): (&str, &str),
         options: GroupOptions,
     ) -> Result<(), BenchError> {
-        let counters = [(); 3].map(|()| Arc::clone(&self.assigned));
-        let [gained, revoked, lost] = counters;
+        let counters = [(); 3].map(|()| Arc::clone(&self.assigned_partitions));
+        let [assign_counter, revoke_counter, loss_counter] = counters;
         let options = options
             .on_assigned(move |partitions| {
-                gained.fetch_add(partitions.len(), Ordering::Relaxed);
+                assign_counter.fetch_add(partitions.len(), Ordering::Relaxed);
             })
             .on_revoked(move |partitions| {
-                revoked.fetch_sub(partitions.len(), Ordering::Relaxed);
+                revoke_counter.fetch_sub(partitions.len(), Ordering::Relaxed);
             })
             .on_lost(move |partitions| {
-                lost.fetch_sub(partitions.len(), Ordering::Relaxed);
+                loss_counter.fetch_sub(partitions.len(), Ordering::Relaxed);
             });
         let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default())?;
         let consumer = client.group_consumer(stream, group, options).await?;
@@ -51,7 +51,7 @@ impl Members {
     }
 
     pub fn assigned_partitions(&self) -> usize {
-        self.assigned.load(Ordering::Relaxed)
+        self.assigned_partitions.load(Ordering::Relaxed)
     }
 
     /// Asks all members to leave, without waiting.

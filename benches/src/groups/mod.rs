@@ -14,36 +14,36 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::{Figure, FigureSet, Scale};
-use crate::measure::Bench;
+use crate::figures::{Figure, FigureSet, WorkloadScale};
+use crate::measure::BenchRunner;
 use crate::plan::{Bound, Security, System, Topology};
 use crate::site;
 
-const NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];
+const BENCHMARK_NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = FigureSet::new(scale, only, &NAMES, &[], dir).await?;
-    for name in figures.names.clone() {
+    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, &[], dir).await?;
+    for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench(), figures.scale);
-        let measured = match name {
+        let new_figures = match name {
             "commits" => Box::pin(commits::measure(&bench, scale)).await?,
             "rebalance" => Box::pin(rebalance::measure(&bench, scale)).await?,
             "takeover" => Box::pin(takeover::measure(&bench)).await?,
             "busy" => Box::pin(busy::measure(&bench)).await?,
             _ => Box::pin(idle::measure(&bench, scale)).await?,
         };
-        figures.add(measured);
+        figures.add(new_figures);
     }
     Ok(figures.finish())
 }
 
 /// Starts a Meridian cluster with one node per region.
-async fn start_cluster(bench: &Bench<'_>, topology: Topology) -> Result<Cluster, BenchError> {
+async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cluster, BenchError> {
     let system = System::Meridian(Security::Off);
     Cluster::start(system, topology, &site::loopback(topology), bench.tools, bench.dir.to_path_buf()).await
 }
@@ -53,9 +53,9 @@ fn duration_figure(label: String, elapsed: Duration, max_secs: f64) -> Figure {
     let elapsed = elapsed.as_secs_f64();
     Figure {
         label,
-        ours: format!("{elapsed:.2} s"),
-        baseline: "–".to_owned(),
-        value: elapsed,
+        measured_text: format!("{elapsed:.2} s"),
+        baseline_text: "–".to_owned(),
+        checked_value: elapsed,
         bound: Some(Bound::AtMost(max_secs)),
     }
 }

@@ -7,23 +7,23 @@ use meridian_sdk::{Client, GroupOptions};
 use tokio::time::sleep;
 
 use super::members::{Members, wait_until};
-use super::{Figure, Scale, duration_figure, start_cluster};
+use super::{Figure, WorkloadScale, duration_figure, start_cluster};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::Topology;
 
 const STREAM: &str = "shared";
 const GROUP: &str = "workers";
-const MEMBERS: u64 = 100;
+const MEMBER_COUNT: u64 = 100;
 const PARTITIONS_PER_MEMBER: usize = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     let region = &cluster.meridian()?.regions()[0];
     let (client, endpoint) = (region.client.clone(), region.endpoint.clone());
-    let member_count = scale.count(MEMBERS).max(2) as usize;
+    let member_count = scale.count(MEMBER_COUNT).max(2) as usize;
     let partitions = member_count * PARTITIONS_PER_MEMBER;
     let settings = StreamSettings { partitions: partitions as u32, ..StreamSettings::default() };
     client.admin().create_stream(STREAM, settings).await?;
@@ -35,21 +35,21 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     wait_until("all partitions are read", Instant::now(), || members.assigned_partitions() == partitions)
         .await?;
 
-    let mut last = Members::default();
+    let mut last_member = Members::default();
     let started = Instant::now();
-    last.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
-    let is_shared = || {
-        last.assigned_partitions() == PARTITIONS_PER_MEMBER
+    last_member.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
+    let is_rebalanced = || {
+        last_member.assigned_partitions() == PARTITIONS_PER_MEMBER
             && members.assigned_partitions() == partitions - PARTITIONS_PER_MEMBER
     };
-    let join_time = wait_until("the last member has its share", started, is_shared).await?;
+    let join_time = wait_until("the last member has its share", started, is_rebalanced).await?;
     let started = Instant::now();
-    last.stop();
+    last_member.stop();
     let leave_time = wait_until("others have what it had", started, || {
-        members.assigned_partitions() == partitions && last.assigned_partitions() == 0
+        members.assigned_partitions() == partitions && last_member.assigned_partitions() == 0
     })
     .await?;
-    last.wait_until_left().await?;
+    last_member.wait_until_left().await?;
     members.stop();
     members.wait_until_left().await?;
     cluster.shutdown().await?;
@@ -68,8 +68,8 @@ async fn wait_until_balanced(client: &Client, per_member: usize) -> Result<(), B
     let started = Instant::now();
     loop {
         let group = client.admin().get_group(STREAM, GROUP).await?;
-        let is_even = |partitions: u32| [per_member, per_member + 1].contains(&(partitions as usize));
-        if group.members.iter().all(|member| is_even(member.partitions)) {
+        let is_fair_share = |partitions: u32| [per_member, per_member + 1].contains(&(partitions as usize));
+        if group.members.iter().all(|member| is_fair_share(member.partitions)) {
             return Ok(());
         }
         if started.elapsed() > DEFAULT_TIMEOUT {

@@ -9,7 +9,7 @@ use super::members::{Members, wait_until};
 use super::{Figure, duration_figure, start_cluster};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::{PARTITIONS, Topology};
 
 const STREAM: &str = "bills";
@@ -18,15 +18,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Long enough for the standby region to be notified more than once that the other region is active.
 const STANDBY_WAIT: Duration = Duration::from_secs(3);
 
-pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::TwoRegions).await?;
     cluster.create_stream(STREAM).await?;
     let meridian = cluster.meridian()?;
-    let [active, other] = [0, 1].map(|region| meridian.regions()[region].endpoint.clone());
+    let [active_endpoint, standby_endpoint] = [0, 1].map(|region| meridian.regions()[region].endpoint.clone());
     let admin = meridian.regions()[1].client.admin();
     let options = || GroupOptions::default().scope(GroupScope::Global);
     let (mut active_members, mut standby_members) = (Members::default(), Members::default());
-    active_members.join(&active, (STREAM, GROUP), options()).await?;
+    active_members.join(&active_endpoint, (STREAM, GROUP), options()).await?;
     let started = Instant::now();
     wait_until("the first region is active", started, || {
         active_members.assigned_partitions() == PARTITIONS as usize
@@ -39,7 +39,7 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
         }
         sleep(POLL_INTERVAL).await;
     }
-    standby_members.join(&other, (STREAM, GROUP), options()).await?;
+    standby_members.join(&standby_endpoint, (STREAM, GROUP), options()).await?;
     sleep(STANDBY_WAIT).await;
     if standby_members.assigned_partitions() > 0 {
         return Err(BenchError::other("two regions are active"));
@@ -47,7 +47,7 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
 
     let started = Instant::now();
     meridian.first_node().kill().await?;
-    let elapsed = wait_until("the other region takes over", started, || {
+    let failover_time = wait_until("the other region takes over", started, || {
         standby_members.assigned_partitions() == PARTITIONS as usize
     })
     .await?;
@@ -59,7 +59,7 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
     cluster.shutdown().await?;
     Ok(vec![duration_figure(
         "until another region is active, after the active one is killed".to_owned(),
-        elapsed,
+        failover_time,
         5.0,
     )])
 }

@@ -13,7 +13,7 @@ use crate::error::BenchError;
 
 /// The role of a message in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub enum BatchOperation {
     /// The first message of a batch.
     Start = 0,
     /// A later message of the batch.
@@ -28,7 +28,7 @@ pub enum Ack {
     /// A single message was stored.
     Stored,
     /// The messages of a batch were stored up to this number.
-    Upto(u64),
+    StoredUpTo(u64),
 }
 
 #[derive(Deserialize)]
@@ -50,20 +50,20 @@ impl Ack {
     /// # Errors
     /// Fails if the payload reports a failure or is not an ack.
     pub fn parse(payload: &[u8]) -> Result<Self, BenchError> {
-        let rejected = || {
+        let rejection = || {
             let text = String::from_utf8_lossy(payload);
             BenchError::other(format!("JetStream did not take a message: {text}"))
         };
-        let wire: RawAck<'_> = serde_json::from_slice(payload).map_err(|_| rejected())?;
-        if wire.error.is_some() || wire.duplicate {
-            return Err(rejected());
+        let raw_ack: RawAck<'_> = serde_json::from_slice(payload).map_err(|_| rejection())?;
+        if raw_ack.error.is_some() || raw_ack.duplicate {
+            return Err(rejection());
         }
-        match (wire.kind, wire.seq, wire.count) {
+        match (raw_ack.kind, raw_ack.seq, raw_ack.count) {
             (None, Some(1..), None) => Ok(Self::Stored),
-            (None, Some(_), Some(count)) => Ok(Self::Upto(count)),
-            (Some("ack"), Some(seq), None) => Ok(Self::Upto(seq)),
+            (None, Some(_), Some(count)) => Ok(Self::StoredUpTo(count)),
+            (Some("ack"), Some(seq), None) => Ok(Self::StoredUpTo(seq)),
             // Includes {"type":"gap"}, which means that messages of a batch were lost.
-            _ => Err(rejected()),
+            _ => Err(rejection()),
         }
     }
 }
@@ -80,7 +80,7 @@ pub fn parse_due(subject: &str) -> Option<Duration> {
 }
 
 /// Returns the reply subject for a batched message. `number` starts at 1.
-pub fn batch_reply_subject(prefix: &str, ack_every: u16, number: u64, operation: Operation) -> String {
+pub fn batch_reply_subject(prefix: &str, ack_every: u16, number: u64, operation: BatchOperation) -> String {
     format!("{prefix}.{ack_every}.fail.{number}.{}.$FI", operation as u8)
 }
 
@@ -92,25 +92,25 @@ mod tests {
     fn parses_acks() {
         let parse = |text: &str| Ack::parse(text.as_bytes()).ok();
         assert_eq!(parse(r#"{"stream":"s","domain":"us","seq":7}"#), Some(Ack::Stored));
-        assert_eq!(parse(r#"{"type":"ack","seq":0,"msgs":64}"#), Some(Ack::Upto(0)));
-        assert_eq!(parse(r#"{"stream":"s","seq":9,"batch":"b","count":4}"#), Some(Ack::Upto(4)));
-        for rejected in [
+        assert_eq!(parse(r#"{"type":"ack","seq":0,"msgs":64}"#), Some(Ack::StoredUpTo(0)));
+        assert_eq!(parse(r#"{"stream":"s","seq":9,"batch":"b","count":4}"#), Some(Ack::StoredUpTo(4)));
+        for rejection in [
             r#"{"stream":"s","seq":7,"duplicate":true}"#,
             r#"{"error":{"code":503,"description":"busy"},"stream":"s","seq":0}"#,
             r#"{"type":"gap","last_seq":3,"seq":5}"#,
             r#"{"type":"err","seq":3,"error":{"code":503}}"#,
             "",
         ] {
-            assert_eq!(parse(rejected), None, "{rejected}");
+            assert_eq!(parse(rejection), None, "{rejection}");
         }
     }
 
     #[test]
     fn reply_subject_round_trips_due_time() {
-        let late = Duration::from_nanos(1_234_567_890_123);
-        assert_eq!(parse_due(&reply_subject("_INBOX.x", late)), Some(late));
+        let due_time = Duration::from_nanos(1_234_567_890_123);
+        assert_eq!(parse_due(&reply_subject("_INBOX.x", due_time)), Some(due_time));
         assert_eq!(parse_due("_INBOX.x.y"), None);
-        assert_eq!(batch_reply_subject("p", 64, 5, Operation::Append), "p.64.fail.5.1.$FI");
-        assert_eq!(batch_reply_subject("p", 64, 6, Operation::End), "p.64.fail.6.3.$FI");
+        assert_eq!(batch_reply_subject("p", 64, 5, BatchOperation::Append), "p.64.fail.5.1.$FI");
+        assert_eq!(batch_reply_subject("p", 64, 6, BatchOperation::End), "p.64.fail.6.3.$FI");
     }
 }

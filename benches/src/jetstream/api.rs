@@ -18,7 +18,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection for management calls.
 #[derive(Clone, Debug)]
-pub struct Api {
+pub struct ManagementClient {
     client: Client,
 }
 
@@ -26,7 +26,7 @@ pub struct Api {
 #[derive(Debug, Deserialize)]
 pub struct StreamInfo {
     pub state: StreamState,
-    mirror: Option<Mirror>,
+    mirror: Option<MirrorInfo>,
 }
 
 /// The message counts and sequence range of a stream.
@@ -41,7 +41,7 @@ pub struct StreamState {
 }
 
 #[derive(Debug, Deserialize)]
-struct Mirror {
+struct MirrorInfo {
     /// Nanoseconds since the last contact with the origin, or negative if there was none.
     active: i64,
 }
@@ -57,13 +57,13 @@ impl StreamState {
     /// Returns whether the stream received exactly `events` messages and still has them all. With `has_retention`, the
     /// oldest may be missing.
     pub fn is_complete(&self, events: u64, has_retention: bool) -> bool {
-        let is_whole = self.messages == events && (events == 0 || self.first_seq == 1);
-        let is_suffix = has_retention && self.messages + self.first_seq == events + 1;
-        self.last_seq == events && (is_whole || is_suffix)
+        let has_all_messages = self.messages == events && (events == 0 || self.first_seq == 1);
+        let has_newest_messages = has_retention && self.messages + self.first_seq == events + 1;
+        self.last_seq == events && (has_all_messages || has_newest_messages)
     }
 }
 
-impl Api {
+impl ManagementClient {
     pub async fn connect(address: SocketAddr) -> Result<Self, BenchError> {
         let client = connect(ConnectOptions::new().request_timeout(Some(CALL_TIMEOUT)), address).await?;
         Ok(Self { client })
@@ -85,7 +85,7 @@ impl Api {
         &self,
         stream: &str,
         retention: &str,
-        limit: Option<u64>,
+        limit_bytes: Option<u64>,
     ) -> Result<(), BenchError> {
         let config = json!({
             "name": stream,
@@ -93,7 +93,7 @@ impl Api {
             "retention": retention,
             "storage": "file",
             "num_replicas": 1,
-            "max_bytes": max_bytes(limit),
+            "max_bytes": max_bytes(limit_bytes),
             "discard": "old",
             "allow_batched": true,
         });
@@ -105,14 +105,14 @@ impl Api {
         &self,
         stream: &str,
         origin: &str,
-        limit: Option<u64>,
+        limit_bytes: Option<u64>,
     ) -> Result<(), BenchError> {
         let config = json!({
             "name": stream,
             "retention": "limits",
             "storage": "file",
             "num_replicas": 1,
-            "max_bytes": max_bytes(limit),
+            "max_bytes": max_bytes(limit_bytes),
             "discard": "old",
             "mirror": { "name": stream, "external": { "api": format!("$JS.{origin}.API"), "deliver": "" } },
         });
@@ -157,8 +157,8 @@ impl Api {
 }
 
 /// Encodes a size limit for the stream config, where -1 means unlimited.
-fn max_bytes(limit: Option<u64>) -> Value {
-    limit.map_or_else(|| json!(-1), Value::from)
+fn max_bytes(limit_bytes: Option<u64>) -> Value {
+    limit_bytes.map_or_else(|| json!(-1), Value::from)
 }
 
 /// Connects to the NATS server at `address`.

@@ -64,8 +64,8 @@ impl JetStream {
             let server = Server::start(binary, options, site, servers.first(), &dir).await?;
             servers.push(server);
         }
-        for (from, to) in servers.iter().flat_map(|from| servers.iter().map(move |to| (from, to))) {
-            from.api.wait_until_reachable(to.region()).await?;
+        for (source_server, target_server) in servers.iter().flat_map(|source_server| servers.iter().map(move |target_server| (source_server, target_server))) {
+            source_server.api.wait_until_reachable(target_server.region()).await?;
         }
         Ok(Self { dir, servers, retention_bytes: None })
     }
@@ -84,7 +84,7 @@ impl JetStream {
     ///
     /// # Errors
     /// Returns the server's error.
-    pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
+    pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
         self.server(0)?.api.create_stream(stream, "limits", self.retention_bytes).await
     }
 
@@ -92,7 +92,7 @@ impl JetStream {
     ///
     /// # Errors
     /// Returns the server's error.
-    pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
+    pub async fn create_mirror(&self, stream: &str) -> Result<(), BenchError> {
         let (origin, api) = (self.server(0)?.region(), &self.server(1)?.api);
         api.create_mirror(stream, origin, self.retention_bytes).await?;
         let started = Instant::now();
@@ -107,7 +107,7 @@ impl JetStream {
     ///
     /// # Errors
     /// Fails if it cannot connect.
-    pub async fn publisher(
+    pub async fn connect_publisher(
         &self,
         stream: &str,
         mode: Mode,
@@ -120,7 +120,7 @@ impl JetStream {
     ///
     /// # Errors
     /// Fails if it cannot connect or the stream does not exist.
-    pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
+    pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         let server = self.server(region)?;
         Reader::new(server.address, &server.api, stream).await
     }
@@ -130,7 +130,7 @@ impl JetStream {
     ///
     /// # Errors
     /// Fails if the server returns an error or a worker cannot connect.
-    pub async fn workers(
+    pub async fn connect_workers(
         &self,
         stream: &str,
         consumer: &str,
@@ -141,8 +141,8 @@ impl JetStream {
         // confirmed.
         server.api.create_stream(stream, "workqueue", None).await?;
         server.api.create_queue(stream, consumer).await?;
-        let joining = (0..workers).map(|_| Worker::new(server.address, stream, consumer));
-        futures::future::try_join_all(joining).await
+        let connect_futures = (0..workers).map(|_| Worker::new(server.address, stream, consumer));
+        futures::future::try_join_all(connect_futures).await
     }
 
     /// Returns the number of messages that the mirror has received, including those since discarded.
@@ -151,13 +151,13 @@ impl JetStream {
     /// Fails if the origin discarded messages that the mirror never received. The mirror skips them, and the gap
     /// becomes undetectable once it has discarded as many itself.
     pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
-        let first = self.state(0, stream).await?.first_seq;
-        let last_seq = self.state(1, stream).await?.last_seq;
-        if first <= last_seq + 1 {
+        let origin_first_seq = self.stream_state(0, stream).await?.first_seq;
+        let last_seq = self.stream_state(1, stream).await?.last_seq;
+        if origin_first_seq <= last_seq + 1 {
             return Ok(last_seq);
         }
         let message =
-            format!("the mirror of {stream} has {last_seq} messages, and its origin none before {first}");
+            format!("the mirror of {stream} has {last_seq} messages, and its origin none before {origin_first_seq}");
         Err(BenchError::other(message))
     }
 
@@ -196,7 +196,7 @@ impl JetStream {
         std::fs::remove_dir_all(&self.dir).map_err(io("remove what the servers stored"))
     }
 
-    async fn state(&self, region: usize, stream: &str) -> Result<StreamState, BenchError> {
+    async fn stream_state(&self, region: usize, stream: &str) -> Result<StreamState, BenchError> {
         Ok(self.server(region)?.api.stream_info(stream).await?.state)
     }
 

@@ -12,14 +12,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::ack::{self, Ack, Operation};
+use super::ack::{self, Ack, BatchOperation};
 use super::api::connect;
 use crate::DEFAULT_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
 /// Messages per ack in batched mode. An in-flight limit below twice this value would stall the publisher between acks.
-pub const ACK_EVERY: u16 = 64;
+pub const MESSAGES_PER_ACK: u16 = 64;
 
 /// How messages are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,9 +35,9 @@ pub enum Mode {
 pub struct Publisher {
     client: Client,
     subject: Subject,
-    prefix: String,
+    reply_prefix: String,
     mode: Mode,
-    sent: u64,
+    sent_count: u64,
     tracker: Arc<AckTracker>,
     /// Scheduled send times of the batched messages, in order. Unused in single mode, where the reply subject carries
     /// the time.
@@ -65,14 +65,14 @@ impl Publisher {
             std::future::ready(())
         });
         let client = connect(options, address).await?;
-        let prefix = client.new_inbox();
-        let replies = client.subscribe(format!("{prefix}.>")).await.map_err(to_error)?;
-        let (dues, due_times) = mpsc::unbounded_channel();
-        let (total_tx, total) = oneshot::channel();
-        let receiver = AckReceiver { tracker: Arc::clone(&tracker), due_times, acked: 0 };
-        let ack_task = tokio::spawn(receive_acks(receiver, replies, total));
+        let reply_prefix = client.new_inbox();
+        let replies = client.subscribe(format!("{reply_prefix}.>")).await.map_err(to_error)?;
+        let (due_times_tx, due_times) = mpsc::unbounded_channel();
+        let (total_tx, total_rx) = oneshot::channel();
+        let receiver = AckReceiver { tracker: Arc::clone(&tracker), due_times, acked_count: 0 };
+        let ack_task = tokio::spawn(receive_acks(receiver, replies, total_rx));
         let subject = Subject::from(stream);
-        Ok(Self { client, subject, prefix, mode, sent: 0, tracker, due_times: dues, total_tx, ack_task })
+        Ok(Self { client, subject, reply_prefix, mode, sent_count: 0, tracker, due_times: due_times_tx, total_tx, ack_task })
     }
 
     /// Sends a message, waiting while the client's write queue is full.
@@ -80,14 +80,14 @@ impl Publisher {
     /// # Errors
     /// Fails if the connection is closed.
     pub async fn send(&mut self, value: Bytes, due: Duration) -> Result<(), BenchError> {
-        self.sent += 1;
+        self.sent_count += 1;
         let reply = match self.mode {
-            Mode::Single => ack::reply_subject(&self.prefix, due),
+            Mode::Single => ack::reply_subject(&self.reply_prefix, due),
             Mode::Batched => {
-                let operation = if self.sent == 1 { Operation::Start } else { Operation::Append };
+                let operation = if self.sent_count == 1 { BatchOperation::Start } else { BatchOperation::Append };
                 // Record the due time first, because the ack may arrive immediately.
                 let _ = self.due_times.send(due);
-                ack::batch_reply_subject(&self.prefix, ACK_EVERY, self.sent, operation)
+                ack::batch_reply_subject(&self.reply_prefix, MESSAGES_PER_ACK, self.sent_count, operation)
             }
         };
         self.client.publish_with_reply(self.subject.clone(), reply, value).await.map_err(to_error)
@@ -101,12 +101,12 @@ impl Publisher {
         if self.tracker.has_failed() {
             return Ok(());
         }
-        if self.mode == Mode::Batched && self.sent > 0 {
-            let reply = ack::batch_reply_subject(&self.prefix, ACK_EVERY, self.sent + 1, Operation::End);
+        if self.mode == Mode::Batched && self.sent_count > 0 {
+            let reply = ack::batch_reply_subject(&self.reply_prefix, MESSAGES_PER_ACK, self.sent_count + 1, BatchOperation::End);
             self.client.publish_with_reply(self.subject, reply, Bytes::new()).await.map_err(to_error)?;
         }
         // Ignore a send error, because the ack task has already exited if a message failed.
-        let _ = self.total_tx.send(self.sent);
+        let _ = self.total_tx.send(self.sent_count);
         if timeout(DEFAULT_TIMEOUT, self.ack_task).await.is_err() {
             self.tracker.record_failure(BenchError::other("not every message was acknowledged in time"));
         }
@@ -118,23 +118,23 @@ impl Publisher {
 struct AckReceiver {
     tracker: Arc<AckTracker>,
     due_times: mpsc::UnboundedReceiver<Duration>,
-    acked: u64,
+    acked_count: u64,
 }
 
 /// Receives acks until all messages are acknowledged or one has failed.
-async fn receive_acks(mut receiver: AckReceiver, mut replies: Subscriber, mut total: oneshot::Receiver<u64>) {
-    let mut expected = None;
-    while expected != Some(receiver.acked) && !receiver.tracker.has_failed() {
+async fn receive_acks(mut receiver: AckReceiver, mut replies: Subscriber, mut total_rx: oneshot::Receiver<u64>) {
+    let mut expected_acks = None;
+    while expected_acks != Some(receiver.acked_count) && !receiver.tracker.has_failed() {
         tokio::select! {
             biased;
             reply = replies.next() => {
                 let result = reply.as_ref().ok_or_else(|| BenchError::other("the publisher's connection is gone"));
-                if let Err(error) = result.and_then(|reply| receiver.receive_acks(reply)) {
+                if let Err(error) = result.and_then(|reply| receiver.handle_reply(reply)) {
                     receiver.tracker.record_failure(error);
                 }
             }
-            count = &mut total, if expected.is_none() => match count {
-                Ok(count) => expected = Some(count),
+            count = &mut total_rx, if expected_acks.is_none() => match count {
+                Ok(count) => expected_acks = Some(count),
                 Err(_) => return,
             },
         }
@@ -142,20 +142,20 @@ async fn receive_acks(mut receiver: AckReceiver, mut replies: Subscriber, mut to
 }
 
 impl AckReceiver {
-    fn receive_acks(&mut self, reply: &Message) -> Result<(), BenchError> {
+    fn handle_reply(&mut self, reply: &Message) -> Result<(), BenchError> {
         // The payload is empty if no stream listens on the subject.
         match Ack::parse(&reply.payload)? {
             Ack::Stored => {
                 let due = ack::parse_due(&reply.subject);
                 self.tracker.record_ack(due.ok_or_else(|| BenchError::other("received an unexpected ack"))?);
-                self.acked += 1;
+                self.acked_count += 1;
             }
-            Ack::Upto(number) => {
-                while self.acked < number {
+            Ack::StoredUpTo(last_stored_number) => {
+                while self.acked_count < last_stored_number {
                     let due = self.due_times.try_recv();
                     self.tracker
                         .record_ack(due.map_err(|_| BenchError::other("more was acknowledged than sent"))?);
-                    self.acked += 1;
+                    self.acked_count += 1;
                 }
             }
         }

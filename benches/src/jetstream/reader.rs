@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use serde_json::json;
 
-use super::api::{Api, connect};
+use super::api::{ManagementClient, connect};
 use crate::error::BenchError;
 
 /// Enough slots for JetStream's 32 MiB window even with very small messages. The client drops messages when the
@@ -24,12 +24,12 @@ const STALLED_HEADER: &str = "Nats-Consumer-Stalled";
 pub struct Reader {
     client: Client,
     messages: Subscriber,
-    received: u64,
+    received_count: u64,
 }
 
 impl Reader {
     /// Connects and creates the consumer.
-    pub async fn new(address: SocketAddr, api: &Api, stream: &str) -> Result<Self, BenchError> {
+    pub async fn new(address: SocketAddr, api: &ManagementClient, stream: &str) -> Result<Self, BenchError> {
         let client =
             connect(ConnectOptions::new().subscription_capacity(SUBSCRIPTION_CAPACITY), address).await?;
         let inbox = client.new_inbox();
@@ -47,7 +47,7 @@ impl Reader {
             "num_replicas": 1,
         });
         api.create_consumer(stream, &config).await?;
-        Ok(Self { client, messages, received: 0 })
+        Ok(Self { client, messages, received_count: 0 })
     }
 
     /// Returns the payload of the next message.
@@ -62,12 +62,12 @@ impl Reader {
                 self.reply_to_flow_control(message).await?;
                 continue;
             }
-            self.received += 1;
+            self.received_count += 1;
             let seq = message.reply.as_deref().and_then(consumer_seq);
-            if seq != Some(self.received) {
-                let (read, reply) = (self.received, message.reply);
+            if seq != Some(self.received_count) {
+                let (expected_seq, reply) = (self.received_count, message.reply);
                 return Err(BenchError::other(format!(
-                    "message {read} was due to be read, and {reply:?} came"
+                    "message {expected_seq} was due to be read, and {reply:?} came"
                 )));
             }
             return Ok(message.payload);
@@ -76,9 +76,9 @@ impl Reader {
 
     /// Replies to a flow control message or stalled heartbeat, so that the server continues to deliver.
     async fn reply_to_flow_control(&self, message: Message) -> Result<(), BenchError> {
-        let stalled = message.headers.as_ref().and_then(|headers| headers.get(STALLED_HEADER));
-        let window = message.reply.or_else(|| stalled.map(|subject| subject.as_str().into()));
-        match window {
+        let stalled_header = message.headers.as_ref().and_then(|headers| headers.get(STALLED_HEADER));
+        let flow_reply_subject = message.reply.or_else(|| stalled_header.map(|subject| subject.as_str().into()));
+        match flow_reply_subject {
             Some(subject) => self.client.publish(subject, Bytes::new()).await.map_err(to_error),
             None => Ok(()),
         }

@@ -9,7 +9,7 @@ use tokio::process::Child;
 use tokio::time::timeout;
 
 use super::Options;
-use super::api::Api;
+use super::api::ManagementClient;
 use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
 use crate::plan::Sync;
@@ -27,10 +27,10 @@ pub struct Server {
     /// Client listen address.
     pub address: SocketAddr,
     /// Management connection.
-    pub api: Api,
+    pub api: ManagementClient,
     site: Site,
     /// Listen address for leaf node connections from other regions.
-    leaf: SocketAddr,
+    leaf_address: SocketAddr,
     process: Child,
 }
 
@@ -40,28 +40,28 @@ impl Server {
         binary: &Path,
         options: Options,
         site: &Site,
-        first: Option<&Self>,
+        hub: Option<&Self>,
         dir: &Path,
     ) -> Result<Self, BenchError> {
-        let store = dir.join(site.region);
+        let store_dir = dir.join(site.region);
         let (config, log) =
             (dir.join(format!("{}.conf", site.region)), dir.join(format!("{}.log", site.region)));
-        let text = if first.is_none() { HUB_CONFIG } else { LEAF_CONFIG };
-        std::fs::write(&config, text).map_err(io("write a server's configuration"))?;
+        let config_text = if hub.is_none() { HUB_CONFIG } else { LEAF_CONFIG };
+        std::fs::write(&config, config_text).map_err(io("write a server's configuration"))?;
         let address = SocketAddr::new(site.address, site.free_port()?);
-        let leaf = SocketAddr::new(site.address, site.free_port()?);
+        let leaf_address = SocketAddr::new(site.address, site.free_port()?);
         let mut command = site.command(binary, &log)?;
         command.arg("--config").arg(&config).envs(environment(
             options,
             address,
-            first.map_or(leaf, |first| first.leaf),
-            &store,
+            hub.map_or(leaf_address, |hub| hub.leaf_address),
+            &store_dir,
         ));
         let mut process = command.spawn().map_err(io("start nats-server"))?;
         let listen_address: (IpAddr, u16) = (address.ip(), address.port());
         wait_until_listening(listen_address, &mut process, &log, DEFAULT_TIMEOUT).await?;
-        let api = Api::connect(address).await?;
-        Ok(Self { address, api, site: site.clone(), leaf, process })
+        let api = ManagementClient::connect(address).await?;
+        Ok(Self { address, api, site: site.clone(), leaf_address, process })
     }
 
     /// Returns the region name, which is also the JetStream domain.
@@ -89,8 +89,8 @@ impl Server {
 fn environment(
     options: Options,
     address: SocketAddr,
-    leaf: SocketAddr,
-    store: &Path,
+    leaf_address: SocketAddr,
+    store_dir: &Path,
 ) -> [(&'static str, String); 6] {
     let sync = match options.sync {
         Sync::Lazy => "2m",
@@ -99,10 +99,10 @@ fn environment(
     [
         ("PEER_ADDRESS", format!("\"{}\"", address.ip())),
         ("PEER_PORT", address.port().to_string()),
-        ("PEER_STORE", format!("\"{}\"", store.display())),
+        ("PEER_STORE", format!("\"{}\"", store_dir.display())),
         ("PEER_SYNC", format!("\"{sync}\"")),
-        ("PEER_LEAF_PORT", leaf.port().to_string()),
-        ("PEER_LEAF_URL", format!("\"nats-leaf://{leaf}\"")),
+        ("PEER_LEAF_PORT", leaf_address.port().to_string()),
+        ("PEER_LEAF_URL", format!("\"nats-leaf://{leaf_address}\"")),
     ]
 }
 

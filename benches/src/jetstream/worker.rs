@@ -20,7 +20,7 @@ pub struct Worker {
     client: Client,
     pull_subject: Subject,
     /// Body of the pull request.
-    request: Bytes,
+    pull_request: Bytes,
     /// Subject that receives both messages and ack confirmations.
     inbox: Subject,
     messages: Subscriber,
@@ -32,10 +32,10 @@ impl Worker {
         let inbox = Subject::from(client.new_inbox());
         let messages = client.subscribe(inbox.clone()).await.map_err(to_error)?;
         let pull_subject = Subject::from(format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"));
-        let request = json!({ "batch": MAX_BATCH_EVENTS, "expires": RECEIVE_TIMEOUT.as_nanos() as u64 })
+        let pull_request = json!({ "batch": MAX_BATCH_EVENTS, "expires": RECEIVE_TIMEOUT.as_nanos() as u64 })
             .to_string()
             .into();
-        Ok(Self { client, pull_subject, request, inbox, messages })
+        Ok(Self { client, pull_subject, pull_request, inbox, messages })
     }
 
     /// Processes messages until all messages of this benchmark round are acknowledged.
@@ -52,9 +52,9 @@ impl Worker {
 
     /// Pulls and acks one full batch, or fewer messages if the pull expires.
     async fn process_batch(&mut self, round: &QueueRound) -> Result<(), BenchError> {
-        self.publish(self.pull_subject.clone(), self.request.clone()).await?;
-        let (mut received, mut confirmed, mut is_batch_done) = (0, 0, false);
-        while !is_batch_done || confirmed < received {
+        self.publish(self.pull_subject.clone(), self.pull_request.clone()).await?;
+        let (mut received_count, mut confirmed_acks, mut is_batch_done) = (0, 0, false);
+        while !is_batch_done || confirmed_acks < received_count {
             let message = self.messages.next().await;
             let message = message.ok_or_else(|| BenchError::other("a worker's connection is gone"))?;
             match (message.status, message.reply) {
@@ -66,12 +66,12 @@ impl Worker {
                 // The reply subject of a message is its ack subject.
                 (None, Some(subject)) => {
                     round.record_delivery(&message.payload)?;
-                    received += 1;
-                    is_batch_done = received == MAX_BATCH_EVENTS;
+                    received_count += 1;
+                    is_batch_done = received_count == MAX_BATCH_EVENTS;
                     self.publish(subject, Bytes::new()).await?;
                 }
                 (None, None) => {
-                    confirmed += 1;
+                    confirmed_acks += 1;
                     round.record_acks(1);
                 }
             }

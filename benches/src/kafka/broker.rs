@@ -28,29 +28,29 @@ pub struct Broker {
 
 impl Broker {
     pub fn new(address: SocketAddr) -> Result<Self, BenchError> {
-        Ok(Self { address, admin: settings::client(address).create()? })
+        Ok(Self { address, admin: settings::client_config(address).create()? })
     }
 
     /// Connects a publisher for `topic`.
-    pub async fn publisher(
+    pub async fn connect_publisher(
         &self,
         topic: &str,
         tuning: Tuning,
         mode: Mode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
-        Publisher::new(settings::publisher(tuning, mode, self.address), topic, tracker).await
+        Publisher::new(settings::producer_config(tuning, mode, self.address), topic, tracker).await
     }
 
     /// Connects a reader of all partitions, from the beginning.
-    pub fn reader(&self, topic: &str, tuning: Tuning) -> Result<Reader, BenchError> {
-        Reader::new(&settings::reader(tuning, self.address), topic)
+    pub fn connect_reader(&self, topic: &str, tuning: Tuning) -> Result<Reader, BenchError> {
+        Reader::new(&settings::consumer_config(tuning, self.address), topic)
     }
 
     /// Creates a topic and waits until its partitions have leaders.
     pub async fn create_topic(&self, topic: &str) -> Result<(), BenchError> {
         let new_topic = NewTopic::new(topic, PARTITIONS as i32, TopicReplication::Fixed(1));
-        let results = self.admin.create_topics(&[new_topic], &options()).await?;
+        let results = self.admin.create_topics(&[new_topic], &admin_options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))?;
         // Creation is confirmed before the partitions have leaders.
         let started = Instant::now();
@@ -64,22 +64,22 @@ impl Broker {
     }
 
     pub async fn delete_topic(&self, topic: &str) -> Result<(), BenchError> {
-        let results = self.admin.delete_topics(&[topic], &options()).await?;
+        let results = self.admin.delete_topics(&[topic], &admin_options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))
     }
 
     /// Returns the number of events in a topic. The count is exact, because without transactions and compaction every
     /// offset is an event.
     pub async fn stored_count(&self, topic: &str) -> Result<u64, BenchError> {
-        let (config, topic) = (settings::reader(Tuning::Latency, self.address), topic.to_owned());
+        let (config, topic) = (settings::consumer_config(Tuning::Latency, self.address), topic.to_owned());
         spawn_blocking(move || {
             // Use a new client each time, because a client that queried the topic too early caches that the topic does
             // not exist.
             let consumer: BaseConsumer = config.create()?;
             let mut events = 0;
             for partition in 0..PARTITIONS {
-                let (low, high) = consumer.fetch_watermarks(&topic, partition as i32, JVM_TIMEOUT)?;
-                events += high.abs_diff(low);
+                let (low_watermark, high_watermark) = consumer.fetch_watermarks(&topic, partition as i32, JVM_TIMEOUT)?;
+                events += high_watermark.abs_diff(low_watermark);
             }
             Ok(events)
         })
@@ -87,7 +87,7 @@ impl Broker {
     }
 }
 
-fn options() -> AdminOptions {
+fn admin_options() -> AdminOptions {
     AdminOptions::new().request_timeout(Some(JVM_TIMEOUT)).operation_timeout(Some(JVM_TIMEOUT))
 }
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::server::{JVM_TIMEOUT, Server};
+use super::server::{JVM_TIMEOUT, JvmProcess};
 use super::settings::{self, MIRROR_HEAP};
 use crate::error::{BenchError, io};
 use crate::site::Site;
@@ -18,20 +18,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running Kafka Connect worker.
 #[derive(Debug)]
-pub struct Connect {
-    pub server: Server,
+pub struct ConnectWorker {
+    pub server: JvmProcess,
     rest_address: SocketAddr,
 }
 
-impl Connect {
+impl ConnectWorker {
     /// Starts the worker at the target cluster's site and waits until it accepts requests.
     pub async fn start(site: &Site, target: SocketAddr, jars: &Path, dir: &Path) -> Result<Self, BenchError> {
         let rest_address = SocketAddr::new(site.address, site.free_port()?);
-        let file = dir.join("mm2.properties");
-        std::fs::write(&file, settings::connect(target, rest_address))
+        let properties_path = dir.join("mm2.properties");
+        std::fs::write(&properties_path, settings::connect_properties(target, rest_address))
             .map_err(io("write Connect's settings"))?;
-        let main = "org.apache.kafka.connect.cli.ConnectDistributed";
-        let server = Server::start("mm2", site, dir, jars, &MIRROR_HEAP, main, &file)?;
+        let main_class = "org.apache.kafka.connect.cli.ConnectDistributed";
+        let server = JvmProcess::start("mm2", site, dir, jars, &MIRROR_HEAP, main_class, &properties_path)?;
         let mut connect = Self { server, rest_address };
         let started = Instant::now();
         // The worker listens before it has read its internal topics, and returns 404 or 503 until then.
@@ -47,7 +47,7 @@ impl Connect {
     }
 
     /// Creates a connector that mirrors `topic` and leaves its tasks started but paused.
-    pub async fn prepare(&self, topic: &str, config: &Value) -> Result<(), BenchError> {
+    pub async fn create_paused_connector(&self, topic: &str, config: &Value) -> Result<(), BenchError> {
         self.request_with_retry("PUT", &format!("/connectors/{topic}/config"), Some(config)).await?;
         self.wait_for_state(topic, "RUNNING").await?;
         self.request_with_retry("PUT", &format!("/connectors/{topic}/pause"), None).await?;
@@ -61,7 +61,7 @@ impl Connect {
     }
 
     /// Deletes the connector and waits until its tasks have stopped.
-    pub async fn remove(&self, topic: &str) -> Result<(), BenchError> {
+    pub async fn delete_connector(&self, topic: &str) -> Result<(), BenchError> {
         self.request_with_retry("DELETE", &format!("/connectors/{topic}"), None).await?;
         let started = Instant::now();
         while self.request("GET", &format!("/connectors/{topic}/status"), None).await?.0 != 404 {
@@ -77,8 +77,8 @@ impl Connect {
     async fn wait_for_state(&self, topic: &str, state: &str) -> Result<(), BenchError> {
         let started = Instant::now();
         loop {
-            let (code, status) = self.request("GET", &format!("/connectors/{topic}/status"), None).await?;
-            if code == 200 && all_in_state(&status, state) {
+            let (status_code, status) = self.request("GET", &format!("/connectors/{topic}/status"), None).await?;
+            if status_code == 200 && all_in_state(&status, state) {
                 return Ok(());
             }
             if status.to_string().contains("FAILED") || started.elapsed() > JVM_TIMEOUT {
@@ -100,13 +100,13 @@ impl Connect {
     ) -> Result<(), BenchError> {
         let started = Instant::now();
         loop {
-            let (code, response) = self.request(method, path, body).await?;
-            match code {
+            let (status_code, response) = self.request(method, path, body).await?;
+            match status_code {
                 200..=299 => return Ok(()),
                 409 | 503 if started.elapsed() < JVM_TIMEOUT => sleep(POLL_INTERVAL * 10).await,
                 _ => {
                     return Err(BenchError::other(format!(
-                        "Connect answers {method} {path}: {code} {response}"
+                        "Connect answers {method} {path}: {status_code} {response}"
                     )));
                 }
             }
@@ -138,8 +138,8 @@ impl Connect {
 
 fn parse_response(response: &str) -> Option<(u16, Value)> {
     let (head, body) = response.split_once("\r\n\r\n")?;
-    let code = head.split(' ').nth(1)?.parse().ok()?;
-    Some((code, serde_json::from_str(body).unwrap_or_default()))
+    let status_code = head.split(' ').nth(1)?.parse().ok()?;
+    Some((status_code, serde_json::from_str(body).unwrap_or_default()))
 }
 
 fn all_in_state(status: &Value, state: &str) -> bool {
@@ -157,18 +157,18 @@ mod tests {
     fn parses_http_response() {
         let response =
             "HTTP/1.1 200 OK\r\nServer: x\r\n\r\n{\"connector\":{\"state\":\"RUNNING\"},\"tasks\":[]}";
-        let (code, status) = parse_response(response).unwrap();
-        assert_eq!((code, all_in_state(&status, "RUNNING")), (200, false), "no task yet");
+        let (status_code, status) = parse_response(response).unwrap();
+        assert_eq!((status_code, all_in_state(&status, "RUNNING")), (200, false), "no task yet");
         assert_eq!(parse_response("HTTP/1.1 204 No Content\r\n\r\n"), Some((204, Value::Null)));
         assert_eq!(parse_response(""), None);
     }
 
     #[test]
     fn state_check_includes_every_task() {
-        let status = |second: &str| {
+        let status = |second_task_state: &str| {
             serde_json::json!({
                 "connector": {"state": "PAUSED"},
-                "tasks": [{"state": "PAUSED"}, {"state": second}],
+                "tasks": [{"state": "PAUSED"}, {"state": second_task_state}],
             })
         };
         assert!(all_in_state(&status("PAUSED"), "PAUSED") && !all_in_state(&status("RUNNING"), "PAUSED"));

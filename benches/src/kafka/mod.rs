@@ -24,18 +24,18 @@ pub use self::reader::Reader;
 pub use self::workers::Workers;
 
 use self::cluster::Cluster;
-use self::connect::Connect;
+use self::connect::ConnectWorker;
 use crate::DEFAULT_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::{BenchError, io};
-use crate::pace::{EventGenerator, Stamp};
+use crate::pace::{EventGenerator, EventStamp};
 use crate::plan::{Flush, Timings, Tuning, VALUE_BYTES};
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Topic and event count of the warm-up, which lets the JIT compile the code before measurement.
-const WARM_UP: (&str, u64) = ("warm-up", 50_000);
+const WARM_UP_LOAD: (&str, u64) = ("warm-up", 50_000);
 
 /// Kafka deployment options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct Kafka {
     options: Options,
     dir: PathBuf,
     clusters: Vec<Cluster>,
-    mirror: Option<Connect>,
+    mirror_maker: Option<ConnectWorker>,
 }
 
 impl Kafka {
@@ -70,41 +70,41 @@ impl Kafka {
         let dir = dir.canonicalize().map_err(io("find Kafka's directory"))?;
         let (name, text) = settings::LOG4J;
         std::fs::write(dir.join(name), text).map_err(io("write how Kafka logs"))?;
-        let starting = sites.iter().map(|site| Cluster::start(site, options.flush, jars, &dir));
-        let clusters = futures::future::try_join_all(starting).await?;
-        let mirror = match (sites, &clusters[..]) {
-            ([_, site], [_, target]) => Some(Connect::start(site, target.broker.address, jars, &dir).await?),
+        let start_futures = sites.iter().map(|site| Cluster::start(site, options.flush, jars, &dir));
+        let clusters = futures::future::try_join_all(start_futures).await?;
+        let mirror_maker = match (sites, &clusters[..]) {
+            ([_, site], [_, target]) => Some(ConnectWorker::start(site, target.broker.address, jars, &dir).await?),
             ([_], _) => None,
             _ => return Err(BenchError::other("Kafka is run in one region or in two")),
         };
-        let kafka = Self { options, dir, clusters, mirror };
+        let kafka = Self { options, dir, clusters, mirror_maker };
         kafka.warm_up().await?;
         Ok(kafka)
     }
 
     async fn warm_up(&self) -> Result<(), BenchError> {
-        let (stream, events) = WARM_UP;
-        self.create(stream).await?;
-        self.mirror(stream).await?;
+        let (stream, events) = WARM_UP_LOAD;
+        self.create_topic(stream).await?;
+        self.resume_mirroring(stream).await?;
         let generator = EventGenerator::new(VALUE_BYTES);
-        for (mode, from, to) in [(Mode::Single, 0, events / 25), (Mode::Batched, events / 25, events)] {
+        for (mode, start_index, end_index) in [(Mode::Single, 0, events / 25), (Mode::Batched, events / 25, events)] {
             let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
-            let mut publisher = self.publisher(stream, mode, Arc::clone(&tracker)).await?;
-            for index in from..to {
-                let due = tracker.clock().now();
-                publisher.send(generator.key(index), generator.value(Stamp { index, due }), due).await?;
+            let mut publisher = self.connect_publisher(stream, mode, Arc::clone(&tracker)).await?;
+            for index in start_index..end_index {
+                let due_time = tracker.clock().now();
+                publisher.send(generator.key(index), generator.value(EventStamp { index, due_time }), due_time).await?;
             }
             publisher.finish().await?;
         }
         self.verify(stream, events).await?;
-        self.remove(stream).await
+        self.delete_topic(stream).await
     }
 
     /// Returns the processes, named us, eu and mm2.
     pub fn nodes(&self) -> Vec<NodeProcess> {
         let servers = self.clusters.iter().map(|cluster| &cluster.server);
         servers
-            .chain(self.mirror.iter().map(|mirror| &mirror.server))
+            .chain(self.mirror_maker.iter().map(|mirror| &mirror.server))
             .filter_map(|server| server.node_process())
             .collect()
     }
@@ -113,14 +113,14 @@ impl Kafka {
     ///
     /// # Errors
     /// Returns the error of a cluster or MirrorMaker 2.
-    pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
+    pub async fn create_topic(&self, stream: &str) -> Result<(), BenchError> {
         for cluster in &self.clusters {
             cluster.broker.create_topic(stream).await?;
         }
-        let (Some(mirror), [source, target]) = (&self.mirror, &self.clusters[..]) else { return Ok(()) };
+        let (Some(mirror), [source, target]) = (&self.mirror_maker, &self.clusters[..]) else { return Ok(()) };
         let config =
-            settings::mirror(self.options.tuning, source.broker.address, target.broker.address, stream);
-        mirror.prepare(stream, &config).await
+            settings::connector_config(self.options.tuning, source.broker.address, target.broker.address, stream);
+        mirror.create_paused_connector(stream, &config).await
     }
 
     /// Resumes mirroring of a topic and returns once the tasks report that they are running. Catch-up time counts from
@@ -128,8 +128,8 @@ impl Kafka {
     ///
     /// # Errors
     /// Returns the error of MirrorMaker 2.
-    pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
-        match &self.mirror {
+    pub async fn resume_mirroring(&self, stream: &str) -> Result<(), BenchError> {
+        match &self.mirror_maker {
             Some(mirror) => mirror.resume(stream).await,
             None => Ok(()),
         }
@@ -139,9 +139,9 @@ impl Kafka {
     ///
     /// # Errors
     /// Returns the error of a cluster or MirrorMaker 2.
-    pub async fn remove(&self, stream: &str) -> Result<(), BenchError> {
-        if let Some(mirror) = &self.mirror {
-            mirror.remove(stream).await?;
+    pub async fn delete_topic(&self, stream: &str) -> Result<(), BenchError> {
+        if let Some(mirror) = &self.mirror_maker {
+            mirror.delete_connector(stream).await?;
         }
         for cluster in &self.clusters {
             cluster.broker.delete_topic(stream).await?;
@@ -153,39 +153,39 @@ impl Kafka {
     ///
     /// # Errors
     /// Returns the client's error.
-    pub async fn publisher(
+    pub async fn connect_publisher(
         &self,
         stream: &str,
         mode: Mode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
-        self.broker(0)?.publisher(stream, self.options.tuning, mode, tracker).await
+        self.broker(0)?.connect_publisher(stream, self.options.tuning, mode, tracker).await
     }
 
     /// Connects a reader of all partitions, from the beginning.
     ///
     /// # Errors
     /// Returns the client's error.
-    pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
-        self.broker(region)?.reader(stream, self.options.tuning)
+    pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
+        self.broker(region)?.connect_reader(stream, self.options.tuning)
     }
 
     /// Starts share group workers for the first cluster, which runs at `site`. `jars` is as in [`Kafka::start`].
     ///
     /// # Errors
     /// Fails if Java is not installed.
-    pub fn workers(
+    pub fn start_workers(
         &self,
         site: &Site,
         jars: &Path,
         queue: (&str, &str),
         workers: usize,
     ) -> Result<Workers, BenchError> {
-        let acquire = match self.options.tuning {
+        let acquire_mode = match self.options.tuning {
             Tuning::Latency => "record_limit",
             Tuning::Throughput => "batch_optimized",
         };
-        let settings = (workers, acquire);
+        let settings = (workers, acquire_mode);
         Workers::start(site, self.broker(0)?.address, queue, settings, jars, &self.dir)
     }
 
@@ -208,21 +208,21 @@ impl Kafka {
     /// Fails if a cluster has more, or has fewer and makes no progress.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         for (region, cluster) in self.clusters.iter().enumerate() {
-            let (mut last, mut last_progress) = (0, Instant::now());
+            let (mut previous_count, mut last_progress) = (0, Instant::now());
             loop {
-                let stored = self.stored_count(region, stream).await?;
-                if stored == events {
+                let stored_events = self.stored_count(region, stream).await?;
+                if stored_events == events {
                     break;
                 }
-                if stored > last {
-                    (last, last_progress) = (stored, Instant::now());
+                if stored_events > previous_count {
+                    (previous_count, last_progress) = (stored_events, Instant::now());
                 }
-                if stored > events || last_progress.elapsed() > DEFAULT_TIMEOUT {
+                if stored_events > events || last_progress.elapsed() > DEFAULT_TIMEOUT {
                     return Err(BenchError::other(mismatch_message(
                         cluster.server.name,
                         stream,
                         events,
-                        stored,
+                        stored_events,
                     )));
                 }
                 sleep(POLL_INTERVAL).await;
@@ -236,7 +236,7 @@ impl Kafka {
     /// # Errors
     /// Fails if a process does not stop.
     pub async fn shutdown(self) -> Result<(), BenchError> {
-        if let Some(mirror) = self.mirror {
+        if let Some(mirror) = self.mirror_maker {
             mirror.server.shutdown().await?;
         }
         for cluster in self.clusters {
@@ -255,14 +255,14 @@ impl Kafka {
     }
 }
 
-fn mismatch_message(region: &str, stream: &str, events: u64, stored: u64) -> String {
-    let difference = stored.abs_diff(events);
-    let detail = if stored > events {
+fn mismatch_message(region: &str, stream: &str, events: u64, stored_events: u64) -> String {
+    let difference = stored_events.abs_diff(events);
+    let detail = if stored_events > events {
         format!("{difference} more than that: MirrorMaker 2 writes again what it did not see acknowledged")
     } else {
         format!("{difference} fewer, and none came any more")
     };
-    format!("topic {stream}: {events} acknowledged, and {region} holds {stored}, {detail}")
+    format!("topic {stream}: {events} acknowledged, and {region} holds {stored_events}, {detail}")
 }
 
 #[cfg(test)]

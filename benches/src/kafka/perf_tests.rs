@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::timeout;
 
-use super::server::{JVM_TIMEOUT, Server};
+use super::server::{JVM_TIMEOUT, JvmProcess};
 use super::settings::{PERF_TEST_OPTIONS, jvm_args};
 use crate::error::{BenchError, io};
 use crate::plan::VALUE_BYTES;
@@ -57,31 +57,31 @@ impl PerfTests {
 
     async fn run(
         &self,
-        class: &'static str,
+        tool_class: &'static str,
         (broker, topic, events): (SocketAddr, &str, u64),
         extra_args: &str,
-        rate: fn(&str, u64) -> Option<f64>,
+        parse_rate: fn(&str, u64) -> Option<f64>,
     ) -> Result<f64, BenchError> {
-        let log = self.dir.join(format!("{class}.log"));
-        let mut command = self.site.command("java", &log)?;
+        let log_path = self.dir.join(format!("{tool_class}.log"));
+        let mut command = self.site.command("java", &log_path)?;
         command.args(jvm_args(
             &PERF_TEST_OPTIONS,
             &self.dir,
             &self.jars,
-            &format!("org.apache.kafka.tools.{class}"),
+            &format!("org.apache.kafka.tools.{tool_class}"),
         ));
         command.args(
             format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {extra_args}")
                 .split(' '),
         );
         let child = command.spawn().map_err(io("start java; is a Java 17 or later installed?"))?;
-        let mut tool = Server { name: class, child, log };
+        let mut tool = JvmProcess { name: tool_class, child, log_path };
         let exit = timeout(JVM_TIMEOUT, tool.child.wait()).await;
         let succeeded = matches!(exit, Ok(Ok(status)) if status.success());
-        let output = std::fs::read_to_string(&tool.log).map_err(io("read the output of Kafka's tool"))?;
-        rate(&output, events).filter(|_| succeeded).ok_or_else(|| {
+        let output = std::fs::read_to_string(&tool.log_path).map_err(io("read the output of Kafka's tool"))?;
+        parse_rate(&output, events).filter(|_| succeeded).ok_or_else(|| {
             BenchError::other(format!(
-                "{class} did not handle {events} events at {broker}; output:\n{}",
+                "{tool_class} did not handle {events} events at {broker}; output:\n{}",
                 tool.log_tail()
             ))
         })
@@ -92,15 +92,15 @@ impl PerfTests {
 /// two. `None` unless the first summary covers all `events`.
 fn parse_producer_rate(output: &str, events: u64) -> Option<f64> {
     let mut summaries = output.lines().filter(|line| line.ends_with(" ms 99.9th."));
-    let total = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
-    let (_, rest) = summaries.next_back().unwrap_or(total).split_once(" records sent, ")?;
-    rest.split_once(" records/sec")?.0.parse().ok()
+    let total_summary = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
+    let (_, rate_text) = summaries.next_back().unwrap_or(total_summary).split_once(" records sent, ")?;
+    rate_text.split_once(" records/sec")?.0.parse().ok()
 }
 
 /// Returns `fetch.nMsg.sec` from the line whose `data.consumed.in.nMsg` equals `events`.
 fn parse_consumer_rate(output: &str, events: u64) -> Option<f64> {
     output.lines().find_map(|line| match line.split(", ").collect::<Vec<_>>()[..] {
-        [_, _, _, _, read, _, _, _, _, rate] if read.parse() == Ok(events) => rate.parse().ok(),
+        [_, _, _, _, consumed_count, _, _, _, _, rate] if consumed_count.parse() == Ok(events) => rate.parse().ok(),
         _ => None,
     })
 }
@@ -111,20 +111,20 @@ mod tests {
 
     #[test]
     fn producer_rate_excludes_warm_up_and_requires_all_events() {
-        let times = "1.00 ms avg latency, 9.00 ms max latency, 1 ms 50th, 2 ms 95th, 3 ms 99th, 9 ms 99.9th.";
+        let latency_text = "1.00 ms avg latency, 9.00 ms max latency, 1 ms 50th, 2 ms 95th, 3 ms 99th, 9 ms 99.9th.";
         let progress =
             "400 records sent, 10.0 records/sec (0.01 MB/sec), 1.0 ms avg latency, 9.0 ms max latency.";
-        let total = format!("{progress}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {times}\n");
-        let both =
-            format!("{total}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {times}\n");
+        let total_summary = format!("{progress}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {latency_text}\n");
+        let both_summaries =
+            format!("{total_summary}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {latency_text}\n");
         assert_eq!(
-            (parse_producer_rate(&total, 400), parse_producer_rate(&both, 400)),
+            (parse_producer_rate(&total_summary, 400), parse_producer_rate(&both_summaries, 400)),
             (Some(20.5), Some(30.25))
         );
         assert_eq!(
             [
-                parse_producer_rate(&both, 401),
-                parse_producer_rate(&both, 300),
+                parse_producer_rate(&both_summaries, 401),
+                parse_producer_rate(&both_summaries, 300),
                 parse_producer_rate(progress, 400)
             ],
             [None; 3]

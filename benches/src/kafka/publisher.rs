@@ -27,7 +27,7 @@ pub enum Mode {
     /// The client's default batching.
     Batched,
     /// Batches of at most this many bytes.
-    Batches(usize),
+    MaxBatchBytes(usize),
 }
 
 /// Publishes into one topic.
@@ -106,12 +106,12 @@ impl Publisher {
             let mut in_flight = self.producer.in_flight_count();
             while in_flight > 0 {
                 // A flush timeout is an error only if there was no progress.
-                let flushed = self.producer.flush(JVM_TIMEOUT);
-                let remaining = self.producer.in_flight_count();
-                if remaining >= in_flight {
-                    flushed?;
+                let flush_result = self.producer.flush(JVM_TIMEOUT);
+                let still_in_flight = self.producer.in_flight_count();
+                if still_in_flight >= in_flight {
+                    flush_result?;
                 }
-                in_flight = remaining;
+                in_flight = still_in_flight;
             }
             Ok(())
         })

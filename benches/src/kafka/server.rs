@@ -18,29 +18,29 @@ pub const JVM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running JVM, which is killed on drop.
 #[derive(Debug)]
-pub struct Server {
+pub struct JvmProcess {
     /// Process name, such as us, eu or mm2.
     pub name: &'static str,
     pub child: Child,
     /// File that receives stdout and stderr.
-    pub log: PathBuf,
+    pub log_path: PathBuf,
 }
 
-impl Server {
+impl JvmProcess {
     pub fn start(
         name: &'static str,
         site: &Site,
         dir: &Path,
         jars: &Path,
-        heap: &[&str],
-        main: &str,
+        heap_options: &[&str],
+        main_class: &str,
         properties: &Path,
     ) -> Result<Self, BenchError> {
-        let log = dir.join(format!("{name}.log"));
-        let mut command = site.command("java", &log)?;
-        command.args(jvm_args(heap, dir, jars, main)).arg(properties);
+        let log_path = dir.join(format!("{name}.log"));
+        let mut command = site.command("java", &log_path)?;
+        command.args(jvm_args(heap_options, dir, jars, main_class)).arg(properties);
         let child = command.spawn().map_err(io("start java; is a Java 17 or later installed?"))?;
-        Ok(Self { name, child, log })
+        Ok(Self { name, child, log_path })
     }
 
     /// Returns the process, or `None` if it has exited.
@@ -50,7 +50,7 @@ impl Server {
 
     /// Returns the last 40 lines of the log.
     pub fn log_tail(&self) -> String {
-        let output = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let output = std::fs::read_to_string(&self.log_path).unwrap_or_default();
         let lines: Vec<&str> = output.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }

@@ -8,11 +8,11 @@ use serde_json::{Map, Value};
 
 use super::{Flush, Mode, Tuning};
 
-const BROKER: &str = include_str!("../../peers/kafka/broker.properties");
-const CONNECT: &str = include_str!("../../peers/kafka/connect.properties");
-const MIRROR: &str = include_str!("../../peers/kafka/mm2-common.properties");
-const MIRROR_LATENCY: &str = include_str!("../../peers/kafka/mm2-latency.properties");
-const MIRROR_THROUGHPUT: &str = include_str!("../../peers/kafka/mm2-throughput.properties");
+const BROKER_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
+const CONNECT_TEMPLATE: &str = include_str!("../../peers/kafka/connect.properties");
+const MIRROR_TEMPLATE: &str = include_str!("../../peers/kafka/mm2-common.properties");
+const MIRROR_LATENCY_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-latency.properties");
+const MIRROR_THROUGHPUT_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-throughput.properties");
 
 /// The options that `kafka-run-class.sh` passes to every JVM.
 const JVM_OPTIONS: [&str; 6] = [
@@ -39,22 +39,22 @@ pub const TOOL_HEAP: [&str; 1] = ["-Xmx256m"];
 pub const LOG4J: (&str, &str) = ("log4j2.properties", include_str!("../../peers/kafka/log4j2.properties"));
 
 /// Returns the JVM arguments up to and including the main class. `dir` must contain the [`LOG4J`] file.
-pub fn jvm_args(heap: &[&str], dir: &Path, jars: &Path, main: &str) -> Vec<String> {
+pub fn jvm_args(heap: &[&str], dir: &Path, jars: &Path, main_class: &str) -> Vec<String> {
     let mut arguments: Vec<String> =
         heap.iter().chain(&JVM_OPTIONS).map(|argument| (*argument).to_owned()).collect();
     arguments.push(format!("-Dlog4j2.configurationFile={}", dir.join(LOG4J.0).display()));
-    arguments.extend(["-cp".to_owned(), format!("{}/*", jars.display()), main.to_owned()]);
+    arguments.extend(["-cp".to_owned(), format!("{}/*", jars.display()), main_class.to_owned()]);
     arguments
 }
 
 /// Returns the content of a broker's properties file.
-pub fn broker(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &Path) -> String {
+pub fn broker_properties(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &Path) -> String {
     let flush = match flush {
         Flush::Default => "",
         Flush::EachMessage => "log.flush.interval.messages=1",
     };
     fill_template(
-        BROKER,
+        BROKER_TEMPLATE,
         &[
             ("BROKER", &broker.to_string()),
             ("CONTROLLER", &controller.to_string()),
@@ -65,56 +65,56 @@ pub fn broker(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &P
 }
 
 /// Returns the content of the Connect worker's properties file.
-pub fn connect(target: SocketAddr, rest: SocketAddr) -> String {
-    fill_template(CONNECT, &[("TARGET", &target.to_string()), ("REST", &rest.to_string())])
+pub fn connect_properties(target: SocketAddr, rest_address: SocketAddr) -> String {
+    fill_template(CONNECT_TEMPLATE, &[("TARGET", &target.to_string()), ("REST", &rest_address.to_string())])
 }
 
 /// Returns the config of the connector that mirrors `topic`.
-pub fn mirror(tuning: Tuning, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
+pub fn connector_config(tuning: Tuning, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
     let overrides = match tuning {
-        Tuning::Latency => MIRROR_LATENCY,
-        Tuning::Throughput => MIRROR_THROUGHPUT,
+        Tuning::Latency => MIRROR_LATENCY_OVERRIDES,
+        Tuning::Throughput => MIRROR_THROUGHPUT_OVERRIDES,
     };
     let substitutions =
         [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
-    parse_properties(&[fill_template(MIRROR, &substitutions), overrides.to_owned()].join("\n"))
+    parse_properties(&[fill_template(MIRROR_TEMPLATE, &substitutions), overrides.to_owned()].join("\n"))
 }
 
 /// Returns the producer config.
-pub fn publisher(tuning: Tuning, mode: Mode, broker: SocketAddr) -> ClientConfig {
-    let (linger, events, queue) = match (mode, tuning) {
+pub fn producer_config(tuning: Tuning, mode: Mode, broker: SocketAddr) -> ClientConfig {
+    let (linger_ms, max_batch_events, max_queued_events) = match (mode, tuning) {
         // The queue holds 200 times the in-flight limit. A longer one would only add queueing delay.
         (Mode::Single, _) => ("0", "1", "1000"),
         // Events that arrive while a request is in flight form the next request.
-        (Mode::Batched | Mode::Batches(_), Tuning::Latency) => ("0", "10000", "100000"),
+        (Mode::Batched | Mode::MaxBatchBytes(_), Tuning::Latency) => ("0", "10000", "100000"),
         // These are librdkafka's defaults. The Java client has used the same linger since Kafka 4.0.
-        (Mode::Batched | Mode::Batches(_), Tuning::Throughput) => ("5", "10000", "100000"),
+        (Mode::Batched | Mode::MaxBatchBytes(_), Tuning::Throughput) => ("5", "10000", "100000"),
     };
-    let batch = match mode {
-        Mode::Batches(bytes) => bytes,
+    let batch_bytes = match mode {
+        Mode::MaxBatchBytes(bytes) => bytes,
         Mode::Single | Mode::Batched => 1_000_000,
     };
-    let mut config = client(broker);
+    let mut config = client_config(broker);
     config
         .set("acks", "all")
         .set("enable.idempotence", "true")
         .set("compression.type", "none")
-        .set("linger.ms", linger)
-        .set("batch.num.messages", events)
-        .set("batch.size", batch.to_string())
+        .set("linger.ms", linger_ms)
+        .set("batch.num.messages", max_batch_events)
+        .set("batch.size", batch_bytes.to_string())
         // Partition keys as the Java client does.
         .set("partitioner", "murmur2_random")
         // Matches the Java client's buffer size.
         .set("queue.buffering.max.kbytes", "32768")
-        .set("queue.buffering.max.messages", queue)
+        .set("queue.buffering.max.messages", max_queued_events)
         // Disable the timeout, so that a delayed event counts as latency instead of an error.
         .set("message.timeout.ms", "0");
     config
 }
 
 /// Returns the consumer config.
-pub fn reader(tuning: Tuning, broker: SocketAddr) -> ClientConfig {
-    let mut config = client(broker);
+pub fn consumer_config(tuning: Tuning, broker: SocketAddr) -> ClientConfig {
+    let mut config = client_config(broker);
     config
         // The client requires a group ID but never uses it: partitions are assigned manually and nothing is committed.
         .set("group.id", "benches")
@@ -132,7 +132,7 @@ pub fn reader(tuning: Tuning, broker: SocketAddr) -> ClientConfig {
 }
 
 /// Returns the config shared by all clients.
-pub fn client(broker: SocketAddr) -> ClientConfig {
+pub fn client_config(broker: SocketAddr) -> ClientConfig {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", broker.to_string()).set("socket.nagle.disable", "true");
     config
@@ -159,24 +159,24 @@ mod tests {
 
     #[test]
     fn broker_config_has_listeners_and_flush_policy() {
-        let text = |flush| broker(flush, addr("10.0.0.1:9092"), addr("10.0.0.1:9093"), Path::new("/d"));
-        let (lazy, each_message) = (text(Flush::Default), text(Flush::EachMessage));
+        let text = |flush| broker_properties(flush, addr("10.0.0.1:9092"), addr("10.0.0.1:9093"), Path::new("/d"));
+        let (default_flush, each_message) = (text(Flush::Default), text(Flush::EachMessage));
         for line in [
             "listeners=PLAINTEXT://10.0.0.1:9092,CONTROLLER://10.0.0.1:9093",
             "advertised.listeners=PLAINTEXT://10.0.0.1:9092",
             "controller.quorum.bootstrap.servers=10.0.0.1:9093",
             "log.dirs=/d",
         ] {
-            assert!(lazy.lines().any(|actual| actual == line), "{line}");
+            assert!(default_flush.lines().any(|actual| actual == line), "{line}");
         }
-        assert!(!lazy.contains("log.flush") && each_message.ends_with("log.flush.interval.messages=1\n"));
+        assert!(!default_flush.contains("log.flush") && each_message.ends_with("log.flush.interval.messages=1\n"));
         let is_filled = |text: &str| !text.lines().any(|line| !line.starts_with('#') && line.contains('@'));
-        assert!(is_filled(&lazy) && is_filled(&connect(addr("[::1]:1"), addr("[::1]:2"))));
+        assert!(is_filled(&default_flush) && is_filled(&connect_properties(addr("[::1]:1"), addr("[::1]:2"))));
     }
 
     #[test]
     fn connector_config_mirrors_one_topic() {
-        let config_for = |tuning| mirror(tuning, addr("10.0.0.1:1"), addr("10.0.0.2:2"), "row-1");
+        let config_for = |tuning| connector_config(tuning, addr("10.0.0.1:1"), addr("10.0.0.2:2"), "row-1");
         let (latency, throughput) = (config_for(Tuning::Latency), config_for(Tuning::Throughput));
         assert_eq!(latency["topics"], "row-1");
         assert_eq!(latency["source.cluster.bootstrap.servers"], "10.0.0.1:1");
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn single_mode_sends_one_event_per_request() {
-        let config = publisher(Tuning::Throughput, Mode::Single, addr("127.0.0.1:1"));
+        let config = producer_config(Tuning::Throughput, Mode::Single, addr("127.0.0.1:1"));
         assert_eq!((config.get("batch.num.messages"), config.get("linger.ms")), (Some("1"), Some("0")));
         assert_eq!((config.get("acks"), config.get("enable.idempotence")), (Some("all"), Some("true")));
     }

@@ -9,17 +9,17 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{ChildStdin, ChildStdout};
 
-use super::server::Server;
+use super::server::JvmProcess;
 use super::settings::{WORKERS_HEAP, jvm_args};
 use crate::error::{BenchError, io};
 use crate::round::MAX_BATCH_EVENTS;
 use crate::site::Site;
 
-const SOURCE: (&str, &str) = ("ShareWorkers.java", include_str!("../../peers/kafka/ShareWorkers.java"));
+const JAVA_SOURCE: (&str, &str) = ("ShareWorkers.java", include_str!("../../peers/kafka/ShareWorkers.java"));
 
 /// The JVM process that runs the workers.
 pub struct Workers {
-    server: Server,
+    server: JvmProcess,
     stdin: ChildStdin,
     stdout: Lines<BufReader<ChildStdout>>,
 }
@@ -35,11 +35,11 @@ impl Workers {
         jars: &Path,
         dir: &Path,
     ) -> Result<Self, BenchError> {
-        let (name, text) = SOURCE;
+        let (name, text) = JAVA_SOURCE;
         let source = dir.join(name);
         std::fs::write(&source, text).map_err(io("write the workers' source"))?;
-        let log = dir.join("workers.log");
-        let mut command = site.command("java", &log)?;
+        let log_path = dir.join("workers.log");
+        let mut command = site.command("java", &log_path)?;
         command.args(jvm_args(&WORKERS_HEAP, dir, jars, &source.display().to_string()));
         command.args([
             broker.to_string().as_str(),
@@ -51,11 +51,11 @@ impl Workers {
         ]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(io("start java; is a JDK 17 or later installed?"))?;
-        let (Some(stdin), Some(answers)) = (child.stdin.take(), child.stdout.take()) else {
+        let (Some(stdin), Some(child_stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(BenchError::other("Kafka's workers have no input or no output"));
         };
-        let server = Server { name: "workers", child, log };
-        Ok(Self { server, stdin, stdout: BufReader::new(answers).lines() })
+        let server = JvmProcess { name: "workers", child, log_path };
+        Ok(Self { server, stdin, stdout: BufReader::new(child_stdout).lines() })
     }
 
     /// Has the workers process `events` already published events and returns the elapsed time.

@@ -22,12 +22,12 @@ use tokio::time::timeout;
 use super::test_server::TestServer;
 use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
-use crate::figures::{Figure, Scale};
+use crate::figures::{Figure, WorkloadScale};
 use crate::plan::{Bound, PARTITIONS, VALUE_BYTES};
-use crate::text::{count, mib};
+use crate::text::{format_count, format_mib};
 use crate::usage::resident_bytes;
 
-const CONNECTIONS: u64 = 1_000;
+const CONNECTION_COUNT: u64 = 1_000;
 const MAX_MEMORY_MIB: f64 = 100.0;
 /// Connections opened at a time, fewer than the listener's accept backlog.
 const CONNECT_CONCURRENCY: usize = 64;
@@ -44,32 +44,32 @@ pub fn raise_open_file_limit() -> Result<(), BenchError> {
 }
 
 /// Measures the extra memory used while the connections are open, after each has fetched metadata and produced once.
-pub async fn measure(server: &TestServer<'_>, scale: Scale) -> Result<Figure, BenchError> {
+pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<Figure, BenchError> {
     let topic = server.new_topic().await?;
     let name = TopicName(StrBytes::from_string(topic.clone()));
-    let open = async |connections: u64| {
-        let opening = futures::stream::iter(0..connections)
-            .map(|number| connect_and_produce(server.broker.address, &name, number));
-        opening.buffer_unordered(CONNECT_CONCURRENCY).try_collect::<Vec<_>>().await
+    let open_connections = async |connections: u64| {
+        let connect_futures = futures::stream::iter(0..connections)
+            .map(|connection_index| connect_and_produce(server.broker.address, &name, connection_index));
+        connect_futures.buffer_unordered(CONNECT_CONCURRENCY).try_collect::<Vec<_>>().await
     };
     let memory = || server.nodes.iter().map(|node| resident_bytes(node.pid)).sum::<Result<u64, _>>();
     // Write to each partition first, so that its one-off memory is not attributed to the connections.
-    let (first, connections) = (u64::from(PARTITIONS), scale.count(CONNECTIONS));
-    open(first).await?;
-    let before = memory()? as f64;
-    let mut sockets = open(connections).await?;
-    let after = memory()? as f64;
+    let (warm_up_connections, connections) = (u64::from(PARTITIONS), scale.count(CONNECTION_COUNT));
+    open_connections(warm_up_connections).await?;
+    let rss_before = memory()? as f64;
+    let mut sockets = open_connections(connections).await?;
+    let rss_after = memory()? as f64;
     // A response proves that the connection stayed open.
     for connection in &mut sockets {
         send_request(connection, API_VERSIONS_VERSION, &ApiVersionsRequest::default()).await?;
     }
     drop(sockets);
-    server.verify_and_sync(&topic, first + connections).await?;
+    server.verify_and_sync(&topic, warm_up_connections + connections).await?;
     Ok(Figure {
-        label: format!("MiB more with {} connections that have produced, beside none", count(connections)),
-        ours: format!("{} MiB", mib(after)),
-        baseline: format!("{} MiB", mib(before)),
-        value: (after - before) / f64::from(1 << 20),
+        label: format!("MiB more with {} connections that have produced, beside none", format_count(connections)),
+        measured_text: format!("{} MiB", format_mib(rss_after)),
+        baseline_text: format!("{} MiB", format_mib(rss_before)),
+        checked_value: (rss_after - rss_before) / f64::from(1 << 20),
         bound: Some(Bound::AtMost(MAX_MEMORY_MIB)),
     })
 }
@@ -78,7 +78,7 @@ pub async fn measure(server: &TestServer<'_>, scale: Scale) -> Result<Figure, Be
 async fn connect_and_produce(
     address: SocketAddr,
     topic: &TopicName,
-    number: u64,
+    connection_index: u64,
 ) -> Result<TcpStream, BenchError> {
     let mut connection = TcpStream::connect(address).await.map_err(io("connect to the Kafka listener"))?;
     let versions =
@@ -96,25 +96,25 @@ async fn connect_and_produce(
         .push(&Event { value: Some(vec![0; VALUE_BYTES].into()), ..Event::default() })
         .map_err(codec_error)?;
     let partition = PartitionProduceData::default()
-        .with_index((number % u64::from(PARTITIONS)) as i32)
+        .with_index((connection_index % u64::from(PARTITIONS)) as i32)
         .with_records(Some(batch.build().map_err(codec_error)?));
     let events = TopicProduceData::default().with_name(topic.clone()).with_partition_data(vec![partition]);
     let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(DEFAULT_TIMEOUT.as_millis() as i32);
-    let produced =
+    let produce_response =
         send_request(&mut connection, PRODUCE_VERSION, &request.with_topic_data(vec![events])).await?;
 
-    let mut codes = vec![versions.error_code];
-    codes.extend(metadata.topics.iter().map(|topic| topic.error_code));
-    codes.extend(
-        produced
+    let mut error_codes = vec![versions.error_code];
+    error_codes.extend(metadata.topics.iter().map(|topic| topic.error_code));
+    error_codes.extend(
+        produce_response
             .responses
             .iter()
             .flat_map(|topic| &topic.partition_responses)
             .map(|response| response.error_code),
     );
-    if codes != [0; 3] {
+    if error_codes != [0; 3] {
         return Err(BenchError::other(format!(
-            "ApiVersions, Metadata and Produce are answered with the errors {codes:?}"
+            "ApiVersions, Metadata and Produce are answered with the errors {error_codes:?}"
         )));
     }
     Ok(connection)

@@ -24,8 +24,8 @@ use crate::run::WARM_UP_BYTES;
 use crate::site::{self, Site};
 use crate::{disk_baseline, limits};
 
-const CONNECTIONS: &str = "connections";
-const NAMES: [&str; 4] = [CONNECTIONS, "librdkafka", "latency", "tools"];
+const CONNECTIONS_BENCHMARK: &str = "connections";
+const BENCHMARK_NAMES: [&str; 4] = [CONNECTIONS_BENCHMARK, "librdkafka", "latency", "tools"];
 const KAFKA_OPTIONS: Options = Options { flush: Flush::Default, tuning: Tuning::Throughput };
 /// Maximum warm-up time in seconds, for Meridian and for Kafka. Meridian's is short because it has no JIT compiler to
 /// warm up.
@@ -36,29 +36,29 @@ const MAX_WARM_UP_SECS: [f64; 2] = [1.0, 50.0];
 /// # Errors
 /// Fails if a name is unknown or a server misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let has_peer = only.is_empty() || only.iter().any(|name| name != CONNECTIONS);
-    let peer = has_peer.then_some(System::Kafka(KAFKA_OPTIONS.flush, KAFKA_OPTIONS.tuning));
-    let mut figures = FigureSet::new(scale, only, &NAMES, peer.as_slice(), dir).await?;
+    let needs_kafka = only.is_empty() || only.iter().any(|name| name != CONNECTIONS_BENCHMARK);
+    let peer = needs_kafka.then_some(System::Kafka(KAFKA_OPTIONS.flush, KAFKA_OPTIONS.tuning));
+    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, peer.as_slice(), dir).await?;
     let (dir, sites) = (figures.bench().dir.to_owned(), site::loopback(Topology::SingleNode));
 
     connections::raise_open_file_limit()?;
     let address = SocketAddr::new(sites[0].address, sites[0].free_port()?);
     // Without security, `[listen]` is the last table of the config, so this line extends it.
-    let listen = format!("kafka = \"{address}\"\n");
+    let listen_setting = format!("kafka = \"{address}\"\n");
     let (binary, node_dir) = (figures.bench().tools.meridian(), dir.join("meridian"));
     let cluster =
-        MeridianCluster::start_with(binary, Security::Off, Topology::SingleNode, &sites, node_dir, &listen)
+        MeridianCluster::start_with(binary, Security::Off, Topology::SingleNode, &sites, node_dir, &listen_setting)
             .await?;
     let listener = Broker::new(address)?;
-    let ours = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
+    let meridian_server = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
     // Measure connections first, because they could reuse memory freed after a load, which would hide their cost.
-    if figures.names.contains(&CONNECTIONS) {
-        eprintln!("{CONNECTIONS}");
-        let figure = connections::measure(&ours, figures.scale).await?;
+    if figures.selected_names.contains(&CONNECTIONS_BENCHMARK) {
+        eprintln!("{CONNECTIONS_BENCHMARK}");
+        let figure = connections::measure(&meridian_server, figures.scale).await?;
         figures.add(vec![figure]);
     }
-    if has_peer {
-        Box::pin(compare_with_kafka(&mut figures, ours, &sites, &dir)).await?;
+    if needs_kafka {
+        Box::pin(compare_with_kafka(&mut figures, meridian_server, &sites, &dir)).await?;
     }
     drop(listener);
     cluster.shutdown().await?;
@@ -69,7 +69,7 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
 /// Runs the comparisons. Both servers stay up throughout, so that Kafka is warmed up only once.
 async fn compare_with_kafka(
     figures: &mut FigureSet,
-    ours: TestServer<'_>,
+    meridian_server: TestServer<'_>,
     sites: &[Site],
     dir: &Path,
 ) -> Result<(), BenchError> {
@@ -77,19 +77,19 @@ async fn compare_with_kafka(
     eprintln!("warming up, and measuring what the disk can do");
     disk_baseline::warm_up(dir, scale.count(WARM_UP_BYTES)).await?;
     let disk_dir = dir.to_owned();
-    let [small, _, large] = spawn_blocking(move || limits::disk(&disk_dir, scale.duration(1.0))).await??;
+    let [small_writes, _, large_writes] = spawn_blocking(move || limits::measure_disk(&disk_dir, scale.duration(1.0))).await??;
     let kafka = Kafka::start(&jars, KAFKA_OPTIONS, sites, dir.join("kafka")).await?;
-    let servers = [ours, TestServer::new("kafka", kafka.broker(0)?, kafka.nodes(), dir)];
+    let servers = [meridian_server, TestServer::new("kafka", kafka.broker(0)?, kafka.nodes(), dir)];
     for (server, seconds) in servers.iter().zip(MAX_WARM_UP_SECS) {
         server.warm_up(scale.duration(seconds)).await?;
     }
     let comparisons = Comparisons { servers, scale };
-    for name in figures.names.clone().into_iter().filter(|name| *name != CONNECTIONS) {
+    for name in figures.selected_names.clone().into_iter().filter(|name| *name != CONNECTIONS_BENCHMARK) {
         eprintln!("{name}");
         figures.add(match name {
-            "librdkafka" => comparisons.librdkafka(&large).await?,
-            "latency" => comparisons.latency(&small).await?,
-            _ => comparisons.tools(&kafka.perf_tests(&sites[0], &jars)).await?,
+            "librdkafka" => comparisons.compare_throughput(&large_writes).await?,
+            "latency" => comparisons.compare_latency(&small_writes).await?,
+            _ => comparisons.compare_perf_tools(&kafka.perf_tests(&sites[0], &jars)).await?,
         });
     }
     kafka.shutdown().await

@@ -16,7 +16,7 @@ use crate::cluster::{Reader, Sender};
 use crate::error::{BenchError, io};
 use crate::kafka::{Broker, Mode};
 use crate::measure::build_outcome;
-use crate::pace::Clock;
+use crate::pace::LoadClock;
 use crate::plan::{BatchMode, PublishLoad, Timings, Topology, Tuning};
 use crate::record::Outcome;
 use crate::usage::{CpuSnapshot, NodeProcess, Usage};
@@ -27,7 +27,7 @@ use crate::{load, read};
 const LOAD_WARM_UP: Duration = Duration::from_secs(1);
 /// Batching modes used in the warm-up, covering every kind of measured request. 16 KiB is the batch size of Kafka's
 /// Java producer.
-const WARM_UP_MODES: [Mode; 3] = [Mode::Single, Mode::Batches(16 << 10), Mode::Batched];
+const WARM_UP_MODES: [Mode; 3] = [Mode::Single, Mode::MaxBatchBytes(16 << 10), Mode::Batched];
 /// Measured time for each warm-up mode.
 const WARM_UP_SAMPLE_DURATION: Duration = Duration::from_millis(250);
 
@@ -61,8 +61,8 @@ impl<'a> TestServer<'a> {
         loop {
             let mut rates = Vec::new();
             for mode in WARM_UP_MODES {
-                let (produced, consumed) = self.round_trip(mode, None, WARM_UP_SAMPLE_DURATION).await?;
-                rates.extend([produced.rate, consumed.events]);
+                let (produced, consumed) = self.produce_and_consume(mode, None, WARM_UP_SAMPLE_DURATION).await?;
+                rates.extend([produced.rate, consumed.events_per_sec]);
             }
             // Use the geometric mean, because the single-event rates would vanish in a sum.
             let rate = rates.iter().product::<f64>().powf(1.0 / rates.len() as f64);
@@ -81,34 +81,34 @@ impl<'a> TestServer<'a> {
     ///
     /// # Errors
     /// Fails if an event is rejected, lost or duplicated.
-    pub async fn round_trip(
+    pub async fn produce_and_consume(
         &self,
         mode: Mode,
         target_rate: Option<u64>,
-        measured: Duration,
+        measured_duration: Duration,
     ) -> Result<(Outcome, Throughput), BenchError> {
         let topic = self.new_topic().await?;
-        let timings = Timings { warm_up: LOAD_WARM_UP, measured, ..Timings::QUICK };
+        let timings = Timings { warm_up: LOAD_WARM_UP, measured_period: measured_duration, ..Timings::QUICK };
         // The batch mode of `load` is unused here, because the publisher is created with `mode`.
         let load = PublishLoad { target_rate, ..PublishLoad::max_rate(BatchMode::Batched, None) };
         let tracker = Arc::new(AckTracker::new(timings, None));
-        let publisher = self.broker.publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
+        let publisher = self.broker.connect_publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
         let (published, usage) =
             self.with_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker)).await?;
-        self.verify_and_sync(&topic, published.total).await?;
-        let consumed = self.consume(&topic, published.total).await?;
+        self.verify_and_sync(&topic, published.total_acked).await?;
+        let consumed = self.consume(&topic, published.total_acked).await?;
         Ok((build_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consumed))
     }
 
     /// Measures the consume rate from the first event to the last, which excludes the client's start-up timers.
     async fn consume(&self, topic: &str, events: u64) -> Result<Throughput, BenchError> {
         let ((_start, clock), (_publish, total)) =
-            (watch::channel(Some(Clock::start())), watch::channel(Some(events)));
+            (watch::channel(Some(LoadClock::start())), watch::channel(Some(events)));
         // The latency tuning keeps the client's default fetch size.
-        let reader = Reader::Kafka(self.broker.reader(topic, Tuning::Latency)?);
-        let (read, usage) = self.with_usage(read::read(reader, Duration::MAX, clock, total)).await?;
+        let reader = Reader::Kafka(self.broker.connect_reader(topic, Tuning::Latency)?);
+        let (read, usage) = self.with_usage(read::read_all_events(reader, Duration::MAX, clock, total)).await?;
         Ok(Throughput::new(
-            events as f64 / read.last.saturating_sub(read.first).as_secs_f64(),
+            events as f64 / read.last_arrival.saturating_sub(read.first_arrival).as_secs_f64(),
             events,
             &usage,
         ))
@@ -119,9 +119,9 @@ impl<'a> TestServer<'a> {
         &self,
         work: impl Future<Output = Result<T, BenchError>>,
     ) -> Result<(T, Usage), BenchError> {
-        let before = CpuSnapshot::take(&self.nodes)?;
+        let cpu_before = CpuSnapshot::take(&self.nodes)?;
         let result = work.await?;
-        Ok((result, before.usage(&self.nodes)?))
+        Ok((result, cpu_before.usage(&self.nodes)?))
     }
 
     /// Checks that the topic has exactly `events` events. Then flushes the page cache, so that Kafka's dirty pages do
@@ -130,15 +130,15 @@ impl<'a> TestServer<'a> {
     /// # Errors
     /// Fails if the event count differs.
     pub async fn verify_and_sync(&self, topic: &str, events: u64) -> Result<(), BenchError> {
-        let stored = self.broker.stored_count(topic).await?;
-        if stored != events {
+        let stored_events = self.broker.stored_count(topic).await?;
+        if stored_events != events {
             return Err(BenchError::other(format!(
-                "topic {topic}: {events} acknowledged, and {} holds {stored}",
+                "topic {topic}: {events} acknowledged, and {} holds {stored_events}",
                 self.name
             )));
         }
         let dir = File::open(self.dir).map_err(io("open the servers' directory"))?;
-        let synced = spawn_blocking(move || rustix::fs::syncfs(dir)).await?;
-        synced.map_err(|error| io("write out the page cache")(error.into()))
+        let sync_result = spawn_blocking(move || rustix::fs::syncfs(dir)).await?;
+        sync_result.map_err(|error| io("write out the page cache")(error.into()))
     }
 }

@@ -121,8 +121,8 @@ impl MeridianCluster {
     /// # Errors
     /// Fails if a node is unreachable or has no such metric.
     pub async fn metric_sum(&self, name: &str) -> Result<f64, BenchError> {
-        let all = futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
-        Ok(all.into_iter().sum())
+        let node_values = futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
+        Ok(node_values.into_iter().sum())
     }
 
     /// Returns the I/O mode that the first region uses for large write rounds (one write and fsync).
@@ -157,11 +157,11 @@ impl MeridianCluster {
         let client = &self.regions[0].client;
         let retention_ms = retention.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let settings = StreamSettings { partitions: PARTITIONS, retention_ms, ..StreamSettings::default() };
-        let creating = futures::stream::iter(0..streams).map(|number| {
+        let create_requests = futures::stream::iter(0..streams).map(|number| {
             let (admin, settings) = (client.admin(), settings.clone());
             async move { admin.create_stream(&idle_stream_name(number), settings).await }
         });
-        creating.buffer_unordered(CREATE_CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
+        create_requests.buffer_unordered(CREATE_CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
         Ok(())
     }
 
@@ -188,23 +188,23 @@ impl MeridianCluster {
     /// # Errors
     /// Fails if the regions do not agree in time.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
-        let copy = |region: &Region| RemoteCopy::new(region.name, stream, &region.client);
-        let copies: Vec<RemoteCopy> = self.regions.iter().map(copy).collect();
+        let remote_copy = |region: &Region| RemoteCopy::new(region.name, stream, &region.client);
+        let copies: Vec<RemoteCopy> = self.regions.iter().map(remote_copy).collect();
         let started = Instant::now();
         loop {
             let report: Report = verify(stream, &copies).await;
-            let received: u64 = match self.retention_bytes {
+            let received_events: u64 = match self.retention_bytes {
                 None => report.events,
                 // A lane's end offset is its event count, because lanes start at 0. Any region's end will do once they
                 // agree.
                 Some(_) => report.lanes.iter().filter_map(|lane| lane.copies.first()?.end).sum(),
             };
-            if report.agree && received == events {
+            if report.agree && received_events == events {
                 return self.check_retention(stream).await;
             }
             if started.elapsed() > DEFAULT_TIMEOUT {
                 let message = format!(
-                    "stream {stream}: {events} acknowledged, {received} held alike, {} lanes disagree; the first: {:?}",
+                    "stream {stream}: {events} acknowledged, {received_events} held alike, {} lanes disagree; the first: {:?}",
                     report.disagreeing().count(),
                     report.disagreeing().next()
                 );
@@ -248,9 +248,9 @@ impl MeridianCluster {
     }
 
     fn signal_second_region(&self, signal: Signal) -> Result<(), BenchError> {
-        let first = self.regions[0].name;
-        let mut others = self.nodes.iter().filter(|node| node.spec.site.region != first);
-        others.try_for_each(|node| node.signal(signal))
+        let first_region = self.regions[0].name;
+        let mut second_region_nodes = self.nodes.iter().filter(|node| node.spec.site.region != first_region);
+        second_region_nodes.try_for_each(|node| node.signal(signal))
     }
 
     pub fn all_nodes(&self) -> &[Node] {
@@ -282,9 +282,9 @@ impl Region {
         };
         let options = ClientOptions { retry_for: DEFAULT_TIMEOUT, ..ClientOptions::default() };
         let mut client = Client::connect(endpoints, options)?;
-        if let Some(Credentials { ca, key }) = &credentials {
-            let tls = client.with_tls(&TlsOptions::default().with_ca(ca));
-            client = tls.map_err(|error| BenchError::other(error.to_string()))?.with_api_key(key);
+        if let Some(Credentials { ca_path, api_key }) = &credentials {
+            let tls = client.with_tls(&TlsOptions::default().with_ca(ca_path));
+            client = tls.map_err(|error| BenchError::other(error.to_string()))?.with_api_key(api_key);
         }
         Ok(Self { client, endpoint, credentials, name: site.region })
     }

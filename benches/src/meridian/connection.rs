@@ -20,13 +20,13 @@ use super::Region;
 use crate::error::BenchError;
 
 /// A raw gRPC client of the event service.
-pub type EventClient = EventServiceClient<Service>;
+pub type EventClient = EventServiceClient<AuthenticatedChannel>;
 /// A raw gRPC client of the consumer group service.
-pub type GroupClient = GroupServiceClient<Service>;
+pub type GroupClient = GroupServiceClient<AuthenticatedChannel>;
 /// A raw gRPC client of the work queue service.
-pub type QueueClient = QueueServiceClient<Service>;
+pub type QueueClient = QueueServiceClient<AuthenticatedChannel>;
 /// A channel that adds the API key to each call.
-type Service = InterceptedService<Channel, ApiKeyInterceptor>;
+type AuthenticatedChannel = InterceptedService<Channel, ApiKeyInterceptor>;
 
 /// Adds the `authorization` header to each call if there is an API key.
 #[derive(Clone)]
@@ -34,8 +34,8 @@ pub struct ApiKeyInterceptor(Option<MetadataValue<Ascii>>);
 
 impl Interceptor for ApiKeyInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(key) = &self.0 {
-            request.metadata_mut().insert("authorization", key.clone());
+        if let Some(api_key_header) = &self.0 {
+            request.metadata_mut().insert("authorization", api_key_header.clone());
         }
         Ok(request)
     }
@@ -43,31 +43,31 @@ impl Interceptor for ApiKeyInterceptor {
 
 /// Connects to the region's first node.
 pub async fn connect(region: &Region) -> Result<EventClient, BenchError> {
-    Ok(EventServiceClient::new(open(region).await?))
+    Ok(EventServiceClient::new(open_channel(region).await?))
 }
 
 /// Connects a consumer group client to the region's first node.
 pub async fn connect_groups(region: &Region) -> Result<GroupClient, BenchError> {
-    Ok(GroupServiceClient::new(open(region).await?))
+    Ok(GroupServiceClient::new(open_channel(region).await?))
 }
 
 /// Connects a work queue client to the region's first node.
 pub async fn connect_queues(region: &Region) -> Result<QueueClient, BenchError> {
-    Ok(QueueServiceClient::new(open(region).await?))
+    Ok(QueueServiceClient::new(open_channel(region).await?))
 }
 
-async fn open(region: &Region) -> Result<Service, BenchError> {
+async fn open_channel(region: &Region) -> Result<AuthenticatedChannel, BenchError> {
     let to_error = |error: &dyn Display| BenchError::other(format!("{}: {error}", region.endpoint));
-    let (mut tls, mut key) = (None, None);
+    let (mut tls, mut api_key_header) = (None, None);
     if let Some(credentials) = &region.credentials {
-        let files = TlsFiles { ca: Some(credentials.ca.clone()), ..TlsFiles::default() };
+        let files = TlsFiles { ca: Some(credentials.ca_path.clone()), ..TlsFiles::default() };
         tls = Some(ClientTls::read(files).map_err(|error| to_error(&error))?);
-        key = Some(format!("Bearer {}", credentials.key.reveal()).parse().map_err(|error| to_error(&error))?);
+        api_key_header = Some(format!("Bearer {}", credentials.api_key.reveal()).parse().map_err(|error| to_error(&error))?);
     }
     let endpoint = Endpoint::from_shared(region.endpoint.clone()).map_err(|error| to_error(&error))?;
     let connector = tower::service_fn(move |address| dial(address, tls.clone()));
     let channel = endpoint.connect_with_connector(connector).await.map_err(|error| to_error(&error))?;
-    Ok(InterceptedService::new(channel, ApiKeyInterceptor(key)))
+    Ok(InterceptedService::new(channel, ApiKeyInterceptor(api_key_header)))
 }
 
 async fn dial(address: Uri, tls: Option<ClientTls>) -> io::Result<TokioIo<MaybeTlsStream<TcpStream>>> {

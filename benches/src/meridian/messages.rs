@@ -24,14 +24,14 @@ use crate::error::BenchError;
 use crate::plan::PARTITIONS;
 
 /// Scheduled send times of the unacknowledged events, by request ID.
-type InFlight = Arc<Mutex<HashMap<u64, Duration>>>;
+type InFlightSendTimes = Arc<Mutex<HashMap<u64, Duration>>>;
 
 /// A request stream and the task that receives its responses.
 pub struct StreamingPublisher {
     stream: StreamRef,
     next_request_id: u64,
     requests: mpsc::UnboundedSender<PublishBatchesRequest>,
-    in_flight: InFlight,
+    in_flight: InFlightSendTimes,
     response_task: JoinHandle<()>,
 }
 
@@ -40,7 +40,7 @@ impl StreamingPublisher {
         let mut client = connect(region).await?;
         let (requests, receiver) = mpsc::unbounded_channel();
         let responses = client.publish_batches(UnboundedReceiverStream::new(receiver)).await?.into_inner();
-        let in_flight = InFlight::default();
+        let in_flight = InFlightSendTimes::default();
         let response_task = tokio::spawn(receive_responses(responses, Arc::clone(&in_flight), tracker));
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
         Ok(Self { stream, next_request_id: 0, requests, in_flight, response_task })
@@ -76,7 +76,7 @@ impl StreamingPublisher {
 
 async fn receive_responses(
     mut responses: Streaming<PublishBatchesResponse>,
-    in_flight: InFlight,
+    in_flight: InFlightSendTimes,
     tracker: Arc<AckTracker>,
 ) {
     loop {

@@ -45,16 +45,16 @@ impl NodeSpec {
         self.url(0)
     }
 
-    fn url(&self, port: usize) -> String {
+    fn url(&self, port_index: usize) -> String {
         let scheme = match self.security {
             Security::Off => "http",
             Security::On => "https",
         };
-        format!("{scheme}://{}", self.address(port))
+        format!("{scheme}://{}", self.address(port_index))
     }
 
-    fn address(&self, port: usize) -> String {
-        format!("{}:{}", self.site.address, self.ports[port])
+    fn address(&self, port_index: usize) -> String {
+        format!("{}:{}", self.site.address, self.ports[port_index])
     }
 }
 
@@ -77,15 +77,15 @@ impl Node {
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(io("create a node's directory"))?;
-        std::fs::write(dir.join("node.toml"), config(&spec, all_specs)).map_err(io("write a node.toml"))?;
-        let mut format = command(binary, "format", &spec, &dir)?;
-        if !format.status().await.map_err(io("format a node"))?.success() {
+        std::fs::write(dir.join("node.toml"), build_node_toml(&spec, all_specs)).map_err(io("write a node.toml"))?;
+        let mut format_command = node_command(binary, "format", &spec, &dir)?;
+        if !format_command.status().await.map_err(io("format a node"))?.success() {
             return Err(BenchError::other(format!(
                 "a node cannot be formatted; output:\n{}",
                 read_logs(&dir)
             )));
         }
-        let process = command(binary, "serve", &spec, &dir)?.spawn().map_err(io("start a node"))?;
+        let process = node_command(binary, "serve", &spec, &dir)?.spawn().map_err(io("start a node"))?;
         Ok(Self { spec, dir, process })
     }
 
@@ -135,7 +135,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is unreachable or has no such metric.
     pub async fn metric(&self, name: &str) -> Result<f64, BenchError> {
-        let text = get(&self.spec.address(2), "/metrics").await.map_err(io("read a node's metrics"))?;
+        let text = http_get(&self.spec.address(2), "/metrics").await.map_err(io("read a node's metrics"))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.ok_or_else(|| BenchError::other(format!("a node has no metric {name}")))
     }
@@ -168,8 +168,8 @@ impl Node {
     /// # Errors
     /// Fails if the process cannot be spawned.
     pub fn restart(&mut self, binary: &Path) -> Result<(), BenchError> {
-        let mut serve = command(binary, "serve", &self.spec, &self.dir)?;
-        self.process = serve.spawn().map_err(io("start a node"))?;
+        let mut serve_command = node_command(binary, "serve", &self.spec, &self.dir)?;
+        self.process = serve_command.spawn().map_err(io("start a node"))?;
         Ok(())
     }
 
@@ -187,7 +187,7 @@ impl Node {
     }
 }
 
-fn command(
+fn node_command(
     binary: &Path,
     subcommand: &str,
     spec: &NodeSpec,
@@ -207,12 +207,12 @@ fn parse_io_mode(log: &str) -> Option<String> {
     let line = log.lines().rfind(|line| {
         line.contains(" the faster I/O mode for this disk") && line.contains("rounds=\"large\"")
     })?;
-    let (_, rest) = line.split_once("way=\"")?;
-    rest.split_once('"').map(|(mode, _)| mode.to_owned())
+    let (_, mode_text) = line.split_once("way=\"")?;
+    mode_text.split_once('"').map(|(mode, _)| mode.to_owned())
 }
 
 /// Builds `node.toml`, with defaults for everything except names, addresses and security.
-fn config(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
+fn build_node_toml(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
     let mut regions: Vec<&str> = all_specs.iter().map(|spec| spec.site.region).collect();
     regions.dedup();
     let regions: Vec<_> =
@@ -224,7 +224,7 @@ fn config(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
     });
     let nodes: Vec<_> = nodes.collect();
     let (id, region) = (spec.id, spec.site.region);
-    let [client, peer, admin] = [0, 1, 2].map(|port| spec.address(port));
+    let [client, peer, admin_address] = [0, 1, 2].map(|port| spec.address(port));
     let non_loopback = !spec.site.address.is_loopback();
     let security = match spec.security {
         Security::Off => String::new(),
@@ -234,7 +234,7 @@ fn config(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
         "[node]\nid = {id}\nregion = \"{region}\"\ndata = \"data\"\n\n\
          [cluster]\nuuid = \"{CLUSTER_UUID}\"\n\
          regions = [{}]\nnodes = [{}]\n\n\
-         [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin}\"\ninsecure_non_loopback = {non_loopback}\n{security}{}",
+         [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin_address}\"\ninsecure_non_loopback = {non_loopback}\n{security}{}",
         regions.join(", "),
         nodes.join(", "),
         spec.settings
@@ -252,13 +252,13 @@ fn security_config(id: usize) -> String {
     format!("\n[tls]\n{}{}\n[auth]\nrequired = true\n", listener("client"), listener("peer"))
 }
 
-async fn is_ready(admin: &str) -> bool {
-    get(admin, "/readyz").await.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
+async fn is_ready(admin_address: &str) -> bool {
+    http_get(admin_address, "/readyz").await.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
 }
 
 /// Sends a GET request and returns the whole response, including headers.
-async fn get(admin: &str, path: &str) -> std::io::Result<String> {
-    let mut connection = TcpStream::connect(admin).await?;
+async fn http_get(admin_address: &str, path: &str) -> std::io::Result<String> {
+    let mut connection = TcpStream::connect(admin_address).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
     let mut response = String::new();
@@ -288,7 +288,7 @@ mod tests {
         let sites = [Site::loopback("us"), Site::loopback("eu")];
         let specs = |security| [1, 2].map(|id| NodeSpec::new(&sites[id - 1], id, security).unwrap());
         let all_specs = specs(Security::Off);
-        let text = config(&all_specs[1], &all_specs);
+        let text = build_node_toml(&all_specs[1], &all_specs);
         assert!(text.contains("id = 2\nregion = \"eu\""), "{text}");
         assert!(text.contains("regions = [{ id = 1, name = \"us\" }, { id = 2, name = \"eu\" }]"), "{text}");
         assert!(text.contains(&format!("client = \"{}\" }}]", all_specs[1].client_url())), "{text}");
@@ -296,7 +296,7 @@ mod tests {
         assert!(!text.contains("https") && !text.contains("[tls]") && !text.contains("[auth]"), "{text}");
 
         let all_specs = specs(Security::On);
-        let text = config(&all_specs[1], &all_specs);
+        let text = build_node_toml(&all_specs[1], &all_specs);
         assert!(!text.contains("http:") && text.contains("[auth]\nrequired = true"), "{text}");
         assert!(text.contains("client_cert = \"../pki/node-2/client.crt\"\n"), "{text}");
         assert!(text.contains("peer_ca = \"../pki/node-2/ca.crt\"\n"), "{text}");

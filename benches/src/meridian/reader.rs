@@ -19,8 +19,8 @@ impl Reader {
         let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };
         let mut consumer = region.client.consumer(stream, options)?;
         // On an empty stream, the first item is a caught-up mark.
-        let first = timeout(DEFAULT_TIMEOUT, consumer.next()).await;
-        match first.map_err(|_| BenchError::other(format!("reading {stream} does not begin")))?? {
+        let first_item = timeout(DEFAULT_TIMEOUT, consumer.next()).await;
+        match first_item.map_err(|_| BenchError::other(format!("reading {stream} does not begin")))?? {
             Item::Mark(mark) if mark.caught_up => Ok(Self { consumer }),
             item => Err(BenchError::other(format!("stream {stream} should be empty, and has {item:?}"))),
         }
@@ -28,13 +28,13 @@ impl Reader {
 
     /// Returns the value of the next event.
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
-        let foreign_event = || BenchError::other("an event was read that is none of ours");
+        let foreign_event_error = || BenchError::other("an event was read that is none of ours");
         loop {
             if let Some(event) = self.consumer.try_next() {
-                return event.value.ok_or_else(foreign_event);
+                return event.value.ok_or_else(foreign_event_error);
             }
             match self.consumer.next().await? {
-                Item::Event(event) => return event.value.ok_or_else(foreign_event),
+                Item::Event(event) => return event.value.ok_or_else(foreign_event_error),
                 Item::Gap(gap) => return Err(BenchError::other(format!("offsets are missing: {gap:?}"))),
                 Item::Mark(_) => {}
             }

@@ -24,7 +24,7 @@ pub struct SdkPublisher {
 
 /// An event that awaits its ack.
 struct PendingEvent {
-    due: Duration,
+    scheduled_at: Duration,
     /// Time from the start of the load until the SDK accepted the event.
     enqueued_at: Duration,
     delivery: Delivery,
@@ -47,10 +47,10 @@ impl SdkPublisher {
     }
 
     /// Enqueues one event.
-    pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
+    pub async fn send(&mut self, key: Bytes, value: Bytes, scheduled_at: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
         // Ignore a send error, because the channel closes only after a failure that the tracker already has.
-        let _ = self.deliveries.send(PendingEvent { due, enqueued_at: self.tracker.clock().now(), delivery });
+        let _ = self.deliveries.send(PendingEvent { scheduled_at, enqueued_at: self.tracker.clock().now(), delivery });
         Ok(())
     }
 
@@ -65,7 +65,7 @@ impl SdkPublisher {
 async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, tracker: Arc<AckTracker>) {
     let mut pending = Vec::new();
     while receiver.recv_many(&mut pending, 1024).await > 0 {
-        for PendingEvent { due, enqueued_at: receiver, mut delivery } in pending.drain(..) {
+        for PendingEvent { scheduled_at, enqueued_at: receiver, mut delivery } in pending.drain(..) {
             // Poll first, because a timer per event would cost more than the event itself.
             let result = match futures::poll!(&mut delivery) {
                 std::task::Poll::Ready(result) => Ok(result),
@@ -76,7 +76,7 @@ async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, track
                     let message = "an event was sent twice: a connection broke, so this is no figure";
                     return tracker.record_failure(BenchError::other(message));
                 }
-                Ok(Ok(ack)) => tracker.record_ack_at(due, receiver + ack.latency),
+                Ok(Ok(ack)) => tracker.record_ack_at(scheduled_at, receiver + ack.latency),
                 Ok(Err(error)) => return tracker.record_failure(error.into()),
                 Err(_) => {
                     return tracker

@@ -14,9 +14,9 @@ use crate::error::{BenchError, io};
 #[derive(Clone, Debug)]
 pub struct Credentials {
     /// Path of the CA certificate.
-    pub ca: PathBuf,
+    pub ca_path: PathBuf,
     /// An API key with the owner role.
-    pub key: ApiKey,
+    pub api_key: ApiKey,
 }
 
 impl Credentials {
@@ -25,9 +25,9 @@ impl Credentials {
     /// # Errors
     /// Fails if the node has no owner key.
     pub fn load(cluster_dir: &Path, founder: &Node) -> Result<Self, BenchError> {
-        let key =
+        let api_key =
             read_api_key(&founder.owner_key_path()).map_err(|error| BenchError::other(error.to_string()))?;
-        Ok(Self { ca: cluster_dir.join(PKI_DIR).join("ca.crt"), key })
+        Ok(Self { ca_path: cluster_dir.join(PKI_DIR).join("ca.crt"), api_key })
     }
 }
 
@@ -42,11 +42,11 @@ pub async fn issue_certificates(
 ) -> Result<(), BenchError> {
     let hosts: BTreeSet<String> = specs.iter().map(|spec| spec.site.address.to_string()).collect();
     let hosts = Vec::from_iter(hosts).join(",");
-    let (mut init, mut issue) = (Command::new(binary), Command::new(binary));
-    init.args(["pki", "init"]);
-    issue.args(["pki", "issue", "node"]).args(specs.iter().map(|spec| spec.id.to_string()));
-    issue.args(["--cluster-uuid", CLUSTER_UUID, "--host", &hosts]);
-    for mut command in [init, issue] {
+    let (mut init_command, mut issue_command) = (Command::new(binary), Command::new(binary));
+    init_command.args(["pki", "init"]);
+    issue_command.args(["pki", "issue", "node"]).args(specs.iter().map(|spec| spec.id.to_string()));
+    issue_command.args(["--cluster-uuid", CLUSTER_UUID, "--host", &hosts]);
+    for mut command in [init_command, issue_command] {
         command.arg("--dir").arg(cluster_dir.join(PKI_DIR)).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.map_err(io("run `meridian pki`"))?;
         if !output.status.success() {

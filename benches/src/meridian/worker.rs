@@ -31,16 +31,16 @@ impl Worker {
         let settings = QueueSettings::default();
         region.client.admin().put_queue(stream, queue, settings, StartFrom::Start).await?;
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
-        let mut connected = Vec::new();
+        let mut connected_workers = Vec::new();
         for number in 0..workers {
-            connected.push(Self {
+            connected_workers.push(Self {
                 client: connect_queues(region).await?,
                 stream: stream.clone(),
                 queue: queue.to_owned(),
                 name: format!("worker-{number}"),
             });
         }
-        Ok(connected)
+        Ok(connected_workers)
     }
 
     /// Processes events until all events of this benchmark round are acknowledged.
@@ -57,28 +57,28 @@ impl Worker {
                 wait_ms: RECEIVE_TIMEOUT.as_millis() as u64,
                 ..ReceiveRequest::default()
             };
-            let leased = self.client.receive(request).await?.into_inner().events;
-            if leased.is_empty() {
+            let leased_events = self.client.receive(request).await?.into_inner().events;
+            if leased_events.is_empty() {
                 continue;
             }
-            let mut settlements = Vec::with_capacity(leased.len());
-            for leased_event in leased {
+            let mut settlements = Vec::with_capacity(leased_events.len());
+            for leased_event in leased_events {
                 round
                     .record_delivery(&leased_event.event.and_then(|event| event.value).unwrap_or_default())?;
                 settlements
                     .push(Settlement { lease: leased_event.lease, outcome: Some(Outcome::Done(true)) });
             }
-            let events = settlements.len();
+            let settlement_count = settlements.len();
             let (stream, group) = (Some(self.stream.clone()), self.queue.clone());
             let request = SettleRequest { stream, group, settlements, ..SettleRequest::default() };
-            let settled = self.client.settle(request).await?.into_inner().leases;
-            let lost = settled.iter().find_map(|lease| lease.error.as_ref());
-            if lost.is_some() || settled.len() != events {
+            let settle_results = self.client.settle(request).await?.into_inner().leases;
+            let lease_error = settle_results.iter().find_map(|lease| lease.error.as_ref());
+            if lease_error.is_some() || settle_results.len() != settlement_count {
                 let message =
-                    format!("{} leases of {events} are settled; one was lost: {lost:?}", settled.len());
+                    format!("{} leases of {settlement_count} are settled; one was lost: {lease_error:?}", settle_results.len());
                 return Err(BenchError::other(message));
             }
-            round.record_acks(events);
+            round.record_acks(settlement_count);
         }
         Ok(self)
     }
@@ -91,11 +91,11 @@ mod tests {
     use super::*;
     use crate::ack_tracker::AckTracker;
     use crate::meridian::{MeridianCluster, SdkPublisher};
-    use crate::pace::{EventGenerator, Stamp};
+    use crate::pace::{EventGenerator, EventStamp};
     use crate::plan::{Security, Timings, Topology};
     use crate::site;
 
-    const EVENTS: u64 = 500;
+    const EVENT_COUNT: u64 = 500;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn workers_receive_each_event_once() {
@@ -111,12 +111,12 @@ mod tests {
         let workers = Worker::join(region, ("jobs", "workers"), 2).await.unwrap();
         let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
         let mut sender = SdkPublisher::new(region, "jobs", None, tracker).await.unwrap();
-        let (events, due) = (EventGenerator::new(100), Duration::ZERO);
-        for index in 0..EVENTS {
-            sender.send(events.key(index), events.value(Stamp { index, due }), due).await.unwrap();
+        let (events, due_time) = (EventGenerator::new(100), Duration::ZERO);
+        for index in 0..EVENT_COUNT {
+            sender.send(events.key(index), events.value(EventStamp { index, due_time }), due_time).await.unwrap();
         }
         sender.finish().await.unwrap();
-        let round = Arc::new(QueueRound::new(EVENTS));
+        let round = Arc::new(QueueRound::new(EVENT_COUNT));
         let tasks = workers.into_iter().map(|worker| worker.run(Arc::clone(&round)));
         futures::future::try_join_all(tasks).await.unwrap();
         assert!(!round.is_running().unwrap());

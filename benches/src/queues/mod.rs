@@ -12,40 +12,40 @@ use self::workers::Workers;
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::figures::{Figure, FigureSet};
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::{Bound, Flush, Security, Sync, System, Topology, Tuning};
-use crate::round::{MAX_BATCH_EVENTS, WORKERS};
+use crate::round::{MAX_BATCH_EVENTS, WORKER_COUNT};
 use crate::site;
-use crate::text::count;
+use crate::text::format_count;
 use crate::warm::WarmUp;
 
 const MERIDIAN: &str = "meridian";
-const NAMES: [&str; 3] = [MERIDIAN, "jetstream", "kafka"];
+const BENCHMARK_NAMES: [&str; 3] = [MERIDIAN, "jetstream", "kafka"];
 /// The equivalent features of JetStream and Kafka, each with matching guarantees and in its fastest configuration.
-static PEERS: [Peer; 4] = [
-    Peer {
+static COMPETITORS: [Competitor; 4] = [
+    Competitor {
         name: "jetstream",
         label: "JetStream's work queue, synced",
         system: System::JetStream(Sync::Always),
-        events: 10_000,
+        events_per_round: 10_000,
     },
-    Peer {
+    Competitor {
         name: "jetstream",
         label: "JetStream's work queue",
         system: System::JetStream(Sync::Lazy),
-        events: 50_000,
+        events_per_round: 50_000,
     },
-    Peer {
+    Competitor {
         name: "kafka",
         label: "Kafka's share group, synced",
         system: System::Kafka(Flush::EachMessage, Tuning::Latency),
-        events: EVENTS_PER_ROUND,
+        events_per_round: EVENTS_PER_ROUND,
     },
-    Peer {
+    Competitor {
         name: "kafka",
         label: "Kafka's share group, synced, which hands out whole batches",
         system: System::Kafka(Flush::EachMessage, Tuning::Throughput),
-        events: EVENTS_PER_ROUND,
+        events_per_round: EVENTS_PER_ROUND,
     },
 ];
 
@@ -55,12 +55,12 @@ const EVENTS_PER_ROUND: u64 = 100_000;
 /// Number of rounds measured after the warm-up.
 const MEASURED_ROUNDS: u32 = 3;
 
-struct Peer {
+struct Competitor {
     name: &'static str,
     label: &'static str,
     system: System,
     /// Events per round, enough for a few seconds of work.
-    events: u64,
+    events_per_round: u64,
 }
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
@@ -68,33 +68,33 @@ struct Peer {
 /// # Errors
 /// Fails if a name is unknown or a server misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let is_selected = |peer: &&Peer| only.is_empty() || only.iter().any(|name| name == peer.name);
-    let systems: Vec<System> = PEERS.iter().filter(is_selected).map(|peer| peer.system).collect();
-    let mut figures = FigureSet::new(scale, only, &NAMES, &systems, dir).await?;
+    let is_selected = |competitor: &&Competitor| only.is_empty() || only.iter().any(|name| name == competitor.name);
+    let systems: Vec<System> = COMPETITORS.iter().filter(is_selected).map(|competitor| competitor.system).collect();
+    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, &systems, dir).await?;
     let scale = figures.scale;
     eprintln!("{MERIDIAN}");
-    let ours = Box::pin(measure_rate(
+    let meridian_rate = Box::pin(measure_rate(
         &figures.bench(),
         System::Meridian(Security::Off),
         scale.count(EVENTS_PER_ROUND),
     ))
     .await?;
-    for name in figures.names.clone() {
+    for name in figures.selected_names.clone() {
         if name == MERIDIAN {
-            figures.add(vec![absolute_figure(ours)]);
+            figures.add(vec![absolute_figure(meridian_rate)]);
         }
-        for peer in PEERS.iter().filter(|peer| peer.name == name) {
-            eprintln!("{}", peer.system.name());
-            let theirs =
-                Box::pin(measure_rate(&figures.bench(), peer.system, scale.count(peer.events))).await?;
-            figures.add(vec![comparison_figure(ours, peer, theirs)]);
+        for competitor in COMPETITORS.iter().filter(|competitor| competitor.name == name) {
+            eprintln!("{}", competitor.system.name());
+            let competitor_rate =
+                Box::pin(measure_rate(&figures.bench(), competitor.system, scale.count(competitor.events_per_round))).await?;
+            figures.add(vec![comparison_figure(meridian_rate, competitor, competitor_rate)]);
         }
     }
     Ok(figures.finish())
 }
 
 /// Returns the events per second at which workers receive and acknowledge a backlog.
-async fn measure_rate(bench: &Bench<'_>, system: System, events: u64) -> Result<f64, BenchError> {
+async fn measure_rate(bench: &BenchRunner<'_>, system: System, events: u64) -> Result<f64, BenchError> {
     let sites = site::loopback(Topology::SingleNode);
     let dir = bench.dir.to_path_buf();
     let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.tools, dir).await?;
@@ -117,24 +117,24 @@ async fn measure_rate(bench: &Bench<'_>, system: System, events: u64) -> Result<
     Ok(f64::from(MEASURED_ROUNDS) * events as f64 / elapsed.as_secs_f64())
 }
 
-fn absolute_figure(ours: f64) -> Figure {
+fn absolute_figure(meridian_rate: f64) -> Figure {
     Figure {
         label: format!(
-            "events taken and acknowledged a second, by {WORKERS} workers, up to {MAX_BATCH_EVENTS} at a time"
+            "events taken and acknowledged a second, by {WORKER_COUNT} workers, up to {MAX_BATCH_EVENTS} at a time"
         ),
-        ours: count(ours.round() as u64),
-        baseline: "–".to_owned(),
-        value: ours,
+        measured_text: format_count(meridian_rate.round() as u64),
+        baseline_text: "–".to_owned(),
+        checked_value: meridian_rate,
         bound: Some(Bound::AtLeast(20_000.0)),
     }
 }
 
-fn comparison_figure(ours: f64, peer: &Peer, theirs: f64) -> Figure {
+fn comparison_figure(meridian_rate: f64, competitor: &Competitor, competitor_rate: f64) -> Figure {
     Figure {
-        label: format!("the same, beside {}", peer.label),
-        ours: count(ours.round() as u64),
-        baseline: count(theirs.round() as u64),
-        value: ours / theirs,
+        label: format!("the same, beside {}", competitor.label),
+        measured_text: format_count(meridian_rate.round() as u64),
+        baseline_text: format_count(competitor_rate.round() as u64),
+        checked_value: meridian_rate / competitor_rate,
         bound: None,
     }
 }
@@ -146,16 +146,16 @@ mod tests {
     #[test]
     fn names_cover_meridian_and_all_peers() {
         let mut names = vec![MERIDIAN];
-        names.extend(PEERS.iter().map(|peer| peer.name));
+        names.extend(COMPETITORS.iter().map(|competitor| competitor.name));
         names.dedup();
-        assert_eq!(names, NAMES);
+        assert_eq!(names, BENCHMARK_NAMES);
     }
 
     #[test]
     fn compares_with_peer_by_ratio() {
-        let figure = comparison_figure(30_000.0, &PEERS[0], 10_000.0);
-        assert_eq!((figure.ours.as_str(), figure.baseline.as_str()), ("30,000", "10,000"));
-        assert!((figure.value - 3.0).abs() < 1e-9 && figure.bound.is_none());
+        let figure = comparison_figure(30_000.0, &COMPETITORS[0], 10_000.0);
+        assert_eq!((figure.measured_text.as_str(), figure.baseline_text.as_str()), ("30,000", "10,000"));
+        assert!((figure.checked_value - 3.0).abs() < 1e-9 && figure.bound.is_none());
         assert!(absolute_figure(19_999.0).bound.is_some_and(|bound| !bound.is_met(19_999.0)));
     }
 }

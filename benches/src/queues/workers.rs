@@ -7,9 +7,9 @@ use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::round::{QueueRound, WORKERS};
+use crate::round::{QueueRound, WORKER_COUNT};
 use crate::site::Site;
-use crate::tools::Tools;
+use crate::tools::Binaries;
 use crate::{jetstream, kafka, meridian};
 
 /// Name of the queue, JetStream consumer or Kafka share group.
@@ -33,19 +33,19 @@ impl Workers {
     pub async fn join(
         cluster: &Cluster,
         site: &Site,
-        tools: &Tools,
+        tools: &Binaries,
         stream: &str,
     ) -> Result<Self, BenchError> {
         Ok(match cluster {
             Cluster::Meridian(meridian) => {
                 meridian.create_stream(stream).await?;
                 let region = &meridian.regions()[0];
-                Self::Meridian(meridian::Worker::join(region, (stream, QUEUE), WORKERS).await?)
+                Self::Meridian(meridian::Worker::join(region, (stream, QUEUE), WORKER_COUNT).await?)
             }
-            Cluster::JetStream(servers) => Self::JetStream(servers.workers(stream, QUEUE, WORKERS).await?),
+            Cluster::JetStream(servers) => Self::JetStream(servers.connect_workers(stream, QUEUE, WORKER_COUNT).await?),
             Cluster::Kafka(servers) => {
-                servers.create(stream).await?;
-                let workers = servers.workers(site, tools.kafka()?, (stream, QUEUE), WORKERS)?;
+                servers.create_topic(stream).await?;
+                let workers = servers.start_workers(site, tools.kafka()?, (stream, QUEUE), WORKER_COUNT)?;
                 Self::Kafka(Box::new(workers))
             }
         })

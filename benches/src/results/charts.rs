@@ -7,16 +7,16 @@ use super::evaluation::{median, metric_value, valid_outcomes};
 use super::format_number;
 use crate::error::BenchError;
 use crate::latency::Quantiles;
-use crate::plan::{Flush, Metric, Row, Security, Sync, System, Tuning, Workload};
-use crate::record::Record;
+use crate::plan::{Flush, Metric, Benchmark, Security, Sync, System, Tuning, Workload};
+use crate::record::CaseRecord;
 
-const WIDTH: u32 = 900;
-const BAR_HEIGHT: u32 = 26;
-const MARGIN: u32 = 20;
-const LABEL_WIDTH: u32 = 330;
+const CHART_WIDTH_PX: u32 = 900;
+const BAR_HEIGHT_PX: u32 = 26;
+const MARGIN_PX: u32 = 20;
+const LABEL_WIDTH_PX: u32 = 330;
 /// Meridian's colour.
 const BLUE: RGBColor = RGBColor(31, 119, 180);
-const SHADES: [RGBColor; 5] = [
+const MERIDIAN_SHADES: [RGBColor; 5] = [
     RGBColor(31, 119, 180),
     RGBColor(106, 174, 214),
     RGBColor(8, 48, 107),
@@ -25,12 +25,12 @@ const SHADES: [RGBColor; 5] = [
 ];
 
 /// Returns a case's colour. Each system has a fixed one, except in benchmarks that compare only Meridian cases.
-fn colour(row: &Row, index: usize) -> RGBColor {
+fn colour(row: &Benchmark, index: usize) -> RGBColor {
     let is_meridian_only = row.cases.iter().all(|case| matches!(case.system, System::Meridian(_)));
     match row.cases[index].system {
-        System::Meridian(_) if is_meridian_only => SHADES[index % SHADES.len()],
+        System::Meridian(_) if is_meridian_only => MERIDIAN_SHADES[index % MERIDIAN_SHADES.len()],
         System::Meridian(Security::Off) => BLUE,
-        System::Meridian(Security::On) => SHADES[1],
+        System::Meridian(Security::On) => MERIDIAN_SHADES[1],
         System::JetStream(Sync::Lazy) => RGBColor(214, 39, 40),
         System::JetStream(Sync::Always) => RGBColor(150, 20, 60),
         System::Kafka(Flush::Default, Tuning::Throughput) => RGBColor(44, 160, 44),
@@ -52,27 +52,27 @@ pub struct Chart {
 ///
 /// # Errors
 /// Fails if drawing fails.
-pub fn draw(rows: &[Row], records: &[Record]) -> Result<Vec<Chart>, BenchError> {
-    let is_growth = |row: &&Row| row.name.starts_with("growth-");
-    let is_max_rate = |row: &&Row| {
+pub fn draw(rows: &[Benchmark], records: &[CaseRecord]) -> Result<Vec<Chart>, BenchError> {
+    let is_growth = |row: &&Benchmark| row.name.starts_with("growth-");
+    let is_max_rate = |row: &&Benchmark| {
         row.cases
             .iter()
             .any(|case| matches!(case.workload, Workload::Publish(load) if load.target_rate.is_none()))
     };
     let mut charts = Vec::new();
-    let throughput: Vec<&Row> = rows.iter().filter(is_max_rate).collect();
+    let throughput_rows: Vec<&Benchmark> = rows.iter().filter(is_max_rate).collect();
     charts.extend(bar_chart(
         "throughput",
         "Events a second, median of turns",
-        &throughput,
-        Metric::Rate,
+        &throughput_rows,
+        Metric::EventRate,
         records,
     )?);
-    let growth: Vec<&Row> = rows.iter().filter(is_growth).collect();
+    let growth_rows: Vec<&Benchmark> = rows.iter().filter(is_growth).collect();
     charts.extend(bar_chart(
         "growth",
         "Ack p99 in ms as things grow, median of turns",
-        &growth,
+        &growth_rows,
         Metric::AckP99,
         records,
     )?);
@@ -86,9 +86,9 @@ pub fn draw(rows: &[Row], records: &[Record]) -> Result<Vec<Chart>, BenchError> 
 fn bar_chart(
     name: &str,
     title: &str,
-    rows: &[&Row],
+    rows: &[&Benchmark],
     metric: Metric,
-    records: &[Record],
+    records: &[CaseRecord],
 ) -> Result<Option<Chart>, BenchError> {
     let mut bars = Vec::new();
     for row in rows {
@@ -107,16 +107,16 @@ fn bar_chart(
     if max <= 0.0 {
         return Ok(None);
     }
-    let height = BAR_HEIGHT * bars.len() as u32 + 3 * MARGIN;
-    let svg = render_svg((WIDTH, height), |area| {
-        area.draw(&Text::new(title.to_owned(), (MARGIN as i32, MARGIN as i32 / 2), ("sans-serif", 17)))?;
-        let width = f64::from(WIDTH - LABEL_WIDTH - 6 * MARGIN);
+    let height = BAR_HEIGHT_PX * bars.len() as u32 + 3 * MARGIN_PX;
+    let svg = render_svg((CHART_WIDTH_PX, height), |area| {
+        area.draw(&Text::new(title.to_owned(), (MARGIN_PX as i32, MARGIN_PX as i32 / 2), ("sans-serif", 17)))?;
+        let width = f64::from(CHART_WIDTH_PX - LABEL_WIDTH_PX - 6 * MARGIN_PX);
         for (index, (label, value, colour)) in bars.iter().enumerate() {
-            let top = (2 * MARGIN + BAR_HEIGHT * index as u32) as i32;
-            let left = LABEL_WIDTH as i32;
+            let top = (2 * MARGIN_PX + BAR_HEIGHT_PX * index as u32) as i32;
+            let left = LABEL_WIDTH_PX as i32;
             let right = left + ((value / max) * width).round().max(1.0) as i32;
-            area.draw(&Text::new(label.clone(), (MARGIN as i32, top + 4), ("sans-serif", 14)))?;
-            area.draw(&Rectangle::new([(left, top), (right, top + BAR_HEIGHT as i32 - 6)], colour.filled()))?;
+            area.draw(&Text::new(label.clone(), (MARGIN_PX as i32, top + 4), ("sans-serif", 14)))?;
+            area.draw(&Rectangle::new([(left, top), (right, top + BAR_HEIGHT_PX as i32 - 6)], colour.filled()))?;
             area.draw(&Text::new(format_number(*value), (right + 6, top + 4), ("sans-serif", 14)))?;
         }
         Ok(())
@@ -125,7 +125,7 @@ fn bar_chart(
 }
 
 /// Draws ack latency and cross-region lag by percentile.
-fn latency_chart(row: &Row, records: &[Record]) -> Result<Option<Chart>, BenchError> {
+fn latency_chart(row: &Benchmark, records: &[CaseRecord]) -> Result<Option<Chart>, BenchError> {
     let mut lines = Vec::new();
     for (index, case) in row.cases.iter().enumerate() {
         let outcomes: Vec<_> =
@@ -140,17 +140,17 @@ fn latency_chart(row: &Row, records: &[Record]) -> Result<Option<Chart>, BenchEr
             }
         }
     }
-    let all = || lines.iter().flat_map(|(_, points, ..)| points).map(|(_, ms)| *ms);
-    let max = all().fold(0.0, f64::max);
+    let latencies_ms = || lines.iter().flat_map(|(_, points, ..)| points).map(|(_, ms)| *ms);
+    let max = latencies_ms().fold(0.0, f64::max);
     if max <= 0.0 {
         return Ok(None);
     }
-    let min = all().fold(max, f64::min).max(0.01);
+    let min = latencies_ms().fold(max, f64::min).max(0.01);
     let title = format!("{}: latency in ms by percentile (thick: lag; thin: ack)", row.name);
-    let svg = render_svg((WIDTH, 480), |area| {
+    let svg = render_svg((CHART_WIDTH_PX, 480), |area| {
         let mut chart = ChartBuilder::on(&area)
             .caption(&title, ("sans-serif", 17))
-            .margin(MARGIN)
+            .margin(MARGIN_PX)
             .x_label_area_size(30)
             .y_label_area_size(60)
             .build_cartesian_2d(NinesAxis(0.0..4.0), (min..max * 1.2).log_scale())?;
@@ -184,7 +184,7 @@ fn latency_chart(row: &Row, records: &[Record]) -> Result<Option<Chart>, BenchEr
 /// Returns the median latency over all repetitions at each percentile. The x value is the number of nines: 90 % is 1
 /// and 99 % is 2.
 fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
-    let Some(first) = latencies.first() else { return Vec::new() };
+    let Some(first_quantiles) = latencies.first() else { return Vec::new() };
     let point_at = |index: usize, percentile: f64| {
         let values = latencies
             .iter()
@@ -192,7 +192,7 @@ fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
             .map(|(_, micros)| *micros as f64 / 1000.0);
         Some((nines(percentile), median(values.collect())?.max(0.001)))
     };
-    let below_max = first.curve.iter().enumerate().filter(|(_, (percentile, _))| *percentile < 100.0);
+    let below_max = first_quantiles.curve.iter().enumerate().filter(|(_, (percentile, _))| *percentile < 100.0);
     below_max.filter_map(|(index, (percentile, _))| point_at(index, *percentile)).collect()
 }
 
@@ -259,12 +259,12 @@ mod tests {
             let (system, topology) = (System::Meridian(Security::Off), Topology::SingleNode);
             Case { name: name.to_owned(), system, topology, workload: Workload::Publish(load) }
         };
-        let row = |name| Row {
+        let row = |name| Benchmark {
             name,
             title: "",
             cases: vec![case("one"), case("two")],
             targets: vec![],
-            quick: true,
+            in_short_run: true,
         };
         let latencies = Quantiles {
             p50: 500,
@@ -273,7 +273,7 @@ mod tests {
             curve: vec![(0.0, 100), (50.0, 500), (99.0, 900), (100.0, 900)],
         };
         let outcome = Outcome { rate: 1234.0, events: 1, ack: Some(latencies), ..Outcome::default() };
-        let record = |row: &str| Record {
+        let record = |row: &str| CaseRecord {
             commit: "c".to_owned(),
             when: "now".to_owned(),
             row: row.to_owned(),

@@ -1,17 +1,17 @@
 //! Evaluates the recorded results against their targets.
 
-use crate::plan::{Bound, Metric, Row, Target};
-use crate::record::{Outcome, Record};
+use crate::plan::{Bound, Metric, Benchmark, Target};
+use crate::record::{Outcome, CaseRecord};
 
 /// The result of checking one target.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Evaluation {
     /// Median of the evaluated case over all turns.
-    pub ours: Option<f64>,
+    pub subject_median: Option<f64>,
     /// Median of the baseline case over all turns.
-    pub theirs: Option<f64>,
+    pub baseline_median: Option<f64>,
     /// The ratio or difference of the medians, or `subject_median` if there is no baseline.
-    pub value: Option<f64>,
+    pub compared_value: Option<f64>,
     /// Minimum and maximum of the per-turn comparisons.
     pub range: Option<(f64, f64)>,
     pub bound: Bound,
@@ -19,34 +19,34 @@ pub struct Evaluation {
 
 impl Evaluation {
     /// Evaluates `target` against the row's records.
-    pub fn new(row: &Row, target: &Target, records: &[Record]) -> Self {
+    pub fn new(row: &Benchmark, target: &Target, records: &[CaseRecord]) -> Self {
         let values = |case: &str| values_by_turn(row, case, target.metric, records);
-        let ours = values(target.ours);
-        let theirs = target.theirs.map(values);
-        let pairs: Vec<f64> = match &theirs {
-            None => ours.iter().map(|(_, value)| *value).collect(),
-            Some(theirs) => ours
+        let subject_median = values(target.subject_case);
+        let theirs = target.baseline_case.map(values);
+        let per_turn_comparisons: Vec<f64> = match &theirs {
+            None => subject_median.iter().map(|(_, compared_value)| *compared_value).collect(),
+            Some(theirs) => subject_median
                 .iter()
-                .filter_map(|(turn, value)| {
+                .filter_map(|(turn, compared_value)| {
                     let other = theirs.iter().find(|(other, _)| other == turn)?.1;
-                    target.bound.compare(*value, other)
+                    target.bound.compare(*compared_value, other)
                 })
                 .collect(),
         };
-        let median_of = |values: &[(usize, f64)]| median(values.iter().map(|(_, value)| *value).collect());
-        let (ours, theirs) = (median_of(&ours), theirs.as_deref().map(median_of));
-        let value = match theirs {
-            None => ours,
-            Some(theirs) => ours.zip(theirs).and_then(|(ours, theirs)| target.bound.compare(ours, theirs)),
+        let median_of = |values: &[(usize, f64)]| median(values.iter().map(|(_, compared_value)| *compared_value).collect());
+        let (subject_median, theirs) = (median_of(&subject_median), theirs.as_deref().map(median_of));
+        let compared_value = match theirs {
+            None => subject_median,
+            Some(theirs) => subject_median.zip(theirs).and_then(|(subject_median, theirs)| target.bound.compare(subject_median, theirs)),
         };
-        let min = pairs.iter().copied().min_by(f64::total_cmp);
-        let max = pairs.iter().copied().max_by(f64::total_cmp);
-        Self { ours, theirs: theirs.flatten(), value, range: min.zip(max), bound: target.bound }
+        let min = per_turn_comparisons.iter().copied().min_by(f64::total_cmp);
+        let max = per_turn_comparisons.iter().copied().max_by(f64::total_cmp);
+        Self { subject_median, baseline_median: theirs.flatten(), compared_value, range: min.zip(max), bound: target.bound }
     }
 
     /// Returns the text for the report's verdict column.
     pub fn verdict(&self) -> &'static str {
-        match self.value {
+        match self.compared_value {
             None => "NO FIGURE",
             Some(_) if self.bound == Bound::AtLeast(0.0) => "–",
             Some(value) if self.bound.is_met(value) => "reached",
@@ -56,7 +56,7 @@ impl Evaluation {
 }
 
 /// Returns the turn number and metric value of each valid turn of a case.
-pub fn values_by_turn(row: &Row, case: &str, metric: Metric, records: &[Record]) -> Vec<(usize, f64)> {
+pub fn values_by_turn(row: &Benchmark, case: &str, metric: Metric, records: &[CaseRecord]) -> Vec<(usize, f64)> {
     valid_outcomes(row.name, case, records)
         .filter_map(|(turn, outcome)| Some((turn, metric_value(metric, outcome)?)))
         .collect()
@@ -66,9 +66,9 @@ pub fn values_by_turn(row: &Row, case: &str, metric: Metric, records: &[Record])
 pub fn valid_outcomes<'a>(
     row: &'a str,
     case: &'a str,
-    records: &'a [Record],
+    records: &'a [CaseRecord],
 ) -> impl Iterator<Item = (usize, &'a Outcome)> {
-    let is_case = move |record: &&Record| record.row == row && record.case == case;
+    let is_case = move |record: &&CaseRecord| record.row == row && record.case == case;
     let outcomes = records.iter().filter(is_case);
     let outcomes = outcomes.filter_map(|record| Some((record.turn, record.result.as_ref().ok()?)));
     outcomes.filter(|(_, outcome)| outcome.invalid.is_none())
@@ -87,79 +87,79 @@ pub fn median(mut values: Vec<f64>) -> Option<f64> {
 
 /// Extracts a metric from an outcome, in the unit that [`metric_label`] names.
 pub fn metric_value(metric: Metric, outcome: &Outcome) -> Option<f64> {
-    let cpu = outcome.usage.server_cpu_secs();
+    let cpu_secs = outcome.usage.server_cpu_secs();
     let micros = |micros: u64| micros as f64 / 1000.0;
     let (ack, lag) = (outcome.ack.as_ref(), outcome.lag.as_ref());
     let events = outcome.events as f64;
     match metric {
-        Metric::Rate => (outcome.rate > 0.0).then(|| outcome.sustained_rate()),
-        Metric::Bytes => (outcome.bytes > 0.0).then_some(outcome.bytes / f64::from(1 << 20)),
-        Metric::RatePerCpu => (cpu > 0.0).then(|| events / cpu),
-        Metric::Cpu => (events > 0.0 && cpu > 0.0).then(|| cpu * 1e6 / events),
+        Metric::EventRate => (outcome.rate > 0.0).then(|| outcome.sustained_rate()),
+        Metric::ByteRate => (outcome.bytes > 0.0).then_some(outcome.bytes / f64::from(1 << 20)),
+        Metric::RatePerCpu => (cpu_secs > 0.0).then(|| events / cpu_secs),
+        Metric::CpuPerEvent => (events > 0.0 && cpu_secs > 0.0).then(|| cpu_secs * 1e6 / events),
         Metric::AckP50 => ack.map(|ack| micros(ack.p50)),
         Metric::AckP99 => ack.map(|ack| micros(ack.p99)),
         Metric::LagP50 => lag.map(|lag| micros(lag.p50)),
         Metric::LagP99 => lag.map(|lag| micros(lag.p99)),
-        Metric::AboveOneWay => outcome.above_one_way.map(micros),
-        Metric::Memory => {
+        Metric::LagAboveNetworkDelay => outcome.above_one_way.map(micros),
+        Metric::PeakMemory => {
             let max = outcome.usage.max_peak_rss();
             (max > 0).then(|| max as f64 / f64::from(1 << 20))
         }
         Metric::Seconds => outcome.seconds,
-        Metric::Read => outcome.read.map(|bytes| bytes as f64 / f64::from(1 << 20)),
+        Metric::DiskBytesRead => outcome.read.map(|bytes| bytes as f64 / f64::from(1 << 20)),
     }
 }
 
 /// Returns a metric's label, including its unit.
 pub const fn metric_label(metric: Metric) -> &'static str {
     match metric {
-        Metric::Rate => "events/s",
-        Metric::Bytes => "MiB/s",
+        Metric::EventRate => "events/s",
+        Metric::ByteRate => "MiB/s",
         Metric::RatePerCpu => "events for a CPU second of the servers",
-        Metric::Cpu => "server CPU, µs an event",
+        Metric::CpuPerEvent => "server CPU, µs an event",
         Metric::AckP50 => "ack p50, ms",
         Metric::AckP99 => "ack p99, ms",
         Metric::LagP50 => "lag p50, ms",
         Metric::LagP99 => "lag p99, ms",
-        Metric::AboveOneWay => "lag p50 above one way, ms",
-        Metric::Memory => "peak memory of a node, MiB",
+        Metric::LagAboveNetworkDelay => "lag p50 above one way, ms",
+        Metric::PeakMemory => "peak memory of a node, MiB",
         Metric::Seconds => "seconds",
-        Metric::Read => "read of the disk, MiB",
+        Metric::DiskBytesRead => "read of the disk, MiB",
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Bound::{Above, AtLeast, AtMost};
+    use crate::plan::Bound::{MaxAboveBaseline, AtLeast, AtMost};
 
-    fn record(case: &str, turn: usize, rate: f64, invalid: bool) -> Record {
+    fn record(case: &str, turn: usize, rate: f64, invalid: bool) -> CaseRecord {
         let invalid = invalid.then(|| "late".to_owned());
         let outcome = Outcome { rate, events: 10, invalid, ..Outcome::default() };
         let (commit, when, row) = ("c".to_owned(), "now".to_owned(), "r".to_owned());
-        Record { commit, when, row, case: case.to_owned(), turn, counted: 1.0, result: Ok(outcome) }
+        CaseRecord { commit, when, row, case: case.to_owned(), turn, counted: 1.0, result: Ok(outcome) }
     }
 
     fn target(bound: Bound) -> Target {
-        Target { metric: Metric::Rate, ours: "a", theirs: Some("b"), bound }
+        Target { metric: Metric::EventRate, subject_case: "a", baseline_case: Some("b"), bound }
     }
 
     #[test]
     fn uses_ratio_of_medians_and_per_turn_range() {
-        let row = Row { name: "r", title: "", cases: vec![], targets: vec![], quick: true };
+        let row = Benchmark { name: "r", title: "", cases: vec![], targets: vec![], in_short_run: true };
         let mut records = vec![record("a", 1, 10.0, false), record("b", 1, 10.0, false)];
         records.extend([record("a", 2, 30.0, false), record("b", 2, 10.0, false)]);
         records.extend([record("a", 3, 20.0, false), record("b", 3, 5.0, false)]);
         let evaluation = Evaluation::new(&row, &target(AtLeast(2.0)), &records);
         assert_eq!(
-            (evaluation.ours, evaluation.theirs, evaluation.value),
+            (evaluation.subject_median, evaluation.baseline_median, evaluation.compared_value),
             (Some(20.0), Some(10.0), Some(2.0))
         );
         assert_eq!((evaluation.range, evaluation.verdict()), (Some((1.0, 4.0)), "reached"));
         assert_eq!(Evaluation::new(&row, &target(AtMost(1.9)), &records).verdict(), "MISSED");
-        let above = Evaluation::new(&row, &target(Above(10.0)), &records);
-        assert_eq!((above.value, above.range, above.verdict()), (Some(10.0), Some((0.0, 20.0)), "reached"));
-        assert_eq!(Evaluation::new(&row, &target(Above(9.9)), &records).verdict(), "MISSED");
+        let difference_evaluation = Evaluation::new(&row, &target(MaxAboveBaseline(10.0)), &records);
+        assert_eq!((difference_evaluation.compared_value, difference_evaluation.range, difference_evaluation.verdict()), (Some(10.0), Some((0.0, 20.0)), "reached"));
+        assert_eq!(Evaluation::new(&row, &target(MaxAboveBaseline(9.9)), &records).verdict(), "MISSED");
         // An invalid turn is ignored, and its unpaired counterpart yields no per-turn ratio.
         records.push(record("a", 4, 1000.0, true));
         records.push(record("b", 4, 10.0, false));

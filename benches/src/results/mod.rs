@@ -8,11 +8,11 @@ mod tests;
 use crate::error::BenchError;
 use crate::latency::Quantiles;
 use crate::limits::{MachineLimits, SyncRate};
-use crate::machine::Machine;
-use crate::plan::{Bound, Metric, Row, Sync, System, Timings, VALUE_BYTES};
-use crate::record::{Outcome, Record};
+use crate::machine::MachineInfo;
+use crate::plan::{Bound, Metric, Benchmark, Sync, System, Timings, VALUE_BYTES};
+use crate::record::{Outcome, CaseRecord};
 use crate::server::Profile;
-use crate::text::{Table, count, mib, quantiles};
+use crate::text::{Table, format_count, format_mib, format_quantiles};
 pub use charts::Chart;
 pub use evaluation::median;
 
@@ -21,23 +21,23 @@ use evaluation::{Evaluation, metric_label, metric_value, valid_outcomes};
 /// Directory of the charts, relative to the report.
 pub const CHART_DIR: &str = "pictures";
 /// A run is flagged as noisy if other processes used more than this many cores.
-const NOISY_CORES: f64 = 0.25;
+const NOISE_THRESHOLD_CORES: f64 = 0.25;
 
 /// The inputs of the Markdown report.
 #[derive(Clone, Copy, Debug)]
 pub struct Report<'a> {
-    pub rows: &'a [Row],
+    pub rows: &'a [Benchmark],
     pub timings: Timings,
-    pub machine: &'a Machine,
+    pub machine: &'a MachineInfo,
     /// Cargo profile of this program.
     pub bench_profile: Profile,
     /// Cargo profile of the server binary, if known.
     pub server_profile: Option<Profile>,
     /// The machine's raw performance, measured before and after the benchmarks.
     pub limits: &'a [MachineLimits; 2],
-    pub records: &'a [Record],
+    pub records: &'a [CaseRecord],
     /// Duration of this invocation, excluding earlier parts of a resumed run.
-    pub seconds: f64,
+    pub run_secs: f64,
 }
 
 impl Report<'_> {
@@ -54,7 +54,7 @@ impl Report<'_> {
         text += &self.profile_warning();
         text += &self.noise_warning();
         text += &self.targets_section();
-        text += &self.gallery();
+        text += &self.chart_links();
         text += &self.environment_table();
         text += &self.limits_section();
         for row in self.rows {
@@ -85,11 +85,11 @@ impl Report<'_> {
     /// Returns a warning if the machine was shared, because that inflates tail latencies. It precedes all results.
     fn noise_warning(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
-        let noisy = outcomes.filter(|outcome| outcome.usage.others > NOISY_CORES).count();
-        match noisy {
+        let noisy_runs = outcomes.filter(|outcome| outcome.usage.others > NOISE_THRESHOLD_CORES).count();
+        match noisy_runs {
             0 => String::new(),
             _ => format!(
-                "**The machine had other work to do during {noisy} of {} runs: theirs are figures of a part of this machine,\n\
+                "**The machine had other work to do during {noisy_runs} of {} runs: theirs are figures of a part of this machine,\n\
                  and their tails are mostly its queue for a core.**\n\n",
                 self.records.len()
             ),
@@ -105,19 +105,19 @@ impl Report<'_> {
             for target in &row.targets {
                 let evaluation = Evaluation::new(row, target, self.records);
                 let number = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), format_number);
-                let is_compared = target.theirs.is_some();
+                let is_compared = target.baseline_case.is_some();
                 let range = evaluation.range.filter(|_| is_compared);
-                let compared = |value| format_comparison(target.bound, value);
+                let format_compared = |value| format_comparison(target.bound, value);
                 table.add_row(vec![
                     row.name.to_owned(),
                     metric_label(target.metric).to_owned(),
-                    number(evaluation.ours),
-                    target.theirs.unwrap_or("–").to_owned(),
-                    number(evaluation.theirs),
-                    evaluation.value.filter(|_| is_compared).map_or_else(|| "–".to_owned(), compared),
+                    number(evaluation.subject_median),
+                    target.baseline_case.unwrap_or("–").to_owned(),
+                    number(evaluation.baseline_median),
+                    evaluation.compared_value.filter(|_| is_compared).map_or_else(|| "–".to_owned(), format_compared),
                     range.map_or_else(
                         || "–".to_owned(),
-                        |(min, max)| format!("{} to {}", compared(min), compared(max)),
+                        |(min, max)| format!("{} to {}", format_compared(min), format_compared(max)),
                     ),
                     format_bound(target.bound, is_compared),
                     evaluation.verdict().to_owned(),
@@ -137,17 +137,17 @@ impl Report<'_> {
             let cases = self.rows.iter().flat_map(|row| row.cases.iter().map(move |case| (row.name, case)));
             let system_cases = cases.filter(|(_, case)| matches_system(case.system));
             let outcomes = system_cases.flat_map(|(row, case)| valid_outcomes(row, &case.name, self.records));
-            outcomes.filter_map(|(_, outcome)| metric_value(Metric::Memory, outcome)).max_by(f64::total_cmp)
+            outcomes.filter_map(|(_, outcome)| metric_value(Metric::PeakMemory, outcome)).max_by(f64::total_cmp)
         };
         let ours = peak_memory(|system| matches!(system, System::Meridian(_)))?;
         let theirs = peak_memory(|system| system == System::JetStream(Sync::Lazy))?;
         let (ratio, bound) = (ours / theirs, Bound::AtMost(0.5));
         let evaluation =
-            Evaluation { ours: Some(ours), theirs: Some(theirs), value: Some(ratio), range: None, bound };
+            Evaluation { subject_median: Some(ours), baseline_median: Some(theirs), compared_value: Some(ratio), range: None, bound };
         Some(
             [
                 "all of these",
-                metric_label(Metric::Memory),
+                metric_label(Metric::PeakMemory),
                 &format_number(ours),
                 "jetstream-lazy",
                 &format_number(theirs),
@@ -169,7 +169,7 @@ impl Report<'_> {
         charts::draw(self.rows, self.records)
     }
 
-    fn gallery(&self) -> String {
+    fn chart_links(&self) -> String {
         let charts = self.charts().unwrap_or_default();
         let image_link = |chart: &Chart| format!("![{}]({CHART_DIR}/{})\n\n", chart.title, chart.name);
         charts.iter().map(image_link).collect()
@@ -188,10 +188,10 @@ impl Report<'_> {
         row("compiler", machine.rustc.clone());
         row("load average before", machine.load.clone());
         let timings = self.timings;
-        let (warm_up, measured) = (timings.warm_up.as_secs_f64(), timings.measured.as_secs_f64());
-        row("each load", format!("{warm_up} s warm-up, {measured} s counted, {} turns", timings.turns));
+        let (warm_up, measured) = (timings.warm_up.as_secs_f64(), timings.measured_period.as_secs_f64());
+        row("each load", format!("{warm_up} s warm-up, {measured} s counted, {} turns", timings.repetitions));
         row("values", format!("{VALUE_BYTES} bytes that do not compress, unless the row says otherwise"));
-        row("whole run", format!("{:.0} s", self.seconds));
+        row("whole run", format!("{:.0} s", self.run_secs));
         table.finish()
     }
 
@@ -199,22 +199,22 @@ impl Report<'_> {
         let mut text = String::from("## What this machine can do\n\n");
         text += "Measured before the rows and after them.\n\n";
         let mut table = Table::new(&["limit", "before", "after"]);
-        let [before, after] = self.limits;
-        for (first, second) in before.disk.iter().zip(&after.disk) {
-            let cell = |sync: &SyncRate| format!("{} ms, {} MiB/s", quantiles(&sync.took), mib(sync.rate));
-            let kib = first.bytes / 1024;
+        let [limits_before, limits_after] = self.limits;
+        for (disk_before, disk_after) in limits_before.disk.iter().zip(&limits_after.disk) {
+            let cell = |sync: &SyncRate| format!("{} ms, {} MiB/s", format_quantiles(&sync.took), format_mib(sync.rate));
+            let kib = disk_before.bytes / 1024;
             let name = format!("write {kib} KiB + fdatasync, p50 / p99 / max, sequential over written zeros");
-            table.add_row(vec![name, cell(first), cell(second)]);
+            table.add_row(vec![name, cell(disk_before), cell(disk_after)]);
         }
         for (name, rate) in [
-            ("loopback TCP, one connection", [before.tcp, after.tcp]),
-            ("memory copy, 1 GiB", [before.copy, after.copy]),
-            ("CRC-32C of 1 KiB", [before.crc, after.crc]),
+            ("loopback TCP, one connection", [limits_before.tcp, limits_after.tcp]),
+            ("memory copy, 1 GiB", [limits_before.copy, limits_after.copy]),
+            ("CRC-32C of 1 KiB", [limits_before.crc, limits_after.crc]),
         ] {
             table.add_row(vec![
                 name.to_owned(),
-                format!("{} MiB/s", mib(rate[0])),
-                format!("{} MiB/s", mib(rate[1])),
+                format!("{} MiB/s", format_mib(rate[0])),
+                format!("{} MiB/s", format_mib(rate[1])),
             ]);
         }
         text + &table.finish() + &self.io_modes_note()
@@ -233,7 +233,7 @@ impl Report<'_> {
         format!("Meridian wrote its large rounds {}.\n\n", parts.join(", "))
     }
 
-    fn row_section(&self, row: &Row) -> String {
+    fn row_section(&self, row: &Benchmark) -> String {
         let mut text = format!("## {}: {}\n\n", row.name, row.title);
         let headers = [
             "case",
@@ -258,27 +258,27 @@ impl Report<'_> {
             table.add_row(vec![
                 case.name.clone(),
                 outcomes.len().to_string(),
-                cell(Metric::Rate),
-                cell(Metric::Bytes),
+                cell(Metric::EventRate),
+                cell(Metric::ByteRate),
                 latency_cell(outcomes.iter().filter_map(|outcome| outcome.ack.as_ref())),
                 latency_cell(outcomes.iter().filter_map(|outcome| outcome.lag.as_ref())),
                 cell(Metric::Seconds),
-                cell(Metric::Cpu),
+                cell(Metric::CpuPerEvent),
                 format_spread(outcomes.iter().filter_map(client_cpu).collect()),
-                cell(Metric::Memory),
+                cell(Metric::PeakMemory),
                 format_spread(outcomes.iter().filter_map(|outcome| outcome.warmed).collect()),
             ]);
         }
         text += &table.finish();
         text += &format!("`cargo run --locked --release -p meridian-benches -- --only {}`\n\n", row.name);
-        text += &self.problems(row);
+        text += &self.problems_list(row);
         text
     }
 
     /// Lists the benchmark's failed and invalid repetitions, and its notes.
-    fn problems(&self, row: &Row) -> String {
+    fn problems_list(&self, row: &Benchmark) -> String {
         let row_records = self.records.iter().filter(|record| record.row == row.name);
-        let describe = |record: &Record| {
+        let describe = |record: &CaseRecord| {
             let (kind, message) = match &record.result {
                 Err(error) => ("failed", error.as_str()),
                 Ok(outcome) => match (&outcome.invalid, &outcome.note) {
@@ -301,14 +301,14 @@ fn format_bound(bound: Bound, is_ratio: bool) -> String {
         Bound::AtLeast(0.0) => "shown".to_owned(),
         Bound::AtLeast(bound) => format!("at least {bound}{unit}"),
         Bound::AtMost(bound) => format!("at most {bound}{unit}"),
-        Bound::Above(bound) => format!("at most {bound} more"),
+        Bound::MaxAboveBaseline(bound) => format!("at most {bound} more"),
     }
 }
 
 /// Formats a ratio, or a difference with its sign.
 fn format_comparison(bound: Bound, value: f64) -> String {
     match bound {
-        Bound::Above(_) => format!("{value:+.2}"),
+        Bound::MaxAboveBaseline(_) => format!("{value:+.2}"),
         Bound::AtLeast(_) | Bound::AtMost(_) => format_number(value),
     }
 }
@@ -316,7 +316,7 @@ fn format_comparison(bound: Bound, value: f64) -> String {
 /// Formats about three significant digits, or all digits of a large number.
 fn format_number(value: f64) -> String {
     match value.abs() {
-        size if size >= 1000.0 => count(value.round() as u64),
+        size if size >= 1000.0 => format_count(value.round() as u64),
         size if size >= 100.0 => format!("{value:.0}"),
         size if size >= 10.0 => format!("{value:.1}"),
         _ => format!("{value:.2}"),
@@ -327,10 +327,10 @@ fn format_number(value: f64) -> String {
 fn format_spread(values: Vec<f64>) -> String {
     let min = values.iter().copied().fold(f64::INFINITY, f64::min);
     let max = values.iter().copied().fold(0.0, f64::max);
-    let several = values.len() > 1;
+    let has_several = values.len() > 1;
     match median(values) {
         None => "–".to_owned(),
-        Some(median) if several => {
+        Some(median) if has_several => {
             format!("{} ({} to {})", format_number(median), format_number(min), format_number(max))
         }
         Some(median) => format_number(median),
@@ -343,8 +343,8 @@ fn latency_cell<'a>(latencies: impl Iterator<Item = &'a Quantiles>) -> String {
     if latencies.is_empty() {
         return "–".to_owned();
     }
-    let format_quantile = |pick: fn(&Quantiles) -> u64| {
-        format_spread(latencies.iter().map(|turn| pick(turn) as f64 / 1000.0).collect())
+    let format_quantile = |quantile_of: fn(&Quantiles) -> u64| {
+        format_spread(latencies.iter().map(|turn| quantile_of(turn) as f64 / 1000.0).collect())
     };
     format!(
         "{} / {} / {}",

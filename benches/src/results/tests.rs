@@ -3,13 +3,13 @@
 use super::*;
 use crate::plan::{BatchMode, Case, PublishLoad, Security, Sync, System, Target, Topology, Workload};
 
-fn row() -> Row {
+fn sample_benchmark() -> Benchmark {
     let case = |name: &str, system| {
         let workload = Workload::Publish(PublishLoad::max_rate(BatchMode::Single, Some(1)));
         Case { name: name.to_owned(), system, topology: Topology::SingleNode, workload }
     };
-    let target = |metric, bound| Target { metric, ours: "meridian", theirs: Some("jetstream-lazy"), bound };
-    Row {
+    let target = |metric, bound| Target { metric, subject_case: "meridian", baseline_case: Some("jetstream-lazy"), bound };
+    Benchmark {
         name: "made-up",
         title: "A row",
         cases: vec![
@@ -17,21 +17,21 @@ fn row() -> Row {
             case("jetstream-lazy", System::JetStream(Sync::Lazy)),
         ],
         targets: vec![
-            target(Metric::Rate, Bound::AtLeast(2.0)),
-            target(Metric::Cpu, Bound::AtMost(0.25)),
+            target(Metric::EventRate, Bound::AtLeast(2.0)),
+            target(Metric::CpuPerEvent, Bound::AtMost(0.25)),
             target(Metric::LagP99, Bound::AtMost(1.0)),
-            target(Metric::AckP50, Bound::Above(0.2)),
+            target(Metric::AckP50, Bound::MaxAboveBaseline(0.2)),
         ],
-        quick: true,
+        in_short_run: true,
     }
 }
 
-fn record(case: &str, turn: usize, result: Result<Outcome, String>) -> Record {
+fn sample_record(case: &str, turn: usize, result: Result<Outcome, String>) -> CaseRecord {
     let (commit, when, row) = ("c".to_owned(), "now".to_owned(), "made-up".to_owned());
-    Record { commit, when, row, case: case.to_owned(), turn, counted: 10.0, result }
+    CaseRecord { commit, when, row, case: case.to_owned(), turn, counted: 10.0, result }
 }
 
-fn outcome(rate: f64, cpu: f64) -> Outcome {
+fn sample_outcome(rate: f64, cpu: f64) -> Outcome {
     let mut outcome = Outcome { rate, bytes: rate * 1024.0, events: 1_000_000, ..Outcome::default() };
     outcome.usage.nodes = vec![("us-1".to_owned(), cpu)];
     outcome.usage.peak_rss = vec![100 << 20];
@@ -39,11 +39,11 @@ fn outcome(rate: f64, cpu: f64) -> Outcome {
     outcome
 }
 
-fn render_report(records: &[Record], bench_profile: Profile) -> String {
-    let machine = Machine::detect(std::path::Path::new("."));
+fn render_report(records: &[CaseRecord], bench_profile: Profile) -> String {
+    let machine = MachineInfo::detect(std::path::Path::new("."));
     let disk = || SyncRate { bytes: 4096, took: crate::latency::Quantiles::default(), rate: 1e6 };
     let limits = || MachineLimits { disk: [disk(), disk(), disk()], tcp: 1e9, copy: 1e9, crc: 1e9 };
-    let (rows, limits) = ([row()], [limits(), limits()]);
+    let (rows, limits) = ([sample_benchmark()], [limits(), limits()]);
     let (timings, server_profile) = (Timings::FULL, Some(bench_profile));
     let machine = &machine;
     Report {
@@ -54,7 +54,7 @@ fn render_report(records: &[Record], bench_profile: Profile) -> String {
         server_profile,
         limits: &limits,
         records,
-        seconds: 7.0,
+        run_secs: 7.0,
     }
     .render()
 }
@@ -62,12 +62,12 @@ fn render_report(records: &[Record], bench_profile: Profile) -> String {
 #[test]
 fn reports_verdict_for_every_target() {
     let records = [
-        record(
+        sample_record(
             "meridian",
             1,
-            Ok(Outcome { way: Some("past the page cache".to_owned()), ..outcome(3000.0, 2.0) }),
+            Ok(Outcome { way: Some("past the page cache".to_owned()), ..sample_outcome(3000.0, 2.0) }),
         ),
-        record("jetstream-lazy", 1, Ok(outcome(1000.0, 4.0))),
+        sample_record("jetstream-lazy", 1, Ok(sample_outcome(1000.0, 4.0))),
     ];
     let report = render_report(&records, Profile::Release);
     let line = |needle: &str| report.lines().find(|line| line.contains(needle)).unwrap().to_owned();
@@ -88,10 +88,10 @@ fn reports_verdict_for_every_target() {
 
 #[test]
 fn lists_failed_and_invalid_turns() {
-    let late = Outcome { invalid: Some("sent at 50 % of the rate".to_owned()), ..outcome(500.0, 1.0) };
+    let invalid_outcome = Outcome { invalid: Some("sent at 50 % of the rate".to_owned()), ..sample_outcome(500.0, 1.0) };
     let records = [
-        record("meridian", 1, Ok(late)),
-        record("jetstream-lazy", 1, Err("it ended\nwith many words".to_owned())),
+        sample_record("meridian", 1, Ok(invalid_outcome)),
+        sample_record("jetstream-lazy", 1, Err("it ended\nwith many words".to_owned())),
     ];
     let report = render_report(&records, Profile::Dev);
     assert!(report.contains("- meridian turn 1: no figure: sent at 50 % of the rate\n"));

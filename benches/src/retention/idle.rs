@@ -7,23 +7,23 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Event, PublishRequest, StreamRef};
 use tokio::time::sleep;
 
-use super::{Figure, Scale, start_cluster};
+use super::{Figure, WorkloadScale, start_cluster};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::meridian::{connect, idle_stream_name};
 use crate::plan::Bound;
 use crate::usage::CpuSnapshot;
 
-const STREAMS: u64 = 100_000;
+const STREAM_COUNT: u64 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-const CONCURRENCY: usize = 64;
+const PUBLISH_CONCURRENCY: usize = 64;
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     bench.wait_until_idle(&cluster).await?;
-    let baseline_cores = idle_cores(&cluster, scale).await?;
-    let streams = scale.count(STREAMS);
+    let baseline_cores = measure_idle_cores(&cluster, scale).await?;
+    let streams = scale.count(STREAM_COUNT);
     let meridian = cluster.meridian()?;
     meridian.create_idle_streams(streams, Some(WEEK)).await?;
     let client = connect(&meridian.regions()[0]).await?;
@@ -34,22 +34,22 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
         let request = PublishRequest { stream, events: vec![event], ..PublishRequest::default() };
         async move { client.publish(request).await.map(drop) }
     });
-    publishing.buffer_unordered(CONCURRENCY).try_for_each(|()| async { Ok(()) }).await?;
+    publishing.buffer_unordered(PUBLISH_CONCURRENCY).try_for_each(|()| async { Ok(()) }).await?;
     bench.wait_until_idle(&cluster).await?;
-    let retention_cores = idle_cores(&cluster, scale).await?;
+    let retention_cores = measure_idle_cores(&cluster, scale).await?;
     cluster.shutdown().await?;
     Ok(vec![Figure {
         label: format!("cores in the background, {streams} streams with retention; beside none"),
-        ours: format!("{:.2} %", retention_cores * 100.0),
-        baseline: format!("{:.2} %", baseline_cores * 100.0),
-        value: retention_cores,
+        measured_text: format!("{:.2} %", retention_cores * 100.0),
+        baseline_text: format!("{:.2} %", baseline_cores * 100.0),
+        checked_value: retention_cores,
         bound: Some(Bound::AtMost(0.02)),
     }])
 }
 
-async fn idle_cores(cluster: &Cluster, scale: Scale) -> Result<f64, BenchError> {
-    let before = CpuSnapshot::take(&cluster.nodes())?;
+async fn measure_idle_cores(cluster: &Cluster, scale: WorkloadScale) -> Result<f64, BenchError> {
+    let cpu_before = CpuSnapshot::take(&cluster.nodes())?;
     sleep(scale.duration(60.0)).await;
-    let usage = before.usage(&cluster.nodes())?;
+    let usage = cpu_before.usage(&cluster.nodes())?;
     Ok(usage.server_cpu_secs() / usage.took.as_secs_f64())
 }

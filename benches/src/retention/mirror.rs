@@ -8,132 +8,132 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::{Figure, REUSED_FILES_METRIC, Scale};
+use super::{Figure, REUSED_FILES_METRIC, WorkloadScale};
 use crate::cluster::Cluster;
 use crate::disk_baseline;
 use crate::error::{BenchError, io};
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::{
-    Case, Metric, PublishLoad, Row, Security, System, Timings, Topology, VALUE_BYTES, Workload,
+    Case, Metric, PublishLoad, Benchmark, Security, System, Timings, Topology, VALUE_BYTES, Workload,
 };
 use crate::results::median;
 use crate::rows;
 use crate::site;
-use crate::text::{count, mib};
+use crate::text::{format_count, format_mib};
 
-const ROW: &str = "mirror-batched";
+const BENCHMARK_NAME: &str = "mirror-batched";
 const STREAM: &str = "turned-over";
 const MERIDIAN: System = System::Meridian(Security::Off);
 /// Bytes of the stream that each region retains.
 const RETENTION_BYTES: u64 = 512 << 20;
 /// The default of `storage.file_bytes`.
-const FILE_BYTES: f64 = (64 << 20) as f64;
+const VOLUME_FILE_BYTES: f64 = (64 << 20) as f64;
 /// Long enough for every system to discard as much as it ingests. A node recycles at most as many files as it recently
 /// filled, so a shorter period may leave too few.
 const FULL_SPEED_DURATION: Duration = Duration::from_secs(32);
 /// An event rate that fills a volume file every three seconds, because a node deletes its recycled files after five
 /// seconds without filling one.
-const SLOW_RATE: u64 = 20_000;
+const SLOW_EVENTS_PER_SEC: u64 = 20_000;
 /// Files are usually recycled within 30 seconds, but a busy node checks only once a minute.
 const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
 const MAX_ATTEMPTS: usize = 3;
 
 /// The result of one case in one turn.
 struct TurnResult {
-    rate: f64,
+    events_per_sec: f64,
     /// Number of files that both regions started writing during the load.
     files_started: u64,
     /// Number of started files that were recycled ones.
-    reused: u64,
+    files_reused: u64,
 }
 
 /// File counts of a node's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct VolumeFiles {
     /// Sequence number of the active file, which rises by one per file.
-    last: u64,
+    active_file_seq: u64,
     /// Files that are recycled but not yet reused.
-    waiting: u64,
+    files_awaiting_reuse: u64,
     /// Files reused since the node started.
-    reused: u64,
+    files_reused: u64,
 }
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     // Use the same timings as `make bench`.
-    let bench = &Bench { timings: Timings::SHORT, ..*bench };
-    let row = row()?;
-    let (mut disks, mut turns) = (Vec::new(), Vec::new());
-    for turn in 1..=scale.count(bench.timings.turns as u64) {
-        disks.push(disk_baseline::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
+    let bench = &BenchRunner { timings: Timings::SHORT, ..*bench };
+    let row = rate_benchmark()?;
+    let (mut disk_rates, mut turns) = (Vec::new(), Vec::new());
+    for turn in 1..=scale.count(bench.timings.repetitions as u64) {
+        disk_rates.push(disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
         for case in &row.cases {
             let result = Box::pin(measure_case(bench, case)).await?;
-            eprintln!("  {turn} {}: {} events/s", case.name, count(result.rate.round() as u64));
+            eprintln!("  {turn} {}: {} events/s", case.name, format_count(result.events_per_sec.round() as u64));
             turns.push((case.name.as_str(), result));
         }
     }
     let median_rate = |name: &str| {
-        let rates = turns.iter().filter(|(case, _)| *case == name).map(|(_, turn)| turn.rate);
+        let rates = turns.iter().filter(|(case, _)| *case == name).map(|(_, turn)| turn.events_per_sec);
         median(rates.collect()).unwrap_or_default()
     };
     let files_started: u64 = turns.iter().map(|(_, turn)| turn.files_started).sum();
-    let reused: u64 = turns.iter().map(|(_, turn)| turn.reused).sum();
+    let reused: u64 = turns.iter().map(|(_, turn)| turn.files_reused).sum();
     let mut figures = Vec::new();
     for figure in &row.targets {
-        let theirs = figure.theirs.unwrap_or_default();
-        let (ours, baseline) = (median_rate(figure.ours), median_rate(theirs));
+        let baseline_case = figure.baseline_case.unwrap_or_default();
+        let (meridian_rate, baseline) = (median_rate(figure.subject_case), median_rate(baseline_case));
         figures.push(Figure {
             label: format!(
-                "{ROW}, events a second, {reused} of {files_started} files used again; beside {theirs}"
+                "{BENCHMARK_NAME}, events a second, {reused} of {files_started} files used again; beside {baseline_case}"
             ),
-            ours: count(ours.round() as u64),
-            baseline: count(baseline.round() as u64),
-            value: ours / baseline,
+            measured_text: format_count(meridian_rate.round() as u64),
+            baseline_text: format_count(baseline.round() as u64),
+            checked_value: meridian_rate / baseline,
             bound: Some(figure.bound),
         });
     }
-    let stored = 2.0 * median_rate(MERIDIAN.name()) * VALUE_BYTES as f64;
-    let disk = median(disks).unwrap_or_default();
+    let stored_bytes_per_sec = 2.0 * median_rate(MERIDIAN.name()) * VALUE_BYTES as f64;
+    let disk = median(disk_rates).unwrap_or_default();
     figures.push(Figure {
         label: "what both regions stored of that a second, beside what the disk writes and syncs".to_owned(),
-        ours: format!("{} MiB", mib(stored)),
-        baseline: format!("{} MiB", mib(disk)),
-        value: stored / disk,
+        measured_text: format!("{} MiB", format_mib(stored_bytes_per_sec)),
+        baseline_text: format!("{} MiB", format_mib(disk)),
+        checked_value: stored_bytes_per_sec / disk,
         bound: None,
     });
     Ok(figures)
 }
 
 /// Returns the row, reduced to the event rates of Meridian and JetStream.
-fn row() -> Result<Row, BenchError> {
-    let row = rows::all().into_iter().find(|row| row.name == ROW);
-    let mut row = row.ok_or_else(|| BenchError::other(format!("there is no row {ROW}")))?;
+fn rate_benchmark() -> Result<Benchmark, BenchError> {
+    let row = rows::all_benchmarks().into_iter().find(|row| row.name == BENCHMARK_NAME);
+    let mut row = row.ok_or_else(|| BenchError::other(format!("there is no row {BENCHMARK_NAME}")))?;
     row.retain(|case| case.system == MERIDIAN || matches!(case.system, System::JetStream(_)));
-    row.targets.retain(|figure| figure.metric == Metric::Rate);
+    row.targets.retain(|figure| figure.metric == Metric::EventRate);
     Ok(row)
 }
 
-async fn measure_case(bench: &Bench<'_>, case: &Case) -> Result<TurnResult, BenchError> {
+async fn measure_case(bench: &BenchRunner<'_>, case: &Case) -> Result<TurnResult, BenchError> {
     let Workload::Publish(load) = case.workload else {
-        return Err(BenchError::other(format!("{} of {ROW} publishes nothing", case.name)));
+        return Err(BenchError::other(format!("{} of {BENCHMARK_NAME} publishes nothing", case.name)));
     };
     let mut cluster = bench.start(case, &site::loopback(case.topology)).await?;
     cluster.set_retention_bytes(RETENTION_BYTES)?;
     cluster.create_stream(STREAM).await?;
-    cluster.mirror(STREAM).await?;
+    cluster.start_mirroring(STREAM).await?;
     let total_events = fill_recycle_pool(bench, &cluster, case.topology, load).await?;
-    let before = volumes(&cluster).await?;
-    let outcome = bench.publish(&cluster, case.topology, load, (STREAM, total_events)).await?;
-    let after = volumes(&cluster).await?;
+    let files_before = scan_volumes(&cluster).await?;
+    let outcome = bench.measure_publish(&cluster, case.topology, load, (STREAM, total_events)).await?;
+    let files_after = scan_volumes(&cluster).await?;
     cluster.verify(STREAM, total_events + outcome.events).await?;
     cluster.shutdown().await?;
-    let mut turn = TurnResult { rate: outcome.sustained_rate(), files_started: 0, reused: 0 };
-    for (before, after) in before.iter().zip(&after) {
-        let reused = after.reused.saturating_sub(before.reused);
+    let mut turn = TurnResult { events_per_sec: outcome.sustained_rate(), files_started: 0, files_reused: 0 };
+    for (files_before, files_after) in files_before.iter().zip(&files_after) {
+        let reused = files_after.files_reused.saturating_sub(files_before.files_reused);
         if reused == 0 {
             return Err(BenchError::other("a region wrote to no file that had been emptied before"));
         }
-        turn.files_started += after.last - before.last;
-        turn.reused += reused;
+        turn.files_started += files_after.active_file_seq - files_before.active_file_seq;
+        turn.files_reused += reused;
     }
     Ok(turn)
 }
@@ -141,7 +141,7 @@ async fn measure_case(bench: &Bench<'_>, case: &Case) -> Result<TurnResult, Benc
 /// Publishes until the system is warm, retention is in a steady state and each Meridian region has enough recycled
 /// files. Returns the stream's total event count.
 async fn fill_recycle_pool(
-    bench: &Bench<'_>,
+    bench: &BenchRunner<'_>,
     cluster: &Cluster,
     topology: Topology,
     load: PublishLoad,
@@ -160,13 +160,13 @@ async fn fill_recycle_pool(
             return Ok(total_events);
         }
         // Enough files for the whole load plus one second.
-        let seconds = (bench.timings.warm_up + bench.timings.measured).as_secs_f64() + 1.0;
-        let needed = (rate * VALUE_BYTES as f64 * seconds / FILE_BYTES).ceil() as u64;
-        let (slow_load, started) = (PublishLoad { target_rate: Some(SLOW_RATE), ..load }, Instant::now());
+        let seconds = (bench.timings.warm_up + bench.timings.measured_period).as_secs_f64() + 1.0;
+        let files_needed = (rate * VALUE_BYTES as f64 * seconds / VOLUME_FILE_BYTES).ceil() as u64;
+        let (slow_load, started) = (PublishLoad { target_rate: Some(SLOW_EVENTS_PER_SEC), ..load }, Instant::now());
         while started.elapsed() < RECYCLE_TIMEOUT {
             total_events += bench.send_burst(cluster, topology, slow_load, (STREAM, total_events)).await?;
-            volume_files = volumes(cluster).await?;
-            if volume_files.iter().all(|files| files.waiting >= needed) {
+            volume_files = scan_volumes(cluster).await?;
+            if volume_files.iter().all(|files| files.files_awaiting_reuse >= files_needed) {
                 return Ok(total_events);
             }
         }
@@ -175,7 +175,7 @@ async fn fill_recycle_pool(
 }
 
 /// Returns the file counts of each Meridian node, or nothing for other systems.
-async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeFiles>, BenchError> {
+async fn scan_volumes(cluster: &Cluster) -> Result<Vec<VolumeFiles>, BenchError> {
     let Cluster::Meridian(meridian) = cluster else { return Ok(Vec::new()) };
     let mut volumes = Vec::new();
     for node in meridian.all_nodes() {
@@ -188,15 +188,15 @@ async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeFiles>, BenchError> {
 impl VolumeFiles {
     /// `recycled` is the total number of recycled files, both reused and waiting.
     fn scan(dir: &Path, recycled: u64) -> Result<Self, BenchError> {
-        let (mut last, mut waiting) = (0_u64, 0);
+        let (mut active_file_seq, mut files_awaiting_reuse) = (0_u64, 0);
         for entry in std::fs::read_dir(dir).map_err(io("read the volume's directory"))? {
             let name = entry.map_err(io("read the volume's directory"))?.file_name();
             let name = name.to_string_lossy();
             let number = name.strip_prefix("volume-").and_then(|name| name.strip_suffix(".rounds"));
-            last = last.max(number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or(0));
-            waiting += u64::from(name.ends_with("-used"));
+            active_file_seq = active_file_seq.max(number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or(0));
+            files_awaiting_reuse += u64::from(name.ends_with("-used"));
         }
-        Ok(Self { last, waiting, reused: recycled.saturating_sub(waiting) })
+        Ok(Self { active_file_seq, files_awaiting_reuse, files_reused: recycled.saturating_sub(files_awaiting_reuse) })
     }
 }
 
@@ -207,10 +207,10 @@ mod tests {
 
     #[test]
     fn row_keeps_only_jetstream_rate_targets() {
-        let row = row().unwrap();
-        let theirs: Vec<_> = row.targets.iter().map(|figure| (figure.theirs, figure.bound)).collect();
-        let six = |name| (Some(name), Bound::AtLeast(6.0));
-        assert_eq!(theirs, ["jetstream-lazy", "jetstream-lazy-batched"].map(six));
+        let row = rate_benchmark().unwrap();
+        let baseline_case: Vec<_> = row.targets.iter().map(|figure| (figure.baseline_case, figure.bound)).collect();
+        let sixfold_target = |name| (Some(name), Bound::AtLeast(6.0));
+        assert_eq!(baseline_case, ["jetstream-lazy", "jetstream-lazy-batched"].map(sixfold_target));
         assert_eq!((row.cases.len(), row.cases[0].system), (3, MERIDIAN));
     }
 
@@ -224,6 +224,6 @@ mod tests {
             std::fs::write(dir.path().join(name), "").unwrap();
         }
         let files = VolumeFiles::scan(dir.path(), 5).unwrap();
-        assert_eq!(files, VolumeFiles { last: 16, waiting: 1, reused: 4 });
+        assert_eq!(files, VolumeFiles { active_file_seq: 16, files_awaiting_reuse: 1, files_reused: 4 });
     }
 }

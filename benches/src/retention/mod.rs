@@ -11,21 +11,21 @@ mod turnover;
 use std::path::{Path, PathBuf};
 
 use crate::error::{BenchError, io};
-use crate::figures::{Figure, FigureSet, Scale};
-use crate::measure::Bench;
+use crate::figures::{Figure, FigureSet, WorkloadScale};
+use crate::measure::BenchRunner;
 use crate::meridian::MeridianCluster;
 use crate::plan::{Security, Sync, System, Topology};
 use crate::site::Site;
 
-const MIRROR: &str = "mirror";
-const NAMES: [&str; 5] = ["turnover", "settling", MIRROR, "idle", "start"];
+const MIRROR_BENCHMARK: &str = "mirror";
+const BENCHMARK_NAMES: [&str; 5] = ["turnover", "settling", MIRROR_BENCHMARK, "idle", "start"];
 /// Counts the volume files that were recycled, whether already reused or still waiting.
 const REUSED_FILES_METRIC: &str = "meridian_volume_reused_files_total";
 /// Smallest `storage.file_bytes` that a node accepts.
 const MIN_FILE_MIB: f64 = 16.0;
 
 /// Returns storage settings that scale the file size and retention check interval with the workload.
-fn settings(scale: Scale) -> String {
+fn storage_settings(scale: WorkloadScale) -> String {
     if scale.0 >= 1.0 {
         return String::new();
     }
@@ -39,28 +39,28 @@ fn settings(scale: Scale) -> String {
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let needs_peer = only.is_empty() || only.iter().any(|name| name == MIRROR);
+    let needs_peer = only.is_empty() || only.iter().any(|name| name == MIRROR_BENCHMARK);
     let peers: &[System] = if needs_peer { &[System::JetStream(Sync::Lazy)] } else { &[] };
-    let mut figures = FigureSet::new(scale, only, &NAMES, peers, dir).await?;
-    for name in figures.names.clone() {
+    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, peers, dir).await?;
+    for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench(), figures.scale);
-        let measured = match name {
+        let new_figures = match name {
             "turnover" => Box::pin(turnover::measure(&bench, scale)).await?,
             "settling" => Box::pin(settling::measure(&bench, scale)).await?,
-            MIRROR => Box::pin(mirror::measure(&bench, scale)).await?,
+            MIRROR_BENCHMARK => Box::pin(mirror::measure(&bench, scale)).await?,
             "idle" => Box::pin(idle::measure(&bench, scale)).await?,
             _ => Box::pin(start::measure(&bench, scale)).await?,
         };
-        figures.add(measured);
+        figures.add(new_figures);
     }
     Ok(figures.finish())
 }
 
 /// Starts a single-node cluster.
-async fn start_cluster(bench: &Bench<'_>, scale: Scale) -> Result<MeridianCluster, BenchError> {
+async fn start_cluster(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<MeridianCluster, BenchError> {
     let (sites, dir) = ([Site::loopback("us")], bench.dir.to_path_buf());
-    let settings = settings(scale);
+    let settings = storage_settings(scale);
     MeridianCluster::start_with(
         bench.tools.meridian(),
         Security::Off,
@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn only_scaled_run_overrides_storage_settings() {
-        assert_eq!(settings(Scale(1.0)), "");
-        let settings = settings(Scale(0.05));
+        assert_eq!(storage_settings(WorkloadScale(1.0)), "");
+        let settings = storage_settings(WorkloadScale(0.05));
         assert!(settings.contains("\"16MiB\"") && settings.contains("\"1000ms\""), "{settings}");
     }
 }

@@ -4,22 +4,22 @@ use std::time::Instant;
 
 use tokio::time::sleep;
 
-use super::{Figure, Scale, start_cluster, volume_bytes};
+use super::{Figure, WorkloadScale, start_cluster, volume_bytes};
 use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::disk_baseline::{self, drop_page_cache};
 use crate::error::{BenchError, io};
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::{Bound, VALUE_BYTES};
-use crate::text::mib;
+use crate::text::format_mib;
 
 const STREAM: &str = "stored";
 const STORED_GIB: f64 = 10.0;
 /// File size that is enough to measure the disk's read speed.
-const READ_GIB: f64 = 2.0;
+const BASELINE_FILE_GIB: f64 = 2.0;
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
-    let disk = disk_baseline::read_once(bench.dir, scale.bytes(READ_GIB).max(1 << 20)).await?;
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+    let disk_read = disk_baseline::measure_cold_read(bench.dir, scale.bytes(BASELINE_FILE_GIB).max(1 << 20)).await?;
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     cluster.create_stream(STREAM).await?;
     let events = scale.bytes(STORED_GIB) / VALUE_BYTES as u64;
@@ -31,8 +31,8 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     for (without_index, seconds) in [false, true].into_iter().zip(&mut seconds) {
         meridian.first_node().kill().await?;
         if without_index {
-            let index = meridian.first_node().data_dir().join("index");
-            std::fs::remove_dir_all(index).map_err(io("remove the index"))?;
+            let index_dir = meridian.first_node().data_dir().join("index");
+            std::fs::remove_dir_all(index_dir).map_err(io("remove the index"))?;
         }
         tokio::task::spawn_blocking(drop_page_cache).await?;
         let started = Instant::now();
@@ -49,20 +49,20 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     }
     cluster.shutdown().await?;
     let [start_secs, rebuild_secs] = seconds;
-    let format_rate = |bytes: f64| format!("{} MiB/s", mib(bytes));
+    let format_rate = |bytes: f64| format!("{} MiB/s", format_mib(bytes));
     Ok(vec![
         Figure {
-            label: format!("start with {} MiB, beside reading all of it", mib(stored_bytes)),
-            ours: format!("{start_secs:.2} s"),
-            baseline: format!("{:.2} s", stored_bytes / disk.bytes),
-            value: start_secs / (stored_bytes / disk.bytes),
+            label: format!("start with {} MiB, beside reading all of it", format_mib(stored_bytes)),
+            measured_text: format!("{start_secs:.2} s"),
+            baseline_text: format!("{:.2} s", stored_bytes / disk_read.bytes),
+            checked_value: start_secs / (stored_bytes / disk_read.bytes),
             bound: None,
         },
         Figure {
             label: "start without an index, beside a file that is read once".to_owned(),
-            ours: format_rate(stored_bytes / rebuild_secs),
-            baseline: format_rate(disk.bytes),
-            value: stored_bytes / rebuild_secs / disk.bytes,
+            measured_text: format_rate(stored_bytes / rebuild_secs),
+            baseline_text: format_rate(disk_read.bytes),
+            checked_value: stored_bytes / rebuild_secs / disk_read.bytes,
             bound: Some(Bound::AtLeast(0.5)),
         },
     ])

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use meridian_sdk::v1::StreamSettings;
 use tokio::time::sleep;
 
-use super::{Figure, REUSED_FILES_METRIC, Scale, start_cluster, volume_bytes};
+use super::{Figure, REUSED_FILES_METRIC, WorkloadScale, start_cluster, volume_bytes};
 use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::disk_baseline;
 use crate::error::BenchError;
-use crate::measure::Bench;
+use crate::measure::BenchRunner;
 use crate::plan::{BatchMode, Bound, PARTITIONS, PublishLoad, VALUE_BYTES};
-use crate::text::mib;
+use crate::text::format_mib;
 use crate::usage::disk_bytes_written;
 
 const STREAM: &str = "turned-over";
@@ -22,26 +22,26 @@ const BATCH_BYTES: usize = 1_000_000;
 /// Time for which a released file stays on disk for readers.
 const RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
-    let disk = disk_baseline::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?;
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+    let disk = disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe).await?;
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
-    let live = scale.bytes(LIVE_GIB);
+    let live_bytes = scale.bytes(LIVE_GIB);
     let settings = StreamSettings {
         partitions: PARTITIONS,
-        retention_bytes: Some(live / u64::from(PARTITIONS)),
+        retention_bytes: Some(live_bytes / u64::from(PARTITIONS)),
         ..StreamSettings::default()
     };
     cluster.meridian()?.regions()[0].client.admin().create_stream(STREAM, settings).await?;
     let node = cluster.meridian()?.first_node().node_process();
-    let before = disk_bytes_written(node.pid)?;
-    let events = TURNOVERS * live / VALUE_BYTES as u64;
+    let written_before = disk_bytes_written(node.pid)?;
+    let events = TURNOVERS * live_bytes / VALUE_BYTES as u64;
     let load = PublishLoad {
         max_events: Some(events),
-        ..PublishLoad::max_rate(BatchMode::Batches(BATCH_BYTES), None)
+        ..PublishLoad::max_rate(BatchMode::SizedBatches(BATCH_BYTES), None)
     };
-    let published = bench.send(&cluster, STREAM, load, bench.timings).await?;
-    let bytes = (published.total * VALUE_BYTES as u64) as f64;
-    let rate = bytes / published.last_ack.as_secs_f64();
+    let published = bench.send_load(&cluster, STREAM, load, bench.timings).await?;
+    let published_bytes = (published.total_acked * VALUE_BYTES as u64) as f64;
+    let bytes_per_sec = published_bytes / published.last_ack_time.as_secs_f64();
 
     // Wait until the volume has not shrunk for three retention checks and their grace periods.
     let meridian = cluster.meridian()?;
@@ -49,30 +49,30 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     let (mut disk_bytes, mut last_shrink) = (u64::MAX, Instant::now());
     while last_shrink.elapsed() < quiet_period && started.elapsed() < 10 * DEFAULT_TIMEOUT {
         sleep(quiet_period / 30).await;
-        let current = volume_bytes(&meridian.first_node().data_dir())?;
-        if current < disk_bytes {
-            (disk_bytes, last_shrink) = (current, Instant::now());
+        let current_bytes = volume_bytes(&meridian.first_node().data_dir())?;
+        if current_bytes < disk_bytes {
+            (disk_bytes, last_shrink) = (current_bytes, Instant::now());
         }
     }
     let disk_bytes = volume_bytes(&meridian.first_node().data_dir())?;
-    let written = (disk_bytes_written(node.pid)? - before) as f64;
+    let written_bytes = (disk_bytes_written(node.pid)? - written_before) as f64;
     let lanes = meridian.regions()[0].client.admin().list_lanes(STREAM).await?;
-    let live: u64 = lanes.iter().map(|lane| lane.bytes).sum();
-    let reused = meridian.first_node().metric(REUSED_FILES_METRIC).await?;
+    let live_bytes: u64 = lanes.iter().map(|lane| lane.bytes).sum();
+    let reused_files = meridian.first_node().metric(REUSED_FILES_METRIC).await?;
     cluster.shutdown().await?;
 
     let figure = |label: &str, ours: f64, baseline: f64, bound| Figure {
         label: label.to_owned(),
-        ours: format!("{} MiB", mib(ours)),
-        baseline: format!("{} MiB", mib(baseline)),
-        value: ours / baseline.max(1.0),
+        measured_text: format!("{} MiB", format_mib(ours)),
+        baseline_text: format!("{} MiB", format_mib(baseline)),
+        checked_value: ours / baseline.max(1.0),
         bound: Some(bound),
     };
     let rate_label =
-        format!("published a second, beside what the disk writes and syncs; {reused} files reused");
+        format!("published a second, beside what the disk writes and syncs; {reused_files} files reused");
     Ok(vec![
-        figure("volume, beside its live bytes", disk_bytes as f64, live as f64, Bound::AtMost(1.3)),
-        figure("written, beside what was published", written, bytes, Bound::AtMost(2.0)),
-        figure(&rate_label, rate, disk.bytes, Bound::AtLeast(0.6)),
+        figure("volume, beside its live bytes", disk_bytes as f64, live_bytes as f64, Bound::AtMost(1.3)),
+        figure("written, beside what was published", written_bytes, published_bytes, Bound::AtMost(2.0)),
+        figure(&rate_label, bytes_per_sec, disk.bytes, Bound::AtLeast(0.6)),
     ])
 }

@@ -15,8 +15,8 @@ const LIBFAKETIME_PATHS: [&str; 3] = [
 /// unaffected, as on a real machine whose clock is stepped.
 #[derive(Debug)]
 pub struct FakeClock {
-    library: PathBuf,
-    file: PathBuf,
+    libfaketime_path: PathBuf,
+    offset_file: PathBuf,
 }
 
 impl FakeClock {
@@ -25,10 +25,10 @@ impl FakeClock {
     /// # Errors
     /// Returns [`ChaosError::Skip`] without libfaketime.
     pub fn new(file: &Path) -> Result<Self, ChaosError> {
-        let library = LIBFAKETIME_PATHS.iter().map(PathBuf::from).find(|path| path.exists());
-        let library =
-            library.ok_or_else(|| ChaosError::Skip("this machine has no libfaketime".to_owned()))?;
-        let clock = Self { library, file: file.to_owned() };
+        let libfaketime_path = LIBFAKETIME_PATHS.iter().map(PathBuf::from).find(|path| path.exists());
+        let libfaketime_path =
+            libfaketime_path.ok_or_else(|| ChaosError::Skip("this machine has no libfaketime".to_owned()))?;
+        let clock = Self { libfaketime_path, offset_file: file.to_owned() };
         clock.set_offset(0)?;
         Ok(clock)
     }
@@ -39,16 +39,16 @@ impl FakeClock {
     /// Fails if the file cannot be written.
     pub fn set_offset(&self, seconds: i64) -> Result<(), ChaosError> {
         // Replace the file atomically, so that readers see either the old or the new offset.
-        let temp_path = self.file.with_extension("new");
+        let temp_path = self.offset_file.with_extension("new");
         std::fs::write(&temp_path, format!("{seconds:+}\n")).context(temp_path.display())?;
-        std::fs::rename(&temp_path, &self.file).context(self.file.display())
+        std::fs::rename(&temp_path, &self.offset_file).context(self.offset_file.display())
     }
 
     /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
         vec![
-            ("LD_PRELOAD", self.library.clone()),
-            ("FAKETIME_TIMESTAMP_FILE", self.file.clone()),
+            ("LD_PRELOAD", self.libfaketime_path.clone()),
+            ("FAKETIME_TIMESTAMP_FILE", self.offset_file.clone()),
             ("FAKETIME_CACHE_DURATION", "1".into()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
         ]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::cluster::LiveCluster;
-use crate::disk::{PowerFs, SmallDisk};
+use crate::disk::{PowerLossFs, SmallDisk};
 use crate::error::{ChaosError, Context as _};
 use crate::net::Namespaces;
 
@@ -32,7 +32,7 @@ impl HostLock {
         let file = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
         flock(file.as_fd(), FlockOperation::LockExclusive).context(path.display())?;
         Namespaces::remove_leftovers()?;
-        PowerFs::remove_leftovers()?;
+        PowerLossFs::remove_leftovers()?;
         SmallDisk::remove_leftovers()?;
         LiveCluster::remove_leftovers()?;
         Ok(Self { _file: file })

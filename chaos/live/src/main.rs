@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::print_line;
 use meridian_chaos_live::runner::{RunLog, RunStatus, run_once, table};
-use meridian_chaos_live::scenario::{RunOptions, Scenario, all};
+use meridian_chaos_live::scenario::{RunOptions, Scenario, all_scenarios};
 use rand::RngExt as _;
 
 /// Injects network, disk and clock faults into real node processes.
@@ -47,7 +47,7 @@ enum Command {
 fn main() -> ExitCode {
     match Args::parse().command {
         Command::List => {
-            for scenario in all() {
+            for scenario in all_scenarios() {
                 print_line(&format!("{:<26} {}", scenario.name, scenario.guarantee));
             }
             ExitCode::SUCCESS
@@ -68,38 +68,38 @@ fn main() -> ExitCode {
 }
 
 fn select_scenarios(names: &[String]) -> Result<Vec<Scenario>, ChaosError> {
-    let all = all();
+    let scenarios = all_scenarios();
     if let Some(unknown) =
-        names.iter().find(|name| !all.iter().any(|scenario| scenario.name.starts_with(*name)))
+        names.iter().find(|name| !scenarios.iter().any(|scenario| scenario.name.starts_with(*name)))
     {
         return Err(ChaosError::tool(format!("unknown scenario {unknown}; see `list`")));
     }
     let is_selected =
         |scenario: &Scenario| names.is_empty() || names.iter().any(|name| scenario.name.starts_with(name));
-    Ok(all.into_iter().filter(is_selected).collect())
+    Ok(scenarios.into_iter().filter(is_selected).collect())
 }
 
 /// Runs each scenario `times` times and returns whether none failed.
 fn run(
     scenarios: &[Scenario],
-    mut state: RunLog,
-    times: u32,
+    mut run_log: RunLog,
+    repetitions: u32,
     seed: Option<u64>,
     short: bool,
 ) -> Result<bool, ChaosError> {
-    if (1..=times)
-        .all(|repetition| scenarios.iter().all(|scenario| state.contains(scenario.name, repetition)))
+    if (1..=repetitions)
+        .all(|repetition| scenarios.iter().all(|scenario| run_log.contains(scenario.name, repetition)))
     {
         // The previous run is complete, so start a new one.
-        state = state.reset()?;
+        run_log = run_log.reset()?;
     }
-    for repetition in 1..=times {
+    for repetition in 1..=repetitions {
         for scenario in scenarios {
-            if state.contains(scenario.name, repetition) {
+            if run_log.contains(scenario.name, repetition) {
                 continue;
             }
             let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-            print_line(&format!("== {} (run {repetition} of {times}, MERIDIAN_SEED={seed})", scenario.name));
+            print_line(&format!("== {} (run {repetition} of {repetitions}, MERIDIAN_SEED={seed})", scenario.name));
             let result = run_once(scenario, RunOptions { seed, short }, repetition);
             match &result.ended {
                 RunStatus::Ok => print_line(&format!("   OK after {:.0} s", result.seconds)),
@@ -108,9 +108,9 @@ fn run(
                 }
                 RunStatus::Skipped(reason) => print_line(&format!("SKIPPED: {}: {reason}", scenario.name)),
             }
-            state.add(result)?;
+            run_log.add(result)?;
         }
     }
-    print_line(&format!("\n{}", table(&state.completed)));
-    Ok(!state.completed.iter().any(|run| matches!(run.ended, RunStatus::Failed(_))))
+    print_line(&format!("\n{}", table(&run_log.completed_runs)));
+    Ok(!run_log.completed_runs.iter().any(|run| matches!(run.ended, RunStatus::Failed(_))))
 }

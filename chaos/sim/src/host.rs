@@ -4,59 +4,59 @@ use std::collections::{BTreeMap, VecDeque};
 
 use meridian_shard::checkpoint_queue::CheckpointQueue;
 use meridian_shard::{
-    LogPoint, Publish, Replica, ReplicaSet, ReplicationError, RequestId, ShardKind, Totals,
+    LogPoint, Publish, Replica, ReplicaSet, ReplicationError, RequestId, ShardKind, ShardTotals,
 };
-use meridian_storage::{Chain, Entry, Frame, FrameEffects};
+use meridian_storage::{ChainHash, Entry, Frame, FrameEffects};
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq, ShardId};
 
 /// A frame that is appended to the log but not yet applied to the index.
 pub struct UnappliedFrame {
     pub effects: FrameEffects,
-    pub flushed: bool,
+    pub is_flushed: bool,
 }
 
 /// The leader's replication state for one follower.
 #[derive(Clone, Copy, Debug)]
 pub struct FollowerFeed {
     pub epoch: LeaderEpoch,
-    pub next: Seq,
+    pub next_seq: Seq,
     /// Last committed seq sent to the follower.
     pub sent_committed: Seq,
     /// Connection to the follower. Replication to the follower stops when the connection closes.
-    pub connection: u64,
+    pub connection_id: u64,
     /// Whether a send is already scheduled.
-    pub scheduled: bool,
+    pub send_scheduled: bool,
 }
 
 /// A request that waits for the replica's response.
 #[derive(Clone, Debug)]
 pub enum PendingRequest {
     /// One publish attempt by a client.
-    Publish { client: usize, ticket: u64, publish: Box<Publish> },
+    Publish { client: usize, batch_id: u64, publish: Box<Publish> },
     /// A linearizable read, with the highest seq acknowledged before it started.
-    Read { acknowledged: Seq },
+    Read { acked_seq: Seq },
     /// A mirror fetch beyond the source's log end. The source rejects it only after a majority confirms its leadership.
-    Confirm { connection: u64, from: Seq, chain_before: Chain },
+    Confirm { connection: u64, from: Seq, chain_hash_before: ChainHash },
 }
 
 /// One shard's replica in a simulated process, with the state that the production shard task keeps.
 pub struct ShardHost {
-    pub home: ShardKind,
+    pub kind: ShardKind,
     pub replica: Replica,
-    pub unapplied: VecDeque<UnappliedFrame>,
+    pub unapplied_frames: VecDeque<UnappliedFrame>,
     /// The replica's log as built from its effects, for the checkers. Frame n is at index n − 1.
     pub log: Vec<Frame>,
-    pub to_submit: Vec<Entry>,
+    pub unsubmitted_entries: Vec<Entry>,
     /// Last applied seq submitted to the volume.
-    pub written_mark: Seq,
-    pub mark_scheduled: bool,
-    pub totals: Totals,
+    pub written_applied_seq: Seq,
+    pub mark_write_scheduled: bool,
+    pub totals: ShardTotals,
     pub applied_hlc: Hlc,
     pub fault: Option<ReplicationError>,
     /// Unanswered requests to promise a leader epoch, each with that epoch and its sender.
-    pub fences: Vec<(LeaderEpoch, NodeId)>,
+    pub pending_fences: Vec<(LeaderEpoch, NodeId)>,
     pub pending_requests: BTreeMap<RequestId, PendingRequest>,
-    pub feeds: BTreeMap<NodeId, FollowerFeed>,
+    pub follower_feeds: BTreeMap<NodeId, FollowerFeed>,
     /// The replica set with which this replica was last elected leader.
     pub replica_set: Option<ReplicaSet>,
     /// The last observed leader epoch, and the flushed seq that the leader counted for each node in it.
@@ -75,29 +75,29 @@ pub struct ShardHost {
     pub skip_buffer: CheckpointQueue,
     pub skip_scheduled: bool,
     /// Whether any frames were deleted or skipped on this replica.
-    pub has_dropped: bool,
-    pub last_skipped: Seq,
-    pub is_past: bool,
+    pub has_dropped_frames: bool,
+    pub last_skipped_seq: Seq,
+    pub is_past_incarnation: bool,
 }
 
 impl ShardHost {
     /// Queues a write of the applied seq to the volume, if the seq has advanced.
     pub fn queue_applied_mark(&mut self, shard: ShardId) {
         let through = self.replica.marks().applied;
-        if through > self.written_mark {
-            self.written_mark = through;
-            self.to_submit.push(Entry::Applied { shard, through });
+        if through > self.written_applied_seq {
+            self.written_applied_seq = through;
+            self.unsubmitted_entries.push(Entry::Applied { shard, through });
         }
     }
 
-    pub fn point(&self, seq: Seq) -> Option<LogPoint> {
+    pub fn log_point(&self, seq: Seq) -> Option<LogPoint> {
         let header = self.log.get(usize::try_from(seq.0.checked_sub(1)?).ok()?)?.header;
-        Some(LogPoint { seq, epoch: header.log_epoch, chain: header.chain })
+        Some(LogPoint { seq, epoch: header.log_epoch, chain_hash: header.chain_hash })
     }
 
     /// Returns up to `max_frames` frames starting at `from`, for sending to a follower.
-    pub fn log_from(&self, from: Seq, max: usize) -> Vec<Frame> {
-        let skip = usize::try_from(from.0.saturating_sub(1)).unwrap_or(usize::MAX);
-        self.log.iter().skip(skip).take(max).cloned().collect()
+    pub fn log_from(&self, from: Seq, max_frames: usize) -> Vec<Frame> {
+        let start_index = usize::try_from(from.0.saturating_sub(1)).unwrap_or(usize::MAX);
+        self.log.iter().skip(start_index).take(max_frames).cloned().collect()
     }
 }

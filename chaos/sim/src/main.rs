@@ -95,33 +95,33 @@ fn main() -> ExitCode {
 
 fn parse_mutant(name: Option<&str>) -> Option<Mutant> {
     let name = name?;
-    let matched = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
-    Some(matched.unwrap_or_else(|| panic!("unknown mutant {name}, expected one of {:?}", Mutant::ALL)))
+    let known_mutant = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
+    Some(known_mutant.unwrap_or_else(|| panic!("unknown mutant {name}, expected one of {:?}", Mutant::ALL)))
 }
 
-fn run_seeds(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: Option<Mutant>) -> ExitCode {
-    println!("running {seeds} seeds from {from}; to repeat them: make sim SEEDS={seeds} FROM={from}");
+fn run_seeds(seed_count: u64, first_seed: u64, jobs: usize, minutes: Option<u64>, mutant: Option<Mutant>) -> ExitCode {
+    println!("running {seed_count} seeds from {first_seed}; to repeat them: make sim SEEDS={seed_count} FROM={first_seed}");
     let started = Instant::now();
-    let limit = minutes.map(|minutes| Duration::from_secs(60 * minutes));
-    let (mut histories, mut events, mut operations, mut faults, mut simulated) =
+    let time_limit = minutes.map(|minutes| Duration::from_secs(60 * minutes));
+    let (mut histories, mut events, mut operations, mut faults, mut simulated_us) =
         (0u64, 0u64, 0u64, 0u64, 0u64);
     let mut coverage = Coverage::default();
-    let (mut failed_seeds, mut short_seeds) = (Vec::new(), Vec::new());
-    run::histories(from..from.saturating_add(seeds), jobs, mutant, |outcome| {
+    let (mut failed_seeds, mut too_short_seeds) = (Vec::new(), Vec::new());
+    run::run_histories(first_seed..first_seed.saturating_add(seed_count), jobs, mutant, |outcome| {
         histories += 1;
-        events += outcome.events;
-        operations += outcome.operations;
-        faults += outcome.faults;
-        simulated += outcome.duration_us;
+        events += outcome.event_count;
+        operations += outcome.operation_count;
+        faults += outcome.fault_count;
+        simulated_us += outcome.duration_us;
         coverage.merge(&outcome.coverage);
         if outcome.is_too_short() {
-            short_seeds.push(outcome.seed);
+            too_short_seeds.push(outcome.seed);
         }
         if let Some(violation) = outcome.violation {
             println!("seed {}: {}: {}", outcome.seed, violation.invariant, violation.message);
             failed_seeds.push(outcome.seed);
         }
-        limit.is_none_or(|limit| started.elapsed() < limit)
+        time_limit.is_none_or(|time_limit| started.elapsed() < time_limit)
     });
     let minutes = started.elapsed().as_secs_f64() / 60.0;
     println!("coverage over {histories} histories:");
@@ -136,10 +136,10 @@ fn run_seeds(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: O
         events / histories.max(1),
         operations / histories.max(1),
         faults / histories.max(1),
-        simulated / 1_000_000,
+        simulated_us / 1_000_000,
     );
-    if !short_seeds.is_empty() {
-        println!("too little activity in {} seeds: {short_seeds:?}", short_seeds.len());
+    if !too_short_seeds.is_empty() {
+        println!("too little activity in {} seeds: {too_short_seeds:?}", too_short_seeds.len());
         return ExitCode::FAILURE;
     }
     if failed_seeds.is_empty() {
@@ -155,16 +155,16 @@ fn run_seeds(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: O
 }
 
 fn replay(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
-    let outcome = run::history(seed, mutant, trace);
+    let outcome = run::run_history(seed, mutant, trace);
     let mut out = io::stdout().lock();
-    for line in &outcome.lines {
+    for line in &outcome.trace_lines {
         // A write fails if the reader has closed stdout, as `head` does.
         if writeln!(out, "{line}").is_err() {
             return ExitCode::FAILURE;
         }
     }
     drop(out);
-    println!("seed {seed}: {} events, trace {:032x}", outcome.events, outcome.hash);
+    println!("seed {seed}: {} events, trace {:032x}", outcome.event_count, outcome.trace_hash);
     match outcome.violation {
         None => {
             println!("no invariant was violated");
@@ -177,26 +177,26 @@ fn replay(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
     }
 }
 
-fn run_mutants(seeds: u64, from: u64, jobs: usize, only: Option<Mutant>) -> ExitCode {
-    let (mut caught_count, mut count) = (0, 0);
+fn run_mutants(max_seeds: u64, first_seed: u64, jobs: usize, only_mutant: Option<Mutant>) -> ExitCode {
+    let (mut caught_count, mut mutant_count) = (0, 0);
     println!(
         "| mutant | breaks, and is caught by the checker of | seeds it took | the seed, which passes unmutated | seeds before in which another checker was first |"
     );
     println!("| --- | --- | --- | --- | --- |");
-    for mutant in Mutant::ALL.into_iter().filter(|mutant| only.is_none_or(|only| only == *mutant)) {
-        let result = mutants::catch(mutant, from, seeds, jobs);
-        let (invariant, tried, other_violations) =
+    for mutant in Mutant::ALL.into_iter().filter(|mutant| only_mutant.is_none_or(|only_mutant| only_mutant == *mutant)) {
+        let result = mutants::find_catching_seed(mutant, first_seed, max_seeds, jobs);
+        let (invariant, seeds_tried, other_violations) =
             (mutants::violated_invariant(mutant), result.seeds_tried, result.other_violations);
-        count += 1;
+        mutant_count += 1;
         match result.caught_by {
             Some((seed, violation)) => {
                 caught_count += 1;
-                println!("| {mutant:?} | {invariant} | {tried} | {seed} | {other_violations} |");
+                println!("| {mutant:?} | {invariant} | {seeds_tried} | {seed} | {other_violations} |");
                 eprintln!("  {mutant:?}: {}", violation.message);
             }
-            None => println!("| {mutant:?} | {invariant}: NOT CAUGHT | {tried} | – | {other_violations} |"),
+            None => println!("| {mutant:?} | {invariant}: NOT CAUGHT | {seeds_tried} | – | {other_violations} |"),
         }
     }
-    println!("{caught_count} of {count} mutants were caught by the expected checker");
-    if caught_count == count { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    println!("{caught_count} of {mutant_count} mutants were caught by the expected checker");
+    if caught_count == mutant_count { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

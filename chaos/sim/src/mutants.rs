@@ -60,27 +60,27 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
 }
 
 /// Runs up to `max_seeds` seeds starting at `first_seed`, until one exposes the mutant.
-pub fn catch(mutant: Mutant, from: u64, seeds: u64, jobs: usize) -> MutantResult {
-    let mut first: Option<(u64, Violation)> = None;
+pub fn find_catching_seed(mutant: Mutant, first_seed: u64, max_seeds: u64, jobs: usize) -> MutantResult {
+    let mut first_catch: Option<(u64, Violation)> = None;
     let mut other_violations = Vec::new();
-    run::histories(from..from + seeds, jobs, Some(mutant), |outcome| {
+    run::run_histories(first_seed..first_seed + max_seeds, jobs, Some(mutant), |outcome| {
         match outcome.violation {
             Some(violation) if violation.invariant != violated_invariant(mutant) => {
                 other_violations.push(outcome.seed)
             }
             Some(violation)
-                if first.as_ref().is_none_or(|(seed, _)| outcome.seed < *seed)
+                if first_catch.as_ref().is_none_or(|(seed, _)| outcome.seed < *seed)
                     // A seed that also fails without the mutant proves nothing.
-                    && run::history(outcome.seed, None, false).violation.is_none() =>
+                    && run::run_history(outcome.seed, None, false).violation.is_none() =>
             {
-                first = Some((outcome.seed, violation));
+                first_catch = Some((outcome.seed, violation));
             }
             _ => {}
         }
-        first.is_none()
+        first_catch.is_none()
     });
-    let caught_at = first.as_ref().map_or(u64::MAX, |(seed, _)| *seed);
-    let seeds_tried = if first.is_some() { caught_at - from + 1 } else { seeds };
-    let other_violations = other_violations.into_iter().filter(|seed| *seed < caught_at).count();
-    MutantResult { mutant, caught_by: first, other_violations, seeds_tried }
+    let catching_seed = first_catch.as_ref().map_or(u64::MAX, |(seed, _)| *seed);
+    let seeds_tried = if first_catch.is_some() { catching_seed - first_seed + 1 } else { max_seeds };
+    let other_violations = other_violations.into_iter().filter(|seed| *seed < catching_seed).count();
+    MutantResult { mutant, caught_by: first_catch, other_violations, seeds_tried }
 }

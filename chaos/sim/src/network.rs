@@ -8,25 +8,25 @@ use meridian_types::NodeId;
 #[derive(Debug, Default)]
 pub struct Network {
     /// Number of overlapping faults that block each direction between two nodes.
-    cuts: BTreeMap<(NodeId, NodeId), u32>,
+    cut_counts: BTreeMap<(NodeId, NodeId), u32>,
     /// Current connection ID of each pair, lower node first.
-    connections: BTreeMap<(NodeId, NodeId), u64>,
+    connection_ids: BTreeMap<(NodeId, NodeId), u64>,
     last_connection_id: u64,
     /// Arrival time of the last ordered message in each direction.
-    arrivals: BTreeMap<(NodeId, NodeId, bool), u64>,
+    last_arrivals_us: BTreeMap<(NodeId, NodeId, bool), u64>,
     /// Pairs of nodes whose connection was reset and has not reopened.
-    pub down: BTreeSet<(NodeId, NodeId)>,
+    pub disconnected_pairs: BTreeSet<(NodeId, NodeId)>,
 }
 
 /// Orders a pair with the lower node first.
-pub fn pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
+pub fn ordered_pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
     (a.min(b), a.max(b))
 }
 
 impl Network {
     /// Returns whether messages from `from` reach `to`.
     pub fn is_open(&self, from: NodeId, to: NodeId) -> bool {
-        from == to || !self.cuts.contains_key(&(from, to))
+        from == to || !self.cut_counts.contains_key(&(from, to))
     }
 
     /// Returns whether messages pass in both directions between `a` and `b`.
@@ -35,33 +35,33 @@ impl Network {
     }
 
     /// Returns the pair's current connection ID.
-    pub fn connection(&self, a: NodeId, b: NodeId) -> u64 {
-        self.connections.get(&pair(a, b)).copied().unwrap_or(0)
+    pub fn connection_id(&self, a: NodeId, b: NodeId) -> u64 {
+        self.connection_ids.get(&ordered_pair(a, b)).copied().unwrap_or(0)
     }
 
     /// Closes a pair's connection and returns the ID of its replacement.
     pub fn reset(&mut self, a: NodeId, b: NodeId) -> u64 {
         self.last_connection_id += 1;
-        self.connections.insert(pair(a, b), self.last_connection_id);
-        self.arrivals.retain(|&(from, to, _), _| pair(from, to) != pair(a, b));
+        self.connection_ids.insert(ordered_pair(a, b), self.last_connection_id);
+        self.last_arrivals_us.retain(|&(from, to, _), _| ordered_pair(from, to) != ordered_pair(a, b));
         self.last_connection_id
     }
 
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
-        *self.cuts.entry((from, to)).or_default() += 1;
+        *self.cut_counts.entry((from, to)).or_default() += 1;
     }
 
     pub fn heal(&mut self, from: NodeId, to: NodeId) {
-        if let Some(count) = self.cuts.get_mut(&(from, to)) {
+        if let Some(count) = self.cut_counts.get_mut(&(from, to)) {
             *count -= 1;
             if *count == 0 {
-                self.cuts.remove(&(from, to));
+                self.cut_counts.remove(&(from, to));
             }
         }
     }
 
     pub fn heal_all(&mut self) -> Vec<(NodeId, NodeId)> {
-        std::mem::take(&mut self.cuts).into_keys().collect()
+        std::mem::take(&mut self.cut_counts).into_keys().collect()
     }
 
     /// Returns a message's arrival time: `earliest`, or later if needed to preserve order. With `reorder`, control
@@ -77,8 +77,8 @@ impl Network {
         if reorder && !is_replication {
             return earliest;
         }
-        let last = self.arrivals.entry((from, to, reorder)).or_default();
-        *last = (*last).max(earliest);
-        *last
+        let last_arrival = self.last_arrivals_us.entry((from, to, reorder)).or_default();
+        *last_arrival = (*last_arrival).max(earliest);
+        *last_arrival
     }
 }

@@ -9,7 +9,7 @@ use meridian_metadata::placement::Placement;
 use meridian_mirror::{ConnectionId, Connections, DurableMarks, Feed};
 use meridian_shard::checkpoint_queue::CheckpointQueue;
 use meridian_shard::{
-    LogPoint, OpenPlan, ReadError, Reader, Recovery, Replica, ShardKind, Totals, frame_effects,
+    LogPoint, OpenPlan, ReadError, Reader, Recovery, Replica, ShardKind, ShardTotals, frame_effects,
 };
 use meridian_storage::index::{FrameEffects, Index, IndexError, MemoryKeyValue};
 use meridian_storage::{
@@ -39,11 +39,11 @@ pub struct Node {
     /// Index of the node's region.
     pub region: usize,
     pub disk: SimDisk,
-    pub kv: Arc<MemoryKeyValue>,
-    pub boot: u64,
+    pub index_store: Arc<MemoryKeyValue>,
+    pub boot_count: u64,
     pub clock_skew_ms: i64,
     /// Model of the logs synced to this node's disk, for the checkers.
-    pub stored: BTreeMap<ShardId, StoredLog>,
+    pub stored_logs: BTreeMap<ShardId, StoredLog>,
     /// The node's view of its region's placement, after `placement_applied` commands.
     pub placement: Placement,
     pub placement_applied: usize,
@@ -52,12 +52,12 @@ pub struct Node {
     pub catalog_applied: usize,
     /// Origin under which the node's process writes.
     pub origin: Origin,
-    pub group: usize,
+    pub placement_group: usize,
     pub process: Option<Process>,
     /// Like `stored_logs`, but including the entries that were being written when the process stopped.
-    pub in_flight: BTreeMap<ShardId, StoredLog>,
+    pub in_flight_logs: BTreeMap<ShardId, StoredLog>,
     /// Time until which the process is paused.
-    pub frozen_until: u64,
+    pub frozen_until_us: u64,
     /// Whether the disk has no space for another file.
     pub disk_full: bool,
     /// Whether bits have been flipped on the disk.
@@ -75,13 +75,13 @@ pub struct Process {
     pub index: Arc<Index>,
     pub reader: Reader,
     pub hosts: BTreeMap<ShardId, ShardHost>,
-    pub queue: WriteQueue,
+    pub write_queue: WriteQueue,
     pub round_scheduled: bool,
     /// Progress of volume file compaction, used when retention is enabled.
     pub settler: Settler,
     /// An entry being written straight to the volume, bypassing `write_queue`.
     pub direct_write: Option<Entry>,
-    pub next_request: u64,
+    pub last_request_id: u64,
     /// Incoming links, by source region index.
     pub links: BTreeMap<usize, MirrorLink>,
     /// Sessions of mirrors that read from this node, by connection ID.
@@ -91,20 +91,20 @@ pub struct Process {
     /// process.
     pub heartbeats: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
     /// Delivery time of the latest sync notification, which keeps notifications in order.
-    pub synced_at: u64,
+    pub last_sync_notified_us: u64,
     /// Whether damage hides part of the volume, so that a shard with no recovered frames may have had some.
     pub has_hidden_data: bool,
 }
 
 /// The receiving end of a cross-region link, on the mirror's node.
 pub struct MirrorLink {
-    pub core: Connections,
+    pub state_machine: Connections,
     /// Open connections, with their simulated connection IDs.
-    pub open: BTreeMap<ConnectionId, u64>,
+    pub open_connections: BTreeMap<ConnectionId, u64>,
     /// Connections being opened, with the ID of the current attempt.
-    pub opening: BTreeMap<NodeId, u64>,
+    pub pending_connections: BTreeMap<NodeId, u64>,
     /// Number of attempts to open the main connection.
-    pub attempts: u32,
+    pub connect_attempts: u32,
 }
 
 /// The sending end of a cross-region link, on the source node.
@@ -125,19 +125,19 @@ impl Node {
             id,
             region,
             disk,
-            kv: Arc::new(MemoryKeyValue::new()),
-            boot: 0,
+            index_store: Arc::new(MemoryKeyValue::new()),
+            boot_count: 0,
             clock_skew_ms: 0,
-            stored: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
+            stored_logs: BTreeMap::new(),
+            in_flight_logs: BTreeMap::new(),
             placement: Placement::default(),
             placement_applied: 0,
             catalog,
             catalog_applied,
             origin: Origin::default(),
-            group: 0,
+            placement_group: 0,
             process: None,
-            frozen_until: 0,
+            frozen_until_us: 0,
             disk_full: false,
             bits_flipped: false,
             last_synced_round: 0,
@@ -159,10 +159,10 @@ impl Node {
         shards: &[ShardId],
         checkers: &Checkers,
     ) -> Result<StartupReport, String> {
-        self.boot += 1;
+        self.boot_count += 1;
         let local_origin = self.origin;
-        let index = Arc::new(Index::open(self.kv.clone()).map_err(|e| e.to_string())?);
-        let applied = |shard| index.applied(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq);
+        let index = Arc::new(Index::open(self.index_store.clone()).map_err(|e| e.to_string())?);
+        let applied = |shard| index.applied_mark(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq);
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         // Replay a damaged disk in full, because damage in skipped files is only detected on read and the simulation
         // does not read everything.
@@ -174,47 +174,47 @@ impl Node {
         let reader = Reader::new(index.clone(), volume.reader());
         let mut process = Process {
             generation,
-            boot: Boot(self.boot),
+            boot: Boot(self.boot_count),
             volume,
             index,
             reader,
             hosts: BTreeMap::new(),
-            queue: WriteQueue::default(),
+            write_queue: WriteQueue::default(),
             round_scheduled: false,
             settler: Settler::default(),
             direct_write: None,
-            next_request: 0,
+            last_request_id: 0,
             links: BTreeMap::new(),
             sessions: BTreeMap::new(),
             durable_marks: DurableMarks::default(),
             heartbeats: BTreeMap::new(),
-            synced_at: 0,
+            last_sync_notified_us: 0,
             has_hidden_data: recovered.has_hidden_entries,
         };
-        let mut ids: Vec<ShardId> =
+        let mut shard_ids: Vec<ShardId> =
             recovered.shards.keys().chain(recovered.promises.keys()).chain(shards).copied().collect();
-        ids.extend(process.index.shards().map_err(|e| e.to_string())?.into_iter().map(|(shard, _)| shard));
-        ids.sort_unstable();
-        ids.dedup();
-        let mut replayed = 0;
-        for id in ids {
-            let (host, count) =
-                process.recover(self.id, id, local_origin, &recovered, (self.stored.get(&id), checkers))?;
-            replayed += count;
+        shard_ids.extend(process.index.applied_marks().map_err(|e| e.to_string())?.into_iter().map(|(shard, _)| shard));
+        shard_ids.sort_unstable();
+        shard_ids.dedup();
+        let mut replayed_frames = 0;
+        for id in shard_ids {
+            let (host, frame_count) =
+                process.recover(self.id, id, local_origin, &recovered, (self.stored_logs.get(&id), checkers))?;
+            replayed_frames += frame_count;
             if let Some(from) = host.discard_from {
-                process.queue.discard(id, from);
+                process.write_queue.discard(id, from);
             }
             process.hosts.insert(id, host);
         }
         self.process = Some(process);
-        Ok(StartupReport { recovered, replayed })
+        Ok(StartupReport { recovered, replayed_frames })
     }
 }
 
 /// The result of recovery at startup.
 pub struct StartupReport {
     pub recovered: Recovered,
-    pub replayed: u64,
+    pub replayed_frames: u64,
 }
 
 /// Returns the UUID of a node's disk.
@@ -225,17 +225,17 @@ pub fn disk_uuid(id: NodeId) -> DiskUuid {
 impl Process {
     /// Returns a shard's host, creating an empty one if needed.
     pub fn ensure_host(&mut self, local_node: NodeId, id: ShardId, local_origin: Origin) -> &mut ShardHost {
-        let (boot, hidden) = (self.boot, self.has_hidden_data);
+        let (boot, has_hidden_data) = (self.boot, self.has_hidden_data);
         self.hosts.entry(id).or_insert_with(|| {
             let mut replica = Replica::recover(
                 id,
                 local_node,
                 boot,
-                home_of(id, local_origin),
+                shard_kind(id, local_origin),
                 Recovery::default(),
                 MAX_CACHED_PRODUCERS,
             );
-            if let Some(from) = OpenPlan::new(None, Seq::ZERO, hidden, false).doubt_from {
+            if let Some(from) = OpenPlan::new(None, Seq::ZERO, has_hidden_data, false).doubt_from {
                 replica.set_doubt(from);
             }
             new_host(id, local_origin, replica)
@@ -248,56 +248,56 @@ impl Process {
         id: ShardId,
         local_origin: Origin,
         recovered: &Recovered,
-        (stored, checkers): (Option<&StoredLog>, &Checkers),
+        (stored_log, checkers): (Option<&StoredLog>, &Checkers),
     ) -> Result<(ShardHost, u64), String> {
         let error = |e: &dyn std::fmt::Display| format!("shard {id}: {e}");
-        let promised = recovered.promises.get(&id).map_or(LeaderEpoch(0), |promise| promise.epoch);
-        let mut host = self.host_from_index(local_node, id, local_origin, promised).map_err(|e| error(&e))?;
+        let promised_epoch = recovered.promises.get(&id).map_or(LeaderEpoch(0), |promise| promise.epoch);
+        let mut host = self.host_from_index(local_node, id, local_origin, promised_epoch).map_err(|e| error(&e))?;
         let applied_seq = host.replica.marks().applied;
         let recovered_shard = recovered.shards.get(&id).cloned().map(|recovered_shard| {
             match mutant::is(Mutant::MarkForgotten) {
-                true => RecoveredShard { applied: Seq::ZERO, ..recovered_shard },
+                true => RecoveredShard { applied_seq: Seq::ZERO, ..recovered_shard },
                 false => recovered_shard,
             }
         });
         let recovered_shard = recovered_shard.as_ref();
         if let Some(recovered_shard) = recovered_shard {
-            self.reader.relocate(id, &recovered_shard.moved).map_err(|e| error(&e))?;
+            self.reader.relocate(id, &recovered_shard.moved_frames).map_err(|e| error(&e))?;
         }
-        if checkers.retention.lanes().next().is_some() {
+        if checkers.retention.lane_ends().next().is_some() {
             self.check_lanes(id).map_err(|e| error(&e))?;
         }
-        let is_past = OpenPlan::is_past_incarnation(id, local_origin, promised);
-        let mut opening = OpenPlan::new(
+        let is_past_incarnation = OpenPlan::is_past_incarnation(id, local_origin, promised_epoch);
+        let mut open_plan = OpenPlan::new(
             recovered_shard,
             applied_seq,
             recovered.has_hidden_entries,
-            is_past && !mutant::is(Mutant::PastIsReplayed),
+            is_past_incarnation && !mutant::is(Mutant::PastIsReplayed),
         );
-        host.is_past = is_past;
-        (host.log, host.has_dropped) = self.applied_log(id, applied_seq, &opening, (stored, checkers))?;
-        let mut replayed = 0;
-        for (seq, location) in std::mem::take(&mut opening.replay) {
+        host.is_past_incarnation = is_past_incarnation;
+        (host.log, host.has_dropped_frames) = self.read_applied_log(id, applied_seq, &open_plan, (stored_log, checkers))?;
+        let mut replayed_frames = 0;
+        for (seq, location) in std::mem::take(&mut open_plan.frames_to_replay) {
             let frame = self.volume.reader().read_expecting(location, id, seq).map_err(|e| error(&e))?;
             if frame.header.kind == FrameKind::Checkpoint {
                 // Apply all earlier frames first, as production startup does, because they had been applied when the
                 // checkpoint was accepted.
-                let before: Vec<FrameEffects> = host.unapplied.drain(..).map(|frame| frame.effects).collect();
-                self.index.apply(id, &before).map_err(|e| error(&e))?;
-                let dropped = DroppedRun::from_checkpoint(&frame).map_err(|e| error(&e))?;
-                self.index.skip(id, &dropped, location).map_err(|e| error(&e))?;
+                let earlier_effects: Vec<FrameEffects> = host.unapplied_frames.drain(..).map(|frame| frame.effects).collect();
+                self.index.apply(id, &earlier_effects).map_err(|e| error(&e))?;
+                let dropped_run = DroppedRun::from_checkpoint(&frame).map_err(|e| error(&e))?;
+                self.index.skip_dropped_run(id, &dropped_run, location).map_err(|e| error(&e))?;
                 checkers.retention.check_checkpoint(
                     &checkers.reference,
                     &format!("node {local_node}"),
                     id,
-                    &dropped,
+                    &dropped_run,
                 )?;
                 let mut log = std::mem::take(&mut host.log);
-                log.extend_from_slice(checkers.reference.between(id, dropped.first(), dropped.last()));
-                let reopened =
-                    self.host_from_index(local_node, id, local_origin, promised).map_err(|e| error(&e))?;
+                log.extend_from_slice(checkers.reference.frames_between(id, dropped_run.first_seq(), dropped_run.last_seq()));
+                let reopened_host =
+                    self.host_from_index(local_node, id, local_origin, promised_epoch).map_err(|e| error(&e))?;
                 host =
-                    ShardHost { log, is_past, has_dropped: true, last_skipped: dropped.last(), ..reopened };
+                    ShardHost { log, is_past_incarnation, has_dropped_frames: true, last_skipped_seq: dropped_run.last_seq(), ..reopened_host };
                 continue;
             }
             let effects = frame_effects(&frame, location);
@@ -305,25 +305,25 @@ impl Process {
                 if recovered.damage.is_empty() {
                     return Err(error(&fault));
                 }
-                opening.mark_broken_at(seq);
+                open_plan.mark_broken_at(seq);
                 break;
             }
-            host.unapplied.push_back(UnappliedFrame { effects, flushed: true });
+            host.unapplied_frames.push_back(UnappliedFrame { effects, is_flushed: true });
             host.log.push(frame);
-            replayed += 1;
+            replayed_frames += 1;
         }
-        if let Some(from) = opening.doubt_from {
+        if let Some(from) = open_plan.doubt_from {
             host.replica.set_doubt(from);
         }
-        host.discard_from = opening.discard_from;
-        if opening.promise_maybe_lost {
+        host.discard_from = open_plan.discard_from;
+        if open_plan.promise_maybe_lost {
             host.replica.set_promise_maybe_lost();
         }
-        host.recovered_applied = recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied);
-        for range in opening.damaged.iter() {
+        host.recovered_applied = recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq);
+        for range in open_plan.damaged_seqs.iter() {
             self.reader.quarantine().add(id, range);
         }
-        Ok((host, replayed))
+        Ok((host, replayed_frames))
     }
 
     /// Checks that the lane index and the log index agree on each frame's location. Used when retention deletes events.
@@ -350,24 +350,24 @@ impl Process {
         local_node: NodeId,
         id: ShardId,
         local_origin: Origin,
-        promised: LeaderEpoch,
+        promised_epoch: LeaderEpoch,
     ) -> Result<ShardHost, IndexError> {
-        let applied = self.index.applied(id)?;
-        let mut lanes: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
-        let mut totals = Totals::default();
+        let applied = self.index.applied_mark(id)?;
+        let mut lane_ends: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
+        let mut totals = ShardTotals::default();
         for (lane, state) in self.index.all_lanes()? {
             if state.shard == id {
-                lanes.insert((lane.stream, lane.partition), state.end);
+                lane_ends.insert((lane.stream, lane.partition), state.end);
                 totals.events += state.events;
                 totals.bytes += state.bytes;
             }
         }
-        let recovery = Recovery { applied, lanes, promised };
+        let recovery = Recovery { applied, next_offsets: lane_ends, promised_epoch };
         let replica = Replica::recover(
             id,
             local_node,
             self.boot,
-            home_of(id, local_origin),
+            shard_kind(id, local_origin),
             recovery,
             MAX_CACHED_PRODUCERS,
         );
@@ -377,21 +377,21 @@ impl Process {
 
     /// Reads the applied part of a log for the checkers, and returns whether any frames were deleted. Only frames that
     /// recovery found damaged may be unreadable. Damaged and deleted frames are filled in from the checkers' models.
-    fn applied_log(
+    fn read_applied_log(
         &self,
         id: ShardId,
         applied: Seq,
-        opening: &OpenPlan,
-        (stored, checkers): (Option<&StoredLog>, &Checkers),
+        open_plan: &OpenPlan,
+        (stored_log, checkers): (Option<&StoredLog>, &Checkers),
     ) -> Result<(Vec<Frame>, bool), String> {
         // Use a separate reader, so that damage found here stays unknown to the process.
         let reader = Reader::new(self.index.clone(), self.volume.reader());
         let (mut applied_frames, mut has_dropped, mut from) = (Vec::new(), false, Seq(1));
         while from <= applied {
             let frames = match reader.frames(id, from, 1 << 20) {
-                Err(ReadError::Volume(_)) if opening.damaged.contains(from) => {
+                Err(ReadError::Volume(_)) if open_plan.damaged_seqs.contains(from) => {
                     let position = usize::try_from(from.0 - 1).unwrap_or(usize::MAX);
-                    stored.and_then(|log| log.frames.get(position)).cloned().into_iter().collect()
+                    stored_log.and_then(|log| log.frames.get(position)).cloned().into_iter().collect()
                 }
                 read => read.map_err(|e| format!("shard {id}: frame {from} cannot be read: {e}"))?,
             };
@@ -401,11 +401,11 @@ impl Process {
             from = last.header.last_seq().next();
             for frame in frames {
                 if frame.header.kind == FrameKind::Checkpoint {
-                    let dropped = DroppedRun::from_checkpoint(&frame)?;
-                    checkers.retention.check_checkpoint(&checkers.reference, "this node", id, &dropped)?;
+                    let dropped_run = DroppedRun::from_checkpoint(&frame)?;
+                    checkers.retention.check_checkpoint(&checkers.reference, "this node", id, &dropped_run)?;
                     has_dropped = true;
-                    let first = Seq(applied_frames.len() as u64 + 1);
-                    applied_frames.extend_from_slice(checkers.reference.between(id, first, dropped.last()));
+                    let first_seq = Seq(applied_frames.len() as u64 + 1);
+                    applied_frames.extend_from_slice(checkers.reference.frames_between(id, first_seq, dropped_run.last_seq()));
                 } else {
                     applied_frames.push(frame);
                 }
@@ -417,64 +417,64 @@ impl Process {
     /// Moves the replica's pending entries to the write queue.
     pub fn submit(&mut self, shard: ShardId) {
         let Some(host) = self.hosts.get_mut(&shard) else { return };
-        if !host.to_submit.is_empty() {
+        if !host.unsubmitted_entries.is_empty() {
             host.queue_applied_mark(shard);
-            let mut entries: Vec<Entry> = std::mem::take(&mut host.to_submit);
+            let mut entries: Vec<Entry> = std::mem::take(&mut host.unsubmitted_entries);
             if let from @ Some(_) = host.replica.doubt_to_write()
                 && !mutant::is(Mutant::DoubtNotWritten)
             {
                 entries.insert(0, Entry::Doubt { shard, from });
             }
-            self.queue.append(shard, entries);
+            self.write_queue.append(shard, entries);
         }
     }
 
     /// Returns up to `max_frames` frames starting at `from`, for sending to a follower. A checkpoint replaces deleted
     /// frames.
-    pub fn log_from(&self, shard: ShardId, from: Seq, max: usize) -> Vec<Frame> {
+    pub fn log_from(&self, shard: ShardId, from: Seq, max_frames: usize) -> Vec<Frame> {
         let Some(host) = self.hosts.get(&shard) else { return Vec::new() };
-        if !host.has_dropped || from > host.replica.marks().applied {
-            return host.log_from(from, max);
+        if !host.has_dropped_frames || from > host.replica.marks().applied {
+            return host.log_from(from, max_frames);
         }
         // A read that hits damage returns nothing and is retried later.
         let mut frames = self.reader.frames(shard, from, 1 << 16).unwrap_or_default();
-        frames.truncate(max);
+        frames.truncate(max_frames);
         frames
     }
 
     /// Returns the newest applied frame at or below `seq` whose epoch is at most `epoch`, or `None` if it cannot be
     /// read.
-    pub fn newest(&self, shard: ShardId, seq: Seq, epoch: meridian_types::LogEpoch) -> Option<LogPoint> {
+    pub fn newest_point(&self, shard: ShardId, seq: Seq, epoch: meridian_types::LogEpoch) -> Option<LogPoint> {
         self.reader.newest_point(shard, seq, epoch).ok()
     }
 
     /// Returns whether the process knows of no damaged frames and of no log that may have lost frames.
     pub fn is_intact(&self) -> bool {
-        self.reader.quarantine().first_per_shard().is_empty()
+        self.reader.quarantine().first_damaged_per_shard().is_empty()
             && self.hosts.values().all(|host| host.replica.doubt_from().is_none())
     }
 }
 
-fn home_of(id: ShardId, local_origin: Origin) -> ShardKind {
+fn shard_kind(id: ShardId, local_origin: Origin) -> ShardKind {
     if id.origin == local_origin { ShardKind::Origin } else { ShardKind::Mirror }
 }
 
 fn new_host(id: ShardId, local_origin: Origin, replica: Replica) -> ShardHost {
     let (committed, applied) = (replica.marks().committed, replica.marks().applied);
     ShardHost {
-        home: home_of(id, local_origin),
+        kind: shard_kind(id, local_origin),
         replica,
-        unapplied: VecDeque::new(),
+        unapplied_frames: VecDeque::new(),
         log: Vec::<Frame>::new(),
-        to_submit: Vec::new(),
-        written_mark: applied,
-        mark_scheduled: false,
-        totals: Totals::default(),
+        unsubmitted_entries: Vec::new(),
+        written_applied_seq: applied,
+        mark_write_scheduled: false,
+        totals: ShardTotals::default(),
         applied_hlc: Hlc::ZERO,
         fault: None,
-        fences: Vec::new(),
+        pending_fences: Vec::new(),
         pending_requests: BTreeMap::new(),
-        feeds: BTreeMap::new(),
+        follower_feeds: BTreeMap::new(),
         replica_set: None,
         counted_flushes: Default::default(),
         checked_committed: committed,
@@ -482,10 +482,10 @@ fn new_host(id: ShardId, local_origin: Origin, replica: Replica) -> ShardHost {
         querying_placement: false,
         discard_from: None,
         recovered_applied: Seq::ZERO,
-        is_past: false,
+        is_past_incarnation: false,
         skip_buffer: CheckpointQueue::default(),
         skip_scheduled: false,
-        has_dropped: false,
-        last_skipped: Seq::ZERO,
+        has_dropped_frames: false,
+        last_skipped_seq: Seq::ZERO,
     }
 }

@@ -13,9 +13,9 @@ pub struct Retention {
     /// Policy of each region, by region index.
     policies: Vec<LaneRetention>,
     /// Interval between retention passes, in µs.
-    pub interval: u64,
+    pub interval_us: u64,
     /// Time for which a released file stays readable, in µs.
-    pub grace_period: u64,
+    pub grace_period_us: u64,
 }
 
 impl Retention {
@@ -29,9 +29,9 @@ impl Retention {
             ..LaneRetention::default()
         };
         let policies = (0..regions).map(policies).collect();
-        let interval = [100_000, 400_000, 1_200_000][rng.random_range(0..3)];
-        let grace_period = [1_000, 300_000][rng.random_range(0..2)];
-        Self { policies, interval, grace_period }
+        let interval_us = [100_000, 400_000, 1_200_000][rng.random_range(0..3)];
+        let grace_period_us = [1_000, 300_000][rng.random_range(0..2)];
+        Self { policies, interval_us, grace_period_us }
     }
 
     pub fn policy(&self, region: usize) -> LaneRetention {

@@ -20,27 +20,27 @@ pub const MIN_FAULT_COUNT: u64 = 3;
 
 /// The result of simulating one seed.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct RunOutcome {
     pub seed: u64,
     /// Hash of the whole trace.
-    pub hash: u128,
+    pub trace_hash: u128,
     /// The first violation, if any.
     pub violation: Option<Violation>,
     pub coverage: Coverage,
     /// Number of simulation events processed.
-    pub events: u64,
-    pub operations: u64,
+    pub event_count: u64,
+    pub operation_count: u64,
     /// Number of faults and operator actions.
-    pub faults: u64,
+    pub fault_count: u64,
     pub duration_us: u64,
     /// Trace lines, if they were requested.
-    pub lines: Vec<String>,
+    pub trace_lines: Vec<String>,
 }
 
-impl Outcome {
+impl RunOutcome {
     /// Returns whether the run passed with too few operations or faults to be meaningful.
     pub fn is_too_short(&self) -> bool {
-        self.violation.is_none() && (self.operations < MIN_OPERATIONS || self.faults < MIN_FAULT_COUNT)
+        self.violation.is_none() && (self.operation_count < MIN_OPERATIONS || self.fault_count < MIN_FAULT_COUNT)
     }
 }
 
@@ -52,14 +52,14 @@ fn install_panic_hook() {
     PANIC_HOOK.call_once(|| {
         let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            let caught = PANIC_MESSAGE.with_borrow_mut(|slot| match slot {
+            let is_captured = PANIC_MESSAGE.with_borrow_mut(|slot| match slot {
                 Some(text) => {
                     *text = info.to_string();
                     true
                 }
                 None => false,
             });
-            if !caught {
+            if !is_captured {
                 previous_hook(info);
             }
         }));
@@ -67,33 +67,33 @@ fn install_panic_hook() {
 }
 
 /// Simulates one seed, with the bug `mutant` injected into the production code if given.
-pub fn history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> Outcome {
+pub fn run_history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> RunOutcome {
     install_panic_hook();
     PANIC_MESSAGE.set(Some(String::new()));
     let mut cluster = SimCluster::new(seed, keep_trace);
-    let run_both = || {
+    let run_simulations = || {
         cluster.checkers.violation = delivery::run_history(seed, &mut cluster.trace, &mut cluster.coverage);
         if !cluster.has_violation() {
             cluster.run();
         }
     };
-    let result = with_mutant(mutant, || panic::catch_unwind(AssertUnwindSafe(run_both)));
+    let result = with_mutant(mutant, || panic::catch_unwind(AssertUnwindSafe(run_simulations)));
     let panic_message = PANIC_MESSAGE.take().unwrap_or_default();
     if result.is_err() {
         let failure = Err(panic_message.replace('\n', " "));
         cluster.record_result(Invariant::CoreAssertions, failure);
     }
-    let (hash, duration_us) = (cluster.trace.hash(), cluster.now);
-    Outcome {
+    let (trace_hash, duration_us) = (cluster.trace.hash(), cluster.now_us);
+    RunOutcome {
         seed,
-        hash,
+        trace_hash,
         violation: cluster.checkers.violation.take(),
-        events: cluster.steps,
-        operations: cluster.operations,
-        faults: cluster.faults,
+        event_count: cluster.step_count,
+        operation_count: cluster.operation_count,
+        fault_count: cluster.fault_count,
         duration_us,
         coverage: std::mem::take(&mut cluster.coverage),
-        lines: cluster.trace.into_lines(),
+        trace_lines: cluster.trace.into_lines(),
     }
 }
 
@@ -111,26 +111,26 @@ fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
 
 /// Simulates `seeds` on `jobs` threads. `on_outcome` is called for each seed, in any order, and returns whether to
 /// start more.
-pub fn histories(
+pub fn run_histories(
     seeds: std::ops::Range<u64>,
     jobs: usize,
     mutant: Option<Mutant>,
-    on_outcome: impl FnMut(Outcome) -> bool + Send,
+    on_outcome: impl FnMut(RunOutcome) -> bool + Send,
 ) {
-    let (next, running) = (AtomicU64::new(seeds.start), AtomicBool::new(true));
+    let (next_seed, keep_running) = (AtomicU64::new(seeds.start), AtomicBool::new(true));
     let on_outcome = Mutex::new(on_outcome);
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                while running.load(Ordering::Relaxed) {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                while keep_running.load(Ordering::Relaxed) {
+                    let seed = next_seed.fetch_add(1, Ordering::Relaxed);
                     if seed >= seeds.end {
                         return;
                     }
-                    let outcome = history(seed, mutant, false);
+                    let outcome = run_history(seed, mutant, false);
                     let mut on_outcome = on_outcome.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
                     if !on_outcome(outcome) {
-                        running.store(false, Ordering::Relaxed);
+                        keep_running.store(false, Ordering::Relaxed);
                     }
                 }
             });

@@ -15,9 +15,9 @@ pub struct Settler {
     /// Volume files still to be compacted in this retention pass.
     pub pending_files: Vec<u64>,
     /// The number of the file being compacted, and its compaction plan.
-    settling: Option<(u64, Compaction)>,
+    current_compaction: Option<(u64, Compaction)>,
     /// The current step, which is written to the volume and then recorded in the index.
-    step: Option<CompactionStep>,
+    current_step: Option<CompactionStep>,
     /// Files that are compacted but not yet released, each with the number of its last write round.
     pub settled_files: Vec<(u64, u64)>,
 }
@@ -27,31 +27,31 @@ impl Settler {
     ///
     /// # Errors
     /// A file cannot be settled. It is left unchanged.
-    pub fn next(
+    pub fn next_entries(
         &mut self,
         index: &Index,
         volume: &Volume,
     ) -> Result<Option<(ShardId, Vec<Entry>)>, CompactionError> {
         let reader = volume.reader();
         loop {
-            if let Some((file, mut settling)) = self.settling.take() {
-                if let Some(mut step) = settling.next_step(&reader, MAX_STEP_BYTES)? {
-                    let next = (step.shard, std::mem::take(&mut step.entries));
-                    (self.settling, self.step) = (Some((file, settling)), Some(step));
-                    return Ok(Some(next));
+            if let Some((file, mut compaction)) = self.current_compaction.take() {
+                if let Some(mut step) = compaction.next_step(&reader, MAX_STEP_BYTES)? {
+                    let shard_entries = (step.shard, std::mem::take(&mut step.entries));
+                    (self.current_compaction, self.current_step) = (Some((file, compaction)), Some(step));
+                    return Ok(Some(shard_entries));
                 }
-                self.settled_files.push((file, settling.last_round()));
+                self.settled_files.push((file, compaction.last_round_number()));
             }
             let Some(file) = self.pending_files.pop() else { return Ok(None) };
-            if let Ok(Some(scanned)) = reader.scan(file) {
-                self.settling = Compaction::plan(&scanned, &volume.log_ends(), index, &reader)?
-                    .map(|settling| (file, settling));
+            if let Ok(Some(scanned_file)) = reader.scan(file) {
+                self.current_compaction = Compaction::plan(&scanned_file, &volume.log_ends(), index, &reader)?
+                    .map(|compaction| (file, compaction));
             }
         }
     }
 
     /// Completes the current step, whose entries were synced at `locations`, and returns the update for the index.
     pub fn finish_step(&mut self, locations: &[Option<FrameLocation>]) -> Option<CompactionResult> {
-        Some(self.step.take()?.into_result(locations))
+        Some(self.current_step.take()?.into_result(locations))
     }
 }

@@ -15,20 +15,20 @@ pub struct FaultWeights {
     pub crash_many: u32,
     pub power_loss: u32,
     pub power_loss_all: u32,
-    pub eio: u32,
+    pub fsync_error: u32,
     pub cut_one_way: u32,
-    pub isolate: u32,
-    pub split: u32,
-    pub reset: u32,
+    pub isolate_node: u32,
+    pub network_split: u32,
+    pub connection_reset: u32,
     pub clock_jump: u32,
-    pub depose: u32,
+    pub depose_placement_leader: u32,
     pub slow_disk: u32,
-    pub freeze: u32,
+    pub freeze_process: u32,
     pub wan_cut: u32,
-    pub drain: u32,
+    pub drain_node: u32,
     pub move_replica: u32,
-    pub join: u32,
-    pub remove: u32,
+    pub join_node: u32,
+    pub remove_node: u32,
     pub set_replication: u32,
     pub disk_full: u32,
     pub region_lost: u32,
@@ -40,39 +40,39 @@ pub struct FaultWeights {
 /// The randomly chosen topology, delays and fault weights of one simulation run.
 #[derive(Clone, Debug)]
 pub struct SwarmConfig {
-    pub regions: usize,
+    pub region_count: usize,
     /// Number of nodes in each region.
-    pub nodes: Vec<u32>,
+    pub nodes_per_region: Vec<u32>,
     /// Replication factor of each region.
-    pub replication: Vec<u32>,
-    pub shards: u16,
-    pub partitions: u32,
-    pub producers: usize,
-    pub consumers: usize,
+    pub replication_factors: Vec<u32>,
+    pub shard_count: u16,
+    pub partition_count: u32,
+    pub producer_count: usize,
+    pub consumer_count: usize,
     /// Duration of the fault phase, in µs.
-    pub fault_duration: u64,
-    pub op_interval: u64,
-    pub fault_interval: u64,
+    pub fault_phase_us: u64,
+    pub operation_interval_us: u64,
+    pub fault_interval_us: u64,
     /// Maximum message delay within a region.
-    pub max_lan_delay: u64,
-    pub max_wan_delay: u64,
-    pub max_sync_delay: u64,
+    pub max_lan_delay_us: u64,
+    pub max_wan_delay_us: u64,
+    pub max_sync_delay_us: u64,
     /// Whether messages on one connection can overtake each other.
-    pub reorder: bool,
+    pub reorder_messages: bool,
     /// Whether messages can be duplicated.
-    pub duplicate: bool,
+    pub duplicate_messages: bool,
     /// Maximum number of frames in one message to a follower.
     pub max_batch_frames: usize,
     pub max_round_bytes: usize,
     pub file_bytes: u64,
-    pub apply_lag: u64,
-    pub max_downtime: u64,
-    pub max_in_flight: usize,
-    pub weights: FaultWeights,
+    pub max_placement_lag_us: u64,
+    pub max_downtime_us: u64,
+    pub max_in_flight_batches: usize,
+    pub fault_weights: FaultWeights,
     pub driver: driver::Config,
-    pub credit_bytes: u64,
+    pub link_credit_bytes: u64,
     /// Average interval between index flushes.
-    pub index_flush_interval: u64,
+    pub index_flush_interval_us: u64,
     /// Chance, in per cent, of a fault on a node just after it promises a leader epoch or becomes leader.
     pub targeted_fault_percent: u32,
 }
@@ -80,46 +80,46 @@ pub struct SwarmConfig {
 impl SwarmConfig {
     /// Chooses a random configuration.
     pub fn random(rng: &mut Rng) -> Self {
-        let regions = [1, 2, 2, 2, 3][rng.random_range(0..5)];
-        let nodes: Vec<u32> = (0..regions).map(|_| [3, 3, 3, 3, 1, 5, 5][rng.random_range(0..7)]).collect();
-        let replication = nodes.iter().map(|count| (*count).min([3, 5][rng.random_range(0..2)])).collect();
-        let mut weights = FaultWeights::default();
-        let all: [&mut u32; 25] = [
-            &mut weights.crash,
-            &mut weights.crash_leader,
-            &mut weights.crash_many,
-            &mut weights.power_loss,
-            &mut weights.power_loss_all,
-            &mut weights.eio,
-            &mut weights.cut_one_way,
-            &mut weights.isolate,
-            &mut weights.split,
-            &mut weights.reset,
-            &mut weights.clock_jump,
-            &mut weights.depose,
-            &mut weights.slow_disk,
-            &mut weights.freeze,
-            &mut weights.wan_cut,
-            &mut weights.drain,
-            &mut weights.move_replica,
-            &mut weights.join,
-            &mut weights.remove,
-            &mut weights.set_replication,
-            &mut weights.disk_full,
-            &mut weights.region_lost,
-            &mut weights.long_wan_cut,
-            &mut weights.bit_flip,
-            &mut weights.lose_disks,
+        let region_count = [1, 2, 2, 2, 3][rng.random_range(0..5)];
+        let nodes_per_region: Vec<u32> = (0..region_count).map(|_| [3, 3, 3, 3, 1, 5, 5][rng.random_range(0..7)]).collect();
+        let replication_factors = nodes_per_region.iter().map(|count| (*count).min([3, 5][rng.random_range(0..2)])).collect();
+        let mut fault_weights = FaultWeights::default();
+        let all_weights: [&mut u32; 25] = [
+            &mut fault_weights.crash,
+            &mut fault_weights.crash_leader,
+            &mut fault_weights.crash_many,
+            &mut fault_weights.power_loss,
+            &mut fault_weights.power_loss_all,
+            &mut fault_weights.fsync_error,
+            &mut fault_weights.cut_one_way,
+            &mut fault_weights.isolate_node,
+            &mut fault_weights.network_split,
+            &mut fault_weights.connection_reset,
+            &mut fault_weights.clock_jump,
+            &mut fault_weights.depose_placement_leader,
+            &mut fault_weights.slow_disk,
+            &mut fault_weights.freeze_process,
+            &mut fault_weights.wan_cut,
+            &mut fault_weights.drain_node,
+            &mut fault_weights.move_replica,
+            &mut fault_weights.join_node,
+            &mut fault_weights.remove_node,
+            &mut fault_weights.set_replication,
+            &mut fault_weights.disk_full,
+            &mut fault_weights.region_lost,
+            &mut fault_weights.long_wan_cut,
+            &mut fault_weights.bit_flip,
+            &mut fault_weights.lose_disks,
         ];
-        for weight in all {
+        for weight in all_weights {
             *weight = [0, 0, 1, 2, 6][rng.random_range(0..5)];
         }
         // Always enable crashes, because a run without any fault tests little.
-        weights.crash += 1;
+        fault_weights.crash += 1;
         // Keep region loss, long WAN cuts and disk loss rare, because they last long and would crowd out other faults.
-        weights.region_lost = weights.region_lost.min(1);
-        weights.long_wan_cut = weights.long_wan_cut.min(1);
-        weights.lose_disks = weights.lose_disks.min(1);
+        fault_weights.region_lost = fault_weights.region_lost.min(1);
+        fault_weights.long_wan_cut = fault_weights.long_wan_cut.min(1);
+        fault_weights.lose_disks = fault_weights.lose_disks.min(1);
         let millis = |from: u64, to: u64, rng: &mut Rng| Duration::from_millis(rng.random_range(from..=to));
         let driver = driver::Config {
             heartbeat_timeout: millis(300, 1_000, rng),
@@ -128,37 +128,37 @@ impl SwarmConfig {
             longer_log_wait: millis(50, 1_000, rng),
             preferred_leader_wait: millis(0, 50, rng),
             fence_retry_interval: millis(50, 150, rng),
-            grace: millis(1_500, 4_000, rng),
-            learner_grace: millis(1_000, 2_000, rng),
+            dead_member_grace: millis(1_500, 4_000, rng),
+            dead_learner_grace: millis(1_000, 2_000, rng),
             max_takeover_timeout: Duration::from_secs(8),
             ..driver::Config::default()
         };
         Self {
-            regions,
-            nodes,
-            replication,
-            shards: rng.random_range(1..=2),
-            partitions: rng.random_range(1..=4),
-            producers: rng.random_range(2..=5),
-            consumers: rng.random_range(1..=3),
-            fault_duration: rng.random_range(6_000_000..14_000_000),
-            op_interval: [15_000, 40_000, 80_000][rng.random_range(0..3)],
-            fault_interval: [150_000, 400_000, 800_000, 1_500_000][rng.random_range(0..4)],
-            max_lan_delay: [300, 2_000, 15_000][rng.random_range(0..3)],
-            max_wan_delay: [2_000, 30_000, 120_000][rng.random_range(0..3)],
-            max_sync_delay: [200, 2_000, 20_000, 60_000][rng.random_range(0..4)],
-            reorder: rng.random_bool(0.3),
-            duplicate: rng.random_bool(0.3),
+            region_count,
+            nodes_per_region,
+            replication_factors,
+            shard_count: rng.random_range(1..=2),
+            partition_count: rng.random_range(1..=4),
+            producer_count: rng.random_range(2..=5),
+            consumer_count: rng.random_range(1..=3),
+            fault_phase_us: rng.random_range(6_000_000..14_000_000),
+            operation_interval_us: [15_000, 40_000, 80_000][rng.random_range(0..3)],
+            fault_interval_us: [150_000, 400_000, 800_000, 1_500_000][rng.random_range(0..4)],
+            max_lan_delay_us: [300, 2_000, 15_000][rng.random_range(0..3)],
+            max_wan_delay_us: [2_000, 30_000, 120_000][rng.random_range(0..3)],
+            max_sync_delay_us: [200, 2_000, 20_000, 60_000][rng.random_range(0..4)],
+            reorder_messages: rng.random_bool(0.3),
+            duplicate_messages: rng.random_bool(0.3),
             max_batch_frames: [1, 1, 4, 64][rng.random_range(0..4)],
             max_round_bytes: [6 << 10, 24 << 10][rng.random_range(0..2)],
             file_bytes: [64 << 10, 256 << 10][rng.random_range(0..2)],
-            apply_lag: [1_000, 20_000, 200_000, 1_500_000][rng.random_range(0..4)],
-            max_downtime: [50_000, 500_000, 2_500_000][rng.random_range(0..3)],
-            max_in_flight: rng.random_range(1..=3),
-            weights,
+            max_placement_lag_us: [1_000, 20_000, 200_000, 1_500_000][rng.random_range(0..4)],
+            max_downtime_us: [50_000, 500_000, 2_500_000][rng.random_range(0..3)],
+            max_in_flight_batches: rng.random_range(1..=3),
+            fault_weights,
             driver,
-            credit_bytes: [2_000, 30_000][rng.random_range(0..2)],
-            index_flush_interval: [100_000, 1_000_000, 8_000_000][rng.random_range(0..3)],
+            link_credit_bytes: [2_000, 30_000][rng.random_range(0..2)],
+            index_flush_interval_us: [100_000, 1_000_000, 8_000_000][rng.random_range(0..3)],
             targeted_fault_percent: [0, 0, 10, 40][rng.random_range(0..4)],
         }
     }

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// The trace of a history. The hash covers every byte, so two runs with the same hash behaved identically.
 pub struct Trace {
     hasher: Xxh3,
-    line: String,
+    line_buffer: String,
     stored_lines: Option<Vec<String>>,
     line_count: u64,
 }
@@ -17,22 +17,22 @@ impl Trace {
     pub fn new(store_lines: bool) -> Self {
         Self {
             hasher: Xxh3::new(),
-            line: String::new(),
+            line_buffer: String::new(),
             stored_lines: store_lines.then(Vec::new),
             line_count: 0,
         }
     }
 
     /// Adds a line stamped with the simulated time.
-    pub fn line(&mut self, now: u64, message: fmt::Arguments<'_>) {
-        self.line.clear();
-        let _ = write!(self.line, "{:>5}.{:06} ", now / 1_000_000, now % 1_000_000);
-        let _ = self.line.write_fmt(message);
-        self.hasher.update(self.line.as_bytes());
+    pub fn write_line(&mut self, now_us: u64, message: fmt::Arguments<'_>) {
+        self.line_buffer.clear();
+        let _ = write!(self.line_buffer, "{:>5}.{:06} ", now_us / 1_000_000, now_us % 1_000_000);
+        let _ = self.line_buffer.write_fmt(message);
+        self.hasher.update(self.line_buffer.as_bytes());
         self.hasher.update(b"\n");
         self.line_count += 1;
         if let Some(lines) = &mut self.stored_lines {
-            lines.push(self.line.clone());
+            lines.push(self.line_buffer.clone());
         }
     }
 

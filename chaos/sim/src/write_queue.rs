@@ -24,9 +24,9 @@ pub struct Submission {
     shard: ShardId,
     entries: Vec<Entry>,
     completion: Completion,
-    next: usize,
+    next_entry_index: usize,
     synced_count: usize,
-    skipped: Vec<bool>,
+    is_skipped: Vec<bool>,
     locations: Vec<Option<FrameLocation>>,
 }
 
@@ -36,9 +36,9 @@ pub struct WriteQueue {
     incoming: VecDeque<Submission>,
     pending: VecDeque<Submission>,
     /// Entries of the write round (one write and fsync) in progress.
-    round: Option<Vec<Entry>>,
+    current_round: Option<Vec<Entry>>,
     /// Number of frames not written because a later truncation removed them.
-    pub skipped: u64,
+    pub skipped_frames: u64,
 }
 
 impl WriteQueue {
@@ -58,16 +58,16 @@ impl WriteQueue {
         self.push(shard, vec![Entry::Truncation { shard, from }], Completion::Discarded);
     }
 
-    pub fn promise(&mut self, promise: meridian_storage::Promise) {
+    pub fn write_promise(&mut self, promise: meridian_storage::Promise) {
         self.push(promise.shard, vec![Entry::Promise(promise)], Completion::Promise(promise.epoch));
     }
 
-    pub fn doubt(&mut self, shard: ShardId, from: Option<Seq>) {
+    pub fn write_doubt(&mut self, shard: ShardId, from: Option<Seq>) {
         self.push(shard, vec![Entry::Doubt { shard, from }], Completion::Doubt(from));
     }
 
-    pub fn repair(&mut self, shard: ShardId, proven: VerifiedFrames) {
-        self.push(shard, proven.entries(), Completion::Repaired(proven, Vec::new()));
+    pub fn repair(&mut self, shard: ShardId, verified_frames: VerifiedFrames) {
+        self.push(shard, verified_frames.entries(), Completion::Repaired(verified_frames, Vec::new()));
     }
 
     pub fn settle(&mut self, shard: ShardId, entries: Vec<Entry>) {
@@ -75,31 +75,31 @@ impl WriteQueue {
     }
 
     fn push(&mut self, shard: ShardId, entries: Vec<Entry>, completion: Completion) {
-        let (skipped, locations) = (vec![false; entries.len()], vec![None; entries.len()]);
+        let (is_skipped, locations) = (vec![false; entries.len()], vec![None; entries.len()]);
         self.incoming.push_back(Submission {
             shard,
             entries,
             completion,
-            next: 0,
+            next_entry_index: 0,
             synced_count: 0,
-            skipped,
+            is_skipped,
             locations,
         });
     }
 
     /// Returns whether nothing is queued or being written.
     pub fn is_idle(&self) -> bool {
-        self.incoming.is_empty() && self.pending.is_empty() && self.round.is_none()
+        self.incoming.is_empty() && self.pending.is_empty() && self.current_round.is_none()
     }
 
     /// Returns whether no write is in progress and nothing is queued for `shard`.
     pub fn is_idle_for(&self, shard: ShardId) -> bool {
-        let lacks_shard = |queue: &VecDeque<Submission>| queue.iter().all(|queued| queued.shard != shard);
-        self.round.is_none() && lacks_shard(&self.incoming) && lacks_shard(&self.pending)
+        let lacks_shard = |queue: &VecDeque<Submission>| queue.iter().all(|queued_submission| queued_submission.shard != shard);
+        self.current_round.is_none() && lacks_shard(&self.incoming) && lacks_shard(&self.pending)
     }
 
     pub fn is_writing(&self) -> bool {
-        self.round.is_some()
+        self.current_round.is_some()
     }
 
     /// Collects queued entries into the next write round (one write and fsync). Returns false if there is nothing to
@@ -108,93 +108,93 @@ impl WriteQueue {
         for mut submission in std::mem::take(&mut self.incoming) {
             for index in 0..submission.entries.len() {
                 if let Entry::Truncation { shard, from } = submission.entries[index] {
-                    self.skipped += self
+                    self.skipped_frames += self
                         .pending
                         .iter_mut()
-                        .map(|queued| queued.skip(shard, from, usize::MAX))
+                        .map(|queued_submission| queued_submission.skip_truncated(shard, from, usize::MAX))
                         .sum::<u64>();
-                    self.skipped += submission.skip(shard, from, index);
+                    self.skipped_frames += submission.skip_truncated(shard, from, index);
                 }
             }
             self.pending.push_back(submission);
         }
-        let (mut round, mut bytes) = (Vec::new(), 0);
+        let (mut round, mut round_bytes) = (Vec::new(), 0);
         'all: for submission in &mut self.pending {
-            while let Some(entry) = submission.entries.get(submission.next) {
-                if !submission.skipped[submission.next] {
-                    bytes += entry.encoded_len();
-                    if !round.is_empty() && bytes > max_bytes {
+            while let Some(entry) = submission.entries.get(submission.next_entry_index) {
+                if !submission.is_skipped[submission.next_entry_index] {
+                    round_bytes += entry.encoded_len();
+                    if !round.is_empty() && round_bytes > max_bytes {
                         break 'all;
                     }
                     round.push(entry.clone());
                 }
-                submission.next += 1;
+                submission.next_entry_index += 1;
             }
         }
         let has_work = !self.pending.is_empty();
-        self.round = has_work.then_some(round);
+        self.current_round = has_work.then_some(round);
         has_work
     }
 
     /// Returns the entries of the write round in progress.
-    pub fn round(&self) -> &[Entry] {
-        self.round.as_deref().unwrap_or_default()
+    pub fn round_entries(&self) -> &[Entry] {
+        self.current_round.as_deref().unwrap_or_default()
     }
 
     /// Marks the current write round as synced and returns the completed submissions.
     pub fn finish_round(&mut self, locations: Vec<Option<FrameLocation>>) -> Vec<(ShardId, Completion)> {
-        self.round = None;
+        self.current_round = None;
         let mut locations = locations.into_iter();
         for submission in &mut self.pending {
-            for index in submission.synced_count..submission.next {
-                if !submission.skipped[index] {
+            for index in submission.synced_count..submission.next_entry_index {
+                if !submission.is_skipped[index] {
                     submission.locations[index] = locations.next().flatten();
                 }
             }
-            submission.synced_count = submission.next;
-            if submission.next < submission.entries.len() {
+            submission.synced_count = submission.next_entry_index;
+            if submission.next_entry_index < submission.entries.len() {
                 break;
             }
         }
-        let mut complete = Vec::new();
-        while let Some(finished) = self.pending.pop_front_if(|queued| queued.next == queued.entries.len()) {
-            let synced = match finished.completion {
+        let mut completions = Vec::new();
+        while let Some(finished_submission) = self.pending.pop_front_if(|queued_submission| queued_submission.next_entry_index == queued_submission.entries.len()) {
+            let completion = match finished_submission.completion {
                 Completion::Frames(_) => {
-                    let located = finished.entries.iter().zip(finished.locations);
+                    let entry_locations = finished_submission.entries.iter().zip(finished_submission.locations);
                     Completion::Frames(
-                        located
+                        entry_locations
                             .filter_map(|(entry, location)| Some((log_point(entry)?, location?)))
                             .collect(),
                     )
                 }
-                Completion::Repaired(proven, _) => Completion::Repaired(proven, finished.locations),
-                Completion::Settled(_) => Completion::Settled(finished.locations),
+                Completion::Repaired(verified_frames, _) => Completion::Repaired(verified_frames, finished_submission.locations),
+                Completion::Settled(_) => Completion::Settled(finished_submission.locations),
                 other => other,
             };
-            complete.push((finished.shard, synced));
+            completions.push((finished_submission.shard, completion));
         }
-        complete
+        completions
     }
 }
 
 impl Submission {
-    fn skip(&mut self, shard: ShardId, from: Seq, until: usize) -> u64 {
-        let mut count = 0;
-        for index in self.next..until.min(self.entries.len()) {
+    fn skip_truncated(&mut self, shard: ShardId, from: Seq, end_index: usize) -> u64 {
+        let mut skipped_count = 0;
+        for index in self.next_entry_index..end_index.min(self.entries.len()) {
             if let Entry::Frame(frame) = &self.entries[index]
                 && frame.header.shard_id() == shard
                 && frame.header.seq >= from
             {
-                self.skipped[index] = true;
-                count += 1;
+                self.is_skipped[index] = true;
+                skipped_count += 1;
             }
         }
-        count
+        skipped_count
     }
 }
 
 fn log_point(entry: &Entry) -> Option<LogPoint> {
     let Entry::Frame(frame) = entry else { return None };
     let header = &frame.header;
-    Some(LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain })
+    Some(LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash })
 }

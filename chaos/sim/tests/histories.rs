@@ -9,23 +9,23 @@ use meridian_sim::{mutants, run};
 use meridian_types::mutant::Mutant;
 
 /// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base_count`.
-fn seeds(base: u64) -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
-    match number("MERIDIAN_SEED") {
+fn seeds(base_count: u64) -> Range<u64> {
+    let env_number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
+    match env_number("MERIDIAN_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..base * number("MERIDIAN_SEEDS").unwrap_or(1),
+        None => 0..base_count * env_number("MERIDIAN_SEEDS").unwrap_or(1),
     }
 }
 
 #[test]
 fn same_seed_gives_identical_trace() {
     for seed in seeds(12) {
-        let (first, second) = (run::history(seed, None, true), run::history(seed, None, true));
-        assert!(first.lines == second.lines, "seed {seed}");
-        assert_eq!((first.hash, first.events), (second.hash, second.events), "seed {seed}");
-        assert_eq!(run::history(seed, None, false).hash, first.hash, "seed {seed}: kept or not");
+        let (first_run, second_run) = (run::run_history(seed, None, true), run::run_history(seed, None, true));
+        assert!(first_run.trace_lines == second_run.trace_lines, "seed {seed}");
+        assert_eq!((first_run.trace_hash, first_run.event_count), (second_run.trace_hash, second_run.event_count), "seed {seed}");
+        assert_eq!(run::run_history(seed, None, false).trace_hash, first_run.trace_hash, "seed {seed}: kept or not");
     }
-    let hashes: BTreeSet<u128> = (0..12).map(|seed| run::history(seed, None, false).hash).collect();
+    let hashes: BTreeSet<u128> = (0..12).map(|seed| run::run_history(seed, None, false).trace_hash).collect();
     assert_eq!(hashes.len(), 12, "each seed is another history");
 }
 
@@ -34,24 +34,24 @@ fn invariants_hold_and_coverage_is_complete() {
     let seeds = seeds(400);
     let is_full_run = seeds.end - seeds.start >= 400;
     let mut coverage = Coverage::default();
-    run::histories(seeds, 2, None, |outcome| {
+    run::run_histories(seeds, 2, None, |outcome| {
         let seed = outcome.seed;
         assert!(outcome.violation.is_none(), "MERIDIAN_SEED={seed}: {:?}", outcome.violation);
         assert!(!outcome.is_too_short(), "MERIDIAN_SEED={seed}: too little happens");
         coverage.merge(&outcome.coverage);
         true
     });
-    let missing: Vec<&str> =
+    let missing_labels: Vec<&str> =
         EXPECTED_COVERAGE.iter().copied().filter(|label| coverage.count(label) == 0).collect();
-    assert!(!is_full_run || missing.is_empty(), "never met: {missing:?}");
+    assert!(!is_full_run || missing_labels.is_empty(), "never met: {missing_labels:?}");
 }
 
 #[test]
 fn checkers_catch_mutants() {
     // These mutants take hundreds of seeds or more to catch, so only `make sim-mutants` runs them.
-    let rare = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
-    for mutant in Mutant::ALL.into_iter().filter(|mutant| !rare.contains(mutant)) {
-        let (result, invariant) = (mutants::catch(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
+    let rarely_caught = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
+    for mutant in Mutant::ALL.into_iter().filter(|mutant| !rarely_caught.contains(mutant)) {
+        let (result, invariant) = (mutants::find_catching_seed(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
         assert!(result.caught_by.is_some(), "{mutant:?} is not caught by the checker of {invariant}");
     }
 }

@@ -25,54 +25,54 @@ use tonic::transport::{Channel, Endpoint};
 const STREAM: &str = "any-node";
 /// More partitions than shards, so that every node has to fetch some lanes from other nodes.
 const PARTITIONS: u32 = 24;
-const RATE: u32 = 400;
+const EVENTS_PER_SEC: u32 = 400;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// A small flow-control window, so that the serving node has to poll every replica repeatedly.
 const CREDIT_BYTES: u64 = 64 * 1024;
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().expect("a runtime")
 }
 
 fn one_region() -> ClusterSetup<'static> {
-    ClusterSetup { regions: &["us"], wan: "", settings: None }
+    ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }
 }
 
-fn stream() -> Option<v1::StreamRef> {
+fn stream_ref() -> Option<v1::StreamRef> {
     Some(v1::StreamRef { tenant: "default".to_owned(), stream: STREAM.to_owned() })
 }
 
-fn channel(runtime: &Runtime, endpoint: &str) -> Channel {
+fn connect_channel(runtime: &Runtime, endpoint: &str) -> Channel {
     let _guard = runtime.enter();
     Endpoint::from_shared(endpoint.to_owned()).expect("an endpoint").connect_lazy()
 }
 
 /// Event values by partition.
-type Lanes = BTreeMap<u32, Vec<String>>;
+type ValuesByPartition = BTreeMap<u32, Vec<String>>;
 
 /// How many events a subscription has received, and whether it has caught up.
 #[derive(Clone, Debug, Default)]
 struct ReaderProgress {
-    events: u64,
+    event_count: u64,
     /// Event count at the latest mark, if that mark said the reader was caught up.
-    caught_up: Option<u64>,
+    caught_up_at_count: Option<u64>,
 }
 
 /// A subscription on one node from the start of the stream. Only the test may end it.
 struct Subscriber {
     progress: watch::Receiver<ReaderProgress>,
-    task: JoinHandle<Lanes>,
-    total: watch::Sender<Option<u64>>,
+    task: JoinHandle<ValuesByPartition>,
+    expected_events: watch::Sender<Option<u64>>,
 }
 
 impl Subscriber {
     fn start(runtime: &Runtime, cluster: &TestCluster, node: &str) -> Self {
-        let channel = channel(runtime, cluster.endpoint(node));
-        let (total, target) = watch::channel(None);
+        let channel = connect_channel(runtime, cluster.endpoint(node));
+        let (expected_events, expected_count) = watch::channel(None);
         let (progress_sender, progress) = watch::channel(ReaderProgress::default());
-        let task = runtime.spawn(read(node.to_owned(), channel, target, progress_sender));
-        Self { progress, task, total }
+        let task = runtime.spawn(run_subscription(node.to_owned(), channel, expected_count, progress_sender));
+        Self { progress, task, expected_events }
     }
 
     fn progress(&self) -> ReaderProgress {
@@ -80,8 +80,8 @@ impl Subscriber {
     }
 
     /// Waits until the reader has received `events` events and is caught up, and returns their values.
-    fn finish(self, runtime: &Runtime, events: u64) -> Lanes {
-        self.total.send_replace(Some(events));
+    fn finish(self, runtime: &Runtime, events: u64) -> ValuesByPartition {
+        self.expected_events.send_replace(Some(events));
         let result = runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.task).await });
         let progress = self.progress.borrow().clone();
         result
@@ -90,33 +90,33 @@ impl Subscriber {
     }
 }
 
-async fn read(
+async fn run_subscription(
     node: String,
     channel: Channel,
-    mut target: watch::Receiver<Option<u64>>,
+    mut expected_count: watch::Receiver<Option<u64>>,
     progress_sender: watch::Sender<ReaderProgress>,
-) -> Lanes {
-    let (requests, queued) = mpsc::channel(16);
+) -> ValuesByPartition {
+    let (requests, request_receiver) = mpsc::channel(16);
     let start = v1::SubscribeStart {
-        stream: stream(),
+        stream: stream_ref(),
         from: Some(From::Earliest(v1::Earliest {})),
         credit_bytes: CREDIT_BYTES,
         ..v1::SubscribeStart::default()
     };
-    let send = |request| v1::SubscribeRequest { request: Some(request) };
-    requests.send(send(Request::Start(start))).await.expect("the request channel is open");
-    let response = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
+    let wrap_request = |request| v1::SubscribeRequest { request: Some(request) };
+    requests.send(wrap_request(Request::Start(start))).await.expect("the request channel is open");
+    let response = EventServiceClient::new(channel).subscribe(ReceiverStream::new(request_receiver)).await;
     let mut responses = response.unwrap_or_else(|status| panic!("{node}: {status}")).into_inner();
-    let (mut lanes, mut progress) = (Lanes::new(), ReaderProgress::default());
+    let (mut lanes, mut progress) = (ValuesByPartition::new(), ReaderProgress::default());
     loop {
-        let total = *target.borrow();
-        if total.is_some_and(|total| progress.events >= total && progress.caught_up == Some(progress.events))
+        let total = *expected_count.borrow();
+        if total.is_some_and(|total| progress.event_count >= total && progress.caught_up_at_count == Some(progress.event_count))
         {
             return lanes;
         }
         let message = tokio::select! {
             message = responses.message() => message,
-            _ = target.changed(), if total.is_none() => continue,
+            _ = expected_count.changed(), if total.is_none() => continue,
         };
         let message = message.unwrap_or_else(|status| panic!("{node} ended a subscription: {status:?}"));
         match message
@@ -134,17 +134,17 @@ async fn read(
                         assert_eq!(record.offset.0, lane.len() as u64, "{node}, partition {partition}");
                         let value = record.event.value.expect("every event has a value");
                         lane.push(String::from_utf8(value.to_vec()).expect("text"));
-                        progress.events += 1;
+                        progress.event_count += 1;
                     }
                 }
-                let credit = send(Request::Credit(v1::Credit { bytes }));
+                let credit = wrap_request(Request::Credit(v1::Credit { bytes }));
                 requests.send(credit).await.expect("the subscription stays open");
             }
             Response::Mark(mark) => {
                 let cursor = Cursor::from_bytes(&mark.cursor).expect("a cursor");
-                let marked: u64 = cursor.lanes().map(|(_, next)| next.0).sum();
-                assert_eq!(marked, progress.events, "{node}: a mark is behind what it marks");
-                progress.caught_up = mark.caught_up.then_some(progress.events);
+                let marked_events: u64 = cursor.lanes().map(|(_, next)| next.0).sum();
+                assert_eq!(marked_events, progress.event_count, "{node}: a mark is behind what it marks");
+                progress.caught_up_at_count = mark.caught_up.then_some(progress.event_count);
             }
             other => panic!("{node} sent a gap or an unexpected response: {other:?}"),
         }
@@ -153,8 +153,8 @@ async fn read(
 }
 
 /// Groups acknowledged values by partition.
-fn lanes_of(acked: &[AckedEvent]) -> Lanes {
-    let mut lanes = Lanes::new();
+fn values_by_partition(acked: &[AckedEvent]) -> ValuesByPartition {
+    let mut lanes = ValuesByPartition::new();
     for event in acked {
         let lane = lanes.entry(event.partition).or_default();
         assert_eq!(event.offset, lane.len() as u64, "{}", event.value);
@@ -165,48 +165,48 @@ fn lanes_of(acked: &[AckedEvent]) -> Lanes {
 
 fn list_lanes(runtime: &Runtime, channel: &Channel) -> Result<v1::ListLanesResponse, Status> {
     let mut client = ClusterServiceClient::new(channel.clone());
-    let request = v1::ListLanesRequest { stream: stream() };
+    let request = v1::ListLanesRequest { stream: stream_ref() };
     runtime.block_on(async { Ok(client.list_lanes(request).await?.into_inner()) })
 }
 
 /// Asserts that all nodes list the same lanes, with every acknowledged event and identical digests.
-fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
-    let mut first: Option<(v1::ListLanesResponse, Vec<v1::DigestLaneResponse>)> = None;
+fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &ValuesByPartition) {
+    let mut first_node_result: Option<(v1::ListLanesResponse, Vec<v1::DigestLaneResponse>)> = None;
     for node in cluster.node_names() {
-        let channel = channel(runtime, cluster.endpoint(&node));
-        let listed = wait_until(&format!("{node} lists everything"), TIMEOUT, || {
+        let channel = connect_channel(runtime, cluster.endpoint(&node));
+        let listing = wait_until(&format!("{node} lists everything"), TIMEOUT, || {
             // Retry the listing, because a follower applies events shortly after its leader acknowledges them.
-            let listed = list_lanes(runtime, &channel).map_err(|status| format!("{status:?}"))?;
-            let ends: BTreeMap<u32, u64> = listed
+            let listing = list_lanes(runtime, &channel).map_err(|status| format!("{status:?}"))?;
+            let ends: BTreeMap<u32, u64> = listing
                 .lanes
                 .iter()
                 .map(|extent| (extent.lane.expect("a lane").partition, extent.end))
                 .collect();
-            let all = lanes.iter().all(|(partition, lane)| ends.get(partition) == Some(&(lane.len() as u64)));
-            if all && ends.len() == lanes.len() { Ok(listed) } else { Err(format!("{ends:?}")) }
+            let has_all_events = lanes.iter().all(|(partition, lane)| ends.get(partition) == Some(&(lane.len() as u64)));
+            if has_all_events && ends.len() == lanes.len() { Ok(listing) } else { Err(format!("{ends:?}")) }
         });
         let mut client = ClusterServiceClient::new(channel);
-        let digests: Vec<v1::DigestLaneResponse> = listed
+        let digests: Vec<v1::DigestLaneResponse> = listing
             .lanes
             .iter()
             .map(|extent| {
                 let (lane, start, end) = (extent.lane, extent.start, extent.end);
-                let request = v1::DigestLaneRequest { stream: stream(), lane, start, end };
+                let request = v1::DigestLaneRequest { stream: stream_ref(), lane, start, end };
                 let digest = runtime.block_on(client.digest_lane(request));
                 digest.unwrap_or_else(|status| panic!("{node}: {status:?}")).into_inner()
             })
             .collect();
-        for (extent, digest) in listed.lanes.iter().zip(&digests) {
+        for (extent, digest) in listing.lanes.iter().zip(&digests) {
             assert_eq!(
                 (digest.events, digest.damaged_at),
                 (extent.end - extent.start, None),
                 "{node}: {extent:?}"
             );
         }
-        match &first {
-            None => first = Some((listed, digests)),
-            Some(first) => {
-                assert!(*first == (listed, digests), "{node} lists other lanes or bytes: {first:?}")
+        match &first_node_result {
+            None => first_node_result = Some((listing, digests)),
+            Some(first_node_result) => {
+                assert!(*first_node_result == (listing, digests), "{node} lists other lanes or bytes: {first_node_result:?}")
             }
         }
     }
@@ -214,10 +214,10 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
 
 /// Asserts that every node immediately reports a stream end that covers all acknowledged events, although followers
 /// apply them later and nodes without replicas never do.
-fn assert_latest_on_all_nodes(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
+fn assert_latest_on_all_nodes(runtime: &Runtime, cluster: &TestCluster, lanes: &ValuesByPartition) {
     for node in cluster.node_names() {
-        let mut client = EventServiceClient::new(channel(runtime, cluster.endpoint(&node)));
-        let latest = runtime.block_on(client.latest(v1::LatestRequest { stream: stream() }));
+        let mut client = EventServiceClient::new(connect_channel(runtime, cluster.endpoint(&node)));
+        let latest = runtime.block_on(client.latest(v1::LatestRequest { stream: stream_ref() }));
         let latest = latest.unwrap_or_else(|status| panic!("{node}: {status:?}")).into_inner();
         let cursor = Cursor::from_bytes(&latest.cursor).expect("a cursor");
         let ends: BTreeMap<u32, u64> =
@@ -236,38 +236,38 @@ fn wait_for_progress(
     subscriber: &Subscriber,
 ) -> Duration {
     let started = Instant::now();
-    let before = subscriber.progress().events;
+    let events_before = subscriber.progress().event_count;
     let _ = load.wait_for_ack(runtime);
     wait_until(description, TIMEOUT, || {
-        let events = subscriber.progress().events;
-        if events > before { Ok(()) } else { Err(format!("{events} events")) }
+        let events = subscriber.progress().event_count;
+        if events > events_before { Ok(()) } else { Err(format!("{events} events")) }
     });
     started.elapsed()
 }
 
-fn replicas(cluster: &TestCluster, node: &str) -> Vec<ShardRow> {
-    let id = cluster.id_of(node);
+fn shards_on_node(cluster: &TestCluster, node: &str) -> Vec<ShardRow> {
+    let id = cluster.node_id(node);
     cluster.shards("us").into_iter().filter(|row| row.involves(id)).collect()
 }
 
 #[test]
 fn every_node_serves_all_lanes_during_moves_and_kills() {
-    let runtime = runtime();
+    let runtime = new_runtime();
     let mut cluster = TestCluster::start_with(one_region(), 5);
-    let rows = cluster.settled_shards("us");
+    let rows = cluster.wait_settled_shards("us");
     assert!(rows.iter().all(|row| row.members.len() == 3), "nobody has all: {rows:?}");
     cluster.create_stream(STREAM, PARTITIONS);
-    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, RATE, numbered_events());
+    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     let _ = load.wait_for_ack(&runtime);
 
     // Drain the fifth node while it serves a subscription.
     let drained_reader = Subscriber::start(&runtime, &cluster, "us-5");
     let _ = wait_for_progress(&runtime, "the subscription at us-5 begins", &mut load, &drained_reader);
-    let drain = cluster.id_of("us-5").to_string();
-    let _ = cluster.cli(&["node", "drain", &drain]).ok();
+    let drained_id = cluster.node_id("us-5").to_string();
+    let _ = cluster.cli(&["node", "drain", &drained_id]).ok();
     wait_until("us-5 is empty", TIMEOUT, || {
-        let used = replicas(&cluster, "us-5");
-        if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
+        let remaining_shards = shards_on_node(&cluster, "us-5");
+        if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
     let _ = wait_for_progress(
         &runtime,
@@ -277,7 +277,7 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     );
     // Open more subscriptions, on the drained node and on three others. The following faults must interrupt none of
     // them.
-    let others: Vec<(String, Subscriber)> = ["us-1", "us-3", "us-4", "us-5"]
+    let other_readers: Vec<(String, Subscriber)> = ["us-1", "us-3", "us-4", "us-5"]
         .map(|node| (node.to_owned(), Subscriber::start(&runtime, &cluster, node)))
         .into();
 
@@ -286,11 +286,11 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     let kill_delay =
         wait_for_progress(&runtime, "the subscription continues without us-2", &mut load, &drained_reader);
     cluster.start_node("us-2");
-    let rows = cluster.settled_shards("us");
+    let rows = cluster.wait_settled_shards("us");
     let _ = wait_for_progress(&runtime, "the subscription continues with us-2", &mut load, &drained_reader);
 
     // Move a shard's replica away from its leader.
-    let id = |node: &str| cluster.id_of(node);
+    let id = |node: &str| cluster.node_id(node);
     let row = rows.iter().find(|row| row.leader.is_some_and(|leader| leader != id("us-5")));
     let row = row.expect("a shard has a leader").clone();
     let from = row.leader.expect("the shard has a leader");
@@ -301,8 +301,8 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     wait_until("the replica is moved", TIMEOUT, || {
         let row =
             cluster.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
-        let done = row.members.contains(&to) && !row.involves(from) && !row.changing;
-        if done { Ok(()) } else { Err(format!("{row:?}")) }
+        let is_moved = row.members.contains(&to) && !row.involves(from) && !row.changing;
+        if is_moved { Ok(()) } else { Err(format!("{row:?}")) }
     });
     let move_delay = wait_for_progress(
         &runtime,
@@ -312,11 +312,11 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     );
 
     let acked = load.finish(&runtime);
-    let (lanes, events) = (lanes_of(&acked), acked.len() as u64);
+    let (lanes, events) = (values_by_partition(&acked), acked.len() as u64);
     assert_latest_on_all_nodes(&runtime, &cluster, &lanes);
     assert!(lanes.len() > 16, "not all of 64 keys are in few partitions: {}", lanes.len());
     assert!(drained_reader.finish(&runtime, events) == lanes, "the long reader at us-5 got others");
-    for (node, subscriber) in others {
+    for (node, subscriber) in other_readers {
         assert!(subscriber.finish(&runtime, events) == lanes, "the reader at {node} got others");
     }
     // Read from the start on each node while the cluster is idle.
@@ -333,9 +333,9 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
 
 #[test]
 fn reader_waits_for_unavailable_lane() {
-    let runtime = runtime();
+    let runtime = new_runtime();
     let mut cluster = TestCluster::start_with(one_region(), 4);
-    let _ = cluster.settled_shards("us");
+    let _ = cluster.wait_settled_shards("us");
     let _ = cluster.cli(&["region", "set-replication", "1", "--region", "us"]).ok();
     wait_until("each shard has one replica", TIMEOUT, || {
         let rows = cluster.shards("us");
@@ -343,9 +343,9 @@ fn reader_waits_for_unavailable_lane() {
         unsettled.map_or(Ok(()), |row| Err(format!("{row:?}")))
     });
     cluster.create_stream(STREAM, PARTITIONS);
-    let load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, 4 * RATE, numbered_events().take(3000));
+    let load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, 4 * EVENTS_PER_SEC, numbered_events().take(3000));
     let acked = load.finish_all(&runtime);
-    let (lanes, events) = (lanes_of(&acked), acked.len() as u64);
+    let (lanes, events) = (values_by_partition(&acked), acked.len() as u64);
     for node in cluster.node_names() {
         let subscriber = Subscriber::start(&runtime, &cluster, &node);
         assert!(subscriber.finish(&runtime, events) == lanes, "{node} gives others");
@@ -353,17 +353,17 @@ fn reader_waits_for_unavailable_lane() {
     assert_nodes_agree(&runtime, &cluster, &lanes);
 
     // Kill the only replica of some lanes.
-    let rows = cluster.settled_shards("us");
+    let rows = cluster.wait_settled_shards("us");
     let queried_node = "us-1";
     let holder = rows
         .iter()
         .map(|row| row.members[0])
-        .find(|id| *id != cluster.id_of(queried_node))
+        .find(|id| *id != cluster.node_id(queried_node))
         .expect("another node holds a shard");
-    let victim = cluster.name_of(holder);
+    let victim = cluster.node_name(holder);
     cluster.kill9(&victim);
     let subscriber = Subscriber::start(&runtime, &cluster, queried_node);
-    let channel = channel(&runtime, cluster.endpoint(queried_node));
+    let channel = connect_channel(&runtime, cluster.endpoint(queried_node));
     let status = list_lanes(&runtime, &channel).expect_err("a part of the lanes is no answer");
     let error = ApiError::from_status(&status).expect("a Meridian API error");
     assert_eq!(error.reason, Reason::ShardUnreachable, "{error}");
@@ -371,14 +371,14 @@ fn reader_waits_for_unavailable_lane() {
     assert!(error.retry_after.is_some(), "{error}");
     let partial_count = wait_until("the reader has what is there", TIMEOUT, || {
         let progress = subscriber.progress();
-        assert_eq!(progress.caught_up, None, "the reader was wrongly reported as caught up: {progress:?}");
-        if progress.events > 0 { Ok(progress.events) } else { Err(format!("{progress:?}")) }
+        assert_eq!(progress.caught_up_at_count, None, "the reader was wrongly reported as caught up: {progress:?}");
+        if progress.event_count > 0 { Ok(progress.event_count) } else { Err(format!("{progress:?}")) }
     });
     // Wait longer than a caught-up mark would take to arrive.
     let wait_start = Instant::now();
     wait_until("some time passes", TIMEOUT, || {
         let progress = subscriber.progress();
-        assert!(progress.caught_up.is_none() && progress.events < events, "{progress:?} of {events}");
+        assert!(progress.caught_up_at_count.is_none() && progress.event_count < events, "{progress:?} of {events}");
         if wait_start.elapsed() > Duration::from_secs(3) { Ok(()) } else { Err("not yet".to_owned()) }
     });
     cluster.start_node(&victim);
@@ -393,15 +393,15 @@ fn reader_waits_for_unavailable_lane() {
 /// Returns the number of events that a node delivers before its first caught-up mark.
 async fn count_until_caught_up(channel: Channel) -> u64 {
     let start = v1::SubscribeStart {
-        stream: stream(),
+        stream: stream_ref(),
         from: Some(From::Earliest(v1::Earliest {})),
         credit_bytes: 64 << 20,
         ..v1::SubscribeStart::default()
     };
-    let (requests, queued) = mpsc::channel(1);
+    let (requests, request_receiver) = mpsc::channel(1);
     let start = v1::SubscribeRequest { request: Some(Request::Start(start)) };
     requests.send(start).await.expect("the request channel is open");
-    let response = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
+    let response = EventServiceClient::new(channel).subscribe(ReceiverStream::new(request_receiver)).await;
     let mut responses = response.expect("the node is ready").into_inner();
     let mut events = 0;
     loop {
@@ -421,18 +421,18 @@ async fn count_until_caught_up(channel: Channel) -> u64 {
 
 #[test]
 fn restarted_node_serves_missed_events_once_ready() {
-    let runtime = runtime();
+    let runtime = new_runtime();
     let mut cluster = TestCluster::start_with(one_region(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
-    let _ = cluster.settled_shards("us");
-    let mut total = 0;
+    let _ = cluster.wait_settled_shards("us");
+    let mut published_count = 0;
     for node in cluster.nodes_of("us") {
         cluster.kill9(&node);
-        let lines: Vec<String> = (total..total + 3_000).map(|number| number.to_string()).collect();
+        let lines: Vec<String> = (published_count..published_count + 3_000).map(|number| number.to_string()).collect();
         cluster.publish("us", STREAM, &lines, &[]);
-        total += lines.len() as u64;
+        published_count += lines.len() as u64;
         cluster.start_node(&node);
-        let delivered = runtime.block_on(count_until_caught_up(channel(&runtime, cluster.endpoint(&node))));
-        assert_eq!(delivered, total, "{node}");
+        let delivered = runtime.block_on(count_until_caught_up(connect_channel(&runtime, cluster.endpoint(&node))));
+        assert_eq!(delivered, published_count, "{node}");
     }
 }

@@ -32,7 +32,7 @@ const FLOOD_CONNECTIONS: usize = 32;
 const PUBLISHES_IN_FLIGHT: usize = 8;
 const STALLED_READERS: usize = 8;
 
-fn settings(table: &mut toml::Table) {
+fn set_small_limits(table: &mut toml::Table) {
     let limits: toml::Table = r#"
         publish_bytes_in_flight = "16MiB"
         delivery_bytes_in_flight = "16MiB"
@@ -56,12 +56,12 @@ fn connect(endpoint: &str) -> EventServiceClient<Channel> {
     EventServiceClient::new(endpoint.connect_lazy()).max_encoding_message_size(16 * MIB)
 }
 
-fn stream() -> Option<v1::StreamRef> {
+fn stream_ref() -> Option<v1::StreamRef> {
     Some(v1::StreamRef { tenant: "default".to_owned(), stream: STREAM.to_owned() })
 }
 
 /// Returns a field of `/proc/PID/status`, in bytes.
-fn memory(pid: u32, field: &str) -> u64 {
+fn memory_bytes(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the node is running");
     let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).expect(field);
     value.trim().trim_end_matches(" kB").trim().parse::<u64>().expect("a number") << 10
@@ -84,40 +84,40 @@ fn metric(cluster: &TestCluster, name: &str) -> u64 {
 #[derive(Default)]
 struct FloodResult {
     /// Event numbers by partition and acknowledged offset.
-    acknowledged: BTreeMap<u32, BTreeMap<u64, u64>>,
-    rejected: u64,
+    acked_events: BTreeMap<u32, BTreeMap<u64, u64>>,
+    rejected_publishes: u64,
 }
 
 /// Sends concurrent 4 MiB publishes until the deadline, without backing off.
-async fn flood(endpoint: String, numbers: Arc<AtomicU64>, deadline: Instant) -> FloodResult {
+async fn flood(endpoint: String, next_event_number: Arc<AtomicU64>, deadline: Instant) -> FloodResult {
     let mut tasks = Vec::new();
     let client = connect(&endpoint);
     let payload = Bytes::from(vec![b'x'; MIB - 1024]);
     for _ in 0..PUBLISHES_IN_FLIGHT {
-        let (mut client, payload, numbers) = (client.clone(), payload.clone(), numbers.clone());
+        let (mut client, payload, next_event_number) = (client.clone(), payload.clone(), next_event_number.clone());
         tasks.push(tokio::spawn(async move {
             let mut flood = FloodResult::default();
             while Instant::now() < deadline {
-                let first = numbers.fetch_add(4, Ordering::Relaxed);
-                let events = (first..first + 4).map(|number| v1::Event {
+                let first_number = next_event_number.fetch_add(4, Ordering::Relaxed);
+                let events = (first_number..first_number + 4).map(|number| v1::Event {
                     key: Some(Bytes::from(number.to_string())),
                     value: Some(payload.clone()),
-                    partition: Some((first / 4 % 4) as u32),
+                    partition: Some((first_number / 4 % 4) as u32),
                     ..v1::Event::default()
                 });
                 let request = v1::PublishRequest {
-                    stream: stream(),
+                    stream: stream_ref(),
                     events: events.collect(),
                     ..v1::PublishRequest::default()
                 };
                 match client.publish(request).await {
                     Ok(response) => {
-                        for (number, result) in (first..).zip(response.into_inner().results) {
+                        for (number, result) in (first_number..).zip(response.into_inner().results) {
                             let Some(v1::event_result::Result::Position(position)) = result.result else {
                                 panic!("{result:?}")
                             };
                             let partition = position.lane.expect("a lane").partition;
-                            let lane = flood.acknowledged.entry(partition).or_default();
+                            let lane = flood.acked_events.entry(partition).or_default();
                             assert!(lane.insert(position.offset, number).is_none(), "an offset given twice");
                         }
                     }
@@ -126,28 +126,28 @@ async fn flood(endpoint: String, numbers: Arc<AtomicU64>, deadline: Instant) -> 
                         assert_eq!(error.reason, Reason::Overloaded, "{error}");
                         assert_eq!(status.code(), tonic::Code::ResourceExhausted);
                         assert!(error.retry_after.is_some_and(|wait| wait > Duration::ZERO), "{error:?}");
-                        flood.rejected += 1;
+                        flood.rejected_publishes += 1;
                     }
                 }
             }
             flood
         }));
     }
-    let mut total = FloodResult::default();
+    let mut combined_result = FloodResult::default();
     for task in tasks {
-        let partial = task.await.expect("a flooder");
-        total.rejected += partial.rejected;
-        for (partition, lane) in partial.acknowledged {
-            total.acknowledged.entry(partition).or_default().extend(lane);
+        let task_result = task.await.expect("a flooder");
+        combined_result.rejected_publishes += task_result.rejected_publishes;
+        for (partition, lane) in task_result.acked_events {
+            combined_result.acked_events.entry(partition).or_default().extend(lane);
         }
     }
-    total
+    combined_result
 }
 
 /// Opens a subscription with a huge credit. The caller holds the returned stream without reading it.
 async fn open_stalled_reader(endpoint: &str) -> tonic::Streaming<v1::SubscribeResponse> {
     let start =
-        v1::SubscribeStart { stream: stream(), credit_bytes: 1 << 40, ..v1::SubscribeStart::default() };
+        v1::SubscribeStart { stream: stream_ref(), credit_bytes: 1 << 40, ..v1::SubscribeStart::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     let requests = tokio_stream::StreamExt::chain(
         tokio_stream::once(start),
@@ -184,7 +184,7 @@ async fn publish_without_reading(
     loop {
         let request = v1::PublishBatchesRequest {
             request_id,
-            stream: stream(),
+            stream: stream_ref(),
             // Use a separate partition, because the test checks the events in partitions 0 to 3.
             partition: 4,
             batch: batch.clone(),
@@ -222,7 +222,7 @@ impl http_body::Body for PartialBody {
 
 /// Sends incomplete messages until the deadline. Returns how many the node aborted.
 async fn send_partial_messages(endpoint: String, deadline: Instant) -> u64 {
-    let mut aborted = 0;
+    let mut aborted_count = 0;
     let endpoint = Endpoint::from_shared(endpoint).expect("an endpoint");
     let mut prefix = vec![0];
     prefix.extend_from_slice(&(8 * MIB as u32).to_be_bytes());
@@ -245,10 +245,10 @@ async fn send_partial_messages(endpoint: String, deadline: Instant) -> u64 {
         if let Ok(Ok(response)) = tokio::time::timeout_at(deadline.into(), channel.call(request)).await {
             let code = response.headers().get("grpc-status").and_then(|code| code.to_str().ok());
             assert_eq!(code, Some("8"), "RESOURCE_EXHAUSTED: {:?}", response.headers());
-            aborted += 1;
+            aborted_count += 1;
         }
     }
-    aborted
+    aborted_count
 }
 
 /// Samples a process's peak memory use on a background thread.
@@ -260,17 +260,17 @@ impl MemorySampler {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = stop.clone();
         let sampler = std::thread::spawn(move || {
-            let mut peak = 0;
+            let mut peak_bytes = 0;
             while !stop_flag.load(Ordering::Relaxed) {
-                peak = memory(pid, "VmRSS").max(peak);
+                peak_bytes = memory_bytes(pid, "VmRSS").max(peak_bytes);
                 std::thread::sleep(Duration::from_millis(10));
             }
-            peak
+            peak_bytes
         });
         Self(stop, Some(sampler))
     }
 
-    fn peak(mut self) -> u64 {
+    fn peak_bytes(mut self) -> u64 {
         self.0.store(true, Ordering::Relaxed);
         self.1.take().expect("once").join().expect("the node is running")
     }
@@ -278,29 +278,29 @@ impl MemorySampler {
 
 #[test]
 fn memory_stays_bounded_under_abusive_clients() {
-    let cluster = TestCluster::start(ClusterSetup { regions: &["us"], wan: "", settings: Some(settings) });
+    let cluster = TestCluster::start(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: Some(set_small_limits) });
     cluster.create_stream(STREAM, 5);
-    let bound = metric(&cluster, "meridian_memory_bound_bytes");
+    let bound_bytes = metric(&cluster, "meridian_memory_bound_bytes");
     let pid = cluster.pid("us");
-    let idle = memory(pid, "VmRSS");
-    assert!(bound > 0 && idle < bound / 2, "{} MiB of {} when idle", idle >> 20, bound >> 20);
+    let idle_bytes = memory_bytes(pid, "VmRSS");
+    assert!(bound_bytes > 0 && idle_bytes < bound_bytes / 2, "{} MiB of {} when idle", idle_bytes >> 20, bound_bytes >> 20);
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     let sampler = MemorySampler::start(pid);
     let flood = runtime.block_on(run_abusive_clients(cluster.endpoint("us").to_owned()));
-    let (peak, high_water) = (sampler.peak(), memory(pid, "VmHWM"));
-    let acknowledged: usize = flood.acknowledged.values().map(BTreeMap::len).sum();
+    let (peak_bytes, high_water_bytes) = (sampler.peak_bytes(), memory_bytes(pid, "VmHWM"));
+    let acked_count: usize = flood.acked_events.values().map(BTreeMap::len).sum();
     print_line(&format!(
-        "backpressure: {acknowledged} events of 1 MiB taken, {} publishes refused; memory {} MiB idle, {} MiB at most, {} MiB allowed",
-        flood.rejected,
-        idle >> 20,
-        high_water >> 20,
-        bound >> 20
+        "backpressure: {acked_count} events of 1 MiB taken, {} publishes refused; memory {} MiB idle, {} MiB at most, {} MiB allowed",
+        flood.rejected_publishes,
+        idle_bytes >> 20,
+        high_water_bytes >> 20,
+        bound_bytes >> 20
     ));
-    assert!(peak.max(high_water) <= bound, "{} MiB of {} MiB", high_water >> 20, bound >> 20);
-    assert!(flood.rejected > 0, "nobody had to wait: the flood was none");
-    assert!(acknowledged > 0, "nothing was taken");
+    assert!(peak_bytes.max(high_water_bytes) <= bound_bytes, "{} MiB of {} MiB", high_water_bytes >> 20, bound_bytes >> 20);
+    assert!(flood.rejected_publishes > 0, "nobody had to wait: the flood was none");
+    assert!(acked_count > 0, "nothing was taken");
 
     // All memory is released, and other clients are served immediately.
     meridian_chaos::wait_until("all room is given back", Duration::from_secs(30), || {
@@ -309,11 +309,11 @@ fn memory_stays_bounded_under_abusive_clients() {
         if (bytes, readers) == (0, 0) { Ok(()) } else { Err(format!("{bytes} bytes, {readers} readers")) }
     });
     runtime.block_on(assert_publishing_works(cluster.endpoint("us")));
-    let slow = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
-    assert!(metric(&cluster, slow) > 0, "nobody was cut off");
+    let slow_reader_metric = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
+    assert!(metric(&cluster, slow_reader_metric) > 0, "nobody was cut off");
     runtime.block_on(assert_acked_events_stored(cluster.endpoint("us"), &flood));
-    let high_water = memory(pid, "VmHWM");
-    assert!(high_water <= bound, "{} MiB of {} MiB after reading it all", high_water >> 20, bound >> 20);
+    let high_water_bytes = memory_bytes(pid, "VmHWM");
+    assert!(high_water_bytes <= bound_bytes, "{} MiB of {} MiB after reading it all", high_water_bytes >> 20, bound_bytes >> 20);
 }
 
 /// Runs all abusive clients concurrently.
@@ -321,9 +321,9 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
     // Publish a backlog for the stalled readers.
     let client = Client::connect(vec![endpoint.clone()], ClientOptions::default()).expect("a client");
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("a publisher");
-    let large = Bytes::from(vec![b'y'; MIB - 1024]);
+    let large_value = Bytes::from(vec![b'y'; MIB - 1024]);
     for _ in 0..32 {
-        let event = Event::new(large.clone()).to_partition(meridian_sdk::types::Partition(4));
+        let event = Event::new(large_value.clone()).to_partition(meridian_sdk::types::Partition(4));
         publisher.send(event).await.expect("the publisher accepts the event");
     }
     publisher.flush().await.expect("the flush succeeds");
@@ -333,41 +333,41 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
         stalled_readers.push(open_stalled_reader(&endpoint).await);
     }
     // Open the `PublishBatches` calls before the flood uses up all request slots.
-    let mut batches = Vec::new();
+    let mut batch_calls = Vec::new();
     for _ in 0..4 {
-        batches.push(BatchCall::open(&endpoint).await);
+        batch_calls.push(BatchCall::open(&endpoint).await);
     }
     let deadline = Instant::now() + FLOOD_DURATION;
-    let non_reading: Vec<JoinHandle<Result<(), u64>>> = batches
+    let non_reading_publishers: Vec<JoinHandle<Result<(), u64>>> = batch_calls
         .into_iter()
-        .map(|batches| tokio::spawn(publish_without_reading(batches, deadline + 20 * SLOW_READER_TIMEOUT)))
+        .map(|batch_calls| tokio::spawn(publish_without_reading(batch_calls, deadline + 20 * SLOW_READER_TIMEOUT)))
         .collect();
     let partial_sender = tokio::spawn(send_partial_messages(endpoint.clone(), deadline));
-    let numbers = Arc::new(AtomicU64::new(0));
+    let next_event_number = Arc::new(AtomicU64::new(0));
     let floods: Vec<JoinHandle<FloodResult>> = (0..FLOOD_CONNECTIONS)
-        .map(|_| tokio::spawn(flood(endpoint.clone(), numbers.clone(), deadline)))
+        .map(|_| tokio::spawn(flood(endpoint.clone(), next_event_number.clone(), deadline)))
         .collect();
-    let mut total = FloodResult::default();
+    let mut combined_result = FloodResult::default();
     for flood in floods {
-        let partial = flood.await.expect("a flooder");
-        total.rejected += partial.rejected;
-        for (partition, lane) in partial.acknowledged {
-            total.acknowledged.entry(partition).or_default().extend(lane);
+        let task_result = flood.await.expect("a flooder");
+        combined_result.rejected_publishes += task_result.rejected_publishes;
+        for (partition, lane) in task_result.acked_events {
+            combined_result.acked_events.entry(partition).or_default().extend(lane);
         }
     }
-    for non_reading in non_reading {
-        let cut_off = non_reading.await.expect("a publisher");
+    for non_reading_publishers in non_reading_publishers {
+        let cut_off = non_reading_publishers.await.expect("a publisher");
         assert_eq!(
             cut_off,
             Ok(()),
             "one that never fetches an answer was never cut off, after so many batches"
         );
     }
-    let aborted = partial_sender.await.expect("a client");
-    print_line(&format!("backpressure: {aborted} messages that never came whole were given up"));
+    let aborted_count = partial_sender.await.expect("a client");
+    print_line(&format!("backpressure: {aborted_count} messages that never came whole were given up"));
     // The node must have disconnected each stalled reader by now. Any error is accepted.
     for mut responses in stalled_readers {
-        let read = async {
+        let drain_responses = async {
             let mut bytes = 0;
             loop {
                 match responses.message().await {
@@ -381,12 +381,12 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
                 }
             }
         };
-        let bytes = tokio::time::timeout(Duration::from_secs(20), read)
+        let bytes = tokio::time::timeout(Duration::from_secs(20), drain_responses)
             .await
             .expect("the stalled reader was disconnected");
         assert!(bytes < 32 * MIB, "{bytes}");
     }
-    total
+    combined_result
 }
 
 /// Asserts that a well-behaved publisher is served.
@@ -410,15 +410,15 @@ async fn assert_publishing_works(endpoint: &str) {
 async fn assert_acked_events_stored(endpoint: &str, flood: &FloodResult) {
     let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default()).expect("a client");
     let mut consumer = client.consumer(STREAM, ConsumerOptions::default()).expect("a consumer");
-    let mut missing = flood.acknowledged.clone();
-    let mut numbers = BTreeSet::new();
+    let mut unread_events = flood.acked_events.clone();
+    let mut seen_numbers = BTreeSet::new();
     loop {
         match consumer.next().await.expect("it reads") {
             Item::Event(event) => {
                 let Some(key) = event.key else { continue };
                 let number: u64 = String::from_utf8_lossy(&key).parse().expect("a number");
-                assert!(numbers.insert(number), "event {number} is there twice");
-                if let Some(lane) = missing.get_mut(&event.lane.partition.0)
+                assert!(seen_numbers.insert(number), "event {number} is there twice");
+                if let Some(lane) = unread_events.get_mut(&event.lane.partition.0)
                     && let Some(expected) = lane.remove(&event.offset.0)
                 {
                     assert_eq!(number, expected, "at {} {}", event.lane, event.offset);
@@ -429,6 +429,6 @@ async fn assert_acked_events_stored(endpoint: &str, flood: &FloodResult) {
             Item::Gap(gap) => panic!("{gap:?}"),
         }
     }
-    missing.retain(|_, lane| !lane.is_empty());
-    assert!(missing.is_empty(), "acknowledged, and not there: {missing:?}");
+    unread_events.retain(|_, lane| !lane.is_empty());
+    assert!(unread_events.is_empty(), "acknowledged, and not there: {unread_events:?}");
 }

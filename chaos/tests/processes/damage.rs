@@ -14,10 +14,10 @@ use tokio::runtime::Runtime;
 
 const STREAM: &str = "flipped";
 const TIMEOUT: Duration = Duration::from_secs(60);
-const EVENTS: u64 = 400;
-const DAMAGED_EVENT: u64 = 250;
+const EVENTS_PER_PUBLISH: u64 = 400;
+const DAMAGED_EVENT_NUMBER: u64 = 250;
 
-fn line(number: u64) -> String {
+fn event_line(number: u64) -> String {
     format!(r#"{{"number":{number},"marker":"event-{number}-of-the-damage-test"}}"#)
 }
 
@@ -40,7 +40,7 @@ fn find_in_volume(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
 
 /// Returns the single location of an event in a node's volume.
 fn event_location(cluster: &TestCluster, node: &str, number: u64) -> (PathBuf, u64) {
-    let locations = find_in_volume(cluster.node_dir(node), line(number).as_bytes());
+    let locations = find_in_volume(cluster.node_dir(node), event_line(number).as_bytes());
     let [location] = &locations[..] else {
         panic!("event {number} should occur once in {node}'s volume: {locations:?}")
     };
@@ -58,13 +58,13 @@ fn flip_bit(location: &(PathBuf, u64)) {
 /// Asserts that the report names the damaged mirror and frame, and that all other regions agree.
 fn assert_damage_reported(report: &VerifyReport) {
     assert!(!report.agree);
-    let damaged = report.lane_in(0, "us", "eu");
-    assert!(matches!(damaged.status.as_str(), "damaged" | "differs"), "{report:#?}");
-    let offset = damaged.damaged_at.or(damaged.differs_at).expect("the report includes the offset");
+    let damaged_lane = report.lane_in(0, "us", "eu");
+    assert!(matches!(damaged_lane.status.as_str(), "damaged" | "differs"), "{report:#?}");
+    let offset = damaged_lane.damaged_at.or(damaged_lane.differs_at).expect("the report includes the offset");
     // A frame holds a few dozen events at most, and the report gives the damaged frame's first offset.
     assert!(
-        offset <= DAMAGED_EVENT && DAMAGED_EVENT < offset + 50,
-        "offset {offset} is named, {DAMAGED_EVENT} was hit: {report:#?}"
+        offset <= DAMAGED_EVENT_NUMBER && DAMAGED_EVENT_NUMBER < offset + 50,
+        "offset {offset} is named, {DAMAGED_EVENT_NUMBER} was hit: {report:#?}"
     );
     let (us, ap) = (report.lane_in(0, "us", "us"), report.lane_in(0, "us", "ap"));
     assert!(us.status == "ok" && ap.status == "ok" && us.digest == ap.digest, "{report:#?}");
@@ -83,17 +83,17 @@ fn metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
 /// Waits until a node has no damage left, and returns the number of frames that it repaired.
 fn wait_repaired(cluster: &TestCluster, node: &str) -> u64 {
     wait_until(&format!("what is damaged on {node} is repaired"), TIMEOUT, || {
-        let [damaged, quarantined] =
+        let [damaged_shards, quarantined_frames] =
             ["damaged_shards", "quarantined_frames"].map(|name| metric(cluster, node, name));
         match metric(cluster, node, "repaired_frames") {
-            repaired if (damaged, quarantined) == (0, 0) => Ok(repaired),
-            _ => Err(format!("{damaged} damaged shards, {quarantined} frames in quarantine")),
+            repaired if (damaged_shards, quarantined_frames) == (0, 0) => Ok(repaired),
+            _ => Err(format!("{damaged_shards} damaged shards, {quarantined_frames} frames in quarantine")),
         }
     })
 }
 
 /// Returns the end offset and digest of each lane on a node's own disk.
-fn digests(runtime: &Runtime, cluster: &TestCluster, node: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
+fn lane_digests(runtime: &Runtime, cluster: &TestCluster, node: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
     digests_or_damage(runtime, cluster, node)
         .unwrap_or_else(|offset| panic!("{node} is damaged at offset {offset}"))
 }
@@ -122,8 +122,8 @@ fn digests_or_damage(
 }
 
 /// Publishes `EVENTS_PER_PUBLISH` events in `us`, numbered from `first_number`.
-fn publish(cluster: &TestCluster, after: u64) {
-    let lines: Vec<String> = (after..after + EVENTS).map(line).collect();
+fn publish(cluster: &TestCluster, first_number: u64) {
+    let lines: Vec<String> = (first_number..first_number + EVENTS_PER_PUBLISH).map(event_line).collect();
     // No compression, so that the bytes can be found. Small batches, so that the damage is confined to one of many
     // frames.
     cluster.publish("us", STREAM, &lines, &["--codec", "none", "--batch-bytes", "1KiB"]);
@@ -134,24 +134,24 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     let mut cluster = TestCluster::start(ClusterSetup::default());
     cluster.create_stream(STREAM, 1);
     publish(&cluster, 0);
-    let more: Vec<String> = (0..10).map(line).collect();
-    cluster.publish("eu", STREAM, &more, &[]);
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS + 10);
+    let eu_lines: Vec<String> = (0..10).map(event_line).collect();
+    cluster.publish("eu", STREAM, &eu_lines, &[]);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
 
-    let location = event_location(&cluster, "eu", DAMAGED_EVENT);
+    let location = event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER);
     flip_bit(&location);
     let (code, report) = cluster.verify(STREAM);
     assert_eq!(code, Some(1));
     assert_damage_reported(&report);
     assert_eq!(wait_repaired(&cluster, "eu"), 1);
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS + 10);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
 
     // Damage the repaired frame too, and this time check the human-readable output.
-    let current = event_location(&cluster, "eu", DAMAGED_EVENT);
-    assert_ne!(current, location);
-    flip_bit(&current);
+    let repaired_location = event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER);
+    assert_ne!(repaired_location, location);
+    flip_bit(&repaired_location);
     let output = cluster.cli(&["verify", STREAM]);
-    assert_eq!(output.code, Some(1));
+    assert_eq!(output.exit_code, Some(1));
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         output.contains("region eu") && output.contains("offset"),
@@ -164,54 +164,54 @@ fn verify_locates_damage_and_another_region_repairs_it() {
         stop(&mut cluster, "eu");
         cluster.start_node("eu");
         wait_repaired(&cluster, "eu");
-        assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS + 10);
+        assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
     }
 
     // A single-replica mirror that loses its tail refetches it from the origin, whether or not it was indexed.
-    publish(&cluster, EVENTS);
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS + 10);
+    publish(&cluster, EVENTS_PER_PUBLISH);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS_PER_PUBLISH + 10);
     cluster.kill9("eu");
-    flip_bit(&event_location(&cluster, "eu", 2 * EVENTS - 1));
+    flip_bit(&event_location(&cluster, "eu", 2 * EVENTS_PER_PUBLISH - 1));
     cluster.start_node("eu");
     wait_repaired(&cluster, "eu");
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS + 10);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS_PER_PUBLISH + 10);
 }
 
 /// Starts two regions of three nodes each, and a runtime for querying single nodes.
-fn two_regions() -> (TestCluster, Runtime) {
-    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
+fn start_two_regions() -> (TestCluster, Runtime) {
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
     let cluster = TestCluster::start_with(setup, 3);
     cluster.create_stream(STREAM, 1);
-    (cluster, runtime())
+    (cluster, new_runtime())
 }
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
 /// Returns the node of `us` that leads the fewest shards, and one other node.
 fn pick_follower(cluster: &TestCluster) -> (String, String) {
-    let leaders: Vec<u32> = cluster.settled_shards("us").iter().filter_map(|row| row.leader).collect();
+    let leaders: Vec<u32> = cluster.wait_settled_shards("us").iter().filter_map(|row| row.leader).collect();
     let mut nodes = cluster.nodes_of("us");
-    nodes.sort_by_key(|node| leaders.iter().filter(|id| **id == cluster.id_of(node)).count());
+    nodes.sort_by_key(|node| leaders.iter().filter(|id| **id == cluster.node_id(node)).count());
     (nodes[0].clone(), nodes[2].clone())
 }
 
 #[test]
 fn follower_damaged_while_down_is_repaired_locally() {
-    let (mut cluster, runtime) = two_regions();
+    let (mut cluster, runtime) = start_two_regions();
     publish(&cluster, 0);
-    let (victim, other) = pick_follower(&cluster);
-    let intact = digests(&runtime, &cluster, &other);
+    let (victim, healthy_node) = pick_follower(&cluster);
+    let intact_digests = lane_digests(&runtime, &cluster, &healthy_node);
 
     // Stop gracefully, so that every frame is applied and the flip damages one frame without making the log's end
     // uncertain.
     cluster.terminate(&victim);
-    flip_bit(&event_location(&cluster, &victim, DAMAGED_EVENT));
+    flip_bit(&event_location(&cluster, &victim, DAMAGED_EVENT_NUMBER));
     cluster.start_node(&victim);
     assert_eq!(wait_repaired(&cluster, &victim), 1);
-    assert_eq!(digests(&runtime, &cluster, &victim), intact);
+    assert_eq!(lane_digests(&runtime, &cluster, &victim), intact_digests);
     let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
     let line =
         log.lines().find(|line| line.contains("repaired damaged frames")).expect("the repair is logged");
@@ -220,55 +220,55 @@ fn follower_damaged_while_down_is_repaired_locally() {
 
 #[test]
 fn former_replica_supplies_frames_for_repair() {
-    let runtime = runtime();
-    let cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 2);
+    let runtime = new_runtime();
+    let cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 2);
     cluster.create_stream(STREAM, 1);
     publish(&cluster, 0);
     let nodes = cluster.nodes_of("us");
-    let intact = wait_until("both nodes hold it", TIMEOUT, || {
-        let (first, second) =
-            (digests(&runtime, &cluster, &nodes[0]), digests(&runtime, &cluster, &nodes[1]));
-        if first == second { Ok(first) } else { Err(format!("{first:?}, {second:?}")) }
+    let intact_digests = wait_until("both nodes hold it", TIMEOUT, || {
+        let (first_digests, second_digests) =
+            (lane_digests(&runtime, &cluster, &nodes[0]), lane_digests(&runtime, &cluster, &nodes[1]));
+        if first_digests == second_digests { Ok(first_digests) } else { Err(format!("{first_digests:?}, {second_digests:?}")) }
     });
     cluster.set_replication("us", 1);
     // Only one node receives the following events.
-    publish(&cluster, EVENTS);
-    let has_all =
-        |node: &String| !find_in_volume(cluster.node_dir(node), line(2 * EVENTS - 1).as_bytes()).is_empty();
-    let holders: Vec<&String> = nodes.iter().filter(|node| has_all(node)).collect();
+    publish(&cluster, EVENTS_PER_PUBLISH);
+    let has_last_event =
+        |node: &String| !find_in_volume(cluster.node_dir(node), event_line(2 * EVENTS_PER_PUBLISH - 1).as_bytes()).is_empty();
+    let holders: Vec<&String> = nodes.iter().filter(|node| has_last_event(node)).collect();
     let [holder] = holders[..] else { panic!("one node holds the shard: {holders:?}") };
 
-    flip_bit(&event_location(&cluster, holder, DAMAGED_EVENT));
+    flip_bit(&event_location(&cluster, holder, DAMAGED_EVENT_NUMBER));
     let report = digests_or_damage(&runtime, &cluster, holder);
-    assert!(report.is_err_and(|offset| offset <= DAMAGED_EVENT), "the digest reads what is on the disk");
+    assert!(report.is_err_and(|offset| offset <= DAMAGED_EVENT_NUMBER), "the digest reads what is on the disk");
     assert_eq!(wait_repaired(&cluster, holder), 1);
-    let after = digests(&runtime, &cluster, holder);
-    for (lane, (end, _)) in intact {
-        assert_eq!(after[&lane].0, end + EVENTS, "all of it is whole again");
+    let repaired_digests = lane_digests(&runtime, &cluster, holder);
+    for (lane, (end, _)) in intact_digests {
+        assert_eq!(repaired_digests[&lane].0, end + EVENTS_PER_PUBLISH, "all of it is whole again");
     }
 }
 
 #[test]
 fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
-    let (mut cluster, runtime) = two_regions();
-    let mut published = 0;
+    let (mut cluster, runtime) = start_two_regions();
+    let mut published_count = 0;
     // Try several times, because the flip makes the log's end uncertain only if the index was not flushed before the
     // kill.
     for _ in 0..5 {
-        let (victim, other) = pick_follower(&cluster);
-        publish(&cluster, published);
-        published += EVENTS;
-        let intact = wait_until("the replicas agree", TIMEOUT, || {
-            let (first, second) = (digests(&runtime, &cluster, &victim), digests(&runtime, &cluster, &other));
-            if first == second { Ok(first) } else { Err(format!("{first:?}, {second:?}")) }
+        let (victim, healthy_node) = pick_follower(&cluster);
+        publish(&cluster, published_count);
+        published_count += EVENTS_PER_PUBLISH;
+        let intact_digests = wait_until("the replicas agree", TIMEOUT, || {
+            let (first_digests, second_digests) = (lane_digests(&runtime, &cluster, &victim), lane_digests(&runtime, &cluster, &healthy_node));
+            if first_digests == second_digests { Ok(first_digests) } else { Err(format!("{first_digests:?}, {second_digests:?}")) }
         });
         cluster.kill9(&victim);
-        flip_bit(&event_location(&cluster, &victim, published - EVENTS / 2));
+        flip_bit(&event_location(&cluster, &victim, published_count - EVENTS_PER_PUBLISH / 2));
         cluster.start_node(&victim);
         wait_repaired(&cluster, &victim);
         wait_until("the replicas agree again", TIMEOUT, || {
-            let current = digests(&runtime, &cluster, &victim);
-            if current == intact { Ok(()) } else { Err(format!("{current:?}, not {intact:?}")) }
+            let current_digests = lane_digests(&runtime, &cluster, &victim);
+            if current_digests == intact_digests { Ok(()) } else { Err(format!("{current_digests:?}, not {intact_digests:?}")) }
         });
         let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
         if log.contains("is no longer in doubt") {
@@ -278,7 +278,7 @@ fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
             wait_repaired(&cluster, &victim);
             let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
             assert_eq!(log.matches("is no longer in doubt").count(), 1, "it was not in doubt again");
-            assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, published);
+            assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, published_count);
             return;
         }
     }

@@ -32,8 +32,8 @@ impl UsClient {
     }
 
     fn publisher(&self, stream: &str, regions: u32, timeout: Duration) -> Publisher {
-        let opening = self.client.publisher(stream, PublisherOptions::default());
-        self.runtime.block_on(opening).expect("the stream exists").in_regions(regions, timeout)
+        let open_future = self.client.publisher(stream, PublisherOptions::default());
+        self.runtime.block_on(open_future).expect("the stream exists").in_regions(regions, timeout)
     }
 
     /// Publishes an event. Returns its acknowledgement and the number of required regions that have not confirmed it.
@@ -47,14 +47,14 @@ impl UsClient {
     }
 
     fn await_durable(&self, stream: &str, ack: &Ack, timeout: Duration) -> Vec<String> {
-        let waiting = self.client.await_durable(stream, ack, 2, timeout);
-        self.runtime.block_on(waiting).expect("the durability query succeeds")
+        let durable_future = self.client.await_durable(stream, ack, 2, timeout);
+        self.runtime.block_on(durable_future).expect("the durability query succeeds")
     }
 }
 
 #[test]
 fn events_become_durable_remotely_after_link_heals() {
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "", settings: None });
+    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
     let proxy = PeerProxy::install(&mut cluster);
     cluster.create_stream(STREAM, 1);
     cluster.create_stream(TWO_REGION_STREAM, 1);
@@ -65,23 +65,23 @@ fn events_become_durable_remotely_after_link_heals() {
         if row["min_regions"] == 2 { Ok(()) } else { Err(row.to_string()) }
     });
     let us = UsClient::connect(&cluster);
-    let (long_wait, short_wait) = (us.publisher(STREAM, 2, MAX_WAIT), us.publisher(STREAM, 2, SHORT_WAIT));
+    let (long_wait_publisher, short_wait_publisher) = (us.publisher(STREAM, 2, MAX_WAIT), us.publisher(STREAM, 2, SHORT_WAIT));
     // These publishers request fewer regions than their stream requires.
     let (strict_long_wait, strict_short_wait) =
         (us.publisher(TWO_REGION_STREAM, 1, MAX_WAIT), us.publisher(TWO_REGION_STREAM, 1, SHORT_WAIT));
-    for publisher in [&long_wait, &strict_long_wait] {
-        let (ack, missing) = us.publish(publisher);
-        assert_eq!((ack.regions.to_vec(), missing), (vec!["us".to_owned(), "eu".to_owned()], 0));
+    for publisher in [&long_wait_publisher, &strict_long_wait] {
+        let (ack, missing_regions) = us.publish(publisher);
+        assert_eq!((ack.regions.to_vec(), missing_regions), (vec!["us".to_owned(), "eu".to_owned()], 0));
     }
 
     proxy.cut();
     let started = Instant::now();
-    let mut pending = Vec::new();
-    for (stream, publisher) in [(STREAM, &short_wait), (TWO_REGION_STREAM, &strict_short_wait)] {
-        let (ack, missing) = us.publish(publisher);
-        assert_eq!((ack.regions.to_vec(), missing, ack.offset.0), (vec!["us".to_owned()], 1, 1), "{stream}");
+    let mut pending_acks = Vec::new();
+    for (stream, publisher) in [(STREAM, &short_wait_publisher), (TWO_REGION_STREAM, &strict_short_wait)] {
+        let (ack, missing_regions) = us.publish(publisher);
+        assert_eq!((ack.regions.to_vec(), missing_regions, ack.offset.0), (vec!["us".to_owned()], 1, 1), "{stream}");
         assert_eq!(us.await_durable(stream, &ack, SHORT_WAIT), ["us"], "the time has passed");
-        pending.push((stream, ack));
+        pending_acks.push((stream, ack));
     }
     assert!(started.elapsed() >= 4 * SHORT_WAIT, "nobody waited: {:?}", started.elapsed());
     // The command prints the same warning whether the publisher or the stream set the requirement.
@@ -89,18 +89,18 @@ fn events_become_durable_remotely_after_link_heals() {
     std::fs::write(&file, "\"paid\"\n").expect("the input file can be written");
     let name = file.to_str().expect("the temporary path is UTF-8");
     for (stream, regions) in [(STREAM, "2"), (TWO_REGION_STREAM, "1")] {
-        let wait = ["--regions", regions, "--regions-within", "500ms"];
+        let wait_args = ["--regions", regions, "--regions-within", "500ms"];
         let file = ["publish", stream, "--region", "us", "--file", name];
-        let stderr = cluster.cli(&[&file[..], &wait[..]].concat()).ok().stderr;
+        let stderr = cluster.cli(&[&file[..], &wait_args[..]].concat()).ok().stderr;
         assert!(stderr.contains("1 event stored in this region, but not confirmed in 2 regions"), "{stderr}");
     }
 
     proxy.heal();
-    for (stream, ack) in &pending {
+    for (stream, ack) in &pending_acks {
         assert_eq!(us.await_durable(stream, ack, TIMEOUT), ["us", "eu"], "{stream}");
     }
-    let (ack, missing) = us.publish(&strict_long_wait);
-    assert_eq!((ack.regions.len(), missing), (2, 0), "the floor holds for who asks for one region");
+    let (ack, missing_regions) = us.publish(&strict_long_wait);
+    assert_eq!((ack.regions.len(), missing_regions), (2, 0), "the floor holds for who asks for one region");
     for (stream, events) in [(STREAM, 3), (TWO_REGION_STREAM, 4)] {
         assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, events);
     }

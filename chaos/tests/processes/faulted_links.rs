@@ -19,24 +19,24 @@ use crate::support::tolerate_long_pauses;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SHARDS: u16 = 16;
 
-fn lines(name: &str, count: u32) -> Vec<String> {
+fn json_lines(name: &str, count: u32) -> Vec<String> {
     (0..count).map(|number| format!(r#"{{"{name}":{number}}}"#)).collect()
 }
 
 /// Creates two single-partition streams on different shards.
-fn two_streams(cluster: &TestCluster) -> (String, String) {
-    let mut by_shard = BTreeMap::new();
+fn create_two_streams(cluster: &TestCluster) -> (String, String) {
+    let mut streams_by_shard = BTreeMap::new();
     for number in 0.. {
         let stream = format!("history-{number}");
         cluster.create_stream(&stream, 1);
         let row: Value = cluster.cli(&["stream", "get", &stream, "--json"]).ok().json();
         let id = StreamId(row["id"].as_u64().expect("the stream has an id"));
-        by_shard.insert(shard_of(id, Partition(0), SHARDS), stream);
-        if by_shard.len() == 2 {
+        streams_by_shard.insert(shard_of(id, Partition(0), SHARDS), stream);
+        if streams_by_shard.len() == 2 {
             break;
         }
     }
-    let mut streams = by_shard.into_values();
+    let mut streams = streams_by_shard.into_values();
     (streams.next().expect("two"), streams.next().expect("two"))
 }
 
@@ -63,8 +63,8 @@ fn wait_faulted(cluster: &TestCluster, region: &str, reason: &str) {
 fn mirror_state(cluster: &TestCluster, stream: &str, region: &str) -> (Option<u64>, u64) {
     let (_, report) = cluster.verify(stream);
     let mirror = report.lane_in(0, "us", region);
-    let values = content_hash(cluster, stream, region);
-    (mirror.end, values)
+    let values_hash = content_hash(cluster, stream, region);
+    (mirror.end, values_hash)
 }
 
 /// Returns a hash of the events that a region serves for a stream.
@@ -78,8 +78,8 @@ fn content_hash(cluster: &TestCluster, stream: &str, region: &str) -> u64 {
 }
 
 fn copy_dir(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
-    assert!(copied.is_ok_and(|status| status.success()), "{} cannot be copied", from.display());
+    let copy_status = Command::new("cp").arg("-a").arg(from).arg(to).status();
+    assert!(copy_status.is_ok_and(|status| status.success()), "{} cannot be copied", from.display());
 }
 
 #[test]
@@ -87,10 +87,10 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     // Prevent elections, because one during the snapshot would append an `EpochStart` frame to every shard, and
     // restoring the snapshot would then fault them all.
     let mut cluster =
-        TestCluster::start(ClusterSetup { settings: Some(tolerate_long_pauses), ..ClusterSetup::default() });
-    let (affected, unaffected) = two_streams(&cluster);
-    for stream in [&affected, &unaffected] {
-        cluster.publish("us", stream, &lines("before", 50), &[]);
+        TestCluster::start(ClusterSetup { edit_settings: Some(tolerate_long_pauses), ..ClusterSetup::default() });
+    let (affected_stream, unaffected_stream) = create_two_streams(&cluster);
+    for stream in [&affected_stream, &unaffected_stream] {
+        cluster.publish("us", stream, &json_lines("before", 50), &[]);
         assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, 50);
     }
 
@@ -100,10 +100,10 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     copy_dir(&dir, &snapshot);
     cluster.resume("us");
     // Use many small batches, so that the mirrors are ahead of the origin by more than its next epoch's first frame.
-    cluster.publish("us", &affected, &lines("A", 500), &["--batch-bytes", "512"]);
-    assert_eq!(cluster.wait_converged(&affected, TIMEOUT).events, 550);
-    let before: Vec<_> =
-        ["eu", "ap"].iter().map(|region| mirror_state(&cluster, &affected, region)).collect();
+    cluster.publish("us", &affected_stream, &json_lines("A", 500), &["--batch-bytes", "512"]);
+    assert_eq!(cluster.wait_converged(&affected_stream, TIMEOUT).events, 550);
+    let mirrors_before: Vec<_> =
+        ["eu", "ap"].iter().map(|region| mirror_state(&cluster, &affected_stream, region)).collect();
 
     cluster.kill9("us");
     std::fs::rename(&dir, cluster.path("us-new")).expect("the directory can be renamed");
@@ -114,7 +114,7 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     }
 
     // The diverged log grows past the end of the original.
-    cluster.publish("us", &affected, &lines("B", 1000), &["--batch-bytes", "512"]);
+    cluster.publish("us", &affected_stream, &json_lines("B", 1000), &["--batch-bytes", "512"]);
     // The restarted mirror in eu finds that the chain hashes differ. The mirror in ap stays connected and still
     // reports its first fault.
     cluster.kill9("eu");
@@ -124,9 +124,9 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
 
     // Unaffected shards keep replicating, both from us and between the other regions.
     for (origin, count) in [("us", 100), ("eu", 150), ("ap", 200)] {
-        cluster.publish(origin, &unaffected, &lines(origin, count), &[]);
+        cluster.publish(origin, &unaffected_stream, &json_lines(origin, count), &[]);
     }
-    assert_eq!(cluster.wait_converged(&unaffected, TIMEOUT).events, 50 + 100 + 150 + 200);
+    assert_eq!(cluster.wait_converged(&unaffected_stream, TIMEOUT).events, 50 + 100 + 150 + 200);
     for (origin, region) in [("eu", "us"), ("ap", "us"), ("eu", "ap"), ("ap", "eu")] {
         wait_until(&format!("the link {origin} -> {region} is live"), TIMEOUT, || {
             let (state, reasons) = link_status(&cluster, origin, region);
@@ -135,10 +135,10 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     }
 
     // The mirrors have appended nothing, and `verify` reports where the logs diverge.
-    for (region, before) in ["eu", "ap"].iter().zip(before) {
-        assert_eq!(mirror_state(&cluster, &affected, region), before, "{region} has appended");
+    for (region, mirrors_before) in ["eu", "ap"].iter().zip(mirrors_before) {
+        assert_eq!(mirror_state(&cluster, &affected_stream, region), mirrors_before, "{region} has appended");
     }
-    let (code, report) = cluster.verify(&affected);
+    let (code, report) = cluster.verify(&affected_stream);
     assert_eq!(code, Some(1));
     for region in ["eu", "ap"] {
         let mirror = report.lane_in(0, "us", region);

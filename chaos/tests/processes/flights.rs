@@ -20,9 +20,9 @@ use rand::RngExt as _;
 use crate::support::airports::{Airport, PARTITIONS, load_airports, read_back};
 
 const STREAM: &str = "flights";
-const EVENTS: u64 = 336_776;
+const TOTAL_FLIGHTS: u64 = 336_776;
 /// Events per second for each airport. Low enough that each region is killed while it is still publishing.
-const RATE: &str = "12000";
+const EVENTS_PER_SEC: &str = "12000";
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -37,7 +37,7 @@ fn every_region_returns_all_flights_after_kills() {
     let Some(airports) = load_airports("flights") else { return };
     let mut rng = Seed::for_test("flights").rng();
     let mut cluster = TestCluster::start(ClusterSetup {
-        wan: "us-eu=80ms,us-ap=150ms,eu-ap=120ms",
+        wan_rtts: "us-eu=80ms,us-ap=150ms,eu-ap=120ms",
         ..ClusterSetup::default()
     });
     cluster.create_stream(STREAM, PARTITIONS);
@@ -47,41 +47,41 @@ fn every_region_returns_all_flights_after_kills() {
         .iter()
         .map(|airport| {
             let file = airport.file.to_str().expect("the path is UTF-8");
-            let options = ["--key-field", "tailnum", "--json", "--rate", RATE];
+            let options = ["--key-field", "tailnum", "--json", "--rate", EVENTS_PER_SEC];
             cluster.spawn_cli(
                 &[&["publish", STREAM, "--region", airport.region, "--file", file], &options[..]].concat(),
             )
         })
         .collect();
-    kill_each_once(&mut cluster, &airports, &mut publishers, &mut rng);
+    kill_each_region_once(&mut cluster, &airports, &mut publishers, &mut rng);
     for (publisher, airport) in publishers.into_iter().zip(&airports) {
         let summary: serde_json::Value = publisher.finish(PUBLISH_TIMEOUT).ok().json();
         assert_eq!(summary["events"], airport.lines.len(), "{summary}");
         assert_eq!(summary["not_published"], 0, "{summary}");
         assert_eq!(summary["unanswered"], 0, "{summary}");
     }
-    let published = started.elapsed();
+    let publish_duration = started.elapsed();
     let report = cluster.wait_converged(STREAM, CONVERGE_TIMEOUT);
     print_line(&format!(
-        "flights: published after {published:.1?}, all copies agree after {:.1?}",
+        "flights: published after {publish_duration:.1?}, all copies agree after {:.1?}",
         started.elapsed()
     ));
-    assert_eq!((report.events, report.lanes.len()), (EVENTS, 12), "{report:#?}");
+    assert_eq!((report.events, report.lanes.len()), (TOTAL_FLIGHTS, 12), "{report:#?}");
     for lane in &report.lanes {
         assert!(lane.agree && lane.copies.len() == 3, "{lane:?}");
     }
 
-    let first = read_back(&cluster, "us", STREAM, &airports);
+    let us_lanes = read_back(&cluster, "us", STREAM, &airports);
     for region in ["eu", "ap"] {
         assert!(
-            read_back(&cluster, region, STREAM, &airports) == first,
+            read_back(&cluster, region, STREAM, &airports) == us_lanes,
             "{region} gives other lanes than us"
         );
     }
 }
 
 /// Kills each region's process partway through its file, and restarts it.
-fn kill_each_once(
+fn kill_each_region_once(
     cluster: &mut TestCluster,
     airports: &[Airport],
     publishers: &mut [RunningCommand],
@@ -89,12 +89,12 @@ fn kill_each_once(
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     // For each region, the event count at which it is killed and its downtime.
-    let mut plan: BTreeMap<&str, (u64, Duration)> = airports
+    let mut planned_kills: BTreeMap<&str, (u64, Duration)> = airports
         .iter()
         .map(|airport| {
-            let share = rng.random_range(0.1..0.5);
+            let kill_fraction = rng.random_range(0.1..0.5);
             let downtime = Duration::from_millis(rng.random_range(100..2000));
-            (airport.region, ((airport.lines.len() as f64 * share) as u64, downtime))
+            (airport.region, ((airport.lines.len() as f64 * kill_fraction) as u64, downtime))
         })
         .collect();
     let clients: BTreeMap<&str, Client> = airports
@@ -106,13 +106,13 @@ fn kill_each_once(
             (airport.region, Client::connect(vec![endpoint], options).expect("an endpoint"))
         })
         .collect();
-    let mut down: Vec<(&str, Instant)> = Vec::new();
+    let mut pending_restarts: Vec<(&str, Instant)> = Vec::new();
     wait_until("each region's process was killed and started again", PUBLISH_TIMEOUT, || {
         for (airport, publisher) in airports.iter().zip(publishers.iter_mut()) {
             let region = airport.region;
-            if let Some((threshold, downtime)) = plan.get(region).copied()
+            if let Some((kill_at_count, downtime)) = planned_kills.get(region).copied()
                 && let Some(events) = stored_count(&runtime, &clients[region], region)
-                && events >= threshold
+                && events >= kill_at_count
             {
                 assert!(
                     !publisher.has_exited(),
@@ -120,21 +120,21 @@ fn kill_each_once(
                 );
                 cluster.kill9(region);
                 print_line(&format!("flights: {region} killed at {events} events, for {downtime:.1?}"));
-                plan.remove(region);
-                down.push((region, Instant::now() + downtime));
+                planned_kills.remove(region);
+                pending_restarts.push((region, Instant::now() + downtime));
             }
         }
-        down.retain(|(region, restart_at)| {
+        pending_restarts.retain(|(region, restart_at)| {
             let is_due = Instant::now() >= *restart_at;
             if is_due {
                 cluster.launch(region);
             }
             !is_due
         });
-        if plan.is_empty() && down.is_empty() {
+        if planned_kills.is_empty() && pending_restarts.is_empty() {
             Ok(())
         } else {
-            Err(format!("left: {plan:?}, down: {down:?}"))
+            Err(format!("left: {planned_kills:?}, down: {pending_restarts:?}"))
         }
     });
     for airport in airports {

@@ -70,7 +70,7 @@ struct Fixture {
     disk: SmallDisk,
     client: EventServiceClient<Channel>,
     /// Event numbers by stream and acknowledged offset.
-    stored: BTreeMap<&'static str, BTreeMap<u64, u64>>,
+    acked_events: BTreeMap<&'static str, BTreeMap<u64, u64>>,
     lanes: BTreeMap<&'static str, Lane>,
     runtime: Runtime,
     cluster: TestCluster,
@@ -80,16 +80,16 @@ impl Fixture {
     /// Starts the cluster. The volume reserves 256 MiB of the disk for other uses. Returns `None` if mounting is not
     /// permitted.
     fn start(
-        test: &str,
+        test_name: &str,
         mebibytes: u32,
         when_full: &'static str,
         regions: &'static [&'static str],
     ) -> Option<Self> {
-        let mut cluster = TestCluster::start(ClusterSetup { regions, wan: "", settings: None });
+        let mut cluster = TestCluster::start(ClusterSetup { regions, wan_rtts: "", edit_settings: None });
         let disk = match SmallDisk::mount(cluster.path("small"), mebibytes) {
             Ok(disk) => disk,
             Err(reason) => {
-                skip(test, &reason);
+                skip(test_name, &reason);
                 return None;
             }
         };
@@ -100,9 +100,9 @@ impl Fixture {
                 table["node"].as_table_mut().expect("a section").insert("data".to_owned(), "anew".into());
             });
         }
-        let data = disk.0.to_str().expect("the temporary path is UTF-8").to_owned();
+        let data_dir = disk.0.to_str().expect("the temporary path is UTF-8").to_owned();
         cluster.edit_config("us", |table| {
-            table["node"].as_table_mut().expect("a section").insert("data".to_owned(), data.into());
+            table["node"].as_table_mut().expect("a section").insert("data".to_owned(), data_dir.into());
             let storage = format!(
                 "file_bytes = \"16MiB\"\nstock = 1\nretention_check_every = \"200ms\"\nwhen_full = \"{when_full}\""
             );
@@ -118,7 +118,7 @@ impl Fixture {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
         let client = connect(&runtime, &cluster);
-        Some(Self { disk, client, stored: BTreeMap::new(), lanes: BTreeMap::new(), runtime, cluster })
+        Some(Self { disk, client, acked_events: BTreeMap::new(), lanes: BTreeMap::new(), runtime, cluster })
     }
 
     /// Kills the node, restarts it and reconnects.
@@ -128,15 +128,15 @@ impl Fixture {
         self.client = connect(&self.runtime, &self.cluster);
     }
 
-    fn create(&self, stream: &str, options: &[&str]) {
+    fn create_stream(&self, stream: &str, options: &[&str]) {
         let create = [&["stream", "create", stream, "--partitions", "1"][..], options].concat();
         let _ = self.cluster.cli(&create).ok();
     }
 
     /// Publishes an event of about 1 MiB.
     fn publish(&mut self, stream: &'static str) -> Result<(), ApiError> {
-        let stored = self.stored.entry(stream).or_default();
-        let number = stored.last_key_value().map_or(0, |(_, number)| number + 1);
+        let stream_acks = self.acked_events.entry(stream).or_default();
+        let number = stream_acks.last_key_value().map_or(0, |(_, number)| number + 1);
         let event = v1::Event {
             key: Some(Bytes::from(number.to_string())),
             value: Some(Bytes::from(vec![b'x'; MIB - 1024])),
@@ -152,7 +152,7 @@ impl Fixture {
             .map_err(|status| ApiError::from_status(&status).unwrap_or_else(|| panic!("{status:?}")))?;
         let [result] = &response.get_ref().results[..] else { panic!("{response:?}") };
         let Some(v1::event_result::Result::Position(position)) = &result.result else { panic!("{result:?}") };
-        assert!(stored.insert(position.offset, number).is_none(), "an offset given twice");
+        assert!(stream_acks.insert(position.offset, number).is_none(), "an offset given twice");
         let lane = position.lane.as_ref().expect("a lane");
         self.lanes.insert(stream, Lane::try_from(lane).expect("a lane"));
         Ok(())
@@ -188,31 +188,31 @@ impl Fixture {
         let (lane, endpoint) = (self.lanes[stream], vec![self.cluster.endpoint("us").to_owned()]);
         let mut cursor = Cursor::start(lane.stream);
         cursor.set(lane.origin, lane.partition, Offset(1));
-        let mut missing = self.stored[stream].clone();
-        missing.remove(&0);
+        let mut unread_events = self.acked_events[stream].clone();
+        unread_events.remove(&0);
         self.runtime.block_on(async {
             let client = Client::connect(endpoint, ClientOptions::default()).expect("a client");
             let options = ConsumerOptions { from: StartFrom::Cursor(cursor), ..ConsumerOptions::default() };
-            let (mut consumer, mut first) = (client.consumer(stream, options).expect("a consumer"), 1);
+            let (mut consumer, mut first_available) = (client.consumer(stream, options).expect("a consumer"), 1);
             loop {
                 match consumer.next().await.expect("it reads") {
                     Item::Event(event) => {
                         // An event may be stored without an acknowledgement, if its publish timed out.
-                        if let Some(number) = missing.remove(&event.offset.0) {
+                        if let Some(number) = unread_events.remove(&event.offset.0) {
                             assert_eq!(event.key.as_deref(), Some(number.to_string().as_bytes()));
                         }
                     }
                     Item::Gap(gap) => {
-                        assert_eq!(gap.first.0, first, "only the oldest go: {gap:?}");
-                        first = gap.next.0;
-                        missing.retain(|offset, _| *offset >= first);
+                        assert_eq!(gap.first.0, first_available, "only the oldest go: {gap:?}");
+                        first_available = gap.next.0;
+                        unread_events.retain(|offset, _| *offset >= first_available);
                     }
                     Item::Mark(mark) if mark.caught_up => break,
                     Item::Mark(_) => {}
                 }
             }
-            assert!(missing.is_empty(), "acknowledged, and not there: {missing:?}");
-            first
+            assert!(unread_events.is_empty(), "acknowledged, and not there: {unread_events:?}");
+            first_available
         })
     }
 
@@ -222,13 +222,13 @@ impl Fixture {
         self.runtime.block_on(async {
             let client = Client::connect(endpoint, ClientOptions::default()).expect("a client");
             let mut consumer = client.consumer(stream, ConsumerOptions::default()).expect("a consumer");
-            let mut missing = 0;
+            let mut gap_end = 0;
             loop {
                 match consumer.next().await.expect("it reads") {
-                    Item::Event(event) => break (event.offset.0, missing),
+                    Item::Event(event) => break (event.offset.0, gap_end),
                     Item::Gap(gap) => {
-                        assert_eq!(gap.first.0, missing, "{gap:?}");
-                        missing = gap.next.0;
+                        assert_eq!(gap.first.0, gap_end, "{gap:?}");
+                        gap_end = gap.next.0;
                     }
                     Item::Mark(_) => {}
                 }
@@ -245,9 +245,9 @@ impl Fixture {
 
 #[test]
 fn full_disk_rejects_publishes_until_space_is_freed() {
-    let test = "full_disk_rejects_publishes_until_space_is_freed";
-    let Some(mut fixture) = Fixture::start(test, 900, "refuse", &["us"]) else { return };
-    fixture.create(STREAM, &[]);
+    let test_name = "full_disk_rejects_publishes_until_space_is_freed";
+    let Some(mut fixture) = Fixture::start(test_name, 900, "refuse", &["us"]) else { return };
+    fixture.create_stream(STREAM, &[]);
     // Publish more than the space that must be free before the node accepts publishes again.
     for _ in 0..320 {
         fixture.publish(STREAM).expect("the disk has space");
@@ -270,21 +270,21 @@ fn full_disk_rejects_publishes_until_space_is_freed() {
 
 #[test]
 fn drop_oldest_keeps_publishing_on_full_disk() {
-    const ARCHIVE: &str = "archive";
-    let test = "drop_oldest_keeps_publishing_on_full_disk";
-    let Some(mut fixture) = Fixture::start(test, 800, "drop-oldest", &["us", "eu"]) else { return };
-    fixture.create(STREAM, &["--retention", "30d"]);
-    fixture.create(ARCHIVE, &[]);
-    let mut published = 0;
+    const ARCHIVE_STREAM: &str = "archive";
+    let test_name = "drop_oldest_keeps_publishing_on_full_disk";
+    let Some(mut fixture) = Fixture::start(test_name, 800, "drop-oldest", &["us", "eu"]) else { return };
+    fixture.create_stream(STREAM, &["--retention", "30d"]);
+    fixture.create_stream(ARCHIVE_STREAM, &[]);
+    let mut published_count = 0;
     while fixture.metric(DROPPED_EARLY_METRIC) == 0 {
-        assert!(published < 800, "more came than there is room for");
-        if published % 100 == 0 {
-            fixture.publish_with_retry(ARCHIVE);
+        assert!(published_count < 800, "more came than there is room for");
+        if published_count % 100 == 0 {
+            fixture.publish_with_retry(ARCHIVE_STREAM);
         }
         for _ in 0..10 {
             fixture.publish_with_retry(STREAM);
         }
-        published += 10;
+        published_count += 10;
     }
     fixture.disk.fill();
     for _ in 0..60 {
@@ -300,12 +300,12 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
     assert!(gaps.iter().all(|gap| gap["dropped_early"] == true && gap["stream"] == STREAM), "{gaps:?}");
     assert_eq!(gaps.first().map(|gap| &gap["first"]), Some(&0.into()), "{gaps:?}");
     fixture.cluster.kill9("eu");
-    let first = fixture.check_stored(STREAM);
-    assert!(fixture.metric(DROPPED_EARLY_METRIC) >= first && first > 1, "they are counted");
-    let (first_offset, missing) = fixture.first_event_and_gap(STREAM);
+    let first_available = fixture.check_stored(STREAM);
+    assert!(fixture.metric(DROPPED_EARLY_METRIC) >= first_available && first_available > 1, "they are counted");
+    let (first_offset, gap_end) = fixture.first_event_and_gap(STREAM);
     assert!(
-        first_offset >= first && missing == first_offset,
-        "{missing} of {first_offset} events reported missing"
+        first_offset >= first_available && gap_end == first_offset,
+        "{gap_end} of {first_offset} events reported missing"
     );
-    assert_eq!(fixture.check_stored(ARCHIVE), 1, "what is kept for ever stays");
+    assert_eq!(fixture.check_stored(ARCHIVE_STREAM), 1, "what is kept for ever stays");
 }

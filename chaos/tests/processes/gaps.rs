@@ -20,10 +20,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Retention per lane. Smaller than the final batch of events, so that all earlier events are deleted.
 const RETENTION_BYTES: u64 = 20 << 10;
 /// Event counts: before eu goes down, while it is down, and in the final batch.
-const EVENTS_BEFORE: u64 = 300;
-const EVENTS_DURING: u64 = 700;
+const EVENTS_BEFORE_OUTAGE: u64 = 300;
+const EVENTS_DURING_OUTAGE: u64 = 700;
 const FINAL_EVENTS: u64 = 500;
-const TOTAL_EVENTS: u64 = EVENTS_BEFORE + EVENTS_DURING + FINAL_EVENTS;
+const TOTAL_EVENTS: u64 = EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE + FINAL_EVENTS;
 
 fn fast_retention(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
@@ -39,8 +39,8 @@ fn marker(stream: &str) -> String {
     format!(r#"{{"meanwhile":"{stream}""#)
 }
 
-fn event(stream: &str, number: u64) -> String {
-    let prefix = if (EVENTS_BEFORE..EVENTS_BEFORE + EVENTS_DURING).contains(&number) {
+fn event_line(stream: &str, number: u64) -> String {
+    let prefix = if (EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE).contains(&number) {
         marker(stream)
     } else {
         format!(r#"{{"stream":"{stream}""#)
@@ -50,13 +50,13 @@ fn event(stream: &str, number: u64) -> String {
 
 /// Returns events keyed by offset. Offsets equal event numbers, because there is one partition and one publishing
 /// region.
-fn events(stream: &str, numbers: impl Iterator<Item = u64>) -> BTreeMap<u64, String> {
-    numbers.map(|number| (number, event(stream, number))).collect()
+fn expected_events(stream: &str, numbers: impl Iterator<Item = u64>) -> BTreeMap<u64, String> {
+    numbers.map(|number| (number, event_line(stream, number))).collect()
 }
 
 /// Publishes without compression, so that the marker can be found on disk.
 fn publish(cluster: &TestCluster, stream: &str, numbers: Range<u64>) {
-    let lines: Vec<String> = numbers.map(|number| event(stream, number)).collect();
+    let lines: Vec<String> = numbers.map(|number| event_line(stream, number)).collect();
     cluster.publish("us", stream, &lines, &["--codec", "none"]);
 }
 
@@ -68,12 +68,12 @@ fn lower_retention(cluster: &TestCluster, streams: &[&str]) {
         let options = ClientOptions { retry_for: TIMEOUT, ..ClientOptions::default() };
         let admin = Client::connect(cluster.endpoints("us"), options).expect("endpoints").admin();
         for stream in streams {
-            let current = admin.get_stream(stream).await.expect("the stream exists");
+            let stream_info = admin.get_stream(stream).await.expect("the stream exists");
             let settings = StreamSettings {
                 retention_bytes: Some(RETENTION_BYTES),
-                ..current.settings.expect("the stream has settings")
+                ..stream_info.settings.expect("the stream has settings")
             };
-            admin.update_stream(stream, settings, current.version).await.expect("a change");
+            admin.update_stream(stream, settings, stream_info.version).await.expect("a change");
         }
     });
 }
@@ -88,12 +88,12 @@ fn has_marker(dir: &Path, stream: &str) -> bool {
 }
 
 /// Reads from the start, and returns the events by offset and the reported gaps.
-fn read(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
+fn read_events_and_gaps(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
     let consume =
         ["consume", stream, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
-    let printed = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
+    let stdout = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
     let (mut events, mut gaps) = (BTreeMap::new(), Vec::new());
-    for line in printed.lines() {
+    for line in stdout.lines() {
         let row: Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
         if row["gap"] == true {
             let offset = |name: &str| row[name].as_u64().unwrap_or_else(|| panic!("{name} in {line}"));
@@ -108,9 +108,9 @@ fn read(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, Str
 }
 
 /// Waits until a region has the last event, and returns its events and gaps.
-fn read_all(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
+fn wait_for_last_event(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
     wait_until(&format!("{region} has the end of {stream}"), TIMEOUT, || {
-        let (events, gaps) = read(cluster, region, stream);
+        let (events, gaps) = read_events_and_gaps(cluster, region, stream);
         if events.contains_key(&(TOTAL_EVENTS - 1)) {
             Ok((events, gaps))
         } else {
@@ -133,26 +133,26 @@ fn listed_gap(cluster: &TestCluster) -> Range<u64> {
 #[test]
 fn returning_region_fetches_retained_events_and_lists_gaps() {
     let mut cluster =
-        TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
-    for (stream, archives) in
+        TestCluster::start(ClusterSetup { edit_settings: Some(fast_retention), ..ClusterSetup::default() });
+    for (stream, retention_overrides) in
         [(ARCHIVED_STREAM, &["eu=all", "ap=all"][..]), (EXPIRED_STREAM, &["eu=all"][..])]
     {
         let mut create = vec!["stream", "create", stream, "--partitions", "1", "--retention-bytes", "1GiB"];
-        for archive in archives {
+        for archive in retention_overrides {
             create.extend(["--region-retention-bytes", *archive]);
         }
         let _ = cluster.cli(&create).ok();
-        publish(&cluster, stream, 0..EVENTS_BEFORE);
+        publish(&cluster, stream, 0..EVENTS_BEFORE_OUTAGE);
     }
     for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
-        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, EVENTS_BEFORE);
+        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
     }
 
     cluster.kill9("eu");
     for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
-        publish(&cluster, stream, EVENTS_BEFORE..EVENTS_BEFORE + EVENTS_DURING);
-        publish(&cluster, stream, EVENTS_BEFORE + EVENTS_DURING..TOTAL_EVENTS);
-        assert_eq!(read_all(&cluster, "ap", stream), (events(stream, 0..TOTAL_EVENTS), vec![]));
+        publish(&cluster, stream, EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE);
+        publish(&cluster, stream, EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS);
+        assert_eq!(wait_for_last_event(&cluster, "ap", stream), (expected_events(stream, 0..TOTAL_EVENTS), vec![]));
     }
     lower_retention(&cluster, &[ARCHIVED_STREAM, EXPIRED_STREAM]);
     for (region, stream) in [("us", ARCHIVED_STREAM), ("us", EXPIRED_STREAM), ("ap", EXPIRED_STREAM)] {
@@ -168,16 +168,16 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
 
     cluster.start_node("eu");
     assert_eq!(
-        read_all(&cluster, "eu", ARCHIVED_STREAM),
-        (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]),
+        wait_for_last_event(&cluster, "eu", ARCHIVED_STREAM),
+        (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]),
         "ap has them"
     );
-    let (received, reported_gaps) = read_all(&cluster, "eu", EXPIRED_STREAM);
+    let (received_events, reported_gaps) = wait_for_last_event(&cluster, "eu", EXPIRED_STREAM);
     let [gap] = &reported_gaps[..] else { panic!("one gap is expected: {reported_gaps:?}") };
-    assert!(gap.start == EVENTS_BEFORE && gap.end >= EVENTS_BEFORE + EVENTS_DURING, "{gap:?}");
+    assert!(gap.start == EVENTS_BEFORE_OUTAGE && gap.end >= EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE, "{gap:?}");
     assert_eq!(
-        received,
-        events(EXPIRED_STREAM, (0..gap.start).chain(gap.end..TOTAL_EVENTS)),
+        received_events,
+        expected_events(EXPIRED_STREAM, (0..gap.start).chain(gap.end..TOTAL_EVENTS)),
         "all but {gap:?}"
     );
     assert_eq!(listed_gap(&cluster), *gap);
@@ -191,23 +191,23 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     // Stop the other regions, so that readers cannot fetch missing events from them.
     cluster.kill9("us");
     cluster.kill9("ap");
-    assert_eq!(read(&cluster, "eu", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
-    assert_eq!(read(&cluster, "eu", EXPIRED_STREAM), (received, reported_gaps));
+    assert_eq!(read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM), (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    assert_eq!(read_events_and_gaps(&cluster, "eu", EXPIRED_STREAM), (received_events, reported_gaps));
 }
 
 #[test]
 fn gap_closes_when_region_with_events_returns() {
     let mut cluster =
-        TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
+        TestCluster::start(ClusterSetup { edit_settings: Some(fast_retention), ..ClusterSetup::default() });
     let create = ["stream", "create", ARCHIVED_STREAM, "--partitions", "1", "--retention-bytes", "1GiB"];
-    let archives = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
-    let _ = cluster.cli(&[&create[..], &archives].concat()).ok();
-    publish(&cluster, ARCHIVED_STREAM, 0..EVENTS_BEFORE);
-    assert_eq!(cluster.wait_converged(ARCHIVED_STREAM, TIMEOUT).events, EVENTS_BEFORE);
+    let retention_overrides = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
+    let _ = cluster.cli(&[&create[..], &retention_overrides].concat()).ok();
+    publish(&cluster, ARCHIVED_STREAM, 0..EVENTS_BEFORE_OUTAGE);
+    assert_eq!(cluster.wait_converged(ARCHIVED_STREAM, TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
     cluster.kill9("eu");
-    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE..EVENTS_BEFORE + EVENTS_DURING);
-    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE + EVENTS_DURING..TOTAL_EVENTS);
-    assert_eq!(read_all(&cluster, "ap", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE);
+    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS);
+    assert_eq!(wait_for_last_event(&cluster, "ap", ARCHIVED_STREAM), (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
     lower_retention(&cluster, &[ARCHIVED_STREAM]);
     wait_until("us has dropped the beginning", TIMEOUT, || {
         if has_marker(cluster.node_dir("us"), ARCHIVED_STREAM) {
@@ -222,19 +222,19 @@ fn gap_closes_when_region_with_events_returns() {
     cluster.start_node("eu");
     cluster.wait_ready("us");
 
-    let listed = |cluster: &TestCluster| -> Vec<Value> {
+    let list_gaps = |cluster: &TestCluster| -> Vec<Value> {
         cluster.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json()
     };
-    let (_, reported_gaps) = read_all(&cluster, "eu", ARCHIVED_STREAM);
-    assert_eq!(reported_gaps.first().map(|gap| gap.start), Some(EVENTS_BEFORE), "nobody in reach has them");
-    assert_eq!(listed(&cluster)[0]["unasked"], serde_json::json!(["ap"]));
+    let (_, reported_gaps) = wait_for_last_event(&cluster, "eu", ARCHIVED_STREAM);
+    assert_eq!(reported_gaps.first().map(|gap| gap.start), Some(EVENTS_BEFORE_OUTAGE), "nobody in reach has them");
+    assert_eq!(list_gaps(&cluster)[0]["unasked"], serde_json::json!(["ap"]));
 
     cluster.start_node("ap");
     wait_until("eu knows that ap has them", TIMEOUT, || {
-        let gaps = listed(&cluster);
+        let gaps = list_gaps(&cluster);
         if gaps[0]["held_by"] == serde_json::json!(["ap"]) { Ok(()) } else { Err(format!("{gaps:?}")) }
     });
-    assert_eq!(read(&cluster, "eu", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    assert_eq!(read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM), (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
     let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
     assert!(metrics.lines().any(|line| line == "meridian_gap_events{region=\"eu\"} 0"), "{metrics}");
 }

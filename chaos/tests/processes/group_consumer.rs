@@ -56,7 +56,7 @@ impl CallbackLog {
 
     /// Waits until the last entry assigns `count` partitions to `member`, and returns them.
     async fn wait_assigned(&self, member: &'static str, count: usize) -> BTreeSet<u32> {
-        let assigned = async {
+        let assignment = async {
             loop {
                 match self.entries().pop() {
                     Some((last_member, "gets", partitions))
@@ -68,7 +68,7 @@ impl CallbackLog {
                 }
             }
         };
-        timeout(TIMEOUT, assigned)
+        timeout(TIMEOUT, assignment)
             .await
             .unwrap_or_else(|_| panic!("{member} was not assigned {count} partitions: {:?}", self.entries()))
     }
@@ -92,7 +92,7 @@ async fn publish(publisher: &Publisher, numbers: std::ops::Range<u32>) {
 type HandledNumbers = BTreeMap<u32, Vec<u32>>;
 
 /// Handles the next event. Returns false once the consumer is stopped.
-async fn handle(consumer: &mut GroupConsumer, handled: &Mutex<HandledNumbers>) -> bool {
+async fn handle_next_event(consumer: &mut GroupConsumer, handled: &Mutex<HandledNumbers>) -> bool {
     let Some(event) = consumer.next().await.expect("the consumer does not fail") else { return false };
     assert!(!event.may_be_repeated, "nobody went without a word: {event:?}");
     let value = event.value.as_deref().expect("a value");
@@ -109,16 +109,16 @@ fn expected_numbers(partitions: std::ops::Range<u32>, numbers: std::ops::Range<u
 /// Waits until exactly the expected events have been handled, by any member.
 async fn wait_handled(handled: &Mutex<HandledNumbers>, expected: &HandledNumbers) {
     let snapshot = || handled.lock().expect("the lock is not poisoned").clone();
-    let matched = async {
+    let all_handled = async {
         while snapshot() != *expected {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(TIMEOUT, matched).await.unwrap_or_else(|_| panic!("timed out; handled so far: {:?}", snapshot()));
+    timeout(TIMEOUT, all_handled).await.unwrap_or_else(|_| panic!("timed out; handled so far: {:?}", snapshot()));
 }
 
 async fn run_member(mut consumer: GroupConsumer, handled: Arc<Mutex<HandledNumbers>>) {
-    while handle(&mut consumer, &handled).await {}
+    while handle_next_event(&mut consumer, &handled).await {}
     consumer.close().await.expect("the final commit succeeds");
 }
 
@@ -126,28 +126,28 @@ async fn pause_share_and_stop(client: Client) {
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("the stream exists");
     let (callbacks, handled) = (CallbackLog::default(), Arc::new(Mutex::new(HandledNumbers::new())));
     let join = async |member| {
-        let joining = client.group_consumer(STREAM, GROUP, callbacks.options(member));
-        joining.await.expect("the member joins the group")
+        let join_future = client.group_consumer(STREAM, GROUP, callbacks.options(member));
+        join_future.await.expect("the member joins the group")
     };
-    let mut first = join("the first").await;
+    let mut first_member = join("the first").await;
     publish(&publisher, 0..EVENTS_PER_STEP).await;
     for _ in 0..PARTITIONS * EVENTS_PER_STEP {
-        assert!(handle(&mut first, &handled).await);
+        assert!(handle_next_event(&mut first_member, &handled).await);
     }
 
     // Pause one partition. The others continue.
-    first.pause(&[Partition(0)]);
+    first_member.pause(&[Partition(0)]);
     publish(&publisher, EVENTS_PER_STEP..2 * EVENTS_PER_STEP).await;
     for _ in 0..(PARTITIONS - 1) * EVENTS_PER_STEP {
-        assert!(handle(&mut first, &handled).await);
+        assert!(handle_next_event(&mut first_member, &handled).await);
     }
     let mut expected = expected_numbers(1..PARTITIONS, 0..2 * EVENTS_PER_STEP);
     expected.extend(expected_numbers(0..1, 0..EVENTS_PER_STEP));
     assert_eq!(*handled.lock().expect("the lock is not poisoned"), expected);
-    assert!(timeout(QUIET_PERIOD, first.next()).await.is_err(), "nothing else comes");
-    first.resume(&[Partition(0)]);
+    assert!(timeout(QUIET_PERIOD, first_member.next()).await.is_err(), "nothing else comes");
+    first_member.resume(&[Partition(0)]);
     for _ in 0..EVENTS_PER_STEP {
-        assert!(handle(&mut first, &handled).await);
+        assert!(handle_next_event(&mut first_member, &handled).await);
     }
     assert_eq!(
         *handled.lock().expect("the lock is not poisoned"),
@@ -155,29 +155,29 @@ async fn pause_share_and_stop(client: Client) {
     );
 
     // A second member gets half of the partitions, and the rest when the first stops.
-    let second = join("the second").await;
-    let (stop_first, stop_second) = (first.stopper(), second.stopper());
-    let first = tokio::spawn(run_member(first, Arc::clone(&handled)));
-    let second = tokio::spawn(run_member(second, Arc::clone(&handled)));
-    let share = callbacks.wait_assigned("the second", PARTITIONS as usize / 2).await;
+    let second_member = join("the second").await;
+    let (stop_first, stop_second) = (first_member.stopper(), second_member.stopper());
+    let first_member = tokio::spawn(run_member(first_member, Arc::clone(&handled)));
+    let second_member = tokio::spawn(run_member(second_member, Arc::clone(&handled)));
+    let first_half = callbacks.wait_assigned("the second", PARTITIONS as usize / 2).await;
     publish(&publisher, 2 * EVENTS_PER_STEP..3 * EVENTS_PER_STEP).await;
     wait_handled(&handled, &expected_numbers(0..PARTITIONS, 0..3 * EVENTS_PER_STEP)).await;
     stop_first.stop();
-    first.await.expect("the member stops cleanly");
-    let rest = callbacks.wait_assigned("the second", PARTITIONS as usize / 2).await;
+    first_member.await.expect("the member stops cleanly");
+    let second_half = callbacks.wait_assigned("the second", PARTITIONS as usize / 2).await;
     publish(&publisher, 3 * EVENTS_PER_STEP..4 * EVENTS_PER_STEP).await;
     wait_handled(&handled, &expected_numbers(0..PARTITIONS, 0..4 * EVENTS_PER_STEP)).await;
     stop_second.stop();
-    second.await.expect("the member stops cleanly");
+    second_member.await.expect("the member stops cleanly");
 
     let all_partitions: BTreeSet<u32> = (0..PARTITIONS).collect();
-    assert_eq!(&share | &rest, all_partitions);
+    assert_eq!(&first_half | &second_half, all_partitions);
     let expected_callbacks = [
         ("the first", "gets", all_partitions.clone()),
-        ("the first", "gives up", share.clone()),
-        ("the second", "gets", share),
-        ("the first", "gives up", rest.clone()),
-        ("the second", "gets", rest),
+        ("the first", "gives up", first_half.clone()),
+        ("the second", "gets", first_half),
+        ("the first", "gives up", second_half.clone()),
+        ("the second", "gets", second_half),
         ("the second", "gives up", all_partitions),
     ];
     assert_eq!(callbacks.entries(), expected_callbacks);
@@ -185,7 +185,7 @@ async fn pause_share_and_stop(client: Client) {
 
 #[test]
 fn member_pauses_rebalances_and_stops_with_ordered_callbacks() {
-    let cluster = TestCluster::start(ClusterSetup { regions: &["us"], wan: "", settings: None });
+    let cluster = TestCluster::start(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None });
     cluster.create_stream(STREAM, PARTITIONS);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(2).enable_all().build().expect("a runtime");

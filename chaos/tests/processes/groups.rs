@@ -11,17 +11,17 @@ use meridian_sdk::{Client, ClientOptions, Event, GroupOptions, GroupScope, Start
 use meridian_types::{Partition, ShardNo, StreamId, TenantId, shard_of, shard_of_group};
 use tokio::runtime::Runtime;
 
-use crate::support::members::{GroupClient, HandledLog, owners, runtime};
+use crate::support::members::{GroupClient, HandledLog, partition_owners, new_runtime};
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
 /// Events per second in each region.
-const RATE: u32 = 100;
+const EVENTS_PER_SEC: u32 = 100;
 const BATCH_EVENTS: usize = 100;
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn options() -> GroupOptions {
+fn group_options() -> GroupOptions {
     GroupOptions::default().commit_every(COMMIT_INTERVAL)
 }
 
@@ -38,10 +38,10 @@ fn start_load(
         let value = format!("{label}, {number}");
         (value.clone(), Event::new(value).with_key(format!("key-{}", number % 64)))
     });
-    LoadGenerator::start(runtime, cluster, region, STREAM, RATE, events)
+    LoadGenerator::start(runtime, cluster, region, STREAM, EVENTS_PER_SEC, events)
 }
 
-fn values(acked: impl IntoIterator<Item = AckedEvent>) -> Vec<String> {
+fn acked_values(acked: impl IntoIterator<Item = AckedEvent>) -> Vec<String> {
     acked.into_iter().map(|event| event.value).collect()
 }
 
@@ -71,97 +71,97 @@ fn end_offset_in(cluster: &TestCluster, region: &str) -> u64 {
 
 #[test]
 fn global_group_fails_over_and_old_region_becomes_standby() {
-    let runtime = runtime();
+    let runtime = new_runtime();
     let mut cluster = TestCluster::start(ClusterSetup::default());
     cluster.create_stream(STREAM, PARTITIONS);
     let name = group_on_shard_of_partition_0(&cluster);
     let [us, eu] = ["us", "eu"].map(|region| {
         GroupClient::connect(&runtime, cluster.endpoints(region), region, (STREAM, name.as_str()))
     });
-    let (handled, lost) = (HandledLog::default(), Arc::new(AtomicUsize::new(0)));
-    let global = || {
-        let lost = Arc::clone(&lost);
-        options().scope(GroupScope::Global).session_timeout(Duration::from_secs(5)).on_lost(
+    let (handled, lost_partitions) = (HandledLog::default(), Arc::new(AtomicUsize::new(0)));
+    let global_options = || {
+        let lost_partitions = Arc::clone(&lost_partitions);
+        group_options().scope(GroupScope::Global).session_timeout(Duration::from_secs(5)).on_lost(
             move |partitions| {
-                lost.fetch_add(partitions.len(), Ordering::Relaxed);
+                lost_partitions.fetch_add(partitions.len(), Ordering::Relaxed);
             },
         )
     };
-    let _active = [us.join(global(), &handled), us.join(global(), &handled)];
+    let _active = [us.join(global_options(), &handled), us.join(global_options(), &handled)];
     eu.wait_listed();
-    let _standby = eu.join(global(), &handled);
+    let _standby = eu.join(global_options(), &handled);
 
     // Events whose offset commit has reached eu must not be redelivered.
     let regions = cluster.regions();
     let loads: Vec<LoadGenerator> =
         regions.iter().map(|region| start_load(&runtime, &cluster, region, "first", BATCH_EVENTS)).collect();
-    let first = values(loads.into_iter().flat_map(|load| load.finish_all(&runtime)));
-    handled.wait_for_all(&first);
+    let first_values = acked_values(loads.into_iter().flat_map(|load| load.finish_all(&runtime)));
+    handled.wait_for_all(&first_values);
     us.wait_committed();
     assert!(handled.events().iter().all(|row| row.handler == "us"), "one region is active");
-    let end = end_offset_in(&cluster, "us");
+    let committed_end = end_offset_in(&cluster, "us");
     let loads: Vec<LoadGenerator> =
         regions.iter().map(|region| start_load(&runtime, &cluster, region, "later", usize::MAX)).collect();
     wait_until("eu has what was committed", TIMEOUT, || {
         let current_end = end_offset_in(&cluster, "eu");
-        if current_end > end {
+        if current_end > committed_end {
             Ok(())
         } else {
-            Err(format!("partition 0 ends at {current_end} in eu, and {end} was before"))
+            Err(format!("partition 0 ends at {current_end} in eu, and {committed_end} was before"))
         }
     });
 
-    let before = handled.events().len();
-    lost.store(0, Ordering::Relaxed);
+    let handled_before = handled.events().len();
+    lost_partitions.store(0, Ordering::Relaxed);
     cluster.kill9("us");
     wait_until("the members in us know that they have nothing", TIMEOUT, || {
-        let lost = lost.load(Ordering::Relaxed);
-        if lost >= PARTITIONS as usize { Ok(()) } else { Err(format!("{lost} partitions are lost")) }
+        let lost_partitions = lost_partitions.load(Ordering::Relaxed);
+        if lost_partitions >= PARTITIONS as usize { Ok(()) } else { Err(format!("{lost_partitions} partitions are lost")) }
     });
     let count_handled_by = |region: &str| handled.events().iter().filter(|row| row.handler == region).count();
     wait_until("eu takes over", TIMEOUT, || {
         if count_handled_by("eu") > 0 { Ok(()) } else { Err("nothing is handled".to_owned()) }
     });
 
-    let by_us = count_handled_by("us");
+    let handled_by_us = count_handled_by("us");
     cluster.start_node("us");
-    us.wait_for("us stands by", |group| group.active_region == "eu");
-    let later = values(loads.into_iter().flat_map(|load| load.finish(&runtime)));
-    handled.wait_for_all(&later);
-    assert_eq!(count_handled_by("us"), by_us, "us took events again");
-    let first: BTreeSet<&String> = first.iter().collect();
-    let redelivered = handled.events().into_iter().skip(before).find(|row| first.contains(&row.value));
+    us.wait_for_group("us stands by", |group| group.active_region == "eu");
+    let later_values = acked_values(loads.into_iter().flat_map(|load| load.finish(&runtime)));
+    handled.wait_for_all(&later_values);
+    assert_eq!(count_handled_by("us"), handled_by_us, "us took events again");
+    let first_values: BTreeSet<&String> = first_values.iter().collect();
+    let redelivered = handled.events().into_iter().skip(handled_before).find(|row| first_values.contains(&row.value));
     assert!(redelivered.is_none(), "it was committed, and eu knew: {redelivered:?}");
     handled.assert_duplicates_marked();
 }
 
 #[test]
 fn members_keep_partitions_when_coordinator_dies() {
-    let runtime = runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 3);
+    let runtime = new_runtime();
+    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, PARTITIONS);
     let (name, handled) = ("billing", HandledLog::default());
     let group = GroupClient::connect(&runtime, cluster.endpoints("us"), "us", (STREAM, name));
-    let members = [group.join(options(), &handled), group.join(options(), &handled)];
-    let balanced = group.wait_for("both have their share", |group| {
+    let members = [group.join(group_options(), &handled), group.join(group_options(), &handled)];
+    let balanced_group = group.wait_for_group("both have their share", |group| {
         group.members.len() == 2 && group.members.iter().all(|member| member.partitions == PARTITIONS / 2)
     });
     let mut load = start_load(&runtime, &cluster, "us", "one", usize::MAX);
     load.wait_for_ack(&runtime);
 
-    let number = shard_of_group(TenantId::DEFAULT, name, shard_count(&cluster, "us")).0;
-    let rows = cluster.settled_shards("us");
-    let row = rows.iter().find(|row| row.origin == "us" && row.number == u32::from(number));
+    let shard_number = shard_of_group(TenantId::DEFAULT, name, shard_count(&cluster, "us")).0;
+    let rows = cluster.wait_settled_shards("us");
+    let row = rows.iter().find(|row| row.origin == "us" && row.number == u32::from(shard_number));
     let leader = row.and_then(|row| row.leader).expect("a settled shard has a leader");
-    cluster.kill9(&cluster.name_of(leader));
+    cluster.kill9(&cluster.node_name(leader));
     for _ in 0..2 {
         load.wait_for_ack(&runtime);
     }
-    let published = values(load.finish(&runtime));
-    handled.wait_for_all(&published);
-    let after = group.wait_committed();
-    assert_eq!(owners(&after), owners(&balanced), "everybody keeps what it has");
-    handled.assert_exactly(&published);
+    let published_values = acked_values(load.finish(&runtime));
+    handled.wait_for_all(&published_values);
+    let group_after_kill = group.wait_committed();
+    assert_eq!(partition_owners(&group_after_kill), partition_owners(&balanced_group), "everybody keeps what it has");
+    handled.assert_exactly(&published_values);
     for member in members {
         member.leave(&runtime);
     }
@@ -169,25 +169,25 @@ fn members_keep_partitions_when_coordinator_dies() {
 
 #[test]
 fn groups_follow_added_partitions_and_recreated_stream() {
-    let runtime = runtime();
+    let runtime = new_runtime();
     let cluster =
-        TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None });
+        TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None });
     cluster.create_stream(STREAM, 2);
     let (mut groups, mut members, mut handled) = (Vec::new(), Vec::new(), Vec::new());
     for region in ["us", "eu"] {
         let new_client =
             |name| GroupClient::connect(&runtime, cluster.endpoints(region), region, (STREAM, name));
         let (group, queue) = (new_client("search"), new_client("mails"));
-        let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());
-        members.extend([group.join(options(), &by_group), group.join(options(), &by_group)]);
-        members.push(queue.spawn_worker(region, WorkerOptions::default(), &by_queue, |_| async { Ok(()) }));
-        handled.extend([by_group, by_queue]);
+        let (handled_by_group, handled_by_queue) = (HandledLog::default(), HandledLog::default());
+        members.extend([group.join(group_options(), &handled_by_group), group.join(group_options(), &handled_by_group)]);
+        members.push(queue.spawn_worker(region, WorkerOptions::default(), &handled_by_queue, |_| async { Ok(()) }));
+        handled.extend([handled_by_group, handled_by_queue]);
         groups.push(group);
     }
-    let mut published = Vec::new();
+    let mut published_values = Vec::new();
     let mut publish = |label: &str| {
-        groups.iter().for_each(|group| published.extend(group.publish(label, BATCH_EVENTS)));
-        handled.iter().for_each(|handled| handled.wait_for_all(&published));
+        groups.iter().for_each(|group| published_values.extend(group.publish(label, BATCH_EVENTS)));
+        handled.iter().for_each(|handled| handled.wait_for_all(&published_values));
     };
     publish("two partitions");
     let _ = cluster.cli(&["stream", "update", STREAM, "--partitions", "6", "--region", "us"]).ok();
@@ -196,7 +196,7 @@ fn groups_follow_added_partitions_and_recreated_stream() {
     cluster.create_stream(STREAM, PARTITIONS);
     publish("made anew");
     for handled in &handled {
-        handled.assert_exactly(&published);
+        handled.assert_exactly(&published_values);
     }
     for member in members {
         member.leave(&runtime);
@@ -205,8 +205,8 @@ fn groups_follow_added_partitions_and_recreated_stream() {
 
 #[test]
 fn every_node_lists_group_changes_immediately() {
-    let runtime = runtime();
-    let cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 3);
+    let runtime = new_runtime();
+    let cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 1);
     runtime.block_on(async {
         for endpoint in cluster.endpoints("us") {

@@ -23,8 +23,8 @@ fn start_cluster() -> TestCluster {
     cluster
 }
 
-fn assert_contains_all(output: &str, parts: &[&str]) {
-    for part in parts {
+fn assert_contains_all(output: &str, expected_parts: &[&str]) {
+    for part in expected_parts {
         assert!(output.contains(part), "it should say {part:?}:\n{output}");
     }
 }
@@ -45,7 +45,7 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Simulates a lost disk by deleting a node's data but not its `node.toml`.
-fn wipe(cluster: &TestCluster, region: &str) {
+fn wipe_node_data(cluster: &TestCluster, region: &str) {
     for part in ["volume", "index", "catalog", "placement"] {
         std::fs::remove_dir_all(cluster.node_dir(region).join(part)).expect("the data directory exists");
     }
@@ -57,7 +57,7 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     let mut cluster = start_cluster();
     cluster.terminate("us");
     cluster.terminate("eu");
-    let before = (read_files(cluster.node_dir("us")), read_files(cluster.node_dir("eu")));
+    let files_before = (read_files(cluster.node_dir("us")), read_files(cluster.node_dir("eu")));
 
     let wrong_dir_config = cluster.write_config_variant("us", "others.toml", |table| {
         table["node"]["data"] = "../eu-1".into();
@@ -80,30 +80,30 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     );
     drop(listener);
 
-    let meta = cluster.node_dir("us").join("volume/volume.meta");
-    let original = std::fs::read(&meta).expect("the volume has an identity");
-    let mut newer = original.clone();
-    for block in newer.chunks_exact_mut(BLOCK_BYTES) {
+    let meta_path = cluster.node_dir("us").join("volume/volume.meta");
+    let original_meta = std::fs::read(&meta_path).expect("the volume has an identity");
+    let mut newer_format_meta = original_meta.clone();
+    for block in newer_format_meta.chunks_exact_mut(BLOCK_BYTES) {
         block[8..12].copy_from_slice(&2u32.to_le_bytes());
         let crc = crc32c::crc32c(&block[..BLOCK_BYTES - 4]);
         block[BLOCK_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
     }
-    std::fs::write(&meta, &newer).expect("volume.meta is writable");
+    std::fs::write(&meta_path, &newer_format_meta).expect("volume.meta is writable");
     assert_contains_all(
         &cluster.expect_startup_failure(&cluster.config_path("us")),
         &["on-disk format 2", "upgrade"],
     );
-    assert_eq!(std::fs::read(&meta).expect("volume.meta is readable"), newer, "not written to");
-    std::fs::write(&meta, &original).expect("volume.meta is writable");
+    assert_eq!(std::fs::read(&meta_path).expect("volume.meta is readable"), newer_format_meta, "not written to");
+    std::fs::write(&meta_path, &original_meta).expect("volume.meta is writable");
 
     for file in [wrong_dir_config, unknown_key_config] {
         std::fs::remove_file(file).expect("the file exists");
     }
-    assert!(read_files(cluster.node_dir("eu")) == before.1, "the other node's directory was written to");
+    assert!(read_files(cluster.node_dir("eu")) == files_before.1, "the other node's directory was written to");
     assert!(
         read_files(&cluster.node_dir("us").join("volume"))
             .into_iter()
-            .eq(before.0.into_iter().filter(|(path, _)| path.to_string_lossy().contains("/volume/"))),
+            .eq(files_before.0.into_iter().filter(|(path, _)| path.to_string_lossy().contains("/volume/"))),
         "the volume was written to"
     );
     let other_cluster_config = cluster.write_config_variant("us", "other-cluster.toml", |table| {
@@ -115,8 +115,8 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     );
     std::fs::remove_file(other_cluster_config).expect("the file exists");
     cluster.start_node("us");
-    let running = cluster.expect_startup_failure(&cluster.config_path("us"));
-    assert_contains_all(&running, &["in use by process"]);
+    let second_start_output = cluster.expect_startup_failure(&cluster.config_path("us"));
+    assert_contains_all(&second_start_output, &["in use by process"]);
     cluster.start_node("eu");
     assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 600);
 }
@@ -126,16 +126,16 @@ fn rejects_wrong_settings_or_directory_without_writing() {
 fn rejects_wiped_node_with_known_id() {
     let mut cluster = start_cluster();
     cluster.kill9("us");
-    wipe(&cluster, "us");
+    wipe_node_data(&cluster, "us");
     assert_contains_all(
         &cluster.expect_startup_failure(&cluster.config_path("us")),
         &["no node data", "rejoin as a new node", "new id"],
     );
 
     // Format the node anyway. Its peers reject it, because they remember its old disk UUID.
-    let mut format = std::process::Command::new(meridian());
-    format.arg("format").arg("--config").arg(cluster.config_path("us"));
-    let _ = RunningCommand::start(format).finish(TIMEOUT).ok();
+    let mut format_command = std::process::Command::new(meridian());
+    format_command.arg("format").arg("--config").arg(cluster.config_path("us"));
+    let _ = RunningCommand::start(format_command).finish(TIMEOUT).ok();
     assert_contains_all(
         &cluster.expect_startup_failure(&cluster.config_path("us")),
         &["PEER_REFUSED", "rejoin as a new node", "new id"],
@@ -162,7 +162,7 @@ fn rejects_wiped_node_with_known_id() {
         let started = Instant::now();
         let output = cluster.cli(command);
         assert!(started.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", started.elapsed());
-        assert_eq!(output.code, Some(4), "nobody answers {command:?}: {}", output.stderr);
+        assert_eq!(output.exit_code, Some(4), "nobody answers {command:?}: {}", output.stderr);
     }
     // The first peer that starts rejects the node, which exits.
     cluster.start_node("eu");
@@ -188,7 +188,7 @@ fn rejects_wiped_node_without_peers() {
     for region in cluster.regions() {
         cluster.terminate(&region);
     }
-    wipe(&cluster, "ap");
+    wipe_node_data(&cluster, "ap");
     assert_contains_all(
         &cluster.expect_startup_failure(&cluster.config_path("ap")),
         &["no node data", "rejoin as a new node", "new id"],
@@ -198,8 +198,8 @@ fn rejects_wiped_node_without_peers() {
         cluster.start_node(region);
     }
     for region in ["us", "eu"] {
-        let mut read = 0;
-        meridian_chaos::consume(&cluster, region, STREAM, TIMEOUT, |_| read += 1);
-        assert_eq!(read, 600, "{region} still has everything");
+        let mut event_count = 0;
+        meridian_chaos::consume(&cluster, region, STREAM, TIMEOUT, |_| event_count += 1);
+        assert_eq!(event_count, 600, "{region} still has everything");
     }
 }

@@ -25,7 +25,7 @@ const KILLS_PER_ROUND: u32 = 15;
 const PARTITIONS: u32 = 4;
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn small_files(table: &mut toml::Table) {
+fn use_small_files(table: &mut toml::Table) {
     // Use small files, so that a volume spans many of them.
     let storage = toml::Table::from_iter([
         ("file_bytes".to_owned(), "16MiB".into()),
@@ -78,29 +78,29 @@ async fn publish(
         ..PublisherOptions::default()
     };
     let publisher = client.publisher(&stream, options).await.expect("the stream exists");
-    let mut sent: Vec<(String, Delivery)> = Vec::new();
+    let mut deliveries: Vec<(String, Delivery)> = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         for _ in 0..4 {
-            let number = sent.len();
+            let number = deliveries.len();
             let value = format!(r#"{{"region":"{region}","number":{number}}}"#);
             let event = Event::new(value.clone()).with_key(format!("key-{}", number % 16));
             let delivery = publisher.send(event).await.expect("the publisher accepts the event");
-            sent.push((value, delivery));
+            deliveries.push((value, delivery));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     publisher.flush().await.expect("the flush succeeds");
-    let mut acknowledged = Vec::with_capacity(sent.len());
-    for (value, delivery) in sent {
+    let mut acked_events = Vec::with_capacity(deliveries.len());
+    for (value, delivery) in deliveries {
         let ack = delivery.await.expect("a flushed event is acknowledged");
-        acknowledged.push((value, AckPosition { partition: ack.lane.partition.0, offset: ack.offset.0 }));
+        acked_events.push((value, AckPosition { partition: ack.lane.partition.0, offset: ack.offset.0 }));
     }
-    acknowledged
+    acked_events
 }
 
 #[test]
 fn acknowledged_events_survive_kills_exactly_once() {
-    let kills: u32 = std::env::var("MERIDIAN_KILLS").map_or(DEFAULT_KILLS, |text| {
+    let total_kills: u32 = std::env::var("MERIDIAN_KILLS").map_or(DEFAULT_KILLS, |text| {
         text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is not a number"))
     });
     let mut rng = Seed::for_test("kills").rng();
@@ -110,32 +110,32 @@ fn acknowledged_events_survive_kills_exactly_once() {
         .build()
         .expect("a runtime");
     let mut cluster =
-        TestCluster::start(ClusterSetup { settings: Some(small_files), ..ClusterSetup::default() });
+        TestCluster::start(ClusterSetup { edit_settings: Some(use_small_files), ..ClusterSetup::default() });
     let started = Instant::now();
-    let (mut done, mut events, mut round) = (0, 0, 0);
-    while done < kills {
+    let (mut kills_done, mut events, mut round) = (0, 0, 0);
+    while kills_done < total_kills {
         let stream = format!("kills-{round}");
         cluster.create_stream(&stream, PARTITIONS);
-        let publishing: BTreeMap<String, PublisherTask> = cluster
+        let publishers: BTreeMap<String, PublisherTask> = cluster
             .regions()
             .into_iter()
             .map(|region| {
-                let publishing = PublisherTask::start(&runtime, cluster.endpoint(&region), &region, &stream);
-                (region, publishing)
+                let publishers = PublisherTask::start(&runtime, cluster.endpoint(&region), &region, &stream);
+                (region, publishers)
             })
             .collect();
-        let end = kills.min(done + KILLS_PER_ROUND);
-        while done < end {
-            done += kill_random_regions(&mut cluster, &mut rng);
+        let round_end_kills = total_kills.min(kills_done + KILLS_PER_ROUND);
+        while kills_done < round_end_kills {
+            kills_done += kill_random_regions(&mut cluster, &mut rng);
             let (_, report) = cluster.verify_with(&stream, &["--timeout", "60s"]);
             let mismatches = report.mismatches();
-            assert!(mismatches.is_empty(), "after kill {done}: {mismatches:#?}");
+            assert!(mismatches.is_empty(), "after kill {kills_done}: {mismatches:#?}");
             for region in &report.regions {
-                assert_eq!(region.status, "answered", "after kill {done}: {region:?}");
+                assert_eq!(region.status, "answered", "after kill {kills_done}: {region:?}");
             }
         }
-        events += verify_round(&cluster, &runtime, &stream, publishing);
-        print_line(&format!("kills: {done} kills, {events} events, {:.0?}", started.elapsed()));
+        events += verify_round(&cluster, &runtime, &stream, publishers);
+        print_line(&format!("kills: {kills_done} kills, {events} events, {:.0?}", started.elapsed()));
         round += 1;
     }
 }
@@ -143,35 +143,35 @@ fn acknowledged_events_survive_kills_exactly_once() {
 /// Kills one or two regions, restarts them, sometimes kills one again during startup, and waits until all are ready.
 /// Returns the number of kills.
 fn kill_random_regions(cluster: &mut TestCluster, rng: &mut StdRng) -> u32 {
-    let pause = |rng: &mut StdRng, max_ms: u64| {
+    let random_sleep = |rng: &mut StdRng, max_ms: u64| {
         std::thread::sleep(Duration::from_millis(rng.random_range(0..max_ms)));
     };
-    pause(rng, 400);
+    random_sleep(rng, 400);
     let regions = cluster.regions();
-    let first = rng.random_range(0..regions.len());
-    let mut victims = vec![&regions[first]];
+    let first_victim = rng.random_range(0..regions.len());
+    let mut victims = vec![&regions[first_victim]];
     if rng.random_bool(0.15) {
-        victims.push(&regions[(first + rng.random_range(1..regions.len())) % regions.len()]);
+        victims.push(&regions[(first_victim + rng.random_range(1..regions.len())) % regions.len()]);
     }
-    let mut killed = 0;
+    let mut kill_count = 0;
     for victim in &victims {
         cluster.kill9(victim);
-        killed += 1;
+        kill_count += 1;
     }
-    pause(rng, 300);
+    random_sleep(rng, 300);
     for victim in &victims {
         cluster.launch(victim);
     }
     if rng.random_bool(0.2) {
-        pause(rng, 300);
+        random_sleep(rng, 300);
         cluster.kill9(victims[0]);
-        killed += 1;
+        kill_count += 1;
         cluster.launch(victims[0]);
     }
     for victim in &victims {
         cluster.wait_ready(victim);
     }
-    killed
+    kill_count
 }
 
 /// Stops the publishers, waits for convergence and checks each region against the acknowledged events. Returns the
@@ -180,11 +180,11 @@ fn verify_round(
     cluster: &TestCluster,
     runtime: &Runtime,
     stream: &str,
-    publishing: BTreeMap<String, PublisherTask>,
+    publishers: BTreeMap<String, PublisherTask>,
 ) -> u64 {
     let mut lanes: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
-    for (region, publishing) in publishing {
-        for (value, position) in publishing.finish(runtime) {
+    for (region, publishers) in publishers {
+        for (value, position) in publishers.finish(runtime) {
             let lane = lanes.entry((region.clone(), position.partition)).or_default();
             assert_eq!(
                 position.offset,
@@ -195,17 +195,17 @@ fn verify_round(
             lane.push(value);
         }
     }
-    let acknowledged: u64 = lanes.values().map(|lane| lane.len() as u64).sum();
+    let acked_count: u64 = lanes.values().map(|lane| lane.len() as u64).sum();
     let report = cluster.wait_converged(stream, CONVERGE_TIMEOUT);
-    assert_eq!(report.events, acknowledged, "exactly what was acknowledged is stored: {report:#?}");
+    assert_eq!(report.events, acked_count, "exactly what was acknowledged is stored: {report:#?}");
     for region in cluster.regions() {
-        let mut read: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
+        let mut stored_lanes: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
         consume(cluster, &region, stream, Duration::from_secs(60), |row| {
-            let lane = read.entry((row.origin.clone(), row.partition)).or_default();
+            let lane = stored_lanes.entry((row.origin.clone(), row.partition)).or_default();
             assert_eq!(row.offset, lane.len() as u64, "{region}: {row:?}");
             lane.push(row.value);
         });
-        assert!(read == lanes, "{region} gives other events than were acknowledged");
+        assert!(stored_lanes == lanes, "{region} gives other events than were acknowledged");
     }
-    acknowledged
+    acked_count
 }

@@ -8,41 +8,41 @@ use serde_json::Value;
 const STREAM: &str = "lag";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn lag(cluster: &TestCluster, region: &str) -> Value {
+fn lag_report(cluster: &TestCluster, region: &str) -> Value {
     cluster.cli(&["lag", "--json", "--region", region, "--timeout", "2s"]).ok().json()
 }
 
 /// Returns the lag that `region` reports for its mirror of `origin`.
 fn link_status(cluster: &TestCluster, origin: &str, region: &str) -> Value {
-    let report = lag(cluster, region);
+    let report = lag_report(cluster, region);
     let links = report["links"].as_array().expect("links");
     let row = links.iter().find(|link| link["origin"] == origin && link["region"] == region);
     row.unwrap_or_else(|| panic!("no link {origin} -> {region} in {report}")).clone()
 }
 
-fn lines(count: u64) -> Vec<String> {
+fn numbered_lines(count: u64) -> Vec<String> {
     (0..count).map(|number| number.to_string()).collect()
 }
 
 #[test]
 fn mirrored_events_are_not_at_risk_after_restart() {
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "", settings: None });
+    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
     cluster.create_stream(STREAM, 4);
-    cluster.publish("us", STREAM, &lines(5_000), &[]);
+    cluster.publish("us", STREAM, &numbered_lines(5_000), &[]);
     let _ = cluster.wait_converged(STREAM, TIMEOUT);
     cluster.kill9("us");
     cluster.start_node("us");
     wait_until("us knows that eu has all", TIMEOUT, || {
-        let risk = lag(&cluster, "us")["at_risk"][0].clone();
-        assert_eq!(risk["events"], 0, "{risk}");
-        if risk["state"] == "known" { Ok(()) } else { Err(risk.to_string()) }
+        let data_at_risk = lag_report(&cluster, "us")["at_risk"][0].clone();
+        assert_eq!(data_at_risk["events"], 0, "{data_at_risk}");
+        if data_at_risk["state"] == "known" { Ok(()) } else { Err(data_at_risk.to_string()) }
     });
     // With eu down, us reports its data at risk as unknown.
     cluster.kill9("eu");
     cluster.kill9("us");
     cluster.start_node("us");
-    let risk = lag(&cluster, "us")["at_risk"][0].clone();
-    assert!(risk["state"] == "unknown" && risk["events"] == 0, "{risk}");
+    let data_at_risk = lag_report(&cluster, "us")["at_risk"][0].clone();
+    assert!(data_at_risk["state"] == "unknown" && data_at_risk["events"] == 0, "{data_at_risk}");
     let link = link_status(&cluster, "eu", "us");
     assert!(link["backlog"] == "unknown" && link["events"].is_null(), "{link}");
 }
@@ -50,9 +50,9 @@ fn mirrored_events_are_not_at_risk_after_restart() {
 #[test]
 fn backlog_of_unreachable_origin_is_unknown_via_relay() {
     let mut cluster =
-        TestCluster::start(ClusterSetup { regions: &["us", "eu", "ap"], wan: "", settings: None });
+        TestCluster::start(ClusterSetup { regions: &["us", "eu", "ap"], wan_rtts: "", edit_settings: None });
     cluster.create_stream(STREAM, 4);
-    cluster.publish("eu", STREAM, &lines(1_000), &[]);
+    cluster.publish("eu", STREAM, &numbered_lines(1_000), &[]);
     let _ = cluster.wait_converged(STREAM, TIMEOUT);
     cluster.kill9("eu");
     wait_until("us and ap ask each other, and that is no source", TIMEOUT, || {

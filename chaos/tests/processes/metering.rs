@@ -14,9 +14,9 @@ use tokio::runtime::Runtime;
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
 const TIMEOUT: Duration = Duration::from_secs(120);
-const WINDOW: Duration = Duration::from_secs(1);
+const METERING_WINDOW: Duration = Duration::from_secs(1);
 /// Events per second in each region.
-const RATE: u32 = 200;
+const EVENTS_PER_SEC: u32 = 200;
 const RATE_CARD: &str = r#"
 currency = "USD"
 
@@ -35,28 +35,28 @@ price = 0.25
 "#;
 
 /// The month that the tests bill, and its end in Unix seconds.
-const MONTH: (&str, i64) = ("2026-06", 1_782_864_000);
+const BILLING_MONTH: (&str, i64) = ("2026-06", 1_782_864_000);
 /// 2026-06-15T12:00:00Z: no day or month ends during a test that starts then.
-const MID_MONTH: i64 = 1_781_524_800;
-const TEN_YEARS: i64 = 3652 * 24 * 3600;
+const MID_MONTH_UNIX_SECS: i64 = 1_781_524_800;
+const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
 
 /// A fake wall clock for all nodes of a cluster.
 struct ClusterClock {
     clock: FakeClock,
     /// Seconds by which this fake clock is ahead of the machine's clock.
-    offset: i64,
+    offset_secs: i64,
     _dir: TempDir,
 }
 
 impl ClusterClock {
     /// Creates a running clock that starts at `unix_secs`.
-    fn starting_at(time: i64) -> Self {
+    fn starting_at(unix_secs: i64) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let clock = FakeClock::new(&dir.path().join("clock")).expect("infra/setup.sh installs libfaketime");
-        let mut this = Self { clock, offset: 0, _dir: dir };
-        this.offset = this.offset_to(time);
-        this.clock.set_offset(this.offset).expect("a file");
-        this
+        let mut cluster_clock = Self { clock, offset_secs: 0, _dir: dir };
+        cluster_clock.offset_secs = cluster_clock.offset_to(unix_secs);
+        cluster_clock.clock.set_offset(cluster_clock.offset_secs).expect("a file");
+        cluster_clock
     }
 
     /// Asks a child process for the time, because the test itself may run under libfaketime with another offset.
@@ -66,8 +66,8 @@ impl ClusterClock {
     }
 
     /// Returns the offset from the machine's clock that would make a fake clock show `unix_secs` now.
-    fn offset_to(&self, time: i64) -> i64 {
-        self.offset + time - (self.now_ms() / 1000).cast_signed()
+    fn offset_to(&self, unix_secs: i64) -> i64 {
+        self.offset_secs + unix_secs - (self.now_ms() / 1000).cast_signed()
     }
 
     fn start_cluster(&self, setup: ClusterSetup<'_>, nodes: u32) -> TestCluster {
@@ -92,7 +92,7 @@ impl MeteredCluster {
             v1::Organisation { name: "acme".into(), tenants, rate_card: "list".into(), ..Default::default() };
         // Retry until every node has reported its feature level.
         wait_until("metering begins", TIMEOUT, || {
-            metered.with_admin("us", async |admin| admin.start_metering(WINDOW).await).map_err(error_text)
+            metered.with_admin("us", async |admin| admin.start_metering(METERING_WINDOW).await).map_err(error_text)
         });
         metered
             .with_admin("us", async |admin| admin.put_rate_card("list", RATE_CARD, false).await)
@@ -119,18 +119,18 @@ impl MeteredCluster {
     }
 
     fn start_load(&self, region: &str) -> LoadGenerator {
-        LoadGenerator::start(&self.runtime, &self.cluster, region, STREAM, RATE, numbered_events())
+        LoadGenerator::start(&self.runtime, &self.cluster, region, STREAM, EVENTS_PER_SEC, numbered_events())
     }
 
     /// Returns the node that finalises a region's usage windows, recognised by the metric that only it exports.
     fn usage_writer_node(&self, region: &str) -> String {
-        let seals = |node: &String| {
+        let is_usage_writer = |node: &String| {
             let metrics =
                 get(self.cluster.admin_url(node), "/metrics").map(|(_, text)| text).unwrap_or_default();
             metrics.lines().any(|line| line.starts_with("meridian_usage_unsealed_seconds "))
         };
         wait_until("a node is the clerk", TIMEOUT, || {
-            self.running_nodes(region).into_iter().find(seals).ok_or("none".into())
+            self.running_nodes(region).into_iter().find(is_usage_writer).ok_or("none".into())
         })
     }
 
@@ -143,8 +143,8 @@ impl MeteredCluster {
     /// Waits until every region's usage before `time_ms` is final.
     fn wait_sealed(&self, region: &str, time_ms: u64) {
         wait_until("windows are sealed", TIMEOUT, || match self.sealed_through(region)? {
-            through if through >= time_ms => Ok(()),
-            through => Err(format!("through {through}, not {time_ms}")),
+            through_ms if through_ms >= time_ms => Ok(()),
+            through_ms => Err(format!("through {through_ms}, not {time_ms}")),
         });
     }
 
@@ -163,8 +163,8 @@ impl MeteredCluster {
             .with_admin(queried_region, async |admin| admin.usage(request).await)
             .map_err(error_text)?
             .rows;
-        let counted = |row: v1::UsageRow| Some((row.keys[0].clone(), row.counted.get(meter)?.parse().ok()?));
-        Ok(rows.into_iter().filter_map(counted).collect())
+        let region_quantity = |row: v1::UsageRow| Some((row.keys[0].clone(), row.counted.get(meter)?.parse().ok()?));
+        Ok(rows.into_iter().filter_map(region_quantity).collect())
     }
 
     /// Returns the bytes in a stream's lanes, by origin region.
@@ -186,12 +186,12 @@ impl MeteredCluster {
         expected: &BTreeMap<String, u64>,
     ) {
         wait_until(&format!("{queried_region} knows the {meter} of {stream}"), TIMEOUT, || {
-            let used = self.usage(queried_region, month, stream, meter)?;
-            if used == *expected { Ok(()) } else { Err(format!("{used:?}, not {expected:?}")) }
+            let actual_usage = self.usage(queried_region, month, stream, meter)?;
+            if actual_usage == *expected { Ok(()) } else { Err(format!("{actual_usage:?}, not {expected:?}")) }
         });
     }
 
-    fn seal(&self, month: &str, early: bool) -> Result<v1::SealInvoicesResponse, SdkError> {
+    fn seal_invoices(&self, month: &str, early: bool) -> Result<v1::SealInvoicesResponse, SdkError> {
         let request = v1::SealInvoicesRequest {
             month: month.into(),
             organisation: "acme".into(),
@@ -218,12 +218,12 @@ impl MeteredCluster {
     /// Asserts that `region` recomputes an identical invoice and finds no unexplained differences. Returns the invoice.
     fn verify_invoice(&self, region: &str, month: &str) -> v1::Invoice {
         let invoice_ref = || v1::InvoiceRef { number: "INV-000001".into(), ..Default::default() };
-        let checked = wait_until("the invoice is replayed", TIMEOUT, || {
+        let invoice_check = wait_until("the invoice is replayed", TIMEOUT, || {
             self.with_admin(region, async |admin| admin.check_invoice(invoice_ref()).await)
                 .map_err(error_text)
         });
-        assert!(checked.differences.is_empty() && checked.frames > 0, "{region}: {checked:#?}");
-        assert_eq!(checked.replayed_digest, checked.sealed_digest);
+        assert!(invoice_check.differences.is_empty() && invoice_check.frames > 0, "{region}: {invoice_check:#?}");
+        assert_eq!(invoice_check.replayed_digest, invoice_check.sealed_digest);
         self.assert_no_alarm(region, month);
         let format = v1::get_invoice_request::Format::Unspecified;
         let invoice = self
@@ -243,7 +243,7 @@ fn billed_quantity(invoice: &v1::Invoice, meter: &str) -> u64 {
     lines.map(|line| line.counted.parse::<u64>().expect("a number")).sum()
 }
 
-fn lines(count: usize) -> Vec<String> {
+fn json_lines(count: usize) -> Vec<String> {
     (0..count).map(|number| format!(r#"{{"line":{number}}}"#)).collect()
 }
 
@@ -252,11 +252,11 @@ fn kill_under_load(metered: &mut MeteredCluster) {
     let mut loads = ["us", "eu"].map(|region| metered.start_load(region));
     for region in ["us", "eu"] {
         let usage_writer = metered.usage_writer_node(region);
-        let shards = metered.cluster.settled_shards(region);
+        let shards = metered.cluster.wait_settled_shards(region);
         let mut leaders =
-            shards.iter().filter_map(|shard| shard.leader).map(|id| metered.cluster.name_of(id));
-        let other = leaders.find(|leader| *leader != usage_writer);
-        for victim in [usage_writer].into_iter().chain(other) {
+            shards.iter().filter_map(|shard| shard.leader).map(|id| metered.cluster.node_name(id));
+        let other_leader = leaders.find(|leader| *leader != usage_writer);
+        for victim in [usage_writer].into_iter().chain(other_leader) {
             metered.cluster.kill9(&victim);
             loads.iter_mut().for_each(|load| _ = load.wait_for_ack(&metered.runtime));
             consume(&metered.cluster, region, STREAM, TIMEOUT, drop);
@@ -271,8 +271,8 @@ fn kill_under_load(metered: &mut MeteredCluster) {
 /// Loses two of the three disks in region `us` and restores the region. Before the restore, the surviving node serves a
 /// read whose usage it cannot report.
 fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
-    let lost = ["us-1", "us-2"];
-    lost.iter().for_each(|node| metered.cluster.kill9(node));
+    let lost_nodes = ["us-1", "us-2"];
+    lost_nodes.iter().for_each(|node| metered.cluster.kill9(node));
     metered.runtime.block_on(async {
         let client = metered.client(&["us-3".to_owned()]);
         let mut reader = client.consumer(stream, ConsumerOptions::default()).expect("a reader");
@@ -281,10 +281,10 @@ fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
     });
     let cluster = &mut metered.cluster;
     let mut nodes = vec!["us-3".to_owned()];
-    for old in lost {
-        let (replacement, old) = (cluster.prepare_node("us"), cluster.id_of(old).to_string());
+    for old_node in lost_nodes {
+        let (replacement, old_node) = (cluster.prepare_node("us"), cluster.node_id(old_node).to_string());
         let _ = cluster.run_with_config(&["format"], &replacement).ok();
-        let _ = cluster.run_with_config(&["node", "add", "--replaces", &old], &replacement).ok();
+        let _ = cluster.run_with_config(&["node", "add", "--replaces", &old_node], &replacement).ok();
         cluster.launch(&replacement);
         nodes.insert(0, replacement);
     }
@@ -293,14 +293,14 @@ fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
 
 #[test]
 fn billing_matches_logs_after_kills_and_restore() {
-    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
-    let clock = ClusterClock::starting_at(MID_MONTH);
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
+    let clock = ClusterClock::starting_at(MID_MONTH_UNIX_SECS);
     let mut metered = MeteredCluster::start(clock.start_cluster(setup, 3));
     metered.cluster.create_stream("read-once", 1);
-    metered.cluster.publish("us", "read-once", &lines(1), &[]);
+    metered.cluster.publish("us", "read-once", &json_lines(1), &[]);
     kill_under_load(&mut metered);
     // Wait for mirroring first, because events held only on the lost disks would be billed but missing from the log.
-    let (before, read_once) = (metered.log_bytes(STREAM), metered.log_bytes("read-once"));
+    let (bytes_before, read_once_bytes) = (metered.log_bytes(STREAM), metered.log_bytes("read-once"));
     restore_after_a_read(&mut metered, "read-once");
     for region in ["us", "eu"] {
         let mut load = metered.start_load(region);
@@ -309,14 +309,14 @@ fn billing_matches_logs_after_kills_and_restore() {
     }
 
     let ingress = metered.log_bytes(STREAM);
-    assert!(ingress["us"] > before["us"] && ingress["eu"] > before["eu"], "{before:?}, then {ingress:?}");
+    assert!(ingress["us"] > bytes_before["us"] && ingress["eu"] > bytes_before["eu"], "{bytes_before:?}, then {ingress:?}");
     let transfer = [("us".to_owned(), ingress["eu"]), ("eu".to_owned(), ingress["us"])].into();
     let now = clock.now_ms();
     for region in ["us", "eu"] {
         metered.wait_sealed(region, now);
         metered.wait_for_usage(region, "", (STREAM, "ingress"), &ingress);
         metered.wait_for_usage(region, "", (STREAM, "transfer"), &transfer);
-        metered.wait_for_usage(region, "", ("read-once", "egress"), &read_once);
+        metered.wait_for_usage(region, "", ("read-once", "egress"), &read_once_bytes);
     }
     for meter in ["egress", "requests"] {
         wait_until("both regions say the same", TIMEOUT, || {
@@ -327,16 +327,16 @@ fn billing_matches_logs_after_kills_and_restore() {
 
     let month =
         metered.with_admin("us", async |admin| admin.usage(Default::default()).await).expect("usage").month;
-    assert_eq!(month, MONTH.0);
-    metered.seal(&month, true).expect("the month is sealed");
+    assert_eq!(month, BILLING_MONTH.0);
+    metered.seal_invoices(&month, true).expect("the month is sealed");
     let invoice = metered.verify_invoice("us", &month);
     assert_eq!(metered.verify_invoice("eu", &month), invoice);
-    let total = ingress.values().chain(read_once.values()).sum::<u64>();
-    assert_eq!((billed_quantity(&invoice, "ingress"), billed_quantity(&invoice, "transfer")), (total, total));
+    let total_bytes = ingress.values().chain(read_once_bytes.values()).sum::<u64>();
+    assert_eq!((billed_quantity(&invoice, "ingress"), billed_quantity(&invoice, "transfer")), (total_bytes, total_bytes));
 }
 
 /// Configures nodes to delete expired events immediately, even if another region has not read them.
-fn fast_retention(table: &mut toml::Table) {
+fn enable_fast_retention(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
     let settings =
         [("retention_check_every", "200ms"), ("dropped_leaves_within", "0s"), ("held_for_regions", "0B")];
@@ -349,20 +349,20 @@ fn fast_retention(table: &mut toml::Table) {
 #[test]
 fn unfetched_events_are_not_billed_as_transfer() {
     const EXPIRED_MARKER: &str = "gone-before-eu-is-back";
-    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: Some(fast_retention) };
-    let clock = ClusterClock::starting_at(MID_MONTH);
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: Some(enable_fast_retention) };
+    let clock = ClusterClock::starting_at(MID_MONTH_UNIX_SECS);
     let mut metered = MeteredCluster::start(clock.start_cluster(setup, 1));
     let _ = metered
         .cluster
         .cli(&["stream", "create", "short", "--partitions", "1", "--retention-bytes", "4KiB"])
         .ok();
-    metered.cluster.publish("us", "short", &lines(1), &[]);
-    let before = metered.log_bytes("short")["us"];
-    metered.wait_for_usage("us", "", ("short", "transfer"), &[("eu".to_owned(), before)].into());
+    metered.cluster.publish("us", "short", &json_lines(1), &[]);
+    let bytes_before = metered.log_bytes("short")["us"];
+    metered.wait_for_usage("us", "", ("short", "transfer"), &[("eu".to_owned(), bytes_before)].into());
 
     metered.cluster.kill9("eu");
     let expired_lines = vec![format!(r#"{{"text":"{EXPIRED_MARKER}"}}"#); 700];
-    for lines in [&expired_lines, &lines(1000)] {
+    for lines in [&expired_lines, &json_lines(1000)] {
         metered.cluster.publish("us", "short", lines, &["--codec", "none"]);
     }
     wait_until("us has dropped them", TIMEOUT, || {
@@ -382,15 +382,15 @@ fn unfetched_events_are_not_billed_as_transfer() {
             metered.with_admin(region, async |admin| admin.list_lanes("short").await).map_err(error_text)
         };
         let (us, eu) = (lanes("us")?, lanes("eu")?);
-        let written = us.iter().find(|lane| lane.origin == "us").ok_or("no lane")?;
-        if eu.iter().any(|lane| lane.end == written.end) { Ok(written.bytes) } else { Err(format!("{eu:?}")) }
+        let origin_lane = us.iter().find(|lane| lane.origin == "us").ok_or("no lane")?;
+        if eu.iter().any(|lane| lane.end == origin_lane.end) { Ok(origin_lane.bytes) } else { Err(format!("{eu:?}")) }
     });
     metered.wait_sealed("us", clock.now_ms() + 2000);
-    let used = |meter| metered.usage("us", "", "short", meter).expect("usage");
-    let (ingress, transfer) = (used("ingress")["us"], used("transfer")["eu"]);
-    let unfetched = expired_lines.concat().len() as u64;
+    let actual_usage = |meter| metered.usage("us", "", "short", meter).expect("usage");
+    let (ingress, transfer) = (actual_usage("ingress")["us"], actual_usage("transfer")["eu"]);
+    let unfetched_bytes = expired_lines.concat().len() as u64;
     assert!(
-        (before + retained_bytes..=ingress - unfetched).contains(&transfer),
+        (bytes_before + retained_bytes..=ingress - unfetched_bytes).contains(&transfer),
         "{transfer} of {ingress}, {retained_bytes} are kept"
     );
     metered.assert_no_alarm("us", "");
@@ -398,11 +398,11 @@ fn unfetched_events_are_not_billed_as_transfer() {
 
 #[test]
 fn month_seals_on_time_despite_clock_years_ahead() {
-    let (month, end) = MONTH;
+    let (month, end) = BILLING_MONTH;
     // Start far enough from the month's end for a slow machine.
-    let reference = ClusterClock::starting_at(end - 900);
-    let mut cluster = reference.start_cluster(ClusterSetup { regions: &["us"], wan: "", settings: None }, 3);
-    let offset = reference.offset;
+    let reference_clock = ClusterClock::starting_at(end - 900);
+    let mut cluster = reference_clock.start_cluster(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let offset = reference_clock.offset_secs;
     let mut clocks = BTreeMap::new();
     for node in cluster.node_names() {
         let clock = FakeClock::new(&cluster.path(&format!("{node}.clock"))).expect("a clock");
@@ -418,29 +418,29 @@ fn month_seals_on_time_despite_clock_years_ahead() {
 
     let mut load = metered.start_load("us");
     load.wait_for_ack(&metered.runtime);
-    let ahead = &clocks[&metered.usage_writer_node("us")];
-    ahead.set_offset(offset + TEN_YEARS).expect("a file");
+    let writer_clock = &clocks[&metered.usage_writer_node("us")];
+    writer_clock.set_offset(offset + TEN_YEARS_SECS).expect("a file");
     // The process sees the jump within a second, but usage windows still close by the other nodes' clocks.
-    metered.wait_sealed("us", reference.now_ms() + 4000);
+    metered.wait_sealed("us", reference_clock.now_ms() + 4000);
     load.finish(&metered.runtime);
-    let june = metered.log_bytes(STREAM);
-    metered.wait_for_usage("us", month, (STREAM, "ingress"), &june);
-    ahead.set_offset(offset).expect("a file");
-    metered.wait_sealed("us", reference.now_ms() + 2000);
-    assert!(metered.sealed_through("us").is_ok_and(|through| through < end_ms));
-    let rejection = metered.seal(month, false).expect_err("the month has not ended");
+    let june_bytes = metered.log_bytes(STREAM);
+    metered.wait_for_usage("us", month, (STREAM, "ingress"), &june_bytes);
+    writer_clock.set_offset(offset).expect("a file");
+    metered.wait_sealed("us", reference_clock.now_ms() + 2000);
+    assert!(metered.sealed_through("us").is_ok_and(|through_ms| through_ms < end_ms));
+    let rejection = metered.seal_invoices(month, false).expect_err("the month has not ended");
     assert!(
         matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::MonthOpen),
         "{rejection}"
     );
 
-    let offset = reference.offset_to(end - 2);
+    let offset = reference_clock.offset_to(end - 2);
     clocks.values().for_each(|clock| clock.set_offset(offset).expect("a file"));
     metered.wait_sealed("us", end_ms);
-    metered.cluster.publish("us", STREAM, &lines(50), &[]);
-    let july = [("us".to_owned(), metered.log_bytes(STREAM)["us"] - june["us"])].into();
-    metered.wait_for_usage("us", "2026-07", (STREAM, "ingress"), &july);
-    metered.seal(month, false).expect("the finished month is sealed");
+    metered.cluster.publish("us", STREAM, &json_lines(50), &[]);
+    let july_bytes = [("us".to_owned(), metered.log_bytes(STREAM)["us"] - june_bytes["us"])].into();
+    metered.wait_for_usage("us", "2026-07", (STREAM, "ingress"), &july_bytes);
+    metered.seal_invoices(month, false).expect("the finished month is sealed");
     let invoice = metered.verify_invoice("us", month);
-    assert_eq!((invoice.early, billed_quantity(&invoice, "ingress")), (false, june["us"]));
+    assert_eq!((invoice.early, billed_quantity(&invoice, "ingress")), (false, june_bytes["us"]));
 }

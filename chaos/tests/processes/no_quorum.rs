@@ -14,32 +14,32 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
 const STREAM: &str = "alone";
-const EVENTS: u64 = 400;
+const EVENTS_PER_PUBLISH: u64 = 400;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
-fn channel(runtime: &Runtime, endpoint: &str) -> Channel {
+fn connect_channel(runtime: &Runtime, endpoint: &str) -> Channel {
     let _guard = runtime.enter();
     Endpoint::from_shared(endpoint.to_owned()).expect("an endpoint").connect_lazy()
 }
 
-fn stream() -> Option<v1::StreamRef> {
+fn stream_ref() -> Option<v1::StreamRef> {
     Some(v1::StreamRef { tenant: "default".to_owned(), stream: STREAM.to_owned() })
 }
 
 fn publish(cluster: &TestCluster) {
-    let lines: Vec<String> = (0..EVENTS).map(|number| format!(r#"{{"number":{number}}}"#)).collect();
+    let lines: Vec<String> = (0..EVENTS_PER_PUBLISH).map(|number| format!(r#"{{"number":{number}}}"#)).collect();
     cluster.publish("us", STREAM, &lines, &[]);
 }
 
 /// Returns the number of events that a node lists.
 fn listed_event_count(runtime: &Runtime, channel: &Channel) -> Result<u64, Status> {
     let mut client = ClusterServiceClient::new(channel.clone());
-    let response = runtime.block_on(client.list_lanes(v1::ListLanesRequest { stream: stream() }))?;
+    let response = runtime.block_on(client.list_lanes(v1::ListLanesRequest { stream: stream_ref() }))?;
     Ok(response.into_inner().lanes.iter().map(|lane| lane.end).sum())
 }
 
@@ -49,7 +49,7 @@ fn subscribe(
     from: From,
 ) -> Result<Streaming<v1::SubscribeResponse>, Status> {
     let start = v1::SubscribeStart {
-        stream: stream(),
+        stream: stream_ref(),
         from: Some(from),
         credit_bytes: 1 << 30,
         ..v1::SubscribeStart::default()
@@ -80,14 +80,14 @@ fn assert_not_ready(status: Status) {
 
 #[test]
 fn node_without_quorum_serves_reads_and_rejects_writes() {
-    let runtime = runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 3);
+    let runtime = new_runtime();
+    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 4);
     publish(&cluster);
     for node in cluster.node_names() {
-        let channel = channel(&runtime, cluster.endpoint(&node));
+        let channel = connect_channel(&runtime, cluster.endpoint(&node));
         wait_until(&format!("{node} holds all"), TIMEOUT, || match listed_event_count(&runtime, &channel) {
-            Ok(EVENTS) => Ok(()),
+            Ok(EVENTS_PER_PUBLISH) => Ok(()),
             other => Err(format!("{other:?}")),
         });
     }
@@ -96,31 +96,31 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
         cluster.terminate(&node);
     }
     cluster.launch("us-1");
-    let channel = channel(&runtime, cluster.endpoint("us-1"));
+    let channel = connect_channel(&runtime, cluster.endpoint("us-1"));
     let mut responses = wait_until("us-1 serves readers", TIMEOUT, || {
         subscribe(&runtime, &channel, From::Earliest(v1::Earliest {})).map_err(|status| status.to_string())
     });
     assert!(!cluster.is_ready("us-1"));
-    let mut events = 0;
-    while events < EVENTS {
+    let mut received_events = 0;
+    while received_events < EVENTS_PER_PUBLISH {
         match next_response(&runtime, &mut responses, TIMEOUT).expect("all stored events arrive in time") {
-            Response::Batch(batch) => events += u64::from(batch.events),
+            Response::Batch(batch) => received_events += u64::from(batch.events),
             Response::Started(_) => {}
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(listed_event_count(&runtime, &channel).expect("the node lists its lanes"), EVENTS);
-    let extra = next_response(&runtime, &mut responses, Duration::from_secs(2));
-    assert_eq!(extra, None, "it cannot know that this is all");
+    assert_eq!(listed_event_count(&runtime, &channel).expect("the node lists its lanes"), EVENTS_PER_PUBLISH);
+    let extra_response = next_response(&runtime, &mut responses, Duration::from_secs(2));
+    assert_eq!(extra_response, None, "it cannot know that this is all");
 
     let mut client = EventServiceClient::new(channel.clone());
     let event = v1::Event { value: Some("x".into()), ..v1::Event::default() };
     let request =
-        v1::PublishRequest { stream: stream(), events: vec![event], ..v1::PublishRequest::default() };
+        v1::PublishRequest { stream: stream_ref(), events: vec![event], ..v1::PublishRequest::default() };
     assert_not_ready(runtime.block_on(client.publish(request)).map(drop).expect_err("it leads nothing"));
     assert_not_ready(
         runtime
-            .block_on(client.latest(v1::LatestRequest { stream: stream() }))
+            .block_on(client.latest(v1::LatestRequest { stream: stream_ref() }))
             .map(drop)
             .expect_err("nor this"),
     );
@@ -138,10 +138,10 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
     publish(&cluster);
     let started = Instant::now();
     let mut caught_up = false;
-    while !(caught_up && events == 2 * EVENTS) {
-        assert!(started.elapsed() < TIMEOUT, "{events} events");
+    while !(caught_up && received_events == 2 * EVENTS_PER_PUBLISH) {
+        assert!(started.elapsed() < TIMEOUT, "{received_events} events");
         match next_response(&runtime, &mut responses, TIMEOUT).expect("the remaining events arrive in time") {
-            Response::Batch(batch) => (events, caught_up) = (events + u64::from(batch.events), false),
+            Response::Batch(batch) => (received_events, caught_up) = (received_events + u64::from(batch.events), false),
             Response::Mark(mark) => caught_up = mark.caught_up,
             other => panic!("{other:?}"),
         }

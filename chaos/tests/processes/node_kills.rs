@@ -29,21 +29,21 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Event count and events per second for each airport when publishing a subset.
 const SUBSET_LOAD: (usize, u32) = (9_000, 700);
 /// Events per second when publishing all flights.
-const FULL_RATE: u32 = 1200;
+const FULL_EVENTS_PER_SEC: u32 = 1200;
 /// Events per second during operator commands.
-const RATE: u32 = 400;
+const EVENTS_PER_SEC: u32 = 400;
 /// Count and rate of events published in advance, so that creating a replica takes measurable time.
-const PRELOAD: (usize, u32) = (20_000, 20_000);
+const PRELOAD_COUNT_AND_RATE: (usize, u32) = (20_000, 20_000);
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
-fn flights(airport: &Airport) -> impl Iterator<Item = (String, Event)> + Send + use<> {
+fn flight_events(airport: &Airport) -> impl Iterator<Item = (String, Event)> + Send + use<> {
     airport.lines.clone().into_iter().map(|line| {
         let event = Event::new(line.clone());
-        let event = match Airport::key(&line) {
+        let event = match Airport::tail_number(&line) {
             Some(key) => event.with_key(key),
             None => event,
         };
@@ -55,7 +55,7 @@ fn flights(airport: &Airport) -> impl Iterator<Item = (String, Event)> + Send + 
 fn every_region_returns_all_lines_after_repeated_node_kills() {
     let Some(mut airports) = load_airports("node_kills") else { return };
     let rate = if std::env::var("MERIDIAN_NODE_KILLS").is_ok_and(|kills| kills == "all") {
-        FULL_RATE
+        FULL_EVENTS_PER_SEC
     } else {
         for airport in &mut airports {
             airport.lines.truncate(SUBSET_LOAD.0);
@@ -63,45 +63,45 @@ fn every_region_returns_all_lines_after_repeated_node_kills() {
         SUBSET_LOAD.1
     };
     let mut rng = Seed::for_test("node_kills").rng();
-    let runtime = runtime();
+    let runtime = new_runtime();
     let mut cluster = TestCluster::start_with(ClusterSetup::default(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
     let regions = cluster.regions();
     for region in &regions {
-        let _ = cluster.settled_shards(region);
+        let _ = cluster.wait_settled_shards(region);
     }
 
     let started = Instant::now();
     let loads: Vec<LoadGenerator> = airports
         .iter()
         .map(|airport| {
-            LoadGenerator::start(&runtime, &cluster, airport.region, STREAM, rate, flights(airport))
+            LoadGenerator::start(&runtime, &cluster, airport.region, STREAM, rate, flight_events(airport))
         })
         .collect();
     let kills = kill_until_published(&mut cluster, &loads, &mut rng);
-    let (mut acknowledged, mut longest_gap) = (0, Duration::ZERO);
+    let (mut acked_count, mut longest_gap) = (0, Duration::ZERO);
     for (load, airport) in loads.into_iter().zip(&airports) {
         let acked = load.finish_all(&runtime);
         assert_eq!(acked.len(), airport.lines.len(), "{}", airport.file.display());
-        acknowledged += acked.len();
+        acked_count += acked.len();
         longest_gap = longest_gap.max(longest_ack_gap(&acked));
     }
-    let published = started.elapsed();
+    let publish_duration = started.elapsed();
     let report = cluster.wait_converged(STREAM, TIMEOUT);
     print_line(&format!(
-        "node_kills: {kills} kills, {acknowledged} events acknowledged in {published:.1?}, \
+        "node_kills: {kills} kills, {acked_count} events acknowledged in {publish_duration:.1?}, \
          the longest time without an ack in a partition {longest_gap:.2?}, all copies agree after {:.1?}",
         started.elapsed()
     ));
     assert!(kills > 0, "it was over before anybody was killed");
-    assert_eq!((report.events, report.lanes.len()), (acknowledged as u64, 12), "{report:#?}");
+    assert_eq!((report.events, report.lanes.len()), (acked_count as u64, 12), "{report:#?}");
     for lane in &report.lanes {
         assert!(lane.agree && lane.copies.len() == 3, "{lane:?}");
     }
     assert_replicas_agree(&runtime, &cluster, &report);
-    let first = read_back(&cluster, &regions[0], STREAM, &airports);
+    let first_region_lanes = read_back(&cluster, &regions[0], STREAM, &airports);
     for region in &regions[1..] {
-        assert!(read_back(&cluster, region, STREAM, &airports) == first, "{region} gives other lanes");
+        assert!(read_back(&cluster, region, STREAM, &airports) == first_region_lanes, "{region} gives other lanes");
     }
 }
 
@@ -142,29 +142,29 @@ fn kill_until_published(cluster: &mut TestCluster, loads: &[LoadGenerator], rng:
         let node = nodes[rng.random_range(0..nodes.len())].clone();
         (region, node)
     };
-    let (mut kills, mut next_kill_at, mut next) = (0, Instant::now() + KILL_INTERVAL, pick_victim(cluster));
-    let mut dead: Vec<(String, String, Instant)> = Vec::new();
-    let mut starting: Vec<(String, String)> = Vec::new();
+    let (mut kills, mut next_kill_at, mut next_victim) = (0, Instant::now() + KILL_INTERVAL, pick_victim(cluster));
+    let mut killed_nodes: Vec<(String, String, Instant)> = Vec::new();
+    let mut starting_nodes: Vec<(String, String)> = Vec::new();
     wait_until("everything is published", 3 * TIMEOUT, || {
-        for (region, node, _) in dead.extract_if(.., |(.., restart_at)| Instant::now() >= *restart_at) {
+        for (region, node, _) in killed_nodes.extract_if(.., |(.., restart_at)| Instant::now() >= *restart_at) {
             cluster.launch(&node);
-            starting.push((region, node));
+            starting_nodes.push((region, node));
         }
-        starting.retain(|(_, node)| !cluster.is_ready(node));
-        let (region, node) = &next;
-        let is_healthy = !dead.iter().any(|(other, ..)| other == region)
-            && !starting.iter().any(|(other, _)| other == region);
+        starting_nodes.retain(|(_, node)| !cluster.is_ready(node));
+        let (region, node) = &next_victim;
+        let is_healthy = !killed_nodes.iter().any(|(node_region, ..)| node_region == region)
+            && !starting_nodes.iter().any(|(node_region, _)| node_region == region);
         if Instant::now() >= next_kill_at && is_healthy {
             cluster.kill9(node);
             kills += 1;
             print_line(&format!("node_kills: {node} killed"));
-            dead.push((region.clone(), node.clone(), Instant::now() + DOWNTIME));
-            (next_kill_at, next) = (next_kill_at + KILL_INTERVAL, pick_victim(cluster));
+            killed_nodes.push((region.clone(), node.clone(), Instant::now() + DOWNTIME));
+            (next_kill_at, next_victim) = (next_kill_at + KILL_INTERVAL, pick_victim(cluster));
         }
-        let unfinished = loads.iter().filter(|load| !load.is_finished()).count();
-        if unfinished == 0 { Ok(()) } else { Err(format!("{unfinished} publish, starting: {starting:?}")) }
+        let running_loads = loads.iter().filter(|load| !load.is_finished()).count();
+        if running_loads == 0 { Ok(()) } else { Err(format!("{running_loads} publish, starting: {starting_nodes:?}")) }
     });
-    for (_, node, _) in dead {
+    for (_, node, _) in killed_nodes {
         cluster.launch(&node);
     }
     for node in cluster.node_names() {
@@ -174,63 +174,63 @@ fn kill_until_published(cluster: &mut TestCluster, loads: &[LoadGenerator], rng:
 }
 
 /// Returns the shard that holds a partition in its origin region.
-fn shard(cluster: &TestCluster, region: &str, stream: &str, partition: u32) -> ShardRow {
+fn shard_of_partition(cluster: &TestCluster, region: &str, stream: &str, partition: u32) -> ShardRow {
     let row: serde_json::Value =
         cluster.cli(&["stream", "get", stream, "--region", region, "--json"]).ok().json();
     let stream = StreamId(row["id"].as_u64().expect("a stream has an id"));
     let rows: Vec<ShardRow> =
-        cluster.settled_shards(region).into_iter().filter(|row| row.origin == region).collect();
+        cluster.wait_settled_shards(region).into_iter().filter(|row| row.origin == region).collect();
     let number = shard_of(stream, Partition(partition), rows.len() as u16).0;
     rows.into_iter().find(|row| row.number == u32::from(number)).expect("every shard is listed")
 }
 
-fn leader(cluster: &TestCluster, row: &ShardRow) -> String {
-    cluster.name_of(row.leader.expect("a settled shard has a leader"))
+fn leader_name(cluster: &TestCluster, row: &ShardRow) -> String {
+    cluster.node_name(row.leader.expect("a settled shard has a leader"))
 }
 
 #[test]
 fn publishing_resumes_after_leader_is_killed_or_paused() {
-    let runtime = runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 3);
+    let runtime = new_runtime();
+    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 1);
-    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, RATE, numbered_events());
+    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(&runtime);
 
-    let before = shard(&cluster, "us", STREAM, 0);
-    let first = leader(&cluster, &before);
-    cluster.kill9(&first);
-    let resumed = load.wait_for_ack(&runtime);
+    let shard_before = shard_of_partition(&cluster, "us", STREAM, 0);
+    let killed_leader = leader_name(&cluster, &shard_before);
+    cluster.kill9(&killed_leader);
+    let resume_delay = load.wait_for_ack(&runtime);
     // Another node must lead the shard while the killed leader is down.
-    let after = shard(&cluster, "us", STREAM, 0);
-    assert!(after.leader != before.leader && after.epoch > before.epoch, "{before:?}, then {after:?}");
+    let shard_after = shard_of_partition(&cluster, "us", STREAM, 0);
+    assert!(shard_after.leader != shard_before.leader && shard_after.epoch > shard_before.epoch, "{shard_before:?}, then {shard_after:?}");
     print_line(&format!(
-        "node_kills: {first} killed, which led {}: resumed after {resumed:.2?}",
-        before.name()
+        "node_kills: {killed_leader} killed, which led {}: resumed after {resume_delay:.2?}",
+        shard_before.name()
     ));
-    cluster.start_node(&first);
+    cluster.start_node(&killed_leader);
 
-    let before = shard(&cluster, "us", STREAM, 0);
-    let second = leader(&cluster, &before);
-    cluster.pause(&second);
-    let stopped = Instant::now();
-    let resumed = load.wait_for_ack(&runtime);
+    let shard_before = shard_of_partition(&cluster, "us", STREAM, 0);
+    let paused_leader = leader_name(&cluster, &shard_before);
+    cluster.pause(&paused_leader);
+    let paused_at = Instant::now();
+    let resume_delay = load.wait_for_ack(&runtime);
     // The node is still paused, so another leader sent that acknowledgement.
-    let after = shard(&cluster, "us", STREAM, 0);
-    assert!(after.leader != before.leader && after.epoch > before.epoch, "{before:?}, then {after:?}");
-    while stopped.elapsed() < PAUSE_DURATION {
+    let shard_after = shard_of_partition(&cluster, "us", STREAM, 0);
+    assert!(shard_after.leader != shard_before.leader && shard_after.epoch > shard_before.epoch, "{shard_before:?}, then {shard_after:?}");
+    while paused_at.elapsed() < PAUSE_DURATION {
         load.wait_for_ack(&runtime);
     }
-    cluster.resume(&second);
+    cluster.resume(&paused_leader);
     print_line(&format!(
-        "node_kills: {second} stopped for {:.1?}, which led {}: resumed after {resumed:.2?}",
-        stopped.elapsed(),
-        before.name()
+        "node_kills: {paused_leader} stopped for {:.1?}, which led {}: resumed after {resume_delay:.2?}",
+        paused_at.elapsed(),
+        shard_before.name()
     ));
-    let id = cluster.id_of(&second);
-    wait_until(&format!("{second} is reachable again"), TIMEOUT, || {
+    let id = cluster.node_id(&paused_leader);
+    wait_until(&format!("{paused_leader} is reachable again"), TIMEOUT, || {
         let rows = cluster.list_nodes("us");
         let live = rows.iter().any(|row| row.node == id && row.live == Some(true));
-        if live && cluster.is_ready(&second) { Ok(()) } else { Err(format!("{rows:?}")) }
+        if live && cluster.is_ready(&paused_leader) { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     load.wait_for_ack(&runtime);
     let acked = load.finish(&runtime);
@@ -256,9 +256,9 @@ fn placement_snapshot(cluster: &TestCluster) -> PlacementSnapshot {
 /// Asserts that a command fails with the given messages and leaves placement unchanged.
 #[track_caller]
 fn assert_rejected(cluster: &TestCluster, command: &[&str], messages: &[&str]) {
-    let before = placement_snapshot(cluster);
+    let placement_before = placement_snapshot(cluster);
     let _ = cluster.cli(command).failed_with(messages);
-    assert_eq!(placement_snapshot(cluster), before, "{command:?}");
+    assert_eq!(placement_snapshot(cluster), placement_before, "{command:?}");
 }
 
 fn move_command<'a>(shard: &'a str, from: &'a str, to: &'a str) -> [&'a str; 8] {
@@ -269,9 +269,9 @@ fn move_command<'a>(shard: &'a str, from: &'a str, to: &'a str) -> [&'a str; 8] 
 fn rejects_draining_or_removing_last_replica() {
     // Prevent elections, because `assert_rejected` compares epochs.
     let cluster =
-        TestCluster::start(ClusterSetup { regions: &["us"], wan: "", settings: Some(tolerate_long_pauses) });
-    let _ = cluster.settled_shards("us");
-    let node = cluster.id_of("us").to_string();
+        TestCluster::start(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: Some(tolerate_long_pauses) });
+    let _ = cluster.wait_settled_shards("us");
+    let node = cluster.node_id("us").to_string();
     assert_rejected(
         &cluster,
         &["node", "drain", &node],
@@ -289,13 +289,13 @@ fn slow_failure_detection(table: &mut toml::Table) {
 }
 
 #[test]
-fn rejects_invalid_operations_and_removes_node_under_load() {
-    let runtime = runtime();
-    let setup = ClusterSetup { regions: &["us"], wan: "", settings: Some(slow_failure_detection) };
+fn rejects_invalid_shard_moves_and_removes_node_under_load() {
+    let runtime = new_runtime();
+    let setup = ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: Some(slow_failure_detection) };
     let mut cluster = TestCluster::start_with(setup, 4);
     cluster.create_stream(STREAM, PARTITIONS);
-    let node_ids: Vec<u32> = cluster.node_names().iter().map(|name| cluster.id_of(name)).collect();
-    let rows = cluster.settled_shards("us");
+    let node_ids: Vec<u32> = cluster.node_names().iter().map(|name| cluster.node_id(name)).collect();
+    let rows = cluster.wait_settled_shards("us");
     assert!(rows.iter().all(|row| row.members.len() == 3), "{rows:?}");
     // Choose a shard with a replica on the first node, so that the paused move target is never the node that commands
     // contact first.
@@ -303,13 +303,13 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
         .into_iter()
         .find(|row| row.members.contains(&node_ids[0]))
         .expect("the first node has a replica");
-    let spare = *node_ids
+    let spare_node = *node_ids
         .iter()
         .find(|node| !row.members.contains(node))
         .expect("one of the four nodes has no replica");
-    let (name, spare_name) = (row.name(), cluster.name_of(spare));
-    let (member, other) = (row.members[0].to_string(), row.members[1].to_string());
-    let to = spare.to_string();
+    let (name, spare_name) = (row.name(), cluster.node_name(spare_node));
+    let (member, other_member) = (row.members[0].to_string(), row.members[1].to_string());
+    let to = spare_node.to_string();
 
     // Commands that name unknown shards, regions or nodes are rejected.
     assert_rejected(&cluster, &move_command("us/99", "1", "2"), &["us/0 to us/15, not us/99"]);
@@ -319,14 +319,14 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
     assert_rejected(&cluster, &["node", "drain", "99"], &["node 99 does not exist"]);
     assert_rejected(&cluster, &["node", "remove", "99"], &["node 99 does not exist"]);
     // Moving a replica onto a member, or removing an undrained node, is rejected.
-    assert_rejected(&cluster, &move_command(&name, &member, &other), &["has a replica of shard", "already"]);
+    assert_rejected(&cluster, &move_command(&name, &member, &other_member), &["has a replica of shard", "already"]);
     assert_rejected(&cluster, &["node", "remove", &member], &["is still assigned to", "drain it and wait"]);
 
     // A move that is already complete: the target has a replica and the source has none.
-    let before = placement_snapshot(&cluster);
-    let done = cluster.cli(&move_command(&name, &to, &member)).ok();
-    assert!(done.stderr.contains("already"), "{}", done.stderr);
-    assert_eq!(placement_snapshot(&cluster), before);
+    let placement_before = placement_snapshot(&cluster);
+    let repeated_move = cluster.cli(&move_command(&name, &to, &member)).ok();
+    assert!(repeated_move.stderr.contains("already"), "{}", repeated_move.stderr);
+    assert_eq!(placement_snapshot(&cluster), placement_before);
 
     // A move that cannot finish because the target is paused. Repeating it succeeds, but a different move fails.
     let current_row = || {
@@ -336,20 +336,20 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
     for _ in 0..2 {
         let _ = cluster.cli(&move_command(&name, &member, &to)).ok();
     }
-    let started = wait_until("the newcomer is to learn", TIMEOUT, || {
+    let row_with_learner = wait_until("the newcomer is to learn", TIMEOUT, || {
         let current = current_row();
-        if current.learner == Some(spare) { Ok(current) } else { Err(format!("{current:?}")) }
+        if current.learner == Some(spare_node) { Ok(current) } else { Err(format!("{current:?}")) }
     });
-    let _ = cluster.cli(&move_command(&name, &other, &to)).failed_with(&["is already being moved from node"]);
+    let _ = cluster.cli(&move_command(&name, &other_member, &to)).failed_with(&["is already being moved from node"]);
     let current = current_row();
     assert_eq!(
         (&current.members, current.learner, current.version),
-        (&row.members, Some(spare), started.version),
+        (&row.members, Some(spare_node), row_with_learner.version),
         "{current:?}"
     );
     cluster.resume(&spare_name);
     let mut expected = row.members.clone();
-    expected[0] = spare;
+    expected[0] = spare_node;
     expected.sort_unstable();
     wait_until("the first move is made", TIMEOUT, || {
         let current = current_row();
@@ -358,46 +358,46 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
 
     // A move to a dead node is rejected.
     let dead_node = row.members[0];
-    let dead_name = cluster.name_of(dead_node);
+    let dead_name = cluster.node_name(dead_node);
     cluster.kill9(&dead_name);
     wait_until(&format!("{dead_name} is taken for dead, and leads nothing"), TIMEOUT, || {
         let nodes = cluster.list_nodes("us");
         let is_dead = nodes.iter().any(|row| row.node == dead_node && row.live == Some(false));
-        let leads =
+        let leaderless_shards =
             cluster.shards("us").iter().filter(|row| row.leader.is_none_or(|node| node == dead_node)).count();
-        if is_dead && leads == 0 { Ok(()) } else { Err(format!("{leads} shards wait, {nodes:?}")) }
+        if is_dead && leaderless_shards == 0 { Ok(()) } else { Err(format!("{leaderless_shards} shards wait, {nodes:?}")) }
     });
     assert_rejected(&cluster, &move_command(&name, &to, &member), &["is unreachable", "choose another"]);
     cluster.start_node(&dead_name);
-    let _ = cluster.settled_shards("us");
+    let _ = cluster.wait_settled_shards("us");
 
     remove_node_under_load(&mut cluster, &runtime, &node_ids);
 }
 
 /// Drains two nodes concurrently, of which only one can succeed, and removes that node under load.
 fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids: &[u32]) {
-    let before =
-        LoadGenerator::start(runtime, cluster, "us", STREAM, PRELOAD.1, numbered_events().take(PRELOAD.0));
-    let mut acked = before.finish_all(runtime);
-    let mut load = LoadGenerator::start(runtime, cluster, "us", STREAM, RATE, numbered_events());
+    let preload =
+        LoadGenerator::start(runtime, cluster, "us", STREAM, PRELOAD_COUNT_AND_RATE.1, numbered_events().take(PRELOAD_COUNT_AND_RATE.0));
+    let mut acked = preload.finish_all(runtime);
+    let mut load = LoadGenerator::start(runtime, cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(runtime);
     let started = Instant::now();
     let (a, b) = (node_ids[0].to_string(), node_ids[1].to_string());
-    let both = [cluster.spawn_cli(&["node", "drain", &a]), cluster.spawn_cli(&["node", "drain", &b])];
-    let outputs = both.map(|drain| drain.finish(TIMEOUT));
-    let drained = match [outputs[0].code, outputs[1].code] {
+    let drain_commands = [cluster.spawn_cli(&["node", "drain", &a]), cluster.spawn_cli(&["node", "drain", &b])];
+    let outputs = drain_commands.map(|drain| drain.finish(TIMEOUT));
+    let drained_index = match [outputs[0].exit_code, outputs[1].exit_code] {
         [Some(0), Some(_)] => 0,
         [Some(_), Some(0)] => 1,
         codes => panic!("exactly one drain should succeed: {codes:?}: {outputs:?}"),
     };
-    let _ = outputs[1 - drained].clone().failed_with(&["without node", "there are 2 active nodes"]);
-    let (node, id) = (node_ids[drained], node_ids[drained].to_string());
+    let _ = outputs[1 - drained_index].clone().failed_with(&["without node", "there are 2 active nodes"]);
+    let (node, id) = (node_ids[drained_index], node_ids[drained_index].to_string());
     let _ = cluster.cli(&["node", "drain", &id]).ok();
     wait_until(&format!("node {node} is empty"), TIMEOUT, || {
-        let used: Vec<ShardRow> = cluster.shards("us").into_iter().filter(|row| row.involves(node)).collect();
-        if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
+        let remaining_shards: Vec<ShardRow> = cluster.shards("us").into_iter().filter(|row| row.involves(node)).collect();
+        if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
-    for row in cluster.settled_shards("us") {
+    for row in cluster.wait_settled_shards("us") {
         assert!(!row.involves(node) && row.members.len() == 3, "{row:?}");
     }
     load.wait_for_ack(runtime);
@@ -406,12 +406,12 @@ fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids
     }
     load.wait_for_ack(runtime);
     let elapsed = started.elapsed();
-    cluster.terminate(&cluster.name_of(node));
-    let resumed = load.wait_for_ack(runtime);
+    cluster.terminate(&cluster.node_name(node));
+    let resume_delay = load.wait_for_ack(runtime);
     let concurrent_acks = load.finish(runtime);
     print_line(&format!(
         "node_kills: node {node} drained and removed in {elapsed:.1?} beside {} events, silent for at most {:.2?}, \
-         and {resumed:.2?} after it ended",
+         and {resume_delay:.2?} after it ended",
         concurrent_acks.len(),
         longest_ack_gap(&concurrent_acks)
     ));

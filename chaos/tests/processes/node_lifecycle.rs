@@ -10,16 +10,16 @@ use tokio::runtime::Runtime;
 
 const STREAM: &str = "node-life";
 const PARTITIONS: u32 = 4;
-const RATE: u32 = 300;
+const EVENTS_PER_SEC: u32 = 300;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
 fn one_region() -> ClusterSetup<'static> {
-    ClusterSetup { regions: &["us"], wan: "", settings: None }
+    ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }
 }
 
 fn listed_node(cluster: &TestCluster, node: u32) -> Option<NodeRow> {
@@ -34,12 +34,12 @@ fn add_node(cluster: &mut TestCluster, name: &str, extra_args: &[&str]) {
         let log = cluster.log_tail(name);
         if log.contains("meridian node add --config") { Ok(()) } else { Err(log) }
     });
-    let id = cluster.id_of(name);
+    let id = cluster.node_id(name);
     assert!(!cluster.is_ready(name) && listed_node(cluster, id).is_none(), "nobody has admitted it");
     let args = [&["node", "add"], extra_args].concat();
     let _ = cluster.run_with_config(&args, name).ok();
-    let repeated = cluster.run_with_config(&args, name).ok();
-    assert!(repeated.stderr.contains("is already a member"), "{repeated:?}");
+    let repeated_add = cluster.run_with_config(&args, name).ok();
+    assert!(repeated_add.stderr.contains("is already a member"), "{repeated_add:?}");
     cluster.wait_ready(name);
     wait_until(&format!("{name} takes part"), TIMEOUT, || {
         let row = listed_node(cluster, id);
@@ -50,14 +50,14 @@ fn add_node(cluster: &mut TestCluster, name: &str, extra_args: &[&str]) {
 
 /// Drains a node, dead or alive, and removes it.
 fn drain_and_remove(cluster: &TestCluster, name: &str) {
-    let node = cluster.id_of(name);
+    let node = cluster.node_id(name);
     let id = node.to_string();
     let _ = cluster.cli(&["node", "drain", &id]).ok();
     wait_until(&format!("{name} is empty"), TIMEOUT, || {
         // Also wait for membership changes to finish, because a shard's previous members count until then.
-        let uses = |row: &ShardRow| row.changing || row.involves(node);
-        let used: Vec<ShardRow> = cluster.shards("us").into_iter().filter(uses).collect();
-        if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
+        let uses_node = |row: &ShardRow| row.changing || row.involves(node);
+        let remaining_shards: Vec<ShardRow> = cluster.shards("us").into_iter().filter(uses_node).collect();
+        if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
     for _ in 0..2 {
         let _ = cluster.cli(&["node", "remove", &id, "--region", "us"]).ok();
@@ -67,27 +67,27 @@ fn drain_and_remove(cluster: &TestCluster, name: &str) {
 
 #[test]
 fn adds_and_replaces_nodes_under_load() {
-    let runtime = runtime();
+    let runtime = new_runtime();
     let mut cluster = TestCluster::start_with(one_region(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
-    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, RATE, numbered_events());
+    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(&runtime);
 
     // Add a fourth node and move replicas to it.
-    let fourth = cluster.prepare_node("us");
-    add_node(&mut cluster, &fourth, &[]);
-    let to = cluster.id_of(&fourth);
-    let first = cluster.id_of("us-1");
-    let moved: Vec<String> = cluster.settled_shards("us").iter().take(3).map(ShardRow::name).collect();
-    for shard in &moved {
-        let (from, to) = (first.to_string(), to.to_string());
+    let fourth_node = cluster.prepare_node("us");
+    add_node(&mut cluster, &fourth_node, &[]);
+    let to = cluster.node_id(&fourth_node);
+    let first_node_id = cluster.node_id("us-1");
+    let moved_shards: Vec<String> = cluster.wait_settled_shards("us").iter().take(3).map(ShardRow::name).collect();
+    for shard in &moved_shards {
+        let (from, to) = (first_node_id.to_string(), to.to_string());
         let _ = cluster.cli(&["shard", "move", "--shard", shard, "--from", &from, "--to", &to]).ok();
     }
     wait_until("the replicas are moved", TIMEOUT, || {
         let rows = cluster.shards("us");
-        let rows: Vec<_> = rows.into_iter().filter(|row| moved.contains(&row.name())).collect();
-        let done = rows.iter().all(|row| row.members.contains(&to) && !row.involves(first) && !row.changing);
-        if done { Ok(()) } else { Err(format!("{rows:?}")) }
+        let rows: Vec<_> = rows.into_iter().filter(|row| moved_shards.contains(&row.name())).collect();
+        let all_moved = rows.iter().all(|row| row.members.contains(&to) && !row.involves(first_node_id) && !row.changing);
+        if all_moved { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     load.wait_for_ack(&runtime);
 
@@ -104,47 +104,47 @@ fn adds_and_replaces_nodes_under_load() {
     load.wait_for_ack(&runtime);
 
     // Change the fourth node's addresses. The cluster must follow.
-    cluster.terminate(&fourth);
-    cluster.reassign_ports(&fourth);
-    let _ = cluster.run_with_config(&["node", "add"], &fourth).ok();
-    cluster.start_node(&fourth);
-    let endpoint = cluster.endpoint(&fourth).to_owned();
+    cluster.terminate(&fourth_node);
+    cluster.reassign_ports(&fourth_node);
+    let _ = cluster.run_with_config(&["node", "add"], &fourth_node).ok();
+    cluster.start_node(&fourth_node);
+    let endpoint = cluster.endpoint(&fourth_node).to_owned();
     wait_until("the node is reachable at its new address", TIMEOUT, || {
         let row = listed_node(&cluster, to);
         let is_live = row.as_ref().is_some_and(|row| row.live == Some(true) && row.endpoint == endpoint);
         if is_live { Ok(()) } else { Err(format!("{row:?}")) }
     });
-    let _ = cluster.settled_shards("us");
+    let _ = cluster.wait_settled_shards("us");
     load.wait_for_ack(&runtime);
 
     // Kill the second node permanently and replace it with a fifth.
     cluster.kill9("us-2");
     load.wait_for_ack(&runtime);
-    let fifth = cluster.prepare_node("us");
-    let dead = cluster.id_of("us-2");
-    add_node(&mut cluster, &fifth, &["--replaces", &dead.to_string()]);
+    let fifth_node = cluster.prepare_node("us");
+    let dead_node_id = cluster.node_id("us-2");
+    add_node(&mut cluster, &fifth_node, &["--replaces", &dead_node_id.to_string()]);
     wait_until("the dead one is out of the cluster by itself", TIMEOUT, || {
-        let row = listed_node(&cluster, dead);
+        let row = listed_node(&cluster, dead_node_id);
         if row.is_none() { Ok(()) } else { Err(format!("{row:?} {:?}", cluster.shards("us"))) }
     });
     // `node remove` returns once no Raft group includes the node. Until then, no other node may fail.
-    let _ = cluster.cli(&["node", "remove", &dead.to_string(), "--region", "us"]).ok();
+    let _ = cluster.cli(&["node", "remove", &dead_node_id.to_string(), "--region", "us"]).ok();
     load.wait_for_ack(&runtime);
 
     // Three nodes remain, and any one of them may fail.
-    let remaining = ["us-3", &fourth, &fifth].map(|name| cluster.id_of(name));
-    for row in cluster.settled_shards("us") {
-        assert_eq!(row.members, remaining, "{row:?}");
+    let remaining_node_ids = ["us-3", &fourth_node, &fifth_node].map(|name| cluster.node_id(name));
+    for row in cluster.wait_settled_shards("us") {
+        assert_eq!(row.members, remaining_node_ids, "{row:?}");
     }
-    cluster.kill9(&fourth);
-    let resumed = load.wait_for_ack(&runtime);
+    cluster.kill9(&fourth_node);
+    let resume_delay = load.wait_for_ack(&runtime);
     let _ = cluster.cli(&["stream", "create", "with-two-of-three", "--timeout", "60s"]).ok();
-    cluster.start_node(&fourth);
-    let _ = cluster.settled_shards("us");
+    cluster.start_node(&fourth_node);
+    let _ = cluster.wait_settled_shards("us");
     let acked = load.finish(&runtime);
     assert_stored_exactly(&cluster, "us", STREAM, &acked);
     print_line(&format!(
-        "node_life: two nodes of three replaced beside {} events, silent for at most {:.2?}, {resumed:.2?} after the last kill",
+        "node_life: two nodes of three replaced beside {} events, silent for at most {:.2?}, {resume_delay:.2?} after the last kill",
         acked.len(),
         longest_ack_gap(&acked)
     ));
@@ -154,12 +154,12 @@ fn adds_and_replaces_nodes_under_load() {
 #[test]
 fn rejects_invalid_node_additions() {
     let mut cluster = TestCluster::start_with(one_region(), 3);
-    let _ = cluster.settled_shards("us");
-    let fourth = cluster.prepare_node("us");
-    let unformatted = cluster.run_with_config(&["node", "add"], &fourth);
-    let _ = unformatted.failed_with(&["no node data", "meridian format"]);
+    let _ = cluster.wait_settled_shards("us");
+    let fourth_node = cluster.prepare_node("us");
+    let unformatted_add = cluster.run_with_config(&["node", "add"], &fourth_node);
+    let _ = unformatted_add.failed_with(&["no node data", "meridian format"]);
 
-    let before = cluster.list_nodes("us");
+    let nodes_before = cluster.list_nodes("us");
     let disk = "00000000-0000-4000-8000-0000000000d4";
     let peer = "http://127.0.0.1:1";
     let client = "http://127.0.0.1:2";
@@ -188,22 +188,22 @@ fn rejects_invalid_node_additions() {
         ("4", "us", disk, peer, peer, &["its own port"]),
     ] {
         let _ = add(id, region, disk, peer, client).failed_with(messages);
-        assert_eq!(cluster.list_nodes("us"), before, "{id} {region} {disk} {peer} {client}");
+        assert_eq!(cluster.list_nodes("us"), nodes_before, "{id} {region} {disk} {peer} {client}");
     }
     let _ = cluster.cli(&["node", "add", "4", "--region", "us"]).failed_with(&["--disk"]);
 
     // A node whose directory was formatted for another cluster is rejected.
-    let original = std::fs::read_to_string(cluster.config_path(&fourth)).expect("node.toml is readable");
-    cluster.edit_config(&fourth, |table| {
+    let original_config = std::fs::read_to_string(cluster.config_path(&fourth_node)).expect("node.toml is readable");
+    cluster.edit_config(&fourth_node, |table| {
         table["cluster"]["uuid"] = "00000000-0000-4000-8000-00000000000c".into();
     });
-    let _ = cluster.run_with_config(&["format"], &fourth).ok();
+    let _ = cluster.run_with_config(&["format"], &fourth_node).ok();
     let _ = cluster
-        .run_with_config(&["node", "add"], &fourth)
+        .run_with_config(&["node", "add"], &fourth_node)
         .failed_with(&["was formatted for cluster", "this is cluster"]);
-    assert_eq!(cluster.list_nodes("us"), before);
-    std::fs::write(cluster.config_path(&fourth), original).expect("node.toml is writable");
-    let _ = cluster.run_with_config(&["node", "add"], &fourth).failed_with(&["belongs to cluster"]);
+    assert_eq!(cluster.list_nodes("us"), nodes_before);
+    std::fs::write(cluster.config_path(&fourth_node), original_config).expect("node.toml is writable");
+    let _ = cluster.run_with_config(&["node", "add"], &fourth_node).failed_with(&["belongs to cluster"]);
 
     // A node that never starts blocks nothing: it has not joined its region and can be removed.
     let _ = add("4", "us", disk, peer, client).ok();
@@ -214,9 +214,9 @@ fn rejects_invalid_node_additions() {
         add("5", "us", disk, "http://127.0.0.1:3", "http://127.0.0.1:4").failed_with(&["belongs to node 4"]);
     let _ = add("4", "us", other_disk, peer, client).failed_with(&["node 4 is registered with disk"]);
     let _ = cluster.cli(&["node", "remove", "4", "--region", "us"]).ok();
-    assert_eq!(cluster.list_nodes("us"), before);
+    assert_eq!(cluster.list_nodes("us"), nodes_before);
     let _ = add("4", "us", other_disk, peer, client).failed_with(&["node 4 was permanently removed"]);
     let _ = add("5", "us", disk, peer, client)
         .failed_with(&["was permanently removed", "format an empty directory"]);
-    assert_eq!(cluster.list_nodes("us"), before);
+    assert_eq!(cluster.list_nodes("us"), nodes_before);
 }

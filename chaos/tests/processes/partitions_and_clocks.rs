@@ -12,7 +12,7 @@ use meridian_sdk::{GroupOptions, GroupScope, Job, JobError, WorkerOptions, v1};
 use meridian_types::Cursor;
 use tokio::runtime::Runtime;
 
-use crate::support::members::{GroupClient, HandledLog, owners};
+use crate::support::members::{GroupClient, HandledLog, partition_owners};
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
@@ -31,16 +31,16 @@ fn two_regions() -> ClusterSpec {
 }
 
 /// Starts a cluster with a stream, and a client runtime. Returns `None` if this machine cannot run the test.
-fn start(test: &str, plan: &ClusterSpec) -> Option<(LiveCluster, Runtime)> {
-    let cluster = or_skip(test, LiveCluster::start(plan))?;
+fn start_cluster(test_name: &str, spec: &ClusterSpec) -> Option<(LiveCluster, Runtime)> {
+    let cluster = or_skip(test_name, LiveCluster::start(spec))?;
     let (partitions, endpoint) = (PARTITIONS.to_string(), cluster.endpoint(0));
     let create = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
-    let created = cluster.run_cli(&create).expect("the command runs");
-    assert!(created.success && !created.text.contains("not yet confirmed"), "{}", created.text);
+    let create_output = cluster.run_cli(&create).expect("the command runs");
+    assert!(create_output.success && !create_output.text.contains("not yet confirmed"), "{}", create_output.text);
     Some((cluster, client_runtime().expect("a runtime")))
 }
 
-fn options() -> GroupOptions {
+fn group_options() -> GroupOptions {
     GroupOptions::default().commit_every(Duration::from_millis(200))
 }
 
@@ -49,52 +49,52 @@ fn group_cursor(group: &v1::Group) -> Cursor {
 }
 
 #[test]
-fn partitioned_regions_both_consume_until_healed() {
-    let Some((cluster, runtime)) = start("partitioned_regions_both_consume_until_healed", &two_regions())
+fn global_group_runs_in_both_regions_until_wan_heals() {
+    let Some((cluster, runtime)) = start_cluster("partitioned_regions_both_consume_until_healed", &two_regions())
     else {
         return;
     };
-    let new_client = |number, region| {
-        GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"))
+    let new_client = |region_number, region| {
+        GroupClient::connect(&runtime, cluster.endpoints(region_number), region, (STREAM, "billing"))
     };
     let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
     let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
     let assigned_count = Arc::new(AtomicUsize::new(0));
     let (on_assign, on_loss) = (Arc::clone(&assigned_count), Arc::clone(&assigned_count));
-    let global = options().scope(GroupScope::Global);
-    let counted = global.clone().on_assigned(move |partitions| {
+    let global_options = group_options().scope(GroupScope::Global);
+    let counting_options = global_options.clone().on_assigned(move |partitions| {
         on_assign.fetch_add(partitions.len(), Ordering::Relaxed);
     });
-    let counted = counted.on_lost(move |partitions| {
+    let counting_options = counting_options.on_lost(move |partitions| {
         on_loss.fetch_sub(partitions.len(), Ordering::Relaxed);
     });
-    let _active = us.join(counted, &handled_in_us);
+    let _active = us.join(counting_options, &handled_in_us);
     eu.wait_listed();
-    let _standby = eu.join(global, &handled_in_eu);
+    let _standby = eu.join(global_options, &handled_in_eu);
     let publish = |label: &str| (us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS));
     let (us_events, eu_events) = publish("before");
     let mut known_to_us = [us_events, eu_events].concat();
     handled_in_us.wait_for_all(&known_to_us);
 
-    cluster.relay.update_all(|profile| profile.up = false);
+    cluster.relay.update_all(|profile| profile.is_up = false);
     let cut_at = Instant::now();
-    eu.wait_for("eu takes over", |group| group.active_region == "eu");
+    eu.wait_for_group("eu takes over", |group| group.active_region == "eu");
     print_line(&format!("apart: eu takes over {:.1?} after it was cut off", cut_at.elapsed()));
     let (us_events, eu_events) = publish("meanwhile");
     handled_in_us.wait_for_all(&us_events);
     handled_in_eu.wait_for_all(&eu_events);
-    let before = group_cursor(&eu.wait_committed());
+    let cursor_before_heal = group_cursor(&eu.wait_committed());
 
-    cluster.relay.update_all(|profile| profile.up = true);
-    us.wait_for("us stands by", |group| group.active_region == "eu");
+    cluster.relay.update_all(|profile| profile.is_up = true);
+    us.wait_for_group("us stands by", |group| group.active_region == "eu");
     wait_until("the member in us knows that it has nothing", TIMEOUT, || {
         match assigned_count.load(Ordering::Relaxed) {
             0 => Ok(()),
             assigned_count => Err(format!("it has {assigned_count} partitions")),
         }
     });
-    let now = eu.wait_for("eu has the group still", |group| group.active_region == "eu");
-    assert!(group_cursor(&now).has_reached(&before), "eu went back: {now:?}");
+    let healed_group = eu.wait_for_group("eu has the group still", |group| group.active_region == "eu");
+    assert!(group_cursor(&healed_group).has_reached(&cursor_before_heal), "eu went back: {healed_group:?}");
     handled_in_eu.wait_for_all(&us_events);
     known_to_us.extend(us_events);
     // Until region `us` learns which region is active, it may receive events that `eu` has already handled. Those must
@@ -105,33 +105,33 @@ fn partitioned_regions_both_consume_until_healed() {
     }
 
     let (us_events, eu_events) = publish("after");
-    let last = [us_events, eu_events].concat();
-    handled_in_eu.wait_for_all(&last);
-    let duplicate = handled_in_us.events().into_iter().find(|row| last.contains(&row.value));
+    let final_values = [us_events, eu_events].concat();
+    handled_in_eu.wait_for_all(&final_values);
+    let duplicate = handled_in_us.events().into_iter().find(|row| final_values.contains(&row.value));
     assert!(duplicate.is_none(), "us is to stand by: {duplicate:?}");
 }
 
 #[test]
 fn group_does_not_fail_over_while_third_region_relays() {
     let Some((cluster, runtime)) =
-        start("group_does_not_fail_over_while_third_region_relays", &ClusterSpec::default())
+        start_cluster("group_does_not_fail_over_while_third_region_relays", &ClusterSpec::default())
     else {
         return;
     };
-    let new_client = |number, region| {
-        GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"))
+    let new_client = |region_number, region| {
+        GroupClient::connect(&runtime, cluster.endpoints(region_number), region, (STREAM, "billing"))
     };
     let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
     let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
-    let global = options().scope(GroupScope::Global);
-    let _active = us.join(global.clone(), &handled_in_us);
-    let _standby = eu.join(global, &handled_in_eu);
+    let global_options = group_options().scope(GroupScope::Global);
+    let _active = us.join(global_options.clone(), &handled_in_us);
+    let _standby = eu.join(global_options, &handled_in_eu);
     let publish = |label: &str| [us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS)].concat();
     let mut published = publish("before");
     handled_in_us.wait_for_all(&published);
 
     for (from, to) in [(1, 2), (2, 1)] {
-        cluster.relay.update(from, to, |profile| profile.up = false);
+        cluster.relay.update(from, to, |profile| profile.is_up = false);
     }
     let cut_at = Instant::now();
     published.extend(publish("meanwhile"));
@@ -157,38 +157,38 @@ fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
 
 #[test]
 fn clock_jump_expires_no_session_lease_or_delay() {
-    let plan = ClusterSpec { fake_clocks: true, ..two_regions() };
-    let Some((mut cluster, runtime)) = start("clock_jump_expires_no_session_lease_or_delay", &plan) else {
+    let spec = ClusterSpec { fake_clocks: true, ..two_regions() };
+    let Some((mut cluster, runtime)) = start_cluster("clock_jump_expires_no_session_lease_or_delay", &spec) else {
         return;
     };
     let new_client = |name| GroupClient::connect(&runtime, cluster.endpoints(1), "us", (STREAM, name));
     let (group, queue) = (new_client("billing"), new_client("mails"));
-    let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());
-    let members = [group.join(options(), &by_group), group.join(options(), &by_group)];
+    let (handled_by_group, handled_by_queue) = (HandledLog::default(), HandledLog::default());
+    let members = [group.join(group_options(), &handled_by_group), group.join(group_options(), &handled_by_group)];
     let _worker =
-        queue.spawn_worker("worker", WorkerOptions::default().lease(LONG_DELAY), &by_queue, handle_job);
-    let balanced = group.wait_for("both have their share", |group| {
+        queue.spawn_worker("worker", WorkerOptions::default().lease(LONG_DELAY), &handled_by_queue, handle_job);
+    let balanced_group = group.wait_for_group("both have their share", |group| {
         group.members.len() == 2 && group.members.iter().all(|member| member.partitions == PARTITIONS / 2)
     });
-    let unfinished = [group.publish("long", 1), group.publish("fails", 1)].concat();
-    queue.wait_for("one is leased, and one delayed", |queue| {
+    let unfinished_jobs = [group.publish("long", 1), group.publish("fails", 1)].concat();
+    queue.wait_for_group("one is leased, and one delayed", |queue| {
         queue.queue_counts.as_ref().is_some_and(|counts| (counts.leased, counts.delayed) == (1, 1))
     });
 
-    let mut published = unfinished.clone();
-    for ahead in [HOUR_SECS, 0] {
-        set_clock(&cluster, &group, ahead);
-        published.extend(group.publish(&format!("{ahead} s ahead"), BATCH_EVENTS));
-        by_group.wait_for_all(&published);
+    let mut published = unfinished_jobs.clone();
+    for ahead_secs in [HOUR_SECS, 0] {
+        set_clock(&cluster, &group, ahead_secs);
+        published.extend(group.publish(&format!("{ahead_secs} s ahead"), BATCH_EVENTS));
+        handled_by_group.wait_for_all(&published);
         // Any redelivered jobs would arrive before the new ones.
-        by_queue.wait_for_all(&published);
+        handled_by_queue.wait_for_all(&published);
     }
-    by_group.assert_exactly(&published);
-    by_queue.assert_exactly(&published);
-    let after = group.wait_committed();
+    handled_by_group.assert_exactly(&published);
+    handled_by_queue.assert_exactly(&published);
+    let group_after_jump = group.wait_committed();
     assert_eq!(
-        (after.generation, owners(&after)),
-        (balanced.generation, owners(&balanced)),
+        (group_after_jump.generation, partition_owners(&group_after_jump)),
+        (balanced_group.generation, partition_owners(&balanced_group)),
         "nobody was given up"
     );
     for member in members {
@@ -206,10 +206,10 @@ fn clock_jump_expires_no_session_lease_or_delay() {
     cluster.launch(0).expect("the node starts");
     cluster.wait_ready(0).expect("the node becomes ready");
     wait_until("both are tried again", TIMEOUT, || {
-        let rows = by_queue.events();
+        let rows = handled_by_queue.events();
         let retried: Vec<&String> =
             rows.iter().filter(|row| row.may_be_repeated).map(|row| &row.value).collect();
-        if unfinished.iter().all(|value| retried.contains(&value)) {
+        if unfinished_jobs.iter().all(|value| retried.contains(&value)) {
             Ok(())
         } else {
             Err(format!("{retried:?}"))
@@ -218,15 +218,15 @@ fn clock_jump_expires_no_session_lease_or_delay() {
 }
 
 /// Sets the clock of the `us` node `ahead_secs` seconds ahead, and waits until the node uses it.
-fn set_clock(cluster: &LiveCluster, us: &GroupClient<'_>, ahead: u64) {
+fn set_clock(cluster: &LiveCluster, us: &GroupClient<'_>, ahead_secs: u64) {
     cluster
         .node(0)
         .clock()
-        .and_then(|clock| clock.set_offset(ahead as i64))
+        .and_then(|clock| clock.set_offset(ahead_secs as i64))
         .expect("the node has a fake clock");
     wait_until("the node lives by its clock", TIMEOUT, || {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is after 1970");
-        let (expected, actual) = (now.as_millis() as u64 + ahead * 1000, us.clock_ms());
+        let (expected, actual) = (now.as_millis() as u64 + ahead_secs * 1000, us.clock_ms());
         if actual.abs_diff(expected) < CLOCK_TOLERANCE_MS {
             Ok(())
         } else {

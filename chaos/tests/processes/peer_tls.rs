@@ -12,7 +12,7 @@ use meridian_tls::{Authority, CertificateNames, NodeName, Subject, Validity};
 use meridian_types::{ClusterUuid, NodeId};
 
 const STREAM: &str = "peer-tls";
-const RATE: u32 = 300;
+const EVENTS_PER_SEC: u32 = 300;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for which a connection may outlive the revocation of its certificate.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,22 +34,22 @@ impl Certificates {
     fn new(cluster: &TestCluster) -> Self {
         let authority = Authority::new("example.com", Validity::lasting(365 * DAY)).expect("a CA");
         let certificates = Self { authority, cluster_uuid: cluster_uuid(&cluster.config_path("us-1")) };
-        std::fs::write(cluster.path("ca.crt"), certificates.authority.issued().certificate).expect("a file");
+        std::fs::write(cluster.path("ca.crt"), certificates.authority.certificate_and_key().certificate).expect("a file");
         certificates.revoke(cluster, &[]);
         certificates
     }
 
     /// Writes a new certificate and key to a node's directory.
     fn issue(&self, cluster: &TestCluster, node: &str) {
-        let name = NodeName { cluster: self.cluster_uuid, node: NodeId(cluster.id_of(node)) };
-        let issued =
+        let name = NodeName { cluster: self.cluster_uuid, node: NodeId(cluster.node_id(node)) };
+        let issued_certificate =
             self.authority.issue(&Subject::Node(name), Validity::lasting(DAY)).expect("a certificate");
-        let _ = issued.write(cluster.node_dir(node), "peer").expect("files");
+        let _ = issued_certificate.write(cluster.node_dir(node), "peer").expect("files");
     }
 
     fn revoke(&self, cluster: &TestCluster, revoked: &[CertificateNames]) {
-        let list = self.authority.revocation_list(None, revoked).expect("a list");
-        std::fs::write(cluster.path("revoked.new"), list).expect("a file");
+        let revocation_list = self.authority.sign_revocation_list(None, revoked).expect("a list");
+        std::fs::write(cluster.path("revoked.new"), revocation_list).expect("a file");
         std::fs::rename(cluster.path("revoked.new"), cluster.path("revoked.crl")).expect("a file");
     }
 }
@@ -65,10 +65,10 @@ fn metric(cluster: &TestCluster, node: &str, name: &str) -> i64 {
 fn migrates_to_peer_tls_under_load() {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().expect("a runtime");
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 3);
+    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     cluster.create_stream(STREAM, 4);
     let certificates = Certificates::new(&cluster);
-    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, RATE, numbered_events());
+    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(&runtime);
 
     for mode in ["allow", "prefer", "require"] {
@@ -92,7 +92,7 @@ fn migrates_to_peer_tls_under_load() {
             });
             cluster.start_node(&node);
             // Wait until this node has caught up before stopping the next.
-            let _ = cluster.settled_shards("us");
+            let _ = cluster.wait_settled_shards("us");
             load.wait_for_ack(&runtime);
         }
     }
@@ -102,7 +102,7 @@ fn migrates_to_peer_tls_under_load() {
         CertificateNames::from_file(&cluster.node_dir("us-3").join("peer.crt"))
             .expect("the certificate exists")
     };
-    let first = third_node_certificate();
+    let old_certificate = third_node_certificate();
     for node in cluster.node_names() {
         certificates.issue(&cluster, &node);
         wait_until(&format!("{node} uses its new certificate"), TIMEOUT, || {
@@ -112,14 +112,14 @@ fn migrates_to_peer_tls_under_load() {
             }
         });
         load.wait_for_ack(&runtime);
-        let rejected = metric(&cluster, &node, "meridian_refused_handshakes{listener=\"peer\"}");
-        assert_eq!(rejected, 0, "{node}: {}", cluster.log_tail(&node));
+        let rejected_handshakes = metric(&cluster, &node, "meridian_refused_handshakes{listener=\"peer\"}");
+        assert_eq!(rejected_handshakes, 0, "{node}: {}", cluster.log_tail(&node));
     }
 
     // Revoke both certificates of one node, including the old certificate that its connections still use. That node is
     // cut off and the others continue.
-    certificates.revoke(&cluster, &[first, third_node_certificate()]);
-    let (revoked_at, revoked_id) = (Instant::now(), cluster.id_of("us-3"));
+    certificates.revoke(&cluster, &[old_certificate, third_node_certificate()]);
+    let (revoked_at, revoked_id) = (Instant::now(), cluster.node_id("us-3"));
     wait_until("the revoked node is out", TIMEOUT, || {
         let row = cluster.list_nodes("us").into_iter().find(|row| row.node == revoked_id);
         if row.as_ref().is_some_and(|row| row.live == Some(false)) { Ok(()) } else { Err(format!("{row:?}")) }
@@ -129,19 +129,19 @@ fn migrates_to_peer_tls_under_load() {
 
     // The node rejoins with a new certificate.
     certificates.issue(&cluster, "us-3");
-    let _ = cluster.settled_shards("us");
+    let _ = cluster.wait_settled_shards("us");
     load.wait_for_ack(&runtime);
     let acked = load.finish(&runtime);
     assert_stored_exactly(&cluster, "us", STREAM, &acked);
     // Allow extra time, because a node is declared dead only one second after its last heartbeat.
     assert!(cutoff_time < REVOCATION_TIMEOUT + Duration::from_secs(2), "{cutoff_time:?}");
-    let (during_migration, after): (Vec<AckedEvent>, Vec<AckedEvent>) =
+    let (during_migration, after_revocation): (Vec<AckedEvent>, Vec<AckedEvent>) =
         acked.into_iter().partition(|acked| acked.acked_at < revoked_at);
     print_line(&format!(
         "peer_tls: {} events while three nodes went to TLS in three steps, silent for at most {:.2?}; a revoked node was out in {cutoff_time:.2?}, \
          silent for {:.2?}",
         during_migration.len(),
         longest_ack_gap(&during_migration),
-        longest_ack_gap(&after)
+        longest_ack_gap(&after_revocation)
     ));
 }

@@ -12,51 +12,51 @@ use meridian_chaos::{
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const ALERT: &str = "MeridianRegionOutOfReach";
+const REGION_DOWN_ALERT: &str = "MeridianRegionOutOfReach";
 /// Labels that Prometheus adds to every scraped series.
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn read(name: &str) -> String {
-    std::fs::read_to_string(root().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+fn read_repository_file(name: &str) -> String {
+    std::fs::read_to_string(repository_root().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
 /// Returns the path of a tool downloaded by `infra/observability/fetch.sh`, or skips the test if it is missing.
-fn find_tool(name: &str, test: &str) -> Option<PathBuf> {
-    let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from);
-    let build = build.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian")));
-    let program = build.map(|build| build.join("prometheus").join(name)).filter(|program| program.is_file());
+fn find_tool(name: &str, test_name: &str) -> Option<PathBuf> {
+    let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from);
+    let build_dir = build_dir.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian")));
+    let program = build_dir.map(|build_dir| build_dir.join("prometheus").join(name)).filter(|program| program.is_file());
     if program.is_none() {
-        skip(test, "there is no Prometheus; fetch it by infra/observability/fetch.sh");
+        skip(test_name, "there is no Prometheus; fetch it by infra/observability/fetch.sh");
     }
     program
 }
 
-fn run(program: &Path, arguments: &[&str], dir: &Path) -> CommandOutput {
+fn run_tool(program: &Path, arguments: &[&str], dir: &Path) -> CommandOutput {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(dir);
     let output = RunningCommand::start(command).finish(TIMEOUT);
-    assert_eq!(output.code, Some(0), "{arguments:?}: {}", String::from_utf8_lossy(&output.stdout));
+    assert_eq!(output.exit_code, Some(0), "{arguments:?}: {}", String::from_utf8_lossy(&output.stdout));
     output
 }
 
 /// A row of the metrics reference, which is generated from the code.
-struct Metric {
+struct DocumentedMetric {
     name: String,
     is_histogram: bool,
     labels: Vec<String>,
 }
 
-fn metrics() -> Vec<Metric> {
-    let page = read("docs/reference/metrics.md");
+fn documented_metrics() -> Vec<DocumentedMetric> {
+    let page = read_repository_file("docs/reference/metrics.md");
     let metric = |row: &str| {
         let cells: Vec<&str> = row.strip_prefix("| `")?.split(" | ").collect();
         // Skip the rows for old metric names, which have fewer cells.
         let [name, kind, labels, _] = cells[..] else { return None };
-        Some(Metric {
+        Some(DocumentedMetric {
             name: name.trim_end_matches('`').to_owned(),
             is_histogram: kind == "histogram",
             labels: labels.split('`').skip(1).step_by(2).map(str::to_owned).collect(),
@@ -68,21 +68,21 @@ fn metrics() -> Vec<Metric> {
 #[test]
 fn every_alert_has_runbook_entry_and_valid_test() {
     let (rules, tests) =
-        (read("infra/observability/alerts.yml"), read("infra/observability/alerts.test.yml"));
+        (read_repository_file("infra/observability/alerts.yml"), read_repository_file("infra/observability/alerts.test.yml"));
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
-    let links: Vec<&str> =
+    let runbook_links: Vec<&str> =
         rules.lines().filter_map(|line| line.trim().strip_prefix("runbook_url: ")).collect();
     let expected: Vec<String> =
         alerts.iter().map(|alert| format!("docs/operate/runbook.md#{}", alert.to_lowercase())).collect();
-    assert!(links == expected && !links.is_empty(), "{links:#?}");
-    let runbook = read("docs/operate/runbook.md");
+    assert!(runbook_links == expected && !runbook_links.is_empty(), "{runbook_links:#?}");
+    let runbook = read_repository_file("docs/operate/runbook.md");
     let headings: Vec<&str> = runbook.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     assert_eq!(headings, alerts, "the runbook has a heading for each, in the same order");
     for alert in alerts {
         assert!(tests.contains(&format!("alertname=\"{alert}\"")), "{alert} has no test");
     }
     // Check that the rule tests use only documented series, so that a rule with a wrong metric name fails its test.
-    let metrics = metrics();
+    let metrics = documented_metrics();
     for series in tests.split("series: '").skip(1).filter_map(|rest| rest.split('\'').next()) {
         let (name, labels) = series.trim_end_matches('}').split_once('{').expect("labels");
         let metric = metrics.iter().find(|metric| metric.name == name);
@@ -103,9 +103,9 @@ fn alert_rules_fire_on_time() {
     let Some(promtool) = find_tool("promtool", "alert_rules_fire_on_time") else {
         return;
     };
-    let dir = root().join("infra/observability");
-    run(&promtool, &["test", "rules", "alerts.test.yml"], &dir);
-    run(&promtool, &["check", "config", "--syntax-only", "prometheus.yml"], &dir);
+    let dir = repository_root().join("infra/observability");
+    run_tool(&promtool, &["test", "rules", "alerts.test.yml"], &dir);
+    run_tool(&promtool, &["check", "config", "--syntax-only", "prometheus.yml"], &dir);
 }
 
 struct Prometheus {
@@ -131,7 +131,7 @@ impl Prometheus {
         if response["status"] == "success" { Ok(response["data"].clone()) } else { Err(text) }
     }
 
-    fn list(&self, path: &str, field: &str) -> Result<Vec<Value>, String> {
+    fn api_list(&self, path: &str, field: &str) -> Result<Vec<Value>, String> {
         let data = self.api_get(path)?;
         data[field].as_array().cloned().ok_or_else(|| data.to_string())
     }
@@ -142,37 +142,37 @@ impl Prometheus {
         for byte in query.bytes() {
             let _ = write!(path, "%{byte:02X}");
         }
-        self.list(&path, "result")
+        self.api_list(&path, "result")
     }
 
     /// Returns the alerts that are currently firing.
-    fn firing(&self) -> Result<Vec<Value>, String> {
-        let alerts = self.list("/api/v1/alerts", "alerts")?;
+    fn firing_alerts(&self) -> Result<Vec<Value>, String> {
+        let alerts = self.api_list("/api/v1/alerts", "alerts")?;
         Ok(alerts.into_iter().filter(|alert| alert["state"] == "firing").collect())
     }
 
     /// Checks that every rule has been evaluated without errors.
     fn check_rules_healthy(&self) -> Result<(), String> {
-        let groups = self.list("/api/v1/rules", "groups")?;
+        let groups = self.api_list("/api/v1/rules", "groups")?;
         let mut rules = groups.iter().filter_map(|group| group["rules"].as_array()).flatten();
         match rules.find(|rule| rule["health"] != "ok") {
             None if !groups.is_empty() => Ok(()),
-            broken => Err(format!("{broken:?}")),
+            broken_rule => Err(format!("{broken_rule:?}")),
         }
     }
 
     /// Checks that `nodes` targets are up, which requires that all their metrics parse.
     fn check_targets_up(&self, nodes: usize) -> Result<(), String> {
-        let targets = self.list("/api/v1/targets?state=active", "activeTargets")?;
-        let up = targets.iter().filter(|target| target["health"] == "up").count();
-        if up == nodes { Ok(()) } else { Err(format!("{targets:?}")) }
+        let targets = self.api_list("/api/v1/targets?state=active", "activeTargets")?;
+        let up_count = targets.iter().filter(|target| target["health"] == "up").count();
+        if up_count == nodes { Ok(()) } else { Err(format!("{targets:?}")) }
     }
 }
 
 /// Generates ten minutes of samples for every node metric, in OpenMetrics format. Every label has the value `x`.
 fn sample_all_series(end_time: u64) -> String {
     let mut text = String::new();
-    let mut add = |name: &str, labels: &[String], extra_labels: &str| {
+    let mut add_series = |name: &str, labels: &[String], extra_labels: &str| {
         let metric_labels = labels.iter().map(|label| format!(",{label}=\"x\"")).collect::<String>();
         for step in 0..=40 {
             let time = end_time - 600 + 15 * step;
@@ -183,43 +183,43 @@ fn sample_all_series(end_time: u64) -> String {
             );
         }
     };
-    for Metric { name, is_histogram, labels } in metrics() {
+    for DocumentedMetric { name, is_histogram, labels } in documented_metrics() {
         if is_histogram {
-            add(&format!("{name}_bucket"), &labels, ",le=\"1.0\"");
-            add(&format!("{name}_bucket"), &labels, ",le=\"+Inf\"");
-            add(&format!("{name}_sum"), &labels, "");
-            add(&format!("{name}_count"), &labels, "");
+            add_series(&format!("{name}_bucket"), &labels, ",le=\"1.0\"");
+            add_series(&format!("{name}_bucket"), &labels, ",le=\"+Inf\"");
+            add_series(&format!("{name}_sum"), &labels, "");
+            add_series(&format!("{name}_count"), &labels, "");
         } else {
-            add(&name, &labels, "");
+            add_series(&name, &labels, "");
         }
     }
-    add("ALERTS", &[], ",alertname=\"MeridianX\",alertstate=\"firing\",severity=\"x\"");
+    add_series("ALERTS", &[], ",alertname=\"MeridianX\",alertstate=\"firing\",severity=\"x\"");
     text + "# EOF\n"
 }
 
 /// Replaces dashboard variables with `x`, and Grafana's built-in intervals with five minutes.
 fn substitute_variables(query: &str) -> String {
     let mut parts = query.split('$');
-    let mut filled = parts.next().unwrap_or_default().to_owned();
+    let mut substituted = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let name = part.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
-        filled += if name.starts_with("__") { "5m" } else { "x" };
-        filled += &part[name.len()..];
+        substituted += if name.starts_with("__") { "5m" } else { "x" };
+        substituted += &part[name.len()..];
     }
-    filled
+    substituted
 }
 
 #[test]
 fn dashboards_use_existing_metrics_and_labels() {
-    let test = "dashboards_use_existing_metrics_and_labels";
-    let (Some(promtool), Some(server)) = (find_tool("promtool", test), find_tool("prometheus", test)) else {
+    let test_name = "dashboards_use_existing_metrics_and_labels";
+    let (Some(promtool), Some(server)) = (find_tool("promtool", test_name), find_tool("prometheus", test_name)) else {
         return;
     };
     let dir = tempfile::tempdir().expect("a temporary directory");
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
     std::fs::write(dir.path().join("all"), sample_all_series(now)).expect("the samples can be written");
     std::fs::write(dir.path().join("prometheus.yml"), "{}").expect("prometheus.yml can be written");
-    run(&promtool, &["tsdb", "create-blocks-from", "openmetrics", "all", "data"], dir.path());
+    run_tool(&promtool, &["tsdb", "create-blocks-from", "openmetrics", "all", "data"], dir.path());
     let prometheus = Prometheus::start(&server, dir.path());
     wait_until("Prometheus has the series", TIMEOUT, || {
         match prometheus.query("meridian_node_info", now)?.len() {
@@ -230,7 +230,7 @@ fn dashboards_use_existing_metrics_and_labels() {
     assert_eq!(prometheus.query("meridian_no_such_thing", now), Ok(Vec::new()));
 
     for name in ["world", "region", "node", "stream", "billing"] {
-        let text = read(&format!("infra/observability/dashboards/{name}.json"));
+        let text = read_repository_file(&format!("infra/observability/dashboards/{name}.json"));
         let dashboard: Value = serde_json::from_str(&text).expect(name);
         let panels = dashboard["panels"].as_array().expect(name);
         for target in panels.iter().flat_map(|panel| panel["targets"].as_array().expect(name)) {
@@ -250,9 +250,9 @@ fn dashboards_use_existing_metrics_and_labels() {
 fn monitor_cluster(cluster: &TestCluster, program: &Path) -> Prometheus {
     let dir = cluster.path("prometheus");
     std::fs::create_dir(&dir).expect("the directory can be created");
-    let rules = read("infra/observability/alerts.yml");
-    let (before, rule) = rules.split_once(&format!("alert: {ALERT}\n")).expect("the alert exists");
-    let patched_rules = format!("{before}alert: {ALERT}\n{}", rule.replacen("for: 2m", "for: 2s", 1));
+    let rules = read_repository_file("infra/observability/alerts.yml");
+    let (earlier_rules, rule) = rules.split_once(&format!("alert: {REGION_DOWN_ALERT}\n")).expect("the alert exists");
+    let patched_rules = format!("{earlier_rules}alert: {REGION_DOWN_ALERT}\n{}", rule.replacen("for: 2m", "for: 2s", 1));
     std::fs::write(dir.join("alerts.yml"), patched_rules).expect("alerts.yml can be written");
     let names = cluster.node_names();
     let targets: Vec<&str> =
@@ -270,14 +270,14 @@ fn monitor_cluster(cluster: &TestCluster, program: &Path) -> Prometheus {
 #[test]
 fn killed_region_raises_alert_until_restarted() {
     let Some(program) = find_tool("prometheus", "killed_region_raises_alert_until_restarted") else { return };
-    let mut cluster = TestCluster::start(ClusterSetup { wan: "", ..ClusterSetup::default() });
+    let mut cluster = TestCluster::start(ClusterSetup { wan_rtts: "", ..ClusterSetup::default() });
     cluster.create_stream("orders", 4);
     let lines: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
     cluster.publish("eu", "orders", &lines, &[]);
     let prometheus = monitor_cluster(&cluster, &program);
     wait_until("Prometheus reads all nodes", TIMEOUT, || prometheus.check_targets_up(3));
     wait_until("all rules work", TIMEOUT, || prometheus.check_rules_healthy());
-    let no_alerts = || match prometheus.firing()? {
+    let no_alerts = || match prometheus.firing_alerts()? {
         alerts if alerts.is_empty() => Ok(()),
         alerts => Err(format!("{alerts:?}")),
     };
@@ -285,9 +285,9 @@ fn killed_region_raises_alert_until_restarted() {
 
     cluster.kill9("eu");
     let alert = wait_until("the others miss eu", TIMEOUT, || {
-        prometheus.firing()?.pop().ok_or_else(|| "no alert".to_owned())
+        prometheus.firing_alerts()?.pop().ok_or_else(|| "no alert".to_owned())
     });
-    assert_eq!((&alert["labels"]["alertname"], &alert["labels"]["source"]), (&json!(ALERT), &json!("eu")));
+    assert_eq!((&alert["labels"]["alertname"], &alert["labels"]["source"]), (&json!(REGION_DOWN_ALERT), &json!("eu")));
 
     cluster.start_node("eu");
     wait_until("eu is reachable again", TIMEOUT, no_alerts);

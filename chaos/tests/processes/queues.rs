@@ -11,7 +11,7 @@ use meridian_sdk::WorkerOptions;
 use serde_json::Value;
 use tokio::sync::Barrier;
 
-use crate::support::members::{GroupClient, HandledLog, runtime};
+use crate::support::members::{GroupClient, HandledLog, new_runtime};
 
 const STREAM: &str = "orders";
 const QUEUE: &str = "mails";
@@ -24,14 +24,14 @@ case $event in deadly) kill -KILL $PPID; exit 1;; esac
 printf '%s\n' "$event" >>"$0"
 "#;
 
-fn start() -> TestCluster {
-    TestCluster::start(ClusterSetup { regions: &["us"], wan: "", settings: None })
+fn start_cluster() -> TestCluster {
+    TestCluster::start(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None })
 }
 
 #[test]
 fn six_workers_share_three_partitions_evenly() {
-    let runtime = runtime();
-    let cluster = start();
+    let runtime = new_runtime();
+    let cluster = start_cluster();
     cluster.create_stream(STREAM, 3);
     let queue = GroupClient::connect(&runtime, cluster.endpoints("us"), "us", (STREAM, QUEUE));
     let jobs = queue.publish("job", JOBS);
@@ -50,14 +50,14 @@ fn six_workers_share_three_partitions_evenly() {
     }
     handled.wait_for_all(&jobs);
     handled.assert_exactly(&jobs);
-    let mut shares: BTreeMap<String, usize> = BTreeMap::new();
-    handled.events().into_iter().for_each(|row| *shares.entry(row.handler).or_default() += 1);
-    assert!(shares.values().all(|share| *share == JOBS / WORKERS), "{shares:?}");
+    let mut jobs_per_worker: BTreeMap<String, usize> = BTreeMap::new();
+    handled.events().into_iter().for_each(|row| *jobs_per_worker.entry(row.handler).or_default() += 1);
+    assert!(jobs_per_worker.values().all(|share| *share == JOBS / WORKERS), "{jobs_per_worker:?}");
 }
 
 #[test]
 fn poison_event_is_dead_lettered_and_others_complete() {
-    let cluster = start();
+    let cluster = start_cluster();
     cluster.create_stream(STREAM, 2);
     let queue = ["queue", "create", STREAM, QUEUE, "--lease", "2s", "--max-tries", "2", "--region", "us"];
     let _ = cluster.cli(&queue).ok();
@@ -72,18 +72,18 @@ fn poison_event_is_dead_lettered_and_others_complete() {
     });
     let position = position.expect("the poison event was published");
 
-    let done = cluster.path("done");
-    let work = || {
+    let handled_output = cluster.path("done");
+    let start_worker = || {
         let mut command = Command::new(meridian());
         command.args(["queue", "work", STREAM, QUEUE, "--region", "us", "--cluster"]);
-        command.arg(cluster.path("cluster.json")).args(["--", "sh", "-c", POISON_SCRIPT]).arg(&done);
+        command.arg(cluster.path("cluster.json")).args(["--", "sh", "-c", POISON_SCRIPT]).arg(&handled_output);
         RunningCommand::start(command)
     };
     for tries in 1..=2 {
-        let output = work().finish(TIMEOUT);
-        assert_eq!(output.code, None, "worker {tries} is to be killed: {}", output.stderr);
+        let output = start_worker().finish(TIMEOUT);
+        assert_eq!(output.exit_code, None, "worker {tries} is to be killed: {}", output.stderr);
     }
-    let _last = work();
+    let _last_worker = start_worker();
     let status = wait_until("it is in the dead letters", TIMEOUT, || {
         let status = cluster.cli(&["queue", "why", STREAM, QUEUE, &position, "--region", "us", "--json"]);
         let status: Value = status.ok().json();
@@ -101,37 +101,37 @@ fn poison_event_is_dead_lettered_and_others_complete() {
         if is_drained { Ok(()) } else { Err(group.to_string()) }
     });
     // An acknowledgement sent just before a kill may be lost, so an event may have been handled twice.
-    let done = std::fs::read_to_string(done).expect("the output file exists");
-    let done: BTreeSet<&str> = done.lines().collect();
-    let harmless: BTreeSet<&str> =
+    let handled_output = std::fs::read_to_string(handled_output).expect("the output file exists");
+    let handled_output: BTreeSet<&str> = handled_output.lines().collect();
+    let harmless_events: BTreeSet<&str> =
         lines.iter().map(String::as_str).filter(|line| *line != "deadly").collect();
-    assert_eq!(done, harmless);
+    assert_eq!(handled_output, harmless_events);
 }
 
 #[test]
 fn worker_fails_over_only_for_global_queue() {
-    let runtime = runtime();
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "", settings: None });
+    let runtime = new_runtime();
+    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
     cluster.create_stream(STREAM, 2);
     let _ = cluster.cli(&["queue", "create", STREAM, "global", "--scope", "global", "--region", "us"]).ok();
     let endpoints = [cluster.endpoints("us"), cluster.endpoints("eu")].concat();
-    let [regional, global] = ["regional", "global"]
+    let [regional_queue, global_queue] = ["regional", "global"]
         .map(|queue| GroupClient::connect(&runtime, endpoints.clone(), "us", (STREAM, queue)));
     let eu = GroupClient::connect(&runtime, cluster.endpoints("eu"), "eu", (STREAM, "global"));
     let (regional_handled, global_handled) = (HandledLog::default(), HandledLog::default());
-    let before = global.publish("job", 20);
-    for (queue, handled) in [(&regional, &regional_handled), (&global, &global_handled)] {
+    let jobs_before_kill = global_queue.publish("job", 20);
+    for (queue, handled) in [(&regional_queue, &regional_handled), (&global_queue, &global_handled)] {
         queue.spawn_worker("worker", WorkerOptions::default(), handled, |_| async { Ok(()) });
-        handled.wait_for_all(&before);
+        handled.wait_for_all(&jobs_before_kill);
         queue.wait_committed();
     }
     cluster.wait_converged(STREAM, TIMEOUT);
     // Wait separately for the queue's state to reach eu, because `wait_converged` covers only events.
-    eu.wait_mirrored("us", before.len());
+    eu.wait_mirrored("us", jobs_before_kill.len());
 
     cluster.kill9("us");
-    let after = eu.publish("job", 5);
-    global_handled.wait_for_all(&after);
-    global_handled.assert_exactly(&[&before[..], &after[..]].concat());
-    regional_handled.assert_exactly(&before);
+    let jobs_after_kill = eu.publish("job", 5);
+    global_handled.wait_for_all(&jobs_after_kill);
+    global_handled.assert_exactly(&[&jobs_before_kill[..], &jobs_after_kill[..]].concat());
+    regional_handled.assert_exactly(&jobs_before_kill);
 }

@@ -14,20 +14,20 @@ fn enable_raft_switch(table: &mut toml::Table) {
     raft.insert("test_switch".to_owned(), true.into());
 }
 
-fn lines(round: &str, region: &str) -> Vec<String> {
-    (0..500).map(|number| format!(r#"{{"round":"{round}","region":"{region}","number":{number}}}"#)).collect()
+fn json_lines(phase: &str, region: &str) -> Vec<String> {
+    (0..500).map(|number| format!(r#"{{"round":"{phase}","region":"{region}","number":{number}}}"#)).collect()
 }
 
 /// Publishes in every region, then asserts that every region serves `events` events.
-fn assert_data_path_works(cluster: &TestCluster, round: &str, events: u64) {
+fn assert_data_path_works(cluster: &TestCluster, phase: &str, events: u64) {
     for region in cluster.regions() {
-        cluster.publish(&region, STREAM, &lines(round, &region), &[]);
+        cluster.publish(&region, STREAM, &json_lines(phase, &region), &[]);
     }
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, events, "after {round}");
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, events, "after {phase}");
     for region in cluster.regions() {
-        let mut read = 0;
-        consume(cluster, &region, STREAM, TIMEOUT, |_| read += 1);
-        assert_eq!(read, events, "{region} after {round}");
+        let mut event_count = 0;
+        consume(cluster, &region, STREAM, TIMEOUT, |_| event_count += 1);
+        assert_eq!(event_count, events, "{region} after {phase}");
     }
 }
 
@@ -39,7 +39,7 @@ fn switch_raft(cluster: &TestCluster, region: &str, path: &str) {
 #[test]
 fn data_path_works_without_catalog_quorum() {
     let mut cluster =
-        TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+        TestCluster::start(ClusterSetup { edit_settings: Some(enable_raft_switch), ..ClusterSetup::default() });
     cluster.create_stream(STREAM, 4);
     assert_data_path_works(&cluster, "before", 1500);
 
@@ -53,21 +53,21 @@ fn data_path_works_without_catalog_quorum() {
     assert_data_path_works(&cluster, "restarted", 5500);
 
     for region in cluster.regions() {
-        let create = ["stream", "create", "not-now", "--region", &region, "--timeout", "15s"];
-        let _ = cluster.cli(&create).failed_with(&["CATALOG_UNAVAILABLE"]);
+        let create_args = ["stream", "create", "not-now", "--region", &region, "--timeout", "15s"];
+        let _ = cluster.cli(&create_args).failed_with(&["CATALOG_UNAVAILABLE"]);
     }
 
     let disk = "00000000-0000-4000-8000-000000000009";
-    let mut add = vec!["node", "add", "9", "--region", "us", "--disk", disk, "--timeout", "4s"];
-    add.extend(["--peer", "http://127.0.0.1:1", "--client", "http://127.0.0.1:2"]);
-    let _ = cluster.cli(&add).failed_with(&["CATALOG_UNAVAILABLE"]);
+    let mut add_args = vec!["node", "add", "9", "--region", "us", "--disk", disk, "--timeout", "4s"];
+    add_args.extend(["--peer", "http://127.0.0.1:1", "--client", "http://127.0.0.1:2"]);
+    let _ = cluster.cli(&add_args).failed_with(&["CATALOG_UNAVAILABLE"]);
 
     for region in ["us", "eu"] {
         switch_raft(&cluster, region, "/raft/start");
     }
     wait_until("the catalog takes commands again", TIMEOUT, || {
         let output = cluster.cli(&["stream", "create", "again", "--timeout", "5s"]);
-        if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
+        if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
     assert_data_path_works(&cluster, "started", 7000);
 }
@@ -76,13 +76,13 @@ fn data_path_works_without_catalog_quorum() {
 /// `down_region` is back.
 fn assert_data_path_works_without(cluster: &TestCluster, down_region: &str) {
     for region in cluster.regions().iter().filter(|region| *region != down_region) {
-        cluster.publish(region, STREAM, &lines("without", region), &[]);
+        cluster.publish(region, STREAM, &json_lines("without", region), &[]);
     }
     for region in cluster.regions().iter().filter(|region| *region != down_region) {
         wait_until(&format!("{region} reads both"), TIMEOUT, || {
-            let mut read = 0;
-            consume(cluster, region, STREAM, TIMEOUT, |_| read += 1);
-            if read == 4000 { Ok(()) } else { Err(format!("{read} events")) }
+            let mut event_count = 0;
+            consume(cluster, region, STREAM, TIMEOUT, |_| event_count += 1);
+            if event_count == 4000 { Ok(()) } else { Err(format!("{event_count} events")) }
         });
     }
 }

@@ -15,69 +15,69 @@ fn enable_raft_switch(table: &mut toml::Table) {
     raft.insert("test_switch".to_owned(), true.into());
 }
 
-fn lines(label: &str, count: u32) -> Vec<String> {
+fn json_lines(label: &str, count: u32) -> Vec<String> {
     (0..count).map(|number| format!(r#"{{"{label}":{number}}}"#)).collect()
 }
 
-fn create(cluster: &TestCluster) -> String {
+fn create_stream(cluster: &TestCluster) -> String {
     cluster.cli(&["stream", "create", STREAM, "--partitions", "2", "--region", "us"]).ok().stderr
 }
 
-fn delete(cluster: &TestCluster) -> String {
+fn delete_stream(cluster: &TestCluster) -> String {
     cluster.cli(&["stream", "delete", STREAM, "--region", "us"]).ok().stderr
 }
 
-fn values(cluster: &TestCluster, region: &str) -> Vec<String> {
+fn read_values(cluster: &TestCluster, region: &str) -> Vec<String> {
     let mut values = Vec::new();
     consume(cluster, region, STREAM, TIMEOUT, |row| values.push(row.value));
     values.sort_unstable();
     values
 }
 
-fn deletions(cluster: &TestCluster, region: &str) -> Vec<Value> {
+fn list_deleted_streams(cluster: &TestCluster, region: &str) -> Vec<Value> {
     cluster.cli(&["stream", "list", "--deleted", "--json", "--region", region]).ok().json()
 }
 
 #[test]
 fn reachable_regions_see_recreation_before_command_returns() {
-    let wan = "us-eu=70ms,us-ap=220ms,eu-ap=180ms";
-    let cluster = TestCluster::start(ClusterSetup { wan, ..ClusterSetup::default() });
+    let wan_rtts = "us-eu=70ms,us-ap=220ms,eu-ap=180ms";
+    let cluster = TestCluster::start(ClusterSetup { wan_rtts, ..ClusterSetup::default() });
     for round in 0..5 {
-        assert!(!create(&cluster).contains("not yet confirmed"));
-        cluster.publish("ap", STREAM, &lines("old", 50), &[]);
-        assert!(!delete(&cluster).contains("not yet confirmed"));
-        assert!(!create(&cluster).contains("not yet confirmed"));
-        let new = lines("new", 50);
-        cluster.publish("ap", STREAM, &new, &[]);
-        assert_eq!(values(&cluster, "ap").len(), new.len(), "round {round}");
-        delete(&cluster);
+        assert!(!create_stream(&cluster).contains("not yet confirmed"));
+        cluster.publish("ap", STREAM, &json_lines("old", 50), &[]);
+        assert!(!delete_stream(&cluster).contains("not yet confirmed"));
+        assert!(!create_stream(&cluster).contains("not yet confirmed"));
+        let new_lines = json_lines("new", 50);
+        cluster.publish("ap", STREAM, &new_lines, &[]);
+        assert_eq!(read_values(&cluster, "ap").len(), new_lines.len(), "round {round}");
+        delete_stream(&cluster);
     }
     wait_until("nothing is left to decide", TIMEOUT, || {
-        let pending = deletions(&cluster, "us");
-        if pending.is_empty() { Ok(()) } else { Err(format!("{pending:?}")) }
+        let deleted_streams = list_deleted_streams(&cluster, "us");
+        if deleted_streams.is_empty() { Ok(()) } else { Err(format!("{deleted_streams:?}")) }
     });
 }
 
 #[test]
-fn stray_events_are_retained_until_recovered() {
+fn events_published_to_deleted_stream_are_retained_until_recovered() {
     let cluster =
-        TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
-    create(&cluster);
-    cluster.publish("ap", STREAM, &lines("old", 50), &[]);
+        TestCluster::start(ClusterSetup { edit_settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+    create_stream(&cluster);
+    cluster.publish("ap", STREAM, &json_lines("old", 50), &[]);
     assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 50);
 
     let raft =
         |path| assert_eq!(post(cluster.admin_url("ap"), path).expect("the admin listener responds").0, 200);
     raft("/raft/stop");
-    for stderr in [delete(&cluster), create(&cluster)] {
+    for stderr in [delete_stream(&cluster), create_stream(&cluster)] {
         assert!(stderr.contains("not yet confirmed") && stderr.contains("ap"), "{stderr}");
     }
-    let stray = lines("stray", 100);
-    cluster.publish("ap", STREAM, &stray, &[]);
-    assert!(values(&cluster, "us").is_empty(), "it is another stream");
+    let stray_lines = json_lines("stray", 100);
+    cluster.publish("ap", STREAM, &stray_lines, &[]);
+    assert!(read_values(&cluster, "us").is_empty(), "it is another stream");
     raft("/raft/start");
 
-    let row = wait_until("the events are counted", TIMEOUT, || match &deletions(&cluster, "us")[..] {
+    let row = wait_until("the events are counted", TIMEOUT, || match &list_deleted_streams(&cluster, "us")[..] {
         [row] if row["events"] == 100 => Ok(row.clone()),
         rows => Err(format!("{rows:?}")),
     });
@@ -88,18 +88,18 @@ fn stray_events_are_retained_until_recovered() {
         if text.contains("meridian_stray_events 100") { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let id = row["id"].to_string();
-    let read = ["consume", STREAM, "--deleted", &id, "--until-caught-up", "--region", "us"];
-    assert_eq!(String::from_utf8(cluster.cli(&read).ok().stdout).expect("text").lines().count(), 100);
-    let misspelt = ["consume", "ordres", "--deleted", &id, "--until-caught-up", "--region", "us"];
-    let _ = cluster.cli(&misspelt).failed_with(&["was named orders, not ordres"]);
+    let consume_args = ["consume", STREAM, "--deleted", &id, "--until-caught-up", "--region", "us"];
+    assert_eq!(String::from_utf8(cluster.cli(&consume_args).ok().stdout).expect("text").lines().count(), 100);
+    let misspelt_args = ["consume", "ordres", "--deleted", &id, "--until-caught-up", "--region", "us"];
+    let _ = cluster.cli(&misspelt_args).failed_with(&["was named orders, not ordres"]);
 
     let _ = cluster.cli(&["stream", "recover", &id, "--region", "us"]).ok();
-    let mut expected = stray;
+    let mut expected = stray_lines;
     expected.sort_unstable();
-    assert_eq!(values(&cluster, "us"), expected, "they are in the stream that has the name");
+    assert_eq!(read_values(&cluster, "us"), expected, "they are in the stream that has the name");
     wait_until("nothing is left to decide", TIMEOUT, || {
-        let pending = deletions(&cluster, "us");
-        if pending.is_empty() { Ok(()) } else { Err(format!("{pending:?}")) }
+        let deleted_streams = list_deleted_streams(&cluster, "us");
+        if deleted_streams.is_empty() { Ok(()) } else { Err(format!("{deleted_streams:?}")) }
     });
     let _ = cluster
         .cli(&["stream", "forget", &id, "--region", "us"])

@@ -13,16 +13,16 @@ const STREAM: &str = "restored";
 const PARTITIONS: u32 = 4;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Event counts: mirrored before the disks are lost, in flight at that moment, and sent while there is no leader.
-const EVENTS_BEFORE: usize = 400;
+const EVENTS_BEFORE_LOSS: usize = 400;
 const EVENTS_IN_FLIGHT: usize = 200;
-const EVENTS_DURING: usize = 100;
+const EVENTS_DURING_OUTAGE: usize = 100;
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
-async fn publisher(cluster: &TestCluster) -> Publisher {
+async fn connect_publisher(cluster: &TestCluster) -> Publisher {
     let options = ClientOptions { retry_for: TIMEOUT, ..ClientOptions::default() };
     let client = Client::connect(cluster.endpoints("us"), options).expect("endpoints");
     let options =
@@ -37,7 +37,7 @@ fn count_values(cluster: &TestCluster, region: &str) -> BTreeMap<String, usize> 
     counts
 }
 
-fn acked_in(acks: &[(String, Ack)], incarnation: u16) -> Vec<&String> {
+fn values_acked_in(acks: &[(String, Ack)], incarnation: u16) -> Vec<&String> {
     let matching = acks.iter().filter(|(_, ack)| ack.lane.origin.incarnation.0 == incarnation);
     matching.map(|(value, _)| value).collect()
 }
@@ -62,56 +62,56 @@ fn replacing_majority_restores_region_automatically() {
 }
 
 /// Adds a replacement for each lost node, and returns their names.
-fn replace_nodes(cluster: &mut TestCluster, lost: &[&str; 2]) -> Vec<String> {
-    let alive = cluster.id_of("us-3").to_string();
-    let added: Vec<String> = lost.iter().map(|_| cluster.prepare_node("us")).collect();
-    for (name, old) in added.iter().zip(lost) {
-        let old = cluster.id_of(old).to_string();
+fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
+    let survivor_id = cluster.node_id("us-3").to_string();
+    let new_nodes: Vec<String> = lost_nodes.iter().map(|_| cluster.prepare_node("us")).collect();
+    for (name, old_node) in new_nodes.iter().zip(lost_nodes) {
+        let old_node = cluster.node_id(old_node).to_string();
         let _ = cluster.run_with_config(&["format"], name).ok();
-        let add = |other: &str| cluster.run_with_config(&["node", "add", "--replaces", other], name);
-        let _ = add(&alive).failed_with(&["its disk is not lost"]);
+        let add = |replaced_id: &str| cluster.run_with_config(&["node", "add", "--replaces", replaced_id], name);
+        let _ = add(&survivor_id).failed_with(&["its disk is not lost"]);
         let _ = add("99").failed_with(&["cannot replace node 99: it is not another node"]);
-        let _ = add(&old).ok();
-        let _ = add(&old).ok();
+        let _ = add(&old_node).ok();
+        let _ = add(&old_node).ok();
         cluster.launch(name);
     }
-    added
+    new_nodes
 }
 
 /// Adds new nodes and runs `region restore`. Returns their names.
-fn restore_by_command(cluster: &mut TestCluster, lost: &[&str; 2]) -> Vec<String> {
-    let added: Vec<String> = (0..2).map(|_| cluster.prepare_node("us")).collect();
-    for name in &added {
+fn restore_by_command(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
+    let new_nodes: Vec<String> = (0..2).map(|_| cluster.prepare_node("us")).collect();
+    for name in &new_nodes {
         let _ = cluster.run_with_config(&["format"], name).ok();
         cluster.launch(name);
         let _ = cluster.run_with_config(&["node", "add"], name).ok();
     }
-    let lost_ids = lost.map(|name| cluster.id_of(name).to_string()).join(",");
-    let (first, survivor) = (cluster.id_of(lost[0]), cluster.id_of("us-3"));
-    let restore = |lost: &str, extra_args: &[&str]| {
-        let mut args = vec!["region", "restore", "us", "--lost", lost];
+    let lost_ids = lost_nodes.map(|name| cluster.node_id(name).to_string()).join(",");
+    let (first_lost_id, survivor) = (cluster.node_id(lost_nodes[0]), cluster.node_id("us-3"));
+    let restore = |lost_nodes: &str, extra_args: &[&str]| {
+        let mut args = vec!["region", "restore", "us", "--lost", lost_nodes];
         args.extend(extra_args);
         cluster.cli(&args)
     };
-    let _ = restore(&first.to_string(), &[]).failed_with(&["is a majority"]);
-    let _ = restore(&format!("{first},{survivor}"), &[]).failed_with(&["cannot be declared lost"]);
+    let _ = restore(&first_lost_id.to_string(), &[]).failed_with(&["is a majority"]);
+    let _ = restore(&format!("{first_lost_id},{survivor}"), &[]).failed_with(&["cannot be declared lost"]);
     let _ = restore("99", &[]).failed_with(&["node 99 is not in region us"]);
-    let dry = restore(&lost_ids, &["--dry-run"]).ok();
-    let output = String::from_utf8_lossy(&dry.stdout);
+    let dry_run = restore(&lost_ids, &["--dry-run"]).ok();
+    let output = String::from_utf8_lossy(&dry_run.stdout);
     assert!(
         output.contains("incarnation 1 will be replaced by 2") && output.contains("RECOVERED"),
         "{output}"
     );
-    assert!(cluster.is_running("us-3") && !cluster.is_ready(&added[0]), "a dry run changes nothing");
+    assert!(cluster.is_running("us-3") && !cluster.is_ready(&new_nodes[0]), "a dry run changes nothing");
 
     let _ = restore(&lost_ids, &[]).ok();
     let _ = restore(&lost_ids, &[]);
-    added
+    new_nodes
 }
 
 /// Waits until all replicas of each of the region's shards have applied the same seq.
 fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str) {
-    let applied = |name: &String| {
+    let replicas_on_node = |name: &String| {
         let options = ClientOptions { discover: false, ..ClientOptions::default() };
         let client = Client::connect(vec![cluster.endpoint(name).to_owned()], options).expect("an endpoint");
         let output = runtime.block_on(client.admin().list_shards()).expect("it runs");
@@ -119,7 +119,7 @@ fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str)
     };
     wait_until("all replicas are level", TIMEOUT, || {
         let mut ends: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
-        for shard in cluster.nodes_of(region).iter().flat_map(applied) {
+        for shard in cluster.nodes_of(region).iter().flat_map(replicas_on_node) {
             ends.entry(shard.number).or_default().push(shard.applied);
         }
         match ends.iter().find(|(_, ends)| ends.len() != 3 || ends.iter().any(|end| *end != ends[0])) {
@@ -133,20 +133,20 @@ fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str)
 /// shards do not, and the restore must find their one remaining replica.
 #[test]
 fn restore_recovers_shards_from_last_replica() {
-    let runtime = runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 5);
+    let runtime = new_runtime();
+    let mut cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 5);
     cluster.create_stream(STREAM, PARTITIONS);
-    let rows = cluster.settled_shards("us");
-    let publisher = runtime.block_on(publisher(&cluster));
-    let publish = |from: usize| {
+    let rows = cluster.wait_settled_shards("us");
+    let publisher = runtime.block_on(connect_publisher(&cluster));
+    let publish = |first_number: usize| {
         runtime.block_on(async {
-            let mut sent = Vec::new();
-            for number in from..from + EVENTS_BEFORE {
+            let mut deliveries = Vec::new();
+            for number in first_number..first_number + EVENTS_BEFORE_LOSS {
                 let event = Event::new(number.to_string()).with_key(format!("k{}", number % 64));
-                sent.push(publisher.send(event).await.expect("the publisher accepts the event"));
+                deliveries.push(publisher.send(event).await.expect("the publisher accepts the event"));
             }
             let mut incarnations = Vec::new();
-            for delivery in sent {
+            for delivery in deliveries {
                 let ack = delivery.await.expect("every event is acknowledged");
                 incarnations.push(ack.lane.origin.incarnation.0);
             }
@@ -156,42 +156,42 @@ fn restore_recovers_shards_from_last_replica() {
     assert!(publish(0).iter().all(|incarnation| *incarnation == 1));
     wait_replicas_in_sync(&cluster, &runtime, "us");
 
-    let lost = [rows[0].members[0], rows[0].members[1]];
-    let affected = rows.iter().filter(|row| lost.iter().all(|node| row.members.contains(node))).count();
-    let names = lost.map(|id| cluster.name_of(id));
-    for name in &names {
+    let lost_nodes = [rows[0].members[0], rows[0].members[1]];
+    let affected_shards = rows.iter().filter(|row| lost_nodes.iter().all(|node| row.members.contains(node))).count();
+    let lost_names = lost_nodes.map(|id| cluster.node_name(id));
+    for name in &lost_names {
         cluster.kill9(name);
     }
-    for old in lost {
-        let added = cluster.prepare_node("us");
-        let _ = cluster.run_with_config(&["format"], &added).ok();
-        let _ = cluster.run_with_config(&["node", "add", "--replaces", &old.to_string()], &added).ok();
-        cluster.launch(&added);
+    for old_node in lost_nodes {
+        let new_nodes = cluster.prepare_node("us");
+        let _ = cluster.run_with_config(&["format"], &new_nodes).ok();
+        let _ = cluster.run_with_config(&["node", "add", "--replaces", &old_node.to_string()], &new_nodes).ok();
+        cluster.launch(&new_nodes);
     }
     let survivor =
-        cluster.nodes_of("us").into_iter().find(|name| !names.contains(name)).expect("three nodes remain");
+        cluster.nodes_of("us").into_iter().find(|name| !lost_names.contains(name)).expect("three nodes remain");
     wait_until("the region is restored", TIMEOUT, || match incarnation(&cluster, &runtime, &survivor) {
         Some(2) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    let mut live = cluster.nodes_of("us");
-    live.retain(|name| !names.contains(name));
-    for name in &live {
+    let mut live_nodes = cluster.nodes_of("us");
+    live_nodes.retain(|name| !lost_names.contains(name));
+    for name in &live_nodes {
         cluster.wait_ready(name);
     }
-    assert!(publish(EVENTS_BEFORE).iter().all(|incarnation| *incarnation == 2));
-    assert_latest_on_all_nodes(&cluster, &runtime, &live, 2 * EVENTS_BEFORE);
-    let stored = count_values(&cluster, "us");
-    for number in 0..2 * EVENTS_BEFORE {
-        assert_eq!(stored.get(&number.to_string()), Some(&1), "{number}, of {} that are read", stored.len());
+    assert!(publish(EVENTS_BEFORE_LOSS).iter().all(|incarnation| *incarnation == 2));
+    assert_latest_on_all_nodes(&cluster, &runtime, &live_nodes, 2 * EVENTS_BEFORE_LOSS);
+    let stored_counts = count_values(&cluster, "us");
+    for number in 0..2 * EVENTS_BEFORE_LOSS {
+        assert_eq!(stored_counts.get(&number.to_string()), Some(&1), "{number}, of {} that are read", stored_counts.len());
     }
     let mut last_of_key = BTreeMap::new();
     consume(&cluster, "us", STREAM, TIMEOUT, |row| {
         let number: usize = row.value.parse().expect("a number");
-        let before = last_of_key.insert(number % 64, number);
-        assert!(before < Some(number), "event {number} came after event {before:?} of its key");
+        let previous_number = last_of_key.insert(number % 64, number);
+        assert!(previous_number < Some(number), "event {number} came after event {previous_number:?} of its key");
     });
-    print_line(&format!("restored: {affected} of {} shards had lost their majority", rows.len()));
+    print_line(&format!("restored: {affected_shards} of {} shards had lost their majority", rows.len()));
 }
 
 /// Returns the region's incarnation according to one of its nodes.
@@ -217,57 +217,57 @@ fn assert_latest_on_all_nodes(cluster: &TestCluster, runtime: &Runtime, nodes: &
 }
 
 fn run_restore_scenario(trigger: RestoreTrigger) {
-    let runtime = runtime();
-    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
+    let runtime = new_runtime();
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
     let mut cluster = TestCluster::start_with(setup, 3);
     cluster.create_stream(STREAM, PARTITIONS);
     for region in ["us", "eu"] {
-        let _ = cluster.settled_shards(region);
+        let _ = cluster.wait_settled_shards(region);
     }
-    let publisher = runtime.block_on(publisher(&cluster));
-    let send = |from: usize, count: usize| {
+    let publisher = runtime.block_on(connect_publisher(&cluster));
+    let send = |first_number: usize, count: usize| {
         runtime.block_on(async {
-            let mut sent = Vec::new();
-            for number in from..from + count {
+            let mut deliveries = Vec::new();
+            for number in first_number..first_number + count {
                 let value = number.to_string();
                 let event = Event::new(value.clone()).with_key(format!("k{}", number % 64));
-                sent.push((value, publisher.send(event).await.expect("the publisher accepts the event")));
+                deliveries.push((value, publisher.send(event).await.expect("the publisher accepts the event")));
             }
-            sent
+            deliveries
         })
     };
-    let await_acks = |sent: Vec<_>| {
+    let await_acks = |deliveries: Vec<_>| {
         runtime.block_on(async {
             let mut acks = Vec::new();
-            for (value, delivery) in sent {
+            for (value, delivery) in deliveries {
                 let delivery: meridian_sdk::Delivery = delivery;
                 acks.push((value, delivery.await.expect("every event is acknowledged")));
             }
             acks
         })
     };
-    let mut acks: Vec<(String, Ack)> = await_acks(send(0, EVENTS_BEFORE));
+    let mut acks: Vec<(String, Ack)> = await_acks(send(0, EVENTS_BEFORE_LOSS));
     wait_until("the other region has them", TIMEOUT, || {
-        let stored = count_values(&cluster, "eu").len();
-        if stored == EVENTS_BEFORE { Ok(()) } else { Err(format!("{stored}")) }
+        let stored_counts = count_values(&cluster, "eu").len();
+        if stored_counts == EVENTS_BEFORE_LOSS { Ok(()) } else { Err(format!("{stored_counts}")) }
     });
 
     // Kill two of the three nodes while events are in flight.
-    let mut pending = send(EVENTS_BEFORE, EVENTS_IN_FLIGHT);
+    let mut pending_deliveries = send(EVENTS_BEFORE_LOSS, EVENTS_IN_FLIGHT);
     cluster.kill9("us-1");
     cluster.kill9("us-2");
-    pending.extend(send(EVENTS_BEFORE + EVENTS_IN_FLIGHT, EVENTS_DURING));
+    pending_deliveries.extend(send(EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT, EVENTS_DURING_OUTAGE));
 
-    let lost = ["us-1", "us-2"];
-    let added = match trigger {
-        RestoreTrigger::Command => restore_by_command(&mut cluster, &lost),
-        RestoreTrigger::Replacements => replace_nodes(&mut cluster, &lost),
+    let lost_nodes = ["us-1", "us-2"];
+    let new_nodes = match trigger {
+        RestoreTrigger::Command => restore_by_command(&mut cluster, &lost_nodes),
+        RestoreTrigger::Replacements => replace_nodes(&mut cluster, &lost_nodes),
     };
-    for name in added.iter().map(String::as_str).chain(["us-3"]) {
+    for name in new_nodes.iter().map(String::as_str).chain(["us-3"]) {
         cluster.wait_ready(name);
     }
-    acks.extend(await_acks(pending));
-    acks.extend(await_acks(send(EVENTS_BEFORE + EVENTS_IN_FLIGHT + EVENTS_DURING, EVENTS_BEFORE)));
+    acks.extend(await_acks(pending_deliveries));
+    acks.extend(await_acks(send(EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT + EVENTS_DURING_OUTAGE, EVENTS_BEFORE_LOSS)));
 
     // A node whose disk was declared lost is rejected, along with its data.
     cluster.launch("us-1");
@@ -278,29 +278,29 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
 
     let report = cluster.wait_converged(STREAM, TIMEOUT);
     assert!(report.lanes.iter().all(|lane| lane.agree), "{report:#?}");
-    let (old, new) = (acked_in(&acks, 1), acked_in(&acks, 2));
+    let (old_incarnation_values, new_incarnation_values) = (values_acked_in(&acks, 1), values_acked_in(&acks, 2));
     let (eu, us) = (count_values(&cluster, "eu"), count_values(&cluster, "us"));
     assert_eq!(eu, us, "both regions give back the same");
-    let live: Vec<String> = added.iter().cloned().chain(["us-3".to_owned()]).collect();
-    assert_latest_on_all_nodes(&cluster, &runtime, &live, us.len());
+    let live_nodes: Vec<String> = new_nodes.iter().cloned().chain(["us-3".to_owned()]).collect();
+    assert_latest_on_all_nodes(&cluster, &runtime, &live_nodes, us.len());
     assert!(eu.values().all(|occurrences| *occurrences == 1), "stored twice: {eu:?}");
-    for value in &new {
+    for value in &new_incarnation_values {
         assert!(eu.contains_key(*value), "{value} was acknowledged by the incarnation that lives");
     }
-    for number in 0..EVENTS_BEFORE {
+    for number in 0..EVENTS_BEFORE_LOSS {
         assert!(eu.contains_key(&number.to_string()), "{number} was mirrored before");
     }
     assert!(
-        new.len() >= EVENTS_BEFORE && old.len() >= EVENTS_BEFORE,
+        new_incarnation_values.len() >= EVENTS_BEFORE_LOSS && old_incarnation_values.len() >= EVENTS_BEFORE_LOSS,
         "{} of the old, {} of the new",
-        old.len(),
-        new.len()
+        old_incarnation_values.len(),
+        new_incarnation_values.len()
     );
-    let lost_count = old.iter().filter(|value| !eu.contains_key(**value)).count();
+    let lost_count = old_incarnation_values.iter().filter(|value| !eu.contains_key(**value)).count();
     print_line(&format!(
         "restored: {} events acknowledged before, {} after; {lost_count} were acknowledged, reached nobody else and went with the disks",
-        old.len(),
-        new.len()
+        old_incarnation_values.len(),
+        new_incarnation_values.len()
     ));
     // Only events that were in flight when the disks were lost may be missing.
     assert!(lost_count <= EVENTS_IN_FLIGHT);

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const NO_COMPRESSION: &[&str] = &["--codec", "none"];
 const SECRET: &str = "a customer's address that must go";
 
-fn fast_retention(table: &mut toml::Table) {
+fn enable_fast_retention(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
@@ -23,14 +23,14 @@ fn fast_retention(table: &mut toml::Table) {
     storage.insert("held_for_regions".to_owned(), "0B".into());
 }
 
-fn lines(round: u32) -> Vec<String> {
+fn secret_lines(batch_number: u32) -> Vec<String> {
     (0..300)
-        .map(|number| format!("{{\"round\":{round},\"number\":{number},\"secret\":\"{SECRET}\"}}"))
+        .map(|number| format!("{{\"round\":{batch_number},\"number\":{number},\"secret\":\"{SECRET}\"}}"))
         .collect()
 }
 
 /// Reads a stream's events, ignoring gaps caused by deletion during the read.
-fn read(cluster: &TestCluster, region: &str) -> BTreeSet<String> {
+fn read_events(cluster: &TestCluster, region: &str) -> BTreeSet<String> {
     let consume =
         ["consume", STREAM, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
     let read = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
@@ -47,25 +47,25 @@ fn has_secret(dir: &Path) -> bool {
 #[test]
 fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     let mut cluster =
-        TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
+        TestCluster::start(ClusterSetup { edit_settings: Some(enable_fast_retention), ..ClusterSetup::default() });
     let create =
         ["stream", "create", STREAM, "--partitions", "2", "--retention-bytes", "20KiB", "--region", "us"];
     let _ = cluster.cli(&create).ok();
-    cluster.publish("us", STREAM, &lines(0), NO_COMPRESSION);
+    cluster.publish("us", STREAM, &secret_lines(0), NO_COMPRESSION);
     let _ = cluster.wait_converged(STREAM, TIMEOUT);
     cluster.kill9("ap");
-    for round in 1..8 {
-        cluster.publish("us", STREAM, &lines(round), NO_COMPRESSION);
+    for batch_number in 1..8 {
+        cluster.publish("us", STREAM, &secret_lines(batch_number), NO_COMPRESSION);
     }
-    let retained = wait_until("us keeps what it is to keep", TIMEOUT, || {
-        let rows = read(&cluster, "us");
+    let retained_events = wait_until("us keeps what it is to keep", TIMEOUT, || {
+        let rows = read_events(&cluster, "us");
         if rows.len() < 1500 { Ok(rows) } else { Err(format!("{} events", rows.len())) }
     });
-    assert!(!retained.is_empty());
+    assert!(!retained_events.is_empty());
     cluster.start_node("ap");
     let _ = cluster.wait_converged(STREAM, TIMEOUT);
     wait_until("all regions keep the same", TIMEOUT, || {
-        let read = ["us", "eu", "ap"].map(|region| read(&cluster, region));
+        let read = ["us", "eu", "ap"].map(|region| read_events(&cluster, region));
         if read[0] == read[1] && read[1] == read[2] {
             Ok(())
         } else {
@@ -76,7 +76,7 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     // Group progress and retained events are unchanged after an index rebuild.
     let group_consume = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
     assert!(!cluster.cli(&group_consume).ok().stdout.is_empty());
-    let retained = read(&cluster, "us");
+    let retained_events = read_events(&cluster, "us");
     let rebuild = ["node", "rebuild-index"];
     let _ = cluster.run_with_config(&rebuild, "us").failed_with(&["is in use"]);
     cluster.terminate("us");
@@ -84,11 +84,11 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     assert!(!cluster.node_dir("us").join("index").exists());
     cluster.start_node("us");
     wait_until("us keeps what it kept before", TIMEOUT, || {
-        let current = read(&cluster, "us");
-        if current == retained {
+        let current_events = read_events(&cluster, "us");
+        if current_events == retained_events {
             Ok(())
         } else {
-            Err(format!("{} events, before {}", current.len(), retained.len()))
+            Err(format!("{} events, before {}", current_events.len(), retained_events.len()))
         }
     });
     assert!(cluster.cli(&group_consume).ok().stdout.is_empty(), "the group has handled all of them");

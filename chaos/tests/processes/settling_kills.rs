@@ -18,7 +18,7 @@ const PERMANENT_STREAM: &str = "kept";
 const SHORT_STREAM: &str = "short";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn fast_retention(table: &mut toml::Table) {
+fn enable_fast_retention(table: &mut toml::Table) {
     let storage = toml::Table::from_iter([
         ("file_bytes".to_owned(), "16MiB".into()),
         ("max_round_bytes".to_owned(), "1MiB".into()),
@@ -30,7 +30,7 @@ fn fast_retention(table: &mut toml::Table) {
 }
 
 /// Returns the number of volume files that a node's current process has compacted.
-fn settled_files(cluster: &TestCluster, node: &str) -> u64 {
+fn settled_file_count(cluster: &TestCluster, node: &str) -> u64 {
     let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
     let line = text.lines().find(|line| line.starts_with("meridian_settled_files_total"));
     let count = line
@@ -51,9 +51,9 @@ fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u6
         "--region",
         region,
     ];
-    let read = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
+    let stdout = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
-    for line in read.lines().filter(|line| !line.starts_with("{\"gap\"")) {
+    for line in stdout.lines().filter(|line| !line.starts_with("{\"gap\"")) {
         let row: EventRow = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
         lanes.entry(row.partition).or_default().push((row.offset, row.value));
     }
@@ -68,10 +68,10 @@ fn assert_is_suffix(acked: &[AckedEvent], retained: &BTreeMap<u32, Vec<(u64, Str
     }
     assert!(lanes.keys().eq(retained.keys()), "a lane is empty: {:?} of {:?}", retained.keys(), lanes.keys());
     for (partition, lane) in lanes {
-        let (retained, last) = (&retained[&partition], lane.last());
+        let (retained, last_acked) = (&retained[&partition], lane.last());
         assert!(
             lane.ends_with(retained),
-            "partition {partition} keeps {:?} to {:?} of {last:?}",
+            "partition {partition} keeps {:?} to {:?} of {last_acked:?}",
             retained.first(),
             retained.last()
         );
@@ -79,26 +79,26 @@ fn assert_is_suffix(acked: &[AckedEvent], retained: &BTreeMap<u32, Vec<(u64, Str
 }
 
 #[test]
-fn retained_events_survive_kills_during_settling() {
+fn retained_events_survive_kills_during_file_compaction() {
     let mut rng = Seed::for_test("settling_kills").rng();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime");
     let mut cluster = TestCluster::start(ClusterSetup {
         regions: &REGIONS,
-        wan: "us-eu=5ms",
-        settings: Some(fast_retention),
+        wan_rtts: "us-eu=5ms",
+        edit_settings: Some(enable_fast_retention),
     });
     for stream in [PERMANENT_STREAM, SHORT_STREAM] {
         cluster.create_stream(stream, 2);
     }
     let _ = cluster.cli(&["stream", "update", SHORT_STREAM, "--retention-bytes", "20KiB", "--yes"]).ok();
     let load = |stream, rate| LoadGenerator::start(&runtime, &cluster, "us", stream, rate, numbered_events());
-    let (permanent, short) = (load(PERMANENT_STREAM, 200), load(SHORT_STREAM, 2_000));
-    let mut files = 0;
+    let (permanent_load, short_load) = (load(PERMANENT_STREAM, 200), load(SHORT_STREAM, 2_000));
+    let mut compacted_files = 0;
     for _ in 0..KILLS {
         std::thread::sleep(Duration::from_millis(rng.random_range(50..700)));
         let victim = REGIONS[rng.random_range(0..REGIONS.len())];
-        files += settled_files(&cluster, victim);
+        compacted_files += settled_file_count(&cluster, victim);
         cluster.kill9(victim);
         cluster.launch(victim);
         if rng.random_bool(0.2) {
@@ -108,16 +108,16 @@ fn retained_events_survive_kills_during_settling() {
         }
         cluster.wait_ready(victim);
     }
-    print_line(&format!("settling_kills: {KILLS} kills, {files} files were emptied"));
-    assert!(files > 0, "no file was emptied in any life");
+    print_line(&format!("settling_kills: {KILLS} kills, {compacted_files} files were emptied"));
+    assert!(compacted_files > 0, "no file was emptied in any life");
 
-    let (permanent, short) = (permanent.finish(&runtime), short.finish(&runtime));
-    assert_eq!(cluster.wait_converged(PERMANENT_STREAM, TIMEOUT).events, permanent.len() as u64);
-    assert_stored_exactly(&cluster, "us", PERMANENT_STREAM, &permanent);
+    let (permanent_load, short_load) = (permanent_load.finish(&runtime), short_load.finish(&runtime));
+    assert_eq!(cluster.wait_converged(PERMANENT_STREAM, TIMEOUT).events, permanent_load.len() as u64);
+    assert_stored_exactly(&cluster, "us", PERMANENT_STREAM, &permanent_load);
     let _ = cluster.wait_converged(SHORT_STREAM, TIMEOUT);
     wait_until("both regions keep the same of the other", TIMEOUT, || {
-        let read = REGIONS.map(|region| retained_events(&cluster, region));
-        read.iter().for_each(|read| assert_is_suffix(&short, read));
-        if read[0] == read[1] { Ok(()) } else { Err(format!("{read:?}")) }
+        let region_lanes = REGIONS.map(|region| retained_events(&cluster, region));
+        region_lanes.iter().for_each(|region_lanes| assert_is_suffix(&short_load, region_lanes));
+        if region_lanes[0] == region_lanes[1] { Ok(()) } else { Err(format!("{region_lanes:?}")) }
     });
 }

@@ -13,12 +13,12 @@ use tokio::runtime::Runtime;
 
 const STREAM: &str = "spread";
 const PARTITIONS: u32 = 12;
-const RATE: u32 = 300;
+const EVENTS_PER_SEC: u32 = 300;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of events per region before a node is killed.
 const EVENTS_PER_REGION: usize = 2_000;
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
@@ -40,7 +40,7 @@ fn link_interruptions(cluster: &TestCluster, node: &str) -> (usize, u64) {
 /// Returns the highest end offset of each lane in a region, with its digest. Queries every node, because none has all
 /// lanes.
 fn region_digests(runtime: &Runtime, cluster: &TestCluster, region: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
-    let mut longest: BTreeMap<Lane, (u64, [u8; 32])> = BTreeMap::new();
+    let mut longest_lanes: BTreeMap<Lane, (u64, [u8; 32])> = BTreeMap::new();
     for node in cluster.nodes_of(region) {
         let client = {
             let _guard = runtime.enter();
@@ -48,44 +48,44 @@ fn region_digests(runtime: &Runtime, cluster: &TestCluster, region: &str) -> BTr
             Client::connect(vec![cluster.endpoint(&node).to_owned()], options).expect("an endpoint")
         };
         for lane in runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node is running") {
-            if longest.get(&lane.lane).is_some_and(|(end, _)| *end >= lane.end.0) {
+            if longest_lanes.get(&lane.lane).is_some_and(|(end, _)| *end >= lane.end.0) {
                 continue;
             }
             let digest = runtime.block_on(client.admin().digest(STREAM, lane.lane, lane.start, lane.end));
             let digest = digest.expect("the digest request succeeds");
             assert_eq!(digest.damaged, None, "{node}, {}", lane.lane);
-            longest.insert(lane.lane, (lane.end.0, digest.blake3));
+            longest_lanes.insert(lane.lane, (lane.end.0, digest.blake3));
         }
     }
-    longest
+    longest_lanes
 }
 
 /// Waits until both regions hold all acknowledged events, with identical digests.
-fn wait_mirrored(runtime: &Runtime, cluster: &TestCluster, acked: u64) {
+fn wait_mirrored(runtime: &Runtime, cluster: &TestCluster, acked_count: u64) {
     wait_until("everything is in both regions", TIMEOUT, || {
         let (us, eu) = (region_digests(runtime, cluster, "us"), region_digests(runtime, cluster, "eu"));
-        let events =
+        let count_events =
             |lanes: &BTreeMap<Lane, (u64, [u8; 32])>| lanes.values().map(|(end, _)| end).sum::<u64>();
-        if events(&us) == acked && events(&eu) == acked {
+        if count_events(&us) == acked_count && count_events(&eu) == acked_count {
             assert!(us == eu, "the same bytes: {us:?}, {eu:?}");
             return Ok(());
         }
-        Err(format!("us has {}, eu {} of {acked}", events(&us), events(&eu)))
+        Err(format!("us has {}, eu {} of {acked_count}", count_events(&us), count_events(&eu)))
     });
 }
 
 #[test]
 fn spread_shards_are_mirrored_without_reconnects() {
-    let runtime = runtime();
-    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
+    let runtime = new_runtime();
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
     let mut cluster = TestCluster::start_with(setup, 4);
     cluster.create_stream(STREAM, PARTITIONS);
     // Each region has four nodes. Shards have one replica in us and three in eu.
     cluster.set_replication("us", 1);
     cluster.set_replication("eu", 3);
-    let leaders: std::collections::BTreeSet<u32> =
-        cluster.settled_shards("us").iter().filter_map(|row| row.leader).collect();
-    assert!(leaders.len() > 1, "the shards are spread: {leaders:?}");
+    let leader_ids: std::collections::BTreeSet<u32> =
+        cluster.wait_settled_shards("us").iter().filter_map(|row| row.leader).collect();
+    assert!(leader_ids.len() > 1, "the shards are spread: {leader_ids:?}");
     let nodes: Vec<String> = cluster.node_names();
     wait_until("every link has its connections and has caught up", TIMEOUT, || {
         match nodes.iter().find(|node| link_metric(&cluster, node, "live") != 1) {
@@ -95,7 +95,7 @@ fn spread_shards_are_mirrored_without_reconnects() {
     });
     let extra_connections: u64 = nodes.iter().map(|node| link_metric(&cluster, node, "legs")).sum();
     assert!(extra_connections > 0, "no node of us has everything");
-    let before: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
+    let interruptions_before: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
 
     let load = |cluster: &TestCluster, region| {
         LoadGenerator::start(
@@ -103,20 +103,20 @@ fn spread_shards_are_mirrored_without_reconnects() {
             cluster,
             region,
             STREAM,
-            RATE,
+            EVENTS_PER_SEC,
             numbered_events().take(EVENTS_PER_REGION),
         )
     };
     let loads = ["us", "eu"].map(|region| load(&cluster, region));
     let acked: Vec<AckedEvent> = loads.into_iter().flat_map(|load| load.finish_all(&runtime)).collect();
     wait_mirrored(&runtime, &cluster, acked.len() as u64);
-    let after: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
-    assert_eq!(before, after, "(lost, stalls) of the links of {nodes:?}: nobody turned to another node");
+    let interruptions_after: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
+    assert_eq!(interruptions_before, interruptions_after, "(lost, stalls) of the links of {nodes:?}: nobody turned to another node");
 
     // Kill and restart a node with the only replica of some shards, under load.
-    let victim = cluster.name_of(*leaders.last().expect("there is a leader"));
+    let victim = cluster.node_name(*leader_ids.last().expect("there is a leader"));
     let mut loads = ["us", "eu"]
-        .map(|region| LoadGenerator::start(&runtime, &cluster, region, STREAM, RATE, numbered_events()));
+        .map(|region| LoadGenerator::start(&runtime, &cluster, region, STREAM, EVENTS_PER_SEC, numbered_events()));
     for load in &mut loads {
         load.wait_for_ack(&runtime);
     }

@@ -8,14 +8,14 @@ use meridian_sdk::v1;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use serde_json::Value;
 
-use crate::support::kafka::{Transaction, committed_view, fetch_error};
-use crate::support::members::runtime;
+use crate::support::kafka::{Transaction, fetch_committed_view, fetch_error};
+use crate::support::members::new_runtime;
 
 const STREAM: &str = "orders";
 const OTHER_STREAM: &str = "clicks";
 const UNKNOWN_SERVER_ERROR: i16 = -1;
 const TIMEOUT: Duration = Duration::from_secs(60);
-const PLAIN_EVENTS: [&str; 3] = ["a", "b", "c"];
+const NON_TRANSACTIONAL_EVENTS: [&str; 3] = ["a", "b", "c"];
 
 fn listen_for_kafka(config: &mut toml::Table) {
     let listen = config["listen"].as_table_mut().expect("a section");
@@ -31,18 +31,18 @@ fn kafka_address(cluster: &TestCluster, region: &str) -> String {
 
 /// Starts two regions that both hold an open transaction from region `us` at offset 0, followed by non-transactional
 /// events.
-fn start(nodes: u32) -> (TestCluster, Transaction) {
+fn start_with_open_transaction(nodes: u32) -> (TestCluster, Transaction) {
     start_regions(&["us", "eu"], nodes)
 }
 
 fn start_regions(regions: &'static [&'static str], nodes: u32) -> (TestCluster, Transaction) {
     let cluster =
-        TestCluster::start_with(ClusterSetup { regions, wan: "", settings: Some(listen_for_kafka) }, nodes);
+        TestCluster::start_with(ClusterSetup { regions, wan_rtts: "", edit_settings: Some(listen_for_kafka) }, nodes);
     cluster.create_stream(OTHER_STREAM, 1);
     cluster.create_stream(STREAM, 1);
     let transaction = Transaction::begin(&kafka_address(&cluster, "us"), STREAM);
     transaction.produce(STREAM, "undecided");
-    cluster.publish("us", STREAM, &PLAIN_EVENTS.map(str::to_owned), &["--text"]);
+    cluster.publish("us", STREAM, &NON_TRANSACTIONAL_EVENTS.map(str::to_owned), &["--text"]);
     let _ = cluster.wait_converged(STREAM, TIMEOUT);
     (cluster, transaction)
 }
@@ -51,15 +51,15 @@ fn consume(cluster: &TestCluster, options: &[&str]) -> CommandOutput {
     cluster.cli(&[&["consume", STREAM, "--region", "eu"][..], options].concat()).ok()
 }
 
-fn lines(output: &CommandOutput) -> Vec<String> {
+fn stdout_lines(output: &CommandOutput) -> Vec<String> {
     String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
 }
 
 fn wait_for_states(cluster: &TestCluster, states: &[&str]) {
     wait_until(&format!("eu lists {states:?}"), TIMEOUT, || {
         let rows: Vec<Value> = cluster.cli(&["transaction", "list", "--json"]).ok().json();
-        let listed: Vec<&str> = rows.iter().filter_map(|row| row["state"].as_str()).collect();
-        if listed == states { Ok(()) } else { Err(format!("{rows:?}")) }
+        let listed_states: Vec<&str> = rows.iter().filter_map(|row| row["state"].as_str()).collect();
+        if listed_states == states { Ok(()) } else { Err(format!("{rows:?}")) }
     });
 }
 
@@ -70,7 +70,7 @@ fn check_worker_sees_stall(cluster: &TestCluster) -> Result<(), String> {
         wait_ms: 2_000,
         ..v1::ReceiveRequest::default()
     };
-    let response = runtime().block_on(async {
+    let response = new_runtime().block_on(async {
         let mut queues =
             QueueServiceClient::connect(cluster.endpoint("eu").to_owned()).await.expect("eu is up");
         queues.receive(request).await.map_err(|status| status.to_string())
@@ -90,7 +90,7 @@ fn assert_gauge(cluster: &TestCluster, name: &str, value: u32) {
 }
 
 fn assert_gap_and_plain_events(output: &CommandOutput) {
-    assert_eq!(lines(output), PLAIN_EVENTS, "{}", output.stderr);
+    assert_eq!(stdout_lines(output), NON_TRANSACTIONAL_EVENTS, "{}", output.stderr);
     let stderr = &output.stderr;
     assert!(
         stderr.contains("offsets 0 to 0") && stderr.contains("whether the transaction of these events"),
@@ -99,53 +99,53 @@ fn assert_gap_and_plain_events(output: &CommandOutput) {
 }
 
 #[test]
-fn stall_is_reported_and_skipped_and_late_commit_is_readable() {
-    let (mut cluster, transaction) = start(1);
-    let skip = ["transaction", "skip", STREAM, "--region", "eu", "--json"];
-    assert_eq!(cluster.cli(&skip).ok().json::<Vec<Value>>().len(), 0, "its origin is alive");
+fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
+    let (mut cluster, transaction) = start_with_open_transaction(1);
+    let skip_args = ["transaction", "skip", STREAM, "--region", "eu", "--json"];
+    assert_eq!(cluster.cli(&skip_args).ok().json::<Vec<Value>>().len(), 0, "its origin is alive");
     let blocked_consumer = cluster.spawn_cli(&["consume", STREAM, "--region", "eu", "--limit", "3"]);
-    let member =
+    let group_member =
         cluster.spawn_cli(&["consume", STREAM, "--region", "eu", "--limit", "3", "--group", "billing"]);
     wait_until("the group exists", TIMEOUT, || {
         let output = cluster.cli(&["group", "describe", STREAM, "billing", "--region", "eu"]);
-        if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
+        if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
 
     cluster.kill9("us");
     wait_for_states(&cluster, &["stalled"]);
     assert_gauge(&cluster, "stalled_transactions", 1);
-    let lag = lines(&cluster.cli(&["lag"]).ok()).join("\n");
+    let lag = stdout_lines(&cluster.cli(&["lag"]).ok()).join("\n");
     assert!(lag.contains("STALLED default/orders: 1 transaction open"), "{lag}");
     for options in [&["--until-caught-up"][..], &["--until-caught-up", "--latest-by-key"]] {
         let output = consume(&cluster, options);
         let remedy = "transaction skip orders --tenant default --region eu";
         assert!(output.stdout.is_empty() && output.stderr.contains(remedy), "{output:?}");
     }
-    let kafka = kafka_address(&cluster, "eu");
-    assert_eq!(committed_view(&kafka, "us.orders"), (0, 0));
+    let kafka_listener = kafka_address(&cluster, "eu");
+    assert_eq!(fetch_committed_view(&kafka_listener, "us.orders"), (0, 0));
     wait_until("a worker sees the stall", TIMEOUT, || check_worker_sees_stall(&cluster));
-    wait_until("a Kafka consumer sees the stall", TIMEOUT, || match fetch_error(&kafka, "us.orders", 0) {
+    wait_until("a Kafka consumer sees the stall", TIMEOUT, || match fetch_error(&kafka_listener, "us.orders", 0) {
         UNKNOWN_SERVER_ERROR => Ok(()),
         code => Err(format!("error {code}")),
     });
-    assert_eq!(fetch_error(&kafka, "us.orders", 0), 0, "the stall is reported only once");
-    cluster.publish("eu", OTHER_STREAM, &PLAIN_EVENTS.map(str::to_owned), &["--text"]);
+    assert_eq!(fetch_error(&kafka_listener, "us.orders", 0), 0, "the stall is reported only once");
+    cluster.publish("eu", OTHER_STREAM, &NON_TRANSACTIONAL_EVENTS.map(str::to_owned), &["--text"]);
     let backups = tempfile::tempdir().expect("create a temporary directory");
     let backup_dir = backups.path().to_str().expect("UTF-8");
-    let backup = ["backup", "create", backup_dir, "--region", "eu", "--json"];
-    let partial = cluster.cli(&backup);
-    assert!(partial.code == Some(1) && partial.stderr.contains("offsets 0 to 3"), "{partial:?}");
-    assert_eq!(partial.json::<Value>()["events"], 3, "the other stream is backed up");
+    let backup_args = ["backup", "create", backup_dir, "--region", "eu", "--json"];
+    let partial_backup = cluster.cli(&backup_args);
+    assert!(partial_backup.exit_code == Some(1) && partial_backup.stderr.contains("offsets 0 to 3"), "{partial_backup:?}");
+    assert_eq!(partial_backup.json::<Value>()["events"], 3, "the other stream is backed up");
 
-    assert_eq!(cluster.cli(&[&skip[..], &["--dry-run"]].concat()).ok().json::<Vec<Value>>().len(), 1);
-    assert_eq!(cluster.cli(&skip).ok().json::<Vec<Value>>().len(), 1);
-    for reader in [blocked_consumer, member] {
+    assert_eq!(cluster.cli(&[&skip_args[..], &["--dry-run"]].concat()).ok().json::<Vec<Value>>().len(), 1);
+    assert_eq!(cluster.cli(&skip_args).ok().json::<Vec<Value>>().len(), 1);
+    for reader in [blocked_consumer, group_member] {
         let output = reader.finish(TIMEOUT).ok();
         assert!(output.stderr.contains("region us is unreachable"), "{}", output.stderr);
         assert_gap_and_plain_events(&output);
     }
-    assert_eq!(committed_view(&kafka, "us.orders"), (4, 1));
-    assert_eq!([0, 0].map(|from| fetch_error(&kafka, "us.orders", from)), [UNKNOWN_SERVER_ERROR, 0]);
+    assert_eq!(fetch_committed_view(&kafka_listener, "us.orders"), (4, 1));
+    assert_eq!([0, 0].map(|from| fetch_error(&kafka_listener, "us.orders", from)), [UNKNOWN_SERVER_ERROR, 0]);
 
     cluster.kill9("eu");
     cluster.start_node("eu");
@@ -153,20 +153,20 @@ fn stall_is_reported_and_skipped_and_late_commit_is_readable() {
     assert_gauge(&cluster, "stalled_transactions", 0);
     assert_gap_and_plain_events(&consume(&cluster, &["--until-caught-up"]));
     assert_gap_and_plain_events(&consume(&cluster, &["--until-caught-up", "--latest-by-key"]));
-    let lacking = |cluster: &TestCluster| cluster.cli(&backup).ok().json::<Value>()["lacking"].to_string();
-    assert!(lacking(&cluster).contains("offsets 0 to 0"));
-    assert_eq!(lacking(&cluster), "[]", "the outcome is still unknown");
+    let missing_from_backup = |cluster: &TestCluster| cluster.cli(&backup_args).ok().json::<Value>()["lacking"].to_string();
+    assert!(missing_from_backup(&cluster).contains("offsets 0 to 0"));
+    assert_eq!(missing_from_backup(&cluster), "[]", "the outcome is still unknown");
 
     cluster.start_node("us");
     transaction.end(true);
     wait_for_states(&cluster, &["committed"]);
     assert_gauge(&cluster, "skipped_committed_transactions", 1);
-    assert_eq!(lines(&consume(&cluster, &["--until-caught-up"])), ["undecided", "a", "b", "c"]);
-    assert_eq!(committed_view(&kafka, "us.orders"), (5, 0));
-    assert_eq!([4, 4].map(|from| fetch_error(&kafka, "us.orders", from)), [UNKNOWN_SERVER_ERROR, 0]);
+    assert_eq!(stdout_lines(&consume(&cluster, &["--until-caught-up"])), ["undecided", "a", "b", "c"]);
+    assert_eq!(fetch_committed_view(&kafka_listener, "us.orders"), (5, 0));
+    assert_eq!([4, 4].map(|from| fetch_error(&kafka_listener, "us.orders", from)), [UNKNOWN_SERVER_ERROR, 0]);
 
-    let filled: Value = cluster.cli(&backup).ok().json();
-    assert_eq!([&filled["events"], &filled["new_events"]], [7, 1], "{filled}");
+    let complete_backup: Value = cluster.cli(&backup_args).ok().json();
+    assert_eq!([&complete_backup["events"], &complete_backup["new_events"]], [7, 1], "{complete_backup}");
     let _ = cluster.cli(&["backup", "verify", backup_dir, "--against-cluster", "--region", "eu"]).ok();
     for (number, name, published, gaps) in [("1", "a", 0, 1), ("3", "b", 3, 1), ("4", "c", 4, 0)] {
         let options = ["--backup", number, "--stream", STREAM, "--as", name, "--region", "eu", "--json"];
@@ -179,10 +179,10 @@ fn stall_is_reported_and_skipped_and_late_commit_is_readable() {
 
 #[test]
 fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
-    let (mut cluster, transaction) = start(3);
+    let (mut cluster, transaction) = start_with_open_transaction(3);
     let _ = cluster.cli(&["stream", "update", STREAM, "--skip-stalled-transactions-after", "5s"]).ok();
     wait_until("eu knows the setting", TIMEOUT, || {
-        let text = lines(&cluster.cli(&["stream", "get", STREAM, "--region", "eu"]).ok()).join("\n");
+        let text = stdout_lines(&cluster.cli(&["stream", "get", STREAM, "--region", "eu"]).ok()).join("\n");
         if text.contains("after-ms=5000") { Ok(()) } else { Err(text) }
     });
     let (us, eu) = (cluster.nodes_of("us"), cluster.nodes_of("eu"));
@@ -203,7 +203,7 @@ fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
     transaction.end(false);
     wait_for_states(&cluster, &[]);
     let output = consume(&cluster, &["--limit", "3"]);
-    assert!(lines(&output) == PLAIN_EVENTS && !output.stderr.contains("offsets"), "{output:?}");
+    assert!(stdout_lines(&output) == NON_TRANSACTIONAL_EVENTS && !output.stderr.contains("offsets"), "{output:?}");
 }
 
 #[test]
@@ -215,8 +215,8 @@ fn deleting_stream_clears_skips_while_origin_is_down() {
         wait_until(&format!("eu lists {states:?}"), TIMEOUT, || {
             let rows: Vec<Value> =
                 cluster.cli(&["transaction", "list", "--region", "eu", "--json"]).ok().json();
-            let listed: Vec<&str> = rows.iter().filter_map(|row| row["state"].as_str()).collect();
-            if listed == states { Ok(()) } else { Err(format!("{rows:?}")) }
+            let listed_states: Vec<&str> = rows.iter().filter_map(|row| row["state"].as_str()).collect();
+            if listed_states == states { Ok(()) } else { Err(format!("{rows:?}")) }
         });
     };
     wait_for_eu_states(&["stalled"]);

@@ -25,23 +25,23 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CREDIT_BYTES: u64 = 1 << 30;
 
 /// Events as printed by `consume --with-metadata`, one line each, including their positions.
-type Events = BTreeSet<String>;
+type EventLines = BTreeSet<String>;
 
-fn events(text: &str) -> Events {
-    let events: Events = text.lines().map(str::to_owned).collect();
+fn parse_event_lines(text: &str) -> EventLines {
+    let events: EventLines = text.lines().map(str::to_owned).collect();
     assert_eq!(events.len(), text.lines().count(), "an event comes once");
     events
 }
 
-fn consume(cluster: &TestCluster, region: &str, stream: &str, from: &str) -> Events {
+fn consume(cluster: &TestCluster, region: &str, stream: &str, from: &str) -> EventLines {
     let arguments =
         ["consume", stream, "--until-caught-up", "--with-metadata", "--region", region, "--from", from];
-    events(&String::from_utf8(cluster.cli(&arguments).ok().stdout).expect("the output is UTF-8"))
+    parse_event_lines(&String::from_utf8(cluster.cli(&arguments).ok().stdout).expect("the output is UTF-8"))
 }
 
 fn unpack(archive: &Path, target_dir: &Path) {
-    let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(target_dir).status();
-    assert!(unpacked.as_ref().is_ok_and(std::process::ExitStatus::success), "{archive:?}: {unpacked:?}");
+    let tar_status = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(target_dir).status();
+    assert!(tar_status.as_ref().is_ok_and(std::process::ExitStatus::success), "{archive:?}: {tar_status:?}");
 }
 
 /// Configures every node to check retention frequently and free space immediately.
@@ -60,7 +60,7 @@ fn enable_fast_retention(cluster_dir: &Path) {
     }
 }
 
-fn settled_files(cluster: &TestCluster, region: &str) -> u64 {
+fn settled_file_count(cluster: &TestCluster, region: &str) -> u64 {
     let (_, text) = get(cluster.admin_url(region), "/metrics").expect("the node is running");
     let count = text.lines().find_map(|line| line.strip_prefix("meridian_settled_files_total "));
     count.map_or(0, |count| count.parse().expect("an integer"))
@@ -69,13 +69,13 @@ fn settled_files(cluster: &TestCluster, region: &str) -> u64 {
 /// Drops most of a stream by retention, and waits until every region has dropped events and compacted a volume file.
 fn force_file_settling(cluster: &TestCluster, stream: &str) {
     let regions = cluster.regions();
-    let settled_before: Vec<u64> = regions.iter().map(|region| settled_files(cluster, region)).collect();
+    let settled_before: Vec<u64> = regions.iter().map(|region| settled_file_count(cluster, region)).collect();
     let events_before = consume(cluster, "us", stream, "start").len();
     let _ = cluster.cli(&["stream", "update", stream, "--retention-bytes", "2MiB", "--yes"]).ok();
     for (region, settled_before) in regions.iter().zip(settled_before) {
         wait_until(&format!("{region} settles a file"), TIMEOUT, || {
-            let settled = settled_files(cluster, region);
-            if settled > settled_before { Ok(()) } else { Err(format!("{settled} files are settled")) }
+            let settled_count = settled_file_count(cluster, region);
+            if settled_count > settled_before { Ok(()) } else { Err(format!("{settled_count} files are settled")) }
         });
         wait_until(&format!("{region} drops events"), TIMEOUT, || {
             let events = consume(cluster, region, stream, "start").len();
@@ -97,7 +97,7 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
     };
     let start = tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start)) });
     let mut responses = client.subscribe(start).await.expect("the subscription starts").into_inner();
-    let mut last = BTreeMap::new();
+    let mut last_batches = BTreeMap::new();
     loop {
         match responses
             .message()
@@ -108,7 +108,7 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
             Some(Response::Batch(batch)) => {
                 let lane = batch.lane.expect("a batch has a lane");
                 if lane.origin.is_some_and(|origin| origin.region == region) {
-                    last.insert(lane.partition, batch);
+                    last_batches.insert(lane.partition, batch);
                 }
             }
             Some(Response::Mark(mark)) if mark.caught_up => break,
@@ -116,8 +116,8 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
             None => panic!("the subscription ended"),
         }
     }
-    assert!(!last.is_empty());
-    let retries = last.clone().into_iter().map(move |(partition, batch)| v1::PublishBatchesRequest {
+    assert!(!last_batches.is_empty());
+    let retries = last_batches.clone().into_iter().map(move |(partition, batch)| v1::PublishBatchesRequest {
         request_id: u64::from(partition),
         stream: stream.clone(),
         partition,
@@ -126,14 +126,14 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
     });
     let mut responses =
         client.publish_batches(tokio_stream::iter(retries)).await.expect("taken").into_inner();
-    for _ in 0..last.len() {
+    for _ in 0..last_batches.len() {
         let response =
             responses.message().await.expect("the call stays open").expect("every batch gets a response");
-        let stored = &last[&(response.request_id as u32)];
+        let stored_batch = &last_batches[&(response.request_id as u32)];
         match response.result {
             Some(BatchOutcome::Published(published)) => {
                 let offset = published.first.expect("a place").offset;
-                assert_eq!((published.duplicate, offset), (true, stored.base_offset), "{stored:?}");
+                assert_eq!((published.duplicate, offset), (true, stored_batch.base_offset), "{stored_batch:?}");
             }
             other => panic!("{other:?}"),
         }
@@ -204,19 +204,19 @@ fn check_recorded_commands(cluster: &TestCluster) {
             let result = RunningCommand::start(command).finish(TIMEOUT);
             let values = serde_json::Deserializer::from_slice(&result.stdout).into_iter::<Value>();
             let output = Value::Array(values.collect::<Result<_, _>>().expect("the command prints JSON"));
-            if result.code == Some(recorded.code) && matches_recorded(&output, &recorded.output) {
+            if result.exit_code == Some(recorded.code) && matches_recorded(&output, &recorded.output) {
                 return Ok(());
             }
             let (actual, expected) = (output.to_string(), recorded.output.to_string());
             Err(format!(
                 "exit code {:?}\n{}\n  actual: {actual:.8000}\nrecorded: {expected:.8000}",
-                result.code, result.stderr
+                result.exit_code, result.stderr
             ))
         });
     }
 }
 
-fn open(release: &str) -> TestCluster {
+fn open_release_cluster(release: &str) -> TestCluster {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/stored/{release}.tar.gz"));
     TestCluster::open(|dir| {
         unpack(&archive, dir);
@@ -254,14 +254,14 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     let read_recorded = |name: String| {
         std::fs::read_to_string(cluster.path("read").join(name)).expect("the archive has the file")
     };
-    let stored = STREAMS.map(|stream| events(&read_recorded(format!("{stream}.ndjson"))));
-    for (stream, stored) in STREAMS.into_iter().zip(&stored) {
-        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, stored.len() as u64);
+    let recorded_events = STREAMS.map(|stream| parse_event_lines(&read_recorded(format!("{stream}.ndjson"))));
+    for (stream, recorded_events) in STREAMS.into_iter().zip(&recorded_events) {
+        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, recorded_events.len() as u64);
         // Avoid `assert_eq`, which would print every event.
-        assert!(consume(cluster, "eu", stream, "start") == *stored, "other events are read in {stream}");
-        let mut rest = consume(cluster, "ap", stream, read_recorded(format!("{stream}.cursor")).trim());
-        rest.append(&mut events(&read_recorded(format!("{stream}.first"))));
-        assert!(rest == *stored, "a cursor of the release resumes at another position in {stream}");
+        assert!(consume(cluster, "eu", stream, "start") == *recorded_events, "other events are read in {stream}");
+        let mut remaining_events = consume(cluster, "ap", stream, read_recorded(format!("{stream}.cursor")).trim());
+        remaining_events.append(&mut parse_event_lines(&read_recorded(format!("{stream}.first"))));
+        assert!(remaining_events == *recorded_events, "a cursor of the release resumes at another position in {stream}");
     }
     let _ = cluster.cli(&["stream", "get", "gone"]).failed_with(&["STREAM_NOT_FOUND"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -280,38 +280,38 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     cluster.terminate("eu");
     cluster.terminate("ap");
     start_all(cluster);
-    assert_eq!(cluster.wait_converged("orders", TIMEOUT).events, stored[0].len() as u64 + 2);
-    assert!(consume(cluster, "us", "orders", "start").is_superset(&stored[0]), "a restart loses events");
-    let rest = consume(cluster, "us", "large", "start");
+    assert_eq!(cluster.wait_converged("orders", TIMEOUT).events, recorded_events[0].len() as u64 + 2);
+    assert!(consume(cluster, "us", "orders", "start").is_superset(&recorded_events[0]), "a restart loses events");
+    let remaining_events = consume(cluster, "us", "large", "start");
     assert!(
-        !rest.is_empty() && rest.len() < stored[2].len() && rest.is_subset(&stored[2]),
+        !remaining_events.is_empty() && remaining_events.len() < recorded_events[2].len() && remaining_events.is_subset(&recorded_events[2]),
         "{} are kept",
-        rest.len()
+        remaining_events.len()
     );
     listener
 }
 
 #[test]
 fn data_of_release_0_1_0_opens_and_keeps_working() {
-    let mut cluster = open("0.1.0");
+    let mut cluster = open_release_cluster("0.1.0");
     let listener = check_events_and_continue(&mut cluster);
 
     // The first Kafka transaction raises the feature level again. Its commit marker also raises the format of every
     // index that it reaches.
     wait_for_index_format(&cluster, 3);
     assert!(feature_level(&cluster) < 10);
-    let before = consume(&cluster, "eu", "orders", "start");
+    let events_before = consume(&cluster, "eu", "orders", "start");
     kafka::commit_empty_transaction(&listener, "orders");
     assert_eq!(feature_level(&cluster), 10);
     wait_for_index_format(&cluster, 4);
     cluster.kill9("eu");
     cluster.start_node("eu");
-    assert!(consume(&cluster, "eu", "orders", "start") == before, "a transaction changes what was there");
+    assert!(consume(&cluster, "eu", "orders", "start") == events_before, "a transaction changes what was there");
 }
 
 #[test]
 fn data_of_release_0_2_0_opens_and_keeps_working() {
-    let mut cluster = open("0.2.0");
+    let mut cluster = open_release_cluster("0.2.0");
     let usage_reports = cluster.node_dir("us").join("usage-reports");
     let packed_reports = std::fs::read(cluster.path("read/usage-reports")).expect("the archive has a copy");
     check_recorded_commands(&cluster);
@@ -332,64 +332,64 @@ fn data_of_release_0_2_0_opens_and_keeps_working() {
 
     let listener = check_events_and_continue(&mut cluster);
     // This transaction reuses the transactional ID that the release used when the archive was made.
-    let before = consume(&cluster, "us", "payments", "start");
+    let events_before = consume(&cluster, "us", "payments", "start");
     kafka::commit_empty_transaction(&listener, "payments");
-    assert_eq!(consume(&cluster, "us", "payments", "start"), before);
+    assert_eq!(consume(&cluster, "us", "payments", "start"), events_before);
 }
 
 /// A node that is admitted but never started holds the cluster at feature level 12, so it stands in for a node of
 /// release 0.2.0.
 #[test]
 fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
-    let cluster = open("0.2.0");
-    let run = |line: &str| -> CommandOutput {
+    let cluster = open_release_cluster("0.2.0");
+    let run_as_owner = |line: &str| -> CommandOutput {
         let mut command = cluster.command(&line.split(' ').collect::<Vec<_>>());
         command.env("MERIDIAN_API_KEY_FILE", cluster.path("keys/owner"));
         RunningCommand::start(command).finish(TIMEOUT)
     };
     let (disk, ports) = ("6f1c0a52-3b7e-4d19-9a44-0c5d2e8f7b61", free_ports(2));
     let addresses = format!("--peer http://127.0.0.1:{} --client http://127.0.0.1:{}", ports[0], ports[1]);
-    let _ = run("group create orders shared --scope global --region us").ok();
-    let _ = run("group create orders local --region us").ok();
-    let _ = run("group update orders shared --scope global --region us").ok();
-    let _ = run(&format!("node add 99 --region us --disk {disk} {addresses}")).ok();
+    let _ = run_as_owner("group create orders shared --scope global --region us").ok();
+    let _ = run_as_owner("group create orders local --region us").ok();
+    let _ = run_as_owner("group update orders shared --scope global --region us").ok();
+    let _ = run_as_owner(&format!("node add 99 --region us --disk {disk} {addresses}")).ok();
     wait_until("us knows the node", TIMEOUT, || {
         // The skip must fail although nothing is stalled, because the older node could hide a stalled transaction.
-        let result = run("transaction skip orders --region us");
-        if result.code != Some(0) && result.stderr.contains("node 99") { Ok(()) } else { Err(result.stderr) }
+        let result = run_as_owner("transaction skip orders --region us");
+        if result.exit_code != Some(0) && result.stderr.contains("node 99") { Ok(()) } else { Err(result.stderr) }
     });
 
     // Only an update that changes a group's scope needs feature level 13.
-    let _ = run("group update orders shared --scope global --region us").ok();
-    let _ = run("group update orders local --scope global --region us").failed_with(&["node 99"]);
+    let _ = run_as_owner("group update orders shared --scope global --region us").ok();
+    let _ = run_as_owner("group update orders local --scope global --region us").failed_with(&["node 99"]);
 
     // A create whose deletion protection is rejected leaves no new group behind and keeps existing ones.
     for create in ["group create orders guarded", "queue create orders guarded", "group create orders local"]
     {
-        let _ = run(&format!("{create} --deletion-protection --region us")).failed_with(&["node 99"]);
-        let _ = run("group describe orders guarded --region us").failed_with(&["GROUP_NOT_FOUND"]);
+        let _ = run_as_owner(&format!("{create} --deletion-protection --region us")).failed_with(&["node 99"]);
+        let _ = run_as_owner("group describe orders guarded --region us").failed_with(&["GROUP_NOT_FOUND"]);
     }
-    let _ = run("group describe orders local --region us").ok();
+    let _ = run_as_owner("group describe orders local --region us").ok();
 
     // Trim job 2, which is a dead letter. It cannot be redriven, because the older node could not deliver it from the
     // dead letter's content.
-    let _ = run("stream trim jobs --before now --yes --region us").ok();
-    let redriven = wait_until("the redrive meets the letter", TIMEOUT, || {
-        let response: Value = run("queue redrive jobs workers --region us --json").ok().json();
+    let _ = run_as_owner("stream trim jobs --before now --yes --region us").ok();
+    let redrive_response = wait_until("the redrive meets the letter", TIMEOUT, || {
+        let response: Value = run_as_owner("queue redrive jobs workers --region us --json").ok().json();
         if response["redriven"] == 0 && response["gone"] == 0 {
             Err(response.to_string())
         } else {
             Ok(response)
         }
     });
-    assert_eq!([&redriven["redriven"], &redriven["gone"]], [0, 1]);
+    assert_eq!([&redrive_response["redriven"], &redrive_response["gone"]], [0, 1]);
 }
 
 /// A development build packed this archive. Its events use the 0.2.0 format, so only the recorded responses are
 /// compared.
 #[test]
 fn data_of_feature_level_13_opens() {
-    let cluster = open("level-13");
+    let cluster = open_release_cluster("level-13");
     check_recorded_commands(&cluster);
     let packed_id = std::fs::read_to_string(cluster.path("read/founding")).expect("the archive has the ID");
     assert_eq!(founding_id(&cluster), packed_id.trim());

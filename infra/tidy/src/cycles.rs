@@ -54,8 +54,8 @@ pub fn find_cycles(dir: &str, sources: &BTreeMap<String, String>) -> Result<Vec<
         let modules = ModuleTree::read(root, sources).map_err(|error| format!("{dir}/{error}"))?;
         let mut imports_by_pair: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
         for (from, to) in modules.imports() {
-            let shared = from.iter().zip(to).take_while(|(left, right)| left == right).count();
-            let siblings = [from, to].map(|path| format!("{dir}/{}", path[..=shared].join("/")));
+            let common_prefix_len = from.iter().zip(to).take_while(|(left, right)| left == right).count();
+            let siblings = [from, to].map(|path| format!("{dir}/{}", path[..=common_prefix_len].join("/")));
             let import = format!("{} imports {}", modules.file(from), modules.file(to));
             imports_by_pair.entry(siblings.into()).or_default().push(import);
         }
@@ -77,14 +77,14 @@ fn cyclic_components<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> B
     for (from, to) in pairs {
         edges.entry(from).or_default().insert(to);
     }
-    let cycle = |start: &&str| -> BTreeSet<String> {
-        let descendants = reachable(&edges, start).into_iter();
-        descendants.filter(|other| reachable(&edges, other).contains(start)).map(str::to_owned).collect()
+    let cycle_through = |start: &&str| -> BTreeSet<String> {
+        let descendants = reachable_from(&edges, start).into_iter();
+        descendants.filter(|other| reachable_from(&edges, other).contains(start)).map(str::to_owned).collect()
     };
-    edges.keys().map(cycle).filter(|cycle| !cycle.is_empty()).collect()
+    edges.keys().map(cycle_through).filter(|cycle_through| !cycle_through.is_empty()).collect()
 }
 
-fn reachable<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
+fn reachable_from<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
     let mut visited = BTreeSet::new();
     let mut stack: Vec<&'a str> = edges.get(start).into_iter().flatten().copied().collect();
     while let Some(node) = stack.pop() {
@@ -96,19 +96,19 @@ fn reachable<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
 }
 
 /// Reports new import cycles, and entries of `known_cyclic_modules` that are no longer in a cycle.
-pub fn check_cycles(cycles: &[Cycle], known: &[&str]) -> Vec<Violation> {
+pub fn check_cycles(cycles: &[Cycle], known_cyclic_modules: &[&str]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for cycle in cycles {
-        if let Some(new) = cycle.modules.iter().find(|module| !known.contains(&module.as_str())) {
+        if let Some(newly_cyclic_module) = cycle.modules.iter().find(|module| !known_cyclic_modules.contains(&module.as_str())) {
             let message = format!(
                 "is in an import cycle; move the shared code into a lower module:\n    {}",
                 cycle.imports.join("\n    ")
             );
-            violations.push(Violation { location: new.clone(), message });
+            violations.push(Violation { location: newly_cyclic_module.clone(), message });
         }
     }
     let is_still_cyclic = |module: &str| cycles.iter().any(|cycle| cycle.modules.contains(module));
-    for module in known.iter().filter(|module| !is_still_cyclic(module)) {
+    for module in known_cyclic_modules.iter().filter(|module| !is_still_cyclic(module)) {
         let message =
             "is no longer in a cycle: remove it from KNOWN_CYCLES in infra/tidy/src/cycles.rs".to_owned();
         violations.push(Violation { location: (*module).to_owned(), message });
@@ -137,9 +137,9 @@ mod tests {
         ] {
             assert_eq!(cycles_in(&[root, ("a.rs", a), ("b.rs", b)]), [["x/a", "x/b"]], "{a} {b}");
         }
-        let three =
+        let three_module_cycle =
             [root, ("a.rs", "use crate::b::B;"), ("b.rs", "use crate::C;"), ("c.rs", "use crate::a::A;")];
-        assert_eq!(cycles_in(&three), [["x/a", "x/b", "x/c"]], "re-exports from the root count too");
+        assert_eq!(cycles_in(&three_module_cycle), [["x/a", "x/b", "x/c"]], "re-exports from the root count too");
     }
 
     #[test]

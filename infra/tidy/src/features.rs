@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Violation;
 use crate::manifest::{HACK, Manifest};
 
-const HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
+const WORKSPACE_HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
 /// Crates that need not depend on `workspace-hack`. `base2histogram` cannot, because `workspace-hack` depends on it.
-const WITHOUT_HACK: [&str; 3] = [HACK, "meridian-benches", "base2histogram"];
+const WORKSPACE_HACK_EXEMPT: [&str; 3] = [HACK, "meridian-benches", "base2histogram"];
 
 /// The feature sets of each third-party package, by name and version. A package can have two: Cargo resolves the dependencies of
 /// build scripts and procedural macros separately.
@@ -39,14 +39,14 @@ pub fn check_features(
     without_benches: &FeatureTree,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (package, expected) in &workspace.0 {
+    for (package, workspace_features) in &workspace.0 {
         let problem = match hack.0.get(package) {
             None if without_benches.0.contains_key(package) => {
                 format!("{package} is missing: add it, or the crate that pulls it in,")
             }
-            Some(actual) if actual != expected => {
+            Some(hack_features) if hack_features != workspace_features => {
                 format!(
-                    "{package} has the features {actual:?} here but {expected:?} in the workspace: add it with the missing features"
+                    "{package} has the features {hack_features:?} here but {workspace_features:?} in the workspace: add it with the missing features"
                 )
             }
             _ => continue,
@@ -54,7 +54,7 @@ pub fn check_features(
         let message = format!(
             "{problem} to [dependencies], or to [build-dependencies] if a build script or procedural macro uses it"
         );
-        violations.push(Violation { location: HACK_MANIFEST.to_owned(), message });
+        violations.push(Violation { location: WORKSPACE_HACK_MANIFEST.to_owned(), message });
     }
     violations
 }
@@ -64,7 +64,7 @@ pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
     manifest
         .packages
         .iter()
-        .filter(|package| !WITHOUT_HACK.contains(&package.name.as_str()))
+        .filter(|package| !WORKSPACE_HACK_EXEMPT.contains(&package.name.as_str()))
         .filter(|package| package.dependencies.iter().all(|dependency| dependency.name != HACK))
         .map(|package| Violation {
             location: package.name.clone(),
@@ -77,44 +77,44 @@ pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
 mod tests {
     use super::*;
 
-    fn findings(hack: &str, workspace: &str, without_benches: &str) -> String {
-        let manifest = Manifest::single("member", HACK, Some("dev"));
+    fn violations_text(hack: &str, workspace: &str, without_benches: &str) -> String {
+        let manifest = Manifest::with_one_dependency("member", HACK, Some("dev"));
         let tree = |output| FeatureTree::parse(output, &manifest);
         let violations = check_features(&tree(hack), &tree(workspace), &tree(without_benches));
         violations.iter().map(Violation::to_string).collect()
     }
 
     #[test]
-    fn members_and_notes_are_ignored() {
+    fn ignores_workspace_members_and_cargo_tree_annotations() {
         let hack = "a v1.0.0 std\nb v1.0.0 (proc-macro) \n";
-        let all = "member v0.1.0 (/a b) fake\na v1.0.0 std (*)\n\nb v1.0.0 (proc-macro)  (*)\n";
-        assert_eq!(findings(hack, all, all), "");
+        let workspace_tree = "member v0.1.0 (/a b) fake\na v1.0.0 std (*)\n\nb v1.0.0 (proc-macro)  (*)\n";
+        assert_eq!(violations_text(hack, workspace_tree, workspace_tree), "");
     }
 
     #[test]
     fn reports_feature_missing_from_hack() {
         let hack = "a v1.0.0 (proc-macro) std";
-        assert!(findings(hack, "a v1.0.0 (proc-macro) serde,std", hack).contains("serde,std"));
+        assert!(violations_text(hack, "a v1.0.0 (proc-macro) serde,std", hack).contains("serde,std"));
         assert!(
-            findings(hack, "a v1.0.0 std\na v1.0.0 alloc", hack).contains("alloc"),
+            violations_text(hack, "a v1.0.0 std\na v1.0.0 alloc", hack).contains("alloc"),
             "a second feature set"
         );
     }
 
     #[test]
     fn only_benchmark_packages_may_be_missing() {
-        let (hack, all) = ("a v1.0.0 ", "a v1.0.0 \na v2.0.0 ");
-        assert!(findings(hack, all, all).contains("a v2.0.0 is missing"));
-        assert_eq!(findings(hack, all, hack), "");
+        let (hack, workspace_tree) = ("a v1.0.0 ", "a v1.0.0 \na v2.0.0 ");
+        assert!(violations_text(hack, workspace_tree, workspace_tree).contains("a v2.0.0 is missing"));
+        assert_eq!(violations_text(hack, workspace_tree, hack), "");
     }
 
     #[test]
-    fn members_depend_on_the_hack() {
-        let count = |package, dependency| {
-            check_hack_dependents(&Manifest::single(package, dependency, Some("dev"))).len()
+    fn members_must_depend_on_workspace_hack() {
+        let violation_count = |package, dependency| {
+            check_hack_dependents(&Manifest::with_one_dependency(package, dependency, Some("dev"))).len()
         };
-        assert_eq!(count("meridian-types", HACK), 0);
-        assert_eq!(count("meridian-types", "serde"), 1);
-        assert_eq!(count("meridian-benches", "serde"), 0);
+        assert_eq!(violation_count("meridian-types", HACK), 0);
+        assert_eq!(violation_count("meridian-types", "serde"), 1);
+        assert_eq!(violation_count("meridian-benches", "serde"), 0);
     }
 }

@@ -11,10 +11,10 @@ pub struct LayerRule {
     /// Workspace crates that this crate may depend on.
     pub may_import: &'static [&'static str],
     /// Libraries that this crate may use only in tests.
-    pub forbidden: &'static [&'static str],
+    pub forbidden_libraries: &'static [&'static str],
 }
 
-const ASYNC_AND_NET: [&str; 6] = ["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower"];
+const ASYNC_AND_NETWORK_LIBRARIES: [&str; 6] = ["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower"];
 
 /// Libraries forbidden in crates that contain only pure logic.
 const FORBIDDEN_IN_PURE_CRATES: &[&str] =
@@ -22,23 +22,23 @@ const FORBIDDEN_IN_PURE_CRATES: &[&str] =
 
 /// The complete layering table of docs/architecture.md.
 pub const LAYER_RULES: &[LayerRule] = &[
-    LayerRule { name: "meridian-types", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
-    LayerRule { name: "meridian-files", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule { name: "meridian-types", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule { name: "meridian-files", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
     LayerRule {
         name: "meridian-access",
         may_import: &["meridian-types", "meridian-wire"],
-        forbidden: FORBIDDEN_IN_PURE_CRATES,
+        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
     },
-    LayerRule { name: "meridian-console", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule { name: "meridian-console", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
     LayerRule {
         name: "meridian-tls",
         may_import: &["meridian-types", "meridian-files"],
-        forbidden: &["tonic", "rocksdb", "openraft", "axum"],
+        forbidden_libraries: &["tonic", "rocksdb", "openraft", "axum"],
     },
     LayerRule {
         name: "meridian-batch",
         may_import: &["meridian-types"],
-        forbidden: &[
+        forbidden_libraries: &[
             "tokio",
             "tokio-stream",
             "tonic",
@@ -53,27 +53,27 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         name: "meridian-wire",
         may_import: &["meridian-types", "meridian-batch"],
-        forbidden: &["rocksdb", "openraft", "axum", "nix"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "nix"],
     },
     LayerRule {
         name: "meridian-storage",
         may_import: &["meridian-types", "meridian-files", "meridian-batch"],
-        forbidden: &["tonic", "prost", "openraft", "axum", "hyper-util", "tower"],
+        forbidden_libraries: &["tonic", "prost", "openraft", "axum", "hyper-util", "tower"],
     },
     LayerRule {
         name: "meridian-metadata",
         may_import: &["meridian-types", "meridian-files", "meridian-access", "meridian-wire"],
-        forbidden: &["axum", "meridian-storage", "meridian-batch"],
+        forbidden_libraries: &["axum", "meridian-storage", "meridian-batch"],
     },
     LayerRule {
         name: "meridian-shard",
         may_import: &["meridian-types", "meridian-batch", "meridian-storage"],
-        forbidden: &["tonic", "prost", "rocksdb", "openraft", "axum", "hyper-util", "tower"],
+        forbidden_libraries: &["tonic", "prost", "rocksdb", "openraft", "axum", "hyper-util", "tower"],
     },
     LayerRule {
         name: "meridian-mirror",
         may_import: &["meridian-types", "meridian-wire", "meridian-storage", "meridian-shard"],
-        forbidden: &["rocksdb", "openraft", "axum"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     LayerRule {
         name: "meridian-region",
@@ -87,32 +87,32 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-shard",
             "meridian-mirror",
         ],
-        forbidden: &["rocksdb", "openraft", "axum"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     LayerRule {
         name: "meridian-coordination",
         may_import: &["meridian-types", "meridian-batch", "meridian-wire", "meridian-storage"],
-        forbidden: &["tokio", "rocksdb", "openraft", "tonic"],
+        forbidden_libraries: &["tokio", "rocksdb", "openraft", "tonic"],
     },
     LayerRule {
         name: "meridian-quota",
         may_import: &["meridian-types"],
-        forbidden: FORBIDDEN_IN_PURE_CRATES,
+        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
     },
     LayerRule {
         name: "meridian-rating",
         may_import: &["meridian-types"],
-        forbidden: FORBIDDEN_IN_PURE_CRATES,
+        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
     },
     LayerRule {
         name: "meridian-ledger",
         may_import: &["meridian-types", "meridian-wire", "meridian-rating"],
-        forbidden: FORBIDDEN_IN_PURE_CRATES,
+        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
     },
     LayerRule {
         name: "meridian-invoice",
         may_import: &["meridian-types", "meridian-wire", "meridian-rating", "meridian-ledger"],
-        forbidden: FORBIDDEN_IN_PURE_CRATES,
+        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
     },
     LayerRule {
         name: "meridian-transport",
@@ -123,7 +123,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         name: "meridian-overview",
@@ -134,7 +134,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: FORBIDDEN_IN_PURE_CRATES,
+        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
     },
     LayerRule {
         name: "meridian-reads",
@@ -150,7 +150,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         name: "meridian-gateway",
@@ -171,7 +171,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         name: "meridian-groups",
@@ -188,7 +188,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         name: "meridian-metering",
@@ -209,7 +209,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         name: "meridian-sessions",
@@ -229,7 +229,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         name: "meridian-admin",
@@ -251,7 +251,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         name: "meridian-kafka",
@@ -262,7 +262,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-wire",
             "meridian-coordination",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-node",
@@ -290,7 +290,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-console",
             "meridian-wan",
         ],
-        forbidden: &["rocksdb", "openraft", "prost"],
+        forbidden_libraries: &["rocksdb", "openraft", "prost"],
     },
     LayerRule {
         name: "meridian-sdk",
@@ -302,7 +302,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-batch",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "nix"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "nix"],
     },
     LayerRule {
         name: "meridian-backup",
@@ -314,12 +314,12 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-sdk",
             "meridian-invoice",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     LayerRule {
         name: "meridian-import",
         may_import: &["meridian-types", "meridian-files", "meridian-tls", "meridian-batch", "meridian-sdk"],
-        forbidden: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     LayerRule {
         name: "meridian-sinks",
@@ -332,23 +332,23 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-rating",
             "meridian-ledger",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
-    LayerRule { name: "meridian-wan", may_import: &[], forbidden: &["rocksdb", "openraft", "axum", "tonic"] },
+    LayerRule { name: "meridian-wan", may_import: &[], forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"] },
     LayerRule {
         name: "meridian-terminal",
         may_import: &["meridian-files", "meridian-sdk", "meridian-tls", "meridian-types"],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-connect",
         may_import: &["meridian-files", "meridian-sdk", "meridian-terminal", "meridian-types"],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-ingest",
         may_import: &["meridian-sdk", "meridian-terminal", "meridian-types"],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-check",
@@ -359,7 +359,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-terminal",
             "meridian-types",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-disk",
@@ -371,12 +371,12 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-terminal",
             "meridian-types",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-dev",
         may_import: &["meridian-files", "meridian-node", "meridian-tls", "meridian-types"],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-billing-cli",
@@ -392,7 +392,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-terminal",
             "meridian-types",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-security-cli",
@@ -407,7 +407,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
         name: "meridian-cli",
@@ -431,12 +431,12 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-tls",
             "meridian-types",
         ],
-        forbidden: &["rocksdb", "openraft", "axum"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     // Test and simulation crates may depend on all other crates.
-    LayerRule { name: "meridian-chaos", may_import: ALL_CRATES, forbidden: &[] },
-    LayerRule { name: "meridian-chaos-live", may_import: ALL_CRATES, forbidden: &[] },
-    LayerRule { name: "meridian-sim", may_import: ALL_CRATES, forbidden: &[] },
+    LayerRule { name: "meridian-chaos", may_import: ALL_CRATES, forbidden_libraries: &[] },
+    LayerRule { name: "meridian-chaos-live", may_import: ALL_CRATES, forbidden_libraries: &[] },
+    LayerRule { name: "meridian-sim", may_import: ALL_CRATES, forbidden_libraries: &[] },
     // The benchmarks use the networks and WAN emulation of chaos-live.
     LayerRule {
         name: "meridian-benches",
@@ -452,11 +452,11 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-ledger",
             "meridian-invoice",
         ],
-        forbidden: &["rocksdb", "openraft"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
-    LayerRule { name: "meridian-tidy", may_import: &[], forbidden: &ASYNC_AND_NET },
-    LayerRule { name: HACK, may_import: &[], forbidden: &[] },
-    LayerRule { name: "base2histogram", may_import: &[], forbidden: &ASYNC_AND_NET },
+    LayerRule { name: "meridian-tidy", may_import: &[], forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES },
+    LayerRule { name: HACK, may_import: &[], forbidden_libraries: &[] },
+    LayerRule { name: "base2histogram", may_import: &[], forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES },
 ];
 
 const ALL_CRATES: &[&str] = &[
@@ -495,7 +495,7 @@ const ALL_CRATES: &[&str] = &[
 ];
 
 /// Crates that are never shipped and are built as programs, so they may have the workspace hack as a normal dependency.
-const UNSHIPPED: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
+const UNSHIPPED_CRATES: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 
 /// Checks each workspace crate against its entry in `LAYER_RULES`. A dev-dependency may be any crate that is not in a
 /// higher layer.
@@ -512,18 +512,18 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
             let name = dependency.name.as_str();
             let is_dev = dependency.kind.as_deref() == Some("dev");
             if name == HACK {
-                if !is_dev && !UNSHIPPED.contains(&rule.name) {
+                if !is_dev && !UNSHIPPED_CRATES.contains(&rule.name) {
                     report(format!("move {HACK} to [dev-dependencies]: shipped code must not depend on it"));
                 }
             } else if name.starts_with("meridian-") {
-                let allowed = rule.may_import.contains(&name)
-                    || (is_dev && (name == package.name || !is_above(name, rule)));
-                if !allowed {
+                let is_allowed = rule.may_import.contains(&name)
+                    || (is_dev && (name == package.name || !is_higher_layer(name, rule)));
+                if !is_allowed {
                     report(format!(
                         "may not import {name}: crates may import only lower layers (docs/architecture.md)"
                     ));
                 }
-            } else if rule.forbidden.contains(&name) && !is_dev && dependency.kind.is_none() {
+            } else if rule.forbidden_libraries.contains(&name) && !is_dev && dependency.kind.is_none() {
                 report(format!("may not depend on {name} (docs/architecture.md)"));
             }
         }
@@ -532,7 +532,7 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
 }
 
 /// Returns whether `name` may import the crate of `rule`, and is therefore a higher layer.
-fn is_above(name: &str, rule: &LayerRule) -> bool {
+fn is_higher_layer(name: &str, rule: &LayerRule) -> bool {
     LAYER_RULES.iter().any(|other| other.name == name && other.may_import.contains(&rule.name))
 }
 
@@ -541,7 +541,7 @@ mod tests {
     use super::*;
 
     fn violation_count(package: &str, dependency: &str, kind: Option<&str>) -> usize {
-        check_layers(&Manifest::single(package, dependency, kind)).len()
+        check_layers(&Manifest::with_one_dependency(package, dependency, kind)).len()
     }
 
     #[test]
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn shipped_crates_have_the_hack_only_for_tests() {
+    fn shipped_crates_may_have_workspace_hack_only_as_dev_dependency() {
         assert_eq!(violation_count("meridian-sdk", HACK, Some("dev")), 0);
         assert_eq!(violation_count("meridian-sdk", HACK, None), 1);
         assert_eq!(violation_count("meridian-sdk", HACK, Some("build")), 1);
@@ -574,8 +574,8 @@ mod tests {
     fn rules_have_no_mutual_imports() {
         for rule in LAYER_RULES {
             for name in rule.may_import {
-                let below = LAYER_RULES.iter().find(|other| other.name == *name).expect(name);
-                assert!(!below.may_import.contains(&rule.name), "{} and {name} import each other", rule.name);
+                let dependency_rule = LAYER_RULES.iter().find(|other| other.name == *name).expect(name);
+                assert!(!dependency_rule.may_import.contains(&rule.name), "{} and {name} import each other", rule.name);
             }
         }
     }

@@ -40,7 +40,7 @@ impl Dependency {
 #[cfg(test)]
 impl Manifest {
     /// A workspace of one package, in the directory `member`, with one dependency.
-    pub(crate) fn single(package: &str, dependency: &str, kind: Option<&str>) -> Self {
+    pub(crate) fn with_one_dependency(package: &str, dependency: &str, kind: Option<&str>) -> Self {
         let dependency = Dependency { name: dependency.into(), rename: None, kind: kind.map(str::to_owned) };
         let package = Package {
             name: package.into(),

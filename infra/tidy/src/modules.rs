@@ -13,14 +13,14 @@ pub(crate) type ModulePath = Vec<String>;
 pub(crate) struct Module {
     /// Path relative to the crate's `src`.
     pub file: String,
-    uses: Vec<Use>,
+    path_references: Vec<PathReference>,
     /// Child modules that the file declares.
     children: Vec<ModulePath>,
 }
 
 /// A Rust path, such as `crate::a::B`, that appears in a source file.
 #[derive(Debug)]
-struct Use {
+struct PathReference {
     /// Module in which the path appears, which may be an inline module.
     scope: ModulePath,
     segments: Vec<String>,
@@ -44,7 +44,7 @@ impl ModuleTree {
             let Some(text) = sources.get(&file) else { continue };
             let tokens: TokenStream = text.parse().map_err(|error| format!("{file}: {error}"))?;
             let mut module = Module { file, ..Module::default() };
-            module.scan(&tokens.into_iter().collect::<Vec<_>>(), &path);
+            module.collect_imports(&tokens.into_iter().collect::<Vec<_>>(), &path);
             for child in &module.children {
                 let stem = child.join("/");
                 let files = [format!("{stem}.rs"), format!("{stem}/mod.rs")];
@@ -59,7 +59,7 @@ impl ModuleTree {
     pub fn imports(&self) -> BTreeSet<(&ModulePath, &ModulePath)> {
         let mut imports = BTreeSet::new();
         for (from, module) in &self.0 {
-            let used = module.uses.iter().filter_map(|used| self.defining_module(&self.absolute(used)?, 0));
+            let used = module.path_references.iter().filter_map(|used| self.defining_module(&self.resolve_path(used)?, 0));
             imports.extend(
                 used.filter(|to| !from.starts_with(to) && !to.starts_with(from)).map(|to| (from, to)),
             );
@@ -73,23 +73,23 @@ impl ModuleTree {
     }
 
     /// Resolves a path against the crate root. Returns `None` if it refers to another crate.
-    fn absolute(&self, import: &Use) -> Option<ModulePath> {
+    fn resolve_path(&self, import: &PathReference) -> Option<ModulePath> {
         let mut path = import.scope.clone();
         let mut segments = &import.segments[..];
         match segments.split_first()? {
-            (first, rest) if first == "crate" => (path, segments) = (ModulePath::new(), rest),
-            (first, rest) if first == "self" => segments = rest,
-            (first, _) if first == "super" => {}
-            (first, _) => {
-                let child = [&path[..], std::slice::from_ref(first)].concat();
+            (first_segment, remaining_segments) if first_segment == "crate" => (path, segments) = (ModulePath::new(), remaining_segments),
+            (first_segment, remaining_segments) if first_segment == "self" => segments = remaining_segments,
+            (first_segment, _) if first_segment == "super" => {}
+            (first_segment, _) => {
+                let child = [&path[..], std::slice::from_ref(first_segment)].concat();
                 self.0.get(&child)?;
             }
         }
-        while let Some((first, rest)) = segments.split_first()
-            && first == "super"
+        while let Some((first_segment, remaining_segments)) = segments.split_first()
+            && first_segment == "super"
         {
             path.pop()?;
-            segments = rest;
+            segments = remaining_segments;
         }
         path.extend_from_slice(segments);
         Some(path)
@@ -97,50 +97,50 @@ impl ModuleTree {
 
     /// Returns the module that defines the item at `path`, following re-exports.
     fn defining_module(&self, path: &[String], depth: usize) -> Option<&ModulePath> {
-        const MAX_DEPTH: usize = 8;
-        let longest_prefix = (0..=path.len()).rev().find_map(|len| self.0.get_key_value(&path[..len]));
+        const MAX_REEXPORT_DEPTH: usize = 8;
+        let longest_prefix = (0..=path.len()).rev().find_map(|token_count| self.0.get_key_value(&path[..token_count]));
         let (module_path, module) = longest_prefix?;
-        let reexported = path.get(module_path.len()).filter(|_| depth < MAX_DEPTH).and_then(|name| {
-            let export = module.uses.iter().find(|export| export.exported_as.as_ref() == Some(name))?;
-            self.defining_module(&self.absolute(export)?, depth + 1)
+        let reexport_source = path.get(module_path.len()).filter(|_| depth < MAX_REEXPORT_DEPTH).and_then(|name| {
+            let export = module.path_references.iter().find(|export| export.exported_as.as_ref() == Some(name))?;
+            self.defining_module(&self.resolve_path(export)?, depth + 1)
         });
-        Some(reexported.unwrap_or(module_path))
+        Some(reexport_source.unwrap_or(module_path))
     }
 }
 
 impl Module {
     /// Collects the imports and child modules in the tokens of module `scope`.
-    fn scan(&mut self, tokens: &[TokenTree], scope: &ModulePath) {
-        let mut pos = 0;
-        while let Some(token) = tokens.get(pos) {
-            pos += 1;
+    fn collect_imports(&mut self, tokens: &[TokenTree], scope: &ModulePath) {
+        let mut token_index = 0;
+        while let Some(token) = tokens.get(token_index) {
+            token_index += 1;
             match token {
                 TokenTree::Punct(punct) if punct.as_char() == '#' => {
-                    let Some(attribute) = tokens.get(pos) else { return };
-                    pos += 1;
+                    let Some(attribute) = tokens.get(token_index) else { return };
+                    token_index += 1;
                     if attribute.to_string().replace(' ', "") == "[cfg(test)]" {
-                        pos += item_len(&tokens[pos..]);
+                        token_index += item_token_count(&tokens[token_index..]);
                     }
                 }
                 TokenTree::Group(group) => {
-                    self.scan(&group.stream().into_iter().collect::<Vec<_>>(), scope);
+                    self.collect_imports(&group.stream().into_iter().collect::<Vec<_>>(), scope);
                 }
                 TokenTree::Ident(ident) if ident == "mod" => {
-                    let Some(TokenTree::Ident(name)) = tokens.get(pos) else { continue };
+                    let Some(TokenTree::Ident(name)) = tokens.get(token_index) else { continue };
                     let child = [&scope[..], &[name.to_string()]].concat();
-                    if let Some(TokenTree::Group(body)) = tokens.get(pos + 1) {
-                        self.scan(&body.stream().into_iter().collect::<Vec<_>>(), &child);
-                        pos += 2;
+                    if let Some(TokenTree::Group(body)) = tokens.get(token_index + 1) {
+                        self.collect_imports(&body.stream().into_iter().collect::<Vec<_>>(), &child);
+                        token_index += 2;
                     } else {
                         self.children.push(child);
                     }
                 }
                 TokenTree::Ident(ident) if ident == "use" => {
                     let is_exported =
-                        tokens[..pos - 1].iter().rev().take(2).any(|token| token.to_string() == "pub");
-                    let (leaves, len) = expand_use_tree(&tokens[pos..], &[]);
-                    pos += len;
-                    self.uses.extend(leaves.into_iter().map(|(segments, name)| Use {
+                        tokens[..token_index - 1].iter().rev().take(2).any(|token| token.to_string() == "pub");
+                    let (imported_paths, token_count) = expand_use_tree(&tokens[token_index..], &[]);
+                    token_index += token_count;
+                    self.path_references.extend(imported_paths.into_iter().map(|(segments, name)| PathReference {
                         scope: scope.clone(),
                         segments,
                         exported_as: is_exported.then_some(name),
@@ -148,12 +148,12 @@ impl Module {
                 }
                 TokenTree::Ident(ident)
                     if ["crate", "self", "super"].iter().any(|root| ident == root)
-                        && is_separator(&tokens[pos..]) =>
+                        && starts_with_path_separator(&tokens[token_index..]) =>
                 {
-                    let (leaves, len) = expand_use_tree(&tokens[pos - 1..], &[]);
-                    pos += len - 1;
-                    let paths = leaves.into_iter().map(|(segments, _)| segments);
-                    self.uses.extend(paths.map(|segments| Use {
+                    let (imported_paths, token_count) = expand_use_tree(&tokens[token_index - 1..], &[]);
+                    token_index += token_count - 1;
+                    let paths = imported_paths.into_iter().map(|(segments, _)| segments);
+                    self.path_references.extend(paths.map(|segments| PathReference {
                         scope: scope.clone(),
                         segments,
                         exported_as: None,
@@ -166,7 +166,7 @@ impl Module {
 }
 
 /// Returns the number of tokens in the next item, including its attributes.
-fn item_len(tokens: &[TokenTree]) -> usize {
+fn item_token_count(tokens: &[TokenTree]) -> usize {
     let is_end = |token: &TokenTree| match token {
         TokenTree::Punct(punct) => punct.as_char() == ';',
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
@@ -176,7 +176,7 @@ fn item_len(tokens: &[TokenTree]) -> usize {
 }
 
 /// Whether the tokens start with `::`.
-pub(crate) fn is_separator(tokens: &[TokenTree]) -> bool {
+pub(crate) fn starts_with_path_separator(tokens: &[TokenTree]) -> bool {
     let is_colon = |token: &TokenTree| matches!(token, TokenTree::Punct(punct) if punct.as_char() == ':');
     tokens.len() > 1 && tokens[..2].iter().all(is_colon)
 }
@@ -187,9 +187,9 @@ pub(crate) fn expand_use_tree(
     tokens: &[TokenTree],
     prefix: &[String],
 ) -> (Vec<(Vec<String>, String)>, usize) {
-    let (mut path, mut pos) = (prefix.to_vec(), 0);
+    let (mut path, mut token_index) = (prefix.to_vec(), 0);
     loop {
-        match tokens.get(pos) {
+        match tokens.get(token_index) {
             // `a::{self}` is `a`.
             Some(TokenTree::Ident(ident)) if ident == "self" && !path.is_empty() => {}
             Some(TokenTree::Ident(ident)) => path.push(ident.to_string()),
@@ -197,22 +197,22 @@ pub(crate) fn expand_use_tree(
                 let tokens: Vec<TokenTree> = group.stream().into_iter().collect();
                 let parts = tokens.split(|token| matches!(token, TokenTree::Punct(p) if p.as_char() == ','));
                 let parts = parts.filter(|part| !part.is_empty());
-                return (parts.flat_map(|part| expand_use_tree(part, &path).0).collect(), pos + 1);
+                return (parts.flat_map(|part| expand_use_tree(part, &path).0).collect(), token_index + 1);
             }
             _ => break,
         }
-        pos += 1;
-        if !is_separator(&tokens[pos..]) {
+        token_index += 1;
+        if !starts_with_path_separator(&tokens[token_index..]) {
             break;
         }
-        pos += 2;
+        token_index += 2;
     }
     let mut name = path.last().cloned().unwrap_or_default();
-    if let [TokenTree::Ident(keyword), TokenTree::Ident(alias), ..] = &tokens[pos.min(tokens.len())..]
+    if let [TokenTree::Ident(keyword), TokenTree::Ident(alias), ..] = &tokens[token_index.min(tokens.len())..]
         && keyword == "as"
     {
         name = alias.to_string();
-        pos += 2;
+        token_index += 2;
     }
-    (vec![(path, name)], pos)
+    (vec![(path, name)], token_index)
 }

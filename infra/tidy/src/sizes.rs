@@ -9,19 +9,19 @@ const MAX_IMPL_FILES: usize = 10;
 
 /// Checks the crate whose `src` directory is `dir`. `files` maps paths below that directory to their text.
 pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
-    let mut lines = 0;
+    let mut line_count = 0;
     let mut impl_files: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (path, text) in files.iter().filter(|(path, _)| !is_test_file(path)) {
         let source = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
-        lines += source.lines().count();
+        line_count += source.lines().count();
         for name in source.lines().filter_map(implemented_type) {
             impl_files.entry(name).or_default().insert(path);
         }
     }
     let mut messages = Vec::new();
-    if lines > MAX_CRATE_LINES {
+    if line_count > MAX_CRATE_LINES {
         messages.push(format!(
-            "{lines} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"
+            "{line_count} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"
         ));
     }
     for (name, paths) in impl_files.iter().filter(|(_, paths)| paths.len() > MAX_IMPL_FILES) {
@@ -51,8 +51,8 @@ fn implemented_type(line: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn breaches(files: usize, name: &str, text: &str) -> usize {
-        let files = (0..files).map(|index| (format!("{index}{name}.rs"), text.to_owned())).collect();
+    fn violation_count(files: usize, file_suffix: &str, text: &str) -> usize {
+        let files = (0..files).map(|index| (format!("{index}{file_suffix}.rs"), text.to_owned())).collect();
         check_sizes("services/x/src", &files).len()
     }
 
@@ -65,16 +65,16 @@ mod tests {
     }
 
     #[test]
-    fn limits_impl_files() {
-        assert_eq!(breaches(MAX_IMPL_FILES, "", "impl A {}\nimpl B for A {}\n"), 0);
-        assert_eq!(breaches(MAX_IMPL_FILES + 1, "", "impl A {}\n"), 1);
+    fn limits_files_with_impl_blocks_per_type() {
+        assert_eq!(violation_count(MAX_IMPL_FILES, "", "impl A {}\nimpl B for A {}\n"), 0);
+        assert_eq!(violation_count(MAX_IMPL_FILES + 1, "", "impl A {}\n"), 1);
     }
 
     #[test]
     fn counts_only_non_test_lines() {
-        let long = "\n".repeat(MAX_CRATE_LINES + 1);
-        assert_eq!(breaches(1, "", &long), 1);
-        assert_eq!(breaches(1, "_tests", &long), 0);
-        assert_eq!(breaches(1, "", &format!("#[cfg(test)]\nmod tests {{{long}")), 0);
+        let oversized_source = "\n".repeat(MAX_CRATE_LINES + 1);
+        assert_eq!(violation_count(1, "", &oversized_source), 1);
+        assert_eq!(violation_count(1, "_tests", &oversized_source), 0);
+        assert_eq!(violation_count(1, "", &format!("#[cfg(test)]\nmod tests {{{oversized_source}")), 0);
     }
 }

@@ -4,7 +4,7 @@
 use crate::Violation;
 
 /// A file with more lines than this needs a justification in a line `// Long because …`.
-const MAX_LINES: usize = 800;
+const MAX_FILE_LINES: usize = 800;
 /// APIs forbidden in a pure core, which receives time, randomness and I/O as inputs.
 const FORBIDDEN_IN_CORES: [&str; 9] = [
     "Instant::now",
@@ -77,14 +77,14 @@ pub const PURE_CORES: &[&str] = &[
 pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut report = |message: String| violations.push(Violation { location: path.to_owned(), message });
-    let lines = text.lines().count();
-    if lines > MAX_LINES && !text.contains("// Long because ") {
-        report(format!("{lines} lines: split the file, or justify it in a line `// Long because …`"));
+    let line_count = text.lines().count();
+    if line_count > MAX_FILE_LINES && !text.contains("// Long because ") {
+        report(format!("{line_count} lines: split the file, or justify it in a line `// Long because …`"));
     }
     if !text.starts_with("//!") && !path.contains("/fuzz/") {
         report("has no `//!` header: add one sentence that describes the file".to_owned());
     }
-    for line in debug_fields(text) {
+    for line in lines_with_debug_fields(text) {
         report(format!("line {line}: operators read this log: format the field with `%`, not `?`"));
     }
     if text.contains("rng_seed") && !path.starts_with("infra/tidy/") {
@@ -92,13 +92,13 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
             "remove `rng_seed`: PROPTEST_RNG_SEED in .cargo/config.toml seeds all property tests".to_owned(),
         );
     }
-    if is_core(path) {
+    if is_pure_core(path) {
         // Test code may use clocks and I/O, even in a pure core.
-        let pure = text.split("#[cfg(test)]").next().unwrap_or(text);
-        for (number, line) in pure.lines().enumerate() {
+        let non_test_source = text.split("#[cfg(test)]").next().unwrap_or(text);
+        for (line_index, line) in non_test_source.lines().enumerate() {
             let code = line.split("//").next().unwrap_or(line);
             if let Some(name) = FORBIDDEN_IN_CORES.iter().find(|name| code.contains(**name)) {
-                report(format!("line {}: a pure core must not use {name}", number + 1));
+                report(format!("line {}: a pure core must not use {name}", line_index + 1));
             }
         }
     }
@@ -106,28 +106,28 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
 }
 
 /// Returns the line numbers of operator-facing log calls that have a `Debug` field, such as `?limit`.
-fn debug_fields(text: &str) -> Vec<usize> {
+fn lines_with_debug_fields(text: &str) -> Vec<usize> {
     let is_debug = |fields: &str| {
         let mut fields = fields.split('?');
-        let mut before = fields.next().unwrap_or_default();
-        fields.any(|after| {
-            let starts_field = before.is_empty() || before.ends_with([' ', '=', '\n']);
-            before = after;
-            starts_field && after.starts_with(|first: char| first.is_alphabetic() || first == '_')
+        let mut text_before = fields.next().unwrap_or_default();
+        fields.any(|text_after| {
+            let starts_field = text_before.is_empty() || text_before.ends_with([' ', '=', '\n']);
+            text_before = text_after;
+            starts_field && text_after.starts_with(|first: char| first.is_alphabetic() || first == '_')
         })
     };
     let mut lines: Vec<usize> = OPERATOR_LOG_MACROS
         .iter()
-        .flat_map(|call| text.match_indices(call).map(|(offset, call)| offset + call.len()))
+        .flat_map(|call| text.match_indices(call).map(|(byte_offset, call)| byte_offset + call.len()))
         // A log call's fields precede its message, so scan only up to the first quote.
-        .filter(|offset| is_debug(text[*offset..].split('"').next().unwrap_or_default()))
-        .map(|offset| text[..offset].lines().count())
+        .filter(|byte_offset| is_debug(text[*byte_offset..].split('"').next().unwrap_or_default()))
+        .map(|byte_offset| text[..byte_offset].lines().count())
         .collect();
     lines.sort_unstable();
     lines
 }
 
-fn is_core(path: &str) -> bool {
+fn is_pure_core(path: &str) -> bool {
     let is_test = path.contains("test");
     !is_test
         && PURE_CORES
@@ -148,39 +148,39 @@ mod tests {
         assert_eq!(check_source("services/log/shard/src/replica_tests.rs", text).len(), 0);
         let tests = "//! A core.\n#[cfg(test)]\nmod tests { use tokio::time; }\n";
         assert_eq!(check_source("services/log/shard/src/replica.rs", tests).len(), 0);
-        let commented = "//! A core.\n// never tokio::spawn\n";
-        assert_eq!(check_source("services/log/shard/src/replica.rs", commented).len(), 0);
+        let source_with_comment = "//! A core.\n// never tokio::spawn\n";
+        assert_eq!(check_source("services/log/shard/src/replica.rs", source_with_comment).len(), 0);
     }
 
     #[test]
     fn rejects_debug_fields_in_operator_logs() {
         // The `tracing::` prefix is added separately, so that the check does not flag this file's own test strings.
-        let check = |line: &str| {
+        let violation_count = |line: &str| {
             let text = format!("//! A.\ntracing::{line}\n");
             check_source("services/x/src/a.rs", &text).len()
         };
-        for bad in [r#"info!(?limit, "x");"#, "warn!(\n    error,\n    set = ?a.b,\n    \"x\"\n);"] {
-            assert_eq!(check(bad), 1, "{bad}");
+        for rejected_call in [r#"info!(?limit, "x");"#, "warn!(\n    error,\n    set = ?a.b,\n    \"x\"\n);"] {
+            assert_eq!(violation_count(rejected_call), 1, "{rejected_call}");
         }
-        for good in [r#"error!(%error, limit = f()?, "really?no");"#, r#"debug!(?limit, "x");"#] {
-            assert_eq!(check(good), 0, "{good}");
+        for accepted_call in [r#"error!(%error, limit = f()?, "really?no");"#, r#"debug!(?limit, "x");"#] {
+            assert_eq!(violation_count(accepted_call), 0, "{accepted_call}");
         }
     }
 
     #[test]
     fn rejects_fixed_property_test_seed() {
-        let check = |fields: &str| {
+        let violation_count = |fields: &str| {
             check_source("services/x/tests/x/a.rs", &format!("//! A.\nProptestConfig {{ {fields} }}\n")).len()
         };
-        assert_eq!(check("rng_seed: RngSeed::Fixed(1)"), 1);
-        assert_eq!(check("cases: 8"), 0);
+        assert_eq!(violation_count("rng_seed: RngSeed::Fixed(1)"), 1);
+        assert_eq!(violation_count("cases: 8"), 0);
     }
 
     #[test]
     fn requires_header_and_limits_length() {
         assert_eq!(check_source("services/x/src/a.rs", "fn a() {}\n").len(), 1);
-        let long = format!("//! Long.\n{}", "fn a() {}\n".repeat(900));
-        assert_eq!(check_source("services/x/src/a.rs", &long).len(), 1);
-        assert_eq!(check_source("services/x/src/a.rs", &format!("{long}// Long because of X.\n")).len(), 0);
+        let oversized_source = format!("//! Long.\n{}", "fn a() {}\n".repeat(900));
+        assert_eq!(check_source("services/x/src/a.rs", &oversized_source).len(), 1);
+        assert_eq!(check_source("services/x/src/a.rs", &format!("{oversized_source}// Long because of X.\n")).len(), 0);
     }
 }

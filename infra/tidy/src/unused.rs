@@ -7,7 +7,7 @@ use proc_macro2::{TokenStream, TokenTree};
 
 use crate::Violation;
 use crate::manifest::{HACK, Manifest};
-use crate::modules::{expand_use_tree, is_separator};
+use crate::modules::{expand_use_tree, starts_with_path_separator};
 
 /// Dependencies that only generated code names, as (crate, dependency).
 const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types")];
@@ -27,9 +27,9 @@ pub fn check_unused(
         let file = file.map_err(|error| format!("{}: {error}", package.name))?.to_string_lossy();
         let used_in =
             |parts: &[&str]| path_roots(sources, parts.iter().map(|part| relative_to(&file, part)).collect());
-        let in_src = used_in(&["src/"])?;
-        let in_tests = used_in(&["tests/", "benches/", "examples/"])?;
-        let in_build = used_in(&["build.rs"])?;
+        let used_in_src = used_in(&["src/"])?;
+        let used_in_tests = used_in(&["tests/", "benches/", "examples/"])?;
+        let used_in_build = used_in(&["build.rs"])?;
         for dependency in &package.dependencies {
             let key = dependency.key();
             if key == HACK || USED_BY_GENERATED_CODE.contains(&(package.name.as_str(), key)) {
@@ -37,12 +37,12 @@ pub fn check_unused(
             }
             let name = key.replace('-', "_");
             let remedy = match dependency.kind.as_deref() {
-                Some("build") if in_build.contains(&name) => continue,
+                Some("build") if used_in_build.contains(&name) => continue,
                 Some("build") => "is unused: remove it from [build-dependencies]",
-                _ if in_src.contains(&name) => continue,
-                Some(_) if in_tests.contains(&name) => continue,
+                _ if used_in_src.contains(&name) => continue,
+                Some(_) if used_in_tests.contains(&name) => continue,
                 Some(_) => "is unused: remove it from [dev-dependencies]",
-                None if in_tests.contains(&name) => "is used only by tests: move it to [dev-dependencies]",
+                None if used_in_tests.contains(&name) => "is used only by tests: move it to [dev-dependencies]",
                 None => {
                     "is unused: remove it from [dependencies] (if generated code uses it, list it in infra/tidy/src/unused.rs)"
                 }
@@ -54,12 +54,12 @@ pub fn check_unused(
 }
 
 /// Reports the keys of `[workspace.dependencies]` that no crate other than the workspace hack depends on.
-pub fn check_workspace_dependencies(manifest: &Manifest, keys: &[&str]) -> Vec<Violation> {
+pub fn check_workspace_dependencies(manifest: &Manifest, dependency_names: &[&str]) -> Vec<Violation> {
     let members = manifest.packages.iter().filter(|package| package.name != HACK);
-    let used: BTreeSet<&str> =
+    let used_dependencies: BTreeSet<&str> =
         members.flat_map(|package| &package.dependencies).map(|dependency| dependency.key()).collect();
-    keys.iter()
-        .filter(|key| !used.contains(**key))
+    dependency_names.iter()
+        .filter(|key| !used_dependencies.contains(**key))
         .map(|key| Violation {
             location: "Cargo.toml".to_owned(),
             message: format!(
@@ -75,14 +75,14 @@ fn path_roots(
     sources: &BTreeMap<String, String>,
     mut prefixes: Vec<String>,
 ) -> Result<BTreeSet<String>, String> {
-    let (mut roots, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    let (mut roots, mut visited_files) = (BTreeSet::new(), BTreeSet::new());
     while let Some(prefix) = prefixes.pop() {
-        for (file, text) in sources.iter().filter(|(file, _)| file.starts_with(&prefix) && seen.insert(*file))
+        for (file, text) in sources.iter().filter(|(file, _)| file.starts_with(&prefix) && visited_files.insert(*file))
         {
             let tokens: TokenStream = text.parse().map_err(|error| format!("{file}: {error}"))?;
-            let mut included = Vec::new();
-            scan(tokens, &mut roots, &mut included);
-            for path in included {
+            let mut included_paths = Vec::new();
+            collect_path_roots(tokens, &mut roots, &mut included_paths);
+            for path in included_paths {
                 let path = relative_to(file, &path);
                 // If `#[path]` names a `mod.rs`, scan its whole directory.
                 prefixes.push(path.strip_suffix("/mod.rs").map(|dir| format!("{dir}/")).unwrap_or(path));
@@ -93,26 +93,26 @@ fn path_roots(
 }
 
 /// Collects the first segments of paths in `roots`, and the values of `#[path]` attributes in `included_paths`.
-fn scan(tokens: TokenStream, roots: &mut BTreeSet<String>, included: &mut Vec<String>) {
+fn collect_path_roots(tokens: TokenStream, roots: &mut BTreeSet<String>, included_paths: &mut Vec<String>) {
     let tokens: Vec<TokenTree> = tokens.into_iter().collect();
     if let [TokenTree::Ident(key), TokenTree::Punct(equals), TokenTree::Literal(value)] = &tokens[..]
         && key == "path"
         && equals.as_char() == '='
     {
-        included.push(value.to_string().trim_matches('"').to_owned());
+        included_paths.push(value.to_string().trim_matches('"').to_owned());
     }
     let mut pos = 0;
     while let Some(token) = tokens.get(pos) {
-        let continues_path = pos >= 2 && is_separator(&tokens[pos - 2..]);
+        let continues_path = pos >= 2 && starts_with_path_separator(&tokens[pos - 2..]);
         pos += 1;
         match token {
-            TokenTree::Group(group) => scan(group.stream(), roots, included),
+            TokenTree::Group(group) => collect_path_roots(group.stream(), roots, included_paths),
             TokenTree::Ident(ident) if ident == "use" => {
-                let (paths, len) = expand_use_tree(&tokens[pos..], &[]);
-                pos += len;
+                let (paths, token_count) = expand_use_tree(&tokens[pos..], &[]);
+                pos += token_count;
                 roots.extend(paths.into_iter().filter_map(|(segments, _)| segments.into_iter().next()));
             }
-            TokenTree::Ident(ident) if !continues_path && is_separator(&tokens[pos..]) => {
+            TokenTree::Ident(ident) if !continues_path && starts_with_path_separator(&tokens[pos..]) => {
                 roots.insert(ident.to_string());
             }
             _ => {}
@@ -139,10 +139,10 @@ mod tests {
     use super::*;
 
     /// Returns the unused-dependency report for a crate that depends on `tokio-util`.
-    fn findings(kind: Option<&str>, files: &[(&str, &str)]) -> String {
+    fn violations_text(kind: Option<&str>, files: &[(&str, &str)]) -> String {
         let sources: BTreeMap<_, _> =
             files.iter().map(|(file, text)| (file.to_string(), text.to_string())).collect();
-        let violations = check_unused(&Manifest::single("a", "tokio-util", kind), &sources).unwrap();
+        let violations = check_unused(&Manifest::with_one_dependency("a", "tokio-util", kind), &sources).unwrap();
         violations.iter().map(Violation::to_string).collect()
     }
 
@@ -155,7 +155,7 @@ mod tests {
             "struct A { field: tokio_util::B }",
             "fn a() { assert!(tokio_util::b()); }",
         ] {
-            assert_eq!(findings(None, &[("member/src/lib.rs", text)]), "", "{text}");
+            assert_eq!(violations_text(None, &[("member/src/lib.rs", text)]), "", "{text}");
         }
         for text in [
             "// tokio_util::a",
@@ -163,14 +163,14 @@ mod tests {
             "fn a(tokio_util: u8) { other::tokio_util::b(); }",
             "use other::{tokio_util::A, B};",
         ] {
-            let report = findings(None, &[("member/src/lib.rs", text)]);
+            let report = violations_text(None, &[("member/src/lib.rs", text)]);
             assert!(report.starts_with("member/Cargo.toml: tokio-util is unused"), "{text}: {report}");
         }
     }
 
     #[test]
     fn each_kind_of_dependency_is_used_by_its_own_files() {
-        let check = |kind, file| findings(kind, &[(file, "use tokio_util::A;")]);
+        let check = |kind, file| violations_text(kind, &[(file, "use tokio_util::A;")]);
         assert!(check(None, "member/tests/a/main.rs").contains("move it to [dev-dependencies]"));
         assert!(check(None, "member/build.rs").contains("remove it from [dependencies]"));
         assert!(check(None, "member/nested/src/lib.rs").contains("remove it from [dependencies]"));
@@ -189,14 +189,14 @@ mod tests {
             ("other/tests/support/server.rs", "use tokio_util::A;"),
             ("member/tests/a/main.rs", r#"#[path = "../../../other/tests/support/mod.rs"] mod support;"#),
         ];
-        assert_eq!(findings(Some("dev"), &files), "");
-        assert_ne!(findings(Some("dev"), &files[..2]), "");
+        assert_eq!(violations_text(Some("dev"), &files), "");
+        assert_ne!(violations_text(Some("dev"), &files[..2]), "");
     }
 
     #[test]
-    fn the_hack_does_not_keep_a_workspace_dependency_in_use() {
+    fn dependency_of_only_workspace_hack_is_unused() {
         let unused =
-            |package| check_workspace_dependencies(&Manifest::single(package, "tokio", None), &["tokio"]);
+            |package| check_workspace_dependencies(&Manifest::with_one_dependency(package, "tokio", None), &["tokio"]);
         assert_eq!(unused("a").len(), 0);
         assert_eq!(unused(HACK).len(), 1);
     }

@@ -12,7 +12,7 @@ use meridian_tidy::{
 
 /// Returns the repository root, relative to the crate directory in which Cargo runs tests. A compile-time path could
 /// belong to another checkout that shares the build directory.
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new("../..").canonicalize().unwrap()
 }
 
@@ -22,40 +22,40 @@ fn assert_no_violations(violations: &[Violation]) {
 }
 
 /// Runs Cargo with the space-separated `arguments`, followed by `extra_arguments`, and returns its output.
-fn cargo(arguments: &str, more: &[&str]) -> String {
+fn run_cargo(arguments: &str, extra_arguments: &[&str]) -> String {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let output =
-        Command::new(cargo).args(arguments.split(' ')).args(more).current_dir(root()).output().unwrap();
+        Command::new(cargo).args(arguments.split(' ')).args(extra_arguments).current_dir(repository_root()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn metadata() -> String {
-    cargo("metadata --no-deps --offline --format-version 1", &[])
+fn cargo_metadata() -> String {
+    run_cargo("metadata --no-deps --offline --format-version 1", &[])
 }
 
-fn manifest() -> Manifest {
-    serde_json::from_str(&metadata()).unwrap()
+fn load_manifest() -> Manifest {
+    serde_json::from_str(&cargo_metadata()).unwrap()
 }
 
 #[test]
 fn dependencies_are_used() {
-    let manifest = manifest();
-    let workspace: toml::Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
-    let keys: Vec<&str> =
+    let manifest = load_manifest();
+    let workspace: toml::Table = std::fs::read_to_string(repository_root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let dependency_names: Vec<&str> =
         workspace["workspace"]["dependencies"].as_table().unwrap().keys().map(String::as_str).collect();
-    let mut violations = check_unused(&manifest, &sources()).unwrap();
-    violations.extend(check_workspace_dependencies(&manifest, &keys));
+    let mut violations = check_unused(&manifest, &read_all_sources()).unwrap();
+    violations.extend(check_workspace_dependencies(&manifest, &dependency_names));
     assert_no_violations(&violations);
 }
 
 #[test]
 fn features_are_unified() {
-    let manifest = manifest();
+    let manifest = load_manifest();
     let tree = |selection: &str| {
         let arguments =
             format!("tree --offline --locked --color never --prefix none -e normal,build,dev {selection}");
-        FeatureTree::parse(&cargo(&arguments, &["--format", "{p} {f}"]), &manifest)
+        FeatureTree::parse(&run_cargo(&arguments, &["--format", "{p} {f}"]), &manifest)
     };
     let mut violations = check_features(
         &tree("-p meridian-workspace-hack"),
@@ -68,8 +68,8 @@ fn features_are_unified() {
 
 #[test]
 fn crates_respect_layers() {
-    assert_no_violations(&check_layers(&manifest()));
-    let text = metadata();
+    assert_no_violations(&check_layers(&load_manifest()));
+    let text = cargo_metadata();
     for rule in LAYER_RULES {
         assert!(
             text.contains(&format!("\"name\":\"{}\"", rule.name)),
@@ -80,10 +80,10 @@ fn crates_respect_layers() {
 }
 
 /// Returns the contents of every Rust file in the repository, by path from the root.
-fn sources() -> BTreeMap<String, String> {
+fn read_all_sources() -> BTreeMap<String, String> {
     let mut sources = BTreeMap::new();
     let mut dirs: Vec<PathBuf> =
-        ["services", "chaos", "benches", "infra"].iter().map(|f| root().join(f)).collect();
+        ["services", "chaos", "benches", "infra"].iter().map(|f| repository_root().join(f)).collect();
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).unwrap().flatten() {
             let path = entry.path();
@@ -92,7 +92,7 @@ fn sources() -> BTreeMap<String, String> {
                     dirs.push(path);
                 }
             } else if path.extension().is_some_and(|e| e == "rs") {
-                let name = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
+                let name = path.strip_prefix(repository_root()).unwrap().to_string_lossy().into_owned();
                 sources.insert(name, std::fs::read_to_string(&path).unwrap());
             }
         }
@@ -104,14 +104,14 @@ fn sources() -> BTreeMap<String, String> {
 #[test]
 fn sources_follow_file_rules() {
     let violations: Vec<Violation> =
-        sources().iter().flat_map(|(name, text)| check_source(name, text)).collect();
+        read_all_sources().iter().flat_map(|(name, text)| check_source(name, text)).collect();
     assert_no_violations(&violations);
 }
 
 /// The files of each crate, by its `src` directory.
-fn crates() -> BTreeMap<String, BTreeMap<String, String>> {
+fn sources_by_crate() -> BTreeMap<String, BTreeMap<String, String>> {
     let mut crates: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
-    for (name, text) in sources() {
+    for (name, text) in read_all_sources() {
         if let Some((crate_dir, file)) = name.split_once("/src/") {
             crates.entry(format!("{crate_dir}/src")).or_default().insert(file.to_owned(), text);
         }
@@ -122,19 +122,19 @@ fn crates() -> BTreeMap<String, BTreeMap<String, String>> {
 #[test]
 fn crates_and_types_stay_within_their_size_limits() {
     assert_no_violations(
-        &crates().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>(),
+        &sources_by_crate().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>(),
     );
 }
 
 #[test]
-fn every_listed_core_exists() {
+fn every_pure_core_path_exists() {
     for core in PURE_CORES {
-        assert!(root().join(core).is_dir() || root().join(format!("{core}.rs")).is_file(), "{core}");
+        assert!(repository_root().join(core).is_dir() || repository_root().join(format!("{core}.rs")).is_file(), "{core}");
     }
 }
 
 #[test]
 fn modules_have_no_new_cycles() {
-    let cycles: Vec<_> = crates().iter().flat_map(|(dir, files)| find_cycles(dir, files).unwrap()).collect();
+    let cycles: Vec<_> = sources_by_crate().iter().flat_map(|(dir, files)| find_cycles(dir, files).unwrap()).collect();
     assert_no_violations(&check_cycles(&cycles, KNOWN_CYCLES));
 }

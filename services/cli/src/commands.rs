@@ -351,9 +351,9 @@ mod tests {
 
     #[test]
     fn rejects_conflicting_target_options() {
-        let both = "meridian stream list --endpoint a:1 --cluster c.json";
-        assert!(Cli::try_parse_from(both.split(' ')).is_err());
-        let region_alone = "meridian stream list --endpoint a:1 --region us";
-        assert!(Cli::try_parse_from(region_alone.split(' ')).is_err());
+        let endpoint_and_cluster = "meridian stream list --endpoint a:1 --cluster c.json";
+        assert!(Cli::try_parse_from(endpoint_and_cluster.split(' ')).is_err());
+        let region_without_cluster = "meridian stream list --endpoint a:1 --region us";
+        assert!(Cli::try_parse_from(region_without_cluster.split(' ')).is_err());
     }
 }

@@ -22,7 +22,7 @@ use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId, Timestamp};
 
 use crate::scope::Scope;
-use crate::transaction::reporting_stalls;
+use crate::transaction::with_stall_reporting;
 
 const OUTPUT_BUFFER_BYTES: usize = 1024 * 1024;
 
@@ -33,7 +33,7 @@ pub struct Args {
     stream: String,
     /// Start position: start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or
     /// milliseconds). If you give a time, events before that time are not printed. Times without a zone offset are UTC.
-    #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_from, allow_hyphen_values = true)]
+    #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_start_position, allow_hyphen_values = true)]
     from: StartFrom,
     /// Skip events older than this time, regardless of the start position. Use this option to combine a cursor with a
     /// time.
@@ -92,7 +92,7 @@ pub struct Args {
 ///
 /// # Errors
 /// Returns a message that describes the accepted forms.
-pub fn parse_from(text: &str) -> Result<StartFrom, String> {
+pub fn parse_start_position(text: &str) -> Result<StartFrom, String> {
     match text {
         "start" | "earliest" => return Ok(StartFrom::Start),
         "end" | "latest" => return Ok(StartFrom::End),
@@ -120,7 +120,7 @@ pub async fn run(args: Args) -> Outcome {
     if let Some(group) = &args.group {
         return member::run(&args, group).await;
     }
-    let client = args.target.region(args.timeout)?;
+    let client = args.target.region_client(args.timeout)?;
     let options =
         ConsumerOptions { from: args.from.clone(), timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = match args.deleted {
@@ -133,20 +133,20 @@ pub async fn run(args: Args) -> Outcome {
     if args.latest_by_key {
         consumer = consumer.latest_by_key();
     }
-    let end = match args.until_latest {
+    let end_cursor = match args.until_latest {
         true => Some(client.latest(&args.stream).await?.cursor),
         false => None,
     };
-    let mut printer = Printer::new(client.clone(), args.with_metadata).await?;
+    let mut printer = EventPrinter::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
-    let stalls = consumer.stalled_transactions();
-    let reading =
-        Box::pin(read(&args, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
+    let stalled_transactions = consumer.stalled_transactions();
+    let read_future =
+        Box::pin(read_and_print(&args, end_cursor.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
     let result = open_transactions::with_reporting(
         &client,
         &args.stream,
-        end.as_ref(),
-        reporting_stalls(stalls, reading),
+        end_cursor.as_ref(),
+        with_stall_reporting(stalled_transactions, read_future),
     )
     .await;
     let outcome = match result {
@@ -155,8 +155,8 @@ pub async fn run(args: Args) -> Outcome {
         Ok(exit) => Ok(exit),
     };
     // Flush the events read so far, regardless of why reading ended.
-    let flushed = printer.out.flush().map_err(output::write_failure);
-    if flushed.is_ok() && !printer.write_failed {
+    let flush_result = printer.out.flush().map_err(output::write_failure);
+    if flush_result.is_ok() && !printer.write_failed {
         printer.written_cursor = consumer.cursor().cloned();
     }
     if args.print_cursor
@@ -165,7 +165,7 @@ pub async fn run(args: Args) -> Outcome {
         eprintln!("{cursor}");
     }
     let exit = outcome?;
-    flushed?;
+    flush_result?;
     Ok(exit)
 }
 
@@ -210,33 +210,33 @@ async fn explain_error(admin: &Admin, args: &Args, error: ConsumeError) -> Failu
 /// not exist.
 fn cursor_mismatch_advice(cursor: &Cursor, name: &str, streams: &[Stream]) -> Option<String> {
     let name_of = |stream: &Stream| stream.name.as_ref().map(|name| name.stream.clone());
-    let requested = streams.iter().find(|stream| name_of(stream).as_deref() == Some(name))?;
-    if requested.id == cursor.stream.0 {
+    let requested_stream = streams.iter().find(|stream| name_of(stream).as_deref() == Some(name))?;
+    if requested_stream.id == cursor.stream.0 {
         return None;
     }
-    let owner = streams.iter().find(|stream| stream.id == cursor.stream.0).and_then(name_of);
-    let explanation = match owner {
-        Some(owner) => format!("belongs to stream {owner} and is valid only for that stream"),
+    let cursor_stream_name = streams.iter().find(|stream| stream.id == cursor.stream.0).and_then(name_of);
+    let explanation = match cursor_stream_name {
+        Some(cursor_stream_name) => format!("belongs to stream {cursor_stream_name} and is valid only for that stream"),
         None => format!(
             "belongs to a deleted stream (id {}). Stream {name} has id {} and may have been recreated",
-            cursor.stream, requested.id
+            cursor.stream, requested_stream.id
         ),
     };
     Some(format!("this cursor {explanation}. To read stream {name}, pass --from with start, end or a time"))
 }
 
-async fn read(
+async fn read_and_print(
     args: &Args,
     mut end_offsets: Option<EndOffsets>,
     consumer: &mut meridian_sdk::Consumer,
-    printer: &mut Printer,
+    printer: &mut EventPrinter,
     signals: &Signals,
 ) -> Result<Exit, ReadError> {
-    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    let mut remaining_events = args.limit.unwrap_or(u64::MAX);
     let mut last_event_at = Instant::now();
     let mut stdout_closed = std::pin::pin!(output::stdout_closed());
-    while remaining > 0 && !end_offsets.as_ref().is_some_and(EndOffsets::is_reached) {
-        if let Some(exit) = signals.received() {
+    while remaining_events > 0 && !end_offsets.as_ref().is_some_and(EndOffsets::is_reached) {
+        if let Some(exit) = signals.received_exit_code() {
             return Ok(exit);
         }
         // Buffer output while events are ready, and flush before waiting for more.
@@ -252,7 +252,7 @@ async fn read(
                     exit = signals.wait() => return Ok(exit),
                     () = &mut stdout_closed => return Ok(Exit::Ok),
                     () = tokio::time::sleep_until((last_event_at + args.timeout).into()), if args.until_caught_up => {
-                        return Err(Box::pin(idle_timeout::diagnose(&printer.client, args.timeout)).await.into());
+                        return Err(Box::pin(idle_timeout::diagnose_timeout(&printer.client, args.timeout)).await.into());
                     }
                 }
             }
@@ -264,7 +264,7 @@ async fn read(
                 printer.write_failed = true;
                 printer.write_event(&event, false).await?;
                 printer.write_failed = false;
-                remaining -= 1;
+                remaining_events -= 1;
                 if let Some(end_offsets) = &mut end_offsets {
                     end_offsets.advance(event.lane, event.offset.plus(1));
                 }
@@ -280,7 +280,7 @@ async fn read(
             // to finish it.
             Item::Mark(mark) => {
                 if let Some(end_offsets) = &mut end_offsets {
-                    mark.cursor.lanes().for_each(|(lane, next)| end_offsets.advance(lane, next));
+                    mark.cursor.lanes().for_each(|(lane, next_offset)| end_offsets.advance(lane, next_offset));
                 }
             }
         }
@@ -293,12 +293,12 @@ struct EndOffsets(HashMap<Lane, Offset>);
 
 impl EndOffsets {
     fn new(cursor: &Cursor) -> Self {
-        Self(cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).collect())
+        Self(cursor.lanes().filter(|(_, next_offset)| *next_offset > Offset::ZERO).collect())
     }
 
     /// Records that `lane` was read up to `next_offset`, and removes the lane if that reaches its end.
-    fn advance(&mut self, lane: Lane, next: Offset) {
-        if self.0.get(&lane).is_some_and(|end| next >= *end) {
+    fn advance(&mut self, lane: Lane, next_offset: Offset) {
+        if self.0.get(&lane).is_some_and(|end| next_offset >= *end) {
             self.0.remove(&lane);
         }
     }
@@ -308,11 +308,11 @@ impl EndOffsets {
     }
 }
 
-struct Printer {
+struct EventPrinter {
     client: Client,
     with_metadata: bool,
     /// Region names, fetched only when they need to be printed.
-    regions: RegionNames,
+    region_names: RegionNames,
     out: BufWriter<StdoutLock<'static>>,
     /// The cursor after the last event flushed to stdout. Resuming from it does not skip events that were read but not
     /// written, for example on a full disk.
@@ -320,13 +320,13 @@ struct Printer {
     write_failed: bool,
 }
 
-impl Printer {
+impl EventPrinter {
     async fn new(client: Client, with_metadata: bool) -> Result<Self, Failure> {
         let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
         let mut printer = Self {
             client,
             with_metadata,
-            regions: RegionNames::new(),
+            region_names: RegionNames::new(),
             out,
             written_cursor: None,
             write_failed: false,
@@ -340,7 +340,7 @@ impl Printer {
     async fn refresh_regions(&mut self) -> Result<(), Failure> {
         let topology = self.client.admin().topology().await?;
         let regions = topology.regions.into_iter();
-        self.regions
+        self.region_names
             .extend(regions.filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name))));
         Ok(())
     }
@@ -348,9 +348,9 @@ impl Printer {
     /// Looks up the name of an unknown region, such as one added after the command started. Each region is looked up
     /// only once.
     async fn resolve_region(&mut self, region: RegionId) -> Result<(), Failure> {
-        if !self.regions.contains_key(&region) {
+        if !self.region_names.contains_key(&region) {
             self.refresh_regions().await?;
-            self.regions.entry(region).or_insert_with(|| format!("r{region}"));
+            self.region_names.entry(region).or_insert_with(|| format!("r{region}"));
         }
         Ok(())
     }
@@ -358,7 +358,7 @@ impl Printer {
     async fn write_event(&mut self, event: &ConsumedEvent, may_be_repeated: bool) -> Result<(), Failure> {
         if self.with_metadata {
             self.resolve_region(event.lane.origin.region).await?;
-            let mut row = EventRow::new(event, &self.regions);
+            let mut row = EventRow::new(event, &self.region_names);
             row.may_be_repeated = may_be_repeated;
             serde_json::to_writer(&mut self.out, &row)
                 .map_err(|error| output::write_failure(error.into()))?;
@@ -369,9 +369,9 @@ impl Printer {
     }
 
     async fn write_gap(&mut self, gap: &Gap) -> Result<(), Failure> {
-        let resolved = self.resolve_region(gap.lane.origin.region).await;
+        let lookup_result = self.resolve_region(gap.lane.origin.region).await;
         let Lane { partition, origin, .. } = gap.lane;
-        let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
+        let region = self.region_names.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         eprintln!(
             "meridian: offsets {} to {} of partition {partition} from {region} are lost: {}",
             gap.first,
@@ -381,8 +381,8 @@ impl Printer {
         if !self.with_metadata {
             return Ok(());
         }
-        resolved?;
-        let row = GapRow::new(gap, &self.regions);
+        lookup_result?;
+        let row = GapRow::new(gap, &self.region_names);
         serde_json::to_writer(&mut self.out, &row).map_err(|error| output::write_failure(error.into()))?;
         self.out.write_all(b"\n").map_err(output::write_failure)
     }
@@ -397,21 +397,21 @@ mod tests {
 
     #[test]
     fn parses_all_start_positions() {
-        assert_eq!(parse_from("start"), Ok(StartFrom::Start));
-        assert_eq!(parse_from("end"), Ok(StartFrom::End));
-        assert_eq!(parse_from("1357034400"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
-        assert_eq!(parse_from("1357034400000"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
-        assert_eq!(parse_from("2013-01-01T10:00:00Z"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
-        assert_eq!(parse_from("2013-01-01T05:00:00-05:00"), parse_from("2013-01-01T10:00:00Z"));
+        assert_eq!(parse_start_position("start"), Ok(StartFrom::Start));
+        assert_eq!(parse_start_position("end"), Ok(StartFrom::End));
+        assert_eq!(parse_start_position("1357034400"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
+        assert_eq!(parse_start_position("1357034400000"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
+        assert_eq!(parse_start_position("2013-01-01T10:00:00Z"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
+        assert_eq!(parse_start_position("2013-01-01T05:00:00-05:00"), parse_start_position("2013-01-01T10:00:00Z"));
         let mut cursor = Cursor::start(StreamId(7));
         cursor.set(Origin::first(RegionId(1)), Partition(2), Offset(3));
-        assert_eq!(parse_from(&cursor.to_string()), Ok(StartFrom::Cursor(cursor.clone())));
+        assert_eq!(parse_start_position(&cursor.to_string()), Ok(StartFrom::Cursor(cursor.clone())));
         let mut truncated = cursor.to_string();
         truncated.pop();
-        assert!(parse_from(&truncated).unwrap_err().contains("invalid or corrupted cursor"));
-        for bad in ["", "yesterday", "1969-12-31T00:00:00Z", "99999999999999999999999"] {
-            let message = parse_from(bad).unwrap_err();
-            assert!(message.contains("time"), "{bad:?}: {message}");
+        assert!(parse_start_position(&truncated).unwrap_err().contains("invalid or corrupted cursor"));
+        for invalid_input in ["", "yesterday", "1969-12-31T00:00:00Z", "99999999999999999999999"] {
+            let message = parse_start_position(invalid_input).unwrap_err();
+            assert!(message.contains("time"), "{invalid_input:?}: {message}");
         }
     }
 
@@ -449,8 +449,8 @@ mod tests {
         };
         let mut cursor = Cursor::start(StreamId(7));
         assert!(EndOffsets::new(&cursor).is_reached(), "an empty stream");
-        for (partition, next) in [(0, 3), (1, 5), (2, 0)] {
-            cursor.set(lane(partition).origin, Partition(partition), Offset(next));
+        for (partition, next_offset) in [(0, 3), (1, 5), (2, 0)] {
+            cursor.set(lane(partition).origin, Partition(partition), Offset(next_offset));
         }
         let mut end_offsets = EndOffsets::new(&cursor);
         end_offsets.advance(lane(0), Offset(2));

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 pub enum Command {
     /// Save a cluster's address, CA and credential files under a name. The first context you add becomes the current
     /// context.
-    Add(Add),
+    Add(AddArgs),
     /// Set the current context, which commands use when you do not specify a cluster.
     Use(NameArgs),
     /// List all contexts. An asterisk marks the current context.
@@ -35,7 +35,7 @@ pub enum Command {
 
 /// Arguments for `context add`.
 #[derive(Debug, Args)]
-pub struct Add {
+pub struct AddArgs {
     /// Name of the new context.
     #[arg(value_name = "NAME")]
     name: ContextName,
@@ -112,34 +112,34 @@ pub fn run(command: Command) -> Outcome {
 
 fn print_current(name: &ContextName) {
     eprintln!("current context is {name}");
-    if let [first, ..] = overriding_env_vars()[..] {
-        eprintln!("note: the environment variable {first} overrides the current context");
+    if let [env_override, ..] = overriding_env_vars()[..] {
+        eprintln!("note: the environment variable {env_override} overrides the current context");
     }
 }
 
-fn add(Add { name, replace, options }: Add) -> Outcome {
-    let base =
+fn add(AddArgs { name, replace, options }: AddArgs) -> Outcome {
+    let base_context =
         options.context.as_ref().map(|name| contexts::load(&env_var)?.get(name).cloned()).transpose()?;
-    let context = context_from_options(options, base.unwrap_or_default())?;
+    let context = context_from_options(options, base_context.unwrap_or_default())?;
     validate(&context)?;
-    let current = update(&env_var, |contexts| {
+    let current_name = update(&env_var, |contexts| {
         contexts.add(name.clone(), context, replace)?;
         // Treat a current context that no longer exists as unset.
         Ok(contexts.current().ok().flatten().cloned())
     })?;
-    match current {
-        Some(current) if current == name => print_current(&name),
+    match current_name {
+        Some(current_name) if current_name == name => print_current(&name),
         _ => eprintln!("added context {name}; to use it: meridian context use {name}"),
     }
     Ok(Exit::Ok)
 }
 
 /// Builds a context from `options`, taking unset values from `base_context`.
-fn context_from_options(options: ConnectionOptions, base: Context) -> Result<Context, Failure> {
+fn context_from_options(options: ConnectionOptions, base_context: Context) -> Result<Context, Failure> {
     let has_new_target = options.cluster.is_some() || !options.endpoint.is_empty();
     let (cluster, endpoints, region) = match has_new_target {
         true => (options.cluster, options.endpoint, None),
-        false => (base.cluster, base.endpoints, base.region),
+        false => (base_context.cluster, base_context.endpoints, base_context.region),
     };
     if cluster.is_none() && endpoints.is_empty() {
         return Err(Failure::input(
@@ -148,24 +148,24 @@ fn context_from_options(options: ConnectionOptions, base: Context) -> Result<Con
         ));
     }
     let files =
-        Credentials::from(CredentialFiles::from(options.credentials)).or(base.credentials.into()).files;
+        Credentials::from(CredentialFiles::from(options.credentials)).or(base_context.credentials.into()).files;
     let credentials = CredentialFiles {
-        tls_ca: absolute(files.tls_ca)?,
-        tls_cert: absolute(files.tls_cert)?,
-        tls_key: absolute(files.tls_key)?,
-        api_key_file: absolute(files.api_key_file)?,
+        tls_ca: to_absolute_path(files.tls_ca)?,
+        tls_cert: to_absolute_path(files.tls_cert)?,
+        tls_key: to_absolute_path(files.tls_key)?,
+        api_key_file: to_absolute_path(files.api_key_file)?,
     };
     Ok(Context {
-        cluster: absolute(cluster)?,
+        cluster: to_absolute_path(cluster)?,
         endpoints,
         region: options.region.or(region),
-        tenant: options.tenant.or(base.tenant),
+        tenant: options.tenant.or(base_context.tenant),
         credentials,
     })
 }
 
 /// Makes a path absolute, because a context can be used from any directory.
-fn absolute(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
+fn to_absolute_path(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
     let absolute = |path: PathBuf| {
         std::path::absolute(&path).map_err(|error| Failure::input(format!("{}: {error}", path.display())))
     };
@@ -184,8 +184,8 @@ fn validate(context: &Context) -> Result<(), Failure> {
             file.regions.iter().flat_map(|region| region.endpoints()).collect()
         }
     };
-    let plain = endpoints.iter().find(|url| url.starts_with("http://"));
-    if let Some(url) = plain.filter(|_| context.credentials.requires_tls()) {
+    let plaintext_url = endpoints.iter().find(|url| url.starts_with("http://"));
+    if let Some(url) = plaintext_url.filter(|_| context.credentials.requires_tls()) {
         return Err(Failure::input(format!("{url} is a plaintext URL, but certificates require https://")));
     }
     let options = ClientOptions { retry_for: Duration::ZERO, ..ClientOptions::default() };
@@ -201,8 +201,8 @@ fn list(json: bool) -> Outcome {
         if json {
             output::json(&to_json(name, context, is_current)?)?;
         } else {
-            let mark = if is_current { '*' } else { ' ' };
-            output::line(format_args!("{mark} {name:<16} {}", describe_target(context)))?;
+            let current_marker = if is_current { '*' } else { ' ' };
+            output::line(format_args!("{current_marker} {name:<16} {}", describe_target(context)))?;
         }
     }
     if !json && let Some(note) = selection_note(&current, overriding_env_vars().first()) {
@@ -291,17 +291,17 @@ mod tests {
 
     #[test]
     fn context_inherits_from_base() {
-        let mut first = endpoint_options("https://a:1");
-        first.credentials.tls_ca = Some("ca.pem".into());
-        first.credentials.api_key_file = Some("/ada.key".into());
-        let first = context_from_options(first, Context::default()).unwrap();
-        let ca = first.credentials.tls_ca.clone().unwrap();
+        let mut base = endpoint_options("https://a:1");
+        base.credentials.tls_ca = Some("ca.pem".into());
+        base.credentials.api_key_file = Some("/ada.key".into());
+        let base = context_from_options(base, Context::default()).unwrap();
+        let ca = base.credentials.tls_ca.clone().unwrap();
         assert!(ca.is_absolute() && ca.ends_with("ca.pem"), "{}", ca.display());
-        let mut billing = ConnectionOptions::default();
-        billing.credentials.api_key_file = Some("/billing.key".into());
-        let second = context_from_options(billing, first.clone()).unwrap();
-        assert_eq!((&second.endpoints, second.credentials.tls_ca), (&first.endpoints, Some(ca)));
-        assert_eq!(second.credentials.api_key_file, Some("/billing.key".into()));
+        let mut billing_options = ConnectionOptions::default();
+        billing_options.credentials.api_key_file = Some("/billing.key".into());
+        let derived = context_from_options(billing_options, base.clone()).unwrap();
+        assert_eq!((&derived.endpoints, derived.credentials.tls_ca), (&base.endpoints, Some(ca)));
+        assert_eq!(derived.credentials.api_key_file, Some("/billing.key".into()));
         assert!(
             context_from_options(ConnectionOptions::default(), Context::default())
                 .unwrap_err()

@@ -66,8 +66,8 @@ impl From<&Deletion> for DeletionRow {
                 stray.next.saturating_sub(stray.first);
         }
         Self {
-            name: name_of(deletion),
-            id: id_of(deletion).0,
+            name: deleted_stream_name(deletion),
+            id: deleted_stream_id(deletion).0,
             deleted_at_ms: deletion.deleted_at_ms,
             recreated_as: (deletion.recreated_as > 0).then_some(deletion.recreated_as),
             events: regions.values().sum(),
@@ -76,12 +76,12 @@ impl From<&Deletion> for DeletionRow {
     }
 }
 
-fn name_of(deletion: &Deletion) -> String {
+fn deleted_stream_name(deletion: &Deletion) -> String {
     let stream = deletion.stream.as_ref().and_then(|stream| stream.name.as_ref());
     stream.map(|name| name.stream.clone()).unwrap_or_default()
 }
 
-fn id_of(deletion: &Deletion) -> StreamId {
+fn deleted_stream_id(deletion: &Deletion) -> StreamId {
     StreamId(deletion.stream.as_ref().map_or(0, |stream| stream.id))
 }
 
@@ -107,7 +107,7 @@ pub async fn list(admin: &Admin, as_json: bool) -> Outcome {
 
 async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
     let deletions = admin.list_deletions().await?;
-    deletions.into_iter().find(|deletion| id_of(deletion).0 == id).ok_or_else(|| {
+    deletions.into_iter().find(|deletion| deleted_stream_id(deletion).0 == id).ok_or_else(|| {
         Failure::input(format!(
             "cannot find a deleted stream with id {id} and remaining events; see `meridian stream list --deleted`"
         ))
@@ -116,7 +116,7 @@ async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
 
 /// Runs `stream forget`.
 pub async fn forget(args: Forget) -> Outcome {
-    let admin = args.target.any_region(args.timeout)?.admin();
+    let admin = args.target.any_region_client(args.timeout)?.admin();
     let deletion = find_deletion(&admin, args.id).await?;
     let row = DeletionRow::from(&deletion);
     admin.settle_deletion(StreamId(args.id), deletion.strays).await?;
@@ -126,20 +126,20 @@ pub async fn forget(args: Forget) -> Outcome {
 
 /// Runs `stream recover`.
 pub async fn recover(args: Recover) -> Outcome {
-    let client = args.target.any_region(args.timeout)?;
+    let client = args.target.any_region_client(args.timeout)?;
     let admin = client.admin();
     let deletion = find_deletion(&admin, args.id).await?;
-    let (name, id) = (name_of(&deletion), StreamId(args.id));
-    let into = args.into.as_ref().unwrap_or(&name);
+    let (name, id) = (deleted_stream_name(&deletion), StreamId(args.id));
+    let destination_stream = args.into.as_ref().unwrap_or(&name);
     let mut progress = RecoveryProgress::new(&deletion.strays)?;
     let options = PublisherOptions { progress_timeout: args.timeout, ..PublisherOptions::default() };
-    let publisher = suggest::for_stream(&admin, into, client.publisher(into, options).await).await?;
+    let publisher = suggest::for_stream(&admin, destination_stream, client.publisher(destination_stream, options).await).await?;
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;
-    let mut events = 0;
+    let mut republished_count = 0;
     while !progress.is_empty() {
         match consumer.next().await? {
-            Item::Event(event) if progress.accept(event.lane, event.offset, event.offset.plus(1)) => {
+            Item::Event(event) if progress.mark_handled(event.lane, event.offset, event.offset.plus(1)) => {
                 let republished = Event {
                     key: event.key,
                     value: event.value,
@@ -148,8 +148,8 @@ pub async fn recover(args: Recover) -> Outcome {
                     partition: None,
                 };
                 publisher.send(republished).await?;
-                events += 1;
-                if events % CHECKPOINT_EVENTS == 0 {
+                republished_count += 1;
+                if republished_count % CHECKPOINT_EVENTS == 0 {
                     checkpoint(&admin, id, &publisher, &mut progress).await?;
                 }
             }
@@ -164,13 +164,13 @@ pub async fn recover(args: Recover) -> Outcome {
                     next.0.saturating_sub(1),
                     gap.reason
                 );
-                progress.accept(lane, first, next);
+                progress.mark_handled(lane, first, next);
             }
             Item::Event(_) | Item::Mark(_) => {}
         }
     }
     checkpoint(&admin, id, &publisher, &mut progress).await?;
-    eprintln!("recovered {} of deleted stream {name} (id {id}) into stream {into}", human::events(events));
+    eprintln!("recovered {} of deleted stream {name} (id {id}) into stream {destination_stream}", human::events(republished_count));
     Ok(Exit::Ok)
 }
 
@@ -182,48 +182,48 @@ async fn checkpoint(
     progress: &mut RecoveryProgress,
 ) -> Result<(), Failure> {
     publisher.flush().await?;
-    Ok(admin.settle_deletion(id, progress.take_unsettled()).await?)
+    Ok(admin.settle_deletion(id, progress.take_uncheckpointed()).await?)
 }
 
 /// Tracks which events of a deleted stream still have to be republished.
 struct RecoveryProgress {
     /// End offset of each lane that still has events to recover.
-    ends: BTreeMap<Lane, Offset>,
+    end_offsets: BTreeMap<Lane, Offset>,
     /// Next offset of each lane that advanced since the last checkpoint.
-    unsettled: BTreeMap<Lane, Offset>,
+    uncheckpointed_offsets: BTreeMap<Lane, Offset>,
 }
 
 impl RecoveryProgress {
     fn new(strays: &[StrayEvents]) -> Result<Self, Failure> {
-        let mut ends = BTreeMap::new();
+        let mut end_offsets = BTreeMap::new();
         for stray in strays.iter().filter(|stray| stray.first < stray.next) {
             let lane = stray.lane.as_ref().map(Lane::try_from).and_then(Result::ok);
             let lane = lane.ok_or_else(|| {
                 Failure::input("invalid response from the node: an event range has no lane")
             })?;
-            ends.insert(lane, Offset(stray.next));
+            end_offsets.insert(lane, Offset(stray.next));
         }
-        Ok(Self { ends, unsettled: BTreeMap::new() })
+        Ok(Self { end_offsets, uncheckpointed_offsets: BTreeMap::new() })
     }
 
     fn is_empty(&self) -> bool {
-        self.ends.is_empty()
+        self.end_offsets.is_empty()
     }
 
     /// Marks offsets `first_offset..next_offset` of `lane` as handled. Returns `false` if none of them needed recovery.
-    fn accept(&mut self, lane: Lane, first: Offset, next: Offset) -> bool {
-        let Some(&end) = self.ends.get(&lane) else { return false };
-        if next >= end {
-            self.ends.remove(&lane);
+    fn mark_handled(&mut self, lane: Lane, first_offset: Offset, next_offset: Offset) -> bool {
+        let Some(&end) = self.end_offsets.get(&lane) else { return false };
+        if next_offset >= end {
+            self.end_offsets.remove(&lane);
         }
-        if first < end {
-            self.unsettled.insert(lane, next.min(end));
+        if first_offset < end {
+            self.uncheckpointed_offsets.insert(lane, next_offset.min(end));
         }
-        first < end
+        first_offset < end
     }
 
-    fn take_unsettled(&mut self) -> Vec<StrayEvents> {
-        let unsettled = std::mem::take(&mut self.unsettled).into_iter();
+    fn take_uncheckpointed(&mut self) -> Vec<StrayEvents> {
+        let unsettled = std::mem::take(&mut self.uncheckpointed_offsets).into_iter();
         unsettled
             .map(|(lane, next)| StrayEvents {
                 lane: Some(lane.into()),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_only_stray_events_and_settles_each_once() {
+    fn recovery_accepts_only_stray_offsets_and_checkpoints_each_once() {
         let stray = |region, first, next| StrayEvents {
             lane: Some(lane(region).into()),
             origin_region: String::new(),
@@ -255,16 +255,16 @@ mod tests {
         };
         let mut progress = RecoveryProgress::new(&[stray(1, 5, 7), stray(2, 0, 9), stray(3, 4, 4)]).unwrap();
         let accept = |progress: &mut RecoveryProgress, region, offset| {
-            progress.accept(lane(region), Offset(offset), Offset(offset + 1))
+            progress.mark_handled(lane(region), Offset(offset), Offset(offset + 1))
         };
         assert!(accept(&mut progress, 1, 5) && !accept(&mut progress, 4, 0) && !accept(&mut progress, 3, 4));
-        assert_eq!(progress.take_unsettled().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
-        assert_eq!(progress.take_unsettled(), []);
+        assert_eq!(progress.take_uncheckpointed().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
+        assert_eq!(progress.take_uncheckpointed(), []);
         assert!(accept(&mut progress, 1, 6));
         assert!(!accept(&mut progress, 1, 7), "the event is past the requested range");
         // The gap extends past the lane's end offset.
-        assert!(progress.accept(lane(2), Offset(0), Offset(20)) && progress.is_empty());
-        assert_eq!(progress.take_unsettled().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);
+        assert!(progress.mark_handled(lane(2), Offset(0), Offset(20)) && progress.is_empty());
+        assert_eq!(progress.take_uncheckpointed().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);
     }
 
     #[test]

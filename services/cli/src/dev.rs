@@ -77,7 +77,7 @@ pub async fn run(args: Args) -> Outcome {
     let launcher = if args.processes { process_launcher()? } else { in_process_launcher()? };
     let options = DevOptions {
         regions: args.regions,
-        nodes: args.nodes,
+        nodes_per_region: args.nodes,
         base_port: args.base_port,
         wan: args.wan,
         secure: args.secure,
@@ -114,10 +114,10 @@ pub async fn run(args: Args) -> Outcome {
 
 /// Updates the catalog of a cluster that previously ran without TLS and still lists `http://` node addresses.
 async fn update_node_addresses(cluster: &LocalCluster) -> Result<(), Failure> {
-    let admin = Target::from_cluster_file(cluster.cluster_file_path()).any_region(STARTUP_TIMEOUT)?.admin();
-    let registered = admin.topology().await?.nodes;
+    let admin = Target::from_cluster_file(cluster.cluster_file_path()).any_region_client(STARTUP_TIMEOUT)?.admin();
+    let catalog_nodes = admin.topology().await?.nodes;
     for node in cluster.cluster_file().regions.iter().flat_map(|region| &region.nodes) {
-        if registered.iter().any(|row| row.id == node.id.0 && row.endpoint != node.endpoint) {
+        if catalog_nodes.iter().any(|row| row.id == node.id.0 && row.endpoint != node.endpoint) {
             let (request, _) = request_from_config(&Path::new(&node.dir).join("node.toml"))?;
             admin.add_node(request).await?;
         }
@@ -143,8 +143,8 @@ fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
             ))?;
         }
     }
-    for (pair, span) in &cluster.plan().wan.0 {
-        output::line(format_args!("round trip {pair}: {span} (simulated)"))?;
+    for (region_pair, round_trip) in &cluster.plan().wan.0 {
+        output::line(format_args!("round trip {region_pair}: {round_trip} (simulated)"))?;
     }
     for region in cluster.cluster_file().regions {
         let addresses: Vec<String> = region.nodes.into_iter().filter_map(|node| node.kafka).collect();
@@ -152,8 +152,8 @@ fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
             output::line(format_args!("Kafka in {}: {}", region.name, addresses.join(",")))?;
         }
     }
-    let files = cluster.cluster_file();
-    for (label, file) in [("CA", files.tls_ca), ("owner's API key", files.api_key_file)] {
+    let cluster_file = cluster.cluster_file();
+    for (label, file) in [("CA", cluster_file.tls_ca), ("owner's API key", cluster_file.api_key_file)] {
         if let Some(file) = file {
             output::line(format_args!("{label}: {}", cluster.dir().join(file).display()))?;
         }

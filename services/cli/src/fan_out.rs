@@ -17,16 +17,16 @@ pub struct RegionResponses<'a, T> {
     /// The successful responses, in region order.
     pub responses: Vec<(&'a RegionClient, T)>,
     /// The names of the regions that did not respond.
-    pub unreachable: Vec<&'a str>,
+    pub unreachable_regions: Vec<&'a str>,
 }
 
 /// Returns the region named on the command line, or all regions if none is.
 pub async fn selected_regions(target: &Target, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
-    let mut regions = target.all_regions(retry_for).await?;
-    if let Some(requested) = target.region_name() {
-        regions.retain(|region| region.name == requested);
+    let mut regions = target.all_region_clients(retry_for).await?;
+    if let Some(requested_region) = target.region_name() {
+        regions.retain(|region| region.name == requested_region);
         if regions.is_empty() {
-            return Err(Failure::input(format!("region {requested} does not exist")));
+            return Err(Failure::input(format!("region {requested_region} does not exist")));
         }
     }
     Ok(regions)
@@ -42,7 +42,7 @@ pub async fn query_regions<'a, T, F: Future<Output = Result<T, SdkError>>>(
     query: impl Fn(&'a RegionClient) -> F,
 ) -> Result<RegionResponses<'a, T>, (&'a RegionClient, SdkError)> {
     let (mut result, mut last_error) =
-        (RegionResponses { responses: Vec::new(), unreachable: Vec::new() }, None);
+        (RegionResponses { responses: Vec::new(), unreachable_regions: Vec::new() }, None);
     for (region, response) in
         regions.iter().zip(collect_responses(regions.iter().map(query), straggler_timeout).await)
     {
@@ -50,7 +50,7 @@ pub async fn query_regions<'a, T, F: Future<Output = Result<T, SdkError>>>(
             Some(Ok(response)) => result.responses.push((region, response)),
             Some(Err(error @ SdkError::Refused(_))) => return Err((region, error)),
             failure => {
-                result.unreachable.push(&region.name);
+                result.unreachable_regions.push(&region.name);
                 last_error = failure.and_then(Result::err).map(|error| (region, error)).or(last_error);
             }
         }
@@ -71,11 +71,11 @@ async fn collect_responses<T, E>(
     let mut responses: Vec<Option<Result<T, E>>> = (0..requests.len()).map(|_| None).collect();
     let mut deadline = None;
     loop {
-        let next = match deadline {
+        let next_response = match deadline {
             Some(deadline) => timeout_at(deadline, requests.next()).await.ok().flatten(),
             None => requests.next().await,
         };
-        let Some((index, response)) = next else { return responses };
+        let Some((index, response)) = next_response else { return responses };
         if response.is_ok() && deadline.is_none() {
             deadline = Some(Instant::now() + straggler_timeout);
         }
@@ -89,16 +89,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stops_waiting_for_slow_region_after_first_response() {
-        let after = |seconds, response: Result<u8, ()>| async move {
+        let respond_after = |seconds, response: Result<u8, ()>| async move {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             response
         };
         let start = Instant::now();
-        let requests = [after(30, Err(())), after(3, Ok(1)), after(4, Ok(2))];
+        let requests = [respond_after(30, Err(())), respond_after(3, Ok(1)), respond_after(4, Ok(2))];
         let results = collect_responses(requests.into_iter(), STRAGGLER_TIMEOUT).await;
         assert_eq!((results, start.elapsed().as_secs()), (vec![None, Some(Ok(1)), Some(Ok(2))], 5));
         let results =
-            collect_responses([after(3, Err(())), after(9, Ok(1))].into_iter(), STRAGGLER_TIMEOUT).await;
+            collect_responses([respond_after(3, Err(())), respond_after(9, Ok(1))].into_iter(), STRAGGLER_TIMEOUT).await;
         assert_eq!(results, [Some(Err(())), Some(Ok(1))], "an error does not count as a response");
     }
 }

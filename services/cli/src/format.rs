@@ -28,12 +28,12 @@ pub fn run(args: &Args) -> Outcome {
         identity.cluster,
         identity.disk
     ))?;
-    let key = owner_key::path(&config);
-    if key.exists() {
+    let key_path = owner_key::path(&config);
+    if key_path.exists() {
         output::line(format_args!(
             "{}: API key of the cluster owner, readable only by this user. Store the file securely. To \
              authenticate, set MERIDIAN_API_KEY_FILE to the file's path",
-            key.display()
+            key_path.display()
         ))?;
     }
     Ok(Exit::Ok)
@@ -42,11 +42,11 @@ pub fn run(args: &Args) -> Outcome {
 /// If run as root, re-executes the command as the owner of `dir`, so that the owner can open the new files. Returns
 /// only if that is unnecessary or fails.
 fn reexec_as_owner(dir: &Path) {
-    let Ok(owner) = dir.metadata() else { return };
+    let Ok(dir_metadata) = dir.metadata() else { return };
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0);
-    if is_root && owner.uid() != 0 {
+    if is_root && dir_metadata.uid() != 0 {
         let mut command = std::process::Command::new("/proc/self/exe");
-        command.args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid());
+        command.args(std::env::args_os().skip(1)).uid(dir_metadata.uid()).gid(dir_metadata.gid());
         let _ = command.exec();
     }
 }

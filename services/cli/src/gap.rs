@@ -99,7 +99,7 @@ pub async fn run(command: Command) -> Outcome {
     let Command::List(args) = command;
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no gaps.
-        let admin = args.target.any_region(args.timeout)?.admin();
+        let admin = args.target.any_region_client(args.timeout)?.admin();
         suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
     let regions = selected_regions(&args.target, args.timeout).await?;
@@ -110,24 +110,24 @@ pub async fn run(command: Command) -> Outcome {
         rows.extend(gaps.into_iter().map(|gap| GapRow::new(&region.name, gap)));
     }
     rows.retain(|row| args.stream.as_ref().is_none_or(|stream| row.stream == *stream));
-    for region in &responses.unreachable {
+    for region in &responses.unreachable_regions {
         eprintln!("meridian: region {region} is unreachable; its gaps are not listed");
     }
     if args.json {
         output::json(&rows)?;
-    } else if rows.is_empty() && responses.unreachable.is_empty() {
+    } else if rows.is_empty() && responses.unreachable_regions.is_empty() {
         eprintln!("no events are missing");
     } else if rows.is_empty() {
         eprintln!("no events are missing in the other regions");
     } else {
-        output::text(page(&rows).text())?;
+        output::text(render_page(&rows).text())?;
     }
     Ok(Exit::Ok)
 }
 
-fn page(rows: &[GapRow]) -> output::Page {
+fn render_page(rows: &[GapRow]) -> output::Page {
     let mut page = output::Page::default();
-    let mut line = |region: &str,
+    let mut add_row = |region: &str,
                     stream: &str,
                     partition: &str,
                     origin: &str,
@@ -138,14 +138,14 @@ fn page(rows: &[GapRow]) -> output::Page {
             "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offsets:>25}  {since:<20}  {reason}"
         ));
     };
-    line("REGION", "STREAM", "PARTITION", "ORIGIN", "MISSING", "SINCE", "REASON");
+    add_row("REGION", "STREAM", "PARTITION", "ORIGIN", "MISSING", "SINCE", "REASON");
     for row in rows {
         let offsets = match row.events {
             1 => human::count(row.first),
             _ => format!("{} to {}", human::count(row.first), human::count(row.last)),
         };
         let (partition, since) = (row.partition.to_string(), timestamp::format_utc(row.since_ms));
-        line(&row.region, &row.stream, &partition, &row.origin, &offsets, &since, &row.reason());
+        add_row(&row.region, &row.stream, &partition, &row.origin, &offsets, &since, &row.reason());
     }
     page
 }
@@ -166,11 +166,11 @@ mod tests {
             is_expired,
             ..RegionGap::default()
         };
-        let recoverable = RegionGap { held_by: vec!["ap".into()], ..gap(7, 8, &["ap"], true) };
-        let early = RegionGap { dropped_early: true, ..gap(0, 7, &[], false) };
-        let rows = [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), recoverable, early];
+        let recoverable_gap = RegionGap { held_by: vec!["ap".into()], ..gap(7, 8, &["ap"], true) };
+        let dropped_on_full_disk = RegionGap { dropped_early: true, ..gap(0, 7, &[], false) };
+        let rows = [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), recoverable_gap, dropped_on_full_disk];
         let rows = rows.map(|gap| GapRow::new("eu", gap));
-        let page = page(&rows);
+        let page = render_page(&rows);
         let lines: Vec<Vec<&str>> =
             page.text().lines().map(|line| line.split_whitespace().collect()).collect();
         let line = |index: usize| lines[index].join(" ");

@@ -45,5 +45,5 @@ use meridian_terminal::exit;
 fn main() {
     completions::complete_if_requested(commands::Cli::command);
     let outcome = commands::Cli::parse().command.run();
-    exit::finish(outcome)
+    exit::exit_with_outcome(outcome)
 }

@@ -202,7 +202,7 @@ async fn drain(args: Drain) -> Outcome {
         );
         return Ok(Exit::Ok);
     }
-    let exit = shard_wait::wait(&region.admin, |shards| drain_status(id, &node, shards)).await?;
+    let exit = shard_wait::wait_until_settled(&region.admin, |shards| drain_status(id, &node, shards)).await?;
     if exit == Exit::Ok {
         eprintln!("node {node} of region {region_name} is empty and can be removed");
     }
@@ -214,11 +214,11 @@ async fn drain(args: Drain) -> Outcome {
 fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
     let has_replica = |shard: &&Shard| shard.members.contains(&id.0) || shard.learner == Some(id.0);
     let replicas = shards.iter().filter(has_replica).count() as u64;
-    let changing = shards.iter().filter(|shard| shard.changing).count() as u64;
-    match (replicas, changing) {
+    let changing_shards = shards.iter().filter(|shard| shard.changing).count() as u64;
+    match (replicas, changing_shards) {
         (0, 0) => WaitStatus::Settled,
-        (0, changing) => {
-            WaitStatus::Waiting(format!("{} still changing replicas", human::pluralise(changing, "shard")))
+        (0, changing_shards) => {
+            WaitStatus::Waiting(format!("{} still changing replicas", human::pluralise(changing_shards, "shard")))
         }
         (replicas, _) => {
             WaitStatus::Waiting(format!("{} left on node {node}", human::pluralise(replicas, "replica")))
@@ -227,7 +227,7 @@ fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
 }
 
 async fn add(args: Add) -> Outcome {
-    let (request, seeds) = match &args.config {
+    let (request, seed_urls) = match &args.config {
         Some(file) => request_from_config(file)?,
         None => {
             // clap guarantees that all of these arguments are present.
@@ -248,14 +248,14 @@ async fn add(args: Add) -> Outcome {
             (request, Vec::new())
         }
     };
-    let client = args.target.client(seeds, args.timeout)?;
+    let client = args.target.client(seed_urls, args.timeout)?;
     let (node, region) = (request.node, request.region.clone());
-    let replaces = match &args.replaces {
+    let replaced_node_id = match &args.replaces {
         Some(NodeArg::Id(id)) => id.0,
         Some(name) => args.target.node_names(&client.admin().topology().await?)?.resolve(name)?.0,
         None => 0,
     };
-    let request = AddNodeRequest { replaces, ..request };
+    let request = AddNodeRequest { replaces: replaced_node_id, ..request };
     if client.admin().add_node(request).await? {
         eprintln!(
             "added node {node} to region {region}; it joins when it starts (check with `meridian node list`)"
@@ -292,7 +292,7 @@ pub fn request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>),
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
     let identity = data_dir::read_identity(&config).map_err(|error| input_error(&error))?;
     let (peer, client) = config.advertised_addresses();
-    let seeds = seed_endpoints(&config);
+    let seed_urls = seed_endpoints(&config);
     let request = AddNodeRequest {
         cluster_uuid: config.cluster.uuid.to_string(),
         node: config.node.id.0,
@@ -302,16 +302,16 @@ pub fn request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>),
         client,
         ..AddNodeRequest::default()
     };
-    Ok((request, seeds))
+    Ok((request, seed_urls))
 }
 
 /// Returns the client addresses of the other nodes. A single-node cluster uses its own listen address, because the
 /// advertised address may be the one being corrected.
 fn seed_endpoints(config: &NodeConfig) -> Vec<String> {
-    let others = config.cluster.nodes.iter().filter(|other| other.id != config.node.id);
-    let seeds: Vec<String> = others.map(|other| other.client.clone()).collect();
-    if !seeds.is_empty() {
-        return seeds;
+    let other_nodes = config.cluster.nodes.iter().filter(|other_node| other_node.id != config.node.id);
+    let seed_urls: Vec<String> = other_nodes.map(|other_node| other_node.client.clone()).collect();
+    if !seed_urls.is_empty() {
+        return seed_urls;
     }
     let mut address = config.listen.client;
     match address.ip() {
@@ -326,9 +326,9 @@ fn seed_endpoints(config: &NodeConfig) -> Vec<String> {
 async fn list(args: List) -> Outcome {
     // Query every region, because a node's state is known only in its own region. If that is not possible yet, query
     // only the region on the command line.
-    let regions = match args.target.all_regions(args.timeout).await {
+    let regions = match args.target.all_region_clients(args.timeout).await {
         Ok(regions) => regions,
-        Err(_) => args.target.selected_regions(args.timeout).await?,
+        Err(_) => args.target.selected_region_clients(args.timeout).await?,
     };
     let requests = regions.iter().map(|region| async {
         let result = region.admin.topology().await;
@@ -352,7 +352,7 @@ async fn list(args: List) -> Outcome {
         output::json(&rows)?;
         return Ok(Exit::Ok);
     }
-    output::text(page(&rows, &names).text())?;
+    output::text(render_page(&rows, &names).text())?;
     for (_, text) in errors {
         output::line(format_args!("cannot get the state of the nodes in {text}"))?;
     }
@@ -362,10 +362,10 @@ async fn list(args: List) -> Outcome {
 /// Renders the node list as JSON and as text.
 pub fn render(topologies: &[GetTopologyResponse], names: &NodeNames) -> (Value, Page) {
     let rows = merge_topologies(topologies, names);
-    (json!(rows), page(&rows, names))
+    (json!(rows), render_page(&rows, names))
 }
 
-fn page(rows: &[NodeRow], names: &NodeNames) -> Page {
+fn render_page(rows: &[NodeRow], names: &NodeNames) -> Page {
     let mut page = Page::default();
     let mut add_row = |node: &str, region: &str, state: &str, endpoint: &str, disk: &str, name: &str| {
         page.line(format_args!("{node:>5} {region:<10} {state} {endpoint:<28} {disk:<36} {name}"))
@@ -373,7 +373,7 @@ fn page(rows: &[NodeRow], names: &NodeNames) -> Page {
     add_row("NODE", "REGION", "STATE     ", "ENDPOINT", "DISK", "NAME");
     for row in rows {
         let name = row.name.as_deref().unwrap_or("-");
-        add_row(&row.node.to_string(), &row.region, &row.render(), &row.endpoint, &row.disk, name);
+        add_row(&row.node.to_string(), &row.region, &row.render_state(), &row.endpoint, &row.disk, name);
     }
     for row in rows {
         for UnreachableAddress { listener, address, why } in &row.unreached {
@@ -417,12 +417,12 @@ impl NodeRow {
     }
 
     /// Returns the state, coloured and padded to the column width.
-    fn render(&self) -> String {
+    fn render_state(&self) -> String {
         let (text, tone) = match self.state {
             "live" => ("live", Tone::Normal),
             state @ ("dead" | "cut off") => (state, Tone::Error),
             "unknown" => ("?", Tone::Warning),
-            other => (other, Tone::Warning),
+            other_node => (other_node, Tone::Warning),
         };
         tone.paint(format_args!("{text:<10}"))
     }
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn single_node_is_its_own_seed() {
+    fn single_node_cluster_uses_own_listen_address_as_seed() {
         let file = |extra_nodes: &str| {
             format!(
                 "[node]\nid = 1\nregion = \"us\"\n[cluster]\nuuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"\n\
@@ -477,9 +477,9 @@ mod tests {
             seed_endpoints(&NodeConfig::parse(Path::new("node.toml"), &file(extra_nodes)).unwrap())
         };
         assert_eq!(seeds_for(""), ["http://127.0.0.1:9"]);
-        let other =
+        let other_node =
             r#"{ id = 2, region = "us", peer = "http://b.example:1", client = "http://b.example:2" },"#;
-        assert_eq!(seeds_for(other), ["http://b.example:2"]);
+        assert_eq!(seeds_for(other_node), ["http://b.example:2"]);
     }
 
     #[test]

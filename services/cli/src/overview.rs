@@ -13,58 +13,58 @@ use meridian_terminal::exit::{Exit, Failure, client_exit_code};
 /// Fetches cluster overviews and caches the connections for them.
 pub struct OverviewClient {
     target: Target,
-    timeout: Duration,
+    per_node_timeout: Duration,
     /// Client for any node of the cluster.
     admin: Admin,
     /// Whether the node behind `admin` is too old to support the overview request.
-    is_unsupported: bool,
+    is_overview_unsupported: bool,
     /// Clients for each region's nodes, created when they are first needed.
-    region_nodes: Option<Vec<(String, Vec<Admin>)>>,
+    node_clients_by_region: Option<Vec<(String, Vec<Admin>)>>,
 }
 
 impl OverviewClient {
     /// Creates a client for `target`. `single_timeout` applies when one node reports on all regions, and `timeout` when
     /// each node is queried.
-    pub fn new(target: &Target, single_timeout: Duration, timeout: Duration) -> Result<Self, Failure> {
-        let admin = target.any_region(single_timeout)?.admin();
-        Ok(Self { target: target.clone(), timeout, admin, is_unsupported: false, region_nodes: None })
+    pub fn new(target: &Target, single_timeout: Duration, per_node_timeout: Duration) -> Result<Self, Failure> {
+        let admin = target.any_region_client(single_timeout)?.admin();
+        Ok(Self { target: target.clone(), per_node_timeout, admin, is_overview_unsupported: false, node_clients_by_region: None })
     }
 
     /// Fetches the overview as one node sees it.
     pub async fn fetch(&mut self) -> Result<GetWorldResponse, Failure> {
-        match self.query_single().await {
+        match self.query_one_node().await {
             Some(result) => Ok(result?),
-            None => Ok(self.query_each().await?.0),
+            None => Ok(self.query_every_node().await?.0),
         }
     }
 
     /// Fetches the overview from one node, and queries each region directly if that node fails or cannot reach a
     /// region. Also returns whether any node rejected the request.
     pub async fn fetch_with_fallback(&mut self) -> Result<(GetWorldResponse, bool), Failure> {
-        if let Some(Ok(overview)) = self.query_single().await {
+        if let Some(Ok(overview)) = self.query_one_node().await {
             let is_complete = overview.regions.iter().all(|region| region.unreachable.is_empty());
             if is_complete || !self.target.has_cluster_file()? {
                 return Ok((overview, false));
             }
         }
-        self.query_each().await
+        self.query_every_node().await
     }
 
     /// Asks one node for the whole overview. Returns `None` if the node runs version 0.1.0, which lacks this request.
-    async fn query_single(&mut self) -> Option<Result<GetWorldResponse, SdkError>> {
-        if self.is_unsupported {
+    async fn query_one_node(&mut self) -> Option<Result<GetWorldResponse, SdkError>> {
+        if self.is_overview_unsupported {
             return None;
         }
         let result = self.admin.world(Duration::ZERO).await;
-        self.is_unsupported =
+        self.is_overview_unsupported =
             matches!(&result, Err(SdkError::Foreign { code, .. }) if code == "Unimplemented");
-        (!self.is_unsupported).then_some(result)
+        (!self.is_overview_unsupported).then_some(result)
     }
 
-    async fn query_each(&mut self) -> Result<(GetWorldResponse, bool), Failure> {
-        let regions = match &mut self.region_nodes {
+    async fn query_every_node(&mut self) -> Result<(GetWorldResponse, bool), Failure> {
+        let regions = match &mut self.node_clients_by_region {
             Some(regions) => regions,
-            slot => slot.insert(self.target.node_clients(self.timeout).await?),
+            slot => slot.insert(self.target.node_clients(self.per_node_timeout).await?),
         };
         let requests = regions.iter().map(|(name, nodes)| async {
             let results = join_all(nodes.iter().map(Admin::lag)).await;
@@ -78,14 +78,14 @@ impl OverviewClient {
         let statuses = responses.into_iter().map(|(name, results)| {
             let results =
                 results.into_iter().map(|results| results.map_err(|error| error.to_string())).collect();
-            let row = WorldRegion { name: name.clone(), ..WorldRegion::default() };
+            let catalog_entry = WorldRegion { name: name.clone(), ..WorldRegion::default() };
             match merge_lag_reports(results) {
                 Ok(lag) => {
                     let region = Region { name, ..Region::default() };
-                    let word = RegionStatusParts::from_lag(region, lag, Vec::new()).into_status();
-                    RegionReport { row, status: Some(word), error: String::new() }
+                    let status = RegionStatusParts::from_lag(region, lag, Vec::new()).into_status();
+                    RegionReport { catalog_entry, status: Some(status), error: String::new() }
                 }
-                Err(silent) => RegionReport { row, status: None, error: silent },
+                Err(merge_error) => RegionReport { catalog_entry, status: None, error: merge_error },
             }
         });
         let (regions, links) = build_overview(&statuses.collect::<Vec<_>>());

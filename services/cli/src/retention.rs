@@ -18,8 +18,8 @@ use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
 
 /// The value that means "no limit" in a region's retention override. Users write `forever` or `all`.
 const UNLIMITED: u64 = u64::MAX;
-const FOREVER: &str = "forever";
-const ALL: &str = "all";
+const UNLIMITED_TIME_WORD: &str = "forever";
+const UNLIMITED_SIZE_WORD: &str = "all";
 /// Shortest retention time that a stream accepts.
 const MIN_RETENTION: Duration = Duration::from_secs(60);
 /// How long a region keeps mirrored events that had already expired on arrival, unless the stream's retention is
@@ -35,17 +35,17 @@ const PREVIEW_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RetentionArgs {
     /// How long to retain an event after the cluster receives it, such as 7d or `forever`. Default for a new stream:
     /// `forever`.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_limit(text, FOREVER, parse_age))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_limit(text, UNLIMITED_TIME_WORD, parse_age))]
     pub retention: Option<u64>,
     /// How much data to retain per lane, such as 10GiB or `all`. A lane holds one region's writes to one partition.
     /// Default for a new stream: `all`.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, ALL, parse_size))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNLIMITED_SIZE_WORD, parse_size))]
     pub retention_bytes: Option<u64>,
     /// Override the retention time in one region, such as eu=1d or eu=forever. Can be repeated.
-    #[arg(long, value_name = "REGION=TIME", value_parser = |text: &str| parse_region_limit(text, FOREVER, parse_age))]
+    #[arg(long, value_name = "REGION=TIME", value_parser = |text: &str| parse_region_limit(text, UNLIMITED_TIME_WORD, parse_age))]
     pub region_retention: Vec<(String, u64)>,
     /// Override the retention size in one region, such as eu=1GiB or eu=all. Can be repeated.
-    #[arg(long, value_name = "REGION=SIZE", value_parser = |text: &str| parse_region_limit(text, ALL, parse_size))]
+    #[arg(long, value_name = "REGION=SIZE", value_parser = |text: &str| parse_region_limit(text, UNLIMITED_SIZE_WORD, parse_size))]
     pub region_retention_bytes: Vec<(String, u64)>,
 }
 
@@ -127,9 +127,9 @@ pub fn format_size_limit(bytes: Option<u64>) -> String {
 }
 
 /// Returns the command-line options that reproduce a stream's retention.
-pub fn to_options(settings: &StreamSettings) -> String {
-    let age = |ms: u64| if ms == UNLIMITED { FOREVER.to_owned() } else { format_time_limit(Some(ms)) };
-    let size = |bytes: u64| if bytes == UNLIMITED { ALL.to_owned() } else { bytes.to_string() };
+pub fn to_cli_flags(settings: &StreamSettings) -> String {
+    let age = |ms: u64| if ms == UNLIMITED { UNLIMITED_TIME_WORD.to_owned() } else { format_time_limit(Some(ms)) };
+    let size = |bytes: u64| if bytes == UNLIMITED { UNLIMITED_SIZE_WORD.to_owned() } else { bytes.to_string() };
     let mut options: Vec<String> = Vec::new();
     options.extend(settings.retention_ms.map(|ms| format!("--retention {}", age(ms))));
     options.extend(settings.retention_bytes.map(|bytes| format!("--retention-bytes {}", size(bytes))));
@@ -156,24 +156,24 @@ async fn query_retention(
     regions: &[RegionClient],
     stream: &str,
     what_if: Option<&WhatIf>,
-    others_timeout: Duration,
+    straggler_timeout: Duration,
 ) -> Result<RegionResponses, Failure> {
-    let collected =
-        query_regions(regions, others_timeout, |region| region.admin.retention(stream, what_if.cloned()));
-    let collected = match collected.await {
-        Ok(collected) => collected,
+    let results =
+        query_regions(regions, straggler_timeout, |region| region.admin.retention(stream, what_if.cloned()));
+    let results = match results.await {
+        Ok(results) => results,
         Err((region, error @ SdkError::Refused(_))) => {
             return Err(suggest::stream_failure(&region.admin, stream, error).await);
         }
         Err((_, error)) => return Err(error.into()),
     };
-    for region in &collected.unreachable {
+    for region in &results.unreachable_regions {
         eprintln!("meridian: region {region} is unreachable; its events are not included");
     }
-    let responses = collected.responses.into_iter().map(|(_, response)| response).collect();
+    let responses = results.responses.into_iter().map(|(_, response)| response).collect();
     Ok(RegionResponses {
         responses,
-        unreachable: collected.unreachable.into_iter().map(str::to_owned).collect(),
+        unreachable: results.unreachable_regions.into_iter().map(str::to_owned).collect(),
     })
 }
 
@@ -184,21 +184,21 @@ fn expiring_events(lane: &KeptLane) -> u64 {
 /// Describes the events that would be deleted, such as `1,234 events in us, 200 events in eu`. Returns `None` if there
 /// are none.
 fn describe_losses(RegionResponses { responses, unreachable }: &RegionResponses) -> Option<String> {
-    let unknown = unreachable.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
+    let unknown_losses = unreachable.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
     let losses = responses.iter().filter_map(|response| {
         let events: u64 = response.lanes.iter().map(expiring_events).sum();
         (events > 0).then(|| format!("{} in {}", human::events(events), response.region))
     });
-    let losses: Vec<String> = losses.chain(unknown).collect();
+    let losses: Vec<String> = losses.chain(unknown_losses).collect();
     (!losses.is_empty()).then(|| losses.join(", "))
 }
 
 /// Asks the user to confirm the deletion described by `effect`. With `--yes` or without a terminal, only prints it.
-fn confirm(effect: &str, yes: bool) -> Result<(), Failure> {
-    if !yes && prompt::is_interactive() {
+fn confirm(effect: &str, assume_yes: bool) -> Result<(), Failure> {
+    if !assume_yes && prompt::is_interactive() {
         return prompt::confirm(&format!("{effect}. This cannot be undone. Continue?"));
     }
-    if !yes {
+    if !assume_yes {
         prompt::abort_on_piped_no()?;
     }
     eprintln!("{effect}");
@@ -212,11 +212,11 @@ pub async fn confirm_settings(
     stream: &str,
     settings: &StreamSettings,
     is_shorter: bool,
-    yes: bool,
+    assume_yes: bool,
 ) -> Result<(), Failure> {
     let what_if = WhatIf::Settings(settings.clone());
     let preview = async {
-        let regions = target.all_regions(PREVIEW_TIMEOUT).await?;
+        let regions = target.all_region_clients(PREVIEW_TIMEOUT).await?;
         query_retention(&regions, stream, Some(&what_if), PREVIEW_TIMEOUT).await
     };
     let preview = match preview.await {
@@ -226,22 +226,22 @@ pub async fn confirm_settings(
         Err(_) => return Ok(()),
     };
     for response in &preview.responses {
-        if let Some(at_ms) = response.disk_full_at_ms {
-            eprintln!("meridian: warning: {}", disk_full_warning(&response.region, at_ms));
+        if let Some(full_at_ms) = response.disk_full_at_ms {
+            eprintln!("meridian: warning: {}", disk_full_warning(&response.region, full_at_ms));
         }
     }
     match describe_losses(&preview).filter(|_| is_shorter) {
-        Some(losses) => confirm(&format!("the new retention of stream {stream} will delete {losses}"), yes),
+        Some(losses) => confirm(&format!("the new retention of stream {stream} will delete {losses}"), assume_yes),
         None => Ok(()),
     }
 }
 
 /// Formats the warning that a disk will fill up before retention deletes anything.
-fn disk_full_warning(region: &str, at_ms: u64) -> String {
-    let at = timestamp::format_utc(at_ms);
-    let day = at.split('T').next().unwrap_or_default();
+fn disk_full_warning(region: &str, full_at_ms: u64) -> String {
+    let timestamp_text = timestamp::format_utc(full_at_ms);
+    let day_ms = timestamp_text.split('T').next().unwrap_or_default();
     format!(
-        "a disk in region {region} will be full on {day} at the current growth rate. This retention \
+        "a disk in region {region} will be full on {day_ms} at the current growth rate. This retention \
          deletes no events before that date"
     )
 }
@@ -299,9 +299,9 @@ pub async fn trim(args: Trim) -> Outcome {
         TrimPoint::Cursor(cursor) => WhatIf::TrimmedBefore(cursor.to_bytes().into()),
     };
     // Unless this is a dry run, wait the full timeout, because trimming by time needs a response from every region.
-    let others_timeout = if args.dry_run { STRAGGLER_TIMEOUT } else { args.timeout };
-    let regions = args.target.all_regions(args.timeout).await?;
-    let preview = query_retention(&regions, &args.stream, Some(&what_if), others_timeout).await?;
+    let straggler_timeout = if args.dry_run { STRAGGLER_TIMEOUT } else { args.timeout };
+    let regions = args.target.all_region_clients(args.timeout).await?;
+    let preview = query_retention(&regions, &args.stream, Some(&what_if), straggler_timeout).await?;
     let responses = &preview.responses;
     match (&args.before, &preview.unreachable[..]) {
         (TrimPoint::Time(_), [region, ..]) if !args.dry_run => {
@@ -315,24 +315,24 @@ pub async fn trim(args: Trim) -> Outcome {
         _ => {}
     }
     // Echo the time as parsed, because a time without an offset is treated as UTC.
-    let before = match &args.before {
+    let cutoff_text = match &args.before {
         TrimPoint::Time(time) => format!("received before {}", timestamp::format_utc(time.0)),
         TrimPoint::Cursor(_) => "before that cursor".to_owned(),
     };
     let Some(losses) = describe_losses(&preview) else {
-        eprintln!("stream {} has no complete batch {before}, so there is nothing to trim", args.stream);
+        eprintln!("stream {} has no complete batch {cutoff_text}, so there is nothing to trim", args.stream);
         return Ok(Exit::Ok);
     };
     if args.dry_run {
-        output::line(format_args!("would delete {losses} ({before})"))?;
+        output::line(format_args!("would delete {losses} ({cutoff_text})"))?;
         return Ok(Exit::Ok);
     }
-    confirm(&format!("trimming stream {} will delete {losses} ({before})", args.stream), args.yes)?;
+    confirm(&format!("trimming stream {} will delete {losses} ({cutoff_text})", args.stream), args.yes)?;
     let cursor = match args.before {
         TrimPoint::Cursor(cursor) => cursor,
-        TrimPoint::Time(_) => trim_cursor(responses)?,
+        TrimPoint::Time(_) => furthest_trim_cursor(responses)?,
     };
-    let admin: Admin = args.target.any_region(args.timeout)?.admin();
+    let admin: Admin = args.target.any_region_client(args.timeout)?.admin();
     suggest::for_stream(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await).await?;
     eprintln!("trimmed stream {}", args.stream);
     Ok(Exit::Ok)
@@ -340,12 +340,12 @@ pub async fn trim(args: Trim) -> Outcome {
 
 /// Rejects a cursor beyond the end of the stream. A node would reject it too, but only after the user has confirmed.
 fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) -> Result<(), Failure> {
-    let mut ends = Cursor::start(cursor.stream);
-    for retained in responses.iter().flat_map(|response| &response.lanes) {
-        let lane = lane_of(retained)?;
-        ends.advance(lane.origin, lane.partition, Offset(retained.next));
+    let mut end_offsets = Cursor::start(cursor.stream);
+    for retained_lane in responses.iter().flat_map(|response| &response.lanes) {
+        let lane = lane_of(retained_lane)?;
+        end_offsets.advance(lane.origin, lane.partition, Offset(retained_lane.next));
     }
-    match cursor.lanes().find(|(lane, next)| *next > ends.next(lane.origin, lane.partition)) {
+    match cursor.lanes().find(|(lane, next)| *next > end_offsets.next(lane.origin, lane.partition)) {
         Some((lane, next)) => Err(Failure::input(format!(
             "cannot trim beyond the end of the stream: the cursor is at offset {next} of lane {lane}, \
              which no region has reached"
@@ -356,19 +356,19 @@ fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) ->
 
 /// Converts a trim time to a cursor, taking for each lane the highest offset that any region would trim to. Regions can
 /// differ, because some have already deleted older events.
-fn trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
+fn furthest_trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
     let mut cursor = Cursor::start(StreamId(responses.first().map_or(0, |response| response.stream_id)));
-    for retained in
-        responses.iter().flat_map(|response| &response.lanes).filter(|retained| expiring_events(retained) > 0)
+    for retained_lane in
+        responses.iter().flat_map(|response| &response.lanes).filter(|retained_lane| expiring_events(retained_lane) > 0)
     {
-        let lane = lane_of(retained)?;
-        cursor.advance(lane.origin, lane.partition, Offset(retained.kept_from));
+        let lane = lane_of(retained_lane)?;
+        cursor.advance(lane.origin, lane.partition, Offset(retained_lane.kept_from));
     }
     Ok(cursor)
 }
 
-fn lane_of(retained: &KeptLane) -> Result<Lane, Failure> {
-    let lane = retained.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
+fn lane_of(retained_lane: &KeptLane) -> Result<Lane, Failure> {
+    let lane = retained_lane.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     lane.ok_or_else(|| {
         Failure::input("invalid response from a node: missing lane; upgrade the `meridian` CLI")
     })
@@ -426,28 +426,28 @@ struct LaneRow {
 impl RegionRow {
     fn new(response: &GetRetentionResponse) -> Result<Self, Failure> {
         let mut latest_incarnations: BTreeMap<&str, u16> = BTreeMap::new();
-        for retained in &response.lanes {
-            let incarnation = latest_incarnations.entry(&retained.origin_region).or_default();
-            *incarnation = lane_of(retained)?.origin.incarnation.0.max(*incarnation);
+        for retained_lane in &response.lanes {
+            let incarnation = latest_incarnations.entry(&retained_lane.origin_region).or_default();
+            *incarnation = lane_of(retained_lane)?.origin.incarnation.0.max(*incarnation);
         }
-        let row = |retained: &KeptLane| {
-            let lane = lane_of(retained)?;
-            let current =
-                latest_incarnations.get(retained.origin_region.as_str()).copied().unwrap_or_default();
+        let row = |retained_lane: &KeptLane| {
+            let lane = lane_of(retained_lane)?;
+            let latest_incarnation =
+                latest_incarnations.get(retained_lane.origin_region.as_str()).copied().unwrap_or_default();
             Ok(LaneRow {
                 partition: lane.partition.0,
-                origin: writer_name(&retained.origin_region, lane.origin.incarnation.0, current),
-                first: retained.first,
-                last: (retained.first < retained.next).then(|| retained.next - 1),
-                bytes: retained.bytes,
-                oldest_ms: retained.oldest_ms,
-                goes_at_ms: retained
+                origin: writer_name(&retained_lane.origin_region, lane.origin.incarnation.0, latest_incarnation),
+                first: retained_lane.first,
+                last: (retained_lane.first < retained_lane.next).then(|| retained_lane.next - 1),
+                bytes: retained_lane.bytes,
+                oldest_ms: retained_lane.oldest_ms,
+                goes_at_ms: retained_lane
                     .oldest_ms
                     .zip(response.retention_ms)
                     .and_then(|(oldest, age)| oldest.checked_add(age)),
-                going: expiring_events(retained),
-                unread_by: retained.unread_by.clone(),
-                held: retained.is_held,
+                going: expiring_events(retained_lane),
+                unread_by: retained_lane.unread_by.clone(),
+                held: retained_lane.is_held,
             })
         };
         Ok(Self {
@@ -464,7 +464,7 @@ impl LaneRow {
     /// Returns whether expired events may be retained longer because they were mirrored after they expired.
     fn may_have_arrived_late(&self, region: &RegionRow, now_ms: u64) -> bool {
         let is_local = self.origin.split('@').next() == Some(region.region.as_str());
-        let is_expired = self.goes_at_ms.is_some_and(|at| at <= now_ms);
+        let is_expired = self.goes_at_ms.is_some_and(|deadline| deadline <= now_ms);
         !is_local && is_expired && region.retention_ms.is_some_and(|age| age > LATE_EVENT_RETENTION_MS)
     }
 
@@ -485,12 +485,12 @@ impl LaneRow {
                 _ => format!("retained until {regions} have mirrored them: {events}"),
             };
         }
-        let by_age = self.goes_at_ms.map(|at| {
-            let remaining = Duration::from_millis(at.saturating_sub(now_ms));
+        let age_condition = self.goes_at_ms.map(|deadline| {
+            let remaining = Duration::from_millis(deadline.saturating_sub(now_ms));
             format!("in {}", human::approx_time(remaining))
         });
-        let by_size = region.retention_bytes.map(|limit| format!("at {}", human::bytes(limit)));
-        let conditions: Vec<String> = by_age.into_iter().chain(by_size).collect();
+        let size_condition = region.retention_bytes.map(|limit| format!("at {}", human::bytes(limit)));
+        let conditions: Vec<String> = age_condition.into_iter().chain(size_condition).collect();
         if conditions.is_empty() { "never".to_owned() } else { conditions.join(", or ") }
     }
 }
@@ -505,12 +505,12 @@ pub async fn explain(args: Explain) -> Outcome {
         return Ok(Exit::Ok);
     }
     for (row, response) in rows.iter().zip(&responses) {
-        output::text(page(row, response.now_ms).text())?;
+        output::text(render_page(row, response.now_ms).text())?;
     }
     Ok(Exit::Ok)
 }
 
-fn page(row: &RegionRow, now_ms: u64) -> output::Page {
+fn render_page(row: &RegionRow, now_ms: u64) -> output::Page {
     let mut page = output::Page::default();
     page.line(format_args!(
         "region {} retains events {}; size limit per lane: {}",
@@ -519,8 +519,8 @@ fn page(row: &RegionRow, now_ms: u64) -> output::Page {
             .map_or_else(|| "for ever".to_owned(), |ms| format!("for {}", format_time_limit(Some(ms)))),
         format_size_limit(row.retention_bytes)
     ));
-    if let Some(at_ms) = row.disk_full_at_ms {
-        page.line(format_args!("WARNING: {}", disk_full_warning(&row.region, at_ms)));
+    if let Some(full_at_ms) = row.disk_full_at_ms {
+        page.line(format_args!("WARNING: {}", disk_full_warning(&row.region, full_at_ms)));
     }
     let mut add_row =
         |partition: &str, origin: &str, first: &str, last: &str, size: &str, oldest: &str, expiry: &str| {
@@ -558,8 +558,8 @@ mod tests {
             assert!(matches!(parse_trim_point(time), Ok(TrimPoint::Time(_))), "{time}");
         }
         let damaged = cursor.to_string().replace('A', "B");
-        for bad in ["+1h", "2999-01-01", "30d", "start", &damaged] {
-            assert!(parse_trim_point(bad).is_err(), "{bad}");
+        for invalid_input in ["+1h", "2999-01-01", "30d", "start", &damaged] {
+            assert!(parse_trim_point(invalid_input).is_err(), "{invalid_input}");
         }
     }
 
@@ -567,8 +567,8 @@ mod tests {
     fn applies_region_overrides() {
         let args = RetentionArgs {
             retention: Some(7),
-            region_retention: vec![parse_region_limit("eu=forever", FOREVER, parse_age).unwrap()],
-            region_retention_bytes: vec![parse_region_limit("eu = 1KiB", ALL, parse_size).unwrap()],
+            region_retention: vec![parse_region_limit("eu=forever", UNLIMITED_TIME_WORD, parse_age).unwrap()],
+            region_retention_bytes: vec![parse_region_limit("eu = 1KiB", UNLIMITED_SIZE_WORD, parse_size).unwrap()],
             ..RetentionArgs::default()
         };
         let mut settings = StreamSettings { retention_bytes: Some(5), ..StreamSettings::default() };
@@ -576,11 +576,11 @@ mod tests {
         assert_eq!((settings.retention_ms, settings.retention_bytes), (Some(7), Some(5)));
         let overrides = settings.region_retention["eu"];
         assert_eq!((overrides.retention_ms, overrides.retention_bytes), (Some(UNLIMITED), Some(1024)));
-        for bad in ["eu", "=1d", "eu=", "eu=0s", "eu=59s", "eu=1", "eu=all"] {
-            assert!(parse_region_limit(bad, FOREVER, parse_age).is_err(), "{bad}");
+        for invalid_input in ["eu", "=1d", "eu=", "eu=0s", "eu=59s", "eu=1", "eu=all"] {
+            assert!(parse_region_limit(invalid_input, UNLIMITED_TIME_WORD, parse_age).is_err(), "{invalid_input}");
         }
         let unlimited = RetentionArgs {
-            retention: Some(parse_limit("forever", FOREVER, parse_age).unwrap()),
+            retention: Some(parse_limit("forever", UNLIMITED_TIME_WORD, parse_age).unwrap()),
             ..RetentionArgs::default()
         };
         unlimited.apply_to(&mut settings);
@@ -610,23 +610,23 @@ mod tests {
             unread_by: unread_by.iter().map(|name| (*name).to_owned()).collect(),
             held: false,
         };
-        let day = 86_400_000;
-        let (none, both) = (region(None, None), region(Some(day), Some(1 << 30)));
-        assert_eq!(lane(None, 0, &[]).describe_expiry(&none, 5), "never");
-        assert_eq!(lane(Some(3 * day), 0, &[]).describe_expiry(&both, day / 2), "in 2 d, or at 1.0 GiB");
-        assert_eq!(lane(Some(3), 1234, &[]).describe_expiry(&both, 5), "now: 1,234 events");
+        let day_ms = 86_400_000;
+        let (no_limits, both_limits) = (region(None, None), region(Some(day_ms), Some(1 << 30)));
+        assert_eq!(lane(None, 0, &[]).describe_expiry(&no_limits, 5), "never");
+        assert_eq!(lane(Some(3 * day_ms), 0, &[]).describe_expiry(&both_limits, day_ms / 2), "in 2 d, or at 1.0 GiB");
+        assert_eq!(lane(Some(3), 1234, &[]).describe_expiry(&both_limits, 5), "now: 1,234 events");
         assert_eq!(
-            lane(Some(3), 1, &["eu", "ap"]).describe_expiry(&both, 5),
+            lane(Some(3), 1, &["eu", "ap"]).describe_expiry(&both_limits, 5),
             "now: 1 event, not yet mirrored by eu and ap"
         );
-        let held =
-            |unread_by| LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both, 5);
-        assert_eq!(held(&["eu"]), "retained until eu has mirrored them: 12 events");
-        assert_eq!(held(&["eu", "ap"]), "retained until eu and ap have mirrored them: 12 events");
-        let late = LaneRow { origin: "eu".into(), ..lane(Some(3), 12, &[]) };
-        assert_eq!(late.describe_expiry(&both, 5), "now, or one hour after arrival in us: 12 events");
-        let by_size = LaneRow { goes_at_ms: Some(9), ..late };
-        assert_eq!(by_size.describe_expiry(&both, 5), "now: 12 events", "a size limit applies immediately");
-        assert_eq!(LaneRow { last: None, ..lane(None, 0, &[]) }.describe_expiry(&none, 5), "-");
+        let describe_held =
+            |unread_by| LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both_limits, 5);
+        assert_eq!(describe_held(&["eu"]), "retained until eu has mirrored them: 12 events");
+        assert_eq!(describe_held(&["eu", "ap"]), "retained until eu and ap have mirrored them: 12 events");
+        let late_lane = LaneRow { origin: "eu".into(), ..lane(Some(3), 12, &[]) };
+        assert_eq!(late_lane.describe_expiry(&both_limits, 5), "now, or one hour after arrival in us: 12 events");
+        let size_condition = LaneRow { goes_at_ms: Some(9), ..late_lane };
+        assert_eq!(size_condition.describe_expiry(&both_limits, 5), "now: 12 events", "a size limit applies immediately");
+        assert_eq!(LaneRow { last: None, ..lane(None, 0, &[]) }.describe_expiry(&no_limits, 5), "-");
     }
 }

@@ -105,50 +105,50 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn move_replica(args: Move) -> Outcome {
-    let ResolvedNode { id: from, region, names } = args.target.resolve_node(&args.from, args.timeout).await?;
-    let to = names.resolve(&args.to)?;
+    let ResolvedNode { id: source_node, region, names } = args.target.resolve_node(&args.from, args.timeout).await?;
+    let destination_node = names.resolve(&args.to)?;
     let (origin, number) = &args.shard;
     let replica_move =
-        ReplicaMove { shard: resolve_shard(&region.admin.topology().await?, origin, *number)?, from, to };
-    let replica = format!("region {}'s replica of shard {origin}/{number}", region.name);
-    match region.admin.move_shard(replica_move.shard, from, to).await {
+        ReplicaMove { shard: resolve_shard(&region.admin.topology().await?, origin, *number)?, source_node, destination_node };
+    let replica_label = format!("region {}'s replica of shard {origin}/{number}", region.name);
+    match region.admin.move_shard(replica_move.shard, source_node, destination_node).await {
         Ok(()) => {}
         Err(SdkError::Refused(error)) if error.reason == Reason::PlacementRefused => {
             // The move may have been rejected because it is already complete.
             if replica_move.stage(&region.admin.list_shards().await?.shards) != MoveStage::Done {
                 return Err(SdkError::Refused(error).into());
             }
-            eprintln!("{replica} is already on node {}", names.label(to.0));
+            eprintln!("{replica_label} is already on node {}", names.label(destination_node.0));
             return Ok(Exit::Ok);
         }
         Err(error) => return Err(error.into()),
     }
-    let (from, to) = (names.label(from.0), names.label(to.0));
+    let (source_node, destination_node) = (names.label(source_node.0), names.label(destination_node.0));
     if !args.wait {
         eprintln!(
-            "{replica} is moving from node {from} to node {to}; `meridian shard list` shows the progress"
+            "{replica_label} is moving from node {source_node} to node {destination_node}; `meridian shard list` shows the progress"
         );
         return Ok(Exit::Ok);
     }
     let mut idle_since = None;
-    let exit = shard_wait::wait(&region.admin, |shards| match replica_move.stage(shards) {
+    let exit = shard_wait::wait_until_settled(&region.admin, |shards| match replica_move.stage(shards) {
         MoveStage::Done => WaitStatus::Settled,
         MoveStage::InProgress => {
             idle_since = None;
-            WaitStatus::Waiting(format!("{replica} is moving from node {from} to node {to}"))
+            WaitStatus::Waiting(format!("{replica_label} is moving from node {source_node} to node {destination_node}"))
         }
         // The responding node may not know of the move yet.
         MoveStage::Idle if idle_since.get_or_insert_with(Instant::now).elapsed() < MOVE_START_TIMEOUT => {
-            WaitStatus::Waiting(format!("{replica} is scheduled to move from node {from} to node {to}"))
+            WaitStatus::Waiting(format!("{replica_label} is scheduled to move from node {source_node} to node {destination_node}"))
         }
         MoveStage::Idle => WaitStatus::Failed(format!(
-            "{replica} is still on node {from}: the region cancelled the move; check that node {to} is \
+            "{replica_label} is still on node {source_node}: the region cancelled the move; check that node {destination_node} is \
              running and try again"
         )),
     })
     .await?;
     if exit == Exit::Ok {
-        eprintln!("{replica} is now on node {to}");
+        eprintln!("{replica_label} is now on node {destination_node}");
     }
     Ok(exit)
 }
@@ -156,8 +156,8 @@ async fn move_replica(args: Move) -> Outcome {
 /// A requested move of one replica between two nodes.
 struct ReplicaMove {
     shard: ShardId,
-    from: NodeId,
-    to: NodeId,
+    source_node: NodeId,
+    destination_node: NodeId,
 }
 
 /// The progress of a replica move.
@@ -175,8 +175,8 @@ impl ReplicaMove {
         let Some(shard) = shards.iter().find(|row| (row.origin, row.number) == (Some(origin), number)) else {
             return MoveStage::Idle;
         };
-        let [from, to] = [self.from, self.to].map(|node| shard.members.contains(&node.0));
-        match (shard.changing, from, to) {
+        let [is_on_source, is_on_destination] = [self.source_node, self.destination_node].map(|node| shard.members.contains(&node.0));
+        match (shard.changing, is_on_source, is_on_destination) {
             (true, _, _) => MoveStage::InProgress,
             (false, false, true) => MoveStage::Done,
             (false, _, _) => MoveStage::Idle,
@@ -205,7 +205,7 @@ fn resolve_origin<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option
 fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<ShardId, Failure> {
     let Some((row, incarnation)) = resolve_origin(topology, origin) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
-        return Err(suggest::unknown_region(origin, &names));
+        return Err(suggest::unknown_region_error(origin, &names));
     };
     if u32::from(number) >= row.shards {
         return Err(Failure::input(format!(
@@ -233,7 +233,7 @@ fn parse_shard(text: &str) -> Result<(String, u16), String> {
 }
 
 async fn list(args: List) -> Outcome {
-    let regions = args.target.selected_regions(args.timeout).await?;
+    let regions = args.target.selected_region_clients(args.timeout).await?;
     let (topologies, rows): (Vec<_>, Vec<_>) =
         try_join_all(regions.iter().map(query_region)).await?.into_iter().unzip();
     let rows: Vec<ShardRow> = rows.into_iter().flatten().collect();
@@ -242,7 +242,7 @@ async fn list(args: List) -> Outcome {
         return Ok(Exit::Ok);
     }
     let names = topologies.first().map(|topology| args.target.node_names(topology)).transpose()?;
-    output::text(page(&rows, &names.unwrap_or_default()).text())?;
+    output::text(render_page(&rows, &names.unwrap_or_default()).text())?;
     Ok(Exit::Ok)
 }
 
@@ -253,7 +253,7 @@ pub fn render<'a>(
 ) -> (Value, Page) {
     let rows: Vec<ShardRow> =
         regions.into_iter().flat_map(|(topology, response)| shard_rows(topology, response)).collect();
-    (json!(rows), page(&rows, names))
+    (json!(rows), render_page(&rows, names))
 }
 
 async fn query_region(region: &RegionClient) -> Result<(GetTopologyResponse, Vec<ShardRow>), Failure> {
@@ -306,7 +306,7 @@ fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> 
     rows
 }
 
-fn page(rows: &[ShardRow], names: &NodeNames) -> Page {
+fn render_page(rows: &[ShardRow], names: &NodeNames) -> Page {
     let mut page = Page::default();
     let mut last_heading = None;
     for row in rows {
@@ -327,7 +327,7 @@ fn page(rows: &[ShardRow], names: &NodeNames) -> Page {
             ));
         }
         let is_local = row.role != "not here";
-        let mark = |seq: u64| if is_local { human::count(seq) } else { "-".to_owned() };
+        let format_seq = |seq: u64| if is_local { human::count(seq) } else { "-".to_owned() };
         let leader = row.leader.map_or_else(|| "none".to_owned(), |node| node.to_string());
         let tone = if row.leader.is_none() { Tone::Error } else { Tone::Normal };
         page.line(format_args!(
@@ -338,9 +338,9 @@ fn page(rows: &[ShardRow], names: &NodeNames) -> Page {
             row.member_ids(),
             row.version,
             row.role,
-            mark(row.appended),
-            mark(row.committed),
-            mark(row.applied),
+            format_seq(row.appended),
+            format_seq(row.committed),
+            format_seq(row.applied),
             row.member_names(names),
             row.flags(),
         ));
@@ -389,8 +389,8 @@ mod tests {
     #[test]
     fn resolves_shard_by_origin_and_number() {
         assert_eq!(parse_shard("us/3"), Ok(("us".to_owned(), 3)));
-        for bad in ["", "us", "us/", "/3", "us/-1", "us/x", "us/70000"] {
-            assert!(parse_shard(bad).is_err(), "{bad:?}");
+        for invalid_input in ["", "us", "us/", "/3", "us/-1", "us/x", "us/70000"] {
+            assert!(parse_shard(invalid_input).is_err(), "{invalid_input:?}");
         }
         for (origin, expected) in
             [("us", "r2.2/3"), ("r2.2", "r2.2/3"), ("us@1", "r2.1/3"), ("r1.1", "r1.1/3")]
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_own_shards_first() {
+    fn lists_local_shards_before_mirrored_ones() {
         let shard = |region, incarnation, number| Shard {
             origin: Some(v1::Origin { region, incarnation }),
             number,
@@ -426,8 +426,8 @@ mod tests {
     fn move_completes_when_replica_set_settles() {
         let replica_move = ReplicaMove {
             shard: resolve_shard(&topology(), "us", 3).unwrap(),
-            from: NodeId(1),
-            to: NodeId(4),
+            source_node: NodeId(1),
+            destination_node: NodeId(4),
         };
         let stage = |members: &[u32], changing| {
             let origin = Some(v1::Origin { region: 2, incarnation: 2 });

@@ -23,9 +23,9 @@ pub enum WaitStatus {
 
 /// Polls the shards until `check` returns `Settled`, and prints progress periodically. Ctrl-C stops the polling, but
 /// the move or drain continues in the cluster.
-pub async fn wait(admin: &Admin, mut check: impl FnMut(&[Shard]) -> WaitStatus) -> Outcome {
+pub async fn wait_until_settled(admin: &Admin, mut check: impl FnMut(&[Shard]) -> WaitStatus) -> Outcome {
     let signals = Signals::listen()?;
-    let mut last_report: Option<Instant> = None;
+    let mut last_report_at: Option<Instant> = None;
     loop {
         let shards = tokio::select! {
             response = admin.list_shards() => response?.shards,
@@ -35,10 +35,10 @@ pub async fn wait(admin: &Admin, mut check: impl FnMut(&[Shard]) -> WaitStatus) 
             WaitStatus::Settled => return Ok(Exit::Ok),
             WaitStatus::Failed(message) => return Err(Failure { exit: Exit::Rejected, message }),
             WaitStatus::Waiting(progress)
-                if last_report.is_none_or(|last_report| last_report.elapsed() >= REPORT_INTERVAL) =>
+                if last_report_at.is_none_or(|last_report_at| last_report_at.elapsed() >= REPORT_INTERVAL) =>
             {
                 eprintln!("{progress}");
-                last_report = Some(Instant::now());
+                last_report_at = Some(Instant::now());
             }
             WaitStatus::Waiting(_) => {}
         }

@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::deletions;
 use crate::retention::{self, RetentionArgs};
 use crate::topic_settings::TopicSettings;
-use crate::transaction::SkipSetting;
+use crate::transaction::SkipStalledArgs;
 
 /// The permission to change and delete streams.
 const MANAGE_PERMISSION: &str = "manage-streams";
@@ -77,9 +77,9 @@ pub struct Create {
     #[arg(long)]
     deletion_protection: bool,
     #[command(flatten)]
-    skip: SkipSetting,
+    skip_stalled: SkipStalledArgs,
     #[command(flatten)]
-    topic: TopicSettings,
+    topic_settings: TopicSettings,
     /// Add a label. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
@@ -146,9 +146,9 @@ pub struct Update {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     deletion_protection: Option<bool>,
     #[command(flatten)]
-    skip: SkipSetting,
+    skip_stalled: SkipStalledArgs,
     #[command(flatten)]
-    topic: TopicSettings,
+    topic_settings: TopicSettings,
     /// Set a label. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
@@ -217,10 +217,10 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
         Command::Get(args) => {
-            let admin = args.target.any_region(args.timeout_args.timeout)?.admin();
+            let admin = args.target.any_region_client(args.timeout_args.timeout)?.admin();
             let stream =
                 suggest::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
-            print(&StreamRow::from(stream), args.json)
+            print_stream(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list(args).await,
         Command::Update(args) => update(args).await,
@@ -233,18 +233,18 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn delete(args: Delete) -> Outcome {
-    let admin = args.target.any_region(args.timeout_args.timeout)?.admin();
-    let deleted = match confirm_and_delete(&args, &admin).await? {
+    let admin = args.target.any_region_client(args.timeout_args.timeout)?.admin();
+    let delete_response = match confirm_and_delete(&args, &admin).await? {
         Err(error) if args.ignore_not_found && error.reason() == Some(Reason::StreamNotFound) => {
             eprintln!("stream {} does not exist", args.stream);
             return Ok(Exit::Ok);
         }
-        deleted => suggest::for_stream(&admin, &args.stream, deleted).await?,
+        delete_response => suggest::for_stream(&admin, &args.stream, delete_response).await?,
     };
     eprintln!("deleted stream {}", args.stream);
     let consequence = "until a node confirms the change, that node still accepts events for the stream and retains them \
      separately (see `meridian stream list --deleted`)";
-    warn_unconfirmed(&deleted.unheard, consequence, &args.target, &admin).await;
+    warn_unconfirmed(&delete_response.unheard, consequence, &args.target, &admin).await;
     Ok(Exit::Ok)
 }
 
@@ -273,7 +273,7 @@ async fn confirm_and_delete(
 }
 
 async fn create(args: Create) -> Outcome {
-    let client = args.target.any_region(args.timeout_args.timeout)?;
+    let client = args.target.any_region_client(args.timeout_args.timeout)?;
     let mut settings = StreamSettings {
         partitions: args.partitions,
         labels: args.label.into_iter().collect(),
@@ -282,8 +282,8 @@ async fn create(args: Create) -> Outcome {
         ..StreamSettings::default()
     };
     args.retention.apply_to(&mut settings);
-    args.skip.apply_to(&mut settings);
-    args.topic.apply(&mut settings);
+    args.skip_stalled.apply_to(&mut settings);
+    args.topic_settings.apply(&mut settings);
     let admin = client.admin();
     let response = admin.create(&args.stream, settings).await?;
     warn_unconfirmed(
@@ -307,7 +307,7 @@ async fn create(args: Create) -> Outcome {
         eprintln!("meridian: warning: {warning}");
     }
     row.check_protection(args.deletion_protection)?;
-    print(&row, args.json)
+    print_stream(&row, args.json)
 }
 
 /// Returns a warning if a stream is named `REGION.STREAM`, because it then hides the Kafka topic that carries that
@@ -322,8 +322,8 @@ fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
 }
 
 /// Warns about nodes that have not confirmed a change, and explains the consequence.
-async fn warn_unconfirmed(unconfirmed: &[UnheardNode], consequence: &str, target: &Target, admin: &Admin) {
-    if unconfirmed.is_empty() {
+async fn warn_unconfirmed(unconfirmed_nodes: &[UnheardNode], consequence: &str, target: &Target, admin: &Admin) {
+    if unconfirmed_nodes.is_empty() {
         return;
     }
     let names = match admin.topology().await {
@@ -331,12 +331,12 @@ async fn warn_unconfirmed(unconfirmed: &[UnheardNode], consequence: &str, target
         Err(_) => NodeNames::default(),
     };
     let nodes: Vec<String> =
-        unconfirmed.iter().map(|node| format!("{} in {}", names.label(node.id), node.region)).collect();
+        unconfirmed_nodes.iter().map(|node| format!("{} in {}", names.label(node.id), node.region)).collect();
     eprintln!("meridian: the change is not yet confirmed by node {}; {consequence}", nodes.join(", node "));
 }
 
 async fn list(args: List) -> Outcome {
-    let client = args.target.any_region(args.timeout_args.timeout)?;
+    let client = args.target.any_region_client(args.timeout_args.timeout)?;
     if args.deleted {
         return deletions::list(&client.admin(), args.json).await;
     }
@@ -346,47 +346,47 @@ async fn list(args: List) -> Outcome {
         output::json(&rows)?;
         return Ok(Exit::Ok);
     }
-    let print_row = |name: &str, partitions: &str, time: &str, size: &str, id: &str| {
-        output::line(format_args!("{name:<32} {partitions:>10} {time:>12} {size:>12} {id:>11}"))
+    let print_row = |name: &str, partitions: &str, time_limit: &str, size_limit: &str, id: &str| {
+        output::line(format_args!("{name:<32} {partitions:>10} {time_limit:>12} {size_limit:>12} {id:>11}"))
     };
     print_row("STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID")?;
     for row in rows {
-        let (time, size) = row.retention_text();
-        print_row(&row.name, &row.partitions.to_string(), &time, &size, &row.id.to_string())?;
+        let (time_limit, size_limit) = row.retention_text();
+        print_row(&row.name, &row.partitions.to_string(), &time_limit, &size_limit, &row.id.to_string())?;
     }
     Ok(Exit::Ok)
 }
 
 async fn update(args: Update) -> Outcome {
-    let client = args.target.any_region(args.timeout_args.timeout)?;
+    let client = args.target.any_region_client(args.timeout_args.timeout)?;
     let admin = client.admin();
-    let current = admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await;
-    let current = suggest::for_stream(&admin, &args.stream, current).await?;
-    let before = current.settings.unwrap_or_default();
+    let current_stream = admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await;
+    let current_stream = suggest::for_stream(&admin, &args.stream, current_stream).await?;
+    let old_settings = current_stream.settings.unwrap_or_default();
     for region in
-        args.remove_region_retention.iter().filter(|region| !before.region_retention.contains_key(*region))
+        args.remove_region_retention.iter().filter(|region| !old_settings.region_retention.contains_key(*region))
     {
         eprintln!("meridian: stream {} has no retention override for region {region}", args.stream);
     }
-    let settings = apply_update(before.clone(), &args);
+    let settings = apply_update(old_settings.clone(), &args);
     let retention_of = |source: &StreamSettings| {
         (source.retention_ms, source.retention_bytes, source.region_retention.clone())
     };
-    if retention_of(&before) != retention_of(&settings) {
-        let is_shorter = shortens_retention(&before, &settings);
+    if retention_of(&old_settings) != retention_of(&settings) {
+        let is_shorter = shortens_retention(&old_settings, &settings);
         retention::confirm_settings(&args.target, &args.stream, &settings, is_shorter, args.yes).await?;
     }
     // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
-    let row = StreamRow::from(admin.update_stream(&args.stream, settings, current.version).await?);
+    let row = StreamRow::from(admin.update_stream(&args.stream, settings, current_stream.version).await?);
     if !args.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
     }
     row.check_protection(args.deletion_protection == Some(true))?;
-    print(&row, args.json)
+    print_stream(&row, args.json)
 }
 
 /// Returns whether `new_settings` has a lower retention limit than `old_settings` in any region.
-pub fn shortens_retention(before: &StreamSettings, after: &StreamSettings) -> bool {
+pub fn shortens_retention(old_settings: &StreamSettings, new_settings: &StreamSettings) -> bool {
     let limits = |settings: &StreamSettings, region: Option<&String>| {
         let overrides =
             region.and_then(|region| settings.region_retention.get(region)).copied().unwrap_or_default();
@@ -396,10 +396,10 @@ pub fn shortens_retention(before: &StreamSettings, after: &StreamSettings) -> bo
             limit(overrides.retention_bytes, settings.retention_bytes),
         ]
     };
-    let regions = before.region_retention.keys().chain(after.region_retention.keys()).map(Some);
+    let regions = old_settings.region_retention.keys().chain(new_settings.region_retention.keys()).map(Some);
     regions.chain([None]).any(|region| {
-        let (before, after) = (limits(before, region), limits(after, region));
-        before.iter().zip(after).any(|(before, after)| after < *before)
+        let (old_settings, new_settings) = (limits(old_settings, region), limits(new_settings, region));
+        old_settings.iter().zip(new_settings).any(|(old_settings, new_settings)| new_settings < *old_settings)
     })
 }
 
@@ -415,8 +415,8 @@ fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
         settings.region_retention.remove(region);
     }
     args.retention.apply_to(&mut settings);
-    args.skip.apply_to(&mut settings);
-    args.topic.apply(&mut settings);
+    args.skip_stalled.apply_to(&mut settings);
+    args.topic_settings.apply(&mut settings);
     for key in &args.remove_label {
         settings.labels.remove(key);
     }
@@ -455,8 +455,8 @@ impl From<Stream> for StreamRow {
 
 impl StreamRow {
     /// Fails if deletion protection was requested but is off, which happens when an older node ignores the setting.
-    fn check_protection(&self, requested: bool) -> Result<(), Failure> {
-        if self.deletion_protection || !requested {
+    fn check_protection(&self, is_requested: bool) -> Result<(), Failure> {
+        if self.deletion_protection || !is_requested {
             return Ok(());
         }
         let message = format!(
@@ -471,22 +471,22 @@ impl StreamRow {
     }
 }
 
-fn print(row: &StreamRow, as_json: bool) -> Outcome {
+fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
     if as_json {
         output::json(row)?;
         return Ok(Exit::Ok);
     }
-    let (time, size) = row.retention_text();
+    let (time_limit, size_limit) = row.retention_text();
     output::line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
     output::line(format_args!("partitions:  {}", row.partitions))?;
-    output::line(format_args!("retention:   {time}, size limit per lane: {size}"))?;
+    output::line(format_args!("retention:   {time_limit}, size limit per lane: {size_limit}"))?;
     for (region, overrides) in &row.region_retention {
         // Print only the limits that this region overrides.
-        let time = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
-        let size = overrides
+        let time_limit = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
+        let size_limit = overrides
             .retention_bytes
-            .map(|size| format!("size limit per lane: {}", retention::format_size_limit(Some(size))));
-        let overrides: Vec<String> = time.into_iter().chain(size).collect();
+            .map(|size_limit| format!("size limit per lane: {}", retention::format_size_limit(Some(size_limit))));
+        let overrides: Vec<String> = time_limit.into_iter().chain(size_limit).collect();
         output::line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
     if row.min_regions > 1 {
@@ -528,28 +528,28 @@ mod tests {
 
     #[test]
     fn update_changes_only_given_settings() {
-        let before = StreamSettings {
+        let old_settings = StreamSettings {
             partitions: 4,
             retention_ms: Some(5),
             retention_bytes: Some(6),
             labels: [("a".to_owned(), "1".to_owned()), ("b".to_owned(), "2".to_owned())].into(),
             ..StreamSettings::default()
         };
-        assert_eq!(apply_update(before.clone(), &update("")), before);
-        let after = apply_update(before.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
-        assert_eq!(after.partitions, 8);
-        let protection = |options| apply_update(before.clone(), &update(options)).deletion_protection;
+        assert_eq!(apply_update(old_settings.clone(), &update("")), old_settings);
+        let new_settings = apply_update(old_settings.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
+        assert_eq!(new_settings.partitions, 8);
+        let protection = |options| apply_update(old_settings.clone(), &update(options)).deletion_protection;
         assert_eq!(protection("--deletion-protection"), Some(true));
         assert_eq!(protection("--deletion-protection=false"), Some(false));
-        assert_eq!(after.labels, [("a".to_owned(), "3".to_owned())].into());
-        assert_eq!((after.retention_ms, after.retention_bytes), (Some(5), Some(6)));
+        assert_eq!(new_settings.labels, [("a".to_owned(), "3".to_owned())].into());
+        assert_eq!((new_settings.retention_ms, new_settings.retention_bytes), (Some(5), Some(6)));
         let overrides =
-            apply_update(before.clone(), &update("--region-retention eu=1d --region-retention ap=2d"));
+            apply_update(old_settings.clone(), &update("--region-retention eu=1d --region-retention ap=2d"));
         assert_eq!(overrides.region_retention["eu"].retention_ms, Some(86_400_000));
         let without_eu = apply_update(overrides.clone(), &update("--remove-region-retention eu"));
         assert_eq!(without_eu.region_retention.keys().collect::<Vec<_>>(), ["ap"]);
         let unlimited = apply_update(overrides, &update("--no-retention"));
-        assert_eq!(unlimited, StreamSettings { retention_ms: None, retention_bytes: None, ..before });
+        assert_eq!(unlimited, StreamSettings { retention_ms: None, retention_bytes: None, ..old_settings });
     }
 
     #[test]
@@ -563,7 +563,7 @@ mod tests {
     #[test]
     fn detects_shorter_retention_in_any_region() {
         let settings = |options: &str| apply_update(StreamSettings::default(), &update(options));
-        let shortens = |before: &str, after: &str| shortens_retention(&settings(before), &settings(after));
+        let shortens = |old_settings: &str, new_settings: &str| shortens_retention(&settings(old_settings), &settings(new_settings));
         assert!(shortens("", "--retention 7d") && !shortens("--retention 7d", ""));
         assert!(!shortens("--retention 7d", "--retention 8d --partitions 9"));
         assert!(shortens("--retention 7d", "--retention 8d --retention-bytes 1GiB"));

@@ -73,7 +73,7 @@ pub struct Skip {
 
 /// The automatic skip option of `stream create` and `stream update`.
 #[derive(Debug, Args)]
-pub struct SkipSetting {
+pub struct SkipStalledArgs {
     /// How long a Kafka transaction from an unreachable region can block readers before it is skipped automatically
     /// (see `transaction skip`). At least 5s, or `never`. Default for a new stream: `never`.
     #[arg(long, value_name = "TIME", value_parser = parse_skip_after)]
@@ -84,15 +84,15 @@ fn parse_skip_after(text: &str) -> Result<Duration, String> {
     if text == "never" { Ok(Duration::MAX) } else { human::parse_time(text) }
 }
 
-impl SkipSetting {
+impl SkipStalledArgs {
     /// Stores `--skip-stalled-transactions-after` as a stream label, or removes the label for `never`. Does nothing
     /// without the option.
     pub fn apply_to(&self, settings: &mut StreamSettings) {
-        let Some(after) = self.skip_stalled_transactions_after else { return };
-        if after == Duration::MAX {
+        let Some(skip_delay) = self.skip_stalled_transactions_after else { return };
+        if skip_delay == Duration::MAX {
             settings.labels.remove(SKIP_STALLED_LABEL);
         } else {
-            settings.labels.insert(SKIP_STALLED_LABEL.to_owned(), after.as_millis().to_string());
+            settings.labels.insert(SKIP_STALLED_LABEL.to_owned(), skip_delay.as_millis().to_string());
         }
     }
 }
@@ -149,9 +149,9 @@ async fn list(args: List) -> Outcome {
     let (overview, _) =
         OverviewClient::new(&args.target, args.timeout, args.timeout)?.fetch_with_fallback().await?;
     let mut rows = Vec::new();
-    let selected = args.target.region_name();
+    let selected_region = args.target.region_name();
     let regions: Vec<_> =
-        overview.regions.iter().filter(|region| selected.is_none_or(|name| region.name == name)).collect();
+        overview.regions.iter().filter(|region| selected_region.is_none_or(|name| region.name == name)).collect();
     for region in &regions {
         if !region.unreachable.is_empty() {
             eprintln!(
@@ -160,9 +160,9 @@ async fn list(args: List) -> Outcome {
             );
             continue;
         }
-        let inbound =
+        let inbound_links =
             overview.links.iter().filter(|link| link.region == region.name).flat_map(|link| &link.link);
-        let transactions = inbound.flat_map(|link| &link.transactions);
+        let transactions = inbound_links.flat_map(|link| &link.transactions);
         rows.extend(transactions.map(|transaction| TransactionRow::new(&region.name, transaction)));
     }
     if regions.iter().all(|region| !region.unreachable.is_empty()) {
@@ -173,7 +173,7 @@ async fn list(args: List) -> Outcome {
 }
 
 async fn skip(args: Skip) -> Outcome {
-    let admin = args.target.region(args.timeout)?.admin();
+    let admin = args.target.region_client(args.timeout)?.admin();
     let (admin, args) = (&admin, &args);
     let send_skip = |dry_run: bool| async move {
         let request = SkipTransactionsRequest {
@@ -199,7 +199,7 @@ async fn skip(args: Skip) -> Outcome {
         if rows.is_empty() {
             return print(&rows, args.json, &empty_message);
         }
-        eprint!("{}", page(&rows).text());
+        eprint!("{}", render_table(&rows).text());
         prompt::confirm("skip these transactions? If they were committed, readers will miss their events.")?;
     } else if !args.yes {
         prompt::abort_on_piped_no()?;
@@ -217,12 +217,12 @@ fn print(rows: &[TransactionRow], as_json: bool, empty_message: &str) -> Outcome
     } else if rows.is_empty() {
         eprintln!("{empty_message}");
     } else {
-        output::text(page(rows).text())?;
+        output::text(render_table(rows).text())?;
     }
     Ok(Exit::Ok)
 }
 
-fn page(rows: &[TransactionRow]) -> Page {
+fn render_table(rows: &[TransactionRow]) -> Page {
     let columns = [
         Text("region"),
         Text("stream"),
@@ -249,9 +249,9 @@ fn page(rows: &[TransactionRow]) -> Page {
 }
 
 /// Awaits `reading`, and prints each transaction that stalls it to stderr.
-pub async fn reporting_stalls<T>(mut stalls: StalledTransactions, reading: impl Future<Output = T>) -> T {
+pub async fn with_stall_reporting<T>(mut stalls: StalledTransactions, reading: impl Future<Output = T>) -> T {
     let mut reading = std::pin::pin!(reading);
-    let mut printed: Vec<StalledTransaction> = Vec::new();
+    let mut reported_stalls: Vec<StalledTransaction> = Vec::new();
     loop {
         let result = tokio::select! {
             biased;
@@ -260,11 +260,11 @@ pub async fn reporting_stalls<T>(mut stalls: StalledTransactions, reading: impl 
         };
         // Check for stalls even after the read has finished, because its last progress mark may be the first to report
         // one.
-        let stalled = stalls.borrow_and_update().clone();
-        for new in stalled.iter().filter(|row| !printed.contains(row)) {
-            eprintln!("meridian: {}", new.message);
+        let current_stalls = stalls.borrow_and_update().clone();
+        for new_stall in current_stalls.iter().filter(|row| !reported_stalls.contains(row)) {
+            eprintln!("meridian: {}", new_stall.message);
         }
-        printed = stalled;
+        reported_stalls = current_stalls;
         if let Some(result) = result {
             return result;
         }

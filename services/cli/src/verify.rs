@@ -38,7 +38,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let regions = args.target.all_regions(args.timeout).await?;
+    let regions = args.target.all_region_clients(args.timeout).await?;
     let copies: Vec<RemoteCopy> = regions
         .iter()
         .map(|region| RemoteCopy::at(&region.name, &args.stream, region.admin.clone()))
@@ -63,7 +63,7 @@ pub async fn run(args: Args) -> Outcome {
     if args.json {
         output::json(&report)?;
     } else {
-        print(&report)?;
+        print_report(&report)?;
     }
     Ok(if report.agree { Exit::Ok } else { Exit::CheckFailed })
 }
@@ -74,8 +74,8 @@ async fn wait_for_equal_ends(copies: &[RemoteCopy], deadline: Instant) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let lanes = join_all(copies.iter().map(Copies::lanes)).await;
-        let ends: Vec<_> = lanes.into_iter().map(|lanes| lanes.map(lane_ends)).collect();
-        if Instant::now() >= deadline || ends.iter().all(|copy| copy.is_ok() && *copy == ends[0]) {
+        let end_offsets: Vec<_> = lanes.into_iter().map(|lanes| lanes.map(lane_ends)).collect();
+        if Instant::now() >= deadline || end_offsets.iter().all(|copy| copy.is_ok() && *copy == end_offsets[0]) {
             return;
         }
     }
@@ -117,7 +117,7 @@ fn no_response_failure(report: &Report) -> Option<Failure> {
 }
 
 /// Prints a report as text.
-pub fn print(report: &Report) -> Result<(), Failure> {
+pub fn print_report(report: &Report) -> Result<(), Failure> {
     let regions: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
     let origins = OriginNames::from_report(report);
     let mut header = format!("{:>9} {:<10}", "PARTITION", "ORIGIN");
@@ -151,7 +151,7 @@ pub fn print(report: &Report) -> Result<(), Failure> {
             output::line(problem)?;
         }
     }
-    output::line(format_args!("{}: {}", report.stream, summary(report)))
+    output::line(format_args!("{}: {}", report.stream, format_summary(report)))
 }
 
 /// The latest incarnation of each origin in a report, used to label lanes written before a restore.
@@ -159,22 +159,22 @@ struct OriginNames<'a>(BTreeMap<&'a str, u16>);
 
 impl<'a> OriginNames<'a> {
     fn from_report(report: &'a Report) -> Self {
-        let mut latest = BTreeMap::new();
+        let mut latest_incarnation = BTreeMap::new();
         for lane in &report.lanes {
-            let incarnation: &mut u16 = latest.entry(lane.origin.as_str()).or_default();
+            let incarnation: &mut u16 = latest_incarnation.entry(lane.origin.as_str()).or_default();
             *incarnation = lane.incarnation.max(*incarnation);
         }
-        Self(latest)
+        Self(latest_incarnation)
     }
 
     fn name(&self, lane: &LaneReport) -> String {
-        let latest = self.0.get(lane.origin.as_str()).copied().unwrap_or(lane.incarnation);
-        writer_name(&lane.origin, lane.incarnation, latest)
+        let latest_incarnation = self.0.get(lane.origin.as_str()).copied().unwrap_or(lane.incarnation);
+        writer_name(&lane.origin, lane.incarnation, latest_incarnation)
     }
 }
 
 /// Summarises the report, distinguishing data that differs from mirrors that are only behind.
-fn summary(report: &Report) -> String {
+fn format_summary(report: &Report) -> String {
     if report.agree {
         let names: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
         let regions = format!("{} ({})", human::pluralise(names.len() as u64, "region"), names.join(", "));
@@ -204,21 +204,21 @@ fn summary(report: &Report) -> String {
 
 /// Describes the events that only some regions still retain. Empty if all regions retain the same events.
 fn retention_notes(report: &Report) -> String {
-    let (mut by_region, mut retained) = (BTreeMap::<&str, u64>::new(), 0);
+    let (mut deleted_by_region, mut retained_events) = (BTreeMap::<&str, u64>::new(), 0);
     for lane in &report.lanes {
-        let first = lane.copies.iter().filter_map(|copy| copy.start).min().unwrap_or_default();
-        retained +=
-            lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first).saturating_sub(first);
-        for copy in lane.copies.iter().filter(|copy| copy.start > Some(first)) {
-            *by_region.entry(copy.region.as_str()).or_default() += copy.start.unwrap_or(first) - first;
+        let first_offset = lane.copies.iter().filter_map(|copy| copy.start).min().unwrap_or_default();
+        retained_events +=
+            lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first_offset).saturating_sub(first_offset);
+        for copy in lane.copies.iter().filter(|copy| copy.start > Some(first_offset)) {
+            *deleted_by_region.entry(copy.region.as_str()).or_default() += copy.start.unwrap_or(first_offset) - first_offset;
         }
     }
     let clause = |(region, events): (&str, u64)| {
         format!("; region {region} no longer stores {} (deleted by retention)", human::events(events))
     };
-    let mut clauses: Vec<String> = by_region.into_iter().map(clause).collect();
-    if retained > report.events && !clauses.is_empty() {
-        clauses.push(format!("; only one region retains {}", human::events(retained - report.events)));
+    let mut clauses: Vec<String> = deleted_by_region.into_iter().map(clause).collect();
+    if retained_events > report.events && !clauses.is_empty() {
+        clauses.push(format!("; only one region retains {}", human::events(retained_events - report.events)));
     }
     clauses.concat()
 }
@@ -264,8 +264,8 @@ fn describe_problem(lane: &LaneReport, origin: &str, copy: &CopyReport) -> Optio
         CopyStatus::Differs { differs_at, from } => {
             Some(format!("{location} differs from {from} at offset {differs_at}"))
         }
-        CopyStatus::Damaged { damaged_at: Some(at), damage } => {
-            Some(format!("{location} is damaged at offset {at}: {damage}"))
+        CopyStatus::Damaged { damaged_at: Some(offset), damage } => {
+            Some(format!("{location} is damaged at offset {offset}: {damage}"))
         }
         CopyStatus::Damaged { damaged_at: None, damage } => Some(format!("{location} is damaged: {damage}")),
         CopyStatus::Refused { error } => Some(format!("{location} rejected the request: {error}")),
@@ -315,7 +315,7 @@ mod tests {
                 status: CopyStatus::Ok,
             };
             let lane = LaneReport { copies: regions.iter().map(copy).collect(), ..lane("us", 1) };
-            summary(&Report { events, ..report(regions, vec![lane]) })
+            format_summary(&Report { events, ..report(regions, vec![lane]) })
         };
         assert_eq!(
             verdict(&["us", "eu", "ap"], 50),
@@ -329,8 +329,8 @@ mod tests {
 
     #[test]
     fn uses_singular_for_one_region() {
-        assert_eq!(summary(&report(&["us"], vec![])), "no events yet in 1 region (us)");
-        let both = report(&["us", "eu"], vec![lane("us", 1)]);
-        assert_eq!(summary(&both), "1 event in 1 lane, byte-identical in 2 regions (us, eu)");
+        assert_eq!(format_summary(&report(&["us"], vec![])), "no events yet in 1 region (us)");
+        let two_region_report = report(&["us", "eu"], vec![lane("us", 1)]);
+        assert_eq!(format_summary(&two_region_report), "1 event in 1 lane, byte-identical in 2 regions (us, eu)");
     }
 }

@@ -22,18 +22,18 @@ const CLIENT_PROTOS: [&str; 8] = [
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Read the variable at run time: a target directory shared by several checkouts may contain a build script
     // compiled in another one.
-    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
-    let proto_dir = root.join("meridian/v1");
+    let proto_root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
+    let proto_dir = proto_root.join("meridian/v1");
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(&proto_dir)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
     files.retain(|path| path.extension().is_some_and(|e| e == "proto"));
     files.sort();
     println!("cargo:rerun-if-changed={}", proto_dir.display());
 
-    let descriptors = protox::compile(&files, [&root])?;
+    let descriptors = protox::compile(&files, [&proto_root])?;
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let mut client_descriptors = protox::Compiler::new([&root])?;
+    let mut client_descriptors = protox::Compiler::new([&proto_root])?;
     client_descriptors
         .include_source_info(true)
         .include_imports(true)
@@ -52,22 +52,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             methods.extend(service.methods());
         }
     }
-    std::fs::write(out_dir.join("call_tables.rs"), codegen::call_tables(&methods))?;
-    std::fs::write(out_dir.join("audit.rs"), codegen::audit_functions(&methods)?)?;
+    std::fs::write(out_dir.join("call_tables.rs"), codegen::generate_call_tables(&methods))?;
+    std::fs::write(out_dir.join("audit.rs"), codegen::generate_audit_functions(&methods)?)?;
 
     // Implements `Rpc` for the request of each unary method.
-    let mut rpcs = Vec::new();
+    let mut rpc_impls = Vec::new();
     for method in
         methods.iter().filter(|method| !method.is_client_streaming() && !method.is_server_streaming())
     {
         let (path, request, response) = (codegen::http_path(method), method.input(), method.output());
-        rpcs.push(format!(
+        rpc_impls.push(format!(
             "impl Rpc for v1::{} {{ const PATH: &'static str = {path:?}; type Response = v1::{}; }}",
             request.name(),
             response.name()
         ));
     }
-    std::fs::write(out_dir.join("rpcs.rs"), rpcs.join("\n"))?;
+    std::fs::write(out_dir.join("rpcs.rs"), rpc_impls.join("\n"))?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")

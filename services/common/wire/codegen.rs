@@ -5,22 +5,22 @@
 use protox::prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};
 
 /// The value of a method option: an `AccessRule` or an `AuditRule`.
-struct Rule(DynamicMessage);
+struct MethodRule(DynamicMessage);
 
-impl Rule {
-    fn of(method: &MethodDescriptor, option: &str) -> Option<Self> {
+impl MethodRule {
+    fn from_method(method: &MethodDescriptor, option: &str) -> Option<Self> {
         let extension = method.parent_pool().get_extension_by_name(&format!("meridian.v1.{option}"))?;
         let options = method.options();
         let rule = options.get_extension(&extension).as_message().cloned()?;
         options.has_extension(&extension).then_some(Self(rule))
     }
 
-    fn text(&self, field: &str) -> String {
+    fn string_field(&self, field: &str) -> String {
         let value = self.0.get_field_by_name(field).expect("a field of the rule");
         value.as_str().expect("a string").to_owned()
     }
 
-    fn list(&self, field: &str) -> Vec<String> {
+    fn string_list_field(&self, field: &str) -> Vec<String> {
         let value = self.0.get_field_by_name(field).expect("a field of the rule");
         let items = value.as_list().expect("a repeated field");
         items.iter().filter_map(|item| item.as_str()).map(str::to_owned).collect()
@@ -53,15 +53,15 @@ fn snake_case(name: &str) -> String {
 
 /// Generates macros that pass a table of methods to another macro. A method without the `access` option is left out of the
 /// permissions, so nodes reject it and a test of `meridian-access` fails.
-pub fn call_tables(methods: &[MethodDescriptor]) -> String {
-    let (mut calls, mut billing) = (String::new(), String::new());
+pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
+    let (mut permission_rows, mut billing_rows) = (String::new(), String::new());
     for method in methods {
-        if let Some(access) = Rule::of(method, "access") {
-            let needs = if access.0.has_field_by_name("any_principal") {
+        if let Some(access) = MethodRule::from_method(method, "access") {
+            let requirement = if access.0.has_field_by_name("any_principal") {
                 String::new()
             } else {
                 // Require both a permission and a scope, because leaving them empty would allow every principal.
-                let (permission, scope) = (access.text("permission"), access.text("scope"));
+                let (permission, scope) = (access.string_field("permission"), access.string_field("scope"));
                 assert!(
                     !permission.is_empty() && !scope.is_empty(),
                     "{}: option (access) needs `permission` and `scope`, or `any_principal`",
@@ -69,60 +69,60 @@ pub fn call_tables(methods: &[MethodDescriptor]) -> String {
                 );
                 format!("{} {}", camel_case(&permission), camel_case(&scope))
             };
-            calls +=
-                &format!("{:?}, {}, [{needs}];\n", http_path(method), Rule::of(method, "audit").is_some());
+            permission_rows +=
+                &format!("{:?}, {}, [{requirement}];\n", http_path(method), MethodRule::from_method(method, "audit").is_some());
         }
         if method.parent_service().name() == "BillingService" {
             let (input, output) = (method.input(), method.output());
-            billing += &format!("{}({}) -> {};\n", snake_case(method.name()), input.name(), output.name());
+            billing_rows += &format!("{}({}) -> {};\n", snake_case(method.name()), input.name(), output.name());
         }
     }
-    let table = |name: &str, row: &str, rows: &str| {
+    let table_macro = |name: &str, row: &str, rows: &str| {
         format!(
             "/// Invokes the given macro with one row for each method: `{row}`\n#[macro_export]\n\
              macro_rules! {name} {{ ($callback:ident) => {{ $callback! {{\n{rows}}} }}; }}\n"
         )
     };
-    table("with_client_calls", "\"path\", is_audited, [Permission Scope];", &calls)
-        + &table("with_billing_methods", "method_name(Request) -> Response;", &billing)
+    table_macro("with_client_calls", "\"path\", is_audited, [Permission Scope];", &permission_rows)
+        + &table_macro("with_billing_methods", "method_name(Request) -> Response;", &billing_rows)
 }
 
 /// Generates `summarise_request` and `is_unchanged` for `src/audit.rs`.
-pub fn audit_functions(methods: &[MethodDescriptor]) -> Result<String, String> {
-    let (mut requests, mut responses) = (String::new(), String::new());
+pub fn generate_audit_functions(methods: &[MethodDescriptor]) -> Result<String, String> {
+    let (mut request_arms, mut response_arms) = (String::new(), String::new());
     for method in methods {
-        let (Some(access), Some(audit)) = (Rule::of(method, "access"), Rule::of(method, "audit")) else {
+        let (Some(access), Some(audit)) = (MethodRule::from_method(method, "access"), MethodRule::from_method(method, "audit")) else {
             continue;
         };
         let path = http_path(method);
         let summary = summary_code(&method.input(), &access, &audit);
         let summary =
             summary.map_err(|error| format!("invalid options of {}: {error}", method.full_name()))?;
-        requests += &format!("{path:?} => {{\n{summary}}}\n");
+        request_arms += &format!("{path:?} => {{\n{summary}}}\n");
         for (option, negation) in [("changed_if", "!"), ("unchanged_if", "")] {
-            let (field, output) = (audit.text(option), method.output());
+            let (field, output) = (audit.string_field(option), method.output());
             if !field.is_empty() {
                 let value = format!("decode::<v1::{}>(message)?.r#{field}", output.name());
-                responses += &format!("{path:?} => {negation}is_set(&{value}),\n");
+                response_arms += &format!("{path:?} => {negation}is_set(&{value}),\n");
             }
         }
     }
     Ok(format!(
         "pub fn summarise_request(path: &str, message: Bytes) -> Result<Option<RequestSummary>, ApiError> {{\n\
          let mut details = Value::Null;\n\
-         let (resource, target) = match path {{\n{requests}_ => return Ok(None),\n}};\n\
+         let (resource, target) = match path {{\n{request_arms}_ => return Ok(None),\n}};\n\
          Ok(Some(RequestSummary {{ resource, target, details }}))\n}}\n\
          pub fn is_unchanged(path: &str, message: Bytes) -> Result<bool, ApiError> {{\n\
-         Ok(match path {{\n{responses}_ => false,\n}})\n}}\n"
+         Ok(match path {{\n{response_arms}_ => false,\n}})\n}}\n"
     ))
 }
 
 /// Generates code that decodes a request, fills in the audit record's `details`, and evaluates to its resource and
 /// target.
-fn summary_code(request: &MessageDescriptor, access: &Rule, audit: &Rule) -> Result<String, String> {
+fn summary_code(request: &MessageDescriptor, access: &MethodRule, audit: &MethodRule) -> Result<String, String> {
     let mut code = format!("let request: v1::{} = decode(message)?;\n", request.name());
     for option in ["details", "details_if_set", "counts"] {
-        for entry in audit.list(option) {
+        for entry in audit.string_list_field(option) {
             let (key, path) = match entry.split_once('=') {
                 Some((key, path)) => (Some(key), path),
                 None => (None, entry.as_str()),
@@ -141,28 +141,28 @@ fn summary_code(request: &MessageDescriptor, access: &Rule, audit: &Rule) -> Res
         }
     }
 
-    let read = |path: &str| resolve_path(request, path).map(|mut fields| fields.remove(0).0);
-    let resource = match access.text("scope").as_str() {
+    let field_expression = |path: &str| resolve_path(request, path).map(|mut fields| fields.remove(0).0);
+    let resource = match access.string_field("scope").as_str() {
         "cluster" => "Cluster".to_owned(),
-        "tenant" if !audit.text("target").starts_with("{tenant}") => {
+        "tenant" if !audit.string_field("target").starts_with("{tenant}") => {
             return Err("with the scope \"tenant\", the target must start with {tenant}".to_owned());
         }
-        "tenant" => format!("Tenant({}.clone())", read("tenant")?),
-        "stream" => format!("Stream({}.clone())", read("stream")?),
-        "group" => format!("Group({}.clone(), {}.clone())", read("stream")?, read("group")?),
-        "grant" => format!("Grant({}.clone())", read("grant.resource")?),
-        "owned" => format!("Organisation({}.clone())", read(&access.text("organisation"))?),
+        "tenant" => format!("Tenant({}.clone())", field_expression("tenant")?),
+        "stream" => format!("Stream({}.clone())", field_expression("stream")?),
+        "group" => format!("Group({}.clone(), {}.clone())", field_expression("stream")?, field_expression("group")?),
+        "grant" => format!("Grant({}.clone())", field_expression("grant.resource")?),
+        "owned" => format!("Organisation({}.clone())", field_expression(&access.string_field("organisation"))?),
         scope => return Err(format!("an audited method cannot have the scope {scope:?}")),
     };
 
     // When the audit target template is split at braces, the parts alternate between literal text and field paths.
     let (mut template, mut arguments) = (String::new(), String::new());
-    for (index, part) in audit.text("target").split(['{', '}']).enumerate() {
+    for (index, part) in audit.string_field("target").split(['{', '}']).enumerate() {
         if index % 2 == 0 {
             template += part;
         } else {
             template += "{}";
-            arguments += &format!(", {}", read(part)?);
+            arguments += &format!(", {}", field_expression(part)?);
         }
     }
     code += &format!("(RequestResource::{resource}, format!({template:?}{arguments}))\n");

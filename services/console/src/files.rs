@@ -40,13 +40,13 @@ static FILES: &[File] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Returns the response to a GET request for `path`.
 pub fn serve_page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
-    let mut response = find(FILES, path, headers).map_or_else(not_found, |file| file.respond(headers));
+    let mut response = find_asset(FILES, path, headers).map_or_else(not_found, |file| file.respond(headers));
     response.headers_mut().extend(PAGE_HEADERS);
     response
 }
 
 /// Returns the asset at `path`. Client-side routes have no asset of their own and fall back to `index.html`.
-fn find(files: &'static [File], path: &str, headers: &HeaderMap) -> Option<&'static File> {
+fn find_asset(files: &'static [File], path: &str, headers: &HeaderMap) -> Option<&'static File> {
     let by_path = |path: &str| files.iter().find(|file| file.path == path);
     let has_dot = path.rsplit('/').next().is_some_and(|name| name.contains('.'));
     // Stream names can contain dots too, so also treat a request that accepts HTML as a page request.
@@ -70,13 +70,13 @@ impl File {
         let is_cached = header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
         let body = if is_cached { &[][..] } else { gzip.unwrap_or(self.plain) };
         let mut response = Response::new(Bytes::from_static(body));
-        let cache = if self.path.starts_with(HASHED_ASSETS_PREFIX) {
+        let cache_control = if self.path.starts_with(HASHED_ASSETS_PREFIX) {
             "public, max-age=31536000, immutable"
         } else {
             "no-cache"
         };
         let response_headers = response.headers_mut();
-        response_headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
+        response_headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
         response_headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
         response_headers.extend(HeaderValue::try_from(etag).map(|etag| (ETAG, etag)));
         if is_cached {
@@ -106,8 +106,8 @@ impl File {
 
 /// Returns the comma-separated values of all headers called `name`.
 fn header_values(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    lines.flat_map(|line| line.split(',')).map(str::trim)
+    let header_lines = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    header_lines.flat_map(|line| line.split(',')).map(str::trim)
 }
 
 fn accepts_gzip(headers: &HeaderMap) -> bool {
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn client_side_routes_fall_back_to_index() {
         let resolve =
-            |path, accepted| find(TEST_FILES, path, &headers(&[(ACCEPT, accepted)])).map(|file| file.path);
+            |path, accept_header| find_asset(TEST_FILES, path, &headers(&[(ACCEPT, accept_header)])).map(|file| file.path);
         for path in ["/", "/index.html", "/streams/orders", "/streams/", ""] {
             assert_eq!(resolve(path, "*/*"), Some("/index.html"), "{path}");
         }
@@ -149,22 +149,22 @@ mod tests {
     #[test]
     fn negotiates_encoding_and_honours_etag() {
         let script = &TEST_FILES[0];
-        for (accepted, encoding, body) in [
+        for (accept_header, encoding, body) in [
             ("gzip, br", Some("gzip"), &b"zipped"[..]),
             ("br;q=1.0, gzip;q=0.8", Some("gzip"), b"zipped"),
             ("gzip;q=0", None, b"let a = 1"),
             ("br", None, b"let a = 1"),
         ] {
-            let request_headers = headers(&[(ACCEPT_ENCODING, accepted)]);
+            let request_headers = headers(&[(ACCEPT_ENCODING, accept_header)]);
             let response = script.respond(&request_headers);
             let response_headers = response.headers();
             let header = |name: HeaderName| response_headers.get(name).map(|value| value.to_str().unwrap());
-            assert_eq!((response.body().as_ref(), header(CONTENT_ENCODING)), (body, encoding), "{accepted}");
+            assert_eq!((response.body().as_ref(), header(CONTENT_ENCODING)), (body, encoding), "{accept_header}");
             assert!(header(CACHE_CONTROL).unwrap().contains("immutable"));
             // A proxy that does its own compression turns the ETag into a weak one.
             let etag = format!("\"other\", W/{}", header(ETAG).unwrap());
             let revalidated =
-                script.respond(&headers(&[(ACCEPT_ENCODING, accepted), (IF_NONE_MATCH, &etag)]));
+                script.respond(&headers(&[(ACCEPT_ENCODING, accept_header), (IF_NONE_MATCH, &etag)]));
             assert_eq!((revalidated.status(), revalidated.body().len()), (StatusCode::NOT_MODIFIED, 0));
             assert_eq!(revalidated.headers().get(ETAG), response_headers.get(ETAG));
         }

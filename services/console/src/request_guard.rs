@@ -16,7 +16,7 @@ pub struct RequestGuard {
     /// another host has no API key or session.
     pub auth_required: bool,
     /// Trusted host names of this node, in lower case.
-    pub hosts: Vec<String>,
+    pub trusted_hosts: Vec<String>,
 }
 
 impl RequestGuard {
@@ -33,9 +33,9 @@ impl RequestGuard {
              `auth.required` in node.toml, or use an SSH tunnel";
             return Some(reason.to_owned());
         }
-        let is_configured = |name: &str| self.hosts.iter().any(|host| host == name);
+        let is_configured = |name: &str| self.trusted_hosts.iter().any(|host| host == name);
         if !self.auth_required
-            && let Some(host) = host(request).filter(|host| !is_trusted_host(host, is_configured))
+            && let Some(host) = request_host(request).filter(|host| !is_trusted_host(host, is_configured))
         {
             return Some(format!(
                 "authentication is disabled on this node, so its console accepts only trusted host \
@@ -48,7 +48,7 @@ impl RequestGuard {
 }
 
 /// Returns the host that a request was sent to, including the port if present.
-fn host<B>(request: &Request<B>) -> Option<&str> {
+fn request_host<B>(request: &Request<B>) -> Option<&str> {
     let host_header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     host_header.or_else(|| request.uri().authority().map(Authority::as_str))
 }
@@ -62,7 +62,7 @@ fn is_cross_site<B>(request: &Request<B>) -> bool {
     }
     let Some(origin) = header(ORIGIN.as_str()) else { return false };
     let origin_host = origin.split_once("://").map(|(_, origin_host)| origin_host);
-    origin_host.is_none() || origin_host != host(request)
+    origin_host.is_none() || origin_host != request_host(request)
 }
 
 /// Returns whether `host` is safe from DNS rebinding.
@@ -71,19 +71,19 @@ fn is_cross_site<B>(request: &Request<B>) -> bool {
 /// one site. `is_configured` receives names in lower case.
 fn is_trusted_host(host: &str, is_configured: impl Fn(&str) -> bool) -> bool {
     let Some(name) = host_name(host) else { return false };
-    is_local(&name) || name.parse::<IpAddr>().is_ok() || is_configured(&name)
+    is_loopback_name(&name) || name.parse::<IpAddr>().is_ok() || is_configured(&name)
 }
 
 /// The kind of session cookie that is safe for a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CookieMode {
     /// `Secure` cookies, which browsers never send in plain text.
-    Encrypted,
+    Secure,
     /// Cookies without `Secure`, for a page served over plain HTTP on loopback. Some browsers reject `Secure` cookies
     /// there.
-    Local,
+    LoopbackOnly,
     /// No cookies. The page was served over plain HTTP from another machine, so an eavesdropper could read them.
-    Unsafe,
+    Disabled,
 }
 
 impl CookieMode {
@@ -91,16 +91,16 @@ impl CookieMode {
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
         match origin.and_then(|origin| origin.strip_prefix("http://")) {
-            None => Self::Encrypted,
-            Some(host) if is_loopback(host) => Self::Local,
-            Some(_) => Self::Unsafe,
+            None => Self::Secure,
+            Some(host) if is_loopback(host) => Self::LoopbackOnly,
+            Some(_) => Self::Disabled,
         }
     }
 }
 
 /// Returns whether `host` is `localhost` or a loopback address.
 pub fn is_loopback(host: &str) -> bool {
-    host_name(host).is_some_and(|name| is_local(&name))
+    host_name(host).is_some_and(|name| is_loopback_name(&name))
 }
 
 /// Returns the name or address in `host`, in lower case and without the port.
@@ -109,7 +109,7 @@ fn host_name(host: &str) -> Option<String> {
     Some(authority.host().trim_matches(['[', ']']).to_ascii_lowercase())
 }
 
-fn is_local(name: &str) -> bool {
+fn is_loopback_name(name: &str) -> bool {
     name == "localhost" || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
@@ -150,33 +150,33 @@ mod tests {
 
     #[test]
     fn node_without_auth_accepts_only_local_requests() {
-        let (loopback, remote) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
-        let rejection = |auth_required, host, origin, from, is_page| {
-            let guard = RequestGuard { auth_required, hosts: vec!["console.example".to_owned()] };
+        let (loopback, remote_ip) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
+        let rejection = |auth_required, host, origin, peer_ip, is_page| {
+            let guard = RequestGuard { auth_required, trusted_hosts: vec!["console.example".to_owned()] };
             guard
-                .rejection_reason(&request(&[("host", host), ("origin", origin)]), from, is_page)
+                .rejection_reason(&request(&[("host", host), ("origin", origin)]), peer_ip, is_page)
                 .unwrap_or_default()
         };
-        let (local, configured, evil) = ("127.0.0.1:7601", "console.example", "evil.example");
-        for (requires_auth, host, origin, from, is_page, expected) in [
-            (false, local, "http://127.0.0.1:7601", loopback, false, ""),
-            (false, configured, "https://console.example", loopback, false, ""),
-            (false, local, "http://127.0.0.1:7601", remote, true, "auth.required"),
-            (false, evil, "http://evil.example", loopback, false, "console.hosts"),
-            (false, evil, "http://evil.example", loopback, true, "console.hosts"),
-            (false, local, "http://evil.example", loopback, false, "cross-site"),
-            (true, evil, "https://evil.example", remote, false, ""),
-            (true, configured, "https://evil.example", remote, false, "cross-site"),
-            (true, configured, "https://evil.example", remote, true, ""),
+        let (local_host, configured_host, attacker_host) = ("127.0.0.1:7601", "console.example", "evil.example");
+        for (requires_auth, host, origin, peer_ip, is_page, expected) in [
+            (false, local_host, "http://127.0.0.1:7601", loopback, false, ""),
+            (false, configured_host, "https://console.example", loopback, false, ""),
+            (false, local_host, "http://127.0.0.1:7601", remote_ip, true, "auth.required"),
+            (false, attacker_host, "http://evil.example", loopback, false, "console.hosts"),
+            (false, attacker_host, "http://evil.example", loopback, true, "console.hosts"),
+            (false, local_host, "http://evil.example", loopback, false, "cross-site"),
+            (true, attacker_host, "https://evil.example", remote_ip, false, ""),
+            (true, configured_host, "https://evil.example", remote_ip, false, "cross-site"),
+            (true, configured_host, "https://evil.example", remote_ip, true, ""),
         ] {
-            let reason = rejection(requires_auth, host, origin, from, is_page);
+            let reason = rejection(requires_auth, host, origin, peer_ip, is_page);
             assert!(
                 reason.is_empty() == expected.is_empty() && reason.contains(expected),
                 "{requires_auth} {host} {origin}: {reason}"
             );
         }
-        let mapped = "::ffff:127.0.0.1".parse().unwrap();
-        assert_eq!(rejection(false, local, "http://127.0.0.1:7601", mapped, false), "");
+        let ipv4_mapped_ip = "::ffff:127.0.0.1".parse().unwrap();
+        assert_eq!(rejection(false, local_host, "http://127.0.0.1:7601", ipv4_mapped_ip, false), "");
     }
 
     #[test]
@@ -197,16 +197,16 @@ mod tests {
     fn allows_cookies_only_over_tls_or_loopback() {
         let mode_for = |origin: &str| CookieMode::from_headers(request(&[("origin", origin)]).headers());
         for (origin, expected) in [
-            ("https://eu-1.example", CookieMode::Encrypted),
-            ("https://localhost:7601", CookieMode::Encrypted),
-            ("http://127.0.0.1:7601", CookieMode::Local),
-            ("http://localhost:1", CookieMode::Local),
-            ("http://[::1]:7601", CookieMode::Local),
-            ("http://10.0.0.1:7601", CookieMode::Unsafe),
-            ("http://localhost.evil.example", CookieMode::Unsafe),
+            ("https://eu-1.example", CookieMode::Secure),
+            ("https://localhost:7601", CookieMode::Secure),
+            ("http://127.0.0.1:7601", CookieMode::LoopbackOnly),
+            ("http://localhost:1", CookieMode::LoopbackOnly),
+            ("http://[::1]:7601", CookieMode::LoopbackOnly),
+            ("http://10.0.0.1:7601", CookieMode::Disabled),
+            ("http://localhost.evil.example", CookieMode::Disabled),
         ] {
             assert_eq!(mode_for(origin), expected, "{origin}");
         }
-        assert_eq!(CookieMode::from_headers(&HeaderMap::new()), CookieMode::Encrypted, "no browser");
+        assert_eq!(CookieMode::from_headers(&HeaderMap::new()), CookieMode::Secure, "no browser");
     }
 }

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 use meridian_tls::{Authority, CertificateNames, NodeName, Subject, TlsError, TlsFiles, Validity};
 
 use crate::config::TlsSection;
@@ -25,7 +25,7 @@ pub struct IssuedCertificate {
     /// Paths of the certificate and its key.
     pub files: TlsFiles,
     /// The certificate that was overwritten, if it is still valid.
-    pub replaced: Option<CertificateNames>,
+    pub replaced_certificate: Option<CertificateNames>,
     /// The CA's expiry time, if the certificate's lifetime was shortened to end with the CA's.
     pub capped_expiry: Option<SystemTime>,
 }
@@ -38,9 +38,9 @@ pub struct AuthorityDir {
 
 /// Whether a `ca.crl` in the certificate's directory, or in its parent, lists the certificate as revoked.
 pub fn is_revoked(file: &Path, certificate: &CertificateNames) -> bool {
-    let lists = file.ancestors().skip(1).take(2).map(|dir| dir.join(CA_STEM).with_extension("crl"));
-    let mut lists = lists.filter_map(|list| std::fs::read_to_string(list).ok());
-    lists.any(|list| Authority::has_revoked(&list, certificate).unwrap_or(false))
+    let crls = file.ancestors().skip(1).take(2).map(|dir| dir.join(CA_STEM).with_extension("crl"));
+    let mut crls = crls.filter_map(|crl| std::fs::read_to_string(crl).ok());
+    crls.any(|crl| Authority::has_revoked(&crl, certificate).unwrap_or(false))
 }
 
 impl AuthorityDir {
@@ -52,8 +52,8 @@ impl AuthorityDir {
         let authority = Authority::new(trust_domain, Validity::lasting(lifetime))?;
         std::fs::create_dir_all(dir).map_err(io_error(dir))?;
         let ca = Self { dir: dir.to_owned(), authority };
-        ca.write_crl(&ca.authority.revocation_list(None, &[])?)?;
-        ca.authority.issued().write(dir, CA_STEM)?;
+        ca.write_crl(&ca.authority.sign_revocation_list(None, &[])?)?;
+        ca.authority.certificate_and_key().write(dir, CA_STEM)?;
         Ok(ca)
     }
 
@@ -121,26 +121,26 @@ impl AuthorityDir {
         subject: &Subject,
         lifetime: Duration,
         target_dir: &Path,
-        file: &str,
-        name: &str,
+        file_stem: &str,
+        archive_name: &str,
     ) -> Result<IssuedCertificate, TlsError> {
         std::fs::create_dir_all(target_dir).map_err(io_error(target_dir))?;
         let validity = Validity::lasting(lifetime);
         let issued = self.authority.issue(subject, validity)?;
         // Archive the certificate before overwriting it, because older releases did not archive certificates when
         // issuing them.
-        let path = target_dir.join(format!("{file}.crt"));
+        let path = target_dir.join(format!("{file_stem}.crt"));
         let replaced = match path.exists() && self.authority.has_issued(&path).unwrap_or(false) {
-            true => Some(self.archive(&path, name)?),
+            true => Some(self.archive(&path, archive_name)?),
             false => None,
         };
-        let files = issued.write(target_dir, file)?;
-        self.archive(&path, name)?;
-        let ca_expiry = self.authority.validity().until;
+        let files = issued.write(target_dir, file_stem)?;
+        self.archive(&path, archive_name)?;
+        let ca_expiry = self.authority.validity().not_after;
         Ok(IssuedCertificate {
             files,
-            replaced: replaced.filter(|names| self.is_valid(names)),
-            capped_expiry: (ca_expiry < validity.until).then_some(ca_expiry),
+            replaced_certificate: replaced.filter(|names| self.is_valid(names)),
+            capped_expiry: (ca_expiry < validity.not_after).then_some(ca_expiry),
         })
     }
 
@@ -148,20 +148,20 @@ impl AuthorityDir {
     fn archive(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
         let names = CertificateNames::from_file(certificate)?;
         let (dir, serial) = (self.issued_dir(), normalise_serial(&names.serial_text()));
-        let copy = dir.join(format!("{name}.{serial}.crt"));
+        let archived_file = dir.join(format!("{name}.{serial}.crt"));
         let write_copy = || {
             std::fs::create_dir_all(&dir)?;
-            replace(&copy, &std::fs::read(certificate)?, Readers::All)
+            replace(&archived_file, &std::fs::read(certificate)?, ReadAccess::SystemDefault)
         };
-        write_copy().map_err(io_error(&copy))?;
+        write_copy().map_err(io_error(&archived_file))?;
         Ok(names)
     }
 
     /// Whether a certificate has neither expired nor been revoked.
     fn is_valid(&self, certificate: &CertificateNames) -> bool {
-        let list = std::fs::read_to_string(self.crl_path()).unwrap_or_default();
+        let crl = std::fs::read_to_string(self.crl_path()).unwrap_or_default();
         certificate.not_after > SystemTime::now()
-            && !Authority::has_revoked(&list, certificate).unwrap_or(false)
+            && !Authority::has_revoked(&crl, certificate).unwrap_or(false)
     }
 
     /// Revokes certificates. A selector is a file, a serial number, or a name such as `node-3` or `service:billing`,
@@ -175,7 +175,7 @@ impl AuthorityDir {
             if selectors.is_file() {
                 certificates.push(self.read_issued(selectors)?);
             } else {
-                certificates.extend(self.find(selectors)?);
+                certificates.extend(self.find_archived(selectors)?);
             }
         }
         let previous_crl = match std::fs::read_to_string(self.crl_path()) {
@@ -183,7 +183,7 @@ impl AuthorityDir {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(io_error(&self.crl_path())(error)),
         };
-        self.write_crl(&self.authority.revocation_list(previous_crl.as_deref(), &certificates)?)?;
+        self.write_crl(&self.authority.sign_revocation_list(previous_crl.as_deref(), &certificates)?)?;
         Ok(certificates)
     }
 
@@ -199,30 +199,30 @@ impl AuthorityDir {
     }
 
     /// Finds the archived certificates that match a serial number or name.
-    fn find(&self, selector: &Path) -> Result<Vec<CertificateNames>, TlsError> {
+    fn find_archived(&self, selector: &Path) -> Result<Vec<CertificateNames>, TlsError> {
         let text = selector.to_string_lossy();
         let (serial, name) = (normalise_serial(&text), text.replacen(':', "-", 1));
-        let copies: Vec<String> = match std::fs::read_dir(self.issued_dir()) {
-            Ok(copies) => copies.filter_map(|copy| copy.ok()?.file_name().into_string().ok()).collect(),
+        let archived_files: Vec<String> = match std::fs::read_dir(self.issued_dir()) {
+            Ok(archived_files) => archived_files.filter_map(|archived_file| archived_file.ok()?.file_name().into_string().ok()).collect(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(io_error(&self.issued_dir())(error)),
         };
-        let (mut found, now) = (None, SystemTime::now());
-        for copy in &copies {
-            let Some((issued_name, number)) =
-                copy.strip_suffix(".crt").and_then(|stem| stem.rsplit_once('.'))
+        let (mut matched_certificates, now) = (None, SystemTime::now());
+        for archived_file in &archived_files {
+            let Some((issued_name, issued_serial)) =
+                archived_file.strip_suffix(".crt").and_then(|stem| stem.rsplit_once('.'))
             else {
                 continue;
             };
-            if number == serial || [&*text, &*name].contains(&issued_name) {
-                let certificate = self.read_issued(&self.issued_dir().join(copy))?;
-                let found = found.get_or_insert_with(Vec::new);
-                if number == serial || certificate.not_after > now {
-                    found.push(certificate);
+            if issued_serial == serial || [&*text, &*name].contains(&issued_name) {
+                let certificate = self.read_issued(&self.issued_dir().join(archived_file))?;
+                let matched_certificates = matched_certificates.get_or_insert_with(Vec::new);
+                if issued_serial == serial || certificate.not_after > now {
+                    matched_certificates.push(certificate);
                 }
             }
         }
-        found.ok_or_else(|| {
+        matched_certificates.ok_or_else(|| {
             let reason = format!(
                 "is not a file, and does not match the serial number or name of any certificate in {}",
                 self.issued_dir().display()
@@ -231,8 +231,8 @@ impl AuthorityDir {
         })
     }
 
-    fn write_crl(&self, list: &str) -> Result<(), TlsError> {
-        replace(&self.crl_path(), list.as_bytes(), Readers::All).map_err(io_error(&self.crl_path()))
+    fn write_crl(&self, crl: &str) -> Result<(), TlsError> {
+        replace(&self.crl_path(), crl.as_bytes(), ReadAccess::SystemDefault).map_err(io_error(&self.crl_path()))
     }
 }
 
@@ -271,7 +271,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
     /// Revokes the matching certificates and returns their sorted serial numbers.
-    fn revoked(ca: &AuthorityDir, selector: &str) -> Vec<String> {
+    fn revoke_serials(ca: &AuthorityDir, selector: &str) -> Vec<String> {
         let mut serials: Vec<String> =
             ca.revoke(&[selector.into()]).unwrap().iter().map(CertificateNames::serial_text).collect();
         serials.sort();
@@ -287,22 +287,22 @@ mod tests {
         let issue = || {
             let issued = ca.issue(&billing, DAY, "service-billing").unwrap();
             assert!(issued.capped_expiry.is_none());
-            let new = CertificateNames::from_file(&issued.files.certificate.unwrap()).unwrap();
-            (new.serial_text(), issued.replaced.map(|names| names.serial_text()))
+            let new_certificate = CertificateNames::from_file(&issued.files.certificate.unwrap()).unwrap();
+            (new_certificate.serial_text(), issued.replaced_certificate.map(|names| names.serial_text()))
         };
-        let (first, none) = issue();
-        assert_eq!(none, None);
-        let (second, replaced) = issue();
-        assert_eq!(replaced.as_ref(), Some(&first));
+        let (first_serial, first_replaced) = issue();
+        assert_eq!(first_replaced, None);
+        let (second_serial, replaced) = issue();
+        assert_eq!(replaced.as_ref(), Some(&first_serial));
         assert_eq!(
-            revoked(&ca, &first.to_uppercase()),
-            std::slice::from_ref(&first),
+            revoke_serials(&ca, &first_serial.to_uppercase()),
+            std::slice::from_ref(&first_serial),
             "as other tools print it"
         );
 
-        let copies = std::fs::read_dir(ca.issued_dir()).unwrap().map(|copy| copy.unwrap().path());
+        let archived_files = std::fs::read_dir(ca.issued_dir()).unwrap().map(|archived_file| archived_file.unwrap().path());
         let mut revoked_flags =
-            copies.map(|copy| is_revoked(&copy, &CertificateNames::from_file(&copy).unwrap()));
+            archived_files.map(|archived_file| is_revoked(&archived_file, &CertificateNames::from_file(&archived_file).unwrap()));
         assert_eq!(
             revoked_flags.by_ref().filter(|revoked| *revoked).count(),
             1,
@@ -311,17 +311,17 @@ mod tests {
 
         // Revoking by name also covers a certificate that an older release did not archive.
         std::fs::remove_dir_all(ca.issued_dir()).unwrap();
-        let (third, replaced) = issue();
-        assert_eq!(replaced.as_ref(), Some(&second));
-        let mut both = [second, third];
-        both.sort();
-        assert_eq!(revoked(&ca, "service:billing"), both);
+        let (third_serial, replaced) = issue();
+        assert_eq!(replaced.as_ref(), Some(&second_serial));
+        let mut expected_serials = [second_serial, third_serial];
+        expected_serials.sort();
+        assert_eq!(revoke_serials(&ca, "service:billing"), expected_serials);
         assert_eq!(issue().1, None, "it is good no more");
 
         let node = NodeName { cluster: ClusterUuid::default(), node: NodeId(3) };
         let issued = ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n")).unwrap();
         assert!(issued.iter().all(|issued| issued.capped_expiry.is_some()), "they end with their CA");
-        assert_eq!(revoked(&ca, "node-3").len(), 2);
+        assert_eq!(revoke_serials(&ca, "node-3").len(), 2);
         let error = ca.revoke(&["node-4".into()]).unwrap_err().to_string();
         assert!(error.contains("node-4: is not a file, and does not match"), "{error}");
     }

@@ -22,7 +22,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time from the end of a response to the next request's complete headers. Longer than load balancers' usual 60
 /// seconds, so that they close the connection first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A plaintext connection, or one that has completed its TLS handshake.
@@ -32,55 +32,55 @@ pub(crate) type AcceptedStream = MaybeTlsStream<LimitedStream>;
 /// handshakes. Timeouts are enforced only while the returned stream is polled.
 pub(crate) fn limit_connections(
     incoming: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
-    listener: &'static str,
-    limit: usize,
+    listener_name: &'static str,
+    max_connections: usize,
     tls: ServerTls,
 ) -> impl Stream<Item = (AcceptedStream, SocketAddr)> + Send + 'static {
     let mut incoming = incoming.boxed();
-    let mut table = ConnectionTable { listener, limit, open: Vec::new(), warned_at: None };
-    let mut sweeps = interval(SWEEP_INTERVAL);
+    let mut table = ConnectionTable { listener_name, max_connections, open_connections: Vec::new(), warned_at: None };
+    let mut sweeps = interval(TIMEOUT_CHECK_INTERVAL);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let admitted = futures::stream::poll_fn(move |context| {
+    let admitted_connection = futures::stream::poll_fn(move |context| {
         while sweeps.poll_tick(context).is_ready() {
             table.close_expired(Instant::now());
         }
-        incoming.poll_next_unpin(context).map(|next| {
-            let tcp = next?.ok();
+        incoming.poll_next_unpin(context).map(|accept_result| {
+            let tcp = accept_result?.ok();
             Some(tcp.and_then(|tcp| Some((tcp.peer_addr().ok()?, table.admit(tcp)))))
         })
     });
-    let handshakes = admitted.map(move |admitted| {
+    let handshakes = admitted_connection.map(move |admitted_connection| {
         let tls = tls.clone();
         async move {
-            let (from, stream) = admitted?;
-            Some((tls.accept(stream, from).await.ok()?, from))
+            let (peer_address, stream) = admitted_connection?;
+            Some((tls.accept(stream, peer_address).await.ok()?, peer_address))
         }
     });
     // One more than the limit, so that the listener is still polled when every slot is in its handshake.
-    handshakes.buffer_unordered(limit + 1).filter_map(std::future::ready)
+    handshakes.buffer_unordered(max_connections + 1).filter_map(std::future::ready)
 }
 
 /// The open connections of one listener.
 struct ConnectionTable {
-    listener: &'static str,
-    limit: usize,
-    open: Vec<Weak<Mutex<Slot>>>,
+    listener_name: &'static str,
+    max_connections: usize,
+    open_connections: Vec<Weak<Mutex<ConnectionSlot>>>,
     warned_at: Option<Instant>,
 }
 
-struct Slot {
+struct ConnectionSlot {
     /// `None` once the connection is closed.
     tcp: Option<TcpStream>,
     /// The task that waits for the socket, to be woken when it is closed.
     waker: Option<Waker>,
     /// Number of live [`InUseGuard`]s.
-    in_use: usize,
+    in_use_count: usize,
     /// When the connection was accepted or last finished a request.
     idle_since: Instant,
-    timeout: Duration,
+    idle_timeout: Duration,
 }
 
-impl Slot {
+impl ConnectionSlot {
     fn close(&mut self) {
         self.tcp = None;
         if let Some(waker) = self.waker.take() {
@@ -92,24 +92,24 @@ impl Slot {
 impl ConnectionTable {
     fn admit(&mut self, tcp: TcpStream) -> LimitedStream {
         let now = Instant::now();
-        if self.open.len() >= self.limit {
+        if self.open_connections.len() >= self.max_connections {
             self.close_expired(now);
         }
-        if self.open.len() >= self.limit {
+        if self.open_connections.len() >= self.max_connections {
             self.evict(now);
         }
-        let slot = Slot { tcp: Some(tcp), waker: None, in_use: 0, idle_since: now, timeout: HEADER_TIMEOUT };
+        let slot = ConnectionSlot { tcp: Some(tcp), waker: None, in_use_count: 0, idle_since: now, idle_timeout: HEADER_TIMEOUT };
         let slot = Arc::new(Mutex::new(slot));
-        self.open.push(Arc::downgrade(&slot));
-        LimitedStream(Activity(slot))
+        self.open_connections.push(Arc::downgrade(&slot));
+        LimitedStream(ConnectionActivity(slot))
     }
 
     /// Closes the connections whose timeout has passed, and forgets all closed ones.
     fn close_expired(&mut self, now: Instant) {
-        self.open.retain(|slot| {
+        self.open_connections.retain(|slot| {
             let Some(slot) = slot.upgrade() else { return false };
             let mut slot = slot.lock();
-            if slot.in_use == 0 && now >= slot.idle_since + slot.timeout {
+            if slot.in_use_count == 0 && now >= slot.idle_since + slot.idle_timeout {
                 slot.close();
             }
             slot.tcp.is_some()
@@ -118,9 +118,9 @@ impl ConnectionTable {
 
     /// Closes the longest-idle connection, or the oldest one if all are in use.
     fn evict(&mut self, now: Instant) {
-        let victim = self.open.iter().filter_map(Weak::upgrade).min_by_key(|slot| {
+        let victim = self.open_connections.iter().filter_map(Weak::upgrade).min_by_key(|slot| {
             let slot = slot.lock();
-            (slot.in_use > 0, slot.idle_since)
+            (slot.in_use_count > 0, slot.idle_since)
         });
         if let Some(victim) = victim {
             victim.lock().close();
@@ -128,8 +128,8 @@ impl ConnectionTable {
         if self.warned_at.is_none_or(|at| now >= at + WARNING_INTERVAL) {
             self.warned_at = Some(now);
             tracing::warn!(
-                listener = self.listener,
-                limit = self.limit,
+                listener = self.listener_name,
+                limit = self.max_connections,
                 "the listener is at its connection limit and is closing the longest-idle connections; \
                  check for a client that leaks connections"
             );
@@ -139,33 +139,33 @@ impl ConnectionTable {
 
 /// A handle with which a server marks a connection as being in use.
 #[derive(Clone)]
-pub(crate) struct Activity(Arc<Mutex<Slot>>);
+pub(crate) struct ConnectionActivity(Arc<Mutex<ConnectionSlot>>);
 
-impl Activity {
+impl ConnectionActivity {
     /// Suspends the connection's timeout until the guard is dropped.
-    pub fn begin(&self) -> InUseGuard {
-        self.0.lock().in_use += 1;
+    pub fn mark_in_use(&self) -> InUseGuard {
+        self.0.lock().in_use_count += 1;
         InUseGuard(self.clone())
     }
 }
 
 /// Marks a connection as in use until dropped. See [`ConnectionActivity::mark_in_use`].
-pub(crate) struct InUseGuard(Activity);
+pub(crate) struct InUseGuard(ConnectionActivity);
 
 impl Drop for InUseGuard {
     fn drop(&mut self) {
         let mut slot = self.0.0.lock();
-        slot.in_use -= 1;
+        slot.in_use_count -= 1;
         slot.idle_since = Instant::now();
-        slot.timeout = IDLE_TIMEOUT;
+        slot.idle_timeout = IDLE_TIMEOUT;
     }
 }
 
 /// A TCP connection that its listener can close. One task must do all its reads and writes.
-pub(crate) struct LimitedStream(Activity);
+pub(crate) struct LimitedStream(ConnectionActivity);
 
 impl LimitedStream {
-    pub fn activity(&self) -> &Activity {
+    pub fn activity(&self) -> &ConnectionActivity {
         &self.0
     }
 
@@ -176,11 +176,11 @@ impl LimitedStream {
     ) -> Poll<io::Result<T>> {
         let mut slot = self.0.0.lock();
         let Some(tcp) = &mut slot.tcp else { return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())) };
-        let polled = operation(Pin::new(tcp), context);
-        if polled.is_pending() {
+        let poll_result = operation(Pin::new(tcp), context);
+        if poll_result.is_pending() {
             slot.waker = Some(context.waker().clone());
         }
-        polled
+        poll_result
     }
 }
 
@@ -234,8 +234,8 @@ mod tests {
 
     use super::*;
 
-    fn table(limit: usize) -> ConnectionTable {
-        ConnectionTable { listener: "test", limit, open: Vec::new(), warned_at: None }
+    fn table(max_connections: usize) -> ConnectionTable {
+        ConnectionTable { listener_name: "test", max_connections, open_connections: Vec::new(), warned_at: None }
     }
 
     /// The server's and the client's end of a new connection.
@@ -252,32 +252,32 @@ mod tests {
     #[tokio::test]
     async fn a_full_listener_closes_the_longest_idle_connection() {
         let mut table = table(3);
-        let (busy, _client) = connect(&mut table).await;
-        let _request = busy.activity().begin();
-        let (mut oldest, mut client) = connect(&mut table).await;
-        let reader = tokio::spawn(async move { oldest.read_u8().await });
-        let (newer, _client) = connect(&mut table).await;
-        let (newest, _client) = connect(&mut table).await;
+        let (busy_stream, _client) = connect(&mut table).await;
+        let _request = busy_stream.activity().mark_in_use();
+        let (mut oldest_stream, mut client) = connect(&mut table).await;
+        let reader = tokio::spawn(async move { oldest_stream.read_u8().await });
+        let (newer_stream, _client) = connect(&mut table).await;
+        let (newest_stream, _client) = connect(&mut table).await;
         assert!(reader.await.unwrap().is_err(), "the server's task is woken");
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0, "the socket is closed");
-        assert!([&busy, &newer, &newest].into_iter().all(is_open));
+        assert!([&busy_stream, &newer_stream, &newest_stream].into_iter().all(is_open));
 
-        drop(newest);
-        let (next, _client) = connect(&mut table).await;
-        assert!([&busy, &newer, &next].into_iter().all(is_open), "a closed connection frees its slot");
+        drop(newest_stream);
+        let (accept_result, _client) = connect(&mut table).await;
+        assert!([&busy_stream, &newer_stream, &accept_result].into_iter().all(is_open), "a closed connection frees its slot");
     }
 
     #[tokio::test]
     async fn timeouts_apply_only_between_requests() {
         let mut table = table(9);
-        let (unused, _client) = connect(&mut table).await;
-        let (served, _client) = connect(&mut table).await;
+        let (unused_stream, _client) = connect(&mut table).await;
+        let (idle_stream, _client) = connect(&mut table).await;
         let (streaming, _client) = connect(&mut table).await;
-        drop(served.activity().begin());
-        let _request = streaming.activity().begin();
+        drop(idle_stream.activity().mark_in_use());
+        let _request = streaming.activity().mark_in_use();
         let mut open_after = |time| {
             table.close_expired(Instant::now() + time);
-            [&unused, &served, &streaming].map(is_open)
+            [&unused_stream, &idle_stream, &streaming].map(is_open)
         };
         assert_eq!(open_after(Duration::ZERO), [true, true, true]);
         assert_eq!(open_after(HEADER_TIMEOUT), [false, true, true]);

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 use meridian_storage::disk::{Disk, RealDisk};
 use meridian_storage::identity::{DiskIdentity, IdentityError};
 use meridian_storage::volume::file_number;
@@ -24,7 +24,7 @@ const LOST_RAFT_GROUP_ADVICE: &str = "Restore the directory exactly as it was wh
 
 /// A subdirectory that is missing from an otherwise populated data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LostPart {
+pub enum LostSubdirectory {
     #[error(
         "the `volume` directory is missing or empty. This directory stores all of the node's events. If \
          the directory is on a separate disk, mount the disk. If the directory was moved, move it back. \
@@ -65,7 +65,7 @@ pub enum DataDirError {
     },
     /// A required subdirectory is missing.
     #[error("{}: {part}", dir.display())]
-    Lost { dir: PathBuf, part: LostPart },
+    Lost { dir: PathBuf, part: LostSubdirectory },
     /// The disk identity is unreadable or does not match the configuration.
     #[error("{}: {source}", dir.display())]
     Identity { dir: PathBuf, source: IdentityError },
@@ -96,7 +96,7 @@ pub enum DataDirError {
 
 /// The paths in a node's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct DataDirLayout {
     /// The data directory itself.
     pub root: PathBuf,
     /// The directory of the volume, which stores the node's events.
@@ -109,7 +109,7 @@ pub struct Layout {
     pub placement: PathBuf,
 }
 
-impl Layout {
+impl DataDirLayout {
     pub fn from_config(config: &NodeConfig) -> Self {
         Self::new(config.data_dir())
     }
@@ -130,7 +130,7 @@ impl Layout {
     pub fn placement_dir(&self, incarnation: Incarnation) -> PathBuf {
         match incarnation.0 {
             1 => self.placement.clone(),
-            later => self.root.join(format!("placement-{later}")),
+            number => self.root.join(format!("placement-{number}")),
         }
     }
 }
@@ -145,7 +145,7 @@ const DISCARDED_INDEX_DIR: &str = "index.discarded";
 
 /// A node's data directory, exclusively locked until this value is dropped.
 pub struct DataDir {
-    pub layout: Layout,
+    pub layout: DataDirLayout,
     /// The cluster, node and disk that the directory belongs to.
     pub identity: DiskIdentity,
     /// Access to the volume's directory.
@@ -159,7 +159,7 @@ impl DataDir {
     /// # Errors
     /// The directory is unformatted, incomplete, another node's, from a newer release, or locked by another process.
     pub fn open(config: &NodeConfig) -> Result<Self, DataDirError> {
-        let layout = Layout::from_config(config);
+        let layout = DataDirLayout::from_config(config);
         if is_removed(&layout.root) {
             return Err(DataDirError::Removed { dir: layout.root, node: config.node.id });
         }
@@ -172,8 +172,8 @@ impl DataDir {
             Err(IdentityError::NotFormatted) => return Err(missing_volume_error(config, &layout)),
             Err(source) => return Err(DataDirError::Identity { dir: layout.root, source }),
         };
-        let lost = lost_raft_groups(&layout.root, &disk).map_err(io_error(&layout.root))?;
-        if let Some(part) = lost.first() {
+        let lost_groups = lost_raft_groups(&layout.root, &disk).map_err(io_error(&layout.root))?;
+        if let Some(part) = lost_groups.first() {
             return Err(DataDirError::Lost { dir: layout.root, part: *part });
         }
         Ok(Self { layout, identity, disk: Arc::new(disk), _lock: lock })
@@ -186,19 +186,19 @@ impl DataDir {
     /// # Errors
     /// An I/O operation fails.
     pub fn discard_index(&self) -> Result<bool, DataDirError> {
-        let (index, discarded) = (&self.layout.index, self.layout.root.join(DISCARDED_INDEX_DIR));
-        if discarded.exists() {
-            std::fs::remove_dir_all(&discarded).map_err(io_error(&discarded))?;
+        let (index, discarded_dir) = (&self.layout.index, self.layout.root.join(DISCARDED_INDEX_DIR));
+        if discarded_dir.exists() {
+            std::fs::remove_dir_all(&discarded_dir).map_err(io_error(&discarded_dir))?;
         }
         if !index.exists() {
             return Ok(false);
         }
         // Rename first, because a partly deleted index would look damaged.
-        std::fs::rename(index, &discarded).map_err(io_error(index))?;
+        std::fs::rename(index, &discarded_dir).map_err(io_error(index))?;
         std::fs::File::open(&self.layout.root)
             .and_then(|root| root.sync_all())
             .map_err(io_error(&self.layout.root))?;
-        std::fs::remove_dir_all(&discarded).map_err(io_error(&discarded))?;
+        std::fs::remove_dir_all(&discarded_dir).map_err(io_error(&discarded_dir))?;
         Ok(true)
     }
 
@@ -211,7 +211,7 @@ impl DataDir {
             "Node {} was removed from its cluster. This directory can be deleted.\n",
             self.identity.node
         );
-        replace(&self.layout.root.join(REMOVED_MARKER), text.as_bytes(), Readers::All)
+        replace(&self.layout.root.join(REMOVED_MARKER), text.as_bytes(), ReadAccess::SystemDefault)
     }
 
     /// Records that the node discovered an earlier bootstrap of its cluster, so that it does not serve after a restart.
@@ -220,7 +220,7 @@ impl DataDir {
     /// The marker file cannot be written.
     pub fn mark_superseded(&self) -> io::Result<()> {
         let text = "An earlier cluster with the same UUID exists. This node will not start while this file exists.\n";
-        replace(&self.layout.root.join(SUPERSEDED_MARKER), text.as_bytes(), Readers::All)
+        replace(&self.layout.root.join(SUPERSEDED_MARKER), text.as_bytes(), ReadAccess::SystemDefault)
     }
 
     /// Rejects a directory on which [`DataDir::mark_superseded`] was called.
@@ -257,24 +257,24 @@ pub fn is_node_dir(dir: &Path) -> bool {
 ///
 /// # Errors
 /// The directories cannot be read.
-pub fn non_volume_parts(root: &Path) -> io::Result<Vec<String>> {
+pub fn non_volume_subdirs(root: &Path) -> io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    let mut parts = Vec::new();
+    let mut subdirs = Vec::new();
     for entry in entries {
         let entry = entry?;
         // Skip non-UTF-8 names, because the node never creates them.
         let Ok(name) = entry.file_name().into_string() else { continue };
         // Each incarnation of the region has its own placement directory.
-        let is_part = name == "index" || name == "catalog" || name.starts_with("placement");
-        if is_part && entry.path().is_dir() && !is_empty(&entry.path())? {
-            parts.push(name);
+        let is_known_subdir = name == "index" || name == "catalog" || name.starts_with("placement");
+        if is_known_subdir && entry.path().is_dir() && !is_empty(&entry.path())? {
+            subdirs.push(name);
         }
     }
-    parts.sort();
-    Ok(parts)
+    subdirs.sort();
+    Ok(subdirs)
 }
 
 /// Whether the node has joined its cluster and region, which is true once any volume file exists.
@@ -284,13 +284,13 @@ pub fn has_joined(volume: &dyn Disk) -> io::Result<bool> {
 
 /// Returns the Raft groups that the node had joined but whose data is missing. The node must not start, because
 /// recreating these groups would lose its votes.
-pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPart>> {
+pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostSubdirectory>> {
     if !has_joined(volume)? {
         return Ok(Vec::new());
     }
-    let parts = non_volume_parts(root)?;
-    let mut groups = vec![(LostPart::Catalog, "catalog"), (LostPart::Placement, "placement")];
-    groups.retain(|(_, name)| !parts.iter().any(|part| part.starts_with(name)));
+    let subdirs = non_volume_subdirs(root)?;
+    let mut groups = vec![(LostSubdirectory::Catalog, "catalog"), (LostSubdirectory::Placement, "placement")];
+    groups.retain(|(_, name)| !subdirs.iter().any(|part| part.starts_with(name)));
     Ok(groups.into_iter().map(|(group, _)| group).collect())
 }
 
@@ -299,10 +299,10 @@ pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPa
 /// # Errors
 /// The directory is unformatted, has lost its volume, or belongs to another node.
 pub fn read_identity(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
-    let layout = Layout::from_config(config);
-    let found = DiskIdentity::peek(&layout.volume)
-        .and_then(|found| found.check_owner(config.cluster.uuid, config.node.id));
-    match found {
+    let layout = DataDirLayout::from_config(config);
+    let stored_identity = DiskIdentity::read_unlocked(&layout.volume)
+        .and_then(|stored_identity| stored_identity.check_owner(config.cluster.uuid, config.node.id));
+    match stored_identity {
         Ok(identity) => Ok(identity),
         Err(IdentityError::NotFormatted) => Err(missing_volume_error(config, &layout)),
         Err(source) => Err(DataDirError::Identity { dir: layout.root, source }),
@@ -315,9 +315,9 @@ pub fn read_identity(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> 
 /// # Errors
 /// The directory already contains node data, or an I/O operation fails.
 pub fn format(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
-    let layout = Layout::from_config(config);
-    let parts = non_volume_parts(&layout.root).map_err(io_error(&layout.root))?;
-    if let Some(part) = parts.first() {
+    let layout = DataDirLayout::from_config(config);
+    let subdirs = non_volume_subdirs(&layout.root).map_err(io_error(&layout.root))?;
+    if let Some(part) = subdirs.first() {
         return Err(DataDirError::NotEmpty { dir: layout.root.join(part) });
     }
     if is_removed(&layout.root) {
@@ -345,20 +345,20 @@ pub fn is_formatted(config: &NodeConfig) -> Result<bool, DataDirError> {
     }
 }
 
-fn lock_and_open(layout: &Layout) -> Result<(DirLock, RealDisk), DataDirError> {
+fn lock_and_open(layout: &DataDirLayout) -> Result<(DirLock, RealDisk), DataDirError> {
     let lock = DirLock::acquire(&layout.root, LOCK_FILE)?;
     let disk = RealDisk::open(&layout.volume).map_err(io_error(&layout.volume))?;
     Ok((lock, disk))
 }
 
 /// The error for a directory without a volume, which distinguishes an unformatted directory from a lost volume.
-fn missing_volume_error(config: &NodeConfig, layout: &Layout) -> DataDirError {
+fn missing_volume_error(config: &NodeConfig, layout: &DataDirLayout) -> DataDirError {
     let dir = layout.root.clone();
-    match non_volume_parts(&dir) {
-        Ok(parts) if parts.is_empty() => {
+    match non_volume_subdirs(&dir) {
+        Ok(subdirs) if subdirs.is_empty() => {
             DataDirError::Unformatted { dir, config: config.file.clone(), node: config.node.id }
         }
-        Ok(_) => DataDirError::Lost { dir, part: LostPart::Volume },
+        Ok(_) => DataDirError::Lost { dir, part: LostSubdirectory::Volume },
         Err(source) => DataDirError::Io { dir, source },
     }
 }
@@ -387,24 +387,24 @@ mod tests {
 
         assert!(matches!(read_identity(&config), Err(DataDirError::Unformatted { .. })));
         assert!(!is_formatted(&config).unwrap());
-        let formatted = format(&config).unwrap();
+        let formatted_identity = format(&config).unwrap();
         assert!(is_formatted(&config).unwrap());
         assert!(matches!(format(&config), Err(DataDirError::Identity { .. })), "never a second time");
 
         let data_dir = DataDir::open(&config).unwrap();
-        assert_eq!(data_dir.identity, formatted);
+        assert_eq!(data_dir.identity, formatted_identity);
         assert!(matches!(DataDir::open(&config), Err(DataDirError::Lock(LockError::InUse { .. }))));
-        assert_eq!(read_identity(&config).unwrap(), formatted, "also while its node runs");
+        assert_eq!(read_identity(&config).unwrap(), formatted_identity, "also while its node runs");
         drop(data_dir);
 
-        let mut other = config.clone();
-        other.node.id = NodeId(2);
-        let error = DataDir::open(&other).err().unwrap().to_string();
+        let mut other_config = config.clone();
+        other_config.node.id = NodeId(2);
+        let error = DataDir::open(&other_config).err().unwrap().to_string();
         assert!(error.contains("belongs to node 1"), "{error}");
-        assert!(read_identity(&other).unwrap_err().to_string().contains("belongs to node 1"));
-        other = config.clone();
-        other.cluster.uuid = meridian_types::ClusterUuid(uuid::Uuid::from_u128(9));
-        let error = DataDir::open(&other).err().unwrap().to_string();
+        assert!(read_identity(&other_config).unwrap_err().to_string().contains("belongs to node 1"));
+        other_config = config.clone();
+        other_config.cluster.uuid = meridian_types::ClusterUuid(uuid::Uuid::from_u128(9));
+        let error = DataDir::open(&other_config).err().unwrap().to_string();
         assert!(error.contains("belongs to cluster"), "{error}");
         assert!(DataDir::open(&config).is_ok(), "refusals left it as it was");
     }
@@ -420,15 +420,15 @@ mod tests {
         drop(data_dir);
         assert!(is_removed(dir.path()));
         assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
-        std::fs::remove_dir_all(Layout::from_config(&config).volume).unwrap();
+        std::fs::remove_dir_all(DataDirLayout::from_config(&config).volume).unwrap();
         assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
         assert!(matches!(format(&config), Err(DataDirError::NotEmpty { .. })), "it would never start");
     }
 
     /// Creates the data directory of a node that has served, with a file in each subdirectory.
-    fn populated_layout(config: &NodeConfig) -> Layout {
+    fn populate_data_dir(config: &NodeConfig) -> DataDirLayout {
         format(config).unwrap();
-        let layout = Layout::from_config(config);
+        let layout = DataDirLayout::from_config(config);
         std::fs::write(layout.volume.join(meridian_storage::volume::file_name(1)), "x").unwrap();
         for part in [&layout.index, &layout.catalog, &layout.placement] {
             std::fs::create_dir_all(part).unwrap();
@@ -440,15 +440,15 @@ mod tests {
 
     #[test]
     fn does_not_recreate_lost_volume() {
-        for remaining in ["index", "catalog", "placement", "placement-2"] {
+        for remaining_subdir in ["index", "catalog", "placement", "placement-2"] {
             let dir = tempfile::tempdir().unwrap();
             let config = node_config(1, dir.path());
-            let layout = populated_layout(&config);
+            let layout = populate_data_dir(&config);
             std::fs::rename(&layout.placement, layout.placement_dir(Incarnation(2))).unwrap();
             std::fs::create_dir(&layout.placement).unwrap();
             std::fs::write(layout.placement.join("anchor"), "x").unwrap();
             for part in ["volume", "index", "catalog", "placement", "placement-2"] {
-                if part != remaining {
+                if part != remaining_subdir {
                     std::fs::remove_dir_all(dir.path().join(part)).unwrap();
                 }
             }
@@ -459,12 +459,12 @@ mod tests {
                 }
                 for error in [DataDir::open(&config).err().unwrap(), read_identity(&config).unwrap_err()] {
                     assert!(
-                        matches!(error, DataDirError::Lost { part: LostPart::Volume, .. }),
-                        "{remaining}: {error}"
+                        matches!(error, DataDirError::Lost { part: LostSubdirectory::Volume, .. }),
+                        "{remaining_subdir}: {error}"
                     );
                 }
-                assert!(is_formatted(&config).is_err(), "{remaining}");
-                assert!(matches!(format(&config), Err(DataDirError::NotEmpty { .. })), "{remaining}");
+                assert!(is_formatted(&config).is_err(), "{remaining_subdir}");
+                assert!(matches!(format(&config), Err(DataDirError::NotEmpty { .. })), "{remaining_subdir}");
             }
         }
     }
@@ -473,7 +473,7 @@ mod tests {
     fn reports_missing_identity_file() {
         let dir = tempfile::tempdir().unwrap();
         let config = node_config(1, dir.path());
-        std::fs::remove_file(populated_layout(&config).volume.join("volume.meta")).unwrap();
+        std::fs::remove_file(populate_data_dir(&config).volume.join("volume.meta")).unwrap();
         for error in [DataDir::open(&config).err().unwrap(), read_identity(&config).unwrap_err()] {
             assert!(error.to_string().contains("volume.meta is missing"), "{error}");
         }
@@ -481,13 +481,13 @@ mod tests {
 
     #[test]
     fn does_not_recreate_lost_raft_group() {
-        for (part, name) in [(LostPart::Catalog, "catalog"), (LostPart::Placement, "placement")] {
+        for (part, name) in [(LostSubdirectory::Catalog, "catalog"), (LostSubdirectory::Placement, "placement")] {
             let dir = tempfile::tempdir().unwrap();
             let config = node_config(1, dir.path());
-            let layout = populated_layout(&config);
+            let layout = populate_data_dir(&config);
             std::fs::remove_dir_all(dir.path().join(name)).unwrap();
             let error = DataDir::open(&config).err().unwrap();
-            assert!(matches!(error, DataDirError::Lost { part: found, .. } if found == part), "{error}");
+            assert!(matches!(error, DataDirError::Lost { part: stored_identity, .. } if stored_identity == part), "{error}");
             assert!(error.to_string().contains(name), "{error}");
             // A node that has not joined its cluster yet has no Raft data to lose.
             std::fs::remove_file(layout.volume.join(meridian_storage::volume::file_name(1))).unwrap();

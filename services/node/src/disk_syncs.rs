@@ -19,13 +19,13 @@ const ROTATION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const MIN_SAMPLES: u64 = 50;
 const MAX_PROBE_DURATION: Duration = Duration::from_secs(2);
 /// Bytes written before each probe sync.
-const PROBE_BYTES: usize = 4096;
+const PROBE_WRITE_BYTES: usize = 4096;
 /// Longer syncs are recorded as this value.
 const MAX_LATENCY_US: u64 = 60_000_000;
 
 /// Recent disk sync latencies.
 #[derive(Default)]
-pub(crate) struct DiskSyncs {
+pub(crate) struct DiskSyncLatencies {
     samples: Mutex<RollingSamples>,
     probe_lock: Mutex<()>,
 }
@@ -33,30 +33,30 @@ pub(crate) struct DiskSyncs {
 /// The samples of the current and the previous period.
 struct RollingSamples {
     rotated_at: Instant,
-    current: Period,
-    previous: Period,
+    current_period: SamplePeriod,
+    previous_period: SamplePeriod,
 }
 
 #[derive(Clone)]
-struct Period {
+struct SamplePeriod {
     latencies: Histogram<u32>,
-    is_probed: bool,
+    has_probe_samples: bool,
 }
 
-impl Default for Period {
+impl Default for SamplePeriod {
     fn default() -> Self {
         // Two significant digits are precise enough, and keep the histogram at 10 KiB.
         let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 2);
         Self {
             latencies: latencies.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")),
-            is_probed: false,
+            has_probe_samples: false,
         }
     }
 }
 
 impl Default for RollingSamples {
     fn default() -> Self {
-        Self { rotated_at: Instant::now(), current: Period::default(), previous: Period::default() }
+        Self { rotated_at: Instant::now(), current_period: SamplePeriod::default(), previous_period: SamplePeriod::default() }
     }
 }
 
@@ -66,34 +66,34 @@ impl RollingSamples {
         if elapsed < ROTATION_INTERVAL {
             return;
         }
-        let finished = std::mem::take(&mut self.current);
-        self.previous = if elapsed < 2 * ROTATION_INTERVAL { finished } else { Period::default() };
+        let finished_period = std::mem::take(&mut self.current_period);
+        self.previous_period = if elapsed < 2 * ROTATION_INTERVAL { finished_period } else { SamplePeriod::default() };
         self.rotated_at = now;
     }
 
     fn record(&mut self, now: Instant, latency: Duration, is_probed: bool) {
         self.rotate(now);
-        self.current
+        self.current_period
             .latencies
             .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1));
-        self.current.is_probed |= is_probed;
+        self.current_period.has_probe_samples |= is_probed;
     }
 
     fn summary(&mut self, now: Instant) -> Option<v1::DiskSyncs> {
         self.rotate(now);
-        let mut merged = self.current.latencies.clone();
+        let mut merged_latencies = self.current_period.latencies.clone();
         // This cannot fail, because both histograms have the same bounds.
-        let _ = merged.add(&self.previous.latencies);
-        (!merged.is_empty()).then(|| v1::DiskSyncs {
-            count: merged.len(),
-            median_us: merged.value_at_quantile(0.5),
-            p99_us: merged.value_at_quantile(0.99),
-            measured: self.current.is_probed || self.previous.is_probed,
+        let _ = merged_latencies.add(&self.previous_period.latencies);
+        (!merged_latencies.is_empty()).then(|| v1::DiskSyncs {
+            count: merged_latencies.len(),
+            median_us: merged_latencies.value_at_quantile(0.5),
+            p99_us: merged_latencies.value_at_quantile(0.99),
+            measured: self.current_period.has_probe_samples || self.previous_period.has_probe_samples,
         })
     }
 }
 
-impl DiskSyncs {
+impl DiskSyncLatencies {
     /// Records the latency of one volume sync.
     pub fn record(&self, latency: Duration) {
         self.samples.lock().record(Instant::now(), latency, false);
@@ -109,19 +109,19 @@ impl DiskSyncs {
     ///
     /// # Errors
     /// A write or sync fails.
-    pub fn measure(&self, dir: &Path) -> io::Result<()> {
+    pub fn probe_if_needed(&self, dir: &Path) -> io::Result<()> {
         // Concurrent callers wait, and then reuse this probe's samples.
         let _guard = self.probe_lock.lock();
-        let recorded = self.summary().map_or(0, |recorded| recorded.count);
-        if recorded >= MIN_SAMPLES {
+        let existing_samples = self.summary().map_or(0, |existing_samples| existing_samples.count);
+        if existing_samples >= MIN_SAMPLES {
             return Ok(());
         }
         // The file is unnamed, so nothing is left behind even after a crash.
         let file = tempfile::tempfile_in(dir)?;
-        timed_sync(&file)?;
+        measure_sync(&file)?;
         let start = Instant::now();
-        for _ in recorded..MIN_SAMPLES {
-            let latency = timed_sync(&file)?;
+        for _ in existing_samples..MIN_SAMPLES {
+            let latency = measure_sync(&file)?;
             self.samples.lock().record(Instant::now(), latency, true);
             if start.elapsed() > MAX_PROBE_DURATION {
                 break;
@@ -133,8 +133,8 @@ impl DiskSyncs {
 
 /// Overwrites one block and times the fsync. It overwrites rather than appends, as the volume does with its
 /// preallocated files.
-fn timed_sync(file: &File) -> io::Result<Duration> {
-    file.write_all_at(&[0x5a; PROBE_BYTES], 0)?;
+fn measure_sync(file: &File) -> io::Result<Duration> {
+    file.write_all_at(&[0x5a; PROBE_WRITE_BYTES], 0)?;
     let start = Instant::now();
     file.sync_data()?;
     Ok(start.elapsed())
@@ -168,17 +168,17 @@ mod tests {
     #[test]
     fn probes_idle_disk_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        let syncs = DiskSyncs::default();
+        let syncs = DiskSyncLatencies::default();
         assert_eq!(syncs.summary(), None);
-        syncs.measure(dir.path()).unwrap();
+        syncs.probe_if_needed(dir.path()).unwrap();
         let summary = syncs.summary().unwrap();
         assert!(summary.measured && summary.count > 0 && summary.p99_us >= summary.median_us, "{summary:?}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
-        let busy = DiskSyncs::default();
-        (0..MIN_SAMPLES).for_each(|_| busy.record(Duration::from_millis(1)));
-        busy.measure(Path::new("nowhere")).expect("no probe is needed with enough samples");
-        assert!(!busy.summary().unwrap().measured);
-        assert!(DiskSyncs::default().measure(Path::new("nowhere")).is_err());
+        let busy_disk = DiskSyncLatencies::default();
+        (0..MIN_SAMPLES).for_each(|_| busy_disk.record(Duration::from_millis(1)));
+        busy_disk.probe_if_needed(Path::new("nowhere")).expect("no probe is needed with enough samples");
+        assert!(!busy_disk.summary().unwrap().measured);
+        assert!(DiskSyncLatencies::default().probe_if_needed(Path::new("nowhere")).is_err());
     }
 }

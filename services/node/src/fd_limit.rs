@@ -26,23 +26,23 @@ pub struct FdLimitError {
 ///
 /// # Errors
 /// The limit is still too low for `connections` plus the node's own files.
-pub fn reserve(connections: usize) -> Result<(), FdLimitError> {
+pub fn raise_fd_limit(connections: usize) -> Result<(), FdLimitError> {
     let needed = RESERVED_FDS + connections as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return Ok(()) };
-    let target = hard.min(MAX_FDS).max(soft);
-    let raised = target > soft && setrlimit(Resource::RLIMIT_NOFILE, target, hard).is_ok();
-    let allowed = if raised { target } else { soft };
+    let target_limit = hard.min(MAX_FDS).max(soft);
+    let was_raised = target_limit > soft && setrlimit(Resource::RLIMIT_NOFILE, target_limit, hard).is_ok();
+    let allowed = if was_raised { target_limit } else { soft };
     tracing::debug!(allowed, needed, "open file limit");
     if allowed < needed { Err(FdLimitError { allowed, needed }) } else { Ok(()) }
 }
 
 /// The admin listener's connection limit, on a node that allows `clients` client connections.
-pub fn admin_connections(clients: usize) -> usize {
+pub fn max_admin_connections(clients: usize) -> usize {
     (spare_fds(clients) / 4).clamp(64, 256)
 }
 
 /// The peer listener's connection limit, on a node that allows `clients` client connections.
-pub fn peer_connections(clients: usize) -> usize {
+pub fn max_peer_connections(clients: usize) -> usize {
     (spare_fds(clients) / 4).clamp(128, 4096)
 }
 
@@ -58,8 +58,8 @@ mod tests {
 
     #[test]
     fn rejects_connection_limit_above_fd_limit() {
-        let error = reserve(usize::MAX / 2).unwrap_err().to_string();
+        let error = raise_fd_limit(usize::MAX / 2).unwrap_err().to_string();
         assert!(error.contains("limits.connections"), "{error}");
-        reserve(16).unwrap();
+        raise_fd_limit(16).unwrap();
     }
 }

@@ -34,20 +34,20 @@ impl DirLock {
     /// # Errors
     /// The lock is already held, possibly by this process, or an I/O operation fails.
     pub fn acquire(dir: &Path, name: &str) -> Result<Self, LockError> {
-        let io = |source| LockError::Io { dir: dir.to_owned(), source };
+        let io_error = |source| LockError::Io { dir: dir.to_owned(), source };
         let path = dir.join(name);
         let mut file =
-            OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(io)?;
+            OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(io_error)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(LockError::InUse { dir: dir.to_owned(), holder: describe_holder(file) });
             }
-            Err(TryLockError::Error(error)) => return Err(io(error)),
+            Err(TryLockError::Error(error)) => return Err(io_error(error)),
         }
-        file.set_len(0).map_err(io)?;
-        file.rewind().map_err(io)?;
-        file.write_all(std::process::id().to_string().as_bytes()).map_err(io)?;
+        file.set_len(0).map_err(io_error)?;
+        file.rewind().map_err(io_error)?;
+        file.write_all(std::process::id().to_string().as_bytes()).map_err(io_error)?;
         Ok(Self { file })
     }
 
@@ -56,17 +56,17 @@ impl DirLock {
     /// # Errors
     /// An I/O operation fails.
     pub fn holder(dir: &Path, name: &str) -> Result<Option<String>, LockError> {
-        let io = |source| LockError::Io { dir: dir.to_owned(), source };
+        let io_error = |source| LockError::Io { dir: dir.to_owned(), source };
         let file = match File::open(dir.join(name)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io(error)),
+            Err(error) => return Err(io_error(error)),
         };
         match file.try_lock_shared() {
             // Unlock immediately, because a concurrent `acquire` fails while this shared lock is held.
-            Ok(()) => file.unlock().map(|()| None).map_err(io),
+            Ok(()) => file.unlock().map(|()| None).map_err(io_error),
             Err(TryLockError::WouldBlock) => Ok(Some(describe_holder(file))),
-            Err(TryLockError::Error(error)) => Err(io(error)),
+            Err(TryLockError::Error(error)) => Err(io_error(error)),
         }
     }
 }
@@ -92,12 +92,12 @@ mod tests {
     #[test]
     fn lock_is_exclusive_and_reports_holder() {
         let dir = tempfile::tempdir().unwrap();
-        let first = DirLock::acquire(dir.path(), "x.lock").unwrap();
+        let first_lock = DirLock::acquire(dir.path(), "x.lock").unwrap();
         let error = DirLock::acquire(dir.path(), "x.lock").unwrap_err().to_string();
         assert!(error.contains(&format!("in use by process {}", std::process::id())), "{error}");
         let holder = || DirLock::holder(dir.path(), "x.lock").unwrap();
         assert_eq!(holder(), Some(format!("process {}", std::process::id())));
-        drop(first);
+        drop(first_lock);
         assert_eq!(holder(), None);
         DirLock::acquire(dir.path(), "x.lock").unwrap();
     }

@@ -31,10 +31,10 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     } else {
         format!("{},openraft=error", log.level)
     };
-    let unknown = unknown_targets(&log.level);
+    let unknown_log_targets = unknown_targets(&log.level);
     // Make sure that the warning about unknown targets is not filtered out.
     let directives =
-        if unknown.is_empty() { directives } else { format!("{directives},{}=warn", module_path!()) };
+        if unknown_log_targets.is_empty() { directives } else { format!("{directives},{}=warn", module_path!()) };
     let filter = EnvFilter::try_new(expand_gateway_target(&directives))
         .map_err(|error| LogError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
@@ -46,7 +46,7 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
         LogFormat::Json => builder.json().flatten_event(true).finish().with(RecentWarningsLayer).try_init(),
     };
     result.map_err(|error| LogError::AlreadyInitialised(error.to_string()))?;
-    for target in unknown {
+    for target in unknown_log_targets {
         tracing::warn!(
             "log.level contains the unknown log target {target:?}; known targets: {}",
             known_targets()

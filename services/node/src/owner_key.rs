@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use meridian_access::{ApiKey, KeyId, PrincipalName};
 use meridian_admin::access::access_service::add_cluster_owner;
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 use meridian_gateway::Gateway;
 
 use crate::config::NodeConfig;
@@ -35,8 +35,8 @@ pub fn path(config: &NodeConfig) -> PathBuf {
 /// The files cannot be written.
 pub fn create(config: &NodeConfig) -> io::Result<()> {
     let line = format!("{}\n", ApiKey::new(KeyId(rand::random()), rand::random()).reveal());
-    replace(&path(config), line.as_bytes(), Readers::Owner)?;
-    replace(&config.data_dir().join(PENDING_KEY_FILE), line.as_bytes(), Readers::Owner)
+    replace(&path(config), line.as_bytes(), ReadAccess::Owner)?;
+    replace(&config.data_dir().join(PENDING_KEY_FILE), line.as_bytes(), ReadAccess::Owner)
 }
 
 /// Whether an owner API key is still waiting to be registered in the catalog.
@@ -46,17 +46,17 @@ pub fn is_pending(config: &NodeConfig) -> bool {
 
 /// Registers the pending owner API key in the catalog, if there is one.
 pub(crate) async fn register_pending(config: &NodeConfig, gateway: &Gateway) {
-    let pending = config.data_dir().join(PENDING_KEY_FILE);
-    let Ok(text) = fs::read_to_string(&pending) else { return };
+    let pending_key_path = config.data_dir().join(PENDING_KEY_FILE);
+    let Ok(text) = fs::read_to_string(&pending_key_path) else { return };
     let (Ok(key), Ok(owner)) = (text.trim().parse::<ApiKey>(), PrincipalName::new(OWNER_PRINCIPAL)) else {
-        tracing::warn!(file = %pending.display(), "the owner key file does not contain a valid API key; create a new key with `meridian auth new-owner`");
+        tracing::warn!(file = %pending_key_path.display(), "the owner key file does not contain a valid API key; create a new key with `meridian auth new-owner`");
         return;
     };
     match add_cluster_owner(gateway, &key, owner).await {
         Ok(()) => {
             tracing::warn!(key = %key.id(), "the API key in this node's data directory now has the owner role");
-            if let Err(error) = fs::remove_file(&pending) {
-                tracing::warn!(%error, file = %pending.display(), "failed to delete the pending owner key file; delete it manually");
+            if let Err(error) = fs::remove_file(&pending_key_path) {
+                tracing::warn!(%error, file = %pending_key_path.display(), "failed to delete the pending owner key file; delete it manually");
             }
         }
         Err(error) => tracing::warn!(%error, "failed to register the owner key; will retry"),
@@ -89,12 +89,12 @@ mod tests {
         config = node_config(1, &dir.path().join("asks"));
         config.auth.required = true;
         data_dir::format(&config).unwrap();
-        let read = || fs::read_to_string(path(&config)).unwrap();
-        let first = read();
-        assert!(first.trim().parse::<ApiKey>().is_ok());
+        let read_key = || fs::read_to_string(path(&config)).unwrap();
+        let first_key = read_key();
+        assert!(first_key.trim().parse::<ApiKey>().is_ok());
         assert_eq!(fs::metadata(path(&config)).unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(data_dir::format(&config).is_err() && read() == first, "a refusal makes no owner");
+        assert!(data_dir::format(&config).is_err() && read_key() == first_key, "a refusal makes no owner");
         create(&config).unwrap();
-        assert_ne!(read(), first);
+        assert_ne!(read_key(), first_key);
     }
 }

@@ -45,21 +45,21 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// redialled.
 const IDENTITY_CHECK_DELAY: Duration = Duration::from_millis(500);
 /// HTTP/2's maximum flow-control window.
-const MAX_WINDOW_BYTES: usize = (1 << 31) - 1;
+const MAX_FLOW_WINDOW_BYTES: usize = (1 << 31) - 1;
 /// Bytes by which the HTTP/2 connection window exceeds the stream window, to leave capacity for other HTTP/2 streams.
-const CONNECTION_WINDOW_HEADROOM: usize = 8 * 1024 * 1024;
+const FLOW_WINDOW_HEADROOM_BYTES: usize = 8 * 1024 * 1024;
 /// HTTP/2 flow-control window for connections within the region, which carry messages and repair frames.
-const LOCAL_WINDOW_BYTES: usize = 4 * 1024 * 1024;
+const LOCAL_FLOW_WINDOW_BYTES: usize = 4 * 1024 * 1024;
 
 /// The addresses of a node.
 struct PeerAddress {
     /// Whether the node is in another region.
     is_remote: bool,
     connector: WanConnector,
-    seed: Option<String>,
+    seed_address: Option<String>,
     catalog_address: RwLock<Option<String>>,
     /// The address that last failed an identity check.
-    suspect: RwLock<Option<String>>,
+    suspect_address: RwLock<Option<String>>,
 }
 
 impl PeerAddress {
@@ -67,8 +67,8 @@ impl PeerAddress {
     fn addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> = self.catalog_address.read().iter().cloned().collect();
         addresses
-            .extend(self.seed.iter().filter(|seed| !addresses.contains(seed)).cloned().collect::<Vec<_>>());
-        let suspect = self.suspect.read();
+            .extend(self.seed_address.iter().filter(|seed| !addresses.contains(seed)).cloned().collect::<Vec<_>>());
+        let suspect = self.suspect_address.read();
         addresses.sort_by_key(|address| suspect.as_ref() == Some(address));
         addresses
     }
@@ -80,7 +80,7 @@ impl PeerAddress {
         // Treat a rejected greeting as the wrong node. A false alarm is cheap, because a suspect address is only tried
         // last.
         let is_expected_node = matches!(&response, Ok(Ok(hello)) if hello.get_ref().node == node.0);
-        let mut suspect = self.suspect.write();
+        let mut suspect = self.suspect_address.write();
         if is_expected_node {
             suspect.take_if(|suspect| *suspect == address);
         } else {
@@ -129,7 +129,7 @@ pub struct PeerDialer {
     peers: RwLock<BTreeMap<NodeId, Arc<PeerAddress>>>,
     channels: Arc<Mutex<BTreeMap<NodeId, CachedChannel>>>,
     /// Bytes that may be in flight over a link.
-    credit: usize,
+    link_credit_bytes: usize,
     connect_timeout: Duration,
 }
 
@@ -149,13 +149,13 @@ impl PeerDialer {
         let peer = |region: &RegionName, seed: &str| PeerAddress {
             is_remote: *region != local_region,
             connector: WanConnector::new(wan.round_trip(&local_region, region)),
-            seed: Some(seed.to_owned()),
+            seed_address: Some(seed.to_owned()),
             catalog_address: RwLock::default(),
-            suspect: RwLock::default(),
+            suspect_address: RwLock::default(),
         };
         let nodes = config.cluster.nodes.iter();
         let peers = nodes.map(|node| (node.id, Arc::new(peer(&node.region, &node.peer)))).collect();
-        let credit = config.limits.link_credit();
+        let link_credit_bytes = config.limits.link_credit_usize();
         Arc::new(Self {
             hello: local_node.to_hello(),
             peers: RwLock::new(peers),
@@ -163,7 +163,7 @@ impl PeerDialer {
             wan,
             tls,
             channels: Arc::default(),
-            credit,
+            link_credit_bytes,
             connect_timeout,
         })
     }
@@ -172,22 +172,22 @@ impl PeerDialer {
     pub fn update_addresses(&self, catalog: &Catalog) {
         for node in catalog.nodes() {
             let Some(region) = catalog.region(node.region) else { continue };
-            let existing = self.peers.read().get(&node.id).cloned();
-            let peer = existing.unwrap_or_else(|| {
+            let known_peer = self.peers.read().get(&node.id).cloned();
+            let peer = known_peer.unwrap_or_else(|| {
                 let connector = WanConnector::new(self.wan.round_trip(&self.local_region, &region.name));
                 let is_remote = region.name != self.local_region;
-                let (existing, suspect) = (RwLock::default(), RwLock::default());
+                let (known_peer, suspect_address) = (RwLock::default(), RwLock::default());
                 let peer = Arc::new(PeerAddress {
                     is_remote,
                     connector,
-                    seed: None,
-                    catalog_address: existing,
-                    suspect,
+                    seed_address: None,
+                    catalog_address: known_peer,
+                    suspect_address,
                 });
                 self.peers.write().entry(node.id).or_insert(peer).clone()
             });
-            let previous = peer.catalog_address.write().replace(node.peer_address.clone());
-            if previous.is_some_and(|previous| previous != node.peer_address) {
+            let previous_address = peer.catalog_address.write().replace(node.peer_address.clone());
+            if previous_address.is_some_and(|previous_address| previous_address != node.peer_address) {
                 // Drop the channel, because the old address may now belong to another node and still accept
                 // connections.
                 self.channels.lock().remove(&node.id);
@@ -197,21 +197,21 @@ impl PeerDialer {
 
     /// Updates the addresses whenever the catalog changes, until the catalog is closed.
     pub async fn follow_catalog(self: Arc<Self>, catalog: CatalogHandle) {
-        let mut changed = catalog.watch_applied();
+        let mut catalog_changes = catalog.watch_applied();
         loop {
             self.update_addresses(&catalog.state());
-            if changed.changed().await.is_err() {
+            if catalog_changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
     fn endpoint(&self, node: NodeId) -> Result<(Endpoint, Connector), ConnectError> {
-        let no_channel = |reason: String| ConnectError { node, reason };
+        let connect_error = |reason: String| ConnectError { node, reason };
         let peer = self.peers.read().get(&node).cloned();
-        let peer = peer.ok_or_else(|| no_channel("its address is unknown".to_owned()))?;
+        let peer = peer.ok_or_else(|| connect_error("its address is unknown".to_owned()))?;
         let address = peer.addresses().into_iter().next().unwrap_or_default();
-        self.endpoint_at(node, &address, peer).map_err(no_channel)
+        self.endpoint_at(node, &address, peer).map_err(connect_error)
     }
 
     fn endpoint_at(
@@ -230,16 +230,16 @@ impl PeerDialer {
         let tls = self.tls.as_ref();
         let tls =
             tls.map(|tls| (tls.tls.clone(), ServerIdentity::Node(NodeName { cluster: tls.cluster, node })));
-        Ok((endpoint, Connector { peer, tls, receive_buffer_bytes: None, check: None }))
+        Ok((endpoint, Connector { peer, tls, receive_buffer_bytes: None, identity_check: None }))
     }
 
     /// The renewal time for a connection established now.
     fn renew_at(&self) -> Option<Instant> {
-        self.renew_after().map(|age| Instant::now() + age)
+        self.max_connection_age().map(|age| Instant::now() + age)
     }
 
     /// Connects a new channel in the background and swaps it in. In-flight calls finish on the old channel.
-    fn renew(&self, node: NodeId, renew_at: Option<Instant>) {
+    fn renew_channel(&self, node: NodeId, renew_at: Option<Instant>) {
         let Ok((endpoint, connector)) = self.endpoint(node) else { return };
         let channels = self.channels.clone();
         tokio::spawn(async move {
@@ -261,7 +261,7 @@ struct Connector {
     /// Socket receive buffer size for bulk transfers, or `None` for the system default.
     receive_buffer_bytes: Option<usize>,
     /// Verifies the peer's identity after each connect.
-    check: Option<IdentityCheck>,
+    identity_check: Option<IdentityCheck>,
 }
 
 impl tower::Service<Uri> for Connector {
@@ -289,7 +289,7 @@ impl Connector {
         for (index, address) in addresses.iter().enumerate() {
             match self.connect_to(address, index + 1 == addresses.len()).await {
                 Ok(stream) => {
-                    if let Some(check) = self.check.clone() {
+                    if let Some(check) = self.identity_check.clone() {
                         tokio::spawn(check.run(self.peer.clone(), address.clone()));
                     }
                     return Ok(TokioIo::new(stream));
@@ -323,7 +323,7 @@ impl PeerChannels for PeerDialer {
         if let Some(cached) = channels.get_mut(&node) {
             if cached.renew_at.is_some_and(|deadline| deadline <= Instant::now()) {
                 cached.renew_at = self.renew_at();
-                self.renew(node, cached.renew_at);
+                self.renew_channel(node, cached.renew_at);
             }
             return Ok(cached.channel.clone());
         }
@@ -331,7 +331,7 @@ impl PeerChannels for PeerDialer {
         // With TLS, the handshake already verifies the peer.
         if self.tls.is_none() {
             let (hello, channels) = (self.hello.clone(), Arc::downgrade(&self.channels));
-            connector.check = Some(IdentityCheck { node, hello, channels });
+            connector.identity_check = Some(IdentityCheck { node, hello, channels });
         }
         let channel = endpoint.connect_with_connector_lazy(connector);
         channels.insert(node, CachedChannel { channel: channel.clone(), renew_at: self.renew_at() });
@@ -340,20 +340,20 @@ impl PeerChannels for PeerDialer {
 
     fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, ConnectError>> {
         // Use only this address, but keep the node's simulated latency.
-        let existing = self.peers.read().get(&node).cloned();
+        let known_peer = self.peers.read().get(&node).cloned();
         let peer = PeerAddress {
-            is_remote: existing.as_ref().is_some_and(|peer| peer.is_remote),
-            connector: existing
+            is_remote: known_peer.as_ref().is_some_and(|peer| peer.is_remote),
+            connector: known_peer
                 .map_or_else(|| WanConnector::new(Duration::ZERO), |peer| peer.connector.clone()),
-            seed: Some(address.to_owned()),
+            seed_address: Some(address.to_owned()),
             catalog_address: RwLock::default(),
-            suspect: RwLock::default(),
+            suspect_address: RwLock::default(),
         };
         let endpoint = self.endpoint_at(node, address, Arc::new(peer));
         async move {
-            let no_channel = |reason: String| ConnectError { node, reason };
-            let (endpoint, connector) = endpoint.map_err(no_channel)?;
-            endpoint.connect_with_connector(connector).await.map_err(|error| no_channel(root_cause(&error)))
+            let connect_error = |reason: String| ConnectError { node, reason };
+            let (endpoint, connector) = endpoint.map_err(connect_error)?;
+            endpoint.connect_with_connector(connector).await.map_err(|error| connect_error(root_cause(&error)))
         }
         .boxed()
     }
@@ -379,29 +379,29 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     last_error.to_string()
 }
 
-fn clamp_window(bytes: usize) -> u32 {
-    bytes.min(MAX_WINDOW_BYTES) as u32
+fn clamp_flow_window(bytes: usize) -> u32 {
+    bytes.min(MAX_FLOW_WINDOW_BYTES) as u32
 }
 
 impl Dialer for PeerDialer {
-    fn renew_after(&self) -> Option<Duration> {
+    fn max_connection_age(&self) -> Option<Duration> {
         let age = self.tls.as_ref()?.renew_after;
         Some(age.mul_f64(rand::rng().random_range(0.8..1.0)))
     }
 
     fn dial(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, String>> {
-        let (credit, hello) = (self.credit, self.hello.clone());
+        let (link_credit_bytes, hello) = (self.link_credit_bytes, self.hello.clone());
         let endpoint = self.endpoint(node).map_err(|error| error.to_string());
         async move {
             let (endpoint, mut connector) = endpoint?;
-            connector.receive_buffer_bytes = connector.peer.is_remote.then_some(credit);
-            let bytes = connector.receive_buffer_bytes.unwrap_or(LOCAL_WINDOW_BYTES);
+            connector.receive_buffer_bytes = connector.peer.is_remote.then_some(link_credit_bytes);
+            let flow_window_bytes = connector.receive_buffer_bytes.unwrap_or(LOCAL_FLOW_WINDOW_BYTES);
             let (peer, is_plaintext) = (connector.peer.clone(), connector.tls.is_none());
             let addresses = peer.addresses();
             let channel = endpoint
-                .initial_stream_window_size(clamp_window(bytes))
-                .initial_connection_window_size(clamp_window(
-                    bytes.saturating_add(CONNECTION_WINDOW_HEADROOM),
+                .initial_stream_window_size(clamp_flow_window(flow_window_bytes))
+                .initial_connection_window_size(clamp_flow_window(
+                    flow_window_bytes.saturating_add(FLOW_WINDOW_HEADROOM_BYTES),
                 ))
                 .max_frame_size(MAX_HTTP_FRAME_BYTES)
                 .connect_with_connector(connector)
@@ -409,9 +409,9 @@ impl Dialer for PeerDialer {
                 .map_err(|error| error_chain(&error))?;
             // Check the first address in the background, so that the caller's next dial starts with the other address
             // if the first leads to the wrong node.
-            if is_plaintext && let [first, _] = &addresses[..] {
-                let (first, channel) = (first.clone(), channel.clone());
-                tokio::spawn(async move { peer.verify(first, channel, node, hello).await });
+            if is_plaintext && let [first_address, _] = &addresses[..] {
+                let (first_address, channel) = (first_address.clone(), channel.clone());
+                tokio::spawn(async move { peer.verify(first_address, channel, node, hello).await });
             }
             Ok(channel)
         }
@@ -438,7 +438,7 @@ mod tests {
             region: config.node.region.clone(),
             node: config.node.id,
             disk: DiskUuid(Uuid::from_u128(1)),
-            boot: Boot(1),
+            boot_count: Boot(1),
             incarnation: Incarnation(1),
         };
         PeerDialer::new(config, &local_node, None)
@@ -484,16 +484,16 @@ mod tests {
             let mut client = PeerServiceClient::new(dialer.channel(NodeId(2)).unwrap());
             client.greet(v1::Hello::default()).await.unwrap().into_inner().node
         };
-        let (stale, current) = (start_greeter(3).await, start_greeter(2).await);
-        resolve_to(stale.clone());
+        let (stale_address, current_address) = (start_greeter(3).await, start_greeter(2).await);
+        resolve_to(stale_address.clone());
         assert_eq!(responding_node().await, 3);
-        resolve_to(current);
+        resolve_to(current_address);
         let deadline = Instant::now() + Duration::from_secs(20);
         while responding_node().await != 2 {
             assert!(Instant::now() < deadline, "the channel stays at the wrong node");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        resolve_to(stale);
+        resolve_to(stale_address);
         tokio::time::sleep(2 * IDENTITY_CHECK_DELAY).await;
         assert_eq!(responding_node().await, 2, "a connection to the right node is kept");
     }
@@ -501,11 +501,11 @@ mod tests {
     #[tokio::test]
     async fn a_foreign_node_at_the_old_address_does_not_block_the_configured_one() {
         let mut config = node_config(1, std::path::Path::new("x"));
-        let (foreign, configured) = (start_greeter(0).await, start_greeter(2).await);
-        config.cluster.nodes.iter_mut().find(|node| node.id == NodeId(2)).unwrap().peer = configured;
+        let (foreign_address, configured_address) = (start_greeter(0).await, start_greeter(2).await);
+        config.cluster.nodes.iter_mut().find(|node| node.id == NodeId(2)).unwrap().peer = configured_address;
         for is_link in [false, true] {
             let dialer = dialer(&config);
-            *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(foreign.clone());
+            *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(foreign_address.clone());
             let deadline = Instant::now() + Duration::from_secs(20);
             loop {
                 let channel = if is_link {
@@ -548,7 +548,7 @@ mod tests {
             .cluster
             .regions
             .iter()
-            .map(|region| RegionRow::first(region.id, region.name.clone(), region.shards));
+            .map(|region| RegionRow::first_incarnation(region.id, region.name.clone(), region.shards));
         let genesis = Genesis {
             cluster: config.cluster.uuid,
             feature_level: 2,
@@ -586,17 +586,17 @@ mod tests {
         {
             backlog.push(connection);
         }
-        let reachable = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let reachable_listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = PeerAddress {
             is_remote: false,
             connector: WanConnector::new(Duration::ZERO),
-            seed: Some(format!("http://{}", reachable.local_addr().unwrap())),
+            seed_address: Some(format!("http://{}", reachable_listener.local_addr().unwrap())),
             catalog_address: RwLock::new(Some(format!("http://{black_hole_address}"))),
-            suspect: RwLock::default(),
+            suspect_address: RwLock::default(),
         };
         let mut connector =
-            Connector { peer: Arc::new(peer), tls: None, receive_buffer_bytes: None, check: None };
+            Connector { peer: Arc::new(peer), tls: None, receive_buffer_bytes: None, identity_check: None };
         connector.call(Uri::from_static("http://node")).await.unwrap();
-        reachable.accept().await.unwrap();
+        reachable_listener.accept().await.unwrap();
     }
 }

@@ -11,21 +11,21 @@ use tonic::transport::server::Connected;
 use crate::connection_limit::{AcceptedStream, InUseGuard};
 
 /// Length of HTTP/2's connection preface. The server sends no keepalive pings before it has read this much.
-const PREFACE_BYTES: usize = 24;
+const HTTP2_PREFACE_BYTES: usize = 24;
 
 /// An inbound connection, identified by the peer's certificate if it has one.
 pub(crate) struct PeerStream {
     stream: AcceptedStream,
     /// Bytes received, counted until the preface is complete.
-    received: usize,
+    received_bytes: usize,
     /// Suspends the listener's timeouts once the HTTP/2 preface has arrived, because keepalive pings then detect dead
     /// peers.
-    established: Option<InUseGuard>,
+    in_use_guard: Option<InUseGuard>,
 }
 
 impl PeerStream {
     pub fn new(stream: AcceptedStream) -> Self {
-        Self { stream, received: 0, established: None }
+        Self { stream, received_bytes: 0, in_use_guard: None }
     }
 }
 
@@ -44,15 +44,15 @@ impl AsyncRead for PeerStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if self.established.is_none() {
-            self.received += buffer.filled().len() - before;
-            if self.received >= PREFACE_BYTES {
-                self.established = Some(self.stream.get_ref().activity().begin());
+        let filled_bytes_before = buffer.filled().len();
+        let poll_result = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if self.in_use_guard.is_none() {
+            self.received_bytes += buffer.filled().len() - filled_bytes_before;
+            if self.received_bytes >= HTTP2_PREFACE_BYTES {
+                self.in_use_guard = Some(self.stream.get_ref().activity().mark_in_use());
             }
         }
-        polled
+        poll_result
     }
 }
 

@@ -4,8 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
 /// The range to search for free ports. It is shortened if it overlaps the ephemeral port range.
-const FIRST_PORT: u16 = 15_000;
-const LAST_PORT: u16 = 32_000;
+const MIN_CANDIDATE_PORT: u16 = 15_000;
+const MAX_CANDIDATE_PORT: u16 = 32_000;
 
 /// Checks that `port` can be bound now.
 pub fn check_free(port: u16) -> io::Result<()> {
@@ -17,32 +17,32 @@ pub fn check_free(port: u16) -> io::Result<()> {
 /// The ports are below the ephemeral range, so that an outgoing connection cannot take the port of a killed node before
 /// that node restarts.
 pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
-    let last = ephemeral_range_start().map_or(LAST_PORT, |start| start.saturating_sub(1).min(LAST_PORT));
-    let (first, last) = if last > FIRST_PORT + 1000 { (FIRST_PORT, last) } else { (1025, u16::MAX) };
-    let span = u32::from(last - first) + 1;
+    let last_port = ephemeral_range_start().map_or(MAX_CANDIDATE_PORT, |start_index| start_index.saturating_sub(1).min(MAX_CANDIDATE_PORT));
+    let (first_port, last_port) = if last_port > MIN_CANDIDATE_PORT + 1000 { (MIN_CANDIDATE_PORT, last_port) } else { (1025, u16::MAX) };
+    let range_len = u32::from(last_port - first_port) + 1;
     // Start at a random port, so that clusters that start concurrently rarely collide.
-    let start = u32::from_le_bytes(first_bytes(uuid::Uuid::new_v4())) % span;
-    let mut reserved = Vec::with_capacity(count);
-    for step in 0..span {
-        if reserved.len() == count {
+    let start_index = u32::from_le_bytes(first_four_bytes(uuid::Uuid::new_v4())) % range_len;
+    let mut reserved_ports = Vec::with_capacity(count);
+    for step in 0..range_len {
+        if reserved_ports.len() == count {
             break;
         }
-        let port = first + ((start + step) % span) as u16;
+        let port = first_port + ((start_index + step) % range_len) as u16;
         // Bind the UDP port with the same number as a cross-process lock, so that the TCP port stays free for a node.
         if let Ok(lock) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
             && check_free(port).is_ok()
         {
-            reserved.push((port, lock));
+            reserved_ports.push((port, lock));
         }
     }
-    let (ports, locks): (Vec<u16>, Vec<UdpSocket>) = reserved.into_iter().unzip();
+    let (ports, locks): (Vec<u16>, Vec<UdpSocket>) = reserved_ports.into_iter().unzip();
     (ports.len() == count).then(|| {
         std::mem::forget(locks);
         ports
     })
 }
 
-fn first_bytes(uuid: uuid::Uuid) -> [u8; 4] {
+fn first_four_bytes(uuid: uuid::Uuid) -> [u8; 4] {
     let [a, b, c, d, ..] = uuid.into_bytes();
     [a, b, c, d]
 }
@@ -59,12 +59,12 @@ mod tests {
     #[test]
     fn reserves_distinct_ports_below_ephemeral_range() {
         let ports = reserve_free(30).unwrap();
-        let mut distinct = ports.clone();
-        distinct.sort_unstable();
-        distinct.dedup();
-        assert_eq!(distinct.len(), 30);
+        let mut distinct_ports = ports.clone();
+        distinct_ports.sort_unstable();
+        distinct_ports.dedup();
+        assert_eq!(distinct_ports.len(), 30);
         assert!(ports.iter().all(|port| UdpSocket::bind((Ipv4Addr::LOCALHOST, *port)).is_err()), "reserved");
-        if let Some(start) = ephemeral_range_start().filter(|start| *start > FIRST_PORT + 1001) {
+        if let Some(start) = ephemeral_range_start().filter(|start| *start > MIN_CANDIDATE_PORT + 1001) {
             assert!(ports.iter().all(|port| *port < start), "{ports:?}");
         }
     }

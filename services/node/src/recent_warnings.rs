@@ -16,7 +16,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 /// Together with `MAX_LINE_BYTES`, this limits the buffer to 512 KiB.
-const MAX_LINES: usize = 512;
+const MAX_BUFFERED_LINES: usize = 512;
 const MAX_LINE_BYTES: usize = 1024;
 /// Prefix of the log targets of Meridian's own crates.
 const TARGET_PREFIX: &str = "meridian";
@@ -24,7 +24,7 @@ const TARGET_PREFIX: &str = "meridian";
 static RECENT_LINES: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
 
 /// Returns up to `limit` of the most recent lines, oldest first.
-pub(crate) fn last(limit: usize) -> Vec<LogLine> {
+pub(crate) fn latest_lines(limit: usize) -> Vec<LogLine> {
     let lines = RECENT_LINES.lock();
     lines.range(lines.len().saturating_sub(limit)..).cloned().collect()
 }
@@ -48,7 +48,7 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
             message: visitor.into_line(),
         };
         let mut lines = RECENT_LINES.lock();
-        if lines.len() == MAX_LINES {
+        if lines.len() == MAX_BUFFERED_LINES {
             lines.pop_front();
         }
         lines.push_back(line);
@@ -99,21 +99,21 @@ mod tests {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(RecentWarningsLayer), || {
             tracing::info!("all is well");
             tracing::warn!(target: "h2::codec", "somebody else's");
-            for number in 0..MAX_LINES {
+            for number in 0..MAX_BUFFERED_LINES {
                 tracing::warn!(number, "again");
             }
             tracing::error!(why = "gone", error = %key, "the disk is {}", "full");
             tracing::warn!("{}", "é".repeat(MAX_LINE_BYTES));
         });
-        let all = last(usize::MAX);
-        assert_eq!(all.len(), MAX_LINES);
-        assert!(all[0].message.starts_with("again number="), "{:?}", all[0]);
-        let [full, long] = &last(2)[..] else { panic!("{all:?}") };
+        let buffered_lines = latest_lines(usize::MAX);
+        assert_eq!(buffered_lines.len(), MAX_BUFFERED_LINES);
+        assert!(buffered_lines[0].message.starts_with("again number="), "{:?}", buffered_lines[0]);
+        let [disk_full_line, truncated_line] = &latest_lines(2)[..] else { panic!("{buffered_lines:?}") };
         assert_eq!(
-            (full.level.as_str(), full.message.as_str()),
+            (disk_full_line.level.as_str(), disk_full_line.message.as_str()),
             ("ERROR", "the disk is full why=gone error=mk_0000000000000000_…")
         );
-        assert!(full.target.starts_with("meridian_node") && full.at_ms > 0);
-        assert!(long.message.len() < MAX_LINE_BYTES + 4 && long.message.ends_with("é…"));
+        assert!(disk_full_line.target.starts_with("meridian_node") && disk_full_line.at_ms > 0);
+        assert!(truncated_line.message.len() < MAX_LINE_BYTES + 4 && truncated_line.message.ends_with("é…"));
     }
 }

@@ -26,7 +26,7 @@ use meridian_batch::MaybeTraces;
 use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
-use meridian_region::{BootstrapError, Region, RegionAgent, until_restored};
+use meridian_region::{BootstrapError, Region, RegionAgent, wait_until_restored};
 use meridian_shard::ShardHost;
 use meridian_storage::DiskIdentity;
 use meridian_storage::disk::Disk;
@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::error::ServeError;
 
 use self::admin::report_memory_bound;
-use self::gateway::{ClientServers, services};
+use self::gateway::{ClientServers, build_services};
 use self::listeners::{ClientListeners, Listeners, wait_for_failure};
 use self::mirror::Mirror;
 use self::raft_groups::{RaftGroups, wait_for_exclusion};
@@ -48,7 +48,7 @@ use self::storage::Storage;
 use self::waiting::WaitReason;
 use crate::config::NodeConfig;
 use crate::data_dir::DataDir;
-use crate::disk_syncs::DiskSyncs;
+use crate::disk_syncs::DiskSyncLatencies;
 use crate::fd_limit;
 use crate::peer_dialer::PeerDialer;
 use crate::telemetry::{self, Telemetry};
@@ -59,15 +59,15 @@ struct Node {
     config: NodeConfig,
     local_node: NodeIdentity,
     /// The origin (region and incarnation) under which this process writes events.
-    home: Origin,
+    local_origin: Origin,
     clock: Arc<dyn Clock>,
     started_at: Timestamp,
     catalog: CatalogHandle,
     region: Region,
     /// Checks peers against the catalog.
-    vetting: PeerValidator,
+    peer_validator: PeerValidator,
     /// Tracks which of this region's events other regions have stored.
-    durable_board: Arc<DurableMarks>,
+    durable_marks: Arc<DurableMarks>,
     /// Dials the connections for inter-region links and for frame repairs.
     link_dialer: Arc<PeerDialer>,
     /// Dials other nodes for requests that clients are waiting for.
@@ -75,7 +75,7 @@ struct Node {
     tls: NodeTls,
     metrics: Arc<Metrics>,
     /// Recent sync latencies of the volume's disk.
-    disk_syncs: Arc<DiskSyncs>,
+    disk_syncs: Arc<DiskSyncLatencies>,
     /// The sink for traced batches, or `None` if tracing is disabled.
     traces: MaybeTraces,
 }
@@ -86,9 +86,9 @@ type ServingSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
 /// Services that the peer and admin listeners use, and that become available only after those have started.
 #[derive(Default)]
 struct LateServices {
-    host: Arc<OnceLock<Arc<ShardHost>>>,
+    shard_host: Arc<OnceLock<Arc<ShardHost>>>,
     admin: Arc<OnceLock<Admin>>,
-    serving: ServingSlot,
+    serving_slot: ServingSlot,
     wait_reason: WaitReason,
 }
 
@@ -115,7 +115,7 @@ pub async fn serve_on(
     wrap_disk: impl FnOnce(Arc<dyn Disk>) -> Arc<dyn Disk>,
 ) -> Result<(), ServeError> {
     let config = telemetry::apply_env_overrides(config);
-    fd_limit::reserve(config.limits.connections + MAX_REJECTED_CONNECTIONS)?;
+    fd_limit::raise_fd_limit(config.limits.connections + MAX_REJECTED_CONNECTIONS)?;
     let tls = NodeTls::read(&config).map_err(|(listener, source)| ServeError::Tls { listener, source })?;
     let mut data_dir = DataDir::open(&config)?;
     data_dir.check_not_superseded()?;
@@ -125,7 +125,7 @@ pub async fn serve_on(
     let node_task = tokio::task::spawn_blocking(move || {
         let workers = config.runtime.workers;
         runtime::run(workers, data_dir, async move |data_dir: &DataDir| {
-            Box::pin(run_roles(config, tls, clock, data_dir, stop)).await
+            Box::pin(run_components(config, tls, clock, data_dir, stop)).await
         })
     });
     match node_task.await.map_err(JoinError::try_into_panic) {
@@ -137,7 +137,7 @@ pub async fn serve_on(
 }
 
 /// Starts the node's components in order, and stops them in order.
-async fn run_roles(
+async fn run_components(
     config: NodeConfig,
     tls: NodeTls,
     clock: Arc<dyn Clock>,
@@ -151,32 +151,32 @@ async fn run_roles(
         region: config.node.region.clone(),
         node: config.node.id,
         disk: data_dir.identity.disk,
-        boot: DiskIdentity::next_boot(&*data_dir.disk)?,
+        boot_count: DiskIdentity::increment_boot(&*data_dir.disk)?,
         incarnation: Incarnation(1),
     };
-    tracing::info!(node = %local_node.node, region = %local_node.region, disk = %local_node.disk, boot = %local_node.boot, "starting");
-    let (mut groups, mut node, agent) = RaftGroups::start(config, local_node, data_dir, tls, clock).await?;
+    tracing::info!(node = %local_node.node, region = %local_node.region, disk = %local_node.disk, boot = %local_node.boot_count, "starting");
+    let (mut raft_groups, mut node, agent) = RaftGroups::start(config, local_node, data_dir, tls, clock).await?;
     let telemetry = Telemetry::start(&node.config, &node.local_node, &node.catalog, &node.metrics);
     node.traces = telemetry.traces();
 
     let services = LateServices::default();
     // This token closes the peer and admin listeners after the node has drained.
-    let close = CancellationToken::new();
-    let mut peers = peers::serve(listeners.peer, &node, groups.servers(), &services, close.clone());
-    let mut admin = admin::serve(listeners.admin, &node, &services, close.clone());
+    let close_listeners = CancellationToken::new();
+    let mut peer_server = peers::serve(listeners.peer, &node, raft_groups.raft_router(), &services, close_listeners.clone());
+    let mut admin_server = admin::serve(listeners.admin, &node, &services, close_listeners.clone());
     let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
-    let joined = tokio::select! {
-        joined = groups.join(&node, &services.wait_reason) => Some(joined.map_err(ServeError::from)),
+    let join_result = tokio::select! {
+        join_result = raft_groups.join(&node, &services.wait_reason) => Some(join_result.map_err(ServeError::from)),
         never = Box::pin(services.wait_reason.reject_clients(&listeners.clients.client, &node.config, tls, metrics)) => match never {},
         cause = wait_for_restore(&node) => Some(Err(cause)),
         () = stop.cancelled() => None,
     };
-    let outcome = match joined {
+    let outcome = match join_result {
         Some(Ok(())) => {
             let failure = async {
                 tokio::select! {
-                    cause = wait_for_failure("peer", &mut peers) => cause,
-                    cause = wait_for_failure("admin", &mut admin) => cause,
+                    cause = wait_for_failure("peer", &mut peer_server) => cause,
+                    cause = wait_for_failure("admin", &mut admin_server) => cause,
                     cause = wait_for_exclusion(&node) => cause.into(),
                     cause = wait_for_restore(&node) => cause,
                 }
@@ -187,17 +187,17 @@ async fn run_roles(
         None => Ok(()),
     };
     telemetry.stop().await;
-    groups.stop_tasks().await;
-    close.cancel();
-    peers.abort();
-    admin.abort();
-    groups.close().await;
-    let marked = match &outcome {
+    raft_groups.stop_tasks().await;
+    close_listeners.cancel();
+    peer_server.abort();
+    admin_server.abort();
+    raft_groups.close().await;
+    let marker_result = match &outcome {
         Err(ServeError::Bootstrap(BootstrapError::Superseded(_))) => data_dir.mark_superseded(),
         Err(ServeError::Bootstrap(error)) if error.is_removal() => data_dir.mark_removed(),
         _ => Ok(()),
     };
-    if let Err(error) = marked {
+    if let Err(error) = marker_result {
         tracing::warn!(%error, "cannot write the file that prevents this node from restarting");
     }
     outcome
@@ -205,7 +205,7 @@ async fn run_roles(
 
 /// Waits until the region is restored under a new incarnation, after which this process must not write.
 async fn wait_for_restore(node: &Node) -> ServeError {
-    ServeError::Restored { origin: until_restored(&node.catalog, &node.local_node.region, node.home).await }
+    ServeError::Restored { origin: wait_until_restored(&node.catalog, &node.local_node.region, node.local_origin).await }
 }
 
 /// Opens the storage, serves until the node stops or fails, and closes the storage.
@@ -218,14 +218,14 @@ async fn run_with_storage(
     failure: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
-    gaps::open(node.region.gaps(), &data_dir.layout.root);
+    gaps::load_and_persist(node.region.gaps(), &data_dir.layout.root);
     let storage = Storage::open(node, data_dir)?;
-    let outcome = serve_shards(node, &storage.host, agent, services, listeners, failure, stop).await;
+    let outcome = serve_shards(node, &storage.shard_host, agent, services, listeners, failure, stop).await;
     // Close the storage even after a failure, because RocksDB aborts a process that exits with its files open. Closing
     // also flushes the applied frames, the only ones that a node keeps from a past incarnation.
     node.region.close();
     storage.close().await;
-    *services.serving.write() = None;
+    *services.serving_slot.write() = None;
     tracing::info!("stopped");
     outcome
 }
@@ -236,22 +236,22 @@ async fn serve_shards(
     node: &Node,
     host: &Arc<ShardHost>,
     agent: RegionAgent,
-    opened: &LateServices,
+    late_services: &LateServices,
     listeners: ClientListeners,
     failure: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
-    let _ = opened.host.set(host.clone());
+    let _ = late_services.shard_host.set(host.clone());
     node.region.set_host(host.clone());
     let mut tasks = JoinSet::new();
     tasks.spawn(agent.run());
     let mirror = Mirror::start(node, host)?;
-    let admin = services(node, host, &mirror.links, &opened.serving);
-    let _ = opened.admin.set(admin.clone());
+    let admin = build_services(node, host, &mirror.links, &late_services.serving_slot);
+    let _ = late_services.admin.set(admin.clone());
     let (config, metrics) = (node.config.clone(), node.metrics.clone());
     tasks.spawn(report_memory_bound(config, node.region.clone(), node.catalog.clone(), metrics));
     let mut clients = ClientServers::start(node, admin.clone(), listeners).await?;
-    *opened.serving.write() = Some((admin, clients.browsers()));
+    *late_services.serving_slot.write() = Some((admin, clients.grpc_web_handler()));
     let failure = tokio::select! {
         error = clients.serve(node, host) => Some(error),
         Err(error) = mirror.follow_catalog(node, host) => Some(error),

@@ -17,7 +17,7 @@ pub(crate) struct NodeTls {
     pub client: ServerTls,
     pub peer: ServerTls,
     pub admin: ServerTls,
-    outbound: Option<PeerTls>,
+    outbound_tls: Option<PeerTls>,
 }
 
 /// TLS settings for outbound connections to other nodes.
@@ -58,8 +58,8 @@ fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
 
 /// Checks the configured certificates and keys. Returns each listener whose files the node or its peers would reject.
 pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> {
-    let with_tls = listener_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
-    with_tls
+    let tls_listeners = listener_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
+    tls_listeners
         .filter_map(|(listener, audience, files)| Some((listener, ServerTls::check(audience, files).err()?)))
         .collect()
 }
@@ -72,17 +72,17 @@ impl NodeTls {
     /// node.
     pub fn read(config: &NodeConfig) -> Result<Self, (&'static str, TlsError)> {
         let tls = &config.tls;
-        let listen = |(listener, audience, files): ListenerFiles, allows_plaintext| match files.certificate {
+        let load_listener_tls = |(listener, audience, files): ListenerFiles, allows_plaintext| match files.certificate {
             Some(_) => ServerTls::read(audience, files, allows_plaintext).map_err(|error| (listener, error)),
             None => Ok(ServerTls::disabled(audience)),
         };
         let [client, peer, admin] = listener_files(config);
-        let peer = listen(peer, tls.effective_peer_mode() != Some(PeerMode::Require))?;
+        let peer = load_listener_tls(peer, tls.effective_peer_mode() != Some(PeerMode::Require))?;
         let dials_tls = matches!(tls.effective_peer_mode(), Some(PeerMode::Prefer | PeerMode::Require));
         Ok(Self {
-            client: listen(client, tls.effective_client_mode() == Some(ClientMode::Allow))?,
-            admin: listen(admin, false)?,
-            outbound: dials_tls.then(|| PeerTls {
+            client: load_listener_tls(client, tls.effective_client_mode() == Some(ClientMode::Allow))?,
+            admin: load_listener_tls(admin, false)?,
+            outbound_tls: dials_tls.then(|| PeerTls {
                 tls: peer.dialer(),
                 cluster: config.cluster.uuid,
                 renew_after: tls.connection_age.into(),
@@ -92,8 +92,8 @@ impl NodeTls {
     }
 
     /// TLS settings for dialling peers, or `None` for plaintext.
-    pub fn outbound(&self) -> Option<PeerTls> {
-        self.outbound.clone()
+    pub fn outbound_tls(&self) -> Option<PeerTls> {
+        self.outbound_tls.clone()
     }
 
     fn listeners(&self) -> [(&'static str, &ServerTls); 3] {
@@ -110,7 +110,7 @@ impl NodeTls {
     }
 
     /// The expiry of each listener's own certificate, and of its longest-lived CA.
-    pub fn certificates(&self) -> Vec<v1::CertificateEnd> {
+    pub fn certificate_expiries(&self) -> Vec<v1::CertificateEnd> {
         let mut certificates = Vec::new();
         for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {
             let status = tls.status();
@@ -121,7 +121,7 @@ impl NodeTls {
                     listener: listener.to_owned(),
                     is_ca,
                     expires_at_ms:
-                        expires.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+                        expires.duration_since(UNIX_EPOCH).map_or(0, |since_epoch| since_epoch.as_millis() as u64),
                     refusal: rejection.unwrap_or_default(),
                 }));
             }
@@ -130,8 +130,8 @@ impl NodeTls {
     }
 
     /// Updates the certificate and handshake metrics.
-    pub fn collect(&self, metrics: &Metrics) {
-        let seconds_until = |at: SystemTime| match at.duration_since(SystemTime::now()) {
+    pub fn collect_metrics(&self, metrics: &Metrics) {
+        let seconds_until = |expiry_time: SystemTime| match expiry_time.duration_since(SystemTime::now()) {
             Ok(remaining) => i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX),
             Err(past) => -i64::try_from(past.duration().as_secs()).unwrap_or(i64::MAX),
         };
@@ -145,10 +145,10 @@ impl NodeTls {
             }
             let label = ListenerLabel { listener };
             for (counter, legacy_gauge, count) in [
-                (&metrics.tls_reloads, &metrics.certificate_reloads, status.reloads),
+                (&metrics.tls_reloads, &metrics.certificate_reloads, status.successful_reloads),
                 (&metrics.tls_failed_reloads, &metrics.certificate_failed_reloads, status.failed_reloads),
-                (&metrics.tls_handshakes, &metrics.handshakes, status.accepted),
-                (&metrics.tls_refused_handshakes, &metrics.refused_handshakes, status.refused),
+                (&metrics.tls_handshakes, &metrics.handshakes, status.accepted_connections),
+                (&metrics.tls_refused_handshakes, &metrics.refused_handshakes, status.rejected_connections),
             ] {
                 counter.get_or_create(&label).set(count);
                 legacy_gauge.get_or_create(&label).set(i64::try_from(count).unwrap_or(i64::MAX));

@@ -29,17 +29,17 @@ fn table<const N: usize>(rows: [(&str, Value); N]) -> Table {
 }
 
 /// Returns the config of every node, in the order of [`ClusterSpec::locations`].
-pub fn node_configs(plan: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
-    let name = |region: u8| plan.regions[usize::from(region) - 1].clone();
+pub fn node_configs(spec: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
+    let region_name = |region: u8| spec.regions[usize::from(region) - 1].clone();
     let peer_url = |location| format!("http://{}", address(location, PEER_PORT));
     let region_rows = (1u8..)
-        .zip(&plan.regions)
-        .map(|(id, name)| Value::Table(table([("id", i64::from(id).into()), ("name", name.clone().into())])));
-    let founders = plan.founders_per_region().into_iter().map(usize::from).sum();
-    let node_rows = plan.locations().into_iter().zip(1i64..).take(founders).map(|(location, id)| {
+        .zip(&spec.regions)
+        .map(|(id, region_name)| Value::Table(table([("id", i64::from(id).into()), ("name", region_name.clone().into())])));
+    let founder_count = spec.founders_per_region().into_iter().map(usize::from).sum();
+    let node_rows = spec.locations().into_iter().zip(1i64..).take(founder_count).map(|(location, id)| {
         Value::Table(table([
             ("id", id.into()),
-            ("region", name(location.0).into()),
+            ("region", region_name(location.0).into()),
             ("peer", peer_url(location).into()),
             ("client", client_url(location).into()),
         ]))
@@ -49,27 +49,27 @@ pub fn node_configs(plan: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
         ("regions", region_rows.collect::<Vec<_>>().into()),
         ("nodes", node_rows.collect::<Vec<_>>().into()),
     ]);
-    let configs = plan.locations().into_iter().zip(1i64..).enumerate().map(|(index, (location, id))| {
-        let listen = |port| Value::from(address(location, port).to_string());
+    let configs = spec.locations().into_iter().zip(1i64..).enumerate().map(|(index, (location, id))| {
+        let listen_address = |port| Value::from(address(location, port).to_string());
         let mut node =
-            table([("id", id.into()), ("region", name(location.0).into()), ("data", "data".into())]);
-        if index >= founders {
+            table([("id", id.into()), ("region", region_name(location.0).into()), ("data", "data".into())]);
+        if index >= founder_count {
             node.insert("advertise_peer".to_owned(), peer_url(location).into());
             node.insert("advertise_client".to_owned(), client_url(location).into());
         }
         // Use small files, so that a volume spans many of them.
         let mut storage =
             table([("file_bytes", "16MiB".into()), ("max_round_bytes", "1MiB".into()), ("stock", 1.into())]);
-        storage.extend(plan.storage.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))));
+        storage.extend(spec.storage_settings.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))));
         let config = table([
             ("node", node.into()),
             ("cluster", cluster.clone().into()),
             (
                 "listen",
                 table([
-                    ("client", listen(CLIENT_PORT)),
-                    ("peer", listen(PEER_PORT)),
-                    ("admin", listen(ADMIN_PORT)),
+                    ("client", listen_address(CLIENT_PORT)),
+                    ("peer", listen_address(PEER_PORT)),
+                    ("admin", listen_address(ADMIN_PORT)),
                     // This is safe because the namespaces have no route to the outside.
                     ("insecure_non_loopback", true.into()),
                 ])

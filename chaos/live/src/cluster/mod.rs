@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use crate::binary;
-use crate::disk::{PowerFs, SmallDisk};
+use crate::disk::{PowerLossFs, SmallDisk};
 use crate::error::{ChaosError, Context as _};
 use crate::host_lock::HostLock;
 use crate::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
@@ -54,7 +54,7 @@ pub struct LiveCluster {
     pub firewall: Firewall,
     regions: Vec<String>,
     /// Indexes of the spare and retired nodes.
-    inactive: BTreeSet<usize>,
+    inactive_nodes: BTreeSet<usize>,
     dir: TempDir,
     binary: PathBuf,
     _namespaces: Namespaces,
@@ -66,37 +66,37 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] if the host lacks a prerequisite. Also fails if a node does not start.
-    pub fn start(plan: &ClusterSpec) -> Result<Self, ChaosError> {
+    pub fn start(spec: &ClusterSpec) -> Result<Self, ChaosError> {
         let lock = HostLock::acquire()?;
-        let namespaces = Namespaces::create(&lock, &plan.total_per_region())?;
-        let relay = Relay::start(&namespaces, plan.seed, |_, _| LinkProfile::with_delay(plan.wan_delay))?;
+        let namespaces = Namespaces::create(&lock, &spec.total_per_region())?;
+        let relay = Relay::start(&namespaces, spec.seed, |_, _| LinkProfile::with_delay(spec.wan_delay))?;
         let dir =
             tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("create a temporary directory")?;
         let binary = binary::pin_binary(dir.path())?;
-        let configs = config::node_configs(plan)?;
+        let configs = config::node_configs(spec)?;
         let mut nodes = Vec::new();
-        for ((region, number), node_config) in plan.locations().into_iter().zip(configs) {
-            let name = format!("{}-{number}", plan.regions[usize::from(region) - 1]);
-            nodes.push(Node::create(name, (region, number), dir.path(), &node_config, plan)?);
+        for ((region, number), node_config) in spec.locations().into_iter().zip(configs) {
+            let name = format!("{}-{number}", spec.regions[usize::from(region) - 1]);
+            nodes.push(Node::create(name, (region, number), dir.path(), &node_config, spec)?);
         }
         let clients = ClientRuntime::new()?;
-        let regions = plan.regions.clone();
+        let regions = spec.regions.clone();
         let firewall = Firewall::default();
-        let founders: usize = plan.founders_per_region().into_iter().map(usize::from).sum();
-        let inactive = (founders..nodes.len()).collect();
+        let founder_count: usize = spec.founders_per_region().into_iter().map(usize::from).sum();
+        let inactive_nodes = (founder_count..nodes.len()).collect();
         let mut cluster = Self {
             nodes,
             clients,
             relay,
             firewall,
             regions,
-            inactive,
+            inactive_nodes,
             dir,
             binary,
             _namespaces: namespaces,
             _lock: lock,
         };
-        for index in 0..founders {
+        for index in 0..founder_count {
             cluster.nodes[index].format(&cluster.binary)?;
             cluster.launch(index)?;
         }
@@ -112,12 +112,12 @@ impl LiveCluster {
         for entry in
             std::fs::read_dir(std::env::temp_dir()).context("read the temporary directory")?.flatten()
         {
-            let is_ours = entry.file_name().to_string_lossy().starts_with(DIR_PREFIX);
+            let is_cluster_dir = entry.file_name().to_string_lossy().starts_with(DIR_PREFIX);
             let has_data = || {
                 let nodes = std::fs::read_dir(entry.path()).into_iter().flatten().flatten();
                 nodes.into_iter().any(|node| node.path().join("data").exists())
             };
-            if is_ours && has_data() {
+            if is_cluster_dir && has_data() {
                 // An exiting node may still be writing here, in which case the next run removes the directory.
                 let _ = std::fs::remove_dir_all(entry.path());
             }
@@ -162,7 +162,7 @@ impl LiveCluster {
 
     /// Returns the indexes of all active nodes: founders that are not retired, and activated spares.
     pub fn active_nodes(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|index| !self.inactive.contains(index)).collect()
+        (0..self.nodes.len()).filter(|index| !self.inactive_nodes.contains(index)).collect()
     }
 
     /// Kills a node and retires it permanently, so that its data no longer counts as a replica.
@@ -170,13 +170,13 @@ impl LiveCluster {
     /// # Errors
     /// Fails if the process does not exit.
     pub fn retire(&mut self, index: usize) -> Result<(), ChaosError> {
-        self.inactive.insert(index);
+        self.inactive_nodes.insert(index);
         self.kill(&[index])
     }
 
     /// Marks a spare as active.
     pub fn activate(&mut self, index: usize) {
-        self.inactive.remove(&index);
+        self.inactive_nodes.remove(&index);
     }
 
     /// Returns the indexes of the region's active nodes.
@@ -186,7 +186,7 @@ impl LiveCluster {
 
     /// Returns the indexes of the region's spare and retired nodes.
     pub fn inactive_nodes_of(&self, region: u8) -> Vec<usize> {
-        self.inactive.iter().copied().filter(|index| self.nodes[*index].location().0 == region).collect()
+        self.inactive_nodes.iter().copied().filter(|index| self.nodes[*index].location().0 == region).collect()
     }
 
     /// Returns the node's client URL.
@@ -209,9 +209,9 @@ impl LiveCluster {
     /// # Errors
     /// See [`LiveCluster::block_traffic`].
     pub fn isolate_from_nodes(&mut self, index: usize) -> Result<(), ChaosError> {
-        for other in (0..self.nodes.len()).filter(|other| *other != index) {
-            self.block_traffic(other, index)?;
-            self.block_traffic(index, other)?;
+        for other_index in (0..self.nodes.len()).filter(|other_index| *other_index != index) {
+            self.block_traffic(other_index, index)?;
+            self.block_traffic(index, other_index)?;
         }
         Ok(())
     }
@@ -377,9 +377,9 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node has another kind of disk.
-    pub fn power_fs(&self) -> Result<&PowerFs, ChaosError> {
+    pub fn power_fs(&self) -> Result<&PowerLossFs, ChaosError> {
         match self.disk() {
-            Some(Disk::Power(power)) => Ok(power),
+            Some(Disk::PowerLoss(power)) => Ok(power),
             _ => Err(ChaosError::tool(format!("{} is not on a disk that loses power", self.name))),
         }
     }

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clock::FakeClock;
 use crate::cluster::{ClusterSpec, DiskKind};
-use crate::disk::{PowerFs, SmallDisk};
+use crate::disk::{PowerLossFs, SmallDisk};
 use crate::error::{ChaosError, Context as _};
 use crate::net::{NetHost, in_namespace};
 
@@ -22,7 +22,7 @@ pub enum Disk {
     /// An ordinary directory.
     Plain,
     /// A file system that can simulate power loss.
-    Power(PowerFs),
+    PowerLoss(PowerLossFs),
     /// A small file system that can be filled.
     Small(SmallDisk),
 }
@@ -47,24 +47,24 @@ impl Node {
         location: (u8, u8),
         cluster_dir: &Path,
         config: &str,
-        plan: &ClusterSpec,
+        spec: &ClusterSpec,
     ) -> Result<Self, ChaosError> {
         let dir = cluster_dir.join(&name);
-        let data = dir.join("data");
-        std::fs::create_dir_all(&data).context(data.display())?;
+        let data_dir = dir.join("data");
+        std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
         std::fs::write(dir.join("node.toml"), config).context(dir.display())?;
-        let disk = match plan.disk {
-            DiskKind::Power => Disk::Power(PowerFs::mount(&dir.join("backing"), &data)?),
+        let disk = match spec.disk {
+            DiskKind::PowerLoss => Disk::PowerLoss(PowerLossFs::mount(&dir.join("backing"), &data_dir)?),
             DiskKind::Small(mebibytes) if location.0 == 1 => {
-                Disk::Small(SmallDisk::create(&dir, &data, mebibytes)?)
+                Disk::Small(SmallDisk::create(&dir, &data_dir, mebibytes)?)
             }
             DiskKind::Plain | DiskKind::Small(_) => Disk::Plain,
         };
         // mkfs creates lost+found, but `meridian format` requires an empty directory.
         if matches!(disk, Disk::Small(_)) {
-            let _ = std::fs::remove_dir(data.join("lost+found"));
+            let _ = std::fs::remove_dir(data_dir.join("lost+found"));
         }
-        let clock = if plan.fake_clocks { Some(FakeClock::new(&dir.join("clock"))?) } else { None };
+        let clock = if spec.fake_clocks { Some(FakeClock::new(&dir.join("clock"))?) } else { None };
         Ok(Self { name, location, dir, child: None, last_exit: None, clock, disk: Some(disk) })
     }
 
@@ -204,9 +204,9 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(Disk::Power(power)) = &self.disk {
+        if let Some(Disk::PowerLoss(power_fs)) = &self.disk {
             // Release blocked syncs first, because a process waiting in one cannot be killed.
-            power.release_syncs(crate::disk::ReleaseMode::Abandon);
+            power_fs.release_syncs(crate::disk::ReleaseMode::Abandon);
         }
         self.signal(Signal::KILL);
         if let Some(child) = &mut self.child {

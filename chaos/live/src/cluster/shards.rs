@@ -14,7 +14,7 @@ use crate::error::{ChaosError, Context as _};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Message that a node logs when it becomes the placement driver.
-const DRIVER_LOG: &str = "is now the region's placement driver";
+const DRIVER_LOG_MESSAGE: &str = "is now the region's placement driver";
 
 /// The state of a region's home shards, as reported by each node.
 #[derive(Clone, Debug, Default)]
@@ -29,8 +29,8 @@ impl Leadership {
         let mut leaders: BTreeMap<u32, (u32, usize)> = BTreeMap::new();
         for (index, shards) in &self.reports {
             for shard in shards.iter().filter(|shard| shard.role() == Role::Leader) {
-                let latest = leaders.entry(shard.number).or_default();
-                *latest = (*latest).max((shard.epoch, *index));
+                let latest_leader = leaders.entry(shard.number).or_default();
+                *latest_leader = (*latest_leader).max((shard.epoch, *index));
             }
         }
         leaders
@@ -40,14 +40,14 @@ impl Leadership {
     pub fn epochs(&self) -> BTreeMap<u32, u32> {
         let mut epochs = BTreeMap::new();
         for shard in self.reports.values().flatten() {
-            let latest: &mut u32 = epochs.entry(shard.number).or_default();
-            *latest = shard.epoch.max(*latest);
+            let latest_epoch: &mut u32 = epochs.entry(shard.number).or_default();
+            *latest_epoch = shard.epoch.max(*latest_epoch);
         }
         epochs
     }
 
     /// Returns the node that leads the most shards.
-    pub fn top_leader(&self) -> Option<usize> {
+    pub fn busiest_leader(&self) -> Option<usize> {
         let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
         for (_, index) in self.leaders().into_values() {
             *counts.entry(index).or_default() += 1;
@@ -58,8 +58,8 @@ impl Leadership {
     /// Returns the shards that the node claims to lead, with their epochs.
     pub fn led_by(&self, index: usize) -> BTreeMap<u32, u32> {
         let shards = self.reports.get(&index).into_iter().flatten();
-        let led = shards.filter(|shard| shard.role() == Role::Leader);
-        led.map(|shard| (shard.number, shard.epoch)).collect()
+        let led_shards = shards.filter(|shard| shard.role() == Role::Leader);
+        led_shards.map(|shard| (shard.number, shard.epoch)).collect()
     }
 
     /// Returns why the region is unhealthy, or `None` if each shard has one leader that all other members know and
@@ -123,14 +123,14 @@ impl LiveCluster {
         let reports: Vec<(usize, Vec<Shard>)> = reports.into_iter().flatten().collect();
         let home_origin = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
         // Ignore the shards of past incarnations, which are now mirrors.
-        let latest = reports
+        let latest_incarnation = reports
             .iter()
             .flat_map(|(_, shards)| shards)
             .filter_map(home_origin)
             .map(|home_origin| home_origin.incarnation)
             .max();
         let reports = reports.into_iter().map(|(index, mut shards)| {
-            shards.retain(|shard| home_origin(shard).map(|home_origin| home_origin.incarnation) == latest);
+            shards.retain(|shard| home_origin(shard).map(|home_origin| home_origin.incarnation) == latest_incarnation);
             (index, shards)
         });
         Ok(Leadership { reports: reports.collect() })
@@ -158,10 +158,10 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Fails if no node has logged it.
-    pub fn driver(&self, region: u8) -> Result<usize, ChaosError> {
+    pub fn placement_driver(&self, region: u8) -> Result<usize, ChaosError> {
         let announcements = self.nodes_of(region).into_iter().filter_map(|index| {
             let log = self.node(index).log();
-            let line = log.lines().rfind(|line| line.contains(DRIVER_LOG))?;
+            let line = log.lines().rfind(|line| line.contains(DRIVER_LOG_MESSAGE))?;
             Some((line.split_whitespace().next()?.to_owned(), index))
         });
         announcements

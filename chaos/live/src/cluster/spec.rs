@@ -8,7 +8,7 @@ pub enum DiskKind {
     /// An ordinary directory.
     Plain,
     /// A file system that can simulate power loss.
-    Power,
+    PowerLoss,
     /// A file system of this many MiB for the first region's nodes. Other nodes get ordinary directories.
     Small(u64),
 }
@@ -21,14 +21,14 @@ pub struct ClusterSpec {
     /// Number of founders in each region. The last value also applies to all remaining regions.
     pub nodes_per_region: Vec<u8>,
     /// Extra nodes in the first region, which stay unformatted and inactive until a scenario adds them.
-    pub spares: u8,
+    pub spare_nodes: u8,
     /// One-way delay between any two regions.
     pub wan_delay: Duration,
     pub disk: DiskKind,
     /// Whether each node has a clock that can be stepped.
     pub fake_clocks: bool,
     /// Extra settings for the `[storage]` table.
-    pub storage: &'static [(&'static str, &'static str)],
+    pub storage_settings: &'static [(&'static str, &'static str)],
     /// Seed for the WAN's loss and jitter.
     pub seed: u64,
 }
@@ -38,11 +38,11 @@ impl Default for ClusterSpec {
         Self {
             regions: ["us", "eu", "ap"].map(str::to_owned).into(),
             nodes_per_region: vec![1],
-            spares: 0,
+            spare_nodes: 0,
             wan_delay: Duration::from_millis(10),
             disk: DiskKind::Plain,
             fake_clocks: false,
-            storage: &[],
+            storage_settings: &[],
             seed: 1,
         }
     }
@@ -60,8 +60,8 @@ impl ClusterSpec {
     }
 
     pub fn founders_per_region(&self) -> Vec<u8> {
-        let last = self.nodes_per_region.last().copied().unwrap_or(1);
-        let counts = self.nodes_per_region.iter().copied().chain(std::iter::repeat(last));
+        let last_count = self.nodes_per_region.last().copied().unwrap_or(1);
+        let counts = self.nodes_per_region.iter().copied().chain(std::iter::repeat(last_count));
         counts.take(self.regions.len()).collect()
     }
 
@@ -70,15 +70,15 @@ impl ClusterSpec {
         let nodes = self.founders_per_region();
         let founders =
             (1..).zip(&nodes).flat_map(|(region, nodes)| (1..=*nodes).map(move |node| (region, node)));
-        let first = nodes.first().copied().unwrap_or(0);
-        founders.chain((1..=self.spares).map(|spare| (1, first + spare))).collect()
+        let first_region_nodes = nodes.first().copied().unwrap_or(0);
+        founders.chain((1..=self.spare_nodes).map(|spare| (1, first_region_nodes + spare))).collect()
     }
 
     /// Returns the number of nodes in each region, including spares.
     pub(super) fn total_per_region(&self) -> Vec<u8> {
         let mut nodes = self.founders_per_region();
-        if let Some(first) = nodes.first_mut() {
-            *first += self.spares;
+        if let Some(first_region_nodes) = nodes.first_mut() {
+            *first_region_nodes += self.spare_nodes;
         }
         nodes
     }

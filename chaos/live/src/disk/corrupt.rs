@@ -13,11 +13,11 @@ use crate::error::{ChaosError, Context as _};
 ///
 /// # Errors
 /// Fails if the offset is out of range or the file cannot be written.
-pub fn flip_bit_at(path: &Path, offset: u64, bit: u8) -> Result<(), ChaosError> {
+pub fn flip_bit_at(path: &Path, byte_offset: u64, bit: u8) -> Result<(), ChaosError> {
     let file = open(path)?;
     let mut byte = [0];
-    file.read_exact_at(&mut byte, offset).context(path.display())?;
-    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset).context(path.display())?;
+    file.read_exact_at(&mut byte, byte_offset).context(path.display())?;
+    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], byte_offset).context(path.display())?;
     file.sync_all().context(path.display())
 }
 
@@ -30,9 +30,9 @@ pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, ChaosError> {
     if len == 0 {
         return Err(ChaosError::tool(format!("{} is empty: it has no bit to flip", path.display())));
     }
-    let offset = rng.random_range(0..len);
-    flip_bit_at(path, offset, rng.random_range(0..8))?;
-    Ok(offset)
+    let byte_offset = rng.random_range(0..len);
+    flip_bit_at(path, byte_offset, rng.random_range(0..8))?;
+    Ok(byte_offset)
 }
 
 /// Removes the last `bytes` bytes of the file.
@@ -56,11 +56,11 @@ pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError
         let path = entry.context(dir.display())?.path();
         // Skip a newly created file that was renamed since the listing.
         let Ok(content) = std::fs::read(&path) else { continue };
-        for (offset, _) in content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix) {
-            let rest = content[offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
-            let word = rest.get(..MAX_WORD_BYTES.min(rest.len())).map(String::from_utf8_lossy);
+        for (byte_offset, _) in content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix) {
+            let word_bytes = content[byte_offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
+            let word = word_bytes.get(..MAX_WORD_BYTES.min(word_bytes.len())).map(String::from_utf8_lossy);
             let locations = words.entry(word.unwrap_or_default().into_owned()).or_default();
-            locations.push((path.clone(), offset as u64));
+            locations.push((path.clone(), byte_offset as u64));
         }
     }
     Ok(words)
@@ -77,14 +77,14 @@ const MAX_WORD_BYTES: usize = 64;
 /// Fails if the file cannot be written.
 pub fn overwrite_random(
     path: &Path,
-    offset: u64,
+    byte_offset: u64,
     bytes: usize,
     rng: &mut impl Rng,
 ) -> Result<(), ChaosError> {
     let file = open(path)?;
-    let mut random = vec![0; bytes];
-    rng.fill(&mut random[..]);
-    file.write_all_at(&random, offset).context(path.display())?;
+    let mut random_bytes = vec![0; bytes];
+    rng.fill(&mut random_bytes[..]);
+    file.write_all_at(&random_bytes, byte_offset).context(path.display())?;
     file.sync_all().context(path.display())
 }
 
@@ -104,16 +104,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, b"some bytes of a frame").unwrap();
-        let offset = flip_bit(&path, &mut StdRng::seed_from_u64(3)).unwrap();
+        let byte_offset = flip_bit(&path, &mut StdRng::seed_from_u64(3)).unwrap();
         let flipped = std::fs::read(&path).unwrap();
-        let changed =
+        let changed_bits =
             flipped.iter().zip(b"some bytes of a frame").map(|(a, b)| (a ^ b).count_ones()).sum::<u32>();
-        assert!(changed == 1 && offset < 21);
+        assert!(changed_bits == 1 && byte_offset < 21);
         truncate_tail(&path, 6).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 15);
         std::fs::write(&path, b"xx us/0/1 us/0/22 us/1/3 us/0/1 us/0/").unwrap();
         let words = find_words(dir.path(), b"us/0/").unwrap();
-        let locations = |word: &str| words[word].iter().map(|(_, offset)| *offset).collect::<Vec<_>>();
+        let locations = |word: &str| words[word].iter().map(|(_, byte_offset)| *byte_offset).collect::<Vec<_>>();
         assert_eq!((locations("us/0/1"), locations("us/0/22"), words.len()), (vec![3, 25], vec![10], 3));
         overwrite_random(&path, 4, 9, &mut StdRng::seed_from_u64(3)).unwrap();
         let corrupted = std::fs::read(&path).unwrap();

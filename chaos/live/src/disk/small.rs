@@ -8,13 +8,13 @@ use crate::shell::run;
 
 /// Name of the loop devices' backing files, used to find leftovers.
 const IMAGE_NAME: &str = "mlive-small.ext4";
-const BALLAST_NAME: &str = "ballast";
+const BALLAST_FILE_NAME: &str = "ballast";
 
 /// A small file system, which is unmounted and detached on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
-    mount: PathBuf,
-    device: String,
+    mount_point: PathBuf,
+    loop_device: String,
 }
 
 impl SmallDisk {
@@ -35,11 +35,11 @@ impl SmallDisk {
             (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
         // Reserve no blocks for root, because the nodes run as root and could still write to a full disk.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
-        let device = run("losetup", &["--find", "--show", &image])
+        let loop_device = run("losetup", &["--find", "--show", &image])
             .map_err(|error| ChaosError::Skip(format!("no loop device: {error}")))?;
-        let device = device.trim().to_owned();
-        let disk = Self { mount: mount.to_owned(), device };
-        run("mount", &["-t", "ext4", &disk.device, &mount_point])?;
+        let loop_device = loop_device.trim().to_owned();
+        let disk = Self { mount_point: mount.to_owned(), loop_device };
+        run("mount", &["-t", "ext4", &disk.loop_device, &mount_point])?;
         Ok(disk)
     }
 
@@ -63,7 +63,7 @@ impl SmallDisk {
 
     /// Returns the mount point.
     pub fn path(&self) -> &Path {
-        &self.mount
+        &self.mount_point
     }
 
     /// Returns the available space.
@@ -71,7 +71,7 @@ impl SmallDisk {
     /// # Errors
     /// Fails if the file system cannot be queried.
     pub fn free_bytes(&self) -> Result<u64, ChaosError> {
-        let stat = rustix::fs::statvfs(&self.mount).context(self.mount.display())?;
+        let stat = rustix::fs::statvfs(&self.mount_point).context(self.mount_point.display())?;
         Ok(stat.f_bavail * stat.f_frsize)
     }
 
@@ -80,7 +80,7 @@ impl SmallDisk {
     /// # Errors
     /// Fails if the file cannot be allocated.
     pub fn fill(&self, remaining: u64) -> Result<(), ChaosError> {
-        let path = self.mount.join(BALLAST_NAME);
+        let path = self.mount_point.join(BALLAST_FILE_NAME);
         let file = File::create(&path).context(path.display())?;
         let bytes = self.free_bytes()?.saturating_sub(remaining);
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes.max(1))
@@ -92,14 +92,14 @@ impl SmallDisk {
     /// # Errors
     /// Fails if the ballast file cannot be removed.
     pub fn remove_ballast(&self) -> Result<(), ChaosError> {
-        let path = self.mount.join(BALLAST_NAME);
+        let path = self.mount_point.join(BALLAST_FILE_NAME);
         std::fs::remove_file(&path).context(path.display())
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = run("umount", &["--lazy", &self.mount.to_string_lossy()]);
-        let _ = run("losetup", &["--detach", &self.device]);
+        let _ = run("umount", &["--lazy", &self.mount_point.to_string_lossy()]);
+        let _ = run("losetup", &["--detach", &self.loop_device]);
     }
 }

@@ -13,14 +13,14 @@ const SDK_PUBLISHER_SUFFIX: &str = "/0";
 /// Returns the longest time that an SDK publisher had a pending event in a lane without getting a response there. Lanes
 /// are measured separately, because other leaders keep acknowledging while one is down.
 pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
-    let lanes: HashMap<&str, &str> = entries
+    let lane_by_event: HashMap<&str, &str> = entries
         .iter()
         .filter_map(|entry| match &entry.what {
             EntryKind::Ack { id, lane, .. } => Some((id.as_str(), lane.as_str())),
             _ => None,
         })
         .collect();
-    let mut longest = 0;
+    let mut longest_micros = 0;
     // By publisher and lane: the number of pending events and the time of the last progress.
     let mut pending: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for Entry { at, what } in entries {
@@ -34,20 +34,20 @@ pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
             .filter(|name| name.ends_with(SDK_PUBLISHER_SUFFIX));
         let Some(publisher) = publisher else { continue };
         // Events that were never acknowledged have no lane, and are grouped under the empty name.
-        let lane = lanes.get(id.as_str()).copied().unwrap_or_default();
-        let (outstanding, since) = pending.entry((publisher, lane)).or_insert((0, *at));
+        let lane = lane_by_event.get(id.as_str()).copied().unwrap_or_default();
+        let (pending_events, since) = pending.entry((publisher, lane)).or_insert((0, *at));
         if is_response {
-            longest = longest.max(at - *since);
-            *outstanding = outstanding.saturating_sub(1);
+            longest_micros = longest_micros.max(at - *since);
+            *pending_events = pending_events.saturating_sub(1);
             *since = *at;
         } else {
-            if *outstanding == 0 {
+            if *pending_events == 0 {
                 *since = *at;
             }
-            *outstanding += 1;
+            *pending_events += 1;
         }
     }
-    Duration::from_micros(longest)
+    Duration::from_micros(longest_micros)
 }
 
 /// Returns the longest interval between acks in any lane of `publisher`. Only intervals that end after `since` count,
@@ -55,18 +55,18 @@ pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
 /// lanes.
 pub fn longest_stall(entries: &[Entry], publisher: &str, since: Duration, now: Duration) -> Duration {
     let (since, now) = (since.as_micros() as u64, now.as_micros() as u64);
-    let mut last: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut longest = 0;
+    let mut last_ack_times: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut longest_micros = 0;
     for Entry { at, what } in entries {
         let EntryKind::Ack { id, lane, .. } = what else { continue };
         if parse_event_id(id).is_none_or(|(name, _)| name != publisher) {
             continue;
         }
-        let previous = last.insert(lane, *at);
-        if let Some(previous) = previous.filter(|_| *at > since) {
-            longest = longest.max(at - previous);
+        let previous_ack_time = last_ack_times.insert(lane, *at);
+        if let Some(previous_ack_time) = previous_ack_time.filter(|_| *at > since) {
+            longest_micros = longest_micros.max(at - previous_ack_time);
         }
     }
-    let ongoing = last.values().map(|last| now.saturating_sub(*last)).max();
-    Duration::from_micros(longest.max(ongoing.unwrap_or_default()))
+    let ongoing_stall_micros = last_ack_times.values().map(|last_ack_times| now.saturating_sub(*last_ack_times)).max();
+    Duration::from_micros(longest_micros.max(ongoing_stall_micros.unwrap_or_default()))
 }

@@ -8,23 +8,23 @@ use crate::record::EntryKind;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     let mut violations = Vec::new();
-    let mut next: BTreeMap<(&str, &str), u64> = BTreeMap::new();
-    for entry in &evidence.entries {
+    let mut next_offsets: BTreeMap<(&str, &str), u64> = BTreeMap::new();
+    for entry in &evidence.history {
         match &entry.what {
             EntryKind::Seen { consumer, lane, offset, id } => {
-                let expected = next.entry((consumer, lane)).or_default();
-                if offset != expected {
+                let expected_offset = next_offsets.entry((consumer, lane)).or_default();
+                if offset != expected_offset {
                     violations.push(format!(
-                        "consumer {consumer} was given {offset} of {lane} where {expected} should come"
+                        "consumer {consumer} was given {offset} of {lane} where {expected_offset} should come"
                     ));
                 }
-                *expected = offset + 1;
+                *expected_offset = offset + 1;
                 if evidence.is_accepted_loss_in(consumer, lane, *offset) {
                     continue;
                 }
                 for (region, lanes) in &evidence.final_state.regions {
-                    let rows = lanes.get(lane).map_or(&[][..], Vec::as_slice);
-                    if rows.get(*offset as usize).is_none_or(|row| row.id != *id) {
+                    let stored_events = lanes.get(lane).map_or(&[][..], Vec::as_slice);
+                    if stored_events.get(*offset as usize).is_none_or(|row| row.id != *id) {
                         violations.push(format!(
                             "consumer {consumer} was given {id} at {offset} of {lane}, and {region} does not hold it there"
                         ));

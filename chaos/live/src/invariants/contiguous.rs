@@ -5,12 +5,12 @@ use super::Evidence;
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     let mut violations = Vec::new();
     for (region, lanes) in &evidence.final_state.regions {
-        for (lane, rows) in lanes {
-            let gap = rows.iter().zip(0..).find(|(row, expected)| row.offset != *expected);
-            if let Some((row, expected)) = gap {
+        for (lane, stored_events) in lanes {
+            let gap = stored_events.iter().zip(0..).find(|(event, expected_offset)| event.offset != *expected_offset);
+            if let Some((event, expected_offset)) = gap {
                 violations.push(format!(
-                    "hole: {lane} in {region} continues at {}, expected {expected}",
-                    row.offset
+                    "hole: {lane} in {region} continues at {}, expected {expected_offset}",
+                    event.offset
                 ));
             }
         }

@@ -11,9 +11,9 @@ type EventPosition<'a> = (&'a str, &'a str, u64);
 #[derive(Debug, Default)]
 pub(super) struct MissingEvents {
     /// A description of each lost event.
-    pub lost: Vec<String>,
+    pub loss_messages: Vec<String>,
     /// Number of missing events that are covered by an accepted loss.
-    pub accepted: u64,
+    pub accepted_count: u64,
 }
 
 pub(super) fn check(evidence: &Evidence) -> MissingEvents {
@@ -23,25 +23,25 @@ pub(super) fn check(evidence: &Evidence) -> MissingEvents {
         .regions
         .iter()
         .map(|(region, lanes)| {
-            let rows = lanes.iter().flat_map(|(lane, rows)| {
-                rows.iter().map(move |row| (row.id.as_str(), lane.as_str(), row.offset))
+            let stored_events = lanes.iter().flat_map(|(lane, stored_events)| {
+                stored_events.iter().map(move |row| (row.id.as_str(), lane.as_str(), row.offset))
             });
-            (region.as_str(), rows.collect())
+            (region.as_str(), stored_events.collect())
         })
         .collect();
     for ack in evidence.acks() {
-        let missing: Vec<&str> = positions
+        let regions_missing_event: Vec<&str> = positions
             .iter()
             .filter(|(_, positions)| !positions.contains(&ack))
             .map(|(region, _)| *region)
             .collect();
         let (id, lane, offset) = ack;
-        if missing.len() == positions.len() && evidence.is_accepted_loss(lane, offset) {
-            result.accepted += 1;
-        } else if !missing.is_empty() {
+        if regions_missing_event.len() == positions.len() && evidence.is_accepted_loss(lane, offset) {
+            result.accepted_count += 1;
+        } else if !regions_missing_event.is_empty() {
             result
-                .lost
-                .push(format!("lost: {id}, acknowledged at {offset} of {lane}, is not there in {missing:?}"));
+                .loss_messages
+                .push(format!("lost: {id}, acknowledged at {offset} of {lane}, is not there in {regions_missing_event:?}"));
         }
     }
     result

@@ -4,13 +4,13 @@ use super::{AcceptedLoss, Evidence};
 use crate::record::EntryKind;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    evidence.accepted_losses.iter().flat_map(|loss| check_one(evidence, loss)).collect()
+    evidence.accepted_losses.iter().flat_map(|loss| check_incarnation(evidence, loss)).collect()
 }
 
-fn check_one(evidence: &Evidence, loss: &AcceptedLoss) -> Vec<String> {
+fn check_incarnation(evidence: &Evidence, loss: &AcceptedLoss) -> Vec<String> {
     let mut violations = Vec::new();
     for (region, lanes) in &evidence.final_state.regions {
-        for (lane, surviving) in &loss.surviving {
+        for (lane, surviving) in &loss.surviving_events {
             if !lanes.get(lane).is_some_and(|rows| rows.starts_with(surviving)) {
                 violations.push(format!(
                     "ended: {region} does not hold what was left of {lane} when {} ended, {} events",
@@ -20,13 +20,13 @@ fn check_one(evidence: &Evidence, loss: &AcceptedLoss) -> Vec<String> {
             }
         }
     }
-    for entry in &evidence.entries {
+    for entry in &evidence.history {
         let EntryKind::Ack { id, lane, offset, duplicate, .. } = &entry.what else { continue };
         // Duplicate acks are allowed, because a retry reports where the event was already stored.
-        if entry.at > loss.ended_at && !duplicate && loss.covers_lane(lane) {
+        if entry.at > loss.ended_at_micros && !duplicate && loss.covers_lane(lane) {
             violations.push(format!(
                 "ended: {id} was acknowledged at {offset} of {lane}, {:.1} s after that was over",
-                (entry.at - loss.ended_at) as f64 / 1e6
+                (entry.at - loss.ended_at_micros) as f64 / 1e6
             ));
         }
     }

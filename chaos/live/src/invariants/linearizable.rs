@@ -11,26 +11,26 @@ type LaneEnds = BTreeMap<String, u64>;
 
 /// Returns the violations and the number of responses checked.
 pub(super) fn check(evidence: &Evidence) -> (Vec<String>, u64) {
-    let (mut violations, mut responses) = (Vec::new(), 0);
-    let mut acked = LaneEnds::new();
+    let (mut violations, mut response_count) = (Vec::new(), 0);
+    let mut acked_ends = LaneEnds::new();
     // For each node, the acknowledged lane ends at the time of its pending request.
     let mut acked_at_request: BTreeMap<&str, LaneEnds> = BTreeMap::new();
-    for entry in &evidence.entries {
+    for entry in &evidence.history {
         match &entry.what {
             EntryKind::Ack { lane, offset, .. } if !evidence.is_accepted_loss(lane, *offset) => {
-                let end = acked.entry(lane.clone()).or_default();
+                let end = acked_ends.entry(lane.clone()).or_default();
                 *end = (*end).max(offset + 1);
             }
-            EntryKind::Asked { node } => drop(acked_at_request.insert(node, acked.clone())),
+            EntryKind::Asked { node } => drop(acked_at_request.insert(node, acked_ends.clone())),
             EntryKind::Told { node, region, ends } => {
-                responses += 1;
+                response_count += 1;
                 let region_marker = format!("@r{region}.");
-                let before = acked_at_request.remove(node.as_str()).unwrap_or_default();
-                for (lane, end) in before.iter().filter(|(lane, _)| lane.contains(&region_marker)) {
-                    let reported = ends.get(lane).copied().unwrap_or_default();
-                    if reported < *end {
+                let ends_at_request = acked_at_request.remove(node.as_str()).unwrap_or_default();
+                for (lane, end) in ends_at_request.iter().filter(|(lane, _)| lane.contains(&region_marker)) {
+                    let reported_end = ends.get(lane).copied().unwrap_or_default();
+                    if reported_end < *end {
                         violations.push(format!(
-                            "stale: {node} reported at {:.3} s that {lane} ends at {reported}, and {} was acknowledged before the request",
+                            "stale: {node} reported at {:.3} s that {lane} ends at {reported_end}, and {} was acknowledged before the request",
                             entry.at as f64 / 1e6,
                             end - 1
                         ));
@@ -40,5 +40,5 @@ pub(super) fn check(evidence: &Evidence) -> (Vec<String>, u64) {
             _ => {}
         }
     }
-    (violations, responses)
+    (violations, response_count)
 }

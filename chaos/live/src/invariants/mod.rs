@@ -27,7 +27,7 @@ pub use ack_gap::{longest_ack_gap, longest_stall};
 #[derive(Debug)]
 pub struct Evidence {
     /// The history of client requests and responses.
-    pub entries: Vec<Entry>,
+    pub history: Vec<Entry>,
     /// The final content of every lane.
     pub final_state: FinalState,
     /// Whether publish errors are acceptable. Set by scenarios that make all storage unavailable.
@@ -44,9 +44,9 @@ pub struct AcceptedLoss {
     /// The affected region. Only its consumer may have received the lost events.
     pub region: String,
     /// The events that any surviving node had, by lane.
-    pub surviving: BTreeMap<String, Vec<StoredEvent>>,
+    pub surviving_events: BTreeMap<String, Vec<StoredEvent>>,
     /// Time at which the incarnation ended, in microseconds since the history started.
-    pub ended_at: u64,
+    pub ended_at_micros: u64,
 }
 
 impl AcceptedLoss {
@@ -81,7 +81,7 @@ pub struct Verdict {
 impl Evidence {
     /// Returns the ID, lane and offset of each acknowledged event, in ack order.
     fn acks(&self) -> impl Iterator<Item = (&str, &str, u64)> {
-        self.entries.iter().filter_map(|entry| match &entry.what {
+        self.history.iter().filter_map(|entry| match &entry.what {
             EntryKind::Ack { id, lane, offset, .. } => Some((id.as_str(), lane.as_str(), *offset)),
             _ => None,
         })
@@ -90,7 +90,7 @@ impl Evidence {
     /// Returns whether an offset may be missing: no surviving node had it, and it is past the lane's end in every
     /// region.
     fn is_accepted_loss(&self, lane: &str, offset: u64) -> bool {
-        let surviving_len = |loss: &AcceptedLoss| loss.surviving.get(lane).map_or(0, Vec::len) as u64;
+        let surviving_len = |loss: &AcceptedLoss| loss.surviving_events.get(lane).map_or(0, Vec::len) as u64;
         let final_len =
             |lanes: &BTreeMap<String, Vec<StoredEvent>>| lanes.get(lane).map_or(0, Vec::len) as u64;
         self.accepted_losses.iter().any(|loss| loss.covers_lane(lane) && offset >= surviving_len(loss))
@@ -105,22 +105,22 @@ impl Evidence {
 
     /// Counts the events that consumers received, excluding accepted losses.
     pub fn consumed_count(&self) -> u64 {
-        let consumed = self.entries.iter().filter(|entry| match &entry.what {
+        let consumed_entries = self.history.iter().filter(|entry| match &entry.what {
             EntryKind::Seen { consumer, lane, offset, .. } => {
                 !self.is_accepted_loss_in(consumer, lane, *offset)
             }
             _ => false,
         });
-        consumed.count() as u64
+        consumed_entries.count() as u64
     }
 
     /// Checks all invariants.
     pub fn evaluate(&self) -> Verdict {
-        let (durable::MissingEvents { lost, accepted }, duplicates) =
+        let (durable::MissingEvents { loss_messages, accepted_count }, duplicates) =
             (durable::check(self), no_duplicates::check(self));
-        let (stale, reads) = linearizable::check(self);
-        let others = [
-            stale,
+        let (stale_reads, reads) = linearizable::check(self);
+        let other_violations = [
+            stale_reads,
             order::check(self),
             contiguous::check(self),
             same_bytes::check(self),
@@ -129,17 +129,17 @@ impl Evidence {
             no_errors::check(self),
             ended_incarnation::check(self),
         ];
-        let injected =
-            self.entries.iter().filter(|entry| matches!(entry.what, EntryKind::Fault { counts: true, .. }));
+        let injected_faults =
+            self.history.iter().filter(|entry| matches!(entry.what, EntryKind::Fault { counts: true, .. }));
         Verdict {
-            injected: injected.count() as u64,
+            injected: injected_faults.count() as u64,
             acknowledged: self.acks().count() as u64,
-            lost: lost.len() as u64,
-            given_up: accepted,
+            lost: loss_messages.len() as u64,
+            given_up: accepted_count,
             doubled: duplicates.len() as u64,
             reads,
-            silence_ms: longest_ack_gap(&self.entries).as_millis() as u64,
-            breaches: lost.into_iter().chain(duplicates).chain(others.into_iter().flatten()).collect(),
+            silence_ms: longest_ack_gap(&self.history).as_millis() as u64,
+            breaches: loss_messages.into_iter().chain(duplicates).chain(other_violations.into_iter().flatten()).collect(),
         }
     }
 }

@@ -6,8 +6,8 @@ use super::Evidence;
 use crate::record::EntryKind;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    let published: HashSet<&str> = evidence
-        .entries
+    let published_ids: HashSet<&str> = evidence
+        .history
         .iter()
         .filter_map(|entry| match &entry.what {
             EntryKind::Call { id, .. } => Some(id.as_str()),
@@ -16,16 +16,16 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
         .collect();
     let mut violations = BTreeSet::new();
     for lanes in evidence.final_state.regions.values() {
-        let mut first: BTreeMap<&str, (&str, u64)> = BTreeMap::new();
-        for (lane, rows) in lanes {
-            for row in rows {
-                if let Some((other, offset)) = first.insert(&row.id, (lane, row.offset)) {
+        let mut position_by_id: BTreeMap<&str, (&str, u64)> = BTreeMap::new();
+        for (lane, stored_events) in lanes {
+            for row in stored_events {
+                if let Some((other_lane, offset)) = position_by_id.insert(&row.id, (lane, row.offset)) {
                     violations.insert(format!(
-                        "doubled: {} is at {offset} of {other} and at {} of {lane}",
+                        "doubled: {} is at {offset} of {other_lane} and at {} of {lane}",
                         row.id, row.offset
                     ));
                 }
-                if !published.contains(row.id.as_str()) {
+                if !published_ids.contains(row.id.as_str()) {
                     violations.insert(format!("{} at {} of {lane} was never published", row.id, row.offset));
                 }
             }

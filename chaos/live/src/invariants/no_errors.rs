@@ -7,7 +7,7 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     if evidence.errors_allowed {
         return Vec::new();
     }
-    let errors = evidence.entries.iter().filter_map(|entry| match &entry.what {
+    let errors = evidence.history.iter().filter_map(|entry| match &entry.what {
         EntryKind::Error { id, error } => Some(format!("error: {id} was answered: {error}")),
         _ => None,
     });

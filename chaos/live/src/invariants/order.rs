@@ -7,14 +7,14 @@ use super::{Evidence, parse_event_id};
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     let mut violations = Vec::new();
     for (region, lanes) in &evidence.final_state.regions {
-        for (lane, rows) in lanes {
-            let mut last: BTreeMap<&str, u64> = BTreeMap::new();
-            for row in rows {
+        for (lane, stored_events) in lanes {
+            let mut last_number_by_publisher: BTreeMap<&str, u64> = BTreeMap::new();
+            for row in stored_events {
                 let Some((publisher, number)) = parse_event_id(&row.id) else { continue };
-                let previous = last.insert(publisher, number);
-                if let Some(previous) = previous.filter(|previous| *previous >= number) {
+                let previous_number = last_number_by_publisher.insert(publisher, number);
+                if let Some(previous_number) = previous_number.filter(|previous_number| *previous_number >= number) {
                     violations.push(format!(
-                        "order: {} at {} of {lane} in {region} after {previous}",
+                        "order: {} at {} of {lane} in {region} after {previous_number}",
                         row.id, row.offset
                     ));
                 }

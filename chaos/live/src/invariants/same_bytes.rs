@@ -5,7 +5,7 @@ use meridian_sdk::verify::RegionStatus;
 use super::Evidence;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    let (final_state, report) = (&evidence.final_state, &evidence.final_state.report);
+    let (final_state, report) = (&evidence.final_state, &evidence.final_state.verify_report);
     let mut violations = Vec::new();
     for region in report.regions.iter().filter(|region| region.status != RegionStatus::Answered) {
         violations.push(format!("bytes: {} does not say what it holds: {:?}", region.region, region.status));
@@ -17,15 +17,15 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
         ));
     }
     let mut regions = final_state.regions.iter();
-    if let Some((first, expected)) = regions.next() {
-        for (region, lanes) in regions.filter(|(_, lanes)| *lanes != expected) {
-            let count = |lanes: &std::collections::BTreeMap<String, Vec<_>>| {
+    if let Some((first_region, expected_lanes)) = regions.next() {
+        for (region, lanes) in regions.filter(|(_, lanes)| *lanes != expected_lanes) {
+            let count_events = |lanes: &std::collections::BTreeMap<String, Vec<_>>| {
                 lanes.values().map(Vec::len).sum::<usize>()
             };
             violations.push(format!(
-                "bytes: {region} gives other events ({}) than {first} ({})",
-                count(lanes),
-                count(expected)
+                "bytes: {region} gives other events ({}) than {first_region} ({})",
+                count_events(lanes),
+                count_events(expected_lanes)
             ));
         }
     }

@@ -8,7 +8,7 @@ use meridian_sdk::verify::Report;
 use super::*;
 use crate::record::{FinalState, StoredEvent};
 
-fn row(offset: u64, number: u64) -> StoredEvent {
+fn stored_event(offset: u64, number: u64) -> StoredEvent {
     StoredEvent { offset, id: format!("us/0/{number}"), key: "k".to_owned(), hlc: 100 + offset }
 }
 
@@ -17,30 +17,30 @@ fn verdict_with(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -> 
 }
 
 fn valid_evidence(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -> Evidence {
-    let mut entries = Vec::new();
+    let mut history = Vec::new();
     for number in 0..4 {
         let id = format!("us/0/{number}");
         let at = number * 1000;
-        entries.push(Entry { at, what: EntryKind::Call { id: id.clone(), key: "k".to_owned() } });
+        history.push(Entry { at, what: EntryKind::Call { id: id.clone(), key: "k".to_owned() } });
         let lane = "0@r1.1".to_owned();
         let ack =
             EntryKind::Ack { id: id.clone(), lane: lane.clone(), offset: number, hlc: 0, duplicate: false };
-        entries.push(Entry { at: at + 10, what: ack });
-        entries.push(Entry {
+        history.push(Entry { at: at + 10, what: ack });
+        history.push(Entry {
             at: at + 20,
             what: EntryKind::Seen { consumer: "eu".to_owned(), lane, offset: number, id },
         });
     }
-    let mut rows: Vec<StoredEvent> = (0..4).map(|number| row(number, number)).collect();
-    let good = rows.clone();
-    change(&mut entries, &mut rows);
-    let lanes = |rows: Vec<StoredEvent>| BTreeMap::from([("0@r1.1".to_owned(), rows)]);
-    let regions = BTreeMap::from([("eu".to_owned(), lanes(rows)), ("us".to_owned(), lanes(good))]);
-    let report =
+    let mut events: Vec<StoredEvent> = (0..4).map(|number| stored_event(number, number)).collect();
+    let intact_events = events.clone();
+    change(&mut history, &mut events);
+    let lanes = |events: Vec<StoredEvent>| BTreeMap::from([("0@r1.1".to_owned(), events)]);
+    let regions = BTreeMap::from([("eu".to_owned(), lanes(events)), ("us".to_owned(), lanes(intact_events))]);
+    let verify_report =
         Report { agree: true, events: 4, stream: String::new(), regions: Vec::new(), lanes: Vec::new() };
     Evidence {
-        entries,
-        final_state: FinalState { regions, report },
+        history,
+        final_state: FinalState { regions, verify_report },
         errors_allowed: false,
         accepted_losses: Vec::new(),
     }
@@ -58,7 +58,7 @@ fn valid_run_has_no_violations() {
 
 #[test]
 fn reports_lost_event_with_its_region() {
-    let verdict = verdict_with(|_, rows| drop(rows.pop()));
+    let verdict = verdict_with(|_, events| drop(events.pop()));
     assert_eq!(verdict.lost, 1);
     assert_violation(&verdict, "is not there in [\"eu\"]");
     assert_violation(&verdict, "and eu does not hold it there");
@@ -67,12 +67,12 @@ fn reports_lost_event_with_its_region() {
 
 #[test]
 fn detects_duplicate_unknown_event_gap_and_time_reversal() {
-    let duplicate = verdict_with(|_, rows| rows.push(row(4, 1)));
+    let duplicate = verdict_with(|_, events| events.push(stored_event(4, 1)));
     assert_eq!(duplicate.doubled, 1);
     assert_violation(&duplicate, "order: us/0/1 at 4");
-    assert_violation(&verdict_with(|_, rows| rows.push(row(4, 9))), "never published");
-    assert_violation(&verdict_with(|_, rows| rows.push(row(5, 9))), "continues at 5, expected 4");
-    assert_violation(&verdict_with(|_, rows| rows[2].hlc = 7), "time: ");
+    assert_violation(&verdict_with(|_, events| events.push(stored_event(4, 9))), "never published");
+    assert_violation(&verdict_with(|_, events| events.push(stored_event(5, 9))), "continues at 5, expected 4");
+    assert_violation(&verdict_with(|_, events| events[2].hlc = 7), "time: ");
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn detects_stale_read() {
         })
     };
     // Entries repeat as publish, ack and delivery, so index 4 is the second ack.
-    let stale = read_verdict(5, "us-1", 1, 1);
-    assert_violation(&stale, "us-1 reported at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged");
+    let stale_verdict = read_verdict(5, "us-1", 1, 1);
+    assert_violation(&stale_verdict, "us-1 reported at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged");
     for valid in [
         read_verdict(5, "us-1", 1, 2),
         read_verdict(4, "us-1", 1, 1),
@@ -148,40 +148,40 @@ fn detects_stale_read() {
 
 /// Evaluates a history whose last event is lost everywhere. The last two events existed only in the region that lost
 /// its disks.
-fn restored_verdict(surviving: usize, change: impl FnOnce(&mut Evidence)) -> Verdict {
+fn restored_verdict(surviving_events: usize, change: impl FnOnce(&mut Evidence)) -> Verdict {
     let mut evidence = valid_evidence(|_, _| ());
     for lanes in evidence.final_state.regions.values_mut() {
-        lanes.values_mut().for_each(|rows| rows.truncate(3));
+        lanes.values_mut().for_each(|events| events.truncate(3));
     }
-    for entry in &mut evidence.entries {
+    for entry in &mut evidence.history {
         if let EntryKind::Seen { consumer, .. } = &mut entry.what {
             "us".clone_into(consumer);
         }
     }
-    let surviving =
-        BTreeMap::from([("0@r1.1".to_owned(), (0..surviving as u64).map(|n| row(n, n)).collect())]);
+    let surviving_events =
+        BTreeMap::from([("0@r1.1".to_owned(), (0..surviving_events as u64).map(|n| stored_event(n, n)).collect())]);
     let (origin, region) = ("r1.1".to_owned(), "us".to_owned());
-    evidence.accepted_losses.push(AcceptedLoss { origin, region, surviving, ended_at: 4000 });
+    evidence.accepted_losses.push(AcceptedLoss { origin, region, surviving_events, ended_at_micros: 4000 });
     change(&mut evidence);
     evidence.evaluate()
 }
 
 #[test]
 fn accepts_loss_only_of_events_no_survivor_had() {
-    let accepted = restored_verdict(2, |_| ());
-    assert_eq!((accepted.lost, accepted.given_up, &accepted.breaches[..]), (0, 1, &[][..]));
+    let accepted_verdict = restored_verdict(2, |_| ());
+    assert_eq!((accepted_verdict.lost, accepted_verdict.given_up, &accepted_verdict.breaches[..]), (0, 1, &[][..]));
     let surviving = restored_verdict(4, |_| ());
     assert_eq!((surviving.lost, surviving.given_up), (1, 0));
     assert_violation(&surviving, "does not hold what was left of 0@r1.1");
-    let elsewhere =
+    let other_incarnation_verdict =
         restored_verdict(2, |evidence| "r1.2".clone_into(&mut evidence.accepted_losses[0].origin));
-    assert_eq!(elsewhere.lost, 1, "another incarnation's");
-    let other = restored_verdict(2, |evidence| {
+    assert_eq!(other_incarnation_verdict.lost, 1, "another incarnation's");
+    let replaced_verdict = restored_verdict(2, |evidence| {
         for lanes in evidence.final_state.regions.values_mut() {
-            lanes.values_mut().for_each(|rows| rows.push(row(3, 9)));
+            lanes.values_mut().for_each(|events| events.push(stored_event(3, 9)));
         }
     });
-    assert_eq!(other.lost, 1, "something else stands in its place");
+    assert_eq!(replaced_verdict.lost, 1, "something else stands in its place");
     assert_violation(
         &restored_verdict(2, |evidence| "eu".clone_into(&mut evidence.accepted_losses[0].region)),
         "consumer us was given",
@@ -190,14 +190,14 @@ fn accepts_loss_only_of_events_no_survivor_had() {
 
 #[test]
 fn detects_ack_from_ended_incarnation() {
-    let acked = |duplicate| {
+    let verdict_with_ack = |duplicate| {
         restored_verdict(2, |evidence| {
             let (id, lane) = ("us/0/1".to_owned(), "0@r1.1".to_owned());
             evidence
-                .entries
+                .history
                 .push(Entry { at: 5000, what: EntryKind::Ack { id, lane, offset: 1, hlc: 0, duplicate } });
         })
     };
-    assert_violation(&acked(false), "after that was over");
-    assert_eq!(acked(true).breaches, [""; 0], "a retry is acked with the original position");
+    assert_violation(&verdict_with_ack(false), "after that was over");
+    assert_eq!(verdict_with_ack(true).breaches, [""; 0], "a retry is acked with the original position");
 }

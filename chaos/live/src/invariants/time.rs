@@ -7,10 +7,10 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     for (region, lanes) in &evidence.final_state.regions {
         for (lane, rows) in lanes {
             let decrease = rows.windows(2).find(|pair| pair[1].hlc < pair[0].hlc);
-            if let Some([before, after]) = decrease {
+            if let Some([earlier_event, later_event]) = decrease {
                 violations.push(format!(
                     "time: {lane} in {region} falls from {} at {} to {} at {}",
-                    before.hlc, before.offset, after.hlc, after.offset
+                    earlier_event.hlc, earlier_event.offset, later_event.hlc, later_event.offset
                 ));
             }
         }

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 /// Prefix of all namespace names, used to find the leftovers of an interrupted run.
 pub const NAMESPACE_PREFIX: &str = "mlive-";
 /// The last octet of the clients' IP address in each region's network.
-pub const CLIENT_HOST: u8 = 200;
-const FIRST_NODE_HOST: u8 = 10;
+pub const CLIENT_HOST_OCTET: u8 = 200;
+const FIRST_NODE_OCTET: u8 = 10;
 
 /// A host in the simulated network, with its own namespace. Regions and nodes are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,8 +33,8 @@ impl NetHost {
     pub fn address(self, region: u8) -> Ipv4Addr {
         let host = match self {
             Self::Router(_) => 1,
-            Self::Node(_, node) => FIRST_NODE_HOST + node,
-            Self::Clients => CLIENT_HOST,
+            Self::Node(_, node) => FIRST_NODE_OCTET + node,
+            Self::Clients => CLIENT_HOST_OCTET,
         };
         Ipv4Addr::new(10, 77, region, host)
     }

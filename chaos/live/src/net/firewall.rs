@@ -22,7 +22,7 @@ pub enum BlockMode {
 /// this state.
 #[derive(Debug, Default)]
 pub struct Firewall {
-    by_receiver: BTreeMap<NetHost, BTreeSet<(Ipv4Addr, BlockMode)>>,
+    blocked_sources: BTreeMap<NetHost, BTreeSet<(Ipv4Addr, BlockMode)>>,
 }
 
 impl Firewall {
@@ -31,9 +31,9 @@ impl Firewall {
     /// # Errors
     /// Returns [`ChaosError::Skip`] without `nft`.
     pub fn block(&mut self, from: Ipv4Addr, to: NetHost, mode: BlockMode) -> Result<(), ChaosError> {
-        let blocks = self.by_receiver.entry(to).or_default();
+        let blocks = self.blocked_sources.entry(to).or_default();
         blocks.insert((from, mode));
-        apply(to, blocks)
+        apply_rules(to, blocks)
     }
 
     /// Unblocks traffic from `from` to `to`.
@@ -41,9 +41,9 @@ impl Firewall {
     /// # Errors
     /// See [`Firewall::block`].
     pub fn unblock(&mut self, from: Ipv4Addr, to: NetHost) -> Result<(), ChaosError> {
-        let blocks = self.by_receiver.entry(to).or_default();
+        let blocks = self.blocked_sources.entry(to).or_default();
         blocks.retain(|(address, _)| *address != from);
-        apply(to, blocks)
+        apply_rules(to, blocks)
     }
 
     /// Removes all rules.
@@ -51,14 +51,14 @@ impl Firewall {
     /// # Errors
     /// See [`Firewall::block`].
     pub fn unblock_all(&mut self) -> Result<(), ChaosError> {
-        for (to, _) in std::mem::take(&mut self.by_receiver) {
-            apply(to, &BTreeSet::new())?;
+        for (to, _) in std::mem::take(&mut self.blocked_sources) {
+            apply_rules(to, &BTreeSet::new())?;
         }
         Ok(())
     }
 }
 
-fn apply(to: NetHost, blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> Result<(), ChaosError> {
+fn apply_rules(to: NetHost, blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> Result<(), ChaosError> {
     let rules = nft_table(blocks);
     in_namespace(to, || run_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
 }

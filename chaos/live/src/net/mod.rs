@@ -10,7 +10,7 @@ mod firewall;
 mod namespaces;
 
 pub(crate) use address::region_of;
-pub use address::{CLIENT_HOST, NAMESPACE_PREFIX, NetHost};
+pub use address::{CLIENT_HOST_OCTET, NAMESPACE_PREFIX, NetHost};
 pub use enter::{enter_namespace, in_namespace};
 pub use firewall::{BlockMode, Firewall};
 pub use namespaces::Namespaces;

@@ -6,7 +6,7 @@ use crate::net::address::{CLUSTER_CIDR, NAMESPACE_PREFIX};
 use crate::net::{NetHost, in_namespace};
 use crate::shell::run;
 
-const BRIDGE: &str = "br0";
+const BRIDGE_DEVICE: &str = "br0";
 
 /// The namespaces of one cluster, connected within each region. Regions are connected only once a
 /// [`Relay`](crate::wan::Relay) runs. The namespaces are removed on drop.
@@ -58,9 +58,9 @@ impl Namespaces {
         add_namespace(router)?;
         let namespace = router.namespace();
         let router_address = format!("{}/24", router.address(region));
-        run("ip", &["-n", &namespace, "link", "add", BRIDGE, "type", "bridge"])?;
-        run("ip", &["-n", &namespace, "addr", "add", &router_address, "dev", BRIDGE])?;
-        run("ip", &["-n", &namespace, "link", "set", BRIDGE, "up"])?;
+        run("ip", &["-n", &namespace, "link", "add", BRIDGE_DEVICE, "type", "bridge"])?;
+        run("ip", &["-n", &namespace, "addr", "add", &router_address, "dev", BRIDGE_DEVICE])?;
+        run("ip", &["-n", &namespace, "link", "set", BRIDGE_DEVICE, "up"])?;
         in_namespace(router, || {
             std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("forwarding in a router")
         })?;
@@ -116,7 +116,7 @@ fn connect_to_bridge(
             &router,
         ],
     )?;
-    run("ip", &["-n", &router, "link", "set", bridge_device, "master", BRIDGE, "up"])?;
+    run("ip", &["-n", &router, "link", "set", bridge_device, "master", BRIDGE_DEVICE, "up"])?;
     let address = format!("{}/24", host.address(region));
     run("ip", &["-n", &namespace, "addr", "add", &address, "dev", host_device])?;
     run("ip", &["-n", &namespace, "link", "set", host_device, "up"])?;

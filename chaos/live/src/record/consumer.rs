@@ -21,7 +21,7 @@ pub(crate) fn lane_name(lane: &Lane) -> String {
 /// A background task that reads all lanes in one region from the start.
 #[derive(Debug)]
 pub struct RecordingConsumer {
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
@@ -36,11 +36,11 @@ impl RecordingConsumer {
         region: u8,
         stream: &str,
     ) -> Result<Self, ChaosError> {
-        let stop = Arc::new(AtomicBool::new(false));
+        let stop_requested = Arc::new(AtomicBool::new(false));
         let name = cluster.regions()[usize::from(region) - 1].clone();
         let work =
-            consume(cluster.endpoints(region), stream.to_owned(), name, recorder.clone(), Arc::clone(&stop));
-        Ok(Self { stop, task: cluster.clients.spawn(work)? })
+            consume(cluster.endpoints(region), stream.to_owned(), name, recorder.clone(), Arc::clone(&stop_requested));
+        Ok(Self { stop_requested, task: cluster.clients.spawn(work)? })
     }
 
     /// Stops the task and waits for it.
@@ -48,7 +48,7 @@ impl RecordingConsumer {
     /// # Errors
     /// Fails if the task panicked.
     pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
-        self.stop.store(true, Ordering::Release);
+        self.stop_requested.store(true, Ordering::Release);
         cluster.clients.join(self.task)
     }
 }

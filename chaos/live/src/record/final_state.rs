@@ -30,7 +30,7 @@ pub struct FinalState {
     /// The stored events, by region and lane.
     pub regions: BTreeMap<String, BTreeMap<String, Vec<StoredEvent>>>,
     /// The result of comparing the bytes on disk with `verify`.
-    pub report: Report,
+    pub verify_report: Report,
 }
 
 /// Waits up to `timeout` for all nodes to agree, then reads every region.
@@ -42,12 +42,12 @@ pub fn read_final_state(
     stream: &str,
     timeout: Duration,
 ) -> Result<FinalState, ChaosError> {
-    let report = wait_for_agreement(cluster, stream, timeout)?;
+    let verify_report = wait_for_agreement(cluster, stream, timeout)?;
     let mut regions = BTreeMap::new();
     for (number, name) in (1..).zip(cluster.regions()) {
         regions.insert(name.clone(), read_lanes(cluster, number, stream)?);
     }
-    Ok(FinalState { regions, report })
+    Ok(FinalState { regions, verify_report })
 }
 
 /// Reads all events that one region currently has.
@@ -61,7 +61,7 @@ pub fn read_lanes(
 ) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
     let (endpoints, stream) = (cluster.endpoints(region), stream.to_owned());
     cluster.clients.run(async move {
-        tokio::time::timeout(READ_TIMEOUT, read(endpoints, stream)).await.context("reading to the end")?
+        tokio::time::timeout(READ_TIMEOUT, read_stream(endpoints, stream)).await.context("reading to the end")?
     })?
 }
 
@@ -119,15 +119,15 @@ pub fn read_node(
         let mut lanes = BTreeMap::new();
         let client = crate::cluster::single_node_client(endpoint, timeout)?;
         let read = read_into(&mut lanes, &client, &stream);
-        let ended = match tokio::time::timeout(timeout, read).await {
+        let read_error = match tokio::time::timeout(timeout, read).await {
             Ok(read) => read.err().map(|error| error.to_string()),
             Err(_) => Some(format!("nothing more came within {timeout:?}")),
         };
-        Ok(NodeRead { lanes, error: ended })
+        Ok(NodeRead { lanes, error: read_error })
     })?
 }
 
-async fn read(
+async fn read_stream(
     endpoints: Vec<String>,
     stream: String,
 ) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {

@@ -14,7 +14,7 @@ mod value;
 pub use consumer::RecordingConsumer;
 pub use entry::{Entry, EntryKind};
 pub use final_state::{FinalState, NodeRead, StoredEvent, read_final_state, read_lanes, read_node};
-pub use publisher::{Load, RecordingPublisher};
+pub use publisher::{PublishLoad, RecordingPublisher};
 pub use read_probe::ReadProbe;
 pub use recorder::Recorder;
 

@@ -15,28 +15,28 @@ use crate::record::{EntryKind, Recorder};
 
 /// The workload of one publisher.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
-    pub rate: u32,
+pub struct PublishLoad {
+    pub events_per_sec: u32,
     /// Number of distinct keys.
-    pub keys: u64,
+    pub key_count: u64,
     /// Bytes of padding after each event's ID.
-    pub padding: usize,
+    pub padding_bytes: usize,
     /// Compression codec. Scenarios that search the disk for event bytes use `None`.
     pub codec: Codec,
     /// Time without an ack after which the publisher gives up.
-    pub timeout: Duration,
+    pub ack_timeout: Duration,
 }
 
-impl Default for Load {
+impl Default for PublishLoad {
     fn default() -> Self {
-        Self { rate: 200, keys: 16, padding: 64, codec: Codec::Lz4, timeout: Duration::from_secs(180) }
+        Self { events_per_sec: 200, key_count: 16, padding_bytes: 64, codec: Codec::Lz4, ack_timeout: Duration::from_secs(180) }
     }
 }
 
 /// A background task that publishes and records events.
 #[derive(Debug)]
 pub struct RecordingPublisher {
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
@@ -51,19 +51,19 @@ impl RecordingPublisher {
         region: u8,
         number: u32,
         stream: &str,
-        load: Load,
+        load: PublishLoad,
     ) -> Result<Self, ChaosError> {
         let name = format!("{}/{number}", cluster.regions()[usize::from(region) - 1]);
-        let stop = Arc::new(AtomicBool::new(false));
+        let stop_requested = Arc::new(AtomicBool::new(false));
         let publisher = PublishTask {
             endpoints: cluster.endpoints(region),
             stream: stream.to_owned(),
             name,
             load,
             recorder: recorder.clone(),
-            stop: Arc::clone(&stop),
+            stop_requested: Arc::clone(&stop_requested),
         };
-        Ok(Self { stop, task: cluster.clients.spawn(publisher.run())? })
+        Ok(Self { stop_requested, task: cluster.clients.spawn(publisher.run())? })
     }
 
     /// Stops sending and waits for the in-flight events.
@@ -71,7 +71,7 @@ impl RecordingPublisher {
     /// # Errors
     /// Fails if the task panicked.
     pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
-        self.stop.store(true, Ordering::Release);
+        self.stop_requested.store(true, Ordering::Release);
         cluster.clients.join(self.task)
     }
 }
@@ -80,17 +80,17 @@ struct PublishTask {
     endpoints: Vec<String>,
     stream: String,
     name: String,
-    load: Load,
+    load: PublishLoad,
     recorder: Recorder,
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
 impl PublishTask {
     async fn run(self) {
-        let mut next = 0;
+        let mut next_event_number = 0;
         // Replace a failed publisher with a new one. Each failure is recorded as an error entry.
-        while !self.stop.load(Ordering::Acquire) {
-            if let Err(error) = self.publish(&mut next).await {
+        while !self.stop_requested.load(Ordering::Acquire) {
+            if let Err(error) = self.publish(&mut next_event_number).await {
                 let id = format!("{}/-", self.name);
                 self.recorder.record(EntryKind::Error { id, error });
                 tokio::time::sleep(Duration::from_millis(500)).await;
@@ -98,32 +98,32 @@ impl PublishTask {
         }
     }
 
-    async fn publish(&self, next: &mut u64) -> Result<(), String> {
-        let client = crate::cluster::client(self.endpoints.clone(), self.load.timeout)
+    async fn publish(&self, next_event_number: &mut u64) -> Result<(), String> {
+        let client = crate::cluster::client(self.endpoints.clone(), self.load.ack_timeout)
             .map_err(|connect_error| connect_error.to_string())?;
         let options =
             // Use small batches, so that many are in flight when a fault occurs.
             PublisherOptions {
                 batch_bytes: 2048,
                 codec: self.load.codec,
-                progress_timeout: self.load.timeout,
+                progress_timeout: self.load.ack_timeout,
                 ..PublisherOptions::default()
             };
         let publisher = client.publisher(&self.stream, options).await.map_err(|error| error.to_string())?;
-        let mut ticks = interval(Duration::from_secs_f64(1.0 / f64::from(self.load.rate.max(1))));
+        let mut ticks = interval(Duration::from_secs_f64(1.0 / f64::from(self.load.events_per_sec.max(1))));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut deliveries = JoinSet::new();
         let mut failure = None;
-        while !self.stop.load(Ordering::Acquire) && failure.is_none() {
+        while !self.stop_requested.load(Ordering::Acquire) && failure.is_none() {
             ticks.tick().await;
-            let (id, key) = (format!("{}/{next}", self.name), format!("key-{}", *next % self.load.keys));
-            *next += 1;
+            let (id, key) = (format!("{}/{next_event_number}", self.name), format!("key-{}", *next_event_number % self.load.key_count));
+            *next_event_number += 1;
             self.recorder.record(EntryKind::Call { id: id.clone(), key: key.clone() });
-            let value = event_value(&id, self.load.padding);
+            let value = event_value(&id, self.load.padding_bytes);
             // Use a timeout, because `send` blocks while the publisher's buffer is full and would delay `stop`
             // forever.
-            let sent = timeout(self.load.timeout, publisher.send(Event::new(value).with_key(key))).await;
-            match sent {
+            let send_result = timeout(self.load.ack_timeout, publisher.send(Event::new(value).with_key(key))).await;
+            match send_result {
                 Ok(Ok(delivery)) => {
                     let recorder = self.recorder.clone();
                     deliveries.spawn(async move { recorder.record(delivery_entry(id, delivery.await)) });
@@ -135,7 +135,7 @@ impl PublishTask {
         if let Some((id, error)) = failure {
             self.recorder.record(EntryKind::Error { id, error });
         }
-        if timeout(self.load.timeout, publisher.flush()).await.is_err() {
+        if timeout(self.load.ack_timeout, publisher.flush()).await.is_err() {
             // Dropping the publisher resolves all remaining deliveries.
             drop(publisher);
         }

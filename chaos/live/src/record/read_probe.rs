@@ -20,7 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A background task that sends linearizable reads to one node.
 #[derive(Debug)]
 pub struct ReadProbe {
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
@@ -35,7 +35,7 @@ impl ReadProbe {
         index: usize,
         stream: &str,
     ) -> Result<Self, ChaosError> {
-        let stop = Arc::new(AtomicBool::new(false));
+        let stop_requested = Arc::new(AtomicBool::new(false));
         let options = ClientOptions {
             discover: false,
             connect_timeout: PROBE_TIMEOUT,
@@ -46,12 +46,12 @@ impl ReadProbe {
         let client = Client::connect(vec![cluster.endpoint(index)], options).context("a client")?;
         let probe = ProbeTask {
             client,
-            node: cluster.node(index).name.clone(),
+            node_name: cluster.node(index).name.clone(),
             stream: stream.to_owned(),
             recorder: recorder.clone(),
-            stop: Arc::clone(&stop),
+            stop_requested: Arc::clone(&stop_requested),
         };
-        Ok(Self { stop, task: cluster.clients.spawn(probe.run())? })
+        Ok(Self { stop_requested, task: cluster.clients.spawn(probe.run())? })
     }
 
     /// Stops the task and waits for it.
@@ -59,28 +59,28 @@ impl ReadProbe {
     /// # Errors
     /// Fails if the task panicked.
     pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
-        self.stop.store(true, Ordering::Release);
+        self.stop_requested.store(true, Ordering::Release);
         cluster.clients.join(self.task)
     }
 }
 
 struct ProbeTask {
     client: Client,
-    node: String,
+    node_name: String,
     stream: String,
     recorder: Recorder,
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
 impl ProbeTask {
     async fn run(self) {
-        while !self.stop.load(Ordering::Acquire) {
-            self.recorder.record(EntryKind::Asked { node: self.node.clone() });
+        while !self.stop_requested.load(Ordering::Acquire) {
+            self.recorder.record(EntryKind::Asked { node: self.node_name.clone() });
             // An error or timeout is not recorded, because it violates no invariant.
             if let Ok(latest) = self.client.latest(&self.stream).await {
                 let ends = latest.cursor.lanes().map(|(lane, next)| (lane_name(&lane), next.0)).collect();
                 let region = latest.confirmed.region.0;
-                self.recorder.record(EntryKind::Told { node: self.node.clone(), region, ends });
+                self.recorder.record(EntryKind::Told { node: self.node_name.clone(), region, ends });
             }
             tokio::time::sleep(PROBE_INTERVAL).await;
         }

@@ -23,7 +23,7 @@ struct Inner {
     started: Instant,
     path: PathBuf,
     history: Mutex<History>,
-    acks: AtomicU64,
+    ack_count: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -42,8 +42,8 @@ impl Recorder {
     pub fn create(path: &Path) -> Result<Self, ChaosError> {
         let file = BufWriter::new(File::create(path).context(path.display())?);
         let history = Mutex::new(History { file, entries: Vec::new(), write_error: None });
-        let acks = AtomicU64::new(0);
-        Ok(Self { inner: Arc::new(Inner { started: Instant::now(), path: path.to_owned(), history, acks }) })
+        let ack_count = AtomicU64::new(0);
+        Ok(Self { inner: Arc::new(Inner { started: Instant::now(), path: path.to_owned(), history, ack_count }) })
     }
 
     /// Appends an entry with the current time.
@@ -52,7 +52,7 @@ impl Recorder {
         // Read the time under the lock, so that timestamps never decrease.
         let at = self.inner.started.elapsed().as_micros() as u64;
         if matches!(kind, EntryKind::Ack { .. }) {
-            self.inner.acks.fetch_add(1, Ordering::Relaxed);
+            self.inner.ack_count.fetch_add(1, Ordering::Relaxed);
         }
         let entry = Entry { at, what: kind };
         let line = serde_json::to_vec(&entry).map_err(std::io::Error::from);
@@ -70,8 +70,8 @@ impl Recorder {
     }
 
     /// Returns the number of acks so far, over all publishers.
-    pub fn acks(&self) -> u64 {
-        self.inner.acks.load(Ordering::Relaxed)
+    pub fn ack_count(&self) -> u64 {
+        self.inner.ack_count.load(Ordering::Relaxed)
     }
 
     /// Counts the entries that match `predicate`.

@@ -12,7 +12,7 @@ use crate::runner::RunResult;
 pub struct RunLog {
     path: PathBuf,
     /// Results in completion order.
-    pub completed: Vec<RunResult>,
+    pub completed_runs: Vec<RunResult>,
 }
 
 impl RunLog {
@@ -21,17 +21,17 @@ impl RunLog {
     /// # Errors
     /// Fails if the file cannot be read or written.
     pub fn open(path: &Path, resume: bool) -> Result<Self, ChaosError> {
-        let mut completed = Vec::new();
+        let mut completed_runs = Vec::new();
         if resume && path.exists() {
             let text = std::fs::read_to_string(path).context(path.display())?;
             // Ignore a line that the interruption truncated, so that its run is repeated.
-            completed = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+            completed_runs = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         }
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             std::fs::create_dir_all(dir).context(dir.display())?;
         }
-        let state = Self { path: path.to_owned(), completed };
-        let lines: Result<String, ChaosError> = state.completed.iter().map(to_json_line).collect();
+        let state = Self { path: path.to_owned(), completed_runs };
+        let lines: Result<String, ChaosError> = state.completed_runs.iter().map(to_json_line).collect();
         std::fs::write(path, lines?).context(path.display())?;
         Ok(state)
     }
@@ -46,7 +46,7 @@ impl RunLog {
 
     /// Returns whether this repetition of `scenario` has completed.
     pub fn contains(&self, scenario: &str, repetition: u32) -> bool {
-        self.completed.iter().any(|run| run.scenario == scenario && run.time == repetition)
+        self.completed_runs.iter().any(|run| run.scenario == scenario && run.time == repetition)
     }
 
     /// Appends a result and syncs the file.
@@ -57,7 +57,7 @@ impl RunLog {
         let mut file = OpenOptions::new().append(true).open(&self.path).context(self.path.display())?;
         file.write_all(to_json_line(&run)?.as_bytes()).context(self.path.display())?;
         file.sync_data().context(self.path.display())?;
-        self.completed.push(run);
+        self.completed_runs.push(run);
         Ok(())
     }
 }

@@ -13,18 +13,18 @@ pub fn table(runs: &[RunResult]) -> String {
         "{:<26} {:>8} {:>12} {:>6} {:>8} {:>7} {:>12} {:>7}  result\n",
         "fault", "injected", "acknowledged", "lost", "doubled", "reads", "longest gap", "took"
     );
-    let (mut ok, mut failed, mut skipped) = (0, 0, 0);
+    let (mut passed_count, mut failed_count, mut skipped_count) = (0, 0, 0);
     for run in runs {
         let result = match &run.ended {
             RunStatus::Ok => {
-                ok += 1;
+                passed_count += 1;
                 match run.verdict.given_up {
                     0 => "OK".to_owned(),
                     accepted => format!("OK, {accepted} given up with the disks"),
                 }
             }
             RunStatus::Failed(message) => {
-                failed += 1;
+                failed_count += 1;
                 format!(
                     "FAILED: {}",
                     message
@@ -37,7 +37,7 @@ pub fn table(runs: &[RunResult]) -> String {
                 )
             }
             RunStatus::Skipped(reason) => {
-                skipped += 1;
+                skipped_count += 1;
                 format!("SKIPPED: {reason}")
             }
         };
@@ -55,6 +55,6 @@ pub fn table(runs: &[RunResult]) -> String {
             run.seconds,
         );
     }
-    let _ = writeln!(text, "{ok} passed, {failed} failed, {skipped} skipped");
+    let _ = writeln!(text, "{passed_count} passed, {failed_count} failed, {skipped_count} skipped");
     text
 }

@@ -43,38 +43,38 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<(), ChaosError> {
     let name = harness.node_name(victim);
     // Restart first, because a node may serve events received since its start from memory.
-    stop(harness, victim, Signal::TERM)?;
+    stop_node(harness, victim, Signal::TERM)?;
     harness.restart(&[victim])?;
     harness.wait_healthy()?;
     harness.cluster.isolate_from_nodes(victim)?;
-    let before =
+    let metrics_before =
         harness.damage_metrics(victim).ok_or_else(|| ChaosError::tool(format!("{name} does not answer")))?;
-    let corrupted = flip(harness, victim, acked_at)?;
+    let corrupted_events = flip_event_bits(harness, victim, acked_at)?;
     let isolated_read = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
     let was_served =
         |event: &EventOnDisk| isolated_read.lanes.values().flatten().any(|row| row.id == event.id);
-    if let Some(event) = corrupted.iter().find(|event| was_served(event)) {
+    if let Some(event) = corrupted_events.iter().find(|event| was_served(event)) {
         return Err(ChaosError::violation(format!(
             "{name} gives {}, which is damaged on its disk",
             event.id
         )));
     }
-    let quarantined = harness.damage_metrics(victim).unwrap_or_default().quarantined;
-    if isolated_read.error.is_none() || quarantined == 0 {
+    let quarantined_frames = harness.damage_metrics(victim).unwrap_or_default().quarantined_frames;
+    if isolated_read.error.is_none() || quarantined_frames == 0 {
         return Err(ChaosError::violation(format!(
-            "{name} has read over what is damaged: {:?}, {quarantined} frames in quarantine",
+            "{name} has read over what is damaged: {:?}, {quarantined_frames} frames in quarantine",
             isolated_read.error
         )));
     }
     harness
-        .log_step(format!("alone it holds back {quarantined}: {}", isolated_read.error.unwrap_or_default()));
+        .log_step(format!("alone it holds back {quarantined_frames}: {}", isolated_read.error.unwrap_or_default()));
     harness.cluster.firewall.unblock_all()?;
-    let repaired = harness.wait_repaired(victim)?.repaired - before.repaired;
-    harness.log_step(format!("it is among the others again; {repaired} frames are repaired"));
-    if repaired < corrupted.len() as u64 {
+    let repaired_frames = harness.wait_repaired(victim)?.repaired_frames - metrics_before.repaired_frames;
+    harness.log_step(format!("it is among the others again; {repaired_frames} frames are repaired"));
+    if repaired_frames < corrupted_events.len() as u64 {
         return Err(ChaosError::violation(format!(
-            "{} frames were hit, {repaired} are counted",
-            corrupted.len()
+            "{} frames were hit, {repaired_frames} are counted",
+            corrupted_events.len()
         )));
     }
     Ok(())
@@ -87,50 +87,50 @@ fn flip_while_stopped(
     acked_at: Duration,
     signal: Signal,
 ) -> Result<(), ChaosError> {
-    stop(harness, victim, signal)?;
-    let corrupted = flip(harness, victim, acked_at)?;
+    stop_node(harness, victim, signal)?;
+    let corrupted_events = flip_event_bits(harness, victim, acked_at)?;
     harness.restart(&[victim])?;
-    let repaired = harness.wait_repaired(victim)?.repaired;
+    let repaired_frames = harness.wait_repaired(victim)?.repaired_frames;
     let stop_kind = if signal == Signal::TERM { "its end in order" } else { "a kill" };
-    harness.log_step(format!("it is back after {stop_kind}; {repaired} frames are repaired"));
+    harness.log_step(format!("it is back after {stop_kind}; {repaired_frames} frames are repaired"));
     // After a kill, the index may lack some applied frames, and those are fetched again instead of counted as
     // repaired.
-    if signal == Signal::TERM && repaired < corrupted.len() as u64 {
+    if signal == Signal::TERM && repaired_frames < corrupted_events.len() as u64 {
         return Err(ChaosError::violation(format!(
-            "{} frames were hit, {repaired} are counted",
-            corrupted.len()
+            "{} frames were hit, {repaired_frames} are counted",
+            corrupted_events.len()
         )));
     }
     Ok(())
 }
 
-fn stop(harness: &mut Harness, victim: usize, signal: Signal) -> Result<(), ChaosError> {
+fn stop_node(harness: &mut Harness, victim: usize, signal: Signal) -> Result<(), ChaosError> {
     harness.cluster.node_mut(victim).signal(signal);
     harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT)
 }
 
 /// Flips one bit inside an event in each of several frames.
-fn flip(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<Vec<EventOnDisk>, ChaosError> {
+fn flip_event_bits(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<Vec<EventOnDisk>, ChaosError> {
     let mut candidates = harness.locate_events(victim, acked_at)?;
-    let mut corrupted: Vec<EventOnDisk> = Vec::new();
-    while corrupted.len() < FLIPS_PER_ROUND && !candidates.is_empty() {
+    let mut corrupted_events: Vec<EventOnDisk> = Vec::new();
+    while corrupted_events.len() < FLIPS_PER_ROUND && !candidates.is_empty() {
         let event = candidates.swap_remove(harness.rng.random_range(0..candidates.len()));
-        candidates.retain(|other| other.number.abs_diff(event.number) > MIN_EVENT_DISTANCE);
-        corrupted.push(event);
+        candidates.retain(|other| other.event_number.abs_diff(event.event_number) > MIN_EVENT_DISTANCE);
+        corrupted_events.push(event);
     }
-    if corrupted.len() < FLIPS_PER_ROUND {
+    if corrupted_events.len() < FLIPS_PER_ROUND {
         return Err(ChaosError::tool("too few events lie on that disk"));
     }
-    for event in &corrupted {
+    for event in &corrupted_events {
         let byte_offset =
-            harness.rng.random_range(0..event.id.len() as u64 + 1 + uncompressed_load().padding as u64);
+            harness.rng.random_range(0..event.id.len() as u64 + 1 + uncompressed_load().padding_bytes as u64);
         flip_bit_at(&event.file, event.file_offset + byte_offset, harness.rng.random_range(0..8))?;
     }
-    let ids: Vec<&str> = corrupted.iter().map(|event| event.id.as_str()).collect();
+    let ids: Vec<&str> = corrupted_events.iter().map(|event| event.id.as_str()).collect();
     harness.log_fault(format!(
         "on {}: a bit flips in the frames of {}",
         harness.node_name(victim),
         ids.join(", ")
     ));
-    Ok(corrupted)
+    Ok(corrupted_events)
 }

@@ -20,7 +20,7 @@ pub struct Scenario {
 }
 
 /// Returns all scenarios, ordered by fault number.
-pub fn all() -> Vec<Scenario> {
+pub fn all_scenarios() -> Vec<Scenario> {
     let scenario = |name, guarantee, run| Scenario { name, guarantee, run };
     vec![
         scenario("01-power-loss-after-ack", "0 acknowledged events lost, same offsets", power::after_acks),
@@ -73,7 +73,7 @@ pub fn all() -> Vec<Scenario> {
         scenario(
             "10-one-disk-full",
             "of several nodes': others lead, publishing goes on, nothing is placed there",
-            full_disk::one_of_several,
+            full_disk::fill_one_of_several,
         ),
         scenario(
             "11-leader-stopped",
@@ -158,7 +158,7 @@ pub fn all() -> Vec<Scenario> {
             "it acknowledges nothing with a follower that is not fenced",
             fenced::run,
         ),
-        scenario("figure-kill", "leaders killed 20 times: the time without an ack", failover_time::kill),
-        scenario("figure-stop", "leaders stopped 20 times: the time without an ack", failover_time::stop),
+        scenario("figure-kill", "leaders killed 20 times: the time without an ack", failover_time::measure_after_kill),
+        scenario("figure-stop", "leaders stopped 20 times: the time without an ack", failover_time::measure_after_pause),
     ]
 }

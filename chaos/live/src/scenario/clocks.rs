@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::cluster::ClusterSpec;
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, Load};
+use crate::record::{EntryKind, PublishLoad};
 use crate::scenario::harness::STREAM;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
@@ -17,7 +17,7 @@ const CLOCK_OFFSETS_SECS: [i64; 8] = [600, 0, -600, 600, -30, 30, -600, 0];
 const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Runs the retention check often enough to happen several times during `RETENTION_WAIT`.
-const FREQUENT_RETENTION: &[(&str, &str)] = &[("retention_check_every", "200ms")];
+const FREQUENT_RETENTION_SETTINGS: &[(&str, &str)] = &[("retention_check_every", "200ms")];
 const RETENTION_WAIT: Duration = Duration::from_millis(1500);
 /// Message that a node logs when a retention check finds that its clock has jumped.
 const CLOCK_JUMP_LOG: &str = "the clock jumped forward";
@@ -26,20 +26,20 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Steps each node's clock in turn, with occasional restarts.
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let plan = ClusterSpec { fake_clocks: true, ..ClusterSpec::default() };
-    Harness::run(options, plan, Load::default(), |harness| {
-        for (round, seconds) in
+    let spec = ClusterSpec { fake_clocks: true, ..ClusterSpec::default() };
+    Harness::run(options, spec, PublishLoad::default(), |harness| {
+        for (round, offset_secs) in
             (0..options.rounds(16, 3) as usize).zip(CLOCK_OFFSETS_SECS.into_iter().cycle())
         {
             let victim = round % harness.cluster.node_count();
-            harness.cluster.node(victim).clock()?.set_offset(seconds)?;
+            harness.cluster.node(victim).clock()?.set_offset(offset_secs)?;
             harness.log_fault(format!(
-                "the clock of {} is {seconds:+} s off",
+                "the clock of {} is {offset_secs:+} s off",
                 harness.cluster.node(victim).name
             ));
             std::thread::sleep(Duration::from_millis(1500 + harness.rng.random_range(0..1500)));
             if round == 0 {
-                wait_for_skewed_timestamp(harness, seconds)?;
+                wait_for_skewed_timestamp(harness, offset_secs)?;
             }
             // A restart replays data that was written with a different clock offset.
             if harness.rng.random_bool(0.3) {
@@ -55,8 +55,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 /// Sets a clock ten years ahead, across restarts, and then corrects it. With a week of retention, no region may delete
 /// an event.
 pub fn ten_years_ahead(options: RunOptions) -> ScenarioResult {
-    let plan = ClusterSpec { fake_clocks: true, storage: FREQUENT_RETENTION, ..ClusterSpec::default() };
-    Harness::run(options, plan, Load::default(), |harness| {
+    let spec = ClusterSpec { fake_clocks: true, storage_settings: FREQUENT_RETENTION_SETTINGS, ..ClusterSpec::default() };
+    Harness::run(options, spec, PublishLoad::default(), |harness| {
         set_week_retention(harness)?;
         for victim in 0..options.rounds(3, 1) as usize {
             let (name, region) = (harness.node_name(victim), harness.cluster.regions()[victim].clone());
@@ -117,7 +117,7 @@ fn wait_for_clock_warning(harness: &Harness, index: usize) -> Result<(), ChaosEr
 }
 
 /// Verifies the fault injection by waiting for an event stamped with the skewed clock.
-fn wait_for_skewed_timestamp(harness: &Harness, seconds: i64) -> Result<(), ChaosError> {
+fn wait_for_skewed_timestamp(harness: &Harness, offset_secs: i64) -> Result<(), ChaosError> {
     let started = Instant::now();
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock")?.as_millis() as i64;
@@ -126,13 +126,13 @@ fn wait_for_skewed_timestamp(harness: &Harness, seconds: i64) -> Result<(), Chao
             EntryKind::Ack { hlc, .. } => Some((hlc >> 16) as i64),
             _ => None,
         });
-        let latest = timestamps.max().unwrap_or_default();
-        if latest - now > (seconds - 30) * 1000 {
+        let latest_timestamp_ms = timestamps.max().unwrap_or_default();
+        if latest_timestamp_ms - now > (offset_secs - 30) * 1000 {
             return Ok(());
         }
         if started.elapsed() > WAIT_TIMEOUT {
-            let ahead = latest - now;
-            return Err(ChaosError::tool(format!("a clock {seconds} s ahead stamps {ahead} ms ahead")));
+            let ahead_ms = latest_timestamp_ms - now;
+            return Err(ChaosError::tool(format!("a clock {offset_secs} s ahead stamps {ahead_ms} ms ahead")));
         }
         std::thread::sleep(Duration::from_millis(100));
     }

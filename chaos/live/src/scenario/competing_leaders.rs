@@ -12,8 +12,8 @@ use rustix::process::Signal;
 
 use crate::cluster::DiskKind;
 use crate::error::ChaosError;
-use crate::record::Load;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::record::PublishLoad;
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// A node is declared dead after one second without contact, so the election runs at about this time.
@@ -22,18 +22,18 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The nodes that claimed leadership, by shard and epoch.
-type Claims = BTreeMap<(u32, u32), BTreeSet<usize>>;
+type LeadershipClaims = BTreeMap<(u32, u32), BTreeSet<usize>>;
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
-        let mut claims = Claims::new();
+    Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
+        let mut claims = LeadershipClaims::new();
         for _ in 0..options.rounds(10, 2) {
             let leadership = harness.wait_healthy()?;
-            let driver = harness.cluster.driver(US)?;
+            let driver = harness.cluster.placement_driver(US_REGION)?;
             let led_count = |index: &usize| leadership.led_by(*index).len();
             let leader = harness.other_nodes(driver).into_iter().max_by_key(led_count);
             let leader = leader.ok_or_else(|| ChaosError::tool("the region has three nodes"))?;
-            let since = harness.recorder.elapsed();
+            let fault_time = harness.recorder.elapsed();
             harness.cluster.node_mut(leader).signal(Signal::STOP);
             let leader_pause = Duration::from_millis(harness.rng.random_range(ELECTION_WINDOW_MS));
             std::thread::sleep(leader_pause);
@@ -50,7 +50,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.cluster.node_mut(driver).signal(Signal::CONT);
             harness.log_step(format!("{} goes on", harness.node_name(driver)));
             harness.collect_claims(&mut claims, Duration::from_millis(1500))?;
-            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
             harness.log_stall("in all", stall);
         }
         harness.log_step(format!("{} epochs of shards were claimed, each by one", claims.len()));
@@ -60,10 +60,10 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 
 impl Harness {
     /// Polls all nodes' leadership claims for `duration`, and fails if two claim the same epoch of a shard.
-    fn collect_claims(&self, claims: &mut Claims, duration: Duration) -> Result<(), ChaosError> {
+    fn collect_claims(&self, claims: &mut LeadershipClaims, duration: Duration) -> Result<(), ChaosError> {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
-            let leadership = self.cluster.leadership(US)?;
+            let leadership = self.cluster.leadership(US_REGION)?;
             for index in leadership.reports.keys() {
                 for claim in leadership.led_by(*index) {
                     let claimants = claims.entry(claim).or_default();

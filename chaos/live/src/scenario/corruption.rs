@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 
 use crate::disk::{WordLocations, find_words};
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, Load, NodeRead, lane_name, read_node};
+use crate::record::{EntryKind, PublishLoad, NodeRead, lane_name, read_node};
 use crate::scenario::Harness;
 use crate::scenario::harness::STREAM;
 
@@ -22,8 +22,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns an uncompressed load, so that event bytes can be found on disk.
-pub(super) fn uncompressed_load() -> Load {
-    Load { codec: Codec::None, ..Load::default() }
+pub(super) fn uncompressed_load() -> PublishLoad {
+    PublishLoad { codec: Codec::None, ..PublishLoad::default() }
 }
 
 /// A node's corruption metrics.
@@ -32,30 +32,30 @@ pub(super) struct DamageMetrics {
     /// Number of shards that may have lost their tails.
     pub damaged_shards: u64,
     /// Number of frames that the node refuses to serve.
-    pub quarantined: u64,
+    pub quarantined_frames: u64,
     /// Number of frames restored from another node.
-    pub repaired: u64,
+    pub repaired_frames: u64,
 }
 
 /// An event and its location on one node's disk.
 #[derive(Clone, Debug)]
 pub(super) struct EventOnDisk {
     pub id: String,
-    pub number: u64,
+    pub event_number: u64,
     pub lane: String,
-    pub offset: u64,
+    pub lane_offset: u64,
     pub file: PathBuf,
     pub file_offset: u64,
 }
 
 impl Harness {
     /// Picks the node to corrupt: a follower for 0, the leader for 1, and otherwise the mirror region's node.
-    pub(super) fn pick_victim(&mut self, number: u32) -> Result<usize, ChaosError> {
+    pub(super) fn pick_victim(&mut self, victim_kind: u32) -> Result<usize, ChaosError> {
         let leader = self.leader()?;
-        match number {
+        match victim_kind {
             0 => {
-                let others = self.other_nodes(leader);
-                others.choose(&mut self.rng).copied().ok_or_else(|| ChaosError::tool("no follower"))
+                let followers = self.other_nodes(leader);
+                followers.choose(&mut self.rng).copied().ok_or_else(|| ChaosError::tool("no follower"))
             }
             1 => Ok(leader),
             _ => self.cluster.first_node_of("eu"),
@@ -64,8 +64,8 @@ impl Harness {
 
     /// Waits for `ack_count` more acks in `us` and for those events to be applied. Returns the time at which they were
     /// acknowledged.
-    pub(super) fn wait_applied(&self, more: u64) -> Result<Duration, ChaosError> {
-        self.wait_region_acks("us", more, Duration::from_secs(60))?;
+    pub(super) fn wait_applied(&self, ack_count: u64) -> Result<Duration, ChaosError> {
+        self.wait_region_acks("us", ack_count, Duration::from_secs(60))?;
         let acked_at = self.recorder.elapsed();
         std::thread::sleep(APPLY_WAIT);
         Ok(acked_at)
@@ -76,22 +76,22 @@ impl Harness {
     pub(super) fn locate_events(
         &self,
         index: usize,
-        before: Duration,
+        acked_before: Duration,
     ) -> Result<Vec<EventOnDisk>, ChaosError> {
-        let cutoff_micros = before.as_micros() as u64;
+        let cutoff_micros = acked_before.as_micros() as u64;
         let words: WordLocations = find_words(&self.cluster.node(index).data_dir().join("volume"), b"us/0/")?;
-        let mut located = Vec::new();
+        let mut located_events = Vec::new();
         for entry in self.recorder.entries()? {
-            let EntryKind::Ack { id, lane, offset, .. } = entry.what else { continue };
-            let number = id.strip_prefix("us/0/").and_then(|number| number.parse().ok());
-            if let (Some(number), Some([(file, at)])) = (number, words.get(&id).map(Vec::as_slice))
+            let EntryKind::Ack { id, lane, offset: lane_offset, .. } = entry.what else { continue };
+            let event_number = id.strip_prefix("us/0/").and_then(|event_number| event_number.parse().ok());
+            if let (Some(event_number), Some([(file, byte_offset)])) = (event_number, words.get(&id).map(Vec::as_slice))
                 && entry.at < cutoff_micros
             {
-                located.push(EventOnDisk { id, number, lane, offset, file: file.clone(), file_offset: *at });
+                located_events.push(EventOnDisk { id, event_number, lane, lane_offset, file: file.clone(), file_offset: *byte_offset });
             }
         }
-        located.sort_unstable_by(|a, b| (&a.file, a.file_offset).cmp(&(&b.file, b.file_offset)));
-        Ok(located)
+        located_events.sort_unstable_by(|a, b| (&a.file, a.file_offset).cmp(&(&b.file, b.file_offset)));
+        Ok(located_events)
     }
 
     /// Returns the node's damage metrics, or `None` if it is unreachable.
@@ -99,8 +99,8 @@ impl Harness {
         let count = |name| self.cluster.metric(index, name, "").map(|value| value as u64);
         Some(DamageMetrics {
             damaged_shards: count("meridian_damaged_shards")?,
-            quarantined: count("meridian_quarantined_frames")?,
-            repaired: count("meridian_repaired_frames")?,
+            quarantined_frames: count("meridian_quarantined_frames")?,
+            repaired_frames: count("meridian_repaired_frames")?,
         })
     }
 
@@ -111,10 +111,10 @@ impl Harness {
     pub(super) fn read_checked(&self, index: usize, timeout: Duration) -> Result<NodeRead, ChaosError> {
         let read = read_node(&self.cluster, index, STREAM, timeout)?;
         let mut positions: BTreeMap<String, (String, u64)> = BTreeMap::new();
-        let mut published = std::collections::BTreeSet::new();
+        let mut published_ids = std::collections::BTreeSet::new();
         for entry in self.recorder.entries()? {
             match entry.what {
-                EntryKind::Call { id, .. } => drop(published.insert(id)),
+                EntryKind::Call { id, .. } => drop(published_ids.insert(id)),
                 EntryKind::Ack { id, lane, offset, .. } => drop(positions.insert(id, (lane, offset))),
                 _ => {}
             }
@@ -123,7 +123,7 @@ impl Harness {
             for row in rows {
                 let is_at_position =
                     positions.get(&row.id).is_none_or(|position| *position == (lane.clone(), row.offset));
-                if !published.contains(&row.id) || !is_at_position {
+                if !published_ids.contains(&row.id) || !is_at_position {
                     let name = self.node_name(index);
                     return Err(ChaosError::violation(format!(
                         "{name} gives {} at {} of {lane}",
@@ -147,7 +147,7 @@ impl Harness {
         loop {
             let (read, metrics) = (self.read_checked(index, READ_TIMEOUT)?, self.damage_metrics(index));
             if let (None, Some(metrics)) = (&read.error, metrics)
-                && metrics.quarantined == 0
+                && metrics.quarantined_frames == 0
                 && (metrics.damaged_shards == 0 || self.is_only_node(index))
             {
                 return Ok(metrics);

@@ -9,67 +9,67 @@ use rustix::process::Signal;
 use crate::cluster::DiskKind;
 use crate::disk::ReleaseMode;
 use crate::error::ChaosError;
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::producers::block_volume_sync;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const NO_ACK_PERIOD: Duration = Duration::from_secs(4);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
         for round in 0..options.rounds(6, 2) {
             let leader = harness.leader()?;
             // Alternate between the leader and a follower.
-            let a = if round % 2 == 0 {
+            let crashed_node = if round % 2 == 0 {
                 leader
             } else {
                 harness.other_nodes(leader)[harness.rng.random_range(0..2)]
             };
-            let (b, c) = match harness.other_nodes(a)[..] {
+            let (paused_node, isolated_node) = match harness.other_nodes(crashed_node)[..] {
                 [one, two] if harness.rng.random_bool(0.5) => (two, one),
                 [one, two] => (one, two),
                 _ => return Err(ChaosError::tool("the region has three nodes")),
             };
-            block_volume_sync(harness, a)?;
+            block_volume_sync(harness, crashed_node)?;
             // The other two nodes acknowledge these events, because the syncs of `crashed_node` are blocked.
             harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
             harness.sleep_random(600);
-            harness.cluster.node_mut(b).signal(Signal::STOP);
-            harness.cluster.node_mut(a).signal(Signal::KILL);
-            harness.cluster.node(a).power_fs()?.release_syncs(ReleaseMode::Abandon);
-            harness.cluster.isolate(c)?;
-            harness.cluster.node_mut(a).wait_exit(Duration::from_secs(30))?;
-            harness.cut_power(&[a])?;
+            harness.cluster.node_mut(paused_node).signal(Signal::STOP);
+            harness.cluster.node_mut(crashed_node).signal(Signal::KILL);
+            harness.cluster.node(crashed_node).power_fs()?.release_syncs(ReleaseMode::Abandon);
+            harness.cluster.isolate(isolated_node)?;
+            harness.cluster.node_mut(crashed_node).wait_exit(Duration::from_secs(30))?;
+            harness.cut_power(&[crashed_node])?;
             harness.log_step(format!(
                 "{} is paused, {} is cut off",
-                harness.node_name(b),
-                harness.node_name(c)
+                harness.node_name(paused_node),
+                harness.node_name(isolated_node)
             ));
-            harness.cluster.launch(a)?;
+            harness.cluster.launch(crashed_node)?;
             // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
             harness.expect_no_acks(NO_ACK_PERIOD)?;
-            let led_shards = harness.cluster.leadership(US)?.led_by(a);
+            let led_shards = harness.cluster.leadership(US_REGION)?.led_by(crashed_node);
             if !led_shards.is_empty() {
                 return Err(ChaosError::violation(format!(
                     "alone and behind, {} leads {led_shards:?}",
-                    harness.node_name(a)
+                    harness.node_name(crashed_node)
                 )));
             }
             let healed_at = harness.recorder.elapsed();
-            let (first, paused_first) = if (round / 2) % 2 == 0 { (b, true) } else { (c, false) };
+            let (first_restored, paused_first) = if (round / 2) % 2 == 0 { (paused_node, true) } else { (isolated_node, false) };
             if paused_first {
-                harness.cluster.node_mut(b).signal(Signal::CONT);
+                harness.cluster.node_mut(paused_node).signal(Signal::CONT);
             } else {
                 harness.cluster.firewall.unblock_all()?;
             }
-            harness.log_step(format!("{} is back", harness.cluster.node(first).name));
+            harness.log_step(format!("{} is back", harness.cluster.node(first_restored).name));
             harness.wait_acks_resume(healed_at, RECOVERY_TIMEOUT)?;
             harness
                 .log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(healed_at)));
-            harness.cluster.node_mut(b).signal(Signal::CONT);
+            harness.cluster.node_mut(paused_node).signal(Signal::CONT);
             harness.cluster.firewall.unblock_all()?;
             harness.cluster.wait_all_ready()?;
             harness.wait_healthy()?;

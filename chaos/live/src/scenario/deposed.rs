@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 use crate::cluster::DiskKind;
 use crate::disk::PowerLoss;
 use crate::error::ChaosError;
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::harness::PARTITIONS;
-use crate::scenario::power::VOLUME_FILES;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::power::VOLUME_FILE_PATTERN;
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::raw::RawClient;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
@@ -30,7 +30,7 @@ const BUSY_SYNC_DELAY: Duration = Duration::from_millis(25);
 /// A deposed leader and the publishes it accepted that never reached a majority.
 struct DeposedLeader {
     old_leader: usize,
-    pending: Vec<JoinHandle<Result<bool, ChaosError>>>,
+    pending_publishes: Vec<JoinHandle<Result<bool, ChaosError>>>,
 }
 
 impl DeposedLeader {
@@ -38,41 +38,41 @@ impl DeposedLeader {
     /// lanes.
     fn depose(harness: &mut Harness) -> Result<Self, ChaosError> {
         let leadership = harness.wait_healthy()?;
-        let old_leader = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+        let old_leader = leadership.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
         for other in (0..harness.cluster.node_count()).filter(|other| *other != old_leader) {
             harness.cluster.block_traffic(old_leader, other)?;
             harness.cluster.block_traffic(other, old_leader)?;
         }
         // Wait out in-flight acks, so that they are not attributed to the new leaders.
         std::thread::sleep(IN_FLIGHT_WAIT);
-        let since = harness.recorder.elapsed();
-        let raw = RawClient::for_node(harness, old_leader)?;
-        let mut pending = Vec::new();
+        let fault_time = harness.recorder.elapsed();
+        let raw_client = RawClient::for_node(harness, old_leader)?;
+        let mut pending_publishes = Vec::new();
         for partition in 0..PARTITIONS {
-            pending.extend(raw.flood(harness, partition, STALE_FRAMES)?);
+            pending_publishes.extend(raw_client.flood(harness, partition, STALE_FRAMES)?);
         }
         harness.log_fault(format!(
             "{}, which leads {} shards, is cut off from its region and is given {} events",
             harness.node_name(old_leader),
             leadership.led_by(old_leader).len(),
-            pending.len()
+            pending_publishes.len()
         ));
-        let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+        let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
         harness.log_stall("others lead", stall);
-        Ok(Self { old_leader, pending })
+        Ok(Self { old_leader, pending_publishes })
     }
 
     /// Awaits the pending publishes. The old leader must not acknowledge any on its own; the invariants verify those
     /// that were acknowledged.
     fn check_pending(self, harness: &Harness) -> Result<(), ChaosError> {
-        let (mut acked, mut rejected) = (0, 0);
-        for publish in self.pending {
-            if harness.cluster.clients.join(publish)?? { acked += 1 } else { rejected += 1 }
+        let (mut acked_count, mut rejected_count) = (0, 0);
+        for publish in self.pending_publishes {
+            if harness.cluster.clients.join(publish)?? { acked_count += 1 } else { rejected_count += 1 }
         }
         harness.log_step(format!(
-            "of what it took while it was cut off, {acked} were acknowledged, {rejected} were not"
+            "of what it took while it was cut off, {acked_count} were acknowledged, {rejected_count} were not"
         ));
-        if rejected == 0 {
+        if rejected_count == 0 {
             return Err(ChaosError::tool("a node that was cut off had nothing that was never committed"));
         }
         Ok(())
@@ -82,45 +82,45 @@ impl DeposedLeader {
 /// Fault 32: frames from the old epoch must not count as the new epoch's frames at the same positions. The new leader
 /// needs the deposed node for its majority, and both lose power at the first ack.
 pub fn stale_frames(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
         for _ in 0..options.rounds(5, 1) {
             let deposed = DeposedLeader::depose(harness)?;
-            let old = deposed.old_leader;
-            let leadership = harness.cluster.leadership(US)?;
-            let others = harness.other_nodes(old);
+            let old_leader = deposed.old_leader;
+            let leadership = harness.cluster.leadership(US_REGION)?;
+            let other_nodes = harness.other_nodes(old_leader);
             let led_count = |index: &usize| leadership.led_by(*index).len();
-            let new_leader = others
+            let new_leader = other_nodes
                 .iter()
                 .copied()
                 .max_by_key(led_count)
                 .ok_or_else(|| ChaosError::tool("no other node"))?;
-            let third = others.iter().copied().find(|index| *index != new_leader);
-            let third = third.ok_or_else(|| ChaosError::tool("no third node"))?;
-            harness.cluster.node_mut(third).signal(Signal::STOP);
+            let third_node = other_nodes.iter().copied().find(|index| *index != new_leader);
+            let third_node = third_node.ok_or_else(|| ChaosError::tool("no third node"))?;
+            harness.cluster.node_mut(third_node).signal(Signal::STOP);
             // Let in-flight messages arrive.
             std::thread::sleep(Duration::from_millis(700));
-            harness.cluster.node(old).power_fs()?.slow_syncs(Some((VOLUME_FILES, SLOW_SYNC_DELAY)));
+            harness.cluster.node(old_leader).power_fs()?.slow_syncs(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
             harness.cluster.firewall.unblock_all()?;
             harness.log_fault(format!(
                 "{} stands still: {}, which was cut off, is back as the one that {} needs",
-                harness.node_name(third),
-                harness.node_name(old),
+                harness.node_name(third_node),
+                harness.node_name(old_leader),
                 harness.node_name(new_leader)
             ));
             harness.wait_next_ack("us", RECOVERY_TIMEOUT)?;
-            harness.kill_abandoning_syncs(&[new_leader, old])?;
-            let lost = harness.cluster.node(old).power_fs()?.unsynced_bytes(VOLUME_FILES);
-            harness.cluster.node(old).power_fs()?.slow_syncs(None);
-            let partial_loss = PowerLoss::Some(harness.rng.random());
+            harness.kill_abandoning_syncs(&[new_leader, old_leader])?;
+            let lost_bytes = harness.cluster.node(old_leader).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+            harness.cluster.node(old_leader).power_fs()?.slow_syncs(None);
+            let partial_loss = PowerLoss::Partial(harness.rng.random());
             harness.cluster.node(new_leader).power_fs()?.lose_power(partial_loss)?;
-            harness.cluster.node(old).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.cluster.node(old_leader).power_fs()?.lose_power(PowerLoss::All)?;
             let lost_at = harness.recorder.elapsed();
             harness.log_fault(format!(
-                "with the first ack both are gone, and {} has lost {lost} bytes",
-                harness.node_name(old)
+                "with the first ack both are gone, and {} has lost {lost_bytes} bytes",
+                harness.node_name(old_leader)
             ));
-            harness.cluster.node_mut(third).signal(Signal::CONT);
-            harness.cluster.launch(old)?;
+            harness.cluster.node_mut(third_node).signal(Signal::CONT);
+            harness.cluster.launch(old_leader)?;
             harness.wait_acks_resume(lost_at, RECOVERY_TIMEOUT)?;
             harness
                 .log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(lost_at)));
@@ -133,18 +133,18 @@ pub fn stale_frames(options: RunOptions) -> ScenarioResult {
 
 /// Fault 35: replay after a power loss must yield the frames that were stored last, and never a truncated one.
 pub fn cut_then_stored(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
         for round in 0..options.rounds(6, 1) {
             let deposed = DeposedLeader::depose(harness)?;
-            let old = deposed.old_leader;
-            harness.cluster.node(old).power_fs()?.slow_syncs(Some((VOLUME_FILES, BUSY_SYNC_DELAY)));
+            let old_leader = deposed.old_leader;
+            harness.cluster.node(old_leader).power_fs()?.slow_syncs(Some((VOLUME_FILE_PATTERN, BUSY_SYNC_DELAY)));
             harness.cluster.firewall.unblock_all()?;
             let max_pause_ms = if harness.rng.random_bool(0.5) { 400 } else { 2500 };
             harness.sleep_random(max_pause_ms);
             // In every other round, the whole region loses power.
-            let victims = if round % 2 == 0 { vec![old] } else { harness.cluster.nodes_of(US) };
+            let victims = if round % 2 == 0 { vec![old_leader] } else { harness.cluster.nodes_of(US_REGION) };
             harness.cut_power(&victims)?;
-            harness.cluster.node(old).power_fs()?.slow_syncs(None);
+            harness.cluster.node(old_leader).power_fs()?.slow_syncs(None);
             let lost_at = harness.recorder.elapsed();
             harness.restart(&victims)?;
             harness.wait_acks_resume(lost_at, RECOVERY_TIMEOUT)?;
@@ -157,8 +157,8 @@ pub fn cut_then_stored(options: RunOptions) -> ScenarioResult {
 impl Harness {
     /// Waits for the next ack of the region's publisher, polling at a short interval.
     fn wait_next_ack(&self, region: &str, timeout: Duration) -> Result<(), ChaosError> {
-        let (before, deadline) = (self.region_acks(region), std::time::Instant::now() + timeout);
-        while self.region_acks(region) == before {
+        let (acks_before, deadline) = (self.region_acks(region), std::time::Instant::now() + timeout);
+        while self.region_acks(region) == acks_before {
             if std::time::Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
                     "{region} acknowledges nothing within {timeout:?}"

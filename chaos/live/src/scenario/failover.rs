@@ -8,7 +8,7 @@ use rand::RngExt as _;
 
 use crate::cluster::DiskKind;
 use crate::error::ChaosError;
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::producers::{check_same_positions, expect_acked};
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::raw::RawClient;
@@ -19,40 +19,40 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ATTEMPTS: usize = 40;
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
-        let mut raw = RawClient::for_node(harness, 0)?;
-        let (id, epoch) = raw.init_producer(harness)?;
+    Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
+        let mut raw_client = RawClient::for_node(harness, 0)?;
+        let (id, epoch) = raw_client.init_producer(harness)?;
         let mut sequence = 0;
         for _ in 0..options.rounds(12, 3) {
             let victim = harness.leader()?;
             let others = harness.other_nodes(victim);
             let batch =
-                raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+                raw_client.build_batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
-            raw.switch_to(harness, victim);
-            let first = expect_acked(raw.publish(harness, &batch)?)?;
+            raw_client.switch_to(harness, victim);
+            let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
             // Kill the leader at a random point while another batch is in flight.
             let in_flight =
-                raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+                raw_client.build_batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
-            let sent = raw.send(harness, &in_flight)?;
+            let send_task = raw_client.send(harness, &in_flight)?;
             harness.sleep_random(12);
-            let since = harness.recorder.elapsed();
+            let fault_time = harness.recorder.elapsed();
             harness.cluster.kill(&[victim])?;
             harness.log_fault(format!("{} is killed", harness.cluster.node(victim).name));
-            let early = harness.cluster.clients.join(sent)?.ok().and_then(Result::ok);
-            let other = others[harness.rng.random_range(0..others.len())];
-            raw.switch_to(harness, other);
+            let early_positions = harness.cluster.clients.join(send_task)?.ok().and_then(Result::ok);
+            let retry_node = others[harness.rng.random_range(0..others.len())];
+            raw_client.switch_to(harness, retry_node);
             check_same_positions(
                 "a retry at another node",
-                &first,
-                &retry_until_acked(harness, &raw, &batch)?,
+                &original_positions,
+                &retry_until_acked(harness, &raw_client, &batch)?,
             )?;
-            let retried = retry_until_acked(harness, &raw, &in_flight)?;
-            if let Some(early) = early {
-                check_same_positions("a retry of what was answered while its leader died", &early, &retried)?;
+            let retried_positions = retry_until_acked(harness, &raw_client, &in_flight)?;
+            if let Some(early_positions) = early_positions {
+                check_same_positions("a retry of what was answered while its leader died", &early_positions, &retried_positions)?;
             }
-            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
             harness.log_stall("killed", stall);
             harness.sleep_random(1500);
             harness.restart(&[victim])?;
@@ -64,12 +64,12 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 /// Retries a batch while it is rejected for lack of a leader, as a client would.
 fn retry_until_acked(
     harness: &Harness,
-    raw: &RawClient,
+    raw_client: &RawClient,
     batch: &crate::scenario::raw::Batch,
 ) -> Result<Vec<crate::scenario::raw::LaneOffset>, ChaosError> {
     let mut last_error = String::new();
     for _ in 0..MAX_ATTEMPTS {
-        match raw.publish(harness, batch)? {
+        match raw_client.publish(harness, batch)? {
             Ok(positions) => return Ok(positions),
             Err(rejection) => last_error = rejection,
         }

@@ -6,36 +6,36 @@ use rustix::process::Signal;
 
 use crate::cluster::DiskKind;
 use crate::error::ChaosError;
-use crate::record::Load;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::record::PublishLoad;
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Measures failover after SIGKILL.
-pub fn kill(options: RunOptions) -> ScenarioResult {
+pub fn measure_after_kill(options: RunOptions) -> ScenarioResult {
     measure(options, Signal::KILL)
 }
 
 /// Measures failover after SIGSTOP.
-pub fn stop(options: RunOptions) -> ScenarioResult {
+pub fn measure_after_pause(options: RunOptions) -> ScenarioResult {
     measure(options, Signal::STOP)
 }
 
 fn measure(options: RunOptions, signal: Signal) -> ScenarioResult {
     let action = if signal == Signal::KILL { "killed" } else { "stopped" };
-    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
         // Each stall, and whether the victim was the placement driver.
         let mut stalls: Vec<(Duration, bool)> = Vec::new();
         for round in 0..options.rounds(20, 3) {
             let leadership = harness.wait_healthy()?;
-            let driver = harness.cluster.driver(US)?;
-            let max = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+            let driver = harness.cluster.placement_driver(US_REGION)?;
+            let max = leadership.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
             let victim = if round % 4 == 3 { driver } else { max };
             // Wait so that the previous fault does not affect this measurement.
             std::thread::sleep(Duration::from_millis(1000));
             harness.sleep_random(500);
-            let since = harness.recorder.elapsed();
+            let fault_time = harness.recorder.elapsed();
             let started = Instant::now();
             harness.cluster.node_mut(victim).signal(signal);
             harness.log_fault(format!(
@@ -44,7 +44,7 @@ fn measure(options: RunOptions, signal: Signal) -> ScenarioResult {
                 leadership.led_by(victim).len(),
                 if victim == driver { ", drives placement" } else { "" }
             ));
-            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
             harness.log_stall("acks in all lanes again", stall);
             stalls.push((stall, victim == driver));
             if signal == Signal::KILL {
@@ -59,15 +59,15 @@ fn measure(options: RunOptions, signal: Signal) -> ScenarioResult {
         for (label, driver_filter) in
             [("all", None), ("driving placement too", Some(true)), ("not driving", Some(false))]
         {
-            let selected = stalls.iter().filter(|(_, was_driver)| {
+            let selected_stalls = stalls.iter().filter(|(_, was_driver)| {
                 driver_filter.is_none_or(|driver_filter| driver_filter == *was_driver)
             });
-            let mut selected: Vec<Duration> = selected.map(|(stall, _)| *stall).collect();
-            selected.sort_unstable();
-            if let (Some(median), Some(max)) = (selected.get(selected.len() / 2), selected.last()) {
+            let mut selected_stalls: Vec<Duration> = selected_stalls.map(|(stall, _)| *stall).collect();
+            selected_stalls.sort_unstable();
+            if let (Some(median), Some(max)) = (selected_stalls.get(selected_stalls.len() / 2), selected_stalls.last()) {
                 harness.log_step(format!(
                     "{action}, {label}: {} times, without an ack: median {:.2} s, at most {:.2} s",
-                    selected.len(),
+                    selected_stalls.len(),
                     median.as_secs_f64(),
                     max.as_secs_f64()
                 ));

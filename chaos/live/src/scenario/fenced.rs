@@ -10,63 +10,63 @@ use rustix::process::Signal;
 
 use crate::cluster::DiskKind;
 use crate::error::ChaosError;
-use crate::record::Load;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::record::PublishLoad;
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const PAUSE_DURATION: Duration = Duration::from_millis(2500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
         for _ in 0..options.rounds(6, 2) {
             let leadership = harness.wait_healthy()?;
-            let driver = harness.cluster.driver(US)?;
-            let others = harness.other_nodes(driver);
+            let driver = harness.cluster.placement_driver(US_REGION)?;
+            let other_nodes = harness.other_nodes(driver);
             let led_count = |index: &usize| leadership.led_by(*index).len();
-            let leader = others
+            let leader = other_nodes
                 .iter()
                 .copied()
                 .max_by_key(led_count)
                 .ok_or_else(|| ChaosError::tool("no other node"))?;
-            let follower = others
+            let follower = other_nodes
                 .iter()
                 .copied()
                 .find(|index| *index != leader)
                 .ok_or_else(|| ChaosError::tool("no third"))?;
-            let before = leadership.led_by(leader);
+            let led_before = leadership.led_by(leader);
             harness.cluster.block_traffic(driver, follower)?;
             harness.cluster.block_traffic(follower, driver)?;
-            let since = harness.recorder.elapsed();
+            let fault_time = harness.recorder.elapsed();
             harness.cluster.node_mut(leader).signal(Signal::STOP);
             harness.log_fault(format!(
                 "{}, which leads {} shards, stands still; {} cannot reach {}, which drives placement",
                 harness.node_name(leader),
-                before.len(),
+                led_before.len(),
                 harness.node_name(follower),
                 harness.node_name(driver)
             ));
             std::thread::sleep(PAUSE_DURATION);
             harness.cluster.node_mut(leader).signal(Signal::CONT);
-            let resumed = harness.recorder.elapsed();
+            let resumed_at = harness.recorder.elapsed();
             harness.log_step(format!("{} goes on", harness.node_name(leader)));
-            harness.wait_acks_resume(resumed, RECOVERY_TIMEOUT)?;
-            let current = harness.cluster.leadership(US)?;
+            harness.wait_acks_resume(resumed_at, RECOVERY_TIMEOUT)?;
+            let current = harness.cluster.leadership(US_REGION)?;
             let epochs = current.epochs();
-            let moved = before
+            let reelected_shards = led_before
                 .iter()
                 .filter(|(shard, epoch)| epochs.get(shard).is_some_and(|current| current > epoch));
             harness.log_step(format!(
                 "acks in all lanes {:.2} s after that; {} of its {} shards in newer epochs, {} of them led by it; driven by {}",
-                harness.recorder.elapsed().saturating_sub(resumed).as_secs_f64(),
-                moved.count(),
-                before.len(),
+                harness.recorder.elapsed().saturating_sub(resumed_at).as_secs_f64(),
+                reelected_shards.count(),
+                led_before.len(),
                 current.led_by(leader).len(),
-                harness.node_name(harness.cluster.driver(US)?),
+                harness.node_name(harness.cluster.placement_driver(US_REGION)?),
             ));
             harness.sleep_random(1500);
             harness.cluster.firewall.unblock_all()?;
-            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
             harness.log_stall("in all", stall);
         }
         Ok(())

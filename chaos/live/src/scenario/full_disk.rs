@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{ClusterSpec, DiskKind};
 use crate::error::ChaosError;
-use crate::record::{Load, read_lanes};
-use crate::scenario::quorum::US;
+use crate::record::{PublishLoad, read_lanes};
+use crate::scenario::quorum::US_REGION;
 use crate::scenario::raw::RawClient;
-use crate::scenario::replica_sets::{retire_one, wait_for};
+use crate::scenario::replica_sets::{retire_one_node, wait_for_leadership};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Disk size: the 256 MiB that the volume reserves for index and catalog, plus everything that the scenario publishes.
@@ -22,22 +22,22 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(120);
 const FULL_DURATION: Duration = Duration::from_secs(5);
 /// Nodes in the region: one more than the replication factor, so that moving a replica to the full node can be
 /// attempted.
-const NODES: u8 = 4;
+const NODE_COUNT: u8 = 4;
 
 /// Fills the disk of a single-node region.
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let plan = ClusterSpec { disk: DiskKind::Small(DISK_MIB), ..ClusterSpec::default() };
-    let load = Load { padding: 10_000, rate: 100, ..Load::default() };
-    Harness::run(options, plan, load, |harness| {
-        let us = harness.cluster.first_node_of("us")?;
+    let spec = ClusterSpec { disk: DiskKind::Small(DISK_MIB), ..ClusterSpec::default() };
+    let load = PublishLoad { padding_bytes: 10_000, events_per_sec: 100, ..PublishLoad::default() };
+    Harness::run(options, spec, load, |harness| {
+        let us_node = harness.cluster.first_node_of("us")?;
         for _ in 0..options.rounds(2, 1) {
-            harness.cluster.node(us).small_disk()?.fill(FREE_BYTES_AFTER_FILL)?;
+            harness.cluster.node(us_node).small_disk()?.fill(FREE_BYTES_AFTER_FILL)?;
             harness.log_fault("the disk of us is filled");
-            let raw = RawClient::new(harness, 1)?;
+            let raw_client = RawClient::new(harness, 1)?;
             let deadline = Instant::now() + FILL_TIMEOUT;
             let rejection = loop {
                 // Publish single events in sequence, so that each call has exactly one result.
-                match raw.publish_without_producer(harness)? {
+                match raw_client.publish_without_producer(harness)? {
                     Ok(_) if Instant::now() > deadline => {
                         return Err(ChaosError::tool("the disk is not full in time"));
                     }
@@ -54,13 +54,13 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 read_lanes(&harness.cluster, 1, super::harness::STREAM)?.values().map(Vec::len).sum();
             harness.log_step(format!("{events} events are read in us meanwhile"));
             std::thread::sleep(FULL_DURATION);
-            if !harness.cluster.node_mut(us).is_running() {
+            if !harness.cluster.node_mut(us_node).is_running() {
                 return Err(ChaosError::violation(format!(
                     "us ended: {}",
-                    harness.cluster.node(us).log_tail()
+                    harness.cluster.node(us_node).log_tail()
                 )));
             }
-            free_disk_space(harness, us)?;
+            free_disk_space(harness, us_node)?;
             harness.wait_region_acks("us", 100, Duration::from_secs(60))?;
         }
         Ok(())
@@ -68,20 +68,20 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 }
 
 /// Fills the disk of one node in a larger region. That node must lose all leaderships and receive no new replicas.
-pub fn one_of_several(options: RunOptions) -> ScenarioResult {
-    let plan = ClusterSpec::quorum(NODES, DiskKind::Small(DISK_MIB));
-    let load = Load { padding: 10_000, rate: 100, ..Load::default() };
-    Harness::run(options, plan, load, |harness| {
+pub fn fill_one_of_several(options: RunOptions) -> ScenarioResult {
+    let spec = ClusterSpec::quorum(NODE_COUNT, DiskKind::Small(DISK_MIB));
+    let load = PublishLoad { padding_bytes: 10_000, events_per_sec: 100, ..PublishLoad::default() };
+    Harness::run(options, spec, load, |harness| {
         for _ in 0..options.rounds(2, 1) {
             let full_node = harness.leader()?;
             let name = harness.node_name(full_node);
             harness.cluster.node(full_node).small_disk()?.fill(FREE_BYTES_AFTER_FILL)?;
             harness.log_fault(format!("the disk of {name}, which leads most, is filled"));
-            let filled = harness.recorder.elapsed();
-            wait_for(harness, "a node whose disk is full still leads", |leadership| {
+            let filled_at = harness.recorder.elapsed();
+            wait_for_leadership(harness, "a node whose disk is full still leads", |leadership| {
                 leadership.leaders().values().all(|(_, leader)| *leader != full_node)
             })?;
-            let stall = harness.wait_acks_resume(filled, Duration::from_secs(30))?;
+            let stall = harness.wait_acks_resume(filled_at, Duration::from_secs(30))?;
             harness.log_stall("it leads nothing any more", stall);
             check_move_rejected(harness, full_node)?;
             if !harness.cluster.node_mut(full_node).is_running() {
@@ -97,7 +97,7 @@ pub fn one_of_several(options: RunOptions) -> ScenarioResult {
             free_disk_space(harness, full_node)?;
             harness.wait_healthy()?;
         }
-        retire_one(harness)
+        retire_one_node(harness)
     })
 }
 
@@ -106,11 +106,11 @@ fn check_move_rejected(harness: &Harness, full_node: usize) -> Result<(), ChaosE
     let leadership = harness.wait_healthy()?;
     let node = full_node as u32 + 1;
     let shards = leadership.reports.values().next().into_iter().flatten();
-    let other = shards.into_iter().find(|shard| !shard.members.contains(&node));
-    let other = other.ok_or_else(|| ChaosError::tool("it has a replica of every shard"))?;
-    let (shard, from) = (format!("us/{}", other.number), other.members[0].to_string());
+    let movable_shard = shards.into_iter().find(|shard| !shard.members.contains(&node));
+    let movable_shard = movable_shard.ok_or_else(|| ChaosError::tool("it has a replica of every shard"))?;
+    let (shard, from) = (format!("us/{}", movable_shard.number), movable_shard.members[0].to_string());
     let endpoints: Vec<String> =
-        harness.cluster.nodes_of(US).into_iter().map(|index| harness.cluster.endpoint(index)).collect();
+        harness.cluster.nodes_of(US_REGION).into_iter().map(|index| harness.cluster.endpoint(index)).collect();
     let (to, endpoints) = (node.to_string(), endpoints.join(","));
     let arguments =
         ["shard", "move", "--shard", &shard, "--from", &from, "--to", &to, "--endpoint", &endpoints];
@@ -124,10 +124,10 @@ fn check_move_rejected(harness: &Harness, full_node: usize) -> Result<(), ChaosE
 
 fn free_disk_space(harness: &Harness, index: usize) -> Result<(), ChaosError> {
     harness.cluster.node(index).small_disk()?.remove_ballast()?;
-    let free = harness.cluster.node(index).small_disk()?.free_bytes()?;
-    if free < MIN_FREE_BYTES {
-        return Err(ChaosError::tool(format!("the disk is too small for this load: {free} bytes are free")));
+    let free_bytes = harness.cluster.node(index).small_disk()?.free_bytes()?;
+    if free_bytes < MIN_FREE_BYTES {
+        return Err(ChaosError::tool(format!("the disk is too small for this load: {free_bytes} bytes are free")));
     }
-    harness.log_step(format!("there is room again: {} MiB", free >> 20));
+    harness.log_step(format!("there is room again: {} MiB", free_bytes >> 20));
     Ok(())
 }

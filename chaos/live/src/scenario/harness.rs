@@ -10,7 +10,7 @@ use crate::cluster::{ClusterSpec, LiveCluster};
 use crate::error::{ChaosError, Context as _};
 use crate::invariants::{AcceptedLoss, Evidence};
 use crate::record::{
-    EntryKind, Load, ReadProbe, Recorder, RecordingConsumer, RecordingPublisher, read_final_state,
+    EntryKind, PublishLoad, ReadProbe, Recorder, RecordingConsumer, RecordingPublisher, read_final_state,
 };
 use crate::scenario::{RunOptions, ScenarioResult};
 
@@ -48,11 +48,11 @@ impl Harness {
     /// failure.
     pub fn run(
         options: RunOptions,
-        plan: ClusterSpec,
-        load: Load,
+        spec: ClusterSpec,
+        load: PublishLoad,
         scenario: impl FnOnce(&mut Self) -> Result<(), ChaosError>,
     ) -> ScenarioResult {
-        let mut harness = Self::start(options, plan, load)?;
+        let mut harness = Self::start(options, spec, load)?;
         let result = scenario(&mut harness).and_then(|()| harness.evaluate());
         let passed = result.as_ref().is_ok_and(|verdict| verdict.breaches.is_empty());
         if !passed && harness.keep_logs_on_failure && !matches!(result, Err(ChaosError::Skip(_))) {
@@ -65,8 +65,8 @@ impl Harness {
         result
     }
 
-    fn start(options: RunOptions, plan: ClusterSpec, load: Load) -> Result<Self, ChaosError> {
-        let cluster = LiveCluster::start(&ClusterSpec { seed: options.seed, ..plan })?;
+    fn start(options: RunOptions, spec: ClusterSpec, load: PublishLoad) -> Result<Self, ChaosError> {
+        let cluster = LiveCluster::start(&ClusterSpec { seed: options.seed, ..spec })?;
         let recorder = Recorder::create(&cluster.path("record.jsonl"))?;
         create_stream(&cluster)?;
         let mut harness = Self {
@@ -127,12 +127,12 @@ impl Harness {
     ///
     /// # Errors
     /// Fails after one minute.
-    pub fn wait_acks(&self, more: u64) -> Result<(), ChaosError> {
-        let (target, deadline) = (self.recorder.acks() + more, Instant::now() + Duration::from_secs(60));
-        while self.recorder.acks() < target {
+    pub fn wait_acks(&self, ack_count: u64) -> Result<(), ChaosError> {
+        let (target_acks, deadline) = (self.recorder.ack_count() + ack_count, Instant::now() + Duration::from_secs(60));
+        while self.recorder.ack_count() < target_acks {
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
-                    "{more} more acknowledgements do not come within a minute"
+                    "{ack_count} more acknowledgements do not come within a minute"
                 )));
             }
             // Poll rapidly, so that the caller's next action closely follows an ack.
@@ -151,9 +151,9 @@ impl Harness {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn wait_region_acks(&self, region: &str, more: u64, timeout: Duration) -> Result<(), ChaosError> {
-        let (target, deadline) = (self.region_acks(region) + more, Instant::now() + timeout);
-        while self.region_acks(region) < target {
+    pub fn wait_region_acks(&self, region: &str, ack_count: u64, timeout: Duration) -> Result<(), ChaosError> {
+        let (target_acks, deadline) = (self.region_acks(region) + ack_count, Instant::now() + timeout);
+        while self.region_acks(region) < target_acks {
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
                     "{region} acknowledges nothing more within {timeout:?}"
@@ -231,30 +231,30 @@ impl Harness {
             probe.stop(&self.cluster)?;
         }
         let final_state = read_final_state(&self.cluster, STREAM, AGREEMENT_TIMEOUT)?;
-        let events =
+        let stored_events =
             final_state.regions.values().flat_map(|lanes| lanes.values().map(Vec::len)).sum::<usize>() as u64;
         let mut evidence = Evidence {
-            entries: self.recorder.entries()?,
+            history: self.recorder.entries()?,
             final_state,
             errors_allowed: self.errors_allowed,
             accepted_losses: self.accepted_losses.clone(),
         };
         // Wait for the consumers to catch up, because their invariant covers only events that they received.
         let deadline = Instant::now() + CONSUME_TIMEOUT;
-        while evidence.consumed_count() < events && Instant::now() < deadline {
+        while evidence.consumed_count() < stored_events && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
-            evidence.entries = self.recorder.entries()?;
+            evidence.history = self.recorder.entries()?;
         }
         for consumer in std::mem::take(&mut self.consumers) {
             consumer.stop(&self.cluster)?;
         }
-        evidence.entries = self.recorder.entries()?;
-        let (mut verdict, consumed) = (evidence.evaluate(), evidence.consumed_count());
+        evidence.history = self.recorder.entries()?;
+        let (mut verdict, consumed_events) = (evidence.evaluate(), evidence.consumed_count());
         if verdict.reads == 0 {
             verdict.breaches.push("no node ever reported the end of the stream".to_owned());
         }
-        if consumed < events {
-            verdict.breaches.push(format!("consumers were given {consumed} of {events} events"));
+        if consumed_events < stored_events {
+            verdict.breaches.push(format!("consumers were given {consumed_events} of {stored_events} events"));
         }
         Ok(verdict)
     }

@@ -10,24 +10,24 @@ use rand::RngExt as _;
 use crate::cluster::DiskKind;
 use crate::disk::PowerLoss;
 use crate::error::ChaosError;
-use crate::record::{Load, read_lanes};
-use crate::scenario::power::VOLUME_FILES;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::record::{PublishLoad, read_lanes};
+use crate::scenario::power::VOLUME_FILE_PATTERN;
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Number of the mirror region.
-const EU: u8 = 2;
+const EU_REGION: u8 = 2;
 const NO_ACK_PERIOD: Duration = Duration::from_secs(4);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
         for round in 0..options.rounds(6, 1) {
             // Alternate between the leader and a follower.
             let leader = harness.leader()?;
             let survivor = if round % 2 == 0 { leader } else { harness.other_nodes(leader)[0] };
-            let others = harness.other_nodes(survivor);
-            harness.cluster.node(survivor).power_fs()?.ignore_syncs(VOLUME_FILES);
+            let other_nodes = harness.other_nodes(survivor);
+            harness.cluster.node(survivor).power_fs()?.ignore_syncs(VOLUME_FILE_PATTERN);
             harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
             // Isolate the node and wait, so that the other replicas get every event it helped to acknowledge. Losing
             // events on a majority is a different fault.
@@ -35,19 +35,19 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.log_step(format!("the disk of {} lies; it is cut off", harness.node_name(survivor)));
             let isolated_at = harness.recorder.elapsed();
             harness.wait_acks_resume(isolated_at, RECOVERY_TIMEOUT)?;
-            harness.cluster.kill(&[survivor, others[0], others[1]])?;
+            harness.cluster.kill(&[survivor, other_nodes[0], other_nodes[1]])?;
             harness.cluster.firewall.unblock_all()?;
-            let lost = harness.cluster.node(survivor).power_fs()?.unsynced_bytes(VOLUME_FILES);
-            if lost == 0 {
+            let lost_bytes = harness.cluster.node(survivor).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+            if lost_bytes == 0 {
                 return Err(ChaosError::tool("a disk that lies has nothing to lose"));
             }
             harness.cluster.node(survivor).power_fs()?.lose_power(PowerLoss::All)?;
             harness.cluster.node(survivor).power_fs()?.stop_ignoring_syncs();
-            let mirrored = read_lanes(&harness.cluster, EU, super::harness::STREAM)?;
+            let mirrored_before = read_lanes(&harness.cluster, EU_REGION, super::harness::STREAM)?;
             harness.log_fault(format!(
-                "{} and {} are gone; {}, the last one, has lost {lost} bytes of its tail",
-                harness.node_name(others[0]),
-                harness.node_name(others[1]),
+                "{} and {} are gone; {}, the last one, has lost {lost_bytes} bytes of its tail",
+                harness.node_name(other_nodes[0]),
+                harness.node_name(other_nodes[1]),
                 harness.node_name(survivor)
             ));
             harness.cluster.launch(survivor)?;
@@ -60,14 +60,14 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                     harness.cluster.node(survivor).log_tail()
                 )));
             }
-            let led_shards = harness.cluster.leadership(US)?.led_by(survivor);
+            let led_shards = harness.cluster.leadership(US_REGION)?.led_by(survivor);
             if !led_shards.is_empty() {
                 return Err(ChaosError::violation(format!(
                     "alone and without its tail it leads {led_shards:?}"
                 )));
             }
-            let mirrored_after = read_lanes(&harness.cluster, EU, super::harness::STREAM)?;
-            for (lane, rows) in &mirrored {
+            let mirrored_after = read_lanes(&harness.cluster, EU_REGION, super::harness::STREAM)?;
+            for (lane, rows) in &mirrored_before {
                 if !mirrored_after.get(lane).is_some_and(|current| current.starts_with(rows)) {
                     return Err(ChaosError::violation(format!("eu does not hold what it held of {lane}")));
                 }
@@ -77,13 +77,13 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let metrics = harness
                 .damage_metrics(survivor)
                 .ok_or_else(|| ChaosError::violation("it tells no metrics"))?;
-            let first = harness.rng.random_range(0..2);
-            harness.cluster.launch(others[first])?;
+            let first_to_restart = harness.rng.random_range(0..2);
+            harness.cluster.launch(other_nodes[first_to_restart])?;
             let mut restarted_at = harness.recorder.elapsed();
-            harness.log_step(format!("{} is back", harness.node_name(others[first])));
+            harness.log_step(format!("{} is back", harness.node_name(other_nodes[first_to_restart])));
             if metrics.damaged_shards > 0 {
                 harness.sleep_random(2_000);
-                harness.cluster.launch(others[1 - first])?;
+                harness.cluster.launch(other_nodes[1 - first_to_restart])?;
                 restarted_at = harness.recorder.elapsed();
                 harness.log_step("the last one knows that it lost something, so the third is started too");
             }
@@ -93,7 +93,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 harness.recorder.elapsed().saturating_sub(restarted_at)
             ));
             if metrics.damaged_shards == 0 {
-                harness.cluster.launch(others[1 - first])?;
+                harness.cluster.launch(other_nodes[1 - first_to_restart])?;
             }
             harness.cluster.wait_all_ready()?;
             harness.wait_healthy()?;

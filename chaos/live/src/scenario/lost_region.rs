@@ -4,24 +4,24 @@
 use std::time::Duration;
 
 use crate::cluster::ClusterSpec;
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {
+    Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
         for round in 0..options.rounds(3, 1) {
             let victim = round as usize % harness.cluster.node_count();
             let region = harness.cluster.regions()[victim].clone();
-            let number = harness.cluster.node(victim).location().0;
-            harness.cluster.relay.update_region(number, |profile| profile.up = false);
+            let region_number = harness.cluster.node(victim).location().0;
+            harness.cluster.relay.update_region(region_number, |profile| profile.is_up = false);
             harness.log_step(format!("{region} is cut off"));
             // Publish while partitioned, so that no other region has these events when the victim goes down.
             harness.wait_region_acks(&region, 200, Duration::from_secs(20))?;
             harness.cluster.kill(&[victim])?;
             harness.log_fault(format!("{region} is lost"));
-            harness.cluster.relay.update_region(number, |profile| profile.up = true);
-            for other in harness.cluster.regions().to_vec().iter().filter(|other| **other != region) {
-                harness.wait_region_acks(other, 100, Duration::from_secs(20))?;
+            harness.cluster.relay.update_region(region_number, |profile| profile.is_up = true);
+            for other_region in harness.cluster.regions().to_vec().iter().filter(|other_region| **other_region != region) {
+                harness.wait_region_acks(other_region, 100, Duration::from_secs(20))?;
             }
             std::thread::sleep(Duration::from_secs(if options.short { 2 } else { 15 }));
             harness.restart(&[victim])?;

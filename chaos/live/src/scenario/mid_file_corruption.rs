@@ -28,35 +28,35 @@ pub fn run(options: RunOptions) -> ScenarioResult {
         for round in 0..options.rounds(6, 3) {
             // The first three rounds stop each kind of victim gracefully. Later rounds kill nodes of the three-node
             // region.
-            let graceful = round < 3;
-            let victim = harness.pick_victim(if graceful { round } else { round % 2 })?;
+            let is_graceful_stop = round < 3;
+            let victim = harness.pick_victim(if is_graceful_stop { round } else { round % 2 })?;
             let name = harness.node_name(victim);
             let acked_at = harness.wait_applied(8 * MIN_EVENTS_AFTER as u64)?;
             harness.sleep_random(500);
-            let before = harness.extents(victim)?;
-            harness.cluster.node_mut(victim).signal(if graceful { Signal::TERM } else { Signal::KILL });
+            let extents_before = harness.extents(victim)?;
+            harness.cluster.node_mut(victim).signal(if is_graceful_stop { Signal::TERM } else { Signal::KILL });
             harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT)?;
             let later_event = corrupt_middle(harness, victim, acked_at)?;
             // A single-node region can serve by itself, so isolate it at first to prevent repair.
-            let is_isolated = graceful && harness.is_only_node(victim);
+            let is_isolated = is_graceful_stop && harness.is_only_node(victim);
             if is_isolated {
                 harness.cluster.isolate_from_nodes(victim)?;
             }
             harness.cluster.launch(victim)?;
-            if graceful {
+            if is_graceful_stop {
                 // After a graceful stop, the index covers everything that the node had.
-                check_not_truncated(harness, victim, &before)?;
+                check_not_truncated(harness, victim, &extents_before)?;
             }
             if is_isolated {
                 check_reads_past_damage(harness, victim, &later_event)?;
                 harness.cluster.firewall.unblock_all()?;
             }
             harness.cluster.wait_all_ready()?;
-            let repaired = harness.wait_repaired(victim)?.repaired;
+            let repaired_frames = harness.wait_repaired(victim)?.repaired_frames;
             harness.log_step(format!(
-                "{name} gives everything as it was published; {repaired} frames are repaired"
+                "{name} gives everything as it was published; {repaired_frames} frames are repaired"
             ));
-            if graceful && repaired == 0 {
+            if is_graceful_stop && repaired_frames == 0 {
                 return Err(ChaosError::violation("what was damaged is not counted as repaired"));
             }
             harness.wait_healthy()?;
@@ -69,10 +69,10 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 fn check_not_truncated(
     harness: &Harness,
     victim: usize,
-    before: &BTreeMap<String, LaneExtent>,
+    extents_before: &BTreeMap<String, LaneExtent>,
 ) -> Result<(), ChaosError> {
     let current = harness.extents(victim)?;
-    for (lane, previous) in before {
+    for (lane, previous) in extents_before {
         if current
             .get(lane)
             .is_none_or(|current| current.end < previous.end || current.start > previous.start)
@@ -97,17 +97,17 @@ fn check_reads_past_damage(
     let extent = extents
         .get(&later_event.lane)
         .ok_or_else(|| ChaosError::violation(format!("{name} has no such lane")))?;
-    let read = harness.digest(victim, extent.lane, later_event.offset + 1, extent.end)?;
+    let read = harness.digest(victim, extent.lane, later_event.lane_offset + 1, extent.end)?;
     if read.damaged.is_some() || read.events == 0 {
         return Err(ChaosError::violation(format!(
             "{name} does not read what lies behind the damage, from {} of {} on: {read:?}",
-            later_event.offset + 1,
+            later_event.lane_offset + 1,
             later_event.lane
         )));
     }
-    let served = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
-    let quarantined = harness.damage_metrics(victim).unwrap_or_default().quarantined;
-    if served.error.is_none() || quarantined == 0 {
+    let node_read = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
+    let quarantined = harness.damage_metrics(victim).unwrap_or_default().quarantined_frames;
+    if node_read.error.is_none() || quarantined == 0 {
         return Err(ChaosError::violation(format!(
             "{name} has read over what is damaged: {quarantined} in quarantine"
         )));
@@ -125,27 +125,27 @@ fn corrupt_middle(
     victim: usize,
     acked_at: Duration,
 ) -> Result<EventOnDisk, ChaosError> {
-    let located = harness.locate_events(victim, acked_at)?;
+    let located_events = harness.locate_events(victim, acked_at)?;
     // Pick the file with the most events, or the newest on a tie.
-    let mut files: Vec<&[EventOnDisk]> = located.chunk_by(|a, b| a.file == b.file).collect();
+    let mut files: Vec<&[EventOnDisk]> = located_events.chunk_by(|a, b| a.file == b.file).collect();
     files.sort_by_key(|events| events.len());
     let events = files.pop().unwrap_or_default();
     if events.len() < 4 * MIN_EVENTS_AFTER {
         return Err(ChaosError::tool(format!("only {} events lie in one file of that disk", events.len())));
     }
-    let first = &events[harness.rng.random_range(events.len() / 8..events.len() / 2)];
-    let last = &events[events.len() - MIN_EVENTS_AFTER];
-    let max_bytes = usize::try_from(last.file_offset - first.file_offset).unwrap_or(usize::MAX);
+    let first_corrupted = &events[harness.rng.random_range(events.len() / 8..events.len() / 2)];
+    let intact_event = &events[events.len() - MIN_EVENTS_AFTER];
+    let max_bytes = usize::try_from(intact_event.file_offset - first_corrupted.file_offset).unwrap_or(usize::MAX);
     let bytes = harness.rng.random_range(MIN_CORRUPT_BYTES..=MAX_CORRUPT_BYTES).min(max_bytes);
-    overwrite_random(&first.file, first.file_offset, bytes, &mut harness.rng)?;
-    let end = first.file_offset + bytes as u64;
+    overwrite_random(&first_corrupted.file, first_corrupted.file_offset, bytes, &mut harness.rng)?;
+    let end = first_corrupted.file_offset + bytes as u64;
     let corrupted_events =
-        events.iter().filter(|event| (first.file_offset..end).contains(&event.file_offset)).count();
+        events.iter().filter(|event| (first_corrupted.file_offset..end).contains(&event.file_offset)).count();
     harness.log_fault(format!(
         "on {}: {bytes} bytes are garbled in the middle of {}, with {corrupted_events} events of us in them and {} after them",
         harness.node_name(victim),
-        first.file.file_name().unwrap_or_default().to_string_lossy(),
+        first_corrupted.file.file_name().unwrap_or_default().to_string_lossy(),
         events.iter().filter(|event| event.file_offset >= end).count()
     ));
-    Ok(last.clone())
+    Ok(intact_event.clone())
 }

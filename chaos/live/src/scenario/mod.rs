@@ -35,7 +35,7 @@ mod sync_error;
 mod wan_down;
 mod wiped_disk;
 
-pub use catalogue::{Scenario, all};
+pub use catalogue::{Scenario, all_scenarios};
 pub use harness::Harness;
 
 use crate::error::ChaosError;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::cluster::DiskKind;
 use crate::error::ChaosError;
-use crate::record::Load;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::record::PublishLoad;
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const PARTITION_DURATION: Duration = Duration::from_secs(10);
@@ -17,44 +17,44 @@ const MAX_STALL: Duration = Duration::from_secs(5);
 const MAX_EPOCH_INCREASE: u32 = 4;
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
         let (duration, mut violations) =
             (if options.short { SHORT_PARTITION_DURATION } else { PARTITION_DURATION }, Vec::new());
         for round in 0..options.rounds(6, 2) as usize {
             let leadership = harness.wait_healthy()?;
-            let leader = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
-            let others = harness.other_nodes(leader);
+            let leader = leadership.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+            let other_nodes = harness.other_nodes(leader);
             let (from, to) = [
-                (leader, others[0]),
-                (others[0], leader),
-                (others[1], others[0]),
-                (leader, others[1]),
-                (others[1], leader),
-                (others[0], others[1]),
+                (leader, other_nodes[0]),
+                (other_nodes[0], leader),
+                (other_nodes[1], other_nodes[0]),
+                (leader, other_nodes[1]),
+                (other_nodes[1], leader),
+                (other_nodes[0], other_nodes[1]),
             ][round];
             let description = format!(
                 "{} to {} (most led by {}, placement driven by {})",
                 harness.node_name(from),
                 harness.node_name(to),
                 harness.node_name(leader),
-                harness.node_name(harness.cluster.driver(US)?)
+                harness.node_name(harness.cluster.placement_driver(US_REGION)?)
             );
-            let before = leadership.epochs();
+            let epochs_before = leadership.epochs();
             harness.cluster.block_traffic(from, to)?;
-            let since = harness.recorder.elapsed();
+            let fault_time = harness.recorder.elapsed();
             harness.log_fault(format!("cut: {description}"));
             std::thread::sleep(duration);
-            let stall = harness.stall_since(since)?;
+            let stall = harness.stall_since(fault_time)?;
             harness.log_stall("while it was cut", stall);
             harness.cluster.firewall.unblock_all()?;
-            let healed = harness.recorder.elapsed();
-            let after = harness.wait_healthy()?.epochs();
-            let recovery_stall = harness.wait_acks_resume(healed, Duration::from_secs(30))?;
-            let increases = after.iter().map(|(shard, epoch)| epoch - before.get(shard).unwrap_or(epoch));
-            let (max_increase, changed) =
+            let healed_at = harness.recorder.elapsed();
+            let epochs_after = harness.wait_healthy()?.epochs();
+            let recovery_stall = harness.wait_acks_resume(healed_at, Duration::from_secs(30))?;
+            let increases = epochs_after.iter().map(|(shard, epoch)| epoch - epochs_before.get(shard).unwrap_or(epoch));
+            let (max_increase, changed_shards) =
                 (increases.clone().max().unwrap_or(0), increases.filter(|increase| *increase > 0).count());
             harness.log_step(format!(
-                "healed: {:.2} s without an ack; {changed} shards in new epochs, at most {max_increase} further",
+                "healed: {:.2} s without an ack; {changed_shards} shards in new epochs, at most {max_increase} further",
                 recovery_stall.as_secs_f64()
             ));
             if stall > MAX_STALL {

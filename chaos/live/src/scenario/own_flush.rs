@@ -6,27 +6,27 @@ use std::time::{Duration, Instant};
 use crate::cluster::DiskKind;
 use crate::disk::{PowerLoss, ReleaseMode};
 use crate::error::ChaosError;
-use crate::record::Load;
-use crate::scenario::power::VOLUME_FILES;
+use crate::record::PublishLoad;
+use crate::scenario::power::VOLUME_FILE_PATTERN;
 use crate::scenario::producers::block_volume_sync;
-use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const SYNC_BLOCK_DURATION: Duration = Duration::from_millis(600);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
         for round in 0..options.rounds(6, 2) {
             let leadership = harness.wait_healthy()?;
-            let leader = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+            let leader = leadership.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
             let (name, led_before) = (harness.cluster.node(leader).name.clone(), leadership.led_by(leader));
             block_volume_sync(harness, leader)?;
-            let before = harness.region_acks("us");
+            let acks_before = harness.region_acks("us");
             std::thread::sleep(SYNC_BLOCK_DURATION);
-            let acks = harness.region_acks("us") - before;
-            let lost = harness.cluster.node(leader).power_fs()?.unsynced_bytes(VOLUME_FILES);
-            let since = harness.recorder.elapsed();
+            let acks = harness.region_acks("us") - acks_before;
+            let unsynced_bytes = harness.cluster.node(leader).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+            let fault_time = harness.recorder.elapsed();
             harness.cluster.node_mut(leader).signal(rustix::process::Signal::KILL);
             harness.cluster.node(leader).power_fs()?.release_syncs(ReleaseMode::Abandon);
             harness.cluster.node_mut(leader).wait_exit(Duration::from_secs(30))?;
@@ -35,24 +35,24 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 harness.cluster.node(leader).power_fs()?.lose_power(PowerLoss::All)?;
             }
             harness.log_fault(format!(
-                "{name} leads {} shards and dies before its own sync of {lost} bytes; {acks} acks came meanwhile",
+                "{name} leads {} shards and dies before its own sync of {unsynced_bytes} bytes; {acks} acks came meanwhile",
                 led_before.len()
             ));
             harness.cluster.launch(leader)?;
             let deadline = Instant::now() + Duration::from_secs(4);
             while Instant::now() < deadline {
-                let led_now = harness.cluster.leadership(US)?.led_by(leader);
-                let old = led_now
+                let led_now = harness.cluster.leadership(US_REGION)?.led_by(leader);
+                let old_claim = led_now
                     .iter()
-                    .find(|(shard, epoch)| led_before.get(shard).is_some_and(|old| old >= epoch));
-                if let Some((shard, epoch)) = old {
+                    .find(|(shard, epoch)| led_before.get(shard).is_some_and(|old_claim| old_claim >= epoch));
+                if let Some((shard, epoch)) = old_claim {
                     return Err(ChaosError::violation(format!(
                         "{name} leads shard {shard} in epoch {epoch} again, as before it died"
                     )));
                 }
                 std::thread::sleep(Duration::from_millis(100));
             }
-            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
             harness.log_stall("the leader died", stall);
             harness.cluster.wait_all_ready()?;
         }

@@ -8,12 +8,12 @@ use rand::RngExt as _;
 use crate::cluster::{ClusterSpec, DiskKind};
 use crate::disk::{PowerLoss, ReleaseMode};
 use crate::error::ChaosError;
-use crate::record::Load;
-use crate::scenario::quorum::US;
+use crate::record::PublishLoad;
+use crate::scenario::quorum::US_REGION;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Path pattern that matches the volume's data files.
-pub(super) const VOLUME_FILES: &str = "volume/volume-";
+pub(super) const VOLUME_FILE_PATTERN: &str = "volume/volume-";
 pub(super) const SLOW_SYNC_DELAY: Duration = Duration::from_millis(120);
 /// Duration of a sync on an ordinary disk.
 const NORMAL_SYNC_DELAY: Duration = Duration::from_millis(15);
@@ -21,14 +21,14 @@ const NORMAL_SYNC_DELAY: Duration = Duration::from_millis(15);
 const KILL_GRACE: Duration = Duration::from_millis(3);
 const SYNC_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn plan() -> ClusterSpec {
-    ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() }
+fn power_loss_spec() -> ClusterSpec {
+    ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() }
 }
 
 impl Harness {
     /// Randomly chooses between losing all unsynced data and losing part of it.
     pub(super) fn random_loss(&mut self) -> PowerLoss {
-        if self.rng.random_bool(0.4) { PowerLoss::All } else { PowerLoss::Some(self.rng.random()) }
+        if self.rng.random_bool(0.4) { PowerLoss::All } else { PowerLoss::Partial(self.rng.random()) }
     }
 
     /// Simulates a simultaneous power loss on the given nodes.
@@ -36,11 +36,11 @@ impl Harness {
         self.kill_abandoning_syncs(indices)?;
         for index in indices {
             let loss = self.random_loss();
-            let power = self.cluster.node(*index).power_fs()?;
-            let (volume, total) = (power.unsynced_bytes(VOLUME_FILES), power.unsynced_bytes(""));
-            power.lose_power(loss)?;
+            let power_fs = self.cluster.node(*index).power_fs()?;
+            let (volume_bytes, total_bytes) = (power_fs.unsynced_bytes(VOLUME_FILE_PATTERN), power_fs.unsynced_bytes(""));
+            power_fs.lose_power(loss)?;
             let name = &self.cluster.node(*index).name;
-            self.log_fault(format!("power lost on {name}: {total} bytes, {volume} of the volume, {loss:?}"));
+            self.log_fault(format!("power lost on {name}: {total_bytes} bytes, {volume_bytes} of the volume, {loss:?}"));
         }
         Ok(())
     }
@@ -64,10 +64,10 @@ impl Harness {
     /// Kills the node while it is blocked in a volume sync, so that its last write is not durable.
     pub(super) fn kill_during_volume_sync(&mut self, index: usize) -> Result<(), ChaosError> {
         // Slow the disk down first, so that events accumulate into one large write.
-        self.cluster.node(index).power_fs()?.slow_syncs(Some((VOLUME_FILES, SLOW_SYNC_DELAY)));
+        self.cluster.node(index).power_fs()?.slow_syncs(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
         std::thread::sleep(2 * SLOW_SYNC_DELAY);
         self.cluster.node(index).power_fs()?.slow_syncs(None);
-        self.kill_during_next_sync(index, VOLUME_FILES)
+        self.kill_during_next_sync(index, VOLUME_FILE_PATTERN)
     }
 
     /// Kills the node while it is blocked in a sync of a path that contains `pattern`.
@@ -90,29 +90,29 @@ impl Harness {
 
 /// Fault 1: all nodes of all regions lose power simultaneously, right after an ack.
 pub fn after_acks(options: RunOptions) -> ScenarioResult {
-    after_acks_with(options, plan())
+    cut_power_after_acks(options, power_loss_spec())
 }
 
 /// Fault 1 with a region of three replicas.
 pub fn after_acks_replicated(options: RunOptions) -> ScenarioResult {
-    after_acks_with(options, ClusterSpec::quorum(3, DiskKind::Power))
+    cut_power_after_acks(options, ClusterSpec::quorum(3, DiskKind::PowerLoss))
 }
 
-fn after_acks_with(options: RunOptions, plan: ClusterSpec) -> ScenarioResult {
-    Harness::run(options, plan, Load::default(), |harness| {
-        let all: Vec<usize> = (0..harness.cluster.node_count()).collect();
+fn cut_power_after_acks(options: RunOptions, spec: ClusterSpec) -> ScenarioResult {
+    Harness::run(options, spec, PublishLoad::default(), |harness| {
+        let all_nodes: Vec<usize> = (0..harness.cluster.node_count()).collect();
         for _ in 0..options.rounds(8, 2) {
             // Delay syncs, because a disk with no write in progress has nothing to lose.
-            for index in &all {
-                harness.cluster.node(*index).power_fs()?.slow_syncs(Some((VOLUME_FILES, NORMAL_SYNC_DELAY)));
+            for index in &all_nodes {
+                harness.cluster.node(*index).power_fs()?.slow_syncs(Some((VOLUME_FILE_PATTERN, NORMAL_SYNC_DELAY)));
             }
             harness.sleep_random(700);
             harness.wait_acks(1)?;
-            harness.cut_power(&all)?;
-            for index in &all {
+            harness.cut_power(&all_nodes)?;
+            for index in &all_nodes {
                 harness.cluster.node(*index).power_fs()?.slow_syncs(None);
             }
-            harness.restart(&all)?;
+            harness.restart(&all_nodes)?;
             harness.wait_acks(30)?;
             harness.wait_region_acks("us", 10, Duration::from_secs(60))?;
         }
@@ -122,18 +122,18 @@ fn after_acks_with(options: RunOptions, plan: ClusterSpec) -> ScenarioResult {
 
 /// Fault 7: one node loses power during a sync, which leaves its last write partly on disk.
 pub fn torn_tail(options: RunOptions) -> ScenarioResult {
-    let load = Load { padding: 3000, ..Load::default() };
-    Harness::run(options, plan(), load, |harness| {
+    let load = PublishLoad { padding_bytes: 3000, ..PublishLoad::default() };
+    Harness::run(options, power_loss_spec(), load, |harness| {
         for round in 0..options.rounds(10, 2) as usize {
             let victim = round % harness.cluster.node_count();
             harness.sleep_random(300);
             harness.kill_during_volume_sync(victim)?;
             let seed = harness.rng.random();
-            let power = harness.cluster.node(victim).power_fs()?;
-            let unsynced = power.unsynced_bytes(VOLUME_FILES);
-            power.lose_power(PowerLoss::Some(seed))?;
+            let power_fs = harness.cluster.node(victim).power_fs()?;
+            let unsynced_bytes = power_fs.unsynced_bytes(VOLUME_FILE_PATTERN);
+            power_fs.lose_power(PowerLoss::Partial(seed))?;
             harness.log_fault(format!(
-                "{} torn within a round of {unsynced} bytes",
+                "{} torn within a round of {unsynced_bytes} bytes",
                 harness.cluster.node(victim).name
             ));
             harness.restart(&[victim])?;
@@ -146,18 +146,18 @@ pub fn torn_tail(options: RunOptions) -> ScenarioResult {
 /// Fault 37: a node is killed between a write and its sync, finds the write in the page cache on restart, and then
 /// loses power.
 pub fn before_sync(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, plan(), Load::default(), |harness| {
+    Harness::run(options, power_loss_spec(), PublishLoad::default(), |harness| {
         for round in 0..options.rounds(6, 2) as usize {
             let victim = round % harness.cluster.node_count();
             let region = harness.cluster.regions()[victim].clone();
             harness.sleep_random(300);
             harness.kill_during_volume_sync(victim)?;
-            let unsynced = harness.cluster.node(victim).power_fs()?.unsynced_bytes(VOLUME_FILES);
-            if unsynced == 0 {
+            let unsynced_bytes = harness.cluster.node(victim).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+            if unsynced_bytes == 0 {
                 return Err(ChaosError::tool("a node that was killed within a sync left nothing unsynced"));
             }
             harness
-                .log_fault(format!("{} killed before its sync: {unsynced} bytes in the page cache", region));
+                .log_fault(format!("{} killed before its sync: {unsynced_bytes} bytes in the page cache", region));
             harness.restart(&[victim])?;
             // Everything that the node serves and acknowledges now must survive losing the page cache.
             harness.wait_region_acks(&region, 5, Duration::from_secs(60))?;
@@ -173,32 +173,32 @@ pub fn before_sync(options: RunOptions) -> ScenarioResult {
 /// Fault 37 on a majority: two of three replicas are killed between a write and its sync, start again and find it in their
 /// page caches; then all three lose power.
 pub fn before_sync_replicated(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::quorum(3, DiskKind::Power), Load::default(), |harness| {
-        let us = harness.cluster.nodes_of(US);
+    Harness::run(options, ClusterSpec::quorum(3, DiskKind::PowerLoss), PublishLoad::default(), |harness| {
+        let us_nodes = harness.cluster.nodes_of(US_REGION);
         for round in 0..options.rounds(4, 1) as usize {
             harness.wait_healthy()?;
-            let spared = us[round % us.len()];
-            let victims: Vec<usize> = us.iter().copied().filter(|index| *index != spared).collect();
+            let spared_node = us_nodes[round % us_nodes.len()];
+            let victims: Vec<usize> = us_nodes.iter().copied().filter(|index| *index != spared_node).collect();
             harness.sleep_random(300);
             for victim in &victims {
                 harness.kill_during_volume_sync(*victim)?;
             }
-            let mut unsynced = 0;
+            let mut unsynced_bytes = 0;
             for victim in &victims {
-                unsynced += harness.cluster.node(*victim).power_fs()?.unsynced_bytes(VOLUME_FILES);
+                unsynced_bytes += harness.cluster.node(*victim).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
             }
             harness.log_fault(format!(
-                "two of three killed before their sync: {unsynced} bytes in the page caches"
+                "two of three killed before their sync: {unsynced_bytes} bytes in the page caches"
             ));
             harness.restart(&victims)?;
             // Everything served and acknowledged now must survive losing the page cache.
             harness.wait_region_acks("us", 20, Duration::from_secs(60))?;
-            harness.cluster.kill(&us)?;
-            for index in &us {
+            harness.cluster.kill(&us_nodes)?;
+            for index in &us_nodes {
                 harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
             }
             harness.log_fault("all three lose power after their restart");
-            harness.restart(&us)?;
+            harness.restart(&us_nodes)?;
             harness.wait_region_acks("us", 20, Duration::from_secs(60))?;
         }
         Ok(())

@@ -8,12 +8,12 @@ use meridian_sdk::v1::Producer;
 use crate::cluster::{ClusterSpec, DiskKind};
 use crate::disk::{PowerLoss, ReleaseMode};
 use crate::error::ChaosError;
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::raw::{BatchResult, LaneOffset, RawClient};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const EVENTS_PER_BATCH: u64 = 3;
-const VOLUME_FILES: &str = "volume/volume-";
+const VOLUME_FILE_PATTERN: &str = "volume/volume-";
 
 pub(super) fn expect_acked(result: BatchResult) -> Result<Vec<LaneOffset>, ChaosError> {
     result.map_err(|rejection| ChaosError::violation(format!("a producer in order is refused: {rejection}")))
@@ -21,54 +21,54 @@ pub(super) fn expect_acked(result: BatchResult) -> Result<Vec<LaneOffset>, Chaos
 
 pub(super) fn check_same_positions(
     label: &str,
-    first: &[LaneOffset],
-    retried: &[LaneOffset],
+    original_positions: &[LaneOffset],
+    retried_positions: &[LaneOffset],
 ) -> Result<(), ChaosError> {
-    if first == retried {
+    if original_positions == retried_positions {
         Ok(())
     } else {
-        Err(ChaosError::violation(format!("{label}: first at {first:?}, then at {retried:?}")))
+        Err(ChaosError::violation(format!("{label}: first at {original_positions:?}, then at {retried_positions:?}")))
     }
 }
 
 /// Fault 17: a retried batch must be stored once, at its original offsets.
 pub fn retry(options: RunOptions) -> ScenarioResult {
-    let plan = ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() };
-    Harness::run(options, plan, Load::default(), |harness| {
-        let us = harness.cluster.first_node_of("us")?;
-        let raw = RawClient::new(harness, 1)?;
-        let (id, epoch) = raw.init_producer(harness)?;
+    let spec = ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() };
+    Harness::run(options, spec, PublishLoad::default(), |harness| {
+        let us_node = harness.cluster.first_node_of("us")?;
+        let raw_client = RawClient::new(harness, 1)?;
+        let (id, epoch) = raw_client.init_producer(harness)?;
         let mut sequence = 0;
         for round in 0..options.rounds(4, 1) {
             let producer = |sequence| Some(Producer { id, epoch, sequence });
             // Retry an acknowledged batch across a restart, with power loss in every other round.
-            let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
+            let batch = raw_client.build_batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
-            let first = expect_acked(raw.publish(harness, &batch)?)?;
-            check_same_positions("a retry at once", &first, &expect_acked(raw.publish(harness, &batch)?)?)?;
-            harness.cluster.kill(&[us])?;
+            let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
+            check_same_positions("a retry at once", &original_positions, &expect_acked(raw_client.publish(harness, &batch)?)?)?;
+            harness.cluster.kill(&[us_node])?;
             if round % 2 == 1 {
-                harness.cluster.node(us).power_fs()?.lose_power(PowerLoss::All)?;
+                harness.cluster.node(us_node).power_fs()?.lose_power(PowerLoss::All)?;
             }
             harness.log_fault("us restarts between a batch and its retry");
-            harness.restart(&[us])?;
+            harness.restart(&[us_node])?;
             check_same_positions(
                 "a retry over a restart",
-                &first,
-                &expect_acked(raw.publish(harness, &batch)?)?,
+                &original_positions,
+                &expect_acked(raw_client.publish(harness, &batch)?)?,
             )?;
 
             // Send a retry while the original is still uncommitted.
-            let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
+            let batch = raw_client.build_batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
-            block_volume_sync(harness, us)?;
-            let (original, duplicate) = (raw.send(harness, &batch)?, raw.send(harness, &batch)?);
+            block_volume_sync(harness, us_node)?;
+            let (original, duplicate) = (raw_client.send(harness, &batch)?, raw_client.send(harness, &batch)?);
             harness.log_fault("a retry meets its original");
             std::thread::sleep(Duration::from_secs(1));
             if original.is_finished() || duplicate.is_finished() {
                 return Err(ChaosError::violation("a batch is answered before it is synced"));
             }
-            harness.cluster.node(us).power_fs()?.release_syncs(ReleaseMode::Sync);
+            harness.cluster.node(us_node).power_fs()?.release_syncs(ReleaseMode::Sync);
             let original = expect_acked(harness.cluster.clients.join(original)??)?;
             check_same_positions(
                 "both tries",
@@ -77,25 +77,25 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             )?;
 
             // Lose power while a batch is in flight, so that its outcome is unknown, then retry it.
-            let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
+            let batch = raw_client.build_batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
-            block_volume_sync(harness, us)?;
-            let lost = raw.send(harness, &batch)?;
+            block_volume_sync(harness, us_node)?;
+            let interrupted_send = raw_client.send(harness, &batch)?;
             std::thread::sleep(Duration::from_millis(300));
-            harness.cluster.node_mut(us).signal(rustix::process::Signal::KILL);
-            harness.cluster.node(us).power_fs()?.release_syncs(ReleaseMode::Abandon);
-            harness.cluster.node_mut(us).wait_exit(Duration::from_secs(30))?;
-            if let Ok(Ok(Ok(positions))) = harness.cluster.clients.join(lost) {
+            harness.cluster.node_mut(us_node).signal(rustix::process::Signal::KILL);
+            harness.cluster.node(us_node).power_fs()?.release_syncs(ReleaseMode::Abandon);
+            harness.cluster.node_mut(us_node).wait_exit(Duration::from_secs(30))?;
+            if let Ok(Ok(Ok(positions))) = harness.cluster.clients.join(interrupted_send) {
                 return Err(ChaosError::violation(format!("acknowledged without a sync: {positions:?}")));
             }
-            harness.cluster.node(us).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.cluster.node(us_node).power_fs()?.lose_power(PowerLoss::All)?;
             harness.log_fault("power is lost under a batch");
-            harness.restart(&[us])?;
-            let first = expect_acked(raw.publish(harness, &batch)?)?;
+            harness.restart(&[us_node])?;
+            let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
             check_same_positions(
                 "a retry of what was lost",
-                &first,
-                &expect_acked(raw.publish(harness, &batch)?)?,
+                &original_positions,
+                &expect_acked(raw_client.publish(harness, &batch)?)?,
             )?;
         }
         Ok(())
@@ -105,7 +105,7 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
 /// Blocks the node's volume syncs and waits until one is blocked.
 pub(super) fn block_volume_sync(harness: &Harness, index: usize) -> Result<(), ChaosError> {
     let power = harness.cluster.node(index).power_fs()?;
-    power.block_syncs(VOLUME_FILES);
+    power.block_syncs(VOLUME_FILE_PATTERN);
     let deadline = Instant::now() + Duration::from_secs(20);
     while power.blocked_syncs() == 0 {
         if Instant::now() > deadline {
@@ -118,15 +118,15 @@ pub(super) fn block_volume_sync(harness: &Harness, index: usize) -> Result<(), C
 
 /// Fault 18: a producer with an outdated epoch must be rejected with FENCED.
 pub fn older_epoch(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {
-        let us = harness.cluster.first_node_of("us")?;
-        let raw = RawClient::new(harness, 1)?;
+    Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
+        let us_node = harness.cluster.first_node_of("us")?;
+        let raw_client = RawClient::new(harness, 1)?;
         for round in 0..options.rounds(4, 1) {
-            let (id, epoch) = raw.init_producer(harness)?;
+            let (id, epoch) = raw_client.init_producer(harness)?;
             let send = |harness: &Harness, epoch, sequence| {
                 let batch =
-                    raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
-                raw.publish(harness, &batch)
+                    raw_client.build_batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+                raw_client.publish(harness, &batch)
             };
             expect_acked(send(harness, epoch, 0)?)?;
             expect_acked(send(harness, epoch + 1, 0)?)?;
@@ -134,8 +134,8 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
                 [(false, EVENTS_PER_BATCH as i32), (true, EVENTS_PER_BATCH as i32), (false, 0)]
             {
                 if restart && round % 2 == 0 {
-                    harness.cluster.kill(&[us])?;
-                    harness.restart(&[us])?;
+                    harness.cluster.kill(&[us_node])?;
+                    harness.restart(&[us_node])?;
                 }
                 harness.log_fault(format!("a producer of epoch {epoch} where {} is at work", epoch + 1));
                 match send(harness, epoch, sequence)? {

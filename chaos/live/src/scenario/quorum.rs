@@ -8,7 +8,7 @@ use crate::invariants::longest_stall;
 use crate::scenario::Harness;
 
 /// Number of the region that has several nodes.
-pub const US: u8 = 1;
+pub const US_REGION: u8 = 1;
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A lane counts as available if it had an ack within this time.
 const RECENT_ACK_WINDOW: Duration = Duration::from_millis(400);
@@ -26,17 +26,17 @@ impl Harness {
 
     /// Waits until the region's nodes agree on all leaders.
     pub(super) fn wait_healthy(&self) -> Result<Leadership, ChaosError> {
-        self.cluster.wait_healthy(US, HEALTHY_TIMEOUT)
+        self.cluster.wait_healthy(US_REGION, HEALTHY_TIMEOUT)
     }
 
     /// Waits until the region is healthy and returns the node that leads the most shards.
     pub(super) fn leader(&self) -> Result<usize, ChaosError> {
-        self.wait_healthy()?.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))
+        self.wait_healthy()?.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))
     }
 
     /// Returns the region's nodes other than `excluded`.
     pub(super) fn other_nodes(&self, excluded: usize) -> Vec<usize> {
-        self.cluster.nodes_of(US).into_iter().filter(|index| *index != excluded).collect()
+        self.cluster.nodes_of(US_REGION).into_iter().filter(|index| *index != excluded).collect()
     }
 
     /// Returns the longest time without an ack in any lane of the region's publisher, from `since` onwards.
@@ -78,13 +78,13 @@ impl Harness {
 
     /// Checks that the region acknowledges nothing for `duration`.
     pub(super) fn expect_no_acks(&self, duration: Duration) -> Result<(), ChaosError> {
-        let before = self.region_acks("us");
+        let acks_before = self.region_acks("us");
         std::thread::sleep(duration);
-        let more = self.region_acks("us") - before;
-        if more == 0 {
+        let new_acks = self.region_acks("us") - acks_before;
+        if new_acks == 0 {
             Ok(())
         } else {
-            Err(ChaosError::violation(format!("{more} acknowledgements came meanwhile")))
+            Err(ChaosError::violation(format!("{new_acks} acknowledgements came meanwhile")))
         }
     }
 

@@ -9,7 +9,7 @@ use rand::RngExt as _;
 use crate::cluster::DiskKind;
 use crate::disk::{flip_bit, truncate_tail};
 use crate::error::{ChaosError, Context as _};
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 use crate::shell::run as shell;
@@ -20,16 +20,16 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+    Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
         let mut bad_exits = Vec::new();
         for round in 0..options.rounds(8, 2) as usize {
             harness.wait_healthy()?;
             let victim = round % 3;
-            let (name, data) =
+            let (name, data_dir) =
                 (harness.cluster.node(victim).name.clone(), harness.cluster.node(victim).data_dir());
-            let since = harness.recorder.elapsed();
+            let fault_time = harness.recorder.elapsed();
             harness.cluster.kill(&[victim])?;
-            let (dir, backup) = (data.join("placement"), data.with_extension("aside"));
+            let (dir, backup) = (data_dir.join("placement"), data_dir.with_extension("aside"));
             shell("cp", &["-a", &dir.to_string_lossy(), &backup.to_string_lossy()])?;
             let (file_kind, truncate) = CORRUPTIONS[round % CORRUPTIONS.len()];
             let file = if file_kind == "anchor" { dir.join("anchor") } else { newest_log(&dir.join("log"))? };
@@ -41,7 +41,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             } else {
                 format!("a bit flips at {}", flip_bit(&file, &mut harness.rng)?)
             };
-            let damaged = list_data_files(&dir)?;
+            let sizes_after_damage = list_data_files(&dir)?;
             harness.log_fault(format!("{name}: {description} of {} ({len} bytes)", file.display()));
             harness.cluster.launch(victim)?;
             let deadline = Instant::now() + EXIT_TIMEOUT;
@@ -66,15 +66,15 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             if reason.is_none() || exit.is_none_or(|status| status.code().is_none()) {
                 bad_exits.push(format!("{name}: {description} of its {file_kind}: {exit:?}:\n{log}"));
             }
-            let shrunk: Vec<PathBuf> = damaged
+            let shrunk_files: Vec<PathBuf> = sizes_after_damage
                 .iter()
                 .filter(|(path, len)| file_size(path) < *len)
                 .map(|(path, _)| path.clone())
                 .collect();
-            if !shrunk.is_empty() {
-                return Err(ChaosError::violation(format!("{name} made less of {shrunk:?}")));
+            if !shrunk_files.is_empty() {
+                return Err(ChaosError::violation(format!("{name} made less of {shrunk_files:?}")));
             }
-            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
             harness.log_stall("the others serve", stall);
             std::fs::remove_dir_all(&dir).context(dir.display())?;
             std::fs::rename(&backup, &dir).context(dir.display())?;

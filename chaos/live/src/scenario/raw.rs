@@ -29,14 +29,14 @@ pub type BatchResult = Result<Vec<LaneOffset>, String>;
 /// A client that sends hand-built requests to one node.
 pub struct RawClient {
     endpoint: String,
-    name: String,
-    next_event: AtomicU64,
+    publisher_name: String,
+    next_event_number: AtomicU64,
 }
 
 /// A publish request with unique event IDs, which can be sent repeatedly.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    ids: Vec<String>,
+    event_ids: Vec<String>,
     request: PublishRequest,
 }
 
@@ -46,11 +46,11 @@ impl RawClient {
         let endpoint = harness.cluster.endpoints(region).into_iter().next();
         let endpoint = endpoint.ok_or_else(|| ChaosError::tool("a region without nodes"))?;
         let history_len = harness.recorder.entries()?.len();
-        let name = format!(
+        let publisher_name = format!(
             "{}/{RAW_PUBLISHER_NUMBER}-{history_len}",
             harness.cluster.regions()[usize::from(region) - 1]
         );
-        Ok(Self { endpoint, name, next_event: AtomicU64::new(0) })
+        Ok(Self { endpoint, publisher_name, next_event_number: AtomicU64::new(0) })
     }
 
     /// Creates a client for the node at `index`.
@@ -76,7 +76,7 @@ impl RawClient {
     }
 
     /// Builds a batch for partition 0 and records its events as sent.
-    pub fn batch(&self, recorder: &Recorder, producer: Option<Producer>, events: u64) -> Batch {
+    pub fn build_batch(&self, recorder: &Recorder, producer: Option<Producer>, events: u64) -> Batch {
         self.batch_for_partition(recorder, 0, producer, events)
     }
 
@@ -88,13 +88,13 @@ impl RawClient {
         producer: Option<Producer>,
         events: u64,
     ) -> Batch {
-        let first = self.next_event.fetch_add(events, Ordering::Relaxed);
-        let ids: Vec<String> =
-            (first..first + events).map(|number| format!("{}/{number}", self.name)).collect();
-        for id in &ids {
+        let first_number = self.next_event_number.fetch_add(events, Ordering::Relaxed);
+        let event_ids: Vec<String> =
+            (first_number..first_number + events).map(|number| format!("{}/{number}", self.publisher_name)).collect();
+        for id in &event_ids {
             recorder.record(EntryKind::Call { id: id.clone(), key: String::new() });
         }
-        let events = ids.iter().map(|id| Event {
+        let events = event_ids.iter().map(|id| Event {
             value: Some(format!("{id} {RAW_PADDING}").into()),
             partition: Some(partition),
             ..Event::default()
@@ -107,7 +107,7 @@ impl RawClient {
             producer,
             ..PublishRequest::default()
         };
-        Batch { ids, request }
+        Batch { event_ids, request }
     }
 
     /// Sends a batch in the background and returns the task.
@@ -138,8 +138,8 @@ impl RawClient {
             .run(async move { endpoint.timeout(REQUEST_TIMEOUT).connect().await.context("connecting") })??;
         let mut tasks = Vec::new();
         for number in 0..events {
-            let name = format!("{}-{partition}-{number}", self.name);
-            let publisher = Self { endpoint: self.endpoint.clone(), name, next_event: AtomicU64::new(0) };
+            let publisher_name = format!("{}-{partition}-{number}", self.publisher_name);
+            let publisher = Self { endpoint: self.endpoint.clone(), publisher_name, next_event_number: AtomicU64::new(0) };
             let batch = publisher.batch_for_partition(&harness.recorder, partition, None, 1);
             let (client, recorder) = (EventServiceClient::new(channel.clone()), harness.recorder.clone());
             tasks.push(
@@ -159,7 +159,7 @@ impl RawClient {
 
     /// Publishes one event without a producer ID.
     pub fn publish_without_producer(&self, harness: &Harness) -> Result<BatchResult, ChaosError> {
-        let batch = self.batch(&harness.recorder, None, 1);
+        let batch = self.build_batch(&harness.recorder, None, 1);
         self.publish(harness, &batch)
     }
 }
@@ -178,7 +178,7 @@ async fn publish(
         }
     };
     if let Ok(positions) = &outcome {
-        for (id, (lane, offset)) in batch.ids.into_iter().zip(positions.clone()) {
+        for (id, (lane, offset)) in batch.event_ids.into_iter().zip(positions.clone()) {
             recorder.record(EntryKind::Ack { id, lane, offset, hlc: 0, duplicate: false });
         }
     }

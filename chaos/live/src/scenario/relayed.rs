@@ -5,28 +5,28 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::ClusterSpec;
 use crate::error::ChaosError;
-use crate::record::{EntryKind, Load};
+use crate::record::{EntryKind, PublishLoad};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Time to detect the dead connection, fail to reach the origin and switch to another region.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(45);
-const DIRECT_TIMEOUT: Duration = Duration::from_secs(60);
+const DIRECT_LINK_TIMEOUT: Duration = Duration::from_secs(60);
 const PARTITION_DURATION: Duration = Duration::from_secs(10);
 const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(2);
 /// Message that a node logs when it stops using a relay.
 const DIRECT_LINK_LOG: &str = "the origin is reachable again";
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {
-        for (a, b) in [(1, 2), (2, 3), (3, 1)].into_iter().take(options.rounds(3, 1) as usize) {
-            let names = [harness.region_name(a), harness.region_name(b)];
-            let direct = [harness.direct_reconnects(b), harness.direct_reconnects(a)];
-            for (from, to) in [(a, b), (b, a)] {
-                harness.cluster.relay.update(from, to, |profile| profile.up = false);
+    Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
+        for (region_a, region_b) in [(1, 2), (2, 3), (3, 1)].into_iter().take(options.rounds(3, 1) as usize) {
+            let names = [harness.region_name(region_a), harness.region_name(region_b)];
+            let reconnects_before = [harness.direct_reconnects(region_b), harness.direct_reconnects(region_a)];
+            for (from, to) in [(region_a, region_b), (region_b, region_a)] {
+                harness.cluster.relay.update(from, to, |profile| profile.is_up = false);
             }
             harness.log_fault(format!("nothing passes between {} and {}", names[0], names[1]));
             let started = Instant::now();
-            let passed = harness.cluster.relay.stats(a, b).passed + harness.cluster.relay.stats(b, a).passed;
+            let packets_before = harness.cluster.relay.stats(region_a, region_b).passed_packets + harness.cluster.relay.stats(region_b, region_a).passed_packets;
             // Only events published from now on prove that relaying works.
             let first_numbers = [harness.sent_count(&names[0]), harness.sent_count(&names[1])];
             for (index, number) in first_numbers.into_iter().enumerate() {
@@ -39,21 +39,21 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 let deadline = Instant::now() + Duration::from_secs(5);
                 harness.wait_consumed(&names[1 - index], &names[index], number, deadline)?;
             }
-            let passed_after =
-                harness.cluster.relay.stats(a, b).passed + harness.cluster.relay.stats(b, a).passed;
-            if passed_after != passed {
+            let packets_after =
+                harness.cluster.relay.stats(region_a, region_b).passed_packets + harness.cluster.relay.stats(region_b, region_a).passed_packets;
+            if packets_after != packets_before {
                 return Err(ChaosError::tool("packets passed a link that is cut"));
             }
-            for (from, to) in [(a, b), (b, a)] {
-                harness.cluster.relay.update(from, to, |profile| profile.up = true);
+            for (from, to) in [(region_a, region_b), (region_b, region_a)] {
+                harness.cluster.relay.update(from, to, |profile| profile.is_up = true);
             }
             harness.log_step("healed");
-            let healed = Instant::now();
-            for (region, before) in [(b, direct[0]), (a, direct[1])] {
-                while harness.direct_reconnects(region) == before {
-                    if healed.elapsed() > DIRECT_TIMEOUT {
+            let healed_at = Instant::now();
+            for (region, reconnect_count) in [(region_b, reconnects_before[0]), (region_a, reconnects_before[1])] {
+                while harness.direct_reconnects(region) == reconnect_count {
+                    if healed_at.elapsed() > DIRECT_LINK_TIMEOUT {
                         return Err(ChaosError::violation(format!(
-                            "{} takes a relay {DIRECT_TIMEOUT:?} after the link was healed",
+                            "{} takes a relay {DIRECT_LINK_TIMEOUT:?} after the link was healed",
                             harness.region_name(region)
                         )));
                     }
@@ -61,7 +61,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 }
             }
             harness
-                .log_step(format!("both have them from their origins again after {:.1?}", healed.elapsed()));
+                .log_step(format!("both have them from their origins again after {:.1?}", healed_at.elapsed()));
         }
         Ok(())
     })
@@ -100,7 +100,7 @@ impl Harness {
         let is_match = |kind: &EntryKind| match kind {
             EntryKind::Seen { consumer, id, .. } if consumer == consumer_region => id
                 .strip_prefix(&prefix)
-                .and_then(|rest| rest.parse().ok())
+                .and_then(|number_text| number_text.parse().ok())
                 .is_some_and(|received: u64| received >= number),
             _ => false,
         };

@@ -12,12 +12,12 @@ use tonic::transport::Endpoint;
 
 use crate::cluster::{ClusterSpec, DiskKind, Leadership};
 use crate::error::{ChaosError, Context as _};
-use crate::record::Load;
-use crate::scenario::quorum::US;
+use crate::record::PublishLoad;
+use crate::scenario::quorum::US_REGION;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Nodes in the region: one more than the replication factor.
-const NODES: u8 = 4;
+const NODE_COUNT: u8 = 4;
 /// The default number of replicas per shard.
 const MIN_REPLICAS: u32 = 3;
 const MAX_REPLICAS: u32 = 5;
@@ -29,16 +29,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 enum AdminRequest {
     Drain { node: u32, undo: bool },
     Move(MoveShardRequest),
-    Replicas(u32),
+    SetReplicas(u32),
 }
 
 /// Drains nodes and moves single replicas.
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::quorum(NODES, DiskKind::Plain), Load::default(), |harness| {
+    Harness::run(options, ClusterSpec::quorum(NODE_COUNT, DiskKind::Plain), PublishLoad::default(), |harness| {
         for round in 0..options.rounds(8, 1) {
-            let victim = harness.cluster.nodes_of(US)[round as usize % 4];
+            let victim = harness.cluster.nodes_of(US_REGION)[round as usize % 4];
             let name = harness.node_name(victim);
-            let since = harness.recorder.elapsed();
+            let start_time = harness.recorder.elapsed();
             let leadership = harness.wait_healthy()?;
             let replicas = replica_count(&leadership, victim);
             submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: false })?;
@@ -46,42 +46,42 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             if round % 2 == 1 {
                 // Kill a node other than the drained one, so that each set keeps a majority.
                 let others = harness.other_nodes(victim);
-                let killed =
+                let killed_node =
                     *others.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no other node"))?;
                 harness.sleep_random(1500);
-                harness.cluster.kill(&[killed])?;
-                harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed)));
+                harness.cluster.kill(&[killed_node])?;
+                harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed_node)));
                 harness.sleep_random(1500);
-                harness.restart(&[killed])?;
+                harness.restart(&[killed_node])?;
             }
             let started = Instant::now();
-            wait_for(harness, "the drained node still holds shards", |leadership| {
+            wait_for_leadership(harness, "the drained node still holds shards", |leadership| {
                 replica_count(leadership, victim) == 0
             })?;
             harness.log_step(format!("it holds nothing after {:.1?}", started.elapsed()));
             submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: true })?;
             for _ in 0..options.rounds(4, 2) {
-                move_one(harness)?;
+                move_one_replica(harness)?;
             }
-            let stall = harness.wait_acks_resume(since, Duration::from_secs(30))?;
+            let stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
             harness.log_stall("in all of it", stall);
         }
-        retire_one(harness)
+        retire_one_node(harness)
     })
 }
 
 /// Drains and retires one node, so that each remaining node has every shard for the final comparison. A node that has
 /// left a replica set keeps only a prefix of the shard, and serves no more than that.
-pub(super) fn retire_one(harness: &mut Harness) -> Result<(), ChaosError> {
-    let nodes = harness.cluster.nodes_of(US);
-    let spare = *nodes.last().ok_or_else(|| ChaosError::tool("there is no node"))?;
-    submit(harness, AdminRequest::Drain { node: spare as u32 + 1, undo: false })?;
-    wait_for(harness, "the drained node still holds shards", |leadership| {
-        replica_count(leadership, spare) == 0
+pub(super) fn retire_one_node(harness: &mut Harness) -> Result<(), ChaosError> {
+    let nodes = harness.cluster.nodes_of(US_REGION);
+    let retiring_node = *nodes.last().ok_or_else(|| ChaosError::tool("there is no node"))?;
+    submit(harness, AdminRequest::Drain { node: retiring_node as u32 + 1, undo: false })?;
+    wait_for_leadership(harness, "the drained node still holds shards", |leadership| {
+        replica_count(leadership, retiring_node) == 0
     })?;
     harness.wait_healthy()?;
-    harness.cluster.retire(spare)?;
-    harness.log_step(format!("{} is drained and ends", harness.node_name(spare)));
+    harness.cluster.retire(retiring_node)?;
+    harness.log_step(format!("{} is drained and ends", harness.node_name(retiring_node)));
     Ok(())
 }
 
@@ -90,35 +90,35 @@ pub fn three_to_five(options: RunOptions) -> ScenarioResult {
     Harness::run(
         options,
         ClusterSpec::quorum(MAX_REPLICAS as u8, DiskKind::Plain),
-        Load::default(),
+        PublishLoad::default(),
         |harness| {
             harness.wait_healthy()?;
-            let since = harness.recorder.elapsed();
+            let start_time = harness.recorder.elapsed();
             let rounds = options.rounds(6, 1);
             // End with five replicas, so that every node has every shard.
             for round in 0..2 * rounds + 1 {
                 let replicas = if round % 2 == 0 { MAX_REPLICAS } else { MIN_REPLICAS };
-                submit(harness, AdminRequest::Replicas(replicas))?;
+                submit(harness, AdminRequest::SetReplicas(replicas))?;
                 harness.log_fault(format!("each shard is to have {replicas} replicas"));
                 let started = Instant::now();
                 if round % 3 > 0 {
-                    let nodes = harness.cluster.nodes_of(US);
-                    let killed =
+                    let nodes = harness.cluster.nodes_of(US_REGION);
+                    let killed_node =
                         *nodes.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no node"))?;
                     harness.sleep_random(3000);
-                    harness.cluster.kill(&[killed])?;
-                    harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed)));
+                    harness.cluster.kill(&[killed_node])?;
+                    harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed_node)));
                     harness.sleep_random(3000);
-                    harness.restart(&[killed])?;
+                    harness.restart(&[killed_node])?;
                 }
-                wait_for(harness, "a shard has not as many replicas as it should", |leadership| {
+                wait_for_leadership(harness, "a shard has not as many replicas as it should", |leadership| {
                     let mut rows = leadership.reports.values().flatten();
                     leadership.reports.len() == MAX_REPLICAS as usize
                         && rows.all(|row| row.members.len() == replicas as usize && !row.changing)
                 })?;
                 harness.log_step(format!("they have, after {:.1?}", started.elapsed()));
             }
-            let stall = harness.wait_acks_resume(since, Duration::from_secs(30))?;
+            let stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
             harness.log_stall("in all of it", stall);
             harness.wait_healthy().map(drop)
         },
@@ -127,28 +127,28 @@ pub fn three_to_five(options: RunOptions) -> ScenarioResult {
 
 /// Counts the replicas on the node at `index`.
 fn replica_count(leadership: &Leadership, index: usize) -> usize {
-    let newest = leadership
+    let newest_report = leadership
         .reports
         .values()
         .max_by_key(|shards| shards.iter().map(|shard| shard.version).sum::<u32>());
-    let shards = newest.into_iter().flatten();
+    let shards = newest_report.into_iter().flatten();
     shards.filter(|shard| shard.members.contains(&(index as u32 + 1))).count()
 }
 
 /// Moves one replica of a random shard to the node that does not have it.
-fn move_one(harness: &mut Harness) -> Result<(), ChaosError> {
+fn move_one_replica(harness: &mut Harness) -> Result<(), ChaosError> {
     let leadership = harness.wait_healthy()?;
     let shards = leadership.reports.values().next().cloned().unwrap_or_default();
     let shard = shards.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("there are no shards"))?;
     let from =
         *shard.members.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("a shard without members"))?;
-    let nodes = harness.cluster.nodes_of(US).into_iter().map(|index| index as u32 + 1);
+    let nodes = harness.cluster.nodes_of(US_REGION).into_iter().map(|index| index as u32 + 1);
     let Some(to) = nodes.into_iter().find(|node| !shard.members.contains(node)) else { return Ok(()) };
     let number = shard.number;
     submit(harness, AdminRequest::Move(MoveShardRequest { origin: shard.origin, number, from, to }))?;
     harness.log_fault(format!("shard {number} moves from node {from} to node {to}"));
     let started = Instant::now();
-    wait_for(harness, "the shard did not move", |leadership| {
+    wait_for_leadership(harness, "the shard did not move", |leadership| {
         let rows = leadership.reports.values().flatten().filter(|row| row.number == number);
         rows.into_iter().any(|row| row.members.contains(&to) && !row.members.contains(&from) && !row.changing)
     })?;
@@ -158,13 +158,13 @@ fn move_one(harness: &mut Harness) -> Result<(), ChaosError> {
     if wait_for_acks { harness.wait_region_acks("us", 20, Duration::from_secs(20)) } else { Ok(()) }
 }
 
-pub(super) fn wait_for(
+pub(super) fn wait_for_leadership(
     harness: &Harness,
     label: &str,
     condition: impl Fn(&Leadership) -> bool,
 ) -> Result<(), ChaosError> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
-    while !condition(&harness.cluster.leadership(US)?) {
+    while !condition(&harness.cluster.leadership(US_REGION)?) {
         if Instant::now() > deadline {
             return Err(ChaosError::violation(format!("{label} after {CHANGE_TIMEOUT:?}")));
         }
@@ -178,7 +178,7 @@ fn submit(harness: &Harness, admin_request: AdminRequest) -> Result<(), ChaosErr
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut last_error = String::new();
     while Instant::now() < deadline {
-        for index in harness.cluster.nodes_of(US) {
+        for index in harness.cluster.nodes_of(US_REGION) {
             let (endpoint, admin_request) = (harness.cluster.endpoint(index), admin_request.clone());
             match harness.cluster.clients.run(async move { send_request(endpoint, admin_request).await })? {
                 Ok(()) => return Ok(()),
@@ -197,7 +197,7 @@ async fn send_request(endpoint: String, admin_request: AdminRequest) -> Result<(
         AdminRequest::Drain { node, undo } => {
             client.drain_node(DrainNodeRequest { node, undo }).await.map(drop).context("drain")
         }
-        AdminRequest::Replicas(replicas) => {
+        AdminRequest::SetReplicas(replicas) => {
             client.set_replication(SetReplicationRequest { replicas }).await.map(drop).context("replicas")
         }
         AdminRequest::Move(request) => client.move_shard(request).await.map(drop).context("move"),

@@ -15,16 +15,16 @@ use rand::seq::SliceRandom as _;
 use crate::cluster::{ClusterSpec, CommandOutput};
 use crate::error::{ChaosError, Context as _};
 use crate::invariants::AcceptedLoss;
-use crate::record::{EntryKind, Load, StoredEvent, read_node};
+use crate::record::{EntryKind, PublishLoad, StoredEvent, read_node};
 use crate::scenario::harness::{PARTITIONS, STREAM};
-use crate::scenario::quorum::US;
+use crate::scenario::quorum::US_REGION;
 use crate::scenario::raw::RawClient;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 use crate::shell::run as shell;
 
 /// Number of the region's nodes that lose their disks.
 const LOST_DISKS: usize = 2;
-const ROUNDS: u8 = 2;
+const RESTORE_ROUNDS: u8 = 2;
 /// Error reason when the catalog has no majority.
 const CATALOG_UNAVAILABLE: &str = "CATALOG_UNAVAILABLE";
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,24 +39,24 @@ const SEND_INTERVAL: Duration = Duration::from_millis(300);
 /// The permanent loss of two nodes' disks in one region.
 struct DiskLoss {
     /// Indexes of the affected nodes.
-    nodes: Vec<usize>,
+    lost_nodes: Vec<usize>,
     /// The incarnation in which the disks were lost.
     incarnation: u32,
     /// The events that the region's surviving node serves.
-    surviving: BTreeMap<String, Vec<StoredEvent>>,
+    surviving_events: BTreeMap<String, Vec<StoredEvent>>,
 }
 
 /// Returns a cluster with five catalog voters, so that the catalog keeps its majority after losing two disks.
-fn plan(spares: u8) -> ClusterSpec {
-    ClusterSpec { nodes_per_region: vec![3, 1], spares, ..ClusterSpec::default() }
+fn cluster_spec(spare_nodes: u8) -> ClusterSpec {
+    ClusterSpec { nodes_per_region: vec![3, 1], spare_nodes, ..ClusterSpec::default() }
 }
 
 /// Loses two disks and restores the region under load, then repeats this in the next incarnation.
 pub fn under_load(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, plan(ROUNDS * LOST_DISKS as u8), Load::default(), |harness| {
+    Harness::run(options, cluster_spec(RESTORE_ROUNDS * LOST_DISKS as u8), PublishLoad::default(), |harness| {
         let mut lost_nodes = Vec::new();
-        for round in 0..options.rounds(ROUNDS.into(), 1) {
-            let mut nodes = harness.cluster.nodes_of(US);
+        for round in 0..options.rounds(RESTORE_ROUNDS.into(), 1) {
+            let mut nodes = harness.cluster.nodes_of(US_REGION);
             if round == 0 {
                 nodes.shuffle(&mut harness.rng);
             }
@@ -64,15 +64,15 @@ pub fn under_load(options: RunOptions) -> ScenarioResult {
             let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
             add_spares(harness)?;
             let started = Instant::now();
-            let (first, second) = restore_concurrently(harness, &loss)?;
-            if !first.success && !second.success {
+            let (first_output, second_output) = restore_concurrently(harness, &loss)?;
+            if !first_output.success && !second_output.success {
                 return Err(ChaosError::violation(format!(
                     "it is not restored: {}\n{}",
-                    first.text, second.text
+                    first_output.text, second_output.text
                 )));
             }
             check_new_incarnation(harness, &loss, started)?;
-            lost_nodes.extend(loss.nodes.iter().copied());
+            lost_nodes.extend(loss.lost_nodes.iter().copied());
             // Include the disks lost in earlier rounds.
             check_old_disks_rejected(harness, &lost_nodes)?;
         }
@@ -82,10 +82,10 @@ pub fn under_load(options: RunOptions) -> ScenarioResult {
 
 /// Loses two disks while the WAN is down, so the restore must wait until the catalog is reachable.
 pub fn without_wan(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, plan(LOST_DISKS as u8), Load::default(), |harness| {
-        let mut nodes = harness.cluster.nodes_of(US);
+    Harness::run(options, cluster_spec(LOST_DISKS as u8), PublishLoad::default(), |harness| {
+        let mut nodes = harness.cluster.nodes_of(US_REGION);
         nodes.shuffle(&mut harness.rng);
-        harness.cluster.relay.update_all(|profile| profile.up = false);
+        harness.cluster.relay.update_all(|profile| profile.is_up = false);
         harness.log_fault("the WAN is down");
         // Publish while the WAN is down, so that no other region has these events.
         harness.wait_region_acks("us", 200, Duration::from_secs(20))?;
@@ -103,36 +103,36 @@ pub fn without_wan(options: RunOptions) -> ScenarioResult {
                 "a region without its majority and without a catalog acknowledges",
             ));
         }
-        harness.cluster.relay.update_all(|profile| profile.up = true);
+        harness.cluster.relay.update_all(|profile| profile.is_up = true);
         harness.log_step("the WAN is back");
         add_spares(harness)?;
         let started = Instant::now();
         retry_until_success("the restore", REJECTION_TIMEOUT, || restore(harness, &loss))?;
         check_new_incarnation(harness, &loss, started)?;
-        check_old_disks_rejected(harness, &loss.nodes)
+        check_old_disks_rejected(harness, &loss.lost_nodes)
     })
 }
 
 /// Removes two disks simultaneously under load, and records what the surviving nodes have.
-fn lose_disks(harness: &mut Harness, nodes: Vec<usize>) -> Result<DiskLoss, ChaosError> {
+fn lose_disks(harness: &mut Harness, lost_nodes: Vec<usize>) -> Result<DiskLoss, ChaosError> {
     harness.wait_healthy()?;
     harness.wait_region_acks("us", 100, Duration::from_secs(30))?;
     harness.sleep_random(700);
     let incarnation = incarnation(harness)?;
-    harness.cluster.kill(&nodes)?;
-    let names: Vec<String> = nodes.iter().map(|index| harness.node_name(*index)).collect();
-    for index in &nodes {
+    harness.cluster.kill(&lost_nodes)?;
+    let names: Vec<String> = lost_nodes.iter().map(|index| harness.node_name(*index)).collect();
+    for index in &lost_nodes {
         harness.cluster.retire(*index)?;
-        let (data, backup) = (harness.cluster.node(*index).data_dir(), backup_path(harness, *index));
-        std::fs::rename(&data, &backup).context(data.display())?;
+        let (data_dir, backup) = (harness.cluster.node(*index).data_dir(), backup_path(harness, *index));
+        std::fs::rename(&data_dir, &backup).context(data_dir.display())?;
     }
     harness.log_fault(format!("the disks of {} are gone", names.join(" and ")));
     // Let in-flight acks and frames arrive.
     std::thread::sleep(Duration::from_millis(500));
-    let ended_at = harness.recorder.elapsed().as_micros() as u64;
+    let ended_at_micros = harness.recorder.elapsed().as_micros() as u64;
     harness.expect_no_acks(NO_ACK_PERIOD)?;
-    let (origin, mut surviving, mut left) =
-        (format!("r{US}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
+    let (origin, mut surviving_events, mut survivor_lanes) =
+        (format!("r{US_REGION}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
     for index in harness.cluster.active_nodes() {
         let read = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
         if let Some(error) = read.error {
@@ -141,20 +141,20 @@ fn lose_disks(harness: &mut Harness, nodes: Vec<usize>) -> Result<DiskLoss, Chao
                 harness.node_name(index)
             )));
         }
-        if harness.cluster.node(index).location().0 == US {
-            left.clone_from(&read.lanes);
+        if harness.cluster.node(index).location().0 == US_REGION {
+            survivor_lanes.clone_from(&read.lanes);
         }
         for (lane, rows) in read.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}"))) {
-            let longest: &mut Vec<StoredEvent> = surviving.entry(lane).or_default();
+            let longest: &mut Vec<StoredEvent> = surviving_events.entry(lane).or_default();
             if rows.len() > longest.len() {
                 *longest = rows;
             }
         }
     }
-    let events: usize = surviving.values().map(Vec::len).sum();
+    let events: usize = surviving_events.values().map(Vec::len).sum();
     harness.log_step(format!("{events} events of {origin} are held by somebody who is left"));
-    harness.accepted_losses.push(AcceptedLoss { origin, region: "us".to_owned(), surviving, ended_at });
-    Ok(DiskLoss { nodes, incarnation, surviving: left })
+    harness.accepted_losses.push(AcceptedLoss { origin, region: "us".to_owned(), surviving_events, ended_at_micros });
+    Ok(DiskLoss { lost_nodes, incarnation, surviving_events: survivor_lanes })
 }
 
 fn backup_path(harness: &Harness, index: usize) -> PathBuf {
@@ -163,12 +163,12 @@ fn backup_path(harness: &Harness, index: usize) -> PathBuf {
 
 /// Returns the region's incarnation as reported by one of its nodes.
 fn incarnation(harness: &Harness) -> Result<u32, ChaosError> {
-    let endpoint = harness.cluster.endpoints(US).into_iter().next();
+    let endpoint = harness.cluster.endpoints(US_REGION).into_iter().next();
     let endpoint = endpoint.ok_or_else(|| ChaosError::tool("no node is in use"))?;
     harness.cluster.clients.run(async move {
         let mut client = ClusterServiceClient::connect(endpoint).await.context("connecting")?;
         let topology = client.get_topology(GetTopologyRequest {}).await.context("topology")?.into_inner();
-        let row = topology.regions.iter().find(|row| row.id == u32::from(US));
+        let row = topology.regions.iter().find(|row| row.id == u32::from(US_REGION));
         row.map(|row| row.incarnation).ok_or_else(|| ChaosError::violation("the region is not known"))
     })?
 }
@@ -182,8 +182,8 @@ fn cli_args(harness: &Harness, nodes: &[usize]) -> (String, String) {
 }
 
 fn restore(harness: &Harness, loss: &DiskLoss) -> Result<CommandOutput, ChaosError> {
-    let (lost, endpoints) = cli_args(harness, &loss.nodes);
-    harness.cluster.run_cli(&["region", "restore", "us", "--lost", &lost, "--endpoint", &endpoints])
+    let (lost_node_ids, endpoints) = cli_args(harness, &loss.lost_nodes);
+    harness.cluster.run_cli(&["region", "restore", "us", "--lost", &lost_node_ids, "--endpoint", &endpoints])
 }
 
 /// Runs two restores concurrently. Only one new incarnation may result, whatever the second command reports.
@@ -192,10 +192,10 @@ fn restore_concurrently(
     loss: &DiskLoss,
 ) -> Result<(CommandOutput, CommandOutput), ChaosError> {
     std::thread::scope(|scope| {
-        let second = scope.spawn(|| restore(harness, loss));
-        let first = restore(harness, loss);
-        let second = second.join().map_err(|_| ChaosError::tool("a thread panicked"))?;
-        Ok((first?, second?))
+        let second_output = scope.spawn(|| restore(harness, loss));
+        let first_output = restore(harness, loss);
+        let second_output = second_output.join().map_err(|_| ChaosError::tool("a thread panicked"))?;
+        Ok((first_output?, second_output?))
     })
 }
 
@@ -249,18 +249,18 @@ fn add_spares(harness: &mut Harness) -> Result<Vec<usize>, ChaosError> {
 
 /// Returns the next spares that have not been part of any incarnation.
 fn unused_spares(harness: &Harness) -> Vec<usize> {
-    let idle = harness.cluster.inactive_nodes_of(US).into_iter();
-    idle.filter(|index| !backup_path(harness, *index).exists()).take(LOST_DISKS).collect()
+    let inactive_nodes = harness.cluster.inactive_nodes_of(US_REGION).into_iter();
+    inactive_nodes.filter(|index| !backup_path(harness, *index).exists()).take(LOST_DISKS).collect()
 }
 
 /// Checks that the region writes to all lanes under its next incarnation and becomes healthy.
 fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instant) -> Result<(), ChaosError> {
-    let before = harness.recorder.elapsed();
+    let start_time = harness.recorder.elapsed();
     for index in unused_spares(harness) {
         harness.cluster.activate(index);
     }
     harness.cluster.wait_all_ready()?;
-    let origin = format!("r{US}.{}", loss.incarnation + 1);
+    let origin = format!("r{US_REGION}.{}", loss.incarnation + 1);
     let deadline = Instant::now() + RESUME_TIMEOUT;
     for partition in 0..PARTITIONS {
         let lane = format!("{partition}@{origin}");
@@ -275,7 +275,7 @@ fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instan
     harness.log_step(format!(
         "us writes as {origin} in all lanes {:.1?} after it was restored, {:.1?} after its nodes were ready",
         started.elapsed(),
-        harness.recorder.elapsed().saturating_sub(before)
+        harness.recorder.elapsed().saturating_sub(start_time)
     ));
     harness.wait_healthy()?;
     match incarnation(harness)? {
@@ -288,8 +288,8 @@ fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instan
 /// that they were removed and exit.
 fn check_old_disks_rejected(harness: &mut Harness, nodes: &[usize]) -> Result<(), ChaosError> {
     for index in nodes {
-        let data = harness.cluster.node(*index).data_dir();
-        std::fs::rename(backup_path(harness, *index), &data).context(data.display())?;
+        let data_dir = harness.cluster.node(*index).data_dir();
+        std::fs::rename(backup_path(harness, *index), &data_dir).context(data_dir.display())?;
         harness.cluster.launch(*index)?;
     }
     harness.log_fault("the disks that were given up are back");
@@ -302,8 +302,8 @@ fn check_old_disks_rejected(harness: &mut Harness, nodes: &[usize]) -> Result<()
                 "{name} was abandoned, but is still running or gave no reason:\n{output}"
             )));
         }
-        let data = harness.cluster.node(*index).data_dir();
-        std::fs::rename(&data, backup_path(harness, *index)).context(data.display())?;
+        let data_dir = harness.cluster.node(*index).data_dir();
+        std::fs::rename(&data_dir, backup_path(harness, *index)).context(data_dir.display())?;
     }
     harness.log_step(format!("they were refused, and have ended after {:.1?}", started.elapsed()));
     Ok(())
@@ -311,7 +311,7 @@ fn check_old_disks_rejected(harness: &mut Harness, nodes: &[usize]) -> Result<()
 
 /// Publishes to `nodes` until they exit or `deadline` passes, and fails if any event is acknowledged.
 fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instant) -> Result<(), ChaosError> {
-    let (mut raw, mut sent) = (RawClient::new(harness, US)?, Vec::new());
+    let (mut raw, mut send_tasks) = (RawClient::new(harness, US_REGION)?, Vec::new());
     while Instant::now() < deadline {
         let mut any_running = false;
         for index in nodes {
@@ -322,7 +322,7 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
             raw.switch_to(harness, *index);
             for partition in 0..PARTITIONS {
                 let batch = raw.batch_for_partition(&harness.recorder, partition, None, 1);
-                sent.push((*index, raw.send(harness, &batch)?));
+                send_tasks.push((*index, raw.send(harness, &batch)?));
             }
         }
         if !any_running {
@@ -330,18 +330,18 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
         }
         std::thread::sleep(SEND_INTERVAL);
     }
-    let (mut acked, mut first) = (0, None);
-    for (index, task) in sent {
+    let (mut acked_count, mut first_ack) = (0, None);
+    for (index, task) in send_tasks {
         // Errors are expected, because the node may have exited before the request arrived.
         if let Ok(Ok(positions)) = harness.cluster.clients.join(task)? {
-            acked += 1;
-            first.get_or_insert_with(|| format!("{}: {positions:?}", harness.node_name(index)));
+            acked_count += 1;
+            first_ack.get_or_insert_with(|| format!("{}: {positions:?}", harness.node_name(index)));
         }
     }
-    match first {
+    match first_ack {
         None => Ok(()),
-        Some(first) => {
-            Err(ChaosError::violation(format!("{acked} events are acknowledged, the first by {first}")))
+        Some(first_ack) => {
+            Err(ChaosError::violation(format!("{acked_count} events are acknowledged, the first by {first_ack}")))
         }
     }
 }
@@ -360,20 +360,20 @@ enum Workaround {
 fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround) -> Result<(), ChaosError> {
     harness.log_fault(format!("the operator tries {workaround:?}"));
     let nodes =
-        if matches!(workaround, Workaround::NewNodes) { unused_spares(harness) } else { loss.nodes.clone() };
+        if matches!(workaround, Workaround::NewNodes) { unused_spares(harness) } else { loss.lost_nodes.clone() };
     for index in &nodes {
-        let data = harness.cluster.node(*index).data_dir();
+        let data_dir = harness.cluster.node(*index).data_dir();
         match workaround {
             Workaround::FreshDisks => {
-                std::fs::create_dir_all(&data).context(data.display())?;
+                std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
                 harness.cluster.format(*index)?;
             }
             Workaround::CopiedDisk => {
-                let survivor = harness.cluster.nodes_of(US).into_iter().next();
+                let survivor = harness.cluster.nodes_of(US_REGION).into_iter().next();
                 let survivor = survivor.ok_or_else(|| ChaosError::tool("nobody is left"))?;
                 let from = harness.cluster.node(survivor).data_dir();
                 // Ignore errors, because the running node creates and deletes files during the copy.
-                let _ = shell("cp", &["-a", &from.to_string_lossy(), &data.to_string_lossy()]);
+                let _ = shell("cp", &["-a", &from.to_string_lossy(), &data_dir.to_string_lossy()]);
             }
             Workaround::NewNodes => harness.cluster.format(*index)?,
         }
@@ -394,14 +394,14 @@ fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround
     for index in &nodes {
         let state = if harness.cluster.node_mut(*index).is_running() { "and waits" } else { "and has ended" };
         let output = harness.cluster.node(*index).log_tail();
-        let last = output.lines().last().unwrap_or_default();
-        harness.log_step(format!("{} takes nothing, {state}: {last}", harness.node_name(*index)));
+        let last_log_line = output.lines().last().unwrap_or_default();
+        harness.log_step(format!("{} takes nothing, {state}: {last_log_line}", harness.node_name(*index)));
     }
     if !matches!(workaround, Workaround::NewNodes) {
         harness.cluster.kill(&nodes)?;
         for index in &nodes {
-            let data = harness.cluster.node(*index).data_dir();
-            std::fs::remove_dir_all(&data).context(data.display())?;
+            let data_dir = harness.cluster.node(*index).data_dir();
+            std::fs::remove_dir_all(&data_dir).context(data_dir.display())?;
         }
     }
     Ok(())
@@ -410,9 +410,9 @@ fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround
 /// Checks that the surviving node still serves the same events. The publisher, which keeps retrying, shows that it
 /// accepts no writes.
 fn check_read_only(harness: &Harness, loss: &DiskLoss) -> Result<(), ChaosError> {
-    for index in harness.cluster.nodes_of(US) {
+    for index in harness.cluster.nodes_of(US_REGION) {
         let read = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
-        if read.error.is_some() || read.lanes != loss.surviving {
+        if read.error.is_some() || read.lanes != loss.surviving_events {
             return Err(ChaosError::violation(format!(
                 "{} does not give what it gave: {:?}",
                 harness.node_name(index),

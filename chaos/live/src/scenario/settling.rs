@@ -11,13 +11,13 @@ use meridian_sdk::v1::StreamSettings;
 
 use crate::cluster::{ClusterSpec, DiskKind};
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, Load, Recorder, RecordingPublisher, StoredEvent, read_lanes};
-use crate::scenario::power::{SLOW_SYNC_DELAY, VOLUME_FILES};
-use crate::scenario::quorum::US;
+use crate::record::{EntryKind, PublishLoad, Recorder, RecordingPublisher, StoredEvent, read_lanes};
+use crate::scenario::power::{SLOW_SYNC_DELAY, VOLUME_FILE_PATTERN};
+use crate::scenario::quorum::US_REGION;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
-const CRASH_POINTS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILES), None];
+const CRASH_POINTS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILE_PATTERN), None];
 /// Storage settings that make a node settle (compact) a file as soon as any of its data is deleted.
 const IMMEDIATE_SETTLING: &[(&str, &str)] =
     &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
@@ -30,9 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let plan = ClusterSpec { storage: IMMEDIATE_SETTLING, ..ClusterSpec::quorum(1, DiskKind::Power) };
-    Harness::run(options, plan, Load::default(), |harness| {
-        let trimmed = TrimmedStream::start(harness)?;
+    let spec = ClusterSpec { storage_settings: IMMEDIATE_SETTLING, ..ClusterSpec::quorum(1, DiskKind::PowerLoss) };
+    Harness::run(options, spec, PublishLoad::default(), |harness| {
+        let trimmed_stream = TrimmedStream::start(harness)?;
         for round in 0..options.rounds(16, 6) as usize {
             // Run each crash point twice, because after a plain kill the OS still writes unsynced data.
             let (iteration, loses_power) = (round / 2, round % 2 == 1);
@@ -59,12 +59,12 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                     harness.kill_during_next_sync(victim, pattern)?;
                     let loss = harness.random_loss();
                     let power = harness.cluster.node(victim).power_fs()?;
-                    let unsynced = power.unsynced_bytes("");
+                    let unsynced_bytes = power.unsynced_bytes("");
                     power.slow_syncs(None);
                     power.lose_power(loss)?;
                     let name = harness.node_name(victim);
                     harness.log_fault(format!(
-                        "power lost on {name} in a sync of {pattern}: {unsynced} bytes, {loss:?}"
+                        "power lost on {name} in a sync of {pattern}: {unsynced_bytes} bytes, {loss:?}"
                     ));
                 }
                 None => {
@@ -79,7 +79,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.restart(&[victim])?;
             harness.wait_region_acks(&harness.cluster.regions()[victim], 20, WAIT_TIMEOUT)?;
         }
-        trimmed.stop_and_verify(harness)?;
+        trimmed_stream.stop_and_verify(harness)?;
         harness.check_nothing_trimmed()
     })
 }
@@ -106,7 +106,7 @@ struct TrimmedStream {
 
 impl TrimmedStream {
     fn start(harness: &Harness) -> Result<Self, ChaosError> {
-        let endpoints = harness.cluster.endpoints(US);
+        let endpoints = harness.cluster.endpoints(US_REGION);
         harness.cluster.clients.run(async move {
             let settings = StreamSettings {
                 partitions: 2,
@@ -117,8 +117,8 @@ impl TrimmedStream {
             admin.create_stream(TRIMMED_STREAM, settings).await.context("creating a stream")
         })??;
         let recorder = Recorder::create(&harness.cluster.path("short.jsonl"))?;
-        let load = Load { rate: 400, padding: 500, ..Load::default() };
-        let publisher = RecordingPublisher::start(&harness.cluster, &recorder, US, 0, TRIMMED_STREAM, load)?;
+        let load = PublishLoad { events_per_sec: 400, padding_bytes: 500, ..PublishLoad::default() };
+        let publisher = RecordingPublisher::start(&harness.cluster, &recorder, US_REGION, 0, TRIMMED_STREAM, load)?;
         Ok(Self { publisher, recorder })
     }
 
@@ -160,16 +160,16 @@ fn check_newest_present(
     for (lane, acked) in acked {
         let stored: BTreeMap<u64, &str> =
             stored.get(lane).into_iter().flatten().map(|row| (row.offset, row.id.as_str())).collect();
-        let first = stored.first_key_value().map(|(first, _)| *first);
-        let Some(first) = first.filter(|first| *first > 0) else {
-            return Err(ChaosError::violation(format!("{lane} of {TRIMMED_STREAM} begins at {first:?}")));
+        let first_offset = stored.first_key_value().map(|(first_offset, _)| *first_offset);
+        let Some(first_offset) = first_offset.filter(|first_offset| *first_offset > 0) else {
+            return Err(ChaosError::violation(format!("{lane} of {TRIMMED_STREAM} begins at {first_offset:?}")));
         };
         let is_missing = |(offset, id): &(&u64, &String)| stored.get(*offset) != Some(&id.as_str());
         // The last acknowledged event must always be present.
-        let mut newest = acked.range(first..).chain(acked.last_key_value());
-        if let Some((offset, id)) = newest.find(is_missing) {
+        let mut expected_events = acked.range(first_offset..).chain(acked.last_key_value());
+        if let Some((offset, id)) = expected_events.find(is_missing) {
             return Err(ChaosError::violation(format!(
-                "lost: {id}, acknowledged at {offset} of {lane} of {TRIMMED_STREAM}, which begins at {first}"
+                "lost: {id}, acknowledged at {offset} of {lane} of {TRIMMED_STREAM}, which begins at {first_offset}"
             )));
         }
     }

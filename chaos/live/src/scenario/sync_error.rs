@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::cluster::{ClusterSpec, DiskKind};
 use crate::disk::PowerLoss;
 use crate::error::ChaosError;
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Paths whose syncs fail: the event log and the catalog's log.
@@ -13,8 +13,8 @@ const SYNC_PATTERNS: [&str; 2] = ["volume/volume-", "catalog/"];
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let plan = ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() };
-    Harness::run(options, plan, Load::default(), |harness| {
+    let spec = ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() };
+    Harness::run(options, spec, PublishLoad::default(), |harness| {
         for round in 0..options.rounds(6, 1) as usize {
             let victim = round % harness.cluster.node_count();
             let name = harness.cluster.node(victim).name.clone();
@@ -24,13 +24,13 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.cluster.node(victim).power_fs()?.fail_syncs(pattern, 1);
             harness.log_fault(format!("the next sync of {pattern} of {name} fails"));
             // Create a stream so that the catalog has something to write.
-            let other = (victim + 1) % harness.cluster.node_count();
-            harness.spawn_create_stream(other, &format!("probe-{round}"))?;
-            let exited = harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT);
+            let other_node = (victim + 1) % harness.cluster.node_count();
+            harness.spawn_create_stream(other_node, &format!("probe-{round}"))?;
+            let exit_result = harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT);
             if harness.cluster.node(victim).power_fs()?.failed_syncs() == failed_before {
                 return Err(ChaosError::tool("no sync came that could fail"));
             }
-            if let Err(error) = exited {
+            if let Err(error) = exit_result {
                 harness.log_step(format!(
                     "the node is still running after a sync of {pattern} failed:\n{}",
                     harness.cluster.node(victim).log_tail()

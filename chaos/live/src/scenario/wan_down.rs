@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::cluster::ClusterSpec;
 use crate::error::ChaosError;
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Length of the WAN outage, scaled down from an hour.
@@ -12,16 +12,16 @@ const OUTAGE_DURATION: Duration = Duration::from_secs(90);
 const SHORT_OUTAGE_DURATION: Duration = Duration::from_secs(10);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let load = Load { padding: 1000, ..Load::default() };
+    let load = PublishLoad { padding_bytes: 1000, ..PublishLoad::default() };
     Harness::run(options, ClusterSpec::default(), load, |harness| {
         let outage = if options.short { SHORT_OUTAGE_DURATION } else { OUTAGE_DURATION };
-        harness.cluster.relay.update_all(|profile| profile.up = false);
+        harness.cluster.relay.update_all(|profile| profile.is_up = false);
         harness.log_fault("the WAN is down");
         std::thread::sleep(outage);
         for region in harness.cluster.regions().to_vec() {
             harness.wait_region_acks(&region, 10, Duration::from_secs(5))?;
         }
-        harness.cluster.relay.update_all(|profile| profile.up = true);
+        harness.cluster.relay.update_all(|profile| profile.is_up = true);
         harness.log_step("the WAN is back");
         std::thread::sleep(Duration::from_secs(5));
         harness.check_memory_bound()
@@ -33,12 +33,12 @@ impl Harness {
     pub(super) fn check_memory_bound(&self) -> Result<(), ChaosError> {
         for index in 0..self.cluster.node_count() {
             let node = self.cluster.node(index);
-            let bound = self.cluster.metric(index, "meridian_memory_bound_bytes", "");
-            let (Some(resident), Some(bound)) = (node.resident_bytes(), bound) else { continue };
-            self.log_step(format!("{} holds {} of {} MiB", node.name, resident >> 20, bound as u64 >> 20));
-            if resident as f64 > bound {
+            let bound_bytes = self.cluster.metric(index, "meridian_memory_bound_bytes", "");
+            let (Some(resident_bytes), Some(bound_bytes)) = (node.resident_bytes(), bound_bytes) else { continue };
+            self.log_step(format!("{} holds {} of {} MiB", node.name, resident_bytes >> 20, bound_bytes as u64 >> 20));
+            if resident_bytes as f64 > bound_bytes {
                 return Err(ChaosError::violation(format!(
-                    "{} holds {resident} bytes, bounded by {bound}",
+                    "{} holds {resident_bytes} bytes, bounded by {bound_bytes}",
                     node.name
                 )));
             }

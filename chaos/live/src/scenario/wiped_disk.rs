@@ -5,31 +5,31 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::ClusterSpec;
 use crate::error::{ChaosError, Context as _};
-use crate::record::Load;
+use crate::record::PublishLoad;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Time for which the rejected node is watched to confirm that it does not serve.
 const OBSERVE_DURATION: Duration = Duration::from_secs(12);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {
+    Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
         for victim in 0..options.rounds(3, 1) as usize {
             harness.wait_acks(30)?;
             harness.cluster.kill(&[victim])?;
-            let (data, name) =
+            let (data_dir, name) =
                 (harness.cluster.node(victim).data_dir(), harness.cluster.node(victim).name.clone());
-            let backup = data.with_extension("aside");
-            std::fs::rename(&data, &backup).context(data.display())?;
-            for formatted in [false, true] {
-                std::fs::create_dir_all(&data).context(data.display())?;
-                if formatted {
+            let backup = data_dir.with_extension("aside");
+            std::fs::rename(&data_dir, &backup).context(data_dir.display())?;
+            for is_formatted in [false, true] {
+                std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
+                if is_formatted {
                     harness.cluster.format(victim)?;
                 }
-                harness.log_fault(format!("{name} starts on a disk that is wiped, formatted: {formatted}"));
+                harness.log_fault(format!("{name} starts on a disk that is wiped, formatted: {is_formatted}"));
                 check_rejected(harness, victim)?;
-                std::fs::remove_dir_all(&data).context(data.display())?;
+                std::fs::remove_dir_all(&data_dir).context(data_dir.display())?;
             }
-            std::fs::rename(&backup, &data).context(data.display())?;
+            std::fs::rename(&backup, &data_dir).context(data_dir.display())?;
             harness.log_step(format!("{name} has its own disk again"));
             harness.restart(&[victim])?;
         }

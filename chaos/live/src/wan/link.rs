@@ -11,11 +11,11 @@ use crate::wan::LinkProfile;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
     /// Packets that were or will be delivered.
-    pub passed: u64,
+    pub passed_packets: u64,
     /// Total size of the passed packets.
-    pub bytes: u64,
+    pub passed_bytes: u64,
     /// Packets dropped for any reason.
-    pub lost: u64,
+    pub dropped_packets: u64,
 }
 
 /// The state of one link direction.
@@ -26,12 +26,12 @@ pub struct Link {
     /// Time at which all queued packets have been transmitted.
     idle_at: Instant,
     /// Delivery time of the previous packet, which no later packet may precede.
-    last_due: Instant,
+    last_delivery_at: Instant,
 }
 
 impl Link {
     pub fn new(profile: LinkProfile, now: Instant) -> Self {
-        Self { profile, stats: LinkStats::default(), idle_at: now, last_due: now }
+        Self { profile, stats: LinkStats::default(), idle_at: now, last_delivery_at: now }
     }
 
     /// Returns the delivery time of a packet of `bytes` bytes, or `None` if it is dropped.
@@ -39,34 +39,34 @@ impl Link {
         let due = self.delivery_time(now, bytes, rng);
         match due {
             Some(_) => {
-                self.stats.passed += 1;
-                self.stats.bytes += bytes as u64;
+                self.stats.passed_packets += 1;
+                self.stats.passed_bytes += bytes as u64;
             }
-            None => self.stats.lost += 1,
+            None => self.stats.dropped_packets += 1,
         }
         due
     }
 
     fn delivery_time(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
         let profile = &self.profile;
-        if !profile.up || profile.max_packet_bytes.is_some_and(|max_bytes| bytes > max_bytes) {
+        if !profile.is_up || profile.max_packet_bytes.is_some_and(|max_bytes| bytes > max_bytes) {
             return None;
         }
-        if profile.loss > 0.0 && rng.random_bool(profile.loss.min(1.0)) {
+        if profile.loss_fraction > 0.0 && rng.random_bool(profile.loss_fraction.min(1.0)) {
             return None;
         }
         let start = self.idle_at.max(now);
         if start.duration_since(now) > profile.max_queue_delay {
             return None;
         }
-        let transmit_time = match profile.bandwidth {
-            Some(bits) => Duration::from_secs_f64(bytes as f64 * 8.0 / bits.max(1) as f64),
+        let transmit_time = match profile.bits_per_sec {
+            Some(bits_per_sec) => Duration::from_secs_f64(bytes as f64 * 8.0 / bits_per_sec.max(1) as f64),
             None => Duration::ZERO,
         };
         self.idle_at = start + transmit_time;
         let jitter = profile.jitter.mul_f64(rng.random_range(0.0..=1.0));
-        self.last_due = self.last_due.max(self.idle_at + profile.delay + jitter);
-        Some(self.last_due)
+        self.last_delivery_at = self.last_delivery_at.max(self.idle_at + profile.delay + jitter);
+        Some(self.last_delivery_at)
     }
 }
 
@@ -94,13 +94,13 @@ mod tests {
     fn limits_bandwidth_and_drops_when_queue_is_full() {
         // 1500 bytes at 1.2 Mbit/s take 10 ms.
         let (mut link, now, mut rng) = link(|profile| {
-            profile.bandwidth = Some(1_200_000);
+            profile.bits_per_sec = Some(1_200_000);
             profile.max_queue_delay = Duration::from_millis(25);
         });
         let delivery_times: Vec<_> = (0..5).map(|_| link.enqueue(now, 1500, &mut rng)).collect();
         let ms = |ms| Some(now + Duration::from_millis(ms));
         assert_eq!(delivery_times, [ms(50), ms(60), ms(70), None, None]);
-        assert_eq!(link.stats, LinkStats { passed: 3, bytes: 4500, lost: 2 });
+        assert_eq!(link.stats, LinkStats { passed_packets: 3, passed_bytes: 4500, dropped_packets: 2 });
     }
 
     #[test]
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn applies_loss_rate_and_drops_all_when_down() {
-        let (mut link, now, mut rng) = link(|profile| profile.loss = 0.25);
+        let (mut link, now, mut rng) = link(|profile| profile.loss_fraction = 0.25);
         let passed = (0..10_000).filter(|_| link.enqueue(now, 100, &mut rng).is_some()).count();
         assert!((7_300..7_700).contains(&passed), "{passed}");
         link.profile = link.profile.down();

@@ -10,15 +10,15 @@ pub struct LinkProfile {
     /// Maximum extra delay, uniformly distributed. Packets still keep their order.
     pub jitter: Duration,
     /// Fraction of packets that are dropped, from 0 to 1.
-    pub loss: f64,
+    pub loss_fraction: f64,
     /// Bandwidth limit, or `None` for unlimited.
-    pub bandwidth: Option<u64>,
+    pub bits_per_sec: Option<u64>,
     /// A packet is dropped if it would have to queue for longer than this.
     pub max_queue_delay: Duration,
     /// If set, larger packets are dropped, so that a connection stays up without making progress.
     pub max_packet_bytes: Option<usize>,
     /// If false, all packets are dropped.
-    pub up: bool,
+    pub is_up: bool,
 }
 
 impl LinkProfile {
@@ -27,17 +27,17 @@ impl LinkProfile {
         Self {
             delay,
             jitter: Duration::ZERO,
-            loss: 0.0,
-            bandwidth: None,
+            loss_fraction: 0.0,
+            bits_per_sec: None,
             max_queue_delay: Duration::from_millis(200),
             max_packet_bytes: None,
-            up: true,
+            is_up: true,
         }
     }
 
     /// Returns this profile with the link down.
     #[must_use]
     pub fn down(self) -> Self {
-        Self { up: false, ..self }
+        Self { is_up: false, ..self }
     }
 }

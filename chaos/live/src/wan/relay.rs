@@ -17,7 +17,7 @@ use crate::error::{ChaosError, Context as _};
 use crate::net::{Namespaces, NetHost, in_namespace, region_of, route_wan};
 use crate::wan::{Link, LinkProfile, LinkStats};
 
-const DEVICE: &str = "wan0";
+const TUN_DEVICE_NAME: &str = "wan0";
 const MTU: u16 = 1500;
 /// Transmit queue length of each device: the Linux maximum, which exceeds what a connection has in flight. The default
 /// of 500 drops packets in bursts, regardless of the profile.
@@ -65,7 +65,7 @@ impl std::fmt::Debug for RegionEndpoint {
 /// The packets in flight to one region, in one FIFO queue per source region.
 #[derive(Default)]
 struct DeliveryQueue {
-    by_source: BTreeMap<u8, VecDeque<(Instant, Vec<u8>)>>,
+    packets_by_source: BTreeMap<u8, VecDeque<(Instant, Vec<u8>)>>,
     /// Reusable buffers, because allocating one per packet costs more than forwarding it.
     buffer_pool: Vec<Vec<u8>>,
 }
@@ -76,14 +76,14 @@ impl DeliveryQueue {
         let mut buffer = self.buffer_pool.pop().unwrap_or_default();
         buffer.clear();
         buffer.extend_from_slice(packet);
-        let packets = self.by_source.entry(from).or_default();
+        let packets = self.packets_by_source.entry(from).or_default();
         packets.push_back((due, buffer));
         packets.len() == 1
     }
 
     /// Returns the delivery time and source region of the next packet.
     fn next_due(&self) -> Option<(Instant, u8)> {
-        self.by_source.iter().filter_map(|(from, packets)| Some((packets.front()?.0, *from))).min()
+        self.packets_by_source.iter().filter_map(|(from, packets)| Some((packets.front()?.0, *from))).min()
     }
 }
 
@@ -107,7 +107,7 @@ impl Relay {
         let mut endpoints = BTreeMap::new();
         for region in &regions {
             let device = in_namespace(NetHost::Router(*region), open_device)?;
-            route_wan(*region, DEVICE)?;
+            route_wan(*region, TUN_DEVICE_NAME)?;
             endpoints.insert(
                 *region,
                 Arc::new(RegionEndpoint { device, queue: Mutex::default(), wakeup: Condvar::new() }),
@@ -183,7 +183,7 @@ impl Drop for Relay {
 /// Creates the TUN device. It must be called in the router's namespace, but the device then works from any thread.
 fn open_device() -> Result<SyncDevice, ChaosError> {
     DeviceBuilder::new()
-        .name(DEVICE)
+        .name(TUN_DEVICE_NAME)
         .mtu(MTU)
         .tx_queue_len(DEVICE_QUEUE_LEN)
         .enable(true)
@@ -201,10 +201,10 @@ fn read_loop(
     let mut buffer = vec![0; usize::from(MTU) + 64];
     while !stop.requested.load(Ordering::Acquire) {
         // On an interrupted read or a removed device, loop to check the stop signal.
-        let read =
+        let recv_result =
             endpoints[&from].device.recv_intr_timeout(&mut buffer, &stop.interrupt, Some(STOP_POLL_INTERVAL));
-        let Ok(length) = read else { continue };
-        let Some(to) = destination(&buffer[..length]).filter(|to| *to != from) else { continue };
+        let Ok(length) = recv_result else { continue };
+        let Some(to) = destination_region(&buffer[..length]).filter(|to| *to != from) else { continue };
         let (Some(link), Some(endpoint)) = (links.get(&(from, to)), endpoints.get(&to)) else { continue };
         let Some(due) = link.lock().enqueue(Instant::now(), length, &mut rng) else { continue };
         // Wake the writer only if this packet may be due before the one it is waiting for.
@@ -214,7 +214,7 @@ fn read_loop(
     }
 }
 
-fn destination(packet: &[u8]) -> Option<u8> {
+fn destination_region(packet: &[u8]) -> Option<u8> {
     let header = packet.get(..IPV4_HEADER_BYTES).filter(|header| header[0] >> 4 == 4)?;
     region_of(Ipv4Addr::new(header[16], header[17], header[18], header[19]))
 }
@@ -225,8 +225,8 @@ fn write_loop(endpoint: &RegionEndpoint, stop: &StopSignal) {
         let now = Instant::now();
         match queue.next_due() {
             Some((due, from)) if due <= now => {
-                let first = queue.by_source.get_mut(&from).and_then(VecDeque::pop_front);
-                if let Some((_, packet)) = first {
+                let due_packet = queue.packets_by_source.get_mut(&from).and_then(VecDeque::pop_front);
+                if let Some((_, packet)) = due_packet {
                     parking_lot::MutexGuard::unlocked(&mut queue, || {
                         // A packet that the device rejects is lost, as on a real network.
                         let _ = endpoint.device.send(&packet);

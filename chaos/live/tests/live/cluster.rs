@@ -5,13 +5,13 @@ use meridian_chaos_live::{or_skip, print_line};
 
 #[test]
 fn cluster_starts_on_power_loss_disk() {
-    let plan = ClusterSpec { disk: DiskKind::Power, fake_clocks: false, ..ClusterSpec::default() };
+    let spec = ClusterSpec { disk: DiskKind::PowerLoss, fake_clocks: false, ..ClusterSpec::default() };
     let started = std::time::Instant::now();
-    let Some(cluster) = or_skip("cluster_starts_on_power_loss_disk", LiveCluster::start(&plan)) else {
+    let Some(cluster) = or_skip("cluster_starts_on_power_loss_disk", LiveCluster::start(&spec)) else {
         return;
     };
-    let syncs: u64 =
+    let sync_count: u64 =
         (0..cluster.node_count()).map(|index| cluster.node(index).power_fs().unwrap().sync_count()).sum();
-    assert!(syncs > 0 && cluster.metric(0, "meridian_memory_bound_bytes", "").is_some());
-    print_line(&format!("cluster: three regions ready after {:.1?}, {syncs} syncs", started.elapsed()));
+    assert!(sync_count > 0 && cluster.metric(0, "meridian_memory_bound_bytes", "").is_some());
+    print_line(&format!("cluster: three regions ready after {:.1?}, {sync_count} syncs", started.elapsed()));
 }

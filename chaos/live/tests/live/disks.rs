@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use meridian_chaos_live::disk::{PowerFs, PowerLoss, ReleaseMode, SmallDisk};
+use meridian_chaos_live::disk::{PowerLossFs, PowerLoss, ReleaseMode, SmallDisk};
 use meridian_chaos_live::{HostLock, or_skip, print_line};
 
 const O_DIRECT: i32 = 0o40000;
@@ -14,12 +14,12 @@ const O_DSYNC: i32 = 0o10000;
 
 /// Mounts a power-loss file system. Callers destructure the tuple, whose bindings drop in reverse order, so the file
 /// system is unmounted before its directory is removed.
-fn mount_power_fs(test: &str) -> Option<(HostLock, tempfile::TempDir, PowerFs)> {
-    let lock = or_skip(test, HostLock::acquire())?;
+fn mount_power_fs(test_name: &str) -> Option<(HostLock, tempfile::TempDir, PowerLossFs)> {
+    let lock = or_skip(test_name, HostLock::acquire())?;
     let dir = tempfile::tempdir().unwrap();
-    let mounted = PowerFs::mount(&dir.path().join("backing"), &dir.path().join("mount"));
-    let mounted = or_skip(test, mounted)?;
-    Some((lock, dir, mounted))
+    let power_fs = PowerLossFs::mount(&dir.path().join("backing"), &dir.path().join("mount"));
+    let power_fs = or_skip(test_name, power_fs)?;
+    Some((lock, dir, power_fs))
 }
 
 fn sync_dir(path: &Path) {
@@ -29,7 +29,7 @@ fn sync_dir(path: &Path) {
 #[test]
 fn power_loss_keeps_only_synced_data() {
     let Some((_lock, dir, disk)) = mount_power_fs("power_loss_keeps_only_synced_data") else { return };
-    let (path, backing) = (disk.path().join("file"), dir.path().join("backing/file"));
+    let (path, backing_path) = (disk.path().join("file"), dir.path().join("backing/file"));
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
     sync_dir(disk.path());
     file.write_all_at(b"synced", 0).unwrap();
@@ -40,13 +40,13 @@ fn power_loss_keeps_only_synced_data() {
     let mut buffer = [0; 10];
     file.read_exact_at(&mut buffer, 3000).unwrap();
     assert_eq!(&buffer, b"not synced");
-    let direct = OpenOptions::new().read(true).custom_flags(O_DIRECT).open(&path).unwrap();
+    let direct_io_file = OpenOptions::new().read(true).custom_flags(O_DIRECT).open(&path).unwrap();
     let mut block = vec![0; 4096];
-    direct.read_exact_at(&mut block, 0).unwrap();
+    direct_io_file.read_exact_at(&mut block, 0).unwrap();
     assert_eq!(&block[3000..3010], b"not synced", "a direct read sees it too");
-    assert_eq!(fs::read(&backing).unwrap(), b"synced", "and the disk does not");
+    assert_eq!(fs::read(&backing_path).unwrap(), b"synced", "and the disk does not");
     assert!(disk.unsynced_bytes("") > 10_000);
-    drop((file, direct));
+    drop((file, direct_io_file));
 
     disk.lose_power(PowerLoss::All).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"synced");
@@ -61,23 +61,23 @@ fn power_loss_keeps_only_synced_data() {
 }
 
 #[test]
-fn names_are_durable_only_after_directory_sync() {
+fn file_names_are_durable_only_after_directory_sync() {
     let Some((_lock, _dir, disk)) = mount_power_fs("names_are_durable_only_after_directory_sync") else {
         return;
     };
     let path_of = |name: &str| disk.path().join(name);
     fs::create_dir(path_of("d")).unwrap();
     sync_dir(disk.path());
-    let write = |name: &str, text: &str| {
+    let write_and_sync = |name: &str, text: &str| {
         let mut file = File::create(path_of(name)).unwrap();
         file.write_all(text.as_bytes()).unwrap();
         file.sync_all().unwrap();
     };
-    write("d/kept", "old");
+    write_and_sync("d/kept", "old");
     sync_dir(&path_of("d"));
-    write("d/new", "new");
+    write_and_sync("d/new", "new");
     fs::rename(path_of("d/new"), path_of("d/kept")).unwrap();
-    write("d/lost", "its bytes were synced, its name was not");
+    write_and_sync("d/lost", "its bytes were synced, its name was not");
     let mut open_file = File::open(path_of("d/kept")).unwrap();
     fs::remove_file(path_of("d/kept")).unwrap();
     let mut text = String::new();
@@ -111,7 +111,7 @@ fn syncs_can_fail_slow_down_and_block() {
 
     disk.block_syncs("volume");
     file.write_all_at(b"three", 8192).unwrap();
-    let blocked = std::thread::spawn({
+    let blocked_sync_thread = std::thread::spawn({
         let file = file.try_clone().unwrap();
         move || file.sync_data()
     });
@@ -122,7 +122,7 @@ fn syncs_can_fail_slow_down_and_block() {
     assert_eq!(disk.blocked_syncs(), 1);
     assert_eq!(fs::metadata(&path).unwrap().len(), 8197, "other operations still work");
     disk.release_syncs(ReleaseMode::Abandon);
-    blocked.join().unwrap().unwrap();
+    blocked_sync_thread.join().unwrap().unwrap();
     drop(file);
     disk.lose_power(PowerLoss::All).unwrap();
     let content = fs::read(&path).unwrap();

@@ -5,15 +5,15 @@ use std::time::Instant;
 use meridian_chaos_live::cluster::{ClusterSpec, DiskKind};
 use meridian_chaos_live::disk::PowerLoss;
 use meridian_chaos_live::error::ChaosError;
-use meridian_chaos_live::record::Load;
+use meridian_chaos_live::record::PublishLoad;
 use meridian_chaos_live::runner::{RunStatus, run_once};
-use meridian_chaos_live::scenario::{Harness, RunOptions, all};
+use meridian_chaos_live::scenario::{Harness, RunOptions, all_scenarios};
 use meridian_chaos_live::{or_skip, print_line};
 use rand::RngExt as _;
 
 fn assert_scenario_passes(name: &str) {
     let scenario =
-        all().into_iter().find(|scenario| scenario.name == name).expect("the scenario is in the catalogue");
+        all_scenarios().into_iter().find(|scenario| scenario.name == name).expect("the scenario is in the catalogue");
     let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
     print_line(&format!("{name}: MERIDIAN_SEED={seed}"));
@@ -76,21 +76,21 @@ fn kill_before_sync() {
 /// A disk that ignores syncs loses acknowledged events whatever Meridian does, so the harness must report a failure.
 #[test]
 fn detects_disk_that_ignores_syncs() {
-    let plan = ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() };
+    let spec = ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() };
     let started = Instant::now();
-    let result = Harness::run(RunOptions { seed: 1, short: true }, plan, Load::default(), |harness| {
+    let result = Harness::run(RunOptions { seed: 1, short: true }, spec, PublishLoad::default(), |harness| {
         harness.keep_logs_on_failure = false;
-        let all: Vec<usize> = (0..harness.cluster.node_count()).collect();
-        for index in &all {
+        let all_nodes: Vec<usize> = (0..harness.cluster.node_count()).collect();
+        for index in &all_nodes {
             harness.cluster.node(*index).power_fs()?.ignore_syncs("volume/volume-");
         }
         harness.wait_acks(300)?;
-        harness.cluster.kill(&all)?;
-        for index in &all {
+        harness.cluster.kill(&all_nodes)?;
+        for index in &all_nodes {
             harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
         }
         harness.log_fault("every disk lied, and lost power");
-        harness.restart(&all)?;
+        harness.restart(&all_nodes)?;
         Ok(())
     });
     let summary = match result {

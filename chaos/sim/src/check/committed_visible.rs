@@ -15,8 +15,8 @@ pub fn check_sent(
     for frame in frames {
         // Deleted frames are sent as one checkpoint frame, which carries the chain hash of the last deleted frame.
         let (shard, seq) = (frame.header.shard_id(), frame.header.last_seq());
-        match reference.chain(shard, seq) {
-            Some(chain) if chain == frame.header.chain => {}
+        match reference.chain_hash(shard, seq) {
+            Some(chain_hash) if chain_hash == frame.header.chain_hash => {}
             Some(_) => {
                 return Err(format!(
                     "node {node} shows {recipient} another frame {seq} of shard {shard} than is committed"
@@ -25,7 +25,7 @@ pub fn check_sent(
             None => {
                 return Err(format!(
                     "node {node} shows {recipient} frame {seq} of shard {shard}, which is committed up to {}",
-                    reference.end(shard)
+                    reference.last_seq(shard)
                 ));
             }
         }

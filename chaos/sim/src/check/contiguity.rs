@@ -4,28 +4,28 @@
 use std::collections::BTreeMap;
 
 use meridian_batch::BatchView;
-use meridian_storage::{Chain, Frame, FrameKind};
+use meridian_storage::{ChainHash, Frame, FrameKind};
 use meridian_types::{Lane, NodeId, Offset, ProducerEpoch, ProducerId, Seq, ShardId};
 
 /// Tracks the end of each log and lane, and each producer's next sequence.
 #[derive(Debug, Default)]
 pub struct ContiguityChecker {
-    ends: BTreeMap<ShardId, (Seq, Chain)>,
-    lanes: BTreeMap<Lane, Offset>,
-    producers: BTreeMap<(Lane, ProducerId), (ProducerEpoch, i32)>,
+    log_ends: BTreeMap<ShardId, (Seq, ChainHash)>,
+    next_offsets: BTreeMap<Lane, Offset>,
+    next_sequences: BTreeMap<(Lane, ProducerId), (ProducerEpoch, i32)>,
 }
 
 impl ContiguityChecker {
     /// Checks that an appended frame follows `previous` in both seq and chain hash.
     pub fn check_append(node: NodeId, previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
-        let (last, chain) =
-            previous.map_or((Seq::ZERO, Chain::GENESIS), |frame| (frame.header.seq, frame.header.chain));
-        if frame.header.seq == last.next() && frame.follows(chain) {
+        let (last_seq, chain_hash) =
+            previous.map_or((Seq::ZERO, ChainHash::GENESIS), |frame| (frame.header.seq, frame.header.chain_hash));
+        if frame.header.seq == last_seq.next() && frame.follows(chain_hash) {
             return Ok(());
         }
         let (seq, shard) = (frame.header.seq, frame.header.shard_id());
         Err(format!(
-            "node {node} appends frame {seq} of shard {shard} after frame {last}, which it does not follow"
+            "node {node} appends frame {seq} of shard {shard} after frame {last_seq}, which it does not follow"
         ))
     }
 
@@ -33,46 +33,46 @@ impl ContiguityChecker {
     pub fn check_commit(&mut self, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let shard = header.shard_id();
-        let (last, chain) = self.ends.entry(shard).or_insert((Seq::ZERO, Chain::GENESIS));
-        if header.seq != last.next() || !frame.follows(*chain) {
-            return Err(format!("frame {} of shard {shard} does not follow frame {last}", header.seq));
+        let (last_seq, chain_hash) = self.log_ends.entry(shard).or_insert((Seq::ZERO, ChainHash::GENESIS));
+        if header.seq != last_seq.next() || !frame.follows(*chain_hash) {
+            return Err(format!("frame {} of shard {shard} does not follow frame {last_seq}", header.seq));
         }
-        (*last, *chain) = (header.seq, header.chain);
+        (*last_seq, *chain_hash) = (header.seq, header.chain_hash);
         if header.kind != FrameKind::Events {
             return Ok(());
         }
         let lane = header.lane();
-        let next = self.lanes.entry(lane).or_default();
-        if header.base_offset != *next {
-            return Err(format!("lane {lane} continues at {} after {next}", header.base_offset));
+        let next_offset = self.next_offsets.entry(lane).or_default();
+        if header.base_offset != *next_offset {
+            return Err(format!("lane {lane} continues at {} after {next_offset}", header.base_offset));
         }
-        *next = header.next_offset();
+        *next_offset = header.next_offset();
         let view =
             BatchView::new(&frame.payload).map_err(|error| format!("frame {}: {error}", header.seq))?;
         if !view.producer_id().is_some() {
             return Ok(());
         }
-        let (id, epoch, first) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
+        let (producer_id, epoch, base_sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
         // After a region restore, a producer continues its old sequence, so any first sequence is accepted.
         // `incarnations.rs` checks for duplicates across incarnations.
-        let first_sequence = if lane.origin.incarnation.0 > 1 { first } else { 0 };
-        let expected = self.producers.entry((lane, id)).or_insert((epoch, first_sequence));
+        let first_sequence = if lane.origin.incarnation.0 > 1 { base_sequence } else { 0 };
+        let expected = self.next_sequences.entry((lane, producer_id)).or_insert((epoch, first_sequence));
         if epoch < expected.0 {
             return Err(format!(
-                "producer {id} of epoch {epoch} writes to {lane} after epoch {}",
+                "producer {producer_id} of epoch {epoch} writes to {lane} after epoch {}",
                 expected.0
             ));
         }
         if epoch > expected.0 {
             *expected = (epoch, 0);
         }
-        if first != expected.1 {
+        if base_sequence != expected.1 {
             return Err(format!(
-                "producer {id} in epoch {epoch} has sequence {first} in {lane}, where {} comes next: a hole or a twin",
+                "producer {producer_id} in epoch {epoch} has sequence {base_sequence} in {lane}, where {} comes next: a hole or a twin",
                 expected.1
             ));
         }
-        expected.1 = first + i32::try_from(header.events).unwrap_or(0);
+        expected.1 = base_sequence + i32::try_from(header.events).unwrap_or(0);
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use meridian_types::{Lane, Offset};
 #[derive(Debug, Default)]
 pub struct Cursors {
     positions: BTreeMap<(usize, Lane), Offset>,
-    pub delivered: u64,
+    pub delivered_events: u64,
 }
 
 impl Cursors {
@@ -19,8 +19,8 @@ impl Cursors {
     }
 
     /// Moves a consumer's cursor to `next_offset`, after a node reported that earlier events were deleted.
-    pub fn skip_gap(&mut self, consumer: usize, lane: Lane, next: Offset) {
-        self.positions.insert((consumer, lane), next);
+    pub fn skip_gap(&mut self, consumer: usize, lane: Lane, next_offset: Offset) {
+        self.positions.insert((consumer, lane), next_offset);
     }
 
     /// Checks the frames that a node returned for a consumer's cursor, and advances the cursor.
@@ -29,24 +29,24 @@ impl Cursors {
         consumer: usize,
         lane: Lane,
         frames: &[Frame],
-        end: Offset,
+        lane_end: Offset,
     ) -> Result<(), String> {
-        let next = self.positions.entry((consumer, lane)).or_default();
+        let next_offset = self.positions.entry((consumer, lane)).or_default();
         for frame in frames {
             let header = &frame.header;
             // The cursor may lie inside a batch, because a gap reported by another node may end there.
-            if header.lane() != lane || !(header.base_offset..header.next_offset()).contains(&*next) {
+            if header.lane() != lane || !(header.base_offset..header.next_offset()).contains(&*next_offset) {
                 return Err(format!(
-                    "consumer {consumer} requested {lane} from {next}, but received {} of {}",
+                    "consumer {consumer} requested {lane} from {next_offset}, but received {} of {}",
                     header.base_offset,
                     header.lane()
                 ));
             }
-            *next = header.next_offset();
-            self.delivered += u64::from(header.events);
+            *next_offset = header.next_offset();
+            self.delivered_events += u64::from(header.events);
         }
-        if !frames.is_empty() && *next > end {
-            return Err(format!("consumer {consumer} was given {lane} up to {next}, which ends at {end}"));
+        if !frames.is_empty() && *next_offset > lane_end {
+            return Err(format!("consumer {consumer} was given {lane} up to {next_offset}, which ends at {lane_end}"));
         }
         Ok(())
     }

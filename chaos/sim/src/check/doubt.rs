@@ -13,12 +13,12 @@ use super::stored::StoredLog;
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveredState<'a> {
     pub frames: &'a [Frame],
-    pub promised: LeaderEpoch,
+    pub promised_epoch: LeaderEpoch,
     /// First seq from which the replica reports that frames may be missing.
     pub doubt_from: Option<Seq>,
     /// Whether the replica reports that it no longer knows which leader epoch it promised.
     pub promise_unknown: bool,
-    pub applied: Seq,
+    pub applied_seq: Seq,
 }
 
 /// Checks a shard recovered from a disk with flipped bits. The part of the log that is not in doubt must match what was
@@ -26,39 +26,39 @@ pub struct RecoveredState<'a> {
 pub fn check_recovery(
     node: NodeId,
     shard: ShardId,
-    synced: &StoredLog,
-    in_flight: &StoredLog,
+    synced_log: &StoredLog,
+    in_flight_log: &StoredLog,
     state: RecoveredState<'_>,
 ) -> Result<(), String> {
-    let RecoveredState { frames, promised, doubt_from, promise_unknown, applied } = state;
+    let RecoveredState { frames, promised_epoch, doubt_from, promise_unknown, applied_seq } = state;
     let fail = |reason: &str| {
         Err(format!(
-            "node {node} recovers shard {shard} up to {:?} with promise {promised}, applied up to {applied}, unsure from {doubt_from:?}; synced was {} with promise {}, in doubt from {:?}: {reason}",
+            "node {node} recovers shard {shard} up to {:?} with promise {promised_epoch}, applied up to {applied_seq}, unsure from {doubt_from:?}; synced was {} with promise {}, in doubt from {:?}: {reason}",
             frames.last().map(|frame_at| (frame_at.header.log_epoch, frame_at.header.seq)),
-            synced.end(),
-            synced.promised,
-            synced.doubt_from,
+            synced_log.end(),
+            synced_log.promised_epoch,
+            synced_log.doubt_from,
         ))
     };
-    let Some(from) = doubt_from else {
-        if synced.doubt_from.is_some() && in_flight.doubt_from.is_some() {
+    let Some(first_doubtful_seq) = doubt_from else {
+        if synced_log.doubt_from.is_some() && in_flight_log.doubt_from.is_some() {
             return fail("its doubt is forgotten");
         }
         let matches_log =
-            |log: &&StoredLog| log.matches(frames, if promise_unknown { log.promised } else { promised });
-        return match [synced, in_flight].iter().any(matches_log) {
+            |log: &&StoredLog| log.matches(frames, if promise_unknown { log.promised_epoch } else { promised_epoch });
+        return match [synced_log, in_flight_log].iter().any(matches_log) {
             true => Ok(()),
             false => fail("it lacks something, and is sure"),
         };
     };
-    let end = frames.len().min(usize::try_from(from.prev().0).unwrap_or(0));
-    let trusted_end = Seq(end.max(usize::try_from(applied.0).unwrap_or(0)) as u64);
+    let undoubted_frames = frames.len().min(usize::try_from(first_doubtful_seq.prev().0).unwrap_or(0));
+    let trusted_end = Seq(undoubted_frames.max(usize::try_from(applied_seq.0).unwrap_or(0)) as u64);
     let frame_at = |seq: Seq| usize::try_from(seq.0).ok().and_then(|n| frames.get(n.checked_sub(1)?));
-    let agrees = |log: &&StoredLog| {
+    let matches_trusted_prefix = |log: &&StoredLog| {
         trusted_end == Seq::ZERO
-            || frame_at(trusted_end).is_some_and(|frame| log.chain(trusted_end) == Some(frame.header.chain))
+            || frame_at(trusted_end).is_some_and(|frame| log.chain_hash(trusted_end) == Some(frame.header.chain_hash))
     };
-    if [synced, in_flight].iter().any(agrees) {
+    if [synced_log, in_flight_log].iter().any(matches_trusted_prefix) {
         return Ok(());
     }
     fail("what it is sure of is not what was synced")
@@ -72,9 +72,9 @@ pub fn check_resolved(
     log: &StoredLog,
     reference: &ReferenceLog,
 ) -> Result<(), String> {
-    for (committed, seq) in reference.log(shard).iter().zip(1..) {
-        let (seq, chain) = (Seq(seq), committed.header.chain);
-        if log.chain(seq) != Some(chain) && log.ever_had(seq, chain) {
+    for (committed_frame, seq) in reference.log(shard).iter().zip(1..) {
+        let (seq, chain_hash) = (Seq(seq), committed_frame.header.chain_hash);
+        if log.chain_hash(seq) != Some(chain_hash) && log.ever_had_frame(seq, chain_hash) {
             return Err(format!(
                 "node {node} says that it lacks nothing of shard {shard} any more, and has lost frame {seq}, which is committed: it ends at {}",
                 log.end()

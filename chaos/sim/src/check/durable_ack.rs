@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use meridian_shard::{Ack, ReplicaSet};
-use meridian_storage::{Chain, Frame};
+use meridian_storage::{ChainHash, Frame};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use super::reference::ReferenceLog;
@@ -15,7 +15,7 @@ use super::stored::StoredLog;
 #[derive(Debug, Default)]
 pub struct DurableAck {
     /// Highest acknowledged seq of each shard.
-    highest: BTreeMap<ShardId, Seq>,
+    highest_acked: BTreeMap<ShardId, Seq>,
     pub ack_count: u64,
 }
 
@@ -25,22 +25,22 @@ impl DurableAck {
     pub fn check_majority<'a>(
         status: &str,
         shard: ShardId,
-        (seq, chain): (Seq, Chain),
-        set: &ReplicaSet,
-        stored: impl Fn(NodeId) -> Option<&'a StoredLog>,
+        (seq, chain_hash): (Seq, ChainHash),
+        replica_set: &ReplicaSet,
+        stored_log: impl Fn(NodeId) -> Option<&'a StoredLog>,
     ) -> Result<(), String> {
-        let holders: Vec<NodeId> = set
+        let synced_replicas: Vec<NodeId> = replica_set
             .members
             .iter()
             .copied()
-            .filter(|node| stored(*node).is_some_and(|log| log.ever_had(seq, chain)))
+            .filter(|node| stored_log(*node).is_some_and(|log| log.ever_had_frame(seq, chain_hash)))
             .collect();
-        if 2 * holders.len() > set.members.len() {
+        if 2 * synced_replicas.len() > replica_set.members.len() {
             return Ok(());
         }
         Err(format!(
-            "frame {seq} of shard {shard} is {status}, and of {:?} only {holders:?} have it on stable storage",
-            set.members
+            "frame {seq} of shard {shard} is {status}, and of {:?} only {synced_replicas:?} have it on stable storage",
+            replica_set.members
         ))
     }
 
@@ -50,23 +50,23 @@ impl DurableAck {
         leader: NodeId,
         (shard, epoch): (ShardId, LeaderEpoch),
         node: NodeId,
-        (seq, chain): (Seq, Chain),
-        stored: Option<&StoredLog>,
+        (seq, chain_hash): (Seq, ChainHash),
+        stored_log: Option<&StoredLog>,
     ) -> Result<(), String> {
-        let has_frame = |log: &StoredLog| log.promised > epoch || log.ever_had(seq, chain);
-        if stored.is_some_and(has_frame) {
+        let has_frame = |log: &StoredLog| log.promised_epoch > epoch || log.ever_had_frame(seq, chain_hash);
+        if stored_log.is_some_and(has_frame) {
             return Ok(());
         }
         Err(format!(
             "node {leader} leads shard {shard} in epoch {epoch} and counts frame {seq} as flushed at node {node}, whose disk has {}",
-            stored.map(StoredLog::end).unwrap_or_default()
+            stored_log.map(StoredLog::end).unwrap_or_default()
         ))
     }
 
     /// Checks that a leader commits only up to a frame of its own epoch, because a later leader may lack frames of
     /// earlier epochs even if a majority flushed them (Ongaro and Ousterhout 2014, figure 8).
-    pub fn check_commit_epoch(node: NodeId, epoch: LeaderEpoch, last: &Frame) -> Result<(), String> {
-        let header = &last.header;
+    pub fn check_commit_epoch(node: NodeId, epoch: LeaderEpoch, last_frame: &Frame) -> Result<(), String> {
+        let header = &last_frame.header;
         if header.log_epoch == epoch.in_origin() {
             return Ok(());
         }
@@ -85,15 +85,15 @@ impl DurableAck {
         let shard = header.shard_id();
         // A deposed leader may keep appending until it learns of its successor. That is allowed, because those frames
         // never commit.
-        let committed_in = reference.commit_epoch(shard, header.seq);
-        if committed_in.is_none_or(|epoch| epoch.in_origin() >= header.log_epoch) {
+        let commit_epoch = reference.commit_epoch(shard, header.seq);
+        if commit_epoch.is_none_or(|epoch| epoch.in_origin() >= header.log_epoch) {
             return Ok(());
         }
         Err(format!(
             "node {node} leads shard {shard} in epoch {} and writes frame {}, where another is committed up to {}",
             header.log_epoch,
             header.seq,
-            reference.end(shard)
+            reference.last_seq(shard)
         ))
     }
 
@@ -106,8 +106,8 @@ impl DurableAck {
         batch: &Bytes,
     ) -> Result<(), String> {
         self.ack_count += 1;
-        let highest = self.highest.entry(shard).or_default();
-        *highest = (*highest).max(ack.seq);
+        let highest_seq = self.highest_acked.entry(shard).or_default();
+        *highest_seq = (*highest_seq).max(ack.seq);
         let Some(frame) = reference.frame(shard, ack.seq) else {
             return Err(format!("frame {} of shard {shard} is acknowledged and not committed", ack.seq));
         };
@@ -115,16 +115,16 @@ impl DurableAck {
         if (header.lane(), header.base_offset, header.hlc) != (ack.lane, ack.base_offset, ack.hlc) {
             return Err(format!("{ack:?} is acknowledged, and the log has {header:?} there"));
         }
-        let stamped =
+        let expected_payload =
             meridian_batch::stamped(Bytes::copy_from_slice(batch), header.base_offset, header.log_epoch);
-        if stamped != frame.payload {
+        if expected_payload != frame.payload {
             return Err(format!("{ack:?} is acknowledged, and another batch is there"));
         }
         Ok(())
     }
 
     /// Returns the highest acknowledged seq of `shard`.
-    pub fn highest(&self, shard: ShardId) -> Seq {
-        self.highest.get(&shard).copied().unwrap_or_default()
+    pub fn highest_acked_seq(&self, shard: ShardId) -> Seq {
+        self.highest_acked.get(&shard).copied().unwrap_or_default()
     }
 }

@@ -12,7 +12,7 @@ type MarkKey = (NodeId, u64, ShardId, usize);
 /// Tracks, for each mirror source, the newest report of how far another region has durably stored a shard.
 #[derive(Debug, Default)]
 pub struct DurableMarks {
-    newest: BTreeMap<MarkKey, ((u32, LeaderEpoch), Seq)>,
+    newest_marks: BTreeMap<MarkKey, ((u32, LeaderEpoch), Seq)>,
 }
 
 impl DurableMarks {
@@ -21,16 +21,16 @@ impl DurableMarks {
         &mut self,
         key: MarkKey,
         mark: DurableMark,
-        reported: DurableMark,
+        reported_mark: DurableMark,
     ) -> Result<(), String> {
-        let newest = self.newest.entry(key).or_default();
-        *newest = (*newest).max((mark.hosting, mark.seq));
-        if (reported.hosting, reported.seq) == *newest {
+        let newest_mark = self.newest_marks.entry(key).or_default();
+        *newest_mark = (*newest_mark).max((mark.incarnation_and_epoch, mark.seq));
+        if (reported_mark.incarnation_and_epoch, reported_mark.seq) == *newest_mark {
             return Ok(());
         }
         Err(format!(
             "node {} shows shard {} as durable in region {} up to {} under {:?}, but received {} under {:?}",
-            key.0, key.2, key.3, reported.seq, reported.hosting, newest.1, newest.0
+            key.0, key.2, key.3, reported_mark.seq, reported_mark.incarnation_and_epoch, newest_mark.1, newest_mark.0
         ))
     }
 }

@@ -11,7 +11,7 @@ use meridian_types::{Cursor, Lane, Offset};
 pub struct HandledEvents {
     events: BTreeSet<EventPosition>,
     /// Highest acknowledged committed offset of each lane.
-    acknowledged: BTreeMap<Lane, Offset>,
+    acked_offsets: BTreeMap<Lane, Offset>,
 }
 
 impl HandledEvents {
@@ -26,8 +26,8 @@ impl HandledEvents {
         cursor: &Cursor,
         is_exempt: impl Fn(EventPosition) -> bool,
     ) -> Result<(), String> {
-        let mut positions = cursor.lanes().flat_map(|(lane, next)| {
-            (0..next.0).map(move |value| EventPosition { lane, offset: Offset(value) })
+        let mut positions = cursor.lanes().flat_map(|(lane, next_offset)| {
+            (0..next_offset.0).map(move |value| EventPosition { lane, offset: Offset(value) })
         });
         match positions.find(|position| !self.events.contains(position) && !is_exempt(*position)) {
             Some(EventPosition { lane, offset }) => Err(format!("nobody has handled {offset} of {lane}")),
@@ -37,9 +37,9 @@ impl HandledEvents {
 
     /// Records that a commit of `cursor` was acknowledged to a member.
     pub fn record_ack(&mut self, cursor: &Cursor) {
-        for (lane, next) in cursor.lanes() {
-            let highest = self.acknowledged.entry(lane).or_default();
-            *highest = next.max(*highest);
+        for (lane, next_offset) in cursor.lanes() {
+            let highest_offset = self.acked_offsets.entry(lane).or_default();
+            *highest_offset = next_offset.max(*highest_offset);
         }
     }
 
@@ -48,9 +48,9 @@ impl HandledEvents {
     pub fn check_stored_cursor(&self, cursor: &Cursor) -> Result<(), String> {
         self.check_handled_before(cursor, |_| false)
             .map_err(|reason| format!("{reason}, which is committed"))?;
-        let is_behind = |(lane, next): &(&Lane, &Offset)| cursor.next(lane.origin, lane.partition) < **next;
-        match self.acknowledged.iter().find(is_behind) {
-            Some((lane, next)) => Err(format!("{next} of {lane} was acknowledged, and the log has less")),
+        let is_behind = |(lane, next_offset): &(&Lane, &Offset)| cursor.next(lane.origin, lane.partition) < **next_offset;
+        match self.acked_offsets.iter().find(is_behind) {
+            Some((lane, next_offset)) => Err(format!("{next_offset} of {lane} was acknowledged, and the log has less")),
             None => Ok(()),
         }
     }

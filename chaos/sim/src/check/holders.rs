@@ -11,50 +11,50 @@ use meridian_types::Partition;
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
     pub position: EventPosition,
-    pub number: u64,
+    pub lease_id: u64,
     /// The event's key, if the queue is ordered by key.
     pub key: Option<u64>,
-    pub granted_at: u64,
-    pub expires_at: u64,
+    pub granted_at_ms: u64,
+    pub expires_at_ms: u64,
 }
 
 /// Tracks active leases and partition owners.
 #[derive(Debug, Default)]
-pub struct Holders {
+pub struct OwnershipChecker {
     leases: BTreeMap<EventPosition, Lease>,
     owners: BTreeMap<Partition, (u64, Arc<str>)>,
 }
 
-impl Holders {
+impl OwnershipChecker {
     /// Records a granted lease and checks that no unexpired lease covers the same event or ordering key.
-    pub fn check_lease(&mut self, new: Lease) -> Result<(), String> {
-        let conflicts = |old: &&Lease| {
-            old.expires_at > new.granted_at
-                && (old.position == new.position || old.key.is_some() && old.key == new.key)
+    pub fn check_lease(&mut self, new_lease: Lease) -> Result<(), String> {
+        let conflicts = |existing_lease: &&Lease| {
+            existing_lease.expires_at_ms > new_lease.granted_at_ms
+                && (existing_lease.position == new_lease.position || existing_lease.key.is_some() && existing_lease.key == new_lease.key)
         };
-        if let Some(old) = self.leases.values().find(conflicts) {
-            return Err(format!("{new:?} is given while a worker has {old:?}"));
+        if let Some(existing_lease) = self.leases.values().find(conflicts) {
+            return Err(format!("{new_lease:?} is given while a worker has {existing_lease:?}"));
         }
-        self.leases.insert(new.position, new);
+        self.leases.insert(new_lease.position, new_lease);
         Ok(())
     }
 
     /// Records an acknowledged lease extension.
-    pub fn extend_lease(&mut self, position: EventPosition, number: u64, expires_at: u64) {
-        if let Some(lease) = self.leases.get_mut(&position).filter(|lease| lease.number == number) {
-            lease.expires_at = expires_at;
+    pub fn extend_lease(&mut self, position: EventPosition, lease_id: u64, expires_at_ms: u64) {
+        if let Some(lease) = self.leases.get_mut(&position).filter(|lease| lease.lease_id == lease_id) {
+            lease.expires_at_ms = expires_at_ms;
         }
     }
 
     /// Removes a lease after its worker has reported the event's outcome.
-    pub fn end_lease(&mut self, position: EventPosition, number: u64) {
-        self.leases.retain(|leased, lease| (*leased, lease.number) != (position, number));
+    pub fn end_lease(&mut self, position: EventPosition, lease_id: u64) {
+        self.leases.retain(|leased_position, lease| (*leased_position, lease.lease_id) != (position, lease_id));
     }
 
     /// Forgets leases granted before the clock jumped forward at `jump_time_ms`, because a new coordinator cannot know
     /// how long they last.
-    pub fn forget_leases_before(&mut self, jump_time: u64) {
-        self.leases.retain(|_, lease| lease.granted_at > jump_time);
+    pub fn forget_leases_before(&mut self, jump_time_ms: u64) {
+        self.leases.retain(|_, lease| lease.granted_at_ms > jump_time_ms);
     }
 
     /// Records a partition assignment and checks that its epoch supersedes the previous owner's.

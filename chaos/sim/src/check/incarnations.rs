@@ -25,8 +25,8 @@ type BatchKey = (RegionId, Partition, ProducerId, ProducerEpoch, i32);
 /// Checks that no batch is stored in two incarnations. `logs` lists, in incarnation order, each shard, its end, and the
 /// seq that reachable nodes reported when its incarnation ended.
 pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String> {
-    let mut seen: BTreeMap<BatchKey, (ShardId, Seq)> = BTreeMap::new();
-    for (shard, end, reported) in logs {
+    let mut reported_batches: BTreeMap<BatchKey, (ShardId, Seq)> = BTreeMap::new();
+    for (shard, end, reported_seq) in logs {
         let log = reference.log(*shard).iter().take(usize::try_from(end.0).unwrap_or(usize::MAX));
         for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {
             let header = &frame.header;
@@ -34,18 +34,18 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
             if !view.producer_id().is_some() {
                 continue;
             }
-            let (id, epoch, first) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
-            let batch = (shard.origin.region, header.partition, id, epoch, first);
+            let (id, epoch, base_sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
+            let batch_key = (shard.origin.region, header.partition, id, epoch, base_sequence);
             if let Some((earlier_shard, seq)) =
-                seen.get(&batch).filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
+                reported_batches.get(&batch_key).filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
             {
                 return Err(format!(
-                    "the batch of producer {id} in epoch {epoch} with sequence {first} is frame {seq} of shard {earlier_shard}, and frame {} of shard {shard}: a twin",
+                    "the batch of producer {id} in epoch {epoch} with sequence {base_sequence} is frame {seq} of shard {earlier_shard}, and frame {} of shard {shard}: a twin",
                     header.seq
                 ));
             }
-            if header.seq <= *reported {
-                seen.insert(batch, (*shard, header.seq));
+            if header.seq <= *reported_seq {
+                reported_batches.insert(batch_key, (*shard, header.seq));
             }
         }
     }
@@ -57,10 +57,10 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
 pub fn check_unknown_producer(
     reference: &ReferenceLog,
     shard: ShardId,
-    reported: Seq,
+    reported_seq: Seq,
     producer: Producer,
 ) -> Result<(), String> {
-    let log = reference.log(shard).iter().take(usize::try_from(reported.0).unwrap_or(usize::MAX));
+    let log = reference.log(shard).iter().take(usize::try_from(reported_seq.0).unwrap_or(usize::MAX));
     for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {
         let Ok(view) = BatchView::new(&frame.payload) else { continue };
         if (view.producer_id(), view.producer_epoch()) == (producer.id, producer.epoch)

@@ -14,12 +14,12 @@ pub fn check_step(
     shard: ShardId,
     before: Marks,
     after: Marks,
-    stored: Seq,
-    indexed: Seq,
+    stored_seq: Seq,
+    indexed_seq: Seq,
 ) -> Result<(), String> {
     let fail = |rule: &str| {
         Err(format!(
-            "node {node}, shard {shard}: {rule}: {before:?} then {after:?}, stored {stored}, indexed {indexed}"
+            "node {node}, shard {shard}: {rule}: {before:?} then {after:?}, stored {stored_seq}, indexed {indexed_seq}"
         ))
     };
     if after.applied > after.committed.min(after.flushed) {
@@ -31,10 +31,10 @@ pub fn check_step(
     if after.committed < before.committed || after.applied < before.applied {
         return fail("committed and applied never go back");
     }
-    if after.flushed > stored {
+    if after.flushed > stored_seq {
         return fail("flushed is what the disk has synced");
     }
-    if after.applied != indexed {
+    if after.applied != indexed_seq {
         return fail("applied is what the index holds");
     }
     Ok(())

@@ -8,18 +8,18 @@ use meridian_types::{Hlc, ShardId};
 /// Tracks the HLC of each shard's last committed frame.
 #[derive(Debug, Default)]
 pub struct MonotonicHlc {
-    last: BTreeMap<ShardId, Hlc>,
+    last_hlcs: BTreeMap<ShardId, Hlc>,
 }
 
 impl MonotonicHlc {
     /// Checks that an appended frame has a later HLC than `previous`.
     pub fn check_append(previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
-        let (header, last) = (&frame.header, previous.map_or(Hlc::ZERO, |frame| frame.header.hlc));
-        if header.hlc > last {
+        let (header, last_hlc) = (&frame.header, previous.map_or(Hlc::ZERO, |frame| frame.header.hlc));
+        if header.hlc > last_hlc {
             return Ok(());
         }
         Err(format!(
-            "frame {} of shard {} has hlc {} after {last}",
+            "frame {} of shard {} has hlc {} after {last_hlc}",
             header.seq,
             header.shard_id(),
             header.hlc
@@ -29,16 +29,16 @@ impl MonotonicHlc {
     /// Checks that a committed frame has a later HLC than its predecessor, and records that HLC.
     pub fn check_commit(&mut self, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
-        let last = self.last.entry(header.shard_id()).or_default();
-        if header.hlc <= *last {
+        let last_hlc = self.last_hlcs.entry(header.shard_id()).or_default();
+        if header.hlc <= *last_hlc {
             return Err(format!(
-                "frame {} of shard {} is committed with hlc {} after {last}",
+                "frame {} of shard {} is committed with hlc {} after {last_hlc}",
                 header.seq,
                 header.shard_id(),
                 header.hlc
             ));
         }
-        *last = header.hlc;
+        *last_hlc = header.hlc;
         Ok(())
     }
 }

@@ -11,14 +11,14 @@ pub fn check_fence_response(
     node: NodeId,
     shard: ShardId,
     response: &FenceResponse,
-    stored: Option<&StoredLog>,
+    stored_log: Option<&StoredLog>,
 ) -> Result<(), String> {
     let FenceResponse::Promised { epoch, end, doubt_from } = response else { return Ok(()) };
-    let (promised, stored_end) =
-        stored.map_or((LeaderEpoch(0), LogEnd::default()), |log| (log.promised, log.end()));
-    if promised < *epoch {
+    let (promised_epoch, stored_end) =
+        stored_log.map_or((LeaderEpoch(0), LogEnd::default()), |log| (log.promised_epoch, log.end()));
+    if promised_epoch < *epoch {
         return Err(format!(
-            "node {node} says that it has promised epoch {epoch} of shard {shard}, and its disk has synced {promised}"
+            "node {node} says that it has promised epoch {epoch} of shard {shard}, and its disk has synced {promised_epoch}"
         ));
     }
     if doubt_from.is_none() && stored_end != *end {
@@ -35,10 +35,10 @@ pub fn check_epoch(
     shard: ShardId,
     action: &str,
     epoch: LeaderEpoch,
-    promised: LeaderEpoch,
+    promised_epoch: LeaderEpoch,
 ) -> Result<(), String> {
-    if epoch >= promised {
+    if epoch >= promised_epoch {
         return Ok(());
     }
-    Err(format!("node {node} {action} in epoch {epoch} of shard {shard} after it has promised {promised}"))
+    Err(format!("node {node} {action} in epoch {epoch} of shard {shard} after it has promised {promised_epoch}"))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_storage::{Chain, Frame};
+use meridian_storage::{ChainHash, Frame};
 use meridian_types::{LeaderEpoch, Seq, ShardId};
 
 /// The committed log of each shard. Frame n is at index n − 1.
@@ -18,7 +18,7 @@ impl ReferenceLog {
         self.logs.get(&shard).map(Vec::as_slice).unwrap_or_default()
     }
 
-    pub fn end(&self, shard: ShardId) -> Seq {
+    pub fn last_seq(&self, shard: ShardId) -> Seq {
         Seq(self.log(shard).len() as u64)
     }
 
@@ -26,16 +26,16 @@ impl ReferenceLog {
         self.log(shard).get(usize::try_from(seq.0.checked_sub(1)?).ok()?)
     }
 
-    pub fn chain(&self, shard: ShardId, seq: Seq) -> Option<Chain> {
-        self.frame(shard, seq).map(|frame| frame.header.chain)
+    pub fn chain_hash(&self, shard: ShardId, seq: Seq) -> Option<ChainHash> {
+        self.frame(shard, seq).map(|frame| frame.header.chain_hash)
     }
 
     /// Returns the committed frames in `first..=last`.
-    pub fn between(&self, shard: ShardId, first: Seq, last: Seq) -> &[Frame] {
+    pub fn frames_between(&self, shard: ShardId, first: Seq, last: Seq) -> &[Frame] {
         let log = self.log(shard);
-        let end = log.len().min(usize::try_from(last.0).unwrap_or(usize::MAX));
-        let from = usize::try_from(first.prev().0).unwrap_or(usize::MAX);
-        log.get(from..end).unwrap_or_default()
+        let end_index = log.len().min(usize::try_from(last.0).unwrap_or(usize::MAX));
+        let start_index = usize::try_from(first.prev().0).unwrap_or(usize::MAX);
+        log.get(start_index..end_index).unwrap_or_default()
     }
 
     /// Returns the epoch in which a frame was committed, or `None` if it is not committed.

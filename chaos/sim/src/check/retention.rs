@@ -11,17 +11,17 @@ use super::reference::ReferenceLog;
 
 /// A committed batch.
 #[derive(Debug)]
-struct Batch {
-    base: Offset,
-    next: Offset,
-    bytes: u64,
+struct CommittedBatch {
+    base_offset: Offset,
+    next_offset: Offset,
+    payload_bytes: u64,
     appended_at: Timestamp,
 }
 
 /// Tracks which events of each lane may have been deleted.
 #[derive(Debug, Default)]
 pub struct RetentionChecker {
-    lanes: BTreeMap<Lane, Vec<Batch>>,
+    lane_batches: BTreeMap<Lane, Vec<CommittedBatch>>,
     /// First offset of each lane that every region still retains. Any replica may lack earlier events, because it may
     /// have copied the lane from a region that deleted them.
     retained_from: BTreeMap<Lane, Offset>,
@@ -32,10 +32,10 @@ impl RetentionChecker {
     pub fn record_commit(&mut self, frame: &Frame) {
         let header = &frame.header;
         if header.kind == FrameKind::Events {
-            self.lanes.entry(header.lane()).or_default().push(Batch {
-                base: header.base_offset,
-                next: header.next_offset(),
-                bytes: u64::from(header.payload_len),
+            self.lane_batches.entry(header.lane()).or_default().push(CommittedBatch {
+                base_offset: header.base_offset,
+                next_offset: header.next_offset(),
+                payload_bytes: u64::from(header.payload_len),
                 appended_at: header.hlc.time(),
             });
         }
@@ -44,21 +44,21 @@ impl RetentionChecker {
     /// Advances the lane's `retained_from` past the events that `policy` lets a node delete. `end` is the lane's end
     /// offset and `now` is the node's clock.
     pub fn apply_policy(&mut self, lane: Lane, policy: &LaneRetention, end: Offset, now: Timestamp) {
-        let (mut start, mut newer_bytes) = (end, 0);
-        let batches = self.lanes.get(&lane).map(Vec::as_slice).unwrap_or_default();
-        for batch in batches.iter().rev().filter(|batch| batch.next <= end) {
+        let (mut retention_start, mut newer_bytes) = (end, 0);
+        let batches = self.lane_batches.get(&lane).map(Vec::as_slice).unwrap_or_default();
+        for batch in batches.iter().rev().filter(|batch| batch.next_offset <= end) {
             let within_age = policy
                 .max_age
                 .is_none_or(|age| u128::from(batch.appended_at.0) + age.as_millis() > u128::from(now.0));
             let within_size = policy.retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
-            let trimmed = policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
-            if !within_age || !within_size || trimmed.is_some_and(|trimmed| batch.next <= trimmed) {
+            let trim_offset = policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
+            if !within_age || !within_size || trim_offset.is_some_and(|trim_offset| batch.next_offset <= trim_offset) {
                 break;
             }
-            (start, newer_bytes) = (batch.base, newer_bytes + batch.bytes);
+            (retention_start, newer_bytes) = (batch.base_offset, newer_bytes + batch.payload_bytes);
         }
-        let from = self.retained_from.entry(lane).or_default();
-        *from = start.max(*from);
+        let retained_from = self.retained_from.entry(lane).or_default();
+        *retained_from = retention_start.max(*retained_from);
     }
 
     /// Returns the offset from which every replica must have the lane's events.
@@ -67,17 +67,17 @@ impl RetentionChecker {
     }
 
     /// Returns each non-empty lane with its end offset.
-    pub fn lanes(&self) -> impl Iterator<Item = (Lane, Offset)> {
-        self.lanes.iter().filter_map(|(lane, batches)| Some((*lane, batches.last()?.next)))
+    pub fn lane_ends(&self) -> impl Iterator<Item = (Lane, Offset)> {
+        self.lane_batches.iter().filter_map(|(lane, batches)| Some((*lane, batches.last()?.next_offset)))
     }
 
     /// Checks that the missing events in `first..next` are ones that retention may have deleted.
-    pub fn check_gap(&self, holder: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
-        let from = self.retained_from(lane);
-        if next <= from {
+    pub fn check_gap(&self, subject: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
+        let retained_from = self.retained_from(lane);
+        if next <= retained_from {
             return Ok(());
         }
-        Err(format!("{holder} has no offsets {first} to {next} of {lane}, which is kept from {from} on"))
+        Err(format!("{subject} has no offsets {first} to {next} of {lane}, which is kept from {retained_from} on"))
     }
 
     /// Checks a checkpoint that replaces deleted frames against the committed log.
@@ -86,31 +86,31 @@ impl RetentionChecker {
         reference: &ReferenceLog,
         node: &str,
         shard: ShardId,
-        dropped: &DroppedRun,
+        dropped_run: &DroppedRun,
     ) -> Result<(), String> {
         let context = format!(
             "{node} has a checkpoint for frames {} to {} of shard {shard}",
-            dropped.first(),
-            dropped.last()
+            dropped_run.first_seq(),
+            dropped_run.last_seq()
         );
-        let Some(last) = reference.frame(shard, dropped.last()).map(|frame| frame.header) else {
+        let Some(last_header) = reference.frame(shard, dropped_run.last_seq()).map(|frame| frame.header) else {
             return Err(format!("{context}, which are not committed"));
         };
-        let end = dropped.end();
-        if (end.log_epoch, end.hlc, end.chain) != (last.log_epoch, last.hlc, last.chain) {
+        let end = dropped_run.end();
+        if (end.log_epoch, end.hlc, end.chain_hash) != (last_header.log_epoch, last_header.hlc, last_header.chain_hash) {
             return Err(format!("{context}, and the last of them was another"));
         }
-        let mut ends: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
+        let mut expected_ends: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
         for header in
-            reference.between(shard, dropped.first(), dropped.last()).iter().map(|frame| frame.header)
+            reference.frames_between(shard, dropped_run.first_seq(), dropped_run.last_seq()).iter().map(|frame| frame.header)
         {
             if header.kind == FrameKind::Events {
-                ends.insert((header.stream, header.partition), header.next_offset());
+                expected_ends.insert((header.stream, header.partition), header.next_offset());
             }
         }
         let checkpoint_ends: BTreeMap<_, _> =
-            dropped.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end)).collect();
-        for ((stream, partition), end) in ends {
+            dropped_run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end)).collect();
+        for ((stream, partition), end) in expected_ends {
             let lane = Lane { stream, partition, origin: shard.origin };
             if checkpoint_ends.get(&(stream, partition)) != Some(&end) {
                 return Err(format!(

@@ -12,15 +12,15 @@ use meridian_types::{Seq, ShardId};
 /// Tracks the values written under each key, in log order.
 #[derive(Debug, Default)]
 pub struct RowChecker {
-    written: BTreeMap<ShardId, BTreeMap<Bytes, Vec<(Seq, Bytes)>>>,
+    writes: BTreeMap<ShardId, BTreeMap<Bytes, Vec<(Seq, Bytes)>>>,
 }
 
 impl RowChecker {
     /// Records the rows of the next committed frame.
     pub fn record_commit(&mut self, frame: &Frame) {
         let (shard, seq) = (frame.header.shard_id(), frame.header.seq);
-        for StateRow { key, value } in rows_of(frame) {
-            self.written.entry(shard).or_default().entry(key).or_default().push((seq, value));
+        for StateRow { key, value } in decode_rows(frame) {
+            self.writes.entry(shard).or_default().entry(key).or_default().push((seq, value));
         }
     }
 
@@ -28,25 +28,25 @@ impl RowChecker {
     /// replica skipped deleted frames.
     pub fn check_rows(
         &self,
-        holder: &str,
-        (shard, through): (ShardId, Seq),
+        replica_name: &str,
+        (shard, applied_seq): (ShardId, Seq),
         rows: &[StateRow],
-        has_dropped: bool,
+        has_dropped_frames: bool,
     ) -> Result<(), String> {
         let empty = BTreeMap::new();
-        let written = self.written.get(&shard).unwrap_or(&empty);
-        if let Some(row) = rows.iter().find(|row| !written.contains_key(&row.key)) {
-            return Err(format!("{holder} has {row:?} of shard {shard}, which nobody has written"));
+        let writes_by_key = self.writes.get(&shard).unwrap_or(&empty);
+        if let Some(row) = rows.iter().find(|row| !writes_by_key.contains_key(&row.key)) {
+            return Err(format!("{replica_name} has {row:?} of shard {shard}, which nobody has written"));
         }
         let rows: BTreeMap<&Bytes, &Bytes> = rows.iter().map(|row| (&row.key, &row.value)).collect();
-        for (key, values) in written {
-            let (before, later) = values.split_at(values.partition_point(|(seq, _)| *seq <= through));
-            let (last, actual) = (before.last(), rows.get(key).copied());
-            let is_earlier = actual.is_none_or(|actual| before.iter().any(|(_, value)| value == actual));
-            let is_rewritten_later = has_dropped && !later.is_empty() && is_earlier;
-            if actual != last.map(|(_, value)| value) && !is_rewritten_later {
+        for (key, values) in writes_by_key {
+            let (applied_writes, later_writes) = values.split_at(values.partition_point(|(seq, _)| *seq <= applied_seq));
+            let (last_write, actual) = (applied_writes.last(), rows.get(key).copied());
+            let is_older_value = actual.is_none_or(|actual| applied_writes.iter().any(|(_, value)| value == actual));
+            let is_rewritten_later = has_dropped_frames && !later_writes.is_empty() && is_older_value;
+            if actual != last_write.map(|(_, value)| value) && !is_rewritten_later {
                 return Err(format!(
-                    "{holder} has shard {shard} up to {through} and {actual:?} under {key:?}, but its log has {last:?}"
+                    "{replica_name} has shard {shard} up to {applied_seq} and {actual:?} under {key:?}, but its log has {last_write:?}"
                 ));
             }
         }
@@ -56,11 +56,11 @@ impl RowChecker {
 
 /// Returns the rows that an index rebuilt from `log` would contain.
 pub fn latest_rows(log: &[Frame]) -> Vec<StateRow> {
-    let last: BTreeMap<Bytes, Bytes> = log.iter().flat_map(rows_of).map(|row| (row.key, row.value)).collect();
-    last.into_iter().map(|(key, value)| StateRow { key, value }).collect()
+    let latest_values: BTreeMap<Bytes, Bytes> = log.iter().flat_map(decode_rows).map(|row| (row.key, row.value)).collect();
+    latest_values.into_iter().map(|(key, value)| StateRow { key, value }).collect()
 }
 
-fn rows_of(frame: &Frame) -> Vec<StateRow> {
+fn decode_rows(frame: &Frame) -> Vec<StateRow> {
     let has_rows = frame.header.kind == FrameKind::CursorCommit;
     has_rows.then(|| StateRow::decode_all(&frame.payload)).flatten().unwrap_or_default()
 }

@@ -19,12 +19,12 @@ pub fn check_commit(
             "node {node} takes frame {seq} of shard {shard} for committed and does not have it"
         ));
     };
-    match reference.chain(shard, seq) {
+    match reference.chain_hash(shard, seq) {
         None => Err(format!(
             "node {node} takes frame {seq} of shard {shard} for committed, which its leaders do only up to {}",
-            reference.end(shard)
+            reference.last_seq(shard)
         )),
-        Some(chain) if chain != frame.header.chain => Err(format!(
+        Some(chain_hash) if chain_hash != frame.header.chain_hash => Err(format!(
             "node {node} has another frame {seq} of shard {shard} than is committed: of epoch {}, not {}",
             frame.header.log_epoch,
             reference.frame(shard, seq).map_or(0, |frame| frame.header.log_epoch.0)
@@ -38,28 +38,28 @@ pub fn check_full_log(
     (reference, retention): (&ReferenceLog, &RetentionChecker),
     node: NodeId,
     shard: ShardId,
-    end: Seq,
+    end_seq: Seq,
     frames: &[Frame],
 ) -> Result<(), String> {
-    let end = reference.end(shard).min(end);
-    let mut next = Seq(1);
+    let end_seq = reference.last_seq(shard).min(end_seq);
+    let mut expected_seq = Seq(1);
     for frame in frames {
         let seq = frame.header.seq;
-        if seq != next {
+        if seq != expected_seq {
             return Err(format!(
-                "node {node} holds frame {seq} of shard {shard} where frame {next} is to be"
+                "node {node} holds frame {seq} of shard {shard} where frame {expected_seq} is to be"
             ));
         }
         if frame.header.kind == FrameKind::Checkpoint {
-            let dropped = DroppedRun::from_checkpoint(frame).map_err(str::to_owned)?;
-            retention.check_checkpoint(reference, &format!("node {node}"), shard, &dropped)?;
-        } else if reference.frame(shard, seq).is_none_or(|written| written.to_bytes() != frame.to_bytes()) {
+            let dropped_run = DroppedRun::from_checkpoint(frame).map_err(str::to_owned)?;
+            retention.check_checkpoint(reference, &format!("node {node}"), shard, &dropped_run)?;
+        } else if reference.frame(shard, seq).is_none_or(|committed_frame| committed_frame.to_bytes() != frame.to_bytes()) {
             return Err(format!("node {node} holds other bytes in frame {seq} of shard {shard}"));
         }
-        next = frame.header.last_seq().next();
+        expected_seq = frame.header.last_seq().next();
     }
-    if next.prev() == end {
+    if expected_seq.prev() == end_seq {
         return Ok(());
     }
-    Err(format!("node {node} holds shard {shard} up to {}, and it is committed up to {end}", next.prev()))
+    Err(format!("node {node} holds shard {shard} up to {}, and it is committed up to {end_seq}", expected_seq.prev()))
 }

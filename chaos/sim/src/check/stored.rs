@@ -1,7 +1,7 @@
 //! Checks that a recovered log matches the last state written: it has every synced frame and no truncated frame (fault
 //! 35).
 
-use meridian_storage::{Chain, Entry, Frame, FrameKind};
+use meridian_storage::{ChainHash, Entry, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
 use super::reference::ReferenceLog;
@@ -10,35 +10,35 @@ use super::reference::ReferenceLog;
 #[derive(Clone, Debug, Default)]
 pub struct StoredLog {
     pub frames: Vec<Frame>,
-    pub promised: LeaderEpoch,
+    pub promised_epoch: LeaderEpoch,
     /// Highest seq that the volume records as applied.
-    pub applied: Seq,
+    pub applied_seq: Seq,
     /// Seq from which the volume records that frames may be lost.
     pub doubt_from: Option<Seq>,
     /// States of the log before bits flipped, retained until it is repaired. See `doubt.rs`.
-    pub before_damage: Vec<Self>,
+    pub undamaged_versions: Vec<Self>,
 }
 
 impl StoredLog {
-    pub fn chain(&self, seq: Seq) -> Option<Chain> {
+    pub fn chain_hash(&self, seq: Seq) -> Option<ChainHash> {
         if seq == Seq::ZERO {
-            return Some(Chain::GENESIS);
+            return Some(ChainHash::GENESIS);
         }
-        self.frames.get(usize::try_from(seq.0 - 1).ok()?).map(|frame| frame.header.chain)
+        self.frames.get(usize::try_from(seq.0 - 1).ok()?).map(|frame| frame.header.chain_hash)
     }
 
     /// Returns whether the log has the frame, or had it before bits flipped.
-    pub fn ever_had(&self, seq: Seq, chain: Chain) -> bool {
-        self.chain(seq) == Some(chain)
-            || self.before_damage.iter().any(|earlier| earlier.ever_had(seq, chain))
+    pub fn ever_had_frame(&self, seq: Seq, chain_hash: ChainHash) -> bool {
+        self.chain_hash(seq) == Some(chain_hash)
+            || self.undamaged_versions.iter().any(|earlier| earlier.ever_had_frame(seq, chain_hash))
     }
 
     /// Returns the highest promised leader epoch that was ever synced, including before any disk damage.
-    pub fn ever_promised(&self) -> LeaderEpoch {
-        self.before_damage.iter().map(Self::ever_promised).fold(self.promised, LeaderEpoch::max)
+    pub fn highest_promised_epoch(&self) -> LeaderEpoch {
+        self.undamaged_versions.iter().map(Self::highest_promised_epoch).fold(self.promised_epoch, LeaderEpoch::max)
     }
 
-    pub fn last(&self) -> Seq {
+    pub fn last_seq(&self) -> Seq {
         Seq(self.frames.len() as u64)
     }
 
@@ -53,17 +53,17 @@ impl StoredLog {
         match entry {
             // A replica that skips deleted frames is modelled as if it had them.
             Entry::Frame(frame) if frame.header.kind == FrameKind::Checkpoint => {
-                let (shard, from) = (frame.header.shard_id(), self.last().next());
-                self.frames.extend_from_slice(reference.between(shard, from, frame.header.last_seq()));
+                let (shard, from) = (frame.header.shard_id(), self.last_seq().next());
+                self.frames.extend_from_slice(reference.frames_between(shard, from, frame.header.last_seq()));
             }
             Entry::Frame(frame) => self.frames.push(frame.clone()),
             Entry::Truncation { from, .. } => {
                 self.frames.truncate(usize::try_from(from.prev().0).unwrap_or(0))
             }
             Entry::Promise(promise) => {
-                self.promised = promise.epoch;
-                if self.doubt_from.is_none() && promise.epoch >= self.ever_promised() {
-                    self.before_damage.clear();
+                self.promised_epoch = promise.epoch;
+                if self.doubt_from.is_none() && promise.epoch >= self.highest_promised_epoch() {
+                    self.undamaged_versions.clear();
                 }
             }
             Entry::Doubt { from: Some(from), .. } => {
@@ -71,19 +71,19 @@ impl StoredLog {
             }
             Entry::Doubt { from: None, .. } => {
                 self.doubt_from = None;
-                self.before_damage.clear();
+                self.undamaged_versions.clear();
             }
             // Relocating frames does not change the log's contents.
             Entry::Moved(_) => {}
-            Entry::Applied { through, .. } => self.applied = self.applied.max(*through),
+            Entry::Applied { through, .. } => self.applied_seq = self.applied_seq.max(*through),
         }
     }
 
-    pub(super) fn matches(&self, frames: &[Frame], promised: LeaderEpoch) -> bool {
-        let ends = (self.frames.last(), frames.last());
-        let same = self.frames.len() == frames.len()
-            && ends.0.map(|frame| frame.header.chain) == ends.1.map(|frame| frame.header.chain);
-        same && self.promised == promised
+    pub(super) fn matches(&self, frames: &[Frame], promised_epoch: LeaderEpoch) -> bool {
+        let last_frames = (self.frames.last(), frames.last());
+        let same_frames = self.frames.len() == frames.len()
+            && last_frames.0.map(|frame| frame.header.chain_hash) == last_frames.1.map(|frame| frame.header.chain_hash);
+        same_frames && self.promised_epoch == promised_epoch
     }
 }
 
@@ -94,10 +94,10 @@ pub fn check_idle(
     stored: &StoredLog,
     replica_log: &[Frame],
 ) -> Result<(), String> {
-    if stored.matches(replica_log, stored.promised) {
+    if stored.matches(replica_log, stored.promised_epoch) {
         return Ok(());
     }
-    let end = |frames: &[Frame]| {
+    let log_end_of = |frames: &[Frame]| {
         frames.last().map_or(LogEnd::default(), |frame| LogEnd {
             epoch: frame.header.log_epoch,
             seq: frame.header.seq,
@@ -105,7 +105,7 @@ pub fn check_idle(
     };
     Err(format!(
         "node {node} holds shard {shard} up to {}, and its disk has it up to {}",
-        end(replica_log),
+        log_end_of(replica_log),
         stored.end()
     ))
 }
@@ -115,24 +115,24 @@ pub fn check_idle(
 pub fn check_past_recovery(
     node: NodeId,
     shard: ShardId,
-    synced: &StoredLog,
-    in_flight: &StoredLog,
+    synced_log: &StoredLog,
+    in_flight_log: &StoredLog,
     frames: &[Frame],
     applied: Seq,
 ) -> Result<(), String> {
-    let chain = frames.last().map_or(Chain::GENESIS, |last| last.header.chain);
+    let chain_hash = frames.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
     let matches_log = |log: &&StoredLog| {
-        let through = log.applied.max(applied);
-        log.chain(through) == Some(chain) && frames.len() as u64 == through.0
+        let last_applied = log.applied_seq.max(applied);
+        log.chain_hash(last_applied) == Some(chain_hash) && frames.len() as u64 == last_applied.0
     };
-    if [synced, in_flight].iter().any(matches_log) {
+    if [synced_log, in_flight_log].iter().any(matches_log) {
         return Ok(());
     }
     Err(format!(
         "node {node} keeps {} frames of shard {shard}, applied up to {applied} by its index and to {} by its volume, which is not what was synced: {}",
         frames.len(),
-        synced.applied,
-        synced.end()
+        synced_log.applied_seq,
+        synced_log.end()
     ))
 }
 
@@ -141,23 +141,23 @@ pub fn check_past_recovery(
 pub fn check_recovery(
     node: NodeId,
     shard: ShardId,
-    synced: &StoredLog,
-    in_flight: &StoredLog,
+    synced_log: &StoredLog,
+    in_flight_log: &StoredLog,
     frames: &[Frame],
-    promised: LeaderEpoch,
+    promised_epoch: LeaderEpoch,
 ) -> Result<(), String> {
-    if synced.matches(frames, promised) || in_flight.matches(frames, promised) {
+    if synced_log.matches(frames, promised_epoch) || in_flight_log.matches(frames, promised_epoch) {
         return Ok(());
     }
     Err(format!(
-        "node {node} recovers {} frames of shard {shard} up to {:?} with promise {promised}; synced were {} up to {} with promise {}, with the last round {} up to {} with {}",
+        "node {node} recovers {} frames of shard {shard} up to {:?} with promise {promised_epoch}; synced were {} up to {} with promise {}, with the last round {} up to {} with {}",
         frames.len(),
         frames.last().map(|frame| (frame.header.log_epoch, frame.header.seq)),
-        synced.frames.len(),
-        synced.end(),
-        synced.promised,
-        in_flight.frames.len(),
-        in_flight.end(),
-        in_flight.promised
+        synced_log.frames.len(),
+        synced_log.end(),
+        synced_log.promised_epoch,
+        in_flight_log.frames.len(),
+        in_flight_log.end(),
+        in_flight_log.promised_epoch
     ))
 }

@@ -22,17 +22,17 @@ pub struct CatalogLog {
 
 impl SimCluster {
     pub(super) fn bootstrap_catalog(&mut self) {
-        let regions = 0..self.swarm.regions;
-        let name = |region: usize| RegionName::new(format!("r{region}")).expect("the region name is valid");
-        let rows = regions.clone().map(|r| RegionRow::first(region_id(r), name(r), self.swarm.shards));
+        let regions = 0..self.swarm_config.region_count;
+        let region_name = |region: usize| RegionName::new(format!("r{region}")).expect("the region name is valid");
+        let region_rows = regions.clone().map(|r| RegionRow::first_incarnation(region_id(r), region_name(r), self.swarm_config.shard_count));
         let nodes = regions.flat_map(|region| {
-            let count = self.swarm.nodes[region];
-            (1..=count).map(move |n| node_row(NodeId((region as u32 + 1) * 100 + n), region))
+            let node_count = self.swarm_config.nodes_per_region[region];
+            (1..=node_count).map(move |n| node_row(NodeId((region as u32 + 1) * 100 + n), region))
         });
         let genesis = Genesis {
             cluster: CLUSTER_UUID,
             feature_level: MAX_FEATURE_LEVEL,
-            regions: rows.collect(),
+            regions: region_rows.collect(),
             nodes: nodes.collect(),
         };
         self.commit_catalog_change(Change::Genesis(genesis));
@@ -41,11 +41,11 @@ impl SimCluster {
     /// Commits a catalog entry and schedules every node to apply it after a random delay.
     pub(super) fn commit_catalog_change(&mut self, change: Change) -> Option<Outcome> {
         let request_id = RequestId(Uuid::from_u128(self.catalog.log.len() as u128 + 1));
-        let command = Command { request_id, at: Timestamp(1), change };
+        let command = Command { request_id, proposed_at: Timestamp(1), change };
         self.catalog.log.push(command.to_bytes());
         let outcome = self.catalog.state.apply(command);
-        let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
-        for id in ids {
+        let node_ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for id in node_ids {
             let delay = self.random_up_to(if self.faults_stopped { 50_000 } else { 1_500_000 });
             self.schedule_after(delay, Event::ApplyCatalog(id));
         }
@@ -65,21 +65,21 @@ impl SimCluster {
 
     pub(super) fn apply_catalog(&mut self, id: NodeId) {
         let is_connected =
-            self.nodes.keys().any(|other| *other != id && self.network.is_connected(id, *other));
+            self.nodes.keys().any(|peer| *peer != id && self.network.is_connected(id, *peer));
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
-        let (from, end) = (node.catalog_applied, self.catalog.log.len());
-        if from >= end {
+        let (applied_count, log_len) = (node.catalog_applied, self.catalog.log.len());
+        if applied_count >= log_len {
             return;
         }
         if !is_connected {
             return self.schedule_after(200_000, Event::ApplyCatalog(id));
         }
-        for command in &self.catalog.log[from..end] {
+        for command in &self.catalog.log[applied_count..log_len] {
             if let Err(error) = meridian_metadata::StateMachine::apply(&mut node.catalog, command) {
                 return self.record_result(Invariant::CoreAssertions, Err(format!("the catalog: {error}")));
             }
         }
-        node.catalog_applied = end;
+        node.catalog_applied = log_len;
         let (origin, region) = (node.origin, node.region);
         if self.catalog_origin(id) != Some(origin) {
             self.coverage.hit("process: restarts after a region restore");
@@ -91,7 +91,7 @@ impl SimCluster {
         for shard in &shards {
             process.ensure_host(id, *shard, origin);
         }
-        self.trace.line(self.now, format_args!("{id} of region {region} learns from the catalog"));
+        self.trace.write_line(self.now_us, format_args!("{id} of region {region} learns from the catalog"));
         self.step_drivers_on(id, &meridian_metadata::driver::Input::DesiredShards(shards));
         self.schedule_all_reports(pid);
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent, Producer, Sequence};
 use meridian_metadata::catalog::has_recovered;
-use meridian_shard::{Ack, Input, Publish, Rejection, RequestId, past_producer};
+use meridian_shard::{Ack, Input, Publish, Rejection, RequestId, find_past_producer};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{
     Incarnation, Lane, NodeId, Origin, Partition, ProducerEpoch, ProducerId, ShardId, StreamId, TenantId,
@@ -27,66 +27,66 @@ const REQUEST_TIMEOUT_US: u64 = 400_000;
 /// A batch that has not been acknowledged yet.
 #[derive(Clone)]
 struct PendingBatch {
-    number: u64,
+    batch_id: u64,
     /// Number of batches that the client created before this batch.
-    index: u64,
+    client_batch_index: u64,
     publish: Publish,
     /// ID of the attempt in flight, if any.
-    attempt: Option<u64>,
-    bytes: usize,
+    attempt_id: Option<u64>,
+    padding_bytes: usize,
 }
 
 /// A client that publishes to one partition.
-struct Client {
+struct ProducerClient {
     id: ProducerId,
     epoch: ProducerEpoch,
     region: usize,
     partition: Partition,
     next_sequence: i32,
     batch_count: u64,
-    pending: VecDeque<PendingBatch>,
+    pending_batches: VecDeque<PendingBatch>,
     /// Arrival time of the client's last request. Later requests never arrive earlier, so they stay in order.
-    last_arrival: u64,
-    retrying: bool,
+    last_arrival_us: u64,
+    is_retry_scheduled: bool,
     /// Number of consecutive out-of-sequence or expired-producer rejections.
     sequence_errors: u32,
 }
 
 /// The state of all simulated clients.
 pub struct Clients {
-    producers: Vec<Client>,
-    consumers: usize,
+    producers: Vec<ProducerClient>,
+    consumer_count: usize,
     /// Batches of old producer epochs that may still arrive.
     stale_retries: Vec<(usize, Publish)>,
-    last_batch_number: u64,
+    last_batch_id: u64,
     /// First acknowledgement of each batch.
     first_acks: BTreeMap<u64, Ack>,
 }
 
 impl Clients {
     pub fn new(swarm: &SwarmConfig, rng: &mut Rng) -> Self {
-        let producers = (0..swarm.producers)
+        let producers = (0..swarm.producer_count)
             .map(|n| {
                 let id = if rng.random_bool(0.8) { ProducerId(n as i64 + 1) } else { ProducerId::NONE };
-                Client {
+                ProducerClient {
                     id,
                     epoch: ProducerEpoch(0),
-                    region: rng.random_range(0..swarm.regions),
-                    partition: Partition(rng.random_range(0..swarm.partitions)),
+                    region: rng.random_range(0..swarm.region_count),
+                    partition: Partition(rng.random_range(0..swarm.partition_count)),
                     next_sequence: 0,
                     batch_count: 0,
-                    pending: VecDeque::new(),
-                    last_arrival: 0,
-                    retrying: false,
+                    pending_batches: VecDeque::new(),
+                    last_arrival_us: 0,
+                    is_retry_scheduled: false,
                     sequence_errors: 0,
                 }
             })
             .collect();
         Self {
             producers,
-            consumers: swarm.consumers,
+            consumer_count: swarm.consumer_count,
             stale_retries: Vec::new(),
-            last_batch_number: 0,
+            last_batch_id: 0,
             first_acks: BTreeMap::new(),
         }
     }
@@ -97,47 +97,47 @@ impl Clients {
     }
 
     pub fn pending_count(&self) -> usize {
-        self.producers.iter().map(|client| client.pending.len()).sum()
+        self.producers.iter().map(|client| client.pending_batches.len()).sum()
     }
 }
 
 impl SimCluster {
     pub(super) fn run_operation(&mut self) {
         if !self.faults_stopped {
-            let delay = 1 + self.random_up_to(2 * self.swarm.op_interval);
-            self.schedule_after(delay, Event::Operation);
+            let delay = 1 + self.random_up_to(2 * self.swarm_config.operation_interval_us);
+            self.schedule_after(delay, Event::ClientOperation);
         }
-        let done = match self.rng.random_range(0..22) {
+        let outcome = match self.rng.random_range(0..22) {
             0..=11 => self.produce(),
             12..=16 => self.consume(),
             17 | 18 => self.linearizable_read(),
             19 | 20 => rows::write_rows(self),
-            _ if self.chance(30) => self.bump_producer_epoch(),
+            _ if self.percent_chance(30) => self.bump_producer_epoch(),
             _ => self.send_stale_retry(),
         };
-        self.operations += u64::from(done.is_some());
+        self.operation_count += u64::from(outcome.is_some());
     }
 
-    fn shard(&self, region: usize, partition: Partition) -> ShardId {
+    fn current_shard(&self, region: usize, partition: Partition) -> ShardId {
         self.origin_shard(self.origin(region), partition)
     }
 
     fn origin_shard(&self, origin: Origin, partition: Partition) -> ShardId {
-        ShardId { origin, no: shard_of(STREAM, partition, self.swarm.shards) }
+        ShardId { origin, no: shard_of(STREAM, partition, self.swarm_config.shard_count) }
     }
 
     fn produce(&mut self) -> Option<()> {
         let client_index = self.rng.random_range(0..self.clients.producers.len());
-        let (events, bytes) = (self.rng.random_range(1..4u32), self.rng.random_range(0..300));
-        self.clients.last_batch_number += 1;
-        let number = self.clients.last_batch_number;
+        let (event_count, padding_bytes) = (self.rng.random_range(1..4u32), self.rng.random_range(0..300));
+        self.clients.last_batch_id += 1;
+        let batch_id = self.clients.last_batch_id;
         let client = &mut self.clients.producers[client_index];
         // Like a Kafka client, limit how far a new batch may run ahead of the oldest unacknowledged batch.
-        let oldest = client.pending.front().map_or(client.batch_count, |batch| batch.index);
-        if client.batch_count - oldest >= self.swarm.max_in_flight as u64 {
+        let oldest_pending_index = client.pending_batches.front().map_or(client.batch_count, |batch| batch.client_batch_index);
+        if client.batch_count - oldest_pending_index >= self.swarm_config.max_in_flight_batches as u64 {
             return None;
         }
-        let index = client.batch_count;
+        let client_batch_index = client.batch_count;
         client.batch_count += 1;
         let sequence = client.next_sequence;
         let producer = client.id.is_some().then(|| Producer {
@@ -145,18 +145,18 @@ impl SimCluster {
             epoch: client.epoch,
             sequence: Sequence::new(sequence).expect("the sequence is in range"),
         });
-        client.next_sequence += events as i32;
+        client.next_sequence += event_count as i32;
         let publish = Publish {
             request: RequestId(0),
             tenant: TenantId::DEFAULT,
             stream: STREAM,
             partition: client.partition,
-            batch: build_batch(number, producer, events, bytes),
-            events,
+            batch: build_batch(batch_id, producer, event_count, padding_bytes),
+            event_count,
             producer,
             partitioning: None,
         };
-        client.pending.push_back(PendingBatch { number, index, publish, attempt: None, bytes });
+        client.pending_batches.push_back(PendingBatch { batch_id, client_batch_index, publish, attempt_id: None, padding_bytes });
         self.coverage.hit("operation: publish");
         self.send_pending(client_index);
         Some(())
@@ -172,7 +172,7 @@ impl SimCluster {
         client.epoch = ProducerEpoch(client.epoch.0 + 1);
         client.next_sequence = 0;
         let stale_retries: Vec<(usize, Publish)> =
-            client.pending.drain(..).map(|batch| (client_index, batch.publish)).collect();
+            client.pending_batches.drain(..).map(|batch| (client_index, batch.publish)).collect();
         self.clients.stale_retries.extend(stale_retries);
         self.coverage.hit("operation: producer renewed");
         Some(())
@@ -181,80 +181,80 @@ impl SimCluster {
     /// Sends a delayed retry from an old producer epoch.
     fn send_stale_retry(&mut self) -> Option<()> {
         let stale_retries = self.clients.stale_retries.clone();
-        let (client, publish) = self.pick(&stale_retries)?;
+        let (client, publish) = self.pick_random(&stale_retries)?;
         let node = self.guess_leader(self.clients.producers[client].region, publish.partition)?;
         self.coverage.hit("operation: retry of an old producer epoch");
-        let delay = self.random_up_to(self.swarm.max_lan_delay);
+        let delay = self.random_up_to(self.swarm_config.max_lan_delay_us);
         let publish = Box::new(publish);
-        self.schedule_after(delay, Event::Publish { node, client, ticket: 0, publish });
+        self.schedule_after(delay, Event::Publish { node, client, batch_id: 0, publish });
         Some(())
     }
 
     /// Returns the leader according to a random node. Sometimes returns any node, to simulate stale client metadata.
     fn guess_leader(&mut self, region: usize, partition: Partition) -> Option<NodeId> {
-        let ids: Vec<NodeId> =
+        let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
-        let queried = self.pick(&ids)?;
-        let shard = self.origin_shard(self.node_origin(queried), partition);
-        let leader = self.nodes.get(&queried)?.placement.shard(shard)?.elected.map(|elected| elected.node);
-        if self.chance(15) { self.pick(&ids) } else { leader.or(Some(queried)) }
+        let queried_node = self.pick_random(&node_ids)?;
+        let shard = self.origin_shard(self.node_origin(queried_node), partition);
+        let leader = self.nodes.get(&queried_node)?.placement.shard(shard)?.last_elected.map(|elected| elected.node);
+        if self.percent_chance(15) { self.pick_random(&node_ids) } else { leader.or(Some(queried_node)) }
     }
 
     /// Sends, in order, the client's batches that are not in flight.
     pub(super) fn send_pending(&mut self, client_index: usize) {
         let (region, partition) =
             (self.clients.producers[client_index].region, self.clients.producers[client_index].partition);
-        self.clients.producers[client_index].retrying = false;
+        self.clients.producers[client_index].is_retry_scheduled = false;
         let Some(node) = self.guess_leader(region, partition) else { return self.retry_later(client_index) };
-        let mut sent = Vec::new();
+        let mut attempts = Vec::new();
         for batch in
-            self.clients.producers[client_index].pending.iter_mut().filter(|batch| batch.attempt.is_none())
+            self.clients.producers[client_index].pending_batches.iter_mut().filter(|batch| batch.attempt_id.is_none())
         {
             self.last_id += 1;
-            batch.attempt = Some(self.last_id);
-            sent.push((self.last_id, batch.number, batch.publish.clone()));
+            batch.attempt_id = Some(self.last_id);
+            attempts.push((self.last_id, batch.batch_id, batch.publish.clone()));
         }
-        for (ticket, number, publish) in sent {
-            let delay = 100 + self.random_up_to(self.swarm.max_lan_delay);
-            let time = self.clients.producers[client_index].last_arrival.max(self.now + delay);
-            self.clients.producers[client_index].last_arrival = time;
-            let publish = Box::new(Publish { request: RequestId(number), ..publish });
-            self.schedule_at(time, Event::Publish { node, client: client_index, ticket: number, publish });
-            self.schedule_after(REQUEST_TIMEOUT_US, Event::TimedOut { client: client_index, ticket });
+        for (attempt_id, batch_id, publish) in attempts {
+            let delay = 100 + self.random_up_to(self.swarm_config.max_lan_delay_us);
+            let time = self.clients.producers[client_index].last_arrival_us.max(self.now_us + delay);
+            self.clients.producers[client_index].last_arrival_us = time;
+            let publish = Box::new(Publish { request: RequestId(batch_id), ..publish });
+            self.schedule_at(time, Event::Publish { node, client: client_index,  batch_id, publish });
+            self.schedule_after(REQUEST_TIMEOUT_US, Event::PublishTimedOut { client: client_index, attempt_id });
         }
     }
 
     fn retry_later(&mut self, client_index: usize) {
-        if !std::mem::replace(&mut self.clients.producers[client_index].retrying, true) {
+        if !std::mem::replace(&mut self.clients.producers[client_index].is_retry_scheduled, true) {
             let delay = 10_000 + self.random_up_to(100_000);
             self.schedule_after(delay, Event::SendPending(client_index));
         }
     }
 
-    pub(super) fn on_publish(&mut self, node: NodeId, client: usize, batch: u64, publish: Publish) {
+    pub(super) fn on_publish(&mut self, node: NodeId, client: usize, batch_id: u64, publish: Publish) {
         let shard = self.origin_shard(self.node_origin(node), publish.partition);
         let Some(pid) = self.running_process(node) else { return };
-        let recovered = self.has_recovered(pid, shard);
-        if !recovered {
+        let is_recovered = self.has_recovered(pid, shard);
+        if !is_recovered {
             self.coverage.hit("operation: held back, for the past is not recovered");
         }
         let Some(process) = self.process(pid) else { return };
-        let full = process.volume.is_full();
-        if full {
+        let is_disk_full = process.volume.is_full();
+        if is_disk_full {
             // Like the gateway, reject the publish before assigning an offset, so that the client retries.
             self.coverage.hit("operation: refused, the disk is full");
         }
-        if full || !recovered || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
+        if is_disk_full || !is_recovered || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
         {
-            let delay = self.random_up_to(self.swarm.max_lan_delay);
+            let delay = self.random_up_to(self.swarm_config.max_lan_delay_us);
             return self.schedule_after(
                 delay,
-                Event::PublishResponse { client, batch, response: Err(Rejection::NotLeader) },
+                Event::PublishResponse { client, batch_id, response: Err(Rejection::NotLeader) },
             );
         }
         let Some(process) = self.process(pid) else { return };
-        process.next_request += 1;
-        let request = RequestId(process.next_request);
+        process.last_request_id += 1;
+        let request = RequestId(process.last_request_id);
         let index = process.index.clone();
         let Some(host) = process.hosts.get_mut(&shard) else { return };
         let publish = Publish { request, ..publish };
@@ -262,13 +262,13 @@ impl SimCluster {
             && host.replica.must_load_producer(publish.stream, publish.partition, producer.id)
         {
             let lane = Lane { stream: publish.stream, partition: publish.partition, origin: shard.origin };
-            let loaded = index
+            let producer_states = index
                 .producer(lane, producer.id)
-                .and_then(|state| Ok((state, past_producer(&index, lane, producer.id)?)))
-                .map(|(state, past)| (state, past.filter(|_| !mutant::is(Mutant::PastForgotten))));
-            match loaded {
-                Ok((state, past)) => {
-                    host.replica.load_producer(publish.stream, publish.partition, producer.id, state, past);
+                .and_then(|state| Ok((state, find_past_producer(&index, lane, producer.id)?)))
+                .map(|(state, past_state)| (state, past_state.filter(|_| !mutant::is(Mutant::PastForgotten))));
+            match producer_states {
+                Ok((state, past_state)) => {
+                    host.replica.load_producer(publish.stream, publish.partition, producer.id, state, past_state);
                 }
                 Err(error) => return self.record_result(Invariant::CoreAssertions, Err(error.to_string())),
             }
@@ -276,7 +276,7 @@ impl SimCluster {
         }
         if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
             let pending =
-                PendingRequest::Publish { client, ticket: batch, publish: Box::new(publish.clone()) };
+                PendingRequest::Publish { client,  batch_id, publish: Box::new(publish.clone()) };
             host.pending_requests.insert(request, pending);
         }
         self.step_replica(node, shard, Input::Publish(publish));
@@ -285,41 +285,41 @@ impl SimCluster {
     pub(super) fn on_publish_response(
         &mut self,
         client_index: usize,
-        number: u64,
+        batch_id: u64,
         response: Result<Ack, Rejection>,
     ) {
         self.trace
-            .line(self.now, format_args!("client {client_index} hears of batch {number}: {response:?}"));
+            .write_line(self.now_us, format_args!("client {client_index} hears of batch {batch_id}: {response:?}"));
         let client = &mut self.clients.producers[client_index];
-        let Some(position) = client.pending.iter().position(|batch| batch.number == number) else { return };
+        let Some(position) = client.pending_batches.iter().position(|batch| batch.batch_id == batch_id) else { return };
         match response {
             Ok(ack) => {
-                client.pending.remove(position);
+                client.pending_batches.remove(position);
                 client.sequence_errors = 0;
                 let idempotent = client.id.is_some();
                 self.coverage.hit("operation: acknowledged");
-                let first = *self.clients.first_acks.entry(number).or_insert(ack);
+                let first_ack = *self.clients.first_acks.entry(batch_id).or_insert(ack);
                 if idempotent
-                    && (first.lane, first.base_offset, first.seq) != (ack.lane, ack.base_offset, ack.seq)
+                    && (first_ack.lane, first_ack.base_offset, first_ack.seq) != (ack.lane, ack.base_offset, ack.seq)
                 {
-                    let message = format!("batch {number} is acknowledged as {first:?} and as {ack:?}");
+                    let message = format!("batch {batch_id} is acknowledged as {first_ack:?} and as {ack:?}");
                     self.record_result(Invariant::NoGapOrDuplicate, Err(message));
                 }
             }
-            Err(reject) => {
-                if matches!(reject, Rejection::ProducerFenced { .. }) {
-                    let message = format!("batch {number} of the newest producer is refused: {reject}");
+            Err(rejection) => {
+                if matches!(rejection, Rejection::ProducerFenced { .. }) {
+                    let message = format!("batch {batch_id} of the newest producer is refused: {rejection}");
                     return self.record_result(Invariant::NoGapOrDuplicate, Err(message));
                 }
-                for batch in &mut client.pending {
-                    batch.attempt = None;
+                for batch in &mut client.pending_batches {
+                    batch.attempt_id = None;
                 }
                 // A restored region may have lost the producer's state, so pending batches restart in a new epoch.
                 let is_sequence_error =
-                    matches!(reject, Rejection::OutOfSequence { .. } | Rejection::ProducerExpired);
+                    matches!(rejection, Rejection::OutOfSequence { .. } | Rejection::ProducerExpired);
                 client.sequence_errors += u32::from(is_sequence_error && position == 0);
                 if client.sequence_errors > 3
-                    && self.groups[self.current_groups[self.clients.producers[client_index].region]]
+                    && self.placement_groups[self.current_groups[self.clients.producers[client_index].region]]
                         .origin
                         .incarnation
                         .0
@@ -335,13 +335,13 @@ impl SimCluster {
 
     fn check_unknown_producer(&mut self, client_index: usize) {
         let client = &self.clients.producers[client_index];
-        let Some(producer) = client.pending.front().and_then(|batch| batch.publish.producer) else { return };
-        let current = self.origin(client.region);
-        let previous = Incarnation(current.incarnation.0.saturating_sub(1));
-        let shard = self.origin_shard(Origin { incarnation: previous, ..current }, client.partition);
-        let reported = self.past.reported.get(&shard).copied().unwrap_or_default();
+        let Some(producer) = client.pending_batches.front().and_then(|batch| batch.publish.producer) else { return };
+        let current_origin = self.origin(client.region);
+        let previous_incarnation = Incarnation(current_origin.incarnation.0.saturating_sub(1));
+        let shard = self.origin_shard(Origin { incarnation: previous_incarnation, ..current_origin }, client.partition);
+        let reported_seq = self.past_incarnations.reported_seqs.get(&shard).copied().unwrap_or_default();
         let result =
-            incarnations::check_unknown_producer(&self.checkers.reference, shard, reported, producer);
+            incarnations::check_unknown_producer(&self.checkers.reference, shard, reported_seq, producer);
         self.record_result(Invariant::NoGapOrDuplicate, result);
     }
 
@@ -353,17 +353,17 @@ impl SimCluster {
         client.sequence_errors = 0;
         client.epoch = ProducerEpoch(client.epoch.0 + 1);
         client.next_sequence = 0;
-        for pending in &mut client.pending {
-            clients.last_batch_number += 1;
+        for pending in &mut client.pending_batches {
+            clients.last_batch_id += 1;
             let sequence = Sequence::new(client.next_sequence).expect("the sequence is in range");
             let producer =
                 client.id.is_some().then_some(Producer { id: client.id, epoch: client.epoch, sequence });
-            let events = pending.publish.events;
+            let events = pending.publish.event_count;
             client.next_sequence += events as i32;
-            let rebuilt = build_batch(clients.last_batch_number, producer, events, pending.bytes);
+            let rebuilt_batch = build_batch(clients.last_batch_id, producer, events, pending.padding_bytes);
             clients.stale_retries.push((client_index, pending.publish.clone()));
-            (pending.publish.batch, pending.publish.producer) = (rebuilt, producer);
-            (pending.number, pending.attempt) = (clients.last_batch_number, None);
+            (pending.publish.batch, pending.publish.producer) = (rebuilt_batch, producer);
+            (pending.batch_id, pending.attempt_id) = (clients.last_batch_id, None);
         }
     }
 
@@ -372,15 +372,15 @@ impl SimCluster {
         let region = self.nodes.get(&pid.node).and_then(|node| node.catalog.region(shard.origin.region));
         let past_shards = region.map(|region| region.recovery_targets(shard)).unwrap_or_default();
         let Some(process) = self.process(pid) else { return false };
-        let applied = |shard| Some(process.hosts.get(&shard)?.replica.marks().applied);
-        has_recovered(&past_shards, applied) || mutant::is(Mutant::PublishesTooEarly)
+        let applied_seq_of = |shard| Some(process.hosts.get(&shard)?.replica.marks().applied);
+        has_recovered(&past_shards, applied_seq_of) || mutant::is(Mutant::PublishesTooEarly)
     }
 
-    pub(super) fn on_timeout(&mut self, client_index: usize, ticket: u64) {
+    pub(super) fn on_timeout(&mut self, client_index: usize, attempt_id: u64) {
         let client = &mut self.clients.producers[client_index];
-        if client.pending.iter().any(|batch| batch.attempt == Some(ticket)) {
-            for batch in &mut client.pending {
-                batch.attempt = None;
+        if client.pending_batches.iter().any(|batch| batch.attempt_id == Some(attempt_id)) {
+            for batch in &mut client.pending_batches {
+                batch.attempt_id = None;
             }
             self.coverage.hit("operation: timed out");
             self.retry_later(client_index);
@@ -389,22 +389,22 @@ impl SimCluster {
 
     /// Reads from a random consumer's cursor on any node of any region.
     fn consume(&mut self) -> Option<()> {
-        let consumer = self.rng.random_range(0..self.clients.consumers);
-        let region = self.rng.random_range(0..self.swarm.regions);
-        let partition = Partition(self.rng.random_range(0..self.swarm.partitions));
+        let consumer = self.rng.random_range(0..self.clients.consumer_count);
+        let region = self.rng.random_range(0..self.swarm_config.region_count);
+        let partition = Partition(self.rng.random_range(0..self.swarm_config.partition_count));
         let Origin { region: id, incarnation } = self.origin(region);
         let incarnation = Incarnation(self.rng.random_range(1..=incarnation.0));
         let origin = Origin { region: id, incarnation };
         let lane = Lane { stream: STREAM, partition, origin };
-        let running: Vec<NodeId> =
+        let running_nodes: Vec<NodeId> =
             self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-        let pid = self.pick(&running).and_then(|id| self.running_process(id))?;
+        let pid = self.pick_random(&running_nodes).and_then(|id| self.running_process(id))?;
         let (cursor, shard) =
             (self.checkers.cursors.position(consumer, lane), self.origin_shard(origin, partition));
         let process = self.process(pid)?;
         let read = match process.reader.lane_frames(lane, cursor, 3_000) {
             Ok(read) => read,
-            Err(_) if process.reader.quarantine().counts(shard).0 > 0 => {
+            Err(_) if process.reader.quarantine().damaged_and_repaired_counts(shard).0 > 0 => {
                 self.coverage.hit("operation: a damaged frame is not served");
                 return Some(());
             }
@@ -418,21 +418,21 @@ impl SimCluster {
         if mutant::is(Mutant::UncommittedLeaves)
             && let Some(host) = process.hosts.get(&shard)
         {
-            let from = frames.last().map_or(cursor, |frame| frame.header.next_offset());
-            let all = host.log.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
-            frames.extend(all.filter(|frame| frame.header.base_offset >= from).cloned());
+            let next_offset = frames.last().map_or(cursor, |frame| frame.header.next_offset());
+            let lane_frames = host.log.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
+            frames.extend(lane_frames.filter(|frame| frame.header.base_offset >= next_offset).cloned());
             end = frames.last().map_or(end, |frame| frame.header.next_offset());
         }
         // Like a production read, stop at a gap left by deleted events. The next read reports the gap.
-        let gap =
+        let gap_index =
             frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
-        frames.truncate(gap.map_or(frames.len(), |pid| pid + 1));
+        frames.truncate(gap_index.map_or(frames.len(), |pid| pid + 1));
         let lane_start = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start);
-        let first = frames.first().map_or(lane_start, |frame| frame.header.base_offset);
-        if first > cursor && !mutant::is(Mutant::GapNotTold) {
+        let first_offset = frames.first().map_or(lane_start, |frame| frame.header.base_offset);
+        if first_offset > cursor && !mutant::is(Mutant::GapNotTold) {
             self.coverage.hit("operation: a consumer is notified of a gap");
-            self.checkers.cursors.skip_gap(consumer, lane, first);
-            let result = self.checkers.retention.check_gap("a consumer", lane, cursor, first);
+            self.checkers.cursors.skip_gap(consumer, lane, first_offset);
+            let result = self.checkers.retention.check_gap("a consumer", lane, cursor, first_offset);
             self.record_result(Invariant::Retention, result);
         }
         self.coverage.hit("operation: consume");
@@ -445,30 +445,30 @@ impl SimCluster {
 
     /// Picks a random origin shard and a process that believes it leads that shard.
     pub(super) fn random_leader(&mut self) -> Option<(ProcessId, ShardId)> {
-        let region = self.rng.random_range(0..self.swarm.regions);
-        let partition = Partition(self.rng.random_range(0..self.swarm.partitions));
-        let shard = self.shard(region, partition);
-        let ids: Vec<NodeId> =
+        let region = self.rng.random_range(0..self.swarm_config.region_count);
+        let partition = Partition(self.rng.random_range(0..self.swarm_config.partition_count));
+        let shard = self.current_shard(region, partition);
+        let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
-        let leads = |id: &&NodeId| {
+        let is_leader = |id: &&NodeId| {
             let process = self.nodes.get(id).and_then(|node| node.process.as_ref());
             process
                 .and_then(|process| process.hosts.get(&shard))
                 .is_some_and(|host| host.replica.leader_epoch().is_some())
         };
-        let leaders: Vec<NodeId> = ids.iter().filter(leads).copied().collect();
-        let pid = self.pick(&leaders).and_then(|id| self.running_process(id))?;
+        let leaders: Vec<NodeId> = node_ids.iter().filter(is_leader).copied().collect();
+        let pid = self.pick_random(&leaders).and_then(|id| self.running_process(id))?;
         Some((pid, shard))
     }
 
     fn linearizable_read(&mut self) -> Option<()> {
         let (pid, shard) = self.random_leader()?;
-        let acknowledged = self.checkers.durable_ack.highest(shard);
+        let acked_seq = self.checkers.durable_ack.highest_acked_seq(shard);
         let process = self.process(pid)?;
-        process.next_request += 1;
-        let request = RequestId(process.next_request);
+        process.last_request_id += 1;
+        let request = RequestId(process.last_request_id);
         if let Some(host) = process.hosts.get_mut(&shard) {
-            host.pending_requests.insert(request, PendingRequest::Read { acknowledged });
+            host.pending_requests.insert(request, PendingRequest::Read { acked_seq });
         }
         self.coverage.hit("operation: linearizable read");
         let host = self.process(pid).and_then(|process| process.hosts.get(&shard));
@@ -483,14 +483,14 @@ impl SimCluster {
 }
 
 /// Builds a batch whose contents derive from `batch_id`.
-fn build_batch(number: u64, producer: Option<Producer>, events: u32, bytes: usize) -> Bytes {
+fn build_batch(batch_id: u64, producer: Option<Producer>, event_count: u32, padding_bytes: usize) -> Bytes {
     let mut builder = BatchBuilder::new(Codec::None);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
     }
-    for i in 0..events {
-        let mut value = format!("{number} {i} ").into_bytes();
-        value.resize(value.len() + bytes, b'.');
+    for i in 0..event_count {
+        let mut value = format!("{batch_id} {i} ").into_bytes();
+        value.resize(value.len() + padding_bytes, b'.');
         builder
             .push(&BatchEvent { value: Some(Bytes::from(value)), ..BatchEvent::default() })
             .expect("the event fits in a batch");

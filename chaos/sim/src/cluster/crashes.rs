@@ -16,90 +16,90 @@ use crate::node::MirrorLink;
 impl SimCluster {
     /// Kills a node's process. With `power_loss`, unsynced writes may also be lost.
     pub(super) fn crash(&mut self, id: NodeId, power_loss: bool) {
-        let downtime = 10_000 + self.random_up_to(self.swarm.max_downtime);
-        self.crash_for(id, power_loss, downtime);
+        let downtime_us = 10_000 + self.random_up_to(self.swarm_config.max_downtime_us);
+        self.crash_for(id, power_loss, downtime_us);
     }
 
     /// Like `crash`, but restarts the node after `downtime_us`.
-    pub(super) fn crash_for(&mut self, id: NodeId, power_loss: bool, downtime: u64) {
+    pub(super) fn crash_for(&mut self, id: NodeId, power_loss: bool, downtime_us: u64) {
         let crash_mid_round = self.rng.random_bool(0.5);
-        let ops = self.rng.random_range(1..4);
-        let loss = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom, PowerLoss::KeepRandom]
+        let ops_until_crash = self.rng.random_range(1..4);
+        let loss_mode = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom, PowerLoss::KeepRandom]
             [self.rng.random_range(0..4)];
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(mut process) = node.process.take() else { return };
-        node.frozen_until = 0;
+        node.frozen_until_us = 0;
         node.last_synced_round = process.volume.next_round() - 1;
-        node.in_flight = node.stored.clone();
+        node.in_flight_logs = node.stored_logs.clone();
         let direct_write = process.direct_write.take();
-        let round = direct_write.map_or_else(|| process.queue.round().to_vec(), |entry| vec![entry]);
-        for entry in &round {
-            node.in_flight.entry(entry.shard()).or_default().apply(entry, &self.checkers.reference);
+        let round_entries = direct_write.map_or_else(|| process.write_queue.round_entries().to_vec(), |entry| vec![entry]);
+        for entry in &round_entries {
+            node.in_flight_logs.entry(entry.shard()).or_default().apply(entry, &self.checkers.reference);
         }
-        if crash_mid_round && !round.is_empty() && !node.disk.crashed() {
+        if crash_mid_round && !round_entries.is_empty() && !node.disk.crashed() {
             // Crash during the write or the fsync of the pending entries.
-            node.disk.crash_at(node.disk.ops() + ops);
-            let _ = process.volume.write_round(&round);
+            node.disk.crash_at(node.disk.ops() + ops_until_crash);
+            let _ = process.volume.write_round(&round_entries);
             self.coverage.hit("fault: crash in the middle of a round");
         }
         drop(process);
-        node.kv.crash();
+        node.index_store.crash();
         if power_loss {
-            node.disk.lose_power(loss);
+            node.disk.lose_power(loss_mode);
         } else {
             node.disk.kill();
         }
         self.coverage.hit(if power_loss { "fault: power lost" } else { "fault: process killed" });
         self.trace
-            .line(self.now, format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }));
+            .write_line(self.now_us, format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }));
         let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();
         for peer in peers {
             self.reset_connection(id, peer);
         }
         self.close_links_of(id);
         self.end_leaderships_of(id);
-        self.schedule_after(downtime, Event::Start(id));
+        self.schedule_after(downtime_us, Event::StartNode(id));
     }
 
     /// Moves a starting node to the placement group of its region's current incarnation, as listed in the node's copy
     /// of the catalog.
     fn join_current_group(&mut self, id: NodeId) {
         let Some(origin) = self.catalog_origin(id) else { return };
-        let Some(group) = self.groups.iter().position(|group| group.origin == origin) else { return };
-        if let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.is_up() && node.group != group) {
-            (node.origin, node.group) = (origin, group);
+        let Some(group) = self.placement_groups.iter().position(|group| group.origin == origin) else { return };
+        if let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.is_up() && node.placement_group != group) {
+            (node.origin, node.placement_group) = (origin, group);
             (node.placement, node.placement_applied) = Default::default();
         }
     }
 
     pub(super) fn start_node(&mut self, id: NodeId) {
         let (config, generation) = (self.volume_config(), self.next_id());
-        let crash_at_startup = !self.faults_stopped && self.now > 0 && self.chance(8);
-        let ops = self.rng.random_range(1..8);
-        let regions = self.swarm.regions;
+        let crash_at_startup = !self.faults_stopped && self.now_us > 0 && self.percent_chance(8);
+        let ops_until_crash = self.rng.random_range(1..8);
+        let regions = self.swarm_config.region_count;
         self.join_current_group(id);
-        let hosted = self.hosted_shards(id);
+        let hosted_shards = self.hosted_shards(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if node.is_up() {
             return;
         }
         let origin = node.origin;
         if crash_at_startup {
-            node.disk.crash_at(node.disk.ops() + ops);
+            node.disk.crash_at(node.disk.ops() + ops_until_crash);
         }
-        let report = match node.start(generation, config, &hosted, &self.checkers) {
+        let report = match node.start(generation, config, &hosted_shards, &self.checkers) {
             Ok(report) => report,
             Err(_) if node.disk.crashed() => {
                 node.process = None;
-                node.kv.crash();
+                node.index_store.crash();
                 node.disk.lose_power(PowerLoss::KeepRandom);
                 self.coverage.hit("fault: crash while it starts");
-                return self.schedule_after(20_000, Event::Start(id));
+                return self.schedule_after(20_000, Event::StartNode(id));
             }
             Err(error) if node.disk_full && error == VolumeError::NoSpace.to_string() => {
                 node.process = None;
                 self.coverage.hit("disk: no room to start");
-                return self.schedule_after(200_000, Event::Start(id));
+                return self.schedule_after(200_000, Event::StartNode(id));
             }
             Err(error) => {
                 return self.record_result(
@@ -108,11 +108,11 @@ impl SimCluster {
                 );
             }
         };
-        let damaged = !report.recovered.damage.is_empty();
+        let found_damage = !report.recovered.damage.is_empty();
         let Some(process) = &mut node.process else { return };
-        let (mut recovery_result, mut doubt_result, mut survived) = (Ok(()), Ok(()), Vec::new());
+        let (mut recovery_result, mut doubt_result, mut surviving_shards) = (Ok(()), Ok(()), Vec::new());
         let mut shards: Vec<ShardId> =
-            process.hosts.keys().copied().chain(node.in_flight.keys().copied()).collect();
+            process.hosts.keys().copied().chain(node.in_flight_logs.keys().copied()).collect();
         shards.sort_unstable();
         shards.dedup();
         let empty_log = StoredLog::default();
@@ -120,43 +120,43 @@ impl SimCluster {
             let host = process.hosts.get(&shard);
             let frames = host.map(|host| host.log.clone()).unwrap_or_default();
             let doubt_from = host.and_then(|host| host.replica.doubt_from());
-            let mut promised =
+            let mut promised_epoch =
                 report.recovered.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
             if let Some(host) = host.filter(|_| node.bits_flipped) {
-                promised = host.replica.promised();
+                promised_epoch = host.replica.promised_epoch();
             }
-            let synced = node.stored.get(&shard).unwrap_or(&empty_log);
-            let in_flight = node.in_flight.get(&shard).unwrap_or(synced);
+            let synced = node.stored_logs.get(&shard).unwrap_or(&empty_log);
+            let in_flight = node.in_flight_logs.get(&shard).unwrap_or(synced);
             let applied_mark =
-                report.recovered.shards.get(&shard).map(|state| state.applied).unwrap_or_default();
-            let before_damage = synced.before_damage.clone();
-            let mut log = StoredLog { promised, applied: applied_mark, doubt_from, before_damage, frames };
-            if host.is_some_and(|host| host.is_past) {
+                report.recovered.shards.get(&shard).map(|state| state.applied_seq).unwrap_or_default();
+            let undamaged_versions = synced.undamaged_versions.clone();
+            let mut log = StoredLog { promised_epoch, applied_seq: applied_mark, doubt_from, undamaged_versions, frames };
+            if host.is_some_and(|host| host.is_past_incarnation) {
                 // Unapplied frames of a past incarnation are always discarded.
-                let applied = host.map(|host| host.replica.marks().applied).unwrap_or_default();
+                let applied_seq = host.map(|host| host.replica.marks().applied).unwrap_or_default();
                 recovery_result = recovery_result.and(stored::check_past_recovery(
                     id,
                     shard,
                     synced,
                     in_flight,
                     &log.frames,
-                    applied,
+                    applied_seq,
                 ));
-                survived.push((shard, log.last()));
-                log.before_damage.clear();
+                surviving_shards.push((shard, log.last_seq()));
+                log.undamaged_versions.clear();
             } else if node.bits_flipped {
-                let applied = host.map(|host| host.replica.marks().applied).unwrap_or_default();
+                let applied_seq = host.map(|host| host.replica.marks().applied).unwrap_or_default();
                 let promise_unknown = host.is_some_and(|host| host.replica.awaits_latest_epoch());
                 let state = doubt::RecoveredState {
                     frames: &log.frames,
-                    promised,
+                    promised_epoch,
                     doubt_from,
                     promise_unknown,
-                    applied,
+                    applied_seq,
                 };
                 doubt_result = doubt_result.and(doubt::check_recovery(id, shard, synced, in_flight, state));
                 if doubt_from.is_some() || promise_unknown {
-                    log.before_damage.push(StoredLog { before_damage: Vec::new(), ..synced.clone() });
+                    log.undamaged_versions.push(StoredLog { undamaged_versions: Vec::new(), ..synced.clone() });
                 }
             } else {
                 recovery_result = recovery_result.and(stored::check_recovery(
@@ -165,36 +165,36 @@ impl SimCluster {
                     synced,
                     in_flight,
                     &log.frames,
-                    promised,
+                    promised_epoch,
                 ));
             }
-            node.stored.insert(shard, log);
+            node.stored_logs.insert(shard, log);
         }
-        node.in_flight = node.stored.clone();
-        for other in (0..regions).filter(|other| *other != node.region) {
-            let core = Connections::new(Self::link_config(self.swarm.credit_bytes, origin), id);
-            let link = MirrorLink { core, open: BTreeMap::new(), opening: BTreeMap::new(), attempts: 0 };
-            process.links.insert(other, link);
+        node.in_flight_logs = node.stored_logs.clone();
+        for remote_region in (0..regions).filter(|remote_region| *remote_region != node.region) {
+            let connections = Connections::new(Self::link_config(self.swarm_config.link_credit_bytes, origin), id);
+            let link = MirrorLink { state_machine: connections, open_connections: BTreeMap::new(), pending_connections: BTreeMap::new(), connect_attempts: 0 };
+            process.links.insert(remote_region, link);
         }
         let boot = process.boot;
-        if damaged && !node.bits_flipped {
+        if found_damage && !node.bits_flipped {
             recovery_result =
                 recovery_result.and(Err(format!("node {id} finds damage: {:?}", report.recovered.damage)));
         }
-        self.coverage.add("disk: frame replayed", report.replayed);
+        self.coverage.add("disk: frame replayed", report.replayed_frames);
         self.coverage.add("disk: file passed at a start", report.recovered.files_skipped as u64);
         for damage in &report.recovered.damage {
-            self.trace.line(self.now, format_args!("{id} finds {damage:?}"));
+            self.trace.write_line(self.now_us, format_args!("{id} finds {damage:?}"));
             self.coverage.hit(labels::damage(damage));
         }
         if report.recovered.torn_tail.is_some() {
             self.coverage.hit("disk: torn round");
         }
-        self.trace.line(self.now, format_args!("{id} starts, boot {boot}, {} replayed", report.replayed));
+        self.trace.write_line(self.now_us, format_args!("{id} starts, boot {boot}, {} replayed", report.replayed_frames));
         self.record_result(Invariant::RecoveryMatchesDisk, recovery_result);
         self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
-        for (shard, applied) in survived {
-            restore::record_survived(self, shard, applied);
+        for (shard, applied_seq) in surviving_shards {
+            restore::record_survived(self, shard, applied_seq);
         }
         let pid = ProcessId { node: id, generation };
         let shards: Vec<ShardId> =
@@ -207,21 +207,21 @@ impl SimCluster {
             self.step_replica(id, shard, Input::RecoveredAppliedMark(recovered_applied.unwrap_or_default()));
             self.schedule_report(pid, shard);
         }
-        let delay = self.random_up_to(self.swarm.index_flush_interval);
+        let delay = self.random_up_to(self.swarm_config.index_flush_interval_us);
         self.schedule_after(delay, Event::FlushIndex(pid));
         let delay = self.random_up_to(100_000);
         self.schedule_after(delay, Event::Heartbeat(pid));
         self.schedule_after(delay, Event::ApplyPlacement(id));
-        self.schedule_after(delay, Event::Repair(pid));
+        self.schedule_after(delay, Event::StartRepairs(pid));
         self.schedule_after(delay, Event::ApplyCatalog(id));
-        if let Some(interval) = self.retention.as_ref().map(|retention| retention.interval) {
+        if let Some(interval) = self.retention.as_ref().map(|retention| retention.interval_us) {
             let delay = self.random_up_to(interval);
             self.schedule_after(delay, Event::RunRetention(pid));
         }
         if regions > 1 {
             self.schedule_after(delay, Event::LinkTick(pid));
-            for other in (0..regions).filter(|other| *other != Self::region_of(id)) {
-                self.schedule_after(delay, Event::LinkConnect(pid, other));
+            for remote_region in (0..regions).filter(|remote_region| *remote_region != Self::region_of(id)) {
+                self.schedule_after(delay, Event::LinkConnect(pid, remote_region));
             }
         }
         let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();

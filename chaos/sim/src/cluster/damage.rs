@@ -8,7 +8,7 @@ use meridian_shard::{DamagedRange, Input, RepairVerifier, VerifiedFrames};
 use meridian_storage::record::{RECORD_BYTES, RECORD_KIND_MIN};
 use meridian_storage::round::{ROUND_HEADER_BYTES, RoundHeader};
 use meridian_storage::volume::{file_name, file_number};
-use meridian_storage::{BLOCK, Disk as _, DiskIdentity, FRAME_HEADER_BYTES, FrameHeader};
+use meridian_storage::{BLOCK_BYTES, Disk as _, DiskIdentity, FRAME_HEADER_BYTES, FrameHeader};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Seq, ShardId};
 use rand::RngExt as _;
@@ -18,8 +18,8 @@ use crate::node::Node;
 
 /// The location and header of a write round (one write and fsync) on disk.
 struct RoundLocation {
-    file: u64,
-    offset: u64,
+    file_number: u64,
+    byte_offset: u64,
     header: RoundHeader,
 }
 
@@ -27,13 +27,13 @@ struct RoundLocation {
 pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     clear_repaired_nodes(cluster);
     // Inject no damage after a region loss, because another region may hold the only remaining replica.
-    if cluster.current_groups.len() < cluster.groups.len() || !cluster.lost_regions.is_empty() {
+    if cluster.current_groups.len() < cluster.placement_groups.len() || !cluster.lost_regions.is_empty() {
         return false;
     }
-    let ids: Vec<NodeId> = cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+    let running_nodes: Vec<NodeId> = cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
     let region_nodes: Vec<NodeId> =
-        ids.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
-    let Some(id) = cluster.pick(&region_nodes) else { return false };
+        running_nodes.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
+    let Some(id) = cluster.pick_random(&region_nodes) else { return false };
     let can_damage_all = may_damage(cluster, id, |_| true);
     let damageable_shards: BTreeSet<ShardId> = cluster
         .shards()
@@ -43,37 +43,37 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     if !can_damage_all && damageable_shards.is_empty() {
         return false;
     }
-    if cluster.chance(80) {
-        let power_loss = cluster.chance(50);
+    if cluster.percent_chance(80) {
+        let power_loss = cluster.percent_chance(50);
         cluster.crash(id, power_loss);
     }
-    let flips = cluster.rng.random_range(1..4);
+    let flip_count = cluster.rng.random_range(1..4);
     let Some(node) = cluster.nodes.get(&id) else { return false };
     let rounds = damageable_rounds(node);
-    let Some(last) = rounds.len().checked_sub(1) else { return false };
-    let mut flipped = 0;
-    for _ in 0..flips {
+    let Some(last_round_index) = rounds.len().checked_sub(1) else { return false };
+    let mut flipped_count = 0;
+    for _ in 0..flip_count {
         // Prefer the most recent write rounds, because damage there is the most likely to expose bugs.
-        let from = if cluster.chance(60) { last.saturating_sub(4) } else { 0 };
-        let round = &rounds[cluster.rng.random_range(from..=last)];
+        let first_candidate = if cluster.percent_chance(60) { last_round_index.saturating_sub(4) } else { 0 };
+        let round = &rounds[cluster.rng.random_range(first_candidate..=last_round_index)];
         let mask = 1u8 << cluster.rng.random_range(0..8);
         let Some(node) = cluster.nodes.get(&id) else { return false };
-        let body = u64::from(round.header.body_len);
-        let offset = if !can_damage_all {
+        let body_bytes = u64::from(round.header.body_len);
+        let byte_offset = if !can_damage_all {
             let payloads = payload_ranges(node, round, &damageable_shards);
-            let Some((offset, len)) = cluster.pick(&payloads) else { continue };
-            offset + cluster.rng.random_range(0..len)
-        } else if cluster.chance(4) {
+            let Some((byte_offset, len)) = cluster.pick_random(&payloads) else { continue };
+            byte_offset + cluster.rng.random_range(0..len)
+        } else if cluster.percent_chance(4) {
             cluster.rng.random_range(0..64)
-        } else if body == 0 || cluster.chance(20) {
-            round.offset + cluster.rng.random_range(0..ROUND_HEADER_BYTES as u64)
+        } else if body_bytes == 0 || cluster.percent_chance(20) {
+            round.byte_offset + cluster.rng.random_range(0..ROUND_HEADER_BYTES as u64)
         } else {
-            round.offset + ROUND_HEADER_BYTES as u64 + cluster.rng.random_range(0..body)
+            round.byte_offset + ROUND_HEADER_BYTES as u64 + cluster.rng.random_range(0..body_bytes)
         };
         let Some(node) = cluster.nodes.get(&id) else { return false };
-        flipped += u64::from(node.disk.flip_bits(&file_name(round.file), offset, mask));
+        flipped_count += u64::from(node.disk.flip_bits(&file_name(round.file_number), byte_offset, mask));
     }
-    if flipped == 0 {
+    if flipped_count == 0 {
         return false;
     }
     cluster.coverage.hit(if can_damage_all {
@@ -81,7 +81,7 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     } else {
         "fault: bits flip in the only copy"
     });
-    cluster.trace.line(cluster.now, format_args!("bits flip on the disk of {id}"));
+    cluster.trace.write_line(cluster.now_us, format_args!("bits flip on the disk of {id}"));
     let last_id = cluster.last_id;
     if let Some(node) = cluster.nodes.get_mut(&id) {
         node.bits_flipped = true;
@@ -94,17 +94,17 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
 /// may also be damaged, because its origin has the data.
 fn may_damage(cluster: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> bool) -> bool {
     let local_origin = cluster.node_origin(id);
-    let placement = &cluster.groups[cluster.group_of(id)].state;
-    let leaves_a_majority = |set: &Vec<NodeId>, shard: ShardId| {
-        let others =
-            set.iter().filter(|node| **node != id && cluster.damaged_nodes.contains_key(*node)).count();
-        let is_sole_mirror = set.len() == 1 && shard.origin != local_origin;
-        !set.contains(&id) || is_sole_mirror || 2 * (others + 1) < set.len()
+    let placement = &cluster.placement_groups[cluster.group_of(id)].state;
+    let leaves_a_majority = |members: &Vec<NodeId>, shard: ShardId| {
+        let damaged_peers =
+            members.iter().filter(|node| **node != id && cluster.damaged_nodes.contains_key(*node)).count();
+        let is_sole_mirror = members.len() == 1 && shard.origin != local_origin;
+        !members.contains(&id) || is_sole_mirror || 2 * (damaged_peers + 1) < members.len()
     };
     cluster.shards().into_iter().filter(|shard| is_selected(*shard)).all(|shard| {
         placement.shard(shard).is_some_and(|row: &ShardRow| {
             leaves_a_majority(&row.members, shard)
-                && row.previous_members.as_ref().is_none_or(|set| leaves_a_majority(set, shard))
+                && row.previous_members.as_ref().is_none_or(|members| leaves_a_majority(members, shard))
                 // Spare a learner, because it could become the only replica before it restarts and detects the damage.
                 && (shard.origin != local_origin || row.learner != Some(id))
         })
@@ -114,9 +114,9 @@ fn may_damage(cluster: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) ->
 /// Stops counting a node as damaged once it has restarted and all its frames and logs are repaired.
 pub(super) fn clear_repaired_nodes(cluster: &mut SimCluster) {
     let nodes = &cluster.nodes;
-    cluster.damaged_nodes.retain(|id, since| {
+    cluster.damaged_nodes.retain(|id, last_id_at_damage| {
         let process = nodes.get(id).and_then(|node| node.process.as_ref());
-        !process.is_some_and(|process| process.generation > *since && process.is_intact())
+        !process.is_some_and(|process| process.generation > *last_id_at_damage && process.is_intact())
     });
 }
 
@@ -126,19 +126,19 @@ pub(super) fn query_placement(cluster: &mut SimCluster, pid: ProcessId, shard: S
     let group = cluster.group_of(pid.node);
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if mutant::is(Mutant::DoubtFollowsAtOnce) {
-        let epoch = host.replica.promised();
+        let epoch = host.replica.promised_epoch();
         return cluster.step_replica(pid.node, shard, Input::LatestEpoch { epoch, never_led: false });
     }
     if std::mem::replace(&mut host.querying_placement, true) {
         return;
     }
-    let read_index = cluster.groups[group].log.len();
-    let leader = cluster.groups[group].leader.map(|(leader, _)| leader);
+    let read_index = cluster.placement_groups[group].log.len();
+    let leader = cluster.placement_groups[group].leader.map(|(leader, _)| leader);
     let is_reachable = leader.is_some_and(|leader| {
         cluster.network.is_connected(leader, pid.node) && cluster.reaches_majority(group, leader)
     });
     let delay =
-        if is_reachable { 500 + cluster.random_up_to(2 * cluster.swarm.max_lan_delay) } else { 1_000_000 };
+        if is_reachable { 500 + cluster.random_up_to(2 * cluster.swarm_config.max_lan_delay_us) } else { 1_000_000 };
     let read_index = is_reachable.then_some(read_index);
     cluster.schedule_after(delay, Event::PlacementResponse { pid, shard, read_index });
 }
@@ -166,7 +166,7 @@ pub(super) fn on_placement_response(
     cluster.step_replica(
         pid.node,
         shard,
-        Input::LatestEpoch { epoch: row.latest_epoch, never_led: row.elected.is_none() },
+        Input::LatestEpoch { epoch: row.latest_epoch, never_led: row.last_elected.is_none() },
     );
     if let Some(elected) = row.leader() {
         cluster.on_elected(pid.node, shard, elected, row.version, &row.members, row.learner);
@@ -177,13 +177,13 @@ pub(super) fn on_placement_response(
 pub(super) fn start_repairs(cluster: &mut SimCluster, pid: ProcessId) {
     let Some(process) = cluster.process(pid) else { return };
     let mut ranges = Vec::new();
-    for (shard, first) in process.reader.quarantine().first_per_shard() {
-        let mut next = Some(first);
-        while let Some(seq) = next {
+    for (shard, first) in process.reader.quarantine().first_damaged_per_shard() {
+        let mut next_seq = Some(first);
+        while let Some(seq) = next_seq {
             let range = process.reader.damaged_range(shard, seq).ok().flatten();
-            let after = range.as_ref().map_or(seq, |range| range.last).next();
+            let seq_after_range = range.as_ref().map_or(seq, |range| range.last_seq).next();
             ranges.extend(range);
-            next = process.reader.quarantine().first_from(shard, after);
+            next_seq = process.reader.quarantine().first_damaged_from(shard, seq_after_range);
         }
     }
     for range in ranges {
@@ -195,7 +195,7 @@ pub(super) fn start_repairs(cluster: &mut SimCluster, pid: ProcessId) {
         request_repair(cluster, pid, sources, Box::new(range));
     }
     let delay = 200_000 + cluster.random_up_to(500_000);
-    cluster.schedule_after(delay, Event::Repair(pid));
+    cluster.schedule_after(delay, Event::StartRepairs(pid));
 }
 
 /// Returns repair sources in production order: the shard's other local replicas, other local nodes, the origin's nodes,
@@ -203,13 +203,13 @@ pub(super) fn start_repairs(cluster: &mut SimCluster, pid: ProcessId) {
 fn repair_sources(cluster: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
     let Some(node) = cluster.nodes.get(&id) else { return VecDeque::new() };
     let voters = node.placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
-    let origin = |region: usize| super::catalog_rows::region_id(region) == shard.origin.region;
-    let mut others: Vec<&Node> = cluster.nodes.values().filter(|other| other.id != id).collect();
-    others.sort_by_key(|other| {
+    let is_origin_region = |region: usize| super::catalog_rows::region_id(region) == shard.origin.region;
+    let mut peers: Vec<&Node> = cluster.nodes.values().filter(|other| other.id != id).collect();
+    peers.sort_by_key(|other| {
         let is_local = other.region == node.region;
-        (!is_local, is_local && !voters.contains(&other.id), !origin(other.region), other.region, other.id)
+        (!is_local, is_local && !voters.contains(&other.id), !is_origin_region(other.region), other.region, other.id)
     });
-    others.into_iter().map(|other| other.id).collect()
+    peers.into_iter().map(|other| other.id).collect()
 }
 
 fn request_repair(
@@ -219,11 +219,11 @@ fn request_repair(
     range: Box<DamagedRange>,
 ) {
     let Some(source) = sources.front() else { return };
-    cluster.trace.line(
-        cluster.now,
-        format_args!("{} asks {source} for {} to {} of {}", pid.node, range.first, range.last, range.shard),
+    cluster.trace.write_line(
+        cluster.now_us,
+        format_args!("{} asks {source} for {} to {} of {}", pid.node, range.first_seq, range.last_seq, range.shard),
     );
-    let delay = 500 + cluster.random_up_to(2 * cluster.swarm.max_wan_delay);
+    let delay = 500 + cluster.random_up_to(2 * cluster.swarm_config.max_wan_delay_us);
     cluster.schedule_after(delay, Event::RepairFrom(pid, sources, range));
 }
 
@@ -236,36 +236,36 @@ pub(super) fn repair_from(
     range: Box<DamagedRange>,
 ) {
     let Some(source) = sources.pop_front() else { return };
-    let DamagedRange { shard, first, last, chain_before, .. } = *range;
+    let DamagedRange { shard, first_seq, last_seq, previous_chain_hash, .. } = *range;
     let is_connected = cluster.network.is_connected(pid.node, source);
     let process =
         cluster.running_process(source).filter(|_| is_connected).and_then(|source| cluster.process(source));
-    let proven = process.and_then(|process| {
+    let verified_frames = process.and_then(|process| {
         let applied = process.hosts.get(&shard).map_or(Seq::ZERO, |host| host.replica.marks().applied);
-        let chain = process.reader.chain_at(shard, first.prev());
-        let agrees = matches!(chain, Ok(Some(chain)) if chain == chain_before);
-        if applied < last || !agrees { None } else { fetch_verified(process, &range) }
+        let chain_hash = process.reader.chain_hash_at(shard, first_seq.prev());
+        let chain_hash_matches = matches!(chain_hash, Ok(Some(chain_hash)) if chain_hash == previous_chain_hash);
+        if applied < last_seq || !chain_hash_matches { None } else { fetch_verified(process, &range) }
     });
-    let Some(proven) = proven else {
+    let Some(verified_frames) = verified_frames else {
         cluster.coverage.hit("repair: the source cannot help");
-        let message = format_args!("{source} cannot help with {first} to {last} of {shard}");
-        cluster.trace.line(cluster.now, message);
+        let message = format_args!("{source} cannot help with {first_seq} to {last_seq} of {shard}");
+        cluster.trace.write_line(cluster.now_us, message);
         return request_repair(cluster, pid, sources, range);
     };
     let Some(process) = cluster.process(pid) else { return };
-    process.queue.repair(shard, proven);
+    process.write_queue.repair(shard, verified_frames);
     cluster.coverage.hit("repair: frames are stored again");
     cluster.wake_writer(pid);
 }
 
 fn fetch_verified(source: &crate::node::Process, range: &DamagedRange) -> Option<VerifiedFrames> {
-    let mut proof = RepairVerifier::new(range.clone());
-    let mut next = range.first;
+    let mut verifier = RepairVerifier::new(range.clone());
+    let mut next_seq = range.first_seq;
     loop {
-        for frame in source.reader.frames(range.shard, next, 2_000).ok()? {
-            next = frame.header.seq.next();
-            if proof.push(frame).ok()? {
-                return proof.finish().ok();
+        for frame in source.reader.frames(range.shard, next_seq, 2_000).ok()? {
+            next_seq = frame.header.seq.next();
+            if verifier.push(frame).ok()? {
+                return verifier.finish().ok();
             }
         }
     }
@@ -275,16 +275,16 @@ fn fetch_verified(source: &crate::node::Process, range: &DamagedRange) -> Option
 /// from a torn write.
 fn damageable_rounds(node: &Node) -> Vec<RoundLocation> {
     let Ok(DiskIdentity { secret, .. }) = DiskIdentity::read(&node.disk) else { return Vec::new() };
-    let running = node.process.as_ref().map(|process| process.volume.next_round() - 1);
-    let proven = running.unwrap_or(node.last_synced_round);
+    let last_written_round = node.process.as_ref().map(|process| process.volume.next_round() - 1);
+    let last_synced_round = last_written_round.unwrap_or(node.last_synced_round);
     let mut rounds = Vec::new();
     for name in node.disk.list().unwrap_or_default() {
         let (Some(file), Some(bytes)) = (file_number(&name), node.disk.contents(&name)) else { continue };
-        for (block, i) in bytes.chunks_exact(BLOCK).zip(0u64..) {
-            let offset = i * BLOCK as u64;
-            let header = RoundHeader::decode_any(block, &secret, offset).ok();
-            if let Some(header) = header.filter(|header| header.number < proven) {
-                rounds.push(RoundLocation { file, offset, header });
+        for (block, i) in bytes.chunks_exact(BLOCK_BYTES).zip(0u64..) {
+            let byte_offset = i * BLOCK_BYTES as u64;
+            let header = RoundHeader::decode_any_generation(block, &secret, byte_offset).ok();
+            if let Some(header) = header.filter(|header| header.number < last_synced_round) {
+                rounds.push(RoundLocation { file_number: file, byte_offset, header });
             }
         }
     }
@@ -294,20 +294,20 @@ fn damageable_rounds(node: &Node) -> Vec<RoundLocation> {
 
 /// Returns the byte offset and length of each frame payload of `shards` in a write round.
 fn payload_ranges(node: &Node, round: &RoundLocation, shards: &BTreeSet<ShardId>) -> Vec<(u64, u64)> {
-    let Some(bytes) = node.disk.contents(&file_name(round.file)) else { return Vec::new() };
-    let from = round.offset as usize + ROUND_HEADER_BYTES;
-    let body = bytes.get(from..from + round.header.body_len as usize).unwrap_or_default();
-    let (mut offset, mut ranges) = (0, Vec::new());
-    while let Some(kind) = body.get(offset) {
+    let Some(bytes) = node.disk.contents(&file_name(round.file_number)) else { return Vec::new() };
+    let body_start = round.byte_offset as usize + ROUND_HEADER_BYTES;
+    let body = bytes.get(body_start..body_start + round.header.body_len as usize).unwrap_or_default();
+    let (mut byte_offset, mut ranges) = (0, Vec::new());
+    while let Some(kind) = body.get(byte_offset) {
         if *kind >= RECORD_KIND_MIN {
-            offset += RECORD_BYTES;
+            byte_offset += RECORD_BYTES;
             continue;
         }
-        let Ok(header) = FrameHeader::decode(&body[offset..]) else { break };
+        let Ok(header) = FrameHeader::decode(&body[byte_offset..]) else { break };
         if shards.contains(&header.shard_id()) && header.payload_len > 0 {
-            ranges.push(((from + offset + FRAME_HEADER_BYTES) as u64, u64::from(header.payload_len)));
+            ranges.push(((body_start + byte_offset + FRAME_HEADER_BYTES) as u64, u64::from(header.payload_len)));
         }
-        offset += header.frame_len();
+        byte_offset += header.frame_len();
     }
     ranges
 }

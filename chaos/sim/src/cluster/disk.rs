@@ -13,22 +13,22 @@ impl SimCluster {
     /// Schedules a write round (one write and fsync) if writes are queued and no round is in progress.
     pub(super) fn wake_writer(&mut self, pid: ProcessId) {
         let Some(process) = self.process(pid) else { return };
-        if process.queue.is_idle() || process.queue.is_writing() || process.round_scheduled {
+        if process.write_queue.is_idle() || process.write_queue.is_writing() || process.round_scheduled {
             return;
         }
         process.round_scheduled = true;
-        let delay = self.random_up_to(self.swarm.max_sync_delay / 4);
-        self.schedule_after(delay, Event::StartRound(pid));
+        let delay = self.random_up_to(self.swarm_config.max_sync_delay_us / 4);
+        self.schedule_after(delay, Event::StartWriteRound(pid));
     }
 
     pub(super) fn start_round(&mut self, pid: ProcessId) {
-        let max = self.swarm.max_round_bytes;
+        let max_round_bytes = self.swarm_config.max_round_bytes;
         let Some(process) = self.process(pid) else { return };
         process.round_scheduled = false;
-        if !process.queue.is_writing() && process.queue.start_round(max) {
-            let slow = self.chance(3);
-            let delay = self.random_up_to(self.swarm.max_sync_delay * if slow { 8 } else { 1 });
-            self.schedule_after(delay, Event::FinishRound(pid));
+        if !process.write_queue.is_writing() && process.write_queue.start_round(max_round_bytes) {
+            let is_slow_sync = self.percent_chance(3);
+            let delay = self.random_up_to(self.swarm_config.max_sync_delay_us * if is_slow_sync { 8 } else { 1 });
+            self.schedule_after(delay, Event::FinishWriteRound(pid));
         }
     }
 
@@ -38,9 +38,9 @@ impl SimCluster {
         else {
             return;
         };
-        let round = process.queue.round().to_vec();
-        let written = if round.is_empty() { Ok(Vec::new()) } else { process.volume.write_round(&round) };
-        let locations = match written {
+        let round_entries = process.write_queue.round_entries().to_vec();
+        let write_result = if round_entries.is_empty() { Ok(Vec::new()) } else { process.volume.write_round(&round_entries) };
+        let locations = match write_result {
             Ok(locations) => locations,
             // The injected crash may hit during the cleanup after a full disk.
             Err(_) if node.disk.crashed() => return self.crash(pid.node, true),
@@ -52,7 +52,7 @@ impl SimCluster {
             Err(WriteError::NoSpace) if node.disk_full => {
                 // The writer retries until there is space.
                 self.coverage.hit("disk: a round waits for room");
-                return self.schedule_after(100_000, Event::FinishRound(pid));
+                return self.schedule_after(100_000, Event::FinishWriteRound(pid));
             }
             Err(error) => {
                 return self.record_result(
@@ -63,8 +63,8 @@ impl SimCluster {
         };
         self.coverage.hit("disk: round");
         let mut doubt_result = Ok(());
-        for entry in &round {
-            let log = node.stored.entry(entry.shard()).or_default();
+        for entry in &round_entries {
+            let log = node.stored_logs.entry(entry.shard()).or_default();
             if let Entry::Doubt { shard, from: None } = entry
                 && shard.origin == node.origin
             {
@@ -74,33 +74,33 @@ impl SimCluster {
             }
             log.apply(entry, &self.checkers.reference);
         }
-        let skipped = process.queue.skipped;
-        let complete = process.queue.finish_round(locations);
+        let skipped_frames = process.write_queue.skipped_frames;
+        let completions = process.write_queue.finish_round(locations);
         let mut idle_result = Ok(());
-        for entry in &round {
+        for entry in &round_entries {
             let shard = entry.shard();
             if let Some(host) = process.hosts.get(&shard)
-                && host.to_submit.is_empty()
-                && process.queue.is_idle_for(shard)
-                && let Some(log) = node.stored.get(&shard)
+                && host.unsubmitted_entries.is_empty()
+                && process.write_queue.is_idle_for(shard)
+                && let Some(log) = node.stored_logs.get(&shard)
             {
                 idle_result = idle_result.and(stored::check_idle(pid.node, shard, log, &host.log));
             }
         }
-        self.coverage.add("disk: frame skipped that was truncated in the queue", skipped);
+        self.coverage.add("disk: frame skipped that was truncated in the queue", skipped_frames);
         if let Some(process) = self.process(pid) {
-            process.queue.skipped = 0;
+            process.write_queue.skipped_frames = 0;
         }
-        self.trace.line(self.now, format_args!("{} synced a round of {}", pid.node, round.len()));
+        self.trace.write_line(self.now_us, format_args!("{} synced a round of {}", pid.node, round_entries.len()));
         self.record_result(Invariant::RecoveryMatchesDisk, idle_result);
         self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
-        for (shard, completion) in complete {
+        for (shard, completion) in completions {
             let delay = self.rng.random_range(0..200);
-            let earliest = self.now + delay;
+            let earliest_delivery = self.now_us + delay;
             let Some(process) = self.process(pid) else { return };
-            let time = process.synced_at.max(earliest);
-            process.synced_at = time;
-            self.schedule_at(time, Event::Synced(pid, shard, completion));
+            let time = process.last_sync_notified_us.max(earliest_delivery);
+            process.last_sync_notified_us = time;
+            self.schedule_at(time, Event::WriteSynced(pid, shard, completion));
         }
         self.wake_writer(pid);
     }
@@ -115,29 +115,29 @@ impl SimCluster {
         let input = match completion {
             Completion::Promise(epoch) => Some(Input::Promised { epoch }),
             Completion::Doubt(from) => from.is_none().then_some(Input::DoubtCleared),
-            Completion::Truncation(LogPoint { seq, chain, .. }) => Some(Input::Flushed { seq, chain }),
+            Completion::Truncation(LogPoint { seq, chain_hash, .. }) => Some(Input::Flushed { seq, chain: chain_hash }),
             Completion::Discarded | Completion::Settled(_) => None,
-            Completion::Repaired(proven, locations) => {
-                let stored = process.reader.record_repaired(&proven, locations);
-                if let Err(error) = stored {
+            Completion::Repaired(verified_frames, locations) => {
+                let repair_result = process.reader.record_repaired(&verified_frames, locations);
+                if let Err(error) = repair_result {
                     self.record_result(Invariant::CoreAssertions, Err(error.to_string()));
                 }
                 return;
             }
             Completion::Frames(locations) => {
-                let first = host.unapplied.front().map(|frame| frame.effects.header.seq);
-                let mut last = None;
+                let first_seq = host.unapplied_frames.front().map(|frame| frame.effects.header.seq);
+                let mut last_flushed = None;
                 for (point, location) in locations {
-                    let index = first.and_then(|first| point.seq.0.checked_sub(first.0));
-                    if let Some(frame) = index.and_then(|index| host.unapplied.get_mut(index as usize))
-                        && frame.effects.header.chain == point.chain
+                    let index = first_seq.and_then(|first_seq| point.seq.0.checked_sub(first_seq.0));
+                    if let Some(frame) = index.and_then(|index| host.unapplied_frames.get_mut(index as usize))
+                        && frame.effects.header.chain_hash == point.chain_hash
                     {
                         frame.effects.location = location;
-                        frame.flushed = true;
-                        last = Some(point);
+                        frame.is_flushed = true;
+                        last_flushed = Some(point);
                     }
                 }
-                last.map(|LogPoint { seq, chain, .. }| Input::Flushed { seq, chain })
+                last_flushed.map(|LogPoint { seq, chain_hash, .. }| Input::Flushed { seq, chain: chain_hash })
             }
         };
         if let Some(input) = input {
@@ -146,37 +146,37 @@ impl SimCluster {
     }
 
     pub(super) fn flush_index(&mut self, pid: ProcessId) {
-        let idle = self.chance(30);
+        let write_idle_round = self.percent_chance(30);
         if !self.make_index_durable(pid) {
             return;
         }
         let Some(process) = self.process(pid) else { return };
-        if idle && process.queue.is_idle() && process.volume.write_idle_round().is_err() {
+        if write_idle_round && process.write_queue.is_idle() && process.volume.write_idle_round().is_err() {
             return self.crash(pid.node, true);
         }
         self.coverage.hit("disk: index flushed");
         self.preallocate(pid);
-        let delay = self.swarm.index_flush_interval / 2 + self.random_up_to(self.swarm.index_flush_interval);
+        let delay = self.swarm_config.index_flush_interval_us / 2 + self.random_up_to(self.swarm_config.index_flush_interval_us);
         self.schedule_after(delay, Event::FlushIndex(pid));
     }
 
     /// Saves the volume's replay point in the index and flushes the index. Returns whether that succeeded.
     pub(super) fn make_index_durable(&mut self, pid: ProcessId) -> bool {
         let Some(process) = self.process(pid) else { return false };
-        let is_damaged = !process.reader.quarantine().first_per_shard().is_empty();
-        let saved = process.volume.replay_points().save_to(&process.index, is_damaged);
-        let flushed = saved.and_then(|()| process.index.flush());
-        let is_durable = flushed.is_ok();
-        self.record_result(Invariant::CoreAssertions, flushed.map_err(|error| error.to_string()));
+        let is_damaged = !process.reader.quarantine().first_damaged_per_shard().is_empty();
+        let save_result = process.volume.replay_points().save_to(&process.index, is_damaged);
+        let flush_result = save_result.and_then(|()| process.index.flush());
+        let is_durable = flush_result.is_ok();
+        self.record_result(Invariant::CoreAssertions, flush_result.map_err(|error| error.to_string()));
         is_durable
     }
 
     /// Preallocates volume files, as the production background thread does.
     fn preallocate(&mut self, pid: ProcessId) {
         let Some(process) = self.process(pid) else { return };
-        let prepared = process.volume.fill_pool();
+        let fill_result = process.volume.fill_pool();
         let crashed = self.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed());
-        match prepared {
+        match fill_result {
             Ok(()) => {}
             Err(WriteError::NoSpace) if !crashed => self.coverage.hit("disk: no room for a file ahead"),
             Err(_) => self.crash(pid.node, true),
@@ -194,10 +194,10 @@ impl SimCluster {
     }
 
     /// Returns the last seq of `shard` that is synced on a node's disk.
-    pub(super) fn stored_end(&self, id: NodeId, shard: ShardId) -> meridian_types::Seq {
+    pub(super) fn last_synced_seq(&self, id: NodeId, shard: ShardId) -> meridian_types::Seq {
         self.nodes
             .get(&id)
-            .and_then(|node| node.stored.get(&shard))
-            .map_or_else(Default::default, stored::StoredLog::last)
+            .and_then(|node| node.stored_logs.get(&shard))
+            .map_or_else(Default::default, stored::StoredLog::last_seq)
     }
 }

@@ -24,30 +24,30 @@ pub enum Packet {
     Heartbeat(driver::Heartbeat),
     Fence(Vec<(ShardId, LeaderEpoch)>),
     Fenced(Boot, Vec<driver::FenceResponse>),
-    Elections(Vec<driver::Election>),
+    Elections(Vec<driver::ElectionResult>),
 }
 
 /// A cross-region message from the node that serves a shard to the node that mirrors it.
 #[derive(Clone, Debug)]
 pub enum SourceMessage {
     Feed(FeedEffect),
-    Rejected { shard: ShardId, reason: RejectReason, last: Seq, message: String, holders: Vec<NodeId> },
+    Rejected { shard: ShardId, reason: RejectReason, last_seq: Seq, message: String, replica_nodes: Vec<NodeId> },
     Pong,
 }
 
 /// A scheduled simulation event.
 #[derive(Clone, Debug)]
 pub enum Event {
-    StartRound(ProcessId),
-    FinishRound(ProcessId),
-    Synced(ProcessId, ShardId, Completion),
+    StartWriteRound(ProcessId),
+    FinishWriteRound(ProcessId),
+    WriteSynced(ProcessId, ShardId, Completion),
     FlushIndex(ProcessId),
     RunRetention(ProcessId),
-    Settle(ProcessId),
+    SettleFiles(ProcessId),
     ReleaseFiles(ProcessId),
     RemoveFiles(ProcessId, Vec<u64>),
     SkipToCheckpoint(ProcessId, ShardId),
-    Start(NodeId),
+    StartNode(NodeId),
     Packet { from: NodeId, to: ProcessId, connection: u64, packet: Box<Packet> },
     Connected { node: ProcessId, peer: NodeId, connection: u64 },
     FeedFollower { pid: ProcessId, shard: ShardId, to: NodeId },
@@ -61,7 +61,7 @@ pub enum Event {
     ApplyPlacement(NodeId),
     ApplyCatalog(NodeId),
     LoseDisks(usize),
-    Restore(usize),
+    RestoreRegion(usize),
     LinkTick(ProcessId),
     LinkConnect(ProcessId, usize),
     LinkOpened(ProcessId, usize, NodeId, u64),
@@ -73,29 +73,29 @@ pub enum Event {
     ReportMirror(ProcessId, ShardId),
     WriteAppliedMark(ProcessId, ShardId),
     PlacementResponse { pid: ProcessId, shard: ShardId, read_index: Option<usize> },
-    Repair(ProcessId),
+    StartRepairs(ProcessId),
     RepairFrom(ProcessId, VecDeque<NodeId>, Box<DamagedRange>),
     ReplicaMessage { from: NodeId, to: ProcessId, shard: ShardId, message: Box<Message> },
-    Operation,
-    Publish { node: NodeId, client: usize, ticket: u64, publish: Box<Publish> },
-    PublishResponse { client: usize, batch: u64, response: Result<Ack, Rejection> },
-    TimedOut { client: usize, ticket: u64 },
+    ClientOperation,
+    Publish { node: NodeId, client: usize, batch_id: u64, publish: Box<Publish> },
+    PublishResponse { client: usize, batch_id: u64, response: Result<Ack, Rejection> },
+    PublishTimedOut { client: usize, attempt_id: u64 },
     SendPending(usize),
-    Fault,
+    InjectFault,
     DiskFreed(NodeId),
-    HealCuts(Vec<(NodeId, NodeId)>),
+    HealNetworkCuts(Vec<(NodeId, NodeId)>),
 }
 
 impl Event {
     /// Returns the node on which the event runs. The event is delayed while that node is paused.
     pub fn node(&self) -> Option<NodeId> {
         match self {
-            Self::StartRound(pid)
-            | Self::FinishRound(pid)
-            | Self::Synced(pid, ..)
+            Self::StartWriteRound(pid)
+            | Self::FinishWriteRound(pid)
+            | Self::WriteSynced(pid, ..)
             | Self::FlushIndex(pid)
             | Self::RunRetention(pid)
-            | Self::Settle(pid)
+            | Self::SettleFiles(pid)
             | Self::ReleaseFiles(pid)
             | Self::RemoveFiles(pid, _)
             | Self::SkipToCheckpoint(pid, _)
@@ -108,7 +108,7 @@ impl Event {
             | Self::ReportMirror(pid, _)
             | Self::WriteAppliedMark(pid, _)
             | Self::PlacementResponse { pid, .. }
-            | Self::Repair(pid)
+            | Self::StartRepairs(pid)
             | Self::RepairFrom(pid, ..)
             | Self::ReplicaMessage { to: pid, .. }
             | Self::Packet { to: pid, .. }

@@ -1,6 +1,6 @@
 //! Injects faults and operator actions.
 
-use meridian_metadata::placement::ChangeMembers;
+use meridian_metadata::placement::ChangeReplicaSet;
 use meridian_metadata::reconcile::check_removal;
 use meridian_shard::ShardKind;
 use meridian_types::NodeId;
@@ -50,20 +50,20 @@ impl FaultKind {
             (Self::CrashMany, weights.crash_many),
             (Self::Power, weights.power_loss),
             (Self::PowerAll, weights.power_loss_all),
-            (Self::Eio, weights.eio),
+            (Self::Eio, weights.fsync_error),
             (Self::CutOneWay, weights.cut_one_way),
-            (Self::Isolate, weights.isolate),
-            (Self::Split, weights.split),
-            (Self::Reset, weights.reset),
+            (Self::Isolate, weights.isolate_node),
+            (Self::Split, weights.network_split),
+            (Self::Reset, weights.connection_reset),
             (Self::Clock, weights.clock_jump),
-            (Self::Depose, weights.depose),
+            (Self::Depose, weights.depose_placement_leader),
             (Self::SlowDisk, weights.slow_disk),
-            (Self::Freeze, weights.freeze),
+            (Self::Freeze, weights.freeze_process),
             (Self::Wan, weights.wan_cut),
-            (Self::Drain, weights.drain),
+            (Self::Drain, weights.drain_node),
             (Self::Moving, weights.move_replica),
-            (Self::Join, weights.join),
-            (Self::Remove, weights.remove),
+            (Self::Join, weights.join_node),
+            (Self::Remove, weights.remove_node),
             (Self::Replicate, weights.set_replication),
             (Self::DiskFull, weights.disk_full),
             (Self::RegionLost, weights.region_lost),
@@ -79,43 +79,43 @@ impl SimCluster {
         if self.faults_stopped {
             return;
         }
-        let delay = 1 + self.random_up_to(2 * self.swarm.fault_interval);
-        self.schedule_after(delay, Event::Fault);
-        let kinds = FaultKind::with_weights(&self.swarm.weights);
-        let total: u32 = kinds.iter().map(|(_, weight)| weight).sum();
-        let mut remaining = self.rng.random_range(0..total);
+        let delay = 1 + self.random_up_to(2 * self.swarm_config.fault_interval_us);
+        self.schedule_after(delay, Event::InjectFault);
+        let kinds = FaultKind::with_weights(&self.swarm_config.fault_weights);
+        let total_weight: u32 = kinds.iter().map(|(_, weight)| weight).sum();
+        let mut remaining_weight = self.rng.random_range(0..total_weight);
         for (kind, weight) in kinds {
-            if remaining < weight {
-                self.trace.line(self.now, format_args!("fault: {kind:?}"));
+            if remaining_weight < weight {
+                self.trace.write_line(self.now_us, format_args!("fault: {kind:?}"));
                 let injected = self.inject(kind);
-                self.faults += u64::from(injected);
+                self.fault_count += u64::from(injected);
                 return;
             }
-            remaining -= weight;
+            remaining_weight -= weight;
         }
     }
 
     /// Injects a fault in a random region. Returns false if it was not applicable.
     fn inject(&mut self, kind: FaultKind) -> bool {
-        let region = self.rng.random_range(0..self.swarm.regions);
-        let running: Vec<NodeId> =
+        let region = self.rng.random_range(0..self.swarm_config.region_count);
+        let running_nodes: Vec<NodeId> =
             self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
         let region_nodes: Vec<NodeId> =
-            running.iter().copied().filter(|id| Self::region_of(*id) == region).collect();
-        let Some(target) = self.pick(&region_nodes) else { return false };
+            running_nodes.iter().copied().filter(|id| Self::region_of(*id) == region).collect();
+        let Some(target) = self.pick_random(&region_nodes) else { return false };
         match kind {
             FaultKind::Crash => self.crash(target, false),
             FaultKind::CrashLeader => {
-                let power_loss = self.chance(50);
-                let Some(leader) = self.leader_in(region) else { return false };
+                let power_loss = self.percent_chance(50);
+                let Some(leader) = self.random_leader_in(region) else { return false };
                 self.coverage.hit("fault: a leader crashes");
                 self.crash(leader, power_loss);
             }
             FaultKind::CrashMany => {
                 self.coverage.hit("fault: several crash");
                 for id in region_nodes {
-                    if id == target || self.chance(60) {
-                        let power_loss = self.chance(50);
+                    if id == target || self.percent_chance(60) {
+                        let power_loss = self.percent_chance(50);
                         self.crash(id, power_loss);
                     }
                 }
@@ -129,16 +129,16 @@ impl SimCluster {
             }
             FaultKind::RegionLost => {
                 self.coverage.hit("fault: region lost, and back");
-                let duration = 2_000_000 + self.random_up_to(6_000_000);
+                let duration_us = 2_000_000 + self.random_up_to(6_000_000);
                 for id in region_nodes {
-                    let downtime = duration + self.random_up_to(500_000);
+                    let downtime = duration_us + self.random_up_to(500_000);
                     self.crash_for(id, true, downtime);
                 }
             }
             FaultKind::Eio => {
-                let after = self.random_up_to(2);
+                let syncs_before_failure = self.random_up_to(2);
                 if let Some(node) = self.nodes.get(&target) {
-                    node.disk.fail_sync(after);
+                    node.disk.fail_sync(syncs_before_failure);
                     self.coverage.hit("fault: an fsync fails");
                 }
             }
@@ -151,27 +151,27 @@ impl SimCluster {
             | FaultKind::Wan
             | FaultKind::WanLong
             | FaultKind::Reset => {
-                return self.inject_cut(kind, region, target, &region_nodes, &running);
+                return self.inject_cut(kind, region, target, &region_nodes, &running_nodes);
             }
             FaultKind::Clock => {
                 self.coverage.hit("fault: clock jumps");
-                let jump = self.rng.random_range(-600_000..=600_000);
+                let clock_skew_ms = self.rng.random_range(-600_000..=600_000);
                 if let Some(node) = self.nodes.get_mut(&target) {
-                    node.clock_skew_ms = jump;
+                    node.clock_skew_ms = clock_skew_ms;
                 }
             }
             FaultKind::Depose => return self.depose(self.current_groups[region]),
             FaultKind::SlowDisk => {
                 self.coverage.hit("fault: slow disk");
                 // Pause the process, as if it were blocked on its disk.
-                let until = self.now + self.random_up_to(400_000);
-                self.freeze(target, until);
+                let resume_at_us = self.now_us + self.random_up_to(400_000);
+                self.freeze(target, resume_at_us);
             }
             FaultKind::Freeze => {
                 self.coverage.hit("fault: process stopped");
-                let leader = self.leader_in(region).unwrap_or(target);
-                let until = self.now + 500_000 + self.random_up_to(3_000_000);
-                self.freeze(leader, until);
+                let leader = self.random_leader_in(region).unwrap_or(target);
+                let resume_at_us = self.now_us + 500_000 + self.random_up_to(3_000_000);
+                self.freeze(leader, resume_at_us);
             }
             FaultKind::Drain
             | FaultKind::Moving
@@ -190,38 +190,38 @@ impl SimCluster {
         region: usize,
         target: NodeId,
         region_nodes: &[NodeId],
-        running: &[NodeId],
+        running_nodes: &[NodeId],
     ) -> bool {
         let mut directions = Vec::new();
-        let mut cut = |a: NodeId, b: NodeId, both: bool| {
+        let mut cut = |a: NodeId, b: NodeId, both_directions: bool| {
             directions.push((a, b));
-            if both {
+            if both_directions {
                 directions.push((b, a));
             }
         };
-        let (name, max_duration) = match kind {
+        let (coverage_label, max_duration_us) = match kind {
             FaultKind::CutOneWay => {
-                if let Some(other) = self.pick(region_nodes).filter(|other| *other != target) {
-                    cut(target, other, false);
+                if let Some(peer) = self.pick_random(region_nodes).filter(|peer| *peer != target) {
+                    cut(target, peer, false);
                 }
                 ("fault: cut in one direction", 2_500_000)
             }
             FaultKind::Isolate => {
-                let target = if self.chance(50) { self.leader_in(region).unwrap_or(target) } else { target };
+                let target = if self.percent_chance(50) { self.random_leader_in(region).unwrap_or(target) } else { target };
                 region_nodes
                     .iter()
-                    .filter(|other| **other != target)
-                    .for_each(|other| cut(target, *other, true));
+                    .filter(|peer| **peer != target)
+                    .for_each(|peer| cut(target, *peer, true));
                 ("fault: isolated", 3_000_000)
             }
             FaultKind::Split => {
                 // Split into two halves, or cut pairs independently so that some nodes reach both sides.
-                let halves = self.chance(50);
-                let half: Vec<NodeId> = region_nodes.iter().copied().filter(|_| self.chance(50)).collect();
+                let split_in_halves = self.percent_chance(50);
+                let first_half: Vec<NodeId> = region_nodes.iter().copied().filter(|_| self.percent_chance(50)).collect();
                 for a in region_nodes {
                     for b in region_nodes {
                         let is_cut =
-                            if halves { half.contains(a) != half.contains(b) } else { self.chance(50) };
+                            if split_in_halves { first_half.contains(a) != first_half.contains(b) } else { self.percent_chance(50) };
                         if a < b && is_cut {
                             cut(*a, *b, true);
                         }
@@ -230,31 +230,31 @@ impl SimCluster {
                 ("fault: split", 3_000_000)
             }
             FaultKind::Reset => {
-                let Some(other) = self.pick(running).filter(|other| *other != target) else { return false };
+                let Some(peer) = self.pick_random(running_nodes).filter(|peer| *peer != target) else { return false };
                 self.coverage.hit("fault: connection reset");
-                self.reset_connection(target, other);
+                self.reset_connection(target, peer);
                 return true;
             }
             _ => {
-                let long = matches!(kind, FaultKind::WanLong);
-                let both = long || self.chance(50);
-                for other in running.iter().filter(|other| Self::region_of(**other) != region) {
-                    region_nodes.iter().for_each(|id| cut(*other, *id, both));
+                let is_long_cut = matches!(kind, FaultKind::WanLong);
+                let both_directions = is_long_cut || self.percent_chance(50);
+                for peer in running_nodes.iter().filter(|peer| Self::region_of(**peer) != region) {
+                    region_nodes.iter().for_each(|id| cut(*peer, *id, both_directions));
                 }
-                if long { ("fault: WAN cut for long", 30_000_000) } else { ("fault: WAN cut", 5_000_000) }
+                if is_long_cut { ("fault: WAN cut for long", 30_000_000) } else { ("fault: WAN cut", 5_000_000) }
             }
         };
         if directions.is_empty() {
             return false;
         }
-        self.coverage.hit(name);
-        self.cut_network(directions, max_duration);
+        self.coverage.hit(coverage_label);
+        self.cut_network(directions, max_duration_us);
         true
     }
 
     fn run_operator_action(&mut self, kind: FaultKind, region: usize, target: NodeId) -> bool {
         let group = self.current_groups[region];
-        if self.lost_regions.contains_key(&region) || self.past.with_unreachable_nodes.contains(&region) {
+        if self.lost_regions.contains_key(&region) || self.past_incarnations.regions_with_unreachable_nodes.contains(&region) {
             // Skip operator actions after a region loss, because they could drop a replica that placement does not
             // know about. See the limits in docs/internals/placement.md.
             return false;
@@ -262,11 +262,11 @@ impl SimCluster {
         match kind {
             FaultKind::Drain => {
                 self.coverage.hit("operator: drain");
-                self.propose(group, None, vec![ChangeMembers::Drain { node: target }]);
-                let duration = 1_000_000 + self.random_up_to(4_000_000);
-                if self.chance(80) {
+                self.propose(group, None, vec![ChangeReplicaSet::Drain { node: target }]);
+                let duration_us = 1_000_000 + self.random_up_to(4_000_000);
+                if self.percent_chance(80) {
                     self.coverage.hit("operator: undrain");
-                    self.undrain_later(group, target, duration);
+                    self.undrain_later(group, target, duration_us);
                 }
                 true
             }
@@ -278,13 +278,13 @@ impl SimCluster {
             FaultKind::Replicate => {
                 self.coverage.hit("operator: set replication");
                 let replicas = self.rng.random_range(1..=5);
-                self.propose(group, None, vec![ChangeMembers::SetReplication { replicas }]);
+                self.propose(group, None, vec![ChangeReplicaSet::SetReplication { replicas }]);
                 true
             }
             FaultKind::Moving => self.move_random_replica(region),
             FaultKind::Join => self.add_node(region),
             _ => {
-                let drained: Vec<NodeId> = self
+                let drained_nodes: Vec<NodeId> = self
                     .nodes
                     .values()
                     .filter(|node| node.region == region)
@@ -293,14 +293,14 @@ impl SimCluster {
                     })
                     .map(|node| node.id)
                     .collect();
-                let Some(node) = self.pick(&drained) else { return false };
+                let Some(node) = self.pick_random(&drained_nodes) else { return false };
                 // Apply the production removal check. Its exception for lost nodes does not apply, because this node
                 // comes back.
-                if check_removal(&self.groups[group].holders, &self.groups[group].state, node).is_err() {
+                if check_removal(&self.placement_groups[group].past_shard_holders, &self.placement_groups[group].state, node).is_err() {
                     return false;
                 }
                 self.coverage.hit("operator: remove");
-                self.propose(group, None, vec![ChangeMembers::Remove { node }]);
+                self.propose(group, None, vec![ChangeReplicaSet::RemoveNode { node }]);
                 true
             }
         }
@@ -308,63 +308,63 @@ impl SimCluster {
 
     /// Makes a node's disk too full for another volume file, for a random time.
     fn fill_disk(&mut self, id: NodeId) {
-        let duration = 200_000 + self.random_up_to(4_000_000);
+        let duration_us = 200_000 + self.random_up_to(4_000_000);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.disk.set_capacity(node.disk.used_bytes());
             node.disk_full = true;
             self.coverage.hit("fault: disk full");
-            self.schedule_after(duration, Event::DiskFreed(id));
+            self.schedule_after(duration_us, Event::DiskFreed(id));
         }
     }
 
     fn undrain_later(&mut self, group: usize, node: NodeId, delay: u64) {
         use meridian_metadata::placement::Command;
-        let command = Command { changes: vec![ChangeMembers::Undrain { node }] }.to_bytes();
+        let command = Command { changes: vec![ChangeReplicaSet::Undrain { node }] }.to_bytes();
         self.schedule_after(delay, Event::ProposalCommitted { group, command });
     }
 
     fn move_random_replica(&mut self, region: usize) -> bool {
         let group = self.current_groups[region];
         let Some(newest_node) =
-            self.nodes.values().filter(|node| node.group == group).max_by_key(|node| node.placement_applied)
+            self.nodes.values().filter(|node| node.placement_group == group).max_by_key(|node| node.placement_applied)
         else {
             return false;
         };
         let rows: Vec<_> =
             newest_node.placement.shards().map(|(shard, row)| (shard, row.members.clone())).collect();
-        let ids: Vec<NodeId> = newest_node.placement.nodes().map(|(id, _)| id).collect();
-        let Some((shard, members)) = self.pick(&rows) else { return false };
-        if shard.origin.is_past(self.groups[group].origin) {
+        let node_ids: Vec<NodeId> = newest_node.placement.nodes().map(|(id, _)| id).collect();
+        let Some((shard, members)) = self.pick_random(&rows) else { return false };
+        if shard.origin.is_past(self.placement_groups[group].origin) {
             // Production rejects moving a past incarnation's shard.
             return false;
         }
-        let free: Vec<NodeId> = ids.into_iter().filter(|id| !members.contains(id)).collect();
-        let (Some(from), Some(to)) = (self.pick(&members), self.pick(&free)) else { return false };
+        let non_members: Vec<NodeId> = node_ids.into_iter().filter(|id| !members.contains(id)).collect();
+        let (Some(from), Some(to)) = (self.pick_random(&members), self.pick_random(&non_members)) else { return false };
         self.coverage.hit("operator: move");
-        self.propose(group, None, vec![ChangeMembers::Move { shard, from, to }]);
+        self.propose(group, None, vec![ChangeReplicaSet::Move { shard, from, to }]);
         true
     }
 
     fn add_node(&mut self, region: usize) -> bool {
-        let count = self.nodes.values().filter(|node| node.region == region).count() as u32;
-        if count >= self.swarm.nodes[region] + 3 {
+        let node_count = self.nodes.values().filter(|node| node.region == region).count() as u32;
+        if node_count >= self.swarm_config.nodes_per_region[region] + 3 {
             return false;
         }
-        let group = self.current_groups[region];
+        let placement_group = self.current_groups[region];
         let id = restore::next_node_id(self, region, &[]);
         self.commit_catalog_change(meridian_metadata::catalog::Change::RegisterNode(node_row(id, region)));
         let catalog = (self.catalog.state.clone(), self.catalog.log.len());
         let node = Node::new(id, region, self.seed, catalog);
-        self.nodes.insert(id, Node { group, origin: self.groups[group].origin, ..node });
+        self.nodes.insert(id, Node { placement_group, origin: self.placement_groups[placement_group].origin, ..node });
         self.coverage.hit("operator: join");
         self.start_node(id);
-        self.propose(group, None, vec![ChangeMembers::Join(join_request(id))]);
+        self.propose(placement_group, None, vec![ChangeReplicaSet::JoinNode(join_request(id))]);
         true
     }
 
     /// Picks a node in `region` that leads an origin shard or a mirror.
-    pub(super) fn leader_in(&mut self, region: usize) -> Option<NodeId> {
-        let leads = |home: ShardKind| {
+    pub(super) fn random_leader_in(&mut self, region: usize) -> Option<NodeId> {
+        let leaders_of_kind = |home: ShardKind| {
             let nodes = self.nodes.values().filter(|node| node.region == region);
             nodes
                 .filter(|node| {
@@ -372,28 +372,28 @@ impl SimCluster {
                         process
                             .hosts
                             .values()
-                            .any(|host| host.home == home && host.replica.leader_epoch().is_some())
+                            .any(|host| host.kind == home && host.replica.leader_epoch().is_some())
                     })
                 })
                 .map(|node| node.id)
                 .collect::<Vec<_>>()
         };
-        let (home, mirror_leaders) = (leads(ShardKind::Origin), leads(ShardKind::Mirror));
-        if self.chance(70) { self.pick(&home) } else { self.pick(&mirror_leaders) }
+        let (home, mirror_leaders) = (leaders_of_kind(ShardKind::Origin), leaders_of_kind(ShardKind::Mirror));
+        if self.percent_chance(70) { self.pick_random(&home) } else { self.pick_random(&mirror_leaders) }
     }
 
-    pub(super) fn freeze(&mut self, id: NodeId, until: u64) {
+    pub(super) fn freeze(&mut self, id: NodeId, resume_at_us: u64) {
         if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) {
-            node.frozen_until = node.frozen_until.max(until);
+            node.frozen_until_us = node.frozen_until_us.max(resume_at_us);
         }
     }
 
-    pub(super) fn cut_network(&mut self, directions: Vec<(NodeId, NodeId)>, max_duration: u64) {
+    pub(super) fn cut_network(&mut self, directions: Vec<(NodeId, NodeId)>, max_duration_us: u64) {
         for (from, to) in &directions {
             self.network.cut(*from, *to);
         }
-        let duration = 100_000 + self.random_up_to(max_duration);
-        self.schedule_after(duration, Event::HealCuts(directions));
+        let duration_us = 100_000 + self.random_up_to(max_duration_us);
+        self.schedule_after(duration_us, Event::HealNetworkCuts(directions));
     }
 
     /// Heals network cuts and resets the affected connections, which would have timed out.
@@ -401,7 +401,7 @@ impl SimCluster {
         let mut pairs = Vec::new();
         for (from, to) in directions {
             self.network.heal(*from, *to);
-            pairs.push(crate::network::pair(*from, *to));
+            pairs.push(crate::network::ordered_pair(*from, *to));
         }
         pairs.sort_unstable();
         pairs.dedup();
@@ -412,22 +412,22 @@ impl SimCluster {
 
     /// May pause, isolate or crash a node at the worst moment: just after it promised a leader epoch or became leader.
     pub(super) fn inject_targeted_fault(&mut self, id: NodeId) {
-        let percent = self.swarm.targeted_fault_percent;
-        if !self.faults_stopped && percent > 0 && self.chance(percent) && self.now > 1_500_000 {
+        let percent = self.swarm_config.targeted_fault_percent;
+        if !self.faults_stopped && percent > 0 && self.percent_chance(percent) && self.now_us > 1_500_000 {
             self.coverage.hit("fault: ambush");
-            let delay = self.random_up_to(2 * self.swarm.max_lan_delay + self.swarm.max_sync_delay);
-            let until = self.now + delay;
+            let delay = self.random_up_to(2 * self.swarm_config.max_lan_delay_us + self.swarm_config.max_sync_delay_us);
+            let fault_at_us = self.now_us + delay;
             match self.rng.random_range(0..3) {
-                0 => self.freeze(id, until + 300_000),
+                0 => self.freeze(id, fault_at_us + 300_000),
                 1 => {
                     let region = Self::region_of(id);
-                    let others: Vec<NodeId> = self
+                    let peers: Vec<NodeId> = self
                         .nodes
                         .values()
                         .filter(|node| node.region == region && node.id != id && node.is_up())
                         .map(|node| node.id)
                         .collect();
-                    let directions = others.iter().flat_map(|other| [(id, *other), (*other, id)]).collect();
+                    let directions = peers.iter().flat_map(|peer| [(id, *peer), (*peer, id)]).collect();
                     self.cut_network(directions, 1_500_000);
                 }
                 // Crash the disk during one of its next operations.

@@ -1,7 +1,7 @@
 //! Coverage labels for the branches of the cores: replica roles, inputs and effects.
 
 use meridian_metadata::driver;
-use meridian_metadata::placement::ChangeMembers;
+use meridian_metadata::placement::ChangeReplicaSet;
 use meridian_mirror::{ConnectionsInput, FeedInput, LinkEffect, LinkInput, RejectReason};
 use meridian_shard::{Effect, FenceResponse, Input, Message, ShardKind};
 
@@ -10,12 +10,12 @@ use meridian_storage::{Damage, DamageKind};
 use crate::host::ShardHost;
 
 /// Coverage label for an input to a placement driver whose node has lost Raft leadership without noticing.
-pub const DEPOSED: &str = "deposed driver takes something";
+pub const DEPOSED_DRIVER_INPUT: &str = "deposed driver takes something";
 
 /// Returns the label of a replica's role.
-pub fn role(host: &ShardHost) -> &'static str {
+pub fn role_label(host: &ShardHost) -> &'static str {
     let replica = &host.replica;
-    match (host.home, replica.leader_epoch().is_some(), replica.following().is_some()) {
+    match (host.kind, replica.leader_epoch().is_some(), replica.followed_leader().is_some()) {
         (ShardKind::Origin, true, _) if replica.is_ready() => "leader",
         (ShardKind::Origin, true, _) => "leader, not ready,",
         (ShardKind::Origin, false, true) => "follower",
@@ -26,14 +26,14 @@ pub fn role(host: &ShardHost) -> &'static str {
     }
 }
 
-pub fn replica_input(input: &Input) -> &'static str {
+pub fn replica_input_label(input: &Input) -> &'static str {
     match input {
         Input::Fence { .. } => "Fence",
         Input::Promised { .. } => "Promised",
         Input::Elected(_) => "Elected",
         Input::Removed { .. } => "Removed",
         Input::Connected => "Connected",
-        Input::PeerMessage { message, .. } => self::message(message),
+        Input::PeerMessage { message, .. } => self::message_label(message),
         Input::Publish(_) => "Publish",
         Input::StoreRows(_) => "Keep",
         Input::Read { .. } => "Read",
@@ -47,7 +47,7 @@ pub fn replica_input(input: &Input) -> &'static str {
     }
 }
 
-pub fn connections_input(input: &ConnectionsInput) -> &'static str {
+pub fn connections_input_label(input: &ConnectionsInput) -> &'static str {
     match input {
         ConnectionsInput::Connected(_) => "link takes Connected",
         ConnectionsInput::Lost(_) => "link takes Lost",
@@ -68,7 +68,7 @@ pub fn connections_input(input: &ConnectionsInput) -> &'static str {
     }
 }
 
-pub fn feed_input(input: &FeedInput) -> &'static str {
+pub fn feed_input_label(input: &FeedInput) -> &'static str {
     match input {
         FeedInput::Fetch { mark: None, .. } => "feed takes Fetch of what is not there",
         FeedInput::Fetch { .. } => "feed takes Fetch",
@@ -84,7 +84,7 @@ pub fn feed_input(input: &FeedInput) -> &'static str {
     }
 }
 
-pub fn driver_input(input: &driver::Input) -> &'static str {
+pub fn driver_input_label(input: &driver::Input) -> &'static str {
     match input {
         driver::Input::Tick => "driver takes Tick",
         driver::Input::Heartbeat(_) => "driver takes Heard",
@@ -96,7 +96,7 @@ pub fn driver_input(input: &driver::Input) -> &'static str {
     }
 }
 
-pub fn message(message: &Message) -> &'static str {
+pub fn message_label(message: &Message) -> &'static str {
     match message {
         Message::NewLeader { .. } => "Leads",
         Message::Probe { .. } => "Probe",
@@ -120,7 +120,7 @@ pub fn damage(damage: &Damage) -> &'static str {
     }
 }
 
-pub fn request(request: &LinkEffect) -> &'static str {
+pub fn link_request_label(request: &LinkEffect) -> &'static str {
     match request {
         LinkEffect::Fetch { .. } => "link: Fetch",
         LinkEffect::Credit(_) => "link: Credit",
@@ -132,21 +132,21 @@ pub fn request(request: &LinkEffect) -> &'static str {
     }
 }
 
-pub fn change(change: &ChangeMembers) -> &'static str {
+pub fn placement_change_label(change: &ChangeReplicaSet) -> &'static str {
     match change {
-        ChangeMembers::BeginEpoch { .. } => "change: Begin",
-        ChangeMembers::Elect { .. } => "change: Elect",
-        ChangeMembers::CreateShard { .. } => "change: Create",
-        ChangeMembers::SetLearner { node: Some(_), .. } => "change: Learner named",
-        ChangeMembers::SetLearner { node: None, .. } => "change: Learner dropped",
-        ChangeMembers::ChangeMembers { .. } => "change: Change",
-        ChangeMembers::Settle { .. } => "change: Settle",
-        ChangeMembers::CancelMove { .. } => "change: CancelMove",
+        ChangeReplicaSet::BeginEpoch { .. } => "change: Begin",
+        ChangeReplicaSet::Elect { .. } => "change: Elect",
+        ChangeReplicaSet::CreateShard { .. } => "change: Create",
+        ChangeReplicaSet::SetLearner { node: Some(_), .. } => "change: Learner named",
+        ChangeReplicaSet::SetLearner { node: None, .. } => "change: Learner dropped",
+        ChangeReplicaSet::ChangeReplicaSet { .. } => "change: Change",
+        ChangeReplicaSet::FinishSetChange { .. } => "change: Settle",
+        ChangeReplicaSet::CancelMove { .. } => "change: CancelMove",
         _ => "change: other",
     }
 }
 
-pub fn effect(effect: &Effect) -> &'static str {
+pub fn effect_label(effect: &Effect) -> &'static str {
     match effect {
         Effect::Append(_) => "effect: Append",
         Effect::Truncate { .. } => "effect: Truncate",
@@ -158,7 +158,7 @@ pub fn effect(effect: &Effect) -> &'static str {
         Effect::Send { .. } => "effect: Send",
         Effect::Feed { .. } => "effect: Feed",
         Effect::StopFeeding => "effect: StopFeeding",
-        Effect::Ack { ack, .. } if ack.duplicate => "effect: Ack of a duplicate",
+        Effect::Ack { ack, .. } if ack.is_duplicate => "effect: Ack of a duplicate",
         Effect::Ack { .. } => "effect: Ack",
         Effect::Reject { .. } => "effect: Reject",
         Effect::ReadConfirmed { .. } => "effect: Readable",

@@ -19,23 +19,23 @@ use crate::node::SourceSession;
 
 /// Bytes that a source reads and sends at a time. This limit and `MAX_FRAME_BYTES` are small, so that a link with
 /// little flow-control credit still reads two shards at once.
-const CHUNK_BYTES: u64 = 4_000;
+const FEED_CHUNK_BYTES: u64 = 4_000;
 const MAX_FRAME_BYTES: u64 = 8_000;
 
 /// One connection between a mirror's process and its source in another region.
-pub struct Connection {
-    pub sink: ProcessId,
+pub struct LinkConnection {
+    pub mirror: ProcessId,
     pub source: ProcessId,
     /// Identifies the connection within its link.
     pub id: ConnectionId,
     /// Arrival time of the last message in each direction, which keeps messages in order.
-    pub arrivals: [u64; 2],
+    pub last_arrivals_us: [u64; 2],
 }
 
 impl SimCluster {
-    pub(super) fn link_config(credit: u64, origin: Origin) -> LinkConfig {
+    pub(super) fn link_config(credit_bytes: u64, origin: Origin) -> LinkConfig {
         let hosting_incarnation = u32::from(origin.incarnation.0);
-        LinkConfig { credit_bytes: credit, stall_ms: 2_000, retry_ms: 200, hosting_incarnation }
+        LinkConfig {  credit_bytes, stall_timeout_ms: 2_000, retry_delay_ms: 200, hosting_incarnation }
     }
 
     pub(super) fn link_tick(&mut self, pid: ProcessId) {
@@ -48,17 +48,17 @@ impl SimCluster {
     }
 
     pub(super) fn link_connect(&mut self, pid: ProcessId, region: usize) {
-        let ids: Vec<NodeId> =
+        let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
-        if link.open.contains_key(&ConnectionId::Main) {
+        if link.open_connections.contains_key(&ConnectionId::Main) {
             return;
         }
-        let Some(source) = ids.get(link.attempts as usize % ids.len().max(1)).copied() else {
+        let Some(source) = node_ids.get(link.connect_attempts as usize % node_ids.len().max(1)).copied() else {
             // The region has no nodes left, but new ones may be added.
             return self.schedule_after(200_000, Event::LinkConnect(pid, region));
         };
-        link.attempts = link.attempts.wrapping_add(1);
+        link.connect_attempts = link.connect_attempts.wrapping_add(1);
         if !self.connect(pid, region, ConnectionId::Main, source) {
             let delay = 50_000 + self.random_up_to(400_000);
             self.schedule_after(delay, Event::LinkConnect(pid, region));
@@ -74,40 +74,40 @@ impl SimCluster {
         attempt: u64,
     ) {
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
-        if link.opening.get(&node) != Some(&attempt) {
+        if link.pending_connections.get(&node) != Some(&attempt) {
             return;
         }
-        link.opening.remove(&node);
-        if self.connect(pid, region, ConnectionId::To(node), node) {
+        link.pending_connections.remove(&node);
+        if self.connect(pid, region, ConnectionId::Extra(node), node) {
             self.coverage.hit("link: one more connection");
         } else {
-            self.step_link(pid, region, ConnectionsInput::Lost(ConnectionId::To(node)));
+            self.step_link(pid, region, ConnectionsInput::Lost(ConnectionId::Extra(node)));
         }
     }
 
     /// Connects to `source`. Returns false if it is unreachable.
     fn connect(&mut self, pid: ProcessId, region: usize, id: ConnectionId, source: NodeId) -> bool {
-        let open = self.network.is_connected(pid.node, source);
-        let Some(source_pid) = self.running_process(source).filter(|_| open) else { return false };
+        let is_reachable = self.network.is_connected(pid.node, source);
+        let Some(source_pid) = self.running_process(source).filter(|_| is_reachable) else { return false };
         let connection = self.next_id();
         let mirror_region = Self::region_of(pid.node);
         if let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) {
-            link.open.insert(id, connection);
+            link.open_connections.insert(id, connection);
         }
         if let Some(process) = self.process(source_pid) {
             process.sessions.insert(
                 connection,
                 SourceSession {
-                    feed: meridian_mirror::Feed::with_limits(CHUNK_BYTES, MAX_FRAME_BYTES),
+                    feed: meridian_mirror::Feed::with_limits(FEED_CHUNK_BYTES, MAX_FRAME_BYTES),
                     mirror_node: pid.node,
                     mirror_region,
                 },
             );
         }
         self.connections
-            .insert(connection, Connection { sink: pid, source: source_pid, id, arrivals: [0, 0] });
+            .insert(connection, LinkConnection { mirror: pid, source: source_pid, id, last_arrivals_us: [0, 0] });
         self.coverage.hit("link: connected");
-        let delay = 500 + self.random_up_to(self.swarm.max_wan_delay);
+        let delay = 500 + self.random_up_to(self.swarm_config.max_wan_delay_us);
         self.schedule_after(delay, Event::LinkConnected(connection));
         self.schedule_after(delay, Event::SessionTick(connection, 1));
         true
@@ -115,29 +115,29 @@ impl SimCluster {
 
     pub(super) fn on_link_connected(&mut self, connection: u64) {
         let Some(conn) = self.connections.get(&connection) else { return };
-        let (sink, source, id) = (conn.sink, conn.source.node, conn.id);
+        let (sink, source, id) = (conn.mirror, conn.source.node, conn.id);
         let region = Self::region_of(source);
         let message = format_args!("a link of {} to region {region} is connected to {source}", sink.node);
-        self.trace.line(self.now, message);
+        self.trace.write_line(self.now_us, message);
         self.step_link(sink, region, ConnectionsInput::Connected(id));
     }
 
     /// Passes an input to a link's state machine and executes the resulting effects.
     pub(super) fn step_link(&mut self, pid: ProcessId, region: usize, input: ConnectionsInput) {
-        let now = self.clock(pid.node);
+        let now = self.wall_clock(pid.node);
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
         let mut effects = Vec::new();
-        let name = labels::connections_input(&input);
-        link.core.step(input, now, &mut effects);
-        self.coverage.hit(name);
-        let mut abandoned = None;
+        let coverage_label = labels::connections_input_label(&input);
+        link.state_machine.step(input, now, &mut effects);
+        self.coverage.hit(coverage_label);
+        let mut connection_to_close = None;
         for effect in effects {
             let (id, effect) = match effect {
                 ConnectionsEffect::On(id, effect) => (id, effect),
                 ConnectionsEffect::Open(node, max_delay) => {
                     let attempt = self.next_id();
                     if let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) {
-                        link.opening.insert(node, attempt);
+                        link.pending_connections.insert(node, attempt);
                     }
                     let delay = self.random_up_to(max_delay.as_micros() as u64) + self.random_up_to(50_000);
                     self.schedule_after(delay, Event::LinkOpened(pid, region, node, attempt));
@@ -149,18 +149,18 @@ impl SimCluster {
                 }
             };
             let link = self.process(pid).and_then(|process| process.links.get(&region));
-            let connection = link.and_then(|link| link.open.get(&id)).copied();
+            let connection = link.and_then(|link| link.open_connections.get(&id)).copied();
             match effect {
                 LinkEffect::Append(shard, epoch, frames) => {
                     self.coverage.hit("link: Append");
                     let (first, last) = (frames.first(), frames.last());
-                    let range = first.zip(last).map(|(first, last)| (first.header.seq, last.header.seq));
-                    self.trace.line(
-                        self.now,
-                        format_args!("the link of {} appends {range:?} of {shard}", pid.node),
+                    let seq_range = first.zip(last).map(|(first, last)| (first.header.seq, last.header.seq));
+                    self.trace.write_line(
+                        self.now_us,
+                        format_args!("the link of {} appends {seq_range:?} of {shard}", pid.node),
                     );
-                    let missed = usize::from(mutant::is(Mutant::ResumeTooFar));
-                    let frames: Vec<Frame> = frames.into_iter().skip(missed).collect();
+                    let skipped_frames = usize::from(mutant::is(Mutant::ResumeTooFar));
+                    let frames: Vec<Frame> = frames.into_iter().skip(skipped_frames).collect();
                     let Some(frames) =
                         skipping::buffer_if_skipping(self, pid, shard, epoch, FrameSource::Link, frames)
                     else {
@@ -172,14 +172,14 @@ impl SimCluster {
                 }
                 LinkEffect::Reconnect => {
                     self.coverage.hit("link: Reconnect");
-                    abandoned = connection;
+                    connection_to_close = connection;
                 }
                 request => {
-                    self.coverage.hit(labels::request(&request));
-                    if let LinkEffect::Fetch { shard, from, .. } = &request {
-                        self.trace.line(
-                            self.now,
-                            format_args!("the link of {} asks for {shard} from {from}", pid.node),
+                    self.coverage.hit(labels::link_request_label(&request));
+                    if let LinkEffect::Fetch { shard, from_seq, .. } = &request {
+                        self.trace.write_line(
+                            self.now_us,
+                            format_args!("the link of {} asks for {shard} from {from_seq}", pid.node),
                         );
                     }
                     if let Some(connection) = connection {
@@ -188,7 +188,7 @@ impl SimCluster {
                 }
             }
         }
-        if let Some(connection) = abandoned {
+        if let Some(connection) = connection_to_close {
             self.close_link(connection);
         }
     }
@@ -196,12 +196,12 @@ impl SimCluster {
     /// Closes an additional connection at the link's own request.
     fn close_extra_connection(&mut self, pid: ProcessId, region: usize, node: NodeId) {
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
-        link.opening.remove(&node);
-        let Some(connection) = link.open.remove(&ConnectionId::To(node)) else { return };
+        link.pending_connections.remove(&node);
+        let Some(connection) = link.open_connections.remove(&ConnectionId::Extra(node)) else { return };
         self.remove_connection(connection);
     }
 
-    fn remove_connection(&mut self, connection: u64) -> Option<Connection> {
+    fn remove_connection(&mut self, connection: u64) -> Option<LinkConnection> {
         let conn = self.connections.remove(&connection)?;
         if let Some(process) = self.process(conn.source) {
             process.sessions.remove(&connection);
@@ -216,17 +216,17 @@ impl SimCluster {
         direction: usize,
         message: Result<SourceMessage, LinkEffect>,
     ) {
-        let delay = 100 + self.random_up_to(self.swarm.max_wan_delay);
-        let time = self.now + delay;
+        let delay = 100 + self.random_up_to(self.swarm_config.max_wan_delay_us);
+        let time = self.now_us + delay;
         let Some(conn) = self.connections.get_mut(&connection) else { return };
-        let (from, to) = if direction == 0 { (conn.sink, conn.source) } else { (conn.source, conn.sink) };
+        let (from, to) = if direction == 0 { (conn.mirror, conn.source) } else { (conn.source, conn.mirror) };
         if !self.network.is_open(from.node, to.node) {
             // Drop the message silently, so that the link's stall timeout has to detect the cut.
             self.coverage.hit("link: swallowed");
             return;
         }
-        conn.arrivals[direction] = conn.arrivals[direction].max(time);
-        let time = conn.arrivals[direction];
+        conn.last_arrivals_us[direction] = conn.last_arrivals_us[direction].max(time);
+        let time = conn.last_arrivals_us[direction];
         let event = match message {
             Ok(reply) => Event::LinkReply(connection, Box::new(reply)),
             Err(request) => Event::LinkRequest(connection, Box::new(request)),
@@ -236,10 +236,10 @@ impl SimCluster {
 
     pub(super) fn on_link_reply(&mut self, connection: u64, reply: SourceMessage) {
         let Some(conn) = self.connections.get(&connection) else { return };
-        let (pid, source, id) = (conn.sink, conn.source.node, conn.id);
+        let (pid, source, id) = (conn.mirror, conn.source.node, conn.id);
         let region = Self::region_of(source);
         let link = self.process(pid).and_then(|process| process.links.get(&region));
-        if link.and_then(|link| link.open.get(&id)) != Some(&connection) {
+        if link.and_then(|link| link.open_connections.get(&id)) != Some(&connection) {
             return;
         }
         let input = match reply {
@@ -247,11 +247,11 @@ impl SimCluster {
             SourceMessage::Feed(FeedEffect::Push { shard, frames }) => LinkInput::Frames { shard, frames },
             SourceMessage::Feed(FeedEffect::Withdrawn(bytes)) => LinkInput::Withdrawn(bytes),
             SourceMessage::Feed(FeedEffect::Mark(shard, mark)) => LinkInput::Mark(shard, mark),
-            SourceMessage::Rejected { shard, reason, last: last_seq, message, holders } => {
-                let flipped = self.nodes.get(&source).is_some_and(|node| node.bits_flipped);
+            SourceMessage::Rejected { shard, reason,  last_seq, message, replica_nodes } => {
+                let source_is_damaged = self.nodes.get(&source).is_some_and(|node| node.bits_flipped);
                 let is_fault = match reason {
                     RejectReason::ChainDiffers | RejectReason::OriginShorter => true,
-                    RejectReason::Damaged => !flipped,
+                    RejectReason::Damaged => !source_is_damaged,
                     RejectReason::Behind | RejectReason::UnknownShard => false,
                 };
                 if is_fault {
@@ -262,7 +262,7 @@ impl SimCluster {
                     self.record_result(Invariant::NoFault, Err(violation));
                 }
                 let rejection =
-                    ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
+                    ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders: replica_nodes };
                 return self.step_link(pid, region, rejection);
             }
             SourceMessage::Feed(_) => return,
@@ -274,12 +274,12 @@ impl SimCluster {
     pub(super) fn close_link(&mut self, connection: u64) {
         let Some(conn) = self.remove_connection(connection) else { return };
         let region = Self::region_of(conn.source.node);
-        if let Some(link) = self.process(conn.sink).and_then(|process| process.links.get_mut(&region)) {
-            link.open.remove(&conn.id);
-            self.step_link(conn.sink, region, ConnectionsInput::Lost(conn.id));
+        if let Some(link) = self.process(conn.mirror).and_then(|process| process.links.get_mut(&region)) {
+            link.open_connections.remove(&conn.id);
+            self.step_link(conn.mirror, region, ConnectionsInput::Lost(conn.id));
             if conn.id == ConnectionId::Main {
                 let delay = 20_000 + self.random_up_to(300_000);
-                self.schedule_after(delay, Event::LinkConnect(conn.sink, region));
+                self.schedule_after(delay, Event::LinkConnect(conn.mirror, region));
             }
         }
     }
@@ -293,13 +293,13 @@ impl SimCluster {
     }
 
     fn close_links(&mut self, predicate: impl Fn(NodeId, NodeId) -> bool) {
-        let ended: Vec<u64> = self
+        let connections_to_close: Vec<u64> = self
             .connections
             .iter()
-            .filter(|(_, conn)| predicate(conn.sink.node, conn.source.node))
+            .filter(|(_, conn)| predicate(conn.mirror.node, conn.source.node))
             .map(|(connection, _)| *connection)
             .collect();
-        for connection in ended {
+        for connection in connections_to_close {
             self.close_link(connection);
         }
     }
@@ -307,7 +307,7 @@ impl SimCluster {
     /// Schedules a report of a mirror's progress to the link that feeds it.
     pub(super) fn schedule_report(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-        if host.home == ShardKind::Mirror && !host.report_scheduled {
+        if host.kind == ShardKind::Mirror && !host.report_scheduled {
             host.report_scheduled = true;
             let delay = self.random_up_to(3_000);
             self.schedule_after(delay, Event::ReportMirror(pid, shard));
@@ -317,19 +317,19 @@ impl SimCluster {
     pub(super) fn report_mirror(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(node) = self.nodes.get(&pid.node) else { return };
         // Find the links that carry this shard, as a production node does.
-        let others = (0..self.swarm.regions).filter(|region| *region != node.region);
-        let carries = |region: usize| {
-            let carried = node.catalog.mirrored_shards(region_id(region));
-            carried.into_iter().find(|(carried, _)| *carried == shard).map(|(_, is_past)| (region, is_past))
+        let remote_regions = (0..self.swarm_config.region_count).filter(|region| *region != node.region);
+        let link_for_shard = |region: usize| {
+            let mirrored = node.catalog.mirrored_shards(region_id(region));
+            mirrored.into_iter().find(|(mirrored, _)| *mirrored == shard).map(|(_, is_past)| (region, is_past))
         };
-        let links: Vec<(usize, bool)> = others.filter_map(carries).collect();
+        let links: Vec<(usize, bool)> = remote_regions.filter_map(link_for_shard).collect();
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
         host.report_scheduled = false;
         let progress = Progress::new(
             &host.replica,
             host.applied_hlc,
             host.totals,
-            host.written_mark,
+            host.written_applied_seq,
             host.fault.clone(),
         );
         for (region, is_past) in links {
@@ -337,11 +337,11 @@ impl SimCluster {
                 self.coverage.hit("link: carries a past incarnation's shard");
             }
             let state = mirror_state(shard, &progress, is_past);
-            self.trace.line(
-                self.now,
+            self.trace.write_line(
+                self.now_us,
                 format_args!(
                     "the link of {} hears that {shard} ends at {}, leads {:?}",
-                    pid.node, state.appended, state.leader_epoch
+                    pid.node, state.appended_seq, state.leader_epoch
                 ),
             );
             self.step_link(pid, region, ConnectionsInput::MirrorChanged(shard, state));

@@ -8,7 +8,7 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LeaderEpoch, NodeId, ShardId};
 
 use super::{Event, Packet, ProcessId, SimCluster, damage, skipping};
-use crate::network::pair;
+use crate::network::ordered_pair;
 
 impl SimCluster {
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
@@ -18,31 +18,31 @@ impl SimCluster {
             // The production peer handshake rejects a process of another incarnation.
             return self.coverage.hit("network: another incarnation's process is refused");
         }
-        if !self.network.is_open(from, to) || self.network.down.contains(&pair(from, to)) {
+        if !self.network.is_open(from, to) || self.network.disconnected_pairs.contains(&ordered_pair(from, to)) {
             self.coverage.hit("network: lost");
             return;
         }
-        let delay = if from == to { 50 } else { 50 + self.random_up_to(self.swarm.max_lan_delay) };
-        let reorder = self.swarm.reorder && from != to;
+        let delay = if from == to { 50 } else { 50 + self.random_up_to(self.swarm_config.max_lan_delay_us) };
+        let reorder = self.swarm_config.reorder_messages && from != to;
         let is_replication =
             matches!(packet, Packet::Replica(_, Message::Frames { .. } | Message::Committed { .. }));
-        let time = self.network.arrival_time(from, to, self.now + delay, reorder, is_replication);
-        let connection = self.network.connection(from, to);
+        let arrival_us = self.network.arrival_time(from, to, self.now_us + delay, reorder, is_replication);
+        let connection = self.network.connection_id(from, to);
         // A duplicate flush report may arrive several epochs later, and must then be ignored.
-        let is_report = matches!(packet, Packet::Replica(_, Message::Flushed { .. }));
-        if self.swarm.duplicate && from != to && self.chance(if is_report { 6 } else { 2 }) {
+        let is_flush_report = matches!(packet, Packet::Replica(_, Message::Flushed { .. }));
+        if self.swarm_config.duplicate_messages && from != to && self.percent_chance(if is_flush_report { 6 } else { 2 }) {
             self.coverage.hit("network: doubled");
-            let max_delay = if is_report { 6_000_000 } else { 2 * self.swarm.max_lan_delay };
-            let duplicate_time = time + self.random_up_to(max_delay);
+            let max_delay = if is_flush_report { 6_000_000 } else { 2 * self.swarm_config.max_lan_delay_us };
+            let duplicate_time = arrival_us + self.random_up_to(max_delay);
             let packet = Box::new(packet.clone());
             self.schedule_at(duplicate_time, Event::Packet { from, to: pid, connection, packet });
         }
-        self.schedule_at(time, Event::Packet { from, to: pid, connection, packet: Box::new(packet) });
+        self.schedule_at(arrival_us, Event::Packet { from, to: pid, connection, packet: Box::new(packet) });
     }
 
     pub(super) fn on_packet(&mut self, from: NodeId, to: ProcessId, connection: u64, packet: Packet) {
         let is_current =
-            self.network.connection(from, to.node) == connection && self.network.is_open(from, to.node);
+            self.network.connection_id(from, to.node) == connection && self.network.is_open(from, to.node);
         if !is_current || self.process(to).is_none() {
             return;
         }
@@ -61,7 +61,7 @@ impl SimCluster {
                     let origin = self.node_origin(local_node);
                     let Some(process) = self.process(to) else { return };
                     let host = process.ensure_host(local_node, shard, origin);
-                    host.fences.push((epoch, from));
+                    host.pending_fences.push((epoch, from));
                     if host.replica.awaits_latest_epoch() {
                         damage::query_placement(self, to, shard);
                     }
@@ -95,11 +95,11 @@ impl SimCluster {
         let boot = process.boot;
         let Some(replica) = process.hosts.get(&shard).map(|host| &host.replica) else { return false };
         let ignores_fence = (replica.leader_epoch().is_some() && mutant::is(Mutant::FencedCounts))
-            || (replica.following().is_some() && mutant::is(Mutant::FencedReports));
-        if !ignores_fence || epoch <= replica.promised() {
+            || (replica.followed_leader().is_some() && mutant::is(Mutant::FencedReports));
+        if !ignores_fence || epoch <= replica.promised_epoch() {
             return false;
         }
-        process.queue.promise(Promise { shard, epoch, boot });
+        process.write_queue.write_promise(Promise { shard, epoch, boot });
         self.wake_writer(pid);
         true
     }
@@ -120,7 +120,7 @@ impl SimCluster {
         let origin = self.node_origin(to.node);
         let Some(process) = self.process(to) else { return };
         let host = process.ensure_host(to.node, shard, origin);
-        let (lookup, is_mirror) = (host.replica.required_lookup(&message), host.home == ShardKind::Mirror);
+        let (lookup, is_mirror) = (host.replica.required_lookup(&message), host.kind == ShardKind::Mirror);
         let applied_point = lookup.and_then(|(seq, epoch)| match &message {
             // A deleted frame cannot be compared, so accept the probed position only from a trusted peer or on a
             // mirror, as the shard task does.
@@ -129,7 +129,7 @@ impl SimCluster {
             {
                 Some(if *is_trusted || is_mirror { *point } else { LogPoint::START })
             }
-            _ => process.newest(shard, seq, epoch),
+            _ => process.newest_point(shard, seq, epoch),
         });
         if lookup.is_some() {
             self.coverage.hit("replica: looked up below the applied mark");
@@ -140,7 +140,7 @@ impl SimCluster {
             let message = Box::new(message);
             return self.schedule_after(1_000_000, Event::ReplicaMessage { from, to, shard, message });
         }
-        self.trace.line(self.now, format_args!("{from} to {} {shard}: {}", to.node, describe(&message)));
+        self.trace.write_line(self.now_us, format_args!("{from} to {} {shard}: {}", to.node, describe(&message)));
         let message = match message {
             Message::Frames { epoch, frames, committed } => {
                 let sender = FrameSource::Leader(from, committed);
@@ -159,8 +159,8 @@ impl SimCluster {
     pub(super) fn reset_connection(&mut self, a: NodeId, b: NodeId) {
         let connection = self.network.reset(a, b);
         self.close_links_between(a, b);
-        let delay = 1_000 + self.random_up_to(3 * self.swarm.max_lan_delay);
-        self.network.down.insert(pair(a, b));
+        let delay = 1_000 + self.random_up_to(3 * self.swarm_config.max_lan_delay_us);
+        self.network.disconnected_pairs.insert(ordered_pair(a, b));
         for (node, peer) in [(a, b), (b, a)] {
             if Self::region_of(a) == Self::region_of(b) {
                 self.step_drivers_on(node, &DriverInput::Suspect { node: peer });
@@ -172,63 +172,63 @@ impl SimCluster {
     }
 
     pub(super) fn on_connected(&mut self, pid: ProcessId, peer: NodeId, connection: u64) {
-        let is_current = self.network.connection(pid.node, peer) == connection;
+        let is_current = self.network.connection_id(pid.node, peer) == connection;
         if !is_current || self.process(pid).is_none() {
             return;
         }
         if !self.network.is_connected(pid.node, peer) {
             return;
         }
-        self.network.down.remove(&pair(pid.node, peer));
+        self.network.disconnected_pairs.remove(&ordered_pair(pid.node, peer));
         let Some(process) = self.process(pid) else { return };
-        let following: Vec<ShardId> = process
+        let followed_shards: Vec<ShardId> = process
             .hosts
             .iter()
-            .filter(|(_, host)| host.replica.following().is_some_and(|(leader, _)| leader == peer))
+            .filter(|(_, host)| host.replica.followed_leader().is_some_and(|(leader, _)| leader == peer))
             .map(|(shard, _)| *shard)
             .collect();
-        for shard in following {
+        for shard in followed_shards {
             self.step_replica(pid.node, shard, Input::Connected);
         }
     }
 
     /// Sends a follower any new frames, or else the new committed seq.
     pub(super) fn feed_follower(&mut self, pid: ProcessId, shard: ShardId, to: NodeId) {
-        let batch = self.swarm.max_batch_frames;
-        let connection = self.network.connection(pid.node, to);
+        let max_frames = self.swarm_config.max_batch_frames;
+        let connection = self.network.connection_id(pid.node, to);
         let Some(process) = self.process(pid) else { return };
         let quarantine = process.reader.quarantine().clone();
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let (appended, committed) = (host.replica.end().seq, host.replica.marks().committed);
-        let Some(feed) = host.feeds.get_mut(&to) else { return };
-        feed.scheduled = false;
-        if feed.connection != connection {
-            host.feeds.remove(&to);
+        let (appended_seq, committed) = (host.replica.log_end().seq, host.replica.marks().committed);
+        let Some(feed) = host.follower_feeds.get_mut(&to) else { return };
+        feed.send_scheduled = false;
+        if feed.connection_id != connection {
+            host.follower_feeds.remove(&to);
             return;
         }
-        let (epoch, next, sent_committed) = (feed.epoch, feed.next, feed.sent_committed);
-        if next <= appended {
-            let mut frames = process.log_from(shard, next, batch);
-            let damaged = quarantine.first_from(shard, next);
-            frames.retain(|frame| damaged.is_none_or(|damaged| frame.header.seq < damaged));
+        let (epoch, next_seq, sent_committed) = (feed.epoch, feed.next_seq, feed.sent_committed);
+        if next_seq <= appended_seq {
+            let mut frames = process.log_from(shard, next_seq, max_frames);
+            let first_damaged_seq = quarantine.first_damaged_from(shard, next_seq);
+            frames.retain(|frame| first_damaged_seq.is_none_or(|first_damaged_seq| frame.header.seq < first_damaged_seq));
             if frames.is_empty() {
                 // As in production: retry later, when the frame may have been repaired.
                 let host = process.hosts.get_mut(&shard);
-                if let Some(feed) = host.and_then(|host| host.feeds.get_mut(&to)) {
-                    feed.scheduled = true;
+                if let Some(feed) = host.and_then(|host| host.follower_feeds.get_mut(&to)) {
+                    feed.send_scheduled = true;
                 }
                 self.coverage.hit("replica: a follower waits for a frame that is damaged");
                 return self.schedule_after(1_000_000, Event::FeedFollower { pid, shard, to });
             }
-            let next = frames.last().map_or(next, |last| last.header.last_seq().next());
-            if let Some(feed) = process.hosts.get_mut(&shard).and_then(|host| host.feeds.get_mut(&to)) {
-                (feed.next, feed.sent_committed) = (next, committed);
+            let next_seq = frames.last().map_or(next_seq, |last| last.header.last_seq().next());
+            if let Some(feed) = process.hosts.get_mut(&shard).and_then(|host| host.follower_feeds.get_mut(&to)) {
+                (feed.next_seq, feed.sent_committed) = (next_seq, committed);
             }
             let message = Message::Frames { epoch, frames, committed };
             self.send(pid.node, to, Packet::Replica(shard, message));
             self.schedule_feed(pid, shard, to);
         } else if committed > sent_committed {
-            if let Some(feed) = host.feeds.get_mut(&to) {
+            if let Some(feed) = host.follower_feeds.get_mut(&to) {
                 feed.sent_committed = committed;
             }
             self.send(pid.node, to, Packet::Replica(shard, Message::Committed { epoch, seq: committed }));
@@ -236,10 +236,10 @@ impl SimCluster {
     }
 
     pub(super) fn schedule_feed(&mut self, pid: ProcessId, shard: ShardId, to: NodeId) {
-        let delay = self.random_up_to(self.swarm.max_lan_delay / 4);
+        let delay = self.random_up_to(self.swarm_config.max_lan_delay_us / 4);
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-        if let Some(feed) = host.feeds.get_mut(&to).filter(|feed| !feed.scheduled) {
-            feed.scheduled = true;
+        if let Some(feed) = host.follower_feeds.get_mut(&to).filter(|feed| !feed.send_scheduled) {
+            feed.send_scheduled = true;
             self.schedule_after(delay, Event::FeedFollower { pid, shard, to });
         }
     }
@@ -247,11 +247,11 @@ impl SimCluster {
     /// Schedules a send to every follower that lacks frames or the latest committed seq.
     pub(super) fn schedule_feeds(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
-        let (end, committed) = (host.replica.end().seq, host.replica.marks().committed);
+        let (appended_seq, committed) = (host.replica.log_end().seq, host.replica.marks().committed);
         let due = |feed: &&crate::host::FollowerFeed| {
-            !feed.scheduled && (feed.next <= end || feed.sent_committed < committed)
+            !feed.send_scheduled && (feed.next_seq <= appended_seq || feed.sent_committed < committed)
         };
-        let due: Vec<NodeId> = host.feeds.iter().filter(|(_, feed)| due(feed)).map(|(to, _)| *to).collect();
+        let due: Vec<NodeId> = host.follower_feeds.iter().filter(|(_, feed)| due(feed)).map(|(to, _)| *to).collect();
         for to in due {
             self.schedule_feed(pid, shard, to);
         }
@@ -259,7 +259,7 @@ impl SimCluster {
 }
 
 /// Returns the leader epoch in which a message was sent.
-pub(super) fn epoch_of(message: &Message) -> Option<LeaderEpoch> {
+pub(super) fn message_epoch(message: &Message) -> Option<LeaderEpoch> {
     match message {
         Message::NewLeader { epoch }
         | Message::Probe { epoch, .. }
@@ -277,9 +277,9 @@ pub(super) fn epoch_of(message: &Message) -> Option<LeaderEpoch> {
 fn describe(message: &Message) -> String {
     match message {
         Message::Frames { epoch, frames, committed } => {
-            let ends = (frames.first(), frames.last());
+            let first_and_last = (frames.first(), frames.last());
             let seq = |frame: Option<&meridian_storage::Frame>| frame.map_or(0, |frame| frame.header.seq.0);
-            format!("Frames {}..={} in {epoch}, committed {committed}", seq(ends.0), seq(ends.1))
+            format!("Frames {}..={} in {epoch}, committed {committed}", seq(first_and_last.0), seq(first_and_last.1))
         }
         Message::Probe { epoch, attempt, point, .. } => {
             format!("Probe {}:{} in {epoch}, {attempt}", point.epoch, point.seq)

@@ -46,7 +46,7 @@ use crate::trace::Trace;
 use catalog::CatalogLog;
 use clients::Clients;
 pub use event::{Event, Packet, ProcessId, SourceMessage};
-use links::Connection;
+use links::LinkConnection;
 use placement::PlacementGroup;
 use restore::PastIncarnations;
 
@@ -59,15 +59,15 @@ const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
 pub struct SimCluster {
     pub seed: u64,
     pub rng: Rng,
-    pub swarm: SwarmConfig,
+    pub swarm_config: SwarmConfig,
     /// Retention settings, or `None` if everything is retained.
     retention: Option<Retention>,
     /// Simulated time in µs.
-    pub now: u64,
-    events: BTreeMap<(u64, u64), Event>,
-    next_event: u64,
+    pub now_us: u64,
+    event_queue: BTreeMap<(u64, u64), Event>,
+    next_event_id: u64,
     pub nodes: BTreeMap<NodeId, Node>,
-    pub groups: Vec<PlacementGroup>,
+    pub placement_groups: Vec<PlacementGroup>,
     /// For each region, the index of its newest placement group.
     pub current_groups: Vec<usize>,
     pub catalog: CatalogLog,
@@ -78,9 +78,9 @@ pub struct SimCluster {
     failing_regions: BTreeMap<usize, Option<NodeId>>,
     /// Logs that were synced on permanently lost disks.
     lost_disks: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
-    past: PastIncarnations,
+    past_incarnations: PastIncarnations,
     pub network: Network,
-    connections: BTreeMap<u64, Connection>,
+    connections: BTreeMap<u64, LinkConnection>,
     /// The replica set that each shard leader was elected with, by placement group, shard and leader epoch.
     replica_sets: BTreeMap<(usize, ShardId, LeaderEpoch), ReplicaSet>,
     pub clients: Clients,
@@ -93,35 +93,35 @@ pub struct SimCluster {
     last_id: u64,
     /// Whether fault injection has stopped.
     pub faults_stopped: bool,
-    pub faults: u64,
-    pub operations: u64,
-    pub steps: u64,
+    pub fault_count: u64,
+    pub operation_count: u64,
+    pub step_count: u64,
 }
 
 impl SimCluster {
     /// Creates a cluster and schedules its first events.
     pub fn new(seed: u64, keep_trace: bool) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
-        let swarm = SwarmConfig::random(&mut rng);
+        let swarm_config = SwarmConfig::random(&mut rng);
         // A run never has both retention and bit flips, because a frame damaged on one node and deleted on all others
         // cannot be repaired.
-        let retention = (swarm.weights.bit_flip == 0).then(|| Retention::random(seed, swarm.regions));
+        let retention = (swarm_config.fault_weights.bit_flip == 0).then(|| Retention::random(seed, swarm_config.region_count));
         let mut cluster = Self {
             seed,
-            clients: Clients::new(&swarm, &mut rng),
+            clients: Clients::new(&swarm_config, &mut rng),
             retention,
             rng,
-            now: 0,
-            events: BTreeMap::new(),
-            next_event: 0,
+            now_us: 0,
+            event_queue: BTreeMap::new(),
+            next_event_id: 0,
             nodes: BTreeMap::new(),
-            groups: Vec::new(),
+            placement_groups: Vec::new(),
             current_groups: Vec::new(),
             catalog: CatalogLog::default(),
             lost_regions: BTreeMap::new(),
             failing_regions: BTreeMap::new(),
             lost_disks: BTreeMap::new(),
-            past: PastIncarnations::default(),
+            past_incarnations: PastIncarnations::default(),
             network: Network::default(),
             connections: BTreeMap::new(),
             replica_sets: BTreeMap::new(),
@@ -131,52 +131,52 @@ impl SimCluster {
             coverage: Coverage::default(),
             last_id: 0,
             faults_stopped: false,
-            faults: 0,
-            operations: 0,
-            steps: 0,
-            swarm,
+            fault_count: 0,
+            operation_count: 0,
+            step_count: 0,
+            swarm_config,
         };
-        let swarm = cluster.swarm.clone();
-        cluster.trace.line(0, format_args!("{swarm:?}"));
+        let swarm_config = cluster.swarm_config.clone();
+        cluster.trace.write_line(0, format_args!("{swarm_config:?}"));
         if let Some(retention) = &cluster.retention {
-            cluster.trace.line(0, format_args!("{retention:?}"));
+            cluster.trace.write_line(0, format_args!("{retention:?}"));
         }
         cluster.bootstrap_catalog();
-        for region in 0..swarm.regions {
+        for region in 0..swarm_config.region_count {
             cluster.bootstrap_region(region);
         }
-        let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
-        for id in ids {
+        let node_ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
+        for id in node_ids {
             cluster.start_node(id);
         }
-        for region in 0..swarm.regions {
+        for region in 0..swarm_config.region_count {
             cluster.schedule_after(0, Event::GroupTick(cluster.current_groups[region]));
         }
-        cluster.schedule_after(1_000_000, Event::Operation);
-        cluster.schedule_after(1_200_000, Event::Fault);
+        cluster.schedule_after(1_000_000, Event::ClientOperation);
+        cluster.schedule_after(1_200_000, Event::InjectFault);
         cluster
     }
 
     /// Runs the simulation: the fault phase, recovery, then the final checks.
     pub fn run(&mut self) {
         let is_too_short =
-            |cluster: &Self| cluster.operations < MIN_OPERATIONS || cluster.faults < MIN_FAULT_COUNT;
-        while !self.has_violation() && (self.now < self.swarm.fault_duration || is_too_short(self)) {
+            |cluster: &Self| cluster.operation_count < MIN_OPERATIONS || cluster.fault_count < MIN_FAULT_COUNT;
+        while !self.has_violation() && (self.now_us < self.swarm_config.fault_phase_us || is_too_short(self)) {
             self.run_next_event();
         }
         recovery::stop_faults(self);
-        let deadline = self.now + RECOVERY_TIMEOUT_US;
+        let deadline = self.now_us + RECOVERY_TIMEOUT_US;
         while !self.has_violation() {
             let problems = recovery::remaining_problems(self);
             if problems.is_empty() {
                 break;
             }
-            if self.now > deadline {
+            if self.now_us > deadline {
                 let result = crate::check::liveness::check_recovered(&problems, RECOVERY_TIMEOUT_US);
                 return self.checkers.record_result(Invariant::Liveness, result);
             }
-            let until = self.now + 200_000;
-            while self.now < until && !self.has_violation() {
+            let next_check_at = self.now_us + 200_000;
+            while self.now_us < next_check_at && !self.has_violation() {
                 self.run_next_event();
             }
         }
@@ -195,7 +195,7 @@ impl SimCluster {
 
     pub fn record_result(&mut self, invariant: Invariant, result: Result<(), String>) {
         if let Err(message) = &result {
-            self.trace.line(self.now, format_args!("BREACH of {invariant}: {message}"));
+            self.trace.write_line(self.now_us, format_args!("BREACH of {invariant}: {message}"));
         }
         self.checkers.record_result(invariant, result);
     }
@@ -206,41 +206,41 @@ impl SimCluster {
         self.last_id
     }
 
-    fn schedule_at(&mut self, time: u64, event: Event) {
-        self.events.insert((time.max(self.now), self.next_event), event);
-        self.next_event += 1;
+    fn schedule_at(&mut self, time_us: u64, event: Event) {
+        self.event_queue.insert((time_us.max(self.now_us), self.next_event_id), event);
+        self.next_event_id += 1;
     }
 
-    fn schedule_after(&mut self, delay: u64, event: Event) {
-        self.schedule_at(self.now + delay, event);
+    fn schedule_after(&mut self, delay_us: u64, event: Event) {
+        self.schedule_at(self.now_us + delay_us, event);
     }
 
     fn random_up_to(&mut self, max: u64) -> u64 {
         self.rng.random_range(0..=max)
     }
 
-    fn chance(&mut self, percent: u32) -> bool {
+    fn percent_chance(&mut self, percent: u32) -> bool {
         self.rng.random_range(0..100) < percent
     }
 
-    fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+    fn pick_random<T: Clone>(&mut self, items: &[T]) -> Option<T> {
         if items.is_empty() { None } else { Some(items[self.rng.random_range(0..items.len())].clone()) }
     }
 
     /// Returns the monotonic time in milliseconds.
     fn monotonic_time(&self) -> Timestamp {
-        Timestamp(self.now / 1000)
+        Timestamp(self.now_us / 1000)
     }
 
     /// Returns a node's wall-clock time, including its skew.
-    fn clock(&self, id: NodeId) -> Timestamp {
+    fn wall_clock(&self, id: NodeId) -> Timestamp {
         let skew = self.nodes.get(&id).map_or(0, |node| node.clock_skew_ms);
-        Timestamp((CLOCK_START_MS + self.now / 1000).saturating_add_signed(skew))
+        Timestamp((CLOCK_START_MS + self.now_us / 1000).saturating_add_signed(skew))
     }
 
     /// Returns a region's current origin, which its nodes may not know yet.
     fn origin(&self, region: usize) -> Origin {
-        self.groups[self.current_groups[region]].origin
+        self.placement_groups[self.current_groups[region]].origin
     }
 
     /// Returns the origin under which a node's process writes.
@@ -250,7 +250,7 @@ impl SimCluster {
 
     /// Returns the log synced on a node's disk, even if the disk has since been lost.
     fn stored_log(&self, id: NodeId, shard: ShardId) -> Option<&StoredLog> {
-        let logs = self.nodes.get(&id).map(|node| &node.stored).or_else(|| self.lost_disks.get(&id))?;
+        let logs = self.nodes.get(&id).map(|node| &node.stored_logs).or_else(|| self.lost_disks.get(&id))?;
         logs.get(&shard)
     }
 
@@ -265,7 +265,7 @@ impl SimCluster {
 
     fn volume_config(&self) -> VolumeConfig {
         VolumeConfig {
-            file_bytes: self.swarm.file_bytes,
+            file_bytes: self.swarm_config.file_bytes,
             max_round_bytes: 16 << 10,
             spare_files: 1,
             reserve_bytes: 0,
@@ -283,25 +283,25 @@ impl SimCluster {
     }
 
     fn run_next_event(&mut self) {
-        let Some(((time, _), event)) = self.events.pop_first() else { return };
-        self.now = time;
-        if let Some(until) = event.node().and_then(|id| self.nodes.get(&id)).map(|node| node.frozen_until)
-            && until > self.now
+        let Some(((time, _), event)) = self.event_queue.pop_first() else { return };
+        self.now_us = time;
+        if let Some(resume_at) = event.node().and_then(|id| self.nodes.get(&id)).map(|node| node.frozen_until_us)
+            && resume_at > self.now_us
         {
-            return self.schedule_at(until, event);
+            return self.schedule_at(resume_at, event);
         }
-        self.steps += 1;
+        self.step_count += 1;
         match event {
-            Event::StartRound(pid) => self.start_round(pid),
-            Event::FinishRound(pid) => self.finish_round(pid),
-            Event::Synced(pid, shard, synced) => self.on_synced(pid, shard, synced),
+            Event::StartWriteRound(pid) => self.start_round(pid),
+            Event::FinishWriteRound(pid) => self.finish_round(pid),
+            Event::WriteSynced(pid, shard, synced) => self.on_synced(pid, shard, synced),
             Event::FlushIndex(pid) => self.flush_index(pid),
             Event::RunRetention(pid) => retention::run_retention(self, pid),
-            Event::Settle(pid) => retention::settle(self, pid),
+            Event::SettleFiles(pid) => retention::rewrite_live_frames(self, pid),
             Event::ReleaseFiles(pid) => retention::release_files(self, pid),
             Event::RemoveFiles(pid, files) => retention::remove_files(self, pid, &files),
             Event::SkipToCheckpoint(pid, shard) => skipping::drain_skip_buffer(self, pid, shard),
-            Event::Start(id) => self.start_node(id),
+            Event::StartNode(id) => self.start_node(id),
             Event::Packet { from, to, connection, packet } => self.on_packet(from, to, connection, *packet),
             Event::Connected { node, peer, connection } => self.on_connected(node, peer, connection),
             Event::FeedFollower { pid, shard, to } => self.feed_follower(pid, shard, to),
@@ -319,7 +319,7 @@ impl SimCluster {
             Event::ApplyPlacement(id) => self.apply_placement(id),
             Event::ApplyCatalog(id) => self.apply_catalog(id),
             Event::LoseDisks(region) => restore::lose_disks(self, region),
-            Event::Restore(region) => restore::restore(self, region),
+            Event::RestoreRegion(region) => restore::restore(self, region),
             Event::LinkTick(pid) => self.link_tick(pid),
             Event::LinkConnect(pid, region) => self.link_connect(pid, region),
             Event::LinkOpened(pid, region, node, attempt) => {
@@ -335,27 +335,27 @@ impl SimCluster {
             Event::PlacementResponse { pid, shard, read_index } => {
                 damage::on_placement_response(self, pid, shard, read_index)
             }
-            Event::Repair(pid) => damage::start_repairs(self, pid),
+            Event::StartRepairs(pid) => damage::start_repairs(self, pid),
             Event::RepairFrom(pid, sources, range) => damage::repair_from(self, pid, sources, range),
             Event::ReplicaMessage { from, to, shard, message } => {
                 self.on_replica_message(from, to, shard, *message)
             }
-            Event::Operation => self.run_operation(),
-            Event::Publish { node, client, ticket, publish } => {
-                self.on_publish(node, client, ticket, *publish)
+            Event::ClientOperation => self.run_operation(),
+            Event::Publish { node, client, batch_id, publish } => {
+                self.on_publish(node, client, batch_id, *publish)
             }
-            Event::PublishResponse { client, batch, response } => {
+            Event::PublishResponse { client, batch_id: batch, response } => {
                 self.on_publish_response(client, batch, response)
             }
-            Event::TimedOut { client, ticket } => self.on_timeout(client, ticket),
+            Event::PublishTimedOut { client, attempt_id: batch_id } => self.on_timeout(client, batch_id),
             Event::SendPending(client) => self.send_pending(client),
-            Event::Fault => self.inject_random_fault(),
+            Event::InjectFault => self.inject_random_fault(),
             Event::DiskFreed(id) => self.free_disk_space(id),
-            Event::HealCuts(directions) => self.heal_cuts(&directions),
+            Event::HealNetworkCuts(directions) => self.heal_cuts(&directions),
         }
         // A crash injected into a disk operation ends the process, even if the product tolerates that operation's error.
-        let crashed = self.nodes.values().filter(|node| node.is_up() && node.disk.crashed());
-        for id in crashed.map(|node| node.id).collect::<Vec<_>>() {
+        let crashed_nodes = self.nodes.values().filter(|node| node.is_up() && node.disk.crashed());
+        for id in crashed_nodes.map(|node| node.id).collect::<Vec<_>>() {
             self.crash(id, true);
         }
     }

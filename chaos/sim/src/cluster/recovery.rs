@@ -12,11 +12,11 @@ use crate::check::{Invariant, incarnations, rows, same_bytes};
 pub(super) fn stop_faults(cluster: &mut SimCluster) {
     cluster.faults_stopped = true;
     cluster.failing_regions.clear();
-    cluster.trace.line(cluster.now, format_args!("all faults end"));
-    let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
-    for id in &ids {
+    cluster.trace.write_line(cluster.now_us, format_args!("all faults end"));
+    let node_ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
+    for id in &node_ids {
         let Some(node) = cluster.nodes.get_mut(id) else { continue };
-        node.frozen_until = cluster.now;
+        node.frozen_until_us = cluster.now_us;
         node.disk_full = false;
         node.disk.set_capacity(u64::MAX);
         // Restart the node, so that any pending injected disk crash is cleared.
@@ -24,16 +24,16 @@ pub(super) fn stop_faults(cluster: &mut SimCluster) {
             cluster.crash(*id, false);
         }
     }
-    let lost: Vec<usize> = cluster.lost_regions.keys().copied().collect();
-    for region in lost {
+    let lost_regions: Vec<usize> = cluster.lost_regions.keys().copied().collect();
+    for region in lost_regions {
         restore::restore(cluster, region);
     }
     let cuts = cluster.network.heal_all();
     for (from, to) in cuts {
         cluster.reset_connection(from, to);
     }
-    for id in ids {
-        cluster.schedule_after(50_000, Event::Start(id));
+    for id in node_ids {
+        cluster.schedule_after(50_000, Event::StartNode(id));
         cluster.schedule_after(100_000, Event::ApplyCatalog(id));
     }
 }
@@ -45,11 +45,11 @@ pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
         problems.push(format!("{} batches are not acknowledged", cluster.clients.pending_count()));
     }
     for (id, node) in &cluster.nodes {
-        if node.group != cluster.current_groups[node.region] {
+        if node.placement_group != cluster.current_groups[node.region] {
             problems.push(format!("node {id} still writes as {}", node.origin));
         }
     }
-    for region in 0..cluster.swarm.regions {
+    for region in 0..cluster.swarm_config.region_count {
         for shard in cluster.shards() {
             if let Some(problem) = shard_problem(cluster, region, shard) {
                 problems.push(format!("region {region}, shard {shard}: {problem}"));
@@ -60,7 +60,7 @@ pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
 }
 
 fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<String> {
-    let leader = cluster.groups[cluster.current_groups[region]].leader.map(|(node, _)| node);
+    let leader = cluster.placement_groups[cluster.current_groups[region]].leader.map(|(node, _)| node);
     let Some(leader_node) = leader.and_then(|leader| cluster.nodes.get(&leader)) else {
         return Some("its placement group has no leader".into());
     };
@@ -70,17 +70,17 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
     };
     // Ignore a shard whose replicas are all damaged, because only another region could repair it. See the limits in
     // docs/internals/placement.md.
-    let damaged = |id: &NodeId| {
+    let damaged_frames = |id: &NodeId| {
         let process = cluster.nodes.get(id).and_then(|node| node.process.as_ref());
-        process.map_or(0, |process| process.reader.quarantine().counts(shard).0)
+        process.map_or(0, |process| process.reader.quarantine().damaged_and_repaired_counts(shard).0)
     };
-    if cluster.swarm.regions == 1 && row.members.iter().all(|id| damaged(id) > 0) {
+    if cluster.swarm_config.region_count == 1 && row.members.iter().all(|id| damaged_frames(id) > 0) {
         return None;
     }
     if row.previous_members.is_some() || row.learner.is_some() {
         return Some(format!("its set is changing: {row:?}"));
     }
-    let end = restore::end_of(cluster, shard);
+    let end = restore::shard_end(cluster, shard);
     for id in &row.members {
         let process = cluster.nodes.get(id).and_then(|node| node.process.as_ref());
         let Some(host) = process.and_then(|process| process.hosts.get(&shard)) else {
@@ -90,10 +90,10 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
         if let Some(from) = host.replica.doubt_from() {
             return Some(format!("node {id} is in doubt from {from}"));
         }
-        let damaged = damaged(id);
-        if damaged > 0 {
-            let first = process.and_then(|process| process.reader.quarantine().first_from(shard, Seq(1)));
-            return Some(format!("{damaged} frames are damaged at node {id}, from {first:?}"));
+        let damaged_frames = damaged_frames(id);
+        if damaged_frames > 0 {
+            let first_damaged = process.and_then(|process| process.reader.quarantine().first_damaged_from(shard, Seq(1)));
+            return Some(format!("{damaged_frames} frames are damaged at node {id}, from {first_damaged:?}"));
         }
         if *id == elected.node && host.replica.leader_epoch() != Some(elected.epoch) {
             return Some(format!(
@@ -102,10 +102,10 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
                 host.replica.leader_epoch()
             ));
         }
-        if *id == elected.node && host.home == ShardKind::Origin && !host.replica.is_ready() {
+        if *id == elected.node && host.kind == ShardKind::Origin && !host.replica.is_ready() {
             return Some(format!("node {id} is not ready: {marks:?}"));
         }
-        if *id != elected.node && host.replica.following() != Some((elected.node, elected.epoch)) {
+        if *id != elected.node && host.replica.followed_leader() != Some((elected.node, elected.epoch)) {
             return Some(format!("node {id} does not follow"));
         }
         // For a past incarnation, a replica may hold extra frames that no node applied.
@@ -119,29 +119,29 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
 
 /// Checks that the disk of every replica and mirror holds the committed log, byte for byte.
 pub(super) fn run_final_checks(cluster: &mut SimCluster) {
-    let (mut frames, mut retained) = (0, 0);
-    for region in 0..cluster.swarm.regions {
+    let (mut compared_frames, mut retained) = (0, 0);
+    for region in 0..cluster.swarm_config.region_count {
         for shard in cluster.shards() {
-            let current = cluster.nodes.values().filter(|node| node.group == cluster.current_groups[region]);
-            let row = current.max_by_key(|node| node.placement_applied);
-            let members = row.and_then(|node| node.placement.shard(shard)).map(|row| row.members.clone());
+            let current_nodes = cluster.nodes.values().filter(|node| node.placement_group == cluster.current_groups[region]);
+            let newest = current_nodes.max_by_key(|node| node.placement_applied);
+            let members = newest.and_then(|node| node.placement.shard(shard)).map(|newest| newest.members.clone());
             for id in members.unwrap_or_default() {
                 let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
-                if process.is_some_and(|process| process.reader.quarantine().counts(shard).0 > 0) {
+                if process.is_some_and(|process| process.reader.quarantine().damaged_and_repaired_counts(shard).0 > 0) {
                     cluster.coverage.hit("end: damaged, and nobody to repair it");
                     continue;
                 }
                 let mut rows = Vec::new();
-                let result = read_all(cluster, id, shard).and_then(|read| {
-                    frames += read.len() as u64;
+                let result = read_all_frames(cluster, id, shard).and_then(|read| {
+                    compared_frames += read.len() as u64;
                     rows = rows::latest_rows(&read);
                     let models = (&cluster.checkers.reference, &cluster.checkers.retention);
-                    same_bytes::check_full_log(models, id, shard, restore::end_of(cluster, shard), &read)
+                    same_bytes::check_full_log(models, id, shard, restore::shard_end(cluster, shard), &read)
                 });
                 cluster.record_result(Invariant::SameBytes, result);
-                let (holder, log) =
-                    (format!("the disk of node {id}"), (shard, restore::end_of(cluster, shard)));
-                let result = cluster.checkers.rows.check_rows(&holder, log, &rows, true);
+                let (replica_name, log) =
+                    (format!("the disk of node {id}"), (shard, restore::shard_end(cluster, shard)));
+                let result = cluster.checkers.rows.check_rows(&replica_name, log, &rows, true);
                 cluster.record_result(Invariant::RowsMatchLog, result);
                 retained += rows.len() as u64;
                 let result = check_retained_readable(cluster, id, shard);
@@ -149,37 +149,37 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
             }
         }
     }
-    cluster.coverage.add("end: frame compared", frames);
+    cluster.coverage.add("end: frame compared", compared_frames);
     cluster.coverage.add("end: kept row compared", retained);
-    let past: Vec<(ShardId, Seq)> =
-        cluster.past.survived.iter().map(|(shard, retained)| (*shard, *retained)).collect();
-    for (shard, retained) in past {
-        let result = incarnations::check_survived(shard, retained, restore::end_of(cluster, shard));
+    let surviving_seqs: Vec<(ShardId, Seq)> =
+        cluster.past_incarnations.surviving_seqs.iter().map(|(shard, retained)| (*shard, *retained)).collect();
+    for (shard, retained) in surviving_seqs {
+        let result = incarnations::check_survived(shard, retained, restore::shard_end(cluster, shard));
         cluster.record_result(Invariant::SurvivorDataRetained, result);
     }
     let logs: Vec<(ShardId, Seq, Seq)> = cluster
         .shards()
         .into_iter()
         .map(|shard| {
-            let end = restore::end_of(cluster, shard);
-            (shard, end, cluster.past.reported.get(&shard).copied().unwrap_or(end).min(end))
+            let end = restore::shard_end(cluster, shard);
+            (shard, end, cluster.past_incarnations.reported_seqs.get(&shard).copied().unwrap_or(end).min(end))
         })
         .collect();
     let result = incarnations::check_no_duplicates(&cluster.checkers.reference, &logs);
     cluster.record_result(Invariant::NoGapOrDuplicate, result);
 }
 
-fn read_all(
+fn read_all_frames(
     cluster: &SimCluster,
     id: NodeId,
     shard: ShardId,
 ) -> Result<Vec<meridian_storage::Frame>, String> {
     let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
-    let (mut frames, mut from) = (Vec::new(), Seq(1));
+    let (mut frames, mut next_seq) = (Vec::new(), Seq(1));
     loop {
-        let chunk = process.reader.frames(shard, from, 1 << 20).map_err(|error| error.to_string())?;
+        let chunk = process.reader.frames(shard, next_seq, 1 << 20).map_err(|error| error.to_string())?;
         let Some(last) = chunk.last() else { return Ok(frames) };
-        from = last.header.last_seq().next();
+        next_seq = last.header.last_seq().next();
         frames.extend(chunk);
     }
 }
@@ -187,18 +187,18 @@ fn read_all(
 /// Checks that a node can read every event of `shard` that all regions retain.
 fn check_retained_readable(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Result<(), String> {
     let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
-    let committed = cluster.checkers.reference.between(shard, Seq(1), restore::end_of(cluster, shard));
-    let events = committed.iter().map(|frame| frame.header).filter(|header| header.events > 0);
-    let ends: BTreeMap<Lane, Offset> = events.map(|header| (header.lane(), header.next_offset())).collect();
-    for (lane, end) in ends.into_iter().filter(|_| cluster.retention.is_some()) {
-        let mut next = cluster.checkers.retention.retained_from(lane);
-        while next < end {
-            let read = process.reader.lane_frames(lane, next, 1 << 20).map_err(|error| error.to_string())?;
-            let first = read.frames.first().map_or(end, |frame| frame.header.base_offset);
-            if first > next {
-                return cluster.checkers.retention.check_gap(&format!("node {id}"), lane, next, first);
+    let committed_frames = cluster.checkers.reference.frames_between(shard, Seq(1), restore::shard_end(cluster, shard));
+    let event_headers = committed_frames.iter().map(|frame| frame.header).filter(|header| header.events > 0);
+    let lane_ends: BTreeMap<Lane, Offset> = event_headers.map(|header| (header.lane(), header.next_offset())).collect();
+    for (lane, end) in lane_ends.into_iter().filter(|_| cluster.retention.is_some()) {
+        let mut next_offset = cluster.checkers.retention.retained_from(lane);
+        while next_offset < end {
+            let read = process.reader.lane_frames(lane, next_offset, 1 << 20).map_err(|error| error.to_string())?;
+            let first_offset = read.frames.first().map_or(end, |frame| frame.header.base_offset);
+            if first_offset > next_offset {
+                return cluster.checkers.retention.check_gap(&format!("node {id}"), lane, next_offset, first_offset);
             }
-            next = read.frames.iter().map(|frame| frame.header.next_offset()).fold(next, Offset::max);
+            next_offset = read.frames.iter().map(|frame| frame.header.next_offset()).fold(next_offset, Offset::max);
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use meridian_storage::{Entry, FrameEffects, FrameKind, FrameLocation};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LogEnd, NodeId, Seq, SetVersion, ShardId};
 
-use super::messages::epoch_of;
+use super::messages::message_epoch;
 use super::{Event, Packet, ProcessId, SimCluster, damage, labels, observe, rows, sessions, skipping};
 use crate::check::Invariant;
 use crate::check::{marks, promises};
@@ -21,20 +21,20 @@ impl SimCluster {
         if self.has_violation() {
             return;
         }
-        let now = self.clock(id);
+        let now = self.wall_clock(id);
         let Some(pid) = self.running_process(id) else { return };
         let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let before = host.replica.marks();
-        self.coverage.hit(format!("{} takes {}", labels::role(host), labels::replica_input(&input)));
+        let marks_before = host.replica.marks();
+        self.coverage.hit(format!("{} takes {}", labels::role_label(host), labels::replica_input_label(&input)));
         let mut effects = Vec::new();
         host.replica.step(input, now, &mut effects);
         // Truncate `host.log` to match the replica, whether or not the truncation is also written to disk.
-        let appended = effects.iter().filter(|effect| matches!(effect, Effect::Append(_))).count() as u64;
-        let retained = host.replica.end().seq.0 - appended;
-        host.log.truncate(usize::try_from(retained).unwrap_or(usize::MAX));
+        let appended_count = effects.iter().filter(|effect| matches!(effect, Effect::Append(_))).count() as u64;
+        let retained_count = host.replica.log_end().seq.0 - appended_count;
+        host.log.truncate(usize::try_from(retained_count).unwrap_or(usize::MAX));
         for effect in effects {
-            self.execute(pid, shard, effect);
+            self.execute_effect(pid, shard, effect);
             if self.has_violation() || self.process(pid).is_none() {
                 return;
             }
@@ -45,14 +45,14 @@ impl SimCluster {
         self.schedule_applied_mark(pid, shard);
         observe::check_flush_counts(self, pid, shard);
         observe::check_committed(self, pid, shard);
-        let (stored, Some(process)) = (self.stored_end(id, shard), self.process(pid)) else { return };
-        let after = process.hosts.get(&shard).map(|host| host.replica.marks()).unwrap_or(before);
-        let indexed = if after.applied == before.applied {
-            after.applied
+        let (stored_seq, Some(process)) = (self.last_synced_seq(id, shard), self.process(pid)) else { return };
+        let marks_after = process.hosts.get(&shard).map(|host| host.replica.marks()).unwrap_or(marks_before);
+        let indexed_seq = if marks_after.applied == marks_before.applied {
+            marks_after.applied
         } else {
-            process.index.applied(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq)
+            process.index.applied_mark(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq)
         };
-        let result = marks::check_step(id, shard, before, after, stored, indexed);
+        let result = marks::check_step(id, shard, marks_before, marks_after, stored_seq, indexed_seq);
         self.record_result(Invariant::MarksInOrder, result);
         self.wake_writer(pid);
         self.schedule_feeds(pid, shard);
@@ -60,28 +60,28 @@ impl SimCluster {
         skipping::schedule_skip(self, pid, shard);
     }
 
-    fn execute(&mut self, pid: ProcessId, shard: ShardId, effect: Effect) {
+    fn execute_effect(&mut self, pid: ProcessId, shard: ShardId, effect: Effect) {
         let local_node = pid.node;
-        self.coverage.hit(labels::effect(&effect));
+        self.coverage.hit(labels::effect_label(&effect));
         match effect {
             Effect::Append(frame) => {
                 observe::check_append(self, pid, shard, &frame);
                 let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
                     return;
                 };
-                let effects = frame_effects(&frame, FrameLocation { file: 0, offset: 0, len: 0 });
-                host.unapplied.push_back(UnappliedFrame { effects, flushed: false });
+                let effects = frame_effects(&frame, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
+                host.unapplied_frames.push_back(UnappliedFrame { effects, is_flushed: false });
                 host.log.push(frame.clone());
-                host.to_submit.push(Entry::Frame(frame));
+                host.unsubmitted_entries.push(Entry::Frame(frame));
             }
             Effect::Truncate { .. }
                 if mutant::is(Mutant::TruncationNotWritten) && !self.is_in_doubt(pid, shard) => {}
             Effect::Truncate { after } => self.truncate_log(pid, shard, after),
             Effect::Promise(promise) => {
-                self.trace.line(self.now, format_args!("{local_node} promises {} of {shard}", promise.epoch));
+                self.trace.write_line(self.now_us, format_args!("{local_node} promises {} of {shard}", promise.epoch));
                 if let Some(process) = self.process(pid) {
                     process.submit(shard);
-                    process.queue.promise(promise);
+                    process.write_queue.write_promise(promise);
                 }
                 if mutant::is(Mutant::PromiseNotSynced) {
                     self.step_replica(local_node, shard, Input::Promised { epoch: promise.epoch });
@@ -89,39 +89,39 @@ impl SimCluster {
             }
             Effect::WriteDoubt { from: Some(_) } if mutant::is(Mutant::DoubtNotWritten) => {}
             Effect::WriteDoubt { from } => {
-                self.trace.line(self.now, format_args!("{local_node} is in doubt of {shard} from {from:?}"));
+                self.trace.write_line(self.now_us, format_args!("{local_node} is in doubt of {shard} from {from:?}"));
                 if let Some(process) = self.process(pid) {
                     process.submit(shard);
-                    process.queue.doubt(shard, from);
+                    process.write_queue.write_doubt(shard, from);
                 }
             }
             Effect::RespondToFence(response) => self.respond_to_fence(pid, shard, response),
             Effect::Send { to, message } => {
-                if let Some(epoch) = epoch_of(&message) {
+                if let Some(epoch) = message_epoch(&message) {
                     self.check_promise(pid, shard, "speaks", epoch);
                 }
                 self.send(local_node, to, Packet::Replica(shard, message));
             }
             Effect::Feed { to, epoch, after } => {
-                let connection = self.network.connection(local_node, to);
+                let connection_id = self.network.connection_id(local_node, to);
                 if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
                     let feed = FollowerFeed {
                         epoch,
-                        next: after.next(),
+                        next_seq: after.next(),
                         sent_committed: Seq::ZERO,
-                        connection,
-                        scheduled: false,
+                        connection_id,
+                        send_scheduled: false,
                     };
-                    host.feeds.insert(to, feed);
+                    host.follower_feeds.insert(to, feed);
                     self.schedule_feed(pid, shard, to);
                 }
             }
             Effect::StopFeeding => {
                 if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
-                    host.feeds.clear();
+                    host.follower_feeds.clear();
                 }
             }
-            Effect::Apply { through } => self.apply(pid, shard, through),
+            Effect::Apply { through } => self.apply_frames(pid, shard, through),
             Effect::Ack { request, ack } => {
                 observe::check_committed(self, pid, shard);
                 observe::on_ack(self, pid, shard, request, ack);
@@ -145,8 +145,8 @@ impl SimCluster {
     /// Schedules a write of the shard's applied seq to the volume. A write of new frames may record the seq sooner.
     fn schedule_applied_mark(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-        if host.replica.marks().applied > host.written_mark && !host.mark_scheduled {
-            host.mark_scheduled = true;
+        if host.replica.marks().applied > host.written_applied_seq && !host.mark_write_scheduled {
+            host.mark_write_scheduled = true;
             self.schedule_after(APPLIED_MARK_DELAY_US, Event::WriteAppliedMark(pid, shard));
         }
     }
@@ -154,25 +154,25 @@ impl SimCluster {
     pub(super) fn write_applied_mark(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(process) = self.process(pid) else { return };
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        host.mark_scheduled = false;
+        host.mark_write_scheduled = false;
         host.queue_applied_mark(shard);
         process.submit(shard);
         self.coverage.hit("disk: an applied mark written");
         self.wake_writer(pid);
     }
 
-    fn truncate_log(&mut self, pid: ProcessId, shard: ShardId, after: LogPoint) {
-        self.trace.line(
-            self.now,
-            format_args!("{} truncates {shard} after {}:{}", pid.node, after.epoch, after.seq),
+    fn truncate_log(&mut self, pid: ProcessId, shard: ShardId, last_retained: LogPoint) {
+        self.trace.write_line(
+            self.now_us,
+            format_args!("{} truncates {shard} after {}:{}", pid.node, last_retained.epoch, last_retained.seq),
         );
         self.mutant_report_truncated(pid, shard);
         let Some(process) = self.process(pid) else { return };
         process.submit(shard);
         if let Some(host) = process.hosts.get_mut(&shard) {
-            while host.unapplied.pop_back_if(|frame| frame.effects.header.seq > after.seq).is_some() {}
+            while host.unapplied_frames.pop_back_if(|frame| frame.effects.header.seq > last_retained.seq).is_some() {}
         }
-        process.queue.truncate(shard, after);
+        process.write_queue.truncate(shard, last_retained);
     }
 
     fn is_in_doubt(&mut self, pid: ProcessId, shard: ShardId) -> bool {
@@ -184,10 +184,10 @@ impl SimCluster {
     fn mutant_report_truncated(&mut self, pid: ProcessId, shard: ShardId) {
         let group = self.group_of(pid.node);
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
-        let flushed = host.unapplied.iter().rev().find(|frame| frame.flushed);
-        let seq = flushed.map(|frame| frame.effects.header.seq);
+        let last_flushed_frame = host.unapplied_frames.iter().rev().find(|frame| frame.is_flushed);
+        let seq = last_flushed_frame.map(|frame| frame.effects.header.seq);
         if let (true, Some(seq), Some((leader, epoch))) =
-            (mutant::is(Mutant::BeyondMatched), seq, host.replica.following())
+            (mutant::is(Mutant::BeyondMatched), seq, host.replica.followed_leader())
             && let Some(set) = self.replica_sets.get(&(group, shard, epoch)).map(|set| set.version)
         {
             self.send(pid.node, leader, Packet::Replica(shard, Message::Flushed { epoch, set, seq }));
@@ -195,28 +195,28 @@ impl SimCluster {
     }
 
     fn respond_to_fence(&mut self, pid: ProcessId, shard: ShardId, response: FenceResponse) {
-        let stored = self.nodes.get(&pid.node).and_then(|node| node.stored.get(&shard));
+        let stored = self.nodes.get(&pid.node).and_then(|node| node.stored_logs.get(&shard));
         let result = promises::check_fence_response(pid.node, shard, &response, stored);
         self.record_result(Invariant::PromisesHold, result);
-        self.trace.line(self.now, format_args!("{} answers a fence of {shard}: {response:?}", pid.node));
-        let (requested, promised) = match response {
+        self.trace.write_line(self.now_us, format_args!("{} answers a fence of {shard}: {response:?}", pid.node));
+        let (requested_epoch, promised_epoch) = match response {
             FenceResponse::Promised { epoch, .. } => (epoch, epoch),
-            FenceResponse::Rejected { epoch, promised } => (epoch, promised),
+            FenceResponse::Rejected { epoch, promised: promised_epoch } => (epoch, promised_epoch),
         };
         let Some(process) = self.process(pid) else { return };
         let boot = process.boot;
         let Some(host) = process.hosts.get_mut(&shard) else { return };
         let mut responses = Vec::new();
-        for (epoch, requester) in std::mem::take(&mut host.fences) {
+        for (epoch, requester) in std::mem::take(&mut host.pending_fences) {
             let outcome = match response {
-                FenceResponse::Promised { end, doubt_from, .. } if epoch == requested => {
+                FenceResponse::Promised { end, doubt_from, .. } if epoch == requested_epoch => {
                     let end = if mutant::is(Mutant::ShortestWins) { LogEnd::default() } else { end };
                     let doubt_from = doubt_from.filter(|_| !mutant::is(Mutant::DoubtCounts));
                     driver::FenceOutcome::Promised { end, unsure_from: doubt_from }
                 }
-                _ if epoch == requested || epoch < promised => driver::FenceOutcome::Rejected { promised },
+                _ if epoch == requested_epoch || epoch < promised_epoch => driver::FenceOutcome::Rejected { promised: promised_epoch },
                 _ => {
-                    host.fences.push((epoch, requester));
+                    host.pending_fences.push((epoch, requester));
                     continue;
                 }
             };
@@ -230,16 +230,16 @@ impl SimCluster {
         }
     }
 
-    fn apply(&mut self, pid: ProcessId, shard: ShardId, through: Seq) {
+    fn apply_frames(&mut self, pid: ProcessId, shard: ShardId, through: Seq) {
         let local_node = pid.node;
         observe::check_committed(self, pid, shard);
         let Some(process) = self.process(pid) else { return };
         let index = process.index.clone();
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let applied = host.replica.marks().applied;
-        let count = usize::try_from(through.0 - applied.0).unwrap_or(usize::MAX).min(host.unapplied.len());
-        let frames: Vec<UnappliedFrame> = host.unapplied.drain(..count).collect();
-        if frames.iter().any(|frame| !frame.flushed) {
+        let applied_seq = host.replica.marks().applied;
+        let frame_count = usize::try_from(through.0 - applied_seq.0).unwrap_or(usize::MAX).min(host.unapplied_frames.len());
+        let frames: Vec<UnappliedFrame> = host.unapplied_frames.drain(..frame_count).collect();
+        if frames.iter().any(|frame| !frame.is_flushed) {
             let message = format!(
                 "node {local_node} applies frames of {shard} up to {through} before they are flushed"
             );
@@ -296,7 +296,7 @@ impl SimCluster {
         let previous_epoch = host.replica.leader_epoch();
         let previous_set = host.replica_set.clone();
         let boot = if mutant::is(Mutant::RestartedLeads) { boot } else { elected.boot };
-        let election = Election { epoch: elected.epoch, leader: elected.node, boot, set: set.clone() };
+        let election = Election { epoch: elected.epoch, leader: elected.node, boot, replica_set: set.clone() };
         if elected.node == local_node && previous_epoch != Some(elected.epoch) {
             // Store the replica set before stepping the replica, because a sole replica commits frames as soon as it
             // is elected.
@@ -304,16 +304,16 @@ impl SimCluster {
         }
         self.step_replica(local_node, shard, Input::Elected(election));
         let host = self.process(pid).and_then(|process| process.hosts.get_mut(&shard));
-        let leads = host.and_then(|host| {
+        let leader_epoch = host.and_then(|host| {
             if host.replica.leader_epoch() != Some(elected.epoch) {
                 host.replica_set = previous_set;
             }
             host.replica.leader_epoch()
         });
-        if leads.is_some() && leads != previous_epoch {
+        if leader_epoch.is_some() && leader_epoch != previous_epoch {
             self.coverage.hit("replica: begins to lead");
             self.trace
-                .line(self.now, format_args!("{local_node} leads {shard} in {:?} over {members:?}", leads));
+                .write_line(self.now_us, format_args!("{local_node} leads {shard} in {:?} over {members:?}", leader_epoch));
             self.inject_targeted_fault(local_node);
         }
     }
@@ -326,12 +326,12 @@ impl SimCluster {
         epoch: meridian_types::LeaderEpoch,
     ) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
-        let mut promised = host.replica.promised();
+        let mut promised_epoch = host.replica.promised_epoch();
         // Use the highest epoch ever promised on disk, because a promise still binds after damage has erased it.
-        if let Some(log) = self.nodes.get(&pid.node).and_then(|node| node.stored.get(&shard)) {
-            promised = promised.max(log.ever_promised());
+        if let Some(log) = self.nodes.get(&pid.node).and_then(|node| node.stored_logs.get(&shard)) {
+            promised_epoch = promised_epoch.max(log.highest_promised_epoch());
         }
-        let result = promises::check_epoch(pid.node, shard, action, epoch, promised);
+        let result = promises::check_epoch(pid.node, shard, action, epoch, promised_epoch);
         self.record_result(Invariant::PromisesHold, result);
     }
 }

@@ -17,13 +17,13 @@ use crate::node::{Node, Process};
 #[derive(Default)]
 pub struct PastIncarnations {
     /// Highest seq of each shard that a surviving node has durably applied.
-    pub survived: BTreeMap<ShardId, Seq>,
+    pub surviving_seqs: BTreeMap<ShardId, Seq>,
     /// Highest applied seq of each shard among the nodes that responded to the operator.
-    pub reported: BTreeMap<ShardId, Seq>,
+    pub reported_seqs: BTreeMap<ShardId, Seq>,
     /// Chain hashes of each shard's frames when its incarnation ended. No other frame may be committed to that shard.
-    pub known_chains: BTreeMap<ShardId, BTreeSet<[u8; 16]>>,
+    pub known_chain_hashes: BTreeMap<ShardId, BTreeSet<[u8; 16]>>,
     /// Regions that were restored while one of their nodes was unreachable, so that the node's data is unknown.
-    pub with_unreachable_nodes: BTreeSet<usize>,
+    pub regions_with_unreachable_nodes: BTreeSet<usize>,
 }
 
 /// Schedules the loss of a majority of a region's disks, and drops its responses to clients until then. Returns false
@@ -32,8 +32,8 @@ pub(super) fn schedule_disk_loss(cluster: &mut SimCluster, region: usize) -> boo
     if !cluster.failing_regions.is_empty() || !may_lose_disks(cluster) {
         return false;
     }
-    let spared = if cluster.chance(50) { isolate_leader(cluster, region) } else { None };
-    cluster.failing_regions.insert(region, spared);
+    let spared_node = if cluster.percent_chance(50) { isolate_leader(cluster, region) } else { None };
+    cluster.failing_regions.insert(region, spared_node);
     let delay = cluster.random_up_to(400_000);
     cluster.schedule_after(delay, Event::LoseDisks(region));
     true
@@ -41,9 +41,9 @@ pub(super) fn schedule_disk_loss(cluster: &mut SimCluster, region: usize) -> boo
 
 /// Isolates a leader, so that its further appends have not reached a majority when the other disks are lost.
 fn isolate_leader(cluster: &mut SimCluster, region: usize) -> Option<NodeId> {
-    let leader = cluster.leader_in(region)?;
-    let others = cluster.nodes.keys().filter(|id| SimCluster::region_of(**id) == region && **id != leader);
-    let directions = others.flat_map(|other| [(leader, *other), (*other, leader)]).collect();
+    let leader = cluster.random_leader_in(region)?;
+    let peers = cluster.nodes.keys().filter(|id| SimCluster::region_of(**id) == region && **id != leader);
+    let directions = peers.flat_map(|other| [(leader, *other), (*other, leader)]).collect();
     cluster.coverage.hit("fault: a leader is cut off, and the disks of others go");
     cluster.cut_network(directions, 1_500_000);
     Some(leader)
@@ -51,12 +51,12 @@ fn isolate_leader(cluster: &mut SimCluster, region: usize) -> Option<NodeId> {
 
 fn may_lose_disks(cluster: &mut SimCluster) -> bool {
     damage::clear_repaired_nodes(cluster);
-    let damaged = !cluster.damaged_nodes.is_empty();
+    let has_damage = !cluster.damaged_nodes.is_empty();
     // Lose disks at most once per run, and only if another region exists, because the remaining data may be on a
     // single node for a while.
     let already_lost =
-        !cluster.lost_regions.is_empty() || cluster.current_groups.len() < cluster.groups.len();
-    if cluster.swarm.regions < 2 || already_lost || damaged {
+        !cluster.lost_regions.is_empty() || cluster.current_groups.len() < cluster.placement_groups.len();
+    if cluster.swarm_config.region_count < 2 || already_lost || has_damage {
         return false;
     }
     true
@@ -64,28 +64,28 @@ fn may_lose_disks(cluster: &mut SimCluster) -> bool {
 
 /// Permanently destroys the disks of a majority of the region's nodes.
 pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
-    let Some(spared) = cluster.failing_regions.remove(&region) else { return };
+    let Some(spared_node) = cluster.failing_regions.remove(&region) else { return };
     if !may_lose_disks(cluster) {
         return;
     }
-    let placement = &cluster.groups[cluster.current_groups[region]].state;
+    let placement = &cluster.placement_groups[cluster.current_groups[region]].state;
     let mut survivors: Vec<NodeId> = placement.nodes().map(|(id, _)| id).collect();
     // Pause survivors only if every node will get a replica, because an unreachable node's data could otherwise be
     // left out of the new replica set.
-    let may_be_unreachable = survivors.len() <= cluster.swarm.replication[region] as usize;
+    let may_be_unreachable = survivors.len() <= cluster.swarm_config.replication_factors[region] as usize;
     // The placement group and every replica set must lose their majority, or they would keep running.
-    let mut sets = vec![survivors.clone(), cluster.groups[cluster.current_groups[region]].voters.clone()];
+    let mut member_sets = vec![survivors.clone(), cluster.placement_groups[cluster.current_groups[region]].voters.clone()];
     for (_, row) in placement.shards() {
-        sets.push(row.members.clone());
-        sets.extend(row.previous_members.clone());
+        member_sets.push(row.members.clone());
+        member_sets.extend(row.previous_members.clone());
     }
-    let mut lost = Vec::new();
-    let has_majority = |set: &Vec<NodeId>, lost: &[NodeId]| {
-        2 * set.iter().filter(|id| !lost.contains(id)).count() > set.len()
+    let mut lost_nodes = Vec::new();
+    let has_majority = |set: &Vec<NodeId>, lost_nodes: &[NodeId]| {
+        2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() > set.len()
     };
     let mut extra_losses = cluster.rng.random_range(0..2);
     loop {
-        if sets.iter().all(|set| !has_majority(set, &lost)) {
+        if member_sets.iter().all(|set| !has_majority(set, &lost_nodes)) {
             if extra_losses == 0 {
                 break;
             }
@@ -95,29 +95,29 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
             break;
         }
         let mut index = cluster.rng.random_range(0..survivors.len());
-        if Some(survivors[index]) == spared {
+        if Some(survivors[index]) == spared_node {
             index = (index + 1) % survivors.len();
         }
-        lost.push(survivors.swap_remove(index));
+        lost_nodes.push(survivors.swap_remove(index));
     }
     cluster.coverage.hit("fault: the disks of a majority are lost for good");
-    cluster.trace.line(cluster.now, format_args!("the disks of {lost:?} are lost for good"));
-    for id in &lost {
+    cluster.trace.write_line(cluster.now_us, format_args!("the disks of {lost_nodes:?} are lost for good"));
+    for id in &lost_nodes {
         cluster.crash_for(*id, true, 0);
         if let Some(node) = cluster.nodes.remove(id) {
-            cluster.lost_disks.insert(*id, node.stored);
+            cluster.lost_disks.insert(*id, node.stored_logs);
         }
     }
     for id in survivors {
-        if may_be_unreachable && cluster.chance(40) {
-            let until = cluster.now + cluster.rng.random_range(500_000..6_000_000);
+        if may_be_unreachable && cluster.percent_chance(40) {
+            let resume_at_us = cluster.now_us + cluster.rng.random_range(500_000..6_000_000);
             cluster.coverage.hit("fault: a survivor stands still");
-            cluster.freeze(id, until);
+            cluster.freeze(id, resume_at_us);
         }
     }
-    cluster.lost_regions.insert(region, lost);
+    cluster.lost_regions.insert(region, lost_nodes);
     let delay = 200_000 + cluster.random_up_to(3_000_000);
-    cluster.schedule_after(delay, Event::Restore(region));
+    cluster.schedule_after(delay, Event::RestoreRegion(region));
 }
 
 /// Adds replacement nodes and does what `meridian region restore` does.
@@ -125,95 +125,95 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
     // With more nodes than replicas, an unreachable node could be left out along with data that only it has. Wait
     // until all survivors run.
     let survivors = cluster.nodes.values().filter(|node| node.region == region);
-    let is_unreachable = |node: &Node| !node.is_up() || node.frozen_until > cluster.now;
-    let count = survivors.clone().count() + cluster.lost_regions.get(&region).map_or(0, Vec::len);
+    let is_unreachable = |node: &Node| !node.is_up() || node.frozen_until_us > cluster.now_us;
+    let node_count = survivors.clone().count() + cluster.lost_regions.get(&region).map_or(0, Vec::len);
     let any_unreachable = survivors.clone().any(is_unreachable);
-    if count > cluster.swarm.replication[region] as usize && any_unreachable {
-        return cluster.schedule_after(300_000, Event::Restore(region));
+    if node_count > cluster.swarm_config.replication_factors[region] as usize && any_unreachable {
+        return cluster.schedule_after(300_000, Event::RestoreRegion(region));
     }
-    let Some(lost) = cluster.lost_regions.remove(&region) else { return };
+    let Some(lost_nodes) = cluster.lost_regions.remove(&region) else { return };
     if any_unreachable {
-        cluster.past.with_unreachable_nodes.insert(region);
+        cluster.past_incarnations.regions_with_unreachable_nodes.insert(region);
     }
-    let group = cluster.current_groups[region];
-    let old_origin = cluster.groups[group].origin;
-    let voters = cluster.groups[group].voters.clone();
-    flush_reachable(cluster);
+    let placement_group = cluster.current_groups[region];
+    let old_origin = cluster.placement_groups[placement_group].origin;
+    let voters = cluster.placement_groups[placement_group].voters.clone();
+    flush_reachable_indexes(cluster);
     let mut new_nodes = Vec::new();
-    for _ in 0..lost.len().max(1) {
+    for _ in 0..lost_nodes.len().max(1) {
         let id = next_node_id(cluster, region, &new_nodes);
         cluster.commit_catalog_change(Change::RegisterNode(node_row(id, region)));
         new_nodes.push(id);
     }
     let shards: Vec<ShardId> =
-        (0..cluster.swarm.shards).map(|no| ShardId { origin: old_origin, no: ShardNo(no) }).collect();
-    let recovered: Vec<Seq> = shards.iter().map(|shard| max_reachable_applied(cluster, *shard)).collect();
-    for (shard, through) in shards.iter().zip(&recovered) {
-        cluster.past.reported.insert(*shard, *through);
-        let chains = all_chains(cluster, *shard);
-        cluster.past.known_chains.insert(*shard, chains);
+        (0..cluster.swarm_config.shard_count).map(|no| ShardId { origin: old_origin, no: ShardNo(no) }).collect();
+    let recovered_seqs: Vec<Seq> = shards.iter().map(|shard| max_reachable_applied(cluster, *shard)).collect();
+    for (shard, reported_seq) in shards.iter().zip(&recovered_seqs) {
+        cluster.past_incarnations.reported_seqs.insert(*shard, *reported_seq);
+        let chain_hashes = all_chain_hashes(cluster, *shard);
+        cluster.past_incarnations.known_chain_hashes.insert(*shard, chain_hashes);
         // An unreachable node may have recorded a higher applied mark.
-        let written = cluster.nodes.values().filter_map(|node| {
-            let log = node.stored.get(shard)?;
+        let written_marks = cluster.nodes.values().filter_map(|node| {
+            let log = node.stored_logs.get(shard)?;
             // A mirror's only replica truncates at flipped bits and fetches the rest from its origin again.
-            Some(if node.bits_flipped { log.applied.min(log.last()) } else { log.applied })
+            Some(if node.bits_flipped { log.applied_seq.min(log.last_seq()) } else { log.applied_seq })
         });
-        let survived = written.max().unwrap_or_default().max(*through);
-        record_survived(cluster, *shard, survived);
+        let surviving_seq = written_marks.max().unwrap_or_default().max(*reported_seq);
+        record_survived(cluster, *shard, surviving_seq);
     }
-    cluster.trace.line(
-        cluster.now,
-        format_args!("region {region} is restored: {old_origin} is over, {recovered:?} is left"),
+    cluster.trace.write_line(
+        cluster.now_us,
+        format_args!("region {region} is restored: {old_origin} is over, {recovered_seqs:?} is left"),
     );
     let restore = RestoreRegion {
         region: region_id(region),
         incarnation: old_origin.incarnation,
         voters,
-        lost,
-        past: vec![surviving_data(cluster, old_origin, region)],
+        lost_nodes,
+        past_incarnations: vec![collect_surviving_data(cluster, old_origin, region)],
     };
     let Some(Outcome::RegionRestored(row)) = cluster.commit_catalog_change(Change::RestoreRegion(restore))
     else {
         return;
     };
     cluster.coverage.hit("operator: a region is restored");
-    let group = cluster.new_group(region, row.origin(), row.founders.clone(), row.holders());
-    cluster.current_groups[region] = group;
+    let placement_group = cluster.bootstrap_group(region, row.origin(), row.founders.clone(), row.past_shard_holders());
+    cluster.current_groups[region] = placement_group;
     for id in new_nodes {
         let catalog = (cluster.catalog.state.clone(), cluster.catalog.log.len());
         let node = Node::new(id, region, cluster.seed, catalog);
-        cluster.nodes.insert(id, Node { group, origin: row.origin(), ..node });
+        cluster.nodes.insert(id, Node { placement_group, origin: row.origin(), ..node });
         let delay = cluster.random_up_to(500_000);
-        cluster.schedule_after(delay, Event::Start(id));
+        cluster.schedule_after(delay, Event::StartNode(id));
     }
-    cluster.schedule_after(0, Event::GroupTick(group));
+    cluster.schedule_after(0, Event::GroupTick(placement_group));
 }
 
 /// Returns an ID that no node of the region has ever used.
 pub(super) fn next_node_id(cluster: &SimCluster, region: usize, new_nodes: &[NodeId]) -> NodeId {
     let used_ids = cluster.nodes.keys().chain(cluster.lost_disks.keys()).chain(new_nodes);
-    let highest =
+    let highest_id =
         used_ids.copied().filter(|id| SimCluster::region_of(*id) == region).max().unwrap_or_default();
-    NodeId(highest.0.max((region as u32 + 1) * 100) + 1)
+    NodeId(highest_id.0.max((region as u32 + 1) * 100) + 1)
 }
 
 /// Returns the processes that respond to the operator.
 fn reachable_processes(cluster: &SimCluster) -> impl Iterator<Item = &Process> {
-    let reachable = cluster.nodes.values().filter(|node| node.frozen_until <= cluster.now);
-    reachable.filter_map(|node| node.process.as_ref())
+    let reachable_nodes = cluster.nodes.values().filter(|node| node.frozen_until_us <= cluster.now_us);
+    reachable_nodes.filter_map(|node| node.process.as_ref())
 }
 
 /// Flushes the index of every reachable process, so that the data it reports survives a power loss, as with
 /// `ListShardsRequest.durable`.
-fn flush_reachable(cluster: &mut SimCluster) {
-    let flushed = reachable_processes(cluster).try_for_each(|process| process.index.flush());
-    cluster.record_result(Invariant::CoreAssertions, flushed.map_err(|error| error.to_string()));
+fn flush_reachable_indexes(cluster: &mut SimCluster) {
+    let flush_result = reachable_processes(cluster).try_for_each(|process| process.index.flush());
+    cluster.record_result(Invariant::CoreAssertions, flush_result.map_err(|error| error.to_string()));
 }
 
 /// Collects what the reachable nodes report about the incarnation that is ending.
-fn surviving_data(cluster: &SimCluster, origin: Origin, region: usize) -> PastIncarnation {
-    let reachable = cluster.nodes.values().filter(|node| node.frozen_until <= cluster.now);
-    let reports: Vec<_> = reachable
+fn collect_surviving_data(cluster: &SimCluster, origin: Origin, region: usize) -> PastIncarnation {
+    let reachable_nodes = cluster.nodes.values().filter(|node| node.frozen_until_us <= cluster.now_us);
+    let reports: Vec<_> = reachable_nodes
         .filter_map(|node| {
             let hosts = node.process.as_ref()?.hosts.iter();
             let applied = |shard: &ShardId, host: &ShardHost| {
@@ -222,7 +222,7 @@ fn surviving_data(cluster: &SimCluster, origin: Origin, region: usize) -> PastIn
             Some((node.id, node.region == region, hosts.map(|(shard, host)| applied(shard, host)).collect()))
         })
         .collect();
-    PastIncarnation::from_reports(origin, cluster.swarm.shards, &reports)
+    PastIncarnation::from_reports(origin, cluster.swarm_config.shard_count, &reports)
 }
 
 /// Returns the highest applied seq of `shard` among the reachable nodes.
@@ -231,12 +231,12 @@ fn max_reachable_applied(cluster: &SimCluster, shard: ShardId) -> Seq {
     hosts.map(|host| host.replica.marks().applied).max().unwrap_or_default()
 }
 
-fn all_chains(cluster: &SimCluster, shard: ShardId) -> BTreeSet<[u8; 16]> {
-    let views = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
-    let views = views.flat_map(|host| host.log.iter());
+fn all_chain_hashes(cluster: &SimCluster, shard: ShardId) -> BTreeSet<[u8; 16]> {
+    let in_memory = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
+    let in_memory = in_memory.flat_map(|host| host.log.iter());
     let ids = cluster.nodes.keys().chain(cluster.lost_disks.keys());
-    let stored = ids.filter_map(|id| cluster.stored_log(*id, shard)).flat_map(|log| log.frames.iter());
-    views.chain(stored).map(|frame| frame.header.chain.0).collect()
+    let stored_frames = ids.filter_map(|id| cluster.stored_log(*id, shard)).flat_map(|log| log.frames.iter());
+    in_memory.chain(stored_frames).map(|frame| frame.header.chain_hash.0).collect()
 }
 
 /// Gracefully restarts a process under its region's next incarnation. Frames that it applied in the previous
@@ -244,7 +244,7 @@ fn all_chains(cluster: &SimCluster, shard: ShardId) -> BTreeSet<[u8; 16]> {
 pub(super) fn restart_in_new_incarnation(cluster: &mut SimCluster, id: NodeId) {
     let Some(node) = cluster.nodes.get(&id) else { return };
     let Some(process) = &node.process else { return };
-    let flushed = process.index.flush();
+    let flush_result = process.index.flush();
     let origin = node.origin;
     let applied: Vec<(ShardId, Seq)> = process
         .hosts
@@ -252,7 +252,7 @@ pub(super) fn restart_in_new_incarnation(cluster: &mut SimCluster, id: NodeId) {
         .filter(|(shard, _)| shard.origin == origin)
         .map(|(shard, host)| (*shard, host.replica.marks().applied))
         .collect();
-    if let Err(error) = flushed {
+    if let Err(error) = flush_result {
         return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
     }
     for (shard, applied) in applied {
@@ -263,15 +263,15 @@ pub(super) fn restart_in_new_incarnation(cluster: &mut SimCluster, id: NodeId) {
 
 /// Records that a surviving node has durably applied `shard` up to `applied`.
 pub(super) fn record_survived(cluster: &mut SimCluster, shard: ShardId, applied: Seq) {
-    let survived = cluster.past.survived.entry(shard).or_default();
-    *survived = (*survived).max(applied);
+    let surviving_seq = cluster.past_incarnations.surviving_seqs.entry(shard).or_default();
+    *surviving_seq = (*surviving_seq).max(applied);
 }
 
 /// Returns a shard's end: the committed end or, for a past incarnation, the highest seq that any node applied.
-pub(super) fn end_of(cluster: &SimCluster, shard: ShardId) -> Seq {
+pub(super) fn shard_end(cluster: &SimCluster, shard: ShardId) -> Seq {
     let region = usize::from(shard.origin.region.0) - 1;
     if cluster.origin(region) == shard.origin {
-        return cluster.checkers.reference.end(shard);
+        return cluster.checkers.reference.last_seq(shard);
     }
     let hosts = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
     hosts.map(|host| host.replica.marks().applied).max().unwrap_or_default()

@@ -16,7 +16,7 @@ const MAX_FILES_PER_PASS: usize = 4;
 
 /// Trims all lanes and chooses the volume files to compact.
 pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
-    if !cluster.faults_stopped && cluster.chance(2) {
+    if !cluster.faults_stopped && cluster.percent_chance(2) {
         trim_as_operator(cluster);
     }
     let policy =
@@ -31,33 +31,33 @@ pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
             Err(format!("node {} trims nothing: {error}", pid.node)),
         );
     }
-    let roll_file = cluster.chance(20);
+    let roll_file = cluster.percent_chance(20);
     let Some(process) = cluster.process(pid) else { return };
-    let (last, _) = process.volume.reader().end();
-    let mut dead: Vec<(u64, u64)> =
-        process.index.dead_bytes_by_file().into_iter().map(|(file, dead)| (dead.bytes, file)).collect();
-    dead.retain(|(_, file)| {
-        *file < last && process.settler.settled_files.iter().all(|(empty, _)| empty != file)
+    let (active_file, _) = process.volume.reader().write_position();
+    let mut dead_space: Vec<(u64, u64)> =
+        process.index.dead_bytes_by_file().into_iter().map(|(file, dead_space)| (dead_space.bytes, file)).collect();
+    dead_space.retain(|(_, file)| {
+        *file < active_file && process.settler.settled_files.iter().all(|(settled_file, _)| settled_file != file)
     });
-    dead.sort_unstable();
+    dead_space.sort_unstable();
     process.settler.pending_files =
-        dead.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
+        dead_space.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
     if roll_file && matches!(process.volume.release(&[], &[]), Err(WriteError::Fatal(_))) {
         return cluster.crash(pid.node, true);
     }
     if mutant::is(Mutant::ReleasedTooEarly) || cluster.make_index_durable(pid) {
-        settle(cluster, pid);
+        rewrite_live_frames(cluster, pid);
     }
 }
 
 /// Simulates an operator trimming the stream at random offsets.
 fn trim_as_operator(cluster: &mut SimCluster) {
-    let lanes: Vec<(Lane, Offset)> = cluster.checkers.retention.lanes().collect();
+    let lanes: Vec<(Lane, Offset)> = cluster.checkers.retention.lane_ends().collect();
     let Some((Lane { stream, .. }, _)) = lanes.first() else { return };
     let mut cursor = Cursor::start(*stream);
     for (lane, end) in lanes {
-        let next = Offset(cluster.random_up_to(end.0));
-        cursor.set(lane.origin, lane.partition, next);
+        let trim_offset = Offset(cluster.random_up_to(end.0));
+        cursor.set(lane.origin, lane.partition, trim_offset);
     }
     if let Some(retention) = &mut cluster.retention {
         cluster.coverage.hit("operator: trim");
@@ -66,7 +66,7 @@ fn trim_as_operator(cluster: &mut SimCluster) {
 }
 
 fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) -> Result<(), ReadError> {
-    let now = cluster.clock(pid.node);
+    let now = cluster.wall_clock(pid.node);
     let Some(process) = cluster.process(pid) else { return Ok(()) };
     let (index, reader) = (process.index.clone(), process.reader.clone());
     for (lane, state) in index.all_lanes()? {
@@ -74,13 +74,13 @@ fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) 
             continue;
         }
         cluster.checkers.retention.apply_policy(lane, policy, state.end, now);
-        let mut start = policy.retained_start(&reader, lane, &state, now)?;
+        let mut retained_start = policy.retained_start(&reader, lane, &state, now)?;
         if mutant::is(Mutant::TrimmedPastReader) {
-            let first_retained = index.read_lane(lane, start, 1)?.pop();
-            start = first_retained.map_or(start, |frame| frame.next_offset());
+            let first_retained = index.read_lane(lane, retained_start, 1)?.pop();
+            retained_start = first_retained.map_or(retained_start, |frame| frame.next_offset());
         }
         loop {
-            let trimmed = index.trim(lane, start, now)?;
+            let trimmed = index.trim(lane, retained_start, now)?;
             cluster.coverage.add("dropping: event", trimmed.events);
             if !trimmed.has_more {
                 break;
@@ -91,11 +91,11 @@ fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) 
 }
 
 /// Queues a rewrite of the next live frames in the file being compacted.
-pub(super) fn settle(cluster: &mut SimCluster, pid: ProcessId) {
+pub(super) fn rewrite_live_frames(cluster: &mut SimCluster, pid: ProcessId) {
     let Some(process) = cluster.process(pid) else { return };
-    match process.settler.next(&process.index, &process.volume) {
+    match process.settler.next_entries(&process.index, &process.volume) {
         Ok(Some((shard, entries))) => {
-            process.queue.settle(shard, entries);
+            process.write_queue.settle(shard, entries);
             cluster.coverage.hit("dropping: frames are stored again");
             cluster.wake_writer(pid);
         }
@@ -122,43 +122,43 @@ pub(super) fn on_frames_rewritten(
     shard: ShardId,
     locations: &[Option<FrameLocation>],
 ) {
-    let now = cluster.clock(pid.node);
+    let now = cluster.wall_clock(pid.node);
     let Some(process) = cluster.process(pid) else { return };
-    let settled = process.settler.finish_step(locations);
+    let compaction_result = process.settler.finish_step(locations);
     if let Some(host) = process.hosts.get_mut(&shard) {
-        host.has_dropped = true;
+        host.has_dropped_frames = true;
     }
-    let result = settled.map_or(Ok(()), |settled| process.index.apply_compaction(shard, &settled, now));
+    let result = compaction_result.map_or(Ok(()), |compaction_result| process.index.apply_compaction(shard, &compaction_result, now));
     cluster.record_result(Invariant::CoreAssertions, result.map_err(|error| error.to_string()));
     let delay = cluster.random_up_to(5_000);
-    cluster.schedule_after(delay, Event::Settle(pid));
+    cluster.schedule_after(delay, Event::SettleFiles(pid));
 }
 
 /// Releases the volume files whose live frames have all been rewritten elsewhere.
 pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
-    let is_early = mutant::is(Mutant::ReleasedTooEarly);
-    if !is_early && !cluster.make_index_durable(pid) {
+    let releases_early = mutant::is(Mutant::ReleasedTooEarly);
+    if !releases_early && !cluster.make_index_durable(pid) {
         return;
     }
-    let inject_crash = !cluster.faults_stopped && cluster.chance(10);
-    let ops = 1 + cluster.random_up_to(12);
+    let inject_crash = !cluster.faults_stopped && cluster.percent_chance(10);
+    let ops_until_crash = 1 + cluster.random_up_to(12);
     let Some(node) = cluster.nodes.get_mut(&pid.node) else { return };
     let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
         return;
     };
-    let marks = match process.index.shards() {
+    let marks = match process.index.applied_marks() {
         Ok(marks) => marks,
         Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
-    let applied: Vec<(ShardId, Seq)> = marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+    let applied_seqs: Vec<(ShardId, Seq)> = marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
     let settled_files = std::mem::take(&mut process.settler.settled_files);
     let mut released_files = Vec::new();
     if !settled_files.is_empty() {
         if inject_crash {
-            node.disk.crash_at(node.disk.ops() + ops);
+            node.disk.crash_at(node.disk.ops() + ops_until_crash);
             cluster.coverage.hit("fault: crash while files are released");
         }
-        match process.volume.release(&settled_files, &applied) {
+        match process.volume.release(&settled_files, &applied_seqs) {
             Ok(released) => released_files = released,
             Err(WriteError::NoSpace) => cluster.coverage.hit("dropping: no room to release files"),
             Err(_) => return cluster.crash(pid.node, true),
@@ -166,16 +166,16 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
         cluster.coverage.add("dropping: file released", released_files.len() as u64);
         cluster
             .trace
-            .line(cluster.now, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
+            .write_line(cluster.now_us, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
     }
     process.settler.settled_files =
         settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
     // Flush the index again, so that the next startup replays from after the released files.
-    if !is_early && !released_files.is_empty() && !cluster.make_index_durable(pid) {
+    if !releases_early && !released_files.is_empty() && !cluster.make_index_durable(pid) {
         return;
     }
-    let grace = cluster.retention.as_ref().map_or(0, |retention| retention.grace_period);
-    cluster.schedule_after(grace, Event::RemoveFiles(pid, released_files));
+    let grace_period_us = cluster.retention.as_ref().map_or(0, |retention| retention.grace_period_us);
+    cluster.schedule_after(grace_period_us, Event::RemoveFiles(pid, released_files));
 }
 
 /// Deletes released files after their grace period.
@@ -192,7 +192,7 @@ pub(super) fn remove_files(cluster: &mut SimCluster, pid: ProcessId, files: &[u6
             return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
         }
     }
-    let interval = cluster.retention.as_ref().map_or(0, |retention| retention.interval);
+    let interval = cluster.retention.as_ref().map_or(0, |retention| retention.interval_us);
     let delay = interval / 2 + cluster.random_up_to(interval);
     cluster.schedule_after(delay, Event::RunRetention(pid));
 }

@@ -15,8 +15,8 @@ use crate::host::{PendingRequest, ShardHost};
 
 pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request: LinkEffect) {
     let Some(pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
-    let frozen_until = cluster.nodes.get(&pid.node).map_or(0, |node| node.frozen_until);
-    if frozen_until > cluster.now {
+    let frozen_until = cluster.nodes.get(&pid.node).map_or(0, |node| node.frozen_until_us);
+    if frozen_until > cluster.now_us {
         return cluster.schedule_at(frozen_until, Event::LinkRequest(connection, Box::new(request)));
     }
     let is_elsewhere = match &request {
@@ -25,17 +25,17 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
     };
     let Some(process) = cluster.process(pid) else { return };
     let input = match request {
-        LinkEffect::Fetch { shard, from, chain_before } => {
+        LinkEffect::Fetch { shard, from_seq, chain_before: chain_hash_before } => {
             let mark = process.hosts.get(&shard).map(source_mark).filter(|_| !is_elsewhere);
-            if mark.is_some_and(|mark| mark.is_origin_leader && from.prev() > mark.seq) {
+            if mark.is_some_and(|mark| mark.is_origin_leader && from_seq.prev() > mark.seq) {
                 return confirm_leadership(
                     cluster,
                     pid,
                     shard,
-                    PendingRequest::Confirm { connection, from, chain_before },
+                    PendingRequest::Confirm { connection, from: from_seq, chain_hash_before },
                 );
             }
-            FeedInput::Fetch { shard, from, through: None, chain_before, mark }
+            FeedInput::Fetch { shard, from: from_seq, through: None, prev_chain_hash: chain_hash_before, mark }
         }
         LinkEffect::Credit(bytes) => FeedInput::Credit(bytes),
         LinkEffect::Withdraw(bytes) => FeedInput::Withdraw(bytes),
@@ -48,19 +48,19 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
                 process.durable_marks = DurableMarks::default();
             }
             process.durable_marks.report(shard, &name, mark);
-            let reported = process
+            let reported_mark = process
                 .durable_marks
                 .for_shard(shard)
                 .into_iter()
                 .find(|(region_name, _)| *region_name == name);
-            let reported = reported.map(|(_, mark)| mark).unwrap_or_default();
+            let reported_mark = reported_mark.map(|(_, mark)| mark).unwrap_or_default();
             let result = cluster.checkers.durable_marks.check_mark(
                 (pid.node, pid.generation, shard, region),
                 mark,
-                reported,
+                reported_mark,
             );
             cluster.record_result(Invariant::DurableAck, result);
-            return check_durable_mark(cluster, pid, shard, region, reported);
+            return check_durable_mark(cluster, pid, shard, region, reported_mark);
         }
         LinkEffect::Ping => return cluster.send_on_link(connection, 1, Ok(SourceMessage::Pong)),
         LinkEffect::Append(..) | LinkEffect::Reconnect => return,
@@ -75,7 +75,7 @@ pub(super) fn is_placed_elsewhere(cluster: &SimCluster, pid: ProcessId, shard: S
 }
 
 /// Returns the shard's other voters. Unlike production, this ignores heartbeats.
-fn holders(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Vec<NodeId> {
+fn other_voters(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Vec<NodeId> {
     let row = cluster.nodes.get(&id).and_then(|node| node.placement.shard(shard));
     let mut holders = row.map(|row| row.voters()).unwrap_or_default();
     holders.retain(|holder| *holder != id && cluster.nodes.contains_key(holder));
@@ -85,8 +85,8 @@ fn holders(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Vec<NodeId> {
 /// Starts a linearizable read to confirm leadership, as the mirror server does.
 fn confirm_leadership(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, pending: PendingRequest) {
     let Some(process) = cluster.process(pid) else { return };
-    process.next_request += 1;
-    let request = RequestId(process.next_request);
+    process.last_request_id += 1;
+    let request = RequestId(process.last_request_id);
     if let Some(host) = process.hosts.get_mut(&shard) {
         host.pending_requests.insert(request, pending);
     }
@@ -106,7 +106,7 @@ pub(super) fn on_leadership_confirmed(
 ) {
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     let mark = source_mark(host);
-    if let Some(PendingRequest::Confirm { connection, from, chain_before }) =
+    if let Some(PendingRequest::Confirm { connection, from, chain_hash_before }) =
         host.pending_requests.remove(&request)
     {
         let is_origin_leader = committed.is_some_and(|committed| committed < from.prev());
@@ -114,7 +114,7 @@ pub(super) fn on_leadership_confirmed(
         step_session(
             cluster,
             connection,
-            FeedInput::Fetch { shard, from, through: None, chain_before, mark },
+            FeedInput::Fetch { shard, from, through: None, prev_chain_hash: chain_hash_before, mark },
         );
     }
 }
@@ -127,24 +127,24 @@ fn check_durable_mark(
     region: usize,
     mark: DurableMark,
 ) {
-    let Some(chain) = cluster.checkers.reference.chain(shard, mark.seq) else { return };
+    let Some(chain_hash) = cluster.checkers.reference.chain_hash(shard, mark.seq) else { return };
     // Find the mirror's placement group, because the mark may refer to an earlier replica set: until a membership
     // change completes, a leader reports what the previous set committed.
-    let hosted_by = |group: &PlacementGroup| {
-        group.region == region && u32::from(group.origin.incarnation.0) == mark.hosting.0
+    let hosts_mirror = |group: &PlacementGroup| {
+        group.region == region && u32::from(group.origin.incarnation.0) == mark.incarnation_and_epoch.0
     };
-    let Some(group) = cluster.groups.iter().position(hosted_by) else { return };
-    let sets = |through| cluster.replica_sets.range((group, shard, LeaderEpoch(0))..=(group, shard, through));
-    let Some(newest) = sets(mark.hosting.1).next_back().map(|(_, set)| set.version) else { return };
-    let stored = |id: NodeId| cluster.stored_log(id, shard);
+    let Some(group) = cluster.placement_groups.iter().position(hosts_mirror) else { return };
+    let sets_through = |through| cluster.replica_sets.range((group, shard, LeaderEpoch(0))..=(group, shard, through));
+    let Some(newest_version) = sets_through(mark.incarnation_and_epoch.1).next_back().map(|(_, set)| set.version) else { return };
+    let stored_log = |id: NodeId| cluster.stored_log(id, shard);
     let status = format!("durable in region {region}, by node {}", pid.node);
     let check_set =
-        |set: &ReplicaSet| DurableAck::check_majority(&status, shard, (mark.seq, chain), set, stored);
+        |set: &ReplicaSet| DurableAck::check_majority(&status, shard, (mark.seq, chain_hash), set, stored_log);
     // The set may change while a mark crosses the WAN, and a replica that left truncates its log. The frame is still durable if a majority
     // of a later set has it, because only that set elects leaders from then on.
-    let all_sets = sets(LeaderEpoch(u32::MAX)).map(|(_, set)| set);
-    let mut recent = all_sets.filter(|set| set.version.next() >= newest);
-    let result = if recent.any(|set| check_set(set).is_ok()) {
+    let all_sets = sets_through(LeaderEpoch(u32::MAX)).map(|(_, set)| set);
+    let mut recent_sets = all_sets.filter(|set| set.version.next() >= newest_version);
+    let result = if recent_sets.any(|set| check_set(set).is_ok()) {
         Ok(())
     } else {
         Err(format!("{status}: frame {} of shard {shard} is at no majority of the last sets", mark.seq))
@@ -154,36 +154,36 @@ fn check_durable_mark(
 
 /// Passes an input to the source's feed state machine and executes the resulting effects.
 pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: FeedInput) {
-    let Some(at) = cluster.connections.get(&connection).map(|it| it.source) else { return };
-    let Some(session) = cluster.process(at).and_then(|process| process.sessions.get_mut(&connection)) else {
+    let Some(source_pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
+    let Some(session) = cluster.process(source_pid).and_then(|process| process.sessions.get_mut(&connection)) else {
         return;
     };
-    let to = session.mirror_node;
+    let mirror_node = session.mirror_node;
     let mut effects = Vec::new();
-    let name = labels::feed_input(&input);
+    let name = labels::feed_input_label(&input);
     session.feed.step(input, &mut effects);
     cluster.coverage.hit(name);
     for effect in effects {
         let delay = cluster.random_up_to(2_000);
         match effect {
             FeedEffect::LookUp { shard, fetch_id, seq } => {
-                let Some(process) = cluster.process(at) else { return };
+                let Some(process) = cluster.process(source_pid) else { return };
                 let mirror_chain =
-                    process.sessions.get(&connection).and_then(|it| it.feed.chain_before(shard));
-                let chain = match process.reader.chain_at(shard, seq) {
+                    process.sessions.get(&connection).and_then(|entry| entry.feed.prev_chain_hash(shard));
+                let chain_hash = match process.reader.chain_hash_at(shard, seq) {
                     // As in the mirror server: a deleted frame cannot be compared, so accept the mirror's chain hash.
                     Ok(None) => {
                         let is_dropped = process.reader.is_dropped(shard, seq);
                         is_dropped.map(|is_dropped| mirror_chain.filter(|_| is_dropped))
                     }
-                    chain => chain,
+                    chain_hash => chain_hash,
                 };
-                let chain = chain.map_err(|error| error.to_string());
-                let input = FeedInput::LookedUp { shard, fetch_id, chain };
+                let chain_hash = chain_hash.map_err(|error| error.to_string());
+                let input = FeedInput::LookedUp { shard, fetch_id, chain: chain_hash };
                 cluster.schedule_after(delay, Event::SessionInput(connection, Box::new(input)));
             }
             FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
-                let Some(process) = cluster.process(at) else { return };
+                let Some(process) = cluster.process(source_pid) else { return };
                 let read =
                     process.reader.frames(shard, from, usize::try_from(max_bytes).unwrap_or(usize::MAX));
                 let read = read.map_err(|error| error.to_string());
@@ -200,15 +200,15 @@ pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: Fee
                     _ => "feed: Refuse",
                 });
                 if let FeedEffect::Push { frames, .. } = &reply {
-                    let name = format!("node {to}");
+                    let name = format!("node {mirror_node}");
                     let verdict =
-                        committed_visible::check_sent(&cluster.checkers.reference, at.node, &name, frames);
+                        committed_visible::check_sent(&cluster.checkers.reference, source_pid.node, &name, frames);
                     cluster.record_result(Invariant::OnlyCommittedVisible, verdict);
                 }
                 let reply = match reply {
                     FeedEffect::Reject { shard, reason, last_seq, message } => {
-                        let holders = holders(cluster, at.node, shard);
-                        SourceMessage::Rejected { shard, reason, last: last_seq, message, holders }
+                        let replica_nodes = other_voters(cluster, source_pid.node, shard);
+                        SourceMessage::Rejected { shard, reason,  last_seq, message, replica_nodes }
                     }
                     reply => SourceMessage::Feed(reply),
                 };
@@ -218,7 +218,7 @@ pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: Fee
     }
 }
 
-pub(super) fn session_tick(cluster: &mut SimCluster, connection: u64, count: u64) {
+pub(super) fn session_tick(cluster: &mut SimCluster, connection: u64, tick_count: u64) {
     let Some(pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
     let Some(process) = cluster.process(pid) else { return };
     let marks: Vec<(ShardId, SourceMark)> =
@@ -227,16 +227,16 @@ pub(super) fn session_tick(cluster: &mut SimCluster, connection: u64, count: u64
         step_session(cluster, connection, FeedInput::Advanced(shard, mark));
     }
     let session = cluster.process(pid).and_then(|process| process.sessions.get(&connection));
-    let requested: Vec<ShardId> =
+    let fetched_shards: Vec<ShardId> =
         session.map(|session| session.feed.fetched_shards().collect()).unwrap_or_default();
-    for shard in requested {
+    for shard in fetched_shards {
         // As in the mirror server: stop feeding shards that have moved away.
         if is_placed_elsewhere(cluster, pid, shard) {
             step_session(cluster, connection, FeedInput::ReplicaRemoved(shard));
         }
     }
-    step_session(cluster, connection, FeedInput::SendMarks { all: count.is_multiple_of(10) });
-    cluster.schedule_after(100_000, Event::SessionTick(connection, count + 1));
+    step_session(cluster, connection, FeedInput::SendMarks { include_unchanged: tick_count.is_multiple_of(10) });
+    cluster.schedule_after(100_000, Event::SessionTick(connection, tick_count + 1));
 }
 
 /// Notifies all mirror sessions that a shard's applied mark has advanced.
@@ -252,13 +252,13 @@ pub(super) fn notify_sessions(cluster: &mut SimCluster, pid: ProcessId, shard: S
 /// Returns how far a source may serve a shard to mirrors: up to its applied seq.
 fn source_mark(host: &ShardHost) -> SourceMark {
     let marks = host.replica.marks();
-    let leaks = mutant::is(Mutant::UncommittedLeaves);
+    let leaks_uncommitted = mutant::is(Mutant::UncommittedLeaves);
     SourceMark {
-        seq: if leaks { marks.appended } else { marks.applied },
+        seq: if leaks_uncommitted { marks.appended } else { marks.applied },
         totals: host.totals,
         hlc: host.applied_hlc,
-        is_origin_leader: host.home == ShardKind::Origin && host.replica.is_ready(),
-        is_complete: host.home == ShardKind::Origin && host.replica.is_ready(),
+        is_origin_leader: host.kind == ShardKind::Origin && host.replica.is_ready(),
+        is_complete: host.kind == ShardKind::Origin && host.replica.is_ready(),
     }
 }
 

@@ -72,7 +72,7 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
             }
             QueueItem::Checkpoint(epoch, frame) => (epoch, frame),
         };
-        let next = host.replica.end().seq.next();
+        let next = host.replica.log_end().seq.next();
         if host.replica.contains(checkpoint.header.last_seq()) {
             host.skip_buffer.pop_checkpoint();
             continue;
@@ -98,29 +98,29 @@ fn skip_to_checkpoint(
     pid: ProcessId,
     shard: ShardId,
     checkpoint: &Frame,
-    next: Seq,
+    next_seq: Seq,
 ) -> bool {
-    let retry_delay = cluster.swarm.max_sync_delay / 2 + 500;
+    let retry_delay = cluster.swarm_config.max_sync_delay_us / 2 + 500;
     let Some(process) = cluster.process(pid) else { return false };
-    if !process.queue.is_idle_for(shard) {
+    if !process.write_queue.is_idle_for(shard) {
         // Earlier queued entries must be written first.
         let delay = cluster.random_up_to(retry_delay);
         cluster.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
         return false;
     }
     let index = process.index.clone();
-    let dropped = match DroppedRun::from_checkpoint(checkpoint) {
-        Ok(dropped) => dropped,
+    let dropped_run = match DroppedRun::from_checkpoint(checkpoint) {
+        Ok(dropped_run) => dropped_run,
         Err(error) => {
             cluster.record_result(Invariant::CoreAssertions, Err(error.to_owned()));
             return false;
         }
     };
-    let dropped = dropped.for_replica(next, |stream, partition| {
+    let dropped_run = dropped_run.for_replica(next_seq, |stream, partition| {
         let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
         (lane.start < lane.end).then_some(lane.start)
     });
-    let entry = Entry::Frame(dropped.frame());
+    let entry = Entry::Frame(dropped_run.to_checkpoint());
     process.direct_write = Some(entry.clone());
     let location = match process.volume.write_round(std::slice::from_ref(&entry)) {
         Ok(locations) => locations.first().copied().flatten(),
@@ -137,45 +137,45 @@ fn skip_to_checkpoint(
     };
     process.direct_write = None;
     let Some(node) = cluster.nodes.get_mut(&pid.node) else { return false };
-    node.stored.entry(shard).or_default().apply(&entry, &cluster.checkers.reference);
+    node.stored_logs.entry(shard).or_default().apply(&entry, &cluster.checkers.reference);
     let result = cluster.checkers.retention.check_checkpoint(
         &cluster.checkers.reference,
         &format!("node {}", pid.node),
         shard,
-        &dropped,
+        &dropped_run,
     );
     cluster.record_result(Invariant::Retention, result);
-    let skipped = location.map(|location| index.skip(shard, &dropped, location));
-    let Some(Ok(skipped)) = skipped else {
+    let skipped_totals = location.map(|location| index.skip_dropped_run(shard, &dropped_run, location));
+    let Some(Ok(skipped_totals)) = skipped_totals else {
         cluster.record_result(
             Invariant::CoreAssertions,
-            Err(format!("node {}: the index skips nothing: {skipped:?}", pid.node)),
+            Err(format!("node {}: the index skips nothing: {skipped_totals:?}", pid.node)),
         );
         return false;
     };
-    let missed = cluster.checkers.reference.between(shard, next, dropped.last()).to_vec();
+    let skipped_frames = cluster.checkers.reference.frames_between(shard, next_seq, dropped_run.last_seq()).to_vec();
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
         return false;
     };
-    host.totals.events += skipped.events;
-    host.totals.bytes += skipped.bytes;
-    host.applied_hlc = dropped.end().hlc;
-    host.written_mark = host.written_mark.max(dropped.last());
-    (host.has_dropped, host.last_skipped) = (true, dropped.last());
+    host.totals.events += skipped_totals.events;
+    host.totals.bytes += skipped_totals.bytes;
+    host.applied_hlc = dropped_run.end().hlc;
+    host.written_applied_seq = host.written_applied_seq.max(dropped_run.last_seq());
+    (host.has_dropped_frames, host.last_skipped_seq) = (true, dropped_run.last_seq());
     host.skip_buffer.pop_checkpoint();
-    let last = missed.last().map(|frame| frame.header);
-    host.log.extend(missed);
+    let last_header = skipped_frames.last().map(|frame| frame.header);
+    host.log.extend(skipped_frames);
     cluster.coverage.hit("dropping: a log skips to a checkpoint");
-    cluster.trace.line(
-        cluster.now,
-        format_args!("{} goes on in {shard} behind {} to {}", pid.node, dropped.first(), dropped.last()),
+    cluster.trace.write_line(
+        cluster.now_us,
+        format_args!("{} goes on in {shard} behind {} to {}", pid.node, dropped_run.first_seq(), dropped_run.last_seq()),
     );
     rows::check_rows(cluster, pid, shard);
-    let reported = match last.filter(|_| mutant::is(Mutant::SliceSkipped)) {
-        Some(last) => DroppedRun::new(&last, Timestamp(0)),
-        None => dropped,
+    let reported_run = match last_header.filter(|_| mutant::is(Mutant::SliceSkipped)) {
+        Some(last_header) => DroppedRun::new(&last_header, Timestamp(0)),
+        None => dropped_run,
     };
-    cluster.step_replica(pid.node, shard, Input::Skipped(reported));
+    cluster.step_replica(pid.node, shard, Input::Skipped(reported_run));
     sessions::notify_sessions(cluster, pid, shard);
     true
 }

@@ -17,15 +17,15 @@ use crate::settler::Settler;
 const TRUNCATED_FRAMES: usize = 3;
 
 pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
-    let running: Vec<NodeId> =
+    let running_nodes: Vec<NodeId> =
         cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-    let Some(id) = cluster.pick(&running).filter(|_| cluster.retention.is_some()) else { return };
+    let Some(id) = cluster.pick_random(&running_nodes).filter(|_| cluster.retention.is_some()) else { return };
     let Some(process) = cluster.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
     // Choose a shard with no queued writes, because this check writes to the volume directly.
-    let mut idle_hosts = process.hosts.iter().filter(|(shard, _)| process.queue.is_idle_for(**shard));
-    let end = idle_hosts.find_map(|(shard, host)| Some((*shard, host.log.last()?.header)));
-    let Some((shard, last)) = end else { return };
-    if let Err(error) = truncate_and_release(process, shard, last) {
+    let mut idle_hosts = process.hosts.iter().filter(|(shard, _)| process.write_queue.is_idle_for(**shard));
+    let idle_log_end = idle_hosts.find_map(|(shard, host)| Some((*shard, host.log.last()?.header)));
+    let Some((shard, last_header)) = idle_log_end else { return };
+    if let Err(error) = truncate_and_release(process, shard, last_header) {
         return cluster.record_result(
             Invariant::CoreAssertions,
             Err(format!("node {id} releases no truncation: {error}")),
@@ -39,34 +39,34 @@ pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
 fn truncate_and_release(
     process: &mut Process,
     shard: ShardId,
-    mut last: FrameHeader,
+    mut last_header: FrameHeader,
 ) -> Result<(), Box<dyn Error>> {
     let (volume, index) = (&mut process.volume, &process.index);
-    let from = last.seq.next();
+    let first_truncated = last_header.seq.next();
     let mut extra_frames = Vec::new();
     for _ in 0..TRUNCATED_FRAMES {
-        let (seq, hlc) = (last.seq.next(), Hlc(last.hlc.0 + 1));
-        let fields = FrameHeader { kind: FrameKind::Tick, seq, hlc, events: 0, ..last };
-        let frame = Frame::build(fields, last.chain, Bytes::new());
-        last = frame.header;
+        let (seq, hlc) = (last_header.seq.next(), Hlc(last_header.hlc.0 + 1));
+        let fields = FrameHeader { kind: FrameKind::Tick, seq, hlc, events: 0, ..last_header };
+        let frame = Frame::build(fields, last_header.chain_hash, Bytes::new());
+        last_header = frame.header;
         extra_frames.push(Entry::Frame(frame));
     }
     volume.write_round(&extra_frames)?;
     volume.release(&[], &[])?;
-    volume.write_round(&[Entry::Truncation { shard, from }])?;
-    let (file, _) = volume.reader().end();
+    volume.write_round(&[Entry::Truncation { shard, from: first_truncated }])?;
+    let (file, _) = volume.reader().write_position();
     volume.release(&[], &[])?;
     let mut settler = Settler::default();
     settler.pending_files.push(file);
-    while let Some((shard, entries)) = settler.next(index, volume)? {
+    while let Some((shard, entries)) = settler.next_entries(index, volume)? {
         let locations = volume.write_round(&entries)?;
-        if let Some(settled) = settler.finish_step(&locations) {
-            index.apply_compaction(shard, &settled, Timestamp(0))?;
+        if let Some(compaction_result) = settler.finish_step(&locations) {
+            index.apply_compaction(shard, &compaction_result, Timestamp(0))?;
         }
     }
     index.flush()?;
-    let applied: Vec<(ShardId, Seq)> =
-        index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let released = volume.release(&settler.settled_files, &applied)?;
-    if released == [file] { Ok(()) } else { Err(format!("file {file} stays").into()) }
+    let applied_seqs: Vec<(ShardId, Seq)> =
+        index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+    let released_files = volume.release(&settler.settled_files, &applied_seqs)?;
+    if released_files == [file] { Ok(()) } else { Err(format!("file {file} stays").into()) }
 }

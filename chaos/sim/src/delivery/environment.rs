@@ -22,16 +22,16 @@ const MAX_PARTITIONS: u32 = 6;
 pub struct Environment<'a> {
     pub rng: Rng,
     pub step: u64,
-    pub now: u64,
+    pub now_ms: u64,
     /// Whether fault injection has stopped.
     pub faults_stopped: bool,
-    pub partitions: u32,
+    pub partition_count: u32,
     /// Current end of the stream.
-    pub end: Cursor,
+    pub stream_end: Cursor,
     /// Time at which the coordinator's clock last jumped forward.
-    pub last_forward_jump: Option<u64>,
+    pub last_clock_jump_ms: Option<u64>,
     /// The coordinator's wall-clock time at simulated time 0.
-    clock_base: u64,
+    clock_base_ms: u64,
     has_jumping_clock: bool,
     /// Instant that represents simulated time 0. Its value is arbitrary, because the cores only use differences between
     /// instants.
@@ -45,15 +45,15 @@ impl<'a> Environment<'a> {
     pub fn new(seed: u64, trace: &'a mut Trace, coverage: &'a mut Coverage) -> Self {
         let mut rng = Rng::seed_from_u64(!seed);
         Self {
-            partitions: rng.random_range(1..4),
+            partition_count: rng.random_range(1..4),
             has_jumping_clock: rng.random_ratio(1, 3),
             rng,
             step: 0,
-            now: 0,
+            now_ms: 0,
             faults_stopped: false,
-            end: Cursor::start(STREAM),
-            last_forward_jump: None,
-            clock_base: START_TIME_MS,
+            stream_end: Cursor::start(STREAM),
+            last_clock_jump_ms: None,
+            clock_base_ms: START_TIME_MS,
             base_instant: Instant::now() + Duration::from_secs(24 * 3600),
             checkers: Checkers::default(),
             coverage,
@@ -64,21 +64,21 @@ impl<'a> Environment<'a> {
     /// Advances time. May also add events or a partition, or make the clock jump.
     pub fn tick(&mut self, faults_stopped: bool) {
         (self.step, self.faults_stopped) = (self.step + 1, faults_stopped);
-        self.now += self.rng.random_range(1..30);
-        if self.partitions < MAX_PARTITIONS && self.fault_chance(800) {
-            self.partitions += 1;
+        self.now_ms += self.rng.random_range(1..30);
+        if self.partition_count < MAX_PARTITIONS && self.fault_chance(800) {
+            self.partition_count += 1;
             self.coverage.hit("delivery: the stream gets a partition");
         }
         if self.fault_chance(15) {
             let Lane { origin, partition, .. } = self.random_lane();
-            let events = self.rng.random_range(1..4);
-            self.end.set(origin, partition, self.end.next(origin, partition).plus(events));
+            let event_count = self.rng.random_range(1..4);
+            self.stream_end.set(origin, partition, self.stream_end.next(origin, partition).plus(event_count));
         }
         if self.has_jumping_clock && self.fault_chance(500) {
-            let before = self.clock_base;
-            self.clock_base = START_TIME_MS + self.rng.random_range(0..20_000);
-            self.last_forward_jump =
-                (self.clock_base > before).then_some(self.now).or(self.last_forward_jump);
+            let old_clock_base = self.clock_base_ms;
+            self.clock_base_ms = START_TIME_MS + self.rng.random_range(0..20_000);
+            self.last_clock_jump_ms =
+                (self.clock_base_ms > old_clock_base).then_some(self.now_ms).or(self.last_clock_jump_ms);
             self.coverage.hit("delivery: the clock jumps");
         }
     }
@@ -94,25 +94,25 @@ impl<'a> Environment<'a> {
     }
 
     pub fn random_lane(&mut self) -> Lane {
-        let partition = Partition(self.rng.random_range(0..self.partitions));
+        let partition = Partition(self.rng.random_range(0..self.partition_count));
         lanes_of(partition)[self.rng.random_range(0..2)]
     }
 
     /// Returns the coordinator's monotonic and wall-clock time.
     pub fn clocks(&self) -> Now {
         Now {
-            instant: self.base_instant + Duration::from_millis(self.now),
-            time: Timestamp(self.clock_base + self.now),
+            instant: self.base_instant + Duration::from_millis(self.now_ms),
+            time: Timestamp(self.clock_base_ms + self.now_ms),
         }
     }
 
     /// Converts an instant to simulated milliseconds.
-    pub fn time_of(&self, instant: Instant) -> u64 {
+    pub fn to_simulated_ms(&self, instant: Instant) -> u64 {
         u64::try_from((instant - self.base_instant).as_millis()).unwrap_or(u64::MAX)
     }
 
     pub fn log(&mut self, message: fmt::Arguments<'_>) {
-        self.trace.line(self.now * 1000, message);
+        self.trace.write_line(self.now_ms * 1000, message);
     }
 
     pub fn record_result(&mut self, invariant: Invariant, result: Result<(), String>) {

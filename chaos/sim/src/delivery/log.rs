@@ -14,7 +14,7 @@ use super::environment::Environment;
 
 /// A coordinator's log, and the responses held back until its rows are committed.
 pub struct CoordinatorLog<A> {
-    rows: BTreeMap<Bytes, Bytes>,
+    committed_rows: BTreeMap<Bytes, Bytes>,
     backlog: RowBacklog,
     /// Responses held back until the rows in `backlog` are committed.
     pending_responses: Vec<A>,
@@ -26,7 +26,7 @@ impl<A> CoordinatorLog<A> {
     /// Creates a log with a random frame size, which may be small enough to split a change across frames.
     pub fn new(env: &mut Environment<'_>) -> Self {
         let backlog = RowBacklog::new(1 << env.rng.random_range(6..14));
-        Self { rows: BTreeMap::new(), backlog, pending_responses: Vec::new(), in_flight: Default::default() }
+        Self { committed_rows: BTreeMap::new(), backlog, pending_responses: Vec::new(), in_flight: Default::default() }
     }
 
     pub fn append(&mut self, change: Vec<StateRow>) {
@@ -51,31 +51,31 @@ impl<A> CoordinatorLog<A> {
             self.in_flight = (frames.into(), std::mem::take(&mut self.pending_responses));
         } else {
             let frames = if env.faults_stopped { usize::MAX } else { env.rng.random_range(0..4) };
-            self.commit(frames);
+            self.commit_frames(frames);
         }
         if self.in_flight.0.is_empty() { std::mem::take(&mut self.in_flight.1) } else { Vec::new() }
     }
 
     /// Simulates a coordinator failure. Some of the frames in flight may still commit.
     pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
-        let in_flight = self.in_flight.0.len();
-        let frames = env.rng.random_range(0..=in_flight);
-        if (1..in_flight).contains(&frames) {
+        let in_flight_count = self.in_flight.0.len();
+        let committed_count = env.rng.random_range(0..=in_flight_count);
+        if (1..in_flight_count).contains(&committed_count) {
             env.coverage.hit("delivery: a coordinator ends between two frames");
         }
-        self.commit(frames);
+        self.commit_frames(committed_count);
         self.backlog.take();
         (self.pending_responses, self.in_flight) = Default::default();
     }
 
-    fn commit(&mut self, frames: usize) {
-        let frames = frames.min(self.in_flight.0.len());
-        self.rows.extend(self.in_flight.0.drain(..frames).flatten().map(|row| (row.key, row.value)));
+    fn commit_frames(&mut self, frame_count: usize) {
+        let frame_count = frame_count.min(self.in_flight.0.len());
+        self.committed_rows.extend(self.in_flight.0.drain(..frame_count).flatten().map(|row| (row.key, row.value)));
     }
 
     /// Returns the committed rows whose keys start with `prefix`.
-    pub fn rows(&self, prefix: &[u8]) -> Vec<StateRow> {
-        let rows = self.rows.iter().filter(|(key, _)| key.starts_with(prefix));
+    pub fn rows_with_prefix(&self, prefix: &[u8]) -> Vec<StateRow> {
+        let rows = self.committed_rows.iter().filter(|(key, _)| key.starts_with(prefix));
         rows.map(|(key, value)| StateRow { key: key.clone(), value: value.clone() }).collect()
     }
 }

@@ -43,10 +43,10 @@ pub fn run_history(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Opt
             break;
         }
         if env.step > FAULT_STEPS + MAX_RECOVERY_STEPS {
-            let (group, queue) = (members.is_finished(&env), workers.is_finished(&env));
+            let (group_finished, queue_finished) = (members.is_finished(&env), workers.is_finished(&env));
             env.record_result(
                 Invariant::Liveness,
-                Err(format!("the group is through: {group}; the queue: {queue}")),
+                Err(format!("the group is through: {group_finished}; the queue: {queue_finished}")),
             );
         }
     }

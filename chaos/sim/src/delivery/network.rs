@@ -19,17 +19,17 @@ impl<M: Clone> LossyNetwork<M> {
     }
 
     pub fn send(&mut self, env: &mut Environment<'_>, message: M) {
-        let copies = if env.fault_chance(30) { env.rng.random_range(0..3) } else { 1 };
-        for _ in 0..copies {
-            let max_delay = if env.fault_chance(40) { 4_000 } else { 40 };
+        let delivery_count = if env.fault_chance(30) { env.rng.random_range(0..3) } else { 1 };
+        for _ in 0..delivery_count {
+            let max_delay_ms = if env.fault_chance(40) { 4_000 } else { 40 };
             self.sent_count += 1;
             self.in_flight
-                .insert((env.now + env.rng.random_range(0..max_delay), self.sent_count), message.clone());
+                .insert((env.now_ms + env.rng.random_range(0..max_delay_ms), self.sent_count), message.clone());
         }
     }
 
     /// Removes and returns the next message that has arrived by `now`.
     pub fn receive(&mut self, now: u64) -> Option<M> {
-        self.in_flight.first_entry().filter(|first| first.key().0 <= now).map(|first| first.remove())
+        self.in_flight.first_entry().filter(|earliest| earliest.key().0 <= now).map(|earliest| earliest.remove())
     }
 }

@@ -24,7 +24,7 @@ use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
 use crate::check::Invariant;
 use crate::check::handled::HandledEvents;
-use crate::check::holders::{Holders, Lease};
+use crate::check::holders::{OwnershipChecker, Lease};
 use crate::check::settled::SettledEvents;
 
 const LEASE_MS: u64 = 1_000;
@@ -41,9 +41,9 @@ enum Message {
     /// A lease extension is committed. Carries the lease number and the new expiry.
     Extended(EventPosition, u64, u64),
     /// A dead-letter batch, with the generation of the coordinator that publishes it.
-    Publish(DeadLetterBatch, u64),
+    PublishDeadLetters(DeadLetterBatch, u64),
     /// Acknowledges a dead-letter batch with its end offset.
-    Published(DeadLetterBatch, u64, Offset),
+    DeadLettersPublished(DeadLetterBatch, u64, Offset),
 }
 
 /// The simulated queue: coordinator, workers and checkers.
@@ -51,7 +51,7 @@ pub struct QueueSim {
     id: GroupId,
     queue: Queue,
     /// Number of coordinator changes so far.
-    coordinator: u64,
+    coordinator_generation: u64,
     dead_letter_retry_at: u64,
     log: CoordinatorLog<Message>,
     network: LossyNetwork<Message>,
@@ -59,50 +59,50 @@ pub struct QueueSim {
     active_leases: Vec<Lease>,
     dead_letters: Vec<EventPosition>,
     /// End offset of each batch in the dead-letter stream.
-    batch_ends: BTreeMap<(ProducerId, i32), Offset>,
-    holders: Holders,
-    handled: HandledEvents,
-    settled: SettledEvents,
+    dead_letter_batch_ends: BTreeMap<(ProducerId, i32), Offset>,
+    ownership: OwnershipChecker,
+    handled_events: HandledEvents,
+    settled_events: SettledEvents,
 }
 
 impl QueueSim {
     pub fn new(env: &mut Environment<'_>) -> Self {
         let settings = Settings {
-            lease: Duration::from_millis(LEASE_MS),
+            lease_duration: Duration::from_millis(LEASE_MS),
             max_tries: env.rng.random_range(1..4),
             dead_letter_stream: "dead".to_owned(),
             ordered_by_key: env.chance(2),
             retry_after: Duration::from_millis(100),
-            delay: Duration::from_millis(if env.chance(4) { 300 } else { 0 }),
+            delivery_delay: Duration::from_millis(if env.chance(4) { 300 } else { 0 }),
         };
         Self {
             id: group_id("mails"),
             queue: Queue::new(settings, 1, Cursor::start(STREAM)),
-            coordinator: 0,
+            coordinator_generation: 0,
             dead_letter_retry_at: 0,
             log: CoordinatorLog::new(env),
             network: LossyNetwork::new(),
             active_leases: Vec::new(),
             dead_letters: Vec::new(),
-            batch_ends: BTreeMap::new(),
-            holders: Holders::default(),
-            handled: HandledEvents::default(),
-            settled: SettledEvents::default(),
+            dead_letter_batch_ends: BTreeMap::new(),
+            ownership: OwnershipChecker::default(),
+            handled_events: HandledEvents::default(),
+            settled_events: SettledEvents::default(),
         }
     }
 
     pub fn step(&mut self, env: &mut Environment<'_>) {
         self.queue.tick(env.clocks());
-        self.read(env);
+        self.read_events(env);
         if env.chance(3) && self.active_leases.len() < 10 {
-            self.lease(env);
+            self.lease_events(env);
         }
         self.step_worker(env);
         self.publish_dead_letters(env);
         if env.chance(if env.faults_stopped { 10 } else { 60 }) {
             self.redrive(env);
         }
-        while let Some(message) = self.network.receive(env.now) {
+        while let Some(message) = self.network.receive(env.now_ms) {
             self.on_message(env, message);
         }
         self.log_changes();
@@ -120,7 +120,7 @@ impl QueueSim {
         self.log.queue_response(response);
     }
 
-    fn read(&mut self, env: &mut Environment<'_>) {
+    fn read_events(&mut self, env: &mut Environment<'_>) {
         if env.fault_chance(200) {
             self.queue.clear_buffers();
         }
@@ -128,26 +128,26 @@ impl QueueSim {
             return;
         }
         let lane = env.random_lane();
-        let from = self.queue.read_cursor().next(lane.origin, lane.partition);
-        let offsets = from.0..env.end.next(lane.origin, lane.partition).0.min(from.0 + 4);
+        let start_offset = self.queue.read_cursor().next(lane.origin, lane.partition);
+        let offsets = start_offset.0..env.stream_end.next(lane.origin, lane.partition).0.min(start_offset.0 + 4);
         let event =
             |offset| v1::StoredEvent { offset, key: Some(key_bytes(offset)), ..v1::StoredEvent::default() };
         self.queue.on_events(lane, Hlc::at(env.clocks().time), offsets.map(event).collect(), env.clocks());
     }
 
-    fn lease(&mut self, env: &mut Environment<'_>) {
+    fn lease_events(&mut self, env: &mut Environment<'_>) {
         let request = LeaseRequest {
             worker: "worker".into(),
             max_events: env.rng.random_range(1..4),
             max_bytes: 1 << 20,
-            lease: None,
+            lease_duration: None,
             lanes: LaneFilter::default(),
         };
         for leased in self.queue.lease_events(&request, env.clocks()).0 {
-            let (position, number, expires_at) =
-                (leased.position, leased.lease_id, env.time_of(leased.expires_at));
-            let key = self.queue.settings.ordered_by_key.then(|| key_of(position.offset.0));
-            let leased = Message::Leased(Lease { position, number, key, granted_at: env.now, expires_at });
+            let (position, lease_id, expires_at_ms) =
+                (leased.position, leased.lease_id, env.to_simulated_ms(leased.expires_at));
+            let key = self.queue.settings.ordered_by_key.then(|| ordering_key(position.offset.0));
+            let leased = Message::Leased(Lease { position, lease_id, key, granted_at_ms: env.now_ms, expires_at_ms });
             if mutant::is(Mutant::LeasedBeforeKept) {
                 self.send_response(env, leased)
             } else {
@@ -164,7 +164,7 @@ impl QueueSim {
         let lease = self.active_leases.swap_remove(env.rng.random_range(0..self.active_leases.len()));
         let outcome = match if env.faults_stopped { 0 } else { env.rng.random_range(0..10) } {
             0..4 => {
-                self.handled.add(lease.position);
+                self.handled_events.add(lease.position);
                 Outcome::Done
             }
             4 | 5 => Outcome::Retry { delay: None, reason: "it fails".to_owned(), untried: env.chance(3) },
@@ -175,21 +175,21 @@ impl QueueSim {
             }
             _ => return env.coverage.hit("queue: a worker dies"),
         };
-        self.network.send(env, Message::Settle(lease.position, lease.number, outcome));
+        self.network.send(env, Message::Settle(lease.position, lease.lease_id, outcome));
     }
 
     /// Publishes dead letters as the gateway does: a batch is logged before it is published, and is identical on every
     /// retry.
     fn publish_dead_letters(&mut self, env: &mut Environment<'_>) {
         let Some((letters, pending_batch)) =
-            self.queue.pending_dead_letters(3).filter(|_| env.now >= self.dead_letter_retry_at)
+            self.queue.pending_dead_letters(3).filter(|_| env.now_ms >= self.dead_letter_retry_at)
         else {
             return;
         };
-        self.dead_letter_retry_at = env.now + DEAD_LETTER_RETRY_MS;
+        self.dead_letter_retry_at = env.now_ms + DEAD_LETTER_RETRY_MS;
         let batch = pending_batch.unwrap_or_else(|| {
             let (producer, sequence) = match self.queue.last_dead_letter_batch() {
-                Some(last) => (last.producer, last.sequence.plus(last.letters.len() as u32)),
+                Some(last_batch) => (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32)),
                 None => (ProducerId(env.step as i64), Sequence::ZERO),
             };
             let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
@@ -199,7 +199,7 @@ impl QueueSim {
             }
             batch
         });
-        self.queue_response(Message::Publish(batch, self.coordinator));
+        self.queue_response(Message::PublishDeadLetters(batch, self.coordinator_generation));
     }
 
     /// Returns the offset up to which dead letters have been redriven.
@@ -210,66 +210,66 @@ impl QueueSim {
     }
 
     fn redrive(&mut self, env: &mut Environment<'_>) {
-        let (from, request_id) = (self.redriven_offset(), Bytes::from(env.step.to_string()));
+        let (start_offset, request_id) = (self.redriven_offset(), Bytes::from(env.step.to_string()));
         let letter = |(index, position): (u64, &EventPosition)| {
             let key = key_hash(Some(&key_bytes(position.offset.0)));
             (Offset(index + 1), Some(RedriveEntry { position: *position, key, is_lost: false }))
         };
         let letters: Vec<_> =
-            (0..).zip(&self.dead_letters).skip(from.0 as usize).take(5).map(letter).collect();
+            (0..).zip(&self.dead_letters).skip(start_offset.0 as usize).take(5).map(letter).collect();
         if letters.is_empty() {
             return;
         }
-        self.queue.redrive(RedriveBatch { lane: dead_letter_lane(), from, letters }, u32::MAX, &request_id);
-        for position in &self.dead_letters[from.0 as usize..self.redriven_offset().0 as usize] {
+        self.queue.redrive(RedriveBatch { lane: dead_letter_lane(), start_offset, letters }, u32::MAX, &request_id);
+        for position in &self.dead_letters[start_offset.0 as usize..self.redriven_offset().0 as usize] {
             env.coverage.hit("queue: a dead letter is retried");
-            self.settled.record_redrive(*position, env.step);
+            self.settled_events.record_redrive(*position, env.step);
         }
     }
 
     fn on_message(&mut self, env: &mut Environment<'_>, message: Message) {
         match message {
             Message::Leased(lease) => self.active_leases.push(lease),
-            Message::Settle(position, number, outcome) => {
-                env.log(format_args!("a worker says of {position:?}, lease {number}: {outcome:?}"));
-                if self.queue.settle(position, number, outcome.clone(), env.clocks()).is_err() {
+            Message::Settle(position, lease_id, outcome) => {
+                env.log(format_args!("a worker says of {position:?}, lease {lease_id}: {outcome:?}"));
+                if self.queue.settle(position, lease_id, outcome.clone(), env.clocks()).is_err() {
                     return env.coverage.hit("queue: a lease is lost");
                 }
                 match outcome {
                     Outcome::Extend(_) => {
-                        return self.queue_response(Message::Extended(position, number, env.now + LEASE_MS));
+                        return self.queue_response(Message::Extended(position, lease_id, env.now_ms + LEASE_MS));
                     }
                     // Completion counts from the next simulation step, because any redrive in this step came first.
                     Outcome::Done => self.queue_response(Message::Done(position, env.step + 1)),
                     Outcome::Retry { .. } | Outcome::Reject(_) => {}
                 }
-                self.holders.end_lease(position, number);
+                self.ownership.end_lease(position, lease_id);
             }
-            Message::Publish(batch, coordinator) => {
-                let end = self.store_dead_letters(env, &batch);
-                self.network.send(env, Message::Published(batch, coordinator, end));
+            Message::PublishDeadLetters(batch, coordinator) => {
+                let end_offset = self.store_dead_letters(env, &batch);
+                self.network.send(env, Message::DeadLettersPublished(batch, coordinator, end_offset));
             }
-            Message::Published(batch, coordinator, end) if coordinator == self.coordinator => {
-                self.queue.on_dead_letters_stored(&batch, (dead_letter_lane(), end));
+            Message::DeadLettersPublished(batch, coordinator, end_offset) if coordinator == self.coordinator_generation => {
+                self.queue.on_dead_letters_stored(&batch, (dead_letter_lane(), end_offset));
                 self.dead_letter_retry_at = 0;
             }
-            Message::Published(..) | Message::Done(..) | Message::Extended(..) => {}
+            Message::DeadLettersPublished(..) | Message::Done(..) | Message::Extended(..) => {}
         }
     }
 
     /// Appends a batch to the dead-letter stream, which deduplicates retries by producer and sequence.
     fn store_dead_letters(&mut self, env: &mut Environment<'_>, batch: &DeadLetterBatch) -> Offset {
         let batch_key = (batch.producer, batch.sequence.get());
-        if let Some(end) = self.batch_ends.get(&batch_key) {
+        if let Some(end_offset) = self.dead_letter_batch_ends.get(&batch_key) {
             env.coverage.hit("queue: dead letters are published again");
-            return *end;
+            return *end_offset;
         }
         for (position, _) in &batch.letters {
             env.log(format_args!("{position:?} is in the dead letters"));
-            env.record_result(Invariant::SettledOnce, self.settled.check_dead_letter(*position));
+            env.record_result(Invariant::SettledOnce, self.settled_events.check_dead_letter(*position));
             self.dead_letters.push(*position);
         }
-        *self.batch_ends.entry(batch_key).or_insert(Offset(self.dead_letters.len() as u64))
+        *self.dead_letter_batch_ends.entry(batch_key).or_insert(Offset(self.dead_letters.len() as u64))
     }
 
     /// Checks a lease or records an outcome that the log has committed, then sends the response if a client needs it.
@@ -277,56 +277,56 @@ impl QueueSim {
         match response {
             Message::Leased(lease) => {
                 env.log(format_args!("{lease:?}"));
-                env.record_result(Invariant::OneHolder, self.holders.check_lease(lease));
-                env.record_result(Invariant::SettledOnce, self.settled.check_lease(lease.position));
+                env.record_result(Invariant::OneHolder, self.ownership.check_lease(lease));
+                env.record_result(Invariant::SettledOnce, self.settled_events.check_lease(lease.position));
             }
-            Message::Done(position, step) => return self.settled.record_done(position, step),
-            Message::Extended(position, number, until) => {
-                return self.holders.extend_lease(position, number, until);
+            Message::Done(position, step) => return self.settled_events.record_done(position, step),
+            Message::Extended(position, lease_id, expires_at) => {
+                return self.ownership.extend_lease(position, lease_id, expires_at);
             }
-            Message::Publish(..) | Message::Settle(..) | Message::Published(..) => {}
+            Message::PublishDeadLetters(..) | Message::Settle(..) | Message::DeadLettersPublished(..) => {}
         }
         self.network.send(env, response);
     }
 
     pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
         self.log.change_coordinator(env);
-        let initial = (self.queue.settings.clone(), 1, Cursor::start(STREAM));
-        let mut restoring = QueueLoader::new(initial, &self.id, env.clocks());
-        for prefix in restoring.key_prefixes.clone() {
-            self.log.rows(&prefix).iter().for_each(|row| restoring.load_row(row));
+        let initial_state = (self.queue.settings.clone(), 1, Cursor::start(STREAM));
+        let mut loader = QueueLoader::new(initial_state, &self.id, env.clocks());
+        for prefix in loader.key_prefixes.clone() {
+            self.log.rows_with_prefix(&prefix).iter().for_each(|row| loader.load_row(row));
         }
-        let old_queue = std::mem::replace(&mut self.queue, restoring.finish());
+        let old_queue = std::mem::replace(&mut self.queue, loader.finish());
         if mutant::is(Mutant::QueueReadsOn) {
             old_queue.read_cursor().lanes().for_each(|(lane, next)| self.queue.skip_to(lane, next));
         }
-        (self.coordinator, self.dead_letter_retry_at) = (self.coordinator + 1, 0);
-        if let Some(jump_time) = env.last_forward_jump {
-            self.holders.forget_leases_before(jump_time);
+        (self.coordinator_generation, self.dead_letter_retry_at) = (self.coordinator_generation + 1, 0);
+        if let Some(jump_time) = env.last_clock_jump_ms {
+            self.ownership.forget_leases_before(jump_time);
         }
         let result = self
-            .handled
-            .check_handled_before(&self.queue.cursor(), |position| self.settled.was_dead_lettered(position));
+            .handled_events
+            .check_handled_before(&self.queue.cursor(), |position| self.settled_events.was_dead_lettered(position));
         env.record_result(Invariant::NoEventLost, result);
     }
 
     pub fn is_finished(&self, env: &Environment<'_>) -> bool {
-        let has_letters = self.redriven_offset().0 < self.dead_letters.len() as u64;
-        self.queue.is_idle() && !has_letters && self.queue.cursor().has_reached(&env.end)
+        let has_pending_redrives = self.redriven_offset().0 < self.dead_letters.len() as u64;
+        self.queue.is_idle() && !has_pending_redrives && self.queue.cursor().has_reached(&env.stream_end)
     }
 
     /// Checks that every event was handled. By now all dead letters were redriven to workers that no longer fail.
     pub fn run_final_checks(&self, env: &mut Environment<'_>) {
-        env.record_result(Invariant::NoEventLost, self.handled.check_handled_before(&env.end, |_| false));
+        env.record_result(Invariant::NoEventLost, self.handled_events.check_handled_before(&env.stream_end, |_| false));
     }
 }
 
-fn key_of(offset: u64) -> u64 {
+fn ordering_key(offset: u64) -> u64 {
     offset % 7
 }
 
 fn key_bytes(offset: u64) -> Bytes {
-    key_of(offset).to_string().into()
+    ordering_key(offset).to_string().into()
 }
 
 fn dead_letter_lane() -> Lane {

@@ -25,25 +25,25 @@ pub struct Airport {
 
 impl Airport {
     /// Returns the `tailnum` field of a JSON line, which is the event key.
-    pub fn key(line: &str) -> Option<String> {
+    pub fn tail_number(line: &str) -> Option<String> {
         let line: serde_json::Value = serde_json::from_str(line).expect("a line of the data is JSON");
         line["tailnum"].as_str().map(str::to_owned)
     }
 }
 
 /// Loads all airports. Reports a skipped test and returns `None` if the data is missing.
-pub fn load_airports(test: &str) -> Option<Vec<Airport>> {
+pub fn load_airports(test_name: &str) -> Option<Vec<Airport>> {
     // Cargo runs tests in their crate's directory.
     let default_dir = || PathBuf::from("../../shared/data");
     let dir = std::env::var_os("MERIDIAN_DATA").map_or_else(default_dir, PathBuf::from);
     AIRPORTS
         .iter()
-        .map(|(region, code, events)| {
-            let file = dir.join(format!("flights-{code}.ndjson.gz"));
+        .map(|(region, airport_code, flight_count)| {
+            let file = dir.join(format!("flights-{airport_code}.ndjson.gz"));
             let compressed = match std::fs::File::open(&file) {
                 Ok(compressed) => compressed,
                 Err(error) => {
-                    skip(test, &format!("no data at {}: {error}", file.display()));
+                    skip(test_name, &format!("no data at {}: {error}", file.display()));
                     return None;
                 }
             };
@@ -51,7 +51,7 @@ pub fn load_airports(test: &str) -> Option<Vec<Airport>> {
             let mut decoder = flate2::read::MultiGzDecoder::new(compressed);
             decoder.read_to_string(&mut text).expect("the data can be unpacked");
             let lines: Vec<String> = text.lines().map(str::to_owned).collect();
-            assert_eq!(lines.len() as u64, *events, "{} is not the file this test knows", file.display());
+            assert_eq!(lines.len() as u64, *flight_count, "{} is not the file this test knows", file.display());
             Some(Airport { region, file, lines })
         })
         .collect()
@@ -64,13 +64,13 @@ pub fn read_back(
     stream: &str,
     airports: &[Airport],
 ) -> BTreeMap<(String, u32), Vec<u32>> {
-    let numbers: BTreeMap<&str, HashMap<&str, u32>> = airports
+    let line_numbers_by_text: BTreeMap<&str, HashMap<&str, u32>> = airports
         .iter()
         .map(|airport| {
             let lines = airport.lines.iter().map(String::as_str);
-            let numbers: HashMap<&str, u32> = lines.zip(0..).collect();
-            assert_eq!(numbers.len(), airport.lines.len(), "no line is there twice");
-            (airport.region, numbers)
+            let line_numbers_by_text: HashMap<&str, u32> = lines.zip(0..).collect();
+            assert_eq!(line_numbers_by_text.len(), airport.lines.len(), "no line is there twice");
+            (airport.region, line_numbers_by_text)
         })
         .collect();
     let mut lanes: BTreeMap<(String, u32), Vec<u32>> = BTreeMap::new();
@@ -81,18 +81,18 @@ pub fn read_back(
             lane.len() as u64,
             "an offset is missing or out of order in {region}: {row:?}"
         );
-        let number = numbers.get(row.origin.as_str()).and_then(|lines| lines.get(row.value.as_str()));
-        let Some(&number) = number else {
+        let line_number = line_numbers_by_text.get(row.origin.as_str()).and_then(|lines| lines.get(row.value.as_str()));
+        let Some(&line_number) = line_number else {
             panic!("{region} returned an event that {} did not publish: {row:?}", row.origin)
         };
-        if let Some(&last) = lane.last() {
-            assert!(last < number, "{region}: line {number} after line {last} of the file: {row:?}");
+        if let Some(&previous_number) = lane.last() {
+            assert!(previous_number < line_number, "{region}: line {line_number} after line {previous_number} of the file: {row:?}");
         }
-        assert_eq!(row.key, Airport::key(&row.value), "{row:?}");
+        assert_eq!(row.key, Airport::tail_number(&row.value), "{row:?}");
         if let Some(key) = &row.key {
             assert_eq!(partition_for_key(key.as_bytes(), PARTITIONS).0, row.partition, "{row:?}");
         }
-        lane.push(number);
+        lane.push(line_number);
     });
     for airport in airports {
         let airport_lanes = lanes.iter().filter(|((origin, _), _)| origin == airport.region);

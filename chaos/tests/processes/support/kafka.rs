@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, within_transaction};
+use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, set_transactional_flag};
 use meridian_chaos::wait_until;
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
@@ -26,7 +26,7 @@ pub fn commit_empty_transaction(address: &str, topic: &str) {
 pub struct Transaction {
     address: String,
     /// The encoded producer ID (i64) and producer epoch (i16).
-    producer: [u8; 10],
+    producer_id_and_epoch: [u8; 10],
 }
 
 impl Transaction {
@@ -35,65 +35,65 @@ impl Transaction {
         let id = encode_string(TRANSACTIONAL_ID);
         // Response layout: throttle i32, error i16, producer.
         let response = request_until_ok(address, INIT_PRODUCER_ID, &[&id, &600_000_i32.to_be_bytes()], |_| 4);
-        let producer: [u8; 10] = response[6..16].try_into().expect("ten bytes");
-        request_until_ok(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer, &partition_0(topic)], |bytes| {
-            bytes - 2
+        let producer_id_and_epoch: [u8; 10] = response[6..16].try_into().expect("ten bytes");
+        request_until_ok(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer_id_and_epoch, &encode_partition_0(topic)], |response_len| {
+            response_len - 2
         });
-        Self { address: address.to_owned(), producer }
+        Self { address: address.to_owned(), producer_id_and_epoch }
     }
 
     /// Publishes the transaction's only event.
     pub fn produce(&self, topic: &str, value: &'static str) {
-        let [id @ .., high, low] = self.producer;
+        let [id @ .., epoch_high, epoch_low] = self.producer_id_and_epoch;
         let (id, epoch) =
-            (ProducerId(i64::from_be_bytes(id)), ProducerEpoch(i16::from_be_bytes([high, low])));
+            (ProducerId(i64::from_be_bytes(id)), ProducerEpoch(i16::from_be_bytes([epoch_high, epoch_low])));
         let mut batch =
             BatchBuilder::new(Codec::None).with_producer(Producer { id, epoch, sequence: Sequence::ZERO });
         let event = Event { value: Some(value.into()), timestamp: Timestamp(1), ..Event::default() };
         batch.push(&event).expect("a small event");
-        let batch = within_transaction(batch.build().expect("a batch"));
+        let batch = set_transactional_flag(batch.build().expect("a batch"));
         let length = i32::try_from(batch.len()).expect("a small batch").to_be_bytes();
         let (acks, timeout) = ((-1_i16).to_be_bytes(), 30_000_i32.to_be_bytes());
         let fields: [&[u8]; 6] =
-            [&encode_string(TRANSACTIONAL_ID), &acks, &timeout, &partition_0(topic), &length, &batch];
+            [&encode_string(TRANSACTIONAL_ID), &acks, &timeout, &encode_partition_0(topic), &length, &batch];
         // The error code is 22 bytes from the end: it is followed by offset i64, time i64 and throttle i32.
-        request_until_ok(&self.address, PRODUCE, &fields, |bytes| bytes - 22);
+        request_until_ok(&self.address, PRODUCE, &fields, |response_len| response_len - 22);
     }
 
     /// Commits or aborts the transaction.
     pub fn end(self, commit: bool) {
-        let fields: [&[u8]; 3] = [&encode_string(TRANSACTIONAL_ID), &self.producer, &[u8::from(commit)]];
-        request_until_ok(&self.address, END_TXN, &fields, |bytes| bytes - 2);
+        let fields: [&[u8]; 3] = [&encode_string(TRANSACTIONAL_ID), &self.producer_id_and_epoch, &[u8::from(commit)]];
+        request_until_ok(&self.address, END_TXN, &fields, |response_len| response_len - 2);
     }
 }
 
 /// Returns the last stable offset and the number of aborted transactions in a `read_committed` fetch from the start of partition 0.
-pub fn committed_view(address: &str, topic: &str) -> (i64, i32) {
-    let (replica, limit) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
+pub fn fetch_committed_view(address: &str, topic: &str) -> (i64, i32) {
+    let (replica, max_bytes) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
     // Fetch fields: replica, no wait and no minimum, byte limit, `read_committed`, the partition, offset 0 and its
     // byte limit.
-    let fields: [&[u8]; 7] = [&replica, &[0; 8], &limit, &[1], &partition_0(topic), &[0; 8], &limit];
+    let fields: [&[u8]; 7] = [&replica, &[0; 8], &max_bytes, &[1], &encode_partition_0(topic), &[0; 8], &max_bytes];
     // Response layout: throttle i32, the partition, error i16, high watermark i64, last stable offset i64, aborted
     // transactions.
-    let error_at = 4 + partition_0(topic).len();
-    let response = request_until_ok(address, FETCH, &fields, |_| error_at);
-    let stable = response[error_at + 10..][..8].try_into().expect("eight bytes");
-    let aborted = response[error_at + 18..][..4].try_into().expect("four bytes");
-    (i64::from_be_bytes(stable), i32::from_be_bytes(aborted))
+    let error_position = 4 + encode_partition_0(topic).len();
+    let response = request_until_ok(address, FETCH, &fields, |_| error_position);
+    let last_stable_offset = response[error_position + 10..][..8].try_into().expect("eight bytes");
+    let aborted_count = response[error_position + 18..][..4].try_into().expect("four bytes");
+    (i64::from_be_bytes(last_stable_offset), i32::from_be_bytes(aborted_count))
 }
 
 /// Returns the error code of partition 0 in one `read_committed` fetch of version 12, which has compact strings and tagged fields.
-pub fn fetch_error(address: &str, topic: &str, from: i64) -> i16 {
-    let (unset, limit) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
+pub fn fetch_error(address: &str, topic: &str, fetch_offset: i64) -> i16 {
+    let (unset, max_bytes) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
     let header =
         [&FETCH.0.to_be_bytes()[..], &12_i16.to_be_bytes(), &[0; 4], &encode_string("chaos"), &[0]].concat();
     // Encode a list of one topic with one partition, up to the partition's index.
     let name_length = u8::try_from(topic.len() + 1).expect("a short name");
     let topic_prefix = [&[2, name_length][..], topic.as_bytes(), &[2], &[0; 4]].concat();
     // Fetch options: replica, no wait and no minimum, byte limit, `read_committed`, and no session.
-    let fetch_options = [&unset[..], &[0; 8], &limit, &[1], &[0; 4], &unset].concat();
+    let fetch_options = [&unset[..], &[0; 8], &max_bytes, &[1], &[0; 4], &unset].concat();
     // Partition fields: leader epoch, fetch offset, last fetched epoch, log start offset and byte limit.
-    let partition = [&unset[..], &from.to_be_bytes(), &unset, &(-1_i64).to_be_bytes(), &limit].concat();
+    let partition = [&unset[..], &fetch_offset.to_be_bytes(), &unset, &(-1_i64).to_be_bytes(), &max_bytes].concat();
     // The last five bytes: no partition tags, no topic tags, no forgotten topics, no rack, and no request tags.
     let request = [&header[..], &fetch_options, &topic_prefix, &partition, &[0, 0, 1, 1, 0]].concat();
     let response = exchange(address, &request).expect("an answer");
@@ -103,7 +103,7 @@ pub fn fetch_error(address: &str, topic: &str, from: i64) -> i16 {
 }
 
 /// Encodes a list of one topic with partition 0, up to the partition index.
-fn partition_0(topic: &str) -> Vec<u8> {
+fn encode_partition_0(topic: &str) -> Vec<u8> {
     let one = 1_i32.to_be_bytes();
     [&one[..], &encode_string(topic), &one, &[0; 4]].concat()
 }
@@ -116,17 +116,17 @@ fn encode_string(text: &str) -> Vec<u8> {
 /// error code.
 fn request_until_ok(
     address: &str,
-    (key, version): (i16, i16),
+    (api_key, version): (i16, i16),
     fields: &[&[u8]],
-    error_at: impl Fn(usize) -> usize,
+    error_position: impl Fn(usize) -> usize,
 ) -> Vec<u8> {
     // Request header: API key, version, correlation ID 0 and client ID.
     let request =
-        [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 4], &encode_string("chaos"), &fields.concat()]
+        [&api_key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 4], &encode_string("chaos"), &fields.concat()]
             .concat();
-    wait_until(&format!("request {key} of Kafka is done"), TIMEOUT, || {
+    wait_until(&format!("request {api_key} of Kafka is done"), TIMEOUT, || {
         let response = exchange(address, &request).map_err(|error| error.to_string())?;
-        let error_offset = error_at(response.len());
+        let error_offset = error_position(response.len());
         match i16::from_be_bytes([response[error_offset], response[error_offset + 1]]) {
             0 => Ok(response),
             error => Err(format!("error {error}")),

@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Builds the runtime on which members run.
-pub fn runtime() -> Runtime {
+pub fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().expect("a runtime")
 }
@@ -54,24 +54,24 @@ impl HandledLog {
 
     /// Waits until all of `values` have been handled.
     pub fn wait_for_all(&self, values: &[String]) {
-        let mut remaining: BTreeSet<&str> = values.iter().map(String::as_str).collect();
+        let mut unhandled_values: BTreeSet<&str> = values.iter().map(String::as_str).collect();
         wait_until("every event is handled", TIMEOUT, || {
             for row in self.events() {
-                remaining.remove(row.value.as_str());
+                unhandled_values.remove(row.value.as_str());
             }
-            match remaining.first() {
+            match unhandled_values.first() {
                 None => Ok(()),
-                Some(value) => Err(format!("{} are not; the first: {value}", remaining.len())),
+                Some(value) => Err(format!("{} are not; the first: {value}", unhandled_values.len())),
             }
         });
     }
 
     /// Asserts that every duplicate was marked as a possible redelivery.
     pub fn assert_duplicates_marked(&self) {
-        let mut unmarked = BTreeSet::new();
+        let mut unmarked_values = BTreeSet::new();
         for row in self.events() {
             assert!(
-                row.may_be_repeated || unmarked.insert(row.value.clone()),
+                row.may_be_repeated || unmarked_values.insert(row.value.clone()),
                 "twice, and not marked: {row:?}"
             );
         }
@@ -94,7 +94,7 @@ pub struct GroupClient<'a> {
     client: Client,
     region: String,
     stream: &'a str,
-    name: &'a str,
+    group_name: &'a str,
 }
 
 impl<'a> GroupClient<'a> {
@@ -103,18 +103,18 @@ impl<'a> GroupClient<'a> {
         runtime: &'a Runtime,
         endpoints: Vec<String>,
         region: &str,
-        (stream, name): (&'a str, &'a str),
+        (stream, group_name): (&'a str, &'a str),
     ) -> Self {
         let _guard = runtime.enter();
         let client = Client::connect(endpoints, ClientOptions::default()).expect("endpoints");
-        Self { runtime, client, region: region.to_owned(), stream, name }
+        Self { runtime, client, region: region.to_owned(), stream, group_name }
     }
 
     /// Publishes events in this region and waits for their acknowledgement. Returns their values, each made of `label`,
     /// the region and a number.
-    pub fn publish(&self, label: &str, events: usize) -> Vec<String> {
+    pub fn publish(&self, label: &str, event_count: usize) -> Vec<String> {
         let values: Vec<String> =
-            (0..events).map(|number| format!("{label} of {}, {number}", self.region)).collect();
+            (0..event_count).map(|number| format!("{label} of {}, {number}", self.region)).collect();
         self.runtime.block_on(async {
             let publisher = self.client.publisher(self.stream, PublisherOptions::default()).await;
             let publisher = publisher.expect("the stream exists");
@@ -132,8 +132,8 @@ impl<'a> GroupClient<'a> {
 
     /// Adds a member that handles events until it is told to leave.
     pub fn join(&self, options: GroupOptions, handled: &HandledLog) -> Member {
-        let joining = self.client.group_consumer(self.stream, self.name, options);
-        let consumer = self.runtime.block_on(joining).expect("the member joins the group");
+        let join_future = self.client.group_consumer(self.stream, self.group_name, options);
+        let consumer = self.runtime.block_on(join_future).expect("the member joins the group");
         let stopper = consumer.stopper();
         let task = self.runtime.spawn(run_member(consumer, self.region.clone(), handled.clone()));
         Member { stopper, task }
@@ -150,7 +150,7 @@ impl<'a> GroupClient<'a> {
     where
         R: Future<Output = Result<(), JobError>> + Send + 'static,
     {
-        let worker = self.client.queue_worker(self.stream, self.name, options);
+        let worker = self.client.queue_worker(self.stream, self.group_name, options);
         let (stopper, handler, handled) = (worker.stopper(), name.to_owned(), handled.clone());
         let on_job = move |job: Job| {
             handled.record(&handler, &job, job.tries > 1);
@@ -173,31 +173,31 @@ impl<'a> GroupClient<'a> {
             let admin = self.client.admin();
             let groups = self.runtime.block_on(admin.list_groups(Some(self.stream)));
             let groups = groups.map_err(|error| error.to_string())?;
-            let is_listed = groups.iter().any(|group| group.group == self.name);
+            let is_listed = groups.iter().any(|group| group.group == self.group_name);
             if is_listed { Ok(()) } else { Err(format!("{groups:?}")) }
         });
     }
 
     /// Waits until this region's mirror of a queue that is active in `origin` shows `settled_count` events as handled.
-    pub fn wait_mirrored(&self, origin: &str, settled: usize) {
+    pub fn wait_mirrored(&self, origin: &str, settled_count: usize) {
         wait_until(&format!("{} has the state of the queue in {origin}", self.region), TIMEOUT, || {
             let admin = self.client.admin();
-            let state = self.runtime.block_on(admin.group_state(self.stream, self.name, origin));
+            let state = self.runtime.block_on(admin.group_state(self.stream, self.group_name, origin));
             let state = state.map_err(|error| error.to_string())?;
             let mut handled = BTreeSet::new();
             for range in &state.handled {
                 let partition = range.lane.map(|lane| lane.partition);
                 handled.extend((range.first..range.next).map(|offset| (partition, offset)));
             }
-            if handled.len() == settled { Ok(()) } else { Err(format!("{state:?}")) }
+            if handled.len() == settled_count { Ok(()) } else { Err(format!("{state:?}")) }
         });
     }
 
     /// Waits until the group satisfies `predicate`, and returns it.
-    pub fn wait_for(&self, description: &str, predicate: impl Fn(&v1::Group) -> bool) -> v1::Group {
+    pub fn wait_for_group(&self, description: &str, predicate: impl Fn(&v1::Group) -> bool) -> v1::Group {
         wait_until(description, TIMEOUT, || {
             let admin = self.client.admin();
-            let group = self.runtime.block_on(admin.get_group(self.stream, self.name));
+            let group = self.runtime.block_on(admin.get_group(self.stream, self.group_name));
             let group = group.map_err(|error| error.to_string())?;
             if predicate(&group) { Ok(group) } else { Err(format!("{group:?}")) }
         })
@@ -205,12 +205,12 @@ impl<'a> GroupClient<'a> {
 
     /// Waits until the group's committed offsets cover every event in this region.
     pub fn wait_committed(&self) -> v1::Group {
-        self.wait_for("all is committed", |group| group.lag.as_ref().is_some_and(|lag| lag.events == 0))
+        self.wait_for_group("all is committed", |group| group.lag.as_ref().is_some_and(|lag| lag.events == 0))
     }
 }
 
 /// Returns the member that owns each partition.
-pub fn owners(group: &v1::Group) -> BTreeMap<u32, String> {
+pub fn partition_owners(group: &v1::Group) -> BTreeMap<u32, String> {
     group.partitions.iter().map(|row| (row.partition, row.member.clone())).collect()
 }
 

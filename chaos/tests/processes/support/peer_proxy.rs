@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use meridian_chaos::{TestCluster, free_ports};
 
 /// A handle to the proxy. The proxy keeps running after a drop, until the test process exits.
-pub struct PeerProxy(Arc<Mutex<State>>);
+pub struct PeerProxy(Arc<Mutex<ProxyState>>);
 
 #[derive(Default)]
-struct State {
+struct ProxyState {
     is_cut: bool,
     /// Both sockets of each proxied connection, kept so that `cut` can close them.
     sockets: Vec<TcpStream>,
@@ -24,19 +24,19 @@ impl PeerProxy {
         nodes.iter().for_each(|node| cluster.terminate(node));
         for (node, port) in nodes.iter().zip(free_ports(nodes.len())) {
             let backend = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            let id = i64::from(cluster.id_of(node));
-            let mut advertised = String::new();
+            let id = i64::from(cluster.node_id(node));
+            let mut advertised_address = String::new();
             cluster.edit_config(node, |config| {
                 let rows = config["cluster"]["nodes"].as_array().expect("the founders");
-                let own_row = rows
+                let node_row = rows
                     .iter()
                     .find(|row| row["id"].as_integer() == Some(id))
                     .expect("the node is a founder");
-                advertised = own_row["peer"].as_str().expect("an address").replace("http://", "");
+                advertised_address = node_row["peer"].as_str().expect("an address").replace("http://", "");
                 let listen = config["listen"].as_table_mut().expect("a section");
                 listen.insert("peer".to_owned(), backend.to_string().into());
             });
-            proxy.forward(&advertised, backend);
+            proxy.forward(&advertised_address, backend);
         }
         nodes.iter().for_each(|node| cluster.launch(node));
         nodes.iter().for_each(|node| cluster.wait_ready(node));
@@ -71,7 +71,7 @@ impl PeerProxy {
 }
 
 /// Copies bytes in both directions until one side closes. Does nothing while the proxy is cut.
-fn relay(inbound: &TcpStream, outbound: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
+fn relay(inbound: &TcpStream, outbound: &TcpStream, state: &Mutex<ProxyState>) -> io::Result<()> {
     let mut state = state.lock().expect("the lock is not poisoned");
     if state.is_cut {
         return Ok(());

@@ -15,7 +15,7 @@ use crate::unreachable_addresses::UnreachableAddresses;
 #[derive(Default)]
 struct State {
     gap_holders: GapHolders,
-    addresses: UnreachableAddresses,
+    unreachable_addresses: UnreachableAddresses,
 }
 
 /// Manages streams, nodes and shards, and reports the state of the cluster. Cheap to clone.
@@ -58,7 +58,7 @@ impl Admin {
     }
 
     pub fn unreachable_addresses(&self) -> &UnreachableAddresses {
-        &self.state.addresses
+        &self.state.unreachable_addresses
     }
 }
 

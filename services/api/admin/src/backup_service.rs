@@ -11,8 +11,8 @@ use meridian_groups::export::export_group;
 use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response};
 
 /// Limits the size of a `RestoreQueue` request, because the queue is locked while the request is applied.
-const MAX_DONE_EVENTS: u64 = 1 << 20;
-const MAX_JOBS: usize = 1000;
+const MAX_RESTORED_COMPLETED_EVENTS: u64 = 1 << 20;
+const MAX_RESTORED_JOBS: usize = 1000;
 
 /// Implements BackupService.
 pub struct BackupApi(pub Admin);
@@ -27,20 +27,20 @@ impl BackupApi {
         GroupApi(self.0.groups().clone()).resolve(stream, group).await
     }
 
-    async fn export(&self, request: v1::GetGroupStateRequest) -> Result<v1::GetGroupStateResponse, ApiError> {
+    async fn export_group_state(&self, request: v1::GetGroupStateRequest) -> Result<v1::GetGroupStateResponse, ApiError> {
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let region = self.0.groups().region_or_local(&request.region)?;
         Box::pin(export_group(self.0.groups(), &id, &region, request.page.unwrap_or_default())).await
     }
 
-    async fn restore(&self, request: v1::RestoreQueueRequest) -> Result<v1::RestoreQueueResponse, ApiError> {
+    async fn restore_queue_state(&self, request: v1::RestoreQueueRequest) -> Result<v1::RestoreQueueResponse, ApiError> {
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
-        let lengths = request.done.iter().map(|range| range.next.saturating_sub(range.first));
-        let (events, jobs) = (lengths.fold(0, u64::saturating_add), request.jobs.len());
-        if events > MAX_DONE_EVENTS || jobs > MAX_JOBS {
+        let range_lengths = request.done.iter().map(|range| range.next.saturating_sub(range.first));
+        let (completed_events, job_count) = (range_lengths.fold(0, u64::saturating_add), request.jobs.len());
+        if completed_events > MAX_RESTORED_COMPLETED_EVENTS || job_count > MAX_RESTORED_JOBS {
             return Err(invalid(format!(
-                "the request is too large. Completed events: {events} (limit {MAX_DONE_EVENTS}). Jobs: \
-                 {jobs} (limit {MAX_JOBS})"
+                "the request is too large. Completed events: {completed_events} (limit {MAX_RESTORED_COMPLETED_EVENTS}). Jobs: \
+                 {job_count} (limit {MAX_RESTORED_JOBS})"
             )));
         }
         self.0.gateway().check_disk_space(self.0.groups().shard_of_group(&id))?;
@@ -57,14 +57,14 @@ impl v1::backup_service_server::BackupService for BackupApi {
         &self,
         request: Request<v1::GetGroupStateRequest>,
     ) -> Result<Response<v1::GetGroupStateResponse>, Status> {
-        self.0.gateway().respond(self.export(request.into_inner()).await)
+        self.0.gateway().respond(self.export_group_state(request.into_inner()).await)
     }
 
     async fn restore_queue(
         &self,
         request: Request<v1::RestoreQueueRequest>,
     ) -> Result<Response<v1::RestoreQueueResponse>, Status> {
-        self.0.gateway().respond(self.restore(request.into_inner()).await)
+        self.0.gateway().respond(self.restore_queue_state(request.into_inner()).await)
     }
 
     async fn restore_invoice_numbers(

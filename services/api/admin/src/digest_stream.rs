@@ -17,8 +17,8 @@ const DIGESTS_PER_MESSAGE: usize = 1024;
 /// The response stream of DigestLanes.
 pub type DigestResponses = ReceiverStream<Result<v1::DigestLanesResponse, Status>>;
 
-fn heartbeat_response(read: DigestTotals, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesResponse {
-    v1::DigestLanesResponse { events: read.events, bytes: read.bytes, digests }
+fn digest_response(totals_read: DigestTotals, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesResponse {
+    v1::DigestLanesResponse { events: totals_read.events, bytes: totals_read.bytes, digests }
 }
 
 /// Streams the progress of `compute_digests` and then its result. The computation is cancelled if the client
@@ -26,14 +26,14 @@ fn heartbeat_response(read: DigestTotals, digests: Vec<v1::RangeDigest>) -> v1::
 pub(crate) fn stream_digests(
     admin: &Admin,
     progress: Arc<DigestProgress>,
-    work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>> + Send + 'static,
+    compute_digests: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>> + Send + 'static,
 ) -> DigestResponses {
     let (responses, receiver) = mpsc::channel(1);
     let admin = admin.clone();
     tokio::spawn(async move {
         tokio::select! {
             () = responses.closed() => {}
-            () = send_digest_progress(&admin, &progress, work, &responses) => {}
+            () = send_digest_progress(&admin, &progress, compute_digests, &responses) => {}
         }
     });
     ReceiverStream::new(receiver)
@@ -42,22 +42,22 @@ pub(crate) fn stream_digests(
 async fn send_digest_progress(
     admin: &Admin,
     progress: &DigestProgress,
-    work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>>,
+    compute_digests: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>>,
     responses: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
 ) {
     let draining = admin.until_draining();
-    let rejected = admin.gateway().until_access_revoked();
-    tokio::pin!(work, draining, rejected);
+    let access_revoked = admin.gateway().until_access_revoked();
+    tokio::pin!(compute_digests, draining, access_revoked);
     let mut ticks = tokio::time::interval(REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let digests = loop {
         tokio::select! {
-            digests = &mut work => break digests,
-            () = &mut draining => break Err(admin.not_ready()),
-            error = &mut rejected => break Err(error),
-            _ = ticks.tick() => if let Some(read) = progress.take_update() {
+            digests = &mut compute_digests => break digests,
+            () = &mut draining => break Err(admin.not_ready_error()),
+            error = &mut access_revoked => break Err(error),
+            _ = ticks.tick() => if let Some(totals_read) = progress.take_update() {
                 // Skip this report if the client has not read the previous one.
-                let _ = responses.try_send(Ok(heartbeat_response(read, Vec::new())));
+                let _ = responses.try_send(Ok(digest_response(totals_read, Vec::new())));
             },
         }
     };
@@ -70,7 +70,7 @@ async fn send_digest_progress(
         }
     };
     for digests in digests.chunks(DIGESTS_PER_MESSAGE) {
-        if responses.send(Ok(heartbeat_response(progress.sum(), digests.to_vec()))).await.is_err() {
+        if responses.send(Ok(digest_response(progress.sum(), digests.to_vec()))).await.is_err() {
             return;
         }
     }

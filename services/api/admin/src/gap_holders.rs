@@ -16,7 +16,7 @@ pub struct GapHolders(Mutex<HoldersByGap>);
 impl GapHolders {
     /// Returns the regions that store every event missing in `gap`.
     pub fn regions_for(&self, gap: &Gap) -> BTreeSet<RegionName> {
-        self.0.lock().get(&(gap.lane, gap.first)).cloned().unwrap_or_default()
+        self.0.lock().get(&(gap.lane, gap.start_offset)).cloned().unwrap_or_default()
     }
 
     /// Replaces all cached entries with the regions' latest reports.

@@ -26,7 +26,7 @@ use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
 use meridian_reads::lane_index::local_lane_index;
-use meridian_reads::lane_read::{LaneBatch, fate_to_wire, read_with_permit};
+use meridian_reads::lane_read::{LaneBatch, status_to_wire, read_with_permit};
 use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::node_report::node_report;
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
@@ -45,13 +45,13 @@ const MAX_REPORTED_LANES: usize = 512;
 #[derive(Clone)]
 pub struct ReadServer {
     admin: Arc<OnceLock<Admin>>,
-    budgets: Arc<Mutex<BTreeMap<NodeId, Arc<ByteBudget>>>>,
+    peer_read_budgets: Arc<Mutex<BTreeMap<NodeId, Arc<ByteBudget>>>>,
 }
 
 impl ReadServer {
     /// Creates a server that starts serving once `admin` is set.
     pub fn new(admin: Arc<OnceLock<Admin>>) -> Self {
-        Self { admin, budgets: Arc::default() }
+        Self { admin, peer_read_budgets: Arc::default() }
     }
 
     /// Returns the tonic service, with message limits large enough for a batch.
@@ -82,7 +82,7 @@ impl ReadServer {
         &self,
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
-        verify: fn(&Region, &v1::Hello, &Extensions) -> Result<NodeId, ApiError>,
+        validate_peer: fn(&Region, &v1::Hello, &Extensions) -> Result<NodeId, ApiError>,
     ) -> Result<(Admin, NodeId), ApiError> {
         let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
         let admin = self.admin.get().cloned().ok_or_else(not_ready)?;
@@ -91,7 +91,7 @@ impl ReadServer {
         let hello = call.from.as_ref().ok_or_else(|| {
             peer_rejected("the request does not identify the sending node (no Hello message)")
         })?;
-        let node = verify(admin.region(), hello, extensions)?;
+        let node = validate_peer(admin.region(), hello, extensions)?;
         if call.to_node != admin.local_node().node.0 {
             return Err(peer_rejected(format!(
                 "this is node {}, not node {}",
@@ -103,8 +103,8 @@ impl ReadServer {
         Ok((admin, node))
     }
 
-    fn budget(&self, node: NodeId) -> Arc<ByteBudget> {
-        self.budgets.lock().entry(node).or_insert_with(|| ByteBudget::new(PEER_READ_BUDGET_BYTES)).clone()
+    fn peer_read_budget(&self, node: NodeId) -> Arc<ByteBudget> {
+        self.peer_read_budgets.lock().entry(node).or_insert_with(|| ByteBudget::new(PEER_READ_BUDGET_BYTES)).clone()
     }
 }
 
@@ -112,7 +112,7 @@ fn peer_rejected(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::PeerRefused, message)
 }
 
-fn not_served(shard: ShardId) -> ApiError {
+fn shard_not_served(shard: ShardId) -> ApiError {
     ApiError::new(Reason::ShardUnreachable, format!("this node does not serve shard {shard}"))
 }
 
@@ -122,21 +122,21 @@ fn parse_shards(shards: &[v1::ShardRef]) -> Result<Vec<ShardId>, ApiError> {
 
 /// Splits `shards` into those that this node serves reads for and those that it does not.
 fn split_served(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
-    let (served, not_here): (Vec<_>, Vec<_>) =
+    let (served_shards, not_here): (Vec<_>, Vec<_>) =
         shards.into_iter().partition(|shard| admin.region().serves_reads(*shard));
-    (served, not_here.into_iter().map(v1::ShardRef::from).collect())
+    (served_shards, not_here.into_iter().map(v1::ShardRef::from).collect())
 }
 
 /// Parses a request's lane and checks that this node serves reads for it.
-fn served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
+fn parse_served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
     let lane =
         lane.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
     let lane = Lane::try_from(lane)?;
     // An unknown origin is a retryable error, because this node's catalog may be behind.
-    let unknown =
+    let unknown_origin =
         || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
-    let shard = admin.reads().shard_of(lane).ok_or_else(unknown)?;
-    if admin.region().serves_reads(shard) { Ok(lane) } else { Err(not_served(shard)) }
+    let shard = admin.reads().shard_of(lane).ok_or_else(unknown_origin)?;
+    if admin.region().serves_reads(shard) { Ok(lane) } else { Err(shard_not_served(shard)) }
 }
 
 #[tonic::async_trait]
@@ -150,19 +150,19 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<Streaming<v1::WatchLanesRequest>>,
     ) -> Result<Response<Self::WatchLanesStream>, Status> {
         let (_, extensions, mut requests) = request.into_parts();
-        let first = requests.message().await?.unwrap_or_default();
-        let (admin, node) = self.authenticate(first.call.as_ref(), &extensions)?;
-        let stream = StreamId(first.stream_id);
+        let first_request = requests.message().await?.unwrap_or_default();
+        let (admin, node) = self.authenticate(first_request.call.as_ref(), &extensions)?;
+        let stream = StreamId(first_request.stream_id);
         let (responses, response_rx) = mpsc::channel(1);
         let task = LaneWatchTask {
-            appends: LaneWatch::new(stream, admin.host()),
+            lane_watch: LaneWatch::new(stream, admin.host()),
             admin,
-            served: BTreeSet::new(),
-            not_served: BTreeSet::new(),
-            appended: BTreeSet::new(),
+            served_shards: BTreeSet::new(),
+            unserved_shards: BTreeSet::new(),
+            appended_lanes: BTreeSet::new(),
         };
         tokio::spawn(async move {
-            if let Err(error) = task.run(first, requests, &responses).await {
+            if let Err(error) = task.run(first_request, requests, &responses).await {
                 tracing::debug!(%node, %error, "another node's lane watch ended");
                 let _ = responses.send(Err(error.into())).await;
             }
@@ -176,13 +176,13 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<Self::ReadLaneStream>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
-        let lane = served_lane(&admin, request.lane.as_ref())?;
-        let budget = self.budget(node);
+        let lane = parse_served_lane(&admin, request.lane.as_ref())?;
+        let budget = self.peer_read_budget(node);
         let max_bytes = request.max_bytes.min(admin.gateway().config().subscriber_buffer_bytes as u64).max(1);
-        let limit = usize::try_from(max_bytes.min(budget.capacity())).unwrap_or(usize::MAX);
-        let from = Offset(request.from);
-        let read = || admin.reads().read_local(lane, from, limit);
-        let (batches, end, permit) = read_with_permit(&budget, limit, read).await?;
+        let limit_bytes = usize::try_from(max_bytes.min(budget.capacity())).unwrap_or(usize::MAX);
+        let start_offset = Offset(request.from);
+        let read = || admin.reads().read_local(lane, start_offset, limit_bytes);
+        let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read).await?;
         Ok(Response::new(futures::stream::iter(read_responses(batches, end, permit)).boxed()))
     }
 
@@ -192,9 +192,9 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadExtentsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
-        let (served, not_here) = split_served(&admin, parse_shards(&request.shards)?);
+        let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
         let time = request.time_ms.map(Timestamp);
-        let extents = admin.reads().local_extents(StreamId(request.stream_id), served, time).await?;
+        let extents = admin.reads().local_extents(StreamId(request.stream_id), served_shards, time).await?;
         Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
     }
 
@@ -205,9 +205,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
         let shards = parse_shards(&request.shards)?;
-        let (extents, others) =
+        let (extents, unserved_shards) =
             admin.reads().local_confirmed_extents(StreamId(request.stream_id), &shards).await?;
-        let not_here = others.into_iter().map(v1::ShardRef::from).collect();
+        let not_here = unserved_shards.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
     }
 
@@ -227,7 +227,7 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::DigestLaneResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let lane = served_lane(&admin, request.lane.as_ref())?;
+        let lane = parse_served_lane(&admin, request.lane.as_ref())?;
         let range =
             LaneRange { lane, start: Offset(request.start), end: Offset(request.end), batches_only: false };
         Ok(Response::new(admin.reads().local_digest(range).await?))
@@ -242,8 +242,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let ranges = parse_ranges(&request.ranges)?;
         let (reader, progress) = (admin.clone(), Arc::new(DigestProgress::default()));
         let task_progress = progress.clone();
-        let work = async move { reader.reads().served_digests(&ranges, &task_progress).await };
-        Ok(Response::new(stream_digests(&admin, progress, work)))
+        let compute_digests = async move { reader.reads().served_digests(&ranges, &task_progress).await };
+        Ok(Response::new(stream_digests(&admin, progress, compute_digests)))
     }
 
     async fn read_at_risk(
@@ -252,8 +252,8 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadAtRiskResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served, not_here) = split_served(&admin, parse_shards(&request.shards)?);
-        let (outbound, at_risk) = local_at_risk(admin.reads(), served).await?;
+        let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
+        let (outbound, at_risk) = local_at_risk(admin.reads(), served_shards).await?;
         Ok(Response::new(v1::ReadAtRiskResponse { outbound, at_risk: Some(at_risk), not_here }))
     }
 
@@ -272,7 +272,7 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::FindFrameResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let lane = served_lane(&admin, request.lane.as_ref())?;
+        let lane = parse_served_lane(&admin, request.lane.as_ref())?;
         let frame = admin.gateway().find_local_frame(lane, Offset(request.offset)).await?;
         let (seq, hlc) = frame.map_or((0, 0), |(seq, hlc)| (seq.0, hlc.0));
         Ok(Response::new(v1::FindFrameResponse { seq, hlc }))
@@ -284,7 +284,7 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadLaneIndexResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let lane = served_lane(&admin, request.lane.as_ref())?;
+        let lane = parse_served_lane(&admin, request.lane.as_ref())?;
         Ok(Response::new(local_lane_index(admin.reads(), lane, &request).await?))
     }
 
@@ -315,8 +315,8 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadKeptResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served, not_here) = split_served(&admin, parse_shards(&request.shards)?);
-        let shards = rows_to_wire(admin.reads().read_local_rows(served, query_from_wire(&request)).await?);
+        let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
+        let shards = rows_to_wire(admin.reads().read_local_rows(served_shards, query_from_wire(&request)).await?);
         Ok(Response::new(v1::ReadKeptResponse { shards, not_here }))
     }
 }
@@ -328,28 +328,28 @@ fn read_responses(
     permit: BytePermit,
 ) -> impl Iterator<Item = Result<v1::ReadLaneResponse, Status>> + Send {
     let batches = batches.into_iter().map(|batch| v1::ReadLaneResponse {
-        base_offset: batch.base.0,
-        events: batch.events,
+        base_offset: batch.base_offset.0,
+        events: batch.event_count,
         hlc: batch.hlc,
         batch: batch.batch,
         end: None,
-        fate: fate_to_wire(batch.fate).into(),
+        fate: status_to_wire(batch.transaction_status).into(),
     });
-    let last = std::iter::once_with(move || {
+    let final_response = std::iter::once_with(move || {
         drop(permit);
         v1::ReadLaneResponse { end: Some(end.0), ..v1::ReadLaneResponse::default() }
     });
-    batches.chain(last).map(Ok)
+    batches.chain(final_response).map(Ok)
 }
 
 /// Serves one peer's watch on the lanes of a stream.
 struct LaneWatchTask {
     admin: Admin,
-    appends: LaneWatch,
+    lane_watch: LaneWatch,
     /// Shards to report as served by this node. Accumulates until the peer has read the previous response.
-    served: BTreeSet<ShardId>,
-    not_served: BTreeSet<ShardId>,
-    appended: BTreeSet<Lane>,
+    served_shards: BTreeSet<ShardId>,
+    unserved_shards: BTreeSet<ShardId>,
+    appended_lanes: BTreeSet<Lane>,
 }
 
 type ResponseSender = mpsc::Sender<Result<v1::WatchLanesResponse, Status>>;
@@ -357,11 +357,11 @@ type ResponseSender = mpsc::Sender<Result<v1::WatchLanesResponse, Status>>;
 impl LaneWatchTask {
     async fn run(
         mut self,
-        first: v1::WatchLanesRequest,
+        first_request: v1::WatchLanesRequest,
         mut requests: Streaming<v1::WatchLanesRequest>,
         responses: &ResponseSender,
     ) -> Result<(), ApiError> {
-        self.apply_request(&first)?;
+        self.apply_request(&first_request)?;
         let admin = self.admin.clone();
         let draining = admin.until_draining();
         tokio::pin!(draining);
@@ -369,9 +369,9 @@ impl LaneWatchTask {
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let has_updates =
-                !(self.served.is_empty() && self.not_served.is_empty() && self.appended.is_empty());
+                !(self.served_shards.is_empty() && self.unserved_shards.is_empty() && self.appended_lanes.is_empty());
             tokio::select! {
-                () = &mut draining => return Err(self.admin.not_ready()),
+                () = &mut draining => return Err(self.admin.not_ready_error()),
                 () = responses.closed() => return Ok(()),
                 message = requests.message() => match message {
                     Ok(Some(request)) => self.apply_request(&request)?,
@@ -382,8 +382,8 @@ impl LaneWatchTask {
                     let Ok(permit) = permit else { return Ok(()) };
                     permit.send(Ok(self.take_updates()));
                 }
-                Some(appended) = self.appends.next() => self.record_appends(appended),
-                _ = ticker.tick() => self.check_served(),
+                Some(new_events) = self.lane_watch.next() => self.record_appends(new_events),
+                _ = ticker.tick() => self.unwatch_unserved_shards(),
             }
         }
     }
@@ -393,40 +393,40 @@ impl LaneWatchTask {
             let handle = self.admin.host().get(shard);
             match handle.filter(|_| self.admin.region().serves_reads(shard)) {
                 Some(handle) => {
-                    self.appends.watch(&handle);
-                    self.not_served.remove(&shard);
-                    self.served.insert(shard);
+                    self.lane_watch.watch(&handle);
+                    self.unserved_shards.remove(&shard);
+                    self.served_shards.insert(shard);
                 }
                 None => self.mark_not_served(shard),
             }
         }
         for shard in parse_shards(&request.leave)? {
-            self.appends.unwatch(shard);
-            self.served.remove(&shard);
+            self.lane_watch.unwatch(shard);
+            self.served_shards.remove(&shard);
         }
         Ok(())
     }
 
     fn mark_not_served(&mut self, shard: ShardId) {
-        self.appends.unwatch(shard);
-        self.served.remove(&shard);
-        self.not_served.insert(shard);
+        self.lane_watch.unwatch(shard);
+        self.served_shards.remove(&shard);
+        self.unserved_shards.insert(shard);
     }
 
-    fn record_appends(&mut self, appended: NewEvents) {
-        match appended {
-            NewEvents::AnyOf(shard) => drop(self.served.insert(shard)),
-            NewEvents::Lanes(lanes) => self.appended.extend(lanes),
+    fn record_appends(&mut self, new_events: NewEvents) {
+        match new_events {
+            NewEvents::AnyOf(shard) => drop(self.served_shards.insert(shard)),
+            NewEvents::Lanes(lanes) => self.appended_lanes.extend(lanes),
         }
-        if self.appended.len() > MAX_REPORTED_LANES {
-            let lanes = std::mem::take(&mut self.appended);
-            self.served.extend(lanes.into_iter().filter_map(|lane| self.admin.reads().shard_of(lane)));
+        if self.appended_lanes.len() > MAX_REPORTED_LANES {
+            let lanes = std::mem::take(&mut self.appended_lanes);
+            self.served_shards.extend(lanes.into_iter().filter_map(|lane| self.admin.reads().shard_of(lane)));
         }
     }
 
     /// Stops watching shards whose replica has been moved away or found damaged.
-    fn check_served(&mut self) {
-        for shard in self.appends.watched() {
+    fn unwatch_unserved_shards(&mut self) {
+        for shard in self.lane_watch.watched_shards() {
             if !self.admin.region().serves_reads(shard) {
                 self.mark_not_served(shard);
             }
@@ -438,9 +438,9 @@ impl LaneWatchTask {
             std::mem::take(set).into_iter().map(v1::ShardRef::from).collect::<Vec<_>>()
         };
         v1::WatchLanesResponse {
-            here: shards(&mut self.served),
-            not_here: shards(&mut self.not_served),
-            grown: std::mem::take(&mut self.appended).into_iter().map(v1::Lane::from).collect(),
+            here: shards(&mut self.served_shards),
+            not_here: shards(&mut self.unserved_shards),
+            grown: std::mem::take(&mut self.appended_lanes).into_iter().map(v1::Lane::from).collect(),
         }
     }
 }

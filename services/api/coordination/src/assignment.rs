@@ -8,25 +8,25 @@ pub fn assign(current: &[Option<usize>], members: usize) -> Vec<Option<usize>> {
     if members == 0 {
         return vec![None; current.len()];
     }
-    let mut counts = vec![0_usize; members];
+    let mut partitions_per_member = vec![0_usize; members];
     for member in current.iter().flatten() {
-        counts[*member] += 1;
+        partitions_per_member[*member] += 1;
     }
     let (base_share, remainder) = (current.len() / members, current.len() % members);
     // The members that own the most partitions get the remainder, so that fewer partitions move.
-    let mut by_count: Vec<usize> = (0..members).collect();
-    by_count.sort_by_key(|member| std::cmp::Reverse(counts[*member]));
-    let mut capacity = vec![base_share; members];
-    by_count.iter().take(remainder).for_each(|member| capacity[*member] += 1);
+    let mut members_by_load: Vec<usize> = (0..members).collect();
+    members_by_load.sort_by_key(|member| std::cmp::Reverse(partitions_per_member[*member]));
+    let mut remaining_capacity = vec![base_share; members];
+    members_by_load.iter().take(remainder).for_each(|member| remaining_capacity[*member] += 1);
     let mut assignment: Vec<Option<usize>> = current
         .iter()
         .map(|member| {
-            let owner = member.filter(|member| capacity[*member] > 0)?;
-            capacity[owner] -= 1;
+            let owner = member.filter(|member| remaining_capacity[*member] > 0)?;
+            remaining_capacity[owner] -= 1;
             Some(owner)
         })
         .collect();
-    let mut free_slots = (0..members).flat_map(|member| std::iter::repeat_n(member, capacity[member]));
+    let mut free_slots = (0..members).flat_map(|member| std::iter::repeat_n(member, remaining_capacity[member]));
     assignment.iter_mut().filter(|target| target.is_none()).for_each(|target| *target = free_slots.next());
     assignment
 }

@@ -18,8 +18,8 @@ struct Frame {
 impl Frame {
     /// Returns the number of bytes by which `row` would enlarge the frame.
     fn added_bytes(&self, row: &StateRow) -> usize {
-        let replaced = self.rows.get(&row.key);
-        replaced.map_or(row.encoded_len(), |value| row.value.len().saturating_sub(value.len()))
+        let replaced_value = self.rows.get(&row.key);
+        replaced_value.map_or(row.encoded_len(), |value| row.value.len().saturating_sub(value.len()))
     }
 
     fn has_capacity(&self, rows: &[StateRow], max_bytes: usize) -> bool {
@@ -54,8 +54,8 @@ impl RowBacklog {
             return;
         }
         let max_bytes = self.max_frame_bytes;
-        if let Some(last) = self.frames.back_mut().filter(|last| last.has_capacity(&change, max_bytes)) {
-            change.into_iter().for_each(|row| last.put(row));
+        if let Some(last_frame) = self.frames.back_mut().filter(|last_frame| last_frame.has_capacity(&change, max_bytes)) {
+            change.into_iter().for_each(|row| last_frame.put(row));
             return;
         }
         let mut frame = Frame::default();
@@ -108,9 +108,9 @@ mod tests {
         backlog.add((0..70_000).map(|index| row(index, 1)).collect());
         let counts: Vec<usize> = backlog.take().iter().map(Vec::len).collect();
         assert_eq!(counts, [MAX_STATE_ROWS, 70_000 - MAX_STATE_ROWS]);
-        let (large, last) = (row(9, 5 << 20), row(1, 2 << 20));
-        backlog.add(vec![large.clone(), last.clone()]);
-        assert_eq!(backlog.take(), [vec![large], vec![last]]);
+        let (large_row, small_row) = (row(9, 5 << 20), row(1, 2 << 20));
+        backlog.add(vec![large_row.clone(), small_row.clone()]);
+        assert_eq!(backlog.take(), [vec![large_row], vec![small_row]]);
     }
 
     proptest! {

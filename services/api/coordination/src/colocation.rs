@@ -24,9 +24,9 @@ pub struct PartitionIncrease {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Colocation {
     /// The last recorded partition count, or 0 if there is none.
-    partitions: u32,
+    partition_count: u32,
     /// Increases that the group has not committed past, oldest first.
-    pending: Vec<PartitionIncrease>,
+    pending_increases: Vec<PartitionIncrease>,
     /// The catalog may have forgotten partition counts below this one.
     forgotten_below: u32,
     /// Whether a task is checking if the group has committed past the oldest increase.
@@ -35,45 +35,45 @@ pub struct Colocation {
 
 impl Colocation {
     /// Creates the state of a group that has committed past all increases up to this partition count.
-    pub(crate) fn starting_at(partitions: u32) -> Self {
-        Self { partitions, ..Self::default() }
+    pub(crate) fn starting_at(partition_count: u32) -> Self {
+        Self { partition_count, ..Self::default() }
     }
 
     /// Returns the lowest partition count under which uncommitted events may have been published, or 0 if unknown.
     pub(crate) fn oldest_count(&self) -> u32 {
-        self.oldest().map_or(self.partitions, |increase| increase.old_count)
+        self.oldest_increase().map_or(self.partition_count, |increase| increase.old_count)
     }
 
     /// Records the increases of the stream's partition count since the last call.
     pub(crate) fn record_increases(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
-        if partitions <= self.partitions {
+        if partitions <= self.partition_count {
             return;
         }
-        let last_count = std::mem::replace(&mut self.partitions, partitions);
+        let last_count = std::mem::replace(&mut self.partition_count, partitions);
         if previous_counts.len() >= MAX_COUNT_HISTORY {
             self.forgotten_below = previous_counts[0];
         }
         let new_counts = previous_counts.iter().filter(|old_count| **old_count >= last_count.max(1));
-        self.pending.extend(new_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
+        self.pending_increases.extend(new_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
     }
 
     /// Returns the number of units (sets of partitions that must go to one member), or `None` if each partition is
     /// assigned separately.
-    pub(crate) fn units(&self) -> Option<u32> {
-        if self.oldest()?.old_count <= self.forgotten_below {
+    pub(crate) fn unit_count(&self) -> Option<u32> {
+        if self.oldest_increase()?.old_count <= self.forgotten_below {
             return Some(1);
         }
-        Some(self.pending.iter().map(|increase| increase.old_count).fold(self.partitions, gcd))
+        Some(self.pending_increases.iter().map(|increase| increase.old_count).fold(self.partition_count, gcd))
     }
 
     /// Returns the oldest pending increase.
-    pub fn oldest(&self) -> Option<PartitionIncrease> {
-        self.pending.first().copied()
+    pub fn oldest_increase(&self) -> Option<PartitionIncrease> {
+        self.pending_increases.first().copied()
     }
 
     /// Removes a partition increase once the group has committed all events published before it.
     pub fn complete(&mut self, increase: PartitionIncrease) {
-        self.pending.retain(|pending| *pending != increase);
+        self.pending_increases.retain(|pending| *pending != increase);
     }
 }
 
@@ -90,10 +90,10 @@ mod tests {
         let (partitions, previous_counts) = counts.split_last().unwrap();
         let mut colocation = Colocation::default();
         colocation.record_increases(*partitions, previous_counts, Timestamp(1));
-        let mut units = vec![colocation.units()];
-        while let Some(increase) = colocation.oldest() {
+        let mut units = vec![colocation.unit_count()];
+        while let Some(increase) = colocation.oldest_increase() {
             colocation.complete(increase);
-            units.push(colocation.units());
+            units.push(colocation.unit_count());
         }
         units
     }
@@ -107,9 +107,9 @@ mod tests {
     }
 
     #[test]
-    fn uses_one_unit_while_history_may_be_truncated() {
-        let even: Vec<u32> = (1..=17).map(|half| half * 2).collect();
-        assert_eq!(units(&even)[..2], [Some(1), Some(2)]);
-        assert_eq!(units(&even[1..])[0], Some(2));
+    fn assigns_all_partitions_together_while_count_history_may_be_truncated() {
+        let even_counts: Vec<u32> = (1..=17).map(|half| half * 2).collect();
+        assert_eq!(units(&even_counts)[..2], [Some(1), Some(2)]);
+        assert_eq!(units(&even_counts[1..])[0], Some(2));
     }
 }

@@ -18,8 +18,8 @@ const OBSOLETE_SHARE_DIVISOR: usize = 3;
 /// The live groups, tombstones and row counts found by a scan of all rows.
 #[derive(Debug, Default)]
 pub struct CompactionPlan {
-    live: BTreeSet<GroupId>,
-    deleted: BTreeSet<GroupId>,
+    live_groups: BTreeSet<GroupId>,
+    deleted_groups: BTreeSet<GroupId>,
     total_rows: usize,
     retained_rows: usize,
 }
@@ -33,26 +33,26 @@ impl CompactionPlan {
             && !is_stream_deleted(id.stream)
         {
             let is_deleted = decode_group(&row.value).is_some_and(|group| group.deleted);
-            let groups = if is_deleted { &mut self.deleted } else { &mut self.live };
+            let groups = if is_deleted { &mut self.deleted_groups } else { &mut self.live_groups };
             groups.insert(id);
         }
         self.retained_rows += usize::from(self.retains(row));
     }
 
     /// Returns the groups that have a tombstone.
-    pub fn deleted(&self) -> Vec<GroupId> {
-        self.deleted.iter().cloned().collect()
+    pub fn deleted_groups(&self) -> Vec<GroupId> {
+        self.deleted_groups.iter().cloned().collect()
     }
 
     /// Marks a deleted group's tombstone as obsolete. Call it once no other region's log has rows of the group.
     pub fn drop_tombstone(&mut self, id: &GroupId) {
-        self.retained_rows -= usize::from(self.deleted.remove(id));
+        self.retained_rows -= usize::from(self.deleted_groups.remove(id));
     }
 
     /// Whether enough rows are obsolete to justify rewriting the rest.
     pub fn should_compact(&self) -> bool {
-        let obsolete = self.total_rows - self.retained_rows;
-        obsolete >= MIN_OBSOLETE_ROWS && obsolete * OBSOLETE_SHARE_DIVISOR >= self.total_rows
+        let obsolete_rows = self.total_rows - self.retained_rows;
+        obsolete_rows >= MIN_OBSOLETE_ROWS && obsolete_rows * OBSOLETE_SHARE_DIVISOR >= self.total_rows
     }
 
     /// Whether a row survives compaction. Rows written after the scan started always survive, whatever this returns.
@@ -61,7 +61,7 @@ impl CompactionPlan {
             return false;
         }
         match GroupId::parse_row_key(&row.key) {
-            Some((kind, id)) => self.live.contains(&id) || (kind == KIND_GROUP && self.deleted.contains(&id)),
+            Some((kind, id)) => self.live_groups.contains(&id) || (kind == KIND_GROUP && self.deleted_groups.contains(&id)),
             None => true,
         }
     }
@@ -103,25 +103,25 @@ mod tests {
         let mut retained = [group_rows(&live), vec![tombstone(&tombstoned, 1, true), unknown_kind]].concat();
         let positions = |id: &GroupId| group_rows(id).remove(1);
         let key = [&live.positions_prefix()[..], &[0, 0, 0, 1]].concat();
-        let emptied = StateRow { key: key.into(), value: Default::default() };
-        let obsolete = [
+        let empty_row = StateRow { key: key.into(), value: Default::default() };
+        let obsolete_rows = [
             group_rows(&orphaned),
-            vec![positions(&tombstoned), tombstone(&purged, 1, true), positions(&purged), emptied],
+            vec![positions(&tombstoned), tombstone(&purged, 1, true), positions(&purged), empty_row],
             vec![tombstone(&id("e", DELETED_STREAM), 1, false), StateRow::purge_marker(Seq(7))],
         ]
         .concat();
-        let mut rows = [&retained[..], &obsolete].concat();
+        let mut rows = [&retained[..], &obsolete_rows].concat();
         let mut plan = build_plan(&mut rows);
-        assert_eq!(plan.deleted(), [tombstoned, purged.clone()]);
+        assert_eq!(plan.deleted_groups(), [tombstoned, purged.clone()]);
         plan.drop_tombstone(&purged);
         rows.retain(|row| plan.retains(row));
         retained.sort();
         assert_eq!(rows, retained);
-        assert_eq!((plan.total_rows, plan.retained_rows), (retained.len() + obsolete.len(), retained.len()));
+        assert_eq!((plan.total_rows, plan.retained_rows), (retained.len() + obsolete_rows.len(), retained.len()));
     }
 
     #[test]
-    fn compacts_only_above_thresholds() {
+    fn compacts_only_with_enough_obsolete_rows() {
         let should_compact = |live: usize, orphaned: usize| {
             let live = (0..live).map(|index| id(&format!("there-{index}"), StreamId(1)));
             let orphaned = (0..orphaned).map(|index| id(&format!("gone-{index}"), DELETED_STREAM));

@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::group::Heartbeat;
 
 /// Maximum number of remembered members. The entry that expires first is evicted first.
-const MAX_MEMBERS: usize = 1000;
+const MAX_DEPARTED_MEMBERS: usize = 1000;
 
 /// Maps each departed member to the latest time at which its session would have expired. A member that rejoins uses a
 /// new id.
@@ -23,11 +23,11 @@ impl DepartedMembers {
         }
         self.0.retain(|_, expires_at| *expires_at > now);
         self.0.insert(heartbeat.member.clone(), now + heartbeat.session_timeout);
-        if self.0.len() > MAX_MEMBERS
-            && let Some((earliest, _)) = self.0.iter().min_by_key(|(_, expires_at)| **expires_at)
+        if self.0.len() > MAX_DEPARTED_MEMBERS
+            && let Some((first_to_expire, _)) = self.0.iter().min_by_key(|(_, expires_at)| **expires_at)
         {
-            let earliest = earliest.clone();
-            self.0.remove(&earliest);
+            let first_to_expire = first_to_expire.clone();
+            self.0.remove(&first_to_expire);
         }
         true
     }
@@ -71,13 +71,13 @@ mod tests {
     #[test]
     fn evicts_oldest_members_at_capacity() {
         let (mut departed, start) = (DepartedMembers::default(), Instant::now());
-        let at = |index: usize| start + Duration::from_millis(index as u64);
-        (0..2 * MAX_MEMBERS).for_each(|index| {
-            assert!(departed.accept_heartbeat(&heartbeat(&index.to_string(), true), at(index)))
+        let instant_at_ms = |index: usize| start + Duration::from_millis(index as u64);
+        (0..2 * MAX_DEPARTED_MEMBERS).for_each(|index| {
+            assert!(departed.accept_heartbeat(&heartbeat(&index.to_string(), true), instant_at_ms(index)))
         });
-        assert_eq!(departed.0.len(), MAX_MEMBERS);
-        assert!(!departed.accept_heartbeat(&heartbeat(&MAX_MEMBERS.to_string(), false), at(2 * MAX_MEMBERS)));
-        departed.accept_heartbeat(&heartbeat("last", true), at(2 * MAX_MEMBERS) + SESSION_TIMEOUT);
+        assert_eq!(departed.0.len(), MAX_DEPARTED_MEMBERS);
+        assert!(!departed.accept_heartbeat(&heartbeat(&MAX_DEPARTED_MEMBERS.to_string(), false), instant_at_ms(2 * MAX_DEPARTED_MEMBERS)));
+        departed.accept_heartbeat(&heartbeat("last", true), instant_at_ms(2 * MAX_DEPARTED_MEMBERS) + SESSION_TIMEOUT);
         assert_eq!(departed.0.len(), 1, "what is over takes no room");
     }
 }

@@ -7,16 +7,16 @@ use meridian_wire::{Message as _, v1};
 use crate::stored::GroupId;
 
 /// Events per row of settled events: see `StoredSettled`.
-const CHUNK_EVENTS: u64 = 4096;
+const EVENTS_PER_SETTLED_ROW: u64 = 4096;
 
-fn range(lane: Lane, first: u64, next: u64) -> v1::OffsetRange {
+fn offset_range(lane: Lane, first: u64, next: u64) -> v1::OffsetRange {
     v1::OffsetRange { lane: Some(lane.into()), first, next }
 }
 
 /// Returns the offset ranges before a group's start position.
 pub fn skipped_at_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
     let Ok(start) = Cursor::from_bytes(&group.start) else { return Vec::new() };
-    start.lanes().map(|(lane, next)| range(lane, 0, next.0)).collect()
+    start.lanes().map(|(lane, next)| offset_range(lane, 0, next.0)).collect()
 }
 
 /// Adds the offset ranges that a consumer group has handled to `state`, given all its position rows. A committed offset
@@ -34,7 +34,7 @@ pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::Store
             }
         }
     }
-    state.handled.extend(cursor.lanes().map(|(lane, next)| range(lane, 0, next.0)));
+    state.handled.extend(cursor.lanes().map(|(lane, next)| offset_range(lane, 0, next.0)));
 }
 
 /// Adds the events that one row of a queue marks as settled or lost. Returns `None` if the row was written under
@@ -45,22 +45,22 @@ pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &St
     let origin = Origin::from_u32(u32::from_be_bytes(*rest.first_chunk::<4>()?));
     let lane = Lane { stream: id.stream, partition: Partition(u32::from_be_bytes(*partition)), origin };
     let bits = stored.settled.iter().flat_map(|byte| (0..8).map(move |bit| (*byte >> bit) & 1 == 1));
-    let mut ranges = vec![range(lane, 0, stored.floor)];
-    for (offset, _) in (stored.chunk * CHUNK_EVENTS..).zip(bits).filter(|(_, is_set)| *is_set) {
+    let mut ranges = vec![offset_range(lane, 0, stored.floor)];
+    for (offset, _) in (stored.chunk * EVENTS_PER_SETTLED_ROW..).zip(bits).filter(|(_, is_set)| *is_set) {
         match ranges.last_mut() {
             Some(last) if offset <= last.next => last.next = last.next.max(offset + 1),
-            _ => ranges.push(range(lane, offset, offset + 1)),
+            _ => ranges.push(offset_range(lane, offset, offset + 1)),
         }
     }
     state.handled.extend(ranges);
-    let lost = stored.losses.unwrap_or_default().ranges;
-    state.lost.extend(lost.chunks_exact(2).map(|pair| range(lane, pair[0], pair[1])));
+    let lost_ranges = stored.losses.unwrap_or_default().ranges;
+    state.lost.extend(lost_ranges.chunks_exact(2).map(|pair| offset_range(lane, pair[0], pair[1])));
     Some(())
 }
 
 /// Decodes the jobs in one row of a queue. Returns `None` if the row is invalid or was written under another `term`
 /// (ownership generation) of the group.
-pub fn jobs(term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
+pub fn decode_jobs(term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
     v1::StoredJobs::decode(&row.value[..]).ok().filter(|row| row.term == term).map(|row| row.jobs)
 }
 
@@ -89,9 +89,9 @@ mod tests {
                 v1::StoredJob { state: state.into(), tries: 2, reason: "no".into(), ..Default::default() };
             (EventPosition { lane, offset: Offset(offset) }, job)
         };
-        let done = [(lane, 0..5), (lane, 6..9), (lane, 9_000_000..9_000_004)];
+        let completed_ranges = [(lane, 0..5), (lane, 6..9), (lane, 9_000_000..9_000_004)];
         for _ in 0..2 {
-            let repeated = queue.restore(&done, &[job(5, State::Leased), job(7, State::Dying)], now);
+            let repeated = queue.restore(&completed_ranges, &[job(5, State::Leased), job(7, State::Dying)], now);
             assert_eq!(repeated, 4);
         }
         let rows = queue.take_rows(&id);
@@ -101,8 +101,8 @@ mod tests {
             [1, 2].map(|term| add_settled(&mut state, &id, term, find_row(id.settled_prefix()))),
             [Some(()), None]
         );
-        assert_eq!(state.handled, [range(lane, 0, 5), range(lane, 6, 9)]);
-        let jobs = jobs(1, find_row(id.jobs_prefix())).unwrap();
+        assert_eq!(state.handled, [offset_range(lane, 0, 5), offset_range(lane, 6, 9)]);
+        let jobs = decode_jobs(1, find_row(id.jobs_prefix())).unwrap();
         let jobs: Vec<_> = jobs.iter().map(|job| (job.offset, job.state(), job.tries, job.again)).collect();
         assert_eq!(jobs, [(5, State::Waiting, 2, false), (7, State::Dying, 2, true)]);
     }

@@ -79,7 +79,7 @@ pub struct HeartbeatOutcome {
 /// Error for a member that was replaced by another process with the same instance id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fenced {
-    pub by: Arc<str>,
+    pub replaced_by: Arc<str>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +99,7 @@ pub struct Ownership {
     pub epoch: u64,
     pub owner: Option<Arc<str>>,
     /// The member that should own the partition.
-    target: Option<Arc<str>>,
+    target_owner: Option<Arc<str>>,
     /// Time at which the owner was asked to release the partition.
     revoked_at: Option<Instant>,
     /// Time at which the revocation was cancelled. The owner may still be releasing the partition.
@@ -118,7 +118,7 @@ impl Ownership {
         let contested_before = Hlc::ZERO;
         Self {
             epoch,
-            target: owner.clone(),
+            target_owner: owner.clone(),
             owner,
             revoked_at: None,
             revoke_cancelled_at: None,
@@ -131,7 +131,7 @@ impl Ownership {
 /// The committed positions of one partition, by origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Positions {
-    pub next: BTreeMap<Origin, Offset>,
+    pub next_offsets: BTreeMap<Origin, Offset>,
     pub committed_at: Timestamp,
     /// Opaque metadata that members commit with the positions.
     pub notes: BTreeMap<Origin, String>,
@@ -154,7 +154,7 @@ pub struct Commit<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommittedPosition<'a> {
     pub lane: Lane,
-    pub next: Offset,
+    pub next_offset: Offset,
     /// Time of the last commit to any lane of the partition.
     pub committed_at: Timestamp,
     pub note: &'a str,
@@ -180,7 +180,7 @@ pub struct Group {
     pub is_global: bool,
     /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
-    pub created: Timestamp,
+    pub created_at: Timestamp,
     /// Start position for lanes without a commit.
     pub start: Cursor,
     pub generation: u64,
@@ -191,7 +191,7 @@ pub struct Group {
     /// Total size of the metadata (notes) committed with the positions.
     pub note_bytes: usize,
     /// The region from which this region took the group over, until it confirms that it has stopped serving the group.
-    pub taken_from: Option<RegionId>,
+    pub previous_region: Option<RegionId>,
     /// Other regions that may also be serving the group, because they are unreachable or consider it active elsewhere.
     /// Not stored, because each coordinator queries the regions again.
     rival_regions: BTreeSet<RegionId>,
@@ -203,22 +203,22 @@ pub struct Group {
 
 impl Group {
     /// Creates a group without members.
-    pub fn new(term: u64, is_global: bool, created: Timestamp, start: Cursor) -> Self {
+    pub fn new(term: u64, is_global: bool, created_at: Timestamp, start: Cursor) -> Self {
         let (members, ownership, positions) = Default::default();
-        let (note_bytes, taken_from, rival_regions, queue) = Default::default();
+        let (note_bytes, previous_region, rival_regions, queue) = Default::default();
         Self {
             term,
             min_term: 0,
             deletion_protection: false,
             is_global,
-            created,
+            created_at,
             start,
             generation: 1,
             members,
             ownership,
             positions,
             note_bytes,
-            taken_from,
+            previous_region,
             rival_regions,
             queue,
             colocation: Colocation::default(),
@@ -226,7 +226,7 @@ impl Group {
     }
 
     /// Returns the term (ownership generation) that decides which region's stored copy of the group is newest.
-    pub fn rank(&self) -> u64 {
+    pub fn effective_term(&self) -> u64 {
         self.term.max(self.min_term)
     }
 
@@ -275,7 +275,7 @@ impl Group {
         let Heartbeat { member, instance, host, session_timeout, partitions_held, generation, is_leaving } =
             heartbeat;
         if is_leaving {
-            self.remove(&member, None);
+            self.remove_member(&member, None);
             return Ok(HeartbeatOutcome {
                 changed: self.rebalance(partitions, now, old_generation),
                 joined: false,
@@ -288,9 +288,9 @@ impl Group {
             let owner = self.members.iter().find(has_same_instance).map(|(id, _)| id.clone());
             if let Some(owner) = owner {
                 if generation > 0 {
-                    return Err(Fenced { by: owner });
+                    return Err(Fenced { replaced_by: owner });
                 }
-                self.replace(&owner, &member, log_time);
+                self.replace_static_member(&owner, &member, log_time);
             }
             self.generation = old_generation + 1;
         }
@@ -307,7 +307,7 @@ impl Group {
         let is_up_to_date = (changed_generation..=old_generation).contains(&generation);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
             let is_revoked =
-                ownership.owner.as_ref() == Some(&member) && ownership.target.as_ref() != Some(&member);
+                ownership.owner.as_ref() == Some(&member) && ownership.target_owner.as_ref() != Some(&member);
             if is_up_to_date && is_revoked && !partitions_held.contains(&partition) {
                 ownership.owner = None;
             }
@@ -328,10 +328,10 @@ impl Group {
         let is_expired = |member: &Member| {
             now.instant.saturating_duration_since(member.last_heartbeat) >= member.session_timeout
         };
-        let expired: Vec<Arc<str>> =
+        let expired_members: Vec<Arc<str>> =
             self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
-        for member in expired {
-            self.remove(&member, Some(log_time));
+        for member in expired_members {
+            self.remove_member(&member, Some(log_time));
         }
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
             let is_overdue = |since: Instant| now.instant.saturating_duration_since(since) >= REVOKE_TIMEOUT;
@@ -349,9 +349,9 @@ impl Group {
 
     /// Activates the group in this region in place of `previous_region`, whose last commits may not have been
     /// replicated here.
-    pub fn take_over(&mut self, from: RegionId, partitions: u32, log_time: LogTime<'_>) {
-        self.term = self.rank() + 1;
-        (self.taken_from, self.rival_regions) = (Some(from), BTreeSet::from([from]));
+    pub fn take_over(&mut self, previous_region: RegionId, partitions: u32, log_time: LogTime<'_>) {
+        self.term = self.effective_term() + 1;
+        (self.previous_region, self.rival_regions) = (Some(previous_region), BTreeSet::from([previous_region]));
         self.members.clear();
         self.ownership.resize_with(self.ownership.len().max(partitions as usize), Ownership::default);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
@@ -368,7 +368,7 @@ impl Group {
         let rival_regions = votes.iter().filter(|(_, vote)| is_denied || **vote == RegionVote::Unreachable);
         let rival_regions: BTreeSet<RegionId> = rival_regions.map(|(region, _)| *region).collect();
         let has_stopped = self
-            .taken_from
+            .previous_region
             .is_some_and(|previous_region| votes.get(&previous_region) == Some(&RegionVote::Agrees));
         if rival_regions == self.rival_regions && !has_stopped {
             return false;
@@ -381,7 +381,7 @@ impl Group {
             }
             ownership.contested_before = if rival_regions.is_empty() { Hlc::ZERO } else { hlc_bound };
         }
-        self.taken_from = self.taken_from.filter(|_| !has_stopped);
+        self.previous_region = self.previous_region.filter(|_| !has_stopped);
         self.rival_regions = rival_regions;
         self.generation += 1;
         self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
@@ -390,7 +390,7 @@ impl Group {
 
     /// Discards the committed positions and restarts the group at `start`, under a new term (ownership generation).
     pub fn reset_to(&mut self, start: Cursor) {
-        self.term = self.rank() + 1;
+        self.term = self.effective_term() + 1;
         self.generation += 1;
         self.start = start;
         self.positions.clear();
@@ -409,19 +409,19 @@ impl Group {
         now: Timestamp,
     ) -> (Vec<Partition>, Vec<Partition>) {
         let is_standalone = member.is_empty() && self.members.is_empty();
-        let (mut lost, mut accepted) = (Vec::new(), BTreeSet::new());
+        let (mut lost_partitions, mut accepted_partitions) = (Vec::new(), BTreeSet::new());
         for &(partition, epoch) in commit.owned_epochs {
             let ownership = self.ownership.get(partition.0 as usize);
             let is_owner = ownership.is_some_and(|ownership| {
                 ownership.epoch == epoch && ownership.owner.as_deref() == Some(member)
             });
             if is_owner || is_standalone && partition.0 < partitions {
-                accepted.insert(partition);
+                accepted_partitions.insert(partition);
             } else {
-                lost.push(partition);
+                lost_partitions.push(partition);
             }
         }
-        (lost, self.store_positions(commit, |partition| accepted.contains(&partition), now))
+        (lost_partitions, self.store_positions(commit, |partition| accepted_partitions.contains(&partition), now))
     }
 
     /// Stores the positions of the accepted partitions without checking ownership. Returns the partitions that changed.
@@ -431,40 +431,40 @@ impl Group {
         is_accepted: impl Fn(Partition) -> bool,
         now: Timestamp,
     ) -> Vec<Partition> {
-        let mut changed = BTreeSet::new();
+        let mut changed_partitions = BTreeSet::new();
         for (lane, next) in commit.cursor.lanes().filter(|(lane, _)| is_accepted(lane.partition)) {
             let Lane { partition, origin, .. } = lane;
             let positions = self.positions.entry(partition).or_default();
             positions.committed_at = now;
-            let current = positions.next.get(&origin).copied();
-            let next = match current {
+            let current_offset = positions.next_offsets.get(&origin).copied();
+            let next = match current_offset {
                 _ if commit.allow_rewind => next,
-                Some(current) if next < current => continue,
+                Some(current_offset) if next < current_offset => continue,
                 Some(_) => next,
                 None => next.max(self.start.next(origin, partition)),
             };
             let note = commit.notes.get(&lane).filter(|note| !note.is_empty());
-            if current != Some(next) || positions.notes.get(&origin) != note {
-                positions.next.insert(origin, next);
+            if current_offset != Some(next) || positions.notes.get(&origin) != note {
+                positions.next_offsets.insert(origin, next);
                 let old_note = match note {
                     Some(note) => positions.notes.insert(origin, note.clone()),
                     None => positions.notes.remove(&origin),
                 };
                 self.note_bytes += note.map_or(0, String::len);
                 self.note_bytes -= old_note.map_or(0, |old_note| old_note.len());
-                changed.insert(partition);
+                changed_partitions.insert(partition);
             }
         }
-        changed.into_iter().collect()
+        changed_partitions.into_iter().collect()
     }
 
     /// Iterates over all committed positions.
     pub fn committed_lanes(&self) -> impl Iterator<Item = CommittedPosition<'_>> {
         let stream = self.start.stream;
         self.positions.iter().flat_map(move |(&partition, positions)| {
-            positions.next.iter().map(move |(&origin, &next)| CommittedPosition {
+            positions.next_offsets.iter().map(move |(&origin, &next_offset)| CommittedPosition {
                 lane: Lane { stream, partition, origin },
-                next,
+                next_offset,
                 committed_at: positions.committed_at,
                 note: positions.notes.get(&origin).map_or("", String::as_str),
             })
@@ -473,18 +473,18 @@ impl Group {
 
     /// Returns a member's partitions in ascending order.
     pub fn assignment(&self, member: &str) -> Vec<AssignedPartition> {
-        let others: BTreeSet<RegionId> = self.rival_regions.iter().copied().chain(self.taken_from).collect();
+        let other_regions: BTreeSet<RegionId> = self.rival_regions.iter().copied().chain(self.previous_region).collect();
         // An assignment can name only one other region that may serve the group. With several, mark all events as
         // possibly redelivered.
         let (min_bound, redelivered_region) =
-            if others.len() > 1 { (Hlc(u64::MAX), None) } else { (Hlc::ZERO, others.first().copied()) };
+            if other_regions.len() > 1 { (Hlc(u64::MAX), None) } else { (Hlc::ZERO, other_regions.first().copied()) };
         let ownership = (0..).map(Partition).zip(&self.ownership);
         let assigned = ownership.filter(|(_, ownership)| ownership.owner.as_deref() == Some(member));
         assigned
             .map(|(partition, ownership)| AssignedPartition {
                 partition,
                 epoch: ownership.epoch,
-                is_revoked: ownership.target.as_deref() != Some(member),
+                is_revoked: ownership.target_owner.as_deref() != Some(member),
                 redelivered_before: ownership
                     .redelivered_before
                     .max(ownership.contested_before)
@@ -509,7 +509,7 @@ impl Group {
         }
         for (&partition, positions) in self.positions.iter().filter(|(partition, _)| is_selected(**partition))
         {
-            positions.next.iter().for_each(|(origin, next)| cursor.set(*origin, partition, *next));
+            positions.next_offsets.iter().for_each(|(origin, next)| cursor.set(*origin, partition, *next));
         }
         cursor
     }
@@ -520,7 +520,7 @@ impl Group {
     }
 
     /// Removes a member and frees its partitions. `lost_at` is set if the member timed out instead of leaving.
-    fn remove(&mut self, member: &Arc<str>, lost_at: Option<LogTime<'_>>) {
+    fn remove_member(&mut self, member: &Arc<str>, lost_at: Option<LogTime<'_>>) {
         if self.members.remove(member).is_none() {
             return;
         }
@@ -536,16 +536,16 @@ impl Group {
 
     /// Transfers a member's partitions to a new process with the same instance id. The old process may still be
     /// running.
-    fn replace(&mut self, old: &Arc<str>, new: &Arc<str>, log_time: LogTime<'_>) {
-        self.members.remove(old);
+    fn replace_static_member(&mut self, old_member: &Arc<str>, new_member: &Arc<str>, log_time: LogTime<'_>) {
+        self.members.remove(old_member);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
-            if ownership.owner.as_ref() == Some(old) {
-                ownership.owner = Some(new.clone());
+            if ownership.owner.as_ref() == Some(old_member) {
+                ownership.owner = Some(new_member.clone());
                 ownership.epoch += 1;
                 ownership.redelivered_before = log_time.hlc_bound(partition);
             }
-            if ownership.target.as_ref() == Some(old) {
-                ownership.target = Some(new.clone());
+            if ownership.target_owner.as_ref() == Some(old_member) {
+                ownership.target_owner = Some(new_member.clone());
             }
         }
     }
@@ -562,10 +562,10 @@ impl Group {
         if is_unchanged && !self.ownership.iter().any(is_free) {
             return false;
         }
-        let count =
-            self.colocation.units().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
+        let unit_count =
+            self.colocation.unit_count().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
         let units: Vec<UnitState> =
-            (0..count).map(|first| UnitState::compute(&self.ownership, first, count, now)).collect();
+            (0..unit_count).map(|first_partition| UnitState::compute(&self.ownership, first_partition, unit_count, now)).collect();
         let can_move = |(ownership, unit): (&Ownership, &UnitState)| {
             ownership.owner.is_none() && *unit != UnitState::Draining
         };
@@ -577,14 +577,14 @@ impl Group {
             // Notify every member, because its subscription pauses until its assignment has the new partition count.
             self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
         }
-        let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
-        let index_of = |id: &Arc<str>| ids.binary_search(id).ok();
+        let member_ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
+        let index_of = |id: &Arc<str>| member_ids.binary_search(id).ok();
         let current_owners: Vec<Option<usize>> =
             units.iter().map(|unit| unit.owner().and_then(index_of)).collect();
-        let plan = assign(&current_owners, ids.len()).into_iter().zip(&units).cycle();
+        let plan = assign(&current_owners, member_ids.len()).into_iter().zip(&units).cycle();
         for (ownership, (target, unit)) in self.ownership.iter_mut().zip(plan) {
             let target_member =
-                target.filter(|_| *unit != UnitState::Draining).and_then(|index| ids.get(index)).cloned();
+                target.filter(|_| *unit != UnitState::Draining).and_then(|index| member_ids.get(index)).cloned();
             let previous = (ownership.owner.clone(), ownership.revoked_at.is_some());
             if ownership.owner.is_none()
                 && target_member.is_some()
@@ -598,7 +598,7 @@ impl Group {
                 ownership.revoke_cancelled_at = Some(now.instant);
             }
             ownership.revoked_at = is_revoked.then(|| ownership.revoked_at.unwrap_or(now.instant));
-            ownership.target = target_member;
+            ownership.target_owner = target_member;
             if previous != (ownership.owner.clone(), is_revoked)
                 && let Some(member) = ownership.owner.as_ref().and_then(|id| self.members.get_mut(id))
             {
@@ -622,19 +622,19 @@ enum UnitState {
 
 impl UnitState {
     /// Returns the state of the partitions that are congruent to `first_partition` modulo `units`.
-    fn compute(ownership: &[Ownership], first: usize, units: usize, now: Now) -> Self {
-        let mut partitions = ownership.iter().skip(first).step_by(units);
+    fn compute(ownership: &[Ownership], first_partition: usize, units: usize, now: Now) -> Self {
+        let mut partitions = ownership.iter().skip(first_partition).step_by(units);
         let Some(owner) = partitions.clone().find_map(|ownership| ownership.owner.as_ref()) else {
             return Self::Free;
         };
         let is_recent = |at: Instant| now.instant.saturating_duration_since(at) < REVOKE_TIMEOUT;
-        let is_read = |ownership: &Ownership| {
+        let is_being_read = |ownership: &Ownership| {
             ownership.owner.as_ref() == Some(owner)
                 && ownership.revoked_at.is_none()
                 && !ownership.revoke_cancelled_at.is_some_and(is_recent)
         };
         let is_new = |ownership: &Ownership| ownership.epoch == 0 && ownership.owner.is_none();
-        if units == ownership.len() || partitions.all(|ownership| is_read(ownership) || is_new(ownership)) {
+        if units == ownership.len() || partitions.all(|ownership| is_being_read(ownership) || is_new(ownership)) {
             Self::Owned(owner.clone())
         } else {
             Self::Draining

@@ -47,14 +47,14 @@ impl Fixture {
         }
     }
 
-    fn send(&mut self, heartbeat: Heartbeat) -> Result<Vec<u32>, Fenced> {
+    fn send_heartbeat(&mut self, heartbeat: Heartbeat) -> Result<Vec<u32>, Fenced> {
         let (member, now, last_hlc) = (heartbeat.member.clone(), self.now(), self.last_hlc);
         self.group.on_heartbeat(heartbeat, self.partitions, LogTime { now, last_hlc: &|_| last_hlc })?;
         Ok(self.partitions_of(&member))
     }
 
     /// Sends a heartbeat that releases all revoked partitions, and returns the member's partitions.
-    fn poll(&mut self, member: &str) -> Vec<u32> {
+    fn heartbeat_and_release(&mut self, member: &str) -> Vec<u32> {
         let retained = self
             .group
             .assignment(member)
@@ -62,7 +62,7 @@ impl Fixture {
             .filter(|assigned| !assigned.is_revoked)
             .map(|assigned| assigned.partition);
         let partitions_held = retained.collect();
-        self.send(Heartbeat { partitions_held, ..self.heartbeat(member) }).unwrap()
+        self.send_heartbeat(Heartbeat { partitions_held, ..self.heartbeat(member) }).unwrap()
     }
 
     fn partitions_of(&self, member: &str) -> Vec<u32> {
@@ -76,7 +76,7 @@ impl Fixture {
     }
 
     fn complete_increase(&mut self) {
-        let (increase, now) = (self.group.colocation.oldest().unwrap(), self.now());
+        let (increase, now) = (self.group.colocation.oldest_increase().unwrap(), self.now());
         self.group.colocation.complete(increase);
         self.group.resume(self.partitions, now);
     }
@@ -91,9 +91,9 @@ impl Fixture {
     }
 
     /// Lets members join and release partitions until the assignment is stable, and returns it.
-    fn settle<const N: usize>(&mut self, members: [&str; N]) -> [Vec<u32>; N] {
+    fn rebalance_until_stable<const N: usize>(&mut self, members: [&str; N]) -> [Vec<u32>; N] {
         for member in members.iter().cycle().take(6 * N) {
-            self.poll(member);
+            self.heartbeat_and_release(member);
         }
         members.map(|member| self.partitions_of(member))
     }
@@ -145,62 +145,62 @@ impl Fixture {
     }
 
     /// Returns the partition, offset and note of each committed position.
-    fn committed(&self) -> Vec<(u32, u64, &str)> {
+    fn committed_positions(&self) -> Vec<(u32, u64, &str)> {
         let lanes = self.group.committed_lanes();
-        lanes.map(|lane| (lane.lane.partition.0, lane.next.0, lane.note)).collect()
+        lanes.map(|lane| (lane.lane.partition.0, lane.next_offset.0, lane.note)).collect()
     }
 }
 
 #[test]
 fn colocates_new_partitions_until_increase_completes() {
     let mut fixture = Fixture::new(2);
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     fixture.add_partitions(4, &[2]);
-    fixture.poll("b");
+    fixture.heartbeat_and_release("b");
     // Partitions 1 and 3 are to move to `b`, but `a` releases only one of them.
     let partitions_held = [0, 1, 2].map(Partition).into();
-    fixture.send(Heartbeat { partitions_held, ..fixture.heartbeat("a") }).unwrap();
+    fixture.send_heartbeat(Heartbeat { partitions_held, ..fixture.heartbeat("a") }).unwrap();
     let generation = fixture.group.generation;
-    assert_eq!((fixture.poll("b"), fixture.group.generation), (vec![], generation));
-    assert_eq!((fixture.poll("a"), fixture.poll("b"), fixture.poll("c")), (vec![0, 2], vec![1, 3], vec![]));
+    assert_eq!((fixture.heartbeat_and_release("b"), fixture.group.generation), (vec![], generation));
+    assert_eq!((fixture.heartbeat_and_release("a"), fixture.heartbeat_and_release("b"), fixture.heartbeat_and_release("c")), (vec![0, 2], vec![1, 3], vec![]));
 
     fixture.complete_increase();
-    assert_eq!((fixture.poll("a"), fixture.poll("b"), fixture.poll("c")), (vec![0, 2], vec![1], vec![3]));
+    assert_eq!((fixture.heartbeat_and_release("a"), fixture.heartbeat_and_release("b"), fixture.heartbeat_and_release("c")), (vec![0, 2], vec![1], vec![3]));
 
     fixture.fail_over(&[2]);
-    assert_eq!(fixture.group.colocation.oldest(), None);
+    assert_eq!(fixture.group.colocation.oldest_increase(), None);
     fixture.add_partitions(8, &[2, 4]);
     assert_eq!(fixture.partitions_of("c"), [3, 7]);
 }
 
 #[test]
-fn drains_split_unit_before_reassigning_it() {
+fn revokes_colocated_partitions_from_all_owners_before_reassigning() {
     let mut fixture = Fixture::new(4);
-    assert_eq!(fixture.settle(["a", "b"]), [[0, 1], [2, 3]]);
+    assert_eq!(fixture.rebalance_until_stable(["a", "b"]), [[0, 1], [2, 3]]);
     fixture.add_partitions(6, &[4]);
-    assert_eq!(fixture.poll("a"), [0; 0], "b may still have earlier events of their keys");
+    assert_eq!(fixture.heartbeat_and_release("a"), [0; 0], "b may still have earlier events of their keys");
     fixture.fail_over(&[4]);
     assert!(
         fixture.partitions_of("a").is_empty()
             && fixture.group.assignment("b").iter().all(|assigned| assigned.is_revoked)
     );
-    assert_eq!(fixture.settle(["a", "b", "c"]), [vec![0, 2, 4], vec![1, 3, 5], vec![]]);
+    assert_eq!(fixture.rebalance_until_stable(["a", "b", "c"]), [vec![0, 2, 4], vec![1, 3, 5], vec![]]);
     fixture.complete_increase();
-    assert_eq!(fixture.settle(["a", "b", "c"]).map(|assigned| assigned.len()), [2, 2, 2]);
+    assert_eq!(fixture.rebalance_until_stable(["a", "b", "c"]).map(|assigned| assigned.len()), [2, 2, 2]);
 }
 
 #[test]
 fn group_from_previous_release_keeps_assignment() {
     let mut fixture = Fixture::new(3);
-    let before = fixture.settle(["a", "b"]);
+    let initial_assignment = fixture.rebalance_until_stable(["a", "b"]);
     fixture.fail_over(&[2]);
-    assert_eq!((fixture.group.colocation.oldest(), fixture.settle(["a", "b"])), (None, before));
+    assert_eq!((fixture.group.colocation.oldest_increase(), fixture.rebalance_until_stable(["a", "b"])), (None, initial_assignment));
 }
 
 #[test]
 fn notifies_all_members_of_partition_increase() {
     let mut fixture = Fixture::new(1);
-    fixture.settle(["a", "b"]);
+    fixture.rebalance_until_stable(["a", "b"]);
     let generation = fixture.group.generation;
     fixture.add_partitions(2, &[1]);
     assert!(fixture.partitions_of("b").is_empty() && !fixture.group.is_assignment_current("b", generation));
@@ -211,9 +211,9 @@ fn notifies_all_members_of_partition_increase() {
 struct MemberView {
     stream_partitions: u32,
     generation: u64,
-    reads: BTreeSet<Partition>,
+    active_partitions: BTreeSet<Partition>,
     /// Revoked partitions, of which the member releases one per heartbeat.
-    revoked: BTreeSet<Partition>,
+    revoked_partitions: BTreeSet<Partition>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -259,14 +259,14 @@ proptest! {
                 }
                 IncreaseStep::Heartbeat(member) => {
                     let (view, name) = (&mut views[member], names[member]);
-                    view.revoked.pop_first();
-                    let partitions_held = &view.reads | &view.revoked;
-                    fixture.send(Heartbeat { partitions_held, generation: view.generation, ..fixture.heartbeat(name) }).unwrap();
+                    view.revoked_partitions.pop_first();
+                    let partitions_held = &view.active_partitions | &view.revoked_partitions;
+                    fixture.send_heartbeat(Heartbeat { partitions_held, generation: view.generation, ..fixture.heartbeat(name) }).unwrap();
                     for entry in fixture.group.assignment(name) {
-                        if entry.is_revoked && view.reads.remove(&entry.partition) {
-                            view.revoked.insert(entry.partition);
-                        } else if !entry.is_revoked && !view.revoked.contains(&entry.partition) {
-                            view.reads.insert(entry.partition);
+                        if entry.is_revoked && view.active_partitions.remove(&entry.partition) {
+                            view.revoked_partitions.insert(entry.partition);
+                        } else if !entry.is_revoked && !view.revoked_partitions.contains(&entry.partition) {
+                            view.active_partitions.insert(entry.partition);
                         }
                     }
                     (view.stream_partitions, view.generation) = (fixture.partitions, fixture.group.generation);
@@ -275,35 +275,35 @@ proptest! {
                 // last partition increase.
                 IncreaseStep::Handle(member) => {
                     let view = &views[member];
-                    let next = backlog.iter().position(|(hash, count)| view.reads.contains(&Partition(hash % count)));
+                    let next = backlog.iter().position(|(hash, count)| view.active_partitions.contains(&Partition(hash % count)));
                     if let Some(at) = next.filter(|_| view.stream_partitions == fixture.partitions) {
                         let (hash, _) = backlog.remove(at);
                         prop_assert!(backlog[..at].iter().all(|(earlier, _)| *earlier != hash), "key {hash}");
                     }
                 }
                 IncreaseStep::Leave(member) => {
-                    fixture.send(Heartbeat { is_leaving: true, ..fixture.heartbeat(names[member]) }).unwrap();
+                    fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat(names[member]) }).unwrap();
                     views[member] = MemberView::default();
                 }
                 IncreaseStep::FailOver => {
                     // Members finish releasing their partitions during the election.
-                    views.iter_mut().for_each(|view| view.revoked.clear());
+                    views.iter_mut().for_each(|view| view.revoked_partitions.clear());
                     fixture.fail_over(&previous_counts);
                 }
                 IncreaseStep::CheckIncrease => {
                     let is_past = |from| backlog.iter().all(|(_, count)| *count > from);
-                    if fixture.group.colocation.oldest().is_some_and(|increase| is_past(increase.old_count)) {
+                    if fixture.group.colocation.oldest_increase().is_some_and(|increase| is_past(increase.old_count)) {
                         fixture.complete_increase();
                     }
                 }
             }
         }
-        let assigned: usize = fixture.settle(names).iter().map(Vec::len).sum();
+        let assigned: usize = fixture.rebalance_until_stable(names).iter().map(Vec::len).sum();
         prop_assert_eq!(assigned, fixture.partitions as usize);
-        while fixture.group.colocation.oldest().is_some() {
+        while fixture.group.colocation.oldest_increase().is_some() {
             fixture.complete_increase();
         }
-        let shares = fixture.settle(names).map(|entry| entry.len());
+        let shares = fixture.rebalance_until_stable(names).map(|entry| entry.len());
         prop_assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1);
     }
 }
@@ -311,8 +311,8 @@ proptest! {
 #[test]
 fn reassigns_partition_only_after_release() {
     let mut fixture = Fixture::new(4);
-    assert_eq!(fixture.poll("a"), [0, 1, 2, 3]);
-    assert_eq!(fixture.send(fixture.heartbeat("b")).unwrap(), [0; 0], "all are held still");
+    assert_eq!(fixture.heartbeat_and_release("a"), [0, 1, 2, 3]);
+    assert_eq!(fixture.send_heartbeat(fixture.heartbeat("b")).unwrap(), [0; 0], "all are held still");
     let revoked: Vec<u32> = fixture
         .group
         .assignment("a")
@@ -322,26 +322,26 @@ fn reassigns_partition_only_after_release() {
         .collect();
     assert_eq!(revoked.len(), 2);
     assert!(fixture.commit("a", revoked[0], 9), "what it finishes counts");
-    assert_eq!(fixture.send(fixture.heartbeat("a")).unwrap().len(), 4, "it holds them still");
-    assert_eq!(fixture.poll("a").len(), 2);
+    assert_eq!(fixture.send_heartbeat(fixture.heartbeat("a")).unwrap().len(), 4, "it holds them still");
+    assert_eq!(fixture.heartbeat_and_release("a").len(), 2);
     assert_eq!(fixture.partitions_of("b"), revoked);
     assert!(!fixture.commit("a", revoked[0], 10), "it is another's now");
-    let at = fixture.group.cursor(|partition| partition.0 == revoked[0]);
-    assert_eq!(at.next(Origin::first(RegionId(1)), Partition(revoked[0])), Offset(9));
+    let cursor = fixture.group.cursor(|partition| partition.0 == revoked[0]);
+    assert_eq!(cursor.next(Origin::first(RegionId(1)), Partition(revoked[0])), Offset(9));
 }
 
 #[test]
 fn stale_heartbeat_releases_no_partitions() {
     let mut fixture = Fixture::new(2);
-    fixture.poll("a");
-    fixture.poll("b");
-    fixture.poll("a");
-    let late = fixture.heartbeat("a");
-    fixture.send(Heartbeat { is_leaving: true, ..fixture.heartbeat("b") }).unwrap();
-    assert_eq!(fixture.poll("a"), [0, 1]);
-    fixture.poll("c");
-    assert_eq!(fixture.send(late).unwrap(), [0, 1], "it was given one since, and may read it");
-    assert_eq!(fixture.poll("a").len(), 1);
+    fixture.heartbeat_and_release("a");
+    fixture.heartbeat_and_release("b");
+    fixture.heartbeat_and_release("a");
+    let stale_heartbeat = fixture.heartbeat("a");
+    fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat("b") }).unwrap();
+    assert_eq!(fixture.heartbeat_and_release("a"), [0, 1]);
+    fixture.heartbeat_and_release("c");
+    assert_eq!(fixture.send_heartbeat(stale_heartbeat).unwrap(), [0, 1], "it was given one since, and may read it");
+    assert_eq!(fixture.heartbeat_and_release("a").len(), 1);
     let generation = fixture.group.generation;
     assert!(fixture.group.is_assignment_current("a", generation));
     assert!(!fixture.group.is_assignment_current("a", generation + 1), "another history's");
@@ -351,30 +351,30 @@ fn stale_heartbeat_releases_no_partitions() {
 fn ignores_out_of_order_commit() {
     let mut fixture = Fixture::new(1);
     let origin = Origin::first(RegionId(1));
-    let at = |fixture: &Fixture| fixture.group.cursor(|_| true).next(origin, Partition(0));
+    let committed_offset = |fixture: &Fixture| fixture.group.cursor(|_| true).next(origin, Partition(0));
     let mut start = Cursor::start(STREAM);
     start.set(origin, Partition(0), Offset(5));
     fixture.group.reset_to(start);
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     assert!(fixture.commit("a", 0, 3));
-    assert_eq!(at(&fixture), Offset(5));
+    assert_eq!(committed_offset(&fixture), Offset(5));
     assert!(fixture.commit("a", 0, 9));
     assert!(fixture.commit("a", 0, 7));
-    assert_eq!(at(&fixture), Offset(9));
+    assert_eq!(committed_offset(&fixture), Offset(9));
 }
 
 #[test]
 fn rewinds_on_request_and_stores_latest_note() {
     let mut fixture = Fixture::new(2);
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     assert!(fixture.commit_with("a", (0, 1), 9, false, "nine"));
     assert!(fixture.commit_with("a", (0, 1), 7, false, "seven"));
-    assert_eq!(fixture.committed(), [(0, 9, "nine")], "it came behind a later one");
+    assert_eq!(fixture.committed_positions(), [(0, 9, "nine")], "it came behind a later one");
     assert!(fixture.commit_with("a", (0, 1), 0, true, "again"));
     assert!(fixture.commit_with("a", (1, 1), 0, false, ""));
-    assert_eq!(fixture.committed(), [(0, 0, "again"), (1, 0, "")], "that it is at the start was committed");
+    assert_eq!(fixture.committed_positions(), [(0, 0, "again"), (1, 0, "")], "that it is at the start was committed");
     assert!(fixture.commit_as("a", (0, 1), 0));
-    assert_eq!((fixture.committed()[0], fixture.group.note_bytes), ((0, 0, ""), 0));
+    assert_eq!((fixture.committed_positions()[0], fixture.group.note_bytes), ((0, 0, ""), 0));
 }
 
 #[test]
@@ -383,51 +383,51 @@ fn accepts_standalone_commit_only_in_empty_group() {
     assert!(fixture.commit_as("", (1, 0), 5));
     assert!(!fixture.commit_as("", (2, 0), 5), "there is no such partition");
     assert!(!fixture.commit_as("b", (1, 0), 6), "who has a name has to be a member");
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     assert!(!fixture.commit_as("", (1, 1), 7));
-    assert_eq!(fixture.committed(), [(1, 5, "")]);
+    assert_eq!(fixture.committed_positions(), [(1, 5, "")]);
     assert!(fixture.commit("a", 1, 8), "commits continue from there");
 }
 
 #[test]
 fn session_timeout_reassigns_partitions_and_marks_redelivery() {
     let mut fixture = Fixture::new(2);
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     fixture.advance(SESSION_TIMEOUT / 2);
-    fixture.poll("b");
-    fixture.poll("a");
+    fixture.heartbeat_and_release("b");
+    fixture.heartbeat_and_release("a");
     assert_eq!((fixture.partitions_of("a").len(), fixture.partitions_of("b").len()), (1, 1));
     fixture.advance(SESSION_TIMEOUT * 3 / 4);
-    fixture.poll("b");
+    fixture.heartbeat_and_release("b");
     fixture.advance(SESSION_TIMEOUT / 2);
     assert_eq!((fixture.partitions_of("a").len(), fixture.partitions_of("b").len()), (0, 2));
-    let from_a = fixture
+    let redelivered_partitions = fixture
         .group
         .assignment("b")
         .iter()
         .filter(|assigned| assigned.redelivered_before > Hlc::ZERO)
         .count();
-    assert_eq!(from_a, 1);
+    assert_eq!(redelivered_partitions, 1);
     assert!(!fixture.group.is_assignment_current("a", fixture.group.generation));
 }
 
 #[test]
 fn clean_leave_marks_no_redelivery() {
     let mut fixture = Fixture::new(2);
-    fixture.poll("a");
-    fixture.send(Heartbeat { is_leaving: true, ..fixture.heartbeat("a") }).unwrap();
+    fixture.heartbeat_and_release("a");
+    fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat("a") }).unwrap();
     assert!(fixture.group.members.is_empty());
-    fixture.poll("b");
+    fixture.heartbeat_and_release("b");
     assert!(fixture.group.assignment("b").iter().all(|assigned| assigned.redelivered_before == Hlc::ZERO));
 }
 
 #[test]
 fn marks_redelivery_after_clock_goes_back() {
     let mut fixture = Fixture::new(1);
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     fixture.last_hlc = Hlc::at(Timestamp(3_600_000));
     fixture.advance(SESSION_TIMEOUT);
-    fixture.poll("b");
+    fixture.heartbeat_and_release("b");
     assert!(fixture.redelivery_bounds("b").0 > fixture.last_hlc);
 }
 
@@ -435,7 +435,7 @@ fn marks_redelivery_after_clock_goes_back() {
 fn marks_redelivery_until_rival_region_agrees() {
     use RegionVote::{Agrees, Denies, Unreachable};
     let mut fixture = Fixture::new(1);
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     assert!(!fixture.apply_votes([Agrees, Agrees]));
     let generation = fixture.group.generation;
     assert!(fixture.apply_votes([Unreachable, Agrees]));
@@ -458,7 +458,7 @@ fn marks_redelivery_until_previous_region_stops() {
     let mut fixture = Fixture::new(1);
     let now = fixture.now();
     fixture.group.take_over(RegionId(2), 1, LogTime { now, last_hlc: &|_| Hlc::ZERO });
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     assert_eq!(fixture.redelivery_bounds("a"), (Hlc::at(now.time), Some(RegionId(2))));
     assert!(!fixture.apply_votes([RegionVote::Unreachable, RegionVote::Agrees]), "that is known");
     assert!(fixture.apply_votes([RegionVote::Agrees, RegionVote::Agrees]));
@@ -469,35 +469,35 @@ fn marks_redelivery_until_previous_region_stops() {
 #[test]
 fn rejoin_with_instance_id_fences_old_process() {
     let mut fixture = Fixture::new(3);
-    let as_pod = |heartbeat: Heartbeat| Heartbeat { instance: "pod-1".into(), ..heartbeat };
-    fixture.send(as_pod(fixture.heartbeat("old"))).unwrap();
-    fixture.poll("other");
+    let with_instance_id = |heartbeat: Heartbeat| Heartbeat { instance: "pod-1".into(), ..heartbeat };
+    fixture.send_heartbeat(with_instance_id(fixture.heartbeat("old"))).unwrap();
+    fixture.heartbeat_and_release("other");
     fixture
-        .send(as_pod(Heartbeat {
+        .send_heartbeat(with_instance_id(Heartbeat {
             partitions_held: [Partition(0), Partition(1)].into(),
             ..fixture.heartbeat("old")
         }))
         .unwrap();
-    let (old, others) = (fixture.group.assignment("old"), fixture.partitions_of("other"));
-    fixture.send(as_pod(fixture.heartbeat("new"))).unwrap();
+    let (old_assignment, other_members_partitions) = (fixture.group.assignment("old"), fixture.partitions_of("other"));
+    fixture.send_heartbeat(with_instance_id(fixture.heartbeat("new"))).unwrap();
     assert_eq!(
         fixture.partitions_of("new"),
-        old.iter().map(|assigned| assigned.partition.0).collect::<Vec<_>>()
+        old_assignment.iter().map(|assigned| assigned.partition.0).collect::<Vec<_>>()
     );
-    assert_eq!(fixture.partitions_of("other"), others, "nobody else loses anything");
-    assert!(!fixture.commit_as("old", (old[0].partition.0, old[0].epoch), 5));
-    let fenced = fixture.send(as_pod(Heartbeat { generation: 1, ..fixture.heartbeat("old") }));
-    assert_eq!(fenced, Err(Fenced { by: "new".into() }));
+    assert_eq!(fixture.partitions_of("other"), other_members_partitions, "nobody else loses anything");
+    assert!(!fixture.commit_as("old", (old_assignment[0].partition.0, old_assignment[0].epoch), 5));
+    let fenced = fixture.send_heartbeat(with_instance_id(Heartbeat { generation: 1, ..fixture.heartbeat("old") }));
+    assert_eq!(fenced, Err(Fenced { replaced_by: "new".into() }));
 }
 
 #[test]
-fn assigns_new_partitions() {
+fn rebalances_after_partitions_are_added() {
     let mut fixture = Fixture::new(1);
-    fixture.poll("a");
-    assert_eq!(fixture.poll("b"), [0; 0]);
+    fixture.heartbeat_and_release("a");
+    assert_eq!(fixture.heartbeat_and_release("b"), [0; 0]);
     let generation = fixture.group.generation;
     fixture.partitions = 4;
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     assert_eq!((fixture.partitions_of("a").len(), fixture.partitions_of("b").len()), (2, 2));
     assert!(!fixture.group.is_assignment_current("b", generation));
 }
@@ -505,13 +505,13 @@ fn assigns_new_partitions() {
 #[test]
 fn reclaims_partition_after_revoke_timeout() {
     let mut fixture = Fixture::new(2);
-    fixture.poll("a");
-    fixture.poll("b");
+    fixture.heartbeat_and_release("a");
+    fixture.heartbeat_and_release("b");
     for _ in 0..REVOKE_TIMEOUT.as_secs() / 5 {
         assert_eq!(fixture.partitions_of("a").len(), 2);
         fixture.advance(SESSION_TIMEOUT / 2);
-        fixture.send(fixture.heartbeat("a")).unwrap();
-        fixture.send(fixture.heartbeat("b")).unwrap();
+        fixture.send_heartbeat(fixture.heartbeat("a")).unwrap();
+        fixture.send_heartbeat(fixture.heartbeat("b")).unwrap();
     }
     assert_eq!((fixture.partitions_of("a").len(), fixture.partitions_of("b").len()), (1, 1));
 }
@@ -519,7 +519,7 @@ fn reclaims_partition_after_revoke_timeout() {
 #[test]
 fn reset_overrides_committed_positions() {
     let mut fixture = Fixture::new(1);
-    fixture.poll("a");
+    fixture.heartbeat_and_release("a");
     assert!(fixture.commit("a", 0, 7));
     let mut start = Cursor::start(STREAM);
     start.set(Origin::first(RegionId(1)), Partition(0), Offset(3));
@@ -563,12 +563,12 @@ proptest! {
             match step {
                 Step::Heartbeat(member) => {
                     let member = format!("m{member}");
-                    fixture.poll(&member);
+                    fixture.heartbeat_and_release(&member);
                     assignments.insert(member.clone(), (fixture.group.assignment(&member), fixture.elapsed));
                 }
                 Step::Leave(member) => {
                     let member = format!("m{member}");
-                    fixture.send(Heartbeat { is_leaving: true, ..fixture.heartbeat(&member) }).unwrap();
+                    fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat(&member) }).unwrap();
                     assignments.remove(&member);
                 }
                 Step::Advance(millis) => fixture.advance(Duration::from_millis(millis.into())),
@@ -593,7 +593,7 @@ proptest! {
             }
         }
         for _ in 0..3 {
-            (0..5).for_each(|member| drop(fixture.poll(&format!("m{member}"))));
+            (0..5).for_each(|member| drop(fixture.heartbeat_and_release(&format!("m{member}"))));
         }
         let shares: Vec<usize> = (0..5).map(|member| fixture.partitions_of(&format!("m{member}")).len()).collect();
         prop_assert_eq!(shares.iter().sum::<usize>(), fixture.partitions as usize);

@@ -8,21 +8,21 @@ use meridian_wire::v1;
 const LEASE_RANGE_MS: (u64, u64) = (1_000, 12 * 3_600_000);
 const DEFAULT_LEASE_MS: u64 = 30_000;
 const MAX_TRIES: u32 = 1_000;
-const DEFAULT_TRIES: u32 = 5;
+const DEFAULT_MAX_TRIES: u32 = 5;
 /// Maximum delay before an event's first try or a retry.
 pub(crate) const MAX_DELAY_MS: u64 = 15 * 60_000;
-const DEFAULT_RETRY_MS: u64 = 1_000;
+const DEFAULT_RETRY_DELAY_MS: u64 = 1_000;
 
 /// Validated settings of a work queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    pub lease: Duration,
+    pub lease_duration: Duration,
     pub max_tries: u32,
     /// Name of the stream that receives permanently failed events.
     pub dead_letter_stream: String,
     pub ordered_by_key: bool,
     pub retry_after: Duration,
-    pub delay: Duration,
+    pub delivery_delay: Duration,
 }
 
 /// Validates a lease duration in milliseconds. `field` names the setting in the error.
@@ -75,10 +75,10 @@ pub fn resolve(
     settings.lease_ms = or_default(settings.lease_ms, DEFAULT_LEASE_MS);
     check_lease(settings.lease_ms, "lease_ms")?;
     if settings.max_tries == 0 {
-        settings.max_tries = DEFAULT_TRIES;
+        settings.max_tries = DEFAULT_MAX_TRIES;
     }
     check_tries(settings.max_tries, "max_tries")?;
-    settings.retry_after_ms = or_default(settings.retry_after_ms, DEFAULT_RETRY_MS);
+    settings.retry_after_ms = or_default(settings.retry_after_ms, DEFAULT_RETRY_DELAY_MS);
     check_delay(settings.retry_after_ms, "retry_after_ms")?;
     check_delay(settings.delay_ms, "delay_ms")?;
     let is_explicit = !settings.dead_letters.is_empty();
@@ -101,31 +101,31 @@ impl Settings {
     /// Converts settings that [`resolve`] has returned.
     pub fn from_message(settings: &v1::QueueSettings) -> Self {
         Self {
-            lease: Duration::from_millis(settings.lease_ms),
+            lease_duration: Duration::from_millis(settings.lease_ms),
             max_tries: settings.max_tries,
             dead_letter_stream: settings.dead_letters.clone(),
             ordered_by_key: settings.ordered_by_key,
             retry_after: Duration::from_millis(settings.retry_after_ms),
-            delay: Duration::from_millis(settings.delay_ms),
+            delivery_delay: Duration::from_millis(settings.delay_ms),
         }
     }
 
     /// Converts the settings to their wire form.
     pub fn to_message(&self) -> v1::QueueSettings {
         v1::QueueSettings {
-            lease_ms: millis(self.lease),
+            lease_ms: millis(self.lease_duration),
             max_tries: self.max_tries,
             dead_letters: self.dead_letter_stream.clone(),
             ordered_by_key: self.ordered_by_key,
             retry_after_ms: millis(self.retry_after),
-            delay_ms: millis(self.delay),
+            delay_ms: millis(self.delivery_delay),
         }
     }
 
     /// Returns the delay before the next try of an event that has been tried `tries` times.
     pub fn retry_backoff(&self, tries: u32) -> Duration {
-        let doubled = self.retry_after.saturating_mul(1 << tries.saturating_sub(1).min(20));
-        doubled.min(Duration::from_millis(MAX_DELAY_MS))
+        let backoff = self.retry_after.saturating_mul(1 << tries.saturating_sub(1).min(20));
+        backoff.min(Duration::from_millis(MAX_DELAY_MS))
     }
 }
 
@@ -178,15 +178,15 @@ mod tests {
                 .unwrap_err()
                 .contains("own stream")
         );
-        let long = "q".repeat(240);
-        let error = resolve(v1::QueueSettings::default(), &StreamName::new("orders").unwrap(), &long);
+        let long_queue_name = "q".repeat(240);
+        let error = resolve(v1::QueueSettings::default(), &StreamName::new("orders").unwrap(), &long_queue_name);
         assert!(error.unwrap_err().contains("specify a stream in dead_letters"));
     }
 
     #[test]
     fn backoff_doubles_up_to_15_minutes() {
         let settings = Settings::from_message(&resolved(v1::QueueSettings::default()).unwrap());
-        let waits = [1, 2, 3, 11, 1_000].map(|tries| settings.retry_backoff(tries).as_secs());
-        assert_eq!(waits, [1, 2, 4, 900, 900]);
+        let backoff_secs = [1, 2, 3, 11, 1_000].map(|tries| settings.retry_backoff(tries).as_secs());
+        assert_eq!(backoff_secs, [1, 2, 4, 900, 900]);
     }
 }

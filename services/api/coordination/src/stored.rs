@@ -106,11 +106,11 @@ fn tenant_prefix(kind: u8, tenant: TenantId) -> Vec<u8> {
 
 /// Returns the row that marks a group as deleted. For a global group, it also informs the other regions.
 pub fn tombstone(id: &GroupId, term: u64, is_global: bool) -> StateRow {
-    let scope = scope(is_global).into();
+    let scope = group_scope(is_global).into();
     row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
 }
 
-fn scope(is_global: bool) -> v1::GroupScope {
+fn group_scope(is_global: bool) -> v1::GroupScope {
     if is_global { v1::GroupScope::Global } else { v1::GroupScope::Region }
 }
 
@@ -127,8 +127,8 @@ impl Group {
             host: member.host.clone(),
             session_timeout_ms: u64::try_from(member.session_timeout.as_millis()).unwrap_or(u64::MAX),
         };
-        let ids: Vec<&std::sync::Arc<str>> = self.members.keys().collect();
-        let index = |owner: &std::sync::Arc<str>| ids.binary_search(&owner).ok();
+        let member_ids: Vec<&std::sync::Arc<str>> = self.members.keys().collect();
+        let index = |owner: &std::sync::Arc<str>| member_ids.binary_search(&owner).ok();
         let owner = |ownership: &Ownership| v1::StoredOwner {
             epoch: ownership.epoch,
             member: ownership.owner.as_ref().and_then(index).map_or(0, |index| index as u32 + 1),
@@ -138,13 +138,13 @@ impl Group {
             term: self.term,
             deleted: false,
             deletion_protection: self.deletion_protection,
-            scope: scope(self.is_global).into(),
-            created_ms: self.created.0,
+            scope: group_scope(self.is_global).into(),
+            created_ms: self.created_at.0,
             start: self.start.to_bytes().into(),
             generation: self.generation,
             members: self.members.iter().map(member).collect(),
             owners: self.ownership.iter().map(owner).collect(),
-            taken_from: self.taken_from.map_or(0, |region| u32::from(region.0)),
+            taken_from: self.previous_region.map_or(0, |region| u32::from(region.0)),
             queue: self.queue.as_ref().map(Settings::to_message),
             min_term: self.min_term,
             oldest_partition_count: self.colocation.oldest_count(),
@@ -163,7 +163,7 @@ impl Group {
         let stored = v1::StoredPositions {
             term: self.term,
             committed_ms: positions.committed_at.0,
-            lanes: positions.next.iter().map(lane).collect(),
+            lanes: positions.next_offsets.iter().map(lane).collect(),
         };
         let key = [&id.positions_prefix()[..], &partition.0.to_be_bytes()].concat();
         Some(row(key, &stored))
@@ -180,7 +180,7 @@ impl Group {
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
-        group.taken_from = u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);
+        group.previous_region = u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);
         group.queue = stored.queue.as_ref().map(Settings::from_message);
         group.colocation = Colocation::starting_at(stored.oldest_partition_count);
         for member in &stored.members {
@@ -211,7 +211,7 @@ impl Group {
                 Positions { committed_at: Timestamp(decoded.committed_ms), ..Positions::default() };
             for v1::StoredPosition { origin, next, note } in decoded.lanes {
                 let Ok(origin) = meridian_wire::parse_origin(origin.as_ref()) else { continue };
-                positions.next.insert(origin, Offset(next));
+                positions.next_offsets.insert(origin, Offset(next));
                 if !note.is_empty() {
                     group.note_bytes += note.len();
                     positions.notes.insert(origin, note);
@@ -259,14 +259,14 @@ mod tests {
         }
         let mut cursor = Cursor::start(id.stream);
         cursor.set(Origin::first(RegionId(2)), Partition(1), Offset(77));
-        let holds: Vec<_> = ["a", "b"]
+        let owned_epochs: Vec<_> = ["a", "b"]
             .iter()
             .flat_map(|member| group.assignment(member))
             .map(|assigned| (assigned.partition, assigned.epoch))
             .collect();
         let lane = cursor.lanes().next().unwrap().0;
         let notes = [(lane, "here".to_owned())].into();
-        let commit = Commit { owned_epochs: &holds, cursor: &cursor, notes: &notes, allow_rewind: false };
+        let commit = Commit { owned_epochs: &owned_epochs, cursor: &cursor, notes: &notes, allow_rewind: false };
         group.commit("a", commit, 3, Timestamp(60));
         let stored = decode_group(&group.row(&id).value).unwrap();
         let positions: Vec<StateRow> =
@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(positions.len(), 1);
         let restored = Group::from_rows(&stored, &positions, now.instant).unwrap();
         let committed =
-            CommittedPosition { lane, next: Offset(77), committed_at: Timestamp(60), note: "here" };
+            CommittedPosition { lane, next_offset: Offset(77), committed_at: Timestamp(60), note: "here" };
         assert_eq!(restored.committed_lanes().collect::<Vec<_>>(), [committed]);
         assert_eq!((restored.note_bytes, group.note_bytes), (4, 4));
         assert_eq!((restored.cursor(|_| true), restored.last_commit_time()), (cursor, Timestamp(60)));

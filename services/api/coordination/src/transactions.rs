@@ -25,7 +25,7 @@ pub const KEY_PREFIX: [u8; 1] = [5];
 /// A tenant's transactions use the coordinator that a group of this name would have.
 pub const COORDINATOR_GROUP: &str = "transactions";
 /// Maximum length of a transactional id.
-pub const MAX_ID_BYTES: usize = 512;
+pub const MAX_TRANSACTIONAL_ID_BYTES: usize = 512;
 /// Default limit on a transaction's timeout. Matches Kafka's `transaction.max.timeout.ms`.
 const MAX_TIMEOUT_MS: u32 = 15 * 60_000;
 const ID_EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
@@ -33,12 +33,12 @@ const ID_EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
 const MAX_IDLE_IDS: usize = 100_000;
 const MAX_ROW_BYTES: usize = 1 << 20;
 /// Limit on the total size of a coordinator's open transactions.
-const MAX_OPEN_BYTES: usize = 64 << 20;
+const MAX_OPEN_TRANSACTION_BYTES: usize = 64 << 20;
 /// One tenant's share of `MAX_OPEN_TRANSACTION_BYTES`, so that it cannot block the transactions of other tenants.
-const MAX_TENANT_OPEN_BYTES: usize = MAX_OPEN_BYTES / 4;
+const MAX_TENANT_OPEN_BYTES: usize = MAX_OPEN_TRANSACTION_BYTES / 4;
 /// Size limit of a response that lists transactions.
 const MAX_LIST_BYTES: usize = 2 << 20;
-const MAX_SUSPECTS: usize = 10_000;
+const MAX_LINGERING_BATCHES: usize = 10_000;
 
 /// A tenant and one of its transactional ids.
 pub type TransactionKey = (TenantId, String);
@@ -69,18 +69,18 @@ pub struct FencedProducer {
 pub struct Transactions {
     by_id: BTreeMap<TransactionKey, StoredTransaction>,
     /// The deadline and row size of each open transaction.
-    open: BTreeMap<TransactionKey, (Instant, usize)>,
+    open_transactions: BTreeMap<TransactionKey, (Instant, usize)>,
     /// Decided transactions, and whether a task has been started to complete each.
-    ending: BTreeMap<TransactionKey, bool>,
+    ending_transactions: BTreeMap<TransactionKey, bool>,
     /// Each tenant's transactional ids that have no transaction in progress, ordered by last use.
-    idle: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
+    idle_ids: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
     /// Batches reported once as open in a lane outside their producer's transaction: producer, stream, partition and
     /// offset.
-    suspects: BTreeSet<(i64, u64, u32, u64)>,
+    lingering_batches: BTreeSet<(i64, u64, u32, u64)>,
     /// Aborts for open batches whose producer has no transactional id.
-    orphans: Vec<StoredTransaction>,
-    rows: Vec<StateRow>,
-    fenced: Vec<FencedProducer>,
+    orphan_aborts: Vec<StoredTransaction>,
+    pending_rows: Vec<StateRow>,
+    fenced_producers: Vec<FencedProducer>,
 }
 
 impl Transactions {
@@ -105,12 +105,12 @@ impl Transactions {
 
     /// Whether an id's transaction is decided but not yet completed in all lanes and groups.
     pub fn is_ending(&self, key: &TransactionKey) -> bool {
-        self.ending.contains_key(key)
+        self.ending_transactions.contains_key(key)
     }
 
     /// Lets other principals use a transactional id if its owner is no longer valid. This is persisted with the id's
     /// next change.
-    pub fn release_unless(&mut self, key: &TransactionKey, is_valid: impl FnOnce(&str) -> bool) {
+    pub fn release_if_owner_invalid(&mut self, key: &TransactionKey, is_valid: impl FnOnce(&str) -> bool) {
         if let Some(stored) = self.by_id.get_mut(key).filter(|stored| !is_valid(&stored.owner)) {
             stored.owner.clear();
         }
@@ -126,13 +126,13 @@ impl Transactions {
         let (key, mut response) = ((tenant, request.id.clone()), TransactionResponse::default());
         let result = match &request.ask {
             Some(Ask::Init(init)) => {
-                self.init(key, request, init, now).map(|producer| response.producer = Some(producer))
+                self.init_producer(key, request, init, now).map(|producer| response.producer = Some(producer))
             }
             Some(Ask::Add(add)) => {
-                self.get_for_producer(&key, request).and_then(|stored| self.add(key, stored, add, now))
+                self.get_for_producer(&key, request).and_then(|stored| self.add_to_transaction(key, stored, add, now))
             }
             Some(Ask::Commit(commit)) => {
-                self.get_for_producer(&key, request).and_then(|stored| self.end(key, stored, *commit, now))
+                self.get_for_producer(&key, request).and_then(|stored| self.end_transaction(key, stored, *commit, now))
             }
             Some(Ask::MovingGroup(group)) => {
                 response.moving = self.pending_commit_lanes(tenant, group);
@@ -152,7 +152,7 @@ impl Transactions {
         response
     }
 
-    fn init(
+    fn init_producer(
         &mut self,
         key: TransactionKey,
         request: &TransactionRequest,
@@ -163,7 +163,7 @@ impl Transactions {
         if !(1..=max_timeout_ms).contains(&init.timeout_ms) {
             return Err(Refusal::TimeoutTooLong);
         }
-        let mut next = TransactionProducer { id: init.unused_producer, epoch: 0 };
+        let mut next_producer = TransactionProducer { id: init.unused_producer, epoch: 0 };
         let existing = self.by_id.get(&key).cloned();
         if let Some(existing) = existing.clone() {
             if !is_authorized(request, &existing) {
@@ -173,10 +173,10 @@ impl Transactions {
             if request.producer.is_some() && request.producer != existing.producer && !is_previous {
                 return Err(Refusal::Fenced);
             }
-            let current = existing.producer.unwrap_or_default();
+            let current_producer = existing.producer.unwrap_or_default();
             match existing.state() {
                 // The producer missed the response and is retrying.
-                _ if is_previous && !existing.fences => return Ok(current),
+                _ if is_previous && !existing.fences => return Ok(current_producer),
                 State::Open => {
                     self.fence(key, existing, request.producer, FenceCause::Replaced, now);
                     return Err(Refusal::Ending);
@@ -185,27 +185,27 @@ impl Transactions {
                 State::Unspecified | State::Committed | State::Aborted => {}
             }
             // Reuse the producer id only while one more epoch remains for a forced abort.
-            if current.epoch + 1 < i32::from(i16::MAX) {
-                next = TransactionProducer { epoch: current.epoch + 1, ..current };
+            if current_producer.epoch + 1 < i32::from(i16::MAX) {
+                next_producer = TransactionProducer { epoch: current_producer.epoch + 1, ..current_producer };
             }
         } else {
             self.evict_if_full(key.0, &request.principal);
         }
         // An administrator who terminates another principal's transaction releases the id, and does not lock its producer out.
-        let releases = existing
+        let releases_ownership = existing
             .as_ref()
             .is_some_and(|existing| !existing.owner.is_empty() && existing.owner != request.principal);
         let stored = StoredTransaction {
             id: key.1.clone(),
-            owner: if releases { String::new() } else { request.principal.clone() },
-            producer: Some(next),
+            owner: if releases_ownership { String::new() } else { request.principal.clone() },
+            producer: Some(next_producer),
             before: request.producer,
             timeout_ms: init.timeout_ms,
             number: existing.map_or(0, |existing| existing.number),
             ..StoredTransaction::default()
         };
         self.update(key, stored, now);
-        Ok(next)
+        Ok(next_producer)
     }
 
     /// Returns the state of a transactional id, if the requesting producer is its current one.
@@ -225,7 +225,7 @@ impl Transactions {
         }
     }
 
-    fn add(
+    fn add_to_transaction(
         &mut self,
         key: TransactionKey,
         mut stored: StoredTransaction,
@@ -247,12 +247,12 @@ impl Transactions {
         stored.lanes.dedup();
         add.positions.iter().for_each(|positions| merge_positions(&mut stored.positions, positions));
         let (mut total_bytes, mut tenant_bytes) = (0, 0);
-        for ((tenant, _), (_, bytes)) in &self.open {
+        for ((tenant, _), (_, bytes)) in &self.open_transactions {
             total_bytes += *bytes;
             tenant_bytes += if *tenant == key.0 { *bytes } else { 0 };
         }
         if stored.encoded_len() > MAX_ROW_BYTES
-            || total_bytes > MAX_OPEN_BYTES
+            || total_bytes > MAX_OPEN_TRANSACTION_BYTES
             || tenant_bytes > MAX_TENANT_OPEN_BYTES
         {
             return Err(Refusal::TooMuch);
@@ -261,7 +261,7 @@ impl Transactions {
         Ok(())
     }
 
-    fn end(
+    fn end_transaction(
         &mut self,
         key: TransactionKey,
         mut stored: StoredTransaction,
@@ -291,11 +291,11 @@ impl Transactions {
         cause: FenceCause,
         now: Now,
     ) {
-        let current = stored.producer.unwrap_or_default();
-        self.fenced.push(FencedProducer { key: key.clone(), producer: current, cause });
-        let epoch = (current.epoch + 1).min(i16::MAX.into());
+        let current_producer = stored.producer.unwrap_or_default();
+        self.fenced_producers.push(FencedProducer { key: key.clone(), producer: current_producer, cause });
+        let epoch = (current_producer.epoch + 1).min(i16::MAX.into());
         (stored.producer, stored.before, stored.fences) =
-            (Some(TransactionProducer { epoch, ..current }), previous_producer, true);
+            (Some(TransactionProducer { epoch, ..current_producer }), previous_producer, true);
         stored.set_state(State::Aborting);
         self.update(key, stored, now);
     }
@@ -320,21 +320,21 @@ impl Transactions {
             return;
         }
         let suspect = (producer.id, lane.stream_id, lane.partition, lingering.first);
-        if !self.suspects.remove(&suspect) {
-            if self.suspects.len() >= MAX_SUSPECTS {
-                self.suspects.pop_first();
+        if !self.lingering_batches.remove(&suspect) {
+            if self.lingering_batches.len() >= MAX_LINGERING_BATCHES {
+                self.lingering_batches.pop_first();
             }
-            self.suspects.insert(suspect);
+            self.lingering_batches.insert(suspect);
             return;
         }
         let Some(mut stored) = existing else {
-            self.fenced.push(FencedProducer {
+            self.fenced_producers.push(FencedProducer {
                 key: (tenant, String::new()),
                 producer,
                 cause: FenceCause::Lingering,
             });
             let (producer, state) = (Some(producer), State::Aborting.into());
-            self.orphans.push(StoredTransaction {
+            self.orphan_aborts.push(StoredTransaction {
                 producer,
                 state,
                 lanes: vec![lane],
@@ -351,12 +351,12 @@ impl Transactions {
     }
 
     fn tenant_transactions(&self, tenant: TenantId) -> impl Iterator<Item = &StoredTransaction> {
-        let from = self.by_id.range((tenant, String::new())..);
-        from.take_while(move |((key_tenant, _), _)| *key_tenant == tenant).map(|(_, stored)| stored)
+        let entries = self.by_id.range((tenant, String::new())..);
+        entries.take_while(move |((key_tenant, _), _)| *key_tenant == tenant).map(|(_, stored)| stored)
     }
 
     fn pending_commit_lanes(&self, tenant: TenantId, group: &str) -> Vec<v1::Lane> {
-        let keys = self.open.keys().chain(self.ending.keys()).filter(|key| key.0 == tenant);
+        let keys = self.open_transactions.keys().chain(self.ending_transactions.keys()).filter(|key| key.0 == tenant);
         let positions = keys.filter_map(|key| self.by_id.get(key)).flat_map(|stored| &stored.positions);
         let lanes =
             positions.filter(|positions| positions.group == group).flat_map(|positions| &positions.lanes);
@@ -365,12 +365,12 @@ impl Transactions {
 
     /// Lists transactions, unfinished ones first, because the response may not fit all of them.
     fn list(&self, tenant: TenantId, request: &TransactionRequest, ids: &[String]) -> Vec<StoredTransaction> {
-        let mut listed: Vec<&StoredTransaction> = match ids {
+        let mut transactions: Vec<&StoredTransaction> = match ids {
             [] => self.tenant_transactions(tenant).collect(),
             ids => ids.iter().filter_map(|id| self.by_id.get(&(tenant, id.clone()))).collect(),
         };
-        listed.retain(|stored| is_authorized(request, stored));
-        listed.sort_by_key(|stored| {
+        transactions.retain(|stored| is_authorized(request, stored));
+        transactions.sort_by_key(|stored| {
             !matches!(stored.state(), State::Open | State::Committing | State::Aborting)
         });
         let summary = |stored: &StoredTransaction| {
@@ -388,13 +388,13 @@ impl Transactions {
             bytes += summary.encoded_len();
             bytes <= MAX_LIST_BYTES
         };
-        listed.into_iter().map(summary).take_while(fits).collect()
+        transactions.into_iter().map(summary).take_while(fits).collect()
     }
 
     /// Aborts timed-out transactions and deletes expired ids.
     pub fn tick(&mut self, now: Now) {
         let timed_out = self
-            .open
+            .open_transactions
             .iter()
             .filter(|(_, (deadline, _))| *deadline <= now.instant)
             .map(|(key, _)| key.clone());
@@ -404,22 +404,22 @@ impl Transactions {
                 self.fence(key, stored, previous_producer, FenceCause::TimedOut, now);
             }
         }
-        let expired = self.idle.iter().flat_map(|(tenant, ids)| {
-            let old =
+        let expired = self.idle_ids.iter().flat_map(|(tenant, ids)| {
+            let expired_ids =
                 ids.iter().take_while(|(last_used, _)| last_used.saturating_add(ID_EXPIRY_MS) <= now.time.0);
-            old.map(|(_, id)| (*tenant, id.clone()))
+            expired_ids.map(|(_, id)| (*tenant, id.clone()))
         });
         expired.collect::<Vec<TransactionKey>>().into_iter().for_each(|key| self.delete(&key));
     }
 
     /// Returns each decided transaction once. Notify its lanes and groups only after the rows are in the log.
     pub fn take_decided(&mut self) -> Vec<(Option<TransactionKey>, StoredTransaction)> {
-        let new = self
-            .ending
+        let newly_decided = self
+            .ending_transactions
             .iter_mut()
             .filter_map(|(key, is_claimed)| (!std::mem::replace(is_claimed, true)).then_some(key));
-        let decided = new.filter_map(|key| Some((Some(key.clone()), self.by_id.get(key)?.clone())));
-        decided.chain(self.orphans.drain(..).map(|orphan| (None, orphan))).collect()
+        let decided = newly_decided.filter_map(|key| Some((Some(key.clone()), self.by_id.get(key)?.clone())));
+        decided.chain(self.orphan_aborts.drain(..).map(|orphan| (None, orphan))).collect()
     }
 
     /// Records that all lanes and groups of a transaction have applied its decision.
@@ -432,18 +432,18 @@ impl Transactions {
 
     /// Returns the rows that have changed since the last call, to be written to the log.
     pub fn take_rows(&mut self) -> Vec<StateRow> {
-        std::mem::take(&mut self.rows)
+        std::mem::take(&mut self.pending_rows)
     }
 
     /// Returns the producers that were fenced since the last call.
     pub fn take_fenced(&mut self) -> Vec<FencedProducer> {
-        std::mem::take(&mut self.fenced)
+        std::mem::take(&mut self.fenced_producers)
     }
 
     /// Evicts an idle transactional id if the tenant is at its limit. Prefers the principal's own oldest id, so that
     /// one principal cannot evict all ids of the others.
     fn evict_if_full(&mut self, tenant: TenantId, principal: &str) {
-        let Some(ids) = self.idle.get(&tenant).filter(|ids| ids.len() >= MAX_IDLE_IDS) else { return };
+        let Some(ids) = self.idle_ids.get(&tenant).filter(|ids| ids.len() >= MAX_IDLE_IDS) else { return };
         let oldest_owned = ids.iter().find(|(_, id)| {
             self.by_id.get(&(tenant, id.clone())).is_some_and(|stored| stored.owner == principal)
         });
@@ -454,12 +454,12 @@ impl Transactions {
 
     fn delete(&mut self, key: &TransactionKey) {
         self.remove(key);
-        self.rows.push(StateRow { key: row_key(key).into(), value: Bytes::new() });
+        self.pending_rows.push(StateRow { key: row_key(key).into(), value: Bytes::new() });
     }
 
     fn update(&mut self, key: TransactionKey, mut stored: StoredTransaction, now: Now) {
         stored.changed_ms = now.time.0;
-        self.rows.push(row(row_key(&key), &stored));
+        self.pending_rows.push(row(row_key(&key), &stored));
         self.insert(key, stored, now);
     }
 
@@ -467,10 +467,10 @@ impl Transactions {
         let deadline =
             self.remove(&key).unwrap_or(now.instant + Duration::from_millis(stored.timeout_ms.into()));
         match stored.state() {
-            State::Open => drop(self.open.insert(key.clone(), (deadline, stored.encoded_len()))),
-            State::Committing | State::Aborting => drop(self.ending.insert(key.clone(), false)),
+            State::Open => drop(self.open_transactions.insert(key.clone(), (deadline, stored.encoded_len()))),
+            State::Committing | State::Aborting => drop(self.ending_transactions.insert(key.clone(), false)),
             State::Unspecified | State::Committed | State::Aborted => {
-                self.idle.entry(key.0).or_default().insert((stored.changed_ms, key.1.clone()));
+                self.idle_ids.entry(key.0).or_default().insert((stored.changed_ms, key.1.clone()));
             }
         }
         self.by_id.insert(key, stored);
@@ -478,11 +478,11 @@ impl Transactions {
 
     /// Removes an id from all indexes. Returns the deadline of its open transaction, if any.
     fn remove(&mut self, key: &TransactionKey) -> Option<Instant> {
-        if let (Some(existing), Some(idle)) = (self.by_id.remove(key), self.idle.get_mut(&key.0)) {
+        if let (Some(existing), Some(idle)) = (self.by_id.remove(key), self.idle_ids.get_mut(&key.0)) {
             idle.remove(&(existing.changed_ms, existing.id));
         }
-        self.ending.remove(key);
-        self.open.remove(key).map(|(deadline, _)| deadline)
+        self.ending_transactions.remove(key);
+        self.open_transactions.remove(key).map(|(deadline, _)| deadline)
     }
 }
 
@@ -500,15 +500,15 @@ fn begin(stored: &mut StoredTransaction, now: Now) {
 }
 
 /// Merges positions into a transaction. A lane's newest position wins.
-fn merge_positions(merged: &mut Vec<v1::TransactionPositions>, new: &v1::TransactionPositions) {
+fn merge_positions(merged: &mut Vec<v1::TransactionPositions>, new_positions: &v1::TransactionPositions) {
     let stream =
         |entry: &v1::TransactionPositions| entry.lanes.first().and_then(|first| Some(first.lane?.stream_id));
-    match merged.iter_mut().find(|existing| existing.group == new.group && stream(existing) == stream(new)) {
+    match merged.iter_mut().find(|existing| existing.group == new_positions.group && stream(existing) == stream(new_positions)) {
         Some(existing) => {
-            existing.lanes.retain(|old| new.lanes.iter().all(|position| position.lane != old.lane));
-            existing.lanes.extend_from_slice(&new.lanes);
+            existing.lanes.retain(|old| new_positions.lanes.iter().all(|position| position.lane != old.lane));
+            existing.lanes.extend_from_slice(&new_positions.lanes);
         }
-        None => merged.push(new.clone()),
+        None => merged.push(new_positions.clone()),
     }
 }
 

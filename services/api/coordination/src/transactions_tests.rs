@@ -8,13 +8,13 @@ const TENANT: TenantId = TenantId(3);
 const TIMEOUT_MS: u32 = 60_000;
 
 struct TestCoordinator {
-    table: Transactions,
+    transactions: Transactions,
     log: BTreeMap<Bytes, Bytes>,
     now: Now,
     last_producer_id: i64,
 }
 
-fn key() -> TransactionKey {
+fn transaction_key() -> TransactionKey {
     (TENANT, "billing".to_owned())
 }
 
@@ -37,11 +37,11 @@ fn add_lane(partition: u32) -> Ask {
 impl TestCoordinator {
     fn new() -> Self {
         let now = Now { instant: Instant::now(), time: Timestamp(1_000) };
-        Self { table: Transactions::default(), log: BTreeMap::new(), now, last_producer_id: 0 }
+        Self { transactions: Transactions::default(), log: BTreeMap::new(), now, last_producer_id: 0 }
     }
 
     fn persist(&mut self) {
-        self.log.extend(self.table.take_rows().into_iter().map(|row| (row.key, row.value)));
+        self.log.extend(self.transactions.take_rows().into_iter().map(|row| (row.key, row.value)));
     }
 
     fn request_as(
@@ -50,9 +50,9 @@ impl TestCoordinator {
         producer: Option<TransactionProducer>,
         operation: Ask,
     ) -> TransactionResponse {
-        let (id, principal, is_privileged) = (key().1, principal.to_owned(), principal == "root");
+        let (id, principal, is_privileged) = (transaction_key().1, principal.to_owned(), principal == "root");
         let request = TransactionRequest { id, principal, is_privileged, producer, ask: Some(operation) };
-        let response = self.table.handle_request(TENANT, &request, self.now);
+        let response = self.transactions.handle_request(TENANT, &request, self.now);
         self.persist();
         response
     }
@@ -77,10 +77,10 @@ impl TestCoordinator {
     }
 
     /// Completes the only decided transaction and returns it.
-    fn finish(&mut self) -> StoredTransaction {
-        let [(key, stored)] = <[_; 1]>::try_from(self.table.take_decided()).unwrap();
-        assert_eq!(self.table.take_decided(), [], "each once");
-        key.into_iter().for_each(|key| self.table.on_completed(key, self.now));
+    fn complete_decided(&mut self) -> StoredTransaction {
+        let [(key, stored)] = <[_; 1]>::try_from(self.transactions.take_decided()).unwrap();
+        assert_eq!(self.transactions.take_decided(), [], "each once");
+        key.into_iter().for_each(|key| self.transactions.on_completed(key, self.now));
         self.persist();
         stored
     }
@@ -90,14 +90,14 @@ impl TestCoordinator {
             instant: self.now.instant + Duration::from_millis(millis),
             time: Timestamp(self.now.time.0 + millis),
         };
-        self.table.tick(self.now);
+        self.transactions.tick(self.now);
         self.persist();
     }
 
     fn fail_over(&mut self) {
-        self.table = Transactions::default();
+        self.transactions = Transactions::default();
         for (key, value) in self.log.clone() {
-            self.table.restore(&StateRow { key, value }, self.now);
+            self.transactions.restore(&StateRow { key, value }, self.now);
         }
     }
 
@@ -120,18 +120,18 @@ fn next_coordinator_completes_decided_transaction() {
     }
     coordinator.fail_over();
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), OK);
-    assert_eq!(coordinator.table.take_decided().len(), 1);
+    assert_eq!(coordinator.transactions.take_decided().len(), 1);
     coordinator.fail_over();
     assert_eq!(coordinator.request(producer, Ask::Commit(false)), Refusal::WrongState);
     assert_eq!(coordinator.request(producer, add_lane(0)), Refusal::Ending);
     coordinator.advance(u64::from(TIMEOUT_MS) * 2);
     assert_eq!(coordinator.pending_commit_lanes(), [lane(2), lane(0)]);
-    let ended = coordinator.finish();
+    let ended_transaction = coordinator.complete_decided();
     assert_eq!(
-        (ended.state(), ended.number, &ended.lanes[..]),
+        (ended_transaction.state(), ended_transaction.number, &ended_transaction.lanes[..]),
         (State::Committing, 1, &[lane(0), lane(1)][..])
     );
-    assert_eq!(ended.positions[0].lanes.iter().map(|position| position.next).collect::<Vec<_>>(), [1, 7]);
+    assert_eq!(ended_transaction.positions[0].lanes.iter().map(|position| position.next).collect::<Vec<_>>(), [1, 7]);
     assert_eq!(
         (coordinator.pending_commit_lanes(), coordinator.request(producer, Ask::Commit(true))),
         (vec![], OK),
@@ -142,9 +142,9 @@ fn next_coordinator_completes_decided_transaction() {
         [coordinator.request(producer, add_lane(3)), coordinator.request(producer, Ask::Commit(false))],
         [OK; 2]
     );
-    let ended = coordinator.finish();
+    let ended_transaction = coordinator.complete_decided();
     assert_eq!(
-        (ended.state(), ended.number, ended.fences, ended.lanes),
+        (ended_transaction.state(), ended_transaction.number, ended_transaction.fences, ended_transaction.lanes),
         (State::Aborting, 2, false, vec![lane(3)])
     );
 }
@@ -152,24 +152,24 @@ fn next_coordinator_completes_decided_transaction() {
 #[test]
 fn new_producer_fences_old_one_and_aborts_its_transaction() {
     let mut coordinator = TestCoordinator::new();
-    let old = coordinator.init(None).unwrap();
-    coordinator.request(old, add_lane(0));
+    let old_producer = coordinator.init(None).unwrap();
+    coordinator.request(old_producer, add_lane(0));
     assert_eq!(coordinator.init(None), Err(Refusal::Ending));
     assert_eq!(
-        coordinator.table.take_fenced(),
-        [FencedProducer { key: key(), producer: old, cause: FenceCause::Replaced }]
+        coordinator.transactions.take_fenced(),
+        [FencedProducer { key: transaction_key(), producer: old_producer, cause: FenceCause::Replaced }]
     );
-    assert_eq!(coordinator.request(old, Ask::Commit(true)), Refusal::Fenced);
-    let ended = coordinator.finish();
-    assert_eq!((ended.state(), ended.fences, ended.producer.unwrap().epoch), (State::Aborting, true, 1));
-    let new = coordinator.init(None).unwrap();
-    assert_eq!((new.id, new.epoch), (old.id, 2), "the marker was the first batch of epoch 1");
+    assert_eq!(coordinator.request(old_producer, Ask::Commit(true)), Refusal::Fenced);
+    let ended_transaction = coordinator.complete_decided();
+    assert_eq!((ended_transaction.state(), ended_transaction.fences, ended_transaction.producer.unwrap().epoch), (State::Aborting, true, 1));
+    let new_producer = coordinator.init(None).unwrap();
+    assert_eq!((new_producer.id, new_producer.epoch), (old_producer.id, 2), "the marker was the first batch of epoch 1");
     assert_eq!(
-        (coordinator.init(Some(old)), coordinator.request(old, add_lane(0))),
+        (coordinator.init(Some(old_producer)), coordinator.request(old_producer, add_lane(0))),
         (Err(Refusal::Fenced), Refusal::Fenced)
     );
     assert_eq!(
-        coordinator.request(TransactionProducer { id: 99, ..new }, add_lane(0)),
+        coordinator.request(TransactionProducer { id: 99, ..new_producer }, add_lane(0)),
         Refusal::UnknownProducer
     );
 }
@@ -181,28 +181,28 @@ fn aborts_on_timeout_and_allows_reinit() {
     coordinator.request(producer, add_lane(0));
     coordinator.advance(u64::from(TIMEOUT_MS) - 1);
     coordinator.request(producer, add_lane(1));
-    assert_eq!(coordinator.table.take_decided(), []);
+    assert_eq!(coordinator.transactions.take_decided(), []);
     coordinator.advance(1);
     assert_eq!(
-        coordinator.table.take_fenced(),
-        [FencedProducer { key: key(), producer, cause: FenceCause::TimedOut }]
+        coordinator.transactions.take_fenced(),
+        [FencedProducer { key: transaction_key(), producer, cause: FenceCause::TimedOut }]
     );
-    assert_eq!(coordinator.finish().state(), State::Aborting, "its time counts from its beginning");
+    assert_eq!(coordinator.complete_decided().state(), State::Aborting, "its time counts from its beginning");
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Fenced);
-    let next = coordinator.init(Some(producer)).unwrap();
-    assert_eq!((next.epoch, coordinator.init(Some(producer))), (2, Ok(next)), "who asks again gets the same");
+    let next_producer = coordinator.init(Some(producer)).unwrap();
+    assert_eq!((next_producer.epoch, coordinator.init(Some(producer))), (2, Ok(next_producer)), "who asks again gets the same");
     coordinator.advance(ID_EXPIRY_MS);
     coordinator.fail_over();
-    assert!(coordinator.table.is_empty());
-    assert_eq!(coordinator.request(next, add_lane(0)), Refusal::UnknownProducer);
+    assert!(coordinator.transactions.is_empty());
+    assert_eq!(coordinator.request(next_producer, add_lane(0)), Refusal::UnknownProducer);
 }
 
 #[test]
 fn enforces_owner_and_rotates_producer_before_epoch_overflow() {
     let mut coordinator = TestCoordinator::new();
-    let first = coordinator.init(None).unwrap();
+    let first_producer = coordinator.init(None).unwrap();
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
-    assert_eq!(coordinator.request_as("you", Some(first), add_lane(0)).refusal(), Refusal::NotOwner);
+    assert_eq!(coordinator.request_as("you", Some(first_producer), add_lane(0)).refusal(), Refusal::NotOwner);
     let list = || Ask::List(Default::default());
     assert_eq!(
         [
@@ -213,7 +213,7 @@ fn enforces_owner_and_rotates_producer_before_epoch_overflow() {
     );
     let epochs = (0..i16::MAX)
         .map(|_| coordinator.init_as("root", None).unwrap())
-        .take_while(|producer| producer.id == first.id);
+        .take_while(|producer| producer.id == first_producer.id);
     assert_eq!(epochs.last().unwrap().epoch, i32::from(i16::MAX) - 1);
     let init = Init { timeout_ms: MAX_TIMEOUT_MS + 1, unused_producer: 1, max_timeout_ms: 0 };
     assert_eq!(coordinator.request_as("root", None, Ask::Init(init)).refusal(), Refusal::TimeoutTooLong);
@@ -227,29 +227,29 @@ fn aborts_lingering_batch_on_second_report() {
     coordinator.request(producer, add_lane(0));
     for operation in [lingering_report(0), lingering_report(0), lingering_report(1)] {
         coordinator.request(producer, operation);
-        assert_eq!(coordinator.table.take_decided(), []);
+        assert_eq!(coordinator.transactions.take_decided(), []);
     }
     coordinator.request(producer, lingering_report(1));
-    let ended = coordinator.finish();
-    assert_eq!((ended.state(), ended.fences, ended.lanes), (State::Aborting, true, vec![lane(0), lane(1)]));
-    let unknown = TransactionProducer { id: 99, epoch: 4 };
+    let ended_transaction = coordinator.complete_decided();
+    assert_eq!((ended_transaction.state(), ended_transaction.fences, ended_transaction.lanes), (State::Aborting, true, vec![lane(0), lane(1)]));
+    let unknown_producer = TransactionProducer { id: 99, epoch: 4 };
     [lingering_report(2), lingering_report(2)]
         .into_iter()
-        .for_each(|operation| assert_eq!(coordinator.request(unknown, operation), OK));
-    let ended = coordinator.finish();
-    assert_eq!((ended.producer, ended.number, ended.lanes), (Some(unknown), 0, vec![lane(2)]));
+        .for_each(|operation| assert_eq!(coordinator.request(unknown_producer, operation), OK));
+    let ended_transaction = coordinator.complete_decided();
+    assert_eq!((ended_transaction.producer, ended_transaction.number, ended_transaction.lanes), (Some(unknown_producer), 0, vec![lane(2)]));
     let fenced: Vec<_> =
-        coordinator.table.take_fenced().iter().map(|report| (report.producer, report.cause)).collect();
-    assert_eq!(fenced, [(producer, FenceCause::Lingering), (unknown, FenceCause::Lingering)]);
+        coordinator.transactions.take_fenced().iter().map(|report| (report.producer, report.cause)).collect();
+    assert_eq!(fenced, [(producer, FenceCause::Lingering), (unknown_producer, FenceCause::Lingering)]);
 }
 
 #[test]
 fn releases_id_for_admin_or_invalid_owner() {
     let mut coordinator = TestCoordinator::new();
     coordinator.init(None).unwrap();
-    coordinator.table.release_unless(&key(), |owner| owner == "me");
+    coordinator.transactions.release_if_owner_invalid(&transaction_key(), |owner| owner == "me");
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
-    coordinator.table.release_unless(&key(), |_| false);
+    coordinator.transactions.release_if_owner_invalid(&transaction_key(), |_| false);
     coordinator.init_as("you", None).unwrap();
     assert_eq!(coordinator.init(None), Err(Refusal::NotOwner));
     coordinator.init_as("root", None).unwrap();

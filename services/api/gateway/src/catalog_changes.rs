@@ -46,24 +46,24 @@ impl Gateway {
         confirm_deadline: Instant,
     ) -> Result<(Outcome, BTreeSet<NodeId>), ApiError> {
         let catalog = self.catalog();
-        let nodes_before: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
+        let nodes_before_change: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
         let adds_lanes = matches!(change, Change::CreateStream(_) | Change::UpdateStream(_));
-        let (outcome, entries) = self.propose_with_entry_count(change, timeout).await?;
+        let (outcome, entry_count) = self.propose_with_entry_count(change, timeout).await?;
         let committed_at = Instant::now();
         let confirm_deadline = confirm_deadline.max(committed_at + MIN_PROPAGATION_TIMEOUT);
         let confirm_deadline =
             self.call_deadline().map_or(confirm_deadline, |deadline| deadline.min(confirm_deadline));
         // Do not wait for a node that this change adds (not serving yet) or removes (no longer replicating).
         let nodes =
-            catalog.state().nodes().map(|node| node.id).filter(|id| nodes_before.contains(id)).collect();
-        let mut unconfirmed = catalog.wait_for_propagation(entries, nodes, confirm_deadline.into_std()).await;
-        unconfirmed.remove(&self.local_node().node);
-        if adds_lanes && !unconfirmed.is_empty() {
+            catalog.state().nodes().map(|node| node.id).filter(|id| nodes_before_change.contains(id)).collect();
+        let mut unconfirmed_nodes = catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
+        unconfirmed_nodes.remove(&self.local_node().node);
+        if adds_lanes && !unconfirmed_nodes.is_empty() {
             // Wait for catalog read leases to expire, because until then a node that was just cut off reports the new
             // partitions as not found.
             tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.lease_duration())).await;
         }
-        Ok((outcome, unconfirmed))
+        Ok((outcome, unconfirmed_nodes))
     }
 
     /// Changes the catalog. Other nodes may not have applied the change when this returns.
@@ -81,8 +81,8 @@ impl Gateway {
     ) -> Result<(Outcome, u64), ApiError> {
         let command = Command::new(self.clock().now(), change);
         match Box::pin(self.catalog().propose_with_index(command, timeout)).await {
-            Ok((reply, entries)) => {
-                Ok((reply.inspect_err(|rejection| self.count_quota_rejection(rejection))?, entries))
+            Ok((reply, entry_count)) => {
+                Ok((reply.inspect_err(|rejection| self.count_quota_rejection(rejection))?, entry_count))
             }
             Err(error) => Err(ApiError::new(
                 Reason::CatalogUnavailable,
@@ -126,8 +126,8 @@ impl Gateway {
     pub async fn raise_feature_level(&self, level: FeatureLevel) -> Result<(), ApiError> {
         loop {
             let state = self.catalog().state();
-            let next = state.feature_level() + 1;
-            if next > level.number() {
+            let next_level = state.feature_level() + 1;
+            if next_level > level.number() {
                 return Ok(());
             }
             if let Some(node) = state.nodes().find(|node| !node.supports(level)) {
@@ -137,7 +137,7 @@ impl Gateway {
                 );
                 return Err(ApiError::new(Reason::CatalogRefused, message));
             }
-            self.propose_change(Change::RaiseFeatureLevel(next)).await?;
+            self.propose_change(Change::RaiseFeatureLevel(next_level)).await?;
         }
     }
 

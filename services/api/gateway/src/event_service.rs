@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::gateway::Gateway;
 use crate::publish::batch_stream::serve_batch_stream;
-use crate::publish::events::UNBUDGETED_BYTES;
+use crate::publish::events::MAX_UNBUDGETED_DECODE_BYTES;
 use crate::publish::events::publish_events;
 use crate::subscribe::latest::latest_with_open_transactions;
 use crate::subscribe::subscription::{DeliveryOrder, SubscriptionOutput, open, open_with_auto_credit};
@@ -45,8 +45,8 @@ impl EventApi {
         &self,
         subscription: Result<SubscriptionOutput, ApiError>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let (messages, end) = subscription.map_err(|error| self.reject(error))?;
-        let mut response = Response::new(end.map(Err).boxed());
+        let (messages, final_status) = subscription.map_err(|error| self.reject(error))?;
+        let mut response = Response::new(final_status.map(Err).boxed());
         response.extensions_mut().insert(ResponseMessages::new(messages));
         Ok(response)
     }
@@ -69,15 +69,15 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<v1::PublishRequest>,
     ) -> Result<Response<v1::PublishResponse>, Status> {
-        let reset = reset_handle(&request);
-        let message = RequestMessages::from_extensions(request.extensions()).next();
+        let stream_reset = reset_handle(&request);
+        let message = RequestMessages::from_extensions(request.extensions()).pop_message();
         let message = message.map_err(|error| self.reject(error))?;
         let next_keyless_partition = || self.round_robin.fetch_add(1, Ordering::Relaxed);
-        let published = publish_events(&self.gateway, message, next_keyless_partition).await;
-        let (body, permit) = published.map_err(|error| self.reject(error))?;
+        let publish_result = publish_events(&self.gateway, message, next_keyless_partition).await;
+        let (body, permit) = publish_result.map_err(|error| self.reject(error))?;
         let mut response = Response::new(body);
-        if permit.bytes() > UNBUDGETED_BYTES {
-            let reset_if_unread = reset_unless_read(2 * self.gateway.config().slow_reader_timeout, reset);
+        if permit.bytes() > MAX_UNBUDGETED_DECODE_BYTES {
+            let reset_if_unread = reset_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset);
             response.extensions_mut().insert(ResponseMemory::new(permit, reset_if_unread));
         }
         Ok(response)
@@ -88,21 +88,21 @@ impl v1::event_service_server::EventService for EventApi {
         request: Request<Streaming<v1::PublishBatchesRequest>>,
     ) -> Result<Response<Self::PublishBatchesStream>, Status> {
         self.gateway.check_ready().map_err(|error| self.reject(error))?;
-        let (sender, queued, end) = response_stream(
+        let (sender, queued_responses, final_status) = response_stream(
             MAX_UNREAD_RESPONSES,
             reset_handle(&request),
             self.gateway.config().slow_reader_timeout,
         );
         tokio::spawn(serve_batch_stream(self.gateway.clone(), RequestStream::new(request), sender));
-        Ok(Response::new(Box::pin(chain_status(queued, end))))
+        Ok(Response::new(Box::pin(chain_status(queued_responses, final_status))))
     }
 
     async fn init_producer(
         &self,
         request: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
-        let admitted = self.gateway.admit_tenant(&request.get_ref().tenant);
-        admitted.and_then(|_| self.gateway.check_ready()).map_err(|error| self.reject(error))?;
+        let admission = self.gateway.admit_tenant(&request.get_ref().tenant);
+        admission.and_then(|_| self.gateway.check_ready()).map_err(|error| self.reject(error))?;
         let id = self.gateway.producer_ids().next().map_err(|error| self.reject(error))?;
         Ok(Response::new(v1::InitProducerResponse { id: id.0, epoch: 0 }))
     }
@@ -111,17 +111,17 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let reset = reset_handle(&request);
-        self.subscription_response(open(self.gateway.clone(), RequestStream::new(request), reset).await)
+        let stream_reset = reset_handle(&request);
+        self.subscription_response(open(self.gateway.clone(), RequestStream::new(request), stream_reset).await)
     }
 
     async fn read(
         &self,
         request: Request<v1::SubscribeStart>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let reset = reset_handle(&request);
+        let stream_reset = reset_handle(&request);
         self.subscription_response(
-            open_with_auto_credit(self.gateway.clone(), request.into_inner(), DeliveryOrder::ByKey, reset)
+            open_with_auto_credit(self.gateway.clone(), request.into_inner(), DeliveryOrder::ByKey, stream_reset)
                 .await,
         )
     }
@@ -134,10 +134,10 @@ impl v1::event_service_server::EventService for EventApi {
         let result = async {
             gateway.check_ready()?;
             let (_, row) = gateway.stream(request.get_ref().stream.as_ref()).await?;
-            let (cursor, open) = latest_with_open_transactions(gateway, &row).await?;
-            let open = open.into_iter().map(|(lane, first)| v1::Position {
+            let (cursor, open_positions) = latest_with_open_transactions(gateway, &row).await?;
+            let open_positions = open_positions.into_iter().map(|(lane, first_offset)| v1::Position {
                 lane: Some(lane.into()),
-                offset: first.0,
+                offset: first_offset.0,
                 ..v1::Position::default()
             });
             Ok(v1::LatestResponse {
@@ -145,7 +145,7 @@ impl v1::event_service_server::EventService for EventApi {
                 partitions: row.settings.partitions,
                 cursor: cursor.to_bytes().into(),
                 confirmed: Some(gateway.host().local_origin().into()),
-                open_transactions: open.collect(),
+                open_transactions: open_positions.collect(),
             })
         };
         gateway.respond(result.await)

@@ -43,7 +43,7 @@ impl GrpcWebHandler {
         &self,
         mut request: Request<B>,
         remote_addr: SocketAddr,
-        key: Option<KeyId>,
+        api_key_id: Option<KeyId>,
     ) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
@@ -61,8 +61,8 @@ impl GrpcWebHandler {
         let extensions = request.extensions_mut();
         extensions.insert(Connection::from_address(remote_addr));
         extensions.insert(reset.clone());
-        if let Some(key) = key {
-            extensions.insert(SessionCredential::Key(key));
+        if let Some(api_key_id) = api_key_id {
+            extensions.insert(SessionCredential::Key(api_key_id));
         }
         let Ok(response) = self.0.clone().call(request).await;
         response.map(|body| Body::new(RevocableBody::new(body, reset)))

@@ -29,9 +29,9 @@ pub async fn publish_system_events(
         batch.push(&event).map_err(batch_error)?;
     }
     let batch = batch.build().map_err(batch_error)?;
-    let ack_policy = AckPolicy { regions: 1, deadline: Instant::now() + timeout };
-    let mut queued = gateway.enqueue(gateway.check_batch(stream, Partition(0), batch, ack_policy)?).await?;
+    let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + timeout };
+    let mut queued = gateway.enqueue(gateway.check_internal_batch(stream, Partition(0), batch, ack_policy)?).await?;
     let ack = gateway.wait_for_ack(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
     gateway.finish_acknowledged(&queued, Ok(ack)).await?;
-    Ok(gateway.frame_of(&ack))
+    Ok(gateway.frame_position(&ack))
 }

@@ -17,21 +17,21 @@ use crate::manager::GroupManager;
 use meridian_reads::state_rows::RowQuery;
 
 /// Interval at which the shards that this node leads are checked for group rows to compact.
-const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
+const COMPACTION_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 /// Rows that are read and rewritten per step. Other writers to the shard wait for at most one step.
-const PAGE_ROWS: usize = 500;
+const ROWS_PER_PAGE: usize = 500;
 /// Maximum number of deleted groups that are looked up concurrently in the logs of other regions and incarnations.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// Periodically compacts the group state of the shards that this node leads. Never returns.
 pub async fn run_group_compaction(manager: GroupManager) {
-    let mut ticker = tokio::time::interval(SCAN_INTERVAL);
+    let mut ticker = tokio::time::interval(COMPACTION_SCAN_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        let home = manager.host().local_origin();
-        for shard in manager.host().all() {
-            if shard.id.origin != home || shard.progress().leader_epoch.is_none() {
+        let local_origin = manager.host().local_origin();
+        for shard in manager.host().all_shards() {
+            if shard.id.origin != local_origin || shard.progress().leader_epoch.is_none() {
                 continue;
             }
             if let Err(error) = Box::pin(compact_group_rows(&manager, shard.id)).await {
@@ -45,9 +45,9 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
     let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader()) };
     wait_applied(&leader).await?;
     // Rows written after this point survive the compaction.
-    let cutoff = leader.progress().applied;
-    let inventory = count_rows(manager, shard).await?;
-    if !inventory.should_compact() {
+    let cutoff_seq = leader.progress().applied;
+    let compaction_plan = plan_compaction(manager, shard).await?;
+    if !compaction_plan.should_compact() {
         return Ok(());
     }
     let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
@@ -59,49 +59,49 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
         wait_applied(&leader).await?;
         let mut rows = read_row_page(manager, shard, after).await?;
         after = next_page_key(&rows);
-        rows.retain(|row| inventory.retains(row));
+        rows.retain(|row| compaction_plan.retains(row));
         writer.until_committed(rewrite.enqueue(rows)).await.map_err(not_persisted)?;
         if after.is_none() {
             break;
         }
     }
-    let ticket = writer.enqueue(vec![StateRow::purge_marker(cutoff)]);
+    let ticket = writer.enqueue(vec![StateRow::purge_marker(cutoff_seq)]);
     writer.until_committed(ticket).await.map_err(not_persisted)?;
     tracing::info!(%shard, "removed the stored state of deleted groups from the log");
     Ok(())
 }
 
-async fn count_rows(manager: &GroupManager, shard: ShardId) -> Result<CompactionPlan, ApiError> {
-    let (state, mut inventory, mut after) = (manager.catalog().state(), CompactionPlan::default(), None);
+async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<CompactionPlan, ApiError> {
+    let (state, mut compaction_plan, mut after) = (manager.catalog().state(), CompactionPlan::default(), None);
     loop {
         let rows = read_row_page(manager, shard, after).await?;
-        rows.iter().for_each(|row| inventory.add(row, |stream| state.is_deleted(stream)));
+        rows.iter().for_each(|row| compaction_plan.add(row, |stream| state.is_deleted(stream)));
         after = next_page_key(&rows);
         if after.is_none() {
             break;
         }
     }
-    let lookups = futures::stream::iter(inventory.deleted()).map(|id| async move {
+    let lookups = futures::stream::iter(compaction_plan.deleted_groups()).map(|id| async move {
         let exists_elsewhere = manager.is_in_other_logs(&id).await?;
         Ok::<_, ApiError>((!exists_elsewhere).then_some(id))
     });
-    let removable: Vec<_> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
-    removable.iter().flatten().for_each(|id| inventory.drop_tombstone(id));
-    Ok(inventory)
+    let removable_groups: Vec<_> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+    removable_groups.iter().flatten().for_each(|id| compaction_plan.drop_tombstone(id));
+    Ok(compaction_plan)
 }
 
 /// Returns the next page of rows of a shard that this node leads.
 async fn read_row_page(
     manager: &GroupManager,
     shard: ShardId,
-    after: Option<Vec<u8>>,
+    after_key: Option<Vec<u8>>,
 ) -> Result<Vec<StateRow>, ApiError> {
-    let query = RowQuery { prefix: Vec::new(), after, limit: PAGE_ROWS };
+    let query = RowQuery { key_prefix: Vec::new(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
     let rows = manager.reads().read_local_rows(vec![shard], query).await?;
     Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
 }
 
 /// Returns the key after which the next page starts, or `None` if `rows` is the last page.
 fn next_page_key(rows: &[StateRow]) -> Option<Vec<u8>> {
-    rows.last().filter(|_| rows.len() == PAGE_ROWS).map(|row| row.key.to_vec())
+    rows.last().filter(|_| rows.len() == ROWS_PER_PAGE).map(|row| row.key.to_vec())
 }

@@ -30,21 +30,21 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use super::errors::{
-    RETRY_AFTER, invalid, not_a_consumer_group, not_a_queue, not_found, not_leader, not_persisted,
+    RETRY_AFTER, invalid, not_a_consumer_group, not_a_queue, group_not_found, not_leader, not_persisted,
 };
 use super::lookup::wait_applied;
 use super::queue::handle::QueueHandle;
-use super::routing::DELETED_TERM;
-use crate::kafka_membership::exchange;
+use super::routing::DELETED_TERM_KEY;
+use crate::kafka_membership::read_or_replace_membership;
 use crate::manager::GroupManager;
 use crate::queue::load::restore_queue;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
 use crate::runtime::row_writer::{CommitError, WriteTicket};
 
 /// Maximum number of members per group. Every membership change writes the full member list to the log.
-const MAX_MEMBERS: usize = 1000;
+const MAX_GROUP_MEMBERS: usize = 1000;
 /// Longest long poll for a global group. It is short because other regions are checked only between responses.
-const MAX_GLOBAL_WAIT: Duration = Duration::from_secs(1);
+const MAX_GLOBAL_POLL_WAIT: Duration = Duration::from_secs(1);
 
 /// The context of one request to a group on its coordinator.
 struct GroupCall<'a> {
@@ -52,9 +52,9 @@ struct GroupCall<'a> {
     coordinator: Arc<Coordinator>,
     cell: Arc<GroupCell>,
     id: GroupId,
-    start: Cursor,
-    stream: StreamName,
-    partitions: u32,
+    start_cursor: Cursor,
+    stream_name: StreamName,
+    partition_count: u32,
     previous_partition_counts: Vec<u32>,
 }
 
@@ -92,8 +92,8 @@ impl GroupManager {
             return Err(not_leader());
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
-        let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(beat)) if beat.generation > 0);
-        let is_leaving = matches!(&request.ask, Some(Ask::Heartbeat(beat)) if beat.leaves);
+        let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation > 0);
+        let is_leaving = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
         let is_read_only = matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_)));
         if coordinator.writer.is_backlogged() && !is_known_member && !is_read_only {
             return Err(not_persisted(CommitError::TimedOut));
@@ -104,34 +104,34 @@ impl GroupManager {
                 .map(Answer::Transaction);
         }
         if let Some(Ask::KafkaMembership(request)) = &request.ask {
-            return Box::pin(exchange(self, &coordinator, &id, request)).await.map(Answer::KafkaMembership);
+            return Box::pin(read_or_replace_membership(self, &coordinator, &id, request)).await.map(Answer::KafkaMembership);
         }
-        if matches!(&request.ask, Some(Ask::Heartbeat(beat)) if beat.generation == 0 && !beat.leaves) {
+        if matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation == 0 && !heartbeat_request.leaves) {
             coordinator.memory.check_group_capacity()?;
         }
         let state = self.catalog().state();
-        let stream = state.stream(id.stream).ok_or_else(|| {
+        let stream_name = state.stream(id.stream).ok_or_else(|| {
             ApiError::new(
                 Reason::StreamNotFound,
                 "the stream was deleted, or the group coordinator has not seen the stream yet",
             )
             .retry_after(RETRY_AFTER)
         })?;
-        let start = match &request.start[..] {
+        let start_cursor = match &request.start[..] {
             [] => Cursor::start(id.stream),
             bytes => Cursor::from_bytes(bytes)
                 .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?,
         };
-        let (cell, partitions) = (coordinator.cell(&id), stream.settings.partitions);
-        let (stream, previous_partition_counts) = (stream.name.clone(), stream.past_partition_counts.clone());
+        let (cell, partition_count) = (coordinator.group_cell(&id), stream_name.settings.partitions);
+        let (stream_name, previous_partition_counts) = (stream_name.name.clone(), stream_name.past_partition_counts.clone());
         let call = GroupCall {
             manager: self,
             coordinator,
             cell,
             id,
-            start,
-            stream,
-            partitions,
+            start_cursor,
+            stream_name,
+            partition_count,
             previous_partition_counts,
         };
         call.cell.state.get_or_try_init(|| call.load(&leader)).await?;
@@ -144,8 +144,8 @@ impl GroupManager {
         })?;
         Box::pin(call.inherit_settings(&operation)).await?;
         match &operation {
-            Ask::Heartbeat(beat) if !beat.leaves => {
-                let may_create_global = beat.generation == 0 && beat.scope() == v1::GroupScope::Global;
+            Ask::Heartbeat(heartbeat_request) if !heartbeat_request.leaves => {
+                let may_create_global = heartbeat_request.generation == 0 && heartbeat_request.scope() == v1::GroupScope::Global;
                 call.check_regions_before_start(may_create_global).await?;
             }
             Ask::Create(create) => {
@@ -186,7 +186,7 @@ impl GroupManager {
             Ask::Receive(receive) => Box::pin(call.receive(receive)).await.map(Answer::Received),
             Ask::Settle(settle) => Box::pin(call.settle(&settle)).await.map(Answer::Settled),
             Ask::QueuedEvent(event) => {
-                Box::pin(call.queue_handle()?.look_up(&event)).await.map(Answer::QueuedEvent)
+                Box::pin(call.queue_handle()?.look_up_event(&event)).await.map(Answer::QueuedEvent)
             }
             Ask::Redrive(redrive) => {
                 Box::pin(call.queue_handle()?.redrive(&redrive)).await.map(Answer::Redriven)
@@ -203,22 +203,22 @@ impl GroupCall<'_> {
     async fn load(&self, leader: &ShardHandle) -> Result<Mutex<GroupState>, ApiError> {
         self.coordinator.memory.check_group_capacity()?;
         wait_applied(leader).await?;
-        let (manager, home) = (self.manager, self.manager.host().local_origin().region);
-        let record = manager.find_group(&self.id).await?;
-        let Some(record) = record else {
+        let (manager, local_region) = (self.manager, self.manager.host().local_origin().region);
+        let group_record = manager.find_group(&self.id).await?;
+        let Some(group_record) = group_record else {
             return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local)));
         };
-        let (term, region) = (record.term(), record.shard.origin.region);
-        if region != home {
-            let active_region = if record.stored.deleted {
+        let (term, region) = (group_record.term(), group_record.shard.origin.region);
+        if region != local_region {
+            let active_region = if group_record.stored.deleted {
                 ActiveRegion::Local
             } else {
                 ActiveRegion::Remote(region, Instant::now())
             };
             return Ok(Mutex::new(GroupState::new(None, term, active_region)));
         }
-        let mut stances = BTreeMap::new();
-        if record.stored.scope == i32::from(v1::GroupScope::Global) {
+        let mut region_votes = BTreeMap::new();
+        if group_record.stored.scope == i32::from(v1::GroupScope::Global) {
             let statuses = manager.query_group_statuses(&self.id, false).await;
             // Another region may have taken the group over while this one was down.
             if let Some((other_region, _)) = failover::find_active_region(&statuses, v1::GroupScope::Global) {
@@ -228,30 +228,30 @@ impl GroupCall<'_> {
                     ActiveRegion::Remote(other_region, Instant::now()),
                 )));
             }
-            stances = failover::region_stances(&statuses, &manager.local_node().region.to_string());
+            region_votes = failover::region_votes(&statuses, &manager.local_node().region.to_string());
         }
-        let positions = manager.scan_prefix(self.id.positions_prefix(), record.shard).await?;
-        let group = Group::from_rows(&record.stored, &positions, Instant::now());
-        if group.is_none() && !record.stored.deleted {
+        let positions = manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
+        let group = Group::from_rows(&group_record.stored, &positions, Instant::now());
+        if group.is_none() && !group_record.stored.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
              stored state; upgrade the node";
             return Err(ApiError::new(Reason::Internal, message));
         }
         let queue_state = match &group {
-            Some(group) => self.load_queue(group, record.shard).await?,
+            Some(group) => self.load_queue(group, group_record.shard).await?,
             None => None,
         };
         let mut state = GroupState::new(group, term, ActiveRegion::Local);
         state.queue_state = queue_state;
         if let Some(group) = &mut state.group {
             let (now, last_hlc) = (manager.now(), |partition| self.latest_hlc(partition));
-            group.on_region_votes(&stances, LogTime { now, last_hlc: &last_hlc });
+            group.on_region_votes(&region_votes, LogTime { now, last_hlc: &last_hlc });
             self.apply_partition_increase(group);
-            group.resume(self.partitions, now);
+            group.resume(self.partition_count, now);
             // Write the group's own row last, because once it is in this log, its other rows are no longer looked up
             // in other logs.
             self.coordinator.persist_queue(&self.id, &mut state);
-            if record.shard == leader.id {
+            if group_record.shard == leader.id {
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             } else {
                 self.persist_with_positions(&mut state);
@@ -284,7 +284,7 @@ impl GroupCall<'_> {
 
     fn state(&self) -> Result<parking_lot::MutexGuard<'_, GroupState>, ApiError> {
         let mut state = self.cell.lock().ok_or_else(not_leader)?;
-        state.partitions = self.partitions;
+        state.partition_count = self.partition_count;
         if let Some(group) = &mut state.group {
             self.apply_partition_increase(group);
         }
@@ -294,7 +294,7 @@ impl GroupCall<'_> {
     fn apply_partition_increase(&self, group: &mut Group) {
         if !self.previous_partition_counts.is_empty() {
             group.record_partition_increase(
-                self.partitions,
+                self.partition_count,
                 &self.previous_partition_counts,
                 self.manager.clock().now(),
             );
@@ -303,7 +303,7 @@ impl GroupCall<'_> {
 
     /// Starts the task that lets a group spread newly added partitions over its members, if that task is needed.
     fn watch_colocation(&self, group: &mut Group) {
-        if group.members.len() > 1 && group.colocation.oldest().is_some() && !group.colocation.is_watched {
+        if group.members.len() > 1 && group.colocation.oldest_increase().is_some() && !group.colocation.is_watched {
             group.colocation.is_watched = true;
             let manager = self.manager.as_node();
             tokio::spawn(colocation::run_colocation_watch(
@@ -316,7 +316,7 @@ impl GroupCall<'_> {
     }
 
     fn latest_hlc(&self, partition: Partition) -> Hlc {
-        self.coordinator.last_stored.get(self.id.stream, partition)
+        self.coordinator.latest_hlcs.get(self.id.stream, partition)
     }
 
     async fn until_committed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
@@ -333,7 +333,7 @@ impl GroupCall<'_> {
         let is_global = scope == v1::GroupScope::Global;
         let existed = state.group.is_some();
         let (term, now) = (state.term + 1, self.manager.clock().now());
-        let group = state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start.clone()));
+        let group = state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start_cursor.clone()));
         self.apply_partition_increase(group);
         if scope != v1::GroupScope::Unspecified && group.is_global != is_global {
             let scope_name = |is_global| if is_global { "global" } else { "region" };
@@ -359,7 +359,7 @@ impl GroupCall<'_> {
     ) -> Result<HeartbeatOutcome, ApiError> {
         let mut state = self.state()?;
         // Track departures even while the group is active elsewhere, because this region may take over soon.
-        if !state.departed.accept_heartbeat(&heartbeat, Instant::now()) {
+        if !state.departed_members.accept_heartbeat(&heartbeat, Instant::now()) {
             let message = format!(
                 "member {} has left the group: use a new random UUID each time a member joins",
                 heartbeat.member
@@ -374,25 +374,25 @@ impl GroupCall<'_> {
         }
         if state.group.is_none() && heartbeat.generation > 0 {
             // The group was deleted while it had members. The caller decides where a new group starts.
-            return Err(not_found(&self.id));
+            return Err(group_not_found(&self.id));
         }
         let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
-        if group.members.len() >= MAX_MEMBERS
+        if group.members.len() >= MAX_GROUP_MEMBERS
             && !heartbeat.is_leaving
             && !group.members.contains_key(&heartbeat.member)
         {
-            let message = format!("the group has reached its limit of {MAX_MEMBERS} members");
-            return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_MEMBERS));
+            let message = format!("the group has reached its limit of {MAX_GROUP_MEMBERS} members");
+            return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_GROUP_MEMBERS));
         }
         let is_global = group.is_global;
         let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
         let outcome = group
-            .on_heartbeat(heartbeat, self.partitions, LogTime { now, last_hlc: &last_hlc })
+            .on_heartbeat(heartbeat, self.partition_count, LogTime { now, last_hlc: &last_hlc })
             .map_err(|fenced| {
                 let message = format!(
                     "this member was fenced by another process with the same instance id ({}); to run both \
                  processes, give each a unique instance id",
-                    fenced.by
+                    fenced.replaced_by
                 );
                 ApiError::new(Reason::GroupMemberFenced, message)
             })?;
@@ -405,37 +405,37 @@ impl GroupCall<'_> {
 
     async fn heartbeat(&self, request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
         let known_generation = request.generation;
-        let (scope, mut changed) = (request.scope(), self.cell.changed.subscribe());
+        let (scope, mut group_changed) = (request.scope(), self.cell.membership_changed.subscribe());
         let (heartbeat, wait) = parse_heartbeat(request);
         let (member, is_leaving, timeout) =
             (heartbeat.member.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
         let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
             HeartbeatOutcome::Standby(region) => {
                 if known_generation > 0 && !is_leaving {
-                    let _ = tokio::time::timeout(wait.min(MAX_GLOBAL_WAIT), changed.changed()).await;
+                    let _ = tokio::time::timeout(wait.min(MAX_GLOBAL_POLL_WAIT), group_changed.changed()).await;
                 }
                 return Ok(self.standby_response(region, timeout));
             }
             HeartbeatOutcome::Active { is_new, is_global } => (is_new, is_global),
         };
         let must_respond = known_generation == 0 || is_leaving || is_new;
-        let deadline = tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_WAIT) } else { wait };
+        let deadline = tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_POLL_WAIT) } else { wait };
         let mut catalog = self.manager.catalog().watch_applied();
         loop {
             // Mark the group and catalog watches as seen before reading the state, so that no later change is missed.
-            changed.borrow_and_update();
+            group_changed.borrow_and_update();
             catalog.borrow_and_update();
             let (response, ticket) = {
                 let state = self.state()?;
                 if let Some(region) = self.active_elsewhere(&state) {
                     return Ok(self.standby_response(region, timeout));
                 }
-                let Some(group) = &state.group else { return Err(not_found(&self.id)) };
+                let Some(group) = &state.group else { return Err(group_not_found(&self.id)) };
                 let has_update = must_respond || !group.is_assignment_current(&member, known_generation);
                 let is_wait_over = tokio::time::Instant::now() >= deadline || self.has_new_partitions();
                 (
                     (has_update || is_wait_over).then(|| self.assignment_response(group, &member, timeout)),
-                    state.ticket,
+                    state.last_write_ticket,
                 )
             };
             if let Some(response) = response {
@@ -447,7 +447,7 @@ impl GroupCall<'_> {
                 return Ok(response);
             }
             tokio::select! {
-                _ = tokio::time::timeout_at(deadline, changed.changed()) => {}
+                _ = tokio::time::timeout_at(deadline, group_changed.changed()) => {}
                 Ok(()) = catalog.changed() => {}
             }
             if self.coordinator.writer.has_failed() {
@@ -460,7 +460,7 @@ impl GroupCall<'_> {
     /// next heartbeat.
     fn has_new_partitions(&self) -> bool {
         let catalog = self.manager.catalog().state();
-        catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partitions)
+        catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partition_count)
     }
 
     fn standby_response(&self, active_region: String, timeout: Duration) -> v1::HeartbeatResponse {
@@ -470,7 +470,7 @@ impl GroupCall<'_> {
             cursor: Cursor::start(self.id.stream).to_bytes().into(),
             next_within_ms: heartbeat_interval_ms(timeout, true),
             active_region,
-            stream_partitions: self.partitions,
+            stream_partitions: self.partition_count,
             ..v1::HeartbeatResponse::default()
         }
     }
@@ -479,7 +479,7 @@ impl GroupCall<'_> {
         let assignment = group.assignment(member);
         let partitions: BTreeSet<Partition> =
             assignment.iter().map(|assignment| assignment.partition).collect();
-        let assigned = assignment.iter().map(|assignment| v1::AssignedPartition {
+        let assigned_partitions = assignment.iter().map(|assignment| v1::AssignedPartition {
             partition: assignment.partition.0,
             epoch: assignment.epoch,
             give_up: assignment.is_revoked,
@@ -489,7 +489,7 @@ impl GroupCall<'_> {
         v1::HeartbeatResponse {
             stream_id: self.id.stream.0,
             generation: group.generation,
-            partitions: assigned.collect(),
+            partitions: assigned_partitions.collect(),
             cursor: group.cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
             next_within_ms: heartbeat_interval_ms(timeout, group.is_global),
             active_region: String::new(),
@@ -509,7 +509,7 @@ impl GroupCall<'_> {
             if !existed {
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
-            (v1::CreateGroupResponse { group: self.describe(&state), existed }, state.ticket)
+            (v1::CreateGroupResponse { group: self.describe(&state), existed }, state.last_write_ticket)
         };
         self.until_committed(ticket).await?;
         Ok(response)
@@ -521,7 +521,7 @@ impl GroupCall<'_> {
         }
         let (mut group, ticket, active_region, term) = {
             let state = self.state()?;
-            (self.describe(&state), state.ticket, state.active_region, state.term)
+            (self.describe(&state), state.last_write_ticket, state.active_region, state.term)
         };
         self.until_committed(ticket).await?;
         if let ActiveRegion::Remote(region, _) = active_region
@@ -536,8 +536,8 @@ impl GroupCall<'_> {
             };
         }
         let Some(group) = group else {
-            let error = not_found(&self.id);
-            return Err(if may_query_remote || term == 0 { error } else { error.with(DELETED_TERM, term) });
+            let error = group_not_found(&self.id);
+            return Err(if may_query_remote || term == 0 { error } else { error.with(DELETED_TERM_KEY, term) });
         };
         Ok(v1::CreateGroupResponse { group: Some(group), existed: true })
     }
@@ -545,21 +545,21 @@ impl GroupCall<'_> {
     /// Fills in a group's settings and progress from the mirrored log. A standby region uses this while the active
     /// region is unreachable.
     async fn with_replicated_state(&self, group: v1::Group) -> v1::Group {
-        let Ok(Some(record)) = self.manager.find_group(&self.id).await else { return group };
+        let Ok(Some(group_record)) = self.manager.find_group(&self.id).await else { return group };
         let rows =
-            self.manager.scan_prefix(self.id.positions_prefix(), record.shard).await.unwrap_or_default();
-        let Some(stored) = Group::from_rows(&record.stored, &rows, Instant::now()) else { return group };
+            self.manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await.unwrap_or_default();
+        let Some(stored) = Group::from_rows(&group_record.stored, &rows, Instant::now()) else { return group };
         let group = v1::Group {
             cursor: stored.cursor(|_| true).to_bytes().into(),
-            created_ms: stored.created.0,
+            created_ms: stored.created_at.0,
             committed_ms: stored.last_commit_time().0,
             committed: commit::committed_positions(&stored),
             deletion_protection: stored.deletion_protection,
             ..group
         };
-        match self.load_queue(&stored, record.shard).await {
+        match self.load_queue(&stored, group_record.shard).await {
             Ok(Some(queue_state)) => with_queue_details(group, &queue_state.queue, self.manager),
-            _ => v1::Group { queue: record.stored.queue, ..group },
+            _ => v1::Group { queue: group_record.stored.queue, ..group },
         }
     }
 
@@ -569,7 +569,7 @@ impl GroupCall<'_> {
         if let Some(region) = self.active_elsewhere(&state) {
             return Err(active_elsewhere_error(&region));
         }
-        let group = state.group.as_ref().ok_or_else(|| not_found(&self.id))?;
+        let group = state.group.as_ref().ok_or_else(|| group_not_found(&self.id))?;
         let queue_state = state.queue_state.as_ref().ok_or_else(|| not_a_queue(&self.id))?;
         Ok(QueueHandle {
             manager: self.manager.as_node(),
@@ -577,21 +577,21 @@ impl GroupCall<'_> {
             cell: self.cell.clone(),
             id: self.id.clone(),
             term: queue_state.queue.term,
-            created: group.created,
+            created_at: group.created_at,
         })
     }
 
     /// Creates a work queue or updates its settings. With `None`, an existing queue keeps its settings.
     async fn put_queue(
         &self,
-        requested: Option<v1::QueueSettings>,
+        requested_settings: Option<v1::QueueSettings>,
     ) -> Result<v1::PutQueueResponse, ApiError> {
-        let is_change = requested.is_some();
+        let is_change = requested_settings.is_some();
         let settings =
-            resolve(requested.unwrap_or_default(), &self.stream, &self.id.name).map_err(invalid)?;
+            resolve(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name).map_err(invalid)?;
         let is_new = self.state()?.group.is_none();
         let start =
-            if is_new { Box::pin(self.manager.queue_start(&self.start)).await? } else { self.start.clone() };
+            if is_new { Box::pin(self.manager.queue_start(&self.start_cursor)).await? } else { self.start_cursor.clone() };
         let (existed, ticket) = {
             let mut guard = self.state()?;
             let state = &mut *guard;
@@ -618,7 +618,7 @@ impl GroupCall<'_> {
                 None => state.queue_state = Some(QueueState::new(Queue::new(queue_settings, term, start))),
             }
             self.coordinator.persist_group(&self.id, state, &self.cell);
-            (existed, state.ticket)
+            (existed, state.last_write_ticket)
         };
         self.cell.event_available.notify_one();
         self.until_committed(ticket).await?;
@@ -633,7 +633,7 @@ impl GroupCall<'_> {
         }
         let group = state.group.as_ref()?;
         let partition_count =
-            |id: &str| group.ownership.iter().filter(|owned| owned.owner.as_deref() == Some(id)).count();
+            |id: &str| group.ownership.iter().filter(|ownership| ownership.owner.as_deref() == Some(id)).count();
         let members = group.members.iter().map(|(id, member)| v1::GroupMember {
             member: id.to_string(),
             instance: member.instance.clone(),
@@ -641,9 +641,9 @@ impl GroupCall<'_> {
             silent_ms: millis(member.last_heartbeat.elapsed()),
             partitions: partition_count(id) as u32,
         });
-        let partitions = (0..).zip(&group.ownership).map(|(partition, owned)| v1::GroupPartition {
+        let partitions = (0..).zip(&group.ownership).map(|(partition, ownership)| v1::GroupPartition {
             partition,
-            member: owned.owner.as_deref().unwrap_or_default().to_owned(),
+            member: ownership.owner.as_deref().unwrap_or_default().to_owned(),
             lag: None,
         });
         let description = v1::Group {
@@ -653,7 +653,7 @@ impl GroupCall<'_> {
             partitions: partitions.collect(),
             cursor: group.cursor(|_| true).to_bytes().into(),
             generation: group.generation,
-            created_ms: group.created.0,
+            created_ms: group.created_at.0,
             committed_ms: group.last_commit_time().0,
             committed: commit::committed_positions(group),
             deletion_protection: group.deletion_protection,
@@ -673,7 +673,7 @@ impl GroupCall<'_> {
         if let Some(queue_state) = &state.queue_state {
             self.check_queue_unused(&queue_state.queue, action)?;
         }
-        let group = state.group.as_mut().ok_or_else(|| not_found(&self.id))?;
+        let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
         if group.members.is_empty() {
             return Ok(group);
         }
@@ -713,9 +713,9 @@ impl GroupCall<'_> {
     async fn reset(&self, dry_run: bool) -> Result<Cursor, ApiError> {
         let moves_queue = !dry_run && self.state()?.queue_state.is_some();
         let start = if moves_queue {
-            Box::pin(self.manager.queue_start(&self.start)).await?
+            Box::pin(self.manager.queue_start(&self.start_cursor)).await?
         } else {
-            self.start.clone()
+            self.start_cursor.clone()
         };
         let (previous_cursor, ticket) = {
             let mut state = self.state()?;
@@ -731,7 +731,7 @@ impl GroupCall<'_> {
                 *queue_cursor = QueueState::new(queue_cursor.queue.reset_to(term, start));
             }
             self.coordinator.persist_group(&self.id, &mut state, &self.cell);
-            (previous_cursor, state.ticket)
+            (previous_cursor, state.last_write_ticket)
         };
         // Wake the waiting workers, so that they continue from the new position.
         self.cell.event_available.notify_waiters();
@@ -745,7 +745,7 @@ impl GroupCall<'_> {
         let last_ticket = {
             let mut state = self.state()?;
             self.require_unused(&mut state, "delete")?;
-            state.ticket
+            state.last_write_ticket
         };
         self.until_committed(last_ticket).await?;
         let dependent_keys = self.dependent_row_keys().await?;
@@ -753,14 +753,14 @@ impl GroupCall<'_> {
             let mut state = self.state()?;
             self.check_unprotected(state.group.as_ref())?;
             let group = self.require_unused(&mut state, "delete")?;
-            let (term, is_global) = (group.rank(), group.is_global);
+            let (term, is_global) = (group.effective_term(), group.is_global);
             (state.group, state.queue_state, state.term) = (None, None, term);
             // Write the tombstone first, because a group that lost only its positions would restart from the
             // beginning.
             let mut rows = vec![tombstone(&self.id, term, is_global)];
             rows.extend(dependent_keys.into_iter().map(|key| StateRow { key, value: Bytes::new() }));
-            state.ticket = self.coordinator.writer.enqueue(rows);
-            state.ticket
+            state.last_write_ticket = self.coordinator.writer.enqueue(rows);
+            state.last_write_ticket
         };
         self.until_committed(ticket).await?;
         Ok(true)
@@ -801,14 +801,14 @@ impl GroupCall<'_> {
 fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
     let members = queue::workers_as_members(queue, group.scope() == v1::GroupScope::Global);
     // The requesting node subtracts these settled events from the lag.
-    let settled = queue.settled_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
+    let settled_counts = queue.settled_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
         partition: partition.0,
         lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
         ..v1::GroupPartition::default()
     });
     v1::Group {
         members,
-        partitions: settled.collect(),
+        partitions: settled_counts.collect(),
         cursor: queue.next_offsets().to_bytes().into(),
         queue: Some(queue.settings.to_message()),
         queue_counts: Some(queue.counts(|stream| manager.catalog().state().is_deleted(stream))),
@@ -820,7 +820,7 @@ fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -
 /// Returns the heartbeat interval for members. It is short for global groups, so that members learn quickly when
 /// another region may be active too.
 fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
-    millis(if is_global { MAX_GLOBAL_WAIT.min(session_timeout / 3) } else { session_timeout / 3 })
+    millis(if is_global { MAX_GLOBAL_POLL_WAIT.min(session_timeout / 3) } else { session_timeout / 3 })
 }
 
 /// Splits a request into the heartbeat and its long-poll timeout. The service has already validated the durations.

@@ -27,7 +27,7 @@ pub(crate) fn not_persisted(error: CommitError) -> ApiError {
     }
 }
 
-pub(crate) fn not_found(id: &GroupId) -> ApiError {
+pub(crate) fn group_not_found(id: &GroupId) -> ApiError {
     let message = format!(
         "group {} does not exist on the requested stream in this region. To list the groups and queues \
          of all regions, run `meridian group list`",
@@ -70,8 +70,8 @@ pub(crate) fn parse_group_name(name: &str) -> Result<StreamName, ApiError> {
         | NameError::Start { kind, .. }) = &mut error;
         // Relabel the error, or its message would refer to a stream and treat the part before a slash as a tenant.
         *kind = "group";
-        let message = match group_ids::name_of(name) {
-            Ok(escaped) => format!("{error}; in Meridian, the Kafka group with this id is named {escaped}"),
+        let message = match group_ids::group_name_for(name) {
+            Ok(escaped_name) => format!("{error}; in Meridian, the Kafka group with this id is named {escaped_name}"),
             Err(_) => error.to_string(),
         };
         ApiError::new(Reason::BadName, message)

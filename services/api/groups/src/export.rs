@@ -4,7 +4,7 @@
 //! The queue keeps running meanwhile. Its parts are read in the order settled events, dead letters, jobs, so that a job
 //! that moves between two pages is restored as unfinished.
 
-use meridian_batch::{Limits, decode, outside_transaction};
+use meridian_batch::{Limits, decode, clear_transactional_flag};
 use meridian_coordination::export;
 use meridian_coordination::queue::dead_letters::{DeadLetterStream, parse_dead_letter};
 use meridian_coordination::queue::jobs::EventPosition;
@@ -19,17 +19,17 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId, shard_of_gro
 use meridian_wire::{ApiError, v1};
 use v1::group_state_page::Part;
 
-use super::errors::not_found;
+use super::errors::group_not_found;
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
-use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::routed_read::read_in_region;
 use meridian_reads::state_rows::RowQuery;
 
 /// Rows of a queue per page. A row of settled events expands to 60 KiB at most.
-const PAGE_ROWS: usize = 50;
+const QUEUE_ROWS_PER_PAGE: usize = 50;
 /// Bytes of a dead-letter stream per page.
-const PAGE_BYTES: usize = 256 << 10;
+const DEAD_LETTER_PAGE_BYTES: usize = 256 << 10;
 
 /// Returns one page of the state of the group `id` in `region`.
 pub async fn export_group(
@@ -42,7 +42,7 @@ pub async fn export_group(
     let (mut state, term, part) = (v1::GroupState::default(), stored.term, page.part());
     let first_page_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
     let next_page = if stored.queue.is_none() {
-        let query = RowQuery { prefix: id.positions_prefix(), after: None, limit: PARTITIONS as usize };
+        let query = RowQuery { key_prefix: id.positions_prefix(), after_key: None, max_rows_per_shard: PARTITIONS as usize };
         export::add_positions(&mut state, id, &stored, &read_replica_rows(manager, shard, query).await?);
         None
     } else if part == Part::DeadLetters {
@@ -52,20 +52,20 @@ pub async fn export_group(
                 .await?;
         Some(next.unwrap_or_else(|| first_page_of(Part::Jobs)))
     } else {
-        let prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_prefix() };
-        let after = Some(page.after_row.to_vec()).filter(|after| after.starts_with(&prefix));
-        if part != Part::Jobs && after.is_none() {
+        let key_prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_prefix() };
+        let after_key = Some(page.after_row.to_vec()).filter(|after_key| after_key.starts_with(&key_prefix));
+        if part != Part::Jobs && after_key.is_none() {
             state.handled = export::skipped_at_start(&stored);
         }
-        let rows = read_replica_rows(manager, shard, RowQuery { prefix, after, limit: PAGE_ROWS }).await?;
+        let rows = read_replica_rows(manager, shard, RowQuery { key_prefix, after_key, max_rows_per_shard: QUEUE_ROWS_PER_PAGE }).await?;
         for row in &rows {
             match part {
-                Part::Jobs => state.jobs.extend(export::jobs(term, row).unwrap_or_default()),
+                Part::Jobs => state.jobs.extend(export::decode_jobs(term, row).unwrap_or_default()),
                 _ => _ = export::add_settled(&mut state, id, term, row),
             }
         }
-        match rows.get(PAGE_ROWS - 1) {
-            Some(last) => Some(v1::GroupStatePage { after_row: last.key.clone(), ..first_page_of(part) }),
+        match rows.get(QUEUE_ROWS_PER_PAGE - 1) {
+            Some(last_row) => Some(v1::GroupStatePage { after_row: last_row.key.clone(), ..first_page_of(part) }),
             None => (part != Part::Jobs).then(|| first_page_of(Part::DeadLetters)),
         }
     };
@@ -79,9 +79,9 @@ async fn find_in_replicas(
     id: &GroupId,
     region: &RegionRow,
 ) -> Result<GroupRecord, ApiError> {
-    let shard_number = shard_of_group(id.tenant, &id.name, region.shards);
+    let shard_number = shard_of_group(id.tenant, &id.name, region.shard_count);
     let shards: Vec<ShardId> = region.origins().map(|origin| ShardId { origin, no: shard_number }).collect();
-    let query = RowQuery { prefix: id.group_key(), after: None, limit: 1 };
+    let query = RowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
     let rows = manager.reads().read_rows(shards.clone(), &query).await?;
     let unreachable_shard =
         shards.into_iter().find(|shard| rows.iter().all(|(responding_shard, _)| responding_shard != shard));
@@ -91,8 +91,8 @@ async fn find_in_replicas(
     });
     match (record.max_by_key(GroupRecord::rank), unreachable_shard) {
         (Some(record), _) if !record.stored.deleted => Ok(record),
-        (None, Some(shard)) => Err(manager.reads().shard_unreachable(shard)),
-        _ => Err(not_found(id)),
+        (None, Some(shard)) => Err(manager.reads().shard_unreachable_error(shard)),
+        _ => Err(group_not_found(id)),
     }
 }
 
@@ -102,7 +102,7 @@ async fn read_replica_rows(
     query: RowQuery,
 ) -> Result<Vec<StateRow>, ApiError> {
     let rows = manager.reads().read_rows([shard], &query).await?.pop();
-    rows.map(|(_, rows)| rows).ok_or_else(|| manager.reads().shard_unreachable(shard))
+    rows.map(|(_, rows)| rows).ok_or_else(|| manager.reads().shard_unreachable_error(shard))
 }
 
 /// Returns the queue's saved state for each stream that holds its dead letters, in stream order.
@@ -113,12 +113,12 @@ async fn read_dead_letter_records(
     stored: &v1::StoredGroup,
 ) -> Result<Vec<DeadLetterStream>, ApiError> {
     let rows =
-        read_replica_rows(manager, shard, RowQuery { prefix: id.dead_letters_key(), after: None, limit: 1 })
+        read_replica_rows(manager, shard, RowQuery { key_prefix: id.dead_letters_key(), after_key: None, max_rows_per_shard: 1 })
             .await?;
     let settings = Settings::from_message(&stored.queue.clone().unwrap_or_default());
-    let mut restorer = QueueLoader::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
-    rows.iter().for_each(|row| restorer.load_row(row));
-    let queue = restorer.finish();
+    let mut loader = QueueLoader::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
+    rows.iter().for_each(|row| loader.load_row(row));
+    let queue = loader.finish();
     let mut dead_letter_records: Vec<DeadLetterStream> =
         queue.dead_letter_streams().into_iter().map(|stream| queue.dead_letter_record(stream)).collect();
     dead_letter_records.retain(|dead_letter_record| {
@@ -127,7 +127,7 @@ async fn read_dead_letter_records(
     });
     // Add the default lane, because rows written by early releases do not list their lanes.
     dead_letter_records.iter_mut().for_each(|dead_letter_record| {
-        dead_letter_record.end.advance(shard.origin, Partition(0), Offset::ZERO)
+        dead_letter_record.end_cursor.advance(shard.origin, Partition(0), Offset::ZERO)
     });
     Ok(dead_letter_records)
 }
@@ -144,23 +144,23 @@ async fn export_dead_letters(
     let resume_lane = page.letter_lane.as_ref().map(Lane::try_from).transpose()?;
     let mut lanes = Vec::new();
     for dead_letter_record in &dead_letter_records {
-        lanes.extend(dead_letter_record.end.lanes().map(|(lane, _)| (lane, dead_letter_record)));
+        lanes.extend(dead_letter_record.end_cursor.lanes().map(|(lane, _)| (lane, dead_letter_record)));
     }
     lanes.sort_by_key(|(lane, _)| *lane);
     lanes.retain(|(lane, _)| Some(*lane) >= resume_lane);
     for (lane, dead_letter_record) in lanes {
-        let first = dead_letter_record.redrive_cursor.next(lane.origin, lane.partition);
-        let from = if Some(lane) == resume_lane { first.max(Offset(page.letter_offset)) } else { first };
-        let (batches, _) = read_in_region(manager.reads(), lane, from, PAGE_BYTES).await?;
-        let Some(next) = batches.last().map(LaneBatch::next).filter(|next| *next > from) else {
+        let redrive_offset = dead_letter_record.redrive_cursor.next(lane.origin, lane.partition);
+        let from = if Some(lane) == resume_lane { redrive_offset.max(Offset(page.letter_offset)) } else { redrive_offset };
+        let (batches, _) = read_in_region(manager.reads(), lane, from, DEAD_LETTER_PAGE_BYTES).await?;
+        let Some(next) = batches.last().map(LaneBatch::next_offset).filter(|next| *next > from) else {
             continue;
         };
-        let _permit = manager.gateway().budgets().unpacked.acquire(BATCH_BYTES as u64).await;
+        let _permit = manager.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
         let (id, dead_letter_record) = (id.clone(), dead_letter_record.clone());
         let jobs = tokio::task::spawn_blocking(move || {
             dead_letter_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches)
         });
-        state.jobs = jobs.await.map_err(|_| manager.not_ready())??;
+        state.jobs = jobs.await.map_err(|_| manager.not_ready_error())??;
         let (letter_lane, letter_offset) = (Some(lane.into()), next.0);
         return Ok(Some(v1::GroupStatePage { letter_lane, letter_offset, ..page.clone() }));
     }
@@ -178,12 +178,12 @@ fn dead_letter_jobs(
 ) -> Result<Vec<v1::StoredJob>, ApiError> {
     let mut jobs = Vec::new();
     for batch in batches {
-        if batch.events == 0 || batch.is_hidden() || Hlc(batch.hlc).time().0 < created_ms {
+        if batch.event_count == 0 || batch.is_hidden() || Hlc(batch.hlc).time().0 < created_ms {
             continue;
         }
-        let base = batch.base;
-        let records = decode(outside_transaction(batch.batch), &Limits::STORED)
-            .map_err(|error| damaged(lane, base, &error))?;
+        let base = batch.base_offset;
+        let records = decode(clear_transactional_flag(batch.batch), &Limits::STORED)
+            .map_err(|error| damaged_batch_error(lane, base, &error))?;
         for (offset, record) in (base.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
             let dead_letter = parse_dead_letter(&record.event.headers);
             let dead_letter = dead_letter.filter(|dead_letter| {

@@ -28,7 +28,7 @@ use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_reads::state_rows::RowQuery;
 
 /// Maximum length of a member id, instance id or host name.
-const MAX_NAME_BYTES: usize = 255;
+const MAX_MEMBER_NAME_BYTES: usize = 255;
 /// Maximum size of the metadata that is committed with a position.
 const MAX_METADATA_BYTES: usize = 4096;
 /// Minimum and maximum session timeout.
@@ -37,7 +37,7 @@ const DEFAULT_SESSION_TIMEOUT_MS: u64 = 10_000;
 const MAX_PAGE_SIZE: usize = 1000;
 /// Groups read from a shard per page. Each row lists all members and partitions of its group, and a page must fit into
 /// one message.
-const PAGE_ROWS: usize = 200;
+const GROUP_ROWS_PER_PAGE: usize = 200;
 /// Maximum number of groups whose positions are read concurrently.
 const MAX_CONCURRENT_READS: usize = 16;
 
@@ -80,7 +80,7 @@ impl GroupApi {
                 let shards = self.0.reads().shards_of_stream(row);
                 let mut cursor = Cursor::start(row.id);
                 for extent in self.0.reads().extents(row.id, shards, Some(Timestamp(*time))).await? {
-                    cursor.set(extent.lane.origin, extent.lane.partition, extent.time_offset);
+                    cursor.set(extent.lane.origin, extent.lane.partition, extent.offset_at_time);
                 }
                 cursor
             }
@@ -97,9 +97,9 @@ impl GroupApi {
         for (field, text) in
             [("member", &request.member), ("instance", &request.instance), ("host", &request.host)]
         {
-            if text.len() > MAX_NAME_BYTES {
+            if text.len() > MAX_MEMBER_NAME_BYTES {
                 return Err(invalid(format!(
-                    "{field} is too long: {} bytes, and the limit is {MAX_NAME_BYTES}",
+                    "{field} is too long: {} bytes, and the limit is {MAX_MEMBER_NAME_BYTES}",
                     text.len()
                 )));
             }
@@ -121,18 +121,18 @@ impl GroupApi {
             return Err(invalid(message));
         }
         let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
-        let is_first = request.generation == 0 && !request.leaves;
+        let is_joining = request.generation == 0 && !request.leaves;
         let start =
-            if is_first { self.start_cursor(&row, request.start.as_ref()).await? } else { Vec::new() };
-        if is_first {
+            if is_joining { self.start_cursor(&row, request.start.as_ref()).await? } else { Vec::new() };
+        if is_joining {
             self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
         }
         let response = match self.0.call_coordinator(&id, start, Ask::Heartbeat(request.clone())).await {
             Err(error) if error.reason == Reason::GroupNotFound => {
                 let start = self.start_cursor(&row, request.start.as_ref()).await?;
                 self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
-                let first = v1::HeartbeatRequest { generation: 0, ..request };
-                self.0.call_coordinator(&id, start, Ask::Heartbeat(first)).await?
+                let join_request = v1::HeartbeatRequest { generation: 0, ..request };
+                self.0.call_coordinator(&id, start, Ask::Heartbeat(join_request)).await?
             }
             response => response?,
         };
@@ -192,14 +192,14 @@ impl GroupApi {
         self.0.check_ready()?;
         let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
         // Raise the feature level only for a real change, because raising it rules out a downgrade.
-        let current =
+        let current_group =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
                 Answer::Group(response) => response.group.unwrap_or_default(),
                 other => return Err(unexpected_response(&other)),
             };
-        let changes_scope = ![v1::GroupScope::Unspecified, current.scope()].contains(&request.scope());
+        let changes_scope = ![v1::GroupScope::Unspecified, current_group.scope()].contains(&request.scope());
         let protection =
-            request.deletion_protection.filter(|requested| *requested != current.deletion_protection);
+            request.deletion_protection.filter(|requested| *requested != current_group.deletion_protection);
         if !changes_scope && protection.is_none() {
             return Ok(v1::UpdateGroupResponse { changed: false });
         }
@@ -263,11 +263,11 @@ impl GroupApi {
             "" => None,
             _ => Some(self.0.gateway().stream(request.stream.as_ref()).await?.1.id),
         };
-        let after = match request.page_token.as_str() {
+        let after_key = match request.page_token.as_str() {
             "" => None,
             token => Some(parse_page_token(principal.tenant, token)?),
         };
-        let size = if request.page_size == 0 {
+        let page_size = if request.page_size == 0 {
             MAX_PAGE_SIZE
         } else {
             MAX_PAGE_SIZE.min(request.page_size as usize)
@@ -276,44 +276,44 @@ impl GroupApi {
             "" => None,
             name => Some(parse_group_name(name)?),
         };
-        let (state, home) = (self.0.catalog().state(), self.0.region_or_local(&request.region)?.id);
+        let (state, listed_region) = (self.0.catalog().state(), self.0.region_or_local(&request.region)?.id);
         let shards = state.regions().flat_map(|region| {
             // In each region, all groups with the same name are in one shard.
             let filter =
-                name.as_ref().map(|name| shard_of_group(principal.tenant, name.as_str(), region.shards));
+                name.as_ref().map(|name| shard_of_group(principal.tenant, name.as_str(), region.shard_count));
             let region_shards = region.origins().flat_map(|origin| region.shards_of(origin));
             region_shards.filter(move |shard| filter.is_none_or(|filter| shard.no == filter))
         });
-        let prefix = match &name {
+        let key_prefix = match &name {
             None => tenant_groups_prefix(principal.tenant),
             Some(name) => named_groups_prefix(principal.tenant, name.as_str()),
         };
-        let query = RowQuery { prefix, after, limit: PAGE_ROWS };
+        let query = RowQuery { key_prefix, after_key, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
         let rows =
             Box::pin(self.0.reads().confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &query)).await?;
         // If a shard has more rows, the listing is complete only up to the last row that was read from it.
         let complete_up_to = rows
             .iter()
-            .filter(|(_, rows)| rows.len() == query.limit)
+            .filter(|(_, rows)| rows.len() == query.max_rows_per_shard)
             .filter_map(|(_, rows)| rows.last())
             .map(|row| row.key.clone())
             .min();
         let mut groups: BTreeMap<Vec<u8>, GroupRecord> = BTreeMap::new();
         for (shard, rows) in rows {
             for row in
-                rows.into_iter().filter(|row| complete_up_to.as_ref().is_none_or(|last| row.key <= *last))
+                rows.into_iter().filter(|row| complete_up_to.as_ref().is_none_or(|last_key| row.key <= *last_key))
             {
                 let Some(stored) = decode_group(&row.value) else { continue };
                 let is_visible =
-                    shard.origin.region == home || stored.scope == i32::from(v1::GroupScope::Global);
+                    shard.origin.region == listed_region || stored.scope == i32::from(v1::GroupScope::Global);
                 let record = GroupRecord { shard, stored };
-                if is_visible && groups.get(&row.key[..]).is_none_or(|best| best.rank() < record.rank()) {
+                if is_visible && groups.get(&row.key[..]).is_none_or(|best_record| best_record.rank() < record.rank()) {
                     groups.insert(row.key.to_vec(), record);
                 }
             }
         }
         let mut summaries: Vec<(Vec<u8>, v1::GroupSummary)> = Vec::new();
-        let (mut resume_key, mut locations) = (complete_up_to.map(|last| last.to_vec()), Vec::new());
+        let (mut resume_key, mut locations) = (complete_up_to.map(|last_key| last_key.to_vec()), Vec::new());
         for (key, record) in groups {
             let Some(id) =
                 GroupId::from_group_key(&key).filter(|id| filter.is_none_or(|filter| filter == id.stream))
@@ -329,7 +329,7 @@ impl GroupApi {
             )) {
                 continue;
             }
-            if summaries.len() == size {
+            if summaries.len() == page_size {
                 resume_key = summaries.last().map(|(key, _)| key.clone());
                 break;
             }
@@ -348,12 +348,12 @@ impl GroupApi {
             summaries.push((key, summary));
             locations.push((id, record.shard));
         }
-        let commits = futures::stream::iter(locations).map(|(id, shard)| async move {
+        let commit_times_ms = futures::stream::iter(locations).map(|(id, shard)| async move {
             let positions = self.0.position_rows(&id, shard).await?;
             Ok::<u64, ApiError>(positions.iter().filter_map(committed_ms).max().unwrap_or_default())
         });
-        let commits: Vec<u64> = commits.buffered(MAX_CONCURRENT_READS).try_collect().await?;
-        summaries.iter_mut().zip(commits).for_each(|((_, group), time_ms)| group.committed_ms = time_ms);
+        let commit_times_ms: Vec<u64> = commit_times_ms.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+        summaries.iter_mut().zip(commit_times_ms).for_each(|((_, group), time_ms)| group.committed_ms = time_ms);
         let next_page_token =
             resume_key.and_then(|key| GroupId::from_group_key(&key)).map(page_token).unwrap_or_default();
         Ok(v1::ListGroupsResponse {
@@ -368,7 +368,7 @@ impl GroupApi {
         if request.to.as_ref().is_none_or(|to| to.from.is_none()) {
             return Err(invalid("the request does not specify a position to reset the group to"));
         }
-        let after = match self.start_cursor(&row, request.to.as_ref()).await? {
+        let new_cursor = match self.start_cursor(&row, request.to.as_ref()).await? {
             start if start.is_empty() => Cursor::start(row.id),
             start => parse_cursor(&row, &start)?,
         };
@@ -376,19 +376,19 @@ impl GroupApi {
         // start, which delivers them again.
         let redriven =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
-                Ok(Answer::Group(response)) if after.lanes().any(|(_, next)| next.0 > 0) => {
+                Ok(Answer::Group(response)) if new_cursor.lanes().any(|(_, next)| next.0 > 0) => {
                     response.group.and_then(|group| group.queue_counts).map_or(0, |counts| counts.redriven)
                 }
                 _ => 0,
             };
-        let before = match self.0.call_coordinator(&id, after.to_bytes(), Ask::Reset(request)).await? {
-            Answer::Before(before) => parse_cursor(&row, &before)?,
+        let old_cursor = match self.0.call_coordinator(&id, new_cursor.to_bytes(), Ask::Reset(request)).await? {
+            Answer::Before(old_cursor) => parse_cursor(&row, &old_cursor)?,
             other => return Err(unexpected_response(&other)),
         };
-        let extents = self.0.readable_extents(&row, &[&before, &after]).await?;
-        let (again, skipped) = replayed_and_skipped(&extents, &before, &after);
-        let (before, after) = (before.to_bytes().into(), after.to_bytes().into());
-        Ok(v1::ResetGroupResponse { before, after, again, skipped: skipped + redriven })
+        let extents = self.0.readable_extents(&row, &[&old_cursor, &new_cursor]).await?;
+        let (again, skipped) = replayed_and_skipped(&extents, &old_cursor, &new_cursor);
+        let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
+        Ok(v1::ResetGroupResponse { before: old_cursor, after: new_cursor, again, skipped: skipped + redriven })
     }
 
     async fn delete(&self, request: v1::DeleteGroupRequest) -> Result<v1::DeleteGroupResponse, ApiError> {

@@ -13,30 +13,30 @@ use crate::runtime::coordinator::Coordinator;
 ///
 /// # Errors
 /// VERSION_CONFLICT if another node has replaced the expected version.
-pub(crate) async fn exchange(
+pub(crate) async fn read_or_replace_membership(
     manager: &GroupManager,
     coordinator: &Coordinator,
     id: &GroupId,
     request: &v1::KafkaMembershipRequest,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
-    let (keeper, key) = (&coordinator.writer, stored::key(id.tenant, &id.name));
-    let Some(replacement) = &request.replacement else { return read(manager, coordinator, key).await };
+    let (writer, key) = (&coordinator.writer, stored::membership_key(id.tenant, &id.name));
+    let Some(replacement) = &request.replacement else { return read_membership(manager, coordinator, key).await };
     let ticket = {
-        let _lock = coordinator.kafka_writes.lock().await;
-        let current = read(manager, coordinator, key.clone()).await?.version;
-        let row = stored::replace(key, current, request.expected_version, replacement).ok_or_else(|| {
+        let _lock = coordinator.kafka_write_lock.lock().await;
+        let current_version = read_membership(manager, coordinator, key.clone()).await?.version;
+        let row = stored::compare_and_swap(key, current_version, request.expected_version, replacement).ok_or_else(|| {
             let message =
                 format!("another node has changed the members of group {}: load them again", id.name);
             ApiError::new(Reason::VersionConflict, message)
         })?;
-        keeper.enqueue(vec![row])
+        writer.enqueue(vec![row])
     };
-    keeper.until_committed(ticket).await.map_err(not_persisted)?;
+    writer.until_committed(ticket).await.map_err(not_persisted)?;
     Ok(v1::StoredKafkaMembership::default())
 }
 
 /// Reads the stored membership once all earlier writes are applied.
-async fn read(
+async fn read_membership(
     manager: &GroupManager,
     coordinator: &Coordinator,
     key: Vec<u8>,
@@ -44,5 +44,5 @@ async fn read(
     coordinator.writer.until_committed(coordinator.writer.last_ticket()).await.map_err(not_persisted)?;
     wait_applied(&coordinator.leader).await?;
     let rows = manager.scan_prefix(key, coordinator.leader.id).await?;
-    Ok(stored::read(rows.first()))
+    Ok(stored::decode_membership(rows.first()))
 }

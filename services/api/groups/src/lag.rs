@@ -31,19 +31,19 @@ impl GroupManager {
     ) -> Result<(BTreeMap<Partition, v1::GroupLag>, v1::GroupLag), ApiError> {
         let extents = self.readable_extents(row, &[cursor]).await?;
         let mut by_partition: BTreeMap<Partition, v1::GroupLag> = BTreeMap::new();
-        let mut lagging = Vec::new();
+        let mut lagging_lanes = Vec::new();
         for extent in extents {
             let next = cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start);
             let next = self.next_visible_offset(&extent, next).await;
-            let (events, bytes) = remaining_from(&extent, next);
+            let (events, bytes) = remaining_events_and_bytes(&extent, next);
             let lag = by_partition.entry(extent.lane.partition).or_default();
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
             if events > 0 {
-                lagging.push((extent.lane, next));
+                lagging_lanes.push((extent.lane, next));
             }
         }
         let now = self.clock().now();
-        let ages = futures::stream::iter(lagging).map(|(lane, next)| async move {
+        let ages = futures::stream::iter(lagging_lanes).map(|(lane, next)| async move {
             let stored_at = match self.gateway().find_frame(lane, next).await {
                 Ok(Some((_, hlc))) => Some(hlc.time()),
                 Ok(None) => Some(self.retention_cutoff(row).unwrap_or(now)),
@@ -69,7 +69,7 @@ impl GroupManager {
     /// stream's size.
     fn retention_cutoff(&self, row: &StreamRow) -> Option<Timestamp> {
         let retention = self.catalog().state().retention_policy(row.id, self.host().local_origin().region);
-        self.reads().retained_since(row.id).filter(|_| retention.max_bytes.is_none())
+        self.reads().retained_since(row.id).filter(|_| retention.max_bytes_per_lane.is_none())
     }
 
     /// Readable range of each lane for these cursors: this region's mirror, plus earlier events that only other regions still hold.
@@ -81,10 +81,10 @@ impl GroupManager {
         let (stream, shards) = (row.id, self.reads().shards_of_stream(row));
         let mut extents = self.reads().extents(stream, shards.clone(), None).await?;
         let is_behind = |extent: &Extent| {
-            let first =
+            let min_offset =
                 cursors.iter().map(|cursor| cursor.next(extent.lane.origin, extent.lane.partition)).min();
-            first.is_some_and(|first| {
-                first < extent.start && self.reads().first_untrimmed(extent.lane) < extent.start
+            min_offset.is_some_and(|min_offset| {
+                min_offset < extent.start && self.reads().first_untrimmed(extent.lane) < extent.start
             })
         };
         if !extents.iter().any(is_behind) {
@@ -94,13 +94,13 @@ impl GroupManager {
         // them.
         let manager = self.clone();
         let lookup = tokio::spawn(async move { manager.reads().remote_ranges(stream, &shards, None).await });
-        let Ok(Ok(remote)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, lookup).await else {
+        let Ok(Ok(remote_ranges)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, lookup).await else {
             return Ok(extents);
         };
         for extent in &mut extents {
-            if let Some(ranges) = remote.get(&extent.lane) {
-                let untrimmed = self.reads().first_untrimmed(extent.lane);
-                extend_back(extent, ranges, untrimmed);
+            if let Some(ranges) = remote_ranges.get(&extent.lane) {
+                let first_untrimmed = self.reads().first_untrimmed(extent.lane);
+                extend_back(extent, ranges, first_untrimmed);
             }
         }
         Ok(extents)
@@ -114,7 +114,7 @@ impl GroupManager {
         }
         // The first read is minimal, because the next offset is usually a visible event.
         for bytes in [1].into_iter().chain([HIDDEN_SCAN_BYTES; MAX_HIDDEN_SCAN_READS]) {
-            if next >= extent.stable {
+            if next >= extent.last_stable_offset {
                 break;
             }
             let read = || read_in_region(self.reads(), extent.lane, next, bytes);
@@ -122,13 +122,13 @@ impl GroupManager {
             else {
                 break;
             };
-            if batches.first().is_some_and(|batch| batch.base > next) {
+            if batches.first().is_some_and(|batch| batch.base_offset > next) {
                 // The next events are in another region.
                 break;
             }
-            let hidden = batches.iter().take_while(|batch| batch.is_hidden()).count();
-            next = batches[..hidden].last().map_or(next, LaneBatch::next);
-            if hidden < batches.len().max(1) {
+            let hidden_count = batches.iter().take_while(|batch| batch.is_hidden()).count();
+            next = batches[..hidden_count].last().map_or(next, LaneBatch::next_offset);
+            if hidden_count < batches.len().max(1) {
                 break;
             }
         }
@@ -137,16 +137,16 @@ impl GroupManager {
 }
 
 /// Moves an extent's start back to the first untrimmed offset that another region holds. The added bytes are estimated.
-fn extend_back(extent: &mut Extent, ranges: &[RemoteRange], untrimmed: Offset) {
-    let start = ranges.iter().map(|range| range.start.max(untrimmed)).fold(extent.start, Offset::min);
-    (extent.bytes, extent.start) = (remaining_from(extent, start).1, start);
+fn extend_back(extent: &mut Extent, ranges: &[RemoteRange], first_untrimmed: Offset) {
+    let start = ranges.iter().map(|range| range.start.max(first_untrimmed)).fold(extent.start, Offset::min);
+    (extent.bytes, extent.start) = (remaining_events_and_bytes(extent, start).1, start);
 }
 
 /// Returns the number of events from `next` to the end of the extent, and their estimated size in bytes.
-fn remaining_from(extent: &Extent, next: Offset) -> (u64, u64) {
-    let retained = extent.end.0.saturating_sub(extent.start.0);
+fn remaining_events_and_bytes(extent: &Extent, next: Offset) -> (u64, u64) {
+    let retained_events = extent.end.0.saturating_sub(extent.start.0);
     let events = extent.end.0.saturating_sub(next.0);
-    let bytes = u128::from(extent.bytes) * u128::from(events) / u128::from(retained.max(1));
+    let bytes = u128::from(extent.bytes) * u128::from(events) / u128::from(retained_events.max(1));
     (events, u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
@@ -180,8 +180,8 @@ mod tests {
             start: Offset(start),
             end: Offset(end),
             bytes: 1000,
-            time_offset: Offset(end),
-            stable: Offset(end),
+            offset_at_time: Offset(end),
+            last_stable_offset: Offset(end),
         }
     }
 
@@ -194,7 +194,7 @@ mod tests {
         after.set(origin, Partition(1), Offset(500));
         let extents = [extent(0, 50, 100), extent(1, 0, 100), extent(2, 0, 100)];
         assert_eq!(replayed_and_skipped(&extents, &before, &after), (40, 100));
-        assert_eq!(remaining_from(&extents[0], Offset(75)), (25, 500));
-        assert_eq!(remaining_from(&extents[0], Offset(200)), (0, 0));
+        assert_eq!(remaining_events_and_bytes(&extents[0], Offset(75)), (25, 500));
+        assert_eq!(remaining_events_and_bytes(&extents[0], Offset(200)), (0, 0));
     }
 }

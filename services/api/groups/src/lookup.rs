@@ -21,7 +21,7 @@ use meridian_metadata::catalog::RegionRow;
 use meridian_reads::state_rows::{RowQuery, RowsByShard};
 
 /// Rows per page. This many rows of a queue always fit into one message.
-const PAGE_ROWS: usize = 100;
+const ROWS_PER_PAGE: usize = 100;
 
 /// A stored group and the shard whose log it was read from.
 #[derive(Clone, Debug)]
@@ -51,20 +51,20 @@ pub(super) fn highest_term(
     same_name_groups: &BTreeMap<RegionId, GroupRecord>,
     replies: &RegionStatuses,
 ) -> u64 {
-    let deleted = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.deleted_term);
-    same_name_groups.values().map(GroupRecord::term).chain(deleted).max().unwrap_or_default()
+    let deleted_terms = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.deleted_term);
+    same_name_groups.values().map(GroupRecord::term).chain(deleted_terms).max().unwrap_or_default()
 }
 
 /// Waits until the shard leader's index contains everything that an earlier coordinator, on any node, has acknowledged.
 pub(super) async fn wait_applied(leader: &ShardHandle) -> Result<(), ApiError> {
-    let committed = leader.read().await.map_err(|_| not_leader())?;
-    leader.watch().wait_for(|progress| progress.applied >= committed).await.map_err(|_| not_leader())?;
+    let committed_seq = leader.read_committed_mark().await.map_err(|_| not_leader())?;
+    leader.watch_progress().wait_for(|progress| progress.applied >= committed_seq).await.map_err(|_| not_leader())?;
     Ok(())
 }
 
 /// Returns the query for a group's main row.
 fn group_row_query(id: &GroupId) -> RowQuery {
-    RowQuery { prefix: id.group_key(), after: None, limit: 1 }
+    RowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 }
 }
 
 fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
@@ -77,9 +77,9 @@ fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
 impl GroupManager {
     /// Returns the shard of this region that stores a group.
     pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
-        let home = self.host().local_origin();
-        let shards = self.catalog().state().region(home.region).map_or(1, |row| row.shards);
-        ShardId { origin: home, no: shard_of_group(id.tenant, &id.name, shards) }
+        let local = self.host().local_origin();
+        let shards = self.catalog().state().region(local.region).map_or(1, |row| row.shard_count);
+        ShardId { origin: local, no: shard_of_group(id.tenant, &id.name, shards) }
     }
 
     /// Returns the record of a group that applies in this region, or `None` if no log has it. Only the group's
@@ -91,10 +91,10 @@ impl GroupManager {
     pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<GroupRecord>, ApiError> {
         let local_rows =
             self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
-        let (others, unreachable) = self.find_in_other_logs(id).await?;
-        let record = parse_records(local_rows).chain(others).max_by_key(GroupRecord::rank);
-        match unreachable {
-            Some(unreachable) if record.is_none() => Err(self.reads().shard_unreachable(unreachable)),
+        let (other_logs, unreachable_shard) = self.find_in_other_logs(id).await?;
+        let record = parse_records(local_rows).chain(other_logs).max_by_key(GroupRecord::rank);
+        match unreachable_shard {
+            Some(unreachable_shard) if record.is_none() => Err(self.reads().shard_unreachable_error(unreachable_shard)),
             _ => Ok(record),
         }
     }
@@ -102,8 +102,8 @@ impl GroupManager {
     /// Returns whether another region's or incarnation's log still has the group, so that its tombstone must be
     /// retained. An unreachable log counts as having it.
     pub(super) async fn is_in_other_logs(&self, id: &GroupId) -> Result<bool, ApiError> {
-        let (others, unreachable) = self.find_in_other_logs(id).await?;
-        Ok(unreachable.is_some() || others.iter().any(|record| !record.stored.deleted))
+        let (other_logs, unreachable_shard) = self.find_in_other_logs(id).await?;
+        Ok(unreachable_shard.is_some() || other_logs.iter().any(|record| !record.stored.deleted))
     }
 
     /// The latest row that each other region has replicated under this group's name, whatever its scope.
@@ -111,10 +111,10 @@ impl GroupManager {
         &self,
         id: &GroupId,
     ) -> Result<BTreeMap<RegionId, GroupRecord>, ApiError> {
-        let home = self.host().local_origin().region;
+        let local = self.host().local_origin().region;
         let rows = self.reads().read_rows(self.other_shards(id), &group_row_query(id)).await?;
         let mut records: Vec<GroupRecord> =
-            parse_records(rows).filter(|row| row.shard.origin.region != home).collect();
+            parse_records(rows).filter(|row| row.shard.origin.region != local).collect();
         records.sort_by_key(GroupRecord::rank);
         Ok(records.into_iter().map(|row| (row.shard.origin.region, row)).collect())
     }
@@ -123,7 +123,7 @@ impl GroupManager {
     fn other_shards(&self, id: &GroupId) -> Vec<ShardId> {
         let state = self.catalog().state();
         let shards = state.regions().flat_map(|region| {
-            let no = shard_of_group(id.tenant, &id.name, region.shards);
+            let no = shard_of_group(id.tenant, &id.name, region.shard_count);
             region.origins().map(move |origin| ShardId { origin, no })
         });
         let coordinator_shard = self.shard_of_group(id);
@@ -136,17 +136,17 @@ impl GroupManager {
         &self,
         id: &GroupId,
     ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
-        let (others, home) = (self.other_shards(id), self.host().local_origin().region);
-        let rows = self.reads().read_rows(others.clone(), &group_row_query(id)).await?;
-        let responded: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
+        let (other_logs, local) = (self.other_shards(id), self.host().local_origin().region);
+        let rows = self.reads().read_rows(other_logs.clone(), &group_row_query(id)).await?;
+        let responding_shards: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
         // A shard without replicas belongs to a newly added region, so it does not count as unreachable.
         let is_unreachable =
-            |shard: &ShardId| !responded.contains(shard) && !self.region().holders(*shard).members.is_empty();
+            |shard: &ShardId| !responding_shards.contains(shard) && !self.region().readable_replicas(*shard).members.is_empty();
         // Groups with the same name in two regions are distinct unless their scope is global.
         let is_same_group = |record: &GroupRecord| {
-            record.shard.origin.region == home || record.stored.scope == i32::from(v1::GroupScope::Global)
+            record.shard.origin.region == local || record.stored.scope == i32::from(v1::GroupScope::Global)
         };
-        Ok((parse_records(rows).filter(is_same_group).collect(), others.into_iter().find(is_unreachable)))
+        Ok((parse_records(rows).filter(is_same_group).collect(), other_logs.into_iter().find(is_unreachable)))
     }
 
     /// Returns all rows of a shard whose keys start with `prefix`. Called by the group's coordinator.
@@ -158,23 +158,23 @@ impl GroupManager {
         prefix: Vec<u8>,
         shard: ShardId,
     ) -> Result<Vec<StateRow>, ApiError> {
-        let (mut rows, mut after): (Vec<StateRow>, Option<Vec<u8>>) = (Vec::new(), None);
+        let (mut rows, mut after_key): (Vec<StateRow>, Option<Vec<u8>>) = (Vec::new(), None);
         loop {
-            let query = RowQuery { prefix: prefix.clone(), after, limit: PAGE_ROWS };
+            let query = RowQuery { key_prefix: prefix.clone(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
             let page = if shard.origin == self.host().local_origin() {
                 self.reads().read_local_rows(vec![shard], query).await?
             } else {
                 self.reads().read_rows([shard], &query).await?
             };
             if page.is_empty() {
-                return Err(self.reads().shard_unreachable(shard));
+                return Err(self.reads().shard_unreachable_error(shard));
             }
             let previous_len = rows.len();
             rows.extend(page.into_iter().flat_map(|(_, rows)| rows));
-            if rows.len() - previous_len < PAGE_ROWS {
+            if rows.len() - previous_len < ROWS_PER_PAGE {
                 return Ok(rows);
             }
-            after = rows.last().map(|row| row.key.to_vec());
+            after_key = rows.last().map(|row| row.key.to_vec());
         }
     }
 
@@ -184,15 +184,15 @@ impl GroupManager {
         id: &GroupId,
         shard: ShardId,
     ) -> Result<Vec<StateRow>, ApiError> {
-        let query = RowQuery { prefix: id.positions_prefix(), after: None, limit: PARTITIONS as usize };
+        let query = RowQuery { key_prefix: id.positions_prefix(), after_key: None, max_rows_per_shard: PARTITIONS as usize };
         Ok(self.reads().read_rows([shard], &query).await?.into_iter().flat_map(|(_, rows)| rows).collect())
     }
 
     /// Looks up a region by name. An empty name means this node's region.
     pub fn region_or_local(&self, name: &str) -> Result<std::sync::Arc<RegionRow>, ApiError> {
-        let (state, home) = (self.catalog().state(), self.host().local_origin().region);
+        let (state, local) = (self.catalog().state(), self.host().local_origin().region);
         let is_match =
-            |row: &RegionRow| if name.is_empty() { row.id == home } else { row.name.as_str() == name };
+            |row: &RegionRow| if name.is_empty() { row.id == local } else { row.name.as_str() == name };
         let region = state.regions().find(|row| is_match(row)).cloned();
         region.ok_or_else(|| {
             invalid(format!("region {name:?} does not exist; `meridian lag` lists the regions"))

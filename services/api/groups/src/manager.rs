@@ -12,9 +12,9 @@ use crate::runtime::coordinator::Coordinators;
 use crate::runtime::last_stored::LatestHlcs;
 use crate::transaction_log::TransactionLog;
 
-struct State {
+struct ManagerState {
     coordinators: Coordinators,
-    outlooks: CatchUpEstimator,
+    catch_up_estimator: CatchUpEstimator,
     transaction_log: TransactionLog,
 }
 
@@ -23,16 +23,16 @@ struct State {
 #[derive(Clone)]
 pub struct GroupManager {
     gateway: Gateway,
-    state: ErasedArc<State>,
+    state: ErasedArc<ManagerState>,
 }
 
 impl GroupManager {
     /// `max_bytes` limits the memory of all groups and queues that this node coordinates.
     pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
         let last_stored = LatestHlcs::new(gateway.host().clone(), gateway.catalog().clone());
-        let state = State {
+        let state = ManagerState {
             coordinators: Coordinators::new(gateway.shared_clock(), last_stored, max_bytes),
-            outlooks: CatchUpEstimator::default(),
+            catch_up_estimator: CatchUpEstimator::default(),
             transaction_log: TransactionLog::default(),
         };
         Self { gateway, state: ErasedArc::new(state) }
@@ -61,7 +61,7 @@ impl GroupManager {
     }
 
     pub fn catch_up_estimator(&self) -> &CatchUpEstimator {
-        &self.state.outlooks
+        &self.state.catch_up_estimator
     }
 
     pub fn transaction_log(&self) -> &TransactionLog {

@@ -20,7 +20,7 @@ use meridian_reads::gather::GATHER_TIMEOUT;
 use meridian_reads::state_rows::RowQuery;
 
 /// Number of group rows that fit into one message.
-const PAGE_ROWS: usize = 200;
+const GROUP_ROWS_PER_PAGE: usize = 200;
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a message that names a protected group and the command that turns its protection off.
@@ -89,16 +89,16 @@ async fn groups_in_shard(
     stream: &StreamRow,
     shard: ShardId,
 ) -> Result<Vec<(GroupId, GroupRecord)>, ApiError> {
-    let mut query = RowQuery { prefix: tenant_groups_prefix(stream.tenant), after: None, limit: PAGE_ROWS };
+    let mut query = RowQuery { key_prefix: tenant_groups_prefix(stream.tenant), after_key: None, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
     let (mut groups, deadline) = (Vec::new(), Instant::now() + GATHER_TIMEOUT);
     loop {
         let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &query).await?.pop() else {
             // The shards of a new region are not mirrored here yet.
-            if manager.region().holders(shard).members.is_empty() {
+            if manager.region().readable_replicas(shard).members.is_empty() {
                 return Ok(groups);
             }
             if Instant::now() >= deadline {
-                return Err(manager.reads().shard_unreachable(shard));
+                return Err(manager.reads().shard_unreachable_error(shard));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
@@ -107,8 +107,8 @@ async fn groups_in_shard(
             let id = GroupId::from_group_key(&row.key).filter(|id| id.stream == stream.id)?;
             Some((id, GroupRecord { shard, stored: decode_group(&row.value)? }))
         }));
-        let Some(last) = rows.get(PAGE_ROWS - 1) else { return Ok(groups) };
-        query.after = Some(last.key.to_vec());
+        let Some(last_row) = rows.get(GROUP_ROWS_PER_PAGE - 1) else { return Ok(groups) };
+        query.after_key = Some(last_row.key.to_vec());
     }
 }
 
@@ -116,7 +116,7 @@ async fn groups_in_shard(
 /// not show that yet.
 async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
     let replies = manager.query_group_statuses(id, false).await;
-    let Some((_, Ok(reply))) = replies.into_iter().find(|(replier, _)| *replier == region) else {
+    let Some((_, Ok(reply))) = replies.into_iter().find(|(replying_region, _)| *replying_region == region) else {
         return false;
     };
     reply.is_none_or(|reply| reply.is_active && !reply.group.deletion_protection)

@@ -25,7 +25,7 @@ use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
 use meridian_gateway::quotas::accounting::meter_read;
 
 /// Maximum number of events that one request leases or settles.
-const MAX_EVENTS: usize = 1000;
+const MAX_EVENTS_PER_REQUEST: usize = 1000;
 /// Maximum time that a worker may wait for an event.
 const MAX_WAIT_MS: u64 = 20_000;
 const MAX_WORKER_NAME_BYTES: usize = 255;
@@ -52,24 +52,24 @@ impl QueueApi {
 
     async fn put(&self, mut request: v1::PutQueueRequest) -> Result<v1::PutQueueResponse, ApiError> {
         let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
-        let mut requested = request.settings.take().unwrap_or_default();
-        let (mut default, old) =
+        let mut requested_settings = request.settings.take().unwrap_or_default();
+        let (mut default_name, legacy_name) =
             (default_dead_letter_stream(&row.name, &id.name), legacy_dead_letter_stream(&row.name, &id.name));
-        if old != default
+        if legacy_name != default_name
             && self
-                .find(&id)
+                .find_queue(&id)
                 .await?
                 .and_then(|group| group.queue)
-                .is_some_and(|existing| existing.dead_letters == old)
+                .is_some_and(|existing| existing.dead_letters == legacy_name)
         {
             // A queue created with the former default dead-letter stream name keeps that name.
-            if requested.dead_letters.is_empty() {
-                requested.dead_letters.clone_from(&old);
+            if requested_settings.dead_letters.is_empty() {
+                requested_settings.dead_letters.clone_from(&legacy_name);
             }
-            default = old;
+            default_name = legacy_name;
         }
-        let settings = resolve(requested, &row.name, &id.name).map_err(invalid)?;
-        if settings.dead_letters != default || exposes_dead_letters(&self.0, &row, &default) {
+        let settings = resolve(requested_settings, &row.name, &id.name).map_err(invalid)?;
+        if settings.dead_letters != default_name || exposes_dead_letters(&self.0, &row, &default_name) {
             self.authorize_dead_letters(&row, &settings.dead_letters)?;
         }
         let from = match request.start_cursor.take() {
@@ -89,7 +89,7 @@ impl QueueApi {
     }
 
     /// Returns the group or queue as this region sees it.
-    async fn find(&self, id: &GroupId) -> Result<Option<v1::Group>, ApiError> {
+    async fn find_queue(&self, id: &GroupId) -> Result<Option<v1::Group>, ApiError> {
         match self.0.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
             Ok(Answer::Group(response)) => Ok(response.group),
             Ok(other) => Err(unexpected_response(&other)),
@@ -107,24 +107,24 @@ impl QueueApi {
         if region == self.0.local_node().region.to_string() || region.is_empty() && !failed_over {
             return Ok(());
         }
-        let home = match self.find(id).await? {
+        let queue_region = match self.find_queue(id).await? {
             Some(group) if region.is_empty() || group.scope() == v1::GroupScope::Global => return Ok(()),
             None if region.is_empty() => {
                 let same_name_groups = self.0.same_name_groups(id).await?;
                 let state = self.0.catalog().state();
                 let queues = same_name_groups.iter().filter(|(_, record)| record.stored.queue.is_some());
                 let mut regions = queues.filter_map(|(region, _)| state.region(*region));
-                let Some(home) = regions.next() else { return Ok(()) };
-                home.name.to_string()
+                let Some(queue_region) = regions.next() else { return Ok(()) };
+                queue_region.name.to_string()
             }
             _ => region.to_owned(),
         };
         let message = format!(
-            "queue {} belongs to region {home}, and its workers do not fail over. To enable failover, \
+            "queue {} belongs to region {queue_region}, and its workers do not fail over. To enable failover, \
              make the queue global with `meridian queue update --scope global`",
             id.name
         );
-        Err(ApiError::new(Reason::NotLeader, message).with("region", home).retry_after(RETRY_AFTER))
+        Err(ApiError::new(Reason::NotLeader, message).with("region", queue_region).retry_after(RETRY_AFTER))
     }
 
     /// Checks that the caller may publish to the chosen dead-letter stream, since the queue publishes there on its
@@ -161,9 +161,9 @@ impl QueueApi {
                 "worker_id is too long: {bytes} bytes, and the limit is {MAX_ID_BYTES}"
             )));
         }
-        if request.max_events as usize > MAX_EVENTS {
+        if request.max_events as usize > MAX_EVENTS_PER_REQUEST {
             return Err(invalid(format!(
-                "invalid value {} for max_events: expected at most {MAX_EVENTS}",
+                "invalid value {} for max_events: expected at most {MAX_EVENTS_PER_REQUEST}",
                 request.max_events
             )));
         }
@@ -196,9 +196,9 @@ impl QueueApi {
     }
 
     async fn handle_settle(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
-        if request.settlements.len() > MAX_EVENTS {
+        if request.settlements.len() > MAX_EVENTS_PER_REQUEST {
             let count = request.settlements.len();
-            return Err(invalid(format!("the request settles {count} events; the limit is {MAX_EVENTS}")));
+            return Err(invalid(format!("the request settles {count} events; the limit is {MAX_EVENTS_PER_REQUEST}")));
         }
         let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, false)).await?;

@@ -29,7 +29,7 @@ const RELAY_DELAY: Duration = Duration::from_millis(300);
 
 /// The GROUP_NOT_FOUND error detail that carries a deleted group's term (ownership generation) between regions. Nodes
 /// before release 0.3.0 omit it.
-pub(super) const DELETED_TERM: &str = "deleted_term";
+pub(super) const DELETED_TERM_KEY: &str = "deleted_term";
 
 /// Another region's report on a group.
 pub(crate) struct RemoteGroupStatus {
@@ -149,8 +149,8 @@ impl GroupManager {
 
     /// Returns the other regions that have nodes. An empty region would never respond.
     fn other_regions(&self) -> BTreeSet<RegionId> {
-        let (state, home) = (self.catalog().state(), self.host().local_origin().region);
-        state.nodes().map(|node| node.region).filter(|region| *region != home).collect()
+        let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
+        state.nodes().map(|node| node.region).filter(|region| *region != local_region).collect()
     }
 
     /// Queries all other regions about a group. `is_active_here` tells standby regions that this region has active
@@ -183,14 +183,14 @@ impl GroupManager {
         let name = self.catalog().state().region(region).ok_or(RegionUnreachable)?.name.to_string();
         let operation = Ask::Get(v1::GetGroupRequest::default());
         let request = v1::AskGroupRequest { works_in: active_region_id, ..group_request(id, operation) };
-        let direct = self.query_nodes(self.reads().nodes_in(|other| other == region), request.clone());
-        let relayed = async move {
+        let direct_query = self.query_nodes(self.reads().nodes_in(|other_region| other_region == region), request.clone());
+        let relayed_query = async move {
             tokio::time::sleep(RELAY_DELAY).await;
-            let home = self.host().local_origin().region;
-            let relay_nodes = self.reads().nodes_in(|other| other != region && other != home);
+            let local_region = self.host().local_origin().region;
+            let relay_nodes = self.reads().nodes_in(|other_region| other_region != region && other_region != local_region);
             self.query_nodes(relay_nodes, v1::AskGroupRequest { in_region: region.0.into(), ..request }).await
         };
-        let response = first_some([direct.boxed(), relayed.boxed()].into_iter().collect());
+        let response = first_some([direct_query.boxed(), relayed_query.boxed()].into_iter().collect());
         match tokio::time::timeout(REMOTE_QUERY_TIMEOUT, response)
             .await
             .ok()
@@ -206,7 +206,7 @@ impl GroupManager {
             }
             Answer::Error(error) => {
                 let error = ApiError::from_message(&error);
-                let deleted_term = error.metadata.get(DELETED_TERM).and_then(|term| term.parse::<u64>().ok());
+                let deleted_term = error.metadata.get(DELETED_TERM_KEY).and_then(|term| term.parse::<u64>().ok());
                 let status =
                     RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term };
                 Ok(deleted_term.is_some().then_some(status))

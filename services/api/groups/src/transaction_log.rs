@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use meridian_coordination::transactions::{FenceCause, FencedProducer, MAX_ID_BYTES};
+use meridian_coordination::transactions::{FenceCause, FencedProducer, MAX_TRANSACTIONAL_ID_BYTES};
 use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use v1::transaction_response::Refusal;
 
 /// Period in which each transactional id and reason is logged only once, because rejected clients retry immediately.
-const DEDUP_WINDOW: Duration = Duration::from_secs(60);
+const LOG_DEDUP_WINDOW: Duration = Duration::from_secs(60);
 const MAX_LINES_PER_WINDOW: usize = 100;
 
 /// A rate-limited logger for transaction failures.
@@ -22,7 +22,7 @@ pub struct TransactionLog(Mutex<LogWindow>);
 struct LogWindow {
     started_at: Option<Instant>,
     /// The transactional id and reason of each line logged in this window.
-    lines: BTreeSet<(String, String)>,
+    logged_entries: BTreeSet<(String, String)>,
 }
 
 impl TransactionLog {
@@ -61,7 +61,7 @@ impl TransactionLog {
         };
         let Some(why) = why else { return };
         // Truncate the id, which may have been rejected for its length.
-        let id: String = id.chars().take(MAX_ID_BYTES).collect();
+        let id: String = id.chars().take(MAX_TRANSACTIONAL_ID_BYTES).collect();
         if self.should_log(&id, why) {
             tracing::warn!(
                 transactional_id = id.as_str(),
@@ -74,10 +74,10 @@ impl TransactionLog {
 
     fn should_log(&self, id: &str, reason: &str) -> bool {
         let mut window = self.0.lock();
-        if window.started_at.is_none_or(|since| since.elapsed() >= DEDUP_WINDOW) {
-            *window = LogWindow { started_at: Some(Instant::now()), lines: BTreeSet::new() };
+        if window.started_at.is_none_or(|since| since.elapsed() >= LOG_DEDUP_WINDOW) {
+            *window = LogWindow { started_at: Some(Instant::now()), logged_entries: BTreeSet::new() };
         }
-        window.lines.len() < MAX_LINES_PER_WINDOW && window.lines.insert((id.to_owned(), reason.to_owned()))
+        window.logged_entries.len() < MAX_LINES_PER_WINDOW && window.logged_entries.insert((id.to_owned(), reason.to_owned()))
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
         assert!(log.should_log("a", "late") && log.should_log("a", "fenced") && !log.should_log("a", "late"));
         let others = (0..MAX_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
         assert_eq!(others.count(), MAX_LINES_PER_WINDOW - 2);
-        tokio::time::advance(DEDUP_WINDOW).await;
+        tokio::time::advance(LOG_DEDUP_WINDOW).await;
         assert!(log.should_log("a", "late"));
     }
 
@@ -132,6 +132,6 @@ mod tests {
         for reason in [Reason::NotReady, Reason::InvalidArgument] {
             log.log_if_rejected("a", "", &Err(ApiError::new(reason, reason.to_string())));
         }
-        assert_eq!(log.0.lock().lines.len(), 2);
+        assert_eq!(log.0.lock().logged_entries.len(), 2);
     }
 }

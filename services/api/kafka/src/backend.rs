@@ -105,7 +105,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn can_publish(&self, stream: StreamId) -> bool;
 
     /// Sends a request to the transaction coordinator of the client's tenant.
-    fn transact(
+    fn send_transaction_request(
         &self,
         request: v1::TransactionRequest,
     ) -> impl Future<Output = Result<v1::TransactionResponse, ApiError>> + Send;
@@ -138,7 +138,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn wait_for_events(&self, lanes: &[ReadRequest]) -> impl Future<Output = ()> + Send;
 
     /// Returns how long the client must pause requests in this direction because it is over a quota.
-    fn throttle(&self, _direction: Direction) -> Duration {
+    fn throttle_time(&self, _direction: Direction) -> Duration {
         Duration::ZERO
     }
 
@@ -189,7 +189,7 @@ pub enum Direction {
 impl Direction {
     /// Returns the `throttle_time_ms` for a response to `caller`.
     pub(crate) fn throttle_ms(self, caller: &impl Caller) -> i32 {
-        i32::try_from(caller.throttle(self).as_millis()).unwrap_or(i32::MAX)
+        i32::try_from(caller.throttle_time(self).as_millis()).unwrap_or(i32::MAX)
     }
 }
 
@@ -247,7 +247,7 @@ pub struct StreamView {
     /// The number of partitions.
     pub partitions: u32,
     /// Origins of the stream's lanes: this region first, then the others by name, then incarnations that a restore has closed.
-    pub writers: Vec<WriterRegion>,
+    pub writer_regions: Vec<WriterRegion>,
     /// The current leader of each partition, if it has one.
     pub leaders: Vec<Option<NodeId>>,
     /// Rules that the topic configuration imposes on Kafka producers.
@@ -319,7 +319,7 @@ pub struct Extent {
     /// The offset after the last event.
     pub end: Offset,
     /// The first offset of the oldest open transaction, or `end` if there is none.
-    pub stable: Offset,
+    pub stable_offset: Offset,
     /// The first offset at or after the requested time. `None` if no event is that recent.
     pub offset_at_time: Option<Offset>,
     /// Total size of the batches that this region retains.
@@ -348,11 +348,11 @@ pub struct ReadResult {
     /// The offset after the lane's last event.
     pub end: Offset,
     /// The first offset of the oldest open transaction, or `end` if there is none.
-    pub stable: Offset,
+    pub stable_offset: Offset,
     /// The base offsets of the batches whose transactions were not committed.
-    pub aborted: Vec<Offset>,
+    pub aborted_offsets: Vec<Offset>,
     /// Stalled and skipped transactions that affect a `read_committed` read, each with an offset that identifies it.
-    pub transactions: Vec<(v1::stalled_transaction::State, Offset)>,
+    pub stalled_transactions: Vec<(v1::stalled_transaction::State, Offset)>,
     /// Counts the batches against the backend's memory budget until dropped.
     pub memory_guard: Box<dyn Any + Send + Sync>,
 }

@@ -8,7 +8,7 @@ use kafka_protocol::protocol::{Decodable, Encodable};
 use crate::backend::Caller;
 use crate::messages::{CodecError, codec_error, encode_response, read};
 use crate::session::Session;
-use crate::share_v2::{codec_version, downgrade_request, with_lease};
+use crate::share_v2::{codec_version, downgrade_request, insert_lease_duration};
 use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
 /// A request whose header has been decoded.

@@ -46,12 +46,12 @@ pub(crate) fn batch(values: &[&str]) -> Bytes {
 
 /// An in-memory backend. Clones share their state.
 #[derive(Clone, Default)]
-pub(crate) struct FakeBackend(Arc<State>);
+pub(crate) struct FakeBackend(Arc<FakeState>);
 
 #[derive(Default)]
-struct State {
+struct FakeState {
     /// The API key that clients must present. `None` disables authentication.
-    key: Option<String>,
+    api_key: Option<String>,
     is_revoked: AtomicBool,
     cluster: Mutex<FakeCluster>,
     appended: Notify,
@@ -60,19 +60,19 @@ struct State {
 #[derive(Default)]
 struct FakeCluster {
     streams: BTreeMap<String, Arc<StreamView>>,
-    lanes: HashMap<Lane, Log>,
+    lanes: HashMap<Lane, FakeLaneLog>,
     handlers: HashMap<&'static str, Handler>,
-    calls: Vec<&'static str>,
+    called_paths: Vec<&'static str>,
     /// Coordinator of all groups, if it is not the local node.
     remote_coordinator: Option<NodeId>,
     auto_create_topics: bool,
     /// End of the period in which clients exceed their read quota.
     throttled_until: Option<tokio::time::Instant>,
-    egress: Vec<(StreamId, u64)>,
+    recorded_egress: Vec<(StreamId, u64)>,
 }
 
 #[derive(Default)]
-struct Log {
+struct FakeLaneLog {
     start: Offset,
     batches: Vec<(Offset, Bytes)>,
     end: Offset,
@@ -82,7 +82,7 @@ struct Log {
 impl FakeBackend {
     /// Creates a backend that accepts only this API key.
     pub fn with_key(key: &str) -> Self {
-        Self(Arc::new(State { key: Some(key.to_owned()), ..State::default() }))
+        Self(Arc::new(FakeState { api_key: Some(key.to_owned()), ..FakeState::default() }))
     }
 
     /// Revokes the key for clients that have already authenticated.
@@ -96,14 +96,14 @@ impl FakeBackend {
     }
 
     /// Creates a stream, or recreates it with a new id.
-    pub fn stream(&self, name: &str, partitions: u32) -> Arc<StreamView> {
+    pub fn create_stream(&self, name: &str, partitions: u32) -> Arc<StreamView> {
         let mut cluster = self.0.cluster.lock();
         let region = |name: &str| RegionName::new(name).unwrap();
         let stream = Arc::new(StreamView {
             id: StreamId(cluster.lanes.len() as u64 + 1),
             name: StreamName::new(name).unwrap(),
             partitions,
-            writers: vec![
+            writer_regions: vec![
                 WriterRegion { region: region("us"), origin: LOCAL_ORIGIN, is_closed: false },
                 WriterRegion { region: region("eu"), origin: REMOTE_ORIGIN, is_closed: false },
             ],
@@ -112,7 +112,7 @@ impl FakeBackend {
         });
         for partition in (0..partitions).map(Partition) {
             for origin in [LOCAL_ORIGIN, REMOTE_ORIGIN] {
-                cluster.lanes.insert(Lane { stream: stream.id, partition, origin }, Log::default());
+                cluster.lanes.insert(Lane { stream: stream.id, partition, origin }, FakeLaneLog::default());
             }
         }
         cluster.streams.insert(name.to_owned(), stream.clone());
@@ -132,12 +132,12 @@ impl FakeBackend {
         let mut cluster = self.0.cluster.lock();
         let log =
             cluster.lanes.get_mut(&lane).ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
-        let first = log.end;
-        log.batches.push((first, stamped(batch, first, LogEpoch(1))));
-        log.end = first.plus(info.events.into());
+        let first_offset = log.end;
+        log.batches.push((first_offset, stamped(batch, first_offset, LogEpoch(1))));
+        log.end = first_offset.plus(info.events.into());
         drop(cluster);
         self.0.appended.notify_waiters();
-        Ok(first)
+        Ok(first_offset)
     }
 
     /// Deletes the events before an offset, as retention does.
@@ -145,12 +145,12 @@ impl FakeBackend {
         let mut cluster = self.0.cluster.lock();
         let log = cluster.lanes.get_mut(&lane).unwrap();
         log.start = to;
-        log.batches.retain(|(first, batch)| end_offset(*first, batch) > to);
+        log.batches.retain(|(first_offset, batch)| end_offset(*first_offset, batch) > to);
     }
 
     /// Makes every read of a lane report this transaction.
-    pub fn report_transaction(&self, lane: Lane, state: v1::stalled_transaction::State, first: Offset) {
-        self.0.cluster.lock().lanes.get_mut(&lane).unwrap().transactions = vec![(state, first)];
+    pub fn report_transaction(&self, lane: Lane, state: v1::stalled_transaction::State, first_offset: Offset) {
+        self.0.cluster.lock().lanes.get_mut(&lane).unwrap().transactions = vec![(state, first_offset)];
     }
 
     /// Sets the handler of an RPC.
@@ -172,15 +172,15 @@ impl FakeBackend {
     fn set_handler<Q: Message + Default, A: Message>(
         &self,
         path: &'static str,
-        answer: impl Fn(Q) -> Result<A, ApiError> + Send + Sync + 'static,
+        handler_fn: impl Fn(Q) -> Result<A, ApiError> + Send + Sync + 'static,
     ) {
-        let answer = move |request: &[u8]| Ok(answer(Q::decode(request).unwrap())?.encode_to_vec());
-        self.0.cluster.lock().handlers.insert(path, Arc::new(answer));
+        let handler_fn = move |request: &[u8]| Ok(handler_fn(Q::decode(request).unwrap())?.encode_to_vec());
+        self.0.cluster.lock().handlers.insert(path, Arc::new(handler_fn));
     }
 
     /// Returns the RPC paths called so far, in order.
     pub fn calls(&self) -> Vec<&'static str> {
-        self.0.cluster.lock().calls.clone()
+        self.0.cluster.lock().called_paths.clone()
     }
 
     /// Enables automatic topic creation.
@@ -194,15 +194,15 @@ impl FakeBackend {
     }
 }
 
-fn end_offset(first: Offset, batch: &[u8]) -> Offset {
-    first.plus(BatchView::new(batch).unwrap().records_count() as u64)
+fn end_offset(first_offset: Offset, batch: &[u8]) -> Offset {
+    first_offset.plus(BatchView::new(batch).unwrap().records_count() as u64)
 }
 
 impl Backend for FakeBackend {
     type Caller = FakeCaller;
 
     fn authenticate(&self, _: &Peer, credentials: Credentials) -> Result<FakeCaller, ApiError> {
-        match &self.0.key {
+        match &self.0.api_key {
             Some(key) if credentials != Credentials::ApiKey(key.clone()) => {
                 Err(ApiError::new(Reason::Unauthenticated, "that is not the key"))
             }
@@ -211,8 +211,8 @@ impl Backend for FakeBackend {
     }
 
     fn authenticate_scram(&self, _: &Peer, proof: &Proof) -> Result<(FakeCaller, Signature), ApiError> {
-        let check = |key| Verifiers::new(key, Salt::for_principal(&proof.principal)).check(proof);
-        let signature = self.0.key.as_deref().and_then(check);
+        let check = |key| Verifiers::new(key, Salt::for_principal(&proof.principal)).verify_proof(proof);
+        let signature = self.0.api_key.as_deref().and_then(check);
         let signature =
             signature.ok_or_else(|| ApiError::new(Reason::Unauthenticated, "that is not the key"))?;
         Ok((self.caller(), signature))
@@ -221,7 +221,7 @@ impl Backend for FakeBackend {
 
 /// An authenticated client of a [`FakeBackend`].
 #[derive(Clone)]
-pub(crate) struct FakeCaller(Arc<State>);
+pub(crate) struct FakeCaller(Arc<FakeState>);
 
 impl FakeBackend {
     /// Puts clients over their read quota for the given time.
@@ -231,7 +231,7 @@ impl FakeBackend {
 
     /// Returns the stream and byte count recorded for each fetch response.
     pub fn egress(&self) -> Vec<(StreamId, u64)> {
-        self.0.cluster.lock().egress.clone()
+        self.0.cluster.lock().recorded_egress.clone()
     }
 }
 
@@ -241,31 +241,31 @@ impl FakeCaller {
         path: &'static str,
         request: &impl Message,
     ) -> Result<A, ApiError> {
-        let answer = {
-            let mut world = self.0.cluster.lock();
-            world.calls.push(path);
-            world.handlers.get(path).cloned()
+        let handler_fn = {
+            let mut cluster = self.0.cluster.lock();
+            cluster.called_paths.push(path);
+            cluster.handlers.get(path).cloned()
         };
-        let answer = answer.unwrap_or_else(|| panic!("the test has no handler for {path}"));
-        Ok(A::decode(&answer(&request.encode_to_vec())?[..]).unwrap())
+        let handler_fn = handler_fn.unwrap_or_else(|| panic!("the test has no handler for {path}"));
+        Ok(A::decode(&handler_fn(&request.encode_to_vec())?[..]).unwrap())
     }
 }
 
 impl Caller for FakeCaller {
-    fn throttle(&self, flow: Direction) -> Duration {
-        let until = self.0.cluster.lock().throttled_until.filter(|_| flow == Direction::Fetch);
+    fn throttle_time(&self, direction: Direction) -> Duration {
+        let until = self.0.cluster.lock().throttled_until.filter(|_| direction == Direction::Fetch);
         until.map_or(Duration::ZERO, |until| until - tokio::time::Instant::now())
     }
 
-    async fn wait_for_quota(&self, flow: Direction) {
-        let wait = self.throttle(flow);
+    async fn wait_for_quota(&self, direction: Direction) {
+        let wait = self.throttle_time(direction);
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
     }
 
     fn record_egress(&self, stream: StreamId, bytes: u64) {
-        self.0.cluster.lock().egress.push((stream, bytes));
+        self.0.cluster.lock().recorded_egress.push((stream, bytes));
     }
 
     fn check_credentials(&self) -> Result<(), ApiError> {
@@ -323,7 +323,7 @@ impl Caller for FakeCaller {
         true
     }
 
-    async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+    async fn send_transaction_request(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
         let has_handler = self.0.cluster.lock().handlers.contains_key(TRANSACT_PATH);
         if has_handler {
             self.handle(TRANSACT_PATH, &request)
@@ -344,13 +344,13 @@ impl Caller for FakeCaller {
                 let records =
                     log.batches.iter().flat_map(|(_, batch)| decode(batch.clone(), &Limits::DEFAULT));
                 let mut retained = records.flatten().filter(|record| record.offset >= log.start);
-                let at = since.and_then(|since| retained.find(|record| record.event.timestamp >= since));
+                let record_at_time = since.and_then(|since| retained.find(|record| record.event.timestamp >= since));
                 Extent {
                     lane: *lane,
                     start: log.start,
                     end: log.end,
-                    stable: log.end,
-                    offset_at_time: at.map(|record| record.offset),
+                    stable_offset: log.end,
+                    offset_at_time: record_at_time.map(|record| record.offset),
                     bytes: log.batches.iter().map(|(_, batch)| batch.len() as u64).sum(),
                 }
             })
@@ -363,12 +363,12 @@ impl Caller for FakeCaller {
         let cluster = self.0.cluster.lock();
         let log = &cluster.lanes[&lane];
         let times = || {
-            log.batches.iter().map(|(first, batch)| (*first, BatchView::new(batch).unwrap().max_timestamp()))
+            log.batches.iter().map(|(first_offset, batch)| (*first_offset, BatchView::new(batch).unwrap().max_timestamp()))
         };
-        let highest = times().map(|(_, time)| time).max().unwrap_or_default();
-        let target = time.map_or(highest, |time| time.0.cast_signed());
-        let found = times().find(|(_, time)| *time >= target);
-        Ok(found.map(|(first, _)| first.max(log.start)))
+        let max_timestamp = times().map(|(_, time)| time).max().unwrap_or_default();
+        let target = time.map_or(max_timestamp, |time| time.0.cast_signed());
+        let matching_batch = times().find(|(_, time)| *time >= target);
+        Ok(matching_batch.map(|(first_offset, _)| first_offset.max(log.start)))
     }
 
     async fn producers(&self, _: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
@@ -380,24 +380,24 @@ impl Caller for FakeCaller {
         let read = |request: ReadRequest| {
             let log = cluster.lanes.get(&request.lane);
             let log = log.ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
-            let (mut batches, mut remaining) = (Vec::new(), request.max_bytes);
-            for (first, batch) in &log.batches {
-                if end_offset(*first, batch) <= request.from {
+            let (mut batches, mut remaining_bytes) = (Vec::new(), request.max_bytes);
+            for (first_offset, batch) in &log.batches {
+                if end_offset(*first_offset, batch) <= request.from {
                     continue;
                 }
-                if request.max_bytes == 0 || !batches.is_empty() && batch.len() > remaining {
+                if request.max_bytes == 0 || !batches.is_empty() && batch.len() > remaining_bytes {
                     break;
                 }
-                remaining = remaining.saturating_sub(batch.len());
+                remaining_bytes = remaining_bytes.saturating_sub(batch.len());
                 batches.push(batch.clone());
             }
             Ok(ReadResult {
                 batches,
                 start: log.start,
                 end: log.end,
-                stable: log.end,
-                aborted: Vec::new(),
-                transactions: log.transactions.clone(),
+                stable_offset: log.end,
+                aborted_offsets: Vec::new(),
+                stalled_transactions: log.transactions.clone(),
                 memory_guard: Box::new(()),
             })
         };
@@ -433,7 +433,7 @@ mod tests {
     #[tokio::test]
     async fn reads_published_events_from_middle_of_batch() {
         let backend = FakeBackend::default();
-        let (caller, stream) = (backend.caller(), backend.stream("orders", 1));
+        let (caller, stream) = (backend.caller(), backend.create_stream("orders", 1));
         let lane = Lane { stream: stream.id, partition: Partition(0), origin: LOCAL_ORIGIN };
         let read_request =
             |from| ReadRequest { lane, from: Offset(from), max_bytes: 1, read_committed: false };
@@ -463,7 +463,7 @@ mod tests {
                 lane,
                 start: Offset(1),
                 end: Offset(3),
-                stable: Offset(3),
+                stable_offset: Offset(3),
                 offset_at_time: Some(Offset(1)),
                 bytes
             }

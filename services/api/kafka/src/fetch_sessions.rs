@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 /// Maximum partitions in a fetch session. A client with more, or with an over-long topic name, fetches without a
 /// session.
-const MAX_PARTITIONS: usize = 5_000;
+const MAX_SESSION_PARTITIONS: usize = 5_000;
 
 /// Epoch of a request that starts a session.
 const INITIAL_EPOCH: i32 = 0;
@@ -48,19 +48,19 @@ pub(crate) struct FetchParams {
 /// The session-related fields of a Fetch request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SessionRequest {
-    pub session: i32,
+    pub session_id: i32,
     pub epoch: i32,
     /// Whether topics are identified by id.
-    pub by_id: bool,
+    pub uses_topic_ids: bool,
     pub fetches: Vec<(PartitionKey, FetchParams)>,
-    pub forgotten: Vec<PartitionKey>,
+    pub forgotten_partitions: Vec<PartitionKey>,
 }
 
 /// A fetch between [`FetchSessions::start`] and [`FetchSessions::finish`].
 #[derive(Debug)]
 pub(crate) struct PendingFetch {
     kind: FetchKind,
-    by_id: bool,
+    uses_topic_ids: bool,
     /// All partitions to read, in the order in which they are served.
     pub fetches: Vec<(PartitionKey, FetchParams)>,
 }
@@ -89,16 +89,16 @@ struct FetchSession {
     id: i32,
     /// Epoch expected in the next request.
     epoch: i32,
-    by_id: bool,
+    uses_topic_ids: bool,
     partitions: BTreeMap<PartitionKey, CachedPartition>,
-    next_rank: u64,
+    next_serve_order: u64,
 }
 
 #[derive(Debug)]
 struct CachedPartition {
     params: FetchParams,
     /// Partitions with lower values are served first.
-    rank: u64,
+    serve_order: u64,
     /// Log start offset and high watermark last sent to the client.
     reported_range: Option<(i64, i64)>,
 }
@@ -109,33 +109,33 @@ impl FetchSessions {
     /// # Errors
     /// The Kafka error to return to the client, which then starts a new session.
     pub fn start(&mut self, request: SessionRequest) -> Result<PendingFetch, ResponseError> {
-        let SessionRequest { session, epoch, by_id, fetches, forgotten } = request;
+        let SessionRequest { session_id, epoch, uses_topic_ids, fetches, forgotten_partitions } = request;
         if epoch == INITIAL_EPOCH || epoch == FINAL_EPOCH {
-            self.0.take_if(|active| active.id == session);
+            self.0.take_if(|active_session| active_session.id == session_id);
             let kind = if epoch == INITIAL_EPOCH { FetchKind::Full } else { FetchKind::Sessionless };
-            return Ok(PendingFetch { kind, by_id, fetches });
+            return Ok(PendingFetch { kind, uses_topic_ids, fetches });
         }
-        let active = self.0.as_mut().filter(|active| active.id == session);
-        let active = active.ok_or(ResponseError::FetchSessionIdNotFound)?;
-        if active.epoch != epoch {
+        let active_session = self.0.as_mut().filter(|active_session| active_session.id == session_id);
+        let active_session = active_session.ok_or(ResponseError::FetchSessionIdNotFound)?;
+        if active_session.epoch != epoch {
             return Err(ResponseError::InvalidFetchSessionEpoch);
         }
-        if active.by_id != by_id {
+        if active_session.uses_topic_ids != uses_topic_ids {
             return Err(ResponseError::FetchSessionTopicIdError);
         }
-        active.epoch = epoch.checked_add(1).unwrap_or(INITIAL_EPOCH + 1);
+        active_session.epoch = epoch.checked_add(1).unwrap_or(INITIAL_EPOCH + 1);
         for (key, params) in fetches {
-            active.upsert(key, params);
+            active_session.upsert(key, params);
         }
-        for key in &forgotten {
-            active.partitions.remove(key);
+        for key in &forgotten_partitions {
+            active_session.partitions.remove(key);
         }
-        let fetches = active.ordered_fetches();
-        let kind = FetchKind::Incremental { id: active.id, epoch: active.epoch };
-        self.0.take_if(|active| active.partitions.is_empty() || !can_cache(active.partitions.keys()));
+        let fetches = active_session.ordered_fetches();
+        let kind = FetchKind::Incremental { id: active_session.id, epoch: active_session.epoch };
+        self.0.take_if(|active_session| active_session.partitions.is_empty() || !can_cache(active_session.partitions.keys()));
         // A response without a session id tells the client that its session is closed.
         let kind = if self.0.is_some() { kind } else { FetchKind::Sessionless };
-        Ok(PendingFetch { kind, by_id, fetches })
+        Ok(PendingFetch { kind, uses_topic_ids, fetches })
     }
 
     /// Returns the session id and the partitions to send, omitting unchanged ones. `responses` has one entry per
@@ -149,86 +149,86 @@ impl FetchSessions {
         responses: Vec<PartitionData>,
         new_id: i32,
     ) -> Result<(i32, PartitionResponses), ResponseError> {
-        let PendingFetch { kind, by_id, fetches } = pending;
-        let active = match kind {
+        let PendingFetch { kind, uses_topic_ids, fetches } = pending;
+        let active_session = match kind {
             FetchKind::Sessionless => None,
             FetchKind::Full => {
-                let mut active = FetchSession {
+                let mut active_session = FetchSession {
                     id: new_id,
                     epoch: INITIAL_EPOCH + 1,
-                    by_id,
+                    uses_topic_ids,
                     partitions: BTreeMap::new(),
-                    next_rank: 0,
+                    next_serve_order: 0,
                 };
                 // Insert all partitions in request order first, because those that returned data move to the back
                 // below.
-                fetches.iter().for_each(|(key, params)| active.upsert(key.clone(), *params));
-                Some(self.0.insert(active))
+                fetches.iter().for_each(|(key, params)| active_session.upsert(key.clone(), *params));
+                Some(self.0.insert(active_session))
             }
             FetchKind::Incremental { id, epoch } => {
-                let active = self.0.as_mut().filter(|active| active.id == id && active.epoch == epoch);
-                Some(active.ok_or(ResponseError::InvalidFetchSessionEpoch)?)
+                let active_session = self.0.as_mut().filter(|active_session| active_session.id == id && active_session.epoch == epoch);
+                Some(active_session.ok_or(ResponseError::InvalidFetchSessionEpoch)?)
             }
         };
         let responses = fetches.into_iter().zip(responses);
-        let Some(active) = active else {
+        let Some(active_session) = active_session else {
             return Ok((0, responses.map(|((key, _), response)| (key, response)).collect()));
         };
-        let mut included = Vec::new();
+        let mut included_partitions = Vec::new();
         for ((key, _), response) in responses {
             // A fetch that opens a session returns every partition, changed or not.
-            if active.record_response(&key, &response) || kind == FetchKind::Full {
-                included.push((key, response));
+            if active_session.record_response(&key, &response) || kind == FetchKind::Full {
+                included_partitions.push((key, response));
             }
         }
-        let id = active.id;
-        let is_cached = self.0.take_if(|active| !can_cache(active.partitions.keys())).is_none();
-        Ok((if is_cached { id } else { 0 }, included))
+        let id = active_session.id;
+        let is_cached = self.0.take_if(|active_session| !can_cache(active_session.partitions.keys())).is_none();
+        Ok((if is_cached { id } else { 0 }, included_partitions))
     }
 }
 
 /// Whether these partitions are within the limits of a session.
 fn can_cache<'a>(mut keys: impl ExactSizeIterator<Item = &'a PartitionKey>) -> bool {
-    let is_short =
+    let has_valid_name_length =
         |key: &PartitionKey| !matches!(&key.topic, TopicRef::Name(name) if name.len() > NAME_BYTES);
-    keys.len() <= MAX_PARTITIONS && keys.all(is_short)
+    keys.len() <= MAX_SESSION_PARTITIONS && keys.all(has_valid_name_length)
 }
 
 impl FetchSession {
     fn upsert(&mut self, key: PartitionKey, params: FetchParams) {
-        let next = self.next_rank;
-        let cached = self.partitions.entry(key).or_insert(CachedPartition {
+        let new_serve_order = self.next_serve_order;
+        let cached_partition = self.partitions.entry(key).or_insert(CachedPartition {
             params,
-            rank: next,
+            serve_order: new_serve_order,
             reported_range: None,
         });
-        if cached.rank == next {
-            self.next_rank += 1;
+        if cached_partition.serve_order == new_serve_order {
+            self.next_serve_order += 1;
         }
-        cached.params = params;
+        cached_partition.params = params;
     }
 
     fn ordered_fetches(&self) -> Vec<(PartitionKey, FetchParams)> {
-        let mut cached: Vec<_> = self.partitions.iter().collect();
-        cached.sort_unstable_by_key(|(_, cached)| cached.rank);
-        cached.into_iter().map(|(key, cached)| (key.clone(), cached.params)).collect()
+        let mut cached_partition: Vec<_> = self.partitions.iter().collect();
+        cached_partition.sort_unstable_by_key(|(_, cached_partition)| cached_partition.serve_order);
+        cached_partition.into_iter().map(|(key, cached_partition)| (key.clone(), cached_partition.params)).collect()
     }
 
     /// Records a partition's response. Returns whether it must be sent because it has data, an error or changed
     /// offsets.
     fn record_response(&mut self, key: &PartitionKey, response: &PartitionData) -> bool {
-        let Some(cached) = self.partitions.get_mut(key) else { return true };
+        let Some(cached_partition) = self.partitions.get_mut(key) else { return true };
         let is_error = response.error_code != 0;
         let has_batches = response.records.as_ref().is_some_and(|records| !records.is_empty());
         if has_batches {
             // Move the partition to the back, so that a busy one cannot starve the others.
-            cached.rank = self.next_rank;
-            self.next_rank += 1;
+            cached_partition.serve_order = self.next_serve_order;
+            self.next_serve_order += 1;
         }
         // Recovery from an error also counts as a change.
-        let current = (!is_error).then_some((response.log_start_offset, response.high_watermark));
-        let previous = std::mem::replace(&mut cached.reported_range, current);
-        is_error || has_batches || previous != current
+        let current_range = (!is_error).then_some((response.log_start_offset, response.high_watermark));
+        let previous_range = std::mem::replace(&mut cached_partition.reported_range, current_range);
+        is_error || has_batches || previous_range != current_range
     }
 }
 
@@ -246,11 +246,11 @@ mod tests {
         FetchParams { offset, max_bytes: 1 << 20, leader_epoch: -1 }
     }
 
-    fn session_request(session: i32, epoch: i32, partitions: &[(i32, i64)]) -> SessionRequest {
+    fn session_request(session_id: i32, epoch: i32, partitions: &[(i32, i64)]) -> SessionRequest {
         let fetches = partitions
             .iter()
             .map(|&(partition, offset)| (partition_key("orders", partition), fetch_params(offset)));
-        SessionRequest { session, epoch, fetches: fetches.collect(), ..SessionRequest::default() }
+        SessionRequest { session_id, epoch, fetches: fetches.collect(), ..SessionRequest::default() }
     }
 
     /// Builds response data with the given high watermark and record bytes.
@@ -268,8 +268,8 @@ mod tests {
         let mut sessions = FetchSessions::default();
         let pending = sessions.start(session_request(0, INITIAL_EPOCH, partitions)).unwrap();
         let responses = vec![partition_data(5, ""); partitions.len()];
-        let (id, included) = sessions.finish(pending, responses, 7).unwrap();
-        assert_eq!((id, included.len()), (7, partitions.len()), "a full request is answered in full");
+        let (id, included_partitions) = sessions.finish(pending, responses, 7).unwrap();
+        assert_eq!((id, included_partitions.len()), (7, partitions.len()), "a full request is answered in full");
         sessions
     }
 
@@ -278,34 +278,34 @@ mod tests {
         let mut sessions = open_session(&[(0, 5), (1, 5), (2, 5)]);
         let pending = sessions.start(session_request(7, 1, &[])).unwrap();
         assert_eq!(pending.fetches, session_request(0, 0, &[(0, 5), (1, 5), (2, 5)]).fetches);
-        let (id, included) = sessions
+        let (id, included_partitions) = sessions
             .finish(pending, vec![partition_data(5, ""), partition_data(6, "e"), partition_data(5, "")], 0)
             .unwrap();
-        assert_eq!((id, partitions(&included)), (7, vec![1]));
+        assert_eq!((id, partitions(&included_partitions)), (7, vec![1]));
 
         // The partition that returned data is now served after the others.
         let pending = sessions.start(session_request(7, 2, &[(1, 6), (3, 0)])).unwrap();
         assert_eq!(pending.fetches, session_request(0, 0, &[(0, 5), (2, 5), (1, 6), (3, 0)]).fetches);
         let responses =
             vec![partition_data(5, ""), partition_data(5, ""), partition_data(6, ""), partition_data(0, "")];
-        let (_, included) = sessions.finish(pending, responses, 0).unwrap();
-        assert_eq!(partitions(&included), [3], "a new partition is reported once");
+        let (_, included_partitions) = sessions.finish(pending, responses, 0).unwrap();
+        assert_eq!(partitions(&included_partitions), [3], "a new partition is reported once");
 
-        let forgotten = vec![partition_key("orders", 0), partition_key("orders", 1)];
-        let pending = sessions.start(SessionRequest { forgotten, ..session_request(7, 3, &[]) }).unwrap();
+        let forgotten_partitions = vec![partition_key("orders", 0), partition_key("orders", 1)];
+        let pending = sessions.start(SessionRequest { forgotten_partitions, ..session_request(7, 3, &[]) }).unwrap();
         assert_eq!(partitions(&pending.fetches), [2, 3]);
     }
 
     #[test]
     fn reports_every_error_and_the_recovery() {
         let mut sessions = open_session(&[(0, 5)]);
-        let mut included = |epoch, response| {
+        let mut included_partitions = |epoch, response| {
             let pending = sessions.start(session_request(7, epoch, &[])).unwrap();
             sessions.finish(pending, vec![response], 0).unwrap().1.len()
         };
         let failure = || partition_data(-1, "").with_error_code(6);
-        assert_eq!([included(1, failure()), included(2, failure())], [1, 1]);
-        assert_eq!([included(3, partition_data(5, "")), included(4, partition_data(5, ""))], [1, 0]);
+        assert_eq!([included_partitions(1, failure()), included_partitions(2, failure())], [1, 1]);
+        assert_eq!([included_partitions(3, partition_data(5, "")), included_partitions(4, partition_data(5, ""))], [1, 0]);
     }
 
     #[test]
@@ -314,28 +314,28 @@ mod tests {
         let mut rejection = |request| sessions.start(request).err();
         assert_eq!(rejection(session_request(8, 1, &[])), Some(ResponseError::FetchSessionIdNotFound));
         assert_eq!(rejection(session_request(7, 2, &[])), Some(ResponseError::InvalidFetchSessionEpoch));
-        let by_id = SessionRequest { by_id: true, ..session_request(7, 1, &[]) };
-        assert_eq!(rejection(by_id), Some(ResponseError::FetchSessionTopicIdError));
+        let uses_topic_ids = SessionRequest { uses_topic_ids: true, ..session_request(7, 1, &[]) };
+        assert_eq!(rejection(uses_topic_ids), Some(ResponseError::FetchSessionTopicIdError));
 
-        let slow = sessions.start(session_request(7, 1, &[])).unwrap();
-        let quick = sessions.start(session_request(7, 2, &[])).unwrap();
-        let late = sessions.finish(slow, vec![partition_data(5, "")], 0);
-        assert_eq!(late.err(), Some(ResponseError::InvalidFetchSessionEpoch));
-        assert!(sessions.finish(quick, vec![partition_data(5, "")], 0).is_ok());
+        let slow_fetch = sessions.start(session_request(7, 1, &[])).unwrap();
+        let quick_fetch = sessions.start(session_request(7, 2, &[])).unwrap();
+        let late_result = sessions.finish(slow_fetch, vec![partition_data(5, "")], 0);
+        assert_eq!(late_result.err(), Some(ResponseError::InvalidFetchSessionEpoch));
+        assert!(sessions.finish(quick_fetch, vec![partition_data(5, "")], 0).is_ok());
     }
 
     #[test]
     fn closes_session_on_final_epoch_or_when_empty() {
         let mut sessions = open_session(&[(0, 5)]);
         let pending = sessions.start(session_request(7, FINAL_EPOCH, &[(0, 5)])).unwrap();
-        let (id, included) = sessions.finish(pending, vec![partition_data(5, "")], 9).unwrap();
-        assert_eq!((id, partitions(&included)), (0, vec![0]), "all requested partitions are included");
+        let (id, included_partitions) = sessions.finish(pending, vec![partition_data(5, "")], 9).unwrap();
+        assert_eq!((id, partitions(&included_partitions)), (0, vec![0]), "all requested partitions are included");
         assert!(sessions.0.is_none());
 
         let mut sessions = open_session(&[(0, 5)]);
         let pending = sessions
             .start(SessionRequest {
-                forgotten: vec![partition_key("orders", 0)],
+                forgotten_partitions: vec![partition_key("orders", 0)],
                 ..session_request(7, 1, &[])
             })
             .unwrap();
@@ -345,21 +345,21 @@ mod tests {
 
     #[test]
     fn does_not_cache_oversized_session() {
-        let many: Vec<_> = (0..=MAX_PARTITIONS as i32).map(|partition| (partition, 0)).collect();
-        let long = partition_key(&"x".repeat(NAME_BYTES + 1), 0);
-        for fetches in [session_request(0, 0, &many).fetches, vec![(long, fetch_params(0))]] {
+        let too_many_partitions: Vec<_> = (0..=MAX_SESSION_PARTITIONS as i32).map(|partition| (partition, 0)).collect();
+        let long_name_key = partition_key(&"x".repeat(NAME_BYTES + 1), 0);
+        for fetches in [session_request(0, 0, &too_many_partitions).fetches, vec![(long_name_key, fetch_params(0))]] {
             let mut sessions = FetchSessions::default();
             let pending = sessions
                 .start(SessionRequest { fetches: fetches.clone(), ..SessionRequest::default() })
                 .unwrap();
-            let (id, included) =
+            let (id, included_partitions) =
                 sessions.finish(pending, vec![partition_data(0, ""); fetches.len()], 7).unwrap();
-            assert_eq!((id, included.len()), (0, fetches.len()));
+            assert_eq!((id, included_partitions.len()), (0, fetches.len()));
             assert!(sessions.0.is_none());
         }
-        let mut sessions = open_session(&many[1..]);
-        let pending = sessions.start(session_request(7, 1, &many[..1])).unwrap();
-        assert_eq!(pending.fetches.len(), many.len(), "it is served once more");
+        let mut sessions = open_session(&too_many_partitions[1..]);
+        let pending = sessions.start(session_request(7, 1, &too_many_partitions[..1])).unwrap();
+        assert_eq!(pending.fetches.len(), too_many_partitions.len(), "it is served once more");
         assert!(sessions.0.is_none());
     }
 }

@@ -21,10 +21,10 @@ use tokio::time::Instant;
 /// How long a gap notice stays valid for the client's next offset lookup.
 const NOTICE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of gap notices per node. A client whose notice is dropped reads up to the gap once more.
-const MAX_NOTICES: usize = 16 * 1024;
+const MAX_GAP_NOTICES: usize = 16 * 1024;
 /// Time before a transaction is reported to the same client again. A late commit is reportable for only an hour, so it
 /// is reported once.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
+const TRANSACTION_NOTICE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of transaction notices per node. Further ones are not sent, because an unrecorded notice would fail
 /// every fetch.
@@ -36,25 +36,25 @@ const MAX_CLIENT_ID_BYTES: usize = 128;
 /// connections.
 type ClientKey = (Option<IpAddr>, Vec<u8>);
 /// End offset and report time of each gap.
-type Notices = HashMap<(ClientKey, Lane), (Offset, Instant)>;
+type GapNoticeMap = HashMap<(ClientKey, Lane), (Offset, Instant)>;
 
 /// When each transaction was reported to each client.
 #[derive(Default)]
 struct TransactionNotices {
-    sent: HashMap<(ClientKey, Lane, State, Offset), Instant>,
+    sent_at: HashMap<(ClientKey, Lane, State, Offset), Instant>,
     pruned_at: Option<Instant>,
 }
 
 #[derive(Default)]
 struct NodeNotices {
-    gaps: Mutex<Notices>,
+    gaps: Mutex<GapNoticeMap>,
     transactions: Mutex<TransactionNotices>,
 }
 
 /// One client's view of a node's notices.
 #[derive(Clone, Default)]
 pub(crate) struct GapNotices {
-    node: Arc<NodeNotices>,
+    node_notices: Arc<NodeNotices>,
     address: Option<IpAddr>,
     client_id: StrBytes,
 }
@@ -62,46 +62,46 @@ pub(crate) struct GapNotices {
 impl GapNotices {
     /// Returns a client's view of this node's notices.
     pub fn for_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
-        Self { node: self.node.clone(), address: Some(address), client_id }
+        Self { node_notices: self.node_notices.clone(), address: Some(address), client_id }
     }
 
     /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume_offset`.
-    pub fn record_gap(&self, lane: Lane, resume: Offset) {
-        let mut gaps = self.node.gaps.lock();
-        if gaps.len() >= MAX_NOTICES {
+    pub fn record_gap(&self, lane: Lane, resume_offset: Offset) {
+        let mut gaps = self.node_notices.gaps.lock();
+        if gaps.len() >= MAX_GAP_NOTICES {
             gaps.clear();
         }
-        gaps.insert((self.client_key(), lane), (resume, Instant::now()));
+        gaps.insert((self.client_key(), lane), (resume_offset, Instant::now()));
     }
 
     /// Returns the resume offset if a gap was just reported to the client. A notice is used once.
-    pub fn take(&self, lane: Lane) -> Option<Offset> {
-        let (resume, recorded_at) = self.node.gaps.lock().remove(&(self.client_key(), lane))?;
-        (recorded_at.elapsed() < NOTICE_TTL).then_some(resume)
+    pub fn take_resume_offset(&self, lane: Lane) -> Option<Offset> {
+        let (resume_offset, recorded_at) = self.node_notices.gaps.lock().remove(&(self.client_key(), lane))?;
+        (recorded_at.elapsed() < NOTICE_TTL).then_some(resume_offset)
     }
 
     /// Records stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether any is new
     /// to the client and must be reported.
-    pub fn record_transactions(&self, lane: Lane, from: Offset, transactions: &[(State, Offset)]) -> bool {
-        let (mut notices, now) = (self.node.transactions.lock(), Instant::now());
-        if notices.pruned_at.is_none_or(|at| now - at >= PRUNE_INTERVAL) {
-            notices.sent.retain(|_, at| now - *at < REPEAT_INTERVAL);
+    pub fn record_transactions(&self, lane: Lane, fetch_offset: Offset, transactions: &[(State, Offset)]) -> bool {
+        let (mut notices, now) = (self.node_notices.transactions.lock(), Instant::now());
+        if notices.pruned_at.is_none_or(|recorded_at| now - recorded_at >= PRUNE_INTERVAL) {
+            notices.sent_at.retain(|_, recorded_at| now - *recorded_at < TRANSACTION_NOTICE_INTERVAL);
             notices.pruned_at = Some(now);
         }
         let mut is_new = false;
-        for &(state, first) in transactions {
-            let key = (self.client_key(), lane, state, first);
-            if notices.sent.len() >= MAX_TRANSACTION_NOTICES || notices.sent.contains_key(&key) {
+        for &(state, first_offset) in transactions {
+            let key = (self.client_key(), lane, state, first_offset);
+            if notices.sent_at.len() >= MAX_TRANSACTION_NOTICES || notices.sent_at.contains_key(&key) {
                 continue;
             }
-            notices.sent.insert(key, now);
+            notices.sent_at.insert(key, now);
             let notice = match state {
                 State::Stalled | State::Unspecified => {
                     "the consumer is waiting for an open transaction from an unreachable region"
                 }
                 State::Skipped => "the consumer is about to miss a transaction whose outcome is unknown",
                 // The client has yet to read the transaction's events, so it has missed nothing and needs no notice.
-                State::Committed if from <= first => continue,
+                State::Committed if fetch_offset <= first_offset => continue,
                 State::Committed => {
                     "a skipped transaction was later committed, so the consumer may have missed its events"
                 }
@@ -109,7 +109,7 @@ impl GapNotices {
             is_new = true;
             let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));
             let client_id: String = client_id.escape_debug().take(MAX_CLIENT_ID_BYTES).collect();
-            tracing::warn!(client_id, address, %lane, offset = %from, notice, "returning UNKNOWN_SERVER_ERROR to a Kafka consumer once; see `meridian transaction list`");
+            tracing::warn!(client_id, address, %lane, offset = %fetch_offset, notice, "returning UNKNOWN_SERVER_ERROR to a Kafka consumer once; see `meridian transaction list`");
         }
         is_new
     }
@@ -137,11 +137,11 @@ mod tests {
         let client = |id| node.for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id));
         client("a").record_gap(lane, Offset(7));
         assert_eq!(
-            [client("b"), client("a"), client("a")].map(|client| client.take(lane)),
+            [client("b"), client("a"), client("a")].map(|client| client.take_resume_offset(lane)),
             [None, Some(Offset(7)), None]
         );
         client("a").record_gap(lane, Offset(7));
         tokio::time::advance(NOTICE_TTL).await;
-        assert_eq!(client("a").take(lane), None);
+        assert_eq!(client("a").take_resume_offset(lane), None);
     }
 }

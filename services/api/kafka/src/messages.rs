@@ -11,7 +11,7 @@ use kafka_protocol::protocol::{Decodable, Encodable};
 
 /// Maximum number of integers and strings in a message. A list of a million empty names takes 40 times its encoded size
 /// in memory.
-const MAX_FIELDS: u32 = 250_000;
+const MAX_MESSAGE_FIELDS: u32 = 250_000;
 const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// An error decoding or encoding a Kafka message.
@@ -37,7 +37,7 @@ pub(crate) fn codec_error(reason: impl Display) -> CodecError {
 pub(crate) fn read<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, CodecError> {
     // The decoder allocates for a list's declared length before it reads any entry. So first decode through a buffer
     // that rejects impossible lengths, then decode the validated bytes.
-    M::decode(&mut BoundedBuf { bytes: bytes.clone(), fields_left: MAX_FIELDS }, version)
+    M::decode(&mut BoundedBuf { bytes: bytes.clone(), fields_left: MAX_MESSAGE_FIELDS }, version)
         .map_err(codec_error)?;
     M::decode(&mut bytes, version).map_err(codec_error)
 }
@@ -109,7 +109,7 @@ impl Buf for BoundedBuf {
     /// Rejects a varint that exceeds the remaining bytes. This is safe because only lengths are varints in flexible
     /// versions.
     fn try_get_u8(&mut self) -> Result<u8, TryGetError> {
-        let requested = long_varint(&self.bytes);
+        let requested = peek_multibyte_varint(&self.bytes);
         if requested > self.bytes.len() {
             return Err(TryGetError { requested, available: self.bytes.len() });
         }
@@ -132,8 +132,8 @@ impl ByteBuf for BoundedBuf {
 }
 
 /// Returns the varint at the start of `bytes`, or 0 if it has only one byte and is therefore harmless.
-fn long_varint(bytes: &[u8]) -> usize {
-    if bytes.first().is_none_or(|first| *first < 0x80) {
+fn peek_multibyte_varint(bytes: &[u8]) -> usize {
+    if bytes.first().is_none_or(|first_byte| *first_byte < 0x80) {
         return 0;
     }
     let mut value = 0;
@@ -186,10 +186,10 @@ mod tests {
         let request = MetadataRequest::default().with_topics(Some(vec![]));
         // The list length is the whole request in version 1, and the first field in version 9.
         assert_eq!(encode(&request, 1).len(), 4);
-        let fixed = Bytes::copy_from_slice(&i32::MAX.to_be_bytes());
-        assert!(read::<MetadataRequest>(fixed, 1).is_err());
-        let compact = [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &encode(&request, 9)[1..]].concat();
-        assert!(read::<MetadataRequest>(compact.into(), 9).is_err());
+        let fixed_width_request = Bytes::copy_from_slice(&i32::MAX.to_be_bytes());
+        assert!(read::<MetadataRequest>(fixed_width_request, 1).is_err());
+        let varint_request = [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &encode(&request, 9)[1..]].concat();
+        assert!(read::<MetadataRequest>(varint_request.into(), 9).is_err());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::messages::{CodecError, codec_error};
 /// First version with varint lengths and tagged fields.
 const FIRST_FLEXIBLE_VERSION: i16 = 9;
 /// Maximum number of topics and partitions in a request.
-const MAX_ENTRIES: u32 = 100_000;
+const MAX_LIST_ENTRIES: u32 = 100_000;
 
 /// Decodes versions 3 to 12, as defined in Kafka's `ProduceRequest.json`. Tagged fields are skipped, because none is
 /// defined yet.
@@ -27,15 +27,15 @@ pub(crate) fn decode(bytes: Bytes, version: i16) -> Result<ProduceRequest, Codec
         ));
     }
     let mut reader =
-        FieldReader { bytes, is_flexible: version >= FIRST_FLEXIBLE_VERSION, entries_left: MAX_ENTRIES };
-    let transactional_id = reader.string()?.map(TransactionalId::from);
+        FieldReader { bytes, is_flexible: version >= FIRST_FLEXIBLE_VERSION, entries_left: MAX_LIST_ENTRIES };
+    let transactional_id = reader.read_string()?.map(TransactionalId::from);
     let acks = reader.bytes.try_get_i16()?;
     let timeout_ms = reader.bytes.try_get_i32()?;
-    let topics = reader.list(|reader| {
-        let name = reader.string()?.ok_or_else(|| codec_error("a topic name is missing"))?;
-        let partitions = reader.list(|reader| {
+    let topics = reader.read_list(|reader| {
+        let name = reader.read_string()?.ok_or_else(|| codec_error("a topic name is missing"))?;
+        let partitions = reader.read_list(|reader| {
             let index = reader.bytes.try_get_i32()?;
-            let records = reader.records()?;
+            let records = reader.read_records()?;
             reader.skip_tagged_fields()?;
             Ok(PartitionProduceData::default().with_index(index).with_records(records))
         })?;
@@ -56,9 +56,9 @@ struct FieldReader {
 
 impl FieldReader {
     /// Reads a length. `None` means null.
-    fn length(&mut self) -> Result<Option<usize>, CodecError> {
+    fn read_length(&mut self) -> Result<Option<usize>, CodecError> {
         if self.is_flexible {
-            return Ok((self.varint()? as usize).checked_sub(1));
+            return Ok((self.read_varint()? as usize).checked_sub(1));
         }
         match self.bytes.try_get_i32()? {
             -1 => Ok(None),
@@ -66,7 +66,7 @@ impl FieldReader {
         }
     }
 
-    fn varint(&mut self) -> Result<u32, CodecError> {
+    fn read_varint(&mut self) -> Result<u32, CodecError> {
         let mut value = 0;
         for shift in [0, 7, 14, 21, 28] {
             let byte = self.bytes.try_get_u8()?;
@@ -78,7 +78,7 @@ impl FieldReader {
         Err(codec_error("a length field exceeds 32 bits"))
     }
 
-    fn take(&mut self, length: usize) -> Result<Bytes, CodecError> {
+    fn read_bytes(&mut self, length: usize) -> Result<Bytes, CodecError> {
         if length > self.bytes.len() {
             return Err(codec_error(format!(
                 "a field declares {length} bytes, but only {} remain",
@@ -88,9 +88,9 @@ impl FieldReader {
         Ok(self.bytes.split_to(length))
     }
 
-    fn string(&mut self) -> Result<Option<StrBytes>, CodecError> {
+    fn read_string(&mut self) -> Result<Option<StrBytes>, CodecError> {
         let length = if self.is_flexible {
-            self.length()?
+            self.read_length()?
         } else {
             // In non-flexible versions, string lengths have 16 bits instead of 32.
             match self.bytes.try_get_i16()? {
@@ -99,23 +99,23 @@ impl FieldReader {
             }
         };
         let Some(length) = length else { return Ok(None) };
-        StrBytes::from_utf8(self.take(length)?).map(Some).map_err(codec_error)
+        StrBytes::from_utf8(self.read_bytes(length)?).map(Some).map_err(codec_error)
     }
 
-    fn records(&mut self) -> Result<Option<Bytes>, CodecError> {
-        let length = self.length()?;
-        length.map(|length| self.take(length)).transpose()
+    fn read_records(&mut self) -> Result<Option<Bytes>, CodecError> {
+        let length = self.read_length()?;
+        length.map(|length| self.read_bytes(length)).transpose()
     }
 
     /// Reads a list, allocating as entries are decoded rather than for the declared length.
-    fn list<T>(
+    fn read_list<T>(
         &mut self,
         read_entry: impl Fn(&mut Self) -> Result<T, CodecError>,
     ) -> Result<Vec<T>, CodecError> {
         let mut list = Vec::new();
-        for _ in 0..self.length()?.unwrap_or_default() {
+        for _ in 0..self.read_length()?.unwrap_or_default() {
             self.entries_left = self.entries_left.checked_sub(1).ok_or_else(|| {
-                codec_error(format!("the request has more than {MAX_ENTRIES} topics and partitions; split it into several requests"))
+                codec_error(format!("the request has more than {MAX_LIST_ENTRIES} topics and partitions; split it into several requests"))
             })?;
             list.push(read_entry(self)?);
         }
@@ -124,10 +124,10 @@ impl FieldReader {
 
     fn skip_tagged_fields(&mut self) -> Result<(), CodecError> {
         if self.is_flexible {
-            for _ in 0..self.varint()? {
-                let _tag = self.varint()?;
-                let length = self.varint()?;
-                self.take(length as usize)?;
+            for _ in 0..self.read_varint()? {
+                let _tag = self.read_varint()?;
+                let length = self.read_varint()?;
+                self.read_bytes(length as usize)?;
             }
         }
         Ok(())
@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    fn request(topics: usize) -> ProduceRequest {
+    fn produce_request(topics: usize) -> ProduceRequest {
         let partition = |index: i32| {
             let records = (index > 0).then(|| Bytes::from(vec![7; 100 * index as usize]));
             PartitionProduceData::default().with_index(index).with_records(records)
@@ -163,8 +163,8 @@ mod tests {
     #[test]
     fn decodes_library_encoded_requests() {
         let transactional =
-            request(0).with_transactional_id(Some(TransactionalId(StrBytes::from_static_str("t"))));
-        for request in [request(0), request(1), request(200), transactional] {
+            produce_request(0).with_transactional_id(Some(TransactionalId(StrBytes::from_static_str("t"))));
+        for request in [produce_request(0), produce_request(1), produce_request(200), transactional] {
             for version in 3..=12 {
                 assert_eq!(decode(encode(&request, version), version).unwrap(), request, "version {version}");
             }
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn rejects_truncated_requests() {
         for version in [3, 9] {
-            let bytes = encode(&request(2), version);
+            let bytes = encode(&produce_request(2), version);
             for length in 0..bytes.len() {
                 assert!(
                     decode(bytes.slice(..length), version).is_err(),
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn rejects_too_many_entries() {
-        let topics = vec![TopicProduceData::default(); MAX_ENTRIES as usize + 1];
+        let topics = vec![TopicProduceData::default(); MAX_LIST_ENTRIES as usize + 1];
         let request = ProduceRequest::default().with_topic_data(topics);
         assert!(decode(encode(&request, 9), 9).unwrap_err().to_string().contains("several requests"));
     }

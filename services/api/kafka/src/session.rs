@@ -20,28 +20,28 @@ use crate::gap_notices::GapNotices;
 pub(crate) struct Session<C: Caller> {
     caller: C,
     client_id: StrBytes,
-    address: IpAddr,
+    client_address: IpAddr,
     fetch_sessions: Arc<Mutex<FetchSessions>>,
     share_sessions: Arc<ConnectionSessions<C>>,
     groups: Arc<GroupRegistry<C>>,
     gap_notices: GapNotices,
-    guards: Mutex<Vec<Box<dyn Any + Send + Sync>>>,
+    memory_guards: Mutex<Vec<Box<dyn Any + Send + Sync>>>,
 }
 
 impl<C: Caller> Session<C> {
     /// Creates the first session of an authenticated connection.
-    pub fn new(caller: C, address: IpAddr, groups: Arc<GroupRegistry<C>>) -> Self {
-        let (client_id, fetch_sessions, guards) = (StrBytes::new(), Arc::default(), Mutex::default());
-        let share_sessions = Arc::new(ConnectionSessions::new(groups.shares.clone()));
+    pub fn new(caller: C, client_address: IpAddr, groups: Arc<GroupRegistry<C>>) -> Self {
+        let (client_id, fetch_sessions, memory_guards) = (StrBytes::new(), Arc::default(), Mutex::default());
+        let share_sessions = Arc::new(ConnectionSessions::new(groups.share_groups.clone()));
         Self {
             caller,
             client_id,
-            address,
+            client_address,
             fetch_sessions,
             share_sessions,
             groups,
             gap_notices: GapNotices::default(),
-            guards,
+            memory_guards,
         }
     }
 
@@ -55,12 +55,12 @@ impl<C: Caller> Session<C> {
         Self {
             caller: self.caller.clone(),
             client_id: client_id.unwrap_or_default(),
-            address: self.address,
+            client_address: self.client_address,
             fetch_sessions: self.fetch_sessions.clone(),
             share_sessions: self.share_sessions.clone(),
             groups: self.groups.clone(),
             gap_notices: self.gap_notices.clone(),
-            guards: Mutex::default(),
+            memory_guards: Mutex::default(),
         }
     }
 
@@ -80,8 +80,8 @@ impl<C: Caller> Session<C> {
     }
 
     /// Returns the client's address as seen by this node.
-    pub fn address(&self) -> IpAddr {
-        self.address
+    pub fn client_address(&self) -> IpAddr {
+        self.client_address
     }
 
     pub fn fetch_sessions(&self) -> &Mutex<FetchSessions> {
@@ -90,7 +90,7 @@ impl<C: Caller> Session<C> {
 
     /// Returns the gaps that were recently reported to this client.
     pub fn gap_notices(&self) -> GapNotices {
-        self.gap_notices.for_client(self.address, self.client_id.clone())
+        self.gap_notices.for_client(self.client_address, self.client_id.clone())
     }
 
     /// Returns the share sessions that close with this connection.
@@ -105,11 +105,11 @@ impl<C: Caller> Session<C> {
 
     /// Keeps a guard alive until the response has been sent, so that the memory of fetched batches stays accounted for.
     pub fn attach_guard(&self, guard: Box<dyn Any + Send + Sync>) {
-        self.guards.lock().push(guard);
+        self.memory_guards.lock().push(guard);
     }
 
     /// Returns the guards added with `attach_guard`.
     pub fn into_guards(self) -> Vec<Box<dyn Any + Send + Sync>> {
-        self.guards.into_inner()
+        self.memory_guards.into_inner()
     }
 }

@@ -19,7 +19,7 @@ use crate::messages::{CodecError, codec_error};
 const V2: i16 = 2;
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// Offset of the error message in a ShareAcknowledge response: after the length, header, throttle time and error code.
-const ERROR_MESSAGE_OFFSET: usize = LENGTH_PREFIX_BYTES + 5 + 4 + 2;
+const ERROR_MESSAGE_BYTE_OFFSET: usize = LENGTH_PREFIX_BYTES + 5 + 4 + 2;
 
 /// Returns the offset of the version 2 fields after the member id, and their length, in bytes. `None` if the request
 /// has no such fields.
@@ -41,29 +41,29 @@ pub(crate) fn codec_version(key: ApiKey, version: i16) -> i16 {
 /// # Errors
 /// If the body is truncated.
 pub(crate) fn downgrade_request(key: ApiKey, version: i16, body: Bytes) -> Result<Bytes, CodecError> {
-    let Some((offset, len)) = v2_field_span(key, version) else { return Ok(body) };
-    let rest = skip(skip_string(skip_string(&body)?)?, offset)?;
-    Ok([&body[..body.len() - rest.len()], skip(rest, len)?].concat().into())
+    let Some((byte_offset, len)) = v2_field_span(key, version) else { return Ok(body) };
+    let remaining_bytes = skip_bytes(skip_string(skip_string(&body)?)?, byte_offset)?;
+    Ok([&body[..body.len() - remaining_bytes.len()], skip_bytes(remaining_bytes, len)?].concat().into())
 }
 
 /// Inserts the duration of renewed leases into an encoded ShareAcknowledge response, if its version has that field.
 ///
 /// # Errors
 /// If `framed` is not such a response.
-pub(crate) fn with_lease(version: i16, framed: BytesMut, lease_ms: i32) -> Result<BytesMut, CodecError> {
+pub(crate) fn insert_lease_duration(version: i16, framed: BytesMut, lease_ms: i32) -> Result<BytesMut, CodecError> {
     if version < V2 {
         return Ok(framed);
     }
-    let rest = skip_string(skip(&framed, ERROR_MESSAGE_OFFSET)?)?;
-    let mut extended = BytesMut::from(&framed[..framed.len() - rest.len()]);
-    extended.extend_from_slice(&lease_ms.to_be_bytes());
-    extended.extend_from_slice(rest);
-    let length = i32::try_from(extended.len() - LENGTH_PREFIX_BYTES).map_err(codec_error)?;
-    extended[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
-    Ok(extended)
+    let remaining_bytes = skip_string(skip_bytes(&framed, ERROR_MESSAGE_BYTE_OFFSET)?)?;
+    let mut extended_response = BytesMut::from(&framed[..framed.len() - remaining_bytes.len()]);
+    extended_response.extend_from_slice(&lease_ms.to_be_bytes());
+    extended_response.extend_from_slice(remaining_bytes);
+    let length = i32::try_from(extended_response.len() - LENGTH_PREFIX_BYTES).map_err(codec_error)?;
+    extended_response[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+    Ok(extended_response)
 }
 
-fn skip(bytes: &[u8], count: usize) -> Result<&[u8], CodecError> {
+fn skip_bytes(bytes: &[u8], count: usize) -> Result<&[u8], CodecError> {
     bytes.get(count..).ok_or_else(|| codec_error("the request is truncated"))
 }
 
@@ -74,7 +74,7 @@ fn skip_string(mut bytes: &[u8]) -> Result<&[u8], CodecError> {
         let byte = bytes.try_get_u8()?;
         length |= usize::from(byte & 0x7f) << shift;
         if byte < 0x80 {
-            return skip(bytes, length.saturating_sub(1));
+            return skip_bytes(bytes, length.saturating_sub(1));
         }
     }
     Err(codec_error("a string length exceeds the maximum request size"))
@@ -93,18 +93,18 @@ mod tests {
     }
 
     /// Encodes one topic without partitions.
-    fn topics() -> Vec<u8> {
+    fn encoded_topics() -> Vec<u8> {
         [&[2][..], &[9; 16], &[1, 0]].concat()
     }
 
-    fn fetch() -> Bytes {
+    fn v2_fetch_body() -> Bytes {
         let numbers = [3, 500, 1, 1500, 10, 20].map(i32::to_be_bytes).concat();
-        [group_and_member(), numbers, vec![1, 1], topics(), vec![1, 0]].concat().into()
+        [group_and_member(), numbers, vec![1, 1], encoded_topics(), vec![1, 0]].concat().into()
     }
 
     #[test]
     fn strips_v2_fields_from_fetch() {
-        let v1_bytes = downgrade_request(ApiKey::ShareFetch, 2, fetch()).unwrap();
+        let v1_bytes = downgrade_request(ApiKey::ShareFetch, 2, v2_fetch_body()).unwrap();
         let request: ShareFetchRequest = read(v1_bytes, codec_version(ApiKey::ShareFetch, 2)).unwrap();
         assert_eq!((request.group_id, request.member_id.unwrap().len()), (None, 200));
         assert_eq!((request.share_session_epoch, request.max_records, request.batch_size), (3, 10, 20));
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn strips_v2_field_from_acknowledge() {
-        let body = [group_and_member(), vec![0, 0, 0, 7], vec![1], topics(), vec![0]].concat();
+        let body = [group_and_member(), vec![0, 0, 0, 7], vec![1], encoded_topics(), vec![0]].concat();
         let v1_bytes = downgrade_request(ApiKey::ShareAcknowledge, 2, body.into()).unwrap();
         let request: ShareAcknowledgeRequest = read(v1_bytes, 1).unwrap();
         assert_eq!((request.share_session_epoch, request.topics[0].topic_id.into_bytes()), (7, [9; 16]));
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn leaves_other_requests_unchanged() {
         for (key, version) in [(ApiKey::ShareFetch, 1), (ApiKey::Metadata, 2)] {
-            assert_eq!(downgrade_request(key, version, fetch()).unwrap(), fetch());
+            assert_eq!(downgrade_request(key, version, v2_fetch_body()).unwrap(), v2_fetch_body());
             assert_eq!(codec_version(key, version), version);
         }
     }
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn rejects_truncated_or_malformed_request() {
         for len in 0..group_and_member().len() + 26 {
-            assert!(downgrade_request(ApiKey::ShareFetch, 2, fetch().slice(..len)).is_err(), "{len}");
+            assert!(downgrade_request(ApiKey::ShareFetch, 2, v2_fetch_body().slice(..len)).is_err(), "{len}");
         }
         assert!(downgrade_request(ApiKey::ShareFetch, 2, vec![0xff; 100].into()).is_err());
     }
@@ -140,9 +140,9 @@ mod tests {
         let response = ShareAcknowledgeResponse::default().with_error_code(42);
         let response = response.with_error_message(Some("no".into()));
         let v1_bytes = encode_response(ApiKey::ShareAcknowledge, 1, 7, &response).unwrap();
-        assert_eq!(with_lease(1, v1_bytes.clone(), 258).unwrap(), v1_bytes);
+        assert_eq!(insert_lease_duration(1, v1_bytes.clone(), 258).unwrap(), v1_bytes);
         let expected: [&[u8]; 6] =
             [&[0, 0, 0, 21], &[0, 0, 0, 7, 0], &[0, 0, 0, 0, 0, 42], b"\x03no", &[0, 0, 1, 2], &[1, 1, 0]];
-        assert_eq!(with_lease(2, v1_bytes, 258).unwrap().to_vec(), expected.concat());
+        assert_eq!(insert_lease_duration(2, v1_bytes, 258).unwrap().to_vec(), expected.concat());
     }
 }

@@ -65,7 +65,7 @@ const SUPPORTED_APIS: &[(ApiKey, RangeInclusive<i16>)] = &[
 ];
 
 /// Returns the API key if the request is supported in this version.
-pub(crate) fn find(key: i16, version: i16) -> Option<ApiKey> {
+pub(crate) fn find_supported_api(key: i16, version: i16) -> Option<ApiKey> {
     let api = SUPPORTED_APIS.iter().find(|(api_key, _)| *api_key as i16 == key)?;
     api.1.contains(&version).then_some(api.0)
 }
@@ -87,18 +87,18 @@ mod tests {
     #[test]
     fn every_advertised_version_is_decodable() {
         for (key, versions) in SUPPORTED_APIS {
-            let readable = key.valid_versions();
+            let decodable_versions = key.valid_versions();
             let has_custom_rejection = *key == ApiKey::Produce;
-            assert!(*versions.start() >= readable.min || has_custom_rejection, "{key:?}");
-            assert!(codec_version(*key, *versions.end()) <= readable.max, "{key:?}");
+            assert!(*versions.start() >= decodable_versions.min || has_custom_rejection, "{key:?}");
+            assert!(codec_version(*key, *versions.end()) <= decodable_versions.max, "{key:?}");
         }
     }
 
     #[test]
     fn finds_only_advertised_versions() {
-        assert_eq!(find(ApiKey::Fetch as i16, 4), Some(ApiKey::Fetch));
+        assert_eq!(find_supported_api(ApiKey::Fetch as i16, 4), Some(ApiKey::Fetch));
         assert_eq!(
-            [find(ApiKey::Fetch as i16, 3), find(ApiKey::WriteTxnMarkers as i16, 0), find(-1, 0)],
+            [find_supported_api(ApiKey::Fetch as i16, 3), find_supported_api(ApiKey::WriteTxnMarkers as i16, 0), find_supported_api(-1, 0)],
             [None; 3]
         );
     }

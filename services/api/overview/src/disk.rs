@@ -14,17 +14,17 @@ const MIN_FORECAST_SPAN_MS: u64 = 60_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     /// Capacity of the file system that holds the data.
-    pub size: u64,
+    pub capacity_bytes: u64,
     /// Free space on that file system.
-    pub free: u64,
+    pub free_bytes: u64,
     /// Size of the node's index.
-    pub index: u64,
+    pub index_bytes: u64,
 }
 
 /// Recent samples of a node's disk usage.
 #[derive(Debug, Default)]
 pub struct DiskSamples {
-    last: Option<(DiskUsage, u64)>,
+    latest_sample: Option<(DiskUsage, u64)>,
     free_history: VecDeque<(Timestamp, u64)>,
 }
 
@@ -32,10 +32,10 @@ impl DiskSamples {
     /// Records a sample. `event_bytes` is the space used by events.
     pub fn record(&mut self, now: Timestamp, disk: DiskUsage, event_bytes: u64) {
         // Leave the first sample out of the forecast, because a starting node preallocates files.
-        if self.last.replace((disk, event_bytes)).is_some() {
-            self.free_history.push_back((now, disk.free));
+        if self.latest_sample.replace((disk, event_bytes)).is_some() {
+            self.free_history.push_back((now, disk.free_bytes));
         }
-        while self.free_history.front().is_some_and(|(at, _)| now.0.saturating_sub(at.0) > FORECAST_WINDOW_MS)
+        while self.free_history.front().is_some_and(|(sampled_at, _)| now.0.saturating_sub(sampled_at.0) > FORECAST_WINDOW_MS)
         {
             self.free_history.pop_front();
         }
@@ -43,11 +43,11 @@ impl DiskSamples {
 
     /// Fills in the disk fields of `usage`. Returns `None` before the first sample.
     pub fn fill_usage(&self, usage: NodeUsage) -> Option<NodeUsage> {
-        let (disk, event_bytes) = self.last?;
+        let (disk, event_bytes) = self.latest_sample?;
         Some(NodeUsage {
-            disk_bytes: disk.size,
-            disk_free_bytes: disk.free,
-            stored_bytes: event_bytes.saturating_add(disk.index),
+            disk_bytes: disk.capacity_bytes,
+            disk_free_bytes: disk.free_bytes,
+            stored_bytes: event_bytes.saturating_add(disk.index_bytes),
             full_in_ms: ms_until_full(self.free_history.iter().copied()),
             ..usage
         })
@@ -58,10 +58,10 @@ impl DiskSamples {
 /// shrinking or the samples span too little time.
 fn ms_until_full(mut samples: impl DoubleEndedIterator<Item = (Timestamp, u64)>) -> Option<u64> {
     let (now, free) = samples.next_back()?;
-    let (at, free_before) = samples.next()?;
-    let elapsed_ms = now.0.checked_sub(at.0).filter(|elapsed_ms| *elapsed_ms >= MIN_FORECAST_SPAN_MS)?;
-    let consumed = free_before.checked_sub(free).filter(|consumed| *consumed > 0)?;
-    u64::try_from(u128::from(free) * u128::from(elapsed_ms) / u128::from(consumed)).ok()
+    let (sampled_at, free_before) = samples.next()?;
+    let elapsed_ms = now.0.checked_sub(sampled_at.0).filter(|elapsed_ms| *elapsed_ms >= MIN_FORECAST_SPAN_MS)?;
+    let consumed_bytes = free_before.checked_sub(free).filter(|consumed_bytes| *consumed_bytes > 0)?;
+    u64::try_from(u128::from(free) * u128::from(elapsed_ms) / u128::from(consumed_bytes)).ok()
 }
 
 #[cfg(test)]
@@ -94,18 +94,18 @@ mod tests {
 
     #[test]
     fn retains_only_recent_samples() {
-        let (mut disk, mut free) = (DiskSamples::default(), 1_000 * GIB);
+        let (mut disk, mut free_bytes) = (DiskSamples::default(), 1_000 * GIB);
         assert_eq!(disk.fill_usage(NodeUsage::default()), None);
         for sample in 0..600 {
             // The disk fills for an hour, then stays constant.
             if sample < 360 {
-                free -= GIB;
+                free_bytes -= GIB;
             }
-            let used = DiskUsage { size: 1_000 * GIB, free, index: 5 };
-            disk.record(Timestamp(sample * 10_000), used, 7);
+            let disk_usage = DiskUsage { capacity_bytes: 1_000 * GIB, free_bytes, index_bytes: 5 };
+            disk.record(Timestamp(sample * 10_000), disk_usage, 7);
             let usage = disk.fill_usage(NodeUsage::default()).unwrap();
             assert_eq!(usage.full_in_ms.is_some(), (7..419).contains(&sample), "{sample}");
-            assert_eq!((usage.disk_free_bytes, usage.stored_bytes), (free, 12));
+            assert_eq!((usage.disk_free_bytes, usage.stored_bytes), (free_bytes, 12));
         }
         assert_eq!(disk.free_history.len(), 61);
     }

@@ -41,23 +41,23 @@ impl<T: Sample + Clone> Series<T> {
     fn add(&mut self, sample: T) {
         let at_ms = sample.at_ms();
         // If the clock was set back, discard the samples that are now in the future.
-        while self.0.back().is_some_and(|last| last.at_ms() >= at_ms) {
+        while self.0.back().is_some_and(|newest_sample| newest_sample.at_ms() >= at_ms) {
             self.0.pop_back();
         }
         self.0.push_back(sample);
-        let is_old = |first: &T| first.at_ms().saturating_add(HISTORY_RETENTION_MS) <= at_ms;
+        let is_old = |oldest_sample: &T| oldest_sample.at_ms().saturating_add(HISTORY_RETENTION_MS) <= at_ms;
         while self.0.len() > MAX_SAMPLES || self.0.front().is_some_and(is_old) {
             self.0.pop_front();
         }
     }
 
-    fn last_ms(&self) -> u64 {
+    fn newest_sample_ms(&self) -> u64 {
         self.0.back().map_or(0, Sample::at_ms)
     }
 
-    fn after(&self, at_ms: u64) -> Vec<T> {
-        let from = self.0.partition_point(|sample| sample.at_ms() <= at_ms);
-        self.0.range(from..).cloned().collect()
+    fn samples_after(&self, at_ms: u64) -> Vec<T> {
+        let first_index = self.0.partition_point(|sample| sample.at_ms() <= at_ms);
+        self.0.range(first_index..).cloned().collect()
     }
 }
 
@@ -95,23 +95,23 @@ impl RegionHistory {
     /// Adds the samples after `at_ms` to a status report.
     pub fn attach_after(&self, at_ms: u64, status: &mut RegionWord) {
         if let Some(region) = &mut status.region {
-            region.history = self.region.after(at_ms);
+            region.history = self.region.samples_after(at_ms);
         }
         for link in &mut status.inbound {
-            link.history = self.links.get(&link.origin).map(|series| series.after(at_ms)).unwrap_or_default();
+            link.history = self.links.get(&link.origin).map(|series| series.samples_after(at_ms)).unwrap_or_default();
         }
     }
 
     /// Adds the samples that a caller with history up to `since_ms` lacks. If that time is well in the future, a clock
     /// was corrected and all samples are added.
     pub fn attach_since(&self, since_ms: u64, status: &mut RegionWord) {
-        let is_ahead = since_ms > self.last_ms().saturating_add(6 * SAMPLE_INTERVAL_MS);
+        let is_ahead = since_ms > self.newest_sample_ms().saturating_add(6 * SAMPLE_INTERVAL_MS);
         self.attach_after(if is_ahead { 0 } else { since_ms }, status);
     }
 
     /// Returns the time of the newest sample, or 0 if there is none.
-    pub fn last_ms(&self) -> u64 {
-        self.region.last_ms()
+    pub fn newest_sample_ms(&self) -> u64 {
+        self.region.newest_sample_ms()
     }
 
     /// Returns `(time, backlog events)` for each sample in which an origin's backlog was known.
@@ -146,9 +146,9 @@ mod tests {
         }
     }
 
-    fn sample_times(history: &RegionHistory, after: u64) -> (Vec<u64>, Vec<u64>) {
+    fn sample_times(history: &RegionHistory, after_ms: u64) -> (Vec<u64>, Vec<u64>) {
         let mut report = status(0);
-        history.attach_after(after, &mut report);
+        history.attach_after(after_ms, &mut report);
         let region = report.region.unwrap().history.iter().map(|sample| sample.at_ms).collect();
         (region, report.inbound[0].history.iter().map(|sample| sample.at_ms).collect())
     }
@@ -160,7 +160,7 @@ mod tests {
             source.record(sample * SAMPLE_INTERVAL_MS, &status(sample));
             if sample % 7 == 0 {
                 let mut report = status(0);
-                source.attach_since(mirror.last_ms(), &mut report);
+                source.attach_since(mirror.newest_sample_ms(), &mut report);
                 assert!(report.region.as_ref().unwrap().history.len() <= 7, "only the rest");
                 mirror.absorb(&mut report);
                 assert!(report.inbound[0].history.is_empty() && report.region.unwrap().history.is_empty());

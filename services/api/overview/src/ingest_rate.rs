@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_shard::Totals;
+use meridian_shard::ShardTotals;
 use meridian_types::{ShardId, Timestamp};
 use meridian_wire::v1::{Arrivals, Node, NodeWord, Rate};
 
@@ -10,29 +10,29 @@ const RATE_WINDOW_MS: u64 = 10_000;
 
 /// Recent samples of each shard's event and byte totals.
 #[derive(Debug, Default)]
-pub struct IngestSamples(VecDeque<(Timestamp, BTreeMap<ShardId, Totals>)>);
+pub struct IngestSamples(VecDeque<(Timestamp, BTreeMap<ShardId, ShardTotals>)>);
 
 impl IngestSamples {
     /// Records a sample of all shards on this node.
-    pub fn record(&mut self, now: Timestamp, totals: BTreeMap<ShardId, Totals>) {
+    pub fn record(&mut self, now: Timestamp, totals: BTreeMap<ShardId, ShardTotals>) {
         self.0.push_back((now, totals));
         // Keep only one sample that is older than `RATE_WINDOW_MS`, as the start of the measurement.
-        while self.0.get(1).is_some_and(|(at, _)| now.0.saturating_sub(at.0) >= RATE_WINDOW_MS) {
+        while self.0.get(1).is_some_and(|(sampled_at, _)| now.0.saturating_sub(sampled_at.0) >= RATE_WINDOW_MS) {
             self.0.pop_front();
         }
     }
 
     /// Returns the combined ingest rate of `shards`, or `None` until there are two samples.
     pub fn rate(&self, shards: impl IntoIterator<Item = ShardId>) -> Option<Rate> {
-        let ((from, before), (to, after)) = (self.0.front()?, self.0.back()?);
-        let elapsed_ms = to.0.checked_sub(from.0).filter(|elapsed_ms| *elapsed_ms > 0)?;
+        let ((start_time, start_totals), (end_time, end_totals)) = (self.0.front()?, self.0.back()?);
+        let elapsed_ms = end_time.0.checked_sub(start_time.0).filter(|elapsed_ms| *elapsed_ms > 0)?;
         let (mut events, mut bytes) = (0, 0);
         for shard in shards {
             // A shard that is absent from the older sample started empty.
-            let [before, after] =
-                [before, after].map(|sample| sample.get(&shard).copied().unwrap_or_default());
-            events += after.events.saturating_sub(before.events);
-            bytes += after.bytes.saturating_sub(before.bytes);
+            let [start_totals, end_totals] =
+                [start_totals, end_totals].map(|sample| sample.get(&shard).copied().unwrap_or_default());
+            events += end_totals.events.saturating_sub(start_totals.events);
+            bytes += end_totals.bytes.saturating_sub(start_totals.bytes);
         }
         let per_second = |count: u64| count as f64 * 1_000.0 / elapsed_ms as f64;
         Some(Rate { events: per_second(events), bytes: per_second(bytes) })
@@ -74,7 +74,7 @@ mod tests {
     fn rate_covers_last_ten_seconds() {
         let mut samples = IngestSamples::default();
         assert_eq!(samples.rate([shard(0)]), None);
-        let totals = |events| Totals { events, bytes: 100 * events };
+        let totals = |events| ShardTotals { events, bytes: 100 * events };
         for second in 0..60 {
             // 50 events per second for the first 40 seconds.
             let shard_totals =
@@ -97,27 +97,27 @@ mod tests {
 
     #[test]
     fn sum_is_none_if_a_possible_leader_is_missing() {
-        let node = |live| Node { live, joined: Some(true), ..Node::default() };
+        let node = |live_node| Node { live: live_node, joined: Some(true), ..Node::default() };
         let status_with_rate = |events| {
             let rate = Some(Rate { events, bytes: 0.0 });
             let by_origin = vec![Arrival { origin: "us".into(), rate }];
             Some(NodeWord { arrivals: Some(Arrivals { by_origin }), ..NodeWord::default() })
         };
         let us_rate = |nodes: &[(Node, Option<NodeWord>)]| Some(sum_ingest_rates(nodes)?["us"].events);
-        let (live, dead) = (node(Some(true)), node(Some(false)));
+        let (live_node, dead_node) = (node(Some(true)), node(Some(false)));
         assert_eq!(
-            us_rate(&[(live.clone(), status_with_rate(3.0)), (live.clone(), status_with_rate(4.0))]),
+            us_rate(&[(live_node.clone(), status_with_rate(3.0)), (live_node.clone(), status_with_rate(4.0))]),
             Some(7.0)
         );
         assert_eq!(
-            us_rate(&[(live.clone(), status_with_rate(3.0)), (dead, None)]),
+            us_rate(&[(live_node.clone(), status_with_rate(3.0)), (dead_node, None)]),
             Some(3.0),
             "others lead what it led"
         );
-        for unreported in [live.clone(), node(None)] {
-            assert_eq!(us_rate(&[(live.clone(), status_with_rate(3.0)), (unreported, None)]), None);
+        for unreported in [live_node.clone(), node(None)] {
+            assert_eq!(us_rate(&[(live_node.clone(), status_with_rate(3.0)), (unreported, None)]), None);
         }
         let old_release = Some(NodeWord::default());
-        assert_eq!(us_rate(&[(live.clone(), status_with_rate(3.0)), (live, old_release)]), None);
+        assert_eq!(us_rate(&[(live_node.clone(), status_with_rate(3.0)), (live_node, old_release)]), None);
     }
 }

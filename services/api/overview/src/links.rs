@@ -3,7 +3,7 @@
 use meridian_wire::v1::{GetLagResponse, Link, link, world_link};
 
 /// A backlog younger than this plus the round-trip time counts as in flight.
-const IN_FLIGHT_MS: u64 = 1_000;
+const MAX_IN_FLIGHT_MS: u64 = 1_000;
 /// How far back the samples for a catch-up forecast reach.
 const FORECAST_WINDOW_MS: u64 = 60_000;
 const MIN_FORECAST_SPAN_MS: u64 = 5_000;
@@ -46,30 +46,30 @@ pub fn merge_links(links: impl IntoIterator<Item = Link>) -> Vec<Link> {
 }
 
 /// Merges another node's link from the same origin into `target`. The worse state wins.
-fn merge_into(target: &mut Link, other: Link) {
+fn merge_into(target: &mut Link, other_link: Link) {
     let severity = |link: &Link| match link.state() {
         link::State::Live => 0,
         link::State::Unspecified | link::State::Connecting => 1,
         link::State::Stalled => 2,
         link::State::Faulted => 3,
     };
-    target.known = Some(is_backlog_known(target) && is_backlog_known(&other));
-    if severity(&other) > severity(target) {
-        target.state = other.state;
+    target.known = Some(is_backlog_known(target) && is_backlog_known(&other_link));
+    if severity(&other_link) > severity(target) {
+        target.state = other_link.state;
     }
-    if let Some(other_backlog) = other.backlog {
+    if let Some(other_backlog) = other_link.backlog {
         let backlog = target.backlog.get_or_insert_default();
         backlog.events += other_backlog.events;
         backlog.bytes += other_backlog.bytes;
         backlog.oldest_ms = backlog.oldest_ms.max(other_backlog.oldest_ms);
         backlog.age_unknown |= other_backlog.age_unknown;
     }
-    target.round_trip_us = target.round_trip_us.into_iter().chain(other.round_trip_us).min();
-    target.reconnects += other.reconnects;
-    target.faults.extend(other.faults);
-    target.transactions.extend(other.transactions);
+    target.round_trip_us = target.round_trip_us.into_iter().chain(other_link.round_trip_us).min();
+    target.reconnects += other_link.reconnects;
+    target.faults.extend(other_link.faults);
+    target.transactions.extend(other_link.transactions);
     if target.relay.is_empty() {
-        target.relay = other.relay;
+        target.relay = other_link.relay;
     }
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn link_state(link: &Link) -> world_link::State {
 /// Returns whether the backlog is older than normal in-flight latency.
 pub(crate) fn is_behind(link: &Link) -> bool {
     let backlog = link.backlog.unwrap_or_default();
-    let in_flight_ms = IN_FLIGHT_MS + link.round_trip_us.unwrap_or(0) / 1_000;
+    let in_flight_ms = MAX_IN_FLIGHT_MS + link.round_trip_us.unwrap_or(0) / 1_000;
     backlog.events > 0 && (backlog.age_unknown || backlog.oldest_ms >= in_flight_ms)
 }
 
@@ -108,13 +108,13 @@ pub(crate) fn ms_until_caught_up(
     now_ms: u64,
     events: u64,
 ) -> Option<u64> {
-    let recent = samples.into_iter().filter(|(at, _)| {
-        now_ms.checked_sub(*at).is_some_and(|ago| (MIN_FORECAST_SPAN_MS..=FORECAST_WINDOW_MS).contains(&ago))
+    let recent_samples = samples.into_iter().filter(|(sampled_at_ms, _)| {
+        now_ms.checked_sub(*sampled_at_ms).is_some_and(|sample_age| (MIN_FORECAST_SPAN_MS..=FORECAST_WINDOW_MS).contains(&sample_age))
     });
     // Measure from the peak, because earlier growth says nothing about the drain rate.
-    let (at, peak) = recent.max_by_key(|(at, events)| (*events, *at))?;
-    let drained = peak.checked_sub(events).filter(|drained| *drained > 0 && events > 0)?;
-    let remaining_ms = u128::from(events) * u128::from(now_ms - at) / u128::from(drained);
+    let (sampled_at_ms, peak_events) = recent_samples.max_by_key(|(sampled_at_ms, events)| (*events, *sampled_at_ms))?;
+    let drained_events = peak_events.checked_sub(events).filter(|drained_events| *drained_events > 0 && events > 0)?;
+    let remaining_ms = u128::from(events) * u128::from(now_ms - sampled_at_ms) / u128::from(drained_events);
     u64::try_from(remaining_ms).ok()
 }
 
@@ -159,17 +159,17 @@ mod tests {
 
     #[test]
     fn backlog_is_unknown_if_any_node_does_not_know() {
-        let known = link("eu", "us", 7);
-        let unknown = Link { known: Some(false), ..known.clone() };
-        assert!(is_backlog_known(&known) && !is_backlog_known(&unknown));
+        let known_link = link("eu", "us", 7);
+        let unknown_link = Link { known: Some(false), ..known_link.clone() };
+        assert!(is_backlog_known(&known_link) && !is_backlog_known(&unknown_link));
         assert!(
-            !is_backlog_known(&merge_links([known.clone(), unknown])[0]),
+            !is_backlog_known(&merge_links([known_link.clone(), unknown_link])[0]),
             "one node of several is enough"
         );
-        let old = Link { known: None, ..known };
-        assert!(is_backlog_known(&old), "version 0.1.0 does not say");
-        assert!(!is_backlog_known(&Link { relay: "ap".into(), ..old.clone() }));
-        assert!(!is_backlog_known(&Link { state: link::State::Connecting.into(), ..old }));
+        let old_release_link = Link { known: None, ..known_link };
+        assert!(is_backlog_known(&old_release_link), "version 0.1.0 does not say");
+        assert!(!is_backlog_known(&Link { relay: "ap".into(), ..old_release_link.clone() }));
+        assert!(!is_backlog_known(&Link { state: link::State::Connecting.into(), ..old_release_link }));
     }
 
     #[test]
@@ -183,9 +183,9 @@ mod tests {
         assert_eq!(link_state(&with_backlog(0, 0, 80)), State::Live);
         assert_eq!(link_state(&with_backlog(900, 1_050, 80)), State::Live, "there and back takes its time");
         assert_eq!(link_state(&with_backlog(1, 1_080, 80)), State::CatchingUp);
-        let mut unknown = with_backlog(1, 0, 80);
-        unknown.backlog.as_mut().unwrap().age_unknown = true;
-        assert_eq!(link_state(&unknown), State::CatchingUp);
+        let mut unknown_link = with_backlog(1, 0, 80);
+        unknown_link.backlog.as_mut().unwrap().age_unknown = true;
+        assert_eq!(link_state(&unknown_link), State::CatchingUp);
         assert_eq!(link_state(&Link { relay: "ap".into(), ..with_backlog(1, 5_000, 80) }), State::Relayed);
         let stalled = Link { state: link::State::Stalled.into(), ..with_backlog(1, 5_000, 80) };
         assert_eq!(link_state(&stalled), State::Stalled);
@@ -213,7 +213,7 @@ mod tests {
             sample_ages in prop::collection::btree_set(5_u64..60, 1..6),
         ) {
             let now = 1_000_000;
-            let samples = sample_ages.iter().map(|ago| (now - ago * 1_000, backlog + ago * rate));
+            let samples = sample_ages.iter().map(|sample_age| (now - sample_age * 1_000, backlog + sample_age * rate));
             let forecast = ms_until_caught_up(samples, now, backlog).unwrap();
             prop_assert_eq!(forecast, backlog * 1_000 / rate);
         }

@@ -22,7 +22,7 @@ pub struct RegionStatusParts {
     pub at_risk: Option<AtRisk>,
     pub nodes: Vec<WorldNode>,
     /// Ingest rates by origin. `None` if unknown.
-    pub arrivals: Option<BTreeMap<String, Rate>>,
+    pub ingest_rates: Option<BTreeMap<String, Rate>>,
 }
 
 impl RegionStatusParts {
@@ -30,7 +30,7 @@ impl RegionStatusParts {
     pub fn from_lag(region: Region, lag: GetLagResponse, nodes: Vec<Node>) -> Self {
         let GetLagResponse { inbound, outbound, at_risk } = lag;
         let nodes = nodes.into_iter().map(|node| WorldNode { node: Some(node), usage: None }).collect();
-        Self { region, inbound, outbound, at_risk, nodes, arrivals: None }
+        Self { region, inbound, outbound, at_risk, nodes, ingest_rates: None }
     }
 
     /// Builds the status report without any history.
@@ -46,11 +46,11 @@ impl RegionStatusParts {
             outbound,
             at_risk,
             nodes,
-            arrivals,
+            ingest_rates,
         } = self;
         // If rates are known, an origin without an entry has a rate of zero.
-        let rate_from = |origin: &str| Some(arrivals.as_ref()?.get(origin).copied().unwrap_or_default());
-        let published = rate_from(&name);
+        let rate_from = |origin: &str| Some(ingest_rates.as_ref()?.get(origin).copied().unwrap_or_default());
+        let publish_rate = rate_from(&name);
         let inbound = inbound.into_iter().map(|link| {
             let backlog = link.backlog.unwrap_or_default();
             let caught_up_in_ms = (is_backlog_known(&link) && is_behind(&link))
@@ -75,7 +75,7 @@ impl RegionStatusParts {
             shards,
             age_ms,
             at_risk,
-            published,
+            published: publish_rate,
             nodes,
             ..WorldRegion::default()
         };
@@ -101,8 +101,8 @@ mod tests {
 
     fn parts(events: u64) -> RegionStatusParts {
         let region = Region { name: "us".into(), ..Region::default() };
-        let arrivals = Some(BTreeMap::from([("us".to_owned(), Rate { events: 3.0, bytes: 30.0 })]));
-        RegionStatusParts { region, inbound: vec![link(events)], arrivals, ..RegionStatusParts::default() }
+        let ingest_rates = Some(BTreeMap::from([("us".to_owned(), Rate { events: 3.0, bytes: 30.0 })]));
+        RegionStatusParts { region, inbound: vec![link(events)], ingest_rates, ..RegionStatusParts::default() }
     }
 
     #[test]

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use meridian_metadata::placement::{ChangeMembers, Skip};
+use meridian_metadata::placement::{ChangeReplicaSet, SkippedTransaction};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset, RegionId, Timestamp};
 use meridian_wire::v1;
 
 /// An origin that is unreachable for less than this is probably reconnecting or electing a leader.
-pub const STALLED_AFTER: Duration = Duration::from_secs(5);
+pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 /// How long a skipped transaction stays listed once nothing more will be learned about it, in milliseconds.
 const SKIP_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
@@ -18,12 +18,12 @@ const SKIP_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 #[derive(Debug, Default)]
 pub struct StallTracker {
     /// Since when each origin has been unreachable.
-    unreachable: BTreeMap<RegionId, Timestamp>,
+    unreachable_since: BTreeMap<RegionId, Timestamp>,
     /// For each lane that an open transaction of an unreachable origin blocks: its end offset, and when that last
     /// changed.
-    blocked: BTreeMap<Lane, (Offset, Timestamp)>,
+    blocked_lanes: BTreeMap<Lane, (Offset, Timestamp)>,
     /// The stalled and skipped transactions in the shards that this node leads.
-    pub report: Vec<v1::StalledTransaction>,
+    pub stalled_transactions: Vec<v1::StalledTransaction>,
 }
 
 impl StallTracker {
@@ -34,31 +34,31 @@ impl StallTracker {
         unreachable: &BTreeSet<RegionId>,
         blocked: impl IntoIterator<Item = (Lane, Offset)>,
     ) {
-        let since = |region: &RegionId| (*region, self.unreachable.get(region).copied().unwrap_or(now));
-        self.unreachable = unreachable.iter().map(since).collect();
+        let since = |region: &RegionId| (*region, self.unreachable_since.get(region).copied().unwrap_or(now));
+        self.unreachable_since = unreachable.iter().map(since).collect();
         // Restart a lane's stall timer when its end moves, because its origin is then alive and relaying through a
         // third region.
         let since = |(lane, end): (Lane, Offset)| {
-            let unchanged = self.blocked.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
+            let unchanged = self.blocked_lanes.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
             (lane, unchanged.unwrap_or((end, now)))
         };
-        self.blocked = blocked.into_iter().map(since).collect();
+        self.blocked_lanes = blocked.into_iter().map(since).collect();
     }
 
     /// Whether an origin has been unreachable for long enough to tell readers.
     pub fn is_unreachable(&self, region: RegionId, now: Timestamp) -> bool {
-        self.unreachable_for(region, now) >= STALLED_AFTER
+        self.unreachable_for(region, now) >= STALL_THRESHOLD
     }
 
     /// For how long an origin has been unreachable; zero if it is reachable.
     pub fn unreachable_for(&self, region: RegionId, now: Timestamp) -> Duration {
-        self.unreachable.get(&region).map_or(Duration::ZERO, |since| elapsed(*since, now))
+        self.unreachable_since.get(&region).map_or(Duration::ZERO, |since| elapsed(*since, now))
     }
 
     /// For how long a lane has been blocked, if that is long enough to call it stalled.
     pub fn stalled_for(&self, lane: Lane, now: Timestamp) -> Option<Duration> {
-        let (_, since) = self.blocked.get(&lane)?;
-        Some(elapsed(*since, now)).filter(|elapsed| *elapsed >= STALLED_AFTER)
+        let (_, since) = self.blocked_lanes.get(&lane)?;
+        Some(elapsed(*since, now)).filter(|elapsed| *elapsed >= STALL_THRESHOLD)
     }
 }
 
@@ -69,19 +69,19 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
 /// Returns the change that a skipped transaction's record needs, if any. `outcome` is `None` once its events are no
 /// longer stored.
 pub fn review_skip(
-    skip: Skip,
+    skip: SkippedTransaction,
     outcome: Option<TransactionStatus>,
     has_writer: bool,
     now: Timestamp,
-) -> Option<ChangeMembers> {
-    let forget_after = |at: Timestamp| {
-        (now.0.saturating_sub(at.0) >= SKIP_RETENTION_MS).then_some(ChangeMembers::RemoveSkip(skip))
+) -> Option<ChangeReplicaSet> {
+    let forget_after = |start_time: Timestamp| {
+        (now.0.saturating_sub(start_time.0) >= SKIP_RETENTION_MS).then_some(ChangeReplicaSet::RemoveSkip(skip))
     };
     match (skip.committed_at, outcome) {
-        (Some(at), _) => forget_after(at),
-        (None, None | Some(TransactionStatus::Aborted)) => Some(ChangeMembers::RemoveSkip(skip)),
+        (Some(start_time), _) => forget_after(start_time),
+        (None, None | Some(TransactionStatus::Aborted)) => Some(ChangeReplicaSet::RemoveSkip(skip)),
         (None, Some(TransactionStatus::Committed)) => {
-            Some(ChangeMembers::PutSkip(Skip { committed_at: Some(now), ..skip }))
+            Some(ChangeReplicaSet::PutSkip(SkippedTransaction { committed_at: Some(now), ..skip }))
         }
         (None, Some(TransactionStatus::Open)) if has_writer => None,
         (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => forget_after(skip.skipped_at),
@@ -119,31 +119,31 @@ mod tests {
 
     #[test]
     fn retains_skip_until_outcome_known_and_lists_commits() {
-        let skip = Skip {
+        let skip = SkippedTransaction {
             lane: lane(),
             producer: ProducerId(7),
-            first: Offset(3),
-            next: Offset(9),
+            first_offset: Offset(3),
+            lane_end_offset: Offset(9),
             skipped_at: Timestamp(0),
             committed_at: None,
         };
         let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIP_RETENTION_MS));
-        let forget = Some(ChangeMembers::RemoveSkip(skip));
+        let remove_change = Some(ChangeReplicaSet::RemoveSkip(skip));
         assert_eq!(
             review_skip(skip, Some(TransactionStatus::Open), true, late),
             None,
             "readers would wait again"
         );
         assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, soon), None);
-        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, late), forget);
-        assert_eq!(review_skip(skip, Some(TransactionStatus::Aborted), true, soon), forget);
-        assert_eq!(review_skip(skip, None, true, soon), forget);
-        let committed = Skip { committed_at: Some(soon), ..skip };
+        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, late), remove_change);
+        assert_eq!(review_skip(skip, Some(TransactionStatus::Aborted), true, soon), remove_change);
+        assert_eq!(review_skip(skip, None, true, soon), remove_change);
+        let committed_skip = SkippedTransaction { committed_at: Some(soon), ..skip };
         assert_eq!(
             review_skip(skip, Some(TransactionStatus::Committed), true, soon),
-            Some(ChangeMembers::PutSkip(committed))
+            Some(ChangeReplicaSet::PutSkip(committed_skip))
         );
-        assert_eq!(review_skip(committed, None, true, soon), None);
-        assert_eq!(review_skip(committed, None, true, late), Some(ChangeMembers::RemoveSkip(committed)));
+        assert_eq!(review_skip(committed_skip, None, true, soon), None);
+        assert_eq!(review_skip(committed_skip, None, true, late), Some(ChangeReplicaSet::RemoveSkip(committed_skip)));
     }
 }

@@ -44,13 +44,13 @@ impl RegionStatusCache {
         (self.queried_at, self.is_in_flight) = (Some(now), true);
         let last_responder =
             self.last_status.as_ref().map(|(_, status)| NodeId(status.node)).filter(|node| node.0 > 0);
-        Some(StatusQuery { since_ms: self.history.last_ms(), last_responder })
+        Some(StatusQuery { since_ms: self.history.newest_sample_ms(), last_responder })
     }
 
     /// Returns whether a query is in flight that is worth waiting for.
     pub fn should_wait(&self, now: Timestamp) -> bool {
         let failed_recently =
-            self.last_error.as_ref().is_some_and(|(at, _)| now.0.saturating_sub(at.0) < FAILURE_BACKOFF_MS);
+            self.last_error.as_ref().is_some_and(|(recorded_at, _)| now.0.saturating_sub(recorded_at.0) < FAILURE_BACKOFF_MS);
         self.is_in_flight && !failed_recently
     }
 
@@ -70,12 +70,12 @@ impl RegionStatusCache {
     /// Returns the last report, with its age and its samples after `after_ms`, and the current error. The error is
     /// empty if the region is reachable.
     pub fn snapshot(&self, now: Timestamp, after_ms: u64) -> (Option<RegionWord>, String) {
-        let status = self.last_status.as_ref().map(|(at, status)| {
+        let status = self.last_status.as_ref().map(|(recorded_at, status)| {
             let mut status = status.clone();
             self.history.attach_after(after_ms, &mut status);
             if let Some(region) = &mut status.region {
-                let age = region.age_ms.unwrap_or(0).saturating_add(now.0.saturating_sub(at.0));
-                region.age_ms = Some(age);
+                let age_ms = region.age_ms.unwrap_or(0).saturating_add(now.0.saturating_sub(recorded_at.0));
+                region.age_ms = Some(age_ms);
             }
             status
         });
@@ -105,14 +105,14 @@ mod tests {
     #[test]
     fn queries_at_most_once_per_second() {
         let mut cache = RegionStatusCache::default();
-        let first = StatusQuery { since_ms: 0, last_responder: None };
-        assert_eq!((cache.start_query(T(0)), cache.start_query(T(1))), (Some(first), None));
+        let first_query = StatusQuery { since_ms: 0, last_responder: None };
+        assert_eq!((cache.start_query(T(0)), cache.start_query(T(1))), (Some(first_query), None));
         assert!(cache.should_wait(T(1)));
         assert_eq!(cache.start_query(T(5_000)), None, "it is still under way");
         cache.finish_query(T(5_100), Ok(status(70)));
         assert!(!cache.should_wait(T(5_100)));
-        let next = StatusQuery { since_ms: 70, last_responder: Some(NodeId(3)) };
-        assert_eq!(cache.start_query(T(5_200)), Some(next), "and not what is known already");
+        let next_query = StatusQuery { since_ms: 70, last_responder: Some(NodeId(3)) };
+        assert_eq!(cache.start_query(T(5_200)), Some(next_query), "and not what is known already");
         cache.finish_query(T(5_300), Ok(status(80)));
         assert_eq!((cache.start_query(T(6_199)), cache.start_query(T(6_200)).is_some()), (None, true));
         assert_eq!(
@@ -131,8 +131,8 @@ mod tests {
         cache.start_query(T(1_000));
         assert!(cache.should_wait(T(1_000)));
         cache.finish_query(T(3_000), Err("refused".into()));
-        let (old, error) = cache.snapshot(T(60_100), 0);
-        let region = old.unwrap().region.unwrap();
+        let (stale_status, error) = cache.snapshot(T(60_100), 0);
+        let region = stale_status.unwrap().region.unwrap();
         assert_eq!((region.age_ms, region.history.len(), error.as_str()), (Some(60_020), 1, "refused"));
         assert_eq!(cache.snapshot(T(60_100), 70).0.unwrap().region.unwrap().history, []);
 

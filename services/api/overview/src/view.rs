@@ -7,7 +7,7 @@ use meridian_wire::v1::{Link, RegionWord, WorldLink, WorldRegion};
 #[derive(Clone, Debug, Default)]
 pub struct RegionReport {
     /// The region's catalog entry, with its nodes.
-    pub row: WorldRegion,
+    pub catalog_entry: WorldRegion,
     /// The region's last status report, with its age.
     pub status: Option<RegionWord>,
     /// Why the region is unreachable. Empty if it is reachable.
@@ -25,12 +25,12 @@ impl RegionReport {
     }
 
     fn region(&self) -> WorldRegion {
-        let WorldRegion { id, name, incarnation, shards, .. } = self.row.clone();
+        let WorldRegion { id, name, incarnation, shards, .. } = self.catalog_entry.clone();
         let unreachable = self.error.clone();
-        let Some(reported) = self.status.as_ref().and_then(|status| status.region.clone()) else {
-            return WorldRegion { unreachable, ..self.row.clone() };
+        let Some(reported_status) = self.status.as_ref().and_then(|status| status.region.clone()) else {
+            return WorldRegion { unreachable, ..self.catalog_entry.clone() };
         };
-        let mut region = WorldRegion { id, name, incarnation, shards, unreachable, ..reported };
+        let mut region = WorldRegion { id, name, incarnation, shards, unreachable, ..reported_status };
         if !self.is_reachable() {
             // Nodes that were live in the stale report may have died since.
             region.nodes.iter_mut().flat_map(|node| &mut node.node).for_each(|node| node.live = None);
@@ -41,7 +41,7 @@ impl RegionReport {
     /// Returns this region's report on its mirror of `origin`.
     fn inbound_link(&self, origin: &str) -> Option<WorldLink> {
         let mut inbound = self.status.as_ref()?.inbound.iter().find(|link| link.origin == origin)?.clone();
-        (inbound.reported_by, inbound.age_ms) = (self.row.name.clone(), self.age_ms());
+        (inbound.reported_by, inbound.age_ms) = (self.catalog_entry.name.clone(), self.age_ms());
         Some(inbound)
     }
 
@@ -49,10 +49,10 @@ impl RegionReport {
     fn outbound_link(&self, region: &str) -> Option<WorldLink> {
         let outbound: &Link = self.status.as_ref()?.outbound.iter().find(|link| link.region == region)?;
         Some(WorldLink {
-            origin: self.row.name.clone(),
+            origin: self.catalog_entry.name.clone(),
             region: region.to_owned(),
             link: Some(outbound.clone()),
-            reported_by: self.row.name.clone(),
+            reported_by: self.catalog_entry.name.clone(),
             age_ms: self.age_ms(),
             ..WorldLink::default()
         })
@@ -63,7 +63,7 @@ impl RegionReport {
 /// used unless the mirror is unreachable, in which case the origin's is.
 pub fn build_overview(reports: &[RegionReport]) -> (Vec<WorldRegion>, Vec<WorldLink>) {
     let pairs = reports.iter().flat_map(|origin| reports.iter().map(move |region| (origin, region)));
-    let pairs = pairs.filter(|(origin, region)| origin.row.name != region.row.name);
+    let pairs = pairs.filter(|(origin, region)| origin.catalog_entry.name != region.catalog_entry.name);
     let mut links: Vec<WorldLink> = pairs.map(|(origin, region)| build_link(origin, region)).collect();
     let without_source: Vec<usize> =
         (0..links.len()).filter(|index| has_no_source(&links, &links[*index])).collect();
@@ -74,14 +74,14 @@ pub fn build_overview(reports: &[RegionReport]) -> (Vec<WorldRegion>, Vec<WorldL
 /// Returns whether a link's chain of relays never reaches the origin, for example because mirrors relay for each other
 /// in a cycle.
 fn has_no_source(links: &[WorldLink], link: &WorldLink) -> bool {
-    let mut current = link;
+    let mut current_link = link;
     for _ in 0..links.len() {
-        if current.state() != State::Relayed {
-            return current.state() == State::Unreachable;
+        if current_link.state() != State::Relayed {
+            return current_link.state() == State::Unreachable;
         }
-        let relay = current.link.as_ref().map_or("", |link| &link.relay);
-        match links.iter().find(|other| other.origin == link.origin && other.region == relay) {
-            Some(next) => current = next,
+        let relay = current_link.link.as_ref().map_or("", |link| &link.relay);
+        match links.iter().find(|other_link| other_link.origin == link.origin && other_link.region == relay) {
+            Some(relay_link) => current_link = relay_link,
             None => return false,
         }
     }
@@ -89,10 +89,10 @@ fn has_no_source(links: &[WorldLink], link: &WorldLink) -> bool {
 }
 
 fn build_link(origin: &RegionReport, region: &RegionReport) -> WorldLink {
-    let (from, to) = (&origin.row.name, &region.row.name);
-    let from_mirror = region.inbound_link(from);
-    let from_origin = || origin.outbound_link(to);
-    let (reported, state) = match (region.is_reachable(), origin.is_reachable()) {
+    let (origin_name, mirror_name) = (&origin.catalog_entry.name, &region.catalog_entry.name);
+    let from_mirror = region.inbound_link(origin_name);
+    let from_origin = || origin.outbound_link(mirror_name);
+    let (reported_status, state) = match (region.is_reachable(), origin.is_reachable()) {
         (true, is_origin_reachable) => {
             let state = from_mirror.as_ref().map_or(State::Unspecified, WorldLink::state);
             let is_cut_off = matches!(state, State::Connecting | State::Unspecified) && !is_origin_reachable;
@@ -101,8 +101,8 @@ fn build_link(origin: &RegionReport, region: &RegionReport) -> WorldLink {
         (false, true) => (from_origin().or(from_mirror), State::Unspecified),
         (false, false) => (from_mirror.or_else(from_origin), State::Unreachable),
     };
-    let mut link = WorldLink { state: state.into(), ..reported.unwrap_or_default() };
-    (link.origin, link.region) = (from.clone(), to.clone());
+    let mut link = WorldLink { state: state.into(), ..reported_status.unwrap_or_default() };
+    (link.origin, link.region) = (origin_name.clone(), mirror_name.clone());
     if !region.is_reachable() {
         link.caught_up_in_ms = None;
     }
@@ -131,8 +131,8 @@ mod tests {
         let region = Region { name: name.into(), ..Region::default() };
         let node = Node { live: Some(true), ..Node::default() };
         let status = lag.map(|lag| RegionStatusParts::from_lag(region, lag, vec![node]).into_status());
-        let row = WorldRegion { name: name.into(), incarnation: 2, ..WorldRegion::default() };
-        RegionReport { row, status, error: error.into() }
+        let catalog_entry = WorldRegion { name: name.into(), incarnation: 2, ..WorldRegion::default() };
+        RegionReport { catalog_entry, status, error: error.into() }
     }
 
     /// Builds the overview of three regions, of which `us` and `eu` have reported and `ap` never has.
@@ -167,10 +167,10 @@ mod tests {
         let states = |ap_from_eu: Link| {
             let us = lag(vec![through("ap", live_link("eu", "us", 0))]);
             let ap = lag(vec![ap_from_eu]);
-            let all =
+            let reports =
                 [report("us", Some(us), ""), report("ap", Some(ap), ""), report("eu", None, "no answer")];
             let state = |link: WorldLink| (link.origin == "eu").then(|| link.state());
-            build_overview(&all).1.into_iter().filter_map(state).collect::<Vec<_>>()
+            build_overview(&reports).1.into_iter().filter_map(state).collect::<Vec<_>>()
         };
         assert_eq!(states(live_link("eu", "ap", 0)), [State::Relayed, State::Live], "ap reaches it");
         assert_eq!(states(through("us", live_link("eu", "ap", 0))), [State::Unreachable; 2]);

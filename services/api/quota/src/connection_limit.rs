@@ -7,21 +7,21 @@ use std::sync::{Arc, Weak};
 
 /// Returns the connection limit of the node at `node_index`. `open_count` holds each node's connection count, in an
 /// order that all nodes agree on.
-pub fn node_connection_limit(limit: u64, open: &[u64], node_index: usize) -> u64 {
-    let local = open.get(node_index).copied().unwrap_or(0);
-    let total = open.iter().fold(0, |total: u64, open| total.saturating_add(*open));
+pub fn node_connection_limit(limit: u64, open_count: &[u64], node_index: usize) -> u64 {
+    let local_count = open_count.get(node_index).copied().unwrap_or(0);
+    let total = open_count.iter().fold(0, |total: u64, open_count| total.saturating_add(*open_count));
     if total <= limit {
-        return limit - (total - local);
+        return limit - (total - local_count);
     }
-    let mut nodes: Vec<(u64, usize)> = open.iter().copied().zip(0..).collect();
+    let mut nodes: Vec<(u64, usize)> = open_count.iter().copied().zip(0..).collect();
     nodes.sort_unstable();
-    let mut remaining = limit;
-    for (served, (open, node)) in nodes.iter().enumerate() {
-        let share = (remaining / (nodes.len() - served) as u64).min(*open);
+    let mut remaining_connections = limit;
+    for (served_nodes, (open_count, node)) in nodes.iter().enumerate() {
+        let share = (remaining_connections / (nodes.len() - served_nodes) as u64).min(*open_count);
         if *node == node_index {
             return share;
         }
-        remaining -= share;
+        remaining_connections -= share;
     }
     0
 }
@@ -29,7 +29,7 @@ pub fn node_connection_limit(limit: u64, open: &[u64], node_index: usize) -> u64
 /// Counts a node's connections against one limit.
 #[derive(Debug, Default)]
 pub struct ConnectionLimiter {
-    open: AtomicU64,
+    open_connections: AtomicU64,
     limit: AtomicU64,
 }
 
@@ -44,8 +44,8 @@ impl ConnectionLimiter {
     }
 
     /// Returns the number of permits in use.
-    pub fn open(&self) -> u64 {
-        self.open.load(Relaxed)
+    pub fn open_connections(&self) -> u64 {
+        self.open_connections.load(Relaxed)
     }
 
     /// Ensures that a connection's `permits` include one from this limiter. Returns `false` if none is available, or if
@@ -54,14 +54,14 @@ impl ConnectionLimiter {
         let limit = self.limit.load(Relaxed);
         if let Some(index) = permits.iter().position(|permit| permit.0.as_ptr() == Arc::as_ptr(self)) {
             // A single atomic update ensures that no more permits are revoked than necessary.
-            let revoked = self.open.fetch_update(Relaxed, Relaxed, |open| (open > limit).then(|| open - 1));
+            let revoked = self.open_connections.fetch_update(Relaxed, Relaxed, |open_count| (open_count > limit).then(|| open_count - 1));
             if revoked.is_ok() {
                 permits.swap_remove(index).0 = Weak::new();
             }
             return revoked.is_err();
         }
         permits.retain(|permit| permit.0.strong_count() > 0);
-        let acquired = self.open.fetch_update(Relaxed, Relaxed, |open| (open < limit).then(|| open + 1));
+        let acquired = self.open_connections.fetch_update(Relaxed, Relaxed, |open_count| (open_count < limit).then(|| open_count + 1));
         if acquired.is_ok() {
             permits.push(ConnectionPermit(Arc::downgrade(self)));
         }
@@ -72,7 +72,7 @@ impl ConnectionLimiter {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         if let Some(limiter) = self.0.upgrade() {
-            limiter.open.fetch_sub(1, Relaxed);
+            limiter.open_connections.fetch_sub(1, Relaxed);
         }
     }
 }

@@ -10,15 +10,15 @@ use std::time::Duration;
 use crate::share::RateShare;
 
 /// Shortest throttle time, equal to the resolution of timers.
-const MIN_WAIT: Duration = Duration::from_millis(1);
+const MIN_THROTTLE_WAIT: Duration = Duration::from_millis(1);
 
 /// Computes how many units of a rate limit have been refilled by a given time. All calls must measure time from the
 /// same arbitrary instant.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RefillClock {
     share: RateShare,
-    since: Duration,
-    refilled: f64,
+    share_set_at: Duration,
+    refilled_units: f64,
 }
 
 /// A snapshot of a [`RateCounter`]. A caller waits only for the usage up to its snapshot, so later callers cannot delay
@@ -30,7 +30,7 @@ pub struct UsageMark(f64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateExceeded {
     /// Number of units above the burst; at least 1.
-    pub excess: u64,
+    pub excess_units: u64,
     /// Time needed to pay off the excess, or [`Duration::MAX`] if the limit is 0.
     pub wait: Duration,
 }
@@ -38,13 +38,13 @@ pub struct RateExceeded {
 impl RefillClock {
     /// Creates the clock for a new [`RateCounter`].
     pub fn new(share: RateShare, now: Duration) -> Self {
-        Self { share, since: now, refilled: 0.0 }
+        Self { share, share_set_at: now, refilled_units: 0.0 }
     }
 
     /// Returns a clock that refills according to `share` from `now` on.
     #[must_use]
     pub fn with_share(&self, share: RateShare, now: Duration) -> Self {
-        Self { share, since: now, refilled: self.refilled_at(now) }
+        Self { share, share_set_at: now, refilled_units: self.refilled_at(now) }
     }
 
     /// Returns this node's share of the rate limit.
@@ -53,7 +53,7 @@ impl RefillClock {
     }
 
     fn refilled_at(&self, now: Duration) -> f64 {
-        self.refilled + now.saturating_sub(self.since).as_secs_f64() * self.share.per_second
+        self.refilled_units + now.saturating_sub(self.share_set_at).as_secs_f64() * self.share.units_per_second
     }
 
     /// Returns the units consumed up to `mark` that have not been refilled yet.
@@ -63,15 +63,15 @@ impl RefillClock {
 
     /// Returns the throttle for a caller that arrived at `mark`, or `None` if it may proceed.
     pub fn throttle(&self, mark: UsageMark, now: Duration) -> Option<RateExceeded> {
-        let excess = self.debt(mark, now) - self.share.burst;
+        let excess = self.debt(mark, now) - self.share.burst_units;
         if excess < 0.0 {
             return None;
         }
         // Assume at least an equal share of the limit, which a node in this much debt gets once the other nodes
         // receive its report.
-        let seconds = excess / self.share.per_second.max(self.share.equal_rate);
-        let wait = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX).max(MIN_WAIT);
-        Some(RateExceeded { excess: (excess.ceil() as u64).max(1), wait })
+        let seconds = excess / self.share.units_per_second.max(self.share.equal_rate);
+        let wait = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX).max(MIN_THROTTLE_WAIT);
+        Some(RateExceeded { excess_units: (excess.ceil() as u64).max(1), wait })
     }
 }
 

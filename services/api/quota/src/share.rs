@@ -19,9 +19,9 @@ const REPAYMENT_WINDOW: Duration = Duration::from_millis(300);
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RateShare {
     /// Units refilled per second.
-    pub(crate) per_second: f64,
+    pub(crate) units_per_second: f64,
     /// The debt (units consumed but not yet refilled) at which throttling starts.
-    pub(crate) burst: f64,
+    pub(crate) burst_units: f64,
     /// Units per second that each node gets if all demand more.
     pub(crate) equal_rate: f64,
 }
@@ -35,29 +35,29 @@ impl RateShare {
         let peer_debts = || peer_debts.iter().copied().filter(|debt| debt.is_finite() && *debt > 0.0);
         let demand = |debt: f64| debt / REPAYMENT_WINDOW.as_secs_f64();
         let mut demands: Vec<f64> = peer_debts().chain([local_debt]).map(demand).collect();
-        let spare = limit - demands.iter().sum::<f64>();
-        let per_second = match spare >= 0.0 {
-            true => (demand(local_debt) + spare / nodes).min(limit),
+        let spare_rate = limit - demands.iter().sum::<f64>();
+        let units_per_second = match spare_rate >= 0.0 {
+            true => (demand(local_debt) + spare_rate / nodes).min(limit),
             false => demand(local_debt).min(max_fair_rate(limit, &mut demands)),
         };
-        let burst = limit * BURST_WINDOW.as_secs_f64();
+        let burst_units = limit * BURST_WINDOW.as_secs_f64();
         // The burst is shared across the region too. Each node keeps part of it, or it could never run up a debt and
         // show demand.
-        let burst = (burst - peer_debts().sum::<f64>()).max(burst / nodes);
-        Self { per_second, burst, equal_rate: limit / nodes }
+        let burst_units = (burst_units - peer_debts().sum::<f64>()).max(burst_units / nodes);
+        Self { units_per_second, burst_units, equal_rate: limit / nodes }
     }
 }
 
 /// Returns the highest rate that any node gets once all smaller demands are met.
 fn max_fair_rate(limit: f64, demands: &mut [f64]) -> f64 {
     demands.sort_by(f64::total_cmp);
-    let mut remaining = limit;
-    for (served, demand) in demands.iter().enumerate() {
-        let equal_share = remaining / (demands.len() - served) as f64;
+    let mut remaining_rate = limit;
+    for (served_nodes, demand) in demands.iter().enumerate() {
+        let equal_share = remaining_rate / (demands.len() - served_nodes) as f64;
         if *demand >= equal_share {
             return equal_share;
         }
-        remaining -= demand;
+        remaining_rate -= demand;
     }
     limit
 }

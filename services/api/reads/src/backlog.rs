@@ -10,7 +10,7 @@ use meridian_types::{RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::local_replicas::run_blocking;
-use crate::loss::{Missing, potential_loss};
+use crate::loss::{MissingFrames, potential_loss};
 use crate::reads::Reads;
 
 /// Size and maximum number of the reads that search for a shard's next event.
@@ -22,17 +22,17 @@ pub type RiskReport = (Vec<v1::Link>, v1::AtRisk);
 
 /// Computes the other regions' backlog for the given shards from this node's replicas.
 pub async fn local_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<RiskReport, ApiError> {
-    let this = reads.clone();
-    run_blocking(move || Ok(read_at_risk(&this, &shards))).await
+    let task_reads = reads.clone();
+    run_blocking(move || Ok(read_at_risk(&task_reads, &shards))).await
 }
 
 /// Blocking form of [`local_at_risk`]: computes the other regions' backlog from this node's replicas.
 pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     let state = reads.catalog().state();
-    let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
-    let others: Vec<&RegionName> = others.collect();
-    let mut backlogs = vec![v1::Backlog::default(); others.len()];
-    let mut is_known = vec![true; others.len()];
+    let other_regions = state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
+    let other_regions: Vec<&RegionName> = other_regions.collect();
+    let mut backlogs = vec![v1::Backlog::default(); other_regions.len()];
+    let mut is_known = vec![true; other_regions.len()];
     let mut at_risk = v1::AtRisk::default();
     for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
         reads.shard_ages().observe(&shard);
@@ -44,28 +44,28 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
             now: reads.shard_ages().now(),
         };
         let local_totals = shard.progress().totals;
-        let reported_marks = reads.durable_board().for_shard(shard.id);
+        let reported_marks = reads.durable_marks().for_shard(shard.id);
         let mark = |name: &&RegionName| {
             reported_marks.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark)
         };
-        let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
+        let marks: Vec<Option<DurableMark>> = other_regions.iter().map(mark).collect();
         for (index, mark) in marks.iter().enumerate() {
-            let missing = Missing::beyond(mark.unwrap_or_default(), local_totals);
+            let missing = MissingFrames::beyond(mark.unwrap_or_default(), local_totals);
             // A non-zero backlog is only an upper bound, because the other region may have received more through a
             // third region.
             is_known[index] &= missing.totals.events == 0;
             add_missing(&mut backlogs[index], &missing, &ages);
         }
-        match potential_loss(local_totals, ages.frame_ages.initial_end(), &marks) {
+        match potential_loss(local_totals, ages.frame_ages.initial_end_seq(), &marks) {
             Some(missing) => {
-                let mut lost = v1::Backlog::default();
-                add_missing(&mut lost, &missing, &ages);
-                add_risk(&mut at_risk, &risk_from_backlog(lost));
+                let mut potential_loss_backlog = v1::Backlog::default();
+                add_missing(&mut potential_loss_backlog, &missing, &ages);
+                add_risk(&mut at_risk, &risk_from_backlog(potential_loss_backlog));
             }
             None => at_risk.unknown_shards += 1,
         }
     }
-    let links = others.into_iter().zip(backlogs).zip(is_known).map(|((region, backlog), known)| v1::Link {
+    let links = other_regions.into_iter().zip(backlogs).zip(is_known).map(|((region, backlog), known)| v1::Link {
         origin: reads.local_node().region.to_string(),
         region: region.to_string(),
         backlog: Some(backlog),
@@ -86,24 +86,24 @@ struct EventAges {
 impl EventAges {
     /// Returns the age of the first event after frame `seq`, or `None` if it is unknown or unreadable.
     fn age_after(&self, seq: Seq) -> Option<Duration> {
-        let mut next = seq.next();
+        let mut next_seq = seq.next();
         for _ in 0..MAX_SEARCH_READS {
-            let frames = self.reader.frames(self.shard, next, SEARCH_READ_BYTES).ok()?;
+            let frames = self.reader.frames(self.shard, next_seq, SEARCH_READ_BYTES).ok()?;
             // Skip frames without events, such as the one that each new leader writes.
             if let Some(frame) = frames.iter().find(|frame| frame.header.kind == FrameKind::Events) {
                 return self.frame_ages.age(frame.header.seq, frame.header.hlc.time(), self.now);
             }
-            next = frames.last()?.header.last_seq().next();
+            next_seq = frames.last()?.header.last_seq().next();
         }
         None
     }
 }
 
-fn add_missing(backlog: &mut v1::Backlog, missing: &Missing, ages: &EventAges) {
+fn add_missing(backlog: &mut v1::Backlog, missing: &MissingFrames, ages: &EventAges) {
     if missing.totals.events == 0 {
         return;
     }
-    let age = ages.age_after(missing.after);
+    let age = ages.age_after(missing.last_mirrored_seq);
     let part = v1::Backlog {
         events: missing.totals.events,
         bytes: missing.totals.bytes,
@@ -120,8 +120,8 @@ pub fn add_backlog(total: &mut v1::Backlog, part: &v1::Backlog) {
     total.age_unknown |= part.age_unknown;
 }
 
-pub fn risk_from_backlog(lost: v1::Backlog) -> v1::AtRisk {
-    let v1::Backlog { events, bytes, oldest_ms, age_unknown } = lost;
+pub fn risk_from_backlog(potential_loss_backlog: v1::Backlog) -> v1::AtRisk {
+    let v1::Backlog { events, bytes, oldest_ms, age_unknown } = potential_loss_backlog;
     v1::AtRisk { events, bytes, oldest_ms, age_unknown, unknown_shards: 0 }
 }
 

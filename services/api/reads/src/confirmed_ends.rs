@@ -36,20 +36,20 @@ impl Reads {
     pub async fn confirmed_extents(
         &self,
         stream: StreamId,
-        mut missing: BTreeSet<ShardId>,
+        mut pending_shards: BTreeSet<ShardId>,
     ) -> Result<Vec<Extent>, ApiError> {
         let deadline = Instant::now() + GATHER_TIMEOUT;
         let mut extents = Vec::new();
         loop {
-            let mut by_leader: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
-            for &shard in &missing {
+            let mut shards_by_leader: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
+            for &shard in &pending_shards {
                 match self.region().route(shard) {
-                    Route::Local(_) => by_leader.entry(None).or_default().push(shard),
-                    Route::Remote(node) => by_leader.entry(Some(node)).or_default().push(shard),
+                    Route::Local(_) => shards_by_leader.entry(None).or_default().push(shard),
+                    Route::Remote(node) => shards_by_leader.entry(Some(node)).or_default().push(shard),
                     Route::NoLeader => {}
                 }
             }
-            let requests = by_leader.into_iter().map(|(node, shards)| async move {
+            let requests = shards_by_leader.into_iter().map(|(node, shards)| async move {
                 let response = match node {
                     None => self.local_confirmed_extents(stream, &shards).await,
                     Some(node) => match self.peers().confirmed_extents(node, stream, &shards).await {
@@ -68,9 +68,9 @@ impl Reads {
             for (response, shards) in join_all(requests).await {
                 let (confirmed, unconfirmed) = response?;
                 extents.extend(confirmed);
-                missing.retain(|shard| !shards.contains(shard) || unconfirmed.contains(shard));
+                pending_shards.retain(|shard| !shards.contains(shard) || unconfirmed.contains(shard));
             }
-            let Some(shard) = missing.first() else { return Ok(extents) };
+            let Some(shard) = pending_shards.first() else { return Ok(extents) };
             if Instant::now() >= deadline {
                 let message = format!(
                     "shard {} has no leader confirmed by a majority of its replicas; try again",
@@ -90,25 +90,25 @@ impl Reads {
         shards: &[ShardId],
     ) -> Result<ConfirmedExtents, ApiError> {
         let confirmed = join_all(shards.iter().map(|&shard| self.confirm_leadership(shard))).await;
-        let (mut led, mut others) = (Vec::new(), BTreeSet::new());
+        let (mut led_shards, mut unconfirmed_shards) = (Vec::new(), BTreeSet::new());
         for (&shard, is_leader) in shards.iter().zip(confirmed) {
             if is_leader {
-                led.push(shard);
+                led_shards.push(shard);
             } else {
-                others.insert(shard);
+                unconfirmed_shards.insert(shard);
             }
         }
-        let extents = if led.is_empty() { Vec::new() } else { self.local_extents(stream, led, None).await? };
-        Ok((extents, others))
+        let extents = if led_shards.is_empty() { Vec::new() } else { self.local_extents(stream, led_shards, None).await? };
+        Ok((extents, unconfirmed_shards))
     }
 
     /// Returns whether this node is confirmed to lead a shard and has applied everything acknowledged before the call.
     async fn confirm_leadership(&self, shard: ShardId) -> bool {
         let Route::Local(handle) = self.region().route(shard) else { return false };
-        let surviving = self.last_surviving_seq(shard);
+        let surviving_seq = self.last_surviving_seq(shard);
         let confirmed = async {
-            let committed = handle.read().await.ok()?;
-            handle.watch().wait_for(|progress| progress.applied >= committed.max(surviving)).await.ok()?;
+            let committed_seq = handle.read_committed_mark().await.ok()?;
+            handle.watch_progress().wait_for(|progress| progress.applied >= committed_seq.max(surviving_seq)).await.ok()?;
             Some(())
         };
         tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await.is_ok_and(|confirmed| confirmed.is_some())
@@ -121,8 +121,8 @@ impl Reads {
         let past_shards = row.recovery_targets(ShardId { origin: row.origin(), ..shard });
         past_shards
             .into_iter()
-            .find(|(past, _)| *past == shard)
-            .map(|(_, surviving)| surviving)
+            .find(|(past_shard, _)| *past_shard == shard)
+            .map(|(_, surviving_seq)| surviving_seq)
             .unwrap_or_default()
     }
 }

@@ -21,26 +21,26 @@ use crate::node_info::NodeInfo;
 
 /// The components that the node starts before its API services.
 pub struct NodeComponents {
-    pub me: NodeIdentity,
+    pub local_node: NodeIdentity,
     pub catalog: CatalogHandle,
-    pub host: Arc<ShardHost>,
+    pub shard_host: Arc<ShardHost>,
     /// Inbound links from other regions.
     pub links: Arc<Links>,
     pub region: Region,
     /// Channels to the peer listeners of all nodes in the cluster.
     pub channels: Arc<dyn PeerChannels>,
     /// Tracks how much of this region's data other regions have stored.
-    pub board: Arc<DurableMarks>,
+    pub durable_marks: Arc<DurableMarks>,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<Metrics>,
     pub traces: MaybeTraces,
-    pub surroundings: Arc<dyn NodeInfo>,
+    pub node_info: Arc<dyn NodeInfo>,
 }
 
 struct Inner {
     components: NodeComponents,
-    ready: AtomicBool,
-    readable: AtomicBool,
+    is_ready: AtomicBool,
+    is_readable: AtomicBool,
     draining: watch::Sender<bool>,
 }
 
@@ -51,26 +51,26 @@ pub struct NodeContext(ErasedArc<Inner>);
 impl NodeContext {
     /// Requests fail with NOT_READY until [`NodeContext::set_ready`], and reads until [`NodeContext::set_readable`].
     pub fn new(components: NodeComponents) -> Self {
-        let label = NodeLabel { region: components.me.region.to_string(), node: components.me.node.0 };
+        let label = NodeLabel { region: components.local_node.region.to_string(), node: components.local_node.node.0 };
         components.metrics.node_info.get_or_create(&label).set(1);
         Self(ErasedArc::new(Inner {
             components,
-            ready: AtomicBool::new(false),
-            readable: AtomicBool::new(false),
+            is_ready: AtomicBool::new(false),
+            is_readable: AtomicBool::new(false),
             draining: watch::Sender::new(false),
         }))
     }
 
     /// Marks the node as ready: it has recovered, joined its cluster and leads its shards.
     pub fn set_ready(&self) {
-        self.0.ready.store(true, Ordering::Release);
+        self.0.is_ready.store(true, Ordering::Release);
     }
 
     /// Marks the node as read-only: it has recovered but cannot find its shard leaders. It serves the committed data
     /// that it holds and rejects publishes. It never tells readers that they have caught up, and does not resolve lane
     /// ends or timestamps.
     pub fn set_readable(&self) {
-        self.0.readable.store(true, Ordering::Release);
+        self.0.is_readable.store(true, Ordering::Release);
     }
 
     /// Rejects new requests from now on. Open requests still complete.
@@ -80,7 +80,7 @@ impl NodeContext {
 
     /// Whether the node accepts requests.
     pub fn is_ready(&self) -> bool {
-        self.0.ready.load(Ordering::Acquire) && !self.is_draining()
+        self.0.is_ready.load(Ordering::Acquire) && !self.is_draining()
     }
 
     pub fn is_draining(&self) -> bool {
@@ -94,7 +94,7 @@ impl NodeContext {
     }
 
     pub fn check_ready(&self) -> Result<(), ApiError> {
-        if self.is_ready() { Ok(()) } else { Err(self.not_ready()) }
+        if self.is_ready() { Ok(()) } else { Err(self.not_ready_error()) }
     }
 
     /// Checks that the node serves reads.
@@ -103,16 +103,16 @@ impl NodeContext {
     /// NOT_READY if the node is starting or stopping.
     pub fn check_readable(&self) -> Result<(), ApiError> {
         let is_readable = self.is_ready() || self.is_read_only();
-        if is_readable { Ok(()) } else { Err(self.not_ready()) }
+        if is_readable { Ok(()) } else { Err(self.not_ready_error()) }
     }
 
     /// Whether the node serves reads but rejects publishes.
     fn is_read_only(&self) -> bool {
-        self.0.readable.load(Ordering::Acquire) && !self.is_ready() && !self.is_draining()
+        self.0.is_readable.load(Ordering::Acquire) && !self.is_ready() && !self.is_draining()
     }
 
     /// Returns the NOT_READY error for the node's current state.
-    pub fn not_ready(&self) -> ApiError {
+    pub fn not_ready_error(&self) -> ApiError {
         let message = if self.is_draining() {
             "this node is stopping; try again, or use another node"
         } else if self.is_read_only() {
@@ -131,7 +131,7 @@ impl NodeContext {
     }
 
     pub fn local_node(&self) -> &NodeIdentity {
-        &self.0.components.me
+        &self.0.components.local_node
     }
 
     pub fn catalog(&self) -> &CatalogHandle {
@@ -139,7 +139,7 @@ impl NodeContext {
     }
 
     pub fn host(&self) -> &Arc<ShardHost> {
-        &self.0.components.host
+        &self.0.components.shard_host
     }
 
     pub fn links(&self) -> &Links {
@@ -154,8 +154,8 @@ impl NodeContext {
         &*self.0.components.channels
     }
 
-    pub fn durable_board(&self) -> &DurableMarks {
-        &self.0.components.board
+    pub fn durable_marks(&self) -> &DurableMarks {
+        &self.0.components.durable_marks
     }
 
     pub fn shared_clock(&self) -> Arc<dyn Clock> {
@@ -167,7 +167,7 @@ impl NodeContext {
     }
 
     pub fn node_info(&self) -> &dyn NodeInfo {
-        &*self.0.components.surroundings
+        &*self.0.components.node_info
     }
 
     pub fn metrics(&self) -> &Arc<Metrics> {

@@ -19,17 +19,17 @@ struct Inner {
 
 /// The index of a part.
 #[derive(Clone, Copy, Debug)]
-pub struct PartNo(usize);
+pub struct DigestPartIndex(usize);
 
 impl DigestProgress {
-    pub fn add_part(&self) -> PartNo {
+    pub fn add_part(&self) -> DigestPartIndex {
         let mut inner = self.0.lock();
         inner.parts.push(DigestTotals::default());
-        PartNo(inner.parts.len() - 1)
+        DigestPartIndex(inner.parts.len() - 1)
     }
 
     /// Sets a part's progress. It returns to zero if the part is restarted on another node.
-    pub fn set_progress(&self, part: PartNo, digested: DigestTotals) {
+    pub fn set_progress(&self, part: DigestPartIndex, digested: DigestTotals) {
         let mut inner = self.0.lock();
         inner.parts[part.0] = digested;
         inner.has_update = true;
@@ -69,16 +69,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reports_while_waiting_but_not_while_stalled() {
         let progress = DigestProgress::default();
-        let (first, second) = (progress.add_part(), progress.add_part());
+        let (first_part, second_part) = (progress.add_part(), progress.add_part());
         assert_eq!(progress.take_update(), None);
-        progress.set_progress(first, DigestTotals { events: 3, bytes: 30 });
-        progress.set_progress(second, DigestTotals { events: 4, bytes: 40 });
+        progress.set_progress(first_part, DigestTotals { events: 3, bytes: 30 });
+        progress.set_progress(second_part, DigestTotals { events: 4, bytes: 40 });
         assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
         assert_eq!(progress.take_update(), None, "nothing has moved since");
         let wait = progress.keep_alive_during(tokio::time::sleep(3 * REPORT_INTERVAL));
         tokio::time::timeout(2 * REPORT_INTERVAL, wait).await.unwrap_err();
         assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
-        progress.set_progress(first, DigestTotals::default());
+        progress.set_progress(first_part, DigestTotals::default());
         assert_eq!(
             progress.take_update(),
             Some(DigestTotals { events: 4, bytes: 40 }),

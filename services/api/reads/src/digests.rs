@@ -10,13 +10,13 @@ use meridian_wire::v1::range_digest::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::digest_progress::DigestProgress;
-use crate::gather::{GATHER_TIMEOUT, Gathered};
+use crate::gather::{GATHER_TIMEOUT, GatherResult};
 use crate::local_replicas::read_error;
 use crate::reads::Reads;
 
 /// Bytes of memory reserved for a digest call, and for each of its lanes.
-const CALL_BYTES: u64 = 1 << 20;
-const LANE_BYTES: u64 = 6 << 10;
+const DIGEST_MEMORY_PER_CALL: u64 = 1 << 20;
+const DIGEST_MEMORY_PER_LANE: u64 = 6 << 10;
 
 pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError> {
     let range = |range: &v1::LaneRange| {
@@ -31,13 +31,13 @@ pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError
 }
 
 /// Returns the error for a lane whose origin is not in this node's catalog.
-pub fn unknown_origin(lane: Lane) -> ApiError {
+pub fn unknown_origin_error(lane: Lane) -> ApiError {
     let message =
         format!("this node does not know the origin of lane {lane}; if the origin is new, try again");
     ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
 }
 
-fn to_wire(digest: LaneDigest, of_batches: bool) -> v1::DigestLaneResponse {
+fn to_wire(digest: LaneDigest, batches_only: bool) -> v1::DigestLaneResponse {
     let (damaged_at, damage) = match digest.damaged {
         Some((offset, reason)) => (Some(offset.0), reason),
         None => (None, String::new()),
@@ -49,15 +49,15 @@ fn to_wire(digest: LaneDigest, of_batches: bool) -> v1::DigestLaneResponse {
         bytes: digest.bytes,
         damaged_at,
         damage,
-        of_batches,
+        of_batches: batches_only,
     }
 }
 
 impl Reads {
     /// Computes the digest of one range on this node's disk. It has no progress reports, so it is read with priority.
     pub async fn local_digest(&self, range: LaneRange) -> Result<v1::DigestLaneResponse, ApiError> {
-        let digests = self.host().reader().digests(vec![range], DigestPriority::Urgent, |_| {}).await;
-        let digest = digests.and_then(|mut digests| digests.pop()).ok_or_else(|| self.not_ready())?;
+        let digests = self.host().reader().compute_digests(vec![range], DigestPriority::Urgent, |_| {}).await;
+        let digest = digests.and_then(|mut digests| digests.pop()).ok_or_else(|| self.not_ready_error())?;
         digest.map(|digest| to_wire(digest, range.batches_only)).map_err(|error| read_error(&error))
     }
 
@@ -69,22 +69,22 @@ impl Reads {
     ) -> Result<Vec<Outcome>, ApiError> {
         let lanes = ranges.len().min(MAX_LANES_PER_PASS) as u64;
         let permit =
-            progress.keep_alive_during(self.digest_budget().acquire(CALL_BYTES + lanes * LANE_BYTES)).await;
+            progress.keep_alive_during(self.digest_budget().acquire(DIGEST_MEMORY_PER_CALL + lanes * DIGEST_MEMORY_PER_LANE)).await;
         let (part, shared_progress) = (progress.add_part(), progress.clone());
         let on_progress = move |digested| {
             // The permit is held until reading ends, which may outlive this call.
             let _permit = &permit;
             shared_progress.set_progress(part, digested);
         };
-        let of_batches: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
-        let digests = self.host().reader().digests(ranges, DigestPriority::Background, on_progress).await;
-        let outcome = |(digest, of_batches): (Result<LaneDigest, ReadError>, bool)| match digest {
-            Ok(digest) => Outcome::Digest(to_wire(digest, of_batches)),
+        let batches_only: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
+        let digests = self.host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
+        let outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
+            Ok(digest) => Outcome::Digest(to_wire(digest, batches_only)),
             Err(error) if error.is_transient() => Outcome::Unreachable(read_error(&error).message),
             Err(error) => Outcome::Damaged(error.to_string()),
         };
-        let digests = digests.ok_or_else(|| self.not_ready())?;
-        Ok(digests.into_iter().zip(of_batches).map(outcome).collect())
+        let digests = digests.ok_or_else(|| self.not_ready_error())?;
+        Ok(digests.into_iter().zip(batches_only).map(outcome).collect())
     }
 
     /// Computes digests for another node. Ranges that this node does not serve are marked as unreachable.
@@ -96,13 +96,13 @@ impl Reads {
         let is_served = |range: &LaneRange| {
             self.shard_of(range.lane).is_some_and(|shard| self.region().serves_reads(shard))
         };
-        let (local, unserved): (Vec<usize>, Vec<usize>) =
+        let (local, unserved_indexes): (Vec<usize>, Vec<usize>) =
             (0..ranges.len()).partition(|&index| is_served(&ranges[index]));
         let local_ranges = local.iter().map(|&index| ranges[index]).collect();
         let outcomes = local.into_iter().zip(self.local_digests(local_ranges, progress).await?);
         let not_served =
             |index| (index, Outcome::Unreachable("this node does not serve the lane".to_owned()));
-        Ok(to_range_digests(outcomes.chain(unserved.into_iter().map(not_served))))
+        Ok(to_range_digests(outcomes.chain(unserved_indexes.into_iter().map(not_served))))
     }
 
     /// Computes the digests of ranges on the nodes that store them.
@@ -112,11 +112,11 @@ impl Reads {
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<v1::RangeDigest>, ApiError> {
         let mut shards: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
-        let mut unknown = Vec::new();
+        let mut unknown_origin_outcomes = Vec::new();
         for (index, range) in ranges.iter().enumerate() {
             match self.shard_of(range.lane) {
                 Some(shard) => shards.entry(shard).or_default().push(index),
-                None => unknown.push((index, Outcome::Unreachable(unknown_origin(range.lane).message))),
+                None => unknown_origin_outcomes.push((index, Outcome::Unreachable(unknown_origin_error(range.lane).message))),
             }
         }
         let ranges_in = |shard_ids: &[ShardId]| -> (Vec<usize>, Vec<LaneRange>) {
@@ -145,14 +145,14 @@ impl Reads {
                 Ok((results, not_served))
             }
         };
-        let Gathered { parts, missing } =
+        let GatherResult { responses, unreachable_shards } =
             self.gather(shards.keys().copied(), GATHER_TIMEOUT, local, remote).await?;
-        let unreachable = missing.iter().flat_map(|shard| {
-            let reason = self.shard_unreachable(*shard).message;
+        let unreachable_outcomes = unreachable_shards.iter().flat_map(|shard| {
+            let reason = self.shard_unreachable_error(*shard).message;
             let indices = shards.get(shard).into_iter().flatten();
             indices.map(move |&index| (index, Outcome::Unreachable(reason.clone())))
         });
-        Ok(to_range_digests(parts.into_iter().flatten().chain(unreachable).chain(unknown)))
+        Ok(to_range_digests(responses.into_iter().flatten().chain(unreachable_outcomes).chain(unknown_origin_outcomes)))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gather::{GATHER_TIMEOUT, Gathered, unserved_shards};
+use crate::gather::{GATHER_TIMEOUT, GatherResult, unserved_shards};
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
@@ -17,15 +17,15 @@ pub struct Extent {
     pub end: Offset,
     pub bytes: u64,
     /// The first offset at or after the requested time, or `end` if there is none.
-    pub time_offset: Offset,
+    pub offset_at_time: Offset,
     /// Offset at which readers wait for an open transaction, or the lane's end if there is none.
-    pub stable: Offset,
+    pub last_stable_offset: Offset,
 }
 
 impl Reads {
     /// Offset at which an open transaction blocks the readers of a lane, if any.
     pub fn blocked_at(&self, extent: &Extent) -> Option<Offset> {
-        Some(self.stable_offset(extent.lane, extent.stable, extent.end)).filter(|stable| *stable < extent.end)
+        Some(self.stable_offset(extent.lane, extent.last_stable_offset, extent.end)).filter(|stable| *stable < extent.end)
     }
 
     /// Returns the offset up to which committed reads may go in a lane whose oldest open transaction begins at
@@ -61,12 +61,12 @@ impl Reads {
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
     ) -> Result<Vec<Extent>, ApiError> {
-        let Gathered { parts, missing } =
+        let GatherResult { responses, unreachable_shards } =
             self.reachable_extents(stream, shards, time, GATHER_TIMEOUT).await?;
-        if let Some(&shard) = missing.first() {
-            return Err(self.shard_unreachable(shard));
+        if let Some(&shard) = unreachable_shards.first() {
+            return Err(self.shard_unreachable_error(shard));
         }
-        let mut extents = parts.concat();
+        let mut extents = responses.concat();
         extents.sort_unstable_by_key(|extent| extent.lane);
         Ok(extents)
     }
@@ -81,16 +81,16 @@ impl Reads {
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
         timeout: Duration,
-    ) -> Result<Gathered<Vec<Extent>>, ApiError> {
-        let local = |shards| self.local_extents(stream, shards, time);
-        let remote = |node, shards: Vec<ShardId>| async move {
+    ) -> Result<GatherResult<Vec<Extent>>, ApiError> {
+        let query_local = |shards| self.local_extents(stream, shards, time);
+        let query_remote = |node, shards: Vec<ShardId>| async move {
             let response = self.peers().extents(node, stream, &shards, time.map(|time| time.0)).await?;
             Ok((
                 extents_from_wire(&response).map_err(PeerError::Rejected)?,
                 unserved_shards(&response.not_here),
             ))
         };
-        self.gather(shards, timeout, local, remote).await
+        self.gather(shards, timeout, query_local, query_remote).await
     }
 }
 
@@ -109,8 +109,8 @@ fn extent_from_wire(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
         start: Offset(extent.start),
         end,
         bytes: extent.bytes,
-        time_offset: extent.at.map_or(end, Offset),
-        stable: extent.stable.map_or(end, Offset),
+        offset_at_time: extent.at.map_or(end, Offset),
+        last_stable_offset: extent.stable.map_or(end, Offset),
     })
 }
 
@@ -120,8 +120,8 @@ pub fn extents_to_wire(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
         start: extent.start.0,
         end: extent.end.0,
         bytes: extent.bytes,
-        at: Some(extent.time_offset.0),
-        stable: (extent.stable < extent.end).then_some(extent.stable.0),
+        at: Some(extent.offset_at_time.0),
+        stable: (extent.last_stable_offset < extent.end).then_some(extent.last_stable_offset.0),
     });
     lanes.collect()
 }

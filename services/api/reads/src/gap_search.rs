@@ -21,7 +21,7 @@ pub enum ReadMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalGap {
     /// The first offset after the gap.
-    pub next: Offset,
+    pub end_offset: Offset,
     /// The lane's end in this region when the gap was found.
     pub lane_end: Offset,
     /// Whether the gap ends with batches that this region stores but whose transaction outcome it does not know.
@@ -36,25 +36,25 @@ pub(crate) fn split_at_gap(
     mode: ReadMode,
 ) -> Option<LocalGap> {
     let is_unknown =
-        |batch: &LaneBatch| mode != ReadMode::Uncommitted && batch.fate == TransactionStatus::Unknown;
-    batches.retain(|batch| batch.next() > from);
-    let is_break =
-        |pair: &[LaneBatch]| pair[1].base > pair[0].next() || (is_unknown(&pair[1]) && !is_unknown(&pair[0]));
-    if let Some(last) = batches.windows(2).position(is_break) {
+        |batch: &LaneBatch| mode != ReadMode::Uncommitted && batch.transaction_status == TransactionStatus::Unknown;
+    batches.retain(|batch| batch.next_offset() > from);
+    let starts_gap =
+        |pair: &[LaneBatch]| pair[1].base_offset > pair[0].next_offset() || (is_unknown(&pair[1]) && !is_unknown(&pair[0]));
+    if let Some(last) = batches.windows(2).position(starts_gap) {
         batches.truncate(last + 1);
     }
-    let first = batches.first()?.base;
+    let first_offset = batches.first()?.base_offset;
     match batches.iter().take_while(|batch| is_unknown(batch)).last() {
-        Some(last) if first <= from || mode == ReadMode::Subscription => {
-            Some(LocalGap { next: last.next(), lane_end, is_undecided: true })
+        Some(last) if first_offset <= from || mode == ReadMode::Subscription => {
+            Some(LocalGap { end_offset: last.next_offset(), lane_end, is_undecided: true })
         }
-        _ => (first > from).then_some(LocalGap { next: first, lane_end, is_undecided: false }),
+        _ => (first_offset > from).then_some(LocalGap { end_offset: first_offset, lane_end, is_undecided: false }),
     }
 }
 
 /// The next step after no other region has returned the requested offset.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fallback {
+pub(crate) enum GapFallback {
     /// The reader is told that events resume at this offset.
     SkipTo(Offset),
     /// The reader gets what this region has.
@@ -65,7 +65,7 @@ pub(crate) enum Fallback {
 
 /// The search of other regions for the first offset of a [`LocalGap`].
 pub(crate) struct GapSearch {
-    from: Offset,
+    read_offset: Offset,
     gap: LocalGap,
     mode: ReadMode,
     /// The lowest offset after `read_offset` that some region is known to serve.
@@ -74,48 +74,48 @@ pub(crate) struct GapSearch {
 }
 
 impl GapSearch {
-    pub fn new(from: Offset, gap: LocalGap, mode: ReadMode) -> Self {
-        Self { from, gap, mode, resume_at: gap.next, failed_region: None }
+    pub fn new(read_offset: Offset, gap: LocalGap, mode: ReadMode) -> Self {
+        Self { read_offset, gap, mode, resume_at: gap.end_offset, failed_region: None }
     }
 
     /// Returns whether to fetch the missing offset from the node that stores `remote_range`. Trimmed offsets are never
     /// fetched, even if that node still has them.
-    pub fn should_fetch(&mut self, holding: &RemoteRange, first_untrimmed: Offset) -> bool {
-        let first = holding.start.max(first_untrimmed).max(self.from);
-        if first > self.from && first < holding.end {
-            self.resume_at = self.resume_at.min(first);
+    pub fn should_fetch(&mut self, remote_range: &RemoteRange, first_untrimmed: Offset) -> bool {
+        let first_offset = remote_range.start.max(first_untrimmed).max(self.read_offset);
+        if first_offset > self.read_offset && first_offset < remote_range.end {
+            self.resume_at = self.resume_at.min(first_offset);
         }
-        first == self.from && first < holding.end
+        first_offset == self.read_offset && first_offset < remote_range.end
     }
 
     /// Truncates a fetch to the batches that fill the gap, and returns whether any are left.
     pub fn accept(&mut self, batches: &mut Vec<LaneBatch>) -> bool {
         let needs_outcome = self.gap.is_undecided || self.mode == ReadMode::Subscription;
         let mode = if needs_outcome { ReadMode::Subscription } else { ReadMode::Uncommitted };
-        if let Some(remote_gap) = split_at_gap(batches, self.from, self.gap.lane_end, mode) {
-            self.resume_at = self.resume_at.min(remote_gap.next);
+        if let Some(remote_gap) = split_at_gap(batches, self.read_offset, self.gap.lane_end, mode) {
+            self.resume_at = self.resume_at.min(remote_gap.end_offset);
             return false;
         }
         let is_usable = |batch: &&LaneBatch| {
-            batch.base < self.gap.next && !(needs_outcome && batch.fate == TransactionStatus::Open)
+            batch.base_offset < self.gap.end_offset && !(needs_outcome && batch.transaction_status == TransactionStatus::Open)
         };
-        let usable = batches.iter().take_while(is_usable).count();
-        batches.truncate(usable);
-        usable > 0
+        let usable_batches = batches.iter().take_while(is_usable).count();
+        batches.truncate(usable_batches);
+        usable_batches > 0
     }
 
-    pub fn record_failure(&mut self, holding: &RemoteRange) {
-        self.failed_region = Some(holding.region.clone());
+    pub fn record_failure(&mut self, remote_range: &RemoteRange) {
+        self.failed_region = Some(remote_range.region.clone());
     }
 
-    pub fn finish(self) -> Fallback {
+    pub fn finish(self) -> GapFallback {
         match (self.mode, self.failed_region) {
-            (ReadMode::Subscription, _) if self.resume_at < self.gap.next => Fallback::SkipTo(self.resume_at),
+            (ReadMode::Subscription, _) if self.resume_at < self.gap.end_offset => GapFallback::SkipTo(self.resume_at),
             // Read locally again, because a transaction's outcome may have arrived since the gap was found.
-            (ReadMode::Subscription, _) => Fallback::ReadLocal,
-            (_, Some(region)) => Fallback::Retry(region),
-            (_, None) if self.gap.is_undecided => Fallback::ReadLocal,
-            (_, None) => Fallback::SkipTo(self.resume_at),
+            (ReadMode::Subscription, _) => GapFallback::ReadLocal,
+            (_, Some(region)) => GapFallback::Retry(region),
+            (_, None) if self.gap.is_undecided => GapFallback::ReadLocal,
+            (_, None) => GapFallback::SkipTo(self.resume_at),
         }
     }
 }

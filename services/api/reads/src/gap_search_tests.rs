@@ -5,28 +5,28 @@ use meridian_types::NodeId;
 
 use super::*;
 
-const END: Offset = Offset(150);
+const LANE_END: Offset = Offset(150);
 const MODES: [ReadMode; 3] = [ReadMode::Uncommitted, ReadMode::Committed, ReadMode::Subscription];
 
 /// Builds batches of five events from their base offsets and outcomes.
-fn batches(stored: &[(u64, TransactionStatus)]) -> Vec<LaneBatch> {
-    let batch = |&(base, fate): &(u64, TransactionStatus)| LaneBatch {
-        events: 5,
-        fate,
+fn batches(stored_batches: &[(u64, TransactionStatus)]) -> Vec<LaneBatch> {
+    let batch = |&(base, transaction_status): &(u64, TransactionStatus)| LaneBatch {
+        event_count: 5,
+        transaction_status,
         ..LaneBatch::gap_before(Offset(base))
     };
-    stored.iter().map(batch).collect()
+    stored_batches.iter().map(batch).collect()
 }
 
 fn gap(next: u64, is_undecided: bool) -> LocalGap {
-    LocalGap { next: Offset(next), lane_end: END, is_undecided }
+    LocalGap { end_offset: Offset(next), lane_end: LANE_END, is_undecided }
 }
 
 /// Returns the number of batches that remain, and the gap at `from`.
-fn split(stored: &[(u64, TransactionStatus)], from: u64, mode: ReadMode) -> (usize, Option<LocalGap>) {
-    let mut read = batches(stored);
-    let found = split_at_gap(&mut read, Offset(from), END, mode);
-    (read.len(), found)
+fn split(stored_batches: &[(u64, TransactionStatus)], from: u64, mode: ReadMode) -> (usize, Option<LocalGap>) {
+    let mut read = batches(stored_batches);
+    let found_gap = split_at_gap(&mut read, Offset(from), LANE_END, mode);
+    (read.len(), found_gap)
 }
 
 fn remote_range(start: u64, end: u64) -> RemoteRange {
@@ -39,8 +39,8 @@ fn start_search(mode: ReadMode, is_undecided: bool) -> GapSearch {
     GapSearch::new(Offset(10), gap(100, is_undecided), mode)
 }
 
-fn accepted(search: &mut GapSearch, stored: &[(u64, TransactionStatus)]) -> usize {
-    let mut fetched = batches(stored);
+fn count_accepted(search: &mut GapSearch, stored_batches: &[(u64, TransactionStatus)]) -> usize {
+    let mut fetched = batches(stored_batches);
     if search.accept(&mut fetched) { fetched.len() } else { 0 }
 }
 
@@ -50,18 +50,18 @@ fn read_ends_before_a_gap_and_the_next_read_finds_it() {
         assert_eq!(split(&[(0, Committed), (5, Committed), (20, Committed)], 3, mode), (2, None));
         assert_eq!(split(&[(20, Committed)], 10, mode), (1, Some(gap(20, false))));
         assert_eq!(split(&[], 150, mode), (0, None));
-        let mut nothing_retained = vec![LaneBatch::gap_before(END)];
-        assert_eq!(split_at_gap(&mut nothing_retained, Offset(25), END, mode), Some(gap(150, false)));
+        let mut nothing_retained = vec![LaneBatch::gap_before(LANE_END)];
+        assert_eq!(split_at_gap(&mut nothing_retained, Offset(25), LANE_END, mode), Some(gap(150, false)));
     }
 }
 
 #[test]
 fn unknown_outcomes_are_a_gap_only_for_readers_of_committed_events() {
-    let stored = [(0, Committed), (5, Unknown), (10, Unknown), (15, Aborted), (20, Unknown)];
-    assert_eq!(split(&stored, 0, ReadMode::Uncommitted), (5, None));
+    let stored_batches = [(0, Committed), (5, Unknown), (10, Unknown), (15, Aborted), (20, Unknown)];
+    assert_eq!(split(&stored_batches, 0, ReadMode::Uncommitted), (5, None));
     for mode in [ReadMode::Committed, ReadMode::Subscription] {
-        assert_eq!(split(&stored, 0, mode), (1, None));
-        assert_eq!(split(&stored, 5, mode), (3, Some(gap(15, true))));
+        assert_eq!(split(&stored_batches, 0, mode), (1, None));
+        assert_eq!(split(&stored_batches, 5, mode), (3, Some(gap(15, true))));
     }
     assert_eq!(split(&[(20, Unknown)], 10, ReadMode::Committed).1, Some(gap(20, false)));
     assert_eq!(split(&[(20, Unknown)], 10, ReadMode::Subscription).1, Some(gap(25, true)));
@@ -75,8 +75,8 @@ fn skips_to_the_first_offset_that_any_region_has() {
             assert!(!search.should_fetch(&remote_range(start, end), Offset::ZERO));
         }
         assert!(search.should_fetch(&remote_range(0, 150), Offset::ZERO));
-        assert_eq!(accepted(&mut search, &[(40, Committed)]), 0, "that region has a gap too");
-        assert_eq!(search.finish(), Fallback::SkipTo(Offset(20)));
+        assert_eq!(count_accepted(&mut search, &[(40, Committed)]), 0, "that region has a gap too");
+        assert_eq!(search.finish(), GapFallback::SkipTo(Offset(20)));
     }
 }
 
@@ -85,24 +85,24 @@ fn does_not_fetch_trimmed_offsets() {
     let mut search = start_search(ReadMode::Subscription, false);
     assert!(!search.should_fetch(&remote_range(0, 30), Offset(40)));
     assert!(!search.should_fetch(&remote_range(0, 150), Offset(40)));
-    assert_eq!(search.finish(), Fallback::SkipTo(Offset(40)));
+    assert_eq!(search.finish(), GapFallback::SkipTo(Offset(40)));
 }
 
 #[test]
 fn fetch_ends_where_this_region_has_the_lane_again() {
     let mut search = GapSearch::new(Offset(10), gap(20, false), ReadMode::Uncommitted);
-    assert_eq!(accepted(&mut search, &[(10, Unknown), (15, Open), (20, Committed)]), 2);
+    assert_eq!(count_accepted(&mut search, &[(10, Unknown), (15, Open), (20, Committed)]), 2);
 }
 
 #[test]
 fn accepts_only_decided_batches_when_the_outcome_is_needed() {
     for (mode, is_undecided) in [(ReadMode::Committed, true), (ReadMode::Subscription, false)] {
         let mut search = start_search(mode, is_undecided);
-        assert_eq!(accepted(&mut search, &[(10, Aborted), (15, Committed), (20, Open)]), 2);
-        assert_eq!(accepted(&mut search, &[(10, Committed), (15, Unknown)]), 1);
-        assert_eq!(accepted(&mut search, &[(10, Open)]), 0);
-        assert_eq!(accepted(&mut search, &[(10, Unknown), (15, Committed)]), 0);
-        let expected = if is_undecided { Fallback::ReadLocal } else { Fallback::SkipTo(Offset(15)) };
+        assert_eq!(count_accepted(&mut search, &[(10, Aborted), (15, Committed), (20, Open)]), 2);
+        assert_eq!(count_accepted(&mut search, &[(10, Committed), (15, Unknown)]), 1);
+        assert_eq!(count_accepted(&mut search, &[(10, Open)]), 0);
+        assert_eq!(count_accepted(&mut search, &[(10, Unknown), (15, Committed)]), 0);
+        let expected = if is_undecided { GapFallback::ReadLocal } else { GapFallback::SkipTo(Offset(15)) };
         assert_eq!(search.finish(), expected);
     }
 }
@@ -114,7 +114,7 @@ fn kafka_retries_a_failed_fetch_and_a_subscription_continues_locally() {
         search.record_failure(&remote_range(0, 150));
         search.finish()
     };
-    assert_eq!(after_failure(ReadMode::Committed), Fallback::Retry(remote_range(0, 150).region));
-    assert_eq!(after_failure(ReadMode::Subscription), Fallback::ReadLocal);
-    assert_eq!(start_search(ReadMode::Committed, false).finish(), Fallback::SkipTo(Offset(100)));
+    assert_eq!(after_failure(ReadMode::Committed), GapFallback::Retry(remote_range(0, 150).region));
+    assert_eq!(after_failure(ReadMode::Subscription), GapFallback::ReadLocal);
+    assert_eq!(start_search(ReadMode::Committed, false).finish(), GapFallback::SkipTo(Offset(100)));
 }

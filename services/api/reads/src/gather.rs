@@ -19,15 +19,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The collected responses, and the shards that no reachable node serves.
-pub struct Gathered<T> {
-    pub parts: Vec<T>,
-    pub missing: BTreeSet<ShardId>,
+pub struct GatherResult<T> {
+    pub responses: Vec<T>,
+    pub unreachable_shards: BTreeSet<ShardId>,
 }
 
 impl Reads {
     /// The error for a shard that no reachable node serves.
-    pub fn shard_unreachable(&self, shard: ShardId) -> ApiError {
-        let (name, holders) = (self.catalog().state().shard_name(shard), self.region().holders(shard));
+    pub fn shard_unreachable_error(&self, shard: ShardId) -> ApiError {
+        let (name, holders) = (self.catalog().state().shard_name(shard), self.region().readable_replicas(shard));
         let message = if holders.members.is_empty() {
             format!("this node does not know the placement of shard {name} yet; try again")
         } else {
@@ -46,7 +46,7 @@ impl Reads {
         let state = self.catalog().state();
         let origin_region = state.region(lane.origin.region)?;
         let is_known = origin_region.origins().any(|origin| origin == lane.origin);
-        let no = shard_of(lane.stream, lane.partition, origin_region.shards);
+        let no = shard_of(lane.stream, lane.partition, origin_region.shard_count);
         is_known.then_some(ShardId { origin: lane.origin, no })
     }
 
@@ -56,7 +56,7 @@ impl Reads {
         let partitions = || (0..row.settings.partitions).map(Partition);
         let region_shards = |region: &RegionRow| {
             let numbers: BTreeSet<ShardNo> =
-                partitions().map(|partition| shard_of(row.id, partition, region.shards)).collect();
+                partitions().map(|partition| shard_of(row.id, partition, region.shard_count)).collect();
             let shards =
                 region.origins().flat_map(|origin| numbers.iter().map(move |&no| ShardId { origin, no }));
             shards.collect::<Vec<_>>()
@@ -72,35 +72,35 @@ impl Reads {
         timeout: Duration,
         local: impl Fn(Vec<ShardId>) -> H,
         remote: impl Fn(NodeId, Vec<ShardId>) -> O,
-    ) -> Result<Gathered<T>, ApiError>
+    ) -> Result<GatherResult<T>, ApiError>
     where
         H: Future<Output = Result<T, ApiError>>,
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
     {
         let deadline = Instant::now() + timeout;
-        let mut missing: BTreeSet<ShardId> = shards.into_iter().collect();
-        let mut excluded: BTreeMap<ShardId, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut unreachable_shards: BTreeSet<ShardId> = shards.into_iter().collect();
+        let mut excluded_nodes: BTreeMap<ShardId, BTreeSet<NodeId>> = BTreeMap::new();
         let mut parts = Vec::new();
         loop {
-            let mut by_source: BTreeMap<ReadSource, Vec<ShardId>> = BTreeMap::new();
-            for &shard in &missing {
+            let mut shards_by_source: BTreeMap<ReadSource, Vec<ShardId>> = BTreeMap::new();
+            for &shard in &unreachable_shards {
                 let source = choose_source(
                     ReadSource::Unavailable,
-                    &self.region().holders(shard),
-                    excluded.entry(shard).or_default(),
+                    &self.region().readable_replicas(shard),
+                    excluded_nodes.entry(shard).or_default(),
                 );
-                by_source.entry(source).or_default().push(shard);
+                shards_by_source.entry(source).or_default().push(shard);
             }
-            let local_part = by_source.remove(&ReadSource::Local);
-            missing.retain(|shard| !local_part.as_ref().is_some_and(|local_part| local_part.contains(shard)));
+            let local_part = shards_by_source.remove(&ReadSource::Local);
+            unreachable_shards.retain(|shard| !local_part.as_ref().is_some_and(|local_part| local_part.contains(shard)));
             let local_part = async {
                 if let Some(local_part) = local_part { local(local_part).await.map(Some) } else { Ok(None) }
             };
-            let others = by_source.into_iter().filter_map(|(source, shards)| match source {
+            let peer_shards = shards_by_source.into_iter().filter_map(|(source, shards)| match source {
                 ReadSource::Peer(node) => Some((node, shards)),
                 ReadSource::Local | ReadSource::Unavailable => None,
             });
-            let responses = others.map(|(node, shards)| {
+            let responses = peer_shards.map(|(node, shards)| {
                 let response = remote(node, shards.clone());
                 async move { (node, response.await, shards) }
             });
@@ -121,19 +121,19 @@ impl Reads {
                 };
                 for shard in shards {
                     if unserved.contains(&shard) {
-                        excluded.entry(shard).or_default().insert(node);
+                        excluded_nodes.entry(shard).or_default().insert(node);
                     } else {
-                        missing.remove(&shard);
+                        unreachable_shards.remove(&shard);
                     }
                 }
             }
-            if missing.is_empty() || (no_candidates && Instant::now() >= deadline) {
-                return Ok(Gathered { parts, missing });
+            if unreachable_shards.is_empty() || (no_candidates && Instant::now() >= deadline) {
+                return Ok(GatherResult { responses: parts, unreachable_shards });
             }
             if no_candidates {
                 // Every replica has been tried, so start again after a pause: one may serve the shard after an
                 // election.
-                excluded.clear();
+                excluded_nodes.clear();
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -150,10 +150,10 @@ impl Reads {
         H: Future<Output = Result<T, ApiError>>,
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
     {
-        let Gathered { parts, missing } = self.gather(shards, GATHER_TIMEOUT, local, remote).await?;
-        match missing.first() {
-            Some(&shard) => Err(self.shard_unreachable(shard)),
-            None => Ok(parts),
+        let GatherResult { responses, unreachable_shards } = self.gather(shards, GATHER_TIMEOUT, local, remote).await?;
+        match unreachable_shards.first() {
+            Some(&shard) => Err(self.shard_unreachable_error(shard)),
+            None => Ok(responses),
         }
     }
 }

@@ -22,15 +22,15 @@ pub async fn local_lane_index(
     let (reader, time, with_producers) = (reads.host().reader(), request.time_ms, request.with_producers);
     run_blocking(move || {
         let Some(state) = reader.lane(lane)? else { return Ok(v1::ReadLaneIndexResponse::default()) };
-        let offset = reader.offset_at(lane, time.map_or(state.max_timestamp, Timestamp))?;
+        let offset = reader.offset_at_time(lane, time.map_or(state.max_timestamp, Timestamp))?;
         let mut producers = Vec::new();
         if with_producers {
-            let open = reader.open_transactions()?.into_iter().filter(|(open_lane, _)| *open_lane == lane);
-            let open: BTreeMap<ProducerId, Offset> =
-                open.map(|(_, open)| (open.producer, open.first_offset)).collect();
+            let open_transactions = reader.open_transactions()?.into_iter().filter(|(open_lane, _)| *open_lane == lane);
+            let open_transactions: BTreeMap<ProducerId, Offset> =
+                open_transactions.map(|(_, open_transactions)| (open_transactions.producer, open_transactions.first_offset)).collect();
             let mut states: BTreeMap<_, _> =
                 reader.producers(lane, ProducerId(0), MAX_LISTED_PRODUCERS)?.into_iter().collect();
-            for id in open.keys() {
+            for id in open_transactions.keys() {
                 states.extend(reader.producers(lane, *id, 1)?);
             }
             producers.extend(states.into_iter().map(|(id, state)| v1::LaneProducer {
@@ -38,7 +38,7 @@ pub async fn local_lane_index(
                 epoch: state.epoch.0.into(),
                 last_sequence: state.batches.last().map(|batch| batch.last_sequence),
                 last_stored_ms: state.batches.last().map(|batch| batch.hlc.time().0),
-                transaction_start: open.get(&id).map(|first| first.0),
+                transaction_start: open_transactions.get(&id).map(|first_offset| first_offset.0),
             }));
         }
         Ok(v1::ReadLaneIndexResponse { at: offset.map(|offset| offset.0), producers })

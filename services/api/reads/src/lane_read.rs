@@ -1,7 +1,7 @@
 //! Defines the batches that a lane read returns, and reserves memory for them.
 
 use bytes::Bytes;
-use meridian_batch::{BatchError, BatchView, outside_transaction};
+use meridian_batch::{BatchError, BatchView, clear_transactional_flag};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
 use meridian_wire::v1::read_lane_response::Fate as WireStatus;
@@ -12,27 +12,27 @@ use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 /// A stored batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaneBatch {
-    pub base: Offset,
-    pub events: u32,
+    pub base_offset: Offset,
+    pub event_count: u32,
     pub hlc: u64,
     pub batch: Bytes,
     /// The outcome of the batch's transaction.
-    pub fate: TransactionStatus,
+    pub transaction_status: TransactionStatus,
 }
 
 impl LaneBatch {
     /// Returns an empty batch, which signals that nothing before its base offset is retained.
-    pub fn gap_before(base: Offset) -> Self {
-        Self { base, events: 0, hlc: 0, batch: Bytes::new(), fate: TransactionStatus::Committed }
+    pub fn gap_before(base_offset: Offset) -> Self {
+        Self { base_offset, event_count: 0, hlc: 0, batch: Bytes::new(), transaction_status: TransactionStatus::Committed }
     }
 
-    pub fn next(&self) -> Offset {
-        Offset(self.base.0.saturating_add(u64::from(self.events)))
+    pub fn next_offset(&self) -> Offset {
+        Offset(self.base_offset.0.saturating_add(u64::from(self.event_count)))
     }
 
     /// Returns whether read-committed readers skip this batch, because it is a marker or was aborted.
     pub fn is_hidden(&self) -> bool {
-        self.fate == TransactionStatus::Aborted
+        self.transaction_status == TransactionStatus::Aborted
             || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
     }
 }
@@ -40,31 +40,31 @@ impl LaneBatch {
 /// Converts a read and its end offset for native readers, which are unaware of transactions. Committed batches appear
 /// as plain batches, the read ends at an open transaction, and batches with an unknown outcome become a gap.
 pub fn committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
-    let mut visible: Vec<LaneBatch> = Vec::with_capacity(batches.len());
+    let mut visible_batches: Vec<LaneBatch> = Vec::with_capacity(batches.len());
     for batch in batches {
-        if batch.fate == TransactionStatus::Unknown {
+        if batch.transaction_status == TransactionStatus::Unknown {
             // Consecutive batches with an unknown outcome form one gap.
-            visible.pop_if(|last| last.fate == TransactionStatus::Unknown);
+            visible_batches.pop_if(|last| last.transaction_status == TransactionStatus::Unknown);
         }
-        visible.push(match batch.fate {
+        visible_batches.push(match batch.transaction_status {
             TransactionStatus::Open => {
-                end = batch.base;
+                end = batch.base_offset;
                 break;
             }
             TransactionStatus::Unknown => {
-                LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(batch.next()) }
+                LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(batch.next_offset()) }
             }
             _ if batch.is_hidden() => batch,
             TransactionStatus::Committed | TransactionStatus::Aborted => {
-                LaneBatch { batch: outside_transaction(batch.batch), ..batch }
+                LaneBatch { batch: clear_transactional_flag(batch.batch), ..batch }
             }
         });
     }
-    (visible, end)
+    (visible_batches, end)
 }
 
-pub fn fate_to_wire(fate: TransactionStatus) -> WireStatus {
-    match fate {
+pub fn status_to_wire(status: TransactionStatus) -> WireStatus {
+    match status {
         TransactionStatus::Committed => WireStatus::Unspecified,
         TransactionStatus::Open => WireStatus::Open,
         TransactionStatus::Aborted => WireStatus::Aborted,
@@ -72,7 +72,7 @@ pub fn fate_to_wire(fate: TransactionStatus) -> WireStatus {
     }
 }
 
-pub(crate) fn fate_from_wire(wire: WireStatus) -> TransactionStatus {
+pub(crate) fn status_from_wire(wire: WireStatus) -> TransactionStatus {
     match wire {
         WireStatus::Unspecified => TransactionStatus::Committed,
         WireStatus::Open => TransactionStatus::Open,
@@ -82,7 +82,7 @@ pub(crate) fn fate_from_wire(wire: WireStatus) -> TransactionStatus {
 }
 
 /// The error for a stored batch that cannot be decoded.
-pub fn damaged(lane: Lane, offset: Offset, error: &BatchError) -> ApiError {
+pub fn damaged_batch_error(lane: Lane, offset: Offset, error: &BatchError) -> ApiError {
     let message = format!("the batch at offset {offset} of lane {lane} is damaged: {error}");
     ApiError::new(Reason::Damaged, message)
 }
@@ -100,22 +100,22 @@ pub async fn read_with_permit<E, F>(
 where
     F: Future<Output = Result<(Vec<LaneBatch>, Offset), E>>,
 {
-    let mut needed = limit as u64;
+    let mut needed_bytes = limit as u64;
     loop {
-        let mut permit = budget.acquire(needed.min(budget.capacity())).await.unwrap_or_default();
+        let mut permit = budget.acquire(needed_bytes.min(budget.capacity())).await.unwrap_or_default();
         let (batches, end) = read().await?;
         let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        if bytes <= permit.bytes() || needed >= budget.capacity() {
+        if bytes <= permit.bytes() || needed_bytes >= budget.capacity() {
             // Release the unused part of the permit.
             return Ok((batches, end, permit.split(bytes)));
         }
-        needed = bytes;
+        needed_bytes = bytes;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Marker, within_transaction};
+    use meridian_batch::{BatchBuilder, Codec, Event, Marker, set_transactional_flag};
     use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
     use super::*;
@@ -126,8 +126,8 @@ mod tests {
         plain.push(&Event::default()).unwrap();
         let plain = plain.build().unwrap();
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
-        let marker = Marker { producer, epoch, is_committed: true, number: 1, fences: false };
-        let (marker, events) = (marker.to_batch(Timestamp(1)).unwrap(), within_transaction(plain.clone()));
+        let marker = Marker { producer, epoch, is_committed: true, transaction_number: 1, fences_previous_epoch: false };
+        let (marker, events) = (marker.to_batch(Timestamp(1)).unwrap(), set_transactional_flag(plain.clone()));
         let stored = [
             (&events, TransactionStatus::Committed),
             (&marker, TransactionStatus::Committed),
@@ -137,16 +137,16 @@ mod tests {
             (&events, TransactionStatus::Open),
             (&plain, TransactionStatus::Committed),
         ];
-        let batch = |(base, (batch, fate)): (u64, (&Bytes, TransactionStatus))| LaneBatch {
-            base: Offset(base),
-            events: 1,
+        let batch = |(base, (batch, status)): (u64, (&Bytes, TransactionStatus))| LaneBatch {
+            base_offset: Offset(base),
+            event_count: 1,
             hlc: 1,
             batch: batch.clone(),
-            fate: fate_from_wire(fate_to_wire(fate)),
+            transaction_status: status_from_wire(status_to_wire(status)),
         };
-        let (visible, end) = committed_view(((0..).zip(stored).map(batch).collect(), Offset(7)));
-        let gap = LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) };
-        assert_eq!((&visible[0].batch, &visible[3], end), (&plain, &gap, Offset(5)));
-        assert_eq!(visible.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(), [false, true, true, false]);
+        let (visible_batches, end) = committed_view(((0..).zip(stored).map(batch).collect(), Offset(7)));
+        let gap = LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) };
+        assert_eq!((&visible_batches[0].batch, &visible_batches[3], end), (&plain, &gap, Offset(5)));
+        assert_eq!(visible_batches.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(), [false, true, true, false]);
     }
 }

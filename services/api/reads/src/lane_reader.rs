@@ -12,7 +12,7 @@ use meridian_types::{Lane, Offset, StreamId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::gap_search::{Fallback, GapSearch, LocalGap, ReadMode, split_at_gap};
+use crate::gap_search::{GapFallback, GapSearch, LocalGap, ReadMode, split_at_gap};
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;
 use crate::read_source::ReadSource;
@@ -25,23 +25,23 @@ const REMOTE_RANGES_TTL: Duration = Duration::from_secs(5);
 
 /// Caches the offset ranges that other regions hold of each stream.
 #[derive(Default)]
-pub struct HoldingsCache(Mutex<HashMap<StreamId, (Instant, Arc<RemoteRanges>)>>);
+pub struct RemoteRangesCache(Mutex<HashMap<StreamId, (Instant, Arc<RemoteRanges>)>>);
 
-impl HoldingsCache {
+impl RemoteRangesCache {
     async fn get(&self, reads: &Reads, stream: StreamId) -> Arc<RemoteRanges> {
-        if let Some(holdings) = self.cached(stream) {
-            return holdings;
+        if let Some(remote_ranges) = self.cached(stream) {
+            return remote_ranges;
         }
         let shards = reads.catalog().state().stream(stream).map(|row| reads.shards_of_stream(row));
-        let holdings = Arc::new(reads.remote_ranges(stream, &shards.unwrap_or_default(), None).await);
-        self.0.lock().insert(stream, (Instant::now(), holdings.clone()));
-        holdings
+        let remote_ranges = Arc::new(reads.remote_ranges(stream, &shards.unwrap_or_default(), None).await);
+        self.0.lock().insert(stream, (Instant::now(), remote_ranges.clone()));
+        remote_ranges
     }
 
     fn cached(&self, stream: StreamId) -> Option<Arc<RemoteRanges>> {
         let mut cache = self.0.lock();
         cache.retain(|_, (queried_at, _)| queried_at.elapsed() < REMOTE_RANGES_TTL);
-        cache.get(&stream).map(|(_, holdings)| holdings.clone())
+        cache.get(&stream).map(|(_, remote_ranges)| remote_ranges.clone())
     }
 }
 
@@ -49,14 +49,14 @@ impl HoldingsCache {
 pub struct LaneReader<'a> {
     pub reads: &'a Reads,
     pub lane: Lane,
-    pub from: Offset,
+    pub start_offset: Offset,
     /// Bytes to read; the first batch may be larger.
-    pub limit: usize,
+    pub max_bytes: usize,
     pub mode: ReadMode,
     /// The replica to read in this region. With `Unavailable`, the read looks for one.
     pub source: ReadSource,
     /// Cache of the offset ranges that other regions store. `None` if the read must stay in this region.
-    pub holdings: Option<&'a HoldingsCache>,
+    pub remote_ranges: Option<&'a RemoteRangesCache>,
     pub budget: &'a ByteBudget,
     /// Whether the caller already has a permit from `budget`. If so, the read never waits for memory, because two such
     /// callers would deadlock.
@@ -71,15 +71,15 @@ impl LaneReader<'_> {
     /// `known_gap` saves a local read if the caller knows that `start_offset` is in a gap. On return, it is set if the
     /// result did not come from this region.
     pub async fn read(&self, known_gap: &mut Option<LocalGap>) -> Result<Option<LaneRead>, PeerError> {
-        let (gap, holdings) = match (known_gap.take(), self.holdings) {
-            (Some(gap), Some(holdings)) if self.from < gap.next => (gap, holdings),
-            _ => match (self.read_local().await?, self.holdings) {
+        let (gap, remote_ranges) = match (known_gap.take(), self.remote_ranges) {
+            (Some(gap), Some(remote_ranges)) if self.start_offset < gap.end_offset => (gap, remote_ranges),
+            _ => match (self.read_local().await?, self.remote_ranges) {
                 // The local read is dropped here, which frees its memory for the fetch.
-                (Some((_, Some(gap))), Some(holdings)) => (gap, holdings),
+                (Some((_, Some(gap))), Some(remote_ranges)) => (gap, remote_ranges),
                 (local, _) => return Ok(local.map(|(read, _)| read)),
             },
         };
-        Box::pin(self.fill_gap(gap, holdings, known_gap)).await
+        Box::pin(self.fill_gap(gap, remote_ranges, known_gap)).await
     }
 
     /// Reads in this region, and also returns the gap at `start_offset`, if there is one.
@@ -87,30 +87,30 @@ impl LaneReader<'_> {
         let Some((mut batches, end, memory)) = self.read_within_budget(self.source).await? else {
             return Ok(None);
         };
-        let has_unknown = || batches.iter().any(|batch| batch.fate == TransactionStatus::Unknown);
+        let has_unknown = || batches.iter().any(|batch| batch.transaction_status == TransactionStatus::Unknown);
         let has_gaps = || self.reads.missed_gaps(self.lane.stream).iter().any(|gap| gap.lane == self.lane);
         // Kafka readers look for an outcome in other regions only if the transaction's marker may be in a gap.
-        let is_final = self.mode == ReadMode::Committed && !(has_unknown() && has_gaps());
-        let mode = if is_final { ReadMode::Uncommitted } else { self.mode };
-        let gap = split_at_gap(&mut batches, self.from, end, mode);
+        let skips_outcome_search = self.mode == ReadMode::Committed && !(has_unknown() && has_gaps());
+        let mode = if skips_outcome_search { ReadMode::Uncommitted } else { self.mode };
+        let gap = split_at_gap(&mut batches, self.start_offset, end, mode);
         Ok(Some(((batches, end, memory), gap)))
     }
 
     async fn fill_gap(
         &self,
         gap: LocalGap,
-        holdings: &HoldingsCache,
+        remote_ranges: &RemoteRangesCache,
         known_gap: &mut Option<LocalGap>,
     ) -> Result<Option<LaneRead>, PeerError> {
-        let Self { reads, lane, from, mode, .. } = *self;
-        let holdings = holdings.get(reads, lane.stream).await;
-        let holders = holdings.get(&lane).map_or(&[][..], Vec::as_slice);
-        let (mut search, first_untrimmed) = (GapSearch::new(from, gap, mode), reads.first_untrimmed(lane));
-        for holding in holders {
-            if !search.should_fetch(holding, first_untrimmed) {
+        let Self { reads, lane, start_offset, mode, .. } = *self;
+        let remote_ranges = remote_ranges.get(reads, lane.stream).await;
+        let lane_ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
+        let (mut search, first_untrimmed) = (GapSearch::new(start_offset, gap, mode), reads.first_untrimmed(lane));
+        for remote_range in lane_ranges {
+            if !search.should_fetch(remote_range, first_untrimmed) {
                 continue;
             }
-            match self.read_within_budget(ReadSource::Peer(holding.node)).await {
+            match self.read_within_budget(ReadSource::Peer(remote_range.node)).await {
                 Ok(Some((mut batches, _, memory))) => {
                     if search.accept(&mut batches) {
                         *known_gap = Some(gap);
@@ -119,42 +119,42 @@ impl LaneReader<'_> {
                 }
                 Ok(None) => return Ok(None),
                 Err(error) => {
-                    tracing::debug!(%lane, node = %holding.node, ?error, "failed to read events from another region");
-                    search.record_failure(holding);
+                    tracing::debug!(%lane, node = %remote_range.node, ?error, "failed to read events from another region");
+                    search.record_failure(remote_range);
                 }
             }
         }
         match search.finish() {
-            Fallback::SkipTo(next) => {
+            GapFallback::SkipTo(resume_offset) => {
                 *known_gap = Some(gap);
-                Ok(Some((vec![LaneBatch::gap_before(next)], gap.lane_end, BytePermit::default())))
+                Ok(Some((vec![LaneBatch::gap_before(resume_offset)], gap.lane_end, BytePermit::default())))
             }
-            Fallback::ReadLocal => Ok(self.read_local().await?.map(|(read, _)| read)),
-            Fallback::Retry(region) => Err(PeerError::Unreachable(format!(
-                "failed to fetch offset {from} of lane {lane} from region {region}; try again"
+            GapFallback::ReadLocal => Ok(self.read_local().await?.map(|(read, _)| read)),
+            GapFallback::Retry(region) => Err(PeerError::Unreachable(format!(
+                "failed to fetch offset {start_offset} of lane {lane} from region {region}; try again"
             ))),
         }
     }
 
     async fn read_within_budget(&self, source: ReadSource) -> Result<Option<LaneRead>, PeerError> {
-        let Self { reads, lane, from, limit, budget, .. } = *self;
+        let Self { reads, lane, start_offset, max_bytes, budget, .. } = *self;
         let read = || async move {
             match source {
-                ReadSource::Local => reads.read_local(lane, from, limit).await.map_err(PeerError::Rejected),
-                ReadSource::Peer(node) => reads.peers().read_lane(node, lane, from, limit as u64).await,
+                ReadSource::Local => reads.read_local(lane, start_offset, max_bytes).await.map_err(PeerError::Rejected),
+                ReadSource::Peer(node) => reads.peers().read_lane(node, lane, start_offset, max_bytes as u64).await,
                 ReadSource::Unavailable => {
-                    Box::pin(read_in_region(reads, lane, from, limit)).await.map_err(PeerError::Rejected)
+                    Box::pin(read_in_region(reads, lane, start_offset, max_bytes)).await.map_err(PeerError::Rejected)
                 }
             }
         };
         if !self.holds_memory {
-            return read_with_permit(budget, limit, read).await.map(Some);
+            return read_with_permit(budget, max_bytes, read).await.map(Some);
         }
-        let Some(mut memory) = budget.try_acquire(limit as u64) else { return Ok(None) };
+        let Some(mut memory) = budget.try_acquire(max_bytes as u64) else { return Ok(None) };
         let (batches, end) = read().await?;
         let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        let Some(more) = budget.try_acquire(bytes.saturating_sub(memory.bytes())) else { return Ok(None) };
-        memory.merge(more);
+        let Some(extra_permit) = budget.try_acquire(bytes.saturating_sub(memory.bytes())) else { return Ok(None) };
+        memory.merge(extra_permit);
         Ok(Some((batches, end, memory.split(bytes))))
     }
 }

@@ -23,57 +23,57 @@ pub struct LaneWatch {
     reader: Reader,
     shards: StreamMap<ShardId, WatchStream<Progress>>,
     /// Each shard's applied seq at the last check, and the HLC of that frame if it is known.
-    applied: BTreeMap<ShardId, (Seq, Hlc)>,
+    applied_positions: BTreeMap<ShardId, (Seq, Hlc)>,
 }
 
 impl LaneWatch {
     /// Creates a watch without any shards.
     pub fn new(stream: StreamId, host: &ShardHost) -> Self {
-        Self { stream, reader: host.reader(), shards: StreamMap::new(), applied: BTreeMap::new() }
+        Self { stream, reader: host.reader(), shards: StreamMap::new(), applied_positions: BTreeMap::new() }
     }
 
     /// Watches a shard for frames that are applied from now on.
     pub fn watch(&mut self, shard: &ShardHandle) {
-        let mut watch = shard.watch();
+        let mut watch = shard.watch_progress();
         let progress = watch.borrow_and_update().clone();
-        self.applied.insert(shard.id, (progress.applied, progress.hlc));
+        self.applied_positions.insert(shard.id, (progress.applied, progress.hlc));
         self.shards.insert(shard.id, WatchStream::from_changes(watch));
     }
 
     /// Watches a shard for frames after `seq`, including those that are already applied.
     pub fn watch_after(&mut self, shard: &ShardHandle, seq: Seq) {
-        self.applied.insert(shard.id, (seq, Hlc::ZERO));
-        self.shards.insert(shard.id, WatchStream::new(shard.watch()));
+        self.applied_positions.insert(shard.id, (seq, Hlc::ZERO));
+        self.shards.insert(shard.id, WatchStream::new(shard.watch_progress()));
     }
 
     pub fn unwatch(&mut self, shard: ShardId) {
         self.shards.remove(&shard);
-        self.applied.remove(&shard);
+        self.applied_positions.remove(&shard);
     }
 
     /// The shards that are watched.
-    pub fn watched(&self) -> Vec<ShardId> {
-        self.applied.keys().copied().collect()
+    pub fn watched_shards(&self) -> Vec<ShardId> {
+        self.applied_positions.keys().copied().collect()
     }
 
     /// A lower bound for the HLC of a shard's events that are still to be reported.
     pub fn next_hlc(&self, shard: ShardId) -> Hlc {
-        self.applied.get(&shard).map_or(Hlc::ZERO, |(_, hlc)| Hlc(hlc.0.saturating_add(1)))
+        self.applied_positions.get(&shard).map_or(Hlc::ZERO, |(_, hlc)| Hlc(hlc.0.saturating_add(1)))
     }
 
     /// Waits for new events. Returns `None` if no shard is watched. Cancel safe.
     pub async fn next(&mut self) -> Option<NewEvents> {
         loop {
             let (shard, progress) = self.shards.next().await?;
-            let previous = self.applied.insert(shard, (progress.applied, progress.hlc));
-            let previous = previous.map_or(Seq::ZERO, |(seq, _)| seq);
-            if previous == progress.applied {
+            let previous_seq = self.applied_positions.insert(shard, (progress.applied, progress.hlc));
+            let previous_seq = previous_seq.map_or(Seq::ZERO, |(seq, _)| seq);
+            if previous_seq == progress.applied {
                 continue;
             }
-            let Some(changed) = self.reader.lanes_after(shard, previous) else {
+            let Some(changed_lanes) = self.reader.lanes_after(shard, previous_seq) else {
                 return Some(NewEvents::AnyOf(shard));
             };
-            let lanes: Vec<Lane> = changed.into_iter().filter(|lane| lane.stream == self.stream).collect();
+            let lanes: Vec<Lane> = changed_lanes.into_iter().filter(|lane| lane.stream == self.stream).collect();
             if !lanes.is_empty() {
                 return Some(NewEvents::Lanes(lanes));
             }

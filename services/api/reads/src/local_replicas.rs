@@ -31,19 +31,19 @@ impl Reads {
                     continue;
                 }
                 let offset_at_time = match time {
-                    Some(time) => reader.offset_at(lane, time)?,
+                    Some(time) => reader.offset_at_time(lane, time)?,
                     None => None,
                 };
                 let offset_at_time = offset_at_time.unwrap_or(state.end);
                 let bytes = state.bytes.saturating_sub(state.dropped_bytes);
-                let stable = reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
+                let last_stable_offset = reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
                 extents.push(Extent {
                     lane,
                     start: state.start,
                     end: state.end,
                     bytes,
-                    time_offset: offset_at_time,
-                    stable,
+                     offset_at_time,
+                    last_stable_offset,
                 });
             }
             Ok(extents)
@@ -60,8 +60,8 @@ impl Reads {
     ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
         let reader = self.host().reader();
         // Caught-up readers are served from the cache without a blocking thread.
-        let cached = self.shard_of(lane).and_then(|shard| reader.cached_lane(shard, lane, from, limit));
-        let read = match cached {
+        let cached_read = self.shard_of(lane).and_then(|shard| reader.cached_lane(shard, lane, from, limit));
+        let read = match cached_read {
             Some(read) => read,
             None => run_blocking(move || reader.lane_frames(lane, from, limit)).await?,
         };
@@ -71,11 +71,11 @@ impl Reads {
         }
         let events = read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
         let batches = events.map(|frame| LaneBatch {
-            base: frame.header.base_offset,
-            events: frame.header.events,
+            base_offset: frame.header.base_offset,
+            event_count: frame.header.events,
             hlc: frame.header.hlc.0,
             batch: frame.payload,
-            fate: TransactionStatus::Committed,
+            transaction_status: TransactionStatus::Committed,
         });
         let mut batches: Vec<LaneBatch> = batches.collect();
         if batches.iter().any(|batch| transactional_producer(batch).is_some()) {
@@ -85,22 +85,22 @@ impl Reads {
     }
 
     async fn resolve_outcomes(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
-        let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
-        let (reader, from, to) = (self.host().reader(), first.base, last.next());
+        let (Some(first_batch), Some(last_batch)) = (batches.first(), batches.last()) else { return Ok(()) };
+        let (reader, from, end_offset) = (self.host().reader(), first_batch.base_offset, last_batch.next_offset());
         // Read the lane's start offset last, because dropping events also drops their transaction index rows.
         let lookup = move || {
             Ok((
-                reader.transaction_outcomes(lane, from, to)?,
-                reader.lane(lane)?.map_or(to, |state| state.start),
+                reader.transaction_outcomes(lane, from, end_offset)?,
+                reader.lane(lane)?.map_or(end_offset, |state| state.start),
             ))
         };
         let (outcomes, start) = run_blocking(lookup).await?;
         let skipped_before = self.skipped_before(lane);
         for batch in batches {
             let Some(producer) = transactional_producer(batch) else { continue };
-            batch.fate = match outcomes.status(producer, batch.base) {
-                _ if batch.next() <= start => TransactionStatus::Unknown,
-                TransactionStatus::Open if batch.base < skipped_before => TransactionStatus::Unknown,
+            batch.transaction_status = match outcomes.status(producer, batch.base_offset) {
+                _ if batch.next_offset() <= start => TransactionStatus::Unknown,
+                TransactionStatus::Open if batch.base_offset < skipped_before => TransactionStatus::Unknown,
                 outcome => outcome,
             };
         }
@@ -149,11 +149,11 @@ mod tests {
     #[test]
     fn moved_directory_is_not_reported_as_damage() {
         let reason = |source| {
-            let location = FrameLocation { file: 1, offset: 4096, len: 100 };
+            let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
             read_error(&ReadError::Volume(VolumeReadError::Io { location, source })).reason
         };
-        let moved = DirectoryMovedError("volume".into());
-        assert_eq!(reason(io::Error::new(io::ErrorKind::NotFound, moved)), Reason::NotReady);
+        let moved_error = DirectoryMovedError("volume".into());
+        assert_eq!(reason(io::Error::new(io::ErrorKind::NotFound, moved_error)), Reason::NotReady);
         assert_eq!(reason(io::ErrorKind::NotFound.into()), Reason::Damaged, "a file of it is gone");
     }
 }

@@ -4,24 +4,24 @@
 //! log they have. Frames written since the start are in another region only if a mark says so.
 
 use meridian_mirror::DurableMark;
-use meridian_shard::Totals;
+use meridian_shard::ShardTotals;
 use meridian_types::Seq;
 
 /// The part of a shard that another region lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Missing {
+pub(crate) struct MissingFrames {
     /// The last frame that the other region has.
-    pub after: Seq,
+    pub last_mirrored_seq: Seq,
     /// The missing events and bytes.
-    pub totals: Totals,
+    pub totals: ShardTotals,
 }
 
-impl Missing {
+impl MissingFrames {
     /// Returns the part that a region with this mark lacks.
-    pub fn beyond(mark: DurableMark, local: Totals) -> Self {
+    pub fn beyond(mark: DurableMark, local: ShardTotals) -> Self {
         let events = local.events.saturating_sub(mark.totals.events);
         let bytes = local.bytes.saturating_sub(mark.totals.bytes);
-        Self { after: mark.seq, totals: Totals { events, bytes } }
+        Self { last_mirrored_seq: mark.seq, totals: ShardTotals { events, bytes } }
     }
 }
 
@@ -30,15 +30,15 @@ impl Missing {
 /// `marks` has each other region's mark, if it sent one. `initial_end` is the log's end when this node started to
 /// receive marks, or `None` if its replica is still incomplete.
 pub(crate) fn potential_loss(
-    local: Totals,
+    local: ShardTotals,
     initial_end: Option<Seq>,
     marks: &[Option<DurableMark>],
-) -> Option<Missing> {
-    let furthest = marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
-    let missing = Missing::beyond(furthest, local);
+) -> Option<MissingFrames> {
+    let furthest_mark = marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
+    let missing = MissingFrames::beyond(furthest_mark, local);
     let all_reported = marks.iter().all(Option::is_some);
     let initial_end = initial_end?;
-    (missing.totals.events == 0 || all_reported || furthest.seq >= initial_end).then_some(missing)
+    (missing.totals.events == 0 || all_reported || furthest_mark.seq >= initial_end).then_some(missing)
 }
 
 #[cfg(test)]
@@ -46,8 +46,8 @@ mod tests {
     use super::*;
 
     /// Returns the totals of a log with ten events per frame.
-    fn totals(frames: u64) -> Totals {
-        Totals { events: 10 * frames, bytes: 100 * frames }
+    fn totals(frames: u64) -> ShardTotals {
+        ShardTotals { events: 10 * frames, bytes: 100 * frames }
     }
 
     fn mark_at(frames: u64) -> Option<DurableMark> {

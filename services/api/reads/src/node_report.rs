@@ -24,7 +24,7 @@ pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
     let region = &reads.local_node().region;
     let links = reads.links().statuses().into_iter();
     let mut links: Vec<v1::Link> = links.map(|status| link_to_wire(region.to_string(), status)).collect();
-    for transaction in &reads.overview_state().stalls.lock().report {
+    for transaction in &reads.overview_state().stalls.lock().stalled_transactions {
         if let Some(link) = links.iter_mut().find(|link| link.origin == transaction.origin_region) {
             link.transactions.push(transaction.clone());
         }
@@ -39,28 +39,28 @@ pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
         started_at_ms: reads.node_info().started_at().0,
         ..v1::NodeUsage::default()
     };
-    reads.overview_state().disk.lock().fill_usage(usage)
+    reads.overview_state().disk_samples.lock().fill_usage(usage)
 }
 
 /// Returns the ingest rate of the shards that this node leads, by origin region. `None` until there are enough samples.
 fn ingest_rates(reads: &Reads) -> Option<v1::Arrivals> {
-    let home = reads.host().local_origin();
-    let mut led: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
-    for shard in reads.host().all() {
+    let local_origin = reads.host().local_origin();
+    let mut led_shards: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
+    for shard in reads.host().all_shards() {
         // Events recovered from a past incarnation are not new publishes.
-        let is_current = shard.id.origin == home || shard.id.origin.region != home.region;
+        let is_current = shard.id.origin == local_origin || shard.id.origin.region != local_origin.region;
         if is_current && shard.progress().leader_epoch.is_some() {
-            led.entry(shard.id.origin.region).or_default().push(shard.id);
+            led_shards.entry(shard.id.origin.region).or_default().push(shard.id);
         }
     }
-    let (state, samples) = (reads.catalog().state(), reads.overview_state().arrivals.lock());
+    let (state, samples) = (reads.catalog().state(), reads.overview_state().ingest_samples.lock());
     // Return `None` without samples, even if the node leads no shard.
     let _ = samples.rate([])?;
     let arrival = |(region, shards)| {
         let origin = state.region(region)?.name.to_string();
         Some(v1::Arrival { origin, rate: samples.rate(shards) })
     };
-    Some(v1::Arrivals { by_origin: led.into_iter().filter_map(arrival).collect() })
+    Some(v1::Arrivals { by_origin: led_shards.into_iter().filter_map(arrival).collect() })
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -75,15 +75,15 @@ fn link_to_wire(region: String, status: LinkStatus) -> v1::Link {
         LinkState::Faulted => v1::link::State::Faulted,
     };
     v1::Link {
-        relay: status.relay.map(String::from).unwrap_or_default(),
-        origin: status.source.map(String::from).unwrap_or_default(),
+        relay: status.relay_region.map(String::from).unwrap_or_default(),
+        origin: status.origin_region.map(String::from).unwrap_or_default(),
         region,
         state: state.into(),
         backlog: Some(v1::Backlog {
             events: status.lag_events,
             bytes: status.lag_bytes,
-            oldest_ms: status.oldest_age.map_or(0, millis),
-            age_unknown: status.oldest_age.is_none(),
+            oldest_ms: status.oldest_missing_age.map_or(0, millis),
+            age_unknown: status.oldest_missing_age.is_none(),
         }),
         known: Some(status.is_lag_known),
         round_trip_us: status
@@ -100,7 +100,7 @@ fn link_to_wire(region: String, status: LinkStatus) -> v1::Link {
                 message: fault.message,
             })
             .collect(),
-        reconnects: status.reconnects,
+        reconnects: status.reconnect_count,
         transactions: Vec::new(),
     }
 }

@@ -31,16 +31,16 @@ type OriginEndsReply = Option<v1::ReadOriginEndsResponse>;
 
 impl Reads {
     /// Starts the task that looks up ends for as long as readers request them.
-    pub fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared: Arc<SharedEnds>) {
+    pub fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared_ends: Arc<SharedEnds>) {
         let reads = self.clone();
         tokio::spawn(async move {
             let lookups = Box::pin(async {
-                let mut preferred = None;
+                let mut preferred_node = None;
                 loop {
-                    let ends = reads.look_up_origin(stream, origin, &shared, &mut preferred).await;
-                    shared.publish(ends, Instant::now());
+                    let ends = reads.look_up_origin(stream, origin, &shared_ends, &mut preferred_node).await;
+                    shared_ends.publish(ends, Instant::now());
                     tokio::time::sleep(LOOKUP_INTERVAL).await;
-                    if !shared.should_continue() {
+                    if !shared_ends.should_continue() {
                         return;
                     }
                 }
@@ -58,10 +58,10 @@ impl Reads {
         &self,
         stream: StreamId,
         origin: Origin,
-        shared: &SharedEnds,
-        preferred: &mut Option<NodeId>,
+        shared_ends: &SharedEnds,
+        preferred_node: &mut Option<NodeId>,
     ) -> OriginEnds {
-        let (started, home) = (Instant::now(), self.host().local_origin().region);
+        let (started, local_region) = (Instant::now(), self.host().local_origin().region);
         let request = v1::ReadOriginEndsRequest {
             call: None,
             stream_id: stream.0,
@@ -69,15 +69,15 @@ impl Reads {
             forwarded: false,
         };
         loop {
-            let required_hlc = shared.begin_attempt();
-            let nodes = match preferred.take() {
+            let required_hlc = shared_ends.begin_attempt();
+            let nodes = match preferred_node.take() {
                 Some(node) => vec![node],
-                None => self.nodes_in(|region| region != home),
+                None => self.nodes_in(|region| region != local_region),
             };
             match self.first_response(nodes, &request).await {
                 Some((node, Some(response))) => {
                     if let Ok(ends) = Cursor::from_bytes(&response.ends) {
-                        *preferred = Some(node);
+                        *preferred_node = Some(node);
                         return OriginEnds {
                             ends,
                             covered_hlc: required_hlc.max(Hlc::at(Timestamp(response.time_ms))),
@@ -92,10 +92,10 @@ impl Reads {
             }
             let tracker = self.overview_state();
             let outage = tracker.stalls.lock().unreachable_for(origin.region, tracker.now());
-            if let Some(covers) =
+            if let Some(covered_hlc) =
                 timeout_watermark(required_hlc, self.clock().now(), started.elapsed(), outage)
             {
-                return self.fallback_ends(stream, origin, covers, shared);
+                return self.fallback_ends(stream, origin, covered_hlc, shared_ends);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -107,15 +107,15 @@ impl Reads {
         &self,
         stream: StreamId,
         origin: Origin,
-        covers: Hlc,
-        shared: &SharedEnds,
+        covered_hlc: Hlc,
+        shared_ends: &SharedEnds,
     ) -> OriginEnds {
         let state = self.catalog().state();
-        let Some(region) = state.region(origin.region) else { return OriginEnds::unknown(stream, covers) };
+        let Some(region) = state.region(origin.region) else { return OriginEnds::unknown(stream, covered_hlc) };
         let replicas = region.shards_of(origin).filter_map(|shard| self.host().get(shard));
-        let covers = replicas.map(|replica| replica.progress().hlc).fold(covers, Hlc::max);
-        let previous = shared.latest();
-        if previous.covered_hlc == Hlc::ZERO || previous.ends.lanes().next().is_some() {
+        let covered_hlc = replicas.map(|replica| replica.progress().hlc).fold(covered_hlc, Hlc::max);
+        let previous_ends = shared_ends.latest();
+        if previous_ends.covered_hlc == Hlc::ZERO || previous_ends.ends.lanes().next().is_some() {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
@@ -123,7 +123,7 @@ impl Reads {
                  delivered out of order for keys that moved to a new partition"
             );
         }
-        OriginEnds::unknown(stream, covers)
+        OriginEnds::unknown(stream, covered_hlc)
     }
 
     /// Queries all nodes concurrently, so that dead nodes add no delay. Returns `None` if every call fails.
@@ -180,7 +180,7 @@ impl Reads {
         let mut ends = Cursor::start(stream);
         for extent in self.confirmed_extents(stream, shards).await? {
             // End one event into an open transaction, so that a reader sees it and can decide whether to wait.
-            let end = self.blocked_at(&extent).map_or(extent.end, |open| open.plus(1));
+            let end = self.blocked_at(&extent).map_or(extent.end, |first_open_offset| first_open_offset.plus(1));
             ends.set(origin, extent.lane.partition, end);
         }
         Ok(Some(v1::ReadOriginEndsResponse { ends: ends.to_bytes().into(), time_ms }))
@@ -193,13 +193,13 @@ impl Reads {
 /// Batches stored after the wait or the outage began are not released, because their arrival shows that the origin is
 /// back.
 fn timeout_watermark(required_hlc: Hlc, now: Timestamp, waited: Duration, outage: Duration) -> Option<Hlc> {
-    let ago = |time: Duration| {
+    let hlc_before_now = |time: Duration| {
         Hlc::at(Timestamp(now.0.saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))))
     };
-    if outage >= ORIGIN_TIMEOUT && required_hlc <= ago(outage) {
-        return Some(ago(outage));
+    if outage >= ORIGIN_TIMEOUT && required_hlc <= hlc_before_now(outage) {
+        return Some(hlc_before_now(outage));
     }
-    (waited >= ORIGIN_TIMEOUT).then(|| required_hlc.max(ago(waited)))
+    (waited >= ORIGIN_TIMEOUT).then(|| required_hlc.max(hlc_before_now(waited)))
 }
 
 #[cfg(test)]
@@ -208,19 +208,19 @@ mod tests {
 
     #[test]
     fn readers_wait_for_unreachable_origin_until_timeout() {
-        let at = |seconds: u64| Hlc::at(Timestamp(seconds * 1000));
+        let hlc_at = |seconds: u64| Hlc::at(Timestamp(seconds * 1000));
         let watermark = |required_hlc, waited, outage| {
             timeout_watermark(
-                at(required_hlc),
+                hlc_at(required_hlc),
                 Timestamp(100_000),
                 Duration::from_secs(waited),
                 Duration::from_secs(outage),
             )
         };
         assert_eq!(watermark(10, 29, 29), None);
-        assert_eq!(watermark(10, 30, 0), Some(at(70)));
-        assert_eq!(watermark(200, 30, 0), Some(at(200)), "the origin's clock is ahead");
-        assert_eq!(watermark(10, 0, 60), Some(at(40)), "a new reader does not wait again");
+        assert_eq!(watermark(10, 30, 0), Some(hlc_at(70)));
+        assert_eq!(watermark(200, 30, 0), Some(hlc_at(200)), "the origin's clock is ahead");
+        assert_eq!(watermark(10, 0, 60), Some(hlc_at(40)), "a new reader does not wait again");
         assert_eq!(watermark(50, 0, 60), None, "the origin has stored this batch during the outage");
     }
 }

@@ -31,8 +31,8 @@ impl OriginEnds {
     }
 
     /// Returns a lower bound for the HLC of a lane's batches from `next_offset` on.
-    pub fn lower_bound(&self, lane: Lane, next: Offset) -> Hlc {
-        let is_missing = next < self.ends.next(lane.origin, lane.partition);
+    pub fn lower_bound(&self, lane: Lane, next_offset: Offset) -> Hlc {
+        let is_missing = next_offset < self.ends.next(lane.origin, lane.partition);
         if is_missing { Hlc::ZERO } else { Hlc(self.covered_hlc.0.saturating_add(1)) }
     }
 }
@@ -43,7 +43,7 @@ pub struct SharedEnds(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
-    latest: Arc<OriginEnds>,
+    latest_ends: Arc<OriginEnds>,
     refreshed_at: Option<Instant>,
     /// The highest HLC of a batch that a reader is delaying until newer lane ends arrive.
     requested_hlc: Hlc,
@@ -55,19 +55,19 @@ struct State {
 
 impl SharedEnds {
     pub fn latest(&self) -> Arc<OriginEnds> {
-        self.0.lock().latest.clone()
+        self.0.lock().latest_ends.clone()
     }
 
     /// Requests newer ends than `seen_ends` for a reader that is delaying a batch, and registers `waiter`. Returns
     /// `true` if the caller must start the lookup task.
-    pub fn request(&self, seen: &Arc<OriginEnds>, held_hlc: Hlc, waiter: &Arc<Notify>, now: Instant) -> bool {
+    pub fn request(&self, seen_ends: &Arc<OriginEnds>, held_hlc: Hlc, waiter: &Arc<Notify>, now: Instant) -> bool {
         let mut state = self.0.lock();
-        if !Arc::ptr_eq(&state.latest, seen) {
+        if !Arc::ptr_eq(&state.latest_ends, seen_ends) {
             waiter.notify_one();
             return false;
         }
-        let is_recent = state.refreshed_at.is_some_and(|at| now < at + REFRESH_INTERVAL);
-        if held_hlc <= seen.covered_hlc && is_recent {
+        let is_recent = state.refreshed_at.is_some_and(|refreshed_at| now < refreshed_at + REFRESH_INTERVAL);
+        if held_hlc <= seen_ends.covered_hlc && is_recent {
             return false;
         }
         (state.requested_hlc, state.is_requested) = (state.requested_hlc.max(held_hlc), true);
@@ -87,7 +87,7 @@ impl SharedEnds {
     /// Replaces the ends, and wakes the readers.
     pub fn publish(&self, ends: OriginEnds, now: Instant) {
         let mut state = self.0.lock();
-        (state.latest, state.refreshed_at) = (Arc::new(ends), Some(now));
+        (state.latest_ends, state.refreshed_at) = (Arc::new(ends), Some(now));
         for waiter in state.waiters.drain(..) {
             waiter.notify_one();
         }
@@ -109,11 +109,11 @@ impl OriginEndsCache {
     pub fn get(&self, stream: StreamId, origin: Origin) -> Arc<SharedEnds> {
         let mut entries = self.0.lock();
         if entries.len() >= MAX_CACHED_ENTRIES && !entries.contains_key(&(stream, origin)) {
-            entries.retain(|_, shared| Arc::strong_count(shared) > 1);
+            entries.retain(|_, shared_ends| Arc::strong_count(shared_ends) > 1);
         }
         let new_entry = || {
             Arc::new(SharedEnds(Mutex::new(State {
-                latest: Arc::new(OriginEnds::unknown(stream, Hlc::ZERO)),
+                latest_ends: Arc::new(OriginEnds::unknown(stream, Hlc::ZERO)),
                 refreshed_at: None,
                 requested_hlc: Hlc::ZERO,
                 is_requested: false,
@@ -144,20 +144,20 @@ mod tests {
 
     #[test]
     fn readers_share_lookups() {
-        let (shared, now) = (OriginEndsCache::default().get(STREAM, Origin::default()), Instant::now());
-        let (first, waiter) = (shared.latest(), Arc::new(Notify::new()));
+        let (shared_ends, now) = (OriginEndsCache::default().get(STREAM, Origin::default()), Instant::now());
+        let (initial_ends, waiter) = (shared_ends.latest(), Arc::new(Notify::new()));
         let is_woken = || waiter.notified().now_or_never().is_some();
-        assert!(shared.request(&first, Hlc(5), &waiter, now));
-        assert_eq!(shared.begin_attempt(), Hlc(5));
-        assert!(!shared.request(&first, Hlc(7), &waiter, now) && !is_woken());
-        shared.publish(OriginEnds::unknown(STREAM, Hlc(5)), now);
-        assert!(is_woken() && shared.should_continue(), "the second batch was read after the lookup began");
-        assert_eq!(shared.begin_attempt(), Hlc(7));
-        shared.publish(OriginEnds::unknown(STREAM, Hlc(9)), now);
-        assert!(!shared.should_continue());
-        assert!(!shared.request(&first, Hlc(8), &waiter, now) && is_woken(), "it has missed newer ends");
-        let latest = shared.latest();
-        assert!(!shared.request(&latest, Hlc(8), &waiter, now));
-        assert!(shared.request(&latest, Hlc(8), &waiter, now + REFRESH_INTERVAL));
+        assert!(shared_ends.request(&initial_ends, Hlc(5), &waiter, now));
+        assert_eq!(shared_ends.begin_attempt(), Hlc(5));
+        assert!(!shared_ends.request(&initial_ends, Hlc(7), &waiter, now) && !is_woken());
+        shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(5)), now);
+        assert!(is_woken() && shared_ends.should_continue(), "the second batch was read after the lookup began");
+        assert_eq!(shared_ends.begin_attempt(), Hlc(7));
+        shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(9)), now);
+        assert!(!shared_ends.should_continue());
+        assert!(!shared_ends.request(&initial_ends, Hlc(8), &waiter, now) && is_woken(), "it has missed newer ends");
+        let latest = shared_ends.latest();
+        assert!(!shared_ends.request(&latest, Hlc(8), &waiter, now));
+        assert!(shared_ends.request(&latest, Hlc(8), &waiter, now + REFRESH_INTERVAL));
     }
 }

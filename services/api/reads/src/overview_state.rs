@@ -17,9 +17,9 @@ use meridian_overview::{
 pub struct OverviewState {
     clock: SteadyClock,
     /// Samples of the traffic into this node's shards.
-    pub arrivals: Mutex<IngestSamples>,
+    pub ingest_samples: Mutex<IngestSamples>,
     /// Samples of this node's disk usage.
-    pub disk: Mutex<DiskSamples>,
+    pub disk_samples: Mutex<DiskSamples>,
     /// The last hour of this region's history.
     pub history: Mutex<RegionHistory>,
     /// The transactions that stall this region's readers.

@@ -18,8 +18,8 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::digest_progress::{DigestProgress, PartNo};
-use crate::lane_read::{LaneBatch, fate_from_wire};
+use crate::digest_progress::{DigestProgress, DigestPartIndex};
+use crate::lane_read::{LaneBatch, status_from_wire};
 use crate::reads::Reads;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_types::RegionId;
@@ -129,9 +129,9 @@ impl Peers<'_> {
                 if let Some(end) = response.end {
                     return Ok((batches, Offset(end)));
                 }
-                let (base, events, fate) =
-                    (Offset(response.base_offset), response.events, fate_from_wire(response.fate()));
-                batches.push(LaneBatch { base, events, hlc: response.hlc, batch: response.batch, fate });
+                let (base_offset, event_count, transaction_status) =
+                    (Offset(response.base_offset), response.events, status_from_wire(response.fate()));
+                batches.push(LaneBatch { base_offset, event_count, hlc: response.hlc, batch: response.batch, transaction_status });
             }
             Err(Status::unavailable("the response was interrupted"))
         })
@@ -292,7 +292,7 @@ impl Peers<'_> {
         node: NodeId,
         ranges: &[LaneRange],
         progress: &DigestProgress,
-        part: PartNo,
+        part: DigestPartIndex,
     ) -> Result<Option<Vec<Outcome>>, PeerError> {
         let range = |range: &LaneRange| v1::LaneRange {
             lane: Some(range.lane.into()),
@@ -319,8 +319,8 @@ impl Peers<'_> {
                     }
                 }
             }
-            let all = outcomes.into_iter().collect::<Option<Vec<_>>>();
-            all.map(Some).ok_or_else(|| Status::unavailable("the response was interrupted"))
+            let complete_outcomes = outcomes.into_iter().collect::<Option<Vec<_>>>();
+            complete_outcomes.map(Some).ok_or_else(|| Status::unavailable("the response was interrupted"))
         })
         .await
     }
@@ -330,7 +330,7 @@ impl Peers<'_> {
         node: NodeId,
         ranges: &[LaneRange],
         progress: &DigestProgress,
-        part: PartNo,
+        part: DigestPartIndex,
     ) -> Result<Vec<Outcome>, PeerError> {
         let mut outcomes = Vec::with_capacity(ranges.len());
         let mut total = DigestTotals::default();
@@ -344,7 +344,7 @@ impl Peers<'_> {
                 Err(PeerError::Rejected(error)) if error.reason == Reason::Damaged => {
                     Outcome::Damaged(error.message)
                 }
-                Err(failed) => return Err(failed),
+                Err(peer_error) => return Err(peer_error),
             });
             progress.set_progress(part, total);
         }
@@ -381,12 +381,12 @@ impl Peers<'_> {
     pub fn watch(self, node: NodeId, stream: StreamId, notify: Arc<Notify>) -> PeerWatch {
         let (requests, request_rx) = mpsc::unbounded_channel();
         let inbox = Arc::new(Mutex::new(LaneUpdates::default()));
-        let first = v1::WatchLanesRequest {
+        let first_request = v1::WatchLanesRequest {
             call: self.call_header(node),
             stream_id: stream.0,
             ..v1::WatchLanesRequest::default()
         };
-        let _ = requests.send(first);
+        let _ = requests.send(first_request);
         let (reads, task_inbox) = (self.0.clone(), inbox.clone());
         let task = tokio::spawn(async move {
             let result = reads.peers().receive_updates(node, request_rx, &task_inbox, &notify).await;
@@ -431,11 +431,11 @@ async fn with_timeout<T>(response: impl Future<Output = Result<T, Status>>) -> R
 #[derive(Debug, Default)]
 pub struct LaneUpdates {
     /// Shards that the node serves and in which any lane may have new events.
-    pub served: BTreeSet<ShardId>,
+    pub served_shards: BTreeSet<ShardId>,
     /// Shards that the node does not serve.
-    pub not_served: BTreeSet<ShardId>,
+    pub unserved_shards: BTreeSet<ShardId>,
     /// Lanes with new events.
-    pub appended: BTreeSet<Lane>,
+    pub appended_lanes: BTreeSet<Lane>,
     /// Whether the connection was lost.
     pub is_disconnected: bool,
 }
@@ -445,16 +445,16 @@ impl LaneUpdates {
         let error = |error: meridian_wire::WireError| Status::from(ApiError::from(error));
         for shard in &response.here {
             let shard = ShardId::try_from(shard).map_err(error)?;
-            self.not_served.remove(&shard);
-            self.served.insert(shard);
+            self.unserved_shards.remove(&shard);
+            self.served_shards.insert(shard);
         }
         for shard in &response.not_here {
             let shard = ShardId::try_from(shard).map_err(error)?;
-            self.served.remove(&shard);
-            self.not_served.insert(shard);
+            self.served_shards.remove(&shard);
+            self.unserved_shards.insert(shard);
         }
         for lane in &response.grown {
-            self.appended.insert(Lane::try_from(lane).map_err(error)?);
+            self.appended_lanes.insert(Lane::try_from(lane).map_err(error)?);
         }
         Ok(())
     }

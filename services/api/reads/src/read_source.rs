@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_region::Holders;
+use meridian_region::ReadableReplicas;
 use meridian_types::NodeId;
 
 /// The replica from which a shard is read.
@@ -17,11 +17,11 @@ pub enum ReadSource {
 }
 
 /// Prefers this node, then the leader (which has all the data), then the current source, then any other replica.
-pub fn choose_source(current: ReadSource, holders: &Holders, excluded: &BTreeSet<NodeId>) -> ReadSource {
-    if holders.is_local {
+pub fn choose_source(current: ReadSource, holders: &ReadableReplicas, excluded: &BTreeSet<NodeId>) -> ReadSource {
+    if holders.is_locally_readable {
         return ReadSource::Local;
     }
-    let mut candidates = holders.others.iter().copied().filter(|node| !excluded.contains(node));
+    let mut candidates = holders.live_peers.iter().copied().filter(|node| !excluded.contains(node));
     let leader = holders.leader.filter(|leader| !excluded.contains(leader));
     let current_node = match current {
         ReadSource::Peer(node) => candidates.clone().find(|candidates| *candidates == node),

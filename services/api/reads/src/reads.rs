@@ -14,9 +14,9 @@ use crate::shard_ages::ShardAges;
 use crate::unreachable_nodes::UnreachableNodes;
 
 /// Memory for lanes that are being digested, over all calls: a little more than one full pass.
-const DIGEST_LANE_BYTES: u64 = 32 << 20;
+const DIGEST_LANE_BUDGET_BYTES: u64 = 32 << 20;
 /// Total memory for digests, including the read buffer.
-pub const DIGEST_BYTES: u64 = DIGEST_LANE_BYTES + MAX_MESSAGE_BYTES as u64;
+pub const DIGEST_MEMORY_BYTES: u64 = DIGEST_LANE_BUDGET_BYTES + MAX_MESSAGE_BYTES as u64;
 
 struct Inner {
     node: NodeContext,
@@ -39,7 +39,7 @@ impl Reads {
         Self(ErasedArc::new(Inner {
             node,
             drops_oldest,
-            digest_budget: ByteBudget::new(DIGEST_LANE_BYTES),
+            digest_budget: ByteBudget::new(DIGEST_LANE_BUDGET_BYTES),
             unreachable_nodes: UnreachableNodes::default(),
             origin_ends: OriginEndsCache::default(),
             shard_ages: ShardAges::default(),

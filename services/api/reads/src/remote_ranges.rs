@@ -33,7 +33,7 @@ pub struct MissingHistory {
     remote_starts: BTreeMap<Lane, Offset>,
     /// Events received before this time are ignored.
     since: Timestamp,
-    trimmed: Option<Cursor>,
+    trim_cursor: Option<Cursor>,
 }
 
 impl MissingHistory {
@@ -42,31 +42,31 @@ impl MissingHistory {
     pub fn reader_start(&self, lane: Lane, start: Offset) -> Offset {
         let remote_start = self.remote_starts.get(&lane).copied();
         let mut offset = start;
-        for gap in self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest >= self.since) {
+        for gap in self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest_received_at >= self.since) {
             // Ignore a gap that begins before `since` if another region stores its end, because that region knows the
             // exact start offset.
             let is_stored_remotely =
-                gap.oldest() < self.since && remote_start.is_some_and(|first| first < gap.next);
-            if gap.next >= offset && !is_stored_remotely {
-                offset = offset.min(gap.first);
+                gap.earliest_received_at() < self.since && remote_start.is_some_and(|first| first < gap.end_offset);
+            if gap.end_offset >= offset && !is_stored_remotely {
+                offset = offset.min(gap.start_offset);
             }
         }
         let offset = remote_start.map_or(offset, |first| offset.min(first));
-        offset.max(trim_offset(self.trimmed.as_ref(), lane)).min(start)
+        offset.max(trim_offset(self.trim_cursor.as_ref(), lane)).min(start)
     }
 
     /// The first offset that can be read, here or in another region, of a lane that this region has from `start` on.
     pub fn first_available(&self, lane: Lane, start: Offset) -> Offset {
         let remote_start = self.remote_starts.get(&lane).copied().unwrap_or(start);
-        remote_start.max(trim_offset(self.trimmed.as_ref(), lane)).min(start)
+        remote_start.max(trim_offset(self.trim_cursor.as_ref(), lane)).min(start)
     }
 }
 
 impl Reads {
     /// Returns whether a node is in another region.
     pub fn is_remote_node(&self, node: NodeId) -> bool {
-        let home = self.host().local_origin().region;
-        self.catalog().state().node(node).is_some_and(|row| row.region != home)
+        let local_region = self.host().local_origin().region;
+        self.catalog().state().node(node).is_some_and(|row| row.region != local_region)
     }
 
     /// Returns the ranges of a stream that reachable other regions store in the given shards, optionally only from
@@ -77,10 +77,10 @@ impl Reads {
         shards: &BTreeSet<ShardId>,
         since: Option<Timestamp>,
     ) -> RemoteRanges {
-        let (state, home) = (self.catalog().state(), self.host().local_origin().region);
+        let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
         let shards: Vec<ShardId> = shards.iter().copied().collect();
         let remote_nodes =
-            state.nodes().filter(|node| node.region != home && !self.unreachable_nodes().contains(node.id));
+            state.nodes().filter(|node| node.region != local_region && !self.unreachable_nodes().contains(node.id));
         let requests = remote_nodes.filter_map(|node| {
             let (region, shards) = (state.region(node.region)?.name.clone(), &shards);
             Some(async move {
@@ -97,8 +97,8 @@ impl Reads {
         });
         let mut ranges = RemoteRanges::new();
         for (region, node, extents) in join_all(requests).await {
-            for Extent { lane, start, end, time_offset, .. } in extents {
-                let start = if since.is_some() { start.max(time_offset) } else { start };
+            for Extent { lane, start, end, offset_at_time, .. } in extents {
+                let start = if since.is_some() { start.max(offset_at_time) } else { start };
                 if start < end {
                     let range = RemoteRange { region: region.clone(), node, start, end };
                     ranges.entry(lane).or_default().push(range);
@@ -111,11 +111,11 @@ impl Reads {
     /// Returns the missing events that a reader from the start, or from `since`, must receive or be notified of.
     pub async fn missing_history(&self, stream: StreamId, since: Option<Timestamp>) -> MissingHistory {
         let (state, gaps) = (self.catalog().state(), self.missed_gaps(stream));
-        let may_lack = self.drops_oldest() || !gaps.is_empty();
-        let Some(row) = state.stream(stream).filter(|_| may_lack) else { return MissingHistory::default() };
+        let may_lack_events = self.drops_oldest() || !gaps.is_empty();
+        let Some(row) = state.stream(stream).filter(|_| may_lack_events) else { return MissingHistory::default() };
         let retention = state.retention_policy(stream, self.host().local_origin().region);
         let since = self.retained_since(stream).max(since);
-        let remote = match retention.max_bytes {
+        let remote = match retention.max_bytes_per_lane {
             // With a size limit, only this region knows how much of a lane it would retain.
             Some(_) => RemoteRanges::new(),
             None => self.remote_ranges(stream, &self.shards_of_stream(row), since).await,
@@ -124,15 +124,15 @@ impl Reads {
             Some((lane, ranges.iter().map(|range| range.start).min()?))
         };
         let remote_starts = remote.into_iter().filter_map(first).collect();
-        MissingHistory { gaps, remote_starts, since: since.unwrap_or_default(), trimmed: retention.trimmed }
+        MissingHistory { gaps, remote_starts, since: since.unwrap_or_default(), trim_cursor: retention.trim_cursor }
     }
 
     /// Returns the time from which this region should retain a stream's events, or `None` if it has no age limit.
     pub fn retained_since(&self, stream: StreamId) -> Option<Timestamp> {
-        let age =
+        let max_age =
             self.catalog().state().retention_policy(stream, self.host().local_origin().region).max_age?;
         Some(Timestamp(
-            self.clock().now().0.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            self.clock().now().0.saturating_sub(u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX)),
         ))
     }
 
@@ -140,15 +140,15 @@ impl Reads {
     pub fn first_untrimmed(&self, lane: Lane) -> Offset {
         let retention =
             self.catalog().state().retention_policy(lane.stream, self.host().local_origin().region);
-        trim_offset(retention.trimmed.as_ref(), lane)
+        trim_offset(retention.trim_cursor.as_ref(), lane)
     }
 
     /// Returns the gaps that are still relevant, each with its status.
     pub fn active_gaps(&self) -> Vec<(Gap, GapStatus)> {
-        let (state, home, now) =
+        let (state, local_region, now) =
             (self.catalog().state(), self.host().local_origin().region, self.clock().now());
         let status = |gap: Gap| {
-            let status = GapStatus::of(&gap, &state, home, now);
+            let status = GapStatus::evaluate(&gap, &state, local_region, now);
             (gap, status)
         };
         let gaps = self.region().gaps().all().into_iter().map(status);
@@ -178,19 +178,19 @@ mod tests {
     fn reader_starts_where_region_should_have_events() {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         // In this test, an event's receive time equals its offset.
-        let early = |first, next| Gap {
+        let dropped_gap = |first, next| Gap {
             lane,
-            first: Offset(first),
-            next: Offset(next),
+            start_offset: Offset(first),
+            end_offset: Offset(next),
             skipped_at: Timestamp(500),
-            newest: Timestamp(next - 1),
+            newest_received_at: Timestamp(next - 1),
             unreachable_regions: Vec::new(),
-            cause: GapCause::DroppedEarly { period: Timestamp(first) },
+            cause: GapCause::DroppedEarly { period_start: Timestamp(first) },
         };
         let reader_start = |start, since, remote_starts: Option<u64>| {
-            let gaps = vec![early(0, 10), early(20, 30), early(30, 40)];
+            let gaps = vec![dropped_gap(0, 10), dropped_gap(20, 30), dropped_gap(30, 40)];
             let remote_starts = remote_starts.map(|first| (lane, Offset(first))).into_iter().collect();
-            MissingHistory { gaps, remote_starts, since: Timestamp(since), trimmed: None }
+            MissingHistory { gaps, remote_starts, since: Timestamp(since), trim_cursor: None }
                 .reader_start(lane, Offset(start))
                 .0
         };
@@ -205,7 +205,7 @@ mod tests {
         let mut trimmed = Cursor::start(lane.stream);
         trimmed.set(lane.origin, lane.partition, Offset(33));
         let history =
-            MissingHistory { gaps: vec![early(30, 40)], trimmed: Some(trimmed), ..MissingHistory::default() };
+            MissingHistory { gaps: vec![dropped_gap(30, 40)], trim_cursor: Some(trimmed), ..MissingHistory::default() };
         assert_eq!(history.reader_start(lane, Offset(40)), Offset(33));
     }
 }

@@ -17,16 +17,16 @@ pub async fn read_in_region(
     reads: &Reads,
     lane: Lane,
     from: Offset,
-    limit: usize,
+    limit_bytes: usize,
 ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
-    let unknown =
+    let unknown_origin_error =
         || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
-    let shard = reads.shard_of(lane).ok_or_else(unknown)?;
-    let local = |_| reads.read_local(lane, from, limit);
-    let remote = |node, _| async move {
-        let read = reads.peers().read_lane(node, lane, from, limit as u64).await?;
+    let shard = reads.shard_of(lane).ok_or_else(unknown_origin_error)?;
+    let read_locally = |_| reads.read_local(lane, from, limit_bytes);
+    let read_remotely = |node, _| async move {
+        let read = reads.peers().read_lane(node, lane, from, limit_bytes as u64).await?;
         Ok((read, BTreeSet::new()))
     };
-    let read = reads.gather_all([shard], local, remote).await?;
-    read.into_iter().next().ok_or_else(|| reads.shard_unreachable(shard))
+    let read = reads.gather_all([shard], read_locally, read_remotely).await?;
+    read.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
 }

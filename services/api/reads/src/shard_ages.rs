@@ -20,7 +20,7 @@ impl ShardAges {
     pub fn observe(&self, shard: &ShardHandle) {
         let progress = shard.progress();
         let mut frame_ages = self.frame_ages.lock();
-        if progress.caught_up || frame_ages.contains_key(&shard.id) {
+        if progress.is_caught_up || frame_ages.contains_key(&shard.id) {
             frame_ages.entry(shard.id).or_default().observe(progress.applied, self.clock.now());
         }
     }

@@ -9,7 +9,7 @@ use meridian_storage::StateRow;
 use meridian_types::{NodeId, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
-use crate::gather::{Gathered, unserved_shards};
+use crate::gather::{GatherResult, unserved_shards};
 use crate::local_replicas::run_blocking;
 use crate::peers::PeerError;
 use crate::reads::Reads;
@@ -21,19 +21,19 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default)]
 pub struct RowQuery {
     /// The prefix of the keys.
-    pub prefix: Vec<u8>,
+    pub key_prefix: Vec<u8>,
     /// If set, only rows whose key sorts after this key are returned.
-    pub after: Option<Vec<u8>>,
+    pub after_key: Option<Vec<u8>>,
     /// Maximum number of rows per shard.
-    pub limit: usize,
+    pub max_rows_per_shard: usize,
 }
 
 impl RowQuery {
     fn to_request(&self) -> v1::ReadKeptRequest {
         v1::ReadKeptRequest {
-            prefix: self.prefix.clone().into(),
-            after: self.after.clone().unwrap_or_default().into(),
-            limit: u32::try_from(self.limit).unwrap_or(u32::MAX),
+            prefix: self.key_prefix.clone().into(),
+            after: self.after_key.clone().unwrap_or_default().into(),
+            limit: u32::try_from(self.max_rows_per_shard).unwrap_or(u32::MAX),
             ..v1::ReadKeptRequest::default()
         }
     }
@@ -51,8 +51,8 @@ impl Reads {
         let local = |shards| self.read_local_rows(shards, query.clone());
         let remote = |node, shards| self.read_remote_rows(node, shards, query);
         // Do not wait for unserved shards, because they are mostly mirrors of a region that has never connected.
-        let Gathered { parts, .. } = self.gather(shards, Duration::ZERO, local, remote).await?;
-        Ok(parts.concat())
+        let GatherResult { responses, .. } = self.gather(shards, Duration::ZERO, local, remote).await?;
+        Ok(responses.concat())
     }
 
     /// Like [`Reads::read_rows`], but includes every change that this region acknowledged before the call. A shard
@@ -62,17 +62,17 @@ impl Reads {
         mut shards: BTreeSet<ShardId>,
         query: &RowQuery,
     ) -> Result<RowsByShard, ApiError> {
-        let (self_id, home) = (self.local_node().node, self.host().local_origin());
+        let (self_id, local_origin) = (self.local_node().node, self.host().local_origin());
         let mut by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
-        for &shard in shards.iter().filter(|shard| shard.origin == home) {
+        for &shard in shards.iter().filter(|shard| shard.origin == local_origin) {
             match self.region().route(shard) {
                 Route::Local(_) => by_leader.entry(self_id).or_default().push(shard),
                 Route::Remote(node) => by_leader.entry(node).or_default().push(shard),
                 Route::NoLeader => {}
             }
         }
-        let reads = by_leader.into_iter().map(|(leader, led)| async move {
-            let read = tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led, query));
+        let reads = by_leader.into_iter().map(|(leader, led_shards)| async move {
+            let read = tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led_shards, query));
             read.await.ok().flatten().unwrap_or_default()
         });
         let mut rows = join_all(reads).await.concat();
@@ -120,10 +120,10 @@ impl Reads {
             let row = |row: v1::KeptRow| StateRow { key: row.key, value: row.value };
             Some((shard, rows.rows.into_iter().map(row).collect()))
         };
-        let missing = responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
+        let unserved = responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
         let rows: RowsByShard =
             responses.into_iter().flat_map(|response| response.shards).filter_map(parse).collect();
-        Ok((rows, missing))
+        Ok((rows, unserved))
     }
 
     /// Reads rows from this node's replicas.
@@ -135,8 +135,8 @@ impl Reads {
         let reader = self.host().reader();
         run_blocking(move || {
             let read_shard = |shard: ShardId| {
-                let RowQuery { prefix, after, limit } = &query;
-                Ok((shard, reader.kept_rows(shard, prefix, after.as_deref(), *limit)?))
+                let RowQuery { key_prefix, after_key, max_rows_per_shard } = &query;
+                Ok((shard, reader.state_rows(shard, key_prefix, after_key.as_deref(), *max_rows_per_shard)?))
             };
             shards.into_iter().map(read_shard).collect()
         })
@@ -154,6 +154,6 @@ pub fn rows_to_wire(rows: RowsByShard) -> Vec<v1::KeptRows> {
 }
 
 pub fn query_from_wire(request: &v1::ReadKeptRequest) -> RowQuery {
-    let after = Some(request.after.to_vec()).filter(|after| !after.is_empty());
-    RowQuery { prefix: request.prefix.to_vec(), after, limit: request.limit as usize }
+    let after_key = Some(request.after.to_vec()).filter(|after_key| !after_key.is_empty());
+    RowQuery { key_prefix: request.prefix.to_vec(), after_key, max_rows_per_shard: request.limit as usize }
 }

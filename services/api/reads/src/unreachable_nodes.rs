@@ -23,7 +23,7 @@ impl UnreachableNodes {
     /// Whether the node failed to respond within the last `RETRY_BACKOFF`.
     pub fn contains(&self, node: NodeId) -> bool {
         let mut nodes = self.0.lock();
-        nodes.retain(|_, since| since.elapsed() < RETRY_BACKOFF);
+        nodes.retain(|_, failed_at| failed_at.elapsed() < RETRY_BACKOFF);
         nodes.contains_key(&node)
     }
 }

@@ -20,9 +20,9 @@ pub struct AcceptedConnection {
 impl AcceptedConnection {
     fn from_stream(stream: ClientStream) -> Option<Self> {
         let connection = stream.connection();
-        let name = |names: &CertificateNames| names.principal().unwrap_or_else(|| names.to_string());
+        let identity_of = |names: &CertificateNames| names.principal().unwrap_or_else(|| names.to_string());
         let certificate_name =
-            connection.certificate().map(|certificate_name| name(certificate_name.names()));
+            connection.certificate().map(|certificate_name| identity_of(certificate_name.names()));
         Some(Self { peer_addr: connection.remote_address()?, certificate_name, stream })
     }
 }
@@ -60,8 +60,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let incoming = accept(listener, "test", ConnectionSlots::new(2), Arc::default());
-        let completed = handshakes(incoming, ServerTls::disabled(Audience::Clients)).buffer_unordered(9);
-        let mut accepted = std::pin::pin!(completed.filter_map(std::future::ready));
+        let finished_handshakes = handshakes(incoming, ServerTls::disabled(Audience::Clients)).buffer_unordered(9);
+        let mut accepted = std::pin::pin!(finished_handshakes.filter_map(std::future::ready));
         let _idle = TcpStream::connect(address).await.unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"hello").await.unwrap();
@@ -71,11 +71,11 @@ mod tests {
         connection.stream.read_exact(&mut buffer).await.unwrap();
         assert_eq!(&buffer, b"hello");
 
-        let mut third = TcpStream::connect(address).await.unwrap();
-        let third_read = async { third.read(&mut buffer).await.unwrap_or(0) };
+        let mut excess_client = TcpStream::connect(address).await.unwrap();
+        let excess_read = async { excess_client.read(&mut buffer).await.unwrap_or(0) };
         tokio::select! {
             _ = accepted.next() => panic!("the connection limit should have been reached"),
-            bytes = third_read => assert_eq!(bytes, 0, "it is closed"),
+            bytes = excess_read => assert_eq!(bytes, 0, "it is closed"),
         }
     }
 }

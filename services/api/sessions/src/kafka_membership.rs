@@ -14,12 +14,12 @@ use v1::ask_group_response::Answer;
 use super::session::ProtocolSession;
 
 /// Timeout of a membership request, so that it does not hang if the group's shard has lost its majority.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMBERSHIP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ProtocolSession {
     /// Whether every node supports storing Kafka group members. The cluster's feature level need not be raised first,
     /// because release 0.2.0 ignores the stored members and so a downgrade stays possible.
-    pub fn stores_membership(&self) -> bool {
+    pub fn can_store_membership(&self) -> bool {
         self.0.groups.catalog().state().nodes().all(|node| node.supports(FeatureLevel::V0_3))
     }
 
@@ -32,9 +32,9 @@ impl ProtocolSession {
         group: &str,
         request: v1::KafkaMembershipRequest,
     ) -> Result<v1::StoredKafkaMembership, ApiError> {
-        let gateway = self.0.describe.authenticated()?;
+        let gateway = self.0.describe_call.authenticated_gateway()?;
         gateway.check_ready()?;
-        if !self.stores_membership() {
+        if !self.can_store_membership() {
             return Ok(v1::StoredKafkaMembership::default());
         }
         let tenant = gateway.default_tenant()?;
@@ -43,7 +43,7 @@ impl ProtocolSession {
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         let groups = self.0.groups.with_gateway(gateway.clone());
         let response = Box::pin(groups.call_coordinator(&id, Vec::new(), Ask::KafkaMembership(request)));
-        let response = timeout(REQUEST_TIMEOUT, response).await.map_err(|_| {
+        let response = timeout(MEMBERSHIP_REQUEST_TIMEOUT, response).await.map_err(|_| {
             ApiError::new(Reason::NotReady, format!("the shard of group {group} does not respond: try again"))
         })?;
         match response? {

@@ -16,9 +16,9 @@ impl ProtocolSession {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, SHARD_UNREACHABLE, DAMAGED.
-    pub async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
+    pub async fn offset_for_time(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
         let request = v1::ReadLaneIndexRequest { time_ms: time.map(|time| time.0), ..Default::default() };
-        Ok(self.lane_index(lane, request).await?.at.map(Offset))
+        Ok(self.query_lane_index(lane, request).await?.at.map(Offset))
     }
 
     /// Returns the idempotent and transactional producers of a lane. Requires permission to publish to the lane or read
@@ -27,39 +27,39 @@ impl ProtocolSession {
     /// # Errors
     /// As [`ProtocolSession::offset_for_time`].
     pub async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
-        if !self.may_publish(lane.stream) {
-            self.0.read.stream(lane.stream).map_err(|error| self.0.read.record_rejection(error))?;
+        if !self.can_publish(lane.stream) {
+            self.0.read_call.authorized_stream(lane.stream).map_err(|error| self.0.read_call.record_rejection(error))?;
         }
         let request = v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
-        Ok(self.lane_index(lane, request).await?.producers)
+        Ok(self.query_lane_index(lane, request).await?.producers)
     }
 
-    async fn lane_index(
+    async fn query_lane_index(
         &self,
         lane: Lane,
         request: v1::ReadLaneIndexRequest,
     ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
         let request = &request;
         let lookup = async {
-            let gateway = self.0.describe.authenticated()?;
+            let gateway = self.0.describe_call.authenticated_gateway()?;
             let reads = gateway.reads();
-            self.0.describe.stream(lane.stream)?;
+            self.0.describe_call.authorized_stream(lane.stream)?;
             reads.check_ready()?;
-            let shard = reads.shard_of(lane).ok_or_else(|| reads.not_ready())?;
+            let shard = reads.shard_of(lane).ok_or_else(|| reads.not_ready_error())?;
             if request.with_producers && lane.origin == reads.host().local_origin() {
                 // A batch is acknowledged before it is indexed, so wait for the leader's index.
                 reads.confirmed_extents(lane.stream, BTreeSet::from([shard])).await?;
             }
-            let local = |_| local_lane_index(reads, lane, request);
-            let remote = |node, _| async move {
+            let query_local = |_| local_lane_index(reads, lane, request);
+            let query_remote = |node, _| async move {
                 Ok((reads.peers().lane_index(node, lane, request).await?, BTreeSet::new()))
             };
             reads
-                .gather_all([shard], local, remote)
+                .gather_all([shard], query_local, query_remote)
                 .await?
                 .pop()
-                .ok_or_else(|| reads.shard_unreachable(shard))
+                .ok_or_else(|| reads.shard_unreachable_error(shard))
         };
-        lookup.await.map_err(|error| self.0.describe.record_rejection(error))
+        lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
 }

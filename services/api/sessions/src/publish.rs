@@ -35,7 +35,7 @@ impl ProtocolSession {
     ) -> Result<Offset, ApiError> {
         let deadline = Instant::now() + timeout;
         let published = self.publish_in_order(stream, partition, batch, deadline, require_regions).await;
-        published.map_err(|error| self.0.publish.record_rejection(error))
+        published.map_err(|error| self.0.publish_call.record_rejection(error))
     }
 
     async fn publish_in_order(
@@ -46,22 +46,22 @@ impl ProtocolSession {
         deadline: Instant,
         require_regions: bool,
     ) -> Result<Offset, ApiError> {
-        let (gateway, started) = (self.0.publish.authenticated()?, Instant::now());
-        let row = self.0.publish.stream(stream)?;
-        let (shard, regions) =
-            (gateway.host().local_shard_id(stream, partition), gateway.required_regions(None, &row)?);
-        let require_regions = require_regions && regions > 1;
+        let (gateway, started_at) = (self.0.publish_call.authenticated_gateway()?, Instant::now());
+        let stream_row = self.0.publish_call.authorized_stream(stream)?;
+        let (shard, min_regions) =
+            (gateway.host().local_shard_id(stream, partition), gateway.required_regions(None, &stream_row)?);
+        let require_regions = require_regions && min_regions > 1;
         let publish_lock = self.0.publish_locks.lock().entry((stream, shard)).or_default().clone();
         // This is the first await and the lock is fair, so batches proceed in arrival order.
-        let guard = publish_lock.lock().await;
+        let order_guard = publish_lock.lock().await;
         let late_frames = &self.0.shared.late_frames;
         // If an earlier frame has not reached enough regions, wait for it first. Frames are mirrored in order, so each
         // retry appended behind it would only store another duplicate.
         let late_frame = require_regions.then(|| late_frames.lock().get(&shard).copied()).flatten();
         if let Some(frame) = late_frame {
-            gateway.wait_for_regions(frame, regions, deadline).await;
-            if gateway.durable_in(frame).len() < regions as usize {
-                return Err(too_few_regions(&row, "the batch was not stored"));
+            gateway.wait_for_regions(frame, min_regions, deadline).await;
+            if gateway.durable_regions(frame).len() < min_regions as usize {
+                return Err(too_few_regions_error(&stream_row, "the batch was not stored"));
             }
         }
         let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
@@ -69,28 +69,28 @@ impl ProtocolSession {
         // Copy the batch, because it may stay cached for readers and would otherwise keep the whole request buffer
         // alive.
         let batch = Bytes::copy_from_slice(&batch);
-        let ack_policy = AckPolicy { regions, deadline };
+        let ack_policy = AckPolicy { min_regions, deadline };
         let memory = BatchMemory::new(permit, BytePermit::default());
-        let checked =
-            gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Kafka)?;
-        let mut queued = gateway.enqueue(CheckedBatch { started, ..checked }).await?;
-        drop(guard);
-        let result = gateway.wait_for_ack(&mut queued).await?;
-        let frame = result.as_ref().ok().map(|ack| gateway.frame_of(ack));
-        let published = gateway.finish_acknowledged(&queued, result).await?;
-        let first =
+        let checked_batch =
+            gateway.check_publish(&stream_row, partition, batch, ack_policy, memory, BatchSource::Kafka)?;
+        let mut queued_batch = gateway.enqueue(CheckedBatch { started_at, ..checked_batch }).await?;
+        drop(order_guard);
+        let result = gateway.wait_for_ack(&mut queued_batch).await?;
+        let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
+        let published = gateway.finish_acknowledged(&queued_batch, result).await?;
+        let first_batch_ack =
             published.first.ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
-        if require_regions && first.missing_regions > 0 {
+        if require_regions && first_batch_ack.missing_regions > 0 {
             late_frames.lock().extend(frame.map(|frame| (frame.shard, frame)));
-            let outcome = format!("the batch is stored only in {}", first.regions.join(" and "));
-            return Err(too_few_regions(&row, &outcome).with("offset", first.offset));
+            let outcome = format!("the batch is stored only in {}", first_batch_ack.regions.join(" and "));
+            return Err(too_few_regions_error(&stream_row, &outcome).with("offset", first_batch_ack.offset));
         }
-        Ok(Offset(first.offset))
+        Ok(Offset(first_batch_ack.offset))
     }
 }
 
-fn too_few_regions(row: &StreamRow, outcome: &str) -> ApiError {
-    let (name, regions) = (&row.name, row.settings.min_regions);
+fn too_few_regions_error(stream_row: &StreamRow, outcome: &str) -> ApiError {
+    let (name, regions) = (&stream_row.name, stream_row.settings.min_regions);
     let message = format!(
         "stream {name} requires {regions} regions, but too few regions confirmed the batch in time; \
          {outcome}. Check `meridian lag`, or lower --min-regions"

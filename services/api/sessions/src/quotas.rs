@@ -10,10 +10,10 @@ use super::session::ProtocolSession;
 use meridian_gateway::gateway::quota_table::account::CallerQuotas;
 use meridian_gateway::gateway::quota_table::limit::{FETCH_LIMITS, LimitKind, PUBLISH_LIMITS};
 use meridian_gateway::quotas::accounting::meter_read;
-use meridian_gateway::quotas::throttle::MAX_THROTTLE;
+use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
 
 /// Delay before the next check for a session that is far over a rate quota or over the connection quota.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const QUOTA_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The direction of a session's event traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub enum Traffic {
 }
 
 impl Traffic {
-    const fn rates(self) -> &'static [LimitKind] {
+    const fn rate_limits(self) -> &'static [LimitKind] {
         match self {
             Self::Ingress => PUBLISH_LIMITS,
             Self::Egress => FETCH_LIMITS,
@@ -36,31 +36,31 @@ impl Traffic {
 impl ProtocolSession {
     /// Returns the session's tenant. `None` if no quotas are configured or the session has no tenant.
     fn quota_tenant(&self) -> Option<TenantId> {
-        let gateway = self.0.describe.gateway();
+        let gateway = self.0.describe_call.gateway();
         if gateway.quota_table().is_empty() {
             return None;
         }
         gateway.catalog().state().tenant_by_name(&gateway.default_tenant().ok()?).map(|row| row.id)
     }
 
-    pub(super) fn payer(&self) -> Option<CallerQuotas> {
-        self.quota_tenant().map(|tenant| self.0.describe.gateway().payer(tenant))
+    pub(super) fn caller_quotas(&self) -> Option<CallerQuotas> {
+        self.quota_tenant().map(|tenant| self.0.describe_call.gateway().caller_quotas(tenant))
     }
 
     /// Returns how long the client should pause requests in this direction.
-    pub fn throttle(&self, traffic: Traffic) -> Duration {
-        self.payer().map_or(Duration::ZERO, |payer| payer.wait_time(traffic.rates()).min(MAX_THROTTLE))
+    pub fn throttle_time(&self, traffic: Traffic) -> Duration {
+        self.caller_quotas().map_or(Duration::ZERO, |quotas| quotas.wait_time(traffic.rate_limits()).min(MAX_THROTTLE_WAIT))
     }
 
     /// Waits until the next request in this direction may be read. A publisher waits indefinitely: its requests are
     /// pipelined, so rejecting one would reorder its events. A reader that is far over its quota gets empty responses,
     /// which keeps its connection usable.
     pub async fn wait_for_quota(&self, traffic: Traffic) {
-        let gateway = self.0.describe.gateway();
-        let max_wait = if traffic == Traffic::Ingress { Duration::MAX } else { MAX_THROTTLE };
+        let gateway = self.0.describe_call.gateway();
+        let max_wait = if traffic == Traffic::Ingress { Duration::MAX } else { MAX_THROTTLE_WAIT };
         while let Some(tenant) = self.quota_tenant() {
-            let Err(error) = gateway.wait_for_quota(tenant, traffic.rates(), max_wait).await else { return };
-            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let Err(error) = gateway.wait_for_quota(tenant, traffic.rate_limits(), max_wait).await else { return };
+            tokio::time::sleep(QUOTA_RECHECK_INTERVAL).await;
             if traffic == Traffic::Egress || error.reason != Reason::QuotaExceeded {
                 return;
             }
@@ -69,12 +69,12 @@ impl ProtocolSession {
 
     /// Returns the egress quota in bytes per second, or `None` if unlimited.
     pub fn egress_limit(&self) -> Option<u64> {
-        self.payer()?.limit(LimitKind::Egress)
+        self.caller_quotas()?.limit(LimitKind::Egress)
     }
 
     /// Records that a response carried `bytes` of the data that [`ProtocolSession::read`] returned for a stream.
     pub fn record_egress(&self, stream: StreamId, bytes: u64) {
-        let gateway = self.0.read.gateway();
+        let gateway = self.0.read_call.gateway();
         if let Some(row) = gateway.catalog().state().stream(stream) {
             meter_read(gateway, (row.tenant, stream), bytes, 1);
         }

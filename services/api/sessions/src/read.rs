@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_batch::{Limits, decode, outside_transaction};
+use meridian_batch::{Limits, decode, clear_transactional_flag};
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Gap;
 use meridian_shard::ReadError;
@@ -20,12 +20,12 @@ use meridian_wire::{ApiError, Reason};
 use super::session::ProtocolSession;
 use meridian_gateway::Gateway;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
-use meridian_gateway::quotas::throttle::MAX_THROTTLE;
+use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_gateway::subscribe::delivery_tracker::count_delivered;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
-use meridian_reads::gather::Gathered;
-use meridian_reads::lane_read::{LaneBatch, damaged, read_with_permit};
+use meridian_reads::gather::GatherResult;
+use meridian_reads::lane_read::{LaneBatch, damaged_batch_error, read_with_permit};
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::local_replicas::run_blocking;
@@ -50,10 +50,10 @@ const COMMIT_NOTICE_TTL_MS: u64 = 60 * 60 * 1000;
 pub struct LaneFetch {
     pub lane: Lane,
     /// The first offset to read.
-    pub from: Offset,
+    pub from_offset: Offset,
     /// Approximate size limit. The first batch is returned even if it is larger. With 0, only the lane's bounds are
     /// returned.
-    pub bytes: usize,
+    pub max_bytes: usize,
     /// Whether to stop before the first open transaction.
     pub only_stable: bool,
 }
@@ -63,15 +63,15 @@ pub struct FetchedLane {
     /// Stored batches. The first one may start before the requested offset.
     pub batches: Vec<Bytes>,
     /// The first retained offset. If it is past the requested offset, no reachable region has the events in between.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The offset after the last event.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// The first offset of the oldest open transaction, or `end_offset` if no transaction is open.
-    pub stable: Offset,
+    pub stable_offset: Offset,
     /// Base offsets of the batches whose transactions were not committed.
-    pub aborted: Vec<Offset>,
+    pub aborted_offsets: Vec<Offset>,
     /// Stalled and skipped transactions to report to a read-committed reader, each identified by an offset.
-    pub transactions: Vec<(State, Offset)>,
+    pub transaction_notices: Vec<(State, Offset)>,
     /// Reserves the memory of `batches` in the node's budget until it is dropped.
     pub memory_permit: Box<dyn Any + Send + Sync>,
 }
@@ -81,15 +81,15 @@ pub struct FetchedLane {
 pub struct LaneExtent {
     pub lane: Lane,
     /// The first retained offset.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The offset after the last event.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// The first offset of the oldest open transaction, or `end_offset` if no transaction is open.
-    pub stable: Offset,
+    pub stable_offset: Offset,
     /// The first offset at or after the requested time, or `None` if there is no such event.
     pub time_offset: Option<Offset>,
     /// Size of the batches that this region retains.
-    pub bytes: u64,
+    pub retained_bytes: u64,
 }
 
 /// A lane's start, stable and end offsets.
@@ -100,50 +100,50 @@ impl ProtocolSession {
     /// node lacks memory, or the session is far over a quota.
     pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
         let mut results = Vec::with_capacity(fetches.len());
-        let mut holds_memory = false;
+        let mut holds_memory_permit = false;
         for (fetch, bounds) in fetches.iter().zip(self.lane_bounds(fetches).await) {
             let read = match bounds {
-                Ok(bounds) => self.fetch_lane(fetch, bounds, holds_memory).await,
+                Ok(bounds) => self.fetch_lane(fetch, bounds, holds_memory_permit).await,
                 Err(error) => Err(error),
             };
-            holds_memory |= read.as_ref().is_ok_and(|results| !results.batches.is_empty());
-            results.push(read.map_err(|error| self.0.read.record_rejection(error)));
+            holds_memory_permit |= read.as_ref().is_ok_and(|results| !results.batches.is_empty());
+            results.push(read.map_err(|error| self.0.read_call.record_rejection(error)));
         }
         results
     }
 
     /// Returns the bounds of each lane, or an error if the session may not read it.
     async fn lane_bounds(&self, fetches: &[LaneFetch]) -> Vec<LaneBounds> {
-        let gateway = match self.0.read.authenticated() {
+        let gateway = match self.0.read_call.authenticated_gateway() {
             Ok(gateway) => gateway,
             Err(error) => return fetches.iter().map(|_| Err(error.clone())).collect(),
         };
         let streams: BTreeSet<StreamId> = fetches.iter().map(|fetch| fetch.lane.stream).collect();
-        let rejected: BTreeMap<StreamId, ApiError> = streams
+        let stream_errors: BTreeMap<StreamId, ApiError> = streams
             .into_iter()
             .filter_map(|stream| {
-                let row = gateway.check_readable().and_then(|()| self.0.read.stream(stream));
+                let row = gateway.check_readable().and_then(|()| self.0.read_call.authorized_stream(stream));
                 let admitted = row.and_then(|row| {
-                    gateway.payer(row.tenant).admit_connection(gateway.caller().connection())
+                    gateway.caller_quotas(row.tenant).admit_connection(gateway.caller().connection())
                 });
                 Some((stream, admitted.err()?))
             })
             .collect();
-        let allowed =
-            fetches.iter().map(|fetch| fetch.lane).filter(|lane| !rejected.contains_key(&lane.stream));
-        let (local, remote): (Vec<Lane>, Vec<Lane>) = allowed.partition(|lane| serves_lane(gateway, *lane));
-        self.record_read_seqs(gateway, &local);
-        let mut bounds = local_bounds(gateway, local).await;
-        if !remote.is_empty() {
-            bounds.extend(remote_bounds(gateway, remote).await);
+        let allowed_lanes =
+            fetches.iter().map(|fetch| fetch.lane).filter(|lane| !stream_errors.contains_key(&lane.stream));
+        let (local_lanes, remote_lanes): (Vec<Lane>, Vec<Lane>) = allowed_lanes.partition(|lane| serves_lane(gateway, *lane));
+        self.record_read_seqs(gateway, &local_lanes);
+        let mut bounds = local_bounds(gateway, local_lanes).await;
+        if !remote_lanes.is_empty() {
+            bounds.extend(remote_bounds(gateway, remote_lanes).await);
         }
-        let unknown = |lane: Lane| Err(lane_unreachable(gateway, lane));
-        let bounds_of = |fetch: &LaneFetch| match rejected.get(&fetch.lane.stream) {
+        let unreachable_error = |lane: Lane| Err(lane_unreachable_error(gateway, lane));
+        let bounds_of = |fetch: &LaneFetch| match stream_errors.get(&fetch.lane.stream) {
             Some(error) => Err(error.clone()),
             None => {
-                let bounds = bounds.get(&fetch.lane).cloned().unwrap_or_else(|| unknown(fetch.lane));
+                let bounds = bounds.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
                 bounds.map(|(start, stable, end)| {
-                    let start = first_readable(gateway, fetch.lane, start, end);
+                    let start = first_readable_offset(gateway, fetch.lane, start, end);
                     (start, gateway.reads().stable_offset(fetch.lane, stable, end).max(start), end)
                 })
             }
@@ -160,133 +160,133 @@ impl ProtocolSession {
             // events.
             last_read_seqs.clear();
         }
-        let applied =
+        let applied_seq =
             |lane: &Lane| Some(gateway.host().get(gateway.reads().shard_of(*lane)?)?.progress().applied);
-        last_read_seqs.extend(lanes.iter().filter_map(|lane| Some((*lane, applied(lane)?))));
+        last_read_seqs.extend(lanes.iter().filter_map(|lane| Some((*lane, applied_seq(lane)?))));
     }
 
     async fn fetch_lane(
         &self,
         fetch: &LaneFetch,
-        (start, mut stable, end): (Offset, Offset, Offset),
-        holds_memory: bool,
+        (start_offset, mut stable_offset, end_offset): (Offset, Offset, Offset),
+        holds_memory_permit: bool,
     ) -> Result<FetchedLane, ApiError> {
-        let LaneFetch { lane, from, bytes, only_stable } = *fetch;
-        let is_blocked = stable <= from && stable < end;
-        let transactions = |batches: &[LaneBatch]| match only_stable {
-            true => transactions_to_report(self.0.read.gateway(), lane, is_blocked, batches),
+        let LaneFetch { lane, from_offset, max_bytes, only_stable } = *fetch;
+        let is_blocked = stable_offset <= from_offset && stable_offset < end_offset;
+        let transaction_notices = |batches: &[LaneBatch]| match only_stable {
+            true => transactions_to_report(self.0.read_call.gateway(), lane, is_blocked, batches),
             false => Vec::new(),
         };
-        let empty = move |start| FetchedLane {
+        let empty_result = move |start_offset| FetchedLane {
             batches: Vec::new(),
-            start,
-            end,
-            stable,
-            aborted: Vec::new(),
-            transactions: transactions(&[]),
+            start_offset,
+            end_offset,
+            stable_offset,
+            aborted_offsets: Vec::new(),
+            transaction_notices: transaction_notices(&[]),
             memory_permit: Box::new(()),
         };
-        if from < start && from < self.0.read.gateway().reads().first_untrimmed(lane) {
-            return Ok(empty(start));
+        if from_offset < start_offset && from_offset < self.0.read_call.gateway().reads().first_untrimmed(lane) {
+            return Ok(empty_result(start_offset));
         }
         // Events that this region has deleted may still be readable from another region.
-        let mut gap = (from < start).then_some(LocalGap { next: start, lane_end: end, is_undecided: false });
-        let start = start.min(from);
-        let readable = if only_stable { stable } else { end };
-        if bytes == 0 || from >= readable {
-            return Ok(empty(start));
+        let mut gap = (from_offset < start_offset).then_some(LocalGap { end_offset: start_offset, lane_end: end_offset, is_undecided: false });
+        let start_offset = start_offset.min(from_offset);
+        let readable_end = if only_stable { stable_offset } else { end_offset };
+        if max_bytes == 0 || from_offset >= readable_end {
+            return Ok(empty_result(start_offset));
         }
-        let gateway = self.0.read.authenticated()?;
-        let payer = self.payer();
-        if payer.as_ref().is_some_and(|payer| payer.check(FETCH_LIMITS, MAX_THROTTLE).is_err()) {
-            return Ok(empty(start));
+        let gateway = self.0.read_call.authenticated_gateway()?;
+        let quotas = self.caller_quotas();
+        if quotas.as_ref().is_some_and(|quotas| quotas.check(FETCH_LIMITS, MAX_THROTTLE_WAIT).is_err()) {
+            return Ok(empty_result(start_offset));
         }
-        let reader_budgets = payer.as_ref().and_then(|payer| payer.reader_budgets());
+        let reader_budgets = quotas.as_ref().and_then(|quotas| quotas.reader_budgets());
         let budget =
             reader_budgets.map_or(&gateway.budgets().delivery, |reader_budgets| &reader_budgets.delivery);
         let reader = LaneReader {
             reads: gateway.reads(),
             lane,
-            from,
-            limit: bytes.min(MAX_READ_BYTES),
+            start_offset: from_offset,
+            max_bytes: max_bytes.min(MAX_READ_BYTES),
             mode: if only_stable { ReadMode::Committed } else { ReadMode::Uncommitted },
             source: if serves_lane(gateway, lane) { ReadSource::Local } else { ReadSource::Unavailable },
-            holdings: Some(&self.0.shared.remote_ranges),
+            remote_ranges: Some(&self.0.shared.remote_ranges),
             budget,
-            holds_memory,
+            holds_memory: holds_memory_permit,
         };
         let read = reader.read(&mut gap).await.map_err(|error| match error {
             PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
             PeerError::Rejected(error) => error,
         })?;
-        let Some((mut batches, later_end, permit)) = read else { return Ok(empty(start)) };
-        if let Some(first) = batches.first().filter(|first| first.base > from) {
+        let Some((mut batches, end_after_read, permit)) = read else { return Ok(empty_result(start_offset)) };
+        if let Some(first) = batches.first().filter(|first| first.base_offset > from_offset) {
             // Return only the new start offset, because Kafka clients would mistake a jump in offsets for compaction
             // and not report the missing events.
-            return Ok(empty(first.base));
+            return Ok(empty_result(first.base_offset));
         }
         // The batches may be newer than the bounds, or come from another node, so adjust the bounds.
-        let first_open =
-            batches.iter().find(|batch| batch.fate == TransactionStatus::Open).map(|batch| batch.base);
-        if stable == end {
-            stable = batches.last().map_or(end, LaneBatch::next).max(end);
+        let first_open_offset =
+            batches.iter().find(|batch| batch.transaction_status == TransactionStatus::Open).map(|batch| batch.base_offset);
+        if stable_offset == end_offset {
+            stable_offset = batches.last().map_or(end_offset, LaneBatch::next_offset).max(end_offset);
         }
-        let (stable, end) = (first_open.map_or(stable, |first| first.min(stable)), later_end.max(stable));
-        batches.retain(|batch| !only_stable || batch.base < stable);
+        let (stable_offset, end_offset) = (first_open_offset.map_or(stable_offset, |first| first.min(stable_offset)), end_after_read.max(stable_offset));
+        batches.retain(|batch| !only_stable || batch.base_offset < stable_offset);
         let is_aborted = |batch: &&LaneBatch| {
-            matches!(batch.fate, TransactionStatus::Aborted | TransactionStatus::Unknown)
+            matches!(batch.transaction_status, TransactionStatus::Aborted | TransactionStatus::Unknown)
         };
-        let aborted = batches.iter().filter(is_aborted).map(|batch| batch.base).collect();
-        let transactions = transactions(&batches);
-        let (mut events, mut bytes) = (0, 0);
-        let count = |batch: LaneBatch| {
-            events += u64::from(batch.events);
-            bytes += batch.batch.len() as u64;
+        let aborted_offsets = batches.iter().filter(is_aborted).map(|batch| batch.base_offset).collect();
+        let transaction_notices = transaction_notices(&batches);
+        let (mut events, mut max_bytes) = (0, 0);
+        let count_and_unwrap = |batch: LaneBatch| {
+            events += u64::from(batch.event_count);
+            max_bytes += batch.batch.len() as u64;
             batch.batch
         };
-        let batches = batches.into_iter().map(count).collect();
-        count_delivered(gateway, lane.stream, events, bytes);
+        let batches = batches.into_iter().map(count_and_unwrap).collect();
+        count_delivered(gateway, lane.stream, events, max_bytes);
         Ok(FetchedLane {
             batches,
-            start,
-            end,
-            stable,
-            aborted,
-            transactions,
+            start_offset,
+            end_offset,
+            stable_offset,
+            aborted_offsets,
+            transaction_notices,
             memory_permit: Box::new(permit),
         })
     }
 
     /// Waits until one of `lanes` has new events since this session last read it. May return spuriously.
     pub async fn wait_for_events(&self, lanes: &[Lane]) {
-        let Ok(gateway) = self.0.read.authenticated() else { return };
-        let watched: BTreeSet<Lane> = lanes.iter().copied().collect();
-        let mut since: BTreeMap<(StreamId, ShardId), Seq> = BTreeMap::new();
+        let Ok(gateway) = self.0.read_call.authenticated_gateway() else { return };
+        let watched_lanes: BTreeSet<Lane> = lanes.iter().copied().collect();
+        let mut resume_seqs: BTreeMap<(StreamId, ShardId), Seq> = BTreeMap::new();
         let mut has_remote = false;
         {
             let last_read_seqs = self.0.last_read_seqs.lock();
-            for lane in &watched {
+            for lane in &watched_lanes {
                 match gateway.reads().shard_of(*lane).filter(|_| serves_lane(gateway, *lane)) {
                     Some(shard) => {
                         let seq = last_read_seqs.get(lane).copied().unwrap_or(Seq::ZERO);
-                        let first = since.entry((lane.stream, shard)).or_insert(seq);
-                        *first = seq.min(*first);
+                        let lowest_seq = resume_seqs.entry((lane.stream, shard)).or_insert(seq);
+                        *lowest_seq = seq.min(*lowest_seq);
                     }
                     None => has_remote = true,
                 }
             }
         }
         let mut watches: BTreeMap<StreamId, LaneWatch> = BTreeMap::new();
-        for ((stream, shard), seq) in since {
+        for ((stream, shard), seq) in resume_seqs {
             if let Some(shard) = gateway.host().get(shard) {
                 let watch = watches.entry(stream).or_insert_with(|| LaneWatch::new(stream, gateway.host()));
                 watch.watch_after(&shard, seq);
             }
         }
-        let mut watching: FuturesUnordered<_> =
-            watches.into_values().map(|watch| wait_for_any_lane(watch, &watched)).collect();
+        let mut pending_watches: FuturesUnordered<_> =
+            watches.into_values().map(|watch| wait_for_any_lane(watch, &watched_lanes)).collect();
         let appended = async {
-            if watching.next().await.is_none() {
+            if pending_watches.next().await.is_none() {
                 std::future::pending::<()>().await;
             }
         };
@@ -307,19 +307,19 @@ impl ProtocolSession {
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneExtent>, ApiError> {
         let lookup = async {
-            let gateway = self.0.describe.authenticated()?;
-            let row = self.0.describe.stream(stream)?;
+            let gateway = self.0.describe_call.authenticated_gateway()?;
+            let row = self.0.describe_call.authorized_stream(stream)?;
             gateway.check_ready()?;
             current_extents(gateway, &row, since).await
         };
-        lookup.await.map_err(|error| self.0.describe.record_rejection(error))
+        lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
 }
 
-async fn wait_for_any_lane(mut watch: LaneWatch, watched: &BTreeSet<Lane>) {
+async fn wait_for_any_lane(mut watch: LaneWatch, watched_lanes: &BTreeSet<Lane>) {
     loop {
         match watch.next().await {
-            Some(NewEvents::Lanes(lanes)) if !lanes.iter().any(|lane| watched.contains(lane)) => {}
+            Some(NewEvents::Lanes(lanes)) if !lanes.iter().any(|lane| watched_lanes.contains(lane)) => {}
             Some(_) => return,
             None => return std::future::pending().await,
         }
@@ -345,15 +345,15 @@ fn transactions_to_report(
         // Use a fixed offset, so that a stalled lane yields the same notice at any reader position.
         notices.push((State::Stalled, Offset::ZERO));
     }
-    for batch in batches.iter().filter(|batch| batch.fate == TransactionStatus::Unknown) {
+    for batch in batches.iter().filter(|batch| batch.transaction_status == TransactionStatus::Unknown) {
         // No skipped range is recorded if the transaction's end marker was lost or the origin region was restored.
-        let skip = placement.skips_of(lane).find(|skip| (skip.first..skip.next).contains(&batch.base));
-        notices.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first)));
+        let skip = placement.skips_of(lane).find(|skip| (skip.first_offset..skip.lane_end_offset).contains(&batch.base_offset));
+        notices.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first_offset)));
     }
     notices.dedup();
     for skip in placement.skips_of(lane) {
-        if skip.committed_at.is_some_and(|at| now.0.saturating_sub(at.0) < COMMIT_NOTICE_TTL_MS) {
-            notices.push((State::Committed, skip.first));
+        if skip.committed_at.is_some_and(|committed_at| now.0.saturating_sub(committed_at.0) < COMMIT_NOTICE_TTL_MS) {
+            notices.push((State::Committed, skip.first_offset));
         }
     }
     notices
@@ -373,27 +373,27 @@ fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
 
 /// Returns a lane's start offset for readers. Trimmed events disappear immediately, although their space is freed
 /// later.
-fn first_readable(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
+fn first_readable_offset(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
     start.max(gateway.reads().first_untrimmed(lane).min(end))
 }
 
-fn lane_unreachable(gateway: &Gateway, lane: Lane) -> ApiError {
+fn lane_unreachable_error(gateway: &Gateway, lane: Lane) -> ApiError {
     gateway
         .reads()
         .shard_of(lane)
-        .map_or_else(|| gateway.not_ready(), |shard| gateway.reads().shard_unreachable(shard))
+        .map_or_else(|| gateway.not_ready_error(), |shard| gateway.reads().shard_unreachable_error(shard))
 }
 
 /// Returns the bounds of lanes in this node's replicas.
 async fn local_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
-    let (reader, requested) = (gateway.host().reader(), lanes.clone());
+    let (reader, requested_lanes) = (gateway.host().reader(), lanes.clone());
     let read = run_blocking(move || {
         let bounds = |lane: Lane| {
             // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
             Ok((lane, Ok((state.start, reader.last_stable_offset(lane, &state)?, state.end))))
         };
-        requested.into_iter().map(bounds).collect::<Result<BTreeMap<Lane, LaneBounds>, ReadError>>()
+        requested_lanes.into_iter().map(bounds).collect::<Result<BTreeMap<Lane, LaneBounds>, ReadError>>()
     });
     read.await.unwrap_or_else(|error| lanes.into_iter().map(|lane| (lane, Err(error.clone()))).collect())
 }
@@ -412,7 +412,7 @@ async fn remote_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, La
                 bounds.extend(
                     extents
                         .into_iter()
-                        .map(|(lane, extent)| (lane, Ok((extent.start, extent.stable, extent.end)))),
+                        .map(|(lane, extent)| (lane, Ok((extent.start, extent.last_stable_offset, extent.end)))),
                 );
             }
             Err(error) => bounds.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
@@ -426,7 +426,7 @@ async fn current_extents(
     row: &StreamRow,
     since: Option<Timestamp>,
 ) -> Result<Vec<LaneExtent>, ApiError> {
-    let (state, home) = (gateway.catalog().state(), gateway.host().local_origin());
+    let (state, local_origin) = (gateway.catalog().state(), gateway.host().local_origin());
     let partitions = || (0..row.settings.partitions).map(Partition);
     let lanes: Vec<Lane> = state
         .regions()
@@ -434,45 +434,45 @@ async fn current_extents(
         .flat_map(|origin| partitions().map(move |partition| Lane { stream: row.id, partition, origin }))
         .collect();
     let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
-    let (local, others): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
-        shards.partition(|shard| shard.origin == home);
-    let mut confirmed = gateway.reads().confirmed_extents(row.id, local.clone()).await?;
+    let (origin_shards, mirror_shards): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
+        shards.partition(|shard| shard.origin == local_origin);
+    let mut origin_extents = gateway.reads().confirmed_extents(row.id, origin_shards.clone()).await?;
     if since.is_some() {
-        confirmed = gateway.reads().extents(row.id, local, since).await?;
+        origin_extents = gateway.reads().extents(row.id, origin_shards, since).await?;
     }
-    let mut gathered = gateway.reads().reachable_extents(row.id, others, since, Duration::ZERO).await?;
-    gathered.parts.push(confirmed);
+    let mut gathered = gateway.reads().reachable_extents(row.id, mirror_shards, since, Duration::ZERO).await?;
+    gathered.responses.push(origin_extents);
     let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
     // Detect gaps in this region's copy that lie before a reader's start position, because the reader would otherwise
     // skip those events unnoticed.
     let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
-        missed.lane == *lane && (since.is_some() || missed.first < extent.start)
+        missed.lane == *lane && (since.is_some() || missed.start_offset < extent.start)
     };
     let has_gaps = gateway
         .reads()
         .missed_gaps(row.id)
         .iter()
         .any(|gap| extents.iter().any(|entry| is_affected(entry, gap)));
-    let lacking = &if has_gaps {
+    let missing_history = &if has_gaps {
         gateway.reads().missing_history(row.id, since).await
     } else {
         MissingHistory::default()
     };
-    let exact = futures::stream::iter(extents).map(
-        |(lane, Extent { start, end, time_offset, stable, bytes, .. })| async move {
-            let first = first_readable(gateway, lane, start, end);
-            let (start, time_offset) = (lacking.first_available(lane, first), time_offset.max(first));
-            let time_offset = match (since, lacking.reader_start(lane, time_offset).max(start)) {
-                (Some(_), earlier) if earlier < time_offset => Some(earlier),
-                (Some(since), _) if time_offset < end => {
-                    Some(seek_time_in_batch(gateway, lane, time_offset, since).await?)
+    let resolved_extents = futures::stream::iter(extents).map(
+        |(lane, Extent { start: start_offset, end: end_offset, offset_at_time, last_stable_offset, bytes: retained_bytes, .. })| async move {
+            let readable_start = first_readable_offset(gateway, lane, start_offset, end_offset);
+            let (start_offset, offset_at_time) = (missing_history.first_available(lane, readable_start), offset_at_time.max(readable_start));
+            let offset_at_time = match (since, missing_history.reader_start(lane, offset_at_time).max(start_offset)) {
+                (Some(_), earlier) if earlier < offset_at_time => Some(earlier),
+                (Some(since), _) if offset_at_time < end_offset => {
+                    Some(seek_time_in_batch(gateway, lane, offset_at_time, since).await?)
                 }
                 _ => None,
             };
-            Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(first), time_offset, bytes })
+            Ok::<_, ApiError>(LaneExtent { lane, start_offset, end_offset, stable_offset: last_stable_offset.max(readable_start), time_offset: offset_at_time, retained_bytes })
         },
     );
-    exact.buffered(MAX_CONCURRENT_TIME_LOOKUPS).collect::<Vec<_>>().await.into_iter().collect()
+    resolved_extents.buffered(MAX_CONCURRENT_TIME_LOOKUPS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
 /// Returns the offset of the first event with a timestamp of at least `since`. `batch_offset` locates the first batch
@@ -480,45 +480,45 @@ async fn current_extents(
 async fn seek_time_in_batch(
     gateway: &Gateway,
     lane: Lane,
-    at: Offset,
+    batch_offset: Offset,
     since: Timestamp,
 ) -> Result<Offset, ApiError> {
-    let read = || read_in_region(gateway.reads(), lane, at, 1);
+    let read = || read_in_region(gateway.reads(), lane, batch_offset, 1);
     let (batches, _, _permit) = read_with_permit(&gateway.budgets().delivery, 1, read).await?;
-    let Some(LaneBatch { base, batch, .. }) =
-        batches.into_iter().find(|batch| batch.events > 0 && !batch.is_hidden())
+    let Some(LaneBatch { base_offset, batch, .. }) =
+        batches.into_iter().find(|batch| batch.event_count > 0 && !batch.is_hidden())
     else {
-        return Ok(at);
+        return Ok(batch_offset);
     };
-    let _decode_permit = gateway.budgets().unpacked.acquire(BATCH_BYTES as u64).await;
-    let find = move || {
-        let mut records = decode(outside_transaction(batch), &Limits::STORED)
-            .map_err(|error| damaged(lane, base, &error))?;
-        let found = records.find(|record| record.offset >= at && record.event.timestamp >= since);
-        Ok::<_, ApiError>(found.map_or(at, |record| record.offset))
+    let _decode_permit = gateway.budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+    let find_offset = move || {
+        let mut records = decode(clear_transactional_flag(batch), &Limits::STORED)
+            .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
+        let matching_record = records.find(|record| record.offset >= batch_offset && record.event.timestamp >= since);
+        Ok::<_, ApiError>(matching_record.map_or(batch_offset, |record| record.offset))
     };
-    tokio::task::spawn_blocking(find).await.map_err(|_| gateway.not_ready())?
+    tokio::task::spawn_blocking(find_offset).await.map_err(|_| gateway.not_ready_error())?
 }
 
 /// Pairs each lane with its offset range from `gathered`. A lane with no reported range is empty if its shard
 /// responded, and is omitted otherwise.
 fn extents_by_lane(
-    gathered: Gathered<Vec<Extent>>,
+    gathered: GatherResult<Vec<Extent>>,
     shard_of: impl Fn(Lane) -> Option<ShardId>,
     lanes: Vec<Lane>,
 ) -> Vec<(Lane, Extent)> {
-    let Gathered { parts, missing } = gathered;
+    let GatherResult { responses, unreachable_shards } = gathered;
     let extents: BTreeMap<Lane, Extent> =
-        parts.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
-    let has_responded = |lane: &Lane| shard_of(*lane).is_some_and(|shard| !missing.contains(&shard));
-    let empty = |lane| Extent {
+        responses.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
+    let has_responded = |lane: &Lane| shard_of(*lane).is_some_and(|shard| !unreachable_shards.contains(&shard));
+    let empty_extent = |lane| Extent {
         lane,
         start: Offset::ZERO,
         end: Offset::ZERO,
         bytes: 0,
-        time_offset: Offset::ZERO,
-        stable: Offset::ZERO,
+        offset_at_time: Offset::ZERO,
+        last_stable_offset: Offset::ZERO,
     };
-    let extent_of = |lane: Lane| (lane, extents.get(&lane).copied().unwrap_or_else(|| empty(lane)));
+    let extent_of = |lane: Lane| (lane, extents.get(&lane).copied().unwrap_or_else(|| empty_extent(lane)));
     lanes.into_iter().filter(has_responded).map(extent_of).collect()
 }

@@ -24,7 +24,7 @@ use meridian_gateway::Gateway;
 use meridian_gateway::admission::credentials::AuthError;
 use meridian_gateway::gateway::caller::{AuthMethod, Caller, SessionCredential};
 use meridian_gateway::publish::durability::FramePosition;
-use meridian_reads::lane_reader::HoldingsCache;
+use meridian_reads::lane_reader::RemoteRangesCache;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_transport::connections::Connection;
 use meridian_transport::metering::Metering;
@@ -38,15 +38,15 @@ const READ_PATH: &str = "/meridian.v1.EventService/Read";
 pub struct ProtocolSessions {
     groups: GroupManager,
     services: Metering<Routes>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedSessionState>,
 }
 
 /// State shared by all sessions of a node.
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct SharedSessionState {
     /// For each shard, the latest frame that did not reach its stream's `min_regions` in time.
     pub late_frames: Mutex<HashMap<ShardId, FramePosition>>,
-    pub remote_ranges: HoldingsCache,
+    pub remote_ranges: RemoteRangesCache,
 }
 
 impl ProtocolSessions {
@@ -64,13 +64,13 @@ impl ProtocolSessions {
         &self,
         peer_addr: SocketAddr,
         certificate: Option<&str>,
-        key: Option<&str>,
+        api_key: Option<&str>,
     ) -> Result<ProtocolSession, ApiError> {
-        let login = match (key, certificate) {
+        let login = match (api_key, certificate) {
             _ if !self.groups.gateway().config().auth_required => None,
-            (Some(key), _) => {
-                let key = self.groups.gateway().log_in(key, peer_addr)?;
-                Some((key.principal.clone(), SessionCredential::Key(key.id)))
+            (Some(api_key), _) => {
+                let api_key = self.groups.gateway().log_in(api_key, peer_addr)?;
+                Some((api_key.principal.clone(), SessionCredential::Key(api_key.id)))
             }
             (None, Some(name)) => {
                 let principal = self.groups.gateway().log_in_with_certificate(name, peer_addr)?;
@@ -104,7 +104,7 @@ impl ProtocolSessions {
         login: Option<(PrincipalName, SessionCredential)>,
     ) -> Result<ProtocolSession, ApiError> {
         let connection = Connection::from_address(peer_addr);
-        let admit = |path: &'static str| {
+        let authorize_call = |path: &'static str| {
             let connection = Some(connection.clone());
             let gateway = match &login {
                 None => self.groups.gateway().on_behalf_of(Caller::Anonymous(connection)),
@@ -118,16 +118,16 @@ impl ProtocolSessions {
             };
             Ok::<_, ApiError>(AuthorizedCall { path, peer_addr, gateway })
         };
-        let (describe, publish, read) = (admit(DESCRIBE_PATH)?, admit(PUBLISH_PATH)?, admit(READ_PATH)?);
+        let (describe_call, publish_call, read_call) = (authorize_call(DESCRIBE_PATH)?, authorize_call(PUBLISH_PATH)?, authorize_call(READ_PATH)?);
         Ok(ProtocolSession(Arc::new(Inner {
             services: self.services.clone(),
             groups: self.groups.clone(),
             shared: self.shared.clone(),
             connection,
-            login: login.map(|(_, login)| login),
-            describe,
-            publish,
-            read,
+            credential: login.map(|(_, login)| login),
+            describe_call,
+            publish_call,
+            read_call,
             publish_locks: Mutex::default(),
             last_read_seqs: Mutex::default(),
         })))
@@ -143,12 +143,12 @@ type PublishLock = Arc<tokio::sync::Mutex<()>>;
 pub(super) struct Inner {
     services: Metering<Routes>,
     pub groups: GroupManager,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedSessionState>,
     connection: Connection,
-    login: Option<SessionCredential>,
-    pub describe: AuthorizedCall,
-    pub publish: AuthorizedCall,
-    pub read: AuthorizedCall,
+    credential: Option<SessionCredential>,
+    pub describe_call: AuthorizedCall,
+    pub publish_call: AuthorizedCall,
+    pub read_call: AuthorizedCall,
     /// One lock per stream and shard, so that the session's batches are appended in arrival order.
     pub publish_locks: Mutex<HashMap<(StreamId, ShardId), PublishLock>>,
     /// For each lane, the applied seq of its shard when the lane was last read.
@@ -167,7 +167,7 @@ impl AuthorizedCall {
     ///
     /// # Errors
     /// UNAUTHENTICATED if the client's credentials are no longer valid.
-    pub fn authenticated(&self) -> Result<&Gateway, ApiError> {
+    pub fn authenticated_gateway(&self) -> Result<&Gateway, ApiError> {
         self.gateway.check_credential_valid().map(|()| &self.gateway)
     }
 
@@ -178,7 +178,7 @@ impl AuthorizedCall {
 
     /// Records a rejection in the metrics and the audit stream, and returns the error.
     pub fn record_rejection(&self, error: ApiError) -> ApiError {
-        self.gateway.for_call(self.path, &HeaderMap::new(), Some(self.peer_addr)).record_rejection(&error);
+        self.gateway.with_audit_context(self.path, &HeaderMap::new(), Some(self.peer_addr)).record_rejection(&error);
         error
     }
 
@@ -186,15 +186,15 @@ impl AuthorizedCall {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
-    pub fn stream(&self, id: StreamId) -> Result<Arc<StreamRow>, ApiError> {
+    pub fn authorized_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let not_found = || ApiError::new(Reason::StreamNotFound, format!("stream {id} was deleted"));
         let state = self.gateway.catalog().state();
-        let row = state.stream(id).ok_or_else(not_found)?;
+        let stream_row = state.stream(id).ok_or_else(not_found)?;
         if self.gateway.principal().is_some() {
-            let tenant = state.tenant(row.tenant).ok_or_else(not_found)?;
-            self.gateway.authorize(&Resource::Stream(tenant.name.clone(), row.name.clone()))?;
+            let tenant = state.tenant(stream_row.tenant).ok_or_else(not_found)?;
+            self.gateway.authorize(&Resource::Stream(tenant.name.clone(), stream_row.name.clone()))?;
         }
-        Ok(row.clone())
+        Ok(stream_row.clone())
     }
 }
 
@@ -210,7 +210,7 @@ impl ProtocolSession {
     {
         let mut request = Request::new(request);
         request.extensions_mut().insert(self.0.connection.clone());
-        if let Some(login) = &self.0.login {
+        if let Some(login) = &self.0.credential {
             request.extensions_mut().insert(login.clone());
         }
         let mut services =
@@ -219,8 +219,8 @@ impl ProtocolSession {
         let codec = BoundedCodec::<Q, A>::default();
         let response = services.unary(request, PathAndQuery::from_static(path), codec).await;
         response.map(tonic::Response::into_inner).map_err(|status| {
-            let unknown = || ApiError::new(Reason::Internal, format!("{path}: {}", status.message()));
-            ApiError::from_status(&status).unwrap_or_else(unknown)
+            let internal_error = || ApiError::new(Reason::Internal, format!("{path}: {}", status.message()));
+            ApiError::from_status(&status).unwrap_or_else(internal_error)
         })
     }
 
@@ -229,39 +229,39 @@ impl ProtocolSession {
     /// # Errors
     /// UNAUTHENTICATED, with the reason.
     pub fn check_credentials(&self) -> Result<(), ApiError> {
-        self.0.describe.authenticated().map(drop).map_err(|error| self.0.describe.record_rejection(error))
+        self.0.describe_call.authenticated_gateway().map(drop).map_err(|error| self.0.describe_call.record_rejection(error))
     }
 
     /// Returns the client's principal, or `None` if authentication is disabled.
     pub fn principal(&self) -> Option<&PrincipalName> {
-        self.0.describe.gateway.principal()
+        self.0.describe_call.gateway.principal()
     }
 
     /// Returns the streams that are visible to the client, sorted by name.
     pub fn streams(&self) -> Vec<Arc<StreamRow>> {
         let Some((gateway, state, tenant)) = self.tenant_context() else { return Vec::new() };
-        let sees_all = gateway.can_see(&Resource::Tenant(tenant.name.clone()));
+        let can_see_all_streams = gateway.can_see(&Resource::Tenant(tenant.name.clone()));
         let rows = state.streams_of(tenant.id, None);
-        rows.filter(|row| sees_all || gateway.can_see_stream(&tenant.name, &row.name)).cloned().collect()
+        rows.filter(|stream_row| can_see_all_streams || gateway.can_see_stream(&tenant.name, &stream_row.name)).cloned().collect()
     }
 
     /// Returns the stream with this name, if it is in this node's catalog and visible to the client.
     pub fn visible_stream(&self, name: &str) -> Option<Arc<StreamRow>> {
         let (gateway, state, tenant) = self.tenant_context()?;
-        let row = state.stream_by_name(tenant.id, &StreamName::new(name).ok()?)?;
-        gateway.can_see_stream(&tenant.name, &row.name).then(|| row.clone())
+        let stream_row = state.stream_by_name(tenant.id, &StreamName::new(name).ok()?)?;
+        gateway.can_see_stream(&tenant.name, &stream_row.name).then(|| stream_row.clone())
     }
 
     /// Like [`Self::visible_stream`], but looks the stream up by id.
     pub fn visible_stream_by_id(&self, id: StreamId) -> Option<Arc<StreamRow>> {
         let (gateway, state, tenant) = self.tenant_context()?;
-        let row = state.stream(id).filter(|row| row.tenant == tenant.id)?;
-        gateway.can_see_stream(&tenant.name, &row.name).then(|| row.clone())
+        let stream_row = state.stream(id).filter(|stream_row| stream_row.tenant == tenant.id)?;
+        gateway.can_see_stream(&tenant.name, &stream_row.name).then(|| stream_row.clone())
     }
 
     /// Returns the gateway, the catalog and the tenant in which the client's stream names are resolved.
     fn tenant_context(&self) -> Option<(&Gateway, Arc<Catalog>, Arc<TenantRow>)> {
-        let gateway = self.0.describe.authenticated().ok()?;
+        let gateway = self.0.describe_call.authenticated_gateway().ok()?;
         let state = gateway.catalog().state();
         let tenant = state.tenant_by_name(&gateway.default_tenant().ok()?)?.clone();
         Some((gateway, state, tenant))
@@ -271,12 +271,12 @@ impl ProtocolSession {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
-    pub async fn stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
+    pub async fn resolve_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
         let result = async {
             let stream_ref = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
-            Ok(self.0.describe.authenticated()?.stream(Some(&stream_ref)).await?.1)
+            Ok(self.0.describe_call.authenticated_gateway()?.stream(Some(&stream_ref)).await?.1)
         };
-        result.await.map_err(|error| self.0.describe.record_rejection(error))
+        result.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
 
     /// Like [`ProtocolSession::resolve_stream`], but uses only this node's replica of the catalog.
@@ -285,11 +285,11 @@ impl ProtocolSession {
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
     pub fn local_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
         let stream_ref = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
-        let result = self.0.describe.authenticated().and_then(|gateway| {
+        let result = self.0.describe_call.authenticated_gateway().and_then(|gateway| {
             let (principal, name) = gateway.authorize_stream(Some(&stream_ref))?;
             gateway.local_stream(&principal, &name)
         });
-        result.map_err(|error| self.0.describe.record_rejection(error))
+        result.map_err(|error| self.0.describe_call.record_rejection(error))
     }
 
     /// Returns the tenant in which the client's stream names are resolved.
@@ -297,15 +297,15 @@ impl ProtocolSession {
     /// # Errors
     /// INVALID_ARGUMENT if the client may act for several tenants.
     pub fn tenant(&self) -> Result<TenantName, ApiError> {
-        self.0.describe.authenticated()?.default_tenant()
+        self.0.describe_call.authenticated_gateway()?.default_tenant()
     }
 
     /// Returns the node that coordinates all groups with this name, or `None` during an election.
-    pub fn coordinator(&self, group: &str) -> Option<NodeId> {
-        let gateway = self.0.describe.authenticated().ok()?;
+    pub fn group_coordinator(&self, group: &str) -> Option<NodeId> {
+        let gateway = self.0.describe_call.authenticated_gateway().ok()?;
         let tenant = gateway.default_tenant().ok()?;
         let tenant =
-            gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
+            gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |stream_row| stream_row.id);
         // Any stream id will do, because the stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         match gateway.region().route(self.0.groups.shard_of_group(&id)) {

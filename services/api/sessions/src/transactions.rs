@@ -2,7 +2,7 @@
 //! transaction's lanes and to consume as its groups.
 
 use meridian_access::Resource;
-use meridian_coordination::transactions::MAX_ID_BYTES;
+use meridian_coordination::transactions::MAX_TRANSACTIONAL_ID_BYTES;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::{StreamId, StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -16,38 +16,38 @@ impl ProtocolSession {
     /// # Errors
     /// PERMISSION_DENIED, STREAM_NOT_FOUND, INVALID_ARGUMENT, or CATALOG_REFUSED if a node is too old. Also fails if
     /// the coordinator is unavailable.
-    pub async fn transact(
+    pub async fn send_transaction_request(
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        let id = (!is_read_only(&request)).then(|| request.id.clone());
-        let result = self.transact_if_allowed(request).await;
-        if let (Some(id), Ok(_)) = (id, self.0.publish.authenticated()) {
+        let transactional_id = (!is_read_only(&request)).then(|| request.id.clone());
+        let result = self.authorize_and_forward(request).await;
+        if let (Some(transactional_id), Ok(_)) = (transactional_id, self.0.publish_call.authenticated_gateway()) {
             let principal = self.principal().map(ToString::to_string).unwrap_or_default();
-            self.0.groups.transaction_log().log_if_rejected(&id, &principal, &result);
+            self.0.groups.transaction_log().log_if_rejected(&transactional_id, &principal, &result);
         }
-        result.map_err(|error| self.0.publish.record_rejection(error))
+        result.map_err(|error| self.0.publish_call.record_rejection(error))
     }
 
-    async fn transact_if_allowed(
+    async fn authorize_and_forward(
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
         let read_only = is_read_only(&request);
         let gateway =
-            if read_only { self.0.describe.authenticated()? } else { self.0.publish.authenticated()? };
+            if read_only { self.0.describe_call.authenticated_gateway()? } else { self.0.publish_call.authenticated_gateway()? };
         gateway.check_ready()?;
         if read_only && !gateway.transactions_enabled() {
             return Ok(v1::TransactionResponse::default());
         }
-        if !read_only && !(1..=MAX_ID_BYTES).contains(&request.id.len()) {
+        if !read_only && !(1..=MAX_TRANSACTIONAL_ID_BYTES).contains(&request.id.len()) {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
-                format!("invalid transactional id: expected 1 to {MAX_ID_BYTES} bytes"),
+                format!("invalid transactional id: expected 1 to {MAX_TRANSACTIONAL_ID_BYTES} bytes"),
             ));
         }
-        let name = gateway.default_tenant()?;
-        let tenant = gateway.catalog().state().tenant_by_name(&name).map_or(TenantId::DEFAULT, |row| row.id);
+        let tenant_name = gateway.default_tenant()?;
+        let tenant = gateway.catalog().state().tenant_by_name(&tenant_name).map_or(TenantId::DEFAULT, |row| row.id);
         match &request.ask {
             Some(Ask::Init(_)) => gateway.require_feature_level(FeatureLevel::Transactions).await?,
             Some(Ask::Add(add)) => self.authorize_add(add)?,
@@ -57,7 +57,7 @@ impl ProtocolSession {
             }
         }
         let principal = gateway.principal().map(ToString::to_string).unwrap_or_default();
-        let is_privileged = gateway.can_see(&Resource::Tenant(name));
+        let is_privileged = gateway.can_see(&Resource::Tenant(tenant_name));
         let groups = self.0.groups.with_gateway(gateway.clone());
         groups
             .call_transaction_coordinator(
@@ -68,21 +68,21 @@ impl ProtocolSession {
     }
 
     /// Returns whether the client may publish to a stream.
-    pub fn may_publish(&self, stream: StreamId) -> bool {
-        self.0.publish.authenticated().and_then(|_| self.0.publish.stream(stream)).is_ok()
+    pub fn can_publish(&self, stream: StreamId) -> bool {
+        self.0.publish_call.authenticated_gateway().and_then(|_| self.0.publish_call.authorized_stream(stream)).is_ok()
     }
 
     fn authorize_add(&self, add: &Add) -> Result<(), ApiError> {
         for lane in &add.lanes {
-            self.0.publish.stream(StreamId(lane.stream_id))?;
+            self.0.publish_call.authorized_stream(StreamId(lane.stream_id))?;
         }
-        let gateway = self.0.read.authenticated()?;
+        let gateway = self.0.read_call.authenticated_gateway()?;
         for positions in &add.positions {
             let group = StreamName::new(positions.group.as_str())
                 .map_err(|error| ApiError::new(Reason::BadName, format!("invalid group name: {error}")))?;
             let stream =
                 positions.lanes.first().and_then(|first| first.lane).map_or(0, |lane| lane.stream_id);
-            let row = self.0.describe.stream(StreamId(stream))?;
+            let row = self.0.describe_call.authorized_stream(StreamId(stream))?;
             gateway.authorize(&Resource::Group(gateway.default_tenant()?, row.name.clone(), group))?;
         }
         Ok(())

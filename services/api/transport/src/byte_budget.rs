@@ -15,19 +15,19 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// starve large ones.
 #[derive(Debug)]
 pub struct ByteBudget {
-    capacity: u64,
+    capacity_bytes: u64,
     semaphore: Arc<Semaphore>,
     /// The sub-budget's limit in bytes and the semaphore that enforces it. `None` for a top-level budget.
-    sub_limit: Option<(u32, Arc<Semaphore>)>,
+    sub_budget_limit: Option<(u32, Arc<Semaphore>)>,
 }
 
 impl ByteBudget {
     pub fn new(capacity: u64) -> Arc<Self> {
         let permits = usize::try_from(capacity).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         Arc::new(Self {
-            capacity: permits as u64,
+            capacity_bytes: permits as u64,
             semaphore: Arc::new(Semaphore::new(permits)),
-            sub_limit: None,
+            sub_budget_limit: None,
         })
     }
 
@@ -36,22 +36,22 @@ impl ByteBudget {
     pub fn sub_budget(&self, bytes: u64) -> Arc<Self> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         let sub_budget = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
-        Arc::new(Self { capacity: self.capacity, semaphore: self.semaphore.clone(), sub_limit: sub_budget })
+        Arc::new(Self { capacity_bytes: self.capacity_bytes, semaphore: self.semaphore.clone(), sub_budget_limit: sub_budget })
     }
 
     pub fn capacity(&self) -> u64 {
-        self.capacity
+        self.capacity_bytes
     }
 
     /// Returns the bytes in use, including those reserved for the first waiter.
-    pub fn used(&self) -> u64 {
-        self.capacity - self.semaphore.available_permits() as u64
+    pub fn used_bytes(&self) -> u64 {
+        self.capacity_bytes - self.semaphore.available_permits() as u64
     }
 
     /// Acquires `bytes` without waiting. Returns `None` if too few are free.
     pub fn try_acquire(&self, bytes: u64) -> Option<BytePermit> {
         let bytes = u32::try_from(bytes).ok()?;
-        let sub_budget = match &self.sub_limit {
+        let sub_budget = match &self.sub_budget_limit {
             Some((limit, sub_budget)) => {
                 Some(sub_budget.clone().try_acquire_many_owned(bytes.min(*limit)).ok()?)
             }
@@ -66,8 +66,8 @@ impl ByteBudget {
 
     /// Waits for `bytes`. Returns `None` if that exceeds the capacity. Cancel safe.
     pub async fn acquire(&self, bytes: u64) -> Option<BytePermit> {
-        let permits = u32::try_from(bytes).ok().filter(|_| bytes <= self.capacity)?;
-        let sub_budget = match &self.sub_limit {
+        let permits = u32::try_from(bytes).ok().filter(|_| bytes <= self.capacity_bytes)?;
+        let sub_budget = match &self.sub_budget_limit {
             Some((limit, sub_budget)) => {
                 Some(sub_budget.clone().acquire_many_owned(permits.min(*limit)).await.ok()?)
             }
@@ -88,7 +88,7 @@ impl ByteBudget {
     pub async fn acquire_with_timeout(&self, bytes: u64, purpose: &str) -> Result<BytePermit, ApiError> {
         let result = tokio::time::timeout(ACQUIRE_TIMEOUT, self.acquire(bytes)).await;
         result.ok().flatten().ok_or_else(|| {
-            let limit = self.capacity;
+            let limit = self.capacity_bytes;
             let message = format!(
                 "this node has reached its limit of {limit} bytes for {purpose} in flight; try again"
             );
@@ -107,13 +107,13 @@ impl BytePermit {
     }
 
     /// Merges another permit from the same budget into this permit.
-    pub fn merge(&mut self, extra: Self) {
-        for (current, extra) in [(&mut self.0, extra.0), (&mut self.1, extra.1)] {
-            let Some(extra) = extra else { continue };
+    pub fn merge(&mut self, extra_permit: Self) {
+        for (current, extra_permit) in [(&mut self.0, extra_permit.0), (&mut self.1, extra_permit.1)] {
+            let Some(extra_permit) = extra_permit else { continue };
             match current {
-                Some(permit) if Arc::ptr_eq(permit.semaphore(), extra.semaphore()) => permit.merge(extra),
+                Some(permit) if Arc::ptr_eq(permit.semaphore(), extra_permit.semaphore()) => permit.merge(extra_permit),
                 // There is no permit yet, or it belongs to a sub-budget that is no longer used.
-                other => *other = Some(extra),
+                other => *other = Some(extra_permit),
             }
         }
     }
@@ -136,24 +136,24 @@ mod tests {
     #[test]
     fn enforces_capacity_and_releases_on_drop() {
         let budget = ByteBudget::new(100);
-        let mut first = budget.try_acquire(60).unwrap();
+        let mut first_permit = budget.try_acquire(60).unwrap();
         assert!(budget.try_acquire(41).is_none());
-        let second = budget.try_acquire(40).unwrap();
-        assert_eq!(budget.used(), 100);
-        let half = first.split(30);
-        assert_eq!((first.bytes(), half.bytes()), (30, 30));
-        drop(first);
-        assert_eq!(budget.used(), 70);
-        let mut half = half;
-        let all = half.split(1000);
-        assert_eq!((half.bytes(), all.bytes(), BytePermit::default().split(5).bytes()), (0, 30, 0));
-        half.merge(second);
-        half.merge(BytePermit::default());
-        assert_eq!(half.bytes(), 40);
-        drop(half);
-        assert_eq!(budget.used(), 30);
-        drop(all);
-        assert_eq!(budget.used(), 0);
+        let second_permit = budget.try_acquire(40).unwrap();
+        assert_eq!(budget.used_bytes(), 100);
+        let half_permit = first_permit.split(30);
+        assert_eq!((first_permit.bytes(), half_permit.bytes()), (30, 30));
+        drop(first_permit);
+        assert_eq!(budget.used_bytes(), 70);
+        let mut half_permit = half_permit;
+        let remaining_permit = half_permit.split(1000);
+        assert_eq!((half_permit.bytes(), remaining_permit.bytes(), BytePermit::default().split(5).bytes()), (0, 30, 0));
+        half_permit.merge(second_permit);
+        half_permit.merge(BytePermit::default());
+        assert_eq!(half_permit.bytes(), 40);
+        drop(half_permit);
+        assert_eq!(budget.used_bytes(), 30);
+        drop(remaining_permit);
+        assert_eq!(budget.used_bytes(), 0);
         assert!(budget.try_acquire(u64::MAX).is_none() && budget.try_acquire(101).is_none());
     }
 
@@ -167,10 +167,10 @@ mod tests {
         assert!(futures::poll!(&mut waiter).is_pending());
         assert!(budget.try_acquire(90).is_some());
         drop(permit.split(3));
-        assert!(futures::poll!(&mut waiter).is_pending() && budget.used() == 7);
+        assert!(futures::poll!(&mut waiter).is_pending() && budget.used_bytes() == 7);
         drop(permit);
-        let larger = waiter.await.unwrap();
-        assert_eq!((larger.bytes(), budget.used()), (30, 30));
+        let oversized_permit = waiter.await.unwrap();
+        assert_eq!((oversized_permit.bytes(), budget.used_bytes()), (30, 30));
         assert!(sub_budget.try_acquire(1).is_none());
     }
 
@@ -178,7 +178,7 @@ mod tests {
     async fn waiters_are_fifo_and_cancel_safe() {
         let budget = ByteBudget::new(100);
         let permit = budget.try_acquire(90).unwrap();
-        let large = tokio::spawn({
+        let large_request = tokio::spawn({
             let budget = budget.clone();
             async move { budget.acquire(80).await }
         });
@@ -187,10 +187,10 @@ mod tests {
         let timed_out = tokio::time::timeout(Duration::from_secs(1), budget.acquire(50)).await;
         assert!(timed_out.is_err());
         drop(permit);
-        let large = large.await.unwrap().unwrap();
-        assert_eq!((large.bytes(), budget.used()), (80, 80));
-        drop(large);
-        assert_eq!(budget.used(), 0);
+        let large_request = large_request.await.unwrap().unwrap();
+        assert_eq!((large_request.bytes(), budget.used_bytes()), (80, 80));
+        drop(large_request);
+        assert_eq!(budget.used_bytes(), 0);
         assert!(budget.acquire(101).await.is_none(), "it would wait for ever");
     }
 }

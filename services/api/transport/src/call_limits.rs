@@ -24,7 +24,7 @@ const MAX_RATE_CARD_BYTES: usize = 2 * MAX_CARD_BYTES;
 const MAX_SMALL_MESSAGE_BYTES: usize = 32 * 1024;
 /// Non-publish messages up to this size need no memory permit, so that flow-control credit and health checks do not
 /// queue behind a flood of publishes. The fixed memory allowance of each request covers them.
-const UNMETERED_BYTES: u64 = 64 * 1024;
+const MAX_UNMETERED_MESSAGE_BYTES: u64 = 64 * 1024;
 
 /// Classifies a call by the number and size of its request messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl CallKind {
         Ok(match self {
             Self::Publish => bytes + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES,
             Self::PublishBatches => bytes + BATCH_OVERHEAD_BYTES,
-            _ if bytes <= UNMETERED_BYTES => 0,
+            _ if bytes <= MAX_UNMETERED_MESSAGE_BYTES => 0,
             _ => bytes,
         })
     }
@@ -127,9 +127,9 @@ mod tests {
     #[test]
     fn only_publishes_need_permits_for_small_messages() {
         let publish = CallKind::from_path("/meridian.v1.EventService/Publish");
-        let batches = CallKind::from_path("/meridian.v1.EventService/PublishBatches");
+        let publish_batches = CallKind::from_path("/meridian.v1.EventService/PublishBatches");
         assert_eq!(publish.permit_bytes(10), Ok(10 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES));
-        assert_eq!(batches.permit_bytes(10), Ok(10 + BATCH_OVERHEAD_BYTES));
+        assert_eq!(publish_batches.permit_bytes(10), Ok(10 + BATCH_OVERHEAD_BYTES));
         for path in [
             "/meridian.v1.EventService/Subscribe",
             "/meridian.v1.EventService/InitProducer",
@@ -147,15 +147,15 @@ mod tests {
         }
         for path in ["/meridian.v1.EventService/Subscribe", "/meridian.v1.EventService/Read"] {
             assert_eq!(
-                CallKind::from_path(path).permit_bytes(UNMETERED_BYTES + 1),
-                Ok(UNMETERED_BYTES + 1),
+                CallKind::from_path(path).permit_bytes(MAX_UNMETERED_MESSAGE_BYTES + 1),
+                Ok(MAX_UNMETERED_MESSAGE_BYTES + 1),
                 "{path}"
             );
         }
         // A cursor of many partitions is larger than other small messages.
-        let groups = ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call| ("GroupService", call));
+        let group_methods = ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call| ("GroupService", call));
         for (service, method) in
-            groups.into_iter().chain([("QueueService", "PutQueue"), ("QueueService", "Settle")])
+            group_methods.into_iter().chain([("QueueService", "PutQueue"), ("QueueService", "Settle")])
         {
             let call = CallKind::from_path(&format!("/meridian.v1.{service}/{method}"));
             assert!(
@@ -171,7 +171,7 @@ mod tests {
             );
         }
         assert_eq!(
-            batches.permit_bytes(MAX_MESSAGE_BYTES as u64 + 1).unwrap_err().reason,
+            publish_batches.permit_bytes(MAX_MESSAGE_BYTES as u64 + 1).unwrap_err().reason,
             Reason::BatchTooLarge
         );
     }

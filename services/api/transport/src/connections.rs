@@ -30,7 +30,7 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2's receive queue is drained into the request buffers after this many bytes.
 const COALESCE_AFTER_BYTES: usize = 8 * 1024;
 /// How long a connection over the limit stays open, so that its client can read the error.
-const REJECTION_GRACE: Duration = Duration::from_secs(1);
+const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum rejected connections open at once. Further ones are closed immediately.
 pub const MAX_REJECTED_CONNECTIONS: usize = 32;
 /// How long to keep reading after the node closes a connection. Otherwise a client that is still sending would get a
@@ -51,7 +51,7 @@ struct ConnectionState {
     /// The node's connection limit, if this connection was accepted over it. Such a connection has its requests
     /// rejected and is then closed.
     exceeded_limit: Option<usize>,
-    remote: Option<SocketAddr>,
+    remote_address: Option<SocketAddr>,
     is_encrypted: bool,
     first_byte: OnceLock<u8>,
     certificate: Option<PeerCertificate>,
@@ -64,7 +64,7 @@ struct ConnectionState {
 impl Connection {
     /// Creates a handle for a connection that another listener accepted, such as the Kafka listener.
     pub fn from_address(remote: SocketAddr) -> Self {
-        Self(Arc::new(ConnectionState { remote: Some(remote), ..ConnectionState::default() }))
+        Self(Arc::new(ConnectionState { remote_address: Some(remote), ..ConnectionState::default() }))
     }
 
     /// Returns whether the connection uses TLS. Only such connections have a maximum age.
@@ -102,18 +102,18 @@ impl Connection {
     }
 
     /// Returns whether bytes were both sent and received since the previous call, and clears both flags.
-    pub(crate) fn is_in_use(&self) -> bool {
+    pub(crate) fn take_activity(&self) -> bool {
         self.0.has_received.swap(false, Ordering::Relaxed) & self.0.has_sent.swap(false, Ordering::Relaxed)
     }
 
-    fn record_write(&self, written: &Poll<io::Result<usize>>) {
-        if let Poll::Ready(Ok(1..)) = written {
+    fn record_write(&self, write_result: &Poll<io::Result<usize>>) {
+        if let Poll::Ready(Ok(1..)) = write_result {
             self.0.has_sent.store(true, Ordering::Relaxed);
         }
     }
 
     pub fn remote_address(&self) -> Option<SocketAddr> {
-        self.0.remote
+        self.0.remote_address
     }
 
     /// Request bodies that were received and not read yet.
@@ -129,7 +129,7 @@ impl Connection {
              some connections, try again, or use another node"
         );
         let error = ApiError::new(Reason::Overloaded, message).with("limit", limit);
-        Some(error.with("setting", "limits.connections").retry_after(REJECTION_GRACE))
+        Some(error.with("setting", "limits.connections").retry_after(REJECTION_GRACE_PERIOD))
     }
 }
 
@@ -159,13 +159,13 @@ pub fn accept_with_retry(
 /// Limits the number of client connections. Clones share the limit, so it covers all listeners of a node.
 #[derive(Clone, Debug)]
 pub struct ConnectionSlots {
-    limit: usize,
+    max_connections: usize,
     semaphore: Arc<Semaphore>,
 }
 
 impl ConnectionSlots {
-    pub fn new(limit: usize) -> Self {
-        Self { limit, semaphore: Arc::new(Semaphore::new(limit)) }
+    pub fn new(max_connections: usize) -> Self {
+        Self { max_connections, semaphore: Arc::new(Semaphore::new(max_connections)) }
     }
 }
 
@@ -177,27 +177,27 @@ pub fn accept(
     slots: ConnectionSlots,
     metrics: Arc<Metrics>,
 ) -> impl Stream<Item = io::Result<NewConnection>> + Send + 'static {
-    let ConnectionSlots { limit, semaphore: slots } = slots;
+    let ConnectionSlots { max_connections, semaphore: slots } = slots;
     let rejected_slots = Arc::new(Semaphore::new(MAX_REJECTED_CONNECTIONS));
-    let mut congestion = Congestion::new(limit);
+    let mut congestion = CongestionTracker::new(max_connections);
     accept_with_retry(listener, name).filter_map(move |accepted| {
         let admit = |stream| {
-            let free = slots.available_permits();
+            let free_slots = slots.available_permits();
             if let Ok(slot) = slots.clone().try_acquire_owned() {
-                if let Some(rejected) = congestion.on_admitted(free) {
-                    tracing::info!(limit, rejected, "accepting new connections again");
+                if let Some(rejected) = congestion.on_admitted(free_slots) {
+                    tracing::info!(max_connections, rejected, "accepting new connections again");
                 }
                 return Some(NewConnection { stream, slot, exceeded_limit: None });
             }
             metrics.refused_connections.inc();
             if congestion.on_rejected() {
                 tracing::warn!(
-                    limit,
+                    max_connections,
                     "reached `limits.connections`: new connections are rejected until others close"
                 );
             }
             let slot = rejected_slots.clone().try_acquire_owned().ok()?;
-            Some(NewConnection { stream, slot, exceeded_limit: Some(limit) })
+            Some(NewConnection { stream, slot, exceeded_limit: Some(max_connections) })
         };
         std::future::ready(accepted.map(admit).transpose())
     })
@@ -205,27 +205,27 @@ pub fn accept(
 
 /// Tracks whether the connection limit is reached, so that it is logged once instead of per connection.
 #[derive(Debug)]
-struct Congestion {
-    limit: usize,
+struct CongestionTracker {
+    max_connections: usize,
     /// Connections rejected since the limit was reached. `None` while below the limit.
-    rejected: Option<u64>,
+    rejected_count: Option<u64>,
 }
 
-impl Congestion {
-    fn new(limit: usize) -> Self {
-        Self { limit, rejected: None }
+impl CongestionTracker {
+    fn new(max_connections: usize) -> Self {
+        Self { max_connections, rejected_count: None }
     }
 
     /// Counts a rejection. Returns `true` for the first one since the limit was reached.
     fn on_rejected(&mut self) -> bool {
-        *self.rejected.get_or_insert(0) += 1;
-        self.rejected == Some(1)
+        *self.rejected_count.get_or_insert(0) += 1;
+        self.rejected_count == Some(1)
     }
 
     /// Records that a connection was accepted with `free_slots` available. Once over a tenth of the slots is free, ends
     /// the congestion and returns its number of rejections. The margin prevents repeated logging near the limit.
-    fn on_admitted(&mut self, free: usize) -> Option<u64> {
-        if free > self.limit / 10 { self.rejected.take() } else { None }
+    fn on_admitted(&mut self, free_slots: usize) -> Option<u64> {
+        if free_slots > self.max_connections / 10 { self.rejected_count.take() } else { None }
     }
 }
 
@@ -249,7 +249,7 @@ impl NewConnection {
         let peer = self.stream.peer_addr().ok()?;
         let handshake = tls.accept(self.stream, peer);
         let stream = match self.exceeded_limit {
-            Some(_) => tokio::time::timeout(REJECTION_GRACE, handshake).await.ok()?,
+            Some(_) => tokio::time::timeout(REJECTION_GRACE_PERIOD, handshake).await.ok()?,
             None => handshake.await,
         };
         Some(ClientStream::new(stream.ok()?, self.slot, self.exceeded_limit))
@@ -277,12 +277,12 @@ impl ClientStream {
     ) -> Self {
         let state = ConnectionState {
             exceeded_limit,
-            remote: stream.get_ref().peer_addr().ok(),
+            remote_address: stream.get_ref().peer_addr().ok(),
             is_encrypted: stream.is_encrypted(),
             certificate: stream.certificate().cloned(),
             ..ConnectionState::default()
         };
-        let close_timer = if exceeded_limit.is_some() { REJECTION_GRACE } else { FIRST_BYTE_TIMEOUT };
+        let close_timer = if exceeded_limit.is_some() { REJECTION_GRACE_PERIOD } else { FIRST_BYTE_TIMEOUT };
         let close_timer = Some(Box::pin(tokio::time::sleep(close_timer)));
         Self {
             stream,
@@ -320,18 +320,18 @@ impl AsyncRead for ClientStream {
             }
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client sent no data")));
         }
-        let before = buffer.filled().len();
-        let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
-        let received = buffer.filled().len() - before;
-        if received > 0 {
-            self.uncoalesced_bytes += received;
-            self.connection.0.first_byte.get_or_init(|| buffer.filled()[before]);
+        let filled_before = buffer.filled().len();
+        let poll_result = Pin::new(&mut self.stream).poll_read(context, buffer);
+        let received_bytes = buffer.filled().len() - filled_before;
+        if received_bytes > 0 {
+            self.uncoalesced_bytes += received_bytes;
+            self.connection.0.first_byte.get_or_init(|| buffer.filled()[filled_before]);
             self.connection.0.has_received.store(true, Ordering::Relaxed);
             if !is_rejected {
                 self.close_timer = None;
             }
         }
-        polled
+        poll_result
     }
 }
 
@@ -341,9 +341,9 @@ impl AsyncWrite for ClientStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.connection.record_write(&written);
-        written
+        let write_result = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.connection.record_write(&write_result);
+        write_result
     }
 
     fn poll_write_vectored(
@@ -351,9 +351,9 @@ impl AsyncWrite for ClientStream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.connection.record_write(&written);
-        written
+        let write_result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.connection.record_write(&write_result);
+        write_result
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -397,20 +397,20 @@ mod tests {
         let slots = ConnectionSlots::new(1);
         let mut connections = std::pin::pin!(accept(listener, "client", slots, Arc::default()));
         let mut client = TcpStream::connect(address).await.unwrap();
-        let node = connections.next().await.unwrap().unwrap();
+        let server_side = connections.next().await.unwrap().unwrap();
         client.write_all(&[7; 64 * 1024]).await.unwrap();
-        let mut node = node.negotiate_tls(&ServerTls::disabled(Audience::Clients)).await.unwrap();
-        node.write_all(b"the last word").await.unwrap();
-        node.shutdown().await.unwrap();
-        drop(node);
-        let mut received = Vec::new();
-        client.read_to_end(&mut received).await.unwrap();
-        assert_eq!(received, b"the last word");
+        let mut server_side = server_side.negotiate_tls(&ServerTls::disabled(Audience::Clients)).await.unwrap();
+        server_side.write_all(b"the last word").await.unwrap();
+        server_side.shutdown().await.unwrap();
+        drop(server_side);
+        let mut received_bytes = Vec::new();
+        client.read_to_end(&mut received_bytes).await.unwrap();
+        assert_eq!(received_bytes, b"the last word");
     }
 
     #[test]
     fn logs_limit_once_per_congestion() {
-        let mut congestion = Congestion::new(100);
+        let mut congestion = CongestionTracker::new(100);
         assert_eq!(congestion.on_admitted(100), None, "there was room all the time");
         assert!(congestion.on_rejected());
         for _ in 0..5 {
@@ -420,7 +420,7 @@ mod tests {
         assert_eq!(congestion.on_admitted(11), Some(6));
         assert!(congestion.on_rejected(), "that is news again");
         // The end of congestion is also reported with a limit of one connection.
-        let mut congestion = Congestion::new(1);
+        let mut congestion = CongestionTracker::new(1);
         assert!(congestion.on_rejected());
         assert_eq!(congestion.on_admitted(1), Some(1));
     }

@@ -17,7 +17,7 @@ use tonic::body::Body;
 use tower::Service;
 
 /// The HTTP/2 code that resets the call of a client that reads too slowly. gRPC clients map it to RESOURCE_EXHAUSTED.
-const TOO_SLOW: Reason = Reason::ENHANCE_YOUR_CALM;
+const SLOW_CLIENT_RESET_CODE: Reason = Reason::ENHANCE_YOUR_CALM;
 
 /// Resets a call whose client does not read its response. Stored in the request's extensions.
 #[derive(Clone, Debug, Default)]
@@ -53,13 +53,13 @@ impl ResetHandle {
     /// Waits until the call must be reset. Meant for servers that cannot report being blocked on the client: a stall is
     /// detected when `poll_count`, the number of polls of the response body, stops growing.
     pub async fn wait_for_reset(&self, poll_count: &AtomicU64) {
-        let stalled = async {
+        let wait_for_stall = async {
             let timeout = *self.0.drain_timeout.wait().await;
-            let mut previous = poll_count.load(Ordering::Relaxed);
+            let mut previous_polls = poll_count.load(Ordering::Relaxed);
             loop {
                 tokio::time::sleep(timeout).await;
-                let current = poll_count.load(Ordering::Relaxed);
-                if std::mem::replace(&mut previous, current) == current {
+                let current_polls = poll_count.load(Ordering::Relaxed);
+                if std::mem::replace(&mut previous_polls, current_polls) == current_polls {
                     return tracing::info!(
                         "cancelling a call: the client is not reading the end of the response"
                     );
@@ -68,14 +68,14 @@ impl ResetHandle {
         };
         tokio::select! {
             () = self.0.reset_now.notified() => {}
-            () = stalled => {}
+            () = wait_for_stall => {}
         }
     }
 }
 
 /// A guard that is dropped once HTTP/2 no longer buffers any part of the response. Stored in the request's extensions.
 #[derive(Clone, Debug)]
-pub(crate) struct UnsentGuard(
+pub(crate) struct UnsentResponseGuard(
     #[allow(dead_code, reason = "what counts is when it is dropped")] Arc<oneshot::Sender<Infallible>>,
 );
 
@@ -88,9 +88,9 @@ pub(crate) async fn serve_request<S>(
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
     let reset = ResetHandle::default();
-    let (unsent, all_sent) = oneshot::channel();
+    let (unsent_tx, all_sent) = oneshot::channel();
     request.extensions_mut().insert(reset.clone());
-    request.extensions_mut().insert(UnsentGuard(Arc::new(unsent)));
+    request.extensions_mut().insert(UnsentResponseGuard(Arc::new(unsent_tx)));
     let response = async {
         let Ok(()) = poll_fn(|context| service.poll_ready(context)).await;
         service.call(request).await
@@ -102,29 +102,29 @@ pub(crate) async fn serve_request<S>(
     };
     let (parts, body) = response.into_parts();
     let is_complete = body.is_end_stream();
-    let Ok(mut out) = respond.send_response(http::Response::from_parts(parts, ()), is_complete) else {
+    let Ok(mut send_stream) = respond.send_response(http::Response::from_parts(parts, ()), is_complete) else {
         return;
     };
     if is_complete {
         return;
     }
-    let sending = async {
-        send_body(&mut out, body, &reset).await?;
+    let send_response = async {
+        send_body(&mut send_stream, body, &reset).await?;
         // Wait until HTTP/2 has sent everything, and reset the call on timeout. Otherwise a client that is blocked on
         // sending and does not read would never see the stream end.
         tokio::select! {
             biased;
             _ = all_sent => Ok(()),
-            () = reset.drain_timed_out() => Err(TOO_SLOW),
+            () = reset.drain_timed_out() => Err(SLOW_CLIENT_RESET_CODE),
         }
     };
     let reset_reason = tokio::select! {
         biased;
-        sending = sending => sending.err(),
-        () = reset.0.reset_now.notified() => Some(TOO_SLOW),
+        send_response = send_response => send_response.err(),
+        () = reset.0.reset_now.notified() => Some(SLOW_CLIENT_RESET_CODE),
     };
     if let Some(reason) = reset_reason {
-        out.send_reset(reason);
+        send_stream.send_reset(reason);
     }
 }
 
@@ -132,17 +132,17 @@ pub(crate) async fn serve_request<S>(
 ///
 /// # Errors
 /// Fails if the body fails or the drain timeout expires.
-async fn send_body(out: &mut SendStream<Bytes>, mut body: Body, reset: &ResetHandle) -> Result<(), Reason> {
+async fn send_body(send_stream: &mut SendStream<Bytes>, mut body: Body, reset: &ResetHandle) -> Result<(), Reason> {
     loop {
-        let next = poll_fn(|context| match out.poll_reset(context) {
+        let next_frame = poll_fn(|context| match send_stream.poll_reset(context) {
             Poll::Ready(_) => Poll::Ready(None),
             Poll::Pending => Pin::new(&mut body).poll_frame(context).map(Some),
         });
         // Failing to send means that the client is gone.
-        match next.await {
+        match next_frame.await {
             None => return Ok(()),
             Some(None) => {
-                let _ = out.send_data(Bytes::new(), true);
+                let _ = send_stream.send_data(Bytes::new(), true);
                 return Ok(());
             }
             Some(Some(Err(_))) => return Err(Reason::INTERNAL_ERROR),
@@ -151,17 +151,17 @@ async fn send_body(out: &mut SendStream<Bytes>, mut body: Body, reset: &ResetHan
                     let is_last = body.is_end_stream();
                     let is_open = tokio::select! {
                         biased;
-                        is_open = wait_for_window(out, &data) => is_open,
-                        () = reset.drain_timed_out() => return Err(TOO_SLOW),
+                        is_open = wait_for_send_capacity(send_stream, &data) => is_open,
+                        () = reset.drain_timed_out() => return Err(SLOW_CLIENT_RESET_CODE),
                     };
-                    if !is_open || out.send_data(data, is_last).is_err() || is_last {
+                    if !is_open || send_stream.send_data(data, is_last).is_err() || is_last {
                         return Ok(());
                     }
                 }
                 Err(frame) => {
-                    out.reserve_capacity(0);
+                    send_stream.reserve_capacity(0);
                     if let Ok(trailers) = frame.into_trailers() {
-                        let _ = out.send_trailers(trailers);
+                        let _ = send_stream.send_trailers(trailers);
                     }
                     return Ok(());
                 }
@@ -172,14 +172,14 @@ async fn send_body(out: &mut SendStream<Bytes>, mut body: Body, reset: &ResetHan
 
 /// Waits until the client's flow-control window is open, so that HTTP/2 buffers no more than `data`. Returns `false` if
 /// the call was cancelled.
-async fn wait_for_window(out: &mut SendStream<Bytes>, data: &Bytes) -> bool {
+async fn wait_for_send_capacity(send_stream: &mut SendStream<Bytes>, data: &Bytes) -> bool {
     if data.is_empty() {
         return true;
     }
     // Reserve only one byte, because capacity reserved for one call is unavailable to the others.
-    out.reserve_capacity(1);
-    while out.capacity() == 0 {
-        if !matches!(poll_fn(|context| out.poll_capacity(context)).await, Some(Ok(_))) {
+    send_stream.reserve_capacity(1);
+    while send_stream.capacity() == 0 {
+        if !matches!(poll_fn(|context| send_stream.poll_capacity(context)).await, Some(Ok(_))) {
             return false;
         }
     }

@@ -9,30 +9,30 @@ use tokio::time::Instant;
 use crate::connections::Connection;
 
 /// Minimum time between warnings, because misdirected Kafka clients reconnect immediately.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const MIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Produces rate-limited warnings about Kafka clients on the gRPC port.
 #[derive(Debug)]
 pub(super) struct KafkaClientDetector {
     /// `None` if this node has no Kafka listener.
     kafka_port: Option<u16>,
-    last_logged: Mutex<Option<Instant>>,
+    last_warning_at: Mutex<Option<Instant>>,
 }
 
 impl KafkaClientDetector {
     pub fn new(kafka_port: Option<u16>) -> Self {
-        Self { kafka_port, last_logged: Mutex::default() }
+        Self { kafka_port, last_warning_at: Mutex::default() }
     }
 
     /// Returns the warning to log for a failed HTTP/2 handshake, or `None` if the client is not a Kafka client or a
     /// warning was logged recently.
-    pub fn advice(&self, connection: &Connection) -> Option<String> {
-        let mut last_logged = self.last_logged.lock();
+    pub fn warning_for(&self, connection: &Connection) -> Option<String> {
+        let mut last_warning_at = self.last_warning_at.lock();
         // A Kafka request starts with a four-byte length, and the first request is short, so its first byte is zero.
-        if connection.first_byte() != Some(0) || last_logged.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
+        if connection.first_byte() != Some(0) || last_warning_at.is_some_and(|logged_at| logged_at.elapsed() < MIN_WARNING_INTERVAL) {
             return None;
         }
-        *last_logged = Some(Instant::now());
+        *last_warning_at = Some(Instant::now());
         let (peer, remedy) = (
             connection.remote_address()?,
             match self.kafka_port {
@@ -74,12 +74,12 @@ mod tests {
             connection_starting_with(b"GET / HTTP/1.1").await,
         );
         let detector = KafkaClientDetector::new(Some(9092));
-        assert_eq!(detector.advice(&http), None);
-        assert!(detector.advice(&kafka).unwrap().ends_with("use port 9092"));
-        assert_eq!(detector.advice(&kafka), None);
+        assert_eq!(detector.warning_for(&http), None);
+        assert!(detector.warning_for(&kafka).unwrap().ends_with("use port 9092"));
+        assert_eq!(detector.warning_for(&kafka), None);
         tokio::time::pause();
-        tokio::time::advance(LOG_INTERVAL).await;
-        assert!(detector.advice(&kafka).is_some());
-        assert!(KafkaClientDetector::new(None).advice(&kafka).unwrap().contains("set listen.kafka"));
+        tokio::time::advance(MIN_WARNING_INTERVAL).await;
+        assert!(detector.warning_for(&kafka).is_some());
+        assert!(KafkaClientDetector::new(None).warning_for(&kafka).unwrap().contains("set listen.kafka"));
     }
 }

@@ -30,22 +30,22 @@ const MAX_AGE_GRACE: Duration = Duration::from_secs(60);
 /// until then.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection with no calls for this long is closed gracefully. The client reconnects for its next call.
-const IDLE_PERIOD: Duration = Duration::from_secs(600);
+const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
 /// h2's allowance for small DATA frames. Each queued frame is charged the bytes by which it is under 256, and h2 closes
 /// the connection above this total. The value is several times what can arrive between two drains of the queue.
-const DATA_FRAME_BUDGET: usize = 512 * 1024;
+const DATA_FRAME_BUDGET_BYTES: usize = 512 * 1024;
 
 /// HTTP/2 flow control and connection lifetime settings for clients.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpLimits {
     /// The connection's flow-control window. Each request gets half of it.
-    pub window_bytes: u32,
+    pub flow_window_bytes: u32,
     pub max_frame_bytes: u32,
     /// Maximum concurrent requests per connection.
     pub max_requests: u32,
     /// Maximum age of a TLS connection, which bounds how long a connection can outlive its certificate.
-    pub max_age: Duration,
+    pub max_connection_age: Duration,
 }
 
 /// Serves connections until `shutdown` is cancelled, then waits for open requests to finish. `kafka_port` is logged as
@@ -104,12 +104,12 @@ async fn serve_connection<S>(
     let Some(stream) = stream else { return };
     let connection = stream.connection().clone();
     let mut http = h2::server::Builder::new();
-    http.initial_window_size(limits.window_bytes / 2)
-        .initial_connection_window_size(limits.window_bytes)
+    http.initial_window_size(limits.flow_window_bytes / 2)
+        .initial_connection_window_size(limits.flow_window_bytes)
         .max_frame_size(limits.max_frame_bytes)
         .max_concurrent_streams(limits.max_requests)
         .max_header_list_size(MAX_HEADER_BYTES)
-        .data_frame_budget(DATA_FRAME_BUDGET);
+        .data_frame_budget(DATA_FRAME_BUDGET_BYTES);
     let handshake = tokio::select! {
         handshake = http.handshake::<_, Bytes>(stream) => handshake,
         () = tokio::time::sleep(PREFACE_TIMEOUT) => return tracing::debug!("a client sent no HTTP/2 preface in time"),
@@ -118,7 +118,7 @@ async fn serve_connection<S>(
     let mut http = match handshake {
         Ok(http) => http,
         Err(error) => {
-            if let Some(advice) = kafka_detector.advice(&connection) {
+            if let Some(advice) = kafka_detector.warning_for(&connection) {
                 tracing::warn!("{advice}");
             }
             return tracing::debug!(%error, "the HTTP/2 handshake with a client failed");
@@ -126,10 +126,10 @@ async fn serve_connection<S>(
     };
     let Some(pings) = http.ping_pong() else { return };
     let no_more_calls = shutdown.child_token();
-    let unresponsive = until_unresponsive(pings, &connection);
-    let aging = enforce_max_age(&connection, limits.max_age, &no_more_calls);
-    tokio::pin!(unresponsive, aging);
-    let mut idle_checks = tokio::time::interval(IDLE_PERIOD);
+    let unresponsive = wait_until_unresponsive(pings, &connection);
+    let max_age_enforcer = enforce_max_age(&connection, limits.max_connection_age, &no_more_calls);
+    tokio::pin!(unresponsive, max_age_enforcer);
+    let mut idle_checks = tokio::time::interval(IDLE_CONNECTION_TIMEOUT);
     // `was_used` starts as true, because the first idle check fires immediately.
     let (mut is_closing, mut was_used) = (false, true);
     loop {
@@ -137,7 +137,7 @@ async fn serve_connection<S>(
             request = http.accept() => match request {
                 Some(Ok((request, respond))) => {
                     was_used = true;
-                    let mut request = request.map(|body| Body::new(connection.receive_buffers().body(body)));
+                    let mut request = request.map(|body| Body::new(connection.receive_buffers().register_request(body)));
                     request.extensions_mut().insert(connection.clone());
                     tokio::spawn(serve_request(service.clone(), request, respond));
                 }
@@ -151,7 +151,7 @@ async fn serve_connection<S>(
                 }
                 was_used = http.has_streams();
             }
-            never = &mut aging => match never {},
+            never = &mut max_age_enforcer => match never {},
             () = no_more_calls.cancelled(), if !is_closing => {
                 is_closing = true;
                 http.graceful_shutdown();
@@ -164,14 +164,14 @@ async fn serve_connection<S>(
 /// period. The connection closes with its last call.
 async fn enforce_max_age(
     connection: &Connection,
-    age: Duration,
+    max_age: Duration,
     no_more_calls: &CancellationToken,
 ) -> Infallible {
     if connection.is_encrypted() {
         // Add jitter, so that clients that connected together do not all reconnect together.
-        tokio::time::sleep(age.mul_f64(rand::random_range(0.9..1.0))).await;
+        tokio::time::sleep(max_age.mul_f64(rand::random_range(0.9..1.0))).await;
         no_more_calls.cancel();
-        tokio::time::sleep((age / 10).min(MAX_AGE_GRACE)).await;
+        tokio::time::sleep((max_age / 10).min(MAX_AGE_GRACE)).await;
         connection.end_streams();
     }
     std::future::pending().await
@@ -179,17 +179,17 @@ async fn enforce_max_age(
 
 /// Waits until the client stops answering pings or reading. The caller must then close the connection, because nothing
 /// else frees the data buffered for that client.
-async fn until_unresponsive(mut pings: PingPong, connection: &Connection) {
+async fn wait_until_unresponsive(mut pings: PingPong, connection: &Connection) {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
-        if connection.is_in_use() {
+        if connection.take_activity() {
             continue;
         }
         let pong = pings.ping(Ping::opaque());
         tokio::pin!(pong);
         // Keep waiting while data still flows, because on a slow network the ping and its reply queue behind it.
         while tokio::time::timeout(PING_TIMEOUT, &mut pong).await.is_err() {
-            if !connection.is_in_use() {
+            if !connection.take_activity() {
                 return;
             }
         }

@@ -16,16 +16,16 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::connections::{ConnectionSlots, accept};
-use crate::exchange::{ResetHandle, UnsentGuard};
+use crate::exchange::{ResetHandle, UnsentResponseGuard};
 use crate::response_body::ResponseBody;
 use crate::response_stream::{chain_status, response_stream};
 
-const MAX_AGE: Duration = Duration::from_millis(300);
-const LIMITS: HttpLimits =
-    HttpLimits { window_bytes: 1 << 20, max_frame_bytes: 16 * 1024, max_requests: 16, max_age: MAX_AGE };
+const MAX_CONNECTION_AGE: Duration = Duration::from_millis(300);
+const HTTP_LIMITS: HttpLimits =
+    HttpLimits { flow_window_bytes: 1 << 20, max_frame_bytes: 16 * 1024, max_requests: 16, max_connection_age: MAX_CONNECTION_AGE };
 /// A credit message, the smallest message that clients send frequently.
 const CREDIT_MESSAGE: Bytes = Bytes::from_static(b"\0\0\0\0\x06\x12\x04\x08\x80\x80\x04");
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A service that responds by calling a closure.
 #[derive(Clone)]
@@ -50,13 +50,13 @@ where
     }
 }
 
-struct Fixture {
+struct ListenerFixture {
     client: SendRequest<Bytes>,
-    close: CancellationToken,
+    shutdown: CancellationToken,
     server: JoinHandle<()>,
 }
 
-impl Fixture {
+impl ListenerFixture {
     /// Starts a plaintext listener and connects a client.
     async fn start<F, A>(handler: F) -> Self
     where
@@ -79,9 +79,9 @@ impl Fixture {
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let close = CancellationToken::new();
+        let shutdown = CancellationToken::new();
         let incoming = accept(listener, "client", ConnectionSlots::new(10), Default::default());
-        let server = tokio::spawn(serve(incoming, tls, FnService(handler), LIMITS, None, close.clone()));
+        let server = tokio::spawn(serve(incoming, tls, FnService(handler), HTTP_LIMITS, None, shutdown.clone()));
         // A connection that sends nothing must not block others.
         let _idle_client = TcpStream::connect(address).await.unwrap();
         let stream = connect(TcpStream::connect(address).await.unwrap()).await;
@@ -89,12 +89,12 @@ impl Fixture {
         http.initial_connection_window_size(1 << 20);
         let (client, connection) = http.handshake(stream).await.unwrap();
         tokio::spawn(connection);
-        Self { client, close, server }
+        Self { client, shutdown, server }
     }
 
     async fn request(&mut self, path: &str) -> Response<h2::RecvStream> {
         let (response, _) = self.client.send_request(request(path), true).unwrap();
-        tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap()
+        tokio::time::timeout(TEST_TIMEOUT, response).await.expect("timed out waiting for the response").unwrap()
     }
 }
 
@@ -110,7 +110,7 @@ fn empty_response() -> Response<Body> {
 #[tokio::test]
 async fn many_queued_tiny_messages_do_not_close_connection() {
     let (release, released) = watch::channel(false);
-    let mut fixture = Fixture::start(move |request| {
+    let mut fixture = ListenerFixture::start(move |request| {
         let mut released = released.clone();
         async move {
             if request.uri().path() == "/other" {
@@ -131,25 +131,25 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
         }
     })
     .await;
-    let (response, mut out) = fixture.client.send_request(request("/"), false).unwrap();
-    let messages = LIMITS.window_bytes as usize / 2 / CREDIT_MESSAGE.len();
+    let (response, mut outgoing) = fixture.client.send_request(request("/"), false).unwrap();
+    let messages_per_window = HTTP_LIMITS.flow_window_bytes as usize / 2 / CREDIT_MESSAGE.len();
     let mut send = async |count| {
         for _ in 0..count {
-            out.reserve_capacity(CREDIT_MESSAGE.len());
-            while out.capacity() < CREDIT_MESSAGE.len() {
-                poll_fn(|context| out.poll_capacity(context)).await.unwrap().unwrap();
+            outgoing.reserve_capacity(CREDIT_MESSAGE.len());
+            while outgoing.capacity() < CREDIT_MESSAGE.len() {
+                poll_fn(|context| outgoing.poll_capacity(context)).await.unwrap().unwrap();
             }
-            out.send_data(CREDIT_MESSAGE, false).unwrap();
+            outgoing.send_data(CREDIT_MESSAGE, false).unwrap();
         }
     };
-    tokio::time::timeout(TIMEOUT, send(messages)).await.expect("timed out filling the window");
+    tokio::time::timeout(TEST_TIMEOUT, send(messages_per_window)).await.expect("timed out filling the window");
     assert_eq!(fixture.request("/other").await.status(), 200);
     release.send(true).unwrap();
-    tokio::time::timeout(TIMEOUT, send(messages)).await.expect("the window did not reopen");
-    out.send_data(Bytes::new(), true).unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, send(messages_per_window)).await.expect("the window did not reopen");
+    outgoing.send_data(Bytes::new(), true).unwrap();
     let response =
-        tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
-    assert_eq!(response.headers()["bytes"], HeaderValue::from(2 * messages * CREDIT_MESSAGE.len()));
+        tokio::time::timeout(TEST_TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
+    assert_eq!(response.headers()["bytes"], HeaderValue::from(2 * messages_per_window * CREDIT_MESSAGE.len()));
 }
 
 /// An infinite response body. Each chunk holds a sender, so the test can tell when all are dropped.
@@ -174,27 +174,27 @@ impl http_body::Body for EndlessBody {
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, tonic::Status>>> {
-        let part = TrackedChunk(vec![7; 40_000], self.0.clone());
-        Poll::Ready(Some(Ok(http_body::Frame::data(Bytes::from_owner(part)))))
+        let chunk = TrackedChunk(vec![7; 40_000], self.0.clone());
+        Poll::Ready(Some(Ok(http_body::Frame::data(Bytes::from_owner(chunk)))))
     }
 }
 
 #[tokio::test]
 async fn reset_frees_unread_response_and_spares_other_calls() {
     let (reset_tx, mut resets) = mpsc::channel(1);
-    let (tracker, mut all_dropped) = mpsc::channel(1);
+    let (drop_tracker, mut all_dropped) = mpsc::channel(1);
     // The first call takes the original sender, so that the channel closes once its response body and chunks are
     // dropped.
-    let tracker = std::sync::Arc::new(parking_lot::Mutex::new(Some(tracker)));
-    let mut fixture = Fixture::start(move |request| {
-        let (reset_tx, tracker) = (reset_tx.clone(), tracker.clone());
+    let drop_tracker = std::sync::Arc::new(parking_lot::Mutex::new(Some(drop_tracker)));
+    let mut fixture = ListenerFixture::start(move |request| {
+        let (reset_tx, drop_tracker) = (reset_tx.clone(), drop_tracker.clone());
         async move {
             if request.uri().path() == "/other" {
                 return empty_response();
             }
-            let tracker = tracker.lock().take().unwrap();
+            let drop_tracker = drop_tracker.lock().take().unwrap();
             reset_tx.send(request.extensions().get::<ResetHandle>().unwrap().clone()).await.unwrap();
-            Response::new(Body::new(EndlessBody(tracker)))
+            Response::new(Body::new(EndlessBody(drop_tracker)))
         }
     })
     .await;
@@ -203,11 +203,11 @@ async fn reset_frees_unread_response_and_spares_other_calls() {
     assert_eq!(fixture.request("/other").await.status(), 200);
     assert!(all_dropped.try_recv().is_err_and(|error| error == mpsc::error::TryRecvError::Empty), "held");
     reset.reset_now();
-    assert_eq!(tokio::time::timeout(TIMEOUT, all_dropped.recv()).await, Ok(None), "all of it is given back");
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, all_dropped.recv()).await, Ok(None), "all of it is given back");
     assert_eq!(fixture.request("/other").await.status(), 200, "other calls continue");
     let error = loop {
         match response.data().await.expect("no end") {
-            Ok(part) => response.flow_control().release_capacity(part.len()).unwrap(),
+            Ok(chunk) => response.flow_control().release_capacity(chunk.len()).unwrap(),
             Err(error) => break error,
         }
     };
@@ -225,7 +225,7 @@ impl http_body::Body for SizedChunksBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, tonic::Status>>> {
-        self.0.poll_next_unpin(context).map(|next| match next? {
+        self.0.poll_next_unpin(context).map(|ready_client| match ready_client? {
             Ok(size) => Some(Ok(http_body::Frame::data(vec![7; size].into()))),
             Err(status) => {
                 Some(Ok(http_body::Frame::trailers(status.into_http::<()>().into_parts().0.headers)))
@@ -240,37 +240,37 @@ async fn resets_finished_stream_that_client_does_not_read() {
     const CHUNK_BYTES: usize = 40_000;
     // With four chunks, the data that the client does not read waits in the response queue. With two, it waits in
     // HTTP/2's buffer together with the trailers.
-    for chunks in [4, 2] {
+    for chunk_count in [4, 2] {
         let slots = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
-        let free = slots.clone();
-        let mut fixture = Fixture::start(move |request| {
+        let observed_slots = slots.clone();
+        let mut fixture = ListenerFixture::start(move |request| {
             let slot = slots.clone().try_acquire_owned().unwrap();
-            let unsent = request.extensions().get::<UnsentGuard>().cloned();
+            let unsent = request.extensions().get::<UnsentResponseGuard>().cloned();
             let reset = request.extensions().get::<ResetHandle>().cloned();
             async move {
-                let (out, response_rx, end) =
-                    response_stream::<usize>(chunks, reset, Duration::from_millis(50));
-                for _ in 0..chunks {
-                    out.sender.send(CHUNK_BYTES).await.unwrap();
+                let (outgoing, response_rx, end) =
+                    response_stream::<usize>(chunk_count, reset, Duration::from_millis(50));
+                for _ in 0..chunk_count {
+                    outgoing.sender.send(CHUNK_BYTES).await.unwrap();
                 }
-                out.end_with(tonic::Status::resource_exhausted("no room for the next request"));
+                outgoing.end_with_status(tonic::Status::resource_exhausted("no room for the next request"));
                 let body = Body::new(SizedChunksBody(chain_status(response_rx, end).boxed()));
                 Response::new(Body::new(ResponseBody::new(body, None, None, (slot, unsent))))
             }
         })
         .await;
-        let (response, mut out) = fixture.client.send_request(request("/"), false).unwrap();
-        let _unread = tokio::time::timeout(TIMEOUT, response)
+        let (response, mut outgoing) = fixture.client.send_request(request("/"), false).unwrap();
+        let _unread = tokio::time::timeout(TEST_TIMEOUT, response)
             .await
             .expect("timed out waiting for the response")
             .unwrap();
-        let reset = tokio::time::timeout(TIMEOUT, poll_fn(|context| out.poll_reset(context))).await;
+        let reset = tokio::time::timeout(TEST_TIMEOUT, poll_fn(|context| outgoing.poll_reset(context))).await;
         assert_eq!(
             reset.expect("timed out waiting for the reset").unwrap(),
             Reason::ENHANCE_YOUR_CALM,
-            "{chunks}"
+            "{chunk_count}"
         );
-        let released_slot = tokio::time::timeout(TIMEOUT, free.acquire()).await;
+        let released_slot = tokio::time::timeout(TEST_TIMEOUT, observed_slots.acquire()).await;
         assert!(released_slot.is_ok(), "the place is others'");
     }
 }
@@ -279,7 +279,7 @@ async fn resets_finished_stream_that_client_does_not_read() {
 async fn shutdown_completes_in_flight_requests() {
     let (request_tx, mut request_rx) = mpsc::channel(1);
     let (release, released) = watch::channel(false);
-    let mut fixture = Fixture::start(move |_| {
+    let mut fixture = ListenerFixture::start(move |_| {
         let (request_tx, mut released) = (request_tx.clone(), released.clone());
         async move {
             request_tx.send(()).await.unwrap();
@@ -289,19 +289,19 @@ async fn shutdown_completes_in_flight_requests() {
     })
     .await;
     let (response, _) = fixture.client.send_request(request("/"), true).unwrap();
-    tokio::time::timeout(TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
-    fixture.close.cancel();
+    tokio::time::timeout(TEST_TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
+    fixture.shutdown.cancel();
     tokio::task::yield_now().await;
     release.send(true).unwrap();
-    assert_eq!(tokio::time::timeout(TIMEOUT, response).await.expect("in time").unwrap().status(), 200);
-    tokio::time::timeout(TIMEOUT, fixture.server).await.expect("the server did not stop").unwrap();
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, response).await.expect("in time").unwrap().status(), 200);
+    tokio::time::timeout(TEST_TIMEOUT, fixture.server).await.expect("the server did not stop").unwrap();
 }
 
 /// Creates a server TLS configuration and a client configuration that trusts it.
-fn certificates(dir: &std::path::Path) -> (ServerTls, ClientTls) {
-    let authority = Authority::new("test", Validity::lasting(TIMEOUT)).unwrap();
-    let ca_files = TlsFiles { key: None, ..authority.issued().write(dir, "ca").unwrap() };
-    let server = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), Validity::lasting(TIMEOUT));
+fn create_tls_configs(dir: &std::path::Path) -> (ServerTls, ClientTls) {
+    let authority = Authority::new("test", Validity::lasting(TEST_TIMEOUT)).unwrap();
+    let ca_files = TlsFiles { key: None, ..authority.certificate_and_key().write(dir, "ca").unwrap() };
+    let server = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), Validity::lasting(TEST_TIMEOUT));
     let files = server.unwrap().write(dir, "server").unwrap();
     let client_files = TlsFiles { ca: ca_files.certificate, ..TlsFiles::default() };
     (ServerTls::read(Audience::Clients, files, false).unwrap(), ClientTls::read(client_files).unwrap())
@@ -310,12 +310,12 @@ fn certificates(dir: &std::path::Path) -> (ServerTls, ClientTls) {
 #[tokio::test]
 async fn aged_connection_drains_and_ends_streams() {
     let dir = tempfile::tempdir().unwrap();
-    let (tls, client) = certificates(dir.path());
+    let (tls, client) = create_tls_configs(dir.path());
     let (request_tx, mut request_rx) = mpsc::channel(1);
     let (release, released) = watch::channel(false);
     let connect =
         async |stream| client.connect(stream, &ServerIdentity::Host("127.0.0.1".into())).await.unwrap();
-    let mut fixture = Fixture::start_with_tls(tls, connect, move |request| {
+    let mut fixture = ListenerFixture::start_with_tls(tls, connect, move |request| {
         let (request_tx, mut released) = (request_tx.clone(), released.clone());
         async move {
             request_tx.send(request.extensions().get::<Connection>().unwrap().clone()).await.unwrap();
@@ -325,22 +325,22 @@ async fn aged_connection_drains_and_ends_streams() {
     })
     .await;
     let (response, _) = fixture.client.send_request(request("/"), true).unwrap();
-    let connection = tokio::time::timeout(TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
+    let connection = tokio::time::timeout(TEST_TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
     assert!(connection.is_encrypted() && connection.expiry_error().is_none());
-    let expired = async {
+    let wait_for_expiry = async {
         // Wait for the server's GOAWAY, which makes `ready` fail. A real client would then reconnect.
-        while let Ok(next) = fixture.client.clone().ready().await {
-            fixture.client = next;
-            tokio::time::sleep(MAX_AGE / 10).await;
+        while let Ok(ready_client) = fixture.client.clone().ready().await {
+            fixture.client = ready_client;
+            tokio::time::sleep(MAX_CONNECTION_AGE / 10).await;
         }
         while connection.expiry_error().is_none() {
-            tokio::time::sleep(MAX_AGE / 10).await;
+            tokio::time::sleep(MAX_CONNECTION_AGE / 10).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, expired).await.expect("the connection did not expire");
+    tokio::time::timeout(TEST_TIMEOUT, wait_for_expiry).await.expect("the connection did not expire");
     assert_eq!(connection.expiry_error().unwrap().reason, meridian_wire::Reason::ConnectionAged);
     release.send(true).unwrap();
-    assert_eq!(tokio::time::timeout(TIMEOUT, response).await.expect("in time").unwrap().status(), 200);
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, response).await.expect("in time").unwrap().status(), 200);
 }
 
 #[tokio::test(start_paused = true)]
@@ -361,7 +361,7 @@ async fn detects_client_that_ignores_pings() {
         let serving = tokio::spawn(async move { while server.accept().await.is_some() {} });
         let result = tokio::time::timeout(
             Duration::from_secs(3600),
-            until_unresponsive(pings, &Connection::default()),
+            wait_until_unresponsive(pings, &Connection::default()),
         )
         .await;
         assert_eq!(result.is_err(), responds);
@@ -377,7 +377,7 @@ async fn incomplete_preface_times_out() {
     let incoming = accept(listener, "client", ConnectionSlots::new(1), Default::default());
     let (tls, service) =
         (ServerTls::disabled(Audience::Clients), FnService(|_: Request<Body>| async { empty_response() }));
-    tokio::spawn(serve(incoming, tls, service, LIMITS, None, CancellationToken::new()));
+    tokio::spawn(serve(incoming, tls, service, HTTP_LIMITS, None, CancellationToken::new()));
     client.write_all(b"PRI ").await.unwrap();
     // Wait until the server has sent its SETTINGS frame and read the partial preface.
     client.readable().await.unwrap();
@@ -386,7 +386,7 @@ async fn incomplete_preface_times_out() {
     tokio::time::sleep(2 * PREFACE_TIMEOUT).await;
     tokio::time::resume();
     let mut sink = tokio::io::sink();
-    tokio::time::timeout(TIMEOUT, tokio::io::copy(&mut client, &mut sink))
+    tokio::time::timeout(TEST_TIMEOUT, tokio::io::copy(&mut client, &mut sink))
         .await
         .expect("the connection was not closed")
         .ok();

@@ -15,7 +15,7 @@ use tonic::body::Body as TonicBody;
 use crate::byte_budget::{ByteBudget, RETRY_AFTER};
 use crate::call_limits::CallKind;
 use crate::connections::Connection;
-use crate::exchange::UnsentGuard;
+use crate::exchange::UnsentResponseGuard;
 use crate::metrics::Metrics;
 use crate::request_body::RequestBody;
 use crate::request_messages::RequestMessages;
@@ -38,7 +38,7 @@ pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     })
 }
 
-fn deadline_exceeded(timeout: Duration) -> ApiError {
+fn deadline_exceeded_error(timeout: Duration) -> ApiError {
     let message = format!(
         "the request did not complete within the client's deadline of {timeout:?}; it may still take effect"
     );
@@ -48,16 +48,16 @@ fn deadline_exceeded(timeout: Duration) -> ApiError {
 /// A tower layer that limits open requests and their memory for all services of the client listener.
 #[derive(Clone)]
 pub struct MeteringLayer {
-    limit: usize,
-    slots: Arc<Semaphore>,
-    budget: Arc<ByteBudget>,
+    max_open_requests: usize,
+    request_slots: Arc<Semaphore>,
+    memory_budget: Arc<ByteBudget>,
     metrics: Arc<Metrics>,
 }
 
 impl MeteringLayer {
     /// Creates a layer that allows `limit` concurrent requests and charges their messages to `budget`.
-    pub fn new(limit: usize, budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
-        Self { limit, slots: Arc::new(Semaphore::new(limit)), budget, metrics }
+    pub fn new(max_open_requests: usize, memory_budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
+        Self { max_open_requests, request_slots: Arc::new(Semaphore::new(max_open_requests)), memory_budget, metrics }
     }
 
     /// Acquires a slot for one request.
@@ -65,8 +65,8 @@ impl MeteringLayer {
     /// # Errors
     /// OVERLOADED if all slots are in use.
     fn acquire_slot(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.slots.clone().try_acquire_owned().map_err(|_| {
-            let limit = self.limit;
+        self.request_slots.clone().try_acquire_owned().map_err(|_| {
+            let limit = self.max_open_requests;
             ApiError::new(
                 Reason::Overloaded,
                 format!("this node has reached its limit of {limit} open requests; try again"),
@@ -121,19 +121,19 @@ where
         };
         let (mut parts, body) = request.into_parts();
         let timeout = grpc_timeout(&parts.headers);
-        let received = RequestMessages::default();
-        parts.extensions.insert(received.clone());
-        let unsent = parts.extensions.remove::<UnsentGuard>();
-        let (budget, metrics) = (self.limits.budget.clone(), self.limits.metrics.clone());
+        let request_messages = RequestMessages::default();
+        parts.extensions.insert(request_messages.clone());
+        let unsent_guard = parts.extensions.remove::<UnsentResponseGuard>();
+        let (budget, metrics) = (self.limits.memory_budget.clone(), self.limits.metrics.clone());
         let body =
-            RequestBody::new(body, CallKind::from_path(parts.uri.path()), budget, metrics.clone(), received);
+            RequestBody::new(body, CallKind::from_path(parts.uri.path()), budget, metrics.clone(), request_messages);
         let response = self.inner.call(http::Request::from_parts(parts, TonicBody::new(body)));
         Box::pin(async move {
             let mut response = match timeout {
                 Some(timeout) => match tokio::time::timeout(timeout, response).await {
                     Ok(response) => response?,
                     Err(_) => {
-                        let error = deadline_exceeded(timeout);
+                        let error = deadline_exceeded_error(timeout);
                         metrics.count_rejection(&error);
                         return Ok(Status::from(error).into_http());
                     }
@@ -144,7 +144,7 @@ where
             let (messages, memory) = (extensions.remove(), extensions.remove());
             // The response body owns the request slot, so that it is released only when HTTP/2 has sent the whole
             // response.
-            Ok(response.map(|body| TonicBody::new(ResponseBody::new(body, messages, memory, (slot, unsent)))))
+            Ok(response.map(|body| TonicBody::new(ResponseBody::new(body, messages, memory, (slot, unsent_guard)))))
         })
     }
 }

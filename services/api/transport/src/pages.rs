@@ -7,28 +7,28 @@ pub const MAX_PAGE_BYTES: usize = 3 << 20;
 
 /// The rows and bytes that still fit in a page.
 pub struct PageBudget {
-    rows: usize,
-    bytes: usize,
+    remaining_rows: usize,
+    remaining_bytes: usize,
 }
 
 impl PageBudget {
     /// Creates the budget of an empty page that takes up to `max_rows` rows.
-    pub fn new(rows: usize) -> Self {
-        Self { rows, bytes: MAX_PAGE_BYTES }
+    pub fn new(max_rows: usize) -> Self {
+        Self { remaining_rows: max_rows, remaining_bytes: MAX_PAGE_BYTES }
     }
 
     pub fn is_full(&self) -> bool {
-        self.rows == 0 || self.bytes == 0
+        self.remaining_rows == 0 || self.remaining_bytes == 0
     }
 
     /// Reserves space for `row` and returns whether it fits. The first row always fits, so that pagination makes
     /// progress.
     pub fn try_reserve(&mut self, row: &impl Message) -> bool {
-        let bytes = row.encoded_len();
-        if self.is_full() || bytes > self.bytes && self.bytes < MAX_PAGE_BYTES {
+        let row_bytes = row.encoded_len();
+        if self.is_full() || row_bytes > self.remaining_bytes && self.remaining_bytes < MAX_PAGE_BYTES {
             return false;
         }
-        (self.rows, self.bytes) = (self.rows - 1, self.bytes.saturating_sub(bytes));
+        (self.remaining_rows, self.remaining_bytes) = (self.remaining_rows - 1, self.remaining_bytes.saturating_sub(row_bytes));
         true
     }
 }

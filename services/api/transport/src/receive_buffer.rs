@@ -15,28 +15,28 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 /// HTTP/2 DATA frames up to this size are merged into one buffer.
-const SMALL_FRAME_BYTES: usize = 1024;
+const MAX_SMALL_FRAME_BYTES: usize = 1024;
 /// Maximum size of a buffer of coalesced frames.
-const COALESCED_BYTES: usize = 16 * 1024;
+const MAX_COALESCED_BYTES: usize = 16 * 1024;
 
 /// A FIFO queue of received request bytes that merges small frames.
 #[derive(Debug, Default)]
 struct ByteQueue {
     chunks: VecDeque<Bytes>,
     /// Coalesced small frames that follow `chunks`.
-    coalesced: Vec<u8>,
-    bytes: usize,
+    coalesced_tail: Vec<u8>,
+    total_bytes: usize,
 }
 
 impl ByteQueue {
     fn push(&mut self, chunk: Bytes) {
-        self.bytes += chunk.len();
-        let is_small = chunk.len() <= SMALL_FRAME_BYTES;
-        if !is_small || self.coalesced.len() + chunk.len() > COALESCED_BYTES {
+        self.total_bytes += chunk.len();
+        let is_small = chunk.len() <= MAX_SMALL_FRAME_BYTES;
+        if !is_small || self.coalesced_tail.len() + chunk.len() > MAX_COALESCED_BYTES {
             self.seal_coalesced();
         }
         if is_small {
-            self.coalesced.extend_from_slice(&chunk);
+            self.coalesced_tail.extend_from_slice(&chunk);
         } else {
             self.chunks.push_back(chunk);
         }
@@ -44,8 +44,8 @@ impl ByteQueue {
 
     /// Moves the coalesced frames to `chunks`, so that later frames start a new buffer.
     fn seal_coalesced(&mut self) {
-        if !self.coalesced.is_empty() {
-            self.chunks.push_back(std::mem::take(&mut self.coalesced).into());
+        if !self.coalesced_tail.is_empty() {
+            self.chunks.push_back(std::mem::take(&mut self.coalesced_tail).into());
         }
     }
 
@@ -54,7 +54,7 @@ impl ByteQueue {
             self.seal_coalesced();
         }
         let chunk = self.chunks.pop_front()?;
-        self.bytes -= chunk.len();
+        self.total_bytes -= chunk.len();
         Some(chunk)
     }
 }
@@ -64,7 +64,7 @@ struct ReceiveBuffer {
     stream: RecvStream,
     queue: ByteQueue,
     /// Whether the request body ended normally or with an error. `None` until its end is received.
-    end: Option<Result<(), h2::Error>>,
+    end_result: Option<Result<(), h2::Error>>,
     /// Wakes the task that reads the body.
     waker: Waker,
 }
@@ -72,48 +72,48 @@ struct ReceiveBuffer {
 impl ReceiveBuffer {
     fn coalesce(&mut self) {
         let waker = self.waker.clone();
-        while self.end.is_none() {
+        while self.end_result.is_none() {
             match self.stream.poll_data(&mut Context::from_waker(&waker)) {
                 Poll::Ready(Some(Ok(chunk))) => self.queue.push(chunk),
-                Poll::Ready(Some(Err(error))) => self.end = Some(Err(error)),
-                Poll::Ready(None) => self.end = Some(Ok(())),
+                Poll::Ready(Some(Err(error))) => self.end_result = Some(Err(error)),
+                Poll::Ready(None) => self.end_result = Some(Ok(())),
                 Poll::Pending => return,
             }
         }
     }
 
     /// Returns `bytes` to the client's flow-control window.
-    fn release_window(&mut self, bytes: usize) {
+    fn release_flow_capacity(&mut self, bytes: usize) {
         // Ignore the error: it occurs only if the stream has ended, and then the client needs no more capacity.
         let _ = self.stream.flow_control().release_capacity(bytes);
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
-        let polled = match (self.queue.pop(), self.end.take()) {
+        let poll_result = match (self.queue.pop(), self.end_result.take()) {
             (Some(chunk), end) => {
-                self.end = end;
+                self.end_result = end;
                 Poll::Ready(Some(Ok(chunk)))
             }
             (None, Some(end)) => {
-                self.end = Some(Ok(()));
+                self.end_result = Some(Ok(()));
                 Poll::Ready(end.err().map(Err))
             }
             (None, None) => self.stream.poll_data(context),
         };
-        match &polled {
-            Poll::Ready(Some(Ok(chunk))) => self.release_window(chunk.len()),
+        match &poll_result {
+            Poll::Ready(Some(Ok(chunk))) => self.release_flow_capacity(chunk.len()),
             Poll::Pending if !self.waker.will_wake(context.waker()) => {
                 self.waker = context.waker().clone();
             }
             _ => {}
         }
-        polled
+        poll_result
     }
 }
 
 impl Drop for ReceiveBuffer {
     fn drop(&mut self) {
-        self.release_window(self.queue.bytes);
+        self.release_flow_capacity(self.queue.total_bytes);
     }
 }
 
@@ -123,9 +123,9 @@ pub(crate) struct ReceiveBuffers(Mutex<Vec<Weak<Mutex<ReceiveBuffer>>>>);
 
 impl ReceiveBuffers {
     /// Registers a new request and returns its body.
-    pub fn body(&self, stream: RecvStream) -> BufferedBody {
+    pub fn register_request(&self, stream: RecvStream) -> BufferedBody {
         let buffer =
-            ReceiveBuffer { stream, queue: ByteQueue::default(), end: None, waker: Waker::noop().clone() };
+            ReceiveBuffer { stream, queue: ByteQueue::default(), end_result: None, waker: Waker::noop().clone() };
         let buffer = Arc::new(Mutex::new(buffer));
         self.0.lock().push(Arc::downgrade(&buffer));
         BufferedBody(buffer)
@@ -160,15 +160,15 @@ impl Body for BufferedBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let polled = self.0.lock().poll(context);
-        polled.map(|chunk| {
+        let poll_result = self.0.lock().poll(context);
+        poll_result.map(|chunk| {
             chunk.map(|chunk| chunk.map(Frame::data).map_err(|error| Status::from_error(Box::new(error))))
         })
     }
 
     fn is_end_stream(&self) -> bool {
         let buffer = self.0.lock();
-        buffer.queue.bytes == 0 && (matches!(buffer.end, Some(Ok(()))) || buffer.stream.is_end_stream())
+        buffer.queue.total_bytes == 0 && (matches!(buffer.end_result, Some(Ok(()))) || buffer.stream.is_end_stream())
     }
 }
 
@@ -179,25 +179,25 @@ mod tests {
     #[test]
     fn coalesces_small_frames_in_order() {
         let mut queue = ByteQueue::default();
-        let sizes = [1, SMALL_FRAME_BYTES, SMALL_FRAME_BYTES + 1, 7, 0, COALESCED_BYTES, 3];
+        let sizes = [1, MAX_SMALL_FRAME_BYTES, MAX_SMALL_FRAME_BYTES + 1, 7, 0, MAX_COALESCED_BYTES, 3];
         let chunks: Vec<Bytes> = sizes.iter().map(|&size| Bytes::from(vec![size as u8; size])).collect();
         for _ in 0..2 {
             chunks.iter().cloned().for_each(|chunk| queue.push(chunk));
         }
-        let all = [chunks.concat(), chunks.concat()].concat();
-        assert_eq!(queue.bytes, all.len());
-        let popped: Vec<Bytes> = std::iter::from_fn(|| queue.pop()).collect();
-        assert_eq!((popped.concat(), queue.bytes), (all, 0));
-        assert_eq!(popped.len(), 9, "{:?}", popped.iter().map(Bytes::len).collect::<Vec<_>>());
+        let expected_bytes = [chunks.concat(), chunks.concat()].concat();
+        assert_eq!(queue.total_bytes, expected_bytes.len());
+        let popped_chunks: Vec<Bytes> = std::iter::from_fn(|| queue.pop()).collect();
+        assert_eq!((popped_chunks.concat(), queue.total_bytes), (expected_bytes, 0));
+        assert_eq!(popped_chunks.len(), 9, "{:?}", popped_chunks.iter().map(Bytes::len).collect::<Vec<_>>());
 
         (0..100_000).for_each(|_| queue.push(Bytes::from_static(b"credit")));
-        let memory: usize = queue.chunks.iter().map(Bytes::len).sum::<usize>() + queue.coalesced.capacity();
-        assert!(queue.chunks.len() < 40 && memory < 600_000 + 2 * COALESCED_BYTES);
-        assert_eq!(queue.pop().map(|chunk| chunk.len()), Some(COALESCED_BYTES / 6 * 6));
+        let memory_bytes: usize = queue.chunks.iter().map(Bytes::len).sum::<usize>() + queue.coalesced_tail.capacity();
+        assert!(queue.chunks.len() < 40 && memory_bytes < 600_000 + 2 * MAX_COALESCED_BYTES);
+        assert_eq!(queue.pop().map(|chunk| chunk.len()), Some(MAX_COALESCED_BYTES / 6 * 6));
         queue.push(Bytes::new());
         assert_eq!(
             std::iter::from_fn(|| queue.pop()).map(|chunk| chunk.len()).sum::<usize>(),
-            600_000 - COALESCED_BYTES / 6 * 6
+            600_000 - MAX_COALESCED_BYTES / 6 * 6
         );
     }
 }

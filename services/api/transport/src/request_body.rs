@@ -24,7 +24,7 @@ use crate::request_messages::{RequestMessage, RequestMessages};
 
 /// Time allowed to receive a message once it has its memory permit; one second per MiB is added. A single-message
 /// request must also arrive within this time.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+const MESSAGE_RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The empty message that tonic decodes in place of each message that bypasses it.
 const PLACEHOLDER_MESSAGE: [u8; GRPC_PREFIX_BYTES] = [0; GRPC_PREFIX_BYTES];
 
@@ -37,7 +37,7 @@ fn receive_timeout_error() -> ApiError {
 #[derive(Debug, Default)]
 struct LengthPrefix {
     bytes: [u8; GRPC_PREFIX_BYTES],
-    filled: usize,
+    filled_bytes: usize,
 }
 
 impl LengthPrefix {
@@ -46,15 +46,15 @@ impl LengthPrefix {
     /// # Errors
     /// Fails if the message is compressed.
     fn read_from(&mut self, chunk: &mut Bytes) -> Result<Option<usize>, ApiError> {
-        let count = (GRPC_PREFIX_BYTES - self.filled).min(chunk.len());
-        chunk.copy_to_slice(&mut self.bytes[self.filled..self.filled + count]);
-        self.filled += count;
-        if self.filled < GRPC_PREFIX_BYTES {
+        let copy_len = (GRPC_PREFIX_BYTES - self.filled_bytes).min(chunk.len());
+        chunk.copy_to_slice(&mut self.bytes[self.filled_bytes..self.filled_bytes + copy_len]);
+        self.filled_bytes += copy_len;
+        if self.filled_bytes < GRPC_PREFIX_BYTES {
             return Ok(None);
         }
-        self.filled = 0;
-        let [flag, a, b, c, d] = self.bytes;
-        if flag != 0 {
+        self.filled_bytes = 0;
+        let [compression_flag, a, b, c, d] = self.bytes;
+        if compression_flag != 0 {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 "gRPC message compression is not supported; compress the batch instead",
@@ -67,7 +67,7 @@ impl LengthPrefix {
 /// A message that is being received.
 struct PartialMessage {
     /// Bytes still to be received.
-    remaining: usize,
+    remaining_bytes: usize,
     permit: BytePermit,
     /// The bytes received so far. Used only if the message bypasses tonic.
     bytes: Vec<u8>,
@@ -76,23 +76,23 @@ struct PartialMessage {
 /// A request body that charges each message to a byte budget.
 pub(crate) struct RequestBody {
     inner: TonicBody,
-    call: CallKind,
+    call_kind: CallKind,
     budget: Arc<ByteBudget>,
     metrics: Arc<Metrics>,
-    received: RequestMessages,
+    complete_messages: RequestMessages,
     prefix: LengthPrefix,
     /// The length of a message that is waiting for its permit, and the future that acquires it.
     pending_permit: Option<(usize, BoxFuture<'static, Result<BytePermit, ApiError>>)>,
-    partial: Option<PartialMessage>,
+    partial_message: Option<PartialMessage>,
     /// Received bytes that are not yet part of a message, for example because the message is waiting for its permit.
-    buffered: Bytes,
+    unparsed_bytes: Bytes,
     /// When the current message must be complete.
     deadline: Option<Instant>,
     /// Fires at `deadline`. Created lazily, because most messages arrive in one frame.
-    timer: Option<Pin<Box<Sleep>>>,
+    deadline_timer: Option<Pin<Box<Sleep>>>,
     /// The number of messages that have been given a permit.
     message_count: u64,
-    ended: bool,
+    has_ended: bool,
 }
 
 type FramePoll = Poll<Option<Result<Frame<Bytes>, Status>>>;
@@ -101,28 +101,28 @@ impl RequestBody {
     /// Wraps `inner`. Complete messages that bypass tonic are pushed to `complete_messages`.
     pub fn new(
         inner: TonicBody,
-        call: CallKind,
+        call_kind: CallKind,
         budget: Arc<ByteBudget>,
         metrics: Arc<Metrics>,
-        received: RequestMessages,
+        complete_messages: RequestMessages,
     ) -> Self {
         let mut body = Self {
             inner,
-            call,
+            call_kind,
             budget,
             metrics,
-            received,
+            complete_messages,
             prefix: LengthPrefix::default(),
             pending_permit: None,
-            partial: None,
-            buffered: Bytes::new(),
+            partial_message: None,
+            unparsed_bytes: Bytes::new(),
             deadline: None,
-            timer: None,
+            deadline_timer: None,
             message_count: 0,
-            ended: false,
+            has_ended: false,
         };
-        if call.has_one_message() {
-            body.set_deadline(MESSAGE_TIMEOUT);
+        if call_kind.has_one_message() {
+            body.set_deadline(MESSAGE_RECEIVE_TIMEOUT);
         }
         body
     }
@@ -134,7 +134,7 @@ impl RequestBody {
     /// Returns whether the deadline has passed. If not, the task is woken when it does.
     fn poll_deadline(&mut self, context: &mut Context<'_>) -> bool {
         let Some(deadline) = self.deadline else { return false };
-        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        let timer = self.deadline_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
         if timer.deadline() != deadline {
             timer.as_mut().reset(deadline);
         }
@@ -143,22 +143,22 @@ impl RequestBody {
 
     fn fail(&mut self, error: ApiError) -> FramePoll {
         self.metrics.count_rejection(&error);
-        (self.ended, self.pending_permit, self.partial, self.deadline) = (true, None, None, None);
+        (self.has_ended, self.pending_permit, self.partial_message, self.deadline) = (true, None, None, None);
         // Drop the unread body, so that its bytes return to the connection's flow-control window.
-        (self.inner, self.buffered) = (TonicBody::empty(), Bytes::new());
+        (self.inner, self.unparsed_bytes) = (TonicBody::empty(), Bytes::new());
         Poll::Ready(Some(Err(error.into())))
     }
 
     /// Acquires the permit for a message of `len` bytes, or starts waiting for it.
     fn start_message(&mut self, len: usize) -> Result<(), ApiError> {
-        if self.call.has_one_message() && self.message_count > 0 {
+        if self.call_kind.has_one_message() && self.message_count > 0 {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 "this call accepts one message, but a second was sent",
             ));
         }
-        let permit_bytes = self.call.permit_bytes(len as u64)?;
-        let gate = self.received.take_gate();
+        let permit_bytes = self.call_kind.permit_bytes(len as u64)?;
+        let gate = self.complete_messages.take_gate();
         let permit = match permit_bytes {
             _ if gate.is_some() => None,
             0 => Some(BytePermit::default()),
@@ -182,37 +182,37 @@ impl RequestBody {
 
     fn admit_message(&mut self, len: usize, permit: BytePermit) {
         self.message_count += 1;
-        let bytes = if self.call.bypasses_tonic() { Vec::with_capacity(len) } else { Vec::new() };
-        self.partial = Some(PartialMessage { remaining: len, permit, bytes });
-        self.set_deadline(MESSAGE_TIMEOUT + Duration::from_secs(len as u64 >> 20));
+        let bytes = if self.call_kind.bypasses_tonic() { Vec::with_capacity(len) } else { Vec::new() };
+        self.partial_message = Some(PartialMessage { remaining_bytes: len, permit, bytes });
+        self.set_deadline(MESSAGE_RECEIVE_TIMEOUT + Duration::from_secs(len as u64 >> 20));
     }
 
     /// Moves buffered bytes into the current message. Returns the bytes to pass to tonic, if any.
     fn consume_buffered(&mut self, mut partial: PartialMessage) -> Option<Bytes> {
-        let chunk = self.buffered.split_to(partial.remaining.min(self.buffered.len()));
-        partial.remaining -= chunk.len();
-        let is_complete = partial.remaining == 0;
-        if is_complete && !self.call.has_one_message() {
+        let chunk = self.unparsed_bytes.split_to(partial.remaining_bytes.min(self.unparsed_bytes.len()));
+        partial.remaining_bytes -= chunk.len();
+        let is_complete = partial.remaining_bytes == 0;
+        if is_complete && !self.call_kind.has_one_message() {
             self.deadline = None;
         }
-        if !self.call.bypasses_tonic() {
-            self.partial = (!is_complete).then_some(partial);
+        if !self.call_kind.bypasses_tonic() {
+            self.partial_message = (!is_complete).then_some(partial);
             return Some(chunk);
         }
         partial.bytes.extend_from_slice(&chunk);
         if !is_complete {
-            self.partial = Some(partial);
+            self.partial_message = Some(partial);
             return None;
         }
-        self.received.push(RequestMessage { bytes: partial.bytes.into(), permit: partial.permit });
+        self.complete_messages.push(RequestMessage { bytes: partial.bytes.into(), permit: partial.permit });
         Some(Bytes::from_static(&PLACEHOLDER_MESSAGE))
     }
 
     fn is_between_messages(&self) -> bool {
         self.pending_permit.is_none()
-            && self.partial.is_none()
-            && self.buffered.is_empty()
-            && self.prefix.filled == 0
+            && self.partial_message.is_none()
+            && self.unparsed_bytes.is_empty()
+            && self.prefix.filled_bytes == 0
     }
 }
 
@@ -223,7 +223,7 @@ impl Body for RequestBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
         let this = &mut *self;
         loop {
-            if this.ended {
+            if this.has_ended {
                 return Poll::Ready(None);
             }
             if let Some((len, acquire)) = &mut this.pending_permit {
@@ -235,25 +235,25 @@ impl Body for RequestBody {
                 }
             }
             if this
-                .partial
+                .partial_message
                 .as_ref()
-                .is_some_and(|partial| partial.remaining == 0 || !this.buffered.is_empty())
+                .is_some_and(|partial| partial.remaining_bytes == 0 || !this.unparsed_bytes.is_empty())
             {
-                let Some(partial) = this.partial.take() else { continue };
+                let Some(partial) = this.partial_message.take() else { continue };
                 match this.consume_buffered(partial) {
                     Some(chunk) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
                     None => continue,
                 }
             }
-            if !this.buffered.is_empty() {
-                let started = match this.prefix.read_from(&mut this.buffered) {
+            if !this.unparsed_bytes.is_empty() {
+                let message_started = match this.prefix.read_from(&mut this.unparsed_bytes) {
                     Ok(Some(len)) => this.start_message(len).map(|()| true),
                     Ok(None) => Ok(false),
                     Err(error) => Err(error),
                 };
-                match started {
+                match message_started {
                     // tonic needs the prefix of any message that it decodes itself.
-                    Ok(true) if !this.call.bypasses_tonic() => {
+                    Ok(true) if !this.call_kind.bypasses_tonic() => {
                         return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(
                             &this.prefix.bytes,
                         )))));
@@ -264,7 +264,7 @@ impl Body for RequestBody {
             }
             match Pin::new(&mut this.inner).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
-                    Ok(chunk) => this.buffered = chunk,
+                    Ok(chunk) => this.unparsed_bytes = chunk,
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 Poll::Ready(None) if !this.is_between_messages() => {
@@ -272,7 +272,7 @@ impl Body for RequestBody {
                         .fail(ApiError::new(Reason::InvalidArgument, "the last message is truncated"));
                 }
                 Poll::Ready(end) => {
-                    (this.ended, this.deadline) = (true, None);
+                    (this.has_ended, this.deadline) = (true, None);
                     return Poll::Ready(end);
                 }
                 Poll::Pending => {
@@ -287,7 +287,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.ended || (self.is_between_messages() && self.inner.is_end_stream())
+        self.has_ended || (self.is_between_messages() && self.inner.is_end_stream())
     }
 }
 
@@ -315,11 +315,11 @@ mod tests {
         }
     }
 
-    fn message(bytes: usize) -> Vec<u8> {
-        let mut all = vec![0];
-        all.extend_from_slice(&(bytes as u32).to_be_bytes());
-        all.resize(GRPC_PREFIX_BYTES + bytes, bytes as u8);
-        all
+    fn framed_message(bytes: usize) -> Vec<u8> {
+        let mut wire_bytes = vec![0];
+        wire_bytes.extend_from_slice(&(bytes as u32).to_be_bytes());
+        wire_bytes.resize(GRPC_PREFIX_BYTES + bytes, bytes as u8);
+        wire_bytes
     }
 
     fn body(
@@ -337,45 +337,45 @@ mod tests {
         Pin::new(body).poll_frame(&mut Context::from_waker(Waker::noop()))
     }
 
-    fn data(polled: FramePoll) -> Bytes {
-        let Poll::Ready(Some(Ok(frame))) = polled else { panic!("{polled:?}") };
+    fn expect_data(poll_result: FramePoll) -> Bytes {
+        let Poll::Ready(Some(Ok(frame))) = poll_result else { panic!("{poll_result:?}") };
         frame.into_data().unwrap()
     }
 
-    fn reason(polled: FramePoll) -> Reason {
-        let Poll::Ready(Some(Err(status))) = polled else { panic!("{polled:?}") };
+    fn expect_error_reason(poll_result: FramePoll) -> Reason {
+        let Poll::Ready(Some(Err(status))) = poll_result else { panic!("{poll_result:?}") };
         ApiError::from_status(&status).unwrap().reason
     }
 
-    async fn next(body: &mut RequestBody) -> FramePoll {
+    async fn next_frame(body: &mut RequestBody) -> FramePoll {
         Poll::Ready(std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await)
     }
 
     #[tokio::test]
     async fn parses_messages_at_any_chunk_boundary() {
         let sizes = [0, 1, 5, 300, 0, 30_000, 4];
-        let stream: Vec<u8> = sizes.iter().flat_map(|&size| message(size)).collect();
+        let stream: Vec<u8> = sizes.iter().flat_map(|&size| framed_message(size)).collect();
         let budget = ByteBudget::new(1 << 20);
-        for step in [1, 2, 3, 4, 5, 6, 7, 64, 1000, stream.len()] {
-            let chunks = || stream.chunks(step).map(<[u8]>::to_vec);
+        for chunk_len in [1, 2, 3, 4, 5, 6, 7, 64, 1000, stream.len()] {
+            let chunks = || stream.chunks(chunk_len).map(<[u8]>::to_vec);
             let mut batches = body(CallKind::PublishBatches, &budget, chunks(), true);
             for size in sizes {
-                assert_eq!(data(poll(&mut batches)), PLACEHOLDER_MESSAGE.as_slice(), "cut by {step}");
-                let RequestMessage { bytes, permit } = batches.received.next().unwrap();
-                assert_eq!(bytes, message(size)[GRPC_PREFIX_BYTES..], "cut by {step}");
+                assert_eq!(expect_data(poll(&mut batches)), PLACEHOLDER_MESSAGE.as_slice(), "cut by {chunk_len}");
+                let RequestMessage { bytes, permit } = batches.complete_messages.pop_message().unwrap();
+                assert_eq!(bytes, framed_message(size)[GRPC_PREFIX_BYTES..], "cut by {chunk_len}");
                 assert_eq!(permit.bytes(), size as u64 + BATCH_OVERHEAD_BYTES);
-                assert!(batches.received.next().is_err(), "each is passed on before the next is let in");
+                assert!(batches.complete_messages.pop_message().is_err(), "each is passed on before the next is let in");
                 assert!(batches.deadline.is_none());
             }
             assert!(matches!(poll(&mut batches), Poll::Ready(None)) && batches.is_end_stream());
-            assert_eq!(budget.used(), 0);
+            assert_eq!(budget.used_bytes(), 0);
             // Messages that do not bypass tonic are passed through unchanged.
-            let mut small = body(CallKind::SmallMessages, &budget, chunks(), true);
-            let mut all = Vec::new();
-            while let Poll::Ready(Some(Ok(frame))) = poll(&mut small) {
-                all.extend_from_slice(&frame.into_data().unwrap());
+            let mut passthrough_body = body(CallKind::SmallMessages, &budget, chunks(), true);
+            let mut wire_bytes = Vec::new();
+            while let Poll::Ready(Some(Ok(frame))) = poll(&mut passthrough_body) {
+                wire_bytes.extend_from_slice(&frame.into_data().unwrap());
             }
-            assert_eq!((all, budget.used()), (stream.clone(), 0));
+            assert_eq!((wire_bytes, budget.used_bytes()), (stream.clone(), 0));
         }
     }
 
@@ -383,16 +383,16 @@ mod tests {
     async fn rejects_oversized_compressed_and_truncated_messages() {
         let budget = ByteBudget::new(1 << 20);
         for (call, bytes, expected) in [
-            (CallKind::Publish, message(MAX_MESSAGE_BYTES + 1)[..5].to_vec(), Reason::BatchTooLarge),
+            (CallKind::Publish, framed_message(MAX_MESSAGE_BYTES + 1)[..5].to_vec(), Reason::BatchTooLarge),
             (CallKind::PublishBatches, vec![0, 0xff, 0xff, 0xff, 0xff], Reason::BatchTooLarge),
             (CallKind::SmallMessage, vec![0, 0xff, 0xff, 0xff, 0xff], Reason::InvalidArgument),
             (CallKind::Publish, vec![1, 0, 0, 0, 0], Reason::InvalidArgument),
-            (CallKind::Publish, message(9)[..13].to_vec(), Reason::InvalidArgument),
+            (CallKind::Publish, framed_message(9)[..13].to_vec(), Reason::InvalidArgument),
             (CallKind::Subscribe, vec![0, 0], Reason::InvalidArgument),
         ] {
             let mut body = body(call, &budget, [bytes.clone()], true);
-            assert_eq!(reason(poll(&mut body)), expected, "{call:?} {bytes:?}");
-            assert_eq!((budget.used(), body.is_end_stream()), (0, true));
+            assert_eq!(expect_error_reason(poll(&mut body)), expected, "{call:?} {bytes:?}");
+            assert_eq!((budget.used_bytes(), body.is_end_stream()), (0, true));
         }
     }
 
@@ -400,44 +400,44 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn message_does_not_wait_for_next_permit() {
         let budget = ByteBudget::new(10_000);
-        let both = [message(4_000), message(4_000)].concat();
-        let mut body = body(CallKind::PublishBatches, &budget, [both], false);
-        assert_eq!(data(poll(&mut body)), PLACEHOLDER_MESSAGE.as_slice());
-        let first = body.received.next().unwrap();
+        let two_messages = [framed_message(4_000), framed_message(4_000)].concat();
+        let mut body = body(CallKind::PublishBatches, &budget, [two_messages], false);
+        assert_eq!(expect_data(poll(&mut body)), PLACEHOLDER_MESSAGE.as_slice());
+        let first_message = body.complete_messages.pop_message().unwrap();
         assert!(poll(&mut body).is_pending(), "there is no room for two");
-        assert_eq!(first.bytes.len(), 4_000);
-        drop(first);
-        assert_eq!(data(next(&mut body).await), PLACEHOLDER_MESSAGE.as_slice());
+        assert_eq!(first_message.bytes.len(), 4_000);
+        drop(first_message);
+        assert_eq!(expect_data(next_frame(&mut body).await), PLACEHOLDER_MESSAGE.as_slice());
         // A third message that gets no permit is rejected after a timeout.
-        let _second = body.received.next().unwrap();
-        let mut third = super::tests::body(CallKind::PublishBatches, &budget, [message(6_000)], false);
-        assert_eq!(reason(next(&mut third).await), Reason::Overloaded);
+        let _second = body.complete_messages.pop_message().unwrap();
+        let mut third_body = super::tests::body(CallKind::PublishBatches, &budget, [framed_message(6_000)], false);
+        assert_eq!(expect_error_reason(next_frame(&mut third_body).await), Reason::Overloaded);
     }
 
     #[tokio::test(start_paused = true)]
     async fn unary_request_times_out_and_releases_permit() {
         let budget = ByteBudget::new(1 << 20);
-        for chunks in [vec![], vec![message(100)], vec![message(100)[..50].to_vec()]] {
+        for chunks in [vec![], vec![framed_message(100)], vec![framed_message(100)[..50].to_vec()]] {
             let start = Instant::now();
             let mut body = body(CallKind::Publish, &budget, chunks.clone(), false);
-            let mut polled = next(&mut body).await;
-            if chunks == [message(100)] {
-                assert_eq!(data(polled), PLACEHOLDER_MESSAGE.as_slice());
-                assert_eq!(budget.used(), 100 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES);
-                polled = next(&mut body).await;
+            let mut poll_result = next_frame(&mut body).await;
+            if chunks == [framed_message(100)] {
+                assert_eq!(expect_data(poll_result), PLACEHOLDER_MESSAGE.as_slice());
+                assert_eq!(budget.used_bytes(), 100 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES);
+                poll_result = next_frame(&mut body).await;
             }
-            assert_eq!(reason(polled), Reason::Overloaded);
-            assert!((MESSAGE_TIMEOUT..MESSAGE_TIMEOUT * 2).contains(&start.elapsed()));
+            assert_eq!(expect_error_reason(poll_result), Reason::Overloaded);
+            assert!((MESSAGE_RECEIVE_TIMEOUT..MESSAGE_RECEIVE_TIMEOUT * 2).contains(&start.elapsed()));
             drop(body);
-            assert_eq!(budget.used(), 0);
+            assert_eq!(budget.used_bytes(), 0);
         }
         // A streaming call may be idle between messages.
-        let mut stream = body(CallKind::PublishBatches, &budget, [message(100)], false);
-        assert_eq!(data(next(&mut stream).await), PLACEHOLDER_MESSAGE.as_slice());
-        tokio::time::sleep(10 * MESSAGE_TIMEOUT).await;
+        let mut stream = body(CallKind::PublishBatches, &budget, [framed_message(100)], false);
+        assert_eq!(expect_data(next_frame(&mut stream).await), PLACEHOLDER_MESSAGE.as_slice());
+        tokio::time::sleep(10 * MESSAGE_RECEIVE_TIMEOUT).await;
         assert!(poll(&mut stream).is_pending());
-        let mut twice = body(CallKind::Publish, &budget, [message(1), message(1)], true);
-        assert_eq!(data(poll(&mut twice)), PLACEHOLDER_MESSAGE.as_slice());
-        assert_eq!(reason(poll(&mut twice)), Reason::InvalidArgument, "a second message");
+        let mut two_message_body = body(CallKind::Publish, &budget, [framed_message(1), framed_message(1)], true);
+        assert_eq!(expect_data(poll(&mut two_message_body)), PLACEHOLDER_MESSAGE.as_slice());
+        assert_eq!(expect_error_reason(poll(&mut two_message_body)), Reason::InvalidArgument, "a second message");
     }
 }

@@ -54,7 +54,7 @@ impl RequestMessages {
     ///
     /// # Errors
     /// Fails if the queue is empty, which means that the request bypassed [`crate::metering`].
-    pub fn next(&self) -> Result<RequestMessage, ApiError> {
+    pub fn pop_message(&self) -> Result<RequestMessage, ApiError> {
         let message = self.0.lock().messages.pop_front();
         message.ok_or_else(|| ApiError::new(Reason::Internal, "a request bypassed the metering layer"))
     }
@@ -64,18 +64,18 @@ impl RequestMessages {
 pub struct RequestStream<T> {
     /// tonic's stream, which yields an empty placeholder for each complete message.
     placeholders: Streaming<T>,
-    received: RequestMessages,
+    complete_messages: RequestMessages,
 }
 
 impl<T: Message + Default> RequestStream<T> {
     pub fn new(request: Request<Streaming<T>>) -> Self {
-        let received = RequestMessages::from_extensions(request.extensions());
-        Self { placeholders: request.into_inner(), received }
+        let complete_messages = RequestMessages::from_extensions(request.extensions());
+        Self { placeholders: request.into_inner(), complete_messages }
     }
 
     /// Delays reading the next message until `gate` completes, so that HTTP/2 flow control slows the client down.
-    pub fn gate_next(&self, gate: MessageGate) {
-        self.received.0.lock().gate = Some(gate);
+    pub fn delay_next_message(&self, gate: MessageGate) {
+        self.complete_messages.0.lock().gate = Some(gate);
     }
 
     /// Returns the next message and its permit, or `None` if the client has closed the stream. Cancel safe.
@@ -86,7 +86,7 @@ impl<T: Message + Default> RequestStream<T> {
         if self.placeholders.message().await?.is_none() {
             return Ok(None);
         }
-        let RequestMessage { bytes, permit } = self.received.next()?;
+        let RequestMessage { bytes, permit } = self.complete_messages.pop_message()?;
         Ok(Some((meridian_wire::decode(bytes)?, permit)))
     }
 }

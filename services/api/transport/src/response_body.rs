@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::body::Body as TonicBody;
 
 use crate::byte_budget::BytePermit;
-use crate::exchange::UnsentGuard;
+use crate::exchange::UnsentResponseGuard;
 use crate::response_stream::ReadTimeoutGuard;
 
 const MAX_CHUNK_BYTES: usize = 64 * 1024;
@@ -47,14 +47,14 @@ impl ResponseMemory {
 }
 
 /// The request's slot and unsent guard, both held until HTTP/2 has sent the whole response.
-pub(crate) type RequestGuards = (OwnedSemaphorePermit, Option<UnsentGuard>);
+pub(crate) type RequestGuards = (OwnedSemaphorePermit, Option<UnsentResponseGuard>);
 
 /// A response body that yields bounded chunks, each of which holds the request's guards.
 pub(crate) struct ResponseBody {
     inner: TonicBody,
     messages: Option<BoxStream<'static, FramedMessages>>,
     /// The uncopied part of the last message or of tonic's last chunk.
-    remaining: Bytes,
+    uncopied_bytes: Bytes,
     /// The memory reservation for `uncopied_bytes`.
     permit: BytePermit,
     _memory: Option<(BytePermit, ReadTimeoutGuard)>,
@@ -72,7 +72,7 @@ impl ResponseBody {
         Self {
             inner,
             messages: messages.and_then(|messages| messages.0.lock().take()),
-            remaining: Bytes::new(),
+            uncopied_bytes: Bytes::new(),
             permit: BytePermit::default(),
             _memory: memory.and_then(|memory| memory.0.lock().take()),
             guards: Arc::new(guards),
@@ -82,13 +82,13 @@ impl ResponseBody {
     /// Copies as much of `uncopied_bytes` as fits into `output`, and releases the memory permit once all of it is
     /// copied.
     fn copy_into(&mut self, output: &mut Vec<u8>) {
-        let part = &self.remaining[..self.remaining.len().min(MAX_CHUNK_BYTES - output.len())];
+        let part = &self.uncopied_bytes[..self.uncopied_bytes.len().min(MAX_CHUNK_BYTES - output.len())];
         output.extend_from_slice(part);
-        let copied = part.len();
-        self.remaining.advance(copied);
-        if self.remaining.is_empty() {
+        let copied_len = part.len();
+        self.uncopied_bytes.advance(copied_len);
+        if self.uncopied_bytes.is_empty() {
             // Replace the exhausted slice, because even an empty slice keeps the whole buffer alive.
-            (self.remaining, self.permit) = (Bytes::new(), BytePermit::default());
+            (self.uncopied_bytes, self.permit) = (Bytes::new(), BytePermit::default());
         }
     }
 }
@@ -133,7 +133,7 @@ impl Body for ResponseBody {
                     return Poll::Ready(Some(Ok(guarded_frame(messages, &this.guards))));
                 }
                 Poll::Ready(Some(messages)) => {
-                    (this.remaining, this.permit) = messages;
+                    (this.uncopied_bytes, this.permit) = messages;
                     this.copy_into(&mut output);
                 }
                 Poll::Ready(None) => this.messages = None,
@@ -147,7 +147,7 @@ impl Body for ResponseBody {
                 end => return Poll::Ready(end),
             };
             match frame.into_data() {
-                Ok(chunk) => this.remaining = chunk,
+                Ok(chunk) => this.uncopied_bytes = chunk,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
             this.copy_into(&mut output);
@@ -156,12 +156,12 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.messages.is_none() && self.remaining.is_empty() && self.inner.is_end_stream()
+        self.messages.is_none() && self.uncopied_bytes.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let is_inner = self.messages.is_none() && self.remaining.is_empty();
-        if is_inner { self.inner.size_hint() } else { SizeHint::default() }
+        let only_inner_remains = self.messages.is_none() && self.uncopied_bytes.is_empty();
+        if only_inner_remains { self.inner.size_hint() } else { SizeHint::default() }
     }
 }
 
@@ -189,7 +189,7 @@ mod tests {
         }
     }
 
-    fn chunks() -> Vec<Bytes> {
+    fn sample_chunks() -> Vec<Bytes> {
         let sizes = [10, MAX_CHUNK_BYTES, 0, 1, MAX_CHUNK_BYTES + 1, 5 * MAX_CHUNK_BYTES, 3];
         sizes.iter().map(|&len| Bytes::from(vec![len as u8; len])).collect()
     }
@@ -199,7 +199,7 @@ mod tests {
         let budget = ByteBudget::new(1 << 20);
         let slots = Arc::new(Semaphore::new(1));
         for bypass_tonic in [false, true] {
-            let (inner, messages) = if bypass_tonic { (vec![], chunks()) } else { (chunks(), vec![]) };
+            let (inner, messages) = if bypass_tonic { (vec![], sample_chunks()) } else { (sample_chunks(), vec![]) };
             let messages: Vec<FramedMessages> = messages
                 .into_iter()
                 .map(|chunk| {
@@ -207,27 +207,27 @@ mod tests {
                     (chunk, permit)
                 })
                 .collect();
-            let total = budget.used();
+            let total_bytes = budget.used_bytes();
             let messages = ResponseMessages::new(futures::stream::iter(messages));
             let slot = slots.clone().try_acquire_owned().unwrap();
             let mut body =
                 ResponseBody::new(TonicBody::new(ChunksBody(inner)), Some(messages), None, (slot, None));
-            let (mut received, mut outputs) = (0, Vec::new());
+            let (mut received_bytes, mut outputs) = (0, Vec::new());
             let mut context = Context::from_waker(Waker::noop());
             while let Poll::Ready(Some(frame)) = Pin::new(&mut body).poll_frame(&mut context) {
                 let output = frame.unwrap().into_data().unwrap();
                 assert!(output.len() <= MAX_CHUNK_BYTES);
-                received += output.len();
+                received_bytes += output.len();
                 if bypass_tonic {
                     assert!(
-                        budget.used() <= total.saturating_sub(received as u64) + 5 * MAX_CHUNK_BYTES as u64
+                        budget.used_bytes() <= total_bytes.saturating_sub(received_bytes as u64) + 5 * MAX_CHUNK_BYTES as u64
                     );
                 }
                 outputs.push(output);
             }
-            assert_eq!(outputs.concat(), chunks().concat());
+            assert_eq!(outputs.concat(), sample_chunks().concat());
             drop(body);
-            assert_eq!((budget.used(), slots.available_permits()), (0, 0));
+            assert_eq!((budget.used_bytes(), slots.available_permits()), (0, 0));
             outputs.truncate(1);
             assert_eq!(slots.available_permits(), 0, "HTTP/2 still has a piece");
             outputs.clear();

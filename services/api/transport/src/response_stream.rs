@@ -25,13 +25,13 @@ pub struct ResponseStream<T> {
 /// reading ties up memory, and may itself be blocked on sending.
 struct DrainGuard {
     reset: Option<ResetHandle>,
-    timeout: Duration,
+    drain_timeout: Duration,
 }
 
 impl Drop for DrainGuard {
     fn drop(&mut self) {
         if let Some(reset) = &self.reset {
-            reset.set_drain_timeout(self.timeout);
+            reset.set_drain_timeout(self.drain_timeout);
         }
     }
 }
@@ -44,24 +44,24 @@ pub type FinalStatus = BoxStream<'static, Status>;
 pub fn response_stream<T: Send + 'static>(
     capacity: usize,
     reset: Option<ResetHandle>,
-    timeout: Duration,
+    drain_timeout: Duration,
 ) -> (ResponseStream<T>, ReceiverStream<T>, FinalStatus) {
     let (sender, receiver) = mpsc::channel(capacity);
-    let (status_tx, end) = oneshot::channel();
-    let end = futures::stream::once(end).filter_map(|end| std::future::ready(end.ok())).boxed();
+    let (status_tx, final_status) = oneshot::channel();
+    let final_status = futures::stream::once(final_status).filter_map(|final_status| std::future::ready(final_status.ok())).boxed();
     (
-        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset, timeout } },
+        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset, drain_timeout } },
         ReceiverStream::new(receiver),
-        end,
+        final_status,
     )
 }
 
 /// Returns a stream that yields the queued responses and then the error status, if any.
 pub fn chain_status<T: Send + 'static>(
     receiver: ReceiverStream<T>,
-    end: FinalStatus,
+    final_status: FinalStatus,
 ) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
-    receiver.map(Ok).chain(end.map(Err))
+    receiver.map(Ok).chain(final_status.map(Err))
 }
 
 /// Cancels the read timeout when dropped, which happens once the response was read.
@@ -71,25 +71,25 @@ pub struct ReadTimeoutGuard(
 
 /// Resets the call unless the returned guard is dropped within `timeout`, so that an unread response frees its memory.
 pub fn reset_unless_read(timeout: Duration, reset: Option<ResetHandle>) -> ReadTimeoutGuard {
-    let (alive, dropped) = oneshot::channel();
+    let (guard_tx, guard_dropped) = oneshot::channel();
     tokio::spawn(async move {
-        if tokio::time::timeout(timeout, dropped).await.is_err()
+        if tokio::time::timeout(timeout, guard_dropped).await.is_err()
             && let Some(reset) = reset
         {
             reset.reset_now();
         }
     });
-    ReadTimeoutGuard(alive)
+    ReadTimeoutGuard(guard_tx)
 }
 
 impl<T: Send + 'static> ResponseStream<T> {
     /// Ends the stream with an error, which is sent after the queued responses.
-    pub fn end(self, error: ApiError) {
-        self.end_with(error.into());
+    pub fn end_with_error(self, error: ApiError) {
+        self.end_with_status(error.into());
     }
 
     /// Ends the stream with a gRPC status, which is sent after the queued responses.
-    pub fn end_with(self, status: Status) {
+    pub fn end_with_status(self, status: Status) {
         // Sending fails only if the client has disconnected.
         let _ = self.status_tx.send(status);
     }
@@ -104,7 +104,7 @@ impl<T: Send + 'static> ResponseStream<T> {
             ),
         );
         metrics.count_rejection(&error);
-        self.end(error);
+        self.end_with_error(error);
     }
 }
 
@@ -114,11 +114,11 @@ mod tests {
 
     #[tokio::test]
     async fn sends_queued_responses_before_status() {
-        let (out, receiver, end) = response_stream::<u32>(4, None, Duration::ZERO);
-        let stream = chain_status(receiver, end);
-        out.sender.send(1).await.unwrap();
-        let late_permit = out.sender.clone().reserve_owned().await.unwrap();
-        out.end(ApiError::new(Reason::NotReady, "stopping"));
+        let (responses, receiver, final_status) = response_stream::<u32>(4, None, Duration::ZERO);
+        let stream = chain_status(receiver, final_status);
+        responses.sender.send(1).await.unwrap();
+        let late_permit = responses.sender.clone().reserve_owned().await.unwrap();
+        responses.end_with_error(ApiError::new(Reason::NotReady, "stopping"));
         let items = tokio::spawn(stream.collect::<Vec<_>>());
         tokio::task::yield_now().await;
         late_permit.send(2);
@@ -130,10 +130,10 @@ mod tests {
 
     #[tokio::test]
     async fn ends_with_ok_when_dropped() {
-        let (out, receiver, end) = response_stream::<u32>(1, None, Duration::ZERO);
-        let stream = chain_status(receiver, end);
-        out.sender.send(1).await.unwrap();
-        drop(out);
+        let (responses, receiver, final_status) = response_stream::<u32>(1, None, Duration::ZERO);
+        let stream = chain_status(receiver, final_status);
+        responses.sender.send(1).await.unwrap();
+        drop(responses);
         assert_eq!(stream.map(|item| item.unwrap()).collect::<Vec<_>>().await, [1]);
     }
 }

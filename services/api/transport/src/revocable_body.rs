@@ -29,11 +29,11 @@ impl RevocableBody {
     /// Wraps `inner` so that it is dropped when `reset` fires.
     pub fn new(inner: TonicBody, reset: ResetHandle) -> Self {
         let (inner, poll_count) = (Arc::new(Mutex::new(Some(inner))), Arc::<AtomicU64>::default());
-        let (alive, dropped) = oneshot::channel();
+        let (alive, body_dropped) = oneshot::channel();
         let (body, task_poll_count) = (Arc::downgrade(&inner), poll_count.clone());
         tokio::spawn(async move {
             tokio::select! {
-                _ = dropped => {}
+                _ = body_dropped => {}
                 () = reset.wait_for_reset(&task_poll_count) => {
                     let body = body.upgrade().and_then(|body| body.lock().take());
                     drop(body);
@@ -81,7 +81,7 @@ mod tests {
     const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Returns a body and a function that reports whether its memory is still allocated.
-    fn body(reset: &ResetHandle) -> (RevocableBody, impl Fn() -> bool) {
+    fn tracked_body(reset: &ResetHandle) -> (RevocableBody, impl Fn() -> bool) {
         let memory = Arc::new(());
         let is_retained = Arc::downgrade(&memory);
         let bytes = Bytes::from_owner(TrackedBytes(memory));
@@ -100,7 +100,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn drops_unread_body_after_drain_timeout() {
         let reset = ResetHandle::default();
-        let (mut body, is_retained) = body(&reset);
+        let (mut body, is_retained) = tracked_body(&reset);
         tokio::time::sleep(10 * DRAIN_TIMEOUT).await;
         assert!(is_retained(), "the response continues");
         reset.set_drain_timeout(DRAIN_TIMEOUT);
@@ -114,16 +114,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_client_completes_and_reset_is_immediate() {
         let reset = ResetHandle::default();
-        let (mut slow, _) = body(&reset);
+        let (mut slow_body, _) = tracked_body(&reset);
         reset.set_drain_timeout(DRAIN_TIMEOUT);
         for _ in 0..10 {
             tokio::time::sleep(DRAIN_TIMEOUT * 2 / 3).await;
             // Simulate a server that polls for more data and finds none yet.
-            slow.poll_count.fetch_add(1, Ordering::Relaxed);
+            slow_body.poll_count.fetch_add(1, Ordering::Relaxed);
         }
-        assert_eq!(slow.frame().await.unwrap().unwrap().into_data().unwrap(), "an answer");
+        assert_eq!(slow_body.frame().await.unwrap().unwrap().into_data().unwrap(), "an answer");
         let reset = ResetHandle::default();
-        let (_body, is_retained) = body(&reset);
+        let (_body, is_retained) = tracked_body(&reset);
         reset.reset_now();
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert!(!is_retained());

@@ -16,7 +16,7 @@ const MAX_DRAFT_AHEAD_MS: u64 = 400 * 86_400_000;
 
 pub(crate) struct Account<'a> {
     pub(crate) ledger: &'a Ledger,
-    pub(crate) id: u64,
+    pub(crate) organisation_id: u64,
     /// The month in which the organisation was created.
     pub(crate) first_month: Month,
     history: &'a OrganisationHistory,
@@ -26,7 +26,7 @@ pub(crate) struct Account<'a> {
 }
 
 /// One version of a rate card.
-pub(crate) struct Prices<'a> {
+pub(crate) struct RateCardPrices<'a> {
     pub(crate) name: &'a str,
     pub(crate) version: u64,
     pub(crate) card: &'a Card,
@@ -38,29 +38,29 @@ pub(crate) struct TenantUsage {
     pub(crate) meter: Meter,
     pub(crate) region: String,
     pub(crate) month: Month,
-    pub(crate) by_day: [Counted; 31],
+    pub(crate) daily_quantities: [Counted; 31],
 }
 
-pub(crate) fn sum(amounts: impl IntoIterator<Item = Counted>) -> Counted {
+pub(crate) fn saturating_sum(amounts: impl IntoIterator<Item = Counted>) -> Counted {
     amounts.into_iter().fold(0, Counted::saturating_add)
 }
 
 impl TenantUsage {
     /// Iterates over the days that have usage.
-    pub(crate) fn days(&self) -> impl Iterator<Item = (Day, Counted)> {
-        self.month.days().zip(self.by_day).filter(|(_, quantity)| *quantity > 0)
+    pub(crate) fn days_with_usage(&self) -> impl Iterator<Item = (Day, Counted)> {
+        self.month.days().zip(self.daily_quantities).filter(|(_, quantity)| *quantity > 0)
     }
 
     pub(crate) fn total(&self) -> Counted {
-        sum(self.by_day)
+        saturating_sum(self.daily_quantities)
     }
 
     /// Returns the quantity of this usage that the invoice line `subject` bills. The line must be for the same month.
-    pub(crate) fn billed_on(&self, subject: &LineSubject, card: &Card) -> Counted {
+    pub(crate) fn quantity_billed_on(&self, subject: &LineSubject, card: &Card) -> Counted {
         if !subject.covers(self.meter, &self.region, card) {
             return 0;
         }
-        sum(self.by_day[subject.first_day.index()..=subject.last_day.index()].iter().copied())
+        saturating_sum(self.daily_quantities[subject.first_day.index_in_month()..=subject.last_day.index_in_month()].iter().copied())
     }
 }
 
@@ -69,9 +69,9 @@ fn not_found(message: String) -> ApiError {
 }
 
 /// Looks up an invoice or credit note by its case-insensitive number.
-pub(crate) fn find_sealed<'a>(ledger: &'a Ledger, number: &str) -> Result<&'a v1::Invoice, ApiError> {
-    let found = ledger.facts().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
-    found.ok_or_else(|| {
+pub(crate) fn find_sealed_invoice<'a>(ledger: &'a Ledger, number: &str) -> Result<&'a v1::Invoice, ApiError> {
+    let invoice = ledger.facts().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
+    invoice.ok_or_else(|| {
         not_found(format!(
             "invoice {number:?} does not exist; run `meridian invoice list` to see the existing invoices"
         ))
@@ -91,15 +91,15 @@ pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiE
 
 impl<'a> Account<'a> {
     fn from_history(ledger: &'a Ledger, history: &'a OrganisationHistory) -> Self {
-        let id = history.newest().id;
+        let organisation_id = history.newest_version().id;
         let org_invoices =
-            ledger.facts().invoices_of(id).iter().filter(|invoice| invoice.kind() == Kind::Invoice);
+            ledger.facts().invoices_of(organisation_id).iter().filter(|invoice| invoice.kind() == Kind::Invoice);
         let invoices: BTreeMap<Month, _> = org_invoices
             .filter_map(|sealed| Some((parse_field(&sealed.month).ok()?, sealed.as_ref())))
             .collect();
         Self {
             ledger,
-            id,
+            organisation_id,
             first_month: Month::of(created_at(history)),
             history,
             invoices,
@@ -120,19 +120,19 @@ impl<'a> Account<'a> {
 
     /// Finds the newest organisation of this name that existed in `month`, or else the newest of this name.
     pub(crate) fn by_name(ledger: &'a Ledger, name: &str, month: Month) -> Result<Self, ApiError> {
-        let latest = Self::from_history(
+        let newest_account = Self::from_history(
             ledger,
             ledger.facts().organisation_named(name).ok_or_else(|| Self::not_found_error(name))?,
         );
-        if latest.first_month <= month {
-            return Ok(latest);
+        if newest_account.first_month <= month {
+            return Ok(newest_account);
         }
-        let same_name = ledger.facts().organisations().filter(|history| history.newest().name == name);
+        let same_name = ledger.facts().organisations().filter(|history| history.newest_version().name == name);
         Ok(same_name
             .map(|history| Self::from_history(ledger, history))
             .filter(|account| account.existed_in(month))
             .last()
-            .unwrap_or(latest))
+            .unwrap_or(newest_account))
     }
 
     pub(crate) fn not_found_error(name: &str) -> ApiError {
@@ -142,12 +142,12 @@ impl<'a> Account<'a> {
         ))
     }
 
-    pub(crate) fn latest(&self) -> &'a v1::Organisation {
-        self.history.newest()
+    pub(crate) fn latest_version(&self) -> &'a v1::Organisation {
+        self.history.newest_version()
     }
 
     pub(crate) fn name(&self) -> &'a str {
-        &self.latest().name
+        &self.latest_version().name
     }
 
     pub(crate) fn is_deleted(&self) -> bool {
@@ -156,32 +156,32 @@ impl<'a> Account<'a> {
 
     /// Returns the earliest time at which the organisation can have usage.
     pub(crate) fn metered_since(&self) -> Timestamp {
-        let metered = self.ledger.facts().metering().map_or(0, |metering| metering.since_ms);
-        Day::of(created_at(self.history)).start().max(Timestamp(metered))
+        let metering_start_ms = self.ledger.facts().metering().map_or(0, |metering| metering.since_ms);
+        Day::of(created_at(self.history)).start().max(Timestamp(metering_start_ms))
     }
 
     pub(crate) fn existed_in(&self, month: Month) -> bool {
-        self.first_month <= month && self.history.deleted_at().is_none_or(|at| month <= Month::of(at))
+        self.first_month <= month && self.history.deleted_at().is_none_or(|deleted_at| month <= Month::of(deleted_at))
     }
 
     /// Checks that the organisation can have an invoice for `month`.
     pub(crate) fn check_billable(&self, month: Month) -> Result<(), ApiError> {
         if !self.existed_in(month) {
-            let (action, at) = self
+            let (action, event_time) = self
                 .history
                 .deleted_at()
                 .filter(|_| self.first_month <= month)
-                .map_or(("created", created_at(self.history)), |at| ("deleted", at));
+                .map_or(("created", created_at(self.history)), |event_time| ("deleted", event_time));
             return Err(not_found(format!(
                 "organisation {} was {action} on {}, and has no invoice for {month}",
                 self.name(),
-                Day::of(at)
+                Day::of(event_time)
             )));
         }
         let watermarks = self.ledger.facts().regions().map(|(region, _)| self.ledger.watermark(region));
-        let latest_known =
-            watermarks.chain(self.history.versions().last().map(|(at, _)| *at)).max().unwrap_or_default();
-        if month.start().0 > latest_known.0.saturating_add(MAX_DRAFT_AHEAD_MS) {
+        let latest_known_time =
+            watermarks.chain(self.history.versions().last().map(|(event_time, _)| *event_time)).max().unwrap_or_default();
+        if month.start().0 > latest_known_time.0.saturating_add(MAX_DRAFT_AHEAD_MS) {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 format!("{month} is more than a year ahead; specify an earlier month"),
@@ -199,14 +199,14 @@ impl<'a> Account<'a> {
         self.invoices.get(&month).copied()
     }
 
-    pub(crate) fn last_billed(&self) -> Option<Month> {
+    pub(crate) fn last_billed_month(&self) -> Option<Month> {
         self.invoices.keys().next_back().copied()
     }
 
     pub(crate) fn credit_notes(&self) -> impl Iterator<Item = &'a v1::Invoice> + use<'a> {
         self.ledger
             .facts()
-            .invoices_of(self.id)
+            .invoices_of(self.organisation_id)
             .iter()
             .map(AsRef::as_ref)
             .filter(|invoice| invoice.kind() == Kind::CreditNote)
@@ -216,17 +216,17 @@ impl<'a> Account<'a> {
     /// returns the first card assigned later, with `false`.
     pub(crate) fn card_name(&self, month: Month) -> Option<(&'a str, bool)> {
         let versions = self.history.versions();
-        let from = versions.iter().rposition(|(at, _)| *at <= month.start()).unwrap_or(0);
-        let end = versions.iter().rposition(|(at, _)| *at < month.end()).map_or(0, |last| last + 1);
-        let name = |at: usize| {
-            Some((versions[at].1.rate_card.as_str(), at < end)).filter(|(name, _)| !name.is_empty())
+        let first_version = versions.iter().rposition(|(at, _)| *at <= month.start()).unwrap_or(0);
+        let versions_end = versions.iter().rposition(|(at, _)| *at < month.end()).map_or(0, |last| last + 1);
+        let card_of_version = |at: usize| {
+            Some((versions[at].1.rate_card.as_str(), at < versions_end)).filter(|(card_of_version, _)| !card_of_version.is_empty())
         };
-        (from..end).rev().chain(end..versions.len()).find_map(name)
+        (first_version..versions_end).rev().chain(versions_end..versions.len()).find_map(card_of_version)
     }
 
     /// Returns which charges apply in `month`. A month without an assigned rate card is charged for usage only, with no
     /// minimum.
-    pub(crate) fn terms(&self, month: Month) -> Terms {
+    pub(crate) fn billing_terms(&self, month: Month) -> Terms {
         match self.card_name(month) {
             Some((_, true)) if self.invoice(month).is_some_and(|invoice| invoice.is_final) => Terms::Final,
             Some((_, true)) => Terms::All,
@@ -235,7 +235,7 @@ impl<'a> Account<'a> {
     }
 
     /// Returns the latest version of the month's rate card.
-    pub(crate) fn prices(&self, month: Month) -> Result<Prices<'a>, ApiError> {
+    pub(crate) fn prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
         let Some((name, _)) = self.card_name(month) else {
             let message = format!(
                 "organisation {} has no rate card for {month}; assign a rate card to the organisation",
@@ -243,12 +243,12 @@ impl<'a> Account<'a> {
             );
             return Err(ApiError::new(Reason::BadRateCard, message));
         };
-        load_prices(name, self.ledger.facts().card(name))
+        load_prices(name, self.ledger.facts().latest_card(name))
     }
 
     /// Returns the rate card version used on the invoice for `month`, or on the next invoice if `month` was skipped.
     /// For a month not yet invoiced, returns the latest version.
-    pub(crate) fn billed_prices(&self, month: Month) -> Result<Prices<'a>, ApiError> {
+    pub(crate) fn billed_prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
         match self.invoices.range(month..).next() {
             Some((invoice_month, invoice))
                 if *invoice_month == month
@@ -263,7 +263,7 @@ impl<'a> Account<'a> {
         }
     }
 
-    pub(crate) fn rating_error(&self, prices: &Prices, error: &RateError) -> ApiError {
+    pub(crate) fn rating_error(&self, prices: &RateCardPrices, error: &RateError) -> ApiError {
         ApiError::new(
             Reason::BadRateCard,
             format!("rate card {} cannot price the usage of {}: {error}", prices.name, self.name()),
@@ -271,8 +271,8 @@ impl<'a> Account<'a> {
     }
 
     /// Whether the tenant belonged to the organisation on `day`.
-    pub(crate) fn owns_day(&self, tenant: TenantId, day: Day) -> bool {
-        self.ledger.facts().owner(tenant, day) == Some(self.id)
+    pub(crate) fn owns_tenant_on(&self, tenant: TenantId, day: Day) -> bool {
+        self.ledger.facts().billing_owner(tenant, day) == Some(self.organisation_id)
     }
 
     pub(crate) fn usage(&self, month: Month) -> Vec<TenantUsage> {
@@ -282,13 +282,13 @@ impl<'a> Account<'a> {
     pub(crate) fn tenant_usage(&self, tenant: TenantId, month: Month) -> impl Iterator<Item = TenantUsage> {
         let mut rows = self.ledger.daily_usage(tenant, month);
         for day in month.days() {
-            if rows.iter().any(|row| row.days[day.index()] > 0) && !self.owns_day(tenant, day) {
-                rows.iter_mut().for_each(|row| row.days[day.index()] = 0);
+            if rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0) && !self.owns_tenant_on(tenant, day) {
+                rows.iter_mut().for_each(|row| row.daily_quantities[day.index_in_month()] = 0);
             }
         }
-        rows.into_iter().filter(|row| row.days != [0; 31]).map(move |row| {
+        rows.into_iter().filter(|row| row.daily_quantities != [0; 31]).map(move |row| {
             let region = self.ledger.facts().region_label(row.region);
-            TenantUsage { tenant, meter: row.meter, region, month, by_day: row.days }
+            TenantUsage { tenant, meter: row.meter, region, month, daily_quantities: row.daily_quantities }
         })
     }
 
@@ -310,7 +310,7 @@ impl<'a> Account<'a> {
         let Some((organisation, tenant)) = tenants.get(&id) else {
             return v1::InvoiceTenant {
                 id: id.0,
-                labels: self.latest().labels.clone(),
+                labels: self.latest_version().labels.clone(),
                 ..Default::default()
             };
         };
@@ -321,7 +321,7 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn label_keys(&self) -> impl Iterator<Item = &'a String> + use<'a> {
-        let latest = self.latest();
+        let latest = self.latest_version();
         latest.labels.keys().chain(latest.tenants.iter().flat_map(|tenant| tenant.labels.keys()))
     }
 }
@@ -330,11 +330,11 @@ fn created_at(history: &OrganisationHistory) -> Timestamp {
     history.versions().first().map(|(at, _)| *at).unwrap_or_default()
 }
 
-fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<Prices<'a>, ApiError> {
+fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<RateCardPrices<'a>, ApiError> {
     let version =
         version.ok_or_else(|| not_found(format!("rate card {name:?} was not found in system/usage")))?;
     match &version.card {
-        Ok(card) => Ok(Prices { name: &version.row.name, version: version.row.version, card }),
+        Ok(card) => Ok(RateCardPrices { name: &version.catalog_row.name, version: version.catalog_row.version, card }),
         Err(error) => {
             Err(ApiError::new(Reason::BadRateCard, format!("cannot read rate card {name}: {error}")))
         }

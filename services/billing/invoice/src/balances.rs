@@ -7,7 +7,7 @@ use meridian_rating::{Amount, Currency, Month, split};
 use meridian_wire::ApiError;
 
 use crate::account::Account;
-use crate::line::{Line, Share, parse_field};
+use crate::line::{Line, TenantShare, parse_field};
 
 pub(crate) struct MonthBalances(BTreeMap<(Month, Currency), Amount>);
 
@@ -16,41 +16,41 @@ impl MonthBalances {
         let mut balances: BTreeMap<_, Amount> = BTreeMap::new();
         for document in account.invoices().chain(account.credit_notes()) {
             let currency = parse_field(&document.currency)?;
-            for line in Line::read_all(document)? {
+            for line in Line::parse_all(document)? {
                 *balances.entry((line.subject.month(), currency)).or_default() += line.amount();
             }
         }
         Ok(Self(balances))
     }
 
-    pub(crate) fn get(&self, month: Month, currency: Currency) -> Amount {
+    pub(crate) fn net_billed(&self, month: Month, currency: Currency) -> Amount {
         self.0.get(&(month, currency)).copied().unwrap_or_default().max(Amount::ZERO)
     }
 
     /// Reduces refunding adjustments by the amount that credit notes have already refunded. Quantities are unchanged.
     pub(crate) fn cap_refunds(&self, adjustments: &mut Vec<(Currency, Line)>) {
-        let mut months: BTreeMap<(Month, Currency), Vec<&mut Line>> = BTreeMap::new();
+        let mut lines_by_month: BTreeMap<(Month, Currency), Vec<&mut Line>> = BTreeMap::new();
         for (currency, line) in adjustments.iter_mut() {
-            months.entry((line.subject.month(), *currency)).or_default().push(line);
+            lines_by_month.entry((line.subject.month(), *currency)).or_default().push(line);
         }
-        for ((month, currency), lines) in months {
-            let excess = -(self.get(month, currency) + lines.iter().map(|line| line.amount()).sum());
-            if excess <= Amount::ZERO {
+        for ((month, currency), lines) in lines_by_month {
+            let excess_refund = -(self.net_billed(month, currency) + lines.iter().map(|line| line.amount()).sum());
+            if excess_refund <= Amount::ZERO {
                 continue;
             }
             let refund_weights =
-                lines.iter().flat_map(|line| line.shares.values()).map(|share| (-share.amount).weight());
-            let mut parts = split(excess, &Vec::from_iter(refund_weights)).into_iter();
+                lines.iter().flat_map(|line| line.tenant_shares.values()).map(|share| (-share.amount).weight());
+            let mut excess_parts = split(excess_refund, &Vec::from_iter(refund_weights)).into_iter();
             for line in lines {
-                let before = line.amount();
-                line.shares.values_mut().zip(&mut parts).for_each(|(share, part)| share.amount += part);
-                line.shares.retain(|_, share| *share != Share::default());
-                if line.amount() != before {
-                    let reduction = currency.format(line.amount() - before);
-                    line.steps.push(format!("{reduction} of that was given back by credit notes"));
+                let uncapped_amount = line.amount();
+                line.tenant_shares.values_mut().zip(&mut excess_parts).for_each(|(share, part)| share.amount += part);
+                line.tenant_shares.retain(|_, share| *share != TenantShare::default());
+                if line.amount() != uncapped_amount {
+                    let reduction = currency.format(line.amount() - uncapped_amount);
+                    line.pricing_steps.push(format!("{reduction} of that was given back by credit notes"));
                 }
             }
         }
-        adjustments.retain(|(_, line)| !line.shares.is_empty());
+        adjustments.retain(|(_, line)| !line.tenant_shares.is_empty());
     }
 }

@@ -11,9 +11,9 @@ use crate::month;
 use crate::prior_months::PriorMonths;
 
 /// Alert thresholds, in percent, for a budget that specifies none.
-const DEFAULT_THRESHOLDS: [u32; 2] = [80, 100];
+const DEFAULT_ALERT_PERCENTAGES: [u32; 2] = [80, 100];
 /// A forecast needs at least one day of usage.
-const MIN_FORECAST_MS: u64 = 86_400_000;
+const MIN_FORECAST_HISTORY_MS: u64 = 86_400_000;
 
 /// Returns a budget's status for the current month, sealed or not, net of credit notes. Adjustments for other months
 /// are excluded. If the month cannot be rated, no spending is reported.
@@ -28,7 +28,7 @@ pub fn budget_status(
         month: Month::of(now).to_string(),
         ..Default::default()
     };
-    if let Ok((currency, spent, forecast)) = spending(ledger, organisation_id, budget, now) {
+    if let Ok((currency, spent, forecast)) = spend_and_forecast(ledger, organisation_id, budget, now) {
         status.currency = currency.to_string();
         status.spent = currency.format(spent);
         status.forecast = forecast.map(|forecast| currency.format(forecast)).unwrap_or_default();
@@ -39,28 +39,28 @@ pub fn budget_status(
 
 fn highest_threshold_reached(budget: &v1::Budget, spent: &str) -> Option<u32> {
     let (amount, spent) = (parse_amount(&budget.amount).ok()?, parse_amount(spent).ok()?);
-    let thresholds = if budget.thresholds.is_empty() { &DEFAULT_THRESHOLDS } else { &budget.thresholds[..] };
+    let thresholds = if budget.thresholds.is_empty() { &DEFAULT_ALERT_PERCENTAGES } else { &budget.thresholds[..] };
     let is_reached = |threshold: &u32| {
-        let limit = amount.checked_mul(Decimal::new((*threshold).into(), 2));
-        limit.is_some_and(|limit| spent >= limit)
+        let threshold_amount = amount.checked_mul(Decimal::new((*threshold).into(), 2));
+        threshold_amount.is_some_and(|threshold_amount| spent >= threshold_amount)
     };
     thresholds.iter().copied().filter(is_reached).max()
 }
 
-fn spending(
+fn spend_and_forecast(
     ledger: &Ledger,
-    id: u64,
+    organisation_id: u64,
     budget: &v1::Budget,
     now: Timestamp,
 ) -> Result<(Currency, Amount, Option<Amount>), ApiError> {
-    let (account, month) = (Account::new(ledger, id)?, Month::of(now));
-    let (prices, carried) = (account.billed_prices(month)?, PriorMonths::before(&account, month)?.carried);
-    let mut notes = Vec::new();
+    let (account, month) = (Account::new(ledger, organisation_id)?, Month::of(now));
+    let (prices, carry_over) = (account.billed_prices(month)?, PriorMonths::compute_before(&account, month)?.carry_over);
+    let mut credit_note_lines = Vec::new();
     for note in account.credit_notes().filter(|note| note.month == month.to_string()) {
-        notes.extend(Line::read_all(note)?.into_iter().filter(|line| line.subject.month() == month));
+        credit_note_lines.extend(Line::parse_all(note)?.into_iter().filter(|line| line.subject.month() == month));
     }
-    let cost = |usage: &[TenantUsage]| {
-        let lines = month::rate_lines(prices.card, month, usage, account.terms(month), &mut carried.clone())
+    let cost_of = |usage: &[TenantUsage]| {
+        let lines = month::rate_lines(prices.card, month, usage, account.billing_terms(month), &mut carry_over.clone())
             .map_err(|error| account.rating_error(&prices, &error))?;
         let matches_labels = |tenant| {
             budget.labels.is_empty() || {
@@ -68,28 +68,28 @@ fn spending(
                 budget.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
             }
         };
-        let shares = lines.iter().chain(&notes).flat_map(|line| &line.shares);
+        let shares = lines.iter().chain(&credit_note_lines).flat_map(|line| &line.tenant_shares);
         Ok::<Amount, ApiError>(
             shares.filter(|(tenant, _)| matches_labels(**tenant)).map(|(_, share)| share.amount).sum(),
         )
     };
     let mut usage = account.usage(month);
-    let spent = cost(&usage)?;
+    let spent = cost_of(&usage)?;
 
     // Extrapolate usage rather than cost, because a minimum, an allowance or a credit applies only once.
     let elapsed_ms = now.0.saturating_sub(month.start().max(account.metered_since()).0);
-    if elapsed_ms < MIN_FORECAST_MS {
+    if elapsed_ms < MIN_FORECAST_HISTORY_MS {
         return Ok((prices.card.currency(), spent, None));
     }
     let remaining_days: Vec<Day> =
         month.days().filter(|day| now < day.end() && prices.card.covers(*day)).collect();
-    for entry in usage.iter_mut().filter(|entry| account.owns_day(entry.tenant, month.last_day())) {
+    for entry in usage.iter_mut().filter(|entry| account.owns_tenant_on(entry.tenant, month.last_day())) {
         let total_to_date = entry.total();
         for day in &remaining_days {
-            let projected =
+            let projected_quantity =
                 scaled(total_to_date, (day.end().0 - now.max(day.start()).0).into(), elapsed_ms.into());
-            entry.by_day[day.index()] = entry.by_day[day.index()].saturating_add(projected);
+            entry.daily_quantities[day.index_in_month()] = entry.daily_quantities[day.index_in_month()].saturating_add(projected_quantity);
         }
     }
-    Ok((prices.card.currency(), spent, Some(cost(&usage).unwrap_or(spent))))
+    Ok((prices.card.currency(), spent, Some(cost_of(&usage).unwrap_or(spent))))
 }

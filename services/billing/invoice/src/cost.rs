@@ -15,7 +15,7 @@ use crate::line::{Line, LineSubject, parse_field};
 use crate::paging::Page;
 use crate::prior_months;
 
-const DIMENSIONS: &str = "organisation, tenant, stream, region, principal, meter, day";
+const GROUP_BY_DIMENSIONS: &str = "organisation, tenant, stream, region, principal, meter, day";
 
 /// Maximum number of names in a list of valid labels, or in the list of organisations omitted from a cost report.
 const MAX_LISTED_NAMES: usize = 100;
@@ -65,7 +65,7 @@ pub fn cost_report(
 ) -> Result<v1::GetCostResponse, ApiError> {
     let (group_by, page) = (GroupBy::parse(&request.by), Page::new(request.page_size, &request.page_token)?);
     let is_requested = |account: &Account| {
-        is_visible(account.id) && ["", account.name()].contains(&request.organisation.as_str())
+        is_visible(account.organisation_id) && ["", account.name()].contains(&request.organisation.as_str())
     };
     let accounts: Vec<Account> = Account::all(ledger).filter(is_requested).collect();
     if accounts.is_empty() && !request.organisation.is_empty() {
@@ -73,21 +73,21 @@ pub fn cost_report(
     }
 
     let mut response = v1::GetCostResponse { month: month.to_string(), ..Default::default() };
-    let (mut rows, mut keys) = (CostRows::new(), BTreeSet::from(["project".to_owned()]));
-    let (mut has_sealed, mut has_open, mut omitted) = (false, false, Vec::new());
+    let (mut rows, mut label_keys) = (CostRows::new(), BTreeSet::from(["project".to_owned()]));
+    let (mut has_sealed, mut has_open, mut omission_notes) = (false, false, Vec::new());
     for account in accounts.iter().filter(|account| account.existed_in(month)) {
-        omitted.extend(late_cost_notes(account, month));
-        let drafted;
+        omission_notes.extend(late_cost_notes(account, month));
+        let draft_invoice;
         let invoice = match account.invoice(month) {
             Some(invoice) => invoice,
-            None if Some(month) < account.last_billed() => continue,
-            None => match draft::for_account(account, month) {
+            None if Some(month) < account.last_billed_month() => continue,
+            None => match draft::draft_for_account(account, month) {
                 Ok(draft) => {
-                    drafted = draft;
-                    &drafted
+                    draft_invoice = draft;
+                    &draft_invoice
                 }
                 Err(error) => {
-                    omitted.push(format!("{}: {}", account.name(), error.message));
+                    omission_notes.push(format!("{}: {}", account.name(), error.message));
                     continue;
                 }
             },
@@ -95,19 +95,19 @@ pub fn cost_report(
         *(if invoice.number.is_empty() { &mut has_open } else { &mut has_sealed }) = true;
         add_invoice(&mut rows, account, invoice, group_by, last_billed_day(invoice, month))?;
         if let GroupBy::Label(_) = group_by {
-            keys.extend(invoice.tenants.iter().flat_map(|tenant| tenant.labels.keys().cloned()));
+            label_keys.extend(invoice.tenants.iter().flat_map(|tenant| tenant.labels.keys().cloned()));
         }
     }
     if let GroupBy::Label(key) = group_by {
-        keys.extend(accounts.iter().flat_map(Account::label_keys).cloned());
-        if !keys.contains(key) {
-            let labels = listed(keys.iter().take(MAX_LISTED_NAMES));
+        label_keys.extend(accounts.iter().flat_map(Account::label_keys).cloned());
+        if !label_keys.contains(key) {
+            let labels = listed(label_keys.iter().take(MAX_LISTED_NAMES));
             let problem = if key.contains(',') {
                 format!("cannot group by more than one dimension ({key:?})")
             } else {
                 format!("no organisation or tenant has the label {key:?}")
             };
-            let message = format!("{problem}; group cost by one of {DIMENSIONS}, or by a label: {labels}");
+            let message = format!("{problem}; group cost by one of {GROUP_BY_DIMENSIONS}, or by a label: {labels}");
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
     }
@@ -129,11 +129,11 @@ pub fn cost_report(
     };
     response.rows = rows.into_iter().take(page.0.end).skip(page.0.start).map(row).collect();
     response.sealed = has_sealed && !has_open;
-    if omitted.len() > MAX_LISTED_NAMES {
-        let extra_count = omitted.split_off(MAX_LISTED_NAMES).len();
-        omitted.push(format!("and {extra_count} more; specify an organisation to see the reason"));
+    if omission_notes.len() > MAX_LISTED_NAMES {
+        let extra_count = omission_notes.split_off(MAX_LISTED_NAMES).len();
+        omission_notes.push(format!("and {extra_count} more; specify an organisation to see the reason"));
     }
-    response.left_out = omitted;
+    response.left_out = omission_notes;
     Ok(response)
 }
 
@@ -141,7 +141,7 @@ pub fn cost_report(
 /// invoice bills it.
 fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     let (name, mut notes) = (account.name(), Vec::new());
-    let Some(last) = account.last_billed().filter(|last| month <= *last) else { return notes };
+    let Some(last_billed) = account.last_billed_month().filter(|last_billed| month <= *last_billed) else { return notes };
     let mut add_note = |currency: Currency, amount: Amount, billing_note: &str| {
         if amount != Amount::ZERO {
             let amount = currency.format(amount);
@@ -150,17 +150,17 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
             ));
         }
     };
-    for later in account.invoices().filter(|invoice| invoice.month > month.to_string()) {
-        let (Ok(currency), Ok(lines)) = (parse_field(&later.currency), Line::read_all(later)) else {
+    for later_invoice in account.invoices().filter(|invoice| invoice.month > month.to_string()) {
+        let (Ok(currency), Ok(lines)) = (parse_field(&later_invoice.currency), Line::parse_all(later_invoice)) else {
             continue;
         };
         let amount = lines.iter().filter(|line| line.subject.month() == month).map(Line::amount).sum();
-        add_note(currency, amount, &format!("is billed on {} for {}", later.number, later.month));
+        add_note(currency, amount, &format!("is billed on {} for {}", later_invoice.number, later_invoice.month));
     }
     let billing_note =
         if account.is_deleted() { "will never be billed" } else { "will be billed on the next invoice" };
-    match prior_months::unbilled_amounts(account, last.next(), |owed_month| owed_month == month) {
-        Ok(owed) => owed.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note)),
+    match prior_months::unbilled_amounts(account, last_billed.next(), |owed_month| owed_month == month) {
+        Ok(owed_amounts) => owed_amounts.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note)),
         Err(error) => notes
             .push(format!("{name}: cannot price the late usage for sealed month {month}: {}", error.message)),
     }
@@ -177,7 +177,7 @@ fn add_invoice(
     account: &Account,
     document: &v1::Invoice,
     group_by: GroupBy,
-    last: Day,
+    last_day: Day,
 ) -> Result<(), ApiError> {
     let (currency, month): (Currency, Month) =
         (parse_field(&document.currency)?, parse_field(&document.month)?);
@@ -191,11 +191,11 @@ fn add_invoice(
     // Ensures that the currency has a total even if the invoice has no lines.
     add_amount("", Amount::ZERO);
     let tenants: BTreeMap<u32, _> = document.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
-    for Line { subject, shares, .. } in lines {
+    for Line { subject, tenant_shares, .. } in lines {
         // An adjustment for an earlier month cannot be attributed to a day of this month.
-        let is_split = subject.meter().is_some() && (group_by != GroupBy::Day || subject.month() == month);
-        let prices = account.billed_prices(subject.month()).ok().filter(|_| is_split);
-        for (id, share) in shares {
+        let is_split_by_usage = subject.meter().is_some() && (group_by != GroupBy::Day || subject.month() == month);
+        let prices = account.billed_prices(subject.month()).ok().filter(|_| is_split_by_usage);
+        for (id, share) in tenant_shares {
             let tenant = tenants.get(&id.0);
             match group_by {
                 GroupBy::Organisation | GroupBy::Tenant => {
@@ -213,7 +213,7 @@ fn add_invoice(
                 GroupBy::Stream | GroupBy::Region | GroupBy::Principal | GroupBy::Day => {
                     let usage = prices
                         .as_ref()
-                        .map(|prices| usage_weights(account, id, &subject, prices.card, group_by, last));
+                        .map(|prices| usage_weights(account, id, &subject, prices.card, group_by, last_day));
                     let usage = usage
                         .filter(|usage| !usage.is_empty())
                         .unwrap_or_else(|| [(String::new(), 1)].into());
@@ -234,7 +234,7 @@ fn usage_weights(
     subject: &LineSubject,
     card: &Card,
     group_by: GroupBy,
-    last: Day,
+    last_day: Day,
 ) -> BTreeMap<String, Counted> {
     let mut weights: BTreeMap<String, Counted> = BTreeMap::new();
     let mut add = |key: String, quantity: Counted| {
@@ -245,9 +245,9 @@ fn usage_weights(
         let (facts, month) = (account.ledger.facts(), subject.month());
         // Give no breakdown if the tenant had usage on days outside this organisation, because the monthly detail
         // would expose that usage.
-        let daily = account.ledger.daily_usage(tenant, month);
-        let is_used = |day: &Day| daily.iter().any(|row| row.days[day.index()] > 0);
-        if month.days().filter(is_used).any(|day| !account.owns_day(tenant, day)) {
+        let daily_rows = account.ledger.daily_usage(tenant, month);
+        let has_usage = |day: &Day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0);
+        if month.days().filter(has_usage).any(|day| !account.owns_tenant_on(tenant, day)) {
             return weights;
         }
         for entry in account.ledger.detailed_usage(tenant, month) {
@@ -259,7 +259,7 @@ fn usage_weights(
                 } else {
                     entry.principal.map(str::to_owned)
                 };
-                add(key.unwrap_or_default(), entry.counted);
+                add(key.unwrap_or_default(), entry.quantity);
             }
         }
     } else {
@@ -267,7 +267,7 @@ fn usage_weights(
             .tenant_usage(tenant, subject.month())
             .filter(|entry| subject.covers(entry.meter, &entry.region, card))
         {
-            for (day, quantity) in entry.days().filter(|(day, _)| subject.contains(*day) && *day <= last) {
+            for (day, quantity) in entry.days_with_usage().filter(|(day, _)| subject.contains(*day) && *day <= last_day) {
                 add(if group_by == GroupBy::Day { day.to_string() } else { entry.region.clone() }, quantity);
             }
         }

@@ -12,11 +12,11 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::account::{self, Account};
 use crate::balances::MonthBalances;
 use crate::document::{self, seal};
-use crate::line::{Line, Share, amount, parse_field};
+use crate::line::{Line, TenantShare, amount, parse_field};
 
 const MAX_REASON_CHARS: usize = 1_000;
 
-fn invalid(message: impl Into<String>) -> ApiError {
+fn invalid_argument(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 
@@ -28,33 +28,33 @@ fn invalid(message: impl Into<String>) -> ApiError {
 pub fn credit_note(
     ledger: &Ledger,
     request: &v1::CreateCreditNoteRequest,
-    at: Timestamp,
+    sealed_at: Timestamp,
 ) -> Result<v1::Invoice, ApiError> {
     if request.reason.trim().is_empty() || request.reason.chars().count() > MAX_REASON_CHARS {
-        return Err(invalid(format!(
+        return Err(invalid_argument(format!(
             "a credit note requires a reason of at most {MAX_REASON_CHARS} characters"
         )));
     }
     let balance = InvoiceBalance::load(ledger, &request.invoice)?;
     let (currency, max_credit) = (balance.currency, balance.max_credit(request.line)?);
-    let requested = match request.amount.as_str() {
+    let requested_amount = match request.amount.as_str() {
         "" => None,
-        text => Some(currency.parse(text).map_err(|error| invalid(format!("amount: {error}")))?),
+        text => Some(currency.parse(text).map_err(|error| invalid_argument(format!("amount: {error}")))?),
     };
-    if requested.is_some_and(|requested| requested <= Amount::ZERO) {
-        return Err(invalid("amount: the amount to credit must be greater than 0"));
+    if requested_amount.is_some_and(|requested_amount| requested_amount <= Amount::ZERO) {
+        return Err(invalid_argument("amount: the amount to credit must be greater than 0"));
     }
-    let is_same = |note: &&&v1::Invoice| {
+    let matches_request = |note: &&&v1::Invoice| {
         (&note.reason, note.corrects_line) == (&request.reason, request.line)
-            && requested
-                .map_or(max_credit == Amount::ZERO, |requested| note.total == currency.format(-requested))
+            && requested_amount
+                .map_or(max_credit == Amount::ZERO, |requested_amount| note.total == currency.format(-requested_amount))
     };
-    if let Some(note) = balance.notes.iter().rev().find(is_same) {
+    if let Some(note) = balance.credit_notes.iter().rev().find(matches_request) {
         return Ok((*note).clone());
     }
     Ok(seal(
-        balance.build_note(ledger, request.line, requested.unwrap_or(max_credit), &request.reason)?,
-        at,
+        balance.build_note(ledger, request.line, requested_amount.unwrap_or(max_credit), &request.reason)?,
+        sealed_at,
         false,
     ))
 }
@@ -67,11 +67,11 @@ pub(crate) fn recompute(ledger: &Ledger, note: &v1::Invoice) -> Result<v1::Invoi
 
 /// Returns an invoice's lines net of its credit notes.
 pub(crate) fn remaining_lines(account: &Account, invoice: &v1::Invoice) -> Result<Vec<Line>, ApiError> {
-    let (currency, mut lines) = (parse_field(&invoice.currency)?, Line::read_all(invoice)?);
+    let (currency, mut lines) = (parse_field(&invoice.currency)?, Line::parse_all(invoice)?);
     let notes = account.credit_notes().filter(|note| note.corrects == invoice.number);
     for correction in notes.flat_map(|note| &note.lines) {
         if let Some(line) = lines.get_mut((correction.corrects_line as usize).wrapping_sub(1)) {
-            line.add(&Line::read(correction, currency)?, 1);
+            line.add_shares(&Line::from_wire(correction, currency)?, 1);
         }
     }
     Ok(lines)
@@ -80,125 +80,125 @@ pub(crate) fn remaining_lines(account: &Account, invoice: &v1::Invoice) -> Resul
 /// An invoice net of its credit notes.
 struct InvoiceBalance<'a> {
     invoice: &'a v1::Invoice,
-    notes: Vec<&'a v1::Invoice>,
+    credit_notes: Vec<&'a v1::Invoice>,
     currency: Currency,
-    lines: Vec<Line>,
-    months: MonthBalances,
+    remaining_lines: Vec<Line>,
+    month_balances: MonthBalances,
 }
 
 impl<'a> InvoiceBalance<'a> {
     fn load(ledger: &'a Ledger, number: &str) -> Result<Self, ApiError> {
-        let invoice = account::find_sealed(ledger, number)?;
+        let invoice = account::find_sealed_invoice(ledger, number)?;
         if invoice.kind() != v1::invoice::Kind::Invoice {
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "{} is a credit note; specify an invoice, such as {}",
                 invoice.number, invoice.corrects
             )));
         }
         let account = Account::new(ledger, invoice.organisation_id)?;
-        let notes: Vec<_> = account.credit_notes().filter(|note| note.corrects == invoice.number).collect();
+        let credit_notes: Vec<_> = account.credit_notes().filter(|note| note.corrects == invoice.number).collect();
         let (currency, lines) = (parse_field(&invoice.currency)?, remaining_lines(&account, invoice)?);
-        Ok(Self { invoice, notes, currency, lines, months: MonthBalances::for_account(&account)? })
+        Ok(Self { invoice, credit_notes, currency, remaining_lines: lines, month_balances: MonthBalances::for_account(&account)? })
     }
 
     /// Returns, for each billed month, the most that can be credited and the indexes of the creditable lines. A
     /// `line_number` of 0 selects the whole invoice.
-    fn sources(&self, line: u32) -> Vec<(Amount, Vec<usize>)> {
+    fn creditable_lines(&self, line_number: u32) -> Vec<(Amount, Vec<usize>)> {
         let mut months: BTreeMap<Month, Vec<usize>> = BTreeMap::new();
-        for (index, entry) in self.lines.iter().enumerate() {
-            if (line == 0 || line as usize == index + 1) && entry.amount() > Amount::ZERO {
+        for (index, entry) in self.remaining_lines.iter().enumerate() {
+            if (line_number == 0 || line_number as usize == index + 1) && entry.amount() > Amount::ZERO {
                 months.entry(entry.subject.month()).or_default().push(index);
             }
         }
         let with_limit = |(month, indexes): (Month, Vec<usize>)| {
-            let billed: Amount = indexes.iter().map(|index| self.lines[*index].amount()).sum();
-            (billed.min(self.months.get(month, self.currency)), indexes)
+            let billed_amount: Amount = indexes.iter().map(|index| self.remaining_lines[*index].amount()).sum();
+            (billed_amount.min(self.month_balances.net_billed(month, self.currency)), indexes)
         };
         months.into_iter().map(with_limit).collect()
     }
 
     /// Splits the requested amount across the invoice's lines.
-    fn allocate(&self, line: u32, requested: Amount) -> Vec<Amount> {
-        let (sources, mut parts) = (self.sources(line), vec![Amount::ZERO; self.lines.len()]);
-        let month_parts = split(-requested, &Vec::from_iter(sources.iter().map(|(limit, _)| limit.weight())));
+    fn allocate(&self, line_number: u32, requested_amount: Amount) -> Vec<Amount> {
+        let (sources, mut parts) = (self.creditable_lines(line_number), vec![Amount::ZERO; self.remaining_lines.len()]);
+        let month_parts = split(-requested_amount, &Vec::from_iter(sources.iter().map(|(limit, _)| limit.weight())));
         for ((_, indexes), part) in sources.into_iter().zip(month_parts) {
-            let weights = Vec::from_iter(indexes.iter().map(|index| self.lines[*index].amount().weight()));
+            let weights = Vec::from_iter(indexes.iter().map(|index| self.remaining_lines[*index].amount().weight()));
             indexes.into_iter().zip(split(part, &weights)).for_each(|(index, part)| parts[index] = part);
         }
         parts
     }
 
     /// Whether a note of this amount can cancel the remainder of every line.
-    fn is_fully_credited_by(&self, requested: Amount) -> bool {
+    fn is_fully_credited_by(&self, requested_amount: Amount) -> bool {
         let mut months: BTreeMap<Month, Amount> = BTreeMap::new();
-        self.lines
+        self.remaining_lines
             .iter()
             .for_each(|entry| *months.entry(entry.subject.month()).or_default() += entry.amount());
-        requested == months.values().copied().sum()
-            && months.into_iter().all(|(month, billed)| billed <= self.months.get(month, self.currency))
+        requested_amount == months.values().copied().sum()
+            && months.into_iter().all(|(month, billed)| billed <= self.month_balances.net_billed(month, self.currency))
     }
 
     /// Returns the amount that can still be credited on an invoice line, or on the whole invoice if `line_number` is 0.
     /// Amounts paid by rate card credits are not refunded.
-    fn max_credit(&self, line: u32) -> Result<Amount, ApiError> {
-        let invoice_total: Amount = self.lines.iter().map(Line::amount).sum();
-        if line > 0 {
-            account::line_index(self.invoice, line)?;
+    fn max_credit(&self, line_number: u32) -> Result<Amount, ApiError> {
+        let invoice_total: Amount = self.remaining_lines.iter().map(Line::amount).sum();
+        if line_number > 0 {
+            account::line_index(self.invoice, line_number)?;
         }
-        let max_credit = invoice_total.min(self.sources(line).into_iter().map(|(limit, _)| limit).sum());
+        let max_credit = invoice_total.min(self.creditable_lines(line_number).into_iter().map(|(limit, _)| limit).sum());
         Ok(max_credit.max(Amount::ZERO))
     }
 
     fn build_note(
         &self,
         ledger: &Ledger,
-        line: u32,
-        requested: Amount,
+        line_number: u32,
+        requested_amount: Amount,
         reason: &str,
     ) -> Result<v1::Invoice, ApiError> {
-        let (invoice, currency, max_credit) = (self.invoice, self.currency, self.max_credit(line)?);
-        let target =
-            if line == 0 { invoice.number.clone() } else { format!("line {line} of {}", invoice.number) };
+        let (invoice, currency, max_credit) = (self.invoice, self.currency, self.max_credit(line_number)?);
+        let target_description =
+            if line_number == 0 { invoice.number.clone() } else { format!("line {line_number} of {}", invoice.number) };
         if max_credit == Amount::ZERO {
-            return Err(invalid(format!("{target} has no remaining amount to credit")));
+            return Err(invalid_argument(format!("{target_description} has no remaining amount to credit")));
         }
-        if requested > max_credit {
-            return Err(invalid(format!(
-                "the amount exceeds the {} {currency} that can still be credited on {target}",
+        if requested_amount > max_credit {
+            return Err(invalid_argument(format!(
+                "the amount exceeds the {} {currency} that can still be credited on {target_description}",
                 currency.format(max_credit)
             )));
         }
 
-        let parts = self.allocate(line, requested);
+        let parts = self.allocate(line_number, requested_amount);
         // When the note cancels the whole invoice or line, negate each tenant's share exactly, because a proportional
         // split would ignore negative shares.
-        let is_full_credit = self.is_fully_credited_by(requested);
+        let is_full_credit = self.is_fully_credited_by(requested_amount);
         let mut lines = Vec::new();
-        for ((remaining, billed), part) in self.lines.iter().zip(&invoice.lines).zip(parts) {
-            let owed = remaining.shares.values().map(|share| share.amount);
-            let parts = if is_full_credit || (part != Amount::ZERO && part == -remaining.amount()) {
-                owed.map(|amount| -amount).collect()
+        for ((remaining_line, billed_line), part) in self.remaining_lines.iter().zip(&invoice.lines).zip(parts) {
+            let owed_amounts = remaining_line.tenant_shares.values().map(|share| share.amount);
+            let parts = if is_full_credit || (part != Amount::ZERO && part == -remaining_line.amount()) {
+                owed_amounts.map(|amount| -amount).collect()
             } else {
-                split(part, &Vec::from_iter(owed.map(Amount::weight)))
+                split(part, &Vec::from_iter(owed_amounts.map(Amount::weight)))
             };
             if parts.iter().all(|part| *part == Amount::ZERO) {
                 continue;
             }
-            let shares = remaining.shares.keys().zip(parts).filter(|(_, amount)| amount.0 != 0);
+            let shares = remaining_line.tenant_shares.keys().zip(parts).filter(|(_, amount)| amount.0 != 0);
             let correction = Line {
-                subject: remaining.subject.clone(),
+                subject: remaining_line.subject.clone(),
                 unit: None,
-                steps: vec![format!(
+                pricing_steps: vec![format!(
                     "of {} that is left of line {}",
-                    currency.format(remaining.amount()),
-                    billed.number
+                    currency.format(remaining_line.amount()),
+                    billed_line.number
                 )],
-                shares: shares.map(|(tenant, amount)| (*tenant, Share { counted: 0, amount })).collect(),
+                tenant_shares: shares.map(|(tenant, amount)| (*tenant, TenantShare { raw_quantity: 0, amount })).collect(),
             };
             let wire_line = v1::InvoiceLine {
-                description: format!("Correction: {}", billed.description),
-                corrects_line: billed.number,
-                ..correction.write(Kind::Correction, currency)
+                description: format!("Correction: {}", billed_line.description),
+                corrects_line: billed_line.number,
+                ..correction.to_wire(Kind::Correction, currency)
             };
             lines.push((correction, wire_line));
         }
@@ -208,14 +208,14 @@ impl<'a> InvoiceBalance<'a> {
             kind: v1::invoice::Kind::CreditNote.into(),
             cut: Some(ledger.cut()),
             corrects: invoice.number.clone(),
-            corrects_line: line,
+            corrects_line: line_number,
             is_final: false,
             reason: reason.to_owned(),
             ..document::summary(invoice)
         };
         let tenants: BTreeMap<u32, _> = invoice.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
-        let describe = |id: TenantId| tenants.get(&id.0).copied().cloned().unwrap_or_default();
-        document::set_lines(&mut note, currency, lines, describe)?;
+        let describe_tenant = |id: TenantId| tenants.get(&id.0).copied().cloned().unwrap_or_default();
+        document::set_lines(&mut note, currency, lines, describe_tenant)?;
         Ok(note)
     }
 }

@@ -14,11 +14,11 @@ pub(crate) fn set_lines(
     invoice: &mut v1::Invoice,
     currency: Currency,
     lines: Vec<(Line, v1::InvoiceLine)>,
-    describe: impl Fn(TenantId) -> v1::InvoiceTenant,
+    describe_tenant: impl Fn(TenantId) -> v1::InvoiceTenant,
 ) -> Result<(), ApiError> {
     let mut tenant_totals: BTreeMap<TenantId, Amount> = BTreeMap::new();
     for (number, (line, wire_line)) in (1..).zip(lines) {
-        line.shares
+        line.tenant_shares
             .iter()
             .for_each(|(tenant, share)| *tenant_totals.entry(*tenant).or_default() += share.amount);
         invoice.lines.push(v1::InvoiceLine { number, ..wire_line });
@@ -33,16 +33,16 @@ pub(crate) fn set_lines(
     }
     invoice.currency = currency.to_string();
     invoice.total = currency.format(total);
-    let tenant = |(id, amount)| v1::InvoiceTenant { amount: currency.format(amount), ..describe(id) };
+    let tenant = |(id, amount)| v1::InvoiceTenant { amount: currency.format(amount), ..describe_tenant(id) };
     invoice.tenants = tenant_totals.into_iter().map(tenant).collect();
     Ok(())
 }
 
 /// Seals a draft invoice by setting its sealing time and digest. The catalog assigns the invoice number later.
-pub fn seal(draft: v1::Invoice, at: Timestamp, early: bool) -> v1::Invoice {
-    let mut sealed = v1::Invoice { sealed_at_ms: at.0, early, ..draft };
-    sealed.digest = digest(&sealed);
-    sealed
+pub fn seal(draft: v1::Invoice, sealed_at: Timestamp, early: bool) -> v1::Invoice {
+    let mut sealed_invoice = v1::Invoice { sealed_at_ms: sealed_at.0, early, ..draft };
+    sealed_invoice.digest = digest(&sealed_invoice);
+    sealed_invoice
 }
 
 /// Hashes the invoice's protobuf encoding, in which fields are ordered by number and labels by key.

@@ -1,7 +1,7 @@
 //! Drafts an organisation's invoice for a month, and checks whether that month can be sealed next.
 
 use meridian_ledger::Ledger;
-use meridian_rating::{Amount, Item, Month, Terms};
+use meridian_rating::{Amount, ChargeItem, Month, Terms};
 use meridian_types::listed;
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
@@ -17,7 +17,7 @@ use crate::{document, month};
 /// The organisation did not exist in that month, has no rate card that prices its usage, or has already been billed for
 /// the month.
 pub fn draft(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
-    for_account(&Account::new(ledger, organisation_id)?, month)
+    draft_for_account(&Account::new(ledger, organisation_id)?, month)
 }
 
 /// Drafts an organisation's last invoice, which also bills the shortfall of any spend commitment that ends in a later
@@ -26,35 +26,35 @@ pub fn draft(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::
 /// # Errors
 /// As [`draft`].
 pub fn final_draft(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
-    compute(&Account::new(ledger, organisation_id)?, month, true)
+    compute_draft(&Account::new(ledger, organisation_id)?, month, true)
 }
 
-pub(crate) fn for_account(account: &Account, month: Month) -> Result<v1::Invoice, ApiError> {
-    compute(account, month, false)
+pub(crate) fn draft_for_account(account: &Account, month: Month) -> Result<v1::Invoice, ApiError> {
+    compute_draft(account, month, false)
 }
 
-fn compute(account: &Account, month: Month, is_final: bool) -> Result<v1::Invoice, ApiError> {
-    check_open(account, month)?;
-    let terms = match account.terms(month) {
+fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::Invoice, ApiError> {
+    check_month_open(account, month)?;
+    let terms = match account.billing_terms(month) {
         Terms::All if is_final => Terms::Final,
         terms => terms,
     };
     let prices = account.prices(month)?;
-    let (currency, mut past) = (prices.card.currency(), PriorMonths::before(account, month)?);
-    let month_lines = month::rate_lines(prices.card, month, &account.usage(month), terms, &mut past.carried)
+    let (currency, mut prior) = (prices.card.currency(), PriorMonths::compute_before(account, month)?);
+    let month_lines = month::rate_lines(prices.card, month, &account.usage(month), terms, &mut prior.carry_over)
         .map_err(|error| account.rating_error(&prices, &error))?;
     let month_lines = month_lines.into_iter().map(|line| (line.subject.kind(), line));
     let lines =
-        month_lines.chain(past.take_adjustments(currency).into_iter().map(|line| (Kind::Adjustment, line)));
+        month_lines.chain(prior.take_adjustments(currency).into_iter().map(|line| (Kind::Adjustment, line)));
     let lines = lines.map(|(kind, line)| {
-        let wire_line = line.write(kind, currency);
+        let wire_line = line.to_wire(kind, currency);
         (line, wire_line)
     });
     let mut invoice = v1::Invoice {
         kind: v1::invoice::Kind::Invoice.into(),
         organisation: account.name().to_owned(),
-        organisation_id: account.id,
-        display_name: account.latest().display_name.clone(),
+        organisation_id: account.organisation_id,
+        display_name: account.latest_version().display_name.clone(),
         issuer: prices.card.issuer().to_owned(),
         month: month.to_string(),
         rate_card: prices.name.to_owned(),
@@ -67,20 +67,20 @@ fn compute(account: &Account, month: Month, is_final: bool) -> Result<v1::Invoic
     Ok(invoice)
 }
 
-fn check_open(account: &Account, month: Month) -> Result<(), ApiError> {
+fn check_month_open(account: &Account, month: Month) -> Result<(), ApiError> {
     account.check_billable(month)?;
     let name = account.name();
-    let message = match (account.invoice(month), account.last_billed()) {
-        (Some(sealed), _) => {
+    let message = match (account.invoice(month), account.last_billed_month()) {
+        (Some(sealed_invoice), _) => {
             format!(
                 "{name} already has invoice {} for {month}; use a credit note to correct it",
-                sealed.number
+                sealed_invoice.number
             )
         }
-        (None, Some(last)) if month < last => {
+        (None, Some(last_billed)) if month < last_billed => {
             format!(
                 "cannot seal {month} for {name}: the month had nothing to bill, and the organisation is \
-                 already billed through {last}. Late usage is billed as an adjustment"
+                 already billed through {last_billed}. Late usage is billed as an adjustment"
             )
         }
         _ => return Ok(()),
@@ -95,8 +95,8 @@ fn check_open(account: &Account, month: Month) -> Result<(), ApiError> {
 /// MONTH_SEALED if `month` or a later month is already billed. MONTH_OPEN if an earlier month still needs an invoice.
 pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<(), ApiError> {
     let account = Account::new(ledger, organisation_id)?;
-    check_open(&account, month)?;
-    let Some((earlier, rating_error)) = PriorMonths::before(&account, month)?.open_months.into_iter().next()
+    check_month_open(&account, month)?;
+    let Some((earlier_month, rating_error)) = PriorMonths::compute_before(&account, month)?.open_months.into_iter().next()
     else {
         return Ok(());
     };
@@ -104,29 +104,29 @@ pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Re
         .map(|error| format!(", and that month cannot be priced ({})", error.message))
         .unwrap_or_default();
     let message = format!(
-        "months must be sealed in order: {} has no invoice for {earlier}{error_detail}; seal that month first",
+        "months must be sealed in order: {} has no invoice for {earlier_month}{error_detail}; seal that month first",
         account.name()
     );
-    Err(ApiError::new(Reason::MonthOpen, message).with("month", earlier))
+    Err(ApiError::new(Reason::MonthOpen, message).with("month", earlier_month))
 }
 
 /// Returns the referenced invoice or credit note, or a draft if the month has no invoice.
 ///
 /// # Errors
 /// The document does not exist, or the month cannot be drafted.
-pub fn find(
+pub fn find_invoice(
     ledger: &Ledger,
     reference: &v1::InvoiceRef,
     current_month: Month,
 ) -> Result<v1::Invoice, ApiError> {
     if !reference.number.is_empty() {
-        return account::find_sealed(ledger, &reference.number).cloned();
+        return account::find_sealed_invoice(ledger, &reference.number).cloned();
     }
     if reference.organisation.is_empty() {
         return Err(ApiError::new(Reason::InvalidArgument, "specify an invoice number or an organisation"));
     }
-    let (account, month) = resolve(ledger, reference, current_month)?;
-    account.invoice(month).cloned().map_or_else(|| for_account(&account, month), Ok)
+    let (account, month) = resolve_reference(ledger, reference, current_month)?;
+    account.invoice(month).cloned().map_or_else(|| draft_for_account(&account, month), Ok)
 }
 
 /// Returns the id of the organisation that [`find_invoice`] would use for `reference`, even if that organisation is
@@ -136,10 +136,10 @@ pub fn resolve_organisation_id(
     reference: &v1::InvoiceRef,
     current_month: Month,
 ) -> Option<u64> {
-    resolve(ledger, reference, current_month).ok().map(|(account, _)| account.id)
+    resolve_reference(ledger, reference, current_month).ok().map(|(account, _)| account.organisation_id)
 }
 
-fn resolve<'a>(
+fn resolve_reference<'a>(
     ledger: &'a Ledger,
     reference: &v1::InvoiceRef,
     current_month: Month,
@@ -157,21 +157,21 @@ fn resolve<'a>(
 /// Late usage of a billed month needs the next invoice, so the result may include a month after `current_month`.
 pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Month) -> Vec<Month> {
     let Ok(account) = Account::new(ledger, organisation_id) else { return Vec::new() };
-    let mut month = account.last_billed().map_or(account.first_month, Month::next);
-    let (last, mut months) = (current_month.max(month), Vec::new());
+    let mut month = account.last_billed_month().map_or(account.first_month, Month::next);
+    let (last_month, mut months) = (current_month.max(month), Vec::new());
     // Removing an organisation's rate card does not cancel what it owes.
     if account.prices(month).is_err()
         && prior_months::unbilled_amounts(&account, month, |_| true).is_ok_and(|owed| !owed.is_empty())
     {
         return vec![month];
     }
-    while month <= last && account.check_billable(month).is_ok() && account.prices(month).is_ok() {
+    while month <= last_month && account.check_billable(month).is_ok() && account.prices(month).is_ok() {
         let has_cost = |invoice: v1::Invoice| {
-            let lines = Line::read_all(&invoice).unwrap_or_default();
-            let due = lines.iter().filter(|line| month <= current_month || line.subject.month() < month);
-            due.map(|line| line.amount()).sum::<Amount>() != Amount::ZERO
+            let lines = Line::parse_all(&invoice).unwrap_or_default();
+            let due_lines = lines.iter().filter(|line| month <= current_month || line.subject.month() < month);
+            due_lines.map(|line| line.amount()).sum::<Amount>() != Amount::ZERO
         };
-        if for_account(&account, month).map_or(true, has_cost) {
+        if draft_for_account(&account, month).map_or(true, has_cost) {
             months.push(month);
         }
         month = month.next();
@@ -180,17 +180,17 @@ pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Mon
 }
 
 /// Describes the spend commitment shortfall that the organisation would owe if its final invoice were for `month`.
-fn open_commitment(account: &Account, month: Month) -> Option<String> {
-    if account.terms(month) != Terms::All {
+fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<String> {
+    if account.billing_terms(month) != Terms::All {
         return None;
     }
-    let (card, carried) =
-        (account.billed_prices(month).ok()?.card, PriorMonths::before(account, month).ok()?.carried);
+    let (card, carry_over) =
+        (account.billed_prices(month).ok()?.card, PriorMonths::compute_before(account, month).ok()?.carry_over);
     let shortfall = |terms| {
         let lines =
-            month::rate_lines(card, month, &account.usage(month), terms, &mut carried.clone()).ok()?;
+            month::rate_lines(card, month, &account.usage(month), terms, &mut carry_over.clone()).ok()?;
         lines.into_iter().find_map(|line| match &line.subject.item {
-            Item::Commitment(name) => Some((name.clone(), line.amount())),
+            ChargeItem::Commitment(name) => Some((name.clone(), line.amount())),
             _ => None,
         })
     };
@@ -202,27 +202,27 @@ fn open_commitment(account: &Account, month: Month) -> Option<String> {
 ///
 /// # Errors
 /// MONTH_OPEN, with the steps that bill the rest.
-pub fn check_billed(ledger: &Ledger, organisation_id: u64, current_month: Month) -> Result<(), ApiError> {
+pub fn check_fully_billed(ledger: &Ledger, organisation_id: u64, current_month: Month) -> Result<(), ApiError> {
     let Ok(account) = Account::new(ledger, organisation_id) else { return Ok(()) };
     let name = account.name();
-    if let Some(commitment) = open_commitment(&account, current_month) {
-        let (last, timing) = match account.invoice(current_month) {
+    if let Some(commitment) = describe_unbilled_commitment(&account, current_month) {
+        let (last_month, timing) = match account.invoice(current_month) {
             Some(_) => (current_month.next(), "once that month has started"),
             None => (current_month, "after the tenants' last day has ended (UTC)"),
         };
         let message = format!(
             "organisation {name} still owes {commitment}. Remove its tenants, run `meridian invoice seal \
-             {name} --month {last} --early --final` {timing}, then delete the organisation. If you force \
+             {name} --month {last_month} --early --final` {timing}, then delete the organisation. If you force \
              the deletion instead, nothing more is billed"
         );
         return Err(ApiError::new(Reason::MonthOpen, message));
     }
     let months = unbilled_months(ledger, organisation_id, current_month);
-    let Some(last) = months.last() else { return Ok(()) };
-    let steps = if *last > current_month {
+    let Some(last_month) = months.last() else { return Ok(()) };
+    let steps = if *last_month > current_month {
         format!(
             "the cost was recorded after {current_month} was sealed. Remove the organisation's tenants now, \
-             seal {last} early once that month has started, then delete the organisation"
+             seal {last_month} early once that month has started, then delete the organisation"
         )
     } else {
         format!(

@@ -19,11 +19,11 @@ pub struct LineExplainer {
     meter: Option<Meter>,
     regions: Vec<RegionId>,
     /// The days that the line covers, for each tenant that has a share.
-    days: BTreeMap<TenantId, Vec<Day>>,
+    days_by_tenant: BTreeMap<TenantId, Vec<Day>>,
     /// For an adjustment line, the offset in each usage lane up to which earlier invoices already billed.
-    billed_ends: BTreeMap<Origin, Offset>,
+    billed_end_offsets: BTreeMap<Origin, Offset>,
     /// The quantity in each tenant's share that no frame has accounted for yet.
-    unexplained: BTreeMap<TenantId, i128>,
+    unexplained_quantities: BTreeMap<TenantId, i128>,
     page: Page,
     page_entries: Vec<UsageAdded>,
     row_count: usize,
@@ -43,7 +43,7 @@ impl LineExplainer {
         let wire_line = invoice.lines[account::line_index(invoice, request.line)?].clone();
         let (account, line) = (
             Account::new(ledger, invoice.organisation_id)?,
-            Line::read(&wire_line, parse_field(&invoice.currency)?)?,
+            Line::from_wire(&wire_line, parse_field(&invoice.currency)?)?,
         );
         let subject = &line.subject;
         let meter = subject.meter().filter(|_| line.unit.is_some());
@@ -61,25 +61,25 @@ impl LineExplainer {
         let is_on_line =
             |(_, name): &(RegionId, &str)| meter.is_some_and(|meter| subject.covers(meter, name, card));
 
-        let days = |tenant: &TenantId| {
-            let is_owned = |day: &Day| account.owns_day(*tenant, *day);
+        let covered_days = |tenant: &TenantId| {
+            let is_owned = |day: &Day| account.owns_tenant_on(*tenant, *day);
             (*tenant, subject.month().days().filter(|day| subject.contains(*day)).filter(is_owned).collect())
         };
 
-        let has_billed_month = |earlier: &&v1::Invoice| {
-            earlier.currency == invoice.currency
-                && (subject.month().to_string()..invoice.month.clone()).contains(&earlier.month)
+        let has_billed_month = |earlier_invoice: &&v1::Invoice| {
+            earlier_invoice.currency == invoice.currency
+                && (subject.month().to_string()..invoice.month.clone()).contains(&earlier_invoice.month)
         };
-        let lanes = account.invoices().rev().find(has_billed_month).and_then(|earlier| earlier.cut.as_ref());
+        let previous_cut = account.invoices().rev().find(has_billed_month).and_then(|earlier_invoice| earlier_invoice.cut.as_ref());
         let lane = |lane: &v1::UsageCutLane| {
             Some((meridian_wire::parse_origin(lane.origin.as_ref()).ok()?, Offset(lane.end)))
         };
         Ok(Self {
             meter,
             regions: ledger.facts().regions().filter(is_on_line).map(|(id, _)| id).collect(),
-            days: line.shares.keys().map(days).collect(),
-            billed_ends: lanes.iter().flat_map(|cut| &cut.lanes).filter_map(lane).collect(),
-            unexplained: line.shares.iter().map(|(tenant, share)| (*tenant, share.counted)).collect(),
+            days_by_tenant: line.tenant_shares.keys().map(covered_days).collect(),
+            billed_end_offsets: previous_cut.iter().flat_map(|cut| &cut.lanes).filter_map(lane).collect(),
+            unexplained_quantities: line.tenant_shares.iter().map(|(tenant, share)| (*tenant, share.raw_quantity)).collect(),
             line: wire_line,
             page: Page::new(request.page_size, &request.page_token)?,
             page_entries: Vec::new(),
@@ -90,25 +90,25 @@ impl LineExplainer {
 
     /// Handles an entry that the ledger reports during the replay.
     pub fn on_ledger_entry(&mut self, entry: LedgerEvent) {
-        if let LedgerEvent::Added(added) = entry
-            && self.billed_ends.get(&added.frame.origin).is_none_or(|end| added.frame.offset >= *end)
+        if let LedgerEvent::Added(usage) = entry
+            && self.billed_end_offsets.get(&usage.frame.origin).is_none_or(|end| usage.frame.offset >= *end)
         {
-            self.add(added);
+            self.add_usage(usage);
         }
     }
 
-    fn add(&mut self, added: UsageAdded) {
-        if Some(added.meter) != self.meter
-            || !self.regions.contains(&added.frame.origin.region)
-            || !self.days.get(&added.tenant).is_some_and(|days| days.contains(&added.day))
+    fn add_usage(&mut self, usage: UsageAdded) {
+        if Some(usage.meter) != self.meter
+            || !self.regions.contains(&usage.frame.origin.region)
+            || !self.days_by_tenant.get(&usage.tenant).is_some_and(|days| days.contains(&usage.day))
         {
             return;
         }
-        self.unexplained
-            .entry(added.tenant)
-            .and_modify(|remaining| *remaining = remaining.saturating_sub(added.counted));
-        if self.count_row(added.counted) {
-            self.page_entries.push(added);
+        self.unexplained_quantities
+            .entry(usage.tenant)
+            .and_modify(|remaining| *remaining = remaining.saturating_sub(usage.quantity));
+        if self.count_row(usage.quantity) {
+            self.page_entries.push(usage);
         }
     }
 
@@ -122,26 +122,26 @@ impl LineExplainer {
     /// Builds the response. The ledger must be at the invoice's cut.
     pub fn finish(mut self, ledger: &Ledger) -> v1::ListLineFramesResponse {
         ledger.report_accruing(&mut |entry| {
-            if let LedgerEvent::Added(added) = entry {
-                self.add(added);
+            if let LedgerEvent::Added(usage) = entry {
+                self.add_usage(usage);
             }
         });
         let facts = ledger.facts();
-        let frame = |added: &UsageAdded| v1::LineFrame {
-            origin: Some(added.frame.origin.into()),
-            offset: added.frame.offset.0,
-            region: facts.region_label(added.frame.origin.region),
-            window_ms: added.window.0,
-            tenant: facts.tenant_label(added.tenant),
-            stream: added.stream.map(|stream| facts.stream_label(stream)).unwrap_or_default(),
-            counted: added.counted.to_string(),
-            source: added.source.describe(facts),
+        let frame = |usage: &UsageAdded| v1::LineFrame {
+            origin: Some(usage.frame.origin.into()),
+            offset: usage.frame.offset.0,
+            region: facts.region_label(usage.frame.origin.region),
+            window_ms: usage.window_start.0,
+            tenant: facts.tenant_label(usage.tenant),
+            stream: usage.stream.map(|stream| facts.stream_label(stream)).unwrap_or_default(),
+            counted: usage.quantity.to_string(),
+            source: usage.source.describe(facts),
         };
         let mut frames: Vec<_> = self.page_entries.iter().map(frame).collect();
 
         // Add a row for usage that no frame explains, which is legitimate only on an adjustment line. On other lines
         // it is left to show as a mismatched sum.
-        let unexplained = std::mem::take(&mut self.unexplained);
+        let unexplained = std::mem::take(&mut self.unexplained_quantities);
         let is_adjustment = self.line.kind() == Kind::Adjustment;
         for (tenant, quantity) in
             unexplained.into_iter().filter(|(_, remaining)| *remaining != 0 && is_adjustment)

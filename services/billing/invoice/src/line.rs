@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use meridian_rating::{Amount, Card, Currency, Day, Item, Meter, Month, Unit};
+use meridian_rating::{Amount, Card, Currency, Day, ChargeItem, Meter, Month, Unit};
 use meridian_types::TenantId;
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
@@ -17,14 +17,14 @@ pub(crate) const NO_TENANT: TenantId = TenantId(0);
 /// amends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LineSubject {
-    pub(crate) item: Item,
+    pub(crate) item: ChargeItem,
     pub(crate) first_day: Day,
     pub(crate) last_day: Day,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Share {
-    pub(crate) counted: i128,
+pub(crate) struct TenantShare {
+    pub(crate) raw_quantity: i128,
     pub(crate) amount: Amount,
 }
 
@@ -32,8 +32,8 @@ pub(crate) struct Share {
 pub(crate) struct Line {
     pub(crate) subject: LineSubject,
     pub(crate) unit: Option<Unit>,
-    pub(crate) steps: Vec<String>,
-    pub(crate) shares: BTreeMap<TenantId, Share>,
+    pub(crate) pricing_steps: Vec<String>,
+    pub(crate) tenant_shares: BTreeMap<TenantId, TenantShare>,
 }
 
 /// Parses a field of an invoice that Meridian wrote.
@@ -64,37 +64,37 @@ impl LineSubject {
     /// Whether the line bills `meter` in `region`, given the rate card of its month.
     pub(crate) fn covers(&self, meter: Meter, region: &str, card: &Card) -> bool {
         match &self.item {
-            Item::Usage(line_meter, Some(line_region)) => *line_meter == meter && line_region == region,
-            Item::Usage(line_meter, None) => {
-                *line_meter == meter && !card.prices_separately(meter, region, self.first_day)
+            ChargeItem::Usage(line_meter, Some(line_region)) => *line_meter == meter && line_region == region,
+            ChargeItem::Usage(line_meter, None) => {
+                *line_meter == meter && !card.has_regional_line(meter, region, self.first_day)
             }
             _ => false,
         }
     }
 
     pub(crate) fn meter(&self) -> Option<Meter> {
-        if let Item::Usage(meter, _) = self.item { Some(meter) } else { None }
+        if let ChargeItem::Usage(meter, _) = self.item { Some(meter) } else { None }
     }
 
     pub(crate) fn kind(&self) -> Kind {
         match self.item {
-            Item::Usage(..) => Kind::Usage,
-            Item::Minimum => Kind::Minimum,
-            Item::Commitment(_) => Kind::Commitment,
-            Item::Credit(_) => Kind::Credit,
+            ChargeItem::Usage(..) => Kind::Usage,
+            ChargeItem::Minimum => Kind::Minimum,
+            ChargeItem::Commitment(_) => Kind::Commitment,
+            ChargeItem::Credit(_) => Kind::Credit,
         }
     }
 
-    pub(crate) fn read(line: &v1::InvoiceLine) -> Result<Self, ApiError> {
+    pub(crate) fn from_wire(line: &v1::InvoiceLine) -> Result<Self, ApiError> {
         let is_amendment = matches!(line.kind(), Kind::Adjustment | Kind::Correction);
         let item = match if is_amendment { line.changes() } else { line.kind() } {
-            Kind::Usage => Item::Usage(
+            Kind::Usage => ChargeItem::Usage(
                 parse_field(&line.meter)?,
                 Some(line.region.clone()).filter(|name| !name.is_empty()),
             ),
-            Kind::Minimum => Item::Minimum,
-            Kind::Commitment => Item::Commitment(line.name.clone()),
-            Kind::Credit => Item::Credit(line.name.clone()),
+            Kind::Minimum => ChargeItem::Minimum,
+            Kind::Commitment => ChargeItem::Commitment(line.name.clone()),
+            Kind::Credit => ChargeItem::Credit(line.name.clone()),
             _ => return Err(decode_error(format_args!("line {} is of an unknown kind", line.number))),
         };
         Ok(Self { item, first_day: parse_field(&line.first_day)?, last_day: parse_field(&line.last_day)? })
@@ -102,14 +102,14 @@ impl LineSubject {
 
     fn description(&self) -> String {
         let mut text = match &self.item {
-            Item::Usage(meter, region) => {
-                let (initial, rest) = meter.as_str().split_at(1);
+            ChargeItem::Usage(meter, region) => {
+                let (initial, name_tail) = meter.as_str().split_at(1);
                 let region_suffix = region.as_ref().map(|region| format!(" in {region}")).unwrap_or_default();
-                format!("{}{rest}{region_suffix}", initial.to_uppercase())
+                format!("{}{name_tail}{region_suffix}", initial.to_uppercase())
             }
-            Item::Minimum => "Monthly minimum".to_owned(),
-            Item::Commitment(name) => format!("Commitment: {name}"),
-            Item::Credit(name) => format!("Credit: {name}"),
+            ChargeItem::Minimum => "Monthly minimum".to_owned(),
+            ChargeItem::Commitment(name) => format!("Commitment: {name}"),
+            ChargeItem::Credit(name) => format!("Credit: {name}"),
         };
         if (self.first_day, self.last_day) != (self.month().first_day(), self.month().last_day()) {
             text += &format!(", {} to {}", self.first_day, self.last_day);
@@ -120,55 +120,55 @@ impl LineSubject {
 
 impl Line {
     pub(crate) fn amount(&self) -> Amount {
-        self.shares.values().map(|share| share.amount).sum()
+        self.tenant_shares.values().map(|share| share.amount).sum()
     }
 
-    pub(crate) fn counted(&self) -> i128 {
-        self.shares.values().fold(0, |sum, share| sum.saturating_add(share.counted))
+    pub(crate) fn raw_quantity(&self) -> i128 {
+        self.tenant_shares.values().fold(0, |sum, share| sum.saturating_add(share.raw_quantity))
     }
 
     /// Adds the shares of `other`, multiplied by `sign`.
-    pub(crate) fn add(&mut self, other: &Self, sign: i128) {
-        for (tenant, other_share) in &other.shares {
-            let share = self.shares.entry(*tenant).or_default();
-            share.counted = share.counted.saturating_add(other_share.counted.saturating_mul(sign));
+    pub(crate) fn add_shares(&mut self, other: &Self, sign: i128) {
+        for (tenant, other_share) in &other.tenant_shares {
+            let share = self.tenant_shares.entry(*tenant).or_default();
+            share.raw_quantity = share.raw_quantity.saturating_add(other_share.raw_quantity.saturating_mul(sign));
             share.amount += Amount(other_share.amount.0 * sign);
         }
     }
 
     /// Formats a raw meter count in the line's pricing unit. Empty if the line has no unit.
-    pub(crate) fn quantity(&self, counted: i128) -> String {
+    pub(crate) fn format_quantity(&self, counted: i128) -> String {
         let Some(unit) = self.unit else { return String::new() };
-        let size = unit.quantity(counted.unsigned_abs(), self.subject.month());
-        if counted < 0 && size != "0" { format!("-{size}") } else { size }
+        let magnitude = unit.format_quantity(counted.unsigned_abs(), self.subject.month());
+        if counted < 0 && magnitude != "0" { format!("-{magnitude}") } else { magnitude }
     }
 
-    pub(crate) fn read(line: &v1::InvoiceLine, currency: Currency) -> Result<Self, ApiError> {
-        let subject = LineSubject::read(line)?;
+    pub(crate) fn from_wire(line: &v1::InvoiceLine, currency: Currency) -> Result<Self, ApiError> {
+        let subject = LineSubject::from_wire(line)?;
         let share = |share: &v1::InvoiceShare| {
-            let counted = if share.counted.is_empty() { 0 } else { parse_field(&share.counted)? };
-            Ok((TenantId(share.tenant_id), Share { counted, amount: amount(currency, &share.amount)? }))
+            let raw_quantity = if share.counted.is_empty() { 0 } else { parse_field(&share.counted)? };
+            Ok((TenantId(share.tenant_id), TenantShare { raw_quantity, amount: amount(currency, &share.amount)? }))
         };
         Ok(Self {
             unit: subject.meter().and_then(|meter| Unit::parse(meter, &line.unit)),
             subject,
-            steps: line.steps.clone(),
-            shares: line.shares.iter().map(share).collect::<Result<_, ApiError>>()?,
+            pricing_steps: line.steps.clone(),
+            tenant_shares: line.shares.iter().map(share).collect::<Result<_, ApiError>>()?,
         })
     }
 
     /// Parses all lines of an invoice, in order.
-    pub(crate) fn read_all(invoice: &v1::Invoice) -> Result<Vec<Self>, ApiError> {
+    pub(crate) fn parse_all(invoice: &v1::Invoice) -> Result<Vec<Self>, ApiError> {
         let currency = parse_field(&invoice.currency)?;
-        invoice.lines.iter().map(|line| Self::read(line, currency)).collect()
+        invoice.lines.iter().map(|line| Self::from_wire(line, currency)).collect()
     }
 
     /// Converts to the wire form, leaving the line number unset.
-    pub(crate) fn write(&self, kind: Kind, currency: Currency) -> v1::InvoiceLine {
+    pub(crate) fn to_wire(&self, kind: Kind, currency: Currency) -> v1::InvoiceLine {
         let counted = |counted: i128| self.unit.map(|_| counted.to_string()).unwrap_or_default();
-        let share = |(tenant, share): (&TenantId, &Share)| v1::InvoiceShare {
+        let share = |(tenant, share): (&TenantId, &TenantShare)| v1::InvoiceShare {
             tenant_id: tenant.0,
-            counted: counted(share.counted),
+            counted: counted(share.raw_quantity),
             amount: currency.format(share.amount),
         };
         let mut line = v1::InvoiceLine {
@@ -176,21 +176,21 @@ impl Line {
             description: self.subject.description(),
             first_day: self.subject.first_day.to_string(),
             last_day: self.subject.last_day.to_string(),
-            quantity: self.quantity(self.counted()),
+            quantity: self.format_quantity(self.raw_quantity()),
             unit: self.unit.map(|unit| unit.to_string()).unwrap_or_default(),
-            counted: counted(self.counted()),
+            counted: counted(self.raw_quantity()),
             amount: currency.format(self.amount()),
-            steps: self.steps.clone(),
-            shares: self.shares.iter().map(share).collect(),
+            steps: self.pricing_steps.clone(),
+            shares: self.tenant_shares.iter().map(share).collect(),
             ..Default::default()
         };
         match &self.subject.item {
-            Item::Usage(meter, region) => {
+            ChargeItem::Usage(meter, region) => {
                 line.meter = meter.to_string();
                 line.region = region.clone().unwrap_or_default();
             }
-            Item::Minimum => {}
-            Item::Commitment(name) | Item::Credit(name) => line.name.clone_from(name),
+            ChargeItem::Minimum => {}
+            ChargeItem::Commitment(name) | ChargeItem::Credit(name) => line.name.clone_from(name),
         }
         if kind != self.subject.kind() {
             line.set_changes(self.subject.kind());

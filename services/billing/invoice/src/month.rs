@@ -3,33 +3,33 @@
 use std::collections::BTreeMap;
 
 use meridian_rating::{
-    Amount, Card, CarryOver, Charge, Counted, Item, Month, MonthUsage, RateError, Terms, split,
+    Amount, Card, CarryOver, Charge, Counted, ChargeItem, Month, MonthUsage, RateError, Terms, split,
 };
 use meridian_types::TenantId;
 
 use crate::account::TenantUsage;
-use crate::line::{Line, LineSubject, NO_TENANT, Share};
+use crate::line::{Line, LineSubject, NO_TENANT, TenantShare};
 
 /// Rates a month into invoice lines, each split among the tenants. Usage lines are split by usage. Minimums,
 /// commitments and credits are split by what each tenant owes on the preceding lines.
 pub(crate) fn rate_lines(
     card: &Card,
     month: Month,
-    used: &[TenantUsage],
+    tenant_usage: &[TenantUsage],
     terms: Terms,
-    carried: &mut CarryOver,
+    carry_over: &mut CarryOver,
 ) -> Result<Vec<Line>, RateError> {
     let mut usage = MonthUsage::new(month);
-    for entry in used {
-        entry.days().for_each(|(day, counted)| usage.add(entry.meter, &entry.region, day, counted));
+    for entry in tenant_usage {
+        entry.days_with_usage().for_each(|(day, counted)| usage.add(entry.meter, &entry.region, day, counted));
     }
     let mut owed: BTreeMap<TenantId, Amount> = BTreeMap::new();
-    let line = |Charge { item, first_day, last_day, used: metered, amount, steps }| {
+    let charge_to_line = |Charge { item, first_day, last_day, used: metered, amount, pricing_steps }| {
         let subject = LineSubject { item, first_day, last_day };
         let mut weights: BTreeMap<TenantId, Counted> = BTreeMap::new();
         if metered.is_some() {
-            for entry in used {
-                let counted = entry.billed_on(&subject, card);
+            for entry in tenant_usage {
+                let counted = entry.quantity_billed_on(&subject, card);
                 if counted > 0 {
                     *weights.entry(entry.tenant).or_default() += counted;
                 }
@@ -40,17 +40,17 @@ pub(crate) fn rate_lines(
                 weights.insert(NO_TENANT, 1);
             }
         }
-        let parts = split(amount, &Vec::from_iter(weights.values().copied()));
-        let mut shares = BTreeMap::new();
-        for ((tenant, weight), amount) in weights.into_iter().zip(parts) {
+        let tenant_amounts = split(amount, &Vec::from_iter(weights.values().copied()));
+        let mut tenant_shares = BTreeMap::new();
+        for ((tenant, weight), amount) in weights.into_iter().zip(tenant_amounts) {
             *owed.entry(tenant).or_default() += amount;
-            if matches!(subject.item, Item::Usage(..)) {
-                shares.insert(tenant, Share { counted: weight.try_into().unwrap_or(i128::MAX), amount });
+            if matches!(subject.item, ChargeItem::Usage(..)) {
+                tenant_shares.insert(tenant, TenantShare { raw_quantity: weight.try_into().unwrap_or(i128::MAX), amount });
             } else if amount != Amount::ZERO {
-                shares.insert(tenant, Share { counted: 0, amount });
+                tenant_shares.insert(tenant, TenantShare { raw_quantity: 0, amount });
             }
         }
-        Line { subject, unit: metered.map(|(_, unit)| unit), steps, shares }
+        Line { subject, unit: metered.map(|(_, unit)| unit), pricing_steps, tenant_shares }
     };
-    Ok(card.rate(&usage, terms, carried)?.into_iter().map(line).collect())
+    Ok(card.rate(&usage, terms, carry_over)?.into_iter().map(charge_to_line).collect())
 }

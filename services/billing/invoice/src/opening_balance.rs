@@ -2,7 +2,7 @@
 //!
 //! Credit notes are left out, as they are when rating within one cluster.
 
-use meridian_rating::{Currency, Invoiced, InvoicedMonth, Item};
+use meridian_rating::{Currency, InvoicedTotals, InvoicedMonth, ChargeItem};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::line::{Line, amount, parse_field};
@@ -16,29 +16,29 @@ pub fn opening_balance<'a>(
     organisation: &v1::Organisation,
     invoices: impl IntoIterator<Item = &'a v1::Invoice>,
 ) -> Result<Option<v1::OpeningBalance>, ApiError> {
-    let previous = organisation.opening_balance.clone().unwrap_or_default();
-    let (mut sums, mut invoiced_through) = (read(&previous)?, previous.invoiced_through);
+    let previous_balance = organisation.opening_balance.clone().unwrap_or_default();
+    let (mut invoiced_sums, mut invoiced_through) = (parse_balance(&previous_balance)?, previous_balance.invoiced_through);
     for invoice in invoices.into_iter().filter(|invoice| invoice.kind() == v1::invoice::Kind::Invoice) {
         invoiced_through = invoiced_through.max(invoice.month.clone());
         let currency: Currency = parse_field(&invoice.currency)?;
-        for line in Line::read_all(invoice)? {
+        for line in Line::parse_all(invoice)? {
             let (month, amount) = ((currency, line.subject.month()), line.amount());
             match line.subject.item {
-                Item::Usage(..) => sums.months.entry(month).or_default().usage += amount,
-                Item::Minimum | Item::Commitment(_) => {
-                    sums.months.entry(month).or_default().shortfall += amount
+                ChargeItem::Usage(..) => invoiced_sums.months.entry(month).or_default().usage += amount,
+                ChargeItem::Minimum | ChargeItem::Commitment(_) => {
+                    invoiced_sums.months.entry(month).or_default().shortfall += amount
                 }
-                Item::Credit(name) => *sums.credits.entry((currency, name)).or_default() += -amount,
+                ChargeItem::Credit(name) => *invoiced_sums.credits_used.entry((currency, name)).or_default() += -amount,
             }
         }
     }
-    let months = sums.months.into_iter().map(|((currency, month), sum)| v1::OpeningBalanceMonth {
+    let months = invoiced_sums.months.into_iter().map(|((currency, month), sum)| v1::OpeningBalanceMonth {
         month: month.to_string(),
         currency: currency.to_string(),
         usage: currency.format(sum.usage),
         shortfall: currency.format(sum.shortfall),
     });
-    let credits = sums.credits.into_iter().map(|((currency, name), used)| v1::OpeningBalanceCredit {
+    let credits = invoiced_sums.credits_used.into_iter().map(|((currency, name), used)| v1::OpeningBalanceCredit {
         name,
         currency: currency.to_string(),
         used: currency.format(used),
@@ -54,19 +54,19 @@ pub fn opening_balance<'a>(
 /// INVALID_ARGUMENT if a month, currency or amount cannot be parsed.
 pub fn check_opening_balance(balance: &v1::OpeningBalance) -> Result<(), ApiError> {
     let message = "invalid opening_balance: expected months like 2026-03, currency codes like EUR, and amounts like 12.50";
-    read(balance).map(drop).map_err(|_| ApiError::new(Reason::InvalidArgument, message))
+    parse_balance(balance).map(drop).map_err(|_| ApiError::new(Reason::InvalidArgument, message))
 }
 
-pub(crate) fn read(balance: &v1::OpeningBalance) -> Result<Invoiced, ApiError> {
-    let mut sums = Invoiced::default();
+pub(crate) fn parse_balance(balance: &v1::OpeningBalance) -> Result<InvoicedTotals, ApiError> {
+    let mut invoiced_sums = InvoicedTotals::default();
     for row in &balance.months {
         let currency = parse_field(&row.currency)?;
         let (usage, shortfall) = (amount(currency, &row.usage)?, amount(currency, &row.shortfall)?);
-        sums.months.insert((currency, parse_field(&row.month)?), InvoicedMonth { usage, shortfall });
+        invoiced_sums.months.insert((currency, parse_field(&row.month)?), InvoicedMonth { usage, shortfall });
     }
     for row in &balance.credits {
         let currency = parse_field(&row.currency)?;
-        sums.credits.insert((currency, row.name.clone()), amount(currency, &row.used)?);
+        invoiced_sums.credits_used.insert((currency, row.name.clone()), amount(currency, &row.used)?);
     }
-    Ok(sums)
+    Ok(invoiced_sums)
 }

@@ -8,20 +8,20 @@ use meridian_wire::{ApiError, Reason};
 pub(crate) struct Page(pub(crate) Range<usize>);
 
 impl Page {
-    pub(crate) fn new(size: u32, token: &str) -> Result<Self, ApiError> {
-        let first: usize = if token.is_empty() { Ok(0) } else { token.parse() }.map_err(|_| {
+    pub(crate) fn new(page_size: u32, token: &str) -> Result<Self, ApiError> {
+        let first_row: usize = if token.is_empty() { Ok(0) } else { token.parse() }.map_err(|_| {
             ApiError::new(
                 Reason::InvalidArgument,
                 "invalid page_token: use the token from the previous response, or omit it to start from \
                  the first page",
             )
         })?;
-        let size = if size == 0 { 1_000 } else { size.min(10_000) as usize };
-        Ok(Self(first..first.saturating_add(size)))
+        let page_size = if page_size == 0 { 1_000 } else { page_size.min(10_000) as usize };
+        Ok(Self(first_row..first_row.saturating_add(page_size)))
     }
 
     /// Returns the token of the next page, given the total row count. Empty on the last page.
-    pub(crate) fn next_token(&self, rows: usize) -> String {
-        if self.0.end < rows { self.0.end.to_string() } else { String::new() }
+    pub(crate) fn next_token(&self, total_rows: usize) -> String {
+        if self.0.end < total_rows { self.0.end.to_string() } else { String::new() }
     }
 }

@@ -7,13 +7,13 @@ use meridian_rating::{CarryOver, Counted, Meter, Month};
 use meridian_types::{TenantId, listed};
 use meridian_wire::{ApiError, v1};
 
-use crate::account::{Account, sum};
+use crate::account::{Account, saturating_sum};
 use crate::document::digest;
 use crate::line::Line;
 use crate::month;
 use crate::prior_months::{self, PriorMonths};
 
-const CHECK: &str = "invoices";
+const CHECK_NAME: &str = "invoices";
 /// The maximum number of differences in a response.
 const MAX_DIFFERENCES: usize = 1_000;
 
@@ -21,7 +21,7 @@ const MAX_DIFFERENCES: usize = 1_000;
 type LoggedAndBilled = (i128, i128);
 
 fn difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifference {
-    v1::UsageDifference { check: CHECK.to_owned(), tenant, message, alarm, ..Default::default() }
+    v1::UsageDifference { check: CHECK_NAME.to_owned(), tenant, message, alarm, ..Default::default() }
 }
 
 /// Adds per-meter sums and any differences to `response`, covering the organisations that have a rate card. An open
@@ -30,15 +30,15 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
     let (mut sums, differences) = (BTreeMap::new(), &mut response.differences);
     for account in Account::all(ledger).filter(|account| account.existed_in(month)) {
         let documents = account.invoice(month).into_iter().chain(account.credit_notes());
-        for changed in documents.filter(|item| item.month == month.to_string() && digest(item) != item.digest)
+        for modified_invoice in documents.filter(|entry| entry.month == month.to_string() && digest(entry) != entry.digest)
         {
             let message = format!(
                 "{0} has changed since it was sealed; run `meridian invoice replay {0}` to see the differences",
-                changed.number
+                modified_invoice.number
             );
             differences.push(difference(String::new(), message, true));
         }
-        if let Err(error) = compare(&account, month, &mut sums, differences) {
+        if let Err(error) = compare_with_invoices(&account, month, &mut sums, differences) {
             let message = format!("{} cannot be billed for {month}: {}", account.name(), error.message);
             differences.push(difference(String::new(), message, !account.is_deleted()));
         }
@@ -46,51 +46,51 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
     differences
         .extend(ledger.tenants().into_iter().filter_map(|tenant| check_unowned_usage(ledger, tenant, month)));
     if differences.len() > MAX_DIFFERENCES {
-        differences.sort_by_key(|item| !item.alarm);
+        differences.sort_by_key(|entry| !entry.alarm);
         differences.truncate(MAX_DIFFERENCES);
     }
-    response.sums.extend(sums.into_iter().map(|(meter, (log, billed)): (Meter, LoggedAndBilled)| {
+    response.sums.extend(sums.into_iter().map(|(meter, (logged_quantity, billed_quantity)): (Meter, LoggedAndBilled)| {
         v1::ReconciledSum {
-            check: CHECK.to_owned(),
+            check: CHECK_NAME.to_owned(),
             place: meter.to_string(),
             left_name: "log".to_owned(),
-            left: log.to_string(),
+            left: logged_quantity.to_string(),
             right_name: "invoices".to_owned(),
-            right: billed.to_string(),
+            right: billed_quantity.to_string(),
         }
     }));
 }
 
-fn compare(
+fn compare_with_invoices(
     account: &Account,
     month: Month,
     sums: &mut BTreeMap<Meter, LoggedAndBilled>,
     differences: &mut Vec<v1::UsageDifference>,
 ) -> Result<(), ApiError> {
-    let (used, last_billed) = (account.usage(month), account.last_billed().filter(|last| month <= *last));
+    let (usage_totals, last_billed) = (account.usage(month), account.last_billed_month().filter(|last_month| month <= *last_month));
     let lines: Result<Vec<Line>, ApiError> = match last_billed {
         Some(_) => prior_months::billed_lines(account)
-            .map(|mut all| all.remove(&month).unwrap_or_default().into_values().collect()),
+            .map(|mut lines_by_month| lines_by_month.remove(&month).unwrap_or_default().into_values().collect()),
         None if account.card_name(month).is_none() => return Ok(()),
         None => account.prices(month).and_then(|prices| {
             let lines =
-                month::rate_lines(prices.card, month, &used, account.terms(month), &mut CarryOver::default());
+                month::rate_lines(prices.card, month, &usage_totals, account.billing_terms(month), &mut CarryOver::default());
             lines.map_err(|error| account.rating_error(&prices, &error))
         }),
     };
     let mut totals: BTreeMap<(TenantId, Meter), LoggedAndBilled> = BTreeMap::new();
-    let mut add = |tenant, meter, log: i128, billed: i128| {
+    let mut add = |tenant, meter, logged_quantity: i128, billed_quantity: i128| {
         for sum in [totals.entry((tenant, meter)).or_default(), sums.entry(meter).or_default()] {
-            *sum = (sum.0.saturating_add(log), sum.1.saturating_add(billed));
+            *sum = (sum.0.saturating_add(logged_quantity), sum.1.saturating_add(billed_quantity));
         }
     };
-    used.iter()
+    usage_totals.iter()
         .for_each(|usage| add(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0));
     for line in lines? {
         let Some(meter) = line.subject.meter() else { continue };
-        line.shares.iter().for_each(|(tenant, share)| add(*tenant, meter, 0, share.counted));
+        line.tenant_shares.iter().for_each(|(tenant, share)| add(*tenant, meter, 0, share.raw_quantity));
     }
-    totals.retain(|_, (log, billed)| log != billed);
+    totals.retain(|_, (logged_quantity, billed_quantity)| logged_quantity != billed_quantity);
     if totals.is_empty() {
         return Ok(());
     }
@@ -100,10 +100,10 @@ fn compare(
         Some(_) if account.is_deleted() => {
             (false, "the organisation was deleted, so the difference will not be adjusted".to_owned())
         }
-        Some(last) => {
-            let next_currency = account.prices(last.next()).ok().map(|prices| prices.card.currency());
-            let mut due = PriorMonths::before(account, last.next())?.adjustments.into_iter();
-            match due
+        Some(last_month) => {
+            let next_currency = account.prices(last_month.next()).ok().map(|prices| prices.card.currency());
+            let mut due_adjustments = PriorMonths::compute_before(account, last_month.next())?.adjustments.into_iter();
+            match due_adjustments
                 .find(|(currency, line)| line.subject.month() == month && Some(*currency) != next_currency)
             {
                 Some((currency, _)) => (
@@ -116,11 +116,11 @@ fn compare(
             }
         }
     };
-    for ((tenant, meter), (log, billed)) in totals {
+    for ((tenant, meter), (logged_quantity, billed_quantity)) in totals {
         let (unit, name) = (meter.unit(), account.name());
         let message = format!(
-            "{meter} usage in {month} differs: the log has {log} {unit}, but the invoices of {name} have \
-             {billed}; {consequence}"
+            "{meter} usage in {month} differs: the log has {logged_quantity} {unit}, but the invoices of {name} have \
+             {billed_quantity}; {consequence}"
         );
         differences.push(difference(account.ledger.facts().tenant_label(tenant), message, alarm));
     }
@@ -128,17 +128,17 @@ fn compare(
 }
 
 fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Option<v1::UsageDifference> {
-    let days: Vec<_> = month.days().filter(|day| ledger.facts().owner(tenant, *day).is_none()).collect();
-    let mut used: BTreeMap<Meter, Counted> = BTreeMap::new();
-    for row in if days.is_empty() { Vec::new() } else { ledger.daily_usage(tenant, month) } {
-        let counted = used.entry(row.meter).or_default();
-        *counted = sum(days.iter().map(|day| row.days[day.index()]).chain([*counted]));
+    let unowned_days: Vec<_> = month.days().filter(|day| ledger.facts().billing_owner(tenant, *day).is_none()).collect();
+    let mut usage_totals: BTreeMap<Meter, Counted> = BTreeMap::new();
+    for row in if unowned_days.is_empty() { Vec::new() } else { ledger.daily_usage(tenant, month) } {
+        let counted = usage_totals.entry(row.meter).or_default();
+        *counted = saturating_sum(unowned_days.iter().map(|day| row.daily_quantities[day.index_in_month()]).chain([*counted]));
     }
-    used.retain(|_, counted| *counted > 0);
+    usage_totals.retain(|_, counted| *counted > 0);
     let summary =
-        listed(used.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))));
+        listed(usage_totals.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))));
     let message = format!(
         "the tenant belonged to no organisation on some days of {month}, so this usage is not billed: {summary}"
     );
-    (!used.is_empty()).then(|| difference(ledger.facts().tenant_label(tenant), message, false))
+    (!usage_totals.is_empty()).then(|| difference(ledger.facts().tenant_label(tenant), message, false))
 }

@@ -9,43 +9,43 @@ use crate::line::parse_field;
 use crate::{credit_note, draft};
 
 /// Recomputes an invoice or credit note. `ledger` must hold exactly the frames up to the invoice's cut.
-pub fn replay(ledger: &Ledger, sealed: &v1::Invoice) -> v1::CheckInvoiceResponse {
+pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
     let mut response = v1::CheckInvoiceResponse {
-        number: sealed.number.clone(),
-        sealed_digest: sealed.digest.clone(),
+        number: sealed_invoice.number.clone(),
+        sealed_digest: sealed_invoice.digest.clone(),
         frames: ledger.cut().lanes.iter().fold(0, |sum, lane| sum.saturating_add(lane.end)),
         ..Default::default()
     };
-    if digest(sealed) != sealed.digest {
+    if digest(sealed_invoice) != sealed_invoice.digest {
         response.differences.push("the digest does not match the invoice's contents".to_owned());
     }
-    match recompute(ledger, sealed) {
-        Ok(recomputed) => {
-            let recomputed = seal(recomputed, Timestamp(sealed.sealed_at_ms), sealed.early);
-            response.differences.extend(differences(sealed, &recomputed));
-            if response.differences.is_empty() && recomputed.digest != sealed.digest {
+    match recompute(ledger, sealed_invoice) {
+        Ok(recomputed_invoice) => {
+            let recomputed_invoice = seal(recomputed_invoice, Timestamp(sealed_invoice.sealed_at_ms), sealed_invoice.early);
+            response.differences.extend(describe_differences(sealed_invoice, &recomputed_invoice));
+            if response.differences.is_empty() && recomputed_invoice.digest != sealed_invoice.digest {
                 response
                     .differences
                     .push("the invoice has a field that this release does not compute".to_owned());
             }
-            response.replayed_digest = recomputed.digest;
+            response.replayed_digest = recomputed_invoice.digest;
         }
         Err(error) => response.differences.push(format!("cannot recompute the invoice: {}", error.message)),
     }
     response
 }
 
-fn recompute(ledger: &Ledger, sealed: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
-    match sealed.kind() {
-        v1::invoice::Kind::CreditNote => credit_note::recompute(ledger, sealed),
-        _ if sealed.is_final => {
-            draft::final_draft(ledger, sealed.organisation_id, parse_field(&sealed.month)?)
+fn recompute(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
+    match sealed_invoice.kind() {
+        v1::invoice::Kind::CreditNote => credit_note::recompute(ledger, sealed_invoice),
+        _ if sealed_invoice.is_final => {
+            draft::final_draft(ledger, sealed_invoice.organisation_id, parse_field(&sealed_invoice.month)?)
         }
-        _ => draft::draft(ledger, sealed.organisation_id, parse_field(&sealed.month)?),
+        _ => draft::draft(ledger, sealed_invoice.organisation_id, parse_field(&sealed_invoice.month)?),
     }
 }
 
-fn differences(sealed: &v1::Invoice, recomputed: &v1::Invoice) -> Vec<String> {
+fn describe_differences(sealed_invoice: &v1::Invoice, recomputed_invoice: &v1::Invoice) -> Vec<String> {
     let header_fields = |invoice: &v1::Invoice| {
         [
             ("organisation", format!("{} {:?}", invoice.organisation, invoice.display_name)),
@@ -58,18 +58,18 @@ fn differences(sealed: &v1::Invoice, recomputed: &v1::Invoice) -> Vec<String> {
         format!("{label}: sealed as {original}, but recomputed as {replayed}")
     };
     let mut messages = Vec::new();
-    if sealed.cut != recomputed.cut {
+    if sealed_invoice.cut != recomputed_invoice.cut {
         messages.push("the recomputation used different usage frames than the sealed invoice".to_owned());
     }
-    for ((label, original), (_, replayed)) in header_fields(sealed)
+    for ((label, original), (_, replayed)) in header_fields(sealed_invoice)
         .into_iter()
-        .zip(header_fields(recomputed))
+        .zip(header_fields(recomputed_invoice))
         .filter(|(original, replayed)| original != replayed)
     {
         messages.push(describe(label, &original, &replayed));
     }
-    for index in 0..sealed.lines.len().max(recomputed.lines.len()) {
-        let (original, replayed) = (sealed.lines.get(index), recomputed.lines.get(index));
+    for index in 0..sealed_invoice.lines.len().max(recomputed_invoice.lines.len()) {
+        let (original, replayed) = (sealed_invoice.lines.get(index), recomputed_invoice.lines.get(index));
         let [original_text, replayed_text] = [original, replayed].map(|line| match line {
             None => "nothing".to_owned(),
             Some(line) if line.counted.is_empty() => format!("{}, {}", line.description, line.amount),
@@ -84,7 +84,7 @@ fn differences(sealed: &v1::Invoice, recomputed: &v1::Invoice) -> Vec<String> {
             ));
         }
     }
-    if sealed.tenants != recomputed.tenants {
+    if sealed_invoice.tenants != recomputed_invoice.tenants {
         messages.push("the tenants' names, labels or amounts differ".to_owned());
     }
     messages

@@ -8,31 +8,31 @@ use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{TenantId, Timestamp};
 
 use crate::events::{
-    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource, Watcher,
+    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource, LedgerWatcher,
 };
 use crate::id_map::IdMap;
 use crate::posting::{Posting, merge_rows};
 use crate::sums::{Flow, Level, LevelChanges, UsageSums, entry, to_signed};
-use crate::time::{MAX_CLOCK_JUMP_MS, SECOND, Windows, after};
+use crate::time::{MAX_CLOCK_JUMP_MS, SECOND_MS, WindowGrid, add_ms};
 
 /// The maximum number of adjustments per month retained for display. All adjustments count towards usage.
 const MAX_LISTED_ADJUSTMENTS: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Account {
+struct TenantAccount {
     /// The tenant's current stored bytes and stream count, indexed by [`Level`].
     levels: [i128; 2],
     /// The sums for each day that had activity.
-    days: Vec<(Day, UsageSums)>,
+    daily_sums: Vec<(Day, UsageSums)>,
 }
 
 /// A tenant's usage of one meter over an interval within one day.
 struct UsageSpan {
     tenant: TenantId,
     meter: Meter,
-    from: Timestamp,
-    until: Timestamp,
-    counted: Counted,
+    start_time: Timestamp,
+    end_time: Timestamp,
+    quantity: Counted,
 }
 
 impl UsageSpan {
@@ -49,10 +49,10 @@ impl UsageSpan {
                 tenant: self.tenant,
                 stream: None,
                 meter: self.meter,
-                window: self.from,
-                day: Day::of(self.from),
-                counted: to_signed(self.counted),
-                source: source((self.until.0 - self.from.0) / SECOND),
+                window_start: self.start_time,
+                day: Day::of(self.start_time),
+                quantity: to_signed(self.quantity),
+                source: source((self.end_time.0 - self.start_time.0) / SECOND_MS),
             })
         })
     }
@@ -61,12 +61,12 @@ impl UsageSpan {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Accounts {
     /// The length of the usage windows, taken from the first seal frame.
-    pub windows: Option<Windows>,
+    pub window_grid: Option<WindowGrid>,
     /// Usage windows that end by this time have been sealed (made final) and reported. Never decreases.
     pub sealed_through: Timestamp,
     /// When any tenant's stored bytes or stream count last changed.
-    changed_at: Timestamp,
-    tenants: IdMap<TenantId, Account>,
+    level_changed_at: Timestamp,
+    tenants: IdMap<TenantId, TenantAccount>,
     /// Usage in windows that are not sealed yet. The key is any time within the window, because the window length is
     /// unknown before the first seal.
     open_windows: BTreeMap<Timestamp, IdMap<TenantId, UsageSums>>,
@@ -75,51 +75,51 @@ pub(crate) struct Accounts {
 
 impl Accounts {
     pub fn post(&mut self, posting: Posting<'_, '_>) {
-        let Posting { frame, timing, day, flows, levels, watcher } = posting;
-        let adjustment = |tenant, meter, window, counted, reason: AdjustmentReason| Adjustment {
+        let Posting { frame, timing, day, flow_totals, level_changes, watcher } = posting;
+        let adjustment = |tenant, meter, window_start, quantity, reason: AdjustmentReason| Adjustment {
             frame,
             tenant,
             meter,
-            window,
-            booked_window: timing.current_window,
-            counted,
+            window_start,
+            booked_window_start: timing.current_window_start,
+            quantity,
             reason,
         };
         let reason =
-            timing.moved_reason.or((timing.window < self.sealed_through).then_some(timing.late_reason));
-        for (tenant, flows) in merge_rows(flows) {
-            let sums = UsageSums { flows, ..UsageSums::default() };
-            entry(&mut self.tenants.entry(tenant).or_default().days, day).add(&sums);
+            timing.redated_reason.or((timing.window_start < self.sealed_through).then_some(timing.late_reason));
+        for (tenant, flow_totals) in merge_rows(flow_totals) {
+            let sums = UsageSums { flows: flow_totals, ..UsageSums::default() };
+            entry(&mut self.tenants.entry(tenant).or_default().daily_sums, day).add(&sums);
             let Some(reason) = reason else {
-                self.open_windows.entry(timing.window).or_default().entry(tenant).or_default().add(&sums);
+                self.open_windows.entry(timing.window_start).or_default().entry(tenant).or_default().add(&sums);
                 continue;
             };
-            for (meter, counted) in Flow::METERS.into_iter().zip(flows).filter(|(_, counted)| *counted > 0) {
+            for (meter, quantity) in Flow::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0) {
                 self.record_adjustment(
-                    adjustment(tenant, meter, timing.window, to_signed(counted), reason),
+                    adjustment(tenant, meter, timing.window_start, to_signed(quantity), reason),
                     watcher,
                 );
             }
         }
 
         let mut corrections: BTreeMap<(TenantId, Meter, Day), (Timestamp, i128)> = BTreeMap::new();
-        for ((tenant, at), changes) in merge_rows(levels) {
-            self.change_levels(tenant, at, changes);
-            let mut from = at;
-            while from < self.sealed_through {
-                let day = Day::of(from);
-                let until = day.end().min(self.sealed_through);
+        for ((tenant, change_time), changes) in merge_rows(level_changes) {
+            self.change_levels(tenant, change_time, changes);
+            let mut span_start = change_time;
+            while span_start < self.sealed_through {
+                let day = Day::of(span_start);
+                let span_end = day.end().min(self.sealed_through);
                 for (meter, change) in
                     Level::METERS.into_iter().zip(changes).filter(|(_, change)| *change != 0)
                 {
-                    let window = self.windows.unwrap_or_default().start_of(from);
-                    corrections.entry((tenant, meter, day)).or_insert((window, 0)).1 +=
-                        change * i128::from((until.0 - from.0) / SECOND);
+                    let window_start = self.window_grid.unwrap_or_default().start_of(span_start);
+                    corrections.entry((tenant, meter, day)).or_insert((window_start, 0)).1 +=
+                        change * i128::from((span_end.0 - span_start.0) / SECOND_MS);
                 }
-                from = until;
+                span_start = span_end;
             }
         }
-        for ((tenant, meter, day), (window, counted)) in
+        for ((tenant, meter, day), (window_start, quantity)) in
             corrections.into_iter().filter(|(_, (_, sum))| *sum != 0)
         {
             let source = UsageSource::Correction;
@@ -129,44 +129,44 @@ impl Accounts {
                     tenant,
                     stream: None,
                     meter,
-                    window,
+                    window_start,
                     day,
-                    counted,
+                    quantity,
                     source,
                 })
             });
-            self.record_adjustment(adjustment(tenant, meter, window, counted, timing.late_reason), watcher);
+            self.record_adjustment(adjustment(tenant, meter, window_start, quantity, timing.late_reason), watcher);
         }
     }
 
-    fn change_levels(&mut self, tenant: TenantId, at: Timestamp, changes: [i128; 2]) {
+    fn change_levels(&mut self, tenant: TenantId, change_time: Timestamp, changes: [i128; 2]) {
         let sums =
-            UsageSums { levels: changes.map(|change| LevelChanges::new(change, at)), ..UsageSums::default() };
+            UsageSums { levels: changes.map(|change| LevelChanges::new(change, change_time)), ..UsageSums::default() };
         let account = self.tenants.entry(tenant).or_default();
         account.levels.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
-        entry(&mut account.days, Day::of(at)).add(&sums);
-        self.changed_at = self.changed_at.max(at);
-        if at >= self.sealed_through {
-            let window = self.windows.map_or(at, |windows| windows.start_of(at));
+        entry(&mut account.daily_sums, Day::of(change_time)).add(&sums);
+        self.level_changed_at = self.level_changed_at.max(change_time);
+        if change_time >= self.sealed_through {
+            let window = self.window_grid.map_or(change_time, |windows| windows.start_of(change_time));
             self.open_windows.entry(window).or_default().entry(tenant).or_default().add(&sums);
         }
     }
 
-    fn record_adjustment(&mut self, adjustment: Adjustment, watcher: &mut Watcher<'_>) {
+    fn record_adjustment(&mut self, adjustment: Adjustment, watcher: &mut LedgerWatcher<'_>) {
         watcher.notify(|| LedgerEvent::Adjusted(adjustment.clone()));
-        let listed = self.adjustments.entry(Month::of(adjustment.window)).or_default();
-        if listed.len() == MAX_LISTED_ADJUSTMENTS {
-            listed.pop_front();
+        let month_adjustments = self.adjustments.entry(Month::of(adjustment.window_start)).or_default();
+        if month_adjustments.len() == MAX_LISTED_ADJUSTMENTS {
+            month_adjustments.pop_front();
         }
-        listed.push_back(adjustment);
+        month_adjustments.push_back(adjustment);
     }
 
     /// Seals the windows that end by `through`, advancing by at most [`MAX_CLOCK_JUMP_MS`]. Returns whether any window
     /// was sealed.
-    pub fn seal(&mut self, frame: FramePosition, through: Timestamp, watcher: &mut Watcher<'_>) -> bool {
+    pub fn seal(&mut self, frame: FramePosition, through: Timestamp, watcher: &mut LedgerWatcher<'_>) -> bool {
         let through =
-            self.first_open_window().map_or(through, |from| through.min(after(from, MAX_CLOCK_JUMP_MS)));
-        let through = self.windows.unwrap_or_default().start_of(through);
+            self.first_open_window().map_or(through, |span_start| through.min(add_ms(span_start, MAX_CLOCK_JUMP_MS)));
+        let through = self.window_grid.unwrap_or_default().start_of(through);
         if through <= self.sealed_through {
             return false;
         }
@@ -175,14 +175,14 @@ impl Accounts {
                 span.to_added_event(frame, |seconds| UsageSource::Stored { seconds })
                     .into_iter()
                     .for_each(&mut *watcher);
-                let UsageSpan { tenant, meter, from, until, counted } = span;
+                let UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity } = span;
                 watcher(LedgerEvent::Sealed(SealedUsage {
                     region: frame.origin.region,
                     tenant,
                     meter,
-                    from,
-                    until,
-                    counted,
+                    start_time: span_start,
+                    end_time: span_end,
+                    quantity,
                 }));
             });
         }
@@ -210,47 +210,47 @@ impl Accounts {
         if self.sealed_through.0 > 0 {
             return (!self.tenants.is_empty()).then_some(self.sealed_through);
         }
-        self.open_windows.keys().next().map(|first| self.windows.unwrap_or_default().start_of(*first))
+        self.open_windows.keys().next().map(|first_time| self.window_grid.unwrap_or_default().start_of(*first_time))
     }
 
     /// Returns the time up to which storage and stream usage has accrued at `now`. Stored bytes and stream counts do
     /// not change between that time and the end of its month.
-    pub fn horizon(&self, now: Timestamp) -> Timestamp {
-        let furthest = Month::of(after(self.first_open_window().unwrap_or(now), MAX_CLOCK_JUMP_MS)).end();
-        now.max(self.sealed_through).max(self.changed_at).min(furthest)
+    pub fn accrual_horizon(&self, now: Timestamp) -> Timestamp {
+        let max_horizon = Month::of(add_ms(self.first_open_window().unwrap_or(now), MAX_CLOCK_JUMP_MS)).end();
+        now.max(self.sealed_through).max(self.level_changed_at).min(max_horizon)
     }
 
     /// Visits the usage of the open windows up to `end`, ordered by time, tenant and meter.
     fn for_each_span(&self, end: Timestamp, emit: &mut dyn FnMut(UsageSpan)) {
-        let Some(mut from) = self.first_open_window() else { return };
-        let windows = self.windows.unwrap_or_default();
+        let Some(mut span_start) = self.first_open_window() else { return };
+        let windows = self.window_grid.unwrap_or_default();
         let mut levels: BTreeMap<TenantId, [i128; 2]> =
             self.tenants.iter().map(|(tenant, account)| (*tenant, account.levels)).collect();
         for (tenant, sums) in self.open_windows.values().flatten() {
             let levels = levels.entry(*tenant).or_default();
-            levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net);
+            levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
         }
-        while from < end {
-            let until = match self.open_windows.range(from..).next().map(|(time, _)| windows.start_of(*time))
+        while span_start < end {
+            let span_end = match self.open_windows.range(span_start..).next().map(|(time, _)| windows.start_of(*time))
             {
-                Some(next_active) if next_active == from => after(from, windows.length()),
-                next => Day::of(from).end().min(next.unwrap_or(end)),
+                Some(next_active) if next_active == span_start => add_ms(span_start, windows.length_ms()),
+                next => Day::of(span_start).end().min(next.unwrap_or(end)),
             };
-            let activity: Vec<_> = self.open_windows.range(from..until).map(|(_, tenants)| tenants).collect();
-            let until = until.min(end);
+            let activity: Vec<_> = self.open_windows.range(span_start..span_end).map(|(_, tenants)| tenants).collect();
+            let span_end = span_end.min(end);
             for (&tenant, levels) in &mut levels {
                 let mut sums = UsageSums::default();
                 activity
                     .iter()
                     .filter_map(|tenants| tenants.get(&tenant))
                     .for_each(|window_sums| sums.add(window_sums));
-                for (meter, counted) in
-                    sums.usage_between(levels, from, until).filter(|(_, counted)| *counted > 0)
+                for (meter, quantity) in
+                    sums.usage_between(levels, span_start, span_end).filter(|(_, quantity)| *quantity > 0)
                 {
-                    emit(UsageSpan { tenant, meter, from, until, counted });
+                    emit(UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity });
                 }
             }
-            from = until;
+            span_start = span_end;
         }
     }
 
@@ -266,29 +266,29 @@ impl Accounts {
         horizon: Timestamp,
     ) -> Option<[[Counted; 31]; 6]> {
         let account = self.tenants.get(&tenant)?;
-        let later_days = &account.days[account.days.partition_point(|(day, _)| day.month() < month)..];
+        let later_days = &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
         let mut levels = account.levels;
         for (_, sums) in later_days {
-            levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net);
+            levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
         }
-        let (mut used, mut later_days, empty) =
+        let (mut daily_quantities, mut later_days, empty_sums) =
             ([[0; 31]; 6], later_days.iter().peekable(), UsageSums::default());
         for day in month.days() {
-            let sums = later_days.next_if(|(next, _)| *next == day).map_or(&empty, |(_, sums)| sums);
+            let sums = later_days.next_if(|(next, _)| *next == day).map_or(&empty_sums, |(_, sums)| sums);
             for (meter, counted) in sums.usage_between(&mut levels, day.start(), day.end().min(horizon)) {
-                used[meter as usize][day.index()] = counted;
+                daily_quantities[meter as usize][day.index_in_month()] = counted;
             }
         }
-        Some(used)
+        Some(daily_quantities)
     }
 
     pub fn stored_bytes(&self, tenant: TenantId) -> u64 {
-        let stored = self.tenants.get(&tenant).map_or(0, |account| account.levels[Level::Storage as usize]);
-        u64::try_from(stored).unwrap_or(u64::MAX)
+        let stored_level = self.tenants.get(&tenant).map_or(0, |account| account.levels[Level::Storage as usize]);
+        u64::try_from(stored_level).unwrap_or(u64::MAX)
     }
 
-    pub fn transferred(&self, tenant: TenantId, month: Month) -> Counted {
-        let days = self.tenants.get(&tenant).into_iter().flat_map(|account| account.days.iter().rev());
+    pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> Counted {
+        let days = self.tenants.get(&tenant).into_iter().flat_map(|account| account.daily_sums.iter().rev());
         let days =
             days.skip_while(|(day, _)| day.month() > month).take_while(|(day, _)| day.month() == month);
         days.map(|(_, sums)| sums.flows[Flow::Transfer as usize]).sum()

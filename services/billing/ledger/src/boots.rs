@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use meridian_types::{Boot, NodeId, Timestamp};
 use meridian_wire::v1;
 
-use crate::differences::{Check, Difference};
-use crate::time::{MINUTE, after, format_utc};
+use crate::differences::{ReconciliationCheck, Difference};
+use crate::time::{MINUTE_MS, add_ms, format_utc};
 
 /// How long a report may be missing before it counts as a difference.
-const MISSING_REPORT_GRACE_MS: u64 = 10 * MINUTE;
+const MISSING_REPORT_GRACE_MS: u64 = 10 * MINUTE_MS;
 
 /// A set of positive integers, stored as the first and last number of each run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -17,22 +17,22 @@ struct RangeSet(BTreeMap<u64, u64>);
 
 impl RangeSet {
     fn contains(&self, number: u64) -> bool {
-        self.0.range(..=number).next_back().is_some_and(|(_, last)| *last >= number)
+        self.0.range(..=number).next_back().is_some_and(|(_, run_end)| *run_end >= number)
     }
 
     /// Inserts `number`, which must be positive and not yet in the set.
     fn insert(&mut self, number: u64) {
-        let last = number.checked_add(1).and_then(|next| self.0.remove(&next)).unwrap_or(number);
+        let run_end = number.checked_add(1).and_then(|next| self.0.remove(&next)).unwrap_or(number);
         match self.0.range_mut(..number).next_back() {
-            Some((_, end)) if *end == number - 1 => *end = last,
+            Some((_, end)) if *end == number - 1 => *end = run_end,
             _ => {
-                self.0.insert(number, last);
+                self.0.insert(number, run_end);
             }
         }
     }
 
     fn highest(&self) -> u64 {
-        self.0.last_key_value().map_or(0, |(_, last)| *last)
+        self.0.last_key_value().map_or(0, |(_, run_end)| *run_end)
     }
 
     fn first_missing(&self) -> Option<u64> {
@@ -41,15 +41,15 @@ impl RangeSet {
     }
 
     fn missing_count(&self) -> u64 {
-        self.highest() - self.0.iter().map(|(first, last)| last - first + 1).sum::<u64>()
+        self.highest() - self.0.iter().map(|(first, run_end)| run_end - first + 1).sum::<u64>()
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct BootReports {
-    numbers: RangeSet,
+    report_numbers: RangeSet,
     /// The time up to which the highest-numbered report covers usage.
-    through: Timestamp,
+    reported_through: Timestamp,
     has_final_report: bool,
     /// When a gap in the report numbers was first seen, and whether a region restore explains it. `None` if no report
     /// is missing.
@@ -60,7 +60,7 @@ struct BootReports {
 
 /// How a report relates to the node's earlier reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum ReportArrival {
     /// No usage was lost: the node's current boot has reported before, or its previous boot sent a final report.
     Seamless,
     /// The node has never reported.
@@ -70,15 +70,15 @@ pub(crate) enum Arrival {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Boots {
+pub(crate) struct BootTracker {
     boots: BTreeMap<(NodeId, Boot), BootReports>,
     /// The boot, report number and clock reading of each node's newest report, even if that clock was not trusted.
-    clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
+    node_clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
 }
 
-impl Boots {
+impl BootTracker {
     pub fn record_clock(&mut self, report: &v1::NodeCounts) {
-        let newest = self.clocks.entry(NodeId(report.node)).or_default();
+        let newest = self.node_clocks.entry(NodeId(report.node)).or_default();
         *newest = (*newest).max((report.boot, report.number, Timestamp(report.at_ms)));
     }
 
@@ -88,90 +88,90 @@ impl Boots {
         report: &v1::NodeCounts,
         through: Timestamp,
         now: Timestamp,
-        restored: bool,
-    ) -> Option<Arrival> {
+        after_restore: bool,
+    ) -> Option<ReportArrival> {
         let (node, boot) = (NodeId(report.node), Boot(report.boot));
         let arrival = match self.boots.range((node, Boot(0))..=(node, boot)).next_back() {
-            None => Arrival::NewNode,
+            None => ReportArrival::NewNode,
             Some(((_, previous_boot), reports))
                 if *previous_boot == boot || (reports.has_final_report && previous_boot.0 + 1 == boot.0) =>
             {
-                Arrival::Seamless
+                ReportArrival::Seamless
             }
-            Some(_) => Arrival::AfterKill,
+            Some(_) => ReportArrival::AfterKill,
         };
         let reports = self.boots.entry((node, boot)).or_default();
-        if reports.numbers.contains(report.number) {
+        if reports.report_numbers.contains(report.number) {
             return None;
         }
-        reports.numbers.insert(report.number);
-        if report.number == reports.numbers.highest() {
-            reports.through = through;
+        reports.report_numbers.insert(report.number);
+        if report.number == reports.report_numbers.highest() {
+            reports.reported_through = through;
         }
         reports.has_final_report |= report.last;
         // Clear `missed_seal` once no report is missing, so that an old gap cannot excuse a new difference.
         reports.missed_seal &= reports.gap.is_some();
-        reports.gap = reports.numbers.first_missing().map(|_| reports.gap.unwrap_or((now, restored)));
+        reports.gap = reports.report_numbers.first_missing().map(|_| reports.gap.unwrap_or((now, after_restore)));
         Some(arrival)
     }
 
     /// Sets `missed_seal` on each node boot that has missing reports or has not reported up to `through`. Returns
     /// whether any was newly set.
     pub fn mark_missed(&mut self, through: Timestamp) -> bool {
-        let mut any = false;
+        let mut any_newly_marked = false;
         for reports in self.boots.values_mut() {
-            if reports.gap.is_some() || (!reports.has_final_report && reports.through < through) {
-                any |= !std::mem::replace(&mut reports.missed_seal, true);
+            if reports.gap.is_some() || (!reports.has_final_report && reports.reported_through < through) {
+                any_newly_marked |= !std::mem::replace(&mut reports.missed_seal, true);
             }
         }
-        any
+        any_newly_marked
     }
 
-    fn newest(&self, node: NodeId) -> Option<&BootReports> {
+    fn newest_boot(&self, node: NodeId) -> Option<&BootReports> {
         self.boots.range((node, Boot(0))..=(node, Boot(u64::MAX))).next_back().map(|(_, reports)| reports)
     }
 
     /// Returns the time up to which the node has reported all its usage.
     pub fn reported_through(&self, node: NodeId) -> Timestamp {
-        self.newest(node).map(|reports| reports.through).unwrap_or_default()
+        self.newest_boot(node).map(|reports| reports.reported_through).unwrap_or_default()
     }
 
     pub fn has_stopped(&self, node: NodeId) -> bool {
-        self.newest(node).is_some_and(|reports| reports.has_final_report)
+        self.newest_boot(node).is_some_and(|reports| reports.has_final_report)
     }
 
     /// Returns the node's clock as of its newest report.
     pub fn clock(&self, node: NodeId) -> Option<Timestamp> {
-        self.clocks.get(&node).map(|(_, _, clock)| *clock)
+        self.node_clocks.get(&node).map(|(_, _, clock)| *clock)
     }
 
     /// Emits a reconciliation difference for each node boot whose usage reports are still missing.
     pub fn report_differences(&self, now: Timestamp, watermark: Timestamp, emit: &mut dyn FnMut(Difference)) {
         for (&(node, boot), reports) in &self.boots {
-            let is_superseded = self.newest(node).is_some_and(|newest| !std::ptr::eq(newest, reports));
-            let is_lost = !reports.has_final_report && (is_superseded || reports.through < watermark);
-            if let (Some((since, restored)), Some(first)) = (reports.gap, reports.numbers.first_missing())
-                && now >= after(since, MISSING_REPORT_GRACE_MS)
+            let is_superseded = self.newest_boot(node).is_some_and(|newest| !std::ptr::eq(newest, reports));
+            let is_lost = !reports.has_final_report && (is_superseded || reports.reported_through < watermark);
+            if let (Some((missing_since, after_restore)), Some(first_missing)) = (reports.gap, reports.report_numbers.first_missing())
+                && now >= add_ms(missing_since, MISSING_REPORT_GRACE_MS)
             {
-                let cause = if restored { "were lost in a restore" } else { "are missing" };
+                let cause = if after_restore { "were lost in a restore" } else { "are missing" };
                 let message = format!(
                     "usage reports of node {node} (boot {boot}) {cause}: {} in total, starting at report \
-                     {first}. The egress and requests in those reports are not billed",
-                    reports.numbers.missing_count()
+                     {first_missing}. The egress and requests in those reports are not billed",
+                    reports.report_numbers.missing_count()
                 );
-                let difference = Difference::alarm(Check::Reports, since, message);
-                emit(Difference { node: Some(node), alarm: !restored && !is_lost, ..difference });
+                let difference = Difference::alarm(ReconciliationCheck::Reports, missing_since, message);
+                emit(Difference { node: Some(node), alarm: !after_restore && !is_lost, ..difference });
             }
             if is_lost {
                 let problem =
                     if is_superseded { "ended without a final report" } else { "has stopped reporting" };
                 let message = format!(
                     "boot {boot} of node {node} {problem}. That boot's egress and requests after {} are not billed",
-                    format_utc(reports.through)
+                    format_utc(reports.reported_through)
                 );
                 emit(Difference {
                     node: Some(node),
-                    ..Difference::explained(Check::Reports, reports.through, message)
+                    ..Difference::explained(ReconciliationCheck::Reports, reports.reported_through, message)
                 });
             }
         }

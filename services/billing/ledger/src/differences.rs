@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use meridian_types::{NodeId, StreamId, TenantId, Timestamp};
 
 /// Maximum number of usage discrepancies that a region keeps. The oldest is dropped first.
-const MAX_DIFFERENCES: usize = 10_000;
+const MAX_RETAINED_DIFFERENCES: usize = 10_000;
 
 /// The reconciliation check that found a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Check {
+pub(crate) enum ReconciliationCheck {
     /// Compares the ingress bytes that gateways counted with the bytes stored in the log.
     Gateways,
     /// Compares a lane with its mirrors.
@@ -18,7 +18,7 @@ pub(crate) enum Check {
     Reports,
 }
 
-impl Check {
+impl ReconciliationCheck {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Gateways => "gateways",
@@ -30,8 +30,8 @@ impl Check {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
-    pub check: Check,
-    pub at: Timestamp,
+    pub check: ReconciliationCheck,
+    pub occurred_at: Timestamp,
     pub stream: Option<(TenantId, StreamId)>,
     pub node: Option<NodeId>,
     pub message: String,
@@ -40,11 +40,11 @@ pub(crate) struct Difference {
 }
 
 impl Difference {
-    pub fn alarm(check: Check, at: Timestamp, message: String) -> Self {
-        Self { check, at, stream: None, node: None, message, alarm: true }
+    pub fn alarm(check: ReconciliationCheck, occurred_at: Timestamp, message: String) -> Self {
+        Self { check, occurred_at, stream: None, node: None, message, alarm: true }
     }
 
-    pub fn explained(check: Check, at: Timestamp, message: String) -> Self {
+    pub fn explained(check: ReconciliationCheck, at: Timestamp, message: String) -> Self {
         Self { alarm: false, ..Self::alarm(check, at, message) }
     }
 }
@@ -55,7 +55,7 @@ pub(crate) struct Differences(VecDeque<Difference>);
 
 impl Differences {
     pub fn push(&mut self, difference: Difference) {
-        if self.0.len() == MAX_DIFFERENCES {
+        if self.0.len() == MAX_RETAINED_DIFFERENCES {
             self.0.pop_front();
         }
         self.0.push_back(difference);

@@ -42,11 +42,11 @@ pub struct UsageAdded {
     pub stream: Option<StreamId>,
     pub meter: Meter,
     /// The start of the window that the usage belongs to.
-    pub window: Timestamp,
+    pub window_start: Timestamp,
     /// The day that the usage counts towards.
     pub day: Day,
     /// The usage in the meter's unit. Negative if less was stored than a sealed usage window reported.
-    pub counted: i128,
+    pub quantity: i128,
     pub source: UsageSource,
 }
 
@@ -86,8 +86,8 @@ impl UsageSource {
             Self::Report { node, boot, number } => format!("report {number} of node {node}, boot {boot}"),
             Self::Lane { origin, partition, from, end } => {
                 let region = facts.region_label(origin.region);
-                let last = end.0.saturating_sub(1);
-                format!("partition {partition} of {region}, offsets {} to {last}", from.0.min(last))
+                let last_offset = end.0.saturating_sub(1);
+                format!("partition {partition} of {region}, offsets {} to {last_offset}", from.0.min(last_offset))
             }
             Self::Stored { seconds } => format!("stored for {seconds} s"),
             Self::Accruing { seconds } => format!("stored for {seconds} s, not sealed yet"),
@@ -104,16 +104,16 @@ pub struct SealedUsage {
     pub tenant: TenantId,
     pub meter: Meter,
     /// The start of the window.
-    pub from: Timestamp,
+    pub start_time: Timestamp,
     /// The end of the window, no later than the end of the same day.
-    pub until: Timestamp,
-    pub counted: Counted,
+    pub end_time: Timestamp,
+    pub quantity: Counted,
 }
 
 impl SealedUsage {
     /// Returns an id for this record that is the same for every reader of the usage stream.
     pub fn id(&self) -> String {
-        format!("window-{}-{}-{}-{}", self.region, self.from.0, self.tenant, self.meter)
+        format!("window-{}-{}-{}-{}", self.region, self.start_time.0, self.tenant, self.meter)
     }
 }
 
@@ -125,11 +125,11 @@ pub struct Adjustment {
     pub tenant: TenantId,
     pub meter: Meter,
     /// The start of the usage window being adjusted. If several windows of a day are affected, the earliest.
-    pub window: Timestamp,
+    pub window_start: Timestamp,
     /// The start of the window in which the adjustment was recorded.
-    pub booked_window: Timestamp,
+    pub booked_window_start: Timestamp,
     /// The usage in the meter's unit. Negative if the adjustment reduces usage.
-    pub counted: i128,
+    pub quantity: i128,
     pub reason: AdjustmentReason,
 }
 
@@ -137,7 +137,7 @@ impl Adjustment {
     /// Returns an id for this adjustment that is the same for every reader of the usage stream.
     pub fn id(&self) -> String {
         let FramePosition { origin, offset } = self.frame;
-        format!("adjustment-{origin}-{offset}-{}-{}-{}", Day::of(self.window), self.tenant, self.meter)
+        format!("adjustment-{origin}-{offset}-{}-{}-{}", Day::of(self.window_start), self.tenant, self.meter)
     }
 }
 
@@ -176,9 +176,9 @@ impl fmt::Display for AdjustmentReason {
 }
 
 /// An optional callback for ledger events. Without one, the events are not even built.
-pub(crate) struct Watcher<'a>(pub Option<&'a mut dyn FnMut(LedgerEvent)>);
+pub(crate) struct LedgerWatcher<'a>(pub Option<&'a mut dyn FnMut(LedgerEvent)>);
 
-impl Watcher<'_> {
+impl LedgerWatcher<'_> {
     pub fn notify(&mut self, make_event: impl FnOnce() -> LedgerEvent) {
         if let Some(watcher) = &mut self.0 {
             watcher(make_event());

@@ -15,7 +15,7 @@ use crate::organisations::{OrganisationHistory, Organisations};
 #[derive(Clone, Debug, PartialEq)]
 pub struct CardVersion {
     /// The card as stored in the catalog.
-    pub row: v1::RateCard,
+    pub catalog_row: v1::RateCard,
     /// The parsed card, or an error if this release cannot read it.
     pub card: Result<Arc<Card>, CardError>,
 }
@@ -25,19 +25,19 @@ pub struct CardVersion {
 pub struct Facts {
     applied_through: u64,
     /// Billing facts that arrived out of order, by number. They are applied once all earlier facts have arrived.
-    pending: BTreeMap<u64, v1::BillingFact>,
+    pending_facts: BTreeMap<u64, v1::BillingFact>,
     metering: Option<v1::Metering>,
     /// Each region's name and the time at which its metering started.
     regions: BTreeMap<RegionId, (String, Timestamp)>,
-    tenants: BTreeMap<TenantId, String>,
-    streams: BTreeMap<StreamId, String>,
+    tenant_names: BTreeMap<TenantId, String>,
+    stream_names: BTreeMap<StreamId, String>,
     live_streams: BTreeSet<(TenantId, StreamId)>,
     /// Stream creations and deletions, each with its fact number, in ascending order.
     lifecycle_events: Vec<(u64, v1::StreamLife)>,
     organisations: Organisations,
-    cards: BTreeMap<String, Vec<CardVersion>>,
+    rate_cards: BTreeMap<String, Vec<CardVersion>>,
     invoices: Vec<Arc<v1::Invoice>>,
-    invoice_by_number: BTreeMap<String, usize>,
+    invoice_index_by_number: BTreeMap<String, usize>,
     invoices_by_organisation: BTreeMap<u64, Vec<Arc<v1::Invoice>>>,
 }
 
@@ -63,12 +63,12 @@ impl Facts {
 
     /// Returns a tenant's name. A deleted tenant may share its name with a newer one.
     pub fn tenant_name(&self, tenant: TenantId) -> Option<&str> {
-        self.tenants.get(&tenant).map(String::as_str)
+        self.tenant_names.get(&tenant).map(String::as_str)
     }
 
     /// Returns a stream's name, without the tenant prefix.
     pub fn stream_name(&self, stream: StreamId) -> Option<&str> {
-        self.streams.get(&stream).map(String::as_str)
+        self.stream_names.get(&stream).map(String::as_str)
     }
 
     /// Returns a region's name, or `#ID` if it is not known yet.
@@ -98,23 +98,23 @@ impl Facts {
 
     /// Returns the newest organisation called `name`, even if it was deleted.
     pub fn organisation_named(&self, name: &str) -> Option<&OrganisationHistory> {
-        self.organisation(*self.organisations.by_name.get(name)?)
+        self.organisation(*self.organisations.id_by_name.get(name)?)
     }
 
     /// Returns the id of the organisation that pays for the tenant's usage on `day`. That is the day's last owner,
     /// unless an earlier owner has already been invoiced for the day.
-    pub fn owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
+    pub fn billing_owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
         self.organisations.owner(tenant, day)
     }
 
     /// Returns the newest version of a rate card, even if the card was deleted.
-    pub fn card(&self, name: &str) -> Option<&CardVersion> {
-        self.cards.get(name)?.last()
+    pub fn latest_card(&self, name: &str) -> Option<&CardVersion> {
+        self.rate_cards.get(name)?.last()
     }
 
     /// Returns a specific version of a rate card.
     pub fn card_version(&self, name: &str, version: u64) -> Option<&CardVersion> {
-        self.cards.get(name)?.iter().rev().find(|card| card.row.version == version)
+        self.rate_cards.get(name)?.iter().rev().find(|card| card.catalog_row.version == version)
     }
 
     /// All invoices and credit notes, in the order in which they were sealed.
@@ -129,15 +129,15 @@ impl Facts {
 
     /// An invoice or credit note, by its number.
     pub fn invoice(&self, number: &str) -> Option<&Arc<v1::Invoice>> {
-        self.invoices.get(*self.invoice_by_number.get(number)?)
+        self.invoices.get(*self.invoice_index_by_number.get(number)?)
     }
 
     /// Whether a fact has been received, even if it is still pending.
     pub(crate) fn contains(&self, number: u64) -> bool {
-        number <= self.applied_through || self.pending.contains_key(&number)
+        number <= self.applied_through || self.pending_facts.contains_key(&number)
     }
 
-    pub(crate) fn region_since(&self, region: RegionId) -> Option<Timestamp> {
+    pub(crate) fn region_metered_since(&self, region: RegionId) -> Option<Timestamp> {
         self.regions.get(&region).map(|(_, since)| *since)
     }
 
@@ -148,55 +148,55 @@ impl Facts {
 
     pub(crate) fn add(&mut self, fact: v1::BillingFact) {
         if !self.contains(fact.number) {
-            self.pending.insert(fact.number, fact);
+            self.pending_facts.insert(fact.number, fact);
         }
-        while let Some(next) = self.pending.remove(&(self.applied_through + 1)) {
+        while let Some(next_fact) = self.pending_facts.remove(&(self.applied_through + 1)) {
             self.applied_through += 1;
             // A fact of a kind unknown to this release still uses up its number.
-            if let Some(fact) = next.fact {
-                self.apply(Timestamp(next.at_ms), fact);
+            if let Some(fact) = next_fact.fact {
+                self.apply(Timestamp(next_fact.at_ms), fact);
             }
         }
     }
 
-    fn apply(&mut self, at: Timestamp, fact: Fact) {
+    fn apply(&mut self, fact_time: Timestamp, fact: Fact) {
         match fact {
             Fact::Metering(metering) => {
                 self.metering.get_or_insert(metering);
             }
             Fact::Region(region) => {
                 if let Ok(id) = u16::try_from(region.id) {
-                    self.regions.entry(RegionId(id)).or_insert((region.name, at));
+                    self.regions.entry(RegionId(id)).or_insert((region.name, fact_time));
                 }
             }
             Fact::Tenant(fact) => {
                 let tenant = TenantId(fact.id);
-                self.tenants.entry(tenant).or_insert(fact.name);
+                self.tenant_names.entry(tenant).or_insert(fact.name);
                 if fact.deleted {
                     let tenant_streams =
                         self.live_streams.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX)));
                     for (tenant, stream) in tenant_streams.copied().collect::<Vec<_>>() {
-                        self.record_lifecycle(at, tenant, stream, true);
+                        self.record_lifecycle(fact_time, tenant, stream, true);
                     }
                 }
             }
             Fact::Stream(fact) => {
-                self.streams.entry(StreamId(fact.id)).or_insert(fact.name);
-                self.record_lifecycle(at, TenantId(fact.tenant), StreamId(fact.id), fact.deleted);
+                self.stream_names.entry(StreamId(fact.id)).or_insert(fact.name);
+                self.record_lifecycle(fact_time, TenantId(fact.tenant), StreamId(fact.id), fact.deleted);
             }
-            Fact::Organisation(organisation) => self.organisations.put(at, organisation),
-            Fact::OrganisationDeleted(id) => self.organisations.delete(at, id),
-            Fact::RateCard(row) => {
-                let card = Card::parse(&row.text).map(Arc::new);
-                self.cards.entry(row.name.clone()).or_default().push(CardVersion { row, card });
+            Fact::Organisation(organisation) => self.organisations.put(fact_time, organisation),
+            Fact::OrganisationDeleted(id) => self.organisations.delete(fact_time, id),
+            Fact::RateCard(catalog_row) => {
+                let card = Card::parse(&catalog_row.text).map(Arc::new);
+                self.rate_cards.entry(catalog_row.name.clone()).or_default().push(CardVersion { catalog_row, card });
             }
             Fact::Invoice(invoice) => {
                 if let (v1::invoice::Kind::Invoice, Ok(month)) = (invoice.kind(), invoice.month.parse()) {
-                    let at = at.max(Timestamp(invoice.sealed_at_ms));
-                    self.organisations.seal(at, invoice.organisation_id, month);
+                    let fact_time = fact_time.max(Timestamp(invoice.sealed_at_ms));
+                    self.organisations.record_sealed_month(fact_time, invoice.organisation_id, month);
                 }
                 let invoice = Arc::new(invoice);
-                self.invoice_by_number.insert(invoice.number.clone(), self.invoices.len());
+                self.invoice_index_by_number.insert(invoice.number.clone(), self.invoices.len());
                 self.invoices_by_organisation
                     .entry(invoice.organisation_id)
                     .or_default()
@@ -206,7 +206,7 @@ impl Facts {
         }
     }
 
-    fn record_lifecycle(&mut self, at: Timestamp, tenant: TenantId, stream: StreamId, deleted: bool) {
+    fn record_lifecycle(&mut self, fact_time: Timestamp, tenant: TenantId, stream: StreamId, deleted: bool) {
         if deleted {
             self.live_streams.remove(&(tenant, stream));
         } else {
@@ -214,7 +214,7 @@ impl Facts {
         }
         self.lifecycle_events.push((
             self.applied_through,
-            v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: at.0, deleted },
+            v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted },
         ));
     }
 }

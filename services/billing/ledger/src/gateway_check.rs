@@ -10,12 +10,12 @@
 use meridian_rating::Counted;
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::differences::{Check, Difference, Differences};
-use crate::time::{MINUTE, after};
+use crate::differences::{ReconciliationCheck, Difference, Differences};
+use crate::time::{MINUTE_MS, add_ms};
 
 /// Minimum time between comparisons of gateway and log totals. It exceeds both the delay between a batch's commit and
 /// its response, and the expected clock skew.
-const ROUND_MARGIN_MS: u64 = 2 * MINUTE;
+const MIN_COMPARISON_INTERVAL_MS: u64 = 2 * MINUTE_MS;
 /// Number of comparison rounds for which an exemption lasts. Its cause may take two rounds to reach the totals, which
 /// are evaluated one round later.
 const EXEMPT_ROUNDS: u8 = 3;
@@ -30,8 +30,8 @@ struct Allowance {
 /// The ingress bytes of one stream in one region since metering began.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct IngressTotals {
-    pub log: Counted,
-    pub counted: Counted,
+    pub logged_bytes: Counted,
+    pub gateway_bytes: Counted,
     /// Bytes by which the log may exceed the gateways' count: publishes with an unknown outcome, plus mismatches
     /// already reported.
     pub allowed_excess: Counted,
@@ -43,17 +43,17 @@ impl IngressTotals {
     /// this gateway total exceeds the log total of `other`.
     fn discrepancy(&self, other: &Self) -> [Counted; 2] {
         [
-            self.log.saturating_sub(other.counted + other.allowed_excess),
-            self.counted.saturating_sub(other.log + other.allowed_deficit),
+            self.logged_bytes.saturating_sub(other.gateway_bytes + other.allowed_excess),
+            self.gateway_bytes.saturating_sub(other.logged_bytes + other.allowed_deficit),
         ]
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Balance {
-    pub current: IngressTotals,
+pub(crate) struct IngressBalance {
+    pub current_totals: IngressTotals,
     /// The stream's ingress totals at the previous comparison round.
-    previous: IngressTotals,
+    previous_totals: IngressTotals,
     /// The excused bytes for an excess in the log and for a deficit, in that order.
     allowances: [Option<Allowance>; 2],
     /// Whether the stream existed before metering began.
@@ -93,7 +93,7 @@ pub(crate) struct GatewayCheck {
     /// For each [`Exemption`], the number of comparison rounds for which it still applies.
     exempt_rounds: [u8; 4],
     /// When gateway and log totals were last compared.
-    round_at: Timestamp,
+    last_round_at: Timestamp,
 }
 
 impl GatewayCheck {
@@ -102,10 +102,10 @@ impl GatewayCheck {
     }
 
     /// Starts a comparison round if one is due. All shards must have been read up to `through`.
-    pub fn start_round(&mut self, through: Timestamp, now: Timestamp) -> Option<Round> {
+    pub fn start_round(&mut self, through: Timestamp, now: Timestamp) -> Option<ComparisonRound> {
         // Keep the last comparison time out of the future, in case clocks were set back.
-        self.round_at = self.round_at.min(now);
-        if through < after(self.round_at, ROUND_MARGIN_MS) {
+        self.last_round_at = self.last_round_at.min(now);
+        if through < add_ms(self.last_round_at, MIN_COMPARISON_INTERVAL_MS) {
             return None;
         }
         let exemptions = Exemption::ALL
@@ -113,68 +113,68 @@ impl GatewayCheck {
             .filter(|exemption| self.exempt_rounds[*exemption as usize] > 0)
             .collect();
         self.exempt_rounds = self.exempt_rounds.map(|rounds| rounds.saturating_sub(1));
-        Some(Round { at: std::mem::replace(&mut self.round_at, now), exemptions, explained: [[0; 2]; 4] })
+        Some(ComparisonRound { totals_taken_at: std::mem::replace(&mut self.last_round_at, now), exemptions, explained_bytes: [[0; 2]; 4] })
     }
 }
 
-pub(crate) struct Round {
+pub(crate) struct ComparisonRound {
     /// The time at which the evaluated totals were taken.
-    at: Timestamp,
+    totals_taken_at: Timestamp,
     exemptions: Vec<Exemption>,
     /// The excess and deficit of all streams, by the [`Exemption`] that explains them.
-    explained: [[Counted; 2]; 4],
+    explained_bytes: [[Counted; 2]; 4],
 }
 
-impl Round {
+impl ComparisonRound {
     pub fn evaluate(
         &mut self,
         stream: (TenantId, StreamId),
-        balance: &mut Balance,
+        balance: &mut IngressBalance,
         differences: &mut Differences,
     ) {
-        let Balance { current, previous, allowances, predates_metering, is_queued } = balance;
-        let (discrepancy, max_hidden, is_idle) =
-            (previous.discrepancy(current), current.discrepancy(previous), current == previous);
-        let mut unexplained = discrepancy;
+        let IngressBalance { current_totals, previous_totals, allowances, predates_metering, is_queued } = balance;
+        let (discrepancy, max_masked_bytes, is_idle) =
+            (previous_totals.discrepancy(current_totals), current_totals.discrepancy(previous_totals), current_totals == previous_totals);
+        let mut unexplained_bytes = discrepancy;
         for (side, allowance) in allowances.iter_mut().enumerate() {
             if let Some(&exemption) =
                 self.exemptions.iter().find(|exemption| exemption.explains(*predates_metering)[side])
             {
-                let bytes = max_hidden[side]
+                let bytes = max_masked_bytes[side]
                     .max(discrepancy[side])
                     .max(allowance.map_or(0, |allowance| allowance.bytes));
                 *allowance = Some(Allowance { bytes, exemption });
             }
             if let Some(Allowance { bytes, exemption }) = allowance {
                 let explained = discrepancy[side].min(*bytes);
-                self.explained[*exemption as usize][side] += explained;
-                unexplained[side] -= explained;
+                self.explained_bytes[*exemption as usize][side] += explained;
+                unexplained_bytes[side] -= explained;
                 *bytes -= explained;
             }
             // Drop the allowance once it is used up or the stream is idle, because only new traffic can hide a
             // mismatch.
             allowance.take_if(|allowance| is_idle || allowance.bytes == 0);
         }
-        current.allowed_excess += discrepancy[0];
-        current.allowed_deficit += discrepancy[1];
-        *previous = *current;
-        *is_queued = current.discrepancy(current) != [0; 2] || *allowances != [None; 2];
+        current_totals.allowed_excess += discrepancy[0];
+        current_totals.allowed_deficit += discrepancy[1];
+        *previous_totals = *current_totals;
+        *is_queued = current_totals.discrepancy(current_totals) != [0; 2] || *allowances != [None; 2];
 
-        let mut alarm = |message| {
+        let mut raise_alarm = |message| {
             differences.push(Difference {
                 stream: Some(stream),
-                ..Difference::alarm(Check::Gateways, self.at, message)
+                ..Difference::alarm(ReconciliationCheck::Gateways, self.totals_taken_at, message)
             });
         };
-        let [excess, deficit] = unexplained;
+        let [excess, deficit] = unexplained_bytes;
         if excess > 0 {
-            alarm(format!(
+            raise_alarm(format!(
                 "the log contains {excess} bytes that no gateway counted; those bytes are billed without \
                  a principal"
             ));
         }
         if deficit > 0 {
-            alarm(format!(
+            raise_alarm(format!(
                 "gateways acknowledged {deficit} bytes that are not in the log; those bytes are not billed"
             ));
         }
@@ -186,13 +186,13 @@ impl Round {
             (Exemption::NodeMissing, "some usage reports of a node are missing"),
         ];
         for (exemption, cause) in causes {
-            let [excess, deficit] = self.explained[exemption as usize];
+            let [excess, deficit] = self.explained_bytes[exemption as usize];
             if excess > 0 || deficit > 0 {
                 let message = format!(
                     "{cause}: the log contains {excess} bytes that no gateway counted, and is missing \
                      {deficit} bytes that a gateway counted; billing follows the log"
                 );
-                differences.push(Difference::explained(Check::Gateways, self.at, message));
+                differences.push(Difference::explained(ReconciliationCheck::Gateways, self.totals_taken_at, message));
             }
         }
     }

@@ -8,7 +8,7 @@ use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::events::{FramePosition, LedgerEvent, Watcher};
+use crate::events::{FramePosition, LedgerEvent, LedgerWatcher};
 use crate::facts::Facts;
 use crate::region::RegionLedger;
 
@@ -31,7 +31,7 @@ pub struct DailyUsage {
     pub region: RegionId,
     pub meter: Meter,
     /// The usage on each day of the month, indexed by [`Day::index`](meridian_rating::Day::index).
-    pub days: [Counted; 31],
+    pub daily_quantities: [Counted; 31],
 }
 
 /// One row of the breakdown of a tenant's monthly usage.
@@ -44,7 +44,7 @@ pub struct DetailedUsage<'a> {
     pub principal: Option<&'a str>,
     pub meter: Meter,
     /// The usage in the meter's unit. Always greater than 0.
-    pub counted: Counted,
+    pub quantity: Counted,
 }
 
 /// The aggregate of a prefix of `system/usage`. Includes the usage of open windows.
@@ -62,28 +62,28 @@ impl Ledger {
     /// # Errors
     /// [`OutOfOrderError`], leaving the ledger unchanged.
     pub fn apply(&mut self, origin: Origin, offset: Offset, value: &[u8]) -> Result<(), OutOfOrderError> {
-        self.apply_frame(FramePosition { origin, offset }, value, &mut Watcher(None))
+        self.apply_frame(FramePosition { origin, offset }, value, &mut LedgerWatcher(None))
     }
 
     /// Like [`Ledger::apply`], but reports the frame's effects to `watcher`.
     ///
     /// # Errors
     /// [`OutOfOrderError`], in which case `watcher` is not called.
-    pub fn apply_watched(
+    pub fn apply_with_watcher(
         &mut self,
         origin: Origin,
         offset: Offset,
         value: &[u8],
         watcher: &mut dyn FnMut(LedgerEvent),
     ) -> Result<(), OutOfOrderError> {
-        self.apply_frame(FramePosition { origin, offset }, value, &mut Watcher(Some(watcher)))
+        self.apply_frame(FramePosition { origin, offset }, value, &mut LedgerWatcher(Some(watcher)))
     }
 
     fn apply_frame(
         &mut self,
         position: FramePosition,
         value: &[u8],
-        watcher: &mut Watcher<'_>,
+        watcher: &mut LedgerWatcher<'_>,
     ) -> Result<(), OutOfOrderError> {
         let FramePosition { origin, offset } = position;
         if offset < self.next_offset(origin) {
@@ -105,7 +105,7 @@ impl Ledger {
             }
             Some(Frame::Counts(counts)) => region.apply_counts(counts, value.len(), watcher),
             Some(Frame::Readings(readings)) => region.apply_readings(readings, value.len(), watcher),
-            Some(Frame::Lives(lives)) => region.apply_lifecycle(&lives, watcher),
+            Some(Frame::Lives(lifecycle_frame)) => region.apply_lifecycle(&lifecycle_frame, watcher),
             Some(Frame::Seal(seal)) => region.apply_seal(&seal, watcher),
             None => region.record_unreadable(),
         }
@@ -160,14 +160,14 @@ impl Ledger {
     pub fn daily_usage(&self, tenant: TenantId, month: Month) -> Vec<DailyUsage> {
         let mut rows = Vec::new();
         for (&region, region_ledger) in &self.regions {
-            let used = region_ledger
+            let usage_by_meter = region_ledger
                 .accounts
-                .daily_usage(tenant, month, region_ledger.horizon())
+                .daily_usage(tenant, month, region_ledger.accrual_horizon())
                 .into_iter()
                 .flatten();
-            let used =
-                Meter::ALL.into_iter().zip(used).filter(|(_, days)| days.iter().any(|counted| *counted > 0));
-            rows.extend(used.map(|(meter, days)| DailyUsage { region, meter, days }));
+            let usage_by_meter =
+                Meter::ALL.into_iter().zip(usage_by_meter).filter(|(_, daily_quantities)| daily_quantities.iter().any(|counted| *counted > 0));
+            rows.extend(usage_by_meter.map(|(meter, daily_quantities)| DailyUsage { region, meter, daily_quantities }));
         }
         rows
     }
@@ -176,21 +176,21 @@ impl Ledger {
     pub fn detailed_usage(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage<'_>> {
         let mut rows = Vec::new();
         for (&region, region_ledger) in &self.regions {
-            let mut row = |stream, principal, meter, counted| {
-                if counted > 0 {
-                    rows.push(DetailedUsage { region, stream, principal, meter, counted });
+            let mut push_row = |stream, principal, meter, quantity| {
+                if quantity > 0 {
+                    rows.push(DetailedUsage { region, stream, principal, meter, quantity });
                 }
             };
             if region_ledger.streams.has_detail(month) {
-                region_ledger.streams.for_each_row(tenant, month, region_ledger.horizon(), &mut row);
+                region_ledger.streams.for_each_row(tenant, month, region_ledger.accrual_horizon(), &mut push_row);
             } else {
-                let used = region_ledger
+                let usage_by_meter = region_ledger
                     .accounts
-                    .daily_usage(tenant, month, region_ledger.horizon())
+                    .daily_usage(tenant, month, region_ledger.accrual_horizon())
                     .into_iter()
                     .flatten();
-                for (meter, days) in Meter::ALL.into_iter().zip(used) {
-                    row(None, None, meter, days.iter().sum());
+                for (meter, days) in Meter::ALL.into_iter().zip(usage_by_meter) {
+                    push_row(None, None, meter, days.iter().sum());
                 }
             }
         }
@@ -203,7 +203,7 @@ impl Ledger {
     }
 
     /// Returns the bytes of a tenant's streams that all regions fetched in `month`.
-    pub fn transferred(&self, tenant: TenantId, month: Month) -> Counted {
-        self.regions.values().map(|region| region.accounts.transferred(tenant, month)).sum()
+    pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> Counted {
+        self.regions.values().map(|region| region.accounts.transferred_bytes(tenant, month)).sum()
     }
 }

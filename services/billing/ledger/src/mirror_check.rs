@@ -7,26 +7,26 @@ use std::collections::BTreeMap;
 
 use meridian_types::{Offset, RegionId, ShardId};
 
-use crate::differences::{Check, Difference};
+use crate::differences::{ReconciliationCheck, Difference};
 use crate::facts::Facts;
 use crate::lane::{LaneMarks, MIRROR_LEAD_GRACE_MS};
 use crate::region::RegionLedger;
-use crate::time::after;
+use crate::time::add_ms;
 
 /// Emits a difference for each lane whose mirror in `region` disagrees with its origin.
-pub(crate) fn compare(
+pub(crate) fn compare_mirrors(
     regions: &BTreeMap<RegionId, RegionLedger>,
     region: &RegionLedger,
     facts: &Facts,
     emit: &mut dyn FnMut(Difference),
 ) {
     let (local_region, empty_marks) = (region.last_frame.origin.region, LaneMarks::default());
-    for (key, stream) in region.streams.table.range(..).filter(|(_, stream)| stream.deleted_at.is_none()) {
+    for (stream_key, stream) in region.streams.table.range(..).filter(|(_, stream)| stream.deleted_at.is_none()) {
         for (lane @ (origin, partition), mirror) in
             stream.lanes.iter().filter(|((origin, _), _)| origin.region != local_region)
         {
             let Some(source_region) = regions.get(&origin.region) else { continue };
-            let source_stream = source_region.streams.table.get(key);
+            let source_stream = source_region.streams.table.get(stream_key);
             let source = source_stream.and_then(|stream| {
                 let index = stream.lanes.binary_search_by_key(lane, |(lane, _)| *lane).ok()?;
                 Some(&stream.lanes[index].1)
@@ -36,15 +36,15 @@ pub(crate) fn compare(
                 continue;
             }
 
-            let contradicts = (mirror.end <= source.end && mirror.bytes > source.bytes)
-                || (mirror.end >= source.end && mirror.bytes < source.bytes);
-            let read_through = source_region.shard_through(ShardId { origin: *origin, no: mirror.shard });
-            let mut ends = mirror.checkpoints.into_iter().chain([(mirror.end, mirror.advanced_at)]);
-            let ahead = ends.find(|(end, at): &(Offset, _)| {
-                *end > source.end && after(*at, MIRROR_LEAD_GRACE_MS) <= read_through
+            let bytes_contradict = (mirror.end_offset <= source.end_offset && mirror.appended_bytes > source.appended_bytes)
+                || (mirror.end_offset >= source.end_offset && mirror.appended_bytes < source.appended_bytes);
+            let read_through = source_region.shard_scanned_through(ShardId { origin: *origin, no: mirror.shard });
+            let mut mirror_end_offsets = mirror.checkpoints.into_iter().chain([(mirror.end_offset, mirror.advanced_at)]);
+            let end_beyond_origin = mirror_end_offsets.find(|(end, at): &(Offset, _)| {
+                *end > source.end_offset && add_ms(*at, MIRROR_LEAD_GRACE_MS) <= read_through
             });
-            let (at, consequence, alarm) = match ahead {
-                _ if contradicts && !mirror.estimated && !source.estimated => {
+            let (at, consequence, alarm) = match end_beyond_origin {
+                _ if bytes_contradict && !mirror.is_estimated && !source.is_estimated => {
                     (mirror.advanced_at, "ingress or transfer is billed incorrectly", true)
                 }
                 Some((_, at)) if origin.is_past(source_region.last_frame.origin) => (
@@ -59,9 +59,9 @@ pub(crate) fn compare(
             let message = format!(
                 "the mirror of partition {partition} differs from its origin, region {origin_name}. The mirror \
                  has {} bytes before offset {}, but {origin_name} has {} before offset {}; {consequence}",
-                mirror.bytes, mirror.end, source.bytes, source.end
+                mirror.appended_bytes, mirror.end_offset, source.appended_bytes, source.end_offset
             );
-            emit(Difference { stream: Some(*key), alarm, ..Difference::alarm(Check::Regions, at, message) });
+            emit(Difference { stream: Some(*stream_key), alarm, ..Difference::alarm(ReconciliationCheck::Regions, at, message) });
         }
     }
 }

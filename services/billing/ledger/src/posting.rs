@@ -5,73 +5,73 @@ use std::ops::AddAssign;
 use meridian_rating::{Counted, Day};
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, UsageAdded, UsageSource, Watcher};
+use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, UsageAdded, UsageSource, LedgerWatcher};
 use crate::sums::{Flow, Level};
-use crate::time::{MAX_CLOCK_JUMP_MS, after};
+use crate::time::{MAX_CLOCK_JUMP_MS, add_ms};
 
 /// The times at which a frame's usage is recorded.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Timing {
+pub(crate) struct PostingTime {
     /// The start of the usage window that receives the frame's ingress, egress, transfer and requests.
-    pub window: Timestamp,
+    pub window_start: Timestamp,
     /// When the frame's changes to stored bytes and stream counts take effect.
-    pub at: Timestamp,
-    pub current_window: Timestamp,
+    pub level_change_at: Timestamp,
+    pub current_window_start: Timestamp,
     /// Usage windows that end by this time are sealed, so their totals are final.
     pub sealed_through: Timestamp,
     /// Why the frame's usage is recorded at the current time instead of its reported time. `None` if the reported time
     /// is used.
-    pub moved_reason: Option<AdjustmentReason>,
+    pub redated_reason: Option<AdjustmentReason>,
     /// The adjustment reason to use if the frame's usage window is already sealed.
     pub late_reason: AdjustmentReason,
 }
 
 pub(crate) struct Posting<'a, 'w> {
     pub frame: FramePosition,
-    pub timing: Timing,
+    pub timing: PostingTime,
     /// The day that contains the frame's usage window.
     pub day: Day,
-    pub flows: Vec<(TenantId, [Counted; 4])>,
-    pub levels: Vec<((TenantId, Timestamp), [i128; 2])>,
-    pub watcher: &'a mut Watcher<'w>,
+    pub flow_totals: Vec<(TenantId, [Counted; 4])>,
+    pub level_changes: Vec<((TenantId, Timestamp), [i128; 2])>,
+    pub watcher: &'a mut LedgerWatcher<'w>,
 }
 
 impl<'a, 'w> Posting<'a, 'w> {
-    pub fn new(frame: FramePosition, timing: Timing, watcher: &'a mut Watcher<'w>) -> Self {
-        Self { frame, timing, day: Day::of(timing.window), flows: Vec::new(), levels: Vec::new(), watcher }
+    pub fn new(frame: FramePosition, timing: PostingTime, watcher: &'a mut LedgerWatcher<'w>) -> Self {
+        Self { frame, timing, day: Day::of(timing.window_start), flow_totals: Vec::new(), level_changes: Vec::new(), watcher }
     }
 
     pub fn add_flow(
         &mut self,
         (tenant, stream): (TenantId, Option<StreamId>),
         flow: Flow,
-        counted: u64,
+        quantity: u64,
         source: UsageSource,
     ) {
-        if counted == 0 {
+        if quantity == 0 {
             return;
         }
-        accumulate(&mut self.flows, tenant, flow as usize, counted.into());
-        let (frame, window, day, meter) =
-            (self.frame, self.timing.window, self.day, Flow::METERS[flow as usize]);
-        let counted = counted.into();
+        accumulate(&mut self.flow_totals, tenant, flow as usize, quantity.into());
+        let (frame, window_start, day, meter) =
+            (self.frame, self.timing.window_start, self.day, Flow::METERS[flow as usize]);
+        let quantity = quantity.into();
         self.watcher.notify(|| {
-            LedgerEvent::Added(UsageAdded { frame, tenant, stream, meter, window, day, counted, source })
+            LedgerEvent::Added(UsageAdded { frame, tenant, stream, meter, window_start, day, quantity, source })
         });
     }
 
     /// Returns when a change of stored bytes or stream count takes effect. A change reported more than
     /// [`MAX_CLOCK_JUMP_MS`] before the last sealed window is moved to the end of that window.
-    pub fn effective_time(&self, at: Timestamp) -> Timestamp {
-        if after(at, MAX_CLOCK_JUMP_MS) < self.timing.sealed_through {
+    pub fn effective_time(&self, reported_at: Timestamp) -> Timestamp {
+        if add_ms(reported_at, MAX_CLOCK_JUMP_MS) < self.timing.sealed_through {
             self.timing.sealed_through
         } else {
-            at
+            reported_at
         }
     }
 
-    pub fn add_level_change(&mut self, tenant: TenantId, level: Level, change: i128, at: Timestamp) {
-        accumulate(&mut self.levels, (tenant, at), level as usize, change);
+    pub fn add_level_change(&mut self, tenant: TenantId, level: Level, change: i128, reported_at: Timestamp) {
+        accumulate(&mut self.level_changes, (tenant, reported_at), level as usize, change);
     }
 }
 
@@ -84,7 +84,7 @@ fn accumulate<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
     delta: T,
 ) {
     match rows.last_mut() {
-        Some((last, sums)) if *last == key => sums[index] += delta,
+        Some((last_key, sums)) if *last_key == key => sums[index] += delta,
         _ => {
             let mut sums = [T::default(); N];
             sums[index] = delta;

@@ -15,7 +15,7 @@ use crate::ledger::Ledger;
 
 const DEFAULT_PAGE_ROWS: u32 = 1_000;
 const MAX_PAGE_ROWS: u32 = 10_000;
-const MAX_ADJUSTMENTS: usize = 100;
+const MAX_RESPONSE_ADJUSTMENTS: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Dimension {
@@ -32,7 +32,7 @@ impl Dimension {
         let reject = |message: String| Err(ApiError::new(Reason::InvalidArgument, message));
         let mut dimensions = Vec::new();
         for name in &request.by {
-            let by = match name.as_str() {
+            let dimension = match name.as_str() {
                 "organisation" => Self::Organisation,
                 "tenant" => Self::Tenant,
                 "stream" => Self::Stream,
@@ -46,10 +46,10 @@ impl Dimension {
                     ));
                 }
             };
-            if dimensions.contains(&by) {
+            if dimensions.contains(&dimension) {
                 return reject(format!("{name} is specified twice; specify it once"));
             }
-            dimensions.push(by);
+            dimensions.push(dimension);
         }
         if dimensions.contains(&Self::Day) && Self::needs_detail(&dimensions, request) {
             return reject(
@@ -79,7 +79,7 @@ struct UsageLabels<'a> {
     day: Option<Day>,
 }
 
-struct Query<'a> {
+struct UsageQuery<'a> {
     facts: &'a Facts,
     request: &'a v1::GetUsageRequest,
     group_by: Vec<Dimension>,
@@ -91,12 +91,12 @@ fn matches_filter(filter: &str, name: &str) -> bool {
     filter.is_empty() || filter == name
 }
 
-impl<'a> Query<'a> {
+impl<'a> UsageQuery<'a> {
     /// Returns the name of the organisation that owns a tenant's day, or an empty string if there is none. `None` if
     /// the day is filtered out or not visible.
-    fn owner(&self, tenant: TenantId, day: Day) -> Option<&'a str> {
-        let owner = self.facts.owner(tenant, day).and_then(|id| self.facts.organisation(id));
-        let name = owner.map_or("", |owner| owner.newest().name.as_str());
+    fn visible_owner_name(&self, tenant: TenantId, day: Day) -> Option<&'a str> {
+        let owner = self.facts.billing_owner(tenant, day).and_then(|id| self.facts.organisation(id));
+        let name = owner.map_or("", |owner| owner.newest_version().name.as_str());
         (matches_filter(&self.request.organisation, name) && (self.is_visible)(tenant, day)).then_some(name)
     }
 
@@ -104,14 +104,14 @@ impl<'a> Query<'a> {
         self.request.region.is_empty() || self.request.region == self.facts.region_label(region)
     }
 
-    fn add(&mut self, labels: UsageLabels<'_>, meter: Meter, counted: Counted) {
-        if counted == 0
+    fn add(&mut self, labels: UsageLabels<'_>, meter: Meter, quantity: Counted) {
+        if quantity == 0
             || !matches_filter(&self.request.stream, labels.stream)
             || !self.matches_region(labels.region)
         {
             return;
         }
-        let key = |by: &Dimension| match by {
+        let key = |dimension: &Dimension| match dimension {
             Dimension::Organisation => labels.organisation.to_owned(),
             Dimension::Tenant => labels.tenant.to_owned(),
             Dimension::Stream if labels.stream.is_empty() || self.group_by.contains(&Dimension::Tenant) => {
@@ -124,7 +124,7 @@ impl<'a> Query<'a> {
             Dimension::Day => labels.day.map(|day| day.to_string()).unwrap_or_default(),
         };
         let sum = &mut self.rows.entry(self.group_by.iter().map(key).collect()).or_default()[meter as usize];
-        *sum = sum.saturating_add(counted);
+        *sum = sum.saturating_add(quantity);
     }
 
     fn add_tenant(&mut self, ledger: &Ledger, id: TenantId, month: Month) {
@@ -132,9 +132,9 @@ impl<'a> Query<'a> {
         if !matches_filter(&self.request.tenant, &tenant) {
             return;
         }
-        let daily = ledger.daily_usage(id, month);
-        let used = month.days().filter(|day| daily.iter().any(|row| row.days[day.index()] > 0));
-        let days: Vec<(Day, Option<&str>)> = used.map(|day| (day, self.owner(id, day))).collect();
+        let daily_rows = ledger.daily_usage(id, month);
+        let days_with_usage = month.days().filter(|day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0));
+        let days: Vec<(Day, Option<&str>)> = days_with_usage.map(|day| (day, self.visible_owner_name(id, day))).collect();
         let labels_for = |organisation, region| UsageLabels {
             organisation,
             tenant: &tenant,
@@ -148,16 +148,16 @@ impl<'a> Query<'a> {
         // visible and fall into one row. Otherwise the usage is reported without a stream.
         let by_organisation = self.group_by.contains(&Dimension::Organisation);
         if Dimension::needs_detail(&self.group_by, self.request)
-            && let Some(&(_, Some(first))) = days.first()
-            && days.iter().all(|(_, owner)| owner.is_some_and(|owner| owner == first || !by_organisation))
+            && let Some(&(_, Some(first_owner))) = days.first()
+            && days.iter().all(|(_, owner)| owner.is_some_and(|owner| owner == first_owner || !by_organisation))
         {
             for row in ledger.detailed_usage(id, month) {
                 let stream = row.stream.map(|stream| self.facts.stream_label(stream)).unwrap_or_default();
                 let principal = row.principal.unwrap_or_default();
                 self.add(
-                    UsageLabels { stream: &stream, principal, ..labels_for(first, row.region) },
+                    UsageLabels { stream: &stream, principal, ..labels_for(first_owner, row.region) },
                     row.meter,
-                    row.counted,
+                    row.quantity,
                 );
             }
             return;
@@ -165,31 +165,31 @@ impl<'a> Query<'a> {
         let by_day = self.group_by.contains(&Dimension::Day);
         for run in days.chunk_by(|(_, left), (_, right)| left == right && !by_day) {
             let Some(&(day, Some(owner))) = run.first() else { continue };
-            for row in &daily {
-                let counted = run.iter().map(|(day, _)| row.days[day.index()]).sum();
-                self.add(UsageLabels { day: Some(day), ..labels_for(owner, row.region) }, row.meter, counted);
+            for row in &daily_rows {
+                let quantity = run.iter().map(|(day, _)| row.daily_quantities[day.index_in_month()]).sum();
+                self.add(UsageLabels { day: Some(day), ..labels_for(owner, row.region) }, row.meter, quantity);
             }
         }
     }
 
-    fn adjustments(&self, ledger: &Ledger, month: Month) -> Vec<v1::UsageAdjustment> {
-        let mut newest = Vec::new();
+    fn recent_adjustments(&self, ledger: &Ledger, month: Month) -> Vec<v1::UsageAdjustment> {
+        let mut newest_adjustments = Vec::new();
         for (_, region) in ledger.regions.iter().filter(|(id, _)| self.matches_region(**id)) {
-            let all = region.accounts.adjustments.get(&month).into_iter().flatten().rev();
-            let matching = all.filter(|adjustment| {
+            let month_adjustments = region.accounts.adjustments.get(&month).into_iter().flatten().rev();
+            let visible_adjustments = month_adjustments.filter(|adjustment| {
                 matches_filter(&self.request.tenant, &self.facts.tenant_label(adjustment.tenant))
-                    && self.owner(adjustment.tenant, Day::of(adjustment.window)).is_some()
+                    && self.visible_owner_name(adjustment.tenant, Day::of(adjustment.window_start)).is_some()
             });
-            newest.extend(matching.take(MAX_ADJUSTMENTS));
+            newest_adjustments.extend(visible_adjustments.take(MAX_RESPONSE_ADJUSTMENTS));
         }
-        newest.sort_by_key(|adjustment| Reverse(adjustment.booked_window));
-        let rows = newest.into_iter().take(MAX_ADJUSTMENTS).map(|adjustment| v1::UsageAdjustment {
+        newest_adjustments.sort_by_key(|adjustment| Reverse(adjustment.booked_window_start));
+        let rows = newest_adjustments.into_iter().take(MAX_RESPONSE_ADJUSTMENTS).map(|adjustment| v1::UsageAdjustment {
             tenant: self.facts.tenant_label(adjustment.tenant),
             region: self.facts.region_label(adjustment.frame.origin.region),
             meter: adjustment.meter.to_string(),
-            window_ms: adjustment.window.0,
-            booked_ms: adjustment.booked_window.0,
-            counted: adjustment.counted.to_string(),
+            window_ms: adjustment.window_start.0,
+            booked_ms: adjustment.booked_window_start.0,
+            counted: adjustment.quantity.to_string(),
             reason: adjustment.reason.to_string(),
         });
         rows.collect()
@@ -222,42 +222,42 @@ impl Ledger {
         month: Month,
         is_visible: &dyn Fn(TenantId, Day) -> bool,
     ) -> Result<v1::GetUsageResponse, ApiError> {
-        let mut query = Query {
+        let mut query = UsageQuery {
             facts: self.facts(),
             request,
             group_by: Dimension::parse(request)?,
             is_visible,
             rows: BTreeMap::new(),
         };
-        let after = request.page_token.as_str();
-        let is_token = after.ends_with('.')
-            && after.matches('.').count() == query.group_by.len()
-            && after.bytes().all(|byte| byte == b'.' || byte.is_ascii_hexdigit());
-        if !after.is_empty() && !is_token {
+        let request_token = request.page_token.as_str();
+        let is_valid_token = request_token.ends_with('.')
+            && request_token.matches('.').count() == query.group_by.len()
+            && request_token.bytes().all(|byte| byte == b'.' || byte.is_ascii_hexdigit());
+        if !request_token.is_empty() && !is_valid_token {
             let message = "the page token does not belong to this request; retry without it";
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         for tenant in self.tenants() {
             query.add_tenant(self, tenant, month);
         }
-        let adjustments = query.adjustments(self, month);
+        let adjustments = query.recent_adjustments(self, month);
 
-        let size =
+        let page_size =
             if request.page_size == 0 { DEFAULT_PAGE_ROWS } else { request.page_size.min(MAX_PAGE_ROWS) };
-        let mut remaining = query
+        let mut remaining_rows = query
             .rows
             .into_iter()
-            .skip_while(|(keys, _)| !after.is_empty() && page_token(keys).as_str() <= after);
+            .skip_while(|(keys, _)| !request_token.is_empty() && page_token(keys).as_str() <= request_token);
         let row = |(keys, sums): (Vec<String>, [Counted; 6])| {
-            let used = Meter::ALL.into_iter().zip(sums).filter(|(_, counted)| *counted > 0);
+            let nonzero_meters = Meter::ALL.into_iter().zip(sums).filter(|(_, quantity)| *quantity > 0);
             v1::UsageRow {
                 keys,
-                counted: used.map(|(meter, counted)| (meter.to_string(), counted.to_string())).collect(),
+                counted: nonzero_meters.map(|(meter, quantity)| (meter.to_string(), quantity.to_string())).collect(),
             }
         };
-        let rows: Vec<_> = remaining.by_ref().take(size as usize).map(row).collect();
+        let rows: Vec<_> = remaining_rows.by_ref().take(page_size as usize).map(row).collect();
         let next_page_token =
-            remaining.next().and(rows.last()).map(|last| page_token(&last.keys)).unwrap_or_default();
+            remaining_rows.next().and(rows.last()).map(|last_row| page_token(&last_row.keys)).unwrap_or_default();
         let sealed_through_ms = self.sealed_through().0;
         Ok(v1::GetUsageResponse {
             month: month.to_string(),

@@ -9,7 +9,7 @@ use meridian_types::{NodeId, Seq, ShardId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::time::{Windows, after};
+use crate::time::{WindowGrid, add_ms};
 
 /// Maximum lane readings in one usage frame. A reading takes at most 85 bytes, so the frame stays under 256 KiB.
 const MAX_LANES_PER_FRAME: usize = 2_500;
@@ -19,10 +19,10 @@ const MAX_LANES_PER_FRAME: usize = 2_500;
 pub struct Reader {
     node: NodeId,
     shard: ShardId,
-    since: Timestamp,
-    windows: Windows,
+    metering_start: Timestamp,
+    window_grid: WindowGrid,
     /// The last reported end offset, bytes and stored bytes, by stream and partition.
-    reported: HashMap<(u64, u32), [u64; 3]>,
+    reported_lanes: HashMap<(u64, u32), [u64; 3]>,
     /// The time of the last scan, and the number of lanes that had changed.
     last_scan: Option<(Timestamp, usize)>,
 }
@@ -32,9 +32,9 @@ impl Reader {
         Self {
             node,
             shard,
-            since: Timestamp(metering.since_ms),
-            windows: Windows::new(metering.window_ms).unwrap_or_default(),
-            reported: HashMap::new(),
+            metering_start: Timestamp(metering.since_ms),
+            window_grid: WindowGrid::new(metering.window_ms).unwrap_or_default(),
+            reported_lanes: HashMap::new(),
             last_scan: None,
         }
     }
@@ -42,10 +42,10 @@ impl Reader {
     /// Whether the shard should be scanned now: at the start, then once per reporting interval and at the end of each
     /// usage window.
     pub fn is_due(&self, now: Timestamp) -> bool {
-        let now = now.max(self.since);
-        self.last_scan.is_none_or(|(at, lanes)| {
-            let next = after(at, self.windows.scaled_interval(lanes, self.windows.length()));
-            now < at || now >= next || self.windows.start_of(now) != self.windows.start_of(at)
+        let now = now.max(self.metering_start);
+        self.last_scan.is_none_or(|(scanned_at, changed_count)| {
+            let next_scan_at = add_ms(scanned_at, self.window_grid.scaled_interval_ms(changed_count, self.window_grid.length_ms()));
+            now < scanned_at || now >= next_scan_at || self.window_grid.start_of(now) != self.window_grid.start_of(scanned_at)
         })
     }
 
@@ -57,31 +57,31 @@ impl Reader {
         seq: Seq,
         lanes: impl IntoIterator<Item = v1::LaneReading>,
     ) -> Vec<v1::UsageFrame> {
-        let now = now.max(self.since);
-        let mut changed: Vec<_> =
+        let now = now.max(self.metering_start);
+        let mut changed_lanes: Vec<_> =
             lanes.into_iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0).collect();
-        changed.retain(|lane| {
+        changed_lanes.retain(|lane| {
             let state = [lane.end, lane.bytes, lane.kept_bytes];
-            self.reported.insert((lane.stream, lane.partition), state) != Some(state)
+            self.reported_lanes.insert((lane.stream, lane.partition), state) != Some(state)
         });
-        let previous_scan = self.last_scan.replace((now, changed.len())).map(|(at, _)| at);
-        if changed.is_empty()
-            && previous_scan.is_some_and(|at| self.windows.start_of(at) == self.windows.start_of(now))
+        let previous_scan = self.last_scan.replace((now, changed_lanes.len())).map(|(scanned_at, _)| scanned_at);
+        if changed_lanes.is_empty()
+            && previous_scan.is_some_and(|scanned_at| self.window_grid.start_of(scanned_at) == self.window_grid.start_of(now))
         {
             return Vec::new();
         }
-        let frames = changed.len().div_ceil(MAX_LANES_PER_FRAME).max(1);
-        let mut chunks = changed.chunks(MAX_LANES_PER_FRAME);
+        let frame_count = changed_lanes.len().div_ceil(MAX_LANES_PER_FRAME).max(1);
+        let mut chunks = changed_lanes.chunks(MAX_LANES_PER_FRAME);
         let frame = |number| v1::ShardReadings {
             origin: Some(self.shard.origin.into()),
             shard: self.shard.no.0.into(),
             node: self.node.0,
             seq: seq.0,
-            window_ms: self.windows.window_for_counts(previous_scan.unwrap_or(now), now).0,
+            window_ms: self.window_grid.window_for_counts(previous_scan.unwrap_or(now), now).0,
             at_ms: now.0,
-            through_ms: if number == frames { now.0 } else { 0 },
+            through_ms: if number == frame_count { now.0 } else { 0 },
             lanes: chunks.next().unwrap_or_default().to_vec(),
         };
-        (1..=frames).map(frame).map(|frame| v1::UsageFrame { frame: Some(Frame::Readings(frame)) }).collect()
+        (1..=frame_count).map(frame).map(|frame| v1::UsageFrame { frame: Some(Frame::Readings(frame)) }).collect()
     }
 }

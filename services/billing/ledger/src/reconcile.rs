@@ -7,25 +7,25 @@ use meridian_rating::{Counted, Month};
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::v1;
 
-use crate::differences::{Check, Difference};
+use crate::differences::{ReconciliationCheck, Difference};
 use crate::ledger::Ledger;
 use crate::mirror_check;
 
-const MAX_DIFFERENCES: usize = 1_000;
+const MAX_RESPONSE_DIFFERENCES: usize = 1_000;
 
 impl Ledger {
     /// Runs the `gateways`, `regions` and `reports` checks for a month. Totals may differ by bytes in transit.
     pub fn reconciliation(&self, month: Month) -> v1::GetReconciliationResponse {
-        let mut matching = Vec::new();
+        let mut month_differences = Vec::new();
         self.for_each_difference(&mut |region, difference| {
-            if Month::of(difference.at) == month {
-                matching.push((region, difference));
+            if Month::of(difference.occurred_at) == month {
+                month_differences.push((region, difference));
             }
         });
-        matching.sort_by_key(|(_, difference)| Reverse(difference.at));
+        month_differences.sort_by_key(|(_, difference)| Reverse(difference.occurred_at));
         let facts = self.facts();
         let rows =
-            matching.into_iter().take(MAX_DIFFERENCES).map(|(region, difference)| v1::UsageDifference {
+            month_differences.into_iter().take(MAX_RESPONSE_DIFFERENCES).map(|(region, difference)| v1::UsageDifference {
                 check: difference.check.as_str().to_owned(),
                 region: facts.region_label(region),
                 tenant: difference.stream.map(|(tenant, _)| facts.tenant_label(tenant)).unwrap_or_default(),
@@ -34,23 +34,23 @@ impl Ledger {
                 window_ms: self
                     .regions
                     .get(&region)
-                    .map_or(difference.at, |region| region.windows().start_of(difference.at))
+                    .map_or(difference.occurred_at, |region| region.windows().start_of(difference.occurred_at))
                     .0,
                 message: difference.message,
                 alarm: difference.alarm,
             });
         v1::GetReconciliationResponse {
             month: month.to_string(),
-            sums: self.sums(month),
+            sums: self.reconciled_sums(month),
             differences: rows.collect(),
         }
     }
 
     /// Counts the unexplained differences from `since` onwards, by check. Checks without any are omitted.
-    pub fn alarms(&self, since: Timestamp) -> BTreeMap<String, u64> {
+    pub fn alarm_counts(&self, since: Timestamp) -> BTreeMap<String, u64> {
         let mut alarms = BTreeMap::new();
         self.for_each_difference(&mut |_, difference| {
-            if difference.alarm && difference.at >= since {
+            if difference.alarm && difference.occurred_at >= since {
                 *alarms.entry(difference.check.as_str().to_owned()).or_default() += 1;
             }
         });
@@ -63,20 +63,20 @@ impl Ledger {
         let metering_start = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
         for (&id, region) in &self.regions {
             let mut emit = |difference: Difference| {
-                emit(id, Difference { at: difference.at.max(metering_start), ..difference })
+                emit(id, Difference { occurred_at: difference.occurred_at.max(metering_start), ..difference })
             };
             region.differences.iter().cloned().for_each(&mut emit);
             region.boots.report_differences(region.now(), region.watermark(), &mut emit);
-            mirror_check::compare(&self.regions, region, self.facts(), &mut emit);
+            mirror_check::compare_mirrors(&self.regions, region, self.facts(), &mut emit);
         }
     }
 
-    fn sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
+    fn reconciled_sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
         let name = |region| self.facts().region_label(region);
-        let totals = |region| self.regions.get(&region).and_then(|region| region.totals.get(&month));
-        let read =
-            |reader, writer| totals(reader).and_then(|totals| totals.read.get(&writer)).copied().unwrap_or(0);
-        let sum = |check: Check, location, left: (&str, Counted), right: (&str, Counted)| v1::ReconciledSum {
+        let totals = |region| self.regions.get(&region).and_then(|region| region.month_totals.get(&month));
+        let bytes_read =
+            |reader, writer| totals(reader).and_then(|totals| totals.bytes_by_origin.get(&writer)).copied().unwrap_or(0);
+        let sum = |check: ReconciliationCheck, location, left: (&str, Counted), right: (&str, Counted)| v1::ReconciledSum {
             check: check.as_str().to_owned(),
             place: location,
             left_name: left.0.to_owned(),
@@ -86,22 +86,22 @@ impl Ledger {
         };
         let mut sums = Vec::new();
         for &region in self.regions.keys() {
-            let counted = ("bytes that gateways counted", totals(region).map_or(0, |totals| totals.counted));
+            let gateway_total = ("bytes that gateways counted", totals(region).map_or(0, |totals| totals.gateway_ingress_bytes));
             sums.push(sum(
-                Check::Gateways,
+                ReconciliationCheck::Gateways,
                 name(region),
-                counted,
-                ("bytes in the log", read(region, region)),
+                gateway_total,
+                ("bytes in the log", bytes_read(region, region)),
             ));
         }
-        for &from in self.regions.keys() {
-            for &to in self.regions.keys().filter(|to| **to != from) {
-                let location = format!("{} to {}", name(from), name(to));
+        for &source_region in self.regions.keys() {
+            for &mirror_region in self.regions.keys().filter(|mirror_region| **mirror_region != source_region) {
+                let location = format!("{} to {}", name(source_region), name(mirror_region));
                 sums.push(sum(
-                    Check::Regions,
+                    ReconciliationCheck::Regions,
                     location,
-                    ("bytes written", read(from, from)),
-                    ("bytes fetched", read(to, from)),
+                    ("bytes written", bytes_read(source_region, source_region)),
+                    ("bytes fetched", bytes_read(mirror_region, source_region)),
                 ));
             }
         }

@@ -9,17 +9,17 @@ use meridian_types::{Incarnation, NodeId, RegionId, Seq, ShardId, ShardNo, Tenan
 use meridian_wire::v1;
 
 use crate::accounts::Accounts;
-use crate::boots::{Arrival, Boots};
-use crate::differences::{Check, Difference, Differences};
-use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, Watcher};
+use crate::boots::{ReportArrival, BootTracker};
+use crate::differences::{ReconciliationCheck, Difference, Differences};
+use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher};
 use crate::gateway_check::{Exemption, GatewayCheck};
-use crate::posting::{Posting, Timing};
+use crate::posting::{Posting, PostingTime};
 use crate::region_clock::{ClockVerdict, RegionClock};
 use crate::streams::{ShardScan, Streams};
-use crate::time::{DAY, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, Windows, after, format_utc, frame_time};
+use crate::time::{DAY_MS, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, WindowGrid, add_ms, format_utc, frame_time};
 
 /// Number of months for which per-stream usage is kept, counted back from the last sealed usage window.
-const DETAIL_MONTHS: usize = 13;
+const DETAIL_RETENTION_MONTHS: usize = 13;
 /// Maximum total size of the future-dated usage frames that are set aside until the next seal frame.
 const MAX_PARKED_BYTES: usize = 32 << 20;
 
@@ -32,7 +32,7 @@ enum TimedFrame {
 
 impl TimedFrame {
     /// Returns the reporting node, the start of the frame's usage window, and the frame's creation time.
-    fn times(&self) -> (NodeId, Timestamp, Timestamp) {
+    fn node_and_times(&self) -> (NodeId, Timestamp, Timestamp) {
         let (node, window, at) = match self {
             Self::Counts(frame) => (frame.node, frame.window_ms, frame.at_ms),
             Self::Readings(_, frame) => (frame.node, frame.window_ms, frame.at_ms),
@@ -45,9 +45,9 @@ impl TimedFrame {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct MonthTotals {
     /// The ingress that gateways have counted.
-    pub counted: Counted,
+    pub gateway_ingress_bytes: Counted,
     /// Bytes found in shard scans, by origin region. Bytes from this region are ingress, and the rest are transfer.
-    pub read: BTreeMap<RegionId, Counted>,
+    pub bytes_by_origin: BTreeMap<RegionId, Counted>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -55,19 +55,19 @@ pub(crate) struct RegionLedger {
     pub last_frame: FramePosition,
     pub accounts: Accounts,
     pub streams: Streams,
-    pub boots: Boots,
-    pub totals: BTreeMap<Month, MonthTotals>,
+    pub boots: BootTracker,
+    pub month_totals: BTreeMap<Month, MonthTotals>,
     pub differences: Differences,
     /// The number of the last billing fact whose stream creations and deletions have been applied.
-    pub lifecycle_through: u64,
+    pub last_lifecycle_fact: u64,
     /// The `through_ms` of the last seal frame, even if that frame's time was rejected.
     pub reported_through: Timestamp,
     clock: RegionClock,
     /// The time up to which each shard has been fully scanned.
-    shards: BTreeMap<ShardId, Timestamp>,
+    shard_scan_times: BTreeMap<ShardId, Timestamp>,
     /// Usage frames with future timestamps, with their sizes in bytes. They wait for the next seal frame, which shows
     /// whether the node's clock is wrong or the region was down.
-    parked: VecDeque<(FramePosition, TimedFrame, usize)>,
+    parked_frames: VecDeque<(FramePosition, TimedFrame, usize)>,
     parked_bytes: usize,
     gateway_check: GatewayCheck,
     /// The time of the first seal frame after the region was last restored, or `u64::MAX` until that frame arrives.
@@ -95,68 +95,68 @@ impl RegionLedger {
              {}), so the usage in that frame is not billed",
             origin.incarnation
         );
-        self.differences.push(Difference::alarm(Check::Reports, self.now(), message));
+        self.differences.push(Difference::alarm(ReconciliationCheck::Reports, self.now(), message));
     }
 
-    pub fn apply_counts(&mut self, report: v1::NodeCounts, size: usize, watcher: &mut Watcher<'_>) {
+    pub fn apply_counts(&mut self, report: v1::NodeCounts, frame_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
         if report.number == 0 {
             return self.record_unreadable();
         }
         self.boots.record_clock(&report);
-        self.post_or_park(TimedFrame::Counts(report), size, watcher);
+        self.post_or_park(TimedFrame::Counts(report), frame_bytes, watcher);
     }
 
-    pub fn apply_readings(&mut self, readings: v1::ShardReadings, size: usize, watcher: &mut Watcher<'_>) {
-        let (Ok(origin), Ok(no)) =
+    pub fn apply_readings(&mut self, readings: v1::ShardReadings, frame_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
+        let (Ok(origin), Ok(shard_no)) =
             (meridian_wire::parse_origin(readings.origin.as_ref()), u16::try_from(readings.shard))
         else {
             return self.record_unreadable();
         };
-        self.post_or_park(TimedFrame::Readings(ShardId { origin, no: ShardNo(no) }, readings), size, watcher);
+        self.post_or_park(TimedFrame::Readings(ShardId { origin, no: ShardNo(shard_no) }, readings), frame_bytes, watcher);
     }
 
-    fn post_or_park(&mut self, timed: TimedFrame, size: usize, watcher: &mut Watcher<'_>) {
-        let (_, _, at) = timed.times();
+    fn post_or_park(&mut self, timed_frame: TimedFrame, frame_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
+        let (_, _, at) = timed_frame.node_and_times();
         if self.clock.try_admit(at) {
-            return self.post_frame(self.last_frame, &timed, watcher);
+            return self.post_frame(self.last_frame, &timed_frame, watcher);
         }
-        self.parked.push_back((self.last_frame, timed, size));
-        self.parked_bytes += size;
+        self.parked_frames.push_back((self.last_frame, timed_frame, frame_bytes));
+        self.parked_bytes += frame_bytes;
         self.unpark(MAX_PARKED_BYTES, watcher);
     }
 
     /// Records the usage of the oldest set-aside frames until at most `max_parked_bytes` remain.
-    fn unpark(&mut self, bytes: usize, watcher: &mut Watcher<'_>) {
-        while self.parked_bytes > bytes
-            && let Some((frame, timed, size)) = self.parked.pop_front()
+    fn unpark(&mut self, max_parked_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
+        while self.parked_bytes > max_parked_bytes
+            && let Some((frame, timed_frame, frame_bytes)) = self.parked_frames.pop_front()
         {
-            self.parked_bytes -= size;
-            self.post_frame(frame, &timed, watcher);
+            self.parked_bytes -= frame_bytes;
+            self.post_frame(frame, &timed_frame, watcher);
         }
     }
 
-    fn post_frame(&mut self, frame: FramePosition, timed: &TimedFrame, watcher: &mut Watcher<'_>) {
-        let (node, window, at) = timed.times();
+    fn post_frame(&mut self, frame: FramePosition, timed_frame: &TimedFrame, watcher: &mut LedgerWatcher<'_>) {
+        let (node, window, at) = timed_frame.node_and_times();
         let timing = self.timing_for(window, at);
-        if let Some(reason) = timing.moved_reason {
+        if let Some(reason) = timing.redated_reason {
             self.warn_wrong_clock(node, at, reason);
         }
-        let latest = if timing.moved_reason.is_some() { timing.at } else { self.clock.limit() };
+        let latest_allowed = if timing.redated_reason.is_some() { timing.level_change_at } else { self.clock.max_frame_time() };
         // If the node's clock is wrong, treat the frame as complete up to the present.
         let clamp_through =
-            |ms| if ms != 0 && timing.moved_reason.is_some() { latest } else { frame_time(ms).min(latest) };
+            |ms| if ms != 0 && timing.redated_reason.is_some() { latest_allowed } else { frame_time(ms).min(latest_allowed) };
         let mut posting = Posting::new(frame, timing, watcher);
-        match timed {
+        match timed_frame {
             TimedFrame::Counts(report) => {
                 self.post_report(report, clamp_through(report.through_ms), &mut posting)
             }
             TimedFrame::Readings(shard, readings) => {
                 self.post_readings(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
-                    let through = self.shards.entry(*shard).or_default();
+                    let through = self.shard_scan_times.entry(*shard).or_default();
                     // Cap the shard's scan time, so that progress reported by a fast clock is discarded once the clock
                     // is corrected.
-                    *through = clamp_through(readings.through_ms).max(*through).min(latest);
+                    *through = clamp_through(readings.through_ms).max(*through).min(latest_allowed);
                 }
             }
         }
@@ -164,37 +164,37 @@ impl RegionLedger {
     }
 
     fn post_report(&mut self, report: &v1::NodeCounts, through: Timestamp, posting: &mut Posting<'_, '_>) {
-        let window = posting.timing.window;
-        let restored = self.restored_at.is_some_and(|at| window <= at);
-        let Some(arrival) = self.boots.record_report(report, through, self.now(), restored) else { return };
+        let window = posting.timing.window_start;
+        let predates_restore = self.restored_at.is_some_and(|at| window <= at);
+        let Some(arrival) = self.boots.record_report(report, through, self.now(), predates_restore) else { return };
         match arrival {
-            Arrival::Seamless => {}
-            Arrival::NewNode => {
+            ReportArrival::Seamless => {}
+            ReportArrival::NewNode => {
                 self.gateway_check.add_exemption(Exemption::Start);
                 if report.boot > 1 {
                     self.gateway_check.add_exemption(Exemption::EarlierBoots);
                 }
             }
-            Arrival::AfterKill => self.gateway_check.add_exemption(Exemption::NodeMissing),
+            ReportArrival::AfterKill => self.gateway_check.add_exemption(Exemption::NodeMissing),
         }
         // Excuse mismatches from a report dated before a restore or a first scan, because it may count bytes that the
         // log lost or that predate metering.
-        if restored {
+        if predates_restore {
             self.gateway_check.add_exemption(Exemption::Restore);
         }
         if self.baseline_at.is_some_and(|at| window <= at) {
             self.gateway_check.add_exemption(Exemption::Start);
         }
-        self.totals.entry(posting.day.month()).or_default().counted +=
+        self.month_totals.entry(posting.day.month()).or_default().gateway_ingress_bytes +=
             self.streams.apply_report(report, posting);
     }
 
     fn post_readings(&mut self, shard: ShardId, readings: &v1::ShardReadings, posting: &mut Posting<'_, '_>) {
         let scan_version = (posting.frame.origin.incarnation, Seq(readings.seq));
-        let scan = ShardScan { shard, scan_version, is_first: !self.shards.contains_key(&shard) };
+        let scan = ShardScan { shard, scan_version, is_first_scan: !self.shard_scan_times.contains_key(&shard) };
         let is_local = shard.origin.region == posting.frame.origin.region;
-        if is_local && scan.is_first && readings.lanes.iter().any(|lane| lane.predates) {
-            self.baseline_at = Some(posting.timing.at);
+        if is_local && scan.is_first_scan && readings.lanes.iter().any(|lane| lane.predates) {
+            self.baseline_at = Some(posting.timing.level_change_at);
             self.gateway_check.add_exemption(Exemption::Start);
         }
         let lanes = readings.lanes.iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0);
@@ -202,87 +202,87 @@ impl RegionLedger {
             lanes.map(|lane| Counted::from(self.streams.apply_reading(scan, lane, posting))).sum();
         if bytes > 0 {
             *self
-                .totals
+                .month_totals
                 .entry(posting.day.month())
                 .or_default()
-                .read
+                .bytes_by_origin
                 .entry(shard.origin.region)
                 .or_default() += bytes;
         }
     }
 
     /// Decides the time and usage window in which to record a frame that reports `window` and time `at`.
-    fn timing_for(&mut self, window: Timestamp, at: Timestamp) -> Timing {
-        let moved_reason = if !self.clock.try_admit(at) {
+    fn timing_for(&mut self, window_start: Timestamp, level_change_at: Timestamp) -> PostingTime {
+        let redated_reason = if !self.clock.try_admit(level_change_at) {
             Some(AdjustmentReason::ClockAhead)
         } else {
-            (after(window, MAX_CLOCK_JUMP_MS) < self.clock.get()).then_some(AdjustmentReason::ClockBehind)
+            (add_ms(window_start, MAX_CLOCK_JUMP_MS) < self.clock.current_time()).then_some(AdjustmentReason::ClockBehind)
         };
-        let current_window = self.windows().start_of(self.clock.get());
-        let (window, at) =
-            if moved_reason.is_some() { (current_window, self.clock.get()) } else { (window, at) };
+        let current_window_start = self.windows().start_of(self.clock.current_time());
+        let (window_start, level_change_at) =
+            if redated_reason.is_some() { (current_window_start, self.clock.current_time()) } else { (window_start, level_change_at) };
         let late_reason = if self.is_sealed_ahead() {
             AdjustmentReason::SealedAhead
-        } else if self.restored_at.is_some_and(|restored| window <= restored) {
+        } else if self.restored_at.is_some_and(|restored_at| window_start <= restored_at) {
             AdjustmentReason::AfterRestore
         } else {
             AdjustmentReason::Late
         };
-        Timing {
-            window,
-            at,
-            current_window,
+        PostingTime {
+            window_start,
+            level_change_at,
+            current_window_start,
             sealed_through: self.accounts.sealed_through,
-            moved_reason,
+            redated_reason,
             late_reason,
         }
     }
 
     /// Records a difference for a wrong clock, at most once a day per node.
-    fn warn_wrong_clock(&mut self, node: NodeId, reported: Timestamp, reason: AdjustmentReason) {
-        let present = self.clock.get();
-        if self.clock_warnings.get(&node).is_none_or(|warned_at| warned_at.0.abs_diff(present.0) >= DAY) {
+    fn warn_wrong_clock(&mut self, node: NodeId, reported_value: Timestamp, reason: AdjustmentReason) {
+        let present = self.clock.current_time();
+        if self.clock_warnings.get(&node).is_none_or(|warned_at| warned_at.0.abs_diff(present.0) >= DAY_MS) {
             self.clock_warnings.insert(node, present);
             let message = format!(
                 "{reason}: node {node} reported the time {} when the cluster's time was {}. The node's \
                  usage is recorded at the time of arrival. Correct the node's clock",
-                format_utc(reported),
+                format_utc(reported_value),
                 format_utc(present)
             );
             self.differences.push(Difference {
                 node: Some(node),
-                ..Difference::explained(Check::Reports, present, message)
+                ..Difference::explained(ReconciliationCheck::Reports, present, message)
             });
         }
     }
 
-    pub fn apply_lifecycle(&mut self, lives: &v1::StreamLives, watcher: &mut Watcher<'_>) {
-        if lives.after_fact <= self.lifecycle_through {
-            self.lifecycle_through = self.lifecycle_through.max(lives.through_fact);
+    pub fn apply_lifecycle(&mut self, lifecycle_frame: &v1::StreamLives, watcher: &mut LedgerWatcher<'_>) {
+        if lifecycle_frame.after_fact <= self.last_lifecycle_fact {
+            self.last_lifecycle_fact = self.last_lifecycle_fact.max(lifecycle_frame.through_fact);
         }
-        let metered =
-            || lives.lives.iter().filter(|event| event.tenant != TenantId::SYSTEM.0 && event.stream != 0);
-        let Some(first) = metered().map(|event| frame_time(event.at_ms)).min() else { return };
-        let mut posting = Posting::new(self.last_frame, self.timing_for(first, first), watcher);
-        for event in metered() {
+        let metered_events =
+            || lifecycle_frame.lives.iter().filter(|event| event.tenant != TenantId::SYSTEM.0 && event.stream != 0);
+        let Some(earliest_time) = metered_events().map(|event| frame_time(event.at_ms)).min() else { return };
+        let mut posting = Posting::new(self.last_frame, self.timing_for(earliest_time, earliest_time), watcher);
+        for event in metered_events() {
             let at = frame_time(event.at_ms);
-            let at = self.timing_for(at, at).at;
+            let at = self.timing_for(at, at).level_change_at;
             self.streams.apply_lifecycle(event, at, &mut posting);
         }
         self.accounts.post(posting);
     }
 
-    pub fn apply_seal(&mut self, seal: &v1::WindowSeal, watcher: &mut Watcher<'_>) {
-        let current = self.accounts.windows;
-        let Some(windows) = Windows::new(seal.window_length_ms)
-            .filter(|reported| current.is_none_or(|current| current == *reported))
+    pub fn apply_seal(&mut self, seal: &v1::WindowSeal, watcher: &mut LedgerWatcher<'_>) {
+        let current_windows = self.accounts.window_grid;
+        let Some(windows) = WindowGrid::new(seal.window_length_ms)
+            .filter(|reported_value| current_windows.is_none_or(|current_windows| current_windows == *reported_value))
         else {
             return self.record_unreadable();
         };
-        self.accounts.windows = Some(windows);
+        self.accounts.window_grid = Some(windows);
         self.reported_through = frame_time(seal.through_ms);
         let present = frame_time(if seal.present_ms == 0 { seal.through_ms } else { seal.present_ms });
-        let (previous, was_ahead) = (self.clock.get(), self.is_sealed_ahead());
+        let (previous_time, was_ahead) = (self.clock.current_time(), self.is_sealed_ahead());
         let verdict = self.clock.observe_seal(present);
         let problem = if verdict == ClockVerdict::Jumped {
             Some(
@@ -297,10 +297,10 @@ impl RegionLedger {
         if let Some(consequence) = problem {
             let message = format!(
                 "the clocks of most nodes jumped from {} to {}: {consequence}",
-                format_utc(previous),
+                format_utc(previous_time),
                 format_utc(present)
             );
-            self.differences.push(Difference::alarm(Check::Reports, self.clock.get(), message));
+            self.differences.push(Difference::alarm(ReconciliationCheck::Reports, self.clock.current_time(), message));
         }
         self.unpark(0, watcher);
         if verdict != ClockVerdict::Accepted {
@@ -316,27 +316,27 @@ impl RegionLedger {
             self.gateway_check.add_exemption(Exemption::NodeMissing);
         }
         if !seal.shards_missing
-            && let Some(round) = self.gateway_check.start_round(through, self.clock.latest())
+            && let Some(round) = self.gateway_check.start_round(through, self.clock.latest_frame_time())
         {
-            self.streams.run_check(self.last_frame.origin.region, round, &mut self.differences);
+            self.streams.run_gateway_check(self.last_frame.origin.region, round, &mut self.differences);
         }
-        let oldest = (0..DETAIL_MONTHS).fold(Month::of(through), |month, _| month.previous());
-        self.streams.prune_before(oldest);
-        self.accounts.adjustments.retain(|month, _| *month >= oldest);
+        let oldest_detail_month = (0..DETAIL_RETENTION_MONTHS).fold(Month::of(through), |month, _| month.previous());
+        self.streams.prune_before(oldest_detail_month);
+        self.accounts.adjustments.retain(|month, _| *month >= oldest_detail_month);
     }
 
     fn is_sealed_ahead(&self) -> bool {
-        self.accounts.sealed_through > after(self.clock.get(), MAX_CLOCK_LEAD_MS)
+        self.accounts.sealed_through > add_ms(self.clock.current_time(), MAX_CLOCK_LEAD_MS)
     }
 
-    pub fn windows(&self) -> Windows {
-        self.accounts.windows.unwrap_or_default()
+    pub fn windows(&self) -> WindowGrid {
+        self.accounts.window_grid.unwrap_or_default()
     }
 
     /// Returns the time up to which usage windows are both sealed and in the past.
     pub fn watermark(&self) -> Timestamp {
         if self.is_sealed_ahead() {
-            self.windows().start_of(self.clock.get())
+            self.windows().start_of(self.clock.current_time())
         } else {
             self.accounts.sealed_through
         }
@@ -344,27 +344,27 @@ impl RegionLedger {
 
     /// Returns the latest time that the region has reported.
     pub fn now(&self) -> Timestamp {
-        self.clock.latest()
+        self.clock.latest_frame_time()
     }
 
     /// Returns the time up to which storage and stream usage has accrued.
-    pub fn horizon(&self) -> Timestamp {
-        self.accounts.horizon(self.now())
+    pub fn accrual_horizon(&self) -> Timestamp {
+        self.accounts.accrual_horizon(self.now())
     }
 
     pub fn report_accruing(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
-        self.accounts.report_accruing(self.last_frame, self.horizon(), watcher);
+        self.accounts.report_accruing(self.last_frame, self.accrual_horizon(), watcher);
     }
 
     pub fn reported_present(&self) -> Option<Timestamp> {
-        self.clock.last_reported
+        self.clock.last_seal_time
     }
 
-    pub fn has_parked(&self) -> bool {
-        !self.parked.is_empty()
+    pub fn has_parked_frames(&self) -> bool {
+        !self.parked_frames.is_empty()
     }
 
-    pub fn shard_through(&self, shard: ShardId) -> Timestamp {
-        self.shards.get(&shard).copied().unwrap_or_default()
+    pub fn shard_scanned_through(&self, shard: ShardId) -> Timestamp {
+        self.shard_scan_times.get(&shard).copied().unwrap_or_default()
     }
 }

@@ -2,11 +2,11 @@
 
 use meridian_types::Timestamp;
 
-use crate::time::{DAY, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, after};
+use crate::time::{DAY_MS, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, add_ms};
 
 /// How long seal frames must keep reporting a time more than [`MAX_CLOCK_JUMP_MS`] ahead before the clock jump is
 /// accepted.
-const JUMP_CONFIRMATION_MS: u64 = 7 * DAY;
+const JUMP_CONFIRMATION_MS: u64 = 7 * DAY_MS;
 
 /// The result of checking the current time that a seal frame reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,50 +21,50 @@ pub(crate) enum ClockVerdict {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RegionClock {
     /// The time of the last trusted seal frame or, before any seal frame, of the first usage frame.
-    accepted: Option<Timestamp>,
-    highest: Timestamp,
+    accepted_time: Option<Timestamp>,
+    highest_accepted_time: Timestamp,
     /// The latest time admitted from any usage frame since the last trusted seal frame.
-    latest: Timestamp,
+    latest_frame_time: Timestamp,
     /// The time in the last seal frame, whether or not it was trusted.
-    pub last_reported: Option<Timestamp>,
-    jumped_to: Option<Timestamp>,
+    pub last_seal_time: Option<Timestamp>,
+    unconfirmed_jump_time: Option<Timestamp>,
 }
 
 impl RegionClock {
-    pub fn get(&self) -> Timestamp {
-        self.accepted.unwrap_or_default()
+    pub fn current_time(&self) -> Timestamp {
+        self.accepted_time.unwrap_or_default()
     }
 
-    pub fn latest(&self) -> Timestamp {
-        self.latest
+    pub fn latest_frame_time(&self) -> Timestamp {
+        self.latest_frame_time
     }
 
     /// Returns the latest time that a frame may report.
-    pub fn limit(&self) -> Timestamp {
-        after(self.get(), if self.last_reported.is_some() { MAX_CLOCK_LEAD_MS } else { MAX_CLOCK_JUMP_MS })
+    pub fn max_frame_time(&self) -> Timestamp {
+        add_ms(self.current_time(), if self.last_seal_time.is_some() { MAX_CLOCK_LEAD_MS } else { MAX_CLOCK_JUMP_MS })
     }
 
     /// Returns whether a usage frame's `time` is plausible, and if so advances `latest_frame_time` to it.
     pub fn try_admit(&mut self, time: Timestamp) -> bool {
-        if self.accepted.is_none() {
+        if self.accepted_time.is_none() {
             self.accept(time);
         }
-        let admitted = time <= self.limit();
-        if admitted {
-            self.latest = self.latest.max(time);
+        let is_admitted = time <= self.max_frame_time();
+        if is_admitted {
+            self.latest_frame_time = self.latest_frame_time.max(time);
         }
-        admitted
+        is_admitted
     }
 
     pub fn observe_seal(&mut self, present: Timestamp) -> ClockVerdict {
         let is_continuous =
-            self.last_reported.replace(present).is_some_and(|previous| previous.0.abs_diff(present.0) <= DAY);
-        if self.accepted.is_some() && present > after(self.highest, MAX_CLOCK_JUMP_MS) {
-            match self.jumped_to.filter(|_| is_continuous) {
-                Some(since) if present >= after(since, JUMP_CONFIRMATION_MS) => {}
+            self.last_seal_time.replace(present).is_some_and(|previous_time| previous_time.0.abs_diff(present.0) <= DAY_MS);
+        if self.accepted_time.is_some() && present > add_ms(self.highest_accepted_time, MAX_CLOCK_JUMP_MS) {
+            match self.unconfirmed_jump_time.filter(|_| is_continuous) {
+                Some(jump_time) if present >= add_ms(jump_time, JUMP_CONFIRMATION_MS) => {}
                 Some(_) => return ClockVerdict::StillAhead,
                 None => {
-                    self.jumped_to = Some(present);
+                    self.unconfirmed_jump_time = Some(present);
                     return ClockVerdict::Jumped;
                 }
             }
@@ -74,9 +74,9 @@ impl RegionClock {
     }
 
     fn accept(&mut self, present: Timestamp) {
-        self.accepted = Some(present);
-        self.highest = self.highest.max(present);
-        self.latest = present;
-        self.jumped_to = None;
+        self.accepted_time = Some(present);
+        self.highest_accepted_time = self.highest_accepted_time.max(present);
+        self.latest_frame_time = present;
+        self.unconfirmed_jump_time = None;
     }
 }

@@ -9,7 +9,7 @@ use meridian_types::{Boot, NodeId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::time::{MINUTE, Windows, after};
+use crate::time::{MINUTE_MS, WindowGrid, add_ms};
 
 /// Maximum rows in one usage report. A row takes at most 70 bytes, so with its principal names the frame stays under
 /// 256 KiB.
@@ -22,7 +22,7 @@ const MAX_PENDING_ROWS: usize = 500_000;
 
 /// A gateway's counts for one principal on one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct UsageCounts {
     pub tenant: TenantId,
     /// `None` if the usage belongs to no stream.
     pub stream: Option<StreamId>,
@@ -37,11 +37,11 @@ pub struct Counts {
     pub requests: u64,
 }
 
-type Key = (TenantId, Option<StreamId>, Option<String>);
+type UsageKey = (TenantId, Option<StreamId>, Option<String>);
 /// Ingress bytes, doubtful bytes, egress bytes and requests, by tenant, stream and principal.
-type Rows = BTreeMap<Key, [u64; 4]>;
+type CountsByKey = BTreeMap<UsageKey, [u64; 4]>;
 
-fn add(rows: &mut Rows, key: Key, counts: [u64; 4]) {
+fn add(rows: &mut CountsByKey, key: UsageKey, counts: [u64; 4]) {
     for (sum, delta) in rows.entry(key).or_default().iter_mut().zip(counts) {
         *sum = sum.saturating_add(delta);
     }
@@ -52,13 +52,13 @@ fn add(rows: &mut Rows, key: Key, counts: [u64; 4]) {
 pub struct Reporter {
     node: NodeId,
     boot: Boot,
-    since: Timestamp,
-    windows: Windows,
-    number: u64,
+    metering_start: Timestamp,
+    window_grid: WindowGrid,
+    last_report_number: u64,
     /// Counts not yet reported, by the start of their usage window.
-    pending: BTreeMap<Timestamp, Rows>,
+    pending_counts: BTreeMap<Timestamp, CountsByKey>,
     /// All usage counted before this time has been passed to `add`.
-    added_at: Option<Timestamp>,
+    counted_through: Option<Timestamp>,
     /// The creation time of the last report, and the time up to which it was complete.
     last_report: Option<(Timestamp, Timestamp)>,
 }
@@ -68,33 +68,33 @@ impl Reporter {
         Self {
             node,
             boot,
-            since: Timestamp(metering.since_ms),
-            windows: Windows::new(metering.window_ms).unwrap_or_default(),
-            number: 0,
-            pending: BTreeMap::new(),
-            added_at: None,
+            metering_start: Timestamp(metering.since_ms),
+            window_grid: WindowGrid::new(metering.window_ms).unwrap_or_default(),
+            last_report_number: 0,
+            pending_counts: BTreeMap::new(),
+            counted_through: None,
             last_report: None,
         }
     }
 
     /// Adds everything counted since the previous call. Call it about once a second, even without counts, to advance
     /// `through_ms`.
-    pub fn add(&mut self, now: Timestamp, counts: impl IntoIterator<Item = Counts>) {
-        let now = now.max(self.since);
-        let window = self.windows.window_for_counts(self.added_at.replace(now).unwrap_or(now), now);
-        let full = self.pending_rows() >= MAX_PENDING_ROWS;
+    pub fn add(&mut self, now: Timestamp, counts: impl IntoIterator<Item = UsageCounts>) {
+        let now = now.max(self.metering_start);
+        let window = self.window_grid.window_for_counts(self.counted_through.replace(now).unwrap_or(now), now);
+        let is_full = self.pending_rows() >= MAX_PENDING_ROWS;
         for row in counts {
             let counts = [row.ingress_bytes, row.doubtful_bytes, row.egress_bytes, row.requests];
             if counts != [0; 4] {
-                let key = (row.tenant, row.stream, row.principal.filter(|_| !full));
-                add(self.pending.entry(window).or_default(), key, counts);
+                let key = (row.tenant, row.stream, row.principal.filter(|_| !is_full));
+                add(self.pending_counts.entry(window).or_default(), key, counts);
             }
         }
-        while (self.pending.len() > MAX_PENDING_WINDOWS || (full && self.pending.len() > 1))
-            && let Some((_, oldest)) = self.pending.pop_first()
-            && let Some(mut next) = self.pending.first_entry()
+        while (self.pending_counts.len() > MAX_PENDING_WINDOWS || (is_full && self.pending_counts.len() > 1))
+            && let Some((_, oldest_rows)) = self.pending_counts.pop_first()
+            && let Some(mut next_window) = self.pending_counts.first_entry()
         {
-            oldest.into_iter().for_each(|(key, counts)| add(next.get_mut(), key, counts));
+            oldest_rows.into_iter().for_each(|(key, counts)| add(next_window.get_mut(), key, counts));
         }
     }
 
@@ -102,31 +102,31 @@ impl Reporter {
     /// interval while there are counts. Do not call it until earlier reports are stored; counts accumulate in the
     /// meantime.
     pub fn due_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
-        let now = now.max(self.since);
-        let through = self.added_at.unwrap_or(now);
-        let is_due = self.last_report.is_none_or(|(at, previous_through)| {
-            let interval = self.windows.scaled_interval(self.pending_rows(), 5 * MINUTE);
-            self.windows.start_of(through) != self.windows.start_of(previous_through)
-                || (!self.pending.is_empty() && (now < at || now >= after(at, interval)))
+        let now = now.max(self.metering_start);
+        let through = self.counted_through.unwrap_or(now);
+        let is_due = self.last_report.is_none_or(|(reported_at, previous_through)| {
+            let interval = self.window_grid.scaled_interval_ms(self.pending_rows(), 5 * MINUTE_MS);
+            self.window_grid.start_of(through) != self.window_grid.start_of(previous_through)
+                || (!self.pending_counts.is_empty() && (now < reported_at || now >= add_ms(reported_at, interval)))
         });
         if is_due { self.build_reports(now, through, false) } else { Vec::new() }
     }
 
     /// Returns all remaining counts when the node stops.
     pub fn final_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
-        let now = now.max(self.since);
+        let now = now.max(self.metering_start);
         self.build_reports(now, now, true)
     }
 
     fn pending_rows(&self) -> usize {
-        self.pending.values().map(Rows::len).sum()
+        self.pending_counts.values().map(CountsByKey::len).sum()
     }
 
-    fn build_reports(&mut self, now: Timestamp, through: Timestamp, last: bool) -> Vec<v1::UsageFrame> {
+    fn build_reports(&mut self, now: Timestamp, through: Timestamp, is_final: bool) -> Vec<v1::UsageFrame> {
         let previous_through =
             self.last_report.replace((now, through)).map_or(0, |(_, previous_through)| previous_through.0);
         let mut reports = Vec::new();
-        for (window, rows) in std::mem::take(&mut self.pending) {
+        for (window, rows) in std::mem::take(&mut self.pending_counts) {
             let mut rows = rows.into_iter().peekable();
             while rows.peek().is_some() {
                 let mut report = self.new_report(window, now, previous_through);
@@ -137,17 +137,17 @@ impl Reporter {
         // Only the last report advances `through_ms`, because the period is not fully reported until then.
         let report = reports
             .pop()
-            .unwrap_or_else(|| self.new_report(self.windows.start_of(now), now, previous_through));
-        reports.push(v1::NodeCounts { through_ms: through.0, last, ..report });
+            .unwrap_or_else(|| self.new_report(self.window_grid.start_of(now), now, previous_through));
+        reports.push(v1::NodeCounts { through_ms: through.0, last: is_final, ..report });
         reports.into_iter().map(|report| v1::UsageFrame { frame: Some(Frame::Counts(report)) }).collect()
     }
 
     fn new_report(&mut self, window: Timestamp, now: Timestamp, through_ms: u64) -> v1::NodeCounts {
-        self.number += 1;
+        self.last_report_number += 1;
         v1::NodeCounts {
             node: self.node.0,
             boot: self.boot.0,
-            number: self.number,
+            number: self.last_report_number,
             window_ms: window.0,
             at_ms: now.0,
             through_ms,
@@ -157,7 +157,7 @@ impl Reporter {
 }
 
 /// Moves rows into `report` until it is full.
-fn fill_report(report: &mut v1::NodeCounts, rows: &mut impl Iterator<Item = (Key, [u64; 4])>) {
+fn fill_report(report: &mut v1::NodeCounts, rows: &mut impl Iterator<Item = (UsageKey, [u64; 4])>) {
     let mut principal_indexes: BTreeMap<String, u32> = BTreeMap::new();
     let mut name_bytes = 0;
     while report.rows.len() < MAX_ROWS_PER_FRAME

@@ -13,46 +13,46 @@ use meridian_wire::v1;
 
 use crate::differences::Differences;
 use crate::events::UsageSource;
-use crate::gateway_check::{Balance, Round};
+use crate::gateway_check::{IngressBalance, ComparisonRound};
 use crate::id_map::IdMap;
 use crate::lane::{LaneMarks, ScanVersion};
 use crate::posting::Posting;
 use crate::sums::{Flow, Level, LevelChanges, entry};
-use crate::time::SECOND;
+use crate::time::SECOND_MS;
 
 /// Stream id 0 holds a tenant's usage that belongs to no stream.
-type Key = (TenantId, StreamId);
+type StreamKey = (TenantId, StreamId);
 
-fn split_key((tenant, stream): Key) -> (TenantId, Option<StreamId>) {
+fn split_key((tenant, stream): StreamKey) -> (TenantId, Option<StreamId>) {
     (tenant, (stream.0 != 0).then_some(stream))
 }
 
 /// The gateways' counts for one principal.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct PrincipalUsage {
-    ingress: Counted,
-    egress: Counted,
+    ingress_bytes: Counted,
+    egress_bytes: Counted,
     requests: Counted,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct StreamMonth {
-    ingress: Counted,
-    transfer: Counted,
-    storage: LevelChanges,
-    shares: Vec<(Option<Arc<str>>, PrincipalUsage)>,
+    ingress_bytes: Counted,
+    transfer_bytes: Counted,
+    storage_changes: LevelChanges,
+    usage_by_principal: Vec<(Option<Arc<str>>, PrincipalUsage)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Stream {
+pub(crate) struct StreamUsage {
     pub lanes: Vec<((Origin, Partition), LaneMarks)>,
     created_at: Option<Timestamp>,
     pub deleted_at: Option<Timestamp>,
     months: Vec<(Month, StreamMonth)>,
-    balance: Balance,
+    ingress_balance: IngressBalance,
 }
 
-impl Stream {
+impl StreamUsage {
     /// Sets a lane's stored bytes from `at`, or from its previous change if that is later.
     fn set_stored_bytes(
         &mut self,
@@ -63,18 +63,18 @@ impl Stream {
         posting: &mut Posting<'_, '_>,
     ) {
         let marks = entry(&mut self.lanes, lane);
-        let change = i128::from(stored_bytes) - i128::from(marks.stored_bytes);
-        if change != 0 {
+        let change_bytes = i128::from(stored_bytes) - i128::from(marks.stored_bytes);
+        if change_bytes != 0 {
             let at =
-                posting.effective_time(at).max(marks.changed_at).max(self.created_at.unwrap_or_default());
-            (marks.stored_bytes, marks.changed_at) = (stored_bytes, at);
-            entry(&mut self.months, Month::of(at)).storage.add(LevelChanges::new(change, at));
-            posting.add_level_change(tenant, Level::Storage, change, at);
+                posting.effective_time(at).max(marks.stored_changed_at).max(self.created_at.unwrap_or_default());
+            (marks.stored_bytes, marks.stored_changed_at) = (stored_bytes, at);
+            entry(&mut self.months, Month::of(at)).storage_changes.add(LevelChanges::new(change_bytes, at));
+            posting.add_level_change(tenant, Level::Storage, change_bytes, at);
         }
     }
 
-    fn queue_check(&mut self, key: Key, check_queue: &mut Vec<Key>) {
-        if !std::mem::replace(&mut self.balance.is_queued, true) {
+    fn queue_check(&mut self, key: StreamKey, check_queue: &mut Vec<StreamKey>) {
+        if !std::mem::replace(&mut self.ingress_balance.is_queued, true) {
             check_queue.push(key);
         }
     }
@@ -83,26 +83,26 @@ impl Stream {
 /// Streams with fast lookup by key and iteration in key order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct StreamTable {
-    rows: Vec<Stream>,
-    indexes: IdMap<Key, usize>,
-    keys: BTreeSet<Key>,
+    rows: Vec<StreamUsage>,
+    indexes: IdMap<StreamKey, usize>,
+    keys: BTreeSet<StreamKey>,
 }
 
 impl StreamTable {
-    fn entry(&mut self, key: Key) -> &mut Stream {
+    fn entry(&mut self, key: StreamKey) -> &mut StreamUsage {
         let index = *self.indexes.entry(key).or_insert(self.rows.len());
         if index == self.rows.len() {
             self.keys.insert(key);
-            self.rows.push(Stream::default());
+            self.rows.push(StreamUsage::default());
         }
         &mut self.rows[index]
     }
 
-    pub fn get(&self, key: &Key) -> Option<&Stream> {
+    pub fn get(&self, key: &StreamKey) -> Option<&StreamUsage> {
         self.rows.get(*self.indexes.get(key)?)
     }
 
-    pub fn range(&self, keys: impl RangeBounds<Key>) -> impl Iterator<Item = (&Key, &Stream)> {
+    pub fn range(&self, keys: impl RangeBounds<StreamKey>) -> impl Iterator<Item = (&StreamKey, &StreamUsage)> {
         self.keys.range(keys).filter_map(|key| Some((key, self.get(key)?)))
     }
 }
@@ -113,17 +113,17 @@ pub(crate) struct ShardScan {
     pub shard: ShardId,
     pub scan_version: ScanVersion,
     /// Whether this region has never fully scanned the shard before.
-    pub is_first: bool,
+    pub is_first_scan: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Streams {
     pub table: StreamTable,
     /// The streams whose gateway and log ingress totals must be compared in the next check.
-    check_queue: Vec<Key>,
+    check_queue: Vec<StreamKey>,
     /// Interned principal names, shared between rows.
     principals: BTreeSet<Arc<str>>,
-    detail_from: Option<Month>,
+    oldest_detail_month: Option<Month>,
 }
 
 impl Streams {
@@ -131,21 +131,21 @@ impl Streams {
     pub fn apply_report(&mut self, report: &v1::NodeCounts, posting: &mut Posting<'_, '_>) -> Counted {
         let source =
             UsageSource::Report { node: NodeId(report.node), boot: Boot(report.boot), number: report.number };
-        let names: Vec<Arc<str>> = report.principals.iter().map(|name| self.intern(name)).collect();
+        let principal_names: Vec<Arc<str>> = report.principals.iter().map(|name| self.intern(name)).collect();
         let mut ingress = 0;
         for row in report.rows.iter().filter(|row| row.tenant != TenantId::SYSTEM.0) {
             let key = (TenantId(row.tenant), StreamId(row.stream));
             let stream = self.table.entry(key);
-            let name = (row.principal as usize).checked_sub(1).and_then(|index| names.get(index)).cloned();
-            let share = entry(&mut entry(&mut stream.months, posting.day.month()).shares, name);
-            share.ingress += Counted::from(row.ingress_bytes);
-            share.egress += Counted::from(row.egress_bytes);
+            let name = (row.principal as usize).checked_sub(1).and_then(|index| principal_names.get(index)).cloned();
+            let share = entry(&mut entry(&mut stream.months, posting.day.month()).usage_by_principal, name);
+            share.ingress_bytes += Counted::from(row.ingress_bytes);
+            share.egress_bytes += Counted::from(row.egress_bytes);
             share.requests += Counted::from(row.requests);
             posting.add_flow(split_key(key), Flow::Egress, row.egress_bytes, source);
             posting.add_flow(split_key(key), Flow::Requests, row.requests, source);
 
-            stream.balance.current.counted += Counted::from(row.ingress_bytes);
-            stream.balance.current.allowed_excess += Counted::from(row.doubtful_bytes);
+            stream.ingress_balance.current_totals.gateway_bytes += Counted::from(row.ingress_bytes);
+            stream.ingress_balance.current_totals.allowed_excess += Counted::from(row.doubtful_bytes);
             if row.ingress_bytes > 0 {
                 stream.queue_check(key, &mut self.check_queue);
             }
@@ -175,31 +175,31 @@ impl Streams {
         let is_new = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
         let marks = entry(&mut stream.lanes, (origin, partition));
         marks.shard = scan.shard.no;
-        let source = UsageSource::Lane { origin, partition, from: marks.end, end: Offset(reading.end) };
+        let source = UsageSource::Lane { origin, partition, from: marks.end_offset, end: Offset(reading.end) };
         let stored_bytes = marks.next_stored_bytes(reading, scan.scan_version);
-        let (new_bytes, unfetched) = marks.advance(reading, posting.timing.at);
+        let (new_bytes, unfetched_bytes) = marks.advance(reading, posting.timing.level_change_at);
         if stream.deleted_at.is_none() {
-            stream.set_stored_bytes(key.0, (origin, partition), stored_bytes, posting.timing.at, posting);
+            stream.set_stored_bytes(key.0, (origin, partition), stored_bytes, posting.timing.level_change_at, posting);
         }
-        stream.balance.predates_metering |= reading.predates;
-        if new_bytes == 0 || (is_new && scan.is_first && reading.predates) {
+        stream.ingress_balance.predates_metering |= reading.predates;
+        if new_bytes == 0 || (is_new && scan.is_first_scan && reading.predates) {
             return 0;
         }
 
         let month = entry(&mut stream.months, posting.day.month());
         if origin.region != posting.frame.origin.region {
-            let fetched = new_bytes - unfetched;
-            month.transfer += Counted::from(fetched);
-            posting.add_flow(split_key(key), Flow::Transfer, fetched, source);
-            return fetched;
+            let fetched_bytes = new_bytes - unfetched_bytes;
+            month.transfer_bytes += Counted::from(fetched_bytes);
+            posting.add_flow(split_key(key), Flow::Transfer, fetched_bytes, source);
+            return fetched_bytes;
         }
-        month.ingress += Counted::from(new_bytes);
+        month.ingress_bytes += Counted::from(new_bytes);
         posting.add_flow(split_key(key), Flow::Ingress, new_bytes, source);
-        stream.balance.current.log += Counted::from(new_bytes);
+        stream.ingress_balance.current_totals.logged_bytes += Counted::from(new_bytes);
         // Allow the log to exceed the gateway count by bytes recovered from an earlier incarnation, because the node
         // that counted them may no longer exist.
         if origin != posting.frame.origin {
-            stream.balance.current.allowed_excess += Counted::from(new_bytes);
+            stream.ingress_balance.current_totals.allowed_excess += Counted::from(new_bytes);
         }
         stream.queue_check(key, &mut self.check_queue);
         new_bytes
@@ -236,29 +236,29 @@ impl Streams {
     }
 
     /// Compares gateway and log ingress totals for the streams that were published to.
-    pub fn run_check(&mut self, region: RegionId, mut round: Round, differences: &mut Differences) {
+    pub fn run_gateway_check(&mut self, region: RegionId, mut round: ComparisonRound, differences: &mut Differences) {
         let table = &mut self.table;
         self.check_queue.retain(|key| {
             let stream = table.entry(*key);
             let mut local_lanes = stream.lanes.iter().filter(|((origin, _), _)| origin.region == region);
             // Skip deleted streams, whose last bytes may never be scanned, and lanes whose byte count is only an
             // estimate.
-            if stream.deleted_at.is_some() || local_lanes.any(|(_, marks)| marks.estimated) {
+            if stream.deleted_at.is_some() || local_lanes.any(|(_, marks)| marks.is_estimated) {
                 return false;
             }
-            round.evaluate(*key, &mut stream.balance, differences);
-            stream.balance.is_queued
+            round.evaluate(*key, &mut stream.ingress_balance, differences);
+            stream.ingress_balance.is_queued
         });
         round.finish(differences);
     }
 
     pub fn has_detail(&self, month: Month) -> bool {
-        self.detail_from.is_none_or(|from| month >= from)
+        self.oldest_detail_month.is_none_or(|from| month >= from)
     }
 
     pub fn prune_before(&mut self, month: Month) {
-        if self.detail_from < Some(month) {
-            self.detail_from = Some(month);
+        if self.oldest_detail_month < Some(month) {
+            self.oldest_detail_month = Some(month);
             self.principals.clear();
             self.table
                 .rows
@@ -281,39 +281,39 @@ impl Streams {
             if let Some(created_at) = stream.created_at {
                 let lifetime_ms =
                     stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
-                row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND));
+                row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND_MS));
             }
-            let later_months = &stream.months[stream.months.partition_point(|(other, _)| *other < month)..];
+            let later_months = &stream.months[stream.months.partition_point(|(entry_month, _)| *entry_month < month)..];
             let stored_bytes: i128 =
                 stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
-            let level = stored_bytes - later_months.iter().map(|(_, used)| used.storage.net).sum::<i128>();
-            let used = later_months.first().filter(|(first, _)| *first == month).map(|(_, used)| used);
+            let opening_stored_bytes = stored_bytes - later_months.iter().map(|(_, month_usage)| month_usage.storage_changes.net_change).sum::<i128>();
+            let month_usage = later_months.first().filter(|(first_month, _)| *first_month == month).map(|(_, month_usage)| month_usage);
             row(
                 id,
                 None,
                 Meter::Storage,
-                used.map(|used| used.storage).unwrap_or_default().integral(level, from, until),
+                month_usage.map(|month_usage| month_usage.storage_changes).unwrap_or_default().integral(opening_stored_bytes, from, until),
             );
-            let Some(used) = used else { continue };
-            row(id, None, Meter::Transfer, used.transfer);
+            let Some(month_usage) = month_usage else { continue };
+            row(id, None, Meter::Transfer, month_usage.transfer_bytes);
 
             // The log decides the ingress billed, and gateway counts only divide it among principals. If the counts
             // exceed the log, every share is scaled down equally.
-            let counted =
-                used.shares.iter().map(|(_, share)| share.ingress).sum::<Counted>().max(used.ingress).max(1);
-            let mut unattributed = used.ingress;
-            for (name, share) in &used.shares {
+            let gateway_ingress =
+                month_usage.usage_by_principal.iter().map(|(_, share)| share.ingress_bytes).sum::<Counted>().max(month_usage.ingress_bytes).max(1);
+            let mut unattributed_bytes = month_usage.ingress_bytes;
+            for (name, share) in &month_usage.usage_by_principal {
                 let name = name.as_deref();
                 if name.is_some() {
                     let part =
-                        share.ingress.checked_mul(used.ingress).map_or(share.ingress, |part| part / counted);
-                    row(id, name, Meter::Ingress, part.min(unattributed));
-                    unattributed = unattributed.saturating_sub(part);
+                        share.ingress_bytes.checked_mul(month_usage.ingress_bytes).map_or(share.ingress_bytes, |part| part / gateway_ingress);
+                    row(id, name, Meter::Ingress, part.min(unattributed_bytes));
+                    unattributed_bytes = unattributed_bytes.saturating_sub(part);
                 }
-                row(id, name, Meter::Egress, share.egress);
+                row(id, name, Meter::Egress, share.egress_bytes);
                 row(id, name, Meter::Requests, share.requests);
             }
-            row(id, None, Meter::Ingress, unattributed);
+            row(id, None, Meter::Ingress, unattributed_bytes);
         }
     }
 }

@@ -3,7 +3,7 @@
 use meridian_rating::{Counted, Meter};
 use meridian_types::Timestamp;
 
-use crate::time::SECOND;
+use crate::time::SECOND_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
@@ -36,23 +36,23 @@ impl Level {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LevelChanges {
     /// The sum of the changes.
-    pub net: i128,
+    pub net_change: i128,
     /// The sum of each change multiplied by its time in seconds.
-    weighted: i128,
+    time_weighted_sum: i128,
 }
 
-fn seconds(time: Timestamp) -> i128 {
-    i128::from(time.0 / SECOND)
+fn unix_seconds(time: Timestamp) -> i128 {
+    i128::from(time.0 / SECOND_MS)
 }
 
 impl LevelChanges {
     pub fn new(change: i128, at: Timestamp) -> Self {
-        Self { net: change, weighted: change.wrapping_mul(seconds(at)) }
+        Self { net_change: change, time_weighted_sum: change.wrapping_mul(unix_seconds(at)) }
     }
 
     pub fn add(&mut self, other: Self) {
-        self.net = self.net.wrapping_add(other.net);
-        self.weighted = self.weighted.wrapping_add(other.weighted);
+        self.net_change = self.net_change.wrapping_add(other.net_change);
+        self.time_weighted_sum = self.time_weighted_sum.wrapping_add(other.time_weighted_sum);
     }
 
     /// Returns the integral over `from..until` of a value that starts at `level` and then undergoes these changes. No
@@ -61,9 +61,9 @@ impl LevelChanges {
         if until <= from {
             return 0;
         }
-        let baseline = level.wrapping_mul(seconds(until) - seconds(from));
-        let changed = self.net.wrapping_mul(seconds(until)).wrapping_sub(self.weighted);
-        Counted::try_from(baseline.wrapping_add(changed)).unwrap_or(0)
+        let baseline_integral = level.wrapping_mul(unix_seconds(until) - unix_seconds(from));
+        let change_integral = self.net_change.wrapping_mul(unix_seconds(until)).wrapping_sub(self.time_weighted_sum);
+        Counted::try_from(baseline_integral.wrapping_add(change_integral)).unwrap_or(0)
     }
 }
 
@@ -91,7 +91,7 @@ impl UsageSums {
         until: Timestamp,
     ) -> impl Iterator<Item = (Meter, Counted)> + use<> {
         let integrals = [0, 1].map(|level| self.levels[level].integral(levels[level], from, until));
-        levels.iter_mut().zip(self.levels).for_each(|(level, changes)| *level += changes.net);
+        levels.iter_mut().zip(self.levels).for_each(|(level, changes)| *level += changes.net_change);
         Flow::METERS.into_iter().zip(self.flows).chain(Level::METERS.into_iter().zip(integrals))
     }
 }
@@ -104,11 +104,11 @@ pub(crate) fn to_signed(counted: Counted) -> i128 {
 /// Returns the value for `key` in a short sorted list, inserting a default if it is missing. A list is used because it
 /// needs a tenth of a map's memory.
 pub(crate) fn entry<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
-    let search = match list.last() {
-        Some((last, _)) if *last == key => Ok(list.len() - 1),
-        _ => list.binary_search_by(|(other, _)| other.cmp(&key)),
+    let search_result = match list.last() {
+        Some((last_key, _)) if *last_key == key => Ok(list.len() - 1),
+        _ => list.binary_search_by(|(entry_key, _)| entry_key.cmp(&key)),
     };
-    let index = search.unwrap_or_else(|index| {
+    let index = search_result.unwrap_or_else(|index| {
         list.reserve_exact(if list.len() < list.capacity() { 0 } else { 1 + list.len() / 4 });
         list.insert(index, (key, V::default()));
         index

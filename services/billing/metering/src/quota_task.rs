@@ -23,25 +23,25 @@ use meridian_transport::metrics::QuotaLabel;
 /// Interval at which the ledger is read and the gauges are updated.
 const LEDGER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of quota limits that export a usage gauge.
-const MAX_GAUGES: usize = 100;
+const MAX_QUOTA_GAUGES: usize = 100;
 /// Maximum quota demands in one report to another node. This many always fit in a message, however long the subjects'
 /// names are.
 const MAX_REPORTED_DEMANDS: usize = 20_000;
 
-fn label(allowance: &Allowance) -> QuotaLabel {
+fn quota_label(allowance: &Allowance) -> QuotaLabel {
     QuotaLabel { subject: allowance.subject.clone(), quota: allowance.kind.name() }
 }
 
 /// State kept between the periodic recomputations of this node's share of each quota.
 #[derive(Default)]
-struct ShareState {
-    last_round: Duration,
+struct QuotaSharingState {
+    last_shared_at: Duration,
     /// Whether the last report to other nodes contained quota demands. If so, one more report must be sent to clear
     /// them.
-    reported_demand: bool,
+    has_reported_demand: bool,
     /// The task sending a demand report to each node. There is at most one per node, so an unresponsive node blocks
     /// nothing.
-    sends: BTreeMap<NodeId, JoinHandle<()>>,
+    report_tasks: BTreeMap<NodeId, JoinHandle<()>>,
 }
 
 /// Keeps this node's quota table up to date. Never returns.
@@ -50,20 +50,20 @@ pub async fn run_quota_sync(meter: UsageMeter) {
 }
 
 async fn run_quota_sharing(meter: &UsageMeter) {
-    let (mut changed, mut version, mut sharing) =
-        (meter.catalog().watch_applied(), None, ShareState::default());
+    let (mut catalog_changes, mut applied_version, mut sharing) =
+        (meter.catalog().watch_applied(), None, QuotaSharingState::default());
     let mut ticker = interval(REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let state = meter.catalog().state();
-        let current = Some(state.billing().quota_version());
-        if std::mem::replace(&mut version, current) != current {
+        let current_version = Some(state.billing().quota_version());
+        if std::mem::replace(&mut applied_version, current_version) != current_version {
             apply_quotas(meter, &state);
             share_quotas(meter, &mut sharing);
         }
         drop(state);
         tokio::select! {
-            Ok(()) = changed.changed() => {}
+            Ok(()) = catalog_changes.changed() => {}
             _ = ticker.tick(), if !meter.gateway().quota_table().is_empty() => share_quotas(meter, &mut sharing),
             else => return,
         }
@@ -85,13 +85,13 @@ fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
         .map(|(name, quota)| (name.clone(), account(name.as_str(), quota, previous.principals.get(name))));
     let accounts = Arc::new(Accounts { tenants: tenants.collect(), principals: principals.collect() });
     table.replace(accounts.clone());
-    let retained: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
+    let retained_allowances: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
     let labels: HashSet<_> = accounts.allowances().map(|entry| (&entry.subject, entry.kind.name())).collect();
-    for removed in previous.allowances().filter(|entry| !retained.contains(&Arc::as_ptr(entry))) {
-        removed.retire();
-        if !labels.contains(&(&removed.subject, removed.kind.name())) {
-            metrics.quota_limited.remove(&label(removed));
-            metrics.quota_waited_seconds.remove(&label(removed));
+    for removed_allowance in previous.allowances().filter(|entry| !retained_allowances.contains(&Arc::as_ptr(entry))) {
+        removed_allowance.retire();
+        if !labels.contains(&(&removed_allowance.subject, removed_allowance.kind.name())) {
+            metrics.quota_limited.remove(&quota_label(removed_allowance));
+            metrics.quota_waited_seconds.remove(&quota_label(removed_allowance));
         }
     }
     // Remove the rejection counters of stream and partition limits separately, because the catalog enforces those
@@ -109,34 +109,34 @@ fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
 }
 
 /// Computes this node's share of each limit, and reports its demand to the other nodes.
-fn share_quotas(meter: &UsageMeter, sharing: &mut ShareState) {
-    let (table, self_id, home) =
+fn share_quotas(meter: &UsageMeter, sharing: &mut QuotaSharingState) {
+    let (table, self_id, local_region) =
         (meter.gateway().quota_table(), meter.local_node().node, meter.host().local_origin().region);
     let (accounts, peer_demands, now) = (table.accounts(), table.peer_demands(), table.now());
-    let elapsed = now.saturating_sub(std::mem::replace(&mut sharing.last_round, now));
+    let elapsed = now.saturating_sub(std::mem::replace(&mut sharing.last_shared_at, now));
     let state = meter.catalog().state();
-    let peers = state.nodes().filter(|node| node.region == home).map(|node| node.id);
+    let peers = state.nodes().filter(|node| node.region == local_region).map(|node| node.id);
     let peers: Vec<NodeId> = peers.filter(|id| *id != self_id && meter.region().is_live(*id)).collect();
     let mut demands = Vec::new();
     for allowance in accounts.allowances() {
-        let (mut others, mut local_index) = (Vec::new(), 0);
-        for (node, reported) in &peer_demands {
-            let mut reported = reported.get(&allowance.subject).into_iter().flatten();
-            if let Some(demand) = reported.find(|demand| demand.limit == allowance.kind as u32) {
-                others.push(demand);
+        let (mut other_demands, mut local_index) = (Vec::new(), 0);
+        for (node, reported_demands) in &peer_demands {
+            let mut reported_demands = reported_demands.get(&allowance.subject).into_iter().flatten();
+            if let Some(demand) = reported_demands.find(|demand| demand.limit == allowance.kind as u32) {
+                other_demands.push(demand);
                 local_index += usize::from(*node < self_id);
             }
         }
-        let peer_state = PeerDemands { demands: &others, local_index, node_count: peers.len() + 1 };
+        let peer_state = PeerDemands { demands: &other_demands, local_index, node_count: peers.len() + 1 };
         let update = allowance.refresh(&peer_state, now, elapsed);
         demands.extend(update.demand);
-        if update.limited_count > 0 || !update.waited.is_zero() {
-            let (metrics, label) = (meter.metrics(), label(allowance));
+        if update.limited_count > 0 || !update.throttled_time.is_zero() {
+            let (metrics, label) = (meter.metrics(), quota_label(allowance));
             metrics.quota_limited.get_or_create(&label).inc_by(update.limited_count);
-            metrics.quota_waited_seconds.get_or_create(&label).inc_by(update.waited.as_secs_f64());
+            metrics.quota_waited_seconds.get_or_create(&label).inc_by(update.throttled_time.as_secs_f64());
         }
     }
-    if std::mem::replace(&mut sharing.reported_demand, !demands.is_empty()) || sharing.reported_demand {
+    if std::mem::replace(&mut sharing.has_reported_demand, !demands.is_empty()) || sharing.has_reported_demand {
         broadcast_demands(meter, &peers, demands, sharing);
     }
 }
@@ -145,15 +145,15 @@ fn broadcast_demands(
     meter: &UsageMeter,
     peers: &[NodeId],
     mut demands: Vec<v1::QuotaDemand>,
-    sharing: &mut ShareState,
+    sharing: &mut QuotaSharingState,
 ) {
     if demands.len() > MAX_REPORTED_DEMANDS {
         demands.sort_by_key(|demand| !demand.reached);
         demands.truncate(MAX_REPORTED_DEMANDS);
     }
-    sharing.sends.retain(|_, task| !task.is_finished());
+    sharing.report_tasks.retain(|_, task| !task.is_finished());
     for &node in peers {
-        sharing.sends.entry(node).or_insert_with(|| {
+        sharing.report_tasks.entry(node).or_insert_with(|| {
             let (meter, demands) = (meter.clone(), demands.clone());
             tokio::spawn(async move {
                 if let Err(error) = meter.reads().peers().report_demand(node, demands).await {
@@ -170,7 +170,7 @@ async fn run_ledger_polling(meter: &UsageMeter) {
         let accounts = meter.gateway().quota_table().accounts();
         if !accounts.is_empty() {
             // If the ledger cannot be read, the previous usage values stay in effect.
-            let _ = read_ledger(meter, &accounts).await.inspect_err(|error| {
+            let _ = sync_ledger_usage(meter, &accounts).await.inspect_err(|error| {
                 tracing::debug!(%error, "failed to read the tenants' stored and mirrored bytes");
             });
             set_usage_gauges(meter, &meter.gateway().quota_table().accounts());
@@ -178,7 +178,7 @@ async fn run_ledger_polling(meter: &UsageMeter) {
     }
 }
 
-async fn read_ledger(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
+async fn sync_ledger_usage(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
     let mut allowances: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
     for (tenant, account) in &accounts.tenants {
         let limits =
@@ -194,7 +194,7 @@ async fn read_ledger(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meri
             for (tenant, allowance) in allowances {
                 allowance.set_ledger_usage(match allowance.kind {
                     LimitKind::Stored => ledger.stored_bytes(tenant, region),
-                    _ => u64::try_from(ledger.transferred(tenant, month)).unwrap_or(u64::MAX),
+                    _ => u64::try_from(ledger.transferred_bytes(tenant, month)).unwrap_or(u64::MAX),
                 });
             }
         })
@@ -209,6 +209,6 @@ fn set_usage_gauges(meter: &UsageMeter, accounts: &Accounts) {
     };
     let mut ratios: Vec<_> = accounts.allowances().filter_map(|entry| Some((entry, ratio(entry)?))).collect();
     ratios.sort_by(|left, right| right.1.total_cmp(&left.1));
-    let series = ratios.into_iter().take(MAX_GAUGES).map(|(allowance, ratio)| (label(allowance), ratio));
+    let series = ratios.into_iter().take(MAX_QUOTA_GAUGES).map(|(allowance, ratio)| (quota_label(allowance), ratio));
     meter.metrics().quota_used_ratio.set(series.collect());
 }

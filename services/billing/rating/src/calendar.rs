@@ -15,7 +15,7 @@ const EPOCH: Date = date(FIRST_YEAR as i16, 1, 1);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Day {
     month: Month,
-    index: u8,
+    index_in_month: u8,
 }
 
 /// A month in UTC, written `2026-03`.
@@ -46,7 +46,7 @@ impl Month {
     }
 
     pub fn start(self) -> Timestamp {
-        Timestamp(self.days_before() * DAY_MS)
+        Timestamp(self.days_since_epoch() * DAY_MS)
     }
 
     /// Returns the start of the next month.
@@ -67,26 +67,26 @@ impl Month {
 
     /// Returns the number of days in the month.
     pub fn length(self) -> usize {
-        (self.next().days_before() - self.days_before()) as usize
+        (self.next().days_since_epoch() - self.days_since_epoch()) as usize
     }
 
     pub fn days(self) -> impl DoubleEndedIterator<Item = Day> + Clone {
-        (0..self.length() as u8).map(move |index| Day { month: self, index })
+        (0..self.length() as u8).map(move |index_in_month| Day { month: self, index_in_month })
     }
 
     pub fn first_day(self) -> Day {
-        Day { month: self, index: 0 }
+        Day { month: self, index_in_month: 0 }
     }
 
     pub fn last_day(self) -> Day {
-        Day { month: self, index: self.length() as u8 - 1 }
+        Day { month: self, index_in_month: self.length() as u8 - 1 }
     }
 
     /// The number of days from 1970 to the start of the month. Months after `LAST`, which serve only as exclusive bounds, have 31 days.
-    fn days_before(self) -> u64 {
+    fn days_since_epoch(self) -> u64 {
         let month = self.0.min(Self::LAST.0);
-        let first = date((FIRST_YEAR + month / 12) as i16, (month % 12 + 1) as i8, 1);
-        first.duration_since(EPOCH).as_hours() as u64 / 24 + u64::from(self.0 - month) * 31
+        let first_of_month = date((FIRST_YEAR + month / 12) as i16, (month % 12 + 1) as i8, 1);
+        first_of_month.duration_since(EPOCH).as_hours() as u64 / 24 + u64::from(self.0 - month) * 31
     }
 }
 
@@ -95,11 +95,11 @@ impl Day {
     pub fn of(time: Timestamp) -> Self {
         let date = EPOCH.saturating_add(Duration::from_millis(time.0));
         let month = Month((date.year() as u32 - FIRST_YEAR) * 12 + date.month() as u32 - 1);
-        Self { month, index: date.day() as u8 - 1 }
+        Self { month, index_in_month: date.day() as u8 - 1 }
     }
 
     pub fn start(self) -> Timestamp {
-        Timestamp(self.month.start().0 + u64::from(self.index) * DAY_MS)
+        Timestamp(self.month.start().0 + u64::from(self.index_in_month) * DAY_MS)
     }
 
     /// Returns the start of the next day.
@@ -112,7 +112,7 @@ impl Day {
         if self == self.month.last_day() {
             self.month.next().first_day()
         } else {
-            Self { index: self.index + 1, ..self }
+            Self { index_in_month: self.index_in_month + 1, ..self }
         }
     }
 
@@ -127,14 +127,14 @@ impl Day {
     }
 
     /// Returns the zero-based day of the month.
-    pub fn index(self) -> usize {
-        usize::from(self.index)
+    pub fn index_in_month(self) -> usize {
+        usize::from(self.index_in_month)
     }
 }
 
 /// Parses a number of exactly `count` digits.
-fn parse_digits(text: &str, count: usize) -> Option<u32> {
-    (text.len() == count && text.bytes().all(|byte| byte.is_ascii_digit())).then(|| text.parse().ok())?
+fn parse_digits(text: &str, digit_count: usize) -> Option<u32> {
+    (text.len() == digit_count && text.bytes().all(|byte| byte.is_ascii_digit())).then(|| text.parse().ok())?
 }
 
 impl FromStr for Month {
@@ -156,8 +156,8 @@ impl FromStr for Day {
         let parts =
             text.rsplit_once('-').and_then(|(month, day)| Some((month.parse().ok()?, parse_digits(day, 2)?)));
         let (month, day): (Month, u32) = parts.ok_or_else(|| DateError::Day(text.to_owned()))?;
-        let parsed = day.checked_sub(1).and_then(|index| month.days().nth(index as usize));
-        parsed.ok_or(DateError::NoSuchDay { month, day })
+        let valid_day = day.checked_sub(1).and_then(|index| month.days().nth(index as usize));
+        valid_day.ok_or(DateError::NoSuchDay { month, day })
     }
 }
 
@@ -169,7 +169,7 @@ impl fmt::Display for Month {
 
 impl fmt::Display for Day {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:02}", self.month, self.index + 1)
+        write!(f, "{}-{:02}", self.month, self.index_in_month + 1)
     }
 }
 

@@ -16,7 +16,7 @@ pub struct Card {
     pub(crate) currency: Currency,
     pub(crate) issuer: String,
     /// The pricing periods, sorted and contiguous: each starts on the day after the previous one ends.
-    pub(crate) periods: Vec<Period>,
+    pub(crate) periods: Vec<PricingPeriod>,
     /// The spend commitments, sorted by date. No two share a month.
     pub(crate) commitments: Vec<DatedAmount>,
     /// The credits, in the order in which they are consumed.
@@ -24,27 +24,27 @@ pub struct Card {
 }
 
 /// A meter's prices by region. The `None` key applies to all other regions.
-pub(crate) type Prices = BTreeMap<Option<String>, Price>;
+pub(crate) type PricesByRegion = BTreeMap<Option<String>, Price>;
 
-pub(crate) fn has_regional_price(prices: &Prices, region: &str) -> bool {
+pub(crate) fn has_regional_price(prices: &PricesByRegion, region: &str) -> bool {
     prices.keys().any(|key| key.as_deref() == Some(region))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Period {
-    pub(crate) from: Day,
-    pub(crate) until: Day,
-    pub(crate) minimum: FixedPoint,
+pub(crate) struct PricingPeriod {
+    pub(crate) first_day: Day,
+    pub(crate) last_day: Day,
+    pub(crate) monthly_minimum: FixedPoint,
     /// The prices of each meter, in the order of [`Meter::ALL`].
-    pub(crate) prices: [Prices; Meter::ALL.len()],
+    pub(crate) prices: [PricesByRegion; Meter::ALL.len()],
 }
 
 /// A named amount with a date range: a spend commitment or a credit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DatedAmount {
     pub(crate) name: String,
-    pub(crate) from: Day,
-    pub(crate) until: Day,
+    pub(crate) first_day: Day,
+    pub(crate) last_day: Day,
     pub(crate) amount: Amount,
 }
 
@@ -88,7 +88,7 @@ impl Card {
     }
 
     /// Whether `region` has its own price on `day`, and therefore its own invoice line.
-    pub fn prices_separately(&self, meter: Meter, region: &str, day: Day) -> bool {
+    pub fn has_regional_line(&self, meter: Meter, region: &str, day: Day) -> bool {
         self.period(day).is_some_and(|period| has_regional_price(&period.prices[meter as usize], region))
     }
 
@@ -98,16 +98,16 @@ impl Card {
         prices.flat_map(BTreeMap::keys).filter_map(Option::as_deref).collect()
     }
 
-    pub(crate) fn period(&self, day: Day) -> Option<&Period> {
+    pub(crate) fn period(&self, day: Day) -> Option<&PricingPeriod> {
         self.periods
-            .get(self.periods.partition_point(|period| period.until < day))
-            .filter(|period| period.from <= day)
+            .get(self.periods.partition_point(|period| period.last_day < day))
+            .filter(|period| period.first_day <= day)
     }
 
     /// Rejects `new` if it would change the charges of `billed` or an earlier month. Days that had no prices may gain
     /// some, because late usage on those days could not be billed otherwise.
     pub fn check_unchanged_through(&self, new: &Self, billed: Month) -> Result<(), CardError> {
-        let (last, first_open_day) = (billed.last_day(), billed.next().first_day());
+        let (last_billed_day, first_open_day) = (billed.last_day(), billed.next().first_day());
         let reject = |description: String, remedy: String| {
             Err(CardError::new(format!(
                 "{description}, but the months through {billed} are already billed; {remedy}"
@@ -119,10 +119,10 @@ impl Card {
         }
 
         let boundaries =
-            self.periods.iter().chain(&new.periods).flat_map(|entry| [entry.from, entry.until.next()]);
-        let change = |day: Day| match (self.period(day), new.period(day)) {
+            self.periods.iter().chain(&new.periods).flat_map(|entry| [entry.first_day, entry.last_day.next()]);
+        let describe_change = |day: Day| match (self.period(day), new.period(day)) {
             (Some(_), None) => Some("the prices are removed".to_owned()),
-            (old, Some(new)) if old.map_or(FixedPoint::ZERO, |old| old.minimum) != new.minimum => {
+            (old, Some(new)) if old.map_or(FixedPoint::ZERO, |old| old.monthly_minimum) != new.monthly_minimum => {
                 Some("the minimum changes".to_owned())
             }
             (Some(old), Some(new)) => Meter::ALL
@@ -132,7 +132,7 @@ impl Card {
             (None, _) => None,
         };
         if let Some((day, description)) =
-            boundaries.filter(|day| *day <= last).filter_map(|day| Some((day, change(day)?))).min()
+            boundaries.filter(|day| *day <= last_billed_day).filter_map(|day| Some((day, describe_change(day)?))).min()
         {
             let remedy = format!(
                 "leave those days unchanged, and add a period with `from = {first_open_day}` or later"
@@ -141,14 +141,14 @@ impl Card {
         }
 
         let ended_commitments =
-            |card: &Self| card.commitments.iter().filter(|entry| entry.until <= last).cloned().collect();
+            |card: &Self| card.commitments.iter().filter(|entry| entry.last_day <= last_billed_day).cloned().collect();
         if let Some(name) = first_difference(ended_commitments(self), ended_commitments(new)) {
             return reject(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
         }
         let started_credits = |card: &Self| {
-            let started_credits = card.credits.iter().filter(|entry| entry.from <= last);
+            let started_credits = card.credits.iter().filter(|entry| entry.first_day <= last_billed_day);
             started_credits
-                .map(|entry| DatedAmount { until: entry.until.min(last), ..entry.clone() })
+                .map(|entry| DatedAmount { last_day: entry.last_day.min(last_billed_day), ..entry.clone() })
                 .collect()
         };
         if let Some(name) = first_difference(started_credits(self), started_credits(new)) {
@@ -162,6 +162,6 @@ impl Card {
 
 /// Returns the name of the first entry that is not in both lists.
 fn first_difference(old: Vec<DatedAmount>, new: Vec<DatedAmount>) -> Option<String> {
-    let unmatched = old.iter().chain(&new).find(|entry| !(old.contains(entry) && new.contains(entry)));
-    unmatched.map(|entry| entry.name.clone())
+    let unmatched_entry = old.iter().chain(&new).find(|entry| !(old.contains(entry) && new.contains(entry)));
+    unmatched_entry.map(|entry| entry.name.clone())
 }

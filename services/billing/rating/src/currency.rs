@@ -3,11 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::exact::{AmountError, ExactSum, MAX_DIGITS, parse_amount};
+use crate::exact::{AmountError, ExactSum, MAX_DIGITS_PER_SIDE, parse_amount};
 use crate::money::Amount;
 
 /// Currency codes by number of decimals. Never remove or move a code, because old invoices use them.
-const CODES: [(u32, &str); 4] = [
+const CODES_BY_DECIMALS: [(u32, &str); 4] = [
     (
         2,
         "USD EUR GBP AED AFN ALL AMD ANG AOA ARS AUD AWG AZN BAM BBD BDT BGN BMD BND BOB BOV BRL BSD BTN BWP BYN BZD CAD \
@@ -47,11 +47,11 @@ impl Currency {
 
     /// Formats an amount with all its decimals, such as `-1200.50`.
     pub fn format(self, amount: Amount) -> String {
-        let (magnitude, unit) = (amount.0.unsigned_abs(), 10u128.pow(self.decimals));
+        let (magnitude, minor_units_per_major) = (amount.0.unsigned_abs(), 10u128.pow(self.decimals));
         let sign = if amount.0 < 0 { "-" } else { "" };
         match self.decimals as usize {
             0 => format!("{sign}{magnitude}"),
-            width => format!("{sign}{}.{:0width$}", magnitude / unit, magnitude % unit),
+            width => format!("{sign}{}.{:0width$}", magnitude / minor_units_per_major, magnitude % minor_units_per_major),
         }
     }
 
@@ -67,12 +67,12 @@ impl Currency {
 
     /// Whether `amount` is small enough to be parsed back after formatting.
     pub fn is_representable(self, amount: Amount) -> bool {
-        amount.0.unsigned_abs() < 10u128.pow(MAX_DIGITS + self.decimals)
+        amount.0.unsigned_abs() < 10u128.pow(MAX_DIGITS_PER_SIDE + self.decimals)
     }
 
     /// Rounds to the minor unit. `None` if the result is too large.
-    pub(crate) fn round(self, exact: ExactSum) -> Option<Amount> {
-        exact.rounded(self.decimals).map(Amount).filter(|amount| self.is_representable(*amount))
+    pub(crate) fn round(self, exact_sum: ExactSum) -> Option<Amount> {
+        exact_sum.rounded(self.decimals).map(Amount).filter(|amount| self.is_representable(*amount))
     }
 }
 
@@ -81,7 +81,7 @@ impl FromStr for Currency {
 
     /// Parses a currency code, ignoring case because Stripe uses lower-case codes.
     fn from_str(text: &str) -> Result<Self, CurrencyError> {
-        let mut currencies = CODES
+        let mut currencies = CODES_BY_DECIMALS
             .iter()
             .flat_map(|&(decimals, codes)| codes.split(' ').map(move |code| Self { code, decimals }));
         currencies

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use rust_decimal::Decimal;
 
 /// The maximum number of digits on each side of the decimal point.
-pub(crate) const MAX_DIGITS: u32 = 18;
-const ONE: u128 = 10u128.pow(MAX_DIGITS);
+pub(crate) const MAX_DIGITS_PER_SIDE: u32 = 18;
+const FIXED_POINT_ONE: u128 = 10u128.pow(MAX_DIGITS_PER_SIDE);
 
 /// An error from parsing an amount.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,36 +36,36 @@ pub enum AmountError {
 pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     let text = text.trim();
     let not_a_number = || AmountError::NotANumber(text.to_owned());
-    let (base, exponent) = match text.split_once(['e', 'E']) {
-        Some((base, exponent)) => (base, exponent.parse::<i16>().map_err(|_| not_a_number())?),
+    let (mantissa_text, exponent) = match text.split_once(['e', 'E']) {
+        Some((mantissa_text, exponent)) => (mantissa_text, exponent.parse::<i16>().map_err(|_| not_a_number())?),
         None => (text, 0),
     };
-    let unsigned = base.strip_prefix(['-', '+']).unwrap_or(base);
-    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    let unsigned_text = mantissa_text.strip_prefix(['-', '+']).unwrap_or(mantissa_text);
+    let (whole, fraction) = unsigned_text.split_once('.').unwrap_or((unsigned_text, ""));
     let mut digits = [whole, fraction].concat();
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(not_a_number());
     }
     let mut scale = fraction.len() as i64 - i64::from(exponent);
-    while scale > i64::from(MAX_DIGITS) && digits.ends_with('0') {
+    while scale > i64::from(MAX_DIGITS_PER_SIDE) && digits.ends_with('0') {
         digits.pop();
         scale -= 1;
     }
     let digits = digits.trim_start_matches('0');
     if digits.is_empty() {
-        return Ok(Decimal::new(0, scale.clamp(0, MAX_DIGITS.into()) as u32));
+        return Ok(Decimal::new(0, scale.clamp(0, MAX_DIGITS_PER_SIDE.into()) as u32));
     }
-    if digits.len() as i64 - scale > i64::from(MAX_DIGITS) {
+    if digits.len() as i64 - scale > i64::from(MAX_DIGITS_PER_SIDE) {
         return Err(AmountError::TooLarge(text.to_owned()));
     }
     let too_many_digits = || AmountError::TooManyDigits(text.to_owned());
-    if scale > i64::from(MAX_DIGITS) || digits.len() > 28 {
+    if scale > i64::from(MAX_DIGITS_PER_SIDE) || digits.len() > 28 {
         return Err(too_many_digits());
     }
     let magnitude =
         digits.parse::<i128>().map_err(|_| too_many_digits())? * 10i128.pow((-scale).max(0) as u32);
-    let signed = if base.starts_with('-') { -magnitude } else { magnitude };
-    Decimal::try_from_i128_with_scale(signed, scale.max(0) as u32).map_err(|_| too_many_digits())
+    let signed_mantissa = if mantissa_text.starts_with('-') { -magnitude } else { magnitude };
+    Decimal::try_from_i128_with_scale(signed_mantissa, scale.max(0) as u32).map_err(|_| too_many_digits())
 }
 
 /// A non-negative number from a rate card, in units of 10⁻¹⁸.
@@ -77,7 +77,7 @@ impl FixedPoint {
 
     /// Multiplies by `size`, rounding down. Saturates on overflow, which gives a threshold that usage never reaches.
     pub(crate) fn times(self, size: u128) -> u128 {
-        scaled(self.0, size, ONE)
+        scaled(self.0, size, FIXED_POINT_ONE)
     }
 }
 
@@ -88,13 +88,13 @@ impl FromStr for FixedPoint {
         let number = parse_amount(text)?;
         let magnitude =
             u128::try_from(number.mantissa()).map_err(|_| AmountError::Negative(text.to_owned()))?;
-        Ok(Self(magnitude * 10u128.pow(MAX_DIGITS - number.scale())))
+        Ok(Self(magnitude * 10u128.pow(MAX_DIGITS_PER_SIDE - number.scale())))
     }
 }
 
 impl fmt::Display for FixedPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format_decimal(self.0 / ONE, self.0 % ONE, MAX_DIGITS))
+        f.write_str(&format_decimal(self.0 / FIXED_POINT_ONE, self.0 % FIXED_POINT_ONE, MAX_DIGITS_PER_SIDE))
     }
 }
 
@@ -124,9 +124,9 @@ pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
     }
     let (mut quotient, mut remainder) = (0, high);
     for bit in (0..u128::BITS).rev() {
-        let carried = remainder >> 127 == 1;
+        let has_carry = remainder >> 127 == 1;
         remainder = (remainder << 1) | ((low >> bit) & 1);
-        if carried || remainder >= divisor {
+        if has_carry || remainder >= divisor {
             remainder = remainder.wrapping_sub(divisor);
             quotient |= 1 << bit;
         }
@@ -167,10 +167,10 @@ impl ExactSum {
 
     /// Rounds half to even, to units of 10^-`decimals`. This is the only place where money is rounded.
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
-        let (units, step) = (self.units?, 10u128.pow(MAX_DIGITS - decimals));
-        let (steps, leftover) = (units / step, units % step);
+        let (units, minor_unit_size) = (self.units?, 10u128.pow(MAX_DIGITS_PER_SIDE - decimals));
+        let (minor_units, leftover) = (units / minor_unit_size, units % minor_unit_size);
         let round_up =
-            leftover > step / 2 || (leftover == step / 2 && (self.remainder > 0 || steps % 2 == 1));
-        i128::try_from(steps + u128::from(round_up)).ok()
+            leftover > minor_unit_size / 2 || (leftover == minor_unit_size / 2 && (self.remainder > 0 || minor_units % 2 == 1));
+        i128::try_from(minor_units + u128::from(round_up)).ok()
     }
 }

@@ -57,21 +57,21 @@ impl Meter {
     }
 
     /// Formats a rounded quantity: `1.5 GiB`, `12.0 MiB-hours`, `0.5 stream-hours` or `1200` (requests).
-    pub fn format_human(self, counted: Counted) -> String {
+    pub fn format_human(self, quantity: Counted) -> String {
         match self {
-            Self::Ingress | Self::Egress | Self::Transfer => format_bytes(counted),
-            Self::Storage => format!("{}-hours", format_bytes(counted.div_ceil(3_600))),
-            Self::Streams if (1..180).contains(&counted) => "<0.1 stream-hours".to_owned(),
-            Self::Streams => format!("{} stream-hours", format_tenths(counted, 3_600)),
-            Self::Requests => counted.to_string(),
+            Self::Ingress | Self::Egress | Self::Transfer => format_bytes(quantity),
+            Self::Storage => format!("{}-hours", format_bytes(quantity.div_ceil(3_600))),
+            Self::Streams if (1..180).contains(&quantity) => "<0.1 stream-hours".to_owned(),
+            Self::Streams => format!("{} stream-hours", format_tenths(quantity, 3_600)),
+            Self::Requests => quantity.to_string(),
         }
     }
 }
 
 fn format_bytes(count: Counted) -> String {
-    const NAMES: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    match (1..=NAMES.len()).rev().find(|power| count >> (10 * power) > 0) {
-        Some(power) => format!("{} {}", format_tenths(count, 1 << (10 * power)), NAMES[power - 1]),
+    const BYTE_UNIT_NAMES: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    match (1..=BYTE_UNIT_NAMES.len()).rev().find(|power| count >> (10 * power) > 0) {
+        Some(power) => format!("{} {}", format_tenths(count, 1 << (10 * power)), BYTE_UNIT_NAMES[power - 1]),
         None => format!("{count} B"),
     }
 }

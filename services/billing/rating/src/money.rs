@@ -23,8 +23,8 @@ impl Amount {
 /// Splits `total` in proportion to `weights`, so that the parts sum to it exactly. Each part is rounded towards 0, and
 /// the leftover goes to the largest remainders, earliest first. If all weights are 0, the split is even.
 pub fn split(total: Amount, weights: &[u128]) -> Vec<Amount> {
-    let sum_at = |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
-    let (shift, sum) = sum_at(0).map_or_else(|| (64, sum_at(64).unwrap_or(u128::MAX)), |sum| (0, sum));
+    let shifted_weight_sum = |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
+    let (shift, sum) = shifted_weight_sum(0).map_or_else(|| (64, shifted_weight_sum(64).unwrap_or(u128::MAX)), |sum| (0, sum));
     let magnitude = total.0.unsigned_abs();
     let share = |weight: &u128| match sum {
         0 => mul_div(magnitude, 1, weights.len() as u128),
@@ -32,10 +32,10 @@ pub fn split(total: Amount, weights: &[u128]) -> Vec<Amount> {
     };
     let mut parts: Vec<(u128, u128)> =
         weights.iter().map(|weight| share(weight).unwrap_or_default()).collect();
-    let leftover = magnitude - parts.iter().map(|(part, _)| part).sum::<u128>();
-    let mut order: Vec<usize> = (0..parts.len()).collect();
-    order.sort_by_key(|&index| Reverse(parts[index].1));
-    for index in order.into_iter().take(leftover as usize) {
+    let leftover_units = magnitude - parts.iter().map(|(part, _)| part).sum::<u128>();
+    let mut by_largest_remainder: Vec<usize> = (0..parts.len()).collect();
+    by_largest_remainder.sort_by_key(|&index| Reverse(parts[index].1));
+    for index in by_largest_remainder.into_iter().take(leftover_units as usize) {
         parts[index].0 += 1;
     }
     parts.into_iter().map(|(part, _)| Amount((part as i128).wrapping_mul(total.0.signum()))).collect()

@@ -4,13 +4,13 @@ use meridian_types::RegionName;
 use toml::de::DeTable;
 
 use crate::calendar::{Day, Month};
-use crate::card::{Card, CardError, DatedAmount, Period, Prices};
+use crate::card::{Card, CardError, DatedAmount, PricingPeriod, PricesByRegion};
 use crate::currency::Currency;
 use crate::exact::FixedPoint;
 use crate::meter::Meter;
 use crate::money::Amount;
 use crate::price::{Price, PricingModel, Tier};
-use crate::section::{Section, error_at};
+use crate::section::{TomlSection, error_at};
 use crate::unit::Unit;
 
 /// The maximum size of a rate card file.
@@ -33,8 +33,8 @@ impl Card {
             let message = format!("invalid TOML: {}", error.message());
             error_at(text, error.span().map_or(0, |span| span.start), message)
         })?;
-        let keys = ["currency", "issuer", "period", "commitment", "credit"];
-        let card = Section::new(text, table.get_ref(), 0, "a rate card", &keys)?;
+        let allowed_keys = ["currency", "issuer", "period", "commitment", "credit"];
+        let card = TomlSection::new(text, table.get_ref(), 0, "a rate card", &allowed_keys)?;
         let currency = card.require("currency", "\"USD\"")?;
         Ok(Self {
             currency,
@@ -46,7 +46,7 @@ impl Card {
     }
 }
 
-fn parse_name(section: &Section, key: &str) -> Result<String, CardError> {
+fn parse_name(section: &TomlSection, key: &str) -> Result<String, CardError> {
     let name: String = section.require(key, "\"welcome\"")?;
     if name.trim().is_empty() || name.chars().count() > MAX_NAME_CHARS || name.contains(char::is_control) {
         return Err(
@@ -57,7 +57,7 @@ fn parse_name(section: &Section, key: &str) -> Result<String, CardError> {
 }
 
 /// Parses `from` and `until`. Without `until`, the range ends on the last representable day.
-fn parse_date_range(section: &Section) -> Result<(Day, Day), CardError> {
+fn parse_date_range(section: &TomlSection) -> Result<(Day, Day), CardError> {
     let from = section.require("from", "2026-01-01")?;
     match section.get("until")?.unwrap_or(Month::LAST.last_day()) {
         until if until < from => Err(section.error(
@@ -68,12 +68,12 @@ fn parse_date_range(section: &Section) -> Result<(Day, Day), CardError> {
     }
 }
 
-fn parse_periods(card: &Section) -> Result<Vec<Period>, CardError> {
+fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, CardError> {
     let mut periods = Vec::new();
-    for section in card.list("period", "a period", &["from", "until", "minimum", "price"])? {
-        let (from, until) = parse_date_range(&section)?;
-        let minimum = section.get("minimum")?.unwrap_or_default();
-        periods.push((Period { from, until, minimum, prices: parse_prices(&section)? }, section));
+    for section in card.child_sections("period", "a period", &["from", "until", "minimum", "price"])? {
+        let (first_day, last_day) = parse_date_range(&section)?;
+        let monthly_minimum = section.get("minimum")?.unwrap_or_default();
+        periods.push((PricingPeriod { first_day, last_day, monthly_minimum, prices: parse_prices(&section)? }, section));
     }
     if periods.is_empty() {
         return Err(card.error(
@@ -81,21 +81,21 @@ fn parse_periods(card: &Section) -> Result<Vec<Period>, CardError> {
             "a rate card needs at least one period; add `[[period]]` and `from = 2026-01-01`",
         ));
     }
-    periods.sort_by_key(|(period, _)| period.from);
+    periods.sort_by_key(|(period, _)| period.first_day);
     for index in 1..periods.len() {
-        let (next, (previous, section)) = (periods[index].0.from, &mut periods[index - 1]);
-        let end = next.previous();
-        let problem = if previous.from == next {
-            format!("overlapping periods: two periods start on {next}; merge them, or correct a `from`")
-        } else if !section.has("until") || previous.until == end {
-            previous.until = end;
+        let (next_start, (previous_entry, section)) = (periods[index].0.first_day, &mut periods[index - 1]);
+        let expected_end = next_start.previous();
+        let problem = if previous_entry.first_day == next_start {
+            format!("overlapping periods: two periods start on {next_start}; merge them, or correct a `from`")
+        } else if !section.has("until") || previous_entry.last_day == expected_end {
+            previous_entry.last_day = expected_end;
             continue;
-        } else if previous.until > end {
-            format!("overlapping periods: the next period starts on {next}; set `until = {end}`, or omit it")
+        } else if previous_entry.last_day > expected_end {
+            format!("overlapping periods: the next period starts on {next_start}; set `until = {expected_end}`, or omit it")
         } else {
-            let first = previous.until.next();
+            let first_uncovered_day = previous_entry.last_day.next();
             format!(
-                "gap between periods: no period covers {first} to {end}; set `until = {end}`, or add a \
+                "gap between periods: no period covers {first_uncovered_day} to {expected_end}; set `until = {expected_end}`, or add a \
                  period for these days"
             )
         };
@@ -104,10 +104,10 @@ fn parse_periods(card: &Section) -> Result<Vec<Period>, CardError> {
     Ok(periods.into_iter().map(|(period, _)| period).collect())
 }
 
-fn parse_prices(period: &Section) -> Result<[Prices; Meter::ALL.len()], CardError> {
-    let mut prices: [Prices; Meter::ALL.len()] = Default::default();
-    let keys = ["meter", "region", "unit", "free", "model", "price", "size", "tiers"];
-    for section in period.list("price", "a price", &keys)? {
+fn parse_prices(period: &TomlSection) -> Result<[PricesByRegion; Meter::ALL.len()], CardError> {
+    let mut prices: [PricesByRegion; Meter::ALL.len()] = Default::default();
+    let allowed_keys = ["meter", "region", "unit", "free", "model", "price", "size", "tiers"];
+    for section in period.child_sections("price", "a price", &allowed_keys)? {
         let meter: Meter = section.require("meter", "\"ingress\"")?;
         let region = section.get::<RegionName>("region")?.map(|region| region.to_string());
         let unit: String = section.require("unit", &format!("\"{}\"", Unit::default_for(meter)))?;
@@ -119,7 +119,7 @@ fn parse_prices(period: &Section) -> Result<[Prices; Meter::ALL.len()], CardErro
         })?;
         let price = Price {
             unit,
-            free: section.get("free")?.unwrap_or_default(),
+            free_units: section.get("free")?.unwrap_or_default(),
             model: parse_model(&section, unit)?,
         };
         if prices[meter as usize].insert(region.clone(), price).is_some() {
@@ -132,11 +132,11 @@ fn parse_prices(period: &Section) -> Result<[Prices; Meter::ALL.len()], CardErro
     Ok(prices)
 }
 
-fn parse_model(price: &Section, unit: Unit) -> Result<PricingModel, CardError> {
+fn parse_model(price: &TomlSection, unit: Unit) -> Result<PricingModel, CardError> {
     let name = price.get::<String>("model")?.unwrap_or_else(|| "flat".to_owned());
-    let allow_only = |keys: &[&str]| {
+    let allow_only = |allowed_keys: &[&str]| {
         let Some(key) =
-            ["tiers", "size", "price"].into_iter().find(|key| price.has(key) && !keys.contains(key))
+            ["tiers", "size", "price"].into_iter().find(|key| price.has(key) && !allowed_keys.contains(key))
         else {
             return Ok(());
         };
@@ -168,28 +168,28 @@ fn parse_model(price: &Section, unit: Unit) -> Result<PricingModel, CardError> {
     }
 }
 
-fn parse_tiers(price: &Section) -> Result<Vec<Tier>, CardError> {
-    let sections = price.list("tiers", "a tier", &["up_to", "price", "flat", "from"])?;
+fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<Tier>, CardError> {
+    let sections = unit_price.child_sections("tiers", "a tier", &["up_to", "price", "flat", "from"])?;
     if sections.is_empty() {
         let example = "`tiers = [{ up_to = 100, price = 0.05 }, { price = 0.04 }]`";
-        return Err(price.error("tiers", format!("this model requires tiers, such as {example}")));
+        return Err(unit_price.error("tiers", format!("this model requires tiers, such as {example}")));
     }
-    let (mut tiers, mut start) = (Vec::new(), FixedPoint::ZERO);
+    let (mut tiers, mut tier_start) = (Vec::new(), FixedPoint::ZERO);
     for (number, tier) in (1..).zip(&sections) {
-        if let Some(from) = tier.get::<FixedPoint>("from")?.filter(|from| *from != start) {
-            let problem = if from > start { "gap between tiers" } else { "overlapping tiers" };
-            let remedy = format!("set `from = {start}`, or omit it");
+        if let Some(from) = tier.get::<FixedPoint>("from")?.filter(|from| *from != tier_start) {
+            let problem = if from > tier_start { "gap between tiers" } else { "overlapping tiers" };
+            let remedy = format!("set `from = {tier_start}`, or omit it");
             return Err(tier.error(
                 "from",
-                format!("{problem}: tier {number} starts at {from} instead of {start}; {remedy}"),
+                format!("{problem}: tier {number} starts at {from} instead of {tier_start}; {remedy}"),
             ));
         }
         // Stripe writes the last tier's limit as `inf`.
         let is_unbounded = tier.get::<String>("up_to")?.is_some_and(|up_to| up_to == "inf");
         let up_to: Option<FixedPoint> = if is_unbounded { None } else { tier.get("up_to")? };
         let problem = match (up_to, number == sections.len()) {
-            (Some(end), _) if end <= start => Some(format!(
-                "overlapping tiers: tier {number} starts at {start} and ends at {end}; `up_to` must \
+            (Some(end), _) if end <= tier_start => Some(format!(
+                "overlapping tiers: tier {number} starts at {tier_start} and ends at {end}; `up_to` must \
                  increase with each tier"
             )),
             (Some(end), true) => {
@@ -203,27 +203,27 @@ fn parse_tiers(price: &Section) -> Result<Vec<Tier>, CardError> {
         if let Some(problem) = problem {
             return Err(tier.error("up_to", problem));
         }
-        let flat = tier.get("flat")?;
-        let price = if flat.is_some() {
+        let flat_fee = tier.get("flat")?;
+        let unit_price = if flat_fee.is_some() {
             tier.get("price")?.unwrap_or_default()
         } else {
             tier.require("price", "0.05")?
         };
-        tiers.push(Tier { up_to, price, flat_fee: flat.unwrap_or_default() });
-        start = up_to.unwrap_or(start);
+        tiers.push(Tier { up_to, unit_price, flat_fee: flat_fee.unwrap_or_default() });
+        tier_start = up_to.unwrap_or(tier_start);
     }
     Ok(tiers)
 }
 
 fn parse_dated_amounts<'a>(
-    card: &Section<'a>,
+    card: &TomlSection<'a>,
     key: &str,
     description: &'static str,
     currency: Currency,
-) -> Result<Vec<(DatedAmount, Section<'a>)>, CardError> {
-    let mut entries: Vec<(DatedAmount, Section)> = Vec::new();
-    for section in card.list(key, description, &["name", "amount", "from", "until"])? {
-        let (name, (from, until)) = (parse_name(&section, "name")?, parse_date_range(&section)?);
+) -> Result<Vec<(DatedAmount, TomlSection<'a>)>, CardError> {
+    let mut entries: Vec<(DatedAmount, TomlSection)> = Vec::new();
+    for section in card.child_sections(key, description, &["name", "amount", "from", "until"])? {
+        let (name, (first_day, last_day)) = (parse_name(&section, "name")?, parse_date_range(&section)?);
         let amount = currency.parse(&section.require::<String>("amount", "100")?);
         let amount = amount.map_err(|error| section.error("amount", format!("`amount`: {error}")))?;
         if amount <= Amount::ZERO {
@@ -231,47 +231,47 @@ fn parse_dated_amounts<'a>(
                 section.error("amount", format!("the `amount` of {description} must be greater than 0"))
             );
         }
-        if entries.iter().any(|(other, _)| other.name == name) {
+        if entries.iter().any(|(other_entry, _)| other_entry.name == name) {
             return Err(section
                 .error("name", format!("{description} named {name:?} already exists; choose another name")));
         }
-        entries.push((DatedAmount { name, from, until, amount }, section));
+        entries.push((DatedAmount { name, first_day, last_day, amount }, section));
     }
     Ok(entries)
 }
 
-fn parse_commitments(card: &Section, currency: Currency) -> Result<Vec<DatedAmount>, CardError> {
+fn parse_commitments(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, CardError> {
     let mut entries = parse_dated_amounts(card, "commitment", "a commitment", currency)?;
-    entries.sort_by_key(|(entry, _)| entry.from);
-    let mut previous: Option<&DatedAmount> = None;
+    entries.sort_by_key(|(entry, _)| entry.first_day);
+    let mut previous_entry: Option<&DatedAmount> = None;
     for (entry, section) in &entries {
         section.require::<Day>("until", "2026-12-31")?;
-        let edges = [
-            ("from", entry.from, entry.from.month().first_day()),
-            ("until", entry.until, entry.until.month().last_day()),
+        let month_boundaries = [
+            ("from", entry.first_day, entry.first_day.month().first_day()),
+            ("until", entry.last_day, entry.last_day.month().last_day()),
         ];
-        if let Some((key, _, boundary)) = edges.into_iter().find(|(_, day, boundary)| day != boundary) {
+        if let Some((key, _, boundary)) = month_boundaries.into_iter().find(|(_, day, boundary)| day != boundary) {
             return Err(
                 section.error(key, format!("a commitment must cover whole months; set `{key} = {boundary}`"))
             );
         }
-        if let Some(other) = previous.filter(|other| other.until >= entry.from) {
-            let (name, until) = (&other.name, other.until);
+        if let Some(other_entry) = previous_entry.filter(|other_entry| other_entry.last_day >= entry.first_day) {
+            let (name, until) = (&other_entry.name, other_entry.last_day);
             let message = format!(
                 "overlapping commitments: commitment {name:?} lasts until {until}; start this one after that date"
             );
             return Err(section.error("from", message));
         }
-        previous = Some(entry);
+        previous_entry = Some(entry);
     }
     Ok(entries.into_iter().map(|(entry, _)| entry).collect())
 }
 
-fn parse_credits(card: &Section, currency: Currency) -> Result<Vec<DatedAmount>, CardError> {
+fn parse_credits(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, CardError> {
     let mut entries: Vec<DatedAmount> = parse_dated_amounts(card, "credit", "a credit", currency)?
         .into_iter()
         .map(|(entry, _)| entry)
         .collect();
-    entries.sort_by(|a, b| (a.until, &a.name).cmp(&(b.until, &b.name)));
+    entries.sort_by(|a, b| (a.last_day, &a.name).cmp(&(b.last_day, &b.name)));
     Ok(entries)
 }

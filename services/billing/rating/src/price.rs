@@ -8,7 +8,7 @@ use crate::unit::Unit;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Price {
     pub(crate) unit: Unit,
-    pub(crate) free: FixedPoint,
+    pub(crate) free_units: FixedPoint,
     pub(crate) model: PricingModel,
 }
 
@@ -24,7 +24,7 @@ pub(crate) enum PricingModel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tier {
     pub(crate) up_to: Option<FixedPoint>,
-    pub(crate) price: FixedPoint,
+    pub(crate) unit_price: FixedPoint,
     pub(crate) flat_fee: FixedPoint,
 }
 
@@ -32,25 +32,25 @@ pub(crate) struct Tier {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UsageRange {
     /// The month's usage before the first day of the run.
-    pub(crate) from: Counted,
+    pub(crate) cumulative_start: Counted,
     /// The month's usage up to and including the last day of the run.
-    pub(crate) to: Counted,
+    pub(crate) cumulative_end: Counted,
     pub(crate) month_total: Counted,
 }
 
 impl Price {
     /// Returns the cost of `usage_range` and the calculation steps to show on the invoice. Consecutive ranges cost
     /// exactly as much as their union.
-    pub(crate) fn cost(&self, used: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
-        let size = self.unit.size(month);
-        let format_quantity = |counted| format!("{} {}", self.unit.quantity(counted, month), self.unit);
-        let (mut cost, mut steps) = (ExactSum::with_divisor(size), Vec::new());
+    pub(crate) fn cost(&self, usage_range: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
+        let unit_size = self.unit.size(month);
+        let format_quantity = |counted| format!("{} {}", self.unit.format_quantity(counted, month), self.unit);
+        let (mut cost, mut steps) = (ExactSum::with_divisor(unit_size), Vec::new());
 
-        let free = self.free.times(size);
+        let free_quantity = self.free_units.times(unit_size);
         let [from, to, month_total] =
-            [used.from, used.to, used.month_total].map(|counted| counted.saturating_sub(free));
-        if used.from < free {
-            steps.push(format!("{} free", format_quantity(used.to.min(free) - used.from)));
+            [usage_range.cumulative_start, usage_range.cumulative_end, usage_range.month_total].map(|counted| counted.saturating_sub(free_quantity));
+        if usage_range.cumulative_start < free_quantity {
+            steps.push(format!("{} free", format_quantity(usage_range.cumulative_end.min(free_quantity) - usage_range.cumulative_start)));
         }
         if from == to {
             return (cost, steps);
@@ -62,32 +62,32 @@ impl Price {
                 steps.push(format!("{} × {price}", format_quantity(to - from)));
             }
             PricingModel::Package { size: units, price } => {
-                let package = units.times(size).max(1);
-                let started = to.div_ceil(package) - from.div_ceil(package);
-                cost.add_multiple(*price, started);
-                let name = if started == 1 { "package" } else { "packages" };
-                steps.push(format!("{started} {name} of {units} {} × {price}", self.unit));
+                let package_size = units.times(unit_size).max(1);
+                let packages_started = to.div_ceil(package_size) - from.div_ceil(package_size);
+                cost.add_multiple(*price, packages_started);
+                let name = if packages_started == 1 { "package" } else { "packages" };
+                steps.push(format!("{packages_started} {name} of {units} {} × {price}", self.unit));
             }
             PricingModel::Graduated(tiers) | PricingModel::Volume(tiers) => {
-                let by_volume = matches!(self.model, PricingModel::Volume(_));
-                let mut start = 0;
+                let is_volume_priced = matches!(self.model, PricingModel::Volume(_));
+                let mut tier_start = 0;
                 for (number, tier) in (1..).zip(tiers) {
-                    let end = tier.up_to.map_or(Counted::MAX, |up_to| up_to.times(size));
-                    let in_tier = match by_volume {
-                        false => to.min(end).saturating_sub(from.max(start)),
-                        true if start < month_total && month_total <= end => to - from,
+                    let tier_end = tier.up_to.map_or(Counted::MAX, |up_to| up_to.times(unit_size));
+                    let quantity_in_tier = match is_volume_priced {
+                        false => to.min(tier_end).saturating_sub(from.max(tier_start)),
+                        true if tier_start < month_total && month_total <= tier_end => to - from,
                         true => 0,
                     };
-                    if in_tier > 0 {
-                        cost.add_fraction(tier.price, in_tier);
-                        steps.push(format!("tier {number}: {} × {}", format_quantity(in_tier), tier.price));
+                    if quantity_in_tier > 0 {
+                        cost.add_fraction(tier.unit_price, quantity_in_tier);
+                        steps.push(format!("tier {number}: {} × {}", format_quantity(quantity_in_tier), tier.unit_price));
                         // Charge a tier's flat fee only once, in the range of days in which usage enters the tier.
-                        if tier.flat_fee > FixedPoint::ZERO && from <= start && start < to {
+                        if tier.flat_fee > FixedPoint::ZERO && from <= tier_start && tier_start < to {
                             cost.add_multiple(tier.flat_fee, 1);
                             steps.push(format!("tier {number}: flat fee of {}", tier.flat_fee));
                         }
                     }
-                    start = end;
+                    tier_start = tier_end;
                 }
             }
         }

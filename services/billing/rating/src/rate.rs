@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::calendar::{Day, Month};
-use crate::card::{Card, Prices, has_regional_price};
+use crate::card::{Card, PricesByRegion, has_regional_price};
 use crate::currency::Currency;
 use crate::exact::ExactSum;
 use crate::meter::{Counted, Meter};
@@ -18,18 +18,18 @@ type DailyCounts = [Counted; 31];
 pub struct MonthUsage<'a> {
     month: Month,
     /// For each meter in the order of [`Meter::ALL`], the daily usage by region.
-    meters: [BTreeMap<&'a str, DailyCounts>; Meter::ALL.len()],
+    usage_by_meter: [BTreeMap<&'a str, DailyCounts>; Meter::ALL.len()],
 }
 
 impl<'a> MonthUsage<'a> {
     pub fn new(month: Month) -> Self {
-        Self { month, meters: Default::default() }
+        Self { month, usage_by_meter: Default::default() }
     }
 
     /// Adds usage to `day`. A day in another month is ignored.
     pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, counted: Counted) {
         if counted > 0 && day.month() == self.month {
-            let sum = &mut self.meters[meter as usize].entry(region).or_default()[day.index()];
+            let sum = &mut self.usage_by_meter[meter as usize].entry(region).or_default()[day.index_in_month()];
             *sum = sum.saturating_add(counted);
         }
     }
@@ -37,7 +37,7 @@ impl<'a> MonthUsage<'a> {
 
 /// The kind of a charge.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Item {
+pub enum ChargeItem {
     /// Usage in a region that has its own price, or in all other regions if `None`.
     Usage(Meter, Option<String>),
     /// The shortfall from the monthly minimum.
@@ -51,7 +51,7 @@ pub enum Item {
 /// A charge, which becomes one invoice line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Charge {
-    pub item: Item,
+    pub item: ChargeItem,
     pub first_day: Day,
     pub last_day: Day,
     /// For a usage charge, the quantity and the unit of its price.
@@ -59,30 +59,30 @@ pub struct Charge {
     /// The rounded amount. Negative for a credit.
     pub amount: Amount,
     /// The calculation steps shown on the invoice.
-    pub steps: Vec<String>,
+    pub pricing_steps: Vec<String>,
 }
 
 /// The state that an organisation's earlier months carry into the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CarryOver {
     /// Each month's spend towards commitments: usage, minimums, and shortfalls that were billed early.
-    spent: BTreeMap<(Currency, Month), Amount>,
+    commitment_spend: BTreeMap<(Currency, Month), Amount>,
     /// The amount used of each credit, by name.
     credits_used: BTreeMap<(Currency, String), Amount>,
     /// The months that the original cluster had invoiced before this cluster was restored from its backup.
-    invoiced: BTreeMap<(Currency, Month), InvoicedMonth>,
+    invoiced_before_restore: BTreeMap<(Currency, Month), InvoicedMonth>,
 }
 
 /// The amounts that another cluster had invoiced to an organisation before its backup was restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Invoiced {
+pub struct InvoicedTotals {
     /// Each month's invoiced charges, before credits.
     pub months: BTreeMap<(Currency, Month), InvoicedMonth>,
     /// The amount used of each credit, by name.
-    pub credits: BTreeMap<(Currency, String), Amount>,
+    pub credits_used: BTreeMap<(Currency, String), Amount>,
 }
 
-/// The charges of one month in [`Invoiced`].
+/// The charges of one month in [`InvoicedTotals`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InvoicedMonth {
     /// The amount charged for usage.
@@ -91,10 +91,10 @@ pub struct InvoicedMonth {
     pub shortfall: Amount,
 }
 
-impl From<Invoiced> for CarryOver {
-    fn from(Invoiced { months, credits }: Invoiced) -> Self {
-        let spent = months.iter().map(|(key, month)| (*key, month.usage + month.shortfall)).collect();
-        Self { spent, credits_used: credits, invoiced: months }
+impl From<InvoicedTotals> for CarryOver {
+    fn from(InvoicedTotals { months, credits_used }: InvoicedTotals) -> Self {
+        let commitment_spend = months.iter().map(|(key, month)| (*key, month.usage + month.shortfall)).collect();
+        Self { commitment_spend,  credits_used, invoiced_before_restore: months }
     }
 }
 
@@ -144,106 +144,106 @@ impl Card {
         let total = |charges: &[Charge]| charges.iter().map(|charge| charge.amount).sum::<Amount>();
         let (first_day, last_day) = (month.first_day(), month.last_day());
         let month_charge =
-            |item, amount, step| Charge { item, first_day, last_day, used: None, amount, steps: vec![step] };
+            |item, amount, step| Charge { item, first_day, last_day, used: None, amount, pricing_steps: vec![step] };
         let format_amount = |amount| currency.format(amount);
 
-        let used = total(&charges);
-        let mut spent = if let Some(invoiced) = carry_over.invoiced.get(&(currency, month)) {
+        let usage_cost = total(&charges);
+        let mut spent = if let Some(invoiced) = carry_over.invoiced_before_restore.get(&(currency, month)) {
             // The month was partly invoiced before a restore. Its minimum is already paid, so further usage first uses
             // up the shortfall paid then.
-            let covered = used.min(invoiced.shortfall);
-            if covered > Amount::ZERO {
+            let prepaid_amount = usage_cost.min(invoiced.shortfall);
+            if prepaid_amount > Amount::ZERO {
                 let step = format!(
                     "{} was invoiced beyond usage before the restore",
                     format_amount(invoiced.shortfall)
                 );
-                charges.push(month_charge(Item::Minimum, -covered, step));
+                charges.push(month_charge(ChargeItem::Minimum, -prepaid_amount, step));
             }
-            invoiced.usage + used.max(invoiced.shortfall)
+            invoiced.usage + usage_cost.max(invoiced.shortfall)
         } else {
-            let minimum = if terms == Terms::UsageOnly { Amount::ZERO } else { self.minimum(month)? };
-            if used < minimum {
+            let minimum = if terms == Terms::UsageOnly { Amount::ZERO } else { self.prorated_minimum(month)? };
+            if usage_cost < minimum {
                 let step =
-                    format!("minimum of {}, less {} for usage", format_amount(minimum), format_amount(used));
-                charges.push(month_charge(Item::Minimum, minimum - used, step));
+                    format!("minimum of {}, less {} for usage", format_amount(minimum), format_amount(usage_cost));
+                charges.push(month_charge(ChargeItem::Minimum, minimum - usage_cost, step));
             }
-            used.max(minimum)
+            usage_cost.max(minimum)
         };
 
-        let due = self.commitments.iter().find(|entry| match terms {
-            Terms::All => entry.until == last_day,
-            Terms::Final => entry.from <= first_day && last_day <= entry.until,
+        let due_commitment = self.commitments.iter().find(|entry| match terms {
+            Terms::All => entry.last_day == last_day,
+            Terms::Final => entry.first_day <= first_day && last_day <= entry.last_day,
             Terms::UsageOnly => false,
         });
-        if let Some(commitment) = due {
+        if let Some(commitment) = due_commitment {
             let earlier_months =
-                carry_over.spent.range((currency, commitment.from.month())..(currency, month));
+                carry_over.commitment_spend.range((currency, commitment.first_day.month())..(currency, month));
             let total_spent = spent + earlier_months.map(|(_, spent)| *spent).sum();
             if total_spent < commitment.amount {
                 let step = format!(
                     "{} committed since {}, less {} spent",
                     format_amount(commitment.amount),
-                    commitment.from,
+                    commitment.first_day,
                     format_amount(total_spent)
                 );
                 charges.push(month_charge(
-                    Item::Commitment(commitment.name.clone()),
+                    ChargeItem::Commitment(commitment.name.clone()),
                     commitment.amount - total_spent,
                     step,
                 ));
                 // Count an early-billed shortfall as spend, so that the commitment's last month does not bill it again
                 // if the organisation stays.
-                if last_day < commitment.until {
+                if last_day < commitment.last_day {
                     spent += commitment.amount - total_spent;
                 }
             }
         }
-        let mut owed = total(&charges);
-        if !currency.is_representable(owed) {
+        let mut amount_owed = total(&charges);
+        if !currency.is_representable(amount_owed) {
             return Err(RateError::TooLarge(month));
         }
 
-        carry_over.spent.insert((currency, month), spent);
-        for credit in self.credits.iter().filter(|entry| entry.from <= last_day && first_day <= entry.until) {
+        carry_over.commitment_spend.insert((currency, month), spent);
+        for credit in self.credits.iter().filter(|entry| entry.first_day <= last_day && first_day <= entry.last_day) {
             let credit_used = carry_over.credits_used.entry((currency, credit.name.clone())).or_default();
-            let applied = owed.min(credit.amount - *credit_used);
-            if applied > Amount::ZERO {
-                *credit_used += applied;
-                owed = owed - applied;
+            let credit_applied = amount_owed.min(credit.amount - *credit_used);
+            if credit_applied > Amount::ZERO {
+                *credit_used += credit_applied;
+                amount_owed = amount_owed - credit_applied;
                 let step = format!(
                     "of {}; {} is left",
                     format_amount(credit.amount),
                     format_amount(credit.amount - *credit_used)
                 );
-                charges.push(month_charge(Item::Credit(credit.name.clone()), -applied, step));
+                charges.push(month_charge(ChargeItem::Credit(credit.name.clone()), -credit_applied, step));
             }
         }
         Ok(charges)
     }
 
-    fn minimum(&self, month: Month) -> Result<Amount, RateError> {
+    fn prorated_minimum(&self, month: Month) -> Result<Amount, RateError> {
         let mut minimum = ExactSum::with_divisor(month.length() as u128);
         month
             .days()
             .filter_map(|day| self.period(day))
-            .for_each(|period| minimum.add_fraction(period.minimum, 1));
+            .for_each(|period| minimum.add_fraction(period.monthly_minimum, 1));
         self.currency.round(minimum).ok_or(RateError::TooLarge(month))
     }
 
     /// Groups consecutive days with the same prices for `meter` into runs, even across periods. Each run is billed as
     /// one line.
-    fn price_runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&Prices>)> {
-        let mut runs: Vec<(Day, Day, Option<&Prices>)> = Vec::new();
-        let mut first = month.first_day();
-        while first.month() == month {
-            let period = self.period(first);
-            let last = period.map_or(first, |period| period.until.min(month.last_day()));
+    fn price_runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&PricesByRegion>)> {
+        let mut runs: Vec<(Day, Day, Option<&PricesByRegion>)> = Vec::new();
+        let mut run_start = month.first_day();
+        while run_start.month() == month {
+            let period = self.period(run_start);
+            let run_end = period.map_or(run_start, |period| period.last_day.min(month.last_day()));
             let prices = period.map(|period| &period.prices[meter as usize]);
             match runs.last_mut() {
-                Some(run) if run.2 == prices && prices.is_some() => run.1 = last,
-                _ => runs.push((first, last, prices)),
+                Some(run) if run.2 == prices && prices.is_some() => run.1 = run_end,
+                _ => runs.push((run_start, run_end, prices)),
             }
-            first = last.next();
+            run_start = run_end.next();
         }
         runs
     }
@@ -254,13 +254,13 @@ impl Card {
         usage: &MonthUsage,
         charges: &mut Vec<Charge>,
     ) -> Result<(), RateError> {
-        let (month, regions) = (usage.month, &usage.meters[meter as usize]);
+        let (month, regions) = (usage.month, &usage.usage_by_meter[meter as usize]);
         if regions.is_empty() {
             return Ok(());
         }
         for (first_day, last_day, prices) in self.price_runs(meter, month) {
             let Some(prices) = prices else {
-                if regions.values().any(|days| days[first_day.index()] > 0) {
+                if regions.values().any(|days| days[first_day.index_in_month()] > 0) {
                     return Err(RateError::Uncovered { meter, day: first_day });
                 }
                 continue;
@@ -269,8 +269,8 @@ impl Card {
             for (&region, days) in regions {
                 let is_regional = has_regional_price(prices, region);
                 let sum = ranges.entry(is_regional.then_some(region)).or_insert(UsageRange {
-                    from: 0,
-                    to: 0,
+                    cumulative_start: 0,
+                    cumulative_end: 0,
                     month_total: 0,
                 });
                 let add = |sum: Counted, days: &[Counted]| {
@@ -279,28 +279,28 @@ impl Card {
                         .ok_or(RateError::TooLarge(month))
                 };
                 *sum = UsageRange {
-                    from: add(sum.from, &days[..first_day.index()])?,
-                    to: add(sum.to, &days[..=last_day.index()])?,
+                    cumulative_start: add(sum.cumulative_start, &days[..first_day.index_in_month()])?,
+                    cumulative_end: add(sum.cumulative_end, &days[..=last_day.index_in_month()])?,
                     month_total: add(sum.month_total, days)?,
                 };
             }
-            for (region, range) in ranges.into_iter().filter(|(_, range)| range.from < range.to) {
+            for (region, range) in ranges.into_iter().filter(|(_, range)| range.cumulative_start < range.cumulative_end) {
                 let region = region.map(str::to_owned);
-                let (unit, amount, steps) = match prices.get(&region) {
+                let (unit, amount, pricing_steps) = match prices.get(&region) {
                     None => (Unit::default_for(meter), Amount::ZERO, vec!["no price".to_owned()]),
                     Some(price) => {
-                        let (cost, steps) = price.cost(range, month);
-                        (price.unit, self.currency.round(cost).ok_or(RateError::TooLarge(month))?, steps)
+                        let (cost, pricing_steps) = price.cost(range, month);
+                        (price.unit, self.currency.round(cost).ok_or(RateError::TooLarge(month))?, pricing_steps)
                     }
                 };
-                let used = Some((range.to - range.from, unit));
+                let quantity_and_unit = Some((range.cumulative_end - range.cumulative_start, unit));
                 charges.push(Charge {
-                    item: Item::Usage(meter, region),
+                    item: ChargeItem::Usage(meter, region),
                     first_day,
                     last_day,
-                    used,
+                    used: quantity_and_unit,
                     amount,
-                    steps,
+                    pricing_steps,
                 });
             }
         }

@@ -9,31 +9,31 @@ use toml::de::{DeTable, DeValue};
 
 use crate::card::CardError;
 
-pub(crate) struct Section<'a> {
-    text: &'a str,
+pub(crate) struct TomlSection<'a> {
+    file_text: &'a str,
     table: &'a DeTable<'a>,
     /// The byte offset of the table in `text`.
-    offset: usize,
+    byte_offset: usize,
     /// Names the table in errors, such as "a price".
     description: &'static str,
 }
 
-pub(crate) fn error_at(text: &str, offset: usize, message: impl Into<String>) -> CardError {
-    let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+pub(crate) fn error_at(text: &str, byte_offset: usize, message: impl Into<String>) -> CardError {
+    let newlines = text.bytes().take(byte_offset).filter(|byte| *byte == b'\n').count();
     CardError { line: Some(newlines + 1), message: message.into() }
 }
 
-impl<'a> Section<'a> {
+impl<'a> TomlSection<'a> {
     /// Wraps a TOML table, rejecting any key that is not in `keys`.
     pub(crate) fn new(
-        text: &'a str,
+        file_text: &'a str,
         table: &'a DeTable<'a>,
-        offset: usize,
+        byte_offset: usize,
         description: &'static str,
         keys: &[&str],
     ) -> Result<Self, CardError> {
-        let unknown = table.keys().filter(|key| !keys.contains(&&**key.get_ref()));
-        if let Some(key) = unknown.min_by_key(|key| key.span().start) {
+        let unknown_keys = table.keys().filter(|key| !keys.contains(&&**key.get_ref()));
+        if let Some(key) = unknown_keys.min_by_key(|key| key.span().start) {
             let name: &str = key.get_ref();
             let suggestion = keys
                 .iter()
@@ -46,12 +46,12 @@ impl<'a> Section<'a> {
                 ),
             };
             return Err(error_at(
-                text,
+                file_text,
                 key.span().start,
                 format!("unknown key {name:?} in {description}; {remedy}"),
             ));
         }
-        Ok(Self { text, table, offset, description })
+        Ok(Self { file_text, table, byte_offset, description })
     }
 
     fn value(&self, key: &str) -> Option<&'a Spanned<DeValue<'a>>> {
@@ -64,7 +64,7 @@ impl<'a> Section<'a> {
 
     /// Creates an error at the line of `key`, or of the section if the key is absent.
     pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> CardError {
-        error_at(self.text, self.value(key).map_or(self.offset, |value| value.span().start), message)
+        error_at(self.file_text, self.value(key).map_or(self.byte_offset, |value| value.span().start), message)
     }
 
     /// Parses an optional value, whether quoted or not.
@@ -87,17 +87,17 @@ impl<'a> Section<'a> {
 
     /// Parses a required value.
     pub(crate) fn require<T: FromStr<Err: Display>>(&self, key: &str, example: &str) -> Result<T, CardError> {
-        let missing = || {
+        let missing_key_error = || {
             self.error(
                 key,
                 format!("{} requires `{key}`; for example, add `{key} = {example}`", self.description),
             )
         };
-        self.get(key)?.ok_or_else(missing)
+        self.get(key)?.ok_or_else(missing_key_error)
     }
 
     /// Returns the tables under `key`, which may be an array of tables or a single table.
-    pub(crate) fn list(
+    pub(crate) fn child_sections(
         &self,
         key: &str,
         description: &'static str,
@@ -105,7 +105,7 @@ impl<'a> Section<'a> {
     ) -> Result<Vec<Self>, CardError> {
         let section =
             |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
-                DeValue::Table(table) => Self::new(self.text, table, value.span().start, description, keys),
+                DeValue::Table(table) => Self::new(self.file_text, table, value.span().start, description, keys),
                 _ => Err(self
                     .error(key, format!("`{key}` must be a list of tables with keys such as `{}`", keys[0]))),
             };

@@ -6,10 +6,10 @@ use crate::calendar::Month;
 use crate::exact::{format_decimal, scaled};
 use crate::meter::{Counted, Meter};
 
-type Scale = (&'static str, Counted);
+type UnitDefinition = (&'static str, Counted);
 
-const GIB: Scale = ("GiB", 1 << 30);
-const BYTES: [Scale; 12] = [
+const GIB: UnitDefinition = ("GiB", 1 << 30);
+const BYTE_UNITS: [UnitDefinition; 12] = [
     ("B", 1),
     ("kB", 1_000),
     ("KB", 1_000),
@@ -23,8 +23,8 @@ const BYTES: [Scale; 12] = [
     ("TiB", 1 << 40),
     ("PiB", 1 << 50),
 ];
-const STREAMS: [Scale; 1] = [("stream", 1)];
-const REQUESTS: [Scale; 4] = [
+const STREAM_UNITS: [UnitDefinition; 1] = [("stream", 1)];
+const REQUEST_UNITS: [UnitDefinition; 4] = [
     ("requests", 1),
     ("thousand requests", 1_000),
     ("million requests", 1_000_000),
@@ -61,34 +61,34 @@ impl TimeUnit {
 /// The quantity of a meter that a price is quoted for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unit {
-    scale: Scale,
-    span: Option<TimeUnit>,
+    definition: UnitDefinition,
+    time_unit: Option<TimeUnit>,
 }
 
 impl Unit {
     /// Parses a unit name that is valid for `meter`. Plurals are accepted.
     pub fn parse(meter: Meter, text: &str) -> Option<Self> {
-        let (scales, name, span): (&[Scale], _, _) = match meter {
-            Meter::Ingress | Meter::Egress | Meter::Transfer => (&BYTES, text, None),
-            Meter::Requests => (&REQUESTS, text, None),
+        let (definitions, name, time_unit): (&[UnitDefinition], _, _) = match meter {
+            Meter::Ingress | Meter::Egress | Meter::Transfer => (&BYTE_UNITS, text, None),
+            Meter::Requests => (&REQUEST_UNITS, text, None),
             Meter::Storage | Meter::Streams => {
-                let (name, span) = text.split_once('-')?;
-                let span =
-                    TimeUnit::ALL.into_iter().find(|candidate| candidate.as_str() == singular(span))?;
-                (if meter == Meter::Storage { &BYTES } else { &STREAMS }, name, Some(span))
+                let (name, time_unit) = text.split_once('-')?;
+                let time_unit =
+                    TimeUnit::ALL.into_iter().find(|candidate| candidate.as_str() == singular(time_unit))?;
+                (if meter == Meter::Storage { &BYTE_UNITS } else { &STREAM_UNITS }, name, Some(time_unit))
             }
         };
-        let scale = scales.iter().find(|(scale_name, _)| singular(scale_name) == singular(name))?;
-        Some(Self { scale: *scale, span })
+        let scale = definitions.iter().find(|(scale_name, _)| singular(scale_name) == singular(name))?;
+        Some(Self { definition: *scale, time_unit })
     }
 
     /// Returns the display unit for a meter that has no price.
     pub fn default_for(meter: Meter) -> Self {
         match meter {
-            Meter::Ingress | Meter::Egress | Meter::Transfer => Self { scale: GIB, span: None },
-            Meter::Storage => Self { scale: GIB, span: Some(TimeUnit::Month) },
-            Meter::Streams => Self { scale: STREAMS[0], span: Some(TimeUnit::Hour) },
-            Meter::Requests => Self { scale: REQUESTS[0], span: None },
+            Meter::Ingress | Meter::Egress | Meter::Transfer => Self { definition: GIB, time_unit: None },
+            Meter::Storage => Self { definition: GIB, time_unit: Some(TimeUnit::Month) },
+            Meter::Streams => Self { definition: STREAM_UNITS[0], time_unit: Some(TimeUnit::Hour) },
+            Meter::Requests => Self { definition: REQUEST_UNITS[0], time_unit: None },
         }
     }
 
@@ -106,14 +106,14 @@ impl Unit {
 
     /// Returns the size of one unit in `month`, in the meter's base unit.
     pub fn size(self, month: Month) -> Counted {
-        self.scale.1 * self.span.map_or(1, |span| span.seconds(month))
+        self.definition.1 * self.time_unit.map_or(1, |span| span.seconds(month))
     }
 
     /// Formats `counted` in this unit, truncated to 6 decimals, or to 12 if it is below a thousandth.
-    pub fn quantity(self, counted: Counted, month: Month) -> String {
+    pub fn format_quantity(self, counted: Counted, month: Month) -> String {
         let size = self.size(month);
-        let places = if counted < size / 1_000 { 12 } else { 6 };
-        format_decimal(counted / size, scaled(counted % size, 10u128.pow(places), size), places)
+        let decimal_places = if counted < size / 1_000 { 12 } else { 6 };
+        format_decimal(counted / size, scaled(counted % size, 10u128.pow(decimal_places), size), decimal_places)
     }
 }
 
@@ -123,7 +123,7 @@ fn singular(name: &str) -> &str {
 
 impl fmt::Display for Unit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.scale.0)?;
-        self.span.map_or(Ok(()), |span| write!(f, "-{}", span.as_str()))
+        f.write_str(self.definition.0)?;
+        self.time_unit.map_or(Ok(()), |span| write!(f, "-{}", span.as_str()))
     }
 }

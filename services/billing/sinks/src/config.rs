@@ -15,7 +15,7 @@ use crate::secret::SecretSource;
 
 /// The contents of `sinks.toml`.
 pub struct Config {
-    pub(crate) state: PathBuf,
+    pub(crate) state_path: PathBuf,
     pub(crate) sinks: Vec<SinkConfig>,
 }
 
@@ -23,7 +23,7 @@ pub(crate) struct SinkConfig {
     pub name: String,
     pub kind: String,
     /// Records older than this time are skipped.
-    pub since: Timestamp,
+    pub export_since: Timestamp,
     pub meters: Vec<Meter>,
     pub secret: Option<SecretSource>,
     pub tls: TlsFiles,
@@ -48,8 +48,8 @@ pub(crate) enum HttpKind {
 #[derive(Clone)]
 pub(crate) struct ServiceMapping {
     /// The label that holds the customer id. If `None`, the organisation's name is used.
-    pub label: Option<String>,
-    pub prefix: String,
+    pub customer_label: Option<String>,
+    pub meter_prefix: String,
     /// The meters that are sent in a unit other than their base unit. Only used for Stripe.
     pub units: Vec<(Meter, Unit)>,
 }
@@ -87,21 +87,21 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, String> {
         let table: Table = text.parse().map_err(|error: toml::de::Error| {
-            let offset = error.span().map_or(0, |span| span.start);
-            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+            let byte_offset = error.span().map_or(0, |span| span.start);
+            let line = text.bytes().take(byte_offset).filter(|byte| *byte == b'\n').count() + 1;
             format!("line {line}: {}", error.message())
         })?;
         let dir = path.parent().unwrap_or(Path::new(""));
         let mut reader = TableReader { table, dir, known_keys: Vec::new() };
-        let state = reader.path("state")?.unwrap_or_else(|| path.with_extension("state"));
+        let state_path = reader.take_path("state")?.unwrap_or_else(|| path.with_extension("state"));
         let tables = reader.take("sink", "an array of tables, each starting with [[sink]]", |value| {
             value.as_array()?.iter().map(|sink| sink.as_table().cloned()).collect::<Option<Vec<_>>>()
         })?;
-        reader.finish()?;
+        reader.reject_unknown_keys()?;
         let (mut sinks, mut names) = (Vec::new(), BTreeSet::new());
         for (number, table) in (1..).zip(tables.unwrap_or_default()) {
             let mut reader = TableReader { table, dir, known_keys: Vec::new() };
-            let name = reader.identifier("name", "-_").and_then(|name| required("name", name));
+            let name = reader.take_identifier("name", "-_").and_then(|name| required("name", name));
             let name = name.map_err(|reason| format!("sink {number}: {reason}"))?;
             if !names.insert(name.clone()) {
                 return Err(format!("duplicate sink name {name}: each sink needs a unique name"));
@@ -111,36 +111,36 @@ impl Config {
         if sinks.is_empty() {
             return Err("no sinks are defined; start each sink with a [[sink]] line".to_owned());
         }
-        Ok(Self { state, sinks })
+        Ok(Self { state_path, sinks })
     }
 }
 
 impl SinkConfig {
     fn read(name: &str, mut reader: TableReader<'_>) -> Result<Self, String> {
-        let kind = required("kind", reader.text("kind")?)?;
+        let kind = required("kind", reader.take_text("kind")?)?;
         let destination = match kind.as_str() {
             "webhook" => Destination::Http(
-                reader.url()?,
-                HttpKind::Webhook(reader.number("batch", 1000)?.map_or(1, usize::from)),
+                reader.take_url()?,
+                HttpKind::Webhook(reader.take_number("batch", 1000)?.map_or(1, usize::from)),
             ),
             "stripe" => {
-                let (url, mapping) = (reader.url()?, reader.mapping(Some("stripe-customer"))?);
-                Destination::Http(url, HttpKind::Stripe(ServiceMapping { units: reader.units()?, ..mapping }))
+                let (url, mapping) = (reader.take_url()?, reader.take_mapping(Some("stripe-customer"))?);
+                Destination::Http(url, HttpKind::Stripe(ServiceMapping { units: reader.take_units()?, ..mapping }))
             }
             "lago" => {
-                Destination::Http(reader.url()?, HttpKind::Lago(reader.mapping(Some("lago-subscription"))?))
+                Destination::Http(reader.take_url()?, HttpKind::Lago(reader.take_mapping(Some("lago-subscription"))?))
             }
-            "openmeter" => Destination::Http(reader.url()?, HttpKind::OpenMeter(reader.mapping(None)?)),
-            "postgres" => Destination::Postgres(reader.database()?),
+            "openmeter" => Destination::Http(reader.take_url()?, HttpKind::OpenMeter(reader.take_mapping(None)?)),
+            "postgres" => Destination::Postgres(reader.take_database()?),
             _ => return Err("kind must be webhook, stripe, lago, openmeter or postgres".to_owned()),
         };
-        let secret = match (reader.path("secret_file")?, reader.text("secret_variable")?) {
+        let secret = match (reader.take_path("secret_file")?, reader.take_text("secret_variable")?) {
             (Some(_), Some(_)) => {
                 return Err("cannot use both secret_file and secret_variable; remove one".to_owned());
             }
-            (file, variable) => file.map(SecretSource::File).or(variable.map(SecretSource::Variable)),
+            (file, variable) => file.map(SecretSource::File).or(variable.map(SecretSource::EnvVar)),
         };
-        let since = reader.take("since", "a date, such as 2026-03-01", |value| {
+        let export_since = reader.take("since", "a date, such as 2026-03-01", |value| {
             let day = value.as_datetime().map(ToString::to_string).or(value.as_str().map(str::to_owned));
             day?.parse().ok().map(Day::start)
         })?;
@@ -149,19 +149,19 @@ impl SinkConfig {
                 value.as_array()?.iter().map(|meter| meter.as_str()?.parse().ok()).collect()
             })?;
         let tls = TlsFiles {
-            ca: reader.path("tls_ca")?,
-            certificate: reader.path("tls_cert")?,
-            key: reader.path("tls_key")?,
+            ca: reader.take_path("tls_ca")?,
+            certificate: reader.take_path("tls_cert")?,
+            key: reader.take_path("tls_key")?,
             crl: None,
         };
-        reader.finish()?;
+        reader.reject_unknown_keys()?;
         if secret.is_none()
             && !matches!(destination, Destination::Postgres(_) | Destination::Http(_, HttpKind::OpenMeter(_)))
         {
             return Err("a secret is required: set secret_file or secret_variable".to_owned());
         }
-        let (since, meters) = (since.unwrap_or_default(), meters.unwrap_or(Meter::ALL.into()));
-        Ok(Self { name: name.to_owned(), kind, since, meters, secret, tls, destination })
+        let (export_since, meters) = (export_since.unwrap_or_default(), meters.unwrap_or(Meter::ALL.into()));
+        Ok(Self { name: name.to_owned(), kind, export_since, meters, secret, tls, destination })
     }
 }
 
@@ -190,20 +190,20 @@ impl TableReader<'_> {
             .transpose()
     }
 
-    fn text(&mut self, key: &'static str) -> Result<Option<String>, String> {
+    fn take_text(&mut self, key: &'static str) -> Result<Option<String>, String> {
         self.take(key, "a non-empty quoted string", |value| {
             value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
         })
     }
 
     /// Takes a value that is safe to use unescaped in a file name, a URL or SQL.
-    fn identifier(&mut self, key: &'static str, symbols: &str) -> Result<Option<String>, String> {
+    fn take_identifier(&mut self, key: &'static str, allowed_symbols: &str) -> Result<Option<String>, String> {
         let is_allowed = |character: char| {
-            character.is_ascii_lowercase() || character.is_ascii_digit() || symbols.contains(character)
+            character.is_ascii_lowercase() || character.is_ascii_digit() || allowed_symbols.contains(character)
         };
         self.take(
             key,
-            &format!("1 to 63 characters: lowercase letters, digits or any of \"{symbols}\""),
+            &format!("1 to 63 characters: lowercase letters, digits or any of \"{allowed_symbols}\""),
             |value| {
                 value
                     .as_str()
@@ -213,17 +213,17 @@ impl TableReader<'_> {
         )
     }
 
-    fn number(&mut self, key: &'static str, max: u16) -> Result<Option<u16>, String> {
+    fn take_number(&mut self, key: &'static str, max: u16) -> Result<Option<u16>, String> {
         self.take(key, &format!("a number from 1 to {max}"), |value| {
             u16::try_from(value.as_integer()?).ok().filter(|number| (1..=max).contains(number))
         })
     }
 
-    fn path(&mut self, key: &'static str) -> Result<Option<PathBuf>, String> {
-        Ok(self.text(key)?.map(|path| self.dir.join(path)))
+    fn take_path(&mut self, key: &'static str) -> Result<Option<PathBuf>, String> {
+        Ok(self.take_text(key)?.map(|path| self.dir.join(path)))
     }
 
-    fn url(&mut self) -> Result<Uri, String> {
+    fn take_url(&mut self) -> Result<Uri, String> {
         let url = self.take("url", "a URL that starts with https://", |value| {
             let url: Uri = value.as_str()?.parse().ok()?;
             (matches!(url.scheme_str()?, "http" | "https") && !url.host()?.is_empty()).then_some(url)
@@ -247,15 +247,15 @@ impl TableReader<'_> {
         Ok(url)
     }
 
-    fn mapping(&mut self, label: Option<&str>) -> Result<ServiceMapping, String> {
+    fn take_mapping(&mut self, label: Option<&str>) -> Result<ServiceMapping, String> {
         Ok(ServiceMapping {
-            label: self.text("customer_label")?.or(label.map(str::to_owned)),
-            prefix: self.identifier("prefix", "-_")?.unwrap_or_else(|| "meridian_".to_owned()),
+            customer_label: self.take_text("customer_label")?.or(label.map(str::to_owned)),
+            meter_prefix: self.take_identifier("prefix", "-_")?.unwrap_or_else(|| "meridian_".to_owned()),
             units: Vec::new(),
         })
     }
 
-    fn units(&mut self) -> Result<Vec<(Meter, Unit)>, String> {
+    fn take_units(&mut self) -> Result<Vec<(Meter, Unit)>, String> {
         let expected =
             r#"a table of meters and rate card units, such as { storage = "GiB-hour", egress = "GB" }"#;
         let read = |(meter, unit): (&String, &Value)| {
@@ -268,7 +268,7 @@ impl TableReader<'_> {
         Ok(units.unwrap_or_default())
     }
 
-    fn database(&mut self) -> Result<DatabaseConfig, String> {
+    fn take_database(&mut self) -> Result<DatabaseConfig, String> {
         let sslmode =
             self.take("sslmode", "disable, prefer, require, verify-ca or verify-full", |value| {
                 Some(match value.as_str()? {
@@ -294,15 +294,15 @@ impl TableReader<'_> {
         })?;
         Ok(DatabaseConfig {
             host: required("host", host)?,
-            port: self.number("port", u16::MAX)?.unwrap_or(5432),
-            name: required("database", self.text("database")?)?,
-            user: required("user", self.text("user")?)?,
-            schema: self.identifier("schema", "_")?.unwrap_or_else(|| "meridian".to_owned()),
+            port: self.take_number("port", u16::MAX)?.unwrap_or(5432),
+            name: required("database", self.take_text("database")?)?,
+            user: required("user", self.take_text("user")?)?,
+            schema: self.take_identifier("schema", "_")?.unwrap_or_else(|| "meridian".to_owned()),
             sslmode: sslmode.unwrap_or(SslMode::VerifyFull),
         })
     }
 
-    fn finish(self) -> Result<(), String> {
+    fn reject_unknown_keys(self) -> Result<(), String> {
         match self.table.keys().next().map(String::as_str) {
             None => Ok(()),
             Some(key @ ("secret" | "password" | "key" | "api_key" | "token")) => Err(format!(

@@ -9,7 +9,7 @@ use crate::outcome::{DeliveryError, Eligibility};
 use crate::position::Position;
 use crate::receiver::Receiver;
 use crate::record::Record;
-use crate::retry::{Retry, SinkEvent};
+use crate::retry::{RetryTracker, SinkEvent};
 use crate::retry_file::{DeferredRecord, RetryFile};
 
 /// How long usage of a tenant without an organisation is kept for export after its day ends. The tenant may turn out to
@@ -17,7 +17,7 @@ use crate::retry_file::{DeferredRecord, RetryFile};
 const UNASSIGNED_RETENTION_MS: u64 = 7 * 86_400_000;
 
 /// The reason that an export pass over the usage stream ended early.
-pub(crate) enum RoundError {
+pub(crate) enum ExportPassError {
     /// The usage stream is temporarily unreadable.
     Source(SinkError),
     /// The sink's position changed, so the ledger must be rebuilt.
@@ -29,18 +29,18 @@ pub(crate) enum RoundError {
 pub(crate) struct Deliverer<'a> {
     pub sink: &'a SinkConfig,
     pub receiver: Receiver,
-    pub retry: Retry<'a>,
+    pub retry: RetryTracker<'a>,
     pub position: Position,
     /// Usage held back until its tenant has an organisation.
-    pub unassigned: RetryFile,
+    pub unassigned_file: RetryFile,
 }
 
 impl Deliverer<'_> {
     /// Decides whether to send a record, based on the sink's settings and the receiver.
     pub fn classify(&self, record: &Record) -> Eligibility {
         let is_excluded_meter =
-            record.usage().is_some_and(|usage| !self.sink.meters.contains(&usage.used.meter));
-        if record.time() < self.sink.since || is_excluded_meter {
+            record.usage().is_some_and(|usage| !self.sink.meters.contains(&usage.entry.meter));
+        if record.time() < self.sink.export_since || is_excluded_meter {
             return Eligibility::Skip;
         }
         let now = SystemClock.now();
@@ -58,11 +58,11 @@ impl Deliverer<'_> {
         &mut self,
         cluster: &str,
         records: Vec<(Record, Eligibility)>,
-        to: Position,
+        next_position: Position,
         rejected_file: &RetryFile,
-    ) -> Result<(), RoundError> {
-        let (mut eligible, mut ineligible, mut rejections) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut sent, mut skipped, mut unassigned) = (0, 0, Vec::new());
+    ) -> Result<(), ExportPassError> {
+        let (mut eligible_records, mut ineligible_records, mut rejections) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut sent_count, mut skipped_count, mut unassigned_records) = (0, 0, Vec::new());
         let to_deferred = |record: &Record, reason| DeferredRecord {
             id: record.id.clone(),
             why: reason,
@@ -70,36 +70,36 @@ impl Deliverer<'_> {
         };
         for (record, eligibility) in records {
             match eligibility {
-                Eligibility::Eligible => eligible.push(record),
-                Eligibility::Skip => skipped += 1,
+                Eligibility::Eligible => eligible_records.push(record),
+                Eligibility::Skip => skipped_count += 1,
                 Eligibility::Unassigned => {
-                    unassigned.push(to_deferred(&record, "its tenant has no organisation".to_owned()))
+                    unassigned_records.push(to_deferred(&record, "its tenant has no organisation".to_owned()))
                 }
-                Eligibility::Ineligible(reason) => ineligible.push(to_deferred(&record, reason)),
+                Eligibility::Ineligible(reason) => ineligible_records.push(to_deferred(&record, reason)),
             }
         }
         // Bisect a rejected batch to find the offending records. The new position is sent with the last part.
-        let mut parts = vec![&eligible[..]];
+        let mut parts = vec![&eligible_records[..]];
         while let Some(part) = parts.pop() {
             if parts.is_empty() {
                 self.set_aside(&mut rejections, rejected_file)?;
             }
-            let position = if parts.is_empty() { &to } else { &self.position };
+            let position = if parts.is_empty() { &next_position } else { &self.position };
             match (self.receiver.send(cluster, part, &self.position, position).await, part) {
                 (Ok(()), []) => {}
                 (Ok(()), _) => {
-                    sent += part.len() as u64;
-                    self.retry.record_success().map_err(RoundError::Fatal)?;
+                    sent_count += part.len() as u64;
+                    self.retry.record_success().map_err(ExportPassError::Fatal)?;
                 }
                 (Err(DeliveryError::Retryable { reason, retry_after }), _) => {
                     self.retry
                         .back_off(SinkError::DeliveryFailed(reason), retry_after)
                         .await
-                        .map_err(RoundError::Fatal)?;
+                        .map_err(ExportPassError::Fatal)?;
                     parts.push(part);
                 }
                 (Err(DeliveryError::Rejected(reason)), []) => {
-                    return Err(RoundError::Fatal(SinkError::DeliveryFailed(reason)));
+                    return Err(ExportPassError::Fatal(SinkError::DeliveryFailed(reason)));
                 }
                 (Err(DeliveryError::Rejected(reason)), [record]) => {
                     rejections.push(to_deferred(record, reason));
@@ -108,31 +108,31 @@ impl Deliverer<'_> {
                     }
                 }
                 (Err(DeliveryError::Rejected(_)), _) => {
-                    let (first, second) = part.split_at(part.len() / 2);
-                    parts.extend([second, first]);
+                    let (first_half, second_half) = part.split_at(part.len() / 2);
+                    parts.extend([second_half, first_half]);
                 }
                 (Err(DeliveryError::PositionMismatch(position)), _) => {
                     let note = "the database and the state file record different export positions; resuming from \
                      the position in the database";
                     self.retry.notify(SinkEvent::Note(note.to_owned()));
                     self.commit_position(position, 0, 0)?;
-                    return Err(RoundError::PositionMoved);
+                    return Err(ExportPassError::PositionMoved);
                 }
             }
         }
         // Set aside the ineligible records only after the rest is accepted. Otherwise every run that gives up earlier
         // would add them to the file again.
-        self.set_aside(&mut ineligible, rejected_file)?;
-        self.unassigned.add(&unassigned).map_err(RoundError::Fatal)?;
-        self.commit_position(to, sent, skipped)
+        self.set_aside(&mut ineligible_records, rejected_file)?;
+        self.unassigned_file.add(&unassigned_records).map_err(ExportPassError::Fatal)?;
+        self.commit_position(next_position, sent_count, skipped_count)
     }
 
     fn set_aside(
         &self,
         rejections: &mut Vec<DeferredRecord>,
         rejected_file: &RetryFile,
-    ) -> Result<(), RoundError> {
-        rejected_file.add(rejections).map_err(RoundError::Fatal)?;
+    ) -> Result<(), ExportPassError> {
+        rejected_file.add(rejections).map_err(ExportPassError::Fatal)?;
         let records = rejections.len();
         if let Some(DeferredRecord { id, why: reason, .. }) = rejections.drain(..).next() {
             self.retry.notify(SinkEvent::SetAside { records, first_id: id, reason });
@@ -140,13 +140,13 @@ impl Deliverer<'_> {
         Ok(())
     }
 
-    fn commit_position(&mut self, position: Position, sent: u64, skipped: u64) -> Result<(), RoundError> {
-        let written = self.retry.state.update_sink(&self.sink.name, |state| {
+    fn commit_position(&mut self, position: Position, sent_count: u64, skipped_count: u64) -> Result<(), ExportPassError> {
+        let write_result = self.retry.state_file.update_sink(&self.sink.name, |state| {
             state.position = position.clone();
-            state.sent = state.sent.saturating_add(sent);
-            state.passed_over = state.passed_over.saturating_add(skipped);
+            state.sent = state.sent.saturating_add(sent_count);
+            state.passed_over = state.passed_over.saturating_add(skipped_count);
         });
         self.position = position;
-        written.map_err(RoundError::Fatal)
+        write_result.map_err(ExportPassError::Fatal)
     }
 }

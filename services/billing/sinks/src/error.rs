@@ -32,7 +32,7 @@ impl SinkError {
 }
 
 /// Formats an error with its causes, because the outer errors of clients only say "connect" or "db error".
-pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+pub(crate) fn format_with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |error| error.source()).map(ToString::to_string) {
         if !text.contains(&cause) {

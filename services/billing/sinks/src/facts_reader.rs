@@ -9,8 +9,8 @@ use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
 use crate::error::SinkError;
-use crate::ledger::out_of_order;
-use crate::source::{Source, StreamExtent, read_chunk};
+use crate::ledger::out_of_order_error;
+use crate::source::{UsageSource, StreamExtent, read_chunk};
 
 #[derive(Default)]
 pub(crate) struct FactsReader {
@@ -25,20 +25,20 @@ impl FactsReader {
         self.ledger.facts()
     }
 
-    pub async fn catch_up(&mut self, source: &impl Source, extent: &StreamExtent) -> Result<(), SinkError> {
+    pub async fn catch_up(&mut self, source: &impl UsageSource, extent: &StreamExtent) -> Result<(), SinkError> {
         let merged_origin = Origin::default();
-        for (&origin, &end) in &extent.ends {
-            let next = self.next_offsets.entry(origin).or_default();
-            while *next < end {
-                for (offset, value) in read_chunk(source, extent, origin, *next, end).await? {
+        for (&origin, &end) in &extent.lane_ends {
+            let next_offset = self.next_offsets.entry(origin).or_default();
+            while *next_offset < end {
+                for (offset, value) in read_chunk(source, extent, origin, *next_offset, end).await? {
                     if let Ok(v1::UsageFrame { frame: Some(Frame::Facts(_)) }) =
                         v1::UsageFrame::decode(&*value)
                     {
                         self.ledger
                             .apply(merged_origin, self.ledger.next_offset(merged_origin), &value)
-                            .map_err(out_of_order)?;
+                            .map_err(out_of_order_error)?;
                     }
-                    *next = offset.plus(1);
+                    *next_offset = offset.plus(1);
                 }
             }
         }

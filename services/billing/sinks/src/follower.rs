@@ -9,7 +9,7 @@ use meridian_rating::Day;
 use meridian_types::{Clock as _, Offset, Origin, SystemClock};
 use tokio::time::sleep;
 
-use crate::delivery::{Deliverer, RoundError};
+use crate::delivery::{Deliverer, ExportPassError};
 use crate::error::SinkError;
 use crate::facts_reader::FactsReader;
 use crate::outcome::Eligibility;
@@ -18,7 +18,7 @@ use crate::record::{Entry, Record, UsageEntry};
 use crate::restore;
 use crate::retry::SinkEvent;
 use crate::retry_file::{DeferredRecord, RetryFile};
-use crate::source::{Source, StreamExtent, read_chunk};
+use crate::source::{UsageSource, StreamExtent, read_chunk};
 
 /// The maximum number of records processed between position writes, including those that need no request.
 const MAX_RECORDS_PER_STEP: usize = 1000;
@@ -36,13 +36,13 @@ pub(crate) struct Follower<'a, S> {
     /// retried when either changes.
     last_unassigned_retry: Option<(usize, Day)>,
     /// The lanes for which a warning was given that they end before the sink's export position.
-    short_lanes: BTreeSet<Origin>,
+    warned_short_lanes: BTreeSet<Origin>,
 }
 
-impl<'a, S: Source> Follower<'a, S> {
+impl<'a, S: UsageSource> Follower<'a, S> {
     pub fn new(source: &'a S, deliverer: Deliverer<'a>) -> Self {
-        let rejected_file = RetryFile::rejected(deliverer.retry.state.path(), &deliverer.sink.name);
-        let (facts_reader, ledger, short_lanes) = Default::default();
+        let rejected_file = RetryFile::for_rejected(deliverer.retry.state_file.path(), &deliverer.sink.name);
+        let (facts_reader, ledger, warned_short_lanes) = Default::default();
         Self {
             source,
             deliverer,
@@ -51,24 +51,24 @@ impl<'a, S: Source> Follower<'a, S> {
             rejected_file,
             has_retried_rejected: false,
             last_unassigned_retry: None,
-            short_lanes,
+            warned_short_lanes,
         }
     }
 
     pub async fn follow(mut self) -> Result<(), SinkError> {
         let options = self.deliverer.retry.options;
         loop {
-            match Box::pin(self.run_round()).await {
-                Ok(()) if options.once.is_some() => return Ok(()),
+            match Box::pin(self.run_export_pass()).await {
+                Ok(()) if options.run_once_timeout.is_some() => return Ok(()),
                 Ok(()) => sleep(options.poll_interval).await,
-                Err(RoundError::Source(error)) => self.deliverer.retry.back_off(error, None).await?,
-                Err(RoundError::PositionMoved) => self.ledger = Ledger::default(),
-                Err(RoundError::Fatal(error)) => return Err(error),
+                Err(ExportPassError::Source(error)) => self.deliverer.retry.back_off(error, None).await?,
+                Err(ExportPassError::PositionMoved) => self.ledger = Ledger::default(),
+                Err(ExportPassError::Fatal(error)) => return Err(error),
             }
         }
     }
 
-    async fn run_round(&mut self) -> Result<(), RoundError> {
+    async fn run_export_pass(&mut self) -> Result<(), ExportPassError> {
         let extent = self.refresh_extent().await?;
         // An empty delivery lets a receiver that stores the position report a different one, before any frames are
         // applied needlessly.
@@ -86,33 +86,33 @@ impl<'a, S: Source> Follower<'a, S> {
             self.send_restore_adjustments(&extent, repair).await?;
         }
         self.warn_short_lanes(&extent);
-        for (&origin, &end) in &extent.ends {
+        for (&origin, &end) in &extent.lane_ends {
             let position = &self.deliverer.position;
             let end = if position.is_superseded(origin) { end.min(position.lane(origin).next) } else { end };
             self.follow_lane(&extent, origin, end).await?;
         }
-        for (&origin, &until) in &extent.ends {
-            if self.deliverer.position.lane(origin).next < until {
-                self.send_restore_adjustments(&extent, RestoreRepair { origin, until, done: 0 }).await?;
+        for (&origin, &lane_end) in &extent.lane_ends {
+            if self.deliverer.position.lane(origin).next < lane_end {
+                self.send_restore_adjustments(&extent, RestoreRepair { origin, until: lane_end, done: 0 }).await?;
             }
         }
-        let done = self.deliverer.position.invoices;
-        let invoices = self.facts_reader.facts().invoices().iter().skip(done);
+        let delivered_invoices = self.deliverer.position.invoices;
+        let invoices = self.facts_reader.facts().invoices().iter().skip(delivered_invoices);
         let entries: Vec<Entry> = invoices.map(|invoice| Entry::Invoice(invoice.number.clone())).collect();
-        self.send(&extent, &entries, None, |position, through| position.invoices = done + through).await?;
+        self.send(&extent, &entries, None, |position, through| position.invoices = delivered_invoices + through).await?;
         let through = self.ledger.sealed_through();
         let retry = &mut self.deliverer.retry;
         retry
-            .state
-            .update_sink(retry.sink, |state| state.through = state.through.max(through))
-            .map_err(RoundError::Fatal)?;
-        retry.record_success().map_err(RoundError::Fatal)
+            .state_file
+            .update_sink(retry.sink_name, |state| state.through = state.through.max(through))
+            .map_err(ExportPassError::Fatal)?;
+        retry.record_success().map_err(ExportPassError::Fatal)
     }
 
-    async fn refresh_extent(&mut self) -> Result<StreamExtent, RoundError> {
-        let extent = self.source.extent().await.map_err(RoundError::Source)?;
-        self.deliverer.retry.state.claim(&extent.cluster).map_err(RoundError::Fatal)?;
-        self.facts_reader.catch_up(self.source, &extent).await.map_err(RoundError::Source)?;
+    async fn refresh_extent(&mut self) -> Result<StreamExtent, ExportPassError> {
+        let extent = self.source.extent().await.map_err(ExportPassError::Source)?;
+        self.deliverer.retry.state_file.bind_to_cluster(&extent.cluster).map_err(ExportPassError::Fatal)?;
+        self.facts_reader.catch_up(self.source, &extent).await.map_err(ExportPassError::Source)?;
         Ok(extent)
     }
 
@@ -121,32 +121,32 @@ impl<'a, S: Source> Follower<'a, S> {
         extent: &StreamExtent,
         origin: Origin,
         end: Offset,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), ExportPassError> {
         while self.ledger.next_offset(origin) < end {
             let frames = read_chunk(self.source, extent, origin, self.ledger.next_offset(origin), end).await;
-            for (offset, value) in frames.map_err(RoundError::Source)? {
+            for (offset, value) in frames.map_err(ExportPassError::Source)? {
                 let lane_position = self.deliverer.position.lane(origin);
                 let mut entries = Vec::new();
-                let applied = if offset < lane_position.next {
+                let apply_result = if offset < lane_position.next {
                     self.ledger.apply(origin, offset, &value)
                 } else {
                     let mut collect = |event| entries.extend(UsageEntry::from_event(event).map(Entry::Used));
-                    self.ledger.apply_watched(origin, offset, &value, &mut collect)
+                    self.ledger.apply_with_watcher(origin, offset, &value, &mut collect)
                 };
-                if applied.is_err() {
+                if apply_result.is_err() {
                     // An older incarnation's lane has regained frames that it had lost. They were already exported,
                     // but the ledger must be rebuilt to apply them in order.
-                    return Err(RoundError::PositionMoved);
+                    return Err(ExportPassError::PositionMoved);
                 }
-                let done =
+                let delivered_count =
                     if offset == lane_position.next { lane_position.done.min(entries.len()) } else { 0 };
-                let lane = |sent_count| match done + sent_count {
-                    all if all == entries.len() => LanePosition { origin, next: offset.plus(1), done: 0 },
-                    done => LanePosition { origin, next: offset, done },
+                let lane = |sent_count| match delivered_count + sent_count {
+                    total_sent if total_sent == entries.len() => LanePosition { origin, next: offset.plus(1), done: 0 },
+                    delivered_count => LanePosition { origin, next: offset, done: delivered_count },
                 };
-                let remaining = &entries[done..];
+                let unsent_entries = &entries[delivered_count..];
                 if let Err(error) = self
-                    .send(extent, remaining, None, |position, sent_count| position.set(lane(sent_count)))
+                    .send(extent, unsent_entries, None, |position, sent_count| position.set_lane(lane(sent_count)))
                     .await
                 {
                     // The ledger includes a frame that was not fully delivered, so rebuild it.
@@ -157,7 +157,7 @@ impl<'a, S: Source> Follower<'a, S> {
         }
         if self.deliverer.position.lane(origin).next < end {
             let mut next_position = self.deliverer.position.clone();
-            next_position.set(LanePosition { origin, next: end, done: 0 });
+            next_position.set_lane(LanePosition { origin, next: end, done: 0 });
             self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
         }
         Ok(())
@@ -167,11 +167,11 @@ impl<'a, S: Source> Follower<'a, S> {
         &mut self,
         extent: &StreamExtent,
         repair: RestoreRepair,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), ExportPassError> {
         let RestoreRepair { origin, until, done } = repair;
-        let used = restore::adjustments(self.source, extent, &self.deliverer.position, repair).await;
+        let adjustments = restore::compute_adjustments(self.source, extent, &self.deliverer.position, repair).await;
         let entries: Vec<Entry> =
-            used.map_err(RoundError::Source)?.into_iter().skip(done).map(Entry::Used).collect();
+            adjustments.map_err(ExportPassError::Source)?.into_iter().skip(done).map(Entry::Used).collect();
         let mut next_position = self.deliverer.position.clone();
         next_position.mending = Some(repair);
         self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
@@ -181,34 +181,34 @@ impl<'a, S: Source> Follower<'a, S> {
         self.send(extent, &entries, None, advance).await?;
         let mut next_position = self.deliverer.position.clone();
         next_position.mending = None;
-        next_position.set(LanePosition { origin, next: until, done: 0 });
+        next_position.set_lane(LanePosition { origin, next: until, done: 0 });
         self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
-        Err(RoundError::PositionMoved)
+        Err(ExportPassError::PositionMoved)
     }
 
-    async fn retry_rejected(&mut self, extent: &StreamExtent) -> Result<(), RoundError> {
-        let replacement = self.rejected_file.replacement().map_err(RoundError::Fatal)?;
-        let rejections = self.rejected_file.read().map_err(RoundError::Fatal)?;
+    async fn retry_rejected(&mut self, extent: &StreamExtent) -> Result<(), ExportPassError> {
+        let replacement = self.rejected_file.create_replacement().map_err(ExportPassError::Fatal)?;
+        let rejections = self.rejected_file.read().map_err(ExportPassError::Fatal)?;
         self.resend(extent, rejections, Some(&replacement)).await?;
-        self.rejected_file.replace_with(&replacement).map_err(RoundError::Fatal)
+        self.rejected_file.replace_with(&replacement).map_err(ExportPassError::Fatal)
     }
 
     /// Sends the waiting usage of tenants that have joined an organisation, and drops what has expired.
-    async fn retry_unassigned(&mut self, extent: &StreamExtent) -> Result<(), RoundError> {
-        let versions: usize =
+    async fn retry_unassigned(&mut self, extent: &StreamExtent) -> Result<(), ExportPassError> {
+        let version_count: usize =
             self.facts_reader.facts().organisations().map(|history| history.versions().len()).sum();
-        let attempt = Some((versions, Day::of(SystemClock.now())));
-        if self.last_unassigned_retry == attempt {
+        let retry_key = Some((version_count, Day::of(SystemClock.now())));
+        if self.last_unassigned_retry == retry_key {
             return Ok(());
         }
-        let pending = self.deliverer.unassigned.read().map_err(RoundError::Fatal)?;
-        let replacement = self.deliverer.unassigned.replacement().map_err(RoundError::Fatal)?;
-        let file = std::mem::replace(&mut self.deliverer.unassigned, replacement);
-        let sent = self.resend(extent, pending, None).await;
-        let replacement = std::mem::replace(&mut self.deliverer.unassigned, file);
-        sent?;
-        self.deliverer.unassigned.replace_with(&replacement).map_err(RoundError::Fatal)?;
-        self.last_unassigned_retry = attempt;
+        let waiting_records = self.deliverer.unassigned_file.read().map_err(ExportPassError::Fatal)?;
+        let replacement = self.deliverer.unassigned_file.create_replacement().map_err(ExportPassError::Fatal)?;
+        let file = std::mem::replace(&mut self.deliverer.unassigned_file, replacement);
+        let resend_result = self.resend(extent, waiting_records, None).await;
+        let replacement = std::mem::replace(&mut self.deliverer.unassigned_file, file);
+        resend_result?;
+        self.deliverer.unassigned_file.replace_with(&replacement).map_err(ExportPassError::Fatal)?;
+        self.last_unassigned_retry = retry_key;
         Ok(())
     }
 
@@ -217,7 +217,7 @@ impl<'a, S: Source> Follower<'a, S> {
         extent: &StreamExtent,
         records: impl Iterator<Item = Result<DeferredRecord, SinkError>>,
         rejected_file: Option<&RetryFile>,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), ExportPassError> {
         let mut records = records.peekable();
         while records.peek().is_some() {
             let entries: Result<Vec<Entry>, _> = records
@@ -225,7 +225,7 @@ impl<'a, S: Source> Follower<'a, S> {
                 .take(MAX_RECORDS_PER_STEP)
                 .map(|deferred| deferred.map(|record| record.entry))
                 .collect();
-            self.send(extent, &entries.map_err(RoundError::Fatal)?, rejected_file, |_, _| {}).await?;
+            self.send(extent, &entries.map_err(ExportPassError::Fatal)?, rejected_file, |_, _| {}).await?;
         }
         Ok(())
     }
@@ -237,7 +237,7 @@ impl<'a, S: Source> Follower<'a, S> {
         entries: &[Entry],
         rejected_file: Option<&RetryFile>,
         advance: impl Fn(&mut Position, usize),
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), ExportPassError> {
         let (mut records, mut eligible_count) = (Vec::new(), 0);
         for (sent_count, entry) in (1..).zip(entries) {
             let record = self.resolve_record(extent, entry).await?;
@@ -261,14 +261,14 @@ impl<'a, S: Source> Follower<'a, S> {
     }
 
     /// Builds the record for an entry, waiting until the billing facts with its tenant and region names have arrived.
-    async fn resolve_record(&mut self, extent: &StreamExtent, entry: &Entry) -> Result<Record, RoundError> {
+    async fn resolve_record(&mut self, extent: &StreamExtent, entry: &Entry) -> Result<Record, ExportPassError> {
         let mut error = None;
         loop {
             if let Some(record) = Record::resolve(entry, &extent.cluster, self.facts_reader.facts()) {
                 return Ok(record);
             }
             if let Some(error) = error {
-                self.deliverer.retry.back_off(error, None).await.map_err(RoundError::Fatal)?;
+                self.deliverer.retry.back_off(error, None).await.map_err(ExportPassError::Fatal)?;
             }
             error = Some(match self.refresh_extent().await {
                 Ok(_) => SinkError::MissingFrames(
@@ -276,7 +276,7 @@ impl<'a, S: Source> Follower<'a, S> {
                      that appears in the usage; check `meridian lag`"
                         .to_owned(),
                 ),
-                Err(RoundError::Source(error)) => error,
+                Err(ExportPassError::Source(error)) => error,
                 Err(round_error) => return Err(round_error),
             });
         }
@@ -284,8 +284,8 @@ impl<'a, S: Source> Follower<'a, S> {
 
     fn warn_short_lanes(&mut self, extent: &StreamExtent) {
         for lane in self.deliverer.position.lanes() {
-            let (origin, end) = (lane.origin, extent.end(lane.origin));
-            if end < lane.next && self.short_lanes.insert(origin) {
+            let (origin, end) = (lane.origin, extent.lane_end(lane.origin));
+            if end < lane.next && self.warned_short_lanes.insert(origin) {
                 self.deliverer.retry.notify(SinkEvent::Note(format!(
                     "the sink has already processed {} usage frames from origin {origin}, but this \
                      region stores only {end}. If the missing frames were lost in a restore, compare the \

@@ -7,7 +7,7 @@ use meridian_sdk::{SdkError, v1};
 use meridian_types::{Offset, Origin};
 
 use crate::error::SinkError;
-use crate::source::{Source, StreamExtent, read_chunk};
+use crate::source::{UsageSource, StreamExtent, read_chunk};
 
 /// Builds a ledger from `system/usage` up to `cut`, or from everything that the region stores. `watcher` receives each
 /// frame's effects.
@@ -15,7 +15,7 @@ use crate::source::{Source, StreamExtent, read_chunk};
 /// # Errors
 /// Fails if the stream cannot be read, or the region does not store all of the cut.
 pub async fn build_ledger(
-    source: &impl Source,
+    source: &impl UsageSource,
     cut: Option<&v1::UsageCut>,
     watcher: &mut dyn FnMut(LedgerEvent),
 ) -> Result<Ledger, SinkError> {
@@ -24,32 +24,32 @@ pub async fn build_ledger(
         Ok(origin) => Ok((origin, Offset(lane.end))),
         Err(error) => Err(SdkError::Protocol(error.to_string())),
     };
-    let ends = match cut {
+    let end_offsets = match cut {
         Some(cut) => cut.lanes.iter().map(end).collect::<Result<_, _>>()?,
-        None => extent.ends.clone(),
+        None => extent.lane_ends.clone(),
     };
-    build_ledger_to(source, &extent, &ends, watcher).await
+    build_ledger_to(source, &extent, &end_offsets, watcher).await
 }
 
 /// Applies lanes in ascending origin order, so each region's incarnations are applied in sequence.
 pub(crate) async fn build_ledger_to(
-    source: &impl Source,
+    source: &impl UsageSource,
     extent: &StreamExtent,
-    ends: &BTreeMap<Origin, Offset>,
+    end_offsets: &BTreeMap<Origin, Offset>,
     watcher: &mut dyn FnMut(LedgerEvent),
 ) -> Result<Ledger, SinkError> {
     let mut ledger = Ledger::default();
-    for (&origin, &end) in ends {
+    for (&origin, &end) in end_offsets {
         while ledger.next_offset(origin) < end {
             for (offset, value) in read_chunk(source, extent, origin, ledger.next_offset(origin), end).await?
             {
-                ledger.apply_watched(origin, offset, &value, watcher).map_err(out_of_order)?;
+                ledger.apply_with_watcher(origin, offset, &value, watcher).map_err(out_of_order_error)?;
             }
         }
     }
     Ok(ledger)
 }
 
-pub(crate) fn out_of_order(error: OutOfOrderError) -> SinkError {
+pub(crate) fn out_of_order_error(error: OutOfOrderError) -> SinkError {
     SinkError::MissingFrames(error.to_string())
 }

@@ -38,12 +38,12 @@ impl Position {
     }
 
     pub fn lane(&self, origin: Origin) -> LanePosition {
-        let existing = self.lanes.iter().find(|lane| lane.origin == origin);
-        existing.copied().unwrap_or(LanePosition { origin, ..LanePosition::default() })
+        let existing_lane = self.lanes.iter().find(|lane| lane.origin == origin);
+        existing_lane.copied().unwrap_or(LanePosition { origin, ..LanePosition::default() })
     }
 
-    pub fn set(&mut self, lane: LanePosition) {
-        self.lanes.retain(|other| other.origin != lane.origin);
+    pub fn set_lane(&mut self, lane: LanePosition) {
+        self.lanes.retain(|other_lane| other_lane.origin != lane.origin);
         self.lanes.push(lane);
         self.lanes.sort_by_key(|lane| lane.origin);
     }

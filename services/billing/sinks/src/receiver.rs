@@ -6,12 +6,12 @@ use crate::config::{Destination, SinkConfig};
 use crate::http::HttpReceiver;
 use crate::outcome::{DeliveryError, Eligibility};
 use crate::position::Position;
-use crate::postgres::Postgres;
+use crate::postgres::PostgresReceiver;
 use crate::record::Record;
 
 pub(crate) enum Receiver {
     Http(Box<HttpReceiver>),
-    Postgres(Box<Postgres>),
+    Postgres(Box<PostgresReceiver>),
 }
 
 impl Receiver {
@@ -19,7 +19,7 @@ impl Receiver {
     pub fn new(sink: &SinkConfig) -> Result<Self, String> {
         Ok(match &sink.destination {
             Destination::Http(url, kind) => Self::Http(Box::new(HttpReceiver::new(sink, url, kind)?)),
-            Destination::Postgres(database) => Self::Postgres(Box::new(Postgres::new(sink, database)?)),
+            Destination::Postgres(database) => Self::Postgres(Box::new(PostgresReceiver::new(sink, database)?)),
         })
     }
 

@@ -36,9 +36,9 @@ impl UsageEntry {
                 region: sealed.region,
                 tenant: sealed.tenant,
                 meter: sealed.meter,
-                from: sealed.from,
-                until: Some(sealed.until),
-                quantity: i128::try_from(sealed.counted).unwrap_or(i128::MAX),
+                from: sealed.start_time,
+                until: Some(sealed.end_time),
+                quantity: i128::try_from(sealed.quantity).unwrap_or(i128::MAX),
                 reason: None,
             }),
             LedgerEvent::Adjusted(adjusted) => Some(Self {
@@ -46,9 +46,9 @@ impl UsageEntry {
                 region: adjusted.frame.origin.region,
                 tenant: adjusted.tenant,
                 meter: adjusted.meter,
-                from: adjusted.window,
+                from: adjusted.window_start,
                 until: None,
-                quantity: adjusted.counted,
+                quantity: adjusted.quantity,
                 reason: Some(adjusted.reason.to_string()),
             }),
             LedgerEvent::Added(_) | LedgerEvent::Invoice(_) => None,
@@ -71,18 +71,18 @@ pub(crate) enum Entry {
 pub(crate) struct Record {
     /// The record's id, which is unique even across clusters.
     pub id: String,
-    pub body: Body,
+    pub body: RecordBody,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Body {
-    Usage(Usage),
+pub(crate) enum RecordBody {
+    ResolvedUsage(ResolvedUsage),
     Invoice(Arc<v1::Invoice>),
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Usage {
-    pub used: UsageEntry,
+pub(crate) struct ResolvedUsage {
+    pub entry: UsageEntry,
     pub region: String,
     pub tenant: String,
     /// The organisation that owned the tenant on the day of the usage. This is its latest version, because the customer
@@ -97,8 +97,8 @@ impl Record {
     /// is not known yet.
     pub fn resolve(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
         let (id, body) = match entry {
-            Entry::Used(used) => (&used.id, Body::Usage(Usage::resolve(used, facts)?)),
-            Entry::Invoice(number) => (number, Body::Invoice(facts.invoice(number)?.clone())),
+            Entry::Used(usage_entry) => (&usage_entry.id, RecordBody::ResolvedUsage(ResolvedUsage::resolve(usage_entry, facts)?)),
+            Entry::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?.clone())),
         };
         // The Standard Webhooks signature format joins its fields with `.`, so the id must not contain one.
         let id = format!("{}-{id}", cluster.get(..8).unwrap_or(cluster)).replace('.', "_");
@@ -107,52 +107,52 @@ impl Record {
 
     pub fn entry(&self) -> Entry {
         match &self.body {
-            Body::Usage(usage) => Entry::Used(usage.used.clone()),
-            Body::Invoice(invoice) => Entry::Invoice(invoice.number.clone()),
+            RecordBody::ResolvedUsage(usage) => Entry::Used(usage.entry.clone()),
+            RecordBody::Invoice(invoice) => Entry::Invoice(invoice.number.clone()),
         }
     }
 
-    pub fn usage(&self) -> Option<&Usage> {
+    pub fn usage(&self) -> Option<&ResolvedUsage> {
         match &self.body {
-            Body::Usage(usage) => Some(usage),
-            Body::Invoice(_) => None,
+            RecordBody::ResolvedUsage(usage) => Some(usage),
+            RecordBody::Invoice(_) => None,
         }
     }
 
     /// Returns the start of the usage window, or the time at which the invoice was sealed.
     pub fn time(&self) -> Timestamp {
         match &self.body {
-            Body::Usage(usage) => usage.used.from,
-            Body::Invoice(invoice) => Timestamp(invoice.sealed_at_ms),
+            RecordBody::ResolvedUsage(usage) => usage.entry.from,
+            RecordBody::Invoice(invoice) => Timestamp(invoice.sealed_at_ms),
         }
     }
 
     /// Returns the record as JSON. Quantities and amounts are strings, because most readers parse JSON numbers as
     /// floats.
-    pub fn data(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         match &self.body {
-            Body::Usage(usage) => usage.data(),
-            Body::Invoice(invoice) => invoice_data(invoice),
+            RecordBody::ResolvedUsage(usage) => usage.to_json(),
+            RecordBody::Invoice(invoice) => invoice_to_json(invoice),
         }
     }
 }
 
-impl Usage {
-    fn resolve(used: &UsageEntry, facts: &Facts) -> Option<Self> {
-        let (region, tenant) = (facts.region_name(used.region)?, facts.tenant_name(used.tenant)?);
-        let history = facts.owner(used.tenant, Day::of(used.from)).and_then(|id| facts.organisation(id));
+impl ResolvedUsage {
+    fn resolve(usage_entry: &UsageEntry, facts: &Facts) -> Option<Self> {
+        let (region, tenant) = (facts.region_name(usage_entry.region)?, facts.tenant_name(usage_entry.tenant)?);
+        let organisation_history = facts.billing_owner(usage_entry.tenant, Day::of(usage_entry.from)).and_then(|id| facts.organisation(id));
         let mut labels = BTreeMap::from([("project".to_owned(), tenant.to_owned())]);
-        let mut versions = history.into_iter().flat_map(|history| history.versions().iter().rev());
+        let mut versions = organisation_history.into_iter().flat_map(|organisation_history| organisation_history.versions().iter().rev());
         let last_membership = versions.find_map(|(_, organisation)| {
-            Some((organisation, organisation.tenants.iter().find(|member| member.id == used.tenant.0)?))
+            Some((organisation, organisation.tenants.iter().find(|member| member.id == usage_entry.tenant.0)?))
         });
         if let Some((organisation, member)) = last_membership {
             labels.extend(organisation.labels.clone());
             labels.extend(member.labels.clone());
         }
-        let organisation = history.map(|history| history.newest().clone());
+        let organisation = organisation_history.map(|organisation_history| organisation_history.newest_version().clone());
         Some(Self {
-            used: used.clone(),
+            entry: usage_entry.clone(),
             region: region.to_owned(),
             tenant: tenant.to_owned(),
             organisation,
@@ -160,33 +160,33 @@ impl Usage {
         })
     }
 
-    fn data(&self) -> Value {
-        let (used, organisation) = (&self.used, self.organisation.as_ref());
+    fn to_json(&self) -> Value {
+        let (usage_entry, organisation) = (&self.entry, self.organisation.as_ref());
         let mut data = json!({
             "organisation": organisation.map(|owner| &owner.name), "organisation_id": organisation.map(|owner| owner.id),
-            "tenant": self.tenant, "tenant_id": used.tenant, "region": self.region, "labels": self.labels,
-            "meter": used.meter.as_str(), "unit": used.meter.unit(), "quantity": used.quantity.to_string(),
-            "window_start": rfc3339(used.from),
+            "tenant": self.tenant, "tenant_id": usage_entry.tenant, "region": self.region, "labels": self.labels,
+            "meter": usage_entry.meter.as_str(), "unit": usage_entry.meter.unit(), "quantity": usage_entry.quantity.to_string(),
+            "window_start": format_rfc3339(usage_entry.from),
         });
-        if let Some(until) = used.until {
-            data["window_end"] = rfc3339(until).into();
+        if let Some(until) = usage_entry.until {
+            data["window_end"] = format_rfc3339(until).into();
         }
-        if let Some(reason) = &used.reason {
+        if let Some(reason) = &usage_entry.reason {
             data["reason"] = reason.as_str().into();
         }
         data
     }
 }
 
-fn invoice_data(invoice: &v1::Invoice) -> Value {
-    let kind = |name: &str| name.trim_start_matches("KIND_").to_lowercase();
+fn invoice_to_json(invoice: &v1::Invoice) -> Value {
+    let kind_label = |name: &str| name.trim_start_matches("KIND_").to_lowercase();
     let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let lines = invoice.lines.iter().map(|line| {
         let shares = line.shares.iter().map(|share| {
             json!({ "tenant_id": share.tenant_id, "counted": non_empty(&share.counted), "amount": share.amount })
         });
         json!({
-            "number": line.number, "kind": kind(line.kind().as_str_name()), "description": line.description,
+            "number": line.number, "kind": kind_label(line.kind().as_str_name()), "description": line.description,
             "meter": non_empty(&line.meter), "region": non_empty(&line.region), "first_day": non_empty(&line.first_day),
             "last_day": non_empty(&line.last_day), "quantity": non_empty(&line.quantity), "unit": non_empty(&line.unit),
             "counted": non_empty(&line.counted), "amount": line.amount, "shares": shares.collect::<Value>(),
@@ -196,16 +196,16 @@ fn invoice_data(invoice: &v1::Invoice) -> Value {
         json!({ "id": tenant.id, "name": tenant.name, "labels": tenant.labels, "amount": tenant.amount })
     });
     json!({
-        "number": invoice.number, "kind": kind(invoice.kind().as_str_name()), "organisation": invoice.organisation,
+        "number": invoice.number, "kind": kind_label(invoice.kind().as_str_name()), "organisation": invoice.organisation,
         "organisation_id": invoice.organisation_id, "display_name": invoice.display_name, "month": invoice.month,
         "currency": invoice.currency, "total": invoice.total, "rate_card": invoice.rate_card,
-        "rate_card_version": invoice.rate_card_version, "sealed_at": rfc3339(Timestamp(invoice.sealed_at_ms)),
+        "rate_card_version": invoice.rate_card_version, "sealed_at": format_rfc3339(Timestamp(invoice.sealed_at_ms)),
         "early": invoice.early, "corrects": non_empty(&invoice.corrects), "reason": non_empty(&invoice.reason),
         "digest": invoice.digest, "lines": lines.collect::<Value>(), "tenants": tenants.collect::<Value>(),
     })
 }
 
-pub(crate) fn rfc3339(time: Timestamp) -> String {
+pub(crate) fn format_rfc3339(time: Timestamp) -> String {
     let time = i64::try_from(time.0).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(jiff::Timestamp::MAX).to_string()
 }

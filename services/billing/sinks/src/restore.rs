@@ -13,33 +13,33 @@ use crate::error::SinkError;
 use crate::ledger::build_ledger_to;
 use crate::position::{Position, RestoreRepair};
 use crate::record::UsageEntry;
-use crate::source::{Source, StreamExtent};
+use crate::source::{UsageSource, StreamExtent};
 
 /// Computes the daily usage adjustments caused by frames that arrived late after a region restore. The result depends
 /// only on the arguments, so an interrupted run can recompute it and send the remaining adjustments.
-pub(crate) async fn adjustments(
-    source: &impl Source,
+pub(crate) async fn compute_adjustments(
+    source: &impl UsageSource,
     extent: &StreamExtent,
     position: &Position,
     RestoreRepair { origin, until, .. }: RestoreRepair,
 ) -> Result<Vec<UsageEntry>, SinkError> {
     let lanes = position.lanes().iter().filter(|lane| lane.origin.region == origin.region);
-    let sent: BTreeMap<_, _> =
-        lanes.map(|lane| (lane.origin, lane.next.min(extent.end(lane.origin)))).collect();
-    let mut complete = sent.clone();
-    complete.insert(origin, until);
+    let sent_ends: BTreeMap<_, _> =
+        lanes.map(|lane| (lane.origin, lane.next.min(extent.lane_end(lane.origin)))).collect();
+    let mut repaired_ends = sent_ends.clone();
+    repaired_ends.insert(origin, until);
     let mut differences: BTreeMap<(Day, TenantId, Meter), i128> = BTreeMap::new();
-    for (ends, sign) in [(sent, -1), (complete, 1)] {
+    for (lane_ends, sign) in [(sent_ends, -1), (repaired_ends, 1)] {
         let mut accumulate = |event| {
-            if let Some(used) = UsageEntry::from_event(event) {
-                let sum = differences.entry((Day::of(used.from), used.tenant, used.meter)).or_default();
-                *sum = sum.saturating_add(used.quantity.saturating_mul(sign));
+            if let Some(usage) = UsageEntry::from_event(event) {
+                let sum = differences.entry((Day::of(usage.from), usage.tenant, usage.meter)).or_default();
+                *sum = sum.saturating_add(usage.quantity.saturating_mul(sign));
             }
         };
-        build_ledger_to(source, extent, &ends, &mut accumulate).await?;
+        build_ledger_to(source, extent, &lane_ends, &mut accumulate).await?;
     }
-    let changed = differences.into_iter().filter(|(_, quantity)| *quantity != 0);
-    let used = changed.map(|((day, tenant, meter), quantity)| UsageEntry {
+    let nonzero_differences = differences.into_iter().filter(|(_, quantity)| *quantity != 0);
+    let usage = nonzero_differences.map(|((day, tenant, meter), quantity)| UsageEntry {
         id: format!("restore-{origin}-{until}-{day}-{tenant}-{meter}"),
         region: origin.region,
         tenant,
@@ -49,5 +49,5 @@ pub(crate) async fn adjustments(
         quantity,
         reason: Some(AdjustmentReason::AfterRestore.to_string()),
     });
-    Ok(used.collect())
+    Ok(usage.collect())
 }

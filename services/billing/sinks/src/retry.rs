@@ -15,7 +15,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 #[derive(Clone, Copy, Debug)]
 pub struct RunOptions {
     /// If set, `run` returns once each sink has caught up or has been failing for this long. If `None`, it never stops.
-    pub once: Option<Duration>,
+    pub run_once_timeout: Option<Duration>,
     /// The interval between polls of the usage stream for new frames.
     pub poll_interval: Duration,
     /// The maximum delay after the first failure. It doubles with each further failure.
@@ -27,16 +27,16 @@ pub struct RunOptions {
 impl Default for RunOptions {
     fn default() -> Self {
         let seconds = Duration::from_secs;
-        Self { once: None, poll_interval: seconds(5), initial_backoff: seconds(1), max_backoff: seconds(300) }
+        Self { run_once_timeout: None, poll_interval: seconds(5), initial_backoff: seconds(1), max_backoff: seconds(300) }
     }
 }
 
 impl RunOptions {
     /// Returns a random delay between 50% and 100% of the exponential backoff, so that sinks which failed together do
     /// not retry together.
-    fn backoff(&self, failures: u32, random: u8) -> Duration {
-        let half = self.initial_backoff.saturating_mul(1 << failures.min(20)).min(self.max_backoff) / 2;
-        half + half * u32::from(random) / 255
+    fn backoff(&self, failure_count: u32, random: u8) -> Duration {
+        let half_delay = self.initial_backoff.saturating_mul(1 << failure_count.min(20)).min(self.max_backoff) / 2;
+        half_delay + half_delay * u32::from(random) / 255
     }
 }
 
@@ -65,18 +65,18 @@ pub enum SinkEvent {
 }
 
 /// Tracks the failures and backoff of one sink.
-pub(crate) struct Retry<'a> {
-    pub sink: &'a str,
-    pub state: &'a StateFile,
+pub(crate) struct RetryTracker<'a> {
+    pub sink_name: &'a str,
+    pub state_file: &'a StateFile,
     pub options: RunOptions,
     pub listener: &'a dyn Fn(&str, SinkEvent),
     /// The time of the first failure since the last success, and the number of failures since then.
-    pub failing: Option<(Instant, u32)>,
+    pub failure_streak: Option<(Instant, u32)>,
 }
 
-impl Retry<'_> {
+impl RetryTracker<'_> {
     pub fn notify(&self, event: SinkEvent) {
-        (self.listener)(self.sink, event);
+        (self.listener)(self.sink_name, event);
     }
 
     /// Records a failure and sleeps until the next attempt is due.
@@ -85,19 +85,19 @@ impl Retry<'_> {
         error: SinkError,
         retry_after: Option<Duration>,
     ) -> Result<(), SinkError> {
-        let (since, failures) = self.failing.unwrap_or((Instant::now(), 0));
-        self.failing = Some((since, failures.saturating_add(1)));
+        let (failing_since, failure_count) = self.failure_streak.unwrap_or((Instant::now(), 0));
+        self.failure_streak = Some((failing_since, failure_count.saturating_add(1)));
         let reason = error.to_string();
-        self.state.update_sink(self.sink, |state| {
-            let since = state.trouble.as_ref().map_or_else(|| SystemClock.now(), |failure| failure.since);
-            state.trouble = Some(SinkFailure { since, why: reason.clone() });
+        self.state_file.update_sink(self.sink_name, |state| {
+            let failing_since = state.trouble.as_ref().map_or_else(|| SystemClock.now(), |failure| failure.since);
+            state.trouble = Some(SinkFailure { since: failing_since, why: reason.clone() });
         })?;
         let mut random = [u8::MAX];
         // If the random generator fails, `random` stays at its maximum, which selects the full backoff delay.
         let _ = aws_lc_rs::rand::fill(&mut random);
         let retry_in =
-            self.options.backoff(failures, random[0]) + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
-        if self.options.once.is_some_and(|timeout| since.elapsed() + retry_in > timeout) {
+            self.options.backoff(failure_count, random[0]) + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
+        if self.options.run_once_timeout.is_some_and(|timeout| failing_since.elapsed() + retry_in > timeout) {
             return Err(error);
         }
         self.notify(SinkEvent::Failed { reason, retry_in });
@@ -106,9 +106,9 @@ impl Retry<'_> {
     }
 
     pub fn record_success(&mut self) -> Result<(), SinkError> {
-        if self.failing.take().is_some() {
+        if self.failure_streak.take().is_some() {
             self.notify(SinkEvent::Recovered);
         }
-        self.state.update_sink(self.sink, |state| state.trouble = None)
+        self.state_file.update_sink(self.sink_name, |state| state.trouble = None)
     }
 }

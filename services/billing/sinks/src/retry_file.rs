@@ -22,16 +22,16 @@ pub(crate) struct RetryFile {
 }
 
 impl RetryFile {
-    pub fn rejected(state: &Path, sink: &str) -> Self {
-        Self { path: state.with_added_extension(format!("{sink}.refused")) }
+    pub fn for_rejected(state_path: &Path, sink: &str) -> Self {
+        Self { path: state_path.with_added_extension(format!("{sink}.refused")) }
     }
 
-    pub fn unassigned(state: &Path, sink: &str) -> Self {
-        Self { path: state.with_added_extension(format!("{sink}.unassigned")) }
+    pub fn for_unassigned(state_path: &Path, sink: &str) -> Self {
+        Self { path: state_path.with_added_extension(format!("{sink}.unassigned")) }
     }
 
     /// Returns an empty temporary retry file, which collects the records that fail again and then replaces `self`.
-    pub fn replacement(&self) -> Result<Self, SinkError> {
+    pub fn create_replacement(&self) -> Result<Self, SinkError> {
         // Keep the `.anew` extension of earlier releases, so that their leftover temporary files are removed too.
         let replacement = Self { path: self.path.with_added_extension("anew") };
         replacement.remove().map_err(|error| replacement.file_error(&error))?;
@@ -62,7 +62,7 @@ impl RetryFile {
 
     fn append(&self, records: &[DeferredRecord]) -> io::Result<()> {
         if !self.path.try_exists()? {
-            meridian_files::replace(&self.path, b"", meridian_files::Readers::Owner)?;
+            meridian_files::replace(&self.path, b"", meridian_files::ReadAccess::Owner)?;
         }
         let mut file = OpenOptions::new().read(true).append(true).open(&self.path)?;
         let (mut lines, mut last_byte) = (Vec::new(), *b"\n");

@@ -11,30 +11,30 @@ use crate::delivery::Deliverer;
 use crate::error::SinkError;
 use crate::follower::Follower;
 use crate::receiver::Receiver;
-use crate::retry::{Retry, RunOptions, SinkEvent};
+use crate::retry::{RetryTracker, RunOptions, SinkEvent};
 use crate::retry_file::RetryFile;
-use crate::source::{Source, StreamExtent, read_chunk};
+use crate::source::{UsageSource, StreamExtent, read_chunk};
 use crate::state::{SinkFailure, State, StateFile};
 
 /// Runs the sinks concurrently. The future may be dropped at any time, because the next run resends what was in flight.
 /// If [`RunOptions::run_once_timeout`] is set, returns the sinks that failed once all have stopped.
 pub async fn run(
     config: &Config,
-    source: &impl Source,
+    source: &impl UsageSource,
     options: RunOptions,
     listener: &dyn Fn(&str, SinkEvent),
 ) -> Result<Vec<(String, SinkError)>, SinkError> {
-    let state = StateFile::open(config)?;
+    let state_file = StateFile::open(config)?;
     let mut followers = Vec::new();
     for sink in &config.sinks {
         let receiver = Receiver::new(sink)
             .map_err(|reason| SinkError::Input(format!("sink {}: {reason}", sink.name)))?;
-        let retry = Retry { sink: &sink.name, state: &state, options, listener, failing: None };
-        let unassigned = RetryFile::unassigned(state.path(), &sink.name);
-        let deliverer = Deliverer { sink, receiver, retry, position: state.position(&sink.name), unassigned };
+        let retry = RetryTracker { sink_name: &sink.name, state_file: &state_file, options, listener, failure_streak: None };
+        let unassigned_file = RetryFile::for_unassigned(state_file.path(), &sink.name);
+        let deliverer = Deliverer { sink, receiver, retry, position: state_file.position(&sink.name), unassigned_file };
         followers.push(async move {
             let result = Box::pin(Follower::new(source, deliverer).follow()).await;
-            match (result, options.once) {
+            match (result, options.run_once_timeout) {
                 (Err(error), Some(_)) => Ok(Some((sink.name.clone(), error))),
                 // In continuous mode a sink only stops on a disk or cluster error. These affect all sinks, so fail the
                 // whole run.
@@ -42,7 +42,7 @@ pub async fn run(
             }
         });
     }
-    state.claim(&source.extent().await?.cluster)?;
+    state_file.bind_to_cluster(&source.extent().await?.cluster)?;
     Ok(futures::future::try_join_all(followers).await?.into_iter().flatten().collect())
 }
 
@@ -59,11 +59,11 @@ pub struct CheckResult {
 ///
 /// # Errors
 /// Fails if the state file is invalid or belongs to another cluster, or the stream cannot be read.
-pub async fn check(config: &Config, source: &impl Source) -> Result<Vec<CheckResult>, SinkError> {
+pub async fn check(config: &Config, source: &impl UsageSource) -> Result<Vec<CheckResult>, SinkError> {
     let extent = source.extent().await?;
-    State::read(config)?.check_cluster(&config.state, &extent.cluster)?;
+    State::read(config)?.check_cluster(&config.state_path, &extent.cluster)?;
     // Permission to describe a stream does not imply permission to read it.
-    if let Some((&origin, &end)) = extent.ends.iter().find(|(_, end)| end.0 > 0) {
+    if let Some((&origin, &end)) = extent.lane_ends.iter().find(|(_, end)| end.0 > 0) {
         read_chunk(source, &extent, origin, (end.0 - 1).into(), end).await?;
     }
     let cluster = &extent.cluster;
@@ -100,18 +100,18 @@ pub struct SinkStatus {
 ///
 /// # Errors
 /// Fails if the state file is invalid or belongs to another cluster.
-pub fn status(config: &Config, extent: Option<&StreamExtent>) -> Result<Vec<SinkStatus>, SinkError> {
+pub fn read_statuses(config: &Config, extent: Option<&StreamExtent>) -> Result<Vec<SinkStatus>, SinkError> {
     let mut state = State::read(config)?;
     if let Some(extent) = extent {
-        state.check_cluster(&config.state, &extent.cluster)?;
+        state.check_cluster(&config.state_path, &extent.cluster)?;
     }
     let mut statuses = Vec::new();
     for sink in &config.sinks {
         let sink_state = state.sinks.remove(&sink.name).unwrap_or_default();
-        let rejected_file = RetryFile::rejected(&config.state, &sink.name);
-        let behind = |extent: &StreamExtent| {
+        let rejected_file = RetryFile::for_rejected(&config.state_path, &sink.name);
+        let count_unread_frames = |extent: &StreamExtent| {
             extent
-                .ends
+                .lane_ends
                 .iter()
                 .map(|(origin, end)| end.0.saturating_sub(sink_state.position.lane(*origin).next.0))
                 .sum()
@@ -124,7 +124,7 @@ pub fn status(config: &Config, extent: Option<&StreamExtent>) -> Result<Vec<Sink
             set_aside: rejected_file.read()?.try_fold(0, |count, record| record.map(|_| count + 1))?,
             refused_file: rejected_file.path,
             through: Some(sink_state.through).filter(|through| through.0 > 0),
-            frames_behind: extent.map(behind),
+            frames_behind: extent.map(count_unread_frames),
             trouble: sink_state.trouble,
         });
     }

@@ -12,7 +12,7 @@ const MAX_SECRET_BYTES: u64 = 4096;
 #[derive(Clone)]
 pub(crate) enum SecretSource {
     File(PathBuf),
-    Variable(String),
+    EnvVar(String),
 }
 
 /// A secret value. Deliberately implements neither `Debug` nor `Display`.
@@ -21,7 +21,7 @@ pub(crate) struct Secret(String);
 impl SecretSource {
     pub fn read(&self) -> Result<Secret, String> {
         let text = match self {
-            Self::Variable(name) => std::env::var(name)
+            Self::EnvVar(name) => std::env::var(name)
                 .map_err(|_| "secret_variable refers to an environment variable that is not set")?,
             Self::File(path) => {
                 let read_error = |error: std::io::Error| format!("cannot read secret_file: {error}");

@@ -24,17 +24,17 @@ pub struct StreamExtent {
     /// The stream's id.
     pub stream: StreamId,
     /// The end offset of each lane.
-    pub ends: BTreeMap<Origin, Offset>,
+    pub lane_ends: BTreeMap<Origin, Offset>,
 }
 
 impl StreamExtent {
-    pub(crate) fn end(&self, origin: Origin) -> Offset {
-        self.ends.get(&origin).copied().unwrap_or_default()
+    pub(crate) fn lane_end(&self, origin: Origin) -> Offset {
+        self.lane_ends.get(&origin).copied().unwrap_or_default()
     }
 }
 
 /// A source of the `system/usage` stream, such as a [`Client`] of tenant `system`.
-pub trait Source {
+pub trait UsageSource {
     /// Returns the current end of each lane.
     fn extent(&self) -> impl Future<Output = Result<StreamExtent, SinkError>>;
 
@@ -49,7 +49,7 @@ pub trait Source {
     ) -> impl Future<Output = Result<Vec<Bytes>, SinkError>>;
 }
 
-impl Source for Client {
+impl UsageSource for Client {
     async fn extent(&self) -> Result<StreamExtent, SinkError> {
         let admin = self.admin();
         let mut lanes = Box::pin(admin.list_lanes(USAGE_STREAM)).await;
@@ -73,7 +73,7 @@ impl Source for Client {
         Ok(StreamExtent {
             cluster: Box::pin(admin.topology()).await?.cluster_uuid,
             stream: lanes.first().map(|lane_extent| lane_extent.lane.stream).unwrap_or_default(),
-            ends: lanes.iter().map(|lane_extent| (lane_extent.lane.origin, lane_extent.end)).collect(),
+            lane_ends: lanes.iter().map(|lane_extent| (lane_extent.lane.origin, lane_extent.end)).collect(),
         })
     }
 
@@ -86,37 +86,37 @@ impl Source for Client {
     ) -> Result<Vec<Bytes>, SinkError> {
         // A subscription covers all lanes, so start every lane except `origin`'s at its end.
         let mut cursor = Cursor::start(extent.stream);
-        extent.ends.iter().for_each(|(origin, end)| cursor.set(*origin, Partition(0), *end));
+        extent.lane_ends.iter().for_each(|(origin, end)| cursor.set(*origin, Partition(0), *end));
         cursor.set(origin, Partition(0), from);
         let options =
             ConsumerOptions { from: StartFrom::Cursor(cursor), credit_bytes: 1 << 20, timeout: READ_TIMEOUT };
         let mut consumer = self.consumer(USAGE_STREAM, options)?;
-        let (mut values, mut bytes) = (Vec::new(), 0);
-        while bytes < MAX_CHUNK_BYTES && from.plus(values.len() as u64) < until {
-            let next = async {
+        let (mut values, mut chunk_bytes) = (Vec::new(), 0);
+        while chunk_bytes < MAX_CHUNK_BYTES && from.plus(values.len() as u64) < until {
+            let next_value = async {
                 loop {
                     match consumer.next().await? {
                         Item::Event(event) if event.lane.origin == origin => {
                             return Ok(event.value.unwrap_or_default());
                         }
                         Item::Gap(gap) if gap.lane.origin == origin => {
-                            return Err(missing_frames(origin, gap.first, gap.next));
+                            return Err(missing_frames_error(origin, gap.first, gap.next));
                         }
                         Item::Event(_) | Item::Gap(_) | Item::Mark(_) => {}
                     }
                 }
             };
-            let value = Box::pin(timeout(READ_TIMEOUT, next)).await;
+            let value = Box::pin(timeout(READ_TIMEOUT, next_value)).await;
             let value =
-                value.map_err(|_| missing_frames(origin, from.plus(values.len() as u64), until))??;
-            bytes += value.len() + size_of::<Bytes>();
+                value.map_err(|_| missing_frames_error(origin, from.plus(values.len() as u64), until))??;
+            chunk_bytes += value.len() + size_of::<Bytes>();
             values.push(value);
         }
         Ok(values)
     }
 }
 
-fn missing_frames(origin: Origin, from: Offset, until: Offset) -> SinkError {
+fn missing_frames_error(origin: Origin, from: Offset, until: Offset) -> SinkError {
     SinkError::MissingFrames(format!(
         "this region is missing usage frames {from} to {} from origin {origin}; retry, or use another region",
         until.0.saturating_sub(1)
@@ -125,7 +125,7 @@ fn missing_frames(origin: Origin, from: Offset, until: Offset) -> SinkError {
 
 /// Reads the next chunk of a lane, with each value's offset. Empty if `from >= until`.
 pub(crate) async fn read_chunk(
-    source: &impl Source,
+    source: &impl UsageSource,
     extent: &StreamExtent,
     origin: Origin,
     from: Offset,
@@ -134,12 +134,12 @@ pub(crate) async fn read_chunk(
     if from >= until {
         return Ok(Vec::new());
     }
-    if extent.end(origin) < until {
-        return Err(missing_frames(origin, extent.end(origin), until));
+    if extent.lane_end(origin) < until {
+        return Err(missing_frames_error(origin, extent.lane_end(origin), until));
     }
     let values = Box::pin(source.read(extent, origin, from, until)).await?;
     if values.is_empty() {
-        return Err(missing_frames(origin, from, until));
+        return Err(missing_frames_error(origin, from, until));
     }
     Ok((from.0..until.0).map(Offset).zip(values).collect())
 }

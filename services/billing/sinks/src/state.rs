@@ -7,7 +7,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use meridian_files::Readers;
+use meridian_files::ReadAccess;
 use meridian_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::error::SinkError;
 use crate::position::Position;
 
-const VERSION: u32 = 1;
+const STATE_FILE_VERSION: u32 = 1;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct State {
@@ -47,28 +47,28 @@ pub struct SinkFailure {
 
 impl State {
     pub fn read(config: &Config) -> Result<Self, SinkError> {
-        let path = &config.state;
-        let invalid = |reason: String| SinkError::Input(format!("{}: {reason}", path.display()));
+        let path = &config.state_path;
+        let invalid_file_error = |reason: String| SinkError::Input(format!("{}: {reason}", path.display()));
         let mut state = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
-                invalid(format!(
+                invalid_file_error(format!(
                     "invalid state file for this release ({error}); restore the file from a backup. \
                      Without a state file, all records are sent again"
                 ))
             })?,
-            Err(error) if error.kind() == ErrorKind::NotFound => Self { version: VERSION, ..Self::default() },
+            Err(error) if error.kind() == ErrorKind::NotFound => Self { version: STATE_FILE_VERSION, ..Self::default() },
             Err(error) => return Err(SinkError::file(path, &error)),
         };
-        if state.version != VERSION {
-            return Err(invalid(
+        if state.version != STATE_FILE_VERSION {
+            return Err(invalid_file_error(
                 "the state file was written by a newer release; use that release".to_owned(),
             ));
         }
         for sink in &config.sinks {
-            let initial = SinkState { kind: sink.kind.clone(), ..SinkState::default() };
-            let kind = &state.sinks.entry(sink.name.clone()).or_insert(initial).kind;
+            let initial_state = SinkState { kind: sink.kind.clone(), ..SinkState::default() };
+            let kind = &state.sinks.entry(sink.name.clone()).or_insert(initial_state).kind;
             if *kind != sink.kind {
-                return Err(invalid(format!(
+                return Err(invalid_file_error(format!(
                     "sink {} was previously of kind {kind}; give the new sink another name",
                     sink.name
                 )));
@@ -100,27 +100,27 @@ pub(crate) struct StateFile {
 
 impl StateFile {
     pub fn open(config: &Config) -> Result<Self, SinkError> {
-        let path = config.state.with_added_extension("lock");
+        let path = config.state_path.with_added_extension("lock");
         let file_error = |error| SinkError::file(&path, &error);
         let lock =
             OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(file_error)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => SinkError::Input(format!(
                 "another `meridian sink run` is using {}; stop that process first",
-                config.state.display()
+                config.state_path.display()
             )),
             TryLockError::Error(error) => file_error(error),
         })?;
-        Ok(Self { path: config.state.clone(), state: RefCell::new(State::read(config)?), _lock: lock })
+        Ok(Self { path: config.state_path.clone(), state: RefCell::new(State::read(config)?), _lock: lock })
     }
 
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    pub fn claim(&self, cluster: &str) -> Result<(), SinkError> {
+    pub fn bind_to_cluster(&self, cluster: &str) -> Result<(), SinkError> {
         self.state.borrow().check_cluster(&self.path, cluster)?;
-        self.write(|state| state.cluster = Some(cluster.to_owned()))
+        self.update_and_save(|state| state.cluster = Some(cluster.to_owned()))
     }
 
     pub fn position(&self, sink: &str) -> Position {
@@ -128,16 +128,16 @@ impl StateFile {
     }
 
     pub fn update_sink(&self, sink: &str, change: impl FnOnce(&mut SinkState)) -> Result<(), SinkError> {
-        self.write(|state| change(state.sinks.entry(sink.to_owned()).or_default()))
+        self.update_and_save(|state| change(state.sinks.entry(sink.to_owned()).or_default()))
     }
 
-    fn write(&self, change: impl FnOnce(&mut State)) -> Result<(), SinkError> {
+    fn update_and_save(&self, change: impl FnOnce(&mut State)) -> Result<(), SinkError> {
         let mut state = self.state.borrow().clone();
         change(&mut state);
         if state != *self.state.borrow() {
             let bytes = serde_json::to_vec_pretty(&state).map_err(std::io::Error::from);
-            let written = bytes.and_then(|bytes| meridian_files::replace(&self.path, &bytes, Readers::Owner));
-            written.map_err(|error| SinkError::file(&self.path, &error))?;
+            let write_result = bytes.and_then(|bytes| meridian_files::replace(&self.path, &bytes, ReadAccess::Owner));
+            write_result.map_err(|error| SinkError::file(&self.path, &error))?;
             self.state.replace(state);
         }
         Ok(())

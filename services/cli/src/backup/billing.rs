@@ -13,9 +13,9 @@ use super::{LocationArgs, LocationOutputArgs, to_failure};
 
 /// `backup usage`.
 #[derive(Debug, clap::Args)]
-pub struct Usage {
+pub struct UsageArgs {
     #[command(flatten)]
-    from: LocationArgs,
+    source: LocationArgs,
     /// Backup number to read. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -25,9 +25,9 @@ pub struct Usage {
 
 /// `backup invoices`.
 #[derive(Debug, clap::Args)]
-pub struct Invoices {
+pub struct InvoicesArgs {
     #[command(flatten)]
-    from: LocationOutputArgs,
+    source: LocationOutputArgs,
     /// Backup number to read. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -35,9 +35,9 @@ pub struct Invoices {
 
 /// `backup invoice`.
 #[derive(Debug, clap::Args)]
-pub struct Invoice {
+pub struct InvoiceArgs {
     #[command(flatten)]
-    from: LocationArgs,
+    source: LocationArgs,
     /// Backup number to read. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -48,9 +48,9 @@ pub struct Invoice {
 }
 
 /// Returns the usage ledger of a backup, and the month in which the backup was created.
-async fn load_ledger(from: &LocationArgs, number: Option<u64>) -> Result<(Ledger, Month), Failure> {
+async fn load_ledger(location_args: &LocationArgs, backup_number: Option<u64>) -> Result<(Ledger, Month), Failure> {
     let (mut ledger, mut result) = (Ledger::default(), Ok(()));
-    let created_at = meridian_backup::read_usage(&from.location()?, number, &mut |origin, offset, frame| {
+    let created_at = meridian_backup::read_usage(&location_args.location()?, backup_number, &mut |origin, offset, frame| {
         if result.is_ok() {
             result = ledger.apply(origin, offset, frame);
         }
@@ -67,17 +67,17 @@ async fn load_ledger(from: &LocationArgs, number: Option<u64>) -> Result<(Ledger
 }
 
 /// Runs `backup usage`.
-pub async fn usage(args: Usage) -> Outcome {
-    let (ledger, backup_month) = load_ledger(&args.from, args.backup).await?;
-    args.query.print_from(&ledger, backup_month)
+pub async fn show_usage(args: UsageArgs) -> Outcome {
+    let (ledger, backup_month) = load_ledger(&args.source, args.backup).await?;
+    args.query.print_ledger_usage(&ledger, backup_month)
 }
 
 /// Runs `backup invoices`.
-pub async fn invoices(args: Invoices) -> Outcome {
-    let (ledger, _) = load_ledger(&args.from.backups, args.backup).await?;
+pub async fn list_invoices(args: InvoicesArgs) -> Outcome {
+    let (ledger, _) = load_ledger(&args.source.location_args, args.backup).await?;
     let summaries: Vec<_> =
         ledger.facts().invoices().iter().rev().map(|document| meridian_invoice::summary(document)).collect();
-    match args.from.json {
+    match args.source.json {
         true => summaries.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
         false => output::text(page::list_page(&summaries).text())?,
     }
@@ -92,12 +92,12 @@ fn with_backup_commands(message: &str) -> String {
 }
 
 /// Runs `backup invoice`.
-pub async fn invoice(args: Invoice) -> Outcome {
-    let (ledger, backup_month) = load_ledger(&args.from, args.backup).await?;
-    let result = meridian_invoice::find(&ledger, &args.selector.to_ref(), backup_month);
+pub async fn show_invoice(args: InvoiceArgs) -> Outcome {
+    let (ledger, backup_month) = load_ledger(&args.source, args.backup).await?;
+    let result = meridian_invoice::find_invoice(&ledger, &args.selector.to_ref(), backup_month);
     let invoice = result.map_err(|error| Failure::input(with_backup_commands(&error.message)))?;
     let documents = ledger.facts().invoices_of(invoice.organisation_id).iter();
-    let notes = documents.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
-    let notes: Vec<_> = notes.map(|note| meridian_invoice::summary(note)).collect();
-    args.output.render(&invoice, &notes)
+    let credit_notes = documents.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
+    let credit_notes: Vec<_> = credit_notes.map(|note| meridian_invoice::summary(note)).collect();
+    args.output.render(&invoice, &credit_notes)
 }

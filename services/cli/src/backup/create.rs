@@ -15,7 +15,7 @@ use super::{
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    to: LocationOutputArgs,
+    destination: LocationOutputArgs,
     /// Create a full backup instead of an incremental one. A full backup does not depend on earlier backups, so `backup
     /// prune` can delete all of their data.
     #[arg(long)]
@@ -25,20 +25,20 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let client = args.target.client(args.to.backups.timeout)?;
-    Location::create_dir(&args.to.backups.place).map_err(to_failure)?;
-    let location = args.to.backups.location()?;
-    let created = meridian_backup::create(
+    let client = args.target.client(args.destination.location_args.timeout)?;
+    Location::create_dir(&args.destination.location_args.place).map_err(to_failure)?;
+    let location = args.destination.location_args.location()?;
+    let summary = meridian_backup::create(
         &location,
         &client,
         args.full,
-        args.to.backups.timeout,
+        args.destination.location_args.timeout,
         &progress_printer("copied"),
     )
     .await
     .map_err(to_failure)?;
     let BackupSummary {
-        number,
+        backup_number,
         cluster,
         streams,
         inaccessible_streams,
@@ -47,24 +47,24 @@ pub async fn run(args: Args) -> Outcome {
         new_bytes,
         omissions,
         ..
-    } = created;
+    } = summary;
     print_missing(&omissions);
     print_warnings(
         &location,
-        number,
-        &created.deleted,
-        &created.retained_elsewhere,
-        &created.unreachable_regions,
+        backup_number,
+        &summary.deleted_streams,
+        &summary.retained_elsewhere,
+        &summary.unreachable_regions,
     );
-    if args.to.json {
+    if args.destination.json {
         output::json(&json!({
-            "backup": number, "cluster": cluster, "streams": streams, "groups": created.groups, "unseen": inaccessible_streams, "events": events,
-            "new_events": new_events, "new_bytes": new_bytes, "lacking": omissions, "incomplete": created.incomplete_streams, "deleted": streams_json(&created.deleted),
-            "kept_elsewhere": created.retained_elsewhere.iter().map(|(region, entries)| (region, streams_json(entries))).collect::<BTreeMap<_, _>>(),
+            "backup": backup_number, "cluster": cluster, "streams": streams, "groups": summary.groups, "unseen": inaccessible_streams, "events": events,
+            "new_events": new_events, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_streams, "deleted": streams_json(&summary.deleted_streams),
+            "kept_elsewhere": summary.retained_elsewhere.iter().map(|(region, entries)| (region, streams_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
     } else {
         output::line(format_args!(
-            "backup {number} in {}: {}, {}; new: {} ({})",
+            "backup {backup_number} in {}: {}, {}; new: {} ({})",
             location.name(),
             human::pluralise(streams as u64, "stream"),
             human::events(events),
@@ -79,46 +79,46 @@ pub async fn run(args: Args) -> Outcome {
             human::pluralise(inaccessible_streams as u64, "stream")
         );
     }
-    if created.incomplete_streams > 0 {
-        let streams = human::pluralise(created.incomplete_streams as u64, "stream");
+    if summary.incomplete_streams > 0 {
+        let streams = human::pluralise(summary.incomplete_streams as u64, "stream");
         eprintln!(
-            "meridian: backup {number} was created but is incomplete: events may be missing from {streams}"
+            "meridian: backup {backup_number} was created but is incomplete: events may be missing from {streams}"
         );
     }
-    Ok(if inaccessible_streams > 0 || created.incomplete_streams > 0 { Exit::CheckFailed } else { Exit::Ok })
+    Ok(if inaccessible_streams > 0 || summary.incomplete_streams > 0 { Exit::CheckFailed } else { Exit::Ok })
 }
 
 /// Warns about data that the user may expect in this backup but that it lacks.
 fn print_warnings(
     location: &Location,
-    number: u64,
-    deleted: &[StreamEventCount],
-    kept_elsewhere: &BTreeMap<String, Vec<StreamEventCount>>,
-    unreachable: &[String],
+    backup_number: u64,
+    deleted_streams: &[StreamEventCount],
+    retained_in_other_regions: &BTreeMap<String, Vec<StreamEventCount>>,
+    unreachable_regions: &[String],
 ) {
-    if number == 1 {
+    if backup_number == 1 {
         let name = location.name();
         eprintln!(
             "meridian: this is the first backup in {name}; if you expected earlier backups there, check \
              that the location is correct and mounted"
         );
     }
-    if !deleted.is_empty() {
-        let previous = number - 1;
+    if !deleted_streams.is_empty() {
+        let previous_number = backup_number - 1;
         eprintln!(
-            "meridian: this backup omits streams that were deleted from the cluster: {}. Backup {previous} \
+            "meridian: this backup omits streams that were deleted from the cluster: {}. Backup {previous_number} \
              still contains those streams",
-            format_streams(deleted)
+            format_streams(deleted_streams)
         );
     }
-    for (region, streams) in kept_elsewhere {
+    for (region, streams) in retained_in_other_regions {
         eprintln!(
             "meridian: some events in region {region} are not in this backup: {}. To include them, \
              create a backup with `--full --region {region}`",
             format_streams(streams)
         );
     }
-    for region in unreachable {
+    for region in unreachable_regions {
         eprintln!(
             "meridian: cannot check region {region} for events that are not in this backup: the region \
              did not respond"

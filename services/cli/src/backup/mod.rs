@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of items listed in human-readable output.
-const MAX_LISTED: usize = 10;
+const MAX_LISTED_ITEMS: usize = 10;
 
 /// Backup commands.
 #[derive(Debug, Subcommand)]
@@ -39,12 +39,12 @@ pub enum Command {
     Prune(prune::Args),
     /// Show the usage recorded in a backup. Defaults to the month in which the backup was created. Does not need a
     /// cluster.
-    Usage(billing::Usage),
+    Usage(billing::UsageArgs),
     /// List the sealed invoices and credit notes in a backup. Does not need a cluster.
-    Invoices(billing::Invoices),
+    Invoices(billing::InvoicesArgs),
     /// Show an invoice or a credit note from a backup. Can also show a draft invoice for an organisation's unbilled
     /// usage. Does not need a cluster.
-    Invoice(billing::Invoice),
+    Invoice(billing::InvoiceArgs),
 }
 
 pub async fn run(command: Command) -> Outcome {
@@ -54,9 +54,9 @@ pub async fn run(command: Command) -> Outcome {
         Command::Restore(args) => Box::pin(run_interruptible(restore::run(args))).await,
         // Pruning is safe to kill at any moment, including at the prompt, so it needs no signal handler.
         Command::Prune(args) => prune::run(args).await,
-        Command::Usage(args) => Box::pin(billing::usage(args)).await,
-        Command::Invoices(args) => Box::pin(billing::invoices(args)).await,
-        Command::Invoice(args) => Box::pin(billing::invoice(args)).await,
+        Command::Usage(args) => Box::pin(billing::show_usage(args)).await,
+        Command::Invoices(args) => Box::pin(billing::list_invoices(args)).await,
+        Command::Invoice(args) => Box::pin(billing::show_invoice(args)).await,
     }
 }
 
@@ -88,7 +88,7 @@ struct LocationArgs {
 #[derive(Debug, Args)]
 struct LocationOutputArgs {
     #[command(flatten)]
-    backups: LocationArgs,
+    location_args: LocationArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -112,7 +112,7 @@ struct RegionArgs {
 
 impl RegionArgs {
     fn client(&self, timeout: Duration) -> Result<Client, Failure> {
-        self.cluster.region(self.region.clone(), timeout)
+        self.cluster.region_client(self.region.clone(), timeout)
     }
 }
 
@@ -133,14 +133,14 @@ fn to_failure(error: BackupError) -> Failure {
 
 /// Returns a callback that prints progress at most once per `PROGRESS_INTERVAL`.
 fn progress_printer(verb: &'static str) -> impl Fn(Progress) + Sync {
-    let last_printed = Mutex::new(Instant::now());
+    let last_printed_at = Mutex::new(Instant::now());
     move |progress| {
-        let Ok(mut last_printed) = last_printed.lock() else { return };
-        if last_printed.elapsed() >= PROGRESS_INTERVAL {
-            *last_printed = Instant::now();
-            let Progress { streams, total_streams, events, bytes } = progress;
+        let Ok(mut last_printed_at) = last_printed_at.lock() else { return };
+        if last_printed_at.elapsed() >= PROGRESS_INTERVAL {
+            *last_printed_at = Instant::now();
+            let Progress { completed_streams, total_streams, events, bytes } = progress;
             let (events, bytes) = (human::events(events), human::bytes(bytes));
-            eprintln!("{streams} of {total_streams} streams, {events} {verb} ({bytes})");
+            eprintln!("{completed_streams} of {total_streams} streams, {events} {verb} ({bytes})");
         }
     }
 }
@@ -149,11 +149,11 @@ fn progress_printer(verb: &'static str) -> impl Fn(Progress) + Sync {
 fn format_streams(streams: &[StreamEventCount]) -> String {
     let entries = streams
         .iter()
-        .take(MAX_LISTED)
+        .take(MAX_LISTED_ITEMS)
         .map(|entry| format!("{} ({})", entry.stream, human::events(entry.events)));
     let mut names: Vec<String> = entries.collect();
-    if streams.len() > MAX_LISTED {
-        names.push(format!("and {} more (--json lists all)", streams.len() - MAX_LISTED));
+    if streams.len() > MAX_LISTED_ITEMS {
+        names.push(format!("and {} more (--json lists all)", streams.len() - MAX_LISTED_ITEMS));
     }
     names.join(", ")
 }
@@ -164,11 +164,11 @@ fn streams_json(streams: &[StreamEventCount]) -> Vec<Value> {
 }
 
 /// Prints the data that the backup lacks to stderr, up to `MAX_LISTED_ITEMS` lines.
-fn print_missing(missing: &[String]) {
-    for item in missing.iter().take(MAX_LISTED) {
+fn print_missing(omissions: &[String]) {
+    for item in omissions.iter().take(MAX_LISTED_ITEMS) {
         eprintln!("meridian: not in the backup: {item}");
     }
-    if missing.len() > MAX_LISTED {
-        eprintln!("meridian: and {} more (--json lists all)", missing.len() - MAX_LISTED);
+    if omissions.len() > MAX_LISTED_ITEMS {
+        eprintln!("meridian: and {} more (--json lists all)", omissions.len() - MAX_LISTED_ITEMS);
     }
 }

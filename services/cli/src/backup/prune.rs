@@ -18,7 +18,7 @@ pub struct Args {
     #[command(flatten)]
     common: LocationOutputArgs,
     /// Keep the last N complete backups.
-    #[arg(long, value_name = "N", value_parser = parse_last)]
+    #[arg(long, value_name = "N", value_parser = parse_keep_last)]
     keep_last: Option<NonZeroUsize>,
     /// Keep the backups started within this period, such as 30d, counting back from the latest backup. If you also pass
     /// --keep-last, a backup is kept if it matches either option.
@@ -32,20 +32,20 @@ pub struct Args {
     yes: bool,
 }
 
-fn parse_last(text: &str) -> Result<NonZeroUsize, String> {
+fn parse_keep_last(text: &str) -> Result<NonZeroUsize, String> {
     text.parse().map_err(|_| "expected a number of at least 1: the latest backup is always kept".to_owned())
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let location = args.common.backups.location()?;
-    let keep = KeepPolicy { last: args.keep_last, within: args.keep_within };
-    let pruning = meridian_backup::plan_prune(&location, keep).await.map_err(to_failure)?;
-    let should_remove = !args.dry_run && !pruning.is_empty();
+    let location = args.common.location_args.location()?;
+    let keep_policy = KeepPolicy { latest_count: args.keep_last, max_age: args.keep_within };
+    let plan = meridian_backup::plan_prune(&location, keep_policy).await.map_err(to_failure)?;
+    let should_remove = !args.dry_run && !plan.is_empty();
     let should_prompt = should_remove && !args.yes && prompt::is_interactive();
     if !args.common.json {
-        output::text(render_plan(&pruning).text())?;
+        output::text(render_plan(&plan).text())?;
     } else if should_prompt {
-        eprint!("{}", render_plan(&pruning).text());
+        eprint!("{}", render_plan(&plan).text());
     }
     if should_prompt {
         prompt::confirm("Permanently delete the data listed above?")?;
@@ -53,10 +53,10 @@ pub async fn run(args: Args) -> Outcome {
         prompt::abort_on_piped_no()?;
     }
     if should_remove {
-        meridian_backup::prune(&pruning).await.map_err(to_failure)?;
+        meridian_backup::prune(&plan).await.map_err(to_failure)?;
     }
     if args.common.json {
-        let backups = pruning.backups.iter().map(|backup| {
+        let backups = plan.backups.iter().map(|backup| {
             let BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } = backup;
             json!({
                 "backup": number, "begun_at_ms": begun_at_ms, "region": region, "streams": streams, "events": events, "whole": is_complete,
@@ -65,7 +65,7 @@ pub async fn run(args: Args) -> Outcome {
         });
         let backups: Vec<_> = backups.collect();
         output::json(&json!({
-            "backups": backups, "bytes": pruning.bytes, "lost": streams_json(&pruning.lost), "removed": should_remove,
+            "backups": backups, "bytes": plan.freed_bytes, "lost": streams_json(&plan.lost_events), "removed": should_remove,
         }))?;
     } else if should_remove {
         output::line("pruning is complete")?;
@@ -73,13 +73,13 @@ pub async fn run(args: Args) -> Outcome {
     Ok(Exit::Ok)
 }
 
-fn render_plan(pruning: &PrunePlan) -> Page {
+fn render_plan(plan: &PrunePlan) -> Page {
     let mut page = Page::default();
     page.line(format_args!(
         "{:>6}  {:<20}  {:<12} {:>8} {:>14}",
         "BACKUP", "STARTED", "REGION", "STREAMS", "EVENTS"
     ));
-    for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &pruning.backups
+    for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &plan.backups
     {
         page.line(format_args!(
             "{number:>6}  {:<20}  {region:<12} {:>8} {:>14}  {}{}",
@@ -90,21 +90,21 @@ fn render_plan(pruning: &PrunePlan) -> Page {
             if *is_complete { "" } else { ", DAMAGED" }
         ));
     }
-    let removed_count = pruning.backups.iter().filter(|backup| !backup.is_kept).count() as u64;
-    let bytes = human::bytes(pruning.bytes);
+    let removed_count = plan.backups.iter().filter(|backup| !backup.is_kept).count() as u64;
+    let bytes = human::bytes(plan.freed_bytes);
     page.line(match removed_count {
-        0 if pruning.is_empty() => "there are no backups or unreferenced data to remove".to_owned(),
+        0 if plan.is_empty() => "there are no backups or unreferenced data to remove".to_owned(),
         0 => format!("pruning removes {bytes} of data that no backup needs"),
         _ => format!(
             "pruning removes {} of {} and frees {bytes}",
             human::count(removed_count),
-            human::pluralise(pruning.backups.len() as u64, "backup")
+            human::pluralise(plan.backups.len() as u64, "backup")
         ),
     });
-    if !pruning.lost.is_empty() {
+    if !plan.lost_events.is_empty() {
         page.line("after pruning, you can no longer restore these events from this location:");
     }
-    for entry in &pruning.lost {
+    for entry in &plan.lost_events {
         page.line(format_args!("  {:<40} {:>14}", entry.stream, human::events(entry.events)));
     }
     page

@@ -21,7 +21,7 @@ const METERING_RESTART_NOTICE: &str = "metering restarts from zero: run `meridia
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    from: LocationOutputArgs,
+    source: LocationOutputArgs,
     /// Backup number to restore. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -46,69 +46,69 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let timeout = args.from.backups.timeout;
+    let timeout = args.source.location_args.timeout;
     let client = args.target.client(timeout)?;
-    let store = args.from.backups.location()?;
+    let store = args.source.location_args.location()?;
     let selection = RestoreOptions {
-        backup: args.backup,
+        backup_number: args.backup,
         tenant: args.tenant.map(|name| name.to_string()),
         stream: args.stream.map(|name| name.to_string()),
-        rename: args.rename.map(|name| name.to_string()),
+        new_stream_name: args.rename.map(|name| name.to_string()),
         is_missing_only: args.missing_only,
     };
     let plan = meridian_backup::plan(&store, &client, &selection, timeout, &progress_printer("checked"))
         .await
         .map_err(to_failure)?;
-    print_missing(&plan.gaps);
+    print_missing(&plan.gap_messages);
     if args.dry_run {
-        return print_plan(&plan, args.from.json);
+        return print_plan(&plan, args.source.json);
     }
     check_retention(&plan)?;
-    let mut regions = BTreeMap::new();
+    let mut region_clients = BTreeMap::new();
     let topology = client.admin().topology().await?;
     for region in &plan.group_regions {
         let nodes = topology.nodes.iter().filter(|node| node.region == *region);
         let endpoints: Vec<String> = nodes.map(|node| node.endpoint.clone()).collect();
         if *region == topology.region {
-            regions.insert(region.clone(), client.clone());
+            region_clients.insert(region.clone(), client.clone());
         } else if !endpoints.is_empty() {
-            regions.insert(region.clone(), args.target.cluster.other_region(region, endpoints, timeout)?);
+            region_clients.insert(region.clone(), args.target.cluster.other_region_client(region, endpoints, timeout)?);
         }
     }
-    let restored = meridian_backup::restore(&plan, &client, &regions, timeout, &progress_printer("restored"))
+    let summary = meridian_backup::restore(&plan, &client, &region_clients, timeout, &progress_printer("restored"))
         .await
         .map_err(to_failure)?;
-    let has_failed = !restored.damaged.is_empty()
-        || !restored.too_large.is_empty()
-        || !restored.rejected.is_empty()
-        || !restored.groups.failed.is_empty();
-    if args.from.json {
+    let has_failed = !summary.damaged_streams.is_empty()
+        || !summary.oversized_event_streams.is_empty()
+        || !summary.rejection_messages.is_empty()
+        || !summary.groups.failure_messages.is_empty();
+    if args.source.json {
         let (accounts, grants) = (plan.service_accounts, plan.grants);
         output::json(&json!({
-            "backup": plan.backup, "streams": restored.streams, "published": restored.events, "service_accounts": accounts, "grants": grants,
-            "passed_by": findings_json(&restored.skipped), "damaged": findings_json(&restored.damaged), "too_large": findings_json(&restored.too_large),
-            "terms": plan.terms, "refused": restored.rejected, "lacking": plan.gaps,
-            "groups": restored.groups.count, "repeated": restored.groups.repeated, "failed_groups": restored.groups.failed,
-            "not_redrivable": restored.groups.not_redrivable, "invoiced_through": restored.invoiced_through,
+            "backup": plan.backup_number, "streams": summary.streams, "published": summary.events, "service_accounts": accounts, "grants": grants,
+            "passed_by": findings_json(&summary.skipped_streams), "damaged": findings_json(&summary.damaged_streams), "too_large": findings_json(&summary.oversized_event_streams),
+            "terms": plan.billing_counts, "refused": summary.rejection_messages, "lacking": plan.gap_messages,
+            "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events, "failed_groups": summary.groups.failure_messages,
+            "not_redrivable": summary.groups.not_redrivable, "invoiced_through": summary.invoiced_through,
         }))?;
     } else {
         output::line(format_args!(
             "backup {} restored{}: {}, {} published; {}, {}{}{}",
-            plan.backup,
-            if !has_failed && restored.skipped.is_empty() { "" } else { " in part" },
-            human::pluralise(restored.streams as u64, "stream"),
-            human::events(restored.events),
+            plan.backup_number,
+            if !has_failed && summary.skipped_streams.is_empty() { "" } else { " in part" },
+            human::pluralise(summary.streams as u64, "stream"),
+            human::events(summary.events),
             human::pluralise(plan.service_accounts as u64, "service account"),
             human::pluralise(plan.grants as u64, "grant"),
-            format_terms(plan.terms),
-            format_groups(restored.groups.count)
+            format_billing_counts(plan.billing_counts),
+            format_groups(summary.groups.restored_count)
         ))?;
     }
-    let is_damaged = |name: &str| restored.damaged.iter().any(|finding| finding.stream == name);
-    let created = plan.streams.iter().filter(|stream| {
+    let is_damaged = |name: &str| summary.damaged_streams.iter().any(|finding| finding.stream == name);
+    let new_streams = plan.streams.iter().filter(|stream| {
         stream.state == StreamState::New && !is_damaged(&format!("{}/{}", stream.tenant, stream.name))
     });
-    for (stream, options) in created.map(|stream| (stream, retention::to_options(&stream.settings))) {
+    for (stream, options) in new_streams.map(|stream| (stream, retention::to_cli_flags(&stream.settings))) {
         if !options.is_empty() {
             let (name, tenant) = (&stream.name, &stream.tenant);
             eprintln!(
@@ -120,43 +120,43 @@ pub async fn run(args: Args) -> Outcome {
     if plan.service_accounts > 0 {
         eprintln!("API keys are not backed up: create new ones with `meridian api-key create`");
     }
-    if plan.terms.begins_metering {
+    if plan.billing_counts.begins_metering {
         eprintln!("{METERING_RESTART_NOTICE}");
     }
-    match restored.invoice_numbers {
-        Some(InvoiceNumbers { invoices, credit_notes }) => {
+    match summary.invoice_numbers {
+        Some(InvoiceNumbers { last_invoice, last_credit_note }) => {
             eprintln!(
                 "the next invoice and credit note numbers are INV-{:06} and CN-{:06}",
-                invoices + 1,
-                credit_notes + 1
+                last_invoice + 1,
+                last_credit_note + 1
             );
         }
-        None if plan.terms.begins_metering => {
+        None if plan.billing_counts.begins_metering => {
             eprintln!("invoice numbering restarts at INV-000001, because no invoice numbers were restored");
         }
         None => {}
     }
-    for (organisation, InvoicedThrough { month, carried_over }) in &restored.invoiced_through {
-        let invoiced =
+    for (organisation, InvoicedThrough { month, carried_over }) in &summary.invoiced_through {
+        let invoiced_notice =
             format!("{} is already invoiced through {}", human::escape(organisation), human::escape(month));
         if *carried_over {
-            eprintln!("{invoiced}; its commitments and credits continue from there");
+            eprintln!("{invoiced_notice}; its commitments and credits continue from there");
         } else {
             eprintln!(
-                "warning: {invoiced}, but its balance was not restored. Either the organisation does not \
+                "warning: {invoiced_notice}, but its balance was not restored. Either the organisation does not \
                  exist in this cluster, or this cluster has already invoiced it. To avoid billing twice, \
                  compare the draft invoices with `meridian backup invoices` before sealing"
             );
         }
     }
-    print_warnings(&restored);
+    print_warnings(&summary);
     Ok(if has_failed { Exit::CheckFailed } else { Exit::Ok })
 }
 
 /// Formats the non-zero counts of restored billing objects, such as `, 1 organisation, 2 quotas`.
-fn format_terms(terms: TermsBack) -> String {
-    let non_zero = terms.counts().into_iter().filter(|(count, _)| *count > 0);
-    non_zero.map(|(count, noun)| format!(", {}", human::pluralise(count as u64, noun))).collect()
+fn format_billing_counts(terms: TermsBack) -> String {
+    let non_zero_counts = terms.counts().into_iter().filter(|(count, _)| *count > 0);
+    non_zero_counts.map(|(count, noun)| format!(", {}", human::pluralise(count as u64, noun))).collect()
 }
 
 /// Formats a group count such as `, 2 groups and queues`. Returns an empty string for zero.
@@ -173,8 +173,8 @@ fn findings_json(findings: &[Finding]) -> Vec<Value> {
 }
 
 /// Prints everything that was not fully restored, and how to proceed.
-fn print_warnings(RestoreSummary { skipped, damaged, too_large, rejected, groups, .. }: &RestoreSummary) {
-    for (group, events) in &groups.repeated {
+fn print_warnings(RestoreSummary { skipped_streams, damaged_streams, oversized_event_streams, rejection_messages, groups, .. }: &RestoreSummary) {
+    for (group, events) in &groups.redelivered_events {
         let events = human::events(*events);
         eprintln!(
             "{group} will receive {events} a second time, because the group resumes at its earliest \
@@ -188,17 +188,17 @@ fn print_warnings(RestoreSummary { skipped, damaged, too_large, rejected, groups
              Republish the events from the dead-letter stream"
         );
     }
-    rejected
+    rejection_messages
         .iter()
-        .chain(&groups.failed)
+        .chain(&groups.failure_messages)
         .for_each(|message| eprintln!("meridian: {}", human::escape(message)));
-    for Finding { stream, message } in skipped {
+    for Finding { stream, message } in skipped_streams {
         eprintln!("{stream} was skipped: {message}");
     }
-    for Finding { stream, message } in too_large.iter().chain(damaged) {
+    for Finding { stream, message } in oversized_event_streams.iter().chain(damaged_streams) {
         eprintln!("meridian: {stream} was not restored: {message}");
     }
-    if !damaged.is_empty() {
+    if !damaged_streams.is_empty() {
         eprintln!(
             "meridian: restore the affected streams from another backup with --backup and --stream; \
              check that backup first with `meridian backup verify --backup NUMBER`"
@@ -209,16 +209,16 @@ fn print_warnings(RestoreSummary { skipped, damaged, too_large, rejected, groups
 /// Fails if an existing stream has shorter retention than in the backup, because the restored events would be deleted
 /// again.
 fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
-    let shorter_retention = plan.streams.iter().filter(|planned| {
-        matches!(planned.state, StreamState::Empty | StreamState::Partial(_))
-            && planned
+    let short_retention_streams = plan.streams.iter().filter(|planned_stream| {
+        matches!(planned_stream.state, StreamState::Empty | StreamState::Partial(_))
+            && planned_stream
                 .existing_settings
                 .as_ref()
-                .is_some_and(|present| stream::shortens_retention(&planned.settings, present))
+                .is_some_and(|existing_settings| stream::shortens_retention(&planned_stream.settings, existing_settings))
     });
-    let commands: Vec<String> = shorter_retention
-        .map(|planned| {
-            format!("meridian stream update {} --tenant {} --no-retention", planned.name, planned.tenant)
+    let commands: Vec<String> = short_retention_streams
+        .map(|planned_stream| {
+            format!("meridian stream update {} --tenant {} --no-retention", planned_stream.name, planned_stream.tenant)
         })
         .collect();
     if commands.is_empty() {
@@ -251,7 +251,7 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         StreamState::Conflict(reason) if skip_conflicts => format!("skip: {reason}"),
         StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot restore: {reason}"),
     };
-    let is_possible = plan.streams.iter().all(|stream| match stream.state {
+    let can_restore = plan.streams.iter().all(|stream| match stream.state {
         StreamState::Conflict(_) => skip_conflicts,
         StreamState::Damaged(_) => false,
         _ => true,
@@ -261,9 +261,9 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
             json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.events, "what": json_state(&stream.state) })
         });
         output::json(&json!({
-            "backup": plan.backup, "cluster": plan.cluster, "possible": is_possible, "streams": streams.collect::<Vec<_>>(),
-            "service_accounts": plan.service_accounts, "grants": plan.grants, "terms": plan.terms, "groups": plan.groups,
-            "lacking": plan.gaps,
+            "backup": plan.backup_number, "cluster": plan.cluster, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
+            "service_accounts": plan.service_accounts, "grants": plan.grants, "terms": plan.billing_counts, "groups": plan.groups,
+            "lacking": plan.gap_messages,
         }))?;
     } else {
         output::line(format_args!("{:<40} {:>14}  ACTION", "STREAM", "EVENTS"))?;
@@ -279,14 +279,14 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         output::line(format_args!(
             "{accounts}, {}{}{}",
             human::pluralise(plan.grants as u64, "grant"),
-            format_terms(plan.terms),
+            format_billing_counts(plan.billing_counts),
             format_groups(plan.groups)
         ))?;
-        if plan.terms.begins_metering {
+        if plan.billing_counts.begins_metering {
             eprintln!("{METERING_RESTART_NOTICE}");
         }
     }
-    if is_possible {
+    if can_restore {
         check_retention(plan)?;
         return Ok(Exit::Ok);
     }

@@ -11,7 +11,7 @@ use super::{LocationOutputArgs, RegionArgs, print_missing, progress_printer, to_
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    from: LocationOutputArgs,
+    source: LocationOutputArgs,
     /// Backup number to verify. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -23,11 +23,11 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let timeout = args.from.backups.timeout;
+    let timeout = args.source.location_args.timeout;
     let client = args.against_cluster.then(|| args.target.client(timeout)).transpose()?;
-    let store = args.from.backups.location()?;
+    let store = args.source.location_args.location()?;
     let progress = progress_printer("verified");
-    let verified = meridian_backup::verify(&store, args.backup, client.as_ref(), timeout, &progress)
+    let report = meridian_backup::verify(&store, args.backup, client.as_ref(), timeout, &progress)
         .await
         .map_err(to_failure)?;
     let VerifyReport {
@@ -40,12 +40,12 @@ pub async fn run(args: Args) -> Outcome {
         omissions,
         is_damaged,
         findings,
-    } = verified;
+    } = report;
     print_missing(&omissions);
     for Finding { stream, message } in &findings {
         eprintln!("{stream}: {message}");
     }
-    if args.from.json {
+    if args.source.json {
         let findings: Vec<_> = findings
             .iter()
             .map(|finding| json!({ "stream": finding.stream, "what": finding.message }))

@@ -17,7 +17,7 @@ use meridian_terminal::exit::Failure;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(900);
 
 pub fn streams() -> Vec<CompletionCandidate> {
-    let names = query(|_, client| async move {
+    let names = query_cluster(|_, client| async move {
         let streams = client.admin().list_streams().await?;
         Ok(streams.into_iter().filter_map(|stream| Some(stream.name?.stream)).collect())
     });
@@ -35,24 +35,24 @@ pub fn queues() -> Vec<CompletionCandidate> {
 }
 
 fn matching_groups(filter: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandidate> {
-    let mut groups = query(|_, client| async move { Ok(client.admin().list_groups(None).await?) });
+    let mut groups = query_cluster(|_, client| async move { Ok(client.admin().list_groups(None).await?) });
     groups.retain(filter);
     let stream_of = |group: &GroupSummary| group.stream.as_ref().map(|stream| stream.stream.clone());
-    let words = command_words();
+    let typed_words = command_words();
     let is_in_named_stream =
-        |group: &GroupSummary| stream_of(group).is_some_and(|stream| words.contains(&stream));
+        |group: &GroupSummary| stream_of(group).is_some_and(|stream| typed_words.contains(&stream));
     if groups.iter().any(is_in_named_stream) {
         groups.retain(is_in_named_stream);
     }
-    let candidate = |group: GroupSummary| {
+    let to_candidate = |group: GroupSummary| {
         let stream = stream_of(&group).map(|stream| format!("stream {stream}").into());
         CompletionCandidate::new(group.group).help(stream)
     };
-    groups.into_iter().map(candidate).collect()
+    groups.into_iter().map(to_candidate).collect()
 }
 
 pub fn regions() -> Vec<CompletionCandidate> {
-    let names = query(|_, client| async move {
+    let names = query_cluster(|_, client| async move {
         let topology = client.admin().topology().await?;
         Ok(topology.regions.into_iter().map(|region| region.name).collect())
     });
@@ -61,7 +61,7 @@ pub fn regions() -> Vec<CompletionCandidate> {
 
 /// Returns the node names, or the ID for a node without a name.
 pub fn nodes() -> Vec<CompletionCandidate> {
-    let nodes = query(|target, client| async move {
+    let nodes = query_cluster(|target, client| async move {
         let topology: GetTopologyResponse = client.admin().topology().await?;
         let names = target.node_names(&topology)?;
         let display_name = |id: u32| names.get(id).map_or_else(|| id.to_string(), str::to_owned);
@@ -75,50 +75,50 @@ pub fn nodes() -> Vec<CompletionCandidate> {
 
 /// Returns the service accounts, the only principals that can be listed. Listing requires permission to manage them.
 pub fn principals() -> Vec<CompletionCandidate> {
-    let accounts = query(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
-    let candidate = |account: ServiceAccount| {
+    let accounts = query_cluster(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
+    let to_candidate = |account: ServiceAccount| {
         let description = Some(account.description).filter(|description| !description.is_empty());
         CompletionCandidate::new(account.name).help(description.map(Into::into))
     };
-    accounts.into_iter().map(candidate).collect()
+    accounts.into_iter().map(to_candidate).collect()
 }
 
 pub fn tenants() -> Vec<CompletionCandidate> {
-    let tenants = query(|_, client| async move { Ok(client.admin().list_tenants().await?) });
+    let tenants = query_cluster(|_, client| async move { Ok(client.admin().list_tenants().await?) });
     tenants.into_iter().map(|tenant| CompletionCandidate::new(tenant.name)).collect()
 }
 
 pub fn organisations() -> Vec<CompletionCandidate> {
-    let organisations = query(|_, client| async move { Ok(client.admin().list_organisations().await?) });
+    let organisations = query_cluster(|_, client| async move { Ok(client.admin().list_organisations().await?) });
     organisations.into_iter().map(|organisation| CompletionCandidate::new(organisation.name)).collect()
 }
 
 /// Returns the budgets of the organisation named on the command line.
 pub fn budgets() -> Vec<CompletionCandidate> {
     let request = ListBudgetsRequest { without_spend: true, ..ListBudgetsRequest::default() };
-    let budgets = query(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
-    let words = command_words();
-    let matching = budgets
+    let budgets = query_cluster(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
+    let typed_words = command_words();
+    let matching_budgets = budgets
         .into_iter()
         .filter_map(|row| row.budget)
-        .filter(|budget| words.contains(&budget.organisation));
-    matching.map(|budget| CompletionCandidate::new(budget.name)).collect()
+        .filter(|budget| typed_words.contains(&budget.organisation));
+    matching_budgets.map(|budget| CompletionCandidate::new(budget.name)).collect()
 }
 
 pub fn rate_cards() -> Vec<CompletionCandidate> {
-    let cards = query(|_, client| async move { Ok(client.admin().list_rate_cards().await?) });
+    let cards = query_cluster(|_, client| async move { Ok(client.admin().list_rate_cards().await?) });
     cards.into_iter().map(|card| CompletionCandidate::new(card.name)).collect()
 }
 
 /// Returns the numbers of sealed invoices and credit notes.
 pub fn invoices() -> Vec<CompletionCandidate> {
-    let invoices = query(|_, client| async move {
+    let invoices = query_cluster(|_, client| async move {
         Ok(client.admin().list_invoices(ListInvoicesRequest::default()).await?)
     });
-    let candidate = |Invoice { number, organisation, month, .. }| {
+    let to_candidate = |Invoice { number, organisation, month, .. }| {
         CompletionCandidate::new(number).help(Some(format!("{organisation}, {month}").into()))
     };
-    invoices.into_iter().map(candidate).collect()
+    invoices.into_iter().map(to_candidate).collect()
 }
 
 pub fn roles() -> Vec<CompletionCandidate> {
@@ -131,8 +131,8 @@ pub fn permissions() -> Vec<CompletionCandidate> {
 
 /// Returns the names of the user's saved contexts.
 pub fn contexts() -> Vec<CompletionCandidate> {
-    let saved = contexts::load(&env_var).unwrap_or_default();
-    saved.iter().map(|(name, _)| CompletionCandidate::new(name.to_string())).collect()
+    let saved_contexts = contexts::load(&env_var).unwrap_or_default();
+    saved_contexts.iter().map(|(name, _)| CompletionCandidate::new(name.to_string())).collect()
 }
 
 /// Returns the words of the command line being completed.
@@ -140,7 +140,7 @@ fn command_words() -> Vec<String> {
     std::env::args().skip_while(|word| word != "--").skip(1).collect()
 }
 
-fn query<T, F>(request: impl FnOnce(Target, Client) -> F) -> Vec<T>
+fn query_cluster<T, F>(request: impl FnOnce(Target, Client) -> F) -> Vec<T>
 where
     F: Future<Output = Result<Vec<T>, Failure>>,
 {
@@ -149,7 +149,7 @@ where
         return Vec::new();
     };
     let result = runtime.block_on(async {
-        let client = target.any_region(QUERY_TIMEOUT).ok()?;
+        let client = target.any_region_client(QUERY_TIMEOUT).ok()?;
         tokio::time::timeout(QUERY_TIMEOUT, request(target, client)).await.ok()?.ok()
     });
     result.unwrap_or_default()

@@ -51,7 +51,7 @@ complete -o bashdefault -o nosort -F _meridian meridian 2> /dev/null || complete
 
 /// Appended to the zsh script to run the completer immediately. Zsh autoloads `_meridian` on the first Tab press and
 /// expects candidates from that same call.
-const ZSH_AUTOLOAD: &str = "
+const ZSH_AUTOLOAD_SUFFIX: &str = "
 [[ $funcstack[1] != _meridian ]] || _clap_dynamic_completer_meridian \"$@\"
 ";
 
@@ -85,7 +85,7 @@ pub fn run(args: &Args) -> Outcome {
         .write_registration(COMPLETE_ENV_VAR, PROGRAM, PROGRAM, PROGRAM, &mut script)
         .map_err(|error| Failure::input(format!("cannot write the script: {error}")))?;
     if matches!(args.shell, Shell::Zsh) {
-        script.extend_from_slice(ZSH_AUTOLOAD.as_bytes());
+        script.extend_from_slice(ZSH_AUTOLOAD_SUFFIX.as_bytes());
     }
     output::text(&String::from_utf8_lossy(&script))?;
     Ok(Exit::Ok)
@@ -101,10 +101,10 @@ fn with_candidates(command: Command) -> Command {
     // The last positional argument of `create` and `add` is a new name, so it has no candidates.
     let is_create = ["create", "add"].contains(&command.get_name());
     let new_name_arg = command.get_positionals().last().filter(|_| is_create).map(|arg| arg.get_id().clone());
-    let attach = |arg: Arg| {
-        let value = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
-        let value = value.unwrap_or_else(|| arg.get_id().as_str().to_uppercase());
-        match value.as_str() {
+    let attach_candidates = |arg: Arg| {
+        let value_name = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
+        let value_name = value_name.unwrap_or_else(|| arg.get_id().as_str().to_uppercase());
+        match value_name.as_str() {
             "PRINCIPAL" => arg.add(ArgValueCandidates::new(principals)),
             "ROLE" => arg.add(ArgValueCandidates::new(roles)),
             "PERMISSION" => arg.add(ArgValueCandidates::new(permissions)),
@@ -123,7 +123,7 @@ fn with_candidates(command: Command) -> Command {
             _ => arg,
         }
     };
-    command.mut_args(attach).mut_subcommands(with_candidates)
+    command.mut_args(attach_candidates).mut_subcommands(with_candidates)
 }
 
 #[cfg(test)]

@@ -6,18 +6,18 @@ use serde_json::Value;
 
 /// A TOML table in `node.toml`.
 #[derive(Debug)]
-pub struct Section {
+pub struct ConfigSection {
     /// Table header, such as `[limits]` or `[[cluster.nodes]]`.
     pub header: String,
     pub description: String,
-    pub keys: Vec<Key>,
+    pub keys: Vec<ConfigKey>,
     /// Type of the values, if the table accepts user-defined keys.
     pub map_value_type: Option<String>,
 }
 
 /// A configuration key.
 #[derive(Debug)]
-pub struct Key {
+pub struct ConfigKey {
     pub name: String,
     /// Human-readable type, such as `number` or `duration`.
     pub type_name: String,
@@ -42,7 +42,7 @@ pub enum KeyDefault {
 }
 
 /// Returns all tables of `node.toml`, in the order in which `NodeConfig` declares them.
-pub fn sections() -> Vec<Section> {
+pub fn sections() -> Vec<ConfigSection> {
     let schema = |settings: SchemaSettings| {
         let settings = settings.with(|settings| settings.inline_subschemas = true);
         settings.into_generator().into_root_schema_for::<NodeConfig>().to_value()
@@ -66,11 +66,11 @@ pub fn sections() -> Vec<Section> {
 /// Returns the property names in definition order. The schema sorts properties by name; only the `required` list of the
 /// serialisation schema keeps the original order.
 fn property_names<'a>(de_schema: &'a Value, ser_schema: &'a Value) -> Vec<&'a str> {
-    let ordered = ser_schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let mut names: Vec<&str> = ordered.collect();
+    let ordered_names = ser_schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let mut names: Vec<&str> = ordered_names.collect();
     let properties = de_schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
-    let rest: Vec<&str> = properties.filter(|name| !names.contains(name)).collect();
-    names.extend(rest);
+    let remaining_names: Vec<&str> = properties.filter(|name| !names.contains(name)).collect();
+    names.extend(remaining_names);
     names
 }
 
@@ -79,38 +79,38 @@ fn add_section(
     path: &str,
     [de_schema, ser_schema]: [&Value; 2],
     summary: String,
-    sections: &mut Vec<Section>,
+    sections: &mut Vec<ConfigSection>,
 ) {
-    let required = |name: &str| {
-        de_schema["required"].as_array().into_iter().flatten().any(|required| required.as_str() == Some(name))
+    let is_required = |name: &str| {
+        de_schema["required"].as_array().into_iter().flatten().any(|is_required| is_required.as_str() == Some(name))
     };
-    let additional = &de_schema["additionalProperties"];
-    let mut section = Section {
+    let map_value_schema = &de_schema["additionalProperties"];
+    let mut section = ConfigSection {
         header,
         description: summary,
         keys: Vec::new(),
-        map_value_type: additional.is_object().then(|| type_name(additional)),
+        map_value_type: map_value_schema.is_object().then(|| type_name(map_value_schema)),
     };
-    let mut lists = Vec::new();
+    let mut table_arrays = Vec::new();
     for name in property_names(de_schema, ser_schema) {
         let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
         if de_schema["items"]["properties"].is_object() {
-            lists.push((
+            table_arrays.push((
                 format!("{path}.{name}"),
                 [&de_schema["items"], &ser_schema["items"]],
                 description(de_schema),
             ));
         } else {
-            section.keys.push(parse_key(name, de_schema, required(name)));
+            section.keys.push(parse_key(name, de_schema, is_required(name)));
         }
     }
     sections.push(section);
-    for (path, items, summary) in lists {
+    for (path, items, summary) in table_arrays {
         add_section(format!("[[{path}]]"), &path, items, summary, sections);
     }
 }
 
-fn parse_key(name: &str, schema: &Value, is_required: bool) -> Key {
+fn parse_key(name: &str, schema: &Value, is_required: bool) -> ConfigKey {
     let kind = type_name(schema);
     let default = match (&schema["x-default"], &schema["default"]) {
         (Value::String(text), _) => KeyDefault::Described(text.clone()),
@@ -122,7 +122,7 @@ fn parse_key(name: &str, schema: &Value, is_required: bool) -> Key {
         (_, value) => KeyDefault::Value(value.to_string()),
     };
     let example = schema["examples"].get(0).map(Value::to_string);
-    Key { name: name.to_owned(), type_name: kind, default, example, description: description(schema) }
+    ConfigKey { name: name.to_owned(), type_name: kind, default, example, description: description(schema) }
 }
 
 fn type_name(schema: &Value) -> String {

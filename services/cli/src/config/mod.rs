@@ -11,10 +11,10 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 use meridian_tls::TlsError;
 
-use self::keys::{Key, KeyDefault, sections};
+use self::keys::{ConfigKey, KeyDefault, sections};
 
 /// Line width at which comments in the example are wrapped.
-const COMMENT_WIDTH: usize = 100;
+const COMMENT_WIDTH_COLUMNS: usize = 100;
 
 const EXAMPLE_HEADER: &str = "\
 # Meridian node configuration. Commented-out keys show their default, or an example if they have no default.
@@ -37,7 +37,7 @@ pub enum Command {
 
 pub fn run(command: &Command) -> Outcome {
     match command {
-        Command::Example => output::text(&example())?,
+        Command::Example => output::text(&render_example())?,
         Command::Check { files } => {
             let errors: Vec<String> = files.iter().flat_map(|file| validate(file)).collect();
             if !errors.is_empty() {
@@ -70,25 +70,25 @@ fn validate(file: &Path) -> Vec<String> {
 }
 
 /// Generates a `node.toml` that sets only the required keys and shows the others as comments.
-pub fn example() -> String {
+pub fn render_example() -> String {
     let mut text = EXAMPLE_HEADER.to_owned();
     for section in sections() {
-        let keys: Vec<(&Key, String)> =
-            section.keys.iter().filter_map(|key| Some((key, key_line(key)?))).collect();
+        let keys: Vec<(&ConfigKey, String)> =
+            section.keys.iter().filter_map(|key| Some((key, format_key_line(key)?))).collect();
         // Omit a section if none of its keys has a default or an example, because such keys are not for general use.
         if keys.is_empty() {
             continue;
         }
         text += &format!("\n{}{}\n", wrap_comment(&section.description), section.header);
         for (index, (key, line)) in keys.into_iter().enumerate() {
-            let space = if index == 0 { "" } else { "\n" };
-            text += &format!("{space}{}{line}\n", wrap_comment(&key.description));
+            let separator = if index == 0 { "" } else { "\n" };
+            text += &format!("{separator}{}{line}\n", wrap_comment(&key.description));
         }
     }
     text
 }
 
-fn key_line(key: &Key) -> Option<String> {
+fn format_key_line(key: &ConfigKey) -> Option<String> {
     match &key.default {
         KeyDefault::Required => Some(format!("{} = {}", key.name, key.example.as_ref()?)),
         KeyDefault::Value(value) => Some(format!("#{} = {value}", key.name)),
@@ -103,7 +103,7 @@ fn wrap_comment(text: &str) -> String {
     let mut lines = vec!["#".to_owned()];
     for word in text.split(' ') {
         match lines.last_mut() {
-            Some(line) if line.len() + word.len() < COMMENT_WIDTH => *line += &format!(" {word}"),
+            Some(line) if line.len() + word.len() < COMMENT_WIDTH_COLUMNS => *line += &format!(" {word}"),
             _ => lines.push(format!("# {word}")),
         }
     }
@@ -119,25 +119,25 @@ mod tests {
     }
 
     #[test]
-    fn example_needs_uuid_and_matches_defaults() {
-        let example = example();
+    fn example_config_needs_uuid_and_shows_real_defaults() {
+        let example = render_example();
         let message = parse(&example).unwrap_err();
         assert!(message.contains("replace with the output of uuidgen"), "{message}");
-        let filled =
+        let example_with_uuid =
             example.replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
-        let defaults = parse(&filled).unwrap_or_else(|error| panic!("{error}"));
+        let defaults = parse(&example_with_uuid).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(defaults.limits, Default::default());
 
         // Check that the example still parses with its keys uncommented. The `advertise_` keys stay commented out,
         // because founding nodes do not set them.
         let parse_uncommented = |should_uncomment: &dyn Fn(&str) -> bool| {
-            let line = |line| match uncommented(line) {
+            let line = |line| match uncomment_key_line(line) {
                 Some(key) if should_uncomment(key) => key,
                 _ => line,
             };
-            parse(&filled.lines().map(line).collect::<Vec<_>>().join("\n"))
+            parse(&example_with_uuid.lines().map(line).collect::<Vec<_>>().join("\n"))
         };
-        let keys: Vec<Key> = sections().into_iter().flat_map(|section| section.keys).collect();
+        let keys: Vec<ConfigKey> = sections().into_iter().flat_map(|section| section.keys).collect();
         let is_default = |name: &str| {
             keys.iter().any(|key| key.name == name && matches!(key.default, KeyDefault::Value(_)))
         };
@@ -151,7 +151,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
         let text =
-            example().replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
+            render_example().replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
         std::fs::write(&file, text.replace("#admin_cert", "admin_cert").replace("#admin_key", "admin_key"))
             .unwrap();
         assert_eq!(validate(&file), Vec::<String>::new(), "the files may be on another machine");
@@ -167,7 +167,7 @@ mod tests {
     }
 
     /// Returns the assignment in a commented-out key line, or `None` for any other line.
-    fn uncommented(line: &str) -> Option<&str> {
+    fn uncomment_key_line(line: &str) -> Option<&str> {
         line.strip_prefix('#').filter(|key| !key.starts_with(' '))
     }
 
@@ -178,6 +178,6 @@ mod tests {
     #[test]
     fn comments_are_wrapped() {
         let text = wrap_comment(&["word"; 40].join(" "));
-        assert!(text.lines().count() == 3 && text.lines().all(|line| line.len() <= COMMENT_WIDTH), "{text}");
+        assert!(text.lines().count() == 3 && text.lines().all(|line| line.len() <= COMMENT_WIDTH_COLUMNS), "{text}");
     }
 }

@@ -8,11 +8,11 @@ use meridian_terminal::exit::{Exit, Failure};
 use meridian_terminal::{human, suggest};
 
 /// The quota limits that throttle readers.
-const READER_LIMITS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
+const READER_QUOTA_NAMES: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
 
 /// Builds the idle-timeout error. It names the quota that the reader's tenant or principal has reached, if there is one
 /// and the reader may list quotas.
-pub(super) async fn diagnose(client: &Client, waited: Duration) -> Failure {
+pub(super) async fn diagnose_timeout(client: &Client, idle_time: Duration) -> Failure {
     let quotas = async {
         let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
         let mut statuses =
@@ -25,20 +25,20 @@ pub(super) async fn diagnose(client: &Client, waited: Duration) -> Failure {
         }
         Ok::<_, SdkError>(statuses)
     };
-    let quotas = tokio::time::timeout(suggest::LOOKUP_TIMEOUT, Box::pin(quotas)).await;
-    timeout_failure(&quotas.ok().and_then(Result::ok).unwrap_or_default(), waited)
+    let quotas = tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(quotas)).await;
+    timeout_failure(&quotas.ok().and_then(Result::ok).unwrap_or_default(), idle_time)
 }
 
-fn timeout_failure(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
-    let reached = quotas.iter().find_map(|status| {
-        let limit = status.reached.iter().find(|limit| READER_LIMITS.contains(&limit.as_str()))?;
+fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure {
+    let quota_message = quotas.iter().find_map(|status| {
+        let limit = status.reached.iter().find(|limit| READER_QUOTA_NAMES.contains(&limit.as_str()))?;
         let v1::Quota { tenant, principal, .. } = status.quota.as_ref()?;
         let subject = if tenant.is_empty() { principal.clone() } else { format!("tenant:{tenant}") };
         Some(human::escape(&format!("{subject} has reached its quota ({limit})")))
     });
-    let (exit, reason) = match reached {
-        Some(reached) => {
-            (Exit::Rejected, format!("because {reached}. Check `meridian quota list`, or increase --timeout"))
+    let (exit, reason) = match quota_message {
+        Some(quota_message) => {
+            (Exit::Rejected, format!("because {quota_message}. Check `meridian quota list`, or increase --timeout"))
         }
         // No quota was reached, so the region may have lost its majority. Its nodes then serve stored events, but
         // cannot confirm the end of the stream.
@@ -51,7 +51,7 @@ fn timeout_failure(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
     };
     let message = format!(
         "timed out after {} without an event, {reason}. Use --print-cursor to get a position to resume from",
-        human::time(waited)
+        human::time(idle_time)
     );
     Failure { exit, message }
 }
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blames_only_limits_that_throttle_readers() {
+    fn timeout_error_names_only_quotas_that_throttle_readers() {
         let failure_for = |limit: &str| {
             let quota = Some(v1::Quota { tenant: "shop".into(), ..Default::default() });
             timeout_failure(
@@ -69,8 +69,8 @@ mod tests {
                 Duration::from_secs(5),
             )
         };
-        let throttled = failure_for("egress_bytes_per_second");
-        assert!(throttled.message.contains("tenant:shop has reached its quota (egress_"), "{throttled:?}");
-        assert_eq!([throttled.exit, failure_for("streams").exit], [Exit::Rejected, Exit::Unreachable]);
+        let throttled_failure = failure_for("egress_bytes_per_second");
+        assert!(throttled_failure.message.contains("tenant:shop has reached its quota (egress_"), "{throttled_failure:?}");
+        assert_eq!([throttled_failure.exit, failure_for("streams").exit], [Exit::Rejected, Exit::Unreachable]);
     }
 }

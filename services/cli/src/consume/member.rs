@@ -13,8 +13,8 @@ use meridian_terminal::{output, suggest};
 use meridian_types::Cursor;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Args, EndOffsets, Printer, open_transactions};
-use crate::transaction::reporting_stalls;
+use super::{Args, EndOffsets, EventPrinter, open_transactions};
+use crate::transaction::with_stall_reporting;
 
 /// The interval between commits of the group's position. Events printed since the last commit may be delivered again
 /// after a crash.
@@ -23,7 +23,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 const CATCH_UP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(args: &Args, group: &str) -> Outcome {
-    let client = args.target.region(args.timeout)?;
+    let client = args.target.region_client(args.timeout)?;
     let mut options = GroupOptions::default().start(args.from.clone()).manual_commit();
     if let Some(name) = &args.instance {
         options = options.instance(name);
@@ -33,64 +33,64 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     }
     // Fetch the stream's end offsets before joining the group, because a member that joins and then fails blocks the
     // other members.
-    let end = match args.until_caught_up {
+    let end_cursor = match args.until_caught_up {
         true => {
             let latest = client.latest(&args.stream).await;
             Some(suggest::for_stream(&client.admin(), &args.stream, latest).await?.cursor)
         }
         false => None,
     };
-    let mut printer = Printer::new(client.clone(), args.with_metadata).await?;
+    let mut printer = EventPrinter::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
-    let joined = client.group_consumer(&args.stream, group, options).await;
-    let mut consumer = suggest::for_stream(&client.admin(), &args.stream, joined).await?;
-    let stalls = consumer.stalled_transactions();
-    let reading =
-        Box::pin(read(args, group, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
+    let join_result = client.group_consumer(&args.stream, group, options).await;
+    let mut consumer = suggest::for_stream(&client.admin(), &args.stream, join_result).await?;
+    let stalled_transactions = consumer.stalled_transactions();
+    let read_future =
+        Box::pin(read_and_print(args, group, end_cursor.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
     let result = open_transactions::with_reporting(
         &client,
         &args.stream,
-        end.as_ref(),
-        reporting_stalls(stalls, reading),
+        end_cursor.as_ref(),
+        with_stall_reporting(stalled_transactions, read_future),
     )
     .await;
     let outcome = match result {
-        Ok(exit) => commit(&mut consumer, &mut printer).await.map(|()| exit),
+        Ok(exit) => flush_and_commit(&mut consumer, &mut printer).await.map(|()| exit),
         // Do not commit after a failure, so that possibly unread events are redelivered.
         Err(failure) => Err(failure),
     };
-    let closed = consumer.close().await;
+    let close_result = consumer.close().await;
     let exit = outcome?;
-    closed?;
+    close_result?;
     Ok(exit)
 }
 
-async fn read(
+async fn read_and_print(
     args: &Args,
     group: &str,
     mut end_offsets: Option<EndOffsets>,
     consumer: &mut GroupConsumer,
-    printer: &mut Printer,
+    printer: &mut EventPrinter,
     signals: &Signals,
 ) -> Outcome {
-    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    let mut remaining_events = args.limit.unwrap_or(u64::MAX);
     let interval = if end_offsets.is_some() { CATCH_UP_COMMIT_INTERVAL } else { COMMIT_INTERVAL };
-    let mut next_commit = Instant::now() + interval;
+    let mut next_commit_at = Instant::now() + interval;
     let mut active_region = None;
     let mut stdout_closed = std::pin::pin!(output::stdout_closed());
-    while remaining > 0 {
-        if let Some(exit) = signals.received() {
+    while remaining_events > 0 {
+        if let Some(exit) = signals.received_exit_code() {
             return Ok(exit);
         }
-        if Instant::now() >= next_commit {
-            commit(consumer, printer).await?;
+        if Instant::now() >= next_commit_at {
+            flush_and_commit(consumer, printer).await?;
             if let Some(end_offsets) = &mut end_offsets {
                 end_offsets.advance_to_group(&printer.client.admin().get_group(&args.stream, group).await?);
                 if end_offsets.is_reached() {
                     return Ok(Exit::Ok);
                 }
             }
-            next_commit = Instant::now() + interval;
+            next_commit_at = Instant::now() + interval;
         }
         // Buffer output while events are ready, and flush before waiting for more.
         let item = match consumer.next_item().now_or_never() {
@@ -102,18 +102,18 @@ async fn read(
                     item = consumer.next_item() => item,
                     exit = signals.wait() => return Ok(exit),
                     () = &mut stdout_closed => return Err(output::write_failure(io::ErrorKind::BrokenPipe.into())),
-                    () = sleep_until(next_commit) => continue,
+                    () = sleep_until(next_commit_at) => continue,
                 }
             }
         };
         match item {
             Ok(Some(GroupItem::Event(event))) => {
                 printer.write_event(&event, event.may_be_repeated).await?;
-                remaining -= 1;
+                remaining_events -= 1;
             }
             Ok(Some(GroupItem::Gap(gap))) => printer.write_gap(&gap).await?,
             // Commit before the partitions are revoked, because their new owner resumes from the committed position.
-            Ok(Some(GroupItem::Revoking(_))) => commit(consumer, printer).await?,
+            Ok(Some(GroupItem::Revoking(_))) => flush_and_commit(consumer, printer).await?,
             Ok(Some(_)) => {}
             Ok(None) => break,
             Err(error) => ignore_recoverable(error)?,
@@ -127,21 +127,21 @@ impl EndOffsets {
     fn advance_to_group(&mut self, group: &v1::Group) {
         // Treat a partition without lag as finished. The cursor alone is not enough, because it does not advance over
         // events deleted before they were read.
-        let is_done = |row: &&v1::GroupPartition| row.lag.as_ref().is_some_and(|lag| lag.events == 0);
-        let done: HashSet<u32> = group.partitions.iter().filter(is_done).map(|row| row.partition).collect();
+        let has_no_lag = |row: &&v1::GroupPartition| row.lag.as_ref().is_some_and(|lag| lag.events == 0);
+        let finished_partitions: HashSet<u32> = group.partitions.iter().filter(has_no_lag).map(|row| row.partition).collect();
         let cursor = Cursor::from_bytes(&group.cursor).ok();
-        self.0.retain(|lane, next| {
+        self.0.retain(|lane, next_offset| {
             let is_passed = cursor.as_ref().is_some_and(|cursor| {
                 // A different stream id means that the stream was recreated, so the old lane has nothing left to read.
-                cursor.stream != lane.stream || cursor.next(lane.origin, lane.partition) >= *next
+                cursor.stream != lane.stream || cursor.next(lane.origin, lane.partition) >= *next_offset
             });
-            !is_passed && !done.contains(&lane.partition.0)
+            !is_passed && !finished_partitions.contains(&lane.partition.0)
         });
     }
 }
 
 /// Flushes the output, then commits the group's position.
-async fn commit(consumer: &mut GroupConsumer, printer: &mut Printer) -> Result<(), Failure> {
+async fn flush_and_commit(consumer: &mut GroupConsumer, printer: &mut EventPrinter) -> Result<(), Failure> {
     printer.out.flush().map_err(output::write_failure)?;
     consumer.commit().await.or_else(ignore_recoverable)
 }
@@ -159,12 +159,12 @@ fn ignore_recoverable(error: GroupError) -> Result<(), Failure> {
 }
 
 /// Tells a standby member which region is active, so that the user knows why no events arrive.
-fn report_active_region(current: Option<String>, reported: &mut Option<String>) {
-    if current != *reported {
-        if let Some(region) = &current {
+fn report_active_region(active_region: Option<String>, last_reported_region: &mut Option<String>) {
+    if active_region != *last_reported_region {
+        if let Some(region) = &active_region {
             eprintln!("the group is active in region {region}; this member is on standby");
         }
-        *reported = current;
+        *last_reported_region = active_region;
     }
 }
 
@@ -176,15 +176,15 @@ mod tests {
 
     fn cursor(stream: u64, offsets: &[(u32, u64)]) -> Cursor {
         let mut cursor = Cursor::start(StreamId(stream));
-        for &(partition, next) in offsets {
-            cursor.set(Origin::first(RegionId(1)), Partition(partition), Offset(next));
+        for &(partition, next_offset) in offsets {
+            cursor.set(Origin::first(RegionId(1)), Partition(partition), Offset(next_offset));
         }
         cursor
     }
 
     /// Returns a group on a three-partition stream, with the given lag for each partition.
-    fn group(cursor: &Cursor, remaining: [u64; 3]) -> v1::Group {
-        let partitions = (0..).zip(remaining).map(|(partition, events)| v1::GroupPartition {
+    fn group_with_lag(cursor: &Cursor, lag_per_partition: [u64; 3]) -> v1::Group {
+        let partitions = (0..).zip(lag_per_partition).map(|(partition, events)| v1::GroupPartition {
             partition,
             lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
             ..v1::GroupPartition::default()
@@ -196,18 +196,18 @@ mod tests {
     #[test]
     fn end_is_reached_when_group_passes_all_lanes() {
         let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10), (1, 20), (2, 5)]));
-        end_offsets.advance_to_group(&group(&cursor(7, &[(0, 10), (1, 19)]), [3, 1, 5]));
+        end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[(0, 10), (1, 19)]), [3, 1, 5]));
         assert!(!end_offsets.is_reached(), "partition 1 lacks one, and partition 2 all");
-        end_offsets.advance_to_group(&group(&cursor(7, &[(1, 25)]), [8, 900, 5]));
+        end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[(1, 25)]), [8, 900, 5]));
         assert!(!end_offsets.is_reached(), "partition 2 lacks all");
-        end_offsets.advance_to_group(&group(&cursor(7, &[]), [8, 900, 0]));
+        end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[]), [8, 900, 0]));
         assert!(end_offsets.is_reached(), "its events were dropped");
 
         let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10)]));
-        let without_cursor = v1::Group { cursor: Default::default(), ..group(&cursor(7, &[]), [10, 0, 0]) };
+        let without_cursor = v1::Group { cursor: Default::default(), ..group_with_lag(&cursor(7, &[]), [10, 0, 0]) };
         end_offsets.advance_to_group(&without_cursor);
         assert!(!end_offsets.is_reached(), "another region has the group, and does not report its position");
-        end_offsets.advance_to_group(&group(&cursor(9, &[]), [1, 0, 0]));
+        end_offsets.advance_to_group(&group_with_lag(&cursor(9, &[]), [1, 0, 0]));
         assert!(end_offsets.is_reached(), "the stream was deleted and recreated");
     }
 }

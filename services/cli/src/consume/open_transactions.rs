@@ -17,41 +17,41 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 pub(super) async fn with_reporting<T>(
     client: &Client,
     stream: &str,
-    end: Option<&Cursor>,
-    reading: impl Future<Output = T>,
+    end_cursor: Option<&Cursor>,
+    read_future: impl Future<Output = T>,
 ) -> T {
-    let mut reading = std::pin::pin!(reading);
-    if let Some(end) = end {
+    let mut read_future = std::pin::pin!(read_future);
+    if let Some(end_cursor) = end_cursor {
         tokio::select! {
             biased;
-            result = &mut reading => return result,
-            () = Box::pin(report(client, stream, end)) => {}
+            result = &mut read_future => return result,
+            () = Box::pin(print_blocking_transactions(client, stream, end_cursor)) => {}
         }
     }
-    reading.await
+    read_future.await
 }
 
-async fn report(client: &Client, stream: &str, end: &Cursor) {
+async fn print_blocking_transactions(client: &Client, stream: &str, end_cursor: &Cursor) {
     tokio::time::sleep(REPORT_DELAY).await;
     // Ignore errors: the read itself reports unreachable nodes.
-    let open = client.open_transactions(stream).await.unwrap_or_default();
-    if open.is_empty() {
+    let open_transactions = client.open_transactions(stream).await.unwrap_or_default();
+    if open_transactions.is_empty() {
         return;
     }
     let regions = region_names(&client.admin()).await.unwrap_or_default();
-    for line in format_notices(&open, end, &regions) {
+    for line in format_notices(&open_transactions, end_cursor, &regions) {
         eprintln!("meridian: {line}");
     }
 }
 
 /// Returns one message for each open transaction that started before `end_cursor`.
-fn format_notices(open: &[(Lane, Offset)], end: &Cursor, regions: &RegionNames) -> Vec<String> {
-    let blocking = open.iter().filter(|(lane, first)| *first < end.next(lane.origin, lane.partition));
-    let lines = blocking.map(|(Lane { partition, origin, .. }, first)| {
+fn format_notices(open_transactions: &[(Lane, Offset)], end_cursor: &Cursor, regions: &RegionNames) -> Vec<String> {
+    let blocking_transactions = open_transactions.iter().filter(|(lane, first_offset)| *first_offset < end_cursor.next(lane.origin, lane.partition));
+    let lines = blocking_transactions.map(|(Lane { partition, origin, .. }, first_offset)| {
         let region = regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         format!(
             "waiting for an open transaction in partition {partition} from {region} (first offset \
-             {first}). Reading resumes when the producer commits or aborts, or when \
+             {first_offset}). Reading resumes when the producer commits or aborts, or when \
              transaction.timeout.ms expires"
         )
     });
@@ -67,13 +67,13 @@ mod tests {
     #[test]
     fn reports_only_transactions_before_end_offset() {
         let (stream, origin) = (StreamId(7), Origin::first(RegionId(1)));
-        let mut end = Cursor::start(stream);
-        let open = [(0, 10), (1, 9)].map(|(partition, first)| {
-            end.set(origin, Partition(partition), Offset(10));
-            (Lane { stream, partition: Partition(partition), origin }, Offset(first))
+        let mut end_cursor = Cursor::start(stream);
+        let open_transactions = [(0, 10), (1, 9)].map(|(partition, first_offset)| {
+            end_cursor.set(origin, Partition(partition), Offset(10));
+            (Lane { stream, partition: Partition(partition), origin }, Offset(first_offset))
         });
         let regions: RegionNames = [(RegionId(1), "us".to_owned())].into();
-        let lines = format_notices(&open, &end, &regions);
+        let lines = format_notices(&open_transactions, &end_cursor, &regions);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].contains("open transaction in partition 1 from us (first offset 9)"), "{lines:?}");
     }

@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 #[derive(Clone, Debug)]
 pub struct EventSource {
     /// Description shown to the user.
-    pub name: String,
+    pub description: String,
     /// Number of events that each region publishes.
-    pub counts: Vec<u64>,
+    pub events_per_region: Vec<u64>,
     kind: SourceKind,
 }
 
@@ -28,42 +28,42 @@ enum SourceKind {
 impl EventSource {
     /// Creates a source from a file. The file is read once here, so that an invalid line is reported before anything is
     /// published.
-    pub async fn from_file(path: &Path, key_field: Option<String>, regions: usize) -> Result<Self, Failure> {
-        let mut counts = vec![0; regions];
-        let mut lines = Input::open(path)?.read(read_options(&key_field));
+    pub async fn from_file(path: &Path, key_field: Option<String>, region_count: usize) -> Result<Self, Failure> {
+        let mut events_per_region = vec![0; region_count];
+        let mut lines = Input::open(path)?.spawn_reader(read_options(&key_field));
         while let Some(chunk) = lines.recv().await {
             let chunk = chunk.map_err(|error| parse_failure(path, &error))?;
             for line in chunk {
-                counts[region_of(&line, regions)] += 1;
+                events_per_region[assign_region(&line, region_count)] += 1;
             }
         }
-        let name = path.display().to_string();
-        if counts.iter().sum::<u64>() < 100 {
+        let description = path.display().to_string();
+        if events_per_region.iter().sum::<u64>() < 100 {
             return Err(Failure::input(format!(
-                "{name} has fewer than 100 events; the demo needs at least 100"
+                "{description} has fewer than 100 events; the demo needs at least 100"
             )));
         }
-        Ok(Self { name, counts, kind: SourceKind::File { path: path.to_owned(), key_field } })
+        Ok(Self { description, events_per_region, kind: SourceKind::File { path: path.to_owned(), key_field } })
     }
 
     /// Creates a source of `total` generated events, split evenly between the regions.
-    pub fn generated(total: u64, regions: usize) -> Self {
-        let regions = regions as u64;
-        let counts = (0..regions).map(|i| total / regions + u64::from(i < total % regions)).collect();
-        Self { name: "a simulated shop".to_owned(), counts, kind: SourceKind::Generated }
+    pub fn generated(total: u64, region_count: usize) -> Self {
+        let region_count = region_count as u64;
+        let events_per_region = (0..region_count).map(|i| total / region_count + u64::from(i < total % region_count)).collect();
+        Self { description: "a simulated shop".to_owned(), events_per_region, kind: SourceKind::Generated }
     }
 
     /// Returns the events of one region, in order.
     pub fn read(&self, region: usize, name: &str) -> Result<RegionEvents, Failure> {
         match &self.kind {
             SourceKind::File { path, key_field } => Ok(RegionEvents::File {
-                lines: Input::open(path)?.read(read_options(key_field)),
+                lines: Input::open(path)?.spawn_reader(read_options(key_field)),
                 path: path.clone(),
                 region,
-                regions: self.counts.len(),
+                region_count: self.events_per_region.len(),
             }),
             SourceKind::Generated => {
-                Ok(RegionEvents::Generated(Shop::new(name, region as u64), self.counts[region]))
+                Ok(RegionEvents::Generated(OrderGenerator::new(name, region as u64), self.events_per_region[region]))
             }
         }
     }
@@ -80,21 +80,21 @@ pub enum RegionEvents {
         /// Index of this region.
         region: usize,
         /// Total number of regions.
-        regions: usize,
+        region_count: usize,
     },
     /// A generator and the number of events it has yet to produce.
-    Generated(Shop, u64),
+    Generated(OrderGenerator, u64),
 }
 
 impl RegionEvents {
     /// Returns the next chunk of events, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<InputEvent>>, Failure> {
         match self {
-            Self::File { lines, path, region, regions } => match lines.recv().await {
+            Self::File { lines, path, region, region_count } => match lines.recv().await {
                 None => Ok(None),
                 Some(Err(error)) => Err(parse_failure(path, &error)),
                 Some(Ok(mut chunk)) => {
-                    chunk.retain(|line| region_of(line, *regions) == *region);
+                    chunk.retain(|line| assign_region(line, *region_count) == *region);
                     Ok(Some(chunk))
                 }
             },
@@ -109,78 +109,78 @@ impl RegionEvents {
 }
 
 fn read_options(key_field: &Option<String>) -> ReadOptions {
-    ReadOptions { fields: FieldNames { key: key_field.clone(), time: None }, ..ReadOptions::default() }
+    ReadOptions { fields: FieldNames { key_field: key_field.clone(), time_field: None }, ..ReadOptions::default() }
 }
 
 fn parse_failure(path: &Path, error: &InputError) -> Failure {
-    Failure::input(format!("{}, line {}: {}", path.display(), error.number, error.reason))
+    Failure::input(format!("{}, line {}: {}", path.display(), error.line_number, error.reason))
 }
 
-fn region_of(line: &InputEvent, regions: usize) -> usize {
+fn assign_region(line: &InputEvent, region_count: usize) -> usize {
     let hash = match &line.event.key {
         Some(key) => u64::from(murmur2(key)),
-        None => line.index,
+        None => line.event_number,
     };
-    (hash % regions as u64) as usize
+    (hash % region_count as u64) as usize
 }
 
 /// Generates order events. Each order is placed, paid, packed, shipped and delivered, in that sequence.
-pub struct Shop {
+pub struct OrderGenerator {
     region: String,
     random: SplitMix,
     /// Orders in progress, as (number, customer, amount in cents, step).
     open_orders: Vec<(u64, u64, u64, usize)>,
-    orders: u64,
-    events: u64,
+    order_count: u64,
+    event_count: u64,
 }
 
-const STEPS: [&str; 5] = ["placed", "paid", "packed", "shipped", "delivered"];
+const ORDER_STEPS: [&str; 5] = ["placed", "paid", "packed", "shipped", "delivered"];
 const GOODS: [&str; 8] =
     ["lamp", "kettle", "bicycle", "notebook", "raincoat", "headphones", "atlas", "coffee, 1 kg"];
 /// Maximum number of orders in progress at a time.
 const MAX_OPEN_ORDERS: usize = 500;
 
-impl Shop {
+impl OrderGenerator {
     fn new(region: &str, seed: u64) -> Self {
         Self {
             region: region.to_owned(),
             random: SplitMix(seed),
             open_orders: Vec::new(),
-            orders: 0,
-            events: 0,
+            order_count: 0,
+            event_count: 0,
         }
     }
 
     fn next(&mut self) -> InputEvent {
         let is_new_order = self.open_orders.is_empty()
-            || (self.open_orders.len() < MAX_OPEN_ORDERS && self.random.below(3) == 0);
+            || (self.open_orders.len() < MAX_OPEN_ORDERS && self.random.next_below(3) == 0);
         if is_new_order {
-            self.orders += 1;
-            let (customer, cents) = (self.random.below(20_000), 199 + self.random.below(40_000));
-            self.open_orders.push((self.orders, customer, cents, 0));
+            self.order_count += 1;
+            let (customer, cents) = (self.random.next_below(20_000), 199 + self.random.next_below(40_000));
+            self.open_orders.push((self.order_count, customer, cents, 0));
         }
         let index = if is_new_order {
             self.open_orders.len() - 1
         } else {
-            self.random.below(self.open_orders.len() as u64) as usize
+            self.random.next_below(self.open_orders.len() as u64) as usize
         };
         let (order, customer, cents, step) = self.open_orders[index];
         let key = format!("{}-{order:06}", self.region);
         let value = format!(
             r#"{{"order":"{key}","event":"{}","customer":"c{customer:05}","item":"{}","amount":"{}.{:02}","region":"{}"}}"#,
-            STEPS[step],
+            ORDER_STEPS[step],
             GOODS[(order % GOODS.len() as u64) as usize],
             cents / 100,
             cents % 100,
             self.region
         );
-        if step + 1 == STEPS.len() {
+        if step + 1 == ORDER_STEPS.len() {
             self.open_orders.swap_remove(index);
         } else {
             self.open_orders[index].3 += 1;
         }
-        self.events += 1;
-        InputEvent { number: self.events, index: self.events, event: Event::new(value).with_key(key) }
+        self.event_count += 1;
+        InputEvent { line_number: self.event_count, event_number: self.event_count, event: Event::new(value).with_key(key) }
     }
 }
 
@@ -188,7 +188,7 @@ impl Shop {
 struct SplitMix(u64);
 
 impl SplitMix {
-    fn below(&mut self, limit: u64) -> u64 {
+    fn next_below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn shop_emits_order_steps_in_sequence() {
-        let mut shop = Shop::new("eu", 1);
+        let mut shop = OrderGenerator::new("eu", 1);
         let mut steps: HashMap<String, usize> = HashMap::new();
         for _ in 0..5_000 {
             let line = shop.next();
@@ -216,7 +216,7 @@ mod tests {
             let order = json["order"].as_str().unwrap().to_owned();
             assert_eq!(order.as_bytes(), &line.event.key.unwrap()[..]);
             let step = steps.entry(order).or_default();
-            assert_eq!(json["event"], STEPS[*step]);
+            assert_eq!(json["event"], ORDER_STEPS[*step]);
             *step += 1;
         }
         assert!(steps.len() > 500);
@@ -238,13 +238,13 @@ mod tests {
                 while let Some(chunk) = events.next().await.unwrap() {
                     for line in chunk {
                         count += 1;
-                        numbers.push(line.number);
+                        numbers.push(line.line_number);
                         if let Some(key) = line.event.key {
                             assert_eq!(*key_regions.entry(key).or_insert(region), region);
                         }
                     }
                 }
-                assert_eq!(count, source.counts[region]);
+                assert_eq!(count, source.events_per_region[region]);
             }
             numbers.sort_unstable();
             assert_eq!(numbers, (1..=1000).collect::<Vec<_>>());
@@ -261,6 +261,6 @@ mod tests {
 
     #[test]
     fn generated_counts_sum_to_total() {
-        assert_eq!(EventSource::generated(10, 3).counts, [4, 3, 3]);
+        assert_eq!(EventSource::generated(10, 3).events_per_region, [4, 3, 3]);
     }
 }

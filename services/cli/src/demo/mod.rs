@@ -25,11 +25,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::events::EventSource;
 use self::publish::Publishers;
-use self::screen::Screen;
+use self::screen::ProgressDisplay;
 use crate::dev;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
-const WAN: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
+const WAN_ROUND_TRIPS: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
 const STREAM: &str = "demo";
 const PARTITIONS: u32 = 4;
 /// The region whose node is killed during the demo.
@@ -63,7 +63,7 @@ pub struct Args {
 pub async fn run(args: Args) -> Outcome {
     let stop = CancellationToken::new();
     Signals::cancel_on_signal(stop.clone())?;
-    let (dir, keep) = match &args.data {
+    let (dir, keep_data_dir) = match &args.data {
         Some(dir) if dir.join("dev.json").exists() => {
             let dir = dir.display();
             return Err(Failure::input(format!(
@@ -82,7 +82,7 @@ pub async fn run(args: Args) -> Outcome {
         () = stop.cancelled() => Err(Failure { exit: Exit::Interrupted, message: "interrupted".to_owned() }),
     };
     let succeeded = matches!(outcome, Ok(Exit::Ok));
-    if succeeded && !keep {
+    if succeeded && !keep_data_dir {
         let _ = std::fs::remove_dir_all(&dir);
     } else if !succeeded {
         eprintln!("the cluster's data and node logs remain in {}", dir.display());
@@ -93,13 +93,13 @@ pub async fn run(args: Args) -> Outcome {
 struct Demo {
     cluster: LocalCluster,
     clients: Vec<Client>,
-    screen: Arc<Screen>,
+    screen: Arc<ProgressDisplay>,
 }
 
 impl Demo {
     async fn run(args: &Args, source: EventSource, dir: &Path) -> Outcome {
-        let screen = Arc::new(Screen::new());
-        screen.println(format!("starting regions {} with a simulated WAN: {WAN}", REGIONS.join(", ")));
+        let screen = Arc::new(ProgressDisplay::new());
+        screen.println(format!("starting regions {} with a simulated WAN: {WAN_ROUND_TRIPS}", REGIONS.join(", ")));
         let cluster = start_cluster(dir, &screen).await?;
         if let Some(address) = dev::console_address(&cluster) {
             screen.println(format!("watch it in a browser: {address}"));
@@ -118,80 +118,80 @@ impl Demo {
         self.clients[0].admin().create_stream(STREAM, settings).await?;
         self.check_round_trips().await?;
 
-        let total: u64 = source.counts.iter().sum();
+        let total_events: u64 = source.events_per_region.iter().sum();
         self.screen.println(format!(
             "publishing {} from {} in all regions concurrently, to one stream with {PARTITIONS} partitions",
-            human::events(total),
-            source.name
+            human::events(total_events),
+            source.description
         ));
-        self.screen.start_progress(total, &REGIONS);
-        let publishing = Publishers::start(&self.clients, &source, STREAM, args.pace);
+        self.screen.start_progress(total_events, &REGIONS);
+        let publishers = Publishers::start(&self.clients, &source, STREAM, args.pace);
         let monitor =
-            watch::start(&self.clients, STREAM, &REGIONS, Arc::clone(&self.screen), publishing.acked());
-        let failover = self.kill_and_restart(&publishing, total).await;
-        let published = match failover {
-            Ok(()) => publishing.finish().await,
+            watch::start(&self.clients, STREAM, &REGIONS, Arc::clone(&self.screen), publishers.ack_counters());
+        let failover_result = self.kill_and_restart(&publishers, total_events).await;
+        let publish_result = match failover_result {
+            Ok(()) => publishers.finish().await,
             Err(failure) => Err(failure),
         };
-        let caught_up = match published {
-            Ok(()) => self.wait_for_mirrors(total).await,
+        let mirror_result = match publish_result {
+            Ok(()) => self.wait_for_mirrors(total_events).await,
             Err(failure) => Err(failure),
         };
         monitor.abort();
         self.screen.finish();
-        caught_up?;
-        self.verify_regions(total).await
+        mirror_result?;
+        self.verify_regions(total_events).await
     }
 
     /// Measures each link before publishing. Fails if a round trip is shorter than configured, since the WAN is then
     /// not simulated.
     async fn check_round_trips(&self) -> Result<(), Failure> {
-        let configured: WanTable = wan_table()?;
+        let configured_rtt: WanTable = wan_table()?;
         let regions = region_names()?;
-        let mut too_fast = Vec::new();
+        let mut too_fast_links = Vec::new();
         for (to, client) in regions.iter().zip(&self.clients) {
             for from in regions.iter().filter(|from| *from != to) {
-                let measured = timeout(STEP_TIMEOUT, wait_for_round_trip(client, from.as_str()));
-                let measured = measured.await.map_err(|_| Failure {
+                let measured_rtt = timeout(STEP_TIMEOUT, wait_for_round_trip(client, from.as_str()));
+                let measured_rtt = measured_rtt.await.map_err(|_| Failure {
                     exit: Exit::Unreachable,
                     message: format!("timed out measuring the round trip between {from} and {to}"),
                 })??;
-                let configured = configured.round_trip(from, to);
+                let configured_rtt = configured_rtt.round_trip(from, to);
                 self.screen.println(format!(
                     "  link {from} -> {to}: round trip {} measured, {} configured",
-                    human::time(measured),
-                    human::time(configured)
+                    human::time(measured_rtt),
+                    human::time(configured_rtt)
                 ));
-                if measured < configured {
-                    too_fast.push(format!("{from} -> {to}"));
+                if measured_rtt < configured_rtt {
+                    too_fast_links.push(format!("{from} -> {to}"));
                 }
             }
         }
-        if too_fast.is_empty() {
+        if too_fast_links.is_empty() {
             return Ok(());
         }
-        let message = format!("measured round trip is shorter than configured: {}", too_fast.join(", "));
+        let message = format!("measured round trip is shorter than configured: {}", too_fast_links.join(", "));
         Err(Failure { exit: Exit::CheckFailed, message })
     }
 
     /// Kills one region's node halfway through, waits for the other regions to make progress, and restarts the node.
-    async fn kill_and_restart(&self, publishing: &Publishers, total: u64) -> Result<(), Failure> {
+    async fn kill_and_restart(&self, publishers: &Publishers, total_events: u64) -> Result<(), Failure> {
         let killed_index = REGIONS.iter().position(|region| *region == KILLED_REGION).unwrap_or_default();
         let node = format!("{KILLED_REGION}-1");
-        publishing.wait_until(STEP_TIMEOUT, |acked| acked.iter().sum::<u64>() >= total / 2).await?;
+        publishers.wait_until(STEP_TIMEOUT, |acked| acked.iter().sum::<u64>() >= total_events / 2).await?;
         self.cluster.kill(&node).await.map_err(dev::to_failure)?;
-        let before = publishing.counts();
+        let acked_before_kill = publishers.acked_counts();
         let killed_at = Instant::now();
         self.screen.println(format!(
             "sent SIGKILL to {node}; region {KILLED_REGION} is now down. It had acknowledged {}",
-            human::events(before[killed_index])
+            human::events(acked_before_kill[killed_index])
         ));
 
         let surviving_total = |acked: &[u64]| sum_except(acked, killed_index);
-        let target = (surviving_total(&before) + total / 20).min(surviving_total(publishing.totals()));
-        publishing.wait_until(STEP_TIMEOUT, |acked| surviving_total(acked) >= target).await?;
+        let target_acked = (surviving_total(&acked_before_kill) + total_events / 20).min(surviving_total(publishers.events_per_region()));
+        publishers.wait_until(STEP_TIMEOUT, |acked| surviving_total(acked) >= target_acked).await?;
         tokio::time::sleep_until(killed_at + MIN_DOWNTIME).await;
-        let acked_while_down = surviving_total(&publishing.counts()) - surviving_total(&before);
+        let acked_while_down = surviving_total(&publishers.acked_counts()) - surviving_total(&acked_before_kill);
         self.screen.println(format!(
             "after {}, the other two regions have acknowledged another {}; restarting {node}",
             human::time(killed_at.elapsed()),
@@ -204,24 +204,24 @@ impl Demo {
     }
 
     /// Waits until every region stores all events.
-    async fn wait_for_mirrors(&self, total: u64) -> Result<(), Failure> {
+    async fn wait_for_mirrors(&self, total_events: u64) -> Result<(), Failure> {
         let started_at = Instant::now();
         self.screen.println("all events are acknowledged; waiting until every region has mirrored them");
         loop {
-            let mut stored = Vec::new();
+            let mut stored_events = Vec::new();
             for client in &self.clients {
-                stored.push(watch::stored_events(client, STREAM).await?);
+                stored_events.push(watch::stored_events(client, STREAM).await?);
             }
-            if stored.iter().all(|events| *events >= total) {
+            if stored_events.iter().all(|events| *events >= total_events) {
                 self.screen.println(format!("caught up after {}", human::time(started_at.elapsed())));
                 return Ok(());
             }
             if started_at.elapsed() > STEP_TIMEOUT {
-                let stored: Vec<_> = stored.iter().map(|events| human::count(*events)).collect();
+                let stored_events: Vec<_> = stored_events.iter().map(|events| human::count(*events)).collect();
                 let message = format!(
                     "timed out waiting for mirroring: the regions have stored {} events; expected {} in each",
-                    stored.join(", "),
-                    human::events(total)
+                    stored_events.join(", "),
+                    human::events(total_events)
                 );
                 return Err(Failure { exit: Exit::CheckFailed, message });
             }
@@ -230,30 +230,30 @@ impl Demo {
     }
 
     /// Compares the stored bytes of every lane across all regions.
-    async fn verify_regions(&self, total: u64) -> Outcome {
+    async fn verify_regions(&self, total_events: u64) -> Outcome {
         let mirrors: Vec<_> = REGIONS
             .iter()
             .zip(&self.clients)
             .map(|(region, client)| RemoteCopy::new(*region, STREAM, client))
             .collect();
         let report = verify(STREAM, &mirrors).await;
-        crate::verify::print(&report)?;
+        crate::verify::print_report(&report)?;
         if !report.agree {
             return Ok(Exit::CheckFailed);
         }
-        if report.events != total {
-            let (stored, published) = (human::events(report.events), human::count(total));
+        if report.events != total_events {
+            let (stored_events, publish_result) = (human::events(report.events), human::count(total_events));
             return Err(Failure {
                 exit: Exit::CheckFailed,
                 message: format!(
-                    "the number of stored events ({stored}) differs from the number published ({published})"
+                    "the number of stored events ({stored_events}) differs from the number published ({publish_result})"
                 ),
             });
         }
         output::line(format_args!(
             "{} published, {} acknowledged, {} stored in each of {} regions: none lost, none duplicated",
-            human::count(total),
-            human::count(total),
+            human::count(total_events),
+            human::count(total_events),
             human::count(report.events),
             REGIONS.len()
         ))?;
@@ -261,12 +261,12 @@ impl Demo {
     }
 }
 
-fn sum_except(acked: &[u64], excluded: usize) -> u64 {
-    acked.iter().enumerate().filter(|(i, _)| *i != excluded).map(|(_, events)| events).sum()
+fn sum_except(acked: &[u64], excluded_index: usize) -> u64 {
+    acked.iter().enumerate().filter(|(i, _)| *i != excluded_index).map(|(_, events)| events).sum()
 }
 
 fn wan_table() -> Result<WanTable, Failure> {
-    WAN.parse().map_err(|error: meridian_node::config::WanError| Failure::input(error.to_string()))
+    WAN_ROUND_TRIPS.parse().map_err(|error: meridian_node::config::WanError| Failure::input(error.to_string()))
 }
 
 fn region_names() -> Result<Vec<RegionName>, Failure> {
@@ -276,7 +276,7 @@ fn region_names() -> Result<Vec<RegionName>, Failure> {
         .collect()
 }
 
-async fn start_cluster(dir: &Path, screen: &Arc<Screen>) -> Result<LocalCluster, Failure> {
+async fn start_cluster(dir: &Path, screen: &Arc<ProgressDisplay>) -> Result<LocalCluster, Failure> {
     let options = DevOptions {
         regions: Some(region_names()?),
         wan: Some(wan_table()?),

@@ -19,40 +19,40 @@ pub type AckCounters = Arc<[AtomicU64]>;
 /// The running publisher tasks and their progress.
 pub struct Publishers {
     acked: AckCounters,
-    totals: Vec<u64>,
+    events_per_region: Vec<u64>,
     tasks: Vec<JoinHandle<Result<(), Failure>>>,
 }
 
 impl Publishers {
     /// Starts a publisher in each region. Each spreads its events evenly over `duration`.
-    pub fn start(clients: &[Client], source: &EventSource, stream: &str, pace: Duration) -> Self {
-        let acked: AckCounters = source.counts.iter().map(|_| AtomicU64::new(0)).collect();
+    pub fn start(clients: &[Client], source: &EventSource, stream: &str, duration: Duration) -> Self {
+        let acked: AckCounters = source.events_per_region.iter().map(|_| AtomicU64::new(0)).collect();
         let mut tasks = Vec::new();
         for (region, client) in clients.iter().enumerate() {
             let (client, source, stream) = (client.clone(), source.clone(), stream.to_owned());
             let acked = Arc::clone(&acked);
             tasks.push(tokio::spawn(async move {
                 let events = source.read(region, REGIONS[region])?;
-                let interval = pace.div_f64(source.counts[region].max(1) as f64);
+                let interval = duration.div_f64(source.events_per_region[region].max(1) as f64);
                 publish(&client, &stream, events, interval, &acked, region).await
             }));
         }
-        Self { acked, totals: source.counts.clone(), tasks }
+        Self { acked, events_per_region: source.events_per_region.clone(), tasks }
     }
 
     /// Returns a shared handle to the acknowledgement counters.
-    pub fn acked(&self) -> AckCounters {
+    pub fn ack_counters(&self) -> AckCounters {
         Arc::clone(&self.acked)
     }
 
     /// Returns the current number of acknowledged events in each region.
-    pub fn counts(&self) -> Vec<u64> {
+    pub fn acked_counts(&self) -> Vec<u64> {
         self.acked.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
     /// Returns the total number of events that each region publishes.
-    pub fn totals(&self) -> &[u64] {
-        &self.totals
+    pub fn events_per_region(&self) -> &[u64] {
+        &self.events_per_region
     }
 
     /// Waits until the acknowledgement counts satisfy `condition`. Fails if publishing stalls or stops.
@@ -61,15 +61,15 @@ impl Publishers {
         stall_timeout: Duration,
         condition: impl Fn(&[u64]) -> bool,
     ) -> Result<(), Failure> {
-        let mut last = (self.counts(), Instant::now());
+        let mut last_progress = (self.acked_counts(), Instant::now());
         loop {
-            let counts = self.counts();
+            let counts = self.acked_counts();
             if condition(&counts) {
                 return Ok(());
             }
-            if counts != last.0 {
-                last = (counts, Instant::now());
-            } else if last.1.elapsed() > stall_timeout {
+            if counts != last_progress.0 {
+                last_progress = (counts, Instant::now());
+            } else if last_progress.1.elapsed() > stall_timeout {
                 let message = "publishing has stalled".to_owned();
                 return Err(Failure { exit: Exit::Unreachable, message });
             } else if self.tasks.iter().all(JoinHandle::is_finished) {
@@ -86,8 +86,8 @@ impl Publishers {
             task.await.map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })??;
         }
         let acked: Vec<u64> = self.acked.iter().map(|count| count.load(Ordering::Relaxed)).collect();
-        if acked != self.totals {
-            let message = format!("acknowledged {acked:?} of {:?}", self.totals);
+        if acked != self.events_per_region {
+            let message = format!("acknowledged {acked:?} of {:?}", self.events_per_region);
             return Err(Failure { exit: Exit::CheckFailed, message });
         }
         Ok(())
@@ -105,14 +105,14 @@ async fn publish(
     let publisher = client.publisher(stream, PublisherOptions::default()).await?;
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
     let counter_task = tokio::spawn(count_acks(deliveries, Arc::clone(acked), region));
-    let mut due = Instant::now();
+    let mut next_send_at = Instant::now();
     while let Some(chunk) = events.next().await? {
         for line in chunk {
-            due += interval;
+            next_send_at += interval;
             // Timers have millisecond resolution, so skip shorter sleeps. Late events are sent immediately to catch
             // up.
-            if due > Instant::now() + Duration::from_millis(1) {
-                sleep_until(due).await;
+            if next_send_at > Instant::now() + Duration::from_millis(1) {
+                sleep_until(next_send_at).await;
             }
             let delivery = publisher.send(line.event).await?;
             if delivery_tx.send(delivery).is_err() {

@@ -10,20 +10,20 @@ use parking_lot::Mutex;
 const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The demo's progress display on stderr.
-pub struct Screen {
+pub struct ProgressDisplay {
     bars: MultiProgress,
     is_terminal: bool,
     inner: Mutex<Option<Inner>>,
 }
 
 struct Inner {
-    total: u64,
-    acked: ProgressBar,
-    regions: Vec<ProgressBar>,
-    last_printed: Instant,
+    total_events: u64,
+    acked_bar: ProgressBar,
+    region_lines: Vec<ProgressBar>,
+    last_printed_at: Instant,
 }
 
-impl Screen {
+impl ProgressDisplay {
     pub fn new() -> Self {
         Self {
             bars: MultiProgress::new(),
@@ -43,20 +43,20 @@ impl Screen {
     }
 
     /// Shows the progress bars.
-    pub fn start_progress(&self, total: u64, regions: &[&str]) {
+    pub fn start_progress(&self, total_events: u64, region_lines: &[&str]) {
         let style = |template: &str| {
             let style = ProgressStyle::with_template(template);
             style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ")
         };
-        let acked = self.bars.add(ProgressBar::new(total));
-        acked.set_style(style("{elapsed_precise} [{wide_bar}] {percent:>3}% {msg}"));
-        let regions = regions.iter().map(|_| {
+        let acked_bar = self.bars.add(ProgressBar::new(total_events));
+        acked_bar.set_style(style("{elapsed_precise} [{wide_bar}] {percent:>3}% {msg}"));
+        let region_lines = region_lines.iter().map(|_| {
             let line = self.bars.add(ProgressBar::new_spinner());
             line.set_style(style("  {msg}"));
             line
         });
-        let regions = regions.collect();
-        *self.inner.lock() = Some(Inner { total, acked, regions, last_printed: Instant::now() });
+        let region_lines = region_lines.collect();
+        *self.inner.lock() = Some(Inner { total_events, acked_bar, region_lines, last_printed_at: Instant::now() });
     }
 
     /// Updates the acknowledged event count and the status line of each region.
@@ -65,14 +65,14 @@ impl Screen {
         let Some(inner) = inner.as_mut() else { return };
         let message = format!("{} acknowledged", human::events(acked));
         if self.is_terminal {
-            inner.acked.set_position(acked);
-            inner.acked.set_message(message);
-            for (bar, row) in inner.regions.iter().zip(rows) {
+            inner.acked_bar.set_position(acked);
+            inner.acked_bar.set_message(message);
+            for (bar, row) in inner.region_lines.iter().zip(rows) {
                 bar.set_message(row);
             }
-        } else if inner.last_printed.elapsed() >= PLAIN_OUTPUT_INTERVAL {
-            inner.last_printed = Instant::now();
-            eprintln!("{:>3}% {message}", acked * 100 / inner.total.max(1));
+        } else if inner.last_printed_at.elapsed() >= PLAIN_OUTPUT_INTERVAL {
+            inner.last_printed_at = Instant::now();
+            eprintln!("{:>3}% {message}", acked * 100 / inner.total_events.max(1));
             for row in rows {
                 eprintln!("      {row}");
             }
@@ -82,8 +82,8 @@ impl Screen {
     /// Removes the progress bars.
     pub fn finish(&self) {
         if let Some(inner) = self.inner.lock().take() {
-            inner.acked.finish_and_clear();
-            for bar in inner.regions {
+            inner.acked_bar.finish_and_clear();
+            for bar in inner.region_lines {
                 bar.finish_and_clear();
             }
         }

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::publish::AckCounters;
-use super::screen::Screen;
+use super::screen::ProgressDisplay;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for polling one region, so that a region that is down does not delay the status of the others.
@@ -28,7 +28,7 @@ pub fn start(
     clients: &[Client],
     stream: &str,
     regions: &'static [&'static str],
-    screen: Arc<Screen>,
+    screen: Arc<ProgressDisplay>,
     acked: AckCounters,
 ) -> JoinHandle<()> {
     let (clients, stream) = (clients.to_vec(), stream.to_owned());

@@ -5,18 +5,18 @@ use meridian_sdk::{Admin, Resource, v1};
 use meridian_terminal::exit::Failure;
 use meridian_types::TenantName;
 
-use super::hcl::{Block, Document, Value};
+use super::hcl::{ResourceBlock, HclDocument, HclValue};
 
 /// A resource with a Terraform representation.
 trait Export: Resource {
-    fn add_to(self, document: &mut Document);
+    fn add_to(self, document: &mut HclDocument);
 }
 
 macro_rules! define_add_billing {
     ($($key:ident: $kind:ident,)*) => {
         /// Adds all resources, or only those that belong to `tenant`.
         pub(super) async fn add_billing(
-            document: &mut Document,
+            document: &mut HclDocument,
             tenant: Option<&TenantName>,
             admin: &Admin,
         ) -> Result<(), Failure> {
@@ -32,59 +32,59 @@ macro_rules! define_add_billing {
 
 meridian_sdk::with_resources!(define_add_billing);
 
-fn name_ref(document: &Document, kind: &str, name: &str) -> Option<Value> {
+fn name_ref(document: &HclDocument, kind: &str, name: &str) -> Option<HclValue> {
     (!name.is_empty()).then(|| document.reference(kind, name, "name", name, ""))
 }
 
-fn principal_ref(document: &Document, name: &str) -> Option<Value> {
+fn principal_ref(document: &HclDocument, name: &str) -> Option<HclValue> {
     let account = name.trim_start_matches("service:");
     (!name.is_empty()).then(|| document.reference("meridian_service_account", account, "principal", name, ""))
 }
 
 impl Export for v1::RateCard {
-    fn add_to(self, document: &mut Document) {
+    fn add_to(self, document: &mut HclDocument) {
         let block =
-            Block::new().with("name", Value::text(&self.name)).with("text", Value::Multiline(self.text));
+            ResourceBlock::new().with("name", HclValue::text(&self.name)).with("text", HclValue::Multiline(self.text));
         document.add("meridian_rate_card", &self.name, &self.name, block);
     }
 }
 
 impl Export for v1::Organisation {
-    fn add_to(self, document: &mut Document) {
-        let owners: Vec<Value> =
+    fn add_to(self, document: &mut HclDocument) {
+        let owners: Vec<HclValue> =
             self.owners.iter().filter_map(|owner| principal_ref(document, owner)).collect();
         let tenant = |tenant: v1::OrganisationTenant| {
             Some((name_ref(document, "meridian_tenant", &tenant.name)?, tenant.labels.into_iter().collect()))
         };
         let tenants: Vec<_> = self.tenants.into_iter().filter_map(tenant).collect();
-        let block = Block::new()
-            .with("name", Value::text(&self.name))
-            .with_some(
+        let block = ResourceBlock::new()
+            .with("name", HclValue::text(&self.name))
+            .with_optional(
                 "display_name",
-                (!self.display_name.is_empty()).then(|| Value::text(&self.display_name)),
+                (!self.display_name.is_empty()).then(|| HclValue::text(&self.display_name)),
             )
-            .with_some("owners", (!owners.is_empty()).then_some(Value::List(owners)))
-            .with_some("rate_card", name_ref(document, "meridian_rate_card", &self.rate_card))
-            .with_some(
+            .with_optional("owners", (!owners.is_empty()).then_some(HclValue::List(owners)))
+            .with_optional("rate_card", name_ref(document, "meridian_rate_card", &self.rate_card))
+            .with_optional(
                 "labels",
-                (!self.labels.is_empty()).then(|| Value::Map(self.labels.into_iter().collect())),
+                (!self.labels.is_empty()).then(|| HclValue::Map(self.labels.into_iter().collect())),
             )
-            .with_some("tenants", (!tenants.is_empty()).then_some(Value::Labelled(tenants)));
+            .with_optional("tenants", (!tenants.is_empty()).then_some(HclValue::LabelledObjects(tenants)));
         document.add("meridian_organisation", &self.name, &self.name, block);
     }
 }
 
 impl Export for v1::Budget {
-    fn add_to(self, document: &mut Document) {
+    fn add_to(self, document: &mut HclDocument) {
         let v1::Budget { organisation, name, amount, labels, thresholds } = self;
-        let thresholds: Vec<Value> =
-            thresholds.into_iter().map(|percent| Value::Number(percent.into())).collect();
-        let block = Block::new()
-            .with_some("organisation", name_ref(document, "meridian_organisation", &organisation))
-            .with("name", Value::text(&name))
-            .with("amount", Value::Text(amount))
-            .with_some("thresholds", (!thresholds.is_empty()).then_some(Value::List(thresholds)))
-            .with_some("labels", (!labels.is_empty()).then(|| Value::Map(labels.into_iter().collect())));
+        let thresholds: Vec<HclValue> =
+            thresholds.into_iter().map(|percent| HclValue::Number(percent.into())).collect();
+        let block = ResourceBlock::new()
+            .with_optional("organisation", name_ref(document, "meridian_organisation", &organisation))
+            .with("name", HclValue::text(&name))
+            .with("amount", HclValue::Text(amount))
+            .with_optional("thresholds", (!thresholds.is_empty()).then_some(HclValue::List(thresholds)))
+            .with_optional("labels", (!labels.is_empty()).then(|| HclValue::Map(labels.into_iter().collect())));
         document.add(
             "meridian_budget",
             &format!("{organisation}_{name}"),
@@ -95,18 +95,18 @@ impl Export for v1::Budget {
 }
 
 impl Export for v1::Quota {
-    fn add_to(self, document: &mut Document) {
-        let mut block = Block::new()
-            .with_some("tenant", name_ref(document, "meridian_tenant", &self.tenant))
-            .with_some("principal", principal_ref(document, &self.principal));
+    fn add_to(self, document: &mut HclDocument) {
+        let mut block = ResourceBlock::new()
+            .with_optional("tenant", name_ref(document, "meridian_tenant", &self.tenant))
+            .with_optional("principal", principal_ref(document, &self.principal));
         for limit in quota::fields(&self) {
-            block = block.with_some(
+            block = block.with_optional(
                 limit.name,
-                limit.value.map(|value| Value::Number(i64::try_from(value).unwrap_or(i64::MAX))),
+                limit.value.map(|value| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX))),
             );
         }
-        let holder = quota::subject_name(&self);
-        document.add("meridian_quota", &holder, &holder, block);
+        let quota_subject = quota::subject_name(&self);
+        document.add("meridian_quota", &quota_subject, &quota_subject, block);
     }
 }
 
@@ -116,9 +116,9 @@ mod tests {
 
     #[test]
     fn resources_reference_their_dependencies() {
-        let mut document = Document::default();
-        document.add("meridian_tenant", "shop", "shop", Block::new());
-        document.add("meridian_service_account", "erp", "erp", Block::new());
+        let mut document = HclDocument::default();
+        document.add("meridian_tenant", "shop", "shop", ResourceBlock::new());
+        document.add("meridian_service_account", "erp", "erp", ResourceBlock::new());
         let labels = || [("team".to_owned(), "web".to_owned())].into();
         let tenants = vec![
             v1::OrganisationTenant { name: "default".into(), ..Default::default() },

@@ -7,7 +7,7 @@ use meridian_terminal::exit::Failure;
 use meridian_terminal::suggest::HasReason as _;
 use meridian_types::TenantName;
 
-use super::hcl::{Block, Document, Value};
+use super::hcl::{ResourceBlock, HclDocument, HclValue};
 
 /// Maximum number of groups fetched concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
@@ -15,7 +15,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Adds a tenant's global groups, and its regional groups if `include_regional` is set. Returns `false` if regional
 /// groups were skipped.
 pub(super) async fn add_groups(
-    document: &mut Document,
+    document: &mut HclDocument,
     tenant: &TenantName,
     admin: &Admin,
     include_regional: bool,
@@ -25,9 +25,9 @@ pub(super) async fn add_groups(
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(true),
         summaries => summaries?,
     };
-    let (selected, skipped): (Vec<_>, Vec<_>) =
+    let (selected_groups, skipped_groups): (Vec<_>, Vec<_>) =
         summaries.into_iter().partition(|group| include_regional || is_global(group.scope));
-    let lookups = selected.into_iter().map(|row| async move {
+    let lookups = selected_groups.into_iter().map(|row| async move {
         let stream = row.stream.unwrap_or_default().stream;
         match admin.get_group(&stream, &row.group).await {
             // The group was deleted after it was listed.
@@ -38,23 +38,23 @@ pub(super) async fn add_groups(
     let groups: Vec<Option<Group>> =
         stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
     groups.iter().flatten().for_each(|group| add_group(document, tenant, group));
-    Ok(skipped.is_empty())
+    Ok(skipped_groups.is_empty())
 }
 
 fn is_global(scope: i32) -> bool {
     scope == GroupScope::Global as i32
 }
 
-fn add_group(document: &mut Document, tenant: &TenantName, group: &Group) {
+fn add_group(document: &mut HclDocument, tenant: &TenantName, group: &Group) {
     let stream = group.stream.clone().unwrap_or_default().stream;
     let stream_ref =
         |name: &str| document.reference("meridian_stream", &format!("{tenant}/{name}"), "name", name, "");
     let tenant_ref = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
-    let block = Block::new()
+    let block = ResourceBlock::new()
         .with("tenant", tenant_ref)
         .with("stream", stream_ref(&stream))
-        .with("name", Value::text(&group.group));
-    let number = |value: u64| Value::Number(i64::try_from(value).unwrap_or(i64::MAX));
+        .with("name", HclValue::text(&group.group));
+    let number = |value: u64| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX));
     let (kind, block) = match &group.queue {
         Some(queue) => {
             let block = block
@@ -63,13 +63,13 @@ fn add_group(document: &mut Document, tenant: &TenantName, group: &Group) {
                 .with("retry_after_ms", number(queue.retry_after_ms))
                 .with("delay_ms", number(queue.delay_ms))
                 .with("dead_letters", stream_ref(&queue.dead_letters))
-                .with("ordered_by_key", Value::Bool(queue.ordered_by_key))
-                .with_some("scope", is_global(group.scope).then(|| Value::text("global")));
+                .with("ordered_by_key", HclValue::Bool(queue.ordered_by_key))
+                .with_optional("scope", is_global(group.scope).then(|| HclValue::text("global")));
             ("meridian_queue", block)
         }
         None => {
             let scope = if is_global(group.scope) { "global" } else { "region" };
-            ("meridian_consumer_group", block.with("scope", Value::text(scope)))
+            ("meridian_consumer_group", block.with("scope", HclValue::text(scope)))
         }
     };
     let resource_name = format!("{stream}_{}", group.group);
@@ -86,9 +86,9 @@ mod tests {
 
     #[test]
     fn groups_and_queues_refer_to_their_streams() {
-        let mut document = Document::default();
+        let mut document = HclDocument::default();
         let tenant = TenantName::default();
-        document.add("meridian_stream", "orders", "default/orders", Block::new());
+        document.add("meridian_stream", "orders", "default/orders", ResourceBlock::new());
         let billing = Group {
             stream: Some(StreamRef { tenant: tenant.to_string(), stream: "orders".into() }),
             group: "billing".into(),

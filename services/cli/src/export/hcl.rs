@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 /// The value of a resource argument.
-pub(super) enum Value {
+pub(super) enum HclValue {
     Text(String),
     Number(i64),
     Bool(bool),
     /// Multi-line text. Must be the last argument in its block.
     Multiline(String),
-    List(Vec<Value>),
+    List(Vec<HclValue>),
     Map(Vec<(String, String)>),
     /// A map from names to objects that contain labels.
-    Labelled(Vec<(Value, Vec<(String, String)>)>),
+    LabelledObjects(Vec<(HclValue, Vec<(String, String)>)>),
     /// A map from names to objects with numeric fields.
     Objects(Vec<(String, Vec<(&'static str, i64)>)>),
     /// An expression that refers to another resource's attribute, followed by a literal suffix. Terraform uses such
@@ -24,42 +24,42 @@ pub(super) enum Value {
     },
 }
 
-impl Value {
+impl HclValue {
     pub(super) fn text(text: &str) -> Self {
         Self::Text(text.to_owned())
     }
 
     /// Returns whether the value is rendered with one line per entry.
     fn has_entries(&self) -> bool {
-        matches!(self, Self::Map(_) | Self::Objects(_) | Self::Labelled(_))
+        matches!(self, Self::Map(_) | Self::Objects(_) | Self::LabelledObjects(_))
     }
 
     fn render(&self) -> String {
         match self {
-            Self::Text(text) => quoted(text),
-            Self::Multiline(text) => heredoc(text).unwrap_or_else(|| quoted(text)),
+            Self::Text(text) => quote_string(text),
+            Self::Multiline(text) => render_heredoc(text).unwrap_or_else(|| quote_string(text)),
             Self::Number(number) => number.to_string(),
             Self::Bool(flag) => flag.to_string(),
             Self::Reference { attribute, suffix } if suffix.is_empty() => attribute.clone(),
             Self::Reference { attribute, suffix } => {
-                format!("\"${{{attribute}}}{}", quoted(suffix).trim_start_matches('"'))
+                format!("\"${{{attribute}}}{}", quote_string(suffix).trim_start_matches('"'))
             }
             Self::List(values) => {
                 format!("[{}]", values.iter().map(Self::render).collect::<Vec<_>>().join(", "))
             }
             Self::Map(entries) => {
-                multiline_map(entries.iter().map(|(key, value)| (quoted(key), quoted(value))))
+                render_multiline_map(entries.iter().map(|(key, value)| (quote_string(key), quote_string(value))))
             }
-            Self::Objects(objects) => multiline_map(objects.iter().map(|(key, fields)| {
-                (quoted(key), inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))))
+            Self::Objects(objects) => render_multiline_map(objects.iter().map(|(key, fields)| {
+                (quote_string(key), render_inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))))
             })),
-            Self::Labelled(objects) => multiline_map(objects.iter().map(|(key, labels)| {
+            Self::LabelledObjects(objects) => render_multiline_map(objects.iter().map(|(key, labels)| {
                 let key =
                     if matches!(key, Self::Text(_)) { key.render() } else { format!("({})", key.render()) };
                 let entries =
-                    labels.iter().map(|(key, value)| format!("{} = {}", quoted(key), quoted(value)));
-                let labels = (!labels.is_empty()).then(|| format!("labels = {}", inline_map(entries)));
-                (key, inline_map(labels.into_iter()))
+                    labels.iter().map(|(key, value)| format!("{} = {}", quote_string(key), quote_string(value)));
+                let labels = (!labels.is_empty()).then(|| format!("labels = {}", render_inline_map(entries)));
+                (key, render_inline_map(labels.into_iter()))
             })),
         }
     }
@@ -67,18 +67,18 @@ impl Value {
 
 /// The arguments of a resource.
 #[derive(Default)]
-pub(super) struct Block(Vec<(&'static str, Value)>);
+pub(super) struct ResourceBlock(Vec<(&'static str, HclValue)>);
 
-impl Block {
+impl ResourceBlock {
     pub(super) fn new() -> Self {
         Self::default()
     }
 
-    pub(super) fn with(self, name: &'static str, value: Value) -> Self {
-        self.with_some(name, Some(value))
+    pub(super) fn with(self, name: &'static str, value: HclValue) -> Self {
+        self.with_optional(name, Some(value))
     }
 
-    pub(super) fn with_some(mut self, name: &'static str, value: Option<Value>) -> Self {
+    pub(super) fn with_optional(mut self, name: &'static str, value: Option<HclValue>) -> Self {
         self.0.extend(value.map(|value| (name, value)));
         self
     }
@@ -86,18 +86,18 @@ impl Block {
 
 /// A configuration file of resources, each preceded by its import block.
 #[derive(Default)]
-pub(super) struct Document {
+pub(super) struct HclDocument {
     text: String,
     /// Import ID of each resource, by resource address.
-    addresses: BTreeMap<String, String>,
+    import_ids: BTreeMap<String, String>,
 }
 
-impl Document {
+impl HclDocument {
     /// Adds a resource that is imported by `id`. `name` is converted to a valid, unique identifier.
-    pub(super) fn add(&mut self, kind: &str, name: &str, id: &str, block: Block) {
-        let address = self.unique_address(kind, &identifier(name));
-        self.addresses.insert(address.clone(), id.to_owned());
-        let id = quoted(id);
+    pub(super) fn add(&mut self, kind: &str, name: &str, id: &str, block: ResourceBlock) {
+        let address = self.unique_address(kind, &to_identifier(name));
+        self.import_ids.insert(address.clone(), id.to_owned());
+        let id = quote_string(id);
         let mut text = format!("import {{\n  to = {address}\n  id = {id}\n}}\n\n");
         let (kind, name) = address.split_once('.').unwrap_or((kind, name));
         let _ = writeln!(text, "resource \"{kind}\" \"{name}\" {{");
@@ -117,14 +117,14 @@ impl Document {
 
     /// Returns a reference to an attribute of the resource added under `id`, followed by `suffix`. Falls back to the
     /// literal `text` if there is no such resource.
-    pub(super) fn reference(&self, kind: &str, id: &str, attribute: &str, text: &str, suffix: &str) -> Value {
+    pub(super) fn reference(&self, kind: &str, id: &str, attribute: &str, text: &str, suffix: &str) -> HclValue {
         let has_kind =
             |address: &str| address.split_once('.').is_some_and(|(address_kind, _)| address_kind == kind);
-        match self.addresses.iter().find(|(address, import_id)| *import_id == id && has_kind(address)) {
+        match self.import_ids.iter().find(|(address, import_id)| *import_id == id && has_kind(address)) {
             Some((address, _)) => {
-                Value::Reference { attribute: format!("{address}.{attribute}"), suffix: suffix.to_owned() }
+                HclValue::Reference { attribute: format!("{address}.{attribute}"), suffix: suffix.to_owned() }
             }
-            None => Value::Text(format!("{text}{suffix}")),
+            None => HclValue::Text(format!("{text}{suffix}")),
         }
     }
 
@@ -134,14 +134,14 @@ impl Document {
     }
 
     fn unique_address(&mut self, kind: &str, name: &str) -> String {
-        let numbered = (2..).map(|number| format!("{kind}.{name}_{number}"));
-        let mut names = std::iter::once(format!("{kind}.{name}")).chain(numbered);
-        names.find(|name| !self.addresses.contains_key(name)).unwrap_or_default()
+        let numbered_addresses = (2..).map(|number| format!("{kind}.{name}_{number}"));
+        let mut names = std::iter::once(format!("{kind}.{name}")).chain(numbered_addresses);
+        names.find(|name| !self.import_ids.contains_key(name)).unwrap_or_default()
     }
 }
 
 /// Renders a map with one aligned line per entry.
-fn multiline_map(entries: impl Iterator<Item = (String, String)>) -> String {
+fn render_multiline_map(entries: impl Iterator<Item = (String, String)>) -> String {
     let entries: Vec<(String, String)> = entries.collect();
     let width = entries.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0);
     let lines: String = entries.iter().map(|(key, value)| format!("    {key:width$} = {value}\n")).collect();
@@ -149,13 +149,13 @@ fn multiline_map(entries: impl Iterator<Item = (String, String)>) -> String {
 }
 
 /// Renders a map on a single line.
-fn inline_map(entries: impl Iterator<Item = String>) -> String {
+fn render_inline_map(entries: impl Iterator<Item = String>) -> String {
     let entries: Vec<String> = entries.collect();
     if entries.is_empty() { "{}".to_owned() } else { format!("{{ {} }}", entries.join(", ")) }
 }
 
 /// Renders text as a heredoc, or returns `None` if that would change its value.
-fn heredoc(text: &str) -> Option<String> {
+fn render_heredoc(text: &str) -> Option<String> {
     let is_plain = text.ends_with('\n')
         && !text.contains(|ch: char| ch.is_control() && !matches!(ch, '\n' | '\t'))
         && !["${", "%{", "EOT"].iter().any(|special| text.contains(special));
@@ -163,7 +163,7 @@ fn heredoc(text: &str) -> Option<String> {
 }
 
 /// Converts a name to an HCL identifier: letters, digits, `_` and `-`, starting with a letter or an underscore.
-fn identifier(name: &str) -> String {
+fn to_identifier(name: &str) -> String {
     let is_valid = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-');
     let name: String = name.chars().map(|ch| if is_valid(ch) { ch } else { '_' }).collect();
     if name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') {
@@ -174,7 +174,7 @@ fn identifier(name: &str) -> String {
 }
 
 /// Quotes a string literal and escapes template sequences.
-fn quoted(text: &str) -> String {
+fn quote_string(text: &str) -> String {
     let mut quoted = String::from('"');
     let mut chars = text.chars().peekable();
     while let Some(ch) = chars.next() {
@@ -200,18 +200,18 @@ mod tests {
 
     #[test]
     fn writes_resource_with_import_block() {
-        let mut document = Document::default();
+        let mut document = HclDocument::default();
         let labels = vec![("a".to_owned(), "1".to_owned()), ("team".to_owned(), "${x}".to_owned())];
-        let block = Block::new()
-            .with("name", Value::text("orders.v2"))
-            .with("partitions", Value::Number(4))
-            .with("labels", Value::Map(labels))
-            .with("regions", Value::Objects(vec![("eu".to_owned(), vec![("ms", 1), ("bytes", -1)])]));
+        let block = ResourceBlock::new()
+            .with("name", HclValue::text("orders.v2"))
+            .with("partitions", HclValue::Number(4))
+            .with("labels", HclValue::Map(labels))
+            .with("regions", HclValue::Objects(vec![("eu".to_owned(), vec![("ms", 1), ("bytes", -1)])]));
         document.add("meridian_stream", "orders.v2", "default/orders.v2", block);
-        document.add("meridian_stream", "orders_v2", "default/orders_v2", Block::new());
+        document.add("meridian_stream", "orders_v2", "default/orders_v2", ResourceBlock::new());
         let text = document.text();
         let (_, text) = text.split_once("\n\n").unwrap();
-        let first = r#"import {
+        let expected_prefix = r#"import {
   to = meridian_stream.orders_v2
   id = "default/orders.v2"
 }
@@ -231,15 +231,15 @@ resource "meridian_stream" "orders_v2" {
 import {
   to = meridian_stream.orders_v2_2
 "#;
-        assert!(text.starts_with(first), "{text}");
+        assert!(text.starts_with(expected_prefix), "{text}");
     }
 
     #[test]
     fn references_added_resources() {
-        let mut document = Document::default();
-        document.add("meridian_tenant", "shop", "shop", Block::new());
+        let mut document = HclDocument::default();
+        document.add("meridian_tenant", "shop", "shop", ResourceBlock::new());
         let tenant_ref = |id, suffix| document.reference("meridian_tenant", id, "name", id, suffix);
-        let block = Block::new()
+        let block = ResourceBlock::new()
             .with("tenant", tenant_ref("shop", ""))
             .with("resource", tenant_ref("shop", "/${x}*"))
             .with("other", tenant_ref("default", "/*"));
@@ -254,16 +254,16 @@ import {
 
     #[test]
     fn uses_heredoc_only_if_lossless() {
-        let render = |text: &str| Value::Multiline(text.to_owned()).render();
+        let render = |text: &str| HclValue::Multiline(text.to_owned()).render();
         assert_eq!(render("a = \"$\"\n  b\n"), "<<EOT\na = \"$\"\n  b\nEOT");
-        for other in ["no end", "a\r\n", "${x}\n", "a\nEOT\nb\n"] {
-            assert_eq!(render(other), quoted(other));
+        for unsuitable_text in ["no end", "a\r\n", "${x}\n", "a\nEOT\nb\n"] {
+            assert_eq!(render(unsuitable_text), quote_string(unsuitable_text));
         }
     }
 
     #[test]
     fn escapes_strings_and_identifiers() {
-        assert_eq!(quoted("a\"b\\c\nd${e}%{f}$g\u{1}ü"), r#""a\"b\\c\nd$${e}%%{f}$g\u0001ü""#);
-        assert_eq!([identifier("2024.orders"), identifier("a/b*")], ["_2024_orders", "a_b_"]);
+        assert_eq!(quote_string("a\"b\\c\nd${e}%{f}$g\u{1}ü"), r#""a\"b\\c\nd$${e}%%{f}$g\u0001ü""#);
+        assert_eq!([to_identifier("2024.orders"), to_identifier("a/b*")], ["_2024_orders", "a_b_"]);
     }
 }

@@ -15,7 +15,7 @@ use meridian_types::TenantName;
 
 use self::billing::add_billing;
 use self::groups::add_groups;
-use self::hcl::{Block, Document, Value};
+use self::hcl::{ResourceBlock, HclDocument, HclValue};
 
 /// Arguments for `meridian export`.
 #[derive(Debug, clap::Args)]
@@ -41,7 +41,7 @@ pub struct Args {
 pub async fn run(args: Args) -> Outcome {
     let admin = args.target.client(Vec::new(), args.timeout)?.admin();
     let is_selected = |tenant: &str| args.tenant.as_ref().is_none_or(|selected| selected.as_str() == tenant);
-    let mut document = Document::default();
+    let mut document = HclDocument::default();
     let mut tenants = admin.list_tenants().await?;
     tenants.retain(|tenant| is_selected(&tenant.name));
     if let (Some(tenant), []) = (&args.tenant, &tenants[..]) {
@@ -54,10 +54,10 @@ pub async fn run(args: Args) -> Outcome {
         |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
     for tenant in tenants.iter().filter(|tenant| is_user_created(&tenant.name)) {
         let name = tenant.name.as_str();
-        document.add("meridian_tenant", name, name, Block::new().with("name", Value::text(name)));
+        document.add("meridian_tenant", name, name, ResourceBlock::new().with("name", HclValue::text(name)));
     }
     let is_single_region = admin.topology().await?.regions.len() == 1;
-    let mut is_complete = true;
+    let mut all_groups_exported = true;
     for tenant in tenants.iter().filter(|tenant| tenant.name != TenantName::system().as_str()) {
         let tenant =
             TenantName::new(tenant.name.as_str()).map_err(|error| Failure::input(error.to_string()))?;
@@ -66,31 +66,31 @@ pub async fn run(args: Args) -> Outcome {
             None => args.target.tenant_client(tenant.clone(), args.timeout)?.admin(),
         };
         add_streams(&mut document, &tenant, &admin).await?;
-        is_complete &=
+        all_groups_exported &=
             add_groups(&mut document, &tenant, &admin, is_single_region || args.region.is_some()).await?;
     }
-    if !is_complete {
+    if !all_groups_exported {
         eprintln!(
             "meridian: skipped regional consumer groups and work queues; to export them, pass --region \
              with the region that the Terraform provider connects to"
         );
     }
     if args.tenant.is_none() {
-        let homes = match admin.list_home_tenants().await {
+        let home_tenants = match admin.list_home_tenants().await {
             // Older nodes do not support home tenants.
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
-            homes => homes?,
+            home_tenants => home_tenants?,
         };
         for account in admin.list_service_accounts().await? {
-            let home = homes.iter().find(|home| home.principal == account.name && !home.automatic);
-            let home = home
-                .map(|home| document.reference("meridian_tenant", &home.tenant, "name", &home.tenant, ""));
+            let home_tenant = home_tenants.iter().find(|home_tenant| home_tenant.principal == account.name && !home_tenant.automatic);
+            let home_tenant = home_tenant
+                .map(|home_tenant| document.reference("meridian_tenant", &home_tenant.tenant, "name", &home_tenant.tenant, ""));
             let name = account.name.trim_start_matches("service:");
-            let description = (!account.description.is_empty()).then(|| Value::text(&account.description));
-            let block = Block::new()
-                .with("name", Value::text(name))
-                .with_some("description", description)
-                .with_some("home_tenant", home);
+            let description = (!account.description.is_empty()).then(|| HclValue::text(&account.description));
+            let block = ResourceBlock::new()
+                .with("name", HclValue::text(name))
+                .with_optional("description", description)
+                .with_optional("home_tenant", home_tenant);
             document.add("meridian_service_account", name, name, block);
         }
     }
@@ -102,11 +102,11 @@ pub async fn run(args: Args) -> Outcome {
         let account = principal.trim_start_matches("service:");
         let principal_ref =
             document.reference("meridian_service_account", account, "principal", principal, "");
-        let (tenant, rest) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-        let resource_ref = document.reference("meridian_tenant", tenant, "name", tenant, rest);
-        let block = Block::new()
+        let (tenant, resource_suffix) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
+        let resource_ref = document.reference("meridian_tenant", tenant, "name", tenant, resource_suffix);
+        let block = ResourceBlock::new()
             .with("principal", principal_ref)
-            .with("role", Value::text(role))
+            .with("role", HclValue::text(role))
             .with("resource", resource_ref);
         let name = format!("{}_{role}_{resource}", principal.trim_start_matches("service:"));
         document.add("meridian_grant", &name, &format!("{principal} {role} {resource}"), block);
@@ -118,23 +118,23 @@ pub async fn run(args: Args) -> Outcome {
 
 /// Returns an admin client for `tenant` in the named region.
 async fn region_admin(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
-    let regions = args.target.tenant_regions(tenant.clone(), args.timeout).await?;
+    let regions = args.target.tenant_region_clients(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
-    let unknown = suggest::unknown_region(name, &names);
-    regions.into_iter().find(|region| region.name == name).map(|region| region.admin).ok_or(unknown)
+    let unknown_region_error = suggest::unknown_region_error(name, &names);
+    regions.into_iter().find(|region| region.name == name).map(|region| region.admin).ok_or(unknown_region_error)
 }
 
 /// Converts a limit to its Terraform value, in which -1 means unlimited.
-fn limit_value(value: u64) -> i64 {
+fn to_terraform_limit(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(-1)
 }
 
 fn retention_limits(retention: &RegionRetention) -> Vec<(&'static str, i64)> {
     let bounds = [("retention_ms", retention.retention_ms), ("retention_bytes", retention.retention_bytes)];
-    bounds.into_iter().filter_map(|(name, value)| Some((name, limit_value(value?)))).collect()
+    bounds.into_iter().filter_map(|(name, value)| Some((name, to_terraform_limit(value?)))).collect()
 }
 
-async fn add_streams(document: &mut Document, tenant: &TenantName, admin: &Admin) -> Result<(), Failure> {
+async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Admin) -> Result<(), Failure> {
     for stream in admin.list_streams().await? {
         let name = stream.name.unwrap_or_default().stream;
         let settings = stream.settings.unwrap_or_default();
@@ -146,19 +146,19 @@ async fn add_streams(document: &mut Document, tenant: &TenantName, admin: &Admin
             .map(|(name, retention)| (name.clone(), retention_limits(retention)))
             .collect();
         let tenant_ref = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
-        let block = Block::new()
+        let block = ResourceBlock::new()
             .with("tenant", tenant_ref)
-            .with("name", Value::text(&name))
-            .with("partitions", Value::Number(settings.partitions.into()))
-            .with_some("retention_ms", settings.retention_ms.map(limit_value).map(Value::Number))
-            .with_some("retention_bytes", settings.retention_bytes.map(limit_value).map(Value::Number))
-            .with_some(
+            .with("name", HclValue::text(&name))
+            .with("partitions", HclValue::Number(settings.partitions.into()))
+            .with_optional("retention_ms", settings.retention_ms.map(to_terraform_limit).map(HclValue::Number))
+            .with_optional("retention_bytes", settings.retention_bytes.map(to_terraform_limit).map(HclValue::Number))
+            .with_optional(
                 "min_regions",
-                (settings.min_regions > 0).then_some(Value::Number(settings.min_regions.into())),
+                (settings.min_regions > 0).then_some(HclValue::Number(settings.min_regions.into())),
             )
-            .with_some("deletion_protection", settings.deletion_protection.map(Value::Bool))
-            .with_some("labels", (!labels.is_empty()).then_some(Value::Map(labels)))
-            .with_some("region_retention", (!regions.is_empty()).then_some(Value::Objects(regions)));
+            .with_optional("deletion_protection", settings.deletion_protection.map(HclValue::Bool))
+            .with_optional("labels", (!labels.is_empty()).then_some(HclValue::Map(labels)))
+            .with_optional("region_retention", (!regions.is_empty()).then_some(HclValue::Objects(regions)));
         let resource_name =
             if *tenant == TenantName::default() { name.clone() } else { format!("{tenant}_{name}") };
         document.add("meridian_stream", &resource_name, &format!("{tenant}/{name}"), block);

@@ -11,12 +11,12 @@ use meridian_terminal::{human, timestamp};
 use meridian_types::{Cursor, Origin};
 use serde::Serialize;
 
-use super::lag::Lag;
+use super::lag::ConsumerLag;
 use super::queue::QueueView;
 use super::scope_name;
 
 /// Length of the member ID prefix that is shown, enough to distinguish random IDs.
-const SHORT_ID_LEN: usize = 8;
+const MEMBER_ID_PREFIX_LEN: usize = 8;
 
 /// A group as shown in text and JSON output.
 #[derive(Debug, Serialize)]
@@ -30,7 +30,7 @@ pub struct GroupView {
     created_at_ms: u64,
     /// Time of the group's last offset commit, in Unix milliseconds. `None` if it has never committed.
     committed_at_ms: Option<u64>,
-    lag: Lag,
+    lag: ConsumerLag,
     /// Queue counts and settings. `None` unless the group is a work queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<QueueView>,
@@ -59,7 +59,7 @@ struct PartitionView {
     partition: u32,
     /// ID of the member that owns the partition. `None` if the partition is unassigned.
     member: Option<String>,
-    lag: Lag,
+    lag: ConsumerLag,
     /// The group's next offset to read in this partition, by origin region.
     next: BTreeMap<String, u64>,
 }
@@ -108,7 +108,7 @@ impl GroupView {
     }
 
     /// Formats the group as text.
-    pub fn page(&self) -> Page {
+    pub fn render_page(&self) -> Page {
         let mut page = Page::default();
         match &self.queue {
             Some(queue) => {
@@ -126,7 +126,7 @@ impl GroupView {
                 self.write_workers(&mut page);
             }
             None => {
-                let commit = self.committed_at_ms.map_or_else(|| "never".to_owned(), timestamp::format_utc);
+                let last_commit_time = self.committed_at_ms.map_or_else(|| "never".to_owned(), timestamp::format_utc);
                 page.line(format_args!(
                     "group:       {} of stream {} (tenant {})",
                     self.group, self.stream, self.tenant
@@ -135,7 +135,7 @@ impl GroupView {
                 if self.deletion_protection {
                     page.line("protected:   against deletion");
                 }
-                page.line(format_args!("last commit: {commit}"));
+                page.line(format_args!("last commit: {last_commit_time}"));
                 page.line(format_args!("lag:         {}", self.lag.describe()));
                 page.line("");
                 self.write_members(&mut page);
@@ -148,26 +148,26 @@ impl GroupView {
 
     fn write_partitions(&self, page: &mut Page) {
         // Workers share events instead of partitions, so a queue has no member column.
-        let member = |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
+        let member_cell = |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
         page.line(format_args!(
             "{:>9}  {}{:>12} {:>12} {:>9}  NEXT OFFSETS",
             "PARTITION",
-            member("MEMBER"),
+            member_cell("MEMBER"),
             "EVENTS",
             "BYTES",
             "OLDEST"
         ));
         for row in &self.partitions {
-            let next: Vec<String> =
-                row.next.iter().map(|(region, next)| format!("{region} {}", human::count(*next))).collect();
+            let next_offsets: Vec<String> =
+                row.next.iter().map(|(region, next_offsets)| format!("{region} {}", human::count(*next_offsets))).collect();
             page.line(format_args!(
                 "{:>9}  {}{:>12} {:>12} {:>9}  {}",
                 row.partition,
-                member(row.member.as_deref().map_or("-", short_id)),
+                member_cell(row.member.as_deref().map_or("-", short_id)),
                 human::count(row.lag.events),
                 human::bytes(row.lag.bytes),
-                row.lag.age(),
-                or_dash(&next.join(", "))
+                row.lag.format_age(),
+                or_dash(&next_offsets.join(", "))
             ));
         }
     }
@@ -213,7 +213,7 @@ impl GroupView {
 }
 
 fn short_id(member: &str) -> &str {
-    member.get(..SHORT_ID_LEN).unwrap_or(member)
+    member.get(..MEMBER_ID_PREFIX_LEN).unwrap_or(member)
 }
 
 fn or_dash(text: &str) -> &str {
@@ -257,9 +257,9 @@ mod tests {
 
     fn group() -> Group {
         let mut cursor = Cursor::start(StreamId(7));
-        let (us, restored) = (Origin::first(RegionId(1)), Incarnation(2));
+        let (us, restored_incarnation) = (Origin::first(RegionId(1)), Incarnation(2));
         cursor.set(us, Partition(0), Offset(1_200));
-        cursor.set(Origin { incarnation: restored, ..us }, Partition(0), Offset(3));
+        cursor.set(Origin { incarnation: restored_incarnation, ..us }, Partition(0), Offset(3));
         cursor.set(Origin::first(RegionId(2)), Partition(2), Offset(9));
         let partition = |partition, member: &str, events| GroupPartition {
             partition,
@@ -289,7 +289,7 @@ mod tests {
     fn shows_members_partitions_and_lag() {
         let regions: RegionNames = [(RegionId(1), "us".to_owned()), (RegionId(2), "eu".to_owned())].into();
         let view = GroupView::new(group(), &regions);
-        let page = view.page();
+        let page = view.render_page();
         let lines: Vec<String> =
             page.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
@@ -327,7 +327,7 @@ mod tests {
         };
         let worker = GroupMember { member: "billing-0".into(), silent_ms: 1_200, ..GroupMember::default() };
         let view = view_with(vec![worker]);
-        let page = view.page();
+        let page = view.render_page();
         let lines: Vec<String> =
             page.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
@@ -343,7 +343,7 @@ mod tests {
         ] {
             assert!(lines.iter().any(|actual| actual == line), "no {line:?} in {lines:#?}");
         }
-        assert!(view_with(Vec::new()).page().text().contains("\nno worker holds a lease\n"));
+        assert!(view_with(Vec::new()).render_page().text().contains("\nno worker holds a lease\n"));
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(
             (&json["queue"]["leased"], &json["queue"]["settings"]["max_tries"]),
@@ -355,7 +355,7 @@ mod tests {
     fn shows_no_lag_when_caught_up() {
         let mut group = group();
         (group.lag, group.members) = (lag(0, None), Vec::new());
-        let page = GroupView::new(group, &RegionNames::new()).page();
+        let page = GroupView::new(group, &RegionNames::new()).render_page();
         assert!(page.text().contains("lag:         none") && page.text().contains("\nno members\n"));
     }
 

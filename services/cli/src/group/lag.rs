@@ -8,7 +8,7 @@ use serde::Serialize;
 
 /// The events that a group has not processed yet.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Lag {
+pub struct ConsumerLag {
     pub events: u64,
     pub bytes: u64,
     /// Age of the oldest unprocessed event.
@@ -17,7 +17,7 @@ pub struct Lag {
     gone_in_seconds: Option<f64>,
 }
 
-impl From<Option<GroupLag>> for Lag {
+impl From<Option<GroupLag>> for ConsumerLag {
     fn from(lag: Option<GroupLag>) -> Self {
         let lag = lag.unwrap_or_default();
         let seconds = |ms: u64| ms as f64 / 1000.0;
@@ -30,7 +30,7 @@ impl From<Option<GroupLag>> for Lag {
     }
 }
 
-impl Lag {
+impl ConsumerLag {
     /// Describes the lag and the estimated time to catch up.
     pub fn describe(self) -> String {
         if self.events == 0 {
@@ -45,12 +45,12 @@ impl Lag {
     }
 
     /// Formats the age of the oldest event as a table cell.
-    pub fn age(self) -> String {
+    pub fn format_age(self) -> String {
         if self.events > 0 { format_seconds(self.seconds) } else { "-".to_owned() }
     }
 
     /// Formats the estimated time to catch up as a table cell.
-    pub fn catch_up_time(self) -> String {
+    pub fn format_catch_up_time(self) -> String {
         self.gone_in_seconds.filter(|_| self.events > 0).map_or_else(|| "-".to_owned(), format_seconds)
     }
 }

@@ -14,7 +14,7 @@ use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, output, timestamp};
 use serde::Serialize;
 
-use super::lag::Lag;
+use super::lag::ConsumerLag;
 use super::selector::ConnectionArgs;
 use super::{GroupKind, scope_name};
 use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions};
@@ -52,7 +52,7 @@ struct GroupRow {
     committed_at_ms: Option<u64>,
     /// Consumer lag, if it was requested and could be fetched.
     #[serde(skip_serializing_if = "Option::is_none")]
-    lag: Option<Lag>,
+    lag: Option<ConsumerLag>,
     /// Number of a queue's dead letters, fetched together with `lag`.
     #[serde(skip_serializing_if = "Option::is_none")]
     dead: Option<u64>,
@@ -70,10 +70,10 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
     let ConnectionArgs { timeout, target } = &args.connection;
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no groups.
-        let admin = target.any_region(*timeout)?.admin();
+        let admin = target.any_region_client(*timeout)?.admin();
         suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
-    let regions = target.selected_regions(*timeout).await?;
+    let regions = target.selected_region_clients(*timeout).await?;
     let responses =
         query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_groups(args.stream.as_deref()));
     let responses = responses.await.map_err(|(_, error)| error)?;
@@ -82,7 +82,7 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
         let groups = groups.into_iter().filter(|group| kind == GroupKind::Group || group.is_queue);
         groups.for_each(|group| merge_group(&mut rows, &region.name, group));
     }
-    for region in &responses.unreachable {
+    for region in &responses.unreachable_regions {
         eprintln!("meridian: region {region} is unreachable; its regional groups are not listed");
     }
     let mut rows: Vec<GroupRow> = rows.into_values().collect();
@@ -90,8 +90,8 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
     if args.json {
         output::json(&rows)?;
     } else if !rows.is_empty() {
-        output::text(page(&rows, args.lag).text())?;
-    } else if responses.unreachable.is_empty() {
+        output::text(render_page(&rows, args.lag).text())?;
+    } else if responses.unreachable_regions.is_empty() {
         eprintln!("{}", empty_list_hint(kind));
     }
     Ok(if is_complete { Exit::Ok } else { Exit::Unreachable })
@@ -167,30 +167,30 @@ async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
         .await
 }
 
-fn page(rows: &[GroupRow], with_lag: bool) -> output::Page {
+fn render_page(rows: &[GroupRow], with_lag: bool) -> output::Page {
     let mut page = output::Page::default();
-    let mut line =
-        |stream: &str, group: &str, kind: &str, scope: &str, active: &str, members: &str, rest: &str| {
+    let mut add_row =
+        |stream: &str, group: &str, kind: &str, scope: &str, active_region: &str, members: &str, trailing_columns: &str| {
             page.line(format_args!(
-                "{stream:<24} {group:<24} {kind:<5} {scope:<7} {active:<13} {members:>7}  {rest}"
+                "{stream:<24} {group:<24} {kind:<5} {scope:<7} {active_region:<13} {members:>7}  {trailing_columns}"
             ));
         };
-    let lag_columns = |events: &str, age: &str, catch_up: &str, dead: &str| {
-        format!("{events:>12} {age:>9} {catch_up:>9} {dead:>9}")
+    let lag_columns = |events: &str, age: &str, catch_up: &str, dead_letters: &str| {
+        format!("{events:>12} {age:>9} {catch_up:>9} {dead_letters:>9}")
     };
-    let rest =
+    let trailing_columns =
         if with_lag { lag_columns("LAG", "OLDEST", "CATCH-UP", "DEAD") } else { "LAST COMMIT".to_owned() };
-    line("STREAM", "GROUP", "KIND", "SCOPE", "ACTIVE REGION", "MEMBERS", &rest);
+    add_row("STREAM", "GROUP", "KIND", "SCOPE", "ACTIVE REGION", "MEMBERS", &trailing_columns);
     for row in rows {
-        let (kind, no_commit) = if row.is_queue { ("queue", "-") } else { ("group", "never") };
+        let (kind, no_commit_text) = if row.is_queue { ("queue", "-") } else { ("group", "never") };
         let members = row.members.map_or_else(|| "-".to_owned(), |members| members.to_string());
-        let dead = row.dead.map_or_else(|| "-".to_owned(), human::count);
-        let rest = match row.lag {
-            Some(lag) => lag_columns(&human::count(lag.events), &lag.age(), &lag.catch_up_time(), &dead),
+        let dead_letters = row.dead.map_or_else(|| "-".to_owned(), human::count);
+        let trailing_columns = match row.lag {
+            Some(lag) => lag_columns(&human::count(lag.events), &lag.format_age(), &lag.format_catch_up_time(), &dead_letters),
             None if with_lag => lag_columns("?", "?", "?", "?"),
-            None => row.committed_at_ms.map_or_else(|| no_commit.to_owned(), timestamp::format_utc),
+            None => row.committed_at_ms.map_or_else(|| no_commit_text.to_owned(), timestamp::format_utc),
         };
-        line(&row.stream, &row.group, kind, row.scope, &row.active_region, &members, &rest);
+        add_row(&row.stream, &row.group, kind, row.scope, &row.active_region, &members, &trailing_columns);
     }
     page
 }
@@ -230,7 +230,7 @@ mod tests {
         merge_group(&mut rows, "us", queue);
         let rows: Vec<GroupRow> = rows.into_values().collect();
         assert_eq!(
-            lines(&page(&rows, false))[1..],
+            lines(&render_page(&rows, false))[1..],
             [
                 "orders bills group region eu 0 never",
                 "orders bills group region us 2 2025-12-24T03:31:42Z",
@@ -251,7 +251,7 @@ mod tests {
         rows[0].lag = Some(Some(lag).into());
         (rows[1].lag, rows[1].dead) = (Some(None::<GroupLag>.into()), Some(3));
         assert_eq!(
-            lines(&page(&rows, true)),
+            lines(&render_page(&rows, true)),
             [
                 "STREAM GROUP KIND SCOPE ACTIVE REGION MEMBERS LAG OLDEST CATCH-UP DEAD",
                 "orders bills group region us 2 1,200 4.0 s 90 s -",

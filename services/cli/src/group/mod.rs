@@ -16,7 +16,7 @@ use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{output, prompt};
 
 use self::describe::GroupView;
-use crate::consume::parse_from;
+use crate::consume::parse_start_position;
 use crate::region_names::region_names;
 use crate::scope::Scope;
 
@@ -55,7 +55,7 @@ pub enum Command {
 pub struct Create {
     #[command(flatten)]
     selector: GroupSelector,
-    #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_from, allow_hyphen_values = true,
+    #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_start_position, allow_hyphen_values = true,
         help = format!("Start position: {POSITION_HELP}"))]
     from: StartFrom,
     /// Scope of the group. With `region` (the default), each region has an independent group that processes all events.
@@ -119,13 +119,13 @@ async fn create(args: Create) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
-    let (mut created, is_new) = suggest::for_stream(&admin, stream, result).await?;
+    let (mut created_group, is_new) = suggest::for_stream(&admin, stream, result).await?;
     if args.deletion_protection {
-        args.selector.protect_or_undo(&admin, GroupKind::Group, is_new).await?;
-        created.deletion_protection = true;
+        args.selector.protect_or_delete(&admin, GroupKind::Group, is_new).await?;
+        created_group.deletion_protection = true;
     }
     if args.json {
-        let mut view = GroupView::new(created, &region_names(&admin).await?);
+        let mut view = GroupView::new(created_group, &region_names(&admin).await?);
         view.created = Some(is_new);
         output::json(&view)?;
     } else if is_new {
@@ -142,15 +142,15 @@ async fn create(args: Create) -> Outcome {
 /// Runs `group describe` or `queue describe`.
 pub async fn describe(args: Describe, kind: GroupKind) -> Outcome {
     let admin = args.selector.admin()?;
-    let existing = args.selector.fetch(&admin).await?;
+    let existing_group = args.selector.fetch(&admin).await?;
     if kind == GroupKind::Queue {
-        args.selector.check_kind(kind, &existing, "describe")?;
+        args.selector.check_kind(kind, &existing_group, "describe")?;
     }
-    let view = GroupView::new(existing, &region_names(&admin).await?);
+    let view = GroupView::new(existing_group, &region_names(&admin).await?);
     if args.json {
         output::json(&view)?;
     } else {
-        output::text(view.page().text())?;
+        output::text(view.render_page().text())?;
     }
     Ok(Exit::Ok)
 }
@@ -160,7 +160,7 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     // A missing stream counts as a missing group, because deleting a stream also deletes its groups.
-    let is_ignored = |error: &SdkError| {
+    let is_ignorable_not_found = |error: &SdkError| {
         args.ignore_not_found
             && matches!(error.reason(), Some(Reason::GroupNotFound | Reason::StreamNotFound))
     };
@@ -170,21 +170,21 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
     }
     match admin.get_group(stream, group).await {
         // A group that does not exist needs no confirmation.
-        Err(error) if is_ignored(&error) => {}
+        Err(error) if is_ignorable_not_found(&error) => {}
         result => {
-            let existing = suggest::for_group(&admin, stream, group, result).await?;
-            args.selector.check_kind(kind, &existing, "delete")?;
-            let consumers = if existing.queue.is_some() { "workers" } else { "members" };
+            let existing_group = suggest::for_group(&admin, stream, group, result).await?;
+            args.selector.check_kind(kind, &existing_group, "delete")?;
+            let consumer_noun = if existing_group.queue.is_some() { "workers" } else { "members" };
             if should_prompt {
                 prompt::confirm(&format!(
-                    "delete {kind} {group} of stream {stream}? Its position will be lost, so new {consumers} \
+                    "delete {kind} {group} of stream {stream}? Its position will be lost, so new {consumer_noun} \
                      will start over."
                 ))?;
             }
         }
     }
     match admin.delete_group(stream, group).await {
-        Err(error) if is_ignored(&error) => eprintln!("{kind} {group} of stream {stream} does not exist"),
+        Err(error) if is_ignorable_not_found(&error) => eprintln!("{kind} {group} of stream {stream} does not exist"),
         result => {
             suggest::for_group(&admin, stream, group, result).await?;
             eprintln!("deleted {kind} {group} of stream {stream}");

@@ -55,9 +55,9 @@ impl QueueView {
     /// Appends the counts and settings as text.
     pub fn write_to(&self, page: &mut Page) {
         let (leased, delayed) = (human::count(self.leased), human::count(self.delayed));
-        let blocked = human::count(self.behind_keys);
+        let blocked_count = human::count(self.behind_keys);
         page.line(format_args!(
-            "in progress:  {leased} leased, {delayed} delayed, {blocked} blocked by an earlier event with \
+            "in progress:  {leased} leased, {delayed} delayed, {blocked_count} blocked by an earlier event with \
              the same key"
         ));
         let dead = human::events(self.dead);
@@ -95,14 +95,14 @@ impl From<QueueSettings> for QueueSettingsView {
 impl QueueSettingsView {
     /// Appends one line per setting.
     pub fn write_to(&self, page: &mut Page) {
-        let time = |ms| human::exact_time(Duration::from_millis(ms));
-        page.line(format_args!("lease:        {}", time(self.lease_ms)));
+        let format_ms = |ms| human::exact_time(Duration::from_millis(ms));
+        page.line(format_args!("lease:        {}", format_ms(self.lease_ms)));
         let attempts = match self.max_tries {
             1 => "one".to_owned(),
             max_attempts => format!(
                 "at most {}, first retry after {}",
                 human::count(u64::from(max_attempts)),
-                time(self.retry_after_ms)
+                format_ms(self.retry_after_ms)
             ),
         };
         page.line(format_args!("attempts:     {attempts}"));
@@ -110,7 +110,7 @@ impl QueueSettingsView {
         let order = if self.ordered_by_key { "by key" } else { "none" };
         page.line(format_args!("order:        {order}"));
         if self.delay_ms > 0 {
-            page.line(format_args!("delay:        {}", time(self.delay_ms)));
+            page.line(format_args!("delay:        {}", format_ms(self.delay_ms)));
         }
     }
 }

@@ -10,14 +10,14 @@ use meridian_types::Cursor;
 use serde::Serialize;
 
 use super::{GroupKind, GroupSelector, POSITION_HELP};
-use crate::consume::parse_from;
+use crate::consume::parse_start_position;
 
 /// Arguments for `group reset` and `queue reset`.
 #[derive(Debug, Args)]
 pub struct Reset {
     #[command(flatten)]
     selector: GroupSelector,
-    #[arg(long, value_name = "POSITION", value_parser = parse_from, allow_hyphen_values = true,
+    #[arg(long, value_name = "POSITION", value_parser = parse_start_position, allow_hyphen_values = true,
         help = format!("New position: {POSITION_HELP}"))]
     to: StartFrom,
     /// Report how many events would be redelivered and skipped, without changing anything.
@@ -52,7 +52,7 @@ pub async fn reset(args: Reset, kind: GroupKind) -> Outcome {
     let plan = admin.reset_group(stream, group, args.to, true).await;
     let plan = suggest::for_group(&admin, stream, group, plan).await?;
     if !args.dry_run {
-        confirm(&plan, &format!("{kind} {group}"), stream, args.yes)?;
+        confirm_skipping(&plan, &format!("{kind} {group}"), stream, args.yes)?;
         // Reset to the cursor from the dry run, so that the reported counts stay true even if new events have arrived.
         let position = Cursor::from_bytes(&plan.after).map_err(|error| {
             Failure::input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
@@ -72,8 +72,8 @@ pub async fn reset(args: Reset, kind: GroupKind) -> Outcome {
         output::line(describe_reset(&plan, true))?;
     } else {
         eprintln!("reset {kind} {group} of stream {stream}: {}", describe_reset(&plan, false));
-        if let Some(before) = undo_cursor(&plan) {
-            eprintln!("to undo, run the same command with --to {before}");
+        if let Some(previous_cursor) = undo_cursor(&plan) {
+            eprintln!("to undo, run the same command with --to {previous_cursor}");
         }
     }
     Ok(Exit::Ok)
@@ -90,8 +90,8 @@ fn undo_cursor(plan: &ResetGroupResponse) -> Option<String> {
 }
 
 /// Asks for confirmation if events would be skipped and `--yes` was not given.
-fn confirm(plan: &ResetGroupResponse, group_label: &str, stream: &str, yes: bool) -> Result<(), Failure> {
-    if plan.skipped == 0 || yes {
+fn confirm_skipping(plan: &ResetGroupResponse, group_label: &str, stream: &str, assume_yes: bool) -> Result<(), Failure> {
+    if plan.skipped == 0 || assume_yes {
         return Ok(());
     }
     if !prompt::is_interactive() {
@@ -135,13 +135,13 @@ mod tests {
 
     #[test]
     fn offers_undo_cursor_if_position_changed() {
-        let before = Cursor::start(StreamId(7));
+        let previous_cursor = Cursor::start(StreamId(7));
         let undo = |again, skipped| {
-            let before = before.to_bytes().into();
-            undo_cursor(&ResetGroupResponse { again, skipped, before, ..ResetGroupResponse::default() })
+            let previous_cursor = previous_cursor.to_bytes().into();
+            undo_cursor(&ResetGroupResponse { again, skipped, before: previous_cursor, ..ResetGroupResponse::default() })
         };
-        let position = undo(0, 3).map(|position| parse_from(&position));
-        assert_eq!(position, Some(Ok(StartFrom::Cursor(before.clone()))));
+        let position = undo(0, 3).map(|position| parse_start_position(&position));
+        assert_eq!(position, Some(Ok(StartFrom::Cursor(previous_cursor.clone()))));
         assert_eq!((undo(1, 0).is_some(), undo(0, 0)), (true, None));
     }
 }

@@ -51,7 +51,7 @@ impl fmt::Display for GroupKind {
 impl GroupSelector {
     /// Returns a client for exactly one region, since each region has its own groups, queues and lag.
     pub fn client(&self) -> Result<Client, Failure> {
-        self.connection.target.region(self.connection.timeout)
+        self.connection.target.region_client(self.connection.timeout)
     }
 
     /// Returns an admin client for the selected region.
@@ -83,14 +83,14 @@ impl GroupSelector {
 
     /// Turns deletion protection on for a group or queue. If that fails and `was_created` is set, deletes it again, so
     /// that nobody assumes that it is protected.
-    pub async fn protect_or_undo(
+    pub async fn protect_or_delete(
         &self,
         admin: &Admin,
         kind: GroupKind,
-        created: bool,
+        was_created: bool,
     ) -> Result<(), Failure> {
         let result = self.set_protection(admin, kind, Some(true)).await;
-        if result.is_err() && created {
+        if result.is_err() && was_created {
             // Ignore a failed deletion, because the error from enabling protection is the one to report.
             let _ = admin.delete_group(&self.stream, &self.group).await;
         }
@@ -99,17 +99,17 @@ impl GroupSelector {
 
     /// Fails if `existing_group` is a queue where a group is expected, or the reverse. The error suggests the matching
     /// command.
-    pub fn check_kind(&self, kind: GroupKind, existing: &v1::Group, subcommand: &str) -> Result<(), Failure> {
-        let (actual, description) = match existing.queue {
+    pub fn check_kind(&self, kind: GroupKind, existing_group: &v1::Group, subcommand: &str) -> Result<(), Failure> {
+        let (actual_kind, description) = match existing_group.queue {
             Some(_) => (GroupKind::Queue, "work queue"),
             None => (GroupKind::Group, "consumer group"),
         };
-        if actual == kind {
+        if actual_kind == kind {
             return Ok(());
         }
         let Self { stream, group, .. } = self;
         let message = format!(
-            "{group} is a {description} of stream {stream}, not a {kind}; use `meridian {actual} {subcommand}`"
+            "{group} is a {description} of stream {stream}, not a {kind}; use `meridian {actual_kind} {subcommand}`"
         );
         Err(Failure { exit: Exit::Rejected, message })
     }
@@ -125,12 +125,12 @@ mod tests {
         let selector = GroupSelector { stream: "orders".into(), group: "billing".into(), connection };
         let group = v1::Group::default();
         let queue = v1::Group { queue: Some(v1::QueueSettings::default()), ..v1::Group::default() };
-        for (kind, matching, other, description, suggestion) in [
+        for (kind, matching_group, mismatched_group, description, suggestion) in [
             (GroupKind::Group, &group, &queue, "billing is a work queue", "`meridian queue delete`"),
             (GroupKind::Queue, &queue, &group, "billing is a consumer group", "`meridian group delete`"),
         ] {
-            assert!(selector.check_kind(kind, matching, "delete").is_ok(), "{kind}");
-            let Failure { exit, message } = selector.check_kind(kind, other, "delete").unwrap_err();
+            assert!(selector.check_kind(kind, matching_group, "delete").is_ok(), "{kind}");
+            let Failure { exit, message } = selector.check_kind(kind, mismatched_group, "delete").unwrap_err();
             assert_eq!(exit, Exit::Rejected);
             assert!(message.contains(description) && message.contains(suggestion), "{message}");
         }

@@ -13,7 +13,7 @@ use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, suggest};
 use meridian_types::StreamName;
 
-use self::report::Reporter;
+use self::report::ImportReporter;
 
 /// The systems that can be imported from.
 #[derive(Debug, clap::Subcommand)]
@@ -90,9 +90,9 @@ fn parse_topic(text: &str) -> Result<String, &'static str> {
 fn collect_renames(pairs: Vec<(String, StreamName)>) -> Result<BTreeMap<String, StreamName>, ImportError> {
     let mut renames = BTreeMap::new();
     for (topic, stream) in pairs {
-        if let Some(other) = renames.insert(topic.clone(), stream.clone()).filter(|other| *other != stream) {
+        if let Some(previous_stream) = renames.insert(topic.clone(), stream.clone()).filter(|previous_stream| *previous_stream != stream) {
             return Err(ImportError::Input(format!(
-                "--rename maps topic {topic} to two streams, {other} and {stream}: specify only one"
+                "--rename maps topic {topic} to two streams, {previous_stream} and {stream}: specify only one"
             )));
         }
     }
@@ -107,11 +107,11 @@ fn parse_rename(text: &str) -> Result<(String, StreamName), String> {
 pub async fn run(Command::Kafka(args): Command) -> Outcome {
     let signals = Signals::listen()?;
     let mut import = None;
-    let mut report = Reporter::new(args.json, args.until_caught_up);
+    let mut reporter = ImportReporter::new(args.json, args.until_caught_up);
     let outcome = tokio::select! {
-        outcome = Box::pin(run_import(args, &mut import, &mut report)) => outcome,
+        outcome = Box::pin(run_import(args, &mut import, &mut reporter)) => outcome,
         signal = signals.wait() => {
-            let (message, exit) = report.on_signal(signal);
+            let (message, exit) = reporter.on_signal(signal);
             eprintln!("meridian: {message}");
             Ok(exit)
         }
@@ -124,10 +124,10 @@ pub async fn run(Command::Kafka(args): Command) -> Outcome {
 
 /// Plans and runs the import. The import is stored in `slot`, so that the caller can shut it down however this future
 /// ends.
-async fn run_import(args: Args, slot: &mut Option<Import>, report: &mut Reporter) -> Outcome {
+async fn run_import(args: Args, slot: &mut Option<Import>, reporter: &mut ImportReporter) -> Outcome {
     let settings = KafkaSettings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
         .map_err(to_failure)?;
-    let client = args.target.region(args.timeout)?;
+    let client = args.target.region_client(args.timeout)?;
     let selection = Selection {
         topics: args.topic,
         include: args.include,
@@ -137,26 +137,26 @@ async fn run_import(args: Args, slot: &mut Option<Import>, report: &mut Reporter
         no_groups: args.no_groups,
         global_groups: args.global_groups,
     };
-    let skips = SkipOptions {
-        too_large: args.skip_too_large,
-        dropped: args.skip_dropped,
+    let skip_options = SkipOptions {
+        oversized_events: args.skip_too_large,
+        deleted_events: args.skip_dropped,
         assume_import_only: args.only_copies,
     };
-    let plan = ImportPlan::new(settings, selection, skips, client, args.timeout).await.map_err(to_failure)?;
-    plan.take_warnings().iter().for_each(|remark| eprintln!("meridian: {remark}"));
+    let plan = ImportPlan::new(settings, selection, skip_options, client, args.timeout).await.map_err(to_failure)?;
+    plan.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));
     if args.dry_run {
         return report::print_plan(&plan, args.json);
     }
     let import = slot.insert(Import::start(plan).await.map_err(to_failure)?);
     loop {
-        let next = import.next().await;
-        import.take_warnings().iter().for_each(|remark| eprintln!("meridian: {remark}"));
-        match next.map_err(to_failure)? {
+        let next_progress = import.next().await;
+        import.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));
+        match next_progress.map_err(to_failure)? {
             Ok(progress) if args.until_caught_up && progress.has_caught_up => {
-                return report.finish(&progress);
+                return reporter.finish(&progress);
             }
-            Ok(progress) => report.on_progress(progress)?,
-            Err(reason) => report.on_error(reason),
+            Ok(progress) => reporter.on_progress(progress)?,
+            Err(reason) => reporter.on_error(reason),
         }
     }
 }
@@ -168,11 +168,11 @@ fn to_failure(error: ImportError) -> Failure {
         ImportError::Consume(error) => return error.into(),
         ImportError::Publish(error) => return error.into(),
         ImportError::TopicNotFound { name, available } => {
-            let near = suggest::among(&name, available.iter().map(String::as_str));
+            let name_suggestion = suggest::among(&name, available.iter().map(String::as_str));
             (
                 Exit::BadInput,
                 format!(
-                    "topic {name} does not exist in Kafka{near}, or the Kafka user is not authorized \
+                    "topic {name} does not exist in Kafka{name_suggestion}, or the Kafka user is not authorized \
                          to see the topic"
                 ),
             )

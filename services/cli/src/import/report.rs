@@ -14,7 +14,7 @@ use crate::retention;
 const STATS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prints changes in the import's status.
-pub struct Reporter {
+pub struct ImportReporter {
     as_json: bool,
     /// Whether the import exits once it has caught up. If so, clients are never told to switch over, because later
     /// Kafka events are not copied.
@@ -25,7 +25,7 @@ pub struct Reporter {
     last_stats: Option<(Instant, u64)>,
 }
 
-impl Reporter {
+impl ImportReporter {
     pub fn new(as_json: bool, until_caught_up: bool) -> Self {
         Self { as_json, until_caught_up, last_progress: None, last_error: None, last_stats: None }
     }
@@ -37,45 +37,45 @@ impl Reporter {
         self.last_error = Some(reason);
     }
 
-    pub fn on_progress(&mut self, current: Progress) -> Result<(), Failure> {
+    pub fn on_progress(&mut self, progress: Progress) -> Result<(), Failure> {
         if self.last_error.take().is_some() {
             eprintln!("meridian: Kafka is reachable again");
         }
         if self.as_json {
-            if self.last_progress.as_ref() != Some(&current) {
-                output::json(&to_json(&current))?;
+            if self.last_progress.as_ref() != Some(&progress) {
+                output::json(&to_json(&progress))?;
             }
         } else {
-            self.print_stats(&current);
+            self.print_stats(&progress);
             if !self.until_caught_up {
-                status_changes(self.last_progress.as_ref(), &current)
+                status_changes(self.last_progress.as_ref(), &progress)
                     .into_iter()
                     .try_for_each(output::line)?;
             }
         }
-        self.last_progress = Some(current);
+        self.last_progress = Some(progress);
         Ok(())
     }
 
-    pub fn finish(&self, last: &Progress) -> Outcome {
+    pub fn finish(&self, final_progress: &Progress) -> Outcome {
         if self.as_json {
-            output::json(&to_json(last))?;
+            output::json(&to_json(final_progress))?;
         } else {
-            status_changes(None, last).into_iter().take(last.groups.len()).try_for_each(output::line)?;
-            output::line(format_args!("caught up: {}{}", totals(last), exceptions(last)))?;
+            status_changes(None, final_progress).into_iter().take(final_progress.groups.len()).try_for_each(output::line)?;
+            output::line(format_args!("caught up: {}{}", format_totals(final_progress), format_skipped_topics(final_progress)))?;
         }
-        Ok(exit_code(last))
+        Ok(exit_code(final_progress))
     }
 
     /// Returns the message and exit code for an import stopped by a signal. Stopping after Kafka is drained is the
     /// expected way to finish.
     pub fn on_signal(&self, signal: Exit) -> (String, Exit) {
-        let is_done = |last: &&Progress| {
-            last.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up
+        let is_done = |final_progress: &&Progress| {
+            final_progress.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up
         };
         match self.last_progress.as_ref().filter(is_done) {
-            Some(last) => {
-                (format!("the import stopped after Kafka was drained{}", exceptions(last)), exit_code(last))
+            Some(final_progress) => {
+                (format!("the import stopped after Kafka was drained{}", format_skipped_topics(final_progress)), exit_code(final_progress))
             }
             None => (
                 "the import stopped; run the same command again to resume without duplicating events"
@@ -86,66 +86,66 @@ impl Reporter {
     }
 
     /// Prints statistics periodically, unless there is nothing to copy.
-    fn print_stats(&mut self, current: &Progress) {
-        let copied = sum(current, |topic| topic.copied);
+    fn print_stats(&mut self, progress: &Progress) {
+        let copied_events = sum_over_topics(progress, |topic| topic.copied_events);
         let rate = match self.last_stats {
             Some((printed_at, _)) if printed_at.elapsed() < STATS_INTERVAL => return,
             Some((_, previous_copied))
-                if previous_copied == copied && sum(current, |topic| topic.lag) == 0 =>
+                if previous_copied == copied_events && sum_over_topics(progress, |topic| topic.uncopied_offsets) == 0 =>
             {
                 return;
             }
             Some((printed_at, previous_copied)) => {
-                let rate = copied.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
+                let rate = copied_events.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
                 format!("; {}/s", human::count(rate as u64))
             }
             None => String::new(),
         };
-        eprintln!("{}{rate}", totals(current));
-        self.last_stats = Some((Instant::now(), copied));
+        eprintln!("{}{rate}", format_totals(progress));
+        self.last_stats = Some((Instant::now(), copied_events));
     }
 }
 
 /// Returns the exit code of a completed import.
-fn exit_code(last: &Progress) -> Exit {
-    if last.skipped_topics.is_empty() { Exit::Ok } else { Exit::CheckFailed }
+fn exit_code(final_progress: &Progress) -> Exit {
+    if final_progress.skipped_topics.is_empty() { Exit::Ok } else { Exit::CheckFailed }
 }
 
-fn sum(progress: &Progress, field: fn(&TopicProgress) -> u64) -> u64 {
+fn sum_over_topics(progress: &Progress, field: fn(&TopicProgress) -> u64) -> u64 {
     progress.topics.iter().map(field).sum()
 }
 
-fn totals(progress: &Progress) -> String {
+fn format_totals(progress: &Progress) -> String {
     let mut text = format!(
         "{} of {} copied, lag {}",
-        human::events(sum(progress, |topic| topic.copied)),
+        human::events(sum_over_topics(progress, |topic| topic.copied_events)),
         human::pluralise(progress.topics.len() as u64, "topic"),
-        human::count(sum(progress, |topic| topic.lag))
+        human::count(sum_over_topics(progress, |topic| topic.uncopied_offsets))
     );
-    let slowest = progress.topics.iter().max_by_key(|topic| topic.lag);
-    if let Some(slowest) = slowest.filter(|slowest| slowest.lag > 0 && progress.topics.len() > 1) {
-        text += &format!(", highest in {}", slowest.topic);
+    let slowest_topic = progress.topics.iter().max_by_key(|topic| topic.uncopied_offsets);
+    if let Some(slowest_topic) = slowest_topic.filter(|slowest_topic| slowest_topic.uncopied_offsets > 0 && progress.topics.len() > 1) {
+        text += &format!(", highest in {}", slowest_topic.topic);
     }
-    match sum(progress, |topic| topic.uncommitted) {
+    match sum_over_topics(progress, |topic| topic.uncommitted_offsets) {
         0 => text,
-        undecided => format!("{text} ({} waiting for open transactions)", human::count(undecided)),
+        uncommitted => format!("{text} ({} waiting for open transactions)", human::count(uncommitted)),
     }
 }
 
 /// Returns a line for each group whose state changed, followed by a line for the phase if it changed.
-fn status_changes(previous: Option<&Progress>, current: &Progress) -> Vec<String> {
-    let changed =
-        current.groups.iter().filter(|row| previous.is_none_or(|previous| !previous.groups.contains(row)));
+fn status_changes(previous: Option<&Progress>, progress: &Progress) -> Vec<String> {
+    let changed_groups =
+        progress.groups.iter().filter(|row| previous.is_none_or(|previous| !previous.groups.contains(row)));
     let mut lines: Vec<String> =
-        changed.map(|row| format!("group {} {}", row.group, group_state_text(row.state).1)).collect();
-    if previous.map_or(Phase::Copying, |previous| previous.phase) != current.phase {
-        lines.push(format!("{}{}", phase_text(current.phase).1, exceptions(current)));
+        changed_groups.map(|row| format!("group {} {}", row.group, group_state_text(row.state).1)).collect();
+    if previous.map_or(Phase::Copying, |previous| previous.phase) != progress.phase {
+        lines.push(format!("{}{}", phase_text(progress.phase).1, format_skipped_topics(progress)));
     }
     lines
 }
 
 /// Formats the suffix that lists the skipped topics, such as ` (except a, b: …)`. Empty if there are none.
-fn exceptions(progress: &Progress) -> String {
+fn format_skipped_topics(progress: &Progress) -> String {
     match &progress.skipped_topics[..] {
         [] => String::new(),
         topics => format!(" (except {}: skipped, or deleted before being fully copied)", topics.join(", ")),
@@ -209,10 +209,10 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
 }
 
 fn to_json(progress: &Progress) -> Value {
-    let topic = |TopicProgress { topic, stream, copied, lag, uncommitted }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied, "lag": lag, "undecided": uncommitted });
+    let topic = |TopicProgress { topic, stream, copied_events, uncopied_offsets, uncommitted_offsets }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offsets, "undecided": uncommitted_offsets });
     let group = |row: &GroupStatus| json!({ "group": row.group, "state": group_state_text(row.state).0 });
     json!({
-        "phase": phase_text(progress.phase).0, "copied": sum(progress, |topic_row| topic_row.copied), "lag": sum(progress, |topic_row| topic_row.lag),
+        "phase": phase_text(progress.phase).0, "copied": sum_over_topics(progress, |topic_row| topic_row.copied_events), "lag": sum_over_topics(progress, |topic_row| topic_row.uncopied_offsets),
         "topics": progress.topics.iter().map(topic).collect::<Vec<_>>(),
         "groups": progress.groups.iter().map(group).collect::<Vec<_>>(), "left_out": progress.skipped_topics,
     })
@@ -220,37 +220,37 @@ fn to_json(progress: &Progress) -> Value {
 
 /// Prints the plan for `--dry-run`.
 pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
-    let action = |planned: &TopicPlan| match &planned.state {
+    let action = |topic_plan: &TopicPlan| match &topic_plan.state {
         StreamState::New => {
             let create =
-                format!("create stream {} {}", planned.stream, retention::to_options(&planned.settings));
-            let configured = planned.config_summary().join(" and ");
-            let separator = if configured.is_empty() { "" } else { ", with " };
-            ("new", format!("{}{separator}{configured}", create.trim_end()))
+                format!("create stream {} {}", topic_plan.stream, retention::to_cli_flags(&topic_plan.settings));
+            let config_summary = topic_plan.config_summary().join(" and ");
+            let separator = if config_summary.is_empty() { "" } else { ", with " };
+            ("new", format!("{}{separator}{config_summary}", create.trim_end()))
         }
-        StreamState::Empty => ("empty", format!("copy into the empty stream {}", planned.stream)),
-        StreamState::Resumable => ("begun", format!("resume in stream {}", planned.stream)),
+        StreamState::Empty => ("empty", format!("copy into the empty stream {}", topic_plan.stream)),
+        StreamState::Resumable => ("begun", format!("resume in stream {}", topic_plan.stream)),
         StreamState::Conflict(reason) => ("in_the_way", format!("cannot be copied: {reason}")),
     };
-    let is_possible = plan.topics.iter().all(|planned| !matches!(planned.state, StreamState::Conflict(_)));
+    let can_import = plan.topics.iter().all(|topic_plan| !matches!(topic_plan.state, StreamState::Conflict(_)));
     if as_json {
-        let topics = plan.topics.iter().map(|planned| {
-            let (state, action) = action(planned);
-            json!({ "topic": planned.topic, "stream": planned.stream, "partitions": planned.partitions, "offsets": planned.offsets, "state": state, "what": action })
+        let topics = plan.topics.iter().map(|topic_plan| {
+            let (state, action) = action(topic_plan);
+            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partitions, "offsets": topic_plan.offset_count, "state": state, "what": action })
         });
         output::json(
-            &json!({ "possible": is_possible, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
+            &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
         )?;
     } else {
-        let width = plan.topics.iter().map(|planned| planned.topic.len()).fold("TOPIC".len(), usize::max);
+        let width = plan.topics.iter().map(|topic_plan| topic_plan.topic.len()).fold("TOPIC".len(), usize::max);
         output::line(format_args!("{:<width$}  PARTITIONS  {:>14}  ACTION", "TOPIC", "OFFSETS"))?;
-        for planned in &plan.topics {
-            let offsets = human::count(planned.offsets);
+        for topic_plan in &plan.topics {
+            let offsets = human::count(topic_plan.offset_count);
             output::line(format_args!(
                 "{:<width$}  {:>10}  {offsets:>14}  {}",
-                planned.topic,
-                planned.partitions,
-                action(planned).1
+                topic_plan.topic,
+                topic_plan.partitions,
+                action(topic_plan).1
             ))?;
         }
         let groups = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
@@ -260,7 +260,7 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
         "some topics cannot be copied, so the import would fail without copying anything; skip those topics \
      with --exclude"
             .to_owned();
-    if is_possible { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::CheckFailed, message }) }
+    if can_import { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::CheckFailed, message }) }
 }
 
 #[cfg(test)]
@@ -269,26 +269,26 @@ mod tests {
 
     #[test]
     fn signal_after_drain_is_not_a_failure() {
-        let after = |phase, skipped_topics: &[&str]| {
+        let reporter_in_phase = |phase, skipped_topics: &[&str]| {
             let skipped_topics = skipped_topics.iter().map(|topic| (*topic).to_owned()).collect();
-            let last = Progress {
+            let final_progress = Progress {
                 phase,
                 has_caught_up: true,
                 topics: Vec::new(),
                 groups: Vec::new(),
                 skipped_topics,
             };
-            Reporter { last_progress: Some(last), ..Reporter::new(false, false) }
+            ImportReporter { last_progress: Some(final_progress), ..ImportReporter::new(false, false) }
         };
-        let outcome = |report: Reporter| {
+        let outcome = |report: ImportReporter| {
             let (message, exit) = report.on_signal(Exit::Interrupted);
             (exit, message.contains("again"))
         };
-        assert_eq!(outcome(after(Phase::Drained, &[])), (Exit::Ok, false));
-        assert_eq!(outcome(after(Phase::Drained, &["late"])), (Exit::CheckFailed, false));
+        assert_eq!(outcome(reporter_in_phase(Phase::Drained, &[])), (Exit::Ok, false));
+        assert_eq!(outcome(reporter_in_phase(Phase::Drained, &["late"])), (Exit::CheckFailed, false));
         let unreachable =
-            Reporter { last_error: Some("Kafka is away".to_owned()), ..after(Phase::Drained, &[]) };
-        for report in [Reporter::new(false, false), after(Phase::PublishersCanSwitch, &[]), unreachable] {
+            ImportReporter { last_error: Some("Kafka is away".to_owned()), ..reporter_in_phase(Phase::Drained, &[]) };
+        for report in [ImportReporter::new(false, false), reporter_in_phase(Phase::PublishersCanSwitch, &[]), unreachable] {
             assert_eq!(outcome(report), (Exit::Interrupted, true));
         }
     }

@@ -40,9 +40,9 @@ pub struct Args {
 }
 
 /// Renders the lag report as JSON and as text.
-pub fn render(cluster: &GetWorldResponse) -> (Value, Page) {
-    let report = build_report(cluster);
-    (json!(report), page(&report))
+pub fn render(cluster_overview: &GetWorldResponse) -> (Value, Page) {
+    let report = build_report(cluster_overview);
+    (json!(report), render_page(&report))
 }
 
 pub async fn run(args: Args) -> Outcome {
@@ -51,12 +51,12 @@ pub async fn run(args: Args) -> Outcome {
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
-        let (cluster, is_rejected) = tokio::select! {
+        let (cluster_overview, is_rejected) = tokio::select! {
             result = overview.fetch_with_fallback() => result?,
             _ = &mut interrupted => return Ok(Exit::Interrupted),
         };
-        let report = build_report(&cluster);
-        if !args.watch && report.unreachable.len() == cluster.regions.len() {
+        let report = build_report(&cluster_overview);
+        if !args.watch && report.unreachable.len() == cluster_overview.regions.len() {
             let lines: Vec<String> = report
                 .unreachable
                 .iter()
@@ -86,10 +86,10 @@ fn print(report: &LagReport, watch: bool) -> Result<(), Failure> {
     if watch && std::io::stdout().is_terminal() {
         output::line("\x1b[2J\x1b[H")?;
     }
-    output::text(page(report).text())
+    output::text(render_page(report).text())
 }
 
-fn page(report: &LagReport) -> Page {
+fn render_page(report: &LagReport) -> Page {
     let mut page = Page::default();
     page.line(format_args!(
         "{:<20} {:<11} {:>12} {:>12} {:>10} {:>12}",
@@ -97,16 +97,16 @@ fn page(report: &LagReport) -> Page {
     ));
     for link in &report.links {
         let round_trip = link.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
-        let unknown = || "?".to_owned();
+        let unknown_cell = || "?".to_owned();
         // Show a live link as `relayed` if its events arrive through a third region.
         let state = if link.state == "live" && !link.relay.is_empty() { "relayed" } else { link.state };
         page.line(format_args!(
             "{:<20} {} {:>12} {:>12} {:>10} {:>12}",
             format!("{} -> {}", link.origin, link.region),
             state_tone(state).paint(format_args!("{state:<11}")),
-            missing_events(link),
-            link.bytes.map_or_else(unknown, human::bytes),
-            link.seconds.map_or_else(unknown, format_age),
+            format_missing_events(link),
+            link.bytes.map_or_else(unknown_cell, human::bytes),
+            link.seconds.map_or_else(unknown_cell, format_age),
             round_trip,
         ));
         if !link.relay.is_empty() && link.state != "unreachable" {
@@ -125,7 +125,7 @@ fn page(report: &LagReport) -> Page {
     for risk in &report.at_risk {
         page.line(describe_risk(risk));
     }
-    if let Some(note) = footnote(report) {
+    if let Some(note) = risk_footnote(report) {
         page.line(note);
     }
     for row in &report.unreachable {
@@ -147,13 +147,13 @@ fn transaction_lines(link: &LinkRow) -> Vec<String> {
     let lines = summary.into_iter().map(|((tenant, stream, state), (count, age_ms))| {
         let (count, age) =
             (human::pluralise(count, "transaction"), human::time(Duration::from_millis(age_ms)));
-        let effect = match state {
+        let state_description = match state {
             "stalled" => format!("open, blocking readers for {age}"),
             "skipped" => format!("skipped {age} ago, outcome unknown"),
             _ => "committed after being skipped".to_owned(),
         };
         format!(
-            "    {} {tenant}/{stream}: {count} {effect}; see `meridian transaction list`",
+            "    {} {tenant}/{stream}: {count} {state_description}; see `meridian transaction list`",
             state.to_uppercase()
         )
     });
@@ -169,7 +169,7 @@ fn state_tone(state: &str) -> Tone {
 }
 
 /// Formats the number of missing events, or a lower bound if the exact number is unknown.
-fn missing_events(link: &LinkRow) -> String {
+fn format_missing_events(link: &LinkRow) -> String {
     match (link.events, link.at_least) {
         (Some(events), _) => human::count(events),
         (None, 0) => "?".to_owned(),
@@ -179,7 +179,7 @@ fn missing_events(link: &LinkRow) -> String {
 
 /// Returns a footnote on why link lag and data at risk can differ: a mirror may be complete before its origin has
 /// received the confirmation.
-fn footnote(report: &LagReport) -> Option<&'static str> {
+fn risk_footnote(report: &LagReport) -> Option<&'static str> {
     report.at_risk.iter().any(|risk| risk.events > 0).then_some(
         "(link lag: events known to be missing from the mirror. Data at risk: events that no other \
          region has confirmed storing)",
@@ -189,7 +189,7 @@ fn footnote(report: &LagReport) -> Option<&'static str> {
 /// Describes a region's data at risk in one line.
 fn describe_risk(risk: &RiskRow) -> String {
     let region = &risk.region;
-    let figures = match risk.events {
+    let risk_summary = match risk.events {
         0 if risk.unknown_shards == 0 => return format!("data at risk (RPO) in {region}: 0 events"),
         0 => "unknown".to_owned(),
         events => {
@@ -206,7 +206,7 @@ fn describe_risk(risk: &RiskRow) -> String {
             "; no figures for {shards} of its shards (unreachable, or not yet reported by other regions)"
         ),
     };
-    format!("data at risk (RPO) in {region}: {figures}{unknown_note}")
+    format!("data at risk (RPO) in {region}: {risk_summary}{unknown_note}")
 }
 
 fn format_age(seconds: f64) -> String {
@@ -234,8 +234,8 @@ mod tests {
         };
         let report = |events| LagReport { links: vec![], at_risk: vec![row(events)], unreachable: vec![] };
         assert!(
-            footnote(&report(0)).is_none()
-                && footnote(&report(7)).is_some_and(|note| note.contains("confirmed"))
+            risk_footnote(&report(0)).is_none()
+                && risk_footnote(&report(7)).is_some_and(|note| note.contains("confirmed"))
         );
         assert_eq!(
             describe(7, Some(2.0), 0),

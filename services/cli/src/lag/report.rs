@@ -89,21 +89,21 @@ fn age_seconds(oldest_ms: u64, is_unknown: bool) -> Option<f64> {
 /// Builds the report from the cluster overview. Earlier reports of regions that are now unreachable are stale and
 /// omitted.
 pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
-    let (reachable, down): (Vec<_>, Vec<_>) =
+    let (reachable_regions, unreachable_regions): (Vec<_>, Vec<_>) =
         overview.regions.iter().partition(|region| region.unreachable.is_empty());
-    let is_reachable = |name: &str| reachable.iter().any(|region| region.name == name);
-    let current = overview.links.iter().filter(|link| is_reachable(&link.reported_by));
-    let mut links: Vec<LinkRow> = current.filter_map(reported_link_row).collect();
+    let is_reachable = |name: &str| reachable_regions.iter().any(|region| region.name == name);
+    let current_links = overview.links.iter().filter(|link| is_reachable(&link.reported_by));
+    let mut links: Vec<LinkRow> = current_links.filter_map(reported_link_row).collect();
     links.sort_by(|a, b| (&a.origin, &a.region).cmp(&(&b.origin, &b.region)));
-    let risk = |region: &&WorldRegion| region.at_risk.map(|risk| risk_row(&region.name, &risk));
-    let unreachable = |region: &WorldRegion| UnreachableRow {
+    let to_risk_row = |region: &&WorldRegion| region.at_risk.map(|to_risk_row| risk_row(&region.name, &to_risk_row));
+    let to_unreachable_row = |region: &WorldRegion| UnreachableRow {
         region: region.name.clone(),
         error: region.unreachable.clone(),
     };
     LagReport {
         links,
-        at_risk: reachable.iter().filter_map(risk).collect(),
-        unreachable: down.into_iter().map(unreachable).collect(),
+        at_risk: reachable_regions.iter().filter_map(to_risk_row).collect(),
+        unreachable: unreachable_regions.into_iter().map(to_unreachable_row).collect(),
     }
 }
 
@@ -216,27 +216,27 @@ mod tests {
     }
 
     #[test]
-    fn unknown_backlog_has_no_figures() {
-        let figures = |link: &Link| {
+    fn unknown_backlog_omits_event_byte_and_age_values() {
+        let backlog_fields = |link: &Link| {
             let row = link_row(link, "us");
             (row.backlog, row.events, row.bytes, row.seconds, row.at_least)
         };
         let unknown = |at_least| (Known::Unknown, None, None, None, at_least);
         let inbound = link("eu", "us", 7);
-        assert_eq!(figures(&inbound), (Known::Known, Some(7), Some(70), Some(1.5), 7));
-        assert_eq!(figures(&Link { known: Some(false), ..inbound.clone() }), unknown(7));
+        assert_eq!(backlog_fields(&inbound), (Known::Known, Some(7), Some(70), Some(1.5), 7));
+        assert_eq!(backlog_fields(&Link { known: Some(false), ..inbound.clone() }), unknown(7));
         assert_eq!(
-            figures(&Link { known: Some(false), ..link("us", "eu", 7) }),
+            backlog_fields(&Link { known: Some(false), ..link("us", "eu", 7) }),
             unknown(0),
             "eu may have it from others"
         );
-        let old = Link { known: None, ..inbound.clone() };
-        assert_eq!(figures(&old).1, Some(7), "version 0.1.0 does not report this");
-        assert_eq!(figures(&Link { relay: "ap".into(), ..old.clone() }), unknown(7));
-        assert_eq!(figures(&Link { state: link::State::Connecting.into(), ..old }), unknown(7));
+        let legacy_link = Link { known: None, ..inbound.clone() };
+        assert_eq!(backlog_fields(&legacy_link).1, Some(7), "version 0.1.0 does not report this");
+        assert_eq!(backlog_fields(&Link { relay: "ap".into(), ..legacy_link.clone() }), unknown(7));
+        assert_eq!(backlog_fields(&Link { state: link::State::Connecting.into(), ..legacy_link }), unknown(7));
 
         let backlog = Backlog { age_unknown: true, ..inbound.backlog.unwrap() };
-        assert_eq!(figures(&Link { backlog: Some(backlog), ..inbound }).3, None, "a clock was corrected");
+        assert_eq!(backlog_fields(&Link { backlog: Some(backlog), ..inbound }).3, None, "a clock was corrected");
         let risk =
             risk_row("us", &AtRisk { events: 3, age_unknown: true, unknown_shards: 2, ..AtRisk::default() });
         assert_eq!((risk.state, risk.events, risk.seconds), (Known::Unknown, 3, None));

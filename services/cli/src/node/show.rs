@@ -54,7 +54,7 @@ struct NodeDetails {
 }
 
 pub async fn run(args: Show) -> Outcome {
-    let admin = args.target.any_region(args.timeout)?.admin();
+    let admin = args.target.any_region_client(args.timeout)?.admin();
     let topology = admin.topology().await?;
     let names = args.target.node_names(&topology)?;
     let id = args.node.as_ref().map_or(Ok(NodeId(topology.node)), |node| names.resolve(node))?;
@@ -67,7 +67,7 @@ pub async fn run(args: Show) -> Outcome {
     if args.json {
         output::json(&details)?;
     } else {
-        output::text(&details.text(SystemClock.now(), &names))?;
+        output::text(&details.render_text(SystemClock.now(), &names))?;
     }
     Ok(Exit::Ok)
 }
@@ -75,7 +75,7 @@ pub async fn run(args: Show) -> Outcome {
 /// Renders a node's report as JSON and as text.
 pub fn render(response: GetNodeResponse, names: &NodeNames) -> (Value, String) {
     let details = NodeDetails::new(response, names);
-    (json!(details), details.text(SystemClock.now(), names))
+    (json!(details), details.render_text(SystemClock.now(), names))
 }
 
 impl NodeDetails {
@@ -99,7 +99,7 @@ impl NodeDetails {
         }
     }
 
-    fn text(&self, now: Timestamp, names: &NodeNames) -> String {
+    fn render_text(&self, now: Timestamp, names: &NodeNames) -> String {
         let mut text = format!("node {} of region {}: {}\n", names.label(self.node), self.region, self.state);
         text += &format!("endpoint  {}\n", self.endpoint);
         if let (Some(version), Some(started)) = (&self.version, &self.started) {
@@ -108,7 +108,7 @@ impl NodeDetails {
             let uptime = human::approx_time(Duration::from_millis(uptime));
             text += &format!("version   {version}, up {uptime} (since {started})\n");
         }
-        if let (Some(total), Some(free), Some(stored)) =
+        if let (Some(total_bytes), Some(free_bytes), Some(stored_bytes)) =
             (self.disk_bytes, self.disk_free_bytes, self.stored_bytes)
         {
             let forecast = match self.full_in_seconds {
@@ -117,9 +117,9 @@ impl NodeDetails {
                 }
                 None => String::new(),
             };
-            let (total, free, stored) = (human::bytes(total), human::bytes(free), human::bytes(stored));
-            text += &format!("disk      {free} of {total} free{forecast}\n");
-            text += &format!("stored    {stored} (events and index)\n");
+            let (total_bytes, free_bytes, stored_bytes) = (human::bytes(total_bytes), human::bytes(free_bytes), human::bytes(stored_bytes));
+            text += &format!("disk      {free_bytes} of {total_bytes} free{forecast}\n");
+            text += &format!("stored    {stored_bytes} (events and index)\n");
         }
         text + "\n" + &self.configuration
     }
@@ -160,7 +160,7 @@ mod tests {
         };
         let names = NodeNames::default();
         let now = Timestamp(1_709_553_600_000 + 5 * 3_600_000);
-        let text = |usage| NodeDetails::new(response(usage), &names).text(now, &names);
+        let text = |usage| NodeDetails::new(response(usage), &names).render_text(now, &names);
         assert_eq!(
             text(Some(usage.clone())),
             "node 2 of region us: live\n\

@@ -150,10 +150,10 @@ fn trace_from_env(env_var: impl Fn(&str) -> Option<String>) -> Option<Trace> {
 }
 
 impl Args {
-    fn read_options(&self, event_bytes: usize) -> ReadOptions {
+    fn read_options(&self, max_event_bytes: usize) -> ReadOptions {
         ReadOptions {
-            fields: FieldNames { key: self.key_field.clone(), time: self.time_field.clone() },
-            allow_missing: self.allow_missing,
+            fields: FieldNames { key_field: self.key_field.clone(), time_field: self.time_field.clone() },
+            allow_missing_fields: self.allow_missing,
             format: match (self.with_metadata, self.text, self.verbatim) {
                 (true, _, _) => InputFormat::WithMetadata,
                 (_, true, _) => InputFormat::Text,
@@ -162,14 +162,14 @@ impl Args {
             },
             headers: self.header.clone(),
             trace: trace_from_env(|name| std::env::var(name).ok()),
-            skip: self.skip,
-            max_event_bytes: Some(event_bytes),
+            skip_events: self.skip,
+            max_event_bytes: Some(max_event_bytes),
         }
     }
 }
 
 /// The reason why sending stopped.
-enum SendEnd {
+enum SendOutcome {
     /// All events were sent.
     Complete,
     /// The input contains an invalid value.
@@ -183,7 +183,7 @@ enum SendEnd {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let client = args.target.region(args.timeout)?;
+    let client = args.target.region_client(args.timeout)?;
     if args.file == Path::new("-") && stdin().is_terminal() {
         eprintln!(
             "type one event per line{}; press Ctrl-D to finish",
@@ -207,29 +207,29 @@ pub async fn run(args: Args) -> Outcome {
     };
 
     let started_at = Instant::now();
-    let stats = Arc::new(Mutex::new(PublishStats::new().for_regions(args.regions)));
+    let stats = Arc::new(Mutex::new(PublishStats::new().with_required_regions(args.regions)));
     let mut progress = Progress::new(&input);
     let name = input.name.clone();
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
-    let counter = tokio::spawn(record_deliveries(deliveries, Arc::clone(&stats)));
+    let stats_task = tokio::spawn(record_deliveries(deliveries, Arc::clone(&stats)));
     let has_metadata = Arc::clone(&input.has_metadata);
-    let lines = input.read(args.read_options(publisher.event_bytes()));
-    let keyless = AtomicU64::new(0);
-    let end = {
-        let work = send_all(
+    let lines = input.spawn_reader(args.read_options(publisher.event_bytes()));
+    let keyless_count = AtomicU64::new(0);
+    let send_outcome = {
+        let send_future = send_all(
             &publisher,
             lines,
             delivery_tx,
             stats.lock().failure_notify(),
             args.rate,
-            &keyless,
+            &keyless_count,
             &signals,
         );
-        tokio::pin!(work);
+        tokio::pin!(send_future);
         let mut ticker = tokio::time::interval(Duration::from_millis(200));
         loop {
             tokio::select! {
-                end = &mut work => break end,
+                send_outcome = &mut send_future => break send_outcome,
                 _ = ticker.tick() => progress.update(&stats.lock(), publisher.trouble().as_deref()),
             }
         }
@@ -237,11 +237,11 @@ pub async fn run(args: Args) -> Outcome {
     progress.finish();
     // Dropping the publisher fails all deliveries that are still pending.
     drop(publisher);
-    let _ = counter.await;
-    if let (Some(field), keyless @ 1..) = (&args.key_field, keyless.into_inner()) {
+    let _ = stats_task.await;
+    if let (Some(field), keyless_count @ 1..) = (&args.key_field, keyless_count.into_inner()) {
         eprintln!(
             "meridian: {} had no field {field:?}; events without a key have no ordering guarantee",
-            human::events(keyless)
+            human::events(keyless_count)
         );
     }
     if !args.with_metadata && has_metadata.load(Ordering::Relaxed) {
@@ -249,7 +249,7 @@ pub async fn run(args: Args) -> Outcome {
             "meridian: {name} contains events with metadata; their keys, timestamps and headers are preserved"
         );
     }
-    report(&args, &name, &stats.lock(), started_at.elapsed(), end)
+    print_summary(&args, &name, &stats.lock(), started_at.elapsed(), send_outcome)
 }
 
 /// Opens a publisher for the stream. Returns the exit code instead if a signal arrives first.
@@ -259,9 +259,9 @@ async fn open_publisher(
     options: PublisherOptions,
     signals: &Signals,
 ) -> Result<Result<Publisher, Exit>, Failure> {
-    let opening = client.publisher(&args.stream, options);
+    let open_future = client.publisher(&args.stream, options);
     tokio::select! {
-        publisher = opening => {
+        publisher = open_future => {
             let publisher = suggest::for_stream(&client.admin(), &args.stream, publisher).await;
             publisher.map(Ok).map_err(with_advice)
         }
@@ -288,54 +288,54 @@ async fn send_all(
     publisher: &Publisher,
     mut lines: mpsc::Receiver<Result<Vec<InputEvent>, InputError>>,
     delivery_tx: mpsc::UnboundedSender<PendingEvent>,
-    failed: Arc<Notify>,
-    rate: Option<u32>,
-    keyless: &AtomicU64,
+    failure_notify: Arc<Notify>,
+    events_per_second: Option<u32>,
+    keyless_count: &AtomicU64,
     signals: &Signals,
-) -> SendEnd {
-    let mut limiter = rate.map(RateLimiter::new);
+) -> SendOutcome {
+    let mut limiter = events_per_second.map(RateLimiter::new);
     let sending = async {
         while let Some(chunk) = lines.recv().await {
             let chunk = match chunk {
                 Ok(chunk) => chunk,
-                Err(invalid) => return SendEnd::InvalidInput(invalid),
+                Err(invalid) => return SendOutcome::InvalidInput(invalid),
             };
-            for InputEvent { number, index, event } in chunk {
+            for InputEvent { line_number, event_number, event } in chunk {
                 if let Some(limiter) = &mut limiter {
                     limiter.wait().await;
                 }
-                let bytes = event.value.as_ref().map_or(0, |value| value.len() as u64);
-                keyless.fetch_add(u64::from(event.key.is_none()), Ordering::Relaxed);
+                let value_bytes = event.value.as_ref().map_or(0, |value| value.len() as u64);
+                keyless_count.fetch_add(u64::from(event.key.is_none()), Ordering::Relaxed);
                 match publisher.send(event).await {
                     Ok(delivery) => {
                         // The task that records deliveries outlives this sender, so sending cannot fail.
-                        let _ = delivery_tx.send(PendingEvent { line: number, index, bytes, delivery });
+                        let _ = delivery_tx.send(PendingEvent { line: line_number, index: event_number, value_bytes, delivery });
                     }
-                    Err(error) => return SendEnd::Rejected(number, error),
+                    Err(error) => return SendOutcome::Rejected(line_number, error),
                 }
             }
         }
-        SendEnd::Complete
+        SendOutcome::Complete
     };
-    let end = tokio::select! {
+    let send_outcome = tokio::select! {
         biased;
-        exit = signals.wait() => SendEnd::Interrupted(exit),
-        () = failed.notified() => SendEnd::Failed,
-        end = sending => end,
+        exit = signals.wait() => SendOutcome::Interrupted(exit),
+        () = failure_notify.notified() => SendOutcome::Failed,
+        send_outcome = sending => send_outcome,
     };
     let flush = publisher.flush();
-    match end {
-        SendEnd::Interrupted(exit) => {
+    match send_outcome {
+        SendOutcome::Interrupted(exit) => {
             let _ = tokio::time::timeout(SHUTDOWN_GRACE, flush).await;
-            SendEnd::Interrupted(exit)
+            SendOutcome::Interrupted(exit)
         }
-        end => tokio::select! {
+        send_outcome => tokio::select! {
             exit = signals.wait() => {
                 let _ = tokio::time::timeout(SHUTDOWN_GRACE, publisher.flush()).await;
-                SendEnd::Interrupted(exit)
+                SendOutcome::Interrupted(exit)
             }
             // Ignore the flush result, because failed deliveries are recorded in `PublishStats`.
-            _ = flush => end,
+            _ = flush => send_outcome,
         },
     }
 }
@@ -343,77 +343,77 @@ async fn send_all(
 /// Spreads events evenly over time.
 struct RateLimiter {
     interval: Duration,
-    next: Instant,
+    next_send_at: Instant,
 }
 
 impl RateLimiter {
-    fn new(rate: u32) -> Self {
-        Self { interval: Duration::from_secs(1) / rate, next: Instant::now() }
+    fn new(events_per_second: u32) -> Self {
+        Self { interval: Duration::from_secs(1) / events_per_second, next_send_at: Instant::now() }
     }
 
     async fn wait(&mut self) {
         let now = Instant::now();
         // Skip sleeps below the timer resolution of 1 ms. After a stall, catch up by at most 100 ms to avoid a burst.
-        if self.next > now + Duration::from_millis(1) {
-            tokio::time::sleep_until(self.next.into()).await;
+        if self.next_send_at > now + Duration::from_millis(1) {
+            tokio::time::sleep_until(self.next_send_at.into()).await;
         }
-        self.next = self.next.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now)) + self.interval;
+        self.next_send_at = self.next_send_at.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now)) + self.interval;
     }
 }
 
-fn report(args: &Args, file: &str, stats: &PublishStats, elapsed: Duration, end: SendEnd) -> Outcome {
+fn print_summary(args: &Args, file: &str, stats: &PublishStats, elapsed: Duration, send_outcome: SendOutcome) -> Outcome {
     let summary = stats.summary(&args.stream, elapsed);
     if args.json {
         output::json(&summary)?;
     } else {
         eprintln!("{summary}");
     }
-    if let deleted @ 1.. = stats.deleted() {
+    if let deleted_events @ 1.. = stats.count_deleted_events() {
         eprintln!(
             "meridian: stream {} was deleted and recreated during publishing; {} had been sent to the \
              old stream and cannot be recovered",
             args.stream,
-            human::events(deleted)
+            human::events(deleted_events)
         );
     }
     let mut progress = stats.progress_text();
     // Add the general resume advice, unless an invalid input line was the only problem, which has its own advice.
-    if stats.first_failure().is_some() || !matches!(end, SendEnd::InvalidInput(_)) {
+    if stats.first_failure().is_some() || !matches!(send_outcome, SendOutcome::InvalidInput(_)) {
         progress += &stats.resume_advice();
     }
-    outcome(file, stats.first_failure(), end, &progress)
+    build_outcome(file, stats.first_failure(), send_outcome, &progress)
 }
 
 /// Returns the command's result. If an event failed and a line is also invalid, both are reported so that both can be
 /// fixed at once.
-fn outcome(file: &str, failed: Option<&(u64, PublishError)>, end: SendEnd, progress: &str) -> Outcome {
-    let invalid = match &end {
-        SendEnd::InvalidInput(InputError { number, reason, .. }) => {
-            Some(format!("{file}, line {number}: {reason}\nstopped at that line"))
+fn build_outcome(file: &str, first_failure: Option<&(u64, PublishError)>, send_outcome: SendOutcome, progress: &str) -> Outcome {
+    let invalid_line_message = match &send_outcome {
+        SendOutcome::InvalidInput(InputError { line_number, reason, .. }) => {
+            Some(format!("{file}, line {line_number}: {reason}\nstopped at that line"))
         }
         _ => None,
     };
-    if let Some((line, error)) = failed
-        && !matches!(end, SendEnd::Interrupted(_))
+    if let Some((line, error)) = first_failure
+        && !matches!(send_outcome, SendOutcome::Interrupted(_))
     {
         let failure = Failure::from(error.clone());
-        let invalid = invalid.map(|invalid| format!("\n{invalid}")).unwrap_or_default();
-        let message = format!("{file}, line {line}: {}{invalid}\n{progress}", failure.message);
+        let invalid_line_message = invalid_line_message.map(|invalid_line_message| format!("\n{invalid_line_message}")).unwrap_or_default();
+        let message = format!("{file}, line {line}: {}{invalid_line_message}\n{progress}", failure.message);
         return Err(with_advice(Failure { message, ..failure }));
     }
-    match end {
-        SendEnd::Complete | SendEnd::Failed => Ok(Exit::Ok),
-        SendEnd::InvalidInput(input_error) => {
+    match send_outcome {
+        SendOutcome::Complete | SendOutcome::Failed => Ok(Exit::Ok),
+        SendOutcome::InvalidInput(input_error) => {
             let message =
-                format!("{}; {progress}{}", invalid.unwrap_or_default(), resume_advice(&input_error));
+                format!("{}; {progress}{}", invalid_line_message.unwrap_or_default(), resume_advice(&input_error));
             Err(Failure::input(message))
         }
-        SendEnd::Rejected(line, error) => {
+        SendOutcome::Rejected(line, error) => {
             let failure = Failure::from(error);
             let message = format!("{file}, line {line}: {}\n{progress}", failure.message);
             Err(with_advice(Failure { message, ..failure }))
         }
-        SendEnd::Interrupted(exit) => Err(Failure { exit, message: format!("interrupted; {progress}") }),
+        SendOutcome::Interrupted(exit) => Err(Failure { exit, message: format!("interrupted; {progress}") }),
     }
 }
 
@@ -473,7 +473,7 @@ mod tests {
             stored: meridian_sdk::Stored::Unknown,
         };
         for (error, has_advice) in [(stalled, true), (PublishError::Closed, false)] {
-            let Err(failure) = outcome("x", Some(&(1, error)), SendEnd::Failed, "so far") else {
+            let Err(failure) = build_outcome("x", Some(&(1, error)), SendOutcome::Failed, "so far") else {
                 panic!("it failed")
             };
             assert_eq!(
@@ -494,34 +494,34 @@ mod tests {
             last: meridian_sdk::ApiError::new(Reason::QuotaExceeded, "it allows nothing").to_string(),
             stored: meridian_sdk::Stored::No,
         };
-        let failure = outcome("x", Some(&(1, stalled)), SendEnd::Failed, "so far").unwrap_err();
+        let failure = build_outcome("x", Some(&(1, stalled)), SendOutcome::Failed, "so far").unwrap_err();
         assert!(failure.exit == Exit::Rejected && failure.message.ends_with(QUOTA_ADVICE), "{failure:?}");
     }
 
     #[test]
     fn reports_both_failed_event_and_invalid_line() {
         let invalid = |events_before, is_skippable| {
-            SendEnd::InvalidInput(InputError {
-                number: 9,
+            SendOutcome::InvalidInput(InputError {
+                line_number: 9,
                 reason: "no JSON".into(),
                 events_before,
                 is_skippable,
             })
         };
         let failed = (3, PublishError::Closed);
-        let Err(both) = outcome("x", Some(&failed), invalid(8, true), "so far") else { panic!("it failed") };
-        assert_eq!(both.exit, Exit::Rejected);
+        let Err(combined_failure) = build_outcome("x", Some(&failed), invalid(8, true), "so far") else { panic!("it failed") };
+        assert_eq!(combined_failure.exit, Exit::Rejected);
         for part in ["x, line 3: ", "x, line 9: no JSON", "so far"] {
-            assert!(both.message.contains(part), "{part}: {}", both.message);
+            assert!(combined_failure.message.contains(part), "{part}: {}", combined_failure.message);
         }
-        assert!(!both.message.contains("--skip"), "events after the failed one may be stored");
+        assert!(!combined_failure.message.contains("--skip"), "events after the failed one may be stored");
         for (events_before, is_skippable, advice) in [
             (8, true, "\nfix the input and resume with --skip 8, or skip this event with --skip 9"),
             (8, false, "\nfix the input and resume with --skip 8"),
             (0, true, "\nfix the input, or skip this event with --skip 1"),
             (0, false, ""),
         ] {
-            let result = outcome("x", None, invalid(events_before, is_skippable), "so far");
+            let result = build_outcome("x", None, invalid(events_before, is_skippable), "so far");
             let Err(failure) = result else { panic!("invalid input must fail") };
             let message = format!("x, line 9: no JSON\nstopped at that line; so far{advice}");
             assert_eq!((failure.exit, failure.message), (Exit::BadInput, message));

@@ -21,21 +21,21 @@ const STALL_NOTICE_DELAY: Duration = Duration::from_secs(8);
 
 pub struct Progress {
     bar: Option<ProgressBar>,
-    size: Option<u64>,
-    position: Arc<AtomicU64>,
+    input_size_bytes: Option<u64>,
+    bytes_read: Arc<AtomicU64>,
     /// Whether input is being buffered until an event has the key or time field. `None` once the user has been told.
     is_buffering: Option<Arc<AtomicBool>>,
     started_at: Instant,
-    last_printed: Instant,
+    last_printed_at: Instant,
     /// The acknowledged event count and the time at which it last changed.
-    last_advance: (u64, Instant),
+    last_ack_progress: (u64, Instant),
     stall_reported: bool,
 }
 
 impl Progress {
     pub fn new(input: &Input) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| {
-            let (bar, template) = match input.size {
+            let (bar, template) = match input.size_bytes {
                 Some(size) => (ProgressBar::new(size), "{elapsed_precise} [{wide_bar}] {percent:>3}% {msg}"),
                 None => (ProgressBar::new_spinner(), "{elapsed_precise} {spinner} {msg}"),
             };
@@ -46,16 +46,16 @@ impl Progress {
         });
         let now = Instant::now();
         let is_buffering = Some(Arc::clone(&input.is_buffering));
-        let position = Arc::clone(&input.position);
-        let last_advance = (0, now);
+        let bytes_read = Arc::clone(&input.bytes_read);
+        let last_ack_progress = (0, now);
         Self {
             bar,
-            size: input.size,
-            position,
+            input_size_bytes: input.size_bytes,
+            bytes_read,
             is_buffering,
             started_at: now,
-            last_printed: now,
-            last_advance,
+            last_printed_at: now,
+            last_ack_progress,
             stall_reported: false,
         }
     }
@@ -69,30 +69,30 @@ impl Progress {
                  --allow-missing to publish events without the field",
             );
         }
-        let events = stats.acknowledged();
-        if events != self.last_advance.0 {
-            self.last_advance = (events, Instant::now());
+        let events = stats.acked_events();
+        if events != self.last_ack_progress.0 {
+            self.last_ack_progress = (events, Instant::now());
         }
         if let Some(last_error) =
-            last_error.filter(|_| !self.stall_reported && self.last_advance.1.elapsed() >= STALL_NOTICE_DELAY)
+            last_error.filter(|_| !self.stall_reported && self.last_ack_progress.1.elapsed() >= STALL_NOTICE_DELAY)
         {
             self.stall_reported = true;
             self.print_notice(&format!(
                 "the cluster is not acknowledging events ({last_error}); retrying. Note that {NO_MAJORITY_ADVICE}"
             ));
         }
-        let rate = events as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
-        let mut message = format!("{}, {}/s", human::events(events), human::count(rate as u64));
+        let events_per_second = events as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
+        let mut message = format!("{}, {}/s", human::events(events), human::count(events_per_second as u64));
         if let Some(last_error) = last_error {
             message += &format!(" (retrying: {last_error})");
         }
-        let position = self.position.load(Ordering::Relaxed);
+        let position = self.bytes_read.load(Ordering::Relaxed);
         if let Some(bar) = &self.bar {
             bar.set_position(position);
             bar.set_message(message);
-        } else if self.last_printed.elapsed() >= PLAIN_OUTPUT_INTERVAL {
-            self.last_printed = Instant::now();
-            match self.size.filter(|size| *size > 0) {
+        } else if self.last_printed_at.elapsed() >= PLAIN_OUTPUT_INTERVAL {
+            self.last_printed_at = Instant::now();
+            match self.input_size_bytes.filter(|size| *size > 0) {
                 Some(size) => eprintln!("acknowledged {message}; {}% read", position * 100 / size),
                 None => eprintln!("acknowledged {message}"),
             }

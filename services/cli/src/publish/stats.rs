@@ -20,7 +20,7 @@ pub struct PendingEvent {
     /// Position among the input's events, counted from 1.
     pub index: u64,
     /// Size of the event's value.
-    pub bytes: u64,
+    pub value_bytes: u64,
     /// Resolves to the acknowledgement or the error.
     pub delivery: Delivery,
 }
@@ -30,70 +30,70 @@ pub async fn record_deliveries(
     mut deliveries: mpsc::UnboundedReceiver<PendingEvent>,
     stats: Arc<Mutex<PublishStats>>,
 ) {
-    while let Some(PendingEvent { line, index, bytes, mut delivery }) = deliveries.recv().await {
+    while let Some(PendingEvent { line, index, value_bytes, mut delivery }) = deliveries.recv().await {
         let result = (&mut delivery).await;
-        let stored_in = result.as_ref().map_or(0, |ack| ack.regions.len());
+        let stored_regions = result.as_ref().map_or(0, |ack| ack.regions.len());
         let mut stats = stats.lock();
-        stats.record((line, index), bytes, result);
-        stats.record_regions(stored_in, delivery.missing_regions());
+        stats.record((line, index), value_bytes, result);
+        stats.record_regions(stored_regions, delivery.missing_regions());
     }
 }
 
 /// Running statistics of a publish command.
 pub struct PublishStats {
-    acknowledged: u64,
-    bytes: u64,
+    acked_events: u64,
+    acked_bytes: u64,
     duplicates: u64,
     /// Failed events that are known not to be stored.
-    not_stored: u64,
+    not_stored_events: u64,
     /// Failed events that may have been stored.
-    unconfirmed: u64,
+    unconfirmed_events: u64,
     /// Last line up to which all events are acknowledged.
-    through_line: u64,
+    acked_through_line: u64,
     /// Index of the last event up to which all events are acknowledged.
-    through_event: u64,
+    acked_through_event: u64,
     acked_after_failure: u64,
     first_failure: Option<(u64, PublishError)>,
     failure_notify: Arc<Notify>,
-    latency: Histogram<u64>,
+    ack_latency_micros: Histogram<u64>,
     lanes: BTreeMap<Lane, LaneStats>,
     /// Number of regions that must store each event, from `--regions` or the stream's `min_regions`. The latter is only
     /// known once an event falls short of it. 0 if unknown.
-    regions: u32,
+    required_regions: u32,
     /// Events acknowledged before they reached the required number of regions.
-    not_in_regions: u64,
+    under_replicated_events: u64,
 }
 
 #[derive(Clone, Copy)]
 struct LaneStats {
-    first: Offset,
-    last: Offset,
+    first_offset: Offset,
+    last_offset: Offset,
     events: u64,
 }
 
 impl PublishStats {
     pub fn new() -> Self {
         Self {
-            acknowledged: 0,
-            bytes: 0,
+            acked_events: 0,
+            acked_bytes: 0,
             duplicates: 0,
-            not_stored: 0,
-            unconfirmed: 0,
-            through_line: 0,
-            through_event: 0,
+            not_stored_events: 0,
+            unconfirmed_events: 0,
+            acked_through_line: 0,
+            acked_through_event: 0,
             acked_after_failure: 0,
             first_failure: None,
             failure_notify: Arc::new(Notify::new()),
-            latency: histogram(),
+            ack_latency_micros: new_latency_histogram(),
             lanes: BTreeMap::new(),
-            regions: 0,
-            not_in_regions: 0,
+            required_regions: 0,
+            under_replicated_events: 0,
         }
     }
 
     /// Sets the required number of regions.
-    pub fn for_regions(self, regions: Option<u32>) -> Self {
-        Self { regions: regions.unwrap_or(0), ..self }
+    pub fn with_required_regions(self, regions: Option<u32>) -> Self {
+        Self { required_regions: regions.unwrap_or(0), ..self }
     }
 
     fn record(&mut self, (line, index): (u64, u64), bytes: u64, result: Result<Ack, PublishError>) {
@@ -101,40 +101,40 @@ impl PublishStats {
             Ok(ack) => ack,
             Err(error) => {
                 match error.stored() {
-                    Stored::No => self.not_stored += 1,
-                    Stored::Unknown => self.unconfirmed += 1,
+                    Stored::No => self.not_stored_events += 1,
+                    Stored::Unknown => self.unconfirmed_events += 1,
                 }
                 self.first_failure.get_or_insert((line, error));
                 self.failure_notify.notify_one();
                 return;
             }
         };
-        self.acknowledged += 1;
-        self.bytes += bytes;
+        self.acked_events += 1;
+        self.acked_bytes += bytes;
         self.duplicates += u64::from(ack.duplicate);
         if self.first_failure.is_none() {
-            (self.through_line, self.through_event) = (line, index);
+            (self.acked_through_line, self.acked_through_event) = (line, index);
         } else {
             self.acked_after_failure += 1;
         }
         let latency = u64::try_from(ack.latency.as_micros()).unwrap_or(MAX_LATENCY_MICROS);
-        self.latency.saturating_record(latency);
+        self.ack_latency_micros.saturating_record(latency);
         let lane = self.lanes.entry(ack.lane).or_insert(LaneStats {
-            first: ack.offset,
-            last: ack.offset,
+            first_offset: ack.offset,
+            last_offset: ack.offset,
             events: 0,
         });
-        lane.first = lane.first.min(ack.offset);
-        lane.last = lane.last.max(ack.offset);
+        lane.first_offset = lane.first_offset.min(ack.offset);
+        lane.last_offset = lane.last_offset.max(ack.offset);
         lane.events += 1;
     }
 
     /// Counts an event that was acknowledged while stored in `stored_regions` regions, `missing_regions` fewer than
     /// required.
-    fn record_regions(&mut self, stored_in: usize, missing: u32) {
-        if missing > 0 {
-            self.not_in_regions += 1;
-            self.regions = self.regions.max(stored_in as u32 + missing);
+    fn record_regions(&mut self, stored_regions: usize, missing_regions: u32) {
+        if missing_regions > 0 {
+            self.under_replicated_events += 1;
+            self.required_regions = self.required_regions.max(stored_regions as u32 + missing_regions);
         }
     }
 
@@ -143,8 +143,8 @@ impl PublishStats {
         Arc::clone(&self.failure_notify)
     }
 
-    pub fn acknowledged(&self) -> u64 {
-        self.acknowledged
+    pub fn acked_events(&self) -> u64 {
+        self.acked_events
     }
 
     pub fn first_failure(&self) -> Option<&(u64, PublishError)> {
@@ -153,20 +153,20 @@ impl PublishStats {
 
     /// Describes how many events are acknowledged, unconfirmed and not stored.
     pub fn progress_text(&self) -> String {
-        let mut text = format!("{} acknowledged", human::events(self.acknowledged));
-        if self.through_line > 0 {
-            text += &format!(", including all up to line {}", self.through_line);
+        let mut text = format!("{} acknowledged", human::events(self.acked_events));
+        if self.acked_through_line > 0 {
+            text += &format!(", including all up to line {}", self.acked_through_line);
         }
-        if self.unconfirmed > 0 {
+        if self.unconfirmed_events > 0 {
             text += &format!(
                 "; {} sent but not acknowledged, and possibly stored",
-                human::events(self.unconfirmed)
+                human::events(self.unconfirmed_events)
             );
         }
-        if self.not_stored > 0 {
+        if self.not_stored_events > 0 {
             text += &format!(
                 "; {} not stored; the rest of the input was not sent",
-                human::events(self.not_stored)
+                human::events(self.not_stored_events)
             );
         }
         text
@@ -174,20 +174,20 @@ impl PublishStats {
 
     /// Explains how to publish the remaining events. Call it once every sent event has an outcome.
     pub fn resume_advice(&self) -> String {
-        let duplicates = match self.acked_after_failure + self.unconfirmed {
+        let duplicates = match self.acked_after_failure + self.unconfirmed_events {
             0 => String::new(),
             duplicates => {
                 format!("; resuming may duplicate {}", human::events(duplicates))
             }
         };
-        match self.through_event {
+        match self.acked_through_event {
             0 => String::new(),
-            through => format!("\nresume with --skip {through}{duplicates}"),
+            acked_through_event => format!("\nresume with --skip {acked_through_event}{duplicates}"),
         }
     }
 
     /// Counts the acknowledged events that were lost because the stream was deleted and recreated while publishing.
-    pub fn deleted(&self) -> u64 {
+    pub fn count_deleted_events(&self) -> u64 {
         let current_stream = self.lanes.keys().map(|lane| lane.stream).max();
         self.lanes
             .iter()
@@ -197,25 +197,25 @@ impl PublishStats {
     }
 
     pub fn summary(&self, stream: &str, elapsed: Duration) -> Summary {
-        let latency = |quantile| self.latency.value_at_quantile(quantile) as f64 / 1000.0;
+        let latency = |quantile| self.ack_latency_micros.value_at_quantile(quantile) as f64 / 1000.0;
         let seconds = elapsed.as_secs_f64();
         Summary {
             stream: stream.to_owned(),
-            events: self.acknowledged,
-            bytes: self.bytes,
+            events: self.acked_events,
+            bytes: self.acked_bytes,
             duplicates: self.duplicates,
-            not_published: self.not_stored,
-            unanswered: self.unconfirmed,
-            deleted: self.deleted(),
-            regions: self.regions,
-            not_in_regions: self.not_in_regions,
-            through_line: self.through_line,
+            not_published: self.not_stored_events,
+            unanswered: self.unconfirmed_events,
+            deleted: self.count_deleted_events(),
+            regions: self.required_regions,
+            not_in_regions: self.under_replicated_events,
+            through_line: self.acked_through_line,
             seconds,
-            events_per_second: self.acknowledged as f64 / seconds.max(0.001),
-            ack_ms: (self.acknowledged > 0).then(|| Latency {
+            events_per_second: self.acked_events as f64 / seconds.max(0.001),
+            ack_ms: (self.acked_events > 0).then(|| Latency {
                 p50: latency(0.5),
                 p99: latency(0.99),
-                max: self.latency.max() as f64 / 1000.0,
+                max: self.ack_latency_micros.max() as f64 / 1000.0,
             }),
             lanes: self
                 .lanes
@@ -223,8 +223,8 @@ impl PublishStats {
                 .map(|(lane, stats)| LaneSummary {
                     partition: lane.partition.0,
                     region: lane.origin.region.0,
-                    first: stats.first.0,
-                    last: stats.last.0,
+                    first: stats.first_offset.0,
+                    last: stats.last_offset.0,
                     events: stats.events,
                 })
                 .collect(),
@@ -236,7 +236,7 @@ impl PublishStats {
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 
 /// Creates a latency histogram in microseconds with three significant digits.
-fn histogram() -> Histogram<u64> {
+fn new_latency_histogram() -> Histogram<u64> {
     Histogram::new_with_max(MAX_LATENCY_MICROS, 3)
         .unwrap_or_else(|_| unreachable!("three significant digits is a valid histogram precision"))
 }
@@ -330,7 +330,7 @@ mod tests {
     fn reports_events_not_in_enough_regions() {
         // In the second case, the requirement comes from the stream instead of the command.
         for (requested, expected) in [(Some(2), 2), (None, 3)] {
-            let mut stats = PublishStats::new().for_regions(requested);
+            let mut stats = PublishStats::new().with_required_regions(requested);
             stats.record((1, 1), 10, ack(0, 1));
             stats.record_regions(2, 0);
             assert!(
@@ -353,22 +353,22 @@ mod tests {
         let ack_for =
             |stream| ack(0, 1).map(|ack| Ack { lane: Lane { stream: StreamId(stream), ..ack.lane }, ..ack });
         stats.record((1, 1), 10, ack_for(4));
-        assert_eq!(stats.deleted(), 0);
+        assert_eq!(stats.count_deleted_events(), 0);
         stats.record((2, 2), 10, ack_for(4));
         stats.record((3, 3), 10, ack_for(7));
-        assert_eq!(stats.deleted(), 2);
+        assert_eq!(stats.count_deleted_events(), 2);
     }
 
     #[test]
-    fn distinguishes_acknowledged_from_unconfirmed() {
+    fn summary_separates_acked_unconfirmed_and_unstored_events() {
         let mut stats = PublishStats::new();
         stats.record((1, 1), 10, ack(0, 1));
         stats.record((3, 2), 10, ack(1, 2));
         assert_eq!(stats.resume_advice(), "\nresume with --skip 2");
         stats.record((4, 3), 10, Err(PublishError::Closed));
         stats.record((5, 4), 10, ack(2, 50));
-        let bad = PublishError::NoSuchPartition { partition: Partition(9), partitions: 4 };
-        stats.record((6, 5), 10, Err(bad));
+        let partition_error = PublishError::NoSuchPartition { partition: Partition(9), partitions: 4 };
+        stats.record((6, 5), 10, Err(partition_error));
         assert_eq!(
             stats.progress_text(),
             "3 events acknowledged, including all up to line 3; 1 event sent but not acknowledged, and possibly stored; \

@@ -14,7 +14,7 @@ use meridian_terminal::{human, output, suggest};
 use serde::Serialize;
 
 use self::settings::QueueSettingsArgs;
-use crate::consume::parse_from;
+use crate::consume::parse_start_position;
 use crate::group::{self, GroupKind, GroupSelector, POSITION_HELP, QueueSettingsView};
 use crate::scope::Scope;
 
@@ -68,7 +68,7 @@ pub struct Create {
     selector: GroupSelector,
     #[command(flatten)]
     settings: QueueSettingsArgs,
-    #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_from, allow_hyphen_values = true,
+    #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_start_position, allow_hyphen_values = true,
         help = format!("Start position of a new queue: {POSITION_HELP}"))]
     from: StartFrom,
     #[arg(long, value_enum, help = SCOPE_HELP)]
@@ -149,8 +149,8 @@ pub async fn run(command: Command) -> Outcome {
 async fn create(args: Create) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let requested = args.settings.apply(QueueSettings::default());
-    let result = admin.put_queue(stream, queue, requested, args.from).await;
+    let requested_settings = args.settings.apply(QueueSettings::default());
+    let result = admin.put_queue(stream, queue, requested_settings, args.from).await;
     let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
@@ -162,17 +162,17 @@ async fn create(args: Create) -> Outcome {
         suggest::for_group(&admin, stream, queue, result).await?;
     }
     if args.deletion_protection {
-        args.selector.protect_or_undo(&admin, GroupKind::Queue, created).await?;
+        args.selector.protect_or_delete(&admin, GroupKind::Queue, created).await?;
     }
     let existing_message = "already exists and keeps its position. The queue now has these settings:";
-    print(&QueueRow { stream, queue, created, settings: settings.into() }, existing_message, args.json)
+    print_settings(&QueueRow { stream, queue, created, settings: settings.into() }, existing_message, args.json)
 }
 
 async fn update(args: Update) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let existing = args.selector.fetch(&admin).await?;
-    args.selector.check_kind(GroupKind::Queue, &existing, "update")?;
+    let existing_queue = args.selector.fetch(&admin).await?;
+    args.selector.check_kind(GroupKind::Queue, &existing_queue, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
         if suggest::for_group(&admin, stream, queue, result).await? {
@@ -180,7 +180,7 @@ async fn update(args: Update) -> Outcome {
         }
     }
     args.selector.set_protection(&admin, GroupKind::Queue, args.deletion_protection).await?;
-    let mut settings = existing.queue.unwrap_or_default();
+    let mut settings = existing_queue.queue.unwrap_or_default();
     // Clear the default dead-letter stream name, because sending a name explicitly requires permission to publish to
     // that stream.
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
@@ -189,7 +189,7 @@ async fn update(args: Update) -> Outcome {
     // If the queue was deleted concurrently, this recreates it at the start of the stream.
     let result = admin.put_queue(stream, queue, args.settings.apply(settings), StartFrom::Start).await;
     let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
-    print(
+    print_settings(
         &QueueRow { stream, queue, created, settings: settings.into() },
         "now has these settings:",
         args.json,
@@ -197,7 +197,7 @@ async fn update(args: Update) -> Outcome {
 }
 
 /// Prints the queue's settings. `existing_message` is shown if the queue already existed.
-fn print(row: &QueueRow<'_>, existing_message: &str, as_json: bool) -> Outcome {
+fn print_settings(row: &QueueRow<'_>, existing_message: &str, as_json: bool) -> Outcome {
     if as_json {
         output::json(row)?;
         return Ok(Exit::Ok);
@@ -223,18 +223,18 @@ async fn redrive(args: Redrive) -> Outcome {
     Ok(Exit::Ok)
 }
 
-fn describe_redrive(redriven: u32, gone: u32) -> String {
+fn describe_redrive(redriven: u32, unrecoverable_count: u32) -> String {
     let redriven = match redriven {
         0 => "no events redriven".to_owned(),
         1 => "1 event redriven".to_owned(),
         events => format!("{} redriven", human::events(u64::from(events))),
     };
-    match gone {
+    match unrecoverable_count {
         0 => redriven,
-        gone => format!(
+        unrecoverable_count => format!(
             "{redriven}; {} cannot be redriven, because the stream no longer retains the originals. \
              Consume the dead-letter stream to get those events",
-            human::events(u64::from(gone))
+            human::events(u64::from(unrecoverable_count))
         ),
     }
 }

@@ -67,8 +67,8 @@ impl FromStr for EventPosition {
         if text.trim_start().starts_with('{') {
             let row: EventJson = serde_json::from_str(text)
                 .map_err(|error| format!("invalid event JSON: {error}; {ACCEPTED_FORMS}"))?;
-            if let Some(original) = row.original_position() {
-                return Ok(original);
+            if let Some(original_position) = row.original_position() {
+                return Ok(original_position);
             }
             let EventJson { partition, origin: region, incarnation, offset, .. } = row;
             return Ok(Self { partition, region, incarnation, offset });
@@ -110,12 +110,12 @@ impl EventPosition {
     /// Resolves the position to a lane and an offset. The region can also be a numeric ID, as `publish --json` prints
     /// it.
     pub fn resolve(&self, stream: StreamId, regions: &RegionNames) -> Result<(Lane, Offset), Failure> {
-        let by_name = regions.iter().find(|(_, name)| **name == self.region).map(|(id, _)| *id);
-        let by_number = || self.region.parse().ok().map(RegionId).filter(|id| regions.contains_key(id));
-        let Some(region) = by_name.or_else(by_number) else {
+        let region_by_name = regions.iter().find(|(_, name)| **name == self.region).map(|(id, _)| *id);
+        let region_by_id = || self.region.parse().ok().map(RegionId).filter(|id| regions.contains_key(id));
+        let Some(region) = region_by_name.or_else(region_by_id) else {
             let mut names: Vec<&str> = regions.values().map(String::as_str).collect();
             names.sort_unstable();
-            return Err(suggest::unknown_region(&self.region, &names));
+            return Err(suggest::unknown_region_error(&self.region, &names));
         };
         let origin = Origin { region, incarnation: Incarnation(self.incarnation) };
         Ok((Lane { stream, partition: Partition(self.partition), origin }, Offset(self.offset)))
@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn rejects_invalid_positions() {
-        for bad in ["", "17", "3/17", "3/us/x", "us/3/17", "3//17", "3/us@/17", "3/us/17/4", "{}"] {
-            let message = bad.parse::<EventPosition>().unwrap_err();
-            assert!(message.contains("PARTITION/REGION/OFFSET"), "{bad:?}: {message}");
+        for invalid_position in ["", "17", "3/17", "3/us/x", "us/3/17", "3//17", "3/us@/17", "3/us/17/4", "{}"] {
+            let message = invalid_position.parse::<EventPosition>().unwrap_err();
+            assert!(message.contains("PARTITION/REGION/OFFSET"), "{invalid_position:?}: {message}");
         }
         let position: EventPosition = "3/su/17".parse().unwrap();
         let message = position.resolve(StreamId(7), &regions()).unwrap_err().message;

@@ -46,17 +46,17 @@ impl QueueSettingsArgs {
     /// Overrides `settings` with the options that were given.
     pub fn apply(self, settings: QueueSettings) -> QueueSettings {
         QueueSettings {
-            lease_ms: self.lease.map_or(settings.lease_ms, millis),
+            lease_ms: self.lease.map_or(settings.lease_ms, to_millis),
             max_tries: self.max_tries.unwrap_or(settings.max_tries),
             dead_letters: self.dead_letters.unwrap_or(settings.dead_letters),
             ordered_by_key: self.ordered_by_key.unwrap_or(settings.ordered_by_key),
-            retry_after_ms: self.retry_after.map_or(settings.retry_after_ms, millis),
-            delay_ms: self.delay.map_or(settings.delay_ms, millis),
+            retry_after_ms: self.retry_after.map_or(settings.retry_after_ms, to_millis),
+            delay_ms: self.delay.map_or(settings.delay_ms, to_millis),
         }
     }
 }
 
-fn millis(time: Duration) -> u64 {
+fn to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -92,15 +92,15 @@ mod tests {
     fn preserves_omitted_settings() {
         assert_eq!(apply("", sample_settings()).unwrap(), sample_settings());
         assert_eq!(apply("", QueueSettings::default()).unwrap(), QueueSettings::default());
-        let changed = apply("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
+        let changed_settings = apply("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
         let expected =
             QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..sample_settings() };
-        assert_eq!(changed, expected);
+        assert_eq!(changed_settings, expected);
         let line = "--ordered-by-key --max-tries 3 --dead-letters lost --retry-after 500ms";
-        let created = apply(line, QueueSettings::default()).unwrap();
-        assert!(created.ordered_by_key);
+        let new_settings = apply(line, QueueSettings::default()).unwrap();
+        assert!(new_settings.ordered_by_key);
         assert_eq!(
-            (created.max_tries, created.dead_letters.as_str(), created.retry_after_ms),
+            (new_settings.max_tries, new_settings.dead_letters.as_str(), new_settings.retry_after_ms),
             (3, "lost", 500)
         );
     }

@@ -102,7 +102,7 @@ impl EventStatus {
             }
         };
         let lane = response.behind_lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
-        let blocker = response
+        let blocking_event = response
             .behind
             .zip(lane)
             .map(|(offset, lane)| EventPosition::new(lane, Offset(offset), regions).to_string());
@@ -112,24 +112,24 @@ impl EventStatus {
             until_ms: Some(response.until_ms).filter(|ms| *ms > 0),
             tries: response.tries,
             reason: response.reason,
-            behind: blocker,
+            behind: blocking_event,
         })
     }
 
     /// Describes the state in one sentence.
     fn describe(&self, now_ms: i64) -> String {
-        let until = self.until_ms.map(|ms| format_deadline(ms, now_ms)).unwrap_or_default();
+        let deadline_text = self.until_ms.map(|ms| format_deadline(ms, now_ms)).unwrap_or_default();
         let failures = self.describe_failures();
         match self.state {
             EventState::Leased => {
                 let worker = if self.worker.is_empty() { "a worker" } else { &self.worker };
-                format!("leased by {worker} until {until}: attempt {}", human::count(u64::from(self.tries)))
+                format!("leased by {worker} until {deadline_text}: attempt {}", human::count(u64::from(self.tries)))
             }
-            EventState::Delayed if self.tries == 0 => format!("delayed: first delivery at {until}"),
-            EventState::Delayed => format!("retry scheduled for {until}: {failures}"),
+            EventState::Delayed if self.tries == 0 => format!("delayed: first delivery at {deadline_text}"),
+            EventState::Delayed => format!("retry scheduled for {deadline_text}: {failures}"),
             EventState::BehindKey => {
-                let blocker = self.behind.as_deref().unwrap_or("(unknown position)");
-                format!("blocked by event {blocker}, which has the same key and is not completed yet")
+                let blocking_event = self.behind.as_deref().unwrap_or("(unknown position)");
+                format!("blocked by event {blocking_event}, which has the same key and is not completed yet")
             }
             EventState::Done => "completed: it will not be delivered again".to_owned(),
             EventState::BeforeQueue | EventState::NoEvent => format!("not delivered: {}", self.reason),
@@ -176,11 +176,11 @@ mod tests {
 
     use super::*;
 
-    const NOW: i64 = 1_766_547_102_000;
+    const NOW_MS: i64 = 1_766_547_102_000;
 
     fn describe(response: GetQueuedEventResponse) -> String {
         let regions: RegionNames = [(RegionId(1), "us".to_owned())].into();
-        EventStatus::new(response, &regions).unwrap().describe(NOW)
+        EventStatus::new(response, &regions).unwrap().describe(NOW_MS)
     }
 
     fn response(state: State, tries: u32, reason: &str) -> GetQueuedEventResponse {
@@ -188,7 +188,7 @@ mod tests {
             state: state.into(),
             tries,
             reason: reason.into(),
-            until_ms: if matches!(state, State::Leased | State::Delayed) { NOW as u64 + 12_000 } else { 0 },
+            until_ms: if matches!(state, State::Leased | State::Delayed) { NOW_MS as u64 + 12_000 } else { 0 },
             ..GetQueuedEventResponse::default()
         }
     }
@@ -198,13 +198,13 @@ mod tests {
         let leased = GetQueuedEventResponse { worker: "mails-0".into(), ..response(State::Leased, 2, "") };
         assert_eq!(describe(leased), "leased by mails-0 until 2025-12-24T03:31:54Z (in 12 s): attempt 2");
         let origin = Some(v1::Origin { region: 1, incarnation: 1 });
-        let blocker = GetQueuedEventResponse {
+        let blocking_event = GetQueuedEventResponse {
             behind: Some(16),
             behind_lane: Some(v1::Lane { stream_id: 7, partition: 3, origin }),
             ..response(State::BehindKey, 0, "")
         };
         assert_eq!(
-            describe(blocker),
+            describe(blocking_event),
             "blocked by event 3/us/16, which has the same key and is not completed yet"
         );
         for (state, tries, reason, expected) in [
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn rejects_unknown_state() {
-        let newer = GetQueuedEventResponse { state: 99, ..GetQueuedEventResponse::default() };
-        assert!(EventStatus::new(newer, &RegionNames::new()).unwrap_err().message.contains("this version"));
+        let unknown_state_response = GetQueuedEventResponse { state: 99, ..GetQueuedEventResponse::default() };
+        assert!(EventStatus::new(unknown_state_response, &RegionNames::new()).unwrap_err().message.contains("this version"));
     }
 }

@@ -58,7 +58,7 @@ pub struct Work {
 }
 
 /// Runs the command for each event. Shared by all workers.
-struct Runner {
+struct CommandRunner {
     command: Vec<OsString>,
     with_metadata: bool,
     regions: RegionNames,
@@ -66,7 +66,7 @@ struct Runner {
     stop: CancellationToken,
     /// Events left under `--limit`, not counting the one that each worker has already reserved. `None` without
     /// `--limit`.
-    remaining: Option<Mutex<u64>>,
+    remaining_events: Option<Mutex<u64>>,
     /// Set if the command cannot be started at all.
     fatal_error: OnceLock<String>,
 }
@@ -75,18 +75,18 @@ struct Runner {
 fn check_program(name: &OsStr) -> Result<(), Failure> {
     let is_path = name.as_encoded_bytes().contains(&b'/');
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let mut files: Vec<PathBuf> = match is_path {
+    let mut candidate_paths: Vec<PathBuf> = match is_path {
         true => vec![name.into()],
         false => std::env::split_paths(&search_path).map(|dir| dir.join(name)).collect(),
     };
-    files.retain(|file| file.is_file());
-    if files
+    candidate_paths.retain(|file| file.is_file());
+    if candidate_paths
         .iter()
         .any(|file| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o111 != 0))
     {
         return Ok(());
     }
-    let reason = match files.first() {
+    let reason = match candidate_paths.first() {
         Some(file) => format!("{} is not executable (chmod +x)", file.display()),
         None => format!("command not found: {}", name.display()),
     };
@@ -107,12 +107,12 @@ pub async fn work(args: Work) -> Outcome {
         None => (1, usize::from(args.concurrency)),
     };
     let options = WorkerOptions::default().concurrency(concurrency).max_handling(args.max_handling);
-    let runner = Arc::new(Runner {
+    let runner = Arc::new(CommandRunner {
         command: args.command,
         with_metadata: args.with_metadata,
         regions: region_names(&admin).await?,
         stop,
-        remaining: args.limit.map(|limit| Mutex::new(limit - workers)),
+        remaining_events: args.limit.map(|limit| Mutex::new(limit - workers)),
         fatal_error: OnceLock::new(),
     });
     let worker = || client.queue_worker(stream, queue, options.clone());
@@ -121,22 +121,22 @@ pub async fn work(args: Work) -> Outcome {
     }
     match runner.fatal_error.get() {
         Some(reason) => Err(Failure::input(reason.clone())),
-        None => Ok(signals.received().unwrap_or(Exit::Ok)),
+        None => Ok(signals.received_exit_code().unwrap_or(Exit::Ok)),
     }
 }
 
 /// Runs a worker until all workers are stopped or it reaches the event limit.
-async fn run_worker(worker: QueueWorker, runner: Arc<Runner>) -> Result<(), SdkError> {
+async fn run_worker(worker: QueueWorker, runner: Arc<CommandRunner>) -> Result<(), SdkError> {
     let (stopper, stop) = (worker.stopper(), runner.stop.clone());
     let job_stopper = stopper.clone();
-    let work = move |job| JobGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
-    let mut working =
-        pin!(crate::transaction::reporting_stalls(worker.stalled_transactions(), Box::pin(worker.run(work))));
+    let handle_job = move |job| JobGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
+    let mut worker_future =
+        pin!(crate::transaction::with_stall_reporting(worker.stalled_transactions(), Box::pin(worker.run(handle_job))));
     let result = tokio::select! {
-        result = &mut working => result,
+        result = &mut worker_future => result,
         () = stop.cancelled() => {
             stopper.stop();
-            working.await
+            worker_future.await
         }
     };
     if result.is_err() {
@@ -147,7 +147,7 @@ async fn run_worker(worker: QueueWorker, runner: Arc<Runner>) -> Result<(), SdkE
 
 /// Lives while one event is processed. On drop, it stops the worker if the event limit is reached.
 struct JobGuard {
-    runner: Arc<Runner>,
+    runner: Arc<CommandRunner>,
     stopper: Stopper,
 }
 
@@ -165,9 +165,9 @@ impl Drop for JobGuard {
     }
 }
 
-impl Runner {
+impl CommandRunner {
     fn try_reserve_event(&self) -> bool {
-        let Some(remaining) = &self.remaining else { return true };
+        let Some(remaining) = &self.remaining_events else { return true };
         let mut remaining = remaining.lock();
         let is_available = *remaining > 0;
         *remaining -= u64::from(is_available);
@@ -227,18 +227,18 @@ async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Re
         .spawn()?;
     let mut guard = ProcessGroupGuard(child.id().and_then(|id| id.try_into().ok()).map(Pid::from_raw));
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
-    let feed = async move {
+    let write_stdin = async move {
         if let Some(mut stdin) = stdin {
             // Ignore write errors, because the command may exit without reading all of its input.
             let _ = stdin.write_all(&input).await;
         }
     };
     let read_stderr = async move {
-        let mut captured = Vec::new();
+        let mut stderr_text = Vec::new();
         if let Some(mut stderr) = stderr {
-            stderr.read_to_end(&mut captured).await?;
+            stderr.read_to_end(&mut stderr_text).await?;
         }
-        Ok::<_, io::Error>(captured)
+        Ok::<_, io::Error>(stderr_text)
     };
     let wait = async {
         let status = child.wait().await;
@@ -246,7 +246,7 @@ async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Re
         guard.0 = None;
         status
     };
-    let ((), stderr, status) = tokio::join!(feed, read_stderr, wait);
+    let ((), stderr, status) = tokio::join!(write_stdin, read_stderr, wait);
     Ok(Output { status: status?, stdout: Vec::new(), stderr: stderr? })
 }
 
@@ -255,9 +255,9 @@ fn job_result(output: &Output) -> Result<(), JobError> {
     if output.status.success() {
         return Ok(());
     }
-    let captured = String::from_utf8_lossy(&output.stderr);
-    let last = captured.lines().map(str::trim).rfind(|line| !line.is_empty());
-    let reason = last.map_or_else(|| output.status.to_string(), str::to_owned);
+    let stderr_text = String::from_utf8_lossy(&output.stderr);
+    let last_stderr_line = stderr_text.lines().map(str::trim).rfind(|line| !line.is_empty());
+    let reason = last_stderr_line.map_or_else(|| output.status.to_string(), str::to_owned);
     Err(if output.status.code() == Some(REJECT_EXIT_CODE) {
         JobError::reject(reason)
     } else {
@@ -288,8 +288,8 @@ mod tests {
     #[test]
     fn rejects_missing_program_before_leasing() {
         assert!(check_program(OsStr::new("sh")).is_ok() && check_program(OsStr::new("/bin/sh")).is_ok());
-        let mistyped = check_program(OsStr::new("sendmial")).unwrap_err();
-        assert!(mistyped.message.contains("command not found: sendmial"), "{}", mistyped.message);
+        let not_found_error = check_program(OsStr::new("sendmial")).unwrap_err();
+        assert!(not_found_error.message.contains("command not found: sendmial"), "{}", not_found_error.message);
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use clap::{Arg, Command};
 use meridian_connect::options::CONNECTION_HEADING;
 use meridian_terminal::exit;
 
-use super::{page_header, table};
+use super::{page_header, markdown_table};
 
 const INTRO: &str = "\
 This page lists every command and option; `meridian COMMAND --help` prints the same text. Commands write results to stdout, and
@@ -12,18 +12,18 @@ progress, warnings and errors to stderr.
 ";
 
 /// A command without subcommands, and its full command path.
-struct Leaf<'a> {
+struct LeafCommand<'a> {
     path: String,
     command: &'a Command,
 }
 
-pub fn page(mut root: Command) -> String {
+pub fn render_page(mut root: Command) -> String {
     root.build();
     let mut leaves = Vec::new();
     collect_leaves("meridian", &root, &mut leaves);
 
     let mut page = page_header("Commands", "`services/cli/src`") + INTRO + "\n";
-    page += &table(
+    page += &markdown_table(
         ["command", "description"],
         leaves.iter().map(|leaf| {
             [format!("[`{}`](#{})", leaf.path, leaf.path.replace(' ', "-")), description(leaf.command, false)]
@@ -32,23 +32,23 @@ pub fn page(mut root: Command) -> String {
     page += &format!("\n```\n{}\n```\n", exit::EXIT_CODES_HELP);
     page += &format!("\n## {CONNECTION_HEADING}\n\n{}", options_table(connection_options(&leaves)));
     for leaf in &leaves {
-        page += &section(leaf);
+        page += &render_section(leaf);
     }
     page
 }
 
-fn collect_leaves<'a>(path: &str, command: &'a Command, leaves: &mut Vec<Leaf<'a>>) {
+fn collect_leaves<'a>(path: &str, command: &'a Command, leaves: &mut Vec<LeafCommand<'a>>) {
     let is_visible = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
-    let mut visible = command.get_subcommands().filter(is_visible).peekable();
-    if visible.peek().is_none() {
-        leaves.push(Leaf { path: path.to_owned(), command });
+    let mut subcommands = command.get_subcommands().filter(is_visible).peekable();
+    if subcommands.peek().is_none() {
+        leaves.push(LeafCommand { path: path.to_owned(), command });
     }
-    for command in visible {
+    for command in subcommands {
         collect_leaves(&format!("{path} {}", command.get_name()), command, leaves);
     }
 }
 
-fn section(leaf: &Leaf<'_>) -> String {
+fn render_section(leaf: &LeafCommand<'_>) -> String {
     let usage = leaf.command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
     let mut text =
@@ -76,7 +76,7 @@ fn section(leaf: &Leaf<'_>) -> String {
 }
 
 /// Returns the connection options of all commands, without duplicates.
-fn connection_options<'a>(leaves: &[Leaf<'a>]) -> Vec<&'a Arg> {
+fn connection_options<'a>(leaves: &[LeafCommand<'a>]) -> Vec<&'a Arg> {
     let mut options: Vec<&Arg> = Vec::new();
     for arg in
         leaves.iter().flat_map(|leaf| visible_args(leaf.command)).filter(|arg| is_connection_option(arg))
@@ -106,7 +106,7 @@ fn options_table<'a>(args: impl IntoIterator<Item = &'a Arg>) -> String {
         let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string);
         [option_syntax(arg), default.join(", "), help.map(|help| with_full_stop(&help)).unwrap_or_default()]
     };
-    table(["option", "default", "description"], args.into_iter().map(row))
+    markdown_table(["option", "default", "description"], args.into_iter().map(row))
 }
 
 /// Formats an option's syntax, such as `-p`, `--partitions N`.
@@ -126,9 +126,9 @@ fn arg_name(arg: &Arg) -> String {
     arg.get_long().map_or_else(|| arg.get_id().to_string(), |long| format!("--{long}"))
 }
 
-fn description(command: &Command, long: bool) -> String {
+fn description(command: &Command, use_long_help: bool) -> String {
     let short = command.get_about();
-    let text = if long { command.get_long_about().or(short) } else { short };
+    let text = if use_long_help { command.get_long_about().or(short) } else { short };
     text.map(|text| with_full_stop(&text.to_string())).unwrap_or_default()
 }
 
@@ -150,7 +150,7 @@ mod tests {
         root.build();
         let mut leaves = Vec::new();
         collect_leaves("meridian", &root, &mut leaves);
-        for Leaf { path, command } in leaves {
+        for LeafCommand { path, command } in leaves {
             assert!(!description(command, false).is_empty(), "{path}");
             for arg in visible_args(command) {
                 assert!(arg.get_help().is_some(), "{path} {}", arg.get_id());

@@ -1,7 +1,7 @@
 //! Generates the reference page for the keys of `node.toml`.
 
-use super::{page_header, table};
-use crate::config::keys::{Key, KeyDefault, sections};
+use super::{page_header, markdown_table};
+use crate::config::keys::{ConfigKey, KeyDefault, sections};
 
 const INTRO: &str = "\
 A node reads its configuration from node.toml at startup. To get started, run `meridian config example`, which prints a
@@ -14,7 +14,7 @@ A node reads its configuration from node.toml at startup. To get started, run `m
 | text, number, true or false | standard TOML. Relative paths are resolved from the directory of node.toml |
 ";
 
-pub fn page() -> String {
+pub fn render_page() -> String {
     let mut page = page_header("node.toml", "`services/node/src/config`") + INTRO;
     for section in sections() {
         page += &format!("\n## `{}`\n\n{}\n", section.header, section.description);
@@ -23,13 +23,13 @@ pub fn page() -> String {
         }
         if !section.keys.is_empty() {
             page += "\n";
-            page += &table(["key", "type", "default", "description"], section.keys.iter().map(row));
+            page += &markdown_table(["key", "type", "default", "description"], section.keys.iter().map(key_table_row));
         }
     }
     page
 }
 
-fn row(key: &Key) -> [String; 4] {
+fn key_table_row(key: &ConfigKey) -> [String; 4] {
     let default = match &key.default {
         KeyDefault::Required => "required".to_owned(),
         KeyDefault::Absent => "none".to_owned(),

@@ -3,7 +3,7 @@
 use meridian_node::FaultReason;
 use meridian_sdk::Reason;
 
-use super::{page_header, table};
+use super::{page_header, markdown_table};
 
 const INTRO: &str = "\
 Every error from a node has a stable reason code and a human-readable message. Applications should match on the reason, not the
@@ -22,7 +22,7 @@ A link fault stops a shard's mirror from accepting more events from its origin. 
 
 ";
 
-pub fn page() -> String {
+pub fn render_page() -> String {
     let rows = Reason::ALL.iter().map(|reason| {
         let retryable = if reason.is_passing() { "yes" } else { "no" };
         [
@@ -40,9 +40,9 @@ pub fn page() -> String {
         "Errors",
         "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`",
     ) + INTRO
-        + &table(["reason", "gRPC code", "retryable", "meaning", "remedy"], rows)
+        + &markdown_table(["reason", "gRPC code", "retryable", "meaning", "remedy"], rows)
         + LINK_FAULTS_INTRO
-        + &table(["reason", "meaning", "remedy"], faults)
+        + &markdown_table(["reason", "meaning", "remedy"], faults)
 }
 
 /// Converts `NotFound` to `NOT_FOUND`, the spelling of gRPC status codes.

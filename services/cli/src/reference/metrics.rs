@@ -2,7 +2,7 @@
 
 use meridian_node::{MetricRow, list_metrics};
 
-use super::{page_header, table};
+use super::{page_header, markdown_table};
 
 const INTRO: &str = "\
 Each node serves Prometheus metrics at `/metrics` on its admin listener. A metric with labels has no series until its first value is
@@ -17,19 +17,19 @@ These metrics are still exported under their old names, with unchanged values. N
 
 ";
 
-pub fn page() -> String {
-    let (legacy, current): (Vec<_>, Vec<_>) =
+pub fn render_page() -> String {
+    let (legacy_metrics, current_metrics): (Vec<_>, Vec<_>) =
         list_metrics().into_iter().partition(|row| row.renamed.is_some());
-    let current = current.into_iter().map(|row| {
-        let labels: Vec<String> = row.labels.iter().map(|label| format!("`{label}`")).collect();
+    let current_metrics = current_metrics.into_iter().map(|row| {
+        let labels: Vec<String> = row.label_names.iter().map(|label| format!("`{label}`")).collect();
         [format!("`{}`", row.name), row.kind, labels.join(", "), format!("{}.", row.help)]
     });
-    let legacy = legacy.into_iter().map(|MetricRow { name, kind, renamed, .. }| {
+    let legacy_metrics = legacy_metrics.into_iter().map(|MetricRow { name, kind, renamed, .. }| {
         [format!("`{name}`"), kind, format!("`{}`", renamed.unwrap_or_default())]
     });
     page_header("Metrics", "`services/api/transport/src/metrics/table.rs`")
         + INTRO
-        + &table(["metric", "type", "labels", "meaning"], current)
+        + &markdown_table(["metric", "type", "labels", "meaning"], current_metrics)
         + OLD_NAMES_INTRO
-        + &table(["old name", "type", "current name"], legacy)
+        + &markdown_table(["old name", "type", "current name"], legacy_metrics)
 }

@@ -26,20 +26,20 @@ pub fn run(args: &Args, command: Command) -> Outcome {
         Failure::input(format!("cannot write the pages to {}: {error}", args.out.display()))
     };
     std::fs::create_dir_all(&args.out).map_err(write_error)?;
-    for (name, text) in pages(command) {
+    for (name, text) in render_pages(command) {
         std::fs::write(args.out.join(name), text).map_err(write_error)?;
     }
     Ok(Exit::Ok)
 }
 
 /// Returns the name and contents of each generated file.
-fn pages(command: Command) -> [(&'static str, String); 5] {
+fn render_pages(command: Command) -> [(&'static str, String); 5] {
     [
-        ("commands.md", commands::page(command)),
-        ("configuration.md", configuration::page()),
-        ("errors.md", errors::page()),
-        ("metrics.md", metrics::page()),
-        ("node.toml", config::example()),
+        ("commands.md", commands::render_page(command)),
+        ("configuration.md", configuration::render_page()),
+        ("errors.md", errors::render_page()),
+        ("metrics.md", metrics::render_page()),
+        ("node.toml", config::render_example()),
     ]
 }
 
@@ -52,7 +52,7 @@ fn page_header(title: &str, source: &str) -> String {
 }
 
 /// Formats a Markdown table.
-fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+fn markdown_table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let mut text = line(&columns.map(str::to_owned)) + &line(&columns.map(|_| "---".to_owned()));
     for row in rows {
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn checked_in_pages_are_up_to_date() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
-        for (name, text) in pages(Cli::command()) {
+        for (name, text) in render_pages(Cli::command()) {
             let checked_in = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
             let first_difference = text.lines().zip(checked_in.lines()).find(|(new, old)| new != old);
             assert!(

@@ -90,9 +90,9 @@ pub async fn run(args: Restore) -> Outcome {
     let quiet_client = client.with_options(quiet_options)?;
     let reports = query_nodes(&quiet_client, &topology, NODE_TIMEOUT.min(args.timeout / 3)).await;
     let names = args.target.node_names(&topology)?;
-    let lost: Vec<u32> =
+    let lost_nodes: Vec<u32> =
         args.lost.iter().map(|node| Ok(names.resolve(node)?.0)).collect::<Result<_, Failure>>()?;
-    let plan = build_plan(&topology, &args.region, &lost, &reports)?;
+    let plan = build_plan(&topology, &args.region, &lost_nodes, &reports)?;
     if args.json {
         output::json(&plan)?;
     } else {
@@ -109,10 +109,10 @@ pub async fn run(args: Restore) -> Outcome {
                 ),
             });
         }
-        let remaining = plan.voters.iter().filter(|voter| !plan.lost.contains(voter)).count();
-        if remaining > plan.voters.len() / 2 {
+        let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost.contains(voter)).count();
+        if surviving_voters > plan.voters.len() / 2 {
             eprintln!(
-                "{remaining} of {} voters remain, which is a majority. The restore will be rejected \
+                "{surviving_voters} of {} voters remain, which is a majority. The restore will be rejected \
                  unless a shard has lost a majority of its replicas",
                 plan.voters.len()
             );
@@ -158,26 +158,26 @@ async fn query_nodes(client: &Client, topology: &GetTopologyResponse, timeout: D
 fn build_plan(
     topology: &GetTopologyResponse,
     region: &str,
-    lost: &[u32],
-    node_info: &[NodeReport],
+    lost_nodes: &[u32],
+    reports: &[NodeReport],
 ) -> Result<RestorePlan, Failure> {
     let Some(row) = topology.regions.iter().find(|row| row.name == region) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
-        return Err(suggest::unknown_region(region, &names));
+        return Err(suggest::unknown_region_error(region, &names));
     };
     let nodes: Vec<u32> =
         topology.nodes.iter().filter(|node| node.region == region).map(|node| node.id).collect();
-    let mut lost = lost.to_vec();
-    lost.sort_unstable();
-    lost.dedup();
-    if let Some(other) = lost.iter().find(|node| !nodes.contains(node)) {
+    let mut lost_nodes = lost_nodes.to_vec();
+    lost_nodes.sort_unstable();
+    lost_nodes.dedup();
+    if let Some(other) = lost_nodes.iter().find(|node| !nodes.contains(node)) {
         return Err(Failure::input(format!(
             "node {other} is not in region {region}; the region's nodes are: {}",
             NodeNames::default().labels(&nodes)
         )));
     }
-    let responded = |node: &u32| node_info.iter().any(|node_info| node_info.shards.node == *node);
-    if let Some(node) = lost.iter().find(|node| responded(node)) {
+    let has_responded = |node: &u32| reports.iter().any(|reports| reports.shards.node == *node);
+    if let Some(node) = lost_nodes.iter().find(|node| has_responded(node)) {
         return Err(Failure {
             exit: Exit::Rejected,
             message: format!(
@@ -185,22 +185,22 @@ fn build_plan(
             ),
         });
     }
-    let founders: Vec<u32> = nodes.iter().filter(|node| !lost.contains(node)).copied().collect();
-    let shards = (0..row.shards).map(|number| shard_recovery(topology, row, number, node_info)).collect();
-    let past = past_shards(topology, row, &founders, node_info);
-    let unreachable = topology.nodes.iter().map(|node| node.id).filter(|node| !responded(node));
-    let missing = missing_data(region, node_info);
+    let founders: Vec<u32> = nodes.iter().filter(|node| !lost_nodes.contains(node)).copied().collect();
+    let shards = (0..row.shards).map(|number| find_longest_replica(topology, row, number, reports)).collect();
+    let past_incarnations = collect_past_shards(topology, row, &founders, reports);
+    let unreachable = topology.nodes.iter().map(|node| node.id).filter(|node| !has_responded(node));
+    let missing_counts = estimate_missing_data(region, reports);
     Ok(RestorePlan {
         region: region.to_owned(),
         incarnation: row.incarnation,
-        voters: select_voters(row, &nodes, &lost, node_info),
+        voters: select_voters(row, &nodes, &lost_nodes, reports),
         founders,
         shards,
-        past,
-        missing_events: missing.map(|(events, _)| events),
-        missing_bytes: missing.map(|(_, bytes)| bytes),
-        silent: unreachable.filter(|node| !lost.contains(node)).collect(),
-        lost,
+        past: past_incarnations,
+        missing_events: missing_counts.map(|(events, _)| events),
+        missing_bytes: missing_counts.map(|(_, bytes)| bytes),
+        silent: unreachable.filter(|node| !lost_nodes.contains(node)).collect(),
+        lost: lost_nodes,
     })
 }
 
@@ -210,67 +210,67 @@ fn build_plan(
 /// If a survivor knows placement voters with a majority, the result is a shard's replica set that lost its majority, or
 /// else those voters. Otherwise it is a placement voter set that lost its majority. If no survivor knows any, it is all
 /// nodes of the region, so more of them must be declared lost.
-fn select_voters(row: &v1::Region, nodes: &[u32], lost: &[u32], node_info: &[NodeReport]) -> Vec<u32> {
-    let is_lost = |set: &[u32]| 2 * set.iter().filter(|node| !lost.contains(node)).count() <= set.len();
-    let survivors = || node_info.iter().filter(|node_info| node_info.shards.region == row.name);
+fn select_voters(row: &v1::Region, nodes: &[u32], lost_nodes: &[u32], reports: &[NodeReport]) -> Vec<u32> {
+    let has_lost_majority = |set: &[u32]| 2 * set.iter().filter(|node| !lost_nodes.contains(node)).count() <= set.len();
+    let survivors = || reports.iter().filter(|reports| reports.shards.region == row.name);
     let voter_sets: Vec<Vec<&[u32]>> = survivors()
-        .map(|node_info| node_info.topology.deciders.iter().map(|set| &set.nodes[..]).collect::<Vec<_>>())
+        .map(|reports| reports.topology.deciders.iter().map(|set| &set.nodes[..]).collect::<Vec<_>>())
         .filter(|sets: &Vec<_>| !sets.is_empty())
         .collect();
     // During a membership change, a node reports both the old and the new voter set, and each needs a majority. A node
     // that was down during the change reports outdated sets.
-    let has_majority = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| is_lost(set));
+    let has_majority = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| has_lost_majority(set));
     if let Some(sets) = voter_sets.iter().find(has_majority) {
-        return lost_replica_set(row.id, &survivors, is_lost).unwrap_or_else(|| sets[0].to_vec());
+        return find_lost_replica_set(row.id, &survivors, has_lost_majority).unwrap_or_else(|| sets[0].to_vec());
     }
-    let lost_set = voter_sets.iter().flatten().find(|set| is_lost(set));
+    let lost_set = voter_sets.iter().flatten().find(|set| has_lost_majority(set));
     lost_set.map_or_else(|| nodes.to_vec(), |set| set.to_vec())
 }
 
 /// Returns a replica set that has lost its majority, using the newest known version of each set.
-fn lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
+fn find_lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
     region: u32,
     survivors: &impl Fn() -> S,
-    is_lost: impl Fn(&[u32]) -> bool,
+    has_lost_majority: impl Fn(&[u32]) -> bool,
 ) -> Option<Vec<u32>> {
     // Ignore mirrored shards, which can be fetched from their origin again.
     let is_local_origin = |shard: &&v1::Shard| shard.origin.is_some_and(|origin| origin.region == region);
-    let mut newest: BTreeMap<(u32, u32, u32), (u32, &[u32])> = BTreeMap::new();
+    let mut newest_replica_sets: BTreeMap<(u32, u32, u32), (u32, &[u32])> = BTreeMap::new();
     for shard in survivors()
-        .flat_map(|node_info| &node_info.shards.shards)
+        .flat_map(|report| &report.shards.shards)
         .filter(|shard| !shard.members.is_empty() && is_local_origin(shard))
     {
         let origin = shard.origin.unwrap_or_default();
-        let entry = newest.entry((origin.region, origin.incarnation, shard.number)).or_default();
+        let entry = newest_replica_sets.entry((origin.region, origin.incarnation, shard.number)).or_default();
         if shard.version >= entry.0 {
             *entry = (shard.version, &shard.members);
         }
     }
-    newest.into_values().map(|(_, members)| members).find(|members| is_lost(members)).map(<[u32]>::to_vec)
+    newest_replica_sets.into_values().map(|(_, members)| members).find(|members| has_lost_majority(members)).map(<[u32]>::to_vec)
 }
 
 /// Finds the copy of a shard with the most applied frames. Mirrors count too, because applied frames are always
 /// committed.
-fn shard_recovery(
+fn find_longest_replica(
     topology: &GetTopologyResponse,
     row: &v1::Region,
     number: u32,
-    node_info: &[NodeReport],
+    reports: &[NodeReport],
 ) -> ShardRecovery {
     let is_match = |shard: &&v1::Shard| {
         let origin = shard.origin.unwrap_or_default();
         (origin.region, origin.incarnation, shard.number) == (row.id, row.incarnation, number)
     };
-    let applied = node_info.iter().filter_map(|node_info| {
-        let shard = node_info.shards.shards.iter().find(is_match)?;
-        Some((shard.applied, std::cmp::Reverse(node_info.shards.node)))
+    let applied = reports.iter().filter_map(|reports| {
+        let shard = reports.shards.shards.iter().find(is_match)?;
+        Some((shard.applied, std::cmp::Reverse(reports.shards.node)))
     });
-    let best = applied.max().filter(|(through, _)| *through > 0);
-    let node = best.map(|(_, node)| node.0);
+    let longest_replica = applied.max().filter(|(through, _)| *through > 0);
+    let node = longest_replica.map(|(_, node)| node.0);
     let region = node.and_then(|node| topology.nodes.iter().find(|row| row.id == node));
     ShardRecovery {
         number,
-        through: best.map_or(0, |(through, _)| through),
+        through: longest_replica.map_or(0, |(through, _)| through),
         node,
         region: region.map(|row| row.region.clone()),
     }
@@ -278,69 +278,69 @@ fn shard_recovery(
 
 /// For every incarnation that has ended once `region` is restored, returns the furthest applied frame of each shard and
 /// how far each founder is behind.
-fn past_shards(
+fn collect_past_shards(
     topology: &GetTopologyResponse,
     region: &v1::Region,
     founders: &[u32],
-    node_info: &[NodeReport],
+    reports: &[NodeReport],
 ) -> Vec<v1::PastShards> {
-    let applied = |node_info: &NodeReport, origin: v1::Origin, number: u32| {
-        let mut shards = node_info.shards.shards.iter();
+    let applied = |reports: &NodeReport, origin: v1::Origin, number: u32| {
+        let mut shards = reports.shards.shards.iter();
         let shard = shards.find(|shard| (shard.origin, shard.number) == (Some(origin), number));
         shard.map_or(0, |shard| shard.applied)
     };
-    let ended = topology.regions.iter().flat_map(|row| {
+    let ended_origins = topology.regions.iter().flat_map(|row| {
         let end = row.incarnation + u32::from(row.id == region.id);
         (1..end).map(move |incarnation| (v1::Origin { region: row.id, incarnation }, row.shards))
     });
-    ended
+    ended_origins
         .map(|(origin, shards)| {
-            let applied_by_shard = |node_info: &NodeReport| {
-                (0..shards).map(|number| applied(node_info, origin, number)).collect::<Vec<u64>>()
+            let applied_by_shard = |reports: &NodeReport| {
+                (0..shards).map(|number| applied(reports, origin, number)).collect::<Vec<u64>>()
             };
-            let node_info: Vec<(u32, Vec<u64>)> = node_info
+            let reports: Vec<(u32, Vec<u64>)> = reports
                 .iter()
-                .map(|node_info| (node_info.shards.node, applied_by_shard(node_info)))
+                .map(|reports| (reports.shards.node, applied_by_shard(reports)))
                 .collect();
             let max_applied = |index: usize, is_founder: Option<bool>| {
-                let candidates = node_info.iter().filter(|(node, _)| {
+                let candidates = reports.iter().filter(|(node, _)| {
                     is_founder.is_none_or(|is_founder| founders.contains(node) == is_founder)
                 });
                 candidates.map(|(_, applied)| applied[index]).max().unwrap_or(0)
             };
-            let through: Vec<u64> = (0..shards as usize).map(|index| max_applied(index, None)).collect();
+            let highest_seq: Vec<u64> = (0..shards as usize).map(|index| max_applied(index, None)).collect();
             let lag = |applied: &[u64]| {
-                through.iter().zip(applied).map(|(through, seq)| through - seq).collect::<Vec<u64>>()
+                highest_seq.iter().zip(applied).map(|(highest_seq, seq)| highest_seq - seq).collect::<Vec<u64>>()
             };
-            let elsewhere: Vec<u64> =
+            let non_founder_applied: Vec<u64> =
                 (0..shards as usize).map(|index| max_applied(index, Some(false))).collect();
             let has_data = |(node, applied): &&(u32, Vec<u64>)| {
                 founders.contains(node) && applied.iter().any(|seq| *seq > 0)
             };
             let holder =
                 |(node, applied): &(u32, Vec<u64>)| v1::PastHolder { node: *node, lacks: lag(applied) };
-            let holders = node_info.iter().filter(has_data).map(holder).collect();
-            let elsewhere_lacks = lag(&elsewhere);
-            v1::PastShards { origin: Some(origin), holders, elsewhere_lacks, through }
+            let holders = reports.iter().filter(has_data).map(holder).collect();
+            let elsewhere_lacks = lag(&non_founder_applied);
+            v1::PastShards { origin: Some(origin), holders, elsewhere_lacks, through: highest_seq }
         })
         .collect()
 }
 
 /// Estimates the events and bytes that the region reported but no other region stores, as the smallest last known
 /// backlog of any other region.
-fn missing_data(region: &str, node_info: &[NodeReport]) -> Option<(u64, u64)> {
+fn estimate_missing_data(region: &str, reports: &[NodeReport]) -> Option<(u64, u64)> {
     let mut backlogs: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-    for node_info in node_info.iter().filter(|node_info| node_info.shards.region != region) {
-        let Some(lag) = &node_info.lag else { continue };
+    for reports in reports.iter().filter(|reports| reports.shards.region != region) {
+        let Some(lag) = &reports.lag else { continue };
         for link in lag.inbound.iter().filter(|link| link.origin == region) {
             let backlog = link.backlog.unwrap_or_default();
-            let (events, bytes) = backlogs.entry(&node_info.shards.region).or_default();
+            let (events, bytes) = backlogs.entry(&reports.shards.region).or_default();
             *events += backlog.events;
             *bytes += backlog.bytes;
         }
     }
     // If a node of the lost region survives, assume that it has all of the region's data.
-    let has_survivor = node_info.iter().any(|node_info| node_info.shards.region == region);
+    let has_survivor = reports.iter().any(|reports| reports.shards.region == region);
     if has_survivor { Some((0, 0)) } else { backlogs.into_values().min() }
 }
 
@@ -356,7 +356,7 @@ fn print_plan(plan: &RestorePlan, names: &NodeNames) -> Result<(), Failure> {
     ))?;
     output::line(format_row("SHARD", "RECOVERED", "FROM"))?;
     for shard in &plan.shards {
-        output::line(shard.line(&plan.region, names))?;
+        output::line(shard.to_table_row(&plan.region, names))?;
     }
     match (plan.missing_events, plan.missing_bytes) {
         (Some(0), _) => output::line(format_args!(
@@ -385,7 +385,7 @@ fn format_row(shard: &str, recovered: &str, from: &str) -> String {
 
 impl ShardRecovery {
     /// Formats the shard as a table row.
-    fn line(&self, region: &str, names: &NodeNames) -> String {
+    fn to_table_row(&self, region: &str, names: &NodeNames) -> String {
         let (recovered, from) = match (&self.node, &self.region) {
             (Some(node), Some(region)) => (
                 format!("to frame {}", human::count(self.through)),
@@ -448,7 +448,7 @@ mod tests {
         assert_eq!((plan.voters, plan.lost, plan.founders), (vec![1, 2, 3], vec![1, 2], vec![3, 4]));
         assert_eq!((plan.missing_events, plan.silent), (Some(0), vec![4]));
         assert!(
-            plan.shards[0].line("us", &NodeNames::default()).ends_with(" to frame 9  node 7 of eu"),
+            plan.shards[0].to_table_row("us", &NodeNames::default()).ends_with(" to frame 9  node 7 of eu"),
             "with its unit"
         );
     }
@@ -471,7 +471,7 @@ mod tests {
         add_shard(0, 1, 2, 20);
         add_shard(0, 2, 1, 8);
         add_shard(0, 2, 2, 99);
-        let past = build_plan(&topology, "us", &[2, 1], &reports).unwrap().past;
+        let past_incarnations = build_plan(&topology, "us", &[2, 1], &reports).unwrap().past;
         let holder = |node: u32, lag: &[u64]| v1::PastHolder { node, lacks: lag.to_vec() };
         let past_entry =
             |region: u32, incarnation: u32, through: &[u64], holders, elsewhere_lacks: &[u64]| {
@@ -488,15 +488,15 @@ mod tests {
             past_entry(2, 1, &[8], vec![holder(3, &[0])], &[8]),
         ];
         assert_eq!(
-            past, expected,
+            past_incarnations, expected,
             "nothing of what eu writes, nothing of nodes that are of elsewhere or have nothing"
         );
     }
 
     #[test]
     fn estimates_missing_data_from_other_regions() {
-        let others = [node_report(7, "eu", [9, 4], 3), node_report(8, "ap", [7, 6], 1)];
-        let all_lost = build_plan(&topology(&[]), "us", &[1, 2, 3], &others).unwrap();
+        let other_region_reports = [node_report(7, "eu", [9, 4], 3), node_report(8, "ap", [7, 6], 1)];
+        let all_lost = build_plan(&topology(&[]), "us", &[1, 2, 3], &other_region_reports).unwrap();
         assert_eq!((all_lost.missing_events, all_lost.missing_bytes), (Some(1), Some(10)));
         assert_eq!(all_lost.voters, [1, 2, 3, 4], "nobody can say who decided: all that there are");
         let no_reports = build_plan(&topology(&[]), "us", &[1, 2, 3], &[]).unwrap();
@@ -506,23 +506,23 @@ mod tests {
     #[test]
     fn prefers_voter_set_with_surviving_majority() {
         let with_voters = |node: u32, deciders: &[&[u32]]| {
-            let mut node_info = node_report(node, "us", [5, 5], 0);
-            node_info.topology.deciders =
+            let mut report = node_report(node, "us", [5, 5], 0);
+            report.topology.deciders =
                 deciders.iter().map(|set| v1::Deciders { nodes: set.to_vec() }).collect();
-            node_info
+            report
         };
-        let voters = |lost: &[u32], node_info: &[NodeReport]| {
-            build_plan(&topology(&[]), "us", lost, node_info).unwrap().voters
+        let voters = |lost_nodes: &[u32], report: &[NodeReport]| {
+            build_plan(&topology(&[]), "us", lost_nodes, report).unwrap().voters
         };
-        let older = || with_voters(3, &[&[1, 2, 3]]);
-        assert_eq!(voters(&[1, 2], &[older()]), [1, 2, 3]);
-        assert_eq!(voters(&[1], &[older()]), [1, 2, 3], "the catalog rejects it");
+        let outdated_report = || with_voters(3, &[&[1, 2, 3]]);
+        assert_eq!(voters(&[1, 2], &[outdated_report()]), [1, 2, 3]);
+        assert_eq!(voters(&[1], &[outdated_report()]), [1, 2, 3], "the catalog rejects it");
         // Node 4 has joined, but does not vote yet or has never been contacted.
-        assert_eq!(voters(&[1, 2], &[older(), with_voters(4, &[&[1, 2, 3]])]), [1, 2, 3]);
-        assert_eq!(voters(&[1, 2], &[with_voters(4, &[]), older()]), [1, 2, 3]);
+        assert_eq!(voters(&[1, 2], &[outdated_report(), with_voters(4, &[&[1, 2, 3]])]), [1, 2, 3]);
+        assert_eq!(voters(&[1, 2], &[with_voters(4, &[]), outdated_report()]), [1, 2, 3]);
         assert_eq!(voters(&[1, 2], &[with_voters(4, &[])]), [1, 2, 3, 4], "nobody knows");
         // Node 3 was down while node 4 became the only voter, so the catalog rejects the restore.
-        assert_eq!(voters(&[1, 2], &[older(), with_voters(4, &[&[4]])]), [4]);
+        assert_eq!(voters(&[1, 2], &[outdated_report(), with_voters(4, &[&[4]])]), [4]);
         let joint = with_voters(3, &[&[2, 3, 4], &[1, 2, 3]]);
         assert_eq!(voters(&[1, 2], &[joint]), [1, 2, 3], "both would have to agree");
     }
@@ -530,27 +530,27 @@ mod tests {
     #[test]
     fn selects_lost_replica_set_if_placement_has_quorum() {
         let with_replica_sets = |node: u32, sets: &[(u32, &[u32])]| {
-            let mut node_info = node_report(node, "us", [5, 5], 0);
-            node_info.topology.deciders = vec![v1::Deciders { nodes: vec![1, 2, 3, 4, 5] }];
-            for (shard, (version, members)) in node_info.shards.shards.iter_mut().zip(sets) {
+            let mut report = node_report(node, "us", [5, 5], 0);
+            report.topology.deciders = vec![v1::Deciders { nodes: vec![1, 2, 3, 4, 5] }];
+            for (shard, (version, members)) in report.shards.shards.iter_mut().zip(sets) {
                 (shard.version, shard.members) = (*version, members.to_vec());
             }
-            node_info
+            report
         };
         let voters =
-            |node_info: &[NodeReport]| build_plan(&topology(&[]), "us", &[1, 2], node_info).unwrap().voters;
-        let (broken, intact): (&[u32], &[u32]) = (&[1, 2, 4], &[2, 3, 4]);
-        assert_eq!(voters(&[with_replica_sets(3, &[(1, intact), (1, broken)])]), broken);
+            |report: &[NodeReport]| build_plan(&topology(&[]), "us", &[1, 2], report).unwrap().voters;
+        let (minority_set, majority_set): (&[u32], &[u32]) = (&[1, 2, 4], &[2, 3, 4]);
+        assert_eq!(voters(&[with_replica_sets(3, &[(1, majority_set), (1, minority_set)])]), minority_set);
         assert_eq!(
-            voters(&[with_replica_sets(3, &[(1, intact), (2, intact)])]),
+            voters(&[with_replica_sets(3, &[(1, majority_set), (2, majority_set)])]),
             [1, 2, 3, 4, 5],
             "the catalog rejects it"
         );
-        let newer = [
-            with_replica_sets(3, &[(1, intact), (1, broken)]),
-            with_replica_sets(4, &[(1, intact), (2, intact)]),
+        let repaired_reports = [
+            with_replica_sets(3, &[(1, majority_set), (1, minority_set)]),
+            with_replica_sets(4, &[(1, majority_set), (2, majority_set)]),
         ];
-        assert_eq!(voters(&newer), [1, 2, 3, 4, 5], "it was repaired meanwhile");
+        assert_eq!(voters(&repaired_reports), [1, 2, 3, 4, 5], "it was repaired meanwhile");
     }
 
     #[test]

@@ -44,12 +44,12 @@ mod tests {
         ));
         let archive = dir.path().join("a.tar.gz");
         std::fs::write(&archive, pack("bundle", &files, Timestamp(1_709_553_600_000)).unwrap()).unwrap();
-        let unpacked = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(dir.path()).output();
-        let Ok(unpacked) = unpacked else {
+        let tar_output = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(dir.path()).output();
+        let Ok(tar_output) = tar_output else {
             writeln!(io::stderr(), "SKIPPED: tar_unpacks_archive: no program `tar`").ok();
             return;
         };
-        assert!(unpacked.status.success() && unpacked.stderr.is_empty(), "{unpacked:?}");
+        assert!(tar_output.status.success() && tar_output.stderr.is_empty(), "{tar_output:?}");
         for BundleFile { name, text } in &files {
             assert_eq!(&std::fs::read_to_string(dir.path().join("bundle").join(name)).unwrap(), text);
         }

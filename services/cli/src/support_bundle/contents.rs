@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::{lag, node, shard, top};
 
 /// Width of the text pages, in columns.
-const PAGE_WIDTH: usize = 160;
+const PAGE_WIDTH_COLUMNS: usize = 160;
 
 /// A text file in the bundle.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,16 +41,16 @@ impl BundleFile {
 
 /// Returns all files of the bundle, with the README first.
 pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec<BundleFile> {
-    let names = &facts.names;
+    let names = &facts.node_names;
     let report = Report::new(&facts, &[]);
     let topologies: Vec<GetTopologyResponse> =
         facts.regions.iter().map(|region| region.topology.clone()).collect();
     let mut files = vec![
-        BundleFile::new("README.txt", readme(&facts, now, hide_names)),
+        BundleFile::new("README.txt", render_readme(&facts, now, hide_names)),
         BundleFile::json("check", &json!(report)),
         BundleFile::new("check.txt", report.text(names, true)),
         BundleFile::json("world", &overview_json(&facts.overview)),
-        BundleFile::new("world.txt", top::render(&facts.overview, names, PAGE_WIDTH).text()),
+        BundleFile::new("world.txt", top::render(&facts.overview, names, PAGE_WIDTH_COLUMNS).text()),
     ];
     files.extend(BundleFile::json_and_text("lag", lag::render(&facts.overview)));
     files.extend(BundleFile::json_and_text("nodes", node::render(&topologies, names)));
@@ -73,10 +73,10 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
     files
 }
 
-fn readme(facts: &ClusterFacts, now: Timestamp, hide_names: bool) -> String {
-    let unreported = facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.info.id);
-    let unreported = facts.names.labels(&unreported.collect::<Vec<_>>());
-    let streams = if hide_names {
+fn render_readme(facts: &ClusterFacts, now: Timestamp, hide_names: bool) -> String {
+    let unreported_nodes = facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.info.id);
+    let unreported_nodes = facts.node_names.labels(&unreported_nodes.collect::<Vec<_>>());
+    let stream_names_note = if hide_names {
         "Stream names are replaced by IDs, such as stream-17. Logs may still contain the names of \
          deleted streams."
     } else {
@@ -97,10 +97,10 @@ node-N/metrics.txt      the node's Prometheus metrics
 node-N/log.txt          the node's most recent warnings and errors
 node-N/silent.txt       the reason why the node's files could not be collected
 
-Nodes that did not report: {unreported}
+Nodes that did not report: {unreported_nodes}
 
 The bundle contains host names, addresses and file paths. Its logs identify clients whose requests were rejected.
-{streams}
+{stream_names_note}
 The bundle does not contain events, event keys or values, API keys or TLS private keys.
 ",
         timestamp::format_utc(now.0),

@@ -21,7 +21,7 @@ use tempfile::NamedTempFile;
 use self::stream_names::NameRedactor;
 
 /// Number of log lines requested from each node. Nodes retain no more than this.
-const LOG_LINES: u32 = 512;
+const LOG_LINES_PER_NODE: u32 = 512;
 
 /// Arguments for `meridian support-bundle`.
 #[derive(Debug, clap::Args)]
@@ -46,9 +46,9 @@ pub async fn run(args: Args) -> Outcome {
     let file = args.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
     // Check for an existing file first, so that the user does not wait for the nodes only to get this error.
     if file.exists() {
-        return Err(already_exists(&file));
+        return Err(already_exists_error(&file));
     }
-    let mut facts = gather(&args.target, args.timeout, LOG_LINES).await?;
+    let mut facts = gather(&args.target, args.timeout, LOG_LINES_PER_NODE).await?;
     if args.hide_names {
         NameRedactor::fetch(&args.target, args.timeout).await?.redact(&mut facts);
     }
@@ -63,7 +63,7 @@ pub async fn run(args: Args) -> Outcome {
     Ok(Exit::Ok)
 }
 
-fn already_exists(file: &Path) -> Failure {
+fn already_exists_error(file: &Path) -> Failure {
     Failure::input(format!("{} already exists; remove it or choose another --file", file.display()))
 }
 
@@ -83,7 +83,7 @@ fn write_bundle(
     match temp_file.persist_noclobber(file) {
         Ok(_) => Ok(bundle.len() as u64),
         Err(failure) if failure.error.kind() == std::io::ErrorKind::AlreadyExists => {
-            Err(already_exists(file))
+            Err(already_exists_error(file))
         }
         Err(failure) => Err(write_error(failure.error)),
     }

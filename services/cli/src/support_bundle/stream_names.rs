@@ -26,10 +26,10 @@ impl NameRedactor {
     /// # Errors
     /// Fails if the caller cannot list all streams.
     pub async fn fetch(target: &Target, timeout: Duration) -> Result<Self, Failure> {
-        let tenants = target.any_region(timeout)?.admin().list_tenants().await?;
+        let tenants = target.any_region_client(timeout)?.admin().list_tenants().await?;
         let names = tenants.into_iter().filter_map(|tenant| TenantName::new(&tenant.name).ok());
         let streams = try_join_all(names.map(|tenant| async {
-            let admin = target.in_tenant(tenant).any_region(timeout)?.admin();
+            let admin = target.in_tenant(tenant).any_region_client(timeout)?.admin();
             let mut streams = admin.list_streams().await?;
             let deletions = match admin.list_deletions().await {
                 // Skip deleted streams if listing them is denied, as it is for read-only callers and in the system
@@ -76,13 +76,13 @@ impl NameRedactor {
         let mut parts = text.split(STREAM_LABEL_PREFIX);
         let mut redacted = parts.next().unwrap_or_default().to_owned();
         for part in parts {
-            let (name, rest) = part.split_once('"').unwrap_or((part, ""));
+            let (name, remaining_text) = part.split_once('"').unwrap_or((part, ""));
             let replacement = match self.0.get(name) {
                 _ if name == OVERFLOW_LABEL => OVERFLOW_LABEL.to_owned(),
                 Some(id) => format!("stream-{id}"),
                 None => "stream-unknown".to_owned(),
             };
-            redacted += &format!("{STREAM_LABEL_PREFIX}{replacement}\"{rest}");
+            redacted += &format!("{STREAM_LABEL_PREFIX}{replacement}\"{remaining_text}");
         }
         redacted
     }
@@ -91,9 +91,9 @@ impl NameRedactor {
     fn redact_text(&self, text: &str) -> String {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
         let mut redacted = String::with_capacity(text.len());
-        let mut rest = text;
-        while !rest.is_empty() {
-            let (word, tail) = rest.split_at(rest.find(|c| !is_name_char(c)).unwrap_or(rest.len()));
+        let mut remaining_text = text;
+        while !remaining_text.is_empty() {
+            let (word, tail) = remaining_text.split_at(remaining_text.find(|c| !is_name_char(c)).unwrap_or(remaining_text.len()));
             // The name may be followed by a full stop.
             let name = word.trim_end_matches('.');
             match self.0.get(word).map(|id| (id, word)).or_else(|| Some((self.0.get(name)?, name))) {
@@ -102,7 +102,7 @@ impl NameRedactor {
             }
             let next_word = tail.find(is_name_char).unwrap_or(tail.len());
             redacted += &tail[..next_word];
-            rest = &tail[next_word..];
+            remaining_text = &tail[next_word..];
         }
         redacted
     }

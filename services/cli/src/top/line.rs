@@ -4,9 +4,9 @@ use meridian_terminal::colour::Tone;
 
 /// A line made of text segments, each with its own tone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Line(Vec<(Tone, String)>);
+pub struct StyledLine(Vec<(Tone, String)>);
 
-impl Line {
+impl StyledLine {
     /// Creates a line with a single tone.
     pub fn styled(tone: Tone, text: impl Into<String>) -> Self {
         Self(vec![(tone, text.into())])
@@ -33,14 +33,14 @@ impl Line {
 
     /// Renders the line with colours, truncated to `width` characters.
     pub fn render(&self, width: usize) -> String {
-        let (mut remaining, mut text) = (width, String::new());
+        let (mut remaining_columns, mut text) = (width, String::new());
         for (index, (tone, part)) in self.0.iter().enumerate() {
             // Drop trailing spaces.
             let part = if index + 1 == self.0.len() { part.trim_end() } else { part };
-            let visible: String = part.chars().take(remaining).collect();
-            remaining -= visible.chars().count();
-            if !visible.is_empty() {
-                text += &tone.paint(visible);
+            let visible_text: String = part.chars().take(remaining_columns).collect();
+            remaining_columns -= visible_text.chars().count();
+            if !visible_text.is_empty() {
+                text += &tone.paint(visible_text);
             }
         }
         text
@@ -53,11 +53,11 @@ mod tests {
 
     #[test]
     fn aligns_segments_and_truncates_to_width() {
-        let line = Line::plain("us")
-            .append_at(5, Line::styled(Tone::Error, "größer"))
-            .append_at(8, Line::plain("x "));
+        let line = StyledLine::plain("us")
+            .append_at(5, StyledLine::styled(Tone::Error, "größer"))
+            .append_at(8, StyledLine::plain("x "));
         assert_eq!((line.render(80), line.width()), ("us   größer x".to_owned(), 14));
         assert_eq!(line.render(9), "us   größ");
-        assert_eq!(Line::default().append_at(3, Line::plain("a")).render(80), "   a");
+        assert_eq!(StyledLine::default().append_at(3, StyledLine::plain("a")).render(80), "   a");
     }
 }

@@ -18,7 +18,7 @@ use meridian_terminal::{human, output};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, sleep};
 
-use self::line::Line;
+use self::line::StyledLine;
 use self::page::page;
 use self::screen::{Screen, stdout_width};
 use crate::overview::OverviewClient;
@@ -27,7 +27,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a response after which the screen shows a staleness warning.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 /// Page width if stdout is not a terminal.
-const DEFAULT_WIDTH: usize = 80;
+const DEFAULT_WIDTH_COLUMNS: usize = 80;
 
 /// Arguments for `meridian top`.
 #[derive(Debug, clap::Args)]
@@ -43,9 +43,9 @@ pub struct Args {
 }
 
 /// Renders the overview as text of the given width.
-pub fn render(cluster: &GetWorldResponse, names: &NodeNames, width: usize) -> Page {
+pub fn render(cluster_overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Page {
     let mut output = Page::default();
-    page(cluster, names, width).iter().for_each(|line| output.line(line.render(usize::MAX)));
+    page(cluster_overview, names, width).iter().for_each(|line| output.line(line.render(usize::MAX)));
     output
 }
 
@@ -60,16 +60,16 @@ struct Snapshot {
 pub async fn run(args: Args) -> Outcome {
     let mut client = OverviewClient::new(&args.target, args.timeout, args.timeout)?;
     // Fetch once before taking over the screen, so that errors are printed normally.
-    let cluster = client.fetch().await?;
+    let cluster_overview = client.fetch().await?;
     if args.once || !std::io::stdout().is_terminal() {
-        let names = node_names(&args.target, &cluster)?;
-        output::text(render(&cluster, &names, stdout_width().unwrap_or(DEFAULT_WIDTH)).text())?;
+        let names = node_names(&args.target, &cluster_overview)?;
+        output::text(render(&cluster_overview, &names, stdout_width().unwrap_or(DEFAULT_WIDTH_COLUMNS)).text())?;
         return Ok(Exit::Ok);
     }
     let signals = Signals::listen()?;
     let mut screen = Screen::open()?;
     let (snapshot, mut updates) =
-        watch::channel(Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() });
+        watch::channel(Snapshot { overview: cluster_overview, fetched_at: Instant::now(), last_error: String::new() });
     tokio::spawn(poll_overview(client, snapshot));
     loop {
         let lines = {
@@ -79,7 +79,7 @@ pub async fn run(args: Args) -> Outcome {
             let age = snapshot.fetched_at.elapsed();
             if age > STALE_AFTER {
                 let text = format!("no response for {}: {}", human::approx_time(age), snapshot.last_error);
-                lines.insert(0, Line::styled(Tone::Error, text));
+                lines.insert(0, StyledLine::styled(Tone::Error, text));
             }
             lines
         };
@@ -101,9 +101,9 @@ async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snaps
         ticker.tick().await;
         let result = client.fetch().await;
         snapshot.send_modify(|snapshot| match result {
-            Ok(cluster) => {
+            Ok(cluster_overview) => {
                 *snapshot =
-                    Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() }
+                    Snapshot { overview: cluster_overview, fetched_at: Instant::now(), last_error: String::new() }
             }
             Err(failure) => {
                 snapshot.last_error = failure.message.lines().next().unwrap_or_default().to_owned()
@@ -113,7 +113,7 @@ async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snaps
 }
 
 /// Returns the display names of the overview's nodes.
-fn node_names(target: &Target, cluster: &GetWorldResponse) -> Result<NodeNames, Failure> {
-    let nodes = cluster.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
+fn node_names(target: &Target, cluster_overview: &GetWorldResponse) -> Result<NodeNames, Failure> {
+    let nodes = cluster_overview.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
     target.node_names(&GetTopologyResponse { nodes: nodes.collect(), ..GetTopologyResponse::default() })
 }

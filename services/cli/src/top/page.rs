@@ -9,31 +9,31 @@ use meridian_sdk::v1::{AtRisk, GetWorldResponse, NodeUsage, Rate, WorldLink, Wor
 use meridian_terminal::colour::Tone;
 use meridian_terminal::{human, timestamp};
 
-use super::line::Line;
+use super::line::StyledLine;
 use crate::node::state_name;
 
 /// Age beyond which a link's status is marked as stale.
-const STALE_AFTER_MS: u64 = 3_000;
+const LINK_STALE_AFTER_MS: u64 = 3_000;
 /// Column at which the first cell of the link matrix starts.
 const MATRIX_START_COLUMN: usize = 12;
 const MIN_CELL_WIDTH: usize = 22;
 
 /// Lays out the `meridian top` page for a terminal of `width` columns, at least 80. Only long names or messages exceed
 /// the width.
-pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec<Line> {
+pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec<StyledLine> {
     let mut lines = vec![title_line(overview, names)];
-    lines.extend([Line::default(), regions_header()]);
+    lines.extend([StyledLine::default(), regions_header()]);
     lines.extend(overview.regions.iter().flat_map(region_lines));
     let nodes =
         overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
-    let nodes: Vec<Line> =
+    let nodes: Vec<StyledLine> =
         nodes.map(|(region, entry)| node_line(region, entry, overview.at_ms, names)).collect();
     if !nodes.is_empty() {
-        lines.extend([Line::default(), nodes_header()]);
+        lines.extend([StyledLine::default(), nodes_header()]);
         lines.extend(nodes);
     }
     if !overview.links.is_empty() {
-        lines.push(Line::default());
+        lines.push(StyledLine::default());
         let cell_width = width.saturating_sub(MATRIX_START_COLUMN) / overview.regions.len().max(1);
         lines.extend(if cell_width >= MIN_CELL_WIDTH {
             link_matrix(overview, cell_width)
@@ -44,15 +44,15 @@ pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec
     lines
 }
 
-fn title_line(overview: &GetWorldResponse, names: &NodeNames) -> Line {
+fn title_line(overview: &GetWorldResponse, names: &NodeNames) -> StyledLine {
     let name = overview.environment.as_ref().map_or("Meridian", |environment| &environment.name);
     // Older nodes do not report which node assembled the overview.
     if overview.node == 0 {
-        return Line::plain(name);
+        return StyledLine::plain(name);
     }
     let (node, region, time) =
         (names.label(overview.node), &overview.region, timestamp::format_utc(overview.at_ms));
-    Line::plain(format!("{name}, as reported by node {node} of region {region} at {time}"))
+    StyledLine::plain(format!("{name}, as reported by node {node} of region {region} at {time}"))
 }
 
 fn format_millis(ms: u64) -> String {
@@ -71,48 +71,48 @@ fn format_rate(rate: Option<Rate>) -> String {
     }
 }
 
-fn regions_header() -> Line {
-    Line::plain("REGION")
-        .append_at(MATRIX_START_COLUMN, Line::plain("PUBLISHED"))
-        .append_at(36, Line::plain("DATA AT RISK (RPO)"))
+fn regions_header() -> StyledLine {
+    StyledLine::plain("REGION")
+        .append_at(MATRIX_START_COLUMN, StyledLine::plain("PUBLISHED"))
+        .append_at(36, StyledLine::plain("DATA AT RISK (RPO)"))
 }
 
-fn region_lines(region: &WorldRegion) -> Vec<Line> {
-    let row = Line::plain(&region.name)
-        .append_at(MATRIX_START_COLUMN, Line::plain(format_rate(region.published)))
+fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
+    let row = StyledLine::plain(&region.name)
+        .append_at(MATRIX_START_COLUMN, StyledLine::plain(format_rate(region.published)))
         .append_at(36, region_risk(region));
     let at_risk = region.at_risk.filter(|_| region.unreachable.is_empty());
-    let unknown = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
-    let unknown = (unknown > 0).then(|| {
-        let text = format!("unknown for {}", human::pluralise(unknown.into(), "shard"));
-        Line::default().append_at(36, Line::styled(Tone::Warning, text))
+    let unknown_shards_line = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
+    let unknown_shards_line = (unknown_shards_line > 0).then(|| {
+        let text = format!("unknown for {}", human::pluralise(unknown_shards_line.into(), "shard"));
+        StyledLine::default().append_at(36, StyledLine::styled(Tone::Warning, text))
     });
     let notice = match (region.unreachable.as_str(), region.age_ms) {
         ("", _) => None,
         (reason, Some(age)) => Some(format!("  status is {} old: {reason}", format_millis(age))),
         (reason, None) => Some(format!("  no status received: {reason}")),
     };
-    let notice = notice.map(|notice| Line::styled(Tone::Error, notice));
-    [Some(row), unknown, notice].into_iter().flatten().collect()
+    let notice = notice.map(|notice| StyledLine::styled(Tone::Error, notice));
+    [Some(row), unknown_shards_line, notice].into_iter().flatten().collect()
 }
 
 /// Formats a region's data at risk. Shows `unknown` for an unreachable region, because its last report may be out of
 /// date.
-fn region_risk(region: &WorldRegion) -> Line {
+fn region_risk(region: &WorldRegion) -> StyledLine {
     match region.at_risk {
-        _ if !region.unreachable.is_empty() => Line::styled(Tone::Warning, "unknown"),
+        _ if !region.unreachable.is_empty() => StyledLine::styled(Tone::Warning, "unknown"),
         Some(at_risk) => format_at_risk(&at_risk),
-        None => Line::styled(Tone::Warning, "?"),
+        None => StyledLine::styled(Tone::Warning, "?"),
     }
 }
 
 /// Formats the number, size and age of the events at risk.
-fn format_at_risk(at_risk: &AtRisk) -> Line {
+fn format_at_risk(at_risk: &AtRisk) -> StyledLine {
     let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown } = *at_risk;
-    Line::styled(
+    StyledLine::styled(
         Tone::Warning,
         match (events, unknown_shards) {
-            (0, 0) => return Line::plain("0 events"),
+            (0, 0) => return StyledLine::plain("0 events"),
             (0, _) => "unknown".to_owned(),
             _ if age_unknown => format!("{}, {}", human::events(events), human::bytes(bytes)),
             _ => format!(
@@ -125,39 +125,39 @@ fn format_at_risk(at_risk: &AtRisk) -> Line {
     )
 }
 
-fn nodes_header() -> Line {
+fn nodes_header() -> StyledLine {
     let columns =
         [(17, "REGION"), (27, "STATE"), (38, "FULL IN"), (47, "DISK"), (64, "VERSION"), (72, "UPTIME")];
     columns
         .into_iter()
-        .fold(Line::plain("NODE"), |line, (position, title)| line.append_at(position, Line::plain(title)))
+        .fold(StyledLine::plain("NODE"), |line, (position, title)| line.append_at(position, StyledLine::plain(title)))
 }
 
-fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> Line {
+fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> StyledLine {
     let node = entry.node.clone().unwrap_or_default();
     let state = match state_name(&node) {
-        "live" => Line::plain("live"),
-        bad @ ("dead" | "cut off") => Line::styled(Tone::Error, bad),
-        "unknown" => Line::styled(Tone::Warning, "?"),
-        other => Line::styled(Tone::Warning, other),
+        "live" => StyledLine::plain("live"),
+        failed_state @ ("dead" | "cut off") => StyledLine::styled(Tone::Error, failed_state),
+        "unknown" => StyledLine::styled(Tone::Warning, "?"),
+        other => StyledLine::styled(Tone::Warning, other),
     };
     let line =
-        Line::plain(names.label(node.id)).append_at(17, Line::plain(&region.name)).append_at(27, state);
+        StyledLine::plain(names.label(node.id)).append_at(17, StyledLine::plain(&region.name)).append_at(27, state);
     let Some(usage) = &entry.usage else { return line };
     let uptime = format_millis(now_ms.saturating_sub(usage.started_at_ms));
     let NodeUsage { disk_bytes, disk_free_bytes, full_in_ms, .. } = *usage;
-    let used = 100 - disk_free_bytes.saturating_mul(100) / disk_bytes.max(1);
-    let tone = if used >= 90 { Tone::Error } else { Tone::Normal };
-    let disk = Line::styled(tone, format!("{used}% of {}", human::bytes(disk_bytes)));
+    let used_percent = 100 - disk_free_bytes.saturating_mul(100) / disk_bytes.max(1);
+    let tone = if used_percent >= 90 { Tone::Error } else { Tone::Normal };
+    let disk = StyledLine::styled(tone, format!("{used_percent}% of {}", human::bytes(disk_bytes)));
     // Urgent columns come first, because a narrow terminal cuts off the rest.
-    line.append_at(38, Line::plain(full_in_ms.map_or_else(|| "-".to_owned(), format_millis)))
+    line.append_at(38, StyledLine::plain(full_in_ms.map_or_else(|| "-".to_owned(), format_millis)))
         .append_at(47, disk)
-        .append_at(64, Line::plain(&usage.version))
-        .append_at(72, Line::plain(uptime))
+        .append_at(64, StyledLine::plain(&usage.version))
+        .append_at(72, StyledLine::plain(uptime))
 }
 
 /// Returns a link's state as a coloured label.
-fn state_label(link: &WorldLink) -> Line {
+fn state_label(link: &WorldLink) -> StyledLine {
     let (tone, label) = match link.state() {
         State::Live => (Tone::Normal, "live"),
         State::CatchingUp => (Tone::Warning, "catching up"),
@@ -168,7 +168,7 @@ fn state_label(link: &WorldLink) -> Line {
         State::Faulted => (Tone::Error, "faulted"),
         State::Unreachable => (Tone::Error, "unreachable"),
     };
-    Line::styled(tone, label)
+    StyledLine::styled(tone, label)
 }
 
 /// Formats the number of missing events and the age of the oldest.
@@ -188,20 +188,20 @@ fn backlog_text(link: &WorldLink) -> (String, String) {
 }
 
 /// Lays out the links with one row per origin and one column per destination.
-fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<Line> {
+fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine> {
     let column = |position: usize| MATRIX_START_COLUMN + position * cell_width;
-    let header = overview.regions.iter().enumerate().fold(Line::plain("FROM"), |line, (position, region)| {
-        line.append_at(column(position), Line::plain(format!("TO {}", region.name)))
+    let header = overview.regions.iter().enumerate().fold(StyledLine::plain("FROM"), |line, (position, region)| {
+        line.append_at(column(position), StyledLine::plain(format!("TO {}", region.name)))
     });
     let mut lines = vec![header];
     for origin in &overview.regions {
-        let mut rows = vec![Line::plain(&origin.name)];
+        let mut rows = vec![StyledLine::plain(&origin.name)];
         for (position, region) in overview.regions.iter().enumerate() {
             let is_match = |link: &&WorldLink| link.origin == origin.name && link.region == region.name;
             let cell_text = overview.links.iter().find(is_match).map(link_cell).unwrap_or_default();
             for (number, cell_text) in cell_text.into_iter().enumerate() {
                 if rows.len() == number {
-                    rows.push(Line::default());
+                    rows.push(StyledLine::default());
                 }
                 rows[number] = std::mem::take(&mut rows[number]).append_at(column(position), cell_text);
             }
@@ -211,44 +211,44 @@ fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<Line> {
     lines
 }
 
-fn link_cell(link: &WorldLink) -> Vec<Line> {
+fn link_cell(link: &WorldLink) -> Vec<StyledLine> {
     let mut lines = vec![state_label(link)];
     let (events, oldest) = backlog_text(link);
-    lines.push(Line::plain(match events.as_str() {
+    lines.push(StyledLine::plain(match events.as_str() {
         "0" => "0 behind".to_owned(),
         "?" => "? behind".to_owned(),
         _ => format!("{events} behind, {oldest}"),
     }));
-    if link.age_ms > STALE_AFTER_MS {
-        lines.push(Line::styled(Tone::Error, format!("{} ago", format_millis(link.age_ms))));
+    if link.age_ms > LINK_STALE_AFTER_MS {
+        lines.push(StyledLine::styled(Tone::Error, format!("{} ago", format_millis(link.age_ms))));
     } else if link.rate.is_some() {
-        lines.push(Line::plain(format_rate(link.rate)));
+        lines.push(StyledLine::plain(format_rate(link.rate)));
     }
     if let Some(ms) = link.caught_up_in_ms {
-        lines.push(Line::plain(format!("caught up in {}", format_millis(ms))));
+        lines.push(StyledLine::plain(format!("caught up in {}", format_millis(ms))));
     }
     lines
 }
 
 /// Lays out one line per link, for when the matrix would be too wide.
-fn link_list(overview: &GetWorldResponse) -> Vec<Line> {
+fn link_list(overview: &GetWorldResponse) -> Vec<StyledLine> {
     let columns = [(22, "STATE"), (35, "BEHIND"), (43, "OLDEST"), (51, "RATE"), (71, "ETA")];
     let header = columns
         .into_iter()
-        .fold(Line::plain("LINK"), |line, (position, title)| line.append_at(position, Line::plain(title)));
+        .fold(StyledLine::plain("LINK"), |line, (position, title)| line.append_at(position, StyledLine::plain(title)));
     let row = |link: &WorldLink| {
         let (events, oldest) = backlog_text(link);
         let eta = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), format_millis);
         let rate = match link.age_ms {
-            age if age > STALE_AFTER_MS => Line::styled(Tone::Error, format!("{} ago", format_millis(age))),
-            _ => Line::plain(format_rate(link.rate)),
+            age if age > LINK_STALE_AFTER_MS => StyledLine::styled(Tone::Error, format!("{} ago", format_millis(age))),
+            _ => StyledLine::plain(format_rate(link.rate)),
         };
-        Line::plain(format!("{} -> {}", link.origin, link.region))
+        StyledLine::plain(format!("{} -> {}", link.origin, link.region))
             .append_at(22, state_label(link))
-            .append_at(35, Line::plain(events))
-            .append_at(43, Line::plain(oldest))
+            .append_at(35, StyledLine::plain(events))
+            .append_at(43, StyledLine::plain(oldest))
             .append_at(51, rate)
-            .append_at(71, Line::plain(eta))
+            .append_at(71, StyledLine::plain(eta))
     };
     std::iter::once(header).chain(overview.links.iter().map(row)).collect()
 }
@@ -327,13 +327,13 @@ mod tests {
     }
 
     #[test]
-    fn uses_matrix_only_if_it_fits() {
+    fn shows_link_matrix_only_if_terminal_is_wide_enough() {
         let mut overview = sample_overview(&["us", "eu", "ap"]);
         overview.links[0] = WorldLink { caught_up_in_ms: None, ..overview.links[0].clone() };
         let lines = render_lines(&overview, 80);
-        let from = lines.iter().position(|line| line.starts_with("FROM")).unwrap();
+        let header_index = lines.iter().position(|line| line.starts_with("FROM")).unwrap();
         assert_eq!(
-            lines[from..from + 5],
+            lines[header_index..header_index + 5],
             [
                 "FROM        TO us                 TO eu                 TO ap",
                 "us                                catching up           catching up",
@@ -342,13 +342,13 @@ mod tests {
                 "                                                        caught up in 118 min",
             ]
         );
-        let five = sample_overview(&["us", "eu", "ap", "sa", "af"]);
+        let five_regions = sample_overview(&["us", "eu", "ap", "sa", "af"]);
         assert!(
-            render_lines(&five, 80)
+            render_lines(&five_regions, 80)
                 .iter()
                 .any(|line| line.starts_with("eu -> us              catching up  99.9M"))
         );
-        assert!(render_lines(&five, 160).iter().any(|line| line.starts_with("FROM")));
+        assert!(render_lines(&five_regions, 160).iter().any(|line| line.starts_with("FROM")));
     }
 
     #[test]

@@ -9,16 +9,16 @@ use rustix::termios::{
 };
 use tokio::sync::watch;
 
-use super::line::Line;
+use super::line::StyledLine;
 
 /// Switches to the alternate screen and hides the cursor.
 const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
-const TOP_LEFT: &str = "\x1b[H";
+const CURSOR_HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[K";
 const CLEAR_BELOW: &str = "\x1b[J";
 /// Width and height used if the terminal does not report its size.
-const DEFAULT_SIZE: (usize, usize) = (80, 24);
+const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 
 /// Owns the terminal's alternate screen and keyboard mode.
 pub struct Screen {
@@ -67,24 +67,24 @@ impl Screen {
 
     /// Returns the current terminal width.
     pub fn width(&self) -> usize {
-        terminal_size().unwrap_or(DEFAULT_SIZE).0
+        terminal_size().unwrap_or(DEFAULT_TERMINAL_SIZE).0
     }
 
     /// Draws as many lines as fit on the screen.
-    pub fn draw(&self, lines: &[Line]) -> Result<(), Failure> {
-        let (width, height) = terminal_size().unwrap_or(DEFAULT_SIZE);
-        let mut text = TOP_LEFT.to_owned();
-        let (visible, hidden) = match lines.len() {
+    pub fn draw(&self, lines: &[StyledLine]) -> Result<(), Failure> {
+        let (width, height) = terminal_size().unwrap_or(DEFAULT_TERMINAL_SIZE);
+        let mut text = CURSOR_HOME.to_owned();
+        let (visible_lines, hidden_lines) = match lines.len() {
             count if count > height => (height - 1, count + 1 - height),
             count => (count, 0),
         };
-        for (index, line) in lines[..visible].iter().enumerate() {
+        for (index, line) in lines[..visible_lines].iter().enumerate() {
             text += if index == 0 { "" } else { "\r\n" };
             text += &line.render(width);
             text += CLEAR_LINE;
         }
-        if hidden > 0 {
-            text += &format!("\r\n… {hidden} more lines; enlarge the window to see them{CLEAR_LINE}");
+        if hidden_lines > 0 {
+            text += &format!("\r\n… {hidden_lines} more lines; enlarge the window to see them{CLEAR_LINE}");
         }
         text += CLEAR_BELOW;
         output::text(&text)?;

@@ -23,7 +23,7 @@ use serde_json::Value;
 use support::{FakeServer, Faults};
 use tempfile::TempDir;
 
-fn command(args: &[&str]) -> Command {
+fn meridian_command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
     for variable in ["MERIDIAN_CLUSTER", "MERIDIAN_ENDPOINT", "MERIDIAN_CONTEXT"] {
         command.env_remove(variable);
@@ -35,7 +35,7 @@ fn command(args: &[&str]) -> Command {
 }
 
 fn run(args: &[&str]) -> Output {
-    command(args).output().unwrap()
+    meridian_command(args).output().unwrap()
 }
 
 /// Runs a command with `--endpoint` set to `server`.
@@ -129,12 +129,12 @@ fn idle_consumer_exits_when_stdout_closes() {
     let path = write_file(&dir, "events.ndjson", "{}\n");
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
-    let mut consuming = RunningCommand::start(command(&["consume", "s", "--endpoint", endpoint.as_str()]));
-    let mut first = String::new();
+    let mut consumer = RunningCommand::start(meridian_command(&["consume", "s", "--endpoint", endpoint.as_str()]));
+    let mut first_line = String::new();
     // Read one line and close the pipe, like `head -1`.
-    BufReader::new(consuming.child().stdout.take().unwrap()).read_line(&mut first).unwrap();
-    assert_eq!(first, "{}\n");
-    assert_eq!(exit_code(&consuming.wait()), 0);
+    BufReader::new(consumer.child().stdout.take().unwrap()).read_line(&mut first_line).unwrap();
+    assert_eq!(first_line, "{}\n");
+    assert_eq!(exit_code(&consumer.wait()), 0);
 }
 
 #[test]
@@ -146,26 +146,26 @@ fn published_events_are_consumed_unchanged() {
     gz.write_all(lines.join("\n").as_bytes()).unwrap();
     let path = write_file(&dir, "events.ndjson.gz", gz.finish().unwrap());
 
-    let published =
+    let publish_output =
         run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "plane", "--json"]);
-    assert_eq!(exit_code(&published), 0, "{}", stderr(&published));
-    let summary = stdout_json(&published);
+    assert_eq!(exit_code(&publish_output), 0, "{}", stderr(&publish_output));
+    let summary = stdout_json(&publish_output);
     assert_eq!(summary["events"], 5000);
     assert_eq!(summary["through_line"], 5000);
     assert!(summary["ack_ms"]["p99"].as_f64().unwrap() >= summary["ack_ms"]["p50"].as_f64().unwrap());
 
-    let plain = run_against(&server, &["consume", "s", "--until-caught-up"]);
-    assert_eq!(exit_code(&plain), 0, "{}", stderr(&plain));
-    let (mut received, mut sent) = (stdout(&plain).lines().map(str::to_owned).collect::<Vec<_>>(), lines);
-    received.sort();
-    sent.sort();
-    assert_eq!(received, sent);
+    let plain_output = run_against(&server, &["consume", "s", "--until-caught-up"]);
+    assert_eq!(exit_code(&plain_output), 0, "{}", stderr(&plain_output));
+    let (mut received_lines, mut sent_lines) = (stdout(&plain_output).lines().map(str::to_owned).collect::<Vec<_>>(), lines);
+    received_lines.sort();
+    sent_lines.sort();
+    assert_eq!(received_lines, sent_lines);
 
-    let latest = run_against(&server, &["consume", "s", "--until-latest"]);
-    assert_eq!(exit_code(&latest), 0, "{}", stderr(&latest));
-    let mut up_to_latest: Vec<String> = stdout(&latest).lines().map(str::to_owned).collect();
+    let latest_output = run_against(&server, &["consume", "s", "--until-latest"]);
+    assert_eq!(exit_code(&latest_output), 0, "{}", stderr(&latest_output));
+    let mut up_to_latest: Vec<String> = stdout(&latest_output).lines().map(str::to_owned).collect();
     up_to_latest.sort();
-    assert_eq!(up_to_latest, received, "all that was acknowledged");
+    assert_eq!(up_to_latest, received_lines, "all that was acknowledged");
     let at_the_end = run_against(&server, &["consume", "s", "--until-latest", "--from", "end"]);
     assert_eq!((exit_code(&at_the_end), stdout(&at_the_end)), (0, String::new()), "{}", stderr(&at_the_end));
 
@@ -221,16 +221,16 @@ fn publishes_up_to_invalid_line_and_reports_it() {
 }
 
 #[test]
-fn skip_resumes_without_duplicates() {
+fn publish_skip_flag_resumes_without_duplicates() {
     let server = FakeServer::start(13, 1);
     let dir = TempDir::new().unwrap();
-    let broken = write_file(&dir, "broken.ndjson", "1\n\n2\n{\"a\":\n4\n5\n");
-    let fixed = write_file(&dir, "fixed.ndjson", "1\n\n2\n3\n4\n5\n");
-    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&broken)])), 2);
-    let output = run_against(&server, &["publish", "s", "--file", path_str(&fixed), "--skip", "2"]);
+    let broken_file = write_file(&dir, "broken.ndjson", "1\n\n2\n{\"a\":\n4\n5\n");
+    let fixed_file = write_file(&dir, "fixed.ndjson", "1\n\n2\n3\n4\n5\n");
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&broken_file)])), 2);
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&fixed_file), "--skip", "2"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     assert_eq!(stdout(&run_against(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n");
-    let output = run_against(&server, &["publish", "s", "--file", path_str(&broken), "--skip", "3"]);
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&broken_file), "--skip", "3"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     assert_eq!(
         stdout(&run_against(&server, &["consume", "s", "--until-caught-up"])),
@@ -252,29 +252,29 @@ fn without_positions(rows: &str) -> Vec<Value> {
 
 #[test]
 fn metadata_output_round_trips_through_publish() {
-    let (server, other) = (FakeServer::start(14, 1), FakeServer::start(15, 1));
+    let (server, second_server) = (FakeServer::start(14, 1), FakeServer::start(15, 1));
     let dir = TempDir::new().unwrap();
-    let written = r#"{"key":"a","value":null,"timestamp":1709553600000}
+    let input_rows = r#"{"key":"a","value":null,"timestamp":1709553600000}
 {"key_base64":"/w==","value_base64":"AP8=","timestamp":"2024-03-04T12:00:00.001Z"}
 {"value":{"n": 1},"timestamp":5,"headers":[{"name":"h","value":"1"},{"name":"h","value":null},{"name":"","value_base64":"/w=="}]}
 {"value":"text\nof two lines","timestamp":0}
 "#;
-    let path = write_file(&dir, "written.ndjson", written);
+    let path = write_file(&dir, "written.ndjson", input_rows);
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--with-metadata"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
-    let printed = run_against(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
-    assert_eq!(without_positions(&stdout(&printed))[0]["value"], Value::Null);
-    let path = write_file(&dir, "printed.ndjson", &printed.stdout);
-    let output = run_against(&other, &["publish", "s", "--file", path_str(&path)]);
+    let consume_output = run_against(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
+    assert_eq!(without_positions(&stdout(&consume_output))[0]["value"], Value::Null);
+    let path = write_file(&dir, "printed.ndjson", &consume_output.stdout);
+    let output = run_against(&second_server, &["publish", "s", "--file", path_str(&path)]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     assert!(
         stderr(&output).contains("their keys, timestamps and headers are preserved"),
         "{}",
         stderr(&output)
     );
-    let repeated = run_against(&other, &["consume", "s", "--until-caught-up", "--with-metadata"]);
-    assert_eq!(without_positions(&stdout(&repeated)).len(), 4);
-    assert_eq!(without_positions(&stdout(&repeated)), without_positions(&stdout(&printed)));
+    let repeat_output = run_against(&second_server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
+    assert_eq!(without_positions(&stdout(&repeat_output)).len(), 4);
+    assert_eq!(without_positions(&stdout(&repeat_output)), without_positions(&stdout(&consume_output)));
 }
 
 #[test]
@@ -291,10 +291,10 @@ fn publishes_timestamps_and_consumes_from_time() {
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     for noon in ["2026-03-02T12:00:00Z", "2026-03-02 12:00", "1772452800", "1772452800000"] {
         let output = run_against(&server, &["consume", "s", "--until-caught-up", "--from", noon]);
-        let printed = stdout(&output);
-        let mut read: Vec<&str> = printed.lines().collect();
-        read.sort_unstable();
-        assert_eq!(read, rows[12..], "{noon}: {}", stderr(&output));
+        let consume_output = stdout(&output);
+        let mut read_lines: Vec<&str> = consume_output.lines().collect();
+        read_lines.sort_unstable();
+        assert_eq!(read_lines, rows[12..], "{noon}: {}", stderr(&output));
     }
     let row = run_against(
         &server,
@@ -302,25 +302,25 @@ fn publishes_timestamps_and_consumes_from_time() {
     );
     assert_eq!(stdout_json(&row)["timestamp"], 1_772_492_400_000_u64);
     assert_eq!(stdout_json(&row)["headers"][0]["name"], "by");
-    let now = run_against(&server, &["consume", "s", "--until-caught-up", "--from", "+1h"]);
-    assert_eq!((exit_code(&now), stdout(&now)), (0, String::new()), "{}", stderr(&now));
+    let future_output = run_against(&server, &["consume", "s", "--until-caught-up", "--from", "+1h"]);
+    assert_eq!((exit_code(&future_output), stdout(&future_output)), (0, String::new()), "{}", stderr(&future_output));
 }
 
 #[test]
 fn ctrl_c_reports_acknowledged_events() {
     let server = FakeServer::start(3, 1);
     let endpoint = server.endpoint();
-    let mut publish = command(&["publish", "s", "--file", "-", "--endpoint", &endpoint]);
+    let mut publish = meridian_command(&["publish", "s", "--file", "-", "--endpoint", &endpoint]);
     publish.stdin(Stdio::piped());
-    let mut publishing = RunningCommand::start(publish);
-    let mut stdin = publishing.child().stdin.take().unwrap();
+    let mut publisher = RunningCommand::start(publish);
+    let mut stdin = publisher.child().stdin.take().unwrap();
     stdin.write_all(b"1\n2\n3\n").unwrap();
     wait_until("three lines are stored while stdin is open", || stored_events(&server, 1) == 3);
     server.set_faults(Faults { drop_requests: true, ..Faults::default() });
     stdin.write_all(b"4\n").unwrap();
     wait_until("the fourth line is sent", || server.control.lock().unanswered > 0);
-    publishing.interrupt();
-    let output = publishing.wait();
+    publisher.interrupt();
+    let output = publisher.wait();
     assert_eq!(exit_code(&output), 130, "{}", stderr(&output));
     let expected = "interrupted; 3 events acknowledged, including all up to line 3; \
                 1 event sent but not acknowledged, and possibly stored";
@@ -334,14 +334,14 @@ fn publish_survives_node_restart() {
     let path = write_file(&dir, "f.ndjson", sample_lines(3000).join("\n"));
     let endpoint = server.endpoint();
     let args = ["publish", "s", "--file", path_str(&path), "--rate", "2000", "--key-field", "plane"];
-    let publishing = RunningCommand::start(command(&[&args[..], &["--endpoint", &endpoint]].concat()));
+    let publisher = RunningCommand::start(meridian_command(&[&args[..], &["--endpoint", &endpoint]].concat()));
     for part in 1..3 {
         wait_until("it publishes", || stored_events(&server, 2) > part * 800);
         server.kill();
         std::thread::sleep(Duration::from_millis(200));
         server.restart();
     }
-    let output = publishing.wait();
+    let output = publisher.wait();
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     assert!(stderr(&output).contains("published 3,000 events"), "{}", stderr(&output));
     assert_eq!(stored_events(&server, 2), 3000);
@@ -375,15 +375,15 @@ fn reports_unreachable_node_and_retries() {
     server.kill();
     let endpoint = server.endpoint();
     let args = ["stream", "list", "--json", "--timeout", "1m", "--endpoint", endpoint.as_str()];
-    let mut running = RunningCommand::start(command(&args));
+    let mut list_command = RunningCommand::start(meridian_command(&args));
     let mut notice = String::new();
-    BufReader::new(running.child().stderr.as_mut().unwrap()).read_line(&mut notice).unwrap();
+    BufReader::new(list_command.child().stderr.as_mut().unwrap()).read_line(&mut notice).unwrap();
     for part in [endpoint.as_str(), "Connection refused", "60.0 s"] {
         assert!(notice.contains(part), "no {part:?} in {notice}");
     }
     // The node comes back, as after a restart.
     server.restart();
-    let output = running.wait();
+    let output = list_command.wait();
     assert_eq!(
         (exit_code(&output), &stdout_json(&output)[0]["name"]),
         (0, &"s".into()),
@@ -400,9 +400,9 @@ fn reports_missing_key_field() {
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "a"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     assert!(stderr(&output).contains("2 events had no field \"a\""), "{}", stderr(&output));
-    let before = stored_events(&server, 1);
+    let stored_before = stored_events(&server, 1);
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "A"]);
-    assert_eq!((exit_code(&output), stored_events(&server, 1)), (2, before));
+    assert_eq!((exit_code(&output), stored_events(&server, 1)), (2, stored_before));
     assert!(
         stderr(&output).contains("a field \"A\": the first event has the fields a; nothing was published"),
         "{}",
@@ -410,17 +410,17 @@ fn reports_missing_key_field() {
     );
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path)]);
     assert!(!stderr(&output).contains("no field"), "{}", stderr(&output));
-    let rejected = run(&["publish", "s", "--file", path_str(&path)]);
-    assert_eq!(exit_code(&rejected), 2);
+    let rejected_output = run(&["publish", "s", "--file", path_str(&path)]);
+    assert_eq!(exit_code(&rejected_output), 2);
     assert!(
-        stderr(&rejected).contains("--cluster") && stderr(&rejected).contains("--endpoint"),
+        stderr(&rejected_output).contains("--cluster") && stderr(&rejected_output).contains("--endpoint"),
         "{}",
-        stderr(&rejected)
+        stderr(&rejected_output)
     );
 }
 
 #[test]
-fn distinguishes_rejection_from_usage_error() {
+fn server_rejection_exits_3_and_usage_error_exits_2() {
     let server = FakeServer::start(6, 1);
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", "1\n");
@@ -444,9 +444,9 @@ fn distinguishes_rejection_from_usage_error() {
     }
     let expected = run_against(&server, &["stream", "delete", "nope", "--ignore-not-found"]);
     assert_eq!((exit_code(&expected), stderr(&expected).as_str()), (0, "stream nope does not exist\n"));
-    let missing = dir.path().join("missing");
+    let missing_path = dir.path().join("missing");
     for args in [
-        &["publish", "s", "--file", path_str(&missing)][..],
+        &["publish", "s", "--file", path_str(&missing_path)][..],
         &["publish", "s", "--file", path_str(dir.path())],
         &["publish", "a/b", "--file", path_str(&path)],
         &["publish", "s", "--file", path_str(&path), "--codec", "brotli"],
@@ -474,12 +474,12 @@ fn broken_pipe_exits_quietly() {
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", sample_lines(50_000).join("\n"));
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
-    let mut consuming = RunningCommand::start(command(&["consume", "s", "--endpoint", &server.endpoint()]));
-    let mut first = String::new();
-    let stdout = consuming.child().stdout.take().unwrap();
-    BufReader::with_capacity(64, stdout).read_line(&mut first).unwrap();
-    assert_eq!(first.trim_end(), sample_lines(1)[0]);
-    let output = consuming.wait();
+    let mut consumer = RunningCommand::start(meridian_command(&["consume", "s", "--endpoint", &server.endpoint()]));
+    let mut first_line = String::new();
+    let stdout = consumer.child().stdout.take().unwrap();
+    BufReader::with_capacity(64, stdout).read_line(&mut first_line).unwrap();
+    assert_eq!(first_line.trim_end(), sample_lines(1)[0]);
+    let output = consumer.wait();
     assert_eq!((exit_code(&output), stderr(&output).as_str()), (0, ""));
 }
 
@@ -488,9 +488,9 @@ fn cursor_resumes_after_last_event() {
     let server = FakeServer::start(8, 2);
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", sample_lines(300).join("\n"));
-    let keyed = ["publish", "s", "--file", path_str(&path), "--key-field", "plane"];
-    assert_eq!(exit_code(&run_against(&server, &keyed)), 0);
-    let mut received: Vec<String> = Vec::new();
+    let publish_args = ["publish", "s", "--file", path_str(&path), "--key-field", "plane"];
+    assert_eq!(exit_code(&run_against(&server, &publish_args)), 0);
+    let mut received_lines: Vec<String> = Vec::new();
     let mut from = "start".to_owned();
     loop {
         let output = run_against(
@@ -498,18 +498,18 @@ fn cursor_resumes_after_last_event() {
             &["consume", "s", "--limit", "77", "--until-caught-up", "--print-cursor", "--from", &from],
         );
         assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
-        let read: Vec<String> = stdout(&output).lines().map(str::to_owned).collect();
-        let ended = read.len() < 77;
-        received.extend(read);
+        let read_lines: Vec<String> = stdout(&output).lines().map(str::to_owned).collect();
+        let is_last_page = read_lines.len() < 77;
+        received_lines.extend(read_lines);
         from = stderr(&output).trim().to_owned();
-        if ended {
+        if is_last_page {
             break;
         }
     }
-    let mut sent = sample_lines(300);
-    received.sort();
-    sent.sort();
-    assert_eq!(received, sent);
+    let mut sent_lines = sample_lines(300);
+    received_lines.sort();
+    sent_lines.sort();
+    assert_eq!(received_lines, sent_lines);
 }
 
 #[test]
@@ -518,16 +518,16 @@ fn tail_prints_new_events_until_ctrl_c() {
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", "{\"late\":true}\n");
     let endpoint = server.endpoint();
-    let mut consuming =
-        RunningCommand::start(command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
-    let mut tail = BufReader::new(consuming.child().stdout.take().unwrap());
+    let mut consumer =
+        RunningCommand::start(meridian_command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
+    let mut tail = BufReader::new(consumer.child().stdout.take().unwrap());
     wait_until("the tail reads", || server.control.lock().subscriptions == 1);
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let mut line = String::new();
     tail.read_line(&mut line).unwrap();
     assert_eq!(line, "{\"late\":true}\n");
-    consuming.interrupt();
-    assert_eq!(exit_code(&consuming.wait()), 130);
+    consumer.interrupt();
+    assert_eq!(exit_code(&consumer.wait()), 130);
 }
 
 #[test]
@@ -537,20 +537,20 @@ fn prints_cursor_on_sigterm() {
     let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
-    let mut consuming =
-        RunningCommand::start(command(&["consume", "s", "--print-cursor", "--endpoint", &endpoint]));
-    let mut tail = BufReader::new(consuming.child().stdout.take().unwrap());
+    let mut consumer =
+        RunningCommand::start(meridian_command(&["consume", "s", "--print-cursor", "--endpoint", &endpoint]));
+    let mut tail = BufReader::new(consumer.child().stdout.take().unwrap());
     for _ in 0..3 {
         tail.read_line(&mut String::new()).unwrap();
     }
-    consuming.signal("TERM");
-    let output = consuming.wait();
+    consumer.signal("TERM");
+    let output = consumer.wait();
     // The process dies from SIGTERM as if it had not caught the signal.
     assert_eq!(output.status.signal(), Some(15), "{}", stderr(&output));
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
-    let rest = ["consume", "s", "--until-caught-up", "--from", stderr(&output).trim()].map(str::to_owned);
-    let rest = run_against(&server, &rest.each_ref().map(String::as_str));
-    assert_eq!(stdout(&rest), "1\n2\n3\n", "{}", stderr(&rest));
+    let resumed_consume = ["consume", "s", "--until-caught-up", "--from", stderr(&output).trim()].map(str::to_owned);
+    let resumed_consume = run_against(&server, &resumed_consume.each_ref().map(String::as_str));
+    assert_eq!(stdout(&resumed_consume), "1\n2\n3\n", "{}", stderr(&resumed_consume));
 }
 
 #[test]
@@ -566,16 +566,16 @@ fn until_caught_up_times_out_without_majority() {
 }
 
 #[test]
-fn prints_no_cursor_for_unwritten_output() {
+fn consume_prints_no_cursor_if_stdout_write_fails() {
     let server = FakeServer::start(18, 1);
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
     let mut consume =
-        command(&["consume", "s", "--until-caught-up", "--print-cursor", "--endpoint", &endpoint]);
-    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let output = consume.stdout(full).output().unwrap();
+        meridian_command(&["consume", "s", "--until-caught-up", "--print-cursor", "--endpoint", &endpoint]);
+    let dev_full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let output = consume.stdout(dev_full).output().unwrap();
     assert_eq!(exit_code(&output), 2, "{}", stderr(&output));
     assert!(stderr(&output).contains("cannot write to stdout"), "{}", stderr(&output));
     assert_eq!(stderr(&output).trim().lines().count(), 1, "no cursor: {}", stderr(&output));
@@ -584,27 +584,27 @@ fn prints_no_cursor_for_unwritten_output() {
 #[test]
 fn creates_shows_updates_and_deletes_streams() {
     let server = FakeServer::start(10, 1);
-    let created = run_against(
+    let create_output = run_against(
         &server,
         &["stream", "create", "t", "--partitions", "3", "--retention", "7d", "--label", "team=a", "--json"],
     );
-    assert_eq!(exit_code(&created), 0, "{}", stderr(&created));
+    assert_eq!(exit_code(&create_output), 0, "{}", stderr(&create_output));
     assert_eq!(
-        (&stdout_json(&created)["created"], &stdout_json(&created)["partitions"]),
+        (&stdout_json(&create_output)["created"], &stdout_json(&create_output)["partitions"]),
         (&true.into(), &3.into())
     );
-    let repeated =
+    let repeat_output =
         run_against(&server, &["stream", "create", "t", "-p", "3", "--retention", "7d", "--label", "team=a"]);
-    assert_eq!(exit_code(&repeated), 0);
-    assert!(stderr(&repeated).contains("already exists with these settings"), "{}", stderr(&repeated));
-    let other = run_against(&server, &["stream", "create", "t", "--partitions", "5"]);
-    assert_eq!(exit_code(&other), 3);
+    assert_eq!(exit_code(&repeat_output), 0);
+    assert!(stderr(&repeat_output).contains("already exists with these settings"), "{}", stderr(&repeat_output));
+    let conflict_output = run_against(&server, &["stream", "create", "t", "--partitions", "5"]);
+    assert_eq!(exit_code(&conflict_output), 3);
     let zero_partitions = run_against(&server, &["stream", "create", "u", "--partitions", "0"]);
     assert_eq!(exit_code(&zero_partitions), 2, "a limit, wherever it is checked");
     assert!(stderr(&zero_partitions).contains("BAD_PARTITION_COUNT"), "{}", stderr(&zero_partitions));
-    let changed =
+    let update_output =
         run_against(&server, &["stream", "update", "t", "--partitions", "6", "--no-retention", "--json"]);
-    assert_eq!(exit_code(&changed), 0, "{}", stderr(&changed));
+    assert_eq!(exit_code(&update_output), 0, "{}", stderr(&update_output));
     let stream = stdout_json(&run_against(&server, &["stream", "get", "t", "--json"]));
     assert_eq!((&stream["partitions"], &stream["labels"]["team"]), (&6.into(), &"a".into()));
     assert!(stream["retention_ms"].is_null());
@@ -652,15 +652,15 @@ fn previews_retention_and_trim_deletions() {
     assert!(
         preview.starts_with("would delete 3 events in us (received before 2") && preview.ends_with("Z)\n")
     );
-    let trimmed = || {
+    let trimmed_offset = || {
         let trim = server.bus.hooks(|hooks| hooks.trims.last().cloned())?;
         Cursor::from_bytes(&trim.before).unwrap().lanes().next().map(|(_, next)| next.0)
     };
-    assert_eq!(trimmed(), None);
+    assert_eq!(trimmed_offset(), None);
     assert!(output_of(&trim).contains("trimmed stream s"));
-    assert_eq!(trimmed(), Some(3));
-    let explained = stdout_json(&run_against(&server, &["stream", "explain", "s", "--json"]));
-    let lane = &explained[0]["lanes"][0];
+    assert_eq!(trimmed_offset(), Some(3));
+    let explain_json = stdout_json(&run_against(&server, &["stream", "explain", "s", "--json"]));
+    let lane = &explain_json[0]["lanes"][0];
     assert_eq!((&lane["first"], &lane["last"], &lane["going"]), (&3.into(), &Value::Null, &0.into()));
 }
 
@@ -762,9 +762,9 @@ fn lists_nodes_and_moves_shards() {
     let endpoints = format!("127.0.0.1:9,{}", nodes[1].endpoint());
     let run = |args: &[&str]| run(&[args, &["--endpoint", endpoints.as_str()]].concat());
 
-    let listed = run(&["node", "list", "--json"]);
-    assert_eq!(exit_code(&listed), 0, "{}", stderr(&listed));
-    let rows = stdout_json(&listed);
+    let list_output = run(&["node", "list", "--json"]);
+    assert_eq!(exit_code(&list_output), 0, "{}", stderr(&list_output));
+    let rows = stdout_json(&list_output);
     assert_eq!((&rows[0]["node"], &rows[1]["node"]), (&1.into(), &2.into()));
     assert_eq!((&rows[0]["live"], &rows[0]["region"]), (&true.into(), &"us".into()));
     assert!(stdout(&run(&["node", "list"])).contains("live"));
@@ -777,19 +777,19 @@ fn lists_nodes_and_moves_shards() {
     let table = stdout(&run(&["shard", "list"]));
     assert!(table.contains("us/15") && table.contains("none"), "{table}");
 
-    let moved = run(&["shard", "move", "--shard", "us/3", "--from", "1", "--to", "2"]);
-    assert_eq!(exit_code(&moved), 0, "{}", stderr(&moved));
+    let move_output = run(&["shard", "move", "--shard", "us/3", "--from", "1", "--to", "2"]);
+    assert_eq!(exit_code(&move_output), 0, "{}", stderr(&move_output));
     assert_eq!(exit_code(&run(&["node", "drain", "2"])), 0);
     assert_eq!(exit_code(&run(&["node", "drain", "2", "--undo"])), 0);
     assert_eq!(exit_code(&run(&["node", "remove", "2"])), 0);
     let add =
         ["node", "add", "9", "--region", "us", "--disk", "d9", "--peer", "h:2", "--client", "http://h:1"];
-    let added = run(&add);
+    let add_output = run(&add);
     assert_eq!(
-        (exit_code(&added), stderr(&added).contains("added node 9 to region us")),
+        (exit_code(&add_output), stderr(&add_output).contains("added node 9 to region us")),
         (0, true),
         "{}",
-        stderr(&added)
+        stderr(&add_output)
     );
     let requests = nodes[0].control.lock().placement.admin_requests.clone();
     assert_eq!(requests.last().unwrap(), "add 9 in us with d9 at http://h:2 http://h:1");
@@ -799,9 +799,9 @@ fn lists_nodes_and_moves_shards() {
         ["move Some((1, 1))/3 1 to 2", "drain 2 undo false", "drain 2 undo true", "remove 2"]
     );
 
-    let unknown = run(&["node", "remove", "7"]);
-    assert_eq!(exit_code(&unknown), 2);
-    assert!(stderr(&unknown).contains("there is no node 7"), "{}", stderr(&unknown));
+    let unknown_node_output = run(&["node", "remove", "7"]);
+    assert_eq!(exit_code(&unknown_node_output), 2);
+    assert!(stderr(&unknown_node_output).contains("there is no node 7"), "{}", stderr(&unknown_node_output));
     assert_eq!(exit_code(&run(&["shard", "move", "--shard", "sa/3", "--from", "1", "--to", "2"])), 2);
     assert_eq!(exit_code(&run(&["shard", "move", "--shard", "us/16", "--from", "1", "--to", "2"])), 2);
 }
@@ -827,19 +827,19 @@ fn accepts_node_names_and_repeated_moves() {
     assert!(table.contains("us-1,us-2\n") && table.contains("as reported by node us-1 (1)"), "{table}");
 
     let move_args = ["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "3", "--wait"];
-    let moved = run(&move_args);
+    let move_output = run(&move_args);
     assert_eq!(
-        (exit_code(&moved), stderr(&moved).contains("is now on node us-3 (3)")),
+        (exit_code(&move_output), stderr(&move_output).contains("is now on node us-3 (3)")),
         (0, true),
         "{}",
-        stderr(&moved)
+        stderr(&move_output)
     );
-    let repeated = run(&move_args);
+    let repeat_output = run(&move_args);
     assert_eq!(
-        (exit_code(&repeated), stderr(&repeated).contains("already")),
+        (exit_code(&repeat_output), stderr(&repeat_output).contains("already")),
         (0, true),
         "{}",
-        stderr(&repeated)
+        stderr(&repeat_output)
     );
     let same_node = run(&["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "us-2"]);
     assert_eq!(
@@ -850,19 +850,19 @@ fn accepts_node_names_and_repeated_moves() {
     );
 
     nodes[0].control.lock().placement.members = (0..16).map(|shard| (shard, [1, 3].into())).collect();
-    let drained = run(&["node", "drain", "us-3", "--wait"]);
+    let drain_output = run(&["node", "drain", "us-3", "--wait"]);
     assert_eq!(
-        (exit_code(&drained), stderr(&drained).contains("can be removed")),
+        (exit_code(&drain_output), stderr(&drain_output).contains("can be removed")),
         (0, true),
         "{}",
-        stderr(&drained)
+        stderr(&drain_output)
     );
-    let rejected = run(&["node", "drain", "us-9"]);
+    let rejected_output = run(&["node", "drain", "us-9"]);
     assert_eq!(
-        (exit_code(&rejected), stderr(&rejected).contains("us-1 (1), us-2 (2)")),
+        (exit_code(&rejected_output), stderr(&rejected_output).contains("us-1 (1), us-2 (2)")),
         (2, true),
         "{}",
-        stderr(&rejected)
+        stderr(&rejected_output)
     );
 }
 
@@ -872,7 +872,7 @@ fn reads_target_from_environment() {
     let dir = TempDir::new().unwrap();
     let cluster = write_cluster_file(&dir, &[("us", &server)]);
     let run_with_env = |variables: &[(&str, &str)], args: &[&str]| {
-        command(args).envs(variables.iter().copied()).output().unwrap()
+        meridian_command(args).envs(variables.iter().copied()).output().unwrap()
     };
     let endpoint = server.endpoint();
     let (nodes, file) = (("MERIDIAN_ENDPOINT", endpoint.as_str()), ("MERIDIAN_CLUSTER", path_str(&cluster)));
@@ -884,8 +884,8 @@ fn reads_target_from_environment() {
     );
     let no_target = ("MERIDIAN_ENDPOINT", "http://127.0.0.1:9");
     assert_eq!(exit_code(&run_with_env(&[no_target], &[&list[..], &["--endpoint", &endpoint]].concat())), 0);
-    let both = run_with_env(&[nodes, file], &list);
-    assert_eq!((exit_code(&both), stderr(&both).contains("both set")), (2, true), "{}", stderr(&both));
+    let conflict_output = run_with_env(&[nodes, file], &list);
+    assert_eq!((exit_code(&conflict_output), stderr(&conflict_output).contains("both set")), (2, true), "{}", stderr(&conflict_output));
     let region = run_with_env(&[nodes], &["stream", "list", "--region", "us"]);
     assert_eq!((exit_code(&region), stderr(&region).contains("--region")), (2, true), "{}", stderr(&region));
 }

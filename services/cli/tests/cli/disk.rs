@@ -8,29 +8,29 @@ use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
 
-const MERIDIAN: &str = env!("CARGO_BIN_EXE_meridian");
+const MERIDIAN_BINARY: &str = env!("CARGO_BIN_EXE_meridian");
 
-fn meridian(args: &[&str]) -> Output {
-    Command::new(MERIDIAN).args(args).stdin(Stdio::null()).output().unwrap()
+fn run_meridian(args: &[&str]) -> Output {
+    Command::new(MERIDIAN_BINARY).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
 /// Runs a command and asserts its exit code. Returns its stdout and stderr.
 fn run_expecting(code: i32, args: &[&str]) -> (String, String) {
-    let output = meridian(args);
+    let output = run_meridian(args);
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{args:?}: {stdout}{stderr}");
     (stdout, stderr)
 }
 
-fn json(args: &[&str], code: i32) -> Value {
+fn run_json(args: &[&str], code: i32) -> Value {
     serde_json::from_str(&run_expecting(code, args).0).unwrap()
 }
 
 /// Starts a single-node cluster in one process.
 fn start_cluster(dir: &str) -> Child {
     let args = ["dev", "--regions", "us", "--data", dir, "--until-stdin-ends"];
-    let mut dev = Command::new(MERIDIAN)
+    let mut dev = Command::new(MERIDIAN_BINARY)
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -68,14 +68,14 @@ fn inspects_disk_without_modifying_it() {
     // Check the disk while the node is writing to it.
     run_expecting(0, &["stream", "create", "noise", "--partitions", "8", "--cluster", &cluster]);
     std::fs::write(path_of("noise"), "{\"key\":\"a\",\"value\":\"some bytes\"}\n".repeat(50_000)).unwrap();
-    let mut publisher = Command::new(MERIDIAN);
+    let mut publisher = Command::new(MERIDIAN_BINARY);
     publisher.args(["publish", "noise", "--file", &path_of("noise"), "--cluster", &cluster]);
     publisher.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let (mut publisher, mut checks) = (publisher.spawn().unwrap(), 0);
-    while publisher.try_wait().unwrap().is_none() || checks == 0 {
-        let report = json(&["disk", "check", "--data", &node, "--json"], 0);
+    let (mut publisher, mut check_count) = (publisher.spawn().unwrap(), 0);
+    while publisher.try_wait().unwrap().is_none() || check_count == 0 {
+        let report = run_json(&["disk", "check", "--data", &node, "--json"], 0);
         assert_eq!((&report["verdict"], &report["starts"]), (&"ok".into(), &Value::Null), "{report}");
-        checks += 1;
+        check_count += 1;
     }
     assert!(publisher.wait().unwrap().success());
     let stdout = run_expecting(0, &["disk", "check", "--data", &node]).0;
@@ -92,7 +92,7 @@ fn inspects_disk_without_modifying_it() {
         snapshot_tree(Path::new(&node), &mut entries);
         entries
     };
-    let before = snapshot();
+    let initial_snapshot = snapshot();
     let (stdout, stderr) = run_expecting(0, &["disk", "check", "--config", &path_of("w/us-1/node.toml")]);
     assert!(stdout.ends_with("all data is intact; the node can start with this disk\n"), "{stdout}");
     assert_eq!(stderr, "");
@@ -101,24 +101,24 @@ fn inspects_disk_without_modifying_it() {
         page.contains("orders (") && page.contains("0..100") && page.contains("node 1 of region us"),
         "{page}"
     );
-    let output = json(&["disk", "inspect", "--data", &node, "--json"], 0);
+    let output = run_json(&["disk", "inspect", "--data", &node, "--json"], 0);
     assert_eq!((&output["node"], &output["running"], &output["boots"]), (&1.into(), &Value::Null, &1.into()));
     let lanes = output["volume"]["lanes"].as_array().unwrap();
     let lane = lanes.iter().find(|lane| lane["name"].as_str().unwrap().starts_with("orders (")).unwrap();
     assert_eq!((&lane["start"], &lane["end"], &lane["indexed"]), (&0.into(), &100.into(), &100.into()));
     let shard = lane["shard"].as_str().unwrap();
-    let rounds = run_expecting(0, &["disk", "inspect", "--data", &node, "--shard", shard, "--json"]).0;
-    let rounds: Vec<Value> = rounds.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let mut frames = rounds.iter().flat_map(|round| {
+    let write_rounds = run_expecting(0, &["disk", "inspect", "--data", &node, "--shard", shard, "--json"]).0;
+    let write_rounds: Vec<Value> = write_rounds.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let mut frames = write_rounds.iter().flat_map(|round| {
         let file = round["file"].as_u64().unwrap();
         round["entries"].as_array().unwrap().iter().map(move |entry| (file, entry))
     });
     let (file, frame) =
         frames.find(|(_, entry)| entry["stream"] == lane["stream"] && entry["events"] != 0).unwrap();
-    let (frame_offset, seq) = (frame["at"].as_u64().unwrap(), &frame["seq"]);
+    let (frame_byte_offset, seq) = (frame["at"].as_u64().unwrap(), &frame["seq"]);
     let page = run_expecting(0, &["disk", "inspect", "--data", &node, "--file", "1"]).0;
     assert!(page.contains(&format!("{shard} frame {seq}, ")), "{page}");
-    assert!(before == snapshot(), "inspection changes nothing");
+    assert!(initial_snapshot == snapshot(), "inspection changes nothing");
 
     for (args, expected) in [
         (["--data", &path_of("nowhere")], "nowhere does not exist"),
@@ -143,12 +143,12 @@ fn inspects_disk_without_modifying_it() {
         ("catalog", "the `catalog` directory is missing"),
         ("placement", "the `placement` directory is missing"),
     ] {
-        let (part, moved) = (Path::new(&node).join(part), path_of("aside"));
-        std::fs::rename(&part, &moved).unwrap();
+        let (part, moved_path) = (Path::new(&node).join(part), path_of("aside"));
+        std::fs::rename(&part, &moved_path).unwrap();
         let (stdout, stderr) = run_expecting(1, &["disk", "check", "--data", &node]);
         let output = stdout + &stderr;
         assert!(output.contains(expected) && !output.contains("the node can start"), "{output}");
-        std::fs::rename(&moved, &part).unwrap();
+        std::fs::rename(&moved_path, &part).unwrap();
     }
     run_expecting(0, &["disk", "check", "--data", &node]);
 
@@ -159,8 +159,8 @@ fn inspects_disk_without_modifying_it() {
         file.read_exact_at(&mut byte, path_of).unwrap();
         file.write_all_at(&[change(byte[0])], path_of).unwrap();
     };
-    change(&format!("volume/volume-{file:016x}.rounds"), frame_offset + 100, &|byte| byte ^ 1);
-    let report = json(&["disk", "check", "--data", &node, "--json"], 1);
+    change(&format!("volume/volume-{file:016x}.rounds"), frame_byte_offset + 100, &|byte| byte ^ 1);
+    let report = run_json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!((&report["starts"], &report["verdict"]), (&true.into(), &"problem".into()), "{report}");
     let page = run_expecting(1, &["disk", "check", "--data", &node]).0;
     assert!(
@@ -173,7 +173,7 @@ fn inspects_disk_without_modifying_it() {
     // Corrupt the `catalog/anchor` file, without which the node cannot start, and then both copies of the header in
     // `volume.meta`.
     change("catalog/anchor", 30, &|byte| !byte);
-    let report = json(&["disk", "check", "--data", &node, "--json"], 1);
+    let report = run_json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!(report["starts"], false, "{report}");
     assert!(
         run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("catalog: "),

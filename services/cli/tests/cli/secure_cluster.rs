@@ -23,9 +23,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A user with a private home directory.
-struct User(TempDir);
+struct TestUser(TempDir);
 
-impl User {
+impl TestUser {
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
         for (variable, _) in std::env::vars().filter(|(name, _)| name.starts_with("MERIDIAN_")) {
@@ -68,12 +68,12 @@ impl User {
 struct DevCluster(Child);
 
 impl DevCluster {
-    fn start(user: &User, dir: &Path, extra_args: &str) -> Self {
+    fn start(user: &TestUser, dir: &Path, extra_args: &str) -> Self {
         let log = dir.with_extension("log");
-        let out = std::fs::File::create(&log).unwrap();
+        let log_file = std::fs::File::create(&log).unwrap();
         let line = format!("dev --regions us,eu --data {}{extra_args} --until-stdin-ends", dir.display());
         let mut command = user.command(&line);
-        command.stdin(Stdio::piped()).stdout(out.try_clone().unwrap()).stderr(out);
+        command.stdin(Stdio::piped()).stdout(log_file.try_clone().unwrap()).stderr(log_file);
         let mut dev = Self(command.spawn().unwrap());
         let start = Instant::now();
         let read_log = || std::fs::read_to_string(&log).unwrap();
@@ -105,7 +105,7 @@ fn endpoint(cluster: &Path) -> String {
 
 #[test]
 fn cluster_file_is_enough_to_use_secure_cluster() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let dir: PathBuf = user.0.path().join("data");
     let cluster = dir.join("cluster.json");
     let with_cluster = |line: &str| format!("{line} --cluster {}", cluster.display());
@@ -130,10 +130,10 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
 
     // Missing TLS settings or credentials are reported immediately.
     let endpoint = endpoint(&cluster);
-    let plain = endpoint.replace("https", "http");
+    let plaintext_endpoint = endpoint.replace("https", "http");
     let ca = format!("--tls-ca {}", dir.join("pki/ca.crt").display());
     for (line, expected) in [
-        (format!("stream list --endpoint {plain}"), "plaintext; use https://"),
+        (format!("stream list --endpoint {plaintext_endpoint}"), "plaintext; use https://"),
         (format!("stream list --endpoint {endpoint}"), "--tls-ca"),
         (format!("stream list --endpoint {endpoint} {ca}"), "UNAUTHENTICATED"),
     ] {
@@ -147,8 +147,8 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     // An application with a client certificate, and a context for it.
     user.run_ok(&with_cluster("service-account create billing"));
     user.run_ok(&with_cluster("grant create service:billing publisher orders"));
-    let mistyped = user.run_err(&with_cluster("grant create service:biling publisher orders"));
-    assert!(mistyped.contains("(did you mean service:billing?)"), "{mistyped}");
+    let typo_error = user.run_err(&with_cluster("grant create service:biling publisher orders"));
+    assert!(typo_error.contains("(did you mean service:billing?)"), "{typo_error}");
     user.run_ok("pki issue service billing --dir data/pki");
     let identity_args = "--tls-cert data/pki/service-billing.crt --tls-key data/pki/service-billing.key";
     user.run_ok(&format!("context add billing --endpoint {endpoint} {ca} {identity_args}"));
@@ -170,8 +170,8 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     user.run_ok(&with_cluster("service-account create keeper"));
     user.run_ok(&with_cluster("grant create service:keeper developer shop/*"));
     user.run_ok(&with_cluster("api-key create service:keeper --file keeper.key"));
-    let created = user.run_ok(&with_cluster("stream create carts --api-key-file keeper.key"));
-    assert!(created.contains("tenant shop"), "{created}");
+    let create_output = user.run_ok(&with_cluster("stream create carts --api-key-file keeper.key"));
+    assert!(create_output.contains("tenant shop"), "{create_output}");
     assert!(
         user.run_ok(&with_cluster("stream list")).contains("orders"),
         "whoever has several means `default`"
@@ -179,17 +179,17 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
 
     // After a restart in another directory, the cluster is still secure without `--secure`.
     dev.stop();
-    let moved = user.0.path().join("moved");
-    std::fs::rename(&dir, &moved).unwrap();
-    let dev = DevCluster::start(&user, &moved, "");
-    let cluster = moved.join("cluster.json");
-    let verified = user.run_ok(&format!("verify orders --wait 30s --cluster {}", cluster.display()));
-    assert!(verified.contains("2 events"), "{verified}");
+    let moved_dir = user.0.path().join("moved");
+    std::fs::rename(&dir, &moved_dir).unwrap();
+    let dev = DevCluster::start(&user, &moved_dir, "");
+    let cluster = moved_dir.join("cluster.json");
+    let verify_output = user.run_ok(&format!("verify orders --wait 30s --cluster {}", cluster.display()));
+    assert!(verify_output.contains("2 events"), "{verify_output}");
     dev.stop();
 }
 
 /// Returns the name and contents of each file in a support bundle.
-fn unpack_bundle(user: &User, bundle: &str) -> Vec<(String, String)> {
+fn unpack_bundle(user: &TestUser, bundle: &str) -> Vec<(String, String)> {
     let target_dir = user.0.path().join(bundle).with_extension("d");
     std::fs::create_dir(&target_dir).unwrap();
     let tar = Command::new("tar")
@@ -238,7 +238,7 @@ fn collect_secrets(dir: &Path) -> Vec<String> {
 
 #[test]
 fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let dir: PathBuf = user.0.path().join("data");
     let cluster = dir.join("cluster.json");
     let with_cluster = |line: &str| format!("{line} --cluster {}", cluster.display());
@@ -267,22 +267,22 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     assert!(Command::new("sh").args(["-c", "kill -KILL \"$0\"", &pid]).status().unwrap().success());
     let result: serde_json::Value =
         serde_json::from_slice(&user.run(&with_cluster("check --json --skip development")).stdout).unwrap();
-    let first = &result["findings"][0];
+    let first_finding = &result["findings"][0];
     assert_eq!(
-        (&first["check"], &first["region"], &first["verdict"]),
+        (&first_finding["check"], &first_finding["region"], &first_finding["verdict"]),
         (&"nodes".into(), &"eu".into(), &"problem".into())
     );
 
-    let created = user.run_ok(&with_cluster("support-bundle --file b.tar.gz"));
-    assert_eq!(created, "b.tar.gz\n");
+    let create_output = user.run_ok(&with_cluster("support-bundle --file b.tar.gz"));
+    assert_eq!(create_output, "b.tar.gz\n");
     assert!(user.run_err(&with_cluster("support-bundle --file b.tar.gz")).contains("already exists"));
     user.run_ok(&with_cluster("support-bundle --file hidden.tar.gz --hide-names"));
-    let (files, hidden) = (unpack_bundle(&user, "b.tar.gz"), unpack_bundle(&user, "hidden.tar.gz"));
+    let (files, redacted_files) = (unpack_bundle(&user, "b.tar.gz"), unpack_bundle(&user, "hidden.tar.gz"));
     let secrets = collect_secrets(&dir);
     assert!(secrets.len() > 6, "{secrets:?}");
-    for (name, text) in files.iter().chain(&hidden) {
-        let leaked = secrets.iter().find(|secret| text.contains(secret.as_str()));
-        assert_eq!(leaked, None, "{name}");
+    for (name, text) in files.iter().chain(&redacted_files) {
+        let leaked_secret = secrets.iter().find(|secret| text.contains(secret.as_str()));
+        assert_eq!(leaked_secret, None, "{name}");
     }
     let file_text = |files: &[(String, String)], name: &str| {
         let entry = files.iter().find(|(file, _)| file.ends_with(name));
@@ -297,8 +297,8 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
         file_text(&files, "node-1/log.txt")
     );
     assert!(file_text(&files, "node-1/metrics.txt").contains("stream=\"paint-orders\""));
-    assert!(file_text(&hidden, "node-1/metrics.txt").contains("stream=\"stream-"));
-    assert!(hidden.iter().all(|(_, text)| !text.contains("paint-orders")));
+    assert!(file_text(&redacted_files, "node-1/metrics.txt").contains("stream=\"stream-"));
+    assert!(redacted_files.iter().all(|(_, text)| !text.contains("paint-orders")));
     for json in ["check", "world", "lag", "nodes", "shards", "node-1/node"] {
         let text = file_text(&files, &format!("{json}.json"));
         assert!(serde_json::from_str::<serde_json::Value>(&text).is_ok(), "{text}");

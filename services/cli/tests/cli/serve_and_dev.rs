@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-const MERIDIAN: &str = env!("CARGO_BIN_EXE_meridian");
+const MERIDIAN_BINARY: &str = env!("CARGO_BIN_EXE_meridian");
 const BAD_INPUT_EXIT_CODE: i32 = 2;
 
-fn meridian(args: &[&str]) -> Output {
-    Command::new(MERIDIAN).args(args).stdin(Stdio::null()).output().unwrap()
+fn run_meridian(args: &[&str]) -> Output {
+    Command::new(MERIDIAN_BINARY).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
 /// Runs a command that must be rejected and returns its stderr.
 fn run_rejected(args: &[&str]) -> String {
-    let output = meridian(args);
+    let output = run_meridian(args);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(BAD_INPUT_EXIT_CODE), "{args:?}: {stderr}");
     stderr
@@ -39,7 +39,7 @@ impl DevCluster {
         let log = std::fs::File::create(dir.with_extension("out")).unwrap();
         let data = dir.to_str().unwrap();
         let args = ["dev", "--regions", "us", "--data", data, "--processes"];
-        let process = Command::new(MERIDIAN)
+        let process = Command::new(MERIDIAN_BINARY)
             .args(args)
             .args(extra)
             // Stdin closes when the test process exits for any reason.
@@ -58,7 +58,7 @@ impl DevCluster {
         dev
     }
 
-    fn pid(&self) -> u32 {
+    fn node_pid(&self) -> u32 {
         let text = std::fs::read(self.dir.join("cluster.json")).unwrap();
         let json: serde_json::Value = serde_json::from_slice(&text).unwrap();
         u32::try_from(json["regions"][0]["nodes"][0]["pid"].as_u64().unwrap()).unwrap()
@@ -70,7 +70,7 @@ impl DevCluster {
 
     /// Sends SIGTERM to `meridian dev` and waits for it to exit.
     fn stop(&mut self) {
-        signal("TERM", self.process.id());
+        send_signal("TERM", self.process.id());
         assert!(self.process.wait().unwrap().success(), "{}", self.output());
     }
 }
@@ -83,7 +83,7 @@ impl Drop for DevCluster {
     }
 }
 
-fn signal(name: &str, pid: u32) {
+fn send_signal(name: &str, pid: u32) {
     // Use the shell builtin, because not every machine has a `kill` binary.
     let kill = ["-c", "kill -\"$0\" \"$1\"", name, &pid.to_string()];
     assert!(Command::new("sh").args(kill).status().unwrap().success());
@@ -103,10 +103,10 @@ fn startup_errors_name_their_cause() {
     let config = data_dir.join("us-1/node.toml");
     let file = config.to_str().unwrap().to_owned();
 
-    let busy = run_rejected(&["serve", "--config", &file]);
-    assert!(busy.contains("in use by process"), "{busy}");
-    let busy = run_rejected(&["dev", "--data", data_dir.to_str().unwrap()]);
-    assert!(busy.contains("in use by process"), "{busy}");
+    let in_use_error = run_rejected(&["serve", "--config", &file]);
+    assert!(in_use_error.contains("in use by process"), "{in_use_error}");
+    let in_use_error = run_rejected(&["dev", "--data", data_dir.to_str().unwrap()]);
+    assert!(in_use_error.contains("in use by process"), "{in_use_error}");
     dev.stop();
 
     let text = std::fs::read_to_string(&config).unwrap();
@@ -147,12 +147,12 @@ fn killed_node_restarts_manually_or_with_respawn() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("world");
     let mut dev = DevCluster::start(&data_dir, &[]);
-    let first = dev.pid();
-    signal("KILL", first);
+    let first_pid = dev.node_pid();
+    send_signal("KILL", first_pid);
     wait_until("dev says so", || dev.output().contains("us-1: died: signal: 9"));
     assert_eq!(dev.process.try_wait().unwrap(), None, "dev outlives its nodes");
     let config = data_dir.join("us-1/node.toml");
-    let mut manual_node = Command::new(MERIDIAN)
+    let mut manual_node = Command::new(MERIDIAN_BINARY)
         // Stdin closes when this test ends, even by a failure.
         .args(["serve", "--config", config.to_str().unwrap(), "--until-stdin-ends"])
         .stdin(Stdio::piped())
@@ -161,39 +161,39 @@ fn killed_node_restarts_manually_or_with_respawn() {
         .unwrap();
     let cluster = data_dir.join("cluster.json");
     let list = ["stream", "list", "--timeout", "30s", "--cluster", cluster.to_str().unwrap()];
-    assert!(meridian(&list).status.success(), "same ports, same data");
+    assert!(run_meridian(&list).status.success(), "same ports, same data");
     // `meridian dev` stops only the nodes that it started.
     dev.stop();
     assert_eq!(manual_node.try_wait().unwrap(), None);
-    signal("TERM", manual_node.id());
+    send_signal("TERM", manual_node.id());
     assert!(manual_node.wait().unwrap().success(), "SIGTERM drains and ends in order");
 
     let mut dev = DevCluster::start(&data_dir, &["--respawn"]);
-    let second = dev.pid();
-    signal("KILL", second);
-    wait_until("cluster.json names the new process", || dev.pid() != second);
-    let third = dev.pid();
-    assert!(is_running(third));
+    let second_pid = dev.node_pid();
+    send_signal("KILL", second_pid);
+    wait_until("cluster.json names the new process", || dev.node_pid() != second_pid);
+    let respawned_pid = dev.node_pid();
+    assert!(is_running(respawned_pid));
     dev.stop();
-    assert!(!is_running(third), "the nodes stop with dev");
+    assert!(!is_running(respawned_pid), "the nodes stop with dev");
 }
 
 #[test]
 fn dev_stops_cleanly_when_stdin_closes() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(&dir.path().join("world"), &[]);
-    let node = dev.pid();
+    let node_pid = dev.node_pid();
     drop(dev.process.stdin.take());
     assert!(dev.process.wait().unwrap().success(), "{}", dev.output());
-    assert!(!is_running(node), "the nodes stop with dev");
+    assert!(!is_running(node_pid), "the nodes stop with dev");
 }
 
 #[test]
 fn node_exits_when_dev_is_killed() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(&dir.path().join("world"), &[]);
-    let node = dev.pid();
+    let node_pid = dev.node_pid();
     dev.process.kill().unwrap();
     dev.process.wait().unwrap();
-    wait_until("the node ends too", || !is_running(node));
+    wait_until("the node ends too", || !is_running(node_pid));
 }

@@ -21,15 +21,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ELLIPSIS: &str = "…";
 
 /// A command on a page, with its sample output.
-struct Step<'a> {
+struct TutorialStep<'a> {
     command: &'a str,
-    sample: Vec<&'a str>,
+    sample_output: Vec<&'a str>,
     any_order: bool,
     retry: bool,
     exit_code: i32,
 }
 
-fn parse_steps(page: &str) -> Vec<Step<'_>> {
+fn parse_steps(page: &str) -> Vec<TutorialStep<'_>> {
     let mut steps = Vec::new();
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
@@ -40,14 +40,14 @@ fn parse_steps(page: &str) -> Vec<Step<'_>> {
         }
         for line in lines.by_ref().take_while(|line| *line != "```") {
             match line.strip_prefix("$ ") {
-                Some(command) => steps.push(Step {
+                Some(command) => steps.push(TutorialStep {
                     command,
-                    sample: Vec::new(),
+                    sample_output: Vec::new(),
                     any_order: options.contains(&"any-order"),
                     retry: options.contains(&"retry"),
                     exit_code: i32::from(options.contains(&"exit-1")),
                 }),
-                None => steps.last_mut().expect("a block starts with a command").sample.push(line),
+                None => steps.last_mut().expect("a block starts with a command").sample_output.push(line),
             }
         }
     }
@@ -57,15 +57,15 @@ fn parse_steps(page: &str) -> Vec<Step<'_>> {
 /// Collapses whitespace, and masks addresses, directories, PIDs, stream ids, digests, durations and rates.
 fn normalise(line: &str) -> String {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let mut masked = Vec::new();
+    let mut masked_words = Vec::new();
     for (index, &word) in words.iter().enumerate() {
-        let previous = words[..index].last().copied().unwrap_or_default();
-        let next = words.get(index + 1).copied().unwrap_or_default();
+        let previous_word = words[..index].last().copied().unwrap_or_default();
+        let next_word = words.get(index + 1).copied().unwrap_or_default();
         let is_number = word.starts_with(|first: char| first.is_ascii_digit());
         let is_digest = word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let is_measured = is_number && (is_time_unit(next) || next == "per");
-        let is_id = is_number && (previous == "(id" || next.starts_with('/'));
-        masked.push(match word.rsplit_once("/data/") {
+        let is_measured = is_number && (is_time_unit(next_word) || next_word == "per");
+        let is_id = is_number && (previous_word == "(id" || next_word.starts_with('/'));
+        masked_words.push(match word.rsplit_once("/data/") {
             Some((_, file)) => file,
             None if word.starts_with("http://")
                 || is_digest
@@ -78,7 +78,7 @@ fn normalise(line: &str) -> String {
             None => word,
         });
     }
-    masked.join(" ")
+    masked_words.join(" ")
 }
 
 fn is_time_unit(word: &str) -> bool {
@@ -95,11 +95,11 @@ fn lines_match(sample: &[String], actual: &[String]) -> bool {
     }
 }
 
-fn output_matches(step: &Step<'_>, stdout: &str, stderr: &str) -> bool {
+fn output_matches(step: &TutorialStep<'_>, stdout: &str, stderr: &str) -> bool {
     // A busy machine adds progress notices to stderr, so its lines are optional.
     let stderr: Vec<String> = stderr.lines().map(normalise).collect();
     let mut sample: Vec<String> =
-        step.sample.iter().copied().map(normalise).filter(|line| !stderr.contains(line)).collect();
+        step.sample_output.iter().copied().map(normalise).filter(|line| !stderr.contains(line)).collect();
     let mut actual: Vec<String> = stdout.lines().map(normalise).collect();
     if step.any_order {
         sample.sort();
@@ -157,28 +157,28 @@ struct Shell {
     exports: Vec<String>,
     /// Maps each example PID in the tutorial to the PID of the real node.
     pids: HashMap<String, String>,
-    started: usize,
+    spawn_count: usize,
     directory: TempDir,
 }
 
 impl Shell {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        Self { servers: Vec::new(), exports: Vec::new(), pids: HashMap::new(), started: 0, directory }
+        Self { servers: Vec::new(), exports: Vec::new(), pids: HashMap::new(), spawn_count: 0, directory }
     }
 
     fn spawn(&mut self, command: &str) -> Process {
-        self.started += 1;
-        let stdout = self.directory.path().join(format!("{}.stdout", self.started));
+        self.spawn_count += 1;
+        let stdout = self.directory.path().join(format!("{}.stdout", self.spawn_count));
         let stderr = stdout.with_extension("stderr");
-        let binaries = Path::new(env!("CARGO_BIN_EXE_meridian")).parent().unwrap();
+        let bin_dir = Path::new(env!("CARGO_BIN_EXE_meridian")).parent().unwrap();
         let child = Command::new("bash")
             .args(["-e", "-o", "pipefail", "-c", &format!("{}\n{command}", self.exports.join("\n"))])
             .current_dir(self.directory.path())
             // Keeps the developer's own contexts and MERIDIAN_* variables out of the test.
             .env_clear()
             .env("HOME", self.directory.path())
-            .env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()))
+            .env("PATH", format!("{}:{}", bin_dir.display(), std::env::var("PATH").unwrap()))
             .stdin(Stdio::piped())
             .stdout(File::create(&stdout).unwrap())
             .stderr(File::create(&stderr).unwrap())
@@ -187,7 +187,7 @@ impl Shell {
         Process { child, stdout, stderr }
     }
 
-    fn run(&mut self, step: &Step<'_>) {
+    fn run(&mut self, step: &TutorialStep<'_>) {
         if step.command.starts_with("export ") {
             self.exports.push(step.command.to_owned());
         } else if step.command.starts_with("meridian dev") || step.command.starts_with("meridian serve") {
@@ -201,7 +201,7 @@ impl Shell {
         }
     }
 
-    fn start_server(&mut self, step: &Step<'_>) {
+    fn start_server(&mut self, step: &TutorialStep<'_>) {
         // Without --base-port, `meridian dev` reserves free ports for as long as it runs.
         let command = step.command.trim_end_matches(" &").replace(" --base-port 7401", "");
         // Stdin closes when the test exits for any reason, so no server outlives it.
@@ -210,14 +210,14 @@ impl Shell {
             let is_ready = |stdout: &str| stdout.ends_with("cluster.json\n");
             server.wait(&command, Instant::now() + STEP_TIMEOUT, is_ready);
             let (stdout, stderr) = server.output();
-            assert!(output_matches(step, &stdout, &stderr), "{}", mismatch(step, &stdout, &stderr));
+            assert!(output_matches(step, &stdout, &stderr), "{}", describe_mismatch(step, &stdout, &stderr));
             self.pids
-                .extend(node_pids(step.sample.iter().copied()).into_iter().zip(node_pids(stdout.lines())));
+                .extend(node_pids(step.sample_output.iter().copied()).into_iter().zip(node_pids(stdout.lines())));
         }
         self.servers.push(server);
     }
 
-    fn run_to_completion(&mut self, step: &Step<'_>, command: &str) {
+    fn run_to_completion(&mut self, step: &TutorialStep<'_>, command: &str) {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let mut process = self.spawn(command);
@@ -229,16 +229,16 @@ impl Shell {
             std::thread::sleep(POLL_INTERVAL);
             // Leaves time for one more attempt, so that a stale sample is reported as a mismatch and not as a timeout.
             let may_retry = step.retry && Instant::now() + STEP_TIMEOUT / 2 < deadline;
-            assert!(may_retry, "exit code {code:?}\n{}", mismatch(step, &stdout, &stderr));
+            assert!(may_retry, "exit code {code:?}\n{}", describe_mismatch(step, &stdout, &stderr));
         }
     }
 }
 
-fn mismatch(step: &Step<'_>, stdout: &str, stderr: &str) -> String {
+fn describe_mismatch(step: &TutorialStep<'_>, stdout: &str, stderr: &str) -> String {
     format!(
         "$ {}\n--- page\n{}\n--- stdout\n{stdout}--- stderr\n{stderr}",
         step.command,
-        step.sample.join("\n")
+        step.sample_output.join("\n")
     )
 }
 

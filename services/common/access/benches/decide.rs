@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use meridian_access::{Grant, Grants, Permission, PrincipalName, Resource, Role};
 
-const ACCOUNTS: usize = 10_000;
-const GRANTS: usize = 100_000;
-const ROUNDS: usize = 1_000_000;
+const ACCOUNT_COUNT: usize = 10_000;
+const GRANT_COUNT: usize = 100_000;
+const DECISION_COUNT: usize = 1_000_000;
 
 fn account(number: usize) -> PrincipalName {
     format!("service:account-{number:05}").parse().expect("a name")
@@ -19,25 +19,25 @@ fn stream(number: usize, suffix: &str) -> Resource {
 
 fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources: &[Resource]) {
     let start = Instant::now();
-    let mut allowed = 0;
-    for round in 0..ROUNDS {
+    let mut allowed_count = 0;
+    for iteration in 0..DECISION_COUNT {
         // A large stride keeps consecutive lookups from hitting the same cached entries.
-        let index = round * 7919;
+        let index = iteration * 7919;
         let (principal, resource) =
             (&principals[index % principals.len()], &resources[index % resources.len()]);
-        allowed += usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
+        allowed_count += usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
     }
-    let per_decision = start.elapsed() / u32::try_from(ROUNDS).expect("DECISION_COUNT fits in u32");
-    println!("{label}: {per_decision:?} a decision, {allowed} of {ROUNDS} allowed");
+    let per_decision = start.elapsed() / u32::try_from(DECISION_COUNT).expect("DECISION_COUNT fits in u32");
+    println!("{label}: {per_decision:?} a decision, {allowed_count} of {DECISION_COUNT} allowed");
 }
 
 fn main() {
-    let principals: Vec<PrincipalName> = (0..ACCOUNTS).map(account).collect();
-    let resources: Vec<Resource> = (0..GRANTS).map(|number| stream(number, "")).collect();
+    let principals: Vec<PrincipalName> = (0..ACCOUNT_COUNT).map(account).collect();
+    let resources: Vec<Resource> = (0..GRANT_COUNT).map(|number| stream(number, "")).collect();
     let mut grants = Grants::default();
-    for number in 0..GRANTS {
+    for number in 0..GRANT_COUNT {
         let resource = if number % 2 == 0 { resources[number].clone() } else { stream(number, "*") };
-        let principal = principals[number % ACCOUNTS].clone();
+        let principal = principals[number % ACCOUNT_COUNT].clone();
         grants.insert(&Grant { principal, resource, role: Role::Publisher });
     }
     measure("10 grants an account", &grants, &principals, &resources);

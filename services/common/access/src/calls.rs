@@ -54,7 +54,7 @@ impl RpcMethod {
     }
 
     /// Returns the display name, such as `StreamService.CreateStream`.
-    pub fn name(&self) -> String {
+    pub fn display_name(&self) -> String {
         self.path.trim_start_matches("/meridian.v1.").replace('/', ".")
     }
 }
@@ -88,20 +88,20 @@ mod tests {
 
     #[test]
     fn table_lists_every_client_rpc_once() {
-        let set = FileDescriptorSet::decode(CLIENT_DESCRIPTORS).unwrap();
-        let mut served = BTreeSet::new();
-        for file in &set.file {
+        let descriptor_set = FileDescriptorSet::decode(CLIENT_DESCRIPTORS).unwrap();
+        let mut served_paths = BTreeSet::new();
+        for file in &descriptor_set.file {
             for service in &file.service {
                 let path = |method: &str| format!("/{}.{}/{method}", file.package(), service.name());
-                served.extend(service.method.iter().map(|method| path(method.name())));
+                served_paths.extend(service.method.iter().map(|method| path(method.name())));
             }
         }
-        let listed: BTreeSet<String> = CALLS.iter().map(|call| call.path.to_owned()).collect();
-        assert_eq!(listed.len(), CALLS.len(), "a call has one line");
-        let missing: Vec<_> = served.difference(&listed).collect();
-        assert!(missing.is_empty(), "add `option (access)` to these methods in proto/: {missing:?}");
-        let unserved: Vec<_> = listed.difference(&served).collect();
-        assert!(unserved.is_empty(), "nobody serves these: {unserved:?}");
+        let listed_paths: BTreeSet<String> = CALLS.iter().map(|call| call.path.to_owned()).collect();
+        assert_eq!(listed_paths.len(), CALLS.len(), "a call has one line");
+        let unlisted_paths: Vec<_> = served_paths.difference(&listed_paths).collect();
+        assert!(unlisted_paths.is_empty(), "add `option (access)` to these methods in proto/: {unlisted_paths:?}");
+        let unserved_paths: Vec<_> = listed_paths.difference(&served_paths).collect();
+        assert!(unserved_paths.is_empty(), "nobody serves these: {unserved_paths:?}");
     }
 
     /// Fails until each new RPC is either audited or given a read-only verb. Group heartbeats and commits count as
@@ -125,7 +125,7 @@ mod tests {
             "Receive",
         ];
         for call in CALLS {
-            let name = call.name();
+            let name = call.display_name();
             let method = name.split_once('.').expect("the name has the form Service.Method").1;
             // `Settle` changes only leases, not settings.
             let is_unaudited =

@@ -128,7 +128,7 @@ fn required_permission(permission: Permission, resource: &Resource) -> Option<Pe
 }
 
 /// Whether the resource is the stream `system/usage` or one of its groups.
-fn is_usage(resource: &Resource) -> bool {
+fn is_usage_stream(resource: &Resource) -> bool {
     matches!(resource, Resource::Stream(tenant, stream) | Resource::Group(tenant, stream, _)
         if tenant.is_system() && stream.as_str() == USAGE_STREAM)
 }
@@ -145,15 +145,15 @@ struct PrincipalGrants(NameTree<PathRoles>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct PathRoles {
     /// Roles on the stream or group with exactly this path.
-    exact: RoleSet,
+    exact_roles: RoleSet,
     /// Roles on every resource whose path has this path as a prefix.
-    prefix: RoleSet,
+    prefix_roles: RoleSet,
 }
 
 /// Maximum length of a stream's path: two names and a separator.
-const STREAM_PATH_BYTES: usize = 2 * NAME_BYTES + 1;
+const MAX_STREAM_PATH_BYTES: usize = 2 * NAME_BYTES + 1;
 /// Maximum length of a group's path: a stream's path, a separator and the group's name.
-const GROUP_PATH_BYTES: usize = STREAM_PATH_BYTES + 1 + NAME_BYTES;
+const MAX_GROUP_PATH_BYTES: usize = MAX_STREAM_PATH_BYTES + 1 + NAME_BYTES;
 
 /// Calls `f` with a resource's path: `TENANT/`, `TENANT/NAME`, `TENANT/NAME@GROUP`, or empty for the cluster.
 fn with_path<T>(resource: &Resource, f: impl FnOnce(&[u8]) -> T) -> T {
@@ -168,7 +168,7 @@ fn with_path<T>(resource: &Resource, f: impl FnOnce(&[u8]) -> T) -> T {
 }
 
 fn with_stream_path<T>(tenant: &TenantName, name: &str, f: impl FnOnce(&[u8]) -> T) -> T {
-    with_joined::<STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], f)
+    with_joined::<MAX_STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], f)
 }
 
 /// Calls `f` with a group's path. An empty `group` gives the prefix of all groups of the stream.
@@ -178,7 +178,7 @@ fn with_group_path<T>(
     group: &str,
     f: impl FnOnce(&[u8]) -> T,
 ) -> T {
-    with_joined::<GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], f)
+    with_joined::<MAX_GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], f)
 }
 
 /// Calls `f` with the concatenated parts, without allocating.
@@ -208,16 +208,16 @@ impl Grants {
     }
 
     fn update_roles(&mut self, grant: &Grant, change: impl Fn(RoleSet) -> RoleSet) -> bool {
-        let before = self.roles_on(&grant.principal, &grant.resource);
-        let after = change(before);
-        if before == after {
+        let old_roles = self.roles_on(&grant.principal, &grant.resource);
+        let new_roles = change(old_roles);
+        if old_roles == new_roles {
             return false;
         }
         let is_exact = is_exact(&grant.resource);
-        self.0.update(grant.principal.as_str().as_bytes(), |granted| {
+        self.0.update(grant.principal.as_str().as_bytes(), |principal_grants| {
             with_path(&grant.resource, |path| {
-                granted.0.update(path, |path_roles| {
-                    *(if is_exact { &mut path_roles.exact } else { &mut path_roles.prefix }) = after
+                principal_grants.0.update(path, |path_roles| {
+                    *(if is_exact { &mut path_roles.exact_roles } else { &mut path_roles.prefix_roles }) = new_roles
                 });
             });
         });
@@ -226,10 +226,10 @@ impl Grants {
 
     /// Returns the roles granted directly on `resource`.
     fn roles_on(&self, principal: &PrincipalName, resource: &Resource) -> RoleSet {
-        let granted = self.0.get(principal.as_str().as_bytes());
-        let path_roles = granted.and_then(|granted| with_path(resource, |path| granted.0.get(path).copied()));
+        let principal_grants = self.0.get(principal.as_str().as_bytes());
+        let path_roles = principal_grants.and_then(|principal_grants| with_path(resource, |path| principal_grants.0.get(path).copied()));
         let path_roles = path_roles.unwrap_or_default();
-        if is_exact(resource) { path_roles.exact } else { path_roles.prefix }
+        if is_exact(resource) { path_roles.exact_roles } else { path_roles.prefix_roles }
     }
 
     /// Whether this exact grant exists.
@@ -239,7 +239,7 @@ impl Grants {
 
     /// Removes all grants of a principal.
     pub fn remove_principal(&mut self, principal: &PrincipalName) {
-        self.0.update(principal.as_str().as_bytes(), |granted| *granted = PrincipalGrants::default());
+        self.0.update(principal.as_str().as_bytes(), |principal_grants| *principal_grants = PrincipalGrants::default());
     }
 
     /// Removes all grants within a tenant, so that a new tenant of the same name starts without any.
@@ -261,25 +261,25 @@ impl Grants {
         permission: Permission,
         resource: &Resource,
     ) -> Result<(), AccessDenied> {
-        let required = required_permission(permission, resource);
-        let granted = self.0.get(principal.as_str().as_bytes());
-        let is_granted = |required| {
-            granted.is_some_and(|granted| {
-                granted.effective_roles(resource).allows(required)
-                    || granted.allows_via_group(required, resource)
+        let needed_permission = required_permission(permission, resource);
+        let principal_grants = self.0.get(principal.as_str().as_bytes());
+        let is_granted = |needed_permission| {
+            principal_grants.is_some_and(|principal_grants| {
+                principal_grants.effective_roles(resource).allows(needed_permission)
+                    || principal_grants.allows_via_group(needed_permission, resource)
             })
         };
-        if required.is_some_and(is_granted) {
+        if needed_permission.is_some_and(is_granted) {
             return Ok(());
         }
-        let can_manage_billing = |granted: &PrincipalGrants| {
-            granted.effective_roles(&Resource::Cluster).allows(Permission::ManageBilling)
+        let can_manage_billing = |principal_grants: &PrincipalGrants| {
+            principal_grants.effective_roles(&Resource::Cluster).allows(Permission::ManageBilling)
         };
-        if permission == Permission::Consume && is_usage(resource) && granted.is_some_and(can_manage_billing)
+        if permission == Permission::Consume && is_usage_stream(resource) && principal_grants.is_some_and(can_manage_billing)
         {
             return Ok(());
         }
-        let permission = required.unwrap_or(permission);
+        let permission = needed_permission.unwrap_or(permission);
         let resource = match resource {
             _ if permission == Permission::ManageBilling => Resource::Cluster,
             // Name the stream in the error, because this permission cannot be granted on a single group.
@@ -293,11 +293,11 @@ impl Grants {
 
     /// Whether a principal has any role on any resource in a tenant.
     pub fn has_any_in(&self, principal: &PrincipalName, tenant: &TenantName) -> bool {
-        let granted = self.0.get(principal.as_str().as_bytes());
+        let principal_grants = self.0.get(principal.as_str().as_bytes());
         let has_tenant_grant =
-            |granted: &PrincipalGrants| with_stream_path(tenant, "", |path| granted.0.has_prefix(path));
-        granted.is_some_and(|granted| {
-            !granted.effective_roles(&Resource::Cluster).is_empty() || has_tenant_grant(granted)
+            |principal_grants: &PrincipalGrants| with_stream_path(tenant, "", |path| principal_grants.0.has_prefix(path));
+        principal_grants.is_some_and(|principal_grants| {
+            !principal_grants.effective_roles(&Resource::Cluster).is_empty() || has_tenant_grant(principal_grants)
         })
     }
 
@@ -308,36 +308,36 @@ impl Grants {
         permission: Permission,
         tenant: &TenantName,
     ) -> bool {
-        let allows = |path_roles: &PathRoles| path_roles.exact.union(path_roles.prefix).allows(permission);
-        self.0.get(principal.as_str().as_bytes()).is_some_and(|granted| {
-            granted.effective_roles(&Resource::Cluster).allows(permission)
-                || with_stream_path(tenant, "", |path| granted.0.any(path, &allows))
+        let allows = |path_roles: &PathRoles| path_roles.exact_roles.union(path_roles.prefix_roles).allows(permission);
+        self.0.get(principal.as_str().as_bytes()).is_some_and(|principal_grants| {
+            principal_grants.effective_roles(&Resource::Cluster).allows(permission)
+                || with_stream_path(tenant, "", |path| principal_grants.0.any_with_prefix(path, &allows))
         })
     }
 
     /// Returns the tenants in which a principal has a grant, or `None` if it has a cluster-wide grant, which covers all
     /// tenants.
     pub fn tenants_of(&self, principal: &PrincipalName) -> Option<Vec<TenantName>> {
-        let Some(granted) = self.0.get(principal.as_str().as_bytes()) else { return Some(Vec::new()) };
-        let is_cluster_wide = !granted.effective_roles(&Resource::Cluster).is_empty();
+        let Some(principal_grants) = self.0.get(principal.as_str().as_bytes()) else { return Some(Vec::new()) };
+        let is_cluster_wide = !principal_grants.effective_roles(&Resource::Cluster).is_empty();
         (!is_cluster_wide)
-            .then(|| granted.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect())
+            .then(|| principal_grants.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// Returns a principal's grants in sorted order.
     pub fn for_principal(&self, principal: &PrincipalName) -> Vec<Grant> {
-        self.0.get(principal.as_str().as_bytes()).map(|granted| granted.grants(principal)).unwrap_or_default()
+        self.0.get(principal.as_str().as_bytes()).map(|principal_grants| principal_grants.grants(principal)).unwrap_or_default()
     }
 
     /// Iterates over the grants in sorted order, beginning after `start_after` if it is given.
-    pub fn iter_after<'a>(&'a self, after: Option<&'a Grant>) -> impl Iterator<Item = Grant> + 'a {
+    pub fn iter_after<'a>(&'a self, start_after: Option<&'a Grant>) -> impl Iterator<Item = Grant> + 'a {
         let principals =
-            self.0.entries().into_iter().filter_map(|(name, granted)| Some((name.parse().ok()?, granted)));
-        let from = principals.skip_while(move |(name, _): &(PrincipalName, _)| {
-            after.is_some_and(|after| *name < after.principal)
+            self.0.entries().into_iter().filter_map(|(name, principal_grants)| Some((name.parse().ok()?, principal_grants)));
+        let remaining_principals = principals.skip_while(move |(name, _): &(PrincipalName, _)| {
+            start_after.is_some_and(|start_after| *name < start_after.principal)
         });
-        from.flat_map(|(principal, granted)| granted.grants(&principal))
-            .filter(move |grant| after.is_none_or(|after| grant > after))
+        remaining_principals.flat_map(|(principal, principal_grants)| principal_grants.grants(&principal))
+            .filter(move |grant| start_after.is_none_or(|start_after| grant > start_after))
     }
 }
 
@@ -348,15 +348,15 @@ impl PrincipalGrants {
         let mut roles = RoleSet::default();
         with_path(resource, |path| {
             self.0.visit_prefixes(path, |path_roles, is_full_path| {
-                roles = roles.union(path_roles.prefix);
+                roles = roles.union(path_roles.prefix_roles);
                 if is_full_path && is_exact {
-                    roles = roles.union(path_roles.exact);
+                    roles = roles.union(path_roles.exact_roles);
                 }
             });
         });
         if let Resource::Group(tenant, stream, _) = resource {
             let path_roles = with_stream_path(tenant, stream.as_str(), |path| self.0.get(path).copied());
-            roles = roles.union(path_roles.unwrap_or_default().exact);
+            roles = roles.union(path_roles.unwrap_or_default().exact_roles);
         }
         roles
     }
@@ -365,9 +365,9 @@ impl PrincipalGrants {
     /// read their stream.
     fn allows_via_group(&self, permission: Permission, resource: &Resource) -> bool {
         let Resource::Stream(tenant, stream) = resource else { return false };
-        let allows = |path_roles: &PathRoles| path_roles.exact.allows(permission);
+        let allows = |path_roles: &PathRoles| path_roles.exact_roles.allows(permission);
         applies_to_groups(permission)
-            && with_group_path(tenant, stream, "", |groups| self.0.any(groups, &allows))
+            && with_group_path(tenant, stream, "", |groups| self.0.any_with_prefix(groups, &allows))
     }
 
     fn grants(&self, principal: &PrincipalName) -> Vec<Grant> {
@@ -376,7 +376,7 @@ impl PrincipalGrants {
             let name = |resource: String| resource.parse().ok();
             let prefix_resource =
                 if path.is_empty() { name("cluster".to_owned()) } else { name(format!("{path}*")) };
-            for (resource, roles) in [(name(path), path_roles.exact), (prefix_resource, path_roles.prefix)] {
+            for (resource, roles) in [(name(path), path_roles.exact_roles), (prefix_resource, path_roles.prefix_roles)] {
                 let grant_for = |resource: &Resource| {
                     let (principal, resource) = (principal.clone(), resource.clone());
                     move |role| Grant { principal: principal.clone(), resource: resource.clone(), role }
@@ -491,7 +491,7 @@ mod tests {
                 "{principal} {permission} {resource}"
             );
         }
-        let smallest = |principal: &str, permission, resource: &str| {
+        let suggested_grant = |principal: &str, permission, resource: &str| {
             let denied = index
                 .decide(&principal.parse().unwrap(), permission, &resource.parse().unwrap())
                 .unwrap_err();
@@ -507,7 +507,7 @@ mod tests {
             (Audit, "system/audit@siem", "service:billing auditor system/audit"),
             (Consume, "system/audit@siem", "service:billing auditor system/audit"),
         ] {
-            let proposed = smallest("service:billing", permission, resource);
+            let proposed = suggested_grant("service:billing", permission, resource);
             assert_eq!((proposed.to_string().as_str(), proposed.check()), (expected_grant, Ok(())));
         }
     }
@@ -625,16 +625,16 @@ mod tests {
             "service:b viewer x/*",
         ];
         let mut index = grants(&texts);
-        let listed: Vec<Grant> = index.iter_after(None).collect();
-        assert_eq!(listed.len(), texts.len());
-        assert!(listed.is_sorted());
-        for (position, grant) in listed.iter().enumerate() {
-            assert!(index.iter_after(Some(grant)).eq(listed[position + 1..].iter().cloned()), "{grant}");
+        let listed_grants: Vec<Grant> = index.iter_after(None).collect();
+        assert_eq!(listed_grants.len(), texts.len());
+        assert!(listed_grants.is_sorted());
+        for (position, grant) in listed_grants.iter().enumerate() {
+            assert!(index.iter_after(Some(grant)).eq(listed_grants[position + 1..].iter().cloned()), "{grant}");
         }
-        assert!(!index.insert(&listed[0]), "the same again");
+        assert!(!index.insert(&listed_grants[0]), "the same again");
         index.remove_tenant(&"x".parse().unwrap());
         assert_eq!(index.iter_after(None).count(), 2);
-        for grant in &listed {
+        for grant in &listed_grants {
             index.remove(grant);
         }
         assert_eq!(index, Grants::default());
@@ -642,11 +642,11 @@ mod tests {
 
     /// Compares the index with a linear scan of all grants.
     #[test]
-    fn matches_nested_prefixes() {
+    fn prefix_grant_decisions_match_linear_scan() {
         let mut seed = 7_u64;
-        let mut random_below = |below: u64| {
+        let mut random_below = |upper_bound: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 33) % below
+            (seed >> 33) % upper_bound
         };
         for _ in 0..300 {
             let mut name = |max_len| -> String {

@@ -92,7 +92,7 @@ impl FromStr for ApiKey {
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let (id, secret) =
-            text.strip_prefix("mk_").and_then(|rest| rest.split_once('_')).ok_or(KeyError::Key)?;
+            text.strip_prefix("mk_").and_then(|remaining_text| remaining_text.split_once('_')).ok_or(KeyError::Key)?;
         let id = id.parse().map_err(|_| KeyError::Key)?;
         let secret = Hash::from_hex(secret).ok().filter(|_| is_hex(secret, 64)).ok_or(KeyError::Key)?;
         Ok(Self { id, secret: *secret.as_bytes() })
@@ -103,18 +103,18 @@ impl FromStr for ApiKey {
 pub fn redact_secrets(text: &str) -> String {
     const KEY_PREFIX: &str = "mk_";
     let mut redacted = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(index) = rest.find(KEY_PREFIX) {
-        let (head, tail) = rest.split_at(index + KEY_PREFIX.len());
+    let mut remaining_text = text;
+    while let Some(index) = remaining_text.find(KEY_PREFIX) {
+        let (head, tail) = remaining_text.split_at(index + KEY_PREFIX.len());
         redacted.push_str(head);
-        rest = tail;
+        remaining_text = tail;
         let Some((id, secret)) = tail.split_once('_').filter(|(id, _)| is_hex(id, 16)) else { continue };
         redacted.push_str(id);
         redacted.push_str("_…");
         // Skip all following hex digits rather than exactly 64, because the secret may be truncated or mistyped.
-        rest = secret.trim_start_matches(|digit: char| digit.is_ascii_hexdigit());
+        remaining_text = secret.trim_start_matches(|digit: char| digit.is_ascii_hexdigit());
     }
-    redacted + rest
+    redacted + remaining_text
 }
 
 /// The hash of a key's secret.
@@ -154,7 +154,7 @@ pub enum KeyAuthError {
 impl StoredKey {
     /// Whether the key has not expired at `now`.
     pub fn is_valid_at(&self, now: Timestamp) -> bool {
-        self.expires_at.is_none_or(|end| now < end)
+        self.expires_at.is_none_or(|expiry| now < expiry)
     }
 
     /// Verifies `key` and returns its principal.
@@ -163,8 +163,8 @@ impl StoredKey {
     /// [`KeyAuthError`] if the secret is wrong or the key has expired.
     pub fn check(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
         // Compare as `blake3::Hash`, whose equality check runs in constant time.
-        let is_same = Hash::from_bytes(self.hash.0) == Hash::from_bytes(key.hash().0);
-        if !is_same || self.id != key.id {
+        let hashes_match = Hash::from_bytes(self.hash.0) == Hash::from_bytes(key.hash().0);
+        if !hashes_match || self.id != key.id {
             return Err(KeyAuthError::Unknown(key.id));
         }
         if self.is_valid_at(now) { Ok(&self.principal) } else { Err(KeyAuthError::Expired(key.id)) }
@@ -175,7 +175,7 @@ impl StoredKey {
 mod tests {
     use super::*;
 
-    fn stored(key: &ApiKey) -> StoredKey {
+    fn to_stored_key(key: &ApiKey) -> StoredKey {
         StoredKey {
             id: key.id(),
             principal: "service:billing".parse().unwrap(),
@@ -194,9 +194,9 @@ mod tests {
         assert_eq!(text, format!("mk_00000000000000ab_{}", "07".repeat(32)));
         assert_eq!(text.parse::<ApiKey>().unwrap().reveal(), text);
         assert!(!format!("{key:?}").contains("0707"));
-        let upper = text.to_uppercase();
-        for bad in ["", "mk_", "mk_ab_07", &text[1..], &text[..text.len() - 1], &upper, &format!("{text} ")] {
-            assert!(bad.parse::<ApiKey>().is_err(), "{bad:?}");
+        let uppercase_key = text.to_uppercase();
+        for invalid_key in ["", "mk_", "mk_ab_07", &text[1..], &text[..text.len() - 1], &uppercase_key, &format!("{text} ")] {
+            assert!(invalid_key.parse::<ApiKey>().is_err(), "{invalid_key:?}");
         }
         assert!("+0000000000000ab".parse::<KeyId>().is_err());
     }
@@ -206,20 +206,20 @@ mod tests {
         let (first, second) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(2), [8; 32]));
         let text = format!("revoke {} and {}: é", first.reveal(), &second.reveal()[..40]);
         assert_eq!(redact_secrets(&text), "revoke mk_0000000000000001_… and mk_0000000000000002_…: é");
-        for harmless in ["", "mk_", "mk_x_y", "xmk_mk_é", "API key 0000000000000001"] {
-            assert_eq!(redact_secrets(harmless), harmless);
+        for text_without_secret in ["", "mk_", "mk_x_y", "xmk_mk_é", "API key 0000000000000001"] {
+            assert_eq!(redact_secrets(text_without_secret), text_without_secret);
         }
     }
 
     #[test]
     fn rejects_wrong_secret_and_expired_key() {
         let key = ApiKey::new(KeyId(1), [7; 32]);
-        let stored_key = stored(&key);
+        let stored_key = to_stored_key(&key);
         assert_eq!(stored_key.check(&key, Timestamp(99)), Ok(&stored_key.principal));
         assert_eq!(stored_key.check(&key, Timestamp(100)), Err(KeyAuthError::Expired(KeyId(1))));
-        let guessed = ApiKey::new(KeyId(1), [8; 32]);
-        assert_eq!(stored_key.check(&guessed, Timestamp(2)), Err(KeyAuthError::Unknown(KeyId(1))));
-        let renamed = ApiKey::new(KeyId(2), [7; 32]);
-        assert!(stored_key.check(&renamed, Timestamp(2)).is_err());
+        let wrong_secret_key = ApiKey::new(KeyId(1), [8; 32]);
+        assert_eq!(stored_key.check(&wrong_secret_key, Timestamp(2)), Err(KeyAuthError::Unknown(KeyId(1))));
+        let wrong_id_key = ApiKey::new(KeyId(2), [7; 32]);
+        assert!(stored_key.check(&wrong_id_key, Timestamp(2)).is_err());
     }
 }

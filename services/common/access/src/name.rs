@@ -39,8 +39,8 @@ impl PrincipalName {
     /// [`PrincipalError`], whose message describes the valid forms.
     pub fn new(name: impl Into<String>) -> Result<Self, PrincipalError> {
         let name = name.into();
-        let split = KIND_PREFIXES.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
-        let is_valid = split.is_some_and(|(kind, bare_name)| match kind {
+        let kind_and_name = KIND_PREFIXES.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
+        let is_valid = kind_and_name.is_some_and(|(kind, bare_name)| match kind {
             PrincipalKind::Node => {
                 bare_name.parse().is_ok_and(|id: u32| id > 0 && id.to_string() == bare_name)
             }
@@ -94,8 +94,8 @@ mod tests {
         ] {
             assert_eq!(PrincipalName::new(name).map(|name| name.kind()), Ok(kind), "{name}");
         }
-        let long = format!("service:{}", "x".repeat(MAX_NAME_BYTES));
-        for bad in [
+        let too_long_name = format!("service:{}", "x".repeat(MAX_NAME_BYTES));
+        for invalid_name in [
             "",
             "ada",
             "user:",
@@ -105,9 +105,9 @@ mod tests {
             "node:0",
             "node:03",
             "node:x",
-            &long,
+            &too_long_name,
         ] {
-            assert!(PrincipalName::new(bad).is_err(), "{bad:?}");
+            assert!(PrincipalName::new(invalid_name).is_err(), "{invalid_name:?}");
         }
     }
 }

@@ -35,21 +35,21 @@ impl<V> Branch<V> {
 impl<V> NameTree<V> {
     /// Returns the value of a name, which may be the default.
     pub fn get(&self, name: &[u8]) -> Option<&V> {
-        self.descend(name).and_then(|(node, rest)| rest.is_empty().then_some(&node.value))
+        self.descend(name).and_then(|(node, unmatched)| unmatched.is_empty().then_some(&node.value))
     }
 
     /// Walks down the tree along `prefix`. Returns the last node reached and the part of `prefix` that ends inside the
     /// next label. `None` if no name has this prefix.
     fn descend<'a>(&self, prefix: &'a [u8]) -> Option<(&Self, &'a [u8])> {
-        let (mut node, mut rest) = (self, prefix);
-        while let Some(first) = rest.first() {
-            let branch = &node.branches[node.find_branch(*first).ok()?];
-            match branch.strip_label(rest) {
-                Some(suffix) => (node, rest) = (&branch.child, suffix),
-                None => return branch.label.starts_with(rest).then_some((node, rest)),
+        let (mut node, mut unmatched) = (self, prefix);
+        while let Some(first_byte) = unmatched.first() {
+            let branch = &node.branches[node.find_branch(*first_byte).ok()?];
+            match branch.strip_label(unmatched) {
+                Some(suffix) => (node, unmatched) = (&branch.child, suffix),
+                None => return branch.label.starts_with(unmatched).then_some((node, unmatched)),
             }
         }
-        Some((node, rest))
+        Some((node, unmatched))
     }
 
     /// Whether any name with this prefix has a value.
@@ -59,12 +59,12 @@ impl<V> NameTree<V> {
     }
 
     /// Whether the value of any name with this prefix satisfies `predicate`.
-    pub fn any(&self, prefix: &[u8], predicate: &impl Fn(&V) -> bool) -> bool {
-        let Some((node, rest)) = self.descend(prefix) else { return false };
-        match rest.first() {
+    pub fn any_with_prefix(&self, prefix: &[u8], predicate: &impl Fn(&V) -> bool) -> bool {
+        let Some((node, unmatched)) = self.descend(prefix) else { return false };
+        match unmatched.first() {
             None => node.any_value(predicate),
-            Some(first) => {
-                node.find_branch(*first).is_ok_and(|index| node.branches[index].child.any_value(predicate))
+            Some(first_byte) => {
+                node.find_branch(*first_byte).is_ok_and(|index| node.branches[index].child.any_value(predicate))
             }
         }
     }
@@ -99,27 +99,27 @@ impl<V> NameTree<V> {
 
     /// Calls `visitor` with the value of each prefix of `name`, and whether that prefix is the whole name.
     pub fn visit_prefixes(&self, name: &[u8], mut visitor: impl FnMut(&V, bool)) {
-        let (mut node, mut rest) = (self, name);
+        let (mut node, mut unmatched) = (self, name);
         loop {
-            visitor(&node.value, rest.is_empty());
-            let next = rest.first().and_then(|first| node.find_branch(*first).ok());
-            let Some(branch) = next.map(|index| &node.branches[index]) else { return };
-            let Some(suffix) = branch.strip_label(rest) else { return };
-            (node, rest) = (&branch.child, suffix);
+            visitor(&node.value, unmatched.is_empty());
+            let branch_index = unmatched.first().and_then(|first_byte| node.find_branch(*first_byte).ok());
+            let Some(branch) = branch_index.map(|index| &node.branches[index]) else { return };
+            let Some(suffix) = branch.strip_label(unmatched) else { return };
+            (node, unmatched) = (&branch.child, suffix);
         }
     }
 
     /// Returns the index of the branch that starts with this byte, or the index at which to insert it.
-    fn find_branch(&self, first: u8) -> Result<usize, usize> {
-        self.branches.binary_search_by_key(&first, |branch| branch.first_byte)
+    fn find_branch(&self, first_byte: u8) -> Result<usize, usize> {
+        self.branches.binary_search_by_key(&first_byte, |branch| branch.first_byte)
     }
 }
 
 impl<V: Clone + Default + PartialEq> NameTree<V> {
     /// Changes the value of a name.
     pub fn update(&mut self, name: &[u8], change: impl FnOnce(&mut V)) {
-        let Some(first) = name.first() else { return change(&mut self.value) };
-        let index = match self.find_branch(*first) {
+        let Some(first_byte) = name.first() else { return change(&mut self.value) };
+        let index = match self.find_branch(*first_byte) {
             Ok(index) => index,
             Err(index) => {
                 self.branches.insert(index, Branch::new(name, Arc::default()));
@@ -127,22 +127,22 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
             }
         };
         let branch = &mut self.branches[index];
-        let common = branch.label.iter().zip(name).take_while(|(left, right)| left == right).count();
-        if common < branch.label.len() {
+        let common_prefix_len = branch.label.iter().zip(name).take_while(|(left, right)| left == right).count();
+        if common_prefix_len < branch.label.len() {
             // Split the branch at the end of the common prefix.
-            let (upper, lower) = branch.label.split_at(common);
+            let (upper, lower) = branch.label.split_at(common_prefix_len);
             let lower = Branch::new(lower, branch.child.clone());
             *branch = Branch::new(upper, Arc::new(Self { value: V::default(), branches: vec![lower] }));
         }
         let child = Arc::make_mut(&mut branch.child);
-        child.update(&name[common..], change);
+        child.update(&name[common_prefix_len..], change);
         if child.value != V::default() {
             return;
         }
         match child.branches.as_slice() {
             [] => drop(self.branches.remove(index)),
-            [only] => {
-                *branch = Branch::new([&*branch.label, &*only.label].concat(), only.child.clone());
+            [only_branch] => {
+                *branch = Branch::new([&*branch.label, &*only_branch.label].concat(), only_branch.child.clone());
             }
             _ => {}
         }
@@ -151,18 +151,18 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
     /// Returns all names that have a value, in sorted order.
     pub fn entries(&self) -> Vec<(String, &V)> {
         let mut entries = Vec::new();
-        self.collect(&mut Vec::new(), &mut entries);
+        self.collect_entries(&mut Vec::new(), &mut entries);
         entries
     }
 
-    fn collect<'a>(&'a self, name: &mut Vec<u8>, entries: &mut Vec<(String, &'a V)>) {
+    fn collect_entries<'a>(&'a self, name: &mut Vec<u8>, entries: &mut Vec<(String, &'a V)>) {
         if self.value != V::default() {
             entries.push((String::from_utf8_lossy(name).into_owned(), &self.value));
         }
         for branch in &self.branches {
             let length = name.len();
             name.extend_from_slice(&branch.label);
-            branch.child.collect(name, entries);
+            branch.child.collect_entries(name, entries);
             name.truncate(length);
         }
     }
@@ -178,36 +178,36 @@ mod tests {
     #[test]
     fn matches_map_model_and_removes_cleanly() {
         let mut seed = 7_u64;
-        let mut random_below = |below: u64| {
+        let mut random_below = |upper_bound: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 33) % below
+            (seed >> 33) % upper_bound
         };
         for _ in 0..100 {
             let (mut tree, mut model) = (NameTree::<u64>::default(), BTreeMap::<String, u64>::new());
             for _ in 0..60 {
                 let name: String =
                     (0..random_below(7)).map(|_| ['a', 'b', '/'][random_below(3) as usize]).collect();
-                let (value, before) = (random_below(3), tree.clone());
+                let (value, previous_tree) = (random_below(3), tree.clone());
                 tree.update(name.as_bytes(), |old| *old = value);
                 model.insert(name.clone(), value);
                 model.retain(|_, value| *value > 0);
                 let expected = model.iter().map(|(name, value)| (name.clone(), value));
                 assert_eq!(tree.entries(), expected.collect::<Vec<_>>());
-                assert_eq!(before == tree, before.entries() == tree.entries(), "one form for one content");
+                assert_eq!(previous_tree == tree, previous_tree.entries() == tree.entries(), "one form for one content");
                 let mut visited = Vec::new();
                 tree.visit_prefixes(name.as_bytes(), |value, is_exact| visited.push((*value, is_exact)));
                 visited.retain(|(value, _)| *value > 0);
-                let expected = model.iter().filter(|(other, _)| name.starts_with(other.as_str()));
+                let expected = model.iter().filter(|(other_name, _)| name.starts_with(other_name.as_str()));
                 assert_eq!(
                     visited,
-                    expected.map(|(other, value)| (*value, *other == name)).collect::<Vec<_>>()
+                    expected.map(|(other_name, value)| (*value, *other_name == name)).collect::<Vec<_>>()
                 );
                 assert_eq!(tree.get(name.as_bytes()).copied().unwrap_or(0), value);
-                let has_match = name.is_empty() || model.keys().any(|other| other.starts_with(&name));
+                let has_match = name.is_empty() || model.keys().any(|other_name| other_name.starts_with(&name));
                 assert_eq!(tree.has_prefix(name.as_bytes()), has_match, "{name:?} in {model:?}");
-                let has_two = model.iter().any(|(other, value)| other.starts_with(&name) && *value == 2);
+                let has_two = model.iter().any(|(other_name, value)| other_name.starts_with(&name) && *value == 2);
                 assert_eq!(
-                    tree.any(name.as_bytes(), &|value: &u64| *value == 2),
+                    tree.any_with_prefix(name.as_bytes(), &|value: &u64| *value == 2),
                     has_two,
                     "{name:?} in {model:?}"
                 );

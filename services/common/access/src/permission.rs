@@ -150,8 +150,8 @@ impl RoleSet {
         Self(self.0 & !Self::bit(role))
     }
 
-    pub fn union(self, others: Self) -> Self {
-        Self(self.0 | others.0)
+    pub fn union(self, other_roles: Self) -> Self {
+        Self(self.0 | other_roles.0)
     }
 
     pub fn contains(self, role: Role) -> bool {
@@ -177,16 +177,16 @@ mod tests {
 
     #[test]
     fn finds_smallest_role_for_each_permission() {
-        let smallest: Vec<_> =
+        let smallest_roles: Vec<_> =
             Permission::ALL.iter().map(|permission| Role::smallest_with(*permission).as_str()).collect();
         assert_eq!(
-            smallest,
+            smallest_roles,
             ["viewer", "publisher", "consumer", "developer", "operator", "owner", "auditor", "billing"]
         );
     }
 
     #[test]
-    fn names_round_trip() {
+    fn role_and_permission_names_round_trip() {
         assert!(Role::ALL.iter().all(|role| role.as_str().parse() == Ok(*role)));
         assert!(Permission::ALL.iter().all(|permission| permission.as_str().parse() == Ok(*permission)));
         let error = "admin".parse::<Role>().unwrap_err().to_string();

@@ -29,7 +29,7 @@ pub enum ResourceError {
     #[error(
         "invalid resource {0:?}: expected cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or TENANT/STREAM@GROUP"
     )]
-    Form(String),
+    InvalidFormat(String),
     /// A tenant, stream or group name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
@@ -72,16 +72,16 @@ impl FromStr for Resource {
         if text == "cluster" {
             return Ok(Self::Cluster);
         }
-        let (tenant, streams) = text.split_once('/').ok_or_else(|| ResourceError::Form(text.to_owned()))?;
+        let (tenant, stream_pattern) = text.split_once('/').ok_or_else(|| ResourceError::InvalidFormat(text.to_owned()))?;
         let tenant = TenantName::new(tenant)?;
         // `@` always separates the stream from the group, because names cannot contain it.
-        if let Some((stream, group)) = streams.split_once('@') {
+        if let Some((stream, group)) = stream_pattern.split_once('@') {
             return Ok(Self::Group(tenant, StreamName::new(stream)?, StreamName::new(group)?));
         }
-        Ok(match streams.strip_suffix('*') {
+        Ok(match stream_pattern.strip_suffix('*') {
             Some("") => Self::Tenant(tenant),
             Some(prefix) => Self::Prefix(tenant, StreamName::new(prefix)?),
-            None => Self::Stream(tenant, StreamName::new(streams)?),
+            None => Self::Stream(tenant, StreamName::new(stream_pattern)?),
         })
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips_and_rejects_invalid_text() {
+    fn resource_round_trips_and_rejects_invalid_text() {
         for text in [
             "cluster",
             "default/*",
@@ -102,12 +102,12 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Resource>().map(|resource| resource.to_string()), Ok(text.to_owned()));
         }
-        for bad in ["", "orders", "*", "/orders", "default/", "default/a*b", "default/a/b", "*/orders"] {
-            assert!(bad.parse::<Resource>().is_err(), "{bad:?}");
+        for invalid_text in ["", "orders", "*", "/orders", "default/", "default/a*b", "default/a/b", "*/orders"] {
+            assert!(invalid_text.parse::<Resource>().is_err(), "{invalid_text:?}");
         }
-        for bad in ["orders@billing", "default/orders@", "default/@billing", "default/a@b*", "default/a@b@c"]
+        for invalid_text in ["orders@billing", "default/orders@", "default/@billing", "default/a@b*", "default/a@b@c"]
         {
-            assert!(bad.parse::<Resource>().is_err(), "{bad:?}");
+            assert!(invalid_text.parse::<Resource>().is_err(), "{invalid_text:?}");
         }
     }
 }

@@ -50,9 +50,9 @@ impl ScramHash {
             Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
             Self::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
         };
-        let mut salted = vec![0; self.digest_algorithm().output_len()];
-        pbkdf2::derive(algorithm, SCRAM_ITERATIONS, &salt.0, password.as_bytes(), &mut salted);
-        (self.hmac(&salted, b"Client Key"), self.hmac(&salted, b"Server Key"))
+        let mut salted_password = vec![0; self.digest_algorithm().output_len()];
+        pbkdf2::derive(algorithm, SCRAM_ITERATIONS, &salt.0, password.as_bytes(), &mut salted_password);
+        (self.hmac(&salted_password, b"Client Key"), self.hmac(&salted_password, b"Server Key"))
     }
 }
 
@@ -69,8 +69,8 @@ impl Salt {
     /// share the salt, because it is sent before the server knows which key the client has. Changing this derivation
     /// invalidates stored verifiers.
     pub fn for_principal(principal: &PrincipalName) -> Self {
-        let derived = blake3::derive_key("meridian SCRAM salt 1", principal.as_str().as_bytes());
-        Self(std::array::from_fn(|index| derived[index]))
+        let derived_key = blake3::derive_key("meridian SCRAM salt 1", principal.as_str().as_bytes());
+        Self(std::array::from_fn(|index| derived_key[index]))
     }
 }
 
@@ -84,7 +84,7 @@ pub struct Proof {
     /// The SCRAM messages exchanged so far (AuthMessage in RFC 5802).
     pub auth_message: String,
     /// The proof bytes that the client sends (ClientProof in RFC 5802).
-    pub bytes: Vec<u8>,
+    pub client_proof: Vec<u8>,
 }
 
 impl Proof {
@@ -97,8 +97,8 @@ impl Proof {
         salt: Salt,
     ) -> Self {
         let (client_key, _) = hash.derive_keys(password, salt);
-        let bytes = xor(&client_key, &hash.hmac(&hash.hash_bytes(&client_key), auth_message.as_bytes()));
-        Self { principal, hash, auth_message, bytes }
+        let client_proof = xor(&client_key, &hash.hmac(&hash.hash_bytes(&client_key), auth_message.as_bytes()));
+        Self { principal, hash, auth_message, client_proof }
     }
 }
 
@@ -147,16 +147,16 @@ impl Verifiers {
 
     /// Verifies a proof and returns the server signature. Returns `None` if the proof is for another password or
     /// exchange.
-    pub fn check(&self, proof: &Proof) -> Option<Signature> {
+    pub fn verify_proof(&self, proof: &Proof) -> Option<Signature> {
         let (hash, auth_message) = (proof.hash, proof.auth_message.as_bytes());
         let Verifier { stored_key, server_key } = match hash {
             ScramHash::Sha256 => &self.sha256,
             ScramHash::Sha512 => &self.sha512,
         };
-        if proof.bytes.len() != hash.digest_algorithm().output_len() {
+        if proof.client_proof.len() != hash.digest_algorithm().output_len() {
             return None;
         }
-        let client_key = xor(&proof.bytes, &hash.hmac(stored_key, auth_message));
+        let client_key = xor(&proof.client_proof, &hash.hmac(stored_key, auth_message));
         constant_time::verify_slices_are_equal(&hash.hash_bytes(&client_key), stored_key).ok()?;
         Some(Signature(hash.hmac(server_key, auth_message)))
     }
@@ -171,30 +171,30 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
     }
 
-    fn billing() -> PrincipalName {
+    fn billing_principal() -> PrincipalName {
         "service:billing".parse().unwrap()
     }
 
     #[test]
     fn proof_is_bound_to_key_mechanism_and_exchange() {
-        let (key, other) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(1), [8; 32]));
-        let verifiers = key.verifiers(&billing());
+        let (key, other_key) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(1), [8; 32]));
+        let verifiers = key.verifiers(&billing_principal());
         for (hash, other_hash) in
             [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)]
         {
             let proof_for = |key: &ApiKey| {
-                Proof::new(billing(), hash, "message".into(), &key.reveal(), Salt::for_principal(&billing()))
+                Proof::new(billing_principal(), hash, "message".into(), &key.reveal(), Salt::for_principal(&billing_principal()))
             };
             let proof = proof_for(&key);
-            assert!(verifiers.check(&proof).is_some());
-            for wrong in [
-                proof_for(&other),
+            assert!(verifiers.verify_proof(&proof).is_some());
+            for wrong_proof in [
+                proof_for(&other_key),
                 Proof { hash: other_hash, ..proof.clone() },
                 Proof { auth_message: "other message".into(), ..proof.clone() },
-                Proof { bytes: Vec::new(), ..proof.clone() },
-                Proof { bytes: [&proof.bytes[..], &[0]].concat(), ..proof.clone() },
+                Proof { client_proof: Vec::new(), ..proof.clone() },
+                Proof { client_proof: [&proof.client_proof[..], &[0]].concat(), ..proof.clone() },
             ] {
-                assert_eq!(verifiers.check(&wrong), None);
+                assert_eq!(verifiers.verify_proof(&wrong_proof), None);
             }
         }
     }
@@ -202,9 +202,9 @@ mod tests {
     /// Pins the salt and verifier bytes, because changing them would stop all existing API keys from authenticating.
     #[test]
     fn salt_and_verifiers_are_stable() {
-        assert_eq!(hex(&Salt::for_principal(&billing()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
-        assert_ne!(Salt::for_principal(&billing()), Salt::for_principal(&"user:billing".parse().unwrap()));
-        let verifiers = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing());
+        assert_eq!(hex(&Salt::for_principal(&billing_principal()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
+        assert_ne!(Salt::for_principal(&billing_principal()), Salt::for_principal(&"user:billing".parse().unwrap()));
+        let verifiers = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing_principal());
         let key_prefixes =
             |verifier: &Verifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
         assert_eq!(key_prefixes(&verifiers.sha256), ["9939b4adf2605c08", "247aab603287df22"]);

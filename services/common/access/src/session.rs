@@ -23,8 +23,8 @@ pub struct SessionToken([u8; 32]);
 
 impl SessionToken {
     /// Creates a token from random bytes.
-    pub const fn new(random: [u8; 32]) -> Self {
-        Self(random)
+    pub const fn new(random_bytes: [u8; 32]) -> Self {
+        Self(random_bytes)
     }
 
     /// Returns the token as hex. Give it only to the session's owner.
@@ -62,7 +62,7 @@ impl FromStr for SessionToken {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     /// The API key that was used to log in.
-    pub key: KeyId,
+    pub key_id: KeyId,
     /// The time at which the session ends, unless the key is revoked first.
     pub expires_at: Timestamp,
 }
@@ -77,14 +77,14 @@ impl Sessions {
     pub fn create(&mut self, token: &SessionToken, key: &StoredKey, now: Timestamp) -> Session {
         self.0.retain(|_, session| now < session.expires_at);
         if self.0.len() >= MAX_SESSIONS {
-            let victim = self.0.iter().min_by_key(|(_, session)| (session.key != key.id, session.expires_at));
-            if let Some(token) = victim.map(|(token, _)| *token) {
+            let session_to_evict = self.0.iter().min_by_key(|(_, session)| (session.key_id != key.id, session.expires_at));
+            if let Some(token) = session_to_evict.map(|(token, _)| *token) {
                 self.0.remove(&token);
             }
         }
         let expires_at = Timestamp(now.0.saturating_add(SESSION_LIFETIME.as_millis() as u64));
-        let expires_at = key.expires_at.map_or(expires_at, |expires| expires_at.min(expires));
-        let session = Session { key: key.id, expires_at };
+        let expires_at = key.expires_at.map_or(expires_at, |key_expiry| expires_at.min(key_expiry));
+        let session = Session { key_id: key.id, expires_at };
         self.0.insert(token.hash(), session);
         session
     }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
     use crate::KeyHash;
 
-    fn key(id: u64, expires_at: Option<u64>) -> StoredKey {
+    fn stored_key(id: u64, expires_at: Option<u64>) -> StoredKey {
         StoredKey {
             id: KeyId(id),
             principal: "user:ada".parse().unwrap(),
@@ -117,9 +117,9 @@ mod tests {
     }
 
     fn token(number: u64) -> SessionToken {
-        let mut random = [0; 32];
-        random[..8].copy_from_slice(&number.to_le_bytes());
-        SessionToken::new(random)
+        let mut random_bytes = [0; 32];
+        random_bytes[..8].copy_from_slice(&number.to_le_bytes());
+        SessionToken::new(random_bytes)
     }
 
     #[test]
@@ -128,8 +128,8 @@ mod tests {
         assert_eq!(token.reveal(), "07".repeat(32));
         assert_eq!(token.reveal().parse(), Ok(token));
         assert!(!format!("{token:?}").contains("07"));
-        for bad in ["", "07", "mk_00", &"x".repeat(64)] {
-            assert_eq!(bad.parse::<SessionToken>(), Err(TokenError), "{bad}");
+        for invalid_token in ["", "07", "mk_00", &"x".repeat(64)] {
+            assert_eq!(invalid_token.parse::<SessionToken>(), Err(TokenError), "{invalid_token}");
         }
     }
 
@@ -137,31 +137,31 @@ mod tests {
     fn session_ends_on_timeout_key_expiry_or_removal() {
         let mut sessions = Sessions::default();
         let now = Timestamp(1_000);
-        let twelve_hours = 12 * 3600 * 1000;
+        let twelve_hours_ms = 12 * 3600 * 1000;
         assert_eq!(
-            sessions.create(&token(1), &key(1, None), now).expires_at,
-            Timestamp(1_000 + twelve_hours)
+            sessions.create(&token(1), &stored_key(1, None), now).expires_at,
+            Timestamp(1_000 + twelve_hours_ms)
         );
-        assert_eq!(sessions.create(&token(2), &key(2, Some(5_000)), now).expires_at, Timestamp(5_000));
-        let key_of = |sessions: &Sessions, number, now| {
-            sessions.get(&token(number), Timestamp(now)).map(|session| session.key)
+        assert_eq!(sessions.create(&token(2), &stored_key(2, Some(5_000)), now).expires_at, Timestamp(5_000));
+        let session_key_id = |sessions: &Sessions, number, now| {
+            sessions.get(&token(number), Timestamp(now)).map(|session| session.key_id)
         };
         assert_eq!(
-            (key_of(&sessions, 1, 5_000), key_of(&sessions, 2, 4_999)),
+            (session_key_id(&sessions, 1, 5_000), session_key_id(&sessions, 2, 4_999)),
             (Some(KeyId(1)), Some(KeyId(2)))
         );
-        assert_eq!((key_of(&sessions, 2, 5_000), key_of(&sessions, 3, 1)), (None, None));
-        assert_eq!(key_of(&sessions, 1, 1_000 + twelve_hours), None);
+        assert_eq!((session_key_id(&sessions, 2, 5_000), session_key_id(&sessions, 3, 1)), (None, None));
+        assert_eq!(session_key_id(&sessions, 1, 1_000 + twelve_hours_ms), None);
         sessions.remove(&token(1));
-        assert_eq!(key_of(&sessions, 1, 1_000), None);
+        assert_eq!(session_key_id(&sessions, 1, 1_000), None);
     }
 
     #[test]
     fn repeated_logins_are_bounded_and_evict_only_own_sessions() {
         let mut sessions = Sessions::default();
-        sessions.create(&token(0), &key(1, None), Timestamp(1));
+        sessions.create(&token(0), &stored_key(1, None), Timestamp(1));
         for number in 1..3 * MAX_SESSIONS as u64 {
-            sessions.create(&token(number), &key(2, None), Timestamp(1 + number));
+            sessions.create(&token(number), &stored_key(2, None), Timestamp(1 + number));
         }
         let now = Timestamp(5_000);
         assert_eq!((sessions.0.len(), sessions.get(&token(0), now).is_some()), (MAX_SESSIONS, true));
@@ -170,7 +170,7 @@ mod tests {
                 && sessions.get(&token(1), now).is_none()
         );
         // A login with an API key that has no sessions yet evicts the node's oldest session.
-        sessions.create(&token(9_999), &key(3, None), now);
+        sessions.create(&token(9_999), &stored_key(3, None), now);
         assert_eq!((sessions.0.len(), sessions.get(&token(0), now)), (MAX_SESSIONS, None));
     }
 }

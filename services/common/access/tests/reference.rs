@@ -17,26 +17,26 @@ control (RBAC) guide in [Security](../operate/security.md).
 
 ";
 
-fn row(cells: impl IntoIterator<Item = String>) -> String {
+fn markdown_row(cells: impl IntoIterator<Item = String>) -> String {
     format!("| {} |\n", cells.into_iter().collect::<Vec<_>>().join(" | "))
 }
 
 fn roles_table() -> String {
     let columns = Permission::ALL.iter().map(|permission| format!("`{permission}`"));
-    let mut text = row(["role".to_owned()].into_iter().chain(columns));
-    text += &row(vec!["---".to_owned(); Permission::ALL.len() + 1]);
+    let mut text = markdown_row(["role".to_owned()].into_iter().chain(columns));
+    text += &markdown_row(vec!["---".to_owned(); Permission::ALL.len() + 1]);
     for role in Role::ALL {
         let cells = Permission::ALL
             .iter()
             .map(|permission| if role.allows(*permission) { "yes" } else { "" }.to_owned());
-        text += &row([format!("`{role}`")].into_iter().chain(cells));
+        text += &markdown_row([format!("`{role}`")].into_iter().chain(cells));
     }
     text
 }
 
 fn calls_table() -> String {
-    let mut text = row(["call", "permission", "resource", "audited"].map(str::to_owned));
-    text += &row(["---"; 4].map(str::to_owned));
+    let mut text = markdown_row(["call", "permission", "resource", "audited"].map(str::to_owned));
+    text += &markdown_row(["---"; 4].map(str::to_owned));
     for call in CALLS {
         let (permission, resource) = match call.requirement {
             Requirement::Authenticated => ("any authenticated principal".to_owned(), ""),
@@ -57,7 +57,7 @@ fn calls_table() -> String {
             ),
         };
         let audited = if call.is_change { "yes" } else { "" };
-        text += &row([format!("`{}`", call.name()), permission, resource.to_owned(), audited.to_owned()]);
+        text += &markdown_row([format!("`{}`", call.display_name()), permission, resource.to_owned(), audited.to_owned()]);
     }
     text
 }
@@ -67,13 +67,13 @@ fn permissions_page_is_up_to_date() {
     // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
     // checkout.
     let file = "../../../docs/reference/permissions.md";
-    let page = format!("{PREAMBLE}## Roles\n\n{}\n## Calls\n\n{}", roles_table(), calls_table());
+    let generated_page = format!("{PREAMBLE}## Roles\n\n{}\n## Calls\n\n{}", roles_table(), calls_table());
     if std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1") {
-        std::fs::write(file, &page).expect("the page can be written");
+        std::fs::write(file, &generated_page).expect("the page can be written");
     }
-    let current = std::fs::read_to_string(file).unwrap_or_default();
+    let page_on_disk = std::fs::read_to_string(file).unwrap_or_default();
     assert!(
-        current == page,
+        page_on_disk == generated_page,
         "docs/reference/permissions.md is out of date; regenerate it with the command at its top"
     );
 }

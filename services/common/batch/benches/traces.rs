@@ -14,22 +14,22 @@ use meridian_batch::{
 };
 use meridian_types::{Lane, Offset};
 
-const ROUNDS: usize = 400;
+const BENCHMARK_ROUNDS: usize = 400;
 /// The total number of events processed in one benchmark round.
 const EVENTS_PER_ROUND: u32 = 6_400;
 
 /// A stand-in for the node's trace queue that counts the bytes of each reported batch and discards it.
 #[derive(Default)]
-struct Counter(AtomicU64);
+struct CountingTracer(AtomicU64);
 
-impl Traces for Counter {
+impl Traces for CountingTracer {
     fn record(&self, step: CompletedStep) -> bool {
         self.0.fetch_add(step.batch.len() as u64, Ordering::Relaxed);
         true
     }
 }
 
-fn batch(events: u32) -> Bytes {
+fn build_batch(events: u32) -> Bytes {
     let mut batch = BatchBuilder::new(Codec::None);
     let event = Event { key: Some("order-17".into()), value: Some(vec![7; 1024].into()), ..Event::default() };
     for _ in 0..events {
@@ -52,10 +52,10 @@ fn publish(batch: &Bytes, traces: &MaybeTraces) -> u32 {
         traces.record(CompletedStep {
             step: Step::Publish,
             lane: Lane::default(),
-            base: Offset(0),
-            events: info.events,
+            base_offset: Offset(0),
+            event_count: info.events,
             batch,
-            from: Offset(0),
+            from_offset: Offset(0),
             not_before: None,
             started_at: SystemTime::now(),
             duration: Duration::ZERO,
@@ -65,12 +65,12 @@ fn publish(batch: &Bytes, traces: &MaybeTraces) -> u32 {
     info.events
 }
 
-fn time_per_batch(batches: u32, work: impl Fn() -> u32) -> Duration {
+fn time_per_batch(batch_count: u32, work: impl Fn() -> u32) -> Duration {
     let start = Instant::now();
-    for _ in 0..batches {
+    for _ in 0..batch_count {
         black_box(work());
     }
-    start.elapsed() / batches
+    start.elapsed() / batch_count
 }
 
 /// Returns the shortest time, because longer ones were disturbed by other processes.
@@ -79,25 +79,25 @@ fn fastest(times: Vec<Duration>) -> Duration {
 }
 
 fn main() {
-    let (off, on): (MaybeTraces, MaybeTraces) = (None, Some(Arc::new(Counter::default())));
+    let (tracing_off, tracing_on): (MaybeTraces, MaybeTraces) = (None, Some(Arc::new(CountingTracer::default())));
     for events in [1, 64] {
-        let (batch, batches) = (batch(events), EVENTS_PER_ROUND / events);
-        let search = || {
+        let (batch, batch_count) = (build_batch(events), EVENTS_PER_ROUND / events);
+        let find_sampled = || {
             sampled(&batch, &Limits::DEFAULT, 128, |_, _| true)
                 .map_or(0, |sampled_events| sampled_events.len() as u32)
         };
         let mut times = [const { Vec::new() }; 4];
-        for _ in 0..ROUNDS {
-            times[0].push(time_per_batch(batches, || validate_only(black_box(&batch))));
-            times[1].push(time_per_batch(batches, || publish(black_box(&batch), black_box(&off))));
-            times[2].push(time_per_batch(batches, || publish(black_box(&batch), black_box(&on))));
-            times[3].push(time_per_batch(batches, search));
+        for _ in 0..BENCHMARK_ROUNDS {
+            times[0].push(time_per_batch(batch_count, || validate_only(black_box(&batch))));
+            times[1].push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_off))));
+            times[2].push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_on))));
+            times[3].push(time_per_batch(batch_count, find_sampled));
         }
-        let [baseline, off, on, search] = times.map(fastest);
-        let ratio = |time: Duration| time.as_secs_f64() / baseline.as_secs_f64();
+        let [baseline, tracing_off, tracing_on, find_sampled] = times.map(fastest);
+        let ratio_to_baseline = |time: Duration| time.as_secs_f64() / baseline.as_secs_f64();
         println!("a batch of {events} KiB, an event each: checked in {baseline:?}");
-        println!("  traces are off:                {off:?}, {:.3} of that", ratio(off));
-        println!("  traces are on:                 {on:?}, {:.3} of that", ratio(on));
-        println!("  looking into it, on a thread:  {search:?}");
+        println!("  traces are off:                {tracing_off:?}, {:.3} of that", ratio_to_baseline(tracing_off));
+        println!("  traces are on:                 {tracing_on:?}, {:.3} of that", ratio_to_baseline(tracing_on));
+        println!("  looking into it, on a thread:  {find_sampled:?}");
     }
 }

@@ -19,12 +19,12 @@ const LIMITS: Limits = Limits {
 };
 
 /// Runs `check_batch` on arbitrary bytes, and again after correcting their length, magic and CRC fields.
-pub fn any_bytes(data: &[u8]) {
+pub fn check_arbitrary_bytes(data: &[u8]) {
     check_batch(data);
     if data.len() >= HEADER_BYTES {
-        let mut sealed = data.to_vec();
-        seal(&mut sealed);
-        check_batch(&sealed);
+        let mut repaired_batch = data.to_vec();
+        seal(&mut repaired_batch);
+        check_batch(&repaired_batch);
     }
 }
 
@@ -94,16 +94,16 @@ fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event])
 
 /// Derives events from the input and checks that they survive encoding and decoding.
 pub fn round_trip(data: &[u8]) {
-    let mut source = FuzzInput(data);
-    let codec = Codec::ALL[usize::from(source.byte()) % Codec::ALL.len()];
-    let producer = (source.byte() % 2 == 0).then(|| Producer {
-        id: ProducerId(source.number(6) as i64),
-        epoch: ProducerEpoch(source.number(1) as i16),
-        sequence: Sequence::ZERO.plus(source.number(4) as u32),
+    let mut input = FuzzInput(data);
+    let codec = Codec::ALL[usize::from(input.byte()) % Codec::ALL.len()];
+    let producer = (input.byte() % 2 == 0).then(|| Producer {
+        id: ProducerId(input.number(6) as i64),
+        epoch: ProducerEpoch(input.number(1) as i16),
+        sequence: Sequence::ZERO.plus(input.number(4) as u32),
     });
-    let mut events = vec![source.event()];
-    while !source.0.is_empty() && events.len() < 100 {
-        events.push(source.event());
+    let mut events = vec![input.event()];
+    while !input.0.is_empty() && events.len() < 100 {
+        events.push(input.event());
     }
     assert_round_trip(codec, producer, &events);
 }

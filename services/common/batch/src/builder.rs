@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes};
 use meridian_types::{Offset, ProducerEpoch, ProducerId};
 
-use crate::compress::compress_after;
+use crate::compress::compress_with_header_space;
 use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
 use crate::{BatchError, Codec, Event, Limits, MAX_TIMESTAMP, Producer, RecordFault, varint};
 
@@ -18,7 +18,7 @@ pub struct BatchBuilder {
     producer: Option<Producer>,
     /// Space for the header, followed by the uncompressed records.
     buffer: Vec<u8>,
-    events: u32,
+    event_count: u32,
     base_timestamp: i64,
     max_timestamp: i64,
 }
@@ -31,7 +31,7 @@ impl BatchBuilder {
             limits: Limits::DEFAULT,
             producer: None,
             buffer: vec![0; HEADER_BYTES],
-            events: 0,
+            event_count: 0,
             base_timestamp: 0,
             max_timestamp: 0,
         }
@@ -40,8 +40,8 @@ impl BatchBuilder {
     /// Sets the limits, capped at the format's 31-bit lengths and counts.
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {
-        const FORMAT_LIMIT: usize = i32::MAX as usize;
-        let (batch_bytes, events) = (limits.batch_bytes.min(FORMAT_LIMIT), limits.events.min(FORMAT_LIMIT));
+        const MAX_FORMAT_LENGTH: usize = i32::MAX as usize;
+        let (batch_bytes, events) = (limits.batch_bytes.min(MAX_FORMAT_LENGTH), limits.events.min(MAX_FORMAT_LENGTH));
         self.limits = Limits { batch_bytes, events, ..limits };
         self
     }
@@ -76,11 +76,11 @@ impl BatchBuilder {
 
     /// Returns the number of events pushed.
     pub fn events(&self) -> u32 {
-        self.events
+        self.event_count
     }
 
     pub fn is_empty(&self) -> bool {
-        self.events == 0
+        self.event_count == 0
     }
 
     /// Returns the uncompressed size of the batch in bytes. Compression never makes it larger.
@@ -95,7 +95,7 @@ impl BatchBuilder {
     /// that case, build this batch and push the event to a new one. If an empty batch is full too, the event is too
     /// large.
     pub fn push(&mut self, event: &Event) -> Result<(), BatchError> {
-        let index = self.events;
+        let index = self.event_count;
         let timestamp = i64::try_from(event.timestamp.0).ok().filter(|time| *time <= MAX_TIMESTAMP).ok_or(
             BatchError::Record { index, fault: RecordFault::Timestamp(i128::from(event.timestamp.0)) },
         )?;
@@ -113,8 +113,8 @@ impl BatchBuilder {
         // As in Kafka's client, timestamp deltas are relative to the batch's first event.
         let base_timestamp = if index == 0 { timestamp } else { self.base_timestamp };
         let timestamp_delta = timestamp - base_timestamp;
-        let body = body_size(event, timestamp_delta, index);
-        let bytes = self.buffer.len() + varint::size(body as i64) + body;
+        let body_bytes = body_size(event, timestamp_delta, index);
+        let bytes = self.buffer.len() + varint::size(body_bytes as i64) + body_bytes;
         if bytes > self.limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes, limit: self.limits.batch_bytes });
         }
@@ -123,12 +123,12 @@ impl BatchBuilder {
         }
 
         self.buffer.reserve(bytes - self.buffer.len());
-        varint::write(&mut self.buffer, body as i64);
+        varint::write(&mut self.buffer, body_bytes as i64);
         write_body(&mut self.buffer, event, timestamp_delta, index);
         debug_assert_eq!(self.buffer.len(), bytes, "what was measured is what was written");
         self.base_timestamp = base_timestamp;
         self.max_timestamp = self.max_timestamp.max(timestamp);
-        self.events += 1;
+        self.event_count += 1;
         Ok(())
     }
 
@@ -149,11 +149,11 @@ impl BatchBuilder {
         {
             return Err(BatchError::Producer { id: id.0, epoch: epoch.0, sequence: sequence.get() });
         }
-        match compress_after(HEADER_BYTES, self.codec, &self.buffer[HEADER_BYTES..])? {
+        match compress_with_header_space(HEADER_BYTES, self.codec, &self.buffer[HEADER_BYTES..])? {
             Some(compressed) => self.buffer = compressed,
             None => self.codec = Codec::None,
         }
-        let header = self.header();
+        let header = self.encode_header();
         self.buffer[..HEADER_BYTES].copy_from_slice(&header);
         let crc = crc32c::crc32c(&self.buffer[layout::ATTRIBUTES..]);
         self.buffer[layout::CRC..layout::CRC + 4].copy_from_slice(&crc.to_be_bytes());
@@ -161,7 +161,7 @@ impl BatchBuilder {
     }
 
     /// Encodes the header for the buffered records, leaving the CRC zero.
-    fn header(&self) -> [u8; HEADER_BYTES] {
+    fn encode_header(&self) -> [u8; HEADER_BYTES] {
         let (id, epoch, sequence) = match self.producer {
             Some(producer) => (producer.id, producer.epoch, producer.sequence.get()),
             None => (ProducerId::NONE, ProducerEpoch(-1), -1),
@@ -175,13 +175,13 @@ impl BatchBuilder {
         out.put_u8(MAGIC_V2);
         out.put_u32(0);
         out.put_i16(i16::from(self.codec.id()));
-        out.put_i32(self.events as i32 - 1);
+        out.put_i32(self.event_count as i32 - 1);
         out.put_i64(self.base_timestamp);
         out.put_i64(self.max_timestamp);
         out.put_i64(id.0);
         out.put_i16(epoch.0);
         out.put_i32(sequence);
-        out.put_i32(self.events as i32);
+        out.put_i32(self.event_count as i32);
         header
     }
 }
@@ -202,7 +202,7 @@ fn write_nullable(out: &mut Vec<u8>, part: Option<&Bytes>) {
 
 /// Returns the number of bytes that [`write_body`] writes.
 fn body_size(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
-    let headers: usize = event
+    let header_bytes: usize = event
         .headers
         .iter()
         .map(|h| varint::size(h.key.len() as i64) + h.key.len() + nullable_size(h.value.as_ref()))
@@ -212,7 +212,7 @@ fn body_size(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
         + nullable_size(event.key.as_ref())
         + nullable_size(event.value.as_ref())
         + varint::size(event.headers.len() as i64)
-        + headers
+        + header_bytes
 }
 
 /// Writes a record without its length prefix.

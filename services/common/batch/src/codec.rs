@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_match_kafka() {
+    fn codec_ids_match_kafka() {
         assert_eq!(Codec::ALL.map(Codec::id), [0, 1, 2, 3, 4]);
         for codec in Codec::ALL {
             assert_eq!(Codec::from_id(codec.id()), Some(codec));

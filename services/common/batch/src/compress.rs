@@ -20,22 +20,22 @@ pub(crate) const LZ4_HEADER: [u8; 7] = [0x04, 0x22, 0x4d, 0x18, 0x60, 0x40, 0x82
 /// The maximum uncompressed size of an LZ4 block.
 pub(crate) const LZ4_BLOCK_BYTES: usize = 64 * 1024;
 /// The bit in a block's length that marks the block as uncompressed.
-pub(crate) const LZ4_STORED: u32 = 1 << 31;
+pub(crate) const LZ4_UNCOMPRESSED_FLAG: u32 = 1 << 31;
 /// Records larger than this are compressed only if a sample of them compresses well.
-const SAMPLING_THRESHOLD: usize = 16 * 1024;
+const SAMPLING_THRESHOLD_BYTES: usize = 16 * 1024;
 /// The number of evenly spread pieces in a compressibility sample, and the bytes per piece. A piece spans several small
 /// records, so it shows their repetition. Using several pieces stops one large record from deciding for the batch.
-const SAMPLE_SHAPE: (usize, usize) = (4, 1024);
+const SAMPLE_PIECES_AND_BYTES: (usize, usize) = (4, 1024);
 
 /// Returns `header_bytes` zero bytes followed by the compressed `records`, or `None` if compression saves too little.
 /// The result is deterministic.
-pub(crate) fn compress_after(
+pub(crate) fn compress_with_header_space(
     header_bytes: usize,
     codec: Codec,
     records: &[u8],
 ) -> Result<Option<Vec<u8>>, BatchError> {
     if codec == Codec::None
-        || records.len() > SAMPLING_THRESHOLD && !is_compressible(codec, &sample(records))?
+        || records.len() > SAMPLING_THRESHOLD_BYTES && !is_compressible(codec, &take_sample(records))?
     {
         return Ok(None);
     }
@@ -56,41 +56,41 @@ fn is_compressible(codec: Codec, sample: &[u8]) -> Result<bool, BatchError> {
 
 /// Whether compression saves at least a sixteenth of the size. A smaller saving is not worth the time to compress and
 /// decompress.
-const fn saves_enough(compressed: usize, records: usize) -> bool {
-    compressed <= records - records.div_ceil(16)
+const fn saves_enough(compressed_len: usize, original_len: usize) -> bool {
+    compressed_len <= original_len - original_len.div_ceil(16)
 }
 
-fn sample(records: &[u8]) -> Vec<u8> {
-    let (pieces, bytes) = SAMPLE_SHAPE;
+fn take_sample(records: &[u8]) -> Vec<u8> {
+    let (pieces, piece_bytes) = SAMPLE_PIECES_AND_BYTES;
     let stride = records.len() / pieces;
-    let mut sample = Vec::with_capacity(pieces * bytes);
+    let mut sample = Vec::with_capacity(pieces * piece_bytes);
     for piece in 0..pieces {
         // Sample the middle of each quarter, because the first record may be atypical.
-        let start = piece * stride + (stride - bytes) / 2;
-        sample.extend_from_slice(&records[start..start + bytes]);
+        let start = piece * stride + (stride - piece_bytes) / 2;
+        sample.extend_from_slice(&records[start..start + piece_bytes]);
     }
     sample
 }
 
 /// Appends the compressed `records` to `out`. `codec` must not be [`Codec::None`].
 fn compress(codec: Codec, records: &[u8], out: &mut Vec<u8>) -> Result<(), BatchError> {
-    let compressed = match codec {
+    let result = match codec {
         Codec::None => out.write_all(records),
-        Codec::Gzip => gzip(records, out),
-        Codec::Snappy => snappy(records, out),
-        Codec::Lz4 => lz4(records, out),
+        Codec::Gzip => compress_gzip(records, out),
+        Codec::Snappy => compress_snappy(records, out),
+        Codec::Lz4 => compress_lz4(records, out),
         Codec::Zstd => zstd::bulk::compress(records, ZSTD_LEVEL).map(|bytes| out.extend_from_slice(&bytes)),
     };
-    compressed.map_err(|error| BatchError::Compress { codec, reason: error.to_string() })
+    result.map_err(|error| BatchError::Compress { codec, reason: error.to_string() })
 }
 
-fn gzip(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+fn compress_gzip(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut encoder = GzEncoder::new(out, flate2::Compression::default());
     encoder.write_all(records)?;
     encoder.finish().map(|_| ())
 }
 
-fn snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+fn compress_snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut encoder = snap::raw::Encoder::new();
     out.extend_from_slice(&XERIAL_HEADER);
     for block in records.chunks(XERIAL_BLOCK_BYTES) {
@@ -102,24 +102,24 @@ fn snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Writes the LZ4 frame directly, because the library's encoder makes an extra copy of both input and output.
-fn lz4(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+fn compress_lz4(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut table = CompressTable::default();
     out.extend_from_slice(&LZ4_HEADER);
     for block in records.chunks(LZ4_BLOCK_BYTES) {
-        let length_at = out.len();
-        let block_at = length_at + 4;
-        out.resize(block_at + get_maximum_output_size(block.len()), 0);
-        let compressed =
-            compress_into_with_table(block, &mut out[block_at..], &mut table).map_err(io::Error::other)?;
-        let length = if compressed < block.len() {
-            out.truncate(block_at + compressed);
-            compressed as u32
+        let length_position = out.len();
+        let block_start = length_position + 4;
+        out.resize(block_start + get_maximum_output_size(block.len()), 0);
+        let compressed_len =
+            compress_into_with_table(block, &mut out[block_start..], &mut table).map_err(io::Error::other)?;
+        let length = if compressed_len < block.len() {
+            out.truncate(block_start + compressed_len);
+            compressed_len as u32
         } else {
-            out.truncate(block_at);
+            out.truncate(block_start);
             out.extend_from_slice(block);
-            block.len() as u32 | LZ4_STORED
+            block.len() as u32 | LZ4_UNCOMPRESSED_FLAG
         };
-        out[length_at..block_at].copy_from_slice(&length.to_le_bytes());
+        out[length_position..block_start].copy_from_slice(&length.to_le_bytes());
     }
     out.extend_from_slice(&[0; 4]);
     Ok(())
@@ -133,23 +133,23 @@ mod tests {
     use super::*;
     use crate::decompress::decompress;
 
-    fn noise(bytes: usize) -> Vec<u8> {
+    fn random_bytes(bytes: usize) -> Vec<u8> {
         let mut noise = vec![0; bytes];
         StdRng::seed_from_u64(7).fill_bytes(&mut noise);
         noise
     }
 
-    fn text(bytes: usize) -> Vec<u8> {
+    fn repeated_json(bytes: usize) -> Vec<u8> {
         let line = br#"{"order":17,"state":"paid"}"#;
         line.iter().copied().cycle().take(bytes).collect()
     }
 
     #[test]
-    fn round_trips_at_block_boundaries() {
+    fn codecs_round_trip_at_block_boundaries() {
         for bytes in
             [1, 13, LZ4_BLOCK_BYTES - 1, LZ4_BLOCK_BYTES, LZ4_BLOCK_BYTES + 1, 3 * LZ4_BLOCK_BYTES + 5]
         {
-            for records in [text(bytes), noise(bytes), [text(bytes), noise(bytes)].concat()] {
+            for records in [repeated_json(bytes), random_bytes(bytes), [repeated_json(bytes), random_bytes(bytes)].concat()] {
                 for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
                     let mut compressed = Vec::new();
                     compress(codec, &records, &mut compressed).unwrap();
@@ -164,30 +164,30 @@ mod tests {
         use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
         let info = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
         let mut encoder = FrameEncoder::with_frame_info(info, Vec::new());
-        encoder.write_all(&noise(100)).unwrap();
+        encoder.write_all(&random_bytes(100)).unwrap();
         let mut actual = Vec::new();
-        lz4(&noise(100), &mut actual).unwrap();
+        compress_lz4(&random_bytes(100), &mut actual).unwrap();
         assert_eq!(encoder.finish().unwrap(), actual);
     }
 
     #[test]
     fn compresses_only_compressible_records() {
         for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-            for bytes in [100, SAMPLING_THRESHOLD, SAMPLING_THRESHOLD + 1, 200_000] {
-                assert_eq!(compress_after(61, codec, &noise(bytes)), Ok(None), "{codec} {bytes}");
+            for bytes in [100, SAMPLING_THRESHOLD_BYTES, SAMPLING_THRESHOLD_BYTES + 1, 200_000] {
+                assert_eq!(compress_with_header_space(61, codec, &random_bytes(bytes)), Ok(None), "{codec} {bytes}");
             }
-            for bytes in [600, SAMPLING_THRESHOLD, SAMPLING_THRESHOLD + 1, 200_000] {
-                let compressed = compress_after(61, codec, &text(bytes)).unwrap().unwrap();
+            for bytes in [600, SAMPLING_THRESHOLD_BYTES, SAMPLING_THRESHOLD_BYTES + 1, 200_000] {
+                let compressed = compress_with_header_space(61, codec, &repeated_json(bytes)).unwrap().unwrap();
                 assert_eq!(compressed[..61], [0; 61]);
-                assert_eq!(decompress(codec, &compressed[61..], 1 << 20).unwrap(), text(bytes));
+                assert_eq!(decompress(codec, &compressed[61..], 1 << 20).unwrap(), repeated_json(bytes));
             }
         }
-        assert_eq!(compress_after(61, Codec::None, &text(600)), Ok(None));
+        assert_eq!(compress_with_header_space(61, Codec::None, &repeated_json(600)), Ok(None));
     }
 
     #[test]
     fn one_incompressible_record_does_not_disable_compression() {
-        let records = [text(60_000), noise(30_000), text(60_000)].concat();
-        assert!(compress_after(61, Codec::Lz4, &records).unwrap().is_some());
+        let records = [repeated_json(60_000), random_bytes(30_000), repeated_json(60_000)].concat();
+        assert!(compress_with_header_space(61, Codec::Lz4, &records).unwrap().is_some());
     }
 }

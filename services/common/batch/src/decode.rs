@@ -19,18 +19,18 @@ use crate::{BatchError, BatchInfo, BatchView, Event, Header, Limits, Record};
 /// [`BatchError`] for the first problem found.
 pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
     let view = BatchView::new(&bytes)?;
-    let (info, records) = validate_with_records(&view, limits)?;
-    let records = match records {
-        Cow::Borrowed(records) => bytes.slice_ref(records),
-        Cow::Owned(records) => Bytes::from(records),
+    let (info, record_bytes) = validate_with_records(&view, limits)?;
+    let record_bytes = match record_bytes {
+        Cow::Borrowed(record_bytes) => bytes.slice_ref(record_bytes),
+        Cow::Owned(record_bytes) => Bytes::from(record_bytes),
     };
     Ok(Records {
         info,
         base_offset: view.base_offset(),
         base_timestamp: view.base_timestamp(),
         limits: *limits,
-        records,
-        position: 0,
+        record_bytes,
+        byte_position: 0,
         next_index: 0,
     })
 }
@@ -43,9 +43,9 @@ pub struct Records {
     base_offset: Offset,
     base_timestamp: i64,
     limits: Limits,
-    records: Bytes,
+    record_bytes: Bytes,
     /// The byte offset of the next record.
-    position: usize,
+    byte_position: usize,
     next_index: u32,
 }
 
@@ -64,10 +64,10 @@ impl Iterator for Records {
             return None;
         }
         let mut headers = Vec::new();
-        let slice = |part: Option<&[u8]>| part.map(|part| self.records.slice_ref(part));
-        let mut walk =
-            RecordReader::new(&self.records[self.position..], self.next_index, self.base_timestamp);
-        let record = walk.next(&self.limits, |key, value| {
+        let slice = |part: Option<&[u8]>| part.map(|part| self.record_bytes.slice_ref(part));
+        let mut reader =
+            RecordReader::new(&self.record_bytes[self.byte_position..], self.next_index, self.base_timestamp);
+        let record = reader.read_record(&self.limits, |key, value| {
             headers.push(Header { key: key.to_owned(), value: slice(value) });
         });
         let record = match record {
@@ -82,7 +82,7 @@ impl Iterator for Records {
             timestamp: Timestamp(record.timestamp.unsigned_abs()),
         };
         let offset = self.base_offset.plus(u64::from(self.next_index));
-        self.position = self.records.len() - walk.rest().len();
+        self.byte_position = self.record_bytes.len() - reader.unread_bytes().len();
         self.next_index += 1;
         Some(Record { offset, event })
     }

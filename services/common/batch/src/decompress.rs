@@ -9,7 +9,7 @@ use lz4_flex::block::{DecompressError, decompress_into};
 use lz4_flex::frame::FrameDecoder;
 use zstd::stream::read::Decoder as ZstdDecoder;
 
-use crate::compress::{LZ4_BLOCK_BYTES, LZ4_HEADER, LZ4_STORED, XERIAL_HEADER};
+use crate::compress::{LZ4_BLOCK_BYTES, LZ4_HEADER, LZ4_UNCOMPRESSED_FLAG, XERIAL_HEADER};
 use crate::{BatchError, Codec};
 
 /// Log2 of the largest Zstandard window that the decoder will allocate: 8 MiB, which `zstd -19` needs.
@@ -24,7 +24,7 @@ const LZ4_EXPECTED_FLAGS: u8 = 0b0110_0000;
 const MAX_SNAPPY_EXPANSION: usize = 22;
 
 /// Decompresses the records in `bytes`. `codec` must not be [`Codec::None`].
-pub(crate) fn decompress(codec: Codec, bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
+pub(crate) fn decompress(codec: Codec, bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError> {
     match codec {
         Codec::None => {
             debug_assert!(false, "nothing to decompress");
@@ -32,177 +32,177 @@ pub(crate) fn decompress(codec: Codec, bytes: &[u8], cap: usize) -> Result<Vec<u
         }
         Codec::Gzip => {
             let mut decoder = GzDecoder::new(bytes);
-            let records = read_capped(codec, &mut decoder, bytes.len(), cap)?;
+            let records = read_capped(codec, &mut decoder, bytes.len(), max_bytes)?;
             reject_trailing_bytes(codec, decoder.into_inner(), records)
         }
-        Codec::Snappy => snappy(bytes, cap),
-        Codec::Lz4 => lz4(bytes, cap),
+        Codec::Snappy => decompress_snappy(bytes, max_bytes),
+        Codec::Lz4 => decompress_lz4(bytes, max_bytes),
         Codec::Zstd => {
-            let decode_error = |error: io::Error| invalid(codec, error);
+            let decode_error = |error: io::Error| decompress_error(codec, error);
             let mut decoder = ZstdDecoder::with_buffer(bytes).map_err(decode_error)?.single_frame();
             decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(decode_error)?;
-            let records = read_capped(codec, &mut decoder, bytes.len(), cap)?;
+            let records = read_capped(codec, &mut decoder, bytes.len(), max_bytes)?;
             reject_trailing_bytes(codec, decoder.finish(), records)
         }
     }
 }
 
-fn invalid(codec: Codec, reason: impl ToString) -> BatchError {
+fn decompress_error(codec: Codec, reason: impl ToString) -> BatchError {
     BatchError::Decompress { codec, reason: reason.to_string() }
 }
 
-fn reject_trailing_bytes(codec: Codec, rest: &[u8], records: Vec<u8>) -> Result<Vec<u8>, BatchError> {
-    if rest.is_empty() { Ok(records) } else { Err(BatchError::CompressedTail { codec, bytes: rest.len() }) }
+fn reject_trailing_bytes(codec: Codec, trailing_bytes: &[u8], records: Vec<u8>) -> Result<Vec<u8>, BatchError> {
+    if trailing_bytes.is_empty() { Ok(records) } else { Err(BatchError::CompressedTail { codec, bytes: trailing_bytes.len() }) }
 }
 
 /// Reads `decoder` to the end, and fails as soon as the output exceeds `max_bytes`.
 fn read_capped(
     codec: Codec,
     decoder: &mut impl Read,
-    compressed: usize,
-    cap: usize,
+    compressed_len: usize,
+    max_bytes: usize,
 ) -> Result<Vec<u8>, BatchError> {
     let mut records = Vec::new();
-    let mut filled = 0;
+    let mut filled_len = 0;
     // Start at four times the compressed size, which is enough for most batches to need only one allocation.
-    let mut next_size = compressed.saturating_mul(4).clamp(512, 1024 * 1024).min(cap);
+    let mut next_size = compressed_len.saturating_mul(4).clamp(512, 1024 * 1024).min(max_bytes);
     loop {
-        if filled == records.len() {
-            if filled == cap {
+        if filled_len == records.len() {
+            if filled_len == max_bytes {
                 break;
             }
-            records.reserve_exact(next_size - filled);
+            records.reserve_exact(next_size - filled_len);
             records.resize(next_size, 0);
-            next_size = next_size.saturating_mul(2).min(cap);
+            next_size = next_size.saturating_mul(2).min(max_bytes);
         }
-        match decoder.read(&mut records[filled..]) {
+        match decoder.read(&mut records[filled_len..]) {
             Ok(0) => {
-                records.truncate(filled);
+                records.truncate(filled_len);
                 return Ok(records);
             }
-            Ok(read) => filled += read,
-            Err(error) => return Err(invalid(codec, error)),
+            Ok(read) => filled_len += read,
+            Err(error) => return Err(decompress_error(codec, error)),
         }
     }
     // The output has reached `max_bytes`, so the compressed data must end here. This last read also verifies its
     // trailer.
     match decoder.read(&mut [0]) {
         Ok(0) => Ok(records),
-        Ok(_) => Err(BatchError::Uncompressed { limit: cap }),
-        Err(error) => Err(invalid(codec, error)),
+        Ok(_) => Err(BatchError::Uncompressed { limit: max_bytes }),
+        Err(error) => Err(decompress_error(codec, error)),
     }
 }
 
-fn snappy(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
+fn decompress_snappy(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError> {
     let mut records = Vec::new();
     // Raw snappy cannot start with this header, which would encode a copy of bytes that do not exist yet.
     let Some(mut blocks) = bytes.strip_prefix(&XERIAL_HEADER) else {
-        snappy_block(bytes, &mut records, cap)?;
+        decompress_snappy_block(bytes, &mut records, max_bytes)?;
         return Ok(records);
     };
     while !blocks.is_empty() {
-        let truncated = || invalid(Codec::Snappy, "truncated inside a block");
-        let (length, rest) = blocks.split_first_chunk().ok_or_else(truncated)?;
+        let truncation_error = || decompress_error(Codec::Snappy, "truncated inside a block");
+        let (length, rest) = blocks.split_first_chunk().ok_or_else(truncation_error)?;
         let length = u32::from_be_bytes(*length) as usize;
-        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncated)?;
-        snappy_block(block, &mut records, cap)?;
+        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncation_error)?;
+        decompress_snappy_block(block, &mut records, max_bytes)?;
         blocks = rest;
     }
     Ok(records)
 }
 
 /// Appends one decompressed block of raw snappy.
-fn snappy_block(block: &[u8], records: &mut Vec<u8>, cap: usize) -> Result<(), BatchError> {
-    let claimed = snap::raw::decompress_len(block).map_err(|error| invalid(Codec::Snappy, error))?;
-    let filled = records.len();
-    if claimed > cap - filled {
-        return Err(BatchError::Uncompressed { limit: cap });
+fn decompress_snappy_block(block: &[u8], records: &mut Vec<u8>, max_bytes: usize) -> Result<(), BatchError> {
+    let declared_len = snap::raw::decompress_len(block).map_err(|error| decompress_error(Codec::Snappy, error))?;
+    let filled_len = records.len();
+    if declared_len > max_bytes - filled_len {
+        return Err(BatchError::Uncompressed { limit: max_bytes });
     }
     // The decoder needs a buffer of the declared length, so reject an impossible length before allocating it.
-    if claimed > block.len().saturating_mul(MAX_SNAPPY_EXPANSION) {
-        return Err(invalid(
+    if declared_len > block.len().saturating_mul(MAX_SNAPPY_EXPANSION) {
+        return Err(decompress_error(
             Codec::Snappy,
-            format_args!("{} compressed bytes cannot expand to the declared {claimed} bytes", block.len()),
+            format_args!("{} compressed bytes cannot expand to the declared {declared_len} bytes", block.len()),
         ));
     }
-    if records.capacity() - filled < claimed {
-        let doubled = records.capacity().saturating_mul(2).min(cap);
-        records.reserve_exact(doubled.max(filled + claimed) - filled);
+    if records.capacity() - filled_len < declared_len {
+        let doubled_capacity = records.capacity().saturating_mul(2).min(max_bytes);
+        records.reserve_exact(doubled_capacity.max(filled_len + declared_len) - filled_len);
     }
-    records.resize(filled + claimed, 0);
+    records.resize(filled_len + declared_len, 0);
     snap::raw::Decoder::new()
-        .decompress(block, &mut records[filled..])
-        .map_err(|error| invalid(Codec::Snappy, error))?;
+        .decompress(block, &mut records[filled_len..])
+        .map_err(|error| decompress_error(Codec::Snappy, error))?;
     Ok(())
 }
 
-fn lz4(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
+fn decompress_lz4(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError> {
     if let Some(blocks) = bytes.strip_prefix(&LZ4_HEADER) {
-        return lz4_blocks(blocks, cap);
+        return decompress_lz4_blocks(blocks, max_bytes);
     }
     // Accept only the frames that Kafka can read. This excludes legacy frames, skippable frames and dependent blocks.
-    let header = bytes.strip_prefix(&LZ4_MAGIC).and_then(|rest| rest.first());
+    let header = bytes.strip_prefix(&LZ4_MAGIC).and_then(|unread| unread.first());
     match header {
         Some(flg) if flg & LZ4_VERSION_AND_INDEPENDENT == LZ4_EXPECTED_FLAGS => {}
-        Some(_) => return Err(invalid(Codec::Lz4, "not a version 1 frame of independent blocks")),
-        None => return Err(invalid(Codec::Lz4, "missing LZ4 frame header")),
+        Some(_) => return Err(decompress_error(Codec::Lz4, "not a version 1 frame of independent blocks")),
+        None => return Err(decompress_error(Codec::Lz4, "missing LZ4 frame header")),
     }
-    let mut decoder = FrameDecoder::new(EofTracker { rest: bytes, hit_eof: false });
-    let records = read_capped(Codec::Lz4, &mut decoder, bytes.len(), cap)?;
-    let EofTracker { rest, hit_eof } = decoder.into_inner();
+    let mut decoder = FrameDecoder::new(EofTracker { unread: bytes, hit_eof: false });
+    let records = read_capped(Codec::Lz4, &mut decoder, bytes.len(), max_bytes)?;
+    let EofTracker { unread, hit_eof } = decoder.into_inner();
     // Reject a frame without an end mark, which the decoder would accept if it ends between two blocks.
     if hit_eof {
-        return Err(invalid(Codec::Lz4, "truncated before the end mark"));
+        return Err(decompress_error(Codec::Lz4, "truncated before the end mark"));
     }
-    reject_trailing_bytes(Codec::Lz4, rest, records)
+    reject_trailing_bytes(Codec::Lz4, unread, records)
 }
 
 /// Decompresses the blocks and end mark of a frame with the header that Meridian and Kafka write. Unlike the library's
 /// decoder, this writes directly into the output buffer.
-fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
-    let truncated = || invalid(Codec::Lz4, "truncated before the end mark");
+fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError> {
+    let truncation_error = || decompress_error(Codec::Lz4, "truncated before the end mark");
     let mut records = Vec::new();
     // The number of decompressed bytes in `records`. The bytes after them are zeroed spare space.
-    let mut filled = 0;
+    let mut filled_len = 0;
     loop {
-        let (length, rest) = bytes.split_first_chunk().ok_or_else(truncated)?;
+        let (length, rest) = bytes.split_first_chunk().ok_or_else(truncation_error)?;
         let length = u32::from_le_bytes(*length);
         if length == 0 {
-            records.truncate(filled);
+            records.truncate(filled_len);
             return reject_trailing_bytes(Codec::Lz4, rest, records);
         }
-        let (stored, length) = (length & LZ4_STORED != 0, (length & !LZ4_STORED) as usize);
+        let (is_uncompressed, length) = (length & LZ4_UNCOMPRESSED_FLAG != 0, (length & !LZ4_UNCOMPRESSED_FLAG) as usize);
         // Reject oversized blocks, and also empty uncompressed blocks, because Kafka would treat those as the end mark
         // and miss the rest of the batch.
         if length > LZ4_BLOCK_BYTES || length == 0 {
-            return Err(invalid(Codec::Lz4, format_args!("invalid block of {length} bytes")));
+            return Err(decompress_error(Codec::Lz4, format_args!("invalid block of {length} bytes")));
         }
-        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncated)?;
-        let available = LZ4_BLOCK_BYTES.min(cap - filled);
+        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncation_error)?;
+        let max_block_len = LZ4_BLOCK_BYTES.min(max_bytes - filled_len);
         // Zero the space once rather than per block, because there may be many one-byte blocks.
-        if records.len() < filled + available {
-            if records.capacity() < filled + available {
-                let doubled = records.capacity().saturating_mul(2).min(cap);
-                records.reserve_exact(doubled.max(filled + available) - records.len());
+        if records.len() < filled_len + max_block_len {
+            if records.capacity() < filled_len + max_block_len {
+                let doubled_capacity = records.capacity().saturating_mul(2).min(max_bytes);
+                records.reserve_exact(doubled_capacity.max(filled_len + max_block_len) - records.len());
             }
-            records.resize(filled + available, 0);
+            records.resize(filled_len + max_block_len, 0);
         }
-        if stored {
-            if block.len() > available {
-                return Err(BatchError::Uncompressed { limit: cap });
+        if is_uncompressed {
+            if block.len() > max_block_len {
+                return Err(BatchError::Uncompressed { limit: max_bytes });
             }
-            records[filled..filled + block.len()].copy_from_slice(block);
-            filled += block.len();
+            records[filled_len..filled_len + block.len()].copy_from_slice(block);
+            filled_len += block.len();
         } else {
-            let written = decompress_into(block, &mut records[filled..filled + available]).map_err(
+            let written_len = decompress_into(block, &mut records[filled_len..filled_len + max_block_len]).map_err(
                 |error| match error {
-                    DecompressError::OutputTooSmall { .. } if available < LZ4_BLOCK_BYTES => {
-                        BatchError::Uncompressed { limit: cap }
+                    DecompressError::OutputTooSmall { .. } if max_block_len < LZ4_BLOCK_BYTES => {
+                        BatchError::Uncompressed { limit: max_bytes }
                     }
-                    error => invalid(Codec::Lz4, error),
+                    error => decompress_error(Codec::Lz4, error),
                 },
             )?;
-            filled += written;
+            filled_len += written_len;
         }
         bytes = rest;
     }
@@ -210,7 +210,7 @@ fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
 
 /// A reader that records whether a read hit the end of the input.
 struct EofTracker<'a> {
-    rest: &'a [u8],
+    unread: &'a [u8],
     hit_eof: bool,
 }
 
@@ -227,11 +227,11 @@ impl Read for EofTracker<'_> {
 
 impl BufRead for EofTracker<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        Ok(self.rest)
+        Ok(self.unread)
     }
 
     fn consume(&mut self, read: usize) {
-        self.rest = &self.rest[read..];
+        self.unread = &self.unread[read..];
     }
 }
 
@@ -239,7 +239,7 @@ impl BufRead for EofTracker<'_> {
 mod tests {
     use super::*;
 
-    fn frame(blocks: &[(u32, &[u8])]) -> Vec<u8> {
+    fn lz4_frame(blocks: &[(u32, &[u8])]) -> Vec<u8> {
         let mut frame = LZ4_HEADER.to_vec();
         for (length, block) in blocks {
             frame.extend_from_slice(&length.to_le_bytes());
@@ -250,24 +250,24 @@ mod tests {
 
     #[test]
     fn lz4_enforces_cap_and_end_mark() {
-        let good = frame(&[(3 | LZ4_STORED, b"abc"), (2 | LZ4_STORED, b"de"), (0, b"")]);
-        assert_eq!(lz4(&good, 5), Ok(b"abcde".to_vec()));
-        assert_eq!(lz4(&good, 4), Err(BatchError::Uncompressed { limit: 4 }));
-        for cut in LZ4_HEADER.len()..good.len() {
-            assert!(matches!(lz4(&good[..cut], 5), Err(BatchError::Decompress { .. })), "{cut}");
+        let valid_frame = lz4_frame(&[(3 | LZ4_UNCOMPRESSED_FLAG, b"abc"), (2 | LZ4_UNCOMPRESSED_FLAG, b"de"), (0, b"")]);
+        assert_eq!(decompress_lz4(&valid_frame, 5), Ok(b"abcde".to_vec()));
+        assert_eq!(decompress_lz4(&valid_frame, 4), Err(BatchError::Uncompressed { limit: 4 }));
+        for truncated_len in LZ4_HEADER.len()..valid_frame.len() {
+            assert!(matches!(decompress_lz4(&valid_frame[..truncated_len], 5), Err(BatchError::Decompress { .. })), "{truncated_len}");
         }
-        let tail = [&good[..], b"x"].concat();
-        assert_eq!(lz4(&tail, 5), Err(BatchError::CompressedTail { codec: Codec::Lz4, bytes: 1 }));
-        let large = frame(&[(LZ4_BLOCK_BYTES as u32 + 1, &[0; LZ4_BLOCK_BYTES + 1])]);
-        assert!(matches!(lz4(&large, 1 << 20), Err(BatchError::Decompress { .. })));
+        let with_trailing_byte = [&valid_frame[..], b"x"].concat();
+        assert_eq!(decompress_lz4(&with_trailing_byte, 5), Err(BatchError::CompressedTail { codec: Codec::Lz4, bytes: 1 }));
+        let large_block_frame = lz4_frame(&[(LZ4_BLOCK_BYTES as u32 + 1, &[0; LZ4_BLOCK_BYTES + 1])]);
+        assert!(matches!(decompress_lz4(&large_block_frame, 1 << 20), Err(BatchError::Decompress { .. })));
         // Test a compressed block that exceeds the cap by one byte, and one that exceeds the block size.
         let zeros = |bytes| lz4_flex::block::compress(&vec![0; bytes]);
         let block = zeros(1000);
-        let single_block = frame(&[(block.len() as u32, &block), (0, b"")]);
-        assert_eq!(lz4(&single_block, 1000), Ok(vec![0; 1000]));
-        assert_eq!(lz4(&single_block, 999), Err(BatchError::Uncompressed { limit: 999 }));
+        let single_block = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
+        assert_eq!(decompress_lz4(&single_block, 1000), Ok(vec![0; 1000]));
+        assert_eq!(decompress_lz4(&single_block, 999), Err(BatchError::Uncompressed { limit: 999 }));
         let block = zeros(LZ4_BLOCK_BYTES + 1);
-        let oversized = frame(&[(block.len() as u32, &block), (0, b"")]);
-        assert!(matches!(lz4(&oversized, 1 << 20), Err(BatchError::Decompress { .. })));
+        let oversized = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
+        assert!(matches!(decompress_lz4(&oversized, 1 << 20), Err(BatchError::Decompress { .. })));
     }
 }

@@ -34,8 +34,8 @@ impl Event {
     /// values.
     pub fn bytes(&self) -> usize {
         let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-        let headers: usize = self.headers.iter().map(|h| h.key.len() + length(&h.value)).sum();
-        length(&self.key) + length(&self.value) + headers
+        let header_bytes: usize = self.headers.iter().map(|h| h.key.len() + length(&h.value)).sum();
+        length(&self.key) + length(&self.value) + header_bytes
     }
 }
 

@@ -24,23 +24,23 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
     };
     let slice = |part: Option<&[u8]>| part.map(|part| records.slice_ref(part));
     let append_time = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP));
-    let mut walk = RecordReader::foreign(&records, view.base_timestamp());
-    let (mut decoded, mut previous_delta) = (Vec::new(), -1);
+    let mut reader = RecordReader::for_kafka_broker(&records, view.base_timestamp());
+    let (mut decoded_records, mut previous_delta) = (Vec::new(), -1);
     for index in 0..view.records_count().max(0).cast_unsigned() {
         let mut headers = Vec::new();
-        let record = walk
-            .next(limits, |key, value| headers.push(Header { key: key.to_owned(), value: slice(value) }))?;
-        let delta = record.offset_delta;
-        if delta <= previous_delta || delta > view.last_offset_delta() {
-            return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(delta) });
+        let record = reader
+            .read_record(limits, |key, value| headers.push(Header { key: key.to_owned(), value: slice(value) }))?;
+        let offset_delta = record.offset_delta;
+        if offset_delta <= previous_delta || offset_delta > view.last_offset_delta() {
+            return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(offset_delta) });
         }
-        previous_delta = delta;
+        previous_delta = offset_delta;
         let timestamp = Timestamp(append_time.unwrap_or(record.timestamp).unsigned_abs());
         let event = Event { key: slice(record.key), value: slice(record.value), headers, timestamp };
-        let offset = Offset(view.base_offset().0.saturating_add(delta.unsigned_abs().into()));
-        decoded.push(Record { offset, event });
+        let offset = Offset(view.base_offset().0.saturating_add(offset_delta.unsigned_abs().into()));
+        decoded_records.push(Record { offset, event });
     }
-    Ok(decoded)
+    Ok(decoded_records)
 }
 
 /// Rewrites the header for another producer, or none, outside any transaction. The record bytes are unchanged. The
@@ -48,7 +48,7 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
 ///
 /// # Errors
 /// [`BatchError`] if the batch is corrupt or uses `LogAppendTime`.
-pub fn reissue(bytes: &[u8], producer: Option<Producer>) -> Result<Bytes, BatchError> {
+pub fn rewrite_producer(bytes: &[u8], producer: Option<Producer>) -> Result<Bytes, BatchError> {
     let view = verify_crc(bytes)?;
     if view.is_log_append_time() {
         return Err(BatchError::LogAppendTime);

@@ -25,14 +25,14 @@ pub struct GroupIdError;
 ///
 /// # Errors
 /// [`GroupIdError`] if the id is empty or too long.
-pub fn name_of(id: &str) -> Result<StreamName, GroupIdError> {
+pub fn group_name_for(id: &str) -> Result<StreamName, GroupIdError> {
     let try_escape = || (1..=NAME_BYTES).contains(&id.len()).then(|| escape_id(id));
     StreamName::new(id).ok().or_else(|| StreamName::new(try_escape()?).ok()).ok_or(GroupIdError)
 }
 
 /// Returns the Kafka group id for a group name.
-pub fn id_of(name: &str) -> String {
-    let round_trips = |id: &String| name_of(id).is_ok_and(|mapped| mapped.as_str() == name);
+pub fn kafka_id_for(name: &str) -> String {
+    let round_trips = |id: &String| group_name_for(id).is_ok_and(|mapped_name| mapped_name.as_str() == name);
     unescape_name(name).filter(round_trips).unwrap_or_else(|| name.to_owned())
 }
 
@@ -52,9 +52,9 @@ fn unescape_name(name: &str) -> Option<String> {
     let mut parts = name.strip_prefix(ESCAPE_PREFIX)?.split(ESCAPE_CHAR);
     let mut id = parts.next()?.as_bytes().to_vec();
     for part in parts {
-        let (digits, plain) = part.split_at_checked(2)?;
+        let (digits, literal_text) = part.split_at_checked(2)?;
         id.push(u8::from_str_radix(digits, 16).ok()?);
-        id.extend_from_slice(plain.as_bytes());
+        id.extend_from_slice(literal_text.as_bytes());
     }
     String::from_utf8(id).ok()
 }
@@ -71,8 +71,8 @@ mod tests {
             ("-x", "_kafka.-x"),
             ("ü", "_kafka._c3_bc"),
         ] {
-            assert_eq!((name_of(id).unwrap().as_str(), id_of(name).as_str()), (name, id));
-            assert_eq!(name_of(name).unwrap().as_str(), name);
+            assert_eq!((group_name_for(id).unwrap().as_str(), kafka_id_for(name).as_str()), (name, id));
+            assert_eq!(group_name_for(name).unwrap().as_str(), name);
         }
     }
 
@@ -81,15 +81,15 @@ mod tests {
         for name in
             ["billing", "my_20group", "_kafka.", "_kafka.a", "_kafka.a_2", "_kafka.a_2C", "_kafka._ff"]
         {
-            assert_eq!((name_of(name).unwrap().as_str(), id_of(name).as_str()), (name, name));
+            assert_eq!((group_name_for(name).unwrap().as_str(), kafka_id_for(name).as_str()), (name, name));
         }
     }
 
     #[test]
     fn rejects_empty_or_overlong_id() {
-        assert!(name_of(&"x".repeat(NAME_BYTES)).is_ok() && name_of(&" ".repeat(80)).is_ok());
+        assert!(group_name_for(&"x".repeat(NAME_BYTES)).is_ok() && group_name_for(&" ".repeat(80)).is_ok());
         for id in [String::new(), "x".repeat(NAME_BYTES + 1), " ".repeat(81)] {
-            assert_eq!(name_of(&id).unwrap_err(), GroupIdError);
+            assert_eq!(group_name_for(&id).unwrap_err(), GroupIdError);
         }
     }
 }

@@ -72,8 +72,8 @@ pub const RECORDS_COUNT: usize = 57;
 /// The attribute bits that hold the codec.
 pub const CODEC_MASK: i16 = 0b111;
 /// The attribute bit for broker-assigned timestamps.
-pub const LOG_APPEND_TIME: i16 = 1 << 3;
+pub const LOG_APPEND_TIME_FLAG: i16 = 1 << 3;
 /// The attribute bit for a batch that is part of a transaction.
-pub const TRANSACTIONAL: i16 = 1 << 4;
+pub const TRANSACTIONAL_FLAG: i16 = 1 << 4;
 /// The attribute bit for a control batch, whose records are markers rather than events.
-pub const CONTROL: i16 = 1 << 5;
+pub const CONTROL_FLAG: i16 = 1 << 5;

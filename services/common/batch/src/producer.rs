@@ -53,10 +53,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wraps_as_in_kafka() {
-        let last = Sequence::new(i32::MAX).unwrap();
-        assert_eq!(last.plus(0), last);
-        assert_eq!(last.plus(1), Sequence::ZERO);
+    fn sequence_wraps_to_zero_after_i32_max() {
+        let max_sequence = Sequence::new(i32::MAX).unwrap();
+        assert_eq!(max_sequence.plus(0), max_sequence);
+        assert_eq!(max_sequence.plus(1), Sequence::ZERO);
         assert_eq!(Sequence::new(i32::MAX - 1).unwrap().plus(5).get(), 3);
         assert_eq!(Sequence::new(-1), None);
     }

@@ -15,69 +15,69 @@ pub(crate) struct RawRecord<'a> {
 /// A cursor over uncompressed records.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordReader<'a> {
-    rest: &'a [u8],
-    index: u32,
+    unread: &'a [u8],
+    next_index: u32,
     base_timestamp: i64,
     /// Whether to tolerate offset gaps and invalid timestamps, as in a Kafka broker's batches.
-    is_foreign: bool,
+    is_from_broker: bool,
 }
 
 impl<'a> RecordReader<'a> {
     /// Creates a reader whose first record has number `index` in its batch. `base_timestamp` must be valid.
-    pub(crate) fn new(records: &'a [u8], index: u32, base_timestamp: i64) -> Self {
-        Self { rest: records, index, base_timestamp, is_foreign: false }
+    pub(crate) fn new(records: &'a [u8], next_index: u32, base_timestamp: i64) -> Self {
+        Self { unread: records, next_index, base_timestamp, is_from_broker: false }
     }
 
     /// Starts at the first record of a batch stored by a Kafka broker.
-    pub(crate) fn foreign(records: &'a [u8], base_timestamp: i64) -> Self {
-        Self { rest: records, index: 0, base_timestamp, is_foreign: true }
+    pub(crate) fn for_kafka_broker(records: &'a [u8], base_timestamp: i64) -> Self {
+        Self { unread: records, next_index: 0, base_timestamp, is_from_broker: true }
     }
 
     /// Returns the unread bytes.
-    pub(crate) fn rest(&self) -> &'a [u8] {
-        self.rest
+    pub(crate) fn unread_bytes(&self) -> &'a [u8] {
+        self.unread
     }
 
     /// Reads the next record, and calls `on_header` with each of its headers. Does not allocate.
-    pub(crate) fn next(
+    pub(crate) fn read_record(
         &mut self,
         limits: &Limits,
         mut on_header: impl FnMut(&'a str, Option<&'a [u8]>),
     ) -> Result<RawRecord<'a>, BatchError> {
-        let index = self.index;
+        let index = self.next_index;
         let record_error = |fault| BatchError::Record { index, fault };
 
-        let mut records = FieldReader(self.rest);
-        let length = records.length("length").map_err(record_error)?;
+        let mut records = FieldReader(self.unread);
+        let length = records.read_length("length").map_err(record_error)?;
         let mut fields = FieldReader(records.take("length", length).map_err(record_error)?);
 
-        let attributes = fields.byte("attributes").map_err(record_error)?;
+        let attributes = fields.read_byte("attributes").map_err(record_error)?;
         if attributes != 0 {
             return Err(record_error(RecordFault::Attributes(attributes)));
         }
-        let timestamp = match fields.timestamp(self.base_timestamp) {
-            Err(RecordFault::Timestamp(time)) if self.is_foreign => {
+        let timestamp = match fields.read_timestamp(self.base_timestamp) {
+            Err(RecordFault::Timestamp(time)) if self.is_from_broker => {
                 time.clamp(0, MAX_TIMESTAMP.into()) as i64
             }
             timestamp => timestamp.map_err(record_error)?,
         };
-        let delta = fields.varint("offset delta").map_err(record_error)?;
-        if u32::try_from(delta) != Ok(index) && !self.is_foreign {
+        let delta = fields.read_varint("offset delta").map_err(record_error)?;
+        if u32::try_from(delta) != Ok(index) && !self.is_from_broker {
             return Err(record_error(RecordFault::OffsetDelta(delta)));
         }
-        let key = fields.nullable("key length").map_err(record_error)?;
-        let value = fields.nullable("value length").map_err(record_error)?;
+        let key = fields.read_nullable_bytes("key length").map_err(record_error)?;
+        let value = fields.read_nullable_bytes("value length").map_err(record_error)?;
         let mut bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
 
-        let headers = fields.length("count of headers").map_err(record_error)?;
+        let headers = fields.read_length("count of headers").map_err(record_error)?;
         if headers > limits.event_headers {
             return Err(BatchError::TooManyHeaders { index, headers, limit: limits.event_headers });
         }
         for _ in 0..headers {
-            let length = fields.length("length of a header's key").map_err(record_error)?;
+            let length = fields.read_length("length of a header's key").map_err(record_error)?;
             let key = fields.take("length of a header's key", length).map_err(record_error)?;
             let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKey))?;
-            let value = fields.nullable("length of a header's value").map_err(record_error)?;
+            let value = fields.read_nullable_bytes("length of a header's value").map_err(record_error)?;
             bytes += key.len() + value.map_or(0, <[u8]>::len);
             on_header(key, value);
         }
@@ -87,8 +87,8 @@ impl<'a> RecordReader<'a> {
         if bytes > limits.event_bytes {
             return Err(BatchError::EventTooLarge { index, bytes, limit: limits.event_bytes });
         }
-        self.rest = records.0;
-        self.index += 1;
+        self.unread = records.0;
+        self.next_index += 1;
         Ok(RawRecord { offset_delta: delta, timestamp, key, value })
     }
 }
@@ -97,26 +97,26 @@ impl<'a> RecordReader<'a> {
 struct FieldReader<'a>(&'a [u8]);
 
 impl<'a> FieldReader<'a> {
-    fn byte(&mut self, field: &'static str) -> Result<u8, RecordFault> {
+    fn read_byte(&mut self, field: &'static str) -> Result<u8, RecordFault> {
         let (&byte, rest) = self.0.split_first().ok_or(RecordFault::CutShort(field))?;
         self.0 = rest;
         Ok(byte)
     }
 
-    fn varint(&mut self, field: &'static str) -> Result<i32, RecordFault> {
+    fn read_varint(&mut self, field: &'static str) -> Result<i32, RecordFault> {
         varint::read_i32(&mut self.0).map_err(|error| varint_fault(error, field))
     }
 
-    fn timestamp(&mut self, base: i64) -> Result<i64, RecordFault> {
+    fn read_timestamp(&mut self, base_timestamp: i64) -> Result<i64, RecordFault> {
         let delta = varint::read_i64(&mut self.0).map_err(|error| varint_fault(error, "timestamp delta"))?;
-        base.checked_add(delta)
+        base_timestamp.checked_add(delta)
             .filter(|time| (0..=MAX_TIMESTAMP).contains(time))
-            .ok_or(RecordFault::Timestamp(i128::from(base) + i128::from(delta)))
+            .ok_or(RecordFault::Timestamp(i128::from(base_timestamp) + i128::from(delta)))
     }
 
     /// Reads a length or count that must not be null.
-    fn length(&mut self, field: &'static str) -> Result<usize, RecordFault> {
-        let length = self.varint(field)?;
+    fn read_length(&mut self, field: &'static str) -> Result<usize, RecordFault> {
+        let length = self.read_varint(field)?;
         usize::try_from(length).map_err(|_| RecordFault::Negative { field, length })
     }
 
@@ -129,8 +129,8 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Reads length-prefixed bytes. A length of −1 means null.
-    fn nullable(&mut self, field: &'static str) -> Result<Option<&'a [u8]>, RecordFault> {
-        match self.varint(field)? {
+    fn read_nullable_bytes(&mut self, field: &'static str) -> Result<Option<&'a [u8]>, RecordFault> {
+        match self.read_varint(field)? {
             -1 => Ok(None),
             length => {
                 let length = usize::try_from(length).map_err(|_| RecordFault::Negative { field, length })?;

@@ -34,26 +34,26 @@ pub fn sampled(
         Codec::None => Cow::Borrowed(view.records()),
         codec => Cow::Owned(decompress(codec, view.records(), limits.uncompressed_bytes)?),
     };
-    let mut walk = RecordReader::new(&records, 0, view.base_timestamp());
-    let mut matches = Vec::new();
+    let mut reader = RecordReader::new(&records, 0, view.base_timestamp());
+    let mut sampled_events = Vec::new();
     for index in 0.. {
-        if walk.rest().is_empty() || matches.len() == limit {
+        if reader.unread_bytes().is_empty() || sampled_events.len() == limit {
             break;
         }
-        let mut parent = None;
-        let record = walk.next(limits, |key, value| {
-            if key == TRACEPARENT && parent.is_none() {
-                parent = value;
+        let mut traceparent = None;
+        let record = reader.read_record(limits, |key, value| {
+            if key == TRACEPARENT && traceparent.is_none() {
+                traceparent = value;
             }
         })?;
-        let context = parent.and_then(|parent| std::str::from_utf8(parent).ok()?.parse().ok());
+        let context = traceparent.and_then(|traceparent| std::str::from_utf8(traceparent).ok()?.parse().ok());
         if let Some(context) = context.filter(TraceContext::is_sampled)
             && filter(index, Timestamp(record.timestamp.unsigned_abs()))
         {
-            matches.push(SampledEvent { index, context });
+            sampled_events.push(SampledEvent { index, context });
         }
     }
-    Ok(matches)
+    Ok(sampled_events)
 }
 
 #[cfg(test)]
@@ -67,21 +67,21 @@ mod tests {
         Header { key: key.to_owned(), value: Some(Bytes::copy_from_slice(value.as_bytes())) }
     }
 
-    fn parent(number: u32, flags: u8) -> Header {
+    fn traceparent_header(number: u32, flags: u8) -> Header {
         let context = TraceContext { trace_id: 7, span_id: number.into(), flags };
         header(TRACEPARENT, &context.to_string())
     }
 
     /// Builds a batch of six events, of which those at indexes 1, 4 and 5 are sampled.
-    fn batch(codec: Codec) -> Bytes {
+    fn traced_batch(codec: Codec) -> Bytes {
         let mut batch = BatchBuilder::new(codec);
         let headers = [
             vec![],
-            vec![header("a", "b"), parent(1, 1)],
-            vec![parent(2, 0)],
+            vec![header("a", "b"), traceparent_header(1, 1)],
+            vec![traceparent_header(2, 0)],
             vec![header(TRACEPARENT, "nonsense"), header("traceParent", "x")],
-            vec![parent(4, 3), parent(9, 1)],
-            vec![parent(5, 1)],
+            vec![traceparent_header(4, 3), traceparent_header(9, 1)],
+            vec![traceparent_header(5, 1)],
         ];
         for (time, headers) in (0..).zip(headers) {
             let event = Event { headers, timestamp: Timestamp(time), value: Some("v".into()), key: None };
@@ -90,40 +90,40 @@ mod tests {
         batch.build().unwrap()
     }
 
-    fn spans(batch: &[u8], limit: usize, filter: impl Fn(u32, Timestamp) -> bool) -> Vec<(u32, u64)> {
-        let matches = sampled(batch, &Limits::DEFAULT, limit, filter).unwrap();
-        matches.iter().map(|event| (event.index, event.context.span_id)).collect()
+    fn sampled_span_ids(batch: &[u8], limit: usize, filter: impl Fn(u32, Timestamp) -> bool) -> Vec<(u32, u64)> {
+        let sampled_events = sampled(batch, &Limits::DEFAULT, limit, filter).unwrap();
+        sampled_events.iter().map(|event| (event.index, event.context.span_id)).collect()
     }
 
     #[test]
     fn sampled_events_are_found_whatever_the_codec() {
         for codec in Codec::ALL {
-            assert_eq!(spans(&batch(codec), 10, |_, _| true), [(1, 1), (4, 4), (5, 5)], "{codec}");
+            assert_eq!(sampled_span_ids(&traced_batch(codec), 10, |_, _| true), [(1, 1), (4, 4), (5, 5)], "{codec}");
         }
     }
 
     #[test]
-    fn honours_limit_and_filter() {
-        let batch = batch(Codec::None);
-        assert_eq!(spans(&batch, 2, |_, _| true), [(1, 1), (4, 4)]);
-        assert_eq!(spans(&batch, 0, |_, _| true), []);
-        assert_eq!(spans(&batch, 10, |index, _| index >= 4), [(4, 4), (5, 5)]);
-        assert_eq!(spans(&batch, 10, |_, time| time < Timestamp(5)), [(1, 1), (4, 4)]);
+    fn sampled_search_honours_limit_and_filter() {
+        let batch = traced_batch(Codec::None);
+        assert_eq!(sampled_span_ids(&batch, 2, |_, _| true), [(1, 1), (4, 4)]);
+        assert_eq!(sampled_span_ids(&batch, 0, |_, _| true), []);
+        assert_eq!(sampled_span_ids(&batch, 10, |index, _| index >= 4), [(4, 4), (5, 5)]);
+        assert_eq!(sampled_span_ids(&batch, 10, |_, time| time < Timestamp(5)), [(1, 1), (4, 4)]);
     }
 
     #[test]
     fn corrupt_batch_fails_without_panic() {
         for codec in Codec::ALL {
-            let good = batch(codec);
-            for position in crate::HEADER_BYTES..good.len() {
-                let mut bad = good.to_vec();
-                bad[position] ^= 0x55;
-                let _ = sampled(&bad, &Limits::DEFAULT, 10, |_, _| true);
-                assert!(sampled(&good[..position], &Limits::DEFAULT, 10, |_, _| true).is_err());
+            let valid_batch = traced_batch(codec);
+            for position in crate::HEADER_BYTES..valid_batch.len() {
+                let mut corrupt_batch = valid_batch.to_vec();
+                corrupt_batch[position] ^= 0x55;
+                let _ = sampled(&corrupt_batch, &Limits::DEFAULT, 10, |_, _| true);
+                assert!(sampled(&valid_batch[..position], &Limits::DEFAULT, 10, |_, _| true).is_err());
             }
         }
-        let small = Limits { uncompressed_bytes: 10, ..Limits::DEFAULT };
-        let result = sampled(&batch(Codec::Zstd), &small, 10, |_, _| true);
+        let small_limits = Limits { uncompressed_bytes: 10, ..Limits::DEFAULT };
+        let result = sampled(&traced_batch(Codec::Zstd), &small_limits, 10, |_, _| true);
         assert_eq!(result, Err(BatchError::Uncompressed { limit: 10 }));
     }
 }

@@ -11,7 +11,7 @@ pub const TRACESTATE: &str = "tracestate";
 /// The flag bit that marks a trace as sampled.
 const SAMPLED_FLAG: u8 = 1;
 /// The length of a version 00 `traceparent` value, in bytes.
-const VERSION_0_LENGTH: usize = 55;
+const TRACEPARENT_V0_LENGTH: usize = 55;
 
 /// A parsed W3C `traceparent` header, which identifies the span that produced an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -45,13 +45,13 @@ impl FromStr for TraceContext {
     fn from_str(text: &str) -> Result<Self, NoTraceContext> {
         let is_hex = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         let mut parts = text.splitn(5, '-');
-        let mut next = |length| parts.next().filter(|part| part.len() == length && is_hex(part));
-        let (version, trace, span, flags) = (next(2), next(32), next(16), next(2));
+        let mut next_hex_field = |length| parts.next().filter(|part| part.len() == length && is_hex(part));
+        let (version, trace, span, flags) = (next_hex_field(2), next_hex_field(32), next_hex_field(16), next_hex_field(2));
         let (Some(version), Some(trace), Some(span), Some(flags)) = (version, trace, span, flags) else {
             return Err(NoTraceContext);
         };
         // Version `ff` is invalid. Only version 00 has a fixed length, because later versions may append fields.
-        if version == "ff" || version == "00" && text.len() != VERSION_0_LENGTH {
+        if version == "ff" || version == "00" && text.len() != TRACEPARENT_V0_LENGTH {
             return Err(NoTraceContext);
         }
         let context = Self {
@@ -73,15 +73,15 @@ impl fmt::Display for TraceContext {
 mod tests {
     use super::*;
 
-    const VALID: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    const VALID_TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
     fn parses_and_formats_valid_traceparent() {
-        let context: TraceContext = VALID.parse().unwrap();
+        let context: TraceContext = VALID_TRACEPARENT.parse().unwrap();
         assert!(context.is_sampled());
-        assert_eq!((context.span_id, context.to_string().as_str()), (0xf0_67aa_0ba9_02b7, VALID));
-        assert!(!VALID.replace("-01", "-02").parse::<TraceContext>().unwrap().is_sampled());
-        let future_version = VALID.replacen("00", "cc", 1) + "-what-comes-later";
+        assert_eq!((context.span_id, context.to_string().as_str()), (0xf0_67aa_0ba9_02b7, VALID_TRACEPARENT));
+        assert!(!VALID_TRACEPARENT.replace("-01", "-02").parse::<TraceContext>().unwrap().is_sampled());
+        let future_version = VALID_TRACEPARENT.replacen("00", "cc", 1) + "-what-comes-later";
         assert_eq!(
             future_version.parse::<TraceContext>().map(|future_version| future_version.trace_id),
             Ok(context.trace_id)
@@ -90,20 +90,20 @@ mod tests {
 
     #[test]
     fn rejects_invalid_traceparent() {
-        for bad in [
+        for invalid_value in [
             "",
             "00",
-            &VALID[..54],
-            &format!("{VALID}0"),
-            &format!("{VALID}-"),
-            &VALID.to_uppercase(),
-            &VALID.replacen("00", "ff", 1),
-            &VALID.replacen("4b", "+b", 1),
-            &VALID.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32)),
-            &VALID.replace("00f067aa0ba902b7", &"0".repeat(16)),
-            &VALID.replacen("4bf9", "é9", 1),
+            &VALID_TRACEPARENT[..54],
+            &format!("{VALID_TRACEPARENT}0"),
+            &format!("{VALID_TRACEPARENT}-"),
+            &VALID_TRACEPARENT.to_uppercase(),
+            &VALID_TRACEPARENT.replacen("00", "ff", 1),
+            &VALID_TRACEPARENT.replacen("4b", "+b", 1),
+            &VALID_TRACEPARENT.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32)),
+            &VALID_TRACEPARENT.replace("00f067aa0ba902b7", &"0".repeat(16)),
+            &VALID_TRACEPARENT.replacen("4bf9", "é9", 1),
         ] {
-            assert_eq!(bad.parse::<TraceContext>(), Err(NoTraceContext), "{bad}");
+            assert_eq!(invalid_value.parse::<TraceContext>(), Err(NoTraceContext), "{invalid_value}");
         }
     }
 }

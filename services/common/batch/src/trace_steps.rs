@@ -25,14 +25,14 @@ pub struct CompletedStep {
     pub step: Step,
     pub lane: Lane,
     /// The offset of the batch's first event.
-    pub base: Offset,
+    pub base_offset: Offset,
     /// The number of events in the batch.
-    pub events: u32,
+    pub event_count: u32,
     /// The encoded batch, as stored.
     pub batch: Bytes,
     /// The first offset to trace. Earlier events in the batch were not published, committed, mirrored or delivered in
     /// this step.
-    pub from: Offset,
+    pub from_offset: Offset,
     /// If set, events with an earlier timestamp are not traced, because the step skipped them.
     pub not_before: Option<Timestamp>,
     /// The start of the step, by this node's clock.

@@ -7,13 +7,13 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
-use crate::layout::{ATTRIBUTES, BASE_SEQUENCE, CONTROL, CRC, TRANSACTIONAL};
+use crate::layout::{ATTRIBUTES, BASE_SEQUENCE, CONTROL_FLAG, CRC, TRANSACTIONAL_FLAG};
 use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, Producer, Sequence};
 
 /// The byte positions of the kind (commit or abort) and the transaction number in a marker's record. They are fixed
 /// because every preceding length takes one byte.
-const KIND_OFFSET: usize = 7;
-const NUMBER_OFFSET: usize = 12;
+const MARKER_KIND_POSITION: usize = 7;
+const TRANSACTION_NUMBER_POSITION: usize = 12;
 
 /// A control record that ends a producer's transaction in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,10 +24,10 @@ pub struct Marker {
     pub is_committed: bool,
     /// The producer's transaction number, so that a duplicate marker does not end the next transaction. 0 ends
     /// whichever transaction is open.
-    pub number: i32,
+    pub transaction_number: i32,
     /// Whether the marker starts a new producer epoch (with sequence 0), so that the lane rejects batches of the
     /// previous epoch. Other markers have no sequence number.
-    pub fences: bool,
+    pub fences_previous_epoch: bool,
 }
 
 impl Marker {
@@ -38,7 +38,7 @@ impl Marker {
     pub fn to_batch(&self, timestamp: Timestamp) -> Result<Bytes, BatchError> {
         let (mut key, mut value) = (vec![0; 2], vec![0; 2]);
         key.put_i16(self.is_committed.into());
-        value.put_i32(self.number);
+        value.put_i32(self.transaction_number);
         let producer = Producer { id: self.producer, epoch: self.epoch, sequence: Sequence::ZERO };
         let mut builder = BatchBuilder::new(Codec::None).with_producer(producer);
         builder.push(&Event {
@@ -48,10 +48,10 @@ impl Marker {
             ..Event::default()
         })?;
         let mut batch = BytesMut::from(builder.build()?);
-        if !self.fences {
+        if !self.fences_previous_epoch {
             batch[BASE_SEQUENCE..BASE_SEQUENCE + 4].copy_from_slice(&(-1_i32).to_be_bytes());
         }
-        Ok(with_attributes(batch, TRANSACTIONAL | CONTROL))
+        Ok(with_attributes(batch, TRANSACTIONAL_FLAG | CONTROL_FLAG))
     }
 
     /// Decodes a marker. `None` if the batch is not one.
@@ -60,9 +60,9 @@ impl Marker {
         Some(Self {
             producer: batch.producer_id(),
             epoch: batch.producer_epoch(),
-            is_committed: i16::from_be_bytes(*record.get(KIND_OFFSET..)?.first_chunk()?) == 1,
-            number: i32::from_be_bytes(*record.get(NUMBER_OFFSET..)?.first_chunk()?),
-            fences: batch.base_sequence() == 0,
+            is_committed: i16::from_be_bytes(*record.get(MARKER_KIND_POSITION..)?.first_chunk()?) == 1,
+            transaction_number: i32::from_be_bytes(*record.get(TRANSACTION_NUMBER_POSITION..)?.first_chunk()?),
+            fences_previous_epoch: batch.base_sequence() == 0,
         })
     }
 }
@@ -70,18 +70,18 @@ impl Marker {
 /// Clears the transactional flag of a stored batch, so that [`decode`](crate::decode) and clients without transaction
 /// support accept it.
 #[must_use]
-pub fn outside_transaction(batch: Bytes) -> Bytes {
+pub fn clear_transactional_flag(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).ok().filter(BatchView::is_transactional).map(|view| view.attributes()) {
-        Some(attributes) => with_attributes(batch.into(), attributes & !TRANSACTIONAL),
+        Some(attributes) => with_attributes(batch.into(), attributes & !TRANSACTIONAL_FLAG),
         None => batch,
     }
 }
 
 /// Sets the transactional flag, as a transactional producer would. The inverse of [`clear_transactional_flag`].
 #[must_use]
-pub fn within_transaction(batch: Bytes) -> Bytes {
+pub fn set_transactional_flag(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).map(|view| view.attributes()) {
-        Ok(attributes) => with_attributes(batch.into(), attributes | TRANSACTIONAL),
+        Ok(attributes) => with_attributes(batch.into(), attributes | TRANSACTIONAL_FLAG),
         Err(_) => batch,
     }
 }
@@ -109,9 +109,9 @@ mod tests {
 
     #[test]
     fn marker_round_trips_and_cannot_be_published() {
-        for (is_committed, fences) in [(true, false), (false, true)] {
+        for (is_committed, fences_previous_epoch) in [(true, false), (false, true)] {
             let marker =
-                Marker { producer: PRODUCER.id, epoch: PRODUCER.epoch, is_committed, number: 77, fences };
+                Marker { producer: PRODUCER.id, epoch: PRODUCER.epoch, is_committed, transaction_number: 77, fences_previous_epoch };
             let batch = marker.to_batch(Timestamp(1_800_000_000_000)).unwrap();
             let view = BatchView::new(&batch).unwrap();
             assert_eq!((Marker::from_batch(&view), view.crc()), (Some(marker), view.computed_crc()));
@@ -122,14 +122,14 @@ mod tests {
 
     #[test]
     fn transactional_flag_round_trips_and_needs_producer() {
-        let plain = single_event_batch(BatchBuilder::new(Codec::None).with_producer(PRODUCER));
-        let batch = within_transaction(plain.clone());
+        let plain_batch = single_event_batch(BatchBuilder::new(Codec::None).with_producer(PRODUCER));
+        let batch = set_transactional_flag(plain_batch.clone());
         assert_eq!(Marker::from_batch(&BatchView::new(&batch).unwrap()), None);
         assert_eq!(accept(batch.clone(), &Limits::DEFAULT), Err(BatchError::Transactional));
         assert_eq!(accept_in_transaction(batch.clone(), &Limits::DEFAULT).unwrap().0, batch);
-        assert_eq!(outside_transaction(batch), plain);
-        assert_eq!(decode(outside_transaction(plain), &Limits::DEFAULT).unwrap().count(), 1);
-        let without_producer = within_transaction(single_event_batch(BatchBuilder::new(Codec::None)));
+        assert_eq!(clear_transactional_flag(batch), plain_batch);
+        assert_eq!(decode(clear_transactional_flag(plain_batch), &Limits::DEFAULT).unwrap().count(), 1);
+        let without_producer = set_transactional_flag(single_event_batch(BatchBuilder::new(Codec::None)));
         assert!(matches!(
             accept_in_transaction(without_producer, &Limits::DEFAULT),
             Err(BatchError::Producer { .. })

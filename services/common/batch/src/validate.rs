@@ -45,7 +45,7 @@ pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> 
 /// # Errors
 /// As for [`validate`], except for `maxTimestamp`.
 pub fn accept(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
-    accept_as(batch, limits, false)
+    accept_batch(batch, limits, false)
 }
 
 /// Like [`accept`], but also allows a transactional batch.
@@ -53,19 +53,19 @@ pub fn accept(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), Batch
 /// # Errors
 /// As for [`accept`].
 pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
-    accept_as(batch, limits, true)
+    accept_batch(batch, limits, true)
 }
 
-fn accept_as(batch: Bytes, limits: &Limits, in_transaction: bool) -> Result<(Bytes, BatchInfo), BatchError> {
+fn accept_batch(batch: Bytes, limits: &Limits, allow_transactional: bool) -> Result<(Bytes, BatchInfo), BatchError> {
     let view = BatchView::new(&batch)?;
-    let (info, _) = scan_records(&view, limits, in_transaction)?;
+    let (info, _) = scan_records(&view, limits, allow_transactional)?;
     // The timestamp was validated, so the cast is lossless.
-    let latest = info.max_timestamp.0 as i64;
-    if view.max_timestamp() == latest {
+    let latest_timestamp = info.max_timestamp.0 as i64;
+    if view.max_timestamp() == latest_timestamp {
         return Ok((batch, info));
     }
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-    batch[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&latest.to_be_bytes());
+    batch[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&latest_timestamp.to_be_bytes());
     let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
     Ok((batch.freeze(), info))
@@ -85,30 +85,30 @@ pub(crate) fn validate_with_records<'a>(
 fn scan_records<'a>(
     view: &BatchView<'a>,
     limits: &Limits,
-    in_transaction: bool,
+    allow_transactional: bool,
 ) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
-    let checked = view.check(limits, in_transaction)?;
+    let header = view.check_header(limits, allow_transactional)?;
     let producer = parse_producer(view)?;
-    let records = match checked.codec {
+    let records = match header.codec {
         Codec::None if view.records().len() > limits.uncompressed_bytes => {
             return Err(BatchError::Uncompressed { limit: limits.uncompressed_bytes });
         }
         Codec::None => Cow::Borrowed(view.records()),
         codec => Cow::Owned(decompress(codec, view.records(), limits.uncompressed_bytes)?),
     };
-    let mut walk = RecordReader::new(&records, 0, view.base_timestamp());
-    let mut latest = 0;
-    for _ in 0..checked.events {
-        latest = walk.next(limits, |_, _| {})?.timestamp.max(latest);
+    let mut reader = RecordReader::new(&records, 0, view.base_timestamp());
+    let mut latest_timestamp = 0;
+    for _ in 0..header.event_count {
+        latest_timestamp = reader.read_record(limits, |_, _| {})?.timestamp.max(latest_timestamp);
     }
-    if !walk.rest().is_empty() {
-        return Err(BatchError::RecordsTail { bytes: walk.rest().len(), events: checked.events });
+    if !reader.unread_bytes().is_empty() {
+        return Err(BatchError::RecordsTail { bytes: reader.unread_bytes().len(), events: header.event_count });
     }
     let info = BatchInfo {
-        events: checked.events,
+        events: header.event_count,
         producer,
-        max_timestamp: Timestamp(latest.unsigned_abs()),
-        codec: checked.codec,
+        max_timestamp: Timestamp(latest_timestamp.unsigned_abs()),
+        codec: header.codec,
         uncompressed_bytes: records.len(),
     };
     Ok((info, records))

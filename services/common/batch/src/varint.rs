@@ -11,7 +11,7 @@ pub(crate) enum VarintError {
 
 /// Reads an unsigned integer of at most `bits` bits, and advances `input` past it.
 #[inline]
-fn read(input: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
+fn read_unsigned(input: &mut &[u8], bit_count: u32) -> Result<u64, VarintError> {
     // Fast path: most values fit in one byte.
     if let Some((&byte, rest)) = input.split_first()
         && byte < 0x80
@@ -19,26 +19,26 @@ fn read(input: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
         *input = rest;
         return Ok(u64::from(byte));
     }
-    read_multi_byte(input, bits)
+    read_multi_byte(input, bit_count)
 }
 
-fn read_multi_byte(input: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
+fn read_multi_byte(input: &mut &[u8], bit_count: u32) -> Result<u64, VarintError> {
     let mut value = 0u64;
     let mut shift = 0;
     loop {
         let (&byte, rest) = input.split_first().ok_or(VarintError::Truncated)?;
-        let low = u64::from(byte & 0x7f);
+        let payload_bits = u64::from(byte & 0x7f);
         // Reject a final byte whose bits do not fit in the integer type.
-        if shift + 7 > bits && low >> (bits - shift) != 0 {
+        if shift + 7 > bit_count && payload_bits >> (bit_count - shift) != 0 {
             return Err(VarintError::Overflow);
         }
-        value |= low << shift;
+        value |= payload_bits << shift;
         *input = rest;
         if byte & 0x80 == 0 {
             return Ok(value);
         }
         shift += 7;
-        if shift >= bits {
+        if shift >= bit_count {
             return Err(VarintError::Overflow);
         }
     }
@@ -46,13 +46,13 @@ fn read_multi_byte(input: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
 
 /// Reads a `varint` and advances `input` past it. Like Kafka, this accepts encodings that are longer than necessary.
 pub(crate) fn read_i32(input: &mut &[u8]) -> Result<i32, VarintError> {
-    let zigzag = read(input, 32)? as u32;
+    let zigzag = read_unsigned(input, 32)? as u32;
     Ok((zigzag >> 1) as i32 ^ -((zigzag & 1) as i32))
 }
 
 /// Reads a `varlong` and advances `input` past it.
 pub(crate) fn read_i64(input: &mut &[u8]) -> Result<i64, VarintError> {
-    let zigzag = read(input, 64)?;
+    let zigzag = read_unsigned(input, 64)?;
     Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
 }
 
@@ -62,18 +62,18 @@ const fn zigzag(value: i64) -> u64 {
 
 /// Writes a `varint` or `varlong`. A value that fits both has the same encoding in each.
 pub(crate) fn write(out: &mut Vec<u8>, value: i64) {
-    let mut rest = zigzag(value);
-    while rest >= 0x80 {
-        out.push(rest as u8 | 0x80);
-        rest >>= 7;
+    let mut remaining_bits = zigzag(value);
+    while remaining_bits >= 0x80 {
+        out.push(remaining_bits as u8 | 0x80);
+        remaining_bits >>= 7;
     }
-    out.push(rest as u8);
+    out.push(remaining_bits as u8);
 }
 
 /// Returns the number of bytes that [`write`] writes.
 pub(crate) const fn size(value: i64) -> usize {
-    let bits = 64 - (zigzag(value) | 1).leading_zeros() as usize;
-    bits.div_ceil(7)
+    let bit_count = 64 - (zigzag(value) | 1).leading_zeros() as usize;
+    bit_count.div_ceil(7)
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips() {
+    fn varint_round_trips() {
         for value in
             [0, -1, 1, 63, -64, 64, 8191, -8192, i64::from(i32::MAX), i64::from(i32::MIN), i64::MAX, i64::MIN]
         {
@@ -91,8 +91,8 @@ mod tests {
             let mut rest = &bytes[..];
             assert_eq!(read_i64(&mut rest), Ok(value));
             assert!(rest.is_empty());
-            if let Ok(small) = i32::try_from(value) {
-                assert_eq!(read_i32(&mut &bytes[..]), Ok(small));
+            if let Ok(value_i32) = i32::try_from(value) {
+                assert_eq!(read_i32(&mut &bytes[..]), Ok(value_i32));
             } else {
                 assert_eq!(read_i32(&mut &bytes[..]), Err(VarintError::Overflow));
             }
@@ -115,11 +115,11 @@ mod tests {
     fn rejects_overflow_and_truncation() {
         assert_eq!(read_i32(&mut &[0xff, 0xff, 0xff, 0xff, 0x10][..]), Err(VarintError::Overflow));
         assert_eq!(read_i32(&mut &[0x80, 0x80, 0x80, 0x80, 0x80, 0x00][..]), Err(VarintError::Overflow));
-        let nine = [0xff; 9];
-        assert_eq!(read_i64(&mut &[&nine[..], &[0x01]].concat()[..]), Ok(i64::MIN));
-        assert_eq!(read_i64(&mut &[&nine[..], &[0x02]].concat()[..]), Err(VarintError::Overflow));
+        let continuation_bytes = [0xff; 9];
+        assert_eq!(read_i64(&mut &[&continuation_bytes[..], &[0x01]].concat()[..]), Ok(i64::MIN));
+        assert_eq!(read_i64(&mut &[&continuation_bytes[..], &[0x02]].concat()[..]), Err(VarintError::Overflow));
         assert_eq!(read_i64(&mut &[0xff; 11][..]), Err(VarintError::Overflow));
-        assert_eq!(read_i64(&mut &nine[..]), Err(VarintError::Truncated));
+        assert_eq!(read_i64(&mut &continuation_bytes[..]), Err(VarintError::Truncated));
         assert_eq!(read_i32(&mut &[][..]), Err(VarintError::Truncated));
         assert_eq!(read_i32(&mut &[0x80, 0x00][..]), Ok(0), "longer than needed, as Kafka reads it");
     }

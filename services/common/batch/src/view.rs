@@ -31,9 +31,9 @@ impl<'a> BatchView<'a> {
         Ok(view)
     }
 
-    fn field_at<const N: usize>(&self, offset: usize) -> [u8; N] {
+    fn field_at<const N: usize>(&self, byte_offset: usize) -> [u8; N] {
         let mut field = [0; N];
-        field.copy_from_slice(&self.header[offset..offset + N]);
+        field.copy_from_slice(&self.header[byte_offset..byte_offset + N]);
         field
     }
 
@@ -77,16 +77,16 @@ impl<'a> BatchView<'a> {
 
     /// Whether the timestamps were assigned by the broker rather than the producer.
     pub fn is_log_append_time(&self) -> bool {
-        self.attributes() & layout::LOG_APPEND_TIME != 0
+        self.attributes() & layout::LOG_APPEND_TIME_FLAG != 0
     }
 
     pub fn is_transactional(&self) -> bool {
-        self.attributes() & layout::TRANSACTIONAL != 0
+        self.attributes() & layout::TRANSACTIONAL_FLAG != 0
     }
 
     /// Whether the batch holds transaction markers rather than events.
     pub fn is_control(&self) -> bool {
-        self.attributes() & layout::CONTROL != 0
+        self.attributes() & layout::CONTROL_FLAG != 0
     }
 
     pub fn last_offset_delta(&self) -> i32 {
@@ -127,7 +127,7 @@ impl<'a> BatchView<'a> {
     }
 
     /// Runs all checks that do not need the records decompressed.
-    pub(crate) fn check(&self, limits: &Limits, in_transaction: bool) -> Result<CheckedHeader, BatchError> {
+    pub(crate) fn check_header(&self, limits: &Limits, allow_transactional: bool) -> Result<CheckedHeader, BatchError> {
         if self.bytes.len() > limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.batch_bytes });
         }
@@ -135,14 +135,14 @@ impl<'a> BatchView<'a> {
         if stored != computed {
             return Err(BatchError::Crc { stored, computed });
         }
-        let codec = self.check_attributes(in_transaction)?;
+        let codec = self.check_attributes(allow_transactional)?;
         let count = self.records_count();
-        let events = u32::try_from(count).ok().filter(|n| *n > 0).ok_or(BatchError::Empty(count))?;
-        if events as usize > limits.events {
-            return Err(BatchError::TooManyEvents { events: events as usize, limit: limits.events });
+        let event_count = u32::try_from(count).ok().filter(|n| *n > 0).ok_or(BatchError::Empty(count))?;
+        if event_count as usize > limits.events {
+            return Err(BatchError::TooManyEvents { events: event_count as usize, limit: limits.events });
         }
         if self.last_offset_delta() != count - 1 {
-            return Err(BatchError::LastOffsetDelta { delta: self.last_offset_delta(), events });
+            return Err(BatchError::LastOffsetDelta { delta: self.last_offset_delta(), events: event_count });
         }
         // The last offset must be valid too, or computing it would overflow.
         let base_offset = i64::from_be_bytes(self.field_at(layout::BASE_OFFSET));
@@ -152,22 +152,22 @@ impl<'a> BatchView<'a> {
         if !(0..=crate::MAX_TIMESTAMP).contains(&self.base_timestamp()) {
             return Err(BatchError::BaseTimestamp(self.base_timestamp()));
         }
-        Ok(CheckedHeader { codec, events })
+        Ok(CheckedHeader { codec, event_count })
     }
 
-    fn check_attributes(&self, in_transaction: bool) -> Result<Codec, BatchError> {
+    fn check_attributes(&self, allow_transactional: bool) -> Result<Codec, BatchError> {
         if self.is_control() {
             return Err(BatchError::Control);
         }
-        if self.is_transactional() && !in_transaction {
+        if self.is_transactional() && !allow_transactional {
             return Err(BatchError::Transactional);
         }
         if self.is_log_append_time() {
             return Err(BatchError::LogAppendTime);
         }
-        let unknown = self.attributes() & !(layout::CODEC_MASK | layout::TRANSACTIONAL);
-        if unknown != 0 {
-            return Err(BatchError::UnknownAttributes(unknown));
+        let unknown_bits = self.attributes() & !(layout::CODEC_MASK | layout::TRANSACTIONAL_FLAG);
+        if unknown_bits != 0 {
+            return Err(BatchError::UnknownAttributes(unknown_bits));
         }
         self.codec().ok_or(BatchError::UnknownCodec(self.attributes() as u8))
     }
@@ -176,5 +176,5 @@ impl<'a> BatchView<'a> {
 /// The header values that [`BatchView::check_header`] validated.
 pub(crate) struct CheckedHeader {
     pub(crate) codec: Codec,
-    pub(crate) events: u32,
+    pub(crate) event_count: u32,
 }

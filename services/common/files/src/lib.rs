@@ -13,11 +13,11 @@ pub use rocks_logs::find_hanging_rocks_log;
 
 /// The permissions of a written file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Readers {
+pub enum ReadAccess {
     /// Only the owner can read the file, even while it is being written.
     Owner,
     /// The system's default permissions.
-    All,
+    SystemDefault,
 }
 
 /// Reads a file as text.
@@ -33,10 +33,10 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 /// # Errors
 /// Fails if the bytes are in neither encoding.
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+    let utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
-        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-        String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+        let code_units: Vec<u16> = pairs.iter().copied().map(to_code_unit).collect();
+        String::from_utf16(&code_units).ok().filter(|_| rest.is_empty())
     };
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).ok(),
@@ -54,7 +54,7 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
 ///
 /// # Errors
 /// Any I/O error.
-pub fn replace(path: &Path, bytes: &[u8], readers: Readers) -> io::Result<()> {
+pub fn replace(path: &Path, bytes: &[u8], readers: ReadAccess) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".part");
     // Remove any temporary file left by a crash instead of reusing it, because other users may be able to read it.
@@ -65,7 +65,7 @@ pub fn replace(path: &Path, bytes: &[u8], readers: Readers) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
-    if readers == Readers::Owner {
+    if readers == ReadAccess::Owner {
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     }
     #[cfg(not(unix))]
@@ -131,12 +131,12 @@ mod tests {
         fs::write(&temp_path, "older").unwrap();
         fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o666)).unwrap();
         for text in ["one", "two"] {
-            replace(&path, text.as_bytes(), Readers::Owner).unwrap();
+            replace(&path, text.as_bytes(), ReadAccess::Owner).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
         assert!(!temp_path.exists());
-        replace(&path, b"public", Readers::All).unwrap();
+        replace(&path, b"public", ReadAccess::SystemDefault).unwrap();
         assert_ne!(fs::metadata(&path).unwrap().permissions().mode() & 0o444, 0o400);
     }
 }

@@ -18,8 +18,8 @@ pub fn exposed_mode(file: &File, path: &Path) -> io::Result<Option<u32>> {
     use std::os::unix::fs::MetadataExt as _;
     let metadata = file.metadata()?;
     let mode = metadata.mode() & 0o777;
-    let forbidden = if metadata.uid() == 0 { 0o037 } else { 0o077 };
-    let is_private = mode & forbidden == 0 || (mode & 0o022 == 0 && is_in_kubernetes_volume(path));
+    let forbidden_mode_bits = if metadata.uid() == 0 { 0o037 } else { 0o077 };
+    let is_private = mode & forbidden_mode_bits == 0 || (mode & 0o022 == 0 && is_in_kubernetes_volume(path));
     Ok((!is_private).then_some(mode))
 }
 
@@ -36,11 +36,11 @@ pub fn exposed_mode(_: &File, _: &Path) -> io::Result<Option<u32>> {
 /// `..data`.
 #[cfg(unix)]
 fn is_in_kubernetes_volume(path: &Path) -> bool {
-    let is_payload = |dir: &Path| {
+    let is_volume_data_dir = |dir: &Path| {
         dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
             && dir.with_file_name("..data").is_symlink()
     };
-    path.canonicalize().is_ok_and(|path| path.ancestors().skip(1).any(is_payload))
+    path.canonicalize().is_ok_and(|path| path.ancestors().skip(1).any(is_volume_data_dir))
 }
 
 #[cfg(all(test, unix))]
@@ -50,7 +50,7 @@ mod tests {
 
     use super::*;
 
-    fn accepts(path: &Path, mode: u32) -> bool {
+    fn is_safe_with_mode(path: &Path, mode: u32) -> bool {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
         exposed_mode(&File::open(path).unwrap(), path).unwrap().is_none()
     }
@@ -58,22 +58,22 @@ mod tests {
     #[test]
     fn only_the_group_of_a_root_owned_file_may_read_it() {
         let dir = tempfile::tempdir().unwrap();
-        let key = dir.path().join("key");
-        fs::write(&key, "secret").unwrap();
-        let is_root = fs::metadata(&key).unwrap().uid() == 0;
-        let accepted = [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| accepts(&key, mode));
+        let key_path = dir.path().join("key");
+        fs::write(&key_path, "secret").unwrap();
+        let is_root = fs::metadata(&key_path).unwrap().uid() == 0;
+        let accepted = [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| is_safe_with_mode(&key_path, mode));
         assert_eq!(accepted, [true, true, is_root, is_root, false, false]);
     }
 
     #[test]
-    fn a_secret_volume_is_accepted_with_its_default_mode() {
+    fn accepts_kubernetes_secret_volume_with_default_mode() {
         let dir = tempfile::tempdir().unwrap();
-        let (volume, payload) = (dir.path(), "..2026_01_02_03_04_05.678");
-        fs::create_dir(volume.join(payload)).unwrap();
-        fs::write(volume.join(payload).join("key"), "secret").unwrap();
-        symlink(payload, volume.join("..data")).unwrap();
+        let (volume, data_dir) = (dir.path(), "..2026_01_02_03_04_05.678");
+        fs::create_dir(volume.join(data_dir)).unwrap();
+        fs::write(volume.join(data_dir).join("key"), "secret").unwrap();
+        symlink(data_dir, volume.join("..data")).unwrap();
         symlink("..data/key", volume.join("key")).unwrap();
-        let accepted = [0o644, 0o440, 0o666].map(|mode| accepts(&volume.join("key"), mode));
+        let accepted = [0o644, 0o440, 0o666].map(|mode| is_safe_with_mode(&volume.join("key"), mode));
         assert_eq!(accepted, [true, true, false]);
     }
 }

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-const BLOCK_BYTES: usize = 32 * 1024;
-const HEADER_BYTES: usize = 7;
+const LOG_BLOCK_BYTES: usize = 32 * 1024;
+const RECORD_HEADER_BYTES: usize = 7;
 /// The record types that only occur in recycled log files.
 const RECYCLABLE_RECORD_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
@@ -21,7 +21,7 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
             continue;
         }
         match fs::read(&path) {
-            Ok(log) if log.chunks(BLOCK_BYTES).any(has_recyclable_record) => return Ok(Some(path)),
+            Ok(log) if log.chunks(LOG_BLOCK_BYTES).any(has_recyclable_record) => return Ok(Some(path)),
             Ok(_) => {}
             // A running RocksDB deleted the log after the directory was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -33,13 +33,13 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
 
 /// Scans a block as RocksDB does, skipping the rest after an invalid record.
 fn has_recyclable_record(mut block: &[u8]) -> bool {
-    while let Some(&[_, _, _, _, low, high, kind]) = block.first_chunk::<HEADER_BYTES>() {
-        if RECYCLABLE_RECORD_TYPES.contains(&kind) {
+    while let Some(&[_, _, _, _, length_low, length_high, record_type]) = block.first_chunk::<RECORD_HEADER_BYTES>() {
+        if RECYCLABLE_RECORD_TYPES.contains(&record_type) {
             return true;
         }
-        let length = usize::from(u16::from_le_bytes([low, high]));
-        match block.get(HEADER_BYTES + length..) {
-            Some(rest) if (kind, length) != (0, 0) => block = rest,
+        let length = usize::from(u16::from_le_bytes([length_low, length_high]));
+        match block.get(RECORD_HEADER_BYTES + length..) {
+            Some(rest) if (record_type, length) != (0, 0) => block = rest,
             _ => return false,
         }
     }
@@ -50,24 +50,24 @@ fn has_recyclable_record(mut block: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn record(kind: u8, bytes: &[u8]) -> Vec<u8> {
+    fn encode_log_record(record_type: u8, bytes: &[u8]) -> Vec<u8> {
         let length = (bytes.len() as u16).to_le_bytes();
-        [&[9, 9, 9, 9, length[0], length[1], kind][..], bytes].concat()
+        [&[9, 9, 9, 9, length[0], length[1], record_type][..], bytes].concat()
     }
 
     #[test]
     fn detects_record_that_would_hang_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).unwrap();
-        let valid = [record(1, b"abc"), record(2, &[5; 40]), record(4, b"")].concat();
-        write("MANIFEST-000004", &valid);
-        write("000007.log", &[&valid[..], &[0; 100]].concat());
-        write("000008.log", &[&valid[..], &valid[..20]].concat());
-        write("000009.sst", &record(5, b""));
+        let valid_log = [encode_log_record(1, b"abc"), encode_log_record(2, &[5; 40]), encode_log_record(4, b"")].concat();
+        write("MANIFEST-000004", &valid_log);
+        write("000007.log", &[&valid_log[..], &[0; 100]].concat());
+        write("000008.log", &[&valid_log[..], &valid_log[..20]].concat());
+        write("000009.sst", &encode_log_record(5, b""));
         assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), None);
         // Put the damage in the second block, as a complete record with one flipped type bit.
-        let rest = BLOCK_BYTES - valid.len() - HEADER_BYTES;
-        let blocks = [&valid[..], &record(1, &vec![0; rest]), &valid, &record(1 ^ 4, b"abc")].concat();
+        let padding_bytes = LOG_BLOCK_BYTES - valid_log.len() - RECORD_HEADER_BYTES;
+        let blocks = [&valid_log[..], &encode_log_record(1, &vec![0; padding_bytes]), &valid_log, &encode_log_record(1 ^ 4, b"abc")].concat();
         write("000010.log", &blocks);
         assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), Some(dir.path().join("000010.log")));
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
@@ -27,15 +27,15 @@ const CRL_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    pub from: SystemTime,
-    pub until: SystemTime,
+    pub not_before: SystemTime,
+    pub not_after: SystemTime,
 }
 
 impl Validity {
     /// Returns a period that starts now, allowing for clock skew, and lasts for `lifetime`.
     pub fn lasting(lifetime: Duration) -> Self {
         let now = SystemTime::now();
-        Self { from: now - CLOCK_SKEW_ALLOWANCE, until: now + lifetime }
+        Self { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + lifetime }
     }
 }
 
@@ -67,7 +67,7 @@ impl IssuedCertificate {
     pub fn write(&self, dir: &Path, name: &str) -> Result<TlsFiles, TlsError> {
         let (certificate, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
         for (file, text, readers) in
-            [(&key, &self.key, Readers::Owner), (&certificate, &self.certificate, Readers::All)]
+            [(&key, &self.key, ReadAccess::Owner), (&certificate, &self.certificate, ReadAccess::SystemDefault)]
         {
             replace(file, text.as_bytes(), readers)
                 .map_err(|error| TlsError::Other(format!("cannot write {}: {error}", file.display())))?;
@@ -78,7 +78,7 @@ impl IssuedCertificate {
 
 /// A certificate authority. Its key can sign a certificate for anyone, so keep it off the nodes.
 pub struct Authority {
-    certificate: String,
+    certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
     trust_domain: String,
     validity: Validity,
@@ -92,8 +92,8 @@ fn base_params(name: &str, validity: Validity) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = OffsetDateTime::from(validity.from);
-    params.not_after = OffsetDateTime::from(validity.until);
+    params.not_before = OffsetDateTime::from(validity.not_before);
+    params.not_after = OffsetDateTime::from(validity.not_after);
     params
 }
 
@@ -103,9 +103,9 @@ impl Authority {
     /// # Errors
     /// Fails if the trust domain is invalid.
     pub fn new(trust_domain: &str, validity: Validity) -> Result<Self, TlsError> {
-        let is_allowed =
+        let is_allowed_char =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
-        if trust_domain.is_empty() || !trust_domain.bytes().all(is_allowed) {
+        if trust_domain.is_empty() || !trust_domain.bytes().all(is_allowed_char) {
             return Err(TlsError::Other(format!(
                 "invalid trust domain {trust_domain:?}: expected a lowercase name such as example.com"
             )));
@@ -119,9 +119,9 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.subject_alt_names = vec![uri_san(&format!("spiffe://{trust_domain}"))?];
-        let certificate = params.self_signed(&key).map_err(generation_error)?.pem();
+        let certificate_pem = params.self_signed(&key).map_err(generation_error)?.pem();
         let issuer = Issuer::new(params, key);
-        Ok(Self { certificate, issuer, trust_domain: trust_domain.to_owned(), validity })
+        Ok(Self { certificate_pem, issuer, trust_domain: trust_domain.to_owned(), validity })
     }
 
     /// Loads a CA that Meridian created.
@@ -131,12 +131,12 @@ impl Authority {
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let malformed = |file: &Path, reason: String| TlsError::Malformed { file: file.to_owned(), reason };
         let text = files::read(certificate)?;
-        let chain = files::certificates(certificate, &text)?;
+        let chain = files::parse_certificates(certificate, &text)?;
         let names = CertificateNames::from_der(&chain[0]).map_err(|reason| malformed(certificate, reason))?;
         let trust_domain = names.uris.iter().find_map(|uri| uri.strip_prefix("spiffe://"));
         let trust_domain = trust_domain
             .ok_or_else(|| malformed(certificate, "is not a CA created by `meridian pki init`".to_owned()))?;
-        let private_key = files::read_private(key)?;
+        let private_key = files::read_private_key(key)?;
         let private_key = String::from_utf8_lossy(&private_key);
         let private_key =
             KeyPair::from_pem(&private_key).map_err(|error| malformed(key, error.to_string()))?;
@@ -154,16 +154,16 @@ impl Authority {
             return Err(TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() });
         }
         Ok(Self {
-            certificate: String::from_utf8_lossy(&text).into_owned(),
+            certificate_pem: String::from_utf8_lossy(&text).into_owned(),
             issuer,
             trust_domain: trust_domain.to_owned(),
-            validity: Validity { from: names.not_before, until: names.not_after },
+            validity: Validity { not_before: names.not_before, not_after: names.not_after },
         })
     }
 
     /// Returns the CA's own certificate and key in PEM form.
-    pub fn issued(&self) -> IssuedCertificate {
-        IssuedCertificate { certificate: self.certificate.clone(), key: self.issuer.key().serialize_pem() }
+    pub fn certificate_and_key(&self) -> IssuedCertificate {
+        IssuedCertificate { certificate: self.certificate_pem.clone(), key: self.issuer.key().serialize_pem() }
     }
 
     /// Returns the CA's validity period, which also bounds the certificates that it signs.
@@ -177,25 +177,25 @@ impl Authority {
     /// Fails if the CA is expired or not yet valid, or if a name is invalid for a certificate.
     pub fn issue(&self, subject: &Subject, validity: Validity) -> Result<IssuedCertificate, TlsError> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-        let (Validity { from, until }, now) = (self.validity, SystemTime::now());
-        if !(from..=until).contains(&now) {
-            return Err(TlsError::AuthorityNotValid { from, until, now });
+        let (Validity { not_before, not_after }, now) = (self.validity, SystemTime::now());
+        if !(not_before..=not_after).contains(&now) {
+            return Err(TlsError::AuthorityNotValid { from: not_before, until: not_after, now });
         }
-        let validity = Validity { until: validity.until.min(until), ..validity };
+        let validity = Validity { not_after: validity.not_after.min(not_after), ..validity };
         let (common_name, alt_names, key_usages) = match subject {
             Subject::Node(node) => {
-                let names = vec![uri_san(&node.uri(&self.trust_domain))?, dns_san(&node.dns())?];
+                let names = vec![uri_san(&node.spiffe_id(&self.trust_domain))?, dns_san(&node.dns_name())?];
                 (format!("node:{}", node.node), names, vec![ServerAuth, ClientAuth])
             }
             Subject::Server(hosts) => {
-                let first = hosts.first().ok_or_else(|| {
+                let first_host = hosts.first().ok_or_else(|| {
                     TlsError::Other("a server certificate needs a host name or an IP address".to_owned())
                 })?;
                 let names = hosts.iter().map(|host| match host.parse::<IpAddr>() {
                     Ok(ip) => Ok(SanType::IpAddress(ip)),
                     Err(_) => dns_san(host),
                 });
-                (first.clone(), names.collect::<Result<_, _>>()?, vec![ServerAuth])
+                (first_host.clone(), names.collect::<Result<_, _>>()?, vec![ServerAuth])
             }
             // User certificates have no SPIFFE ID, because user names may contain `@`, which SPIFFE forbids.
             Subject::User(name) => (format!("user:{name}"), Vec::new(), vec![ClientAuth]),
@@ -227,8 +227,8 @@ impl Authority {
     /// # Errors
     /// The file cannot be read, or has no certificate in it.
     pub fn has_issued(&self, certificate: &Path) -> Result<bool, TlsError> {
-        let leaf = files::certificates(certificate, &files::read(certificate)?)?;
-        let ca = CertificateDer::from_pem_slice(self.certificate.as_bytes())
+        let leaf = files::parse_certificates(certificate, &files::read(certificate)?)?;
+        let ca = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
             .map_err(|error| TlsError::Other(error.to_string()))?;
         let malformed = |reason: String| TlsError::Malformed { file: certificate.to_owned(), reason };
         let (_, leaf) = parse_x509_certificate(&leaf[0]).map_err(|error| malformed(error.to_string()))?;
@@ -240,14 +240,14 @@ impl Authority {
     ///
     /// # Errors
     /// Fails if `previous_list` is not a valid revocation list.
-    pub fn revocation_list(
+    pub fn sign_revocation_list(
         &self,
-        previous: Option<&str>,
+        previous_list: Option<&str>,
         revoked: &[CertificateNames],
     ) -> Result<String, TlsError> {
         let now = OffsetDateTime::now_utc();
-        let RevocationList { mut entries, number } =
-            previous.map_or(Ok(RevocationList::default()), RevocationList::read)?;
+        let RevocationList { mut entries, crl_number } =
+            previous_list.map_or(Ok(RevocationList::default()), RevocationList::read)?;
         for entry in revoked {
             if !entries.iter().any(|(serial, _)| *serial == entry.serial) {
                 entries.push((entry.serial.clone(), now));
@@ -256,7 +256,7 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update: now,
             next_update: now + CRL_LIFETIME,
-            crl_number: SerialNumber::from(number + 1),
+            crl_number: SerialNumber::from(crl_number + 1),
             issuing_distribution_point: None,
             revoked_certs: entries
                 .into_iter()
@@ -279,7 +279,7 @@ struct RevocationList {
     /// Each revoked serial number with its revocation time.
     entries: Vec<(Vec<u8>, OffsetDateTime)>,
     /// The CRL number, which increases with each new list.
-    number: u64,
+    crl_number: u64,
 }
 
 impl RevocationList {
@@ -293,7 +293,7 @@ impl RevocationList {
             entries: revoked
                 .map(|entry| (entry.raw_serial().to_vec(), entry.revocation_date.to_datetime()))
                 .collect(),
-            number: list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or(0),
+            crl_number: list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or(0),
         })
     }
 }
@@ -303,8 +303,8 @@ fn uri_san(text: &str) -> Result<SanType, TlsError> {
 }
 
 fn dns_san(text: &str) -> Result<SanType, TlsError> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_*".contains(&byte);
-    if text.is_empty() || !text.bytes().all(is_allowed) {
+    let is_allowed_char = |byte: u8| byte.is_ascii_alphanumeric() || b".-_*".contains(&byte);
+    if text.is_empty() || !text.bytes().all(is_allowed_char) {
         return Err(invalid_name(text));
     }
     text.try_into().map(SanType::DnsName).map_err(|_| invalid_name(text))

@@ -14,7 +14,7 @@ use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::node_name::NodeName;
 use crate::read_ahead::ReadAhead;
-use crate::store::{CertificateStore, Role};
+use crate::store::{CertificateStore, TlsRole};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{ExpectedPeer, PeerCertificate, Verifier};
 use crate::verification::{AnyHostVerifier, Verification};
@@ -50,7 +50,7 @@ impl ClientTls {
     /// # Errors
     /// Fails if a file is missing, accessible to other users, or invalid.
     pub fn read(files: TlsFiles) -> Result<Self, TlsError> {
-        CertificateStore::read(Role::Client, files).map(|store| Self::from_store(Arc::new(store)))
+        CertificateStore::read(TlsRole::Client, files).map(|store| Self::from_store(Arc::new(store)))
     }
 
     pub(crate) fn from_store(store: Arc<CertificateStore>) -> Self {
@@ -78,11 +78,11 @@ impl ClientTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let connected = self.handshake(io, server).await;
+        let handshake_result = self.handshake(io, server).await;
         if let ServerIdentity::Node(name) = server {
-            self.store.record_handshake(name.node, connected.as_ref().err());
+            self.store.record_handshake(name.node, handshake_result.as_ref().err());
         }
-        connected
+        handshake_result
     }
 
     async fn handshake<IO>(&self, io: IO, server: &ServerIdentity) -> Result<MaybeTlsStream<IO>, TlsError>
@@ -92,24 +92,24 @@ impl ClientTls {
         let store = &self.store;
         store.refresh_if_older(RELOAD_INTERVAL);
         store.check_local_validity()?;
-        let current = store.current();
-        let (Some(config), Some(trust)) = (&current.client, &current.trust) else {
+        let loaded_config = store.current();
+        let (Some(config), Some(trust)) = (&loaded_config.client_config, &loaded_config.trust) else {
             return Err(TlsError::NoAuthority);
         };
-        let bad_name =
+        let invalid_host_error =
             |host: &str| TlsError::Other(format!("{host:?} is neither a host name nor an IP address"));
-        let (config, name, expected) = match server {
+        let (config, name, expected_peer) = match server {
             ServerIdentity::Host(host) => {
-                let name = ServerName::try_from(host.clone()).map_err(|_| bad_name(host))?;
+                let name = ServerName::try_from(host.clone()).map_err(|_| invalid_host_error(host))?;
                 (config.clone(), name.clone(), ExpectedPeer::Host(name))
             }
             ServerIdentity::Node(node) => {
-                let name = ServerName::try_from(node.dns()).map_err(|_| bad_name(&node.dns()))?;
-                let expected = ExpectedPeer::Node(*node);
-                let verifier = Verifier { trust: trust.clone(), expected: Some(expected.clone()) };
+                let name = ServerName::try_from(node.dns_name()).map_err(|_| invalid_host_error(&node.dns_name()))?;
+                let expected_peer = ExpectedPeer::Node(*node);
+                let verifier = Verifier { trust: trust.clone(), expected_peer: Some(expected_peer.clone()) };
                 let mut config = ClientConfig::clone(config);
                 config.dangerous().set_certificate_verifier(Arc::new(verifier));
-                (Arc::new(config), name, expected)
+                (Arc::new(config), name, expected_peer)
             }
         };
         let ca = store.files.ca.as_deref();
@@ -126,8 +126,8 @@ impl ClientTls {
         };
         let connection_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Server, ca);
         let start = Instant::now();
-        let connected = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
-        let mut stream = connected.map_err(connection_error)?;
+        let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
+        let mut stream = handshake_result.map_err(connection_error)?;
         if store.files.certificate.is_some() {
             // In TLS 1.3 the client finishes before the server has verified its certificate. Wait for a rejection now,
             // because later it would look like any broken connection.
@@ -139,7 +139,7 @@ impl ClientTls {
         // Keep the server's chain for later rechecks only if it was fully verified.
         let chain =
             stream.get_ref().1.peer_certificates().filter(|_| self.verification == Verification::Full);
-        let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected, trust));
+        let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected_peer, trust));
         Ok(MaybeTlsStream::tls(
             TlsStream::Client(stream),
             store.clone(),

@@ -318,7 +318,7 @@ impl TlsError {
     fn from_certificate_error(
         error: &CertificateError,
         owner: &CertificateOwner,
-        known: Option<&Path>,
+        ca_source: Option<&Path>,
     ) -> Self {
         use CertificateError as TlsCertificateError;
         let owner = owner.clone();
@@ -330,10 +330,10 @@ impl TlsError {
                 Self::NotYetValid { owner, valid_from: system_time(*not_before), now: system_time(*time) }
             }
             TlsCertificateError::UnknownIssuer => {
-                let known = known.map(|file| format!("the CAs in {}", file.display()));
+                let ca_source = ca_source.map(|file| format!("the CAs in {}", file.display()));
                 Self::UnknownAuthority {
                     owner,
-                    trusted_cas: known.unwrap_or_else(|| "the CAs that this system trusts".to_owned()),
+                    trusted_cas: ca_source.unwrap_or_else(|| "the CAs that this system trusts".to_owned()),
                 }
             }
             TlsCertificateError::Revoked => Self::Revoked { owner },
@@ -341,7 +341,7 @@ impl TlsError {
                 Self::WrongKeyUsage { owner }
             }
             TlsCertificateError::NotValidForNameContext { expected, presented } => {
-                let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
+                let names: Vec<&str> = presented.iter().map(|name| extract_san_name(name)).collect();
                 let names = if names.is_empty() { "no host".to_owned() } else { names.join(", ") };
                 Self::WrongHost { host: expected.to_str().into_owned(), names }
             }
@@ -376,7 +376,7 @@ impl TlsError {
 }
 
 /// Extracts the subject alternative name from webpki's debug format, such as `DnsName("a.example")`.
-fn bare_name(name: &str) -> &str {
+fn extract_san_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     inner.unwrap_or(name).trim_matches('"')
 }

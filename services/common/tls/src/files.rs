@@ -33,14 +33,14 @@ pub(crate) struct FileContents {
 
 impl TlsFiles {
     /// Reads all the files. A file that is not configured yields empty contents.
-    pub(crate) fn contents(&self) -> Result<FileContents, TlsError> {
+    pub(crate) fn read_contents(&self) -> Result<FileContents, TlsError> {
         if let (Some(file), None) | (None, Some(file)) = (&self.certificate, &self.key) {
             return Err(TlsError::IncompleteKeyPair { file: file.clone() });
         }
         let read = |file: &Option<PathBuf>| file.as_deref().map_or(Ok(Vec::new()), read);
         Ok(FileContents {
             certificate: read(&self.certificate)?,
-            key: self.key.as_deref().map_or(Ok(Vec::new()), read_private)?,
+            key: self.key.as_deref().map_or(Ok(Vec::new()), read_private_key)?,
             ca: read(&self.ca)?,
             crl: read(&self.crl)?,
         })
@@ -61,30 +61,30 @@ fn read_error(file: &Path, error: &std::io::Error) -> TlsError {
 }
 
 /// Reads a private key, unless it is encrypted or other users can read it too.
-pub(crate) fn read_private(key: &Path) -> Result<Vec<u8>, TlsError> {
-    let mut file = File::open(key).map_err(|error| read_error(key, &error))?;
-    if let Some(mode) = meridian_files::exposed_mode(&file, key).map_err(|error| read_error(key, &error))? {
-        return Err(TlsError::KeyExposed { key: key.to_owned(), mode });
+pub(crate) fn read_private_key(key_path: &Path) -> Result<Vec<u8>, TlsError> {
+    let mut file = File::open(key_path).map_err(|error| read_error(key_path, &error))?;
+    if let Some(mode) = meridian_files::exposed_mode(&file, key_path).map_err(|error| read_error(key_path, &error))? {
+        return Err(TlsError::KeyExposed { key: key_path.to_owned(), mode });
     }
     let mut text = Vec::new();
-    file.read_to_end(&mut text).map_err(|error| read_error(key, &error))?;
+    file.read_to_end(&mut text).map_err(|error| read_error(key_path, &error))?;
     let text = normalise_encoding(text);
     // Detect an encrypted key, in PKCS #8 or in OpenSSL's traditional format.
-    let markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];
-    if markers.iter().any(|marker| String::from_utf8_lossy(&text).contains(marker)) {
-        return Err(TlsError::EncryptedKey { key: key.to_owned() });
+    let encryption_markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];
+    if encryption_markers.iter().any(|marker| String::from_utf8_lossy(&text).contains(marker)) {
+        return Err(TlsError::EncryptedKey { key: key_path.to_owned() });
     }
     Ok(text)
 }
 
 /// Parses all certificates in a PEM file, and fails if there are none.
-pub(crate) fn certificates(file: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn parse_certificates(file: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let items: Vec<_> = parse_pem(file, text)?;
     if items.is_empty() { Err(TlsError::NoCertificate { file: file.to_owned() }) } else { Ok(items) }
 }
 
 /// Parses all revocation lists in a PEM file, and fails if there are none.
-pub(crate) fn revocation_lists(
+pub(crate) fn parse_revocation_lists(
     file: &Path,
     text: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
@@ -92,17 +92,17 @@ pub(crate) fn revocation_lists(
     if items.is_empty() { Err(TlsError::NoRevocationList { file: file.to_owned() }) } else { Ok(items) }
 }
 
-pub(crate) fn private_key(file: &Path, text: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+pub(crate) fn parse_private_key(file: &Path, text: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(text).map_err(|error| match error {
         pem::Error::NoItemsFound => TlsError::NoKey { file: file.to_owned() },
-        error => malformed(file, &error),
+        error => malformed_pem_error(file, &error),
     })
 }
 
 fn parse_pem<T: PemObject>(file: &Path, text: &[u8]) -> Result<Vec<T>, TlsError> {
-    T::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|error| malformed(file, &error))
+    T::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|error| malformed_pem_error(file, &error))
 }
 
-fn malformed(file: &Path, error: &pem::Error) -> TlsError {
+fn malformed_pem_error(file: &Path, error: &pem::Error) -> TlsError {
     TlsError::Malformed { file: file.to_owned(), reason: format!("invalid PEM file: {error}") }
 }

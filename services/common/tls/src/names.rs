@@ -19,7 +19,7 @@ pub struct CertificateNames {
     /// The URIs in the SAN extension, including SPIFFE IDs.
     pub uris: Vec<String>,
     /// The DNS names in the SAN extension.
-    pub dns: Vec<String>,
+    pub dns_names: Vec<String>,
     /// The IP addresses in the SAN extension.
     pub ips: Vec<IpAddr>,
     /// The subject's common name.
@@ -37,7 +37,7 @@ impl CertificateNames {
     /// Fails if the file cannot be read or contains no certificate.
     pub fn from_file(file: &Path) -> Result<Self, TlsError> {
         let text = files::read(file)?;
-        let chain = files::certificates(file, &text)?;
+        let chain = files::parse_certificates(file, &text)?;
         Self::from_der(&chain[0]).map_err(|reason| TlsError::Malformed { file: file.to_owned(), reason })
     }
 
@@ -47,7 +47,7 @@ impl CertificateNames {
         let (_, certificate) = parse_x509_certificate(certificate).map_err(|error| malformed(&error))?;
         let mut names = Self {
             uris: Vec::new(),
-            dns: Vec::new(),
+            dns_names: Vec::new(),
             ips: Vec::new(),
             common_name: certificate
                 .subject()
@@ -62,7 +62,7 @@ impl CertificateNames {
         for name in alt_names.iter().flat_map(|extension| &extension.value.general_names) {
             match name {
                 GeneralName::URI(uri) => names.uris.push((*uri).to_owned()),
-                GeneralName::DNSName(name) => names.dns.push((*name).to_owned()),
+                GeneralName::DNSName(name) => names.dns_names.push((*name).to_owned()),
                 GeneralName::IPAddress(bytes) => names.ips.extend(ip_address(bytes)),
                 _ => {}
             }
@@ -72,8 +72,8 @@ impl CertificateNames {
 
     /// Returns the node that the certificate names, if any.
     pub fn node(&self) -> Option<NodeName> {
-        let by_uri = self.uris.iter().find_map(|uri| NodeName::from_uri(uri));
-        by_uri.or_else(|| self.dns.iter().find_map(|name| NodeName::from_dns(name)))
+        let name_from_uri = self.uris.iter().find_map(|uri| NodeName::from_uri(uri));
+        name_from_uri.or_else(|| self.dns_names.iter().find_map(|name| NodeName::from_dns(name)))
     }
 
     /// Returns `service:NAME` or `user:NAME` if a SPIFFE ID ends in `/service/NAME` or `/user/NAME`, and otherwise the
@@ -82,17 +82,17 @@ impl CertificateNames {
         if self.node().is_some() {
             return None;
         }
-        let by_uri = self.uris.iter().find_map(|uri| {
+        let name_from_uri = self.uris.iter().find_map(|uri| {
             let (_, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
             let (kind, name) = path.rsplit_once('/')?;
             let kind = kind.rsplit('/').next().filter(|kind| matches!(*kind, "service" | "user"))?;
             (!name.is_empty()).then(|| format!("{kind}:{name}"))
         });
-        by_uri.or_else(|| self.common_name.clone())
+        name_from_uri.or_else(|| self.common_name.clone())
     }
 
     /// Checks that the certificate is valid at `now`.
-    pub(crate) fn check_time(&self, owner: CertificateOwner, now: SystemTime) -> Result<(), TlsError> {
+    pub(crate) fn check_validity_period(&self, owner: CertificateOwner, now: SystemTime) -> Result<(), TlsError> {
         if now > self.not_after {
             return Err(TlsError::Expired { owner, expired: self.not_after, now });
         }
@@ -123,7 +123,7 @@ impl fmt::Display for CertificateNames {
             return node.fmt(f);
         }
         let hosts: Vec<String> =
-            self.dns.iter().cloned().chain(self.ips.iter().map(IpAddr::to_string)).collect();
+            self.dns_names.iter().cloned().chain(self.ips.iter().map(IpAddr::to_string)).collect();
         match (self.principal(), hosts.is_empty()) {
             (Some(name), _) if name.contains(':') => f.write_str(&name),
             (_, false) => f.write_str(&hosts.join(", ")),

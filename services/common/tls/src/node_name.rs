@@ -17,12 +17,12 @@ pub struct NodeName {
 
 impl NodeName {
     /// Returns the SPIFFE ID: `spiffe://TRUST-DOMAIN/cluster/CLUSTER-UUID/node/ID`.
-    pub fn uri(&self, trust_domain: &str) -> String {
+    pub fn spiffe_id(&self, trust_domain: &str) -> String {
         format!("spiffe://{trust_domain}/cluster/{}/node/{}", self.cluster, self.node)
     }
 
     /// Returns the DNS name: `node-ID.CLUSTER-UUID.meridian.internal`.
-    pub fn dns(&self) -> String {
+    pub fn dns_name(&self) -> String {
         format!("node-{}.{}{DNS_SUFFIX}", self.node, self.cluster)
     }
 
@@ -61,10 +61,10 @@ mod tests {
     fn node_name_round_trips_as_uri_and_dns() {
         let name = NodeName { cluster: ClusterUuid(Uuid::from_u128(5)), node: NodeId(3) };
         let uuid = "00000000-0000-0000-0000-000000000005";
-        assert_eq!(name.uri("example.com"), format!("spiffe://example.com/cluster/{uuid}/node/3"));
-        assert_eq!(name.dns(), format!("node-3.{uuid}.meridian.internal"));
-        assert_eq!(NodeName::from_uri(&name.uri("any.domain")), Some(name));
-        assert_eq!(NodeName::from_dns(&name.dns().to_uppercase()), Some(name));
+        assert_eq!(name.spiffe_id("example.com"), format!("spiffe://example.com/cluster/{uuid}/node/3"));
+        assert_eq!(name.dns_name(), format!("node-3.{uuid}.meridian.internal"));
+        assert_eq!(NodeName::from_uri(&name.spiffe_id("any.domain")), Some(name));
+        assert_eq!(NodeName::from_dns(&name.dns_name().to_uppercase()), Some(name));
     }
 
     #[test]

@@ -14,14 +14,14 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use crate::error::{CertificateOwner, TlsError};
 use crate::names::CertificateNames;
 use crate::read_ahead::ReadAhead;
-use crate::store::{CertificateStore, Role};
+use crate::store::{CertificateStore, TlsRole};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{impl_signature_checks, peer_port_error, provider};
 
-static CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLock::new(|| {
+static PROBE_CLIENT_CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLock::new(|| {
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS)?;
     let mut config =
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyAuthority)).with_no_client_auth();
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCaVerifier)).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
@@ -38,19 +38,19 @@ pub async fn probe<IO>(io: IO, host: &str) -> Result<MaybeTlsStream<IO>, TlsErro
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let config = CONFIG.clone().map_err(|error| TlsError::Other(error.to_string()))?;
+    let config = PROBE_CLIENT_CONFIG.clone().map_err(|error| TlsError::Other(error.to_string()))?;
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| TlsError::Other(format!("{host:?} is neither a host name nor an IP address")))?;
-    let connected = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
-    let stream = connected.map_err(|error| TlsError::from_io(&error, &CertificateOwner::Server, None))?;
-    let empty_store = Arc::new(CertificateStore::empty(Role::Client));
+    let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
+    let stream = handshake_result.map_err(|error| TlsError::from_io(&error, &CertificateOwner::Server, None))?;
+    let empty_store = Arc::new(CertificateStore::empty(TlsRole::Client));
     Ok(MaybeTlsStream::tls(TlsStream::Client(stream), empty_store, CertificateOwner::Server, None))
 }
 
 #[derive(Debug)]
-struct AnyAuthority;
+struct AnyCaVerifier;
 
-impl ServerCertVerifier for AnyAuthority {
+impl ServerCertVerifier for AnyCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -63,7 +63,7 @@ impl ServerCertVerifier for AnyAuthority {
         name_check.map_err(|error| peer_port_error(end_entity, host).unwrap_or(error))?;
         let names =
             CertificateNames::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
-        names.check_time(CertificateOwner::Server, SystemTime::now()).map_err(TlsError::into_rustls)?;
+        names.check_validity_period(CertificateOwner::Server, SystemTime::now()).map_err(TlsError::into_rustls)?;
         Ok(ServerCertVerified::assertion())
     }
 

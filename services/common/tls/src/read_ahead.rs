@@ -8,26 +8,26 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 /// The size of the read-ahead buffer, which fits two TLS records of the maximum size.
-const BUFFER_BYTES: usize = 32 * 1024;
+const READ_AHEAD_BYTES: usize = 32 * 1024;
 
 /// A stream with a read-ahead buffer.
 #[derive(Debug)]
 pub(crate) struct ReadAhead<IO> {
     io: IO,
     buffer: Vec<u8>,
-    consumed: usize,
+    consumed_bytes: usize,
     /// Whether reads bypass the buffer once it is drained.
-    is_direct: bool,
+    bypass_buffer: bool,
 }
 
 impl<IO> ReadAhead<IO> {
     pub fn new(io: IO) -> Self {
-        Self { io, buffer: Vec::new(), consumed: 0, is_direct: false }
+        Self { io, buffer: Vec::new(), consumed_bytes: 0, bypass_buffer: false }
     }
 
     /// Stops reading ahead. Buffered bytes are still returned first.
     pub fn into_direct(self) -> Self {
-        Self { is_direct: true, ..self }
+        Self { bypass_buffer: true, ..self }
     }
 
     pub fn get_ref(&self) -> &IO {
@@ -39,7 +39,7 @@ impl<IO: AsyncRead + Unpin> ReadAhead<IO> {
     /// Returns the peer's first bytes without consuming them. Empty if the peer has closed the connection.
     pub async fn peek(&mut self) -> io::Result<&[u8]> {
         if self.buffer.is_empty() {
-            self.buffer.reserve(BUFFER_BYTES);
+            self.buffer.reserve(READ_AHEAD_BYTES);
             self.io.read_buf(&mut self.buffer).await?;
         }
         Ok(&self.buffer)
@@ -53,14 +53,14 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.consumed == this.buffer.len() {
-            this.consumed = 0;
-            if this.is_direct {
+        if this.consumed_bytes == this.buffer.len() {
+            this.consumed_bytes = 0;
+            if this.bypass_buffer {
                 this.buffer = Vec::new();
                 return Pin::new(&mut this.io).poll_read(context, buffer);
             }
             this.buffer.clear();
-            this.buffer.reserve(BUFFER_BYTES);
+            this.buffer.reserve(READ_AHEAD_BYTES);
             let read = pin!(this.io.read_buf(&mut this.buffer)).poll(context);
             if read.is_pending() {
                 // Free the buffer, so that an idle connection uses no memory.
@@ -68,10 +68,10 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
             }
             ready!(read)?;
         }
-        let unread = &this.buffer[this.consumed..];
+        let unread = &this.buffer[this.consumed_bytes..];
         let count = unread.len().min(buffer.remaining());
         buffer.put_slice(&unread[..count]);
-        this.consumed += count;
+        this.consumed_bytes += count;
         Poll::Ready(Ok(()))
     }
 }

@@ -14,7 +14,7 @@ use crate::client::ClientTls;
 use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::read_ahead::ReadAhead;
-use crate::store::{Audience, CertificateStore, Role, TlsStatus};
+use crate::store::{Audience, CertificateStore, TlsRole, TlsStatus};
 use crate::stream::MaybeTlsStream;
 use crate::trust::PeerCertificate;
 
@@ -27,7 +27,7 @@ const MISMATCH_RESPONSE_DELAY: Duration = Duration::from_millis(100);
 /// reads the error.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first byte of every TLS connection: the content type of a handshake record.
-const HANDSHAKE_RECORD: u8 = 0x16;
+const TLS_HANDSHAKE_CONTENT_TYPE: u8 = 0x16;
 
 /// The server side of TLS for one listener. Clones share their state.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ impl ServerTls {
     /// # Errors
     /// Fails if a file is missing, accessible to other users, or invalid.
     pub fn read(audience: Audience, files: TlsFiles, allows_plaintext: bool) -> Result<Self, TlsError> {
-        let store = Arc::new(CertificateStore::read(Role::Listener(audience), files)?);
+        let store = Arc::new(CertificateStore::read(TlsRole::Listener(audience), files)?);
         store.warn_if_invalid();
         Ok(Self { audience, store, allows_plaintext })
     }
@@ -56,14 +56,14 @@ impl ServerTls {
     /// # Errors
     /// Any problem that [`Self::read`] rejects or logs.
     pub fn check(audience: Audience, files: TlsFiles) -> Result<(), TlsError> {
-        CertificateStore::read(Role::Listener(audience), files)?.check_local_certificate()
+        CertificateStore::read(TlsRole::Listener(audience), files)?.check_local_certificate()
     }
 
     /// Creates a plaintext-only listener, which responds to TLS attempts with an explanation.
     pub fn disabled(audience: Audience) -> Self {
         Self {
             audience,
-            store: Arc::new(CertificateStore::empty(Role::Listener(audience))),
+            store: Arc::new(CertificateStore::empty(TlsRole::Listener(audience))),
             allows_plaintext: true,
         }
     }
@@ -74,18 +74,18 @@ impl ServerTls {
     ///
     /// # Errors
     /// The reason that the connection was rejected.
-    pub async fn accept<IO>(&self, io: IO, from: SocketAddr) -> Result<MaybeTlsStream<IO>, TlsError>
+    pub async fn accept<IO>(&self, io: IO, client_address: SocketAddr) -> Result<MaybeTlsStream<IO>, TlsError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let accepted = timeout(HANDSHAKE_TIMEOUT, self.handshake(io)).await;
-        let accepted = accepted.unwrap_or(Err(TlsError::HandshakeTimeout { timeout: HANDSHAKE_TIMEOUT }));
-        match &accepted {
+        let handshake_result = timeout(HANDSHAKE_TIMEOUT, self.handshake(io)).await;
+        let handshake_result = handshake_result.unwrap_or(Err(TlsError::HandshakeTimeout { timeout: HANDSHAKE_TIMEOUT }));
+        match &handshake_result {
             Ok(stream) if stream.is_encrypted() => self.store.record_accepted(),
             Ok(_) => {}
-            Err(error) => self.store.record_rejected(from, error),
+            Err(error) => self.store.record_rejected(client_address, error),
         }
-        accepted
+        handshake_result
     }
 
     async fn handshake<IO>(&self, io: IO) -> Result<MaybeTlsStream<IO>, TlsError>
@@ -94,38 +94,38 @@ impl ServerTls {
     {
         let ca = self.store.files.ca.as_deref();
         let connection_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Client, ca);
-        let current = self.store.current();
+        let loaded_config = self.store.current();
         let mut io = ReadAhead::new(io);
-        let first = io.peek().await.map_err(connection_error)?;
-        let speaks_tls = first.first().ok_or(TlsError::ConnectionClosed)? == &HANDSHAKE_RECORD;
-        let config = match (&current.server, speaks_tls) {
+        let first_bytes = io.peek().await.map_err(connection_error)?;
+        let speaks_tls = first_bytes.first().ok_or(TlsError::ConnectionClosed)? == &TLS_HANDSHAKE_CONTENT_TYPE;
+        let config = match (&loaded_config.server_config, speaks_tls) {
             (Some(config), true) => config.clone(),
             (_, false) if self.allows_plaintext => return Ok(MaybeTlsStream::plain_buffered(io)),
             (_, speaks_tls) => {
                 let error = if speaks_tls { TlsError::TlsOnPlainPort } else { TlsError::PlainText };
-                let response = plaintext_response(first, &error.to_string());
+                let response = plaintext_response(first_bytes, &error.to_string());
                 // Wait before responding, because HTTP/2 clients show the error only for requests that they have
                 // already sent.
                 sleep(MISMATCH_RESPONSE_DELAY).await;
                 let _ = io.write_all(&response).await;
-                linger(io).await;
+                drain_and_close(io).await;
                 return Err(error);
             }
         };
         let stream = match TlsAcceptor::from(config).accept(io).into_fallible().await {
             Ok(stream) => stream,
             Err((error, io)) => {
-                linger(io).await;
+                drain_and_close(io).await;
                 return Err(connection_error(error));
             }
         };
         let (_, session) = stream.get_ref();
-        let certificate = match (session.peer_certificates(), &current.trust) {
-            (Some(chain), Some(trust)) => PeerCertificate::new(chain, self.audience.expected(), trust),
+        let certificate = match (session.peer_certificates(), &loaded_config.trust) {
+            (Some(chain), Some(trust)) => PeerCertificate::new(chain, self.audience.expected_peer(), trust),
             _ => None,
         };
         if let (Some(certificate), Some(trust), Some(HandshakeKind::Resumed)) =
-            (&certificate, &current.trust, session.handshake_kind())
+            (&certificate, &loaded_config.trust, session.handshake_kind())
         {
             // A resumed session reuses an earlier verification, but the certificate may have expired since.
             let result = certificate.check_uncached(trust);
@@ -141,11 +141,11 @@ impl ServerTls {
     /// # Errors
     /// Fails if the certificate has expired or was revoked, or its CA was removed.
     pub fn recheck_certificate(&self, certificate: &PeerCertificate) -> Result<(), TlsError> {
-        let current = self.store.current();
-        let Some(trust) = &current.trust else { return Ok(()) };
+        let loaded_config = self.store.current();
+        let Some(trust) = &loaded_config.trust else { return Ok(()) };
         let result = certificate.check(trust);
         result.map_err(|error| {
-            TlsError::from_rustls(&error, &certificate.owner(), self.store.files.ca.as_deref())
+            TlsError::from_rustls(&error, &certificate.certificate_owner(), self.store.files.ca.as_deref())
         })
     }
 
@@ -199,13 +199,13 @@ impl ServerTls {
 
 /// Builds a plaintext error response for a client that uses the wrong protocol: HTTP/2 if `first_bytes` is its preface,
 /// otherwise HTTP/1.1. A TLS client reports either as a protocol error.
-fn plaintext_response(first: &[u8], text: &str) -> Vec<u8> {
+fn plaintext_response(first_bytes: &[u8], text: &str) -> Vec<u8> {
     // Send nothing to Kafka clients, which start with a zero byte. They would read "HTTP" as a length, and Java
     // clients would run out of memory.
-    if first.starts_with(&[0]) {
+    if first_bytes.starts_with(&[0]) {
         return Vec::new();
     }
-    if !first.starts_with(b"PRI ") {
+    if !first_bytes.starts_with(b"PRI ") {
         let length = text.len() + 1;
         return format!(
             "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{text}\n"
@@ -221,7 +221,7 @@ fn plaintext_response(first: &[u8], text: &str) -> Vec<u8> {
     response
 }
 
-async fn linger<IO: AsyncRead + AsyncWrite + Unpin>(mut io: ReadAhead<IO>) {
+async fn drain_and_close<IO: AsyncRead + AsyncWrite + Unpin>(mut io: ReadAhead<IO>) {
     let drain = async {
         let _ = io.shutdown().await;
         let mut scratch = [0; 4096];

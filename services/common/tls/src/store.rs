@@ -32,7 +32,7 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between warnings about an expiring certificate.
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a peer's rejection of this node's certificate is reported if that peer is not dialled again.
-const REJECTION_TTL: Duration = Duration::from_secs(60);
+const PEER_REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The kind of client that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Audience {
         }
     }
 
-    pub(crate) fn expected(self) -> ExpectedPeer {
+    pub(crate) fn expected_peer(self) -> ExpectedPeer {
         match self {
             Self::Clients | Self::Operators => ExpectedPeer::Client,
             Self::Nodes(local_node) => ExpectedPeer::NodeOf(local_node.cluster),
@@ -63,11 +63,11 @@ impl Audience {
     }
 
     /// Returns the TLS versions that the listener accepts. Connections between nodes use only TLS 1.3.
-    fn versions(self) -> &'static [&'static SupportedProtocolVersion] {
+    fn tls_versions(self) -> &'static [&'static SupportedProtocolVersion] {
         if matches!(self, Self::Nodes(_)) { &TLS13_ONLY } else { ALL_VERSIONS }
     }
 
-    fn protocols(self) -> Vec<Vec<u8>> {
+    fn alpn_protocols(self) -> Vec<Vec<u8>> {
         let mut protocols = vec![b"h2".to_vec()];
         if self == Self::Operators {
             protocols.push(b"http/1.1".to_vec());
@@ -78,7 +78,7 @@ impl Audience {
 
 /// The purpose for which the files are loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum TlsRole {
     /// Accepting connections. Nodes also dial their peers with the same files.
     Listener(Audience),
     /// Dialling only.
@@ -93,23 +93,23 @@ pub struct TlsStatus {
     /// The latest expiry time among the trusted CAs.
     pub ca_expires: Option<SystemTime>,
     /// The number of successful reloads.
-    pub reloads: u64,
+    pub successful_reloads: u64,
     /// The number of failed reloads, after which the old files stayed in use.
     pub failed_reloads: u64,
     /// The number of accepted TLS connections.
-    pub accepted: u64,
+    pub accepted_connections: u64,
     /// The number of rejected connections.
-    pub refused: u64,
+    pub rejected_connections: u64,
 }
 
 /// The configuration built from one version of the files.
 pub(crate) struct LoadedConfig {
-    generation: u64,
+    trust_generation: u64,
     /// The CAs that verify the peer's certificate, or `None` if the peer is not asked for one.
     pub trust: Option<Arc<TrustStore>>,
-    pub server: Option<Arc<ServerConfig>>,
-    pub client: Option<Arc<ClientConfig>>,
-    local: Option<LocalCertificate>,
+    pub server_config: Option<Arc<ServerConfig>>,
+    pub client_config: Option<Arc<ClientConfig>>,
+    local_certificate: Option<LocalCertificate>,
     ca_expires: Option<SystemTime>,
 }
 
@@ -122,16 +122,16 @@ struct LocalCertificate {
 
 /// The TLS files of a listener or client, with their current configuration and counters.
 pub(crate) struct CertificateStore {
-    pub role: Role,
+    pub role: TlsRole,
     pub files: TlsFiles,
-    current: ArcSwap<LoadedConfig>,
+    loaded_config: ArcSwap<LoadedConfig>,
     reload_state: Mutex<ReloadState>,
-    reloads: AtomicU64,
+    successful_reloads: AtomicU64,
     failed_reloads: AtomicU64,
-    accepted: AtomicU64,
-    refused: AtomicU64,
-    last_logged: Mutex<Option<(TlsError, Instant)>>,
-    last_warning: Mutex<Option<(SystemTime, Instant)>>,
+    accepted_connections: AtomicU64,
+    rejected_connections: AtomicU64,
+    last_logged_rejection: Mutex<Option<(TlsError, Instant)>>,
+    last_expiry_warning: Mutex<Option<(SystemTime, Instant)>>,
     /// The nodes that rejected the local certificate when last dialled, with the reason and time.
     rejected_by: Mutex<BTreeMap<NodeId, (String, Instant)>>,
 }
@@ -140,72 +140,72 @@ pub(crate) struct CertificateStore {
 struct ReloadState {
     checked_at: Instant,
     /// The file contents in use.
-    active: FileContents,
+    active_contents: FileContents,
     /// Changed certificate files that failed to load, and whether that failure was logged.
-    invalid: Option<(Result<FileContents, TlsError>, bool)>,
+    invalid_contents: Option<(Result<FileContents, TlsError>, bool)>,
 }
 
 impl CertificateStore {
-    pub fn read(role: Role, files: TlsFiles) -> Result<Self, TlsError> {
-        let active = files.contents()?;
-        let loaded = load(role, &files, &active, 1)?;
+    pub fn read(role: TlsRole, files: TlsFiles) -> Result<Self, TlsError> {
+        let active = files.read_contents()?;
+        let loaded = load_config(role, &files, &active, 1)?;
         Ok(Self::new(role, files, active, loaded))
     }
 
     /// Creates a store without files.
-    pub fn empty(role: Role) -> Self {
+    pub fn empty(role: TlsRole) -> Self {
         let empty = LoadedConfig {
-            generation: 1,
+            trust_generation: 1,
             trust: None,
-            server: None,
-            client: None,
-            local: None,
+            server_config: None,
+            client_config: None,
+            local_certificate: None,
             ca_expires: None,
         };
         Self::new(role, TlsFiles::default(), FileContents::default(), empty)
     }
 
-    fn new(role: Role, files: TlsFiles, active: FileContents, loaded: LoadedConfig) -> Self {
+    fn new(role: TlsRole, files: TlsFiles, active_contents: FileContents, loaded: LoadedConfig) -> Self {
         Self {
             role,
             files,
-            current: ArcSwap::from_pointee(loaded),
-            reload_state: Mutex::new(ReloadState { checked_at: Instant::now(), active, invalid: None }),
-            reloads: AtomicU64::new(0),
+            loaded_config: ArcSwap::from_pointee(loaded),
+            reload_state: Mutex::new(ReloadState { checked_at: Instant::now(), active_contents, invalid_contents: None }),
+            successful_reloads: AtomicU64::new(0),
             failed_reloads: AtomicU64::new(0),
-            accepted: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
-            last_logged: Mutex::new(None),
-            last_warning: Mutex::new(None),
+            accepted_connections: AtomicU64::new(0),
+            rejected_connections: AtomicU64::new(0),
+            last_logged_rejection: Mutex::new(None),
+            last_expiry_warning: Mutex::new(None),
             rejected_by: Mutex::default(),
         }
     }
 
     pub fn current(&self) -> Arc<LoadedConfig> {
-        self.current.load_full()
+        self.loaded_config.load_full()
     }
 
     /// Reloads the files if they have changed and are valid. Returns whether they were reloaded.
     pub fn refresh(&self) -> Result<bool, TlsError> {
         let mut reload_state = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner);
         reload_state.checked_at = Instant::now();
-        let latest = self.files.contents();
-        if latest.as_ref() == Ok(&reload_state.active) {
-            reload_state.invalid = None;
+        let latest_contents = self.files.read_contents();
+        if latest_contents.as_ref() == Ok(&reload_state.active_contents) {
+            reload_state.invalid_contents = None;
             return Ok(false);
         }
-        let loaded = latest.clone().and_then(|contents| {
-            let same_trust = contents.ca == reload_state.active.ca && contents.crl == reload_state.active.crl;
-            let generation = self.current.load().generation + u64::from(!same_trust);
-            Ok((load(self.role, &self.files, &contents, generation)?, contents))
+        let loaded = latest_contents.clone().and_then(|contents| {
+            let same_trust = contents.ca == reload_state.active_contents.ca && contents.crl == reload_state.active_contents.crl;
+            let generation = self.loaded_config.load().trust_generation + u64::from(!same_trust);
+            Ok((load_config(self.role, &self.files, &contents, generation)?, contents))
         });
         let error = match loaded {
             Ok((loaded, contents)) => {
-                self.current.store(Arc::new(loaded));
-                reload_state.active = contents;
-                reload_state.invalid = None;
-                self.reloads.fetch_add(1, Ordering::Relaxed);
-                tracing::info!(listener = self.name(), "reloaded the changed certificates");
+                self.loaded_config.store(Arc::new(loaded));
+                reload_state.active_contents = contents;
+                reload_state.invalid_contents = None;
+                self.successful_reloads.fetch_add(1, Ordering::Relaxed);
+                tracing::info!(listener = self.listener_name(), "reloaded the changed certificates");
                 self.warn_if_invalid();
                 return Ok(true);
             }
@@ -213,22 +213,22 @@ impl CertificateStore {
         };
         // Log a failure only when it repeats, because the first one may come from a certificate and key that are still
         // being replaced.
-        let was_logged = match &reload_state.invalid {
-            Some((invalid, was_logged)) if *invalid == latest => Some(*was_logged),
+        let was_logged = match &reload_state.invalid_contents {
+            Some((invalid, was_logged)) if *invalid == latest_contents => Some(*was_logged),
             _ => None,
         };
         if was_logged == Some(false) {
             self.failed_reloads.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(listener = self.name(), %error, "failed to load the changed certificates; still using the previous certificates");
+            tracing::warn!(listener = self.listener_name(), %error, "failed to load the changed certificates; still using the previous certificates");
         }
-        reload_state.invalid = Some((latest, was_logged.is_some()));
+        reload_state.invalid_contents = Some((latest_contents, was_logged.is_some()));
         Err(error)
     }
 
     /// Reloads changed certificate files, unless they were checked within `max_age`.
-    pub fn refresh_if_older(&self, age: Duration) {
-        let at = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner).checked_at;
-        if at.elapsed() >= age {
+    pub fn refresh_if_older(&self, max_age: Duration) {
+        let checked_at = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner).checked_at;
+        if checked_at.elapsed() >= max_age {
             // `refresh` logs its own errors, and the previous files stay in use.
             let _ = self.refresh();
         }
@@ -236,16 +236,16 @@ impl CertificateStore {
 
     /// Warns once a day if less than a fifth of the certificate's lifetime remains.
     pub fn warn_if_expiring(&self) {
-        let current = self.current.load();
-        let Some(local) = &current.local else { return };
+        let loaded_config = self.loaded_config.load();
+        let Some(local) = &loaded_config.local_certificate else { return };
         let Some(remaining) = local.names.remaining_if_expiring(SystemTime::now()) else { return };
-        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
-        if last_warning.is_some_and(|(expiry, at)| {
-            expiry == local.names.not_after && at.elapsed() < EXPIRY_WARNING_INTERVAL
+        let mut last_expiry_warning = self.last_expiry_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_expiry_warning.is_some_and(|(expiry, warned_at)| {
+            expiry == local.names.not_after && warned_at.elapsed() < EXPIRY_WARNING_INTERVAL
         }) {
             return;
         }
-        *last_warning = Some((local.names.not_after, Instant::now()));
+        *last_expiry_warning = Some((local.names.not_after, Instant::now()));
         let file = self.files.certificate.as_deref().unwrap_or(Path::new("")).display();
         if remaining.is_zero() {
             tracing::error!(%file, "the certificate has expired and is being rejected; replace the certificate file (no restart \
@@ -257,43 +257,43 @@ impl CertificateStore {
     }
 
     pub fn record_accepted(&self) {
-        self.accepted.fetch_add(1, Ordering::Relaxed);
+        self.accepted_connections.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts and logs a rejected connection. The same error is logged as a warning at most once a minute.
     pub fn record_rejected(&self, from: SocketAddr, error: &TlsError) {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
-        let should_log = last_logged
+        self.rejected_connections.fetch_add(1, Ordering::Relaxed);
+        let mut last_logged_rejection = self.last_logged_rejection.lock().unwrap_or_else(PoisonError::into_inner);
+        let should_log = last_logged_rejection
             .as_ref()
-            .is_none_or(|(last, at)| last != error || at.elapsed() >= REJECTION_LOG_INTERVAL);
+            .is_none_or(|(last_error, logged_at)| last_error != error || logged_at.elapsed() >= REJECTION_LOG_INTERVAL);
         // Health checks and port scans just close the connection, and are not worth a warning.
         if *error == TlsError::ConnectionClosed || !should_log {
-            tracing::debug!(listener = self.name(), %from, %error, "a connection was refused");
+            tracing::debug!(listener = self.listener_name(), %from, %error, "a connection was refused");
             return;
         }
-        *last_logged = Some((error.clone(), Instant::now()));
-        tracing::warn!(listener = self.name(), %from, %error, "a connection was refused");
+        *last_logged_rejection = Some((error.clone(), Instant::now()));
+        tracing::warn!(listener = self.listener_name(), %from, %error, "a connection was refused");
     }
 
     pub fn status(&self) -> TlsStatus {
-        let current = self.current.load();
+        let loaded_config = self.loaded_config.load();
         TlsStatus {
-            certificate_expires: current.local.as_ref().map(|local| local.names.not_after),
-            ca_expires: current.ca_expires,
-            reloads: self.reloads.load(Ordering::Relaxed),
+            certificate_expires: loaded_config.local_certificate.as_ref().map(|local| local.names.not_after),
+            ca_expires: loaded_config.ca_expires,
+            successful_reloads: self.successful_reloads.load(Ordering::Relaxed),
             failed_reloads: self.failed_reloads.load(Ordering::Relaxed),
-            accepted: self.accepted.load(Ordering::Relaxed),
-            refused: self.refused.load(Ordering::Relaxed),
+            accepted_connections: self.accepted_connections.load(Ordering::Relaxed),
+            rejected_connections: self.rejected_connections.load(Ordering::Relaxed),
         }
     }
 
     /// Fails if the local certificate is expired or not yet valid.
     pub fn check_local_validity(&self) -> Result<(), TlsError> {
-        let current = self.current.load();
-        match (&current.local, &self.files.certificate) {
+        let loaded_config = self.loaded_config.load();
+        match (&loaded_config.local_certificate, &self.files.certificate) {
             (Some(local), Some(file)) => {
-                local.names.check_time(CertificateOwner::Local(file.clone()), SystemTime::now())
+                local.names.check_validity_period(CertificateOwner::Local(file.clone()), SystemTime::now())
             }
             _ => Ok(()),
         }
@@ -303,14 +303,14 @@ impl CertificateStore {
     /// node's own CAs and revocation lists.
     pub fn check_local_certificate(&self) -> Result<(), TlsError> {
         self.check_local_validity()?;
-        let current = self.current.load();
+        let loaded_config = self.loaded_config.load();
         if let (Some(LocalCertificate { is_ca: true, .. }), Some(file)) =
-            (&current.local, &self.files.certificate)
+            (&loaded_config.local_certificate, &self.files.certificate)
         {
             return Err(TlsError::AuthorityAsLeaf { owner: CertificateOwner::Local(file.clone()) });
         }
-        let (Role::Listener(Audience::Nodes(local_node)), Some(local), Some(trust), Some(file)) =
-            (self.role, &current.local, &current.trust, &self.files.certificate)
+        let (TlsRole::Listener(Audience::Nodes(local_node)), Some(local), Some(trust), Some(file)) =
+            (self.role, &loaded_config.local_certificate, &loaded_config.trust, &self.files.certificate)
         else {
             return Ok(());
         };
@@ -336,67 +336,67 @@ impl CertificateStore {
     pub fn rejection_reason(&self) -> Option<String> {
         self.check_local_certificate().err().map(|error| error.to_string()).or_else(|| {
             let rejected_by = self.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
-            let recent = rejected_by.iter().find(|(_, (_, at))| at.elapsed() < REJECTION_TTL);
-            recent.map(|(node, (reason, _))| format!("node {node} refused the certificate: {reason}"))
+            let recent_rejection = rejected_by.iter().find(|(_, (_, rejected_at))| rejected_at.elapsed() < PEER_REJECTION_TTL);
+            recent_rejection.map(|(node, (reason, _))| format!("node {node} refused the certificate: {reason}"))
         })
     }
 
     /// Logs an error if peers would reject a listener's certificate. The files are used regardless.
     pub fn warn_if_invalid(&self) {
-        if let (Role::Listener(_), Err(error)) = (self.role, self.check_local_certificate()) {
-            tracing::error!(listener = self.name(), %error, "others will refuse this node's certificate");
+        if let (TlsRole::Listener(_), Err(error)) = (self.role, self.check_local_certificate()) {
+            tracing::error!(listener = self.listener_name(), %error, "others will refuse this node's certificate");
         }
     }
 
-    fn name(&self) -> &'static str {
+    fn listener_name(&self) -> &'static str {
         match self.role {
-            Role::Listener(audience) => audience.listener_name(),
-            Role::Client => "client of others",
+            TlsRole::Listener(audience) => audience.listener_name(),
+            TlsRole::Client => "client of others",
         }
     }
 }
 
-fn load(
-    role: Role,
+fn load_config(
+    role: TlsRole,
     files: &TlsFiles,
     contents: &FileContents,
-    generation: u64,
+    trust_generation: u64,
 ) -> Result<LoadedConfig, TlsError> {
-    let local = match (&files.certificate, &files.key) {
+    let local_certificate = match (&files.certificate, &files.key) {
         (Some(certificate), Some(key)) => Some(LocalCertificate::read(certificate, key, contents)?),
         _ => None,
     };
     let trust = match role {
-        Role::Listener(Audience::Nodes(_)) if local.is_some() && files.ca.is_none() => {
+        TlsRole::Listener(Audience::Nodes(_)) if local_certificate.is_some() && files.ca.is_none() => {
             return Err(TlsError::NoAuthority);
         }
-        Role::Listener(_) if files.ca.is_none() => None,
-        Role::Listener(_) | Role::Client => Some(Arc::new(TrustStore::read(files, contents, generation)?)),
+        TlsRole::Listener(_) if files.ca.is_none() => None,
+        TlsRole::Listener(_) | TlsRole::Client => Some(Arc::new(TrustStore::read(files, contents, trust_generation)?)),
     };
-    if let (Role::Listener(Audience::Nodes(local_node)), Some(LocalCertificate { names, .. })) =
-        (role, &local)
+    if let (TlsRole::Listener(Audience::Nodes(local_node)), Some(LocalCertificate { names, .. })) =
+        (role, &local_certificate)
         && names.node() != Some(local_node)
     {
         let file = files.certificate.clone().unwrap_or_default();
         return Err(TlsError::WrongNodeCertificate { file, name: names.to_string(), local_node });
     }
-    let key = local.as_ref().map(|local| &local.key);
+    let key = local_certificate.as_ref().map(|local_certificate| &local_certificate.key);
     let server = match (role, key) {
-        (Role::Listener(audience), Some(key)) => Some(server_config(audience, key, trust.as_ref())?),
+        (TlsRole::Listener(audience), Some(key)) => Some(server_config(audience, key, trust.as_ref())?),
         _ => None,
     };
     let client = match (role, &trust) {
-        (Role::Client, Some(trust)) => Some(client_config(key, trust, Resumption::default())?),
+        (TlsRole::Client, Some(trust)) => Some(client_config(key, trust, Resumption::default())?),
         // Disable resumption: a resumed session is not verified again, so a new node at the same address would pass as
         // the previous one.
-        (Role::Listener(Audience::Nodes(_)), Some(trust)) => {
+        (TlsRole::Listener(Audience::Nodes(_)), Some(trust)) => {
             Some(client_config(key, trust, Resumption::disabled())?)
         }
         _ => None,
     };
     let ca_expires = match &files.ca {
         Some(file) => {
-            let authorities = files::certificates(file, &contents.ca)?;
+            let authorities = files::parse_certificates(file, &contents.ca)?;
             authorities
                 .iter()
                 .filter_map(|authority| CertificateNames::from_der(authority).ok())
@@ -405,17 +405,17 @@ fn load(
         }
         None => None,
     };
-    Ok(LoadedConfig { generation, trust, server, client, local, ca_expires })
+    Ok(LoadedConfig { trust_generation, trust, server_config: server, client_config: client, local_certificate, ca_expires })
 }
 
 impl LocalCertificate {
     fn read(certificate: &Path, key: &Path, contents: &FileContents) -> Result<Self, TlsError> {
-        let chain = files::certificates(certificate, &contents.certificate)?;
+        let chain = files::parse_certificates(certificate, &contents.certificate)?;
         let names = CertificateNames::from_der(&chain[0])
             .map_err(|reason| TlsError::Malformed { file: certificate.to_owned(), reason })?;
         let is_ca = parse_x509_certificate(&chain[0]).is_ok_and(|(_, parsed)| parsed.is_ca());
-        let private = files::private_key(key, &contents.key)?;
-        let pair = CertifiedKey::from_der(chain, private, &provider()).map_err(|error| match error {
+        let private_key = files::parse_private_key(key, &contents.key)?;
+        let certified_key = CertifiedKey::from_der(chain, private_key, &provider()).map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                 TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() }
             }
@@ -424,7 +424,7 @@ impl LocalCertificate {
             }
             error => TlsError::Malformed { file: key.to_owned(), reason: error.to_string() },
         })?;
-        Ok(Self { key: Arc::new(pair), names, is_ca })
+        Ok(Self { key: Arc::new(certified_key), names, is_ca })
     }
 }
 
@@ -438,17 +438,17 @@ fn server_config(
     trust: Option<&Arc<TrustStore>>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(audience.versions())
+        .with_protocol_versions(audience.tls_versions())
         .map_err(other_error)?;
     let builder = match trust {
         Some(trust) => {
-            let verifier = Verifier { trust: trust.clone(), expected: Some(audience.expected()) };
+            let verifier = Verifier { trust: trust.clone(), expected_peer: Some(audience.expected_peer()) };
             builder.with_client_cert_verifier(Arc::new(verifier))
         }
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
-    config.alpn_protocols = audience.protocols();
+    config.alpn_protocols = audience.alpn_protocols();
     if matches!(audience, Audience::Nodes(_)) {
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -463,7 +463,7 @@ fn client_config(
     trust: &Arc<TrustStore>,
     resumption: Resumption,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let verifier = Verifier { trust: trust.clone(), expected: None };
+    let verifier = Verifier { trust: trust.clone(), expected_peer: None };
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(ALL_VERSIONS)
         .map_err(other_error)?

@@ -16,7 +16,7 @@ use crate::store::CertificateStore;
 use crate::trust::PeerCertificate;
 
 /// How often the peer's certificate is verified again.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CERTIFICATE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connection returned by `ServerTls::accept` and `ClientTls::connect`.
 ///
@@ -24,7 +24,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// [`TlsError`]. This happens within two seconds of the files changing.
 pub struct MaybeTlsStream<IO> {
     io: Inner<IO>,
-    watch: Option<CertificateWatch>,
+    certificate_watch: Option<CertificateWatch>,
 }
 
 enum Inner<IO> {
@@ -44,7 +44,7 @@ impl<IO> MaybeTlsStream<IO> {
     }
 
     pub(crate) fn plain_buffered(io: ReadAhead<IO>) -> Self {
-        Self { io: Inner::Plain(io.into_direct()), watch: None }
+        Self { io: Inner::Plain(io.into_direct()), certificate_watch: None }
     }
 
     pub(crate) fn tls(
@@ -53,16 +53,16 @@ impl<IO> MaybeTlsStream<IO> {
         owner: CertificateOwner,
         certificate: Option<PeerCertificate>,
     ) -> Self {
-        let watch = certificate.map(|certificate| CertificateWatch {
+        let certificate_watch = certificate.map(|certificate| CertificateWatch {
             certificate,
-            next_check: Box::pin(sleep(RECHECK_INTERVAL)),
+            next_check: Box::pin(sleep(CERTIFICATE_RECHECK_INTERVAL)),
         });
-        Self { io: Inner::Tls(Box::new(io), store, owner), watch }
+        Self { io: Inner::Tls(Box::new(io), store, owner), certificate_watch }
     }
 
     /// Returns the peer's certificate. `None` on a plaintext connection, or if a client presented none.
     pub fn certificate(&self) -> Option<&PeerCertificate> {
-        self.watch.as_ref().map(|watch| &watch.certificate)
+        self.certificate_watch.as_ref().map(|watch| &watch.certificate)
     }
 
     pub fn is_encrypted(&self) -> bool {
@@ -94,13 +94,13 @@ impl<IO> MaybeTlsStream<IO> {
     }
 
     /// Verifies the peer's certificate again if a check is due.
-    fn poll_trust(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let (Inner::Tls(_, store, owner), Some(watch)) = (&self.io, &mut self.watch) else {
+    fn poll_certificate_recheck(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let (Inner::Tls(_, store, owner), Some(watch)) = (&self.io, &mut self.certificate_watch) else {
             return Ok(());
         };
         while watch.next_check.as_mut().poll(context).is_ready() {
-            let current = store.current();
-            let result = match &current.trust {
+            let loaded_config = store.current();
+            let result = match &loaded_config.trust {
                 Some(trust) => watch.certificate.check(trust),
                 None => Ok(()),
             };
@@ -110,7 +110,7 @@ impl<IO> MaybeTlsStream<IO> {
                 tracing::info!(%name, %error, "closing a connection because its certificate is no longer valid");
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
             }
-            watch.next_check = Box::pin(sleep(RECHECK_INTERVAL));
+            watch.next_check = Box::pin(sleep(CERTIFICATE_RECHECK_INTERVAL));
         }
         Ok(())
     }
@@ -168,7 +168,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for MaybeTlsStream<IO> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.poll_trust(context)?;
+        this.poll_certificate_recheck(context)?;
         let read = ready!(either!(this, stream => stream.poll_read(context, buffer)));
         Poll::Ready(read.map_err(|error| this.translate_error(error)))
     }
@@ -178,7 +178,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         // Recheck the certificate on writes too, because a connection that is blocked on writing may never be read.
-        this.poll_trust(context)?;
+        this.poll_certificate_recheck(context)?;
         let written = ready!(either!(this, stream => stream.poll_write(context, bytes)));
         Poll::Ready(written.map_err(|error| this.translate_write_error(error, context)))
     }
@@ -189,7 +189,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.poll_trust(context)?;
+        this.poll_certificate_recheck(context)?;
         let written = ready!(either!(this, stream => stream.poll_write_vectored(context, slices)));
         Poll::Ready(written.map_err(|error| this.translate_write_error(error, context)))
     }
@@ -203,7 +203,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.poll_trust(context)?;
+        this.poll_certificate_recheck(context)?;
         let flushed = ready!(either!(this, stream => stream.poll_flush(context)));
         Poll::Ready(flushed.map_err(|error| this.translate_write_error(error, context)))
     }

@@ -22,7 +22,7 @@ use crate::node_name::NodeName;
 
 /// The crypto provider, passed explicitly so that rustls does not look for a process-wide default. AES-128 is
 /// preferred: it is secure, and takes a quarter less time than AES-256.
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     use CipherSuite::{
         TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
         TLS13_AES_128_GCM_SHA256,
@@ -42,7 +42,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 });
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    PROVIDER.clone()
+    CRYPTO_PROVIDER.clone()
 }
 
 /// The identity expected at the other end of a connection.
@@ -59,7 +59,7 @@ pub(crate) enum ExpectedPeer {
 }
 
 impl ExpectedPeer {
-    fn owner(&self) -> CertificateOwner {
+    fn certificate_owner(&self) -> CertificateOwner {
         match self {
             Self::Client | Self::NodeOf(_) => CertificateOwner::Client,
             Self::Node(_) | Self::Host(_) => CertificateOwner::Server,
@@ -74,7 +74,7 @@ pub(crate) struct TrustStore {
     /// again.
     pub generation: u64,
     roots: Arc<RootCertStore>,
-    subjects: Vec<DistinguishedName>,
+    ca_subjects: Vec<DistinguishedName>,
     /// Verifies a client's chain, including revocation.
     client_verifier: Arc<dyn ClientCertVerifier>,
     /// Verifies the chain and host name of a server.
@@ -88,7 +88,7 @@ impl TrustStore {
         let mut roots = RootCertStore::empty();
         match &files.ca {
             Some(file) => {
-                for authority in files::certificates(file, &contents.ca)? {
+                for authority in files::parse_certificates(file, &contents.ca)? {
                     roots.add(authority).map_err(|error| malformed(file, &error))?;
                 }
             }
@@ -97,8 +97,8 @@ impl TrustStore {
                 roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             }
         }
-        let revocations = match &files.crl {
-            Some(file) => files::revocation_lists(file, &contents.crl)?,
+        let revocation_lists = match &files.crl {
+            Some(file) => files::parse_revocation_lists(file, &contents.crl)?,
             None => Vec::new(),
         };
         let roots = Arc::new(roots);
@@ -112,22 +112,22 @@ impl TrustStore {
         };
         // During a CA rotation, one CA may have no revocation list yet. Treat it as having revoked nothing.
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
-            .with_crls(revocations.clone())
+            .with_crls(revocation_lists.clone())
             .allow_unknown_revocation_status()
             .build()
             .map_err(builder_error)?;
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
-            .with_crls(revocations.clone())
+            .with_crls(revocation_lists.clone())
             .allow_unknown_revocation_status()
             .build()
             .map_err(builder_error)?;
         Ok(Self {
             generation,
-            subjects: roots.subjects(),
+            ca_subjects: roots.subjects(),
             roots,
             client_verifier,
             server_verifier,
-            has_revocations: !revocations.is_empty(),
+            has_revocations: !revocation_lists.is_empty(),
         })
     }
 
@@ -135,7 +135,7 @@ impl TrustStore {
     pub fn check_local(&self, local_node: NodeName, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         let (end_entity, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         let roles = [ExpectedPeer::NodeOf(local_node.cluster), ExpectedPeer::Node(local_node)];
-        roles.iter().try_for_each(|expected| self.check(expected, end_entity, intermediates, UnixTime::now()))
+        roles.iter().try_for_each(|expected| self.verify_peer(expected, end_entity, intermediates, UnixTime::now()))
     }
 
     /// Checks that a server's certificate is valid and signed by a trusted CA, ignoring its names.
@@ -157,7 +157,7 @@ impl TrustStore {
     }
 
     /// Checks that the presented chain is trusted and has the expected identity.
-    fn check(
+    fn verify_peer(
         &self,
         expected: &ExpectedPeer,
         end_entity: &CertificateDer<'_>,
@@ -202,7 +202,7 @@ fn check_names(expected: &ExpectedPeer, end_entity: &CertificateDer<'_>) -> Resu
     if matches!(expected, ExpectedPeer::Host(_)) {
         return Ok(());
     }
-    let owner = expected.owner();
+    let owner = expected.certificate_owner();
     let names = CertificateNames::from_der(end_entity).map_err(TlsError::Other)?;
     match (expected, names.node()) {
         (ExpectedPeer::Client, Some(found)) => Err(TlsError::NodeAsClient { found }),
@@ -253,16 +253,16 @@ pub(crate) use impl_signature_checks;
 pub(crate) struct Verifier {
     pub trust: Arc<TrustStore>,
     /// The identity that the peer must prove. If `None`, a server must match the handshake's host name.
-    pub expected: Option<ExpectedPeer>,
+    pub expected_peer: Option<ExpectedPeer>,
 }
 
 impl ClientCertVerifier for Verifier {
     fn client_auth_mandatory(&self) -> bool {
-        matches!(self.expected, Some(ExpectedPeer::NodeOf(_)))
+        matches!(self.expected_peer, Some(ExpectedPeer::NodeOf(_)))
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.trust.subjects
+        &self.trust.ca_subjects
     }
 
     fn verify_client_cert(
@@ -271,8 +271,8 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let expected = self.expected.as_ref().unwrap_or(&ExpectedPeer::Client);
-        self.trust.check(expected, end_entity, intermediates, now).map(|()| ClientCertVerified::assertion())
+        let expected = self.expected_peer.as_ref().unwrap_or(&ExpectedPeer::Client);
+        self.trust.verify_peer(expected, end_entity, intermediates, now).map(|()| ClientCertVerified::assertion())
     }
 
     impl_signature_checks!();
@@ -288,8 +288,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let host = || ExpectedPeer::Host(host.to_owned());
-        let expected = self.expected.clone().unwrap_or_else(host);
-        self.trust.check(&expected, end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
+        let expected = self.expected_peer.clone().unwrap_or_else(host);
+        self.trust.verify_peer(&expected, end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
     }
 
     impl_signature_checks!();
@@ -303,7 +303,7 @@ pub struct PeerCertificate(Arc<VerifiedChain>);
 struct VerifiedChain {
     names: CertificateNames,
     chain: Vec<CertificateDer<'static>>,
-    expected: ExpectedPeer,
+    expected_peer: ExpectedPeer,
     /// The earliest expiry time in the chain.
     expires_at: SystemTime,
     /// The generation of the [`TrustStore`] that last verified the chain.
@@ -314,19 +314,19 @@ impl PeerCertificate {
     /// Wraps a `chain` that `trust` has verified. `None` if the chain is empty or cannot be parsed.
     pub(crate) fn new(
         chain: &[CertificateDer<'_>],
-        expected: ExpectedPeer,
+        expected_peer: ExpectedPeer,
         trust: &TrustStore,
     ) -> Option<Self> {
-        let parsed: Vec<CertificateNames> = chain
+        let chain_names: Vec<CertificateNames> = chain
             .iter()
             .map(|certificate| CertificateNames::from_der(certificate))
             .collect::<Result<_, _>>()
             .ok()?;
-        let expires_at = parsed.iter().map(|names| names.not_after).min()?;
+        let expires_at = chain_names.iter().map(|names| names.not_after).min()?;
         Some(Self(Arc::new(VerifiedChain {
-            names: parsed.into_iter().next()?,
+            names: chain_names.into_iter().next()?,
             chain: chain.iter().map(|certificate| certificate.clone().into_owned()).collect(),
-            expected,
+            expected_peer,
             expires_at,
             verified_generation: AtomicU64::new(trust.generation),
         })))
@@ -337,8 +337,8 @@ impl PeerCertificate {
         &self.0.names
     }
 
-    pub(crate) fn owner(&self) -> CertificateOwner {
-        self.0.expected.owner()
+    pub(crate) fn certificate_owner(&self) -> CertificateOwner {
+        self.0.expected_peer.certificate_owner()
     }
 
     /// Checks that the chain is still valid. This is cheap unless a CA or revocation list has changed, or a certificate
@@ -358,7 +358,7 @@ impl PeerCertificate {
         let verified = &*self.0;
         let (end_entity, intermediates) =
             verified.chain.split_first().ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
-        trust.check(&verified.expected, end_entity, intermediates, UnixTime::now())?;
+        trust.verify_peer(&verified.expected_peer, end_entity, intermediates, UnixTime::now())?;
         verified.verified_generation.store(trust.generation, Ordering::Relaxed);
         Ok(())
     }

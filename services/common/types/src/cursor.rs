@@ -23,7 +23,7 @@ use crate::{Lane, Offset, Origin, Partition, StreamId};
 pub struct Cursor {
     /// The stream that the cursor belongs to.
     pub stream: StreamId,
-    next: BTreeMap<(Origin, Partition), Offset>,
+    next_offsets: BTreeMap<(Origin, Partition), Offset>,
 }
 
 /// An error decoding a cursor.
@@ -42,7 +42,7 @@ pub enum CursorError {
     TooManyLanes(usize),
 }
 
-const VERSION: u8 = 1;
+const CURSOR_FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 13;
 const ENTRY_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 8;
@@ -50,34 +50,34 @@ const CHECKSUM_BYTES: usize = 8;
 impl Cursor {
     /// Returns a cursor at the start of a stream.
     pub fn start(stream: StreamId) -> Self {
-        Self { stream, next: BTreeMap::new() }
+        Self { stream, next_offsets: BTreeMap::new() }
     }
 
     /// Returns the next offset to read in a lane.
     pub fn next(&self, origin: Origin, partition: Partition) -> Offset {
-        self.next.get(&(origin, partition)).copied().unwrap_or(Offset::ZERO)
+        self.next_offsets.get(&(origin, partition)).copied().unwrap_or(Offset::ZERO)
     }
 
     /// Returns whether the cursor has a position for the lane.
     pub fn has(&self, origin: Origin, partition: Partition) -> bool {
-        self.next.contains_key(&(origin, partition))
+        self.next_offsets.contains_key(&(origin, partition))
     }
 
     /// Sets the next offset of a lane.
     pub fn set(&mut self, origin: Origin, partition: Partition, next: Offset) {
-        self.next.insert((origin, partition), next);
+        self.next_offsets.insert((origin, partition), next);
     }
 
     /// Sets the next offset of a lane, unless that would move it backwards.
     pub fn advance(&mut self, origin: Origin, partition: Partition, next: Offset) {
-        let current = self.next.entry((origin, partition)).or_default();
-        *current = next.max(*current);
+        let current_offset = self.next_offsets.entry((origin, partition)).or_default();
+        *current_offset = next.max(*current_offset);
     }
 
     /// Returns the cursor's lanes and their next offsets, sorted by origin and partition.
     pub fn lanes(&self) -> impl Iterator<Item = (Lane, Offset)> + '_ {
         let stream = self.stream;
-        self.next.iter().map(move |(&(origin, partition), &next)| (Lane { stream, partition, origin }, next))
+        self.next_offsets.iter().map(move |(&(origin, partition), &next)| (Lane { stream, partition, origin }, next))
     }
 
     /// Returns whether this cursor is at or past `other` in every lane.
@@ -88,11 +88,11 @@ impl Cursor {
 
     /// Encodes the cursor as opaque bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.next.len() + CHECKSUM_BYTES);
-        bytes.push(VERSION);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.next_offsets.len() + CHECKSUM_BYTES);
+        bytes.push(CURSOR_FORMAT_VERSION);
         bytes.extend_from_slice(&self.stream.0.to_le_bytes());
-        bytes.extend_from_slice(&(self.next.len() as u32).to_le_bytes());
-        for (&(origin, partition), next) in &self.next {
+        bytes.extend_from_slice(&(self.next_offsets.len() as u32).to_le_bytes());
+        for (&(origin, partition), next) in &self.next_offsets {
             bytes.extend_from_slice(&origin.to_u32().to_le_bytes());
             bytes.extend_from_slice(&partition.0.to_le_bytes());
             bytes.extend_from_slice(&next.0.to_le_bytes());
@@ -108,8 +108,8 @@ impl Cursor {
     /// [`CursorError`] if the bytes were not produced by [`Cursor::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CursorError> {
         match bytes.first() {
-            Some(&VERSION) => {}
-            Some(&version) if version > VERSION && bytes.len() >= HEADER_BYTES => {
+            Some(&CURSOR_FORMAT_VERSION) => {}
+            Some(&version) if version > CURSOR_FORMAT_VERSION && bytes.len() >= HEADER_BYTES => {
                 return Err(CursorError::Version(version));
             }
             _ => return Err(CursorError::Malformed),
@@ -121,30 +121,30 @@ impl Cursor {
         if xxhash_rust::xxh64::xxh64(body, 0).to_le_bytes() != checksum {
             return Err(CursorError::Malformed);
         }
-        let count = u32_at(body, 9) as usize;
-        if count > CURSOR_LANES {
-            return Err(CursorError::TooManyLanes(count));
+        let lane_count = u32_at(body, 9) as usize;
+        if lane_count > CURSOR_LANES {
+            return Err(CursorError::TooManyLanes(lane_count));
         }
-        if body.len() != HEADER_BYTES + count * ENTRY_BYTES {
+        if body.len() != HEADER_BYTES + lane_count * ENTRY_BYTES {
             return Err(CursorError::Malformed);
         }
-        let next: BTreeMap<_, _> = body[HEADER_BYTES..]
+        let next_offsets: BTreeMap<_, _> = body[HEADER_BYTES..]
             .chunks_exact(ENTRY_BYTES)
             .map(|e| ((Origin::from_u32(u32_at(e, 0)), Partition(u32_at(e, 4))), Offset(u64_at(e, 8))))
             .collect();
-        if next.len() != count {
+        if next_offsets.len() != lane_count {
             return Err(CursorError::Malformed);
         }
-        Ok(Self { stream: StreamId(u64_at(body, 1)), next })
+        Ok(Self { stream: StreamId(u64_at(body, 1)), next_offsets })
     }
 }
 
-fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+fn u32_at(bytes: &[u8], byte_offset: usize) -> u32 {
+    u32::from_le_bytes([bytes[byte_offset], bytes[byte_offset + 1], bytes[byte_offset + 2], bytes[byte_offset + 3]])
 }
 
-fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from(u32_at(bytes, offset)) | u64::from(u32_at(bytes, offset + 4)) << 32
+fn u64_at(bytes: &[u8], byte_offset: usize) -> u64 {
+    u64::from(u32_at(bytes, byte_offset)) | u64::from(u32_at(bytes, byte_offset + 4)) << 32
 }
 
 impl fmt::Display for Cursor {
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
     use crate::RegionId;
 
-    fn sample() -> Cursor {
+    fn sample_cursor() -> Cursor {
         let mut cursor = Cursor::start(StreamId(7));
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(42));
         cursor.set(Origin::first(RegionId(2)), Partition(3), Offset(u64::MAX >> 1));
@@ -177,14 +177,14 @@ mod tests {
 
     #[test]
     fn encoding_round_trips() {
-        let cursor = sample();
+        let cursor = sample_cursor();
         assert_eq!(Cursor::from_bytes(&cursor.to_bytes()), Ok(cursor.clone()));
         assert_eq!(cursor.to_string().parse(), Ok(cursor));
     }
 
     #[test]
     fn has_reached_requires_every_lane() {
-        let (target, mut cursor) = (sample(), Cursor::start(StreamId(7)));
+        let (target, mut cursor) = (sample_cursor(), Cursor::start(StreamId(7)));
         assert!(!cursor.has_reached(&target));
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(43));
         cursor.set(Origin::first(RegionId(1)), Partition(9), Offset(1));
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn rejects_truncation_and_bit_flips() {
-        let bytes = sample().to_bytes();
+        let bytes = sample_cursor().to_bytes();
         for len in 0..bytes.len() {
             assert!(Cursor::from_bytes(&bytes[..len]).is_err());
         }
@@ -212,8 +212,8 @@ mod tests {
     }
 
     #[test]
-    fn reports_newer_version() {
-        let mut bytes = sample().to_bytes();
+    fn rejects_cursor_with_newer_format_version() {
+        let mut bytes = sample_cursor().to_bytes();
         bytes[0] = 2;
         assert_eq!(Cursor::from_bytes(&bytes), Err(CursorError::Version(2)));
     }

@@ -199,8 +199,8 @@ impl Origin {
     }
 
     /// Returns whether this origin is an earlier incarnation of the same region as `current_origin`.
-    pub fn is_past(self, now: Self) -> bool {
-        self.region == now.region && self.incarnation < now.incarnation
+    pub fn is_past(self, current_origin: Self) -> bool {
+        self.region == current_origin.region && self.incarnation < current_origin.incarnation
     }
 
     /// Packs the origin as it is stored in log frames and index keys: the region in the high 16 bits, and the

@@ -137,22 +137,22 @@ mod switch {
 
     use super::Mutant;
 
-    thread_local!(static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) });
+    thread_local!(static ACTIVE_MUTANT: Cell<Option<Mutant>> = const { Cell::new(None) });
 
     /// Returns whether `mutant` is enabled on this thread.
     pub fn is(mutant: Mutant) -> bool {
-        ACTIVE.get() == Some(mutant)
+        ACTIVE_MUTANT.get() == Some(mutant)
     }
 
     /// Runs `work` with `mutant` enabled on this thread only.
     pub fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
-        struct Restore(Option<Mutant>);
-        impl Drop for Restore {
+        struct RestoreMutantGuard(Option<Mutant>);
+        impl Drop for RestoreMutantGuard {
             fn drop(&mut self) {
-                ACTIVE.set(self.0);
+                ACTIVE_MUTANT.set(self.0);
             }
         }
-        let _restore = Restore(ACTIVE.replace(mutant));
+        let _restore = RestoreMutantGuard(ACTIVE_MUTANT.replace(mutant));
         work()
     }
 }

@@ -154,17 +154,17 @@ impl Default for TenantName {
 }
 
 /// Name of the system tenant. Only the cluster itself writes to or changes its streams.
-const SYSTEM: &str = "system";
+const SYSTEM_TENANT_NAME: &str = "system";
 
 impl TenantName {
     /// Returns the name of the system tenant, which holds the cluster's internal streams.
     pub fn system() -> Self {
-        Self(SYSTEM.to_owned())
+        Self(SYSTEM_TENANT_NAME.to_owned())
     }
 
     /// Returns whether this is the system tenant.
     pub fn is_system(&self) -> bool {
-        self.0 == SYSTEM
+        self.0 == SYSTEM_TENANT_NAME
     }
 }
 

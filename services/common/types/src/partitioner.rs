@@ -4,23 +4,23 @@ use crate::Partition;
 
 /// Murmur2 with Kafka's seed, over the key's bytes (`org.apache.kafka.common.utils.Utils.murmur2`).
 pub fn murmur2(key: &[u8]) -> u32 {
-    const M: u32 = 0x5bd1_e995;
+    const MURMUR2_MULTIPLIER: u32 = 0x5bd1_e995;
     let mut hash = 0x9747_b28c_u32 ^ key.len() as u32;
     let mut words = key.chunks_exact(4);
     for word in &mut words {
-        let mut k = u32::from_le_bytes([word[0], word[1], word[2], word[3]]).wrapping_mul(M);
-        k ^= k >> 24;
-        hash = hash.wrapping_mul(M) ^ k.wrapping_mul(M);
+        let mut mixed_word = u32::from_le_bytes([word[0], word[1], word[2], word[3]]).wrapping_mul(MURMUR2_MULTIPLIER);
+        mixed_word ^= mixed_word >> 24;
+        hash = hash.wrapping_mul(MURMUR2_MULTIPLIER) ^ mixed_word.wrapping_mul(MURMUR2_MULTIPLIER);
     }
-    let rest = words.remainder();
-    for (i, byte) in rest.iter().enumerate() {
+    let tail_bytes = words.remainder();
+    for (i, byte) in tail_bytes.iter().enumerate() {
         hash ^= u32::from(*byte) << (8 * i);
     }
-    if !rest.is_empty() {
-        hash = hash.wrapping_mul(M);
+    if !tail_bytes.is_empty() {
+        hash = hash.wrapping_mul(MURMUR2_MULTIPLIER);
     }
     hash ^= hash >> 13;
-    hash = hash.wrapping_mul(M);
+    hash = hash.wrapping_mul(MURMUR2_MULTIPLIER);
     hash ^ (hash >> 15)
 }
 
@@ -29,9 +29,9 @@ pub fn murmur2(key: &[u8]) -> u32 {
 ///
 /// # Panics
 /// If `partition_count` is 0. The catalog rejects such a stream.
-pub fn partition_for_key(key: &[u8], partitions: u32) -> Partition {
-    assert!(partitions > 0, "a stream has at least one partition");
-    Partition((murmur2(key) & 0x7fff_ffff) % partitions)
+pub fn partition_for_key(key: &[u8], partition_count: u32) -> Partition {
+    assert!(partition_count > 0, "a stream has at least one partition");
+    Partition((murmur2(key) & 0x7fff_ffff) % partition_count)
 }
 
 #[cfg(test)]

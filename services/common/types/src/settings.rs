@@ -72,9 +72,9 @@ impl CleanupPolicy {
     /// Parses a comma-separated `cleanup.policy` value, which defaults to `delete`. Unknown entries are ignored,
     /// because the label accepts any text.
     pub fn from_list(list: Option<&String>) -> Self {
-        let has =
+        let has_policy =
             |policy| list.map_or("delete", String::as_str).split(',').any(|entry| entry.trim() == policy);
-        Self { compact: has("compact"), delete: has("delete") }
+        Self { compact: has_policy("compact"), delete: has_policy("delete") }
     }
 
     /// Returns the policy that applies to a stream. A retention limit implies `delete`.
@@ -115,7 +115,7 @@ impl fmt::Display for CleanupPolicy {
 pub struct MeteringWindow(u64);
 
 impl MeteringWindow {
-    const EXPECTED: &'static str =
+    const INVALID_LENGTH_MESSAGE: &'static str =
         "expected a whole number of seconds that divides an hour, such as 10 s, 5 min or 1 h";
 
     /// Validates a length in milliseconds.
@@ -124,7 +124,7 @@ impl MeteringWindow {
     /// The length must be whole seconds and divide an hour, so that no window spans two days.
     pub fn from_millis(ms: u64) -> Result<Self, &'static str> {
         let is_valid = ms.is_multiple_of(1000) && 3_600_000_u64.is_multiple_of(ms);
-        is_valid.then_some(Self(ms)).ok_or(Self::EXPECTED)
+        is_valid.then_some(Self(ms)).ok_or(Self::INVALID_LENGTH_MESSAGE)
     }
 
     /// Returns the metering window's length in milliseconds.
@@ -141,7 +141,7 @@ impl FromStr for MeteringWindow {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse().map_or(Err(Self::EXPECTED), Self::from_millis)
+        text.parse().map_or(Err(Self::INVALID_LENGTH_MESSAGE), Self::from_millis)
     }
 }
 
@@ -160,16 +160,16 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_stored_in_the_released_labels() {
-        fn stored(setting: impl Setting) -> Labels {
+    fn settings_use_stable_label_keys_and_values() {
+        fn labels_for(setting: impl Setting) -> Labels {
             let mut labels = Labels::new();
             setting.set(&mut labels);
             labels
         }
-        assert_eq!(stored(MaxMessageBytes(5)), label("kafka.max.message.bytes", "5"));
-        let both = CleanupPolicy { compact: true, delete: true };
-        assert_eq!(stored(both), label("kafka.cleanup.policy", "compact,delete"));
-        assert_eq!(stored(MeteringWindow(10_000)), label("window.ms", "10000"));
+        assert_eq!(labels_for(MaxMessageBytes(5)), label("kafka.max.message.bytes", "5"));
+        let compact_and_delete = CleanupPolicy { compact: true, delete: true };
+        assert_eq!(labels_for(compact_and_delete), label("kafka.cleanup.policy", "compact,delete"));
+        assert_eq!(labels_for(MeteringWindow(10_000)), label("window.ms", "10000"));
     }
 
     #[test]

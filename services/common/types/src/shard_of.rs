@@ -11,10 +11,10 @@ use crate::{Partition, ShardNo, StreamId, TenantId};
 /// If `shards` is 0. The catalog rejects such a region.
 pub fn shard_of(stream: StreamId, partition: Partition, shards: u16) -> ShardNo {
     assert!(shards > 0, "a region has at least one shard");
-    let mut key = [0u8; 12];
-    key[..8].copy_from_slice(&stream.0.to_le_bytes());
-    key[8..].copy_from_slice(&partition.0.to_le_bytes());
-    ShardNo((xxh64(&key, 0) % u64::from(shards)) as u16)
+    let mut hash_input = [0u8; 12];
+    hash_input[..8].copy_from_slice(&stream.0.to_le_bytes());
+    hash_input[8..].copy_from_slice(&partition.0.to_le_bytes());
+    ShardNo((xxh64(&hash_input, 0) % u64::from(shards)) as u16)
 }
 
 /// Returns the shard that stores a consumer group: `xxh64(tenant LE ‖ the group's name, seed 0) mod shards`. The
@@ -24,8 +24,8 @@ pub fn shard_of(stream: StreamId, partition: Partition, shards: u16) -> ShardNo 
 /// If `shards` is 0. The catalog rejects such a region.
 pub fn shard_of_group(tenant: TenantId, group: &str, shards: u16) -> ShardNo {
     assert!(shards > 0, "a region has at least one shard");
-    let key = [&tenant.0.to_le_bytes()[..], group.as_bytes()].concat();
-    ShardNo((xxh64(&key, 0) % u64::from(shards)) as u16)
+    let hash_input = [&tenant.0.to_le_bytes()[..], group.as_bytes()].concat();
+    ShardNo((xxh64(&hash_input, 0) % u64::from(shards)) as u16)
 }
 
 #[cfg(test)]
@@ -33,21 +33,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_vectors() {
+    fn partition_to_shard_mapping_is_stable() {
         let shards: Vec<u16> = [(1, 0), (1, 1), (1, 2), (1, 3), (2, 0), (u64::MAX, 1023)]
             .into_iter()
             .map(|(stream, partition)| shard_of(StreamId(stream), Partition(partition), 16).0)
             .collect();
-        assert_eq!(shards, GOLDEN);
+        assert_eq!(shards, EXPECTED_PARTITION_SHARDS);
     }
 
     #[test]
-    fn golden_vectors_of_groups() {
+    fn group_to_shard_mapping_is_stable() {
         let shards =
             [(1, "billing"), (1, "search"), (2, "billing"), (1, "a-name-that-takes-more-than-a-stripe")]
                 .map(|(tenant, group)| shard_of_group(TenantId(tenant), group, 16).0);
         assert_eq!(shards, [6, 3, 5, 5]);
     }
 
-    const GOLDEN: [u16; 6] = [6, 6, 7, 2, 12, 15];
+    const EXPECTED_PARTITION_SHARDS: [u16; 6] = [6, 6, 7, 2, 12, 15];
 }

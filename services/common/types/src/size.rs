@@ -9,7 +9,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let unit = text.trim().trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     let number = text.trim().strip_suffix(unit).unwrap_or_default();
     let invalid = |examples: &str| format!("invalid size {text:?}: expected a value such as {examples}");
-    let factor: u64 = match unit.trim_start() {
+    let bytes_per_unit: u64 = match unit.trim_start() {
         "" | "B" => 1,
         "KiB" | "K" | "k" => 1 << 10,
         "MiB" | "M" => 1 << 20,
@@ -22,7 +22,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         _ => return Err(invalid("65536, 64KiB, 1MiB or 10GiB")),
     };
     let number: u64 = number.parse().map_err(|_| invalid("65536 or 64KiB"))?;
-    number.checked_mul(factor).ok_or_else(|| format!("{text:?} is out of range"))
+    number.checked_mul(bytes_per_unit).ok_or_else(|| format!("{text:?} is out of range"))
 }
 
 #[cfg(test)]
@@ -34,8 +34,8 @@ mod tests {
         assert_eq!(parse_bytes(" 512 "), Ok(512));
         assert_eq!(parse_bytes("64KiB"), Ok(65536));
         assert_eq!(parse_bytes("10 MB"), Ok(10_000_000));
-        for bad in ["", "KiB", "1.5MiB", "-1", "99999999999TiB"] {
-            assert!(parse_bytes(bad).is_err(), "{bad:?}");
+        for invalid_size in ["", "KiB", "1.5MiB", "-1", "99999999999TiB"] {
+            assert!(parse_bytes(invalid_size).is_err(), "{invalid_size:?}");
         }
     }
 }

@@ -68,7 +68,7 @@ mod tests {
 
     use super::*;
 
-    fn summary(call: &str, request: &impl Message) -> RequestSummary {
+    fn summarise_call(call: &str, request: &impl Message) -> RequestSummary {
         summarise_request(&format!("/meridian.v1.{call}"), request.encode_to_vec().into()).unwrap().unwrap()
     }
 
@@ -86,7 +86,7 @@ mod tests {
             details: json!({ "amount": "9.50", "labels": {}, "thresholds": [] }),
         };
         assert_eq!(
-            summary("BillingService/PutBudget", &v1::PutBudgetRequest { budget: Some(budget) }),
+            summarise_call("BillingService/PutBudget", &v1::PutBudgetRequest { budget: Some(budget) }),
             expected
         );
     }
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn omits_unset_fields_but_records_an_explicit_zero() {
         let drain = v1::DrainNodeRequest { node: 3, undo: false };
-        assert_eq!(summary("ClusterService/DrainNode", &drain).details, Value::Null);
+        assert_eq!(summarise_call("ClusterService/DrainNode", &drain).details, Value::Null);
 
         let retention = v1::RegionRetention { retention_ms: Some(5), retention_bytes: None };
         let settings = v1::StreamSettings {
@@ -108,7 +108,7 @@ mod tests {
             "retention_bytes": 0,
             "region_retention": { "eu": { "retention_ms": 5, "retention_bytes": null } },
         });
-        assert_eq!(summary("StreamService/UpdateStream", &update).details, expected);
+        assert_eq!(summarise_call("StreamService/UpdateStream", &update).details, expected);
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
         {
             let update = v1::UpdateGroupRequest { scope: scope.into(), ..Default::default() };
             let expected = json!({ "scope": name, "deletion_protection": null });
-            assert_eq!(summary("GroupService/UpdateGroup", &update).details, expected);
+            assert_eq!(summarise_call("GroupService/UpdateGroup", &update).details, expected);
         }
     }
 

@@ -69,8 +69,8 @@ where
 }
 
 fn buffer_settings<M: 'static>() -> BufferSettings {
-    let is_chunk = [TypeId::of::<LinkResponse>(), TypeId::of::<Word>()].contains(&TypeId::of::<M>());
-    if is_chunk {
+    let carries_log_chunks = [TypeId::of::<LinkResponse>(), TypeId::of::<Word>()].contains(&TypeId::of::<M>());
+    if carries_log_chunks {
         BufferSettings::new(CHUNK_BUFFER_BYTES, CHUNK_BUFFER_BYTES)
     } else {
         BufferSettings::default()
@@ -88,7 +88,7 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // Counting needs the whole message in one slice, which tonic's contiguous buffer provides.
         if TypeId::of::<U>() == TypeId::of::<PublishRequest>() && bytes.chunk().len() == bytes.remaining() {
-            count_publish(bytes.chunk())?;
+            count_publish_request(bytes.chunk())?;
         }
         self.0.decode(bytes)
     }
@@ -105,29 +105,29 @@ pub fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
 }
 
 /// Encodes a message with its gRPC prefix into an exactly sized buffer.
-pub fn framed(message: &impl Message) -> Bytes {
+pub fn encode_grpc_frame(message: &impl Message) -> Bytes {
     let mut bytes = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len());
-    frame_into(message, &mut bytes);
+    append_grpc_frame(message, &mut bytes);
     bytes.into()
 }
 
 /// Appends a message with its gRPC prefix to `bytes`.
-pub fn frame_into(message: &impl Message, bytes: &mut Vec<u8>) {
-    let prefix = bytes.len();
+pub fn append_grpc_frame(message: &impl Message, bytes: &mut Vec<u8>) {
+    let prefix_start = bytes.len();
     bytes.put_bytes(0, GRPC_PREFIX_BYTES);
     // Encoding cannot fail, because a `Vec` grows as needed.
     let _ = message.encode(bytes);
-    let len = bytes.len() - prefix - GRPC_PREFIX_BYTES;
-    bytes[prefix + 1..prefix + GRPC_PREFIX_BYTES]
+    let len = bytes.len() - prefix_start - GRPC_PREFIX_BYTES;
+    bytes[prefix_start + 1..prefix_start + GRPC_PREFIX_BYTES]
         .copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
 }
 
 /// Encodes a gRPC frame up to the payload of a final `bytes` field with this `tag` and `len`. The caller sends the
 /// payload next, without copying it. `message` must leave that field empty.
-pub fn frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes {
+pub fn encode_frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes {
     // A tag takes at most 5 bytes, and a length at most 10.
-    let max_field_header = 5 + 10;
-    let mut bytes = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len() + max_field_header);
+    let max_field_header_bytes = 5 + 10;
+    let mut bytes = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len() + max_field_header_bytes);
     bytes.put_bytes(0, GRPC_PREFIX_BYTES);
     let _ = message.encode(&mut bytes);
     encode_key(tag, WireType::LengthDelimited, &mut bytes);
@@ -149,7 +149,7 @@ pub struct PublishCounts {
 ///
 /// # Errors
 /// INVALID_ARGUMENT if either count exceeds its limit.
-pub fn count_publish(message: &[u8]) -> Result<PublishCounts, ApiError> {
+pub fn count_publish_request(message: &[u8]) -> Result<PublishCounts, ApiError> {
     let (mut events, mut headers) = (0, 0);
     let outcome = for_each_field(message, EVENTS_TAG, |event| {
         events += 1;
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
     use crate::v1;
 
-    fn publish(events: usize, headers: usize) -> Vec<u8> {
+    fn encode_publish_request(events: usize, headers: usize) -> Vec<u8> {
         let event = v1::Event { headers: vec![v1::Header::default(); headers], ..v1::Event::default() };
         let stream = Some(v1::StreamRef { tenant: "default".into(), stream: "s".into() });
         PublishRequest { stream, events: vec![event; events], deadline_ms: 7, ..PublishRequest::default() }
@@ -207,37 +207,37 @@ mod tests {
         for (events, headers) in [(0, 0), (1, 1), (MAX_PUBLISH_EVENTS, 10), (100, MAX_PUBLISH_HEADERS / 100)]
         {
             let counts = PublishCounts { events, headers: events * headers };
-            assert_eq!(count_publish(&publish(events, headers)), Ok(counts), "{events} × {headers}");
+            assert_eq!(count_publish_request(&encode_publish_request(events, headers)), Ok(counts), "{events} × {headers}");
         }
         for (events, headers) in
             [(MAX_PUBLISH_EVENTS + 1, 0), (1, MAX_PUBLISH_HEADERS + 1), (101, MAX_PUBLISH_HEADERS / 100)]
         {
-            let error = count_publish(&publish(events, headers)).unwrap_err();
+            let error = count_publish_request(&encode_publish_request(events, headers)).unwrap_err();
             assert_eq!(error.reason, Reason::InvalidArgument, "{events} × {headers}");
         }
     }
 
     #[test]
     fn leaves_invalid_protobuf_to_decoder() {
-        let valid = publish(3, 2);
-        for len in 0..valid.len() {
-            assert!(count_publish(&valid[..len]).is_ok());
+        let valid_request = encode_publish_request(3, 2);
+        for len in 0..valid_request.len() {
+            assert!(count_publish_request(&valid_request[..len]).is_ok());
         }
-        assert!(count_publish(&[0xff; 64]).is_ok());
+        assert!(count_publish_request(&[0xff; 64]).is_ok());
         assert!(decode::<PublishRequest>(vec![0xff; 64].into()).is_err());
         // Test a field length that exceeds the buffer, and one that exceeds the address space.
-        assert!(count_publish(&[0x12, 0x7f, 0]).is_ok());
+        assert!(count_publish_request(&[0x12, 0x7f, 0]).is_ok());
         let huge_length = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        assert!(count_publish(&huge_length).is_ok());
+        assert!(count_publish_request(&huge_length).is_ok());
     }
 
     #[test]
     fn framed_message_round_trips() {
         for message in [PublishRequest::default(), PublishRequest { deadline_ms: 7, ..Default::default() }] {
-            let framed = framed(&message);
-            let len = u32::try_from(framed.len() - GRPC_PREFIX_BYTES).unwrap();
-            assert_eq!((framed[0], &framed[1..GRPC_PREFIX_BYTES]), (0, &len.to_be_bytes()[..]));
-            assert_eq!(decode::<PublishRequest>(framed.slice(GRPC_PREFIX_BYTES..)), Ok(message));
+            let frame_bytes = encode_grpc_frame(&message);
+            let len = u32::try_from(frame_bytes.len() - GRPC_PREFIX_BYTES).unwrap();
+            assert_eq!((frame_bytes[0], &frame_bytes[1..GRPC_PREFIX_BYTES]), (0, &len.to_be_bytes()[..]));
+            assert_eq!(decode::<PublishRequest>(frame_bytes.slice(GRPC_PREFIX_BYTES..)), Ok(message));
         }
     }
 
@@ -253,11 +253,11 @@ mod tests {
         for len in [0, 1, 127, 128, 70_000] {
             let batch = Bytes::from(vec![len as u8; len]);
             request.batch = Bytes::new();
-            let sent = [frame_head(&request, 4, len), batch.clone()].concat();
-            let total_len = u32::try_from(sent.len() - GRPC_PREFIX_BYTES).unwrap();
-            assert_eq!((sent[0], &sent[1..GRPC_PREFIX_BYTES]), (0, &total_len.to_be_bytes()[..]));
+            let frame_bytes = [encode_frame_head(&request, 4, len), batch.clone()].concat();
+            let total_len = u32::try_from(frame_bytes.len() - GRPC_PREFIX_BYTES).unwrap();
+            assert_eq!((frame_bytes[0], &frame_bytes[1..GRPC_PREFIX_BYTES]), (0, &total_len.to_be_bytes()[..]));
             request.batch = batch;
-            let decoded = decode::<v1::PublishBatchesRequest>(Bytes::from(sent).slice(GRPC_PREFIX_BYTES..));
+            let decoded = decode::<v1::PublishBatchesRequest>(Bytes::from(frame_bytes).slice(GRPC_PREFIX_BYTES..));
             assert_eq!(decoded.as_ref(), Ok(&request), "{len}");
         }
     }

@@ -20,7 +20,7 @@ impl ConnectedNode {
     ///
     /// # Errors
     /// PEER_REFUSED if the certificate belongs to another node.
-    pub fn check(extensions: &Extensions, claimed: NodeId) -> Result<(), ApiError> {
+    pub fn verify_claimed_node(extensions: &Extensions, claimed: NodeId) -> Result<(), ApiError> {
         match Self::from_extensions(extensions) {
             Some(node) if node != claimed => {
                 let message = format!(
@@ -41,12 +41,12 @@ mod tests {
     #[test]
     fn claimed_node_must_match_certificate() {
         let mut extensions = Extensions::new();
-        assert_eq!(ConnectedNode::check(&extensions, NodeId(3)), Ok(()));
+        assert_eq!(ConnectedNode::verify_claimed_node(&extensions, NodeId(3)), Ok(()));
         extensions.insert(ConnectedNode(None));
-        assert_eq!(ConnectedNode::check(&extensions, NodeId(3)), Ok(()), "a plain connection names nobody");
+        assert_eq!(ConnectedNode::verify_claimed_node(&extensions, NodeId(3)), Ok(()), "a plain connection names nobody");
         extensions.insert(ConnectedNode(Some(NodeId(3))));
-        assert_eq!(ConnectedNode::check(&extensions, NodeId(3)), Ok(()));
-        let error = ConnectedNode::check(&extensions, NodeId(4)).unwrap_err();
+        assert_eq!(ConnectedNode::verify_claimed_node(&extensions, NodeId(3)), Ok(()));
+        let error = ConnectedNode::verify_claimed_node(&extensions, NodeId(4)).unwrap_err();
         assert_eq!(error.reason, Reason::PeerRefused);
         assert!(error.message.contains("node 4 presented the certificate of node 3"), "{error}");
     }

@@ -19,10 +19,10 @@ pub fn endpoint_host(url: &str) -> Result<String, String> {
     }
     let host = uri.host().filter(|h| !h.is_empty()).ok_or_else(|| invalid("has no host"))?;
     match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        Some(inner) if inner.parse::<std::net::Ipv6Addr>().is_err() => {
+        Some(ipv6_host) if ipv6_host.parse::<std::net::Ipv6Addr>().is_err() => {
             Err(invalid("has an invalid IPv6 address in brackets"))
         }
-        inner => Ok(inner.unwrap_or(host).to_owned()),
+        ipv6_host => Ok(ipv6_host.unwrap_or(host).to_owned()),
     }
 }
 

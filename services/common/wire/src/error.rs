@@ -16,7 +16,7 @@ use crate::{REQUEST_ID_KEY, WireError, v1};
 pub const DOMAIN: &str = "meridian";
 
 /// The key in `ApiError::metadata` that [`ApiError::request_id`] reads.
-const REQUEST_ID_DETAIL: &str = "request_id";
+const REQUEST_ID_DETAIL_KEY: &str = "request_id";
 
 /// Defines `Reason` from a table of descriptions, wire names, status codes and remedies.
 macro_rules! reasons {
@@ -277,7 +277,7 @@ impl ApiError {
 
     /// The id of the failed request, if the server returned one.
     pub fn request_id(&self) -> Option<&str> {
-        self.metadata.get(REQUEST_ID_DETAIL).map(String::as_str)
+        self.metadata.get(REQUEST_ID_DETAIL_KEY).map(String::as_str)
     }
 
     /// Decodes a status sent by a Meridian node. Returns `None` for a status from a proxy or the transport.
@@ -285,7 +285,7 @@ impl ApiError {
         let details = status.get_error_details();
         let info = details.error_info().filter(|info| info.domain == DOMAIN)?;
         let request_id = status.metadata().get(REQUEST_ID_KEY).and_then(|id| id.to_str().ok());
-        let request_id = request_id.map(|id| (REQUEST_ID_DETAIL.to_owned(), id.to_owned()));
+        let request_id = request_id.map(|id| (REQUEST_ID_DETAIL_KEY.to_owned(), id.to_owned()));
         Some(Self {
             reason: Reason::parse(&info.reason)?,
             message: status.message().to_owned(),
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn ignores_foreign_status() {
+    fn status_without_meridian_details_is_not_an_api_error() {
         assert_eq!(ApiError::from_status(&Status::unavailable("connection refused")), None);
     }
 }

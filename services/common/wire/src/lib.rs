@@ -11,7 +11,7 @@ mod rpc;
 
 pub use codec::{
     BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS,
-    MAX_PUBLISH_HEADERS, PublishCounts, count_publish, decode, frame_head, frame_into, framed,
+    MAX_PUBLISH_HEADERS, PublishCounts, count_publish_request, decode, encode_frame_head, append_grpc_frame, encode_grpc_frame,
 };
 pub use connected_node::ConnectedNode;
 pub use convert::{WireError, parse_origin, parse_uuid};
@@ -37,12 +37,12 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const CLIENT_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
 /// Metadata key for a node id. In a ClusterService request it selects the node to respond; in any response it names the
 /// node that did. Older nodes ignore it.
-pub const NODE_KEY: &str = "meridian-node";
+pub const NODE_METADATA_KEY: &str = "meridian-node";
 /// Metadata key for the cluster that both nodes of a forwarded call belong to.
-pub const CLUSTER_KEY: &str = "meridian-cluster";
+pub const CLUSTER_METADATA_KEY: &str = "meridian-cluster";
 
 /// Metadata key for the principal on whose behalf a call is forwarded. It is sent only between nodes.
-pub const PRINCIPAL_KEY: &str = "meridian-principal";
+pub const PRINCIPAL_METADATA_KEY: &str = "meridian-principal";
 
 /// Metadata key for the request id, which appears in the response and the audit stream. A caller may set it in the
 /// request.

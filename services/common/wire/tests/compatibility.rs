@@ -15,14 +15,14 @@ use prost_types::{
 
 /// Returns one line for each schema property that an old reader or writer relies on. Any breaking change removes a
 /// line.
-fn facts(set: &FileDescriptorSet) -> BTreeSet<String> {
+fn schema_facts(set: &FileDescriptorSet) -> BTreeSet<String> {
     let mut facts = BTreeSet::new();
     for file in &set.file {
         for message in &file.message_type {
-            message_facts(file.package(), message, &mut facts);
+            add_message_facts(file.package(), message, &mut facts);
         }
         for enum_type in &file.enum_type {
-            enum_facts(file.package(), enum_type, &mut facts);
+            add_enum_facts(file.package(), enum_type, &mut facts);
         }
         for service in &file.service {
             let name = format!("{}.{}", file.package(), service.name());
@@ -33,7 +33,7 @@ fn facts(set: &FileDescriptorSet) -> BTreeSet<String> {
     facts
 }
 
-fn message_facts(scope: &str, message: &DescriptorProto, facts: &mut BTreeSet<String>) {
+fn add_message_facts(scope: &str, message: &DescriptorProto, facts: &mut BTreeSet<String>) {
     let name = format!("{scope}.{}", message.name());
     facts.insert(format!("message {name}"));
     facts.extend(message.field.iter().map(|field| field_fact(&name, message, field)));
@@ -42,10 +42,10 @@ fn message_facts(scope: &str, message: &DescriptorProto, facts: &mut BTreeSet<St
     }
     facts.extend(message.reserved_name.iter().map(|reserved| format!("reserved {name} {reserved}")));
     for nested in &message.nested_type {
-        message_facts(&name, nested, facts);
+        add_message_facts(&name, nested, facts);
     }
     for nested in &message.enum_type {
-        enum_facts(&name, nested, facts);
+        add_enum_facts(&name, nested, facts);
     }
 }
 
@@ -67,12 +67,12 @@ fn field_fact(scope: &str, message: &DescriptorProto, field: &FieldDescriptorPro
     });
     let packed = field.options.as_ref().and_then(|options| options.packed);
     let packed = packed.map(|packed| format!(" packed {packed}")).unwrap_or_default();
-    let json = field.json_name();
+    let json_name = field.json_name();
     let (name, number, oneof) = (field.name(), field.number(), oneof.unwrap_or_default());
-    format!("field {scope}.{name} = {number} {label}{type_name}{oneof}{packed} as {json}")
+    format!("field {scope}.{name} = {number} {label}{type_name}{oneof}{packed} as {json_name}")
 }
 
-fn enum_facts(scope: &str, enum_type: &EnumDescriptorProto, facts: &mut BTreeSet<String>) {
+fn add_enum_facts(scope: &str, enum_type: &EnumDescriptorProto, facts: &mut BTreeSet<String>) {
     let name = format!("{scope}.{}", enum_type.name());
     facts.insert(format!("enum {name}"));
     facts.extend(enum_type.value.iter().map(|v| format!("value {name}.{} = {}", v.name(), v.number())));
@@ -91,9 +91,9 @@ fn method_fact(service: &str, method: &MethodDescriptorProto) -> String {
 }
 
 /// Returns the schema properties that `new_schema` removes or changes, and those that it adds.
-fn compare(old: &FileDescriptorSet, new: &FileDescriptorSet) -> (Vec<String>, Vec<String>) {
-    let (old, new) = (facts(old), facts(new));
-    (old.difference(&new).cloned().collect(), new.difference(&old).cloned().collect())
+fn diff_schemas(old_schema: &FileDescriptorSet, new_schema: &FileDescriptorSet) -> (Vec<String>, Vec<String>) {
+    let (old_schema, new_schema) = (schema_facts(old_schema), schema_facts(new_schema));
+    (old_schema.difference(&new_schema).cloned().collect(), new_schema.difference(&old_schema).cloned().collect())
 }
 
 fn current_descriptors() -> FileDescriptorSet {
@@ -115,30 +115,30 @@ fn golden_path() -> PathBuf {
 #[test]
 fn schema_is_backward_compatible() {
     let bless = std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1");
-    let new = current_descriptors();
-    let old = match std::fs::read(golden_path()) {
+    let new_schema = current_descriptors();
+    let old_schema = match std::fs::read(golden_path()) {
         Ok(bytes) => FileDescriptorSet::decode(&bytes[..]).expect("the golden file is a FileDescriptorSet"),
         Err(error) if bless && error.kind() == std::io::ErrorKind::NotFound => FileDescriptorSet::default(),
         Err(error) => panic!("{}: {error}", golden_path().display()),
     };
-    let (broken, added) = compare(&old, &new);
+    let (broken_facts, added_facts) = diff_schemas(&old_schema, &new_schema);
     assert!(
-        broken.is_empty(),
+        broken_facts.is_empty(),
         "a breaking change of proto/meridian/v1. These are gone, or are not what they were:\n  {}\n\
          Keep them (deprecate, and add new ones beside them), or begin meridian.v2. Blessing does not help.",
-        broken.join("\n  ")
+        broken_facts.join("\n  ")
     );
     if bless {
         std::fs::create_dir_all(golden_path().parent().expect("the golden path has a parent directory"))
             .expect("the golden directory can be created");
-        std::fs::write(golden_path(), new.encode_to_vec()).expect("the golden file can be written");
+        std::fs::write(golden_path(), new_schema.encode_to_vec()).expect("the golden file can be written");
         return;
     }
     assert!(
-        added.is_empty(),
+        added_facts.is_empty(),
         "these are new, and from now on a promise. If they are meant, note them with\n\
          MERIDIAN_BLESS=1 cargo test -p meridian-wire --test compatibility\n  {}",
-        added.join("\n  ")
+        added_facts.join("\n  ")
     );
 }
 
@@ -149,7 +149,7 @@ fn covers_every_proto_file() {
     for name in ["catalog", "cluster", "common", "events", "peer", "raft", "streams"] {
         assert!(names.contains(&format!("meridian/v1/{name}.proto").as_str()), "{name}: {names:?}");
     }
-    let facts = facts(&set);
+    let facts = schema_facts(&set);
     for fact in [
         "field meridian.v1.Event.key = 1 optional TYPE_BYTES as key",
         "field meridian.v1.Event.headers = 3 repeated .meridian.v1.Header as headers",
@@ -163,102 +163,102 @@ fn covers_every_proto_file() {
 }
 
 /// Finds a top-level message by name.
-fn message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {
+fn find_message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {
     let mut messages = set.file.iter_mut().flat_map(|file| &mut file.message_type);
     messages.find(|message| message.name() == name).unwrap_or_else(|| panic!("message {name} not found"))
 }
 
-fn field<'a>(set: &'a mut FileDescriptorSet, message_name: &str, name: &str) -> &'a mut FieldDescriptorProto {
-    let mut fields = message(set, message_name).field.iter_mut();
+fn find_field<'a>(set: &'a mut FileDescriptorSet, message_name: &str, name: &str) -> &'a mut FieldDescriptorProto {
+    let mut fields = find_message(set, message_name).field.iter_mut();
     fields
         .find(|field| field.name() == name)
         .unwrap_or_else(|| panic!("field {message_name}.{name} not found"))
 }
 
-fn method<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut MethodDescriptorProto {
+fn find_method<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut MethodDescriptorProto {
     let mut methods = set.file.iter_mut().flat_map(|file| &mut file.service).flat_map(|s| &mut s.method);
     methods.find(|method| method.name() == name).unwrap_or_else(|| panic!("method {name} not found"))
 }
 
-type Change = fn(&mut FileDescriptorSet);
+type SchemaChange = fn(&mut FileDescriptorSet);
 
 /// Tests the comparison itself: it must detect each kind of breaking change and name the affected item.
 #[test]
 fn detects_every_kind_of_breaking_change() {
-    let changes: &[(&str, Change, &str)] = &[
+    let changes: &[(&str, SchemaChange, &str)] = &[
         (
             "a field is removed",
-            |set| message(set, "Event").field.retain(|f| f.name() != "key"),
+            |set| find_message(set, "Event").field.retain(|f| f.name() != "key"),
             "field meridian.v1.Event.key",
         ),
         (
             "a field is renumbered",
-            |set| field(set, "Event", "key").number = Some(77),
+            |set| find_field(set, "Event", "key").number = Some(77),
             "field meridian.v1.Event.key = 1",
         ),
         (
             "a field is renamed",
-            |set| field(set, "Event", "key").name = Some("kee".into()),
+            |set| find_field(set, "Event", "key").name = Some("kee".into()),
             "field meridian.v1.Event.key",
         ),
         (
             "a field is retyped",
-            |set| field(set, "Position", "offset").r#type = Some(Type::Int64.into()),
+            |set| find_field(set, "Position", "offset").r#type = Some(Type::Int64.into()),
             "field meridian.v1.Position.offset",
         ),
         (
             "a field gets another message",
-            |set| field(set, "Position", "lane").type_name = Some(".meridian.v1.Origin".into()),
+            |set| find_field(set, "Position", "lane").type_name = Some(".meridian.v1.Origin".into()),
             "field meridian.v1.Position.lane",
         ),
         (
             "a field is repeated",
-            |set| field(set, "Position", "offset").label = Some(Label::Repeated.into()),
+            |set| find_field(set, "Position", "offset").label = Some(Label::Repeated.into()),
             "field meridian.v1.Position.offset",
         ),
         (
             "a field is no longer optional",
             |set| {
-                let key = field(set, "Event", "key");
+                let key = find_field(set, "Event", "key");
                 (key.proto3_optional, key.oneof_index) = (None, None);
             },
             "field meridian.v1.Event.key",
         ),
         (
             "a field becomes optional",
-            |set| field(set, "Position", "offset").proto3_optional = Some(true),
+            |set| find_field(set, "Position", "offset").proto3_optional = Some(true),
             "field meridian.v1.Position.offset",
         ),
         (
             "a field leaves its oneof",
-            |set| field(set, "SubscribeStart", "cursor").oneof_index = None,
+            |set| find_field(set, "SubscribeStart", "cursor").oneof_index = None,
             "field meridian.v1.SubscribeStart.cursor",
         ),
         (
             "a field joins a oneof",
-            |set| field(set, "SubscribeStart", "credit_bytes").oneof_index = Some(0),
+            |set| find_field(set, "SubscribeStart", "credit_bytes").oneof_index = Some(0),
             "field meridian.v1.SubscribeStart.credit_bytes",
         ),
         (
             "a field changes its JSON name",
-            |set| field(set, "Position", "offset").json_name = Some("o".into()),
+            |set| find_field(set, "Position", "offset").json_name = Some("o".into()),
             "field meridian.v1.Position.offset",
         ),
         (
             "an enum value is removed",
             |set| {
-                message(set, "Durability").enum_type[0].value.retain(|v| v.name() != "LEVEL_REGIONS");
+                find_message(set, "Durability").enum_type[0].value.retain(|v| v.name() != "LEVEL_REGIONS");
             },
             "value meridian.v1.Durability.Level.LEVEL_REGIONS",
         ),
         (
             "an enum value is renumbered",
             |set| {
-                message(set, "Durability").enum_type[0].value[2].number = Some(9);
+                find_message(set, "Durability").enum_type[0].value[2].number = Some(9);
             },
             "value meridian.v1.Durability.Level.LEVEL_REGIONS = 2",
         ),
-        ("an enum is removed", |set| message(set, "Link").enum_type.clear(), "enum meridian.v1.Link.State"),
+        ("an enum is removed", |set| find_message(set, "Link").enum_type.clear(), "enum meridian.v1.Link.State"),
         (
             "a message is removed",
             |set| {
@@ -271,7 +271,7 @@ fn detects_every_kind_of_breaking_change() {
         (
             "a reservation is given up",
             |set| {
-                let message = message(set, "Event");
+                let message = find_message(set, "Event");
                 message.reserved_name.clear();
                 message.reserved_range.clear();
             },
@@ -297,22 +297,22 @@ fn detects_every_kind_of_breaking_change() {
         ),
         (
             "a method takes another message",
-            |set| method(set, "Publish").input_type = Some(".meridian.v1.Event".into()),
+            |set| find_method(set, "Publish").input_type = Some(".meridian.v1.Event".into()),
             "method meridian.v1.EventService.Publish",
         ),
         (
             "a method answers another message",
-            |set| method(set, "Publish").output_type = Some(".meridian.v1.Event".into()),
+            |set| find_method(set, "Publish").output_type = Some(".meridian.v1.Event".into()),
             "method meridian.v1.EventService.Publish",
         ),
         (
             "a method streams its requests",
-            |set| method(set, "Publish").client_streaming = Some(true),
+            |set| find_method(set, "Publish").client_streaming = Some(true),
             "method meridian.v1.EventService.Publish",
         ),
         (
             "a method streams its answers no more",
-            |set| method(set, "Subscribe").server_streaming = Some(false),
+            |set| find_method(set, "Subscribe").server_streaming = Some(false),
             "method meridian.v1.EventService.Subscribe",
         ),
         (
@@ -321,45 +321,45 @@ fn detects_every_kind_of_breaking_change() {
             "service meridian.v1.EventService",
         ),
     ];
-    let mut old = current_descriptors();
+    let mut old_schema = current_descriptors();
     // Reserve a field name, so that one of the test cases can remove the reservation.
-    message(&mut old, "Event").reserved_name.push("partition_key".to_owned());
+    find_message(&mut old_schema, "Event").reserved_name.push("partition_key".to_owned());
     for (description, change, expected_prefix) in changes {
-        let mut new = old.clone();
-        change(&mut new);
-        let (broken, _) = compare(&old, &new);
+        let mut new_schema = old_schema.clone();
+        change(&mut new_schema);
+        let (broken_facts, _) = diff_schemas(&old_schema, &new_schema);
         assert!(
-            broken.iter().any(|fact| fact.starts_with(expected_prefix)),
-            "{description} is not reported: {broken:?}"
+            broken_facts.iter().any(|fact| fact.starts_with(expected_prefix)),
+            "{description} is not reported: {broken_facts:?}"
         );
     }
 }
 
 #[test]
 fn reports_additions_as_non_breaking() {
-    let additions: &[(&str, Change, &str)] = &[
+    let additions: &[(&str, SchemaChange, &str)] = &[
         (
             "a field",
             |set| {
-                let mut field = field(set, "Event", "value").clone();
+                let mut field = find_field(set, "Event", "value").clone();
                 (field.name, field.number) = (Some("more".into()), Some(40));
-                message(set, "Event").field.push(field);
+                find_message(set, "Event").field.push(field);
             },
             "field meridian.v1.Event.more",
         ),
         (
             "a oneof's member",
             |set| {
-                let mut field = field(set, "SubscribeStart", "time_ms").clone();
+                let mut field = find_field(set, "SubscribeStart", "time_ms").clone();
                 (field.name, field.number) = (Some("hlc".into()), Some(41));
-                message(set, "SubscribeStart").field.push(field);
+                find_message(set, "SubscribeStart").field.push(field);
             },
             "field meridian.v1.SubscribeStart.hlc",
         ),
         (
             "an enum value",
             |set| {
-                let values = &mut message(set, "Durability").enum_type[0].value;
+                let values = &mut find_message(set, "Durability").enum_type[0].value;
                 let mut value = values[0].clone();
                 (value.name, value.number) = (Some("LEVEL_MORE".into()), Some(8));
                 values.push(value);
@@ -369,33 +369,33 @@ fn reports_additions_as_non_breaking() {
         (
             "a method",
             |set| {
-                let mut method = method(set, "Publish").clone();
+                let mut method = find_method(set, "Publish").clone();
                 method.name = Some("PublishMore".into());
-                let events =
+                let event_service =
                     set.file.iter_mut().flat_map(|f| &mut f.service).find(|s| s.name() == "EventService");
-                events.expect("EventService exists").method.push(method);
+                event_service.expect("EventService exists").method.push(method);
             },
             "method meridian.v1.EventService.PublishMore",
         ),
         (
             "a message",
             |set| {
-                let mut gap = message(set, "Gap").clone();
+                let mut gap = find_message(set, "Gap").clone();
                 gap.name = Some("Hole".into());
                 set.file[0].message_type.push(gap);
             },
             "message meridian.v1.Hole",
         ),
     ];
-    let old = current_descriptors();
+    let old_schema = current_descriptors();
     for (description, change, expected_prefix) in additions {
-        let mut new = old.clone();
-        change(&mut new);
-        let (broken, added) = compare(&old, &new);
-        assert!(broken.is_empty(), "{description} breaks nothing: {broken:?}");
+        let mut new_schema = old_schema.clone();
+        change(&mut new_schema);
+        let (broken_facts, added_facts) = diff_schemas(&old_schema, &new_schema);
+        assert!(broken_facts.is_empty(), "{description} breaks nothing: {broken_facts:?}");
         assert!(
-            added.iter().any(|fact| fact.starts_with(expected_prefix)),
-            "{description} is not reported: {added:?}"
+            added_facts.iter().any(|fact| fact.starts_with(expected_prefix)),
+            "{description} is not reported: {added_facts:?}"
         );
     }
 }

@@ -43,10 +43,10 @@ impl CheckpointQueue {
 
     /// Returns the next item. A checkpoint stays in the queue until [`CheckpointQueue::pop_checkpoint`] is called.
     pub fn next_item(&mut self) -> Option<QueueItem> {
-        let (epoch, source, first) = self.0.front()?;
+        let (epoch, source, first_frame) = self.0.front()?;
         let (epoch, source) = (*epoch, *source);
-        if is_checkpoint(first) {
-            return Some(QueueItem::Checkpoint(epoch, first.clone()));
+        if is_checkpoint(first_frame) {
+            return Some(QueueItem::Checkpoint(epoch, first_frame.clone()));
         }
         let mut frames = Vec::new();
         while let Some((_, _, frame)) = self.0.pop_front_if(|(frame_epoch, frame_source, frame)| {

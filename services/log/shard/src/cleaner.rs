@@ -46,7 +46,7 @@ pub struct CleanerConfig {
     /// dead.
     pub max_dead_age: Duration,
     /// How long a released file stays readable before it is removed.
-    pub grace: Duration,
+    pub removal_grace_period: Duration,
 }
 
 impl Default for CleanerConfig {
@@ -54,7 +54,7 @@ impl Default for CleanerConfig {
         Self {
             interval: Duration::from_secs(10),
             max_dead_age: DEFAULT_MAX_DEAD_AGE,
-            grace: Duration::from_secs(10),
+            removal_grace_period: Duration::from_secs(10),
         }
     }
 }
@@ -63,9 +63,9 @@ impl Default for CleanerConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CleanupReport {
     /// Number of events deleted.
-    pub events: u64,
+    pub deleted_events: u64,
     /// Total size of the deleted events, in bytes.
-    pub bytes: u64,
+    pub deleted_bytes: u64,
     /// The deleted events that were still within their retention, and were dropped to free disk space.
     pub early_drops: Vec<EarlyDrop>,
     pub compacted_files: u64,
@@ -76,12 +76,12 @@ pub(crate) struct Cleaner {
     pub config: CleanerConfig,
     pub reader: Reader,
     pub writer: WriterHandle,
-    pub retention_of: RetentionLookup,
-    oldest: OldestEventCache,
+    pub retention_lookup: RetentionLookup,
+    oldest_event_cache: OldestEventCache,
     pressure: DiskPressure,
     /// Maps each volume file that is compacted but not yet released to the number of the last write round (one write
     /// and fsync) in it.
-    pub compacted: BTreeMap<u64, u64>,
+    pub compacted_files: BTreeMap<u64, u64>,
     /// Files to compact in this pass.
     due_files: Vec<u64>,
     /// Files that could not be compacted, each with its next retry time and current backoff.
@@ -100,22 +100,22 @@ impl Cleaner {
         config: CleanerConfig,
         reader: Reader,
         writer: WriterHandle,
-        retention_of: RetentionLookup,
-        when_full: DiskFullPolicy,
+        retention_lookup: RetentionLookup,
+        disk_full_policy: DiskFullPolicy,
     ) -> Self {
-        reader.holds().init(applied_marks(reader.index()).unwrap_or_default());
-        let pressure = DiskPressure::new(reader.clone(), writer.clone(), retention_of.clone(), when_full);
-        let (oldest, compacted, due_files, retry_schedule) = Default::default();
+        reader.retention_holds().init(applied_marks(reader.index()).unwrap_or_default());
+        let pressure = DiskPressure::new(reader.clone(), writer.clone(), retention_lookup.clone(), disk_full_policy);
+        let (oldest_event_cache, compacted_files, due_files, retry_schedule) = Default::default();
         let (retention_clock, throttle) = Default::default();
         let (now, is_space_low, is_out_of_space) = (Timestamp(0), false, false);
         Self {
             config,
             reader,
             writer,
-            retention_of,
-            oldest,
+            retention_lookup,
+            oldest_event_cache,
             pressure,
-            compacted,
+            compacted_files,
             due_files,
             retry_schedule,
             retention_clock,
@@ -134,29 +134,29 @@ impl Cleaner {
         // Check free space too, because the writer also reports being full when the process has run out of file
         // descriptors.
         let lacks_space =
-            || self.writer.shortfall(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0);
+            || self.writer.shortfall_bytes(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0);
         let is_full = self.writer.is_full() && lacks_space();
-        self.reader.holds().begin_pass(now, applied_marks(self.reader.index())?, is_full);
-        let live_bytes = self.trim(now, &mut report)?;
-        let shortfall = self.pressure.space_shortfall(live_bytes);
-        report.early_drops = self.pressure.drop_oldest(shortfall, &mut self.oldest, now)?;
-        for early in &report.early_drops {
-            report.events += early.events();
-            report.bytes += early.bytes;
+        self.reader.retention_holds().begin_pass(now, applied_marks(self.reader.index())?, is_full);
+        let live_bytes = self.trim_expired(now, &mut report)?;
+        let shortfall_bytes = self.pressure.space_shortfall(live_bytes);
+        report.early_drops = self.pressure.drop_oldest(shortfall_bytes, &mut self.oldest_event_cache, now)?;
+        for early_drop in &report.early_drops {
+            report.deleted_events += early_drop.events();
+            report.deleted_bytes += early_drop.bytes;
         }
-        let (active_file, _) = self.reader.volume().end();
-        let mut due = self.select_due_files(now, active_file, shortfall);
-        if due.contains(&active_file) {
+        let (active_file, _) = self.reader.volume().write_position();
+        let mut files_to_compact = self.select_due_files(now, active_file, shortfall_bytes);
+        if files_to_compact.contains(&active_file) {
             // Make the writer switch to a new file, so that the active one can be compacted later. Skip this on a full
             // disk, because the new file needs space.
             if !self.writer.is_full() {
                 let _ = self.writer.release(&[], &[]);
             }
-            due.retain(|file| *file != active_file);
+            files_to_compact.retain(|file| *file != active_file);
         }
-        (self.due_files, self.is_space_low, self.is_out_of_space) = (due.clone(), shortfall > 0, false);
+        (self.due_files, self.is_space_low, self.is_out_of_space) = (files_to_compact.clone(), shortfall_bytes > 0, false);
         self.update_throttle();
-        Ok((report, due))
+        Ok((report, files_to_compact))
     }
 
     /// Returns the delay before the next scan, given that the last one took `elapsed`.
@@ -171,12 +171,12 @@ impl Cleaner {
     }
 
     fn update_throttle(&mut self) {
-        let (volume, dead) = (self.reader.volume(), self.reader.index().dead_bytes_by_file());
-        let (last, end) = volume.end();
+        let (volume, dead_bytes_by_file) = (self.reader.volume(), self.reader.index().dead_bytes_by_file());
+        let (active_file, write_position) = volume.write_position();
         let file_bytes = self.writer.file_bytes();
-        let live = |file: &u64| file_bytes.saturating_sub(dead.get(file).map_or(0, |dead| dead.bytes));
-        let due = self.due_files.iter().map(live).sum();
-        self.throttle.update(Instant::now(), last * file_bytes + end, volume.stored_bytes(), due);
+        let live_bytes_in = |file: &u64| file_bytes.saturating_sub(dead_bytes_by_file.get(file).map_or(0, |dead_bytes_by_file| dead_bytes_by_file.bytes));
+        let bytes_to_rewrite = self.due_files.iter().map(live_bytes_in).sum();
+        self.throttle.update(Instant::now(), active_file * file_bytes + write_position, volume.stored_bytes(), bytes_to_rewrite);
     }
 
     /// Compacts a file, or schedules a retry if that is not possible now. Blocks.
@@ -187,35 +187,35 @@ impl Cleaner {
         let result = self.rewrite_live_frames(file);
         if let Ok(Some(last_round)) = result {
             self.retry_schedule.remove(&file);
-            self.compacted.insert(file, last_round);
+            self.compacted_files.insert(file, last_round);
         } else if !self.is_out_of_space {
             let (min_backoff, max_backoff) = RETRY_BACKOFF_BOUNDS;
             let backoff = self
                 .retry_schedule
                 .get(&file)
-                .map_or(min_backoff, |(_, previous)| max_backoff.min(*previous * 2));
+                .map_or(min_backoff, |(_, previous_backoff)| max_backoff.min(*previous_backoff * 2));
             self.retry_schedule.insert(file, (Instant::now() + backoff, backoff));
         }
         Ok(CleanupReport { compacted_files: u64::from(result?.is_some()), ..CleanupReport::default() })
     }
 
     /// Deletes expired events from all lanes. Returns the bytes that remain in them.
-    fn trim(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
+    fn trim_expired(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
         let mut live_bytes: u64 = 0;
         for (lane, state) in self.reader.index().all_lanes()? {
             live_bytes += state.bytes.saturating_sub(state.dropped_bytes);
             if state.start == state.end {
                 continue;
             }
-            let Some(retention) = (self.retention_of)(lane.stream) else { continue };
+            let Some(retention) = (self.retention_lookup)(lane.stream) else { continue };
             let is_age_only =
                 retention.retained_bytes.is_none() && retention.trimmed_to.is_none() && !retention.is_deleted;
             if is_age_only && retention.max_age.is_none() {
                 continue;
             }
-            let received = self.oldest.cached(lane, state.start).filter(|_| is_age_only);
-            if let (Some(received), Some(age)) = (received, retention.max_age)
-                && now < add_duration(received, age)
+            let oldest_received_at = self.oldest_event_cache.cached_receive_time(lane, state.start).filter(|_| is_age_only);
+            if let (Some(oldest_received_at), Some(age)) = (oldest_received_at, retention.max_age)
+                && now < add_duration(oldest_received_at, age)
             {
                 continue;
             }
@@ -229,11 +229,11 @@ impl Cleaner {
                 Err(ReadError::Index(error)) => return Err(error.into()),
             };
             let trimmed = drop_before(&self.reader, lane, start, now)?;
-            report.events += trimmed.events;
-            report.bytes += trimmed.bytes;
+            report.deleted_events += trimmed.events;
+            report.deleted_bytes += trimmed.bytes;
             live_bytes = live_bytes.saturating_sub(trimmed.bytes);
             if is_age_only && let Some(state) = self.reader.index().lane(lane)? {
-                self.oldest.received_at(&self.reader, lane, state.start)?;
+                self.oldest_event_cache.received_at(&self.reader, lane, state.start)?;
             }
         }
         Ok(live_bytes)
@@ -241,61 +241,61 @@ impl Cleaner {
 
     /// Returns the files with enough dead data, or dead data older than `max_dead_age`, most dead bytes first. If space
     /// is low, files with less dead data are added until `shortfall_bytes` is covered.
-    fn select_due_files(&self, now: Timestamp, active_file: u64, shortfall: u64) -> Vec<u64> {
+    fn select_due_files(&self, now: Timestamp, active_file: u64, shortfall_bytes: u64) -> Vec<u64> {
         let blocking_files = self.writer.files_blocking_release();
-        let is_deferred = |file| self.retry_schedule.get(&file).is_some_and(|(at, _)| Instant::now() < *at);
+        let is_deferred = |file| self.retry_schedule.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at);
         let mut dead_files = self.reader.index().dead_bytes_by_file();
         if let Some(blocking_files) = blocking_files.clone() {
             let files = self.reader.volume().all_files().into_iter().map(|(file, _)| file);
             for file in files.filter(|file| blocking_files.contains(file)) {
-                dead_files.entry(file).or_insert(DeadBytes { bytes: 0, since: now });
+                dead_files.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_at: now });
             }
         }
-        let mut due: Vec<(u64, DeadBytes)> = dead_files.into_iter().collect();
-        due.retain(|(file, _)| !self.compacted.contains_key(file) && !is_deferred(*file));
-        due.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
-        let (is_urgent, mut shortfall) = (shortfall > 0, shortfall);
+        let mut candidates: Vec<(u64, DeadBytes)> = dead_files.into_iter().collect();
+        candidates.retain(|(file, _)| !self.compacted_files.contains_key(file) && !is_deferred(*file));
+        candidates.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
+        let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
         let recent_cutoff = now.0.saturating_sub(millis(self.config.interval * COMPACTION_DELAY_PASSES));
         let is_still_expiring = |dead: &DeadBytes| {
-            !is_urgent && dead.since.0 > recent_cutoff && !self.pressure.is_dead_fraction(dead.bytes, 1)
+            !is_urgent && dead.first_dead_at.0 > recent_cutoff && !self.pressure.is_dead_fraction(dead.bytes, 1)
         };
-        due.retain(|(file, dead)| {
-            let is_dead = if *file == active_file {
+        candidates.retain(|(file, dead)| {
+            let has_enough_dead_data = if *file == active_file {
                 // Measure the active file against its full size, because compacting it also wastes its unused space.
                 dead.bytes >= self.writer.file_bytes() / DEAD_FRACTION_DIVISOR
             } else {
                 let reclaimable = self.pressure.reclaimable_bytes(dead.bytes);
-                let frees_space = shortfall > 0 && reclaimable > 0;
-                shortfall = shortfall.saturating_sub(reclaimable);
+                let frees_space = shortfall_bytes > 0 && reclaimable > 0;
+                shortfall_bytes = shortfall_bytes.saturating_sub(reclaimable);
                 frees_space
                     || (self.pressure.is_dead_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
                         && !is_still_expiring(dead))
             };
-            is_dead
+            has_enough_dead_data
                 || self.is_overdue(dead)
                 || blocking_files.as_ref().is_some_and(|files| files.contains(file))
         });
-        due.into_iter().map(|(file, _)| file).collect()
+        candidates.into_iter().map(|(file, _)| file).collect()
     }
 
     /// Returns whether compaction may take a file from the reserved disk space: only if the live data of the next
     /// `MIN_FILES_FOR_RESERVE` due files fits in it.
     fn should_use_reserve(&self) -> bool {
         let plans = self.due_files.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
-        let live: Vec<u64> = plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
-        live.len() == MIN_FILES_FOR_RESERVE && live.iter().sum::<u64>() <= self.writer.file_bytes()
+        let live_bytes_per_file: Vec<u64> = plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
+        live_bytes_per_file.len() == MIN_FILES_FOR_RESERVE && live_bytes_per_file.iter().sum::<u64>() <= self.writer.file_bytes()
     }
 
     /// Returns whether the dead data is older than `max_dead_age`.
     fn is_overdue(&self, dead: &DeadBytes) -> bool {
-        self.now.0 >= dead.since.0.saturating_add(millis(self.config.max_dead_age))
+        self.now.0 >= dead.first_dead_at.0.saturating_add(millis(self.config.max_dead_age))
     }
 
     /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
     fn plan_compaction(&self, file: u64) -> Result<Option<Compaction>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
-        let Ok(Some(scanned)) = volume.scan(file) else { return Ok(None) };
-        Compaction::plan(&scanned, &self.writer.log_ends(), index, volume)
+        let Ok(Some(scanned_file)) = volume.scan(file) else { return Ok(None) };
+        Compaction::plan(&scanned_file, &self.writer.log_ends(), index, volume)
     }
 
     /// Rewrites the live frames of a file. Returns the number of the file's last write round, or `None` if it cannot be
@@ -303,28 +303,28 @@ impl Cleaner {
     fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
         // Scanning the file is CPU-intensive, so run it at low priority.
-        let joined = thread::scope(|scope| {
+        let scan_result = thread::scope(|scope| {
             let scan_thread = scope.spawn(|| {
                 lower_priority();
                 self.plan_compaction(file)
             });
             scan_thread.join()
         });
-        let Some(mut plan) = joined.unwrap_or(Ok(None))? else { return Ok(None) };
+        let Some(mut plan) = scan_result.unwrap_or(Ok(None))? else { return Ok(None) };
         while let Some(mut step) = plan.next_step(volume, COMPACTION_STEP_BYTES)? {
             let start = Instant::now();
             let entries = std::mem::take(&mut step.entries);
             let bytes = entries.iter().map(Entry::encoded_len).sum();
-            let Some(places) = self.write_with_priority(&entries) else {
+            let Some(locations) = self.write_with_priority(&entries) else {
                 self.is_out_of_space = self.is_space_low || self.writer.is_full();
                 return Ok(None);
             };
-            index.apply_compaction(step.shard, &step.into_result(&places), self.now)?;
+            index.apply_compaction(step.shard, &step.into_result(&locations), self.now)?;
             if !self.writer.is_full() {
                 thread::sleep(self.throttle.pause_after(bytes, start.elapsed(), self.is_space_low));
             }
         }
-        Ok(Some(plan.last_round()))
+        Ok(Some(plan.last_round_number()))
     }
 
     /// Writes entries ahead of all others, which may be waiting for space. Uses a file from the reserve if that is
@@ -334,33 +334,33 @@ impl Cleaner {
     /// could undo a newer compaction of the same frames.
     fn write_with_priority(&self, entries: &[Entry]) -> Option<Vec<Option<FrameLocation>>> {
         // The error can be ignored: the volume writer hits the same disk failure and ends the process.
-        match self.writer.write_priority(entries, false).ok()? {
-            None if self.should_use_reserve() => self.writer.write_priority(entries, true).ok()?,
-            written => written,
+        match self.writer.write_priority_entries(entries, false).ok()? {
+            None if self.should_use_reserve() => self.writer.write_priority_entries(entries, true).ok()?,
+            locations => locations,
         }
     }
 
     /// Returns whether to release the compacted files now. Usually at least two are needed, because releasing creates
     /// one new file.
     pub fn should_release(&self) -> bool {
-        let dead = self.reader.index().dead_bytes_by_file();
-        let is_overdue = |file| dead.get(file).is_none_or(|dead| self.is_overdue(dead));
-        self.compacted.len() > 1 || (!self.writer.is_full() && self.compacted.keys().any(is_overdue))
+        let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
+        let is_overdue = |file| dead_bytes_by_file.get(file).is_none_or(|dead_bytes_by_file| self.is_overdue(dead_bytes_by_file));
+        self.compacted_files.len() > 1 || (!self.writer.is_full() && self.compacted_files.keys().any(is_overdue))
     }
 
     /// Releases the compacted files, and returns those that may be removed. The index must have been flushed since they
     /// were compacted.
-    pub fn release(&mut self) -> Vec<u64> {
-        let files: Vec<(u64, u64)> = self.compacted.iter().map(|(file, last)| (*file, *last)).collect();
-        let applied = applied_marks(self.reader.index()).unwrap_or_default();
+    pub fn release_compacted_files(&mut self) -> Vec<u64> {
+        let files: Vec<(u64, u64)> = self.compacted_files.iter().map(|(file, last_round)| (*file, *last_round)).collect();
+        let shard_applied_marks = applied_marks(self.reader.index()).unwrap_or_default();
         // The error can be ignored: the volume writer hits the same disk failure and ends the process.
-        let released = self.writer.release(&files, &applied).ok().flatten().unwrap_or_default();
-        released.iter().for_each(|file| _ = self.compacted.remove(file));
-        released
+        let released_files = self.writer.release(&files, &shard_applied_marks).ok().flatten().unwrap_or_default();
+        released_files.iter().for_each(|file| _ = self.compacted_files.remove(file));
+        released_files
     }
 
     /// Deletes released volume files, after their readers have had time to finish.
-    pub fn remove(&self, files: &[u64]) -> Result<(), IndexError> {
+    pub fn remove_files(&self, files: &[u64]) -> Result<(), IndexError> {
         for &file in files {
             if let Err(error) = self.writer.recycle(self.reader.volume(), file) {
                 tracing::warn!(file, %error, "failed to delete a volume file; will retry at the next start");
@@ -377,5 +377,5 @@ fn millis(duration: Duration) -> u64 {
 
 /// Returns the seq of each shard's last frame that is applied to the index.
 fn applied_marks(index: &Index) -> Result<Vec<(ShardId, Seq)>, IndexError> {
-    Ok(index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect())
+    Ok(index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect())
 }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 /// Compaction is paced to finish all pending files within this many seconds.
-const TARGET_DURATION_SECS: f64 = 600.0;
+const COMPACTION_TARGET_SECS: f64 = 600.0;
 /// Compaction is paced to finish all pending files before the volume has grown by this fraction.
 const MAX_GROWTH_RATIO: f64 = 0.5;
 /// The pause after a write is at least this multiple of the write's duration.
@@ -18,29 +18,29 @@ pub(crate) struct CompactionThrottle {
     /// The total bytes written to the volume at the last update, and the time of that update.
     last_sample: Option<(u64, Instant)>,
     /// The target compaction rate, in bytes per second.
-    target_rate: f64,
+    target_bytes_per_sec: f64,
 }
 
 impl CompactionThrottle {
     /// Updates the target rate from the bytes ever written to the volume, the bytes stored in it now, and the bytes
     /// that compaction still has to rewrite.
-    pub fn update(&mut self, now: Instant, written: u64, stored: u64, due: u64) {
-        let previous = self.last_sample.replace((written, now));
-        let growth_rate = previous.map_or(0.0, |(previous, at)| {
-            let seconds = now.saturating_duration_since(at).as_secs_f64().max(0.001);
-            written.saturating_sub(previous) as f64 / seconds
+    pub fn update(&mut self, now: Instant, written_bytes: u64, stored_bytes: u64, due_bytes: u64) {
+        let previous_sample = self.last_sample.replace((written_bytes, now));
+        let growth_bytes_per_sec = previous_sample.map_or(0.0, |(previous_sample, sampled_at)| {
+            let seconds = now.saturating_duration_since(sampled_at).as_secs_f64().max(0.001);
+            written_bytes.saturating_sub(previous_sample) as f64 / seconds
         });
-        let (due, stored) = (due as f64, (stored as f64).max(1.0));
-        self.target_rate = (due / TARGET_DURATION_SECS).max(due * growth_rate / (MAX_GROWTH_RATIO * stored));
+        let (due_bytes, stored_bytes) = (due_bytes as f64, (stored_bytes as f64).max(1.0));
+        self.target_bytes_per_sec = (due_bytes / COMPACTION_TARGET_SECS).max(due_bytes * growth_bytes_per_sec / (MAX_GROWTH_RATIO * stored_bytes));
     }
 
     /// Returns how long to pause after writing `bytes` in `elapsed`.
     pub fn pause_after(&self, bytes: usize, elapsed: Duration, is_urgent: bool) -> Duration {
         let min_pause = elapsed * MIN_PAUSE_FACTOR;
-        if is_urgent || self.target_rate <= 0.0 {
+        if is_urgent || self.target_bytes_per_sec <= 0.0 {
             return min_pause;
         }
-        Duration::from_secs_f64((bytes as f64 / self.target_rate).min(MAX_PAUSE_SECS))
+        Duration::from_secs_f64((bytes as f64 / self.target_bytes_per_sec).min(MAX_PAUSE_SECS))
             .saturating_sub(elapsed)
             .max(min_pause)
     }
@@ -54,10 +54,10 @@ mod tests {
     const WRITE_TIME: Duration = Duration::from_millis(1);
 
     /// Returns a throttle that has observed ten seconds of writes at `bytes_per_sec`.
-    fn throttle_for(rate: u64, stored: u64, due: u64) -> CompactionThrottle {
+    fn throttle_for(bytes_per_sec: u64, stored_bytes: u64, due_bytes: u64) -> CompactionThrottle {
         let (mut throttle, now) = (CompactionThrottle::default(), Instant::now());
-        throttle.update(now, 0, stored, due);
-        throttle.update(now + Duration::from_secs(10), rate * 10, stored, due);
+        throttle.update(now, 0, stored_bytes, due_bytes);
+        throttle.update(now + Duration::from_secs(10), bytes_per_sec * 10, stored_bytes, due_bytes);
         throttle
     }
 
@@ -73,9 +73,9 @@ mod tests {
         let pause =
             throttle_for(20 * MB, 1_000 * MB, 500 * MB).pause_after(MB as usize / 10, WRITE_TIME, false);
         assert_eq!(pause + WRITE_TIME, Duration::from_millis(5), "20 MB a second");
-        let busy =
+        let busy_pause =
             throttle_for(500 * MB, 1_000 * MB, 500 * MB).pause_after(MB as usize / 10, WRITE_TIME, false);
-        assert_eq!(busy, WRITE_TIME * MIN_PAUSE_FACTOR, "others need the disk, too");
+        assert_eq!(busy_pause, WRITE_TIME * MIN_PAUSE_FACTOR, "others need the disk, too");
     }
 
     #[test]

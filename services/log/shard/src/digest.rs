@@ -75,8 +75,8 @@ struct RangeState {
     /// An error that prevents reading the range now, but does not mean that it is damaged.
     error: Option<ReadError>,
     /// The index row of the next frame to read. `buffered_rows` holds the following rows in reverse order.
-    next: Option<IndexedFrame>,
-    rows: Vec<IndexedFrame>,
+    next_frame: Option<IndexedFrame>,
+    buffered_rows: Vec<IndexedFrame>,
     /// The first offset that has not been looked up in the index.
     lookup_offset: Offset,
 }
@@ -88,24 +88,24 @@ impl RangeState {
             hasher: blake3::Hasher::new(),
             digest: LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None },
             error: None,
-            next: None,
-            rows: Vec::new(),
+            next_frame: None,
+            buffered_rows: Vec::new(),
             lookup_offset: range.start,
         }
     }
 
     /// Moves to the range's next frame, fetching more index rows when the buffer is empty.
-    fn advance(&mut self, index: &Index, count: usize) {
-        self.next = self.next_row(index, count).unwrap_or_else(|error| {
+    fn advance(&mut self, index: &Index, rows_per_lookup: usize) {
+        self.next_frame = self.next_row(index, rows_per_lookup).unwrap_or_else(|error| {
             self.error = Some(error.into());
             None
         });
     }
 
-    fn next_row(&mut self, index: &Index, count: usize) -> Result<Option<IndexedFrame>, IndexError> {
+    fn next_row(&mut self, index: &Index, rows_per_lookup: usize) -> Result<Option<IndexedFrame>, IndexError> {
         let LaneRange { lane, start, end, .. } = self.range;
         loop {
-            while let Some(row) = self.rows.pop() {
+            while let Some(row) = self.buffered_rows.pop() {
                 // Skip a frame that starts before the range, which the first lookup may return.
                 if row.base_offset >= start {
                     return Ok((row.base_offset < end).then_some(row));
@@ -114,10 +114,10 @@ impl RangeState {
             if self.lookup_offset >= end {
                 return Ok(None);
             }
-            self.rows = index.read_lane(lane, self.lookup_offset, count)?;
-            let Some(last) = self.rows.last() else { return Ok(None) };
-            self.lookup_offset = last.next_offset();
-            self.rows.reverse();
+            self.buffered_rows = index.read_lane(lane, self.lookup_offset, rows_per_lookup)?;
+            let Some(last_row) = self.buffered_rows.last() else { return Ok(None) };
+            self.lookup_offset = last_row.next_offset();
+            self.buffered_rows.reverse();
         }
     }
 
@@ -125,11 +125,11 @@ impl RangeState {
         self.error.is_some() || self.digest.damaged.is_some()
     }
 
-    fn add(&mut self, frame: &Frame) {
+    fn add_frame(&mut self, frame: &Frame) {
         if self.range.batches_only {
             self.hasher.update(&frame.header.hlc.0.to_le_bytes());
             // Hash the batch as consumers receive it, because they compare this digest with their own.
-            self.hasher.update(&meridian_batch::outside_transaction(frame.payload.clone()));
+            self.hasher.update(&meridian_batch::clear_transactional_flag(frame.payload.clone()));
         } else {
             self.hasher.update(&frame.header.encode()).update(&frame.payload);
         }
@@ -153,63 +153,63 @@ impl DigestPass {
             next_frames: BinaryHeap::new(),
             progress: DigestTotals::default(),
         };
-        (0..ranges.len()).for_each(|part| pass.advance(part));
+        (0..ranges.len()).for_each(|range_index| pass.advance(range_index));
         pass
     }
 
-    fn advance(&mut self, part: usize) {
+    fn advance(&mut self, range_index: usize) {
         let (min, max) = ROWS_PER_LANE_BOUNDS;
-        let count = (MAX_BUFFERED_ROWS / self.ranges.len()).clamp(min, max);
-        self.ranges[part].advance(self.reader.index(), count);
-        self.next_frames.extend(self.ranges[part].next.map(|row| Reverse((row.location, part))));
+        let rows_per_lookup = (MAX_BUFFERED_ROWS / self.ranges.len()).clamp(min, max);
+        self.ranges[range_index].advance(self.reader.index(), rows_per_lookup);
+        self.next_frames.extend(self.ranges[range_index].next_frame.map(|row| Reverse((row.location, range_index))));
     }
 
     /// Reads and digests the next extent (a run of nearby frames on disk). Returns `false` if none is left.
     pub fn step(&mut self) -> bool {
         let mut rows: Vec<(usize, IndexedFrame)> = Vec::new();
-        while let Some(&Reverse((place, part))) = self.next_frames.peek() {
-            if self.ranges[part].has_stopped() {
+        while let Some(&Reverse((location, range_index))) = self.next_frames.peek() {
+            if self.ranges[range_index].has_stopped() {
                 self.next_frames.pop();
                 continue;
             }
-            if let (Some((_, first)), Some((_, last))) = (rows.first(), rows.last())
-                && !extends_extent(first.location, last.location, place)
+            if let (Some((_, first_row)), Some((_, last_row))) = (rows.first(), rows.last())
+                && !extends_extent(first_row.location, last_row.location, location)
             {
                 break;
             }
             self.next_frames.pop();
-            rows.extend(self.ranges[part].next.take().map(|row| (part, row)));
-            self.advance(part);
+            rows.extend(self.ranges[range_index].next_frame.take().map(|row| (range_index, row)));
+            self.advance(range_index);
         }
-        let (Some((_, first)), Some((_, last))) = (rows.first(), rows.last()) else { return false };
-        let extent = self.reader.volume().read_extent(first.location, last.location);
-        for (part, row) in rows {
-            self.digest_frame(&extent, part, &row);
+        let (Some((_, first_row)), Some((_, last_row))) = (rows.first(), rows.last()) else { return false };
+        let extent = self.reader.volume().read_extent(first_row.location, last_row.location);
+        for (range_index, row) in rows {
+            self.digest_frame(&extent, range_index, &row);
         }
         true
     }
 
-    fn digest_frame(&mut self, extent: &Extent, part: usize, row: &IndexedFrame) {
-        let part = &mut self.ranges[part];
-        if part.has_stopped() {
+    fn digest_frame(&mut self, extent: &Extent, range_slot: usize, row: &IndexedFrame) {
+        let range_slot = &mut self.ranges[range_slot];
+        if range_slot.has_stopped() {
             return;
         }
         let result = self.reader.quarantine_on_error(row.shard, row.seq, extent.read(row.location));
         let frame = match result {
             Err(error) if error.is_transient() => {
-                part.error = Some(error.into());
+                range_slot.error = Some(error.into());
                 return;
             }
             Err(error) => Err(error.to_string()),
-            Ok(frame) => self.reader.check_against_row(frame, part.range.lane, row),
+            Ok(frame) => self.reader.check_against_row(frame, range_slot.range.lane, row),
         };
         match frame {
             Ok(frame) => {
-                part.add(&frame);
+                range_slot.add_frame(&frame);
                 self.progress.events += u64::from(frame.header.events);
                 self.progress.bytes += frame.encoded_len() as u64;
             }
-            Err(reason) => part.digest.damaged = Some((row.base_offset, reason)),
+            Err(reason) => range_slot.digest.damaged = Some((row.base_offset, reason)),
         }
     }
 
@@ -226,11 +226,11 @@ impl DigestPass {
 
 /// Returns whether the next frame is close enough on disk to be fetched in the same read as the frames collected so
 /// far.
-fn extends_extent(first: FrameLocation, last: FrameLocation, next: FrameLocation) -> bool {
-    let end = last.offset + u64::from(last.len);
-    next.file == first.file
-        && (end..=end + MAX_GAP_BYTES).contains(&next.offset)
-        && next.offset + u64::from(next.len) <= first.offset + MAX_EXTENT_BYTES
+fn extends_extent(first_location: FrameLocation, last_location: FrameLocation, next_location: FrameLocation) -> bool {
+    let extent_end = last_location.byte_offset + u64::from(last_location.len);
+    next_location.file_number == first_location.file_number
+        && (extent_end..=extent_end + MAX_GAP_BYTES).contains(&next_location.byte_offset)
+        && next_location.byte_offset + u64::from(next_location.len) <= first_location.byte_offset + MAX_EXTENT_BYTES
 }
 
 impl Reader {
@@ -238,8 +238,8 @@ impl Reader {
     /// reason.
     fn check_against_row(&self, frame: Frame, lane: Lane, row: &IndexedFrame) -> Result<Frame, String> {
         let header = &frame.header;
-        let actual = (header.shard_id(), header.seq, header.lane(), header.base_offset);
-        if actual == (row.shard, row.seq, lane, row.base_offset) {
+        let frame_identity = (header.shard_id(), header.seq, header.lane(), header.base_offset);
+        if frame_identity == (row.shard, row.seq, lane, row.base_offset) {
             Ok(frame)
         } else {
             self.quarantine().add(row.shard, row.seq..=row.seq);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// While the volume is being written, the pause after a digest read is this multiple of the read's duration.
 const PAUSE_FACTOR: u32 = 3;
 /// Caps the pause, so that a single disk stall does not suspend digests for long.
-const MAX_PAUSE: Duration = Duration::from_millis(250);
+const MAX_DIGEST_PAUSE: Duration = Duration::from_millis(250);
 /// The volume counts as being written for this long after the last write.
 const WRITE_ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
@@ -14,18 +14,18 @@ const WRITE_ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 pub(crate) struct DigestThrottle {
     /// The volume's write position (file number and byte offset) at the last check.
     volume_end: Option<(u64, u64)>,
-    last_write: Option<Instant>,
+    last_write_at: Option<Instant>,
 }
 
 impl DigestThrottle {
     /// Returns how long to pause after an extent that took `elapsed` to read.
-    pub fn pause_after(&mut self, elapsed: Duration, end: (u64, u64), now: Instant) -> Duration {
-        if self.volume_end.replace(end).is_some_and(|previous| previous != end) {
-            self.last_write = Some(now);
+    pub fn pause_after(&mut self, elapsed: Duration, volume_end: (u64, u64), now: Instant) -> Duration {
+        if self.volume_end.replace(volume_end).is_some_and(|previous_end| previous_end != volume_end) {
+            self.last_write_at = Some(now);
         }
         let is_writing =
-            self.last_write.is_some_and(|last_write| now.duration_since(last_write) < WRITE_ACTIVITY_WINDOW);
-        if is_writing { (elapsed * PAUSE_FACTOR).min(MAX_PAUSE) } else { Duration::ZERO }
+            self.last_write_at.is_some_and(|last_write_at| now.duration_since(last_write_at) < WRITE_ACTIVITY_WINDOW);
+        if is_writing { (elapsed * PAUSE_FACTOR).min(MAX_DIGEST_PAUSE) } else { Duration::ZERO }
     }
 }
 
@@ -49,6 +49,6 @@ mod tests {
             "a moment ago"
         );
         assert_eq!(throttle.pause_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW), Duration::ZERO);
-        assert_eq!(throttle.pause_after(ms(9_000), (1, 8192), start + WRITE_ACTIVITY_WINDOW), MAX_PAUSE);
+        assert_eq!(throttle.pause_after(ms(9_000), (1, 8192), start + WRITE_ACTIVITY_WINDOW), MAX_DIGEST_PAUSE);
     }
 }

@@ -27,7 +27,7 @@ impl Reader {
     /// Digests `ranges` and returns the results in the same order, calling `on_progress` after each extent.
     ///
     /// Dropping the future cancels the work. Returns `None` if no thread could be spawned or the node is stopping.
-    pub async fn digests(
+    pub async fn compute_digests(
         &self,
         ranges: Vec<LaneRange>,
         priority: DigestPriority,
@@ -55,21 +55,21 @@ impl Reader {
         is_awaited: impl Fn() -> bool,
     ) -> Option<Vec<Result<LaneDigest, ReadError>>> {
         let mut digests = Vec::with_capacity(ranges.len());
-        let mut completed = DigestTotals::default();
+        let mut completed_totals = DigestTotals::default();
         for ranges in ranges.chunks(MAX_LANES_PER_PASS) {
             let mut pass = DigestPass::new(self.clone(), ranges);
             while is_awaited() && self.throttled_step(&mut pass, priority) {
                 let DigestTotals { events, bytes } = pass.progress();
                 on_progress(DigestTotals {
-                    events: completed.events + events,
-                    bytes: completed.bytes + bytes,
+                    events: completed_totals.events + events,
+                    bytes: completed_totals.bytes + bytes,
                 });
             }
             if !is_awaited() {
                 return None;
             }
-            completed.events += pass.progress().events;
-            completed.bytes += pass.progress().bytes;
+            completed_totals.events += pass.progress().events;
+            completed_totals.bytes += pass.progress().bytes;
             digests.extend(pass.finish());
         }
         Some(digests)
@@ -82,7 +82,7 @@ impl Reader {
         let start = Instant::now();
         let has_more = pass.step();
         let now = Instant::now();
-        let pause = throttle.pause_after(now.duration_since(start), self.volume().end(), now);
+        let pause = throttle.pause_after(now.duration_since(start), self.volume().write_position(), now);
         if has_more && priority == DigestPriority::Background && !pause.is_zero() {
             std::thread::sleep(pause);
         }

@@ -39,13 +39,13 @@ pub enum DiskFullPolicy {
 pub struct EarlyDrop {
     pub lane: Lane,
     /// The offset of the first deleted event.
-    pub first: Offset,
+    pub start_offset: Offset,
     /// The offset after the last deleted event.
-    pub next: Offset,
+    pub end_offset: Offset,
     /// The time at which the bus received the first event.
-    pub oldest: Timestamp,
+    pub first_received_at: Timestamp,
     /// The time at which the bus received the last event.
-    pub newest: Timestamp,
+    pub last_received_at: Timestamp,
     /// Total size of the deleted events, in bytes.
     pub bytes: u64,
 }
@@ -53,7 +53,7 @@ pub struct EarlyDrop {
 impl EarlyDrop {
     /// Returns the number of deleted events.
     pub fn events(&self) -> u64 {
-        self.next.0.saturating_sub(self.first.0)
+        self.end_offset.0.saturating_sub(self.start_offset.0)
     }
 }
 
@@ -61,7 +61,7 @@ impl EarlyDrop {
 pub(crate) struct DiskPressure {
     reader: Reader,
     writer: WriterHandle,
-    retention_of: RetentionLookup,
+    retention_lookup: RetentionLookup,
     policy: DiskFullPolicy,
     /// Total bytes ever written to the volume, as of the last check.
     written_bytes: Option<u64>,
@@ -71,40 +71,40 @@ pub(crate) struct DiskPressure {
     /// events arrive one at a time.
     frame_bytes_per_file: u64,
     /// Whether the last pass could not delete enough events early.
-    is_stuck: bool,
+    cannot_free_enough: bool,
 }
 
 impl DiskPressure {
     pub fn new(
         reader: Reader,
         writer: WriterHandle,
-        retention_of: RetentionLookup,
+        retention_lookup: RetentionLookup,
         policy: DiskFullPolicy,
     ) -> Self {
         let frame_bytes_per_file = writer.file_bytes();
         Self {
             reader,
             writer,
-            retention_of,
+            retention_lookup,
             policy,
             written_bytes: None,
             live_bytes: 0,
             frame_bytes_per_file,
-            is_stuck: false,
+            cannot_free_enough: false,
         }
     }
 
     /// Returns how many more bytes should be free. `live_bytes` is the total that all lanes retain.
     pub fn space_shortfall(&mut self, live_bytes: u64) -> u64 {
         let (file_bytes, volume) = (self.writer.file_bytes(), self.reader.volume());
-        let dead: u64 = self.reader.index().dead_bytes_by_file().into_values().map(|dead| dead.bytes).sum();
+        let dead_bytes: u64 = self.reader.index().dead_bytes_by_file().into_values().map(|dead_bytes| dead_bytes.bytes).sum();
         self.live_bytes = live_bytes;
-        self.frame_bytes_per_file = scale(file_bytes, live_bytes.saturating_add(dead), volume.stored_bytes());
-        let (last, end) = volume.end();
-        let written = last * file_bytes + end;
-        let recent_bytes = written.saturating_sub(self.written_bytes.replace(written).unwrap_or(written));
+        self.frame_bytes_per_file = scale_down(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());
+        let (active_file, write_position) = volume.write_position();
+        let total_written_bytes = active_file * file_bytes + write_position;
+        let recent_bytes = total_written_bytes.saturating_sub(self.written_bytes.replace(total_written_bytes).unwrap_or(total_written_bytes));
         // A disk error is ignored here, because the volume writer reports it.
-        self.writer.shortfall(required_headroom(file_bytes, recent_bytes, volume.stored_bytes())).unwrap_or(0)
+        self.writer.shortfall_bytes(required_headroom(file_bytes, recent_bytes, volume.stored_bytes())).unwrap_or(0)
     }
 
     /// Returns whether `bytes` is at least 1/`divisor` of a file's frame bytes.
@@ -113,56 +113,56 @@ impl DiskPressure {
     }
 
     /// Returns the space freed by compacting a file with `dead_bytes` of dead data, or 0 if that is not worthwhile.
-    pub fn reclaimable_bytes(&self, dead: u64) -> u64 {
-        let live = self.frame_bytes_per_file.saturating_sub(dead);
-        if self.is_dead_fraction(dead, MIN_DEAD_DIVISOR) { self.writer.file_bytes() - live } else { 0 }
+    pub fn reclaimable_bytes(&self, dead_bytes: u64) -> u64 {
+        let live_bytes = self.frame_bytes_per_file.saturating_sub(dead_bytes);
+        if self.is_dead_fraction(dead_bytes, MIN_DEAD_DIVISOR) { self.writer.file_bytes() - live_bytes } else { 0 }
     }
 
     /// Deletes the oldest events until compaction can free `shortfall_bytes`, if the policy allows it.
     pub fn drop_oldest(
         &mut self,
-        shortfall: u64,
-        oldest: &mut OldestEventCache,
+        shortfall_bytes: u64,
+        oldest_event_cache: &mut OldestEventCache,
         now: Timestamp,
     ) -> Result<Vec<EarlyDrop>, IndexError> {
-        let (mut dropped, mut bytes, mut events) = (Vec::new(), 0, 0);
-        let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else { return Ok(dropped) };
+        let (mut early_drops, mut bytes, mut events) = (Vec::new(), 0, 0);
+        let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else { return Ok(early_drops) };
         // Subtract the space that compaction is about to reclaim, so that no more events are deleted than necessary.
         // The active file is excluded because it frees none.
-        let (last, _) = self.reader.volume().end();
+        let (last, _) = self.reader.volume().write_position();
         let dead_files =
             self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
-        let pending_reclaim = dead_files.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
-        let target_bytes = scale(
-            shortfall.saturating_sub(pending_reclaim),
+        let pending_reclaim_bytes = dead_files.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
+        let target_bytes = scale_down(
+            shortfall_bytes.saturating_sub(pending_reclaim_bytes),
             self.frame_bytes_per_file,
             self.writer.file_bytes(),
         );
         if target_bytes == 0 {
-            self.is_stuck = false;
-            return Ok(dropped);
+            self.cannot_free_enough = false;
+            return Ok(early_drops);
         }
-        let mut lanes = self.lanes_with_retention(oldest)?;
+        let mut lanes = self.lanes_with_retention(oldest_event_cache)?;
         while bytes < target_bytes
-            && let Some(Reverse((received, lane, start, shard))) = lanes.pop()
+            && let Some(Reverse((received_at, lane, start, shard))) = lanes.pop()
         {
-            let mirrored = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
-            let Some((before, last)) = self.next_chunk(lane, start, mirrored)? else { continue };
+            let mirrored_seq = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
+            let Some((new_start, last)) = self.next_chunk(lane, start, mirrored_seq)? else { continue };
             // Use the current time if the frame's header is unreadable, because a damaged frame is deleted too.
-            let newest =
+            let last_received_at =
                 self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
-            let trimmed = drop_before(&self.reader, lane, before, now)?;
+            let trimmed = drop_before(&self.reader, lane, new_start, now)?;
             (bytes, events) = (bytes + trimmed.bytes, events + trimmed.events);
-            dropped.push(EarlyDrop {
+            early_drops.push(EarlyDrop {
                 lane,
-                first: start,
-                next: before,
-                oldest: received,
-                newest,
+                start_offset: start,
+                end_offset: new_start,
+                first_received_at: received_at,
+                last_received_at,
                 bytes: trimmed.bytes,
             });
-            if let Some(received) = oldest.received_at(&self.reader, lane, before)? {
-                lanes.push(Reverse((received, lane, before, shard)));
+            if let Some(received_at) = oldest_event_cache.received_at(&self.reader, lane, new_start)? {
+                lanes.push(Reverse((received_at, lane, new_start, shard)));
             }
         }
         if events > 0 {
@@ -172,33 +172,33 @@ impl DiskPressure {
                 "the disk is nearly full: deleted the oldest events before their retention expired"
             );
         }
-        let was_stuck = std::mem::replace(&mut self.is_stuck, bytes < target_bytes);
-        if self.is_stuck && !was_stuck {
+        let was_stuck = std::mem::replace(&mut self.cannot_free_enough, bytes < target_bytes);
+        if self.cannot_free_enough && !was_stuck {
             tracing::warn!(
                 missing = target_bytes - bytes,
                 "the disk is nearly full, and no more events can be deleted early. Each remaining event \
                  either has no retention limit or is not yet mirrored to other regions"
             );
         }
-        Ok(dropped)
+        Ok(early_drops)
     }
 
     /// Returns the lanes of streams with a retention limit, oldest events first. Empty if together they are too small
     /// to free any space.
-    fn lanes_with_retention(&self, oldest: &mut OldestEventCache) -> Result<OldestFirst, IndexError> {
-        let (mut lanes, mut live_bytes) = (OldestFirst::new(), 0);
+    fn lanes_with_retention(&self, oldest_event_cache: &mut OldestEventCache) -> Result<LanesByAgeHeap, IndexError> {
+        let (mut lanes, mut live_bytes) = (LanesByAgeHeap::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {
-            let retention = if state.start < state.end { (self.retention_of)(lane.stream) } else { None };
+            let retention = if state.start < state.end { (self.retention_lookup)(lane.stream) } else { None };
             if retention
                 .is_some_and(|retention| retention.max_age.is_some() || retention.retained_bytes.is_some())
-                && let Some(received) = oldest.received_at(&self.reader, lane, state.start)?
+                && let Some(received_at) = oldest_event_cache.received_at(&self.reader, lane, state.start)?
             {
                 live_bytes += state.bytes.saturating_sub(state.dropped_bytes);
-                lanes.push(Reverse((received, lane, state.start, state.shard)));
+                lanes.push(Reverse((received_at, lane, state.start, state.shard)));
             }
         }
         let frees_space = live_bytes >= self.live_bytes / MIN_DEAD_DIVISOR;
-        Ok(if frees_space { lanes } else { OldestFirst::new() })
+        Ok(if frees_space { lanes } else { LanesByAgeHeap::new() })
     }
 
     /// Returns a lane's start offset after deleting one chunk of mirrored frames, and the seq of the chunk's last
@@ -207,33 +207,33 @@ impl DiskPressure {
         &self,
         lane: Lane,
         start: Offset,
-        mirrored: Seq,
+        mirrored_seq: Seq,
     ) -> Result<Option<(Offset, Seq)>, IndexError> {
         let max_bytes = self.writer.file_bytes() / CHUNKS_PER_FILE;
-        let (mut before, mut bytes) = (None, 0);
+        let (mut chunk_end, mut bytes) = (None, 0);
         for frame in self.reader.index().read_lane(lane, start, MAX_CHUNK_FRAMES)? {
-            if frame.seq > mirrored || bytes >= max_bytes {
+            if frame.seq > mirrored_seq || bytes >= max_bytes {
                 break;
             }
-            (before, bytes) = (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.location.len));
+            (chunk_end, bytes) = (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.location.len));
         }
-        Ok(before)
+        Ok(chunk_end)
     }
 }
 
 /// Min-heap of lanes by the receive time of their first event, with each lane's start offset and shard.
-type OldestFirst = BinaryHeap<Reverse<(Timestamp, Lane, Offset, ShardId)>>;
+type LanesByAgeHeap = BinaryHeap<Reverse<(Timestamp, Lane, Offset, ShardId)>>;
 
 /// Returns `value * numerator / denominator`, capped at `value`.
-fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
+fn scale_down(value: u64, numerator: u64, denominator: u64) -> u64 {
     let scaled = u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1));
     if numerator < denominator { u64::try_from(scaled).unwrap_or(value) } else { value }
 }
 
 /// Returns the free space to maintain: twice the bytes written since the last pass, because deleted data frees its
 /// space only by the next pass.
-fn required_headroom(file_bytes: u64, recent_bytes: u64, stored: u64) -> u64 {
-    recent_bytes.saturating_mul(2).min(stored / MAX_HEADROOM_DIVISOR).max(MIN_HEADROOM_FILES * file_bytes)
+fn required_headroom(file_bytes: u64, recent_bytes: u64, stored_bytes: u64) -> u64 {
+    recent_bytes.saturating_mul(2).min(stored_bytes / MAX_HEADROOM_DIVISOR).max(MIN_HEADROOM_FILES * file_bytes)
 }
 
 #[cfg(test)]
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn scale_never_exceeds_the_value() {
-        assert_eq!((scale(60, 1, 3), scale(60, 3, 1), scale(60, 0, 0)), (20, 60, 60));
-        assert_eq!(scale(u64::MAX, u64::MAX - 1, u64::MAX), u64::MAX - 1);
+        assert_eq!((scale_down(60, 1, 3), scale_down(60, 3, 1), scale_down(60, 0, 0)), (20, 60, 60));
+        assert_eq!(scale_down(u64::MAX, u64::MAX - 1, u64::MAX), u64::MAX - 1);
     }
 }

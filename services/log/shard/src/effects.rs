@@ -8,14 +8,14 @@ use meridian_types::Timestamp;
 /// Returns the index updates for `frame`, which is stored at the given location.
 pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     let header = frame.header;
-    let kept_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
+    let state_rows_payload = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
     let base_effects = FrameEffects {
         header,
         location,
         producer: None,
         transaction: None,
         max_timestamp: Timestamp(0),
-        state_rows: kept_rows,
+        state_rows: state_rows_payload,
     };
     if header.kind != FrameKind::Events {
         return base_effects;
@@ -24,18 +24,18 @@ pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     // because it still occupies its offsets.
     let Ok(view) = BatchView::new(&frame.payload) else { return base_effects };
     let producer =
-        Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(|first| {
+        Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(|first_sequence| {
             ProducerBatch {
                 id: view.producer_id(),
                 epoch: view.producer_epoch(),
-                first_sequence: first.get(),
-                last_sequence: first.plus(header.events.saturating_sub(1)).get(),
+                first_sequence: first_sequence.get(),
+                last_sequence: first_sequence.plus(header.events.saturating_sub(1)).get(),
             }
         });
     let max_timestamp = Timestamp(u64::try_from(view.max_timestamp()).unwrap_or(0));
     let transaction = match Marker::from_batch(&view) {
-        Some(Marker { producer, number, is_committed, .. }) => {
-            Some(TransactionStep::End { producer, number, is_committed })
+        Some(Marker { producer, transaction_number, is_committed, .. }) => {
+            Some(TransactionStep::End { producer, number: transaction_number, is_committed })
         }
         None => view
             .is_transactional()

@@ -98,7 +98,7 @@ impl ShardHandle {
     ///
     /// # Errors
     /// [`PublishError`] if this node is not the leader, or is stopping.
-    pub async fn read(&self) -> Result<Seq, PublishError> {
+    pub async fn read_committed_mark(&self) -> Result<Seq, PublishError> {
         let (reply, response) = oneshot::channel();
         self.requests.send(Request::Read(reply)).await.map_err(|_| PublishError::Stopped)?;
         response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
@@ -155,11 +155,11 @@ impl ShardHandle {
 
     /// Returns the number of damaged applied frames on this node, and the number repaired since startup.
     pub fn quarantine_counts(&self) -> (u64, u64) {
-        self.quarantine.counts(self.id)
+        self.quarantine.damaged_and_repaired_counts(self.id)
     }
 
     /// Subscribes to changes in the shard's progress.
-    pub fn watch(&self) -> watch::Receiver<Progress> {
+    pub fn watch_progress(&self) -> watch::Receiver<Progress> {
         self.progress.clone()
     }
 }

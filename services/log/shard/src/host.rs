@@ -23,7 +23,7 @@ use crate::disk_pressure::DiskFullPolicy;
 use crate::task::{PartitionCounts, PendingFrame, ShardTask};
 use crate::{
     OpenPlan, Peers, Placement, Reader, Recovery, RepairError, Replica, RetentionLookup, ShardHandle,
-    ShardKind, TailCache, Totals, VerifiedFrames, frame_effects, tail,
+    ShardKind, TailCache, ShardTotals, VerifiedFrames, frame_effects, tail,
 };
 
 /// How long `close` waits for the shard tasks to finish.
@@ -43,15 +43,15 @@ pub struct HostConfig {
     /// This node's region and its current incarnation.
     pub local_origin: Origin,
     /// Number of shards of the local origin.
-    pub shards: u16,
+    pub shard_count: u16,
     /// Bytes of recent frames cached in memory, across all shards.
-    pub tail_bytes: usize,
+    pub tail_cache_bytes: usize,
     /// Number of idempotent producers cached in memory for each shard.
     pub producer_cache_size: usize,
     /// Maximum interval between index flushes, which bounds the replay after a restart.
     pub flush_interval: Duration,
     /// Idle time after which a shard writes its applied mark to the volume, so that the mark survives a crash.
-    pub mark_delay: Duration,
+    pub applied_mark_delay: Duration,
 }
 
 /// Disk usage of a node's volume.
@@ -90,7 +90,7 @@ struct Shared {
     clock: Arc<dyn Clock>,
     placement: Arc<dyn Placement>,
     peers: Arc<dyn Peers>,
-    partitions: PartitionCounts,
+    partition_counts: PartitionCounts,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     traces: MaybeTraces,
     reader: Reader,
@@ -102,13 +102,13 @@ pub struct ShardHost {
     shared: Shared,
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
-    promises: BTreeMap<ShardId, LeaderEpoch>,
+    promised_epochs: BTreeMap<ShardId, LeaderEpoch>,
     /// Whether the volume has a damaged area with unknown contents. If so, even a shard with no recovered data may have
     /// lost frames there.
     has_hidden_damage: bool,
     /// Whether the host is closed, so that a shard requested afterwards is not reopened as an empty one. Changed only
     /// while `shards` is locked.
-    closed: AtomicBool,
+    is_closed: AtomicBool,
     cleanup_trigger: tokio::sync::Notify,
 }
 
@@ -130,13 +130,13 @@ impl ShardHost {
         clock: Arc<dyn Clock>,
         placement: Arc<dyn Placement>,
         peers: Arc<dyn Peers>,
-        partitions: PartitionCounts,
+        partition_counts: PartitionCounts,
         recovered: Recovered,
         on_fatal: Arc<dyn Fn(String) + Send + Sync>,
         traces: MaybeTraces,
     ) -> Result<Self, OpenError> {
         let reader = Reader::new(index.clone(), volume.clone());
-        let tails = TailCache::new(config.tail_bytes);
+        let tails = TailCache::new(config.tail_cache_bytes);
         let shared = Shared {
             config,
             index,
@@ -145,21 +145,21 @@ impl ShardHost {
             clock,
             placement,
             peers,
-            partitions,
+            partition_counts,
             on_fatal,
             traces,
             reader,
             tails,
         };
-        let promises = recovered.promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
+        let promised_epochs = recovered.promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
         let has_hidden_damage = recovered.has_hidden_entries;
         let host = Self {
             shared,
             shards: Mutex::default(),
             tasks: Mutex::default(),
-            promises,
+            promised_epochs,
             has_hidden_damage,
-            closed: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
             cleanup_trigger: tokio::sync::Notify::new(),
         };
 
@@ -168,23 +168,23 @@ impl ShardHost {
             lanes.entry(state.shard).or_default().add(lane, &state);
         }
         let local_shards =
-            (0..config.shards).map(|no| ShardId { origin: config.local_origin, no: ShardNo(no) });
-        let indexed = host.shared.index.shards()?;
+            (0..config.shard_count).map(|no| ShardId { origin: config.local_origin, no: ShardNo(no) });
+        let indexed_shards = host.shared.index.applied_marks()?;
         let mut recovered_shards = recovered.shards;
         let ids: std::collections::BTreeSet<ShardId> = local_shards
             .chain(recovered_shards.keys().copied())
-            .chain(indexed.iter().map(|&(shard, _)| shard))
-            .chain(host.promises.keys().copied())
+            .chain(indexed_shards.iter().map(|&(shard, _)| shard))
+            .chain(host.promised_epochs.keys().copied())
             .collect();
         for id in ids {
             let handle =
-                host.start(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
+                host.start_shard(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
             host.shards.lock().insert(id, handle);
         }
         Ok(host)
     }
 
-    fn start(
+    fn start_shard(
         &self,
         shard: ShardId,
         lanes: LaneSummary,
@@ -192,11 +192,11 @@ impl ShardHost {
     ) -> Result<ShardHandle, OpenError> {
         let Shared { config, index, volume, .. } = &self.shared;
         let kind = if shard.origin == config.local_origin { ShardKind::Origin } else { ShardKind::Mirror };
-        let applied = index.applied(shard)?;
-        let promised = self.promises.get(&shard).copied().unwrap_or_default();
+        let applied = index.applied_mark(shard)?;
+        let promised_epoch = self.promised_epochs.get(&shard).copied().unwrap_or_default();
         let recover_replica = |lanes: &LaneSummary| -> Result<Replica, OpenError> {
             let recovery =
-                Recovery { applied: index.applied(shard)?, lanes: lanes.next_offsets.clone(), promised };
+                Recovery { applied: index.applied_mark(shard)?, next_offsets: lanes.next_offsets.clone(), promised_epoch };
             Ok(Replica::recover(
                 shard,
                 config.local_node,
@@ -212,13 +212,13 @@ impl ShardHost {
         let mut unapplied: VecDeque<PendingFrame> = VecDeque::new();
         let applied_seq = applied.map_or(Seq::ZERO, |mark| mark.seq);
         if let Some(recovered_shard) = &recovered_shard {
-            self.shared.reader.relocate(shard, &recovered_shard.moved)?;
+            self.shared.reader.relocate(shard, &recovered_shard.moved_frames)?;
         }
-        let is_past_incarnation = OpenPlan::is_past_incarnation(shard, config.local_origin, promised);
+        let is_past_incarnation = OpenPlan::is_past_incarnation(shard, config.local_origin, promised_epoch);
         let mut plan =
             OpenPlan::new(recovered_shard.as_ref(), applied_seq, self.has_hidden_damage, is_past_incarnation);
-        for (seq, place) in std::mem::take(&mut plan.replay) {
-            let frame = match volume.read_expecting(place, shard, seq) {
+        for (seq, location) in std::mem::take(&mut plan.frames_to_replay) {
+            let frame = match volume.read_expecting(location, shard, seq) {
                 Ok(frame) => frame,
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a stored frame");
@@ -229,26 +229,26 @@ impl ShardHost {
             if frame.header.kind == FrameKind::Checkpoint {
                 // Apply the earlier frames first. This is safe because a checkpoint is written only after all of them
                 // were applied.
-                let before: Vec<FrameEffects> = unapplied.drain(..).map(|frame| frame.effects).collect();
-                index.apply(shard, &before)?;
-                let run = DroppedRun::from_checkpoint(&frame)
+                let earlier_effects: Vec<FrameEffects> = unapplied.drain(..).map(|frame| frame.effects).collect();
+                index.apply(shard, &earlier_effects)?;
+                let dropped_run = DroppedRun::from_checkpoint(&frame)
                     .map_err(|reason| OpenError::Checkpoint(shard, seq, reason))?;
-                index.skip(shard, &run, place)?;
+                index.skip_dropped_run(shard, &dropped_run, location)?;
                 lanes = LaneSummary::from_index(shard, index)?;
                 replica = recover_replica(&lanes)?;
                 tail = self.shared.tails.new_tail();
                 continue;
             }
-            let effects = frame_effects(&frame, place);
+            let effects = frame_effects(&frame, location);
             if let Err(violation) = replica.replay(&frame) {
                 tracing::error!(%shard, %seq, %violation, "a frame does not follow the previous frame");
                 plan.mark_broken_at(seq);
                 break;
             }
-            unapplied.push_back(PendingFrame { effects, flushed: true, traced: None });
-            tail.append(tail::UnappliedFrame::OnDisk(seq, place));
+            unapplied.push_back(PendingFrame { effects, is_flushed: true, traced: None });
+            tail.append(tail::UnappliedFrame::OnDisk(seq, location));
         }
-        if let Some(damage) = plan.reason {
+        if let Some(damage) = plan.damage_reason {
             tracing::error!(%shard, applied = %applied_seq, unsure_from = plan.doubt_from.map(|seq| seq.0), damage, "this node's log for the shard is damaged");
         }
         if let Some(from) = plan.discard_from {
@@ -261,7 +261,7 @@ impl ShardHost {
             replica.set_doubt(from);
         }
 
-        for range in plan.damaged.iter() {
+        for range in plan.damaged_seqs.iter() {
             self.shared.reader.quarantine().add(shard, range);
         }
         self.shared.reader.add_tail(shard, tail.clone());
@@ -274,17 +274,17 @@ impl ShardHost {
             clock: self.shared.clock.clone(),
             placement: self.shared.placement.clone(),
             peers: self.shared.peers.clone(),
-            partitions: self.shared.partitions.clone(),
+            partition_counts: self.shared.partition_counts.clone(),
             reader: self.shared.reader.clone(),
             on_fatal: self.shared.on_fatal.clone(),
             traces: self.shared.traces.clone(),
             tail,
             unapplied,
             totals: lanes.totals,
-            mark_delay: config.mark_delay,
+            applied_mark_delay: config.applied_mark_delay,
             recovered_applied: recovered_shard
                 .as_ref()
-                .map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied),
+                .map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq),
         };
         let (handle, join_handle) = task.spawn();
         self.tasks.lock().push(join_handle);
@@ -316,17 +316,17 @@ impl ShardHost {
         if let Some(handle) = shards.get(&shard) {
             return Ok(handle.clone());
         }
-        if self.closed.load(Ordering::Relaxed) {
+        if self.is_closed.load(Ordering::Relaxed) {
             return Err(OpenError::Closed);
         }
-        let handle = self.start(shard, LaneSummary::default(), None)?;
+        let handle = self.start_shard(shard, LaneSummary::default(), None)?;
         shards.insert(shard, handle.clone());
         Ok(handle)
     }
 
     /// Returns the ID of the shard that stores the local origin's lane of a partition.
     pub fn local_shard_id(&self, stream: StreamId, partition: Partition) -> ShardId {
-        let no = meridian_types::shard_of(stream, partition, self.shared.config.shards);
+        let no = meridian_types::shard_of(stream, partition, self.shared.config.shard_count);
         ShardId { origin: self.shared.config.local_origin, no }
     }
 
@@ -336,10 +336,10 @@ impl ShardHost {
     }
 
     /// Returns all open shards, sorted by ID.
-    pub fn all(&self) -> Vec<ShardHandle> {
-        let mut all: Vec<ShardHandle> = self.shards.lock().values().cloned().collect();
-        all.sort_by_key(|handle| handle.id);
-        all
+    pub fn all_shards(&self) -> Vec<ShardHandle> {
+        let mut handles: Vec<ShardHandle> = self.shards.lock().values().cloned().collect();
+        handles.sort_by_key(|handle| handle.id);
+        handles
     }
 
     pub fn local_node(&self) -> NodeId {
@@ -397,23 +397,23 @@ impl ShardHost {
         let mut ticks = tokio::time::interval(flush_interval.min(FLUSH_POLL_INTERVAL));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let replay_points = self.shared.writer.replay_points();
-        let (mut last_applied, mut last_flush, mut pending_after_flush) = (Seq::ZERO.0, Instant::now(), 0);
+        let (mut last_applied_total, mut last_flush, mut pending_after_flush) = (Seq::ZERO.0, Instant::now(), 0);
         loop {
             ticks.tick().await;
             // Count only files added since the last flush. The files that it left pending have unapplied frames, and
             // would otherwise trigger flushes continuously.
-            let pending = replay_points.pending_count();
-            pending_after_flush = pending.min(pending_after_flush);
-            if last_flush.elapsed() < flush_interval && pending < pending_after_flush + FILES_PER_FLUSH {
+            let pending_files = replay_points.pending_count();
+            pending_after_flush = pending_files.min(pending_after_flush);
+            if last_flush.elapsed() < flush_interval && pending_files < pending_after_flush + FILES_PER_FLUSH {
                 continue;
             }
             last_flush = Instant::now();
             self.shared.volume.evict_idle_spans();
-            let applied: u64 = self.all().iter().map(|shard| shard.progress().applied.0).sum();
-            if applied == last_applied {
+            let applied_total: u64 = self.all_shards().iter().map(|shard| shard.progress().applied.0).sum();
+            if applied_total == last_applied_total {
                 continue;
             }
-            last_applied = applied;
+            last_applied_total = applied_total;
             self.flush_index().await;
             pending_after_flush = replay_points.pending_count();
         }
@@ -424,12 +424,12 @@ impl ShardHost {
     pub async fn run_cleaner(
         &self,
         config: CleanerConfig,
-        retention_of: RetentionLookup,
-        when_full: DiskFullPolicy,
+        retention_lookup: RetentionLookup,
+        disk_full_policy: DiskFullPolicy,
         on_report: impl Fn(crate::CleanupReport),
     ) {
         let (reader, writer) = (self.shared.reader.clone(), self.shared.writer.clone());
-        let cleaner = Arc::new(Mutex::new(Cleaner::new(config, reader, writer, retention_of, when_full)));
+        let cleaner = Arc::new(Mutex::new(Cleaner::new(config, reader, writer, retention_lookup, disk_full_policy)));
         let mut scan_delay = config.interval;
         loop {
             let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;
@@ -460,22 +460,22 @@ impl ShardHost {
         on_report: impl Fn(crate::CleanupReport),
     ) -> Result<(), CompactionError> {
         let (clock, start) = (self.shared.clock.clone(), Instant::now());
-        let (report, due) = run_blocking(cleaner, move |cleaner| cleaner.trim_all(&*clock)).await?;
+        let (report, due_files) = run_blocking(cleaner, move |cleaner| cleaner.trim_all(&*clock)).await?;
         on_report(report);
         *scan_delay = cleaner.lock().next_scan_delay(start.elapsed());
-        if due.is_empty() && !cleaner.lock().should_release() {
+        if due_files.is_empty() && !cleaner.lock().should_release() {
             return Ok(());
         }
         // Frames must be durably applied before their file is compacted.
         self.flush_index().await;
         let start = Instant::now();
-        for file in due {
+        for file in due_files {
             // Stop compacting when the next retention scan is due. The remaining files are compacted in a later pass.
             if start.elapsed() > config.interval {
                 break;
             }
             match run_blocking(cleaner, move |cleaner| cleaner.compact(file)).await {
-                Ok(compacted) => on_report(compacted),
+                Ok(compaction_report) => on_report(compaction_report),
                 Err(error @ CompactionError::Index(_)) => return Err(error),
                 // A failure in one file does not stop the compaction of the others.
                 Err(error) => tracing::warn!(file, %error, "failed to reclaim space in a volume file"),
@@ -485,17 +485,17 @@ impl ShardHost {
             return Ok(());
         }
         self.flush_index().await;
-        let released = run_blocking(cleaner, |cleaner| Ok(cleaner.release())).await?;
+        let released_files = run_blocking(cleaner, |cleaner| Ok(cleaner.release_compacted_files())).await?;
         // Flush again, so that the next recovery starts after the released files.
         self.flush_index().await;
-        tokio::time::sleep(config.grace).await;
-        run_blocking(cleaner, move |cleaner| Ok(cleaner.remove(&released)?)).await
+        tokio::time::sleep(config.removal_grace_period).await;
+        run_blocking(cleaner, move |cleaner| Ok(cleaner.remove_files(&released_files)?)).await
     }
 
     /// Flushes the index and waits for the flush to complete.
     pub async fn flush_index(&self) {
         let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
-        let is_damaged = !self.shared.reader.quarantine().first_per_shard().is_empty();
+        let is_damaged = !self.shared.reader.quarantine().first_damaged_per_shard().is_empty();
         let flush = move || {
             writer.with_free_space(|| {
                 writer.replay_points().save_to(&index, is_damaged).and_then(|()| index.flush())
@@ -512,14 +512,14 @@ impl ShardHost {
     pub async fn close(&self) {
         {
             let mut shards = self.shards.lock();
-            self.closed.store(true, Ordering::Relaxed);
+            self.is_closed.store(true, Ordering::Relaxed);
             shards.clear();
         }
         let tasks = std::mem::take(&mut *self.tasks.lock());
         // Wait only briefly, because a `ShardHandle` that is still in use keeps its task alive. That is harmless when
         // the process is exiting.
-        let all = futures::future::join_all(tasks);
-        if tokio::time::timeout(CLOSE_TIMEOUT, all).await.is_err() {
+        let all_tasks = futures::future::join_all(tasks);
+        if tokio::time::timeout(CLOSE_TIMEOUT, all_tasks).await.is_err() {
             tracing::debug!("some shard tasks are still in use");
         }
         self.flush_index().await;
@@ -541,7 +541,7 @@ async fn run_blocking<T: Default + Send + 'static>(
 #[derive(Default)]
 struct LaneSummary {
     next_offsets: BTreeMap<(StreamId, Partition), Offset>,
-    totals: Totals,
+    totals: ShardTotals,
 }
 
 impl LaneSummary {

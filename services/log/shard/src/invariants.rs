@@ -14,13 +14,13 @@ pub(crate) fn local_quorum_seq(appended: Seq, flushed: Seq) -> Seq {
 }
 
 /// A leader commits no frame of an earlier epoch until a majority has flushed the first frame of its own epoch.
-pub(crate) fn may_commit(majority_flushed: Seq, first: Seq) -> bool {
-    majority_flushed >= first || mutant::is(Mutant::OldEpochCounts)
+pub(crate) fn may_commit(majority_flushed: Seq, epoch_first_seq: Seq) -> bool {
+    majority_flushed >= epoch_first_seq || mutant::is(Mutant::OldEpochCounts)
 }
 
 /// A follower truncates everything after the last frame that it has in common with its leader.
-pub(crate) fn must_truncate(end: Seq, common: Seq) -> bool {
-    common < end && !mutant::is(Mutant::NoTruncation)
+pub(crate) fn must_truncate(log_end: Seq, last_common_seq: Seq) -> bool {
+    last_common_seq < log_end && !mutant::is(Mutant::NoTruncation)
 }
 
 /// A follower keeps a stored frame only if it matches the leader's.
@@ -29,22 +29,22 @@ pub(crate) fn may_keep_frame(matches_leader: bool) -> bool {
 }
 
 /// A retried batch is acknowledged only once the original batch has committed.
-pub(crate) fn may_acknowledge_duplicate(original: Seq, committed: Seq) -> bool {
-    original <= committed || mutant::is(Mutant::DuplicateEarly)
+pub(crate) fn may_acknowledge_duplicate(original_seq: Seq, committed: Seq) -> bool {
+    original_seq <= committed || mutant::is(Mutant::DuplicateEarly)
 }
 
 /// A frame is rejected if its predecessor is missing.
-pub(crate) fn reject_hole(rejection: Result<(), ReplicationError>) -> Result<(), ReplicationError> {
+pub(crate) fn reject_seq_gap(rejection: Result<(), ReplicationError>) -> Result<(), ReplicationError> {
     if mutant::is(Mutant::ResumeTooFar) { Ok(()) } else { rejection }
 }
 
 /// A frame is applied only after it is flushed locally. Otherwise a power loss could leave an index that points past
 /// the end of the volume.
-pub(crate) fn applicable(committed: Seq, flushed: Seq) -> Seq {
+pub(crate) fn last_applicable_seq(committed: Seq, flushed: Seq) -> Seq {
     if mutant::is(Mutant::AppliedPastFlushed) { committed } else { committed.min(flushed) }
 }
 
 /// A log's HLC always increases, even if the leader's clock goes back.
-pub(crate) fn next_hlc(last: Hlc, now: Timestamp) -> Hlc {
-    if mutant::is(Mutant::HlcGoesBack) { Hlc::ZERO.tick(now) } else { last.tick(now) }
+pub(crate) fn next_hlc(last_hlc: Hlc, now: Timestamp) -> Hlc {
+    if mutant::is(Mutant::HlcGoesBack) { Hlc::ZERO.tick(now) } else { last_hlc.tick(now) }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use meridian_batch::Producer;
-use meridian_storage::{Chain, DroppedRun, Frame, Promise};
+use meridian_storage::{ChainHash, DroppedRun, Frame, Promise};
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, NodeId, Offset, Partition, ProducerEpoch, Seq, StreamId, TenantId,
 };
@@ -25,7 +25,7 @@ pub struct Publish {
     /// A RecordBatch v2 that passed `meridian_batch::validate`.
     pub batch: Bytes,
     /// Number of events in the batch.
-    pub events: u32,
+    pub event_count: u32,
     /// The idempotent producer named in the batch's header, if any.
     pub producer: Option<Producer>,
     /// How the partition was derived from the event keys. `None` if it was not chosen by key.
@@ -79,7 +79,7 @@ pub struct Election {
     /// The leader's start count when it was elected. If the node restarts, it may not lead in this epoch.
     pub boot: Boot,
     /// The replica set for this epoch.
-    pub set: ReplicaSet,
+    pub replica_set: ReplicaSet,
 }
 
 /// An input to the replica's state machine.
@@ -141,7 +141,7 @@ pub enum Input {
     Flushed {
         seq: Seq,
         /// The frame's chain hash, used to ignore the report if the frame has since been truncated and replaced.
-        chain: Chain,
+        chain: ChainHash,
     },
     /// The index has applied all frames up to this seq.
     Applied(Seq),
@@ -161,7 +161,7 @@ pub struct Ack {
     /// The frame's HLC timestamp.
     pub hlc: Hlc,
     /// Whether the batch was already stored.
-    pub duplicate: bool,
+    pub is_duplicate: bool,
 }
 
 /// The reason why a publish was not assigned an offset.
@@ -200,7 +200,7 @@ pub enum Rejection {
         /// The stream's current partition count.
         partitions: u32,
         /// Whether the batch is its producer's next one in this partition.
-        is_next: bool,
+        is_next_in_sequence: bool,
     },
     /// Part of the log is damaged on this node and the shard has no leader, so nothing can be appended.
     #[error("part of this shard's log is damaged on this node; appends are rejected until it is repaired")]

@@ -15,8 +15,8 @@ pub(crate) struct OldestEventCache(HashMap<Lane, (Offset, Timestamp)>);
 
 impl OldestEventCache {
     /// Returns the cached receive time, if the lane still begins at `start`.
-    pub fn cached(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
-        self.0.get(&lane).filter(|(first, _)| *first == start).map(|(_, received)| *received)
+    pub fn cached_receive_time(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
+        self.0.get(&lane).filter(|(cached_start, _)| *cached_start == start).map(|(_, received_at)| *received_at)
     }
 
     /// Returns when the event at `start` was received. `None` if the lane is empty, or its first frame is damaged and
@@ -27,16 +27,16 @@ impl OldestEventCache {
         lane: Lane,
         start: Offset,
     ) -> Result<Option<Timestamp>, IndexError> {
-        if let cached @ Some(_) = self.cached(lane, start) {
+        if let cached @ Some(_) = self.cached_receive_time(lane, start) {
             return Ok(cached);
         }
-        let first = reader.index().read_lane(lane, start, 1)?.pop();
-        let header = first.and_then(|frame| reader.header(frame.shard, frame.seq).ok().flatten());
-        let received = header.map(|header| header.hlc.time());
-        if let Some(received) = received {
-            self.0.insert(lane, (start, received));
+        let first_frame = reader.index().read_lane(lane, start, 1)?.pop();
+        let header = first_frame.and_then(|frame| reader.header(frame.shard, frame.seq).ok().flatten());
+        let received_at = header.map(|header| header.hlc.time());
+        if let Some(received_at) = received_at {
+            self.0.insert(lane, (start, received_at));
         }
-        Ok(received)
+        Ok(received_at)
     }
 }
 
@@ -44,12 +44,12 @@ impl OldestEventCache {
 pub(crate) fn drop_before(
     reader: &Reader,
     lane: Lane,
-    before: Offset,
+    new_start: Offset,
     now: Timestamp,
 ) -> Result<TrimResult, IndexError> {
     let mut total = TrimResult::default();
     loop {
-        let TrimResult { events, bytes, has_more } = reader.index().trim(lane, before, now)?;
+        let TrimResult { events, bytes, has_more } = reader.index().trim(lane, new_start, now)?;
         total.events += events;
         total.bytes += bytes;
         if !has_more {

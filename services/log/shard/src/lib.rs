@@ -60,12 +60,12 @@ pub use io::{
 pub use marks::Marks;
 pub use message::{LogPoint, Message};
 pub use open_plan::OpenPlan;
-pub use past_producers::past_producer;
+pub use past_producers::find_past_producer;
 pub use peers::{NoPeers, Peers};
 pub use pending_requests::{PublishError, Reply};
 pub use placement::{GroupPlacement, Placement, SoleReplica};
 pub use producers::{ProducerCache, SequenceCheck};
-pub use progress::{Progress, Totals};
+pub use progress::{Progress, ShardTotals};
 pub use quarantine::Quarantine;
 pub use read::{LaneFrames, ReadError, Reader};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};

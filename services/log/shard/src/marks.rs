@@ -22,16 +22,16 @@ pub struct Marks {
 impl Marks {
     /// Returns the last frame that may be applied. It must be flushed locally, or a power loss could leave an index
     /// that points past the end of the volume.
-    pub fn applicable(&self) -> Seq {
-        invariants::applicable(self.committed, self.flushed)
+    pub fn last_applicable_seq(&self) -> Seq {
+        invariants::last_applicable_seq(self.committed, self.flushed)
     }
 
     /// Checks the order of the marks. A violation is a bug, and ends the process before anything is acknowledged.
     ///
     /// # Panics
     /// Panics if the marks are out of order.
-    pub fn check(&self) {
-        assert!(self.applied <= self.applicable(), "applied ≤ min(committed, flushed): {self:?}");
+    pub fn assert_ordered(&self) {
+        assert!(self.applied <= self.last_applicable_seq(), "applied ≤ min(committed, flushed): {self:?}");
         assert!(
             self.committed.max(self.flushed) <= self.appended,
             "max(committed, flushed) ≤ appended: {self:?}"

@@ -3,7 +3,7 @@
 //! Each message is valid only in the leader epoch that it carries. The protocol tolerates reordered, duplicated and
 //! lost messages.
 
-use meridian_storage::{Chain, Frame};
+use meridian_storage::{ChainHash, Frame};
 use meridian_types::{LeaderEpoch, LogEnd, LogEpoch, Seq, SetVersion};
 
 /// Identifies a frame in a log's history. Two logs that contain the same point agree on everything before it.
@@ -14,15 +14,15 @@ pub struct LogPoint {
     /// The frame's log epoch.
     pub epoch: LogEpoch,
     /// The frame's chain hash.
-    pub chain: Chain,
+    pub chain_hash: ChainHash,
 }
 
 impl LogPoint {
     /// The point before the first frame of every log.
-    pub const START: Self = Self { seq: Seq::ZERO, epoch: LogEpoch(0), chain: Chain::GENESIS };
+    pub const START: Self = Self { seq: Seq::ZERO, epoch: LogEpoch(0), chain_hash: ChainHash::GENESIS };
 
     /// Returns the epoch and seq, which elections compare.
-    pub fn end(self) -> LogEnd {
+    pub fn to_log_end(self) -> LogEnd {
         LogEnd { epoch: self.epoch, seq: self.seq }
     }
 }

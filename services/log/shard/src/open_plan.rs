@@ -10,18 +10,18 @@ use meridian_types::{Incarnation, LeaderEpoch, Origin, Seq, ShardId};
 #[derive(Debug, Default)]
 pub struct OpenPlan {
     /// Applied frames that are damaged. They are not served until they are repaired.
-    pub damaged: SeqRanges,
+    pub damaged_seqs: SeqRanges,
     /// The first seq from which frames may be missing or stale. See [`crate::Replica::set_doubt`].
     pub doubt_from: Option<Seq>,
     /// Whether damage may have destroyed the record of an election promise. See
     /// [`crate::Replica::set_promise_maybe_lost`].
     pub promise_maybe_lost: bool,
     /// The frames in the volume above the applied mark, in order.
-    pub replay: Vec<(Seq, FrameLocation)>,
+    pub frames_to_replay: Vec<(Seq, FrameLocation)>,
     /// The first seq to truncate from the volume.
     pub discard_from: Option<Seq>,
     /// A description of the damage, for log messages.
-    pub reason: Option<&'static str>,
+    pub damage_reason: Option<&'static str>,
 }
 
 impl OpenPlan {
@@ -39,7 +39,7 @@ impl OpenPlan {
         match recovered {
             Some(recovered) => plan.add_recovered(recovered, applied, is_past),
             None if applied > Seq::ZERO => {
-                plan.damaged.insert(Seq::ZERO.next()..=applied);
+                plan.damaged_seqs.insert(Seq::ZERO.next()..=applied);
                 plan.add_doubt(
                     applied.next(),
                     "the volume has no data for this shard, although the index lists the shard",
@@ -62,25 +62,25 @@ impl OpenPlan {
     /// The promised epoch shows this: a replica accepts frames only after a promise, and all frames accepted since the
     /// incarnation ended were committed.
     pub fn is_past_incarnation(shard: ShardId, local_origin: Origin, promised: LeaderEpoch) -> bool {
-        let next =
+        let next_incarnation =
             Origin { incarnation: Incarnation(shard.origin.incarnation.0.saturating_add(1)), ..shard.origin };
-        shard.origin.is_past(local_origin) && promised <= next.epochs_after()
+        shard.origin.is_past(local_origin) && promised <= next_incarnation.epochs_after()
     }
 
     fn add_recovered(&mut self, recovered: &RecoveredShard, applied: Seq, is_past: bool) {
-        let end = recovered.end;
-        for range in &recovered.missing {
-            self.damaged.insert(*range.start()..=applied.min(*range.end()));
+        let end = recovered.end_seq;
+        for range in &recovered.missing_seqs {
+            self.damaged_seqs.insert(*range.start()..=applied.min(*range.end()));
         }
         // Frames after a gap above the applied mark must not be applied, so put the log in doubt from the gap.
-        if let Some(range) = recovered.missing.iter().find(|range| *range.end() > applied) {
+        if let Some(range) = recovered.missing_seqs.iter().find(|range| *range.end() > applied) {
             let from = (*range.start()).max(applied.next());
             self.add_doubt(from, "the volume is damaged: frames of this shard are missing");
         }
         if end < applied {
-            self.damaged.insert(end.next()..=applied);
-            for (seq, _) in &recovered.moved {
-                self.damaged.remove(*seq..=*seq);
+            self.damaged_seqs.insert(end.next()..=applied);
+            for (seq, _) in &recovered.moved_frames {
+                self.damaged_seqs.remove(*seq..=*seq);
             }
             self.add_doubt(
                 applied.next(),
@@ -94,11 +94,11 @@ impl OpenPlan {
         }
         if recovered.promise_hidden {
             self.promise_maybe_lost = true;
-            self.reason.get_or_insert(
+            self.damage_reason.get_or_insert(
                 "the volume is damaged: this replica's election vote may be in the damaged part",
             );
         }
-        if let Some(from) = recovered.doubt {
+        if let Some(from) = recovered.doubt_from {
             self.add_doubt(
                 from,
                 "this replica has not caught up yet, and may have lost frames before the node last stopped",
@@ -108,12 +108,12 @@ impl OpenPlan {
             // Discard the frames above the applied mark, because they can no longer be proven committed and so must
             // not reach another region (invariant 4). Any that already did are mirrored back. Use the higher of the
             // volume's and the index's marks, because the index may lag.
-            let known_applied = recovered.applied.max(applied);
-            self.replay =
+            let known_applied = recovered.applied_seq.max(applied);
+            self.frames_to_replay =
                 recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= known_applied).collect();
             self.discard_from = (end > known_applied).then_some(known_applied.next());
         } else {
-            self.replay.clone_from(&recovered.frames);
+            self.frames_to_replay.clone_from(&recovered.frames);
         }
     }
 
@@ -126,8 +126,8 @@ impl OpenPlan {
     }
 
     fn add_doubt(&mut self, from: Seq, reason: &'static str) {
-        self.doubt_from = Some(self.doubt_from.map_or(from, |current| current.min(from)));
-        self.reason.get_or_insert(reason);
+        self.doubt_from = Some(self.doubt_from.map_or(from, |existing_from| existing_from.min(from)));
+        self.damage_reason.get_or_insert(reason);
     }
 }
 
@@ -136,38 +136,38 @@ mod tests {
     use super::*;
 
     fn recovered_shard(frames: std::ops::RangeInclusive<u64>) -> RecoveredShard {
-        let header = crate::tests_support::frame(*frames.end()).header;
-        let place = FrameLocation { file: 1, offset: 4096, len: 100 };
+        let header = crate::tests_support::tick_frame(*frames.end()).header;
+        let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
         RecoveredShard {
-            last: Some(header),
-            end: header.seq,
-            frames: frames.map(|seq| (Seq(seq), place)).collect(),
+            last_header: Some(header),
+            end_seq: header.seq,
+            frames: frames.map(|seq| (Seq(seq), location)).collect(),
             ..RecoveredShard::default()
         }
     }
 
     fn damaged_ranges(plan: &OpenPlan) -> Vec<(u64, u64)> {
-        plan.damaged.iter().map(|range| (range.start().0, range.end().0)).collect()
+        plan.damaged_seqs.iter().map(|range| (range.start().0, range.end().0)).collect()
     }
 
     #[test]
     fn quarantines_below_applied_mark_and_doubts_above() {
-        let missing = RecoveredShard { missing: vec![Seq(2)..=Seq(3)], ..recovered_shard(6..=9) };
-        let below = OpenPlan::new(Some(&missing), Seq(5), false, false);
-        assert_eq!((damaged_ranges(&below), below.doubt_from, below.replay.len()), (vec![(2, 3)], None, 4));
-        let missing = RecoveredShard { missing: vec![Seq(4)..=Seq(7)], ..recovered_shard(6..=9) };
-        let across = OpenPlan::new(Some(&missing), Seq(5), false, false);
-        assert_eq!((damaged_ranges(&across), across.doubt_from), (vec![(4, 5)], Some(Seq(6))));
+        let missing = RecoveredShard { missing_seqs: vec![Seq(2)..=Seq(3)], ..recovered_shard(6..=9) };
+        let plan_below_mark = OpenPlan::new(Some(&missing), Seq(5), false, false);
+        assert_eq!((damaged_ranges(&plan_below_mark), plan_below_mark.doubt_from, plan_below_mark.frames_to_replay.len()), (vec![(2, 3)], None, 4));
+        let missing = RecoveredShard { missing_seqs: vec![Seq(4)..=Seq(7)], ..recovered_shard(6..=9) };
+        let plan_across_mark = OpenPlan::new(Some(&missing), Seq(5), false, false);
+        assert_eq!((damaged_ranges(&plan_across_mark), plan_across_mark.doubt_from), (vec![(4, 5)], Some(Seq(6))));
     }
 
     #[test]
     fn doubt_starts_at_lowest_affected_seq() {
-        let both = RecoveredShard {
-            missing: vec![Seq(8)..=Seq(8)],
+        let missing_and_unsure = RecoveredShard {
+            missing_seqs: vec![Seq(8)..=Seq(8)],
             unsure_from: Some(Seq(4)),
             ..recovered_shard(4..=9)
         };
-        assert_eq!(OpenPlan::new(Some(&both), Seq(3), true, false).doubt_from, Some(Seq(4)));
+        assert_eq!(OpenPlan::new(Some(&missing_and_unsure), Seq(3), true, false).doubt_from, Some(Seq(4)));
     }
 
     #[test]
@@ -194,12 +194,12 @@ mod tests {
     #[test]
     fn hidden_damage_and_recorded_doubt_put_log_in_doubt() {
         let maybe_hidden =
-            RecoveredShard { unsure_from: Some(Seq(3)), doubt: Some(Seq(7)), ..recovered_shard(6..=9) };
+            RecoveredShard { unsure_from: Some(Seq(3)), doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
         assert_eq!(OpenPlan::new(Some(&maybe_hidden), Seq(5), true, false).doubt_from, Some(Seq(6)));
-        let doubt = RecoveredShard { doubt: Some(Seq(7)), ..recovered_shard(6..=9) };
+        let doubt = RecoveredShard { doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
         assert_eq!(OpenPlan::new(Some(&doubt), Seq(5), false, false).doubt_from, Some(Seq(7)));
-        let short = OpenPlan::new(Some(&recovered_shard(1..=3)), Seq(5), false, false);
-        assert_eq!((damaged_ranges(&short), short.doubt_from), (vec![(4, 5)], Some(Seq(6))));
+        let short_log = OpenPlan::new(Some(&recovered_shard(1..=3)), Seq(5), false, false);
+        assert_eq!((damaged_ranges(&short_log), short_log.doubt_from), (vec![(4, 5)], Some(Seq(6))));
         assert_eq!(OpenPlan::new(None, Seq::ZERO, true, false).doubt_from, Some(Seq(1)));
         assert_eq!(OpenPlan::new(None, Seq::ZERO, false, false).doubt_from, None);
         assert_eq!(damaged_ranges(&OpenPlan::new(None, Seq(4), false, false)), [(1, 4)]);
@@ -208,25 +208,25 @@ mod tests {
     /// A hidden frame was stored again and the log was truncated to it, so nothing after it can be missing.
     #[test]
     fn truncated_log_is_not_in_doubt() {
-        let place = FrameLocation { file: 1, offset: 4096, len: 100 };
-        let moved = RecoveredShard { end: Seq(1), moved: vec![(Seq(1), place)], ..RecoveredShard::default() };
+        let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
+        let moved = RecoveredShard { end_seq: Seq(1), moved_frames: vec![(Seq(1), location)], ..RecoveredShard::default() };
         assert_eq!(OpenPlan::new(Some(&moved), Seq(1), true, false).doubt_from, None);
-        let short = RecoveredShard { end: Seq::ZERO, ..moved };
-        assert_eq!(OpenPlan::new(Some(&short), Seq(1), true, false).doubt_from, Some(Seq(2)));
+        let short_log = RecoveredShard { end_seq: Seq::ZERO, ..moved };
+        assert_eq!(OpenPlan::new(Some(&short_log), Seq(1), true, false).doubt_from, Some(Seq(2)));
     }
 
     #[test]
     fn past_incarnation_keeps_only_applied_frames() {
-        let past = OpenPlan::new(Some(&recovered_shard(6..=9)), Seq(5), false, true);
-        assert_eq!((past.replay.len(), past.discard_from, past.doubt_from), (0, Some(Seq(6)), None));
+        let past_plan = OpenPlan::new(Some(&recovered_shard(6..=9)), Seq(5), false, true);
+        assert_eq!((past_plan.frames_to_replay.len(), past_plan.discard_from, past_plan.doubt_from), (0, Some(Seq(6)), None));
         assert_eq!(OpenPlan::new(Some(&recovered_shard(4..=5)), Seq(5), false, true).discard_from, None);
-        let with_applied_mark = |applied| RecoveredShard { applied: Seq(applied), ..recovered_shard(6..=9) };
-        let past = |applied| {
+        let with_applied_mark = |applied| RecoveredShard { applied_seq: Seq(applied), ..recovered_shard(6..=9) };
+        let past_plan = |applied| {
             let plan = OpenPlan::new(Some(&with_applied_mark(applied)), Seq(5), false, true);
-            (plan.replay.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), plan.discard_from)
+            (plan.frames_to_replay.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), plan.discard_from)
         };
-        assert_eq!(past(8), (vec![6, 7, 8], Some(Seq(9))), "the volume knows what the index forgot");
-        assert_eq!(past(9), (vec![6, 7, 8, 9], None));
-        assert_eq!(past(4), (vec![], Some(Seq(6))));
+        assert_eq!(past_plan(8), (vec![6, 7, 8], Some(Seq(9))), "the volume knows what the index forgot");
+        assert_eq!(past_plan(9), (vec![6, 7, 8, 9], None));
+        assert_eq!(past_plan(4), (vec![], Some(Seq(6))));
     }
 }

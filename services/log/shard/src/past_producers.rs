@@ -10,7 +10,7 @@ use meridian_types::{Incarnation, Lane, Origin, ProducerId};
 ///
 /// # Errors
 /// Fails if the index cannot be read.
-pub fn past_producer(
+pub fn find_past_producer(
     index: &Index,
     lane: Lane,
     id: ProducerId,

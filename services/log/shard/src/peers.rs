@@ -12,7 +12,7 @@ pub trait Peers: Send + Sync + 'static {
 
     /// Streams the committed mark and the frames after `after` to a node, until `epoch` ends. Replaces any earlier feed
     /// to that node.
-    fn feed(&self, shard: ShardId, to: NodeId, epoch: LeaderEpoch, after: Seq);
+    fn start_feeding(&self, shard: ShardId, to: NodeId, epoch: LeaderEpoch, after: Seq);
 
     /// Stops all feeds of the shard, because this node no longer leads it.
     fn stop_feeding(&self, shard: ShardId);
@@ -24,6 +24,6 @@ pub struct NoPeers;
 
 impl Peers for NoPeers {
     fn send(&self, _: ShardId, _: NodeId, _: Message) {}
-    fn feed(&self, _: ShardId, _: NodeId, _: LeaderEpoch, _: Seq) {}
+    fn start_feeding(&self, _: ShardId, _: NodeId, _: LeaderEpoch, _: Seq) {}
     fn stop_feeding(&self, _: ShardId) {}
 }

@@ -68,15 +68,15 @@ impl PendingRequests {
 
     /// Removes and returns the responder for `request`.
     pub fn take(&mut self, request: RequestId) -> Option<Responder> {
-        let is_before = |(other, _): &(RequestId, Option<Responder>)| other.0 < request.0;
+        let is_before = |(other_id, _): &(RequestId, Option<Responder>)| other_id.0 < request.0;
         let position = match self.slots.front()? {
-            (first, _) if *first == request => 0,
+            (front, _) if *front == request => 0,
             _ => self.slots.partition_point(is_before),
         };
         let (_, responder) = self.slots.get_mut(position).filter(|(id, _)| *id == request)?;
         let responder = responder.take()?;
         self.pending_count -= 1;
-        while self.slots.pop_front_if(|(_, first)| first.is_none()).is_some() {}
+        while self.slots.pop_front_if(|(_, front)| front.is_none()).is_some() {}
         // A slow request must not pin the slots of all the requests that completed after it.
         if self.slots.len() > 2 * self.pending_count + MAX_COMPLETED_SLOTS {
             self.slots.retain(|(_, responder)| responder.is_some());
@@ -91,14 +91,14 @@ mod tests {
 
     #[test]
     fn frees_completed_slots_behind_a_slow_request() {
-        let (mut pending, (first, _receiver)) = (PendingRequests::default(), oneshot::channel());
-        let first = pending.add(Responder::Read(first));
+        let (mut pending, (slow_request, _receiver)) = (PendingRequests::default(), oneshot::channel());
+        let slow_request = pending.add(Responder::Read(slow_request));
         for _ in 0..100_000 {
             let (reply, _) = oneshot::channel();
             let request = pending.add(Responder::Publish(Box::new(reply)));
             assert!(pending.take(request).is_some() && pending.take(request).is_none());
         }
         assert!(pending.slots.len() < 5_000, "{}", pending.slots.len());
-        assert!(pending.take(first).is_some() && pending.slots.is_empty());
+        assert!(pending.take(slow_request).is_some() && pending.slots.is_empty());
     }
 }

@@ -35,10 +35,10 @@ pub struct SoleReplica {
 
 impl Placement for SoleReplica {
     fn start_election(&self, _shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election> {
-        let highest = promised.max(LeaderEpoch(end.epoch.0));
-        let set = ReplicaSet { version: SetVersion(1), members: vec![self.node] };
+        let highest_epoch = promised.max(LeaderEpoch(end.epoch.0));
+        let replica_set = ReplicaSet { version: SetVersion(1), members: vec![self.node] };
         let boot = LeaderEpoch(u32::try_from(self.boot.0).unwrap_or(0));
-        Some(Election { epoch: highest.next().max(boot), leader: self.node, boot: self.boot, set })
+        Some(Election { epoch: highest_epoch.next().max(boot), leader: self.node, boot: self.boot, replica_set })
     }
 }
 

@@ -18,7 +18,7 @@ pub enum SequenceCheck {
     /// The batch is a retry of the given batch.
     Duplicate(RecentBatch),
     /// The batch is a retry of one that an earlier incarnation of the region wrote.
-    DuplicateInPast(Origin, RecentBatch),
+    DuplicateFromPastIncarnation(Origin, RecentBatch),
     /// The batch's epoch is older than the given current epoch.
     Fenced(ProducerEpoch),
     /// The producer is unknown, and this is not its first batch.
@@ -34,7 +34,7 @@ pub enum SequenceCheck {
 #[derive(Debug)]
 pub struct ProducerCache {
     entries: BTreeMap<ProducerKey, CachedProducer>,
-    clock: u64,
+    use_counter: u64,
     capacity: usize,
     loads_since_eviction: usize,
 }
@@ -46,13 +46,13 @@ struct CachedProducer {
     last_used: u64,
     state: Option<ProducerState>,
     /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
-    past: Option<(Origin, ProducerState)>,
+    past_incarnation_state: Option<(Origin, ProducerState)>,
 }
 
 impl ProducerCache {
     /// Creates a cache for `capacity` producers, not counting those with unapplied frames.
     pub fn new(capacity: usize) -> Self {
-        Self { entries: BTreeMap::new(), clock: 0, capacity, loads_since_eviction: 0 }
+        Self { entries: BTreeMap::new(), use_counter: 0, capacity, loads_since_eviction: 0 }
     }
 
     /// Returns whether the producer has been loaded from the index.
@@ -69,13 +69,13 @@ impl ProducerCache {
         id: ProducerId,
         state: Option<ProducerState>,
     ) {
-        self.clock += 1;
-        let entry = CachedProducer { last_used: self.clock, state, past: None };
+        self.use_counter += 1;
+        let entry = CachedProducer { last_used: self.use_counter, state, past_incarnation_state: None };
         self.entries.entry((stream, partition, id)).or_insert(entry);
     }
 
     /// Adds the state from an earlier incarnation of the region to a producer that was just loaded.
-    pub fn load_past(
+    pub fn load_past_incarnation(
         &mut self,
         stream: StreamId,
         partition: Partition,
@@ -83,7 +83,7 @@ impl ProducerCache {
         past: (Origin, ProducerState),
     ) {
         if let Some(entry) = self.entries.get_mut(&(stream, partition, id)) {
-            entry.past = Some(past);
+            entry.past_incarnation_state = Some(past);
         }
     }
 
@@ -105,25 +105,25 @@ impl ProducerCache {
         producer: Producer,
         events: u32,
     ) -> SequenceCheck {
-        self.clock += 1;
+        self.use_counter += 1;
         let Some(entry) = self.entries.get_mut(&(stream, partition, producer.id)) else {
             return SequenceCheck::Expired;
         };
-        entry.last_used = self.clock;
-        let first = producer.sequence.get();
-        let past = entry.past.as_ref();
+        entry.last_used = self.use_counter;
+        let first_sequence = producer.sequence.get();
+        let past = entry.past_incarnation_state.as_ref();
         let Some(state) = entry.state.as_ref().or(past.map(|(_, state)| state)) else {
-            return if first == 0 { SequenceCheck::New } else { SequenceCheck::Expired };
+            return if first_sequence == 0 { SequenceCheck::New } else { SequenceCheck::Expired };
         };
         if producer.epoch < state.epoch {
             return SequenceCheck::Fenced(state.epoch);
         }
         if producer.epoch > state.epoch {
-            return if first == 0 { SequenceCheck::New } else { SequenceCheck::OutOfSequence(0) };
+            return if first_sequence == 0 { SequenceCheck::New } else { SequenceCheck::OutOfSequence(0) };
         }
-        let last = producer.sequence.plus(events.saturating_sub(1)).get();
+        let last_sequence = producer.sequence.plus(events.saturating_sub(1)).get();
         let find_batch = |state: &ProducerState| {
-            state.batches.iter().find(|b| b.first_sequence == first && b.last_sequence == last).copied()
+            state.batches.iter().find(|b| b.first_sequence == first_sequence && b.last_sequence == last_sequence).copied()
         };
         if let Some(original) = entry.state.as_ref().and_then(find_batch) {
             return SequenceCheck::Duplicate(original);
@@ -131,10 +131,10 @@ impl ProducerCache {
         if let Some((origin, past)) = past.filter(|(_, past)| past.epoch == producer.epoch)
             && let Some(original) = find_batch(past)
         {
-            return SequenceCheck::DuplicateInPast(*origin, original);
+            return SequenceCheck::DuplicateFromPastIncarnation(*origin, original);
         }
-        let expected = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
-        if first == expected { SequenceCheck::New } else { SequenceCheck::OutOfSequence(expected) }
+        let expected_sequence = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
+        if first_sequence == expected_sequence { SequenceCheck::New } else { SequenceCheck::OutOfSequence(expected_sequence) }
     }
 
     /// Records an appended batch of a loaded producer.
@@ -145,7 +145,7 @@ impl ProducerCache {
         events: u32,
         (base_offset, seq, hlc): (Offset, Seq, Hlc),
     ) {
-        self.clock += 1;
+        self.use_counter += 1;
         let batch = RecentBatch {
             first_sequence: producer.sequence.get(),
             last_sequence: producer.sequence.plus(events.saturating_sub(1)).get(),
@@ -154,7 +154,7 @@ impl ProducerCache {
             hlc,
         };
         let entry = self.entries.entry((stream, partition, producer.id)).or_default();
-        entry.last_used = self.clock;
+        entry.last_used = self.use_counter;
         match &mut entry.state {
             Some(state) if state.epoch == producer.epoch => {
                 if state.batches.len() == MAX_RECENT_BATCHES {
@@ -172,7 +172,7 @@ impl ProducerCache {
         if self.entries.len() <= self.capacity + self.capacity / 4 {
             return;
         }
-        let mut idle: Vec<(u64, ProducerKey)> = self
+        let mut evictable: Vec<(u64, ProducerKey)> = self
             .entries
             .iter()
             .filter(|(_, entry)| {
@@ -180,17 +180,17 @@ impl ProducerCache {
             })
             .map(|(key, entry)| (entry.last_used, *key))
             .collect();
-        idle.sort_unstable();
-        let surplus = self.entries.len().saturating_sub(self.capacity);
-        for (_, key) in idle.into_iter().take(surplus) {
+        evictable.sort_unstable();
+        let excess_count = self.entries.len().saturating_sub(self.capacity);
+        for (_, key) in evictable.into_iter().take(excess_count) {
             self.entries.remove(&key);
         }
     }
 }
 
 /// Returns the next sequence number, wrapping from 2³¹ − 1 to 0 as in Kafka.
-fn next_sequence(last: i32) -> i32 {
-    last.wrapping_add(1) & i32::MAX
+fn next_sequence(last_sequence: i32) -> i32 {
+    last_sequence.wrapping_add(1) & i32::MAX
 }
 
 #[cfg(test)]
@@ -268,16 +268,16 @@ mod tests {
     }
 
     #[test]
-    fn sequences_wrap() {
+    fn producer_sequence_wraps_after_i32_max() {
         let mut producers = ProducerCache::new(8);
-        let last = RecentBatch {
+        let last_batch = RecentBatch {
             first_sequence: i32::MAX - 1,
             last_sequence: i32::MAX,
             base_offset: Offset(0),
             seq: Seq(1),
             hlc: Hlc(1),
         };
-        let state = ProducerState { epoch: ProducerEpoch(0), batches: vec![last] };
+        let state = ProducerState { epoch: ProducerEpoch(0), batches: vec![last_batch] };
         producers.load(LANE.0, LANE.1, ProducerId(7), Some(state));
         assert_eq!(check_sequence(&mut producers, 0, 0, 3), SequenceCheck::New);
     }
@@ -285,13 +285,13 @@ mod tests {
     /// After a region is restored, retries are acknowledged from the earlier incarnation, and nothing is stored twice.
     #[test]
     fn new_incarnation_continues_previous_sequence() {
-        let old = cache_with_batches(3);
-        let past = old.entries[&(LANE.0, LANE.1, ProducerId(7))].state.clone().unwrap();
+        let old_cache = cache_with_batches(3);
+        let past = old_cache.entries[&(LANE.0, LANE.1, ProducerId(7))].state.clone().unwrap();
         let origin = Origin::first(meridian_types::RegionId(4));
         let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
-        producers.load_past(LANE.0, LANE.1, ProducerId(7), (origin, past));
-        let SequenceCheck::DuplicateInPast(past_origin, original) = check_sequence(&mut producers, 0, 20, 10)
+        producers.load_past_incarnation(LANE.0, LANE.1, ProducerId(7), (origin, past));
+        let SequenceCheck::DuplicateFromPastIncarnation(past_origin, original) = check_sequence(&mut producers, 0, 20, 10)
         else {
             panic!("a twin")
         };
@@ -301,7 +301,7 @@ mod tests {
         producers.record_append(LANE, producer(0, 30), 1, (Offset(0), Seq(2), Hlc(9)));
         assert!(matches!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::Duplicate(_)));
         assert!(
-            matches!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::DuplicateInPast(..)),
+            matches!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::DuplicateFromPastIncarnation(..)),
             "still"
         );
         assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::New);

@@ -1,13 +1,13 @@
 //! Defines the status snapshot that a shard publishes to its watchers.
 
-use meridian_storage::Chain;
+use meridian_storage::ChainHash;
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq};
 
 use crate::{Replica, ReplicationError};
 
 /// Totals over the applied frames of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct ShardTotals {
     pub events: u64,
     /// Payload bytes of Events frames.
     pub bytes: u64,
@@ -28,26 +28,26 @@ pub struct Progress {
     /// The applied mark that is synced to the volume, and so survives a crash.
     pub persisted_applied: Seq,
     /// The chain hash of the last appended frame.
-    pub chain: Chain,
+    pub chain_hash: ChainHash,
     /// The HLC timestamp of the last applied frame.
     pub hlc: Hlc,
     /// Totals over the applied frames.
-    pub totals: Totals,
+    pub totals: ShardTotals,
     /// The highest epoch that this replica has promised, in an election, not to act below.
-    pub promised: LeaderEpoch,
+    pub promised_epoch: LeaderEpoch,
     /// The epoch in which this node leads. `None` if it is not the leader.
     pub leader_epoch: Option<LeaderEpoch>,
     /// The leader that this replica follows, and its epoch.
-    pub following: Option<(NodeId, LeaderEpoch)>,
+    pub followed_leader: Option<(NodeId, LeaderEpoch)>,
     /// Whether this node leads, and a majority has everything that was in its log at the election.
-    pub settled: bool,
+    pub is_settled: bool,
     /// Whether the replica accepts publishes (in the origin) or frames (in a mirror).
-    pub ready: bool,
+    pub is_ready: bool,
     /// Whether the replica leads, or has applied everything that its leader had when their logs first matched. It then
     /// has all earlier acknowledged frames.
-    pub caught_up: bool,
+    pub is_caught_up: bool,
     /// Whether the end of the log may be lost on this node. It cannot lead until it has caught up with a leader.
-    pub damaged: bool,
+    pub is_damaged: bool,
     /// Whether the replica may have lost an election promise, and so must learn the latest epoch from placement before
     /// it can follow a leader.
     pub awaits_latest_epoch: bool,
@@ -61,7 +61,7 @@ impl Progress {
     pub fn new(
         replica: &Replica,
         hlc: Hlc,
-        totals: Totals,
+        totals: ShardTotals,
         persisted_applied: Seq,
         fault: Option<ReplicationError>,
     ) -> Self {
@@ -70,18 +70,18 @@ impl Progress {
             appended: marks.appended,
             committed: marks.committed,
             applied: marks.applied,
-            durable: replica.durable(),
+            durable: replica.durable_seq(),
             persisted_applied,
-            chain: replica.chain(),
+            chain_hash: replica.chain_hash(),
             hlc,
             totals,
-            promised: replica.promised(),
+            promised_epoch: replica.promised_epoch(),
             leader_epoch: replica.leader_epoch(),
-            following: replica.following(),
-            settled: replica.is_settled(),
-            ready: replica.is_ready(),
-            caught_up: replica.is_caught_up(),
-            damaged: replica.doubt_from().is_some(),
+            followed_leader: replica.followed_leader(),
+            is_settled: replica.is_settled(),
+            is_ready: replica.is_ready(),
+            is_caught_up: replica.is_caught_up(),
+            is_damaged: replica.doubt_from().is_some(),
             awaits_latest_epoch: replica.awaits_latest_epoch(),
             fault,
         }

@@ -20,15 +20,15 @@ pub struct Quarantine {
 
 #[derive(Debug, Default)]
 struct ShardDamage {
-    damaged: SeqRanges,
-    repaired: u64,
+    damaged_seqs: SeqRanges,
+    repaired_count: u64,
 }
 
 impl Quarantine {
     /// Quarantines a range of frames.
     pub fn add(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
-        let damaged = &mut shards.entry(shard).or_default().damaged;
+        let damaged = &mut shards.entry(shard).or_default().damaged_seqs;
         let count_before = damaged.count();
         damaged.insert(range.clone());
         if damaged.count() > count_before {
@@ -41,31 +41,31 @@ impl Quarantine {
     pub fn mark_repaired(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
         let state = shards.entry(shard).or_default();
-        state.repaired += range.end().0 - range.start().0 + 1;
-        state.damaged.remove(range);
+        state.repaired_count += range.end().0 - range.start().0 + 1;
+        state.damaged_seqs.remove(range);
     }
 
     /// Removes a range of frames that turned out to be intact.
     pub fn mark_intact(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         if let Some(state) = self.shards.lock().get_mut(&shard) {
-            state.damaged.remove(range);
+            state.damaged_seqs.remove(range);
         }
     }
 
     /// Returns the first damaged frame of each shard that has any.
-    pub fn first_per_shard(&self) -> Vec<(ShardId, Seq)> {
+    pub fn first_damaged_per_shard(&self) -> Vec<(ShardId, Seq)> {
         let shards = self.shards.lock();
-        shards.iter().filter_map(|(&shard, state)| Some((shard, state.damaged.first()?))).collect()
+        shards.iter().filter_map(|(&shard, state)| Some((shard, state.damaged_seqs.first()?))).collect()
     }
 
     /// Returns the first damaged frame of a shard at or after `from`.
-    pub fn first_from(&self, shard: ShardId, from: Seq) -> Option<Seq> {
-        self.shards.lock().get(&shard)?.damaged.first_from(from)
+    pub fn first_damaged_from(&self, shard: ShardId, from: Seq) -> Option<Seq> {
+        self.shards.lock().get(&shard)?.damaged_seqs.first_from(from)
     }
 
     /// Returns the number of damaged frames of a shard, and the number repaired since startup.
-    pub fn counts(&self, shard: ShardId) -> (u64, u64) {
-        self.shards.lock().get(&shard).map_or((0, 0), |state| (state.damaged.count(), state.repaired))
+    pub fn damaged_and_repaired_counts(&self, shard: ShardId) -> (u64, u64) {
+        self.shards.lock().get(&shard).map_or((0, 0), |state| (state.damaged_seqs.count(), state.repaired_count))
     }
 
     /// Waits until a frame is newly quarantined.

@@ -10,7 +10,7 @@ use meridian_storage::index::{
     TransactionStatuses,
 };
 use meridian_storage::{
-    Chain, Frame, FrameHeader, FrameLocation, ReadError as VolumeReadError, StateRow, VolumeReader,
+    ChainHash, Frame, FrameHeader, FrameLocation, ReadError as VolumeReadError, StateRow, VolumeReader,
 };
 use meridian_types::{Lane, LogEpoch, Offset, ProducerId, Seq, ShardId, StreamId, Timestamp};
 use parking_lot::{FairMutex, RwLock};
@@ -52,7 +52,7 @@ pub struct Reader {
     volume: VolumeReader,
     tails: Arc<RwLock<HashMap<ShardId, Arc<Tail>>>>,
     quarantine: Arc<Quarantine>,
-    holds: Arc<RetentionHolds>,
+    retention_holds: Arc<RetentionHolds>,
     digest_throttle: Arc<FairMutex<DigestThrottle>>,
 }
 
@@ -69,36 +69,36 @@ pub struct LaneFrames {
 /// readers can share one disk read.
 struct ReadWindow {
     file: u64,
-    number: u64,
+    index_in_file: u64,
     span_bytes: u64,
 }
 
 impl ReadWindow {
-    fn contains(&self, place: FrameLocation) -> bool {
-        place.file == self.file && place.offset / self.span_bytes == self.number
+    fn contains(&self, location: FrameLocation) -> bool {
+        location.file_number == self.file && location.byte_offset / self.span_bytes == self.index_in_file
     }
 }
 
 /// Returns the aligned file span that contains the first frame, if the shard has enough frames there to justify reading
 /// it whole.
-fn dense_window(places: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadWindow> {
-    let (_, _, first) = places.first()?;
-    let window = ReadWindow { file: first.file, number: first.offset / span_bytes, span_bytes };
-    let inside = places.iter().map(|(_, _, place)| *place).take_while(|place| window.contains(*place));
-    let (bytes, end) = inside.fold((0, 0), |(bytes, _), place| {
-        let len = u64::from(place.len);
-        (bytes + len, place.offset + len)
+fn dense_window(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadWindow> {
+    let (_, _, first_location) = locations.first()?;
+    let window = ReadWindow { file: first_location.file_number, index_in_file: first_location.byte_offset / span_bytes, span_bytes };
+    let locations_in_window = locations.iter().map(|(_, _, location)| *location).take_while(|location| window.contains(*location));
+    let (bytes, end) = locations_in_window.fold((0, 0), |(bytes, _), location| {
+        let len = u64::from(location.len);
+        (bytes + len, location.byte_offset + len)
     });
-    let total_bytes = end.saturating_sub(first.offset);
+    let total_bytes = end.saturating_sub(first_location.byte_offset);
     // A single frame, or a few small ones, are read individually.
-    (bytes > u64::from(first.len) && bytes * MIN_DENSITY_DIVISOR >= total_bytes).then_some(window)
+    (bytes > u64::from(first_location.len) && bytes * MIN_DENSITY_DIVISOR >= total_bytes).then_some(window)
 }
 
 impl Reader {
     /// Creates a reader for an index and the volume that it points into.
     pub fn new(index: Arc<Index>, volume: VolumeReader) -> Self {
-        let (tails, quarantine, holds, digest_throttle) = Default::default();
-        Self { index, volume, tails, quarantine, holds, digest_throttle }
+        let (tails, quarantine, retention_holds, digest_throttle) = Default::default();
+        Self { index, volume, tails, quarantine, retention_holds, digest_throttle }
     }
 
     /// Returns the set of damaged applied frames. Reads add any damage that they detect.
@@ -107,8 +107,8 @@ impl Reader {
     }
 
     /// Returns the tracker of expired events that are kept for other regions and late readers.
-    pub fn holds(&self) -> &RetentionHolds {
-        &self.holds
+    pub fn retention_holds(&self) -> &RetentionHolds {
+        &self.retention_holds
     }
 
     pub(crate) fn index(&self) -> &Index {
@@ -142,7 +142,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn kept_rows(
+    pub fn state_rows(
         &self,
         shard: ShardId,
         prefix: &[u8],
@@ -153,7 +153,7 @@ impl Reader {
     }
 
     /// Returns a shard's applied frames starting at `from`, from memory only. `None` if they are not cached.
-    pub fn cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
+    pub fn cached_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         self.tail(shard)?.frames_from(from, max_bytes)
     }
 
@@ -163,21 +163,21 @@ impl Reader {
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
     pub fn frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Result<Vec<Frame>, ReadError> {
-        if let Some(frames) = self.cached(shard, from, max_bytes) {
+        if let Some(frames) = self.cached_frames(shard, from, max_bytes) {
             return Ok(frames);
         }
-        let mut next = from;
+        let mut next_seq = from;
         let next_rows = |count| {
-            let rows = self.index.locations(shard, next, count)?;
-            if let Some((last, _)) = rows.last() {
+            let rows = self.index.locations(shard, next_seq, count)?;
+            if let Some((last_seq, _)) = rows.last() {
                 // A checkpoint covers a range of seqs, so continue after its last one.
-                let through = self.index.dropped(shard, *last)?.map_or(*last, |(_, through, _)| through);
-                next = through.next();
+                let run_end_seq = self.index.dropped_range(shard, *last_seq)?.map_or(*last_seq, |(_, run_end_seq, _)| run_end_seq);
+                next_seq = run_end_seq.next();
             }
-            Ok(rows.into_iter().map(|(seq, place)| (shard, seq, place)).collect())
+            Ok(rows.into_iter().map(|(seq, location)| (shard, seq, location)).collect())
         };
         let span_bytes = self.volume.span_bytes();
-        self.read_up_to(next_rows, max_bytes, |places| dense_window(places, span_bytes))
+        self.read_up_to(next_rows, max_bytes, |locations| dense_window(locations, span_bytes))
     }
 
     /// Prefetches the part of the volume that follows the most recent read.
@@ -190,15 +190,15 @@ impl Reader {
     ///
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
-    pub fn log(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Result<Vec<Frame>, ReadError> {
-        let Some(unapplied) = self.tail(shard).and_then(|tail| tail.unapplied(from, max_bytes)) else {
+    pub fn log_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Result<Vec<Frame>, ReadError> {
+        let Some(unapplied) = self.tail(shard).and_then(|tail| tail.unapplied_from(from, max_bytes)) else {
             return self.frames(shard, from, max_bytes);
         };
         let mut frames = Vec::with_capacity(unapplied.len());
         for frame in unapplied {
             frames.push(match frame {
                 UnappliedFrame::InMemory(frame) => frame,
-                UnappliedFrame::OnDisk(seq, place) => self.volume.read_expecting(place, shard, seq)?,
+                UnappliedFrame::OnDisk(seq, location) => self.volume.read_expecting(location, shard, seq)?,
             });
         }
         Ok(frames)
@@ -206,9 +206,9 @@ impl Reader {
 
     /// Like [`Reader::log_frames`], but from memory only. Returns `None` if the frames are not cached, and an empty
     /// list if the log ends before `from`.
-    pub fn log_cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
+    pub fn cached_log_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let tail = self.tail(shard)?;
-        let Some(unapplied) = tail.unapplied(from, max_bytes) else {
+        let Some(unapplied) = tail.unapplied_from(from, max_bytes) else {
             return tail.frames_from(from, max_bytes);
         };
         let in_memory = |frame| match frame {
@@ -233,9 +233,9 @@ impl Reader {
                 high = middle.prev().0;
                 continue;
             };
-            let last = header.last_seq();
-            if last.0 <= high && header.log_epoch <= epoch {
-                low = LogPoint { seq: last, epoch: header.log_epoch, chain: header.chain };
+            let last_seq = header.last_seq();
+            if last_seq.0 <= high && header.log_epoch <= epoch {
+                low = LogPoint { seq: last_seq, epoch: header.log_epoch, chain_hash: header.chain_hash };
             } else {
                 high = header.seq.prev().0;
             }
@@ -249,17 +249,17 @@ impl Reader {
         if let Some(frame) = self.tail(shard).and_then(|tail| tail.get(seq)) {
             return Ok(Some(frame.header));
         }
-        let (first, place) = match self.index.location(shard, seq)? {
-            Some(place) => (seq, place),
-            None => match self.index.dropped(shard, seq)? {
-                Some((first, _, place)) => (first, place),
+        let (first_seq, location) = match self.index.location(shard, seq)? {
+            Some(location) => (seq, location),
+            None => match self.index.dropped_range(shard, seq)? {
+                Some((first_seq, _, location)) => (first_seq, location),
                 None => return Ok(None),
             },
         };
         Ok(Some(self.quarantine_on_error(
             shard,
-            first,
-            self.volume.read_header_expecting(place, shard, first),
+            first_seq,
+            self.volume.read_header_expecting(location, shard, first_seq),
         )?))
     }
 
@@ -281,7 +281,7 @@ impl Reader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn is_dropped(&self, shard: ShardId, seq: Seq) -> Result<bool, ReadError> {
-        Ok(self.index.dropped(shard, seq)?.is_some_and(|(_, last, _)| last != seq))
+        Ok(self.index.dropped_range(shard, seq)?.is_some_and(|(_, last_seq, _)| last_seq != seq))
     }
 
     /// Passes `result` through, and quarantines the frame if the error indicates damage.
@@ -302,12 +302,12 @@ impl Reader {
     ///
     /// # Errors
     /// [`ReadError`] if the frame's header cannot be read. A damaged payload is not an error.
-    pub fn chain_at(&self, shard: ShardId, seq: Seq) -> Result<Option<Chain>, ReadError> {
+    pub fn chain_hash_at(&self, shard: ShardId, seq: Seq) -> Result<Option<ChainHash>, ReadError> {
         if seq == Seq::ZERO {
-            return Ok(Some(Chain::GENESIS));
+            return Ok(Some(ChainHash::GENESIS));
         }
         // Where a checkpoint replaces deleted frames, only the last of them has a known chain hash.
-        Ok(self.header(shard, seq)?.filter(|header| header.last_seq() == seq).map(|header| header.chain))
+        Ok(self.header(shard, seq)?.filter(|header| header.last_seq() == seq).map(|header| header.chain_hash))
     }
 
     /// Like [`Reader::lane_frames`], but from memory only. Returns `None` if the frames are not cached.
@@ -329,10 +329,10 @@ impl Reader {
     /// [`ReadError`] if the first frame cannot be read.
     pub fn lane_frames(&self, lane: Lane, from: Offset, max_bytes: usize) -> Result<LaneFrames, ReadError> {
         let Some(state) = self.index.lane(lane)? else { return Ok(LaneFrames::default()) };
-        let mut next = from;
+        let mut next_offset = from;
         let next_rows = |count| {
-            let rows = self.index.read_lane(lane, next, count)?;
-            next = rows.last().map_or(next, IndexedFrame::next_offset);
+            let rows = self.index.read_lane(lane, next_offset, count)?;
+            next_offset = rows.last().map_or(next_offset, IndexedFrame::next_offset);
             Ok(rows.into_iter().map(|row| (state.shard, row.seq, row.location)).collect())
         };
         Ok(LaneFrames { frames: self.read_up_to(next_rows, max_bytes, |_| None)?, end: state.end })
@@ -356,26 +356,26 @@ impl Reader {
         let (mut bytes, mut count) = (0, INITIAL_LOOKUP_ROWS);
         let (mut active_window, mut span_reader) = (None, self.volume.span_reader());
         loop {
-            let places = next_rows(count)?;
-            let is_last = places.len() < count;
+            let locations = next_rows(count)?;
+            let is_last_lookup = locations.len() < count;
             if bytes == 0 {
-                active_window = choose_window(&places);
+                active_window = choose_window(&locations);
             }
-            for (shard, seq, place) in places {
-                let is_outside = |choose_window: &ReadWindow| !choose_window.contains(place);
+            for (shard, seq, location) in locations {
+                let is_outside_window = |choose_window: &ReadWindow| !choose_window.contains(location);
                 let is_full =
-                    bytes + place.len as usize > max_bytes || active_window.as_ref().is_some_and(is_outside);
+                    bytes + location.len as usize > max_bytes || active_window.as_ref().is_some_and(is_outside_window);
                 if bytes > 0 && is_full {
                     return Ok(frames);
                 }
-                bytes += place.len as usize;
+                bytes += location.len as usize;
                 let frame = match self.tail(shard).and_then(|tail| tail.get(seq)) {
                     Some(frame) => Ok(frame),
                     None if active_window.is_some() => {
-                        self.quarantine_on_error(shard, seq, span_reader.read(place, shard, seq))
+                        self.quarantine_on_error(shard, seq, span_reader.read(location, shard, seq))
                     }
                     None => {
-                        self.quarantine_on_error(shard, seq, self.volume.read_expecting(place, shard, seq))
+                        self.quarantine_on_error(shard, seq, self.volume.read_expecting(location, shard, seq))
                     }
                 };
                 match frame {
@@ -385,7 +385,7 @@ impl Reader {
                     Err(_) => return Ok(frames),
                 }
             }
-            if is_last || frames.len() >= MAX_LOOKUP_ROWS {
+            if is_last_lookup || frames.len() >= MAX_LOOKUP_ROWS {
                 return Ok(frames);
             }
             count = MAX_LOOKUP_ROWS.min(count * 2);
@@ -460,15 +460,15 @@ impl Reader {
     }
 
     /// Returns the record of recent lane changes.
-    pub fn changes(&self) -> &LaneChanges {
-        self.index.changes()
+    pub fn lane_changes(&self) -> &LaneChanges {
+        self.index.lane_changes()
     }
 
     /// Returns the base offset of the first batch with an event at or after `time`. `None` if all events are earlier.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn offset_at(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, ReadError> {
+    pub fn offset_at_time(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, ReadError> {
         Ok(self.index.offset_at(lane, time)?)
     }
 }

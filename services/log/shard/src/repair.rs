@@ -5,7 +5,7 @@
 
 use meridian_storage::index::{CompactionResult, IndexError};
 use meridian_storage::{
-    Chain, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
+    ChainHash, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
 };
 use meridian_types::{Seq, ShardId};
 use tokio::sync::oneshot;
@@ -20,11 +20,11 @@ const MAX_REPAIR_BYTES: usize = 16 * 1024 * 1024;
 pub struct DamagedRange {
     pub shard: ShardId,
     /// The first damaged frame.
-    pub first: Seq,
+    pub first_seq: Seq,
     /// The last damaged frame.
-    pub last: Seq,
+    pub last_seq: Seq,
     /// The chain hash of the frame before the range.
-    pub chain_before: Chain,
+    pub previous_chain_hash: ChainHash,
     /// The known chain hash, or next frame, against which the last replacement frame is verified.
     end_anchor: EndAnchor,
 }
@@ -32,7 +32,7 @@ pub struct DamagedRange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum EndAnchor {
     /// The range ends at the applied mark, whose chain hash is in the index.
-    AppliedMark(Chain),
+    AppliedMark(ChainHash),
     /// The header of the frame after the range, which continues its chain.
     NextFrame(FrameHeader),
 }
@@ -65,10 +65,10 @@ pub enum RepairError {
 #[derive(Debug)]
 pub struct RepairVerifier {
     range: DamagedRange,
-    chain: Chain,
-    next: Seq,
-    buffered: Vec<Frame>,
-    bytes: usize,
+    chain_hash: ChainHash,
+    next_seq: Seq,
+    buffered_frames: Vec<Frame>,
+    buffered_bytes: usize,
 }
 
 /// Replacement frames that are proven identical to the originals. They cover a damaged range or a prefix of it.
@@ -87,8 +87,8 @@ impl VerifiedFrames {
 
 impl RepairVerifier {
     pub fn new(range: DamagedRange) -> Self {
-        let (chain, next) = (range.chain_before, range.first);
-        Self { range, chain, next, buffered: Vec::new(), bytes: 0 }
+        let (chain_hash, next_seq) = (range.previous_chain_hash, range.first_seq);
+        Self { range, chain_hash, next_seq, buffered_frames: Vec::new(), buffered_bytes: 0 }
     }
 
     /// Verifies the next frame, and returns whether it is the last of the range.
@@ -97,24 +97,24 @@ impl RepairVerifier {
     /// Fails if the frame does not follow the previous one.
     pub fn push(&mut self, frame: Frame) -> Result<bool, RepairError> {
         let header = frame.header;
-        let (shard, received, expected) = (header.shard_id(), header.seq, self.next);
+        let (shard, received, expected) = (header.shard_id(), header.seq, self.next_seq);
         if (shard, received) != (self.range.shard, expected) {
             return Err(RepairError::UnexpectedFrame { shard, received, expected });
         }
-        if received > self.range.last || !frame.follows(self.chain) {
+        if received > self.range.last_seq || !frame.follows(self.chain_hash) {
             return Err(RepairError::ChainMismatch(received));
         }
-        (self.chain, self.next) = (header.chain, received.next());
+        (self.chain_hash, self.next_seq) = (header.chain_hash, received.next());
         // Buffer frames only up to `MAX_REPAIR_BYTES`. Later ones are just verified, and are fetched again once the
         // buffered ones are stored.
-        if self.buffered.is_empty() || self.bytes + frame.encoded_len() <= MAX_REPAIR_BYTES {
-            let is_gapless = self.buffered.last().is_none_or(|last| last.header.seq.next() == received);
+        if self.buffered_frames.is_empty() || self.buffered_bytes + frame.encoded_len() <= MAX_REPAIR_BYTES {
+            let is_gapless = self.buffered_frames.last().is_none_or(|last| last.header.seq.next() == received);
             if is_gapless {
-                self.bytes += frame.encoded_len();
-                self.buffered.push(frame);
+                self.buffered_bytes += frame.encoded_len();
+                self.buffered_frames.push(frame);
             }
         }
-        Ok(received == self.range.last)
+        Ok(received == self.range.last_seq)
     }
 
     /// Returns the verified frames, after the whole range was pushed.
@@ -122,15 +122,15 @@ impl RepairVerifier {
     /// # Errors
     /// Fails if the chain does not match at the end of the range.
     pub fn finish(self) -> Result<VerifiedFrames, RepairError> {
-        let last = self.range.last;
+        let last = self.range.last_seq;
         let chain_matches = match &self.range.end_anchor {
-            EndAnchor::AppliedMark(chain) => *chain == self.chain,
-            EndAnchor::NextFrame(header) => header.follows(self.chain),
+            EndAnchor::AppliedMark(chain) => *chain == self.chain_hash,
+            EndAnchor::NextFrame(header) => header.follows(self.chain_hash),
         };
-        if self.next != last.next() || !chain_matches {
+        if self.next_seq != last.next() || !chain_matches {
             return Err(RepairError::ChainMismatch(last));
         }
-        Ok(VerifiedFrames { shard: self.range.shard, frames: self.buffered })
+        Ok(VerifiedFrames { shard: self.range.shard, frames: self.buffered_frames })
     }
 }
 
@@ -140,31 +140,31 @@ impl Reader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn damaged_range(&self, shard: ShardId, seq: Seq) -> Result<Option<DamagedRange>, ReadError> {
-        let Some(mark) = self.index().applied(shard)? else { return Ok(None) };
+        let Some(mark) = self.index().applied_mark(shard)? else { return Ok(None) };
         if seq > mark.seq || seq == Seq::ZERO {
             return Ok(None);
         }
-        let (mut first, mut last) = (seq, seq);
-        let chain_before = loop {
-            match self.chain_at(shard, first.prev()) {
+        let (mut first_seq, mut last_seq) = (seq, seq);
+        let previous_chain_hash = loop {
+            match self.chain_hash_at(shard, first_seq.prev()) {
                 Ok(Some(chain)) => break chain,
                 Ok(None) => return Ok(None),
-                Err(ReadError::Volume(_)) => first = first.prev(),
+                Err(ReadError::Volume(_)) => first_seq = first_seq.prev(),
                 Err(error) => return Err(error),
             }
         };
         let end_anchor = loop {
-            if last == mark.seq {
-                break EndAnchor::AppliedMark(mark.chain);
+            if last_seq == mark.seq {
+                break EndAnchor::AppliedMark(mark.chain_hash);
             }
-            match self.header(shard, last.next()) {
+            match self.header(shard, last_seq.next()) {
                 Ok(Some(header)) => break EndAnchor::NextFrame(header),
                 Ok(None) => return Ok(None),
-                Err(ReadError::Volume(_)) => last = last.next(),
+                Err(ReadError::Volume(_)) => last_seq = last_seq.next(),
                 Err(error) => return Err(error),
             }
         };
-        Ok(Some(DamagedRange { shard, first, last, chain_before, end_anchor }))
+        Ok(Some(DamagedRange { shard, first_seq, last_seq, previous_chain_hash, end_anchor }))
     }
 
     /// Rereads a range from the disk, and releases it from quarantine if it is intact. Returns whether it was.
@@ -172,19 +172,19 @@ impl Reader {
     /// Recovery quarantines everything that damage *may* have affected, using only the volume. The index knows the
     /// exact location of each applied frame.
     pub fn recheck(&self, range: &DamagedRange) -> bool {
-        let DamagedRange { shard, first, last, .. } = *range;
+        let DamagedRange { shard, first_seq, last_seq, .. } = *range;
         let mut verifier = RepairVerifier::new(range.clone());
-        for seq in (first.0..=last.0).map(Seq) {
-            let Ok(Some(place)) = self.index().location(shard, seq) else { return false };
+        for seq in (first_seq.0..=last_seq.0).map(Seq) {
+            let Ok(Some(location)) = self.index().location(shard, seq) else { return false };
             // Bypass the page cache, which could hide damage on the disk.
-            let Ok(frame) = self.volume().read_expecting_uncached(place, shard, seq) else { return false };
+            let Ok(frame) = self.volume().read_expecting_uncached(location, shard, seq) else { return false };
             if verifier.push(frame).is_err() {
                 return false;
             }
         }
         let is_intact = verifier.finish().is_ok();
         if is_intact {
-            self.quarantine().mark_intact(shard, first..=last);
+            self.quarantine().mark_intact(shard, first_seq..=last_seq);
         }
         is_intact
     }
@@ -195,19 +195,19 @@ impl Reader {
     /// # Errors
     /// Fails if the index cannot be updated.
     pub fn relocate(&self, shard: ShardId, moved: &[(Seq, FrameLocation)]) -> Result<(), IndexError> {
-        for &(seq, place) in moved {
+        for &(seq, location) in moved {
             // Skip a frame that the index already has at this location, or that has since been deleted.
-            let Some(indexed_place) =
-                self.index().location(shard, seq)?.filter(|indexed_place| *indexed_place != place)
+            let Some(indexed_location) =
+                self.index().location(shard, seq)?.filter(|indexed_location| *indexed_location != location)
             else {
                 continue;
             };
-            match self.volume().read_header_expecting(place, shard, seq) {
-                Ok(header) if self.is_dropped_since(&header)? => {}
+            match self.volume().read_header_expecting(location, shard, seq) {
+                Ok(header) if self.is_replaced_by_checkpoint(&header)? => {}
                 Ok(header) if header.kind == FrameKind::Checkpoint => {
-                    self.replay_checkpoint(shard, seq, place, indexed_place)?;
+                    self.replay_checkpoint(shard, seq, location, indexed_location)?;
                 }
-                Ok(header) => self.index().relocate(shard, &[(header, place)])?,
+                Ok(header) => self.index().relocate(shard, &[(header, location)])?,
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a frame after repairing it");
                     self.quarantine().add(shard, seq..=seq);
@@ -218,8 +218,8 @@ impl Reader {
     }
 
     /// Returns whether the index has a checkpoint that covers the frame and extends beyond it.
-    fn is_dropped_since(&self, header: &FrameHeader) -> Result<bool, IndexError> {
-        let run = self.index().dropped(header.shard_id(), header.seq)?;
+    fn is_replaced_by_checkpoint(&self, header: &FrameHeader) -> Result<bool, IndexError> {
+        let run = self.index().dropped_range(header.shard_id(), header.seq)?;
         Ok(run.is_some_and(|(_, last, _)| header.kind != FrameKind::Checkpoint || last > header.last_seq()))
     }
 
@@ -231,17 +231,17 @@ impl Reader {
         &self,
         shard: ShardId,
         seq: Seq,
-        place: FrameLocation,
-        from: FrameLocation,
+        location: FrameLocation,
+        old_location: FrameLocation,
     ) -> Result<(), IndexError> {
         // A damaged checkpoint is not needed here, so skip it.
-        let frame = self.volume().read_expecting(place, shard, seq).ok();
+        let frame = self.volume().read_expecting(location, shard, seq).ok();
         let Some(run) = frame.and_then(|frame| DroppedRun::from_checkpoint(&frame).ok()) else {
             return Ok(());
         };
         let now = run.end().hlc.time();
         let update =
-            CompactionResult { file: from.file, dropped: vec![(run, place)], ..CompactionResult::default() };
+            CompactionResult { file_number: old_location.file_number, dropped_runs: vec![(run, location)], ..CompactionResult::default() };
         self.index().apply_compaction(shard, &update, now)
     }
 
@@ -255,14 +255,14 @@ impl Reader {
         writer: &WriterHandle,
         verified: VerifiedFrames,
     ) -> Result<u64, RepairError> {
-        let (done, places) = oneshot::channel();
+        let (locations_tx, locations) = oneshot::channel();
         writer.submit(Submission {
             shard: verified.shard,
             entries: verified.entries(),
-            on_flushed: Box::new(move |flushed| drop(done.send(flushed.locations))),
+            on_flushed: Box::new(move |flushed| drop(locations_tx.send(flushed.locations))),
         });
-        let places = places.await.map_err(|_| RepairError::Stopped)?;
-        Ok(self.record_repaired(&verified, places)?)
+        let locations = locations.await.map_err(|_| RepairError::Stopped)?;
+        Ok(self.record_repaired(&verified, locations)?)
     }
 
     /// Records in the index that the verified frames are synced at `locations`. Returns the number of frames.
@@ -272,18 +272,18 @@ impl Reader {
     pub fn record_repaired(
         &self,
         verified: &VerifiedFrames,
-        places: Vec<Option<FrameLocation>>,
+        locations: Vec<Option<FrameLocation>>,
     ) -> Result<u64, IndexError> {
         let VerifiedFrames { shard, frames } = verified;
-        let (Some(first), Some(last)) = (frames.first(), frames.last()) else { return Ok(0) };
-        let range = first.header.seq..=last.header.seq;
-        let located = frames.iter().zip(places);
+        let (Some(first_frame), Some(last_frame)) = (frames.first(), frames.last()) else { return Ok(0) };
+        let range = first_frame.header.seq..=last_frame.header.seq;
+        let frames_with_locations = frames.iter().zip(locations);
         let mut moved: Vec<(FrameHeader, FrameLocation)> = Vec::new();
-        for (frame, place) in located {
-            if let Some(place) = place
-                && !self.is_dropped_since(&frame.header)?
+        for (frame, location) in frames_with_locations {
+            if let Some(location) = location
+                && !self.is_replaced_by_checkpoint(&frame.header)?
             {
-                moved.push((frame.header, place));
+                moved.push((frame.header, location));
             }
         }
         self.index().relocate(*shard, &moved)?;
@@ -295,36 +295,36 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests_support::frame;
+    use crate::tests_support::tick_frame;
 
-    fn log(len: u64) -> Vec<Frame> {
+    fn build_log(len: u64) -> Vec<Frame> {
         let mut log: Vec<Frame> = Vec::new();
         for seq in 1..=len {
-            let before = log.last().map_or(Chain::GENESIS, |frame| frame.header.chain);
-            let other = frame(seq);
-            log.push(Frame::build(other.header, before, other.payload));
+            let previous_chain_hash = log.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
+            let unchained_frame = tick_frame(seq);
+            log.push(Frame::build(unchained_frame.header, previous_chain_hash, unchained_frame.payload));
         }
         log
     }
 
-    fn range(log: &[Frame], first: usize, last: usize) -> DamagedRange {
+    fn damaged_range_in(log: &[Frame], first: usize, last: usize) -> DamagedRange {
         DamagedRange {
             shard: log[0].header.shard_id(),
-            first: Seq(first as u64),
-            last: Seq(last as u64),
-            chain_before: log[first - 2].header.chain,
+            first_seq: Seq(first as u64),
+            last_seq: Seq(last as u64),
+            previous_chain_hash: log[first - 2].header.chain_hash,
             end_anchor: match log.get(last) {
                 Some(next) => EndAnchor::NextFrame(next.header),
-                None => EndAnchor::AppliedMark(log[last - 1].header.chain),
+                None => EndAnchor::AppliedMark(log[last - 1].header.chain_hash),
             },
         }
     }
 
     #[test]
     fn accepts_only_frames_that_match_both_chain_ends() {
-        let log = log(6);
+        let log = build_log(6);
         for last in [4, 6] {
-            let mut verifier = RepairVerifier::new(range(&log, 3, last));
+            let mut verifier = RepairVerifier::new(damaged_range_in(&log, 3, last));
             for frame in &log[2..last] {
                 let is_last = verifier.push(frame.clone()).unwrap();
                 assert_eq!(is_last, frame.header.seq.0 == last as u64);
@@ -332,19 +332,19 @@ mod tests {
             assert_eq!(verifier.finish().unwrap().frames, log[2..last]);
         }
         // Build a log that diverges at frame 4, but whose own chain is consistent.
-        let mut other = log[..3].to_vec();
+        let mut diverged_log = log[..3].to_vec();
         for seq in 4..=6 {
             let fields = FrameHeader { events: 9, ..log[seq - 1].header };
-            other.push(Frame::build(fields, other[seq - 2].header.chain, log[seq - 1].payload.clone()));
+            diverged_log.push(Frame::build(fields, diverged_log[seq - 2].header.chain_hash, log[seq - 1].payload.clone()));
         }
         for last in [4, 6] {
-            let mut verifier = RepairVerifier::new(range(&log, 3, last));
-            for frame in &other[2..last] {
+            let mut verifier = RepairVerifier::new(damaged_range_in(&log, 3, last));
+            for frame in &diverged_log[2..last] {
                 verifier.push(frame.clone()).expect("the frames match the chain before the range");
             }
             assert!(matches!(verifier.finish(), Err(RepairError::ChainMismatch(_))));
         }
-        let mut verifier = RepairVerifier::new(range(&log, 3, 4));
+        let mut verifier = RepairVerifier::new(damaged_range_in(&log, 3, 4));
         assert!(
             matches!(verifier.push(log[3].clone()), Err(RepairError::UnexpectedFrame { .. })),
             "one is left out"

@@ -17,53 +17,53 @@ pub struct ReplicaSet {
 /// A leader's view of its followers' flushed marks in the current epoch.
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumTracker {
-    set: ReplicaSet,
+    replica_set: ReplicaSet,
     /// The last flushed frame that matches the leader's log, for each member and learner. A node whose log was not
     /// matched in this epoch has no entry.
-    flushed: BTreeMap<NodeId, Seq>,
+    flushed_by_node: BTreeMap<NodeId, Seq>,
 }
 
 impl QuorumTracker {
     /// Creates a tracker in which only the leader's own log is matched.
-    pub fn new(local_node: NodeId, set: ReplicaSet, flushed: Seq) -> Self {
-        assert!(set.members.contains(&local_node), "a leader is a member of its replica set");
-        Self { set, flushed: [(local_node, flushed)].into() }
+    pub fn new(local_node: NodeId, replica_set: ReplicaSet, flushed: Seq) -> Self {
+        assert!(replica_set.members.contains(&local_node), "a leader is a member of its replica set");
+        Self { replica_set, flushed_by_node: [(local_node, flushed)].into() }
     }
 
-    pub fn set(&self) -> &ReplicaSet {
-        &self.set
+    pub fn replica_set(&self) -> &ReplicaSet {
+        &self.replica_set
     }
 
     /// Records that a node's log matches the leader's, so that its flush reports count.
     pub fn mark_matched(&mut self, node: NodeId) {
-        self.flushed.entry(node).or_insert(Seq::ZERO);
+        self.flushed_by_node.entry(node).or_insert(Seq::ZERO);
     }
 
     /// Discards the flushed mark of a node that lost data. The node does not count until it is matched again.
     pub fn reset(&mut self, node: NodeId) {
-        self.flushed.remove(&node);
+        self.flushed_by_node.remove(&node);
     }
 
     /// Records a flush report, unless the node's log is not matched.
     pub fn record_flush(&mut self, node: NodeId, seq: Seq) {
-        if let Some(flushed) = self.flushed.get_mut(&node) {
+        if let Some(flushed) = self.flushed_by_node.get_mut(&node) {
             *flushed = (*flushed).max(seq);
         }
     }
 
     /// Returns a node's flushed mark, or `None` if it is not matched.
-    pub fn tracker_for(&self, node: NodeId) -> Option<Seq> {
-        self.flushed.get(&node).copied()
+    pub fn flushed_seq_of(&self, node: NodeId) -> Option<Seq> {
+        self.flushed_by_node.get(&node).copied()
     }
 
     /// The highest seq that a majority of the members has flushed.
     pub fn majority_flushed(&self) -> Seq {
-        self.majority_value(|node| self.tracker_for(node).unwrap_or(Seq::ZERO))
+        self.majority_value(|node| self.flushed_seq_of(node).unwrap_or(Seq::ZERO))
     }
 
     /// The highest value that a majority of the members has reached.
     pub fn majority_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> T {
-        let mut values: Vec<T> = self.set.members.iter().map(|&node| value(node)).collect();
+        let mut values: Vec<T> = self.replica_set.members.iter().map(|&node| value(node)).collect();
         values.sort_unstable();
         // The lower median is the highest value that more than half of the members have reached.
         values[(values.len() - 1) / 2]
@@ -81,11 +81,11 @@ mod tests {
 
     #[test]
     fn majority_is_more_than_half() {
-        for (nodes, needed) in [(1u32, 1u32), (2, 2), (3, 2), (4, 3), (5, 3)] {
-            let all: Vec<u32> = (1..=nodes).collect();
-            let mut tracker = tracker_for(&all);
+        for (nodes, majority_size) in [(1u32, 1u32), (2, 2), (3, 2), (4, 3), (5, 3)] {
+            let node_ids: Vec<u32> = (1..=nodes).collect();
+            let mut tracker = tracker_for(&node_ids);
             for node in 1..=nodes {
-                let expected = if node > needed { Seq(5) } else { Seq(0) };
+                let expected = if node > majority_size { Seq(5) } else { Seq(0) };
                 assert_eq!(tracker.majority_flushed(), expected, "{nodes} nodes, {node}");
                 tracker.mark_matched(NodeId(node));
                 tracker.record_flush(NodeId(node), Seq(5));
@@ -107,7 +107,7 @@ mod tests {
         tracker.record_flush(NodeId(2), Seq(2));
         assert_eq!(tracker.majority_flushed(), Seq(2));
         assert_eq!(
-            tracker.tracker_for(NodeId(4)),
+            tracker.flushed_seq_of(NodeId(4)),
             Some(Seq(9)),
             "a learner's progress is known all the same"
         );

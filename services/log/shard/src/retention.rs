@@ -48,21 +48,21 @@ impl LaneRetention {
             return Ok(state.end);
         }
         let mut start = state.start;
-        if let Some(trimmed) = &self.trimmed_to {
-            start = trimmed.next(lane.origin, lane.partition).clamp(start, state.end);
+        if let Some(trim_point) = &self.trimmed_to {
+            start = trim_point.next(lane.origin, lane.partition).clamp(start, state.end);
         }
-        let (trimmed, lane_key) = (start, (lane, state.shard));
+        let (trim_point, lane_key) = (start, (lane, state.shard));
         if let Some(retained_bytes) = self.retained_bytes {
             start = start.max(start_by_bytes(reader.index(), lane, state, retained_bytes)?);
         }
-        if let Some(age) = self.max_age {
-            let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        if let Some(max_age) = self.max_age {
+            let age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
             let expired_end =
                 start_by_age(reader, lane, state, start, Timestamp(now.0.saturating_sub(age_ms)))?;
             start =
-                reader.holds().hold_for_readers(reader.index(), lane_key, start..expired_end, (now, age))?;
+                reader.retention_holds().hold_for_readers(reader.index(), lane_key, start..expired_end, (now, max_age))?;
         }
-        Ok(reader.holds().hold_for_mirrors(reader.index(), lane_key, trimmed..start)?)
+        Ok(reader.retention_holds().hold_for_mirrors(reader.index(), lane_key, trim_point..start)?)
     }
 }
 
@@ -80,12 +80,12 @@ fn start_by_bytes(
             break;
         }
         for frame in rows {
-            let remaining = stored_bytes
+            let remaining_bytes = stored_bytes
                 .saturating_sub(u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64));
-            if remaining < retained_bytes {
+            if remaining_bytes < retained_bytes {
                 return Ok(start);
             }
-            (start, stored_bytes) = (frame.next_offset(), remaining);
+            (start, stored_bytes) = (frame.next_offset(), remaining_bytes);
         }
     }
     Ok(start)

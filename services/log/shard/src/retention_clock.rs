@@ -13,50 +13,50 @@ use meridian_types::Timestamp;
 const MAX_CLOCK_JUMP: Duration = Duration::from_secs(24 * 3600);
 /// The index key that stores how long the system clock has been distrusted. The last retention time is stored under the
 /// empty key.
-const DISTRUST_KEY: &[u8] = b"doubted";
+const DISTRUST_DURATION_KEY: &[u8] = b"doubted";
 
 /// A clock for retention that ignores large forward jumps for a day.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionClock {
-    last: Option<(Timestamp, Instant)>,
+    last_reading: Option<(Timestamp, Instant)>,
     /// How long the system clock has been distrusted. `None` if it is trusted.
     distrusted_for: Option<Duration>,
 }
 
 impl RetentionClock {
     /// Returns the time for retention, given that the system clock reads `system_time` at `instant`.
-    pub fn now(&mut self, index: &Index, clock: Timestamp, at: Instant) -> Result<Timestamp, IndexError> {
-        let (known, elapsed) = match self.last {
-            Some((last, last_instant)) => {
-                let elapsed = at.saturating_duration_since(last_instant);
-                (Some(add_duration(last, elapsed)), elapsed)
+    pub fn now(&mut self, index: &Index, system_time: Timestamp, instant: Instant) -> Result<Timestamp, IndexError> {
+        let (known, elapsed) = match self.last_reading {
+            Some((last_time, last_instant)) => {
+                let elapsed = instant.saturating_duration_since(last_instant);
+                (Some(add_duration(last_time, elapsed)), elapsed)
             }
             None => {
-                self.distrusted_for = read_stored(index, DISTRUST_KEY)?.map(Duration::from_millis);
+                self.distrusted_for = read_stored(index, DISTRUST_DURATION_KEY)?.map(Duration::from_millis);
                 (read_stored(index, &[])?.map(Timestamp).or(newest_event_time(index)?), Duration::ZERO)
             }
         };
         let previous_distrust = self.distrusted_for.take();
-        let mut now = clock;
-        if let Some(known) = known.filter(|known| clock > add_duration(*known, MAX_CLOCK_JUMP)) {
+        let mut now = system_time;
+        if let Some(known) = known.filter(|known| system_time > add_duration(*known, MAX_CLOCK_JUMP)) {
             if previous_distrust.is_none() {
                 tracing::warn!(
-                    clock = clock.0,
+                    clock = system_time.0,
                     known = known.0,
                     "the clock jumped forward: for one day, retention uses elapsed time instead of the clock"
                 );
             }
-            let distrusted_for = previous_distrust.map_or(Duration::ZERO, |previous| previous + elapsed);
+            let distrusted_for = previous_distrust.map_or(Duration::ZERO, |previous_duration| previous_duration + elapsed);
             if distrusted_for < MAX_CLOCK_JUMP {
                 (now, self.distrusted_for) = (known, Some(distrusted_for));
             }
         }
-        self.last = Some((now, at));
+        self.last_reading = Some((now, instant));
         index.put_cursor(CursorKind::Clock, &[], &now.0.to_be_bytes())?;
         if self.distrusted_for != previous_distrust {
             let distrusted_for =
                 self.distrusted_for.map(|distrusted_for| millis(distrusted_for).to_be_bytes().to_vec());
-            index.put_cursor(CursorKind::Clock, DISTRUST_KEY, &distrusted_for.unwrap_or_default())?;
+            index.put_cursor(CursorKind::Clock, DISTRUST_DURATION_KEY, &distrusted_for.unwrap_or_default())?;
         }
         Ok(now)
     }
@@ -78,8 +78,8 @@ fn newest_event_time(index: &Index) -> Result<Option<Timestamp>, IndexError> {
 }
 
 /// Reads a value that an earlier pass stored in the index, possibly before a restart.
-fn read_stored(index: &Index, name: &[u8]) -> Result<Option<u64>, IndexError> {
-    let bytes = index.cursor(CursorKind::Clock, name)?;
+fn read_stored(index: &Index, index_key: &[u8]) -> Result<Option<u64>, IndexError> {
+    let bytes = index.cursor(CursorKind::Clock, index_key)?;
     Ok(bytes.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?))))
 }
 
@@ -97,16 +97,16 @@ mod tests {
 
     /// Simulates a node whose clock is ahead by `clock_error` from the first hour on, and which restarts periodically.
     /// Returns the hours until it trusts its clock.
-    fn hours_until_trusted(ahead: Duration, restart_interval_hours: u32) -> u32 {
+    fn hours_until_trusted(clock_error: Duration, restart_interval_hours: u32) -> u32 {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
-        let (start, mut time) = (Instant::now(), RetentionClock::default());
-        assert_eq!(time.now(&index, START, start).unwrap(), START);
+        let (start, mut retention_clock) = (Instant::now(), RetentionClock::default());
+        assert_eq!(retention_clock.now(&index, START, start).unwrap(), START);
         for hour in 1..100 {
             if hour % restart_interval_hours == 0 {
-                time = RetentionClock::default();
+                retention_clock = RetentionClock::default();
             }
             let true_time = add_duration(START, HOUR * hour);
-            let now = time.now(&index, add_duration(true_time, ahead), start + HOUR * hour).unwrap();
+            let now = retention_clock.now(&index, add_duration(true_time, clock_error), start + HOUR * hour).unwrap();
             if now > true_time {
                 return hour;
             }
@@ -127,13 +127,13 @@ mod tests {
     #[test]
     fn distrust_restarts_after_clock_is_corrected() {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
-        let (start, mut time) = (Instant::now(), RetentionClock::default());
+        let (start, mut retention_clock) = (Instant::now(), RetentionClock::default());
         for hour in 0..200 {
             // The clock is wrong for 20 hours, then right for the next 20.
             let true_time = add_duration(START, HOUR * hour);
             let is_wrong = hour / 20 % 2 == 1;
             let clock = if is_wrong { add_duration(true_time, TEN_YEARS) } else { true_time };
-            assert_eq!(time.now(&index, clock, start + HOUR * hour).unwrap(), true_time, "{hour}");
+            assert_eq!(retention_clock.now(&index, clock, start + HOUR * hour).unwrap(), true_time, "{hour}");
         }
     }
 }

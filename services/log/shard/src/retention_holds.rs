@@ -40,10 +40,10 @@ struct HoldPolicy {
 #[derive(Default)]
 struct State {
     /// Number of the current pass over all lanes.
-    pass: u64,
+    pass_number: u64,
     lanes: HashMap<Lane, HeldRange>,
     /// Maximum bytes of expired events that one lane may keep for other regions in this cleaner pass.
-    lane_limit: u64,
+    lane_limit_bytes: u64,
     is_full: bool,
     /// Snapshots of the shards' applied marks from the last hour, plus the latest one before that.
     snapshots: VecDeque<(Timestamp, BTreeMap<ShardId, Seq>)>,
@@ -52,10 +52,10 @@ struct State {
 /// The expired offsets of a lane that are kept until other regions have mirrored them.
 #[derive(Clone, Copy, Debug)]
 struct HeldRange {
-    from: Offset,
-    to: Offset,
+    start_offset: Offset,
+    end_offset: Offset,
     bytes: u64,
-    pass: u64,
+    pass_number: u64,
 }
 
 impl RetentionHolds {
@@ -66,7 +66,7 @@ impl RetentionHolds {
     }
 
     /// Returns the bytes that are retained only because another region has not mirrored them.
-    pub fn bytes(&self) -> u64 {
+    pub fn held_bytes(&self) -> u64 {
         self.state.lock().lanes.values().map(|held_range| held_range.bytes).sum()
     }
 
@@ -88,12 +88,12 @@ impl RetentionHolds {
         is_full: bool,
     ) {
         let state = &mut *self.state.lock();
-        let last = state.pass;
-        state.lanes.retain(|_, held_range| held_range.pass == last);
-        state.pass += 1;
+        let previous_pass = state.pass_number;
+        state.lanes.retain(|_, held_range| held_range.pass_number == previous_pass);
+        state.pass_number += 1;
         state.is_full = is_full;
         let mut sizes: Vec<u64> = state.lanes.values().map(|held_range| held_range.bytes).collect();
-        state.lane_limit = if is_full { 0 } else { fair_share(&mut sizes, self.max_bytes()) };
+        state.lane_limit_bytes = if is_full { 0 } else { fair_share(&mut sizes, self.max_bytes()) };
         state.record_snapshot(now, shards);
     }
 
@@ -104,31 +104,31 @@ impl RetentionHolds {
         (lane, shard): (Lane, ShardId),
         expired: Range<Offset>,
     ) -> Result<Offset, IndexError> {
-        let to = expired.end;
+        let end_offset = expired.end;
         let policy = self.policy.get().filter(|_| !expired.is_empty());
         let Some(mirrored) = policy.and_then(|policy| (policy.mirrored_through)(shard)) else {
-            return Ok(to);
+            return Ok(end_offset);
         };
-        let (cached, pass, max_bytes) = {
+        let (previous_range, current_pass, max_bytes) = {
             let state = self.state.lock();
-            (state.lanes.get(&lane).copied(), state.pass, state.lane_limit)
+            (state.lanes.get(&lane).copied(), state.pass_number, state.lane_limit_bytes)
         };
-        let unread = first_after(index, lane, expired, mirrored)?;
-        if unread >= to {
-            return Ok(to);
+        let first_unmirrored = first_offset_after_seq(index, lane, expired, mirrored)?;
+        if first_unmirrored >= end_offset {
+            return Ok(end_offset);
         }
         // Update the previous pass's byte count where possible, instead of summing the whole range again.
-        let cached = cached.filter(|cached| cached.from <= unread && unread <= cached.to && cached.to <= to);
-        let bytes = match cached {
-            Some(cached) => {
-                let mirrored = bytes_within(index, lane, cached.from..unread)?;
-                cached.bytes.saturating_sub(mirrored) + bytes_within(index, lane, cached.to..to)?
+        let previous_range = previous_range.filter(|previous_range| previous_range.start_offset <= first_unmirrored && first_unmirrored <= previous_range.end_offset && previous_range.end_offset <= end_offset);
+        let bytes = match previous_range {
+            Some(previous_range) => {
+                let mirrored = bytes_within(index, lane, previous_range.start_offset..first_unmirrored)?;
+                previous_range.bytes.saturating_sub(mirrored) + bytes_within(index, lane, previous_range.end_offset..end_offset)?
             }
-            None => bytes_within(index, lane, unread..to)?,
+            None => bytes_within(index, lane, first_unmirrored..end_offset)?,
         };
-        let held_range = trim_to_limit(index, lane, HeldRange { from: unread, to, bytes, pass }, max_bytes)?;
+        let held_range = trim_to_limit(index, lane, HeldRange { start_offset: first_unmirrored, end_offset, bytes, pass_number: current_pass }, max_bytes)?;
         self.state.lock().lanes.insert(lane, held_range);
-        Ok(held_range.from)
+        Ok(held_range.start_offset)
     }
 
     /// Returns the first offset in `expired` to keep because it was mirrored to this node so recently that consumers
@@ -148,30 +148,30 @@ impl RetentionHolds {
             if !is_mirror || state.is_full {
                 return Ok(expired.end);
             }
-            state.applied_at(shard, Timestamp(now.0.saturating_sub(grace_ms)))
+            state.applied_seq_at(shard, Timestamp(now.0.saturating_sub(grace_ms)))
         };
-        first_after(index, lane, expired, applied_before)
+        first_offset_after_seq(index, lane, expired, applied_before)
     }
 }
 
 impl State {
     fn record_snapshot(&mut self, now: Timestamp, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
         // If the clock was set back, discard the snapshots that now lie in the future.
-        while self.snapshots.pop_back_if(|(at, _)| *at > now).is_some() {}
-        if self.snapshots.back().is_none_or(|(at, _)| now.0 >= at.0 + SNAPSHOT_INTERVAL_MS) {
+        while self.snapshots.pop_back_if(|(timestamp, _)| *timestamp > now).is_some() {}
+        if self.snapshots.back().is_none_or(|(timestamp, _)| now.0 >= timestamp.0 + SNAPSHOT_INTERVAL_MS) {
             // The first snapshot covers data that existed before startup.
-            let at = if self.snapshots.is_empty() { Timestamp(0) } else { now };
-            self.snapshots.push_back((at, shards.into_iter().collect()));
+            let timestamp = if self.snapshots.is_empty() { Timestamp(0) } else { now };
+            self.snapshots.push_back((timestamp, shards.into_iter().collect()));
         }
         let cutoff = Timestamp(now.0.saturating_sub(LATE_ARRIVAL_GRACE.as_secs() * 1000));
-        while self.snapshots.get(1).is_some_and(|(at, _)| *at <= cutoff) {
+        while self.snapshots.get(1).is_some_and(|(timestamp, _)| *timestamp <= cutoff) {
             self.snapshots.pop_front();
         }
     }
 
     /// Returns a shard's last applied seq from the latest snapshot at or before `timestamp`.
-    fn applied_at(&self, shard: ShardId, at: Timestamp) -> Seq {
-        let snapshot = self.snapshots.iter().rev().find(|(snapshot, _)| *snapshot <= at);
+    fn applied_seq_at(&self, shard: ShardId, timestamp: Timestamp) -> Seq {
+        let snapshot = self.snapshots.iter().rev().find(|(snapshot, _)| *snapshot <= timestamp);
         snapshot.and_then(|(_, shards)| shards.get(&shard).copied()).unwrap_or_default()
     }
 }
@@ -179,13 +179,13 @@ impl State {
 /// Returns the per-lane limit that keeps the total within `max_bytes`, without shrinking the small lanes.
 fn fair_share(sizes: &mut [u64], max_bytes: u64) -> u64 {
     sizes.sort_unstable();
-    let mut remaining = max_bytes;
+    let mut remaining_bytes = max_bytes;
     for (position, size) in sizes.iter().enumerate() {
-        let equal_share = remaining / (sizes.len() - position) as u64;
+        let equal_share = remaining_bytes / (sizes.len() - position) as u64;
         if *size > equal_share {
             return equal_share;
         }
-        remaining -= size;
+        remaining_bytes -= size;
     }
     // Everything fits, so lanes are unlimited in this pass.
     if max_bytes == 0 { 0 } else { u64::MAX }
@@ -193,10 +193,10 @@ fn fair_share(sizes: &mut [u64], max_bytes: u64) -> u64 {
 
 /// Returns the first offset in `range` whose frame comes after `seq`, or the end of the range. Uses binary search,
 /// because a lane's frames are in seq order.
-fn first_after(index: &Index, lane: Lane, range: Range<Offset>, seq: Seq) -> Result<Offset, IndexError> {
+fn first_offset_after_seq(index: &Index, lane: Lane, range: Range<Offset>, seq: Seq) -> Result<Offset, IndexError> {
     let (from, to) = (range.start, range.end);
-    let last = if from < to { index.read_lane(lane, Offset(to.0 - 1), 1)?.pop() } else { None };
-    if last.is_some_and(|last| last.seq <= seq) {
+    let last_frame = if from < to { index.read_lane(lane, Offset(to.0 - 1), 1)?.pop() } else { None };
+    if last_frame.is_some_and(|last_frame| last_frame.seq <= seq) {
         // Common case: the whole range is at or below `seq`.
         return Ok(to);
     }
@@ -215,15 +215,15 @@ fn first_after(index: &Index, lane: Lane, range: Range<Offset>, seq: Seq) -> Res
 
 /// Returns the total size of the frames that end within `range`.
 fn bytes_within(index: &Index, lane: Lane, range: Range<Offset>) -> Result<u64, IndexError> {
-    let (mut next, mut bytes) = (range.start, 0);
-    while next < range.end {
-        let rows = index.read_lane(lane, next, ROWS_PER_LOOKUP)?;
+    let (mut next_offset, mut bytes) = (range.start, 0);
+    while next_offset < range.end {
+        let rows = index.read_lane(lane, next_offset, ROWS_PER_LOOKUP)?;
         if rows.is_empty() {
             break;
         }
         for frame in rows {
-            next = frame.next_offset();
-            if next > range.end {
+            next_offset = frame.next_offset();
+            if next_offset > range.end {
                 break;
             }
             bytes += u64::from(frame.location.len);
@@ -239,16 +239,16 @@ fn trim_to_limit(
     mut held_range: HeldRange,
     max_bytes: u64,
 ) -> Result<HeldRange, IndexError> {
-    while held_range.bytes > max_bytes && held_range.from < held_range.to {
-        let rows = index.read_lane(lane, held_range.from, ROWS_PER_LOOKUP)?;
+    while held_range.bytes > max_bytes && held_range.start_offset < held_range.end_offset {
+        let rows = index.read_lane(lane, held_range.start_offset, ROWS_PER_LOOKUP)?;
         if rows.is_empty() {
             break;
         }
         for frame in rows {
-            if held_range.bytes <= max_bytes || frame.next_offset() > held_range.to {
+            if held_range.bytes <= max_bytes || frame.next_offset() > held_range.end_offset {
                 return Ok(held_range);
             }
-            held_range.from = frame.next_offset();
+            held_range.start_offset = frame.next_offset();
             held_range.bytes = held_range.bytes.saturating_sub(u64::from(frame.location.len));
         }
     }
@@ -261,11 +261,11 @@ mod tests {
 
     use bytes::Bytes;
     use meridian_storage::index::MemoryKeyValue;
-    use meridian_storage::{Chain, Frame, FrameKind, FrameLocation};
+    use meridian_storage::{ChainHash, Frame, FrameKind, FrameLocation};
 
     use super::*;
     use crate::frame_effects;
-    use crate::tests_support::{SHARD, frame};
+    use crate::tests_support::{SHARD, tick_frame};
 
     const NOW: Timestamp = Timestamp(100_000_000);
     const ALL_OFFSETS: Range<Offset> = Offset(0)..Offset(40);
@@ -274,19 +274,19 @@ mod tests {
     /// lane.
     fn indexed_lane() -> (Index, (Lane, ShardId)) {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
-        let (mut chain, mut next, mut effects) = (Chain::GENESIS, 0, Vec::new());
+        let (mut chain, mut next_offset, mut effects) = (ChainHash::GENESIS, 0, Vec::new());
         for seq in 1..=30 {
-            let mut header = frame(seq).header;
+            let mut header = tick_frame(seq).header;
             if seq % 3 != 0 {
-                (header.kind, header.events, header.base_offset) = (FrameKind::Events, 2, Offset(next));
-                next += 2;
+                (header.kind, header.events, header.base_offset) = (FrameKind::Events, 2, Offset(next_offset));
+                next_offset += 2;
             }
             let frame = Frame::build(header, chain, Bytes::from_static(b"no batch"));
-            chain = frame.header.chain;
-            effects.push(frame_effects(&frame, FrameLocation { file: 0, offset: 4096 * seq, len: 100 }));
+            chain = frame.header.chain_hash;
+            effects.push(frame_effects(&frame, FrameLocation { file_number: 0, byte_offset: 4096 * seq, len: 100 }));
         }
         index.apply(SHARD, &effects).unwrap();
-        let header = frame(1).header;
+        let header = tick_frame(1).header;
         (index, (header.lane(), SHARD))
     }
 
@@ -299,7 +299,7 @@ mod tests {
                 let first_unread =
                     frames.iter().find(|frame| frame.next_offset().0 > from && frame.seq.0 > seq);
                 let expected = first_unread.map_or(to, |frame| frame.base_offset.0.clamp(from, to));
-                let actual = first_after(&index, lane, Offset(from)..Offset(to), Seq(seq)).unwrap();
+                let actual = first_offset_after_seq(&index, lane, Offset(from)..Offset(to), Seq(seq)).unwrap();
                 assert_eq!(actual.0, expected, "after {seq} within {from}..{to}");
             }
         }
@@ -313,27 +313,27 @@ mod tests {
             Ok(Offset(40)),
             "the readers are not known yet"
         );
-        let read = Arc::new(AtomicU64::new(4));
-        let shared_mark = read.clone();
+        let mirrored_seq = Arc::new(AtomicU64::new(4));
+        let shared_mark = mirrored_seq.clone();
         holds.set_policy(Arc::new(move |_| Some(Seq(shared_mark.load(Ordering::Relaxed)))), 1_000);
-        let pass = |is_full| {
+        let current_pass = |is_full| {
             holds.begin_pass(NOW, [], is_full);
-            (holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS).unwrap().0, holds.bytes())
+            (holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS).unwrap().0, holds.held_bytes())
         };
-        assert_eq!(pass(false), (6, 1_700));
-        assert_eq!(pass(false), (20, 1_000), "the oldest go");
-        read.store(23, Ordering::Relaxed);
-        assert_eq!(pass(false), (32, 400), "it has read on");
+        assert_eq!(current_pass(false), (6, 1_700));
+        assert_eq!(current_pass(false), (20, 1_000), "the oldest go");
+        mirrored_seq.store(23, Ordering::Relaxed);
+        assert_eq!(current_pass(false), (32, 400), "it has read on");
         assert_eq!(
             holds.hold_for_mirrors(&index, lane_key, Offset(36)..Offset(40)),
             Ok(Offset(36)),
             "the rest is trimmed"
         );
-        assert_eq!(pass(true), (40, 0), "a full disk has no room for that");
-        assert_eq!(pass(false).1, 400);
+        assert_eq!(current_pass(true), (40, 0), "a full disk has no room for that");
+        assert_eq!(current_pass(false).1, 400);
         holds.begin_pass(NOW, [], false);
         holds.begin_pass(NOW, [], false);
-        assert_eq!(holds.bytes(), 0, "the lane keeps all again, or is gone");
+        assert_eq!(holds.held_bytes(), 0, "the lane keeps all again, or is gone");
     }
 
     #[test]
@@ -379,20 +379,20 @@ mod tests {
             assert!(state.snapshots.len() <= 62, "{}", state.snapshots.len());
         }
         let now = start + 199 * 60_000;
-        assert_eq!(state.applied_at(SHARD, Timestamp(now)), Seq(299));
-        assert_eq!(state.applied_at(SHARD, Timestamp(now - 90_000)), Seq(297), "shortly before");
-        assert_eq!(state.applied_at(SHARD, Timestamp(now - hour)), Seq(239));
+        assert_eq!(state.applied_seq_at(SHARD, Timestamp(now)), Seq(299));
+        assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - 90_000)), Seq(297), "shortly before");
+        assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - hour)), Seq(239));
 
         let mut state = State::default();
         state.record_snapshot(Timestamp(start), [(SHARD, Seq(7))]);
         assert_eq!(
-            state.applied_at(SHARD, Timestamp(start - hour)),
+            state.applied_seq_at(SHARD, Timestamp(start - hour)),
             Seq(7),
             "it was there when the node started"
         );
         state.record_snapshot(Timestamp(start + 60_000), [(SHARD, Seq(9))]);
-        assert_eq!(state.applied_at(SHARD, Timestamp(start)), Seq(7));
+        assert_eq!(state.applied_seq_at(SHARD, Timestamp(start)), Seq(7));
         state.record_snapshot(Timestamp(start - hour), [(SHARD, Seq(11))]);
-        assert_eq!(state.applied_at(SHARD, Timestamp(start - hour)), Seq(11), "a clock that is set back");
+        assert_eq!(state.applied_seq_at(SHARD, Timestamp(start - hour)), Seq(11), "a clock that is set back");
     }
 }

@@ -17,7 +17,7 @@ const FRAME_OVERHEAD_BYTES: usize = 256;
 /// so busy shards get most of the capacity.
 #[derive(Debug)]
 pub struct TailCache {
-    capacity: usize,
+    capacity_bytes: usize,
     eviction_queue: Mutex<EvictionQueue>,
 }
 
@@ -39,10 +39,10 @@ pub struct Tail {
 
 #[derive(Debug, Default)]
 struct TailState {
-    applied: VecDeque<Frame>,
+    applied_frames: VecDeque<Frame>,
     /// The base offset and seq of each lane's frames in `applied_frames`.
     lanes: HashMap<Lane, VecDeque<(Offset, Seq)>>,
-    unapplied: VecDeque<UnappliedFrame>,
+    unapplied_frames: VecDeque<UnappliedFrame>,
 }
 
 /// A frame above the applied mark.
@@ -65,8 +65,8 @@ impl UnappliedFrame {
 
 impl TailCache {
     /// Creates a cache for at most `capacity_bytes` of applied frames.
-    pub fn new(capacity: usize) -> Arc<Self> {
-        Arc::new(Self { capacity, eviction_queue: Mutex::default() })
+    pub fn new(capacity_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { capacity_bytes, eviction_queue: Mutex::default() })
     }
 
     /// Creates an empty tail for a shard.
@@ -80,23 +80,23 @@ impl TailCache {
 
     /// Accounts for a tail's newly applied frames, and evicts the oldest frames of any shard that exceed the capacity.
     fn track_and_evict(&self, tail: &Weak<Tail>, frames: impl Iterator<Item = (Seq, usize)>) {
-        let mut oldest: Vec<(Weak<Tail>, Seq)> = Vec::new();
+        let mut evictions: Vec<(Weak<Tail>, Seq)> = Vec::new();
         {
             let mut queue = self.eviction_queue.lock();
             for (seq, bytes) in frames {
                 queue.bytes += bytes;
                 queue.frames.push_back((tail.clone(), seq, bytes));
             }
-            while queue.bytes > self.capacity {
+            while queue.bytes > self.capacity_bytes {
                 let Some((tail, seq, bytes)) = queue.frames.pop_front() else { break };
                 queue.bytes -= bytes;
-                match oldest.last_mut() {
-                    Some((last, through)) if last.ptr_eq(&tail) => *through = seq,
-                    _ => oldest.push((tail, seq)),
+                match evictions.last_mut() {
+                    Some((last_tail, through)) if last_tail.ptr_eq(&tail) => *through = seq,
+                    _ => evictions.push((tail, seq)),
                 }
             }
         }
-        for (tail, through) in oldest {
+        for (tail, through) in evictions {
             if let Some(tail) = tail.upgrade() {
                 tail.evict_through(through);
             }
@@ -109,51 +109,51 @@ impl Tail {
     fn evict_through(&self, through: Seq) {
         let mut state = self.state.write();
         let state = &mut *state;
-        while let Some(oldest) = state.applied.pop_front_if(|frame| frame.header.seq <= through) {
-            let lane = oldest.header.lane();
+        while let Some(evicted_frame) = state.applied_frames.pop_front_if(|frame| frame.header.seq <= through) {
+            let lane = evicted_frame.header.lane();
             if let Some(frames) = state.lanes.get_mut(&lane) {
-                while frames.pop_front_if(|(_, seq)| *seq <= oldest.header.seq).is_some() {}
+                while frames.pop_front_if(|(_, seq)| *seq <= evicted_frame.header.seq).is_some() {}
                 if frames.is_empty() {
                     state.lanes.remove(&lane);
                 } else {
-                    shrink(frames);
+                    shrink_if_sparse(frames);
                 }
             }
         }
         // Free the queue's spare capacity, because other shards now use this shard's share of the cache.
-        shrink(&mut state.applied);
+        shrink_if_sparse(&mut state.applied_frames);
     }
 
     /// Adds the next frame of the log, not applied yet.
     pub(crate) fn append(&self, frame: UnappliedFrame) {
-        self.state.write().unapplied.push_back(frame);
+        self.state.write().unapplied_frames.push_back(frame);
     }
 
     /// Removes the frames after `after`, which must all be unapplied.
     pub(crate) fn truncate(&self, after: Seq) {
         let mut state = self.state.write();
-        while state.unapplied.pop_back_if(|frame| frame.seq() > after).is_some() {}
+        while state.unapplied_frames.pop_back_if(|frame| frame.seq() > after).is_some() {}
     }
 
     /// Marks the frames up to `through` as applied.
     pub(crate) fn mark_applied(&self, through: Seq) {
-        let mut added = Vec::new();
+        let mut newly_applied = Vec::new();
         {
             let mut state = self.state.write();
-            while let Some(frame) = state.unapplied.pop_front_if(|frame| frame.seq() <= through) {
+            while let Some(frame) = state.unapplied_frames.pop_front_if(|frame| frame.seq() <= through) {
                 if let UnappliedFrame::InMemory(frame) = frame {
-                    added.push((frame.header.seq, frame.encoded_len() + FRAME_OVERHEAD_BYTES));
+                    newly_applied.push((frame.header.seq, frame.encoded_len() + FRAME_OVERHEAD_BYTES));
                     state.push(frame);
                 }
             }
         }
-        self.cache.track_and_evict(&self.weak_self, added.into_iter());
+        self.cache.track_and_evict(&self.weak_self, newly_applied.into_iter());
     }
 
     /// Clears the applied frames after the log skipped dropped frames, because they are no longer contiguous with it.
     pub(crate) fn clear_applied(&self) {
         let mut state = self.state.write();
-        state.applied.clear();
+        state.applied_frames.clear();
         state.lanes.clear();
     }
 
@@ -161,7 +161,7 @@ impl Tail {
     pub(crate) fn trim(&self, lane: Lane, start: Offset) {
         let mut state = self.state.write();
         if let Some(frames) = state.lanes.get_mut(&lane) {
-            while frames.pop_front_if(|(base, _)| *base < start).is_some() {}
+            while frames.pop_front_if(|(base_offset, _)| *base_offset < start).is_some() {}
             if frames.is_empty() {
                 state.lanes.remove(&lane);
             }
@@ -171,18 +171,18 @@ impl Tail {
     /// Returns the applied frame at `seq`, if it is cached.
     pub fn get(&self, seq: Seq) -> Option<Frame> {
         let state = self.state.read();
-        let first = state.applied.front()?.header.seq;
-        let position = usize::try_from(seq.0.checked_sub(first.0)?).ok()?;
-        state.applied.get(position).cloned()
+        let first_seq = state.applied_frames.front()?.header.seq;
+        let position = usize::try_from(seq.0.checked_sub(first_seq.0)?).ok()?;
+        state.applied_frames.get(position).cloned()
     }
 
     /// Returns the lanes that have applied frames after `seq`. `None` if some of those frames are not cached.
     pub fn lanes_after(&self, seq: Seq) -> Option<BTreeSet<Lane>> {
         let state = self.state.read();
-        let first = state.applied.front()?.header.seq;
-        let position = usize::try_from(seq.next().0.checked_sub(first.0)?).ok()?;
+        let first_seq = state.applied_frames.front()?.header.seq;
+        let position = usize::try_from(seq.next().0.checked_sub(first_seq.0)?).ok()?;
         let event_frames =
-            state.applied.iter().skip(position).filter(|frame| frame.header.kind == FrameKind::Events);
+            state.applied_frames.iter().skip(position).filter(|frame| frame.header.kind == FrameKind::Events);
         Some(event_frames.map(|frame| frame.header.lane()).collect())
     }
 
@@ -190,11 +190,11 @@ impl Tail {
     /// cached.
     pub fn frames_from(&self, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let state = self.state.read();
-        let first = state.applied.front()?.header.seq;
-        let position = usize::try_from(from.0.checked_sub(first.0)?).ok()?;
-        let mut budget = ByteBudget { remaining: max_bytes, has_frame: false };
+        let first_seq = state.applied_frames.front()?.header.seq;
+        let position = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
+        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_frame: false };
         let frames: Vec<Frame> = state
-            .applied
+            .applied_frames
             .iter()
             .skip(position)
             .take_while(|frame| budget.consume(frame.encoded_len()))
@@ -207,16 +207,16 @@ impl Tail {
     /// least one frame if any exists. `None` if `from` is not cached.
     pub fn lane_frames(&self, lane: Lane, from: Offset, max_bytes: usize) -> Option<(Vec<Frame>, Offset)> {
         let state = self.state.read();
-        let first = state.applied.front()?.header.seq;
+        let first_seq = state.applied_frames.front()?.header.seq;
         let lane = state.lanes.get(&lane)?;
-        let frame_at = |seq: Seq| state.applied.get(usize::try_from(seq.0.checked_sub(first.0)?).ok()?);
+        let frame_at = |seq: Seq| state.applied_frames.get(usize::try_from(seq.0.checked_sub(first_seq.0)?).ok()?);
         let end = frame_at(lane.back()?.1)?.header.next_offset();
         if from >= end {
             return Some((Vec::new(), end));
         }
         // The frame that contains `from` is the last one that starts at or before it.
-        let position = lane.partition_point(|(base, _)| *base <= from).checked_sub(1)?;
-        let mut budget = ByteBudget { remaining: max_bytes, has_frame: false };
+        let position = lane.partition_point(|(base_offset, _)| *base_offset <= from).checked_sub(1)?;
+        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_frame: false };
         let frames = lane.range(position..).map_while(|(_, seq)| frame_at(*seq));
         let frames = frames.take_while(|frame| budget.consume(frame.encoded_len())).cloned().collect();
         Some((frames, end))
@@ -224,17 +224,17 @@ impl Tail {
 
     /// Returns the unapplied frames starting at `from`, up to `max_bytes` but at least one. `None` if `from` is applied
     /// or beyond the log end.
-    pub(crate) fn unapplied(&self, from: Seq, max_bytes: usize) -> Option<Vec<UnappliedFrame>> {
+    pub(crate) fn unapplied_from(&self, from: Seq, max_bytes: usize) -> Option<Vec<UnappliedFrame>> {
         let state = self.state.read();
-        let first = state.unapplied.front()?.seq();
-        let position = usize::try_from(from.0.checked_sub(first.0)?).ok()?;
-        let mut budget = ByteBudget { remaining: max_bytes, has_frame: false };
+        let first_seq = state.unapplied_frames.front()?.seq();
+        let position = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
+        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_frame: false };
         let len = |frame: &UnappliedFrame| match frame {
             UnappliedFrame::InMemory(frame) => frame.encoded_len(),
-            UnappliedFrame::OnDisk(_, place) => place.len as usize,
+            UnappliedFrame::OnDisk(_, location) => location.len as usize,
         };
         let frames: Vec<UnappliedFrame> = state
-            .unapplied
+            .unapplied_frames
             .iter()
             .skip(position)
             .take_while(|frame| budget.consume(len(frame)))
@@ -245,7 +245,7 @@ impl Tail {
 }
 
 /// Releases the spare capacity of a queue that is mostly empty.
-fn shrink<T>(queue: &mut VecDeque<T>) {
+fn shrink_if_sparse<T>(queue: &mut VecDeque<T>) {
     if queue.capacity() > 64 && queue.len() < queue.capacity() / 4 {
         queue.shrink_to(2 * queue.len());
     }
@@ -255,29 +255,29 @@ impl TailState {
     /// Adds an applied frame. If it does not follow the last cached frame, as after a replay from disk, the cache is
     /// cleared first to stay contiguous.
     fn push(&mut self, frame: Frame) {
-        if self.applied.back().is_some_and(|last| last.header.seq.next() != frame.header.seq) {
-            self.applied.clear();
+        if self.applied_frames.back().is_some_and(|last_frame| last_frame.header.seq.next() != frame.header.seq) {
+            self.applied_frames.clear();
             self.lanes.clear();
         }
         let header = &frame.header;
         if header.kind == FrameKind::Events {
             self.lanes.entry(header.lane()).or_default().push_back((header.base_offset, header.seq));
         }
-        self.applied.push_back(frame);
+        self.applied_frames.push_back(frame);
     }
 }
 
 /// A byte limit that always admits at least one frame.
 struct ByteBudget {
-    remaining: usize,
+    remaining_bytes: usize,
     has_frame: bool,
 }
 
 impl ByteBudget {
     fn consume(&mut self, bytes: usize) -> bool {
-        let fits = !self.has_frame || bytes <= self.remaining;
+        let fits = !self.has_frame || bytes <= self.remaining_bytes;
         self.has_frame = true;
-        self.remaining = self.remaining.saturating_sub(bytes);
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
         fits
     }
 }
@@ -287,7 +287,7 @@ mod tests {
     use meridian_types::Partition;
 
     use super::*;
-    use crate::tests_support::frame;
+    use crate::tests_support::tick_frame;
 
     fn push(tail: &Tail, frame: Frame) {
         let seq = frame.header.seq;
@@ -297,7 +297,7 @@ mod tests {
 
     /// Returns the cache cost of one [`frame`].
     fn frame_cost() -> usize {
-        frame(1).encoded_len() + FRAME_OVERHEAD_BYTES
+        tick_frame(1).encoded_len() + FRAME_OVERHEAD_BYTES
     }
 
     #[test]
@@ -305,15 +305,15 @@ mod tests {
         let frame_bytes = frame_cost();
         let tail = TailCache::new(3 * frame_bytes).new_tail();
         for seq in 1..=5 {
-            push(&tail, frame(seq));
+            push(&tail, tick_frame(seq));
         }
         assert!(tail.get(Seq(2)).is_none() && tail.frames_from(Seq(2), 1 << 20).is_none());
         assert_eq!(tail.get(Seq(3)).unwrap().header.seq, Seq(3));
         assert_eq!(tail.frames_from(Seq(4), 1 << 20).unwrap().len(), 2);
-        assert_eq!(tail.frames_from(Seq(3), frame(3).encoded_len()).unwrap().len(), 1, "within the bytes");
+        assert_eq!(tail.frames_from(Seq(3), tick_frame(3).encoded_len()).unwrap().len(), 1, "within the bytes");
         assert_eq!(tail.frames_from(Seq(3), 1).unwrap().len(), 1, "but at least one");
         assert!(tail.frames_from(Seq(6), 1 << 20).is_none());
-        push(&tail, frame(9));
+        push(&tail, tick_frame(9));
         assert!(tail.get(Seq(5)).is_none(), "a gap resets the cache");
         assert!(tail.get(Seq(9)).is_some());
     }
@@ -321,48 +321,48 @@ mod tests {
     #[test]
     fn evicts_oldest_frame_across_shards() {
         let cache = TailCache::new(3 * frame_cost());
-        let (idle, busy) = (cache.new_tail(), cache.new_tail());
-        push(&idle, frame(7));
-        push(&busy, frame(1));
-        push(&busy, frame(2));
-        assert!(idle.get(Seq(7)).is_some() && busy.get(Seq(1)).is_some());
-        push(&busy, frame(3));
-        assert!(idle.get(Seq(7)).is_none(), "the one that has all the load has all the room");
-        push(&idle, frame(8));
-        assert!(busy.get(Seq(1)).is_none() && busy.get(Seq(2)).is_some() && idle.get(Seq(8)).is_some());
-        drop(busy);
-        push(&idle, frame(9));
-        push(&idle, frame(10));
-        assert_eq!(idle.frames_from(Seq(8), 1 << 20).unwrap().len(), 3, "a shard that is gone holds nothing");
+        let (idle_tail, busy_tail) = (cache.new_tail(), cache.new_tail());
+        push(&idle_tail, tick_frame(7));
+        push(&busy_tail, tick_frame(1));
+        push(&busy_tail, tick_frame(2));
+        assert!(idle_tail.get(Seq(7)).is_some() && busy_tail.get(Seq(1)).is_some());
+        push(&busy_tail, tick_frame(3));
+        assert!(idle_tail.get(Seq(7)).is_none(), "the one that has all the load has all the room");
+        push(&idle_tail, tick_frame(8));
+        assert!(busy_tail.get(Seq(1)).is_none() && busy_tail.get(Seq(2)).is_some() && idle_tail.get(Seq(8)).is_some());
+        drop(busy_tail);
+        push(&idle_tail, tick_frame(9));
+        push(&idle_tail, tick_frame(10));
+        assert_eq!(idle_tail.frames_from(Seq(8), 1 << 20).unwrap().len(), 3, "a shard that is gone holds nothing");
     }
 
     #[test]
     fn shrinks_queue_after_eviction() {
         let cache = TailCache::new(1000 * frame_cost());
         let (old_tail, new_tail) = (cache.new_tail(), cache.new_tail());
-        (1..=1000).for_each(|seq| push(&old_tail, frame(seq)));
-        let large = old_tail.state.read().applied.capacity();
-        (1..=990).for_each(|seq| push(&new_tail, frame(seq)));
-        let small = old_tail.state.read().applied.capacity();
-        assert_eq!(old_tail.state.read().applied.len(), 10);
-        assert!(small < large / 8, "{small} of {large}");
+        (1..=1000).for_each(|seq| push(&old_tail, tick_frame(seq)));
+        let capacity_before = old_tail.state.read().applied_frames.capacity();
+        (1..=990).for_each(|seq| push(&new_tail, tick_frame(seq)));
+        let capacity_after = old_tail.state.read().applied_frames.capacity();
+        assert_eq!(old_tail.state.read().applied_frames.len(), 10);
+        assert!(capacity_after < capacity_before / 8, "{capacity_after} of {capacity_before}");
     }
 
     #[test]
     fn unapplied_frames_are_only_for_followers_and_can_be_truncated() {
         let tail = TailCache::new(1 << 20).new_tail();
-        tail.append(UnappliedFrame::OnDisk(Seq(1), FrameLocation { file: 0, offset: 4096, len: 10 }));
+        tail.append(UnappliedFrame::OnDisk(Seq(1), FrameLocation { file_number: 0, byte_offset: 4096, len: 10 }));
         for seq in 2..=5 {
-            tail.append(UnappliedFrame::InMemory(frame(seq)));
+            tail.append(UnappliedFrame::InMemory(tick_frame(seq)));
         }
         assert!(tail.get(Seq(2)).is_none() && tail.frames_from(Seq(2), 1 << 20).is_none());
-        assert_eq!(tail.unapplied(Seq(1), 1 << 20).unwrap().len(), 5);
-        assert_eq!(tail.unapplied(Seq(4), 1).unwrap().len(), 1);
+        assert_eq!(tail.unapplied_from(Seq(1), 1 << 20).unwrap().len(), 5);
+        assert_eq!(tail.unapplied_from(Seq(4), 1).unwrap().len(), 1);
         tail.truncate(Seq(3));
-        assert!(tail.unapplied(Seq(4), 1).is_none());
+        assert!(tail.unapplied_from(Seq(4), 1).is_none());
         tail.mark_applied(Seq(2));
-        assert!(tail.unapplied(Seq(2), 1).is_none());
-        assert_eq!(tail.unapplied(Seq(3), 1).unwrap().len(), 1);
+        assert!(tail.unapplied_from(Seq(2), 1).is_none());
+        assert_eq!(tail.unapplied_from(Seq(3), 1).unwrap().len(), 1);
         assert_eq!(tail.get(Seq(2)).unwrap().header.seq, Seq(2));
     }
 
@@ -371,14 +371,14 @@ mod tests {
         let tail = TailCache::new(5 * frame_cost()).new_tail();
         // Alternate between two lanes, with two events in each frame.
         for seq in 1..=6u64 {
-            let mut frame = frame(seq);
+            let mut frame = tick_frame(seq);
             let header = &mut frame.header;
             (header.kind, header.partition, header.events) =
                 (FrameKind::Events, Partition((seq % 2) as u32), 2);
             header.base_offset = Offset((seq - 1) / 2 * 2);
             push(&tail, frame);
         }
-        let lane = frame(2).header.lane();
+        let lane = tick_frame(2).header.lane();
         let seqs = |from, max_bytes| {
             tail.lane_frames(lane, Offset(from), max_bytes).map(|(frames, end)| {
                 (frames.iter().map(|frame| frame.header.seq.0).collect::<Vec<_>>(), end.0)
@@ -388,9 +388,9 @@ mod tests {
         assert_eq!(seqs(3, 1 << 20), Some((vec![4, 6], 6)), "the first may begin before");
         assert_eq!(seqs(2, 1), Some((vec![4], 6)), "within the bytes, but at least one");
         assert_eq!(seqs(6, 1 << 20), Some((vec![], 6)));
-        let other = Lane { partition: Partition(1), ..lane };
+        let other_lane = Lane { partition: Partition(1), ..lane };
         assert!(
-            tail.lane_frames(other, Offset(0), 1 << 20).is_none(),
+            tail.lane_frames(other_lane, Offset(0), 1 << 20).is_none(),
             "its first frame is not held any more"
         );
         assert!(tail.lane_frames(Lane { partition: Partition(9), ..lane }, Offset(0), 1).is_none());
@@ -400,7 +400,7 @@ mod tests {
     fn lists_lanes_with_new_cached_frames() {
         let tail = TailCache::new(3 * frame_cost()).new_tail();
         for seq in 1..=5 {
-            let mut frame = frame(seq);
+            let mut frame = tick_frame(seq);
             // The fourth frame belongs to no lane.
             if seq != 4 {
                 (frame.header.kind, frame.header.partition) = (FrameKind::Events, Partition(seq as u32));

@@ -17,16 +17,16 @@ use tokio::time::Instant;
 use crate::checkpoint_queue::{CheckpointQueue, FrameSource, QueueItem};
 use crate::handle::{Request, ShardHandle};
 use crate::message::LogPoint;
-use crate::past_producers::past_producer;
+use crate::past_producers::find_past_producer;
 use crate::pending_requests::{PendingRequests, Responder};
 use crate::traced::TracedFrame;
 use crate::{
     Ack, Effect, Election, FenceResponse, Input, Message, Peers, Placement, Progress, Reader, Rejection,
-    Replica, ReplicationError, RequestId, ShardKind, StoreRows, Tail, Totals, frame_effects, tail,
+    Replica, ReplicationError, RequestId, ShardKind, StoreRows, Tail, ShardTotals, frame_effects, tail,
 };
 
 /// Maximum number of requests handled before their frames are submitted to the volume together.
-const MAX_BURST: usize = 256;
+const MAX_REQUESTS_PER_BURST: usize = 256;
 
 /// Delay before retrying a follower's probe that hit an unreadable frame.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ enum SyncReport {
 pub(crate) struct PendingFrame {
     pub effects: FrameEffects,
     /// Whether the frame is synced, so that its location is known.
-    pub flushed: bool,
+    pub is_flushed: bool,
     /// The frame's trace timing, if event tracing is enabled.
     pub traced: Option<Box<TracedFrame>>,
 }
@@ -68,14 +68,14 @@ pub(crate) struct ShardTask {
     pub clock: Arc<dyn Clock>,
     pub placement: Arc<dyn Placement>,
     pub peers: Arc<dyn Peers>,
-    pub partitions: PartitionCounts,
+    pub partition_counts: PartitionCounts,
     pub reader: Reader,
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     pub traces: MaybeTraces,
     pub tail: Arc<Tail>,
     pub unapplied: VecDeque<PendingFrame>,
-    pub totals: Totals,
-    pub mark_delay: Duration,
+    pub totals: ShardTotals,
+    pub applied_mark_delay: Duration,
     /// The applied mark that recovery found in the volume.
     pub recovered_applied: Seq,
 }
@@ -86,14 +86,14 @@ struct TaskState {
     pending_requests: PendingRequests,
     /// The last frame to apply before the next input is handled. Deferring it lets several flush reports share one
     /// index batch.
-    to_apply: Option<Seq>,
+    apply_through: Option<Seq>,
     /// The buffer for the replica's effects, reused between steps.
     effects: Vec<Effect>,
     /// Entries for the next submission to the volume.
-    to_submit: Vec<Entry>,
+    unsubmitted_entries: Vec<Entry>,
     /// The last applied seq that was submitted to the volume. `synced_applied_mark` is the last one that is synced.
-    submitted_mark: Seq,
-    synced_mark: Seq,
+    submitted_applied_mark: Seq,
+    synced_applied_mark: Seq,
     /// The time at which to write the applied mark, unless it is submitted with frames before then.
     mark_deadline: Option<Instant>,
     applied_hlc: Hlc,
@@ -103,7 +103,7 @@ struct TaskState {
     weak_sender: mpsc::WeakSender<Request>,
     pending_fences: Vec<(LeaderEpoch, oneshot::Sender<FenceResponse>)>,
     /// An election that this node started itself, as the sole replica.
-    election: Option<Election>,
+    self_election: Option<Election>,
     progress: watch::Sender<Progress>,
     /// Whether the progress changed without its watchers being woken yet.
     notify_pending: bool,
@@ -116,7 +116,7 @@ struct TaskState {
 impl ShardTask {
     /// Spawns the task, which immediately asks placement for an election.
     pub fn spawn(self) -> (ShardHandle, tokio::task::JoinHandle<()>) {
-        let (requests, inbox) = mpsc::channel(MAX_BURST);
+        let (requests, inbox) = mpsc::channel(MAX_REQUESTS_PER_BURST);
         let (sync_tx, sync_rx) = mpsc::unbounded_channel();
         let marks = self.replica.marks();
         let applied_hlc = if marks.applied == marks.appended { self.replica.hlc() } else { Hlc::ZERO };
@@ -128,17 +128,17 @@ impl ShardTask {
             applied_hlc,
             task: self,
             pending_requests: PendingRequests::default(),
-            to_apply: None,
+            apply_through: None,
             effects: Vec::new(),
-            to_submit: Vec::new(),
-            submitted_mark: marks.applied,
-            synced_mark: marks.applied,
+            unsubmitted_entries: Vec::new(),
+            submitted_applied_mark: marks.applied,
+            synced_applied_mark: marks.applied,
             mark_deadline: None,
             fault: None,
             sync_tx,
             weak_sender,
             pending_fences: Vec::new(),
-            election: None,
+            self_election: None,
             progress,
             notify_pending: false,
             is_feeding: false,
@@ -165,8 +165,8 @@ impl TaskState {
     ) {
         self.try_self_election();
         self.apply_pending();
-        self.submit();
-        let mut burst = Vec::with_capacity(MAX_BURST);
+        self.submit_to_volume();
+        let mut burst = Vec::with_capacity(MAX_REQUESTS_PER_BURST);
         loop {
             let mut flushed = false;
             // Handle flush reports first, because they free memory and acknowledge clients.
@@ -184,7 +184,7 @@ impl TaskState {
                         self.on_synced(report);
                     }
                 }
-                count = inbox.recv_many(&mut burst, MAX_BURST) => {
+                count = inbox.recv_many(&mut burst, MAX_REQUESTS_PER_BURST) => {
                     if count == 0 {
                         return;
                     }
@@ -199,7 +199,7 @@ impl TaskState {
                 }
             }
             self.apply_pending();
-            self.submit();
+            self.submit_to_volume();
             self.drain_checkpoint_queue().await;
             self.publish_progress(flushed);
         }
@@ -220,7 +220,7 @@ impl TaskState {
                     self.step(Input::PeerMessage { node, message, applied_point: None });
                 }
                 QueueItem::Checkpoint(epoch, frame) => {
-                    let next = self.task.replica.end().seq.next();
+                    let next = self.task.replica.log_end().seq.next();
                     if self.task.replica.contains(frame.header.last_seq()) {
                         self.checkpoint_queue.pop_checkpoint();
                         continue;
@@ -242,16 +242,16 @@ impl TaskState {
                 }
             }
             self.apply_pending();
-            self.submit();
+            self.submit_to_volume();
         }
     }
 
     /// Writes a checkpoint and skips the frames that it replaces. Returns `false` if the node is stopping or the
     /// checkpoint is invalid.
-    async fn install_checkpoint(&mut self, checkpoint: &Frame, next: Seq) -> bool {
+    async fn install_checkpoint(&mut self, checkpoint: &Frame, next_seq: Seq) -> bool {
         let (shard, index) = (self.task.shard, self.task.index.clone());
-        let run = match DroppedRun::from_checkpoint(checkpoint) {
-            Ok(run) => run,
+        let dropped_run = match DroppedRun::from_checkpoint(checkpoint) {
+            Ok(dropped_run) => dropped_run,
             Err(what) => {
                 tracing::error!(%shard, seq = %checkpoint.header.seq, what, "discarded an unreadable checkpoint; this replica cannot catch up until it receives a readable one");
                 self.checkpoint_queue.clear();
@@ -259,20 +259,20 @@ impl TaskState {
             }
         };
         // Keep the events that this replica already has in each lane, even if later ones were dropped.
-        let run = run.for_replica(next, |stream, partition| {
+        let dropped_run = dropped_run.for_replica(next_seq, |stream, partition| {
             let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
             (lane.start < lane.end).then_some(lane.start)
         });
-        let (done, place_rx) = oneshot::channel();
+        let (location_tx, location_rx) = oneshot::channel();
         self.task.writer.submit(Submission {
             shard,
-            entries: vec![Entry::Frame(run.frame())],
+            entries: vec![Entry::Frame(dropped_run.to_checkpoint())],
             on_flushed: Box::new(move |flushed| {
-                let _ = done.send(flushed.locations.first().copied().flatten());
+                let _ = location_tx.send(flushed.locations.first().copied().flatten());
             }),
         });
-        let Ok(Some(place)) = place_rx.await else { return false };
-        match index.skip(shard, &run, place) {
+        let Ok(Some(location)) = location_rx.await else { return false };
+        match index.skip_dropped_run(shard, &dropped_run, location) {
             Ok(skipped) => {
                 self.task.totals.events += skipped.events;
                 self.task.totals.bytes += skipped.bytes;
@@ -282,24 +282,24 @@ impl TaskState {
                 return false;
             }
         }
-        self.applied_hlc = run.end().hlc;
-        (self.submitted_mark, self.synced_mark) =
-            (self.submitted_mark.max(run.last()), self.synced_mark.max(run.last()));
+        self.applied_hlc = dropped_run.end().hlc;
+        (self.submitted_applied_mark, self.synced_applied_mark) =
+            (self.submitted_applied_mark.max(dropped_run.last_seq()), self.synced_applied_mark.max(dropped_run.last_seq()));
         self.task.tail.clear_applied();
-        self.step(Input::Skipped(run));
+        self.step(Input::Skipped(dropped_run));
         true
     }
 
     fn try_self_election(&mut self) {
         let replica = &self.task.replica;
-        let promised = replica.promised();
+        let promised = replica.promised_epoch();
         let self_election =
-            self.task.placement.start_election(self.task.shard, promised, replica.end().end());
+            self.task.placement.start_election(self.task.shard, promised, replica.log_end().to_log_end());
         if let Some(election) = self_election {
             let epoch = election.epoch;
             // There is no other replica, so the local promise is the latest epoch.
             self.step(Input::LatestEpoch { epoch: promised, never_led: false });
-            self.election = Some(election);
+            self.self_election = Some(election);
             self.step(Input::Fence { epoch });
         }
     }
@@ -318,7 +318,7 @@ impl TaskState {
                     // Use the current partition count, because partitions may have been added while the batch was in
                     // transit or queued.
                     partitioning.current_partitions =
-                        partitioning.current_partitions.max((self.task.partitions)(publish.stream));
+                        partitioning.current_partitions.max((self.task.partition_counts)(publish.stream));
                 }
                 self.step(Input::Publish(publish));
             }
@@ -348,9 +348,9 @@ impl TaskState {
             Request::LatestEpoch(epoch, never_led) => self.step(Input::LatestEpoch { epoch, never_led }),
             Request::Elected(election) => self.step(Input::Elected(election)),
             Request::Removed(epoch) => {
-                let end = self.task.replica.end();
+                let end = self.task.replica.log_end();
                 self.step(Input::Removed { epoch });
-                if self.task.replica.end() != end {
+                if self.task.replica.log_end() != end {
                     self.rewrite_last_frame();
                 }
             }
@@ -369,7 +369,7 @@ impl TaskState {
                 }
             }
             Request::Connected(node) => {
-                if self.task.replica.following().is_some_and(|(leader, _)| leader == node) {
+                if self.task.replica.followed_leader().is_some_and(|(leader, _)| leader == node) {
                     self.step(Input::Connected);
                 }
             }
@@ -381,13 +381,13 @@ impl TaskState {
     /// unreadable, and retries the message later, when it may be repaired.
     fn lookup_for_probe(&self, node: NodeId, message: &Message) -> Option<Option<LogPoint>> {
         let Some((seq, epoch)) = self.task.replica.required_lookup(message) else { return Some(None) };
-        if let Message::Probe { point: at, is_trusted, .. } = message
+        if let Message::Probe { point: probed_point, is_trusted, .. } = message
             && self.task.reader.is_dropped(self.task.shard, seq).unwrap_or(false)
         {
             // The frame was dropped and cannot be compared. Accept it if the sender knows that it is committed, as all
             // frames of a mirror are.
             let is_match = *is_trusted || self.task.kind == ShardKind::Mirror;
-            return Some(Some(if is_match { *at } else { LogPoint::START }));
+            return Some(Some(if is_match { *probed_point } else { LogPoint::START }));
         }
         let error = match self.task.reader.newest_point(self.task.shard, seq, epoch) {
             Ok(point) => return Some(Some(point)),
@@ -415,9 +415,9 @@ impl TaskState {
         }
         let lane = Lane { stream, partition, origin: self.task.shard.origin };
         let index = &self.task.index;
-        let loaded = index.producer(lane, id).and_then(|state| Ok((state, past_producer(index, lane, id)?)));
-        match loaded {
-            Ok((state, past)) => self.task.replica.load_producer(stream, partition, id, state, past),
+        let producer_states = index.producer(lane, id).and_then(|state| Ok((state, find_past_producer(index, lane, id)?)));
+        match producer_states {
+            Ok((state, past_state)) => self.task.replica.load_producer(stream, partition, id, state, past_state),
             Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
         }
     }
@@ -426,34 +426,34 @@ impl TaskState {
         match report {
             SyncReport::Promise(epoch) => self.step(Input::Promised { epoch }),
             SyncReport::DoubtCleared => self.step(Input::DoubtCleared),
-            SyncReport::LastFrameMoved(header, place) => {
-                match self.task.index.relocate(self.task.shard, &[(header, place)]) {
+            SyncReport::LastFrameMoved(header, location) => {
+                match self.task.index.relocate(self.task.shard, &[(header, location)]) {
                     // `NotApplied` means that the frame was dropped in the meantime.
                     Ok(()) | Err(IndexError::NotApplied { .. }) => {}
                     Err(error) => self.fail_fatally(format!("cannot write to the index: {error}")),
                 }
             }
-            SyncReport::Truncation(LogPoint { seq, chain, .. }) => self.step(Input::Flushed { seq, chain }),
-            SyncReport::Frames(places, applied_mark) => {
-                self.synced_mark = applied_mark;
-                let Some(first) = self.task.unapplied.front().map(|frame| frame.effects.header.seq) else {
+            SyncReport::Truncation(LogPoint { seq, chain_hash, .. }) => self.step(Input::Flushed { seq, chain: chain_hash }),
+            SyncReport::Frames(locations, applied_mark) => {
+                self.synced_applied_mark = applied_mark;
+                let Some(first_unapplied_seq) = self.task.unapplied.front().map(|frame| frame.effects.header.seq) else {
                     return;
                 };
-                let mut last = None;
-                for (point, place) in places {
+                let mut last_flushed_point = None;
+                for (point, location) in locations {
                     let position =
-                        point.seq.0.checked_sub(first.0).and_then(|position| usize::try_from(position).ok());
+                        point.seq.0.checked_sub(first_unapplied_seq.0).and_then(|position| usize::try_from(position).ok());
                     // A frame that was truncated during the write is gone, or has been replaced by another.
                     if let Some(frame) = position.and_then(|position| self.task.unapplied.get_mut(position))
-                        && frame.effects.header.chain == point.chain
+                        && frame.effects.header.chain_hash == point.chain_hash
                     {
-                        frame.effects.location = place;
-                        frame.flushed = true;
-                        last = Some(point);
+                        frame.effects.location = location;
+                        frame.is_flushed = true;
+                        last_flushed_point = Some(point);
                     }
                 }
-                if let Some(LogPoint { seq, chain, .. }) = last {
-                    self.step(Input::Flushed { seq, chain });
+                if let Some(LogPoint { seq, chain_hash, .. }) = last_flushed_point {
+                    self.step(Input::Flushed { seq, chain: chain_hash });
                 }
             }
         }
@@ -479,17 +479,17 @@ impl TaskState {
     fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Append(frame) => {
-                let placeholder = FrameLocation { file: 0, offset: 0, len: 0 };
+                let placeholder = FrameLocation { file_number: 0, byte_offset: 0, len: 0 };
                 let effects = frame_effects(&frame, placeholder);
                 let traced = self.task.traces.as_ref().and_then(|_| TracedFrame::new(&frame));
-                self.task.unapplied.push_back(PendingFrame { effects, flushed: false, traced });
+                self.task.unapplied.push_back(PendingFrame { effects, is_flushed: false, traced });
                 self.task.tail.append(tail::UnappliedFrame::InMemory(frame.clone()));
-                self.to_submit.push(Entry::Frame(frame));
+                self.unsubmitted_entries.push(Entry::Frame(frame));
             }
             Effect::Truncate { after } => self.truncate(after),
             Effect::Promise(promise) => {
                 // Submit the earlier frames first, then the promise on its own.
-                self.submit();
+                self.submit_to_volume();
                 let sync_tx = self.sync_tx.clone();
                 self.task.writer.submit(Submission {
                     shard: self.task.shard,
@@ -504,13 +504,13 @@ impl TaskState {
             Effect::Send { to, message } => self.task.peers.send(self.task.shard, to, message),
             Effect::Feed { to, epoch, after } => {
                 self.is_feeding = true;
-                self.task.peers.feed(self.task.shard, to, epoch, after);
+                self.task.peers.start_feeding(self.task.shard, to, epoch, after);
             }
             Effect::StopFeeding => {
                 self.is_feeding = false;
                 self.task.peers.stop_feeding(self.task.shard);
             }
-            Effect::Apply { through } => self.to_apply = Some(through),
+            Effect::Apply { through } => self.apply_through = Some(through),
             Effect::Ack { request, ack } => self.respond(request, Ok(ack)),
             Effect::Reject { request, reason: rejection } => self.respond(request, Err(rejection)),
             Effect::ReadConfirmed { request, committed } => {
@@ -535,12 +535,12 @@ impl TaskState {
     }
 
     fn respond_to_fence(&mut self, response: FenceResponse) {
-        let (requested, promised) = match response {
+        let (requested_epoch, promised) = match response {
             FenceResponse::Promised { epoch, .. } => (epoch, epoch),
             FenceResponse::Rejected { epoch, promised } => (epoch, promised),
         };
         for (epoch, reply) in std::mem::take(&mut self.pending_fences) {
-            if epoch == requested {
+            if epoch == requested_epoch {
                 let _ = reply.send(response);
             } else if epoch < promised {
                 let _ = reply.send(FenceResponse::Rejected { epoch, promised });
@@ -549,14 +549,14 @@ impl TaskState {
             }
         }
         if let FenceResponse::Promised { epoch, .. } = response
-            && let Some(election) = self.election.take_if(|election| election.epoch == epoch)
+            && let Some(election) = self.self_election.take_if(|election| election.epoch == epoch)
         {
             self.step(Input::Elected(election));
         }
     }
 
     fn write_doubt(&mut self, from: Option<Seq>) {
-        self.submit();
+        self.submit_to_volume();
         let (sync_tx, shard) = (self.sync_tx.clone(), self.task.shard);
         match from {
             Some(from) => {
@@ -578,7 +578,7 @@ impl TaskState {
     /// Truncates the log after `after`. Pending entries are submitted first, so that the truncation finds them in the
     /// volume's queue.
     fn truncate(&mut self, after: LogPoint) {
-        self.submit();
+        self.submit_to_volume();
         while self.task.unapplied.pop_back_if(|frame| frame.effects.header.seq > after.seq).is_some() {}
         self.task.tail.truncate(after.seq);
         let sync_tx = self.sync_tx.clone();
@@ -595,21 +595,21 @@ impl TaskState {
     /// Rewrites the last frame after a truncation that no append follows. Otherwise the volume would not know where
     /// that frame is, and recovery would have to search all files.
     fn rewrite_last_frame(&self) {
-        let (shard, end) = (self.task.shard, self.task.replica.end().seq);
+        let (shard, end) = (self.task.shard, self.task.replica.log_end().seq);
         if end == Seq::ZERO || end != self.applied() {
             return;
         }
         // Skip an unreadable frame, because it will be repaired from other replicas and recovery can still search for
         // it.
         let frames = self.task.reader.frames(shard, end, 1).unwrap_or_default();
-        let Some(last) = frames.into_iter().next() else { return };
-        let (sync_tx, header) = (self.sync_tx.clone(), last.header);
+        let Some(last_frame) = frames.into_iter().next() else { return };
+        let (sync_tx, header) = (self.sync_tx.clone(), last_frame.header);
         self.task.writer.submit(Submission {
             shard,
-            entries: vec![Entry::Moved(last)],
+            entries: vec![Entry::Moved(last_frame)],
             on_flushed: Box::new(move |flushed| {
-                if let Some(place) = flushed.locations.first().copied().flatten() {
-                    let _ = sync_tx.send(SyncReport::LastFrameMoved(header, place));
+                if let Some(location) = flushed.locations.first().copied().flatten() {
+                    let _ = sync_tx.send(SyncReport::LastFrameMoved(header, location));
                 }
             }),
         });
@@ -617,7 +617,7 @@ impl TaskState {
 
     /// Applies frames to the index until the replica requests no more.
     fn apply_pending(&mut self) {
-        while let Some(through) = self.to_apply.take() {
+        while let Some(through) = self.apply_through.take() {
             self.apply(through);
         }
     }
@@ -627,29 +627,29 @@ impl TaskState {
             .unwrap_or(usize::MAX)
             .min(self.task.unapplied.len());
         // Apply in bounded batches, because rebuilding an index in one batch would use too much memory.
-        let mut remaining = count;
-        while remaining > 0 {
-            remaining -= self.apply_run(remaining.min(MAX_APPLY_FRAMES));
+        let mut remaining_frames = count;
+        while remaining_frames > 0 {
+            remaining_frames -= self.apply_batch(remaining_frames.min(MAX_APPLY_FRAMES));
         }
     }
 
     /// Applies the next `count` frames in one batch, and returns `count`.
-    fn apply_run(&mut self, count: usize) -> usize {
-        let run: Vec<PendingFrame> = self.task.unapplied.drain(..count).collect();
-        let Some(through) = run.last().map(|last| last.effects.header.seq) else { return count };
-        if run.iter().any(|frame| !frame.flushed) {
+    fn apply_batch(&mut self, count: usize) -> usize {
+        let frames: Vec<PendingFrame> = self.task.unapplied.drain(..count).collect();
+        let Some(through) = frames.last().map(|last_frame| last_frame.effects.header.seq) else { return count };
+        if frames.iter().any(|frame| !frame.is_flushed) {
             self.fail_fatally(format!("frames up to {through} would be applied before they are flushed"));
             return count;
         }
         // Only the leader emits traces, so that each batch is traced once.
         let traces = self.task.traces.as_ref().filter(|_| self.task.replica.leader_epoch().is_some());
         let traces = traces.map(|traces| (traces.clone(), SystemTime::now()));
-        let effects: Vec<FrameEffects> = run.iter().map(|frame| frame.effects.clone()).collect();
+        let effects: Vec<FrameEffects> = frames.iter().map(|frame| frame.effects.clone()).collect();
         if let Err(error) = self.task.index.apply(self.task.shard, &effects) {
             self.fail_fatally(format!("cannot write to the index: {error}"));
             return count;
         }
-        for frame in run {
+        for frame in frames {
             if let (Some((traces, now)), Some(traced)) = (&traces, frame.traced) {
                 traced.emit(self.task.kind, *now, &**traces);
             }
@@ -668,35 +668,35 @@ impl TaskState {
     /// Queues the applied mark for the volume, if it has advanced.
     fn queue_applied_mark(&mut self) {
         let (shard, through) = (self.task.shard, self.applied());
-        if through > self.submitted_mark {
-            self.submitted_mark = through;
-            self.to_submit.push(Entry::Applied { shard, through });
+        if through > self.submitted_applied_mark {
+            self.submitted_applied_mark = through;
+            self.unsubmitted_entries.push(Entry::Applied { shard, through });
         }
     }
 
-    fn submit(&mut self) {
-        if self.to_submit.is_empty() {
-            if self.mark_deadline.is_none() && self.applied() > self.submitted_mark {
-                self.mark_deadline = Some(Instant::now() + self.task.mark_delay);
+    fn submit_to_volume(&mut self) {
+        if self.unsubmitted_entries.is_empty() {
+            if self.mark_deadline.is_none() && self.applied() > self.submitted_applied_mark {
+                self.mark_deadline = Some(Instant::now() + self.task.applied_mark_delay);
             }
             return;
         }
         self.queue_applied_mark();
         self.mark_deadline = None;
         let sync_tx = self.sync_tx.clone();
-        let mut entries = std::mem::take(&mut self.to_submit);
+        let mut entries = std::mem::take(&mut self.unsubmitted_entries);
         if let from @ Some(_) = self.task.replica.doubt_to_write() {
             entries.insert(0, Entry::Doubt { shard: self.task.shard, from });
         }
-        let points: Vec<Option<LogPoint>> = entries.iter().map(point_of).collect();
-        let applied_mark = self.submitted_mark;
+        let points: Vec<Option<LogPoint>> = entries.iter().map(log_point_of).collect();
+        let applied_mark = self.submitted_applied_mark;
         self.task.writer.submit(Submission {
             shard: self.task.shard,
             entries,
             on_flushed: Box::new(move |flushed| {
-                let places = points.into_iter().zip(flushed.locations);
-                let places = places.filter_map(|(point, place)| Some((point?, place?))).collect();
-                let _ = sync_tx.send(SyncReport::Frames(places, applied_mark));
+                let locations = points.into_iter().zip(flushed.locations);
+                let locations = locations.filter_map(|(point, location)| Some((point?, location?))).collect();
+                let _ = sync_tx.send(SyncReport::Frames(locations, applied_mark));
             }),
         });
     }
@@ -706,14 +706,14 @@ impl TaskState {
     /// An append alone wakes them only if followers are being fed. For other watchers, the following flush is soon
     /// enough.
     fn publish_progress(&mut self, flushed: bool) {
-        let latest = self.task.progress(self.applied_hlc, self.synced_mark, self.fault.clone());
+        let new_progress = self.task.progress(self.applied_hlc, self.synced_applied_mark, self.fault.clone());
         let notify_on_append = flushed || self.is_feeding;
         let notify_pending = &mut self.notify_pending;
-        self.progress.send_if_modified(|current| {
+        self.progress.send_if_modified(|old_progress| {
             let only_appended =
-                Progress { appended: latest.appended, chain: latest.chain, ..current.clone() } == latest;
-            let changed = *current != latest;
-            *current = latest;
+                Progress { appended: new_progress.appended, chain_hash: new_progress.chain_hash, ..old_progress.clone() } == new_progress;
+            let changed = *old_progress != new_progress;
+            *old_progress = new_progress;
             *notify_pending |= changed;
             let should_notify = *notify_pending && (notify_on_append || !only_appended);
             *notify_pending &= !should_notify;
@@ -734,8 +734,8 @@ async fn sleep_until_deadline(deadline: Option<Instant>) {
     }
 }
 
-fn point_of(entry: &Entry) -> Option<LogPoint> {
+fn log_point_of(entry: &Entry) -> Option<LogPoint> {
     let Entry::Frame(frame) = entry else { return None };
     let header = &frame.header;
-    Some(LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain })
+    Some(LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash })
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence};
-use meridian_storage::{Chain, Frame, FrameHeader, FrameKind};
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
 use meridian_types::{
     Hlc, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId, ShardNo,
     StreamId, TenantId,
@@ -13,7 +13,7 @@ use crate::{Publish, RequestId};
 pub const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
 
 /// Returns a Tick frame with the given seq that is not chained to any log.
-pub fn frame(seq: u64) -> Frame {
+pub fn tick_frame(seq: u64) -> Frame {
     Frame::build(
         FrameHeader {
             kind: FrameKind::Tick,
@@ -29,15 +29,15 @@ pub fn frame(seq: u64) -> Frame {
             events: 0,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         },
-        Chain::GENESIS,
+        ChainHash::GENESIS,
         Bytes::from_static(b"0123456789"),
     )
 }
 
 /// A publish of `events` events to partition 0 of stream 1.
-pub fn publish(request: u64, events: u32, producer: Option<(i64, i32)>) -> Publish {
+pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)>) -> Publish {
     let producer = producer.map(|(id, sequence)| Producer {
         id: ProducerId(id),
         epoch: ProducerEpoch(0),
@@ -47,7 +47,7 @@ pub fn publish(request: u64, events: u32, producer: Option<(i64, i32)>) -> Publi
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
     }
-    for i in 0..events {
+    for i in 0..event_count {
         let value = Some(Bytes::from(format!("event {i} of {request}")));
         builder.push(&Event { value, ..Event::default() }).unwrap();
     }
@@ -57,7 +57,7 @@ pub fn publish(request: u64, events: u32, producer: Option<(i64, i32)>) -> Publi
         stream: StreamId(1),
         partition: Partition(0),
         batch: builder.build().unwrap(),
-        events,
+        event_count,
         producer,
         partitioning: None,
     }

@@ -26,10 +26,10 @@ impl TracedFrame {
         traces.record(CompletedStep {
             step: if kind == ShardKind::Origin { Step::Commit } else { Step::Mirror },
             lane: header.lane(),
-            base: header.base_offset,
-            events: header.events,
+            base_offset: header.base_offset,
+            event_count: header.events,
             batch: self.frame.payload,
-            from: header.base_offset,
+            from_offset: header.base_offset,
             not_before: None,
             started_at: self.appended_at,
             duration: now.duration_since(self.appended_at).unwrap_or_default(),

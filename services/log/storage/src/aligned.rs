@@ -1,18 +1,18 @@
 //! Provides a block-aligned buffer, as direct I/O requires.
 
 /// Disk block size. Volume writes and direct I/O are aligned to it.
-pub const BLOCK: usize = 4096;
+pub const BLOCK_BYTES: usize = 4096;
 
 /// Rounds `bytes` up to a multiple of the block size.
 pub const fn align_up(bytes: u64) -> u64 {
-    bytes.div_ceil(BLOCK as u64) * BLOCK as u64
+    bytes.div_ceil(BLOCK_BYTES as u64) * BLOCK_BYTES as u64
 }
 
 /// A growable, block-aligned byte buffer. Reuse it where possible, because growing copies the contents.
 #[derive(Debug)]
 pub struct AlignedBuf {
-    raw: Vec<u8>,
-    start: usize,
+    allocation: Vec<u8>,
+    aligned_start: usize,
     len: usize,
 }
 
@@ -20,9 +20,9 @@ impl AlignedBuf {
     /// Creates an empty buffer with space for `capacity` bytes.
     pub fn with_capacity(capacity: usize) -> Self {
         // Allocate one extra block, so that an aligned start always exists without unsafe code.
-        let raw = vec![0u8; capacity + BLOCK];
-        let start = raw.as_ptr().align_offset(BLOCK).min(BLOCK);
-        Self { raw, start, len: 0 }
+        let allocation = vec![0u8; capacity + BLOCK_BYTES];
+        let aligned_start = allocation.as_ptr().align_offset(BLOCK_BYTES).min(BLOCK_BYTES);
+        Self { allocation, aligned_start, len: 0 }
     }
 
     /// Creates a buffer of `len` zeros.
@@ -43,38 +43,38 @@ impl AlignedBuf {
 
     /// Sets the length. Newly exposed bytes keep their previous contents.
     pub fn set_len(&mut self, len: usize) {
-        self.grow(len);
+        self.ensure_capacity(len);
         self.len = len;
     }
 
     pub fn extend(&mut self, bytes: &[u8]) {
         let end = self.len + bytes.len();
-        self.grow(end);
-        self.raw[self.start + self.len..self.start + end].copy_from_slice(bytes);
+        self.ensure_capacity(end);
+        self.allocation[self.aligned_start + self.len..self.aligned_start + end].copy_from_slice(bytes);
         self.len = end;
     }
 
     /// Appends zeros up to the next block boundary.
-    pub fn pad(&mut self) {
+    pub fn pad_to_block(&mut self) {
         let end = align_up(self.len as u64) as usize;
-        self.grow(end);
-        self.raw[self.start + self.len..self.start + end].fill(0);
+        self.ensure_capacity(end);
+        self.allocation[self.aligned_start + self.len..self.aligned_start + end].fill(0);
         self.len = end;
     }
 
     pub fn bytes(&self) -> &[u8] {
-        &self.raw[self.start..self.start + self.len]
+        &self.allocation[self.aligned_start..self.aligned_start + self.len]
     }
 
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut self.raw[self.start..self.start + self.len]
+        &mut self.allocation[self.aligned_start..self.aligned_start + self.len]
     }
 
-    fn grow(&mut self, len: usize) {
-        if self.start + len > self.raw.len() {
-            let mut larger = Self::with_capacity(len.max(self.raw.len() * 2));
-            larger.extend(self.bytes());
-            *self = larger;
+    fn ensure_capacity(&mut self, len: usize) {
+        if self.aligned_start + len > self.allocation.len() {
+            let mut larger_buf = Self::with_capacity(len.max(self.allocation.len() * 2));
+            larger_buf.extend(self.bytes());
+            *self = larger_buf;
         }
     }
 }
@@ -94,10 +94,10 @@ mod tests {
         let mut buf = AlignedBuf::with_capacity(10);
         for i in 0..300u32 {
             buf.extend(&i.to_le_bytes().repeat(100));
-            assert_eq!(buf.bytes().as_ptr().align_offset(BLOCK), 0);
+            assert_eq!(buf.bytes().as_ptr().align_offset(BLOCK_BYTES), 0);
         }
-        buf.pad();
-        assert_eq!(buf.len() % BLOCK, 0);
+        buf.pad_to_block();
+        assert_eq!(buf.len() % BLOCK_BYTES, 0);
         assert_eq!(buf.bytes()[400..404], 1u32.to_le_bytes());
         assert!(buf.bytes()[300 * 400..].iter().all(|byte| *byte == 0));
     }

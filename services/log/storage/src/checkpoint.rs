@@ -23,21 +23,21 @@ use meridian_types::{
     Hlc, LogEpoch, Offset, Partition, ProducerEpoch, ProducerId, Seq, StreamId, TenantId, Timestamp,
 };
 
-use crate::frame::{Chain, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader, FrameKind};
+use crate::frame::{ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader, FrameKind};
 use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
 
-const VERSION: u8 = 1;
-const LANE_BYTES: usize = 64;
-const PRODUCER_BYTES: usize = 23;
-const BATCH_BYTES: usize = 32;
+const CHECKPOINT_VERSION: u8 = 1;
+const ENCODED_LANE_BYTES: usize = 64;
+const PRODUCER_HEADER_BYTES: usize = 23;
+const ENCODED_BATCH_BYTES: usize = 32;
 /// Maximum number of lanes in one checkpoint.
 pub const CHECKPOINT_LANES_MAX: usize = 200_000;
 /// Maximum number of producers in one checkpoint. Those that wrote most recently are kept.
 pub const CHECKPOINT_PRODUCERS_MAX: usize = 20_000;
 
-const PRODUCER_BYTES_MAX: usize = PRODUCER_BYTES + MAX_RECENT_BATCHES * BATCH_BYTES;
+const PRODUCER_BYTES_MAX: usize = PRODUCER_HEADER_BYTES + MAX_RECENT_BATCHES * ENCODED_BATCH_BYTES;
 const _: () = assert!(
-    9 + CHECKPOINT_LANES_MAX * LANE_BYTES + CHECKPOINT_PRODUCERS_MAX * PRODUCER_BYTES_MAX
+    9 + CHECKPOINT_LANES_MAX * ENCODED_LANE_BYTES + CHECKPOINT_PRODUCERS_MAX * PRODUCER_BYTES_MAX
         <= FRAME_PAYLOAD_BYTES_MAX
 );
 
@@ -71,14 +71,14 @@ pub struct DroppedEnd {
     pub log_epoch: LogEpoch,
     pub hlc: Hlc,
     /// The chain hash that the next frame must continue.
-    pub chain: Chain,
+    pub chain_hash: ChainHash,
 }
 
 /// A summary of consecutive dropped frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DroppedRun {
-    first: Seq,
-    last: FrameHeader,
+    first_seq: Seq,
+    last_header: FrameHeader,
     lanes: BTreeMap<(StreamId, Partition), DroppedLane>,
     /// Each producer's recent batches among the dropped frames, kept to deduplicate retries.
     producers: BTreeMap<ProducerKey, ProducerState>,
@@ -88,8 +88,8 @@ impl DroppedRun {
     /// Starts a run of dropped frames with one frame. `timestamp` is the highest timestamp of that frame's events.
     pub fn new(header: &FrameHeader, timestamp: Timestamp) -> Self {
         let (lanes, producers) = Default::default();
-        let mut run = Self { first: header.seq, last: *header, lanes, producers };
-        run.read_count(header, timestamp);
+        let mut run = Self { first_seq: header.seq, last_header: *header, lanes, producers };
+        run.add_to_lane_summary(header, timestamp);
         run
     }
 
@@ -105,23 +105,23 @@ impl DroppedRun {
         if header.last_seq() < header.seq {
             return Err("the checkpoint ends before it starts");
         }
-        Ok(Self { first: header.seq, last: header, lanes, producers })
+        Ok(Self { first_seq: header.seq, last_header: header, lanes, producers })
     }
 
     /// Returns the seq of the first dropped frame.
-    pub fn first(&self) -> Seq {
-        self.first
+    pub fn first_seq(&self) -> Seq {
+        self.first_seq
     }
 
     /// Returns the seq of the last dropped frame.
-    pub fn last(&self) -> Seq {
-        self.last.last_seq()
+    pub fn last_seq(&self) -> Seq {
+        self.last_header.last_seq()
     }
 
     /// Returns the seq, epoch, HLC and chain hash of the last dropped frame.
     pub fn end(&self) -> DroppedEnd {
-        let FrameHeader { log_epoch, hlc, chain, .. } = self.last;
-        DroppedEnd { seq: self.last(), log_epoch, hlc, chain }
+        let FrameHeader { log_epoch, hlc, chain_hash, .. } = self.last_header;
+        DroppedEnd { seq: self.last_seq(), log_epoch, hlc, chain_hash }
     }
 
     /// Returns the summary of each lane.
@@ -147,24 +147,24 @@ impl DroppedRun {
 
     /// Returns the encoded size of the checkpoint frame. This is an upper bound if producers are omitted.
     pub(crate) fn frame_len(&self) -> usize {
-        let batches: usize = self.producers.values().map(|state| state.batches.len()).sum();
-        let lanes = self.lanes.len() * LANE_BYTES;
-        FRAME_HEADER_BYTES + 9 + lanes + self.producers.len() * PRODUCER_BYTES + batches * BATCH_BYTES
+        let batch_count: usize = self.producers.values().map(|state| state.batches.len()).sum();
+        let lane_bytes = self.lanes.len() * ENCODED_LANE_BYTES;
+        FRAME_HEADER_BYTES + 9 + lane_bytes + self.producers.len() * PRODUCER_HEADER_BYTES + batch_count * ENCODED_BATCH_BYTES
     }
 
     /// Extends the run with the next frame.
     pub fn add(&mut self, header: &FrameHeader, timestamp: Timestamp) {
-        debug_assert_eq!(header.seq, self.last().next(), "a run has no gap");
-        self.read_count(header, timestamp);
-        self.last = *header;
+        debug_assert_eq!(header.seq, self.last_seq().next(), "a run has no gap");
+        self.add_to_lane_summary(header, timestamp);
+        self.last_header = *header;
     }
 
     /// Appends `next_run` if it is adjacent and both runs fit in one checkpoint. Returns whether it was appended.
-    pub fn join(&mut self, next: &Self) -> bool {
-        if next.first != self.last().next() || self.lanes.len() + next.lanes.len() > CHECKPOINT_LANES_MAX {
+    pub fn try_append(&mut self, next_run: &Self) -> bool {
+        if next_run.first_seq != self.last_seq().next() || self.lanes.len() + next_run.lanes.len() > CHECKPOINT_LANES_MAX {
             return false;
         }
-        for (lane, added) in &next.lanes {
+        for (lane, added) in &next_run.lanes {
             self.lanes
                 .entry(*lane)
                 .and_modify(|existing| {
@@ -173,10 +173,10 @@ impl DroppedRun {
                 })
                 .or_insert(*added);
         }
-        for (producer, added) in &next.producers {
+        for (producer, added) in &next_run.producers {
             added.batches.iter().for_each(|batch| self.record_batch(*producer, added.epoch, *batch));
         }
-        self.last = next.last;
+        self.last_header = next_run.last_header;
         true
     }
 
@@ -184,25 +184,25 @@ impl DroppedRun {
     /// offset on that replica, so that the events it already has are kept.
     pub fn for_replica(
         mut self,
-        first: Seq,
+        first_seq: Seq,
         mut retained_start: impl FnMut(StreamId, Partition) -> Option<Offset>,
     ) -> Self {
-        self.first = self.first.max(first).min(self.last());
+        self.first_seq = self.first_seq.max(first_seq).min(self.last_seq());
         for ((stream, partition), lane) in &mut self.lanes {
             lane.start = retained_start(*stream, *partition).unwrap_or(lane.end).min(lane.end);
         }
-        let first = self.first;
+        let first_seq = self.first_seq;
         self.producers.retain(|_, state| {
-            state.batches.retain(|batch| batch.seq >= first);
+            state.batches.retain(|batch| batch.seq >= first_seq);
             !state.batches.is_empty()
         });
         self
     }
 
     /// Encodes the run as a checkpoint frame.
-    pub fn frame(&self) -> Frame {
+    pub fn to_checkpoint(&self) -> Frame {
         let mut payload = Vec::with_capacity(self.frame_len());
-        payload.put_u8(VERSION);
+        payload.put_u8(CHECKPOINT_VERSION);
         payload.put_u32_le(self.lanes.len() as u32);
         for ((stream, partition), lane) in &self.lanes {
             payload.put_u64_le(stream.0);
@@ -216,9 +216,9 @@ impl DroppedRun {
             payload.put_u64_le(lane.last_timestamp.0);
         }
         let min_seq = self.min_included_seq();
-        let included = || self.producers.iter().filter(|(_, state)| state.last_seq() >= min_seq);
-        payload.put_u32_le(included().count() as u32);
-        for ((stream, partition, id), ProducerState { epoch, batches }) in included() {
+        let included_producers = || self.producers.iter().filter(|(_, state)| state.last_seq() >= min_seq);
+        payload.put_u32_le(included_producers().count() as u32);
+        for ((stream, partition, id), ProducerState { epoch, batches }) in included_producers() {
             payload.put_u64_le(stream.0);
             payload.put_u32_le(partition.0);
             payload.put_i64_le(id.0);
@@ -234,32 +234,32 @@ impl DroppedRun {
         }
         let fields = FrameHeader {
             kind: FrameKind::Checkpoint,
-            seq: self.first,
+            seq: self.first_seq,
             tenant: TenantId(0),
             stream: StreamId(0),
             partition: Partition(0),
-            base_offset: Offset(self.last().0),
+            base_offset: Offset(self.last_seq().0),
             events: 0,
-            ..self.last
+            ..self.last_header
         };
-        let mut frame = Frame::build(fields, Chain::GENESIS, Bytes::from(payload));
-        frame.header.chain = self.last.chain;
+        let mut frame = Frame::build(fields, ChainHash::GENESIS, Bytes::from(payload));
+        frame.header.chain_hash = self.last_header.chain_hash;
         frame
     }
 
     /// Returns the seq that a producer's last batch must reach for the producer to be included. `None` if all producers
     /// fit.
     fn min_included_seq(&self) -> Option<Seq> {
-        let excess = self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
-        let mut last: Vec<Option<Seq>> = self.producers.values().map(ProducerState::last_seq).collect();
-        *last.select_nth_unstable(excess).1
+        let excess_producers = self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
+        let mut last_seqs: Vec<Option<Seq>> = self.producers.values().map(ProducerState::last_seq).collect();
+        *last_seqs.select_nth_unstable(excess_producers).1
     }
 
-    fn read_count(&mut self, header: &FrameHeader, timestamp: Timestamp) {
+    fn add_to_lane_summary(&mut self, header: &FrameHeader, timestamp: Timestamp) {
         if header.kind != FrameKind::Events {
             return;
         }
-        let added = DroppedLane {
+        let frame_summary = DroppedLane {
             tenant: header.tenant,
             start: header.next_offset(),
             end: header.next_offset(),
@@ -271,10 +271,10 @@ impl DroppedRun {
         let lane = self.lanes.entry((header.stream, header.partition)).or_insert(DroppedLane {
             events: 0,
             bytes: 0,
-            ..added
+            ..frame_summary
         });
-        let (events, bytes) = (lane.events + added.events, lane.bytes + added.bytes);
-        *lane = DroppedLane { events, bytes, last_timestamp: lane.last_timestamp.max(timestamp), ..added };
+        let (events, bytes) = (lane.events + frame_summary.events, lane.bytes + frame_summary.bytes);
+        *lane = DroppedLane { events, bytes, last_timestamp: lane.last_timestamp.max(timestamp), ..frame_summary };
     }
 }
 
@@ -283,11 +283,11 @@ type DecodedPayload = (BTreeMap<(StreamId, Partition), DroppedLane>, BTreeMap<Pr
 /// Decodes a checkpoint payload. Returns `None` if it is malformed or has another version.
 fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
     let bytes = &mut payload;
-    if bytes.try_get_u8().ok()? != VERSION {
+    if bytes.try_get_u8().ok()? != CHECKPOINT_VERSION {
         return None;
     }
     let (mut lanes, mut producers) = DecodedPayload::default();
-    for _ in 0..read_count(bytes, LANE_BYTES, CHECKPOINT_LANES_MAX)? {
+    for _ in 0..read_count(bytes, ENCODED_LANE_BYTES, CHECKPOINT_LANES_MAX)? {
         let key = (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let lane = DroppedLane {
             tenant: TenantId(bytes.try_get_u32_le().ok()?),
@@ -300,7 +300,7 @@ fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
         };
         lanes.insert(key, lane);
     }
-    for _ in 0..read_count(bytes, PRODUCER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
+    for _ in 0..read_count(bytes, PRODUCER_HEADER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
         let (stream, partition) =
             (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let (id, epoch) =
@@ -337,7 +337,7 @@ mod tests {
 
     use super::*;
 
-    fn events(seq: u64, stream: u64, base: u64, count: u32, prev: Chain) -> Frame {
+    fn events_frame(seq: u64, stream: u64, base: u64, count: u32, prev_chain_hash: ChainHash) -> Frame {
         let fields = FrameHeader {
             kind: FrameKind::Events,
             origin: Origin::default(),
@@ -352,27 +352,27 @@ mod tests {
             events: count,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
-        Frame::build(fields, prev, Bytes::from_static(b"ten bytes."))
+        Frame::build(fields, prev_chain_hash, Bytes::from_static(b"ten bytes."))
     }
 
     #[test]
     fn checkpoint_summarises_dropped_frames_and_preserves_chain() {
-        let first = events(1, 7, 0, 5, Chain::GENESIS);
-        let second = events(2, 7, 5, 2, first.header.chain);
-        let third = events(3, 8, 0, 1, second.header.chain);
-        let fourth = events(4, 7, 7, 1, third.header.chain);
+        let first = events_frame(1, 7, 0, 5, ChainHash::GENESIS);
+        let second = events_frame(2, 7, 5, 2, first.header.chain_hash);
+        let third = events_frame(3, 8, 0, 1, second.header.chain_hash);
+        let fourth = events_frame(4, 7, 7, 1, third.header.chain_hash);
         let mut run = DroppedRun::new(&first.header, Timestamp(9));
         run.add(&second.header, Timestamp(4));
-        assert!(run.join(&DroppedRun::new(&third.header, Timestamp(1))));
-        assert!(!run.join(&DroppedRun::new(&first.header, Timestamp(1))), "it does not come next");
-        let frame = Frame::parse(run.frame().to_bytes()).unwrap();
+        assert!(run.try_append(&DroppedRun::new(&third.header, Timestamp(1))));
+        assert!(!run.try_append(&DroppedRun::new(&first.header, Timestamp(1))), "it does not come next");
+        let frame = Frame::parse(run.to_checkpoint().to_bytes()).unwrap();
         assert_eq!(
             (frame.header.seq, frame.header.last_seq(), frame.header.log_epoch),
             (Seq(1), Seq(3), LogEpoch(1))
         );
-        assert!(fourth.follows(frame.header.chain));
+        assert!(fourth.follows(frame.header.chain_hash));
         let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
         let lanes: Vec<_> = decoded
             .lanes()
@@ -380,10 +380,10 @@ mod tests {
             .collect();
         assert_eq!(lanes, [(7, 7, 7, 20), (8, 1, 1, 10)]);
         assert_eq!(decoded.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
-        let rest = decoded.for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
-        let starts: Vec<_> = rest.lanes().map(|(_, _, lane)| lane.start.0).collect();
-        let rest = rest.frame().header;
-        assert_eq!((rest.seq, rest.last_seq(), starts), (Seq(2), Seq(3), vec![3, 1]));
+        let remaining_run = decoded.for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
+        let starts: Vec<_> = remaining_run.lanes().map(|(_, _, lane)| lane.start.0).collect();
+        let remaining_run = remaining_run.to_checkpoint().header;
+        assert_eq!((remaining_run.seq, remaining_run.last_seq(), starts), (Seq(2), Seq(3), vec![3, 1]));
         assert!(DroppedRun::from_checkpoint(&first).is_err());
     }
 
@@ -394,8 +394,8 @@ mod tests {
     }
 
     /// Returns a run of frames `first` to `last` in one lane. Each frame's producer ID equals its seq.
-    fn run(first: u64, last: u64) -> DroppedRun {
-        let header = |seq| events(seq, 7, seq, 1, Chain::GENESIS).header;
+    fn dropped_run(first: u64, last: u64) -> DroppedRun {
+        let header = |seq| events_frame(seq, 7, seq, 1, ChainHash::GENESIS).header;
         let mut run = DroppedRun::new(&header(first), Timestamp(1));
         (first + 1..=last).for_each(|seq| run.add(&header(seq), Timestamp(1)));
         for seq in first..=last {
@@ -411,22 +411,22 @@ mod tests {
     #[test]
     fn checkpoint_includes_producers_of_dropped_batches() {
         let producer = |id| (StreamId(7), Partition(0), ProducerId(id));
-        let mut joined = run(1, 2);
-        let mut next = run(3, 4);
+        let mut joined_run = dropped_run(1, 2);
+        let mut next = dropped_run(3, 4);
         next.record_batch(producer(1), ProducerEpoch(0), batch(4));
-        assert!(joined.join(&next));
-        let frame = joined.frame();
-        assert_eq!(frame.encoded_len(), joined.frame_len());
+        assert!(joined_run.try_append(&next));
+        let frame = joined_run.to_checkpoint();
+        assert_eq!(frame.encoded_len(), joined_run.frame_len());
         let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
-        assert_eq!(decoded, DroppedRun { last: frame.header, ..joined });
+        assert_eq!(decoded, DroppedRun { last_header: frame.header, ..joined_run });
         let batch_seqs = |run: &DroppedRun| {
             let seqs = |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect();
             run.producers().map(|(_, _, id, state)| (id.0, seqs(state))).collect::<Vec<(i64, Vec<u64>)>>()
         };
         assert_eq!(batch_seqs(&decoded), [(1, vec![1, 4]), (2, vec![2]), (3, vec![3]), (4, vec![4])]);
-        let rest = decoded.for_replica(Seq(3), |_, _| None);
+        let remaining_run = decoded.for_replica(Seq(3), |_, _| None);
         assert_eq!(
-            batch_seqs(&rest),
+            batch_seqs(&remaining_run),
             [(1, vec![4]), (3, vec![3]), (4, vec![4])],
             "what a copy has itself is left out"
         );
@@ -435,13 +435,13 @@ mod tests {
     #[test]
     fn checkpoint_keeps_most_recent_producers_when_over_limit() {
         let total = CHECKPOINT_PRODUCERS_MAX as u64 + 3;
-        let included = DroppedRun::from_checkpoint(&run(1, total).frame()).unwrap();
-        assert!(included.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=total));
+        let included_producers = DroppedRun::from_checkpoint(&dropped_run(1, total).to_checkpoint()).unwrap();
+        assert!(included_producers.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=total));
     }
 
     #[test]
     fn rejects_truncated_or_overlong_payload() {
-        let frame = run(1, 3).frame();
+        let frame = dropped_run(1, 3).to_checkpoint();
         for len in 0..frame.payload.len() {
             assert!(decode_payload(&frame.payload[..len]).is_none(), "{len} bytes");
         }

@@ -39,16 +39,16 @@ pub enum CompactionError {
 /// The plan for compacting one file.
 #[derive(Debug)]
 pub struct Compaction {
-    file: u64,
-    last_round: u64,
+    file_number: u64,
+    last_round_number: u64,
     shards: VecDeque<(ShardId, ShardCompaction)>,
 }
 
 /// One shard's frames to rewrite and ranges to drop.
 #[derive(Debug, Default)]
 struct ShardCompaction {
-    live: VecDeque<(FrameHeader, FrameLocation)>,
-    dropped: VecDeque<DroppedRun>,
+    live_frames: VecDeque<(FrameHeader, FrameLocation)>,
+    dropped_runs: VecDeque<DroppedRun>,
 }
 
 /// One batch of compaction entries for a single shard.
@@ -57,9 +57,9 @@ pub struct CompactionStep {
     pub shard: ShardId,
     /// The entries, in write order.
     pub entries: Vec<Entry>,
-    file: u64,
-    live: Vec<(FrameHeader, FrameLocation)>,
-    dropped: Vec<DroppedRun>,
+    file_number: u64,
+    live_frames: Vec<(FrameHeader, FrameLocation)>,
+    dropped_runs: Vec<DroppedRun>,
 }
 
 impl Compaction {
@@ -71,8 +71,8 @@ impl Compaction {
     /// # Errors
     /// See [`CompactionError`].
     pub fn plan(
-        scanned: &ScannedFile,
-        ends: &BTreeMap<ShardId, Seq>,
+        scanned_file: &ScannedFile,
+        log_ends: &BTreeMap<ShardId, Seq>,
         index: &Index,
         volume: &VolumeReader,
     ) -> Result<Option<Self>, CompactionError> {
@@ -80,19 +80,19 @@ impl Compaction {
             BTreeMap::new();
         let mut locations = LocationCache { index, prefetched: HashMap::new() };
         // Do not compact a file with a damaged write round, because the scan may have missed live frames in it.
-        let Ok(file) = &scanned.header else { return Ok(None) };
+        let Ok(file_header) = &scanned_file.header else { return Ok(None) };
         let is_intact = |(round, number): (&ScannedRound, u64)| {
             round.is_intact && round.unreadable_entries() == 0 && round.header.number == number
         };
-        if !scanned.rounds.iter().zip(file.first_round..).all(is_intact) {
+        if !scanned_file.rounds.iter().zip(file_header.first_round..).all(is_intact) {
             return Ok(None);
         }
-        for entry in scanned.rounds.iter().flat_map(|round| &round.entries) {
+        for entry in scanned_file.rounds.iter().flat_map(|round| &round.entries) {
             let ScannedEntry::Frame { header, location, .. } = entry else { continue };
             let shard = header.shard_id();
             if index.durable_mark(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
                 // A truncated frame that was not replaced is permanently dead, since new appends go to other files.
-                if ends.get(&shard).is_some_and(|end| *end < header.seq) {
+                if log_ends.get(&shard).is_some_and(|end| *end < header.seq) {
                     continue;
                 }
                 return Ok(None);
@@ -102,7 +102,7 @@ impl Compaction {
                 frames_by_shard.entry(shard).or_default().insert(header.seq, (*header, *location));
             }
         }
-        let mut starts: HashMap<Lane, Offset> = HashMap::new();
+        let mut lane_starts: HashMap<Lane, Offset> = HashMap::new();
         let mut shards = VecDeque::new();
         for (shard, frames) in frames_by_shard {
             let (mut compaction, mut trimmed_lanes) = (ShardCompaction::default(), BTreeSet::new());
@@ -110,11 +110,11 @@ impl Compaction {
                 let is_live = match header.kind {
                     FrameKind::Events => {
                         let lane = header.lane();
-                        let start = match starts.get(&lane) {
+                        let start = match lane_starts.get(&lane) {
                             Some(start) => *start,
                             None => index.lane(lane)?.map_or(Offset(u64::MAX), |state| state.start),
                         };
-                        starts.insert(lane, start);
+                        lane_starts.insert(lane, start);
                         header.next_offset() > start
                     }
                     // A damaged frame is retained until it is repaired.
@@ -127,7 +127,7 @@ impl Compaction {
                     _ => false,
                 };
                 if is_live {
-                    compaction.live.push_back((header, location));
+                    compaction.live_frames.push_back((header, location));
                 } else {
                     compaction.push_dropped(dropped_range(&header, location, volume)?);
                     if header.kind == FrameKind::Events {
@@ -138,24 +138,24 @@ impl Compaction {
             for lane in trimmed_lanes {
                 compaction.attach_producer_batches(lane, index)?;
             }
-            compaction.merge_adjacent_checkpoints(shard, file.number, index, volume)?;
+            compaction.merge_adjacent_checkpoints(shard, file_header.number, index, volume)?;
             shards.push_back((shard, compaction));
         }
-        let last_round =
-            scanned.rounds.last().map_or(file.first_round.saturating_sub(1), |last| last.header.number);
-        Ok(Some(Self { file: file.number, last_round, shards }))
+        let last_round_number =
+            scanned_file.rounds.last().map_or(file_header.first_round.saturating_sub(1), |last| last.header.number);
+        Ok(Some(Self { file_number: file_header.number, last_round_number, shards }))
     }
 
     /// Returns the number of the file's last write round, which [`WriterHandle::release`](crate::WriterHandle::release)
     /// requires.
-    pub fn last_round(&self) -> u64 {
-        self.last_round
+    pub fn last_round_number(&self) -> u64 {
+        self.last_round_number
     }
 
     /// Returns the number of bytes that the compaction will write.
     pub fn live_bytes(&self) -> u64 {
-        let live = self.shards.iter().flat_map(|(_, compaction)| &compaction.live);
-        let dropped = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped);
+        let live = self.shards.iter().flat_map(|(_, compaction)| &compaction.live_frames);
+        let dropped = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped_runs);
         let frames = live
             .map(|(_, location)| u64::from(location.len))
             .chain(dropped.map(|run| run.frame_len() as u64));
@@ -174,19 +174,19 @@ impl Compaction {
     ) -> Result<Option<CompactionStep>, CompactionError> {
         while let Some((shard, compaction)) = self.shards.front_mut() {
             let shard = *shard;
-            let (entries, live, dropped) = Default::default();
-            let mut step = CompactionStep { shard, entries, file: self.file, live, dropped };
+            let (entries, live_frames, dropped_runs) = Default::default();
+            let mut step = CompactionStep { shard, entries, file_number: self.file_number, live_frames, dropped_runs };
             let (mut bytes, mut reader) = (0, volume.span_reader());
             while bytes < max_bytes && step.entries.len() < MAX_FRAMES_PER_STEP {
-                if let Some((header, location)) = compaction.live.pop_front() {
+                if let Some((header, location)) = compaction.live_frames.pop_front() {
                     bytes += location.len as usize;
                     step.entries.push(Entry::Moved(reader.read(location, shard, header.seq)?));
-                    step.live.push((header, location));
-                } else if let Some(run) = compaction.dropped.pop_front() {
-                    let frame = run.frame();
+                    step.live_frames.push((header, location));
+                } else if let Some(run) = compaction.dropped_runs.pop_front() {
+                    let frame = run.to_checkpoint();
                     bytes += frame.encoded_len();
                     step.entries.push(Entry::Moved(frame));
-                    step.dropped.push(run);
+                    step.dropped_runs.push(run);
                 } else {
                     break;
                 }
@@ -203,26 +203,26 @@ impl Compaction {
 impl ShardCompaction {
     /// Appends a dropped range, in log order, merging it with the previous one if they are adjacent.
     fn push_dropped(&mut self, run: DroppedRun) {
-        if self.dropped.back_mut().is_none_or(|last| !last.join(&run)) {
-            self.dropped.push_back(run);
+        if self.dropped_runs.back_mut().is_none_or(|last_run| !last_run.try_append(&run)) {
+            self.dropped_runs.push_back(run);
         }
     }
 
     /// Records in each dropped range the producer batches that may still be retried.
     fn attach_producer_batches(&mut self, lane: Lane, index: &Index) -> Result<(), IndexError> {
-        let mut from = Some(ProducerId(0));
-        while let Some(first) = from {
-            let producers = index.producers_of(lane, first, PRODUCER_BATCH_SIZE)?;
+        let mut next_producer_id = Some(ProducerId(0));
+        while let Some(first_id) = next_producer_id {
+            let producers = index.producers_of(lane, first_id, PRODUCER_BATCH_SIZE)?;
             for (id, state) in &producers {
                 for batch in &state.batches {
-                    let position = self.dropped.partition_point(|run| run.last() < batch.seq);
-                    if let Some(run) = self.dropped.get_mut(position).filter(|run| run.first() <= batch.seq) {
+                    let position = self.dropped_runs.partition_point(|run| run.last_seq() < batch.seq);
+                    if let Some(run) = self.dropped_runs.get_mut(position).filter(|run| run.first_seq() <= batch.seq) {
                         run.record_batch((lane.stream, lane.partition, *id), state.epoch, *batch);
                     }
                 }
             }
             let last = producers.last().filter(|_| producers.len() == PRODUCER_BATCH_SIZE);
-            from = last.and_then(|(last, _)| last.0.checked_add(1)).map(ProducerId);
+            next_producer_id = last.and_then(|(last, _)| last.0.checked_add(1)).map(ProducerId);
         }
         Ok(())
     }
@@ -236,8 +236,8 @@ impl ShardCompaction {
         index: &Index,
         volume: &VolumeReader,
     ) -> Result<(), CompactionError> {
-        let neighbour = |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
-            let Some((first, last, location)) = index.dropped(shard, seq)? else { return Ok(None) };
+        let load_neighbour = |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
+            let Some((first, last, location)) = index.dropped_range(shard, seq)? else { return Ok(None) };
             // Skip a checkpoint that is not yet durable in the index. After a crash, recovery would replay it and
             // duplicate the merged range.
             if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
@@ -246,7 +246,7 @@ impl ShardCompaction {
             let worth_merging = location.len as usize
                 <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
             // Checkpoints in this file are already among the dropped ranges.
-            if location.file == file || !worth_merging {
+            if location.file_number == file || !worth_merging {
                 return Ok(None);
             }
             // Leave a damaged checkpoint as it is.
@@ -255,23 +255,23 @@ impl ShardCompaction {
                 .map(Some)
                 .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
         };
-        for run in std::mem::take(&mut self.dropped) {
+        for run in std::mem::take(&mut self.dropped_runs) {
             // First try to join the previous dropped range, which may have become adjacent by absorbing another file's
             // checkpoint.
-            let mut last = self.dropped.pop_back();
-            let joined = last.as_mut().is_some_and(|last| last.join(&run));
-            let mut merged = if joined { last.take().unwrap_or(run) } else { run };
-            self.dropped.extend(last);
-            while !joined
-                && let Some(mut before) = neighbour(merged.first().prev(), &merged)?
-                && before.join(&merged)
+            let mut last = self.dropped_runs.pop_back();
+            let joined_previous = last.as_mut().is_some_and(|last| last.try_append(&run));
+            let mut merged_run = if joined_previous { last.take().unwrap_or(run) } else { run };
+            self.dropped_runs.extend(last);
+            while !joined_previous
+                && let Some(mut preceding_run) = load_neighbour(merged_run.first_seq().prev(), &merged_run)?
+                && preceding_run.try_append(&merged_run)
             {
-                merged = before;
+                merged_run = preceding_run;
             }
-            while let Some(after) = neighbour(merged.last().next(), &merged)?
-                && merged.join(&after)
+            while let Some(following_run) = load_neighbour(merged_run.last_seq().next(), &merged_run)?
+                && merged_run.try_append(&following_run)
             {}
-            self.dropped.push_back(merged);
+            self.dropped_runs.push_back(merged_run);
         }
         Ok(())
     }
@@ -281,12 +281,12 @@ impl CompactionStep {
     /// Returns the index update to apply once the entries are synced at `locations`.
     pub fn into_result(self, locations: &[Option<FrameLocation>]) -> CompactionResult {
         let mut locations = locations.iter().copied().flatten();
-        let live = self.live.into_iter().zip(locations.by_ref());
-        let moved = live.map(|((header, from), to)| (header, from, to)).collect();
+        let live = self.live_frames.into_iter().zip(locations.by_ref());
+        let moved_frames = live.map(|((header, from), to)| (header, from, to)).collect();
         CompactionResult {
-            file: self.file,
-            moved,
-            dropped: self.dropped.into_iter().zip(locations).collect(),
+            file_number: self.file_number,
+            moved_frames,
+            dropped_runs: self.dropped_runs.into_iter().zip(locations).collect(),
         }
     }
 }
@@ -313,16 +313,16 @@ struct LocationCache<'a> {
 
 impl LocationCache<'_> {
     fn location(&mut self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
-        let next = self.prefetched.entry(shard).or_default();
-        while next.pop_front_if(|(buffered_seq, _)| *buffered_seq < seq).is_some() {}
-        if next.is_empty() {
-            next.extend(self.index.locations(shard, seq, MAX_FRAMES_PER_STEP)?);
+        let queue = self.prefetched.entry(shard).or_default();
+        while queue.pop_front_if(|(buffered_seq, _)| *buffered_seq < seq).is_some() {}
+        if queue.is_empty() {
+            queue.extend(self.index.locations(shard, seq, MAX_FRAMES_PER_STEP)?);
         }
-        if next.front().is_some_and(|(buffered_seq, _)| *buffered_seq > seq) {
+        if queue.front().is_some_and(|(buffered_seq, _)| *buffered_seq > seq) {
             // Query the index directly, because `seq` precedes the prefetched range. Rewritten frames are out of seq
             // order.
             return self.index.location(shard, seq);
         }
-        Ok(next.front().filter(|(buffered_seq, _)| *buffered_seq == seq).map(|(_, location)| *location))
+        Ok(queue.front().filter(|(buffered_seq, _)| *buffered_seq == seq).map(|(_, location)| *location))
     }
 }

@@ -38,8 +38,8 @@ pub const FRAME_PAYLOAD_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const FRAME_VERSION: u8 = 1;
 
 /// Length of the header prefix that the chain hash covers.
-const CHAINED_BYTES: usize = 64;
-const CRC_OFFSET: usize = FRAME_HEADER_BYTES - 4;
+const CHAIN_HASH_INPUT_BYTES: usize = 64;
+const HEADER_CRC_POSITION: usize = FRAME_HEADER_BYTES - 4;
 
 /// The type of a frame's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -87,9 +87,9 @@ impl TryFrom<u8> for FrameKind {
 
 /// A hash over every header of a shard's log up to a frame. Equal hashes mean equal logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Chain(pub [u8; 16]);
+pub struct ChainHash(pub [u8; 16]);
 
-impl Chain {
+impl ChainHash {
     /// The chain hash before a log's first frame.
     pub const GENESIS: Self = Self([0; 16]);
 }
@@ -155,7 +155,7 @@ pub struct FrameHeader {
     /// The payload's crc32c.
     pub payload_crc: u32,
     /// Chain hash of the log up to and including this frame.
-    pub chain: Chain,
+    pub chain_hash: ChainHash,
 }
 
 impl FrameHeader {
@@ -185,10 +185,10 @@ impl FrameHeader {
 
     pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0u8; FRAME_HEADER_BYTES];
-        out[..CHAINED_BYTES].copy_from_slice(&self.chained_bytes());
-        out[64..80].copy_from_slice(&self.chain.0);
-        let crc = crc32c::crc32c(&out[..CRC_OFFSET]);
-        out[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        out[..CHAIN_HASH_INPUT_BYTES].copy_from_slice(&self.chain_hash_input());
+        out[64..80].copy_from_slice(&self.chain_hash.0);
+        let crc = crc32c::crc32c(&out[..HEADER_CRC_POSITION]);
+        out[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
@@ -197,59 +197,59 @@ impl FrameHeader {
     /// # Errors
     /// Fails if the header is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let Some(raw) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
+        let Some(header_bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Err(FrameError::Short { have: bytes.len(), need: FRAME_HEADER_BYTES });
         };
-        if crc32c::crc32c(&raw[..CRC_OFFSET]) != u32_at(raw, CRC_OFFSET) {
+        if crc32c::crc32c(&header_bytes[..HEADER_CRC_POSITION]) != u32_at(header_bytes, HEADER_CRC_POSITION) {
             return Err(FrameError::HeaderCrc);
         }
-        if raw[1] != FRAME_VERSION {
-            return Err(FrameError::Version(raw[1]));
+        if header_bytes[1] != FRAME_VERSION {
+            return Err(FrameError::Version(header_bytes[1]));
         }
-        let kind = FrameKind::try_from(raw[0])?;
-        if u32_at(raw, 80) != 0 {
+        let kind = FrameKind::try_from(header_bytes[0])?;
+        if u32_at(header_bytes, 80) != 0 {
             return Err(FrameError::Reserved);
         }
-        let payload_len = u32_at(raw, 56);
+        let payload_len = u32_at(header_bytes, 56);
         if payload_len as usize > FRAME_PAYLOAD_BYTES_MAX {
             return Err(FrameError::TooLong(payload_len));
         }
         let mut chain = [0u8; 16];
-        chain.copy_from_slice(&raw[64..80]);
+        chain.copy_from_slice(&header_bytes[64..80]);
         Ok(Self {
             kind,
-            origin: Origin::from_u32(u32_at(raw, 4)),
-            shard: ShardNo(u16::from_le_bytes([raw[2], raw[3]])),
-            seq: Seq(u64_at(raw, 8)),
-            log_epoch: LogEpoch(u32_at(raw, 16)),
-            hlc: Hlc(u64_at(raw, 24)),
-            tenant: TenantId(u32_at(raw, 48)),
-            stream: StreamId(u64_at(raw, 32)),
-            partition: Partition(u32_at(raw, 52)),
-            base_offset: Offset(u64_at(raw, 40)),
-            events: u32_at(raw, 20),
+            origin: Origin::from_u32(u32_at(header_bytes, 4)),
+            shard: ShardNo(u16::from_le_bytes([header_bytes[2], header_bytes[3]])),
+            seq: Seq(u64_at(header_bytes, 8)),
+            log_epoch: LogEpoch(u32_at(header_bytes, 16)),
+            hlc: Hlc(u64_at(header_bytes, 24)),
+            tenant: TenantId(u32_at(header_bytes, 48)),
+            stream: StreamId(u64_at(header_bytes, 32)),
+            partition: Partition(u32_at(header_bytes, 52)),
+            base_offset: Offset(u64_at(header_bytes, 40)),
+            events: u32_at(header_bytes, 20),
             payload_len,
-            payload_crc: u32_at(raw, 60),
-            chain: Chain(chain),
+            payload_crc: u32_at(header_bytes, 60),
+            chain_hash: ChainHash(chain),
         })
     }
 
     /// Returns whether this header's chain hash follows from `prev`. Always true for a checkpoint, which carries the
     /// hash of the last frame it replaces and so cannot be checked.
-    pub fn follows(&self, prev: Chain) -> bool {
-        self.kind == FrameKind::Checkpoint || self.chain_after(prev) == self.chain
+    pub fn follows(&self, prev: ChainHash) -> bool {
+        self.kind == FrameKind::Checkpoint || self.chain_hash_after(prev) == self.chain_hash
     }
 
-    fn chain_after(&self, prev: Chain) -> Chain {
+    fn chain_hash_after(&self, prev: ChainHash) -> ChainHash {
         let mut hash = Xxh3::new();
         hash.update(&prev.0);
-        hash.update(&self.chained_bytes());
-        Chain(hash.digest128().to_le_bytes())
+        hash.update(&self.chain_hash_input());
+        ChainHash(hash.digest128().to_le_bytes())
     }
 
     /// Encodes header bytes 0..64, which the chain hash covers.
-    fn chained_bytes(&self) -> [u8; CHAINED_BYTES] {
-        let mut out = [0u8; CHAINED_BYTES];
+    fn chain_hash_input(&self) -> [u8; CHAIN_HASH_INPUT_BYTES] {
+        let mut out = [0u8; CHAIN_HASH_INPUT_BYTES];
         out[0] = self.kind as u8;
         out[1] = FRAME_VERSION;
         out[2..4].copy_from_slice(&self.shard.0.to_le_bytes());
@@ -281,12 +281,12 @@ impl Frame {
     ///
     /// # Panics
     /// If the payload exceeds [`FRAME_PAYLOAD_BYTES_MAX`]. The gateway rejects such batches earlier.
-    pub fn build(fields: FrameHeader, prev: Chain, payload: Bytes) -> Self {
+    pub fn build(fields: FrameHeader, prev: ChainHash, payload: Bytes) -> Self {
         assert!(payload.len() <= FRAME_PAYLOAD_BYTES_MAX, "a payload of {} bytes", payload.len());
         let mut header = fields;
         header.payload_len = payload.len() as u32;
         header.payload_crc = crc32c::crc32c(&payload);
-        header.chain = header.chain_after(prev);
+        header.chain_hash = header.chain_hash_after(prev);
         Self { header, payload }
     }
 
@@ -311,7 +311,7 @@ impl Frame {
     }
 
     /// Returns whether this frame directly follows the frame whose chain hash is `prev`.
-    pub fn follows(&self, prev: Chain) -> bool {
+    pub fn follows(&self, prev: ChainHash) -> bool {
         self.header.follows(prev)
     }
 
@@ -336,14 +336,14 @@ impl Frame {
 }
 
 // Callers pass constant in-range offsets, so the slicing cannot panic.
-fn u32_at(bytes: &[u8; FRAME_HEADER_BYTES], offset: usize) -> u32 {
+fn u32_at(bytes: &[u8; FRAME_HEADER_BYTES], byte_offset: usize) -> u32 {
     let mut out = [0u8; 4];
-    out.copy_from_slice(&bytes[offset..offset + 4]);
+    out.copy_from_slice(&bytes[byte_offset..byte_offset + 4]);
     u32::from_le_bytes(out)
 }
 
-fn u64_at(bytes: &[u8; FRAME_HEADER_BYTES], offset: usize) -> u64 {
+fn u64_at(bytes: &[u8; FRAME_HEADER_BYTES], byte_offset: usize) -> u64 {
     let mut out = [0u8; 8];
-    out.copy_from_slice(&bytes[offset..offset + 8]);
+    out.copy_from_slice(&bytes[byte_offset..byte_offset + 8]);
     u64::from_le_bytes(out)
 }

@@ -24,7 +24,7 @@ use meridian_types::{Boot, ClusterUuid, DiskUuid, NodeId};
 use rand::RngExt;
 use uuid::Uuid;
 
-use crate::aligned::BLOCK;
+use crate::aligned::BLOCK_BYTES;
 use crate::disk::{Disk, ReadOnlyDisk};
 use crate::volume::free_space_for_startup;
 
@@ -38,7 +38,7 @@ const META_FILE: &str = "volume.meta";
 const BOOT_FILE: &str = "volume.boot";
 const META_MAGIC: &[u8; 8] = b"MRDNMETA";
 const BOOT_MAGIC: &[u8; 8] = b"MRDNBOOT";
-const CRC_OFFSET: usize = BLOCK - 4;
+const BLOCK_CRC_POSITION: usize = BLOCK_BYTES - 4;
 /// Name prefixes of the files in a formatted directory, including preallocated and reserve files.
 const NODE_FILE_PREFIXES: [&str; 3] = ["volume", "stock-", "reserve-"];
 
@@ -191,7 +191,7 @@ impl DiskIdentity {
     ///
     /// # Errors
     /// Same as [`DiskIdentity::read`].
-    pub fn peek(dir: &Path) -> Result<Self, IdentityError> {
+    pub fn read_unlocked(dir: &Path) -> Result<Self, IdentityError> {
         match ReadOnlyDisk::open(dir) {
             Ok(disk) => Self::read(&disk),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(IdentityError::NotFormatted),
@@ -235,13 +235,13 @@ impl DiskIdentity {
     ///
     /// # Errors
     /// Same as [`DiskIdentity::last_boot`].
-    pub fn next_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
-        let last = Self::last_boot(disk)?;
+    pub fn increment_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
+        let last_boot = Self::last_boot(disk)?;
         free_space_for_startup(disk).map_err(io_error("free space for", BOOT_FILE))?;
-        let boot = Boot(last.0 + 1);
+        let boot = Boot(last_boot.0 + 1);
         let mut block = new_block(BOOT_MAGIC);
         block[16..24].copy_from_slice(&boot.0.to_le_bytes());
-        seal(&mut block);
+        write_crc(&mut block);
         replace_file(disk, BOOT_FILE, "volume.boot.part", &block.repeat(2))?;
         Ok(boot)
     }
@@ -250,13 +250,13 @@ impl DiskIdentity {
         replace_file(disk, META_FILE, "volume.meta.part", &self.encode().repeat(2))
     }
 
-    fn encode(&self) -> [u8; BLOCK] {
+    fn encode(&self) -> [u8; BLOCK_BYTES] {
         let mut block = new_block(META_MAGIC);
         block[12..16].copy_from_slice(&self.node.0.to_le_bytes());
         block[16..32].copy_from_slice(self.cluster.0.as_bytes());
         block[32..48].copy_from_slice(self.disk.0.as_bytes());
         block[48..64].copy_from_slice(&self.secret.0);
-        seal(&mut block);
+        write_crc(&mut block);
         block
     }
 }
@@ -285,16 +285,16 @@ fn find_node_file(disk: &dyn Disk) -> Result<Option<String>, IdentityError> {
     Ok(names.into_iter().find(is_node_file))
 }
 
-fn new_block(magic: &[u8; 8]) -> [u8; BLOCK] {
-    let mut block = [0u8; BLOCK];
+fn new_block(magic: &[u8; 8]) -> [u8; BLOCK_BYTES] {
+    let mut block = [0u8; BLOCK_BYTES];
     block[..8].copy_from_slice(magic);
     block[8..12].copy_from_slice(&DISK_FORMAT.to_le_bytes());
     block
 }
 
-fn seal(block: &mut [u8; BLOCK]) {
-    let crc = crc32c::crc32c(&block[..CRC_OFFSET]);
-    block[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+fn write_crc(block: &mut [u8; BLOCK_BYTES]) {
+    let crc = crc32c::crc32c(&block[..BLOCK_CRC_POSITION]);
+    block[BLOCK_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Returns the first intact copy of the block in `bytes`.
@@ -302,30 +302,30 @@ fn first_valid_block<'a>(
     bytes: &'a [u8],
     magic: &[u8; 8],
     name: &'static str,
-) -> Result<&'a [u8; BLOCK], IdentityError> {
+) -> Result<&'a [u8; BLOCK_BYTES], IdentityError> {
     bytes
-        .chunks_exact(BLOCK)
+        .chunks_exact(BLOCK_BYTES)
         .find_map(|block| verify_block(block, magic).transpose())
         .ok_or(IdentityError::Damaged(name))?
 }
 
 /// Returns the block if its CRC matches, or `None` if it is corrupt.
-fn verify_block<'a>(block: &'a [u8], magic: &[u8; 8]) -> Result<Option<&'a [u8; BLOCK]>, IdentityError> {
-    let Some(block) = block.first_chunk::<BLOCK>() else { return Ok(None) };
+fn verify_block<'a>(block: &'a [u8], magic: &[u8; 8]) -> Result<Option<&'a [u8; BLOCK_BYTES]>, IdentityError> {
+    let Some(block) = block.first_chunk::<BLOCK_BYTES>() else { return Ok(None) };
     if block[..8] != *magic
-        || crc32c::crc32c(&block[..CRC_OFFSET]) != u32::from_le_bytes(bytes_at(block, CRC_OFFSET))
+        || crc32c::crc32c(&block[..BLOCK_CRC_POSITION]) != u32::from_le_bytes(bytes_at(block, BLOCK_CRC_POSITION))
     {
         return Ok(None);
     }
     match u32::from_le_bytes(bytes_at(block, 8)) {
         DISK_FORMAT => Ok(Some(block)),
-        newer => Err(IdentityError::NewerFormat(newer)),
+        newer_format => Err(IdentityError::NewerFormat(newer_format)),
     }
 }
 
-fn bytes_at<const N: usize>(block: &[u8; BLOCK], offset: usize) -> [u8; N] {
+fn bytes_at<const N: usize>(block: &[u8; BLOCK_BYTES], byte_offset: usize) -> [u8; N] {
     let mut out = [0u8; N];
-    out.copy_from_slice(&block[offset..offset + N]);
+    out.copy_from_slice(&block[byte_offset..byte_offset + N]);
     out
 }
 
@@ -335,7 +335,7 @@ fn read_file(disk: &dyn Disk, name: &'static str) -> Result<Option<Vec<u8>>, Ide
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(io_error("open", name)(error)),
     };
-    let len = file.len().map_err(io_error("read", name))?.min(2 * BLOCK as u64);
+    let len = file.len().map_err(io_error("read", name))?.min(2 * BLOCK_BYTES as u64);
     let mut bytes = vec![0; len as usize];
     file.read_at(&mut bytes, 0).map_err(io_error("read", name))?;
     Ok(Some(bytes))
@@ -374,10 +374,10 @@ mod tests {
         assert!(matches!(DiskIdentity::format(&disk, CLUSTER, NodeId(1)), Err(IdentityError::NotEmpty(_))));
         disk.lose_power(PowerLoss::KeepNone);
         assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), identity);
-        let other = ClusterUuid(Uuid::from_u128(8));
+        let other_cluster = ClusterUuid(Uuid::from_u128(8));
         assert!(matches!(
-            DiskIdentity::load(&disk, other, NodeId(1)),
-            Err(IdentityError::OtherCluster { expected, found }) if expected == other && found == CLUSTER
+            DiskIdentity::load(&disk, other_cluster, NodeId(1)),
+            Err(IdentityError::OtherCluster { expected, found }) if expected == other_cluster && found == CLUSTER
         ));
         assert!(matches!(
             DiskIdentity::load(&disk, CLUSTER, NodeId(2)),
@@ -389,17 +389,17 @@ mod tests {
     /// formatted.
     #[test]
     fn directory_with_missing_identity_is_not_empty() {
-        for leftover in
+        for leftover_file in
             ["volume.made", "volume.boot", "volume-0000000000000007.rounds", "stock-1", "reserve-0"]
         {
             let disk = SimDisk::new(1);
-            disk.create(leftover).unwrap();
+            disk.create(leftover_file).unwrap();
             let error = DiskIdentity::read(&disk).unwrap_err();
-            assert!(matches!(error, IdentityError::Missing(META_FILE)), "{leftover}: {error}");
+            assert!(matches!(error, IdentityError::Missing(META_FILE)), "{leftover_file}: {error}");
             let error = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap_err();
             assert!(
-                matches!(&error, IdentityError::NotEmpty(name) if name == leftover),
-                "{leftover}: {error}"
+                matches!(&error, IdentityError::NotEmpty(name) if name == leftover_file),
+                "{leftover_file}: {error}"
             );
         }
         let disk = SimDisk::new(1);
@@ -410,32 +410,32 @@ mod tests {
 
     #[test]
     fn identity_survives_bit_flip() {
-        for offset in 0..2 * BLOCK as u64 {
-            let disk = SimDisk::new(offset);
+        for byte_offset in 0..2 * BLOCK_BYTES as u64 {
+            let disk = SimDisk::new(byte_offset);
             let identity = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
-            assert!(disk.flip_bits(META_FILE, offset, 1 << (offset % 8)));
+            assert!(disk.flip_bits(META_FILE, byte_offset, 1 << (byte_offset % 8)));
             assert_eq!(DiskIdentity::read(&disk).unwrap(), identity);
         }
         let disk = SimDisk::new(0);
         DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
         disk.flip_bits(META_FILE, 100, 1);
-        disk.flip_bits(META_FILE, BLOCK as u64 + 100, 1);
+        disk.flip_bits(META_FILE, BLOCK_BYTES as u64 + 100, 1);
         assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::Damaged(_))));
     }
 
     #[test]
     fn boot_counter_survives_bit_flip_and_detects_loss() {
-        for offset in 0..2 * BLOCK as u64 {
-            let disk = SimDisk::new(offset);
-            DiskIdentity::next_boot(&disk).unwrap();
-            assert!(disk.flip_bits(BOOT_FILE, offset, 1 << (offset % 8)));
-            assert_eq!(DiskIdentity::next_boot(&disk).unwrap(), Boot(2));
+        for byte_offset in 0..2 * BLOCK_BYTES as u64 {
+            let disk = SimDisk::new(byte_offset);
+            DiskIdentity::increment_boot(&disk).unwrap();
+            assert!(disk.flip_bits(BOOT_FILE, byte_offset, 1 << (byte_offset % 8)));
+            assert_eq!(DiskIdentity::increment_boot(&disk).unwrap(), Boot(2));
         }
         let disk = SimDisk::new(0);
-        DiskIdentity::next_boot(&disk).unwrap();
+        DiskIdentity::increment_boot(&disk).unwrap();
         disk.create(VOLUME_MARKER_FILE).unwrap();
         assert!(disk.lose_file(BOOT_FILE));
-        assert!(matches!(DiskIdentity::next_boot(&disk), Err(IdentityError::Missing(BOOT_FILE))));
+        assert!(matches!(DiskIdentity::increment_boot(&disk), Err(IdentityError::Missing(BOOT_FILE))));
     }
 
     #[test]
@@ -443,29 +443,29 @@ mod tests {
         let disk = SimDisk::new(1);
         let mut block = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap().encode();
         block[8..12].copy_from_slice(&(DISK_FORMAT + 1).to_le_bytes());
-        seal(&mut block);
+        write_crc(&mut block);
         disk.open(META_FILE).unwrap().write_at(&block.repeat(2), 0).unwrap();
-        let before = disk.ops();
+        let ops_before = disk.ops();
         assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::NewerFormat(2))));
-        assert_eq!(disk.ops(), before);
+        assert_eq!(disk.ops(), ops_before);
     }
 
     #[test]
     fn boot_counter_increases_across_power_loss() {
-        for crash in 0..12u64 {
+        for ops_until_crash in 0..12u64 {
             for seed in 0..40 {
                 let disk = SimDisk::new(seed);
-                let mut last = Boot(0);
+                let mut last_boot = Boot(0);
                 for _ in 0..2 {
-                    last = DiskIdentity::next_boot(&disk).unwrap();
+                    last_boot = DiskIdentity::increment_boot(&disk).unwrap();
                 }
-                disk.crash_at(disk.ops() + crash + 1);
-                while let Ok(boot) = DiskIdentity::next_boot(&disk) {
-                    last = boot;
+                disk.crash_at(disk.ops() + ops_until_crash + 1);
+                while let Ok(boot) = DiskIdentity::increment_boot(&disk) {
+                    last_boot = boot;
                 }
                 disk.lose_power(PowerLoss::KeepRandom);
-                let next = DiskIdentity::next_boot(&disk).unwrap();
-                assert!(next > last, "seed {seed}, crash {crash}: {next} after {last}");
+                let next_boot = DiskIdentity::increment_boot(&disk).unwrap();
+                assert!(next_boot > last_boot, "seed {seed}, crash {ops_until_crash}: {next_boot} after {last_boot}");
             }
         }
     }
@@ -480,14 +480,14 @@ mod tests {
             assert!(DiskIdentity::format(&disk, CLUSTER, NodeId(1)).is_err());
             disk.kill();
             let identity = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
-            let mut last = DiskIdentity::next_boot(&disk).unwrap();
+            let mut last_boot = DiskIdentity::increment_boot(&disk).unwrap();
             for _ in 0..3 {
                 disk.fail_sync(0);
-                assert!(DiskIdentity::next_boot(&disk).is_err());
+                assert!(DiskIdentity::increment_boot(&disk).is_err());
                 disk.kill();
-                let next = DiskIdentity::next_boot(&disk).unwrap();
-                assert!(next > last, "seed {seed}: {next} after {last}");
-                last = next;
+                let next_boot = DiskIdentity::increment_boot(&disk).unwrap();
+                assert!(next_boot > last_boot, "seed {seed}: {next_boot} after {last_boot}");
+                last_boot = next_boot;
                 disk.lose_power(PowerLoss::KeepNone);
                 assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), identity);
             }

@@ -24,11 +24,11 @@ mod state_row;
 pub mod volume;
 mod writer;
 
-pub use aligned::BLOCK;
+pub use aligned::BLOCK_BYTES;
 pub use checkpoint::{DroppedLane, DroppedRun};
 pub use disk::{Disk, DiskFile, PowerLoss, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
-    Chain, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameError, FrameHeader, FrameKind,
+    ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameError, FrameHeader, FrameKind,
 };
 pub use identity::{DISK_FORMAT, DiskIdentity, IdentityError, Secret};
 pub use index::{

@@ -6,9 +6,9 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FrameLocation {
     /// The volume file's number. Numbers are never reused, even when the file is recycled.
-    pub file: u64,
+    pub file_number: u64,
     /// Byte offset of the frame's header in the file.
-    pub offset: u64,
+    pub byte_offset: u64,
     /// The length of header and payload, in bytes.
     pub len: u32,
 }

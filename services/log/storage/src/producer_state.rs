@@ -40,8 +40,8 @@ impl ProducerState {
         if epoch > self.epoch {
             *self = Self::new(epoch);
         }
-        let index = self.batches.partition_point(|existing| existing.seq < batch.seq);
-        let is_duplicate = self.batches.get(index).is_some_and(|existing| existing.seq == batch.seq);
+        let index = self.batches.partition_point(|stored_batch| stored_batch.seq < batch.seq);
+        let is_duplicate = self.batches.get(index).is_some_and(|stored_batch| stored_batch.seq == batch.seq);
         if epoch < self.epoch || is_duplicate {
             return;
         }

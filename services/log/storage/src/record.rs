@@ -43,17 +43,17 @@ pub const RECORD_BYTES: usize = 32;
 /// The only record version that this build reads and writes.
 pub const RECORD_VERSION: u8 = 1;
 /// Kind byte of a [`Promise`].
-pub const RECORD_PROMISE: u8 = 0x81;
+pub const PROMISE_RECORD_KIND: u8 = 0x81;
 /// Kind byte of a truncation.
-pub const RECORD_TRUNCATION: u8 = 0x82;
+pub const TRUNCATION_RECORD_KIND: u8 = 0x82;
 /// Kind byte of the record that precedes a rewritten frame.
-pub const RECORD_MOVED: u8 = 0x83;
+pub const MOVED_RECORD_KIND: u8 = 0x83;
 /// Reserved kind byte for a range that a replica lacks.
-pub const RECORD_GAP: u8 = 0x84;
+pub const GAP_RECORD_KIND: u8 = 0x84;
 /// Kind byte of a record that marks, or unmarks, the end of a shard's log as possibly lost to damage.
-pub const RECORD_DOUBT: u8 = 0x85;
+pub const DOUBT_RECORD_KIND: u8 = 0x85;
 /// Kind byte of an applied mark.
-pub const RECORD_APPLIED: u8 = 0x86;
+pub const APPLIED_RECORD_KIND: u8 = 0x86;
 
 /// A node's promise to accept nothing from a lower leader epoch of a shard (see docs/internals/replication.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,12 +162,12 @@ impl Record {
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         let (kind, shard, first_field, second_field) = match *self {
             Self::Promise(promise) => {
-                (RECORD_PROMISE, promise.shard, u64::from(promise.epoch.0), promise.boot.0)
+                (PROMISE_RECORD_KIND, promise.shard, u64::from(promise.epoch.0), promise.boot.0)
             }
-            Self::Truncation { shard, from } => (RECORD_TRUNCATION, shard, from.0, 0),
-            Self::Moved { shard, seq } => (RECORD_MOVED, shard, seq.0, 0),
-            Self::Doubt { shard, from } => (RECORD_DOUBT, shard, from.map_or(0, |from| from.0), 0),
-            Self::Applied { shard, through } => (RECORD_APPLIED, shard, through.0, 0),
+            Self::Truncation { shard, from } => (TRUNCATION_RECORD_KIND, shard, from.0, 0),
+            Self::Moved { shard, seq } => (MOVED_RECORD_KIND, shard, seq.0, 0),
+            Self::Doubt { shard, from } => (DOUBT_RECORD_KIND, shard, from.map_or(0, |from| from.0), 0),
+            Self::Applied { shard, through } => (APPLIED_RECORD_KIND, shard, through.0, 0),
         };
         let mut out = [0u8; RECORD_BYTES];
         out[0] = kind;
@@ -186,34 +186,34 @@ impl Record {
     /// # Errors
     /// Fails if the record is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let Some(raw) = bytes.first_chunk::<RECORD_BYTES>() else {
+        let Some(record_bytes) = bytes.first_chunk::<RECORD_BYTES>() else {
             return Err(RecordError::Short(bytes.len()));
         };
-        if crc32c::crc32c(&raw[..28]) != u32::from_le_bytes([raw[28], raw[29], raw[30], raw[31]]) {
+        if crc32c::crc32c(&record_bytes[..28]) != u32::from_le_bytes([record_bytes[28], record_bytes[29], record_bytes[30], record_bytes[31]]) {
             return Err(RecordError::Crc);
         }
         let shard = ShardId {
-            origin: Origin::from_u32(u32::from_le_bytes([raw[4], raw[5], raw[6], raw[7]])),
-            no: ShardNo(u16::from_le_bytes([raw[2], raw[3]])),
+            origin: Origin::from_u32(u32::from_le_bytes([record_bytes[4], record_bytes[5], record_bytes[6], record_bytes[7]])),
+            no: ShardNo(u16::from_le_bytes([record_bytes[2], record_bytes[3]])),
         };
         let first_field =
-            u64::from_le_bytes([raw[8], raw[9], raw[10], raw[11], raw[12], raw[13], raw[14], raw[15]]);
+            u64::from_le_bytes([record_bytes[8], record_bytes[9], record_bytes[10], record_bytes[11], record_bytes[12], record_bytes[13], record_bytes[14], record_bytes[15]]);
         let second_field =
-            u64::from_le_bytes([raw[16], raw[17], raw[18], raw[19], raw[20], raw[21], raw[22], raw[23]]);
-        let unknown = RecordError::Unknown { kind: raw[0], version: raw[1] };
-        if raw[1] != RECORD_VERSION || raw[24..28] != [0; 4] {
-            return Err(unknown);
+            u64::from_le_bytes([record_bytes[16], record_bytes[17], record_bytes[18], record_bytes[19], record_bytes[20], record_bytes[21], record_bytes[22], record_bytes[23]]);
+        let unknown_error = RecordError::Unknown { kind: record_bytes[0], version: record_bytes[1] };
+        if record_bytes[1] != RECORD_VERSION || record_bytes[24..28] != [0; 4] {
+            return Err(unknown_error);
         }
-        match raw[0] {
-            RECORD_PROMISE => {
-                let epoch = LeaderEpoch(u32::try_from(first_field).map_err(|_| unknown)?);
+        match record_bytes[0] {
+            PROMISE_RECORD_KIND => {
+                let epoch = LeaderEpoch(u32::try_from(first_field).map_err(|_| unknown_error)?);
                 Ok(Self::Promise(Promise { shard, epoch, boot: Boot(second_field) }))
             }
-            RECORD_TRUNCATION => Ok(Self::Truncation { shard, from: Seq(first_field) }),
-            RECORD_MOVED => Ok(Self::Moved { shard, seq: Seq(first_field) }),
-            RECORD_DOUBT => Ok(Self::Doubt { shard, from: (first_field > 0).then_some(Seq(first_field)) }),
-            RECORD_APPLIED => Ok(Self::Applied { shard, through: Seq(first_field) }),
-            _ => Err(unknown),
+            TRUNCATION_RECORD_KIND => Ok(Self::Truncation { shard, from: Seq(first_field) }),
+            MOVED_RECORD_KIND => Ok(Self::Moved { shard, seq: Seq(first_field) }),
+            DOUBT_RECORD_KIND => Ok(Self::Doubt { shard, from: (first_field > 0).then_some(Seq(first_field)) }),
+            APPLIED_RECORD_KIND => Ok(Self::Applied { shard, through: Seq(first_field) }),
+            _ => Err(unknown_error),
         }
     }
 }

@@ -22,7 +22,7 @@
 //! Both CRCs are seeded with crc32c(secret ‖ generation), so client data and leftovers of another generation cannot be
 //! mistaken for a round. The stored offset makes a copy of a round invalid anywhere else.
 
-use crate::aligned::{AlignedBuf, BLOCK, align_up};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 use crate::identity::Secret;
 use crate::record::{Entry, Record};
 
@@ -32,8 +32,8 @@ pub const ROUND_VERSION: u16 = 1;
 
 /// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
-const MAGIC: &[u8; 4] = b"MRDN";
-const CRC_OFFSET: usize = ROUND_HEADER_BYTES - 4;
+const ROUND_MAGIC: &[u8; 4] = b"MRDN";
+const HEADER_CRC_POSITION: usize = ROUND_HEADER_BYTES - 4;
 
 /// The initial value of a file's CRCs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,11 +58,11 @@ pub struct RoundHeader {
     pub generation: u64,
     pub number: u64,
     /// Byte offset of the round in its file.
-    pub offset: u64,
+    pub byte_offset: u64,
     /// Total size of the entries in bytes, without padding.
     pub body_len: u32,
     /// Number of entries.
-    pub entries: u32,
+    pub entry_count: u32,
     /// The entries' CRC.
     pub body_crc: u32,
 }
@@ -86,16 +86,16 @@ impl RoundHeader {
 
     pub fn encode(&self, seed: CrcSeed) -> [u8; ROUND_HEADER_BYTES] {
         let mut out = [0u8; ROUND_HEADER_BYTES];
-        out[..4].copy_from_slice(MAGIC);
+        out[..4].copy_from_slice(ROUND_MAGIC);
         out[4..6].copy_from_slice(&ROUND_VERSION.to_le_bytes());
         out[8..16].copy_from_slice(&self.generation.to_le_bytes());
         out[16..24].copy_from_slice(&self.number.to_le_bytes());
-        out[24..32].copy_from_slice(&self.offset.to_le_bytes());
+        out[24..32].copy_from_slice(&self.byte_offset.to_le_bytes());
         out[32..36].copy_from_slice(&self.body_len.to_le_bytes());
-        out[36..40].copy_from_slice(&self.entries.to_le_bytes());
+        out[36..40].copy_from_slice(&self.entry_count.to_le_bytes());
         out[40..44].copy_from_slice(&self.body_crc.to_le_bytes());
-        let crc = seed.crc(&out[..CRC_OFFSET]);
-        out[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        let crc = seed.crc(&out[..HEADER_CRC_POSITION]);
+        out[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
@@ -103,52 +103,52 @@ impl RoundHeader {
     ///
     /// # Errors
     /// Fails if no such round starts here, or if it is from a newer version.
-    pub fn decode(bytes: &[u8], secret: &Secret, generation: u64, offset: u64) -> Result<Self, RoundError> {
+    pub fn decode(bytes: &[u8], secret: &Secret, generation: u64, byte_offset: u64) -> Result<Self, RoundError> {
         // Data from a recycled file's earlier generation counts as free space, whichever version wrote it.
         let same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
-        if same_generation { Self::decode_any(bytes, secret, offset) } else { Err(RoundError::NotARound) }
+        if same_generation { Self::decode_any_generation(bytes, secret, byte_offset) } else { Err(RoundError::NotARound) }
     }
 
     /// Like [`RoundHeader::decode`], but accepts any generation.
     ///
     /// # Errors
     /// Fails if no round starts here, or if it is from a newer version.
-    pub fn decode_any(bytes: &[u8], secret: &Secret, offset: u64) -> Result<Self, RoundError> {
-        let Some(raw) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
+    pub fn decode_any_generation(bytes: &[u8], secret: &Secret, byte_offset: u64) -> Result<Self, RoundError> {
+        let Some(header_bytes) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
             return Err(RoundError::NotARound);
         };
-        if raw[..4] != *MAGIC {
+        if header_bytes[..4] != *ROUND_MAGIC {
             return Err(RoundError::NotARound);
         }
         let header = Self {
-            generation: u64_at(raw, 8),
-            number: u64_at(raw, 16),
-            offset: u64_at(raw, 24),
-            body_len: u32_at(raw, 32),
-            entries: u32_at(raw, 36),
-            body_crc: u32_at(raw, 40),
+            generation: u64_at(header_bytes, 8),
+            number: u64_at(header_bytes, 16),
+            byte_offset: u64_at(header_bytes, 24),
+            body_len: u32_at(header_bytes, 32),
+            entry_count: u32_at(header_bytes, 36),
+            body_crc: u32_at(header_bytes, 40),
         };
-        if CrcSeed::new(secret, header.generation).crc(&raw[..CRC_OFFSET]) != u32_at(raw, CRC_OFFSET)
-            || header.offset != offset
+        if CrcSeed::new(secret, header.generation).crc(&header_bytes[..HEADER_CRC_POSITION]) != u32_at(header_bytes, HEADER_CRC_POSITION)
+            || header.byte_offset != byte_offset
         {
             return Err(RoundError::NotARound);
         }
-        match u16::from_le_bytes([raw[4], raw[5]]) {
-            ROUND_VERSION if raw[44..60] == [0; 16] && raw[6..8] == [0; 2] => Ok(header),
+        match u16::from_le_bytes([header_bytes[4], header_bytes[5]]) {
+            ROUND_VERSION if header_bytes[44..60] == [0; 16] && header_bytes[6..8] == [0; 2] => Ok(header),
             version => Err(RoundError::Version(version)),
         }
     }
 }
 
-fn u32_at(bytes: &[u8; ROUND_HEADER_BYTES], offset: usize) -> u32 {
+fn u32_at(bytes: &[u8; ROUND_HEADER_BYTES], byte_offset: usize) -> u32 {
     let mut out = [0u8; 4];
-    out.copy_from_slice(&bytes[offset..offset + 4]);
+    out.copy_from_slice(&bytes[byte_offset..byte_offset + 4]);
     u32::from_le_bytes(out)
 }
 
-fn u64_at(bytes: &[u8; ROUND_HEADER_BYTES], offset: usize) -> u64 {
+fn u64_at(bytes: &[u8; ROUND_HEADER_BYTES], byte_offset: usize) -> u64 {
     let mut out = [0u8; 8];
-    out.copy_from_slice(&bytes[offset..offset + 8]);
+    out.copy_from_slice(&bytes[byte_offset..byte_offset + 8]);
     u64::from_le_bytes(out)
 }
 
@@ -157,7 +157,7 @@ fn u64_at(bytes: &[u8; ROUND_HEADER_BYTES], offset: usize) -> u64 {
 pub struct RoundBuilder {
     buf: AlignedBuf,
     body_len: usize,
-    entries: u32,
+    entry_count: u32,
     /// Buffer position at which the last frame payload ends. Only records and frame headers follow it.
     payload_end: usize,
     /// Whether at least one whole sector contains no payload bytes.
@@ -170,7 +170,7 @@ impl RoundBuilder {
         let mut builder = Self {
             buf: AlignedBuf::with_capacity(align_up((ROUND_HEADER_BYTES + capacity) as u64) as usize),
             body_len: 0,
-            entries: 0,
+            entry_count: 0,
             payload_end: ROUND_HEADER_BYTES,
             has_sector_without_payload: false,
         };
@@ -182,7 +182,7 @@ impl RoundBuilder {
         self.buf.clear();
         self.buf.extend(&[0; ROUND_HEADER_BYTES]);
         self.body_len = 0;
-        self.entries = 0;
+        self.entry_count = 0;
         (self.payload_end, self.has_sector_without_payload) = (ROUND_HEADER_BYTES, false);
     }
 
@@ -200,12 +200,12 @@ impl RoundBuilder {
             Entry::Doubt { shard, from } => Some(Record::Doubt { shard: *shard, from: *from }),
             Entry::Applied { shard, through } => Some(Record::Applied { shard: *shard, through: *through }),
         };
-        let mut offset = self.buf.len() as u64;
+        let mut byte_offset = self.buf.len() as u64;
         if let Some(record) = record {
             self.buf.extend(&record.encode());
         }
         if let Entry::Frame(frame) | Entry::Moved(frame) = entry {
-            offset = self.buf.len() as u64;
+            byte_offset = self.buf.len() as u64;
             self.buf.extend(&frame.header.encode());
             if !frame.payload.is_empty() {
                 self.has_sector_without_payload |=
@@ -215,8 +215,8 @@ impl RoundBuilder {
             }
         }
         self.body_len = self.buf.len() - ROUND_HEADER_BYTES;
-        self.entries += 1;
-        offset
+        self.entry_count += 1;
+        byte_offset
     }
 
     /// Whether the space must be zeroed first, because a torn write over old entries could pass the round's CRC.
@@ -234,8 +234,8 @@ impl RoundBuilder {
     }
 
     /// Returns the number of entries added so far.
-    pub fn entries(&self) -> u32 {
-        self.entries
+    pub fn entry_count(&self) -> u32 {
+        self.entry_count
     }
 
     /// The round's length on disk.
@@ -245,20 +245,20 @@ impl RoundBuilder {
 
     /// Writes the header and padding, and returns whole blocks in aligned memory. May be called again with another
     /// offset and number.
-    pub fn seal(&mut self, secret: &Secret, generation: u64, number: u64, offset: u64) -> &[u8] {
+    pub fn seal(&mut self, secret: &Secret, generation: u64, number: u64, byte_offset: u64) -> &[u8] {
         let end = ROUND_HEADER_BYTES + self.body_len;
         let seed = CrcSeed::new(secret, generation);
         let header = RoundHeader {
             generation,
             number,
-            offset,
+            byte_offset,
             body_len: self.body_len as u32,
-            entries: self.entries,
+            entry_count: self.entry_count,
             body_crc: seed.crc(&self.buf.bytes()[ROUND_HEADER_BYTES..end]),
         };
-        self.buf.pad();
+        self.buf.pad_to_block();
         self.buf.bytes_mut()[..ROUND_HEADER_BYTES].copy_from_slice(&header.encode(seed));
-        debug_assert_eq!(self.buf.len() % BLOCK, 0);
+        debug_assert_eq!(self.buf.len() % BLOCK_BYTES, 0);
         self.buf.bytes()
     }
 }

@@ -12,35 +12,35 @@ pub struct SeqRanges(BTreeMap<Seq, Seq>);
 impl SeqRanges {
     /// Adds a range; an empty one adds nothing.
     pub fn insert(&mut self, range: RangeInclusive<Seq>) {
-        let (mut first, mut last) = range.into_inner();
-        if first > last {
+        let (mut first_seq, mut last_seq) = range.into_inner();
+        if first_seq > last_seq {
             return;
         }
         // Merge all overlapping or adjacent ranges into the new one.
         let successor = |seq: Seq| Seq(seq.0.saturating_add(1));
-        while let Some((&start, &end)) = self.0.range(..=successor(last)).next_back()
-            && successor(end) >= first
+        while let Some((&start, &end)) = self.0.range(..=successor(last_seq)).next_back()
+            && successor(end) >= first_seq
         {
             self.0.remove(&start);
-            (first, last) = (first.min(start), last.max(end));
+            (first_seq, last_seq) = (first_seq.min(start), last_seq.max(end));
         }
-        self.0.insert(first, last);
+        self.0.insert(first_seq, last_seq);
     }
 
     pub fn remove(&mut self, range: RangeInclusive<Seq>) {
-        let (first, last) = range.into_inner();
-        if first > last {
+        let (first_seq, last_seq) = range.into_inner();
+        if first_seq > last_seq {
             return;
         }
-        while let Some((&start, &end)) = self.0.range(..=last).next_back()
-            && end >= first
+        while let Some((&start, &end)) = self.0.range(..=last_seq).next_back()
+            && end >= first_seq
         {
             self.0.remove(&start);
-            if end > last {
-                self.0.insert(last.next(), end);
+            if end > last_seq {
+                self.0.insert(last_seq.next(), end);
             }
-            if start < first {
-                self.0.insert(start, first.prev());
+            if start < first_seq {
+                self.0.insert(start, first_seq.prev());
             }
         }
     }

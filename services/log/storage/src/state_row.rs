@@ -11,7 +11,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use meridian_types::Seq;
 
-const VERSION: u8 = 1;
+const PAYLOAD_VERSION: u8 = 1;
 /// Maximum number of rows in a frame.
 pub const MAX_STATE_ROWS: usize = u16::MAX as usize;
 pub const MAX_STATE_KEY_BYTES: usize = 1024;
@@ -53,7 +53,7 @@ impl StateRow {
     pub fn encode_all(rows: &[Self]) -> Bytes {
         assert!(rows.len() <= MAX_STATE_ROWS, "{} rows in a frame", rows.len());
         let mut out = Vec::with_capacity(3 + rows.iter().map(Self::encoded_len).sum::<usize>());
-        out.put_u8(VERSION);
+        out.put_u8(PAYLOAD_VERSION);
         out.put_u16_le(rows.len() as u16);
         for Self { key, value } in rows {
             assert!(key.len() <= MAX_STATE_KEY_BYTES, "a key of {} bytes", key.len());
@@ -67,20 +67,20 @@ impl StateRow {
 
     /// Decodes a frame payload without copying. `None` if it is malformed or has another version.
     pub fn decode_all(payload: &Bytes) -> Option<Vec<Self>> {
-        let mut rest = payload.clone();
-        if rest.try_get_u8().ok()? != VERSION {
+        let mut remaining_bytes = payload.clone();
+        if remaining_bytes.try_get_u8().ok()? != PAYLOAD_VERSION {
             return None;
         }
-        let count = rest.try_get_u16_le().ok()?;
-        let take = |len: usize, rest: &mut Bytes| (len <= rest.len()).then(|| rest.split_to(len));
-        let mut rows = Vec::with_capacity(usize::from(count).min(rest.len() / 6));
+        let count = remaining_bytes.try_get_u16_le().ok()?;
+        let take_bytes = |len: usize, remaining_bytes: &mut Bytes| (len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(len));
+        let mut rows = Vec::with_capacity(usize::from(count).min(remaining_bytes.len() / 6));
         for _ in 0..count {
-            let len = usize::from(rest.try_get_u16_le().ok()?);
-            let key = take(len, &mut rest)?;
-            let len = usize::try_from(rest.try_get_u32_le().ok()?).ok()?;
-            rows.push(Self { key, value: take(len, &mut rest)? });
+            let len = usize::from(remaining_bytes.try_get_u16_le().ok()?);
+            let key = take_bytes(len, &mut remaining_bytes)?;
+            let len = usize::try_from(remaining_bytes.try_get_u32_le().ok()?).ok()?;
+            rows.push(Self { key, value: take_bytes(len, &mut remaining_bytes)? });
         }
-        rest.is_empty().then_some(rows)
+        remaining_bytes.is_empty().then_some(rows)
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
 
     /// Pins the payload encoding used in existing logs.
     #[test]
-    fn golden_payload() {
+    fn payload_encoding_is_stable() {
         let payload = StateRow::encode_all(&[row(b"a", b"xy"), row(b"", b"")]);
         assert_eq!(payload[..], [1, 2, 0, 1, 0, b'a', 2, 0, 0, 0, b'x', b'y', 0, 0, 0, 0, 0, 0]);
         let payload = StateRow::encode_all(&[StateRow::purge_marker(Seq(0x0102))]);
@@ -116,8 +116,8 @@ mod tests {
         for len in 0..payload.len() {
             assert_eq!(StateRow::decode_all(&payload.slice(..len)), None, "{len}");
         }
-        let longer = [&payload[..], &[0]].concat();
-        assert_eq!(StateRow::decode_all(&longer.into()), None);
+        let overlong_payload = [&payload[..], &[0]].concat();
+        assert_eq!(StateRow::decode_all(&overlong_payload.into()), None);
         let newer_version = [&[2], &payload[1..]].concat();
         assert_eq!(StateRow::decode_all(&newer_version.into()), None);
     }

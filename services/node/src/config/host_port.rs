@@ -76,7 +76,7 @@ mod tests {
             let address: HostPort = text.parse().unwrap();
             assert_eq!((address.host.as_str(), address.to_string()), (host, text.to_owned()));
         }
-        for bad in [
+        for invalid_address in [
             "",
             "eu-1",
             ":9092",
@@ -87,7 +87,7 @@ mod tests {
             "[eu-1]:9092",
             "a b:1",
         ] {
-            let error = bad.parse::<HostPort>().unwrap_err().to_string();
+            let error = invalid_address.parse::<HostPort>().unwrap_err().to_string();
             assert!(error.contains("expected host:port"), "{error}");
         }
     }

@@ -2,12 +2,12 @@
 
 use tracing_subscriber::EnvFilter;
 
-const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// Log targets without an underscore, which could otherwise be mistaken for misspelt levels.
-const BARE_TARGETS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
+const SINGLE_WORD_LOG_TARGETS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
 
 /// The `tracing` targets of the node's crates and of its dependencies.
-const CRATE_TARGETS: &[&str] = &[
+const CRATE_LOG_TARGETS: &[&str] = &[
     "meridian",
     "meridian_access",
     "meridian_admin",
@@ -53,11 +53,11 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
     // `tracing` matches targets by prefix, so a partial crate name is valid.
     let is_known = |target: &str| {
         let crate_name = target.split("::").next().unwrap_or_default();
-        let mut known = CRATE_TARGETS.iter().chain(&BARE_TARGETS);
+        let mut known_names = CRATE_LOG_TARGETS.iter().chain(&SINGLE_WORD_LOG_TARGETS);
         if target.contains("::") {
-            known.any(|name| *name == crate_name)
+            known_names.any(|name| *name == crate_name)
         } else {
-            known.any(|name| name.starts_with(crate_name))
+            known_names.any(|name| name.starts_with(crate_name))
         }
     };
     targets.filter(|target| !is_known(target)).collect()
@@ -65,7 +65,7 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
 
 /// A comma-separated list of the known log targets, for messages.
 pub fn known_targets() -> String {
-    [CRATE_TARGETS, &BARE_TARGETS[..]].concat().join(", ")
+    [CRATE_LOG_TARGETS, &SINGLE_WORD_LOG_TARGETS[..]].concat().join(", ")
 }
 
 /// Checks that `level` is a log level or a list of `tracing` directives. `tracing` would treat a misspelt level as a
@@ -75,22 +75,22 @@ pub fn known_targets() -> String {
 /// A message that names the invalid part and the accepted values.
 pub fn check_level(level: &str) -> Result<(), String> {
     let is_known = |word: &str| {
-        let is_level = LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
-        is_level || word.parse::<u8>().is_ok_and(|level| level <= 5) || BARE_TARGETS.contains(&word)
+        let is_level = LOG_LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
+        is_level || word.parse::<u8>().is_ok_and(|level| level <= 5) || SINGLE_WORD_LOG_TARGETS.contains(&word)
     };
     let is_word = |directive: &str| !directive.is_empty() && !directive.contains(['=', '[', ':', '_']);
     let mut directives = level.split(',').map(str::trim);
-    let unknown = directives.find(|directive| is_word(directive) && !is_known(directive));
-    let invalid = |value: &str, detail: &str| {
-        let levels = LEVELS.join(", ");
+    let unknown_level = directives.find(|directive| is_word(directive) && !is_known(directive));
+    let error_message = |value: &str, detail: &str| {
+        let levels = LOG_LEVELS.join(", ");
         format!(
             "{value:?} is not a log level{detail}; expected one of {levels}, or directives such as \
              info,meridian_mirror=debug"
         )
     };
-    match (unknown, EnvFilter::try_new(level)) {
-        (Some(word), _) => Err(invalid(word, "")),
-        (None, Err(error)) => Err(invalid(level, &format!(" ({error})"))),
+    match (unknown_level, EnvFilter::try_new(level)) {
+        (Some(word), _) => Err(error_message(word, "")),
+        (None, Err(error)) => Err(error_message(level, &format!(" ({error})"))),
         (None, Ok(_)) => Ok(()),
     }
 }
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn reports_unknown_targets() {
-        for good in [
+        for valid_level in [
             "info",
             "3",
             "info,meridian_mirror=debug",
@@ -135,7 +135,7 @@ mod tests {
             "h2=off",
             "warn,meridian=info",
         ] {
-            assert!(unknown_targets(good).is_empty(), "{good}");
+            assert!(unknown_targets(valid_level).is_empty(), "{valid_level}");
         }
         assert!(unknown_targets("[span{a=1,b=2}]=info").is_empty());
         assert_eq!(
@@ -146,29 +146,29 @@ mod tests {
     }
 
     #[test]
-    fn knows_every_crate_of_a_node() {
+    fn log_targets_include_every_node_crate() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let manifest = |dir: &str| -> toml::Table {
             std::fs::read_to_string(root.join(dir).join("Cargo.toml")).unwrap().parse().unwrap()
         };
         let workspace = manifest(".");
-        let (mut pending, mut seen) = (vec!["meridian-node".to_owned()], std::collections::BTreeSet::new());
-        while let Some(name) = pending.pop() {
-            assert!(CRATE_TARGETS.contains(&name.replace('-', "_").as_str()), "add {name} to CRATES");
+        let (mut unvisited_crates, mut visited_crates) = (vec!["meridian-node".to_owned()], std::collections::BTreeSet::new());
+        while let Some(name) = unvisited_crates.pop() {
+            assert!(CRATE_LOG_TARGETS.contains(&name.replace('-', "_").as_str()), "add {name} to CRATES");
             let package = manifest(workspace["workspace"]["dependencies"][&name]["path"].as_str().unwrap());
             let dependencies = package.get("dependencies").and_then(toml::Value::as_table);
             for dependency in dependencies.into_iter().flat_map(toml::Table::keys) {
-                if dependency.starts_with("meridian-") && seen.insert(dependency.clone()) {
-                    pending.push(dependency.clone());
+                if dependency.starts_with("meridian-") && visited_crates.insert(dependency.clone()) {
+                    unvisited_crates.push(dependency.clone());
                 }
             }
         }
-        assert!(seen.contains("meridian-storage"), "{seen:?}");
+        assert!(visited_crates.contains("meridian-storage"), "{visited_crates:?}");
     }
 
     #[test]
     fn rejects_unknown_log_level() {
-        for good in [
+        for valid_level in [
             "info",
             "WARN",
             "off",
@@ -178,13 +178,13 @@ mod tests {
             "meridian_shard",
             "h2=off",
         ] {
-            assert!(check_level(good).is_ok(), "{good}");
+            assert!(check_level(valid_level).is_ok(), "{valid_level}");
         }
-        for bad in ["inof", "warning", "verbose", "info,debgu", "meridian_mirror=debgu", "6", "info debug"] {
-            let error = check_level(bad).unwrap_err();
+        for invalid_level in ["inof", "warning", "verbose", "info,debgu", "meridian_mirror=debgu", "6", "info debug"] {
+            let error = check_level(invalid_level).unwrap_err();
             assert!(
                 error.contains("not a log level") && error.contains("expected one of off, error"),
-                "{bad}: {error}"
+                "{invalid_level}: {error}"
             );
         }
     }

@@ -1,56 +1,56 @@
 //! Computes the upper bound on a node's memory use from its configured limits.
 
 use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
-use meridian_gateway::gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, UNPACKED_BYTES, USAGE_BYTES};
+use meridian_gateway::gateway::budgets::{CURSOR_BUDGET_BYTES, DECODED_EVENTS_BUDGET_BYTES, UNPACK_BUDGET_BYTES, USAGE_METERING_BUDGET_BYTES};
 use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BYTES;
 use meridian_gateway::gateway::shared_readers::RESPONSE_CACHE_BYTES;
 use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
-use meridian_reads::reads::DIGEST_BYTES;
+use meridian_reads::reads::DIGEST_MEMORY_BYTES;
 use meridian_transport::connections::MAX_REJECTED_CONNECTIONS;
 
 use super::telemetry::MAX_TRACE_QUEUE_BYTES;
 use super::{ByteSize, NodeConfig};
 
 /// Fixed overhead: code, threads, the catalog, RocksDB's internal structures and memory retained by the allocator.
-const BASE_BYTES: u64 = 192 << 20;
+const BASE_MEMORY_BYTES: u64 = 192 << 20;
 /// Memory for the shard placement Raft group: two memtables, its log cache, threads and channels.
-const PLACEMENT_BYTES: u64 = 48 << 20;
+const PLACEMENT_MEMORY_BYTES: u64 = 48 << 20;
 /// Memory per other node in the region, excluding outbound replication. Covers the flow-control windows of its inbound
 /// connections and of the connection that reads from it, plus two copies of its concurrent lane reads from this node.
-const REGION_PEER_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
+const REGION_PEER_MEMORY_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
 /// Memory per subscription on another node of the region that watches this node's lanes.
-const WATCH_BYTES: u64 = 32 << 10;
+const LANE_WATCH_MEMORY_BYTES: u64 = 32 << 10;
 /// Memory per shard for idempotent producer state.
-const SHARD_BYTES: u64 = 4 << 20;
+const SHARD_MEMORY_BYTES: u64 = 4 << 20;
 /// Memory per client connection for one incoming HTTP/2 frame, excluding the flow-control window.
-const CONNECTION_BYTES: u64 = 192 << 10;
+const CONNECTION_MEMORY_BYTES: u64 = 192 << 10;
 /// TLS overhead per connection: two incoming records, one decrypted record and the encrypted send buffer.
-const TLS_CONNECTION_BYTES: u64 = 160 << 10;
+const TLS_OVERHEAD_BYTES: u64 = 160 << 10;
 /// Memory per request: its headers, a small decoded message, a frame waiting for capacity, and the unread response that
 /// HTTP/2 buffers.
-const REQUEST_BYTES: u64 = 768 << 10;
+const REQUEST_MEMORY_BYTES: u64 = 768 << 10;
 /// Memory per subscription, excluding its request: its cursor, the lane state of the widest stream in three regions,
 /// and the lanes reported by other nodes.
-const SUBSCRIPTION_BYTES: u64 = 768 << 10;
+const SUBSCRIPTION_MEMORY_BYTES: u64 = 768 << 10;
 /// Memory per inter-region link, in addition to `link_credit_bytes`: the rest of the outbound connection's flow-control
 /// window, plus the inbound connection's.
-const LINK_BYTES: u64 = (8 + 8) << 20;
+const LINK_MEMORY_BYTES: u64 = (8 + 8) << 20;
 /// Memory for reading volume files for inter-region links: the cached file parts and an equal number of buffers.
-const LINK_READ_BYTES: u64 = 24 << 20;
+const LINK_READ_MEMORY_BYTES: u64 = 24 << 20;
 /// Memory for serving each node in another region: two concurrent reads (a contiguous range or the largest frame) and
 /// the send buffer.
-const REMOTE_FEED_BYTES: u64 = (2 * 16 + 4) << 20;
+const REMOTE_NODE_MEMORY_BYTES: u64 = (2 * 16 + 4) << 20;
 /// Memory per additional connection of a link, beyond its share of `link_credit_bytes`: the outbound and inbound
 /// flow-control windows, plus one frame that overshoots the share.
-const EXTRA_CONNECTION_BYTES: u64 = (8 + 8 + 16) << 20;
+const EXTRA_CONNECTION_MEMORY_BYTES: u64 = (8 + 8 + 16) << 20;
 /// Memory for repairing one chunk of damaged frames: the received frames, one more maximum-size message, and the write
 /// buffer.
-const REPAIR_BYTES: u64 = 64 << 20;
+const REPAIR_MEMORY_BYTES: u64 = 64 << 20;
 /// Memory for event tracing: batches queued for inspection, one decompressed batch, and spans queued for export.
-const TRACING_BYTES: u64 = MAX_TRACE_QUEUE_BYTES as u64 + (40 << 20);
+const TRACING_MEMORY_BYTES: u64 = MAX_TRACE_QUEUE_BYTES as u64 + (40 << 20);
 
 /// The memory limit that `meridian_kafka` enforces for Kafka group members and share sessions.
-const KAFKA_GROUP_BYTES: u64 = 64 << 20;
+const KAFKA_GROUP_MEMORY_BYTES: u64 = 64 << 20;
 
 impl NodeConfig {
     /// Returns an upper bound on the process's memory use, whatever clients and peers do. The bound includes:
@@ -82,49 +82,49 @@ impl NodeConfig {
     /// Like [`Self::memory_bound`], for the given numbers of other nodes in this region and in other regions.
     pub fn memory_bound_with(&self, region_peers: usize, remote_nodes: usize) -> ByteSize {
         let limits = &self.limits;
-        let shards: u64 = self.cluster.regions.iter().map(|region| u64::from(region.shards)).sum();
-        let links = self.cluster.regions.len().saturating_sub(1) as u64;
-        let extra_connections = (remote_nodes as u64).saturating_sub(links);
+        let shard_count: u64 = self.cluster.regions.iter().map(|region| u64::from(region.shards)).sum();
+        let link_count = self.cluster.regions.len().saturating_sub(1) as u64;
+        let extra_connections = (remote_nodes as u64).saturating_sub(link_count);
         let region_peers = region_peers as u64;
-        let connection = match self.tls.effective_client_mode() {
-            Some(_) => CONNECTION_BYTES + TLS_CONNECTION_BYTES,
-            None => CONNECTION_BYTES,
+        let bytes_per_connection = match self.tls.effective_client_mode() {
+            Some(_) => CONNECTION_MEMORY_BYTES + TLS_OVERHEAD_BYTES,
+            None => CONNECTION_MEMORY_BYTES,
         };
-        let parts = [
-            BASE_BYTES,
-            PLACEMENT_BYTES,
-            region_peers.saturating_mul(limits.replication_bytes.0.saturating_add(REGION_PEER_BYTES)),
-            region_peers.saturating_mul(limits.subscribers as u64).saturating_mul(WATCH_BYTES),
+        let component_bytes = [
+            BASE_MEMORY_BYTES,
+            PLACEMENT_MEMORY_BYTES,
+            region_peers.saturating_mul(limits.replication_bytes.0.saturating_add(REGION_PEER_MEMORY_BYTES)),
+            region_peers.saturating_mul(limits.subscribers as u64).saturating_mul(LANE_WATCH_MEMORY_BYTES),
             limits.index_memory_bytes.0,
             limits.tail_bytes.0,
-            shards.saturating_mul(SHARD_BYTES),
+            shard_count.saturating_mul(SHARD_MEMORY_BYTES),
             limits.publish_bytes_in_flight.0.saturating_mul(if self.listen.kafka.is_some() { 4 } else { 3 }),
-            DECODED_BYTES,
-            CURSOR_BYTES,
-            DIGEST_BYTES,
-            UNPACKED_BYTES,
+            DECODED_EVENTS_BUDGET_BYTES,
+            CURSOR_BUDGET_BYTES,
+            DIGEST_MEMORY_BYTES,
+            UNPACK_BUDGET_BYTES,
             THROTTLED_BATCH_BYTES,
             RESPONSE_CACHE_BYTES,
-            USAGE_BYTES,
+            USAGE_METERING_BUDGET_BYTES,
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
             limits.latest_by_key_bytes.0,
-            self.listen.kafka.map_or(0, |_| KAFKA_GROUP_BYTES),
+            self.listen.kafka.map_or(0, |_| KAFKA_GROUP_MEMORY_BYTES),
             limits.group_bytes.0.saturating_add(MAX_GROUP_OVERSHOOT_BYTES),
             (limits.connections as u64)
                 .saturating_add(MAX_REJECTED_CONNECTIONS as u64)
-                .saturating_mul(limits.connection_window_bytes.0.saturating_add(connection)),
-            (limits.requests as u64).saturating_mul(REQUEST_BYTES),
-            (limits.subscribers as u64).saturating_mul(SUBSCRIPTION_BYTES),
-            links.saturating_mul(limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_BYTES)),
+                .saturating_mul(limits.connection_window_bytes.0.saturating_add(bytes_per_connection)),
+            (limits.requests as u64).saturating_mul(REQUEST_MEMORY_BYTES),
+            (limits.subscribers as u64).saturating_mul(SUBSCRIPTION_MEMORY_BYTES),
+            link_count.saturating_mul(limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_MEMORY_BYTES)),
             extra_connections
-                .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_BYTES)),
-            LINK_READ_BYTES,
-            (remote_nodes as u64).saturating_mul(REMOTE_FEED_BYTES),
+                .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_MEMORY_BYTES)),
+            LINK_READ_MEMORY_BYTES,
+            (remote_nodes as u64).saturating_mul(REMOTE_NODE_MEMORY_BYTES),
             self.storage.max_round_bytes.0.saturating_mul(2),
-            REPAIR_BYTES,
-            if self.telemetry.traces { TRACING_BYTES } else { 0 },
+            REPAIR_MEMORY_BYTES,
+            if self.telemetry.traces { TRACING_MEMORY_BYTES } else { 0 },
         ];
-        ByteSize(parts.into_iter().fold(0, u64::saturating_add))
+        ByteSize(component_bytes.into_iter().fold(0, u64::saturating_add))
     }
 }
 
@@ -138,53 +138,53 @@ mod tests {
     #[test]
     fn every_limit_adds_to_memory_bound() {
         let config = node_config(1, Path::new("x"));
-        let before = config.memory_bound().0;
-        let increase = |change: &dyn Fn(&mut NodeConfig)| {
+        let baseline_bytes = config.memory_bound().0;
+        let bound_increase = |change: &dyn Fn(&mut NodeConfig)| {
             let mut config = config.clone();
             change(&mut config);
-            config.memory_bound().0 - before
+            config.memory_bound().0 - baseline_bytes
         };
-        assert_eq!(increase(&|c| c.limits.publish_bytes_in_flight.0 += 10), 30);
-        assert_eq!(increase(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
-        assert_eq!(increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
-        assert_eq!(increase(&|c| c.limits.group_bytes.0 += 10), 10);
-        assert_eq!(increase(&|c| c.limits.tail_bytes.0 += 10), 10);
-        assert_eq!(increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
-        assert_eq!(increase(&|c| c.limits.connections += 1), CONNECTION_BYTES + (1 << 20));
+        assert_eq!(bound_increase(&|c| c.limits.publish_bytes_in_flight.0 += 10), 30);
+        assert_eq!(bound_increase(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
+        assert_eq!(bound_increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
+        assert_eq!(bound_increase(&|c| c.limits.group_bytes.0 += 10), 10);
+        assert_eq!(bound_increase(&|c| c.limits.tail_bytes.0 += 10), 10);
+        assert_eq!(bound_increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
+        assert_eq!(bound_increase(&|c| c.limits.connections += 1), CONNECTION_MEMORY_BYTES + (1 << 20));
         assert_eq!(
-            increase(&|c| c.limits.connection_window_bytes.0 += 1),
+            bound_increase(&|c| c.limits.connection_window_bytes.0 += 1),
             1024 + MAX_REJECTED_CONNECTIONS as u64
         );
         let connections = (config.limits.connections + MAX_REJECTED_CONNECTIONS) as u64;
-        assert_eq!(increase(&|c| c.tls.client_cert = Some("x".into())), connections * TLS_CONNECTION_BYTES);
+        assert_eq!(bound_increase(&|c| c.tls.client_cert = Some("x".into())), connections * TLS_OVERHEAD_BYTES);
         let kafka = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
         assert_eq!(
-            increase(&|c| c.listen.kafka = kafka),
-            config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_BYTES
+            bound_increase(&|c| c.listen.kafka = kafka),
+            config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_MEMORY_BYTES
         );
-        assert_eq!(increase(&|c| c.limits.requests += 1), REQUEST_BYTES);
-        assert_eq!(increase(&|c| c.telemetry.traces = true), TRACING_BYTES);
-        assert_eq!(increase(&|c| c.limits.subscribers += 1), SUBSCRIPTION_BYTES);
-        assert_eq!(increase(&|c| c.limits.link_credit_bytes.0 += 10), 30);
-        assert_eq!(increase(&|c| c.cluster.regions[0].shards += 1), SHARD_BYTES);
-        assert_eq!(increase(&|c| c.limits.replication_bytes.0 += 10), 0, "alone in its region");
+        assert_eq!(bound_increase(&|c| c.limits.requests += 1), REQUEST_MEMORY_BYTES);
+        assert_eq!(bound_increase(&|c| c.telemetry.traces = true), TRACING_MEMORY_BYTES);
+        assert_eq!(bound_increase(&|c| c.limits.subscribers += 1), SUBSCRIPTION_MEMORY_BYTES);
+        assert_eq!(bound_increase(&|c| c.limits.link_credit_bytes.0 += 10), 30);
+        assert_eq!(bound_increase(&|c| c.cluster.regions[0].shards += 1), SHARD_MEMORY_BYTES);
+        assert_eq!(bound_increase(&|c| c.limits.replication_bytes.0 += 10), 0, "alone in its region");
         let mut three_nodes = config.clone();
         for id in [3, 4] {
             three_nodes.cluster.nodes.push(node_entry(id, "us"));
         }
         three_nodes.check().unwrap();
-        let watches = three_nodes.limits.subscribers as u64 * WATCH_BYTES;
-        let peer_bytes = 2 * (three_nodes.limits.replication_bytes.0 + REGION_PEER_BYTES + watches);
-        assert_eq!(three_nodes.memory_bound().0 - before, peer_bytes, "only those of its own region");
+        let watch_bytes = three_nodes.limits.subscribers as u64 * LANE_WATCH_MEMORY_BYTES;
+        let peer_bytes = 2 * (three_nodes.limits.replication_bytes.0 + REGION_PEER_MEMORY_BYTES + watch_bytes);
+        assert_eq!(three_nodes.memory_bound().0 - baseline_bytes, peer_bytes, "only those of its own region");
         three_nodes.cluster.nodes.push(node_entry(5, "eu"));
         three_nodes.check().unwrap();
         assert_eq!(
-            three_nodes.memory_bound().0 - before,
-            peer_bytes + three_nodes.limits.link_credit_bytes.0 + EXTRA_CONNECTION_BYTES + REMOTE_FEED_BYTES,
+            three_nodes.memory_bound().0 - baseline_bytes,
+            peer_bytes + three_nodes.limits.link_credit_bytes.0 + EXTRA_CONNECTION_MEMORY_BYTES + REMOTE_NODE_MEMORY_BYTES,
             "a second one elsewhere may get a connection"
         );
-        let mut huge = config;
-        huge.limits.requests = usize::MAX;
-        assert_eq!(huge.memory_bound(), ByteSize(u64::MAX), "no overflow");
+        let mut huge_config = config;
+        huge_config.limits.requests = usize::MAX;
+        assert_eq!(huge_config.memory_bound(), ByteSize(u64::MAX), "no overflow");
     }
 }

@@ -229,9 +229,9 @@ impl Default for ListenSection {
 
 impl ListenSection {
     /// Returns each configured listener's name in `[listen]` and its address.
-    pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
-        let required = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
-        required.into_iter().chain(self.kafka.map(|kafka| ("kafka", kafka))).collect()
+    pub fn named_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
+        let required_listeners = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
+        required_listeners.into_iter().chain(self.kafka.map(|kafka| ("kafka", kafka))).collect()
     }
 }
 
@@ -329,7 +329,7 @@ impl Default for LimitsSection {
 
 impl LimitsSection {
     /// `link_credit_bytes` as a `usize`, for sizing windows and buffers.
-    pub fn link_credit(&self) -> usize {
+    pub fn link_credit_usize(&self) -> usize {
         usize::try_from(self.link_credit_bytes.0).unwrap_or(usize::MAX)
     }
 }
@@ -407,13 +407,13 @@ impl RaftSection {
     /// Raises the election timeouts if they are too short for `round_trip`.
     #[must_use]
     pub fn adjusted_for_rtt(self, round_trip: Duration) -> Self {
-        let minimum = Self::min_election_timeout(round_trip);
-        if self.election_min >= minimum {
+        let min_timeout = Self::min_election_timeout(round_trip);
+        if self.election_min >= min_timeout {
             return self;
         }
         Self {
-            election_min: minimum,
-            election_max: self.election_max.max(Span::whole_millis(minimum.get() * 2)),
+            election_min: min_timeout,
+            election_max: self.election_max.max(Span::whole_millis(min_timeout.get() * 2)),
             ..self
         }
     }
@@ -544,7 +544,7 @@ impl NodeConfig {
         if self.cluster.nodes.len() < 2 {
             return;
         }
-        let is_set = |key: &str| table.get("listen").is_some_and(|listen| listen.get(key).is_some());
+        let is_configured = |key: &str| table.get("listen").is_some_and(|listen| listen.get(key).is_some());
         let (peer, client) = self.advertised_addresses();
         let listeners = [("peer", peer, &mut self.listen.peer), ("client", client, &mut self.listen.client)];
         for (key, address, listener) in listeners {
@@ -552,7 +552,7 @@ impl NodeConfig {
                 meridian_wire::endpoint_host(&address).is_ok_and(|host| validate::host_is_loopback(&host));
             let port: Option<u16> =
                 address.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            if let Some(port) = port.filter(|_| is_local && !is_set(key)) {
+            if let Some(port) = port.filter(|_| is_local && !is_configured(key)) {
                 listener.set_port(port);
             }
         }
@@ -561,10 +561,10 @@ impl NodeConfig {
     /// Defaults `auth.required` to true if a listener other than the admin listener has a non-loopback address. Files
     /// that set `insecure_non_loopback` are exempt, because they may predate authentication.
     fn apply_default_auth(&mut self, table: &toml::Table) {
-        let is_set = table.get("auth").is_some_and(|auth| auth.get("required").is_some());
+        let is_configured = table.get("auth").is_some_and(|auth| auth.get("required").is_some());
         let is_exposed = |(name, address): (&str, SocketAddr)| name != "admin" && !address.ip().is_loopback();
-        let is_exposed = self.listen.all().into_iter().any(is_exposed);
-        if !is_set && is_exposed && !self.listen.insecure_non_loopback {
+        let is_exposed = self.listen.named_addresses().into_iter().any(is_exposed);
+        if !is_configured && is_exposed && !self.listen.insecure_non_loopback {
             self.auth.required = true;
         }
     }
@@ -629,8 +629,8 @@ impl NodeConfig {
         let shares_client_host =
             is_wildcard || kafka_ip == client_ip || client_ip.is_unspecified() && !kafka_ip.is_loopback();
         let host = host.filter(|_| shares_client_host);
-        let local = || if is_wildcard { "127.0.0.1".to_owned() } else { kafka_ip.to_string() };
-        Some(HostPort { host: host.unwrap_or_else(local), port: listener.port() })
+        let listener_host = || if is_wildcard { "127.0.0.1".to_owned() } else { kafka_ip.to_string() };
+        Some(HostPort { host: host.unwrap_or_else(listener_host), port: listener.port() })
     }
 
     /// Number of other founders in this node's region.

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::Span;
 
 /// Displayed instead of a secret.
-const REDACTED: &str = "(hidden)";
+const REDACTED_TEXT: &str = "(hidden)";
 /// Maximum bytes of batches waiting to be scanned for sampled events. Batches that do not fit are not traced.
 pub const MAX_TRACE_QUEUE_BYTES: usize = 16 << 20;
 /// URL path for OTLP spans over HTTP.
-const TRACES_PATH: &str = "/v1/traces";
+const TRACES_URL_PATH: &str = "/v1/traces";
 
 /// `[telemetry]`: exports spans of sampled events to an OTLP collector. The `OTEL_…` environment variables take precedence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -57,7 +57,7 @@ pub struct Secret(pub String);
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(REDACTED)
+        f.write_str(REDACTED_TEXT)
     }
 }
 
@@ -77,7 +77,7 @@ impl Default for TelemetrySection {
 impl TelemetrySection {
     /// Returns a copy with the header values redacted, for display.
     pub(super) fn without_secrets(&self) -> Self {
-        let headers = self.headers.keys().map(|name| (name.clone(), Secret(REDACTED.to_owned())));
+        let headers = self.headers.keys().map(|name| (name.clone(), Secret(REDACTED_TEXT.to_owned())));
         Self { headers: headers.collect(), ..self.clone() }
     }
 
@@ -86,10 +86,10 @@ impl TelemetrySection {
         if let Err(reason) = self.collector_url() {
             return Some(("endpoint", reason));
         }
-        let is_header = |(name, value): (&String, &Secret)| {
+        let is_valid_header = |(name, value): (&String, &Secret)| {
             HeaderName::try_from(name).is_ok() && HeaderValue::try_from(&value.0).is_ok()
         };
-        if let Some((name, _)) = self.headers.iter().find(|(name, value)| !is_header((name, value))) {
+        if let Some((name, _)) = self.headers.iter().find(|(name, value)| !is_valid_header((name, value))) {
             return Some(("headers", format!("header {name:?} has an invalid name or value")));
         }
         self.timeout.get().is_zero().then(|| ("timeout", "must be greater than 0".to_owned()))
@@ -111,28 +111,28 @@ impl TelemetrySection {
                 "must not contain credentials or a query string; put secrets in telemetry.headers".to_owned()
             );
         }
-        let invalid = |problem: &str| {
+        let error_message = |problem: &str| {
             format!("{url:?} {problem}; expected http://host:port, or https://host:port for TLS")
         };
-        let uri: Uri = url.parse().map_err(|_| invalid("is not a valid URL"))?;
+        let uri: Uri = url.parse().map_err(|_| error_message("is not a valid URL"))?;
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
-            return Err(invalid("does not start with http:// or https://"));
+            return Err(error_message("does not start with http:// or https://"));
         }
         match (self.protocol, uri.path()) {
-            (OtlpProtocol::Http, "" | "/") => format!("{}{TRACES_PATH}", url.trim_end_matches('/'))
+            (OtlpProtocol::Http, "" | "/") => format!("{}{TRACES_URL_PATH}", url.trim_end_matches('/'))
                 .parse()
-                .map_err(|_| invalid("is not a valid URL")),
+                .map_err(|_| error_message("is not a valid URL")),
             (OtlpProtocol::Http, _) | (OtlpProtocol::Grpc, "" | "/") => Ok(uri),
-            (OtlpProtocol::Grpc, _) => Err(invalid("has a path, which gRPC does not use")),
+            (OtlpProtocol::Grpc, _) => Err(error_message("has a path, which gRPC does not use")),
         }
     }
 
     /// Applies the `OTEL_…` environment variables, and returns a warning for each unusable one. The exporter reads the
     /// variables for headers and resource attributes itself.
-    pub fn with_env_overrides(mut self, variable: impl Fn(&str) -> Option<String>) -> (Self, Vec<String>) {
+    pub fn with_env_overrides(mut self, read_env_var: impl Fn(&str) -> Option<String>) -> (Self, Vec<String>) {
         let mut warnings = Vec::new();
         let non_empty_var = |name: &str| {
-            variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+            read_env_var(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
         };
         // A trace-specific variable takes precedence over the generic one.
         let otlp_var = |suffix: &str| {
@@ -158,12 +158,12 @@ impl TelemetrySection {
         if let Some((name, value)) = otlp_var("ENDPOINT") {
             let is_generic = name == "OTEL_EXPORTER_OTLP_ENDPOINT";
             let url = match self.protocol {
-                OtlpProtocol::Http if is_generic => format!("{}{TRACES_PATH}", value.trim_end_matches('/')),
+                OtlpProtocol::Http if is_generic => format!("{}{TRACES_URL_PATH}", value.trim_end_matches('/')),
                 _ => value,
             };
-            let changed = Self { endpoint: Some(url), ..self.clone() };
-            match changed.collector_url() {
-                Ok(_) => self = changed,
+            let overridden_section = Self { endpoint: Some(url), ..self.clone() };
+            match overridden_section.collector_url() {
+                Ok(_) => self = overridden_section,
                 Err(reason) => {
                     // Do not fall back to another collector, which would receive spans and headers that were not meant
                     // for it.
@@ -203,41 +203,41 @@ mod tests {
 
     #[test]
     fn tracing_is_off_by_default() {
-        let (off, on) =
+        let (tracing_off, tracing_on) =
             (TelemetrySection::default(), TelemetrySection { traces: true, ..Default::default() });
         let is_on =
             |section: &TelemetrySection, variables| with_env_overrides(section.clone(), variables).0.traces;
-        assert!(!is_on(&off, &[]) && is_on(&on, &[]));
-        assert!(!is_on(&off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]), "it may be meant for others");
-        assert!(is_on(&off, &[("OTEL_TRACES_EXPORTER", "otlp")]));
-        assert!(!is_on(&on, &[("OTEL_TRACES_EXPORTER", "none")]));
-        assert!(!is_on(&on, &[("OTEL_TRACES_EXPORTER", "otlp"), ("OTEL_SDK_DISABLED", "True")]));
+        assert!(!is_on(&tracing_off, &[]) && is_on(&tracing_on, &[]));
+        assert!(!is_on(&tracing_off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]), "it may be meant for others");
+        assert!(is_on(&tracing_off, &[("OTEL_TRACES_EXPORTER", "otlp")]));
+        assert!(!is_on(&tracing_on, &[("OTEL_TRACES_EXPORTER", "none")]));
+        assert!(!is_on(&tracing_on, &[("OTEL_TRACES_EXPORTER", "otlp"), ("OTEL_SDK_DISABLED", "True")]));
     }
 
     #[test]
     fn trace_variables_override_generic_variables_and_file() {
-        let file = TelemetrySection { endpoint: Some("http://file:1".to_owned()), ..Default::default() };
-        let generic = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4318/otlp/");
-        let http = ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf");
-        assert_eq!(collector_url(&file), "http://file:1/");
-        assert_eq!(collector_url(&with_env_overrides(file.clone(), &[http]).0), "http://file:1/v1/traces");
+        let file_section = TelemetrySection { endpoint: Some("http://file:1".to_owned()), ..Default::default() };
+        let generic_endpoint_var = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4318/otlp/");
+        let http_protocol_var = ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf");
+        assert_eq!(collector_url(&file_section), "http://file:1/");
+        assert_eq!(collector_url(&with_env_overrides(file_section.clone(), &[http_protocol_var]).0), "http://file:1/v1/traces");
         assert_eq!(
-            collector_url(&with_env_overrides(file.clone(), &[http, generic]).0),
+            collector_url(&with_env_overrides(file_section.clone(), &[http_protocol_var, generic_endpoint_var]).0),
             "http://all:4318/otlp/v1/traces"
         );
-        let traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://traces/x");
+        let traces_endpoint_var = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://traces/x");
         assert_eq!(
-            collector_url(&with_env_overrides(file.clone(), &[http, generic, traces]).0),
+            collector_url(&with_env_overrides(file_section.clone(), &[http_protocol_var, generic_endpoint_var, traces_endpoint_var]).0),
             "https://traces/x"
         );
-        let (changed, warnings) = with_env_overrides(
-            file,
+        let (overridden_section, warnings) = with_env_overrides(
+            file_section,
             &[("OTEL_EXPORTER_OTLP_TIMEOUT", "250"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "ca.crt")],
         );
-        assert_eq!((changed.timeout, changed.ca), (Span::millis(250), Some("ca.crt".into())));
+        assert_eq!((overridden_section.timeout, overridden_section.ca), (Span::millis(250), Some("ca.crt".into())));
         assert!(warnings.is_empty());
         assert_eq!(
-            collector_url(&with_env_overrides(TelemetrySection::default(), &[http]).0),
+            collector_url(&with_env_overrides(TelemetrySection::default(), &[http_protocol_var]).0),
             "http://127.0.0.1:4318/v1/traces"
         );
     }
@@ -258,9 +258,9 @@ mod tests {
 
     #[test]
     fn invalid_endpoint_variable_disables_tracing() {
-        let on = TelemetrySection { traces: true, ..Default::default() };
+        let tracing_on = TelemetrySection { traces: true, ..Default::default() };
         let (section, warnings) =
-            with_env_overrides(on, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://me:secret@collector:4317")]);
+            with_env_overrides(tracing_on, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://me:secret@collector:4317")]);
         assert!(!section.traces && warnings[0].ends_with("no spans are sent"), "{warnings:?}");
         assert!(!warnings[0].contains("secret@"), "{warnings:?}");
     }
@@ -269,11 +269,11 @@ mod tests {
     fn rejects_invalid_endpoints_and_headers() {
         let with_endpoint =
             |endpoint: &str| TelemetrySection { endpoint: Some(endpoint.to_owned()), ..Default::default() };
-        for bad in
+        for invalid_url in
             ["", "c:4317", "ftp://c", "http://me:secret@c:1", "http://c:1/?key=secret", "http://c:1/path"]
         {
-            let (key, reason) = with_endpoint(bad).find_invalid().expect(bad);
-            assert!(key == "endpoint" && !reason.contains("secret\""), "{bad}: {reason}");
+            let (key, reason) = with_endpoint(invalid_url).find_invalid().expect(invalid_url);
+            assert!(key == "endpoint" && !reason.contains("secret\""), "{invalid_url}: {reason}");
         }
         let headers = |name: &str, value: &str| TelemetrySection {
             headers: BTreeMap::from([(name.to_owned(), Secret(value.to_owned()))]),

@@ -50,12 +50,12 @@ fn error_after_replace(from: &str, to: &str) -> String {
 }
 
 /// The error message for `VALID_CONFIG` with extra sections appended.
-fn error_with(extra: &str) -> String {
-    parse(&format!("{VALID_CONFIG}\n{extra}")).expect_err(extra).to_string()
+fn error_with(extra_toml: &str) -> String {
+    parse(&format!("{VALID_CONFIG}\n{extra_toml}")).expect_err(extra_toml).to_string()
 }
 
 #[test]
-fn reads_a_file_and_fills_in_the_defaults() {
+fn parses_config_and_applies_defaults() {
     let config = parse(VALID_CONFIG).unwrap();
     assert_eq!(config.node.id, NodeId(2));
     assert_eq!(config.region().id, RegionId(2));
@@ -63,9 +63,9 @@ fn reads_a_file_and_fills_in_the_defaults() {
     assert_eq!(config.data_dir(), Path::new("world/eu-1"));
     assert_eq!(config.limits.publish_bytes_in_flight, ByteSize::mib(64));
     assert_eq!(config.log.format, LogFormat::Text);
-    let modified =
+    let modified_toml =
         VALID_CONFIG.replace("region = \"eu\"\n\n[cluster]", "region = \"eu\"\ndata = \"disk\"\n\n[cluster]");
-    assert_eq!(parse(&modified).unwrap().data_dir(), Path::new("world/eu-1/disk"));
+    assert_eq!(parse(&modified_toml).unwrap().data_dir(), Path::new("world/eu-1/disk"));
 }
 
 #[test]
@@ -82,8 +82,8 @@ fn round_trips_through_toml() {
 }
 
 #[test]
-fn reports_unknown_key_with_line() {
-    for (extra, key) in [
+fn reports_unknown_setting_with_line_number() {
+    for (extra_toml, key) in [
         ("[limits]\npublish_bytes_in_fight = \"1MiB\"", "publish_bytes_in_fight"),
         ("[gateway]\nx = 1", "gateway"),
         ("[tls]\ncert = \"x\"", "cert"),
@@ -93,7 +93,7 @@ fn reports_unknown_key_with_line() {
         ("[log]\nlevels = \"info\"", "levels"),
         ("[runtime]\nthreads = 1", "threads"),
     ] {
-        let message = error_with(extra);
+        let message = error_with(extra_toml);
         assert!(message.starts_with("world/eu-1/node.toml: "), "{message}");
         assert!(message.contains(&format!("unknown field `{key}`")), "{message}");
         assert!(message.contains("line "), "{message}");
@@ -137,19 +137,19 @@ fn parses_and_validates_console_section() {
     }
 }
 
-const PEER_TLS: &str = "peer_cert = \"n.crt\"\npeer_key = \"n.key\"\npeer_ca = \"ca.crt\"";
-const CLIENT_TLS: &str = "client_cert = \"s.crt\"\nclient_key = \"s.key\"";
+const PEER_TLS_SETTINGS: &str = "peer_cert = \"n.crt\"\npeer_key = \"n.key\"\npeer_ca = \"ca.crt\"";
+const CLIENT_TLS_SETTINGS: &str = "client_cert = \"s.crt\"\nclient_key = \"s.key\"";
 
 #[test]
 fn listener_with_certificate_requires_tls_by_default() {
     let tls = |text: &str| parse(&format!("{VALID_CONFIG}\n[tls]\n{text}")).unwrap().tls;
-    let section = tls(&format!("{PEER_TLS}\n{CLIENT_TLS}"));
+    let section = tls(&format!("{PEER_TLS_SETTINGS}\n{CLIENT_TLS_SETTINGS}"));
     assert_eq!(
         (section.effective_peer_mode(), section.effective_client_mode()),
         (Some(PeerMode::Require), Some(ClientMode::Require))
     );
     assert!(section.requires_tls("peer") && section.requires_tls("client") && !section.requires_tls("admin"));
-    let section = tls(&format!("{PEER_TLS}\npeer_mode = \"prefer\"\n{CLIENT_TLS}\nclient_mode = \"allow\""));
+    let section = tls(&format!("{PEER_TLS_SETTINGS}\npeer_mode = \"prefer\"\n{CLIENT_TLS_SETTINGS}\nclient_mode = \"allow\""));
     assert_eq!(
         (section.effective_peer_mode(), section.effective_client_mode()),
         (Some(PeerMode::Prefer), Some(ClientMode::Allow))
@@ -159,7 +159,7 @@ fn listener_with_certificate_requires_tls_by_default() {
         (TlsSection::default().effective_peer_mode(), TlsSection::default().effective_client_mode()),
         (None, None)
     );
-    let config = parse(&format!("{VALID_CONFIG}\n[tls]\n{PEER_TLS}\nconnection_age = \"90s\"")).unwrap();
+    let config = parse(&format!("{VALID_CONFIG}\n[tls]\n{PEER_TLS_SETTINGS}\nconnection_age = \"90s\"")).unwrap();
     assert_eq!(parse(&config.to_toml().unwrap()).unwrap(), config);
     assert_eq!(config.resolve_path(Path::new("n.crt")), Path::new("world/eu-1/n.crt"));
 }
@@ -170,46 +170,46 @@ fn rejects_incomplete_tls_settings() {
         ("client_cert = \"x\"".to_owned(), "client_key", "the private key for tls.client_cert"),
         ("admin_key = \"x\"".to_owned(), "admin_cert", "the certificate for tls.admin_key"),
         ("client_ca = \"x\"".to_owned(), "client_ca", "without tls.client_cert"),
-        (format!("{CLIENT_TLS}\nclient_crl = \"x\""), "client_crl", "without tls.client_ca"),
+        (format!("{CLIENT_TLS_SETTINGS}\nclient_crl = \"x\""), "client_crl", "without tls.client_ca"),
         ("peer_mode = \"require\"".to_owned(), "peer_mode", "without tls.peer_cert"),
         ("client_mode = \"allow\"".to_owned(), "client_mode", "without tls.client_cert"),
-        (PEER_TLS.replace("peer_ca", "admin_key"), "admin_cert", "is missing"),
-        (PEER_TLS.replace("\npeer_ca = \"ca.crt\"", ""), "peer_ca", "the CA that signs node certificates"),
-        (format!("{PEER_TLS}\nconnection_age = \"10ms\""), "connection_age", "minimum is 1s"),
+        (PEER_TLS_SETTINGS.replace("peer_ca", "admin_key"), "admin_cert", "is missing"),
+        (PEER_TLS_SETTINGS.replace("\npeer_ca = \"ca.crt\"", ""), "peer_ca", "the CA that signs node certificates"),
+        (format!("{PEER_TLS_SETTINGS}\nconnection_age = \"10ms\""), "connection_age", "minimum is 1s"),
     ] {
         let message = error_with(&format!("[tls]\n{text}"));
         assert!(message.contains(&format!("tls.{key}: ")) && message.contains(expected), "{message}");
     }
     assert!(
-        error_with(&format!("[tls]\n{CLIENT_TLS}\nclient_mode = \"prefer\""))
+        error_with(&format!("[tls]\n{CLIENT_TLS_SETTINGS}\nclient_mode = \"prefer\""))
             .contains("`allow` or `require`")
     );
 }
 
 #[test]
 fn non_loopback_listener_requires_tls_and_auth() {
-    let exposed = |tls: &str, extra: &str| {
+    let parse_non_loopback = |tls: &str, extra_toml: &str| {
         let text = VALID_CONFIG.replace("\"127.0.0.1:7402\"", "\"0.0.0.0:7402\"");
-        let text = text.replace("\"127.0.0.1:7502\"", &format!("\"0.0.0.0:7502\"\n{extra}"));
+        let text = text.replace("\"127.0.0.1:7502\"", &format!("\"0.0.0.0:7502\"\n{extra_toml}"));
         parse(&format!("{text}\n[tls]\n{tls}"))
     };
-    let both = format!("{PEER_TLS}\n{CLIENT_TLS}");
-    assert!(exposed(&both, "").unwrap().auth.required);
+    let full_tls_settings = format!("{PEER_TLS_SETTINGS}\n{CLIENT_TLS_SETTINGS}");
+    assert!(parse_non_loopback(&full_tls_settings, "").unwrap().auth.required);
     for (tls, listener) in [
-        (CLIENT_TLS.to_owned(), "peer"),
-        (PEER_TLS.to_owned(), "client"),
-        (format!("{both}\npeer_mode = \"prefer\""), "peer"),
-        (format!("{both}\nclient_mode = \"allow\""), "client"),
+        (CLIENT_TLS_SETTINGS.to_owned(), "peer"),
+        (PEER_TLS_SETTINGS.to_owned(), "client"),
+        (format!("{full_tls_settings}\npeer_mode = \"prefer\""), "peer"),
+        (format!("{full_tls_settings}\nclient_mode = \"allow\""), "client"),
     ] {
-        let message = exposed(&tls, "").unwrap_err().to_string();
+        let message = parse_non_loopback(&tls, "").unwrap_err().to_string();
         assert!(message.contains(&format!("listen.{listener}: 0.0.0.0:")), "{message}");
         assert!(message.contains(&format!("Set tls.{listener}_cert")), "{message}");
         // Older configurations set `insecure_non_loopback`, and must keep working without authentication.
-        assert!(!exposed(&tls, "insecure_non_loopback = true").unwrap().auth.required);
+        assert!(!parse_non_loopback(&tls, "insecure_non_loopback = true").unwrap().auth.required);
     }
     assert!(!parse(VALID_CONFIG).unwrap().auth.required);
-    let explicit = exposed(&format!("{both}\n[auth]\nrequired = false"), "").unwrap();
-    assert!(!explicit.auth.required, "where it is written it decides");
+    let auth_disabled_config = parse_non_loopback(&format!("{full_tls_settings}\n[auth]\nrequired = false"), "").unwrap();
+    assert!(!auth_disabled_config.auth.required, "where it is written it decides");
 }
 
 #[test]
@@ -248,16 +248,16 @@ fn rejects_inconsistent_cluster_section() {
 }
 
 /// `VALID_CONFIG` for node 3, which joins the cluster later.
-fn joining_node_config(extra: &str) -> String {
-    VALID_CONFIG.replace("[node]\nid = 2", &format!("[node]\nid = 3\n{extra}"))
+fn joining_node_config(extra_toml: &str) -> String {
+    VALID_CONFIG.replace("[node]\nid = 2", &format!("[node]\nid = 3\n{extra_toml}"))
 }
 
-const ADVERTISED: &str =
+const ADVERTISE_SETTINGS: &str =
     "advertise_peer = \"http://127.0.0.1:7503\"\nadvertise_client = \"http://127.0.0.1:7403\"";
 
 #[test]
 fn joining_node_must_advertise_addresses() {
-    let config = parse(&joining_node_config(ADVERTISED)).unwrap();
+    let config = parse(&joining_node_config(ADVERTISE_SETTINGS)).unwrap();
     assert!(!config.is_founder());
     let addresses = ("http://127.0.0.1:7503".to_owned(), "http://127.0.0.1:7403".to_owned());
     assert_eq!(config.advertised_addresses(), addresses);
@@ -267,33 +267,33 @@ fn joining_node_must_advertise_addresses() {
     assert!(founder.is_founder());
     assert_eq!(founder.advertised_addresses().0, "http://127.0.0.1:7502");
     // A joining node need not list a founder of every region.
-    let seeds = joining_node_config(ADVERTISED).replace("id = 1\nregion = \"us\"", "id = 1\nregion = \"eu\"");
-    assert_eq!(parse(&seeds).unwrap().region_peer_count(), 2);
+    let one_region_toml = joining_node_config(ADVERTISE_SETTINGS).replace("id = 1\nregion = \"us\"", "id = 1\nregion = \"eu\"");
+    assert_eq!(parse(&one_region_toml).unwrap().region_peer_count(), 2);
     // A replacement node may reuse the addresses of a founder that the file still lists.
-    parse(&joining_node_config(&ADVERTISED.replace("7503", "7501").replace("7403", "7401"))).unwrap();
+    parse(&joining_node_config(&ADVERTISE_SETTINGS.replace("7503", "7501").replace("7403", "7401"))).unwrap();
 
-    for (extra, key, expected) in [
+    for (extra_toml, key, expected) in [
         ("", "node.id", "set node.advertise_peer and node.advertise_client"),
         ("advertise_peer = \"http://127.0.0.1:7503\"", "node.id", "set node.advertise_peer and"),
         (
-            &ADVERTISED.replace("http://127.0.0.1:7503", "127.0.0.1:7503"),
+            &ADVERTISE_SETTINGS.replace("http://127.0.0.1:7503", "127.0.0.1:7503"),
             "node.advertise_peer",
             "does not start with http:// or https://",
         ),
-        (&ADVERTISED.replace("7403", "7503"), "node.advertise_client", "differ from node.advertise_peer"),
+        (&ADVERTISE_SETTINGS.replace("7403", "7503"), "node.advertise_client", "differ from node.advertise_peer"),
     ] {
-        let message = parse(&joining_node_config(extra)).unwrap_err().to_string();
+        let message = parse(&joining_node_config(extra_toml)).unwrap_err().to_string();
         assert!(message.contains(&format!("{key}: ")) && message.contains(expected), "{message}");
     }
-    let founder = error_after_replace("[node]\nid = 2", &format!("[node]\nid = 2\n{ADVERTISED}"));
+    let founder = error_after_replace("[node]\nid = 2", &format!("[node]\nid = 2\n{ADVERTISE_SETTINGS}"));
     assert!(founder.contains("node.advertise_peer: node 2 is a founder"), "{founder}");
-    let modified = joining_node_config(ADVERTISED).replacen("region = \"eu\"", "region = \"ap\"", 1);
-    let message = parse(&modified).unwrap_err().to_string();
+    let modified_toml = joining_node_config(ADVERTISE_SETTINGS).replacen("region = \"eu\"", "region = \"ap\"", 1);
+    let message = parse(&modified_toml).unwrap_err().to_string();
     assert!(message.contains("node.region: ap is not listed in cluster.regions"), "{message}");
 }
 
 /// `VALID_CONFIG` with `extra_nodes` more nodes in `region`, numbered from 3.
-fn with_nodes(region: &str, extra: u16) -> String {
+fn config_with_nodes(region: &str, extra_nodes: u16) -> String {
     let entry = |id: u16| {
         let (peer, client) = (8000 + id, 9000 + id);
         format!(
@@ -301,19 +301,19 @@ fn with_nodes(region: &str, extra: u16) -> String {
              \"http://127.0.0.1:{client}\"\n\n"
         )
     };
-    let entries: String = (3..3 + extra).map(entry).collect();
+    let entries: String = (3..3 + extra_nodes).map(entry).collect();
     VALID_CONFIG.replace("[listen]", &format!("{entries}[listen]"))
 }
 
 #[test]
 fn accepts_multiple_nodes_per_region() {
-    for (extra, neighbours) in [(0, 0), (1, 1), (2, 2), (62, 62)] {
-        let config = parse(&with_nodes("eu", extra)).unwrap();
-        assert_eq!(config.region_peer_count(), neighbours);
+    for (extra_nodes, expected_peers) in [(0, 0), (1, 1), (2, 2), (62, 62)] {
+        let config = parse(&config_with_nodes("eu", extra_nodes)).unwrap();
+        assert_eq!(config.region_peer_count(), expected_peers);
         assert_eq!(parse(&config.to_toml().unwrap()).unwrap(), config);
     }
-    assert_eq!(parse(&with_nodes("us", 2)).unwrap().region_peer_count(), 0, "they are another region's");
-    let message = parse(&with_nodes("eu", 63)).unwrap_err().to_string();
+    assert_eq!(parse(&config_with_nodes("us", 2)).unwrap().region_peer_count(), 0, "they are another region's");
+    let message = parse(&config_with_nodes("eu", 63)).unwrap_err().to_string();
     assert!(message.contains("cluster.nodes: 65 nodes are too many; the maximum is 64"), "{message}");
     // Ids and addresses must also be unique within a region.
     for (from, to, key, expected) in [
@@ -321,19 +321,19 @@ fn accepts_multiple_nodes_per_region() {
         (":8004", ":8003", "cluster.nodes[3].peer", "already used by cluster.nodes[2].peer"),
         (":9004", ":8003", "cluster.nodes[3].client", "already used by cluster.nodes[2].peer"),
     ] {
-        let message = parse(&with_nodes("eu", 2).replace(from, to)).unwrap_err().to_string();
+        let message = parse(&config_with_nodes("eu", 2).replace(from, to)).unwrap_err().to_string();
         assert!(message.contains(&format!("{key}: ")) && message.contains(expected), "{message}");
     }
 }
 
 #[test]
 fn parses_placement_section_with_defaults() {
-    let default = parse(VALID_CONFIG).unwrap();
-    assert_eq!(default.limits.replication_bytes, ByteSize::mib(16));
+    let default_config = parse(VALID_CONFIG).unwrap();
+    assert_eq!(default_config.limits.replication_bytes, ByteSize::mib(16));
     let text = "heartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\ndead_after = \"1s\"\n\
                 grace = \"5m\"\nreplication = 3";
-    assert_eq!(parse(&format!("{VALID_CONFIG}\n[placement]\n{text}")).unwrap(), default);
-    assert!(!default.to_toml().unwrap().contains("[placement]"), "defaults are left out");
+    assert_eq!(parse(&format!("{VALID_CONFIG}\n[placement]\n{text}")).unwrap(), default_config);
+    assert!(!default_config.to_toml().unwrap().contains("[placement]"), "defaults are left out");
     let five_replicas =
         parse(&format!("{VALID_CONFIG}\n[placement]\nreplication = 5\ngrace = \"1h\"")).unwrap();
     assert_eq!(
@@ -349,27 +349,27 @@ fn rejects_duplicate_and_insecure_listeners() {
     assert!(message.contains("listen.admin: 127.0.0.1:7402 is already used by listen.client"), "{message}");
     let message = error_after_replace("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"");
     assert!(message.contains("listen.admin") && message.contains("insecure_non_loopback"), "{message}");
-    let accepted = VALID_CONFIG
+    let insecure_toml = VALID_CONFIG
         .replace("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"\ninsecure_non_loopback = true");
-    assert!(parse(&accepted).is_ok());
+    assert!(parse(&insecure_toml).is_ok());
     assert!(parse(&VALID_CONFIG.replace("admin = \"127.0.0.1:7602\"", "admin = \"[::1]:7602\"")).is_ok());
 }
 
 #[test]
 fn listen_ports_default_to_advertised_ports() {
-    let (rest, _) = VALID_CONFIG.split_once("[listen]").unwrap();
+    let (toml_without_listen, _) = VALID_CONFIG.split_once("[listen]").unwrap();
     let ports = |text: &str| {
-        let listeners = parse(text).unwrap().listen.all().into_iter();
+        let listeners = parse(text).unwrap().listen.named_addresses().into_iter();
         listeners.map(|(_, address)| address.port()).collect::<Vec<_>>()
     };
-    assert_eq!(ports(rest), [7402, 7502, 7601]);
-    assert_eq!(ports(&format!("{rest}[listen]\nclient = \"127.0.0.1:9000\"")), [9000, 7502, 7601]);
+    assert_eq!(ports(toml_without_listen), [7402, 7502, 7601]);
+    assert_eq!(ports(&format!("{toml_without_listen}[listen]\nclient = \"127.0.0.1:9000\"")), [9000, 7502, 7601]);
     // A non-loopback address does not set the listen port, because it may be a proxy.
-    let modified = rest.replace("http://127.0.0.1:7402", "http://eu.example:443");
-    assert_eq!(ports(&modified), [7401, 7502, 7601]);
-    let added = rest.replace("id = 2\nregion = \"eu\"\n\n[cluster]", "id = 3\nregion = \"eu\"\n\
+    let modified_toml = toml_without_listen.replace("http://127.0.0.1:7402", "http://eu.example:443");
+    assert_eq!(ports(&modified_toml), [7401, 7502, 7601]);
+    let joining_node_toml = toml_without_listen.replace("id = 2\nregion = \"eu\"\n\n[cluster]", "id = 3\nregion = \"eu\"\n\
         advertise_peer = \"http://localhost:7503\"\nadvertise_client = \"http://localhost:7403/\"\n\n[cluster]");
-    assert_eq!(ports(&added), [7403, 7503, 7601]);
+    assert_eq!(ports(&joining_node_toml), [7403, 7503, 7601]);
 }
 
 #[test]
@@ -378,51 +378,51 @@ fn derives_advertised_kafka_address() {
         let text = VALID_CONFIG.replace("[listen]", &format!("[listen]\n{listen}"));
         parse(&text.replace("[node]", &format!("[node]\n{node}")))
     };
-    let advertised =
+    let advertised_address =
         |listen: &str, node: &str| parse_with(listen, node).unwrap().kafka_address().map(String::from);
-    assert_eq!(advertised("", ""), None);
-    let local = "kafka = \"127.0.0.1:9092\"";
-    assert_eq!(advertised(local, "").as_deref(), Some("127.0.0.1:9092"));
+    assert_eq!(advertised_address("", ""), None);
+    let loopback_listener = "kafka = \"127.0.0.1:9092\"";
+    assert_eq!(advertised_address(loopback_listener, "").as_deref(), Some("127.0.0.1:9092"));
     assert_eq!(
-        advertised(local, "advertise_kafka = \"eu-1.example:19092\"").as_deref(),
+        advertised_address(loopback_listener, "advertise_kafka = \"eu-1.example:19092\"").as_deref(),
         Some("eu-1.example:19092")
     );
-    let remote = VALID_CONFIG.replace("http://127.0.0.1:7402", "https://eu-1.example:443");
-    let remote = parse(&remote.replace("[listen]", &format!("[listen]\n{local}"))).unwrap();
-    assert_eq!(remote.kafka_address().map(String::from).as_deref(), Some("eu-1.example:9092"));
-    assert_eq!(parse(&remote.to_toml().unwrap()).unwrap(), remote);
+    let remote_config = VALID_CONFIG.replace("http://127.0.0.1:7402", "https://eu-1.example:443");
+    let remote_config = parse(&remote_config.replace("[listen]", &format!("[listen]\n{loopback_listener}"))).unwrap();
+    assert_eq!(remote_config.kafka_address().map(String::from).as_deref(), Some("eu-1.example:9092"));
+    assert_eq!(parse(&remote_config.to_toml().unwrap()).unwrap(), remote_config);
     for (client, kafka, host) in [
         ("10.0.0.1:7402", "0.0.0.0:9092", "eu-1.example"),
         ("0.0.0.0:7402", "10.0.0.1:9092", "eu-1.example"),
         ("10.0.0.1:7402", "192.168.0.1:9092", "192.168.0.1"),
         ("0.0.0.0:7402", "[::1]:9092", "::1"),
     ] {
-        let mut config = remote.clone();
+        let mut config = remote_config.clone();
         (config.listen.client, config.listen.kafka) = (client.parse().unwrap(), kafka.parse().ok());
         assert_eq!(config.kafka_address().unwrap().host, host, "{client} {kafka}");
     }
     for (listen, node, key) in [
         ("", "advertise_kafka = \"eu-1:9092\"", "node.advertise_kafka: "),
-        (local, "advertise_kafka = \"http://eu-1:9092\"", "advertise_kafka = "),
+        (loopback_listener, "advertise_kafka = \"http://eu-1:9092\"", "advertise_kafka = "),
         ("kafka = \"127.0.0.1:0\"", "", "listen.kafka: "),
         ("kafka = \"127.0.0.1:7402\"", "", "listen.kafka: "),
     ] {
         let message = parse_with(listen, node).unwrap_err().to_string();
         assert!(message.contains(key), "{message}");
     }
-    let exposed = "kafka = \"0.0.0.0:9092\"";
-    let message = parse_with(exposed, "").unwrap_err().to_string();
+    let wildcard_listener = "kafka = \"0.0.0.0:9092\"";
+    let message = parse_with(wildcard_listener, "").unwrap_err().to_string();
     assert!(message.contains("listen.kafka: ") && message.contains("Set tls.client_cert"), "{message}");
-    let text = VALID_CONFIG.replace("[listen]", &format!("[listen]\n{exposed}"));
+    let text = VALID_CONFIG.replace("[listen]", &format!("[listen]\n{wildcard_listener}"));
     assert!(
-        parse(&format!("{text}\n[tls]\n{CLIENT_TLS}")).unwrap().auth.required,
+        parse(&format!("{text}\n[tls]\n{CLIENT_TLS_SETTINGS}")).unwrap().auth.required,
         "clients must authenticate"
     );
 }
 
 #[test]
 fn rejects_out_of_range_values() {
-    for (extra, key) in [
+    for (extra_toml, key) in [
         ("[limits]\npublish_bytes_in_flight = \"1MiB\"", "limits.publish_bytes_in_flight"),
         ("[limits]\nsubscribers = 0", "limits.subscribers"),
         ("[limits]\nsubscriber_buffer_bytes = \"1KiB\"", "limits.subscriber_buffer_bytes"),
@@ -448,7 +448,7 @@ fn rejects_out_of_range_values() {
         ("[log]\nlevel = \"inof\"", "log.level"),
         ("[runtime]\nworkers = 5000", "runtime.workers"),
     ] {
-        let message = error_with(extra);
+        let message = error_with(extra_toml);
         assert!(message.contains(&format!("{key}: ")), "{message}");
     }
 }
@@ -472,14 +472,14 @@ fn simulated_wan_requires_loopback_peers() {
         80
     );
     assert!(error_with("[wan]\nus-mars = \"80ms\"").contains("wan.us-mars: "));
-    let remote = VALID_CONFIG.replace("http://127.0.0.1:7501", "http://10.0.0.1:7501");
-    parse(&remote).expect("a remote peer is valid without simulated latency");
-    let message = parse(&format!("{remote}\n{wan}")).unwrap_err().to_string();
+    let remote_config = VALID_CONFIG.replace("http://127.0.0.1:7501", "http://10.0.0.1:7501");
+    parse(&remote_config).expect("a remote peer is valid without simulated latency");
+    let message = parse(&format!("{remote_config}\n{wan}")).unwrap_err().to_string();
     assert!(message.contains("wan: ") && message.contains("10.0.0.1:7501"), "{message}");
 }
 
 #[test]
-fn reports_missing_file() {
+fn reports_missing_config_file() {
     let message = NodeConfig::load(Path::new("nowhere/node.toml")).unwrap_err().to_string();
     assert!(message.starts_with("nowhere/node.toml: cannot read the configuration"), "{message}");
 }

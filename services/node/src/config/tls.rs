@@ -124,18 +124,18 @@ impl TlsSection {
 
     /// Returns the name of the first invalid or conflicting `[tls]` setting, and the reason.
     pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
-        let pairs = [
+        let cert_key_pairs = [
             (("client_cert", &self.client_cert), ("client_key", &self.client_key)),
             (("peer_cert", &self.peer_cert), ("peer_key", &self.peer_key)),
             (("admin_cert", &self.admin_cert), ("admin_key", &self.admin_key)),
         ];
-        for ((cert, certificate), (key, private_key)) in pairs {
+        for ((cert_setting, certificate), (setting, private_key)) in cert_key_pairs {
             match (certificate, private_key) {
                 (Some(_), None) => {
-                    return Some((key, format!("is missing; set it to the private key for tls.{cert}")));
+                    return Some((setting, format!("is missing; set it to the private key for tls.{cert_setting}")));
                 }
                 (None, Some(_)) => {
-                    return Some((cert, format!("is missing; set it to the certificate for tls.{key}")));
+                    return Some((cert_setting, format!("is missing; set it to the certificate for tls.{setting}")));
                 }
                 _ => {}
             }
@@ -148,12 +148,12 @@ impl TlsSection {
             ("peer_crl", self.peer_crl.is_some(), "peer_ca", self.peer_ca.is_some()),
             ("peer_mode", self.peer_mode.is_some(), "peer_cert", self.peer_cert.is_some()),
         ];
-        for (key, is_set, required_key, has_required) in dependencies {
+        for (setting, is_set, required_setting, has_required) in dependencies {
             if is_set && !has_required {
                 return Some((
-                    key,
+                    setting,
                     format!(
-                        "has no effect without tls.{required_key}; set tls.{required_key}, or remove this key"
+                        "has no effect without tls.{required_setting}; set tls.{required_setting}, or remove this key"
                     ),
                 ));
             }

@@ -23,8 +23,8 @@ pub enum UnitError {
 /// Splits `80ms` into 80 and `ms`.
 fn split_unit(text: &str) -> Option<(u64, &str)> {
     let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    Some((text[..digits].parse().ok()?, text[digits..].trim_start()))
+    let digit_count = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    Some((text[..digit_count].parse().ok()?, text[digit_count..].trim_start()))
 }
 
 /// A number of bytes.
@@ -105,17 +105,17 @@ impl FromStr for Span {
         let error = || UnitError::Duration(text.to_owned());
         let (count, unit) = split_unit(text).ok_or_else(error)?;
         let (_, factor) = DURATION_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
-        count.checked_mul(*factor).map(|us| Self(Duration::from_micros(us))).ok_or_else(error)
+        count.checked_mul(*factor).map(|micros| Self(Duration::from_micros(micros))).ok_or_else(error)
     }
 }
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let us = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
         // Never print minutes or hours, so that `90s` is printed as it was written.
         for (name, factor) in &DURATION_UNITS[2..] {
-            if us.is_multiple_of(*factor) {
-                return write!(f, "{}{name}", us / factor);
+            if micros.is_multiple_of(*factor) {
+                return write!(f, "{}{name}", micros / factor);
             }
         }
         Ok(())
@@ -158,22 +158,22 @@ mod tests {
         assert_eq!(ByteSize(1500).to_string(), "1500B");
         assert_eq!("64 MiB".parse(), Ok(ByteSize::mib(64)));
         assert_eq!(["64", "64MB"].map(str::parse::<ByteSize>), [Ok(ByteSize(64)), Ok(ByteSize(64_000_000))]);
-        for bad in ["", "MiB", "64Mb", "-1KiB", "1.5GiB", "99999999999999999999B", "18446744073709551615KiB"]
+        for invalid_text in ["", "MiB", "64Mb", "-1KiB", "1.5GiB", "99999999999999999999B", "18446744073709551615KiB"]
         {
-            assert!(bad.parse::<ByteSize>().is_err(), "{bad}");
+            assert!(invalid_text.parse::<ByteSize>().is_err(), "{invalid_text}");
         }
     }
 
     #[test]
     fn parses_and_formats_durations() {
-        for (text, us) in [("80ms", 80_000), ("150us", 150), ("2s", 2_000_000), ("90s", 90_000_000)] {
-            assert_eq!(text.parse(), Ok(Span(Duration::from_micros(us))));
-            assert_eq!(Span(Duration::from_micros(us)).to_string(), text);
+        for (text, micros) in [("80ms", 80_000), ("150us", 150), ("2s", 2_000_000), ("90s", 90_000_000)] {
+            assert_eq!(text.parse(), Ok(Span(Duration::from_micros(micros))));
+            assert_eq!(Span(Duration::from_micros(micros)).to_string(), text);
         }
         assert_eq!("2m".parse::<Span>().map(Span::get), Ok(Duration::from_secs(120)));
         assert_eq!("1h".parse::<Span>().map(Span::get), Ok(Duration::from_secs(3600)));
-        for bad in ["", "80", "ms", "80 parsecs", "-1s", "1.5s", "18446744073709551615s"] {
-            assert!(bad.parse::<Span>().is_err(), "{bad}");
+        for invalid_text in ["", "80", "ms", "80 parsecs", "-1s", "1.5s", "18446744073709551615s"] {
+            assert!(invalid_text.parse::<Span>().is_err(), "{invalid_text}");
         }
     }
 }

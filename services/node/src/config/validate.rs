@@ -10,14 +10,14 @@ use meridian_wire::endpoint_host;
 use super::{ConfigError, NodeConfig, Span};
 
 /// The largest batch and its headers must fit in one disk write and one volume file.
-const MIN_FILE_BYTES: u64 = 16 << 20;
+const MIN_VOLUME_FILE_BYTES: u64 = 16 << 20;
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-const MIN_ROUND_BYTES: u64 = 64 << 10;
+const MIN_WRITE_ROUND_BYTES: u64 = 64 << 10;
 /// Each in-flight limit must fit the largest batch, or that batch could never be published.
 const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// HTTP/2's default and maximum flow-control windows.
-const MIN_WINDOW_BYTES: u64 = 64 << 10;
-const MAX_WINDOW_BYTES: u64 = (1 << 31) - 1;
+const MIN_FLOW_WINDOW_BYTES: u64 = 64 << 10;
+const MAX_FLOW_WINDOW_BYTES: u64 = (1 << 31) - 1;
 /// Limited because every founder is a catalog voter, to which the catalog's leader must replicate.
 pub const MAX_FOUNDERS: usize = 64;
 /// Maximum number of replicas per shard.
@@ -45,52 +45,52 @@ impl NodeConfig {
         self.check_wan()
     }
 
-    fn invalid(&self, key: impl Into<String>, reason: impl Into<String>) -> ConfigError {
+    fn setting_error(&self, key: impl Into<String>, reason: impl Into<String>) -> ConfigError {
         ConfigError::Invalid { file: self.file.clone(), key: key.into(), reason: reason.into() }
     }
 
     fn check_tls(&self) -> Result<(), ConfigError> {
         self.tls
             .find_invalid()
-            .map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("tls.{key}"), reason)))
+            .map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("tls.{key}"), reason)))
     }
 
     fn check_console(&self) -> Result<(), ConfigError> {
         self.console
             .find_invalid()
-            .map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("console.{key}"), reason)))
+            .map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("console.{key}"), reason)))
     }
 
     fn check_telemetry(&self) -> Result<(), ConfigError> {
         let invalid = self.telemetry.find_invalid();
-        invalid.map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("telemetry.{key}"), reason)))
+        invalid.map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("telemetry.{key}"), reason)))
     }
 
     fn check_regions(&self) -> Result<(), ConfigError> {
         let regions = &self.cluster.regions;
         if regions.is_empty() {
-            return Err(self.invalid("cluster.regions", "must list at least one region"));
+            return Err(self.setting_error("cluster.regions", "must list at least one region"));
         }
         let (mut ids, mut names) = (BTreeMap::new(), BTreeMap::new());
         for (i, region) in regions.iter().enumerate() {
             let key = |field: &str| format!("cluster.regions[{i}].{field}");
             if region.id.get() == 0 {
-                return Err(self.invalid(key("id"), "region ids start at 1"));
+                return Err(self.setting_error(key("id"), "region ids start at 1"));
             }
-            if let Some(first) = ids.insert(region.id, i) {
-                return Err(self.invalid(
+            if let Some(earlier_entry) = ids.insert(region.id, i) {
+                return Err(self.setting_error(
                     key("id"),
-                    format!("{} is already the id of cluster.regions[{first}]", region.id),
+                    format!("{} is already the id of cluster.regions[{earlier_entry}]", region.id),
                 ));
             }
-            if let Some(first) = names.insert(&region.name, i) {
-                return Err(self.invalid(
+            if let Some(earlier_entry) = names.insert(&region.name, i) {
+                return Err(self.setting_error(
                     key("name"),
-                    format!("{} is already the name of cluster.regions[{first}]", region.name),
+                    format!("{} is already the name of cluster.regions[{earlier_entry}]", region.name),
                 ));
             }
             if !(1..=SHARDS).contains(&region.shards) {
-                return Err(self.invalid(
+                return Err(self.setting_error(
                     key("shards"),
                     format!("{} is out of range: expected 1 to {SHARDS}", region.shards),
                 ));
@@ -102,12 +102,12 @@ impl NodeConfig {
     fn check_nodes(&self) -> Result<(), ConfigError> {
         if self.cluster.nodes.is_empty() {
             return Err(
-                self.invalid("cluster.nodes", "must list the founders, the nodes that bootstrap the cluster")
+                self.setting_error("cluster.nodes", "must list the founders, the nodes that bootstrap the cluster")
             );
         }
         let count = self.cluster.nodes.len();
         if count > MAX_FOUNDERS {
-            return Err(self.invalid(
+            return Err(self.setting_error(
                 "cluster.nodes",
                 format!("{count} nodes are too many; the maximum is {MAX_FOUNDERS}"),
             ));
@@ -116,21 +116,21 @@ impl NodeConfig {
         for (i, node) in self.cluster.nodes.iter().enumerate() {
             let key = |field: &str| format!("cluster.nodes[{i}].{field}");
             if node.id.get() == 0 {
-                return Err(self.invalid(key("id"), "node ids start at 1"));
+                return Err(self.setting_error(key("id"), "node ids start at 1"));
             }
-            if let Some(first) = ids.insert(node.id, i) {
+            if let Some(earlier_entry) = ids.insert(node.id, i) {
                 return Err(self
-                    .invalid(key("id"), format!("{} is already the id of cluster.nodes[{first}]", node.id)));
+                    .setting_error(key("id"), format!("{} is already the id of cluster.nodes[{earlier_entry}]", node.id)));
             }
             if self.region_by_name(&node.region).is_none() {
                 return Err(
-                    self.invalid(key("region"), format!("{} is not listed in cluster.regions", node.region))
+                    self.setting_error(key("region"), format!("{} is not listed in cluster.regions", node.region))
                 );
             }
             for (field, url) in [("peer", &node.peer), ("client", &node.client)] {
-                endpoint_host(url).map_err(|reason| self.invalid(key(field), reason))?;
-                if let Some(first) = addresses.insert(url.as_str(), key(field)) {
-                    return Err(self.invalid(key(field), format!("{url} is already used by {first}")));
+                endpoint_host(url).map_err(|reason| self.setting_error(key(field), reason))?;
+                if let Some(earlier_entry) = addresses.insert(url.as_str(), key(field)) {
+                    return Err(self.setting_error(key(field), format!("{url} is already used by {earlier_entry}")));
                 }
             }
         }
@@ -139,7 +139,7 @@ impl NodeConfig {
         }
         for region in &self.cluster.regions {
             if !self.cluster.nodes.iter().any(|n| n.region == region.name) {
-                return Err(self.invalid(
+                return Err(self.setting_error(
                     "cluster.nodes",
                     format!(
                         "region {} has no node; every region in cluster.regions needs at least one",
@@ -152,29 +152,29 @@ impl NodeConfig {
     }
 
     fn check_local_node(&self) -> Result<(), ConfigError> {
-        let local = &self.node;
-        let advertised = [
-            ("node.advertise_peer", &local.advertise_peer),
-            ("node.advertise_client", &local.advertise_client),
+        let local_node = &self.node;
+        let advertised_addresses = [
+            ("node.advertise_peer", &local_node.advertise_peer),
+            ("node.advertise_client", &local_node.advertise_client),
         ];
-        let Some(founder) = self.cluster.nodes.iter().find(|n| n.id == local.id) else {
-            return self.check_joining_node(advertised);
+        let Some(founder) = self.cluster.nodes.iter().find(|n| n.id == local_node.id) else {
+            return self.check_joining_node(advertised_addresses);
         };
-        if let Some((key, _)) = advertised.into_iter().find(|(_, address)| address.is_some()) {
-            return Err(self.invalid(
+        if let Some((key, _)) = advertised_addresses.into_iter().find(|(_, address)| address.is_some()) {
+            return Err(self.setting_error(
                 key,
                 format!(
                     "node {} is a founder, so its addresses come from cluster.nodes; remove this key",
-                    local.id
+                    local_node.id
                 ),
             ));
         }
-        if founder.region != local.region {
-            return Err(self.invalid(
+        if founder.region != local_node.region {
+            return Err(self.setting_error(
                 "node.region",
                 format!(
                     "is {}, but cluster.nodes puts node {} in region {}",
-                    local.region, local.id, founder.region
+                    local_node.region, local_node.id, founder.region
                 ),
             ));
         }
@@ -182,46 +182,46 @@ impl NodeConfig {
     }
 
     /// Validates the settings of a node that joins, or has joined, an existing cluster.
-    fn check_joining_node(&self, advertised: [(&str, &Option<String>); 2]) -> Result<(), ConfigError> {
-        let local = &self.node;
+    fn check_joining_node(&self, advertised_addresses: [(&str, &Option<String>); 2]) -> Result<(), ConfigError> {
+        let local_node = &self.node;
         let founder_ids: Vec<_> = self.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
-        if local.id.get() == 0 {
-            return Err(self.invalid("node.id", "node ids start at 1"));
+        if local_node.id.get() == 0 {
+            return Err(self.setting_error("node.id", "node ids start at 1"));
         }
-        for (key, address) in advertised {
+        for (key, address) in advertised_addresses {
             let Some(address) = address else {
-                return Err(self.invalid(
+                return Err(self.setting_error(
                     "node.id",
                     format!(
                         "{} is not listed in cluster.nodes ({}); to add this node to an existing \
                          cluster, set node.advertise_peer and node.advertise_client",
-                        local.id,
+                        local_node.id,
                         founder_ids.join(", ")
                     ),
                 ));
             };
             // Check only the syntax: the address may be a removed founder's, and only the catalog can detect real
             // conflicts.
-            endpoint_host(address).map_err(|reason| self.invalid(key, reason))?;
+            endpoint_host(address).map_err(|reason| self.setting_error(key, reason))?;
         }
-        if local.advertise_peer == local.advertise_client {
-            return Err(self.invalid("node.advertise_client", "must differ from node.advertise_peer"));
+        if local_node.advertise_peer == local_node.advertise_client {
+            return Err(self.setting_error("node.advertise_client", "must differ from node.advertise_peer"));
         }
-        if self.region_by_name(&local.region).is_none() {
+        if self.region_by_name(&local_node.region).is_none() {
             return Err(
-                self.invalid("node.region", format!("{} is not listed in cluster.regions", local.region))
+                self.setting_error("node.region", format!("{} is not listed in cluster.regions", local_node.region))
             );
         }
         Ok(())
     }
 
     fn check_listeners(&self) -> Result<(), ConfigError> {
-        let listeners = self.listen.all();
+        let listeners = self.listen.named_addresses();
         for (i, (name, address)) in listeners.iter().enumerate() {
-            if let Some((other, _)) = listeners[..i].iter().find(|(_, a)| a == address && a.port() != 0) {
-                return Err(self.invalid(
+            if let Some((other_listener, _)) = listeners[..i].iter().find(|(_, a)| a == address && a.port() != 0) {
+                return Err(self.setting_error(
                     format!("listen.{name}"),
-                    format!("{address} is already used by listen.{other}; give each listener its own port"),
+                    format!("{address} is already used by listen.{other_listener}; give each listener its own port"),
                 ));
             }
             if !address.ip().is_loopback()
@@ -229,7 +229,7 @@ impl NodeConfig {
                 && !self.listen.insecure_non_loopback
             {
                 let prefix = if *name == "kafka" { "client" } else { *name };
-                return Err(self.invalid(
+                return Err(self.setting_error(
                     format!("listen.{name}"),
                     format!(
                         "{address} is reachable from other machines and accepts unencrypted connections. \
@@ -245,14 +245,14 @@ impl NodeConfig {
 
     fn check_kafka(&self) -> Result<(), ConfigError> {
         if !(1..=7 * 24 * 3600).contains(&self.kafka.max_transaction_timeout.get().as_secs()) {
-            return Err(self.invalid("kafka.max_transaction_timeout", "expected a duration from 1s to 168h"));
+            return Err(self.setting_error("kafka.max_transaction_timeout", "expected a duration from 1s to 168h"));
         }
         match (&self.node.advertise_kafka, self.listen.kafka) {
-            (Some(_), None) => Err(self.invalid(
+            (Some(_), None) => Err(self.setting_error(
                 "node.advertise_kafka",
                 "has no effect without listen.kafka; set listen.kafka or remove this key",
             )),
-            (None, Some(address)) if address.port() == 0 => Err(self.invalid(
+            (None, Some(address)) if address.port() == 0 => Err(self.setting_error(
                 "listen.kafka",
                 "port 0 cannot be advertised to Kafka clients; choose a fixed port",
             )),
@@ -265,7 +265,7 @@ impl NodeConfig {
         let min = [
             ("limits.publish_bytes_in_flight", limits.publish_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
             ("limits.delivery_bytes_in_flight", limits.delivery_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
-            ("limits.connection_window_bytes", limits.connection_window_bytes.get(), MIN_WINDOW_BYTES),
+            ("limits.connection_window_bytes", limits.connection_window_bytes.get(), MIN_FLOW_WINDOW_BYTES),
             ("limits.subscriber_buffer_bytes", limits.subscriber_buffer_bytes.get(), 64 << 10),
             ("limits.latest_by_key_bytes", limits.latest_by_key_bytes.get(), 1 << 20),
             ("limits.group_bytes", limits.group_bytes.get(), 1 << 20),
@@ -273,52 +273,52 @@ impl NodeConfig {
             ("limits.replication_bytes", limits.replication_bytes.get(), MIN_IN_FLIGHT_BYTES),
             ("limits.tail_bytes", limits.tail_bytes.get(), 1 << 20),
             ("limits.index_memory_bytes", limits.index_memory_bytes.get(), 8 << 20),
-            ("storage.file_bytes", storage.file_bytes.get(), MIN_FILE_BYTES),
-            ("storage.max_round_bytes", storage.max_round_bytes.get(), MIN_ROUND_BYTES),
+            ("storage.file_bytes", storage.file_bytes.get(), MIN_VOLUME_FILE_BYTES),
+            ("storage.max_round_bytes", storage.max_round_bytes.get(), MIN_WRITE_ROUND_BYTES),
         ];
         for (key, value, min) in min {
             if value < min {
                 let (value, min) = (super::ByteSize(value), super::ByteSize(min));
-                return Err(self.invalid(key, format!("{value} is too small; the minimum is {min}")));
+                return Err(self.setting_error(key, format!("{value} is too small; the minimum is {min}")));
             }
         }
         if limits.subscribers == 0 {
-            return Err(self.invalid("limits.subscribers", "must be at least 1"));
+            return Err(self.setting_error("limits.subscribers", "must be at least 1"));
         }
         let counts = [("limits.connections", limits.connections), ("limits.requests", limits.requests)];
         for (key, count) in counts {
             if !(1..=MAX_CONCURRENCY).contains(&count) {
                 return Err(
-                    self.invalid(key, format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY}"))
+                    self.setting_error(key, format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY}"))
                 );
             }
         }
-        if limits.connection_window_bytes.get() > MAX_WINDOW_BYTES {
+        if limits.connection_window_bytes.get() > MAX_FLOW_WINDOW_BYTES {
             return Err(
-                self.invalid("limits.connection_window_bytes", "must be less than 2GiB, the HTTP/2 limit")
+                self.setting_error("limits.connection_window_bytes", "must be less than 2GiB, the HTTP/2 limit")
             );
         }
         if storage.retention_check_every.get() < MIN_RETENTION_CHECK_INTERVAL {
             let min = super::Span(MIN_RETENTION_CHECK_INTERVAL);
             return Err(
-                self.invalid("storage.retention_check_every", format!("is too short; the minimum is {min}"))
+                self.setting_error("storage.retention_check_every", format!("is too short; the minimum is {min}"))
             );
         }
         if limits.slow_reader.get().is_zero() {
-            return Err(self.invalid("limits.slow_reader", "must be greater than 0"));
+            return Err(self.setting_error("limits.slow_reader", "must be greater than 0"));
         }
         if storage.max_round_bytes > storage.file_bytes {
-            return Err(self.invalid("storage.max_round_bytes", "must not exceed storage.file_bytes"));
+            return Err(self.setting_error("storage.max_round_bytes", "must not exceed storage.file_bytes"));
         }
         if !storage.file_bytes.get().is_multiple_of(4096) {
-            return Err(self.invalid("storage.file_bytes", "must be a multiple of 4KiB"));
+            return Err(self.setting_error("storage.file_bytes", "must be a multiple of 4KiB"));
         }
         if self.log.level.trim().is_empty() {
-            return Err(self.invalid("log.level", "is empty; expected a log level such as info"));
+            return Err(self.setting_error("log.level", "is empty; expected a log level such as info"));
         }
-        super::check_level(&self.log.level).map_err(|reason| self.invalid("log.level", reason))?;
+        super::check_level(&self.log.level).map_err(|reason| self.setting_error("log.level", reason))?;
         if self.runtime.workers > 1024 {
-            return Err(self.invalid("runtime.workers", "must be at most 1024; 0 means one per CPU"));
+            return Err(self.setting_error("runtime.workers", "must be at most 1024; 0 means one per CPU"));
         }
         Ok(())
     }
@@ -333,19 +333,19 @@ impl NodeConfig {
             placement.election_max,
         )?;
         if placement.dead_after.get() < placement.heartbeat.get() * 2 {
-            return Err(self.invalid(
+            return Err(self.setting_error(
                 "placement.dead_after",
                 format!("{} is less than two heartbeats ({})", placement.dead_after, placement.heartbeat),
             ));
         }
         if placement.grace < placement.dead_after {
-            return Err(self.invalid(
+            return Err(self.setting_error(
                 "placement.grace",
                 format!("{} is less than placement.dead_after ({})", placement.grace, placement.dead_after),
             ));
         }
         if !(1..=MAX_REPLICAS).contains(&placement.replication) {
-            return Err(self.invalid(
+            return Err(self.setting_error(
                 "placement.replication",
                 format!("{} is out of range: expected 1 to {MAX_REPLICAS}", placement.replication),
             ));
@@ -358,18 +358,18 @@ impl NodeConfig {
         &self,
         section: &str,
         heartbeat: Span,
-        min: Span,
-        max: Span,
+        election_min: Span,
+        election_max: Span,
     ) -> Result<(), ConfigError> {
-        let invalid = |key: &str, reason: String| Err(self.invalid(format!("{section}.{key}"), reason));
+        let invalid = |key: &str, reason: String| Err(self.setting_error(format!("{section}.{key}"), reason));
         // Raft measures time in whole milliseconds.
         if heartbeat < Span::millis(1) {
             return invalid("heartbeat", format!("{heartbeat} is too short; the minimum is 1ms"));
         }
-        if min.get() < heartbeat.get() * 2 {
-            return invalid("election_min", format!("{min} is less than two heartbeats ({heartbeat})"));
+        if election_min.get() < heartbeat.get() * 2 {
+            return invalid("election_min", format!("{election_min} is less than two heartbeats ({heartbeat})"));
         }
-        if max <= min {
+        if election_max <= election_min {
             return invalid(
                 "election_max",
                 format!("must be greater than {section}.election_min, to avoid split votes"),
@@ -385,14 +385,14 @@ impl NodeConfig {
         let regions: Vec<_> = self.cluster.regions.iter().map(|r| r.name.clone()).collect();
         self.wan
             .resolve(&regions)
-            .map_err(|error| self.invalid(format!("wan.{}", error.key()), error.to_string()))?;
+            .map_err(|error| self.setting_error(format!("wan.{}", error.key()), error.to_string()))?;
         // Require loopback peers, because simulated latency would add to real network latency.
         let peers = self.cluster.nodes.iter().enumerate();
         let peers = peers.map(|(i, node)| (format!("cluster.nodes[{i}].peer"), &node.peer));
-        let local = self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));
-        for (key, peer) in peers.chain(local) {
+        let local_node = self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));
+        for (key, peer) in peers.chain(local_node) {
             if !endpoint_host(peer).is_ok_and(|host| host_is_loopback(&host)) {
-                return Err(self.invalid(
+                return Err(self.setting_error(
                     "wan",
                     format!(
                         "cannot simulate WAN latency: all nodes must run on one machine, but {key} is {peer}"

@@ -79,9 +79,9 @@ impl WanTable {
     pub fn resolve(&self, regions: &[RegionName]) -> Result<RoundTrips, WanError> {
         let mut table = RoundTrips::new();
         for (key, span) in &self.0 {
-            let mut pairs = key.match_indices('-').filter_map(|(at, _)| {
-                let find = |name: &str| regions.iter().find(|r| r.as_str() == name);
-                Some((find(&key[..at])?, find(&key[at + 1..])?))
+            let mut pairs = key.match_indices('-').filter_map(|(hyphen_index, _)| {
+                let find_region = |name: &str| regions.iter().find(|r| r.as_str() == name);
+                Some((find_region(&key[..hyphen_index])?, find_region(&key[hyphen_index + 1..])?))
             });
             let Some((a, b)) = pairs.next() else {
                 let regions = regions.iter().map(RegionName::as_str).collect::<Vec<_>>().join(", ");
@@ -96,7 +96,7 @@ impl WanTable {
             if span.get() > Duration::from_secs(60) {
                 return Err(WanError::TooLong { key: key.clone(), span: *span });
             }
-            if table.insert(ordered(a, b), span.get()).is_some() {
+            if table.insert(sorted_pair(a, b), span.get()).is_some() {
                 return Err(WanError::Duplicate { key: key.clone() });
             }
         }
@@ -115,7 +115,7 @@ impl WanTable {
     }
 }
 
-fn ordered(a: &RegionName, b: &RegionName) -> (RegionName, RegionName) {
+fn sorted_pair(a: &RegionName, b: &RegionName) -> (RegionName, RegionName) {
     if a <= b { (a.clone(), b.clone()) } else { (b.clone(), a.clone()) }
 }
 
@@ -142,18 +142,18 @@ impl FromStr for WanTable {
 mod tests {
     use super::*;
 
-    fn names(names: &[&str]) -> Vec<RegionName> {
+    fn region_names(names: &[&str]) -> Vec<RegionName> {
         names.iter().map(|n| RegionName::new(*n).unwrap()).collect()
     }
 
-    fn table(text: &str) -> WanTable {
+    fn parse_table(text: &str) -> WanTable {
         text.parse().unwrap()
     }
 
     #[test]
     fn round_trip_is_symmetric_and_zero_within_region() {
-        let regions = names(&["us", "eu", "ap"]);
-        let wan = table("us-eu=80ms, us-ap=150ms");
+        let regions = region_names(&["us", "eu", "ap"]);
+        let wan = parse_table("us-eu=80ms, us-ap=150ms");
         wan.resolve(&regions).unwrap();
         let [us, eu, ap] = [&regions[0], &regions[1], &regions[2]];
         assert_eq!(wan.round_trip(us, eu), Duration::from_millis(80));
@@ -165,22 +165,22 @@ mod tests {
 
     #[test]
     fn splits_hyphenated_region_names() {
-        let regions = names(&["us-east", "us-west"]);
-        let wan = table("us-east-us-west=20ms");
+        let regions = region_names(&["us-east", "us-west"]);
+        let wan = parse_table("us-east-us-west=20ms");
         assert!(wan.resolve(&regions).is_ok());
         assert_eq!(wan.round_trip(&regions[1], &regions[0]), Duration::from_millis(20));
-        let ambiguous = names(&["a", "a-b", "b-c", "c"]);
-        let error = table("a-b-c=1ms").resolve(&ambiguous).unwrap_err();
+        let ambiguous_regions = region_names(&["a", "a-b", "b-c", "c"]);
+        let error = parse_table("a-b-c=1ms").resolve(&ambiguous_regions).unwrap_err();
         assert!(matches!(error, WanError::Ambiguous { .. }), "{error}");
     }
 
     #[test]
     fn rejects_invalid_entries() {
-        let regions = names(&["us", "eu"]);
+        let regions = region_names(&["us", "eu"]);
         assert!(matches!("us-eu".parse::<WanTable>(), Err(WanError::Malformed { .. })));
         assert!(matches!("us-eu=80".parse::<WanTable>(), Err(WanError::Duration { .. })));
         assert!(matches!("us-eu=8ms,us-eu=9ms".parse::<WanTable>(), Err(WanError::Duplicate { .. })));
-        let resolve_error = |text: &str| table(text).resolve(&regions).unwrap_err();
+        let resolve_error = |text: &str| parse_table(text).resolve(&regions).unwrap_err();
         assert!(matches!(resolve_error("us-mars=1s"), WanError::UnknownPair { .. }));
         assert!(matches!(resolve_error("us=1s"), WanError::UnknownPair { .. }));
         assert!(matches!(resolve_error("us-us=1s"), WanError::SameRegion { .. }));

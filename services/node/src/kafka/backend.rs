@@ -14,7 +14,7 @@ use meridian_types::{Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
 use meridian_wire::{ApiError, Rpc, v1};
 
 use super::BackendParts;
-use super::view_cache::{ViewCache, writers};
+use super::view_cache::{ViewCache, writer_regions};
 use crate::config::HostPort;
 
 /// The Kafka listener's interface to the node. Clones share state.
@@ -63,8 +63,8 @@ pub(crate) struct NodeCaller {
 
 impl NodeCaller {
     fn view(&self, row: &Arc<StreamRow>) -> Arc<StreamView> {
-        let (parts, views) = &*self.backend.0;
-        views.get(parts, row)
+        let (parts, view_cache) = &*self.backend.0;
+        view_cache.get(parts, row)
     }
 
     fn brokers(&self) -> Vec<Broker> {
@@ -77,8 +77,8 @@ impl NodeCaller {
     }
 }
 
-const fn to_traffic(flow: Direction) -> Traffic {
-    match flow {
+const fn to_traffic(direction: Direction) -> Traffic {
+    match direction {
         Direction::Produce => Traffic::Ingress,
         Direction::Fetch => Traffic::Egress,
     }
@@ -113,12 +113,12 @@ impl Caller for NodeCaller {
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
-        let (parts, views) = &*self.backend.0;
-        views.get_all(parts, &self.session.streams())
+        let (parts, view_cache) = &*self.backend.0;
+        view_cache.get_all(parts, &self.session.streams())
     }
 
     fn stream_names(&self) -> StreamNames {
-        let other_regions = writers(&self.backend.0.0).into_iter().skip(1).map(|writer| writer.region);
+        let other_regions = writer_regions(&self.backend.0.0).into_iter().skip(1).map(|writer| writer.region);
         let streams = self.session.streams().iter().map(|row| row.name.clone()).collect();
         StreamNames { streams, other_regions: other_regions.collect() }
     }
@@ -137,7 +137,7 @@ impl Caller for NodeCaller {
     }
 
     async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
-        self.session.stream(name).await.map(|row| self.view(&row))
+        self.session.resolve_stream(name).await.map(|row| self.view(&row))
     }
 
     fn local_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
@@ -147,21 +147,21 @@ impl Caller for NodeCaller {
     async fn publish(&self, batch: PublishRequest) -> Result<PublishResult, ApiError> {
         let PublishRequest { stream, partition, batch, timeout, require_regions } = batch;
         let base_offset = self.session.publish(stream.id, partition, batch, timeout, require_regions).await?;
-        let BackendParts { catalog, host, .. } = &self.backend.0.0;
+        let BackendParts { catalog, shard_host, .. } = &self.backend.0.0;
         let log_start = catalog.state().trimmed_before(Lane {
             stream: stream.id,
             partition,
-            origin: host.local_origin(),
+            origin: shard_host.local_origin(),
         });
         Ok(PublishResult { base_offset, log_start })
     }
 
     fn can_publish(&self, stream: StreamId) -> bool {
-        self.session.may_publish(stream)
+        self.session.can_publish(stream)
     }
 
-    async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
-        Box::pin(self.session.transact(request)).await
+    async fn send_transaction_request(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+        Box::pin(self.session.send_transaction_request(request)).await
     }
 
     async fn extents(
@@ -171,19 +171,19 @@ impl Caller for NodeCaller {
     ) -> Result<Vec<Extent>, ApiError> {
         let extents = self.session.extents(stream.id, since).await?.into_iter();
         Ok(extents
-            .map(|LaneExtent { lane, start, end, stable, time_offset, bytes }| Extent {
+            .map(|LaneExtent { lane, start_offset, end_offset, stable_offset, time_offset, retained_bytes }| Extent {
                 lane,
-                start,
-                end,
-                stable,
+                start: start_offset,
+                end: end_offset,
+                stable_offset,
                 offset_at_time: time_offset,
-                bytes,
+                bytes: retained_bytes,
             })
             .collect())
     }
 
     async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
-        Box::pin(self.session.offset_at(lane, time)).await
+        Box::pin(self.session.offset_for_time(lane, time)).await
     }
 
     async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
@@ -191,17 +191,17 @@ impl Caller for NodeCaller {
     }
 
     async fn read(&self, requests: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
-        let part = |ReadRequest { lane, from, max_bytes, read_committed }| LaneFetch {
+        let to_lane_fetch = |ReadRequest { lane, from: from_offset, max_bytes, read_committed }| LaneFetch {
             lane,
-            from,
-            bytes: max_bytes,
+            from_offset,
+             max_bytes,
             only_stable: read_committed,
         };
-        let parts: Vec<LaneFetch> = requests.into_iter().map(part).collect();
-        let convert = |FetchedLane { batches, start, end, stable, aborted, transactions, memory_permit }| {
-            ReadResult { batches, start, end, stable, aborted, transactions, memory_guard: memory_permit }
+        let lane_fetches: Vec<LaneFetch> = requests.into_iter().map(to_lane_fetch).collect();
+        let to_read_result = |FetchedLane { batches, start_offset, end_offset, stable_offset, aborted_offsets, transaction_notices, memory_permit }| {
+            ReadResult { batches, start: start_offset, end: end_offset, stable_offset, aborted_offsets, stalled_transactions: transaction_notices, memory_guard: memory_permit }
         };
-        self.session.read(&parts).await.into_iter().map(|read| read.map(convert)).collect()
+        self.session.read(&lane_fetches).await.into_iter().map(|read| read.map(to_read_result)).collect()
     }
 
     async fn wait_for_events(&self, lanes: &[ReadRequest]) {
@@ -209,12 +209,12 @@ impl Caller for NodeCaller {
         self.session.wait_for_events(&lanes).await;
     }
 
-    fn throttle(&self, flow: Direction) -> Duration {
-        self.session.throttle(to_traffic(flow))
+    fn throttle_time(&self, direction: Direction) -> Duration {
+        self.session.throttle_time(to_traffic(direction))
     }
 
-    async fn wait_for_quota(&self, flow: Direction) {
-        self.session.wait_for_quota(to_traffic(flow)).await;
+    async fn wait_for_quota(&self, direction: Direction) {
+        self.session.wait_for_quota(to_traffic(direction)).await;
     }
 
     fn egress_limit(&self) -> Option<u64> {
@@ -226,7 +226,7 @@ impl Caller for NodeCaller {
     }
 
     fn stores_membership(&self) -> bool {
-        self.session.stores_membership()
+        self.session.can_store_membership()
     }
 
     async fn membership(
@@ -238,7 +238,7 @@ impl Caller for NodeCaller {
     }
 
     fn coordinator(&self, group: &str) -> Option<NodeId> {
-        let (coordinator, brokers) = (self.session.coordinator(group)?, self.brokers());
+        let (coordinator, brokers) = (self.session.group_coordinator(group)?, self.brokers());
         if brokers.iter().any(|broker| broker.node == coordinator) {
             return Some(coordinator);
         }

@@ -20,7 +20,7 @@ pub(crate) struct BackendParts {
     pub local_node: NodeIdentity,
     pub catalog: CatalogHandle,
     pub region: Region,
-    pub host: Arc<ShardHost>,
+    pub shard_host: Arc<ShardHost>,
     /// Authenticates clients and opens their sessions.
     pub sessions: ProtocolSessions,
     /// Whether to create a topic when a client refers to one that does not exist.

@@ -16,7 +16,7 @@ use super::BackendParts;
 /// Lifetime of a cached stream view. Brief staleness is harmless, because a client that gets an old leader retries.
 const CACHE_TTL: Duration = Duration::from_millis(100);
 /// The cache is cleared when it reaches this size.
-const MAX_ENTRIES: usize = 1024;
+const MAX_CACHED_VIEWS: usize = 1024;
 
 /// Caches a [`StreamView`] per stream.
 #[derive(Default)]
@@ -24,14 +24,14 @@ pub(super) struct ViewCache(Mutex<HashMap<StreamId, CacheEntry>>);
 
 struct CacheEntry {
     /// The catalog replaces this `Arc` when the stream changes, which invalidates the entry.
-    row: Arc<StreamRow>,
+    stream_row: Arc<StreamRow>,
     cached_at: Instant,
     view: Arc<StreamView>,
 }
 
 impl CacheEntry {
     fn is_fresh(&self, row: &Arc<StreamRow>) -> bool {
-        Arc::ptr_eq(&self.row, row) && self.cached_at.elapsed() < CACHE_TTL
+        Arc::ptr_eq(&self.stream_row, row) && self.cached_at.elapsed() < CACHE_TTL
     }
 }
 
@@ -52,30 +52,30 @@ impl ViewCache {
             self.0.lock().get(&row.id).filter(|entry| entry.is_fresh(row)).map(|entry| entry.view.clone());
         entry.unwrap_or_else(|| {
             let view = Arc::new(leaders.build_view(row));
-            self.insert(CacheEntry { row: row.clone(), cached_at: Instant::now(), view: view.clone() });
+            self.insert(CacheEntry { stream_row: row.clone(), cached_at: Instant::now(), view: view.clone() });
             view
         })
     }
 
     fn insert(&self, entry: CacheEntry) {
         let mut entries = self.0.lock();
-        if entries.len() >= MAX_ENTRIES {
+        if entries.len() >= MAX_CACHED_VIEWS {
             entries.clear();
         }
-        entries.insert(entry.row.id, entry);
+        entries.insert(entry.stream_row.id, entry);
     }
 }
 
 /// The regions that write to streams, in the order of [`StreamView::writers`].
-pub(super) fn writers(parts: &BackendParts) -> Vec<WriterRegion> {
-    let (state, home) = (parts.catalog.state(), parts.host.local_origin().region);
+pub(super) fn writer_regions(parts: &BackendParts) -> Vec<WriterRegion> {
+    let (state, local_region) = (parts.catalog.state(), parts.shard_host.local_origin().region);
     let mut writers = Vec::new();
     for region in state.regions() {
         writers.push(WriterRegion { region: region.name.clone(), origin: region.origin(), is_closed: false });
-        let closed = region.origins().filter(|origin| *origin != region.origin());
-        writers.extend(closed.filter_map(|origin| WriterRegion::closed(&region.name, origin)));
+        let closed_origins = region.origins().filter(|origin| *origin != region.origin());
+        writers.extend(closed_origins.filter_map(|origin| WriterRegion::closed(&region.name, origin)));
     }
-    writers.sort_by_key(|writer| (writer.is_closed, writer.origin.region != home, writer.region.clone()));
+    writers.sort_by_key(|writer| (writer.is_closed, writer.origin.region != local_region, writer.region.clone()));
     writers
 }
 
@@ -105,11 +105,11 @@ impl<'a> LeaderLookup<'a> {
     }
 
     fn build_view(&mut self, row: &StreamRow) -> StreamView {
-        let writers = writers(self.parts);
+        let writers = writer_regions(self.parts);
         let partitions = row.settings.partitions;
-        let leader = |partition| self.leader_of(self.parts.host.local_shard_id(row.id, Partition(partition)));
+        let leader = |partition| self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition)));
         let leaders = (0..partitions).map(leader).collect();
         let rules = meridian_kafka::topic_rules(&row.settings.labels);
-        StreamView { id: row.id, name: row.name.clone(), partitions, writers, leaders, rules }
+        StreamView { id: row.id, name: row.name.clone(), partitions, writer_regions: writers, leaders, rules }
     }
 }

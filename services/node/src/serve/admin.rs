@@ -43,7 +43,7 @@ use super::console::{Console, RemoteAddr};
 use super::waiting::WaitReason;
 use super::{LateServices, Node, ServingSlot};
 use crate::config::NodeConfig;
-use crate::connection_limit::{AcceptedStream, Activity, InUseGuard, limit_connections};
+use crate::connection_limit::{AcceptedStream, ConnectionActivity, InUseGuard, limit_connections};
 use crate::tls::NodeTls;
 use crate::{fd_limit, process};
 
@@ -54,23 +54,23 @@ pub(super) fn serve(
     services: &LateServices,
     close: CancellationToken,
 ) -> JoinHandle<io::Result<()>> {
-    let serving = &services.serving;
+    let serving = &services.serving_slot;
     let is_exposed = !node.config.listen.admin.ip().is_loopback();
     let admin = AdminState {
-        serving: serving.clone(),
+        serving_slot: serving.clone(),
         wait_reason: services.wait_reason.clone(),
         metrics: node.metrics.clone(),
         catalog: node.catalog.clone(),
         clock: node.clock.clone(),
         tls: node.tls.clone(),
         data_dir: node.config.data_dir(),
-        test_switch: node.config.raft.test_switch,
+        raft_switch_enabled: node.config.raft.test_switch,
         requires_auth: is_exposed && node.config.auth.required,
     };
-    let (address, limit) =
-        (node.config.listen.admin, fd_limit::admin_connections(node.config.limits.connections));
+    let (address, max_connections) =
+        (node.config.listen.admin, fd_limit::max_admin_connections(node.config.limits.connections));
     let incoming =
-        limit_connections(accept_with_retry(listener, "admin"), "admin", limit, node.tls.admin.clone())
+        limit_connections(accept_with_retry(listener, "admin"), "admin", max_connections, node.tls.admin.clone())
             .boxed();
     let router = admin.router().merge(Console::new(node, serving).router()).layer(from_fn(track_request));
     let service = router.into_make_service_with_connect_info::<AdminConnection>();
@@ -104,13 +104,13 @@ impl Listener for AdminListener {
 
 #[derive(Clone)]
 struct AdminConnection {
-    from: SocketAddr,
-    activity: Activity,
+    remote_address: SocketAddr,
+    activity: ConnectionActivity,
 }
 
 impl Connected<IncomingStream<'_, AdminListener>> for AdminConnection {
     fn connect_info(stream: IncomingStream<'_, AdminListener>) -> Self {
-        Self { from: *stream.remote_addr(), activity: stream.io().get_ref().activity().clone() }
+        Self { remote_address: *stream.remote_addr(), activity: stream.io().get_ref().activity().clone() }
     }
 }
 
@@ -120,8 +120,8 @@ async fn track_request(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let in_use = connection.activity.begin();
-    request.extensions_mut().insert(ConnectInfo(RemoteAddr(connection.from)));
+    let in_use = connection.activity.mark_in_use();
+    request.extensions_mut().insert(ConnectInfo(RemoteAddr(connection.remote_address)));
     next.run(request).await.map(|body| Body::new(TrackedBody { body, _in_use: in_use }))
 }
 
@@ -155,7 +155,7 @@ impl http_body::Body for TrackedBody {
 /// State of the admin listener's handlers.
 #[derive(Clone)]
 struct AdminState {
-    serving: ServingSlot,
+    serving_slot: ServingSlot,
     wait_reason: WaitReason,
     metrics: Arc<Metrics>,
     catalog: CatalogHandle,
@@ -163,21 +163,21 @@ struct AdminState {
     tls: NodeTls,
     data_dir: PathBuf,
     /// Whether `/raft/stop` and `/raft/start` are enabled.
-    test_switch: bool,
+    raft_switch_enabled: bool,
     requires_auth: bool,
 }
 
 impl AdminState {
     fn router(self) -> Router {
-        let public = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(ready));
-        let mut router = Router::new().route("/metrics", get(metrics)).route("/raft", get(raft));
-        if self.test_switch {
+        let public_routes = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(get_readiness));
+        let mut router = Router::new().route("/metrics", get(get_metrics)).route("/raft", get(get_raft_status));
+        if self.raft_switch_enabled {
             router = router.route("/raft/stop", post(raft_stop)).route("/raft/start", post(raft_start));
         }
         if self.requires_auth {
             router = router.route_layer(from_fn_with_state(self.clone(), require_api_key));
         }
-        router.merge(public).with_state(self)
+        router.merge(public_routes).with_state(self)
     }
 }
 
@@ -187,7 +187,7 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
     let state = admin.catalog.state();
     let error = match admit_operator(&state, admin.clock.now(), request.headers(), permission) {
         Ok(key) => {
-            if let Some((services, ..)) = &*admin.serving.read() {
+            if let Some((services, ..)) = &*admin.serving_slot.read() {
                 record_key_use(services.gateway(), &state, key);
             }
             return next.run(request).await;
@@ -195,7 +195,7 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
         Err(error) => error,
     };
     if let Some(ConnectInfo(RemoteAddr(from))) = request.extensions().get::<ConnectInfo<RemoteAddr>>()
-        && let Some((services, ..)) = &*admin.serving.read()
+        && let Some((services, ..)) = &*admin.serving_slot.read()
     {
         services.gateway().record_admin_denial(request.uri().path(), *from, &error);
     }
@@ -214,8 +214,8 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
     (status, [(header::WWW_AUTHENTICATE, "Bearer")], format!("{message}\n")).into_response()
 }
 
-async fn ready(State(admin): State<AdminState>) -> impl IntoResponse {
-    let is_ready = admin.serving.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
+async fn get_readiness(State(admin): State<AdminState>) -> impl IntoResponse {
+    let is_ready = admin.serving_slot.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
     if is_ready {
         return (StatusCode::OK, "ready\n".to_owned());
     }
@@ -223,21 +223,21 @@ async fn ready(State(admin): State<AdminState>) -> impl IntoResponse {
     (StatusCode::SERVICE_UNAVAILABLE, format!("not ready{reason}\n"))
 }
 
-async fn metrics(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn get_metrics(State(admin): State<AdminState>) -> impl IntoResponse {
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let AdminState { serving, metrics, tls, data_dir, .. } = &admin;
-    ([(header::CONTENT_TYPE, content_type)], metrics_text(serving, metrics, tls, data_dir).await)
+    let AdminState { serving_slot, metrics, tls, data_dir, .. } = &admin;
+    ([(header::CONTENT_TYPE, content_type)], render_metrics(serving_slot, metrics, tls, data_dir).await)
 }
 
 /// Collects and encodes the current metrics.
-pub(super) async fn metrics_text(
+pub(super) async fn render_metrics(
     serving: &ServingSlot,
     metrics: &Metrics,
     tls: &NodeTls,
-    data: &Path,
+    data_dir: &Path,
 ) -> String {
-    tls.collect(metrics);
-    process::collect(metrics, data);
+    tls.collect_metrics(metrics);
+    process::collect_process_metrics(metrics, data_dir);
     let serving = serving.read().clone();
     if let Some((services, _)) = serving {
         collect_metrics(&services).await;
@@ -245,7 +245,7 @@ pub(super) async fn metrics_text(
     metrics.encode()
 }
 
-async fn raft(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn get_raft_status(State(admin): State<AdminState>) -> impl IntoResponse {
     format!("{:?}\n", admin.catalog.status())
 }
 
@@ -268,13 +268,13 @@ pub(super) async fn report_memory_bound(
     catalog: CatalogHandle,
     metrics: Arc<Metrics>,
 ) {
-    let (mut changed, mut catalog_changed) = (region.changed(), catalog.watch_applied());
+    let (mut changed, mut catalog_changed) = (region.watch_placement(), catalog.watch_applied());
     let remote_nodes = remote_nodes(config.node.region.clone(), catalog);
-    let mut reported = None;
+    let mut reported_node_counts = None;
     loop {
         let region_peers = region.placement().nodes().count().saturating_sub(1);
         let remote_nodes = remote_nodes().len();
-        if reported.replace((region_peers, remote_nodes)) != Some((region_peers, remote_nodes)) {
+        if reported_node_counts.replace((region_peers, remote_nodes)) != Some((region_peers, remote_nodes)) {
             let bound = config.memory_bound_with(region_peers, remote_nodes);
             metrics.memory_bound_bytes.set(i64::try_from(bound.0).unwrap_or(i64::MAX));
             tracing::info!(%bound, region_peers, remote_nodes, "memory is bounded by the configured limits");

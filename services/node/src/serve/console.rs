@@ -42,10 +42,10 @@ pub(super) struct RemoteAddr(pub SocketAddr);
 
 /// State of the console's handlers.
 #[derive(Clone)]
-pub(super) struct Console(Arc<Shared>);
+pub(super) struct Console(Arc<ConsoleState>);
 
-struct Shared {
-    serving: ServingSlot,
+struct ConsoleState {
+    serving_slot: ServingSlot,
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
     config: ConsoleSection,
@@ -60,14 +60,14 @@ struct LoginRequest {
 
 impl Console {
     pub fn new(node: &Node, serving: &ServingSlot) -> Self {
-        Self(Arc::new(Shared {
-            serving: serving.clone(),
+        Self(Arc::new(ConsoleState {
+            serving_slot: serving.clone(),
             catalog: node.catalog.clone(),
             clock: node.clock.clone(),
             config: node.config.console.clone(),
             request_guard: RequestGuard {
                 auth_required: node.config.auth.required,
-                hosts: allowed_hosts(&node.config),
+                trusted_hosts: allowed_hosts(&node.config),
             },
             sessions: Mutex::default(),
         }))
@@ -90,29 +90,29 @@ impl Console {
 /// The node's advertised host names, plus `console.hosts`.
 fn allowed_hosts(config: &NodeConfig) -> Vec<String> {
     let (peer, client) = config.advertised_addresses();
-    let advertised = [peer, client].into_iter().filter_map(|url| endpoint_host(&url).ok());
-    advertised.chain(config.console.hosts.clone()).map(|host| host.to_ascii_lowercase()).collect()
+    let advertised_hosts = [peer, client].into_iter().filter_map(|url| endpoint_host(&url).ok());
+    advertised_hosts.chain(config.console.hosts.clone()).map(|host| host.to_ascii_lowercase()).collect()
 }
 
 /// Extracts the session token from the request's cookies.
 fn session_token(headers: &HeaderMap) -> Option<SessionToken> {
     let is_local = headers.get(HOST).and_then(|host| host.to_str().ok()).is_some_and(is_loopback);
-    let lines = headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
+    let cookie_headers = headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
     let parse_cookie = |cookie: &str| {
         let (name, value) = cookie.trim().split_once('=')?;
-        let encrypted = name.strip_prefix(SECURE_COOKIE_PREFIX);
-        let is_session = encrypted.or(Some(name).filter(|_| is_local)) == Some(SESSION_COOKIE);
+        let secure_cookie_name = name.strip_prefix(SECURE_COOKIE_PREFIX);
+        let is_session = secure_cookie_name.or(Some(name).filter(|_| is_local)) == Some(SESSION_COOKIE);
         if is_session { value.parse().ok() } else { None }
     };
-    lines.flat_map(|line| line.split(';')).find_map(parse_cookie)
+    cookie_headers.flat_map(|line| line.split(';')).find_map(parse_cookie)
 }
 
 /// Builds the session's `Set-Cookie` value, or `None` if the connection is not safe for cookies.
 fn session_cookie(headers: &HeaderMap, value: &str) -> Option<String> {
     let (prefix, attributes) = match CookieMode::from_headers(headers) {
-        CookieMode::Encrypted => (SECURE_COOKIE_PREFIX, "; Secure"),
-        CookieMode::Local => ("", ""),
-        CookieMode::Unsafe => return None,
+        CookieMode::Secure => (SECURE_COOKIE_PREFIX, "; Secure"),
+        CookieMode::LoopbackOnly => ("", ""),
+        CookieMode::Disabled => return None,
     };
     Some(format!("{prefix}{SESSION_COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict{attributes}"))
 }
@@ -128,13 +128,13 @@ fn error_response(status: StatusCode, message: impl Into<String>) -> Response {
 /// Allows only requests from the console's own pages and from non-browser clients.
 async fn reject_cross_site(
     State(console): State<Console>,
-    ConnectInfo(RemoteAddr(from)): ConnectInfo<RemoteAddr>,
+    ConnectInfo(RemoteAddr(remote_address)): ConnectInfo<RemoteAddr>,
     request: Request,
     next: Next,
 ) -> Response {
     let path = request.uri().path();
     let is_page = request.method().is_safe() && path != SESSION_PATH;
-    match console.0.request_guard.rejection_reason(&request, from.ip(), is_page) {
+    match console.0.request_guard.rejection_reason(&request, remote_address.ip(), is_page) {
         None => next.run(request).await,
         Some(reason) if is_page => (StatusCode::FORBIDDEN, PAGE_HEADERS, reason + "\n").into_response(),
         Some(reason) if path == SESSION_PATH => error_response(StatusCode::FORBIDDEN, reason),
@@ -146,7 +146,7 @@ async fn reject_cross_site(
 async fn get_session(State(console): State<Console>, headers: HeaderMap) -> Response {
     let (state, now) = (console.0.catalog.state(), console.0.clock.now());
     let login_info = console.session(&headers).and_then(|session| {
-        let key = state.access().key(session.key).filter(|key| key.is_valid_at(now))?;
+        let key = state.access().key(session.key_id).filter(|key| key.is_valid_at(now))?;
         Some((key.principal.to_string(), session.expires_at.0))
     });
     let (principal, expires_at) = login_info.unzip();
@@ -160,7 +160,7 @@ async fn get_session(State(console): State<Console>, headers: HeaderMap) -> Resp
 /// Exchanges an API key for a session.
 async fn log_in(
     State(console): State<Console>,
-    ConnectInfo(RemoteAddr(from)): ConnectInfo<RemoteAddr>,
+    ConnectInfo(RemoteAddr(remote_address)): ConnectInfo<RemoteAddr>,
     headers: HeaderMap,
     body: Result<Json<LoginRequest>, JsonRejection>,
 ) -> Response {
@@ -175,11 +175,11 @@ async fn log_in(
     let Some(cookie) = session_cookie(&headers, &new_token.reveal()) else {
         return error_response(StatusCode::UNAUTHORIZED, INSECURE_LOGIN_MESSAGE);
     };
-    let gateway = console.0.serving.read().as_ref().map(|(admin, ..)| admin.gateway().clone());
+    let gateway = console.0.serving_slot.read().as_ref().map(|(admin, ..)| admin.gateway().clone());
     let Some(gateway) = gateway else {
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, starting_error().message);
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, node_starting_error().message);
     };
-    let key = match gateway.log_in(&api_key, from) {
+    let key = match gateway.log_in(&api_key, remote_address) {
         Ok(key) => key,
         Err(error) if error.reason == Reason::Unauthenticated => {
             return error_response(StatusCode::UNAUTHORIZED, error.message);
@@ -205,7 +205,7 @@ async fn log_out(State(console): State<Console>, headers: HeaderMap) -> Response
 /// Serves a page or handles a gRPC-Web call.
 async fn handle_request(
     State(console): State<Console>,
-    ConnectInfo(RemoteAddr(from)): ConnectInfo<RemoteAddr>,
+    ConnectInfo(RemoteAddr(remote_address)): ConnectInfo<RemoteAddr>,
     request: Request,
 ) -> Response {
     if request.method().is_safe() && request.method() != Method::OPTIONS {
@@ -218,14 +218,14 @@ async fn handle_request(
     {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
-    let browsers = console.0.serving.read().as_ref().map(|(.., browsers)| browsers.clone());
-    let Some(browsers) = browsers else {
-        return GrpcWebHandler::error_response(starting_error()).map(Body::new);
+    let grpc_web = console.0.serving_slot.read().as_ref().map(|(.., grpc_web)| grpc_web.clone());
+    let Some(grpc_web) = grpc_web else {
+        return GrpcWebHandler::error_response(node_starting_error()).map(Body::new);
     };
-    let key = console.session(request.headers()).map(|session| session.key);
-    Box::pin(browsers.handle(request, from, key)).await.map(Body::new)
+    let key = console.session(request.headers()).map(|session| session.key_id);
+    Box::pin(grpc_web.handle(request, remote_address, key)).await.map(Body::new)
 }
 
-fn starting_error() -> ApiError {
+fn node_starting_error() -> ApiError {
     ApiError::new(Reason::NotReady, "this node is starting; try again")
 }

@@ -6,16 +6,16 @@
 use std::io;
 use std::path::Path;
 
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 use meridian_region::GapRegistry;
 
 const FILE: &str = "gaps";
 
 /// Loads the saved gaps into `gaps`, and registers the callback that saves changes.
-pub(super) fn open(gaps: &GapRegistry, data_dir: &Path) {
+pub(super) fn load_and_persist(gaps: &GapRegistry, data_dir: &Path) {
     let path = data_dir.join(FILE);
-    let saved = match std::fs::read(&path) {
-        Ok(saved) => saved,
+    let saved_bytes = match std::fs::read(&path) {
+        Ok(saved_bytes) => saved_bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => {
             tracing::error!(path = %path.display(), %error, "failed to read the region's list of gaps");
@@ -23,9 +23,9 @@ pub(super) fn open(gaps: &GapRegistry, data_dir: &Path) {
         }
     };
     let save = move |bytes: &[u8]| {
-        if let Err(error) = replace(&path, bytes, Readers::All) {
+        if let Err(error) = replace(&path, bytes, ReadAccess::SystemDefault) {
             tracing::error!(path = %path.display(), %error, "failed to save the region's list of gaps");
         }
     };
-    gaps.open(&saved, Box::new(save));
+    gaps.open(&saved_bytes, Box::new(save));
 }

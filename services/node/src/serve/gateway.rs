@@ -36,7 +36,7 @@ use super::error::ServeError;
 use super::kafka;
 use super::listeners::{ClientListeners, wait_for_failure};
 use super::node_info::LocalNodeInfo;
-use super::routes::{Health, routes};
+use super::routes::{HealthService, build_routes};
 use super::{Node, ServingSlot};
 use crate::config::{ConsoleSection, WhenFull};
 use crate::owner_key;
@@ -54,7 +54,7 @@ const OWNER_KEY_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds the API services, which are all reachable through the returned `Admin`.
-pub(super) fn services(
+pub(super) fn build_services(
     node: &Node,
     host: &Arc<ShardHost>,
     links: &Arc<Links>,
@@ -62,17 +62,17 @@ pub(super) fn services(
 ) -> Admin {
     let limits = &node.config.limits;
     let context = NodeContext::new(NodeComponents {
-        me: node.local_node.clone(),
+        local_node: node.local_node.clone(),
         catalog: node.catalog.clone(),
-        host: host.clone(),
+        shard_host: host.clone(),
         links: links.clone(),
         region: node.region.clone(),
         channels: node.read_dialer.clone(),
-        board: node.durable_board.clone(),
+        durable_marks: node.durable_marks.clone(),
         clock: node.clock.clone(),
         metrics: node.metrics.clone(),
         traces: node.traces.clone(),
-        surroundings: Arc::new(LocalNodeInfo::new(node, serving)),
+        node_info: Arc::new(LocalNodeInfo::new(node, serving)),
     });
     let gateway = Gateway::new(
         Reads::new(context, node.config.storage.when_full == WhenFull::DropOldest),
@@ -86,7 +86,7 @@ pub(super) fn services(
             slow_reader_timeout: limits.slow_reader.into(),
             auth_required: node.config.auth.required,
             client_certificates: node.config.tls.client_ca.is_some(),
-            environment: environment(&node.config.console),
+            environment: console_environment(&node.config.console),
         },
     );
     let groups = GroupManager::new(gateway.clone(), limits.group_bytes.0);
@@ -94,7 +94,7 @@ pub(super) fn services(
 }
 
 /// The environment label for the console, if one is configured.
-fn environment(console: &ConsoleSection) -> Option<Environment> {
+fn console_environment(console: &ConsoleSection) -> Option<Environment> {
     let (name, colour) = (console.environment.clone(), console.colour.clone());
     (!name.is_empty()).then_some(Environment { name, colour })
 }
@@ -102,13 +102,13 @@ fn environment(console: &ConsoleSection) -> Option<Environment> {
 /// The running client and Kafka listeners, and the gateway's background tasks.
 pub(super) struct ClientServers {
     admin: Admin,
-    browsers: GrpcWebHandler,
-    health: Health,
-    server: JoinHandle<Result<(), Infallible>>,
-    kafka: JoinHandle<Result<(), Infallible>>,
+    grpc_web: GrpcWebHandler,
+    health: HealthService,
+    grpc_task: JoinHandle<Result<(), Infallible>>,
+    kafka_task: JoinHandle<Result<(), Infallible>>,
     /// Cancelled to let the Kafka listener start serving.
     kafka_ready: CancellationToken,
-    close: CancellationToken,
+    shutdown: CancellationToken,
     _tasks: JoinSet<()>,
 }
 
@@ -132,49 +132,49 @@ impl ClientServers {
         tasks.spawn(admin.clone().poll_gap_holders());
         tasks.spawn(admin.clone().watch_stalls());
         tasks.spawn(run_overview_sampler(admin.clone()));
-        let (routes, health) = routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
-        let (kafka_ready, close) = (CancellationToken::new(), CancellationToken::new());
+        let (routes, health) = build_routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
+        let (kafka_ready, shutdown) = (CancellationToken::new(), CancellationToken::new());
         let limits = &node.config.limits;
-        let window_bytes = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);
-        let max_age = node.config.tls.connection_age.into();
+        let flow_window_bytes = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);
+        let max_connection_age = node.config.tls.connection_age.into();
         let tls = node.tls.client.clone();
-        let http = HttpLimits {
-            window_bytes,
+        let http_limits = HttpLimits {
+            flow_window_bytes,
             max_frame_bytes: MAX_CLIENT_FRAME_BYTES,
             max_requests: MAX_REQUESTS_PER_CONNECTION,
-            max_age,
+            max_connection_age,
         };
         let slots = ConnectionSlots::new(limits.connections);
-        let kafka = kafka::serve(
+        let kafka_task = kafka::serve(
             node,
             listeners.kafka,
             (groups, routes.clone()),
             &slots,
-            [kafka_ready.clone(), close.clone()],
+            [kafka_ready.clone(), shutdown.clone()],
         );
         let incoming = accept(listeners.client, "client", slots, node.metrics.clone());
-        let browsers = GrpcWebHandler::new(gateway, routes.clone());
+        let grpc_web = GrpcWebHandler::new(gateway, routes.clone());
         let (services, kafka_port) =
             (gateway.metering().layer(routes), node.config.listen.kafka.map(|address| address.port()));
-        let serving = serve_clients(incoming, tls, services, http, kafka_port, close.clone());
-        let server = tokio::spawn(async {
+        let serving = serve_clients(incoming, tls, services, http_limits, kafka_port, shutdown.clone());
+        let grpc_task = tokio::spawn(async {
             serving.await;
             Ok(())
         });
-        Ok(Self { admin, browsers, health, server, kafka, kafka_ready, close, _tasks: tasks })
+        Ok(Self { admin, grpc_web, health, grpc_task, kafka_task, kafka_ready, shutdown, _tasks: tasks })
     }
 
     /// The gateway's services, for gRPC-Web calls from browsers.
-    pub fn browsers(&self) -> GrpcWebHandler {
-        self.browsers.clone()
+    pub fn grpc_web_handler(&self) -> GrpcWebHandler {
+        self.grpc_web.clone()
     }
 
     /// Marks the gateway as ready once the shards are ready, and runs until a listener fails.
     pub async fn serve(&mut self, node: &Node, host: &ShardHost) -> ServeError {
-        let Self { admin, health, server, kafka, kafka_ready, .. } = self;
+        let Self { admin, health, grpc_task, kafka_task, kafka_ready, .. } = self;
         let gateway = admin.gateway();
         let serving = async {
-            let ready = node.region.until_ready(host);
+            let ready = node.region.wait_until_ready(host);
             tokio::pin!(ready);
             if tokio::time::timeout(LOCAL_READS_DELAY, &mut ready).await.is_err() {
                 gateway.set_readable();
@@ -188,13 +188,13 @@ impl ClientServers {
             // Register the owner API key before serving, because the first client may be the owner, possibly using
             // SCRAM.
             let needs_scram = node.config.auth.required && node.config.listen.kafka.is_some();
-            let first_owner = async {
+            let register_owner = async {
                 if needs_scram && owner_key::is_pending(&node.config) {
                     try_enable_scram(gateway).await;
                 }
                 owner_key::register_pending(&node.config, gateway).await;
             };
-            let _ = tokio::time::timeout(OWNER_KEY_TIMEOUT, first_owner).await;
+            let _ = tokio::time::timeout(OWNER_KEY_TIMEOUT, register_owner).await;
             gateway.set_ready();
             kafka_ready.cancel();
             health.set_serving(true).await;
@@ -208,8 +208,8 @@ impl ClientServers {
         };
         tokio::select! {
             () = serving => std::future::pending().await,
-            error = wait_for_failure("client", server) => error,
-            error = wait_for_failure("kafka", kafka) => error,
+            error = wait_for_failure("client", grpc_task) => error,
+            error = wait_for_failure("kafka", kafka_task) => error,
         }
     }
 
@@ -217,8 +217,8 @@ impl ClientServers {
     pub async fn drain(mut self) {
         self.health.set_serving(false).await;
         self.admin.drain();
-        self.close.cancel();
-        tokio::join!(wait_for_shutdown(&mut self.server), wait_for_shutdown(&mut self.kafka));
+        self.shutdown.cancel();
+        tokio::join!(wait_for_shutdown(&mut self.grpc_task), wait_for_shutdown(&mut self.kafka_task));
         let (gateway, meter) = (self.admin.gateway(), self.admin.billing().meter());
         tokio::join!(Box::pin(gateway.flush_audit()), Box::pin(meter.finish_metering()));
     }

@@ -28,7 +28,7 @@ pub(super) fn serve(
     listeners: Vec<TcpListener>,
     (groups, routes): (&GroupManager, Routes),
     slots: &ConnectionSlots,
-    [open, close]: [CancellationToken; 2],
+    [ready, close]: [CancellationToken; 2],
 ) -> JoinHandle<Result<(), Infallible>> {
     if listeners.is_empty() {
         return tokio::spawn(async move {
@@ -40,7 +40,7 @@ pub(super) fn serve(
         local_node: node.local_node.clone(),
         catalog: node.catalog.clone(),
         region: node.region.clone(),
-        host: groups.host().clone(),
+        shard_host: groups.host().clone(),
         sessions: ProtocolSessions::new(groups, routes),
         auto_create_topics: node.config.kafka.auto_create_topics,
         max_transaction_timeout_ms: u32::try_from(
@@ -56,12 +56,12 @@ pub(super) fn serve(
     };
     let accept_on = |listener| accept(listener, "kafka", slots.clone(), node.metrics.clone()).boxed();
     let incoming = futures::stream::select_all(listeners.into_iter().map(accept_on));
-    let incoming = handshakes(incoming, node.tls.client.clone()).map(|arrival| async move {
-        let AcceptedConnection { stream, peer_addr, certificate_name } = arrival.await?;
+    let incoming = handshakes(incoming, node.tls.client.clone()).map(|handshake| async move {
+        let AcceptedConnection { stream, peer_addr, certificate_name } = handshake.await?;
         Some((stream, Peer { address: peer_addr, certificate: certificate_name }))
     });
     tokio::spawn(async move {
-        if close.run_until_cancelled(open.cancelled()).await.is_some() {
+        if close.run_until_cancelled(ready.cancelled()).await.is_some() {
             meridian_kafka::serve(incoming, backend, settings, close).await;
         }
         Ok(())

@@ -38,7 +38,7 @@ impl Listeners {
     pub async fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
         let client = bind_with_retry("client", config.listen.client).await?;
         let peer = bind_with_retry("peer", config.listen.peer).await?;
-        enlarge_send_buffer(&peer, config.limits.link_credit());
+        enlarge_send_buffer(&peer, config.limits.link_credit_usize());
         let admin = bind_with_retry("admin", config.listen.admin).await?;
         let mut kafka = Vec::new();
         if let Some(address) = config.listen.kafka {
@@ -56,13 +56,13 @@ async fn bind_ipv6_loopback(address: SocketAddr) -> Option<TcpListener> {
         return None;
     }
     let other = SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()));
-    let bound = TcpListener::bind(other).await;
+    let bind_result = TcpListener::bind(other).await;
     // Ignore other errors: they mean that the machine has no IPv6, so clients will not try ::1.
-    if bound.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+    if bind_result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
         tracing::warn!(%other, "another process listens on this address, so Kafka clients that connect to localhost may reach \
          the wrong process; configure those clients with 127.0.0.1");
     }
-    bound.ok()
+    bind_result.ok()
 }
 
 /// Binds `address`, and retries while it is not yet assigned, as can happen during boot.
@@ -77,7 +77,7 @@ async fn bind_with_retry(listener: &'static str, address: SocketAddr) -> Result<
                 }
                 tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
-            bound => return bound.map_err(|source| ServeError::Listen { listener, address, source }),
+            bind_result => return bind_result.map_err(|source| ServeError::Listen { listener, address, source }),
         }
     }
 }

@@ -32,33 +32,33 @@ impl Mirror {
     pub fn start(node: &Node, host: &Arc<ShardHost>) -> Result<Self, ServeError> {
         let link_config = LinkConfig {
             credit_bytes: node.config.limits.link_credit_bytes.0,
-            stall_ms: 10_000,
-            retry_ms: 200,
+            stall_timeout_ms: 10_000,
+            retry_delay_ms: 200,
             hosting_incarnation: u32::from(host.local_origin().incarnation.0),
         };
         let (local_region, region) = (&node.local_node.region, node.region.clone());
-        let missed = GapRecorder::new(region.clone(), node.catalog.clone(), node.clock.clone());
+        let gap_recorder = GapRecorder::new(region.clone(), node.catalog.clone(), node.clock.clone());
         let links = Links::new(
             node.local_node.clone(),
             link_config,
             node.link_dialer.clone(),
             Arc::new(SteadyClock::default()),
-            node.vetting.clone(),
+            node.peer_validator.clone(),
             remote_nodes(local_region.clone(), node.catalog.clone()),
             Arc::new(move |shard| region.is_placed_elsewhere(shard)),
         );
-        let links = Arc::new(links.with_gap_fill(Arc::new(missed)));
+        let links = Arc::new(links.with_gap_fill(Arc::new(gap_recorder)));
         assign_shards_to_links(node, host, &links)?;
         node.region.set_links(&links);
-        let repairs = Repairer::new(
+        let repairer = Repairer::new(
             host.clone(),
             node.local_node.clone(),
             node.link_dialer.clone(),
-            node.vetting.clone(),
+            node.peer_validator.clone(),
             repair_sources(local_region.clone(), node.region.clone(), node.catalog.clone()),
         );
         let mut repair_task = JoinSet::new();
-        repair_task.spawn(repairs.run());
+        repair_task.spawn(repairer.run());
         Ok(Self { links, repair_task })
     }
 
@@ -67,8 +67,8 @@ impl Mirror {
     /// # Errors
     /// See [`Mirror::start`].
     pub async fn follow_catalog(&self, node: &Node, host: &ShardHost) -> Result<Infallible, ServeError> {
-        let mut changed = node.catalog.watch_applied();
-        while changed.changed().await.is_ok() {
+        let mut catalog_changes = node.catalog.watch_applied();
+        while catalog_changes.changed().await.is_ok() {
             assign_shards_to_links(node, host, &self.links)?;
         }
         std::future::pending().await
@@ -87,8 +87,8 @@ fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Resul
     let state = node.catalog.state();
     for region in state.regions().filter(|region| region.name != node.local_node.region) {
         links.start(&region.name);
-        for (shard, is_past) in state.mirrored_shards(region.id) {
-            links.add_shard(&region.name, &host.get_or_open(shard)?, is_past);
+        for (shard, is_past_incarnation) in state.mirrored_shards(region.id) {
+            links.add_shard(&region.name, &host.get_or_open(shard)?, is_past_incarnation);
         }
     }
     Ok(())

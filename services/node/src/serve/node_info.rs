@@ -14,10 +14,10 @@ use meridian_types::Timestamp;
 use meridian_wire::v1;
 use nix::sys::statvfs::statvfs;
 
-use super::admin::metrics_text;
+use super::admin::render_metrics;
 use super::{Node, ServingSlot, usage_reports};
-use crate::data_dir::Layout;
-use crate::disk_syncs::DiskSyncs;
+use crate::data_dir::DataDirLayout;
+use crate::disk_syncs::DiskSyncLatencies;
 use crate::tls::NodeTls;
 use crate::{machine_memory, process, recent_warnings};
 
@@ -27,26 +27,26 @@ const STAT_BLOCK_BYTES: u64 = 512;
 /// Implements [`NodeInfo`] for this node.
 pub(super) struct LocalNodeInfo {
     started_at: Timestamp,
-    configuration: String,
+    config_toml: String,
     data_dir: PathBuf,
     index_dir: PathBuf,
-    serving: ServingSlot,
+    serving_slot: ServingSlot,
     metrics: Arc<Metrics>,
     tls: NodeTls,
-    disk_syncs: Arc<DiskSyncs>,
+    disk_syncs: Arc<DiskSyncLatencies>,
 }
 
 impl LocalNodeInfo {
     pub fn new(node: &Node, serving: &ServingSlot) -> Self {
-        let Layout { root: data_dir, index: index_dir, .. } = Layout::from_config(&node.config);
+        let DataDirLayout { root: data_dir, index: index_dir, .. } = DataDirLayout::from_config(&node.config);
         let configuration = node.config.effective_toml();
         Self {
             started_at: node.started_at,
-            configuration: configuration
+            config_toml: configuration
                 .unwrap_or_else(|error| format!("# cannot display the configuration: {error}\n")),
             data_dir,
             index_dir,
-            serving: serving.clone(),
+            serving_slot: serving.clone(),
             metrics: node.metrics.clone(),
             tls: node.tls.clone(),
             disk_syncs: node.disk_syncs.clone(),
@@ -55,9 +55,9 @@ impl LocalNodeInfo {
 
     /// Probes the disk's sync latency if there are too few samples.
     async fn measure_disk(&self) {
-        let (syncs, data) = (self.disk_syncs.clone(), self.data_dir.clone());
-        let measured = tokio::task::spawn_blocking(move || syncs.measure(&data)).await;
-        if let Ok(Err(error)) = measured {
+        let (syncs, data_dir) = (self.disk_syncs.clone(), self.data_dir.clone());
+        let probe_result = tokio::task::spawn_blocking(move || syncs.probe_if_needed(&data_dir)).await;
+        if let Ok(Err(error)) = probe_result {
             tracing::debug!(%error, "failed to measure disk sync latency");
         }
     }
@@ -69,26 +69,26 @@ impl NodeInfo for LocalNodeInfo {
     }
 
     fn configuration(&self) -> String {
-        self.configuration.clone()
+        self.config_toml.clone()
     }
 
     fn metrics(&self) -> BoxFuture<'_, String> {
-        metrics_text(&self.serving, &self.metrics, &self.tls, &self.data_dir).boxed()
+        render_metrics(&self.serving_slot, &self.metrics, &self.tls, &self.data_dir).boxed()
     }
 
-    fn condition(&self, measure: bool) -> BoxFuture<'_, v1::NodeCondition> {
+    fn readiness_facts(&self, should_probe_disk: bool) -> BoxFuture<'_, v1::NodeCondition> {
         async move {
-            if measure {
+            if should_probe_disk {
                 self.measure_disk().await;
             }
-            let bound = u64::try_from(self.metrics.memory_bound_bytes.get()).ok();
+            let memory_bound_bytes = u64::try_from(self.metrics.memory_bound_bytes.get()).ok();
             v1::NodeCondition {
                 disk_syncs: self.disk_syncs.summary(),
-                open_files: process::open_files(),
+                open_files: process::open_file_count(),
                 most_open_files: process::max_open_files(),
-                memory_bound_bytes: bound.filter(|bytes| *bytes > 0),
-                memory_bytes: machine_memory::available(),
-                certificates: self.tls.certificates(),
+                memory_bound_bytes: memory_bound_bytes.filter(|bytes| *bytes > 0),
+                memory_bytes: machine_memory::available_bytes(),
+                certificates: self.tls.certificate_expiries(),
                 ..v1::NodeCondition::default()
             }
         }
@@ -96,16 +96,16 @@ impl NodeInfo for LocalNodeInfo {
     }
 
     fn recent_warnings(&self, limit: usize) -> Vec<v1::LogLine> {
-        recent_warnings::last(limit)
+        recent_warnings::latest_lines(limit)
     }
 
     fn disk_usage(&self) -> io::Result<DiskUsage> {
         let stats = statvfs(&self.data_dir)?;
-        let block = stats.fragment_size();
+        let block_bytes = stats.fragment_size();
         Ok(DiskUsage {
-            size: stats.blocks().saturating_mul(block),
-            free: stats.blocks_available().saturating_mul(block),
-            index: disk_usage(&self.index_dir)?,
+            capacity_bytes: stats.blocks().saturating_mul(block_bytes),
+            free_bytes: stats.blocks_available().saturating_mul(block_bytes),
+            index_bytes: disk_usage(&self.index_dir)?,
         })
     }
 

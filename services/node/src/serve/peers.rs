@@ -40,20 +40,20 @@ const BASE_PEER_STREAMS: usize = 1024;
 pub(super) fn serve(
     listener: TcpListener,
     node: &Node,
-    groups: RaftRouter,
+    raft_router: RaftRouter,
     services: &LateServices,
     close: CancellationToken,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
-    let links = PeerServer::new(
+    let link_server = PeerServer::new(
         node.local_node.clone(),
-        services.host.clone(),
-        node.vetting.clone(),
-        node.durable_board.clone(),
+        services.shard_host.clone(),
+        node.peer_validator.clone(),
+        node.durable_marks.clone(),
         Arc::new(node.region.clone()),
     );
-    let limit = fd_limit::peer_connections(node.config.limits.connections);
+    let max_connections = fd_limit::max_peer_connections(node.config.limits.connections);
     let incoming =
-        limit_connections(accept_with_retry(listener, "peer"), "peer", limit, node.tls.peer.clone())
+        limit_connections(accept_with_retry(listener, "peer"), "peer", max_connections, node.tls.peer.clone())
             .map(|(stream, _)| Ok::<_, std::io::Error>(PeerStream::new(stream)));
     tokio::spawn(
         Server::builder()
@@ -63,14 +63,14 @@ pub(super) fn serve(
             .http2_keepalive_interval(Some(Duration::from_secs(5)))
             .http2_keepalive_timeout(Some(Duration::from_secs(10)))
             .max_concurrent_streams(max_peer_streams(&node.config))
-            .add_service(groups.into_service())
+            .add_service(raft_router.into_service())
             .add_service(RegionServer::new(node.region.clone()).into_service())
             .add_service(ReadServer::new(services.admin.clone()).into_service())
             .add_service(NodeProxy::for_peers(services.admin.clone()))
-            .add_service(AddressServer::new(services.admin.clone(), node.vetting.clone()).into_service())
-            .add_service(OverviewServer::new(services.admin.clone(), node.vetting.clone()).into_service())
+            .add_service(AddressServer::new(services.admin.clone(), node.peer_validator.clone()).into_service())
+            .add_service(OverviewServer::new(services.admin.clone(), node.peer_validator.clone()).into_service())
             .add_service(
-                PeerServiceServer::new(links)
+                PeerServiceServer::new(link_server)
                     .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
                     .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES),
             )

@@ -16,8 +16,8 @@ use meridian_metadata::{
 use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
     BootstrapError, CatalogShards, ClusterPlan, Founder, RegionAgent, RegionConfig, announce_cluster,
-    join_cluster, join_region, peer_validator, reconcile_catalog_members, reconcile_nodes,
-    report_feature_level, run_auto_restore, until_excluded,
+    join_cluster, join_region, build_peer_validator, reconcile_catalog_members, reconcile_nodes,
+    report_feature_level, run_auto_restore, wait_until_excluded,
 };
 use meridian_types::{Clock, Origin};
 use tokio::task::JoinSet;
@@ -56,20 +56,20 @@ impl RaftGroups {
     ) -> Result<(Self, Node, RegionAgent), ServeError> {
         // A gRPC channel stays on the runtime that created it, so Raft must be the first to create channels from this
         // dialer.
-        let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
+        let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
         let on_fatal: FatalHandler = Arc::new(|message| fatal(message));
-        let group = CatalogGroup::start(
+        let catalog_group = CatalogGroup::start(
             catalog_config(&config, &local_node, data_dir),
             link_dialer.clone(),
             on_fatal.clone(),
         )
         .await?;
-        let catalog = group.handle();
+        let catalog = catalog_group.handle();
         // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
-        let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
+        let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
         // Client reads and greetings use a third dialer, so that they delay neither Raft group.
         let read_dialer =
-            PeerDialer::with_timeout(&config, &local_node, tls.outbound(), READ_CONNECT_TIMEOUT);
+            PeerDialer::with_timeout(&config, &local_node, tls.outbound_tls(), READ_CONNECT_TIMEOUT);
         let home = local_origin(&config, &catalog.state());
         local_node.incarnation = home.incarnation;
         let placement_config = placement_config(&config, &local_node, data_dir);
@@ -78,26 +78,26 @@ impl RaftGroups {
                 Ok(placement) => placement,
                 Err(error) => {
                     // Close the catalog first, because RocksDB aborts a process that exits with its files open.
-                    group.close().await;
+                    catalog_group.close().await;
                     return Err(error.into());
                 }
             };
-        let durable_board = Arc::new(DurableMarks::default());
-        let vetting = peer_validator(catalog.clone(), config.cluster.allow_founding);
+        let durable_marks = Arc::new(DurableMarks::default());
+        let peer_validator = build_peer_validator(catalog.clone(), config.cluster.allow_founding);
         let (region, agent) = RegionAgent::new(
             local_node.clone(),
             RegionConfig {
                 heartbeat_interval: config.placement.heartbeat.into(),
                 dead_after: config.placement.dead_after.into(),
-                grace: config.placement.grace.into(),
-                replication_bytes: config.limits.replication_bytes.0,
+                replica_rebuild_delay: config.placement.grace.into(),
+                max_queued_replication_bytes: config.limits.replication_bytes.0,
                 kafka_address: config.kafka_address().map(String::from),
             },
             placement.handle(),
             placement_dialer.clone(),
-            vetting.clone(),
-            durable_board.clone(),
-            Arc::new(CatalogShards { catalog: catalog.clone(), home }),
+            peer_validator.clone(),
+            durable_marks.clone(),
+            Arc::new(CatalogShards { catalog: catalog.clone(), local_origin: home }),
         );
         let mut tasks = JoinSet::new();
         for dialer in [&link_dialer, &placement_dialer, &read_dialer] {
@@ -108,13 +108,13 @@ impl RaftGroups {
         let node = Node {
             config,
             local_node,
-            home,
+            local_origin: home,
             clock,
             started_at,
             catalog,
             region,
-            vetting,
-            durable_board,
+            peer_validator,
+            durable_marks,
             link_dialer,
             read_dialer,
             tls,
@@ -122,11 +122,11 @@ impl RaftGroups {
             disk_syncs: Arc::default(),
             traces: None,
         };
-        Ok((Self { catalog: group, placement, tasks }, node, agent))
+        Ok((Self { catalog: catalog_group, placement, tasks }, node, agent))
     }
 
     /// The gRPC servers for both groups' Raft traffic.
-    pub fn servers(&self) -> RaftRouter {
+    pub fn raft_router(&self) -> RaftRouter {
         RaftRouter::new(self.catalog.server(), Some(self.placement.server()))
     }
 
@@ -148,7 +148,7 @@ impl RaftGroups {
             clock.clone(),
         ));
         let plan = cluster_plan(&node.config);
-        let report = |reason: String| wait_reason.set(Some(reason));
+        let report_wait_reason = |reason: String| wait_reason.set(Some(reason));
         join_cluster(
             &plan,
             &node.local_node,
@@ -156,7 +156,7 @@ impl RaftGroups {
             &placement,
             &greeting_channels(node),
             &**clock,
-            report,
+            report_wait_reason,
         )
         .await?;
         if !node.config.is_founder() {
@@ -186,7 +186,7 @@ impl RaftGroups {
 
 /// Waits until this node is removed, or discovers an earlier bootstrap of its cluster.
 pub(super) async fn wait_for_exclusion(node: &Node) -> BootstrapError {
-    until_excluded(&node.local_node, &node.catalog, &greeting_channels(node)).await
+    wait_until_excluded(&node.local_node, &node.catalog, &greeting_channels(node)).await
 }
 
 fn greeting_channels(node: &Node) -> Arc<dyn PeerChannels> {
@@ -219,9 +219,9 @@ fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &D
 /// The origin under which this process writes: its region's incarnation at startup. A new incarnation requires a
 /// restart.
 fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
-    let from_catalog = state.region_by_name(&config.node.region).map(|region| region.origin());
-    let first = || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
-    from_catalog.or_else(first).unwrap_or_default()
+    let catalog_origin = state.region_by_name(&config.node.region).map(|region| region.origin());
+    let first_incarnation = || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
+    catalog_origin.or_else(first_incarnation).unwrap_or_default()
 }
 
 fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
@@ -234,29 +234,29 @@ fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
             client_address: node.client.clone(),
         })
     };
-    let min = config.raft.election_min;
+    let election_min = config.raft.election_min;
     ClusterPlan {
         regions: regions
-            .map(|region| RegionRow::first(region.id, region.name.clone(), region.shards))
+            .map(|region| RegionRow::first_incarnation(region.id, region.name.clone(), region.shards))
             .collect(),
         founders: config.cluster.nodes.iter().filter_map(founder).collect(),
         allow_founding: config.cluster.allow_founding,
         founding_delay: config.cluster.founding_delay.into(),
-        replication: config.placement.replication,
+        replication_factor: config.placement.replication,
         local_addresses: config.advertised_addresses(),
         admission_command: format!("meridian node add --config {}", config.file.display()),
-        check_round_trip: Box::new(move |round_trip| check_round_trip(min, round_trip)),
+        check_round_trip: Box::new(move |round_trip| check_round_trip(election_min, round_trip)),
     }
 }
 
-fn check_round_trip(min: Span, round_trip: Duration) -> Result<(), String> {
-    let required = RaftSection::min_election_timeout(round_trip);
-    if required <= min {
+fn check_round_trip(election_min: Span, round_trip: Duration) -> Result<(), String> {
+    let required_timeout = RaftSection::min_election_timeout(round_trip);
+    if required_timeout <= election_min {
         return Ok(());
     }
     Err(format!(
-        "{} away (round trip), too far to bootstrap the catalog with raft.election_min = {min}. On every \
-         node, set raft.election_min to at least {required}, and raft.election_max to twice that value",
+        "{} away (round trip), too far to bootstrap the catalog with raft.election_min = {election_min}. On every \
+         node, set raft.election_min to at least {required_timeout}, and raft.election_max to twice that value",
         Span::whole_millis(round_trip)
     ))
 }

@@ -45,9 +45,9 @@ const HEALTH_SERVICE_NAMES: [&str; 12] = [
 ];
 
 /// The gRPC health service.
-pub struct Health(HealthReporter);
+pub struct HealthService(HealthReporter);
 
-impl Health {
+impl HealthService {
     /// Sets the status of all services.
     pub async fn set_serving(&self, is_serving: bool) {
         let status = if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
@@ -61,9 +61,9 @@ impl Health {
 ///
 /// # Errors
 /// Fails if the embedded descriptors cannot be decoded, which indicates a broken build.
-pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection::server::Error> {
+pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), tonic_reflection::server::Error> {
     let (health, health_service) = tonic_health::server::health_reporter();
-    let health = Health(health);
+    let health = HealthService(health);
     health.set_serving(false).await;
     let reflection = || {
         tonic_reflection::server::Builder::configure()
@@ -75,31 +75,31 @@ pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection:
             .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET)
     };
     let gateway = admin.gateway();
-    let round_robin = Arc::<AtomicU32>::default();
+    let round_robin_counter = Arc::<AtomicU32>::default();
     let events = AuthService::new(gateway, move |gateway| {
-        EventServiceServer::new(EventApi::new(gateway, round_robin.clone()))
+        EventServiceServer::new(EventApi::new(gateway, round_robin_counter.clone()))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(2 * MAX_MESSAGE_BYTES)
     });
-    let (manager, billing) = (admin.groups(), admin.billing());
-    let groups = authenticated(gateway, manager, |manager, call| {
-        GroupServiceServer::new(GroupApi(manager.with_gateway(call)))
+    let (group_manager, billing) = (admin.groups(), admin.billing());
+    let groups = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
+        GroupServiceServer::new(GroupApi(group_manager.with_gateway(caller_gateway)))
     });
-    let queues = authenticated(gateway, manager, |manager, call| {
-        QueueServiceServer::new(QueueApi(manager.with_gateway(call)))
+    let queues = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
+        QueueServiceServer::new(QueueApi(group_manager.with_gateway(caller_gateway)))
     });
-    let billing = authenticated(gateway, billing, |billing, call| {
-        BillingServiceServer::new(BillingApi(billing.with_gateway(call)))
+    let billing = wrap_with_auth(gateway, billing, |billing, caller_gateway| {
+        BillingServiceServer::new(BillingApi(billing.with_gateway(caller_gateway)))
     });
-    let streams = authenticated(gateway, admin, |admin, call| {
-        StreamServiceServer::new(StreamApi(admin.with_gateway(call)))
+    let streams = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        StreamServiceServer::new(StreamApi(admin.with_gateway(caller_gateway)))
     });
-    let backups = authenticated(gateway, admin, |admin, call| {
-        BackupServiceServer::new(BackupApi(admin.with_gateway(call)))
+    let backups = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        BackupServiceServer::new(BackupApi(admin.with_gateway(caller_gateway)))
     });
     let cluster =
-        authenticated(gateway, admin, |admin, call| NodeProxy::for_clients(admin.with_gateway(call)));
-    let access = AuthService::new(gateway, |call| AccessServiceServer::new(AccessApi(call)));
+        wrap_with_auth(gateway, admin, |admin, caller_gateway| NodeProxy::for_clients(admin.with_gateway(caller_gateway)));
+    let access = AuthService::new(gateway, |caller_gateway| AccessServiceServer::new(AccessApi(caller_gateway)));
     let routes = Routes::new(health_service)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
@@ -115,11 +115,11 @@ pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection:
 }
 
 /// Authenticates each call, and serves it with a server that `build` creates from `state` and the caller's gateway.
-fn authenticated<T: Clone, S>(
+fn wrap_with_auth<T: Clone, S>(
     gateway: &Gateway,
     state: &T,
     build: fn(&T, Gateway) -> S,
 ) -> AuthService<impl Fn(Gateway) -> S + Clone + use<T, S>> {
     let state = state.clone();
-    AuthService::new(gateway, move |call| build(&state, call))
+    AuthService::new(gateway, move |caller_gateway| build(&state, caller_gateway))
 }

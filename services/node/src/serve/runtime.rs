@@ -11,14 +11,14 @@ use crate::data_dir::DataDir;
 
 /// How long a stopping node waits for blocking tasks and threads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const VOLUME_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs `run_node` on a new runtime with `workers` threads (0 means one per CPU), then drops all its tasks and releases
 /// the data directory. Blocks the calling thread.
 pub(super) fn run(
     workers: usize,
     data_dir: DataDir,
-    node: impl AsyncFnOnce(&DataDir) -> Result<(), ServeError>,
+    run_node: impl AsyncFnOnce(&DataDir) -> Result<(), ServeError>,
 ) -> Result<(), ServeError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if workers > 0 {
@@ -26,7 +26,7 @@ pub(super) fn run(
     }
     let runtime = builder.enable_all().thread_name("meridian").build();
     let runtime = runtime.map_err(|source| ServeError::System { context: "cannot start threads", source })?;
-    let outcome = runtime.block_on(node(&data_dir));
+    let outcome = runtime.block_on(run_node(&data_dir));
 
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -38,7 +38,7 @@ pub(super) fn run(
             );
             break;
         }
-        std::thread::sleep(RELEASE_POLL_INTERVAL);
+        std::thread::sleep(VOLUME_RELEASE_POLL_INTERVAL);
     }
     outcome
 }

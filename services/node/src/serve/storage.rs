@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{RetentionPolicy as CatalogRetention, StreamRow};
-use meridian_region::{BootstrapError, GapRecorder, mirrored_by_all};
+use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
     CleanerConfig, CleanupReport, EarlyDrop, GroupPlacement, HostConfig, LaneRetention, RetentionLookup,
     ShardHost,
@@ -32,7 +32,7 @@ use crate::fatal::fatal;
 
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {
-    pub host: Arc<ShardHost>,
+    pub shard_host: Arc<ShardHost>,
     writer: WriterHandle,
     writer_thread: std::thread::JoinHandle<()>,
     tasks: JoinSet<()>,
@@ -53,19 +53,19 @@ impl Storage {
             ))
         })?;
         let limits = &node.config.limits;
-        let memory = limits.index_memory_bytes.0 as usize;
-        let rocks = RocksConfig {
-            block_cache_bytes: memory / 2,
-            memtable_bytes: memory / 2,
+        let index_memory_bytes = limits.index_memory_bytes.0 as usize;
+        let rocks_config = RocksConfig {
+            block_cache_bytes: index_memory_bytes / 2,
+            memtable_bytes: index_memory_bytes / 2,
             ..RocksConfig::default()
         };
-        let index = Arc::new(Index::open(Arc::new(RocksKeyValue::open(&data_dir.layout.index, &rocks)?))?);
+        let index = Arc::new(Index::open(Arc::new(RocksKeyValue::open(&data_dir.layout.index, &rocks_config)?))?);
         let (mut volume, recovered) = open_volume(&node.config, data_dir, &index)?;
         let (metrics, disk_syncs) = (node.metrics.clone(), node.disk_syncs.clone());
         volume.set_round_observer(move |round| {
-            metrics.volume_round_seconds.observe(round.total.as_secs_f64());
-            metrics.volume_sync_seconds.observe(round.sync.as_secs_f64());
-            disk_syncs.record(round.sync);
+            metrics.volume_round_seconds.observe(round.total_time.as_secs_f64());
+            metrics.volume_sync_seconds.observe(round.sync_time.as_secs_f64());
+            disk_syncs.record(round.sync_time);
         });
         log_recovery(&recovered);
         let reader: VolumeReader = volume.reader();
@@ -78,19 +78,19 @@ impl Storage {
         spawn_inline_writer(&writer);
 
         let catalog = node.catalog.clone();
-        let partitions = move |stream| {
+        let partition_count = move |stream| {
             catalog.state().stream(stream).map_or(0, |row: &Arc<StreamRow>| row.settings.partitions)
         };
-        let host = ShardHost::open(
+        let shard_host = ShardHost::open(
             HostConfig {
                 local_node: node.local_node.node,
-                boot: node.local_node.boot,
-                local_origin: node.home,
-                shards: region.shards,
-                tail_bytes: limits.tail_bytes.0 as usize,
+                boot: node.local_node.boot_count,
+                local_origin: node.local_origin,
+                shard_count: region.shard_count,
+                tail_cache_bytes: limits.tail_bytes.0 as usize,
                 producer_cache_size: 10_000,
                 flush_interval: Duration::from_secs(5),
-                mark_delay: Duration::from_millis(250),
+                applied_mark_delay: Duration::from_millis(250),
             },
             index,
             reader,
@@ -98,19 +98,19 @@ impl Storage {
             node.clock.clone(),
             Arc::new(GroupPlacement),
             node.region.peers(),
-            Arc::new(partitions),
+            Arc::new(partition_count),
             recovered,
             Arc::new(|message| fatal(&message)),
             node.traces.clone(),
         )
         .inspect_err(|_| writer.shutdown())?;
-        let host = Arc::new(host);
-        let mirrored_by_all = mirrored_by_all(node.home, node.catalog.clone(), node.durable_board.clone());
-        host.reader().holds().set_policy(mirrored_by_all.clone(), node.config.storage.held_for_regions.get());
+        let shard_host = Arc::new(shard_host);
+        let mirrored_by_all = mirrored_seq_lookup(node.local_origin, node.catalog.clone(), node.durable_marks.clone());
+        shard_host.reader().retention_holds().set_policy(mirrored_by_all.clone(), node.config.storage.held_for_regions.get());
         let mut tasks = JoinSet::new();
         tasks.spawn({
-            let host = host.clone();
-            async move { host.run_index_flusher().await }
+            let shard_host = shard_host.clone();
+            async move { shard_host.run_index_flusher().await }
         });
         tasks.spawn({
             let storage = &node.config.storage;
@@ -119,57 +119,57 @@ impl Storage {
                 max_dead_age: storage.dropped_leaves_within.get(),
                 ..CleanerConfig::default()
             };
-            let (host, metrics) = (host.clone(), node.metrics.clone());
-            let (catalog, home) = (node.catalog.clone(), node.home.region);
+            let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
+            let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
             let retention: RetentionLookup = Arc::new(move |stream| {
-                let CatalogRetention { max_age, max_bytes, trimmed: trimmed_to, deleted } =
-                    catalog.state().retention_policy(stream, home);
-                Some(LaneRetention { max_age, retained_bytes: max_bytes, trimmed_to, is_deleted: deleted })
+                let CatalogRetention { max_age, max_bytes_per_lane, trim_cursor: trimmed_to, deleted } =
+                    catalog.state().retention_policy(stream, local_region);
+                Some(LaneRetention { max_age, retained_bytes: max_bytes_per_lane, trimmed_to, is_deleted: deleted })
             });
             let when_full = match storage.when_full {
                 WhenFull::Refuse => meridian_shard::DiskFullPolicy::Reject,
                 WhenFull::DropOldest => meridian_shard::DiskFullPolicy::DropOldest(mirrored_by_all),
             };
-            let missed =
+            let gap_recorder =
                 Arc::new(GapRecorder::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
-            let on_dropped = move |dropped: CleanupReport| {
-                metrics.dropped_events.inc_by(dropped.events);
-                metrics.dropped_early_events.inc_by(dropped.early_drops.iter().map(EarlyDrop::events).sum());
-                metrics.dropped_bytes.inc_by(dropped.bytes);
-                metrics.settled_files.inc_by(dropped.compacted_files);
-                if !dropped.early_drops.is_empty() {
-                    let missed = missed.clone();
-                    tokio::spawn(async move { missed.record_early_drops(dropped.early_drops).await });
+            let on_dropped = move |cleanup_report: CleanupReport| {
+                metrics.dropped_events.inc_by(cleanup_report.deleted_events);
+                metrics.dropped_early_events.inc_by(cleanup_report.early_drops.iter().map(EarlyDrop::events).sum());
+                metrics.dropped_bytes.inc_by(cleanup_report.deleted_bytes);
+                metrics.settled_files.inc_by(cleanup_report.compacted_files);
+                if !cleanup_report.early_drops.is_empty() {
+                    let gap_recorder = gap_recorder.clone();
+                    tokio::spawn(async move { gap_recorder.record_early_drops(cleanup_report.early_drops).await });
                 }
             };
-            async move { host.run_cleaner(config, retention, when_full, on_dropped).await }
+            async move { shard_host.run_cleaner(config, retention, when_full, on_dropped).await }
         });
         tasks.spawn({
-            let (host, catalog) = (host.clone(), node.catalog.clone());
+            let (shard_host, catalog) = (shard_host.clone(), node.catalog.clone());
             async move {
                 // Apply trims promptly so that readers stop seeing trimmed events. Also apply them at startup, because
                 // a rebuilt index contains those events again.
-                let (mut changed, mut previous) = (catalog.watch_applied(), catalog.state());
-                host.trigger_cleanup();
-                while changed.changed().await.is_ok() {
+                let (mut catalog_changes, mut previous_state) = (catalog.watch_applied(), catalog.state());
+                shard_host.trigger_cleanup();
+                while catalog_changes.changed().await.is_ok() {
                     let state = catalog.state();
-                    if !state.has_same_trims(&previous) {
-                        host.trigger_cleanup();
+                    if !state.has_same_trims(&previous_state) {
+                        shard_host.trigger_cleanup();
                     }
-                    previous = state;
+                    previous_state = state;
                 }
             }
         });
-        Ok(Self { host, writer, writer_thread, tasks })
+        Ok(Self { shard_host, writer, writer_thread, tasks })
     }
 
     /// Stops the shards and waits until all their writes are on disk.
     pub async fn close(mut self) {
         self.tasks.abort_all();
-        self.host.close().await;
+        self.shard_host.close().await;
         self.writer.shutdown();
-        let joined = tokio::task::spawn_blocking(move || self.writer_thread.join()).await;
-        if !matches!(joined, Ok(Ok(()))) {
+        let join_result = tokio::task::spawn_blocking(move || self.writer_thread.join()).await;
+        if !matches!(join_result, Ok(Ok(()))) {
             tracing::warn!("the volume writer did not shut down cleanly");
         }
     }
@@ -187,9 +187,9 @@ fn open_volume(
         spare_files: storage.stock,
         ..VolumeConfig::default()
     };
-    let applied: BTreeMap<ShardId, Seq> =
-        index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let applied_seq = |shard: ShardId| applied.get(&shard).copied().unwrap_or(Seq::ZERO);
+    let applied_seqs: BTreeMap<ShardId, Seq> =
+        index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+    let applied_seq = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
     let replay_point = ReplayPoint::load(index)?;
     Ok(Volume::open_at(data_dir.disk.clone(), volume_config, replay_point.as_ref(), &applied_seq)?)
 }
@@ -198,7 +198,7 @@ fn log_recovery(recovered: &Recovered) {
     let replayed: usize = recovered.shards.values().map(|shard| shard.frames.len()).sum();
     tracing::info!(
         files_passed = recovered.files_skipped,
-        rounds = recovered.rounds,
+        rounds = recovered.intact_rounds,
         shards = recovered.shards.len(),
         replayed,
         "recovered"

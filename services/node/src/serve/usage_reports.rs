@@ -11,11 +11,11 @@
 use std::io;
 use std::path::Path;
 
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 
 const FILE: &str = "usage-reports";
-const MAGIC: &[u8] = b"MERUSAGE";
-const VERSION: u32 = 1;
+const FILE_MAGIC: &[u8] = b"MERUSAGE";
+const FORMAT_VERSION: u32 = 1;
 
 /// Returns the saved reports, which are empty if there is no file.
 pub(super) fn load(dir: &Path) -> io::Result<Vec<u8>> {
@@ -24,11 +24,11 @@ pub(super) fn load(dir: &Path) -> io::Result<Vec<u8>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read?,
     };
-    let header = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<4>);
+    let header = bytes.strip_prefix(FILE_MAGIC).and_then(<[u8]>::split_first_chunk::<4>);
     let reason = match header.map(|(version, reports)| (u32::from_le_bytes(*version), reports)) {
-        Some((VERSION, reports)) => return Ok(reports.to_vec()),
+        Some((FORMAT_VERSION, reports)) => return Ok(reports.to_vec()),
         Some((version, _)) => {
-            format!("has format {version}, but this release supports format {VERSION}; upgrade this node")
+            format!("has format {version}, but this release supports format {FORMAT_VERSION}; upgrade this node")
         }
         None => "is damaged; delete the file".to_owned(),
     };
@@ -37,12 +37,12 @@ pub(super) fn load(dir: &Path) -> io::Result<Vec<u8>> {
 
 /// Replaces the saved reports, or deletes the file if `reports` is empty.
 pub(super) fn save(dir: &Path, reports: &[u8]) -> io::Result<()> {
-    let (path, previous) = (dir.join(FILE), load(dir)?);
+    let (path, previous_reports) = (dir.join(FILE), load(dir)?);
     if reports.is_empty() {
-        return if previous.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
+        return if previous_reports.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
     }
-    let bytes = [MAGIC, &VERSION.to_le_bytes()[..], reports].concat();
-    replace(&path, &bytes[..], Readers::Owner)
+    let bytes = [FILE_MAGIC, &FORMAT_VERSION.to_le_bytes()[..], reports].concat();
+    replace(&path, &bytes[..], ReadAccess::Owner)
 }
 
 #[cfg(test)]
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_file() {
+    fn writes_expected_bytes_and_deletes_empty_file() {
         let (dir, reports) = (TempDir::new().unwrap(), b"\x03\0\0\0one");
         let (dir, file) = (dir.path(), dir.path().join("usage-reports"));
         save(dir, reports).unwrap();

@@ -27,7 +27,7 @@ use crate::config::NodeConfig;
 
 /// A joining node starts rejecting clients after this delay plus `cluster.founding_delay`, which is longer than a
 /// normal start.
-const REJECT_DELAY: Duration = Duration::from_secs(3);
+const CLIENT_REJECT_DELAY: Duration = Duration::from_secs(3);
 
 /// The reason that the node is still waiting to join, if it is. Clones share the value.
 #[derive(Clone, Default)]
@@ -50,21 +50,21 @@ impl WaitReason {
         tls: ServerTls,
         metrics: Arc<Metrics>,
     ) -> Infallible {
-        tokio::time::sleep(config.cluster.founding_delay.get() + REJECT_DELAY).await;
-        match duplicate(listener) {
+        tokio::time::sleep(config.cluster.founding_delay.get() + CLIENT_REJECT_DELAY).await;
+        match clone_listener(listener) {
             Ok(listener) => {
                 let slots = ConnectionSlots::new(config.limits.connections);
                 let incoming = accept(listener, "client", slots, metrics);
-                let max_age = config.tls.connection_age.into();
-                let http = HttpLimits {
-                    window_bytes: 128 * 1024,
+                let max_connection_age = config.tls.connection_age.into();
+                let http_limits = HttpLimits {
+                    flow_window_bytes: 128 * 1024,
                     max_frame_bytes: 16 * 1024,
                     max_requests: 256,
-                    max_age,
+                    max_connection_age,
                 };
                 let service = NotReadyService { node: config.node.id, reason: self.clone() };
                 let kafka_port = config.listen.kafka.map(|address| address.port());
-                serve(incoming, tls, service, http, kafka_port, CancellationToken::new()).await;
+                serve(incoming, tls, service, http_limits, kafka_port, CancellationToken::new()).await;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot start reporting this node's startup status to clients")
@@ -74,7 +74,7 @@ impl WaitReason {
     }
 }
 
-fn duplicate(listener: &TcpListener) -> io::Result<TcpListener> {
+fn clone_listener(listener: &TcpListener) -> io::Result<TcpListener> {
     TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())
 }
 

@@ -19,14 +19,14 @@ use crate::config::{OtlpProtocol, TelemetrySection};
 ///
 /// # Errors
 /// The certificates cannot be read, or the settings are invalid.
-pub(super) fn exporter(
+pub(super) fn build_exporter(
     section: &TelemetrySection,
     address: &Uri,
     ca: Option<PathBuf>,
 ) -> Result<SpanExporter, String> {
     let timeout = section.timeout.get();
-    let dialer = dialer(address, ca, timeout)?;
-    let built = match section.protocol {
+    let dialer = build_dialer(address, ca, timeout)?;
+    let build_result = match section.protocol {
         OtlpProtocol::Grpc => {
             let headers = section.headers.iter().filter_map(|(name, value)| {
                 Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(&value.0).ok()?))
@@ -51,11 +51,11 @@ pub(super) fn exporter(
                 .build()
         }
     };
-    built.map_err(|error| error.to_string())
+    build_result.map_err(|error| error.to_string())
 }
 
 /// Builds the dialer for the collector, with TLS if its URL is `https://`.
-fn dialer(address: &Uri, ca: Option<PathBuf>, timeout: Duration) -> Result<HttpDialer, String> {
+fn build_dialer(address: &Uri, ca: Option<PathBuf>, timeout: Duration) -> Result<HttpDialer, String> {
     let files = TlsFiles { ca, ..TlsFiles::default() };
     let is_encrypted = address.scheme_str() == Some("https");
     let tls = is_encrypted.then(|| ClientTls::read(files)).transpose().map_err(|error| error.to_string())?;
@@ -72,25 +72,25 @@ mod tests {
     use super::*;
 
     /// The first bytes that a TLS collector receives, or `None` if the handshake fails.
-    async fn first_bytes_received(protocol: OtlpProtocol, trusted: bool) -> Option<String> {
+    async fn first_bytes_received(protocol: OtlpProtocol, trusts_server_ca: bool) -> Option<String> {
         let dir = tempfile::tempdir().unwrap();
         let hour = || Validity::lasting(Duration::from_secs(3600));
         let [(server_files, ca), (_, other_ca)] = ["own", "other"].map(|name| {
             let authority = Authority::new("test", hour()).unwrap();
             let subject = Subject::Server(vec!["127.0.0.1".to_owned()]);
             let ca = dir.path().join(name).with_extension("ca");
-            std::fs::write(&ca, authority.issued().certificate).unwrap();
+            std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
             (authority.issue(&subject, hour()).unwrap().write(dir.path(), name).unwrap(), ca)
         });
-        let ca = Some(if trusted { ca } else { other_ca });
+        let ca = Some(if trusts_server_ca { ca } else { other_ca });
         let server = ServerTls::read(Audience::Clients, server_files, false).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Some(format!("https://{}", listener.local_addr().unwrap()));
         let section = TelemetrySection { endpoint, protocol, ..TelemetrySection::default() };
-        let exporter = exporter(&section, &section.collector_url().unwrap(), ca).unwrap();
+        let exporter = build_exporter(&section, &section.collector_url().unwrap(), ca).unwrap();
         tokio::spawn(async move { exporter.export(Vec::new()).await });
-        let (stream, from) = listener.accept().await.unwrap();
-        let mut stream = server.accept(stream, from).await.ok()?;
+        let (stream, peer_address) = listener.accept().await.unwrap();
+        let mut stream = server.accept(stream, peer_address).await.ok()?;
         let mut bytes = [0; 14];
         stream.read_exact(&mut bytes).await.ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())

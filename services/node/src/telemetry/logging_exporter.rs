@@ -18,19 +18,19 @@ use super::losses::LossReporter;
 pub(super) struct LoggingExporter {
     exporter: Arc<SpanExporter>,
     runtime: Handle,
-    collector: String,
+    collector_url: String,
     losses: Mutex<LossReporter>,
 }
 
 impl LoggingExporter {
     /// Creates an exporter that uses the current tokio runtime.
-    pub fn new(exporter: SpanExporter, collector: String) -> Self {
+    pub fn new(exporter: SpanExporter, collector_url: String) -> Self {
         let (exporter, losses) = (Arc::new(exporter), Mutex::default());
-        Self { exporter, runtime: Handle::current(), collector, losses }
+        Self { exporter, runtime: Handle::current(), collector_url, losses }
     }
 
-    fn report(&self, spans: u64, result: &OTelSdkResult) {
-        let collector = &self.collector;
+    fn log_export_result(&self, span_count: u64, result: &OTelSdkResult) {
+        let collector = &self.collector_url;
         match result {
             Ok(()) => {
                 if let Some(lost) = self.losses.lock().record_recovery() {
@@ -38,7 +38,7 @@ impl LoggingExporter {
                 }
             }
             Err(error) => {
-                if let Some(lost) = self.losses.lock().record_loss(spans, Instant::now()) {
+                if let Some(lost) = self.losses.lock().record_loss(span_count, Instant::now()) {
                     tracing::warn!(%collector, lost, %error, "failed to export spans; spans are discarded until the collector accepts them again. \
                      Event delivery is not affected");
                 }
@@ -49,11 +49,11 @@ impl LoggingExporter {
 
 impl Exporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let (spans, exporter) = (batch.len() as u64, self.exporter.clone());
-        let sending = self.runtime.spawn(async move { exporter.export(batch).await });
-        let stopped = |_| Err(OTelSdkError::InternalFailure("the node has stopped".to_owned()));
-        let result = sending.await.unwrap_or_else(stopped);
-        self.report(spans, &result);
+        let (span_count, exporter) = (batch.len() as u64, self.exporter.clone());
+        let export_task = self.runtime.spawn(async move { exporter.export(batch).await });
+        let stopped_error = |_| Err(OTelSdkError::InternalFailure("the node has stopped".to_owned()));
+        let result = export_task.await.unwrap_or_else(stopped_error);
+        self.log_export_result(span_count, &result);
         result
     }
 

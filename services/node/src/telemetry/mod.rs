@@ -35,7 +35,7 @@ use self::spans::{LaneNames, MAX_SPAN_LINKS, build_span};
 use crate::config::{NodeConfig, TelemetrySection};
 
 /// How long a stopping node waits for the remaining spans to be exported.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Applies the `OTEL_…` environment variables to the configuration.
 pub fn apply_env_overrides(config: NodeConfig) -> NodeConfig {
@@ -51,9 +51,9 @@ pub fn apply_env_overrides(config: NodeConfig) -> NodeConfig {
 
 /// The node's tracing pipeline, or `None` if tracing is disabled.
 #[derive(Default)]
-pub struct Telemetry(Option<Pipeline>);
+pub struct Telemetry(Option<TracingPipeline>);
 
-struct Pipeline {
+struct TracingPipeline {
     queue: Arc<StepQueue>,
     thread: JoinHandle<()>,
     provider: SdkTracerProvider,
@@ -71,7 +71,7 @@ impl Telemetry {
         if !config.telemetry.traces {
             return Self::default();
         }
-        match Pipeline::start(config, local_node, catalog, metrics) {
+        match TracingPipeline::start(config, local_node, catalog, metrics) {
             Ok(pipeline) => Self(Some(pipeline)),
             Err(reason) => {
                 tracing::error!(reason, "tracing is disabled; fix [telemetry] and restart the node");
@@ -87,18 +87,18 @@ impl Telemetry {
 
     /// Exports the remaining spans, waiting at most [`SPAN_FLUSH_TIMEOUT`].
     pub async fn stop(self) {
-        let Some(Pipeline { queue, thread, provider }) = self.0 else { return };
+        let Some(TracingPipeline { queue, thread, provider }) = self.0 else { return };
         queue.close();
         let flush = tokio::task::spawn_blocking(move || {
             let _ = thread.join();
             // The exporter has already logged any failure.
-            let _ = provider.shutdown_with_timeout(FLUSH_TIMEOUT);
+            let _ = provider.shutdown_with_timeout(SPAN_FLUSH_TIMEOUT);
         });
-        let _ = tokio::time::timeout(FLUSH_TIMEOUT, flush).await;
+        let _ = tokio::time::timeout(SPAN_FLUSH_TIMEOUT, flush).await;
     }
 }
 
-impl Pipeline {
+impl TracingPipeline {
     fn start(
         config: &NodeConfig,
         local_node: &NodeIdentity,
@@ -108,16 +108,16 @@ impl Pipeline {
         let TelemetrySection { ca, .. } = &config.telemetry;
         let ca = ca.as_deref().map(|file| config.resolve_path(file));
         let address = config.telemetry.collector_url()?;
-        let exporter = collector::exporter(&config.telemetry, &address, ca)?;
+        let exporter = collector::build_exporter(&config.telemetry, &address, ca)?;
         let exporter = LoggingExporter::new(exporter, address.to_string());
         let provider = SdkTracerProvider::builder()
-            .with_resource(resource(local_node))
+            .with_resource(node_resource(local_node))
             // The producers have already made the sampling decision.
             .with_sampler(Sampler::AlwaysOn)
             .with_batch_exporter(exporter)
             .build();
         let (queue, steps) = StepQueue::new();
-        let observer = Observer {
+        let observer = BatchObserver {
             tracer: provider.tracer("meridian"),
             catalog: catalog.clone(),
             metrics: metrics.clone(),
@@ -130,8 +130,8 @@ impl Pipeline {
 }
 
 /// The node's resource attributes. OpenTelemetry's environment variables take precedence.
-fn resource(local_node: &NodeIdentity) -> Resource {
-    let from_env = Resource::builder().build();
+fn node_resource(local_node: &NodeIdentity) -> Resource {
+    let env_resource = Resource::builder().build();
     let defaults = [
         KeyValue::new("service.name", "meridian"),
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
@@ -140,7 +140,7 @@ fn resource(local_node: &NodeIdentity) -> Resource {
         KeyValue::new("meridian.node", i64::from(local_node.node.0)),
     ];
     let is_overridden = |defaults: &KeyValue| {
-        from_env.get_ref(&defaults.key).is_some_and(|value| !value.as_str().starts_with("unknown_service"))
+        env_resource.get_ref(&defaults.key).is_some_and(|value| !value.as_str().starts_with("unknown_service"))
     };
     Resource::builder()
         .with_attributes(defaults.into_iter().filter(|defaults| !is_overridden(defaults)))
@@ -148,13 +148,13 @@ fn resource(local_node: &NodeIdentity) -> Resource {
 }
 
 /// Inspects batches and creates spans for their sampled events.
-struct Observer {
+struct BatchObserver {
     tracer: SdkTracer,
     catalog: CatalogHandle,
     metrics: Arc<Metrics>,
 }
 
-impl Observer {
+impl BatchObserver {
     fn run(self, steps: StepReceiver) {
         steps.for_each(|step| self.observe(&step));
     }
@@ -193,8 +193,8 @@ impl Observer {
 /// batch's readers report them.
 fn sampled_events(step: &CompletedStep) -> Vec<SampledEvent> {
     let is_in_step = |index: u32, time| {
-        Offset(step.base.0.saturating_add(index.into())) >= step.from
-            && step.not_before.is_none_or(|first| time >= first)
+        Offset(step.base_offset.0.saturating_add(index.into())) >= step.from_offset
+            && step.not_before.is_none_or(|earliest_time| time >= earliest_time)
     };
     sampled(&step.batch, &Limits::STORED, MAX_SPAN_LINKS, is_in_step).unwrap_or_default()
 }

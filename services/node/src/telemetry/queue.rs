@@ -17,10 +17,10 @@ const MAX_QUEUED_STEPS: usize = 4096;
 /// The sending half of the queue of batches to inspect for sampled events.
 pub(super) struct StepQueue {
     /// `None` once the queue is closed.
-    steps: RwLock<Option<SyncSender<CompletedStep>>>,
+    sender: RwLock<Option<SyncSender<CompletedStep>>>,
     /// Total size of the queued batches.
-    bytes: AtomicUsize,
-    untraced: AtomicU64,
+    queued_bytes: AtomicUsize,
+    untraced_batches: AtomicU64,
 }
 
 /// The receiving half of a [`StepQueue`].
@@ -33,29 +33,29 @@ impl StepQueue {
     pub fn new() -> (Arc<Self>, StepReceiver) {
         let (sender, steps) = sync_channel(MAX_QUEUED_STEPS);
         let queue = Arc::new(Self {
-            steps: RwLock::new(Some(sender)),
-            bytes: AtomicUsize::new(0),
-            untraced: AtomicU64::new(0),
+            sender: RwLock::new(Some(sender)),
+            queued_bytes: AtomicUsize::new(0),
+            untraced_batches: AtomicU64::new(0),
         });
         (queue.clone(), StepReceiver { queue, steps })
     }
 
     /// Closes the queue to new batch steps. Those already queued are still processed.
     pub fn close(&self) {
-        *self.steps.write() = None;
+        *self.sender.write() = None;
     }
 }
 
 impl Traces for StepQueue {
     fn record(&self, step: CompletedStep) -> bool {
-        let steps = self.steps.read();
+        let steps = self.sender.read();
         let Some(steps) = &*steps else { return false };
         let bytes = step.batch.len();
-        let has_capacity = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= MAX_TRACE_QUEUE_BYTES;
+        let has_capacity = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= MAX_TRACE_QUEUE_BYTES;
         let is_queued = has_capacity && steps.try_send(step).is_ok();
         if !is_queued {
-            self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            self.untraced.fetch_add(1, Ordering::Relaxed);
+            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.untraced_batches.fetch_add(1, Ordering::Relaxed);
         }
         is_queued
     }
@@ -68,8 +68,8 @@ impl StepReceiver {
         for step in self.steps {
             let bytes = step.batch.len();
             handler(step);
-            self.queue.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            let untraced = self.queue.untraced.swap(0, Ordering::Relaxed);
+            self.queue.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            let untraced = self.queue.untraced_batches.swap(0, Ordering::Relaxed);
             if untraced > 0
                 && let Some(batches) = losses.record_loss(untraced, Instant::now())
             {
@@ -93,14 +93,14 @@ mod tests {
 
     use super::*;
 
-    fn step(bytes: usize) -> CompletedStep {
+    fn commit_step(bytes: usize) -> CompletedStep {
         CompletedStep {
             step: Step::Commit,
             lane: Lane::default(),
-            base: Offset(0),
-            events: 1,
+            base_offset: Offset(0),
+            event_count: 1,
             batch: Bytes::from(vec![0; bytes]),
-            from: Offset(0),
+            from_offset: Offset(0),
             not_before: None,
             started_at: SystemTime::UNIX_EPOCH,
             duration: Duration::ZERO,
@@ -111,17 +111,17 @@ mod tests {
     #[test]
     fn rejects_steps_when_full_without_blocking() {
         let (queue, steps) = StepQueue::new();
-        assert!(queue.record(step(MAX_TRACE_QUEUE_BYTES - 1)));
-        assert!(!queue.record(step(2)) && queue.record(step(1)), "by bytes");
+        assert!(queue.record(commit_step(MAX_TRACE_QUEUE_BYTES - 1)));
+        assert!(!queue.record(commit_step(2)) && queue.record(commit_step(1)), "by bytes");
         for _ in 2..MAX_QUEUED_STEPS {
-            assert!(queue.record(step(0)));
+            assert!(queue.record(commit_step(0)));
         }
-        assert!(!queue.record(step(0)), "and by number");
+        assert!(!queue.record(commit_step(0)), "and by number");
         queue.close();
-        assert!(!queue.record(step(0)));
-        let mut received = 0;
-        steps.for_each(|_| received += 1);
-        assert_eq!(received, MAX_QUEUED_STEPS);
-        assert_eq!(queue.bytes.load(Ordering::Relaxed), 0);
+        assert!(!queue.record(commit_step(0)));
+        let mut received_steps = 0;
+        steps.for_each(|_| received_steps += 1);
+        assert_eq!(received_steps, MAX_QUEUED_STEPS);
+        assert_eq!(queue.queued_bytes.load(Ordering::Relaxed), 0);
     }
 }

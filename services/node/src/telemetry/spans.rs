@@ -33,16 +33,16 @@ pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: 
         KeyValue::new("meridian.origin", names.origin),
     ];
     attributes.extend(operation_type.map(|kind| KeyValue::new("messaging.operation.type", kind)));
-    let id = |event: &SampledEvent| {
-        let offset = step.base.plus(event.index.into());
+    let message_id = |event: &SampledEvent| {
+        let offset = step.base_offset.plus(event.index.into());
         KeyValue::new("messaging.message.id", format!("{}/{offset}", step.lane))
     };
-    if step.events > 1 {
-        attributes.push(KeyValue::new("messaging.batch.message_count", i64::from(step.events)));
+    if step.event_count > 1 {
+        attributes.push(KeyValue::new("messaging.batch.message_count", i64::from(step.event_count)));
     } else {
-        attributes.extend(sampled.first().map(id));
+        attributes.extend(sampled.first().map(message_id));
     }
-    let links = sampled.iter().map(|event| Link::new(span_context(&event.context), vec![id(event)], 0));
+    let links = sampled.iter().map(|event| Link::new(span_context(&event.context), vec![message_id(event)], 0));
     SpanBuilder::from_name(format!("{operation} {}", names.stream))
         .with_kind(kind)
         .with_start_time(step.started_at)
@@ -69,18 +69,18 @@ mod tests {
 
     use super::*;
 
-    fn span(step: Step, events: u32, sampled: &[u32]) -> SpanBuilder {
+    fn test_span(step: Step, event_count: u32, sampled: &[u32]) -> SpanBuilder {
         let lane = Lane { partition: Partition(3), ..Lane::default() };
-        let (base, from) = (Offset(40), Offset(40));
+        let (base_offset, from_offset) = (Offset(40), Offset(40));
         let (started_at, duration) = (SystemTime::UNIX_EPOCH, Duration::ZERO);
         let batch = Bytes::new();
         let step = CompletedStep {
             step,
             lane,
-            base,
-            events,
+            base_offset,
+            event_count,
             batch,
-            from,
+            from_offset,
             not_before: None,
             started_at,
             duration,
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn span_has_messaging_attributes() {
-        let span = span(Step::Deliver, 5, &[1, 4]);
+        let span = test_span(Step::Deliver, 5, &[1, 4]);
         assert_eq!((&*span.name, span.span_kind), ("deliver orders", Some(SpanKind::Server)));
         let attributes = span.attributes.unwrap();
         for (name, value) in [
@@ -122,8 +122,8 @@ mod tests {
 
     #[test]
     fn span_links_to_each_sampled_event() {
-        let links = span(Step::Commit, 5, &[1, 4]).links.unwrap();
-        let linked: Vec<_> = links
+        let links = test_span(Step::Commit, 5, &[1, 4]).links.unwrap();
+        let linked_ids: Vec<_> = links
             .iter()
             .map(|link| {
                 let context = &link.span_context;
@@ -134,14 +134,14 @@ mod tests {
             .collect();
         let lane = Lane { partition: Partition(3), ..Lane::default() };
         assert_eq!(
-            linked,
+            linked_ids,
             [(format!("{:016x}", 2), format!("{lane}/41")), (format!("{:016x}", 5), format!("{lane}/44"))]
         );
     }
 
     #[test]
     fn single_event_span_has_message_id() {
-        let attributes = span(Step::Mirror, 1, &[0]).attributes.unwrap();
+        let attributes = test_span(Step::Mirror, 1, &[0]).attributes.unwrap();
         assert!(attribute(&attributes, "messaging.message.id").unwrap().ends_with("/40"));
         assert_eq!(attribute(&attributes, "messaging.batch.message_count"), None);
         assert_eq!(attribute(&attributes, "messaging.operation.type"), None);

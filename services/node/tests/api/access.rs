@@ -8,7 +8,7 @@ use meridian_node::owner_key;
 use meridian_sdk::{Admin, Client, ClientOptions, PublisherOptions, SdkError, read_api_key};
 use meridian_types::NodeId;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{ApiError, BoundedCodec, CLUSTER_KEY, NODE_KEY, Reason, v1};
+use meridian_wire::{ApiError, BoundedCodec, CLUSTER_METADATA_KEY, NODE_METADATA_KEY, Reason, v1};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -25,7 +25,7 @@ pub async fn start_with_auth() -> TestNode {
     TestNode::start_with(|config| config.auth.required = true).await
 }
 
-pub fn client(node: &TestNode, key: &str) -> Client {
+pub fn client_with_key(node: &TestNode, key: &str) -> Client {
     let endpoints = vec![format!("http://{}", node.config.listen.client)];
     Client::connect(endpoints, ClientOptions::default()).unwrap().with_api_key(&key.parse().unwrap())
 }
@@ -37,7 +37,7 @@ pub fn read_owner_key(node: &TestNode) -> String {
 
 /// An admin client authenticated as the cluster's owner.
 pub fn owner_admin(node: &TestNode) -> Admin {
-    client(node, &read_owner_key(node)).admin()
+    client_with_key(node, &read_owner_key(node)).admin()
 }
 
 pub fn grant(principal: &str, role: &str, resource: &str) -> v1::Grant {
@@ -45,7 +45,7 @@ pub fn grant(principal: &str, role: &str, resource: &str) -> v1::Grant {
 }
 
 /// Creates a service account with these (role, resource) grants, and returns its API key.
-pub async fn create_service(owner: &Admin, name: &str, roles: &[(&str, &str)]) -> String {
+pub async fn create_service_account(owner: &Admin, name: &str, roles: &[(&str, &str)]) -> String {
     let name = format!("service:{name}");
     assert!(owner.create_service_account(&name, "").await.unwrap());
     for (role, resource) in roles {
@@ -54,13 +54,13 @@ pub async fn create_service(owner: &Admin, name: &str, roles: &[(&str, &str)]) -
     owner.create_api_key(&name, 0).await.unwrap().secret
 }
 
-pub fn with_key<T>(message: T, key: &str) -> Request<T> {
+pub fn with_api_key<T>(message: T, key: &str) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("authorization", format!("Bearer {key}").parse().unwrap());
     request
 }
 
-pub fn with_partitions(partitions: u32) -> v1::StreamSettings {
+pub fn stream_settings(partitions: u32) -> v1::StreamSettings {
     v1::StreamSettings { partitions, ..v1::StreamSettings::default() }
 }
 
@@ -70,17 +70,17 @@ async fn call_empty(node: &TestNode, path: &'static str, key: Option<&str>) -> R
     grpc.ready().await.unwrap();
     let codec = BoundedCodec::<v1::WhoAmIRequest, v1::WhoAmIRequest>::default();
     let message = v1::WhoAmIRequest {};
-    let request = key.map_or_else(|| Request::new(message), |key| with_key(message, key));
+    let request = key.map_or_else(|| Request::new(message), |key| with_api_key(message, key));
     grpc.unary(request, http::uri::PathAndQuery::from_static(path), codec).await.map(|_| ())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_requires_key_and_cluster_calls_require_grant() {
     let node = start_with_auth().await;
-    let ungranted_key = create_service(&owner_admin(&node), "stranger", &[]).await;
-    let forged = ApiKey::new(KeyId(1), [1; 32]).reveal();
+    let ungranted_key = create_service_account(&owner_admin(&node), "stranger", &[]).await;
+    let forged_key = ApiKey::new(KeyId(1), [1; 32]).reveal();
     for spec in CALLS {
-        for key in [None, Some(forged.as_str())] {
+        for key in [None, Some(forged_key.as_str())] {
             let error = api_error(call_empty(&node, spec.path, key).await.expect_err(spec.path));
             assert_eq!(error.reason, Reason::Unauthenticated, "{}", spec.path);
         }
@@ -98,15 +98,15 @@ async fn principal_is_limited_to_its_grants() {
     let node = start_with_auth().await;
     let owner = owner_admin(&node);
     for stream in ["orders", "secrets"] {
-        owner.create_stream(stream, with_partitions(1)).await.unwrap();
+        owner.create_stream(stream, stream_settings(1)).await.unwrap();
     }
-    let key = create_service(&owner, "billing", &[("publisher", "default/orders")]).await;
-    let billing = client(&node, &key);
+    let key = create_service_account(&owner, "billing", &[("publisher", "default/orders")]).await;
+    let billing = client_with_key(&node, &key);
     let principal = billing.admin().who_am_i().await.unwrap();
     assert_eq!((principal.principal.as_str(), principal.grants.len()), ("service:billing", 1));
 
     let publish = async |stream: &str| {
-        let request = with_key(publish_request(stream, vec![value_event("x")]), &key);
+        let request = with_api_key(publish_request(stream, vec![value_event("x")]), &key);
         node.events().publish(request).await.map(|_| ()).map_err(api_error)
     };
     publish("orders").await.unwrap();
@@ -114,9 +114,9 @@ async fn principal_is_limited_to_its_grants() {
     let error = billing.publisher("secrets", PublisherOptions::default()).await.map(drop).unwrap_err();
     let suggested_grant = "`meridian grant create service:billing publisher default/secrets`";
     assert!(error.to_string().contains(suggested_grant), "{error}");
-    let denied = assert_reason(publish("secrets").await, Reason::PermissionDenied, "another stream");
-    let absent = assert_reason(publish("no-such").await, Reason::PermissionDenied, "one that is not there");
-    assert_eq!(denied.message.replace("secrets", "no-such"), absent.message, "both look alike");
+    let denied_error = assert_reason(publish("secrets").await, Reason::PermissionDenied, "another stream");
+    let missing_stream_error = assert_reason(publish("no-such").await, Reason::PermissionDenied, "one that is not there");
+    assert_eq!(denied_error.message.replace("secrets", "no-such"), missing_stream_error.message, "both look alike");
     let names =
         |rows: Vec<v1::Stream>| rows.into_iter().map(|row| row.name.unwrap().stream).collect::<Vec<_>>();
     assert_eq!(names(billing.admin().list_streams().await.unwrap()), ["orders"]);
@@ -133,7 +133,7 @@ async fn principal_is_limited_to_its_grants() {
 
     // The owner of a tenant has no permissions outside it.
     assert!(owner.create_tenant("shop").await.unwrap() && !owner.create_tenant("shop").await.unwrap());
-    let shop_owner = client(&node, &create_service(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
+    let shop_owner = client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
     assert!(shop_owner.create_grant(grant("service:billing", "viewer", "shop/*")).await.unwrap());
     assert!(shop_owner.create_grant(grant("service:billing", "viewer", "default/*")).await.is_err());
     assert_eq!(shop_owner.list_grants().await.unwrap().len(), 2);
@@ -149,7 +149,7 @@ pub async fn subscribe(
     stream: &str,
     key: Option<&str>,
 ) -> (mpsc::Sender<v1::SubscribeRequest>, Streaming<v1::SubscribeResponse>) {
-    let (requests, queued) = mpsc::channel(4);
+    let (requests, request_receiver) = mpsc::channel(4);
     let start = v1::SubscribeStart {
         stream: Some(stream_ref(stream)),
         credit_bytes: 1 << 30,
@@ -157,10 +157,10 @@ pub async fn subscribe(
     };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     requests.send(start).await.unwrap();
-    let queued = ReceiverStream::new(queued);
+    let request_receiver = ReceiverStream::new(request_receiver);
     let request = match key {
-        Some(key) => with_key(queued, key),
-        None => Request::new(queued),
+        Some(key) => with_api_key(request_receiver, key),
+        None => Request::new(request_receiver),
     };
     let mut responses = events(channel.clone()).subscribe(request).await.unwrap().into_inner();
     responses.message().await.unwrap().expect("it started");
@@ -168,7 +168,7 @@ pub async fn subscribe(
 }
 
 /// Drains a response stream and returns the reason of its final error.
-pub async fn final_reason<T>(mut responses: Streaming<T>) -> Reason {
+pub async fn final_error_reason<T>(mut responses: Streaming<T>) -> Reason {
     loop {
         match responses.message().await {
             Ok(Some(_)) => {}
@@ -183,14 +183,14 @@ async fn revocation_ends_idle_and_busy_streams() {
     let node = start_with_auth().await;
     let owner = owner_admin(&node);
     for stream in ["idle", "busy"] {
-        owner.create_stream(stream, with_partitions(1)).await.unwrap();
+        owner.create_stream(stream, stream_settings(1)).await.unwrap();
     }
-    let writer = create_service(&owner, "writer", &[("publisher", "default/busy")]).await;
-    let busy = tokio::spawn({
+    let writer_key = create_service_account(&owner, "writer", &[("publisher", "default/busy")]).await;
+    let publisher_task = tokio::spawn({
         let mut events = node.events();
         async move {
             loop {
-                let request = with_key(publish_request("busy", vec![value_event("x")]), &writer);
+                let request = with_api_key(publish_request("busy", vec![value_event("x")]), &writer_key);
                 events.publish(request).await.unwrap();
             }
         }
@@ -201,14 +201,14 @@ async fn revocation_ends_idle_and_busy_streams() {
         ("denied", Reason::PermissionDenied),
         ("deleted", Reason::Unauthenticated),
     ] {
-        let key = create_service(&owner, name, &[("developer", "default/*")]).await;
-        let (_idle, idle) = subscribe(&node.channel, "idle", Some(&key)).await;
-        let (_busy, reading) = subscribe(&node.channel, "busy", Some(&key)).await;
-        let (batches, queued) = mpsc::channel(4);
+        let key = create_service_account(&owner, name, &[("developer", "default/*")]).await;
+        let (_idle, idle_responses) = subscribe(&node.channel, "idle", Some(&key)).await;
+        let (_busy, busy_responses) = subscribe(&node.channel, "busy", Some(&key)).await;
+        let (batches, request_receiver) = mpsc::channel(4);
         batches.send(batch_request("idle", 0, batch_of(&["x"], None))).await.unwrap();
-        let request = with_key(ReceiverStream::new(queued), &key);
-        let mut publishing = node.events().publish_batches(request).await.unwrap().into_inner();
-        publishing.message().await.unwrap().expect("the batch is acknowledged");
+        let request = with_api_key(ReceiverStream::new(request_receiver), &key);
+        let mut publish_responses = node.events().publish_batches(request).await.unwrap().into_inner();
+        publish_responses.message().await.unwrap().expect("the batch is acknowledged");
 
         let principal = format!("service:{name}");
         let id = key.parse::<ApiKey>().unwrap().id().to_string();
@@ -219,20 +219,20 @@ async fn revocation_ends_idle_and_busy_streams() {
             _ => owner.delete_service_account(&principal).await.unwrap(),
         });
         let reasons =
-            async { tokio::join!(final_reason(idle), final_reason(reading), final_reason(publishing)) };
+            async { tokio::join!(final_error_reason(idle_responses), final_error_reason(busy_responses), final_error_reason(publish_responses)) };
         let reasons = tokio::time::timeout(TEST_TIMEOUT, reasons).await.expect("they end");
         assert_eq!(reasons, (expected, expected, expected), "{name}");
         assert!(start.elapsed() < REVOCATION_TIMEOUT, "{name}: {:?}", start.elapsed());
     }
-    assert!(!busy.is_finished(), "other clients are unaffected");
-    busy.abort();
+    assert!(!publisher_task.is_finished(), "other clients are unaffected");
+    publisher_task.abort();
 }
 
 /// Builds a request as another node would send it to node 2.
 fn peer_request<T>(message: T, cluster: &str) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(NODE_KEY, 2_u32.into());
-    request.metadata_mut().insert(CLUSTER_KEY, cluster.parse().unwrap());
+    request.metadata_mut().insert(NODE_METADATA_KEY, 2_u32.into());
+    request.metadata_mut().insert(CLUSTER_METADATA_KEY, cluster.parse().unwrap());
     request
 }
 
@@ -240,23 +240,23 @@ fn peer_request<T>(message: T, cluster: &str) -> Request<T> {
 async fn forwarded_calls_keep_caller_permissions() {
     let nodes = TestNode::start_regions(&["us", "eu"], |config| config.auth.required = true).await;
     let owner = owner_admin(&nodes[0]);
-    owner.create_stream("orders", with_partitions(1)).await.unwrap();
-    let key = create_service(&owner, "reader", &[("viewer", "default/orders")]).await;
+    owner.create_stream("orders", stream_settings(1)).await.unwrap();
+    let key = create_service_account(&owner, "reader", &[("viewer", "default/orders")]).await;
     for node in &nodes {
-        let reader = client(node, &key).admin();
-        for other in [1, 2] {
-            let remote = reader.at([NodeId(other)]);
-            assert_eq!(remote.topology().await.unwrap().node, other);
-            remote.list_lanes("orders").await.unwrap();
+        let reader = client_with_key(node, &key).admin();
+        for target_node in [1, 2] {
+            let remote_admin = reader.at([NodeId(target_node)]);
+            assert_eq!(remote_admin.topology().await.unwrap().node, target_node);
+            remote_admin.list_lanes("orders").await.unwrap();
             assert!(
-                remote
+                remote_admin
                     .list_lanes("secrets")
                     .await
                     .unwrap_err()
                     .to_string()
                     .contains("does not have permission view")
             );
-            assert!(remote.drain_node(NodeId(1), false).await.is_err());
+            assert!(remote_admin.drain_node(NodeId(1), false).await.is_err());
         }
     }
     // Nodes may make calls that need no permission on their own behalf, as they do before a region is restored.
@@ -271,10 +271,10 @@ async fn forwarded_calls_keep_caller_permissions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaces_lost_owner_key_while_running() {
     let node = start_with_auth().await;
-    let first = owner_admin(&node);
-    let id = first.who_am_i().await.unwrap().api_key_id;
+    let first_owner = owner_admin(&node);
+    let id = first_owner.who_am_i().await.unwrap().api_key_id;
     assert!(
-        first
+        first_owner
             .revoke_api_key(&id)
             .await
             .unwrap_err()
@@ -282,25 +282,25 @@ async fn replaces_lost_owner_key_while_running() {
             .contains("without an owner that has a valid API key")
     );
     owner_key::create(&node.config).unwrap();
-    let second = owner_admin(&node);
-    wait_until("the new key counts", async || second.who_am_i().await.is_ok()).await;
-    assert!(second.revoke_api_key(&id).await.unwrap());
-    assert!(first.who_am_i().await.is_err());
-    assert_eq!(second.list_api_keys().await.unwrap().len(), 1);
+    let second_owner = owner_admin(&node);
+    wait_until("the new key counts", async || second_owner.who_am_i().await.is_ok()).await;
+    assert!(second_owner.revoke_api_key(&id).await.unwrap());
+    assert!(first_owner.who_am_i().await.is_err());
+    assert_eq!(second_owner.list_api_keys().await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn allows_everything_when_auth_is_disabled() {
     let node = TestNode::start().await;
     assert!(!owner_key::path(&node.config).exists());
-    let forged = ApiKey::new(KeyId(1), [1; 32]).reveal();
-    let anonymous = client(&node, &forged).admin();
-    let identity = anonymous.who_am_i().await.unwrap();
+    let forged_key = ApiKey::new(KeyId(1), [1; 32]).reveal();
+    let anonymous_admin = client_with_key(&node, &forged_key).admin();
+    let identity = anonymous_admin.who_am_i().await.unwrap();
     assert_eq!(identity, v1::WhoAmIResponse { tenant: "default".into(), ..v1::WhoAmIResponse::default() });
-    anonymous.create_stream("orders", with_partitions(1)).await.unwrap();
+    anonymous_admin.create_stream("orders", stream_settings(1)).await.unwrap();
     // Managing access works without authentication, so that owners can be set up before it is enabled.
-    assert!(anonymous.create_grant(grant("user:ada@example.com", "owner", "cluster")).await.unwrap());
-    assert!(!anonymous.create_api_key("user:ada@example.com", 0).await.unwrap().secret.is_empty());
+    assert!(anonymous_admin.create_grant(grant("user:ada@example.com", "owner", "cluster")).await.unwrap());
+    assert!(!anonymous_admin.create_api_key("user:ada@example.com", 0).await.unwrap().secret.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -308,32 +308,32 @@ async fn infers_tenant_unless_ambiguous() {
     let node = start_with_auth().await;
     let owner = owner_admin(&node);
     let list = async |key: &str| {
-        let request = with_key(v1::ListStreamsRequest::default(), key);
+        let request = with_api_key(v1::ListStreamsRequest::default(), key);
         let streams = node.streams().list_streams(request).await.map_err(api_error)?.into_inner().streams;
         Ok::<_, ApiError>(streams.into_iter().map(|row| row.name.unwrap().tenant).collect::<Vec<_>>())
     };
-    let tenant = async |key: &str| client(&node, key).admin().who_am_i().await.unwrap().tenant;
-    let newcomer = create_service(&owner, "newcomer", &[]).await;
-    assert_eq!(tenant(&newcomer).await, "default");
+    let tenant = async |key: &str| client_with_key(&node, key).admin().who_am_i().await.unwrap().tenant;
+    let newcomer_key = create_service_account(&owner, "newcomer", &[]).await;
+    assert_eq!(tenant(&newcomer_key).await, "default");
     assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "there is no other");
 
     owner.create_tenant("shop").await.unwrap();
-    let shop_owner = create_service(&owner, "keeper", &[("owner", "shop/*")]).await;
+    let shop_owner = create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await;
     let stream = v1::StreamRef { tenant: String::new(), stream: "orders".into() };
     let request =
-        v1::CreateStreamRequest { stream: Some(stream), settings: Some(with_partitions(1)), timeout_ms: 0 };
-    node.streams().create_stream(with_key(request, &shop_owner)).await.unwrap();
+        v1::CreateStreamRequest { stream: Some(stream), settings: Some(stream_settings(1)), timeout_ms: 0 };
+    node.streams().create_stream(with_api_key(request, &shop_owner)).await.unwrap();
     assert_eq!(
         (list(&shop_owner).await.unwrap(), tenant(&shop_owner).await.as_str()),
         (vec!["shop".into()], "shop")
     );
 
-    let both = create_service(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
-    let error = assert_reason(list(&both).await, Reason::InvalidArgument, "which of them");
+    let two_tenant_key = create_service_account(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
+    let error = assert_reason(list(&two_tenant_key).await, Reason::InvalidArgument, "which of them");
     assert!(error.message.ends_with("specify one of default, shop"), "{error}");
-    assert_eq!(tenant(&both).await, "");
+    assert_eq!(tenant(&two_tenant_key).await, "");
     assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "another one changes nothing for it");
-    let default_tenant_client = client(&node, &both).in_own_tenant();
+    let default_tenant_client = client_with_key(&node, &two_tenant_key).in_own_tenant();
     let SdkError::Refused(error) = default_tenant_client.admin().get_stream("orders").await.unwrap_err()
     else {
         panic!()
@@ -349,23 +349,23 @@ async fn grant_in_other_tenant_keeps_home_tenant() {
     for tenant in ["bank", "shop"] {
         owner.create_tenant(tenant).await.unwrap();
     }
-    let shop_owner = client(&node, &create_service(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
-    let tenant = async |key: &str| client(&node, key).admin().who_am_i().await.unwrap().tenant;
+    let shop_owner = client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
+    let tenant = async |key: &str| client_with_key(&node, key).admin().who_am_i().await.unwrap().tenant;
 
-    let lender = create_service(&owner, "lender", &[("developer", "bank/*")]).await;
+    let lender_key = create_service_account(&owner, "lender", &[("developer", "bank/*")]).await;
     shop_owner.create_grant(grant("service:lender", "consumer", "shop/orders")).await.unwrap();
-    assert_eq!(tenant(&lender).await, "bank");
-    let home = v1::HomeTenant { principal: "service:lender".into(), tenant: "shop".into(), automatic: false };
-    assert!(shop_owner.set_home_tenant(home.clone()).await.is_err(), "only an owner of the cluster may");
-    assert!(owner.set_home_tenant(home.clone()).await.unwrap());
+    assert_eq!(tenant(&lender_key).await, "bank");
+    let home_tenant = v1::HomeTenant { principal: "service:lender".into(), tenant: "shop".into(), automatic: false };
+    assert!(shop_owner.set_home_tenant(home_tenant.clone()).await.is_err(), "only an owner of the cluster may");
+    assert!(owner.set_home_tenant(home_tenant.clone()).await.unwrap());
     assert_eq!(
-        (tenant(&lender).await.as_str(), owner.list_home_tenants().await.unwrap()),
-        ("shop", vec![home])
+        (tenant(&lender_key).await.as_str(), owner.list_home_tenants().await.unwrap()),
+        ("shop", vec![home_tenant])
     );
 
-    let teller = create_service(&owner, "teller", &[("developer", "bank/*")]).await;
+    let teller_key = create_service_account(&owner, "teller", &[("developer", "bank/*")]).await;
     owner.create_grant(grant("service:teller", "viewer", "cluster")).await.unwrap();
-    assert_eq!(tenant(&teller).await, "bank", "nor does a grant on the cluster");
+    assert_eq!(tenant(&teller_key).await, "bank", "nor does a grant on the cluster");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -377,12 +377,12 @@ async fn key_last_used_time_reaches_all_regions() {
         let keys = admin.list_api_keys().await.unwrap();
         keys.into_iter().find(|key| key.id == id).unwrap().last_used_ms
     };
-    let first = read_api_key(&owner_key::path(&nodes[0].config)).unwrap().reveal();
-    assert!(last_used(&owner, &first).await > 0, "it is used for this very call");
-    let key = create_service(&owner, "billing", &[("owner", "cluster")]).await;
+    let owner_api_key = read_api_key(&owner_key::path(&nodes[0].config)).unwrap().reveal();
+    assert!(last_used(&owner, &owner_api_key).await > 0, "it is used for this very call");
+    let key = create_service_account(&owner, "billing", &[("owner", "cluster")]).await;
     assert_eq!(last_used(&owner, &key).await, 0);
-    let remote = client(&nodes[1], &key).admin();
-    assert!(last_used(&remote, &key).await > 0);
+    let remote_admin = client_with_key(&nodes[1], &key).admin();
+    assert!(last_used(&remote_admin, &key).await > 0);
     wait_until("the other region knows", async || last_used(&owner, &key).await > 0).await;
 }
 
@@ -411,17 +411,17 @@ async fn exposed_admin_listener_requires_key_except_for_health() {
     })
     .await;
     let owner = owner_admin(&node);
-    let viewer = create_service(&owner, "prometheus", &[("viewer", "cluster")]).await;
-    let other = create_service(&owner, "billing", &[("viewer", "default/*")]).await;
+    let cluster_viewer_key = create_service_account(&owner, "prometheus", &[("viewer", "cluster")]).await;
+    let tenant_viewer_key = create_service_account(&owner, "billing", &[("viewer", "default/*")]).await;
     for (path, key, expected, expected_text) in [
         ("/healthz", None, 200, "ok"),
         ("/readyz", None, 200, "ready"),
         ("/metrics", None, 401, "authorization: Bearer"),
         ("/metrics", Some("mk_x"), 401, "invalid API key"),
-        ("/metrics", Some(other.as_str()), 403, "`meridian grant create service:billing viewer cluster`"),
-        ("/metrics", Some(viewer.as_str()), 200, "meridian_published_events"),
+        ("/metrics", Some(tenant_viewer_key.as_str()), 403, "`meridian grant create service:billing viewer cluster`"),
+        ("/metrics", Some(cluster_viewer_key.as_str()), 200, "meridian_published_events"),
         ("/raft", None, 401, ""),
-        ("/raft", Some(viewer.as_str()), 200, ""),
+        ("/raft", Some(cluster_viewer_key.as_str()), 200, ""),
     ] {
         let stream = TcpStream::connect(node.config.listen.admin).await.unwrap();
         let (status, body) = http_get(stream, path, key).await;

@@ -60,32 +60,32 @@ async fn deduplicates_retries_across_partition_increases() {
     let mut node = TestNode::start().await;
     node.create_stream("a", 2).await;
     let id = node.init_producer().await;
-    let always_moves = |key: &String| {
+    let always_changes_partition = |key: &String| {
         let partition_among = |count| partition_for_key(key.as_bytes(), count);
         partition_among(2) != partition_among(5)
             && partition_among(5) != partition_among(12)
             && partition_among(2) != partition_among(12)
     };
-    let key = (0..).map(|n| format!("key{n}")).find(always_moves).unwrap();
+    let key = (0..).map(|n| format!("key{n}")).find(always_changes_partition).unwrap();
     let payment = [keyed_event(&key, "pay")];
     let client = IdempotentProducer { node: &node, id };
-    let first = client.publish(0, &payment).await.unwrap();
-    let second = client.publish(1, &payment).await.unwrap();
+    let first_result = client.publish(0, &payment).await.unwrap();
+    let second_result = client.publish(1, &payment).await.unwrap();
     increase_partitions(&node, "a", 5).await;
-    assert_eq!(client.publish(1, &payment).await.unwrap(), second);
-    let third = client.publish(2, &payment).await.unwrap();
-    assert_eq!(third, [(partition_for_key(key.as_bytes(), 5).0, 0)]);
+    assert_eq!(client.publish(1, &payment).await.unwrap(), second_result);
+    let third_result = client.publish(2, &payment).await.unwrap();
+    assert_eq!(third_result, [(partition_for_key(key.as_bytes(), 5).0, 0)]);
     increase_partitions(&node, "a", 12).await;
     node.request_stop();
     node.wait_stopped().await;
     node.restart().await;
     let client = IdempotentProducer { node: &node, id };
-    for (sequence, location) in [(0, &first), (1, &second), (2, &third)] {
+    for (sequence, location) in [(0, &first_result), (1, &second_result), (2, &third_result)] {
         assert_eq!(client.publish(sequence, &payment).await.unwrap(), *location);
     }
-    let fourth = client.publish(3, &payment).await.unwrap();
-    assert_eq!(fourth, [(partition_for_key(key.as_bytes(), 12).0, 0)]);
-    assert_eq!(client.publish(3, &payment).await.unwrap(), fourth);
+    let fourth_result = client.publish(3, &payment).await.unwrap();
+    assert_eq!(fourth_result, [(partition_for_key(key.as_bytes(), 12).0, 0)]);
+    assert_eq!(client.publish(3, &payment).await.unwrap(), fourth_result);
     assert_eq!(total_events(&node, 12).await, 4);
     assert_reason(client.publish(9, &payment).await, Reason::OutOfSequence, "a hole");
 }
@@ -98,12 +98,12 @@ async fn reused_sequence_with_new_events_is_not_a_retry() {
     let client = IdempotentProducer { node: &node, id: node.init_producer().await };
     let key =
         (0..).map(|n| format!("key{n}")).find(|key| partition_for_key(key.as_bytes(), 8).0 > 0).unwrap();
-    let before = client.publish(0, &[keyed_event(&key, "one")]).await.unwrap();
+    let locations_before = client.publish(0, &[keyed_event(&key, "one")]).await.unwrap();
     increase_partitions(&node, "a", 8).await;
-    let after = client.publish(0, &[keyed_event(&key, "two")]).await.unwrap();
-    assert_eq!(after, [(partition_for_key(key.as_bytes(), 8).0, 0)]);
-    assert_eq!(client.publish(0, &[keyed_event(&key, "one")]).await.unwrap(), before);
-    assert_eq!(client.publish(0, &[keyed_event(&key, "two")]).await.unwrap(), after);
+    let locations_after = client.publish(0, &[keyed_event(&key, "two")]).await.unwrap();
+    assert_eq!(locations_after, [(partition_for_key(key.as_bytes(), 8).0, 0)]);
+    assert_eq!(client.publish(0, &[keyed_event(&key, "one")]).await.unwrap(), locations_before);
+    assert_eq!(client.publish(0, &[keyed_event(&key, "two")]).await.unwrap(), locations_after);
     assert_eq!(total_events(&node, 8).await, 2);
 }
 
@@ -152,10 +152,10 @@ async fn rejects_stale_partition_count_unless_duplicate() {
         partitions,
         ..batch_request("a", 1, batch_of(&["x"], Some((id, 0, sequence))))
     };
-    let first = node.publish_batch(batch(0, 2)).await.unwrap();
+    let first_result = node.publish_batch(batch(0, 2)).await.unwrap();
     increase_partitions(&node, "a", 8).await;
-    let again = node.publish_batch(batch(0, 2)).await.unwrap();
-    assert_eq!((again.first.unwrap().offset, again.duplicate), (first.first.unwrap().offset, true));
+    let retry_result = node.publish_batch(batch(0, 2)).await.unwrap();
+    assert_eq!((retry_result.first.unwrap().offset, retry_result.duplicate), (first_result.first.unwrap().offset, true));
     for sequence in [1, 2] {
         let error = assert_reason(
             node.publish_batch(batch(sequence, 2)).await,
@@ -169,27 +169,27 @@ async fn rejects_stale_partition_count_unless_duplicate() {
     assert!(node.publish_batch(batch(1, 0)).await.is_ok() && node.publish_batch(batch(2, 8)).await.is_ok());
 }
 
-const KEYS: usize = 24;
-const ROUNDS_PER_COUNT: usize = 5;
+const KEY_COUNT: usize = 24;
+const PUBLISHES_PER_PARTITION_COUNT: usize = 5;
 
 /// Creates stream `a` and raises it through each of `partition_counts`. At each count, publishes several events per
 /// key, with increasing numbers as values. Returns a client and the number of events.
-async fn create_backlog(node: &TestNode, counts: &[u32]) -> (meridian_sdk::Client, usize) {
-    node.create_stream("a", counts[0]).await;
-    for (step, &count) in counts.iter().enumerate() {
+async fn create_backlog(node: &TestNode, partition_counts: &[u32]) -> (meridian_sdk::Client, usize) {
+    node.create_stream("a", partition_counts[0]).await;
+    for (step, &count) in partition_counts.iter().enumerate() {
         increase_and_publish(node, step, count).await;
     }
     let endpoints = vec![format!("http://{}", node.config.listen.client)];
     let client = meridian_sdk::Client::connect(endpoints, ClientOptions::default()).unwrap();
-    (client, counts.len() * ROUNDS_PER_COUNT * KEYS)
+    (client, partition_counts.len() * PUBLISHES_PER_PARTITION_COUNT * KEY_COUNT)
 }
 
 async fn increase_and_publish(node: &TestNode, step: usize, count: u32) {
     increase_partitions(node, "a", count).await;
     // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
-    for round in step * ROUNDS_PER_COUNT..(step + 1) * ROUNDS_PER_COUNT {
-        let events = (0..KEYS).map(|key| keyed_event(&format!("key{key}"), &round.to_string())).collect();
+    for round in step * PUBLISHES_PER_PARTITION_COUNT..(step + 1) * PUBLISHES_PER_PARTITION_COUNT {
+        let events = (0..KEY_COUNT).map(|key| keyed_event(&format!("key{key}"), &round.to_string())).collect();
         node.publish(publish_request("a", events)).await.unwrap();
     }
 }
@@ -200,9 +200,9 @@ struct KeyOrderChecker(BTreeMap<Option<Bytes>, usize>);
 
 impl KeyOrderChecker {
     fn check(&mut self, event: &ConsumedEvent) {
-        let next = self.0.entry(event.key.clone()).or_default();
-        assert_eq!(event.value, Some(Bytes::from(next.to_string())), "{:?} in {}", event.key, event.lane);
-        *next += 1;
+        let next_value = self.0.entry(event.key.clone()).or_default();
+        assert_eq!(event.value, Some(Bytes::from(next_value.to_string())), "{:?} in {}", event.key, event.lane);
+        *next_value += 1;
     }
 }
 
@@ -211,17 +211,17 @@ async fn subscription_preserves_key_order_across_increases() {
     let node = TestNode::start().await;
     let (client, events) = create_backlog(&node, &[2, 3, 6]).await;
     // Read in one subscription, then in several that each resume in the middle of a batch.
-    for per_subscription in [events, 45] {
-        let (mut rounds, mut from) = (KeyOrderChecker::default(), StartFrom::Start);
-        for _ in 0..events / per_subscription {
+    for events_per_subscription in [events, 45] {
+        let (mut order_checker, mut from) = (KeyOrderChecker::default(), StartFrom::Start);
+        for _ in 0..events / events_per_subscription {
             let options = ConsumerOptions { from, ..ConsumerOptions::default() };
             let mut consumer = client.consumer("a", options).unwrap();
-            let mut read = 0;
-            while read < per_subscription {
+            let mut events_read = 0;
+            while events_read < events_per_subscription {
                 match tokio::time::timeout(TEST_TIMEOUT, consumer.next()).await.unwrap().unwrap() {
                     Item::Event(event) => {
-                        rounds.check(&event);
-                        read += 1;
+                        order_checker.check(&event);
+                        events_read += 1;
                     }
                     Item::Mark(mark) => assert!(!mark.caught_up, "events are still held back"),
                     Item::Gap(gap) => panic!("{gap:?}"),
@@ -238,14 +238,14 @@ async fn added_partition_is_readable_on_its_own() {
     let (client, _) = create_backlog(&node, &[1, 2]).await;
     let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };
     let mut consumer = client.consumer("a", options).unwrap().only_partitions([Partition(1)]);
-    let mut read = 0;
+    let mut events_read = 0;
     loop {
         match tokio::time::timeout(TEST_TIMEOUT, consumer.next()).await.unwrap().unwrap() {
             Item::Mark(mark) if mark.caught_up => break,
-            item => read += u64::from(matches!(item, Item::Event(_))),
+            item => events_read += u64::from(matches!(item, Item::Event(_))),
         }
     }
-    assert_eq!(read, node.end_offset("a", 1).await);
+    assert_eq!(events_read, node.end_offset("a", 1).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -254,19 +254,19 @@ async fn group_spreads_new_partitions_after_committing_backlog() {
     let (client, events) = create_backlog(&node, &[1, 2]).await;
     let join =
         async || client.group_consumer("a", "g", GroupOptions::default().manual_commit()).await.unwrap();
-    let (mut first, second) = (join().await, join().await);
+    let (mut first_member, second_member) = (join().await, join().await);
     // Without the backlog, the coordinator would consider the partition increase complete by now.
     tokio::time::sleep(Duration::from_millis(3500)).await;
-    let mut rounds = KeyOrderChecker::default();
+    let mut order_checker = KeyOrderChecker::default();
     for _ in 0..events {
-        let event = tokio::time::timeout(TEST_TIMEOUT, first.next()).await.unwrap().unwrap().unwrap();
-        rounds.check(&event);
+        let event = tokio::time::timeout(TEST_TIMEOUT, first_member.next()).await.unwrap().unwrap().unwrap();
+        order_checker.check(&event);
     }
-    assert!(second.partitions().is_empty());
-    first.commit().await.unwrap();
+    assert!(second_member.partitions().is_empty());
+    first_member.commit().await.unwrap();
     tokio::select! {
-        event = first.next() => panic!("{event:?}"),
-        () = wait_until("the second member has a partition", async || second.partitions().len() == 1) => {}
+        event = first_member.next() => panic!("{event:?}"),
+        () = wait_until("the second member has a partition", async || second_member.partitions().len() == 1) => {}
     }
 }
 
@@ -274,14 +274,14 @@ async fn group_spreads_new_partitions_after_committing_backlog() {
 /// `allowed_partition_counts`.
 async fn consume_until(
     member: &mut GroupConsumer,
-    rounds: &Mutex<KeyOrderChecker>,
+    order_checker: &Mutex<KeyOrderChecker>,
     events: usize,
-    shares: &[usize],
+    allowed_partition_counts: &[usize],
 ) {
-    let handled = || rounds.lock().unwrap().0.values().sum::<usize>();
-    while handled() < events || !shares.contains(&member.partitions().len()) {
+    let handled_events = || order_checker.lock().unwrap().0.values().sum::<usize>();
+    while handled_events() < events || !allowed_partition_counts.contains(&member.partitions().len()) {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(20), member.next()).await {
-            rounds.lock().unwrap().check(&event.unwrap().unwrap());
+            order_checker.lock().unwrap().check(&event.unwrap().unwrap());
         }
     }
 }
@@ -289,18 +289,18 @@ async fn consume_until(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_group_preserves_key_order_and_rebalances() {
     let node = TestNode::start().await;
-    let (client, per_count) = create_backlog(&node, &[4]).await;
+    let (client, events_per_step) = create_backlog(&node, &[4]).await;
     let options = || GroupOptions::default().commit_every(Duration::from_millis(100));
     let join = async || client.group_consumer("a", "g", options()).await.unwrap();
-    let (mut fast, mut slow) = (join().await, join().await);
-    let rounds = Mutex::new(KeyOrderChecker::default());
-    let shared = async {
+    let (mut fast_member, mut slow_member) = (join().await, join().await);
+    let order_checker = Mutex::new(KeyOrderChecker::default());
+    let initial_consumption = async {
         tokio::join!(
-            consume_until(&mut fast, &rounds, per_count, &[2]),
-            consume_until(&mut slow, &rounds, per_count, &[2])
+            consume_until(&mut fast_member, &order_checker, events_per_step, &[2]),
+            consume_until(&mut slow_member, &order_checker, events_per_step, &[2])
         )
     };
-    tokio::time::timeout(TEST_TIMEOUT, shared).await.expect("both members have two partitions");
+    tokio::time::timeout(TEST_TIMEOUT, initial_consumption).await.expect("both members have two partitions");
 
     // Only the fast member reads while partitions are added. It must not get a key whose earlier events the slow
     // member has not read.
@@ -310,18 +310,18 @@ async fn running_group_preserves_key_order_and_rebalances() {
         }
     };
     tokio::select! {
-        () = consume_until(&mut fast, &rounds, usize::MAX, &[]) => {}
+        () = consume_until(&mut fast_member, &order_checker, usize::MAX, &[]) => {}
         () = publish => {}
     }
 
-    let all = 5 * per_count;
-    let rest = async {
+    let expected_events = 5 * events_per_step;
+    let final_consumption = async {
         tokio::join!(
-            consume_until(&mut fast, &rounds, all, &[4, 5]),
-            consume_until(&mut slow, &rounds, all, &[4, 5])
+            consume_until(&mut fast_member, &order_checker, expected_events, &[4, 5]),
+            consume_until(&mut slow_member, &order_checker, expected_events, &[4, 5])
         )
     };
-    tokio::time::timeout(TEST_TIMEOUT, rest)
+    tokio::time::timeout(TEST_TIMEOUT, final_consumption)
         .await
         .expect("all events are handled, and the partitions are spread");
 }

@@ -11,8 +11,8 @@ use serde_json::json;
 use tonic::{Request, Response, Status};
 
 use crate::access::{
-    client, create_service, grant, http_get, owner_admin, read_owner_key, start_with_auth, with_key,
-    with_partitions,
+    client_with_key, create_service_account, grant, http_get, owner_admin, read_owner_key, start_with_auth, with_api_key,
+    stream_settings,
 };
 use crate::support::*;
 
@@ -56,44 +56,44 @@ async fn call(
 }
 
 /// Makes calls as the cluster's owner, who has every permission.
-struct Owner<'a> {
+struct OwnerClient<'a> {
     node: &'a TestNode,
     key: &'a str,
 }
 
-impl Owner<'_> {
+impl OwnerClient<'_> {
     async fn call(&self, path: &str, message: impl Message + 'static) -> Result<Response<()>, Status> {
-        call(self.node, path, with_key(message, self.key)).await
+        call(self.node, path, with_api_key(message, self.key)).await
     }
 }
 
 fn find_event<'a>(events: &'a [AuditEvent], call: &str, stage: AuditStage) -> &'a AuditEvent {
-    let found = events.iter().find(|event| event.call.as_deref() == Some(call) && event.stage == stage);
-    found.unwrap_or_else(|| panic!("no {call} {stage:?} in {events:#?}"))
+    let matching_event = events.iter().find(|event| event.call.as_deref() == Some(call) && event.stage == stage);
+    matching_event.unwrap_or_else(|| panic!("no {call} {stage:?} in {events:#?}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_every_change_before_and_after() {
     let node = start_with_auth().await;
     let key = read_owner_key(&node);
-    let owner = Owner { node: &node, key: &key };
+    let owner = OwnerClient { node: &node, key: &key };
     let orders = || Some(stream_ref("orders"));
-    let settings = |partitions| Some(with_partitions(partitions));
-    let created = v1::CreateStreamRequest { stream: orders(), settings: settings(1), timeout_ms: 0 };
-    let mut with_request_id = with_key(created, &key);
+    let settings = |partitions| Some(stream_settings(partitions));
+    let create_request = v1::CreateStreamRequest { stream: orders(), settings: settings(1), timeout_ms: 0 };
+    let mut with_request_id = with_api_key(create_request, &key);
     with_request_id.metadata_mut().insert(REQUEST_ID_KEY, "from-my-gateway/7".parse().unwrap());
     let response = call(&node, "StreamService/CreateStream", with_request_id).await.unwrap();
     assert_eq!(response.metadata().get(REQUEST_ID_KEY).unwrap(), "from-my-gateway/7");
-    let updated = v1::UpdateStreamRequest {
+    let update_request = v1::UpdateStreamRequest {
         stream: orders(),
         settings: settings(2),
         expected_version: 9,
         has_region_retention: true,
         has_min_regions: true,
     };
-    let error = owner.call("StreamService/UpdateStream", updated).await.unwrap_err();
-    let deleted = v1::DeleteStreamRequest { stream: orders(), timeout_ms: 0, stream_id: 0 };
-    owner.call("StreamService/DeleteStream", deleted).await.unwrap();
+    let error = owner.call("StreamService/UpdateStream", update_request).await.unwrap_err();
+    let delete_request = v1::DeleteStreamRequest { stream: orders(), timeout_ms: 0, stream_id: 0 };
+    owner.call("StreamService/DeleteStream", delete_request).await.unwrap();
     let billing = || "service:billing".to_owned();
     let account = v1::CreateServiceAccountRequest {
         name: billing(),
@@ -106,9 +106,9 @@ async fn records_every_change_before_and_after() {
         .call("AccessService/SetHomeTenant", v1::SetHomeTenantRequest { home_tenant: Some(home) })
         .await
         .unwrap();
-    let granted = || Some(grant("service:billing", "viewer", "default/*"));
-    owner.call("AccessService/CreateGrant", v1::CreateGrantRequest { grant: granted() }).await.unwrap();
-    owner.call("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: granted() }).await.unwrap();
+    let viewer_grant = || Some(grant("service:billing", "viewer", "default/*"));
+    owner.call("AccessService/CreateGrant", v1::CreateGrantRequest { grant: viewer_grant() }).await.unwrap();
+    owner.call("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: viewer_grant() }).await.unwrap();
     let new_key = v1::CreateApiKeyRequest { principal: billing(), expires_at_ms: 0 };
     owner.call("AccessService/CreateApiKey", new_key).await.unwrap();
     // The results do not matter, because every authorized request is audited.
@@ -118,43 +118,43 @@ async fn records_every_change_before_and_after() {
         .await;
     let _ = owner.call("AccessService/CreateTenant", v1::CreateTenantRequest { name: "shop".into() }).await;
     let _ = owner.call("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
-    let trimmed = v1::TrimStreamRequest { stream: orders(), ..Default::default() };
-    let _ = owner.call("StreamService/TrimStream", trimmed).await;
-    let settled = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
-    let _ = owner.call("StreamService/SettleDeletion", settled).await;
+    let trim_request = v1::TrimStreamRequest { stream: orders(), ..Default::default() };
+    let _ = owner.call("StreamService/TrimStream", trim_request).await;
+    let settle_request = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
+    let _ = owner.call("StreamService/SettleDeletion", settle_request).await;
     let (stream, group) = (orders(), "billing".to_owned());
-    let created =
+    let create_request =
         v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("GroupService/CreateGroup", created).await;
-    let updated =
+    let _ = owner.call("GroupService/CreateGroup", create_request).await;
+    let update_request =
         v1::UpdateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("GroupService/UpdateGroup", updated).await;
-    let reset = v1::ResetGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("GroupService/ResetGroup", reset).await;
-    let deleted = v1::DeleteGroupRequest { stream: stream.clone(), group: group.clone() };
-    let _ = owner.call("GroupService/DeleteGroup", deleted).await;
-    let put = v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("QueueService/PutQueue", put).await;
+    let _ = owner.call("GroupService/UpdateGroup", update_request).await;
+    let reset_request = v1::ResetGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
+    let _ = owner.call("GroupService/ResetGroup", reset_request).await;
+    let delete_request = v1::DeleteGroupRequest { stream: stream.clone(), group: group.clone() };
+    let _ = owner.call("GroupService/DeleteGroup", delete_request).await;
+    let put_request = v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
+    let _ = owner.call("QueueService/PutQueue", put_request).await;
     let _ =
         owner.call("QueueService/PutShareGroupSettings", v1::PutShareGroupSettingsRequest::default()).await;
-    let jobs = v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("BackupService/RestoreQueue", jobs).await;
-    let numbers = v1::RestoreInvoiceNumbersRequest::default();
-    let _ = owner.call("BackupService/RestoreInvoiceNumbers", numbers).await;
-    let redriven = v1::RedriveRequest { stream, group, max_events: 1, ..v1::RedriveRequest::default() };
-    let _ = owner.call("QueueService/Redrive", redriven).await;
+    let restore_queue_request = v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
+    let _ = owner.call("BackupService/RestoreQueue", restore_queue_request).await;
+    let restore_numbers_request = v1::RestoreInvoiceNumbersRequest::default();
+    let _ = owner.call("BackupService/RestoreInvoiceNumbers", restore_numbers_request).await;
+    let redrive_request = v1::RedriveRequest { stream, group, max_events: 1, ..v1::RedriveRequest::default() };
+    let _ = owner.call("QueueService/Redrive", redrive_request).await;
     let _ = owner.call("ClusterService/AddNode", v1::AddNodeRequest { node: 2, ..Default::default() }).await;
     let _ = owner.call("ClusterService/DrainNode", v1::DrainNodeRequest { node: 9, undo: true }).await;
-    let skipped = v1::SkipTransactionsRequest { stream: orders(), ..Default::default() };
-    let _ = owner.call("ClusterService/SkipTransactions", skipped).await;
+    let skip_request = v1::SkipTransactionsRequest { stream: orders(), ..Default::default() };
+    let _ = owner.call("ClusterService/SkipTransactions", skip_request).await;
     let _ = owner.call("ClusterService/RemoveNode", v1::RemoveNodeRequest { node: 9 }).await;
     let origin = Some(v1::Origin { region: 1, incarnation: 1 });
     let _ = owner
         .call("ClusterService/MoveShard", v1::MoveShardRequest { origin, number: 3, from: 1, to: 9 })
         .await;
     let _ = owner.call("ClusterService/SetReplication", v1::SetReplicationRequest { replicas: 9 }).await;
-    let restored = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
-    let _ = owner.call("ClusterService/RestoreRegion", restored).await;
+    let restore_request = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
+    let _ = owner.call("ClusterService/RestoreRegion", restore_request).await;
     for billing in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
         // `WhoAmIRequest` has no fields, so it decodes as any request.
         let _ = owner.call(billing.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {}).await;
@@ -162,42 +162,42 @@ async fn records_every_change_before_and_after() {
 
     let events = read_audit_log(&node, &key).await.unwrap();
     for stage in [AuditStage::Requested, AuditStage::Completed] {
-        let recorded: BTreeSet<String> = events
+        let audited_calls: BTreeSet<String> = events
             .iter()
             .filter(|event| event.stage == stage)
             .filter_map(|event| event.call.clone())
             .collect();
-        let mut changes: BTreeSet<String> =
-            CALLS.iter().filter(|call| call.is_change).map(|call| call.name()).collect();
-        changes.insert("auth new-owner".to_owned());
-        assert_eq!(recorded, changes, "{stage:?}");
+        let mut mutating_calls: BTreeSet<String> =
+            CALLS.iter().filter(|call| call.is_change).map(|call| call.display_name()).collect();
+        mutating_calls.insert("auth new-owner".to_owned());
+        assert_eq!(audited_calls, mutating_calls, "{stage:?}");
     }
 
     let create = "StreamService.CreateStream";
-    let (before, after) = (
+    let (requested_event, completed_event) = (
         find_event(&events, create, AuditStage::Requested),
         find_event(&events, create, AuditStage::Completed),
     );
     assert_eq!(
-        (before.principal.as_deref(), before.on.as_deref()),
+        (requested_event.principal.as_deref(), requested_event.on.as_deref()),
         (Some("user:owner"), Some("default/orders"))
     );
     assert_eq!(
-        (before.node, before.region.as_str(), &before.details),
+        (requested_event.node, requested_event.region.as_str(), &requested_event.details),
         (1, "us", &json!({ "partitions": 1 }))
     );
-    assert_eq!(before.api_key.as_ref(), Some(&key.parse::<ApiKey>().unwrap().id().to_string()));
-    assert!(before.from.as_ref().unwrap().starts_with("127.0.0.1:"), "{before:?}");
-    assert_eq!((before.request_id.as_deref(), &before.outcome), (Some("from-my-gateway/7"), &None));
+    assert_eq!(requested_event.api_key.as_ref(), Some(&key.parse::<ApiKey>().unwrap().id().to_string()));
+    assert!(requested_event.from.as_ref().unwrap().starts_with("127.0.0.1:"), "{requested_event:?}");
+    assert_eq!((requested_event.request_id.as_deref(), &requested_event.outcome), (Some("from-my-gateway/7"), &None));
     let normalised =
-        AuditEvent { stage: AuditStage::Requested, time_ms: before.time_ms, outcome: None, ..after.clone() };
-    assert_eq!((normalised, after.outcome.as_deref()), (before.clone(), Some("OK")));
+        AuditEvent { stage: AuditStage::Requested, time_ms: requested_event.time_ms, outcome: None, ..completed_event.clone() };
+    assert_eq!((normalised, completed_event.outcome.as_deref()), (requested_event.clone(), Some("OK")));
 
     let update = find_event(&events, "StreamService.UpdateStream", AuditStage::Completed);
     assert_eq!(update.outcome.as_deref(), Some("VERSION_CONFLICT"));
     assert_eq!(update.request_id.as_deref(), api_error(error).request_id(), "the caller got it too");
-    let first = &events[0];
-    assert_eq!((first.principal.as_deref(), first.on.as_deref()), (Some("node:1"), Some("user:owner")));
+    let first_event = &events[0];
+    assert_eq!((first_event.principal.as_deref(), first_event.on.as_deref()), (Some("node:1"), Some("user:owner")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,9 +217,9 @@ async fn records_key_creation_and_revocation() {
 
     let events = read_audit_log(&node, &key).await.unwrap();
     let completed = |call: &str| -> Vec<_> {
-        let matching = events.iter().filter(|event| event.call.as_deref() == Some(call));
-        let finished = matching.filter(|event| event.stage == AuditStage::Completed).cloned();
-        finished.map(|event| (event.on.unwrap(), event.details, event.outcome.unwrap())).collect()
+        let matching_events = events.iter().filter(|event| event.call.as_deref() == Some(call));
+        let completed_events = matching_events.filter(|event| event.stage == AuditStage::Completed).cloned();
+        completed_events.map(|event| (event.on.unwrap(), event.details, event.outcome.unwrap())).collect()
     };
     let expected =
         |resource: &str, details, outcome: &str| (resource.to_owned(), details, outcome.to_owned());
@@ -256,11 +256,11 @@ async fn audit_stream_is_read_only_and_needs_permission() {
         [AUDIT_STREAM]
     );
     assert!(
-        message(system.create_stream("more", with_partitions(1)).await.unwrap_err())
+        message(system.create_stream("more", stream_settings(1)).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
-        message(system.update_stream(AUDIT_STREAM, with_partitions(2), 0).await.unwrap_err())
+        message(system.update_stream(AUDIT_STREAM, stream_settings(2), 0).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
@@ -269,15 +269,15 @@ async fn audit_stream_is_read_only_and_needs_permission() {
     );
     assert!(message(owner.delete_tenant("system").await.unwrap_err()).contains("reserved for the cluster"));
     let stream = Some(v1::StreamRef { tenant: "system".into(), stream: AUDIT_STREAM.into() });
-    let forged = v1::PublishRequest { stream, events: vec![value_event("{}")], ..Default::default() };
-    let publish = node.events().publish(with_key(forged, &read_owner_key(&node))).await;
+    let forged_request = v1::PublishRequest { stream, events: vec![value_event("{}")], ..Default::default() };
+    let publish = node.events().publish(with_api_key(forged_request, &read_owner_key(&node))).await;
     assert_eq!(api_error(publish.unwrap_err()).reason, Reason::PermissionDenied);
 
-    let developer = create_service(&owner, "developer", &[("developer", "cluster")]).await;
-    let denied = read_audit_log(&node, &developer).await.unwrap_err().to_string();
-    assert!(denied.contains("service:developer auditor system/audit"), "{denied}");
+    let developer = create_service_account(&owner, "developer", &[("developer", "cluster")]).await;
+    let denial = read_audit_log(&node, &developer).await.unwrap_err().to_string();
+    assert!(denial.contains("service:developer auditor system/audit"), "{denial}");
     for (name, role, resource) in [("siem", "auditor", "system/audit"), ("keeper", "operator", "cluster")] {
-        let key = create_service(&owner, name, &[(role, resource)]).await;
+        let key = create_service_account(&owner, name, &[(role, resource)]).await;
         assert!(!read_audit_log(&node, &key).await.unwrap().is_empty(), "{name}");
     }
 }
@@ -285,34 +285,34 @@ async fn audit_stream_is_read_only_and_needs_permission() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_audit_stream_without_auth() {
     let node = TestNode::start().await;
-    let forged = ApiKey::new(KeyId(1), [1; 32]).reveal();
-    let error = read_audit_log(&node, &forged).await.unwrap_err().to_string();
+    let forged_key = ApiKey::new(KeyId(1), [1; 32]).reveal();
+    let error = read_audit_log(&node, &forged_key).await.unwrap_err().to_string();
     assert!(error.contains("TENANT_NOT_FOUND") && error.contains("auth.required"), "{error}");
-    let created = v1::CreateStreamRequest {
+    let create_request = v1::CreateStreamRequest {
         stream: Some(stream_ref("x")),
-        settings: Some(with_partitions(1)),
+        settings: Some(stream_settings(1)),
         timeout_ms: 0,
     };
-    let response = call(&node, "StreamService/CreateStream", Request::new(created)).await.unwrap();
+    let response = call(&node, "StreamService/CreateStream", Request::new(create_request)).await.unwrap();
     assert!(!response.metadata().contains_key(REQUEST_ID_KEY));
-    assert_eq!(client(&node, &forged).admin().list_tenants().await.unwrap().len(), 1);
+    assert_eq!(client_with_key(&node, &forged_key).admin().list_tenants().await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_and_aggregates_rejections() {
-    const ATTEMPTS: u64 = 300;
+    const REJECTED_ATTEMPTS: u64 = 300;
     let mut node = start_with_auth().await;
     let (owners_key, owner) = (read_owner_key(&node), owner_admin(&node));
-    let ungranted_key = create_service(&owner, "stranger", &[]).await;
-    let forged = ApiKey::new(KeyId(0xabc), [1; 32]).reveal();
-    owner.create_stream("secrets", with_partitions(1)).await.unwrap();
-    let deleted =
+    let ungranted_key = create_service_account(&owner, "stranger", &[]).await;
+    let forged_key = ApiKey::new(KeyId(0xabc), [1; 32]).reveal();
+    owner.create_stream("secrets", stream_settings(1)).await.unwrap();
+    let delete_request =
         || v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
-    for _ in 0..ATTEMPTS {
-        for (key, reason) in [(&ungranted_key, Reason::PermissionDenied), (&forged, Reason::Unauthenticated)]
+    for _ in 0..REJECTED_ATTEMPTS {
+        for (key, reason) in [(&ungranted_key, Reason::PermissionDenied), (&forged_key, Reason::Unauthenticated)]
         {
             let error = api_error(
-                call(&node, "StreamService/DeleteStream", with_key(deleted(), key)).await.unwrap_err(),
+                call(&node, "StreamService/DeleteStream", with_api_key(delete_request(), key)).await.unwrap_err(),
             );
             assert!(error.reason == reason && error.request_id().is_some(), "{error:?}");
         }
@@ -320,12 +320,12 @@ async fn records_and_aggregates_rejections() {
     // Rejections inside a response stream are recorded too.
     let batches = tokio_stream::once(batch_request("secrets", 0, batch_of(&["x"], None)));
     let mut responses =
-        node.events().publish_batches(with_key(batches, &ungranted_key)).await.unwrap().into_inner();
+        node.events().publish_batches(with_api_key(batches, &ungranted_key)).await.unwrap().into_inner();
     responses.message().await.unwrap().expect("an answer");
 
     // Rejected cluster operations are also audited.
-    let drained = with_key(v1::DrainNodeRequest { node: 1, undo: true }, &ungranted_key);
-    call(&node, "ClusterService/DrainNode", drained).await.unwrap_err();
+    let drain_request = with_api_key(v1::DrainNodeRequest { node: 1, undo: true }, &ungranted_key);
+    call(&node, "ClusterService/DrainNode", drain_request).await.unwrap_err();
 
     let rejections = async |node: &TestNode| -> Vec<AuditEvent> {
         let events = read_audit_log(node, &owners_key).await.unwrap();
@@ -340,26 +340,26 @@ async fn records_and_aggregates_rejections() {
     // The nodes' own reachability checks must not add rejections.
     assert!(events.len() <= 6, "{events:#?}");
     let count = |principal: Option<&str>, call: &str| -> u64 {
-        let matching = events.iter().filter(|event| event.principal.as_deref() == principal);
-        matching.filter(|event| event.call.as_deref() == Some(call)).map(|event| event.count).sum()
+        let matching_events = events.iter().filter(|event| event.principal.as_deref() == principal);
+        matching_events.filter(|event| event.call.as_deref() == Some(call)).map(|event| event.count).sum()
     };
-    assert_eq!(count(None, "StreamService.DeleteStream"), ATTEMPTS);
-    assert_eq!(count(Some("service:stranger"), "StreamService.DeleteStream"), ATTEMPTS);
+    assert_eq!(count(None, "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
+    assert_eq!(count(Some("service:stranger"), "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
     assert_eq!(count(Some("service:stranger"), "EventService.PublishBatches"), 1);
     assert_eq!(count(Some("service:stranger"), "ClusterService.DrainNode"), 1);
     let is_publish_batches =
         |event: &&AuditEvent| event.call.as_deref() == Some("EventService.PublishBatches");
-    let denied = events.iter().find(is_publish_batches).unwrap();
+    let denial = events.iter().find(is_publish_batches).unwrap();
     assert_eq!(
-        (denied.on.as_deref(), denied.outcome.as_deref()),
+        (denial.on.as_deref(), denial.outcome.as_deref()),
         (Some("default/secrets"), Some("PERMISSION_DENIED"))
     );
     assert!(owner.get_stream("secrets").await.is_ok());
 }
 
 /// The region's replication factor.
-async fn replication(node: &TestNode, key: &str) -> u32 {
-    let topology = node.cluster().get_topology(with_key(v1::GetTopologyRequest {}, key)).await;
+async fn replication_factor(node: &TestNode, key: &str) -> u32 {
+    let topology = node.cluster().get_topology(with_api_key(v1::GetTopologyRequest {}, key)).await;
     topology.unwrap().into_inner().replication
 }
 
@@ -371,35 +371,35 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     })
     .await;
     let (key, owner) = (read_owner_key(&node), owner_admin(&node));
-    owner.create_stream("busy", with_partitions(1)).await.unwrap();
-    let writer = create_service(&owner, "writer", &[("publisher", "default/busy")]).await;
+    owner.create_stream("busy", stream_settings(1)).await.unwrap();
+    let writer_key = create_service_account(&owner, "writer", &[("publisher", "default/busy")]).await;
     // The large write blocks the stalled writer thread, and small writes queue behind it.
-    let stall = node.disk.stall();
-    let large = publish_request("busy", vec![value_event(&"x".repeat(100_000))]);
+    let stall = node.disk_staller.stall();
+    let large_request = publish_request("busy", vec![value_event(&"x".repeat(100_000))]);
     let mut events = node.events();
     let blocked_publish =
-        tokio::spawn(async move { events.publish(with_key(large, &writer)).await.map(|_| ()) });
+        tokio::spawn(async move { events.publish(with_api_key(large_request, &writer_key)).await.map(|_| ()) });
     wait_until("it is under way", async || node.metric("meridian_request_bytes_in_hand").await > 0).await;
 
-    owner.create_stream("repaired", with_partitions(1)).await.unwrap();
-    let before = replication(&node, &key).await;
-    let replicas = if before == 1 { 3 } else { 1 };
-    let set = || with_key(v1::SetReplicationRequest { replicas }, &key);
-    assert!(node.http("POST", "/raft/stop").await.contains("stopped"));
-    let error = api_error(node.cluster().set_replication(set()).await.unwrap_err());
+    owner.create_stream("repaired", stream_settings(1)).await.unwrap();
+    let replication_before = replication_factor(&node, &key).await;
+    let replicas = if replication_before == 1 { 3 } else { 1 };
+    let replication_request = || with_api_key(v1::SetReplicationRequest { replicas }, &key);
+    assert!(node.admin_request("POST", "/raft/stop").await.contains("stopped"));
+    let error = api_error(node.cluster().set_replication(replication_request()).await.unwrap_err());
     assert_eq!(error.reason, Reason::AuditUnavailable, "{error}");
-    assert_eq!(replication(&node, &key).await, before, "it was not done");
+    assert_eq!(replication_factor(&node, &key).await, replication_before, "it was not done");
 
-    assert!(node.http("POST", "/raft/start").await.contains("started"));
+    assert!(node.admin_request("POST", "/raft/start").await.contains("started"));
     drop(stall);
     blocked_publish.await.unwrap().unwrap();
     // The request appears twice: once from the region's delayed write, and once through the catalog.
     wait_until("what the catalog kept is published", async || {
         let events = read_audit_log(&node, &key).await.unwrap();
         let count = |resource: &str, stage: AuditStage| {
-            let matching =
+            let is_match =
                 |event: &&AuditEvent| event.on.as_deref() == Some(resource) && event.stage == stage;
-            events.iter().filter(matching).count()
+            events.iter().filter(is_match).count()
         };
         count("default/repaired", AuditStage::Requested) >= 2
             && count("default/repaired", AuditStage::Completed) >= 1
@@ -412,10 +412,10 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
 async fn all_regions_have_same_audit_log() {
     let nodes = TestNode::start_regions(&["us", "eu"], |config| config.auth.required = true).await;
     let key = read_owner_key(&nodes[0]);
-    let admin = |node: &TestNode| -> Admin { client(node, &key).admin() };
+    let admin = |node: &TestNode| -> Admin { client_with_key(node, &key).admin() };
     wait_until("the key is known there", async || admin(&nodes[1]).who_am_i().await.is_ok()).await;
     for (node, stream) in nodes.iter().zip(["of-us", "of-eu"]) {
-        admin(node).create_stream(stream, with_partitions(1)).await.unwrap();
+        admin(node).create_stream(stream, stream_settings(1)).await.unwrap();
     }
     // A forwarded call is recorded once, by the node that first received it.
     let remote = admin(&nodes[0]).at([NodeId(2)]);
@@ -423,14 +423,14 @@ async fn all_regions_have_same_audit_log() {
     let _ = remote.set_replication(1).await;
     let is_complete = |events: &[AuditEvent]| {
         let stages_of = |resource: &str| {
-            let matching = events.iter().filter(|event| event.on.as_deref() == Some(resource));
-            matching.map(|event| (event.region.as_str(), event.stage)).collect::<Vec<_>>()
+            let matching_events = events.iter().filter(|event| event.on.as_deref() == Some(resource));
+            matching_events.map(|event| (event.region.as_str(), event.stage)).collect::<Vec<_>>()
         };
-        let both = |region| vec![(region, AuditStage::Requested), (region, AuditStage::Completed)];
-        stages_of("default/of-us") == both("us")
-            && stages_of("default/of-eu") == both("eu")
-            && stages_of("node 2") == both("us")
-            && stages_of("region eu") == both("us")
+        let both_stages = |region| vec![(region, AuditStage::Requested), (region, AuditStage::Completed)];
+        stages_of("default/of-us") == both_stages("us")
+            && stages_of("default/of-eu") == both_stages("eu")
+            && stages_of("node 2") == both_stages("us")
+            && stages_of("region eu") == both_stages("us")
     };
     for node in &nodes {
         wait_until("every region has it all", async || {
@@ -456,7 +456,7 @@ async fn records_admin_listener_rejections() {
         config.listen.admin.set_ip(std::net::Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
-    let billing = create_service(&owner_admin(&node), "billing", &[("viewer", "default/*")]).await;
+    let billing = create_service_account(&owner_admin(&node), "billing", &[("viewer", "default/*")]).await;
     for (key, status) in [(None, 401), (Some(billing.as_str()), 403)] {
         let stream = tokio::net::TcpStream::connect(node.config.listen.admin).await.unwrap();
         assert_eq!(http_get(stream, "/metrics", key).await.0, status);

@@ -10,7 +10,7 @@ use meridian_wire::v1::get_invoice_request::Format;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::Request;
 
-use crate::access::{create_service, grant, owner_admin, read_owner_key, with_key, with_partitions};
+use crate::access::{create_service_account, grant, owner_admin, read_owner_key, with_api_key, stream_settings};
 use crate::support::*;
 
 /// Charges one cent per published byte.
@@ -70,7 +70,7 @@ fn cents(amount: &str) -> i64 {
 impl Caller<'_> {
     fn request<T>(self, message: T) -> Request<T> {
         match self.1 {
-            Some(key) => with_key(message, key),
+            Some(key) => with_api_key(message, key),
             None => Request::new(message),
         }
     }
@@ -109,7 +109,7 @@ impl Caller<'_> {
         let stream = Some(v1::StreamRef { tenant: tenant.into(), stream: stream.into() });
         let request = self.request(v1::CreateStreamRequest {
             stream,
-            settings: Some(with_partitions(1)),
+            settings: Some(stream_settings(1)),
             timeout_ms: 0,
         });
         self.0.streams().create_stream(request).await.map(drop).map_err(api_error)
@@ -150,59 +150,59 @@ async fn seals_verifies_and_credits_invoice() {
     let bytes = caller.generate_usage("default").await;
     assert!(bytes > 500, "{bytes}");
 
-    let draft = rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") })
+    let draft_invoice = rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") })
         .unwrap()
         .invoice
         .unwrap();
-    assert_eq!((draft.number.as_str(), cents(&draft.total)), ("", bytes));
+    assert_eq!((draft_invoice.number.as_str(), cents(&draft_invoice.total)), ("", bytes));
     let cost = rpc!(caller, get_cost, GetCostRequest { by: "team".into() }).unwrap();
     assert_eq!((cost.rows[0].key.as_str(), cents(&cost.rows[0].amount), cost.sealed), ("shop", bytes, false));
     let status = &rpc!(caller, list_budgets, ListBudgetsRequest {}).unwrap().budgets[0];
     assert_eq!((cents(&status.spent), status.reached), (bytes, 100));
-    let series = "meridian_budget_reached_ratio{organisation=\"acme\",budget=\"all\"} 1";
-    wait_until("the clerk shows the budget", async || node.http("GET", "/metrics").await.contains(series))
+    let budget_metric = "meridian_budget_reached_ratio{organisation=\"acme\",budget=\"all\"} 1";
+    wait_until("the clerk shows the budget", async || node.admin_request("GET", "/metrics").await.contains(budget_metric))
         .await;
     assert_eq!(node.metric("meridian_usage_unpriced_organisations").await, 0);
 
-    let unbilled = rpc!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into() });
-    assert_reason(unbilled, Reason::MonthOpen, "cost that is not billed");
-    let open = rpc!(caller, seal_invoices, SealInvoicesRequest { month: month.clone() });
-    assert_eq!(assert_reason(open, Reason::MonthOpen, "the present month").metadata["region"], "us");
-    let replayed = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: current_invoice("acme") });
-    assert_reason(replayed, Reason::MonthOpen, "a draft");
+    let delete_result = rpc!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into() });
+    assert_reason(delete_result, Reason::MonthOpen, "cost that is not billed");
+    let open_month_result = rpc!(caller, seal_invoices, SealInvoicesRequest { month: month.clone() });
+    assert_eq!(assert_reason(open_month_result, Reason::MonthOpen, "the present month").metadata["region"], "us");
+    let draft_check_result = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: current_invoice("acme") });
+    assert_reason(draft_check_result, Reason::MonthOpen, "a draft");
 
     let summary = caller.seal_early(&month, "").await.unwrap().sealed.remove(0);
     assert_eq!((summary.number.as_str(), summary.early, summary.lines.len()), ("INV-000001", true, 0));
-    let again = caller.seal_early(&month, "acme").await.unwrap();
-    assert_eq!((again.sealed.len(), again.sealed_before), (0, vec![summary.number.clone()]));
+    let repeat_result = caller.seal_early(&month, "acme").await.unwrap();
+    assert_eq!((repeat_result.sealed.len(), repeat_result.sealed_before), (0, vec![summary.number.clone()]));
     let (final_month, organisation) = (month.clone(), "acme".into());
-    let as_final =
+    let final_seal_result =
         rpc!(caller, seal_invoices, SealInvoicesRequest { final_month, organisation, early: true });
-    assert_reason(as_final, Reason::MonthSealed, "a month that is sealed, and not as final");
+    assert_reason(final_seal_result, Reason::MonthSealed, "a month that is sealed, and not as final");
     let invoice = invoice_by_number(&summary.number);
-    let fetched =
+    let invoice_response =
         rpc!(caller, get_invoice, GetInvoiceRequest { invoice: invoice.clone(), format: Format::Pdf.into() })
             .unwrap();
     assert!(
-        fetched.file.starts_with(b"%PDF") && fetched.file_name == "INV-000001.pdf",
+        invoice_response.file.starts_with(b"%PDF") && invoice_response.file_name == "INV-000001.pdf",
         "{}",
-        fetched.file_name
+        invoice_response.file_name
     );
-    let sealed = fetched.invoice.unwrap();
-    assert_eq!((&sealed.digest, cents(&sealed.total)), (&summary.digest, bytes));
+    let sealed_invoice = invoice_response.invoice.unwrap();
+    assert_eq!((&sealed_invoice.digest, cents(&sealed_invoice.total)), (&summary.digest, bytes));
 
-    let checked = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
-    assert_eq!((checked.differences, checked.replayed_digest), (vec![], summary.digest));
-    let line = sealed.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
-    let explained =
+    let check_response = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
+    assert_eq!((check_response.differences, check_response.replayed_digest), (vec![], summary.digest));
+    let line = sealed_invoice.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
+    let line_frames =
         rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line }).unwrap();
     assert_eq!(
-        explained.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum::<i64>(),
+        line_frames.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum::<i64>(),
         bytes
     );
-    let no_line =
+    let missing_line_result =
         rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: 99 });
-    assert_reason(no_line, Reason::BillingNotFound, "no such line");
+    assert_reason(missing_line_result, Reason::BillingNotFound, "no such line");
 
     let credit = async |amount: &str| {
         let (invoice, amount, reason) = (summary.number.clone(), amount.into(), "an outage".into());
@@ -216,12 +216,12 @@ async fn seals_verifies_and_credits_invoice() {
             (created, "CN-000001", "-1.00")
         );
     }
-    assert_reason(credit(&sealed.total).await, Reason::InvalidArgument, "more than is left");
+    assert_reason(credit(&sealed_invoice.total).await, Reason::InvalidArgument, "more than is left");
     assert_eq!(rpc!(caller, get_invoice, GetInvoiceRequest { invoice }).unwrap().credit_notes.len(), 1);
     let first = rpc!(caller, list_invoices, ListInvoicesRequest { page_size: 1 }).unwrap();
-    let rest =
+    let second_page =
         rpc!(caller, list_invoices, ListInvoicesRequest { page_token: first.next_page_token }).unwrap();
-    assert_eq!([&first.invoices[0].number, &rest.invoices[0].number], ["CN-000001", "INV-000001"]);
+    assert_eq!([&first.invoices[0].number, &second_page.invoices[0].number], ["CN-000001", "INV-000001"]);
     let reconciliation = rpc!(caller, get_reconciliation, GetReconciliationRequest {}).unwrap();
     assert!(reconciliation.sums.iter().any(|sum| sum.check == "invoices"), "{reconciliation:?}");
     assert!(reconciliation.differences.iter().all(|difference| !difference.alarm), "{reconciliation:?}");
@@ -234,12 +234,12 @@ async fn seals_verifies_and_credits_invoice() {
             to,
         );
     }
-    let later =
+    let updated_card =
         caller.put_rate_card("list", &format!("{RATE_CARD}\n[[period]]\nfrom = 2999-01-01\n")).await.unwrap();
-    assert_eq!(later.rate_card.unwrap().version, 2);
-    let before =
+    assert_eq!(updated_card.rate_card.unwrap().version, 2);
+    let original_card =
         rpc!(caller, list_rate_cards, ListRateCardsRequest { name: "list".into(), version: 1 }).unwrap();
-    assert_eq!(before.rate_cards[0].text, RATE_CARD);
+    assert_eq!(original_card.rate_cards[0].text, RATE_CARD);
     let deleted =
         rpc!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into(), force: true });
     assert!(deleted.unwrap().deleted);
@@ -289,8 +289,8 @@ async fn does_not_seal_unmirrored_usage() {
     };
     // Wait for two increases, because the first may come from the stopped region's last usage frames.
     for _ in 0..2 {
-        let before = frames().await;
-        wait_until("us writes usage", async || frames().await > before).await;
+        let frames_before = frames().await;
+        wait_until("us writes usage", async || frames().await > frames_before).await;
     }
     let error = assert_reason(caller.seal_early(&month, "acme").await, Reason::NotReady, "eu is away");
     assert!(error.message.contains("only us has all"), "{error}");
@@ -314,9 +314,9 @@ async fn owners_and_viewers_see_only_own_billing() {
         admin.create_grant(grant("user:fin", "billing", "other/*")).await.is_err(),
         "on the cluster alone"
     );
-    let finance_key = create_service(&admin, "finance", &[("billing", "cluster")]).await;
-    let boss_key = create_service(&admin, "boss", &[]).await;
-    let viewer_key = create_service(&admin, "viewer", &[("viewer", "other/*")]).await;
+    let finance_key = create_service_account(&admin, "finance", &[("billing", "cluster")]).await;
+    let boss_key = create_service_account(&admin, "boss", &[]).await;
+    let viewer_key = create_service_account(&admin, "viewer", &[("viewer", "other/*")]).await;
     let [finance, boss, viewer] = [&finance_key, &boss_key, &viewer_key].map(|key| Caller(&node, Some(key)));
 
     let month = finance.start_metering().await;
@@ -361,13 +361,13 @@ async fn owners_and_viewers_see_only_own_billing() {
         assert_eq!(rpc!(caller, list_quotas, ListQuotasRequest {}).unwrap().quotas.len(), quotas);
     }
 
-    let checked =
+    let check_response =
         rpc!(boss, check_invoice, CheckInvoiceRequest { invoice: invoice_by_number("INV-000001") }).unwrap();
-    assert_eq!(checked.replayed_digest, checked.sealed_digest);
+    assert_eq!(check_response.replayed_digest, check_response.sealed_digest);
     // Another organisation's data gives the same error as data that does not exist.
-    let denied =
+    let assert_denied =
         |result: Result<(), ApiError>| assert_reason(result, Reason::PermissionDenied, "another's").message;
-    let get_error = async |invoice| denied(rpc!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
+    let get_error = async |invoice| assert_denied(rpc!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
     assert_eq!(
         get_error(invoice_by_number("INV-000002")).await,
         get_error(invoice_by_number("INV-000009")).await
@@ -378,14 +378,14 @@ async fn owners_and_viewers_see_only_own_billing() {
         usage.map(|usage| usage.rows).map_err(|error| error.reason)
     };
     assert_eq!(usage_of("other").await, usage_of("nobody").await);
-    denied(rpc!(boss, get_cost, GetCostRequest { organisation: "rival".into() }).map(drop));
-    denied(rpc!(boss, put_budget, PutBudgetRequest { budget: budget("rival", "9") }).map(drop));
+    assert_denied(rpc!(boss, get_cost, GetCostRequest { organisation: "rival".into() }).map(drop));
+    assert_denied(rpc!(boss, put_budget, PutBudgetRequest { budget: budget("rival", "9") }).map(drop));
     let (organisation_name, name) = ("rival".to_owned(), "all".to_owned());
-    denied(
+    assert_denied(
         rpc!(boss, delete_budget, DeleteBudgetRequest { organisation: organisation_name, name }).map(drop),
     );
-    denied(boss.put_organisation(organisation("acme", "", &[])).await.map(drop));
-    denied(boss.seal_early(&month, "acme").await.map(drop));
+    assert_denied(boss.put_organisation(organisation("acme", "", &[])).await.map(drop));
+    assert_denied(boss.seal_early(&month, "acme").await.map(drop));
 
     let can_read = async |key: &str, stream: &str| {
         let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
@@ -413,15 +413,15 @@ async fn quotas_work_without_metering_and_paginate() {
         assert!(rpc!(caller, put_quota, PutQuotaRequest { quota: quota.clone() }).unwrap().changed);
         assert!(!rpc!(caller, put_quota, PutQuotaRequest { quota }).unwrap().changed);
     }
-    let (mut page_token, mut holders) = (String::new(), vec![]);
+    let (mut page_token, mut quota_subjects) = (String::new(), vec![]);
     for _ in 0..3 {
         let page = rpc!(caller, list_quotas, ListQuotasRequest { page_size: 1, page_token }).unwrap();
-        holders.extend(
+        quota_subjects.extend(
             page.quotas.into_iter().filter_map(|row| row.quota).map(|row| row.tenant + &row.principal),
         );
         page_token = page.next_page_token;
     }
-    assert_eq!((holders.join(" ").as_str(), page_token.as_str()), ("default zoo user:ada", ""));
+    assert_eq!((quota_subjects.join(" ").as_str(), page_token.as_str()), ("default zoo user:ada", ""));
 
     caller.create_stream("zoo", "one").await.unwrap();
     let error =
@@ -453,7 +453,7 @@ async fn quotas_work_without_metering_and_paginate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejects_invalid_requests_with_reason() {
+async fn rejects_invalid_billing_requests_with_reason() {
     use Reason::{BadName, BadRateCard, BillingNotFound, CatalogRefused, InvalidArgument, TenantNotFound};
     let node = TestNode::start_mid_month(|_| {}).await;
     let caller = Caller(&node, None);
@@ -467,7 +467,7 @@ async fn rejects_invalid_requests_with_reason() {
     caller.put_organisation(organisation("unpriced", "", &[])).await.unwrap();
 
     let labels = [("k".repeat(64), String::new())].into();
-    for (invalid, reason, expected) in [
+    for (invalid_organisation, reason, expected) in [
         (organisation("a b", "", &[]), BadName, "invalid name for an organisation"),
         (organisation("x", "", &["nobody"]), TenantNotFound, "tenant nobody does not exist"),
         (organisation("x", "", &["default"]), CatalogRefused, "belongs to organisation acme"),
@@ -477,14 +477,14 @@ async fn rejects_invalid_requests_with_reason() {
         // This request exceeds the usual size limit, but must still be decoded.
         (organisation("x", "", &["a-tenant-of-a-long-name"; 5001]), InvalidArgument, "5001 tenants"),
     ] {
-        let error = assert_reason(caller.put_organisation(invalid).await, reason, expected);
+        let error = assert_reason(caller.put_organisation(invalid_organisation).await, reason, expected);
         assert!(error.message.contains(expected), "{error}");
     }
     assert_reason(rpc!(caller, put_organisation, PutOrganisationRequest {}), InvalidArgument, "none");
     let (existing, expected_version) = (Some(organisation("acme", "", &[])), Some(0));
-    let again =
+    let repeat_result =
         rpc!(caller, put_organisation, PutOrganisationRequest { organisation: existing, expected_version });
-    assert_reason(again, Reason::VersionConflict, "it is there");
+    assert_reason(repeat_result, Reason::VersionConflict, "it is there");
 
     for (quota, reason) in [
         (None, InvalidArgument),
@@ -509,9 +509,9 @@ async fn rejects_invalid_requests_with_reason() {
         "whose",
     );
 
-    let padded = |bytes: usize| format!("{RATE_CARD}{}", "#".repeat(bytes - RATE_CARD.len()));
-    caller.put_rate_card("long", &padded(64 * 1024)).await.unwrap();
-    for text in [padded(64 * 1024 + 1), RATE_CARD.replace("currency", "# currency"), "no card".to_owned()] {
+    let padded_card = |bytes: usize| format!("{RATE_CARD}{}", "#".repeat(bytes - RATE_CARD.len()));
+    caller.put_rate_card("long", &padded_card(64 * 1024)).await.unwrap();
+    for text in [padded_card(64 * 1024 + 1), RATE_CARD.replace("currency", "# currency"), "no card".to_owned()] {
         assert_reason(caller.put_rate_card("bad", &text).await, BadRateCard, "a card");
     }
     let card_for_region = |region: &str| format!("{RATE_CARD}region = \"{region}\"");

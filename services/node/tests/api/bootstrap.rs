@@ -23,13 +23,13 @@ use crate::support::{TEST_TIMEOUT, api_error, wait_until};
 /// One region with ports for three nodes, of which the first `founders` bootstrap it.
 struct TestCluster {
     uuid: uuid::Uuid,
-    founders: usize,
+    founder_count: usize,
     ports: Vec<u16>,
 }
 
 impl TestCluster {
-    fn new(founders: usize) -> Self {
-        Self { uuid: uuid::Uuid::new_v4(), founders, ports: meridian_node::ports::reserve_free(9).unwrap() }
+    fn new(founder_count: usize) -> Self {
+        Self { uuid: uuid::Uuid::new_v4(), founder_count, ports: meridian_node::ports::reserve_free(9).unwrap() }
     }
 
     /// The client, peer and admin addresses of slot 1, 2 or 3.
@@ -38,20 +38,20 @@ impl TestCluster {
     }
 
     /// Creates node `id` at the addresses of `slot`, with a freshly formatted disk.
-    fn format(&self, id: usize, slot: usize) -> Node {
+    fn format_node(&self, id: usize, slot: usize) -> BootstrapNode {
         let founder = |id: usize| {
             let [client, peer, _] = self.addresses(id);
             format!("{{ id = {id}, region = 'us', peer = 'http://{peer}', client = 'http://{client}' }}")
         };
-        let founders = (1..=self.founders).map(founder).collect::<Vec<_>>().join(", ");
+        let founders = (1..=self.founder_count).map(founder).collect::<Vec<_>>().join(", ");
         let (uuid, [client, peer, admin]) = (self.uuid, self.addresses(slot));
-        let advertised = if id > self.founders {
+        let advertise_settings = if id > self.founder_count {
             format!("advertise_peer = 'http://{peer}'\nadvertise_client = 'http://{client}'")
         } else {
             String::new()
         };
         let text = format!(
-            "[node]\nid = {id}\nregion = 'us'\n{advertised}
+            "[node]\nid = {id}\nregion = 'us'\n{advertise_settings}
              [cluster]\nuuid = '{uuid}'\nregions = [{{ id = 1, name = 'us', shards = 1 }}]\nnodes = [{founders}]
              [listen]\nclient = '{client}'\npeer = '{peer}'\nadmin = '{admin}'
              [storage]\nfile_bytes = '16MiB'\n"
@@ -59,41 +59,41 @@ impl TestCluster {
         let disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let config = NodeConfig::parse(&disk.path().join("node.toml"), &text).unwrap();
         data_dir::format(&config).unwrap();
-        Node { config, running: None, _disk: disk }
+        BootstrapNode { config, running_task: None, _disk: disk }
     }
 
     /// Starts node 1 alone and adds node 2, which does not vote and so sends no Raft traffic of its own.
-    async fn grow_to_two(&self) -> (Node, Node) {
-        let (mut founder, mut added) = (self.format(1, 1), self.format(2, 2));
+    async fn start_two_nodes(&self) -> (BootstrapNode, BootstrapNode) {
+        let (mut founder, mut added_node) = (self.format_node(1, 1), self.format_node(2, 2));
         founder.config.cluster.founding_delay = Span::millis(0);
         founder.start();
         founder.wait_until_ready().await;
-        founder.admit(&added, 0).await;
-        added.start();
-        added.wait_until_ready().await;
-        (founder, added)
+        founder.admit(&added_node, 0).await;
+        added_node.start();
+        added_node.wait_until_ready().await;
+        (founder, added_node)
     }
 }
 
-struct Node {
+struct BootstrapNode {
     config: NodeConfig,
-    running: Option<(CancellationToken, JoinHandle<Result<(), ServeError>>)>,
+    running_task: Option<(CancellationToken, JoinHandle<Result<(), ServeError>>)>,
     _disk: TempDir,
 }
 
-impl Node {
+impl BootstrapNode {
     fn start(&mut self) {
         let stop = CancellationToken::new();
-        self.running = Some((stop.clone(), tokio::spawn(Box::pin(serve(self.config.clone(), stop)))));
+        self.running_task = Some((stop.clone(), tokio::spawn(Box::pin(serve(self.config.clone(), stop)))));
     }
 
     async fn wait_for_exit(&mut self) -> Result<(), ServeError> {
-        let (_, task) = self.running.take().expect("the node was started");
+        let (_, task) = self.running_task.take().expect("the node was started");
         tokio::time::timeout(TEST_TIMEOUT, task).await.expect("the node exits in time").unwrap()
     }
 
     async fn stop(&mut self) {
-        self.running.as_ref().expect("the node was started").0.cancel();
+        self.running_task.as_ref().expect("the node was started").0.cancel();
         self.wait_for_exit().await.unwrap();
     }
 
@@ -119,7 +119,7 @@ impl Node {
         assert!(self.is_ready_within(TEST_TIMEOUT).await, "node {} is not ready", self.config.node.id);
     }
 
-    async fn admit(&self, node: &Node, replaces: u32) {
+    async fn admit(&self, node: &BootstrapNode, replaces: u32) {
         let (peer, client) = node.config.advertised_addresses();
         let request = v1::AddNodeRequest {
             node: node.config.node.id.0,
@@ -155,46 +155,46 @@ impl Node {
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_founder_does_not_bootstrap_while_cluster_runs() {
     let cluster = TestCluster::new(1);
-    let (mut founder, mut added) = cluster.grow_to_two().await;
+    let (mut founder, mut added_node) = cluster.start_two_nodes().await;
     founder.stop().await;
-    let mut wiped = cluster.format(1, 1);
-    wiped.start();
-    assert!(!wiped.is_ready_within(wiped.config.cluster.founding_delay.get() * 2).await);
+    let mut wiped_founder = cluster.format_node(1, 1);
+    wiped_founder.start();
+    assert!(!wiped_founder.is_ready_within(wiped_founder.config.cluster.founding_delay.get() * 2).await);
     // Stopping would fail if the wiped node had bootstrapped a second cluster.
-    wiped.stop().await;
-    added.stop().await;
+    wiped_founder.stop().await;
+    added_node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
     let cluster = TestCluster::new(1);
-    let (mut founder, mut added) = cluster.grow_to_two().await;
-    let first = founder.bootstrap_id(None).await.unwrap();
-    assert_eq!(added.bootstrap_id(Some(&first)).await, Ok(first.clone()));
-    added.stop().await;
+    let (mut founder, mut added_node) = cluster.start_two_nodes().await;
+    let first_bootstrap_id = founder.bootstrap_id(None).await.unwrap();
+    assert_eq!(added_node.bootstrap_id(Some(&first_bootstrap_id)).await, Ok(first_bootstrap_id.clone()));
+    added_node.stop().await;
     founder.stop().await;
 
-    let mut wiped = cluster.format(1, 1);
-    wiped.config.cluster.founding_delay = Span::millis(0);
-    wiped.start();
-    wiped.wait_until_ready().await;
-    assert_eq!(wiped.bootstrap_id(Some(&first)).await, Err(Reason::NotReady));
-    assert!(wiped.bootstrap_id(Some("another-cluster/1")).await.is_ok());
+    let mut wiped_founder = cluster.format_node(1, 1);
+    wiped_founder.config.cluster.founding_delay = Span::millis(0);
+    wiped_founder.start();
+    wiped_founder.wait_until_ready().await;
+    assert_eq!(wiped_founder.bootstrap_id(Some(&first_bootstrap_id)).await, Err(Reason::NotReady));
+    assert!(wiped_founder.bootstrap_id(Some("another-cluster/1")).await.is_ok());
 
-    added.start();
-    let error = wiped.wait_for_exit().await.unwrap_err().to_string();
+    added_node.start();
+    let error = wiped_founder.wait_for_exit().await.unwrap_err().to_string();
     assert!(error.contains("split brain: node 2 belongs to an earlier cluster"), "{error}");
-    added.stop().await;
-    wiped.start();
-    assert!(matches!(wiped.wait_for_exit().await, Err(ServeError::DataDir(DataDirError::Superseded { .. }))));
+    added_node.stop().await;
+    wiped_founder.start();
+    assert!(matches!(wiped_founder.wait_for_exit().await, Err(ServeError::DataDir(DataDirError::Superseded { .. }))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_founder_can_forbid_bootstrap() {
-    for forbidding in [0, 1] {
+    for forbidding_index in [0, 1] {
         let cluster = TestCluster::new(2);
-        let mut nodes = [cluster.format(1, 1), cluster.format(2, 2)];
-        nodes[forbidding].config.cluster.allow_founding = false;
+        let mut nodes = [cluster.format_node(1, 1), cluster.format_node(2, 2)];
+        nodes[forbidding_index].config.cluster.allow_founding = false;
         for node in &mut nodes {
             node.config.cluster.founding_delay = Span::millis(0);
             node.start();
@@ -209,7 +209,7 @@ async fn any_founder_can_forbid_bootstrap() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replacement_reuses_dead_node_addresses() {
     let cluster = TestCluster::new(3);
-    let mut nodes = [1, 2, 3].map(|id| cluster.format(id, id));
+    let mut nodes = [1, 2, 3].map(|id| cluster.format_node(id, id));
     for node in &mut nodes {
         node.config.cluster.founding_delay = Span::millis(0);
         node.start();
@@ -218,7 +218,7 @@ async fn replacement_reuses_dead_node_addresses() {
         node.wait_until_ready().await;
     }
     nodes[2].stop().await;
-    nodes[2] = cluster.format(4, 3);
+    nodes[2] = cluster.format_node(4, 3);
     nodes[0].admit(&nodes[2], 3).await;
     nodes[2].start();
     nodes[2].wait_until_ready().await;
@@ -235,7 +235,7 @@ async fn replacement_reuses_dead_node_addresses() {
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_founder_reports_missing_node() {
     let cluster = TestCluster::new(2);
-    let mut nodes = [1, 2].map(|id| cluster.format(id, id));
+    let mut nodes = [1, 2].map(|id| cluster.format_node(id, id));
     for node in &mut nodes {
         node.config.cluster.founding_delay = Span::millis(0);
     }

@@ -24,13 +24,13 @@ use crate::support::*;
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// A listener's certificate files, and two CAs that sign client certificates.
-struct Certificates {
+struct TestCertificates {
     dir: TempDir,
     authority: Authority,
     other_authority: Authority,
 }
 
-impl Certificates {
+impl TestCertificates {
     fn new() -> Self {
         let certificates = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -44,10 +44,10 @@ impl Certificates {
             .unwrap()
             .write(certificates.dir.path(), "server")
             .unwrap();
-        certificates.trust(&[&certificates.authority, &certificates.other_authority]);
+        certificates.set_trusted_cas(&[&certificates.authority, &certificates.other_authority]);
         fs::write(
             certificates.file("clients.crl"),
-            certificates.authority.revocation_list(None, &[]).unwrap(),
+            certificates.authority.sign_revocation_list(None, &[]).unwrap(),
         )
         .unwrap();
         certificates
@@ -58,16 +58,16 @@ impl Certificates {
     }
 
     /// Replaces the client CAs that the node trusts.
-    fn trust(&self, authorities: &[&Authority]) {
-        let pem: String = authorities.iter().map(|authority| authority.issued().certificate).collect();
+    fn set_trusted_cas(&self, authorities: &[&Authority]) {
+        let pem: String = authorities.iter().map(|authority| authority.certificate_and_key().certificate).collect();
         fs::write(self.file("clients.ca"), pem).unwrap();
     }
 
     fn revoke(&self, issued: &IssuedCertificate) {
         let file = self.file("revoked.crt");
         fs::write(&file, &issued.certificate).unwrap();
-        let list = self.authority.revocation_list(None, &[CertificateNames::from_file(&file).unwrap()]);
-        fs::write(self.file("clients.crl"), list.unwrap()).unwrap();
+        let crl = self.authority.sign_revocation_list(None, &[CertificateNames::from_file(&file).unwrap()]);
+        fs::write(self.file("clients.crl"), crl.unwrap()).unwrap();
     }
 
     /// Configures a node to require authentication and to accept both TLS and plaintext.
@@ -81,13 +81,13 @@ impl Certificates {
     }
 
     /// Client TLS settings, optionally with a client certificate.
-    fn client(&self, certificate: Option<&IssuedCertificate>) -> ClientTls {
+    fn client_tls(&self, certificate: Option<&IssuedCertificate>) -> ClientTls {
         let name = uuid::Uuid::new_v4().to_string();
-        let files = certificate
+        let tls_files = certificate
             .map_or_else(TlsFiles::default, |certificate| certificate.write(self.dir.path(), &name).unwrap());
         let ca = self.file("server.ca");
-        fs::write(&ca, self.authority.issued().certificate).unwrap();
-        ClientTls::read(TlsFiles { ca: Some(ca), ..files }).unwrap()
+        fs::write(&ca, self.authority.certificate_and_key().certificate).unwrap();
+        ClientTls::read(TlsFiles { ca: Some(ca), ..tls_files }).unwrap()
     }
 }
 
@@ -107,56 +107,56 @@ fn tls_channel(tls: &ClientTls, node: &TestNode) -> Channel {
 
 async fn who_am_i(channel: &Channel, key: Option<&str>) -> Result<v1::WhoAmIResponse, Status> {
     let message = v1::WhoAmIRequest {};
-    let request = key.map_or_else(|| Request::new(message), |key| with_key(message, key));
+    let request = key.map_or_else(|| Request::new(message), |key| with_api_key(message, key));
     AccessServiceClient::new(channel.clone()).who_am_i(request).await.map(tonic::Response::into_inner)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_identifies_caller_unless_key_is_sent() {
-    let files = Certificates::new();
-    let node = TestNode::start_with(|config| files.configure(config)).await;
+    let certificates = TestCertificates::new();
+    let node = TestNode::start_with(|config| certificates.configure(config)).await;
     let owner = owner_admin(&node);
-    let issue = |subject: Subject| files.authority.issue(&subject, Validity::lasting(HOUR)).unwrap();
-    let billing = tls_channel(&files.client(Some(&issue(Subject::Service("billing".into())))), &node);
+    let issue = |subject: Subject| certificates.authority.issue(&subject, Validity::lasting(HOUR)).unwrap();
+    let billing_channel = tls_channel(&certificates.client_tls(Some(&issue(Subject::Service("billing".into())))), &node);
 
-    let error = api_error(who_am_i(&billing, None).await.unwrap_err());
+    let error = api_error(who_am_i(&billing_channel, None).await.unwrap_err());
     assert_eq!(error.reason, Reason::Unauthenticated);
     assert!(error.message.contains("`meridian service-account create service:billing`"), "{error}");
-    let key = create_service(&owner, "billing", &[("publisher", "default/orders")]).await;
-    let identity = who_am_i(&billing, None).await.unwrap();
+    let key = create_service_account(&owner, "billing", &[("publisher", "default/orders")]).await;
+    let identity = who_am_i(&billing_channel, None).await.unwrap();
     assert_eq!((identity.principal.as_str(), identity.api_key_id.as_str()), ("service:billing", ""));
     assert!(identity.certificate_expires_at_ms > 0 && identity.tenant == "default", "{identity:?}");
 
-    let ada = tls_channel(&files.client(Some(&issue(Subject::User("ada@example.com".into())))), &node);
-    assert_eq!(who_am_i(&ada, None).await.unwrap().principal, "user:ada@example.com");
-    let identity = who_am_i(&ada, Some(&key)).await.unwrap();
+    let user_channel = tls_channel(&certificates.client_tls(Some(&issue(Subject::User("ada@example.com".into())))), &node);
+    assert_eq!(who_am_i(&user_channel, None).await.unwrap().principal, "user:ada@example.com");
+    let identity = who_am_i(&user_channel, Some(&key)).await.unwrap();
     assert_eq!((identity.principal.as_str(), identity.certificate_expires_at_ms), ("service:billing", 0));
-    let forged = api_error(who_am_i(&ada, Some("mk_x")).await.unwrap_err());
-    assert_eq!(forged.reason, Reason::Unauthenticated, "who shows a key means it");
+    let forged_key_error = api_error(who_am_i(&user_channel, Some("mk_x")).await.unwrap_err());
+    assert_eq!(forged_key_error.reason, Reason::Unauthenticated, "who shows a key means it");
 
-    let anonymous = tls_channel(&files.client(None), &node);
-    assert_eq!(api_error(who_am_i(&anonymous, None).await.unwrap_err()).reason, Reason::Unauthenticated);
-    assert_eq!(who_am_i(&anonymous, Some(&key)).await.unwrap().principal, "service:billing");
+    let anonymous_channel = tls_channel(&certificates.client_tls(None), &node);
+    assert_eq!(api_error(who_am_i(&anonymous_channel, None).await.unwrap_err()).reason, Reason::Unauthenticated);
+    assert_eq!(who_am_i(&anonymous_channel, Some(&key)).await.unwrap().principal, "service:billing");
     let name = meridian_tls::NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id };
-    let as_node = tls_channel(&files.client(Some(&issue(Subject::Node(name)))), &node);
-    assert!(who_am_i(&as_node, Some(&key)).await.is_err(), "nodes are no clients");
+    let node_channel = tls_channel(&certificates.client_tls(Some(&issue(Subject::Node(name)))), &node);
+    assert!(who_am_i(&node_channel, Some(&key)).await.is_err(), "nodes are no clients");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnects_and_rejects_untrusted_certificates() {
-    let files = Certificates::new();
-    let node = TestNode::start_with(|config| files.configure(config)).await;
+    let certificates = TestCertificates::new();
+    let node = TestNode::start_with(|config| certificates.configure(config)).await;
     let owner = owner_admin(&node);
     for stream in ["idle", "busy"] {
-        owner.create_stream(stream, with_partitions(1)).await.unwrap();
+        owner.create_stream(stream, stream_settings(1)).await.unwrap();
     }
-    create_service(&owner, "reader", &[("consumer", "default/*")]).await;
-    let writer = create_service(&owner, "writer", &[("publisher", "default/busy")]).await;
-    let busy = tokio::spawn({
+    create_service_account(&owner, "reader", &[("consumer", "default/*")]).await;
+    let writer_key = create_service_account(&owner, "writer", &[("publisher", "default/busy")]).await;
+    let publisher_task = tokio::spawn({
         let mut events = node.events();
         async move {
             loop {
-                let request = with_key(publish_request("busy", vec![value_event("x")]), &writer);
+                let request = with_api_key(publish_request("busy", vec![value_event("x")]), &writer_key);
                 events.publish(request).await.unwrap();
             }
         }
@@ -164,45 +164,45 @@ async fn disconnects_and_rejects_untrusted_certificates() {
     let reader = Subject::Service("reader".into());
     for case in ["expired", "revoked", "of a CA that was removed"] {
         let (authority, lifetime) = match case {
-            "expired" => (&files.authority, Duration::from_secs(4)),
-            "revoked" => (&files.authority, HOUR),
-            _ => (&files.other_authority, HOUR),
+            "expired" => (&certificates.authority, Duration::from_secs(4)),
+            "revoked" => (&certificates.authority, HOUR),
+            _ => (&certificates.other_authority, HOUR),
         };
         let certificate = authority.issue(&reader, Validity::lasting(lifetime)).unwrap();
-        let tls = files.client(Some(&certificate));
+        let tls = certificates.client_tls(Some(&certificate));
         let channel = tls_channel(&tls, &node);
-        let (_idle, idle) = subscribe(&channel, "idle", None).await;
-        let (_busy, reading) = subscribe(&channel, "busy", None).await;
+        let (_idle, idle_responses) = subscribe(&channel, "idle", None).await;
+        let (_busy, busy_responses) = subscribe(&channel, "busy", None).await;
         who_am_i(&tls_channel(&tls, &node), None).await.expect("the session resumes");
 
         let start = match case {
             "expired" => {
-                let names = CertificateNames::from_file(&write_certificate(&files, &certificate)).unwrap();
+                let names = CertificateNames::from_file(&write_certificate(&certificates, &certificate)).unwrap();
                 tokio::time::sleep(names.not_after.duration_since(SystemTime::now()).unwrap()).await;
                 Instant::now()
             }
             "revoked" => {
-                files.revoke(&certificate);
+                certificates.revoke(&certificate);
                 Instant::now()
             }
             _ => {
-                files.trust(&[&files.authority]);
+                certificates.set_trusted_cas(&[&certificates.authority]);
                 Instant::now()
             }
         };
-        let ended = async { tokio::join!(wait_for_error(idle), wait_for_error(reading)) };
-        tokio::time::timeout(TEST_TIMEOUT, ended).await.expect("they end");
+        let stream_end = async { tokio::join!(wait_for_error(idle_responses), wait_for_error(busy_responses)) };
+        tokio::time::timeout(TEST_TIMEOUT, stream_end).await.expect("they end");
         assert!(start.elapsed() < REVOCATION_TIMEOUT, "{case}: {:?}", start.elapsed());
         for channel in [channel, tls_channel(&tls, &node)] {
             assert!(who_am_i(&channel, None).await.is_err(), "{case}");
         }
     }
-    assert!(!busy.is_finished(), "other clients are unaffected");
-    busy.abort();
+    assert!(!publisher_task.is_finished(), "other clients are unaffected");
+    publisher_task.abort();
 }
 
-fn write_certificate(files: &Certificates, issued: &IssuedCertificate) -> PathBuf {
-    let file = files.file("looked-at.crt");
+fn write_certificate(certificates: &TestCertificates, issued: &IssuedCertificate) -> PathBuf {
+    let file = certificates.file("looked-at.crt");
     fs::write(&file, &issued.certificate).unwrap();
     file
 }
@@ -216,22 +216,22 @@ async fn wait_for_error<T>(mut responses: tonic::Streaming<T>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_survive_connection_renewal() {
-    let files = Certificates::new();
+    let certificates = TestCertificates::new();
     let node = TestNode::start_with(|config| {
-        files.configure(config);
+        certificates.configure(config);
         config.tls.connection_age = Span::millis(1000);
     })
     .await;
     let owner = owner_admin(&node);
-    owner.create_stream("orders", with_partitions(1)).await.unwrap();
-    let key = create_service(&owner, "billing", &[("developer", "default/*")]).await;
+    owner.create_stream("orders", stream_settings(1)).await.unwrap();
+    let key = create_service_account(&owner, "billing", &[("developer", "default/*")]).await;
     let (_requests, responses) =
-        subscribe(&tls_channel(&files.client(None), &node), "orders", Some(&key)).await;
-    let ended = tokio::spawn(final_reason(responses));
+        subscribe(&tls_channel(&certificates.client_tls(None), &node), "orders", Some(&key)).await;
+    let stream_end = tokio::spawn(final_error_reason(responses));
 
     let endpoint = format!("https://{}", node.config.listen.client);
     let client = Client::connect(vec![endpoint], ClientOptions::default()).unwrap();
-    let client = client.with_tls(&TlsOptions::default().with_ca(files.file("server.ca"))).unwrap();
+    let client = client.with_tls(&TlsOptions::default().with_ca(certificates.file("server.ca"))).unwrap();
     let client = client.with_api_key(&key.parse().unwrap());
     let publisher = client.publisher("orders", PublisherOptions::default()).await.unwrap();
     let mut consumer = client.consumer("orders", ConsumerOptions::default()).unwrap();
@@ -247,18 +247,18 @@ async fn clients_survive_connection_renewal() {
             }
         }
     }
-    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, ended).await.unwrap().unwrap(), Reason::ConnectionAged);
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, stream_end).await.unwrap().unwrap(), Reason::ConnectionAged);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_listener_serves_http1_and_http2_over_tls() {
-    let files = Certificates::new();
+    let certificates = TestCertificates::new();
     let node = TestNode::start_with(|config| {
-        config.tls.admin_cert = Some(files.file("server.crt"));
-        config.tls.admin_key = Some(files.file("server.key"));
+        config.tls.admin_cert = Some(certificates.file("server.crt"));
+        config.tls.admin_key = Some(certificates.file("server.key"));
     })
     .await;
-    let (tls, address) = (files.client(None), node.config.listen.admin);
+    let (tls, address) = (certificates.client_tls(None), node.config.listen.admin);
     let _idle_connection = TcpStream::connect(address).await.unwrap();
     let connect = async || {
         let stream = TcpStream::connect(address).await.unwrap();

@@ -16,7 +16,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use meridian_access::ApiKey;
 use meridian_node::config::ConsoleSection;
-use meridian_wire::{Message, framed, v1};
+use meridian_wire::{Message, encode_grpc_frame, v1};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 use v1::subscribe_response::Response as ResponseKind;
@@ -44,10 +44,10 @@ impl Browser {
 
     /// Returns a copy with the header added or replaced.
     fn with_header(&self, name: HeaderName, value: impl Into<String>) -> Self {
-        let mut other = self.clone();
-        other.headers.retain(|(existing, _)| *existing != name);
-        other.headers.push((name, value.into()));
-        other
+        let mut browser = self.clone();
+        browser.headers.retain(|(existing, _)| *existing != name);
+        browser.headers.push((name, value.into()));
+        browser
     }
 
     async fn send(
@@ -71,7 +71,7 @@ impl Browser {
 
     /// Sends a call and returns once the response headers arrive.
     async fn start_call(&self, path: &str, message: &impl Message) -> Response<Body> {
-        self.send(Method::POST, path, "application/grpc-web+proto", framed(message)).await
+        self.send(Method::POST, path, "application/grpc-web+proto", encode_grpc_frame(message)).await
     }
 
     /// Makes a unary call.
@@ -123,7 +123,7 @@ async fn collect_response(response: Response<Body>) -> (StatusCode, HeaderMap, B
 /// Decodes the frames of a gRPC-Web response. The last frame holds the status.
 struct GrpcWebStream {
     body: axum::body::BodyDataStream,
-    received: Vec<u8>,
+    buffered_bytes: Vec<u8>,
 }
 
 impl GrpcWebStream {
@@ -131,17 +131,17 @@ impl GrpcWebStream {
         assert_eq!(response.status(), StatusCode::OK);
         match Status::from_header_map(response.headers()) {
             Some(status) => Err(status),
-            None => Ok(Self { body: response.into_body().into_data_stream(), received: Vec::new() }),
+            None => Ok(Self { body: response.into_body().into_data_stream(), buffered_bytes: Vec::new() }),
         }
     }
 
     async fn next<T: Message + Default>(&mut self) -> Result<Option<T>, Status> {
         loop {
-            if let Some((prefix, rest)) = self.received.split_at_checked(5) {
+            if let Some((prefix, payload)) = self.buffered_bytes.split_at_checked(5) {
                 let length = (&prefix[1..]).get_u32() as usize;
-                if rest.len() >= length {
-                    let (flag, message) = (prefix[0], Bytes::copy_from_slice(&rest[..length]));
-                    self.received.drain(..5 + length);
+                if payload.len() >= length {
+                    let (flag, message) = (prefix[0], Bytes::copy_from_slice(&payload[..length]));
+                    self.buffered_bytes.drain(..5 + length);
                     return if flag == 0 {
                         Ok(Some(T::decode(message).unwrap()))
                     } else {
@@ -149,9 +149,9 @@ impl GrpcWebStream {
                     };
                 }
             }
-            let part =
+            let chunk =
                 tokio::time::timeout(TEST_TIMEOUT, self.body.next()).await.expect("a response in time");
-            self.received.extend_from_slice(&part.expect("the response ends with a status").unwrap());
+            self.buffered_bytes.extend_from_slice(&chunk.expect("the response ends with a status").unwrap());
         }
     }
 }
@@ -167,12 +167,12 @@ fn parse_trailers<T>(trailers: &[u8]) -> Result<Option<T>, Status> {
 fn create_request(stream: &str) -> v1::CreateStreamRequest {
     v1::CreateStreamRequest {
         stream: Some(stream_ref(stream)),
-        settings: Some(with_partitions(1)),
+        settings: Some(stream_settings(1)),
         timeout_ms: 0,
     }
 }
 
-const CREATE_PATH: &str = "/meridian.v1.StreamService/CreateStream";
+const CREATE_STREAM_PATH: &str = "/meridian.v1.StreamService/CreateStream";
 const READ_PATH: &str = "/meridian.v1.EventService/Read";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -193,12 +193,12 @@ async fn serves_cacheable_pages_with_strict_csp() {
     assert_eq!(headers["referrer-policy"], "no-referrer");
     assert_eq!(browser.get("/streams/default/orders").await.2, page, "the console draws it");
 
-    let zipped = browser.with_header(http::header::ACCEPT_ENCODING, "gzip, br");
-    let (_, zipped_headers, smaller) = zipped.get("/").await;
+    let gzip_browser = browser.with_header(http::header::ACCEPT_ENCODING, "gzip, br");
+    let (_, zipped_headers, compressed_page) = gzip_browser.get("/").await;
     assert_eq!(zipped_headers[CONTENT_ENCODING], "gzip");
-    assert!(smaller.len() < page.len() && zipped_headers[ETAG] != headers[ETAG]);
-    let again = browser.with_header(IF_NONE_MATCH, headers[ETAG].to_str().unwrap());
-    let (status, _, body) = again.get("/").await;
+    assert!(compressed_page.len() < page.len() && zipped_headers[ETAG] != headers[ETAG]);
+    let caching_browser = browser.with_header(IF_NONE_MATCH, headers[ETAG].to_str().unwrap());
+    let (status, _, body) = caching_browser.get("/").await;
     assert_eq!((status, body.len()), (StatusCode::NOT_MODIFIED, 0));
 
     assert_eq!(browser.get("/assets/no-such.js").await.0, StatusCode::NOT_FOUND);
@@ -223,48 +223,48 @@ async fn rejects_cross_site_calls_without_auth() {
     let session =
         json!({ "login": "none", "principal": null, "expires_at_ms": null, "environment": environment });
     assert_eq!(browser.session().await, session);
-    let created: v1::CreateStreamResponse = browser.call(CREATE_PATH, &create_request("own")).await.unwrap();
+    let created: v1::CreateStreamResponse = browser.call(CREATE_STREAM_PATH, &create_request("own")).await.unwrap();
     assert!(created.created);
     // Calls through a proxy are allowed if its host is configured, or if the browser marks them as same-origin.
-    let proxied =
+    let proxied_browser =
         browser.with_header(HOST, "console.example.com").with_header(ORIGIN, "https://console.example.com");
-    assert_eq!(proxied.who_am_i().await, Ok(String::new()));
-    let site = HeaderName::from_static("sec-fetch-site");
+    assert_eq!(proxied_browser.who_am_i().await, Ok(String::new()));
+    let fetch_site_header = HeaderName::from_static("sec-fetch-site");
     assert_eq!(
         browser
             .with_header(ORIGIN, "https://proxied.example")
-            .with_header(site.clone(), "same-origin")
+            .with_header(fetch_site_header.clone(), "same-origin")
             .who_am_i()
             .await,
         Ok(String::new())
     );
 
     let port = node.config.listen.admin.port();
-    for foreign in [
+    for foreign_browser in [
         browser.with_header(ORIGIN, "https://evil.example"),
         browser.with_header(ORIGIN, "null"),
         browser.with_header(ORIGIN, format!("http://localhost:{port}")),
-        browser.with_header(site, "same-site"),
+        browser.with_header(fetch_site_header, "same-site"),
         // Simulates DNS rebinding.
         browser
             .with_header(HOST, format!("evil.example:{port}"))
             .with_header(ORIGIN, format!("http://evil.example:{port}")),
     ] {
-        let error = foreign
-            .call::<v1::CreateStreamResponse>(CREATE_PATH, &create_request("foreign"))
+        let error = foreign_browser
+            .call::<v1::CreateStreamResponse>(CREATE_STREAM_PATH, &create_request("foreign"))
             .await
             .unwrap_err();
-        assert_eq!(error.code(), Code::PermissionDenied, "{:?}: {error:?}", foreign.headers);
-        assert_eq!(foreign.get("/session").await.0, StatusCode::FORBIDDEN);
+        assert_eq!(error.code(), Code::PermissionDenied, "{:?}: {error:?}", foreign_browser.headers);
+        assert_eq!(foreign_browser.get("/session").await.0, StatusCode::FORBIDDEN);
     }
-    let evil = browser.with_header(HOST, "evil.example").get("/").await;
+    let foreign_host_response = browser.with_header(HOST, "evil.example").get("/").await;
     assert!(
-        evil.0 == StatusCode::FORBIDDEN && evil.2.starts_with(b"authentication is disabled on this node"),
-        "{evil:?}"
+        foreign_host_response.0 == StatusCode::FORBIDDEN && foreign_host_response.2.starts_with(b"authentication is disabled on this node"),
+        "{foreign_host_response:?}"
     );
-    let list = v1::ListStreamsRequest::default();
+    let list_request = v1::ListStreamsRequest::default();
     let streams: v1::ListStreamsResponse =
-        browser.call("/meridian.v1.StreamService/ListStreams", &list).await.unwrap();
+        browser.call("/meridian.v1.StreamService/ListStreams", &list_request).await.unwrap();
     assert_eq!((streams.total, streams.streams[0].name.clone().unwrap().stream), (1, "own".into()));
 
     let batch = batch_request("own", 0, batch_of(&["x"], None));
@@ -281,21 +281,21 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
     let node = start_with_auth().await;
     let owner = owner_admin(&node);
     for stream in ["orders", "secrets"] {
-        owner.create_stream(stream, with_partitions(1)).await.unwrap();
+        owner.create_stream(stream, stream_settings(1)).await.unwrap();
     }
-    let key = create_service(&owner, "billing", &[("developer", "default/orders")]).await;
+    let key = create_service_account(&owner, "billing", &[("developer", "default/orders")]).await;
     let anonymous = Browser::new(&node);
     assert_eq!(anonymous.session().await["login"], "required");
     assert_eq!(anonymous.who_am_i().await, Err(Code::Unauthenticated));
-    let by_key = anonymous.with_header(AUTHORIZATION, format!("Bearer {key}"));
-    assert_eq!(by_key.who_am_i().await, Ok("service:billing".into()));
+    let bearer_browser = anonymous.with_header(AUTHORIZATION, format!("Bearer {key}"));
+    assert_eq!(bearer_browser.who_am_i().await, Ok("service:billing".into()));
 
     assert!(anonymous.log_in("mk_x").await.err().unwrap().contains("invalid API key"));
-    let forged = ApiKey::new(key.parse::<ApiKey>().unwrap().id(), [7; 32]).reveal();
-    assert!(anonymous.log_in(&forged).await.err().unwrap().contains("is not recognised"));
-    let plain = anonymous.with_header(HOST, "eu-1.example").with_header(ORIGIN, "http://eu-1.example");
+    let forged_key = ApiKey::new(key.parse::<ApiKey>().unwrap().id(), [7; 32]).reveal();
+    assert!(anonymous.log_in(&forged_key).await.err().unwrap().contains("is not recognised"));
+    let plaintext_browser = anonymous.with_header(HOST, "eu-1.example").with_header(ORIGIN, "http://eu-1.example");
     assert!(
-        plain.log_in(&key).await.err().unwrap().contains("tls.admin_cert"),
+        plaintext_browser.log_in(&key).await.err().unwrap().contains("tls.admin_cert"),
         "the browser would not keep it"
     );
 
@@ -304,47 +304,47 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
     assert_eq!(session["principal"], "service:billing");
     assert!(session["expires_at_ms"].as_u64().unwrap() > 1_700_000_000_000);
     assert_eq!(billing.who_am_i().await, Ok("service:billing".into()));
-    let list = v1::ListStreamsRequest::default();
+    let list_request = v1::ListStreamsRequest::default();
     let streams: v1::ListStreamsResponse =
-        billing.call("/meridian.v1.StreamService/ListStreams", &list).await.unwrap();
+        billing.call("/meridian.v1.StreamService/ListStreams", &list_request).await.unwrap();
     assert_eq!((streams.total, streams.streams.len()), (1, 1), "only what it may see");
-    let deleted =
+    let delete_request =
         v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
-    let delete = "/meridian.v1.StreamService/DeleteStream";
-    let denied = billing.call::<v1::DeleteStreamResponse>(delete, &deleted).await.unwrap_err();
-    assert_eq!(denied.code(), Code::PermissionDenied);
+    let delete_path = "/meridian.v1.StreamService/DeleteStream";
+    let denied_status = billing.call::<v1::DeleteStreamResponse>(delete_path, &delete_request).await.unwrap_err();
+    assert_eq!(denied_status.code(), Code::PermissionDenied);
 
     // A cross-site request is rejected even if the browser attaches the cookie.
-    let evil = billing.with_header(ORIGIN, "https://evil.example");
-    assert_eq!(evil.who_am_i().await, Err(Code::PermissionDenied));
+    let cross_site_browser = billing.with_header(ORIGIN, "https://evil.example");
+    assert_eq!(cross_site_browser.who_am_i().await, Err(Code::PermissionDenied));
     assert_eq!(
-        evil.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
+        cross_site_browser.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
         StatusCode::FORBIDDEN
     );
     assert_eq!(billing.who_am_i().await, Ok("service:billing".into()));
 
     let read = v1::SubscribeStart { stream: Some(stream_ref("orders")), ..v1::SubscribeStart::default() };
-    let mut reading = GrpcWebStream::new(billing.start_call(READ_PATH, &read).await).unwrap();
-    reading.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
+    let mut responses = GrpcWebStream::new(billing.start_call(READ_PATH, &read).await).unwrap();
+    responses.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
     assert!(owner.revoke_api_key(&key.parse::<ApiKey>().unwrap().id().to_string()).await.unwrap());
-    let end = async {
+    let final_status = async {
         loop {
-            if let Err(status) = reading.next::<v1::SubscribeResponse>().await {
+            if let Err(status) = responses.next::<v1::SubscribeResponse>().await {
                 return status.code();
             }
         }
     };
-    assert_eq!(tokio::time::timeout(REVOCATION_TIMEOUT, end).await, Ok(Code::Unauthenticated));
+    assert_eq!(tokio::time::timeout(REVOCATION_TIMEOUT, final_status).await, Ok(Code::Unauthenticated));
     assert_eq!(billing.who_am_i().await, Err(Code::Unauthenticated));
     assert_eq!(billing.session().await["principal"], Value::Null);
 
-    let second = anonymous.log_in(&read_owner_key(&node)).await.unwrap();
-    assert_eq!(second.who_am_i().await, Ok("user:owner".into()));
+    let owner_browser = anonymous.log_in(&read_owner_key(&node)).await.unwrap();
+    assert_eq!(owner_browser.who_am_i().await, Ok("user:owner".into()));
     assert_eq!(
-        second.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
+        owner_browser.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
         StatusCode::NO_CONTENT
     );
-    assert_eq!(second.who_am_i().await, Err(Code::Unauthenticated));
+    assert_eq!(owner_browser.who_am_i().await, Err(Code::Unauthenticated));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -365,13 +365,13 @@ async fn exposed_console_serves_pages_and_requires_login() {
     let owner = browser.log_in(&read_owner_key(&node)).await.unwrap();
     assert_eq!(owner.who_am_i().await, Ok("user:owner".into()));
     let (_, cookie) = owner.headers.iter().find(|(name, _)| name == COOKIE).unwrap();
-    let planted = owner.with_header(COOKIE, cookie.replace("__Host-", ""));
-    assert_eq!(planted.who_am_i().await, Err(Code::Unauthenticated), "any page of the domain could set that");
+    let unprefixed_cookie_browser = owner.with_header(COOKIE, cookie.replace("__Host-", ""));
+    assert_eq!(unprefixed_cookie_browser.who_am_i().await, Err(Code::Unauthenticated), "any page of the domain could set that");
     assert_eq!(owner.get("/metrics").await.0, StatusCode::UNAUTHORIZED, "a scraper shows its key");
 }
 
 /// Enough events to far exceed the socket buffers and the reader's flow-control credit.
-const EVENTS: usize = 800;
+const EVENT_COUNT: usize = 800;
 const EVENT_BYTES: usize = 100_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -382,7 +382,7 @@ async fn slow_browser_gets_backpressure_and_all_events() {
     .await;
     node.create_stream("a", 1).await;
     let value = "x".repeat(EVENT_BYTES);
-    for _ in 0..EVENTS / 50 {
+    for _ in 0..EVENT_COUNT / 50 {
         node.publish(publish_request("a", vec![value_event(&value); 50])).await.unwrap();
     }
     let start = v1::SubscribeStart {
@@ -391,34 +391,34 @@ async fn slow_browser_gets_backpressure_and_all_events() {
         credit_bytes: 256 << 10,
         ..v1::SubscribeStart::default()
     };
-    let mut reading = GrpcWebStream::new(Browser::new(&node).start_call(READ_PATH, &start).await).unwrap();
-    reading.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
+    let mut responses = GrpcWebStream::new(Browser::new(&node).start_call(READ_PATH, &start).await).unwrap();
+    responses.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
     // While the browser does not read, delivery must stall.
-    let mut last_sent = 0;
+    let mut previous_delivered = 0;
     wait_until("it stands still", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let sent = node.metric("meridian_delivered_events_total").await;
-        std::mem::replace(&mut last_sent, sent) == sent && sent > 0
+        let delivered_events = node.metric("meridian_delivered_events_total").await;
+        std::mem::replace(&mut previous_delivered, delivered_events) == delivered_events && delivered_events > 0
     })
     .await;
     assert!(
-        last_sent < EVENTS as u64 / 2,
-        "{last_sent} of {EVENTS} events are on their way to who takes none"
+        previous_delivered < EVENT_COUNT as u64 / 2,
+        "{previous_delivered} of {EVENT_COUNT} events are on their way to who takes none"
     );
 
-    let mut next = 0;
-    while next < EVENTS as u64 {
-        match reading.next::<v1::SubscribeResponse>().await.unwrap().unwrap().response.unwrap() {
+    let mut next_offset = 0;
+    while next_offset < EVENT_COUNT as u64 {
+        match responses.next::<v1::SubscribeResponse>().await.unwrap().unwrap().response.unwrap() {
             ResponseKind::Events(events) => {
                 for event in events.events {
-                    assert_eq!((event.offset, event.value.unwrap().len()), (next, EVENT_BYTES));
-                    next += 1;
+                    assert_eq!((event.offset, event.value.unwrap().len()), (next_offset, EVENT_BYTES));
+                    next_offset += 1;
                 }
             }
             ResponseKind::Mark(_) => {}
             other => panic!("{other:?}"),
         }
     }
-    drop(reading);
+    drop(responses);
     wait_until("its place is free", async || node.metric("meridian_subscribers").await == 0).await;
 }

@@ -13,14 +13,14 @@ use crate::support::*;
 
 const GROUP: &str = "billing";
 
-fn groups(node: &TestNode) -> GroupServiceClient<Channel> {
+fn group_client(node: &TestNode) -> GroupServiceClient<Channel> {
     GroupServiceClient::new(node.channel.clone())
 }
 
 async fn create_group(node: &TestNode, stream: &str, scope: v1::GroupScope) {
     let (stream, scope) = (Some(stream_ref(stream)), scope.into());
     let request = v1::CreateGroupRequest { stream, group: GROUP.into(), scope, ..Default::default() };
-    wait_until("the group is created", async || groups(node).create_group(request.clone()).await.is_ok())
+    wait_until("the group is created", async || group_client(node).create_group(request.clone()).await.is_ok())
         .await;
 }
 
@@ -28,18 +28,18 @@ async fn create_group(node: &TestNode, stream: &str, scope: v1::GroupScope) {
 async fn set_protection(node: &TestNode, stream: &str, deletion_protection: Option<bool>) -> bool {
     let (stream, group) = (Some(stream_ref(stream)), GROUP.into());
     let request = v1::UpdateGroupRequest { stream, group, deletion_protection, ..Default::default() };
-    groups(node).update_group(request).await.unwrap().into_inner().changed
+    group_client(node).update_group(request).await.unwrap().into_inner().changed
 }
 
 /// Whether the group has deletion protection, or `None` if the group cannot be read.
 async fn is_protected(node: &TestNode, stream: &str) -> Option<bool> {
     let request = v1::GetGroupRequest { stream: Some(stream_ref(stream)), group: GROUP.into() };
-    Some(groups(node).get_group(request).await.ok()?.into_inner().group?.deletion_protection)
+    Some(group_client(node).get_group(request).await.ok()?.into_inner().group?.deletion_protection)
 }
 
 async fn delete_group(node: &TestNode) -> Result<(), ApiError> {
     let request = v1::DeleteGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
-    groups(node).delete_group(request).await.map(drop).map_err(api_error)
+    group_client(node).delete_group(request).await.map(drop).map_err(api_error)
 }
 
 async fn delete_stream(node: &TestNode, stream: &str) -> Result<(), ApiError> {
@@ -52,22 +52,22 @@ async fn protection_survives_update_reset_and_restart() {
     let mut node = TestNode::start().await;
     node.create_stream("a", 1).await;
     node.create_stream("other", 1).await;
-    let put =
+    let put_request =
         v1::PutQueueRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
     let mut queues = QueueServiceClient::new(node.channel.clone());
-    queues.put_queue(put.clone()).await.unwrap();
+    queues.put_queue(put_request.clone()).await.unwrap();
     assert!(set_protection(&node, "a", Some(true)).await);
     assert!(!set_protection(&node, "a", Some(true)).await);
 
     assert!(!set_protection(&node, "a", None).await);
-    queues.put_queue(put).await.unwrap();
-    let reset = v1::ResetGroupRequest {
+    queues.put_queue(put_request).await.unwrap();
+    let reset_request = v1::ResetGroupRequest {
         stream: Some(stream_ref("a")),
         group: GROUP.into(),
         to: Some(v1::GroupStart { from: Some(v1::group_start::From::Earliest(v1::Earliest {})) }),
         dry_run: false,
     };
-    groups(&node).reset_group(reset).await.unwrap();
+    group_client(&node).reset_group(reset_request).await.unwrap();
     node.request_stop();
     node.wait_stopped().await;
     node.restart().await;
@@ -93,12 +93,12 @@ async fn kafka_cannot_delete_partly_protected_group() {
     let mut client = KafkaClient::connect(&node).await;
     let id = GroupId(StrBytes::from_static_str(GROUP));
     let request = DeleteGroupsRequest::default().with_groups_names(vec![id]);
-    for (protected, other) in [("a", "b"), ("b", "a")] {
-        set_protection(&node, protected, Some(true)).await;
+    for (protected_stream, unprotected_stream) in [("a", "b"), ("b", "a")] {
+        set_protection(&node, protected_stream, Some(true)).await;
         let response = client.call(2, request.clone()).await;
         assert_eq!(response.results[0].error_code, ResponseError::PolicyViolation.code());
-        assert_eq!(is_protected(&node, other).await, Some(false));
-        set_protection(&node, protected, Some(false)).await;
+        assert_eq!(is_protected(&node, unprotected_stream).await, Some(false));
+        set_protection(&node, protected_stream, Some(false)).await;
     }
     assert_eq!(client.call(2, request).await.results[0].error_code, 0);
 }

@@ -14,43 +14,43 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::support::*;
 
-const PUBLISHERS: u32 = 8;
+const PUBLISHER_COUNT: u32 = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_completes_in_flight_and_rejects_new_requests() {
     let mut node = TestNode::start().await;
     node.create_stream("a", 2).await;
-    let watch = HealthCheckRequest { service: String::new() };
-    let mut health = HealthClient::new(node.connect()).watch(watch).await.unwrap().into_inner();
+    let health_request = HealthCheckRequest { service: String::new() };
+    let mut health = HealthClient::new(node.connect()).watch(health_request).await.unwrap().into_inner();
     assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
 
     // Publish single events in a loop over several connections.
-    let stopping = Arc::new(AtomicBool::new(false));
+    let is_stopping = Arc::new(AtomicBool::new(false));
     let active_publishers = Arc::new(AtomicUsize::new(0));
     let mut publishers = Vec::new();
-    for number in 0..PUBLISHERS {
-        let (channel, stopping, active_publishers) =
-            (node.connect(), stopping.clone(), active_publishers.clone());
+    for number in 0..PUBLISHER_COUNT {
+        let (channel, is_stopping, active_publishers) =
+            (node.connect(), is_stopping.clone(), active_publishers.clone());
         publishers.push(tokio::spawn(async move {
-            let mut acknowledged = Vec::new();
+            let mut acked_positions = Vec::new();
             let mut client = events(channel);
             loop {
                 let event = v1::Event { partition: Some(number % 2), ..value_event("x") };
                 match client.publish(publish_request("a", vec![event])).await {
                     Ok(response) => {
-                        if acknowledged.is_empty() {
+                        if acked_positions.is_empty() {
                             active_publishers.fetch_add(1, Ordering::SeqCst);
                         }
                         let results = response.into_inner().results;
-                        acknowledged.push((number % 2, position(&results[0]).expect("a position").offset));
+                        acked_positions.push((number % 2, position(&results[0]).expect("a position").offset));
                     }
                     Err(status) => {
-                        assert!(stopping.load(Ordering::SeqCst), "refused before it stops: {status:?}");
+                        assert!(is_stopping.load(Ordering::SeqCst), "refused before it stops: {status:?}");
                         // The request was rejected by the node, or by HTTP/2 before the node saw it. The checks below
                         // show that every accepted event was acknowledged.
                         let reason = ApiError::from_status(&status).map(|error| error.reason);
                         assert!(matches!(reason, None | Some(NotReady)), "{status:?}");
-                        return acknowledged;
+                        return acked_positions;
                     }
                 }
             }
@@ -61,33 +61,33 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut responses = events(node.connect()).publish_batches(outgoing).await.unwrap().into_inner();
     let sender = tokio::spawn(async move {
-        let mut sent = 0u64;
+        let mut sent_batches = 0u64;
         loop {
-            let batch = batch_request("a", (sent % 2) as u32, batch_of(&["y"], None));
-            if requests.send(v1::PublishBatchesRequest { request_id: sent, ..batch }).await.is_err() {
+            let batch = batch_request("a", (sent_batches % 2) as u32, batch_of(&["y"], None));
+            if requests.send(v1::PublishBatchesRequest { request_id: sent_batches, ..batch }).await.is_err() {
                 return;
             }
-            sent += 1;
+            sent_batches += 1;
         }
     });
     let published = Arc::new(AtomicUsize::new(0));
     let published_count = published.clone();
-    let batches = tokio::spawn(async move {
-        let mut acknowledged = Vec::new();
+    let batch_ack_task = tokio::spawn(async move {
+        let mut acked_positions = Vec::new();
         loop {
             match responses.message().await {
                 Ok(Some(response)) => match response.result.unwrap() {
                     v1::publish_batches_response::Result::Published(published) => {
                         published_count.fetch_add(1, Ordering::SeqCst);
-                        let first = published.first.unwrap();
-                        acknowledged.push((first.lane.unwrap().partition, first.offset));
+                        let first_position = published.first.unwrap();
+                        acked_positions.push((first_position.lane.unwrap().partition, first_position.offset));
                     }
                     v1::publish_batches_response::Result::Error(error) => {
                         assert_eq!(error.reason, "NOT_READY");
                     }
                 },
                 Ok(None) => panic!("the stream ended without an error"),
-                Err(status) => return (acknowledged, api_error(status)),
+                Err(status) => return (acked_positions, api_error(status)),
             }
         }
     });
@@ -99,10 +99,10 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
         tokio_stream::once(start),
         tokio_stream::pending::<v1::SubscribeRequest>(),
     );
-    let mut reading = events(node.connect()).subscribe(outgoing).await.unwrap().into_inner();
+    let mut subscription = events(node.connect()).subscribe(outgoing).await.unwrap().into_inner();
     let reader = tokio::spawn(async move {
         loop {
-            match reading.message().await {
+            match subscription.message().await {
                 Ok(Some(_)) => {}
                 Ok(None) => panic!("the subscription ended without an error"),
                 Err(status) => return api_error(status),
@@ -111,37 +111,37 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     });
 
     wait_until("every publisher is under way", async || {
-        active_publishers.load(Ordering::SeqCst) == PUBLISHERS as usize
+        active_publishers.load(Ordering::SeqCst) == PUBLISHER_COUNT as usize
             && published.load(Ordering::SeqCst) > 10
     })
     .await;
-    stopping.store(true, Ordering::SeqCst);
+    is_stopping.store(true, Ordering::SeqCst);
     let stop_time = std::time::Instant::now();
     node.request_stop();
     assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
     drop(health);
-    let (mut acknowledged, end) = batches.await.unwrap();
+    let (mut acked_positions, end) = batch_ack_task.await.unwrap();
     assert_eq!(end.reason, NotReady, "{end}");
-    assert!(acknowledged.len() > 10, "{}", acknowledged.len());
+    assert!(acked_positions.len() > 10, "{}", acked_positions.len());
     assert_eq!(reader.await.unwrap().reason, NotReady);
     for publisher in publishers {
         let offsets = publisher.await.unwrap();
         assert!(!offsets.is_empty());
-        acknowledged.extend(offsets);
+        acked_positions.extend(offsets);
     }
     node.wait_stopped().await;
     assert!(stop_time.elapsed() < Duration::from_secs(30), "nobody held it up: {:?}", stop_time.elapsed());
     sender.abort();
 
-    let distinct: BTreeSet<_> = acknowledged.iter().collect();
-    assert_eq!(distinct.len(), acknowledged.len(), "no offset is given twice");
+    let distinct_positions: BTreeSet<_> = acked_positions.iter().collect();
+    assert_eq!(distinct_positions.len(), acked_positions.len(), "no offset is given twice");
     node.restart().await;
-    let stored = node.end_offset("a", 0).await + node.end_offset("a", 1).await;
-    assert_eq!(stored, acknowledged.len() as u64, "what was taken was answered");
+    let stored_events = node.end_offset("a", 0).await + node.end_offset("a", 1).await;
+    assert_eq!(stored_events, acked_positions.len() as u64, "what was taken was answered");
     for partition in 0..2 {
         let end = node.end_offset("a", partition).await;
-        let last = acknowledged.iter().filter(|(p, _)| *p == partition).map(|(_, offset)| *offset).max();
-        assert!(end > last.unwrap(), "partition {partition} ends at {end}, {last:?} was acknowledged");
+        let last_acked_offset = acked_positions.iter().filter(|(p, _)| *p == partition).map(|(_, offset)| *offset).max();
+        assert!(end > last_acked_offset.unwrap(), "partition {partition} ends at {end}, {last_acked_offset:?} was acknowledged");
         let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
         let lanes = node.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
         let lane = lanes.iter().find(|lane| lane.lane.unwrap().partition == partition).unwrap();

@@ -8,13 +8,13 @@ use crate::support::*;
 const SHORT_DEADLINE_MS: u64 = 300;
 const LONG_DEADLINE_MS: u64 = 60_000;
 
-fn two_regions() -> Option<v1::Durability> {
+fn two_region_durability() -> Option<v1::Durability> {
     Some(v1::Durability { level: v1::durability::Level::Regions.into(), regions: 2 })
 }
 
 fn durable_publish(stream: &str, deadline_ms: u64) -> v1::PublishRequest {
     v1::PublishRequest {
-        durability: two_regions(),
+        durability: two_region_durability(),
         deadline_ms,
         ..publish_request(stream, vec![value_event("x")])
     }
@@ -25,7 +25,7 @@ fn first_position(results: &[v1::EventResult]) -> v1::Position {
 }
 
 /// The regions that have stored the event, and the number still missing.
-fn stored_in(position: &v1::Position) -> (Vec<&str>, u32) {
+fn storage_regions(position: &v1::Position) -> (Vec<&str>, u32) {
     (position.regions.iter().map(String::as_str).collect(), position.missing_regions)
 }
 
@@ -49,40 +49,40 @@ async fn publish_waits_for_requested_regions() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 1).await;
-    let both = first_position(&us.publish(durable_publish("a", LONG_DEADLINE_MS)).await.unwrap());
-    assert_eq!(stored_in(&both), (vec!["us", "eu"], 0));
+    let two_region_position = first_position(&us.publish(durable_publish("a", LONG_DEADLINE_MS)).await.unwrap());
+    assert_eq!(storage_regions(&two_region_position), (vec!["us", "eu"], 0));
     let batch = |deadline_ms| v1::PublishBatchesRequest {
-        durability: two_regions(),
+        durability: two_region_durability(),
         deadline_ms,
         ..batch_request("a", 0, batch_of(&["y"], None))
     };
     assert_eq!(
-        stored_in(&us.publish_batch(batch(LONG_DEADLINE_MS)).await.unwrap().first.unwrap()),
+        storage_regions(&us.publish_batch(batch(LONG_DEADLINE_MS)).await.unwrap().first.unwrap()),
         (vec!["us", "eu"], 0)
     );
 
-    let plain = first_position(&us.publish(publish_request("a", vec![value_event("z")])).await.unwrap());
-    let durable = await_durable(&us, &plain, LONG_DEADLINE_MS).await.unwrap();
+    let default_publish = first_position(&us.publish(publish_request("a", vec![value_event("z")])).await.unwrap());
+    let durable_position = await_durable(&us, &default_publish, LONG_DEADLINE_MS).await.unwrap();
     assert_eq!(
-        (stored_in(&durable), durable.offset, durable.hlc),
-        ((vec!["us", "eu"], 0), plain.offset, plain.hlc)
+        (storage_regions(&durable_position), durable_position.offset, durable_position.hlc),
+        ((vec!["us", "eu"], 0), default_publish.offset, default_publish.hlc)
     );
-    let wrong_region = await_durable(&eu, &plain, LONG_DEADLINE_MS).await.unwrap_err();
+    let wrong_region_error = await_durable(&eu, &default_publish, LONG_DEADLINE_MS).await.unwrap_err();
     assert!(
-        wrong_region.reason == InvalidArgument && wrong_region.message.contains("in region us"),
-        "{wrong_region}"
+        wrong_region_error.reason == InvalidArgument && wrong_region_error.message.contains("in region us"),
+        "{wrong_region_error}"
     );
-    let unknown_offset =
-        await_durable(&us, &v1::Position { offset: 99, ..plain }, SHORT_DEADLINE_MS).await.unwrap_err();
-    assert_eq!(unknown_offset.reason, InvalidArgument, "{unknown_offset}");
+    let unknown_offset_error =
+        await_durable(&us, &v1::Position { offset: 99, ..default_publish }, SHORT_DEADLINE_MS).await.unwrap_err();
+    assert_eq!(unknown_offset_error.reason, InvalidArgument, "{unknown_offset_error}");
 
     eu.request_stop();
     eu.wait_stopped().await;
-    let late = first_position(&us.publish(durable_publish("a", SHORT_DEADLINE_MS)).await.unwrap());
-    assert_eq!((stored_in(&late), late.offset), ((vec!["us"], 1), 3), "stored, and never taken back");
+    let timed_out_position = first_position(&us.publish(durable_publish("a", SHORT_DEADLINE_MS)).await.unwrap());
+    assert_eq!((storage_regions(&timed_out_position), timed_out_position.offset), ((vec!["us"], 1), 3), "stored, and never taken back");
     let published = us.publish_batch(batch(SHORT_DEADLINE_MS)).await.unwrap();
-    assert_eq!((stored_in(&published.first.unwrap()), published.duplicate), ((vec!["us"], 1), false));
-    assert_eq!(stored_in(&await_durable(&us, &late, SHORT_DEADLINE_MS).await.unwrap()), (vec!["us"], 1));
+    assert_eq!((storage_regions(&published.first.unwrap()), published.duplicate), ((vec!["us"], 1), false));
+    assert_eq!(storage_regions(&await_durable(&us, &timed_out_position, SHORT_DEADLINE_MS).await.unwrap()), (vec!["us"], 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,9 +95,9 @@ async fn stream_min_regions_overrides_publisher() {
         timeout_ms: 0,
     };
     nodes[0].streams().create_stream(create("a", &settings)).await.unwrap();
-    let plain = nodes[0].publish(publish_request("a", vec![value_event("x")])).await.unwrap();
-    assert_eq!(stored_in(&first_position(&plain)), (vec!["us", "eu"], 0));
-    let too_many = v1::StreamSettings { min_regions: 3, ..settings };
-    let error = api_error(nodes[0].streams().create_stream(create("b", &too_many)).await.unwrap_err());
+    let default_publish = nodes[0].publish(publish_request("a", vec![value_event("x")])).await.unwrap();
+    assert_eq!(storage_regions(&first_position(&default_publish)), (vec!["us", "eu"], 0));
+    let three_region_settings = v1::StreamSettings { min_regions: 3, ..settings };
+    let error = api_error(nodes[0].streams().create_stream(create("b", &three_region_settings)).await.unwrap_err());
     assert!(error.message.contains("number of regions (us, eu)"), "{error}");
 }

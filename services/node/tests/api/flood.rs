@@ -10,7 +10,7 @@ use meridian_node::config::ByteSize;
 use meridian_types::limits::{BATCH_BYTES, CURSOR_LANES, PARTITIONS};
 use meridian_types::{Cursor, Incarnation, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::Reason::*;
-use meridian_wire::{framed, v1};
+use meridian_wire::{encode_grpc_frame, v1};
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::client::GrpcService as _;
@@ -59,14 +59,14 @@ async fn raw_call(
 
 /// Reads and discards `bytes` bytes of a response.
 async fn discard_bytes(response: &mut http::Response<tonic::body::Body>, bytes: usize) {
-    let mut received = 0;
-    while received < bytes {
+    let mut received_bytes = 0;
+    while received_bytes < bytes {
         let frame = std::future::poll_fn(|context| Pin::new(response.body_mut()).poll_frame(context)).await;
-        received += frame.expect("the response continues").unwrap().into_data().expect("no end").len();
+        received_bytes += frame.expect("the response continues").unwrap().into_data().expect("no end").len();
     }
 }
 
-fn small_node() -> impl Future<Output = TestNode> {
+fn start_small_node() -> impl Future<Output = TestNode> {
     TestNode::start_with(|config| {
         config.limits.publish_bytes_in_flight = ByteSize::mib(16);
         config.limits.delivery_bytes_in_flight = ByteSize::mib(16);
@@ -82,10 +82,10 @@ fn start_request(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
 /// A complete request whose HTTP/2 stream is never closed releases its memory budget after a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_publish_releases_its_budget() {
-    let node = small_node().await;
+    let node = start_small_node().await;
     node.create_stream(STREAM, 1).await;
     let publish = publish_request(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
-    let responses = futures::future::join_all((0..8).map(|_| raw_call(&node, "Publish", [framed(&publish)])));
+    let responses = futures::future::join_all((0..8).map(|_| raw_call(&node, "Publish", [encode_grpc_frame(&publish)])));
     let all_received = wait_until("all have come", async || {
         node.metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000)
     });
@@ -101,9 +101,9 @@ async fn unfinished_publish_releases_its_budget() {
 
 /// The deadline may expire at the node first, because the client's clock can lag slightly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_expired_deadline() {
-    let node = small_node().await;
-    let publish = framed(&publish_request(STREAM, vec![value_event("x")]));
+async fn incomplete_request_reports_deadline_exceeded() {
+    let node = start_small_node().await;
+    let publish = encode_grpc_frame(&publish_request(STREAM, vec![value_event("x")]));
     for method in ["Publish", "Subscribe"] {
         // Use h2 directly, because tonic's client would enforce the deadline itself.
         let stream = tokio::net::TcpStream::connect(node.config.listen.client).await.unwrap();
@@ -131,27 +131,27 @@ fn resident_bytes() -> u64 {
 /// An idle gRPC stream must not keep the memory of the largest message that it once carried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_streams_release_large_buffers() {
-    const STREAMS: usize = 64;
-    let node = small_node().await;
+    const STREAM_PAIRS: usize = 64;
+    let node = start_small_node().await;
     node.create_stream(STREAM, 1).await;
     let values = vec!["y".repeat(MIB - 1000); 7];
     let values: Vec<&str> = values.iter().map(String::as_str).collect();
     node.publish_batch(batch_request(STREAM, 0, batch_of(&values, None))).await.unwrap();
-    let batch = framed(&batch_request(STREAM, 0, Bytes::from(vec![7; BATCH_BYTES])));
-    let subscribe = framed(&start_request(From::Earliest(v1::Earliest {}), 1 << 30));
+    let batch = encode_grpc_frame(&batch_request(STREAM, 0, Bytes::from(vec![7; BATCH_BYTES])));
+    let subscribe = encode_grpc_frame(&start_request(From::Earliest(v1::Earliest {}), 1 << 30));
 
-    let before = resident_bytes();
-    let mut idle = Vec::new();
-    for _ in 0..STREAMS {
+    let resident_bytes_before = resident_bytes();
+    let mut idle_streams = Vec::new();
+    for _ in 0..STREAM_PAIRS {
         let mut publisher = raw_call(&node, "PublishBatches", [batch.clone()]).await;
         discard_bytes(&mut publisher, 1).await;
         let mut reader = raw_call(&node, "Subscribe", [subscribe.clone()]).await;
         discard_bytes(&mut reader, 7 * (MIB - 1000)).await;
-        idle.push((publisher, reader));
+        idle_streams.push((publisher, reader));
     }
-    let growth = resident_bytes().saturating_sub(before) as usize;
-    let largest = STREAMS * (BATCH_BYTES + 7 * MIB);
-    assert!(growth < largest / 3, "{} MiB more for {STREAMS} idle pairs of streams", growth / MIB);
+    let growth_bytes = resident_bytes().saturating_sub(resident_bytes_before) as usize;
+    let peak_message_bytes = STREAM_PAIRS * (BATCH_BYTES + 7 * MIB);
+    assert!(growth_bytes < peak_message_bytes / 3, "{} MiB more for {STREAM_PAIRS} idle pairs of streams", growth_bytes / MIB);
     wait_until("no room is theirs", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
 }
 
@@ -159,39 +159,39 @@ async fn idle_streams_release_large_buffers() {
 /// wait in the flow-control window.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepts_many_small_batches_on_one_connection() {
-    const BATCHES: usize = 8000;
-    let node = small_node().await;
+    const BATCH_COUNT: usize = 8000;
+    let node = start_small_node().await;
     node.create_stream(STREAM, 1).await;
     // The large write blocks the stalled writer thread, and small writes queue behind it.
-    let large = "x".repeat(100_000);
-    let batches = [batch_of(&[&large], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCHES]);
-    let stall = node.disk.stall();
-    let parts = batches.map(|batch| framed(&batch_request(STREAM, 0, batch)));
+    let large_value = "x".repeat(100_000);
+    let batches = [batch_of(&[&large_value], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCH_COUNT]);
+    let stall = node.disk_staller.stall();
+    let parts = batches.map(|batch| encode_grpc_frame(&batch_request(STREAM, 0, batch)));
     let mut responses = raw_call(&node, "PublishBatches", parts).await;
     // The node stops reading once all response slots are in use.
     wait_until("they wait", async || node.metric(REQUEST_BYTES_METRIC).await > 1000 * 2048).await;
     drop(stall);
     let mut bytes = Vec::new();
     let mut response_count = 0;
-    while response_count <= BATCHES {
+    while response_count <= BATCH_COUNT {
         let frame = std::future::poll_fn(|context| Pin::new(responses.body_mut()).poll_frame(context)).await;
         bytes
             .extend_from_slice(&frame.expect("the response continues").unwrap().into_data().expect("no end"));
-        while let Some((head, rest)) = bytes.split_first_chunk::<5>()
+        while let Some((head, payload)) = bytes.split_first_chunk::<5>()
             && let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize
-            && rest.len() >= len
+            && payload.len() >= len
         {
             bytes.drain(..5 + len);
             response_count += 1;
         }
     }
-    assert_eq!(node.end_offset(STREAM, 0).await, BATCHES as u64 + 1, "each was stored");
+    assert_eq!(node.end_offset(STREAM, 0).await, BATCH_COUNT as u64 + 1, "each was stored");
 }
 
 /// Subscriptions and admin calls keep working while publishes use all of `publish_bytes_in_flight`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_budget_blocks_only_publishers() {
-    let node = small_node().await;
+    let node = start_small_node().await;
     node.create_stream(STREAM, 1).await;
     node.publish_values(STREAM, 0, &["first"]).await;
     let (requests, outgoing) = mpsc::channel(4);
@@ -199,11 +199,11 @@ async fn full_budget_blocks_only_publishers() {
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut responses = node.events().subscribe(outgoing).await.unwrap().into_inner();
     // Send only the length prefixes of two messages that together use the whole publish memory budget.
-    let mut announced = vec![0];
-    announced.extend_from_slice(&(8 * MIB as u32 - 64 * 1024).to_be_bytes());
-    let announced = Bytes::from(announced);
-    let halves = futures::future::join_all((0..2).map(|_| raw_call(&node, "Publish", [announced.clone()])));
-    let others = async {
+    let mut length_prefix = vec![0];
+    length_prefix.extend_from_slice(&(8 * MIB as u32 - 64 * 1024).to_be_bytes());
+    let length_prefix = Bytes::from(length_prefix);
+    let blocking_publishes = futures::future::join_all((0..2).map(|_| raw_call(&node, "Publish", [length_prefix.clone()])));
+    let other_calls = async {
         wait_until("all room is taken", async || node.metric(REQUEST_BYTES_METRIC).await == 16 << 20).await;
         requests
             .send(v1::SubscribeRequest { request: Some(RequestKind::Credit(v1::Credit { bytes: 1 << 20 })) })
@@ -226,15 +226,15 @@ async fn full_budget_blocks_only_publishers() {
         assert_reason(publish, Overloaded, "a publish");
     };
     tokio::select! {
-        () = others => {}
-        _ = halves => panic!("the publishes timed out before the other checks finished"),
+        () = other_calls => {}
+        _ = blocking_publishes => panic!("the publishes timed out before the other checks finished"),
     }
     // A rejected request ends the subscription with its reason.
-    let long = v1::SubscribeStart {
+    let oversized_start = v1::SubscribeStart {
         stream: Some(v1::StreamRef { tenant: "x".repeat(3 * MIB), stream: "x".into() }),
         ..Default::default()
     };
-    requests.send(v1::SubscribeRequest { request: Some(RequestKind::Start(long)) }).await.unwrap();
+    requests.send(v1::SubscribeRequest { request: Some(RequestKind::Start(oversized_start)) }).await.unwrap();
     let error = loop {
         match responses.message().await {
             Ok(response) => assert!(response.is_some(), "it ended as if all had been read"),
@@ -247,7 +247,7 @@ async fn full_budget_blocks_only_publishers() {
 /// Publishes with the maximum number of events or partitions succeed, and release their whole budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn widest_publishes_succeed_and_release_budget() {
-    let node = small_node().await;
+    let node = start_small_node().await;
     node.create_stream(STREAM, PARTITIONS).await;
     let one_per_partition =
         (0..PARTITIONS).map(|partition| v1::Event { partition: Some(partition), ..value_event("x") });
@@ -266,7 +266,7 @@ async fn widest_publishes_succeed_and_release_budget() {
 /// A cursor with the maximum number of lanes uses memory for as long as its subscription is open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_cursors_count_against_budget() {
-    let node = small_node().await;
+    let node = start_small_node().await;
     let stream = node.create_stream(STREAM, 1).await.id;
     let mut cursor = Cursor::start(StreamId(stream));
     for lane in 0..CURSOR_LANES as u32 {
@@ -274,7 +274,7 @@ async fn large_cursors_count_against_budget() {
         cursor.set(origin, Partition(lane & 1023), Offset(5));
     }
     let cursor = Bytes::from(cursor.to_bytes());
-    let open = async || {
+    let open_subscription = async || {
         let (requests, outgoing) = mpsc::channel(1);
         requests.send(start_request(From::Cursor(cursor.clone()), 1 << 20)).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
@@ -288,9 +288,9 @@ async fn large_cursors_count_against_budget() {
     let mut readers = Vec::new();
     // Each cursor uses slightly more than 6 MiB of the 48 MiB budget.
     for _ in 0..7 {
-        readers.push(open().await.unwrap());
+        readers.push(open_subscription().await.unwrap());
     }
-    assert_reason(open().await.map(|_| ()), Overloaded, "one too many");
+    assert_reason(open_subscription().await.map(|_| ()), Overloaded, "one too many");
     readers.pop();
-    wait_until("its room is another's", async || open().await.is_ok()).await;
+    wait_until("its room is another's", async || open_subscription().await.is_ok()).await;
 }

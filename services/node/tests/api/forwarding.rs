@@ -7,7 +7,7 @@ use meridian_sdk::verify::{RemoteCopy, verify};
 use meridian_sdk::{Client, ClientOptions, Event, PublisherOptions, SdkError};
 use meridian_types::NodeId;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{CLUSTER_KEY, NODE_KEY, Reason, v1};
+use meridian_wire::{CLUSTER_METADATA_KEY, NODE_METADATA_KEY, Reason, v1};
 use tokio::net::TcpSocket;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
@@ -16,7 +16,7 @@ use tonic::transport::Endpoint;
 use crate::support::*;
 
 /// Reserves a port on which nothing listens.
-fn dead_address() -> (TcpSocket, SocketAddr) {
+fn reserve_unused_address() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap();
@@ -25,10 +25,10 @@ fn dead_address() -> (TcpSocket, SocketAddr) {
 
 /// Starts two regions whose advertised client addresses are unreachable, as behind a port mapping.
 async fn start_with_unreachable_addresses() -> (Vec<TestNode>, Vec<TcpSocket>) {
-    let (sockets, dead): (Vec<_>, Vec<_>) = (0..2).map(|_| dead_address()).unzip();
+    let (sockets, unused_address): (Vec<_>, Vec<_>) = (0..2).map(|_| reserve_unused_address()).unzip();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
-        for (node, dead) in config.cluster.nodes.iter_mut().zip(&dead) {
-            node.client = format!("http://{dead}");
+        for (node, unused_address) in config.cluster.nodes.iter_mut().zip(&unused_address) {
+            node.client = format!("http://{unused_address}");
         }
     });
     (nodes.await, sockets)
@@ -36,20 +36,20 @@ async fn start_with_unreachable_addresses() -> (Vec<TestNode>, Vec<TcpSocket>) {
 
 fn request_for_node<T>(node: &'static str, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(NODE_KEY, node.parse().unwrap());
+    request.metadata_mut().insert(NODE_METADATA_KEY, node.parse().unwrap());
     request
 }
 
 fn responding_node(metadata: &MetadataMap) -> &str {
-    metadata.get(NODE_KEY).expect("every response names its node").to_str().unwrap()
+    metadata.get(NODE_METADATA_KEY).expect("every response names its node").to_str().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwards_call_to_named_node() {
     let (mut nodes, _sockets) = start_with_unreachable_addresses().await;
     let mut us = nodes[0].cluster();
-    let local = us.get_topology(v1::GetTopologyRequest {}).await.unwrap();
-    assert_eq!((local.get_ref().node, responding_node(local.metadata())), (1, "1"));
+    let local_response = us.get_topology(v1::GetTopologyRequest {}).await.unwrap();
+    assert_eq!((local_response.get_ref().node, responding_node(local_response.metadata())), (1, "1"));
     for (target, region) in [("1", "us"), ("2", "eu")] {
         let response = us.get_topology(request_for_node(target, v1::GetTopologyRequest {})).await.unwrap();
         assert_eq!(
@@ -71,7 +71,7 @@ async fn forwards_call_to_named_node() {
     // The peer listener does not forward a second time, and rejects requests from other clusters.
     let peer = format!("http://{}", nodes[1].config.listen.peer);
     let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
-    let cluster = local.get_ref().cluster_uuid.clone();
+    let cluster = local_response.get_ref().cluster_uuid.clone();
     for (target, cluster, reason) in [
         ("2", Some(cluster.as_str()), None),
         ("1", Some(cluster.as_str()), Some(Reason::PeerRefused)),
@@ -80,10 +80,10 @@ async fn forwards_call_to_named_node() {
     ] {
         let mut request = request_for_node(target, v1::GetTopologyRequest {});
         if let Some(cluster) = cluster {
-            request.metadata_mut().insert(CLUSTER_KEY, cluster.parse().unwrap());
+            request.metadata_mut().insert(CLUSTER_METADATA_KEY, cluster.parse().unwrap());
         }
-        let actual = peer.get_topology(request).await.err().map(|status| api_error(status).reason);
-        assert_eq!(actual, reason, "{target} {cluster:?}");
+        let actual_reason = peer.get_topology(request).await.err().map(|status| api_error(status).reason);
+        assert_eq!(actual_reason, reason, "{target} {cluster:?}");
     }
 
     nodes[1].request_stop();
@@ -116,28 +116,28 @@ async fn client_reaches_all_regions_through_one_address() {
     .await;
     // When a call names several nodes, any of them may respond. Naming an unknown node fails without retries.
     assert_eq!(admin.at([2, 1].map(NodeId)).list_shards().await.unwrap().region, "eu");
-    let unknown = admin.at([NodeId(7)]).lag().await;
+    let unknown_node_result = admin.at([NodeId(7)]).lag().await;
     assert!(
-        matches!(&unknown, Err(SdkError::Refused(error)) if error.reason == Reason::NodeNotFound),
-        "{unknown:?}"
+        matches!(&unknown_node_result, Err(SdkError::Refused(error)) if error.reason == Reason::NodeNotFound),
+        "{unknown_node_result:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_nodes_report_unreachable_address() {
     let (nodes, _sockets) = start_with_unreachable_addresses().await;
-    for (node, subject) in [(0, 1), (0, 0), (1, 0), (1, 1)] {
+    for (node, checked_node) in [(0, 1), (0, 0), (1, 0), (1, 1)] {
         let unreached = async || {
             let topology = nodes[node].cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap();
-            topology.into_inner().nodes.swap_remove(subject).unreached
+            topology.into_inner().nodes.swap_remove(checked_node).unreached
         };
         wait_until("it is known", async || !unreached().await.is_empty()).await;
         let [unreached] = &unreached().await[..] else {
             panic!("only the client address should be unreachable")
         };
-        assert_eq!(unreached.address, nodes[node].config.cluster.nodes[subject].client);
+        assert_eq!(unreached.address, nodes[node].config.cluster.nodes[checked_node].client);
         assert!(unreached.why.contains("refused"), "{}", unreached.why);
-        let metric = format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", subject + 1);
+        let metric = format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", checked_node + 1);
         assert_eq!(nodes[node].metric(&metric).await, 1);
     }
 }

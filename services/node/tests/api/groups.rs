@@ -18,7 +18,7 @@ use crate::support::*;
 
 const GROUP: &str = "billing";
 
-fn groups(node: &TestNode) -> GroupServiceClient<Channel> {
+fn group_client(node: &TestNode) -> GroupServiceClient<Channel> {
     GroupServiceClient::new(node.channel.clone())
 }
 
@@ -53,7 +53,7 @@ async fn heartbeat(
     node: &TestNode,
     request: v1::HeartbeatRequest,
 ) -> Result<v1::HeartbeatResponse, ApiError> {
-    groups(node).heartbeat(request).await.map(Response::into_inner).map_err(api_error)
+    group_client(node).heartbeat(request).await.map(Response::into_inner).map_err(api_error)
 }
 
 /// Commits `cursor`, and returns the partitions that the member has lost.
@@ -71,7 +71,7 @@ async fn commit(
         cursor: cursor.to_bytes().into(),
         ..v1::CommitRequest::default()
     };
-    groups(node).commit(request).await.map(|response| response.into_inner().lost).map_err(api_error)
+    group_client(node).commit(request).await.map(|response| response.into_inner().lost).map_err(api_error)
 }
 
 /// A cursor just after the first event that `region` wrote to partition 0.
@@ -81,19 +81,19 @@ fn cursor_after_first(stream: u64, region: u16) -> Cursor {
     cursor
 }
 
-async fn reset(node: &TestNode, group: &str, to: From) -> Result<(), ApiError> {
+async fn reset_group(node: &TestNode, group: &str, to: From) -> Result<(), ApiError> {
     let request = v1::ResetGroupRequest {
         stream: Some(stream_ref("a")),
         group: group.into(),
         to: Some(v1::GroupStart { from: Some(to) }),
         dry_run: false,
     };
-    groups(node).reset_group(request).await.map(|_| ()).map_err(api_error)
+    group_client(node).reset_group(request).await.map(|_| ()).map_err(api_error)
 }
 
-async fn delete(node: &TestNode) -> Result<(), ApiError> {
+async fn delete_group(node: &TestNode) -> Result<(), ApiError> {
     let request = v1::DeleteGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
-    groups(node).delete_group(request).await.map(|_| ()).map_err(api_error)
+    group_client(node).delete_group(request).await.map(|_| ()).map_err(api_error)
 }
 
 /// Waits until the stream's groups match `rows`, each formatted as "name active-region member-count".
@@ -101,9 +101,9 @@ async fn wait_for_groups(node: &TestNode, rows: &[&str]) {
     wait_until(&format!("the groups are {rows:?}"), async || {
         let request =
             v1::ListGroupsRequest { stream: Some(stream_ref("a")), ..v1::ListGroupsRequest::default() };
-        let listed = groups(node).list_groups(request).await.unwrap().into_inner().groups;
+        let listed_groups = group_client(node).list_groups(request).await.unwrap().into_inner().groups;
         let row = |row: &v1::GroupSummary| format!("{} {} {}", row.group, row.active_region, row.members);
-        listed.iter().map(row).collect::<Vec<_>>() == rows
+        listed_groups.iter().map(row).collect::<Vec<_>>() == rows
     })
     .await;
 }
@@ -112,39 +112,39 @@ async fn wait_for_groups(node: &TestNode, rows: &[&str]) {
 async fn late_heartbeat_does_not_rejoin_member() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await.id;
-    let joined = heartbeat(&node, join_request("m")).await.unwrap();
-    assert_eq!(joined.partitions.len(), 2);
+    let join_response = heartbeat(&node, join_request("m")).await.unwrap();
+    assert_eq!(join_response.partitions.len(), 2);
     assert_eq!(
-        commit(&node, "m", &held_partitions(&joined), &cursor_after_first(stream, 1)).await.unwrap(),
+        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first(stream, 1)).await.unwrap(),
         [0; 0]
     );
-    assert_reason(delete(&node).await, GroupInUse, "it has a member");
+    assert_reason(delete_group(&node).await, GroupInUse, "it has a member");
 
-    let late = next_heartbeat("m", &joined);
-    let leave = v1::HeartbeatRequest { leaves: true, ..late.clone() };
-    heartbeat(&node, leave.clone()).await.unwrap();
-    let error = assert_reason(heartbeat(&node, late.clone()).await, InvalidArgument, "it has left");
+    let late_heartbeat = next_heartbeat("m", &join_response);
+    let leave_request = v1::HeartbeatRequest { leaves: true, ..late_heartbeat.clone() };
+    heartbeat(&node, leave_request.clone()).await.unwrap();
+    let error = assert_reason(heartbeat(&node, late_heartbeat.clone()).await, InvalidArgument, "it has left");
     assert!(error.message.contains("random UUID"), "{error}");
-    heartbeat(&node, leave).await.unwrap();
-    delete(&node).await.unwrap();
-    assert_reason(delete(&node).await, GroupNotFound, "it is gone");
-    assert_reason(heartbeat(&node, late).await, InvalidArgument, "nor does it make the group again");
+    heartbeat(&node, leave_request).await.unwrap();
+    delete_group(&node).await.unwrap();
+    assert_reason(delete_group(&node).await, GroupNotFound, "it is gone");
+    assert_reason(heartbeat(&node, late_heartbeat).await, InvalidArgument, "nor does it make the group again");
     wait_for_groups(&node, &[]).await;
 
-    let recreated = heartbeat(&node, join_request("n")).await.unwrap();
+    let recreated_response = heartbeat(&node, join_request("n")).await.unwrap();
     let start = Cursor::start(StreamId(stream));
-    assert_eq!(Cursor::from_bytes(&recreated.cursor).unwrap(), start, "a recreated group starts over");
+    assert_eq!(Cursor::from_bytes(&recreated_response.cursor).unwrap(), start, "a recreated group starts over");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_foreign_and_stale_requests() {
     let node = TestNode::start().await;
-    let (stream, other) = (node.create_stream("a", 2).await.id, node.create_stream("b", 2).await.id);
-    let joined = heartbeat(&node, join_request("m")).await.unwrap();
-    let foreign = || From::Cursor(Cursor::start(StreamId(other)).to_bytes().into());
+    let (stream, other_stream) = (node.create_stream("a", 2).await.id, node.create_stream("b", 2).await.id);
+    let join_response = heartbeat(&node, join_request("m")).await.unwrap();
+    let foreign_cursor = || From::Cursor(Cursor::start(StreamId(other_stream)).to_bytes().into());
     let join_from =
         |from| v1::HeartbeatRequest { start: Some(v1::GroupStart { from: Some(from) }), ..join_request("n") };
-    let global = v1::GroupScope::Global.into();
+    let global_scope = v1::GroupScope::Global.into();
     for (case, reason, invalid_request) in [
         (
             "no stream",
@@ -159,39 +159,39 @@ async fn rejects_invalid_foreign_and_stale_requests() {
             InvalidArgument,
             v1::HeartbeatRequest { session_timeout_ms: 999, ..join_request("n") },
         ),
-        ("another scope", InvalidArgument, v1::HeartbeatRequest { scope: global, ..join_request("n") }),
-        ("another stream's cursor", BadCursor, join_from(foreign())),
+        ("another scope", InvalidArgument, v1::HeartbeatRequest { scope: global_scope, ..join_request("n") }),
+        ("another stream's cursor", BadCursor, join_from(foreign_cursor())),
         ("no cursor", BadCursor, join_from(From::Cursor(vec![1, 2, 3].into()))),
     ] {
         assert_reason(heartbeat(&node, invalid_request).await, reason, case);
     }
     wait_for_groups(&node, &["billing us 1"]).await;
 
-    let (holds, handled) = (held_partitions(&joined), cursor_after_first(stream, 1));
-    let foreign_commit = commit(&node, "m", &holds, &cursor_after_first(other, 1)).await;
+    let (holds, handled_cursor) = (held_partitions(&join_response), cursor_after_first(stream, 1));
+    let foreign_commit = commit(&node, "m", &holds, &cursor_after_first(other_stream, 1)).await;
     assert_reason(foreign_commit, BadCursor, "another stream's cursor");
     assert_reason(commit(&node, "m", &holds, &cursor_after_first(stream, 9)).await, NotReady, "of no region");
-    assert_eq!(commit(&node, "n", &holds, &handled).await.unwrap(), [0, 1], "another member's");
-    let unassigned = [
+    assert_eq!(commit(&node, "n", &holds, &handled_cursor).await.unwrap(), [0, 1], "another member's");
+    let unassigned_partitions = [
         v1::HeldPartition { partition: 0, epoch: holds[0].epoch + 1 },
         v1::HeldPartition { partition: 7, epoch: 1 },
     ];
-    assert_eq!(commit(&node, "m", &unassigned, &handled).await.unwrap(), [0, 7]);
-    assert_eq!(commit(&node, "m", &holds, &handled).await.unwrap(), [0; 0]);
+    assert_eq!(commit(&node, "m", &unassigned_partitions, &handled_cursor).await.unwrap(), [0, 7]);
+    assert_eq!(commit(&node, "m", &holds, &handled_cursor).await.unwrap(), [0; 0]);
 
     let start = || From::Earliest(v1::Earliest {});
-    assert_reason(reset(&node, GROUP, start()).await, GroupInUse, "it has a member");
-    assert_reason(reset(&node, GROUP, foreign()).await, BadCursor, "another stream's cursor");
-    assert_reason(reset(&node, "mails", start()).await, GroupNotFound, "no such group");
+    assert_reason(reset_group(&node, GROUP, start()).await, GroupInUse, "it has a member");
+    assert_reason(reset_group(&node, GROUP, foreign_cursor()).await, BadCursor, "another stream's cursor");
+    assert_reason(reset_group(&node, "mails", start()).await, GroupNotFound, "no such group");
     let stream = Some(stream_ref("a"));
     let request =
         v1::ListGroupsRequest { stream, page_token: "x".to_owned(), ..v1::ListGroupsRequest::default() };
-    let page = groups(&node).list_groups(request).await.map_err(api_error);
+    let page = group_client(&node).list_groups(request).await.map_err(api_error);
     assert_reason(page, InvalidArgument, "a page that nobody named");
     for (group, count) in [(GROUP, 1), (&GROUP[1..], 0)] {
         let request = v1::ListGroupsRequest { group: group.into(), ..v1::ListGroupsRequest::default() };
-        let listed = groups(&node).list_groups(request).await.unwrap().into_inner().groups;
-        assert_eq!(listed.len(), count, "{group}");
+        let listed_groups = group_client(&node).list_groups(request).await.unwrap().into_inner().groups;
+        assert_eq!(listed_groups.len(), count, "{group}");
     }
 }
 
@@ -199,35 +199,35 @@ async fn rejects_invalid_foreign_and_stale_requests() {
 async fn commit_stores_note_and_may_rewind() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await.id;
-    let joined = heartbeat(&node, join_request("m")).await.unwrap();
+    let join_response = heartbeat(&node, join_request("m")).await.unwrap();
     let (lane, _) = cursor_after_first(stream, 1).lanes().next().unwrap();
-    let commit_with_note = |next, note: &str| {
+    let commit_with_note = |next_offset, note: &str| {
         let mut cursor = Cursor::start(StreamId(stream));
-        cursor.set(lane.origin, lane.partition, Offset(next));
+        cursor.set(lane.origin, lane.partition, Offset(next_offset));
         v1::CommitRequest {
             stream: Some(stream_ref("a")),
             group: GROUP.into(),
             member: "m".into(),
-            holds: held_partitions(&joined),
+            holds: held_partitions(&join_response),
             cursor: cursor.to_bytes().into(),
             may_go_back: true,
             notes: vec![v1::LaneNote { lane: Some(lane.into()), note: note.into() }],
         }
     };
     let send_commit =
-        async |request: v1::CommitRequest| groups(&node).commit(request).await.map_err(api_error);
-    let committed = async || {
+        async |request: v1::CommitRequest| group_client(&node).commit(request).await.map_err(api_error);
+    let committed_lanes = async || {
         let request = v1::GetGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
-        let group = groups(&node).get_group(request).await.unwrap().into_inner().group.unwrap();
+        let group = group_client(&node).get_group(request).await.unwrap().into_inner().group.unwrap();
         let row = |row: v1::CommittedLane| (row.lane.unwrap(), row.next, row.note, row.committed_ms > 0);
         group.committed.into_iter().map(row).collect::<Vec<_>>()
     };
-    assert!(committed().await.is_empty());
-    let expected = |next: u64, note: &str| [(v1::Lane::from(lane), next, note.to_owned(), true)];
+    assert!(committed_lanes().await.is_empty());
+    let expected = |next_offset: u64, note: &str| [(v1::Lane::from(lane), next_offset, note.to_owned(), true)];
     send_commit(commit_with_note(7, "seven")).await.unwrap();
-    assert_eq!(committed().await, expected(7, "seven"));
+    assert_eq!(committed_lanes().await, expected(7, "seven"));
     send_commit(commit_with_note(0, "again")).await.unwrap();
-    assert_eq!(committed().await, expected(0, "again"), "at the start, and that was committed");
+    assert_eq!(committed_lanes().await, expected(0, "again"), "at the start, and that was committed");
     assert_reason(send_commit(commit_with_note(1, &"x".repeat(4097))).await, InvalidArgument, "a long note");
     let memberless_commit = || v1::CommitRequest { member: String::new(), ..commit_with_note(3, "") };
     assert_eq!(
@@ -235,40 +235,40 @@ async fn commit_stores_note_and_may_rewind() {
         [0, 1],
         "the group has a member"
     );
-    assert_eq!(committed().await, expected(0, "again"));
-    heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &joined) }).await.unwrap();
+    assert_eq!(committed_lanes().await, expected(0, "again"));
+    heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &join_response) }).await.unwrap();
     assert_eq!(send_commit(memberless_commit()).await.unwrap().into_inner().lost, [0; 0]);
-    assert_eq!(committed().await, expected(3, ""));
+    assert_eq!(committed_lanes().await, expected(3, ""));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_survives_partition_increase_and_resets_on_recreation() {
     let node = TestNode::start().await;
-    let old = node.create_stream("a", 2).await.id;
-    let joined = heartbeat(&node, join_request("m")).await.unwrap();
+    let old_stream_id = node.create_stream("a", 2).await.id;
+    let join_response = heartbeat(&node, join_request("m")).await.unwrap();
     assert_eq!(
-        commit(&node, "m", &held_partitions(&joined), &cursor_after_first(old, 1)).await.unwrap(),
+        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first(old_stream_id, 1)).await.unwrap(),
         [0; 0]
     );
     increase_partitions(&node, "a", 5).await;
-    let grown = heartbeat(&node, next_heartbeat("m", &joined)).await.unwrap();
-    assert_eq!((grown.partitions.len(), grown.stream_partitions), (5, 5));
-    assert_eq!(grown.partitions[..2], joined.partitions, "what it had it keeps");
-    assert_eq!(Cursor::from_bytes(&grown.cursor).unwrap(), cursor_after_first(old, 1));
+    let increased_response = heartbeat(&node, next_heartbeat("m", &join_response)).await.unwrap();
+    assert_eq!((increased_response.partitions.len(), increased_response.stream_partitions), (5, 5));
+    assert_eq!(increased_response.partitions[..2], join_response.partitions, "what it had it keeps");
+    assert_eq!(Cursor::from_bytes(&increased_response.cursor).unwrap(), cursor_after_first(old_stream_id, 1));
 
     let request = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 };
     node.streams().delete_stream(request).await.unwrap();
     assert_reason(
-        heartbeat(&node, next_heartbeat("m", &grown)).await,
+        heartbeat(&node, next_heartbeat("m", &increased_response)).await,
         StreamNotFound,
         "deleted, and not made again",
     );
-    let new = node.create_stream("a", 1).await.id;
-    let lost = commit(&node, "m", &held_partitions(&grown), &cursor_after_first(old, 1)).await.unwrap();
-    assert_eq!(lost, [0, 1, 2, 3, 4], "the member has not been notified yet");
-    let recreated = heartbeat(&node, next_heartbeat("m", &grown)).await.unwrap();
-    assert_eq!((recreated.stream_id, recreated.partitions.len()), (new, 1));
-    assert_eq!(Cursor::from_bytes(&recreated.cursor).unwrap(), Cursor::start(StreamId(new)));
+    let new_stream_id = node.create_stream("a", 1).await.id;
+    let lost_partitions = commit(&node, "m", &held_partitions(&increased_response), &cursor_after_first(old_stream_id, 1)).await.unwrap();
+    assert_eq!(lost_partitions, [0, 1, 2, 3, 4], "the member has not been notified yet");
+    let recreated_response = heartbeat(&node, next_heartbeat("m", &increased_response)).await.unwrap();
+    assert_eq!((recreated_response.stream_id, recreated_response.partitions.len()), (new_stream_id, 1));
+    assert_eq!(Cursor::from_bytes(&recreated_response.cursor).unwrap(), Cursor::start(StreamId(new_stream_id)));
     wait_for_groups(&node, &["billing us 1"]).await;
 }
 
@@ -278,31 +278,31 @@ async fn global_group_created_by_member_spans_regions() {
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 2).await;
     wait_until("eu has a group for itself", async || heartbeat(&eu, join_request("m")).await.is_ok()).await;
-    let global = |group: &str, member| v1::HeartbeatRequest {
+    let global_request = |group: &str, member| v1::HeartbeatRequest {
         group: group.into(),
         scope: v1::GroupScope::Global.into(),
         ..join_request(member)
     };
-    assert_reason(heartbeat(&us, global(GROUP, "m")).await, GroupExists, "both would handle all events");
+    assert_reason(heartbeat(&us, global_request(GROUP, "m")).await, GroupExists, "both would handle all events");
 
-    let joined = heartbeat(&us, global("mails", "m")).await.unwrap();
-    assert_eq!(joined.partitions.len(), 2);
+    let join_response = heartbeat(&us, global_request("mails", "m")).await.unwrap();
+    assert_eq!(join_response.partitions.len(), 2);
     // This must work even if the group's record has not yet been mirrored from region `us`.
-    let standby = heartbeat(&eu, global("mails", "n")).await.unwrap();
+    let standby = heartbeat(&eu, global_request("mails", "n")).await.unwrap();
     assert_eq!((standby.active_region.as_str(), standby.partitions.len()), ("us", 0));
 
     let next_heartbeat = || v1::HeartbeatRequest {
-        generation: joined.generation,
-        holds: held_partitions(&joined),
-        ..global("mails", "m")
+        generation: join_response.generation,
+        holds: held_partitions(&join_response),
+        ..global_request("mails", "m")
     };
-    let is_marked = async |region: u32| {
+    let is_marked_repeated = async |region: u32| {
         let response = heartbeat(&us, next_heartbeat()).await.unwrap();
         response.partitions.len() == 2 && response.partitions.iter().all(|row| row.repeated_region == region)
     };
     eu.request_stop();
     eu.wait_stopped().await;
-    wait_until("what eu may handle now is marked", async || is_marked(2).await).await;
+    wait_until("what eu may handle now is marked", async || is_marked_repeated(2).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -317,16 +317,16 @@ async fn same_name_groups_are_separate_unless_global() {
         .await;
         wait_for_groups(node, &[row]).await;
     }
-    let global = |group: &str| v1::CreateGroupRequest {
+    let global_request = |group: &str| v1::CreateGroupRequest {
         stream: Some(stream_ref("a")),
         group: group.into(),
         start: None,
         scope: v1::GroupScope::Global.into(),
     };
-    let result = groups(&us).create_group(global(GROUP)).await.map_err(api_error);
+    let result = group_client(&us).create_group(global_request(GROUP)).await.map_err(api_error);
     assert_reason(result, GroupExists, "regions have it for themselves");
 
-    groups(&us).create_group(global("mails")).await.unwrap();
+    group_client(&us).create_group(global_request("mails")).await.unwrap();
     let join_mails = |member| v1::HeartbeatRequest {
         group: "mails".into(),
         scope: v1::GroupScope::Global.into(),
@@ -346,13 +346,13 @@ async fn same_name_groups_are_separate_unless_global() {
         heartbeat(&eu, join_mails("stays")).await.is_ok_and(|response| !response.partitions.is_empty())
     })
     .await;
-    let late = heartbeat(&eu, v1::HeartbeatRequest { generation: 1, ..join_mails("leaves") }).await;
-    assert_reason(late, InvalidArgument, "it left while the other region had the group");
+    let late_heartbeat = heartbeat(&eu, v1::HeartbeatRequest { generation: 1, ..join_mails("leaves") }).await;
+    assert_reason(late_heartbeat, InvalidArgument, "it left while the other region had the group");
 }
 
-async fn describe(node: &TestNode, group: &str) -> v1::Group {
+async fn describe_group(node: &TestNode, group: &str) -> v1::Group {
     let request = v1::GetGroupRequest { stream: Some(stream_ref("a")), group: group.into() };
-    groups(node).get_group(request).await.unwrap().into_inner().group.unwrap()
+    group_client(node).get_group(request).await.unwrap().into_inner().group.unwrap()
 }
 
 /// Sets the group's scope, and returns whether it changed.
@@ -360,7 +360,7 @@ async fn set_scope(node: &TestNode, scope: v1::GroupScope) -> Result<bool, ApiEr
     let mut request =
         v1::UpdateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
     request.set_scope(scope);
-    groups(node).update_group(request).await.map(|response| response.into_inner().changed).map_err(api_error)
+    group_client(node).update_group(request).await.map(|response| response.into_inner().changed).map_err(api_error)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -369,9 +369,9 @@ async fn promoted_group_fails_over_without_skipping() {
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = us.create_stream("a", 2).await.id;
     assert_reason(set_scope(&us, v1::GroupScope::Global).await, GroupNotFound, "no such group");
-    let joined = heartbeat(&us, join_request("m")).await.unwrap();
+    let join_response = heartbeat(&us, join_request("m")).await.unwrap();
     assert_eq!(
-        commit(&us, "m", &held_partitions(&joined), &cursor_after_first(stream, 1)).await.unwrap(),
+        commit(&us, "m", &held_partitions(&join_response), &cursor_after_first(stream, 1)).await.unwrap(),
         [0; 0]
     );
 
@@ -379,16 +379,16 @@ async fn promoted_group_fails_over_without_skipping() {
     // `us`.
     let create =
         v1::CreateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
-    wait_until("eu has its own group", async || groups(&eu).create_group(create.clone()).await.is_ok()).await;
-    reset(&eu, GROUP, From::Earliest(v1::Earliest {})).await.unwrap();
+    wait_until("eu has its own group", async || group_client(&eu).create_group(create.clone()).await.is_ok()).await;
+    reset_group(&eu, GROUP, From::Earliest(v1::Earliest {})).await.unwrap();
     assert_reason(set_scope(&us, v1::GroupScope::Global).await, GroupExists, "both would handle all events");
-    delete(&eu).await.unwrap();
+    delete_group(&eu).await.unwrap();
 
     assert!(set_scope(&us, v1::GroupScope::Global).await.unwrap());
     assert!(!set_scope(&us, v1::GroupScope::Global).await.unwrap());
     assert_reason(set_scope(&us, v1::GroupScope::Region).await, InvalidArgument, "there is no way back");
-    let after = heartbeat(&us, next_heartbeat("m", &joined)).await.unwrap();
-    assert_eq!(held_partitions(&after), held_partitions(&joined), "the member keeps its partitions");
+    let promoted_response = heartbeat(&us, next_heartbeat("m", &join_response)).await.unwrap();
+    assert_eq!(held_partitions(&promoted_response), held_partitions(&join_response), "the member keeps its partitions");
     let from_the_end = || v1::HeartbeatRequest {
         start: Some(v1::GroupStart { from: Some(From::Latest(v1::Latest {})) }),
         ..join_request("n")
@@ -397,7 +397,7 @@ async fn promoted_group_fails_over_without_skipping() {
 
     us.request_stop();
     us.wait_stopped().await;
-    let standby = describe(&eu, GROUP).await;
+    let standby = describe_group(&eu, GROUP).await;
     assert_eq!(Cursor::from_bytes(&standby.cursor).unwrap(), cursor_after_first(stream, 1), "as replicated");
     assert!(standby.committed_ms > 0, "{standby:?}");
     eu.publish_values("a", 1, &["on a lane without a commit"]).await;
@@ -405,8 +405,8 @@ async fn promoted_group_fails_over_without_skipping() {
         heartbeat(&eu, from_the_end()).await.is_ok_and(|response| response.partitions.len() == 2)
     })
     .await;
-    let resumed = heartbeat(&eu, from_the_end()).await.unwrap();
-    assert_eq!(Cursor::from_bytes(&resumed.cursor).unwrap(), cursor_after_first(stream, 1));
+    let failover_response = heartbeat(&eu, from_the_end()).await.unwrap();
+    assert_eq!(Cursor::from_bytes(&failover_response.cursor).unwrap(), cursor_after_first(stream, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -426,11 +426,11 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
             start: None,
             scope: scope.into(),
         };
-        groups(&us).create_group(request).await.unwrap();
+        group_client(&us).create_group(request).await.unwrap();
     }
     let list_us = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
     wait_until("eu has mirrored both groups", async || {
-        groups(&eu)
+        group_client(&eu)
             .list_groups(list_us.clone())
             .await
             .is_ok_and(|response| response.into_inner().groups.len() == 2)
@@ -439,14 +439,14 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
     let _global = connect(TEST_TIMEOUT).group_consumer("a", "mails", GroupOptions::default()).await.unwrap();
     // Use a static member, because its final heartbeat does not leave the group and so could create the group in `eu`.
     let options = || GroupOptions::default().instance("pod").session_timeout(Duration::from_secs(2));
-    let regional = connect(TEST_TIMEOUT).group_consumer("a", GROUP, options()).await.unwrap();
+    let regional_member = connect(TEST_TIMEOUT).group_consumer("a", GROUP, options()).await.unwrap();
 
     us.request_stop();
     us.wait_stopped().await;
     // Ignore the result, because the group's region is down.
-    let _ = regional.close().await;
-    let restarted = connect(Duration::from_secs(1)).group_consumer("a", GROUP, options()).await;
-    assert!(restarted.is_err(), "a restarted member must not create the group in eu");
+    let _ = regional_member.close().await;
+    let restarted_member = connect(Duration::from_secs(1)).group_consumer("a", GROUP, options()).await;
+    assert!(restarted_member.is_err(), "a restarted member must not create the group in eu");
     wait_for_groups(&eu, &["mails eu 1"]).await;
 }
 
@@ -458,38 +458,38 @@ async fn groups_and_queues_keep_their_settings_when_their_stream_is_recreated() 
         start: Some(v1::GroupStart { from: Some(From::Latest(v1::Latest {})) }),
         ..base_request
     };
-    let joined = heartbeat(&node, from_the_end(join_request("m"))).await.unwrap();
+    let join_response = heartbeat(&node, from_the_end(join_request("m"))).await.unwrap();
     set_scope(&node, v1::GroupScope::Global).await.unwrap();
     let mut queues = QueueServiceClient::new(node.channel.clone());
-    let put = v1::PutQueueRequest {
+    let put_request = v1::PutQueueRequest {
         stream: Some(stream_ref("a")),
         group: "mails".into(),
         settings: Some(v1::QueueSettings { max_tries: 9, ordered_by_key: true, ..Default::default() }),
         ..Default::default()
     };
-    let settings = queues.put_queue(put).await.unwrap().into_inner().settings;
+    let settings = queues.put_queue(put_request).await.unwrap().into_inner().settings;
 
     let request = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), ..Default::default() };
     node.streams().delete_stream(request).await.unwrap();
-    let new = node.create_stream("a", 1).await.id;
+    let new_stream_id = node.create_stream("a", 1).await.id;
     node.publish_values("a", 0, &["before the member is back"]).await;
 
-    let rejoined = heartbeat(&node, from_the_end(next_heartbeat("m", &joined))).await.unwrap();
+    let rejoined = heartbeat(&node, from_the_end(next_heartbeat("m", &join_response))).await.unwrap();
     assert_eq!(
         Cursor::from_bytes(&rejoined.cursor).unwrap(),
-        Cursor::start(StreamId(new)),
+        Cursor::start(StreamId(new_stream_id)),
         "nothing is skipped"
     );
-    assert_eq!(describe(&node, GROUP).await.scope(), v1::GroupScope::Global);
+    assert_eq!(describe_group(&node, GROUP).await.scope(), v1::GroupScope::Global);
     let receive =
         v1::ReceiveRequest { stream: Some(stream_ref("a")), group: "mails".into(), ..Default::default() };
     queues.receive(receive).await.unwrap();
-    assert_eq!(describe(&node, "mails").await.queue, settings);
+    assert_eq!(describe_group(&node, "mails").await.queue, settings);
 
     heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &rejoined) }).await.unwrap();
-    delete(&node).await.unwrap();
+    delete_group(&node).await.unwrap();
     heartbeat(&node, join_request("n")).await.unwrap();
-    assert_eq!(describe(&node, GROUP).await.scope(), v1::GroupScope::Region, "it was deleted on purpose");
+    assert_eq!(describe_group(&node, GROUP).await.scope(), v1::GroupScope::Region, "it was deleted on purpose");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -498,25 +498,25 @@ async fn resets_to_time_or_cursor_and_reports_lag() {
     let stream = node.create_stream("a", 1).await.id;
     node.publish_values("a", 0, &["one", "two"]).await;
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let between = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let between_publishes_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     node.publish_values("a", 0, &["three"]).await;
     let create =
         v1::CreateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
-    groups(&node).create_group(create).await.unwrap();
+    group_client(&node).create_group(create).await.unwrap();
     let lag = async || {
         let request = v1::GetGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
-        groups(&node).get_group(request).await.unwrap().into_inner().group.unwrap().lag.unwrap()
+        group_client(&node).get_group(request).await.unwrap().into_inner().group.unwrap().lag.unwrap()
     };
-    let all = lag().await;
-    assert!(all.events == 3 && all.bytes > 0 && all.oldest_ms >= 20, "{all:?}");
-    reset(&node, GROUP, From::TimeMs(between)).await.unwrap();
-    let last = lag().await;
-    assert!(last.events == 1 && (1..all.bytes).contains(&last.bytes), "{last:?}");
-    reset(&node, GROUP, From::Cursor(cursor_after_first(stream, 1).to_bytes().into())).await.unwrap();
+    let full_lag = lag().await;
+    assert!(full_lag.events == 3 && full_lag.bytes > 0 && full_lag.oldest_ms >= 20, "{full_lag:?}");
+    reset_group(&node, GROUP, From::TimeMs(between_publishes_ms)).await.unwrap();
+    let last_event_lag = lag().await;
+    assert!(last_event_lag.events == 1 && (1..full_lag.bytes).contains(&last_event_lag.bytes), "{last_event_lag:?}");
+    reset_group(&node, GROUP, From::Cursor(cursor_after_first(stream, 1).to_bytes().into())).await.unwrap();
     assert_eq!(lag().await.events, 2);
-    reset(&node, GROUP, From::Latest(v1::Latest {})).await.unwrap();
-    let caught_up = lag().await;
-    assert_eq!((caught_up.events, caught_up.bytes, caught_up.oldest_ms), (0, 0, 0));
+    reset_group(&node, GROUP, From::Latest(v1::Latest {})).await.unwrap();
+    let caught_up_lag = lag().await;
+    assert_eq!((caught_up_lag.events, caught_up_lag.bytes, caught_up_lag.oldest_ms), (0, 0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -524,15 +524,15 @@ async fn same_instance_id_fences_previous_member() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await.id;
     let with_instance = |request| v1::HeartbeatRequest { instance: "pod-0".into(), ..request };
-    let old = heartbeat(&node, with_instance(join_request("old"))).await.unwrap();
-    let new = heartbeat(&node, with_instance(join_request("new"))).await.unwrap();
-    assert_eq!(new.partitions.len(), 2, "at once");
+    let old_member = heartbeat(&node, with_instance(join_request("old"))).await.unwrap();
+    let new_member = heartbeat(&node, with_instance(join_request("new"))).await.unwrap();
+    assert_eq!(new_member.partitions.len(), 2, "at once");
     assert_eq!(
-        commit(&node, "old", &held_partitions(&old), &cursor_after_first(stream, 1)).await.unwrap(),
+        commit(&node, "old", &held_partitions(&old_member), &cursor_after_first(stream, 1)).await.unwrap(),
         [0, 1]
     );
     assert_reason(
-        heartbeat(&node, with_instance(next_heartbeat("old", &old))).await,
+        heartbeat(&node, with_instance(next_heartbeat("old", &old_member))).await,
         GroupMemberFenced,
         "it was replaced",
     );
@@ -542,12 +542,12 @@ async fn same_instance_id_fences_previous_member() {
 async fn group_grant_allows_only_that_group() {
     let node = access::start_with_auth().await;
     let owner = access::owner_admin(&node);
-    owner.create_stream("a", access::with_partitions(1)).await.unwrap();
+    owner.create_stream("a", access::stream_settings(1)).await.unwrap();
     let publisher =
-        access::client(&node, &access::read_owner_key(&node)).publisher("a", Default::default()).await;
+        access::client_with_key(&node, &access::read_owner_key(&node)).publisher("a", Default::default()).await;
     publisher.unwrap().send(Event::new("x")).await.unwrap().await.unwrap();
     let roles = [("consumer", "default/a@billing"), ("consumer", "default/a@mails")];
-    let client = access::client(&node, &access::create_service(&owner, "billing", &roles).await);
+    let client = access::client_with_key(&node, &access::create_service_account(&owner, "billing", &roles).await);
 
     let mut member = client.group_consumer("a", GROUP, GroupOptions::default()).await.unwrap();
     assert_eq!(member.next().await.unwrap().unwrap().offset, Offset(0));

@@ -12,28 +12,28 @@ use kafka_protocol::messages::{
     MetadataRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
-use meridian_batch::{BatchBuilder, Codec, Event, within_transaction};
+use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag};
 use meridian_node::config::{ByteSize, NodeConfig, Span};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Timestamp;
 use meridian_wire::{Reason, v1};
 
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
-use crate::mirror_retention::{fast_retention, wait_for_range};
+use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
 use crate::support::*;
 
-const EARLIEST: i64 = -2;
-const MAX_TIMESTAMP: i64 = -3;
+const LIST_OFFSETS_EARLIEST: i64 = -2;
+const LIST_OFFSETS_MAX_TIMESTAMP: i64 = -3;
 /// A produce timeout that is never reached.
 const LONG_TIMEOUT_MS: i32 = 60_000;
 
-async fn create(node: &TestNode, settings: v1::StreamSettings) {
+async fn create_test_stream(node: &TestNode, settings: v1::StreamSettings) {
     let settings = Some(v1::StreamSettings { partitions: 1, ..settings });
     let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
     node.streams().create_stream(request).await.unwrap();
 }
 
-async fn stop(node: &mut TestNode) {
+async fn stop_node(node: &mut TestNode) {
     node.request_stop();
     node.wait_stopped().await;
 }
@@ -42,11 +42,11 @@ async fn stop(node: &mut TestNode) {
 async fn acks_all_fails_while_min_regions_is_not_met() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], with_kafka).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
-    create(&us, v1::StreamSettings { min_regions: 2, ..Default::default() }).await;
+    create_test_stream(&us, v1::StreamSettings { min_regions: 2, ..Default::default() }).await;
     let mut client = KafkaClient::connect(&us).await;
     let batch = || batch_of(&["x"], None);
     assert_eq!(client.produce("a", batch(), LONG_TIMEOUT_MS).await, Ok(0));
-    stop(&mut eu).await;
+    stop_node(&mut eu).await;
     assert_eq!(client.produce("a", batch(), 3000).await, Err(ResponseError::NotEnoughReplicasAfterAppend));
     assert_eq!(client.produce("a", batch(), 1000).await, Err(ResponseError::NotEnoughReplicas));
     assert_eq!(us.end_offset("a", 0).await, 2, "the retry is not stored");
@@ -69,8 +69,8 @@ async fn throttled_producer_waits_and_keeps_order() {
     };
     admin.put_quota(quota(1000)).await.unwrap();
     wait_until("the quota holds", async || {
-        let listed = admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0);
-        listed.used.unwrap().ingress_bytes_per_second.is_some()
+        let quota_status = admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0);
+        quota_status.used.unwrap().ingress_bytes_per_second.is_some()
     })
     .await;
     let mut client = KafkaClient::connect(&node).await;
@@ -91,28 +91,28 @@ async fn throttled_producer_waits_and_keeps_order() {
 async fn gap_is_fetched_remotely_or_reported() {
     const MISSED_VALUE: &str = "missed-in-eu";
     let settings = |config: &mut NodeConfig| {
-        fast_retention(config);
+        enable_fast_retention(config);
         with_kafka(config);
         config.storage.held_for_regions = ByteSize(0);
     };
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], settings).await;
     let (mut ap, mut eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap(), nodes.pop().unwrap());
     // Region `us` retains only the last event, and the other regions retain everything.
-    let unlimited = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
-    let region_retention = ["eu", "ap"].map(|name| (name.to_owned(), unlimited)).into();
-    create(&us, v1::StreamSettings { retention_bytes: Some(1), region_retention, ..Default::default() })
+    let large_retention = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
+    let region_retention = ["eu", "ap"].map(|name| (name.to_owned(), large_retention)).into();
+    create_test_stream(&us, v1::StreamSettings { retention_bytes: Some(1), region_retention, ..Default::default() })
         .await;
-    for next in 1..=5 {
-        us.publish_values("a", 0, &[if (3..=4).contains(&next) { MISSED_VALUE } else { "x" }]).await;
-        wait_for_range(&ap, "a", 0, next).await;
-        if next <= 2 {
-            wait_for_range(&eu, "a", 0, next).await;
+    for end_offset in 1..=5 {
+        us.publish_values("a", 0, &[if (3..=4).contains(&end_offset) { MISSED_VALUE } else { "x" }]).await;
+        wait_for_offset_range(&ap, "a", 0, end_offset).await;
+        if end_offset <= 2 {
+            wait_for_offset_range(&eu, "a", 0, end_offset).await;
         }
-        if next == 2 {
-            stop(&mut eu).await;
+        if end_offset == 2 {
+            stop_node(&mut eu).await;
         }
     }
-    wait_for_range(&us, "a", 4, 5).await;
+    wait_for_offset_range(&us, "a", 4, 5).await;
     assert_eq!(
         KafkaClient::connect(&us).await.fetch("a", 1).await,
         Ok(vec![1, 2, 3]),
@@ -121,25 +121,25 @@ async fn gap_is_fetched_remotely_or_reported() {
 
     // Wait for physical deletion, because mirrors can briefly still read expired events from disk and memory.
     let dir = us.config.file.parent().unwrap().to_owned();
-    let search = || {
+    let grep_volume = || {
         Command::new("grep").args(["-rqsF", "--include=*.rounds", MISSED_VALUE]).arg(&dir).status().unwrap()
     };
-    wait_until("us has removed them from its disk", async || search().code() == Some(1)).await;
-    stop(&mut us).await;
+    wait_until("us has removed them from its disk", async || grep_volume().code() == Some(1)).await;
+    stop_node(&mut us).await;
     us.restart().await;
-    stop(&mut ap).await;
+    stop_node(&mut ap).await;
     eu.restart().await;
-    wait_for_range(&eu, "a", 0, 5).await;
+    wait_for_offset_range(&eu, "a", 0, 5).await;
     let mut client = KafkaClient::connect(&eu).await;
     assert_eq!(client.fetch("us.a", 0).await, Ok(vec![0, 1]));
     assert_eq!(client.fetch("us.a", 2).await, Err(ResponseError::OffsetOutOfRange));
-    assert_eq!(client.offset_at("us.a", EARLIEST).await, 4, "the reset ends after the gap");
+    assert_eq!(client.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, 4, "the reset ends after the gap");
     assert_eq!(client.fetch("us.a", 4).await, Ok(vec![4]));
-    assert_eq!(client.offset_at("us.a", EARLIEST).await, 0);
+    assert_eq!(client.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, 0);
 
     ap.restart().await;
     // Restart eu, which would otherwise not query ap again for a minute.
-    stop(&mut eu).await;
+    stop_node(&mut eu).await;
     eu.restart().await;
     assert_eq!(KafkaClient::connect(&eu).await.fetch("us.a", 2).await, Ok(vec![2, 3]));
 }
@@ -149,7 +149,7 @@ async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], with_kafka).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 1).await;
-    stop(&mut us).await;
+    stop_node(&mut us).await;
     let topics = ["a", "none"].map(|name| MetadataRequestTopic::default().with_name(Some(topic(name))));
     let request = MetadataRequest::default().with_topics(Some(topics.to_vec()));
     let response = KafkaClient::connect(&eu).await.call(9, request).await;
@@ -177,26 +177,26 @@ async fn allows_long_transaction_and_describes_producer() {
     node.publish_values("a", 0, &["plain"]).await;
     let mut client = KafkaClient::connect(&node).await;
     let id = TransactionalId(StrBytes::from_static_str("sink"));
-    let init = |timeout_ms| {
+    let init_request = |timeout_ms| {
         InitProducerIdRequest::default()
             .with_transactional_id(Some(id.clone()))
             .with_transaction_timeout_ms(timeout_ms)
     };
     assert_eq!(
-        client.call(4, init(HOUR_MS + 1)).await.error_code,
+        client.call(4, init_request(HOUR_MS + 1)).await.error_code,
         ResponseError::InvalidTransactionTimeout.code()
     );
-    let producer = client.call(4, init(HOUR_MS)).await;
+    let producer = client.call(4, init_request(HOUR_MS)).await;
     assert_eq!(producer.error_code, 0);
     let (producer, epoch) = (producer.producer_id, producer.producer_epoch);
     let partitions = AddPartitionsToTxnTopic::default().with_name(topic("a")).with_partitions(vec![0]);
-    let add = AddPartitionsToTxnRequest::default()
+    let add_partitions_request = AddPartitionsToTxnRequest::default()
         .with_v3_and_below_transactional_id(id.clone())
         .with_v3_and_below_producer_id(producer)
         .with_v3_and_below_producer_epoch(epoch)
         .with_v3_and_below_topics(vec![partitions]);
-    client.call(3, add).await;
-    let batch = within_transaction(batch_of(&["x", "y"], Some((producer.0, epoch, 0))));
+    client.call(3, add_partitions_request).await;
+    let batch = set_transactional_flag(batch_of(&["x", "y"], Some((producer.0, epoch, 0))));
     assert_eq!(client.produce("a", batch, LONG_TIMEOUT_MS).await, Ok(1));
 
     let describe = async |client: &mut KafkaClient| {
@@ -209,11 +209,11 @@ async fn allows_long_transaction_and_describes_producer() {
             .collect::<Vec<_>>()
     };
     assert_eq!(describe(&mut client).await, [(producer, 1, 1)]);
-    let end = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
-    assert_eq!(client.call(3, end.with_producer_epoch(epoch).with_committed(true)).await.error_code, 0);
+    let end_txn_request = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
+    assert_eq!(client.call(3, end_txn_request.with_producer_epoch(epoch).with_committed(true)).await.error_code, 0);
     wait_until("the transaction has ended", async || describe(&mut client).await == [(producer, 1, -1)])
         .await;
-    assert_eq!(client.offset_at("a", MAX_TIMESTAMP).await, 0, "the marker is no event");
+    assert_eq!(client.offset_at("a", LIST_OFFSETS_MAX_TIMESTAMP).await, 0, "the marker is no event");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -221,12 +221,12 @@ async fn finds_max_timestamp_far_from_end() {
     let node = TestNode::start_with(with_kafka).await;
     node.create_stream("a", 1).await;
     let mut client = KafkaClient::connect(&node).await;
-    for times in [1..3, 90_000..90_003, 10..3000, 3000..6000] {
+    for timestamps in [1..3, 90_000..90_003, 10..3000, 3000..6000] {
         let mut batch = BatchBuilder::new(Codec::None);
-        for time in times {
+        for time in timestamps {
             batch.push(&Event { timestamp: Timestamp(time), ..Event::default() }).unwrap();
         }
         client.produce("a", batch.build().unwrap(), LONG_TIMEOUT_MS).await.unwrap();
     }
-    assert_eq!(client.offset_at("a", MAX_TIMESTAMP).await, 4);
+    assert_eq!(client.offset_at("a", LIST_OFFSETS_MAX_TIMESTAMP).await, 4);
 }

@@ -17,7 +17,7 @@ use meridian_access::{AUDIT_STREAM, AuditEvent, AuditStage};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
 
-use crate::access::{create_service, owner_admin, read_owner_key, with_partitions};
+use crate::access::{create_service_account, owner_admin, read_owner_key, stream_settings};
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
 use crate::support::*;
 
@@ -26,14 +26,14 @@ fn app_group() -> GroupId {
 }
 
 /// A node with authentication and the streams `orders` and `logs`.
-async fn start() -> TestNode {
+async fn start_kafka_node() -> TestNode {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         with_kafka(config);
     })
     .await;
     for stream in ["orders", "logs"] {
-        owner_admin(&node).create_stream(stream, with_partitions(1)).await.unwrap();
+        owner_admin(&node).create_stream(stream, stream_settings(1)).await.unwrap();
     }
     node
 }
@@ -49,16 +49,16 @@ async fn connect(node: &TestNode, key: &str) -> KafkaClient {
 
 /// Connects as a new service account that may consume this resource.
 async fn connect_as_service(node: &TestNode, name: &str, resource: &str) -> KafkaClient {
-    connect(node, &create_service(&owner_admin(node), name, &[("consumer", resource)]).await).await
+    connect(node, &create_service_account(&owner_admin(node), name, &[("consumer", resource)]).await).await
 }
 
 /// Joins the group `app` with JoinGroup version 3, which needs no second request for a member id.
-async fn join(client: &mut KafkaClient, topic: &'static str) -> JoinGroupResponse {
+async fn join_group(client: &mut KafkaClient, topic: &'static str) -> JoinGroupResponse {
     let mut metadata = BytesMut::new();
     metadata.put_i16(0);
     let topics = vec![StrBytes::from_static_str(topic)];
     ConsumerProtocolSubscription::default().with_topics(topics).encode(&mut metadata, 0).unwrap();
-    let range = JoinGroupRequestProtocol::default()
+    let range_protocol = JoinGroupRequestProtocol::default()
         .with_name(StrBytes::from_static_str("range"))
         .with_metadata(metadata.freeze());
     let request = JoinGroupRequest::default()
@@ -66,7 +66,7 @@ async fn join(client: &mut KafkaClient, topic: &'static str) -> JoinGroupRespons
         .with_session_timeout_ms(60_000)
         .with_rebalance_timeout_ms(60_000)
         .with_protocol_type(StrBytes::from_static_str("consumer"))
-        .with_protocols(vec![range]);
+        .with_protocols(vec![range_protocol]);
     loop {
         let response = client.call(3, request.clone()).await;
         if response.error_code != ResponseError::NotCoordinator.code() {
@@ -76,11 +76,11 @@ async fn join(client: &mut KafkaClient, topic: &'static str) -> JoinGroupRespons
     }
 }
 
-async fn heartbeat(client: &mut KafkaClient, joined: &JoinGroupResponse) -> i16 {
+async fn heartbeat(client: &mut KafkaClient, join_response: &JoinGroupResponse) -> i16 {
     let request = HeartbeatRequest::default()
         .with_group_id(app_group())
-        .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id.clone());
+        .with_generation_id(join_response.generation_id)
+        .with_member_id(join_response.member_id.clone());
     client.call(2, request).await.error_code
 }
 
@@ -91,43 +91,43 @@ async fn visible_members(client: &mut KafkaClient) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn same_group_id_is_isolated_unless_stream_is_shared() {
-    let node = start().await;
-    let mut search = connect_as_service(&node, "search", "default/logs").await;
-    let mut invoices = connect_as_service(&node, "invoices", "default/orders@app").await;
-    let first = join(&mut search, "logs").await;
-    let second = join(&mut invoices, "orders").await;
-    for joined in [&first, &second] {
-        assert_eq!((joined.error_code, &joined.leader, joined.members.len()), (0, &joined.member_id, 1));
+    let node = start_kafka_node().await;
+    let mut search_client = connect_as_service(&node, "search", "default/logs").await;
+    let mut invoices_client = connect_as_service(&node, "invoices", "default/orders@app").await;
+    let first_join = join_group(&mut search_client, "logs").await;
+    let second_join = join_group(&mut invoices_client, "orders").await;
+    for join_response in [&first_join, &second_join] {
+        assert_eq!((join_response.error_code, &join_response.leader, join_response.members.len()), (0, &join_response.member_id, 1));
     }
-    assert_eq!(heartbeat(&mut search, &first).await, 0, "the other team causes no rebalance");
-    assert_eq!(visible_members(&mut search).await, 1);
+    assert_eq!(heartbeat(&mut search_client, &first_join).await, 0, "the other team causes no rebalance");
+    assert_eq!(visible_members(&mut search_client).await, 1);
     assert_eq!(visible_members(&mut connect(&node, &read_owner_key(&node)).await).await, 2);
 
     // A second account for the same service, as during a credential rotation.
-    let mut successor = connect_as_service(&node, "invoices-v2", "default/orders@app").await;
-    let joining = tokio::spawn(async move { join(&mut successor, "orders").await });
-    let rebalance = ResponseError::RebalanceInProgress.code();
+    let mut rotated_client = connect_as_service(&node, "invoices-v2", "default/orders@app").await;
+    let join_task = tokio::spawn(async move { join_group(&mut rotated_client, "orders").await });
+    let rebalance_code = ResponseError::RebalanceInProgress.code();
     wait_until("it joins the group of its stream", async || {
-        heartbeat(&mut invoices, &second).await == rebalance
+        heartbeat(&mut invoices_client, &second_join).await == rebalance_code
     })
     .await;
-    assert_eq!(heartbeat(&mut search, &first).await, 0);
-    joining.abort();
+    assert_eq!(heartbeat(&mut search_client, &first_join).await, 0);
+    join_task.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audits_rejected_join() {
-    let node = start().await;
-    let mut mails = connect_as_service(&node, "mails", "default/orders@mails").await;
-    assert_eq!(join(&mut mails, "orders").await.error_code, ResponseError::GroupAuthorizationFailed.code());
+    let node = start_kafka_node().await;
+    let mut mails_client = connect_as_service(&node, "mails", "default/orders@mails").await;
+    assert_eq!(join_group(&mut mails_client, "orders").await.error_code, ResponseError::GroupAuthorizationFailed.code());
 
     let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
     let auditor = Client::connect(vec![format!("http://{}", node.config.listen.client)], options).unwrap();
     let auditor = auditor.with_api_key(&read_owner_key(&node).parse().unwrap());
-    let mut log = auditor.consumer(AUDIT_STREAM, ConsumerOptions::default()).unwrap();
+    let mut audit_consumer = auditor.consumer(AUDIT_STREAM, ConsumerOptions::default()).unwrap();
     let rejection = async {
         loop {
-            let Item::Event(event) = log.next().await.unwrap() else { continue };
+            let Item::Event(event) = audit_consumer.next().await.unwrap() else { continue };
             let record: AuditEvent = serde_json::from_slice(&event.value.unwrap()).unwrap();
             if record.stage == AuditStage::Refused {
                 return record;
@@ -140,7 +140,7 @@ async fn audits_rejected_join() {
 }
 
 /// Repeats a request while it fails with NOT_COORDINATOR, as clients do. Returns the first other error code.
-async fn retry(mut request: impl AsyncFnMut() -> i16) -> i16 {
+async fn retry_until_coordinator(mut request: impl AsyncFnMut() -> i16) -> i16 {
     let mut code = 0;
     wait_until("the node coordinates the group", async || {
         code = request().await;
@@ -157,15 +157,15 @@ async fn restart(node: &mut TestNode) {
 }
 
 /// Sends the leader's SyncGroup with `assignment` for itself, and returns the assignment in the response.
-async fn sync(client: &mut KafkaClient, joined: &JoinGroupResponse, assignment: &'static str) -> Vec<u8> {
-    let own = SyncGroupRequestAssignment::default()
-        .with_member_id(joined.member_id.clone())
+async fn sync_group(client: &mut KafkaClient, join_response: &JoinGroupResponse, assignment: &'static str) -> Vec<u8> {
+    let own_assignment = SyncGroupRequestAssignment::default()
+        .with_member_id(join_response.member_id.clone())
         .with_assignment(assignment.into());
     let request = SyncGroupRequest::default()
         .with_group_id(app_group())
-        .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id.clone())
-        .with_assignments(vec![own]);
+        .with_generation_id(join_response.generation_id)
+        .with_member_id(join_response.member_id.clone())
+        .with_assignments(vec![own_assignment]);
     let response = client.call(2, request).await;
     assert_eq!(response.error_code, 0);
     response.assignment.to_vec()
@@ -179,69 +179,69 @@ async fn commit(client: &mut KafkaClient, stream: &'static str, member: &StrByte
         .with_generation_id_or_member_epoch(generation)
         .with_member_id(member.clone())
         .with_topics(vec![offsets]);
-    retry(async || client.call(9, request.clone()).await.topics[0].partitions[0].error_code).await
+    retry_until_coordinator(async || client.call(9, request.clone()).await.topics[0].partitions[0].error_code).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn classic_members_survive_a_coordinator_restart() {
-    let mut node = start().await;
+    let mut node = start_kafka_node().await;
     let mut members = Vec::new();
     for stream in ["orders", "logs"] {
         let resource = format!("default/{stream}");
-        let key = create_service(&owner_admin(&node), stream, &[("consumer", resource.as_str())]).await;
+        let key = create_service_account(&owner_admin(&node), stream, &[("consumer", resource.as_str())]).await;
         let mut client = connect(&node, &key).await;
-        let joined = join(&mut client, stream).await;
-        sync(&mut client, &joined, stream).await;
-        members.push((stream, key, joined));
+        let join_response = join_group(&mut client, stream).await;
+        sync_group(&mut client, &join_response, stream).await;
+        members.push((stream, key, join_response));
     }
 
     restart(&mut node).await;
-    for (stream, key, joined) in members {
+    for (stream, key, join_response) in members {
         let mut client = connect(&node, &key).await;
-        assert_eq!(commit(&mut client, stream, &joined.member_id, joined.generation_id).await, 0);
-        assert_eq!(heartbeat(&mut client, &joined).await, 0, "there is no rebalance");
-        assert_eq!(sync(&mut client, &joined, "ignored").await, stream.as_bytes());
+        assert_eq!(commit(&mut client, stream, &join_response.member_id, join_response.generation_id).await, 0);
+        assert_eq!(heartbeat(&mut client, &join_response).await, 0, "there is no rebalance");
+        assert_eq!(sync_group(&mut client, &join_response, "ignored").await, stream.as_bytes());
         assert_eq!(visible_members(&mut client).await, 1, "the teams still have separate groups");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_left_is_not_restored() {
-    let mut node = start().await;
+    let mut node = start_kafka_node().await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
-    let joined = join(&mut client, "orders").await;
+    let join_response = join_group(&mut client, "orders").await;
     let leave =
-        LeaveGroupRequest::default().with_group_id(app_group()).with_member_id(joined.member_id.clone());
+        LeaveGroupRequest::default().with_group_id(app_group()).with_member_id(join_response.member_id.clone());
     assert_eq!(client.call(2, leave).await.error_code, 0);
     drop(client);
 
     restart(&mut node).await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
-    let code = retry(async || heartbeat(&mut client, &joined).await).await;
+    let code = retry_until_coordinator(async || heartbeat(&mut client, &join_response).await).await;
     assert_eq!(code, ResponseError::UnknownMemberId.code());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_protocol_member_survives_a_coordinator_restart() {
-    let mut node = start().await;
+    let mut node = start_kafka_node().await;
     let member = StrBytes::from_static_str("member");
     let request =
         ConsumerGroupHeartbeatRequest::default().with_group_id(app_group()).with_member_id(member.clone());
-    let first = request
+    let first_join = request
         .clone()
         .with_rebalance_timeout_ms(60_000)
         .with_subscribed_topic_names(Some(vec![topic("orders"), topic("logs")]))
         .with_topic_partitions(Some(Vec::new()));
     let mut client = connect(&node, &read_owner_key(&node)).await;
-    assert_eq!(retry(async || client.call(1, first.clone()).await.error_code).await, 0);
-    let joined = client.call(1, first).await;
-    assert_eq!(joined.assignment.as_ref().unwrap().topic_partitions.len(), 2);
+    assert_eq!(retry_until_coordinator(async || client.call(1, first_join.clone()).await.error_code).await, 0);
+    let join_response = client.call(1, first_join).await;
+    assert_eq!(join_response.assignment.as_ref().unwrap().topic_partitions.len(), 2);
     drop(client);
 
     restart(&mut node).await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
-    assert_eq!(commit(&mut client, "logs", &member, joined.member_epoch).await, 0);
-    let resumed = client.call(1, request.with_member_epoch(joined.member_epoch)).await;
-    assert_eq!((resumed.error_code, resumed.member_epoch), (0, joined.member_epoch));
-    assert_eq!(resumed.assignment, joined.assignment);
+    assert_eq!(commit(&mut client, "logs", &member, join_response.member_epoch).await, 0);
+    let resume_response = client.call(1, request.with_member_epoch(join_response.member_epoch)).await;
+    assert_eq!((resume_response.error_code, resume_response.member_epoch), (0, join_response.member_epoch));
+    assert_eq!(resume_response.assignment, join_response.assignment);
 }

@@ -5,7 +5,7 @@ use meridian_wire::{Reason, v1};
 
 use crate::support::*;
 
-async fn latest(
+async fn get_latest(
     node: &TestNode,
     stream: &str,
 ) -> Result<(v1::LatestResponse, Cursor), meridian_wire::ApiError> {
@@ -20,19 +20,19 @@ async fn latest_cursor_covers_acknowledged_events() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await;
     node.create_stream("other", 8).await;
-    let us = Origin::first(RegionId(1));
-    let (empty, cursor) = latest(&node, "a").await.unwrap();
-    assert_eq!((empty.stream_id, empty.partitions, empty.confirmed), (stream.id, 2, Some(us.into())));
+    let us_origin = Origin::first(RegionId(1));
+    let (empty_response, cursor) = get_latest(&node, "a").await.unwrap();
+    assert_eq!((empty_response.stream_id, empty_response.partitions, empty_response.confirmed), (stream.id, 2, Some(us_origin.into())));
     assert_eq!(cursor, Cursor::start(meridian_types::StreamId(stream.id)));
     // Query immediately after each publish, without waiting.
     for end in 1..=50 {
         node.publish_values("a", (end % 2) as u32, &["x"]).await;
         node.publish_values("other", (end % 8) as u32, &["x"]).await;
-        let (_, cursor) = latest(&node, "a").await.unwrap();
-        let ends = [0, 1].map(|partition| cursor.next(us, Partition(partition)));
-        assert_eq!(ends, [Offset(end / 2), Offset(end.div_ceil(2))]);
+        let (_, cursor) = get_latest(&node, "a").await.unwrap();
+        let end_offsets = [0, 1].map(|partition| cursor.next(us_origin, Partition(partition)));
+        assert_eq!(end_offsets, [Offset(end / 2), Offset(end.div_ceil(2))]);
         assert!(cursor.lanes().all(|(lane, _)| lane.stream.0 == stream.id), "no other stream's lanes");
     }
-    assert_eq!(latest(&node, "absent").await.unwrap_err().reason, Reason::StreamNotFound);
-    assert_eq!(latest(&node, "").await.unwrap_err().reason, Reason::BadName);
+    assert_eq!(get_latest(&node, "absent").await.unwrap_err().reason, Reason::StreamNotFound);
+    assert_eq!(get_latest(&node, "").await.unwrap_err().reason, Reason::BadName);
 }

@@ -28,9 +28,9 @@ async fn publish(node: &TestNode, events: &[KeyValue]) {
     }
 }
 
-struct Reader(Streaming<v1::SubscribeResponse>);
+struct LatestByKeyReader(Streaming<v1::SubscribeResponse>);
 
-impl Reader {
+impl LatestByKeyReader {
     async fn open(node: &TestNode, stream: &str, from: Option<From>, format: Format) -> Self {
         let start = v1::SubscribeStart {
             stream: Some(stream_ref(stream)),
@@ -56,9 +56,9 @@ impl Reader {
     /// Reads until caught up. Returns the entries sorted by key, and the cursor.
     async fn read_until_caught_up(&mut self) -> (Vec<KeyValue>, From) {
         let (mut entries, mut next_offsets) = (Vec::new(), BTreeMap::new());
-        let mut advance = |lane: Option<v1::Lane>, first, next| {
-            let before = next_offsets.insert(lane.unwrap().origin.unwrap().region, next);
-            assert!(before.is_none_or(|before| before == first), "nothing is passed in silence");
+        let mut advance = |lane: Option<v1::Lane>, first_offset, next_offset| {
+            let previous_offset = next_offsets.insert(lane.unwrap().origin.unwrap().region, next_offset);
+            assert!(previous_offset.is_none_or(|previous_offset| previous_offset == first_offset), "nothing is passed in silence");
         };
         loop {
             match self.next().await.unwrap() {
@@ -89,15 +89,15 @@ async fn reads_latest_per_key_then_new_events() {
             .await;
     let [us, eu] = &nodes[..] else { panic!("two") };
     us.create_stream("a", 1).await;
-    let keyless = (None, Some(Bytes::from("keyless")));
-    let (old, b, c, a) =
+    let keyless_entry = (None, Some(Bytes::from("keyless")));
+    let (old_entry, b, c, a) =
         (entry("1", Some("old")), entry("2", Some("b")), entry("3", Some("c")), entry("1", Some("a")));
-    publish(us, &[old, b.clone(), keyless.clone(), c, a]).await;
+    publish(us, &[old_entry, b.clone(), keyless_entry.clone(), c, a]).await;
     publish(us, &[entry("3", None)]).await;
     // Sleep so that the next event gets a later timestamp: both regions share one millisecond clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
-    let newer = entry("1", Some("from eu"));
-    publish(eu, std::slice::from_ref(&newer)).await;
+    let eu_entry = entry("1", Some("from eu"));
+    publish(eu, std::slice::from_ref(&eu_entry)).await;
     wait_until("us holds all", async || {
         let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
         let lanes = us.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
@@ -105,17 +105,17 @@ async fn reads_latest_per_key_then_new_events() {
     })
     .await;
 
-    let mut reader = Reader::open(us, "a", None, Format::Unspecified).await;
-    let (first, cursor) = reader.read_until_caught_up().await;
-    assert_eq!(first, [keyless.clone(), newer.clone(), b]);
+    let mut reader = LatestByKeyReader::open(us, "a", None, Format::Unspecified).await;
+    let (initial_entries, cursor) = reader.read_until_caught_up().await;
+    assert_eq!(initial_entries, [keyless_entry.clone(), eu_entry.clone(), b]);
     let (tombstone, d) = (entry("2", None), entry("4", Some("d")));
     publish(us, &[tombstone.clone(), d.clone()]).await;
     assert_eq!(reader.read_until_caught_up().await.0, [tombstone.clone(), d.clone()]);
     // A resumed reader receives the tombstones written since its cursor.
-    let mut resumed = Reader::open(us, "a", Some(cursor), Format::Unspecified).await;
-    assert_eq!(resumed.read_until_caught_up().await.0, [tombstone, d.clone()]);
-    let mut events = Reader::open(us, "a", None, Format::Events).await;
-    assert_eq!(events.read_until_caught_up().await.0, [keyless, newer, d]);
+    let mut resumed_reader = LatestByKeyReader::open(us, "a", Some(cursor), Format::Unspecified).await;
+    assert_eq!(resumed_reader.read_until_caught_up().await.0, [tombstone, d.clone()]);
+    let mut events = LatestByKeyReader::open(us, "a", None, Format::Events).await;
+    assert_eq!(events.read_until_caught_up().await.0, [keyless_entry, eu_entry, d]);
 
     us.create_stream("many", 1).await;
     let mut keys = BatchBuilder::new(Codec::Lz4);
@@ -124,7 +124,7 @@ async fn reads_latest_per_key_then_new_events() {
         keys.push(&Event { key, ..Event::default() }).unwrap();
     }
     us.publish_batch(batch_request("many", 0, keys.build().unwrap())).await.unwrap();
-    let mut reader = Reader::open(us, "many", None, Format::Unspecified).await;
+    let mut reader = LatestByKeyReader::open(us, "many", None, Format::Unspecified).await;
     let error = reader.next().await.unwrap_err();
     assert_eq!(error.reason, Reason::InvalidArgument, "{error}");
     assert!(error.message.contains("limits.latest_by_key_bytes"), "{error}");
@@ -135,8 +135,8 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let [us, eu] = &nodes[..] else { panic!("two") };
     us.create_stream("a", 1).await;
-    let surviving = entry("2", Some("kept"));
-    for (node, event) in [(us, entry("1", Some("old"))), (eu, entry("1", None)), (us, surviving.clone())] {
+    let surviving_entry = entry("2", Some("kept"));
+    for (node, event) in [(us, entry("1", Some("old"))), (eu, entry("1", None)), (us, surviving_entry.clone())] {
         publish(node, &[event]).await;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -148,18 +148,18 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
     let trim_first_event = async |lane_end: u64| {
         let extent = lanes().await.into_iter().find(|lane| lane.end == lane_end).unwrap();
         let lane = Lane::try_from(&extent.lane.unwrap()).unwrap();
-        let mut before = Cursor::start(lane.stream);
-        before.set(lane.origin, lane.partition, Offset(1));
+        let mut trim_cursor = Cursor::start(lane.stream);
+        trim_cursor.set(lane.origin, lane.partition, Offset(1));
         let request =
-            v1::TrimStreamRequest { stream: Some(stream_ref("a")), before: before.to_bytes().into() };
+            v1::TrimStreamRequest { stream: Some(stream_ref("a")), before: trim_cursor.to_bytes().into() };
         us.streams().trim_stream(request).await.unwrap();
         let is_trimmed = async || lanes().await.iter().any(|lane| (lane.start, lane.end) == (1, lane_end));
         wait_until("the event is gone", is_trimmed).await;
         lane
     };
 
-    let trimmed = trim_first_event(1).await;
-    let mut reader = Reader::open(us, "a", None, Format::Events).await;
+    let trimmed_lane = trim_first_event(1).await;
+    let mut reader = LatestByKeyReader::open(us, "a", None, Format::Events).await;
     let gap = loop {
         match reader.next().await.unwrap() {
             Response::Gap(gap) => break gap,
@@ -167,9 +167,9 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
             _ => {}
         }
     };
-    assert_eq!((gap.lane, gap.first, gap.next), (Some(trimmed.into()), 0, 1));
+    assert_eq!((gap.lane, gap.first, gap.next), (Some(trimmed_lane.into()), 0, 1));
 
     // Once the key's older event is trimmed too, the latest-by-key read reports no gap.
     trim_first_event(2).await;
-    assert_eq!(Reader::open(us, "a", None, Format::Events).await.read_until_caught_up().await.0, [surviving]);
+    assert_eq!(LatestByKeyReader::open(us, "a", None, Format::Events).await.read_until_caught_up().await.0, [surviving_entry]);
 }

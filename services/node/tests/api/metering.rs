@@ -10,31 +10,31 @@ use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, Reason, v1};
 
-use crate::access::{self, create_service, owner_admin, read_owner_key, with_key, with_partitions};
-use crate::subscribe::{AMPLE_CREDIT, Reader, earliest};
+use crate::access::{self, create_service_account, owner_admin, read_owner_key, with_api_key, stream_settings};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, Reader, earliest};
 use crate::support::*;
 
-const WINDOW: Duration = Duration::from_secs(1);
+const METERING_WINDOW: Duration = Duration::from_secs(1);
 
 /// An admin client for a node without authentication.
-fn admin(node: &TestNode) -> Admin {
+fn admin_client(node: &TestNode) -> Admin {
     let endpoints = vec![format!("http://{}", node.config.listen.client)];
     Client::connect(endpoints, ClientOptions::default()).unwrap().admin()
 }
 
 /// Starts metering and waits until every shard's usage has been measured.
 async fn start_metering(admin: &Admin) {
-    wait_until("metering begins", async || admin.start_metering(WINDOW).await.is_ok()).await;
+    wait_until("metering begins", async || admin.start_metering(METERING_WINDOW).await.is_ok()).await;
     wait_until_sealed(admin).await;
 }
 
 /// Waits until the current and next metering windows are sealed in all regions, so that all usage so far has been
 /// reported.
 async fn wait_until_sealed(admin: &Admin) {
-    let through = MidMonthClock.now().0 + 1000;
+    let target_ms = MidMonthClock.now().0 + 1000;
     wait_until("the windows are sealed", async || {
         let regions = admin.metering().await.unwrap().regions;
-        !regions.is_empty() && regions.iter().all(|region| region.through_ms > through)
+        !regions.is_empty() && regions.iter().all(|region| region.through_ms > target_ms)
     })
     .await;
 }
@@ -58,9 +58,9 @@ async fn stored_bytes(admin: &Admin, stream: &str) -> u64 {
 }
 
 /// Reads a stream from the start and returns the number of bytes received.
-async fn read_all(node: &TestNode, stream: &str) -> u64 {
+async fn read_stream_bytes(node: &TestNode, stream: &str) -> u64 {
     let (batches, _) =
-        Reader::open(node, stream, earliest(), AMPLE_CREDIT).await.read_until_caught_up().await;
+        Reader::open(node, stream, earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
     batches.iter().map(|batch| batch.batch.len() as u64).sum()
 }
 
@@ -76,10 +76,10 @@ async fn assert_no_alarm(admin: &Admin) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingress_excludes_old_events_and_retries() {
     let node = TestNode::start_mid_month(|_| {}).await;
-    let admin = admin(&node);
+    let admin = admin_client(&node);
     node.create_stream("old", 2).await;
     node.publish_values("old", 0, &["before", "metering"]).await;
-    let before = stored_bytes(&admin, "old").await;
+    let bytes_before_metering = stored_bytes(&admin, "old").await;
     let usage_error = admin.usage(Default::default()).await.unwrap_err();
     assert!(
         matches!(&usage_error, SdkError::Refused(error) if error.reason == Reason::NotMetered),
@@ -100,11 +100,11 @@ async fn ingress_excludes_old_events_and_retries() {
         );
     }
     wait_until_sealed(&admin).await;
-    assert_eq!(total_usage(&admin, "old", "ingress").await, stored_bytes(&admin, "old").await - before);
+    assert_eq!(total_usage(&admin, "old", "ingress").await, stored_bytes(&admin, "old").await - bytes_before_metering);
     assert_eq!(total_usage(&admin, "new", "ingress").await, batch.len() as u64);
     assert_eq!(total_usage(&admin, "new", "transfer").await, 0);
     // Events from before metering started still count as storage.
-    assert!(total_usage(&admin, "old", "storage").await >= before);
+    assert!(total_usage(&admin, "old", "storage").await >= bytes_before_metering);
     assert!(total_usage(&admin, "old", "streams").await > 0);
     assert_no_alarm(&admin).await;
     assert_eq!(node.metric("meridian_usage_reports_waiting").await, 0);
@@ -116,14 +116,14 @@ async fn attributes_traffic_to_principals() {
     let node = TestNode::start_mid_month(|config| config.auth.required = true).await;
     let owner = owner_admin(&node);
     start_metering(&owner).await;
-    owner.create_stream("orders", with_partitions(1)).await.unwrap();
-    let shop = create_service(&owner, "shop", &[("publisher", "default/orders")]).await;
-    let depot = create_service(&owner, "depot", &[("consumer", "default/orders")]).await;
+    owner.create_stream("orders", stream_settings(1)).await.unwrap();
+    let publisher_key = create_service_account(&owner, "shop", &[("publisher", "default/orders")]).await;
+    let consumer_key = create_service_account(&owner, "depot", &[("consumer", "default/orders")]).await;
     let mut readers = Vec::new();
-    for key in [&depot, &depot, &read_owner_key(&node)] {
+    for key in [&consumer_key, &consumer_key, &read_owner_key(&node)] {
         readers.push(access::subscribe(&node.channel, "orders", Some(key)).await);
     }
-    let request = with_key(publish_request("orders", vec![value_event("a parcel")]), &shop);
+    let request = with_api_key(publish_request("orders", vec![value_event("a parcel")]), &publisher_key);
     node.events().publish(request).await.unwrap();
     for (_, responses) in &mut readers {
         while !matches!(responses.message().await.unwrap().unwrap().response, Some(Response::Batch(_))) {}
@@ -137,8 +137,8 @@ async fn attributes_traffic_to_principals() {
     assert_eq!(by_principal("egress").await, egress.into());
     assert_eq!(by_principal("requests").await["service:shop"], 1);
     // The audit and usage streams have grown too, but are not billed.
-    let all = v1::GetUsageRequest { by: vec!["tenant".into()], ..Default::default() };
-    let rows = owner.usage(all).await.unwrap().rows;
+    let by_tenant_request = v1::GetUsageRequest { by: vec!["tenant".into()], ..Default::default() };
+    let rows = owner.usage(by_tenant_request).await.unwrap().rows;
     assert_eq!(rows.iter().map(|row| row.keys[0].as_str()).collect::<Vec<_>>(), ["default"]);
     assert_no_alarm(&owner).await;
 }
@@ -146,7 +146,7 @@ async fn attributes_traffic_to_principals() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bills_short_lived_stream_until_deletion() {
     let nodes = TestNode::start_regions_mid_month(&["us", "eu"]).await;
-    let (us, eu) = (admin(&nodes[0]), admin(&nodes[1]));
+    let (us, eu) = (admin_client(&nodes[0]), admin_client(&nodes[1]));
     start_metering(&us).await;
     nodes[0].create_stream("brief", 1).await;
     let batch = batch_of(&["here", "and gone"], None);
@@ -165,9 +165,9 @@ async fn bills_short_lived_stream_until_deletion() {
     }
     let storage_usage =
         async || (total_usage(&us, "brief", "storage").await, total_usage(&us, "brief", "streams").await);
-    let at_deletion = storage_usage().await;
+    let usage_at_deletion = storage_usage().await;
     wait_until_sealed(&us).await;
-    assert_eq!(storage_usage().await, at_deletion);
+    assert_eq!(storage_usage().await, usage_at_deletion);
     assert_no_alarm(&eu).await;
 }
 
@@ -177,48 +177,48 @@ async fn trim_keeps_ingress_and_stops_storage_usage() {
         config.storage.retention_check_every = Span::millis(100);
     })
     .await;
-    let admin = admin(&node);
+    let admin = admin_client(&node);
     start_metering(&admin).await;
     node.create_stream("orders", 1).await;
     node.publish_values("orders", 0, &["one", "two"]).await;
     wait_until_sealed(&admin).await;
     let bytes = stored_bytes(&admin, "orders").await;
-    let (_, end) = Reader::open(&node, "orders", earliest(), AMPLE_CREDIT).await.read_until_caught_up().await;
+    let (_, end) = Reader::open(&node, "orders", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
     admin.trim_stream("orders", &Cursor::from_bytes(&end).unwrap()).await.unwrap();
     wait_until("it is dropped", async || stored_bytes(&admin, "orders").await == 0).await;
     wait_until_sealed(&admin).await;
-    let storage = total_usage(&admin, "orders", "storage").await;
+    let storage_usage_total = total_usage(&admin, "orders", "storage").await;
     wait_until_sealed(&admin).await;
-    assert!(storage > 0);
+    assert!(storage_usage_total > 0);
     assert_eq!(
         (total_usage(&admin, "orders", "storage").await, total_usage(&admin, "orders", "ingress").await),
-        (storage, bytes)
+        (storage_usage_total, bytes)
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_neither_loses_nor_duplicates_usage() {
     let mut nodes = TestNode::start_regions_mid_month(&["us", "eu"]).await;
-    let us = admin(&nodes[0]);
+    let us = admin_client(&nodes[0]);
     start_metering(&us).await;
     nodes[0].create_stream("orders", 1).await;
     // Stop the second region, so that the first must save its last usage report and resend it after restarting.
     nodes[1].request_stop();
     nodes[1].wait_stopped().await;
     nodes[0].publish_values("orders", 0, &["one", "two"]).await;
-    let mut egress = read_all(&nodes[0], "orders").await;
+    let mut egress = read_stream_bytes(&nodes[0], "orders").await;
     nodes[0].request_stop();
     nodes[0].wait_stopped().await;
-    let saved = nodes[0].config.file.with_file_name("usage-reports");
-    assert!(saved.exists());
+    let saved_reports_path = nodes[0].config.file.with_file_name("usage-reports");
+    assert!(saved_reports_path.exists());
 
     futures::future::join_all(nodes.iter_mut().map(TestNode::restart)).await;
     nodes[0].publish_values("orders", 0, &["three"]).await;
-    egress += read_all(&nodes[0], "orders").await;
+    egress += read_stream_bytes(&nodes[0], "orders").await;
     wait_until_sealed(&us).await;
     assert_eq!(total_usage(&us, "orders", "ingress").await, stored_bytes(&us, "orders").await);
     assert_eq!(total_usage(&us, "orders", "egress").await, egress);
-    wait_until("the other region has what was saved", async || !saved.exists()).await;
+    wait_until("the other region has what was saved", async || !saved_reports_path.exists()).await;
     assert_no_alarm(&us).await;
 }
 
@@ -229,7 +229,7 @@ async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
     let start = v1::SubscribeStart {
         stream,
         from: Some(earliest()),
-        credit_bytes: AMPLE_CREDIT,
+        credit_bytes: AMPLE_CREDIT_BYTES,
         ..Default::default()
     };
     let (batches, _) = Reader::start(node, start).await.read_until_caught_up().await;
@@ -246,7 +246,7 @@ async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn takes_final_reading_before_stopping() {
     let mut node = TestNode::start_mid_month(|_| {}).await;
-    let admin = admin(&node);
+    let admin = admin_client(&node);
     wait_until("metering begins", async || admin.start_metering(Duration::from_secs(3600)).await.is_ok())
         .await;
     node.create_stream("orders", 1).await;
@@ -257,9 +257,9 @@ async fn takes_final_reading_before_stopping() {
     let bytes = stored_bytes(&admin, "orders").await;
     node.request_stop();
     node.wait_stopped().await;
-    let stopped = MidMonthClock.now().0;
+    let stopped_at_ms = MidMonthClock.now().0;
 
     node.restart().await;
     wait_until("the usage is reported", async || first_reading_time(&node, bytes).await.is_some()).await;
-    assert!(first_reading_time(&node, bytes).await <= Some(stopped));
+    assert!(first_reading_time(&node, bytes).await <= Some(stopped_at_ms));
 }

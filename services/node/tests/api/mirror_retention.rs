@@ -6,7 +6,7 @@ use meridian_wire::v1;
 use crate::support::*;
 
 /// Makes expired events disappear promptly, so that other regions cannot read them either.
-pub fn fast_retention(config: &mut NodeConfig) {
+pub fn enable_fast_retention(config: &mut NodeConfig) {
     config.storage.retention_check_every = Span::millis(100);
     config.storage.dropped_leaves_within = Span::millis(0);
 }
@@ -19,17 +19,17 @@ async fn us_lane(node: &TestNode, stream: &str) -> v1::KeptLane {
     lanes.filter(|lane| lane.origin_region == "us").max_by_key(|lane| lane.next).unwrap_or_default()
 }
 
-pub async fn wait_for_range(node: &TestNode, stream: &str, first: u64, next: u64) {
-    wait_until(&format!("{stream} is there from {first} to {next}"), async || {
+pub async fn wait_for_offset_range(node: &TestNode, stream: &str, first_offset: u64, end_offset: u64) {
+    wait_until(&format!("{stream} is there from {first_offset} to {end_offset}"), async || {
         let lane = us_lane(node, stream).await;
-        (lane.first, lane.next) == (first, next)
+        (lane.first, lane.next) == (first_offset, end_offset)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retains_events_until_mirrored() {
-    let mut nodes = TestNode::start_regions(&["us", "eu"], fast_retention).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu"], enable_fast_retention).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let settings =
         v1::StreamSettings { partitions: 1, retention_bytes: Some(1), ..v1::StreamSettings::default() };
@@ -37,13 +37,13 @@ async fn retains_events_until_mirrored() {
         v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(settings), timeout_ms: 0 };
     us.streams().create_stream(request).await.unwrap();
     us.publish_values("a", 0, &["x", "y", "z"]).await;
-    wait_for_range(&eu, "a", 2, 3).await;
-    wait_for_range(&us, "a", 2, 3).await;
+    wait_for_offset_range(&eu, "a", 2, 3).await;
+    wait_for_offset_range(&us, "a", 2, 3).await;
     eu.request_stop();
     eu.wait_stopped().await;
     us.publish_values("a", 0, &["x"; 10]).await;
     wait_until("it is kept for eu", async || us.metric("meridian_held_bytes").await > 0).await;
-    let retained = us_lane(&us, "a").await;
-    assert!(retained.first <= 3 && retained.kept_from == 12 && retained.is_held, "{retained:?}");
-    assert_eq!(retained.unread_by, ["eu"]);
+    let retained_lane = us_lane(&us, "a").await;
+    assert!(retained_lane.first <= 3 && retained_lane.kept_from == 12 && retained_lane.is_held, "{retained_lane:?}");
+    assert_eq!(retained_lane.unread_by, ["eu"]);
 }

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::extract::Request;
 use meridian_node::config::NodeConfig;
 use meridian_types::RegionName;
-use meridian_wire::NODE_KEY;
+use meridian_wire::NODE_METADATA_KEY;
 use meridian_wire::v1::world_link::State;
 use meridian_wire::v1::{self, WorldLink, WorldRegion};
 use parking_lot::Mutex;
@@ -21,22 +21,22 @@ use tower::Service as _;
 
 use crate::support::*;
 
-const LAST_HOUR: v1::GetWorldRequest = v1::GetWorldRequest { history_ms: 3_600_000 };
+const LAST_HOUR_REQUEST: v1::GetWorldRequest = v1::GetWorldRequest { history_ms: 3_600_000 };
 
 async fn get_overview(node: &TestNode) -> v1::GetWorldResponse {
-    node.cluster().get_world(LAST_HOUR).await.unwrap().into_inner()
+    node.cluster().get_world(LAST_HOUR_REQUEST).await.unwrap().into_inner()
 }
 
-fn region<'a>(overview: &'a v1::GetWorldResponse, name: &str) -> &'a WorldRegion {
+fn find_region<'a>(overview: &'a v1::GetWorldResponse, name: &str) -> &'a WorldRegion {
     overview.regions.iter().find(|region| region.name == name).unwrap()
 }
 
-fn link<'a>(overview: &'a v1::GetWorldResponse, origin: &str, region: &str) -> &'a WorldLink {
+fn find_link<'a>(overview: &'a v1::GetWorldResponse, origin: &str, region: &str) -> &'a WorldLink {
     overview.links.iter().find(|link| link.origin == origin && link.region == region).unwrap()
 }
 
 /// Moves the node of region `us-too` into region `us`.
-fn two_in_us(config: &mut NodeConfig) {
+fn merge_us_regions(config: &mut NodeConfig) {
     let us = RegionName::new("us").unwrap();
     let is_second = |region: &RegionName| region.as_str() == "us-too";
     config.cluster.regions.retain(|region| !is_second(&region.name));
@@ -48,7 +48,7 @@ fn two_in_us(config: &mut NodeConfig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overview_covers_all_regions_and_keeps_last_report() {
-    let mut nodes = TestNode::start_regions(&["us", "us-too", "eu", "ap"], two_in_us).await;
+    let mut nodes = TestNode::start_regions(&["us", "us-too", "eu", "ap"], merge_us_regions).await;
     nodes[0].create_stream("orders", 4).await;
     wait_until("eu knows the stream", async || {
         nodes[2].publish(publish_request("orders", vec![value_event("x")])).await.is_ok()
@@ -60,18 +60,18 @@ async fn overview_covers_all_regions_and_keeps_last_report() {
         let is_live = |link: &WorldLink| link.state() == State::Live && link.reported_by == link.region;
         overview.regions.iter().all(|region| region.unreachable.is_empty())
             && overview.links.iter().all(is_live)
-            && region(&overview, "eu").published.is_some_and(|rate| rate.events > 0.0)
-            && link(&overview, "eu", "us").rate.is_some_and(|rate| rate.events > 0.0)
+            && find_region(&overview, "eu").published.is_some_and(|rate| rate.events > 0.0)
+            && find_link(&overview, "eu", "us").rate.is_some_and(|rate| rate.events > 0.0)
             && overview.regions.iter().all(|region| !region.history.is_empty())
     })
     .await;
     let snapshot = get_overview(&nodes[0]).await;
     assert_eq!((snapshot.node, snapshot.region.as_str(), snapshot.links.len()), (1, "us", 6));
     assert!(snapshot.links.iter().all(|link| !link.history.is_empty()));
-    let ids = |region: &WorldRegion| {
+    let node_ids = |region: &WorldRegion| {
         region.nodes.iter().map(|node| node.node.as_ref().unwrap().id).collect::<Vec<_>>()
     };
-    assert_eq!(snapshot.regions.iter().map(ids).collect::<Vec<_>>(), [vec![1, 2], vec![3], vec![4]]);
+    assert_eq!(snapshot.regions.iter().map(node_ids).collect::<Vec<_>>(), [vec![1, 2], vec![3], vec![4]]);
     for node in snapshot.regions.iter().flat_map(|region| &region.nodes) {
         let usage = node.usage.as_ref().expect("every node reports its usage");
         assert!(usage.disk_free_bytes < usage.disk_bytes && usage.stored_bytes > 0, "{usage:?}");
@@ -85,18 +85,18 @@ async fn overview_covers_all_regions_and_keeps_last_report() {
     nodes[2].wait_stopped().await;
     for index in [0, 3] {
         wait_until("eu is known to be cut off", async || {
-            !region(&get_overview(&nodes[index]).await, "eu").unreachable.is_empty()
+            !find_region(&get_overview(&nodes[index]).await, "eu").unreachable.is_empty()
         })
         .await;
     }
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let snapshot = get_overview(&nodes[0]).await;
-    let eu = region(&snapshot, "eu");
+    let eu = find_region(&snapshot, "eu");
     assert!(eu.age_ms.unwrap() > 1_000 && eu.at_risk.is_some() && eu.published.is_some(), "{eu:?}");
     assert_eq!(eu.nodes[0].node.as_ref().unwrap().live, None, "it may live or not");
     assert!(!eu.history.is_empty());
-    assert_eq!(link(&snapshot, "us", "eu").reported_by, "us");
-    assert!(region(&snapshot, "ap").unreachable.is_empty());
+    assert_eq!(find_link(&snapshot, "us", "eu").reported_by, "us");
+    assert!(find_region(&snapshot, "ap").unreachable.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,7 +104,7 @@ async fn serves_node_config_and_metrics_through_peer() {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let get_node = async || {
         let mut request = tonic::Request::new(v1::GetNodeRequest::default());
-        request.metadata_mut().insert(NODE_KEY, "2".parse().unwrap());
+        request.metadata_mut().insert(NODE_METADATA_KEY, "2".parse().unwrap());
         nodes[0].cluster().get_node(request).await.unwrap().into_inner()
     };
     let info = get_node().await;
@@ -112,20 +112,20 @@ async fn serves_node_config_and_metrics_through_peer() {
     assert_eq!((node.id, node.region.as_str(), node.live), (2, "eu", Some(true)));
     let config = &nodes[1].config;
     assert_eq!(&NodeConfig::parse(&config.file, &info.configuration).unwrap(), config);
-    let names = |text: &str| {
+    let metric_names = |text: &str| {
         let lines = text.lines().filter(|line| line.starts_with("# TYPE "));
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     // A series appears only once its value is known, which can take a moment after startup.
     wait_until("both show the same", async || {
-        let served = names(&nodes[1].http("GET", "/metrics").await);
-        !served.is_empty() && served == names(&get_node().await.metrics)
+        let served_metrics = metric_names(&nodes[1].admin_request("GET", "/metrics").await);
+        !served_metrics.is_empty() && served_metrics == metric_names(&get_node().await.metrics)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_node_condition() {
+async fn reports_disk_file_and_memory_condition() {
     let node = TestNode::start().await;
     let get_node = async |measure| {
         let request = v1::GetNodeRequest { measure, log_lines: 0 };
@@ -141,7 +141,7 @@ async fn reports_node_condition() {
     assert!(info.memory_bound_bytes.is_some() && info.memory_bytes.is_some(), "{info:?}");
     assert!(info.max_feature_level >= 5 && info.quarantined_frames == 0 && info.certificates.is_empty());
     assert!(
-        get_node(false).await.disk_syncs.is_some_and(|latest| latest.count >= syncs.count),
+        get_node(false).await.disk_syncs.is_some_and(|latest_syncs| latest_syncs.count >= syncs.count),
         "it is remembered"
     );
     let snapshot = get_overview(&node).await;
@@ -185,24 +185,24 @@ async fn shows_partial_data_for_0_1_0_region() {
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         config.cluster.nodes[1].peer = format!("http://{}", proxy.address);
         if config.node.region.as_str() == "eu" {
-            let real = Endpoint::from_shared(format!("http://{}", config.listen.peer)).unwrap();
-            *proxy.upstream.lock() = Some(real.connect_lazy());
+            let upstream_endpoint = Endpoint::from_shared(format!("http://{}", config.listen.peer)).unwrap();
+            *proxy.upstream.lock() = Some(upstream_endpoint.connect_lazy());
         }
     })
     .await;
     wait_until("eu reports, and its links are live", async || {
         let overview = get_overview(&nodes[0]).await;
-        region(&overview, "eu").unreachable.is_empty() && link(&overview, "us", "eu").state() == State::Live
+        find_region(&overview, "eu").unreachable.is_empty() && find_link(&overview, "us", "eu").state() == State::Live
     })
     .await;
     let snapshot = get_overview(&nodes[0]).await;
-    let eu = region(&snapshot, "eu");
+    let eu = find_region(&snapshot, "eu");
     assert!(eu.at_risk.is_some() && eu.published.is_none() && eu.history.is_empty(), "{eu:?}");
     assert_eq!((eu.nodes.len(), eu.nodes[0].usage.as_ref()), (1, None));
     assert_eq!(
-        (link(&snapshot, "us", "eu").reported_by.as_str(), link(&snapshot, "us", "eu").rate),
+        (find_link(&snapshot, "us", "eu").reported_by.as_str(), find_link(&snapshot, "us", "eu").rate),
         ("eu", None)
     );
     // The proxied region's own requests are unaffected.
-    assert!(region(&get_overview(&nodes[1]).await, "us").unreachable.is_empty());
+    assert!(find_region(&get_overview(&nodes[1]).await, "us").unreachable.is_empty());
 }

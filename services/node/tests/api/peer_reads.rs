@@ -14,9 +14,9 @@ use tonic::{Code, Streaming};
 
 use crate::support::*;
 
-const SHARDS: u16 = 4;
+const SHARD_COUNT: u16 = 4;
 
-fn client(node: &TestNode) -> ReadServiceClient<Channel> {
+fn read_client(node: &TestNode) -> ReadServiceClient<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap();
     ReadServiceClient::new(endpoint.connect_lazy())
 }
@@ -38,7 +38,7 @@ async fn read_call(node: &TestNode) -> v1::ReadCall {
 }
 
 fn shards() -> Vec<ShardId> {
-    (0..SHARDS).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }).collect()
+    (0..SHARD_COUNT).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }).collect()
 }
 
 fn shard_refs(shards: &[ShardId]) -> Vec<v1::ShardRef> {
@@ -48,24 +48,24 @@ fn shard_refs(shards: &[ShardId]) -> Vec<v1::ShardRef> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_unknown_or_misaddressed_peers() {
     let node = TestNode::start().await;
-    let valid = read_call(&node).await;
+    let valid_call = read_call(&node).await;
     let read_extents = async |call: Option<v1::ReadCall>| {
         let request = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
-        client(&node).read_extents(request).await.map(drop).map_err(|status| status.code())
+        read_client(&node).read_extents(request).await.map(drop).map_err(|status| status.code())
     };
-    assert_eq!(read_extents(Some(valid.clone())).await, Ok(()));
-    let mut invalid = vec![None, Some(v1::ReadCall { to_node: 2, ..valid.clone() })];
+    assert_eq!(read_extents(Some(valid_call.clone())).await, Ok(()));
+    let mut invalid_calls = vec![None, Some(v1::ReadCall { to_node: 2, ..valid_call.clone() })];
     for change in [
         |hello: &mut v1::Hello| hello.cluster_uuid = "00000000-0000-4000-8000-00000000000c".to_owned(),
         |hello: &mut v1::Hello| hello.disk_uuid = "00000000-0000-4000-8000-0000000000d4".to_owned(),
         |hello: &mut v1::Hello| hello.node = 7,
         |hello: &mut v1::Hello| hello.region = "eu".to_owned(),
     ] {
-        let mut call = valid.clone();
+        let mut call = valid_call.clone();
         change(call.from.as_mut().unwrap());
-        invalid.push(Some(call));
+        invalid_calls.push(Some(call));
     }
-    for call in invalid {
+    for call in invalid_calls {
         assert_eq!(read_extents(call.clone()).await, Err(Code::PermissionDenied), "{call:?}");
     }
 }
@@ -76,9 +76,9 @@ async fn serves_local_shards_and_reports_others() {
     let stream = node.create_stream("a", 2).await;
     node.create_stream("other", 2).await;
     node.publish_values("a", 0, &["one", "two", "three"]).await;
-    let (mut client, call) = (client(&node), Some(read_call(&node).await));
+    let (mut client, call) = (read_client(&node), Some(read_call(&node).await));
     let foreign_shard = ShardId { origin: Origin::first(RegionId(9)), no: ShardNo(0) };
-    let (shards, unknown) =
+    let (shards, foreign_shard_refs) =
         (shard_refs(&[shards(), vec![foreign_shard]].concat()), shard_refs(&[foreign_shard]));
 
     let request = v1::ReadExtentsRequest {
@@ -88,7 +88,7 @@ async fn serves_local_shards_and_reports_others() {
         time_ms: None,
     };
     let extents = client.read_extents(request).await.unwrap().into_inner();
-    assert_eq!(extents.not_here, unknown);
+    assert_eq!(extents.not_here, foreign_shard_refs);
     let lane = extents.lanes[0].lane;
     let ranges: Vec<_> = extents.lanes.iter().map(|extent| (extent.start, extent.end, extent.at)).collect();
     assert_eq!(ranges, [(0, 3, Some(3))]);
@@ -100,15 +100,15 @@ async fn serves_local_shards_and_reports_others() {
     let mut read = async |lane: Option<v1::Lane>, from, max_bytes| {
         let request = v1::ReadLaneRequest { call: call.clone(), lane, from, max_bytes };
         let mut responses = client.read_lane(request).await.map_err(api_error)?.into_inner();
-        let (mut bases, mut end) = (Vec::new(), None);
+        let (mut base_offsets, mut end) = (Vec::new(), None);
         while let Some(response) = responses.message().await.unwrap() {
             assert_eq!(end, None, "the end comes last");
             match response.end {
-                Some(at) => end = Some(at),
-                None => bases.push(response.base_offset),
+                Some(end_offset) => end = Some(end_offset),
+                None => base_offsets.push(response.base_offset),
             }
         }
-        Ok::<_, meridian_wire::ApiError>((bases, end))
+        Ok::<_, meridian_wire::ApiError>((base_offsets, end))
     };
     assert_eq!(read(lane, 0, 1 << 20).await, Ok((vec![0, 1, 2], Some(3))));
     assert_eq!(read(lane, 1, 1).await, Ok((vec![1], Some(3))), "one at least");
@@ -130,9 +130,9 @@ async fn serves_local_shards_and_reports_others() {
     };
     let mut outcomes = collect_digests(client.read_digests(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
-    let both: Vec<_> =
+    let expected_digests: Vec<_> =
         [1, 2].into_iter().zip([Outcome::Digest(digest.clone()), Outcome::Digest(digest)]).collect();
-    assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), both);
+    assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), expected_digests);
     let request = v1::DigestLanesRequest {
         stream: Some(stream_ref("a")),
         ranges: vec![range(foreign_lane), range(lane), range(lane)],
@@ -140,35 +140,35 @@ async fn serves_local_shards_and_reports_others() {
     let mut outcomes =
         collect_digests(node.cluster().digest_lanes(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
-    assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), both);
+    assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), expected_digests);
     let other = lane.map(|lane| v1::Lane { stream_id: stream.id + 1, ..lane });
     let request = v1::DigestLanesRequest { stream: Some(stream_ref("a")), ranges: vec![range(other)] };
     let result = node.cluster().digest_lanes(request).await.map(drop).map_err(api_error);
     assert_eq!(result.unwrap_err().reason, meridian_wire::Reason::InvalidArgument);
 
     // A lane watch first lists the node's shards, then reports this stream's lanes as they get new events.
-    let (requests, queued) = mpsc::channel(4);
+    let (requests, request_receiver) = mpsc::channel(4);
     let watch = v1::WatchLanesRequest { call, stream_id: stream.id, watch: shards, leave: vec![] };
     requests.send(watch).await.unwrap();
-    let mut updates = client.watch_lanes(ReceiverStream::new(queued)).await.unwrap().into_inner();
-    let mut next = async || {
+    let mut updates = client.watch_lanes(ReceiverStream::new(request_receiver)).await.unwrap().into_inner();
+    let mut next_report = async || {
         let response =
             tokio::time::timeout(TEST_TIMEOUT, updates.message()).await.expect("an update in time");
         response.unwrap().expect("the watch stays open")
     };
-    let report = next().await;
-    let grown: Vec<v1::Lane> = vec![];
-    assert_eq!((report.here.len(), report.not_here, report.grown), (usize::from(SHARDS), unknown, grown));
+    let report = next_report().await;
+    let no_lanes: Vec<v1::Lane> = vec![];
+    assert_eq!((report.here.len(), report.not_here, report.grown), (usize::from(SHARD_COUNT), foreign_shard_refs, no_lanes));
     node.publish_values("other", 0, &["not watched"]).await;
     node.publish_values("a", 1, &["four"]).await;
-    let report = next().await;
+    let report = next_report().await;
     let lanes: Vec<u32> = report.grown.iter().map(|lane| lane.partition).collect();
     assert_eq!((lanes, report.here.len()), (vec![1], 0));
     // A shard that was removed from the watch is no longer reported.
-    let no = shard_of(StreamId(stream.id), Partition(1), SHARDS);
-    let unwatched = ShardId { origin: Origin::first(RegionId(1)), no };
+    let no = shard_of(StreamId(stream.id), Partition(1), SHARD_COUNT);
+    let unwatched_shard = ShardId { origin: Origin::first(RegionId(1)), no };
     let other =
-        (2..64).map(Partition).find(|partition| shard_of(StreamId(stream.id), *partition, SHARDS) != no);
+        (2..64).map(Partition).find(|partition| shard_of(StreamId(stream.id), *partition, SHARD_COUNT) != no);
     let other = other.expect("a partition of another shard").0;
     let settings = Some(v1::StreamSettings { partitions: 64, ..v1::StreamSettings::default() });
     let update = v1::UpdateStreamRequest {
@@ -179,16 +179,16 @@ async fn serves_local_shards_and_reports_others() {
         has_min_regions: true,
     };
     node.streams().update_stream(update).await.unwrap();
-    let leave = v1::WatchLanesRequest { leave: shard_refs(&[unwatched]), ..v1::WatchLanesRequest::default() };
+    let leave = v1::WatchLanesRequest { leave: shard_refs(&[unwatched_shard]), ..v1::WatchLanesRequest::default() };
     requests.send(leave).await.unwrap();
     // The response to another watch request confirms that the removal has been processed.
-    let rewatched = shard_refs(&shards_without(unwatched)[..1]);
-    let watch = v1::WatchLanesRequest { watch: rewatched.clone(), ..v1::WatchLanesRequest::default() };
+    let rewatched_shards = shard_refs(&shards_without(unwatched_shard)[..1]);
+    let watch = v1::WatchLanesRequest { watch: rewatched_shards.clone(), ..v1::WatchLanesRequest::default() };
     requests.send(watch).await.unwrap();
-    assert_eq!(next().await.here, rewatched);
+    assert_eq!(next_report().await.here, rewatched_shards);
     node.publish_values("a", 1, &["five"]).await;
     node.publish_values("a", other, &["six"]).await;
-    let report = next().await;
+    let report = next_report().await;
     assert_eq!(report.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other]);
 }
 
@@ -207,6 +207,6 @@ async fn collect_digests(mut responses: Streaming<v1::DigestLanesResponse>) -> B
     outcomes
 }
 
-fn shards_without(unwatched: ShardId) -> Vec<ShardId> {
-    shards().into_iter().filter(|shard| *shard != unwatched).collect()
+fn shards_without(unwatched_shard: ShardId) -> Vec<ShardId> {
+    shards().into_iter().filter(|shard| *shard != unwatched_shard).collect()
 }

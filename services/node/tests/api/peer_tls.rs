@@ -15,7 +15,7 @@ use meridian_wire::v1::peer_service_client::PeerServiceClient;
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::read_service_client::ReadServiceClient;
 use meridian_wire::v1::region_service_client::RegionServiceClient;
-use meridian_wire::{ApiError, CLUSTER_KEY, NODE_KEY, Reason, v1};
+use meridian_wire::{ApiError, CLUSTER_METADATA_KEY, NODE_METADATA_KEY, Reason, v1};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
@@ -24,14 +24,14 @@ use crate::support::{TestNode, api_error, assert_reason, publish_request, value_
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn authority() -> Authority {
+fn new_authority() -> Authority {
     Authority::new("example.com", Validity::lasting(DAY)).unwrap()
 }
 
 /// Issues a node certificate into `dir`.
 fn issue_certificate(authority: &Authority, dir: &Path, name: NodeName) -> TlsFiles {
     let ca = dir.join("ca.crt");
-    std::fs::write(&ca, authority.issued().certificate).unwrap();
+    std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
     let issued = authority.issue(&Subject::Node(name), Validity::lasting(DAY)).unwrap();
     TlsFiles { ca: Some(ca), ..issued.write(dir, &format!("node-{}", name.node)).unwrap() }
 }
@@ -66,7 +66,7 @@ fn peer_channel(node: &TestNode, files: TlsFiles) -> Channel {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mirroring_survives_connection_renewal() {
-    let authority = authority();
+    let authority = new_authority();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         enable_peer_tls(&authority, config);
         config.tls.connection_age = Span::millis(1000);
@@ -95,7 +95,7 @@ async fn mirroring_survives_connection_renewal() {
 /// Each node leads some of the shards, and forwards publishes for the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_survive_peer_connection_renewal() {
-    let authority = authority();
+    let authority = new_authority();
     let us = RegionName::new("us").unwrap();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         enable_peer_tls(&authority, config);
@@ -107,7 +107,7 @@ async fn publishes_survive_peer_connection_renewal() {
     .await;
     nodes[0].create_stream("orders", 8).await;
     let handshakes = async || nodes[0].metric("meridian_handshakes{listener=\"peer\"}").await;
-    let (before, start) = (handshakes().await, Instant::now());
+    let (handshakes_before, start) = (handshakes().await, Instant::now());
     let publishers = (0..8).map(|partition| {
         let mut events = nodes[partition as usize % 2].events();
         tokio::spawn(async move {
@@ -123,7 +123,7 @@ async fn publishes_survive_peer_connection_renewal() {
     for (partition, publisher) in (0..).zip(publishers.collect::<Vec<_>>()) {
         let count = publisher.await.unwrap();
         assert!(count > 20, "{count}");
-        assert!(handshakes().await >= before + 8, "two streams of words, five times or more each");
+        assert!(handshakes().await >= handshakes_before + 8, "two streams of words, five times or more each");
         wait_until("both have it", async || {
             nodes[0].end_offset("orders", partition).await == count
                 && nodes[1].end_offset("orders", partition).await == count
@@ -134,10 +134,10 @@ async fn publishes_survive_peer_connection_renewal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn greeting_must_match_certificate() {
-    let authority = authority();
+    let authority = new_authority();
     let node = TestNode::start_with(|config| enable_peer_tls(&authority, config)).await;
     let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
-    let as_node_two =
+    let node_two_channel =
         peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
     let uuid = "00000000-0000-4000-8000-0000000000d4".to_owned();
     let hello = v1::Hello {
@@ -163,31 +163,31 @@ async fn greeting_must_match_certificate() {
         assert_eq!(error.reason, Reason::PeerRefused, "{method}: {error}");
         assert!(error.message.contains("node 1 presented the certificate of node 2"), "{method}: {error}");
     };
-    let greeted = PeerServiceClient::new(as_node_two.clone()).greet(hello.clone()).await;
-    rejected("greet", greeted.map(drop));
-    let first = v1::LinkRequest { request: Some(v1::link_request::Request::Hello(hello.clone())) };
+    let greet_result = PeerServiceClient::new(node_two_channel.clone()).greet(hello.clone()).await;
+    rejected("greet", greet_result.map(drop));
+    let hello_message = v1::LinkRequest { request: Some(v1::link_request::Request::Hello(hello.clone())) };
     rejected(
         "link",
-        PeerServiceClient::new(as_node_two.clone()).link(tokio_stream::once(first)).await.map(drop),
+        PeerServiceClient::new(node_two_channel.clone()).link(tokio_stream::once(hello_message)).await.map(drop),
     );
-    let first = v1::Word { word: Some(v1::word::Word::Hello(hello.clone())) };
+    let hello_message = v1::Word { word: Some(v1::word::Word::Hello(hello.clone())) };
     rejected(
         "speak",
-        RegionServiceClient::new(as_node_two.clone()).speak(tokio_stream::once(first)).await.map(drop),
+        RegionServiceClient::new(node_two_channel.clone()).speak(tokio_stream::once(hello_message)).await.map(drop),
     );
-    let checked = AddressServiceClient::new(as_node_two.clone()).check_addresses(hello.clone()).await;
-    rejected("check_addresses", checked.map(drop));
+    let address_check_result = AddressServiceClient::new(node_two_channel.clone()).check_addresses(hello.clone()).await;
+    rejected("check_addresses", address_check_result.map(drop));
     let call = Some(v1::ReadCall { from: Some(hello), to_node: 1 });
     let read = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
-    rejected("read", ReadServiceClient::new(as_node_two.clone()).read_extents(read).await.map(drop));
+    rejected("read", ReadServiceClient::new(node_two_channel.clone()).read_extents(read).await.map(drop));
     let vote = v1::RaftVoteRequest { header: Some(header), ..v1::RaftVoteRequest::default() };
-    rejected("vote", RaftServiceClient::new(as_node_two).vote(vote).await.map(drop));
+    rejected("vote", RaftServiceClient::new(node_two_channel).vote(vote).await.map(drop));
 
     // Clients from another cluster, and plaintext clients, fail at the TLS handshake.
-    let foreign = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
-    let foreign = peer_channel(&node, issue_certificate(&authority, dir, foreign));
-    let plain = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
-    for (channel, expected) in [(foreign, "is not valid for this port"), (plain, "plaintext on a TLS port")] {
+    let foreign_peer = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
+    let foreign_peer = peer_channel(&node, issue_certificate(&authority, dir, foreign_peer));
+    let plaintext_channel = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
+    for (channel, expected) in [(foreign_peer, "is not valid for this port"), (plaintext_channel, "plaintext on a TLS port")] {
         let status = PeerServiceClient::new(channel).greet(v1::Hello::default()).await.unwrap_err();
         let (mut message, mut source) = (status.to_string(), std::error::Error::source(&status));
         while let Some(cause) = source {
@@ -203,23 +203,23 @@ async fn greeting_must_match_certificate() {
 /// A removed node is rejected even though its certificate is still valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_calls_forwarded_by_removed_node() {
-    let authority = authority();
+    let authority = new_authority();
     let node = TestNode::start_with(|config| enable_peer_tls(&authority, config)).await;
     let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
-    let as_node_two =
+    let node_two_channel =
         peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
     let forward = async || {
         let mut request = Request::new(v1::GetTopologyRequest {});
-        for (key, value) in [(NODE_KEY, "1".to_owned()), (CLUSTER_KEY, cluster.to_string())] {
+        for (key, value) in [(NODE_METADATA_KEY, "1".to_owned()), (CLUSTER_METADATA_KEY, cluster.to_string())] {
             request.metadata_mut().insert(key, value.parse().unwrap());
         }
-        ClusterServiceClient::new(as_node_two.clone())
+        ClusterServiceClient::new(node_two_channel.clone())
             .get_topology(request)
             .await
             .map(drop)
             .map_err(api_error)
     };
-    let added = v1::AddNodeRequest {
+    let add_node_request = v1::AddNodeRequest {
         node: 2,
         region: "us".to_owned(),
         disk_uuid: "00000000-0000-4000-8000-0000000000d4".to_owned(),
@@ -227,7 +227,7 @@ async fn rejects_calls_forwarded_by_removed_node() {
         client: "http://127.0.0.1:2".to_owned(),
         ..v1::AddNodeRequest::default()
     };
-    node.cluster().add_node(added).await.unwrap();
+    node.cluster().add_node(add_node_request).await.unwrap();
     forward().await.unwrap();
     node.cluster().remove_node(v1::RemoveNodeRequest { node: 2 }).await.unwrap();
     assert_reason(forward().await, Reason::NodeRemoved, "its certificate is still good");
@@ -235,11 +235,11 @@ async fn rejects_calls_forwarded_by_removed_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_revoked_certificate_reports_cut_off() {
-    let authority = authority();
+    let authority = new_authority();
     let dir = tempfile::tempdir().unwrap();
     let crl = dir.path().join("ca.crl");
     let revoke = |revoked: &[CertificateNames]| {
-        std::fs::write(&crl, authority.revocation_list(None, revoked).unwrap()).unwrap();
+        std::fs::write(&crl, authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
     };
     revoke(&[]);
     let nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {

@@ -15,12 +15,12 @@ use v1::subscribe_start::{Format, From};
 
 use crate::support::*;
 
-struct Reader {
+struct PlainReader {
     requests: mpsc::Sender<v1::SubscribeRequest>,
     responses: Streaming<v1::SubscribeResponse>,
 }
 
-impl Reader {
+impl PlainReader {
     async fn open(node: &TestNode, start: v1::SubscribeStart) -> Result<Self, Status> {
         let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..start };
         let (requests, outgoing) = mpsc::channel(1024);
@@ -61,7 +61,7 @@ impl Reader {
     }
 }
 
-fn events_format(credit_bytes: u64) -> v1::SubscribeStart {
+fn events_format_start(credit_bytes: u64) -> v1::SubscribeStart {
     v1::SubscribeStart { format: Format::Events.into(), credit_bytes, ..v1::SubscribeStart::default() }
 }
 
@@ -73,18 +73,18 @@ async fn splits_batch_larger_than_message_limit() {
     node.publish(publish_request("a", vec![event; 10_000])).await.unwrap();
     node.publish_values("a", 0, &["after"]).await;
     let min_bytes: usize = 7_000_000;
-    for (max_message_bytes, batches) in [(0, 3), (16 << 20, 2)] {
+    for (max_message_bytes, expected_batches) in [(0, 3), (16 << 20, 2)] {
         let start =
             v1::SubscribeStart { credit_bytes: 1 << 30, max_message_bytes, ..v1::SubscribeStart::default() };
-        let mut reader = Reader::open(&node, start).await.unwrap();
-        let (mut sizes, mut next) = (Vec::new(), 0);
+        let mut reader = PlainReader::open(&node, start).await.unwrap();
+        let (mut batch_sizes, mut next_offset) = (Vec::new(), 0);
         loop {
             match reader.responses.message().await {
                 Ok(response) => match response.unwrap().response.unwrap() {
                     Response::Batch(batch) => {
-                        assert_eq!((batch.base_offset, batch.first_wanted), (next, next));
-                        next += u64::from(batch.events);
-                        sizes.push(batch.batch.len());
+                        assert_eq!((batch.base_offset, batch.first_wanted), (next_offset, next_offset));
+                        next_offset += u64::from(batch.events);
+                        batch_sizes.push(batch.batch.len());
                     }
                     Response::Mark(mark) if mark.caught_up => break,
                     _ => {}
@@ -101,10 +101,10 @@ async fn splits_batch_larger_than_message_limit() {
             }
         }
         if max_message_bytes == 0 {
-            assert_eq!((next, sizes.len()), (10_001, batches), "{sizes:?}");
+            assert_eq!((next_offset, batch_sizes.len()), (10_001, expected_batches), "{batch_sizes:?}");
             assert!(
-                sizes.iter().sum::<usize>() > min_bytes && sizes.iter().all(|size| *size < 4 << 20),
-                "{sizes:?}"
+                batch_sizes.iter().sum::<usize>() > min_bytes && batch_sizes.iter().all(|size| *size < 4 << 20),
+                "{batch_sizes:?}"
             );
         }
     }
@@ -133,8 +133,8 @@ async fn reads_events_without_batch_decoder() {
     }
     node.publish_batch(batch_request("a", 0, builder.build().unwrap())).await.unwrap();
 
-    let mut reader = Reader::open(&node, events_format(1)).await.unwrap();
-    let (mut events, end, _) = reader.read_events().await;
+    let mut reader = PlainReader::open(&node, events_format_start(1)).await.unwrap();
+    let (mut events, end_cursor, _) = reader.read_events().await;
     events.sort_by_key(|(partition, event)| (*partition, event.offset));
     assert_eq!(events.len(), 5001);
     let expected = v1::StoredEvent {
@@ -153,8 +153,8 @@ async fn reads_events_without_batch_decoder() {
         );
     }
     // Resume from the final cursor.
-    let start = v1::SubscribeStart { from: Some(end), ..events_format(1 << 20) };
-    let mut reader = Reader::open(&node, start).await.unwrap();
+    let start = v1::SubscribeStart { from: Some(end_cursor), ..events_format_start(1 << 20) };
+    let mut reader = PlainReader::open(&node, start).await.unwrap();
     assert_eq!(reader.read_events().await.0, []);
     node.publish_values("a", 0, &["later"]).await;
     let (events, _, _) = reader.read_events().await;
@@ -169,7 +169,7 @@ async fn sends_cursors_while_events_flow() {
     for _ in 0..10 {
         node.publish_values("a", 0, &["x"; 20]).await;
     }
-    let mut reader = Reader::open(&node, events_format(0)).await.unwrap();
+    let mut reader = PlainReader::open(&node, events_format_start(0)).await.unwrap();
     let Response::Started(_) = reader.next().await else { panic!("the first response must be `Started`") };
     // Grant credit slowly, so that reading all events takes more than a second.
     let (mut event_count, mut marks) = (0, Vec::new());
@@ -188,10 +188,10 @@ async fn sends_cursors_while_events_flow() {
             }
         }
     }
-    let (read, mark) = marks.remove(0);
-    let start = v1::SubscribeStart { from: Some(From::Cursor(mark.cursor)), ..events_format(1 << 20) };
-    let (rest, _, _) = Reader::open(&node, start).await.unwrap().read_events().await;
-    assert_eq!(rest.len(), 200 - read, "delivery resumes where it stopped");
+    let (events_read, mark) = marks.remove(0);
+    let start = v1::SubscribeStart { from: Some(From::Cursor(mark.cursor)), ..events_format_start(1 << 20) };
+    let (remaining_events, _, _) = PlainReader::open(&node, start).await.unwrap().read_events().await;
+    assert_eq!(remaining_events.len(), 200 - events_read, "delivery resumes where it stopped");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,7 +202,7 @@ async fn idle_subscription_sends_keepalive_marks() {
     node.publish_values("a", 0, &["x"]).await;
     let mut readers = Vec::new();
     for credit in [1 << 20, 0] {
-        readers.push(Reader::open(&node, events_format(credit)).await.unwrap());
+        readers.push(PlainReader::open(&node, events_format_start(credit)).await.unwrap());
     }
     readers[0].read_events().await;
     let Response::Started(_) = readers[1].next().await else {
@@ -220,7 +220,7 @@ async fn idle_subscription_sends_keepalive_marks() {
 async fn rejects_message_limit_below_event_size() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
-    let start = v1::SubscribeStart { max_message_bytes: 1 << 20, ..events_format(1) };
-    let result = Reader::open(&node, start).await.map(|_| ()).map_err(api_error);
+    let start = v1::SubscribeStart { max_message_bytes: 1 << 20, ..events_format_start(1) };
+    let result = PlainReader::open(&node, start).await.map(|_| ()).map_err(api_error);
     assert_reason(result, InvalidArgument, "a message of one mebibyte");
 }

@@ -17,12 +17,12 @@ async fn returns_position_for_every_event() {
             _ => value_event(&n.to_string()),
         })
         .collect();
-    let mut ends = [0u64; 4];
+    let mut end_offsets = [0u64; 4];
     let mut last_hlc = [0u64; 4];
     for _ in 0..3 {
         let results = node.publish(publish_request("a", events.clone())).await.unwrap();
         assert_eq!(results.len(), events.len(), "one result for each event, in their order");
-        let mut keyless = None;
+        let mut keyless_partition = None;
         for (event, result) in events.iter().zip(&results) {
             let position = position(result).unwrap();
             let lane = position.lane.unwrap();
@@ -33,17 +33,17 @@ async fn returns_position_for_every_event() {
             match (event.partition, &event.key) {
                 (Some(partition), _) => assert_eq!(lane.partition, partition),
                 (None, Some(key)) => assert_eq!(Partition(lane.partition), partition_for_key(key, 4)),
-                (None, None) => assert_eq!(*keyless.get_or_insert(lane.partition), lane.partition),
+                (None, None) => assert_eq!(*keyless_partition.get_or_insert(lane.partition), lane.partition),
             }
             let partition = lane.partition as usize;
-            assert_eq!(position.offset, ends[partition], "offsets without a gap");
-            ends[partition] += 1;
+            assert_eq!(position.offset, end_offsets[partition], "offsets without a gap");
+            end_offsets[partition] += 1;
             assert!(position.hlc >= last_hlc[partition] && position.hlc > 0);
             last_hlc[partition] = position.hlc;
             assert_eq!(position.regions, ["us"]);
         }
     }
-    for (partition, end) in (0..).zip(ends) {
+    for (partition, end) in (0..).zip(end_offsets) {
         assert_eq!(node.end_offset("a", partition).await, end);
     }
 }
@@ -86,19 +86,19 @@ async fn pipelined_batches_keep_their_order() {
         .collect();
     let mut responses =
         node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let mut received = Vec::new();
+    let mut acked_offsets = Vec::new();
     while let Some(response) = responses.message().await.unwrap() {
         let Some(v1::publish_batches_response::Result::Published(published)) = response.result else {
             panic!("{response:?}")
         };
         assert_eq!((published.events, published.duplicate), (2, false));
-        let first = published.first.unwrap();
-        assert_eq!(u64::from(first.lane.unwrap().partition), response.request_id % 3);
-        received.push((response.request_id, first.offset));
+        let first_position = published.first.unwrap();
+        assert_eq!(u64::from(first_position.lane.unwrap().partition), response.request_id % 3);
+        acked_offsets.push((response.request_id, first_position.offset));
     }
-    received.sort_unstable();
+    acked_offsets.sort_unstable();
     let expected: Vec<_> = (0..600).map(|id| (id, id / 3 * 2)).collect();
-    assert_eq!(received, expected);
+    assert_eq!(acked_offsets, expected);
 }
 
 /// A call releases all of its publish memory budget, however many messages it sends and however long the stream name

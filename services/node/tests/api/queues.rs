@@ -64,10 +64,10 @@ async fn receive_one(node: &TestNode, request: v1::ReceiveRequest) -> v1::Leased
 
 async fn settle(
     mut queues: QueueServiceClient<Channel>,
-    leased: &v1::LeasedEvent,
+    leased_event: &v1::LeasedEvent,
     outcome: Outcome,
 ) -> Result<(), ApiError> {
-    let settlement = v1::Settlement { lease: leased.lease.clone(), outcome: Some(outcome) };
+    let settlement = v1::Settlement { lease: leased_event.lease.clone(), outcome: Some(outcome) };
     let request = v1::SettleRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
@@ -75,8 +75,8 @@ async fn settle(
         ..v1::SettleRequest::default()
     };
     let response = queues.settle(request).await.map_err(api_error)?.into_inner();
-    let [settled] = &response.leases[..] else { panic!("expected one result per settlement: {response:?}") };
-    settled.error.as_ref().map_or(Ok(()), |error| Err(ApiError::from_message(error)))
+    let [settle_result] = &response.leases[..] else { panic!("expected one result per settlement: {response:?}") };
+    settle_result.error.as_ref().map_or(Ok(()), |error| Err(ApiError::from_message(error)))
 }
 
 async fn put_queue(node: &TestNode, settings: v1::QueueSettings) -> v1::PutQueueResponse {
@@ -94,18 +94,18 @@ async fn get_group(node: &TestNode) -> v1::Group {
     groups(node).get_group(request).await.unwrap().into_inner().group.unwrap()
 }
 
-async fn event_state(node: &TestNode, leased: &v1::LeasedEvent) -> v1::GetQueuedEventResponse {
+async fn event_state(node: &TestNode, leased_event: &v1::LeasedEvent) -> v1::GetQueuedEventResponse {
     let request = v1::GetQueuedEventRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
-        lane: leased.lane,
-        offset: leased.event.as_ref().unwrap().offset,
+        lane: leased_event.lane,
+        offset: leased_event.event.as_ref().unwrap().offset,
     };
     queues(node).get_queued_event(request).await.unwrap().into_inner()
 }
 
-fn value(leased: &v1::LeasedEvent) -> &[u8] {
-    leased.event.as_ref().unwrap().value.as_deref().unwrap()
+fn leased_value(leased_event: &v1::LeasedEvent) -> &[u8] {
+    leased_event.event.as_ref().unwrap().value.as_deref().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,34 +118,34 @@ async fn concurrent_workers_handle_each_job_once() {
             |job| v1::Event { partition: Some(partition), ..value_event(&format!("{partition}/{job}")) };
         node.publish(publish_request("jobs", (0..40).map(event).collect())).await.unwrap();
     }
-    let (barrier, done) = (Arc::new(Barrier::new(6)), Arc::new(AtomicUsize::new(0)));
+    let (barrier, settled_count) = (Arc::new(Barrier::new(6)), Arc::new(AtomicUsize::new(0)));
     let workers = (0..6).map(|number| {
-        let (queues, barrier, done) = (queues(&node), barrier.clone(), done.clone());
+        let (queues, barrier, settled_count) = (queues(&node), barrier.clone(), settled_count.clone());
         tokio::spawn(async move {
-            let mut handled = Vec::new();
-            while done.load(Ordering::Relaxed) < 120 {
+            let mut handled_jobs = Vec::new();
+            while settled_count.load(Ordering::Relaxed) < 120 {
                 let request =
                     v1::ReceiveRequest { wait_ms: 100, ..receive_request(&format!("worker-{number}")) };
-                let Some(leased) = receive(queues.clone(), request).await.unwrap().pop() else { continue };
-                if handled.is_empty() {
+                let Some(leased_event) = receive(queues.clone(), request).await.unwrap().pop() else { continue };
+                if handled_jobs.is_empty() {
                     // Wait until every worker has a job before any is settled.
                     tokio::time::timeout(TEST_TIMEOUT, barrier.wait()).await.expect("six workers have a job");
                 }
-                assert_eq!(leased.tries, 1);
-                handled.push(value(&leased).to_vec());
-                settle(queues.clone(), &leased, Outcome::Done(true)).await.unwrap();
-                done.fetch_add(1, Ordering::Relaxed);
+                assert_eq!(leased_event.tries, 1);
+                handled_jobs.push(leased_value(&leased_event).to_vec());
+                settle(queues.clone(), &leased_event, Outcome::Done(true)).await.unwrap();
+                settled_count.fetch_add(1, Ordering::Relaxed);
             }
-            handled
+            handled_jobs
         })
     });
     let workers: Vec<_> = workers.collect();
-    let mut handled = Vec::new();
+    let mut handled_jobs = Vec::new();
     for worker in workers {
-        handled.extend(worker.await.unwrap());
+        handled_jobs.extend(worker.await.unwrap());
     }
-    assert_eq!(handled.len(), 120);
-    assert_eq!(handled.into_iter().collect::<BTreeSet<_>>().len(), 120, "none twice");
+    assert_eq!(handled_jobs.len(), 120);
+    assert_eq!(handled_jobs.into_iter().collect::<BTreeSet<_>>().len(), 120, "none twice");
     let group = get_group(&node).await;
     assert_eq!((group.lag.unwrap().events, group.members.len()), (0, 0));
     assert_eq!(group.queue_counts, Some(v1::QueueCounts::default()));
@@ -157,27 +157,27 @@ async fn lease_expires_and_survives_restart() {
     let mut node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     node.publish_values("jobs", 0, &["long", "done", "short"]).await;
-    let long = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
-    let done = receive_one(&node, receive_request("a")).await;
-    settle(queues(&node), &done, Outcome::Done(true)).await.unwrap();
-    let short = receive_one(&node, v1::ReceiveRequest { lease_ms: 1_000, ..receive_request("a") }).await;
-    assert_eq!((value(&long), value(&done), value(&short)), (&b"long"[..], &b"done"[..], &b"short"[..]));
-    let again = receive_one(&node, receive_request("b")).await;
-    assert_eq!((value(&again), again.tries), (&b"short"[..], 2));
-    let lost = settle(queues(&node), &short, Outcome::Done(true)).await;
-    assert_reason(lost, Reason::LeaseLost, "it is another's");
-    settle(queues(&node), &again, Outcome::Done(true)).await.unwrap();
+    let long_lease_job = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
+    let completed_job = receive_one(&node, receive_request("a")).await;
+    settle(queues(&node), &completed_job, Outcome::Done(true)).await.unwrap();
+    let short_lease_job = receive_one(&node, v1::ReceiveRequest { lease_ms: 1_000, ..receive_request("a") }).await;
+    assert_eq!((leased_value(&long_lease_job), leased_value(&completed_job), leased_value(&short_lease_job)), (&b"long"[..], &b"done"[..], &b"short"[..]));
+    let redelivered_job = receive_one(&node, receive_request("b")).await;
+    assert_eq!((leased_value(&redelivered_job), redelivered_job.tries), (&b"short"[..], 2));
+    let expired_settle_result = settle(queues(&node), &short_lease_job, Outcome::Done(true)).await;
+    assert_reason(expired_settle_result, Reason::LeaseLost, "it is another's");
+    settle(queues(&node), &redelivered_job, Outcome::Done(true)).await.unwrap();
 
     node.request_stop();
     node.wait_stopped().await;
     node.restart().await;
-    let queued = event_state(&node, &long).await;
-    assert_eq!((queued.state(), queued.worker.as_str()), (State::Leased, "a"));
+    let job_state = event_state(&node, &long_lease_job).await;
+    assert_eq!((job_state.state(), job_state.worker.as_str()), (State::Leased, "a"));
     node.publish_values("jobs", 0, &["new"]).await;
-    let new = receive_one(&node, receive_request("b")).await;
-    assert_eq!(value(&new), b"new", "what is done or leased does not come again");
-    settle(queues(&node), &long, Outcome::Done(true)).await.unwrap();
-    settle(queues(&node), &new, Outcome::Done(true)).await.unwrap();
+    let new_job = receive_one(&node, receive_request("b")).await;
+    assert_eq!(leased_value(&new_job), b"new", "what is done or leased does not come again");
+    settle(queues(&node), &long_lease_job, Outcome::Done(true)).await.unwrap();
+    settle(queues(&node), &new_job, Outcome::Done(true)).await.unwrap();
     assert_eq!(get_group(&node).await.lag.unwrap().events, 0);
 }
 
@@ -205,13 +205,13 @@ async fn read_all(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
         ..v1::SubscribeStart::default()
     };
     let mut responses = node.events().read(start).await.unwrap().into_inner();
-    let mut stored = Vec::new();
+    let mut stored_events = Vec::new();
     loop {
         let response =
             tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("a response in time");
         match response.unwrap().expect("the stream stays open").response.unwrap() {
-            Response::Events(events) => stored.extend(events.events),
-            Response::Mark(mark) if mark.caught_up => return stored,
+            Response::Events(events) => stored_events.extend(events.events),
+            Response::Mark(mark) if mark.caught_up => return stored_events,
             _ => {}
         }
     }
@@ -226,8 +226,8 @@ async fn dead_letters_large_event_intact() {
     node.streams().create_stream(request).await.unwrap();
     put_queue(&node, v1::QueueSettings::default()).await;
     node.publish(publish_request("jobs", vec![value_event(&"x".repeat(2 * EVENT_BYTES))])).await.unwrap();
-    let leased = receive_one(&node, receive_request("a")).await;
-    settle(queues(&node), &leased, Outcome::Reject("too much".into())).await.unwrap();
+    let leased_event = receive_one(&node, receive_request("a")).await;
+    settle(queues(&node), &leased_event, Outcome::Reject("too much".into())).await.unwrap();
     wait_until("it is in the dead letters", async || {
         let group = get_group(&node).await;
         group.lag.unwrap().events == 0 && group.queue_counts.unwrap().dead == 1
@@ -249,19 +249,19 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
     assert!(put_queue(&node, settings).await.existed);
     node.publish_values("jobs", 0, &["fails", "impossible"]).await;
     for tries in 1..=2 {
-        let mut leased = receive_one(&node, receive_request("a")).await;
-        if value(&leased) == b"impossible" {
+        let mut leased_event = receive_one(&node, receive_request("a")).await;
+        if leased_value(&leased_event) == b"impossible" {
             // The `impossible` job was delivered first, because the failing job is waiting for its retry.
-            settle(queues(&node), &leased, Outcome::Reject("no such customer".into())).await.unwrap();
-            leased = receive_one(&node, receive_request("a")).await;
+            settle(queues(&node), &leased_event, Outcome::Reject("no such customer".into())).await.unwrap();
+            leased_event = receive_one(&node, receive_request("a")).await;
         }
-        assert_eq!((value(&leased), leased.tries), (&b"fails"[..], tries));
+        assert_eq!((leased_value(&leased_event), leased_event.tries), (&b"fails"[..], tries));
         let give_back = v1::GiveBack { reason: "the bank is closed".into(), ..v1::GiveBack::default() };
-        settle(queues(&node), &leased, Outcome::GiveBack(give_back)).await.unwrap();
+        settle(queues(&node), &leased_event, Outcome::GiveBack(give_back)).await.unwrap();
     }
     if state_at(&node, 1).await != State::Dead {
-        let leased = receive_one(&node, receive_request("a")).await;
-        settle(queues(&node), &leased, Outcome::Reject("no such customer".into())).await.unwrap();
+        let leased_event = receive_one(&node, receive_request("a")).await;
+        settle(queues(&node), &leased_event, Outcome::Reject("no such customer".into())).await.unwrap();
     }
     wait_until("both are in the dead letters", async || {
         let group = get_group(&node).await;
@@ -273,27 +273,27 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
         let header = dead_letter.headers.iter().find(|header| header.key == key).expect("a header");
         String::from_utf8(header.value.clone().unwrap().to_vec()).unwrap()
     };
-    let actual: BTreeSet<_> = dead_letters
+    let actual_dead_letters: BTreeSet<_> = dead_letters
         .iter()
         .map(|dead_letter| {
-            let actual = ["offset", "tries", "reason"]
+            let actual_dead_letters = ["offset", "tries", "reason"]
                 .map(|field| header(dead_letter, &format!("meridian-dead-{field}")));
-            (dead_letter.value.clone().unwrap().to_vec(), actual)
+            (dead_letter.value.clone().unwrap().to_vec(), actual_dead_letters)
         })
         .collect();
     let expected = [
         (b"fails".to_vec(), ["0", "2", "the bank is closed"].map(str::to_owned)),
         (b"impossible".to_vec(), ["1", "1", "no such customer"].map(str::to_owned)),
     ];
-    assert_eq!((dead_letters.len(), actual), (2, BTreeSet::from(expected)));
+    assert_eq!((dead_letters.len(), actual_dead_letters), (2, BTreeSet::from(expected)));
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
 
     assert_eq!(redrive(&node, "one").await, (2, 0));
     assert_eq!(redrive(&node, "one").await, (2, 0), "it is the same call");
     for _ in 0..2 {
-        let leased = receive_one(&node, receive_request("a")).await;
-        assert_eq!(leased.tries, 1);
-        settle(queues(&node), &leased, Outcome::Done(true)).await.unwrap();
+        let leased_event = receive_one(&node, receive_request("a")).await;
+        assert_eq!(leased_event.tries, 1);
+        settle(queues(&node), &leased_event, Outcome::Done(true)).await.unwrap();
     }
     assert_eq!(redrive(&node, "").await, (0, 0), "each letter is driven once");
     assert_eq!(get_group(&node).await.queue_counts, Some(v1::QueueCounts::default()));
@@ -325,17 +325,17 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
     for (dead, stream) in (1..).zip(["one", "two"]) {
         node.create_stream(stream, 1).await;
         put_queue(&node, v1::QueueSettings { dead_letters: stream.into(), ..Default::default() }).await;
-        let leased = receive_one(&node, receive_request("a")).await;
-        settle(queues(&node), &leased, Outcome::Reject("never".into())).await.unwrap();
+        let leased_event = receive_one(&node, receive_request("a")).await;
+        settle(queues(&node), &leased_event, Outcome::Reject("never".into())).await.unwrap();
         wait_until("it is in the dead letters", async || has_counts(2 - dead, dead, 0).await).await;
     }
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
     assert_eq!(redrive(&node, "").await, (2, 0), "of both streams");
 
-    let (first, second) =
+    let (first_job, second_job) =
         (receive_one(&node, receive_request("a")).await, receive_one(&node, receive_request("a")).await);
-    settle(queues(&node), &first, Outcome::Done(true)).await.unwrap();
-    settle(queues(&node), &second, Outcome::Reject("never".into())).await.unwrap();
+    settle(queues(&node), &first_job, Outcome::Done(true)).await.unwrap();
+    settle(queues(&node), &second_job, Outcome::Reject("never".into())).await.unwrap();
     wait_until("one is dead again", async || {
         read_all(&node, "two").await.len() == 2 && has_counts(0, 1, 0).await
     })
@@ -353,22 +353,22 @@ async fn trimmed_dead_letters_are_not_counted() {
     let interval = Span::millis(100);
     let node = TestNode::start_with(|config| config.storage.retention_check_every = interval).await;
     node.create_stream("jobs", 1).await;
-    let dead = StreamId(node.create_stream("dead", 1).await.id);
+    let dead_letter_stream = StreamId(node.create_stream("dead", 1).await.id);
     put_queue(&node, v1::QueueSettings { dead_letters: "dead".into(), ..Default::default() }).await;
     node.publish_values("jobs", 0, &["a", "b"]).await;
     for count in 1..=2 {
-        let leased = receive_one(&node, receive_request("a")).await;
-        settle(queues(&node), &leased, Outcome::Reject("never".into())).await.unwrap();
+        let leased_event = receive_one(&node, receive_request("a")).await;
+        settle(queues(&node), &leased_event, Outcome::Reject("never".into())).await.unwrap();
         // Keep each dead letter in its own batch, because trims delete whole batches.
         wait_until("it is in the dead letters", async || read_all(&node, "dead").await.len() == count).await;
     }
-    for (first, left) in [(1, 1), (2, 0)] {
-        let mut before = Cursor::start(dead);
-        before.set(Origin::first(RegionId(1)), Partition(0), Offset(first));
+    for (first_kept_offset, remaining_count) in [(1, 1), (2, 0)] {
+        let mut trim_cursor = Cursor::start(dead_letter_stream);
+        trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(first_kept_offset));
         let trim =
-            v1::TrimStreamRequest { stream: Some(stream_ref("dead")), before: before.to_bytes().into() };
+            v1::TrimStreamRequest { stream: Some(stream_ref("dead")), before: trim_cursor.to_bytes().into() };
         node.streams().trim_stream(trim).await.unwrap();
-        wait_until("a letter is gone", async || get_group(&node).await.queue_counts.unwrap().dead == left)
+        wait_until("a letter is gone", async || get_group(&node).await.queue_counts.unwrap().dead == remaining_count)
             .await;
     }
 }
@@ -386,7 +386,7 @@ async fn waiting_worker_is_notified_of_stream_deletion() {
     assert_reason(pending_receive.await.unwrap(), Reason::StreamNotFound, "it would wait for long");
     node.create_stream("jobs", 1).await;
     node.publish_values("jobs", 0, &["new"]).await;
-    assert_eq!(value(&receive_one(&node, receive_request("a")).await), b"new");
+    assert_eq!(leased_value(&receive_one(&node, receive_request("a")).await), b"new");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -394,9 +394,9 @@ async fn reports_overload_until_memory_is_freed() {
     let node = TestNode::start_with(|config| config.limits.group_bytes = ByteSize::mib(1)).await;
     node.create_stream("jobs", 1).await;
     node.create_stream("more", 1).await;
-    let many = vec![value_event(&"x".repeat(1_000)); 2_000];
-    node.publish(publish_request("jobs", many)).await.unwrap();
-    let leased = receive_one(&node, receive_request("a")).await;
+    let backlog_events = vec![value_event(&"x".repeat(1_000)); 2_000];
+    node.publish(publish_request("jobs", backlog_events)).await.unwrap();
+    let leased_event = receive_one(&node, receive_request("a")).await;
     let receive_more = || {
         let request =
             v1::ReceiveRequest { stream: Some(stream_ref("more")), wait_ms: 0, ..receive_request("a") };
@@ -409,7 +409,7 @@ async fn reports_overload_until_memory_is_freed() {
     let error = assert_reason(receive_more().await, Reason::Overloaded, "there is no room for another one");
     assert!(error.message.contains("limits.group_bytes"), "{error}");
 
-    settle(queues(&node), &leased, Outcome::Done(true)).await.unwrap();
+    settle(queues(&node), &leased_event, Outcome::Done(true)).await.unwrap();
     let delete = v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
     groups(&node).delete_group(delete).await.unwrap();
     node.publish_values("more", 0, &["at last"]).await;
@@ -448,12 +448,12 @@ async fn rejects_mixing_queues_and_consumer_groups() {
         receive(queues(&node), v1::ReceiveRequest { group: "mail".into(), ..receive_request("a") }).await;
     let error = assert_reason(result, Reason::InvalidArgument, "it is a consumer group");
     assert!(error.message.contains("consumer group"), "{error}");
-    for (field, invalid) in [
+    for (field, invalid_request) in [
         ("wait_ms", v1::ReceiveRequest { wait_ms: MAX_WAIT_MS + 1, ..receive_request("a") }),
         ("max_events", v1::ReceiveRequest { max_events: 1_001, ..receive_request("a") }),
         ("lease_ms", v1::ReceiveRequest { lease_ms: 1, ..receive_request("a") }),
     ] {
-        let error = assert_reason(receive(queues(&node), invalid).await, Reason::InvalidArgument, field);
+        let error = assert_reason(receive(queues(&node), invalid_request).await, Reason::InvalidArgument, field);
         assert!(error.message.contains(field), "{error}");
     }
 }
@@ -480,15 +480,15 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
     settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true))
         .await
         .unwrap();
-    let mut before = Cursor::start(StreamId(stream));
-    before.set(Origin::first(RegionId(1)), Partition(0), Offset(2));
-    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: before.to_bytes().into() };
+    let mut trim_cursor = Cursor::start(StreamId(stream));
+    trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(2));
+    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: trim_cursor.to_bytes().into() };
     node.streams().trim_stream(trim).await.unwrap();
     node.publish_values("jobs", 0, &["new"]).await;
-    let new = receive_one(&node, receive_request("a")).await;
-    assert_eq!(value(&new), b"new");
+    let new_job = receive_one(&node, receive_request("a")).await;
+    assert_eq!(leased_value(&new_job), b"new");
 
-    settle(queues(&node), &new, Outcome::Reject("no".into())).await.unwrap();
+    settle(queues(&node), &new_job, Outcome::Reject("no".into())).await.unwrap();
     let redrive = || v1::RedriveRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),

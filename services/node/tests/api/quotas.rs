@@ -28,11 +28,11 @@ fn default_tenant_quota() -> v1::Quota {
     v1::Quota { tenant: "default".into(), ..v1::Quota::default() }
 }
 
-fn ingress(bytes: usize) -> v1::Quota {
+fn ingress_quota(bytes: usize) -> v1::Quota {
     v1::Quota { ingress_bytes_per_second: Some(bytes as u64), ..default_tenant_quota() }
 }
 
-fn egress(bytes: usize) -> v1::Quota {
+fn egress_quota(bytes: usize) -> v1::Quota {
     v1::Quota { egress_bytes_per_second: Some(bytes as u64), ..default_tenant_quota() }
 }
 
@@ -90,7 +90,7 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     let node = TestNode::start().await;
     let admin = client(&node).admin();
     node.create_stream("orders", 1).await;
-    set_quota(&admin, ingress(100)).await;
+    set_quota(&admin, ingress_quota(100)).await;
     node.publish(publish_of_size("orders", 100 * KIB))
         .await
         .expect("a publish may exceed the burst, and is charged afterwards");
@@ -117,7 +117,7 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     .await;
     delete_quota(&admin).await;
     wait_until("it is lifted", async || node.publish(publish_of_size("orders", 1)).await.is_ok()).await;
-    wait_until("its series go", async || !node.http("GET", "/metrics").await.contains("tenant:default"))
+    wait_until("its series go", async || !node.admin_request("GET", "/metrics").await.contains("tenant:default"))
         .await;
 }
 
@@ -125,7 +125,7 @@ async fn quota_error_has_limit_excess_and_retry_time() {
 async fn throttles_batch_stream_in_order() {
     let node = TestNode::start().await;
     node.create_stream("orders", 1).await;
-    set_quota(&client(&node).admin(), ingress(100 * KIB)).await;
+    set_quota(&client(&node).admin(), ingress_quota(100 * KIB)).await;
     let (producer, value, start) = (node.init_producer().await, "x".repeat(10 * KIB), Instant::now());
     let batches: Vec<_> = (0..31)
         .map(|sequence| v1::PublishBatchesRequest {
@@ -171,7 +171,7 @@ async fn throttled_client_stores_each_event_once() {
     let node = TestNode::start().await;
     node.create_stream("orders", 1).await;
     let client = client(&node);
-    set_quota(&client.admin(), ingress(100 * KIB)).await;
+    set_quota(&client.admin(), ingress_quota(100 * KIB)).await;
     let options = PublisherOptions { codec: Codec::None, ..PublisherOptions::default() };
     let (publisher, start) = (client.publisher("orders", options).await.unwrap(), Instant::now());
     for _ in 0..4 {
@@ -190,7 +190,7 @@ async fn throttles_reader_without_disconnecting() {
     for bytes in [30 * KIB, 900 * KIB, 1] {
         node.publish(publish_of_size("orders", bytes)).await.unwrap();
     }
-    set_quota(&admin, egress(10 * KIB)).await;
+    set_quota(&admin, egress_quota(10 * KIB)).await;
     let start = Instant::now();
     let mut responses = open_read(node.connect(), stream_ref("orders")).await;
     for offset in 0..2 {
@@ -209,7 +209,7 @@ async fn worker_over_quota_can_settle_but_not_receive() {
     for _ in 0..2 {
         node.publish(publish_of_size("jobs", 100 * KIB)).await.unwrap();
     }
-    set_quota(&client(&node).admin(), egress(100)).await;
+    set_quota(&client(&node).admin(), egress_quota(100)).await;
     let (mut queues, stream) = (QueueServiceClient::new(node.channel.clone()), Some(stream_ref("jobs")));
     let receive = v1::ReceiveRequest {
         stream: stream.clone(),
@@ -218,15 +218,15 @@ async fn worker_over_quota_can_settle_but_not_receive() {
         wait_ms: 20_000,
         ..v1::ReceiveRequest::default()
     };
-    let leased = queues.receive(receive.clone()).await.unwrap().into_inner().events.remove(0);
+    let leased_job = queues.receive(receive.clone()).await.unwrap().into_inner().events.remove(0);
     assert_reason(
         queues.receive(receive).await.map_err(api_error),
         Reason::QuotaExceeded,
         "it has had its bytes",
     );
-    let done = v1::Settlement { lease: leased.lease, outcome: Some(v1::settlement::Outcome::Done(true)) };
+    let done_settlement = v1::Settlement { lease: leased_job.lease, outcome: Some(v1::settlement::Outcome::Done(true)) };
     let request =
-        v1::SettleRequest { stream, group: "billing".into(), settlements: vec![done], ..Default::default() };
+        v1::SettleRequest { stream, group: "billing".into(), settlements: vec![done_settlement], ..Default::default() };
     queues.settle(request).await.unwrap();
 }
 
@@ -242,7 +242,7 @@ async fn stalled_readers_do_not_starve_other_tenants() {
     let shop_stream = v1::StreamRef { tenant: "shop".into(), stream: "orders".into() };
     let request = v1::CreateStreamRequest {
         stream: Some(shop_stream.clone()),
-        settings: Some(access::with_partitions(1)),
+        settings: Some(access::stream_settings(1)),
         timeout_ms: 0,
     };
     node.streams().create_stream(request).await.unwrap();
@@ -253,11 +253,11 @@ async fn stalled_readers_do_not_starve_other_tenants() {
     for _ in 0..8 {
         node.publish(publish_of_size("orders", 900 * KIB)).await.unwrap();
     }
-    set_quota(&admin, egress(1 << 30)).await;
+    set_quota(&admin, egress_quota(1 << 30)).await;
     // The stalled readers' batches would together exceed `delivery_bytes_in_flight`.
-    let mut stuck = Vec::new();
+    let mut stalled_readers = Vec::new();
     for _ in 0..24 {
-        stuck.push(open_read(node.connect(), stream_ref("orders")).await);
+        stalled_readers.push(open_read(node.connect(), stream_ref("orders")).await);
     }
     for _ in 0..20 {
         next_batch(&mut open_read(node.connect(), shop_stream.clone()).await).await;
@@ -270,11 +270,11 @@ async fn connection_quota_spans_region() {
     let nodes = TestNode::start_regions(&["us"; 3], |config| config.cluster.regions.truncate(1)).await;
     nodes[0].create_stream("orders", 1).await;
     set_quota(&client(&nodes[0]).admin(), v1::Quota { connections: Some(1), ..default_tenant_quota() }).await;
-    let first = nodes[0].connect();
+    let first_connection = nodes[0].connect();
     wait_until("the first has its place", async || {
-        publish_on(&first, publish_of_size("orders", 1)).await.is_ok() && {
-            let second = publish_on(&nodes[0].connect(), publish_of_size("orders", 1)).await;
-            second.is_err_and(|error| error.reason == Reason::QuotaExceeded)
+        publish_on(&first_connection, publish_of_size("orders", 1)).await.is_ok() && {
+            let second_result = publish_on(&nodes[0].connect(), publish_of_size("orders", 1)).await;
+            second_result.is_err_and(|error| error.reason == Reason::QuotaExceeded)
         }
     })
     .await;
@@ -283,9 +283,9 @@ async fn connection_quota_spans_region() {
         rejection.is_some_and(|error| error.metadata.get("quota").is_some_and(|quota| quota == "connections"))
     })
     .await;
-    drop(first);
-    let next = nodes[2].connect();
-    wait_until("its place is free", async || publish_on(&next, publish_of_size("orders", 1)).await.is_ok())
+    drop(first_connection);
+    let next_connection = nodes[2].connect();
+    wait_until("its place is free", async || publish_on(&next_connection, publish_of_size("orders", 1)).await.is_ok())
         .await;
 }
 
@@ -293,16 +293,16 @@ async fn connection_quota_spans_region() {
 async fn principal_quota_does_not_affect_others() {
     let node = access::start_with_auth().await;
     let owner = access::owner_admin(&node);
-    owner.create_stream("orders", access::with_partitions(1)).await.unwrap();
-    let batch = access::create_service(&owner, "batch", &[("publisher", "default/*")]).await;
-    let shop = access::create_service(&owner, "shop", &[("publisher", "default/*")]).await;
-    let quota = v1::Quota { principal: "service:batch".into(), tenant: String::new(), ..ingress(0) };
+    owner.create_stream("orders", access::stream_settings(1)).await.unwrap();
+    let limited_key = access::create_service_account(&owner, "batch", &[("publisher", "default/*")]).await;
+    let unlimited_key = access::create_service_account(&owner, "shop", &[("publisher", "default/*")]).await;
+    let quota = v1::Quota { principal: "service:batch".into(), tenant: String::new(), ..ingress_quota(0) };
     set_quota(&owner, quota).await;
     let publish =
-        async |key: &str| node.events().publish(access::with_key(publish_of_size("orders", 1), key)).await;
-    let error = assert_reason(publish(&batch).await.map_err(api_error), Reason::QuotaExceeded, "its own");
+        async |key: &str| node.events().publish(access::with_api_key(publish_of_size("orders", 1), key)).await;
+    let error = assert_reason(publish(&limited_key).await.map_err(api_error), Reason::QuotaExceeded, "its own");
     assert_eq!(error.metadata["subject"], "service:batch");
-    publish(&shop).await.unwrap();
+    publish(&unlimited_key).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -389,9 +389,9 @@ async fn idempotent_publish_is_charged_once_after_a_partition_increase() {
     node.create_stream("orders", 1).await;
     let producer = Some(v1::Producer { id: node.init_producer().await, epoch: 0, sequence: 0 });
     crate::add_partitions::increase_partitions(&node, "orders", 8).await;
-    set_quota(&client(&node).admin(), ingress(100)).await;
-    let has_moved = |key: &String| meridian_types::partition_for_key(key.as_bytes(), 8).0 > 0;
-    let key = (0..).map(|n| format!("key{n}")).find(has_moved).unwrap();
+    set_quota(&client(&node).admin(), ingress_quota(100)).await;
+    let changes_partition = |key: &String| meridian_types::partition_for_key(key.as_bytes(), 8).0 > 0;
+    let key = (0..).map(|n| format!("key{n}")).find(changes_partition).unwrap();
     let mut request = v1::PublishRequest { producer, ..publish_of_size("orders", 100 * KIB) };
     request.events[0].key = Some(Bytes::from(key));
     node.publish(request).await.unwrap();

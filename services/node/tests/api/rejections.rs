@@ -34,8 +34,8 @@ async fn assert_unchanged(node: &TestNode, case: &str) {
     );
 }
 
-fn regions(k: u32) -> v1::Durability {
-    v1::Durability { level: v1::durability::Level::Regions.into(), regions: k }
+fn region_durability(region_count: u32) -> v1::Durability {
+    v1::Durability { level: v1::durability::Level::Regions.into(), regions: region_count }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,7 +43,7 @@ async fn rejects_invalid_names() {
     let node = start_node().await;
     let reference =
         |tenant: &str, stream: &str| Some(v1::StreamRef { tenant: tenant.into(), stream: stream.into() });
-    let long = "x".repeat(250);
+    let long_name = "x".repeat(250);
     let cases: &[(Option<v1::StreamRef>, Reason)] = &[
         (reference("default", "nope"), StreamNotFound),
         (reference("default", ""), BadName),
@@ -51,7 +51,7 @@ async fn rejects_invalid_names() {
         (reference("default", "-x"), BadName),
         (reference("default", ".."), BadName),
         (reference("default", "é"), BadName),
-        (reference("default", &long), BadName),
+        (reference("default", &long_name), BadName),
         (reference("a b", STREAM), BadName),
         (reference("nobody", STREAM), TenantNotFound),
         (None, InvalidArgument),
@@ -68,17 +68,17 @@ async fn rejects_invalid_names() {
         assert_reason(node.publish_batch(batch).await, *reason, &case);
         let start = v1::SubscribeStart { stream: stream.clone(), ..v1::SubscribeStart::default() };
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        let opened = node.events().subscribe(tokio_stream::once(start)).await;
-        assert_reason(opened.map(|_| ()).map_err(api_error), *reason, &case);
-        let fetched = node.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await;
-        assert_reason(fetched.map_err(api_error), *reason, &case);
+        let subscribe_result = node.events().subscribe(tokio_stream::once(start)).await;
+        assert_reason(subscribe_result.map(|_| ()).map_err(api_error), *reason, &case);
+        let get_result = node.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await;
+        assert_reason(get_result.map_err(api_error), *reason, &case);
         let lanes = node.cluster().list_lanes(v1::ListLanesRequest { stream: stream.clone() }).await;
         assert_reason(lanes.map_err(api_error), *reason, &case);
-        let deleted = node
+        let delete_result = node
             .streams()
             .delete_stream(v1::DeleteStreamRequest { stream: stream.clone(), timeout_ms: 0, stream_id: 0 })
             .await;
-        assert_reason(deleted.map_err(api_error), *reason, &case);
+        assert_reason(delete_result.map_err(api_error), *reason, &case);
         if *reason != StreamNotFound {
             let settings = Some(v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() });
             let create = v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 };
@@ -202,9 +202,9 @@ async fn rejects_oversized_events_and_batches() {
 
     // Test a batch just over the size limit, which validation catches, and one far over it, which is rejected while
     // being received.
-    for last in [1 << 10, EVENT_BYTES] {
+    for last_event_bytes in [1 << 10, EVENT_BYTES] {
         let mut sizes = vec![EVENT_BYTES; BATCH_BYTES / EVENT_BYTES];
-        sizes.push(last);
+        sizes.push(last_event_bytes);
         let batch = build(Codec::None, loose_limits, &sizes);
         assert!(batch.len() > BATCH_BYTES);
         assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, BatchTooLarge, "a batch");
@@ -215,16 +215,16 @@ async fn rejects_oversized_events_and_batches() {
     }
     loose_limits.uncompressed_bytes = 512 << 20;
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-        let bomb = build(codec, loose_limits, &[33 << 20]);
-        assert!(bomb.len() < 4 << 20, "{codec} packs it into {}", bomb.len());
-        assert_reason(node.publish_batch(batch_request(STREAM, 0, bomb)).await, BatchTooLarge, "a bomb");
+        let compression_bomb = build(codec, loose_limits, &[33 << 20]);
+        assert!(compression_bomb.len() < 4 << 20, "{codec} packs it into {}", compression_bomb.len());
+        assert_reason(node.publish_batch(batch_request(STREAM, 0, compression_bomb)).await, BatchTooLarge, "a bomb");
     }
     // An empty event is two bytes on the wire, and must not expand into a large allocation.
-    let many = publish_request(STREAM, vec![v1::Event::default(); 10_001]);
-    assert_reason(node.publish(many).await, InvalidArgument, "too many events");
+    let oversized_request = publish_request(STREAM, vec![v1::Event::default(); 10_001]);
+    assert_reason(node.publish(oversized_request).await, InvalidArgument, "too many events");
     let headers = vec![v1::Header::default(); 1_000_000];
-    let many = publish_request(STREAM, vec![v1::Event { headers, ..v1::Event::default() }]);
-    assert_reason(node.publish(many).await, InvalidArgument, "too many headers");
+    let oversized_request = publish_request(STREAM, vec![v1::Event { headers, ..v1::Event::default() }]);
+    assert_reason(node.publish(oversized_request).await, InvalidArgument, "too many headers");
     let labels = (0..200_000).map(|n| (n.to_string(), String::new())).collect();
     let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
     let create = v1::CreateStreamRequest { stream: Some(stream_ref("labels")), settings, timeout_ms: 0 };
@@ -250,22 +250,22 @@ fn recompute_crc(batch: &mut [u8]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_truncated_and_malformed_batches() {
     let node = start_node().await;
-    let valid = batch_of(&["a", "b", "c"], None);
-    let modified = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut batch = valid.to_vec();
+    let valid_batch = batch_of(&["a", "b", "c"], None);
+    let modified_batch = |change: &dyn Fn(&mut Vec<u8>)| {
+        let mut batch = valid_batch.to_vec();
         change(&mut batch);
         Bytes::from(batch)
     };
     let cases = [
         ("nothing at all", Bytes::new()),
-        ("cut in the header", valid.slice(..40)),
-        ("cut at the end", valid.slice(..valid.len() - 1)),
-        ("one byte more", modified(&|b| b.push(0))),
-        ("two batches", modified(&|b| b.extend_from_slice(&valid))),
-        ("a flipped bit", modified(&|b| *b.last_mut().unwrap() ^= 1)),
+        ("cut in the header", valid_batch.slice(..40)),
+        ("cut at the end", valid_batch.slice(..valid_batch.len() - 1)),
+        ("one byte more", modified_batch(&|b| b.push(0))),
+        ("two batches", modified_batch(&|b| b.extend_from_slice(&valid_batch))),
+        ("a flipped bit", modified_batch(&|b| *b.last_mut().unwrap() ^= 1)),
         (
             "a wrong count",
-            modified(&|b| {
+            modified_batch(&|b| {
                 b[RECORDS_COUNT + 3] = 4;
                 b[LAST_OFFSET_DELTA + 3] = 3;
                 recompute_crc(b);
@@ -273,42 +273,42 @@ async fn rejects_truncated_and_malformed_batches() {
         ),
         (
             "no events",
-            modified(&|b| {
+            modified_batch(&|b| {
                 b[RECORDS_COUNT + 3] = 0;
                 recompute_crc(b);
             }),
         ),
         (
             "an unknown codec",
-            modified(&|b| {
+            modified_batch(&|b| {
                 b[ATTRIBUTES + 1] = 7;
                 recompute_crc(b);
             }),
         ),
         (
             "a codec that it is not packed with",
-            modified(&|b| {
+            modified_batch(&|b| {
                 b[ATTRIBUTES + 1] = 4;
                 recompute_crc(b);
             }),
         ),
         (
             "a transaction",
-            modified(&|b| {
+            modified_batch(&|b| {
                 b[ATTRIBUTES + 1] = 1 << 4;
                 recompute_crc(b);
             }),
         ),
         (
             "a control batch",
-            modified(&|b| {
+            modified_batch(&|b| {
                 b[ATTRIBUTES + 1] = 1 << 5;
                 recompute_crc(b);
             }),
         ),
         (
             "half a producer",
-            modified(&|b| {
+            modified_batch(&|b| {
                 b[meridian_batch::layout::PRODUCER_ID..][..8].copy_from_slice(&5i64.to_be_bytes());
                 recompute_crc(b);
             }),
@@ -320,28 +320,28 @@ async fn rejects_truncated_and_malformed_batches() {
         assert_unchanged(&node, case).await;
     }
     // A bad batch does not end the call, and later batches are accepted.
-    let requests = [valid.slice(..20), valid.clone(), valid.slice(..70), valid.clone()];
+    let requests = [valid_batch.slice(..20), valid_batch.clone(), valid_batch.slice(..70), valid_batch.clone()];
     let requests: Vec<_> = (0..)
         .zip(requests)
         .map(|(id, batch)| v1::PublishBatchesRequest { request_id: id, ..batch_request(STREAM, 0, batch) })
         .collect();
     let mut responses =
         node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let mut accepted = Vec::new();
+    let mut accepted_offsets = Vec::new();
     while let Some(response) = responses.message().await.unwrap() {
         if let Some(v1::publish_batches_response::Result::Published(published)) = response.result {
-            accepted.push((response.request_id, published.first.unwrap().offset));
+            accepted_offsets.push((response.request_id, published.first.unwrap().offset));
         }
     }
-    accepted.sort_unstable();
-    assert_eq!(accepted, [(1, 1), (3, 4)]);
+    accepted_offsets.sort_unstable();
+    assert_eq!(accepted_offsets, [(1, 1), (3, 4)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_unsupported_durability() {
     let node = start_node().await;
     // The cluster has only one region.
-    for durability in [regions(2), regions(5)] {
+    for durability in [region_durability(2), region_durability(5)] {
         let publish = v1::PublishRequest {
             durability: Some(durability),
             ..publish_request(STREAM, vec![value_event("x")])
@@ -358,7 +358,7 @@ async fn rejects_unsupported_durability() {
         v1::Durability { level: v1::durability::Level::Region.into(), regions: 2 },
         v1::Durability { level: 9, regions: 0 },
         v1::Durability { level: 0, regions: 3 },
-        regions(0),
+        region_durability(0),
     ] {
         let publish = v1::PublishRequest {
             durability: Some(durability),
@@ -373,17 +373,17 @@ async fn rejects_unsupported_durability() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_and_foreign_cursors() {
     let node = start_node().await;
-    let other = node.create_stream("other", 1).await.id;
-    let valid = Cursor::start(StreamId(other - 1)).to_bytes();
-    let mut flipped = valid.clone();
-    flipped[3] ^= 1;
-    let mut newer = valid.clone();
-    newer[0] = 9;
+    let other_stream_id = node.create_stream("other", 1).await.id;
+    let valid_cursor = Cursor::start(StreamId(other_stream_id - 1)).to_bytes();
+    let mut corrupted_cursor = valid_cursor.clone();
+    corrupted_cursor[3] ^= 1;
+    let mut future_version_cursor = valid_cursor.clone();
+    future_version_cursor[0] = 9;
     let cases = [
-        ("of another stream", Cursor::start(StreamId(other)).to_bytes()),
-        ("cut", valid[..valid.len() - 1].to_vec()),
-        ("flipped", flipped),
-        ("newer", newer),
+        ("of another stream", Cursor::start(StreamId(other_stream_id)).to_bytes()),
+        ("cut", valid_cursor[..valid_cursor.len() - 1].to_vec()),
+        ("flipped", corrupted_cursor),
+        ("newer", future_version_cursor),
         ("none", Vec::new()),
         ("garbage", vec![1; 4000]),
     ];
@@ -395,15 +395,15 @@ async fn rejects_invalid_and_foreign_cursors() {
             ..v1::SubscribeStart::default()
         };
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        let opened = node.events().subscribe(tokio_stream::once(start)).await;
-        assert_reason(opened.map(|_| ()).map_err(api_error), BadCursor, case);
+        let subscribe_result = node.events().subscribe(tokio_stream::once(start)).await;
+        assert_reason(subscribe_result.map(|_| ()).map_err(api_error), BadCursor, case);
     }
     let token = v1::ListStreamsRequest { page_token: "a/b".into(), ..v1::ListStreamsRequest::default() };
     assert_reason(node.streams().list_streams(token).await.map_err(api_error), InvalidArgument, "page token");
     let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: 5 });
-    let first = v1::SubscribeRequest { request: Some(credit) };
-    let opened = node.events().subscribe(tokio_stream::once(first)).await;
-    assert_reason(opened.map(|_| ()).map_err(api_error), InvalidArgument, "credit before the start");
+    let credit_request = v1::SubscribeRequest { request: Some(credit) };
+    let subscribe_result = node.events().subscribe(tokio_stream::once(credit_request)).await;
+    assert_reason(subscribe_result.map(|_| ()).map_err(api_error), InvalidArgument, "credit before the start");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -417,10 +417,10 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
     assert_reason(send(&["x"], 0, 3).await, ProducerExpired, "nothing is known of it");
     assert_unchanged(&node, "an unknown producer").await;
 
-    let first = send(&["a", "b"], 0, 0).await.unwrap();
-    assert_eq!((first.first.as_ref().unwrap().offset, first.events, first.duplicate), (0, 2, false));
-    let second = send(&["c"], 0, 2).await.unwrap();
-    assert_eq!(second.first.as_ref().unwrap().offset, 2);
+    let first_batch = send(&["a", "b"], 0, 0).await.unwrap();
+    assert_eq!((first_batch.first.as_ref().unwrap().offset, first_batch.events, first_batch.duplicate), (0, 2, false));
+    let second_batch = send(&["c"], 0, 2).await.unwrap();
+    assert_eq!(second_batch.first.as_ref().unwrap().offset, 2);
     for sequence in [0, 1, 4, i32::MAX] {
         let error =
             assert_reason(send(&["x", "y", "z"], 0, sequence).await, OutOfSequence, "a gap or an overlap");
@@ -429,8 +429,8 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
             (Code::FailedPrecondition, "3")
         );
     }
-    let again = send(&["a", "b"], 0, 0).await.unwrap();
-    assert!(again.duplicate && again.first == first.first, "{again:?}");
+    let retry_result = send(&["a", "b"], 0, 0).await.unwrap();
+    assert!(retry_result.duplicate && retry_result.first == first_batch.first, "{retry_result:?}");
     assert_eq!(node.end_offset(STREAM, 1).await, 3);
 
     assert_reason(send(&["x"], 1, 3).await, OutOfSequence, "a new epoch begins at 0");
@@ -452,14 +452,14 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
         InvalidArgument,
         "two partitions",
     );
-    for bad in [(id, 40_000, 0), (id, -1, 0), (id, 1, -1), (-5, 0, 0)] {
-        let producer = Some(v1::Producer { id: bad.0, epoch: bad.1, sequence: bad.2 });
+    for invalid_producer in [(id, 40_000, 0), (id, -1, 0), (id, 1, -1), (-5, 0, 0)] {
+        let producer = Some(v1::Producer { id: invalid_producer.0, epoch: invalid_producer.1, sequence: invalid_producer.2 });
         assert_reason(publish(producer, vec![event_for(1)]).await, InvalidArgument, "no producer");
     }
     assert_eq!((node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await), (1, 4));
-    let original = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
-    let again = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
-    assert_eq!(position(&original[0]), position(&again[0]));
+    let original_result = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
+    let retry_result = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
+    assert_eq!(position(&original_result[0]), position(&retry_result[0]));
     assert_eq!(node.end_offset(STREAM, 1).await, 5);
 }
 
@@ -476,7 +476,7 @@ async fn timed_out_publish_is_stored_once() {
             producer: Some(v1::Producer { id, epoch: 0, sequence }),
             ..publish_request(STREAM, vec![v1::Event { partition: Some(1), ..value_event(&value) }])
         };
-        let stall = node.disk.stall();
+        let stall = node.disk_staller.stall();
         for attempt in ["the first", "a retry of it"] {
             assert_reason(node.publish(request(20)).await, DeadlineExceeded, attempt);
         }
@@ -496,7 +496,7 @@ async fn overload_error_includes_retry_delay() {
     })
     .await;
     node.create_stream(STREAM, 1).await;
-    let open = || async {
+    let open_subscription = || async {
         let (requests, outgoing) = tokio::sync::mpsc::channel(1);
         let start = v1::SubscribeStart { stream: Some(stream_ref(STREAM)), ..v1::SubscribeStart::default() };
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
@@ -504,23 +504,23 @@ async fn overload_error_includes_retry_delay() {
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         node.events().subscribe(outgoing).await.map(|responses| (requests, responses)).map_err(api_error)
     };
-    let first = open().await.unwrap();
-    let error = assert_reason(open().await.map(|_| ()), Overloaded, "a second subscriber");
+    let first_subscription = open_subscription().await.unwrap();
+    let error = assert_reason(open_subscription().await.map(|_| ()), Overloaded, "a second subscriber");
     assert_eq!(
         (error.reason.code(), error.retry_after),
         (Code::ResourceExhausted, Some(Duration::from_secs(5)))
     );
     // Idle streams use up the remaining request slots.
-    let mut idle = Vec::new();
+    let mut idle_calls = Vec::new();
     wait_until("two more places", async || {
         let (requests, outgoing) = tokio::sync::mpsc::channel::<v1::PublishBatchesRequest>(1);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         match node.events().publish_batches(outgoing).await {
-            Ok(responses) => idle.push((requests, responses)),
+            Ok(responses) => idle_calls.push((requests, responses)),
             // The rejected call's slot is released shortly.
             Err(status) => assert_eq!(api_error(status).reason, Overloaded),
         }
-        idle.len() == 2
+        idle_calls.len() == 2
     })
     .await;
     let error = assert_reason(
@@ -529,8 +529,8 @@ async fn overload_error_includes_retry_delay() {
         "a place",
     );
     assert!(error.retry_after.is_some_and(|wait| wait > Duration::ZERO), "{error:?}");
-    idle.pop();
-    drop(first);
+    idle_calls.pop();
+    drop(first_subscription);
     let started_at = std::time::Instant::now();
     while let Err(error) = node.publish(publish_request(STREAM, vec![value_event("x")])).await {
         assert_eq!(error.reason, Overloaded);

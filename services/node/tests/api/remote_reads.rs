@@ -6,42 +6,42 @@ use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::subscribe_start::From;
 
-use crate::mirror_retention::{fast_retention, wait_for_range};
-use crate::subscribe::{AMPLE_CREDIT, Reader, earliest, values};
+use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, Reader, earliest, values_by_partition};
 use crate::support::*;
 
 /// Creates a stream with three events, of which `eu` retains only the last.
 async fn create_stream_retained_in_us(us: &TestNode, eu: &TestNode) -> StreamId {
-    let last_only = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
+    let last_event_retention = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
     let settings = v1::StreamSettings {
         partitions: 1,
-        region_retention: [("eu".to_owned(), last_only)].into(),
+        region_retention: [("eu".to_owned(), last_event_retention)].into(),
         ..v1::StreamSettings::default()
     };
     let request =
         v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(settings), timeout_ms: 0 };
     let stream = us.streams().create_stream(request).await.unwrap().into_inner().stream.unwrap();
     us.publish_values("a", 0, &["x", "y", "z"]).await;
-    wait_for_range(eu, "a", 2, 3).await;
-    wait_for_range(us, "a", 0, 3).await;
+    wait_for_offset_range(eu, "a", 2, 3).await;
+    wait_for_offset_range(us, "a", 0, 3).await;
     StreamId(stream.id)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_expired_events_from_another_region() {
-    let mut nodes = TestNode::start_regions(&["us", "eu"], fast_retention).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu"], enable_fast_retention).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = create_stream_retained_in_us(&us, &eu).await;
     let from_start = || From::Cursor(Cursor::start(stream).to_bytes().into());
     let (batches, cursor) =
-        Reader::open(&eu, "a", from_start(), AMPLE_CREDIT).await.read_until_caught_up().await;
-    assert_eq!(values(&batches)[&0], ["x", "y", "z"]);
+        Reader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    assert_eq!(values_by_partition(&batches)[&0], ["x", "y", "z"]);
     assert_eq!(Cursor::from_bytes(&cursor).unwrap().lanes().map(|(_, next)| next.0).max(), Some(3));
-    let (retained, _) = Reader::open(&eu, "a", earliest(), AMPLE_CREDIT).await.read_until_caught_up().await;
-    assert_eq!(values(&retained)[&0], ["z"], "from the start is from what this region keeps");
+    let (retained_batches, _) = Reader::open(&eu, "a", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    assert_eq!(values_by_partition(&retained_batches)[&0], ["z"], "from the start is from what this region keeps");
     us.request_stop();
     us.wait_stopped().await;
-    let mut reader = Reader::open(&eu, "a", from_start(), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await;
     let gap = loop {
         match reader.next().await.unwrap() {
             Response::Gap(gap) => break gap,
@@ -50,12 +50,12 @@ async fn reads_expired_events_from_another_region() {
         }
     };
     assert_eq!((gap.first, gap.next), (0, 2), "nobody in reach has them");
-    assert_eq!(values(&reader.read_until_caught_up().await.0)[&0], ["z"]);
+    assert_eq!(values_by_partition(&reader.read_until_caught_up().await.0)[&0], ["z"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_lag_includes_remote_events() {
-    let mut nodes = TestNode::start_regions(&["us", "eu"], fast_retention).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu"], enable_fast_retention).await;
     let (eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     create_stream_retained_in_us(&us, &eu).await;
     let mut groups = GroupServiceClient::new(eu.channel.clone());

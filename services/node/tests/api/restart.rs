@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::kafka_client::with_kafka;
-use crate::subscribe::{AMPLE_CREDIT, Reader, earliest};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, Reader, earliest};
 use crate::support::*;
 
 const STREAM: &str = "orders";
@@ -29,14 +29,14 @@ fn replicated_batch(deadline_ms: u64) -> v1::PublishBatchesRequest {
 }
 
 /// Stops the node and checks that this process has no open files in its data directory.
-async fn stop(node: &mut TestNode) {
+async fn stop_and_check_closed(node: &mut TestNode) {
     node.request_stop();
     node.wait_stopped().await;
     let data_dir = node.config.data_dir().canonicalize().unwrap();
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
     let files = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-    let open: Vec<PathBuf> = files.filter(|file| file.starts_with(&data_dir)).collect();
-    assert!(open.is_empty(), "still open after the stop: {open:?}");
+    let open_files: Vec<PathBuf> = files.filter(|file| file.starts_with(&data_dir)).collect();
+    assert!(open_files.is_empty(), "still open after the stop: {open_files:?}");
 }
 
 async fn join_group(node: &TestNode, group: &str) {
@@ -73,9 +73,9 @@ async fn lease_event(node: &TestNode, queue: &str) {
 /// Opens a Kafka connection and completes one request on it.
 async fn kafka_connection(node: &TestNode) -> TcpStream {
     // Length, ApiVersions, version 0, correlation id 7, empty client id.
-    const REQUEST: [u8; 14] = [0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 7, 0, 0];
+    const API_VERSIONS_REQUEST: [u8; 14] = [0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 7, 0, 0];
     let mut connection = TcpStream::connect(node.config.listen.kafka.unwrap()).await.unwrap();
-    connection.write_all(&REQUEST).await.unwrap();
+    connection.write_all(&API_VERSIONS_REQUEST).await.unwrap();
     let _length = connection.read_u32().await.unwrap();
     assert_eq!(connection.read_u32().await.unwrap(), 7);
     connection
@@ -83,11 +83,11 @@ async fn kafka_connection(node: &TestNode) -> TcpStream {
 
 /// Waits until the node serves `count` batches, and returns the open subscription.
 async fn read_batches(node: &TestNode, count: usize) -> Reader {
-    let mut reader = Reader::open(node, STREAM, earliest(), AMPLE_CREDIT).await;
-    let mut read = 0;
-    while read < count {
+    let mut reader = Reader::open(node, STREAM, earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut batches_read = 0;
+    while batches_read < count {
         if let v1::subscribe_response::Response::Batch(_) = reader.next().await.unwrap() {
-            read += 1;
+            batches_read += 1;
         }
     }
     reader
@@ -101,22 +101,22 @@ async fn restarts_with_connected_peers_and_clients() {
     wait_until("metering starts", async || admin.start_metering(Duration::from_secs(1)).await.is_ok()).await;
     nodes[0].create_stream(STREAM, 1).await;
 
-    let mut published = 0;
+    let mut published_batches = 0;
     let mut connections = Vec::new();
-    for restarted in [1, 0] {
+    for node_index in [1, 0] {
         for node in &nodes {
             let response = node.publish_batch(replicated_batch(60_000)).await.unwrap();
             assert_eq!(response.first.unwrap().missing_regions, 0, "the other region mirrors it");
-            published += 1;
+            published_batches += 1;
         }
-        let node = &mut nodes[restarted];
-        join_group(node, &format!("group-{restarted}")).await;
-        lease_event(node, &format!("queue-{restarted}")).await;
-        connections.push((read_batches(node, published).await, kafka_connection(node).await));
+        let node = &mut nodes[node_index];
+        join_group(node, &format!("group-{node_index}")).await;
+        lease_event(node, &format!("queue-{node_index}")).await;
+        connections.push((read_batches(node, published_batches).await, kafka_connection(node).await));
 
-        stop(node).await;
+        stop_and_check_closed(node).await;
         node.restart().await;
-        read_batches(node, published).await;
+        read_batches(node, published_batches).await;
     }
     drop(connections);
 }
@@ -125,13 +125,13 @@ async fn restarts_with_connected_peers_and_clients() {
 async fn restarts_while_publish_awaits_another_region() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     nodes[0].create_stream(STREAM, 1).await;
-    stop(&mut nodes[1]).await;
+    stop_and_check_closed(&mut nodes[1]).await;
     let requests = tokio_stream::once(replicated_batch(LONG_TIMEOUT_MS));
-    let unanswered = nodes[0].events().publish_batches(requests).await.unwrap();
+    let pending_publish = nodes[0].events().publish_batches(requests).await.unwrap();
     read_batches(&nodes[0], 1).await;
 
-    stop(&mut nodes[0]).await;
-    drop(unanswered);
+    stop_and_check_closed(&mut nodes[0]).await;
+    drop(pending_publish);
     join_all(nodes.iter_mut().map(TestNode::restart)).await;
     read_batches(&nodes[1], 1).await;
 }

@@ -23,7 +23,7 @@ async fn reflect(node: &TestNode, query: MessageRequest) -> Result<ServerReflect
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reflection_health_and_topology() {
+async fn client_listener_serves_reflection_health_and_topology() {
     let node = TestNode::start().await;
     assert_eq!(node.health().await, Some(ServingStatus::Serving));
 
@@ -32,7 +32,7 @@ async fn reflection_health_and_topology() {
         panic!("{response:?}")
     };
     let names: BTreeSet<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
-    let served = [
+    let expected_services = [
         "grpc.health.v1.Health",
         "grpc.reflection.v1.ServerReflection",
         "grpc.reflection.v1alpha.ServerReflection",
@@ -45,10 +45,10 @@ async fn reflection_health_and_topology() {
         "meridian.v1.QueueService",
         "meridian.v1.StreamService",
     ];
-    assert_eq!(names, BTreeSet::from(served));
+    assert_eq!(names, BTreeSet::from(expected_services));
     // The health service knows exactly these service names.
     let mut health = HealthClient::new(node.channel.clone());
-    for service in served {
+    for service in expected_services {
         let request = HealthCheckRequest { service: service.to_owned() };
         assert_eq!(
             health.check(request).await.unwrap().into_inner().status(),
@@ -78,8 +78,8 @@ async fn reflection_health_and_topology() {
     };
     assert!(!files.file_descriptor_proto.is_empty());
     let symbol = MessageRequest::FileContainingSymbol("meridian.v1.RaftAppendRequest".into());
-    let unknown = reflect(&node, symbol).await.expect_err("that is between nodes");
-    assert_eq!(unknown.code(), tonic::Code::NotFound);
+    let not_found_status = reflect(&node, symbol).await.expect_err("that is between nodes");
+    assert_eq!(not_found_status.code(), tonic::Code::NotFound);
 
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
     assert_eq!(topology.cluster_uuid, node.config.cluster.uuid.to_string());

@@ -7,7 +7,7 @@ use meridian_storage::disk::{Disk, DiskObserver, ObservedDisk};
 use parking_lot::{Condvar, Mutex};
 
 /// Name of the thread that performs all large volume writes.
-const WRITER_THREAD: &str = "volume-writer";
+const WRITER_THREAD_NAME: &str = "volume-writer";
 
 /// Controls whether the volume writer's syncs are blocked.
 #[derive(Clone, Default)]
@@ -31,18 +31,18 @@ impl DiskStaller {
 
 impl DiskObserver for DiskStaller {
     fn before_sync(&self) {
-        if std::thread::current().name() != Some(WRITER_THREAD) {
+        if std::thread::current().name() != Some(WRITER_THREAD_NAME) {
             return;
         }
-        let (stalled, released) = &*self.0;
-        released.wait_while(&mut stalled.lock(), |stalled| *stalled);
+        let (is_stalled, release_signal) = &*self.0;
+        release_signal.wait_while(&mut is_stalled.lock(), |is_stalled| *is_stalled);
     }
 }
 
 impl Drop for StallGuard {
     fn drop(&mut self) {
-        let (stalled, released) = &*self.0.0;
-        *stalled.lock() = false;
-        released.notify_all();
+        let (is_stalled, release_signal) = &*self.0.0;
+        *is_stalled.lock() = false;
+        release_signal.notify_all();
     }
 }

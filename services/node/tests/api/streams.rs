@@ -10,13 +10,13 @@ use meridian_wire::v1::get_retention_request::WhatIf;
 
 use crate::support::*;
 
-fn settings(partitions: u32, team: &str) -> v1::StreamSettings {
+fn team_settings(partitions: u32, team: &str) -> v1::StreamSettings {
     let labels = BTreeMap::from([("team".to_owned(), team.to_owned())]);
     v1::StreamSettings { partitions, labels, ..v1::StreamSettings::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stream_lifecycle() {
+async fn creates_updates_deletes_and_recreates_stream() {
     let node = TestNode::start().await;
     let mut streams = node.streams();
     let mut create = async |settings| {
@@ -27,18 +27,18 @@ async fn stream_lifecycle() {
         };
         streams.create_stream(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
-    let first = create(settings(3, "flights")).await.unwrap();
+    let first = create(team_settings(3, "flights")).await.unwrap();
     let stream = first.stream.clone().unwrap();
     assert!(first.created);
-    assert_eq!((stream.version, stream.settings.clone().unwrap()), (1, settings(3, "flights")));
+    assert_eq!((stream.version, stream.settings.clone().unwrap()), (1, team_settings(3, "flights")));
     assert_eq!(stream.name, Some(stream_ref("a")));
     assert!(stream.created_at_ms > 1_700_000_000_000);
-    let again = create(settings(3, "flights")).await.unwrap();
-    assert_eq!((again.created, again.stream), (false, first.stream), "the same again is no error");
-    let error = assert_reason(create(settings(4, "flights")).await, StreamExists, "different settings");
+    let repeat_response = create(team_settings(3, "flights")).await.unwrap();
+    assert_eq!((repeat_response.created, repeat_response.stream), (false, first.stream), "the same again is no error");
+    let error = assert_reason(create(team_settings(4, "flights")).await, StreamExists, "different settings");
     assert!(error.message.contains("partitions 3, not 4"), "{error}");
     for (retention_ms, retention_bytes) in [(Some(59_999), None), (None, Some(0))] {
-        let tiny_retention = v1::StreamSettings { retention_ms, retention_bytes, ..settings(3, "flights") };
+        let tiny_retention = v1::StreamSettings { retention_ms, retention_bytes, ..team_settings(3, "flights") };
         let error =
             assert_reason(create(tiny_retention).await, InvalidArgument, "what would keep next to nothing");
         assert!(error.message.contains("retention"), "{error}");
@@ -59,13 +59,13 @@ async fn stream_lifecycle() {
         };
         node.streams().update_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(api_error)
     };
-    let updated = update(settings(5, "crew"), 1).await.unwrap();
-    assert_eq!((updated.version, updated.id, updated.settings), (2, stream.id, Some(settings(5, "crew"))));
-    let error = assert_reason(update(settings(6, "crew"), 1).await, VersionConflict, "an old version");
+    let updated_stream = update(team_settings(5, "crew"), 1).await.unwrap();
+    assert_eq!((updated_stream.version, updated_stream.id, updated_stream.settings), (2, stream.id, Some(team_settings(5, "crew"))));
+    let error = assert_reason(update(team_settings(6, "crew"), 1).await, VersionConflict, "an old version");
     assert_eq!(error.reason.code(), tonic::Code::Aborted);
-    assert_reason(update(settings(4, "crew"), 0).await, BadPartitionCount, "partitions only grow");
+    assert_reason(update(team_settings(4, "crew"), 0).await, BadPartitionCount, "partitions only grow");
     assert_eq!(get().await.unwrap().version, 2, "refusals change nothing");
-    assert_eq!(update(settings(5, "crew"), 0).await.unwrap().version, 2, "nothing to change");
+    assert_eq!(update(team_settings(5, "crew"), 0).await.unwrap().version, 2, "nothing to change");
 
     node.publish_values("a", 4, &["x"]).await;
     let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 };
@@ -105,14 +105,14 @@ async fn previews_retention_and_trims() {
     };
     assert_eq!(retained_from(None).await, 0);
     assert_eq!(retained_from(Some(WhatIf::ReceivedBeforeMs(time))).await, 2);
-    let small = v1::StreamSettings { retention_bytes: Some(1), ..settings(1, "a") };
-    assert_eq!(retained_from(Some(WhatIf::Settings(small))).await, 2, "of the last event more than a byte");
-    let future = retention(Some(WhatIf::ReceivedBeforeMs(u64::MAX))).await;
-    assert_reason(future, InvalidArgument, "nobody knows what comes");
+    let one_byte_retention = v1::StreamSettings { retention_bytes: Some(1), ..team_settings(1, "a") };
+    assert_eq!(retained_from(Some(WhatIf::Settings(one_byte_retention))).await, 2, "of the last event more than a byte");
+    let future_time_result = retention(Some(WhatIf::ReceivedBeforeMs(u64::MAX))).await;
+    assert_reason(future_time_result, InvalidArgument, "nobody knows what comes");
 
-    let cursor = |stream, next| {
+    let cursor = |stream, next_offset| {
         let mut cursor = Cursor::start(StreamId(stream));
-        cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(next));
+        cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(next_offset));
         bytes::Bytes::from(cursor.to_bytes())
     };
     let trim = async |before| {
@@ -129,10 +129,10 @@ async fn previews_retention_and_trims() {
     let response = retention(None).await.unwrap();
     assert_eq!(response.lanes[0].kept_from, 2, "it is gone already, or about to go");
 
-    let week = v1::StreamSettings { retention_ms: Some(604_800_000), ..settings(1, "a") };
+    let week_retention = v1::StreamSettings { retention_ms: Some(604_800_000), ..team_settings(1, "a") };
     let request = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
-        settings: Some(week),
+        settings: Some(week_retention),
         expected_version: 0,
         has_region_retention: true,
         has_min_regions: true,
@@ -184,7 +184,7 @@ async fn paginates_stream_list() {
         node.create_stream(name, 1).await;
     }
     for size in [1, 2, 3, 5, 9, 0] {
-        let mut listed = Vec::new();
+        let mut listed_names = Vec::new();
         let mut page_token = String::new();
         loop {
             let request = v1::ListStreamsRequest {
@@ -196,13 +196,13 @@ async fn paginates_stream_list() {
             let page = node.streams().list_streams(request).await.unwrap().into_inner();
             assert!(size == 0 || page.streams.len() <= size as usize);
             assert_eq!(page.total, 5, "on all pages");
-            listed.extend(page.streams.into_iter().map(|stream| stream.name.unwrap().stream));
+            listed_names.extend(page.streams.into_iter().map(|stream| stream.name.unwrap().stream));
             page_token = page.next_page_token;
             if page_token.is_empty() {
                 break;
             }
         }
-        assert_eq!(listed, names, "pages of {size}");
+        assert_eq!(listed_names, names, "pages of {size}");
     }
 }
 
@@ -233,24 +233,24 @@ async fn filters_streams_by_substring() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn typed_settings_and_their_labels_are_the_same_setting() {
     let node = TestNode::start().await;
-    let typed = v1::StreamSettings {
+    let typed_settings = v1::StreamSettings {
         max_message_bytes: Some(2_000_000),
         cleanup_policy: v1::CleanupPolicy::Compact.into(),
-        ..settings(1, "a")
+        ..team_settings(1, "a")
     };
     let create =
-        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(typed), timeout_ms: 0 };
+        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(typed_settings), timeout_ms: 0 };
     let stream = node.streams().create_stream(create).await.unwrap().into_inner().stream.unwrap();
     assert_eq!(stream.effective_max_message_bytes, Some(2_000_000));
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Compact);
 
     // Act like an older client, which reads the settings and edits their labels.
-    let mut edited = stream.settings.unwrap();
-    assert_eq!(edited.labels.remove("kafka.max.message.bytes").unwrap(), "2000000");
-    assert_eq!(edited.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(), "compact");
+    let mut edited_settings = stream.settings.unwrap();
+    assert_eq!(edited_settings.labels.remove("kafka.max.message.bytes").unwrap(), "2000000");
+    assert_eq!(edited_settings.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(), "compact");
     let update = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
-        settings: Some(edited),
+        settings: Some(edited_settings),
         ..Default::default()
     };
     let stream = node.streams().update_stream(update).await.unwrap().into_inner().stream.unwrap();
@@ -262,7 +262,7 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
 async fn deletion_protection_lasts_until_disabled() {
     let node = TestNode::start().await;
     let with_protection =
-        |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..settings(1, "a") });
+        |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..team_settings(1, "a") });
     let create = v1::CreateStreamRequest {
         stream: Some(stream_ref("a")),
         settings: with_protection(Some(true)),
@@ -296,7 +296,7 @@ async fn update_is_visible_on_reachable_nodes_on_return() {
     nodes[0].create_stream("a", 1).await;
     let update = |team: &str| v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
-        settings: Some(settings(1, team)),
+        settings: Some(team_settings(1, team)),
         ..Default::default()
     };
     let team_at = async |node: &TestNode| {
@@ -330,10 +330,10 @@ async fn stale_node_does_not_report_stream_not_found() {
         publish().await.unwrap_err().reason == StreamNotFound
     })
     .await;
-    assert!(nodes[2].http("POST", "/raft/stop").await.contains("stopped"));
+    assert!(nodes[2].admin_request("POST", "/raft/stop").await.contains("stopped"));
     let create = v1::CreateStreamRequest {
         stream: Some(stream_ref("a")),
-        settings: Some(settings(1, "a")),
+        settings: Some(team_settings(1, "a")),
         timeout_ms: 0,
     };
     wait_until("the others create it", async || {
@@ -342,7 +342,7 @@ async fn stale_node_does_not_report_stream_not_found() {
     .await;
     assert_reason(publish().await, CatalogUnavailable, "a stream unknown to ap");
 
-    assert!(nodes[2].http("POST", "/raft/start").await.contains("started"));
+    assert!(nodes[2].admin_request("POST", "/raft/start").await.contains("started"));
     wait_until("ap catches up", async || {
         let result = publish().await;
         assert!(!result.as_ref().is_err_and(|error| error.reason == StreamNotFound), "{result:?}");

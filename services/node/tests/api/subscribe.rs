@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use crate::support::*;
 
-pub const AMPLE_CREDIT: u64 = 1 << 30;
+pub const AMPLE_CREDIT_BYTES: u64 = 1 << 30;
 const QUIET_PERIOD: Duration = Duration::from_millis(400);
 
 pub struct Reader {
@@ -91,7 +91,7 @@ pub fn earliest() -> From {
     From::Earliest(v1::Earliest {})
 }
 
-pub fn values(batches: &[v1::Batch]) -> BTreeMap<u32, Vec<String>> {
+pub fn values_by_partition(batches: &[v1::Batch]) -> BTreeMap<u32, Vec<String>> {
     let mut values: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for batch in batches {
         let records = meridian_batch::decode(batch.batch.clone(), &meridian_batch::Limits::DEFAULT).unwrap();
@@ -113,37 +113,37 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     }
     node.publish_values("a", 1, &["other"]).await;
 
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     assert_eq!((reader.started.stream_id, reader.started.partitions), (stream.id, 2));
-    let (batches, end) = reader.read_until_caught_up().await;
+    let (batches, end_cursor) = reader.read_until_caught_up().await;
     let expected = BTreeMap::from([
         (0, vec!["one".to_owned(), "two".into(), "three".into(), "late".into()]),
         (1, vec!["other".to_owned()]),
     ]);
-    assert_eq!(values(&batches), expected);
+    assert_eq!(values_by_partition(&batches), expected);
     for batch in &batches {
         assert!(batch.hlc > 0 && batch.events == 1 && batch.first_wanted == batch.base_offset, "{batch:?}");
     }
 
     // A subscription resumes from the mark's cursor, and reports that cursor in `started`.
-    let mut reader = Reader::open(&node, "a", From::Cursor(end.clone().into()), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&node, "a", From::Cursor(end_cursor.clone().into()), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
-    let cursor = Cursor::from_bytes(&end).unwrap();
+    let cursor = Cursor::from_bytes(&end_cursor).unwrap();
     let us = Origin::first(RegionId(1));
     assert_eq!((cursor.next(us, Partition(0)), cursor.next(us, Partition(1))), (Offset(4), Offset(1)));
     assert_eq!(Cursor::from_bytes(&reader.started.cursor).unwrap(), cursor);
 
-    let mut latest = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT).await;
-    assert_eq!(latest.read_until_caught_up().await.0.len(), 0);
+    let mut latest_reader = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT_BYTES).await;
+    assert_eq!(latest_reader.read_until_caught_up().await.0.len(), 0);
     node.publish_values("a", 0, &["five"]).await;
-    let batch = latest.next_batch().await;
-    assert_eq!((batch.base_offset, values(&[batch])), (4, BTreeMap::from([(0, vec!["five".to_owned()])])));
+    let batch = latest_reader.next_batch().await;
+    assert_eq!((batch.base_offset, values_by_partition(&[batch])), (4, BTreeMap::from([(0, vec!["five".to_owned()])])));
 
     // A subscription from a timestamp starts at the first batch with an event at or after it.
-    let mut reader = Reader::open(&node, "a", From::TimeMs(2001), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&node, "a", From::TimeMs(2001), AMPLE_CREDIT_BYTES).await;
     let (batches, _) = reader.read_until_caught_up().await;
-    assert_eq!(values(&batches)[&0], ["three", "late", "five"]);
-    let mut reader = Reader::open(&node, "a", From::TimeMs(u64::MAX >> 16), AMPLE_CREDIT).await;
+    assert_eq!(values_by_partition(&batches)[&0], ["three", "late", "five"]);
+    let mut reader = Reader::open(&node, "a", From::TimeMs(u64::MAX >> 16), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0, "nothing is so late");
 }
 
@@ -151,22 +151,22 @@ async fn starts_from_earliest_latest_time_or_cursor() {
 async fn reports_batches_skipped_by_not_before() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
-    let fill = async |times: &[u64]| {
+    let publish_at_times = async |times: &[u64]| {
         for time in times {
             let event = v1::Event { timestamp_ms: Some(*time), ..value_event(&time.to_string()) };
             node.publish(publish_request("a", vec![event])).await.unwrap();
         }
     };
     // A batch that straddles `not_before_ms` is delivered whole, and the client filters its events.
-    let both = [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
-    fill(&[1000, 2000]).await;
-    node.publish(publish_request("a", both.to_vec())).await.unwrap();
-    fill(&[1600, 1700, 3001]).await;
+    let straddling_events = [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
+    publish_at_times(&[1000, 2000]).await;
+    node.publish(publish_request("a", straddling_events.to_vec())).await.unwrap();
+    publish_at_times(&[1600, 1700, 3001]).await;
 
     let start = |from, not_before_ms| v1::SubscribeStart {
         stream: Some(stream_ref("a")),
         from: Some(from),
-        credit_bytes: AMPLE_CREDIT,
+        credit_bytes: AMPLE_CREDIT_BYTES,
         not_before_ms: Some(not_before_ms),
         ..v1::SubscribeStart::default()
     };
@@ -185,13 +185,13 @@ async fn reports_batches_skipped_by_not_before() {
         }
     };
     let mut reader = Reader::start(&node, start(From::TimeMs(2500), 2500)).await;
-    let (received, end) = summary(&mut reader).await;
+    let (received, end_cursor) = summary(&mut reader).await;
     assert_eq!(received, [(2, "batch"), (6, "skipped"), (6, "batch")]);
 
     // The `not_before_ms` filter also applies to later events, and when resuming from a cursor.
-    fill(&[2499]).await;
+    publish_at_times(&[2499]).await;
     assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
-    let mut reader = Reader::start(&node, start(From::Cursor(end), 2500)).await;
+    let mut reader = Reader::start(&node, start(From::Cursor(end_cursor), 2500)).await;
     assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
     let mut reader = Reader::start(&node, start(earliest(), 3001)).await;
     assert_eq!(summary(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
@@ -199,7 +199,7 @@ async fn reports_batches_skipped_by_not_before() {
     // Start at a timestamp after all existing events.
     let mut reader = Reader::start(&node, start(From::TimeMs(9000), 9000)).await;
     assert_eq!(summary(&mut reader).await.0, []);
-    fill(&[8999, 9000]).await;
+    publish_at_times(&[8999, 9000]).await;
     let mut received = summary(&mut reader).await.0;
     while received.last() != Some(&(9, "batch")) {
         received.extend(summary(&mut reader).await.0);
@@ -214,7 +214,7 @@ async fn half_closed_client_receives_remaining_credit() {
     node.publish_values("a", 0, &["before"]).await;
     let Reader { requests, mut responses, .. } = Reader::open(&node, "a", earliest(), 100).await;
     drop(requests);
-    let mut received = Vec::new();
+    let mut received_batches = Vec::new();
     for value in ["one", "two", "three", "four"] {
         node.publish_values("a", 0, &[value]).await;
     }
@@ -222,11 +222,11 @@ async fn half_closed_client_receives_remaining_credit() {
         tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("it ends").unwrap()
     {
         if let Some(Response::Batch(batch)) = response.response {
-            received.push(batch);
+            received_batches.push(batch);
         }
     }
-    assert!(values(&received)[&0].starts_with(&["before".to_owned()]), "{received:?}");
-    let bytes: usize = received.iter().map(|batch| batch.batch.len()).sum();
+    assert!(values_by_partition(&received_batches)[&0].starts_with(&["before".to_owned()]), "{received_batches:?}");
+    let bytes: usize = received_batches.iter().map(|batch| batch.batch.len()).sum();
     assert!(bytes >= 100, "all of its credit was used: {bytes}");
 }
 
@@ -239,7 +239,7 @@ async fn mid_batch_start_returns_whole_batch() {
     for offset in 0..7u64 {
         let mut cursor = Cursor::start(StreamId(stream.id));
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(offset));
-        let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT).await;
+        let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
         let (batches, _) = reader.read_until_caught_up().await;
         assert_eq!(batches[0].first_wanted, offset);
         assert!(
@@ -247,15 +247,15 @@ async fn mid_batch_start_returns_whole_batch() {
                 && offset < batches[0].base_offset + u64::from(batches[0].events)
         );
         let expected: Vec<String> = (offset..7).map(|n| n.to_string()).collect();
-        assert_eq!(values(&batches)[&0], expected);
+        assert_eq!(values_by_partition(&batches)[&0], expected);
     }
     // A cursor beyond the end waits, and starts at the requested offset.
     let mut cursor = Cursor::start(StreamId(stream.id));
     cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(8));
-    let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
     node.publish_batch(batch_request("a", 0, batch_of(&["7", "8"], None))).await.unwrap();
-    assert_eq!(values(&[reader.next_batch().await])[&0], ["8"]);
+    assert_eq!(values_by_partition(&[reader.next_batch().await])[&0], ["8"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -270,16 +270,16 @@ async fn exceeds_credit_by_at_most_one_batch() {
     for credit in [1, batch_bytes - 1, batch_bytes, batch_bytes + 1, 7 * batch_bytes] {
         let mut reader = Reader::open(&node, "a", earliest(), credit).await;
         for _ in 0..3 {
-            let mut received = 0;
-            while received < credit {
-                received += reader.next_batch().await.batch.len() as u64;
+            let mut received_bytes = 0;
+            while received_bytes < credit {
+                received_bytes += reader.next_batch().await.batch.len() as u64;
             }
-            assert!(received < credit + batch_bytes, "{received} bytes for a credit of {credit}");
+            assert!(received_bytes < credit + batch_bytes, "{received_bytes} bytes for a credit of {credit}");
             assert!(
                 reader.is_quiet().await,
                 "without credit nothing comes, nor a mark that all has been sent"
             );
-            reader.grant_credit(received).await;
+            reader.grant_credit(received_bytes).await;
         }
     }
     // Overdrawn credit must be repaid, or each batch would widen the flow-control window.
@@ -292,7 +292,7 @@ async fn exceeds_credit_by_at_most_one_batch() {
     // Nothing is sent without credit, and credit granted later works the same.
     let mut reader = Reader::open(&node, "a", earliest(), 0).await;
     assert!(reader.is_quiet().await);
-    reader.grant_credit(AMPLE_CREDIT).await;
+    reader.grant_credit(AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 30);
 }
 
@@ -312,7 +312,7 @@ async fn delivers_batch_larger_than_read_buffer() {
     // The readers together exceed the delivery budget, but each eventually gets everything.
     let mut readers = Vec::new();
     for _ in 0..6 {
-        let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+        let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
         readers.push(tokio::spawn(async move {
             let (batches, _) = reader.read_until_caught_up().await;
             batches.iter().map(|batch| u64::from(batch.events)).sum::<u64>()
@@ -327,7 +327,7 @@ async fn delivers_batch_larger_than_read_buffer() {
 async fn sees_catalog_changes_and_rejects_second_start() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
-    let mut reader = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT_BYTES).await;
     reader.read_until_caught_up().await;
     let settings = Some(v1::StreamSettings { partitions: 2, ..v1::StreamSettings::default() });
     let update = v1::UpdateStreamRequest {
@@ -340,17 +340,17 @@ async fn sees_catalog_changes_and_rejects_second_start() {
     node.streams().update_stream(update).await.unwrap();
     node.publish_values("a", 1, &["new"]).await;
     assert_eq!(
-        values(&[reader.next_batch().await])[&1],
+        values_by_partition(&[reader.next_batch().await])[&1],
         ["new"],
         "a partition that came later is read from its start"
     );
 
-    let mut twice = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    let mut double_start_reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..v1::SubscribeStart::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-    twice.requests.send(start).await.unwrap();
+    double_start_reader.requests.send(start).await.unwrap();
     let error = loop {
-        if let Err(error) = twice.next().await {
+        if let Err(error) = double_start_reader.next().await {
             break error;
         }
     };
@@ -371,8 +371,8 @@ async fn sees_catalog_changes_and_rejects_second_start() {
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn wait_for_cut_off(node: &TestNode, readers: u64) {
-    let cut_off = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
-    wait_until("slow readers are cut off", async || node.metric(cut_off).await == readers).await;
+    let slow_reader_metric = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
+    wait_until("slow readers are cut off", async || node.metric(slow_reader_metric).await == readers).await;
 }
 
 /// A stalled reader is disconnected, and gets the reason if it reads again. Its batches remain available to others.
@@ -389,35 +389,35 @@ async fn disconnects_stalled_reader() {
     for _ in 0..8 {
         node.publish_batch(batch_request("a", 0, batch_of(&[&value], None))).await.unwrap();
     }
-    let mut slow = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    let mut slow_reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     wait_for_cut_off(&node, 1).await;
     let error = loop {
-        if let Err(error) = slow.next().await {
+        if let Err(error) = slow_reader.next().await {
             break error;
         }
     };
     assert_eq!(error.reason, SlowReader, "{error}");
     // The disconnected reader's subscriber slot is free again.
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 8);
     // If a reader does not even read the error, only its call is reset. Other calls on the connection continue.
     drop(reader);
     let stalled_channel = node.connect();
-    let mut opened = None;
+    let mut opened_subscription = None;
     wait_until("a place", async || {
         let outgoing = tokio_stream::StreamExt::chain(
-            tokio_stream::once(start_request(AMPLE_CREDIT)),
+            tokio_stream::once(start_request(AMPLE_CREDIT_BYTES)),
             tokio_stream::pending::<v1::SubscribeRequest>(),
         );
         match events(stalled_channel.clone()).subscribe(outgoing).await {
-            Ok(responses) => opened = Some(responses.into_inner()),
+            Ok(responses) => opened_subscription = Some(responses.into_inner()),
             // The previous reader's slot is released shortly.
             Err(status) => assert_eq!(api_error(status).reason, Overloaded),
         }
-        opened.is_some()
+        opened_subscription.is_some()
     })
     .await;
-    let mut responses = opened.expect("a place");
+    let mut responses = opened_subscription.expect("a place");
     let mut publish_call = OpenPublishCall::open(&stalled_channel).await;
     wait_for_cut_off(&node, 2).await;
     // Wait out the second `slow_reader` timeout, which the node allows for reading the error.
@@ -501,23 +501,23 @@ async fn waits_for_repair_then_reports_damage() {
     flip_bit(&location);
     node.restart().await;
 
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
-    assert_eq!(values(&[reader.next_batch().await])[&0], ["one"]);
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    assert_eq!(values_by_partition(&[reader.next_batch().await])[&0], ["one"]);
     assert!(reader.is_quiet().await, "neither an error nor that this is all");
     // Other lanes are unaffected.
     node.publish_values("a", 1, &["other"]).await;
-    assert_eq!(values(&[reader.next_batch().await])[&1], ["other"]);
+    assert_eq!(values_by_partition(&[reader.next_batch().await])[&1], ["other"]);
     assert!(reader.is_quiet().await);
     flip_bit(&location);
     let (batches, cursor) = reader.read_until_caught_up().await;
-    assert_eq!(values(&batches)[&0], ["two-is-to-be-damaged", "three"]);
+    assert_eq!(values_by_partition(&batches)[&0], ["two-is-to-be-damaged", "three"]);
     assert_eq!(
         Cursor::from_bytes(&cursor).unwrap().next(Origin::first(RegionId(1)), Partition(0)),
         Offset(3)
     );
 
     flip_bit(&location);
-    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
     let start = std::time::Instant::now();
     let error = loop {
         match reader.next().await {

@@ -54,8 +54,8 @@ pub struct MidMonthClock;
 
 impl Clock for MidMonthClock {
     fn now(&self) -> Timestamp {
-        static STARTED: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
-        Timestamp(1_781_524_800_000 + u64::try_from(STARTED.elapsed().as_millis()).unwrap())
+        static CLOCK_START: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
+        Timestamp(1_781_524_800_000 + u64::try_from(CLOCK_START.elapsed().as_millis()).unwrap())
     }
 }
 
@@ -64,7 +64,7 @@ pub struct TestNode {
     pub config: NodeConfig,
     pub channel: Channel,
     /// Lets the test stall the volume's disk.
-    pub disk: DiskStaller,
+    pub disk_staller: DiskStaller,
     clock: Arc<dyn Clock>,
     stop: CancellationToken,
     task: Option<JoinHandle<Result<(), ServeError>>>,
@@ -81,8 +81,8 @@ impl TestNode {
     }
 
     /// Starts a cluster with one node per region, with ids from 1.
-    pub async fn start_regions(names: &[&str], configure: impl Fn(&mut NodeConfig)) -> Vec<Self> {
-        Self::start_with_clock(names, Arc::new(SystemClock), configure).await
+    pub async fn start_regions(region_names: &[&str], configure: impl Fn(&mut NodeConfig)) -> Vec<Self> {
+        Self::start_with_clock(region_names, Arc::new(SystemClock), configure).await
     }
 
     /// One node on [`MidMonthClock`], for tests of usage and billing.
@@ -91,26 +91,26 @@ impl TestNode {
     }
 
     /// One node per region on [`MidMonthClock`].
-    pub async fn start_regions_mid_month(names: &[&str]) -> Vec<Self> {
-        Self::start_with_clock(names, Arc::new(MidMonthClock), |_| {}).await
+    pub async fn start_regions_mid_month(region_names: &[&str]) -> Vec<Self> {
+        Self::start_with_clock(region_names, Arc::new(MidMonthClock), |_| {}).await
     }
 
     async fn start_with_clock(
-        names: &[&str],
+        region_names: &[&str],
         clock: Arc<dyn Clock>,
         configure: impl Fn(&mut NodeConfig),
     ) -> Vec<Self> {
         // Log errors, so that a node that aborts the process says why. Repeated initialisation fails harmlessly.
-        let quiet = LogSection { level: "error".to_owned(), ..LogSection::default() };
-        let _ = meridian_node::log::init(&quiet);
+        let errors_only_log = LogSection { level: "error".to_owned(), ..LogSection::default() };
+        let _ = meridian_node::log::init(&errors_only_log);
         // Retry, because another process may take a port before the node binds it.
         for _ in 0..10 {
-            let mut nodes: Vec<Self> = founder_configs(names)
+            let mut nodes: Vec<Self> = founder_configs(region_names)
                 .into_iter()
                 .map(|c| Self::format(c, clock.clone(), &configure))
                 .collect();
-            let started = nodes.iter_mut().map(async |node| node.try_start().await.then_some(()).ok_or(()));
-            if try_join_all(started).await.is_ok() {
+            let start_futures = nodes.iter_mut().map(async |node| node.try_start().await.then_some(()).ok_or(()));
+            if try_join_all(start_futures).await.is_ok() {
                 return nodes;
             }
         }
@@ -123,15 +123,15 @@ impl TestNode {
         data_dir::format(&config).unwrap();
         let channel = endpoint(&config).connect_lazy();
         let stop = CancellationToken::new();
-        Self { config, channel, disk: DiskStaller::default(), clock, stop, task: None }
+        Self { config, channel, disk_staller: DiskStaller::default(), clock, stop, task: None }
     }
 
     /// Starts the node and waits until it is ready. Returns `false` if a port is in use.
     async fn try_start(&mut self) -> bool {
         self.stop = CancellationToken::new();
-        let disk = self.disk.clone();
+        let disk = self.disk_staller.clone();
         let task =
-            serve_on(self.config.clone(), self.stop.clone(), self.clock.clone(), move |real| disk.wrap(real));
+            serve_on(self.config.clone(), self.stop.clone(), self.clock.clone(), move |real_disk| disk.wrap(real_disk));
         let task = tokio::spawn(Box::pin(task));
         let start = std::time::Instant::now();
         loop {
@@ -220,9 +220,9 @@ impl TestNode {
         match response.result.expect("a result") {
             v1::publish_batches_response::Result::Published(published) => Ok(published),
             v1::publish_batches_response::Result::Error(error) => {
-                let parsed = ApiError::from_message(&error);
-                assert_eq!(Code::from_i32(error.code as i32), parsed.reason.code(), "{error:?}");
-                Err(parsed)
+                let parsed_error = ApiError::from_message(&error);
+                assert_eq!(Code::from_i32(error.code as i32), parsed_error.reason.code(), "{error:?}");
+                Err(parsed_error)
             }
         }
     }
@@ -255,11 +255,11 @@ impl TestNode {
     }
 
     async fn http_get(&self, path: &str) -> String {
-        self.http("GET", path).await
+        self.admin_request("GET", path).await
     }
 
     /// Sends a request to the admin listener and returns the raw response.
-    pub async fn http(&self, method: &str, path: &str) -> String {
+    pub async fn admin_request(&self, method: &str, path: &str) -> String {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let mut stream = tokio::net::TcpStream::connect(self.config.listen.admin).await.unwrap();
         let request = format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
@@ -283,8 +283,8 @@ impl Drop for TestNode {
         self.stop.cancel();
         if let Some(task) = self.task.take() {
             // Wait for the node to stop, because it aborts the process if its directory is deleted while it runs.
-            let stopped = async { tokio::time::timeout(TEST_TIMEOUT, task).await };
-            let _ = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(stopped));
+            let node_exit = async { tokio::time::timeout(TEST_TIMEOUT, task).await };
+            let _ = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(node_exit));
         }
     }
 }
@@ -309,26 +309,26 @@ pub fn events(channel: Channel) -> EventServiceClient<Channel> {
 }
 
 /// Configurations for a cluster with one founder per region.
-fn founder_configs(names: &[&str]) -> Vec<NodeConfig> {
-    let ports = meridian_node::ports::reserve_free(3 * names.len()).unwrap();
+fn founder_configs(region_names: &[&str]) -> Vec<NodeConfig> {
+    let ports = meridian_node::ports::reserve_free(3 * region_names.len()).unwrap();
     let mut configs: Vec<NodeConfig> = (1..)
-        .zip(names)
+        .zip(region_names)
         .zip(ports.chunks(3))
         .map(|((id, name), ports)| {
             let dir = tempfile::tempdir_in(&*RUN_DIR).unwrap().keep();
             node_config(&dir, id, RegionName::new(*name).unwrap(), [ports[0], ports[1], ports[2]])
         })
         .collect();
-    let (first, sections) = (configs[0].cluster.clone(), configs.iter().map(|config| config.cluster.clone()));
+    let (first_section, sections) = (configs[0].cluster.clone(), configs.iter().map(|config| config.cluster.clone()));
     let (regions, nodes): (Vec<_>, Vec<_>) = sections.map(|section| (section.regions, section.nodes)).unzip();
-    let cluster = ClusterSection { regions: regions.concat(), nodes: nodes.concat(), ..first };
+    let cluster = ClusterSection { regions: regions.concat(), nodes: nodes.concat(), ..first_section };
     configs.iter_mut().for_each(|config| config.cluster = cluster.clone());
     configs
 }
 
 fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [u16; 3]) -> NodeConfig {
     let node = NodeId(id.into());
-    let local = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
+    let loopback_address = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
     NodeConfig {
         node: NodeSection {
             id: node,
@@ -351,9 +351,9 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
             }],
         },
         listen: ListenSection {
-            client: local(client),
-            peer: local(peer),
-            admin: local(admin),
+            client: loopback_address(client),
+            peer: loopback_address(peer),
+            admin: loopback_address(admin),
             kafka: None,
             insecure_non_loopback: false,
         },

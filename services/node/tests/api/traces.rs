@@ -26,8 +26,8 @@ use tonic::{Request, Response, Status};
 
 use crate::support::{TestNode, wait_until};
 
-const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-const UNSAMPLED: &str = "00-5bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
+const SAMPLED_TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+const UNSAMPLED_TRACEPARENT: &str = "00-5bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
 
 /// A span's region and name, and the trace ids that it links to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +39,7 @@ struct ReceivedSpan {
 
 /// A fake OTLP collector that records the spans it receives.
 #[derive(Clone, Default)]
-struct Collector(Arc<Mutex<Vec<ReceivedSpan>>>);
+struct FakeCollector(Arc<Mutex<Vec<ReceivedSpan>>>);
 
 fn string_attribute(attributes: &[KeyValue], key: &str) -> String {
     let value = attributes
@@ -52,7 +52,7 @@ fn string_attribute(attributes: &[KeyValue], key: &str) -> String {
     }
 }
 
-impl Collector {
+impl FakeCollector {
     fn record(&self, request: ExportTraceServiceRequest) {
         for resource in request.resource_spans {
             let attributes = resource.resource.unwrap().attributes;
@@ -74,14 +74,14 @@ impl Collector {
     fn spans(&self) -> Vec<(String, String)> {
         let mut spans = self.0.lock().clone();
         spans.sort();
-        let trace = &SAMPLED[3..35];
+        let trace = &SAMPLED_TRACEPARENT[3..35];
         assert!(spans.iter().all(|span| span.linked_traces == [trace]), "{spans:?}");
         spans.into_iter().map(|span| (span.region, span.name)).collect()
     }
 }
 
 #[tonic::async_trait]
-impl TraceService for Collector {
+impl TraceService for FakeCollector {
     async fn export(
         &self,
         request: Request<ExportTraceServiceRequest>,
@@ -109,9 +109,9 @@ fn client(node: &TestNode) -> Client {
 }
 
 /// Publishes one event per trace parent, each in its own batch.
-async fn publish(node: &TestNode, parents: &[&'static str]) {
+async fn publish_traced(node: &TestNode, traceparents: &[&'static str]) {
     let publisher = client(node).publisher("orders", PublisherOptions::default()).await.unwrap();
-    for parent in parents {
+    for parent in traceparents {
         let event = Event::new(*parent).with_trace(&Trace::new(parent, "").unwrap());
         publisher.send(event).await.unwrap().await.unwrap();
     }
@@ -123,7 +123,7 @@ fn owned_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn traces_only_sampled_events_across_regions() {
-    let collector = Collector::default();
+    let collector = FakeCollector::default();
     let (listener, address) = bind_listener().await;
     let service = TraceServiceServer::new(collector.clone());
     let serving = tonic::transport::Server::builder().add_service(service);
@@ -131,7 +131,7 @@ async fn traces_only_sampled_events_across_regions() {
 
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], with_tracing(address)).await;
     nodes[0].create_stream("orders", 1).await;
-    publish(&nodes[0], &[UNSAMPLED, SAMPLED, UNSAMPLED]).await;
+    publish_traced(&nodes[0], &[UNSAMPLED_TRACEPARENT, SAMPLED_TRACEPARENT, UNSAMPLED_TRACEPARENT]).await;
     let mut consumer = client(&nodes[1]).consumer("orders", ConsumerOptions::default()).unwrap();
     let mut traces = Vec::new();
     while traces.len() < 3 {
@@ -139,7 +139,7 @@ async fn traces_only_sampled_events_across_regions() {
             traces.push(event.trace().unwrap().parent().to_string());
         }
     }
-    assert_eq!(traces, [UNSAMPLED, SAMPLED, UNSAMPLED], "nothing is changed on the way");
+    assert_eq!(traces, [UNSAMPLED_TRACEPARENT, SAMPLED_TRACEPARENT, UNSAMPLED_TRACEPARENT], "nothing is changed on the way");
     wait_until("the third region has them", async || nodes[2].end_offset("orders", 0).await == 3).await;
     drop(consumer);
 
@@ -163,7 +163,7 @@ async fn traces_only_sampled_events_across_regions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn exports_over_http_and_adds_exemplars() {
-    let collector = Collector::default();
+    let collector = FakeCollector::default();
     let (listener, address) = bind_listener().await;
     let handler = {
         let collector = collector.clone();
@@ -183,10 +183,10 @@ async fn exports_over_http_and_adds_exemplars() {
     })
     .await;
     node.create_stream("orders", 1).await;
-    publish(&node, &[UNSAMPLED, SAMPLED]).await;
-    let exemplar = format!("# {{trace_id=\"{}\"}}", &SAMPLED[3..35]);
+    publish_traced(&node, &[UNSAMPLED_TRACEPARENT, SAMPLED_TRACEPARENT]).await;
+    let exemplar = format!("# {{trace_id=\"{}\"}}", &SAMPLED_TRACEPARENT[3..35]);
     wait_until("the latency of a publish has a trace", async || {
-        let metrics = node.http("GET", "/metrics").await;
+        let metrics = node.admin_request("GET", "/metrics").await;
         let has_exemplar =
             |line: &str| line.starts_with("meridian_publish_seconds_bucket") && line.contains(&exemplar);
         metrics.lines().any(has_exemplar)
@@ -204,7 +204,7 @@ async fn collector_outage_does_not_affect_publishers() {
     drop(listener);
     let mut node = TestNode::start_with(with_tracing(address)).await;
     node.create_stream("orders", 1).await;
-    publish(&node, &[SAMPLED; 20]).await;
+    publish_traced(&node, &[SAMPLED_TRACEPARENT; 20]).await;
     wait_until("each is counted", async || node.metric("meridian_publish_seconds_count").await >= 20).await;
     node.request_stop();
     node.wait_stopped().await;

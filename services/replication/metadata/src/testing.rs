@@ -7,7 +7,7 @@ use crate::catalog::{Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
 
 pub(crate) const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
 
-pub(crate) fn disk(node: u32) -> DiskUuid {
+pub(crate) fn disk_uuid(node: u32) -> DiskUuid {
     DiskUuid(Uuid::from_u128(0xD0 + u128::from(node)))
 }
 
@@ -16,7 +16,7 @@ pub(crate) fn node_row(id: u32, region: u16) -> NodeRow {
     NodeRow {
         id: NodeId(id),
         region: RegionId(region),
-        disk: disk(id),
+        disk: disk_uuid(id),
         peer_address: format!("127.0.0.1:{}", 7000 + id),
         client_address: format!("http://127.0.0.1:{}", 8000 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
@@ -32,7 +32,7 @@ pub(crate) fn genesis(nodes: &[u32]) -> Genesis {
         feature_level: MAX_FEATURE_LEVEL,
         regions: nodes
             .iter()
-            .map(|&id| RegionRow::first(RegionId(id as u16), RegionName::new(format!("r{id}")).unwrap(), 16))
+            .map(|&id| RegionRow::first_incarnation(RegionId(id as u16), RegionName::new(format!("r{id}")).unwrap(), 16))
             .collect(),
         nodes: nodes.iter().map(|&id| node_row(id, id as u16)).collect(),
     }

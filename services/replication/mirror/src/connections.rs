@@ -19,9 +19,9 @@ use crate::status::{LinkState, LinkStatus};
 /// A connection without shards is closed after this time.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
 /// Upper limit of the backoff before a node is dialled again. The backoff starts at `retry_ms`.
-const MAX_BACKOFF_MS: u64 = 6_400;
+const MAX_DIAL_BACKOFF_MS: u64 = 6_400;
 /// The state of a closed connection is dropped once it has been unused for this long.
-const EVICT_AFTER_MS: u64 = 600_000;
+const EVICT_CLOSED_AFTER_MS: u64 = 600_000;
 
 /// Identifies one of a link's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,7 +29,7 @@ pub enum ConnectionId {
     /// The connection that is always open or being dialled.
     Main,
     /// An extra connection to this node.
-    To(NodeId),
+    Extra(NodeId),
 }
 
 /// An input to [`Connections::step`].
@@ -74,7 +74,7 @@ pub enum ConnectionsEffect {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ConnectionState {
     /// Closed, and not to be dialled again before this time.
     Closed(Timestamp),
     Opening,
@@ -84,17 +84,17 @@ enum State {
 #[derive(Debug)]
 struct Connection {
     core: LinkCore,
-    state: State,
+    state: ConnectionState,
     /// When frames last arrived on this connection, or one of its shards last stored frames.
-    last_progress: Timestamp,
+    last_progress_at: Timestamp,
     /// When the connection last had a shard assigned.
-    last_used: Timestamp,
+    last_used_at: Timestamp,
     /// Number of consecutive failed attempts to connect.
-    failures: u32,
+    consecutive_failures: u32,
 }
 
 #[derive(Debug)]
-struct Assignment {
+struct ShardAssignment {
     connection: ConnectionId,
     /// The connection that the shard is moving to, and the earliest time to fetch it there.
     pending_move: Option<(ConnectionId, Timestamp)>,
@@ -107,12 +107,12 @@ struct Assignment {
 pub struct Connections {
     config: LinkConfig,
     /// Varies the choice of source node for a shard, so that the nodes of this region do not all pick the same source.
-    seed: u32,
+    holder_choice_seed: u32,
     connections: BTreeMap<ConnectionId, Connection>,
-    assignments: BTreeMap<ShardId, Assignment>,
-    stall: StallClock,
+    assignments: BTreeMap<ShardId, ShardAssignment>,
+    stall_clock: StallClock,
     latest_time: Timestamp,
-    evicted_counts: (u64, u64),
+    evicted_reconnects_and_stalls: (u64, u64),
 }
 
 impl Connections {
@@ -122,24 +122,24 @@ impl Connections {
         connections.insert(ConnectionId::Main, Connection::new(LinkCore::new(config)));
         Self {
             config,
-            seed: local_node.0,
+            holder_choice_seed: local_node.0,
             connections,
             assignments: BTreeMap::new(),
-            stall: StallClock::default(),
+            stall_clock: StallClock::default(),
             latest_time: Timestamp(0),
-            evicted_counts: (0, 0),
+            evicted_reconnects_and_stalls: (0, 0),
         }
     }
 
     /// Handles one input and appends the resulting effects to `effects_out`.
-    pub fn step(&mut self, input: ConnectionsInput, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    pub fn step(&mut self, input: ConnectionsInput, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         self.handle_clock_regression(now);
         match input {
-            ConnectionsInput::Connected(id) => self.on_connected(id, now, out),
-            ConnectionsInput::Lost(id) => self.on_lost(id, now, out),
-            ConnectionsInput::Retire(node) => self.retire(node, now, out),
-            ConnectionsInput::MirrorChanged(shard, mirror) => self.on_mirror_state(shard, mirror, now, out),
-            ConnectionsInput::Received(id, input) => self.on_message(id, input, now, out),
+            ConnectionsInput::Connected(id) => self.on_connected(id, now, effects_out),
+            ConnectionsInput::Lost(id) => self.on_lost(id, now, effects_out),
+            ConnectionsInput::Retire(node) => self.retire(node, now, effects_out),
+            ConnectionsInput::MirrorChanged(shard, mirror) => self.on_mirror_state(shard, mirror, now, effects_out),
+            ConnectionsInput::Received(id, input) => self.on_message(id, input, now, effects_out),
             ConnectionsInput::Rejected { connection, shard, reason, last_seq, message, holders } => {
                 if self.assignments.get(&shard).is_some_and(|assignment| {
                     assignment.connection == connection && assignment.pending_move.is_none()
@@ -148,25 +148,25 @@ impl Connections {
                     if reason == RejectReason::UnknownShard {
                         // Send a stop, because the rejection may answer an earlier fetch while the source serves the
                         // latest one.
-                        out.push(ConnectionsEffect::On(connection, LinkEffect::Stop(shard)));
-                        self.on_unknown_shard(connection, shard, &holders, rejection, now, out);
+                        effects_out.push(ConnectionsEffect::On(connection, LinkEffect::Stop(shard)));
+                        self.on_unknown_shard(connection, shard, &holders, rejection, now, effects_out);
                     } else {
-                        self.step_connection(connection, rejection, now, out);
+                        self.step_connection(connection, rejection, now, effects_out);
                     }
                 }
             }
-            ConnectionsInput::Tick => self.tick(now, out),
+            ConnectionsInput::Tick => self.tick(now, effects_out),
         }
-        self.split_credit(now, out);
+        self.split_credit(now, effects_out);
     }
 
     fn handle_clock_regression(&mut self, now: Timestamp) {
         if now < self.latest_time {
             for connection in self.connections.values_mut() {
-                connection.last_progress = connection.last_progress.min(now);
-                connection.last_used = connection.last_used.min(now);
-                if let State::Closed(until) = &mut connection.state {
-                    *until = (*until).min(now);
+                connection.last_progress_at = connection.last_progress_at.min(now);
+                connection.last_used_at = connection.last_used_at.min(now);
+                if let ConnectionState::Closed(closed_until) = &mut connection.state {
+                    *closed_until = (*closed_until).min(now);
                 }
             }
             for assignment in self.assignments.values_mut() {
@@ -178,51 +178,51 @@ impl Connections {
         self.latest_time = now;
     }
 
-    fn on_connected(&mut self, id: ConnectionId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn on_connected(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        connection.state = State::Open;
-        connection.last_used = now;
+        connection.state = ConnectionState::Open;
+        connection.last_used_at = now;
         if id == ConnectionId::Main {
             // Forget earlier rejections, because the main connection may now reach a node with fresher shard
             // locations.
             self.assignments.values_mut().for_each(|assignment| assignment.rejected_by = None);
         }
-        self.step_connection(id, LinkInput::Connected, now, out);
+        self.step_connection(id, LinkInput::Connected, now, effects_out);
     }
 
-    fn on_lost(&mut self, id: ConnectionId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn on_lost(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        let was_open = connection.state == State::Open;
+        let was_open = connection.state == ConnectionState::Open;
         if id != ConnectionId::Main {
-            let backoff_ms = self.config.retry_ms.max(1) << connection.failures.min(10);
-            connection.failures = connection.failures.saturating_add(1);
-            connection.state = State::Closed(Timestamp(now.0 + backoff_ms.min(MAX_BACKOFF_MS)));
+            let backoff_ms = self.config.retry_delay_ms.max(1) << connection.consecutive_failures.min(10);
+            connection.consecutive_failures = connection.consecutive_failures.saturating_add(1);
+            connection.state = ConnectionState::Closed(Timestamp(now.0 + backoff_ms.min(MAX_DIAL_BACKOFF_MS)));
         } else {
-            connection.state = State::Closed(now);
+            connection.state = ConnectionState::Closed(now);
         }
         if was_open {
-            self.step_connection(id, LinkInput::Disconnected, now, out);
+            self.step_connection(id, LinkInput::Disconnected, now, effects_out);
         }
-        self.return_to_main(id, now, out);
+        self.return_to_main(id, now, effects_out);
     }
 
-    fn retire(&mut self, node: NodeId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
-        let id = ConnectionId::To(node);
+    fn retire(&mut self, node: NodeId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+        let id = ConnectionId::Extra(node);
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        if !matches!(connection.state, State::Closed(_)) {
-            connection.state = State::Closed(now);
+        if !matches!(connection.state, ConnectionState::Closed(_)) {
+            connection.state = ConnectionState::Closed(now);
             connection.core.close(now);
-            out.push(ConnectionsEffect::Close(node));
+            effects_out.push(ConnectionsEffect::Close(node));
         }
-        self.return_to_main(id, now, out);
+        self.return_to_main(id, now, effects_out);
     }
 
     /// Moves the shards that are on connection `id`, or moving to it, to the main connection.
-    fn return_to_main(&mut self, id: ConnectionId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn return_to_main(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         if id == ConnectionId::Main {
             return;
         }
-        let is_assigned = |assignment: &Assignment| {
+        let is_assigned = |assignment: &ShardAssignment| {
             assignment.pending_move.map_or(assignment.connection, |(to, _)| to) == id
         };
         let shards: Vec<ShardId> = self
@@ -232,7 +232,7 @@ impl Connections {
             .map(|(shard, _)| *shard)
             .collect();
         for shard in shards {
-            self.reassign(shard, ConnectionId::Main, now, now, out);
+            self.reassign(shard, ConnectionId::Main, now, now, effects_out);
         }
     }
 
@@ -241,26 +241,26 @@ impl Connections {
         shard: ShardId,
         mirror: MirrorState,
         now: Timestamp,
-        out: &mut Vec<ConnectionsEffect>,
+        effects_out: &mut Vec<ConnectionsEffect>,
     ) {
-        let assignment = self.assignments.entry(shard).or_insert(Assignment {
+        let assignment = self.assignments.entry(shard).or_insert(ShardAssignment {
             connection: ConnectionId::Main,
             pending_move: None,
             rejected_by: None,
         });
-        let (current, is_leader) = (assignment.connection, mirror.leader_epoch.is_some());
+        let (current_connection, is_leader) = (assignment.connection, mirror.leader_epoch.is_some());
         let previous_durable =
-            self.connections.get(&current).and_then(|connection| connection.core.durable_seq(shard));
-        if previous_durable.is_some_and(|previous_durable| mirror.durable > previous_durable) {
-            self.record_progress(current, shard, now);
+            self.connections.get(&current_connection).and_then(|connection| connection.core.durable_seq(shard));
+        if previous_durable.is_some_and(|previous_durable| mirror.durable_seq > previous_durable) {
+            self.record_progress(current_connection, shard, now);
         }
-        self.step_connection(current, LinkInput::MirrorChanged(shard, mirror), now, out);
-        if !is_leader && current != ConnectionId::Main {
+        self.step_connection(current_connection, LinkInput::MirrorChanged(shard, mirror), now, effects_out);
+        if !is_leader && current_connection != ConnectionId::Main {
             // Another node of this region mirrors the shard now, so stop the shard from keeping an extra connection
             // open.
-            self.reassign(shard, ConnectionId::Main, now, now, out);
+            self.reassign(shard, ConnectionId::Main, now, now, effects_out);
         }
-        self.try_finish_move(shard, now, out);
+        self.try_finish_move(shard, now, effects_out);
     }
 
     fn on_message(
@@ -268,22 +268,22 @@ impl Connections {
         id: ConnectionId,
         input: LinkInput,
         now: Timestamp,
-        out: &mut Vec<ConnectionsEffect>,
+        effects_out: &mut Vec<ConnectionsEffect>,
     ) {
         let Some(connection) =
-            self.connections.get_mut(&id).filter(|connection| connection.state == State::Open)
+            self.connections.get_mut(&id).filter(|connection| connection.state == ConnectionState::Open)
         else {
             return;
         };
         if let LinkInput::Mark(shard, _) | LinkInput::Frames { shard, .. } = &input {
-            connection.failures = 0;
+            connection.consecutive_failures = 0;
             if let Some(assignment) =
                 self.assignments.get_mut(shard).filter(|assignment| assignment.connection == id)
             {
                 assignment.rejected_by = None;
             }
         }
-        self.step_connection(id, input, now, out);
+        self.step_connection(id, input, now, effects_out);
     }
 
     /// Handles a node's reply that it does not hold the requested shard.
@@ -294,19 +294,19 @@ impl Connections {
         holders: &[NodeId],
         rejection: LinkInput,
         now: Timestamp,
-        out: &mut Vec<ConnectionsEffect>,
+        effects_out: &mut Vec<ConnectionsEffect>,
     ) {
-        let retry_at = Timestamp(now.0 + self.config.retry_ms);
+        let retry_at = Timestamp(now.0 + self.config.retry_delay_ms);
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
-        if let ConnectionId::To(node) = id {
+        if let ConnectionId::Extra(node) = id {
             let since = assignment.rejected_by.map_or(now, |(_, since)| since);
             assignment.rejected_by = Some((node, since));
-            return self.reassign(shard, ConnectionId::Main, retry_at, now, out);
+            return self.reassign(shard, ConnectionId::Main, retry_at, now, effects_out);
         }
         // The source's shard locations are stale if the nodes that it names keep rejecting the shard too.
         let is_stale =
-            assignment.rejected_by.is_some_and(|(_, since)| now.0 >= since.0 + self.config.stall_ms);
-        self.step_connection(id, rejection, now, out);
+            assignment.rejected_by.is_some_and(|(_, since)| now.0 >= since.0 + self.config.stall_timeout_ms);
+        self.step_connection(id, rejection, now, effects_out);
         if holders.is_empty() || is_stale {
             // The main connection eventually fails over to a node that may have fresher information.
             return;
@@ -315,8 +315,8 @@ impl Connections {
             connection.core.defer_fetch(shard, retry_at);
         }
         if let Some(node) = self.choose_holder(shard, holders, now) {
-            self.open(node, now, out);
-            self.reassign(shard, ConnectionId::To(node), now, now, out);
+            self.open(node, now, effects_out);
+            self.reassign(shard, ConnectionId::Extra(node), now, now, effects_out);
         }
     }
 
@@ -326,31 +326,31 @@ impl Connections {
         let rejected_by =
             self.assignments.get(&shard).and_then(|assignment| assignment.rejected_by).map(|(node, _)| node);
         let rank = |node: NodeId| {
-            let id = ConnectionId::To(node);
+            let id = ConnectionId::Extra(node);
             let shard_count =
                 self.assignments.values().filter(|assignment| assignment.connection == id).count();
             let is_closed = match self.connections.get(&id).map(|connection| connection.state) {
-                Some(State::Closed(until)) if until > now => return None,
-                Some(State::Closed(_)) | None => true,
-                Some(State::Opening | State::Open) => false,
+                Some(ConnectionState::Closed(closed_until)) if closed_until > now => return None,
+                Some(ConnectionState::Closed(_)) | None => true,
+                Some(ConnectionState::Opening | ConnectionState::Open) => false,
             };
-            let from_seed = node.0.wrapping_sub(self.seed);
-            Some((Some(node) == rejected_by, is_closed, shard_count, from_seed, node))
+            let distance_from_seed = node.0.wrapping_sub(self.holder_choice_seed);
+            Some((Some(node) == rejected_by, is_closed, shard_count, distance_from_seed, node))
         };
         holders.iter().filter_map(|node| rank(*node)).min().map(|(.., node)| node)
     }
 
-    fn open(&mut self, node: NodeId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn open(&mut self, node: NodeId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let config = LinkConfig { credit_bytes: 0, ..self.config };
         let connection = self
             .connections
-            .entry(ConnectionId::To(node))
+            .entry(ConnectionId::Extra(node))
             .or_insert_with(|| Connection::new(LinkCore::new(config)));
-        connection.last_used = now;
-        if matches!(connection.state, State::Closed(_)) {
-            connection.state = State::Opening;
-            let max_jitter_ms = if connection.failures == 0 { 0 } else { self.config.retry_ms };
-            out.push(ConnectionsEffect::Open(node, Duration::from_millis(max_jitter_ms)));
+        connection.last_used_at = now;
+        if matches!(connection.state, ConnectionState::Closed(_)) {
+            connection.state = ConnectionState::Opening;
+            let max_jitter_ms = if connection.consecutive_failures == 0 { 0 } else { self.config.retry_delay_ms };
+            effects_out.push(ConnectionsEffect::Open(node, Duration::from_millis(max_jitter_ms)));
         }
     }
 
@@ -361,24 +361,24 @@ impl Connections {
         to: ConnectionId,
         fetch_at: Timestamp,
         now: Timestamp,
-        out: &mut Vec<ConnectionsEffect>,
+        effects_out: &mut Vec<ConnectionsEffect>,
     ) {
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
         assignment.pending_move = Some((to, fetch_at));
-        let current = assignment.connection;
-        if let Some(connection) = self.connections.get_mut(&current) {
+        let current_connection = assignment.connection;
+        if let Some(connection) = self.connections.get_mut(&current_connection) {
             let mut effects = Vec::new();
             connection.core.begin_move(shard, &mut effects);
-            out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(current, effect)));
+            effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(current_connection, effect)));
         }
-        self.try_finish_move(shard, now, out);
+        self.try_finish_move(shard, now, effects_out);
     }
 
     /// Completes a shard's pending move once all its received frames are durable.
-    fn try_finish_move(&mut self, shard: ShardId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn try_finish_move(&mut self, shard: ShardId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
         let Some((to, fetch_at)) = assignment.pending_move else { return };
-        let Some(detached) = self
+        let Some(detached_shard) = self
             .connections
             .get_mut(&assignment.connection)
             .and_then(|connection| connection.core.detach(shard))
@@ -388,61 +388,61 @@ impl Connections {
         assignment.pending_move = None;
         assignment.connection = to;
         if let Some(connection) = self.connections.get_mut(&to) {
-            connection.last_used = now;
+            connection.last_used_at = now;
             let mut effects = Vec::new();
-            connection.core.attach(shard, detached, fetch_at, now, &mut effects);
-            out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(to, effect)));
+            connection.core.attach(shard, detached_shard, fetch_at, now, &mut effects);
+            effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(to, effect)));
         }
     }
 
-    fn tick(&mut self, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn tick(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let ids: Vec<ConnectionId> = self.connections.keys().copied().collect();
         for id in ids {
-            self.step_connection(id, LinkInput::Tick, now, out);
-            self.close_if_idle(id, now, out);
+            self.step_connection(id, LinkInput::Tick, now, effects_out);
+            self.close_if_idle(id, now, effects_out);
         }
         let is_reachable = self.is_open(ConnectionId::Main);
         for connection in self.connections.values() {
             for (shard, wait_state) in connection.core.wait_states(is_reachable) {
-                self.stall.observe(shard, wait_state, connection.last_progress, now);
+                self.stall_clock.observe(shard, wait_state, connection.last_progress_at, now);
             }
         }
         // Count waits above a fifth of `stall_ms` as stalled time. That exceeds a busy link's scheduling delays, but
         // is far below the reconnect timeout.
-        self.stall.accumulate(Duration::from_millis(self.config.stall_ms / 5), now);
+        self.stall_clock.accumulate(Duration::from_millis(self.config.stall_timeout_ms / 5), now);
     }
 
-    fn close_if_idle(&mut self, id: ConnectionId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
-        let (ConnectionId::To(node), Some(connection)) = (id, self.connections.get_mut(&id)) else { return };
-        let is_used = |assignment: &Assignment| {
+    fn close_if_idle(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+        let (ConnectionId::Extra(node), Some(connection)) = (id, self.connections.get_mut(&id)) else { return };
+        let is_used = |assignment: &ShardAssignment| {
             assignment.connection == id || assignment.pending_move.is_some_and(|(to, _)| to == id)
         };
         if self.assignments.values().any(is_used) {
-            connection.last_used = now;
-        } else if !matches!(connection.state, State::Closed(_))
-            && now.0 >= connection.last_used.0 + IDLE_TIMEOUT_MS
+            connection.last_used_at = now;
+        } else if !matches!(connection.state, ConnectionState::Closed(_))
+            && now.0 >= connection.last_used_at.0 + IDLE_TIMEOUT_MS
         {
-            connection.state = State::Closed(now);
+            connection.state = ConnectionState::Closed(now);
             connection.core.close(now);
-            out.push(ConnectionsEffect::Close(node));
-        } else if matches!(connection.state, State::Closed(_))
-            && now.0 >= connection.last_used.0 + EVICT_AFTER_MS
+            effects_out.push(ConnectionsEffect::Close(node));
+        } else if matches!(connection.state, ConnectionState::Closed(_))
+            && now.0 >= connection.last_used_at.0 + EVICT_CLOSED_AFTER_MS
         {
             let status = connection.core.status(now);
-            self.evicted_counts.0 += status.reconnects;
-            self.evicted_counts.1 += status.stalls;
+            self.evicted_reconnects_and_stalls.0 += status.reconnect_count;
+            self.evicted_reconnects_and_stalls.1 += status.stall_count;
             self.connections.remove(&id);
         }
     }
 
     fn is_open(&self, id: ConnectionId) -> bool {
-        self.connections.get(&id).is_some_and(|connection| connection.state == State::Open)
+        self.connections.get(&id).is_some_and(|connection| connection.state == ConnectionState::Open)
     }
 
     fn record_progress(&mut self, id: ConnectionId, shard: ShardId, now: Timestamp) {
-        self.stall.record_progress(shard);
+        self.stall_clock.record_progress(shard);
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.last_progress = now;
+            connection.last_progress_at = now;
         }
     }
 
@@ -452,22 +452,22 @@ impl Connections {
         id: ConnectionId,
         input: LinkInput,
         now: Timestamp,
-        out: &mut Vec<ConnectionsEffect>,
+        effects_out: &mut Vec<ConnectionsEffect>,
     ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let mut effects = Vec::new();
         connection.core.step(input, now, &mut effects);
         for effect in effects {
             match (id, effect) {
-                (ConnectionId::To(node), LinkEffect::Reconnect) => {
-                    out.push(ConnectionsEffect::Close(node));
-                    self.on_lost(id, now, out);
+                (ConnectionId::Extra(node), LinkEffect::Reconnect) => {
+                    effects_out.push(ConnectionsEffect::Close(node));
+                    self.on_lost(id, now, effects_out);
                 }
                 (_, effect) => {
                     if let LinkEffect::Append(shard, ..) = &effect {
                         self.record_progress(id, *shard, now);
                     }
-                    out.push(ConnectionsEffect::On(id, effect));
+                    effects_out.push(ConnectionsEffect::On(id, effect));
                 }
             }
         }
@@ -475,18 +475,18 @@ impl Connections {
 
     /// Gives each open or opening connection an equal share of the flow-control credit. One connection's surplus moves
     /// to the others only once it is unused, so the sum never exceeds the link's budget.
-    fn split_credit(&mut self, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn split_credit(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let is_active = |id: ConnectionId, connection: &Connection| {
-            id == ConnectionId::Main || !matches!(connection.state, State::Closed(_))
+            id == ConnectionId::Main || !matches!(connection.state, ConnectionState::Closed(_))
         };
         let extra_connections =
             self.connections.iter().filter(|(id, connection)| is_active(**id, connection)).count() as u64 - 1;
         let budget = self.config.credit_bytes;
-        let share = budget / (extra_connections + 1);
+        let credit_share = budget / (extra_connections + 1);
         let target = |id: ConnectionId, connection: &Connection| match id {
             _ if !is_active(id, connection) => 0,
-            ConnectionId::Main => budget - share * extra_connections,
-            ConnectionId::To(_) => share,
+            ConnectionId::Main => budget - credit_share * extra_connections,
+            ConnectionId::Extra(_) => credit_share,
         };
         let mut allotments = Vec::new();
         for (&id, connection) in &self.connections {
@@ -496,23 +496,23 @@ impl Connections {
             }
         }
         for (id, bytes) in allotments.drain(..) {
-            self.step_connection(id, LinkInput::Allot(bytes), now, out);
+            self.step_connection(id, LinkInput::SetCreditShare(bytes), now, effects_out);
         }
         let total_allotted: u64 =
-            self.connections.values().map(|connection| connection.core.allotted()).sum();
-        let mut free = budget.saturating_sub(total_allotted);
+            self.connections.values().map(|connection| connection.core.allotted_credit_bytes()).sum();
+        let mut free_credit = budget.saturating_sub(total_allotted);
         for (&id, connection) in &self.connections {
-            let (allotted, target) = (connection.core.allotted(), target(id, connection));
-            let extra = target.saturating_sub(allotted).min(free);
-            if extra > 0
+            let (allotted, target) = (connection.core.allotted_credit_bytes(), target(id, connection));
+            let extra_credit = target.saturating_sub(allotted).min(free_credit);
+            if extra_credit > 0
                 || (connection.core.credit_target() < target && allotted > connection.core.credit_target())
             {
-                free -= extra;
-                allotments.push((id, (allotted + extra).min(target)));
+                free_credit -= extra_credit;
+                allotments.push((id, (allotted + extra_credit).min(target)));
             }
         }
         for (id, bytes) in allotments {
-            self.step_connection(id, LinkInput::Allot(bytes), now, out);
+            self.step_connection(id, LinkInput::SetCreditShare(bytes), now, effects_out);
         }
     }
 
@@ -523,40 +523,40 @@ impl Connections {
 
     /// Returns the link's status, aggregated over all connections.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
-        let mut total = LinkStatus { stalled_time: self.stall.total(), ..LinkStatus::default() };
-        (total.reconnects, total.stalls) = self.evicted_counts;
-        (total.is_lag_known, total.oldest_age) = (!self.assignments.is_empty(), Some(Duration::ZERO));
+        let mut link_status = LinkStatus { stalled_time: self.stall_clock.stalled_time(), ..LinkStatus::default() };
+        (link_status.reconnect_count, link_status.stall_count) = self.evicted_reconnects_and_stalls;
+        (link_status.is_lag_known, link_status.oldest_missing_age) = (!self.assignments.is_empty(), Some(Duration::ZERO));
         let mut states = Vec::new();
         for (&id, connection) in &self.connections {
             let status = connection.core.status(now);
-            total.lag_events += status.lag_events;
-            total.lag_bytes += status.lag_bytes;
-            total.oldest_age = total.oldest_age.zip(status.oldest_age).map(|(one, other)| one.max(other));
-            total.faults.extend(status.faults);
-            total.reconnects += status.reconnects;
-            total.stalls += status.stalls;
+            link_status.lag_events += status.lag_events;
+            link_status.lag_bytes += status.lag_bytes;
+            link_status.oldest_missing_age = link_status.oldest_missing_age.zip(status.oldest_missing_age).map(|(one, other)| one.max(other));
+            link_status.faults.extend(status.faults);
+            link_status.reconnect_count += status.reconnect_count;
+            link_status.stall_count += status.stall_count;
             if id == ConnectionId::Main {
-                total.round_trip = status.round_trip;
-            } else if connection.state == State::Open {
-                total.extra_connections += 1;
+                link_status.round_trip = status.round_trip;
+            } else if connection.state == ConnectionState::Open {
+                link_status.extra_connections += 1;
             }
             if id == ConnectionId::Main
                 || self.assignments.values().any(|assignment| assignment.connection == id)
             {
                 states.push(status.state);
-                total.is_lag_known &= status.is_lag_known;
+                link_status.is_lag_known &= status.is_lag_known;
             }
         }
-        let worst = [LinkState::Faulted, LinkState::Stalled, LinkState::Connecting];
-        total.state = worst.into_iter().find(|state| states.contains(state)).unwrap_or(LinkState::Live);
-        total
+        let states_by_severity = [LinkState::Faulted, LinkState::Stalled, LinkState::Connecting];
+        link_status.state = states_by_severity.into_iter().find(|state| states.contains(state)).unwrap_or(LinkState::Live);
+        link_status
     }
 }
 
 impl Connection {
     fn new(core: LinkCore) -> Self {
         let zero = Timestamp(0);
-        Self { core, state: State::Closed(zero), last_progress: zero, last_used: zero, failures: 0 }
+        Self { core, state: ConnectionState::Closed(zero), last_progress_at: zero, last_used_at: zero, consecutive_failures: 0 }
     }
 }
 

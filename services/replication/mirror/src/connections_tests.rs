@@ -8,37 +8,37 @@ use meridian_types::LeaderEpoch;
 use proptest::prelude::*;
 
 use super::*;
-use crate::tests_support::{chain_at, log, mark, shard};
+use crate::tests_support::{chain_hash_at, build_log, source_mark, shard};
 
-const BUDGET: u64 = 4_000;
+const CREDIT_BUDGET_BYTES: u64 = 4_000;
 const CONFIG: LinkConfig =
-    LinkConfig { credit_bytes: BUDGET, stall_ms: 10_000, retry_ms: 200, hosting_incarnation: 1 };
+    LinkConfig { credit_bytes: CREDIT_BUDGET_BYTES, stall_timeout_ms: 10_000, retry_delay_ms: 200, hosting_incarnation: 1 };
 const FRAME_COUNT: u64 = 40;
 
 /// A node at the other end of a connection.
 #[derive(Default)]
 struct FakeSource {
     node: u32,
-    credit: i64,
-    fetched: BTreeMap<ShardId, u64>,
+    credit_bytes: i64,
+    next_seq_by_shard: BTreeMap<ShardId, u64>,
 }
 
 /// A link, the nodes of its source region, and the mirrored shards.
 struct Fixture {
     link: Connections,
-    now: u64,
+    now_ms: u64,
     logs: Vec<Vec<Frame>>,
     /// The nodes that hold each shard.
     holders: Vec<BTreeSet<u32>>,
     /// If set, the node ids that sources report as storing a shard, in place of the true ids.
     holder_hints: Option<Vec<u32>>,
     sources: BTreeMap<ConnectionId, FakeSource>,
-    opening: BTreeSet<NodeId>,
+    dialling_nodes: BTreeSet<NodeId>,
     /// The appended and durable seq of each mirrored shard.
-    mirrors: Vec<(u64, u64)>,
+    mirror_seqs: Vec<(u64, u64)>,
     /// Messages that the nodes have sent and the link has not received yet.
     inbox: VecDeque<ConnectionsInput>,
-    opened: Vec<(u64, NodeId)>,
+    dial_history: Vec<(u64, NodeId)>,
     reconnects: u32,
     /// Whether to drop the main connection after the current effects are applied.
     should_drop_main: bool,
@@ -49,15 +49,15 @@ impl Fixture {
     fn new(holders: &[&[u32]]) -> Self {
         let mut fixture = Self {
             link: Connections::new(CONFIG, NodeId(0)),
-            now: 1_000_000_000,
-            logs: (0..holders.len()).map(|index| log(shard(index as u16), 1, FRAME_COUNT, 60)).collect(),
+            now_ms: 1_000_000_000,
+            logs: (0..holders.len()).map(|index| build_log(shard(index as u16), 1, FRAME_COUNT, 60)).collect(),
             holders: holders.iter().map(|nodes| nodes.iter().copied().collect()).collect(),
             holder_hints: None,
             sources: BTreeMap::new(),
-            opening: BTreeSet::new(),
-            mirrors: vec![(0, 0); holders.len()],
+            dialling_nodes: BTreeSet::new(),
+            mirror_seqs: vec![(0, 0); holders.len()],
             inbox: VecDeque::new(),
-            opened: Vec::new(),
+            dial_history: Vec::new(),
             reconnects: 0,
             should_drop_main: false,
         };
@@ -76,21 +76,21 @@ impl Fixture {
     }
 
     fn step(&mut self, input: ConnectionsInput) {
-        let mut out = Vec::new();
-        self.link.step(input, Timestamp(self.now), &mut out);
-        for effect in out {
+        let mut effects = Vec::new();
+        self.link.step(input, Timestamp(self.now_ms), &mut effects);
+        for effect in effects {
             match effect {
                 ConnectionsEffect::On(id, effect) => self.apply_effect(id, effect),
                 ConnectionsEffect::Open(node, _) => {
-                    assert!(self.opening.insert(node), "{node} is being opened");
-                    assert!(!self.sources.contains_key(&ConnectionId::To(node)), "{node} is open");
-                    self.opened.push((self.now, node));
+                    assert!(self.dialling_nodes.insert(node), "{node} is being opened");
+                    assert!(!self.sources.contains_key(&ConnectionId::Extra(node)), "{node} is open");
+                    self.dial_history.push((self.now_ms, node));
                 }
                 ConnectionsEffect::Close(node) => {
                     let was_open =
-                        self.opening.remove(&node) | self.sources.remove(&ConnectionId::To(node)).is_some();
+                        self.dialling_nodes.remove(&node) | self.sources.remove(&ConnectionId::Extra(node)).is_some();
                     assert!(was_open, "{node} is closed already");
-                    self.discard_messages(ConnectionId::To(node));
+                    self.discard_messages(ConnectionId::Extra(node));
                 }
             }
         }
@@ -104,7 +104,7 @@ impl Fixture {
 
     fn apply_effect(&mut self, id: ConnectionId, effect: LinkEffect) {
         if let LinkEffect::Append(shard, _, frames) = &effect {
-            let mirror = &mut self.mirrors[usize::from(shard.no.0)];
+            let mirror = &mut self.mirror_seqs[usize::from(shard.no.0)];
             assert_eq!(frames[0].header.seq.0, mirror.0 + 1, "n+1 after n");
             mirror.0 += frames.len() as u64;
             return;
@@ -116,18 +116,18 @@ impl Fixture {
             return;
         }
         if let LinkEffect::Fetch { shard, .. } = &effect {
-            let is_fetched_elsewhere = |(other, source): (&ConnectionId, &FakeSource)| {
-                *other != id && source.fetched.contains_key(shard)
+            let is_fetched_elsewhere = |(other_id, source): (&ConnectionId, &FakeSource)| {
+                *other_id != id && source.next_seq_by_shard.contains_key(shard)
             };
             assert!(!self.sources.iter().any(is_fetched_elsewhere), "{shard} is fetched on two connections");
         }
         let source = self.sources.get_mut(&id).unwrap_or_else(|| panic!("{effect:?} on {id:?}, not open"));
         match effect {
-            LinkEffect::Fetch { shard, from, .. } => {
+            LinkEffect::Fetch { shard, from_seq, .. } => {
                 let index = usize::from(shard.no.0);
                 let input = if self.holders[index].contains(&source.node) {
-                    source.fetched.insert(shard, from.0);
-                    ConnectionsInput::Received(id, LinkInput::Mark(shard, mark(FRAME_COUNT)))
+                    source.next_seq_by_shard.insert(shard, from_seq.0);
+                    ConnectionsInput::Received(id, LinkInput::Mark(shard, source_mark(FRAME_COUNT)))
                 } else {
                     let holders =
                         self.holder_hints.clone().unwrap_or(self.holders[index].iter().copied().collect());
@@ -137,12 +137,12 @@ impl Fixture {
                 self.inbox.push_back(input);
             }
             LinkEffect::Stop(shard) => {
-                source.fetched.remove(&shard);
+                source.next_seq_by_shard.remove(&shard);
             }
-            LinkEffect::Credit(bytes) => source.credit += bytes as i64,
+            LinkEffect::Credit(bytes) => source.credit_bytes += bytes as i64,
             LinkEffect::Withdraw(bytes) => {
-                let returned = source.credit.clamp(0, bytes as i64);
-                source.credit -= returned;
+                let returned = source.credit_bytes.clamp(0, bytes as i64);
+                source.credit_bytes -= returned;
                 self.inbox.push_back(ConnectionsInput::Received(id, LinkInput::Withdrawn(returned as u64)));
             }
             LinkEffect::Ping => {
@@ -155,15 +155,15 @@ impl Fixture {
 
     /// Reports a mirrored shard's current state to the link.
     fn report_mirror(&mut self, index: usize, leads: bool) {
-        let (appended, durable) = self.mirrors[index];
+        let (appended, durable) = self.mirror_seqs[index];
         let log = &self.logs[index];
         let state = MirrorState {
-            appended: Seq(appended),
-            chain: chain_at(log, appended),
-            durable: Seq(durable),
-            applied: Seq(durable),
-            totals: mark(durable).totals,
-            hlc: mark(durable).hlc,
+            appended_seq: Seq(appended),
+            chain_hash: chain_hash_at(log, appended),
+            durable_seq: Seq(durable),
+            applied_seq: Seq(durable),
+            totals: source_mark(durable).totals,
+            hlc: source_mark(durable).hlc,
             leader_epoch: leads.then_some(LeaderEpoch(1)),
             is_follower: !leads,
             is_past_incarnation: false,
@@ -187,17 +187,17 @@ impl Fixture {
 
     /// Completes all pending connection attempts.
     fn open_all(&mut self) {
-        while let Some(node) = self.opening.pop_first() {
-            self.sources.insert(ConnectionId::To(node), FakeSource { node: node.0, ..FakeSource::default() });
-            self.step(ConnectionsInput::Connected(ConnectionId::To(node)));
+        while let Some(node) = self.dialling_nodes.pop_first() {
+            self.sources.insert(ConnectionId::Extra(node), FakeSource { node: node.0, ..FakeSource::default() });
+            self.step(ConnectionsInput::Connected(ConnectionId::Extra(node)));
         }
     }
 
     /// Discards a connection's undelivered messages.
     fn discard_messages(&mut self, id: ConnectionId) {
         self.inbox.retain(|input| match input {
-            ConnectionsInput::Received(other, _) | ConnectionsInput::Rejected { connection: other, .. } => {
-                *other != id
+            ConnectionsInput::Received(other_id, _) | ConnectionsInput::Rejected { connection: other_id, .. } => {
+                *other_id != id
             }
             _ => true,
         });
@@ -211,31 +211,31 @@ impl Fixture {
     }
 
     /// Makes each node push one frame of each fetched shard, within its credit.
-    fn push(&mut self) {
+    fn push_frames(&mut self) {
         let ids: Vec<ConnectionId> = self.sources.keys().copied().collect();
         for id in ids {
             let fetched: Vec<ShardId> = self
                 .sources
                 .get(&id)
-                .map(|source| source.fetched.keys().copied().collect())
+                .map(|source| source.next_seq_by_shard.keys().copied().collect())
                 .unwrap_or_default();
             for shard in fetched {
-                let Some(source) = self.sources.get_mut(&id).filter(|source| source.credit > 0) else {
+                let Some(source) = self.sources.get_mut(&id).filter(|source| source.credit_bytes > 0) else {
                     break;
                 };
-                let Some(next) = source.fetched.get_mut(&shard).filter(|next| **next <= FRAME_COUNT) else {
+                let Some(next_seq) = source.next_seq_by_shard.get_mut(&shard).filter(|next_seq| **next_seq <= FRAME_COUNT) else {
                     continue;
                 };
-                let frame = self.logs[usize::from(shard.no.0)][*next as usize - 1].clone();
-                *next += 1;
-                source.credit -= frame.encoded_len() as i64;
+                let frame = self.logs[usize::from(shard.no.0)][*next_seq as usize - 1].clone();
+                *next_seq += 1;
+                source.credit_bytes -= frame.encoded_len() as i64;
                 self.step(ConnectionsInput::Received(id, LinkInput::Frames { shard, frames: vec![frame] }));
             }
         }
     }
 
-    fn store(&mut self, index: usize) {
-        self.mirrors[index].1 = self.mirrors[index].0;
+    fn mark_durable(&mut self, index: usize) {
+        self.mirror_seqs[index].1 = self.mirror_seqs[index].0;
         self.report_mirror(index, true);
     }
 
@@ -245,7 +245,7 @@ impl Fixture {
 
     fn advance(&mut self, millis: u64) {
         for _ in 0..millis / 100 {
-            self.now += 100;
+            self.now_ms += 100;
             self.step(ConnectionsInput::Tick);
             self.deliver_messages();
         }
@@ -253,12 +253,12 @@ impl Fixture {
 
     /// Runs without faults until all frames are mirrored. Returns the elapsed milliseconds.
     fn run_until_caught_up(&mut self) -> u64 {
-        let start = self.now;
-        while self.mirrors.iter().any(|(_, durable)| *durable < FRAME_COUNT) {
+        let start = self.now_ms;
+        while self.mirror_seqs.iter().any(|(_, durable)| *durable < FRAME_COUNT) {
             assert!(
-                self.now < start + 60_000,
+                self.now_ms < start + 60_000,
                 "{:?} after a minute: {:?}",
-                self.mirrors,
+                self.mirror_seqs,
                 self.link.assignments
             );
             if !self.sources.contains_key(&ConnectionId::Main) {
@@ -267,17 +267,17 @@ impl Fixture {
             self.advance(100);
             self.open_all();
             self.deliver_messages();
-            self.push();
-            for index in 0..self.mirrors.len() {
-                self.store(index);
+            self.push_frames();
+            for index in 0..self.mirror_seqs.len() {
+                self.mark_durable(index);
             }
             self.deliver_messages();
         }
-        self.now - start
+        self.now_ms - start
     }
 
     fn check_invariants(&self) {
-        for index in 0..self.mirrors.len() {
+        for index in 0..self.mirror_seqs.len() {
             let shard = shard(index as u16);
             let has_shard = |connection: &Connection| connection.core.durable_seq(shard).is_some();
             let Some(assignment) = self.link.assignments.get(&shard) else { continue };
@@ -294,13 +294,13 @@ impl Fixture {
                 "{shard} is on one connection, and on that where it should be"
             );
         }
-        let allotted: u64 = self.link.connections.values().map(|connection| connection.core.allotted()).sum();
-        assert!(allotted <= BUDGET, "{allotted} bytes are allotted");
+        let allotted: u64 = self.link.connections.values().map(|connection| connection.core.allotted_credit_bytes()).sum();
+        assert!(allotted <= CREDIT_BUDGET_BYTES, "{allotted} bytes are allotted");
         // Unused credit plus unstored bytes may exceed the budget by one frame per connection.
-        let unused_credit: i64 = self.sources.values().map(|source| source.credit.max(0)).sum();
+        let unused_credit: i64 = self.sources.values().map(|source| source.credit_bytes.max(0)).sum();
         let pending_bytes: u64 =
-            self.mirrors.iter().map(|(appended, durable)| (appended - durable) * self.frame_bytes()).sum();
-        let limit = BUDGET + self.frame_bytes() * self.link.connections.len() as u64;
+            self.mirror_seqs.iter().map(|(appended, durable)| (appended - durable) * self.frame_bytes()).sum();
+        let limit = CREDIT_BUDGET_BYTES + self.frame_bytes() * self.link.connections.len() as u64;
         assert!(
             unused_credit as u64 + pending_bytes <= limit,
             "{unused_credit} may come, {pending_bytes} wait, at most {limit}"
@@ -308,7 +308,7 @@ impl Fixture {
     }
 
     fn status(&self) -> LinkStatus {
-        self.link.status(Timestamp(self.now))
+        self.link.status(Timestamp(self.now_ms))
     }
 
     fn connection_of(&self, index: u16) -> ConnectionId {
@@ -332,10 +332,10 @@ fn rejection(id: ConnectionId, shard: ShardId, holders: Vec<NodeId>) -> Connecti
 fn opens_no_extra_connection_if_main_holds_all_shards() {
     let mut fixture = Fixture::new(&[&[1], &[1], &[1]]);
     fixture.run_until_caught_up();
-    assert!(fixture.opened.is_empty());
+    assert!(fixture.dial_history.is_empty());
     assert_eq!(
-        fixture.link.connections[&ConnectionId::Main].core.allotted(),
-        BUDGET,
+        fixture.link.connections[&ConnectionId::Main].core.allotted_credit_bytes(),
+        CREDIT_BUDGET_BYTES,
         "it has all the credit"
     );
 }
@@ -344,13 +344,13 @@ fn opens_no_extra_connection_if_main_holds_all_shards() {
 fn fetches_each_shard_from_holder_without_reconnecting() {
     let mut fixture = Fixture::new(&[&[1], &[2], &[3], &[4], &[2]]);
     let elapsed_ms = fixture.run_until_caught_up();
-    assert_eq!(fixture.opened.len(), 3, "a connection to each other node");
-    assert_eq!((fixture.reconnects, fixture.status().reconnects, fixture.status().stalls), (0, 0, 0));
+    assert_eq!(fixture.dial_history.len(), 3, "a connection to each other node");
+    assert_eq!((fixture.reconnects, fixture.status().reconnect_count, fixture.status().stall_count), (0, 0, 0));
     assert_eq!((fixture.status().extra_connections, fixture.status().state), (3, LinkState::Live));
     assert_eq!(fixture.status().stalled_time, Duration::ZERO, "in {elapsed_ms} ms");
     assert_eq!(
         (fixture.connection_of(0), fixture.connection_of(1), fixture.connection_of(4)),
-        (ConnectionId::Main, ConnectionId::To(NodeId(2)), fixture.connection_of(1))
+        (ConnectionId::Main, ConnectionId::Extra(NodeId(2)), fixture.connection_of(1))
     );
 }
 
@@ -358,7 +358,7 @@ fn fetches_each_shard_from_holder_without_reconnecting() {
 fn opens_as_few_connections_as_possible() {
     let mut fixture = Fixture::new(&[&[2, 3], &[2, 3], &[3, 4], &[2, 4]]);
     fixture.run_until_caught_up();
-    assert_eq!(fixture.opened.len(), 2, "{:?}", fixture.opened);
+    assert_eq!(fixture.dial_history.len(), 2, "{:?}", fixture.dial_history);
 }
 
 #[test]
@@ -367,17 +367,17 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
     fixture.deliver_messages();
     fixture.open_all();
     fixture.deliver_messages();
-    let allotted = |fixture: &Fixture, id| fixture.link.connections[&id].core.allotted();
-    let ids = [ConnectionId::Main, ConnectionId::To(NodeId(2)), ConnectionId::To(NodeId(3))];
-    assert_eq!(ids.map(|id| allotted(&fixture, id)), [BUDGET - 2 * (BUDGET / 3), BUDGET / 3, BUDGET / 3]);
-    assert!(ids.iter().all(|id| fixture.sources[id].credit > 0), "a frame passes on any");
+    let allotted = |fixture: &Fixture, id| fixture.link.connections[&id].core.allotted_credit_bytes();
+    let ids = [ConnectionId::Main, ConnectionId::Extra(NodeId(2)), ConnectionId::Extra(NodeId(3))];
+    assert_eq!(ids.map(|id| allotted(&fixture, id)), [CREDIT_BUDGET_BYTES - 2 * (CREDIT_BUDGET_BYTES / 3), CREDIT_BUDGET_BYTES / 3, CREDIT_BUDGET_BYTES / 3]);
+    assert!(ids.iter().all(|id| fixture.sources[id].credit_bytes > 0), "a frame passes on any");
     // All shards move to the main connection's node.
     fixture.run_until_caught_up();
     fixture.holders = vec![[1].into(); 3];
     for index in [2, 3] {
-        fixture.sources.get_mut(&ConnectionId::To(NodeId(index))).unwrap().fetched.clear();
+        fixture.sources.get_mut(&ConnectionId::Extra(NodeId(index))).unwrap().next_seq_by_shard.clear();
         fixture.inbox.push_back(rejection(
-            ConnectionId::To(NodeId(index)),
+            ConnectionId::Extra(NodeId(index)),
             shard(index as u16 - 1),
             Vec::new(),
         ));
@@ -388,12 +388,12 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
     fixture.advance(2_000);
     assert_eq!(
         (fixture.status().extra_connections, allotted(&fixture, ConnectionId::Main)),
-        (0, BUDGET),
+        (0, CREDIT_BUDGET_BYTES),
         "connections without shards end"
     );
-    assert_eq!(fixture.sources[&ConnectionId::Main].credit, BUDGET as i64);
-    assert_eq!(fixture.status().reconnects, 0);
-    fixture.advance(EVICT_AFTER_MS);
+    assert_eq!(fixture.sources[&ConnectionId::Main].credit_bytes, CREDIT_BUDGET_BYTES as i64);
+    assert_eq!(fixture.status().reconnect_count, 0);
+    fixture.advance(EVICT_CLOSED_AFTER_MS);
     assert_eq!(fixture.link.connections.len(), 1, "and are forgotten");
 }
 
@@ -401,23 +401,23 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
 fn lost_connection_fails_over_to_another_holder() {
     let mut fixture = Fixture::new(&[&[1], &[2, 3]]);
     fixture.deliver_messages();
-    let first = fixture.opened[0].1;
+    let first_holder = fixture.dial_history[0].1;
     fixture.open_all();
     fixture.deliver_messages();
-    fixture.push();
-    fixture.disconnect(ConnectionId::To(first));
+    fixture.push_frames();
+    fixture.disconnect(ConnectionId::Extra(first_holder));
     assert_eq!(
         fixture.connection_of(1),
-        ConnectionId::To(first),
+        ConnectionId::Extra(first_holder),
         "what is in hand counts where it came from"
     );
-    fixture.store(1);
+    fixture.mark_durable(1);
     assert_eq!(fixture.connection_of(1), ConnectionId::Main);
     fixture.advance(300);
-    let second = fixture.opened[1].1;
-    assert_ne!(first, second);
+    let second_holder = fixture.dial_history[1].1;
+    assert_ne!(first_holder, second_holder);
     fixture.run_until_caught_up();
-    assert_eq!(fixture.status().reconnects, 1, "of the connection");
+    assert_eq!(fixture.status().reconnect_count, 1, "of the connection");
     assert_eq!(fixture.reconnects, 0, "the main connection stands");
 }
 
@@ -431,11 +431,11 @@ fn detects_stalled_connection_without_reconnecting_others() {
     for _ in 0..99 {
         fixture.advance(100);
         let main = fixture.sources.get_mut(&ConnectionId::Main).unwrap();
-        main.fetched.clear();
+        main.next_seq_by_shard.clear();
     }
-    assert_eq!((fixture.status().stalls, fixture.opened.len()), (0, 1));
-    let stalled = fixture.status().stalled_time;
-    assert!(stalled >= Duration::from_millis(9_800) && stalled <= Duration::from_secs(10), "{stalled:?}");
+    assert_eq!((fixture.status().stall_count, fixture.dial_history.len()), (0, 1));
+    let stalled_time = fixture.status().stalled_time;
+    assert!(stalled_time >= Duration::from_millis(9_800) && stalled_time <= Duration::from_secs(10), "{stalled_time:?}");
     assert!(fixture.status().state != LinkState::Faulted);
 }
 
@@ -443,33 +443,33 @@ fn detects_stalled_connection_without_reconnecting_others() {
 fn backs_off_from_unreachable_holders_without_reconnecting_main() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.deliver_messages();
-    let mut stored = false;
+    let mut is_fully_stored = false;
     for _ in 0..1_200 {
-        if !stored {
-            fixture.push();
-            fixture.store(0);
-            stored = fixture.mirrors[0].1 == FRAME_COUNT;
+        if !is_fully_stored {
+            fixture.push_frames();
+            fixture.mark_durable(0);
+            is_fully_stored = fixture.mirror_seqs[0].1 == FRAME_COUNT;
         }
-        while let Some(node) = fixture.opening.pop_first() {
-            fixture.step(ConnectionsInput::Lost(ConnectionId::To(node)));
+        while let Some(node) = fixture.dialling_nodes.pop_first() {
+            fixture.step(ConnectionsInput::Lost(ConnectionId::Extra(node)));
         }
         fixture.advance(100);
     }
-    let tries = fixture.opened.len();
-    assert!((15..40).contains(&tries), "{tries} tries in two minutes");
+    let dial_count = fixture.dial_history.len();
+    assert!((15..40).contains(&dial_count), "{dial_count} tries in two minutes");
     assert_eq!(fixture.reconnects, 0, "its shard is nowhere else");
     assert!(fixture.status().state == LinkState::Connecting, "{:?}", fixture.status());
     assert!(fixture.status().stalled_time > Duration::from_secs(110), "{:?}", fixture.status().stalled_time);
 }
 
 #[test]
-fn leaves_source_with_stale_holder_hints() {
+fn reconnects_if_source_keeps_naming_wrong_node_for_shard() {
     let mut fixture = Fixture::new(&[&[1], &[3]]);
     // The source names node 2 as the holder, but node 2 rejects the shard.
     fixture.holder_hints = Some(vec![2]);
     let mut fetches = 0;
     while fixture.reconnects == 0 {
-        assert!(fixture.now < 1_000_060_000, "it stays for ever");
+        assert!(fixture.now_ms < 1_000_060_000, "it stays for ever");
         fixture.advance(100);
         fixture.open_all();
         fetches += fixture.inbox.len();
@@ -479,21 +479,21 @@ fn leaves_source_with_stale_holder_hints() {
 }
 
 #[test]
-fn leaves_source_that_names_no_holders() {
+fn reconnects_if_source_names_no_node_for_missing_shard() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.holder_hints = Some(Vec::new());
     fixture.inbox.clear();
     fixture.inbox.push_back(rejection(ConnectionId::Main, shard(1), Vec::new()));
     fixture.inbox.push_back(ConnectionsInput::Received(
         ConnectionId::Main,
-        LinkInput::Mark(shard(0), mark(FRAME_COUNT)),
+        LinkInput::Mark(shard(0), source_mark(FRAME_COUNT)),
     ));
     fixture.deliver_messages();
-    fixture.push();
-    fixture.store(0);
+    fixture.push_frames();
+    fixture.mark_durable(0);
     fixture.advance(10_500);
     assert_eq!(fixture.reconnects, 1, "as of old");
-    assert!(fixture.opened.is_empty());
+    assert!(fixture.dial_history.is_empty());
 }
 
 #[test]
@@ -509,12 +509,12 @@ fn follower_shard_keeps_no_connection_open() {
 }
 
 #[test]
-fn fault_moves_with_its_shard() {
+fn shard_stays_faulted_after_moving_to_another_connection() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.deliver_messages();
     fixture.open_all();
     fixture.deliver_messages();
-    let (id, shard, last_seq) = (ConnectionId::To(NodeId(2)), shard(1), Seq::ZERO);
+    let (id, shard, last_seq) = (ConnectionId::Extra(NodeId(2)), shard(1), Seq::ZERO);
     let (reason, message) = (RejectReason::ChainDiffers, "it differs".to_owned());
     fixture.step(ConnectionsInput::Rejected {
         connection: id,
@@ -527,12 +527,12 @@ fn fault_moves_with_its_shard() {
     assert_eq!((fixture.status().state, fixture.status().faults.len()), (LinkState::Faulted, 1));
     fixture.disconnect(id);
     for _ in 0..60 {
-        fixture.push();
-        fixture.store(0);
+        fixture.push_frames();
+        fixture.mark_durable(0);
         fixture.advance(100);
     }
     assert_eq!((fixture.connection_of(1), fixture.status().faults.len()), (ConnectionId::Main, 1));
-    assert!(!fixture.sources[&ConnectionId::Main].fetched.contains_key(&shard), "the shard is not fetched");
+    assert!(!fixture.sources[&ConnectionId::Main].next_seq_by_shard.contains_key(&shard), "the shard is not fetched");
     assert_eq!(fixture.status().stalled_time, Duration::ZERO, "of what is faulted nothing is awaited");
 }
 
@@ -551,7 +551,7 @@ fn closes_extra_connections_when_leaving_relay() {
             && fixture.connection_of(1) == ConnectionId::Main
             && fixture.connection_of(2) == ConnectionId::Main
     );
-    assert_eq!(fixture.status().reconnects, 1, "the main connection's");
+    assert_eq!(fixture.status().reconnect_count, 1, "the main connection's");
     fixture.run_until_caught_up();
 }
 
@@ -571,7 +571,7 @@ enum Op {
     ClockJumpBack,
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn any_op() -> impl Strategy<Value = Op> {
     prop_oneof![
         4 => Just(Op::Deliver),
         3 => Just(Op::Open),
@@ -593,7 +593,7 @@ proptest! {
     #[test]
     fn shard_has_one_connection_and_credit_stays_within_budget(
         holders in proptest::collection::vec(proptest::collection::btree_set(1..5u32, 1..3), 4),
-        ops in proptest::collection::vec(op(), 0..120),
+        ops in proptest::collection::vec(any_op(), 0..120),
     ) {
         let holder_lists: Vec<Vec<u32>> = holders.iter().map(|nodes| nodes.iter().copied().collect()).collect();
         let holder_lists: Vec<&[u32]> = holder_lists.iter().map(Vec::as_slice).collect();
@@ -603,18 +603,18 @@ proptest! {
                 Op::Deliver => fixture.deliver_messages(),
                 Op::Open => fixture.open_all(),
                 Op::FailToOpen => {
-                    if let Some(node) = fixture.opening.pop_first() {
-                        fixture.step(ConnectionsInput::Lost(ConnectionId::To(node)));
+                    if let Some(node) = fixture.dialling_nodes.pop_first() {
+                        fixture.step(ConnectionsInput::Lost(ConnectionId::Extra(node)));
                     }
                 }
-                Op::Push => fixture.push(),
-                Op::Store(index) => fixture.store(index),
+                Op::Push => fixture.push_frames(),
+                Op::Store(index) => fixture.mark_durable(index),
                 Op::Follow(index) => {
-                    fixture.mirrors[index].1 = fixture.mirrors[index].0;
+                    fixture.mirror_seqs[index].1 = fixture.mirror_seqs[index].0;
                     fixture.report_mirror(index, false);
                 }
                 Op::Disconnect(0) => fixture.disconnect(ConnectionId::Main),
-                Op::Disconnect(node) => fixture.disconnect(ConnectionId::To(NodeId(node))),
+                Op::Disconnect(node) => fixture.disconnect(ConnectionId::Extra(NodeId(node))),
                 Op::ConnectMain(node) => fixture.connect_main(node),
                 Op::Move(index, node) => {
                     fixture.holders[index] = [node].into();
@@ -622,7 +622,7 @@ proptest! {
                         .sources
                         .iter_mut()
                         .filter(|(_, source)| source.node != node)
-                        .filter_map(|(id, source)| source.fetched.remove(&shard(index as u16)).map(|_| *id))
+                        .filter_map(|(id, source)| source.next_seq_by_shard.remove(&shard(index as u16)).map(|_| *id))
                         .collect();
                     for id in stale_connections {
                         fixture.inbox.push_back(rejection(id, shard(index as u16), vec![NodeId(node)]));
@@ -631,20 +631,20 @@ proptest! {
                 Op::Retire(node) => {
                     fixture.step(ConnectionsInput::Retire(NodeId(node)));
                     // Retiring is not a failure, so the node may be dialled again immediately.
-                    fixture.opened.retain(|(_, opened)| opened.0 != node);
+                    fixture.dial_history.retain(|(_, opened)| opened.0 != node);
                 }
                 Op::Advance(millis) => fixture.advance(millis),
                 Op::ClockJumpBack => {
-                    fixture.now -= 600_000;
+                    fixture.now_ms -= 600_000;
                     fixture.step(ConnectionsInput::Tick);
                 }
             }
         }
         fixture.run_until_caught_up();
         // No node is dialled twice at the same instant.
-        for pair in fixture.opened.windows(2) {
+        for pair in fixture.dial_history.windows(2) {
             let (first, second) = (pair[0], pair[1]);
-            prop_assert!(first.1 != second.1 || first.0 != second.0, "{:?}", fixture.opened);
+            prop_assert!(first.1 != second.1 || first.0 != second.0, "{:?}", fixture.dial_history);
         }
     }
 }

@@ -9,12 +9,12 @@ use meridian_types::Timestamp;
 pub(crate) struct Credit {
     /// The connection's share of the link's credit budget. While above `target_bytes`, the share shrinks as bytes are
     /// released.
-    allotted: u64,
+    allotted_bytes: u64,
     /// The share of the link's credit budget that the connection should have.
-    target: u64,
+    target_bytes: u64,
     /// Credit not yet granted, accumulated until it is worth a message. Negative if the bytes buffered from an earlier
     /// connection exceed the allotment; released bytes then pay that off first.
-    owed: i64,
+    ungranted_bytes: i64,
     /// Whether the source must be asked to return its unused credit.
     needs_withdrawal: bool,
     /// When the source was asked to return unused credit, and how many bytes. `None` once it has answered.
@@ -25,57 +25,57 @@ impl Credit {
     /// Creates the credit of a connection that is allotted `bytes`.
     pub fn new(bytes: u64) -> Self {
         Self {
-            allotted: bytes,
-            target: bytes,
-            owed: to_signed(bytes),
+            allotted_bytes: bytes,
+            target_bytes: bytes,
+            ungranted_bytes: to_signed(bytes),
             needs_withdrawal: false,
             pending_withdrawal: None,
         }
     }
 
     /// The connection's current share of the link's budget.
-    pub fn allotted(&self) -> u64 {
-        self.allotted
+    pub fn allotted_bytes(&self) -> u64 {
+        self.allotted_bytes
     }
 
     /// The share of the link's credit budget that the connection should have, in bytes.
-    pub fn target(&self) -> u64 {
-        self.target
+    pub fn target_bytes(&self) -> u64 {
+        self.target_bytes
     }
 
     /// When the source was asked to return unused credit, if it has not answered yet.
     pub fn withdrawal_pending_since(&self) -> Option<Timestamp> {
-        self.pending_withdrawal.map(|(since, _)| since)
+        self.pending_withdrawal.map(|(requested_at, _)| requested_at)
     }
 
     /// Clamps the time of the pending withdrawal after the clock has jumped back.
     pub fn handle_clock_regression(&mut self, now: Timestamp) {
-        self.pending_withdrawal = self.pending_withdrawal.map(|(since, bytes)| (since.min(now), bytes));
+        self.pending_withdrawal = self.pending_withdrawal.map(|(requested_at, bytes)| (requested_at.min(now), bytes));
     }
 
     /// Resets the granted credit when a connection opens or closes. `buffered_bytes` still count until they are
     /// durable.
-    pub fn reset(&mut self, buffered: u64) {
-        self.owed = to_signed(self.allotted) - to_signed(buffered);
+    pub fn reset(&mut self, buffered_bytes: u64) {
+        self.ungranted_bytes = to_signed(self.allotted_bytes) - to_signed(buffered_bytes);
         (self.needs_withdrawal, self.pending_withdrawal) = (false, None);
         self.shrink_to_target();
     }
 
     /// Records that `bytes` no longer occupy memory.
     pub fn release(&mut self, bytes: u64) {
-        self.owed += to_signed(bytes);
+        self.ungranted_bytes += to_signed(bytes);
         self.shrink_to_target();
     }
 
     /// Sets the connection's target share to `bytes`.
-    pub fn allot(&mut self, bytes: u64) {
-        self.target = bytes;
-        if let Some(extra @ 1..) = bytes.checked_sub(self.allotted) {
-            self.allotted = bytes;
-            self.owed += to_signed(extra);
+    pub fn set_target(&mut self, bytes: u64) {
+        self.target_bytes = bytes;
+        if let Some(extra_bytes @ 1..) = bytes.checked_sub(self.allotted_bytes) {
+            self.allotted_bytes = bytes;
+            self.ungranted_bytes += to_signed(extra_bytes);
         }
         self.shrink_to_target();
-        self.needs_withdrawal = self.allotted > self.target;
+        self.needs_withdrawal = self.allotted_bytes > self.target_bytes;
     }
 
     /// Returns how many bytes of unused credit to ask the source to return, and marks that request as sent. `None` if
@@ -85,35 +85,35 @@ impl Credit {
             return None;
         }
         self.needs_withdrawal = false;
-        let excess = self.allotted - self.target;
-        if excess == 0 {
+        let excess_bytes = self.allotted_bytes - self.target_bytes;
+        if excess_bytes == 0 {
             return None;
         }
-        self.pending_withdrawal = Some((now, excess));
-        Some(excess)
+        self.pending_withdrawal = Some((now, excess_bytes));
+        Some(excess_bytes)
     }
 
     /// Records that the source returned `bytes` of credit. Credit that the source already used is released once those
     /// frames are stored.
     pub fn on_withdrawn(&mut self, bytes: u64) {
-        if let Some((_, requested)) = self.pending_withdrawal.take() {
+        if let Some((_, requested_bytes)) = self.pending_withdrawal.take() {
             // The amount comes from a peer, so cap it at the request.
-            self.release(bytes.min(requested));
+            self.release(bytes.min(requested_bytes));
         }
     }
 
     /// Takes the credit to grant now, if it is positive and at least `min_bytes`.
-    pub fn take_owed(&mut self, min_bytes: u64) -> Option<u64> {
-        let owed = u64::try_from(self.owed).ok().filter(|owed| *owed > 0 && *owed >= min_bytes)?;
-        self.owed = 0;
-        Some(owed)
+    pub fn take_grant(&mut self, min_bytes: u64) -> Option<u64> {
+        let grant_bytes = u64::try_from(self.ungranted_bytes).ok().filter(|grant_bytes| *grant_bytes > 0 && *grant_bytes >= min_bytes)?;
+        self.ungranted_bytes = 0;
+        Some(grant_bytes)
     }
 
     fn shrink_to_target(&mut self) {
-        let free = u64::try_from(self.owed).unwrap_or(0);
-        let reclaimed = free.min(self.allotted.saturating_sub(self.target));
-        self.allotted -= reclaimed;
-        self.owed -= to_signed(reclaimed);
+        let free_bytes = u64::try_from(self.ungranted_bytes).unwrap_or(0);
+        let reclaimed_bytes = free_bytes.min(self.allotted_bytes.saturating_sub(self.target_bytes));
+        self.allotted_bytes -= reclaimed_bytes;
+        self.ungranted_bytes -= to_signed(reclaimed_bytes);
     }
 }
 
@@ -131,45 +131,45 @@ mod tests {
     #[test]
     fn allotment_shrinks_as_credit_becomes_free() {
         let mut credit = Credit::new(100);
-        assert_eq!(credit.take_owed(1), Some(100));
-        credit.allot(40);
-        assert_eq!(credit.allotted(), 100, "the source has all of it");
+        assert_eq!(credit.take_grant(1), Some(100));
+        credit.set_target(40);
+        assert_eq!(credit.allotted_bytes(), 100, "the source has all of it");
         assert_eq!((credit.take_withdrawal(NOW), credit.take_withdrawal(NOW)), (Some(60), None), "once");
         credit.on_withdrawn(25);
-        assert_eq!(credit.allotted(), 75);
+        assert_eq!(credit.allotted_bytes(), 75);
         // The source had used the credit that it did not return, and those frames are now stored.
         credit.release(50);
-        assert_eq!((credit.allotted(), credit.take_owed(1)), (40, Some(15)));
+        assert_eq!((credit.allotted_bytes(), credit.take_grant(1)), (40, Some(15)));
         assert_eq!(credit.take_withdrawal(NOW), None);
     }
 
     #[test]
     fn regrants_withdrawn_credit_if_target_rose_meanwhile() {
         let mut credit = Credit::new(100);
-        assert_eq!(credit.take_owed(1), Some(100));
-        credit.allot(40);
+        assert_eq!(credit.take_grant(1), Some(100));
+        credit.set_target(40);
         assert_eq!(credit.take_withdrawal(NOW), Some(60));
-        credit.allot(100);
+        credit.set_target(100);
         credit.on_withdrawn(60);
-        assert_eq!((credit.allotted(), credit.take_owed(1)), (100, Some(60)));
+        assert_eq!((credit.allotted_bytes(), credit.take_grant(1)), (100, Some(60)));
     }
 
     #[test]
     fn reset_frees_all_but_buffered_bytes() {
         let mut credit = Credit::new(100);
-        assert_eq!(credit.take_owed(1), Some(100));
-        credit.allot(0);
+        assert_eq!(credit.take_grant(1), Some(100));
+        credit.set_target(0);
         credit.reset(30);
-        assert_eq!((credit.allotted(), credit.withdrawal_pending_since()), (30, None));
+        assert_eq!((credit.allotted_bytes(), credit.withdrawal_pending_since()), (30, None));
         credit.release(30);
-        assert_eq!((credit.allotted(), credit.take_owed(1)), (0, None));
+        assert_eq!((credit.allotted_bytes(), credit.take_grant(1)), (0, None));
     }
 
     #[test]
     fn ignores_unrequested_withdrawal() {
         let mut credit = Credit::new(100);
-        assert_eq!(credit.take_owed(1), Some(100));
+        assert_eq!(credit.take_grant(1), Some(100));
         credit.on_withdrawn(50);
-        assert_eq!(credit.take_owed(1), None);
+        assert_eq!(credit.take_grant(1), None);
     }
 }

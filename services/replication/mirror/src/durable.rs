@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::Totals;
+use meridian_shard::ShardTotals;
 use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
 use parking_lot::{Mutex, RwLock};
 
@@ -12,13 +12,13 @@ pub struct DurableMark {
     /// The last durable seq.
     pub seq: Seq,
     /// Totals of the frames that are durable in that region.
-    pub totals: Totals,
+    pub totals: ShardTotals,
     /// The mirroring region's incarnation and the mirror's leader epoch. A mark with an older pair is ignored.
-    pub hosting: (u32, LeaderEpoch),
+    pub incarnation_and_epoch: (u32, LeaderEpoch),
 }
 
 /// Cancelled waiters are not swept until there are more waiters than this.
-const MIN_SWEEP_THRESHOLD: usize = 1024;
+const MIN_WAITERS_FOR_SWEEP: usize = 1024;
 
 /// Waits until other regions have durably stored a frame.
 pub trait DurabilityWaiter: Send {
@@ -41,8 +41,8 @@ type ShardWaiters = BTreeMap<(Seq, u64), WaitEntry>;
 #[derive(Default)]
 struct WaiterRegistry {
     shards: BTreeMap<ShardId, ShardWaiters>,
-    last_id: u64,
-    count: usize,
+    last_waiter_id: u64,
+    waiter_count: usize,
     sweep_threshold: usize,
 }
 
@@ -60,11 +60,11 @@ impl DurableMarks {
     pub fn report(&self, shard: ShardId, region: &RegionName, mark: DurableMark) -> bool {
         let is_newer = {
             let mut marks_by_shard = self.marks.write();
-            let current = marks_by_shard.entry(shard).or_default().entry(region.clone()).or_default();
+            let stored_mark = marks_by_shard.entry(shard).or_default().entry(region.clone()).or_default();
             let is_newer =
-                mark.hosting > current.hosting || (mark.hosting == current.hosting && mark.seq > current.seq);
+                mark.incarnation_and_epoch > stored_mark.incarnation_and_epoch || (mark.incarnation_and_epoch == stored_mark.incarnation_and_epoch && mark.seq > stored_mark.seq);
             if is_newer {
-                *current = mark;
+                *stored_mark = mark;
             }
             is_newer
         };
@@ -83,7 +83,7 @@ impl DurableMarks {
         waiter: Box<dyn DurabilityWaiter>,
     ) {
         let mut registry = self.waiters.lock();
-        if self.regions_with(shard, seq).len() >= required_regions {
+        if self.regions_with_frame(shard, seq).len() >= required_regions {
             drop(registry);
             return waiter.notify();
         }
@@ -92,25 +92,25 @@ impl DurableMarks {
 
     /// Notifies the waiters of `shard` whose frame is now in enough regions.
     fn notify(&self, shard: ShardId) {
-        let mut ready = Vec::new();
+        let mut ready_waiters = Vec::new();
         {
             let mut registry = self.waiters.lock();
             let Some(waiting) = registry.shards.get_mut(&shard) else { return };
             let mut marks: Vec<Seq> = self.for_shard(shard).into_iter().map(|(_, mark)| mark.seq).collect();
             marks.sort_unstable_by(|one, other| other.cmp(one));
-            let Some(highest) = marks.first() else { return };
+            let Some(highest_seq) = marks.first() else { return };
             let is_satisfied = |(seq, _): &(Seq, u64), waiting: &mut WaitEntry| {
                 marks.get(waiting.required_regions.saturating_sub(1)).is_some_and(|mark| mark >= seq)
             };
-            ready.extend(
-                waiting.extract_if(..=(*highest, u64::MAX), is_satisfied).map(|(_, waiting)| waiting.waiter),
+            ready_waiters.extend(
+                waiting.extract_if(..=(*highest_seq, u64::MAX), is_satisfied).map(|(_, waiting)| waiting.waiter),
             );
             if waiting.is_empty() {
                 registry.shards.remove(&shard);
             }
-            registry.count -= ready.len();
+            registry.waiter_count -= ready_waiters.len();
         }
-        ready.into_iter().for_each(|waiter| waiter.notify());
+        ready_waiters.into_iter().for_each(|waiter| waiter.notify());
     }
 
     /// Returns each region's report for a shard.
@@ -121,7 +121,7 @@ impl DurableMarks {
     }
 
     /// Returns the reports of all shards and regions.
-    pub fn all(&self) -> Vec<(ShardId, RegionName, DurableMark)> {
+    pub fn all_marks(&self) -> Vec<(ShardId, RegionName, DurableMark)> {
         let marks_by_shard = self.marks.read();
         let shard_rows = |(shard, marks): (&ShardId, &BTreeMap<RegionName, DurableMark>)| {
             marks.iter().map(|(region, mark)| (*shard, region.clone(), *mark)).collect::<Vec<_>>()
@@ -130,7 +130,7 @@ impl DurableMarks {
     }
 
     /// Returns the regions that have durably stored frame `seq` of a shard.
-    pub fn regions_with(&self, shard: ShardId, seq: Seq) -> Vec<String> {
+    pub fn regions_with_frame(&self, shard: ShardId, seq: Seq) -> Vec<String> {
         let marks_by_shard = self.marks.read();
         let marks = marks_by_shard.get(&shard).into_iter().flatten();
         marks.filter(|(_, mark)| mark.seq >= seq).map(|(region, _)| region.to_string()).collect()
@@ -139,17 +139,17 @@ impl DurableMarks {
 
 impl WaiterRegistry {
     fn add(&mut self, shard: ShardId, seq: Seq, waiting: WaitEntry) {
-        self.last_id += 1;
-        self.count += 1;
-        self.shards.entry(shard).or_default().insert((seq, self.last_id), waiting);
-        if self.count > self.sweep_threshold.max(MIN_SWEEP_THRESHOLD) {
+        self.last_waiter_id += 1;
+        self.waiter_count += 1;
+        self.shards.entry(shard).or_default().insert((seq, self.last_waiter_id), waiting);
+        if self.waiter_count > self.sweep_threshold.max(MIN_WAITERS_FOR_SWEEP) {
             // Drop cancelled waiters, because a region may be down for days and they would pile up meanwhile.
             self.shards.retain(|_, waiting| {
                 waiting.retain(|_, waiting| waiting.waiter.is_waiting());
                 !waiting.is_empty()
             });
-            self.count = self.shards.values().map(BTreeMap::len).sum();
-            self.sweep_threshold = 2 * self.count;
+            self.waiter_count = self.shards.values().map(BTreeMap::len).sum();
+            self.sweep_threshold = 2 * self.waiter_count;
         }
     }
 }
@@ -192,28 +192,28 @@ mod tests {
             );
             move || notifications.load(Ordering::Relaxed)
         };
-        let (one, later, both) = (wait(5, 1), wait(6, 1), wait(5, 2));
+        let (one_region_calls, later_seq_calls, two_region_calls) = (wait(5, 1), wait(6, 1), wait(5, 2));
         report("eu", 4);
-        assert_eq!((one(), later(), both()), (0, 0, 0));
+        assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (0, 0, 0));
         report("eu", 5);
-        assert_eq!((one(), later(), both()), (1, 0, 0));
+        assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (1, 0, 0));
         report("ap", 9);
-        assert_eq!((one(), later(), both()), (1, 1, 1));
+        assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (1, 1, 1));
         assert_eq!((wait(5, 2)(), wait(6, 2)(), wait(9, 1)()), (1, 0, 1), "at once, if they have it");
-        assert_eq!(marks_by_shard.waiters.lock().count, 1);
+        assert_eq!(marks_by_shard.waiters.lock().waiter_count, 1);
     }
 
     #[test]
     fn evicts_cancelled_waiters() {
         let (marks_by_shard, notifications) = (DurableMarks::default(), Arc::new(AtomicU32::new(0)));
-        for seq in 0..10 * MIN_SWEEP_THRESHOLD as u64 {
+        for seq in 0..10 * MIN_WAITERS_FOR_SWEEP as u64 {
             let waiter = CountingWaiter(notifications.clone(), seq % 100 == 0);
             marks_by_shard.notify_when_durable(ShardId::default(), Seq(seq + 1), 1, Box::new(waiter));
         }
         assert!(
-            marks_by_shard.waiters.lock().count <= MIN_SWEEP_THRESHOLD + 103,
+            marks_by_shard.waiters.lock().waiter_count <= MIN_WAITERS_FOR_SWEEP + 103,
             "{}",
-            marks_by_shard.waiters.lock().count
+            marks_by_shard.waiters.lock().waiter_count
         );
     }
 
@@ -223,8 +223,8 @@ mod tests {
         let (shard, region) = (ShardId::default(), RegionName::new("eu").unwrap());
         let mark = |epoch, seq| DurableMark {
             seq: Seq(seq),
-            totals: Totals::default(),
-            hosting: (1, LeaderEpoch(epoch)),
+            totals: ShardTotals::default(),
+            incarnation_and_epoch: (1, LeaderEpoch(epoch)),
         };
         marks_by_shard.report(shard, &region, mark(2, 10));
         marks_by_shard.report(shard, &region, mark(1, 99));
@@ -232,8 +232,8 @@ mod tests {
         assert_eq!(marks_by_shard.for_shard(shard)[0].1.seq, Seq(10));
         assert_eq!(
             (
-                marks_by_shard.regions_with(shard, Seq(10)).len(),
-                marks_by_shard.regions_with(shard, Seq(11)).len()
+                marks_by_shard.regions_with_frame(shard, Seq(10)).len(),
+                marks_by_shard.regions_with_frame(shard, Seq(11)).len()
             ),
             (1, 0)
         );

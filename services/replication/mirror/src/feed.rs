@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_storage::{Chain, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame};
+use meridian_storage::{ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame};
 use meridian_types::{Hlc, Seq, ShardId};
 
 use crate::frames::is_contiguous;
@@ -14,7 +14,7 @@ use crate::protocol::{RejectReason, SourceMark};
 
 /// Bytes read and pushed at a time. Equal to the volume's read span, so that shards that are adjacent on disk advance
 /// together.
-const CHUNK_BYTES: u64 = meridian_storage::VolumeReader::SPAN_BYTES_MAX;
+const READ_CHUNK_BYTES: u64 = meridian_storage::VolumeReader::SPAN_BYTES_MAX;
 const MAX_FRAME_BYTES: u64 = (FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX) as u64;
 /// Maximum number of reads in flight, each of a different shard, so that one read can wait for the disk while another
 /// is copied and checked.
@@ -22,10 +22,10 @@ const MAX_CONCURRENT_READS: usize = 2;
 /// A shard that lags by fewer frames than this counts as live (nearly caught up), and is read first.
 const LIVE_LAG_FRAMES: u64 = 256;
 /// Every nth read for lagging shards picks its shard round-robin instead of by oldest frame.
-const ROUND_ROBIN_PERIOD: u64 = 4;
+const ROUND_ROBIN_EVERY_READS: u64 = 4;
 /// After this many consecutive reads of nearly caught-up shards, a lagging shard is read, so that it is not starved
 /// under load.
-const MAX_LIVE_STREAK: u32 = 8;
+const MAX_CONSECUTIVE_LIVE_READS: u32 = 8;
 
 /// An input to [`Feed::step`]. `fetch_id` numbers a link's fetches, so that results for an abandoned fetch can be
 /// ignored.
@@ -39,7 +39,7 @@ pub enum FeedInput {
         /// The last requested seq, or `None` to follow the shard indefinitely.
         through: Option<Seq>,
         /// The mirror's chain hash of the frame before `from`.
-        chain_before: Chain,
+        prev_chain_hash: ChainHash,
         /// The source's position in the shard, or `None` if it does not hold the shard.
         mark: Option<SourceMark>,
     },
@@ -58,7 +58,7 @@ pub enum FeedInput {
         shard: ShardId,
         fetch_id: u64,
         /// The chain hash, or `None` if the source lacks the frame.
-        chain: Result<Option<Chain>, String>,
+        chain: Result<Option<ChainHash>, String>,
     },
     /// The contiguous frames from a [`FeedEffect::Read`]. An error describes the corruption.
     Read {
@@ -69,7 +69,7 @@ pub enum FeedInput {
     },
     /// Send the shard positions (marks) that have advanced since they were last sent, or all of them as a heartbeat.
     SendMarks {
-        all: bool,
+        include_unchanged: bool,
     },
 }
 
@@ -113,21 +113,21 @@ pub enum FeedEffect {
 #[derive(Debug)]
 struct ActiveFetch {
     fetch_id: u64,
-    next: Seq,
-    through: Option<Seq>,
+    next_seq: Seq,
+    last_requested_seq: Option<Seq>,
     /// The mirror's chain hash, set only until it has been verified.
-    chain_before: Option<Chain>,
+    prev_chain_hash: Option<ChainHash>,
     mark: SourceMark,
     /// The seq of the last mark sent to the mirror.
-    sent_mark: Seq,
+    sent_mark_seq: Seq,
     /// The HLC of the last pushed frame.
-    hlc: Hlc,
+    last_pushed_hlc: Hlc,
 }
 
 impl ActiveFetch {
     /// The last frame that may be pushed now.
-    fn end(&self) -> Seq {
-        self.through.map_or(self.mark.seq, |through| through.min(self.mark.seq))
+    fn last_pushable_seq(&self) -> Seq {
+        self.last_requested_seq.map_or(self.mark.seq, |through| through.min(self.mark.seq))
     }
 }
 
@@ -139,24 +139,24 @@ pub struct Feed {
     fetches: BTreeMap<ShardId, ActiveFetch>,
     /// Remaining flow-control credit, negative after a frame larger than the remainder. The overdraft is tracked
     /// because the mirror refunds the whole frame, which would otherwise permanently raise the bytes in flight.
-    credit: i64,
+    credit_bytes: i64,
     last_fetch_id: u64,
     /// Requested bytes of each read in flight, by fetch ID. A shard has one read at a time, so that its frames are sent
     /// in order.
-    reads: BTreeMap<u64, u64>,
+    reads_in_flight: BTreeMap<u64, u64>,
     /// Bytes of credit that the mirror wants back. The reply waits for the reads in flight, because they rely on that
     /// credit. No new read starts meanwhile.
     pending_withdrawal: Option<u64>,
     /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
-    last_read: [Option<ShardId>; 2],
-    live_streak: u32,
+    round_robin_positions: [Option<ShardId>; 2],
+    consecutive_live_reads: u32,
     /// Counts the reads of shards that are catching up.
     catch_up_reads: u64,
 }
 
 impl Default for Feed {
     fn default() -> Self {
-        Self::with_limits(CHUNK_BYTES, MAX_FRAME_BYTES)
+        Self::with_limits(READ_CHUNK_BYTES, MAX_FRAME_BYTES)
     }
 }
 
@@ -167,19 +167,19 @@ impl Feed {
             chunk_bytes,
             max_frame_bytes,
             fetches: BTreeMap::new(),
-            credit: 0,
+            credit_bytes: 0,
             last_fetch_id: 0,
-            reads: BTreeMap::new(),
+            reads_in_flight: BTreeMap::new(),
             pending_withdrawal: None,
-            last_read: [None; 2],
-            live_streak: 0,
+            round_robin_positions: [None; 2],
+            consecutive_live_reads: 0,
             catch_up_reads: 1,
         }
     }
 
     /// Returns the chain hash that the mirror sent with its fetch, until it has been verified.
-    pub fn chain_before(&self, shard: ShardId) -> Option<Chain> {
-        self.fetches.get(&shard)?.chain_before
+    pub fn prev_chain_hash(&self, shard: ShardId) -> Option<ChainHash> {
+        self.fetches.get(&shard)?.prev_chain_hash
     }
 
     /// The shards being fetched. The driver checks that each is still replicated here (see
@@ -189,10 +189,10 @@ impl Feed {
     }
 
     /// Handles one input and appends the resulting effects to `effects`.
-    pub fn step(&mut self, input: FeedInput, out: &mut Vec<FeedEffect>) {
+    pub fn step(&mut self, input: FeedInput, effects: &mut Vec<FeedEffect>) {
         match input {
-            FeedInput::Fetch { shard, from, through, chain_before, mark } => {
-                self.on_fetch(shard, (from, through), chain_before, mark, out);
+            FeedInput::Fetch { shard, from, through, prev_chain_hash, mark } => {
+                self.on_fetch(shard, (from, through), prev_chain_hash, mark, effects);
             }
             FeedInput::Stop(shard) => {
                 self.fetches.remove(&shard);
@@ -203,15 +203,15 @@ impl Feed {
                 if let Some(fetch) = self.fetches.remove(&shard) {
                     let (reason, last_seq) = (RejectReason::UnknownShard, fetch.mark.seq);
                     let message = "the shard's replica was moved off this node".into();
-                    out.push(FeedEffect::Reject { shard, reason, last_seq, message });
+                    effects.push(FeedEffect::Reject { shard, reason, last_seq, message });
                 }
             }
             FeedInput::Credit(bytes) => {
-                self.credit = self.credit.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.credit_bytes = self.credit_bytes.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
             }
             FeedInput::Withdraw(bytes) => {
                 self.pending_withdrawal = Some(self.pending_withdrawal.unwrap_or(0).saturating_add(bytes));
-                self.answer_withdrawal(out);
+                self.answer_withdrawal(effects);
             }
             FeedInput::Advanced(shard, mark) => {
                 if let Some(fetch) = self.fetches.get_mut(&shard)
@@ -220,49 +220,49 @@ impl Feed {
                     fetch.mark = mark;
                 }
             }
-            FeedInput::LookedUp { shard, fetch_id, chain } => self.on_lookup(shard, fetch_id, chain, out),
+            FeedInput::LookedUp { shard, fetch_id, chain } => self.on_lookup(shard, fetch_id, chain, effects),
             FeedInput::Read { shard, fetch_id, frames } => {
-                self.reads.remove(&fetch_id);
-                self.on_read(shard, fetch_id, frames, out);
-                self.answer_withdrawal(out);
+                self.reads_in_flight.remove(&fetch_id);
+                self.on_read(shard, fetch_id, frames, effects);
+                self.answer_withdrawal(effects);
             }
-            FeedInput::SendMarks { all } => {
+            FeedInput::SendMarks { include_unchanged } => {
                 // Skip fetches whose chain hash is unverified, because sending a mark tells the mirror that the hash
                 // matches.
-                let verified = self.fetches.iter_mut().filter(|(_, fetch)| fetch.chain_before.is_none());
-                for (&shard, fetch) in verified {
-                    if all || fetch.sent_mark != fetch.mark.seq {
-                        fetch.sent_mark = fetch.mark.seq;
-                        out.push(FeedEffect::Mark(shard, fetch.mark));
+                let verified_fetches = self.fetches.iter_mut().filter(|(_, fetch)| fetch.prev_chain_hash.is_none());
+                for (&shard, fetch) in verified_fetches {
+                    if include_unchanged || fetch.sent_mark_seq != fetch.mark.seq {
+                        fetch.sent_mark_seq = fetch.mark.seq;
+                        effects.push(FeedEffect::Mark(shard, fetch.mark));
                     }
                 }
             }
         }
-        self.start_reads(out);
+        self.start_reads(effects);
     }
 
-    fn answer_withdrawal(&mut self, out: &mut Vec<FeedEffect>) {
-        if !self.reads.is_empty() {
+    fn answer_withdrawal(&mut self, effects: &mut Vec<FeedEffect>) {
+        if !self.reads_in_flight.is_empty() {
             return;
         }
         if let Some(bytes) = self.pending_withdrawal.take() {
-            let returned = bytes.min(u64::try_from(self.credit).unwrap_or(0));
-            self.credit = self.credit.saturating_sub(i64::try_from(returned).unwrap_or(i64::MAX));
-            out.push(FeedEffect::Withdrawn(returned));
+            let returned_bytes = bytes.min(u64::try_from(self.credit_bytes).unwrap_or(0));
+            self.credit_bytes = self.credit_bytes.saturating_sub(i64::try_from(returned_bytes).unwrap_or(i64::MAX));
+            effects.push(FeedEffect::Withdrawn(returned_bytes));
         }
     }
 
     fn on_fetch(
         &mut self,
         shard: ShardId,
-        (from, through): (Seq, Option<Seq>),
-        chain_before: Chain,
+        (from, last_requested_seq): (Seq, Option<Seq>),
+        chain_before: ChainHash,
         mark: Option<SourceMark>,
-        out: &mut Vec<FeedEffect>,
+        effects: &mut Vec<FeedEffect>,
     ) {
         self.fetches.remove(&shard);
         let mut reject = |reason, last_seq, message: String| {
-            out.push(FeedEffect::Reject { shard, reason, last_seq, message });
+            effects.push(FeedEffect::Reject { shard, reason, last_seq, message });
         };
         let Some(mark) = mark else {
             return reject(RejectReason::UnknownShard, Seq::ZERO, "this node has no such shard".into());
@@ -290,33 +290,33 @@ impl Feed {
             shard,
             ActiveFetch {
                 fetch_id,
-                next: from,
-                through,
-                chain_before: Some(chain_before),
+                next_seq: from,
+                last_requested_seq,
+                prev_chain_hash: Some(chain_before),
                 mark,
-                sent_mark: mark.seq,
-                hlc: Hlc(0),
+                sent_mark_seq: mark.seq,
+                last_pushed_hlc: Hlc(0),
             },
         );
-        out.push(FeedEffect::LookUp { shard, fetch_id, seq: mirror_end });
+        effects.push(FeedEffect::LookUp { shard, fetch_id, seq: mirror_end });
     }
 
     fn on_lookup(
         &mut self,
         shard: ShardId,
         fetch_id: u64,
-        chain: Result<Option<Chain>, String>,
-        out: &mut Vec<FeedEffect>,
+        chain: Result<Option<ChainHash>, String>,
+        effects: &mut Vec<FeedEffect>,
     ) {
         let Some(fetch) = self.fetches.get_mut(&shard).filter(|fetch| fetch.fetch_id == fetch_id) else {
             return;
         };
-        let Some(expected) = fetch.chain_before else { return };
-        let (mirror_end, last_seq) = (fetch.next.prev(), fetch.mark.seq);
+        let Some(expected_hash) = fetch.prev_chain_hash else { return };
+        let (mirror_end, last_seq) = (fetch.next_seq.prev(), fetch.mark.seq);
         let rejection = match chain {
-            Ok(Some(chain)) if chain == expected => {
-                fetch.chain_before = None;
-                out.push(FeedEffect::Mark(shard, fetch.mark));
+            Ok(Some(chain)) if chain == expected_hash => {
+                fetch.prev_chain_hash = None;
+                effects.push(FeedEffect::Mark(shard, fetch.mark));
                 return;
             }
             Ok(Some(_)) => (
@@ -327,7 +327,7 @@ impl Feed {
             Err(damage) => (RejectReason::Damaged, damage),
         };
         self.fetches.remove(&shard);
-        out.push(FeedEffect::Reject { shard, reason: rejection.0, last_seq, message: rejection.1 });
+        effects.push(FeedEffect::Reject { shard, reason: rejection.0, last_seq, message: rejection.1 });
     }
 
     fn on_read(
@@ -335,31 +335,31 @@ impl Feed {
         shard: ShardId,
         fetch_id: u64,
         frames: Result<Vec<Frame>, String>,
-        out: &mut Vec<FeedEffect>,
+        effects: &mut Vec<FeedEffect>,
     ) {
         let Some(fetch) = self.fetches.get_mut(&shard).filter(|fetch| fetch.fetch_id == fetch_id) else {
             return;
         };
-        let (expected, mark, end) = (fetch.next, fetch.mark, fetch.end());
-        let contiguous = |frames: &[Frame]| is_contiguous(frames, shard, expected);
+        let (expected_seq, mark, last_pushable_seq) = (fetch.next_seq, fetch.mark, fetch.last_pushable_seq());
+        let contiguous = |frames: &[Frame]| is_contiguous(frames, shard, expected_seq);
         // Drop frames beyond the source's known position. They are read again once that position advances.
         let frames = frames.map(|mut frames| {
-            frames.retain(|frame| frame.header.last_seq() <= end);
+            frames.retain(|frame| frame.header.last_seq() <= last_pushable_seq);
             frames
         });
         match frames {
             Ok(frames) if !frames.is_empty() && contiguous(&frames) => {
-                fetch.next = frames.last().map_or(expected, |last| last.header.last_seq().next());
-                fetch.hlc = frames.last().map_or(fetch.hlc, |frame| frame.header.hlc);
+                fetch.next_seq = frames.last().map_or(expected_seq, |last| last.header.last_seq().next());
+                fetch.last_pushed_hlc = frames.last().map_or(fetch.last_pushed_hlc, |frame| frame.header.hlc);
                 let bytes: usize = frames.iter().map(Frame::encoded_len).sum();
                 // The last push may overdraw, because one frame can exceed the remaining credit.
-                self.credit = self.credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
-                out.push(FeedEffect::Push { shard, frames });
+                self.credit_bytes = self.credit_bytes.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
+                effects.push(FeedEffect::Push { shard, frames });
             }
             Ok(_) => {
                 self.fetches.remove(&shard);
-                let message = format!("frame {expected} is not at its indexed location");
-                out.push(FeedEffect::Reject {
+                let message = format!("frame {expected_seq} is not at its indexed location");
+                effects.push(FeedEffect::Reject {
                     shard,
                     reason: RejectReason::Damaged,
                     last_seq: mark.seq,
@@ -368,7 +368,7 @@ impl Feed {
             }
             Err(message) => {
                 self.fetches.remove(&shard);
-                out.push(FeedEffect::Reject {
+                effects.push(FeedEffect::Reject {
                     shard,
                     reason: RejectReason::Damaged,
                     last_seq: mark.seq,
@@ -382,54 +382,54 @@ impl Feed {
     /// picked round-robin. Live shards always go round-robin. Lagging shards go oldest first, but periodically
     /// round-robin, because one may be far older than the rest or have a wrong clock.
     fn next_shard(&self, live: bool) -> Option<(ShardId, bool)> {
-        let last = self.last_read[usize::from(live)];
+        let last_shard = self.round_robin_positions[usize::from(live)];
         let is_ready = |fetch: &ActiveFetch| {
-            fetch.chain_before.is_none()
-                && fetch.next <= fetch.end()
-                && !self.reads.contains_key(&fetch.fetch_id)
+            fetch.prev_chain_hash.is_none()
+                && fetch.next_seq <= fetch.last_pushable_seq()
+                && !self.reads_in_flight.contains_key(&fetch.fetch_id)
         };
-        let is_live = |fetch: &ActiveFetch| fetch.mark.seq.0 - fetch.next.0 < LIVE_LAG_FRAMES;
-        let after = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last);
-        let before = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last);
+        let is_live = |fetch: &ActiveFetch| fetch.mark.seq.0 - fetch.next_seq.0 < LIVE_LAG_FRAMES;
+        let later_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last_shard);
+        let earlier_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last_shard);
         let mut candidates =
-            after.chain(before).filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == live);
-        let round_robin = live || self.catch_up_reads.is_multiple_of(ROUND_ROBIN_PERIOD);
+            later_fetches.chain(earlier_fetches).filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == live);
+        let round_robin = live || self.catch_up_reads.is_multiple_of(ROUND_ROBIN_EVERY_READS);
         let next =
-            if round_robin { candidates.next() } else { candidates.min_by_key(|(_, fetch)| fetch.hlc) };
+            if round_robin { candidates.next() } else { candidates.min_by_key(|(_, fetch)| fetch.last_pushed_hlc) };
         next.map(|(shard, _)| (*shard, round_robin))
     }
 
     /// Returns the byte limit for one more read, if one may start. Credit is reserved for the worst case of each read
     /// in flight, so that all reads together exceed the credit by at most one frame.
     fn read_budget(&self) -> Option<u64> {
-        if self.reads.len() >= MAX_CONCURRENT_READS || self.pending_withdrawal.is_some() {
+        if self.reads_in_flight.len() >= MAX_CONCURRENT_READS || self.pending_withdrawal.is_some() {
             return None;
         }
-        let reserved = self
-            .reads
+        let reserved_bytes = self
+            .reads_in_flight
             .values()
             .fold(0u64, |sum, requested| sum.saturating_add(*requested.max(&self.max_frame_bytes)));
-        let remaining = u64::try_from(self.credit).ok()?.checked_sub(reserved)?;
-        (remaining > 0).then_some(remaining.min(self.chunk_bytes))
+        let remaining_bytes = u64::try_from(self.credit_bytes).ok()?.checked_sub(reserved_bytes)?;
+        (remaining_bytes > 0).then_some(remaining_bytes.min(self.chunk_bytes))
     }
 
     /// Starts the next reads. Nearly caught-up shards have priority but cannot starve the lagging ones.
-    fn start_reads(&mut self, out: &mut Vec<FeedEffect>) {
+    fn start_reads(&mut self, effects: &mut Vec<FeedEffect>) {
         while let Some(max_bytes) = self.read_budget() {
-            let live_first = self.live_streak < MAX_LIVE_STREAK;
-            let chosen = [live_first, !live_first]
+            let live_first = self.consecutive_live_reads < MAX_CONSECUTIVE_LIVE_READS;
+            let chosen_shard = [live_first, !live_first]
                 .into_iter()
                 .find_map(|live| self.next_shard(live).map(|next| (live, next)));
-            let Some((live, (shard, round_robin))) = chosen else { return };
+            let Some((live, (shard, round_robin))) = chosen_shard else { return };
             let Some(fetch) = self.fetches.get(&shard) else { return };
-            let (fetch_id, from) = (fetch.fetch_id, fetch.next);
-            self.reads.insert(fetch_id, max_bytes);
+            let (fetch_id, from) = (fetch.fetch_id, fetch.next_seq);
+            self.reads_in_flight.insert(fetch_id, max_bytes);
             if round_robin {
-                self.last_read[usize::from(live)] = Some(shard);
+                self.round_robin_positions[usize::from(live)] = Some(shard);
             }
             self.catch_up_reads += u64::from(!live);
-            self.live_streak = if live { self.live_streak.saturating_add(1) } else { 0 };
-            out.push(FeedEffect::Read { shard, fetch_id, from, max_bytes });
+            self.consecutive_live_reads = if live { self.consecutive_live_reads.saturating_add(1) } else { 0 };
+            effects.push(FeedEffect::Read { shard, fetch_id, from, max_bytes });
         }
     }
 }

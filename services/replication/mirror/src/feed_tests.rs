@@ -3,50 +3,50 @@
 use meridian_storage::FrameHeader;
 
 use super::*;
-use crate::tests_support::{chain_at, log, mark, shard};
+use crate::tests_support::{chain_hash_at, build_log, source_mark, shard};
 
 /// A feed whose lookups and reads are served from in-memory logs.
 struct Fixture {
     feed: Feed,
     logs: BTreeMap<ShardId, Vec<Frame>>,
     /// Effects that are queued, instead of run, while `defer_effects` is set.
-    deferred: Vec<FeedEffect>,
-    defer: bool,
+    deferred_effects: Vec<FeedEffect>,
+    defer_effects: bool,
 }
 
 impl Fixture {
     fn new(logs: impl IntoIterator<Item = (ShardId, Vec<Frame>)>) -> Self {
         // An unlimited frame size leaves no credit for a second concurrent read.
-        Self::with_feed(Feed::with_limits(CHUNK_BYTES, u64::MAX), logs)
+        Self::with_feed(Feed::with_limits(READ_CHUNK_BYTES, u64::MAX), logs)
     }
 
     fn with_feed(feed: Feed, logs: impl IntoIterator<Item = (ShardId, Vec<Frame>)>) -> Self {
-        Self { feed, logs: logs.into_iter().collect(), deferred: Vec::new(), defer: false }
+        Self { feed, logs: logs.into_iter().collect(), deferred_effects: Vec::new(), defer_effects: false }
     }
 
     /// Handles an input and all resulting I/O, and returns the effects addressed to the mirror.
     fn step(&mut self, input: FeedInput) -> Vec<FeedEffect> {
-        let mut out = Vec::new();
-        self.feed.step(input, &mut out);
-        self.run_effects(out)
+        let mut feed_effects = Vec::new();
+        self.feed.step(input, &mut feed_effects);
+        self.run_effects(feed_effects)
     }
 
     fn run_effects(&mut self, effects: Vec<FeedEffect>) -> Vec<FeedEffect> {
         let mut to_mirror = Vec::new();
         for effect in effects {
-            if self.defer {
-                self.deferred.push(effect);
+            if self.defer_effects {
+                self.deferred_effects.push(effect);
                 continue;
             }
             let input = match &effect {
                 FeedEffect::LookUp { shard, fetch_id, seq } => {
                     let log = &self.logs[shard];
-                    let chain = (seq.0 <= log.len() as u64).then(|| chain_at(log, seq.0));
+                    let chain = (seq.0 <= log.len() as u64).then(|| chain_hash_at(log, seq.0));
                     FeedInput::LookedUp { shard: *shard, fetch_id: *fetch_id, chain: Ok(chain) }
                 }
-                FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
+                FeedEffect::Read { shard, fetch_id, from: from_seq, max_bytes } => {
                     let mut bytes = 0;
-                    let read = self.logs[shard].iter().skip(from.0 as usize - 1).take_while(|frame| {
+                    let read = self.logs[shard].iter().skip(from_seq.0 as usize - 1).take_while(|frame| {
                         let fits = bytes == 0 || bytes + frame.encoded_len() as u64 <= *max_bytes;
                         bytes += frame.encoded_len() as u64;
                         fits
@@ -69,14 +69,14 @@ impl Fixture {
 
     /// Stops deferring and runs the queued effects.
     fn run_deferred(&mut self) -> Vec<FeedEffect> {
-        self.defer = false;
-        let deferred = std::mem::take(&mut self.deferred);
+        self.defer_effects = false;
+        let deferred = std::mem::take(&mut self.deferred_effects);
         self.run_effects(deferred)
     }
 
-    fn fetch(&mut self, shard: ShardId, from: u64, mark: SourceMark) -> Vec<FeedEffect> {
-        let chain_before = self.logs.get(&shard).map_or(Chain::GENESIS, |log| chain_at(log, from - 1));
-        self.step(FeedInput::Fetch { shard, from: Seq(from), through: None, chain_before, mark: Some(mark) })
+    fn fetch(&mut self, shard: ShardId, from_seq: u64, mark: SourceMark) -> Vec<FeedEffect> {
+        let prev_chain_hash = self.logs.get(&shard).map_or(ChainHash::GENESIS, |log| chain_hash_at(log, from_seq - 1));
+        self.step(FeedInput::Fetch { shard, from: Seq(from_seq), through: None, prev_chain_hash, mark: Some(mark) })
     }
 }
 
@@ -101,80 +101,80 @@ fn total_bytes(frames: &[Frame]) -> u64 {
     frames.iter().map(|frame| frame.encoded_len() as u64).sum()
 }
 
-const AMPLE_CREDIT: u64 = 1 << 30;
+const AMPLE_CREDIT_BYTES: u64 = 1 << 30;
 
 #[test]
 fn pushes_committed_frames_from_mirror_end() {
-    let a = shard(0);
-    let frames = log(a, 1, 9, 50);
-    let mut fixture = Fixture::new([(a, frames.clone())]);
-    fixture.step(FeedInput::Credit(AMPLE_CREDIT));
+    let shard_a = shard(0);
+    let frames = build_log(shard_a, 1, 9, 50);
+    let mut fixture = Fixture::new([(shard_a, frames.clone())]);
+    fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
     // Frames 8 and 9 are in the log, and not committed.
-    let out = fixture.fetch(a, 4, mark(7));
+    let feed_effects = fixture.fetch(shard_a, 4, source_mark(7));
     assert!(
-        matches!(out[0], FeedEffect::Mark(shard_id, sent) if shard_id == a && sent == mark(7)),
+        matches!(feed_effects[0], FeedEffect::Mark(shard_id, sent) if shard_id == shard_a && sent == source_mark(7)),
         "the mark comes first"
     );
     assert_eq!(
-        pushed_frames(&out),
+        pushed_frames(&feed_effects),
         frames[3..7],
         "from where the copy ends to the committed end, no further"
     );
     assert!(fixture.step(FeedInput::Credit(1)).is_empty(), "nothing twice");
-    assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(a, mark(9)))), frames[7..]);
-    assert!(fixture.step(FeedInput::Advanced(a, mark(3))).is_empty(), "a mark does not go back");
+    assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(shard_a, source_mark(9)))), frames[7..]);
+    assert!(fixture.step(FeedInput::Advanced(shard_a, source_mark(3))).is_empty(), "a mark does not go back");
 }
 
 #[test]
 fn does_not_push_frames_beyond_mark() {
-    let a = shard(0);
-    let frames = log(a, 1, 9, 50);
-    let mut fixture = Fixture::new([(a, frames.clone())]);
-    fixture.defer = true;
-    fixture.fetch(a, 1, mark(2));
+    let shard_a = shard(0);
+    let frames = build_log(shard_a, 1, 9, 50);
+    let mut fixture = Fixture::new([(shard_a, frames.clone())]);
+    fixture.defer_effects = true;
+    fixture.fetch(shard_a, 1, source_mark(2));
     fixture.run_deferred();
-    fixture.defer = true;
-    fixture.step(FeedInput::Credit(AMPLE_CREDIT));
-    assert!(matches!(fixture.deferred[..], [FeedEffect::Read { .. }]));
+    fixture.defer_effects = true;
+    fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
+    assert!(matches!(fixture.deferred_effects[..], [FeedEffect::Read { .. }]));
     assert_eq!(pushed_frames(&fixture.run_deferred()), frames[..2]);
 }
 
 #[test]
 fn rejects_fetch_with_diverged_chain() {
-    let a = shard(0);
-    let mut fixture = Fixture::new([(a, log(a, 1, 5, 10))]);
-    fixture.step(FeedInput::Credit(AMPLE_CREDIT));
-    let diverged_chain = chain_at(&log(a, 2, 5, 10), 3);
+    let shard_a = shard(0);
+    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 5, 10))]);
+    fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
+    let diverged_chain = chain_hash_at(&build_log(shard_a, 2, 5, 10), 3);
     let fetch = FeedInput::Fetch {
-        shard: a,
+        shard: shard_a,
         from: Seq(4),
         through: None,
-        chain_before: diverged_chain,
-        mark: Some(mark(5)),
+        prev_chain_hash: diverged_chain,
+        mark: Some(source_mark(5)),
     };
-    let out = fixture.step(fetch);
-    assert_eq!(rejections(&out), [(a, RejectReason::ChainDiffers)]);
-    assert!(pushed_frames(&out).is_empty());
-    assert!(fixture.step(FeedInput::Advanced(a, mark(5))).is_empty(), "the shard is no longer fetched");
+    let feed_effects = fixture.step(fetch);
+    assert_eq!(rejections(&feed_effects), [(shard_a, RejectReason::ChainDiffers)]);
+    assert!(pushed_frames(&feed_effects).is_empty());
+    assert!(fixture.step(FeedInput::Advanced(shard_a, source_mark(5))).is_empty(), "the shard is no longer fetched");
 }
 
 #[test]
 fn rejects_mirror_ahead_of_source_with_matching_reason() {
-    let a = shard(0);
-    let mut fixture = Fixture::new([(a, log(a, 1, 9, 10))]);
+    let shard_a = shard(0);
+    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 9, 10))]);
     assert_eq!(
-        rejections(&fixture.fetch(a, 7, mark(5))),
-        [(a, RejectReason::Behind)],
+        rejections(&fixture.fetch(shard_a, 7, source_mark(5))),
+        [(shard_a, RejectReason::Behind)],
         "any source but the leader is behind"
     );
-    let leader = SourceMark { is_origin_leader: true, ..mark(5) };
-    assert_eq!(rejections(&fixture.fetch(a, 7, leader)), [(a, RejectReason::OriginShorter)]);
-    assert!(rejections(&fixture.fetch(a, 6, leader)).is_empty(), "as much as the leader has is right");
+    let leader_mark = SourceMark { is_origin_leader: true, ..source_mark(5) };
+    assert_eq!(rejections(&fixture.fetch(shard_a, 7, leader_mark)), [(shard_a, RejectReason::OriginShorter)]);
+    assert!(rejections(&fixture.fetch(shard_a, 6, leader_mark)).is_empty(), "as much as the leader has is right");
     let fetch = FeedInput::Fetch {
         shard: shard(9),
         from: Seq(1),
         through: None,
-        chain_before: Chain::GENESIS,
+        prev_chain_hash: ChainHash::GENESIS,
         mark: None,
     };
     assert_eq!(rejections(&fixture.step(fetch)), [(shard(9), RejectReason::UnknownShard)]);
@@ -182,132 +182,132 @@ fn rejects_mirror_ahead_of_source_with_matching_reason() {
 
 #[test]
 fn corruption_stops_only_affected_shard() {
-    let (a, b) = (shard(0), shard(1));
-    let mut fixture = Fixture::new([(a, log(a, 1, 3, 10)), (b, log(b, 1, 3, 10))]);
-    fixture.fetch(a, 1, mark(3));
-    fixture.fetch(b, 1, mark(3));
-    fixture.defer = true;
-    fixture.step(FeedInput::Credit(AMPLE_CREDIT));
-    let Some(FeedEffect::Read { shard: first, fetch_id, .. }) = fixture.deferred.pop() else {
+    let (shard_a, shard_b) = (shard(0), shard(1));
+    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 3, 10)), (shard_b, build_log(shard_b, 1, 3, 10))]);
+    fixture.fetch(shard_a, 1, source_mark(3));
+    fixture.fetch(shard_b, 1, source_mark(3));
+    fixture.defer_effects = true;
+    fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
+    let Some(FeedEffect::Read { shard: damaged_shard, fetch_id, .. }) = fixture.deferred_effects.pop() else {
         panic!("a read")
     };
-    fixture.defer = false;
-    let out =
-        fixture.step(FeedInput::Read { shard: first, fetch_id, frames: Err("bits have flipped".into()) });
-    let other = if first == a { b } else { a };
-    assert_eq!(rejections(&out), [(first, RejectReason::Damaged)]);
-    assert_eq!(pushed_frames(&out).len(), 3);
-    assert!(pushed_frames(&out).iter().all(|frame| frame.header.shard_id() == other));
+    fixture.defer_effects = false;
+    let feed_effects =
+        fixture.step(FeedInput::Read { shard: damaged_shard, fetch_id, frames: Err("bits have flipped".into()) });
+    let intact_shard = if damaged_shard == shard_a { shard_b } else { shard_a };
+    assert_eq!(rejections(&feed_effects), [(damaged_shard, RejectReason::Damaged)]);
+    assert_eq!(pushed_frames(&feed_effects).len(), 3);
+    assert!(pushed_frames(&feed_effects).iter().all(|frame| frame.header.shard_id() == intact_shard));
 }
 
 #[test]
 fn rejects_non_contiguous_read() {
-    let a = shard(0);
-    let mut frames = log(a, 1, 5, 10);
+    let shard_a = shard(0);
+    let mut frames = build_log(shard_a, 1, 5, 10);
     frames.remove(2);
-    let mut fixture = Fixture::new([(a, frames)]);
-    fixture.fetch(a, 1, mark(5));
-    let out = fixture.step(FeedInput::Credit(AMPLE_CREDIT));
-    assert_eq!(rejections(&out), [(a, RejectReason::Damaged)]);
-    assert!(pushed_frames(&out).is_empty());
+    let mut fixture = Fixture::new([(shard_a, frames)]);
+    fixture.fetch(shard_a, 1, source_mark(5));
+    let feed_effects = fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
+    assert_eq!(rejections(&feed_effects), [(shard_a, RejectReason::Damaged)]);
+    assert!(pushed_frames(&feed_effects).is_empty());
 }
 
 #[test]
 fn ignores_read_of_abandoned_fetch_without_using_credit() {
-    let a = shard(0);
-    let frames = log(a, 1, 4, 10);
-    let mut fixture = Fixture::new([(a, frames.clone())]);
-    fixture.fetch(a, 1, mark(4));
-    fixture.defer = true;
+    let shard_a = shard(0);
+    let frames = build_log(shard_a, 1, 4, 10);
+    let mut fixture = Fixture::new([(shard_a, frames.clone())]);
+    fixture.fetch(shard_a, 1, source_mark(4));
+    fixture.defer_effects = true;
     fixture.step(FeedInput::Credit(total_bytes(&frames)));
-    let stale = fixture.deferred.pop();
-    fixture.defer = false;
-    assert!(pushed_frames(&fixture.fetch(a, 3, mark(4))).is_empty(), "one read at a time");
-    let out = fixture.run_effects(stale.into_iter().collect());
-    assert_eq!(pushed_frames(&out), frames[2..], "from where the newer fetch begins");
-    assert_eq!(fixture.feed.credit, total_bytes(&frames[..2]) as i64);
+    let stale_read = fixture.deferred_effects.pop();
+    fixture.defer_effects = false;
+    assert!(pushed_frames(&fixture.fetch(shard_a, 3, source_mark(4))).is_empty(), "one read at a time");
+    let feed_effects = fixture.run_effects(stale_read.into_iter().collect());
+    assert_eq!(pushed_frames(&feed_effects), frames[2..], "from where the newer fetch begins");
+    assert_eq!(fixture.feed.credit_bytes, total_bytes(&frames[..2]) as i64);
 }
 
 #[test]
 fn pushes_nothing_after_stop() {
-    let a = shard(0);
-    let mut fixture = Fixture::new([(a, log(a, 1, 4, 10))]);
-    fixture.fetch(a, 1, mark(4));
-    fixture.step(FeedInput::Stop(a));
-    assert!(fixture.step(FeedInput::Credit(AMPLE_CREDIT)).is_empty());
-    assert!(fixture.step(FeedInput::SendMarks { all: true }).is_empty());
+    let shard_a = shard(0);
+    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 4, 10))]);
+    fixture.fetch(shard_a, 1, source_mark(4));
+    fixture.step(FeedInput::Stop(shard_a));
+    assert!(fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES)).is_empty());
+    assert!(fixture.step(FeedInput::SendMarks { include_unchanged: true }).is_empty());
 }
 
 #[test]
 fn carries_over_credit_overdraft() {
-    let a = shard(0);
-    let frames = log(a, 1, 40, 1000);
+    let shard_a = shard(0);
+    let frames = build_log(shard_a, 1, 40, 1000);
     let frame_bytes = frames[0].encoded_len() as u64;
-    let mut fixture = Fixture::new([(a, frames.clone())]);
-    fixture.fetch(a, 1, mark(40));
+    let mut fixture = Fixture::new([(shard_a, frames.clone())]);
+    fixture.fetch(shard_a, 1, source_mark(40));
     // One frame is pushed although the credit is smaller, or it could never be sent.
-    let out = fixture.step(FeedInput::Credit(100));
-    assert_eq!(pushed_frames(&out), frames[..1]);
+    let feed_effects = fixture.step(FeedInput::Credit(100));
+    assert_eq!(pushed_frames(&feed_effects), frames[..1]);
     // The mirror refunds credit for every byte it receives. If the feed forgot its overdraft, the bytes in flight
     // would grow by 988 with each refund.
-    let mut received = 1;
+    let mut received_frames = 1;
     for _ in 0..30 {
-        let out = fixture.step(FeedInput::Credit(frame_bytes));
-        assert_eq!(pushed_frames(&out).len(), 1, "never more on its way than a frame over the credit");
-        received += 1;
+        let feed_effects = fixture.step(FeedInput::Credit(frame_bytes));
+        assert_eq!(pushed_frames(&feed_effects).len(), 1, "never more on its way than a frame over the credit");
+        received_frames += 1;
     }
-    assert_eq!(fixture.feed.fetches[&a].next, Seq(received + 1));
+    assert_eq!(fixture.feed.fetches[&shard_a].next_seq, Seq(received_frames + 1));
 }
 
 #[test]
 fn prioritises_live_shards_without_starving_others() {
-    let (behind, also_behind, live) = (shard(0), shard(1), shard(2));
-    let count = 2000;
-    let long_log = |s| (s, log(s, 1, count, 1000));
-    let mut fixture = Fixture::new([long_log(behind), long_log(also_behind), (live, log(live, 1, 3000, 10))]);
-    fixture.fetch(behind, 1, mark(count));
-    fixture.fetch(also_behind, 1, mark(count));
-    fixture.fetch(live, 1, mark(1));
-    fixture.defer = true;
+    let (lagging_shard, second_lagging_shard, live_shard) = (shard(0), shard(1), shard(2));
+    let frame_count = 2000;
+    let long_log = |s| (s, build_log(s, 1, frame_count, 1000));
+    let mut fixture = Fixture::new([long_log(lagging_shard), long_log(second_lagging_shard), (live_shard, build_log(live_shard, 1, 3000, 10))]);
+    fixture.fetch(lagging_shard, 1, source_mark(frame_count));
+    fixture.fetch(second_lagging_shard, 1, source_mark(frame_count));
+    fixture.fetch(live_shard, 1, source_mark(1));
+    fixture.defer_effects = true;
     let mut reads = Vec::new();
-    fixture.step(FeedInput::Credit(AMPLE_CREDIT));
+    fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
     // The live shard gets a new frame before each read completes.
     for i in 2..60 {
-        let Some(FeedEffect::Read { shard, .. }) = fixture.deferred.last() else { panic!("a read") };
+        let Some(FeedEffect::Read { shard, .. }) = fixture.deferred_effects.last() else { panic!("a read") };
         reads.push(*shard);
-        let read = fixture.deferred.pop();
-        fixture.defer = false;
-        let mut out = Vec::new();
-        fixture.feed.step(FeedInput::Advanced(live, mark(i)), &mut out);
-        assert!(out.is_empty(), "one read at a time");
-        fixture.defer = true;
-        let FeedEffect::Read { shard, fetch_id, from, .. } = read.unwrap() else { panic!("a read") };
+        let read = fixture.deferred_effects.pop();
+        fixture.defer_effects = false;
+        let mut feed_effects = Vec::new();
+        fixture.feed.step(FeedInput::Advanced(live_shard, source_mark(i)), &mut feed_effects);
+        assert!(feed_effects.is_empty(), "one read at a time");
+        fixture.defer_effects = true;
+        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = read.unwrap() else { panic!("a read") };
         let log = &fixture.logs[&shard];
-        let frames = log[from.0 as usize - 1..from.0 as usize].to_vec();
+        let frames = log[from_seq.0 as usize - 1..from_seq.0 as usize].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
     }
     let count_for = |s| reads.iter().filter(|read| **read == s).count();
-    assert_eq!(reads[0], live);
-    assert!(count_for(live) > 40, "{}", count_for(live));
+    assert_eq!(reads[0], live_shard);
+    assert!(count_for(live_shard) > 40, "{}", count_for(live_shard));
     assert!(
-        count_for(behind) >= 3 && count_for(also_behind) >= 3,
+        count_for(lagging_shard) >= 3 && count_for(second_lagging_shard) >= 3,
         "{} and {}",
-        count_for(behind),
-        count_for(also_behind)
+        count_for(lagging_shard),
+        count_for(second_lagging_shard)
     );
 }
 
 #[test]
 fn reads_two_shards_concurrently_if_credit_allows() {
-    let (a, b, c) = (shard(0), shard(1), shard(2));
-    let logs = || [a, b, c].map(|s| (s, log(s, 1, 40, 1000)));
+    let (shard_a, shard_b, shard_c) = (shard(0), shard(1), shard(2));
+    let logs = || [shard_a, shard_b, shard_c].map(|s| (s, build_log(s, 1, 40, 1000)));
     let frame_bytes = logs()[0].1[0].encoded_len() as u64;
-    let start = |credit: u64| {
+    let fixture_with_credit = |credit: u64| {
         let mut fixture = Fixture::with_feed(Feed::with_limits(4 * frame_bytes, 6 * frame_bytes), logs());
-        for s in [a, b, c] {
-            fixture.fetch(s, 1, mark(40));
+        for s in [shard_a, shard_b, shard_c] {
+            fixture.fetch(s, 1, source_mark(40));
         }
-        fixture.defer = true;
+        fixture.defer_effects = true;
         fixture.step(FeedInput::Credit(credit));
         fixture
     };
@@ -316,31 +316,31 @@ fn reads_two_shards_concurrently_if_credit_allows() {
             FeedEffect::Read { shard, max_bytes, .. } => Some((*shard, *max_bytes)),
             _ => None,
         };
-        fixture.deferred.iter().filter_map(read).collect::<Vec<_>>()
+        fixture.deferred_effects.iter().filter_map(read).collect::<Vec<_>>()
     };
-    assert_eq!(reads(&start(6 * frame_bytes)), [(a, 4 * frame_bytes)], "a frame of six may come");
-    assert_eq!(reads(&start(7 * frame_bytes)), [(a, 4 * frame_bytes), (b, frame_bytes)]);
-    let mut fixture = start(AMPLE_CREDIT);
-    assert_eq!(reads(&fixture), [(a, 4 * frame_bytes), (b, 4 * frame_bytes)], "and no more than two");
+    assert_eq!(reads(&fixture_with_credit(6 * frame_bytes)), [(shard_a, 4 * frame_bytes)], "a frame of six may come");
+    assert_eq!(reads(&fixture_with_credit(7 * frame_bytes)), [(shard_a, 4 * frame_bytes), (shard_b, frame_bytes)]);
+    let mut fixture = fixture_with_credit(AMPLE_CREDIT_BYTES);
+    assert_eq!(reads(&fixture), [(shard_a, 4 * frame_bytes), (shard_b, 4 * frame_bytes)], "and no more than two");
     // The second read completes first, and the waiting shard is read next.
-    let FeedEffect::Read { shard: second, fetch_id, .. } = fixture.deferred.remove(1) else {
+    let FeedEffect::Read { shard: second_shard, fetch_id, .. } = fixture.deferred_effects.remove(1) else {
         panic!("a read")
     };
-    let frames = fixture.logs[&second][..4].to_vec();
-    fixture.step(FeedInput::Read { shard: second, fetch_id, frames: Ok(frames) });
-    assert_eq!(reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(), [a, c], "never two of one shard");
+    let frames = fixture.logs[&second_shard][..4].to_vec();
+    fixture.step(FeedInput::Read { shard: second_shard, fetch_id, frames: Ok(frames) });
+    assert_eq!(reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(), [shard_a, shard_c], "never two of one shard");
     // A credit withdrawal is answered only after both reads finish, and no new read starts until then.
-    let out = fixture.step(FeedInput::Withdraw(frame_bytes));
-    assert!(out.is_empty());
-    fixture.deferred.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
-    for remaining in [1, 0] {
-        let FeedEffect::Read { shard, fetch_id, from, .. } = fixture.deferred.remove(0) else {
+    let feed_effects = fixture.step(FeedInput::Withdraw(frame_bytes));
+    assert!(feed_effects.is_empty());
+    fixture.deferred_effects.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
+    for remaining_reads in [1, 0] {
+        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = fixture.deferred_effects.remove(0) else {
             panic!("a read")
         };
-        let frames = fixture.logs[&shard][from.0 as usize - 1..][..2].to_vec();
+        let frames = fixture.logs[&shard][from_seq.0 as usize - 1..][..2].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
-        let is_returned = fixture.deferred.iter().any(|effect| matches!(effect, FeedEffect::Withdrawn(_)));
-        assert_eq!(is_returned, remaining == 0);
+        let is_credit_returned = fixture.deferred_effects.iter().any(|effect| matches!(effect, FeedEffect::Withdrawn(_)));
+        assert_eq!(is_credit_returned, remaining_reads == 0);
     }
     assert_eq!(reads(&fixture).len(), 2, "and then on");
 }
@@ -348,93 +348,93 @@ fn reads_two_shards_concurrently_if_credit_allows() {
 #[test]
 fn prioritises_oldest_backlog_without_starving_others() {
     let (old, new, newer) = (shard(0), shard(1), shard(2));
-    let count = 2000;
+    let frame_count = 2000;
     let later_log = |shard: ShardId| {
-        let mut prev = Chain::GENESIS;
+        let mut previous_chain_hash = ChainHash::GENESIS;
         let restamp = |frame: Frame| {
             let fields = FrameHeader { hlc: Hlc(frame.header.hlc.0 + (1 << 50)), ..frame.header };
-            let frame = Frame::build(fields, prev, frame.payload);
-            prev = frame.header.chain;
+            let frame = Frame::build(fields, previous_chain_hash, frame.payload);
+            previous_chain_hash = frame.header.chain_hash;
             frame
         };
-        (shard, log(shard, 1, count, 100).into_iter().map(restamp).collect::<Vec<_>>())
+        (shard, build_log(shard, 1, frame_count, 100).into_iter().map(restamp).collect::<Vec<_>>())
     };
-    let logs = [(old, log(old, 1, count, 100)), later_log(new), later_log(newer)];
+    let logs = [(old, build_log(old, 1, frame_count, 100)), later_log(new), later_log(newer)];
     let frame_bytes = total_bytes(&logs[0].1[..1]);
     let mut fixture = Fixture::with_feed(Feed::with_limits(10 * frame_bytes, u64::MAX), logs.clone());
     for (shard, _) in &logs {
-        fixture.fetch(*shard, 1, mark(count));
+        fixture.fetch(*shard, 1, source_mark(frame_count));
     }
-    let out = fixture.step(FeedInput::Credit(1000 * frame_bytes));
+    let feed_effects = fixture.step(FeedInput::Credit(1000 * frame_bytes));
     let count_for =
-        |shard| pushed_frames(&out).iter().filter(|frame| frame.header.shard_id() == shard).count();
+        |shard| pushed_frames(&feed_effects).iter().filter(|frame| frame.header.shard_id() == shard).count();
     let (old, new, newer) = (count_for(old), count_for(new), count_for(newer));
     assert!(old > 2 * new && new >= 70 && newer >= 70, "{old}, {new} and {newer}");
 }
 
 #[test]
 fn sends_marks_on_change_and_on_heartbeat() {
-    let (a, b) = (shard(0), shard(1));
-    let mut fixture = Fixture::new([(a, log(a, 1, 9, 10)), (b, log(b, 1, 9, 10))]);
-    fixture.fetch(a, 1, mark(4));
-    fixture.fetch(b, 1, mark(4));
+    let (shard_a, shard_b) = (shard(0), shard(1));
+    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 9, 10)), (shard_b, build_log(shard_b, 1, 9, 10))]);
+    fixture.fetch(shard_a, 1, source_mark(4));
+    fixture.fetch(shard_b, 1, source_mark(4));
     assert!(
-        fixture.step(FeedInput::SendMarks { all: false }).is_empty(),
+        fixture.step(FeedInput::SendMarks { include_unchanged: false }).is_empty(),
         "the marks were sent in response to the fetch"
     );
-    fixture.step(FeedInput::Advanced(b, mark(6)));
-    let out = fixture.step(FeedInput::SendMarks { all: false });
-    assert!(matches!(out[..], [FeedEffect::Mark(shard_id, sent)] if shard_id == b && sent.seq == Seq(6)));
-    assert!(fixture.step(FeedInput::SendMarks { all: false }).is_empty());
-    assert_eq!(fixture.step(FeedInput::SendMarks { all: true }).len(), 2);
+    fixture.step(FeedInput::Advanced(shard_b, source_mark(6)));
+    let feed_effects = fixture.step(FeedInput::SendMarks { include_unchanged: false });
+    assert!(matches!(feed_effects[..], [FeedEffect::Mark(shard_id, sent)] if shard_id == shard_b && sent.seq == Seq(6)));
+    assert!(fixture.step(FeedInput::SendMarks { include_unchanged: false }).is_empty());
+    assert_eq!(fixture.step(FeedInput::SendMarks { include_unchanged: true }).len(), 2);
 }
 
 #[test]
 fn rejects_active_fetch_when_replica_is_removed() {
-    let (a, b) = (shard(0), shard(1));
-    let mut fixture = Fixture::new([(a, log(a, 1, 9, 50)), (b, log(b, 1, 9, 50))]);
-    fixture.step(FeedInput::Credit(AMPLE_CREDIT));
-    fixture.fetch(a, 1, mark(5));
-    fixture.fetch(b, 1, mark(5));
-    assert_eq!(fixture.feed.fetched_shards().collect::<Vec<_>>(), [a, b]);
+    let (shard_a, shard_b) = (shard(0), shard(1));
+    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 9, 50)), (shard_b, build_log(shard_b, 1, 9, 50))]);
+    fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
+    fixture.fetch(shard_a, 1, source_mark(5));
+    fixture.fetch(shard_b, 1, source_mark(5));
+    assert_eq!(fixture.feed.fetched_shards().collect::<Vec<_>>(), [shard_a, shard_b]);
     // A read is in flight when the replica is removed.
-    fixture.defer = true;
-    fixture.step(FeedInput::Advanced(a, mark(9)));
-    let out = fixture.step(FeedInput::ReplicaRemoved(a));
-    let is_rejection = |effect: &FeedEffect| matches!(effect, FeedEffect::Reject { shard, reason: RejectReason::UnknownShard, last_seq: Seq(9), .. } if *shard == a);
-    assert!(fixture.deferred.iter().chain(&out).any(is_rejection), "the link turns to another node");
-    assert_eq!(fixture.feed.fetched_shards().collect::<Vec<_>>(), [b], "the other is still fed");
-    fixture.deferred.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
+    fixture.defer_effects = true;
+    fixture.step(FeedInput::Advanced(shard_a, source_mark(9)));
+    let feed_effects = fixture.step(FeedInput::ReplicaRemoved(shard_a));
+    let is_rejection = |effect: &FeedEffect| matches!(effect, FeedEffect::Reject { shard, reason: RejectReason::UnknownShard, last_seq: Seq(9), .. } if *shard == shard_a);
+    assert!(fixture.deferred_effects.iter().chain(&feed_effects).any(is_rejection), "the link turns to another node");
+    assert_eq!(fixture.feed.fetched_shards().collect::<Vec<_>>(), [shard_b], "the other is still fed");
+    fixture.deferred_effects.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
     assert!(fixture.run_deferred().is_empty(), "what was read meanwhile goes nowhere");
-    let sent = fixture.step(FeedInput::SendMarks { all: true });
+    let sent = fixture.step(FeedInput::SendMarks { include_unchanged: true });
     assert!(
-        matches!(sent[..], [FeedEffect::Mark(sent, _)] if sent == b),
+        matches!(sent[..], [FeedEffect::Mark(sent, _)] if sent == shard_b),
         "the other shard's mark is no longer sent"
     );
-    assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(b, mark(9)))).len(), 4);
-    assert!(fixture.step(FeedInput::ReplicaRemoved(a)).is_empty(), "once is enough");
+    assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(shard_b, source_mark(9)))).len(), 4);
+    assert!(fixture.step(FeedInput::ReplicaRemoved(shard_a)).is_empty(), "once is enough");
 }
 
 #[test]
 fn returns_unused_credit_after_reads_finish() {
-    let a = shard(0);
-    let mut fixture = Fixture::new([(a, log(a, 1, 9, 50))]);
-    let frame = fixture.logs[&a][0].encoded_len() as u64;
-    fixture.step(FeedInput::Credit(5 * frame));
-    fixture.fetch(a, 1, mark(2));
-    let withdrawn = |effects: &[FeedEffect]| match effects {
+    let shard_a = shard(0);
+    let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 9, 50))]);
+    let frame_bytes = fixture.logs[&shard_a][0].encoded_len() as u64;
+    fixture.step(FeedInput::Credit(5 * frame_bytes));
+    fixture.fetch(shard_a, 1, source_mark(2));
+    let withdrawn_bytes = |effects: &[FeedEffect]| match effects {
         [.., FeedEffect::Withdrawn(bytes)] => Some(*bytes),
         _ => None,
     };
-    assert_eq!(withdrawn(&fixture.step(FeedInput::Withdraw(frame))), Some(frame));
+    assert_eq!(withdrawn_bytes(&fixture.step(FeedInput::Withdraw(frame_bytes))), Some(frame_bytes));
     // A read keeps the credit it started with (here two frames' worth), so that credit cannot be withdrawn.
-    fixture.defer = true;
-    fixture.step(FeedInput::Advanced(a, mark(9)));
-    assert!(fixture.step(FeedInput::Withdraw(9 * frame)).is_empty());
-    let out = fixture.run_deferred();
-    assert_eq!((pushed_frames(&out).len(), withdrawn(&out)), (2, Some(0)), "all of it is used");
+    fixture.defer_effects = true;
+    fixture.step(FeedInput::Advanced(shard_a, source_mark(9)));
+    assert!(fixture.step(FeedInput::Withdraw(9 * frame_bytes)).is_empty());
+    let feed_effects = fixture.run_deferred();
+    assert_eq!((pushed_frames(&feed_effects).len(), withdrawn_bytes(&feed_effects)), (2, Some(0)), "all of it is used");
     assert!(
-        pushed_frames(&fixture.step(FeedInput::Credit(frame))).len() == 1,
+        pushed_frames(&fixture.step(FeedInput::Credit(frame_bytes))).len() == 1,
         "and what comes is used again"
     );
 }

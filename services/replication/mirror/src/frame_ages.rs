@@ -19,7 +19,7 @@ const MAX_CLOCK_SKEW_MS: u64 = 1_000;
 #[derive(Clone, Debug, Default)]
 pub struct FrameAges {
     observations: VecDeque<Observation>,
-    last_observed: Option<Timestamp>,
+    last_observed_at: Option<Timestamp>,
 }
 
 /// The frames that arrived between two observations.
@@ -27,7 +27,7 @@ pub struct FrameAges {
 struct Observation {
     last_seq: Seq,
     /// When the log was last seen without these frames. `None` for the first observation.
-    previous_at: Option<Timestamp>,
+    last_absent_at: Option<Timestamp>,
     /// The time when the frames were first observed.
     observed_at: Timestamp,
 }
@@ -38,50 +38,50 @@ impl FrameAges {
         if self.observations.back().map_or(Seq::ZERO, |observation| observation.last_seq) < end {
             self.observations.push_back(Observation {
                 last_seq: end,
-                previous_at: self.last_observed,
+                last_absent_at: self.last_observed_at,
                 observed_at: now,
             });
             if self.observations.len() > MAX_OBSERVATIONS {
                 self.merge_closest(now);
             }
         }
-        self.last_observed = Some(now);
+        self.last_observed_at = Some(now);
     }
 
     /// Merges the two observations that are closest relative to their age. The first one is never merged.
     fn merge_closest(&mut self, now: Timestamp) {
-        let cost = |index: &usize| {
-            let (first, last) = (self.observations[*index], self.observations[*index + 1]);
-            let width = last.observed_at.0.saturating_sub(first.previous_at.unwrap_or(first.observed_at).0);
-            width.saturating_mul(1_000) / (now.0.saturating_sub(last.observed_at.0) + 1_000)
+        let merge_cost = |index: &usize| {
+            let (earlier, later) = (self.observations[*index], self.observations[*index + 1]);
+            let span_ms = later.observed_at.0.saturating_sub(earlier.last_absent_at.unwrap_or(earlier.observed_at).0);
+            span_ms.saturating_mul(1_000) / (now.0.saturating_sub(later.observed_at.0) + 1_000)
         };
-        let Some(index) = (1..self.observations.len() - 1).min_by_key(cost) else { return };
-        if let Some(first) = self.observations.remove(index) {
-            self.observations[index].previous_at = first.previous_at;
+        let Some(index) = (1..self.observations.len() - 1).min_by_key(merge_cost) else { return };
+        if let Some(earlier) = self.observations.remove(index) {
+            self.observations[index].last_absent_at = earlier.last_absent_at;
         }
     }
 
     /// Returns the log's end at the first observation, or `None` if there has been none.
-    pub fn initial_end(&self) -> Option<Seq> {
-        self.last_observed?;
-        let first = self.observations.front().filter(|observation| observation.previous_at.is_none());
-        Some(first.map_or(Seq::ZERO, |observation| observation.last_seq))
+    pub fn initial_end_seq(&self) -> Option<Seq> {
+        self.last_observed_at?;
+        let first_observation = self.observations.front().filter(|observation| observation.last_absent_at.is_none());
+        Some(first_observation.map_or(Seq::ZERO, |observation| observation.last_seq))
     }
 
     /// Returns the age of frame `seq`, whose own timestamp is `written_at`, or `None` if it is unknown.
     pub fn age(&self, seq: Seq, written_at: Timestamp, now: Timestamp) -> Option<Duration> {
-        let claimed_age = now.0.checked_sub(written_at.0);
+        let claimed_age_ms = now.0.checked_sub(written_at.0);
         let index = self.observations.partition_point(|observation| observation.last_seq < seq);
-        let since = |time: Timestamp| now.0.saturating_sub(time.0);
-        let (min_age, max_age) = match self.observations.get(index) {
-            Some(observation) => (since(observation.observed_at), observation.previous_at.map(since)),
+        let ms_since = |time: Timestamp| now.0.saturating_sub(time.0);
+        let (min_age_ms, max_age_ms) = match self.observations.get(index) {
+            Some(observation) => (ms_since(observation.observed_at), observation.last_absent_at.map(ms_since)),
             // The frame arrived after the last observation.
-            None => (0, self.last_observed.map(since)),
+            None => (0, self.last_observed_at.map(ms_since)),
         };
-        let age = match max_age {
-            Some(max_age) => claimed_age.unwrap_or(0).clamp(min_age, max_age.max(min_age)),
-            None if now.0 + MAX_CLOCK_SKEW_MS >= written_at.0 + min_age => {
-                claimed_age.unwrap_or(0).max(min_age)
+        let age = match max_age_ms {
+            Some(max_age_ms) => claimed_age_ms.unwrap_or(0).clamp(min_age_ms, max_age_ms.max(min_age_ms)),
+            None if now.0 + MAX_CLOCK_SKEW_MS >= written_at.0 + min_age_ms => {
+                claimed_age_ms.unwrap_or(0).max(min_age_ms)
             }
             None => return None,
         };
@@ -93,11 +93,11 @@ impl FrameAges {
 mod tests {
     use super::*;
 
-    const HOUR: u64 = 3_600_000;
+    const HOUR_MS: u64 = 3_600_000;
 
     /// Observes once per second a log that grows by one frame per second.
-    fn observe_growth(ages: &mut FrameAges, from: u64, to: u64) {
-        for now in (from..=to).step_by(1_000) {
+    fn observe_growth(ages: &mut FrameAges, start_ms: u64, end_ms: u64) {
+        for now in (start_ms..=end_ms).step_by(1_000) {
             ages.observe(Seq(now / 1_000), Timestamp(now));
         }
     }
@@ -109,46 +109,46 @@ mod tests {
     #[test]
     fn observations_bound_age_despite_wrong_clock() {
         let mut ages = FrameAges::default();
-        observe_growth(&mut ages, 10 * HOUR, 10 * HOUR + 60_000);
-        let (seq, now) = (10 * 3_600 + 50, 10 * HOUR + 60_000);
+        observe_growth(&mut ages, 10 * HOUR_MS, 10 * HOUR_MS + 60_000);
+        let (seq, now) = (10 * 3_600 + 50, 10 * HOUR_MS + 60_000);
         // The frame was present at 50 s and absent at 49 s.
         assert_eq!(
-            age(&ages, seq, 10 * HOUR + 49_600, now),
+            age(&ages, seq, 10 * HOUR_MS + 49_600, now),
             Some(10_400),
             "its clock is right, and more exact"
         );
-        assert_eq!(age(&ages, seq, 11 * HOUR, now), Some(10_000), "its clock was put back since");
-        assert_eq!(age(&ages, seq, 9 * HOUR, now), Some(11_000), "its clock was put forward since");
+        assert_eq!(age(&ages, seq, 11 * HOUR_MS, now), Some(10_000), "its clock was put back since");
+        assert_eq!(age(&ages, seq, 9 * HOUR_MS, now), Some(11_000), "its clock was put forward since");
     }
 
     #[test]
     fn preexisting_frame_uses_own_timestamp_if_plausible() {
         let mut ages = FrameAges::default();
-        assert_eq!(ages.initial_end(), None);
-        ages.observe(Seq(7), Timestamp(10 * HOUR));
-        assert_eq!(ages.initial_end(), Some(Seq(7)));
-        let now = 10 * HOUR + 5_000;
-        assert_eq!(age(&ages, 3, 8 * HOUR, now), Some(2 * HOUR + 5_000));
-        assert_eq!(age(&ages, 3, 10 * HOUR + 300, now), Some(5_000), "clocks are never quite the same");
-        assert_eq!(age(&ages, 3, 11 * HOUR, now), None, "it cannot come from the future");
+        assert_eq!(ages.initial_end_seq(), None);
+        ages.observe(Seq(7), Timestamp(10 * HOUR_MS));
+        assert_eq!(ages.initial_end_seq(), Some(Seq(7)));
+        let now = 10 * HOUR_MS + 5_000;
+        assert_eq!(age(&ages, 3, 8 * HOUR_MS, now), Some(2 * HOUR_MS + 5_000));
+        assert_eq!(age(&ages, 3, 10 * HOUR_MS + 300, now), Some(5_000), "clocks are never quite the same");
+        assert_eq!(age(&ages, 3, 11 * HOUR_MS, now), None, "it cannot come from the future");
     }
 
     #[test]
     fn initially_empty_log_has_no_preexisting_frames() {
         let mut ages = FrameAges::default();
-        ages.observe(Seq::ZERO, Timestamp(HOUR));
-        ages.observe(Seq(1), Timestamp(HOUR + 1_000));
-        assert_eq!(ages.initial_end(), Some(Seq::ZERO));
-        assert_eq!(age(&ages, 1, 5 * HOUR, HOUR + 9_000), Some(8_000));
+        ages.observe(Seq::ZERO, Timestamp(HOUR_MS));
+        ages.observe(Seq(1), Timestamp(HOUR_MS + 1_000));
+        assert_eq!(ages.initial_end_seq(), Some(Seq::ZERO));
+        assert_eq!(age(&ages, 1, 5 * HOUR_MS, HOUR_MS + 9_000), Some(8_000));
     }
 
     #[test]
     fn unobserved_frame_is_newer_than_last_observation() {
         let mut ages = FrameAges::default();
-        ages.observe(Seq(4), Timestamp(HOUR));
-        assert_eq!(age(&ages, 5, 0, HOUR + 700), Some(700));
+        ages.observe(Seq(4), Timestamp(HOUR_MS));
+        assert_eq!(age(&ages, 5, 0, HOUR_MS + 700), Some(700));
         assert_eq!(
-            age(&FrameAges::default(), 5, HOUR, HOUR + 700),
+            age(&FrameAges::default(), 5, HOUR_MS, HOUR_MS + 700),
             Some(700),
             "nobody has looked: its word counts"
         );
@@ -157,15 +157,15 @@ mod tests {
     #[test]
     fn merged_observations_still_bound_old_ages() {
         let mut ages = FrameAges::default();
-        observe_growth(&mut ages, 0, 100 * HOUR);
+        observe_growth(&mut ages, 0, 100 * HOUR_MS);
         assert!(ages.observations.len() <= MAX_OBSERVATIONS);
-        let now = 100 * HOUR;
+        let now = 100 * HOUR_MS;
         for seconds in [1, 10, 100, 1_000, 10_000, 100_000] {
             let written_at = now - seconds * 1_000;
             assert_eq!(age(&ages, written_at / 1_000, written_at, now), Some(seconds * 1_000));
         }
         // The estimate is still roughly right with a timestamp that is a day off.
-        let old = age(&ages, (now - 10 * HOUR) / 1_000, now + 24 * HOUR, now).unwrap();
-        assert!((5 * HOUR..=10 * HOUR).contains(&old), "{old}");
+        let old_age_ms = age(&ages, (now - 10 * HOUR_MS) / 1_000, now + 24 * HOUR_MS, now).unwrap();
+        assert!((5 * HOUR_MS..=10 * HOUR_MS).contains(&old_age_ms), "{old_age_ms}");
     }
 }

@@ -32,11 +32,11 @@ pub fn join_frames(frames: &[Frame]) -> Bytes {
 pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, FramesError> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
-        let len = FrameHeader::decode(&bytes)?.frame_len();
-        if bytes.len() < len {
-            return Err(FrameError::Short { have: bytes.len(), need: len.max(FRAME_HEADER_BYTES) }.into());
+        let frame_bytes = FrameHeader::decode(&bytes)?.frame_len();
+        if bytes.len() < frame_bytes {
+            return Err(FrameError::Short { have: bytes.len(), need: frame_bytes.max(FRAME_HEADER_BYTES) }.into());
         }
-        frames.push(Frame::parse(bytes.split_to(len))?);
+        frames.push(Frame::parse(bytes.split_to(frame_bytes))?);
     }
     if frames.len() != announced as usize {
         return Err(FramesError::Count { received: frames.len(), announced });
@@ -46,11 +46,11 @@ pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, Fram
 
 /// Whether `frames` all belong to `shard` and are consecutive from `first_seq`. A checkpoint may start earlier, because
 /// the mirror skips the frames it already has.
-pub fn is_contiguous(frames: &[Frame], shard: ShardId, first: Seq) -> bool {
-    let mut next = first;
+pub fn is_contiguous(frames: &[Frame], shard: ShardId, first_seq: Seq) -> bool {
+    let mut expected_seq = first_seq;
     frames.iter().all(|Frame { header, .. }| {
-        let is_next = header.seq == next || header.seq < next && next <= header.last_seq();
-        next = header.last_seq().next();
+        let is_next = header.seq == expected_seq || header.seq < expected_seq && expected_seq <= header.last_seq();
+        expected_seq = header.last_seq().next();
         is_next && header.shard_id() == shard
     })
 }

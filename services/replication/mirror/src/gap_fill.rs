@@ -37,10 +37,10 @@ const MISSING_CACHE_TTL: Duration = Duration::from_secs(10);
 /// Decides how this region treats frames that the source dropped before they were mirrored here.
 pub trait DroppedFramesHandler: Send + Sync + 'static {
     /// Whether any events in `run` are worth requesting from other nodes.
-    fn are_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool>;
+    fn are_frames_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool>;
 
     /// Reports that the mirror continues without `run`. `unreachable_regions` could not be queried for it.
-    fn skip(
+    fn report_skipped(
         &self,
         shard: ShardId,
         run: DroppedRun,
@@ -56,7 +56,7 @@ pub(crate) struct GapFiller {
     pub nodes: KnownNodes,
     pub dropped_handler: Arc<dyn DroppedFramesHandler>,
     /// The lock ensures that one node is queried at a time, across all shards.
-    pub pool: Mutex<SessionPool>,
+    pub session_pool: Mutex<SessionPool>,
 }
 
 /// The gap-filling tasks of a link, at most one per shard.
@@ -69,10 +69,10 @@ struct GapFillWorker {
     batches: mpsc::UnboundedSender<FrameBatch>,
     /// Cloned into each batch that has not been appended yet, so that the reference count shows whether the worker is
     /// busy.
-    in_flight: Arc<()>,
+    in_flight_token: Arc<()>,
     /// When the worker got its last batch. An idle worker is kept for a while, because it caches which nodes lack
     /// frames.
-    last_used: Instant,
+    last_used_at: Instant,
     task: AbortHandle,
 }
 
@@ -97,20 +97,20 @@ impl GapFillWorkers {
 
     /// Passes frames to the mirror for appending under leader epoch `epoch`. Returns false once the node is stopping.
     pub async fn append(&mut self, mirror: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
-        let is_busy = |worker: &GapFillWorker| Arc::strong_count(&worker.in_flight) > 1;
+        let is_busy = |worker: &GapFillWorker| Arc::strong_count(&worker.in_flight_token) > 1;
         let has_backlog = self.workers.get(&mirror.id).is_some_and(is_busy);
         let Some(filler) = self.filler.as_ref().filter(|_| has_backlog || frames.iter().any(is_checkpoint))
         else {
             self.workers
-                .retain(|_, worker| is_busy(worker) || worker.last_used.elapsed() < MISSING_CACHE_TTL);
+                .retain(|_, worker| is_busy(worker) || worker.last_used_at.elapsed() < MISSING_CACHE_TTL);
             return mirror.mirror(epoch, frames).await;
         };
         let worker = self
             .workers
             .entry(mirror.id)
             .or_insert_with(|| GapFillWorker::spawn(filler.clone(), mirror.clone()));
-        worker.last_used = Instant::now();
-        let batch = FrameBatch { epoch, frames, _in_flight: worker.in_flight.clone() };
+        worker.last_used_at = Instant::now();
+        let batch = FrameBatch { epoch, frames, _in_flight: worker.in_flight_token.clone() };
         worker.batches.send(batch).is_ok()
     }
 }
@@ -118,13 +118,13 @@ impl GapFillWorkers {
 impl GapFillWorker {
     fn spawn(filler: Arc<GapFiller>, mirror: ShardHandle) -> Self {
         let (batches, mut receiver) = mpsc::unbounded_channel::<FrameBatch>();
-        let work = async move {
-            let mut cache = MissingCache { missing: MissingFrames::default(), expires_at: Instant::now() };
+        let worker_loop = async move {
+            let mut cache = MissingCache { missing_frames: MissingFrames::default(), expires_at: Instant::now() };
             loop {
                 let batch = tokio::select! {
                     batch = receiver.recv() => batch,
-                    () = sleep_until(cache.expires_at), if !cache.missing.is_empty() => {
-                        cache.missing = MissingFrames::default();
+                    () = sleep_until(cache.expires_at), if !cache.missing_frames.is_empty() => {
+                        cache.missing_frames = MissingFrames::default();
                         continue;
                     }
                 };
@@ -132,20 +132,20 @@ impl GapFillWorker {
                 filler.append_in_order(&mirror, epoch, frames, &mut cache).await;
             }
         };
-        let task = tokio::spawn(work).abort_handle();
-        Self { batches, in_flight: Arc::default(), last_used: Instant::now(), task }
+        let task = tokio::spawn(worker_loop).abort_handle();
+        Self { batches, in_flight_token: Arc::default(), last_used_at: Instant::now(), task }
     }
 }
 
 /// The frames that nodes have reported missing, and when that information expires.
 struct MissingCache {
-    missing: MissingFrames,
+    missing_frames: MissingFrames,
     expires_at: Instant,
 }
 
 impl MissingCache {
     fn take(&mut self) -> MissingFrames {
-        let (missing, now) = (std::mem::take(&mut self.missing), Instant::now());
+        let (missing, now) = (std::mem::take(&mut self.missing_frames), Instant::now());
         if now < self.expires_at {
             return missing;
         }
@@ -164,22 +164,22 @@ impl GapFiller {
         frames: Vec<Frame>,
         cache: &mut MissingCache,
     ) {
-        let mut run = Vec::new();
+        let mut consecutive_frames = Vec::new();
         for frame in frames {
             if !is_checkpoint(&frame) {
-                run.push(frame);
+                consecutive_frames.push(frame);
                 continue;
             }
             let previous_seq = frame.header.seq.prev();
-            let is_filled = mirror.mirror(epoch, std::mem::take(&mut run)).await
-                && wait_for_frame(&mut mirror.watch(), epoch, previous_seq).await
+            let is_filled = mirror.mirror(epoch, std::mem::take(&mut consecutive_frames)).await
+                && wait_for_frame(&mut mirror.watch_progress(), epoch, previous_seq).await
                 && self.fill_gap(mirror, epoch, frame, cache).await.is_some();
             if !is_filled {
                 return;
             }
         }
-        if !run.is_empty() {
-            mirror.mirror(epoch, run).await;
+        if !consecutive_frames.is_empty() {
+            mirror.mirror(epoch, consecutive_frames).await;
         }
     }
 
@@ -193,39 +193,39 @@ impl GapFiller {
         cache: &mut MissingCache,
     ) -> Option<()> {
         let shard = mirror.id;
-        let Ok(run) = DroppedRun::from_checkpoint(&checkpoint) else {
+        let Ok(dropped_run) = DroppedRun::from_checkpoint(&checkpoint) else {
             // The shard reports the invalid checkpoint itself.
             mirror.mirror(epoch, vec![checkpoint]).await;
             return None;
         };
         let sources =
-            if self.dropped_handler.are_needed(shard, run).await { (self.nodes)() } else { Vec::new() };
+            if self.dropped_handler.are_frames_needed(shard, dropped_run).await { (self.nodes)() } else { Vec::new() };
         let mut search = FrameSearch::new(checkpoint, sources, cache.take());
         loop {
             let progress = mirror.progress();
-            progress.leader_epoch.filter(|leads| *leads == epoch && progress.fault.is_none())?;
-            match search.next(progress.appended.next()) {
+            progress.leader_epoch.filter(|leader_epoch| *leader_epoch == epoch && progress.fault.is_none())?;
+            match search.next_step(progress.appended.next()) {
                 None => {
                     // Cache only on success: a response may be cut short when the leadership ends.
-                    cache.missing = search.into_missing();
+                    cache.missing_frames = search.into_missing();
                     return Some(());
                 }
                 Some(SearchStep::Query(source)) => {
                     let outcome = self.fetch_missing(&source, &search, mirror, epoch, &progress).await;
-                    search.record(source, outcome);
+                    search.record_outcome(source, outcome);
                 }
                 Some(SearchStep::Skip(checkpoint, unreachable_regions)) => {
                     // Wait until the frames received so far are applied, because until then they would count as
                     // missing.
                     let previous_seq = progress.appended;
-                    wait_until(&mut mirror.watch(), epoch, |progress| progress.applied >= previous_seq)
+                    wait_until(&mut mirror.watch_progress(), epoch, |progress| progress.applied >= previous_seq)
                         .await
                         .then_some(())?;
-                    let (last, run) =
+                    let (last_seq, dropped_run) =
                         (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
-                    self.dropped_handler.skip(shard, run, unreachable_regions).await;
+                    self.dropped_handler.report_skipped(shard, dropped_run, unreachable_regions).await;
                     let is_appended = mirror.mirror(epoch, vec![checkpoint]).await
-                        && wait_for_frame(&mut mirror.watch(), epoch, last).await;
+                        && wait_for_frame(&mut mirror.watch_progress(), epoch, last_seq).await;
                     is_appended.then_some(())?;
                 }
             }
@@ -241,8 +241,8 @@ impl GapFiller {
         epoch: LeaderEpoch,
         progress: &Progress,
     ) -> QueryOutcome {
-        let mut pool = self.pool.lock().await;
-        let session = pool.take(source, search.remaining(), |source| self.open(source)).await;
+        let mut pool = self.session_pool.lock().await;
+        let session = pool.take(source, search.unqueried_sources(), |source| self.open(source)).await;
         let Some(mut session) = session else { return QueryOutcome::Unreachable };
         let outcome = fetch_missing(&mut session, mirror, epoch, progress, search.last_seq()).await;
         match outcome {
@@ -270,20 +270,20 @@ async fn fetch_missing(
     mirror: &ShardHandle,
     epoch: LeaderEpoch,
     progress: &Progress,
-    last: Seq,
+    last_seq: Seq,
 ) -> QueryOutcome {
-    let first = progress.appended.next();
+    let first_seq = progress.appended.next();
     session.send(Out::Fetch(v1::FetchShard {
         shard: Some(mirror.id.into()),
-        from_seq: first.0,
-        chain_before: progress.chain.0.to_vec().into(),
-        through_seq: last.0,
+        from_seq: first_seq.0,
+        chain_before: progress.chain_hash.0.to_vec().into(),
+        through_seq: last_seq.0,
     }));
-    let (mut next, mut end) = (first, last);
+    let (mut next_seq, mut end_seq) = (first_seq, last_seq);
     let outcome = loop {
         let outcome_or =
-            |fallback: QueryOutcome| if next > first { QueryOutcome::Delivered } else { fallback };
-        if next > end {
+            |fallback: QueryOutcome| if next_seq > first_seq { QueryOutcome::Delivered } else { fallback };
+        if next_seq > end_seq {
             break outcome_or(QueryOutcome::NotFound);
         }
         let message = tokio::time::timeout(RESPONSE_TIMEOUT, session.responses.message()).await;
@@ -298,27 +298,27 @@ async fn fetch_missing(
                 };
                 // Discard frames that were still in flight from an earlier fetch.
                 frames
-                    .retain(|frame| frame.header.shard_id() == mirror.id && frame.header.last_seq() >= next);
-                let mut run = Vec::new();
-                let mut dropped = None;
+                    .retain(|frame| frame.header.shard_id() == mirror.id && frame.header.last_seq() >= next_seq);
+                let mut consecutive_frames = Vec::new();
+                let mut dropped_checkpoint = None;
                 for frame in frames {
-                    if is_checkpoint(&frame) && frame.header.seq <= next {
-                        dropped = Some(frame);
+                    if is_checkpoint(&frame) && frame.header.seq <= next_seq {
+                        dropped_checkpoint = Some(frame);
                         break;
                     }
-                    if frame.header.seq == next {
-                        next = next.next();
-                        run.push(frame);
+                    if frame.header.seq == next_seq {
+                        next_seq = next_seq.next();
+                        consecutive_frames.push(frame);
                     }
                 }
-                let is_appended = run.is_empty()
-                    || mirror.mirror(epoch, run).await
-                        && wait_for_frame(&mut mirror.watch(), epoch, next.prev()).await;
+                let is_appended = consecutive_frames.is_empty()
+                    || mirror.mirror(epoch, consecutive_frames).await
+                        && wait_for_frame(&mut mirror.watch_progress(), epoch, next_seq.prev()).await;
                 session.send(Out::Credit(v1::LinkCredit { bytes }));
-                match dropped {
+                match dropped_checkpoint {
                     // This node no longer leads the mirror, so stop. The new leader fetches the whole range again.
                     _ if !is_appended => break QueryOutcome::NotFound,
-                    Some(_) if next > first => break QueryOutcome::Delivered,
+                    Some(_) if next_seq > first_seq => break QueryOutcome::Delivered,
                     Some(checkpoint) if DroppedRun::from_checkpoint(&checkpoint).is_ok() => {
                         break QueryOutcome::Dropped(checkpoint);
                     }
@@ -327,7 +327,7 @@ async fn fetch_missing(
                 }
             }
             In::Mark(mark) if is_shard(mark.shard.as_ref(), mirror.id) => {
-                end = last.min(Seq(mark.committed_seq))
+                end_seq = last_seq.min(Seq(mark.committed_seq))
             }
             In::Refused(rejection) if is_shard(rejection.shard.as_ref(), mirror.id) => {
                 break outcome_or(QueryOutcome::NotFound);

@@ -15,7 +15,7 @@ pub struct NodeIdentity {
     pub node: NodeId,
     pub disk: DiskUuid,
     /// How many times the node has started on this disk.
-    pub boot: Boot,
+    pub boot_count: Boot,
     /// The region incarnation that the node serves. Zero from older builds, which do not send it.
     pub incarnation: Incarnation,
 }
@@ -30,7 +30,7 @@ impl NodeIdentity {
             region: self.region.to_string(),
             node: self.node.0,
             disk_uuid: self.disk.to_string(),
-            boot: self.boot.0,
+            boot: self.boot_count.0,
             incarnation: self.incarnation.0.into(),
         }
     }
@@ -41,7 +41,7 @@ impl NodeIdentity {
 pub struct PeerHello {
     pub identity: NodeIdentity,
     /// The protocol versions that the peer supports.
-    pub versions: RangeInclusive<u32>,
+    pub protocol_versions: RangeInclusive<u32>,
 }
 
 impl PeerHello {
@@ -50,7 +50,7 @@ impl PeerHello {
     /// # Errors
     /// A field is absent or malformed, or the certificate belongs to another node.
     pub fn from_inbound(hello: &v1::Hello, extensions: &Extensions) -> Result<Self, ApiError> {
-        ConnectedNode::check(extensions, NodeId(hello.node))?;
+        ConnectedNode::verify_claimed_node(extensions, NodeId(hello.node))?;
         Self::parse(hello)
     }
 
@@ -65,17 +65,17 @@ impl PeerHello {
                 .map_err(|error| ApiError::new(Reason::BadName, error.to_string()))?,
             node: NodeId(hello.node),
             disk: DiskUuid(parse_uuid("disk_uuid", &hello.disk_uuid)?),
-            boot: Boot(hello.boot),
+            boot_count: Boot(hello.boot),
             incarnation: Incarnation(u16::try_from(hello.incarnation).unwrap_or(u16::MAX)),
         };
-        Ok(Self { identity, versions: hello.min_version..=hello.max_version })
+        Ok(Self { identity, protocol_versions: hello.min_version..=hello.max_version })
     }
 
     /// Runs the checks that need no catalog: same cluster and a common protocol version.
     ///
     /// # Errors
     /// PEER_REFUSED or VERSION_UNSUPPORTED.
-    pub fn check(&self, local: &NodeIdentity) -> Result<(), ApiError> {
+    pub fn check_compatible(&self, local: &NodeIdentity) -> Result<(), ApiError> {
         if self.identity.cluster != local.cluster {
             let (peer_cluster, local_cluster) = (self.identity.cluster, local.cluster);
             return Err(ApiError::new(
@@ -86,13 +86,13 @@ impl PeerHello {
                 ),
             ));
         }
-        if self.versions.start() > PEER_VERSIONS.end() || self.versions.end() < PEER_VERSIONS.start() {
+        if self.protocol_versions.start() > PEER_VERSIONS.end() || self.protocol_versions.end() < PEER_VERSIONS.start() {
             return Err(ApiError::new(
                 Reason::VersionUnsupported,
                 format!(
                     "the peer supports protocol versions {:?}, but this node supports {PEER_VERSIONS:?}: \
                      upgrade the older node",
-                    self.versions
+                    self.protocol_versions
                 ),
             ));
         }

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use meridian_shard::Totals;
-use meridian_storage::{Chain, Frame};
+use meridian_shard::ShardTotals;
+use meridian_storage::{ChainHash, Frame};
 use meridian_types::{Hlc, LeaderEpoch, Seq, ShardId, Timestamp};
 
 use crate::DurableMark;
@@ -23,9 +23,9 @@ pub struct LinkConfig {
     /// Maximum bytes in flight or waiting to be stored.
     pub credit_bytes: u64,
     /// A link with frames to read reconnects after this long without progress.
-    pub stall_ms: u64,
+    pub stall_timeout_ms: u64,
     /// Delay before a shard is fetched again from a source that is behind.
-    pub retry_ms: u64,
+    pub retry_delay_ms: u64,
     /// This region's incarnation, which is included in the durable marks sent to the source.
     pub hosting_incarnation: u32,
 }
@@ -34,16 +34,16 @@ pub struct LinkConfig {
 #[derive(Clone, Debug)]
 pub struct MirrorState {
     /// The last appended frame.
-    pub appended: Seq,
+    pub appended_seq: Seq,
     /// The chain hash at `appended_seq`.
-    pub chain: Chain,
+    pub chain_hash: ChainHash,
     /// The last frame that is applied and on stable storage at a majority of this region's replicas. Zero while some
     /// applied frames are not yet stored that way.
-    pub durable: Seq,
+    pub durable_seq: Seq,
     /// The last applied frame.
-    pub applied: Seq,
+    pub applied_seq: Seq,
     /// Event and byte totals up to `applied_seq`.
-    pub totals: Totals,
+    pub totals: ShardTotals,
     /// The HLC of the last applied frame.
     pub hlc: Hlc,
     /// The epoch in which this node leads the mirror. If `None`, the mirror accepts no frames here.
@@ -80,7 +80,7 @@ pub enum LinkInput {
         message: String,
     },
     /// Sets the connection's share of the link's credit, in bytes.
-    Allot(u64),
+    SetCreditShare(u64),
     /// The source returned this much credit in reply to a withdrawal.
     Withdrawn(u64),
     /// A ping was answered after this round-trip time.
@@ -96,9 +96,9 @@ pub enum LinkEffect {
     Fetch {
         shard: ShardId,
         /// The first requested seq.
-        from: Seq,
+        from_seq: Seq,
         /// The chain hash of the frame before `from_seq`.
-        chain_before: Chain,
+        chain_before: ChainHash,
     },
     /// Grant the source this many more bytes.
     Credit(u64),
@@ -123,7 +123,7 @@ enum FetchState {
     /// A fetch has been sent.
     Requested {
         /// The next frame expected.
-        next: Seq,
+        next_seq: Seq,
         /// When the fetch was sent, until the source confirms that the chains match.
         pending_since: Option<Timestamp>,
     },
@@ -154,8 +154,8 @@ pub(crate) enum WaitState {
 #[derive(Debug)]
 struct MirroredShard {
     state: MirrorState,
-    fetch: FetchState,
-    mark: Option<SourceMark>,
+    fetch_state: FetchState,
+    source_mark: Option<SourceMark>,
     /// Whether the source has reported its position on this connection. Until then the lag is unknown.
     source_responded: bool,
     /// Since when the source has rejected every fetch of this shard.
@@ -165,12 +165,12 @@ struct MirroredShard {
     /// The HLC of the source's mark when this mirror was first observed to lag.
     behind_since: Option<Hlc>,
     /// Records when the source's log was seen to grow, to estimate the age of missing frames.
-    ages: FrameAges,
+    frame_ages: FrameAges,
     /// Last seq and byte size of each batch that was passed to the shard but is not durable yet. A batch's credit is
     /// released when it becomes durable.
-    buffered: VecDeque<(Seq, u64)>,
+    buffered_batches: VecDeque<(Seq, u64)>,
     /// The durable seq last reported on this connection, and when.
-    last_report: Option<(Seq, Timestamp)>,
+    last_durable_report: Option<(Seq, Timestamp)>,
 }
 
 impl MirroredShard {
@@ -181,33 +181,33 @@ impl MirroredShard {
 
     /// Whether the source has reported frames that are not durable here.
     fn is_behind(&self) -> bool {
-        self.mark.is_some_and(|mark| mark.seq > self.state.durable)
+        self.source_mark.is_some_and(|mark| mark.seq > self.state.durable_seq)
     }
 
     /// Whether the source's mark gives the full lag: the source is still reporting and is level with the origin.
     fn is_lag_known(&self) -> bool {
-        let is_streaming = matches!(self.fetch, FetchState::Requested { pending_since: None, .. });
+        let is_streaming = matches!(self.fetch_state, FetchState::Requested { pending_since: None, .. });
         // Completeness is not required for a past incarnation, because no source can compare itself with an origin
         // that has stopped writing.
-        let is_complete = self.mark.is_some_and(|mark| mark.is_complete);
+        let is_complete = self.source_mark.is_some_and(|mark| mark.is_complete);
         self.state.is_follower
             || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
     }
 
     /// Returns the number of events and bytes by which this mirror trails the source's mark.
-    fn lag(&self) -> Totals {
-        let (source, local) = (self.mark.unwrap_or_default().totals, self.state.totals);
-        Totals {
-            events: source.events.saturating_sub(local.events),
-            bytes: source.bytes.saturating_sub(local.bytes),
+    fn lag(&self) -> ShardTotals {
+        let (source_totals, local_totals) = (self.source_mark.unwrap_or_default().totals, self.state.totals);
+        ShardTotals {
+            events: source_totals.events.saturating_sub(local_totals.events),
+            bytes: source_totals.bytes.saturating_sub(local_totals.bytes),
         }
     }
 
     /// Returns the age of the oldest missing frame, if known. It was written after the mirror's last frame and no later
     /// than the mark that first reported it.
     fn lag_age(&self, now: Timestamp) -> Option<Duration> {
-        let mark_hlc = self.behind_since.or(self.mark.map(|mark| mark.hlc)).unwrap_or_default();
-        self.ages.age(self.state.applied.next(), mark_hlc.max(self.state.hlc).time(), now)
+        let mark_hlc = self.behind_since.or(self.source_mark.map(|mark| mark.hlc)).unwrap_or_default();
+        self.frame_ages.age(self.state.applied_seq.next(), mark_hlc.max(self.state.hlc).time(), now)
     }
 }
 
@@ -219,11 +219,11 @@ pub struct LinkCore {
     shards: BTreeMap<ShardId, MirroredShard>,
     credit: Credit,
     faults: BTreeMap<ShardId, ShardFault>,
-    last_progress: Timestamp,
+    last_progress_at: Timestamp,
     /// When the peer last sent anything. A healthy peer answers pings and repeats its marks, so silence means a broken
     /// link.
-    last_received: Timestamp,
-    last_ping: Timestamp,
+    last_received_at: Timestamp,
+    last_ping_at: Timestamp,
     /// The latest time observed, to detect the clock jumping back.
     latest_time: Timestamp,
     stalled: bool,
@@ -231,7 +231,7 @@ pub struct LinkCore {
     /// link one shard's frames may arrive on every new connection while another shard's message never gets through.
     consecutive_stalls: u32,
     /// When the link last connected, stalled or had its stall count reset.
-    quiet_since: Timestamp,
+    stall_free_since: Timestamp,
     status: LinkStatus,
 }
 
@@ -254,13 +254,13 @@ impl LinkCore {
             shards: BTreeMap::new(),
             credit: Credit::new(config.credit_bytes),
             faults: BTreeMap::new(),
-            last_progress: Timestamp(0),
-            last_received: Timestamp(0),
-            last_ping: Timestamp(0),
+            last_progress_at: Timestamp(0),
+            last_received_at: Timestamp(0),
+            last_ping_at: Timestamp(0),
             latest_time: Timestamp(0),
             stalled: false,
             consecutive_stalls: 0,
-            quiet_since: Timestamp(0),
+            stall_free_since: Timestamp(0),
             status: LinkStatus::default(),
         }
     }
@@ -268,12 +268,12 @@ impl LinkCore {
     /// Handles one input and appends the resulting effects to `out`.
     pub fn step(&mut self, input: LinkInput, now: Timestamp, out: &mut Vec<LinkEffect>) {
         self.handle_clock_regression(now);
-        let is_local = matches!(
+        let is_local_input = matches!(
             input,
-            LinkInput::Disconnected | LinkInput::MirrorChanged(..) | LinkInput::Allot(_) | LinkInput::Tick
+            LinkInput::Disconnected | LinkInput::MirrorChanged(..) | LinkInput::SetCreditShare(_) | LinkInput::Tick
         );
-        if !is_local {
-            self.last_received = now;
+        if !is_local_input {
+            self.last_received_at = now;
         }
         match input {
             LinkInput::Connected => self.on_connected(now, out),
@@ -284,8 +284,8 @@ impl LinkCore {
             LinkInput::Rejected { shard, reason, last_seq, message } => {
                 self.on_rejected(shard, reason, last_seq, message, now);
             }
-            LinkInput::Allot(bytes) => {
-                self.credit.allot(bytes);
+            LinkInput::SetCreditShare(bytes) => {
+                self.credit.set_target(bytes);
                 self.flush_credit(1, now, out);
             }
             LinkInput::Withdrawn(bytes) => {
@@ -301,15 +301,15 @@ impl LinkCore {
     /// jump.
     fn handle_clock_regression(&mut self, now: Timestamp) {
         if now < self.latest_time {
-            self.last_progress = self.last_progress.min(now);
-            self.last_received = self.last_received.min(now);
-            self.quiet_since = self.quiet_since.min(now);
+            self.last_progress_at = self.last_progress_at.min(now);
+            self.last_received_at = self.last_received_at.min(now);
+            self.stall_free_since = self.stall_free_since.min(now);
             self.credit.handle_clock_regression(now);
             for mirrored in self.shards.values_mut() {
                 mirrored.accepted_at = mirrored.accepted_at.min(now);
                 mirrored.rejected_since = mirrored.rejected_since.map(|since| since.min(now));
                 if let FetchState::Paused(time) | FetchState::Requested { pending_since: Some(time), .. } =
-                    &mut mirrored.fetch
+                    &mut mirrored.fetch_state
                 {
                     *time = (*time).min(now);
                 }
@@ -321,24 +321,24 @@ impl LinkCore {
     fn on_connected(&mut self, now: Timestamp, out: &mut Vec<LinkEffect>) {
         self.connected = true;
         self.stalled = false;
-        self.last_progress = now;
-        self.quiet_since = now;
+        self.last_progress_at = now;
+        self.stall_free_since = now;
         self.credit.reset(self.buffered_bytes());
         self.flush_credit(1, now, out);
         for (&shard, mirrored) in &mut self.shards {
             // Report every shard again, even an idle one, because the source does not persist durable marks.
-            mirrored.last_report = None;
+            mirrored.last_durable_report = None;
             mirrored.source_responded = false;
             mirrored.rejected_since = None;
             Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
-            if !matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
+            if !matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving) {
                 Self::send_fetch(shard, mirrored, now, out);
             }
         }
     }
 
     fn on_disconnected(&mut self, now: Timestamp) {
-        self.status.reconnects += 1;
+        self.status.reconnect_count += 1;
         self.close(now);
     }
 
@@ -347,28 +347,28 @@ impl LinkCore {
         self.connected = false;
         self.credit.reset(self.buffered_bytes());
         for mirrored in self.shards.values_mut() {
-            if !matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
-                mirrored.fetch = FetchState::Paused(now);
+            if !matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving) {
+                mirrored.fetch_state = FetchState::Paused(now);
             }
         }
     }
 
     /// Returns the bytes received but not yet durable.
     fn buffered_bytes(&self) -> u64 {
-        self.shards.values().flat_map(|shard| shard.buffered.iter().map(|&(_, bytes)| bytes)).sum()
+        self.shards.values().flat_map(|shard| shard.buffered_batches.iter().map(|&(_, bytes)| bytes)).sum()
     }
 
     /// Fetches from the mirror's end, so frames that were sent but not appended are sent again.
     fn send_fetch(shard: ShardId, mirrored: &mut MirroredShard, now: Timestamp, out: &mut Vec<LinkEffect>) {
-        if mirrored.state.leader_epoch.is_none() || !mirrored.buffered.is_empty() {
+        if mirrored.state.leader_epoch.is_none() || !mirrored.buffered_batches.is_empty() {
             // Postpone the fetch if this node does not lead the mirror, or if frames are still being appended, because
             // the mirror's end is then unknown.
-            mirrored.fetch = FetchState::Paused(now);
+            mirrored.fetch_state = FetchState::Paused(now);
             return;
         }
-        let next = mirrored.state.appended.next();
-        mirrored.fetch = FetchState::Requested { next, pending_since: Some(now) };
-        out.push(LinkEffect::Fetch { shard, from: next, chain_before: mirrored.state.chain });
+        let next_seq = mirrored.state.appended_seq.next();
+        mirrored.fetch_state = FetchState::Requested { next_seq, pending_since: Some(now) };
+        out.push(LinkEffect::Fetch { shard, from_seq: next_seq, chain_before: mirrored.state.chain_hash });
     }
 
     fn on_mirror_state(
@@ -389,71 +389,71 @@ impl LinkCore {
         }
         let mirrored = self.shards.entry(shard).or_insert_with(|| MirroredShard {
             state: state.clone(),
-            fetch: FetchState::Paused(now),
-            mark: None,
+            fetch_state: FetchState::Paused(now),
+            source_mark: None,
             source_responded: false,
             rejected_since: None,
             accepted_at: now,
             behind_since: None,
-            ages: FrameAges::default(),
-            buffered: VecDeque::new(),
-            last_report: None,
+            frame_ages: FrameAges::default(),
+            buffered_batches: VecDeque::new(),
+            last_durable_report: None,
         });
-        if state.durable > mirrored.state.durable {
-            self.last_progress = now;
+        if state.durable_seq > mirrored.state.durable_seq {
+            self.last_progress_at = now;
         }
         let epoch_changed = state.leader_epoch != mirrored.state.leader_epoch;
         mirrored.state = state;
         if epoch_changed && !faulted {
             // Release the credit of frames buffered under the previous leader epoch, because they may never be
             // appended. The new epoch fetches from the log's end and sends its own durable reports.
-            self.credit.release(mirrored.buffered.drain(..).map(|(_, bytes)| bytes).sum());
-            mirrored.last_report = None;
+            self.credit.release(mirrored.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
+            mirrored.last_durable_report = None;
             if mirrored.state.leader_epoch.is_none() {
                 // Another node mirrors this shard now, so the mark stored here would go stale.
-                mirrored.mark = None;
+                mirrored.source_mark = None;
                 mirrored.behind_since = None;
                 mirrored.source_responded = false;
             }
-            if matches!(mirrored.fetch, FetchState::Requested { .. }) {
+            if matches!(mirrored.fetch_state, FetchState::Requested { .. }) {
                 if self.connected {
                     out.push(LinkEffect::Stop(shard));
                 }
-                mirrored.fetch = FetchState::Paused(now);
+                mirrored.fetch_state = FetchState::Paused(now);
             }
         }
-        if is_repaired && matches!(mirrored.fetch, FetchState::Faulted) {
-            mirrored.fetch = FetchState::Paused(now);
+        if is_repaired && matches!(mirrored.fetch_state, FetchState::Faulted) {
+            mirrored.fetch_state = FetchState::Paused(now);
         }
         if faulted {
-            if self.connected && matches!(mirrored.fetch, FetchState::Requested { .. }) {
+            if self.connected && matches!(mirrored.fetch_state, FetchState::Requested { .. }) {
                 out.push(LinkEffect::Stop(shard));
             }
-            mirrored.fetch = FetchState::Faulted;
+            mirrored.fetch_state = FetchState::Faulted;
             // Release the credit of the buffered frames, because the faulted mirror has discarded them.
-            self.credit.release(mirrored.buffered.drain(..).map(|(_, bytes)| bytes).sum());
+            self.credit.release(mirrored.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
         }
-        while let Some(&(seq, bytes)) = mirrored.buffered.front()
-            && seq <= mirrored.state.durable
+        while let Some(&(seq, bytes)) = mirrored.buffered_batches.front()
+            && seq <= mirrored.state.durable_seq
         {
-            mirrored.buffered.pop_front();
+            mirrored.buffered_batches.pop_front();
             self.credit.release(bytes);
         }
-        if mirrored.mark.is_none_or(|mark| mark.seq <= mirrored.state.durable) {
+        if mirrored.source_mark.is_none_or(|mark| mark.seq <= mirrored.state.durable_seq) {
             mirrored.behind_since = None;
         }
         if self.connected {
             let recently_reported = mirrored
-                .last_report
-                .is_some_and(|(_, at)| at <= now && now.0 < at.0 + DURABLE_REPORT_INTERVAL_MS);
+                .last_durable_report
+                .is_some_and(|(_, reported_at)| reported_at <= now && now.0 < reported_at.0 + DURABLE_REPORT_INTERVAL_MS);
             if !recently_reported {
                 Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
             }
-            if matches!(mirrored.fetch, FetchState::Paused(since) if since <= now) {
+            if matches!(mirrored.fetch_state, FetchState::Paused(since) if since <= now) {
                 Self::send_fetch(shard, mirrored, now, out);
             }
         }
-        self.flush_credit(self.credit.target() / 8, now, out);
+        self.flush_credit(self.credit.target_bytes() / 8, now, out);
     }
 
     fn report_durable(
@@ -464,15 +464,15 @@ impl LinkCore {
         out: &mut Vec<LinkEffect>,
     ) {
         let state = &mirrored.state;
-        let should_report = match mirrored.last_report {
-            Some((reported, _)) => state.durable > reported,
+        let should_report = match mirrored.last_durable_report {
+            Some((reported_seq, _)) => state.durable_seq > reported_seq,
             // An empty mirror reports too, because until then the origin cannot tell which frames exist nowhere else.
-            None => state.durable > Seq::ZERO || state.appended == Seq::ZERO,
+            None => state.durable_seq > Seq::ZERO || state.appended_seq == Seq::ZERO,
         };
         if should_report && let Some(epoch) = state.leader_epoch {
-            mirrored.last_report = Some((mirrored.state.durable, now));
-            let (seq, totals) = (mirrored.state.durable, mirrored.state.totals);
-            out.push(LinkEffect::Durable(shard, DurableMark { seq, totals, hosting: (incarnation, epoch) }));
+            mirrored.last_durable_report = Some((mirrored.state.durable_seq, now));
+            let (seq, totals) = (mirrored.state.durable_seq, mirrored.state.totals);
+            out.push(LinkEffect::Durable(shard, DurableMark { seq, totals, incarnation_and_epoch: (incarnation, epoch) }));
         }
     }
 
@@ -481,7 +481,7 @@ impl LinkCore {
         if !self.connected {
             return;
         }
-        if let Some(bytes) = self.credit.take_owed(min_bytes) {
+        if let Some(bytes) = self.credit.take_grant(min_bytes) {
             out.push(LinkEffect::Credit(bytes));
         }
         if let Some(bytes) = self.credit.take_withdrawal(now) {
@@ -490,31 +490,31 @@ impl LinkCore {
     }
 
     /// This connection's current share of the link's credit.
-    pub(crate) fn allotted(&self) -> u64 {
-        self.credit.allotted()
+    pub(crate) fn allotted_credit_bytes(&self) -> u64 {
+        self.credit.allotted_bytes()
     }
 
     /// The share of the link's credit that this connection should have.
     pub(crate) fn credit_target(&self) -> u64 {
-        self.credit.target()
+        self.credit.target_bytes()
     }
 
     /// Stops fetching a shard that is moving to another connection.
     pub(crate) fn begin_move(&mut self, shard: ShardId, out: &mut Vec<LinkEffect>) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        if self.connected && matches!(mirrored.fetch, FetchState::Requested { .. }) {
+        if self.connected && matches!(mirrored.fetch_state, FetchState::Requested { .. }) {
             out.push(LinkEffect::Stop(shard));
         }
         mirrored.rejected_since = None;
-        if !matches!(mirrored.fetch, FetchState::Faulted) {
-            mirrored.fetch = FetchState::Moving;
+        if !matches!(mirrored.fetch_state, FetchState::Faulted) {
+            mirrored.fetch_state = FetchState::Moving;
         }
     }
 
     /// Removes a shard from this connection. Returns `None` while it has buffered frames, because until they are stored
     /// the mirror's end is unknown and they use this connection's credit.
     pub(crate) fn detach(&mut self, shard: ShardId) -> Option<DetachedShard> {
-        let mirrored = self.shards.get(&shard).filter(|mirrored| mirrored.buffered.is_empty()).is_some();
+        let mirrored = self.shards.get(&shard).filter(|mirrored| mirrored.buffered_batches.is_empty()).is_some();
         let mirrored = mirrored.then(|| self.shards.remove(&shard)).flatten()?;
         Some(DetachedShard { mirrored, fault: self.faults.remove(&shard) })
     }
@@ -534,14 +534,14 @@ impl LinkCore {
         }
         mirrored.source_responded = false;
         // The new source has received no durable report yet.
-        mirrored.last_report = None;
+        mirrored.last_durable_report = None;
         mirrored.accepted_at = now;
-        if !matches!(mirrored.fetch, FetchState::Faulted) {
-            mirrored.fetch = FetchState::Paused(fetch_at);
+        if !matches!(mirrored.fetch_state, FetchState::Faulted) {
+            mirrored.fetch_state = FetchState::Paused(fetch_at);
         }
         if self.connected {
             Self::report_durable(self.config.hosting_incarnation, shard, &mut mirrored, now, out);
-            if matches!(mirrored.fetch, FetchState::Paused(fetch_at) if fetch_at <= now) {
+            if matches!(mirrored.fetch_state, FetchState::Paused(fetch_at) if fetch_at <= now) {
                 Self::send_fetch(shard, &mut mirrored, now, out);
             }
         }
@@ -551,16 +551,16 @@ impl LinkCore {
     /// Delays the next fetch of a rejected shard until `fetch_at`, without counting the rejection against the node.
     pub(crate) fn defer_fetch(&mut self, shard: ShardId, fetch_at: Timestamp) {
         if let Some(mirrored) = self.shards.get_mut(&shard)
-            && !matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving)
+            && !matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving)
         {
             mirrored.rejected_since = None;
-            mirrored.fetch = FetchState::Paused(fetch_at);
+            mirrored.fetch_state = FetchState::Paused(fetch_at);
         }
     }
 
     /// Returns a shard's durable seq, or `None` if the shard is not on this connection.
     pub(crate) fn durable_seq(&self, shard: ShardId) -> Option<Seq> {
-        self.shards.get(&shard).map(|mirrored| mirrored.state.durable)
+        self.shards.get(&shard).map(|mirrored| mirrored.state.durable_seq)
     }
 
     /// Whether the connection is up and every shard is durable up to the position that the source reported.
@@ -572,8 +572,8 @@ impl LinkCore {
     pub(crate) fn wait_states(&self, is_reachable: bool) -> impl Iterator<Item = (ShardId, WaitState)> {
         self.shards.iter().map(move |(&shard, mirrored)| {
             let is_streaming =
-                self.connected && matches!(mirrored.fetch, FetchState::Requested { pending_since: None, .. });
-            let is_faulted = matches!(mirrored.fetch, FetchState::Faulted);
+                self.connected && matches!(mirrored.fetch_state, FetchState::Requested { pending_since: None, .. });
+            let is_faulted = matches!(mirrored.fetch_state, FetchState::Faulted);
             let wait_state = if mirrored.state.leader_epoch.is_none() || is_faulted {
                 WaitState::Idle
             } else if mirrored.is_behind() {
@@ -598,22 +598,22 @@ impl LinkCore {
             self.credit.release(total_bytes(&frames));
             return;
         };
-        if let FetchState::Requested { next, .. } = mirrored.fetch {
+        if let FetchState::Requested { next_seq, .. } = mirrored.fetch_state {
             // Frames from an earlier fetch may have been in flight when the new one was sent.
-            let duplicates = frames.iter().take_while(|frame| frame.header.last_seq() < next).count();
-            self.credit.release(total_bytes(&frames[..duplicates]));
-            frames.drain(..duplicates);
+            let duplicate_count = frames.iter().take_while(|frame| frame.header.last_seq() < next_seq).count();
+            self.credit.release(total_bytes(&frames[..duplicate_count]));
+            frames.drain(..duplicate_count);
         }
         let bytes = total_bytes(&frames);
-        let Some(last) = frames.last().map(|last| last.header.last_seq()) else {
-            return self.flush_credit(self.credit.target() / 8, now, out);
+        let Some(last_seq) = frames.last().map(|last_seq| last_seq.header.last_seq()) else {
+            return self.flush_credit(self.credit.target_bytes() / 8, now, out);
         };
-        match (&mut mirrored.fetch, mirrored.state.leader_epoch) {
+        match (&mut mirrored.fetch_state, mirrored.state.leader_epoch) {
             // The peer is not trusted: non-contiguous frames are discarded, and fetched again once they are missed.
-            (FetchState::Requested { next, pending_since }, Some(epoch))
-                if is_contiguous(&frames, shard, *next) =>
+            (FetchState::Requested { next_seq, pending_since }, Some(epoch))
+                if is_contiguous(&frames, shard, *next_seq) =>
             {
-                *next = last.next();
+                *next_seq = last_seq.next();
                 *pending_since = None;
                 mirrored.rejected_since = None;
                 mirrored.source_responded = true;
@@ -621,42 +621,42 @@ impl LinkCore {
                     // The source has been repaired.
                     self.faults.remove(&shard);
                 }
-                mirrored.buffered.push_back((last, bytes));
-                self.last_progress = now;
+                mirrored.buffered_batches.push_back((last_seq, bytes));
+                self.last_progress_at = now;
                 out.push(LinkEffect::Append(shard, epoch, frames));
             }
             // Discard the frames and release their credit: they belong to an earlier fetch, or the mirror accepts no
             // frames now.
             _ => self.credit.release(bytes),
         }
-        self.flush_credit(self.credit.target() / 8, now, out);
+        self.flush_credit(self.credit.target_bytes() / 8, now, out);
     }
 
     fn on_mark(&mut self, shard: ShardId, mark: SourceMark, now: Timestamp) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
         mirrored.source_responded = true;
-        if let FetchState::Requested { pending_since, .. } = &mut mirrored.fetch
+        if let FetchState::Requested { pending_since, .. } = &mut mirrored.fetch_state
             && pending_since.take().is_some()
         {
             mirrored.accepted_at = now;
             mirrored.rejected_since = None;
         }
-        if mark.seq <= mirrored.state.appended
+        if mark.seq <= mirrored.state.appended_seq
             && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::Damaged)
         {
             // The chain matches and nothing is left to read, so the source has been repaired.
             self.faults.remove(&shard);
         }
-        let was_idle = mirrored.mark.is_none_or(|previous| previous.seq <= mirrored.state.durable);
-        mirrored.mark = Some(mark);
+        let was_idle = mirrored.source_mark.is_none_or(|previous| previous.seq <= mirrored.state.durable_seq);
+        mirrored.source_mark = Some(mark);
         if mark.is_complete {
-            mirrored.ages.observe(mark.seq, now);
+            mirrored.frame_ages.observe(mark.seq, now);
         }
-        if mark.seq > mirrored.state.durable {
+        if mark.seq > mirrored.state.durable_seq {
             mirrored.behind_since.get_or_insert(mark.hlc);
             if was_idle {
                 // Start the stall timer now, because until this mark there was nothing to read.
-                self.last_progress = self.last_progress.max(now);
+                self.last_progress_at = self.last_progress_at.max(now);
             }
         }
     }
@@ -670,7 +670,7 @@ impl LinkCore {
         now: Timestamp,
     ) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        if matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
+        if matches!(mirrored.fetch_state, FetchState::Faulted | FetchState::Moving) {
             // Ignore the rejection of a fetch that has since been stopped, because a retry would send frames to a
             // mirror that accepts none.
             return;
@@ -681,19 +681,19 @@ impl LinkCore {
                 // a stall.
                 mirrored.source_responded = true;
                 mirrored.rejected_since = None;
-                mirrored.fetch = FetchState::Paused(Timestamp(now.0 + self.config.stall_ms));
+                mirrored.fetch_state = FetchState::Paused(Timestamp(now.0 + self.config.stall_timeout_ms));
             }
             None => {
                 mirrored.rejected_since.get_or_insert(now);
-                mirrored.fetch = FetchState::Paused(Timestamp(now.0 + self.config.retry_ms));
+                mirrored.fetch_state = FetchState::Paused(Timestamp(now.0 + self.config.retry_delay_ms));
             }
             Some(reason) => {
                 tracing::error!(%shard, reason = reason.name(), %last, message, "the link is faulted for this shard: mirroring has stopped");
-                let seq = mirrored.state.appended;
+                let seq = mirrored.state.appended_seq;
                 self.faults.insert(shard, ShardFault { shard, seq, reason, message });
                 // A damaged source gets repaired and can be retried, but diverged histories never converge.
-                mirrored.fetch = if reason == FaultReason::Damaged {
-                    FetchState::Paused(Timestamp(now.0 + self.config.stall_ms))
+                mirrored.fetch_state = if reason == FaultReason::Damaged {
+                    FetchState::Paused(Timestamp(now.0 + self.config.stall_timeout_ms))
                 } else {
                     FetchState::Faulted
                 };
@@ -705,13 +705,13 @@ impl LinkCore {
         if !self.connected {
             return;
         }
-        if now.0 >= self.last_ping.0 + PING_INTERVAL_MS || now < self.last_ping {
-            self.last_ping = now;
+        if now.0 >= self.last_ping_at.0 + PING_INTERVAL_MS || now < self.last_ping_at {
+            self.last_ping_at = now;
             out.push(LinkEffect::Ping);
         }
         for (&shard, mirrored) in &mut self.shards {
             Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
-            if matches!(mirrored.fetch, FetchState::Paused(until) if until <= now) {
+            if matches!(mirrored.fetch_state, FetchState::Paused(until) if until <= now) {
                 Self::send_fetch(shard, mirrored, now, out);
             }
         }
@@ -722,19 +722,19 @@ impl LinkCore {
             .shards
             .values()
             .filter(|mirrored| {
-                matches!(mirrored.fetch, FetchState::Requested { pending_since: None, .. })
+                matches!(mirrored.fetch_state, FetchState::Requested { pending_since: None, .. })
                     && mirrored.is_behind()
             })
-            .map(|mirrored| mirrored.accepted_at.max(self.last_progress))
+            .map(|mirrored| mirrored.accepted_at.max(self.last_progress_at))
             .min();
-        let timeout_ms = self.config.stall_ms << self.consecutive_stalls.min(MAX_TIMEOUT_DOUBLINGS);
+        let timeout_ms = self.config.stall_timeout_ms << self.consecutive_stalls.min(MAX_TIMEOUT_DOUBLINGS);
         let is_late = |since: Timestamp| now.0 >= since.0 + timeout_ms;
         let request_timed_out = self.credit.withdrawal_pending_since().is_some_and(is_late)
             || self.shards.values().any(|mirrored| {
-                matches!(mirrored.fetch, FetchState::Requested { pending_since: Some(since), .. } if is_late(since))
+                matches!(mirrored.fetch_state, FetchState::Requested { pending_since: Some(since), .. } if is_late(since))
             });
         let no_progress = awaited_since.is_some_and(is_late);
-        let peer_timed_out = now.0 >= self.last_received.0 + timeout_ms;
+        let peer_timed_out = now.0 >= self.last_received_at.0 + timeout_ms;
         // Reconnect if a shard has been rejected for too long, because another node of the source's region may have
         // it.
         let rejected_too_long = self.shards.values().any(|mirrored| {
@@ -742,40 +742,40 @@ impl LinkCore {
                 && mirrored.rejected_since.is_some_and(|since| now.0 >= since.0 + timeout_ms)
         });
         if no_progress || peer_timed_out || request_timed_out || rejected_too_long {
-            self.status.stalls += 1;
+            self.status.stall_count += 1;
             self.stalled = true;
             self.consecutive_stalls += 1;
-            self.last_progress = now;
-            self.last_received = now;
-            self.quiet_since = now;
+            self.last_progress_at = now;
+            self.last_received_at = now;
+            self.stall_free_since = now;
             for mirrored in self.shards.values_mut() {
-                if let FetchState::Requested { pending_since: Some(since), .. } = &mut mirrored.fetch {
+                if let FetchState::Requested { pending_since: Some(since), .. } = &mut mirrored.fetch_state {
                     *since = now;
                 }
             }
             out.push(LinkEffect::Reconnect);
         } else if !self.shards.values().any(MirroredShard::is_behind)
-            || now.0 >= self.quiet_since.0 + 2 * timeout_ms
+            || now.0 >= self.stall_free_since.0 + 2 * timeout_ms
         {
             self.consecutive_stalls = 0;
-            self.quiet_since = now;
+            self.stall_free_since = now;
         }
     }
 
     /// Returns the state, lag and faults of this connection.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
         let mut status = self.status.clone();
-        status.oldest_age = Some(Duration::ZERO);
+        status.oldest_missing_age = Some(Duration::ZERO);
         for mirrored in self.shards.values() {
             let lag = mirrored.lag();
             status.lag_events += lag.events;
             status.lag_bytes += lag.bytes;
             if lag.events > 0 {
-                status.oldest_age =
-                    status.oldest_age.zip(mirrored.lag_age(now)).map(|(one, other)| one.max(other));
+                status.oldest_missing_age =
+                    status.oldest_missing_age.zip(mirrored.lag_age(now)).map(|(oldest_age, shard_age)| oldest_age.max(shard_age));
             }
         }
-        let is_stale = now.0 >= self.last_received.0 + STALE_AFTER_MS;
+        let is_stale = now.0 >= self.last_received_at.0 + STALE_AFTER_MS;
         status.is_lag_known =
             self.connected && !is_stale && self.shards.values().all(MirroredShard::is_lag_known);
         status.faults = self.faults.values().cloned().collect();

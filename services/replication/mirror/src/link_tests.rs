@@ -3,30 +3,30 @@
 use std::time::Duration;
 
 use super::*;
-use crate::tests_support::{chain_at, log, mark, shard};
+use crate::tests_support::{chain_hash_at, build_log, source_mark, shard};
 
 const CONFIG: LinkConfig =
-    LinkConfig { credit_bytes: 8_000, stall_ms: 10_000, retry_ms: 1_000, hosting_incarnation: 3 };
+    LinkConfig { credit_bytes: 8_000, stall_timeout_ms: 10_000, retry_delay_ms: 1_000, hosting_incarnation: 3 };
 const EPOCH: LeaderEpoch = LeaderEpoch(2);
 
 /// A link with a simulated clock and a record of the credit it has granted.
 struct Fixture {
     link: LinkCore,
-    now: u64,
+    now_ms: u64,
     /// Credit granted on the current connection, in bytes.
-    granted: u64,
+    granted_bytes: u64,
 }
 
 impl Fixture {
     fn new() -> Self {
-        Self { link: LinkCore::new(CONFIG), now: 1_000_000, granted: 0 }
+        Self { link: LinkCore::new(CONFIG), now_ms: 1_000_000, granted_bytes: 0 }
     }
 
     /// Creates a connected link. Each entry of `mirrors` is a log and the number of its frames already stored.
     fn connected(mirrors: &[(&[Frame], u64)]) -> Self {
         let mut fixture = Self::new();
-        for (log, stored) in mirrors {
-            fixture.report_mirror(log, *stored, *stored);
+        for (log, stored_frames) in mirrors {
+            fixture.report_mirror(log, *stored_frames, *stored_frames);
         }
         fixture.step(LinkInput::Connected);
         fixture
@@ -34,11 +34,11 @@ impl Fixture {
 
     fn step(&mut self, input: LinkInput) -> Vec<LinkEffect> {
         if matches!(input, LinkInput::Connected) {
-            self.granted = 0;
+            self.granted_bytes = 0;
         }
         let mut out = Vec::new();
-        self.link.step(input, Timestamp(self.now), &mut out);
-        self.granted +=
+        self.link.step(input, Timestamp(self.now_ms), &mut out);
+        self.granted_bytes +=
             out.iter().map(|e| if let LinkEffect::Credit(bytes) = e { *bytes } else { 0 }).sum::<u64>();
         out
     }
@@ -57,11 +57,11 @@ impl Fixture {
     }
 
     /// Advances the clock in ticks, and answers pings if `peer_responds`.
-    fn advance(&mut self, millis: u64, peer_responds: bool) -> Vec<LinkEffect> {
+    fn advance_clock(&mut self, millis: u64, peer_responds: bool) -> Vec<LinkEffect> {
         let mut out = Vec::new();
-        let deadline = self.now + millis;
-        while self.now < deadline {
-            self.now += 100;
+        let deadline_ms = self.now_ms + millis;
+        while self.now_ms < deadline_ms {
+            self.now_ms += 100;
             let effects = self.step(LinkInput::Tick);
             for effect in &effects {
                 if matches!(effect, LinkEffect::Ping) && peer_responds {
@@ -74,18 +74,18 @@ impl Fixture {
     }
 
     fn status(&self) -> LinkStatus {
-        self.link.status(Timestamp(self.now))
+        self.link.status(Timestamp(self.now_ms))
     }
 }
 
 fn mirror_state(log: &[Frame], appended: u64, durable: u64) -> MirrorState {
     MirrorState {
-        appended: Seq(appended),
-        chain: chain_at(log, appended),
-        durable: Seq(durable),
-        applied: Seq(durable),
-        totals: mark(durable).totals,
-        hlc: mark(durable).hlc,
+        appended_seq: Seq(appended),
+        chain_hash: chain_hash_at(log, appended),
+        durable_seq: Seq(durable),
+        applied_seq: Seq(durable),
+        totals: source_mark(durable).totals,
+        hlc: source_mark(durable).hlc,
         leader_epoch: Some(EPOCH),
         is_follower: false,
         is_past_incarnation: false,
@@ -93,11 +93,11 @@ fn mirror_state(log: &[Frame], appended: u64, durable: u64) -> MirrorState {
     }
 }
 
-fn fetches(effects: &[LinkEffect]) -> Vec<(ShardId, u64, Chain)> {
+fn fetches(effects: &[LinkEffect]) -> Vec<(ShardId, u64, ChainHash)> {
     effects
         .iter()
         .filter_map(|e| match e {
-            LinkEffect::Fetch { shard, from, chain_before } => Some((*shard, from.0, *chain_before)),
+            LinkEffect::Fetch { shard, from_seq, chain_before } => Some((*shard, from_seq.0, *chain_before)),
             _ => None,
         })
         .collect()
@@ -118,7 +118,7 @@ fn durable_reports(effects: &[LinkEffect]) -> Vec<(ShardId, DurableMark)> {
         .collect()
 }
 
-fn reconnects(effects: &[LinkEffect]) -> usize {
+fn count_reconnects(effects: &[LinkEffect]) -> usize {
     effects.iter().filter(|e| matches!(e, LinkEffect::Reconnect)).count()
 }
 
@@ -128,110 +128,110 @@ fn total_bytes(frames: &[Frame]) -> u64 {
 
 #[test]
 fn fetches_from_end_of_each_mirror() {
-    let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 9, 10));
+    let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
     let mut fixture = Fixture::new();
-    assert!(fixture.report_mirror(&a, 4, 2).is_empty(), "not connected");
+    assert!(fixture.report_mirror(&log_a, 4, 2).is_empty(), "not connected");
     let out = fixture.step(LinkInput::Connected);
-    assert_eq!(fetches(&out), [(shard(0), 5, chain_at(&a, 4))], "after what is appended, durable or not");
+    assert_eq!(fetches(&out), [(shard(0), 5, chain_hash_at(&log_a, 4))], "after what is appended, durable or not");
     assert!(matches!(out[0], LinkEffect::Credit(8_000)));
     assert_eq!(
-        fetches(&fixture.report_mirror(&b, 0, 0)),
-        [(shard(1), 1, Chain::GENESIS)],
+        fetches(&fixture.report_mirror(&log_b, 0, 0)),
+        [(shard(1), 1, ChainHash::GENESIS)],
         "a copy that is opened later"
     );
-    assert!(fetches(&fixture.report_mirror(&b, 0, 0)).is_empty(), "once");
+    assert!(fetches(&fixture.report_mirror(&log_b, 0, 0)).is_empty(), "once");
 }
 
 #[test]
 fn fetches_only_once_mirror_has_leader() {
-    let a = log(shard(0), 1, 9, 10);
+    let log_a = build_log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::new();
     fixture.step(LinkInput::Connected);
     fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { leader_epoch: None, ..mirror_state(&a, 3, 3) },
+        MirrorState { leader_epoch: None, ..mirror_state(&log_a, 3, 3) },
     ));
-    assert!(fetches(&fixture.advance(2_000, true)).is_empty());
-    assert_eq!(fetches(&fixture.report_mirror(&a, 3, 3)), [(shard(0), 4, chain_at(&a, 3))]);
+    assert!(fetches(&fixture.advance_clock(2_000, true)).is_empty());
+    assert_eq!(fetches(&fixture.report_mirror(&log_a, 3, 3)), [(shard(0), 4, chain_hash_at(&log_a, 3))]);
 }
 
 #[test]
 fn appends_frames_in_order_exactly_once() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 2)]);
-    assert_eq!(appended_frames(&fixture.receive_frames(&a[2..4])), a[2..4]);
-    assert!(appended_frames(&fixture.receive_frames(&a[2..4])).is_empty(), "twice");
-    assert!(appended_frames(&fixture.receive_frames(&a[6..7])).is_empty(), "with a hole");
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 2)]);
+    assert_eq!(appended_frames(&fixture.receive_frames(&log_a[2..4])), log_a[2..4]);
+    assert!(appended_frames(&fixture.receive_frames(&log_a[2..4])).is_empty(), "twice");
+    assert!(appended_frames(&fixture.receive_frames(&log_a[6..7])).is_empty(), "with a hole");
     assert_eq!(
-        appended_frames(&fixture.receive_frames(&a[3..6])),
-        a[4..6],
+        appended_frames(&fixture.receive_frames(&log_a[3..6])),
+        log_a[4..6],
         "an earlier question has brought the first already"
     );
-    let with_gap = [a[6].clone(), a[8].clone()];
-    assert!(appended_frames(&fixture.receive_frames(&with_gap)).is_empty(), "with a hole inside");
-    let foreign_frames = LinkInput::Frames { shard: shard(0), frames: log(shard(7), 1, 7, 10)[6..].to_vec() };
+    let frames_with_gap = [log_a[6].clone(), log_a[8].clone()];
+    assert!(appended_frames(&fixture.receive_frames(&frames_with_gap)).is_empty(), "with a hole inside");
+    let foreign_frames = LinkInput::Frames { shard: shard(0), frames: build_log(shard(7), 1, 7, 10)[6..].to_vec() };
     assert!(appended_frames(&fixture.step(foreign_frames)).is_empty(), "another shard's");
     assert!(
-        appended_frames(&fixture.receive_frames(&log(shard(5), 1, 1, 10))).is_empty(),
+        appended_frames(&fixture.receive_frames(&build_log(shard(5), 1, 1, 10))).is_empty(),
         "frames of an unrequested shard are ignored"
     );
     // All credit is refunded: immediately for discarded frames, and on becoming durable for the rest.
-    fixture.report_mirror(&a, 6, 6);
-    fixture.advance(100, true);
-    let unused = total_bytes(&a[2..4])
-        + total_bytes(&a[3..4])
-        + total_bytes(&a[6..7])
-        + total_bytes(&with_gap)
-        + 2 * total_bytes(&a[..1]);
-    assert_eq!(fixture.granted, 8_000 + total_bytes(&a[2..6]) + unused);
+    fixture.report_mirror(&log_a, 6, 6);
+    fixture.advance_clock(100, true);
+    let discarded_bytes = total_bytes(&log_a[2..4])
+        + total_bytes(&log_a[3..4])
+        + total_bytes(&log_a[6..7])
+        + total_bytes(&frames_with_gap)
+        + 2 * total_bytes(&log_a[..1]);
+    assert_eq!(fixture.granted_bytes, 8_000 + total_bytes(&log_a[2..6]) + discarded_bytes);
 }
 
 #[test]
 fn retries_lagging_source_after_delay() {
-    let a = log(shard(0), 1, 9, 10);
+    let log_a = build_log(shard(0), 1, 9, 10);
     for reason in [RejectReason::Behind, RejectReason::UnknownShard] {
-        let mut fixture = Fixture::connected(&[(&a, 5)]);
+        let mut fixture = Fixture::connected(&[(&log_a, 5)]);
         assert_eq!(fixture.status().state, LinkState::Connecting, "what is missing is not known yet");
         fixture.reject(shard(0), reason);
-        assert!(fetches(&fixture.advance(900, true)).is_empty());
-        assert_eq!(fetches(&fixture.advance(200, true)), [(shard(0), 6, chain_at(&a, 5))]);
+        assert!(fetches(&fixture.advance_clock(900, true)).is_empty());
+        assert_eq!(fetches(&fixture.advance_clock(200, true)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
         assert!(fixture.status().faults.is_empty());
         assert_eq!(fixture.status().state, LinkState::Connecting, "nor is it now");
-        fixture.step(LinkInput::Mark(shard(0), mark(5)));
+        fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
         assert_eq!(fixture.status().state, LinkState::Live);
     }
 }
 
 #[test]
 fn divergence_permanently_faults_only_its_shard() {
-    for (reason, name) in
+    for (reason, fault_name) in
         [(RejectReason::ChainDiffers, "CHAIN_DIFFERS"), (RejectReason::OriginShorter, "ORIGIN_SHORTER")]
     {
-        let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 9, 10));
-        let mut fixture = Fixture::connected(&[(&a, 5), (&b, 5)]);
+        let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+        let mut fixture = Fixture::connected(&[(&log_a, 5), (&log_b, 5)]);
         fixture.reject(shard(0), reason);
         let status = fixture.status();
         assert_eq!(status.state, LinkState::Faulted);
-        assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), name));
-        assert!(appended_frames(&fixture.receive_frames(&a[5..7])).is_empty(), "nothing is appended");
-        assert_eq!(appended_frames(&fixture.receive_frames(&b[5..7])), b[5..7], "other shards continue");
+        assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), fault_name));
+        assert!(appended_frames(&fixture.receive_frames(&log_a[5..7])).is_empty(), "nothing is appended");
+        assert_eq!(appended_frames(&fixture.receive_frames(&log_b[5..7])), log_b[5..7], "other shards continue");
         // Nothing clears the fault: not a state report, time, a late message or a new connection.
-        assert!(fetches(&fixture.report_mirror(&a, 5, 5)).is_empty());
+        assert!(fetches(&fixture.report_mirror(&log_a, 5, 5)).is_empty());
         fixture.reject(shard(0), RejectReason::Behind);
         fixture.reject(shard(0), RejectReason::Damaged);
-        assert!(fetches(&fixture.advance(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
-        fixture.report_mirror(&b, 7, 7);
+        assert!(fetches(&fixture.advance_clock(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
+        fixture.report_mirror(&log_b, 7, 7);
         fixture.step(LinkInput::Disconnected);
-        assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(1), 8, chain_at(&b, 7))]);
-        assert_eq!(fixture.status().faults[0].reason.name(), name);
+        assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(1), 8, chain_hash_at(&log_b, 7))]);
+        assert_eq!(fixture.status().faults[0].reason.name(), fault_name);
     }
 }
 
 #[test]
 fn faulted_mirror_drops_frames_and_releases_credit() {
-    let a = log(shard(0), 1, 9, 500);
-    let mut fixture = Fixture::connected(&[(&a, 2)]);
-    fixture.receive_frames(&a[2..6]);
+    let log_a = build_log(shard(0), 1, 9, 500);
+    let mut fixture = Fixture::connected(&[(&log_a, 2)]);
+    fixture.receive_frames(&log_a[2..6]);
     let fault = ShardFault {
         shard: shard(0),
         seq: Seq(5),
@@ -240,127 +240,127 @@ fn faulted_mirror_drops_frames_and_releases_credit() {
     };
     fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { fault: Some(fault.clone()), ..mirror_state(&a, 4, 2) },
+        MirrorState { fault: Some(fault.clone()), ..mirror_state(&log_a, 4, 2) },
     ));
     assert_eq!(fixture.status().faults.first(), Some(&fault));
     fixture.reject(shard(0), RejectReason::Damaged);
-    assert!(appended_frames(&fixture.receive_frames(&a[6..8])).is_empty());
+    assert!(appended_frames(&fixture.receive_frames(&log_a[6..8])).is_empty());
     fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { fault: Some(fault), ..mirror_state(&a, 4, 4) },
+        MirrorState { fault: Some(fault), ..mirror_state(&log_a, 4, 4) },
     ));
-    assert!(fetches(&fixture.advance(60_000, true)).is_empty());
-    assert_eq!(fixture.granted, 8_000 + total_bytes(&a[2..8]));
+    assert!(fetches(&fixture.advance_clock(60_000, true)).is_empty());
+    assert_eq!(fixture.granted_bytes, 8_000 + total_bytes(&log_a[2..8]));
 }
 
 #[test]
 fn retries_damaged_source_and_clears_fault_on_delivery() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
     fixture.reject(shard(0), RejectReason::Damaged);
     assert_eq!(fixture.status().faults[0].reason, FaultReason::Damaged);
-    assert_eq!(fetches(&fixture.advance(10_000, true)), [(shard(0), 6, chain_at(&a, 5))]);
+    assert_eq!(fetches(&fixture.advance_clock(10_000, true)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
     assert_eq!(fixture.status().faults.len(), 1);
-    fixture.receive_frames(&a[5..6]);
+    fixture.receive_frames(&log_a[5..6]);
     assert!(fixture.status().faults.is_empty());
 }
 
 #[test]
 fn damaged_source_does_not_count_as_stall() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
     for _ in 0..5 {
-        fixture.step(LinkInput::Mark(shard(0), mark(9)));
+        fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
         fixture.reject(shard(0), RejectReason::Damaged);
-        let out = fixture.advance(10_000, true);
-        assert_eq!(reconnects(&out), 0, "reconnecting would not help");
-        assert_eq!(fetches(&out), [(shard(0), 6, chain_at(&a, 5))]);
+        let out = fixture.advance_clock(10_000, true);
+        assert_eq!(count_reconnects(&out), 0, "reconnecting would not help");
+        assert_eq!(fetches(&out), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
     }
-    fixture.step(LinkInput::Mark(shard(0), mark(9)));
-    assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
-    assert_eq!(reconnects(&fixture.advance(100, true)), 1, "but once it has agreed it owes what it has");
+    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
+    assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
+    assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1, "but once it has agreed it owes what it has");
 }
 
 #[test]
 fn refetches_after_reconnect_once_mirror_end_is_known() {
-    let (a, b) = (log(shard(0), 1, 9, 1000), log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&a, 2), (&b, 0)]);
-    fixture.receive_frames(&a[2..5]);
+    let (log_a, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&log_a, 2), (&log_b, 0)]);
+    fixture.receive_frames(&log_a[2..5]);
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().state, LinkState::Connecting);
     let out = fixture.step(LinkInput::Connected);
     assert_eq!(
         fetches(&out),
-        [(shard(1), 1, Chain::GENESIS)],
+        [(shard(1), 1, ChainHash::GENESIS)],
         "frames 3 to 5 are still on their way to their copy"
     );
-    assert_eq!(fixture.granted, 8_000 - total_bytes(&a[2..5]), "and still fill memory");
-    assert!(fetches(&fixture.report_mirror(&a, 4, 3)).is_empty());
-    assert!(fetches(&fixture.advance(500, true)).is_empty());
-    assert!(fetches(&fixture.report_mirror(&a, 5, 4)).is_empty(), "appended is not yet durable");
-    assert_eq!(fetches(&fixture.report_mirror(&a, 5, 5)), [(shard(0), 6, chain_at(&a, 5))]);
+    assert_eq!(fixture.granted_bytes, 8_000 - total_bytes(&log_a[2..5]), "and still fill memory");
+    assert!(fetches(&fixture.report_mirror(&log_a, 4, 3)).is_empty());
+    assert!(fetches(&fixture.advance_clock(500, true)).is_empty());
+    assert!(fetches(&fixture.report_mirror(&log_a, 5, 4)).is_empty(), "appended is not yet durable");
+    assert_eq!(fetches(&fixture.report_mirror(&log_a, 5, 5)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
     assert_eq!(
-        appended_frames(&fixture.receive_frames(&a[4..6])),
-        a[5..6],
+        appended_frames(&fixture.receive_frames(&log_a[4..6])),
+        log_a[5..6],
         "only requested frames are appended"
     );
-    assert!(appended_frames(&fixture.receive_frames(&a[5..6])).is_empty());
-    fixture.report_mirror(&a, 6, 6);
-    fixture.advance(100, true);
+    assert!(appended_frames(&fixture.receive_frames(&log_a[5..6])).is_empty());
+    fixture.report_mirror(&log_a, 6, 6);
+    fixture.advance_clock(100, true);
     assert_eq!(
-        fixture.granted,
-        8_000 + total_bytes(&a[4..6]) + total_bytes(&a[5..6]),
+        fixture.granted_bytes,
+        8_000 + total_bytes(&log_a[4..6]) + total_bytes(&log_a[5..6]),
         "what was given less what came is all of it"
     );
 }
 
 #[test]
 fn credit_released_while_disconnected_is_granted_once() {
-    let a = log(shard(0), 1, 9, 1000);
-    let mut fixture = Fixture::connected(&[(&a, 0)]);
-    fixture.receive_frames(&a[..4]);
+    let log_a = build_log(shard(0), 1, 9, 1000);
+    let mut fixture = Fixture::connected(&[(&log_a, 0)]);
+    fixture.receive_frames(&log_a[..4]);
     fixture.step(LinkInput::Disconnected);
-    fixture.report_mirror(&a, 4, 4);
-    fixture.advance(300, false);
+    fixture.report_mirror(&log_a, 4, 4);
+    fixture.advance_clock(300, false);
     fixture.step(LinkInput::Connected);
-    fixture.advance(300, true);
-    assert_eq!(fixture.granted, 8_000);
+    fixture.advance_clock(300, true);
+    assert_eq!(fixture.granted_bytes, 8_000);
 }
 
 #[test]
 fn reconnect_grants_no_credit_while_buffer_is_full() {
-    let (a, b) = (log(shard(0), 1, 9, 1000), log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&a, 0), (&b, 0)]);
-    fixture.receive_frames(&a[..8]);
-    assert!(total_bytes(&a[..8]) > 8_000, "the last frame overdraws");
+    let (log_a, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&log_a, 0), (&log_b, 0)]);
+    fixture.receive_frames(&log_a[..8]);
+    assert!(total_bytes(&log_a[..8]) > 8_000, "the last frame overdraws");
     for _ in 0..10 {
         fixture.step(LinkInput::Disconnected);
         fixture.step(LinkInput::Connected);
-        fixture.advance(500, true);
-        assert_eq!(fixture.granted, 0);
+        fixture.advance_clock(500, true);
+        assert_eq!(fixture.granted_bytes, 0);
     }
-    fixture.report_mirror(&a, 8, 8);
-    fixture.advance(100, true);
-    assert_eq!(fixture.granted, 8_000, "what was over the credit is not given again");
+    fixture.report_mirror(&log_a, 8, 8);
+    fixture.advance_clock(100, true);
+    assert_eq!(fixture.granted_bytes, 8_000, "what was over the credit is not given again");
 }
 
 #[test]
 fn batches_credit_until_threshold_or_next_tick() {
-    let a = log(shard(0), 1, 9, 100);
-    let frame_bytes = total_bytes(&a[..1]);
-    let mut fixture = Fixture::connected(&[(&a, 0)]);
-    for frame in &a {
+    let log_a = build_log(shard(0), 1, 9, 100);
+    let frame_bytes = total_bytes(&log_a[..1]);
+    let mut fixture = Fixture::connected(&[(&log_a, 0)]);
+    for frame in &log_a {
         fixture.receive_frames(std::slice::from_ref(frame));
     }
-    fixture.report_mirror(&a, 9, 1);
-    assert_eq!(fixture.granted, 8_000, "one frame is not worth it");
-    fixture.report_mirror(&a, 9, 8);
-    assert_eq!(fixture.granted, 8_000 + 8 * frame_bytes);
-    fixture.report_mirror(&a, 9, 9);
-    assert_eq!(fixture.granted, 8_000 + 8 * frame_bytes);
-    fixture.advance(100, true);
+    fixture.report_mirror(&log_a, 9, 1);
+    assert_eq!(fixture.granted_bytes, 8_000, "one frame is not worth it");
+    fixture.report_mirror(&log_a, 9, 8);
+    assert_eq!(fixture.granted_bytes, 8_000 + 8 * frame_bytes);
+    fixture.report_mirror(&log_a, 9, 9);
+    assert_eq!(fixture.granted_bytes, 8_000 + 8 * frame_bytes);
+    fixture.advance_clock(100, true);
     assert_eq!(
-        fixture.granted,
+        fixture.granted_bytes,
         8_000 + 9 * frame_bytes,
         "but it must not keep the last bytes of a backlog away"
     );
@@ -368,103 +368,103 @@ fn batches_credit_until_threshold_or_next_tick() {
 
 #[test]
 fn reports_durable_marks_and_repeats_them_on_reconnect() {
-    let a = log(shard(0), 1, 9, 10);
+    let log_a = build_log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::new();
-    fixture.report_mirror(&a, 4, 3);
-    let expected =
-        |seq| (shard(0), DurableMark { seq: Seq(seq), totals: mark(seq).totals, hosting: (3, EPOCH) });
+    fixture.report_mirror(&log_a, 4, 3);
+    let expected_report =
+        |seq| (shard(0), DurableMark { seq: Seq(seq), totals: source_mark(seq).totals, incarnation_and_epoch: (3, EPOCH) });
     assert_eq!(
         durable_reports(&fixture.step(LinkInput::Connected)),
-        [expected(3)],
+        [expected_report(3)],
         "the source keeps them in memory alone"
     );
     assert_eq!(
-        durable_reports(&fixture.report_mirror(&a, 4, 4)),
+        durable_reports(&fixture.report_mirror(&log_a, 4, 4)),
         [],
         "not one by one: a word of its own wakes the source's node"
     );
-    assert_eq!(durable_reports(&fixture.advance(100, true)), [expected(4)]);
-    assert!(durable_reports(&fixture.report_mirror(&a, 5, 4)).is_empty(), "appended is not durable");
-    fixture.advance(100, true);
-    assert_eq!(durable_reports(&fixture.report_mirror(&a, 6, 5)), [expected(5)], "at once after a while");
+    assert_eq!(durable_reports(&fixture.advance_clock(100, true)), [expected_report(4)]);
+    assert!(durable_reports(&fixture.report_mirror(&log_a, 5, 4)).is_empty(), "appended is not durable");
+    fixture.advance_clock(100, true);
+    assert_eq!(durable_reports(&fixture.report_mirror(&log_a, 6, 5)), [expected_report(5)], "at once after a while");
     fixture.step(LinkInput::Disconnected);
-    assert_eq!(durable_reports(&fixture.report_mirror(&a, 6, 6)), []);
-    assert_eq!(durable_reports(&fixture.step(LinkInput::Connected)), [expected(6)]);
-    assert!(durable_reports(&fixture.advance(1_000, true)).is_empty());
+    assert_eq!(durable_reports(&fixture.report_mirror(&log_a, 6, 6)), []);
+    assert_eq!(durable_reports(&fixture.step(LinkInput::Connected)), [expected_report(6)]);
+    assert!(durable_reports(&fixture.advance_clock(1_000, true)).is_empty());
 }
 
 #[test]
 fn backlog_without_progress_is_a_stall() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 5)]);
-    fixture.step(LinkInput::Mark(shard(0), mark(5)));
-    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0, "nothing to read");
-    fixture.step(LinkInput::Mark(shard(0), mark(6)));
-    assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
+    assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "nothing to read");
+    fixture.step(LinkInput::Mark(shard(0), source_mark(6)));
+    assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
     assert_eq!(
-        reconnects(&fixture.advance(100, true)),
+        count_reconnects(&fixture.advance_clock(100, true)),
         1,
         "within ten seconds of when there was something to read"
     );
-    assert_eq!((fixture.status().stalls, fixture.status().state), (1, LinkState::Stalled));
+    assert_eq!((fixture.status().stall_count, fixture.status().state), (1, LinkState::Stalled));
     fixture.step(LinkInput::Disconnected);
-    assert_eq!(fixture.status().reconnects, 1);
-    assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(0), 6, chain_at(&a, 5))]);
-    fixture.advance(5_000, true);
-    fixture.receive_frames(&a[5..6]);
-    fixture.report_mirror(&a, 6, 6);
-    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0);
+    assert_eq!(fixture.status().reconnect_count, 1);
+    assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
+    fixture.advance_clock(5_000, true);
+    fixture.receive_frames(&log_a[5..6]);
+    fixture.report_mirror(&log_a, 6, 6);
+    assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0);
     assert_eq!(fixture.status().state, LinkState::Live);
 }
 
 #[test]
 fn unresponsive_peer_is_a_stall() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
     // The peer never sent a mark, so it is unknown whether there is anything to read.
-    assert_eq!(reconnects(&fixture.advance(9_900, false)), 0);
-    assert_eq!(reconnects(&fixture.advance(100, false)), 1);
+    assert_eq!(count_reconnects(&fixture.advance_clock(9_900, false)), 0);
+    assert_eq!(count_reconnects(&fixture.advance_clock(100, false)), 1);
 }
 
 #[test]
 fn unanswered_fetch_is_a_stall() {
-    let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 200, 10));
-    let mut fixture = Fixture::connected(&[(&a, 9), (&b, 0)]);
-    fixture.step(LinkInput::Mark(shard(1), mark(200)));
+    let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 200, 10));
+    let mut fixture = Fixture::connected(&[(&log_a, 9), (&log_b, 0)]);
+    fixture.step(LinkInput::Mark(shard(1), source_mark(200)));
     // Shard 1 keeps making progress, while the fetch of shard 0, which may have nothing to read, is never answered.
-    let mut reconnected = 0;
+    let mut reconnect_count = 0;
     for i in 0..99 {
-        fixture.receive_frames(&b[i..i + 1]);
-        reconnected += reconnects(&fixture.advance(100, true));
+        fixture.receive_frames(&log_b[i..i + 1]);
+        reconnect_count += count_reconnects(&fixture.advance_clock(100, true));
     }
-    assert_eq!(reconnected, 0);
-    assert_eq!(reconnects(&fixture.advance(100, true)), 1);
-    fixture.report_mirror(&b, 99, 99);
+    assert_eq!(reconnect_count, 0);
+    assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1);
+    fixture.report_mirror(&log_b, 99, 99);
     fixture.step(LinkInput::Disconnected);
     fixture.step(LinkInput::Connected);
-    fixture.step(LinkInput::Mark(shard(0), mark(9)));
-    fixture.step(LinkInput::Mark(shard(1), mark(99)));
-    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0, "the source has sent its marks");
+    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
+    fixture.step(LinkInput::Mark(shard(1), source_mark(99)));
+    assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "the source has sent its marks");
 }
 
 #[test]
 fn doubles_stall_timeout_after_each_stall() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 5)]);
-    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     for timeout_ms in [10_000, 20_000, 40_000, 80_000, 160_000, 160_000] {
-        assert_eq!(reconnects(&fixture.advance(timeout_ms - 100, true)), 0);
-        assert_eq!(reconnects(&fixture.advance(100, true)), 1);
+        assert_eq!(count_reconnects(&fixture.advance_clock(timeout_ms - 100, true)), 0);
+        assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1);
         fixture.step(LinkInput::Disconnected);
         fixture.step(LinkInput::Connected);
     }
-    fixture.receive_frames(&a[5..9]);
-    fixture.report_mirror(&a, 9, 9);
-    fixture.advance(100, true);
-    fixture.step(LinkInput::Mark(shard(0), mark(12)));
-    assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
+    fixture.receive_frames(&log_a[5..9]);
+    fixture.report_mirror(&log_a, 9, 9);
+    fixture.advance_clock(100, true);
+    fixture.step(LinkInput::Mark(shard(0), source_mark(12)));
+    assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
     assert_eq!(
-        reconnects(&fixture.advance(100, true)),
+        count_reconnects(&fixture.advance_clock(100, true)),
         1,
         "once nothing is left to read it is watchful again"
     );
@@ -472,21 +472,21 @@ fn doubles_stall_timeout_after_each_stall() {
 
 #[test]
 fn busy_shard_does_not_block_large_message_of_another() {
-    let (busy, slow) = (log(shard(0), 1, 30, 10), log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&busy, 5), (&slow, 5)]);
+    let (busy_log, slow_log) = (build_log(shard(0), 1, 30, 10), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&busy_log, 5), (&slow_log, 5)]);
     let transfer_ms = 35_000;
-    let mut received = 5;
+    let mut received_frames = 5;
     for connection in 0.. {
         assert!(connection < 4, "given up again and again");
         // The busy shard's new frames arrive first, and then the large message occupies the connection.
-        fixture.step(LinkInput::Mark(shard(0), mark(received as u64 + 2)));
-        fixture.step(LinkInput::Mark(shard(1), mark(9)));
-        fixture.receive_frames(&busy[received..received + 1]);
-        received += 1;
-        fixture.report_mirror(&busy, received as u64, received as u64);
+        fixture.step(LinkInput::Mark(shard(0), source_mark(received_frames as u64 + 2)));
+        fixture.step(LinkInput::Mark(shard(1), source_mark(9)));
+        fixture.receive_frames(&busy_log[received_frames..received_frames + 1]);
+        received_frames += 1;
+        fixture.report_mirror(&busy_log, received_frames as u64, received_frames as u64);
         let mut reconnect_count = 0;
         for _ in 0..transfer_ms / 100 {
-            reconnect_count = reconnects(&fixture.advance(100, false));
+            reconnect_count = count_reconnects(&fixture.advance_clock(100, false));
             if reconnect_count > 0 {
                 break;
             }
@@ -497,15 +497,15 @@ fn busy_shard_does_not_block_large_message_of_another() {
         fixture.step(LinkInput::Disconnected);
         fixture.step(LinkInput::Connected);
     }
-    fixture.receive_frames(&slow[5..9]);
-    fixture.report_mirror(&slow, 9, 9);
+    fixture.receive_frames(&slow_log[5..9]);
+    fixture.report_mirror(&slow_log, 9, 9);
 }
 
 #[test]
 fn stops_fetch_when_mirror_faults() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 5)]);
-    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     let fault = ShardFault {
         shard: shard(0),
         seq: Seq(6),
@@ -514,7 +514,7 @@ fn stops_fetch_when_mirror_faults() {
     };
     let out = fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { fault: Some(fault), ..mirror_state(&a, 5, 5) },
+        MirrorState { fault: Some(fault), ..mirror_state(&log_a, 5, 5) },
     ));
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(stopped) if *stopped == shard(0))));
     assert_eq!(fixture.status().state, LinkState::Faulted);
@@ -522,65 +522,65 @@ fn stops_fetch_when_mirror_faults() {
 
 #[test]
 fn repaired_source_clears_fault_without_new_frames() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 9)]);
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 9)]);
     fixture.reject(shard(0), RejectReason::Damaged);
     assert_eq!(fixture.status().state, LinkState::Faulted);
-    assert_eq!(fetches(&fixture.advance(10_100, true)), [(shard(0), 10, chain_at(&a, 9))]);
-    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    assert_eq!(fetches(&fixture.advance_clock(10_100, true)), [(shard(0), 10, chain_hash_at(&log_a, 9))]);
+    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     assert_eq!(fixture.status().state, LinkState::Live);
 }
 
 #[test]
 fn clock_jumping_back_does_not_delay_timers() {
-    let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&a, 5), (&b, 5)]);
+    let (log_a, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&log_a, 5), (&log_b, 5)]);
     fixture.reject(shard(0), RejectReason::Behind);
-    fixture.step(LinkInput::Mark(shard(1), mark(9)));
-    fixture.now -= 600_000;
-    let out = fixture.advance(100, true);
-    assert_eq!(fetches(&out), [(shard(0), 6, chain_at(&a, 5))]);
+    fixture.step(LinkInput::Mark(shard(1), source_mark(9)));
+    fixture.now_ms -= 600_000;
+    let out = fixture.advance_clock(100, true);
+    assert_eq!(fetches(&out), [(shard(0), 6, chain_hash_at(&log_a, 5))]);
     assert!(out.iter().any(|e| matches!(e, LinkEffect::Ping)));
-    assert_eq!(reconnects(&fixture.advance(10_000, true)), 1, "the watchdog watches on");
+    assert_eq!(count_reconnects(&fixture.advance_clock(10_000, true)), 1, "the watchdog watches on");
 }
 
 #[test]
 fn reports_backlog_relative_to_source_mark() {
-    let (a, b) = (log(shard(0), 1, 20, 10), log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&a, 10), (&b, 5)]);
-    fixture.now = 50_000;
-    fixture.step(LinkInput::Mark(shard(0), mark(18)));
-    fixture.step(LinkInput::Mark(shard(1), mark(5)));
+    let (log_a, log_b) = (build_log(shard(0), 1, 20, 10), build_log(shard(1), 1, 9, 10));
+    let mut fixture = Fixture::connected(&[(&log_a, 10), (&log_b, 5)]);
+    fixture.now_ms = 50_000;
+    fixture.step(LinkInput::Mark(shard(0), source_mark(18)));
+    fixture.step(LinkInput::Mark(shard(1), source_mark(5)));
     let status = fixture.status();
     assert_eq!((status.lag_events, status.lag_bytes), (80, 800));
     // The oldest missing frame follows frame 10 and was reported by a mark with HLC 18, which gives the only known
     // age.
-    assert_eq!(status.oldest_age, Some(Duration::from_millis(50_000 - 18)));
-    fixture.step(LinkInput::Mark(shard(0), mark(20)));
+    assert_eq!(status.oldest_missing_age, Some(Duration::from_millis(50_000 - 18)));
+    fixture.step(LinkInput::Mark(shard(0), source_mark(20)));
     assert_eq!(
-        fixture.status().oldest_age,
+        fixture.status().oldest_missing_age,
         Some(Duration::from_millis(50_000 - 18)),
         "what was missing then is missing still"
     );
-    fixture.receive_frames(&a[10..20]);
-    fixture.report_mirror(&a, 20, 19);
+    fixture.receive_frames(&log_a[10..20]);
+    fixture.report_mirror(&log_a, 20, 19);
     assert_eq!(
         (fixture.status().lag_events, fixture.status().lag_bytes),
         (10, 100),
         "appended is not durable"
     );
-    assert_eq!(fixture.status().oldest_age, Some(Duration::ZERO), "frame 20 was not there a moment ago");
+    assert_eq!(fixture.status().oldest_missing_age, Some(Duration::ZERO), "frame 20 was not there a moment ago");
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().lag_events, 10, "what is known stays known");
-    fixture.report_mirror(&a, 20, 20);
+    fixture.report_mirror(&log_a, 20, 20);
     let status = fixture.status();
-    assert_eq!((status.lag_events, status.lag_bytes, status.oldest_age), (0, 0, Some(Duration::ZERO)));
+    assert_eq!((status.lag_events, status.lag_bytes, status.oldest_missing_age), (0, 0, Some(Duration::ZERO)));
 }
 
 #[test]
 fn measures_round_trip_time() {
     let mut fixture = Fixture::connected(&[]);
-    let out = fixture.advance(1_000, false);
+    let out = fixture.advance_clock(1_000, false);
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Ping)));
     assert_eq!(fixture.status().round_trip, None);
     fixture.step(LinkInput::Pong(Duration::from_micros(930)));
@@ -589,23 +589,23 @@ fn measures_round_trip_time() {
 
 #[test]
 fn new_leadership_refetches_from_log_end() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 0)]);
-    fixture.step(LinkInput::Frames { shard: shard(0), frames: a[..4].to_vec() });
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 0)]);
+    fixture.step(LinkInput::Frames { shard: shard(0), frames: log_a[..4].to_vec() });
     // Another node becomes leader before the frames are durable, and then the local node is re-elected.
-    let follower_state = MirrorState { leader_epoch: None, is_follower: true, ..mirror_state(&a, 4, 2) };
+    let follower_state = MirrorState { leader_epoch: None, is_follower: true, ..mirror_state(&log_a, 4, 2) };
     let out = fixture.step(LinkInput::MirrorChanged(shard(0), follower_state));
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
     assert_eq!(fixture.status().state, LinkState::Live, "what another node mirrors is not waited for");
     let epoch = EPOCH.next().next();
     let out = fixture.step(LinkInput::MirrorChanged(
         shard(0),
-        MirrorState { leader_epoch: Some(epoch), ..mirror_state(&a, 3, 3) },
+        MirrorState { leader_epoch: Some(epoch), ..mirror_state(&log_a, 3, 3) },
     ));
-    assert_eq!(fetches(&out), [(shard(0), 4, chain_at(&a, 3))]);
+    assert_eq!(fetches(&out), [(shard(0), 4, chain_hash_at(&log_a, 3))]);
     let report = durable_reports(&out)[0].1;
     assert_eq!(
-        (report.hosting.1, report.seq),
+        (report.incarnation_and_epoch.1, report.seq),
         (epoch, Seq(3)),
         "the origin hears under which leadership it is durable"
     );
@@ -616,17 +616,17 @@ fn new_leadership_refetches_from_log_end() {
 #[test]
 fn stays_with_source_behind_on_past_incarnation() {
     for is_past_incarnation in [true, false] {
-        let a = log(shard(0), 1, 5, 10);
+        let log_a = build_log(shard(0), 1, 5, 10);
         let mut fixture = Fixture::new();
         fixture.step(LinkInput::MirrorChanged(
             shard(0),
-            MirrorState { is_past_incarnation, ..mirror_state(&a, 5, 5) },
+            MirrorState { is_past_incarnation, ..mirror_state(&log_a, 5, 5) },
         ));
         fixture.step(LinkInput::Connected);
         fixture.reject(shard(0), RejectReason::Behind);
         let (mut fetch_count, mut reconnect_count) = (0, 0);
         for _ in 0..300 {
-            for effect in fixture.advance(100, true) {
+            for effect in fixture.advance_clock(100, true) {
                 match effect {
                     LinkEffect::Fetch { .. } => {
                         fetch_count += 1;
@@ -651,21 +651,21 @@ fn stays_with_source_behind_on_past_incarnation() {
 
 #[test]
 fn lag_is_known_only_while_source_is_level_with_origin() {
-    let a = log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    let log_a = build_log(shard(0), 1, 9, 10);
+    let mut fixture = Fixture::connected(&[(&log_a, 5)]);
     let lag = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
     assert_eq!(lag(&fixture), (false, 0), "the source has sent nothing yet");
-    fixture.step(LinkInput::Mark(shard(0), mark(7)));
+    fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
     assert_eq!(lag(&fixture), (true, 20));
-    fixture.report_mirror(&a, 7, 7);
+    fixture.report_mirror(&log_a, 7, 7);
     assert_eq!(lag(&fixture), (true, 0));
     // This mark comes from a lagging relay, or from a node cut off from its peers.
-    fixture.step(LinkInput::Mark(shard(0), SourceMark { is_complete: false, ..mark(7) }));
+    fixture.step(LinkInput::Mark(shard(0), SourceMark { is_complete: false, ..source_mark(7) }));
     assert_eq!(lag(&fixture), (false, 0));
-    fixture.step(LinkInput::Mark(shard(0), mark(7)));
-    fixture.advance(2_900, false);
+    fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
+    fixture.advance_clock(2_900, false);
     assert_eq!(lag(&fixture), (true, 0));
-    fixture.advance(100, false);
+    fixture.advance_clock(100, false);
     assert_eq!(lag(&fixture), (false, 0), "it is silent");
     fixture.step(LinkInput::Pong(Duration::from_millis(1)));
     assert_eq!(lag(&fixture), (true, 0));
@@ -674,7 +674,7 @@ fn lag_is_known_only_while_source_is_level_with_origin() {
     fixture.step(LinkInput::Disconnected);
     fixture.step(LinkInput::Connected);
     assert_eq!(lag(&fixture), (false, 0), "it may have more by now");
-    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     assert_eq!(lag(&fixture), (true, 20));
     // A faulted shard is no longer fetched and gets no more marks.
     fixture.reject(shard(0), RejectReason::ChainDiffers);
@@ -683,24 +683,24 @@ fn lag_is_known_only_while_source_is_level_with_origin() {
 
 #[test]
 fn lag_age_is_independent_of_origin_clock() {
-    let a = log(shard(0), 1, 9, 10);
+    let log_a = build_log(shard(0), 1, 9, 10);
     for origin_time_ms in [0, 5_000_000] {
-        let mut fixture = Fixture::connected(&[(&a, 5)]);
-        fixture.step(LinkInput::Mark(shard(0), mark(5)));
-        fixture.advance(1_000, true);
-        fixture.step(LinkInput::Mark(shard(0), mark(5)));
-        assert_eq!(fixture.status().oldest_age, Some(Duration::ZERO), "nothing is missing");
-        fixture.advance(100, true);
-        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(origin_time_ms << 16), ..mark(6) }));
-        fixture.advance(2_000, true);
-        let oldest = fixture.status().oldest_age.expect("the frame's arrival was observed");
-        assert!((2_000..=2_100).contains(&oldest.as_millis()), "{oldest:?}");
+        let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+        fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
+        fixture.advance_clock(1_000, true);
+        fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
+        assert_eq!(fixture.status().oldest_missing_age, Some(Duration::ZERO), "nothing is missing");
+        fixture.advance_clock(100, true);
+        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(origin_time_ms << 16), ..source_mark(6) }));
+        fixture.advance_clock(2_000, true);
+        let oldest_age = fixture.status().oldest_missing_age.expect("the frame's arrival was observed");
+        assert!((2_000..=2_100).contains(&oldest_age.as_millis()), "{oldest_age:?}");
     }
     // A frame that predates the link is aged by its own timestamp, unless that is impossible.
-    for (written, age) in [(400_000, Some(602_000)), (5_000_000, None)] {
-        let mut fixture = Fixture::connected(&[(&a, 5)]);
-        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written << 16), ..mark(6) }));
-        fixture.advance(2_000, true);
-        assert_eq!(fixture.status().oldest_age.map(|oldest| oldest.as_millis()), age);
+    for (written_at_ms, expected_age_ms) in [(400_000, Some(602_000)), (5_000_000, None)] {
+        let mut fixture = Fixture::connected(&[(&log_a, 5)]);
+        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written_at_ms << 16), ..source_mark(6) }));
+        fixture.advance_clock(2_000, true);
+        assert_eq!(fixture.status().oldest_missing_age.map(|oldest_age| oldest_age.as_millis()), expected_age_ms);
     }
 }

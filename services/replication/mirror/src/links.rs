@@ -41,7 +41,7 @@ pub struct Links {
 /// A handle to a link's task. Dropping it stops the link.
 struct LinkHandle {
     status: watch::Receiver<LinkStatus>,
-    events: mpsc::Sender<(ShardHandle, MirrorState)>,
+    mirror_updates: mpsc::Sender<(ShardHandle, MirrorState)>,
     task: JoinHandle<()>,
     /// For each shard, whether it belongs to a past incarnation, and the task that reports its state to the link.
     watchers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
@@ -95,7 +95,7 @@ impl Links {
             return;
         }
         let (status, status_rx) = watch::channel(LinkStatus::default());
-        let (events, inbox) = mpsc::channel(1024);
+        let (mirror_updates, inbox) = mpsc::channel(1024);
         // Spread this region's nodes over the source region's nodes.
         let start_index = self.identity.node.0 as usize;
         let gap_filler = self.dropped_handler.as_ref().map(|handler| {
@@ -105,10 +105,10 @@ impl Links {
                 peer_validator: self.peer_validator.clone(),
                 nodes: self.nodes.clone(),
                 dropped_handler: handler.clone(),
-                pool: Default::default(),
+                session_pool: Default::default(),
             })
         });
-        let parts = LinkContext {
+        let context = LinkContext {
             identity: self.identity.clone(),
             region: region.clone(),
             dialer: self.dialer.clone(),
@@ -119,26 +119,26 @@ impl Links {
             status,
             gap_filler,
         };
-        let link = LinkTask::new(parts);
+        let link = LinkTask::new(context);
         let task = tokio::spawn(link.run(inbox));
         links.insert(
             region.clone(),
-            LinkHandle { status: status_rx, events, task, watchers: BTreeMap::new() },
+            LinkHandle { status: status_rx, mirror_updates, task, watchers: BTreeMap::new() },
         );
     }
 
     /// Starts mirroring a shard from `region`. `is_past_incarnation` means that the origin no longer writes under the
     /// shard's incarnation. Idempotent.
-    pub fn add_shard(&self, region: &RegionName, mirror: &ShardHandle, is_past: bool) {
+    pub fn add_shard(&self, region: &RegionName, mirror: &ShardHandle, is_past_incarnation: bool) {
         let mut links = self.links.lock();
         let Some(link) = links.get_mut(region) else { return };
-        if link.watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past) {
+        if link.watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past_incarnation) {
             return;
         }
         let watcher =
-            spawn_watcher(mirror.clone(), is_past, self.is_placed_elsewhere.clone(), link.events.clone());
-        if let Some((_, previous)) = link.watchers.insert(mirror.id, (is_past, watcher)) {
-            previous.abort();
+            spawn_watcher(mirror.clone(), is_past_incarnation, self.is_placed_elsewhere.clone(), link.mirror_updates.clone());
+        if let Some((_, previous_watcher)) = link.watchers.insert(mirror.id, (is_past_incarnation, watcher)) {
+            previous_watcher.abort();
         }
     }
 
@@ -147,7 +147,7 @@ impl Links {
         self.links
             .lock()
             .iter()
-            .map(|(region, link)| LinkStatus { source: Some(region.clone()), ..link.status.borrow().clone() })
+            .map(|(region, link)| LinkStatus { origin_region: Some(region.clone()), ..link.status.borrow().clone() })
             .collect()
     }
 
@@ -176,18 +176,18 @@ impl Links {
 /// Spawns a task that sends a mirror's state now and after every change.
 fn spawn_watcher(
     mirror: ShardHandle,
-    is_past: bool,
+    is_past_incarnation: bool,
     is_placed_elsewhere: IsPlacedElsewhere,
-    events: mpsc::Sender<(ShardHandle, MirrorState)>,
+    mirror_updates: mpsc::Sender<(ShardHandle, MirrorState)>,
 ) -> JoinHandle<()> {
-    let mut watch = mirror.watch();
+    let mut watch = mirror.watch_progress();
     tokio::spawn(async move {
         loop {
             let is_elsewhere = is_placed_elsewhere(mirror.id);
-            let mut state = mirror_state(mirror.id, &watch.borrow_and_update().clone(), is_past);
+            let mut state = mirror_state(mirror.id, &watch.borrow_and_update().clone(), is_past_incarnation);
             // A node without a replica counts as a follower, because another node mirrors the shard.
             state.is_follower |= is_elsewhere && state.leader_epoch.is_none();
-            if events.send((mirror.clone(), state)).await.is_err() {
+            if mirror_updates.send((mirror.clone(), state)).await.is_err() {
                 return;
             }
             let placement_changed = async {
@@ -214,25 +214,25 @@ pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bo
     });
     // Report damage only if the replica has frames and follows no leader, because otherwise it recovers by itself or
     // may not be a replica at all.
-    let is_stuck = progress.damaged && progress.following.is_none() && progress.appended > Seq::ZERO;
-    let damaged = is_stuck.then(|| ShardFault {
+    let is_stuck = progress.is_damaged && progress.followed_leader.is_none() && progress.appended > Seq::ZERO;
+    let damage_fault = is_stuck.then(|| ShardFault {
         shard,
         seq: progress.applied.next(),
         reason: FaultReason::CopyDamaged,
         message: "cannot repair this node's damaged mirror: the repair needs data from a leader, and no leader is known".into(),
     });
     MirrorState {
-        appended: progress.appended,
-        chain: progress.chain,
+        appended_seq: progress.appended,
+        chain_hash: progress.chain_hash,
         // Report zero until all applied frames are durable, because `totals` covers all applied frames and would not
         // match a lower seq.
-        durable: if progress.durable == progress.applied { progress.durable } else { Seq::ZERO },
-        applied: progress.applied,
+        durable_seq: if progress.durable == progress.applied { progress.durable } else { Seq::ZERO },
+        applied_seq: progress.applied,
         totals: progress.totals,
         hlc: progress.hlc,
         leader_epoch: progress.leader_epoch,
-        is_follower: progress.following.is_some(),
+        is_follower: progress.followed_leader.is_some(),
         is_past_incarnation,
-        fault: fault.or(damaged),
+        fault: fault.or(damage_fault),
     }
 }

@@ -7,34 +7,34 @@
 use std::time::Duration;
 
 /// Bounds of the interval at which the origin is tried while frames come through a relay.
-const MIN_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_INTERVAL: Duration = Duration::from_secs(320);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(320);
 
 /// Backoff and trial state of the direct connection to the origin.
 #[derive(Debug)]
 pub(crate) struct OriginProbe {
-    interval: Duration,
-    on_trial: bool,
+    retry_interval: Duration,
+    awaiting_first_delivery: bool,
 }
 
 impl OriginProbe {
     pub fn new() -> Self {
-        Self { interval: MIN_INTERVAL, on_trial: false }
+        Self { retry_interval: MIN_RETRY_INTERVAL, awaiting_first_delivery: false }
     }
 
     /// How long to wait before the origin is tried.
-    pub fn interval(&self) -> Duration {
-        self.interval
+    pub fn retry_interval(&self) -> Duration {
+        self.retry_interval
     }
 
     /// Records that the link has left the relay for a direct connection.
     pub fn start_trial(&mut self) {
-        self.on_trial = true;
+        self.awaiting_first_delivery = true;
     }
 
     /// Whether the direct connection has yet to deliver anything.
     pub fn is_on_trial(&self) -> bool {
-        self.on_trial
+        self.awaiting_first_delivery
     }
 
     /// Records that the direct connection has delivered frames or is caught up.
@@ -45,9 +45,9 @@ impl OriginProbe {
     /// Records the loss of the direct connection. Returns true if it had delivered nothing, in which case the link
     /// returns to the relay immediately.
     pub fn on_lost(&mut self) -> bool {
-        let was_on_trial = std::mem::take(&mut self.on_trial);
+        let was_on_trial = std::mem::take(&mut self.awaiting_first_delivery);
         if was_on_trial {
-            self.interval = MAX_INTERVAL.min(2 * self.interval);
+            self.retry_interval = MAX_RETRY_INTERVAL.min(2 * self.retry_interval);
         }
         was_on_trial
     }
@@ -62,7 +62,7 @@ mod tests {
         let mut probe = OriginProbe::new();
         let mut intervals = Vec::new();
         for _ in 0..9 {
-            intervals.push(probe.interval().as_secs());
+            intervals.push(probe.retry_interval().as_secs());
             probe.start_trial();
             assert!(probe.on_lost(), "back to the relay");
         }
@@ -77,6 +77,6 @@ mod tests {
         probe.start_trial();
         probe.on_delivered();
         assert!(!probe.is_on_trial() && !probe.on_lost(), "an ordinary loss");
-        assert_eq!(probe.interval(), MIN_INTERVAL);
+        assert_eq!(probe.retry_interval(), MIN_RETRY_INTERVAL);
     }
 }

@@ -1,6 +1,6 @@
 //! The per-shard messages of a link other than frames: marks and rejections.
 
-use meridian_shard::Totals;
+use meridian_shard::ShardTotals;
 use meridian_types::{Hlc, Seq};
 
 use crate::status::FaultReason;
@@ -11,7 +11,7 @@ pub struct SourceMark {
     /// The last readable frame.
     pub seq: Seq,
     /// Event and byte totals up to frame `seq`.
-    pub totals: Totals,
+    pub totals: ShardTotals,
     /// The HLC of frame `seq`.
     pub hlc: Hlc,
     /// Whether the source leads the shard in its origin and has committed in its epoch, so that no node has more.

@@ -35,7 +35,7 @@ pub type RepairSources = Arc<dyn Fn(ShardId) -> Vec<Source> + Send + Sync>;
 
 /// The background task that repairs this node's quarantined frames.
 pub struct Repairer {
-    host: Arc<ShardHost>,
+    shard_host: Arc<ShardHost>,
     identity: NodeIdentity,
     dialer: Arc<dyn Dialer>,
     peer_validator: PeerValidator,
@@ -43,39 +43,39 @@ pub struct Repairer {
     /// Open sessions, reused during one repair pass.
     sessions: HashMap<NodeId, Session>,
     /// Nodes that could not be reached in this pass.
-    unreachable: HashSet<NodeId>,
+    unreachable_nodes: HashSet<NodeId>,
 }
 
 impl Repairer {
     /// Creates a repairer, which is idle until [`Self::run`] is called.
     pub fn new(
-        host: Arc<ShardHost>,
+        shard_host: Arc<ShardHost>,
         identity: NodeIdentity,
         dialer: Arc<dyn Dialer>,
         peer_validator: PeerValidator,
         sources: RepairSources,
     ) -> Self {
         Self {
-            host,
+            shard_host,
             identity,
             dialer,
             peer_validator,
             sources,
             sessions: HashMap::new(),
-            unreachable: HashSet::new(),
+            unreachable_nodes: HashSet::new(),
         }
     }
 
     /// Repairs frames as they are quarantined. Never returns.
     pub async fn run(mut self) {
-        let quarantine = self.host.reader().quarantine().clone();
+        let quarantine = self.shard_host.reader().quarantine().clone();
         let mut backoff = MIN_BACKOFF;
         loop {
             let mut made_progress = false;
-            for (shard, first) in quarantine.first_per_shard() {
-                let (mut next, mut remaining, mut reason) = (Some(first), 0, String::new());
-                while let Some(seq) = next {
-                    let from = match self.repair(shard, seq).await {
+            for (shard, first_damaged_seq) in quarantine.first_damaged_per_shard() {
+                let (mut next_damaged_seq, mut remaining, mut reason) = (Some(first_damaged_seq), 0, String::new());
+                while let Some(seq) = next_damaged_seq {
+                    let resume_seq = match self.repair(shard, seq).await {
                         Ok(next_seq) => {
                             made_progress = true;
                             next_seq
@@ -86,15 +86,15 @@ impl Repairer {
                             seq.next()
                         }
                     };
-                    next = quarantine.first_from(shard, from);
+                    next_damaged_seq = quarantine.first_damaged_from(shard, resume_seq);
                 }
                 if remaining > 0 {
                     tracing::error!(%shard, remaining, reason, "failed to repair damaged frames; will retry");
                 }
             }
             self.sessions.clear();
-            self.unreachable.clear();
-            if quarantine.first_per_shard().is_empty() {
+            self.unreachable_nodes.clear();
+            if quarantine.first_damaged_per_shard().is_empty() {
                 backoff = MIN_BACKOFF;
                 quarantine.wait_for_damage().await;
                 continue;
@@ -109,7 +109,7 @@ impl Repairer {
 
     /// Repairs the damaged range containing `seq`, or its first part. Returns the seq after the repaired frames.
     async fn repair(&mut self, shard: ShardId, seq: Seq) -> Result<Seq, String> {
-        let reader = self.host.reader();
+        let reader = self.shard_host.reader();
         let read = tokio::task::spawn_blocking(move || {
             let range = reader.damaged_range(shard, seq)?;
             let is_intact = range.as_ref().is_some_and(|range| reader.recheck(range));
@@ -117,20 +117,20 @@ impl Repairer {
         });
         let read = read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         let (range, is_intact) = read.ok_or_else(|| format!("frame {seq} is not in the index"))?;
-        let (first, last) = (range.first, range.last);
+        let (first, last) = (range.first_seq, range.last_seq);
         if is_intact {
             tracing::debug!(%shard, %first, %last, "frames that recovery could not verify are intact");
             return Ok(last.next());
         }
         let mut reason = "there is no other copy".to_owned();
         for source in (self.sources)(shard) {
-            if source.node == self.identity.node || self.unreachable.contains(&source.node) {
+            if source.node == self.identity.node || self.unreachable_nodes.contains(&source.node) {
                 continue;
             }
             match self.fetch_range(&source, &range).await {
-                Ok(verified) => {
+                Ok(verified_frames) => {
                     let count =
-                        self.host.store_repaired(verified).await.map_err(|error| error.to_string())?;
+                        self.shard_host.store_repaired(verified_frames).await.map_err(|error| error.to_string())?;
                     tracing::warn!(%shard, %first, %last, count, node = %source.node, region = %source.region, "repaired damaged frames");
                     return Ok(Seq(first.0 + count));
                 }
@@ -150,7 +150,7 @@ impl Repairer {
             let dial = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
             let dial = dial.unwrap_or_else(|_| Err("timed out".to_owned()));
             let session = dial.inspect_err(|_| {
-                self.unreachable.insert(source.node);
+                self.unreachable_nodes.insert(source.node);
             })?;
             session.send(Out::Credit(v1::LinkCredit { bytes: CREDIT_BYTES }));
             self.sessions.insert(source.node, session);
@@ -158,19 +158,19 @@ impl Repairer {
         let session = self.sessions.get_mut(&source.node).ok_or("its connection was lost")?;
         session.send(Out::Fetch(v1::FetchShard {
             shard: Some(range.shard.into()),
-            from_seq: range.first.0,
-            chain_before: range.chain_before.0.to_vec().into(),
-            through_seq: range.last.0,
+            from_seq: range.first_seq.0,
+            chain_before: range.previous_chain_hash.0.to_vec().into(),
+            through_seq: range.last_seq.0,
         }));
-        let verified = receive_and_verify(session, range).await;
+        let verified_frames = receive_and_verify(session, range).await;
         session.send(Out::Stop(v1::StopShard { shard: Some(range.shard.into()) }));
-        verified
+        verified_frames
     }
 }
 
 async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Result<VerifiedFrames, String> {
-    let mut proof = RepairVerifier::new(range.clone());
-    let mut next = range.first;
+    let mut verifier = RepairVerifier::new(range.clone());
+    let mut expected_seq = range.first_seq;
     loop {
         let message = tokio::time::timeout(RESPONSE_TIMEOUT, session.responses.message()).await;
         let message = message.map_err(|_| "the node did not respond in time")?;
@@ -184,15 +184,15 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
                 session.send(Out::Credit(v1::LinkCredit { bytes }));
                 for frame in frames {
                     // Skip frames that were still in flight from an earlier fetch.
-                    if frame.header.shard_id() != range.shard || frame.header.seq != next {
+                    if frame.header.shard_id() != range.shard || frame.header.seq != expected_seq {
                         continue;
                     }
                     if frame.header.kind == FrameKind::Checkpoint {
                         return Err("the node no longer stores the requested frames".to_owned());
                     }
-                    next = next.next();
-                    if proof.push(frame).map_err(|error| error.to_string())? {
-                        return proof.finish().map_err(|error| error.to_string());
+                    expected_seq = expected_seq.next();
+                    if verifier.push(frame).map_err(|error| error.to_string())? {
+                        return verifier.finish().map_err(|error| error.to_string());
                     }
                 }
             }
@@ -200,7 +200,7 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
                 return Err(rejection.message);
             }
             Some(In::Mark(mark))
-                if is_shard(mark.shard.as_ref(), range.shard) && mark.committed_seq < range.last.0 =>
+                if is_shard(mark.shard.as_ref(), range.shard) && mark.committed_seq < range.last_seq.0 =>
             {
                 return Err(format!("its replica of the shard ends at frame {}", mark.committed_seq));
             }

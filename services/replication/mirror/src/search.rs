@@ -52,13 +52,13 @@ impl MissingFrames {
     }
 
     /// Returns a node's earlier response if it also covers frame `next_seq`.
-    fn cached_outcome(&self, node: NodeId, next: Seq) -> Option<QueryOutcome> {
+    fn cached_outcome(&self, node: NodeId, next_seq: Seq) -> Option<QueryOutcome> {
         match self.0.get(&node)? {
             MissingRange::Dropped(checkpoint) => {
-                let is_covered = checkpoint.header.seq <= next && next <= checkpoint.header.last_seq();
+                let is_covered = checkpoint.header.seq <= next_seq && next_seq <= checkpoint.header.last_seq();
                 is_covered.then(|| QueryOutcome::Dropped(checkpoint.clone()))
             }
-            MissingRange::From(first) => (*first <= next).then_some(QueryOutcome::NotFound),
+            MissingRange::From(first_seq) => (*first_seq <= next_seq).then_some(QueryOutcome::NotFound),
         }
     }
 }
@@ -68,13 +68,13 @@ impl MissingFrames {
 pub(crate) struct FrameSearch {
     checkpoint: Frame,
     /// The earliest-ending checkpoint that covers the next frame. Other nodes may have the frames after it.
-    shortest: Frame,
+    shortest_checkpoint: Frame,
     sources: Vec<Source>,
     /// The nodes still to be queried for the next frame.
-    remaining: Vec<Source>,
-    responded: BTreeSet<RegionName>,
-    unreachable: BTreeSet<RegionName>,
-    missing: MissingFrames,
+    unqueried_sources: Vec<Source>,
+    responded_regions: BTreeSet<RegionName>,
+    unreachable_regions: BTreeSet<RegionName>,
+    missing_frames: MissingFrames,
     /// The frame that was requested last.
     requested_seq: Seq,
 }
@@ -82,29 +82,29 @@ pub(crate) struct FrameSearch {
 impl FrameSearch {
     /// Starts a search for the range of `checkpoint`, reusing the missing frames reported in earlier searches. Without
     /// sources, the whole range is skipped.
-    pub fn new(checkpoint: Frame, sources: Vec<Source>, missing: MissingFrames) -> Self {
-        let (responded, unreachable) = Default::default();
-        let (shortest, remaining, queries) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
+    pub fn new(checkpoint: Frame, sources: Vec<Source>, missing_frames: MissingFrames) -> Self {
+        let (responded_regions, unreachable_regions) = Default::default();
+        let (shortest_checkpoint, unqueried_sources, first_seq) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
         Self {
             checkpoint,
-            shortest,
+            shortest_checkpoint,
             sources,
-            remaining,
-            responded,
-            unreachable,
-            missing,
-            requested_seq: queries,
+            unqueried_sources,
+            responded_regions,
+            unreachable_regions,
+            missing_frames,
+            requested_seq: first_seq,
         }
     }
 
     /// Returns the missing frames recorded so far, for the next search.
     pub fn into_missing(self) -> MissingFrames {
-        self.missing
+        self.missing_frames
     }
 
     /// The nodes still to be queried after the node that [`FrameSearch::next_step`] returned last.
-    pub fn remaining(&self) -> &[Source] {
-        &self.remaining
+    pub fn unqueried_sources(&self) -> &[Source] {
+        &self.unqueried_sources
     }
 
     /// The last seq of the searched range.
@@ -113,33 +113,33 @@ impl FrameSearch {
     }
 
     /// Returns the next step for a mirror that needs frame `next_seq`, or `None` if the search is complete.
-    pub fn next(&mut self, next: Seq) -> Option<SearchStep> {
-        if next > self.last_seq() {
+    pub fn next_step(&mut self, next_seq: Seq) -> Option<SearchStep> {
+        if next_seq > self.last_seq() {
             return None;
         }
-        self.requested_seq = next;
-        while let Some(source) = self.remaining.pop() {
-            match self.missing.cached_outcome(source.node, next) {
+        self.requested_seq = next_seq;
+        while let Some(source) = self.unqueried_sources.pop() {
+            match self.missing_frames.cached_outcome(source.node, next_seq) {
                 Some(outcome) => self.apply_outcome(source, outcome),
                 None => return Some(SearchStep::Query(source)),
             }
         }
-        let unreachable_regions = self.unreachable.difference(&self.responded).cloned().collect();
-        let skipped = std::mem::replace(&mut self.shortest, self.checkpoint.clone());
-        self.remaining = self.sources.clone();
-        Some(SearchStep::Skip(skipped, unreachable_regions))
+        let unreachable_regions = self.unreachable_regions.difference(&self.responded_regions).cloned().collect();
+        let skipped_checkpoint = std::mem::replace(&mut self.shortest_checkpoint, self.checkpoint.clone());
+        self.unqueried_sources = self.sources.clone();
+        Some(SearchStep::Skip(skipped_checkpoint, unreachable_regions))
     }
 
     /// Records the outcome of querying a node.
-    pub fn record(&mut self, source: Source, outcome: QueryOutcome) {
+    pub fn record_outcome(&mut self, source: Source, outcome: QueryOutcome) {
         let range = match &outcome {
             QueryOutcome::Dropped(checkpoint) => Some(MissingRange::Dropped(checkpoint.clone())),
             QueryOutcome::NotFound => Some(MissingRange::From(self.requested_seq)),
             QueryOutcome::Delivered | QueryOutcome::Unreachable => None,
         };
         match range {
-            Some(range) => self.missing.0.insert(source.node, range),
-            None => self.missing.0.remove(&source.node),
+            Some(range) => self.missing_frames.0.insert(source.node, range),
+            None => self.missing_frames.0.remove(&source.node),
         };
         self.apply_outcome(source, outcome);
     }
@@ -148,24 +148,24 @@ impl FrameSearch {
         match outcome {
             QueryOutcome::Unreachable => {
                 self.sources.retain(|candidate| *candidate != source);
-                self.unreachable.insert(source.region);
+                self.unreachable_regions.insert(source.region);
                 return;
             }
             QueryOutcome::Delivered => {
                 // Query this node again first, because it may have more.
-                self.remaining =
+                self.unqueried_sources =
                     self.sources.iter().filter(|candidate| **candidate != source).cloned().collect();
-                self.remaining.push(source.clone());
-                self.shortest = self.checkpoint.clone();
+                self.unqueried_sources.push(source.clone());
+                self.shortest_checkpoint = self.checkpoint.clone();
             }
             QueryOutcome::Dropped(checkpoint) => {
-                if checkpoint.header.last_seq() < self.shortest.header.last_seq() {
-                    self.shortest = checkpoint;
+                if checkpoint.header.last_seq() < self.shortest_checkpoint.header.last_seq() {
+                    self.shortest_checkpoint = checkpoint;
                 }
             }
             QueryOutcome::NotFound => {}
         }
-        self.responded.insert(source.region);
+        self.responded_regions.insert(source.region);
     }
 }
 
@@ -175,14 +175,14 @@ mod tests {
     use meridian_types::Timestamp;
 
     use super::*;
-    use crate::tests_support::{log, shard};
+    use crate::tests_support::{build_log, shard};
 
     /// Builds a checkpoint that replaces frames `first_seq..=last_seq`.
-    fn checkpoint(first: u64, last: u64) -> Frame {
-        let log = log(shard(1), 1, last, 10);
-        let mut run = DroppedRun::new(&log[first as usize - 1].header, Timestamp(0));
-        log[first as usize..].iter().for_each(|frame| run.add(&frame.header, Timestamp(0)));
-        run.frame()
+    fn checkpoint(first_seq: u64, last_seq: u64) -> Frame {
+        let log = build_log(shard(1), 1, last_seq, 10);
+        let mut run = DroppedRun::new(&log[first_seq as usize - 1].header, Timestamp(0));
+        log[first_seq as usize..].iter().for_each(|frame| run.add(&frame.header, Timestamp(0)));
+        run.to_checkpoint()
     }
 
     /// The frames between 1 and 100 that a fake node holds.
@@ -202,7 +202,7 @@ mod tests {
     }
 
     fn search_for(
-        (first, last): (u64, u64),
+        (first_seq, last_seq): (u64, u64),
         nodes: &[(&str, NodeContents)],
         missing: &mut MissingFrames,
     ) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
@@ -211,77 +211,77 @@ mod tests {
             node: NodeId(index as u32),
         };
         let sources = (0..nodes.len()).map(source).collect();
-        let mut search = FrameSearch::new(checkpoint(first, last), sources, std::mem::take(missing));
-        let (mut received, mut next, mut skipped) = (BTreeSet::new(), first, Vec::new());
+        let mut search = FrameSearch::new(checkpoint(first_seq, last_seq), sources, std::mem::take(missing));
+        let (mut received_seqs, mut next_seq, mut skipped_ranges) = (BTreeSet::new(), first_seq, Vec::new());
         let mut queries: BTreeMap<u64, usize> = BTreeMap::new();
-        while let Some(step) = search.next(Seq(next)) {
+        while let Some(step) = search.next_step(Seq(next_seq)) {
             match step {
                 SearchStep::Query(source) => {
-                    *queries.entry(next).or_default() += 1;
+                    *queries.entry(next_seq).or_default() += 1;
                     let outcome = match nodes[source.node.0 as usize].1 {
                         NodeContents::Unreachable => QueryOutcome::Unreachable,
                         NodeContents::Nothing => QueryOutcome::NotFound,
                         NodeContents::AllBut(dropped_from, dropped_to)
-                            if (dropped_from..=dropped_to).contains(&next) =>
+                            if (dropped_from..=dropped_to).contains(&next_seq) =>
                         {
                             QueryOutcome::Dropped(checkpoint(dropped_from, dropped_to))
                         }
                         NodeContents::AllBut(dropped_from, _) => {
-                            let end = if next < dropped_from { last.min(dropped_from - 1) } else { last };
-                            received.extend(next..=end);
-                            next = end + 1;
+                            let end_seq = if next_seq < dropped_from { last_seq.min(dropped_from - 1) } else { last_seq };
+                            received_seqs.extend(next_seq..=end_seq);
+                            next_seq = end_seq + 1;
                             QueryOutcome::Delivered
                         }
                     };
-                    search.record(source, outcome);
+                    search.record_outcome(source, outcome);
                 }
                 SearchStep::Skip(checkpoint, unreachable_regions) => {
-                    let last = checkpoint.header.last_seq().0;
+                    let last_seq = checkpoint.header.last_seq().0;
                     assert!(
-                        checkpoint.header.seq.0 <= next && next <= last,
+                        checkpoint.header.seq.0 <= next_seq && next_seq <= last_seq,
                         "the mirror can continue after the checkpoint"
                     );
-                    skipped.push((next, last, unreachable_regions.iter().map(ToString::to_string).collect()));
-                    next = last + 1;
+                    skipped_ranges.push((next_seq, last_seq, unreachable_regions.iter().map(ToString::to_string).collect()));
+                    next_seq = last_seq + 1;
                 }
             }
         }
         assert!(
-            queries.values().all(|times| *times <= nodes.len()),
+            queries.values().all(|query_count| *query_count <= nodes.len()),
             "each node is queried once per frame: {queries:?}"
         );
         *missing = search.into_missing();
-        (received, queries.values().sum(), skipped)
+        (received_seqs, queries.values().sum(), skipped_ranges)
     }
 
     #[test]
     fn skips_frames_only_after_querying_all_nodes() {
-        let (received, _, skipped) = search(&[
+        let (received_seqs, _, skipped_ranges) = search(&[
             ("eu", NodeContents::Nothing),
             ("ap", NodeContents::AllBut(101, 101)),
             ("sa", NodeContents::AllBut(1, 100)),
         ]);
-        assert_eq!((received.len(), skipped), (100, vec![]), "one has all");
-        let (received, queries, skipped) = search(&[
+        assert_eq!((received_seqs.len(), skipped_ranges), (100, vec![]), "one has all");
+        let (received_seqs, queries, skipped_ranges) = search(&[
             ("eu", NodeContents::AllBut(1, 100)),
             ("eu", NodeContents::Nothing),
             ("ap", NodeContents::Unreachable),
         ]);
-        assert_eq!((received.len(), queries), (0, 3));
-        assert_eq!(skipped, [(1, 100, vec!["ap".to_owned()])]);
+        assert_eq!((received_seqs.len(), queries), (0, 3));
+        assert_eq!(skipped_ranges, [(1, 100, vec!["ap".to_owned()])]);
         assert_eq!(search(&[]).2, [(1, 100, vec![])], "there is nobody else");
     }
 
     #[test]
     fn skips_only_frames_missing_everywhere() {
-        let (received, _, skipped) = search(&[
+        let (received_seqs, _, skipped_ranges) = search(&[
             ("eu", NodeContents::AllBut(1, 60)),
             ("ap", NodeContents::AllBut(40, 80)),
             ("ap", NodeContents::Unreachable),
         ]);
-        assert_eq!(skipped, [(40, 60, vec![])], "another node of that region has answered");
+        assert_eq!(skipped_ranges, [(40, 60, vec![])], "another node of that region has answered");
         let expected: BTreeSet<u64> = (1..40).chain(61..=100).collect();
-        assert_eq!(received, expected);
+        assert_eq!(received_seqs, expected);
     }
 
     #[test]
@@ -293,15 +293,15 @@ mod tests {
         ];
         let missing = &mut MissingFrames::default();
         let unreachable_regions = || vec!["sa".to_owned()];
-        let (_, queries, skipped) = search_for((1, 10), &nodes, missing);
-        assert_eq!((queries, skipped), (3, vec![(1, 10, unreachable_regions())]));
+        let (_, queries, skipped_ranges) = search_for((1, 10), &nodes, missing);
+        assert_eq!((queries, skipped_ranges), (3, vec![(1, 10, unreachable_regions())]));
         // The link delivers one frame between checkpoints. Only the unreachable node is queried again.
-        for first in [12, 22, 32] {
-            let (_, queries, skipped) = search_for((first, first + 8), &nodes, missing);
-            assert_eq!((queries, skipped), (1, vec![(first, first + 8, unreachable_regions())]));
+        for first_seq in [12, 22, 32] {
+            let (_, queries, skipped_ranges) = search_for((first_seq, first_seq + 8), &nodes, missing);
+            assert_eq!((queries, skipped_ranges), (1, vec![(first_seq, first_seq + 8, unreachable_regions())]));
         }
-        let (received, _, skipped) = search_for((55, 70), &nodes, missing);
-        assert_eq!(skipped, [(55, 60, unreachable_regions())], "skips no further than a node reported");
-        assert_eq!(received, BTreeSet::from_iter(61..=70));
+        let (received_seqs, _, skipped_ranges) = search_for((55, 70), &nodes, missing);
+        assert_eq!(skipped_ranges, [(55, 60, unreachable_regions())], "skips no further than a node reported");
+        assert_eq!(received_seqs, BTreeSet::from_iter(61..=70));
     }
 }

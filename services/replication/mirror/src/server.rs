@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::Stream;
-use meridian_shard::{Progress, Reader, ShardHandle, ShardHost, Totals};
-use meridian_storage::Chain;
+use meridian_shard::{Progress, Reader, ShardHandle, ShardHost, ShardTotals};
+use meridian_storage::ChainHash;
 use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -29,7 +29,7 @@ const MAX_PENDING_RESPONSES: usize = 64;
 /// Requests are not read while this many disk reads are in flight for a peer.
 const MAX_CONCURRENT_READS: usize = 64;
 /// How long a leader may take to confirm its leadership.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the channel for shard updates and read results.
 const INBOX_CAPACITY: usize = 64;
 
@@ -47,13 +47,13 @@ pub struct PeerServer {
 /// The server's view of the other nodes of this region.
 pub trait RegionPeers: Send + Sync + 'static {
     /// Forwards another region's durable mark to the other nodes, since each link reports to only one of them.
-    fn share_durable(&self, shard: ShardId, region: &RegionName, mark: DurableMark);
+    fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark);
 
     /// Whether only other nodes have replicas of the shard.
     fn is_placed_elsewhere(&self, shard: ShardId) -> bool;
 
     /// Returns the nodes of this region that are known to have a replica of the shard.
-    fn holders(&self, shard: ShardId) -> Vec<NodeId>;
+    fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId>;
 
     /// Whether this node has every frame that the shard's origin has acknowledged, apart from frames in flight.
     fn is_up_to_date(&self, shard: ShardId) -> bool;
@@ -74,7 +74,7 @@ impl PeerServer {
 
     fn validate_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
         let peer = PeerHello::from_inbound(hello, extensions)?;
-        peer.check(&self.identity)?;
+        peer.check_compatible(&self.identity)?;
         (self.peer_validator)(&peer)?;
         Ok(peer)
     }
@@ -89,8 +89,8 @@ impl v1::peer_service_server::PeerService for PeerServer {
         request: Request<Streaming<v1::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let (_, extensions, mut requests) = request.into_parts();
-        let first = requests.message().await?.and_then(|message| message.request);
-        let Some(In::Hello(hello)) = first else {
+        let first_request = requests.message().await?.and_then(|message| message.request);
+        let Some(In::Hello(hello)) = first_request else {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 "the first message on a link must be a Hello",
@@ -105,17 +105,17 @@ impl v1::peer_service_server::PeerService for PeerServer {
         tracing::info!(node = %peer.identity.node, region = %peer.identity.region, "a mirror connected");
 
         let (responses, stream) = mpsc::channel(2);
-        let (inputs, inbox) = mpsc::channel(INBOX_CAPACITY);
+        let (inbox_sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         let session = FeedSession {
             reader: host.reader(),
             host,
             durable_marks: self.durable_marks.clone(),
             region_peers: self.region_peers.clone(),
-            region: peer.identity.region,
+            peer_region: peer.identity.region,
             feed: Feed::default(),
             watchers: HashMap::new(),
-            inputs,
-            pending: VecDeque::from([Out::Hello(self.identity.to_hello())]),
+            inbox_sender,
+            pending_responses: VecDeque::from([Out::Hello(self.identity.to_hello())]),
             cached_reads: VecDeque::new(),
             read_guard: Arc::new(()),
         };
@@ -134,13 +134,13 @@ struct FeedSession {
     reader: Reader,
     durable_marks: Arc<DurableMarks>,
     region_peers: Arc<dyn RegionPeers>,
-    region: RegionName,
+    peer_region: RegionName,
     feed: Feed,
     watchers: HashMap<ShardId, AbortHandle>,
-    inputs: mpsc::Sender<FeedInput>,
+    inbox_sender: mpsc::Sender<FeedInput>,
     /// Responses waiting to be sent. The queue stays small, because inputs that could add frames wait until it is
     /// empty.
-    pending: VecDeque<Out>,
+    pending_responses: VecDeque<Out>,
     /// Results of reads served from memory. They are processed only when `pending_responses` is empty, or else the
     /// whole credit's worth of frames would be queued at once.
     cached_reads: VecDeque<FeedInput>,
@@ -161,23 +161,23 @@ impl FeedSession {
         loop {
             // Drain the inbox first, so that a long run of cached frames cannot starve it.
             for _ in 0..INBOX_CAPACITY {
-                let Some(input) = self.pending.is_empty().then(|| inbox.try_recv().ok()).flatten() else {
+                let Some(input) = self.pending_responses.is_empty().then(|| inbox.try_recv().ok()).flatten() else {
                     break;
                 };
                 self.step(input);
             }
-            while self.pending.is_empty()
+            while self.pending_responses.is_empty()
                 && let Some(input) = self.cached_reads.pop_front()
             {
                 self.step(input);
             }
-            let is_idle = self.pending.is_empty();
+            let is_idle = self.pending_responses.is_empty();
             let accepts_requests =
-                self.pending.len() < MAX_PENDING_RESPONSES && self.reads_in_flight() < MAX_CONCURRENT_READS;
+                self.pending_responses.len() < MAX_PENDING_RESPONSES && self.reads_in_flight() < MAX_CONCURRENT_READS;
             tokio::select! {
                 permit = responses.reserve(), if !is_idle => {
                     let Ok(permit) = permit else { break };
-                    if let Some(response) = self.pending.pop_front() {
+                    if let Some(response) = self.pending_responses.pop_front() {
                         permit.send(Ok(v1::LinkResponse { response: Some(response) }));
                     }
                 }
@@ -191,7 +191,7 @@ impl FeedSession {
                     Ok(Some(_)) => {}
                     Ok(None) => break,
                     Err(status) => {
-                        tracing::info!(region = %self.region, %status, "a mirror disconnected");
+                        tracing::info!(region = %self.peer_region, %status, "a mirror disconnected");
                         break;
                     }
                 },
@@ -199,7 +199,7 @@ impl FeedSession {
                 _ = ticks.tick(), if accepts_requests => {
                     tick_count += 1;
                     self.reject_moved_shards();
-                    self.step(FeedInput::SendMarks { all: tick_count.is_multiple_of(10) });
+                    self.step(FeedInput::SendMarks { include_unchanged: tick_count.is_multiple_of(10) });
                 }
             }
         }
@@ -219,7 +219,7 @@ impl FeedSession {
                 let from = Seq(fetch.from_seq.max(1));
                 let handle = self.host.get(shard);
                 if fetch.through_seq > 0 {
-                    self.fetch_range(shard, from..=Seq(fetch.through_seq), Chain(chain), handle);
+                    self.fetch_range(shard, from..=Seq(fetch.through_seq), ChainHash(chain), handle);
                     return Ok(());
                 }
                 // Ignore a local replica that has left the replica set, because it gets no new frames.
@@ -232,7 +232,7 @@ impl FeedSession {
                     shard,
                     from,
                     through: None,
-                    chain_before: Chain(chain),
+                    prev_chain_hash: ChainHash(chain),
                     mark,
                 };
                 match (handle, mark) {
@@ -251,18 +251,18 @@ impl FeedSession {
             In::Withdraw(credit) => self.step(FeedInput::Withdraw(credit.bytes)),
             In::Durable(mark) => {
                 let shard = parse_shard(mark.shard.as_ref())?;
-                let totals = Totals { events: mark.events, bytes: mark.bytes };
-                let hosting = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
+                let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
+                let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
                 if self.host.get(shard).is_none() {
                     // Ignore unknown shards, of which a peer could invent any number.
                     return Ok(());
                 }
-                let mark = DurableMark { seq: Seq(mark.seq), totals, hosting };
-                if self.durable_marks.report(shard, &self.region, mark) {
-                    self.region_peers.share_durable(shard, &self.region, mark);
+                let mark = DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch };
+                if self.durable_marks.report(shard, &self.peer_region, mark) {
+                    self.region_peers.share_durable_mark(shard, &self.peer_region, mark);
                 }
             }
-            In::Ping(ping) => self.pending.push_back(Out::Pong(ping)),
+            In::Ping(ping) => self.pending_responses.push_back(Out::Pong(ping)),
         }
         Ok(())
     }
@@ -272,15 +272,15 @@ impl FeedSession {
     fn fetch_range(
         &mut self,
         shard: ShardId,
-        frames: RangeInclusive<Seq>,
-        chain_before: Chain,
+        seq_range: RangeInclusive<Seq>,
+        prev_chain_hash: ChainHash,
         handle: Option<ShardHandle>,
     ) {
         self.unwatch_shard(shard);
         let mark = handle.map(|handle| current_mark(&handle, &self.host));
         let mark = mark.map(|mark| SourceMark { is_origin_leader: false, ..mark });
-        let (from, through) = (*frames.start(), Some(*frames.end()));
-        self.step(FeedInput::Fetch { shard, from, through, chain_before, mark });
+        let (from, through) = (*seq_range.start(), Some(*seq_range.end()));
+        self.step(FeedInput::Fetch { shard, from, through, prev_chain_hash, mark });
     }
 
     /// Confirms this node's leadership with a majority before reporting the serious fault that a mirror is ahead of the
@@ -292,10 +292,10 @@ impl FeedSession {
         mirror_end: Seq,
         fetch: impl FnOnce(Option<SourceMark>) -> FeedInput + Send + 'static,
     ) {
-        let (inputs, read_guard) = (self.inputs.clone(), self.read_guard.clone());
+        let (inputs, read_guard) = (self.inbox_sender.clone(), self.read_guard.clone());
         tokio::spawn(async move {
-            let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, handle.read()).await;
-            let is_origin_leader = matches!(confirmed, Ok(Ok(committed)) if committed < mirror_end);
+            let confirmation = tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_mark()).await;
+            let is_origin_leader = matches!(confirmation, Ok(Ok(committed_seq)) if committed_seq < mirror_end);
             let _ = inputs.send(fetch(Some(SourceMark { is_origin_leader, ..mark }))).await;
             drop(read_guard);
         });
@@ -304,23 +304,23 @@ impl FeedSession {
     /// Forwards a shard's new marks to the feed, coalescing them while the inbox is full.
     fn watch_shard(&mut self, handle: ShardHandle) {
         let shard = handle.id;
-        let (inputs, host) = (self.inputs.clone(), self.host.clone());
-        let mut watch = handle.watch();
+        let (inputs, host) = (self.inbox_sender.clone(), self.host.clone());
+        let mut watch = handle.watch_progress();
         let watcher = tokio::spawn(async move {
-            let mut last = None;
+            let mut last_sent_mark = None;
             while watch.changed().await.is_ok() {
                 let mark = mark_from_progress(&watch.borrow_and_update().clone(), shard, &host);
-                if last == Some(mark) {
+                if last_sent_mark == Some(mark) {
                     continue;
                 }
-                last = Some(mark);
+                last_sent_mark = Some(mark);
                 if inputs.send(FeedInput::Advanced(shard, mark)).await.is_err() {
                     return;
                 }
             }
         });
-        if let Some(previous) = self.watchers.insert(shard, watcher.abort_handle()) {
-            previous.abort();
+        if let Some(previous_watcher) = self.watchers.insert(shard, watcher.abort_handle()) {
+            previous_watcher.abort();
         }
     }
 
@@ -332,9 +332,9 @@ impl FeedSession {
 
     /// Rejects the fetches of shards whose replica has left this node, so that the link moves to a node that has one.
     fn reject_moved_shards(&mut self) {
-        let watched = self.feed.fetched_shards().filter(|shard| self.watchers.contains_key(shard));
-        let moved = watched.filter(|shard| self.region_peers.is_placed_elsewhere(*shard));
-        for shard in moved.collect::<Vec<_>>() {
+        let watched_shards = self.feed.fetched_shards().filter(|shard| self.watchers.contains_key(shard));
+        let moved_shards = watched_shards.filter(|shard| self.region_peers.is_placed_elsewhere(*shard));
+        for shard in moved_shards.collect::<Vec<_>>() {
             self.unwatch_shard(shard);
             self.step(FeedInput::ReplicaRemoved(shard));
         }
@@ -351,14 +351,14 @@ impl FeedSession {
     fn execute(&mut self, effect: FeedEffect) {
         match effect {
             FeedEffect::LookUp { shard, fetch_id, seq } => {
-                let mirror_chain = self.feed.chain_before(shard);
+                let mirror_chain_hash = self.feed.prev_chain_hash(shard);
                 self.spawn_read(move |reader| {
-                    let chain = match reader.chain_at(shard, seq) {
+                    let chain = match reader.chain_hash_at(shard, seq) {
                         // If this node has dropped the frame, trust the mirror's chain hash, because a mirror stores
                         // only committed frames.
                         Ok(None) => reader
                             .is_dropped(shard, seq)
-                            .map(|is_dropped| mirror_chain.filter(|_| is_dropped)),
+                            .map(|is_dropped| mirror_chain_hash.filter(|_| is_dropped)),
                         chain => chain,
                     };
                     let chain = chain.map_err(|error| error.to_string());
@@ -367,7 +367,7 @@ impl FeedSession {
             }
             FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-                if let Some(frames) = self.reader.cached(shard, from, max_bytes) {
+                if let Some(frames) = self.reader.cached_frames(shard, from, max_bytes) {
                     self.cached_reads.push_back(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
                     return;
                 }
@@ -378,7 +378,7 @@ impl FeedSession {
             }
             FeedEffect::Push { shard, frames } => {
                 let first_seq = frames.first().map_or(0, |frame| frame.header.seq.0);
-                self.pending.push_back(Out::Frames(v1::Frames {
+                self.pending_responses.push_back(Out::Frames(v1::Frames {
                     shard: Some(shard.into()),
                     first_seq,
                     count: frames.len() as u32,
@@ -386,9 +386,9 @@ impl FeedSession {
                 }));
             }
             FeedEffect::Withdrawn(bytes) => {
-                self.pending.push_back(Out::Withdrawn(v1::LinkCredit { bytes }));
+                self.pending_responses.push_back(Out::Withdrawn(v1::LinkCredit { bytes }));
             }
-            FeedEffect::Mark(shard, mark) => self.pending.push_back(Out::Mark(v1::ShardMark {
+            FeedEffect::Mark(shard, mark) => self.pending_responses.push_back(Out::Mark(v1::ShardMark {
                 shard: Some(shard.into()),
                 committed_seq: mark.seq.0,
                 events: mark.totals.events,
@@ -398,7 +398,7 @@ impl FeedSession {
             })),
             FeedEffect::Reject { shard, reason, last_seq, message } => {
                 let is_elsewhere = reason == RejectReason::UnknownShard;
-                let holders = if is_elsewhere { self.region_peers.holders(shard) } else { Vec::new() };
+                let holders = if is_elsewhere { self.region_peers.replica_nodes(shard) } else { Vec::new() };
                 let reason = match reason {
                     RejectReason::ChainDiffers => v1::shard_refused::Reason::ChainDiffers,
                     RejectReason::OriginShorter => v1::shard_refused::Reason::OriginShorter,
@@ -406,7 +406,7 @@ impl FeedSession {
                     RejectReason::UnknownShard => v1::shard_refused::Reason::UnknownShard,
                     RejectReason::Damaged => v1::shard_refused::Reason::Damaged,
                 };
-                self.pending.push_back(Out::Refused(v1::ShardRefused {
+                self.pending_responses.push_back(Out::Refused(v1::ShardRefused {
                     shard: Some(shard.into()),
                     reason: reason.into(),
                     last_seq: last_seq.0,
@@ -420,7 +420,7 @@ impl FeedSession {
     /// Runs a disk read on the blocking pool and sends the result to the inbox.
     fn spawn_read(&self, read: impl FnOnce(&Reader) -> FeedInput + Send + 'static) {
         let (inputs, reader, read_guard) =
-            (self.inputs.clone(), self.reader.clone(), self.read_guard.clone());
+            (self.inbox_sender.clone(), self.reader.clone(), self.read_guard.clone());
         tokio::spawn(async move {
             let prefetcher = reader.clone();
             if let Ok(input) = tokio::task::spawn_blocking(move || read(&reader)).await
@@ -453,7 +453,7 @@ fn mark_from_progress(progress: &Progress, shard: ShardId, host: &ShardHost) -> 
         seq: progress.applied,
         totals: progress.totals,
         hlc: progress.hlc,
-        is_origin_leader: shard.origin == host.local_origin() && progress.ready,
+        is_origin_leader: shard.origin == host.local_origin() && progress.is_ready,
         // Filled in when the mark is sent, because a node cut off from its peers produces no progress update.
         is_complete: false,
     }

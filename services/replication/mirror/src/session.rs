@@ -26,7 +26,7 @@ pub trait Dialer: Send + Sync + 'static {
 
     /// Returns the age at which a new connection is replaced so that it presents current certificates, or `None` for no
     /// limit. Implementations add jitter, so that connections do not all end together.
-    fn renew_after(&self) -> Option<Duration> {
+    fn max_connection_age(&self) -> Option<Duration> {
         None
     }
 }
@@ -62,12 +62,12 @@ pub(crate) async fn open(
     let response =
         client.link(UnboundedReceiverStream::new(stream)).await.map_err(|status| describe_status(&status))?;
     let mut responses = response.into_inner();
-    let first = responses.message().await.map_err(|status| describe_status(&status))?;
-    let Some(v1::LinkResponse { response: Some(In::Hello(hello)) }) = first else {
+    let first_response = responses.message().await.map_err(|status| describe_status(&status))?;
+    let Some(v1::LinkResponse { response: Some(In::Hello(hello)) }) = first_response else {
         return Err("the peer did not send Hello".to_owned());
     };
     let peer = PeerHello::parse(&hello).map_err(|error| error.to_string())?;
-    peer.check(&identity).map_err(|error| error.to_string())?;
+    peer.check_compatible(&identity).map_err(|error| error.to_string())?;
     peer_validator(&peer).map_err(|error| error.to_string())?;
     if peer.identity.region != source.region || peer.identity.node != source.node {
         return Err(format!(

@@ -28,7 +28,7 @@ pub(crate) struct SessionPool {
     /// Idle sessions and the time of their last use.
     sessions: HashMap<NodeId, (Session, Instant)>,
     /// Nodes that could not be reached or did not respond, and when that happened.
-    unreachable: HashMap<NodeId, Instant>,
+    unreachable_since: HashMap<NodeId, Instant>,
 }
 
 impl SessionPool {
@@ -37,17 +37,17 @@ impl SessionPool {
     pub async fn take(
         &mut self,
         source: &Source,
-        others: &[Source],
-        open: impl Fn(&Source) -> DialFuture,
+        other_sources: &[Source],
+        open_session: impl Fn(&Source) -> DialFuture,
     ) -> Option<Session> {
-        self.unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
+        self.unreachable_since.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
         self.sessions.retain(|_, (_, last_used)| last_used.elapsed() < IDLE_TIMEOUT);
-        if !self.is_known(source) {
-            let mut to_dial: Vec<&Source> =
-                others.iter().filter(|other| *other != source && !self.is_known(other)).collect();
-            to_dial.push(source);
-            let dials = to_dial.into_iter().map(|source| {
-                let dial = timeout(CONNECT_TIMEOUT, open(source));
+        if !self.has_dial_result(source) {
+            let mut sources_to_dial: Vec<&Source> =
+                other_sources.iter().filter(|other| *other != source && !self.has_dial_result(other)).collect();
+            sources_to_dial.push(source);
+            let dials = sources_to_dial.into_iter().map(|source| {
+                let dial = timeout(CONNECT_TIMEOUT, open_session(source));
                 async move { (source.node, dial.await.ok().and_then(Result::ok)) }
             });
             for (node, session) in join_all(dials).await {
@@ -60,8 +60,8 @@ impl SessionPool {
         self.sessions.remove(&source.node).map(|(session, _)| session)
     }
 
-    fn is_known(&self, source: &Source) -> bool {
-        self.sessions.contains_key(&source.node) || self.unreachable.contains_key(&source.node)
+    fn has_dial_result(&self, source: &Source) -> bool {
+        self.sessions.contains_key(&source.node) || self.unreachable_since.contains_key(&source.node)
     }
 
     /// Returns a session to the pool.
@@ -71,7 +71,7 @@ impl SessionPool {
 
     /// Skips a node for [`UNREACHABLE_BACKOFF`].
     pub fn mark_unreachable(&mut self, node: NodeId) {
-        self.unreachable.insert(node, Instant::now());
+        self.unreachable_since.insert(node, Instant::now());
     }
 }
 
@@ -88,19 +88,19 @@ mod tests {
     async fn dials_dead_nodes_concurrently() {
         let source = |node| Source { region: RegionName::new("eu").unwrap(), node: NodeId(node) };
         let sources: Vec<Source> = (0..9).map(source).collect();
-        let dialled = Cell::new(0);
-        let open = |_: &Source| {
-            dialled.set(dialled.get() + 1);
+        let dial_count = Cell::new(0);
+        let open_session = |_: &Source| {
+            dial_count.set(dial_count.get() + 1);
             std::future::pending().boxed()
         };
         let (mut pool, start) = (SessionPool::default(), Instant::now());
         for (index, source) in sources.iter().enumerate() {
-            assert!(pool.take(source, &sources[index..], open).await.is_none());
+            assert!(pool.take(source, &sources[index..], open_session).await.is_none());
         }
         assert!(start.elapsed() < 2 * CONNECT_TIMEOUT);
-        assert_eq!(dialled.get(), 9);
+        assert_eq!(dial_count.get(), 9);
         tokio::time::advance(UNREACHABLE_BACKOFF).await;
-        assert!(pool.take(&sources[0], &sources[..2], open).await.is_none());
-        assert_eq!(dialled.get(), 11, "they may be back");
+        assert!(pool.take(&sources[0], &sources[..2], open_session).await.is_none());
+        assert_eq!(dial_count.get(), 11, "they may be back");
     }
 }

@@ -19,49 +19,49 @@ pub type KnownNodes = Arc<dyn Fn() -> Vec<Source> + Send + Sync>;
 /// Round-robin selection of a link's source node.
 #[derive(Clone)]
 pub(crate) struct SourceSelector {
-    region: RegionName,
+    origin_region: RegionName,
     nodes: KnownNodes,
     direct_cursor: usize,
     relay_cursor: usize,
-    failures: usize,
+    consecutive_failures: usize,
 }
 
 impl SourceSelector {
     /// Creates a selector for `region`'s frames. Callers vary `start_index` to spread their nodes over the sources.
-    pub fn new(region: RegionName, nodes: KnownNodes, start_index: usize) -> Self {
-        Self { region, nodes, direct_cursor: start_index, relay_cursor: 0, failures: 0 }
+    pub fn new(origin_region: RegionName, nodes: KnownNodes, start_index: usize) -> Self {
+        Self { origin_region, nodes, direct_cursor: start_index, relay_cursor: 0, consecutive_failures: 0 }
     }
 
     /// Returns the next node to dial, or `None` if none is known. Cycles through the origin's nodes; after a lost
     /// connection and a failure on each of them, every second pick is a relay.
-    pub fn next(&mut self) -> Option<Source> {
-        let (direct, relays): (Vec<_>, Vec<_>) =
+    pub fn next_source(&mut self) -> Option<Source> {
+        let (origin_nodes, relays): (Vec<_>, Vec<_>) =
             (self.nodes)().into_iter().partition(|source| self.is_direct(source));
-        let extra_failures = self.failures.checked_sub(direct.len() + 1);
+        let extra_failures = self.consecutive_failures.checked_sub(origin_nodes.len() + 1);
         if !relays.is_empty()
-            && (direct.is_empty()
+            && (origin_nodes.is_empty()
                 || extra_failures.is_some_and(|extra_failures| extra_failures.is_multiple_of(2)))
         {
             return round_robin(relays, &mut self.relay_cursor);
         }
-        round_robin(direct, &mut self.direct_cursor)
+        round_robin(origin_nodes, &mut self.direct_cursor)
     }
 
     /// Returns the next node of the origin.
     pub fn next_direct(&mut self) -> Option<Source> {
-        let direct = (self.nodes)().into_iter().filter(|source| self.is_direct(source)).collect();
-        round_robin(direct, &mut self.direct_cursor)
+        let origin_nodes = (self.nodes)().into_iter().filter(|source| self.is_direct(source)).collect();
+        round_robin(origin_nodes, &mut self.direct_cursor)
     }
 
     /// Records a failed attempt or a lost connection.
     pub fn record_failure(&mut self) {
-        self.failures = self.failures.saturating_add(1);
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
     }
 
     /// Makes the next pick a relay, after a trial connection to the origin delivered nothing.
     pub fn fall_back_to_relay(&mut self) {
-        let direct = (self.nodes)().iter().filter(|source| self.is_direct(source)).count();
-        self.failures = direct + 1;
+        let origin_node_count = (self.nodes)().iter().filter(|source| self.is_direct(source)).count();
+        self.consecutive_failures = origin_node_count + 1;
     }
 
     /// Looks up `node` among the known nodes of `source`'s region.
@@ -72,18 +72,18 @@ impl SourceSelector {
     }
 
     /// Returns the number of consecutive failed attempts.
-    pub fn failures(&self) -> u32 {
-        u32::try_from(self.failures).unwrap_or(u32::MAX)
+    pub fn consecutive_failures(&self) -> u32 {
+        u32::try_from(self.consecutive_failures).unwrap_or(u32::MAX)
     }
 
     /// Resets the failure count after frames have arrived.
     pub fn record_progress(&mut self) {
-        self.failures = 0;
+        self.consecutive_failures = 0;
     }
 
     /// Whether `source` is a node of the origin region rather than a relay.
     pub fn is_direct(&self, source: &Source) -> bool {
-        source.region == self.region
+        source.region == self.origin_region
     }
 }
 
@@ -102,40 +102,40 @@ mod tests {
         Source { region: RegionName::new(region).unwrap(), node: NodeId(node) }
     }
 
-    fn selector(all: Vec<Source>) -> SourceSelector {
-        SourceSelector::new(RegionName::new("us").unwrap(), Arc::new(move || all.clone()), 0)
+    fn selector(nodes: Vec<Source>) -> SourceSelector {
+        SourceSelector::new(RegionName::new("us").unwrap(), Arc::new(move || nodes.clone()), 0)
     }
 
-    fn failed_attempts(sources: &mut SourceSelector, attempts: usize) -> Vec<u32> {
-        let mut picked = Vec::new();
+    fn pick_and_fail(sources: &mut SourceSelector, attempts: usize) -> Vec<u32> {
+        let mut picked_node_ids = Vec::new();
         for _ in 0..attempts {
-            picked.push(sources.next().unwrap().node.0);
+            picked_node_ids.push(sources.next_source().unwrap().node.0);
             sources.record_failure();
         }
-        picked
+        picked_node_ids
     }
 
     #[test]
     fn uses_relays_after_all_origin_nodes_fail() {
         let mut sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4), source("ap", 7)]);
-        assert_eq!(failed_attempts(&mut sources, 8), [1, 2, 1, 4, 2, 7, 1, 4]);
+        assert_eq!(pick_and_fail(&mut sources, 8), [1, 2, 1, 4, 2, 7, 1, 4]);
         sources.record_progress();
-        assert_eq!(failed_attempts(&mut sources, 2), [2, 1], "from the start again");
+        assert_eq!(pick_and_fail(&mut sources, 2), [2, 1], "from the start again");
         assert!(sources.is_direct(&source("us", 2)) && !sources.is_direct(&source("eu", 4)));
     }
 
     #[test]
     fn keeps_retrying_origin_without_relays() {
-        assert_eq!(failed_attempts(&mut selector(vec![source("us", 1)]), 4), [1, 1, 1, 1]);
+        assert_eq!(pick_and_fail(&mut selector(vec![source("us", 1)]), 4), [1, 1, 1, 1]);
     }
 
     #[test]
     fn picks_relay_after_fallback() {
         let mut sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4)]);
-        let _ = sources.next();
+        let _ = sources.next_source();
         sources.record_failure();
         sources.fall_back_to_relay();
-        assert_eq!(failed_attempts(&mut sources, 2), [4, 2]);
+        assert_eq!(pick_and_fail(&mut sources, 2), [4, 2]);
     }
 
     #[test]
@@ -149,15 +149,15 @@ mod tests {
     #[test]
     fn follows_membership_changes() {
         let known_nodes = Arc::new(parking_lot::Mutex::new(Vec::new()));
-        let shared = known_nodes.clone();
-        let nodes: KnownNodes = Arc::new(move || shared.lock().clone());
+        let shared_nodes = known_nodes.clone();
+        let nodes: KnownNodes = Arc::new(move || shared_nodes.lock().clone());
         let mut sources = SourceSelector::new(RegionName::new("us").unwrap(), nodes, 0);
-        assert_eq!((sources.next(), sources.next_direct()), (None, None));
+        assert_eq!((sources.next_source(), sources.next_direct()), (None, None));
         *known_nodes.lock() = vec![source("eu", 4)];
-        assert_eq!((sources.next(), sources.next_direct()), (Some(source("eu", 4)), None));
+        assert_eq!((sources.next_source(), sources.next_direct()), (Some(source("eu", 4)), None));
         *known_nodes.lock() = vec![source("us", 1), source("us", 3)];
-        assert_eq!(failed_attempts(&mut sources, 2), [1, 3]);
+        assert_eq!(pick_and_fail(&mut sources, 2), [1, 3]);
         *known_nodes.lock() = vec![source("us", 3)];
-        assert_eq!(failed_attempts(&mut sources, 2), [3, 3]);
+        assert_eq!(pick_and_fail(&mut sources, 2), [3, 3]);
     }
 }

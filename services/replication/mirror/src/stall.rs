@@ -15,7 +15,7 @@ pub(crate) struct StallClock {
     waiting_since: BTreeMap<ShardId, Timestamp>,
     /// The time up to which stalls are included in `stalled_time`.
     counted_until: Timestamp,
-    total: Duration,
+    stalled_time: Duration,
 }
 
 impl StallClock {
@@ -37,28 +37,28 @@ impl StallClock {
             self.waiting_since.remove(&shard);
             return;
         }
-        let since = self.waiting_since.entry(shard).or_insert(now);
+        let wait_start = self.waiting_since.entry(shard).or_insert(now);
         // Clamp the start of the wait, because the clock may have jumped back.
-        *since = (*since).min(now);
+        *wait_start = (*wait_start).min(now);
         if wait_state == WaitState::AwaitingFrames {
-            *since = (*since).max(connection_progress.min(now));
+            *wait_start = (*wait_start).max(connection_progress.min(now));
         }
     }
 
     /// Adds to the total once a shard has waited for `threshold`, counting from the start of the wait.
     pub fn accumulate(&mut self, threshold: Duration, now: Timestamp) {
         self.counted_until = self.counted_until.min(now);
-        let Some(&since) = self.waiting_since.values().min() else { return };
-        if now.0 >= since.0 + threshold.as_millis() as u64 {
-            let from = since.max(self.counted_until);
-            self.total += Duration::from_millis(now.0 - from.0);
+        let Some(&wait_start) = self.waiting_since.values().min() else { return };
+        if now.0 >= wait_start.0 + threshold.as_millis() as u64 {
+            let count_from = wait_start.max(self.counted_until);
+            self.stalled_time += Duration::from_millis(now.0 - count_from.0);
             self.counted_until = now;
         }
     }
 
     /// Returns the total stalled time.
-    pub fn total(&self) -> Duration {
-        self.total
+    pub fn stalled_time(&self) -> Duration {
+        self.stalled_time
     }
 }
 
@@ -67,55 +67,55 @@ mod tests {
     use super::*;
     use crate::tests_support::shard;
 
-    const THRESHOLD: Duration = Duration::from_secs(2);
+    const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 
-    fn run(clock: &mut StallClock, shards: &[(u16, WaitState, u64)], from: u64, to: u64) {
-        for now in (from..to).step_by(100).map(|now| Timestamp(now + 100)) {
+    fn simulate_waits(clock: &mut StallClock, shards: &[(u16, WaitState, u64)], start_ms: u64, end_ms: u64) {
+        for now in (start_ms..end_ms).step_by(100).map(|now| Timestamp(now + 100)) {
             for (shard_no, wait_state, last_progress) in shards {
                 clock.observe(shard(*shard_no), *wait_state, Timestamp(*last_progress), now);
             }
-            clock.accumulate(THRESHOLD, now);
+            clock.accumulate(STALL_THRESHOLD, now);
         }
     }
 
     #[test]
     fn counts_whole_stall_once_past_threshold() {
         let mut clock = StallClock::default();
-        run(&mut clock, &[(1, WaitState::AwaitingSource, 0)], 1_000, 2_900);
-        assert_eq!(clock.total(), Duration::ZERO, "not yet");
-        run(
+        simulate_waits(&mut clock, &[(1, WaitState::AwaitingSource, 0)], 1_000, 2_900);
+        assert_eq!(clock.stalled_time(), Duration::ZERO, "not yet");
+        simulate_waits(
             &mut clock,
             &[(1, WaitState::AwaitingSource, 0), (2, WaitState::AwaitingFrames, 0)],
             2_900,
             9_100,
         );
-        assert_eq!(clock.total(), Duration::from_secs(8));
+        assert_eq!(clock.stalled_time(), Duration::from_secs(8));
         clock.record_progress(shard(1));
-        run(&mut clock, &[(1, WaitState::Idle, 0), (2, WaitState::AwaitingFrames, 0)], 9_100, 10_100);
-        assert_eq!(clock.total(), Duration::from_secs(9), "the other shard is still stalled");
-        run(&mut clock, &[(2, WaitState::Idle, 0)], 10_100, 99_100);
-        assert_eq!(clock.total(), Duration::from_secs(9));
+        simulate_waits(&mut clock, &[(1, WaitState::Idle, 0), (2, WaitState::AwaitingFrames, 0)], 9_100, 10_100);
+        assert_eq!(clock.stalled_time(), Duration::from_secs(9), "the other shard is still stalled");
+        simulate_waits(&mut clock, &[(2, WaitState::Idle, 0)], 10_100, 99_100);
+        assert_eq!(clock.stalled_time(), Duration::from_secs(9));
     }
 
     #[test]
     fn queued_shard_is_not_stalled_but_sourceless_shard_is() {
         let mut clock = StallClock::default();
         for now in (0..60_000).step_by(100) {
-            run(&mut clock, &[(1, WaitState::AwaitingFrames, now)], now, now + 100);
+            simulate_waits(&mut clock, &[(1, WaitState::AwaitingFrames, now)], now, now + 100);
         }
-        assert_eq!(clock.total(), Duration::ZERO);
+        assert_eq!(clock.stalled_time(), Duration::ZERO);
         // The connection makes progress with other shards, and only shard 1 is rejected.
         for now in (60_000..70_000).step_by(100) {
-            run(&mut clock, &[(1, WaitState::AwaitingSource, now)], now, now + 100);
+            simulate_waits(&mut clock, &[(1, WaitState::AwaitingSource, now)], now, now + 100);
         }
-        assert_eq!(clock.total().as_secs(), 10);
+        assert_eq!(clock.stalled_time().as_secs(), 10);
     }
 
     #[test]
     fn keeps_counting_after_clock_jumps_back() {
         let mut clock = StallClock::default();
-        run(&mut clock, &[(1, WaitState::AwaitingSource, 0)], 900_000, 910_100);
-        run(&mut clock, &[(1, WaitState::AwaitingSource, 0)], 100_000, 110_100);
-        assert_eq!(clock.total(), Duration::from_secs(20));
+        simulate_waits(&mut clock, &[(1, WaitState::AwaitingSource, 0)], 900_000, 910_100);
+        simulate_waits(&mut clock, &[(1, WaitState::AwaitingSource, 0)], 100_000, 110_100);
+        assert_eq!(clock.stalled_time(), Duration::from_secs(20));
     }
 }

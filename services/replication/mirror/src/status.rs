@@ -92,9 +92,9 @@ pub struct ShardFault {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The region in which the frames originate.
-    pub source: Option<RegionName>,
+    pub origin_region: Option<RegionName>,
     /// The region that relays the frames, if they do not come directly from the origin.
-    pub relay: Option<RegionName>,
+    pub relay_region: Option<RegionName>,
     pub state: LinkState,
     /// Whether `lag_events` is the whole lag behind the origin. It may not be while the source is a relay, is cut off
     /// from its peers, or is unresponsive.
@@ -104,14 +104,14 @@ pub struct LinkStatus {
     /// The size in bytes of the events counted in `lag_events`.
     pub lag_bytes: u64,
     /// The age of the oldest missing event, or `None` if unknown.
-    pub oldest_age: Option<Duration>,
+    pub oldest_missing_age: Option<Duration>,
     /// The last measured round-trip time.
     pub round_trip: Option<Duration>,
     pub faults: Vec<ShardFault>,
     /// Number of reconnects.
-    pub reconnects: u64,
+    pub reconnect_count: u64,
     /// Number of reconnects caused by a lack of progress.
-    pub stalls: u64,
+    pub stall_count: u64,
     /// Total time with frames to read and no progress, across reconnects.
     pub stalled_time: Duration,
     /// Number of extra connections. They go to nodes that have shards which the main connection's node lacks.
@@ -125,9 +125,9 @@ impl LinkStatus {
     /// Whether events arrive directly from the origin and without a backlog. A relayed link never qualifies, because
     /// two regions relaying for each other would confirm each other forever.
     pub fn is_up_to_date(&self) -> bool {
-        self.relay.is_none()
+        self.relay_region.is_none()
             && self.is_lag_known
-            && self.oldest_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
+            && self.oldest_missing_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
     }
 }
 
@@ -137,17 +137,17 @@ mod tests {
 
     #[test]
     fn only_direct_link_without_backlog_is_up_to_date() {
-        let direct = LinkStatus {
+        let direct_status = LinkStatus {
             is_lag_known: true,
-            oldest_age: Some(Duration::from_millis(300)),
+            oldest_missing_age: Some(Duration::from_millis(300)),
             ..LinkStatus::default()
         };
-        assert!(direct.is_up_to_date());
-        let relayed = LinkStatus { relay: RegionName::new("ap").ok(), ..direct.clone() };
-        let late = LinkStatus { oldest_age: Some(MAX_IN_FLIGHT_AGE), ..direct.clone() };
-        let unknown_age = LinkStatus { oldest_age: None, ..direct.clone() };
+        assert!(direct_status.is_up_to_date());
+        let relayed_status = LinkStatus { relay_region: RegionName::new("ap").ok(), ..direct_status.clone() };
+        let lagging_status = LinkStatus { oldest_missing_age: Some(MAX_IN_FLIGHT_AGE), ..direct_status.clone() };
+        let unknown_age = LinkStatus { oldest_missing_age: None, ..direct_status.clone() };
         assert!(
-            ![relayed, late, unknown_age, LinkStatus { is_lag_known: false, ..direct }]
+            ![relayed_status, lagging_status, unknown_age, LinkStatus { is_lag_known: false, ..direct_status }]
                 .iter()
                 .any(LinkStatus::is_up_to_date)
         );

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
-use meridian_shard::{ShardHandle, Totals};
+use meridian_shard::{ShardHandle, ShardTotals};
 use meridian_types::{Clock, Hlc, NodeId, RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::v1;
 use rand::RngExt as _;
@@ -40,7 +40,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// node.
 const EXTRA_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Caps the list of replica nodes accepted from a peer. No shard has this many replicas.
-const MAX_HOLDERS: usize = 64;
+const MAX_REPORTED_REPLICAS: usize = 64;
 
 /// A connection's responses, followed by `Ok(None)` when it ends.
 type ResponseStream = BoxStream<'static, Result<Option<v1::LinkResponse>, Status>>;
@@ -49,7 +49,7 @@ type MainDial = BoxFuture<'static, Result<Session, String>>;
 type ExtraDial = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
 
 /// The sending half of a connection.
-struct Outbound {
+struct ConnectionSender {
     source: Source,
     requests: mpsc::UnboundedSender<v1::LinkRequest>,
 }
@@ -58,12 +58,12 @@ struct Outbound {
 pub(crate) struct LinkTask {
     context: LinkContext,
     mirrors: HashMap<ShardId, ShardHandle>,
-    gap_fill: GapFillWorkers,
-    outbound: HashMap<ConnectionId, Outbound>,
+    gap_fill_workers: GapFillWorkers,
+    senders: HashMap<ConnectionId, ConnectionSender>,
     responses: StreamMap<ConnectionId, ResponseStream>,
     /// The current attempt number and target of each extra connection being dialled.
     pending_dials: HashMap<NodeId, (u64, Source)>,
-    attempts: u64,
+    dial_attempts: u64,
     origin_probe: OriginProbe,
     /// Pings carry the time elapsed since this instant, which is immune to wall-clock steps.
     started_at: Instant,
@@ -88,24 +88,24 @@ impl LinkTask {
     /// Creates the task of a disconnected link.
     pub fn new(context: LinkContext) -> Self {
         Self {
-            gap_fill: GapFillWorkers::new(context.gap_filler.clone()),
+            gap_fill_workers: GapFillWorkers::new(context.gap_filler.clone()),
             context,
             mirrors: HashMap::new(),
-            outbound: HashMap::new(),
+            senders: HashMap::new(),
             responses: StreamMap::new(),
             pending_dials: HashMap::new(),
-            attempts: 0,
+            dial_attempts: 0,
             origin_probe: OriginProbe::new(),
             started_at: Instant::now(),
         }
     }
 
     /// Runs the link until aborted. `mirror_updates` delivers the state of the mirrored shards.
-    pub async fn run(mut self, mut events: mpsc::Receiver<(ShardHandle, MirrorState)>) {
+    pub async fn run(mut self, mut mirror_updates: mpsc::Receiver<(ShardHandle, MirrorState)>) {
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let first = self.context.sources.next();
-        let mut dial: Option<MainDial> = Some(self.connect(first, Duration::ZERO, CONNECT_TIMEOUT));
+        let first_source = self.context.sources.next_source();
+        let mut main_dial: Option<MainDial> = Some(self.connect(first_source, Duration::ZERO, CONNECT_TIMEOUT));
         // Retries the direct connection to the origin while frames come through a relay.
         let mut origin_dial: Option<MainDial> = None;
         // Replaces a healthy main connection when it reaches its maximum age.
@@ -113,10 +113,10 @@ impl LinkTask {
         let mut extra_dials: FuturesUnordered<ExtraDial> = FuturesUnordered::new();
         loop {
             let mut effects = Vec::new();
-            let mut loss = None;
+            let mut disconnect = None;
             let clock = self.context.clock.clone();
             tokio::select! {
-                Some((mirror, state)) = events.recv() => {
+                Some((mirror, state)) = mirror_updates.recv() => {
                     let shard = mirror.id;
                     self.mirrors.entry(shard).or_insert(mirror);
                     self.context.connections.step(ConnectionsInput::MirrorChanged(shard, state), clock.now(), &mut effects);
@@ -126,8 +126,8 @@ impl LinkTask {
                     self.context.connections.step(ConnectionsInput::Tick, now, &mut effects);
                     self.publish_status(now);
                 }
-                dial_result = async { dial.as_mut().expect("checked by the guard").await }, if dial.is_some() => {
-                    dial = None;
+                dial_result = async { main_dial.as_mut().expect("checked by the guard").await }, if main_dial.is_some() => {
+                    main_dial = None;
                     match dial_result {
                         Ok(session) => {
                             tracing::info!(region = %self.context.region, node = %session.source.node, through = %session.source.region, "the link is connected");
@@ -140,11 +140,11 @@ impl LinkTask {
                         Err(reason) => {
                             // Skip the first failure, which is common at startup. Log the second and every tenth after
                             // it, so that a long outage does not flood the log.
-                            if self.context.sources.failures() % 10 == 1 {
+                            if self.context.sources.consecutive_failures() % 10 == 1 {
                                 tracing::warn!(region = %self.context.region, reason, "the link failed to connect; retrying");
                             }
                             self.context.sources.record_failure();
-                            dial = Some(self.connect_next());
+                            main_dial = Some(self.connect_next());
                         }
                     }
                 }
@@ -161,27 +161,27 @@ impl LinkTask {
                     }
                 }
                 dial_result = async { renewal_dial.as_mut().expect("checked by the guard").await }, if renewal_dial.is_some() => {
-                    let source = self.outbound.get(&ConnectionId::Main).map(|outbound| outbound.source.clone());
+                    let source = self.senders.get(&ConnectionId::Main).map(|outbound| outbound.source.clone());
                     renewal_dial = source.and_then(|source| self.schedule_renewal(&source));
                     if let Ok(session) = dial_result {
                         tracing::debug!(region = %self.context.region, "replaced an old connection of the link with a new one");
                         self.close(ConnectionId::Main);
-                        let loss = ConnectionsInput::Lost(ConnectionId::Main);
-                        self.context.connections.step(loss, clock.now(), &mut effects);
+                        let disconnect = ConnectionsInput::Lost(ConnectionId::Main);
+                        self.context.connections.step(disconnect, clock.now(), &mut effects);
                         self.on_connected(ConnectionId::Main, session, &mut effects);
                     }
                 }
                 Some((node, attempt, result)) = extra_dials.next(), if !extra_dials.is_empty() => {
-                    if self.pending_dials.get(&node).is_some_and(|(current, _)| *current == attempt) {
+                    if self.pending_dials.get(&node).is_some_and(|(current_attempt, _)| *current_attempt == attempt) {
                         self.pending_dials.remove(&node);
                         match result {
                             Ok(session) => {
                                 tracing::info!(region = %self.context.region, %node, "added a connection to the link");
-                                self.on_connected(ConnectionId::To(node), session, &mut effects);
+                                self.on_connected(ConnectionId::Extra(node), session, &mut effects);
                             }
                             Err(reason) => {
                                 tracing::debug!(region = %self.context.region, %node, reason, "an additional connection of the link failed to connect");
-                                self.context.connections.step(ConnectionsInput::Lost(ConnectionId::To(node)), clock.now(), &mut effects);
+                                self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Extra(node)), clock.now(), &mut effects);
                             }
                         }
                     }
@@ -197,8 +197,8 @@ impl LinkTask {
                     };
                     match (id, reason) {
                         (_, None) => {}
-                        (ConnectionId::Main, reason) => loss = reason,
-                        (ConnectionId::To(node), Some(reason)) => {
+                        (ConnectionId::Main, reason) => disconnect = reason,
+                        (ConnectionId::Extra(node), Some(reason)) => {
                             tracing::info!(region = %self.context.region, %node, reason, "lost one of the link's connections");
                             self.close(id);
                             self.context.connections.step(ConnectionsInput::Lost(id), clock.now(), &mut effects);
@@ -207,9 +207,9 @@ impl LinkTask {
                 }
             }
             if let Some(reason) = self.execute(effects, &mut extra_dials).await {
-                loss = Some(reason);
+                disconnect = Some(reason);
             }
-            if let Some(reason) = loss {
+            if let Some(reason) = disconnect {
                 tracing::warn!(region = %self.context.region, reason, "the link is lost; reconnecting");
                 self.close(ConnectionId::Main);
                 let now = clock.now();
@@ -221,7 +221,7 @@ impl LinkTask {
                 }
                 self.publish_status(now);
                 (origin_dial, renewal_dial) = (None, None);
-                dial = Some(self.connect_next());
+                main_dial = Some(self.connect_next());
                 // The main connection is already closed, so the result can be ignored.
                 let _ = self.execute(effects, &mut extra_dials).await;
             }
@@ -231,15 +231,15 @@ impl LinkTask {
     fn on_connected(&mut self, id: ConnectionId, session: Session, effects: &mut Vec<ConnectionsEffect>) {
         let Session { source, requests, responses } = session;
         // `StreamMap` silently removes finished streams, so append an explicit end marker.
-        let end = stream::once(async { Ok(None) });
-        let responses = responses.map(|response| response.map(Some)).chain(end);
+        let end_marker = stream::once(async { Ok(None) });
+        let responses = responses.map(|response| response.map(Some)).chain(end_marker);
         self.responses.insert(id, responses.boxed());
-        self.outbound.insert(id, Outbound { source, requests });
+        self.senders.insert(id, ConnectionSender { source, requests });
         self.context.connections.step(ConnectionsInput::Connected(id), self.context.clock.now(), effects);
     }
 
     fn close(&mut self, id: ConnectionId) {
-        self.outbound.remove(&id);
+        self.senders.remove(&id);
         self.responses.remove(&id);
     }
 
@@ -249,14 +249,14 @@ impl LinkTask {
         self.origin_probe.start_trial();
         self.close(ConnectionId::Main);
         self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, effects);
-        let open = self.outbound.iter().filter_map(|(id, outbound)| match id {
-            ConnectionId::To(node) => Some((*node, &outbound.source)),
+        let open_extras = self.senders.iter().filter_map(|(id, outbound)| match id {
+            ConnectionId::Extra(node) => Some((*node, &outbound.source)),
             ConnectionId::Main => None,
         });
-        let all = open.chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
-        let relayed: Vec<NodeId> =
-            all.filter(|(_, source)| !self.context.sources.is_direct(source)).map(|(node, _)| node).collect();
-        for node in relayed {
+        let all_extras = open_extras.chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
+        let relay_nodes: Vec<NodeId> =
+            all_extras.filter(|(_, source)| !self.context.sources.is_direct(source)).map(|(node, _)| node).collect();
+        for node in relay_nodes {
             self.context.connections.step(ConnectionsInput::Retire(node), now, effects);
         }
     }
@@ -264,25 +264,25 @@ impl LinkTask {
     /// Returns an exponential backoff with full jitter, so that a recovering region is not dialled by all nodes at
     /// once.
     fn backoff(&self) -> Duration {
-        let ceiling =
-            MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(self.context.sources.failures().min(10)));
-        rand::rng().random_range(MIN_BACKOFF / 2..=ceiling)
+        let max_delay =
+            MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(self.context.sources.consecutive_failures().min(10)));
+        rand::rng().random_range(MIN_BACKOFF / 2..=max_delay)
     }
 
     fn connect_next(&mut self) -> MainDial {
-        let (source, delay) = (self.context.sources.next(), self.backoff());
+        let (source, delay) = (self.context.sources.next_source(), self.backoff());
         self.connect(source, delay, CONNECT_TIMEOUT)
     }
 
     fn connect_directly(&mut self) -> MainDial {
         let source = self.context.sources.next_direct();
-        self.connect(source, self.origin_probe.interval(), CONNECT_TIMEOUT)
+        self.connect(source, self.origin_probe.retry_interval(), CONNECT_TIMEOUT)
     }
 
     /// Schedules a replacement connection to the same node. Returns `None` if connections have no maximum age.
     fn schedule_renewal(&self, source: &Source) -> Option<MainDial> {
-        let age = self.context.dialer.renew_after()?;
-        Some(self.connect(Some(source.clone()), age, CONNECT_TIMEOUT))
+        let max_age = self.context.dialer.max_connection_age()?;
+        Some(self.connect(Some(source.clone()), max_age, CONNECT_TIMEOUT))
     }
 
     /// Dials an extra connection to a node in the main connection's region.
@@ -290,9 +290,9 @@ impl LinkTask {
         let source = self
             .context
             .sources
-            .node_in_same_region(&self.outbound.get(&ConnectionId::Main)?.source, node)?;
-        self.attempts += 1;
-        let attempt = self.attempts;
+            .node_in_same_region(&self.senders.get(&ConnectionId::Main)?.source, node)?;
+        self.dial_attempts += 1;
+        let attempt = self.dial_attempts;
         self.pending_dials.insert(node, (attempt, source.clone()));
         let delay = rand::rng().random_range(Duration::ZERO..=max_jitter);
         let dial = self.connect(Some(source), delay, EXTRA_CONNECT_TIMEOUT);
@@ -304,9 +304,9 @@ impl LinkTask {
             self.origin_probe.on_delivered();
         }
         let source_region =
-            self.outbound.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
-        let relay = source_region.filter(|region| *region != self.context.region);
-        self.context.status.send_replace(LinkStatus { relay, ..self.context.connections.status(now) });
+            self.senders.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
+        let relay_region = source_region.filter(|region| *region != self.context.region);
+        self.context.status.send_replace(LinkStatus { relay_region, ..self.context.connections.status(now) });
     }
 
     fn connect(&self, source: Option<Source>, delay: Duration, timeout: Duration) -> MainDial {
@@ -352,7 +352,7 @@ impl LinkTask {
             }
             In::Mark(mark) => {
                 let shard = parse_shard(mark.shard.as_ref())?;
-                let totals = Totals { events: mark.events, bytes: mark.bytes };
+                let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
                 let (seq, hlc) = (Seq(mark.committed_seq), Hlc(mark.hlc));
                 // Version 0.1.0 omits the flag. A node of the origin usually has everything.
                 let is_complete = mark.is_all.unwrap_or_else(|| self.is_direct(id));
@@ -370,7 +370,7 @@ impl LinkTask {
                     }
                 };
                 let (last_seq, message) = (Seq(rejection.last_seq), rejection.message);
-                let holders = self.valid_holders(id, &rejection.holders);
+                let holders = self.valid_replica_nodes(id, &rejection.holders);
                 let rejection =
                     ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
                 self.context.connections.step(rejection, now, effects);
@@ -389,11 +389,11 @@ impl LinkTask {
 
     /// Returns the replica nodes that a source reported, without the source itself and without nodes unknown in its
     /// region.
-    fn valid_holders(&self, id: ConnectionId, reported: &[u32]) -> Vec<NodeId> {
-        let Some(outbound) = self.outbound.get(&id) else { return Vec::new() };
-        let reported = reported.iter().take(MAX_HOLDERS).map(|node| NodeId(*node));
-        let others = reported.filter(|node| *node != outbound.source.node);
-        let mut holders: Vec<NodeId> = others
+    fn valid_replica_nodes(&self, id: ConnectionId, reported_nodes: &[u32]) -> Vec<NodeId> {
+        let Some(outbound) = self.senders.get(&id) else { return Vec::new() };
+        let reported_nodes = reported_nodes.iter().take(MAX_REPORTED_REPLICAS).map(|node| NodeId(*node));
+        let other_nodes = reported_nodes.filter(|node| *node != outbound.source.node);
+        let mut holders: Vec<NodeId> = other_nodes
             .filter(|node| self.context.sources.node_in_same_region(&outbound.source, *node).is_some())
             .collect();
         holders.sort_unstable();
@@ -402,7 +402,7 @@ impl LinkTask {
     }
 
     fn is_direct(&self, id: ConnectionId) -> bool {
-        self.outbound.get(&id).is_some_and(|outbound| self.context.sources.is_direct(&outbound.source))
+        self.senders.get(&id).is_some_and(|outbound| self.context.sources.is_direct(&outbound.source))
     }
 
     /// Executes the link's effects. Returns the reason if the main connection must be dropped.
@@ -411,7 +411,7 @@ impl LinkTask {
         effects: Vec<ConnectionsEffect>,
         extra_dials: &mut FuturesUnordered<ExtraDial>,
     ) -> Option<String> {
-        let mut loss = None;
+        let mut disconnect_reason = None;
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             let (id, effect) = match effect {
@@ -421,15 +421,15 @@ impl LinkTask {
                         extra_dials.push(attempt);
                     } else {
                         let mut follow_ups = Vec::new();
-                        let loss = ConnectionsInput::Lost(ConnectionId::To(node));
-                        self.context.connections.step(loss, self.context.clock.now(), &mut follow_ups);
+                        let disconnect_reason = ConnectionsInput::Lost(ConnectionId::Extra(node));
+                        self.context.connections.step(disconnect_reason, self.context.clock.now(), &mut follow_ups);
                         effects.extend(follow_ups);
                     }
                     continue;
                 }
                 ConnectionsEffect::Close(node) => {
                     self.pending_dials.remove(&node);
-                    self.close(ConnectionId::To(node));
+                    self.close(ConnectionId::Extra(node));
                     continue;
                 }
             };
@@ -439,20 +439,20 @@ impl LinkTask {
                         self.origin_probe.on_delivered();
                     }
                     if let Some(mirror) = self.mirrors.get(&shard)
-                        && !self.gap_fill.append(mirror, epoch, frames).await
+                        && !self.gap_fill_workers.append(mirror, epoch, frames).await
                     {
-                        loss = Some("the node is stopping".to_owned());
+                        disconnect_reason = Some("the node is stopping".to_owned());
                     }
                     continue;
                 }
                 LinkEffect::Reconnect => {
                     // Do not return yet, because the effects for the other connections must still be executed.
-                    loss = Some("the link made no progress although events are waiting".to_owned());
+                    disconnect_reason = Some("the link made no progress although events are waiting".to_owned());
                     continue;
                 }
-                LinkEffect::Fetch { shard, from, chain_before } => Out::Fetch(v1::FetchShard {
+                LinkEffect::Fetch { shard, from_seq, chain_before } => Out::Fetch(v1::FetchShard {
                     shard: Some(shard.into()),
-                    from_seq: from.0,
+                    from_seq: from_seq.0,
                     chain_before: chain_before.0.to_vec().into(),
                     through_seq: 0,
                 }),
@@ -465,19 +465,19 @@ impl LinkTask {
                     seq: mark.seq.0,
                     events: mark.totals.events,
                     bytes: mark.totals.bytes,
-                    hosting_incarnation: mark.hosting.0,
-                    leader_epoch: mark.hosting.1.0,
+                    hosting_incarnation: mark.incarnation_and_epoch.0,
+                    leader_epoch: mark.incarnation_and_epoch.1.0,
                 }),
                 LinkEffect::Stop(shard) => Out::Stop(v1::StopShard { shard: Some(shard.into()) }),
                 LinkEffect::Ping => {
                     Out::Ping(v1::Ping { nonce: self.started_at.elapsed().as_micros() as u64 })
                 }
             };
-            if let Some(outbound) = self.outbound.get(&id) {
+            if let Some(outbound) = self.senders.get(&id) {
                 // Ignore send errors, because a closed connection is detected on the response stream.
                 let _ = outbound.requests.send(v1::LinkRequest { request: Some(request) });
             }
         }
-        loss
+        disconnect_reason
     }
 }

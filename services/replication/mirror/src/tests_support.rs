@@ -1,8 +1,8 @@
 //! Builds frame logs and marks for this crate's tests.
 
 use bytes::Bytes;
-use meridian_shard::Totals;
-use meridian_storage::{Chain, Frame, FrameHeader, FrameKind};
+use meridian_shard::ShardTotals;
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
 use meridian_types::{
     Hlc, LogEpoch, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId,
 };
@@ -14,15 +14,15 @@ pub fn shard(shard_no: u16) -> ShardId {
 }
 
 /// Builds the first `count` frames of a shard's log. A different `history_id` gives a diverged log.
-pub fn log(shard: ShardId, history: u32, count: u64, bytes: usize) -> Vec<Frame> {
+pub fn build_log(shard: ShardId, history_id: u32, count: u64, payload_bytes: usize) -> Vec<Frame> {
     let mut frames: Vec<Frame> = Vec::new();
     for seq in 1..=count {
-        let fields = FrameHeader {
+        let header = FrameHeader {
             kind: FrameKind::Tick,
             origin: shard.origin,
             shard: shard.no,
             seq: Seq(seq),
-            log_epoch: LogEpoch(history),
+            log_epoch: LogEpoch(history_id),
             hlc: Hlc(seq << 16),
             tenant: TenantId(0),
             stream: StreamId(0),
@@ -31,24 +31,24 @@ pub fn log(shard: ShardId, history: u32, count: u64, bytes: usize) -> Vec<Frame>
             events: 0,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
-        let previous_chain = frames.last().map_or(Chain::GENESIS, |frame| frame.header.chain);
-        frames.push(Frame::build(fields, previous_chain, Bytes::from(vec![history as u8; bytes])));
+        let previous_chain = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
+        frames.push(Frame::build(header, previous_chain, Bytes::from(vec![history_id as u8; payload_bytes])));
     }
     frames
 }
 
 /// Returns the chain hash at frame `seq` of a log.
-pub fn chain_at(log: &[Frame], seq: u64) -> Chain {
-    seq.checked_sub(1).map_or(Chain::GENESIS, |index| log[index as usize].header.chain)
+pub fn chain_hash_at(log: &[Frame], seq: u64) -> ChainHash {
+    seq.checked_sub(1).map_or(ChainHash::GENESIS, |index| log[index as usize].header.chain_hash)
 }
 
 /// Builds the mark of a source with frames up to `seq`, of ten events each.
-pub fn mark(seq: u64) -> SourceMark {
+pub fn source_mark(seq: u64) -> SourceMark {
     SourceMark {
         seq: Seq(seq),
-        totals: Totals { events: seq * 10, bytes: seq * 100 },
+        totals: ShardTotals { events: seq * 10, bytes: seq * 100 },
         hlc: Hlc(seq << 16),
         is_origin_leader: false,
         is_complete: true,

@@ -5,59 +5,59 @@ mod sim;
 
 use sim::{Coverage, Simulation};
 
-const SEEDS: u64 = 3_000;
+const DEFAULT_SEED_COUNT: u64 = 3_000;
 
 /// Returns the seeds to run. `MERIDIAN_SEEDS` multiplies their number, and `MERIDIAN_SEED=n` selects a single one.
-fn seeds(base: u64) -> std::ops::Range<u64> {
+fn seeds(base_count: u64) -> std::ops::Range<u64> {
     let env_number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
     match env_number("MERIDIAN_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..base * env_number("MERIDIAN_SEEDS").unwrap_or(1),
+        None => 0..base_count * env_number("MERIDIAN_SEEDS").unwrap_or(1),
     }
 }
 
 #[test]
 fn mirror_is_prefix_of_origin_and_catches_up() {
     let mut coverage = Coverage::default();
-    let seeds = seeds(SEEDS);
-    let count = seeds.end - seeds.start;
+    let seeds = seeds(DEFAULT_SEED_COUNT);
+    let seed_count = seeds.end - seeds.start;
     for seed in seeds {
         coverage = Simulation::new(seed, coverage).run_with_recovery().1;
     }
     println!("{coverage:?}");
-    if count >= SEEDS {
-        assert!(coverage.mirrored > count * 20 && coverage.stale_events > count, "{coverage:?}");
+    if seed_count >= DEFAULT_SEED_COUNT {
+        assert!(coverage.mirrored_frames > seed_count * 20 && coverage.stale_events > seed_count, "{coverage:?}");
         let crashes_and_cuts =
-            [coverage.source_crashes, coverage.sink_crashes, coverage.cuts, coverage.black_holes];
+            [coverage.source_crashes, coverage.sink_crashes, coverage.connection_cuts, coverage.black_holes];
         let other_faults = [coverage.clock_jumps, coverage.lost_reads, coverage.stalls];
         assert!(
-            crashes_and_cuts.into_iter().chain(other_faults).all(|times| times > count / 10),
+            crashes_and_cuts.into_iter().chain(other_faults).all(|occurrences| occurrences > seed_count / 10),
             "{coverage:?}"
         );
-        assert!(coverage.behind > 0 && coverage.overdrawn > count / 10, "{coverage:?}");
+        assert!(coverage.behind_rejections > 0 && coverage.credit_overdrafts > seed_count / 10, "{coverage:?}");
         let extra_connection_cases = [
-            coverage.extra_opened,
-            coverage.extra_lost,
-            coverage.moves,
+            coverage.extra_connections_opened,
+            coverage.extra_connections_lost,
+            coverage.replica_moves,
             coverage.nodes_down,
-            coverage.withdrawn,
+            coverage.credit_withdrawals,
         ];
-        assert!(extra_connection_cases.into_iter().all(|times| times > count / 10), "{coverage:?}");
+        assert!(extra_connection_cases.into_iter().all(|occurrences| occurrences > seed_count / 10), "{coverage:?}");
     }
 }
 
 #[test]
 fn diverged_origin_faults_mirror_without_appending() {
     let mut coverage = Coverage::default();
-    let seeds = seeds(SEEDS / 4);
-    let count = seeds.end - seeds.start;
+    let seeds = seeds(DEFAULT_SEED_COUNT / 4);
+    let seed_count = seeds.end - seeds.start;
     for seed in seeds {
         coverage = Simulation::new(seed, coverage).run_with_divergence().1;
     }
     println!("{coverage:?}");
-    if count > 1 {
-        assert_eq!(coverage.chain_differs + coverage.origin_shorter, count);
-        assert!(coverage.chain_differs > count / 10 && coverage.origin_shorter > count / 10, "{coverage:?}");
+    if seed_count > 1 {
+        assert_eq!(coverage.chain_differs + coverage.origin_shorter, seed_count);
+        assert!(coverage.chain_differs > seed_count / 10 && coverage.origin_shorter > seed_count / 10, "{coverage:?}");
     }
 }
 

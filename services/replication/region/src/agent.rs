@@ -33,7 +33,7 @@ pub struct RegionAgent {
     events: mpsc::UnboundedReceiver<AgentEvent>,
     clock: DriverClock,
     driver: Option<DriverRunner>,
-    heartbeat_due: Instant,
+    next_heartbeat_at: Instant,
     /// The shards that the region should have, as last reported to the driver.
     desired_shards: Vec<ShardId>,
     /// Each node's last heartbeat and its arrival time, used if this node becomes the driver.
@@ -59,7 +59,7 @@ impl RegionAgent {
             events,
             clock: DriverClock::new(now),
             driver: None,
-            heartbeat_due: now,
+            next_heartbeat_at: now,
             desired_shards: Vec::new(),
             last_heartbeats: BTreeMap::new(),
         };
@@ -70,13 +70,13 @@ impl RegionAgent {
     pub async fn run(mut self) {
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut changed = self.region.0.placement.watch_applied();
+        let mut placement_changes = self.region.0.placement.watch_applied();
         self.region.sync_connections();
         elections::sync_all_shards(&self.region).await;
         loop {
             tokio::select! {
                 Some(event) = self.events.recv() => self.on_event(event),
-                result = changed.changed() => {
+                result = placement_changes.changed() => {
                     if result.is_err() {
                         return;
                     }
@@ -88,8 +88,8 @@ impl RegionAgent {
                 _ = ticks.tick() => {
                     self.sync_driver_role().await;
                     self.step(Input::Tick);
-                    if Instant::now() >= self.heartbeat_due {
-                        self.heartbeat_due = Instant::now() + self.region.0.config.heartbeat_interval;
+                    if Instant::now() >= self.next_heartbeat_at {
+                        self.next_heartbeat_at = Instant::now() + self.region.0.config.heartbeat_interval;
                         self.refresh_desired_shards();
                         self.send_heartbeat().await;
                     }
@@ -124,7 +124,7 @@ impl RegionAgent {
                         self.on_event(event);
                     }
                     let (region, now) = (self.region.clone(), self.now());
-                    self.desired_shards = region.0.shards.desired_shards();
+                    self.desired_shards = region.0.shard_catalog.desired_shards();
                     let last_heartbeats = self.last_heartbeats.values().cloned();
                     self.driver =
                         Some(DriverRunner::new(region, self.desired_shards.clone(), last_heartbeats, now));
@@ -141,11 +141,11 @@ impl RegionAgent {
                 self.last_heartbeats.insert(heartbeat.node, (heartbeat.clone(), now));
                 self.step(Input::Heartbeat(heartbeat));
             }
-            AgentEvent::Fenced { node, boot, answers: responses } => {
+            AgentEvent::Fenced { node, boot,  responses } => {
                 self.step(Input::Fenced { node, boot, responses })
             }
-            AgentEvent::Proposed(true) => self.step(Input::StateChanged),
-            AgentEvent::Proposed(false) => self.step(Input::ProposalFailed),
+            AgentEvent::ProposalFinished(true) => self.step(Input::StateChanged),
+            AgentEvent::ProposalFinished(false) => self.step(Input::ProposalFailed),
             AgentEvent::Suspect(node) if self.driver.is_some() => self.step(Input::Suspect { node }),
             AgentEvent::Suspect(node) => {
                 if let Some(leader) = self.region.0.placement.status().leader
@@ -162,17 +162,17 @@ impl RegionAgent {
         if self.driver.is_none() {
             return;
         }
-        let desired = self.region.0.shards.desired_shards();
-        if desired != self.desired_shards {
-            self.desired_shards.clone_from(&desired);
-            self.step(Input::DesiredShards(desired));
+        let desired_shards = self.region.0.shard_catalog.desired_shards();
+        if desired_shards != self.desired_shards {
+            self.desired_shards.clone_from(&desired_shards);
+            self.step(Input::DesiredShards(desired_shards));
         }
     }
 
     async fn send_heartbeat(&mut self) {
         let heartbeat = self.build_heartbeat().await;
         // Broadcast, so that the next driver knows immediately which nodes are alive.
-        let catalog_revision = self.region.0.shards.revision();
+        let catalog_revision = self.region.0.shard_catalog.revision();
         self.region.0.broadcast(&Word::Heartbeat(heartbeat_to_wire(
             &heartbeat,
             catalog_revision,
@@ -185,25 +185,25 @@ impl RegionAgent {
 
     async fn build_heartbeat(&self) -> Heartbeat {
         let inner = &self.region.0;
-        let (node, boot) = (inner.identity.node, inner.identity.boot);
+        let (node, boot) = (inner.identity.node, inner.identity.boot_count);
         let mut led_shards = Vec::new();
         let mut disk_full = false;
-        if let Some(host) = inner.host.get() {
+        if let Some(host) = inner.shard_host.get() {
             disk_full = host.is_full();
             let state = inner.placement.state();
-            for handle in host.all() {
+            for handle in host.all_shards() {
                 let progress = handle.progress();
                 let Some(epoch) = progress.leader_epoch else { continue };
                 let learner = state.shard(handle.id).and_then(|row| row.learner);
                 let mut caught_up_learner = None;
                 if let Some(learner) = learner
-                    && let Some(flushed) = handle.flushed_by(learner).await
-                    && flushed.0 + CAUGHT_UP_LAG_FRAMES >= progress.appended.0
+                    && let Some(flushed_seq) = handle.flushed_by(learner).await
+                    && flushed_seq.0 + CAUGHT_UP_LAG_FRAMES >= progress.appended.0
                 {
                     caught_up_learner = Some(learner);
                 }
-                let (shard, settled, durable) = (handle.id, progress.settled, progress.durable);
-                led_shards.push(LeaderReport { shard, epoch, settled, durable, caught_up_learner });
+                let (shard, committed_in_epoch, durable_seq) = (handle.id, progress.is_settled, progress.durable);
+                led_shards.push(LeaderReport { shard, epoch, committed_in_epoch, durable_seq, caught_up_learner });
             }
         }
         Heartbeat { node, boot, disk_full, led_shards }

@@ -16,7 +16,7 @@ use meridian_metadata::reconcile::{required_restore, required_shard_restore};
 use meridian_metadata::{CatalogHandle, PlacementHandle, Role};
 use meridian_types::{Clock, ClusterUuid, NodeId, RegionName, Seq, ShardId, listed};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{CLUSTER_KEY, NODE_KEY, v1};
+use meridian_wire::{CLUSTER_METADATA_KEY, NODE_METADATA_KEY, v1};
 use tonic::Request;
 use tonic::transport::Endpoint;
 
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the placement group must be leaderless before a restore (a few election timeouts). A group with a leader
 /// needs no restore, because it has a majority and drains the replaced nodes itself.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Restores the region whenever that becomes necessary. Never returns.
@@ -41,23 +41,23 @@ pub async fn run_auto_restore(
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut last_led_at = Instant::now();
     let mut down_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
-    let mut last_logged = String::new();
+    let mut last_logged_reason = String::new();
     loop {
         ticks.tick().await;
-        let group_status = placement.quorum_status_of(placement.status().node, RESPONSE_TIMEOUT).await;
+        let group_status = placement.quorum_status_of(placement.status().node, NODE_RESPONSE_TIMEOUT).await;
         if group_status.is_none_or(|group_status| group_status.leader.is_some()) {
             last_led_at = Instant::now();
         }
-        let replaced = catalog.state().replaced_nodes(&region);
-        down_since.retain(|node, _| replaced.contains(node));
-        for node in &replaced {
+        let replaced_nodes = catalog.state().replaced_nodes(&region);
+        down_since.retain(|node, _| replaced_nodes.contains(node));
+        for node in &replaced_nodes {
             if peers.is_live(*node) {
                 down_since.remove(node);
             } else {
                 down_since.entry(*node).or_insert_with(Instant::now);
             }
         }
-        let result = if replaced.is_empty() {
+        let result = if replaced_nodes.is_empty() {
             continue;
         } else if last_led_at.elapsed() >= LEADERLESS_TIMEOUT {
             try_restore_region(&region, &placement, &catalog, &*clock).await
@@ -67,11 +67,11 @@ pub async fn run_auto_restore(
             try_restore_shards(&region, &lost_nodes, &placement, &catalog, &*clock).await
         };
         if let Err(reason) = result
-            && reason != last_logged
+            && reason != last_logged_reason
         {
             tracing::warn!(%region, reason, "retrying the automatic restore that follows a disk replacement; until it succeeds, the \
              region or some of its shards have no leader");
-            last_logged = reason;
+            last_logged_reason = reason;
         }
     }
 }
@@ -83,11 +83,11 @@ async fn try_restore_region(
     clock: &dyn Clock,
 ) -> Result<(), String> {
     let state = catalog.state();
-    let remaining = state.remaining_nodes(region);
-    let queries = remaining.iter().map(|node| placement.quorum_status_of(*node, RESPONSE_TIMEOUT));
+    let remaining_nodes = state.remaining_nodes(region);
+    let queries = remaining_nodes.iter().map(|node| placement.quorum_status_of(*node, NODE_RESPONSE_TIMEOUT));
     let mut statuses = BTreeMap::new();
     let mut non_members = BTreeSet::new();
-    for (node, group_status) in remaining.iter().zip(join_all(queries).await) {
+    for (node, group_status) in remaining_nodes.iter().zip(join_all(queries).await) {
         // Give up if a node does not respond, because it may belong to a surviving majority.
         let group_status = group_status
             .ok_or_else(|| format!("node {node} did not report its placement state; start that node"))?;
@@ -114,7 +114,7 @@ async fn try_restore_shards(
 ) -> Result<(), String> {
     if lost_nodes.is_empty()
         || placement.status().role != Role::Leader
-        || placement.barrier(RESPONSE_TIMEOUT).await.is_err()
+        || placement.barrier(NODE_RESPONSE_TIMEOUT).await.is_err()
     {
         return Ok(());
     }
@@ -134,22 +134,22 @@ async fn execute_restore(
     clock: &dyn Clock,
 ) -> Result<(), String> {
     if let Some((node, witness)) =
-        find_live_suspect(catalog, restore.lost.iter().copied(), RESPONSE_TIMEOUT).await
+        find_live_suspect(catalog, restore.lost_nodes.iter().copied(), NODE_RESPONSE_TIMEOUT).await
     {
         return Err(format!(
             "node {node} was replaced but is still running (node {witness} can reach it); stop node {node}"
         ));
     }
     let state = catalog.state();
-    let (past, unreachable) = survey_surviving_data(&state, &restore, non_members, RESPONSE_TIMEOUT).await;
-    if !unreachable.is_empty() {
+    let (past_incarnations, unreachable_nodes) = survey_surviving_data(&state, &restore, non_members, NODE_RESPONSE_TIMEOUT).await;
+    if !unreachable_nodes.is_empty() {
         return Err(format!(
             "nodes {} are unreachable and may have events that no other node has; start those nodes, or \
              accept the loss of those events with `meridian region restore`",
-            listed(unreachable)
+            listed(unreachable_nodes)
         ));
     }
-    let restore = RestoreRegion { past, ..restore };
+    let restore = RestoreRegion { past_incarnations, ..restore };
     tracing::warn!(%restore, "the region is restored");
     let command = Command::new(clock.now(), Change::RestoreRegion(restore));
     match catalog.propose(command, PROPOSE_TIMEOUT).await {
@@ -167,18 +167,18 @@ pub async fn survey_surviving_data(
     non_members: &BTreeSet<NodeId>,
     timeout: Duration,
 ) -> (Vec<PastIncarnation>, Vec<NodeId>) {
-    let candidates = state.possible_holders(restore, non_members);
+    let candidates = state.nodes_to_query(restore, non_members);
     let responses =
         join_all(candidates.iter().map(|node| query_node_shards(state.cluster(), node, timeout))).await;
-    let mut unreachable = Vec::new();
+    let mut unreachable_nodes = Vec::new();
     let mut reports = Vec::new();
     for (node, response) in candidates.iter().zip(responses) {
         match response {
             Some(shards) => reports.push(shards),
-            None => unreachable.push(node.id),
+            None => unreachable_nodes.push(node.id),
         }
     }
-    (summarise_past_shards(state, restore, &reports), unreachable)
+    (summarise_past_shards(state, restore, &reports), unreachable_nodes)
 }
 
 /// Returns one of `suspects` that is still alive, and a witness node that can reach it. Asking all other nodes makes
@@ -201,7 +201,7 @@ fn summarise_past_shards(
     restore: &RestoreRegion,
     reports: &[v1::ListShardsResponse],
 ) -> Vec<PastIncarnation> {
-    let applied = |shard: &v1::Shard| {
+    let to_applied_seq = |shard: &v1::Shard| {
         let shard_ref = v1::ShardRef { origin: shard.origin, number: shard.number };
         let id = ShardId::try_from(&shard_ref).ok()?;
         Some(((id.origin, shard.number), Seq(shard.applied)))
@@ -211,7 +211,7 @@ fn summarise_past_shards(
         .iter()
         .map(|reports| {
             let node = NodeId(reports.node);
-            (node, is_in_region(node), reports.shards.iter().filter_map(applied).collect())
+            (node, is_in_region(node), reports.shards.iter().filter_map(to_applied_seq).collect())
         })
         .collect();
     let origins = catalog.past_origins_after_restore(restore.region).into_iter();
@@ -241,7 +241,7 @@ async fn list_shards_at(
     let channel = endpoint.connect().await.map_err(|error| describe(&error))?;
     let mut request = Request::new(v1::ListShardsRequest { durable: true });
     let cluster = cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
-    for (key, value) in [(NODE_KEY, node.0.to_string()), (CLUSTER_KEY, cluster)] {
+    for (key, value) in [(NODE_METADATA_KEY, node.0.to_string()), (CLUSTER_METADATA_KEY, cluster)] {
         let value = value.try_into().map_err(|_| format!("invalid header {key}"))?;
         request.metadata_mut().insert(key, value);
     }
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn takes_longest_log_of_each_past_shard_and_lists_holders() {
         let mut catalog = Catalog::default();
-        let first = NodeRow {
+        let first_node = NodeRow {
             id: NodeId(1),
             region: RegionId(1),
             disk: DiskUuid(
@@ -277,11 +277,11 @@ mod tests {
         let genesis = Genesis {
             cluster: ClusterUuid::default(),
             feature_level: MAX_FEATURE_LEVEL,
-            regions: vec![RegionRow::first(RegionId(1), RegionName::new("us").unwrap(), 3)],
-            nodes: vec![first.clone()],
+            regions: vec![RegionRow::first_incarnation(RegionId(1), RegionName::new("us").unwrap(), 3)],
+            nodes: vec![first_node.clone()],
         };
         catalog.apply(Command::new(Timestamp(1), Change::Genesis(genesis))).unwrap();
-        let add = |id: u32| {
+        let register_node = |id: u32| {
             let disk = format!("00000000-0000-4000-8000-00000000000{id}");
             let disk = DiskUuid(meridian_wire::parse_uuid("disk", &disk).unwrap());
             let address = |port: u32| format!("http://127.0.0.1:{port}");
@@ -291,16 +291,16 @@ mod tests {
                 disk,
                 peer_address,
                 client_address,
-                ..first.clone()
+                ..first_node.clone()
             })
         };
-        catalog.apply(Command::new(Timestamp(1), add(2))).unwrap();
+        catalog.apply(Command::new(Timestamp(1), register_node(2))).unwrap();
         let restore = |incarnation: u16| RestoreRegion {
             region: RegionId(1),
             incarnation: Incarnation(incarnation),
             voters: vec![NodeId(9)],
-            lost: vec![],
-            past: vec![],
+            lost_nodes: vec![],
+            past_incarnations: vec![],
         };
         let report = |node: u32, shards: &[(u32, u32, u64)]| v1::ListShardsResponse {
             node,
@@ -315,32 +315,32 @@ mod tests {
                 .collect(),
             ..v1::ListShardsResponse::default()
         };
-        let lost = RestoreRegion { voters: vec![NodeId(2)], lost: vec![NodeId(2)], ..restore(1) };
-        let add_third = add(3);
+        let lost = RestoreRegion { voters: vec![NodeId(2)], lost_nodes: vec![NodeId(2)], ..restore(1) };
+        let add_third = register_node(3);
         catalog.apply(Command::new(Timestamp(2), Change::RestoreRegion(lost))).unwrap();
         catalog.apply(Command::new(Timestamp(3), add_third)).unwrap();
-        let all = [
+        let entries = [
             report(1, &[(1, 0, 99), (2, 0, 5), (2, 2, 1), (3, 0, 4)]),
             report(3, &[(2, 0, 4), (2, 2, 7), (2, 9, 9)]),
             report(7, &[(1, 1, 3), (2, 0, 6)]),
         ];
-        let past = summarise_past_shards(&catalog, &restore(2), &all);
-        let through = |past: &PastIncarnation| {
-            let all = (0..3).filter_map(|no| past.highest_seq(no)).collect::<Vec<_>>();
-            (past.origin.incarnation.0, all)
+        let past = summarise_past_shards(&catalog, &restore(2), &entries);
+        let highest_seqs = |past: &PastIncarnation| {
+            let entries = (0..3).filter_map(|no| past.highest_seq(no)).collect::<Vec<_>>();
+            (past.origin.incarnation.0, entries)
         };
         assert_eq!(
-            past.iter().map(through).collect::<Vec<_>>(),
+            past.iter().map(highest_seqs).collect::<Vec<_>>(),
             [(1, vec![Seq(99), Seq(3), Seq(0)]), (2, vec![Seq(6), Seq(0), Seq(7)])],
             "of all that is over"
         );
-        let held_by = |node: u32, index: usize| past[index].node_seqs.get(&NodeId(node)).cloned();
-        assert_eq!(held_by(1, 0), Some(vec![Seq(99), Seq(0), Seq(0)]));
+        let seqs_on_node = |node: u32, index: usize| past[index].node_seqs.get(&NodeId(node)).cloned();
+        assert_eq!(seqs_on_node(1, 0), Some(vec![Seq(99), Seq(0), Seq(0)]));
         assert_eq!(
-            (held_by(3, 0), held_by(7, 1)),
+            (seqs_on_node(3, 0), seqs_on_node(7, 1)),
             (None, None),
             "one holds nothing of it, the other is of elsewhere"
         );
-        assert_eq!(held_by(3, 1), Some(vec![Seq(4), Seq(0), Seq(7)]));
+        assert_eq!(seqs_on_node(3, 1), Some(vec![Seq(4), Seq(0), Seq(7)]));
     }
 }

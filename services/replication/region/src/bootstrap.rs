@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use meridian_metadata::catalog::{Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
-use meridian_metadata::placement::{Bootstrap, Join};
+use meridian_metadata::placement::{Bootstrap, JoinRequest};
 use meridian_metadata::{
     CatalogHandle, GroupHandle, PeerChannels, PlacementHandle, QuorumStatus, StateMachine,
 };
@@ -25,7 +25,7 @@ use meridian_wire::v1::peer_service_client::PeerServiceClient;
 use meridian_wire::{ApiError, Reason};
 use tokio::task::JoinSet;
 
-use crate::split_brain::{existing_member, until_superseded};
+use crate::split_brain::{existing_member, wait_until_superseded};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between non-urgent checks and retries.
@@ -52,7 +52,7 @@ pub struct ClusterPlan {
     /// How long the lowest founder listens for an existing cluster before it bootstraps one.
     pub founding_delay: Duration,
     /// Replicas per shard, used if this node bootstraps its region's placement.
-    pub replication: u8,
+    pub replication_factor: u8,
     /// This node's peer address and client address.
     pub local_addresses: (String, String),
     /// The command with which an operator admits this node or updates its addresses.
@@ -134,7 +134,7 @@ fn bootstrap_veto(
 }
 
 /// Builds the check that validates a peer against the catalog.
-pub fn peer_validator(catalog: CatalogHandle, allow_founding: bool) -> PeerValidator {
+pub fn build_peer_validator(catalog: CatalogHandle, allow_founding: bool) -> PeerValidator {
     Arc::new(move |peer: &PeerHello| {
         let state = catalog.state();
         if state.cluster().is_none() {
@@ -188,19 +188,19 @@ pub async fn join_cluster(
     clock: &dyn Clock,
     report: impl Fn(String),
 ) -> Result<(), BootstrapError> {
-    let mut logged: BTreeMap<String, Instant> = BTreeMap::new();
-    let mut is_due = |message: &str| {
-        logged.retain(|_, logged_at| logged_at.elapsed() < REMINDER_INTERVAL);
-        !logged.contains_key(message) && logged.insert(message.to_owned(), Instant::now()).is_none()
+    let mut last_logged_at: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut should_log = |message: &str| {
+        last_logged_at.retain(|_, logged_at| logged_at.elapsed() < REMINDER_INTERVAL);
+        !last_logged_at.contains_key(message) && last_logged_at.insert(message.to_owned(), Instant::now()).is_none()
     };
     let is_founder = plan.founders.iter().any(|founder| founder.id == local.node);
-    let lowest = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(local.node);
+    let lowest_founder = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(local.node);
     let start = Instant::now();
     let mut veto = None;
-    let mut measured = false;
-    let mut changed = catalog.watch_applied();
+    let mut round_trips_checked = false;
+    let mut state_changes = catalog.watch_applied();
     let state = loop {
-        changed.mark_unchanged();
+        state_changes.mark_unchanged();
         let state = catalog.state();
         if state.is_removed(local.node) {
             return Err(BootstrapError::Removed(local.node));
@@ -216,7 +216,7 @@ pub async fn join_cluster(
         let may_bootstrap = is_founder && state.cluster().is_none();
         if matches!(outcome, GreetingOutcome::AllConnected(_))
             && state.cluster().is_none()
-            && !std::mem::replace(&mut measured, true)
+            && !std::mem::replace(&mut round_trips_checked, true)
         {
             check_round_trips(plan, local, peers).await?;
         }
@@ -230,15 +230,15 @@ pub async fn join_cluster(
             (_, Some(_)) => {
                 "this node has no catalog and must not bootstrap a cluster; see its log".to_owned()
             }
-            (GreetingOutcome::Missing(missing), None) => {
-                let nodes: Vec<String> = missing.keys().map(|node| format!("node {node}")).collect();
+            (GreetingOutcome::Missing(missing_founders), None) => {
+                let nodes: Vec<String> = missing_founders.keys().map(|node| format!("node {node}")).collect();
                 format!(
                     "bootstrapping needs all founders: waiting for {}; see this node's log",
                     nodes.join(", ")
                 )
             }
             (GreetingOutcome::AllConnected(_), None) => {
-                format!("all founders are connected: waiting for node {lowest} to bootstrap the cluster")
+                format!("all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster")
             }
         });
         let wait_message = match (outcome, &veto) {
@@ -256,18 +256,18 @@ pub async fn join_cluster(
                      and admit it with `meridian node add --replaces {}`",
                     local.node, local.node
                 );
-                if is_due(&message) {
+                if should_log(&message) {
                     tracing::warn!("{message}");
                 }
                 None
             }
-            (GreetingOutcome::Missing(missing), None) => Some(format!(
+            (GreetingOutcome::Missing(missing_founders), None) => Some(format!(
                 "the cluster is not bootstrapped yet, and this node serves no requests until all \
                  founders are connected: waiting for {}",
-                missing.into_values().collect::<Vec<_>>().join("; ")
+                missing_founders.into_values().collect::<Vec<_>>().join("; ")
             )),
-            (GreetingOutcome::AllConnected(_), None) if local.node != lowest => Some(format!(
-                "all founders are connected: waiting for node {lowest} to bootstrap the cluster"
+            (GreetingOutcome::AllConnected(_), None) if local.node != lowest_founder => Some(format!(
+                "all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster"
             )),
             (GreetingOutcome::AllConnected(_), None) if !has_listened => Some(
                 "checking for an existing cluster before bootstrapping a new one (cluster.founding_delay)"
@@ -278,11 +278,11 @@ pub async fn join_cluster(
                 None
             }
         };
-        if let Some(message) = wait_message.filter(|message| is_due(message)) {
+        if let Some(message) = wait_message.filter(|message| should_log(message)) {
             tracing::info!("{message}");
         }
         // Wake up early if the catalog arrives.
-        let _ = tokio::time::timeout(RETRY_INTERVAL, changed.changed()).await;
+        let _ = tokio::time::timeout(RETRY_INTERVAL, state_changes.changed()).await;
     };
     check_regions(plan, &state)?;
     match state.node(local.node) {
@@ -365,25 +365,25 @@ async fn greet_founders(
     local: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
 ) -> Result<GreetingOutcome, BootstrapError> {
-    let others: Vec<&Founder> = plan.founders.iter().filter(|founder| founder.id != local.node).collect();
-    let responses = join_all(others.iter().map(|founder| greet(local, peers, founder.id))).await;
+    let other_founders: Vec<&Founder> = plan.founders.iter().filter(|founder| founder.id != local.node).collect();
+    let responses = join_all(other_founders.iter().map(|founder| greet(local, peers, founder.id))).await;
     let mut disks = BTreeMap::from([(local.node, local.disk)]);
-    let (mut is_unknown, mut missing) = (false, BTreeMap::new());
-    for (founder, response) in others.into_iter().zip(responses) {
+    let (mut is_unknown, mut missing_founders) = (false, BTreeMap::new());
+    for (founder, response) in other_founders.into_iter().zip(responses) {
         let peer = founder.id;
         match response {
             Ok(disk) => drop(disks.insert(peer, disk)),
             Err(GreetError::Rejected(error)) if error.reason == Reason::NodeUnknown => is_unknown = true,
             Err(GreetError::Rejected(error)) => return Err(BootstrapError::Rejected { peer, error }),
             Err(GreetError::NoResponse(reason)) => {
-                missing.insert(peer, format!("node {peer} at {} ({reason})", founder.peer_address));
+                missing_founders.insert(peer, format!("node {peer} at {} ({reason})", founder.peer_address));
             }
         }
     }
-    Ok(match (is_unknown, missing.is_empty()) {
+    Ok(match (is_unknown, missing_founders.is_empty()) {
         (true, _) => GreetingOutcome::NotAdmitted,
         (false, true) => GreetingOutcome::AllConnected(disks),
-        (false, false) => GreetingOutcome::Missing(missing),
+        (false, false) => GreetingOutcome::Missing(missing_founders),
     })
 }
 
@@ -413,20 +413,20 @@ async fn check_round_trips(
 }
 
 /// Waits until this node must stop permanently, because it was removed or its cluster duplicates an earlier one.
-pub async fn until_excluded(
+pub async fn wait_until_excluded(
     local: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
 ) -> BootstrapError {
     tokio::select! {
-        error = until_removed(local, catalog, peers) => error,
-        member = until_superseded(local, catalog) => BootstrapError::Superseded(member),
+        error = wait_until_removed(local, catalog, peers) => error,
+        member = wait_until_superseded(local, catalog) => BootstrapError::Superseded(member),
     }
 }
 
 /// Polls peers until two responses say that this node was removed, which may have happened while it was down. Waiting
 /// for the second keeps the node up while Raft may still need its vote for the removal.
-async fn until_removed(
+async fn wait_until_removed(
     local: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
@@ -435,8 +435,8 @@ async fn until_removed(
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let state = catalog.state();
-        let others = || state.nodes().map(|node| node.id).filter(|node| *node != local.node);
-        let Some(peer) = others().find(|node| *node > last_peer).or_else(|| others().next()) else {
+        let other_nodes = || state.nodes().map(|node| node.id).filter(|node| *node != local.node);
+        let Some(peer) = other_nodes().find(|node| *node > last_peer).or_else(|| other_nodes().next()) else {
             continue;
         };
         last_peer = peer;
@@ -458,11 +458,11 @@ async fn until_removed(
 /// admission that did not know it.
 pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
     loop {
-        let Some(registered) = catalog.state().node(local).cloned() else { return };
-        if registered.max_feature_level == MAX_FEATURE_LEVEL {
+        let Some(registered_node) = catalog.state().node(local).cloned() else { return };
+        if registered_node.max_feature_level == MAX_FEATURE_LEVEL {
             return;
         }
-        let row = NodeRow { max_feature_level: MAX_FEATURE_LEVEL, ..NodeRow::clone(&registered) };
+        let row = NodeRow { max_feature_level: MAX_FEATURE_LEVEL, ..NodeRow::clone(&registered_node) };
         let command = Command::new(clock.now(), Change::RegisterNode(row));
         match catalog.propose(command, Duration::from_secs(10)).await {
             Ok(Ok(_)) => return,
@@ -486,7 +486,7 @@ pub async fn join_region(
     catalog: &CatalogHandle,
     placement: &PlacementHandle,
 ) -> Result<(), BootstrapError> {
-    let mut changed = placement.watch_applied();
+    let mut state_changes = placement.watch_applied();
     let start = Instant::now();
     while placement.state().region_info().is_none() {
         let state = catalog.state();
@@ -512,27 +512,27 @@ pub async fn join_region(
         }
         if is_bootstrapper {
             let command =
-                Bootstrap { cluster: local.cluster, region: region.id, replication: plan.replication, nodes };
+                Bootstrap { cluster: local.cluster, region: region.id, replication_factor: plan.replication_factor, nodes };
             if let Err(error) = placement.bootstrap(command, Duration::from_secs(10)).await {
                 tracing::warn!(%error, "the region's placement group is not bootstrapped yet; retrying");
             }
         }
-        let _ = tokio::time::timeout(RETRY_INTERVAL, changed.changed()).await;
+        let _ = tokio::time::timeout(RETRY_INTERVAL, state_changes.changed()).await;
     }
     Ok(())
 }
 
 /// Returns the founders of a region's placement group. Empty if a founder was removed, because the group must then have
 /// been bootstrapped earlier.
-fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
-    let nodes: Vec<Join> = state
+fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<JoinRequest> {
+    let nodes: Vec<JoinRequest> = state
         .nodes()
         // Nodes added later join a region that is already bootstrapped.
         .filter(|node| match &region.founders[..] {
             [] => node.region == region.id && !node.added_after_genesis,
             founders => founders.contains(&node.id),
         })
-        .map(|node| Join {
+        .map(|node| JoinRequest {
             node: node.id,
             disk: node.disk,
             peer_address: node.peer_address.clone(),
@@ -546,22 +546,22 @@ fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
 /// a group.
 fn should_bootstrap(
     local: NodeId,
-    founders: &[Join],
+    founders: &[JoinRequest],
     statuses: &BTreeMap<NodeId, Option<QuorumStatus>>,
 ) -> bool {
     let has_responded = |node: &NodeId| statuses.get(node).is_some_and(Option::is_some);
-    let lower = founders.iter().map(|founder| founder.node).filter(|node| *node < local);
+    let lower_founders = founders.iter().map(|founder| founder.node).filter(|node| *node < local);
     let is_bootstrapped = statuses.values().flatten().any(|status| !status.voter_sets.is_empty());
-    !is_bootstrapped && !lower.into_iter().any(|node| has_responded(&node))
+    !is_bootstrapped && !lower_founders.into_iter().any(|node| has_responded(&node))
 }
 
 /// Checks that the configured regions match those of the bootstrap. A difference would otherwise be silently ignored.
 fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapError> {
-    let registered: BTreeMap<_, _> =
-        state.regions().map(|region| (region.id, (region.name.clone(), region.shards))).collect();
-    let configured: BTreeMap<_, _> =
-        plan.regions.iter().map(|region| (region.id, (region.name.clone(), region.shards))).collect();
-    if registered == configured {
+    let registered_regions: BTreeMap<_, _> =
+        state.regions().map(|region| (region.id, (region.name.clone(), region.shard_count))).collect();
+    let configured_regions: BTreeMap<_, _> =
+        plan.regions.iter().map(|region| (region.id, (region.name.clone(), region.shard_count))).collect();
+    if registered_regions == configured_regions {
         return Ok(());
     }
     let format_regions = |regions: &BTreeMap<RegionId, (RegionName, u16)>| {
@@ -572,8 +572,8 @@ fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapErr
     Err(BootstrapError::CatalogMismatch(format!(
         "cluster.regions differs from the cluster's regions: the cluster was bootstrapped with {}, but \
          this file has {}; change the file to match",
-        format_regions(&registered),
-        format_regions(&configured)
+        format_regions(&registered_regions),
+        format_regions(&configured_regions)
     )))
 }
 
@@ -610,7 +610,7 @@ async fn bootstrap_cluster(
 }
 
 /// Whether retrying cannot fix a rejection. [`Reason::NodeUnknown`] is included, although an operator can fix it.
-fn is_permanent(reason: Reason) -> bool {
+fn is_permanent_rejection(reason: Reason) -> bool {
     use Reason::{NodeRemoved, NodeUnknown, PeerRefused, VersionUnsupported};
     matches!(reason, PeerRefused | NodeUnknown | NodeRemoved | VersionUnsupported)
 }
@@ -638,14 +638,14 @@ async fn greet(
         Ok(Ok(hello)) => hello.into_inner(),
         Ok(Err(status)) => {
             return Err(match ApiError::from_status(&status) {
-                Some(error) if is_permanent(error.reason) => GreetError::Rejected(error),
+                Some(error) if is_permanent_rejection(error.reason) => GreetError::Rejected(error),
                 Some(error) => GreetError::NoResponse(error.message),
                 None => GreetError::NoResponse(root_cause(&status)),
             });
         }
         Err(_) => return Err(GreetError::NoResponse("timed out".to_owned())),
     };
-    let peer = PeerHello::parse(&hello).and_then(|peer| peer.check(local).map(|()| peer));
+    let peer = PeerHello::parse(&hello).and_then(|peer| peer.check_compatible(local).map(|()| peer));
     match peer {
         Ok(peer) if peer.identity.node == node => Ok(peer.identity.disk),
         Ok(peer) => Err(GreetError::NoResponse(format!("its address leads to node {}", peer.identity.node))),
@@ -659,14 +659,14 @@ mod tests {
 
     #[test]
     fn lowest_reachable_founder_bootstraps_unless_group_exists() {
-        let founder = |id: u32| Join {
+        let founder = |id: u32| JoinRequest {
             node: NodeId(id),
             disk: DiskUuid::default(),
             peer_address: String::new(),
             client_address: String::new(),
         };
-        let founders: Vec<Join> = [3, 4, 5].map(founder).into();
-        let bootstraps = |local: u32, responses: &[(u32, Option<&[u32]>)]| {
+        let founders: Vec<JoinRequest> = [3, 4, 5].map(founder).into();
+        let would_bootstrap = |local: u32, responses: &[(u32, Option<&[u32]>)]| {
             let status = |voters: &[u32]| QuorumStatus {
                 voter_sets: if voters.is_empty() {
                     vec![]
@@ -678,12 +678,12 @@ mod tests {
             let responses = responses.iter().map(|(node, voters)| (NodeId(*node), voters.map(status)));
             should_bootstrap(NodeId(local), &founders, &responses.collect())
         };
-        assert!(bootstraps(4, &[(3, None), (5, Some(&[]))]));
-        assert!(bootstraps(4, &[(3, None), (5, None)]));
-        assert!(bootstraps(5, &[(3, None), (4, None)]));
-        assert!(!bootstraps(4, &[(3, Some(&[])), (5, Some(&[]))]), "the lowest lives");
-        assert!(!bootstraps(5, &[(3, None), (4, Some(&[]))]));
-        assert!(!bootstraps(4, &[(3, None), (5, Some(&[3, 4, 5]))]), "it was founded before the lowest died");
-        assert!(!bootstraps(4, &[(3, None), (5, None), (9, Some(&[5, 8, 9]))]), "and others have come since");
+        assert!(would_bootstrap(4, &[(3, None), (5, Some(&[]))]));
+        assert!(would_bootstrap(4, &[(3, None), (5, None)]));
+        assert!(would_bootstrap(5, &[(3, None), (4, None)]));
+        assert!(!would_bootstrap(4, &[(3, Some(&[])), (5, Some(&[]))]), "the lowest lives");
+        assert!(!would_bootstrap(5, &[(3, None), (4, Some(&[]))]));
+        assert!(!would_bootstrap(4, &[(3, None), (5, Some(&[3, 4, 5]))]), "it was founded before the lowest died");
+        assert!(!would_bootstrap(4, &[(3, None), (5, None), (9, Some(&[5, 8, 9]))]), "and others have come since");
     }
 }

@@ -11,12 +11,12 @@ use crate::inputs::ShardCatalog;
 pub struct CatalogShards {
     pub catalog: CatalogHandle,
     /// The region and incarnation that this process serves.
-    pub home: Origin,
+    pub local_origin: Origin,
 }
 
 impl ShardCatalog for CatalogShards {
     fn desired_shards(&self) -> Vec<ShardId> {
-        self.catalog.state().shards_for(self.home)
+        self.catalog.state().shards_for(self.local_origin)
     }
 
     fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
@@ -28,9 +28,9 @@ impl ShardCatalog for CatalogShards {
         self.catalog.state().revision()
     }
 
-    fn past_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
+    fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let state = self.catalog.state();
-        let region = state.region(self.home.region).filter(|region| region.origin() == self.home);
-        region.map(|region| region.holders()).unwrap_or_default()
+        let region = state.region(self.local_origin.region).filter(|region| region.origin() == self.local_origin);
+        region.map(|region| region.past_shard_holders()).unwrap_or_default()
     }
 }

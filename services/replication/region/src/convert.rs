@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::driver::{
-    Election as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
+    ElectionResult as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
 };
 use meridian_metadata::placement::ElectedLeader;
 use meridian_mirror::{join_frames, split_frames};
 use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, Rejection, ReplicaSet};
-use meridian_storage::Chain;
+use meridian_storage::ChainHash;
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, ProducerEpoch, RegionName, Seq,
     SetVersion, ShardId,
@@ -29,12 +29,12 @@ pub(crate) fn shard_from_wire(shard: Option<&v1::ShardRef>) -> Result<ShardId, D
         .map_err(|error| DecodeError(error.to_string()))
 }
 
-fn probe_to_wire(attempt: u32, at: LogPoint) -> v1::ReplicaProbe {
+fn probe_to_wire(attempt: u32, point: LogPoint) -> v1::ReplicaProbe {
     v1::ReplicaProbe {
         attempt,
-        seq: at.seq.0,
-        log_epoch: at.epoch.0,
-        chain: bytes::Bytes::copy_from_slice(&at.chain.0),
+        seq: point.seq.0,
+        log_epoch: point.epoch.0,
+        chain: bytes::Bytes::copy_from_slice(&point.chain_hash.0),
         end: None,
         doubt: false,
         applied: false,
@@ -42,11 +42,11 @@ fn probe_to_wire(attempt: u32, at: LogPoint) -> v1::ReplicaProbe {
 }
 
 fn point_from_wire(probe: &v1::ReplicaProbe) -> Result<LogPoint, DecodeError> {
-    let chain: [u8; 16] = probe.chain[..].try_into().map_err(|_| missing_field("16-byte chain hash"))?;
-    Ok(LogPoint { seq: Seq(probe.seq), epoch: LogEpoch(probe.log_epoch), chain: Chain(chain) })
+    let chain_hash: [u8; 16] = probe.chain[..].try_into().map_err(|_| missing_field("16-byte chain hash"))?;
+    Ok(LogPoint { seq: Seq(probe.seq), epoch: LogEpoch(probe.log_epoch), chain_hash: ChainHash(chain_hash) })
 }
 
-pub(crate) fn replica_to_wire(shard: ShardId, message: &Message) -> v1::Word {
+pub(crate) fn replica_message_to_wire(shard: ShardId, message: &Message) -> v1::Word {
     use replica_word::Word;
     let (epoch, payload) = match message {
         Message::Probe { epoch, attempt, point, in_doubt, is_trusted } => {
@@ -85,7 +85,7 @@ pub(crate) fn replica_to_wire(shard: ShardId, message: &Message) -> v1::Word {
     v1::Word { word: Some(v1::word::Word::Replica(payload)) }
 }
 
-pub(crate) fn replica_from_wire(payload: v1::ReplicaWord) -> Result<(ShardId, Message), DecodeError> {
+pub(crate) fn replica_message_from_wire(payload: v1::ReplicaWord) -> Result<(ShardId, Message), DecodeError> {
     use replica_word::Word;
     let shard = shard_from_wire(payload.shard.as_ref())?;
     let epoch = LeaderEpoch(payload.epoch);
@@ -142,9 +142,9 @@ pub(crate) fn heartbeat_to_wire(
             .map(|led_shard| v1::LedShard {
                 shard: Some(led_shard.shard.into()),
                 epoch: led_shard.epoch.0,
-                settled: led_shard.settled,
+                settled: led_shard.committed_in_epoch,
                 caught_up: led_shard.caught_up_learner.map(|node| node.0),
-                durable: led_shard.durable.0,
+                durable: led_shard.durable_seq.0,
             })
             .collect(),
     }
@@ -155,9 +155,9 @@ pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heart
         Ok(LeaderReport {
             shard: shard_from_wire(led_shard.shard.as_ref())?,
             epoch: LeaderEpoch(led_shard.epoch),
-            settled: led_shard.settled,
+            committed_in_epoch: led_shard.settled,
             caught_up_learner: led_shard.caught_up.map(NodeId),
-            durable: Seq(led_shard.durable),
+            durable_seq: Seq(led_shard.durable),
         })
     };
     Ok(Heartbeat {
@@ -168,12 +168,12 @@ pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heart
     })
 }
 
-pub(crate) fn fenced_to_wire(node: NodeId, boot: Boot, answers: &[FenceResponse]) -> v1::NodeFenced {
+pub(crate) fn fence_responses_to_wire(node: NodeId, boot: Boot, responses: &[FenceResponse]) -> v1::NodeFenced {
     use v1::shard_fenced::Outcome;
-    let answers = answers.iter().map(|answer| v1::ShardFenced {
-        shard: Some(answer.shard.into()),
-        epoch: answer.epoch.0,
-        outcome: Some(match answer.outcome {
+    let responses = responses.iter().map(|response| v1::ShardFenced {
+        shard: Some(response.shard.into()),
+        epoch: response.epoch.0,
+        outcome: Some(match response.outcome {
             FenceOutcome::Promised { end, unsure_from } => Outcome::Promised(v1::FencePromised {
                 log_epoch: end.epoch.0,
                 seq: end.seq.0,
@@ -182,16 +182,16 @@ pub(crate) fn fenced_to_wire(node: NodeId, boot: Boot, answers: &[FenceResponse]
             FenceOutcome::Rejected { promised } => Outcome::Refused(promised.0),
         }),
     });
-    v1::NodeFenced { node: node.0, boot: boot.0, answers: answers.collect() }
+    v1::NodeFenced { node: node.0, boot: boot.0, answers: responses.collect() }
 }
 
-pub(crate) fn fenced_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<FenceResponse>, DecodeError> {
+pub(crate) fn fence_responses_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<FenceResponse>, DecodeError> {
     use v1::shard_fenced::Outcome;
-    let answer = |answer: &v1::ShardFenced| {
+    let response = |response: &v1::ShardFenced| {
         Ok(FenceResponse {
-            shard: shard_from_wire(answer.shard.as_ref())?,
-            epoch: LeaderEpoch(answer.epoch),
-            outcome: match answer.outcome.as_ref().ok_or_else(|| missing_field("outcome"))? {
+            shard: shard_from_wire(response.shard.as_ref())?,
+            epoch: LeaderEpoch(response.epoch),
+            outcome: match response.outcome.as_ref().ok_or_else(|| missing_field("outcome"))? {
                 Outcome::Promised(promised) => FenceOutcome::Promised {
                     end: LogEnd { epoch: LogEpoch(promised.log_epoch), seq: Seq(promised.seq) },
                     unsure_from: promised.unsure_from.map(Seq),
@@ -200,7 +200,7 @@ pub(crate) fn fenced_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<FenceRespo
             },
         })
     };
-    fenced.answers.iter().map(answer).collect()
+    fenced.answers.iter().map(response).collect()
 }
 
 pub(crate) fn elections_to_wire(elections: &[DriverElection]) -> v1::TellElections {
@@ -236,37 +236,37 @@ pub(crate) fn elections_from_wire(
 /// Converts placement's election record into the form that a replica takes.
 pub(crate) fn to_election(elected: ElectedLeader, version: SetVersion, members: Vec<NodeId>) -> Election {
     let ElectedLeader { epoch, node, boot } = elected;
-    Election { epoch, leader: node, boot, set: ReplicaSet { version, members } }
+    Election { epoch, leader: node, boot, replica_set: ReplicaSet { version, members } }
 }
 
-pub(crate) fn choice_to_wire(choice: KeyPartitioning) -> v1::PartitionChoice {
-    let KeyPartitioning { assumed_partitions, current_partitions, continues_sequence } = choice;
+pub(crate) fn partitioning_to_wire(partitioning: KeyPartitioning) -> v1::PartitionChoice {
+    let KeyPartitioning { assumed_partitions, current_partitions, continues_sequence } = partitioning;
     v1::PartitionChoice { among: assumed_partitions, of: current_partitions, goes_on: continues_sequence }
 }
 
-pub(crate) fn choice_from_wire(choice: v1::PartitionChoice) -> KeyPartitioning {
+pub(crate) fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPartitioning {
     let v1::PartitionChoice {
         among: assumed_partitions,
         of: current_partitions,
         goes_on: continues_sequence,
-    } = choice;
+    } = partitioning;
     KeyPartitioning { assumed_partitions, current_partitions, continues_sequence }
 }
 
 /// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.
-pub(crate) fn forward_result_to_wire(id: u64, answer: Option<Result<Ack, Rejection>>) -> v1::ForwardAnswer {
+pub(crate) fn forward_result_to_wire(id: u64, response: Option<Result<Ack, Rejection>>) -> v1::ForwardAnswer {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let reject = |code: Code, actual, expected| {
         Answer::Reject(v1::ForwardReject { code: code.into(), got: actual, expected })
     };
-    let answer = match answer {
+    let response = match response {
         Some(Ok(ack)) => Answer::Ack(v1::ForwardAck {
             lane: Some(ack.lane.into()),
             base_offset: ack.base_offset.0,
             seq: ack.seq.0,
             hlc: ack.hlc.0,
-            duplicate: ack.duplicate,
+            duplicate: ack.is_duplicate,
         }),
         Some(Err(Rejection::NotLeader)) => reject(Code::NotLeader, 0, 0),
         Some(Err(Rejection::ProducerFenced { received: actual, current })) => {
@@ -276,28 +276,28 @@ pub(crate) fn forward_result_to_wire(id: u64, answer: Option<Result<Ack, Rejecti
         Some(Err(Rejection::OutOfSequence { received: actual, expected })) => {
             reject(Code::OutOfSequence, actual, expected)
         }
-        Some(Err(Rejection::PartitionsChanged { partitions, is_next })) => {
-            reject(Code::PartitionsChanged, i32::from(is_next), partitions as i32)
+        Some(Err(Rejection::PartitionsChanged { partitions, is_next_in_sequence })) => {
+            reject(Code::PartitionsChanged, i32::from(is_next_in_sequence), partitions as i32)
         }
         Some(Err(Rejection::Damaged)) => reject(Code::Damaged, 0, 0),
         None => reject(Code::Stopped, 0, 0),
     };
-    v1::ForwardAnswer { id, answer: Some(answer) }
+    v1::ForwardAnswer { id, answer: Some(response) }
 }
 
 /// The inverse of [`forward_result_to_wire`]. Returns `None` if the leader's node is stopping or the result is not
 /// recognised.
-pub(crate) fn forward_result_from_wire(answer: v1::ForwardAnswer) -> Option<Result<Ack, Rejection>> {
+pub(crate) fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Ack, Rejection>> {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let epoch = |value: i32| ProducerEpoch(i16::try_from(value).unwrap_or(i16::MAX));
-    match answer.answer? {
+    match response.answer? {
         Answer::Ack(ack) => Some(Ok(Ack {
             lane: Lane::try_from(ack.lane.as_ref()?).ok()?,
             base_offset: Offset(ack.base_offset),
             seq: Seq(ack.seq),
             hlc: Hlc(ack.hlc),
-            duplicate: ack.duplicate,
+            is_duplicate: ack.duplicate,
         })),
         Answer::Reject(reject) => Some(Err(match reject.code() {
             Code::NotLeader => Rejection::NotLeader,
@@ -309,7 +309,7 @@ pub(crate) fn forward_result_from_wire(answer: v1::ForwardAnswer) -> Option<Resu
                 Rejection::OutOfSequence { received: reject.got, expected: reject.expected }
             }
             Code::PartitionsChanged => {
-                Rejection::PartitionsChanged { partitions: reject.expected as u32, is_next: reject.got != 0 }
+                Rejection::PartitionsChanged { partitions: reject.expected as u32, is_next_in_sequence: reject.got != 0 }
             }
             Code::Damaged => Rejection::Damaged,
             Code::Stopped | Code::Unspecified => return None,

@@ -7,23 +7,23 @@ use meridian_types::Timestamp;
 use tokio::time::Instant;
 
 /// The maximum advance between two readings. The agent reads the clock on every tick, so a longer interval is a stall.
-const MAX_STEP: Duration = Duration::from_millis(100);
+const MAX_CLOCK_STEP: Duration = Duration::from_millis(100);
 
 /// A monotonic clock that excludes the time during which this process was stalled.
 pub(crate) struct DriverClock {
-    last_read: Instant,
+    last_read_at: Instant,
     elapsed: Duration,
 }
 
 impl DriverClock {
     pub fn new(now: Instant) -> Self {
-        Self { last_read: now, elapsed: Duration::ZERO }
+        Self { last_read_at: now, elapsed: Duration::ZERO }
     }
 
     /// Milliseconds since the start, without stalls.
     pub fn read(&mut self, now: Instant) -> Timestamp {
-        self.elapsed += now.saturating_duration_since(self.last_read).min(MAX_STEP);
-        self.last_read = now;
+        self.elapsed += now.saturating_duration_since(self.last_read_at).min(MAX_CLOCK_STEP);
+        self.last_read_at = now;
         Timestamp(u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 }
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_count_in_full_and_a_stall_as_one_step() {
+    fn caps_clock_advance_during_stall() {
         let start = Instant::now();
         let mut clock = DriverClock::new(start);
         let readings = [20, 40, 5_040, 5_060].map(|ms| clock.read(start + Duration::from_millis(ms)).0);

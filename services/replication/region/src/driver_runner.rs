@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_metadata::driver::{Config, Driver, Effect, Heartbeat, Input};
-use meridian_metadata::placement::{ChangeMembers, Command, Placement, reply_from_bytes};
+use meridian_metadata::placement::{ChangeReplicaSet, Command, Placement, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use v1::word::Word;
@@ -35,10 +35,10 @@ impl DriverRunner {
     ) -> Self {
         let config = Config {
             heartbeat_timeout: region.0.config.dead_after,
-            grace: region.0.config.grace,
+            dead_member_grace: region.0.config.replica_rebuild_delay,
             local_node: Some(region.0.identity.node),
-            home: region.0.host.get().map(|host| host.local_origin()),
-            holders: region.0.shards.past_holders(),
+            home_origin: region.0.shard_host.get().map(|host| host.local_origin()),
+            past_shard_holders: region.0.shard_catalog.past_shard_holders(),
             ..Config::default()
         };
         let mut runner = Self { region, driver: Driver::new(config, now) };
@@ -50,29 +50,29 @@ impl DriverRunner {
     }
 
     pub fn step(&mut self, input: Input, now: Timestamp) {
-        let state = self.region.placement();
+        let placement = self.region.placement();
         let mut effects = Vec::new();
-        self.driver.step(&state, input, now, &mut effects);
+        self.driver.step(&placement, input, now, &mut effects);
         for effect in effects {
             if let Effect::Propose(changes) = &effect {
-                self.log_new_elections(&state, changes, now);
+                self.log_new_elections(&placement, changes, now);
             }
             self.execute(effect);
         }
     }
 
     /// Logs one line, with the reason, for each leader that is about to lose shards.
-    fn log_new_elections(&self, state: &Placement, changes: &[ChangeMembers], now: Timestamp) {
-        let mut counts: BTreeMap<(NodeId, &str), usize> = BTreeMap::new();
+    fn log_new_elections(&self, placement: &Placement, changes: &[ChangeReplicaSet], now: Timestamp) {
+        let mut shard_counts: BTreeMap<(NodeId, &str), usize> = BTreeMap::new();
         for change in changes {
-            if let ChangeMembers::BeginEpoch { shard, .. } = change
-                && let Some(leader) = state.shard(*shard).and_then(|row| row.leader())
+            if let ChangeReplicaSet::BeginEpoch { shard, .. } = change
+                && let Some(leader) = placement.shard(*shard).and_then(|row| row.leader())
             {
-                *counts.entry((leader.node, self.driver.election_reason(state, leader, now))).or_default() +=
+                *shard_counts.entry((leader.node, self.driver.election_reason(placement, leader, now))).or_default() +=
                     1;
             }
         }
-        for ((leader, reason), shards) in counts {
+        for ((leader, reason), shards) in shard_counts {
             tracing::info!(%leader, shards, reason, "starting shard elections");
         }
     }
@@ -83,9 +83,9 @@ impl DriverRunner {
             Effect::Propose(changes) => drop(tokio::spawn(propose(region, changes))),
             Effect::Fence { node, epochs } if node == inner.identity.node => {
                 tokio::spawn(async move {
-                    let answers = elections::fence(&region, epochs).await;
-                    let (node, boot) = (region.0.identity.node, region.0.identity.boot);
-                    let _ = region.0.events.send(AgentEvent::Fenced { node, boot, answers });
+                    let responses = elections::fence(&region, epochs).await;
+                    let (node, boot) = (region.0.identity.node, region.0.identity.boot_count);
+                    let _ = region.0.agent_events.send(AgentEvent::Fenced { node, boot, responses });
                 });
             }
             Effect::Fence { node, epochs } => {
@@ -109,7 +109,7 @@ impl DriverRunner {
     }
 }
 
-async fn propose(region: Region, changes: Vec<ChangeMembers>) {
+async fn propose(region: Region, changes: Vec<ChangeReplicaSet>) {
     let mut succeeded = true;
     for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
         let command = Command { changes: changes.to_vec() }.to_bytes();
@@ -122,13 +122,13 @@ async fn propose(region: Region, changes: Vec<ChangeMembers>) {
             }
         }
     }
-    let _ = region.0.events.send(AgentEvent::Proposed(succeeded));
+    let _ = region.0.agent_events.send(AgentEvent::ProposalFinished(succeeded));
 }
 
 /// Logs one line for each election that placement accepted.
-fn log_elected(changes: &[ChangeMembers], reply: &[u8]) {
+fn log_elected(changes: &[ChangeReplicaSet], reply: &[u8]) {
     for (change, outcome) in changes.iter().zip(reply_from_bytes(reply).unwrap_or_default()) {
-        if let (ChangeMembers::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
+        if let (ChangeReplicaSet::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
             tracing::info!(%shard, leader = %node, epoch = epoch.0, "shard leader elected");
         }
     }

@@ -19,15 +19,15 @@ const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Asks each shard to promise its epoch, and returns the responses that arrive in time.
 pub(crate) async fn fence(region: &Region, epochs: Vec<(ShardId, LeaderEpoch)>) -> Vec<FenceResponse> {
-    let Some(host) = region.0.host.get() else { return Vec::new() };
-    let answers = epochs.into_iter().map(|(shard, epoch)| async move {
+    let Some(host) = region.0.shard_host.get() else { return Vec::new() };
+    let responses = epochs.into_iter().map(|(shard, epoch)| async move {
         let handle = host.get_or_open(shard).inspect_err(|error| log_open_error(shard, error)).ok()?;
         if handle.progress().awaits_latest_epoch {
             // A damaged replica must not respond until it knows the latest epoch that placement has started.
             tokio::spawn(sync_damaged_replica(region.clone(), handle.clone()));
         }
-        let answer = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
-        let outcome = match answer {
+        let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
+        let outcome = match response {
             ShardFenceResponse::Promised { end, doubt_from, .. } => {
                 FenceOutcome::Promised { end, unsure_from: doubt_from }
             }
@@ -35,12 +35,12 @@ pub(crate) async fn fence(region: &Region, epochs: Vec<(ShardId, LeaderEpoch)>) 
         };
         Some(FenceResponse { shard, epoch, outcome })
     });
-    join_all(answers).await.into_iter().flatten().collect()
+    join_all(responses).await.into_iter().flatten().collect()
 }
 
 /// Passes an election result to a local shard.
 pub(crate) async fn notify_elected(region: &Region, shard: ShardId, election: Election) {
-    let Some(host) = region.0.host.get() else { return };
+    let Some(host) = region.0.shard_host.get() else { return };
     match host.get_or_open(shard) {
         Ok(handle) if handle.progress().awaits_latest_epoch && election.leader != region.0.identity.node => {
             tokio::spawn(sync_damaged_replica(region.clone(), handle));
@@ -62,15 +62,15 @@ async fn sync_damaged_replica(region: Region, handle: ShardHandle) {
 }
 
 async fn read_and_apply_epoch(region: &Region, handle: &ShardHandle) {
-    while handle.progress().awaits_latest_epoch && !region.0.closed.is_cancelled() {
+    while handle.progress().awaits_latest_epoch && !region.0.shutdown_token.is_cancelled() {
         if let Err(error) = region.0.placement.barrier(BARRIER_TIMEOUT).await {
             tracing::debug!(shard = %handle.id, %error, "failed to read the current epoch from the placement group");
             tokio::time::sleep(BARRIER_RETRY_DELAY).await;
             continue;
         }
-        let state = region.0.placement.state();
-        let Some(row) = state.shard(handle.id) else { return };
-        handle.notify_latest_epoch(row.latest_epoch, row.elected.is_none()).await;
+        let placement = region.0.placement.state();
+        let Some(row) = placement.shard(handle.id) else { return };
+        handle.notify_latest_epoch(row.latest_epoch, row.last_elected.is_none()).await;
         if let Some(elected) = row.leader() {
             handle.notify_elected(to_election(elected, row.version, row.members.clone())).await;
         }
@@ -80,10 +80,10 @@ async fn read_and_apply_epoch(region: &Region, handle: &ShardHandle) {
 
 /// Brings all local shards up to date with the placement state.
 pub(crate) async fn sync_all_shards(region: &Region) {
-    let state = region.0.placement.state();
+    let placement = region.0.placement.state();
     let local_node = region.0.identity.node;
-    for (shard, row) in state.shards() {
-        if !row.involves(local_node) {
+    for (shard, row) in placement.shards() {
+        if !row.involves_node(local_node) {
             notify_removed(region, shard, row.latest_epoch).await;
             continue;
         }
@@ -91,10 +91,10 @@ pub(crate) async fn sync_all_shards(region: &Region) {
         if !row.members.contains(&local_node) && row.learner != Some(local_node) {
             continue;
         }
-        let progress = region.0.host.get().and_then(|host| host.get(shard)).map(|handle| handle.progress());
+        let progress = region.0.shard_host.get().and_then(|host| host.get(shard)).map(|handle| handle.progress());
         let is_current = progress.is_some_and(|progress| {
-            let current = progress.leader_epoch.or(progress.following.map(|(_, epoch)| epoch));
-            current == Some(elected.epoch) || progress.promised > elected.epoch
+            let current_epoch = progress.leader_epoch.or(progress.followed_leader.map(|(_, epoch)| epoch));
+            current_epoch == Some(elected.epoch) || progress.promised_epoch > elected.epoch
         });
         if !is_current {
             notify_elected(region, shard, to_election(elected, row.version, row.members.clone())).await;
@@ -103,14 +103,14 @@ pub(crate) async fn sync_all_shards(region: &Region) {
 }
 
 /// Tells a replica that it was removed from its shard. Its unapplied frames would otherwise be retained forever.
-async fn notify_removed(region: &Region, shard: ShardId, begun: LeaderEpoch) {
-    let handle = region.0.host.get().and_then(|host| host.get(shard));
+async fn notify_removed(region: &Region, shard: ShardId, latest_epoch: LeaderEpoch) {
+    let handle = region.0.shard_host.get().and_then(|host| host.get(shard));
     let has_unapplied = |handle: &ShardHandle| {
         let progress = handle.progress();
         progress.applied < progress.appended
     };
     if let Some(handle) = handle.filter(has_unapplied) {
-        handle.notify_removed(begun).await;
+        handle.notify_removed(latest_epoch).await;
     }
 }
 

@@ -10,11 +10,11 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use crate::convert::replica_to_wire;
+use crate::convert::replica_message_to_wire;
 use crate::peer_connection::PeerConnection;
 
 /// Maximum frame bytes per message, unless a single frame is larger.
-const CHUNK_BYTES: usize = 256 * 1024;
+const MAX_CHUNK_BYTES: usize = 256 * 1024;
 /// Delay before retrying a frame that could not be read.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -27,8 +27,8 @@ impl FollowerFeeds {
     pub fn start(&self, follower: NodeId, feed: FollowerFeed) {
         let shard = feed.shard.id;
         let task = tokio::spawn(feed.run()).abort_handle();
-        if let Some(previous) = self.0.lock().entry(shard).or_default().insert(follower, task) {
-            previous.abort();
+        if let Some(previous_task) = self.0.lock().entry(shard).or_default().insert(follower, task) {
+            previous_task.abort();
         }
     }
 
@@ -54,51 +54,51 @@ pub(crate) struct FollowerFeed {
     pub connection: Arc<PeerConnection>,
     pub epoch: LeaderEpoch,
     /// The last frame that the follower has or has been sent.
-    pub last_sent: Seq,
+    pub last_sent_seq: Seq,
 }
 
 impl FollowerFeed {
     /// Sends frames until the leadership or the connection ends. The follower then requests frames again, which starts
     /// a new feed.
     async fn run(mut self) {
-        let mut watch = self.shard.watch();
-        let mut session = None;
-        let mut sent_commit = Seq::ZERO;
+        let mut watch = self.shard.watch_progress();
+        let mut connection_generation = None;
+        let mut sent_committed_seq = Seq::ZERO;
         loop {
             let progress = watch.borrow_and_update().clone();
-            if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch) && progress.promised > self.epoch
+            if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch) && progress.promised_epoch > self.epoch
             {
                 return;
             }
             let (epoch, committed) = (self.epoch, progress.committed);
-            let message = if progress.appended > self.last_sent {
+            let message = if progress.appended > self.last_sent_seq {
                 let frames = match self.read().await {
                     Ok(frames) => frames,
                     Err(error) => {
-                        tracing::error!(shard = %self.shard.id, after = %self.last_sent, %error, "failed to replicate to a follower; will retry");
+                        tracing::error!(shard = %self.shard.id, after = %self.last_sent_seq, %error, "failed to replicate to a follower; will retry");
                         // Retry later, because the failed read has quarantined the frame for repair.
                         tokio::time::sleep(READ_RETRY_DELAY).await;
                         continue;
                     }
                 };
                 match frames.last() {
-                    Some(last) => {
-                        self.last_sent = last.header.last_seq();
+                    Some(last_frame) => {
+                        self.last_sent_seq = last_frame.header.last_seq();
                         Some(Message::Frames { epoch, frames, committed })
                     }
                     None => None,
                 }
-            } else if committed > sent_commit {
+            } else if committed > sent_committed_seq {
                 Some(Message::Committed { epoch, seq: committed })
             } else {
                 None
             };
             match message {
                 Some(message) => {
-                    sent_commit = committed;
-                    let encoded = replica_to_wire(self.shard.id, &message);
-                    session = self.connection.send_bulk(encoded, session).await;
-                    if session.is_none() {
+                    sent_committed_seq = committed;
+                    let encoded = replica_message_to_wire(self.shard.id, &message);
+                    connection_generation = self.connection.send_bulk(encoded, connection_generation).await;
+                    if connection_generation.is_none() {
                         return;
                     }
                 }
@@ -112,12 +112,12 @@ impl FollowerFeed {
     }
 
     async fn read(&self) -> Result<Vec<Frame>, ReadError> {
-        let (shard, from) = (self.shard.id, self.last_sent.next());
-        if let Some(frames) = self.reader.log_cached(shard, from, CHUNK_BYTES) {
+        let (shard, from_seq) = (self.shard.id, self.last_sent_seq.next());
+        if let Some(frames) = self.reader.cached_log_frames(shard, from_seq, MAX_CHUNK_BYTES) {
             return Ok(frames);
         }
         let reader = self.reader.clone();
-        tokio::task::spawn_blocking(move || reader.log(shard, from, CHUNK_BYTES))
+        tokio::task::spawn_blocking(move || reader.log_frames(shard, from_seq, MAX_CHUNK_BYTES))
             .await
             .unwrap_or(Ok(Vec::new()))
     }

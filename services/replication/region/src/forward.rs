@@ -14,7 +14,7 @@ use tokio::time::Instant;
 const ID_BITS_PER_BOOT: u32 = 40;
 /// How long to keep waiting for a former leader's response after another node has replaced it. A live node responds
 /// within this time.
-const DEPOSED_GRACE: Duration = Duration::from_millis(300);
+const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(300);
 
 /// A forwarded publish awaiting its response. Dropping it tells the caller that the outcome is unknown.
 struct PendingForward {
@@ -27,14 +27,14 @@ struct PendingForward {
 /// The pending forwarded publishes, by target node.
 pub(crate) struct PendingForwards {
     next_id: AtomicU64,
-    pending: Mutex<HashMap<NodeId, HashMap<u64, PendingForward>>>,
+    forwards_by_node: Mutex<HashMap<NodeId, HashMap<u64, PendingForward>>>,
 }
 
 impl PendingForwards {
     /// Creates the table for one boot. IDs are unique across boots, because a leader's late response could otherwise
     /// acknowledge a different publish after a restart.
     pub fn new(boot: Boot) -> Self {
-        Self { next_id: AtomicU64::new(boot.0 << ID_BITS_PER_BOOT), pending: Mutex::default() }
+        Self { next_id: AtomicU64::new(boot.0 << ID_BITS_PER_BOOT), forwards_by_node: Mutex::default() }
     }
 
     /// Allocates an ID and a receiver for a publish. If the receiver closes without a result, it is unknown whether the
@@ -42,7 +42,7 @@ impl PendingForwards {
     pub fn register(&self, node: NodeId, shard: ShardId) -> (u64, oneshot::Receiver<Result<Ack, Rejection>>) {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (reply, receiver) = oneshot::channel();
-        self.pending
+        self.forwards_by_node
             .lock()
             .entry(node)
             .or_default()
@@ -52,7 +52,7 @@ impl PendingForwards {
 
     /// Delivers a node's response. `None` means that the node is stopping.
     pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<Ack, Rejection>>) {
-        let pending = self.pending.lock().get_mut(&node).and_then(|pending| pending.remove(&id));
+        let pending = self.forwards_by_node.lock().get_mut(&node).and_then(|pending| pending.remove(&id));
         if let (Some(pending), Some(result)) = (pending, result) {
             let _ = pending.reply.send(result);
         }
@@ -60,8 +60,8 @@ impl PendingForwards {
 
     /// Fails all publishes forwarded to `node` after a connection to or from it broke, since responses may be lost.
     pub fn fail_node(&self, node: NodeId) {
-        let removed = self.pending.lock().remove(&node);
-        drop(removed);
+        let failed_forwards = self.forwards_by_node.lock().remove(&node);
+        drop(failed_forwards);
     }
 
     /// Fails publishes forwarded to a deposed leader: after a grace period, or immediately if the node is not alive. A
@@ -73,8 +73,8 @@ impl PendingForwards {
         leader: impl Fn(ShardId) -> Option<NodeId>,
         is_alive: impl Fn(NodeId) -> bool,
     ) {
-        for (node, pending) in self.pending.lock().iter_mut() {
-            let grace = if is_alive(*node) { DEPOSED_GRACE } else { Duration::ZERO };
+        for (node, pending) in self.forwards_by_node.lock().iter_mut() {
+            let grace = if is_alive(*node) { DEPOSED_LEADER_GRACE } else { Duration::ZERO };
             pending.retain(|_, pending| {
                 if pending.reply.is_closed() {
                     return false;
@@ -105,49 +105,49 @@ mod tests {
     #[test]
     fn waits_for_stalled_node_until_leader_changes() {
         let forwards = PendingForwards::new(Boot(1));
-        let (_, mut moved) = forwards.register(OLD_LEADER, shard(1));
-        let (id, mut unmoved) = forwards.register(OLD_LEADER, shard(2));
+        let (_, mut moved_shard_reply) = forwards.register(OLD_LEADER, shard(1));
+        let (id, mut unmoved_shard_reply) = forwards.register(OLD_LEADER, shard(2));
         let mut now = Instant::now();
         let leader_lookup =
             |first_leader| move |shard_id| if shard_id == shard(1) { first_leader } else { Some(OLD_LEADER) };
         for first_leader in [Some(OLD_LEADER), None, Some(NEW_LEADER), Some(OLD_LEADER), Some(NEW_LEADER)] {
-            now += DEPOSED_GRACE;
+            now += DEPOSED_LEADER_GRACE;
             forwards.expire_deposed(now, leader_lookup(first_leader), |_| true);
-            assert_eq!(moved.try_recv(), Err(TryRecvError::Empty), "{first_leader:?}");
+            assert_eq!(moved_shard_reply.try_recv(), Err(TryRecvError::Empty), "{first_leader:?}");
         }
-        forwards.expire_deposed(now + DEPOSED_GRACE, leader_lookup(Some(NEW_LEADER)), |_| true);
-        assert_eq!(moved.try_recv(), Err(TryRecvError::Closed));
-        assert_eq!(unmoved.try_recv(), Err(TryRecvError::Empty));
+        forwards.expire_deposed(now + DEPOSED_LEADER_GRACE, leader_lookup(Some(NEW_LEADER)), |_| true);
+        assert_eq!(moved_shard_reply.try_recv(), Err(TryRecvError::Closed));
+        assert_eq!(unmoved_shard_reply.try_recv(), Err(TryRecvError::Empty));
         forwards.complete(OLD_LEADER, id, Some(Err(Rejection::NotLeader)));
-        assert_eq!(unmoved.try_recv(), Ok(Err(Rejection::NotLeader)));
+        assert_eq!(unmoved_shard_reply.try_recv(), Ok(Err(Rejection::NotLeader)));
         // A node that is not alive has no response in flight, so there is no grace period.
-        let (_, mut unreachable) = forwards.register(OLD_LEADER, shard(1));
+        let (_, mut dead_node_reply) = forwards.register(OLD_LEADER, shard(1));
         forwards.expire_deposed(now, leader_lookup(Some(OLD_LEADER)), |_| false);
-        assert_eq!(unreachable.try_recv(), Err(TryRecvError::Empty), "nobody else leads");
+        assert_eq!(dead_node_reply.try_recv(), Err(TryRecvError::Empty), "nobody else leads");
         forwards.expire_deposed(now, leader_lookup(Some(NEW_LEADER)), |_| false);
-        assert_eq!(unreachable.try_recv(), Err(TryRecvError::Closed));
+        assert_eq!(dead_node_reply.try_recv(), Err(TryRecvError::Closed));
     }
 
     #[test]
     fn ignores_response_meant_for_earlier_boot() {
-        let (previous, current) = (PendingForwards::new(Boot(1)), PendingForwards::new(Boot(2)));
-        let (stale_id, _) = previous.register(OLD_LEADER, shard(1));
-        let (current_id, mut receiver) = current.register(OLD_LEADER, shard(1));
+        let (previous_boot, current_boot) = (PendingForwards::new(Boot(1)), PendingForwards::new(Boot(2)));
+        let (stale_id, _) = previous_boot.register(OLD_LEADER, shard(1));
+        let (current_id, mut receiver) = current_boot.register(OLD_LEADER, shard(1));
         assert_ne!(stale_id, current_id);
-        current.complete(OLD_LEADER, stale_id, Some(Err(Rejection::Damaged)));
+        current_boot.complete(OLD_LEADER, stale_id, Some(Err(Rejection::Damaged)));
         assert_eq!(receiver.try_recv(), Err(TryRecvError::Empty));
-        current.complete(OLD_LEADER, current_id, Some(Err(Rejection::NotLeader)));
+        current_boot.complete(OLD_LEADER, current_id, Some(Err(Rejection::NotLeader)));
         assert_eq!(receiver.try_recv(), Ok(Err(Rejection::NotLeader)));
     }
 
     #[test]
     fn removes_cancelled_forwards() {
         let forwards = PendingForwards::new(Boot(1));
-        let (_, cancelled) = forwards.register(OLD_LEADER, shard(1));
+        let (_, cancelled_reply) = forwards.register(OLD_LEADER, shard(1));
         let (_, receiver) = forwards.register(OLD_LEADER, shard(1));
-        drop(cancelled);
+        drop(cancelled_reply);
         forwards.expire_deposed(Instant::now(), |_| Some(OLD_LEADER), |_| true);
-        assert_eq!(forwards.pending.lock()[&OLD_LEADER].len(), 1);
+        assert_eq!(forwards.forwards_by_node.lock()[&OLD_LEADER].len(), 1);
         drop(receiver);
     }
 }

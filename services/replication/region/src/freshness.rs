@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Weak;
 
-use meridian_metadata::placement::majority;
+use meridian_metadata::placement::majority_size;
 use meridian_types::{NodeId, RegionName, ShardId};
 
 use crate::region::Region;
@@ -12,16 +12,16 @@ use crate::region::Region;
 impl Region {
     /// Whether this node has every acknowledged frame of `shard` that is not in flight. False if unknown.
     pub(crate) fn has_all_acked(&self, shard: ShardId) -> bool {
-        let Some(host) = self.0.host.get() else { return false };
+        let Some(host) = self.0.shard_host.get() else { return false };
         let (Some(replica), state) = (host.get(shard), self.placement()) else { return false };
         let Some(row) = state.shard(shard) else { return false };
         let progress = replica.progress();
-        let leader = progress.following.map(|(leader, _)| leader);
+        let leader = progress.followed_leader.map(|(leader, _)| leader);
         // Require a live majority, because a leader cut off from it may have been deposed without knowing.
         let live_members = row.members.iter().filter(|node| self.is_live(**node)).count();
-        let is_caught_up = progress.caught_up
+        let is_caught_up = progress.is_caught_up
             && leader.is_none_or(|leader| self.is_live(leader))
-            && live_members >= majority(&row.members);
+            && live_members >= majority_size(&row.members);
         is_caught_up && (shard.origin == host.local_origin() || self.is_link_up_to_date(shard, leader))
     }
 

@@ -23,7 +23,7 @@ pub enum GapCause {
     /// so drops are grouped into time periods, each with a gap that expires independently.
     DroppedEarly {
         /// The start of the time period. None of the dropped events was received earlier.
-        period: Timestamp,
+        period_start: Timestamp,
     },
 }
 
@@ -32,13 +32,13 @@ pub enum GapCause {
 pub struct Gap {
     pub lane: Lane,
     /// The first missing offset.
-    pub first: Offset,
+    pub start_offset: Offset,
     /// The offset after the last missing one.
-    pub next: Offset,
+    pub end_offset: Offset,
     /// When the region skipped the events.
     pub skipped_at: Timestamp,
     /// When the bus received the last missing event.
-    pub newest: Timestamp,
+    pub newest_received_at: Timestamp,
     /// Regions that could not be asked for the events.
     pub unreachable_regions: Vec<RegionName>,
     pub cause: GapCause,
@@ -46,15 +46,15 @@ pub struct Gap {
 
 impl Gap {
     /// How many events are missing.
-    pub fn events(&self) -> u64 {
-        self.next.0.saturating_sub(self.first.0)
+    pub fn event_count(&self) -> u64 {
+        self.end_offset.0.saturating_sub(self.start_offset.0)
     }
 
     /// Returns a lower bound on when the bus received the missing events.
-    pub fn oldest(&self) -> Timestamp {
+    pub fn earliest_received_at(&self) -> Timestamp {
         match self.cause {
             GapCause::NeverReceived => Timestamp(0),
-            GapCause::DroppedEarly { period } => period,
+            GapCause::DroppedEarly { period_start } => period_start,
         }
     }
 
@@ -62,13 +62,13 @@ impl Gap {
     pub fn to_wire(&self) -> v1::RegionGap {
         v1::RegionGap {
             lane: Some(self.lane.into()),
-            first: self.first.0,
-            next: self.next.0,
+            first: self.start_offset.0,
+            next: self.end_offset.0,
             since_ms: self.skipped_at.0,
-            newest_ms: self.newest.0,
+            newest_ms: self.newest_received_at.0,
             unasked: self.unreachable_regions.iter().map(ToString::to_string).collect(),
             dropped_early: self.cause != GapCause::NeverReceived,
-            oldest_ms: self.oldest().0,
+            oldest_ms: self.earliest_received_at().0,
             ..v1::RegionGap::default()
         }
     }
@@ -78,17 +78,17 @@ impl Gap {
         let lane = Lane::try_from(gap.lane.as_ref()?).ok()?;
         let unreachable_regions =
             gap.unasked.iter().filter_map(|name| RegionName::new(name.as_str()).ok()).collect();
-        let (first, next) = (Offset(gap.first), Offset(gap.next));
-        let (skipped_at, newest) = (Timestamp(gap.since_ms), Timestamp(gap.newest_ms));
-        let early = GapCause::DroppedEarly { period: Timestamp(gap.oldest_ms) };
-        let cause = if gap.dropped_early { early } else { GapCause::NeverReceived };
-        (first < next).then_some(Self { lane, first, next, skipped_at, newest, unreachable_regions, cause })
+        let (start_offset, end_offset) = (Offset(gap.first), Offset(gap.next));
+        let (skipped_at, newest_received_at) = (Timestamp(gap.since_ms), Timestamp(gap.newest_ms));
+        let early_drop = GapCause::DroppedEarly { period_start: Timestamp(gap.oldest_ms) };
+        let cause = if gap.dropped_early { early_drop } else { GapCause::NeverReceived };
+        (start_offset < end_offset).then_some(Self { lane, start_offset, end_offset, skipped_at, newest_received_at, unreachable_regions, cause })
     }
 
     /// Absorbs an overlapping or adjacent gap of the same lane.
     fn merge(&mut self, other: Self) {
-        self.first = self.first.min(other.first);
-        self.next = self.next.max(other.next);
+        self.start_offset = self.start_offset.min(other.start_offset);
+        self.end_offset = self.end_offset.max(other.end_offset);
         // Keep the earliest skip time, except for a full disk, which keeps dropping events and so uses the latest.
         let never_received = self.cause == GapCause::NeverReceived;
         self.skipped_at = if never_received {
@@ -96,7 +96,7 @@ impl Gap {
         } else {
             self.skipped_at.max(other.skipped_at)
         };
-        self.newest = self.newest.max(other.newest);
+        self.newest_received_at = self.newest_received_at.max(other.newest_received_at);
         self.unreachable_regions.extend(other.unreachable_regions);
         self.unreachable_regions.sort();
         self.unreachable_regions.dedup();
@@ -112,51 +112,51 @@ pub struct GapRegistry {
 
 impl GapRegistry {
     /// Loads the saved list and persists later changes with `save`. Only the first `save` callback is used.
-    pub fn open(&self, saved: &[u8], save: SaveGaps) {
-        let saved = v1::RegionGaps::decode(saved).unwrap_or_else(|error| {
+    pub fn open(&self, saved_list: &[u8], save: SaveGaps) {
+        let saved_list = v1::RegionGaps::decode(saved_list).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the region's list of gaps; starting with an empty list");
             v1::RegionGaps::default()
         });
         let _ = self.save.set(save);
-        self.add(from_wire(&saved));
-        let stored = self.gaps.lock();
-        if stored.len() > saved.gaps.len() {
+        self.add(from_wire(&saved_list));
+        let stored_gaps = self.gaps.lock();
+        if stored_gaps.len() > saved_list.gaps.len() {
             // Save the list now, because it includes gaps that peers reported before it was loaded.
-            self.save(&stored);
+            self.save(&stored_gaps);
         }
     }
 
     /// Adds gaps and returns whether the list changed. Blocks until it is saved.
     pub fn add(&self, gaps: Vec<Gap>) -> bool {
-        let mut stored = self.gaps.lock();
-        let before = stored.clone();
+        let mut stored_gaps = self.gaps.lock();
+        let previous_gaps = stored_gaps.clone();
         for mut gap in gaps {
             let lane = gap.lane;
-            let adjacent = stored.range((lane, Offset::ZERO)..=(lane, gap.next));
-            let is_mergeable = |other: &Gap| other.cause == gap.cause || other.first == gap.first;
-            let adjacent = adjacent.filter(|(_, other)| other.next >= gap.first && is_mergeable(other));
-            let adjacent: Vec<Offset> = adjacent.map(|((_, first), _)| *first).collect();
-            for first in adjacent {
-                if let Some(other) = stored.remove(&(lane, first)) {
+            let adjacent_gaps = stored_gaps.range((lane, Offset::ZERO)..=(lane, gap.end_offset));
+            let is_mergeable = |other: &Gap| other.cause == gap.cause || other.start_offset == gap.start_offset;
+            let adjacent_gaps = adjacent_gaps.filter(|(_, other)| other.end_offset >= gap.start_offset && is_mergeable(other));
+            let adjacent_gaps: Vec<Offset> = adjacent_gaps.map(|((_, start_offset), _)| *start_offset).collect();
+            for start_offset in adjacent_gaps {
+                if let Some(other) = stored_gaps.remove(&(lane, start_offset)) {
                     gap.merge(other);
                 }
             }
-            stored.insert((lane, gap.first), gap);
+            stored_gaps.insert((lane, gap.start_offset), gap);
         }
-        let changed = *stored != before;
+        let changed = *stored_gaps != previous_gaps;
         if changed {
-            self.save(&stored);
+            self.save(&stored_gaps);
         }
         changed
     }
 
     /// Removes the gaps for which `is_expired` is true. Blocks until the list is saved.
     pub fn remove_expired(&self, is_expired: impl Fn(&Gap) -> bool) {
-        let mut stored = self.gaps.lock();
-        let before = stored.len();
-        stored.retain(|_, gap| !is_expired(gap));
-        if stored.len() < before {
-            self.save(&stored);
+        let mut stored_gaps = self.gaps.lock();
+        let previous_count = stored_gaps.len();
+        stored_gaps.retain(|_, gap| !is_expired(gap));
+        if stored_gaps.len() < previous_count {
+            self.save(&stored_gaps);
         }
     }
 
@@ -190,22 +190,22 @@ mod tests {
 
     use super::*;
 
-    fn gap(stream: u64, first: u64, next: u64, since: u64) -> Gap {
+    fn gap(stream: u64, start_offset: u64, end_offset: u64, skipped_at_ms: u64) -> Gap {
         let lane =
             Lane { stream: StreamId(stream), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         Gap {
             lane,
-            first: Offset(first),
-            next: Offset(next),
-            skipped_at: Timestamp(since),
-            newest: Timestamp(since / 2),
-            unreachable_regions: vec![RegionName::new(format!("r{since}")).unwrap()],
+            start_offset: Offset(start_offset),
+            end_offset: Offset(end_offset),
+            skipped_at: Timestamp(skipped_at_ms),
+            newest_received_at: Timestamp(skipped_at_ms / 2),
+            unreachable_regions: vec![RegionName::new(format!("r{skipped_at_ms}")).unwrap()],
             cause: GapCause::NeverReceived,
         }
     }
 
     fn summary(registry: &GapRegistry) -> Vec<(u64, u64, u64, u64)> {
-        let row = |gap: Gap| (gap.lane.stream.0, gap.first.0, gap.next.0, gap.skipped_at.0);
+        let row = |gap: Gap| (gap.lane.stream.0, gap.start_offset.0, gap.end_offset.0, gap.skipped_at.0);
         registry.all().into_iter().map(row).collect()
     }
 
@@ -217,9 +217,9 @@ mod tests {
         assert_eq!(summary(&registry), [(1, 10, 20, 100), (1, 30, 40, 200), (2, 20, 30, 300)]);
         assert!(registry.add(vec![gap(1, 20, 31, 150)]), "a later node tells of what is between");
         assert_eq!(summary(&registry), [(1, 10, 40, 100), (2, 20, 30, 300)]);
-        let joined = &registry.all()[0];
+        let merged_gap = &registry.all()[0];
         assert_eq!(
-            (joined.events(), joined.newest, joined.unreachable_regions.len()),
+            (merged_gap.event_count(), merged_gap.newest_received_at, merged_gap.unreachable_regions.len()),
             (30, Timestamp(100), 3)
         );
         assert!(!registry.add(vec![gap(1, 12, 13, 150)]), "it is part of one");
@@ -227,16 +227,16 @@ mod tests {
 
     #[test]
     fn keeps_one_early_drop_gap_per_period() {
-        let early = |first, next, since, period| Gap {
-            cause: GapCause::DroppedEarly { period: Timestamp(period) },
-            ..gap(1, first, next, since)
+        let early_drop = |start_offset, end_offset, skipped_at_ms, period| Gap {
+            cause: GapCause::DroppedEarly { period_start: Timestamp(period) },
+            ..gap(1, start_offset, end_offset, skipped_at_ms)
         };
         let registry = GapRegistry::default();
         registry.add(vec![
             gap(1, 0, 10, 50),
-            early(10, 20, 100, 5),
-            early(20, 30, 200, 5),
-            early(30, 40, 300, 6),
+            early_drop(10, 20, 100, 5),
+            early_drop(20, 30, 200, 5),
+            early_drop(30, 40, 300, 6),
         ]);
         assert_eq!(summary(&registry), [(1, 0, 10, 50), (1, 10, 30, 200), (1, 30, 40, 300)]);
         assert_eq!(from_wire(&to_wire(&registry.all())), registry.all());
@@ -244,21 +244,21 @@ mod tests {
 
     #[test]
     fn gaps_survive_restart() {
-        let saved = Arc::new(Mutex::new(Vec::new()));
-        let sink = saved.clone();
+        let saved_list = Arc::new(Mutex::new(Vec::new()));
+        let sink = saved_list.clone();
         let registry = GapRegistry::default();
         registry.add(vec![gap(1, 0, 9, 4)]);
         registry.open(&[], Box::new(move |bytes| bytes.clone_into(&mut sink.lock())));
         registry.add(vec![gap(2, 5, 7, 8)]);
         let reopened = GapRegistry::default();
-        reopened.open(&saved.lock(), Box::new(|_| {}));
+        reopened.open(&saved_list.lock(), Box::new(|_| {}));
         assert_eq!(reopened.all(), [gap(1, 0, 9, 4), gap(2, 5, 7, 8)]);
         registry.remove_expired(|gap| gap.skipped_at.0 < 5);
         let reopened = GapRegistry::default();
-        reopened.open(&saved.lock(), Box::new(|_| {}));
+        reopened.open(&saved_list.lock(), Box::new(|_| {}));
         assert_eq!(reopened.all(), [gap(2, 5, 7, 8)]);
-        let damaged = GapRegistry::default();
-        damaged.open(&[0xff; 7], Box::new(|_| {}));
-        assert!(damaged.all().is_empty());
+        let damaged_registry = GapRegistry::default();
+        damaged_registry.open(&[0xff; 7], Box::new(|_| {}));
+        assert!(damaged_registry.all().is_empty());
     }
 }

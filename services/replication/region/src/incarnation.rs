@@ -5,18 +5,18 @@ use meridian_metadata::CatalogHandle;
 use meridian_types::{Origin, RegionName};
 
 /// Waits until the region's origin differs from `local_origin`, and returns the new origin.
-pub async fn until_restored(catalog: &CatalogHandle, region: &RegionName, home: Origin) -> Origin {
-    let mut changed = catalog.watch_applied();
+pub async fn wait_until_restored(catalog: &CatalogHandle, region: &RegionName, local_origin: Origin) -> Origin {
+    let mut catalog_changes = catalog.watch_applied();
     loop {
-        changed.mark_unchanged();
+        catalog_changes.mark_unchanged();
         match catalog.state().region_by_name(region) {
-            Some(row) if row.origin() != home => {
+            Some(row) if row.origin() != local_origin => {
                 tracing::warn!(now = %row.origin(), "the region was restored: this process must restart");
                 return row.origin();
             }
             _ => {}
         }
-        if changed.changed().await.is_err() {
+        if catalog_changes.changed().await.is_err() {
             return std::future::pending().await;
         }
     }

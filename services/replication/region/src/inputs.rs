@@ -12,11 +12,11 @@ pub(crate) enum AgentEvent {
     Fenced {
         node: NodeId,
         boot: Boot,
-        answers: Vec<FenceResponse>,
+        responses: Vec<FenceResponse>,
     },
     Suspect(NodeId),
     /// A placement proposal finished, with `true` if it was committed.
-    Proposed(bool),
+    ProposalFinished(bool),
 }
 
 /// The catalog's current information on a region's shards.
@@ -33,5 +33,5 @@ pub trait ShardCatalog: Send + Sync + 'static {
 
     /// For each shard of a past incarnation, returns the nodes of this region that had frames of it at the restore, and
     /// their last seqs.
-    fn past_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
+    fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 }

@@ -38,17 +38,17 @@ mod tests_support;
 pub use agent::RegionAgent;
 pub use auto_restore::{find_live_suspect, run_auto_restore, survey_surviving_data};
 pub use bootstrap::{
-    BootstrapError, ClusterPlan, Founder, join_cluster, join_region, peer_validator, report_feature_level,
-    until_excluded,
+    BootstrapError, ClusterPlan, Founder, join_cluster, join_region, build_peer_validator, report_feature_level,
+    wait_until_excluded,
 };
 pub use catalog_members::reconcile_catalog_members;
 pub use catalog_shards::CatalogShards;
 pub use gaps::{Gap, GapCause, GapRegistry, SaveGaps};
-pub use holders::Holders;
-pub use incarnation::until_restored;
+pub use holders::ReadableReplicas;
+pub use incarnation::wait_until_restored;
 pub use inputs::ShardCatalog;
 pub use membership::reconcile_nodes;
-pub use mirror_floor::mirrored_by_all;
+pub use mirror_floor::mirrored_seq_lookup;
 pub use missed::{GapRecorder, GapStatus};
 pub use operator_changes::PlacementChangeError;
 pub use presence::Presence;

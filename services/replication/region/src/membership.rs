@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::{self, Catalog, NodeRow};
 use meridian_metadata::members::{DesiredMember, VoterPolicy};
-use meridian_metadata::placement::{ChangeMembers, Command, Join, Placement, reply_from_bytes};
+use meridian_metadata::placement::{ChangeReplicaSet, Command, JoinRequest, Placement, reply_from_bytes};
 use meridian_metadata::reconcile::required_node_changes;
 use meridian_metadata::{CatalogHandle, DesiredMembersFn, PlacementHandle};
 use meridian_types::{Clock, NodeId, RegionName};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const NODE_TOO_OLD: &str = "a new node must run release 0.3.0 or later, because this region has skipped a transaction; upgrade the \
+const NODE_TOO_OLD_MESSAGE: &str = "a new node must run release 0.3.0 or later, because this region has skipped a transaction; upgrade the \
  node to let it join";
 
 /// Continuously aligns the region's placement and its Raft members with the catalog.
@@ -37,25 +37,25 @@ fn desired_members(
     placement: PlacementHandle,
     catalog: CatalogHandle,
 ) -> DesiredMembersFn {
-    Arc::new(move || members(&region, &placement.state(), &catalog.state()))
+    Arc::new(move || compute_members(&region, &placement.state(), &catalog.state()))
 }
 
-fn members(region: &RegionName, placement: &Placement, catalog: &Catalog) -> BTreeMap<NodeId, DesiredMember> {
+fn compute_members(region: &RegionName, placement: &Placement, catalog: &Catalog) -> BTreeMap<NodeId, DesiredMember> {
     let Some(region) = catalog.region_by_name(region).map(|row| row.id) else { return BTreeMap::new() };
-    let joined = placement.nodes().map(|(node, row)| (node, &row.peer_address));
-    let admitted = catalog.nodes().filter(|node| node.region == region && !is_too_old(placement, node));
-    let admitted = admitted.map(|node| (node.id, &node.peer_address));
-    joined
-        .chain(admitted)
+    let joined_nodes = placement.nodes().map(|(node, row)| (node, &row.peer_address));
+    let admitted_nodes = catalog.nodes().filter(|node| node.region == region && !is_too_old(placement, node));
+    let admitted_nodes = admitted_nodes.map(|node| (node.id, &node.peer_address));
+    joined_nodes
+        .chain(admitted_nodes)
         .filter(|(node, _)| !placement.is_removed(*node))
-        .map(|(node, address)| (node, DesiredMember { region, address: address.clone() }))
+        .map(|(node, address)| (node, DesiredMember { region, peer_address: address.clone() }))
         .collect()
 }
 
 /// Whether a new node's feature level is too low to apply the placement log, which keeps it out of the region. The
 /// catalog lists a new node at the cluster's feature level until the node reports its own.
 fn is_too_old(placement: &Placement, node: &NodeRow) -> bool {
-    placement.region_info().is_some_and(|founded| founded.region == node.region)
+    placement.region_info().is_some_and(|region_info| region_info.region == node.region)
         && placement.node(node.id).is_none()
         && !placement.is_readable_at(node.max_feature_level)
 }
@@ -63,57 +63,57 @@ fn is_too_old(placement: &Placement, node: &NodeRow) -> bool {
 async fn apply_due_changes(placement: PlacementHandle, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut logged = BTreeSet::new();
+    let mut logged_warnings = BTreeSet::new();
     loop {
         ticks.tick().await;
         let Some(group_view) = placement.leader_view() else { continue };
         for node in catalog.state().nodes().filter(|node| is_too_old(&placement.state(), node)) {
-            if logged.insert((node.id, NODE_TOO_OLD.to_owned())) {
-                tracing::warn!(node = %node.id, why = NODE_TOO_OLD, "the node cannot join this region yet");
+            if logged_warnings.insert((node.id, NODE_TOO_OLD_MESSAGE.to_owned())) {
+                tracing::warn!(node = %node.id, why = NODE_TOO_OLD_MESSAGE, "the node cannot join this region yet");
             }
         }
-        let due = required_node_changes(&catalog.state(), &placement.state(), &group_view);
-        for change in due.joins {
-            let ChangeMembers::Join(Join { node, .. }) = change else { continue };
+        let required_changes = required_node_changes(&catalog.state(), &placement.state(), &group_view);
+        for change in required_changes.joins {
+            let ChangeReplicaSet::JoinNode(JoinRequest { node, .. }) = change else { continue };
             match propose(&placement, change).await {
                 Ok(()) => {
                     tracing::info!(%node, "the node joined this region, using the addresses registered in the catalog")
                 }
-                Err(reason) if logged.insert((node, reason.clone())) => {
+                Err(reason) if logged_warnings.insert((node, reason.clone())) => {
                     tracing::warn!(%node, reason, "the node failed to join this region; retrying");
                 }
                 Err(_) => {}
             }
         }
-        for change in due.leaves {
+        for change in required_changes.removal_steps {
             let (node, step) = match change {
-                ChangeMembers::Drain { node } => (node, "drained"),
-                ChangeMembers::Remove { node } => (node, "removed"),
+                ChangeReplicaSet::Drain { node } => (node, "drained"),
+                ChangeReplicaSet::RemoveNode { node } => (node, "removed"),
                 _ => continue,
             };
             match propose(&placement, change).await {
                 Ok(()) => tracing::info!(%node, step, "retiring a node that was replaced"),
-                Err(reason) if logged.insert((node, reason.clone())) => {
+                Err(reason) if logged_warnings.insert((node, reason.clone())) => {
                     tracing::warn!(%node, step, reason, "failed to retire a node that was replaced; retrying");
                 }
                 Err(_) => {}
             }
         }
-        for node in due.removed {
+        for node in required_changes.removed_from_placement {
             let command = catalog::Command::new(clock.now(), catalog::Change::RemoveNode(node));
             let reason = match catalog.propose(command, PROPOSE_TIMEOUT).await {
                 Ok(Ok(_)) => continue,
                 Ok(Err(rejection)) => rejection.to_string(),
                 Err(error) => error.to_string(),
             };
-            if logged.insert((node, reason.clone())) {
+            if logged_warnings.insert((node, reason.clone())) {
                 tracing::warn!(%node, reason, "failed to record the node's removal in the catalog; retrying");
             }
         }
     }
 }
 
-async fn propose(placement: &PlacementHandle, change: ChangeMembers) -> Result<(), String> {
+async fn propose(placement: &PlacementHandle, change: ChangeReplicaSet) -> Result<(), String> {
     let command = Command { changes: vec![change] }.to_bytes();
     let reply = placement.propose_bytes(command, PROPOSE_TIMEOUT).await.map_err(|error| error.to_string())?;
     let outcomes = reply_from_bytes(&reply).map_err(|error| error.to_string())?;
@@ -127,16 +127,16 @@ async fn propose(placement: &PlacementHandle, change: ChangeMembers) -> Result<(
 mod tests {
     use meridian_metadata::catalog::FeatureLevel;
     use meridian_metadata::catalog::{Genesis, RegionRow};
-    use meridian_metadata::placement::{Bootstrap, Skip};
+    use meridian_metadata::placement::{Bootstrap, SkippedTransaction};
     use meridian_types::{Lane, Offset, ProducerId, RegionId, Timestamp};
 
     use super::*;
-    use crate::tests_support::{self, name};
+    use crate::tests_support::{self, region_name};
 
     #[test]
-    fn admits_only_skip_capable_nodes_after_a_skip() {
+    fn excludes_old_release_nodes_after_transaction_skip() {
         let (region, old_level) = (RegionId(1), FeatureLevel::V0_3.number() - 1);
-        let rows = tests_support::catalog(&["eu", "us"]);
+        let rows = tests_support::build_catalog(&["eu", "us"]);
         let row = |id, max_feature_level| NodeRow {
             region,
             max_feature_level,
@@ -148,33 +148,33 @@ mod tests {
         let (mut state, mut placement) = (Catalog::default(), Placement::default());
         let founder = row(1, old_level);
         let cluster = meridian_types::ClusterUuid(founder.disk.0);
-        let (regions, nodes) = (vec![RegionRow::first(region, name("eu"), 4)], vec![founder.clone()]);
+        let (regions, nodes) = (vec![RegionRow::first_incarnation(region, region_name("eu"), 4)], vec![founder.clone()]);
         let genesis = Genesis { cluster, feature_level: old_level, regions, nodes };
         apply(&mut state, catalog::Change::Genesis(genesis));
         apply(&mut state, catalog::Change::RegisterNode(row(2, old_level)));
         let NodeRow { id: node, disk, peer_address, client_address, .. } = founder;
-        let nodes = vec![Join { node, disk, peer_address, client_address }];
+        let nodes = vec![JoinRequest { node, disk, peer_address, client_address }];
         placement
-            .apply_change(ChangeMembers::Bootstrap(Bootstrap { cluster, region, replication: 1, nodes }))
+            .apply_change(ChangeReplicaSet::Bootstrap(Bootstrap { cluster, region, replication_factor: 1, nodes }))
             .unwrap();
-        let ids = |placement: &Placement, state: &Catalog| -> Vec<u32> {
-            members(&name("eu"), placement, state).into_keys().map(|node| node.0).collect()
+        let member_ids = |placement: &Placement, state: &Catalog| -> Vec<u32> {
+            compute_members(&region_name("eu"), placement, state).into_keys().map(|node| node.0).collect()
         };
-        assert_eq!(ids(&placement, &state), [1, 2]);
+        assert_eq!(member_ids(&placement, &state), [1, 2]);
 
-        let skip = Skip {
+        let skip = SkippedTransaction {
             lane: Lane::default(),
             producer: ProducerId(7),
-            first: Offset(3),
-            next: Offset(9),
+            first_offset: Offset(3),
+            lane_end_offset: Offset(9),
             skipped_at: Timestamp(1),
             committed_at: None,
         };
-        for change in [ChangeMembers::PutSkip(skip), ChangeMembers::RemoveSkip(skip)] {
+        for change in [ChangeReplicaSet::PutSkip(skip), ChangeReplicaSet::RemoveSkip(skip)] {
             placement.apply_change(change).unwrap();
-            assert_eq!(ids(&placement, &state), [1]);
+            assert_eq!(member_ids(&placement, &state), [1]);
         }
         apply(&mut state, catalog::Change::RegisterNode(row(2, FeatureLevel::V0_3.number())));
-        assert_eq!(ids(&placement, &state), [1, 2], "it was upgraded");
+        assert_eq!(member_ids(&placement, &state), [1, 2], "it was upgraded");
     }
 }

@@ -11,26 +11,26 @@ use meridian_types::{Origin, RegionId, RegionName, Seq};
 
 /// Builds the lookup of the last seq that all other regions have mirrored. It covers only the shards that
 /// `local_origin` writes, because each origin retains its own shards.
-pub fn mirrored_by_all(
-    home: Origin,
+pub fn mirrored_seq_lookup(
+    local_origin: Origin,
     catalog: CatalogHandle,
     durable_marks: Arc<DurableMarks>,
 ) -> MirroredThrough {
     Arc::new(move |shard| {
-        (shard.origin == home)
-            .then(|| min_mirrored_seq(&catalog.state(), home.region, &durable_marks.for_shard(shard)))
+        (shard.origin == local_origin)
+            .then(|| min_mirrored_seq(&catalog.state(), local_origin.region, &durable_marks.for_shard(shard)))
     })
 }
 
 /// Returns the lowest durable seq of the other regions. A region that has not reported since this node started counts
 /// as having nothing.
-fn min_mirrored_seq(state: &Catalog, home: RegionId, marks: &[(RegionName, DurableMark)]) -> Seq {
-    let others = state.regions().filter(|region| region.id != home);
-    let active = others.filter(|region| !state.remaining_nodes(&region.name).is_empty());
-    let seqs = active.map(|region| {
+fn min_mirrored_seq(state: &Catalog, local_region: RegionId, marks: &[(RegionName, DurableMark)]) -> Seq {
+    let other_regions = state.regions().filter(|region| region.id != local_region);
+    let regions_with_nodes = other_regions.filter(|region| !state.remaining_nodes(&region.name).is_empty());
+    let seqs = regions_with_nodes.map(|region| {
         let mark = marks.iter().find(|(name, _)| *name == region.name).map(|(_, mark)| *mark);
         // Ignore a mark from an earlier incarnation of that region, because its data was lost with its disks.
-        let mark = mark.filter(|mark| mark.hosting.0 >= u32::from(region.incarnation.0));
+        let mark = mark.filter(|mark| mark.incarnation_and_epoch.0 >= u32::from(region.incarnation.0));
         mark.map_or(Seq::ZERO, |mark| mark.seq)
     });
     seqs.min().unwrap_or(Seq(u64::MAX))
@@ -42,21 +42,21 @@ mod tests {
     use meridian_types::{LeaderEpoch, NodeId, Timestamp};
 
     use super::*;
-    use crate::tests_support::{catalog, name};
+    use crate::tests_support::{build_catalog, region_name};
 
     #[test]
     fn uses_slowest_region_and_ignores_regions_without_nodes() {
         let mark = |region, incarnation, seq| {
-            let hosting = (incarnation, LeaderEpoch(3));
-            (name(region), DurableMark { seq: Seq(seq), hosting, ..DurableMark::default() })
+            let incarnation_and_epoch = (incarnation, LeaderEpoch(3));
+            (region_name(region), DurableMark { seq: Seq(seq), incarnation_and_epoch, ..DurableMark::default() })
         };
-        let floor = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, RegionId(1), marks);
-        let mut state = catalog(&["us", "eu", "ap"]);
-        assert_eq!(floor(&state, &[mark("eu", 1, 9), mark("ap", 1, 5)]), Seq(5));
-        assert_eq!(floor(&state, &[mark("eu", 1, 9)]), Seq::ZERO, "what it has is not known");
-        assert_eq!(floor(&state, &[mark("eu", 0, 9), mark("ap", 1, 5)]), Seq::ZERO, "of disks that are lost");
+        let min_seq = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, RegionId(1), marks);
+        let mut state = build_catalog(&["us", "eu", "ap"]);
+        assert_eq!(min_seq(&state, &[mark("eu", 1, 9), mark("ap", 1, 5)]), Seq(5));
+        assert_eq!(min_seq(&state, &[mark("eu", 1, 9)]), Seq::ZERO, "what it has is not known");
+        assert_eq!(min_seq(&state, &[mark("eu", 0, 9), mark("ap", 1, 5)]), Seq::ZERO, "of disks that are lost");
         state.apply(Command::new(Timestamp(2), Change::RemoveNode(NodeId(3)))).unwrap();
-        assert_eq!(floor(&state, &[mark("eu", 1, 9)]), Seq(9), "a region without nodes reads nothing");
-        assert_eq!(floor(&catalog(&["us"]), &[]), Seq(u64::MAX), "there is no other");
+        assert_eq!(min_seq(&state, &[mark("eu", 1, 9)]), Seq(9), "a region without nodes reads nothing");
+        assert_eq!(min_seq(&build_catalog(&["us"]), &[]), Seq(u64::MAX), "there is no other");
     }
 }

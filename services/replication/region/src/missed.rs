@@ -40,15 +40,15 @@ pub enum GapStatus {
 
 impl GapStatus {
     /// Evaluates a gap against the retention of `local_region`.
-    pub fn of(gap: &Gap, state: &Catalog, home: RegionId, now: Timestamp) -> Self {
-        let (retention, lane) = (state.retention_policy(gap.lane.stream, home), gap.lane);
-        let trimmed =
-            retention.trimmed.as_ref().map_or(Offset::ZERO, |at| at.next(lane.origin, lane.partition));
-        if retention.deleted || trimmed >= gap.next {
+    pub fn evaluate(gap: &Gap, state: &Catalog, local_region: RegionId, now: Timestamp) -> Self {
+        let (retention, lane) = (state.retention_policy(gap.lane.stream, local_region), gap.lane);
+        let trim_offset =
+            retention.trim_cursor.as_ref().map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
+        if retention.deleted || trim_offset >= gap.end_offset {
             return Self::Obsolete;
         }
         let is_expired =
-            retention.max_age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
+            retention.max_age.is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(millis(age)));
         let is_listed = now.0 < gap.skipped_at.0.saturating_add(millis(GAP_LIST_RETENTION));
         if gap.cause != GapCause::NeverReceived {
             // Judge an early drop by age alone, because it is unknown when a size limit would have deleted the events.
@@ -72,15 +72,15 @@ impl GapStatus {
 
 /// Whether `other` has a retention limit and `retention` is at least as strict.
 fn retains_no_more_than(retention: &RetentionPolicy, other: &RetentionPolicy) -> bool {
-    let has_bound = other.max_age.is_some() || other.max_bytes.is_some();
+    let has_bound = other.max_age.is_some() || other.max_bytes_per_lane.is_some();
     has_bound
         && retention.max_age.unwrap_or(Duration::MAX) <= other.max_age.unwrap_or(Duration::MAX)
-        && retention.max_bytes.unwrap_or(u64::MAX) <= other.max_bytes.unwrap_or(u64::MAX)
+        && retention.max_bytes_per_lane.unwrap_or(u64::MAX) <= other.max_bytes_per_lane.unwrap_or(u64::MAX)
 }
 
 /// Returns the start of the period that contains `received_at`, for a stream retained for `age`.
-fn period_start(received: Timestamp, age: Option<Duration>) -> Timestamp {
-    Timestamp(age.map_or(0, |age| received.0 - received.0 % (millis(age) / PERIODS_PER_RETENTION).max(1)))
+fn period_start(received_at: Timestamp, age: Option<Duration>) -> Timestamp {
+    Timestamp(age.map_or(0, |age| received_at.0 - received_at.0 % (millis(age) / PERIODS_PER_RETENTION).max(1)))
 }
 
 fn millis(time: Duration) -> u64 {
@@ -93,33 +93,33 @@ pub struct GapRecorder {
     /// Provides each stream's retention.
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
-    mirror_started: Mutex<HashMap<ShardId, Timestamp>>,
+    mirror_start_times: Mutex<HashMap<ShardId, Timestamp>>,
 }
 
 impl GapRecorder {
     pub fn new(region: Region, catalog: CatalogHandle, clock: Arc<dyn Clock>) -> Self {
-        Self { region, catalog, clock, mirror_started: Mutex::default() }
+        Self { region, catalog, clock, mirror_start_times: Mutex::default() }
     }
 
     /// Returns a gap for each lane of `dropped_run` whose events this region lacks.
     fn find_gaps(
         reader: &Reader,
         shard: ShardId,
-        run: &DroppedRun,
+        dropped_run: &DroppedRun,
         now: Timestamp,
     ) -> Result<Vec<Gap>, ReadError> {
         let mut gaps = Vec::new();
-        for (stream, partition, dropped) in run.lanes() {
+        for (stream, partition, dropped_lane) in dropped_run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
-            let first = reader.lane(lane)?.map_or(Offset::ZERO, |state| state.end);
-            if first < dropped.end {
-                let (next, newest) = (dropped.end, dropped.last_hlc.time());
+            let start_offset = reader.lane(lane)?.map_or(Offset::ZERO, |state| state.end);
+            if start_offset < dropped_lane.end {
+                let (end_offset, newest_received_at) = (dropped_lane.end, dropped_lane.last_hlc.time());
                 gaps.push(Gap {
                     lane,
-                    first,
-                    next,
+                    start_offset,
+                    end_offset,
                     skipped_at: now,
-                    newest,
+                    newest_received_at,
                     unreachable_regions: Vec::new(),
                     cause: GapCause::NeverReceived,
                 });
@@ -130,17 +130,17 @@ impl GapRecorder {
 
     /// Returns the gaps, with their status, that skipping `dropped_run` causes. Also returns when the mirror started,
     /// if it started in this process.
-    async fn evaluate(&self, shard: ShardId, run: DroppedRun) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
-        let Some(host) = self.region.0.host.get() else { return (Vec::new(), None) };
+    async fn evaluate_gaps(&self, shard: ShardId, dropped_run: DroppedRun) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
+        let Some(host) = self.region.0.shard_host.get() else { return (Vec::new(), None) };
         let (reader, now, home) = (host.reader(), self.clock.now(), host.local_origin().region);
         let started_at = {
-            let mut started_at = self.mirror_started.lock();
+            let mut started_at = self.mirror_start_times.lock();
             if host.get(shard).is_none_or(|mirror| mirror.progress().appended == Seq::ZERO) {
                 started_at.entry(shard).or_insert(now);
             }
             started_at.get(&shard).copied()
         };
-        let read = tokio::task::spawn_blocking(move || Self::find_gaps(&reader, shard, &run, now)).await;
+        let read = tokio::task::spawn_blocking(move || Self::find_gaps(&reader, shard, &dropped_run, now)).await;
         let gaps = match read {
             Ok(Ok(gaps)) => gaps,
             Ok(Err(error)) => {
@@ -152,22 +152,22 @@ impl GapRecorder {
         };
         let state = self.catalog.state();
         let gaps = gaps.into_iter().map(|gap| {
-            let status = GapStatus::of(&gap, &state, home, now);
+            let status = GapStatus::evaluate(&gap, &state, home, now);
             (gap, status)
         });
         (gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect(), started_at)
     }
 
-    async fn record_skip(&self, shard: ShardId, run: DroppedRun, unreachable_regions: Vec<RegionName>) {
-        let (mut missed, started_at) = self.evaluate(shard, run).await;
+    async fn record_skip(&self, shard: ShardId, dropped_run: DroppedRun, unreachable_regions: Vec<RegionName>) {
+        let (mut evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
         // Events that predate the mirror do not count as a gap.
-        missed.retain(|(gap, _)| started_at.is_none_or(|started_at| gap.newest >= started_at));
-        if missed.is_empty() {
+        evaluated_gaps.retain(|(gap, _)| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at));
+        if evaluated_gaps.is_empty() {
             return;
         }
-        let events: u64 = missed.iter().map(|(gap, _)| gap.events()).sum();
-        tracing::warn!(%shard, events, lanes = missed.len(), "this region cannot mirror some events, because every other region has already deleted them");
-        let gaps = missed
+        let events: u64 = evaluated_gaps.iter().map(|(gap, _)| gap.event_count()).sum();
+        tracing::warn!(%shard, events, lanes = evaluated_gaps.len(), "this region cannot mirror some events, because every other region has already deleted them");
+        let gaps = evaluated_gaps
             .into_iter()
             .map(|(gap, _)| Gap { unreachable_regions: unreachable_regions.clone(), ..gap })
             .collect();
@@ -175,16 +175,16 @@ impl GapRecorder {
     }
 
     /// Records gaps for events that were dropped because a disk was full.
-    pub async fn record_early_drops(&self, dropped: Vec<EarlyDrop>) {
-        let Some(home) = self.region.0.home() else { return };
+    pub async fn record_early_drops(&self, early_drops: Vec<EarlyDrop>) {
+        let Some(home) = self.region.0.local_origin() else { return };
         let (state, now) = (self.catalog.state(), self.clock.now());
-        let gap = |EarlyDrop { lane, first, next, oldest, newest, .. }| {
+        let gap = |EarlyDrop { lane, start_offset, end_offset, first_received_at, last_received_at, .. }| {
             let cause = GapCause::DroppedEarly {
-                period: period_start(oldest, state.retention_policy(lane.stream, home.region).max_age),
+                period_start: period_start(first_received_at, state.retention_policy(lane.stream, home.region).max_age),
             };
-            Gap { lane, first, next, skipped_at: now, newest, unreachable_regions: Vec::new(), cause }
+            Gap { lane, start_offset, end_offset, skipped_at: now, newest_received_at: last_received_at, unreachable_regions: Vec::new(), cause }
         };
-        self.publish_gaps(dropped.into_iter().map(gap).collect()).await;
+        self.publish_gaps(early_drops.into_iter().map(gap).collect()).await;
     }
 
     /// Stores gaps locally and broadcasts them to the region's other nodes.
@@ -192,9 +192,9 @@ impl GapRecorder {
         let (region, state, now) = (self.region.clone(), self.catalog.state(), self.clock.now());
         region.0.broadcast(&Word::Gaps(gaps::to_wire(&gaps)));
         let update = tokio::task::spawn_blocking(move || {
-            let home = region.0.home().map(|home| home.region);
+            let home = region.0.local_origin().map(|home| home.region);
             let is_obsolete = |gap: &Gap| {
-                home.is_some_and(|home| GapStatus::of(gap, &state, home, now) == GapStatus::Obsolete)
+                home.is_some_and(|home| GapStatus::evaluate(gap, &state, home, now) == GapStatus::Obsolete)
             };
             region.gaps().remove_expired(is_obsolete);
             region.gaps().add(gaps)
@@ -204,24 +204,24 @@ impl GapRecorder {
 }
 
 impl DroppedFramesHandler for GapRecorder {
-    fn are_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool> {
+    fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedRun) -> BoxFuture<'_, bool> {
         async move {
-            let (missed, started_at) = self.evaluate(shard, run).await;
+            let (evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
             // Events received after the mirror started are always needed, because readers may wait for them. Older
             // events are needed only if this region would retain them.
-            let is_after_start = |gap: &Gap| started_at.is_none_or(|started_at| gap.newest >= started_at);
-            missed.iter().any(|(gap, status)| *status == GapStatus::Missed || is_after_start(gap))
+            let is_after_start = |gap: &Gap| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at);
+            evaluated_gaps.iter().any(|(gap, status)| *status == GapStatus::Missed || is_after_start(gap))
         }
         .boxed()
     }
 
-    fn skip(
+    fn report_skipped(
         &self,
         shard: ShardId,
-        run: DroppedRun,
+        dropped_run: DroppedRun,
         unreachable_regions: Vec<RegionName>,
     ) -> BoxFuture<'_, ()> {
-        self.record_skip(shard, run, unreachable_regions).boxed()
+        self.record_skip(shard, dropped_run, unreachable_regions).boxed()
     }
 }
 
@@ -231,18 +231,18 @@ mod tests {
     use meridian_types::{Cursor, Origin, Partition, StreamId, StreamName, TenantId};
 
     use super::*;
-    use crate::tests_support::{catalog, name};
+    use crate::tests_support::{build_catalog, region_name};
 
-    const DAY: u64 = 24 * 3_600_000;
+    const DAY_MS: u64 = 24 * 3_600_000;
 
     #[test]
     fn events_beyond_local_retention_are_not_missed() {
-        let mut state = catalog(&["us", "eu", "ap"]);
+        let mut state = build_catalog(&["us", "eu", "ap"]);
         let retention = |retention_ms| RegionRetention { retention_ms, retention_bytes: None };
         let settings = StreamSettings {
             partitions: 1,
-            retention_ms: Some(DAY),
-            region_retention: [(name("eu"), retention(Some(7 * DAY)))].into(),
+            retention_ms: Some(DAY_MS),
+            region_retention: [(region_name("eu"), retention(Some(7 * DAY_MS)))].into(),
             ..StreamSettings::default()
         };
         let stream = StreamName::new("orders").unwrap();
@@ -251,15 +251,15 @@ mod tests {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         let gap = Gap {
             lane,
-            first: Offset(10),
-            next: Offset(20),
-            skipped_at: Timestamp(3 * DAY),
-            newest: Timestamp(2 * DAY),
+            start_offset: Offset(10),
+            end_offset: Offset(20),
+            skipped_at: Timestamp(3 * DAY_MS),
+            newest_received_at: Timestamp(2 * DAY_MS),
             unreachable_regions: vec![],
             cause: GapCause::NeverReceived,
         };
         let status =
-            |state: &Catalog, region, day| GapStatus::of(&gap, state, RegionId(region), Timestamp(day * DAY));
+            |state: &Catalog, region, day| GapStatus::evaluate(&gap, state, RegionId(region), Timestamp(day * DAY_MS));
         assert_eq!(status(&state, 2, 3), GapStatus::Missed, "eu keeps a week");
         assert_eq!(status(&state, 2, 9), GapStatus::Expired);
         assert_eq!(
@@ -267,23 +267,23 @@ mod tests {
             GapStatus::Expired,
             "ap keeps no more than the origin, which has dropped it"
         );
-        let early = Gap { cause: GapCause::DroppedEarly { period: Timestamp(2 * DAY) }, ..gap.clone() };
-        let at = |time| GapStatus::of(&early, &state, RegionId(1), Timestamp(time));
+        let early_drop_gap = Gap { cause: GapCause::DroppedEarly { period_start: Timestamp(2 * DAY_MS) }, ..gap.clone() };
+        let status_at = |time| GapStatus::evaluate(&early_drop_gap, &state, RegionId(1), Timestamp(time));
         assert_eq!(
-            [at(3 * DAY - 1), at(3 * DAY)],
+            [status_at(3 * DAY_MS - 1), status_at(3 * DAY_MS)],
             [GapStatus::Missed, GapStatus::Obsolete],
             "it was to keep them"
         );
         assert_eq!(
-            period_start(Timestamp(2 * DAY + 7), Some(Duration::from_millis(DAY))),
-            Timestamp(2 * DAY)
+            period_start(Timestamp(2 * DAY_MS + 7), Some(Duration::from_millis(DAY_MS))),
+            Timestamp(2 * DAY_MS)
         );
-        let mut trimmed = Cursor::start(StreamId(1));
-        trimmed.set(lane.origin, lane.partition, Offset(19));
-        state.apply(Command::new(Timestamp(2), Change::TrimStream(trimmed.clone()))).unwrap();
+        let mut trim_cursor = Cursor::start(StreamId(1));
+        trim_cursor.set(lane.origin, lane.partition, Offset(19));
+        state.apply(Command::new(Timestamp(2), Change::TrimStream(trim_cursor.clone()))).unwrap();
         assert_eq!(status(&state, 2, 3), GapStatus::Missed);
-        trimmed.set(lane.origin, lane.partition, Offset(20));
-        state.apply(Command::new(Timestamp(3), Change::TrimStream(trimmed))).unwrap();
+        trim_cursor.set(lane.origin, lane.partition, Offset(20));
+        state.apply(Command::new(Timestamp(3), Change::TrimStream(trim_cursor))).unwrap();
         assert_eq!(status(&state, 2, 3), GapStatus::Obsolete, "nobody wants it any more");
     }
 }

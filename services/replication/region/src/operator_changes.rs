@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use meridian_metadata::ProposeError;
-use meridian_metadata::placement::{ChangeMembers, Command, reply_from_bytes};
+use meridian_metadata::placement::{ChangeReplicaSet, Command, reply_from_bytes};
 use meridian_metadata::reconcile::check_removal;
 use meridian_types::{NodeId, Origin, ShardId};
 
@@ -39,15 +39,15 @@ impl Region {
     ///
     /// # Errors
     /// [`PlacementChangeError`] gives the reason.
-    pub async fn request_change(&self, change: ChangeMembers) -> Result<(), PlacementChangeError> {
-        if let ChangeMembers::Move { to, shard, .. } = change {
-            check_move(shard, self.0.home(), to, self.target_status(to))
+    pub async fn request_change(&self, change: ChangeReplicaSet) -> Result<(), PlacementChangeError> {
+        if let ChangeReplicaSet::Move { to: target_node, shard, .. } = change {
+            check_move(shard, self.0.local_origin(), target_node, self.target_status(target_node))
                 .map_err(PlacementChangeError::Rejected)?;
         }
-        if let ChangeMembers::Remove { node } = change
+        if let ChangeReplicaSet::RemoveNode { node } = change
             && !self.is_dead_beyond_grace(node)
         {
-            check_removal(&self.0.shards.past_holders(), &self.placement(), node)
+            check_removal(&self.0.shard_catalog.past_shard_holders(), &self.placement(), node)
                 .map_err(|rejection| PlacementChangeError::Rejected(rejection.message))?;
         }
         self.request_changes(vec![change]).await
@@ -57,7 +57,7 @@ impl Region {
     ///
     /// # Errors
     /// [`PlacementChangeError`] for the first rejected change.
-    pub async fn request_changes(&self, changes: Vec<ChangeMembers>) -> Result<(), PlacementChangeError> {
+    pub async fn request_changes(&self, changes: Vec<ChangeReplicaSet>) -> Result<(), PlacementChangeError> {
         let command = Command { changes }.to_bytes();
         let reply = self.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await?;
         let outcomes = reply_from_bytes(&reply).map_err(ProposeError::from)?;
@@ -69,8 +69,8 @@ impl Region {
 
     /// Whether a node has been down for so long that an operator may give up the data that only it holds.
     fn is_dead_beyond_grace(&self, node: NodeId) -> bool {
-        let down_for = self.heartbeat_age(node).unwrap_or_else(|| self.0.started.elapsed());
-        !self.is_live(node) && down_for >= self.0.config.grace
+        let down_for = self.heartbeat_age(node).unwrap_or_else(|| self.0.started_at.elapsed());
+        !self.is_live(node) && down_for >= self.0.config.replica_rebuild_delay
     }
 
     fn target_status(&self, node: NodeId) -> TargetStatus {
@@ -78,7 +78,7 @@ impl Region {
             TargetStatus::Unknown
         } else if !self.is_live(node) {
             TargetStatus::Unreachable
-        } else if self.is_full(node) {
+        } else if self.is_disk_full(node) {
             TargetStatus::Full
         } else {
             TargetStatus::Ready
@@ -88,20 +88,20 @@ impl Region {
 
 /// Checks what the placement state machine cannot know: that the target is live and has space, and that the shard is
 /// not from a past incarnation of this region.
-fn check_move(shard: ShardId, home: Option<Origin>, to: NodeId, target: TargetStatus) -> Result<(), String> {
-    if let Some(home) = home.filter(|home| shard.origin.is_past(*home)) {
-        let current_shard = ShardId { origin: home, ..shard };
+fn check_move(shard: ShardId, local_origin: Option<Origin>, target_node: NodeId, target_status: TargetStatus) -> Result<(), String> {
+    if let Some(local_origin) = local_origin.filter(|local_origin| shard.origin.is_past(*local_origin)) {
+        let current_shard = ShardId { origin: local_origin, ..shard };
         return Err(format!(
             "shard {shard} belongs to a past incarnation of this region and is always placed on the same \
              nodes as shard {current_shard}; move shard {current_shard} instead"
         ));
     }
-    match target {
+    match target_status {
         TargetStatus::Unreachable => {
-            Err(format!("node {to} is unreachable; start it, or choose another node for shard {shard}"))
+            Err(format!("node {target_node} is unreachable; start it, or choose another node for shard {shard}"))
         }
         TargetStatus::Full => Err(format!(
-            "the disk of node {to} is full (free space is at its reserve); free some space, or choose \
+            "the disk of node {target_node} is full (free space is at its reserve); free some space, or choose \
              another node for shard {shard}"
         )),
         TargetStatus::Unknown | TargetStatus::Ready => Ok(()),
@@ -120,8 +120,8 @@ mod tests {
 
     #[test]
     fn move_requires_live_target_with_space_and_current_shard() {
-        let (home, to) = (Some(origin(1, 2)), NodeId(4));
-        let check = |origin, target| check_move(ShardId { origin, no: ShardNo(3) }, home, to, target).err();
+        let (local_origin, target_node) = (Some(origin(1, 2)), NodeId(4));
+        let check = |origin, target| check_move(ShardId { origin, no: ShardNo(3) }, local_origin, target_node, target).err();
         assert_eq!(check(origin(1, 2), TargetStatus::Ready), None);
         assert_eq!(check(origin(1, 2), TargetStatus::Unknown), None, "placement says what it knows of it");
         assert!(
@@ -130,9 +130,9 @@ mod tests {
                 .contains("node 4 is unreachable")
         );
         assert!(check(origin(1, 2), TargetStatus::Full).expect("refused").contains("at its reserve"));
-        let past = check(origin(1, 1), TargetStatus::Ready).expect("refused");
+        let past_shard_error = check(origin(1, 1), TargetStatus::Ready).expect("refused");
         let current_shard = ShardId { origin: origin(1, 2), no: ShardNo(3) };
-        assert!(past.contains(&current_shard.to_string()), "it says which to move: {past}");
+        assert!(past_shard_error.contains(&current_shard.to_string()), "it says which to move: {past_shard_error}");
         // Another region's past shard is an ordinary mirror here.
         assert_eq!(check(origin(2, 1), TargetStatus::Ready), None);
     }

@@ -92,16 +92,16 @@ impl PeerConnection {
     /// If `required_generation` is set, only that generation is used, so that no earlier message is missing before this
     /// one. Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages may be
     /// lost.
-    pub async fn send_bulk(&self, message: v1::Word, session: Option<u64>) -> Option<u64> {
+    pub async fn send_bulk(&self, message: v1::Word, required_generation: Option<u64>) -> Option<u64> {
         let mut watch = self.bulk.session.clone();
-        let current = match session {
+        let current_session = match required_generation {
             None => watch.wait_for(Option::is_some).await.ok()?.clone()?,
             Some(generation) => {
-                watch.borrow_and_update().clone().filter(|current| current.generation == generation)?
+                watch.borrow_and_update().clone().filter(|current_session| current_session.generation == generation)?
             }
         };
-        current.sender.send(message).await.ok()?;
-        Some(current.generation)
+        current_session.sender.send(message).await.ok()?;
+        Some(current_session.generation)
     }
 
     /// Whether the bulk stream is connected.
@@ -112,36 +112,36 @@ impl PeerConnection {
 
 impl MessageStream {
     fn new(connector: &Connector, node: NodeId, queue_len: usize) -> Self {
-        let (sessions, session) = watch::channel(None);
-        let task = tokio::spawn(run(connector.clone(), node, queue_len, sessions));
+        let (session_tx, session) = watch::channel(None);
+        let task = tokio::spawn(run(connector.clone(), node, queue_len, session_tx));
         Self { session, task }
     }
 }
 
-async fn run(connector: Connector, node: NodeId, queue_len: usize, sessions: watch::Sender<Option<Session>>) {
-    let mut failures = 0u32;
+async fn run(connector: Connector, node: NodeId, queue_len: usize, session_tx: watch::Sender<Option<Session>>) {
+    let mut consecutive_failures = 0u32;
     for generation in 1.. {
         let (sender, receiver) = mpsc::channel(queue_len);
         match open(&connector, node, receiver, None).await {
             Ok(responses) => {
-                failures = 0;
-                sessions.send_replace(Some(Session { generation, sender }));
+                consecutive_failures = 0;
+                session_tx.send_replace(Some(Session { generation, sender }));
                 (connector.on_event)(node, PeerEvent::Connected);
                 let reason =
-                    run_until_broken(&connector, node, queue_len, generation, &sessions, responses).await;
+                    run_until_broken(&connector, node, queue_len, generation, &session_tx, responses).await;
                 tracing::info!(%node, reason, "lost the connection to a node in this region");
-                sessions.send_replace(None);
+                session_tx.send_replace(None);
             }
             Err(reason) => {
-                if failures % 20 == 2 {
+                if consecutive_failures % 20 == 2 {
                     tracing::warn!(%node, reason, "a node in this region is unreachable");
                 }
-                failures = failures.saturating_add(1);
+                consecutive_failures = consecutive_failures.saturating_add(1);
             }
         }
         (connector.on_event)(node, PeerEvent::Broken);
-        let ceiling = MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(failures.min(6)));
-        let backoff = rand::rng().random_range(MIN_BACKOFF / 2..=ceiling);
+        let max_backoff = MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(consecutive_failures.min(6)));
+        let backoff = rand::rng().random_range(MIN_BACKOFF / 2..=max_backoff);
         tokio::time::sleep(backoff).await;
     }
 }
@@ -153,12 +153,12 @@ async fn run_until_broken(
     node: NodeId,
     queue_len: usize,
     generation: u64,
-    sessions: &watch::Sender<Option<Session>>,
+    session_tx: &watch::Sender<Option<Session>>,
     mut responses: Streaming<v1::Hello>,
 ) -> String {
     loop {
         let expiry = async {
-            match connector.dialer.renew_after() {
+            match connector.dialer.max_connection_age() {
                 Some(age) => tokio::time::sleep(age).await,
                 None => std::future::pending().await,
             }
@@ -168,16 +168,16 @@ async fn run_until_broken(
             () = expiry => {}
         }
         let (sender, receiver) = mpsc::channel(queue_len);
-        let (drained_tx, drained) = oneshot::channel();
-        let Ok(next) = open(connector, node, receiver, Some(drained)).await else { continue };
-        sessions.send_replace(Some(Session { generation, sender }));
+        let (drained_tx, drained_rx) = oneshot::channel();
+        let Ok(new_responses) = open(connector, node, receiver, Some(drained_rx)).await else { continue };
+        session_tx.send_replace(Some(Session { generation, sender }));
         match tokio::time::timeout(CONNECT_TIMEOUT, responses.message()).await {
             Ok(Ok(None)) => {}
             Ok(end_result) => return describe_end(end_result),
             Err(_) => return "the node stopped accepting messages".to_owned(),
         }
         let _ = drained_tx.send(());
-        responses = next;
+        responses = new_responses;
     }
 }
 
@@ -190,9 +190,9 @@ async fn open(
     connector: &Connector,
     node: NodeId,
     receiver: mpsc::Receiver<v1::Word>,
-    drained: Option<oneshot::Receiver<()>>,
+    drained_rx: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
-    let result = tokio::time::timeout(CONNECT_TIMEOUT, handshake(connector, node, receiver, drained)).await;
+    let result = tokio::time::timeout(CONNECT_TIMEOUT, handshake(connector, node, receiver, drained_rx)).await;
     result.unwrap_or_else(|_| Err("timed out".to_owned()))
 }
 
@@ -200,7 +200,7 @@ async fn handshake(
     connector: &Connector,
     node: NodeId,
     receiver: mpsc::Receiver<v1::Word>,
-    drained: Option<oneshot::Receiver<()>>,
+    drained_rx: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
     let channel = connector.dialer.dial(node).await?;
     let mut client = RegionServiceClient::new(channel)
@@ -208,22 +208,22 @@ async fn handshake(
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let hello = v1::Word { word: Some(v1::word::Word::Hello(connector.identity.to_hello())) };
     let wait_for_drain = async move {
-        if let Some(drained) = drained
-            && drained.await.is_err()
+        if let Some(drained_rx) = drained_rx
+            && drained_rx.await.is_err()
         {
             // The old connection did not close cleanly, so never send on its replacement.
             std::future::pending::<()>().await;
         }
         None
     };
-    let first = stream::iter([hello]).chain(stream::once(wait_for_drain).filter_map(std::future::ready));
-    let outbound = first.chain(ReceiverStream::new(receiver));
+    let opening_messages = stream::iter([hello]).chain(stream::once(wait_for_drain).filter_map(std::future::ready));
+    let outbound = opening_messages.chain(ReceiverStream::new(receiver));
     let response = client.speak(outbound).await.map_err(|status| status.message().to_owned())?;
     let mut responses = response.into_inner();
     let hello = responses.message().await.map_err(|status| status.message().to_owned())?;
     let peer =
         PeerHello::parse(&hello.ok_or("the node did not send Hello")?).map_err(|error| error.to_string())?;
-    peer.check(&connector.identity).map_err(|error| error.to_string())?;
+    peer.check_compatible(&connector.identity).map_err(|error| error.to_string())?;
     (connector.peer_validator)(&peer).map_err(|error| error.to_string())?;
     peer.check_neighbour(&connector.identity).map_err(|error| error.to_string())?;
     if peer.identity.node != node {

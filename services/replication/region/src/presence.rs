@@ -29,7 +29,7 @@ pub enum Presence {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerObservation {
     /// Whether the peer is a member in placement.
-    pub is_placed: bool,
+    pub is_placement_member: bool,
     /// Whether the peer became a member after this node started listening.
     pub joined_later: bool,
     /// Time since the peer's last heartbeat, or `None` if there has been none.
@@ -41,7 +41,7 @@ pub(crate) struct PeerObservation {
 impl PeerObservation {
     pub fn presence(self, dead_after: Duration) -> Presence {
         let is_recent = self.heartbeat_age.is_some_and(|heartbeat_age| heartbeat_age < dead_after);
-        match (self.is_placed, self.heartbeat_age) {
+        match (self.is_placement_member, self.heartbeat_age) {
             (true, _) if is_recent => Presence::Live,
             (true, Some(_)) => Presence::Dead,
             (true, None) if self.joined_later => Presence::Joining,
@@ -59,12 +59,12 @@ impl Region {
         if node == self.0.identity.node {
             return Presence::Live;
         }
-        let initial = self.0.initial_members.lock();
+        let initial_members = self.0.initial_members.lock();
         let observation = PeerObservation {
-            is_placed: self.placement().node(node).is_some(),
-            joined_later: initial.recorded_at.is_some() && !initial.nodes.contains(&node),
+            is_placement_member: self.placement().node(node).is_some(),
+            joined_later: initial_members.recorded_at.is_some() && !initial_members.nodes.contains(&node),
             heartbeat_age: self.heartbeat_age(node),
-            listening_for: initial.recorded_at.map_or(Duration::ZERO, |recorded_at| recorded_at.elapsed()),
+            listening_for: initial_members.recorded_at.map_or(Duration::ZERO, |recorded_at| recorded_at.elapsed()),
         };
         observation.presence(self.0.config.dead_after)
     }
@@ -77,14 +77,14 @@ mod tests {
     const DEAD_AFTER: Duration = Duration::from_secs(1);
 
     fn presence(
-        is_placed: bool,
+        is_placement_member: bool,
         joined_later: bool,
         heartbeat_age_ms: Option<u64>,
         listening_for: u64,
     ) -> Presence {
         let heartbeat_age = heartbeat_age_ms.map(Duration::from_millis);
         PeerObservation {
-            is_placed,
+            is_placement_member,
             joined_later,
             heartbeat_age,
             listening_for: Duration::from_secs(listening_for),
@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn joining_node_is_not_dead() {
-        let steps = [(false, None), (false, Some(50)), (true, Some(50))];
+        let observations = [(false, None), (false, Some(50)), (true, Some(50))];
         let states =
-            steps.map(|(is_placed, heartbeat_age)| presence(is_placed, is_placed, heartbeat_age, 900));
+            observations.map(|(is_placed, heartbeat_age)| presence(is_placed, is_placed, heartbeat_age, 900));
         assert_eq!(states, [Presence::Absent, Presence::Joining, Presence::Live]);
         assert_eq!(presence(true, true, None, 900), Presence::Joining, "counted in before it speaks");
         assert_eq!(presence(true, true, Some(1_000), 900), Presence::Dead, "it was there once");

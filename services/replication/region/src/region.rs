@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use meridian_metadata::catalog::has_recovered;
-use meridian_metadata::placement::{Placement, ShardRow, majority};
+use meridian_metadata::placement::{Placement, ShardRow, majority_size};
 use meridian_metadata::{GroupHandle, QuorumStatus, Status};
 use meridian_mirror::{
     Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator, RegionPeers,
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Extensions;
 
-use crate::convert::{choice_to_wire, replica_to_wire};
+use crate::convert::{partitioning_to_wire, replica_message_to_wire};
 use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
@@ -38,9 +38,9 @@ pub struct RegionConfig {
     /// A node without a heartbeat for this long counts as dead.
     pub dead_after: Duration,
     /// The replicas of a node that is dead for longer than this are recreated elsewhere.
-    pub grace: Duration,
+    pub replica_rebuild_delay: Duration,
     /// Bytes of frames that other nodes may push ahead of what is stored here.
-    pub replication_bytes: u64,
+    pub max_queued_replication_bytes: u64,
     /// The `host:port` at which Kafka clients reach this node, or `None` if it does not serve them.
     pub kafka_address: Option<String>,
 }
@@ -64,18 +64,18 @@ pub(crate) struct Inner {
     pub identity: NodeIdentity,
     pub config: RegionConfig,
     /// When this process began to listen for heartbeats.
-    pub started: Instant,
+    pub started_at: Instant,
     pub placement: GroupHandle<Placement>,
     pub peer_validator: PeerValidator,
     pub durable_marks: Arc<DurableMarks>,
     pub gaps: GapRegistry,
-    pub shards: Arc<dyn ShardCatalog>,
-    pub host: OnceLock<Arc<ShardHost>>,
+    pub shard_catalog: Arc<dyn ShardCatalog>,
+    pub shard_host: OnceLock<Arc<ShardHost>>,
     /// A weak reference, because the links own a handle to this region, which they use to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
-    pub forwards: PendingForwards,
-    pub events: mpsc::UnboundedSender<AgentEvent>,
-    pub closed: CancellationToken,
+    pub pending_forwards: PendingForwards,
+    pub agent_events: mpsc::UnboundedSender<AgentEvent>,
+    pub shutdown_token: CancellationToken,
     connector: OnceLock<Connector>,
     connections: RwLock<BTreeMap<NodeId, Arc<PeerConnection>>>,
     feeds: FollowerFeeds,
@@ -97,8 +97,8 @@ impl OpenStreams {
 
     /// Records a closed stream and returns how many remain.
     pub fn decrement(&self, node: NodeId) -> usize {
-        let mut open = self.0.lock();
-        let count = open.entry(node).or_default();
+        let mut open_counts = self.0.lock();
+        let count = open_counts.entry(node).or_default();
         *count = count.saturating_sub(1);
         *count
     }
@@ -126,23 +126,23 @@ impl Region {
         dialer: Arc<dyn Dialer>,
         peer_validator: PeerValidator,
         durable_marks: Arc<DurableMarks>,
-        shards: Arc<dyn ShardCatalog>,
+        shard_catalog: Arc<dyn ShardCatalog>,
     ) -> (Self, mpsc::UnboundedReceiver<AgentEvent>) {
         let (on_event, receiver) = mpsc::unbounded_channel();
         let region = Self(Arc::new(Inner {
             identity: identity.clone(),
             config,
-            started: Instant::now(),
+            started_at: Instant::now(),
             placement,
             peer_validator: peer_validator.clone(),
             durable_marks,
             gaps: GapRegistry::default(),
-            shards,
-            host: OnceLock::new(),
+            shard_catalog,
+            shard_host: OnceLock::new(),
             links: OnceLock::new(),
-            forwards: PendingForwards::new(identity.boot),
-            events: on_event,
-            closed: CancellationToken::new(),
+            pending_forwards: PendingForwards::new(identity.boot_count),
+            agent_events: on_event,
+            shutdown_token: CancellationToken::new(),
             connector: OnceLock::new(),
             connections: RwLock::default(),
             feeds: FollowerFeeds::default(),
@@ -168,14 +168,14 @@ impl Region {
 
     /// Closes all connections and stops all feeds.
     pub fn close(&self) {
-        self.0.closed.cancel();
+        self.0.shutdown_token.cancel();
         self.0.connections.write().clear();
         self.0.feeds.stop_all();
     }
 
     /// Registers the opened shards, which enables serving peers.
     pub fn set_host(&self, host: Arc<ShardHost>) {
-        let _ = self.0.host.set(host);
+        let _ = self.0.shard_host.set(host);
     }
 
     /// Returns the ranges of events that this region has skipped.
@@ -194,32 +194,32 @@ impl Region {
         let state = self.placement();
         self.0.initial_members.lock().record(state.nodes().map(|(node, _)| node));
         let mut connections = self.0.connections.write();
-        let mut previous = std::mem::take(&mut *connections);
+        let mut previous_connections = std::mem::take(&mut *connections);
         for (node, _) in state.nodes().filter(|(node, _)| *node != self.0.identity.node) {
             let connection =
-                previous.remove(&node).unwrap_or_else(|| Arc::new(PeerConnection::new(connector, node)));
+                previous_connections.remove(&node).unwrap_or_else(|| Arc::new(PeerConnection::new(connector, node)));
             connections.insert(node, connection);
         }
     }
 
     /// Returns where to send a shard's publishes.
     pub fn route(&self, shard: ShardId) -> Route {
-        let handle = self.0.host.get().and_then(|host| host.get(shard));
+        let handle = self.0.shard_host.get().and_then(|host| host.get(shard));
         let progress = handle.as_ref().map(ShardHandle::progress);
         let elected_leader = self.0.placement.state().shard(shard).and_then(|row| row.leader());
         let placement_epoch = elected_leader.map_or(LeaderEpoch(0), |elected| elected.epoch);
         if let (Some(handle), Some(progress)) = (handle, &progress) {
             if progress.leader_epoch.is_some_and(|epoch| epoch >= placement_epoch) {
                 // While the leader is not ready, the caller waits as for an election.
-                let accepts_publishes = progress.ready && self.has_recovered(shard);
+                let accepts_publishes = progress.is_ready && self.has_recovered(shard);
                 return if accepts_publishes { Route::Local(handle) } else { Route::NoLeader };
             }
-            if let Some((leader, epoch)) = progress.following
+            if let Some((leader, epoch)) = progress.followed_leader
                 && epoch >= placement_epoch
             {
                 return self.remote_route(leader);
             }
-            if progress.promised > placement_epoch {
+            if progress.promised_epoch > placement_epoch {
                 return Route::NoLeader;
             }
         }
@@ -231,8 +231,8 @@ impl Region {
 
     /// Whether this region has recovered everything that its earlier incarnations are known to have had of a shard.
     pub(crate) fn has_recovered(&self, shard: ShardId) -> bool {
-        let applied_seq = |past_shard| Some(self.0.host.get()?.get(past_shard)?.progress().applied);
-        has_recovered(&self.0.shards.recovery_targets(shard), applied_seq)
+        let applied_seq = |past_shard| Some(self.0.shard_host.get()?.get(past_shard)?.progress().applied);
+        has_recovered(&self.0.shard_catalog.recovery_targets(shard), applied_seq)
     }
 
     /// Routes to a remote leader. If it is unresponsive, the caller waits as for an election.
@@ -242,18 +242,18 @@ impl Region {
 
     /// Returns the number of shards without a known, responsive leader.
     pub fn leaderless_count(&self) -> usize {
-        let progress = |shard| Some(self.0.host.get()?.get(shard)?.progress());
-        let is_led = |shard, row: &ShardRow| {
+        let progress = |shard| Some(self.0.shard_host.get()?.get(shard)?.progress());
+        let has_leader = |shard, row: &ShardRow| {
             let local_progress = progress(shard);
-            let placed = row.leader().map(|elected| elected.node);
-            let follows = local_progress
+            let elected_leader = row.leader().map(|elected| elected.node);
+            let followed_leader = local_progress
                 .as_ref()
-                .and_then(|local_progress| local_progress.following)
+                .and_then(|local_progress| local_progress.followed_leader)
                 .map(|(node, _)| node);
             local_progress.is_some_and(|local_progress| local_progress.leader_epoch.is_some())
-                || follows.or(placed).is_some_and(|node| self.is_responsive(node))
+                || followed_leader.or(elected_leader).is_some_and(|node| self.is_responsive(node))
         };
-        self.placement().shards().filter(|(shard, row)| !is_led(*shard, row)).count()
+        self.placement().shards().filter(|(shard, row)| !has_leader(*shard, row)).count()
     }
 
     /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
@@ -266,7 +266,7 @@ impl Region {
     pub(crate) fn expire_forwards(&self) {
         let state = self.placement();
         let leader = |shard| state.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
-        self.0.forwards.expire_deposed(Instant::now(), leader, |node| self.is_responsive(node));
+        self.0.pending_forwards.expire_deposed(Instant::now(), leader, |node| self.is_responsive(node));
     }
 
     /// Forwards a batch to a shard's leader on another node, preserving the order of one caller's batches per node. The
@@ -276,13 +276,13 @@ impl Region {
     /// The node is unreachable, and nothing was sent.
     pub async fn forward(
         &self,
-        to: NodeId,
+        target_node: NodeId,
         shard: ShardId,
         publish: Publish,
     ) -> Result<oneshot::Receiver<Result<Ack, Rejection>>, PublishError> {
-        let connection = self.0.connection(to).filter(|connection| connection.is_connected());
+        let connection = self.0.connection(target_node).filter(|connection| connection.is_connected());
         let connection = connection.ok_or(PublishError::Rejected(Rejection::NotLeader))?;
-        let (id, receiver) = self.0.forwards.register(to, shard);
+        let (id, receiver) = self.0.pending_forwards.register(target_node, shard);
         let payload = v1::Word {
             word: Some(v1::word::Word::Publish(v1::ForwardPublish {
                 id,
@@ -290,27 +290,27 @@ impl Region {
                 stream_id: publish.stream.0,
                 partition: publish.partition.0,
                 batch: publish.batch,
-                choice: publish.partitioning.map(choice_to_wire),
+                choice: publish.partitioning.map(partitioning_to_wire),
             })),
         };
         // A stalled node eventually stops reading and may have been replaced, so time out and let the caller route
         // again.
-        let sent = tokio::time::timeout(
+        let send_result = tokio::time::timeout(
             MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval,
             connection.send_bulk(payload, None),
         )
         .await;
-        if !matches!(sent, Ok(Some(_))) {
-            self.0.forwards.complete(to, id, None);
+        if !matches!(send_result, Ok(Some(_))) {
+            self.0.pending_forwards.complete(target_node, id, None);
             return Err(PublishError::Rejected(Rejection::NotLeader));
         }
         Ok(receiver)
     }
 
     /// Whether a node's disk is down to its reserve, as measured locally or as last reported.
-    pub fn is_full(&self, node: NodeId) -> bool {
+    pub fn is_disk_full(&self, node: NodeId) -> bool {
         if node == self.0.identity.node {
-            return self.0.host.get().is_some_and(|host| host.is_full());
+            return self.0.shard_host.get().is_some_and(|host| host.is_full());
         }
         self.0.peer_status.read().get(&node).is_some_and(|status| status.is_disk_full)
     }
@@ -319,9 +319,9 @@ impl Region {
     pub fn is_out_of_space(&self, shard: ShardId) -> bool {
         let state = self.placement();
         let Some(row) = state.shard(shard) else { return false };
-        let has_space = |node: &&NodeId| !self.is_full(**node);
-        row.leader().is_some_and(|elected| self.is_full(elected.node))
-            || row.members.iter().filter(has_space).count() < majority(&row.members)
+        let has_space = |node: &&NodeId| !self.is_disk_full(**node);
+        row.leader().is_some_and(|elected| self.is_disk_full(elected.node))
+            || row.members.iter().filter(has_space).count() < majority_size(&row.members)
     }
 
     /// Validates the `Hello` of another node of this region against the connection's `extensions`.
@@ -353,7 +353,7 @@ impl Region {
 
     fn validate_hello(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
         let peer = PeerHello::from_inbound(hello, extensions)?;
-        peer.check(&self.0.identity)?;
+        peer.check_compatible(&self.0.identity)?;
         (self.0.peer_validator)(&peer)?;
         Ok(peer)
     }
@@ -372,10 +372,10 @@ impl Region {
     /// Returns the `host:port` of each live node of the region that serves Kafka clients.
     pub fn kafka_addresses(&self) -> BTreeMap<NodeId, String> {
         let status = self.0.peer_status.read();
-        let live =
+        let live_peers =
             status.iter().filter(|(_, status)| status.received_at.elapsed() < self.0.config.dead_after);
-        let others = live.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
-        others
+        let peer_addresses = live_peers.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
+        peer_addresses
             .chain(self.0.config.kafka_address.clone().map(|address| (self.0.identity.node, address)))
             .collect()
     }
@@ -394,8 +394,8 @@ impl Region {
     pub fn peers_have_applied(&self, revision: u64) -> bool {
         let dead_after = self.0.config.dead_after;
         let status = self.0.peer_status.read();
-        let mut live = status.values().filter(|status| status.received_at.elapsed() < dead_after);
-        live.all(|status| status.catalog_revision.is_none_or(|applied| applied >= revision))
+        let mut live_peers = status.values().filter(|status| status.received_at.elapsed() < dead_after);
+        live_peers.all(|status| status.catalog_revision.is_none_or(|applied_revision| applied_revision >= revision))
     }
 
     /// Whether a shard's leader can look up a batch without storing it.
@@ -410,7 +410,7 @@ impl Region {
     }
 
     /// Returns a receiver that is notified of every change in the placement group.
-    pub fn changed(&self) -> watch::Receiver<u64> {
+    pub fn watch_placement(&self) -> watch::Receiver<u64> {
         self.0.placement.watch_applied()
     }
 
@@ -437,8 +437,8 @@ impl Inner {
     }
 
     /// Sends a control message to another node.
-    pub fn send(&self, to: NodeId, payload: v1::word::Word) {
-        if let Some(connection) = self.connection(to) {
+    pub fn send(&self, target_node: NodeId, payload: v1::word::Word) {
+        if let Some(connection) = self.connection(target_node) {
             connection.send(payload);
         }
     }
@@ -451,8 +451,8 @@ impl Inner {
     }
 
     /// Returns the origin that this region writes as, or `None` before its shards are open.
-    pub fn home(&self) -> Option<Origin> {
-        Some(self.host.get()?.local_origin())
+    pub fn local_origin(&self) -> Option<Origin> {
+        Some(self.shard_host.get()?.local_origin())
     }
 
     /// Stores the status from a peer's heartbeat.
@@ -468,8 +468,8 @@ impl Inner {
                 self.share_marks_and_gaps(node);
             }
             PeerEvent::Broken => {
-                self.forwards.fail_node(node);
-                let _ = self.events.send(AgentEvent::Suspect(node));
+                self.pending_forwards.fail_node(node);
+                let _ = self.agent_events.send(AgentEvent::Suspect(node));
             }
         }
     }
@@ -477,10 +477,10 @@ impl Inner {
     /// Tells a newly connected node which shards this node leads, so that its followers repeat their requests. Replies
     /// to their earlier requests may have been lost, because the peer sees the connection open first.
     fn reannounce_leadership(&self, node: NodeId) {
-        let Some(host) = self.host.get() else { return };
-        for shard in host.all() {
+        let Some(host) = self.shard_host.get() else { return };
+        for shard in host.all_shards() {
             if let Some(epoch) = shard.progress().leader_epoch
-                && let Some(payload) = replica_to_wire(shard.id, &Message::NewLeader { epoch }).word
+                && let Some(payload) = replica_message_to_wire(shard.id, &Message::NewLeader { epoch }).word
             {
                 self.send(node, payload);
             }
@@ -490,7 +490,7 @@ impl Inner {
     /// Sends all durable marks and gaps to a node, because a node that has just started knows neither and each link
     /// reports to only one node.
     fn share_marks_and_gaps(&self, node: NodeId) {
-        for (shard, region, mark) in self.durable_marks.all() {
+        for (shard, region, mark) in self.durable_marks.all_marks() {
             self.send(node, durable_to_wire(shard, &region, mark));
         }
         for gaps in self.gaps.all().chunks(MAX_GAPS_PER_MESSAGE) {
@@ -501,11 +501,11 @@ impl Inner {
     /// Makes the local replicas that follow `node` find again where their log matches the leader's, because messages
     /// may have been lost.
     pub fn resync_followers(&self, node: NodeId) {
-        let Some(host) = self.host.get() else { return };
-        let shards = host.all();
+        let Some(host) = self.shard_host.get() else { return };
+        let shards = host.all_shards();
         tokio::spawn(async move {
             for shard in shards {
-                if shard.progress().following.is_some_and(|(leader, _)| leader == node) {
+                if shard.progress().followed_leader.is_some_and(|(leader, _)| leader == node) {
                     shard.notify_connected(node).await;
                 }
             }
@@ -519,14 +519,14 @@ fn durable_to_wire(shard: ShardId, region: &RegionName, mark: DurableMark) -> v1
         seq: mark.seq.0,
         events: mark.totals.events,
         bytes: mark.totals.bytes,
-        hosting_incarnation: mark.hosting.0,
-        leader_epoch: mark.hosting.1.0,
+        hosting_incarnation: mark.incarnation_and_epoch.0,
+        leader_epoch: mark.incarnation_and_epoch.1.0,
     };
     v1::word::Word::Durable(v1::RegionDurable { region: region.to_string(), mark: Some(mark) })
 }
 
 impl RegionPeers for Region {
-    fn share_durable(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
+    fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
         self.0.broadcast(&durable_to_wire(shard, region, mark));
     }
 
@@ -535,7 +535,7 @@ impl RegionPeers for Region {
         state.shard(shard).is_some_and(|row| !row.is_voter(local_node) && row.learner != Some(local_node))
     }
 
-    fn holders(&self, shard: ShardId) -> Vec<NodeId> {
+    fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
         let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
         let mut holders = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
         holders.retain(|node| *node != local_node);
@@ -556,21 +556,21 @@ impl RegionPeers for Region {
 struct ReplicaSender(Weak<Inner>);
 
 impl Peers for ReplicaSender {
-    fn send(&self, shard: ShardId, to: NodeId, message: Message) {
+    fn send(&self, shard: ShardId, target_node: NodeId, message: Message) {
         if let Some(inner) = self.0.upgrade()
-            && let Some(payload) = replica_to_wire(shard, &message).word
+            && let Some(payload) = replica_message_to_wire(shard, &message).word
         {
-            inner.send(to, payload);
+            inner.send(target_node, payload);
         }
     }
 
-    fn feed(&self, shard: ShardId, to: NodeId, epoch: LeaderEpoch, last_sent: Seq) {
+    fn start_feeding(&self, shard: ShardId, target_node: NodeId, epoch: LeaderEpoch, last_sent_seq: Seq) {
         let Some(inner) = self.0.upgrade() else { return };
-        let Some(host) = inner.host.get() else { return };
-        if let (Some(connection), Some(handle)) = (inner.connection(to), host.get(shard)) {
+        let Some(host) = inner.shard_host.get() else { return };
+        if let (Some(connection), Some(handle)) = (inner.connection(target_node), host.get(shard)) {
             inner.feeds.start(
-                to,
-                FollowerFeed { shard: handle, reader: host.reader(), connection, epoch, last_sent },
+                target_node,
+                FollowerFeed { shard: handle, reader: host.reader(), connection, epoch, last_sent_seq },
             );
         }
     }
@@ -599,7 +599,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_lookup_is_unsupported_by_first_release_leaders() {
+    fn batch_lookup_is_unsupported_by_v0_1_leaders() {
         let status = |catalog_revision| {
             let (received_at, up_to_date_regions) = (Instant::now(), BTreeSet::new());
             PeerStatus {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::Stream;
 use meridian_batch::{BatchView, Producer, Sequence};
 use meridian_mirror::DurableMark;
-use meridian_shard::{Publish, PublishError, Rejection, RequestId, ShardHost, Totals};
+use meridian_shard::{Publish, PublishError, Rejection, RequestId, ShardHost, ShardTotals};
 use meridian_types::{LeaderEpoch, NodeId, Partition, RegionName, Seq, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -55,7 +55,7 @@ impl v1::region_service_server::RegionService for RegionServer {
             return Err(ApiError::new(Reason::InvalidArgument, "the first message is not a Hello").into());
         };
         let node = self.0.validate_region_peer(&hello, &extensions)?;
-        if self.0.0.host.get().is_none() {
+        if self.0.0.shard_host.get().is_none() {
             let error = ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
             return Err(error.retry_after(Duration::from_millis(100)).into());
         }
@@ -67,7 +67,7 @@ impl v1::region_service_server::RegionService for RegionServer {
             region.0.resync_followers(node);
             let result = tokio::select! {
                 result = receive_messages(&region, node, messages) => result,
-                () = region.0.closed.cancelled() => Err("this node is shutting down".to_owned()),
+                () = region.0.shutdown_token.cancelled() => Err("this node is shutting down".to_owned()),
             };
             let open_streams = region.0.inbound_streams.decrement(node);
             if result.is_ok() && open_streams >= STREAMS_PER_PEER {
@@ -76,8 +76,8 @@ impl v1::region_service_server::RegionService for RegionServer {
             }
             let reason = result.err().unwrap_or_else(|| "the connection was closed".to_owned());
             tracing::info!(%node, reason, "a node in this region closed its connection");
-            region.0.forwards.fail_node(node);
-            let _ = region.0.events.send(AgentEvent::Suspect(node));
+            region.0.pending_forwards.fail_node(node);
+            let _ = region.0.agent_events.send(AgentEvent::Suspect(node));
             drop(responses);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -104,17 +104,17 @@ async fn receive_messages(
 
 async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<(), DecodeError> {
     let inner = &region.0;
-    let Some(host) = inner.host.get() else { return Ok(()) };
+    let Some(host) = inner.shard_host.get() else { return Ok(()) };
     match payload {
         Word::Hello(_) => return Err(DecodeError("received a second Hello".to_owned())),
         Word::Replica(payload) => {
             if matches!(payload.word, Some(v1::replica_word::Word::Frames(_))) {
                 // The volume's queue is unbounded, so apply backpressure here.
-                while host.queued_bytes() > inner.config.replication_bytes {
+                while host.queued_bytes() > inner.config.max_queued_replication_bytes {
                     tokio::time::sleep(BACKPRESSURE_POLL_INTERVAL).await;
                 }
             }
-            let (shard, message) = convert::replica_from_wire(payload)?;
+            let (shard, message) = convert::replica_message_from_wire(payload)?;
             if let Some(handle) = host.get(shard) {
                 handle.deliver(node, message).await;
             }
@@ -137,10 +137,10 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
                         kafka_address,
                     },
                 );
-                let _ = inner.events.send(AgentEvent::Heartbeat(heartbeat));
+                let _ = inner.agent_events.send(AgentEvent::Heartbeat(heartbeat));
             }
         }
-        Word::Suspect(suspect) => drop(inner.events.send(AgentEvent::Suspect(NodeId(suspect)))),
+        Word::Suspect(suspect) => drop(inner.agent_events.send(AgentEvent::Suspect(NodeId(suspect)))),
         Word::Fence(fence) => {
             let epochs = fence
                 .shards
@@ -149,33 +149,33 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let epochs: Vec<_> = epochs.collect::<Result<_, DecodeError>>()?;
             let region = region.clone();
             tokio::spawn(async move {
-                let answers = elections::fence(&region, epochs).await;
+                let responses = elections::fence(&region, epochs).await;
                 let identity = &region.0.identity;
                 region.0.send(
                     node,
-                    Word::Fenced(convert::fenced_to_wire(identity.node, identity.boot, &answers)),
+                    Word::Fenced(convert::fence_responses_to_wire(identity.node, identity.boot_count, &responses)),
                 );
             });
         }
         Word::Fenced(fenced) => {
-            let answers = convert::fenced_from_wire(&fenced)?;
+            let responses = convert::fence_responses_from_wire(&fenced)?;
             let boot = meridian_types::Boot(fenced.boot);
-            let _ = inner.events.send(AgentEvent::Fenced { node, boot, answers });
+            let _ = inner.agent_events.send(AgentEvent::Fenced { node, boot, responses });
         }
-        Word::Tell(received) => {
-            for (shard, election) in convert::elections_from_wire(&received)? {
+        Word::Tell(peer_report) => {
+            for (shard, election) in convert::elections_from_wire(&peer_report)? {
                 elections::notify_elected(region, shard, election).await;
             }
         }
         Word::Publish(publish) => handle_forwarded_publish(region, host, node, publish).await,
         Word::Published(outcome) => {
             let id = outcome.id;
-            inner.forwards.complete(node, id, forward_result_from_wire(outcome));
+            inner.pending_forwards.complete(node, id, forward_result_from_wire(outcome));
         }
-        Word::Durable(durable) => record_durable(region, durable)?,
-        Word::Gaps(received) => {
-            let (region, received) = (region.clone(), gaps::from_wire(&received));
-            tokio::task::spawn_blocking(move || region.gaps().add(received));
+        Word::Durable(durable) => record_durable_mark(region, durable)?,
+        Word::Gaps(peer_report) => {
+            let (region, peer_report) = (region.clone(), gaps::from_wire(&peer_report));
+            tokio::task::spawn_blocking(move || region.gaps().add(peer_report));
         }
     }
     Ok(())
@@ -185,11 +185,11 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
 async fn handle_forwarded_publish(
     region: &Region,
     host: &ShardHost,
-    from: NodeId,
+    forwarding_node: NodeId,
     publish: v1::ForwardPublish,
 ) {
     let id = publish.id;
-    let pending = match decode_publish(publish) {
+    let pending_outcome = match decode_publish(publish) {
         Ok(publish) => match host.local_shard(publish.stream, publish.partition) {
             Some(shard) if region.has_recovered(shard.id) => shard.begin_publish(publish).await,
             _ => Err(PublishError::Rejected(Rejection::NotLeader)),
@@ -198,19 +198,19 @@ async fn handle_forwarded_publish(
     };
     let region = region.clone();
     tokio::spawn(async move {
-        let outcome = match pending {
+        let outcome = match pending_outcome {
             Ok(outcome) => outcome.await.ok(),
             Err(PublishError::Rejected(reject)) => Some(Err(reject)),
             Err(PublishError::Stopped) => None,
         };
-        region.0.send(from, Word::Published(forward_result_to_wire(id, outcome)));
+        region.0.send(forwarding_node, Word::Published(forward_result_to_wire(id, outcome)));
     });
 }
 
 /// Extracts what the shard needs from a batch that the forwarding node has already validated.
 fn decode_publish(publish: v1::ForwardPublish) -> Result<Publish, ()> {
     let view = BatchView::new(&publish.batch).map_err(drop)?;
-    let events = u32::try_from(view.records_count()).map_err(drop)?;
+    let event_count = u32::try_from(view.records_count()).map_err(drop)?;
     let producer = Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some());
     let producer =
         producer.map(|sequence| Producer { id: view.producer_id(), epoch: view.producer_epoch(), sequence });
@@ -219,19 +219,19 @@ fn decode_publish(publish: v1::ForwardPublish) -> Result<Publish, ()> {
         tenant: TenantId(publish.tenant),
         stream: StreamId(publish.stream_id),
         partition: Partition(publish.partition),
-        events,
+        event_count,
         producer,
-        partitioning: publish.choice.map(convert::choice_from_wire),
+        partitioning: publish.choice.map(convert::partitioning_from_wire),
         batch: publish.batch,
     })
 }
 
-fn record_durable(region: &Region, durable: v1::RegionDurable) -> Result<(), DecodeError> {
+fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<(), DecodeError> {
     let name = RegionName::new(durable.region).map_err(|error| DecodeError(error.to_string()))?;
     let mark = durable.mark.ok_or_else(|| DecodeError("the peer message has no mark".to_owned()))?;
     let shard = convert::shard_from_wire(mark.shard.as_ref())?;
-    let hosting = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
-    let totals = Totals { events: mark.events, bytes: mark.bytes };
-    region.0.durable_marks.report(shard, &name, DurableMark { seq: Seq(mark.seq), totals, hosting });
+    let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
+    let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
+    region.0.durable_marks.report(shard, &name, DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch });
     Ok(())
 }

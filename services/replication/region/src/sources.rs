@@ -10,12 +10,12 @@ use meridian_types::RegionName;
 use crate::region::Region;
 
 /// Builds a lookup of the nodes of all regions except `local_region`.
-pub fn remote_nodes(home: RegionName, catalog: CatalogHandle) -> KnownNodes {
+pub fn remote_nodes(local_region: RegionName, catalog: CatalogHandle) -> KnownNodes {
     Arc::new(move || {
         let state = catalog.state();
         let source = |node: &Arc<NodeRow>| {
             let region = state.region(node.region)?.name.clone();
-            (region != home).then_some(Source { region, node: node.id })
+            (region != local_region).then_some(Source { region, node: node.id })
         };
         state.nodes().filter_map(source).collect()
     })
@@ -23,7 +23,7 @@ pub fn remote_nodes(home: RegionName, catalog: CatalogHandle) -> KnownNodes {
 
 /// Orders repair sources: the shard's replicas in this region, this region's other nodes, the origin's nodes, and then
 /// all others.
-pub fn repair_sources(home: RegionName, region: Region, catalog: CatalogHandle) -> RepairSources {
+pub fn repair_sources(local_region: RegionName, region: Region, catalog: CatalogHandle) -> RepairSources {
     Arc::new(move |shard| {
         let placement = region.placement();
         let members = placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
@@ -31,13 +31,13 @@ pub fn repair_sources(home: RegionName, region: Region, catalog: CatalogHandle) 
         // only node that does.
         let others = placement.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
         let nodes = members.iter().copied().chain(others);
-        let mut sources: Vec<Source> = nodes.map(|node| Source { region: home.clone(), node }).collect();
+        let mut sources: Vec<Source> = nodes.map(|node| Source { region: local_region.clone(), node }).collect();
         let state = catalog.state();
-        let mut others: Vec<_> = state.regions().filter(|other| other.name != home).collect();
-        others.sort_by_key(|other| other.origin() != shard.origin);
-        for other in others {
-            let nodes = state.nodes().filter(|node| node.region == other.id).map(|node| node.id);
-            sources.extend(nodes.map(|node| Source { region: other.name.clone(), node }));
+        let mut others: Vec<_> = state.regions().filter(|remote_region| remote_region.name != local_region).collect();
+        others.sort_by_key(|remote_region| remote_region.origin() != shard.origin);
+        for remote_region in others {
+            let nodes = state.nodes().filter(|node| node.region == remote_region.id).map(|node| node.id);
+            sources.extend(nodes.map(|node| Source { region: remote_region.name.clone(), node }));
         }
         sources
     })

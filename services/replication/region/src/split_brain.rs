@@ -20,19 +20,19 @@ pub(crate) fn existing_member(
     cluster: ClusterUuid,
     group: &GroupHandle<impl StateMachine>,
 ) -> Option<NodeId> {
-    let stray = *group.stray_messages().borrow();
-    stray.filter(|stray| stray.cluster == cluster).map(|stray| stray.from)
+    let stray_message = *group.stray_messages().borrow();
+    stray_message.filter(|stray_message| stray_message.cluster == cluster).map(|stray_message| stray_message.from_node)
 }
 
 /// Waits until a node of an earlier bootstrap of this cluster calls, and returns that node.
-pub(crate) async fn until_superseded(identity: &NodeIdentity, catalog: &CatalogHandle) -> NodeId {
+pub(crate) async fn wait_until_superseded(identity: &NodeIdentity, catalog: &CatalogHandle) -> NodeId {
     let mut messages = catalog.stray_messages();
     loop {
-        let stray = *messages.borrow_and_update();
-        if let Some((stray, bootstrapped_at)) = stray.zip(catalog.state().bootstrapped_at())
-            && stray.is_from_earlier_bootstrap(identity.cluster, bootstrapped_at, identity.node)
+        let stray_message = *messages.borrow_and_update();
+        if let Some((stray_message, bootstrapped_at)) = stray_message.zip(catalog.state().bootstrapped_at())
+            && stray_message.is_from_earlier_bootstrap(identity.cluster, bootstrapped_at, identity.node)
         {
-            return stray.from;
+            return stray_message.from_node;
         }
         if messages.changed().await.is_err() {
             return std::future::pending().await;

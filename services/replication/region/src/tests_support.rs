@@ -3,12 +3,12 @@
 use meridian_metadata::catalog::{Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName, Timestamp};
 
-pub fn name(region: &str) -> RegionName {
+pub fn region_name(region: &str) -> RegionName {
     RegionName::new(region).unwrap()
 }
 
 /// Builds a catalog with one node per region. Regions and nodes are numbered from 1 in the given order.
-pub fn catalog(regions: &[&str]) -> Catalog {
+pub fn build_catalog(regions: &[&str]) -> Catalog {
     let node = |(id, _): (u16, _)| NodeRow {
         id: NodeId(id.into()),
         region: RegionId(id),
@@ -21,7 +21,7 @@ pub fn catalog(regions: &[&str]) -> Catalog {
         added_after_genesis: false,
         replaces: None,
     };
-    let region = |(id, region): (u16, &&str)| RegionRow::first(RegionId(id), name(region), 4);
+    let region = |(id, region): (u16, &&str)| RegionRow::first_incarnation(RegionId(id), region_name(region), 4);
     let genesis = Genesis {
         cluster: ClusterUuid::default(),
         feature_level: MAX_FEATURE_LEVEL,

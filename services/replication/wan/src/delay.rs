@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 /// Maximum bytes in flight in each direction. Throughput is limited to this divided by the delay: 1.6 GB/s at 40 ms.
 pub const WINDOW_BYTES: usize = 64 << 20;
 
-const CHUNK_BYTES: usize = 64 << 10;
+const READ_CHUNK_BYTES: usize = 64 << 10;
 /// Capacity of the in-memory pipe between the local end and the forwarding task.
 const PIPE_BYTES: usize = 256 << 10;
 const MAX_CHUNKS_PER_WRITE: usize = 32;
@@ -27,22 +27,22 @@ where
 }
 
 /// Like [`delayed`], with a custom limit instead of [`WINDOW_BYTES`].
-pub(super) fn delayed_with_window<S>(remote: S, delay: Duration, window: usize) -> DuplexStream
+pub(super) fn delayed_with_window<S>(remote: S, delay: Duration, window_bytes: usize) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (local, inner) = tokio::io::duplex(PIPE_BYTES);
     let (inner_read, inner_write) = tokio::io::split(inner);
     let (remote_read, remote_write) = tokio::io::split(remote);
-    tokio::spawn(forward(inner_read, remote_write, delay, window));
-    tokio::spawn(forward(remote_read, inner_write, delay, window));
+    tokio::spawn(forward(inner_read, remote_write, delay, window_bytes));
+    tokio::spawn(forward(remote_read, inner_write, delay, window_bytes));
     local
 }
 
 /// The chunks in flight in one direction, each with its arrival time.
 struct Pipe {
     chunks: VecDeque<(Instant, Bytes)>,
-    bytes: usize,
+    in_flight_bytes: usize,
     /// When the receiver sees the end of the stream. Set once the sender has closed.
     eof_at: Option<Instant>,
 }
@@ -56,30 +56,30 @@ impl Pipe {
 
 /// Forwards one direction. The sender's error or EOF reaches the receiver as EOF, after all data. An error at the
 /// receiver discards the data in flight and drops the sender's half, like a TCP reset.
-async fn forward<R, W>(mut from: R, mut to: W, delay: Duration, window: usize)
+async fn forward<R, W>(mut reader: R, mut writer: W, delay: Duration, window_bytes: usize)
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let mut pipe = Pipe { chunks: VecDeque::new(), bytes: 0, eof_at: None };
+    let mut pipe = Pipe { chunks: VecDeque::new(), in_flight_bytes: 0, eof_at: None };
     let mut buffer = BytesMut::new();
     loop {
-        let reading = pipe.eof_at.is_none() && pipe.bytes < window;
-        let next = pipe.next_arrival();
-        if reading && buffer.capacity() < CHUNK_BYTES / 2 {
-            buffer.reserve(CHUNK_BYTES);
+        let can_read = pipe.eof_at.is_none() && pipe.in_flight_bytes < window_bytes;
+        let next_arrival = pipe.next_arrival();
+        if can_read && buffer.capacity() < READ_CHUNK_BYTES / 2 {
+            buffer.reserve(READ_CHUNK_BYTES);
         }
         tokio::select! {
             // Deliver first, so that a flood of new bytes cannot delay those that are due.
             biased;
-            result = deliver(&mut to, &pipe, next), if next.is_some() => match result {
+            result = deliver(&mut writer, &pipe, next_arrival), if next_arrival.is_some() => match result {
                 Ok(0) | Err(_) => return,
-                Ok(written) => advance(&mut pipe, written),
+                Ok(written_bytes) => consume_written(&mut pipe, written_bytes),
             },
-            read = from.read_buf(&mut buffer), if reading => match read {
+            read = reader.read_buf(&mut buffer), if can_read => match read {
                 Ok(0) | Err(_) => pipe.eof_at = Some(Instant::now() + delay),
-                Ok(count) => {
-                    pipe.bytes += count;
+                Ok(read_bytes) => {
+                    pipe.in_flight_bytes += read_bytes;
                     pipe.chunks.push_back((Instant::now() + delay, buffer.split().freeze()));
                 }
             },
@@ -88,34 +88,34 @@ where
 }
 
 /// Waits until `next_arrival`, then writes the chunks that are due. Returns 0 after forwarding EOF. Cancel safe.
-async fn deliver<W: AsyncWrite + Unpin>(to: &mut W, pipe: &Pipe, next: Option<Instant>) -> io::Result<usize> {
-    if let Some(next) = next {
-        sleep_until(next).await;
+async fn deliver<W: AsyncWrite + Unpin>(writer: &mut W, pipe: &Pipe, next_arrival: Option<Instant>) -> io::Result<usize> {
+    if let Some(next_arrival) = next_arrival {
+        sleep_until(next_arrival).await;
     }
     if pipe.chunks.is_empty() {
-        to.shutdown().await?;
+        writer.shutdown().await?;
         return Ok(0);
     }
     let now = Instant::now();
-    let due: Vec<IoSlice<'_>> = pipe
+    let due_chunks: Vec<IoSlice<'_>> = pipe
         .chunks
         .iter()
         .take(MAX_CHUNKS_PER_WRITE)
         .take_while(|(arrival, _)| *arrival <= now)
         .map(|(_, chunk)| IoSlice::new(chunk))
         .collect();
-    to.write_vectored(&due).await
+    writer.write_vectored(&due_chunks).await
 }
 
 /// Removes `written_bytes` from the front of the pipe.
-fn advance(pipe: &mut Pipe, mut written: usize) {
-    pipe.bytes -= written;
+fn consume_written(pipe: &mut Pipe, mut written_bytes: usize) {
+    pipe.in_flight_bytes -= written_bytes;
     while let Some((_, chunk)) = pipe.chunks.front_mut() {
-        if chunk.len() > written {
-            chunk.advance(written);
+        if chunk.len() > written_bytes {
+            chunk.advance(written_bytes);
             return;
         }
-        written -= chunk.len();
+        written_bytes -= chunk.len();
         pipe.chunks.pop_front();
     }
 }

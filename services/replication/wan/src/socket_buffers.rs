@@ -22,7 +22,7 @@ const MAX_UNSENT_BYTES: u32 = 1024 * 1024;
 /// Sets `TCP_NOTSENT_LOWAT` (see tcp(7)), which blocks writes while `bytes` are unsent. Accepted connections inherit
 /// the option.
 #[allow(unsafe_code, reason = "no library has a name for this option")]
-fn limit_unsent(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
+fn limit_unsent_bytes(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
     let value: libc::c_uint = bytes;
     let (pointer, len) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
     let socket = listener.as_fd().as_raw_fd();
@@ -34,8 +34,8 @@ fn limit_unsent(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
 
 /// Enlarges the send buffer of the listener's connections to hold `bytes` of data, unless autotuning allows more.
 pub fn enlarge_send_buffer(listener: &impl AsFd, bytes: usize) {
-    match limit_unsent(listener, MAX_UNSENT_BYTES) {
-        Ok(()) => enlarge(listener, bytes, &SEND_BUFFER),
+    match limit_unsent_bytes(listener, MAX_UNSENT_BYTES) {
+        Ok(()) => enlarge_buffer(listener, bytes, &SEND_BUFFER),
         Err(error) => {
             tracing::info!(%error, "failed to limit unsent data on the socket; keeping the system's default send buffer size");
         }
@@ -45,7 +45,7 @@ pub fn enlarge_send_buffer(listener: &impl AsFd, bytes: usize) {
 /// Enlarges a socket's receive buffer, unless autotuning allows more. Call this before connecting, because the
 /// handshake negotiates the window scale.
 pub fn enlarge_receive_buffer(socket: &impl AsFd, bytes: usize) {
-    enlarge(socket, bytes, &RECEIVE_BUFFER);
+    enlarge_buffer(socket, bytes, &RECEIVE_BUFFER);
 }
 
 /// The largest buffer size that the kernel does not interpret as a negative number.
@@ -53,9 +53,9 @@ const MAX_BUFFER_BYTES: usize = 1 << 30;
 
 /// The socket options and sysctls for either the send or the receive buffer.
 struct BufferKind<Option, Force> {
-    option: Option,
+    size_option: Option,
     /// The option that ignores the system's limit; it needs CAP_NET_ADMIN.
-    force: Force,
+    force_option: Force,
     /// The factor by which the kernel multiplies the requested size for its own overhead. It is 1 if some kernels give
     /// data no more than the requested size.
     overhead_factor: usize,
@@ -70,23 +70,23 @@ static SEND_LIMIT_LOGGED: Once = Once::new();
 static RECEIVE_LIMIT_LOGGED: Once = Once::new();
 
 const SEND_BUFFER: BufferKind<SndBuf, SndBufForce> = BufferKind {
-    option: SndBuf,
-    force: SndBufForce,
+    size_option: SndBuf,
+    force_option: SndBufForce,
     overhead_factor: 2,
     log_once: &SEND_LIMIT_LOGGED,
     limit: "core/wmem_max",
     autotune_sysctl: "ipv4/tcp_wmem",
 };
 const RECEIVE_BUFFER: BufferKind<RcvBuf, RcvBufForce> = BufferKind {
-    option: RcvBuf,
-    force: RcvBufForce,
+    size_option: RcvBuf,
+    force_option: RcvBufForce,
     overhead_factor: 1,
     log_once: &RECEIVE_LIMIT_LOGGED,
     limit: "core/rmem_max",
     autotune_sysctl: "ipv4/tcp_rmem",
 };
 
-fn enlarge<O, F>(socket: &impl AsFd, bytes: usize, buffer: &BufferKind<O, F>)
+fn enlarge_buffer<O, F>(socket: &impl AsFd, bytes: usize, buffer: &BufferKind<O, F>)
 where
     O: SetSockOpt<Val = usize> + Copy,
     F: SetSockOpt<Val = usize> + Copy,
@@ -99,12 +99,12 @@ where
             exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max)
         })
     };
-    if is_larger(usize::MAX) && setsockopt(socket, buffer.force, &bytes).is_ok() {
+    if is_larger(usize::MAX) && setsockopt(socket, buffer.force_option, &bytes).is_ok() {
         return;
     }
     match limit {
         Some(limit) if is_larger(limit) => {
-            if let Err(error) = setsockopt(socket, buffer.option, &bytes) {
+            if let Err(error) = setsockopt(socket, buffer.size_option, &bytes) {
                 tracing::debug!(%error, buffer.limit, "failed to resize a socket buffer; keeping the system default");
             }
         }
@@ -141,9 +141,9 @@ mod tests {
 
     use super::*;
 
-    const BYTES: usize = 64 << 20;
+    const REQUESTED_BYTES: usize = 64 << 20;
 
-    fn pair(listener: &TcpListener) -> (TcpStream, TcpStream) {
+    fn connected_pair(listener: &TcpListener) -> (TcpStream, TcpStream) {
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         (client, listener.accept().unwrap().0)
     }
@@ -151,13 +151,13 @@ mod tests {
     #[test]
     fn never_shrinks_send_buffer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let default_size = getsockopt(&pair(&listener).1, SndBuf).unwrap();
-        enlarge_send_buffer(&listener, BYTES);
-        let enlarged = getsockopt(&pair(&listener).1, SndBuf).unwrap();
+        let default_size = getsockopt(&connected_pair(&listener).1, SndBuf).unwrap();
+        enlarge_send_buffer(&listener, REQUESTED_BYTES);
+        let enlarged_size = getsockopt(&connected_pair(&listener).1, SndBuf).unwrap();
         let limit = read_sysctl("core/wmem_max", 0).unwrap();
         assert!(
-            enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)),
-            "{default_size} {enlarged}"
+            enlarged_size >= default_size && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
+            "{default_size} {enlarged_size}"
         );
     }
 
@@ -170,38 +170,38 @@ mod tests {
         enlarge_receive_buffer(&socket, usize::MAX);
         assert!(getsockopt(&socket, RcvBuf).unwrap() >= default_size, "no number below zero");
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        enlarge_receive_buffer(&socket, BYTES);
-        let enlarged = getsockopt(&socket, RcvBuf).unwrap();
+        enlarge_receive_buffer(&socket, REQUESTED_BYTES);
+        let enlarged_size = getsockopt(&socket, RcvBuf).unwrap();
         let limit = read_sysctl("core/rmem_max", 0).unwrap();
         assert!(
-            enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)),
-            "{default_size} {enlarged}"
+            enlarged_size >= default_size && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
+            "{default_size} {enlarged_size}"
         );
     }
 
     #[test]
     fn limits_unsent_bytes() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        enlarge_send_buffer(&listener, BYTES);
+        enlarge_send_buffer(&listener, REQUESTED_BYTES);
         // The client never reads, so data stays unsent once its receive buffer is full.
-        let (_client, mut accepted) = pair(&listener);
+        let (_client, mut accepted) = connected_pair(&listener);
         accepted.set_nonblocking(true).unwrap();
-        let (mut written, chunk) = (0, vec![0; 64 * 1024]);
+        let (mut written_bytes, chunk) = (0, vec![0; 64 * 1024]);
         while let Ok(bytes) = accepted.write(&chunk) {
-            written += bytes;
+            written_bytes += bytes;
         }
         // A receiver that has read nothing has only a small buffer.
         assert!(
-            (MAX_UNSENT_BYTES as usize / 2..8 * MAX_UNSENT_BYTES as usize).contains(&written),
-            "{written}"
+            (MAX_UNSENT_BYTES as usize / 2..8 * MAX_UNSENT_BYTES as usize).contains(&written_bytes),
+            "{written_bytes}"
         );
     }
 
     #[test]
     fn keeps_autotuning_when_limit_is_lower() {
-        let (default_limit, grows_to) = (212_992, 4 << 20);
-        assert!(!exceeds_autotuning(default_limit, 2, grows_to));
-        assert!(exceeds_autotuning(4 << 20, 2, grows_to) && !exceeds_autotuning(4 << 20, 1, grows_to));
-        assert!(exceeds_autotuning(usize::MAX, 2, grows_to));
+        let (default_limit, autotune_max) = (212_992, 4 << 20);
+        assert!(!exceeds_autotuning(default_limit, 2, autotune_max));
+        assert!(exceeds_autotuning(4 << 20, 2, autotune_max) && !exceeds_autotuning(4 << 20, 1, autotune_max));
+        assert!(exceeds_autotuning(usize::MAX, 2, autotune_max));
     }
 }

@@ -12,14 +12,14 @@ use super::*;
 const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
 
 /// A local and a remote end, [`ONE_WAY_DELAY`] apart.
-fn pair(window: usize) -> (DuplexStream, DuplexStream) {
+fn delayed_pair(window_bytes: usize) -> (DuplexStream, DuplexStream) {
     let (remote_inner, remote) = tokio::io::duplex(1 << 20);
-    (delayed_with_window(remote_inner, ONE_WAY_DELAY, window), remote)
+    (delayed_with_window(remote_inner, ONE_WAY_DELAY, window_bytes), remote)
 }
 
 #[tokio::test(start_paused = true)]
 async fn bytes_arrive_half_a_round_trip_later_in_each_direction() {
-    let (mut local, mut remote) = pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
     let start = Instant::now();
     let mut buffer = [0; 4];
     local.write_all(b"ping").await.unwrap();
@@ -38,31 +38,31 @@ async fn bytes_arrive_half_a_round_trip_later_in_each_direction() {
 
 #[tokio::test(start_paused = true)]
 async fn preserves_spacing_between_writes() {
-    let (mut local, mut remote) = pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
     let start = Instant::now();
     local.write_all(b"a").await.unwrap();
     tokio::time::sleep(Duration::from_millis(10)).await;
     local.write_all(b"b").await.unwrap();
     assert_eq!(remote.read_u8().await.unwrap(), b'a');
-    let first = start.elapsed();
+    let first_arrival = start.elapsed();
     assert_eq!(remote.read_u8().await.unwrap(), b'b');
-    let second = start.elapsed();
-    assert!(second - first >= Duration::from_millis(9), "{first:?} {second:?}");
+    let second_arrival = start.elapsed();
+    assert!(second_arrival - first_arrival >= Duration::from_millis(9), "{first_arrival:?} {second_arrival:?}");
     assert!(
-        second <= ONE_WAY_DELAY + Duration::from_millis(13),
-        "the second waited for the first: {second:?}"
+        second_arrival <= ONE_WAY_DELAY + Duration::from_millis(13),
+        "the second waited for the first: {second_arrival:?}"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn streams_at_full_throughput_in_order() {
-    let (mut local, mut remote) = pair(WINDOW_BYTES);
-    const TOTAL: usize = 24 << 20;
-    let sent: Vec<u8> = (0..TOTAL).map(|i| (i / 3 % 251) as u8).collect();
-    let expected = sent.clone();
+    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
+    const TOTAL_BYTES: usize = 24 << 20;
+    let payload: Vec<u8> = (0..TOTAL_BYTES).map(|i| (i / 3 % 251) as u8).collect();
+    let expected = payload.clone();
     let start = Instant::now();
     let writer = tokio::spawn(async move {
-        local.write_all(&sent).await.unwrap();
+        local.write_all(&payload).await.unwrap();
         local.shutdown().await.unwrap();
         local
     });
@@ -76,22 +76,22 @@ async fn streams_at_full_throughput_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn applies_backpressure_at_window_limit() {
-    let window = 1 << 20;
-    let (mut local, remote) = pair(window);
+    let window_bytes = 1 << 20;
+    let (mut local, remote) = delayed_pair(window_bytes);
     let chunk = vec![7; 64 << 10];
-    let mut accepted = 0;
+    let mut accepted_bytes = 0;
     while timeout(Duration::from_secs(5), local.write_all(&chunk)).await.is_ok() {
-        accepted += chunk.len();
-        assert!(accepted < 4 * window, "no back pressure");
+        accepted_bytes += chunk.len();
+        assert!(accepted_bytes < 4 * window_bytes, "no back pressure");
     }
     // The limit is the window, plus the local pipe, the remote buffer and one chunk read at the boundary.
-    assert!(accepted >= window && accepted <= window + (256 << 10) + (1 << 20) + (128 << 10), "{accepted}");
+    assert!(accepted_bytes >= window_bytes && accepted_bytes <= window_bytes + (256 << 10) + (1 << 20) + (128 << 10), "{accepted_bytes}");
     drop(remote);
 }
 
 #[tokio::test(start_paused = true)]
 async fn delays_eof_until_after_data() {
-    let (mut local, mut remote) = pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
     let start = Instant::now();
     local.write_all(b"last words").await.unwrap();
     drop(local);
@@ -103,7 +103,7 @@ async fn delays_eof_until_after_data() {
 
 #[tokio::test(start_paused = true)]
 async fn supports_half_close() {
-    let (mut local, mut remote) = pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
     local.shutdown().await.unwrap();
     assert_eq!(remote.read(&mut [0; 1]).await.unwrap(), 0);
     remote.write_all(b"still here").await.unwrap();
@@ -114,16 +114,16 @@ async fn supports_half_close() {
 
 #[tokio::test(start_paused = true)]
 async fn detects_closed_remote_end() {
-    let (mut local, remote) = pair(WINDOW_BYTES);
+    let (mut local, remote) = delayed_pair(WINDOW_BYTES);
     drop(remote);
     assert_eq!(local.read(&mut [0; 1]).await.unwrap(), 0, "its end arrives");
     // The first write succeeds locally. The error surfaces on a later one.
-    let mut failed = false;
+    let mut write_failed = false;
     for _ in 0..4 {
-        failed |= local.write_all(b"x").await.is_err();
+        write_failed |= local.write_all(b"x").await.is_err();
         tokio::time::sleep(2 * ONE_WAY_DELAY).await;
     }
-    assert!(failed);
+    assert!(write_failed);
 }
 
 #[tokio::test]
@@ -141,17 +141,17 @@ async fn adds_configured_latency_over_real_sockets() {
     assert!(start.elapsed() >= round_trip, "the handshake crosses the WAN too");
     // On a loaded machine most round trips are slower, so check only the fastest.
     let upper_bound = round_trip + Duration::from_millis(60);
-    let mut shortest = Duration::MAX;
+    let mut shortest_round_trip = Duration::MAX;
     for i in 0..100u8 {
         let start = Instant::now();
         stream.write_all(&[i]).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), i);
-        shortest = shortest.min(start.elapsed());
-        if i >= 4 && shortest < upper_bound {
+        shortest_round_trip = shortest_round_trip.min(start.elapsed());
+        if i >= 4 && shortest_round_trip < upper_bound {
             break;
         }
     }
-    assert!(shortest >= round_trip && shortest < upper_bound, "{shortest:?}");
+    assert!(shortest_round_trip >= round_trip && shortest_round_trip < upper_bound, "{shortest_round_trip:?}");
     stream.shutdown().await.unwrap();
     assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);
     echo.await.unwrap();

@@ -8,7 +8,7 @@ use meridian_wire::v1::{self, StreamSettings};
 use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
-use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster, streams};
+use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, streams};
 
 /// Timeout of a digest call. It is long because a digest reads the whole lane range from disk.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -19,7 +19,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct Admin {
     client: Client,
     /// The nodes that must serve cluster calls. If `None`, the connected node serves them.
-    target: Option<Arc<TargetNodes>>,
+    target_nodes: Option<Arc<TargetNodes>>,
 }
 
 /// The offset range and size of a lane in one region.
@@ -55,7 +55,7 @@ pub struct RangeDigest {
 
 impl Admin {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, target: None }
+        Self { client, target_nodes: None }
     }
 
     /// Returns an `Admin` whose calls are served by one of `nodes`, which can be in any region of the cluster.
@@ -66,8 +66,8 @@ impl Admin {
     #[must_use]
     pub fn at(&self, nodes: impl IntoIterator<Item = NodeId>) -> Self {
         let nodes: Vec<NodeId> = nodes.into_iter().collect();
-        let target = (!nodes.is_empty()).then(|| Arc::new(TargetNodes::new(nodes)));
-        Self { client: self.client.clone(), target }
+        let target_nodes = (!nodes.is_empty()).then(|| Arc::new(TargetNodes::new(nodes)));
+        Self { client: self.client.clone(), target_nodes }
     }
 
     /// Creates a stream. The returned flag is `false` if the stream already existed with the same settings.
@@ -80,7 +80,7 @@ impl Admin {
         settings: StreamSettings,
     ) -> Result<(v1::Stream, bool), SdkError> {
         let response = self.create(stream, settings).await?;
-        Ok((required(response.stream, "stream")?, response.created))
+        Ok((require_field(response.stream, "stream")?, response.created))
     }
 
     /// Like [`Admin::create_stream`], but also reports the nodes that did not confirm the new stream in time.
@@ -120,7 +120,7 @@ impl Admin {
                 async move { streams(channel).get_stream(request).await }
             })
             .await?;
-        required(response.value.stream, "stream")
+        require_field(response.value.stream, "stream")
     }
 
     /// Like [`Admin::get_stream`], for a lookup before an operation that requires `permission`, such as `publish`.
@@ -153,7 +153,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_streams(&self) -> Result<Vec<v1::Stream>, SdkError> {
-        let mut items = Vec::new();
+        let mut all_streams = Vec::new();
         let mut page_token = String::new();
         loop {
             let tenant = self.client.tenant().await?.into();
@@ -166,9 +166,9 @@ impl Admin {
                 })
                 .await?
                 .value;
-            items.extend(response.streams);
+            all_streams.extend(response.streams);
             if response.next_page_token.is_empty() {
-                return Ok(items);
+                return Ok(all_streams);
             }
             if response.next_page_token == page_token {
                 return Err(SdkError::Protocol(
@@ -203,12 +203,12 @@ impl Admin {
             })
             .await;
         match response {
-            Ok(response) => required(response.value.stream, "stream"),
+            Ok(response) => require_field(response.value.stream, "stream"),
             // The conflict may come from an interrupted attempt of this same update.
             Err(SdkError::Refused(error)) if error.reason == Reason::VersionConflict => {
-                let current = self.get_stream(stream).await?;
-                if current.version == expected_version + 1 && current.settings.as_ref() == Some(&settings) {
-                    Ok(current)
+                let current_stream = self.get_stream(stream).await?;
+                if current_stream.version == expected_version + 1 && current_stream.settings.as_ref() == Some(&settings) {
+                    Ok(current_stream)
                 } else {
                     Err(error.into())
                 }
@@ -254,11 +254,11 @@ impl Admin {
     ) -> Result<v1::DeleteStreamResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::DeleteStreamRequest { stream, timeout_ms: self.request_timeout_ms(), stream_id };
-        let retried = std::sync::atomic::AtomicBool::new(false);
+        let has_attempted = std::sync::atomic::AtomicBool::new(false);
         let response = self
             .call(|channel| {
                 let (request, is_retry) =
-                    (request.clone(), retried.swap(true, std::sync::atomic::Ordering::Relaxed));
+                    (request.clone(), has_attempted.swap(true, std::sync::atomic::Ordering::Relaxed));
                 async move {
                     match streams(channel).delete_stream(request).await {
                         // An interrupted attempt already deleted the stream.
@@ -293,7 +293,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
     pub async fn list_deletions(&self) -> Result<Vec<v1::Deletion>, SdkError> {
-        let mut items = Vec::new();
+        let mut deletions = Vec::new();
         let mut page_token = String::new();
         loop {
             let tenant = self.client.tenant().await?.into();
@@ -305,9 +305,9 @@ impl Admin {
                 })
                 .await?
                 .value;
-            items.extend(response.deletions);
+            deletions.extend(response.deletions);
             if response.next_page_token.is_empty() {
-                return Ok(items);
+                return Ok(deletions);
             }
             page_token = response.next_page_token;
         }
@@ -558,7 +558,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
     pub async fn list_gaps(&self) -> Result<Vec<v1::RegionGap>, SdkError> {
-        let (mut items, mut page_token) = (Vec::new(), String::new());
+        let (mut gaps, mut page_token) = (Vec::new(), String::new());
         loop {
             let request = v1::ListGapsRequest { tenant: self.client.tenant().await?.into(), page_token };
             let call = |mut cluster: ClusterClient| {
@@ -566,9 +566,9 @@ impl Admin {
                 async move { cluster.list_gaps(request).await }
             };
             let response = self.call_cluster(call).await?.value;
-            items.extend(response.gaps);
+            gaps.extend(response.gaps);
             if response.next_page_token.is_empty() {
-                return Ok(items);
+                return Ok(gaps);
             }
             page_token = response.next_page_token;
         }
@@ -636,8 +636,8 @@ impl Admin {
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        match &self.target {
-            None => self.client.call(attempt_timeout, |channel| call(cluster(channel))).await,
+        match &self.target_nodes {
+            None => self.client.call(attempt_timeout, |channel| call(cluster_client(channel))).await,
             Some(target) => {
                 self.client
                     .call_with_node(attempt_timeout, |connection| {
@@ -658,7 +658,7 @@ pub(crate) fn range_digest(response: &v1::DigestLaneResponse) -> Result<RangeDig
         events: response.events,
         frames: response.frames,
         bytes: response.bytes,
-        damaged: response.damaged_at.map(|at| (Offset(at), response.damage.clone())),
+        damaged: response.damaged_at.map(|offset| (Offset(offset), response.damage.clone())),
     })
 }
 
@@ -666,7 +666,7 @@ fn is_not_found(status: &tonic::Status) -> bool {
     ApiError::from_status(status).is_some_and(|error| error.reason == Reason::StreamNotFound)
 }
 
-fn required<T>(field: Option<T>, name: &str) -> Result<T, SdkError> {
+fn require_field<T>(field: Option<T>, name: &str) -> Result<T, SdkError> {
     field.ok_or_else(|| SdkError::Protocol(format!("missing field {name}")))
 }
 

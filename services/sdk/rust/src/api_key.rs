@@ -11,7 +11,7 @@ pub const KEY_VARIABLE: &str = "MERIDIAN_API_KEY";
 /// The environment variable that contains the path of the key file.
 pub const FILE_VARIABLE: &str = "MERIDIAN_API_KEY_FILE";
 /// Limits how much of a key file is read. A key is far shorter, and a wrong path may be an endless file.
-const MAX_FILE_BYTES: u64 = 4096;
+const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 /// An error loading an API key.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
     let read_error = |source| ApiKeyError::Read { file: file.to_owned(), source };
     let mut handle = File::open(file).map_err(read_error)?;
     let mut bytes = Vec::new();
-    handle.by_ref().take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(read_error)?;
+    handle.by_ref().take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes).map_err(read_error)?;
     // Parse before checking permissions, which are irrelevant if the file is not a key.
     let text =
         meridian_files::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
@@ -89,12 +89,12 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
 /// [`ApiKeyError`].
 #[doc(alias = "api_key_from_env")]
 pub fn api_key_of_environment() -> Result<Option<ApiKey>, ApiKeyError> {
-    from_variables(|name| std::env::var(name).ok())
+    load_from_env(|name| std::env::var(name).ok())
 }
 
-fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Result<Option<ApiKey>, ApiKeyError> {
-    let non_empty = |name| lookup(name).filter(|value| !value.is_empty());
-    match (non_empty(KEY_VARIABLE), non_empty(FILE_VARIABLE)) {
+fn load_from_env(lookup: impl Fn(&str) -> Option<String>) -> Result<Option<ApiKey>, ApiKeyError> {
+    let non_empty_var = |name| lookup(name).filter(|value| !value.is_empty());
+    match (non_empty_var(KEY_VARIABLE), non_empty_var(FILE_VARIABLE)) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(ApiKeyError::Both),
         (None, Some(file)) => read_api_key(Path::new(&file)).map(Some),
@@ -153,7 +153,7 @@ mod tests {
         assert!(error.contains("revoke 0000000000000007") && !error.contains(&key), "{error}");
         let set = |set: &'static str, value: &str| {
             let value = value.to_owned();
-            from_variables(move |name| (name == set).then(|| value.clone()))
+            load_from_env(move |name| (name == set).then(|| value.clone()))
         };
         assert_eq!(set(KEY_VARIABLE, &key).unwrap().unwrap().reveal(), key);
         assert!(matches!(set(FILE_VARIABLE, &key), Err(ApiKeyError::Itself(KeyId(7)))));

@@ -9,22 +9,22 @@ use rand::rngs::StdRng;
 /// clients that failed together do not retry together.
 #[derive(Debug)]
 pub(crate) struct Backoff {
-    min: Duration,
-    max: Duration,
+    min_delay: Duration,
+    max_delay: Duration,
     attempts: u32,
     rng: StdRng,
 }
 
 impl Backoff {
-    pub(crate) fn new(min: Duration, max: Duration, rng: StdRng) -> Self {
-        Self { min, max, attempts: 0, rng }
+    pub(crate) fn new(min_delay: Duration, max_delay: Duration, rng: StdRng) -> Self {
+        Self { min_delay, max_delay, attempts: 0, rng }
     }
 
     /// Returns the next delay.
-    pub(crate) fn next(&mut self) -> Duration {
-        let delay = exponential_delay(self.min, self.max, self.attempts);
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        let delay = exponential_delay(self.min_delay, self.max_delay, self.attempts);
         self.attempts = self.attempts.saturating_add(1);
-        jitter(delay, &mut self.rng)
+        apply_jitter(delay, &mut self.rng)
     }
 
     /// Returns to the minimum delay after a success.
@@ -39,7 +39,7 @@ pub(crate) fn exponential_delay(min: Duration, max: Duration, attempts: u32) -> 
 }
 
 /// Returns a random duration between half of `delay` and `delay`.
-pub(crate) fn jitter(delay: Duration, rng: &mut StdRng) -> Duration {
+pub(crate) fn apply_jitter(delay: Duration, rng: &mut StdRng) -> Duration {
     let max_micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(rng.random_range(max_micros / 2..=max_micros))
 }
@@ -56,10 +56,10 @@ mod tests {
         let mut backoff = Backoff::new(min, max, StdRng::seed_from_u64(7));
         for attempts in 0..40 {
             let ceiling = Duration::from_millis(50 << attempts.min(6)).min(max);
-            let wait = backoff.next();
-            assert!(wait >= ceiling / 2 && wait <= ceiling, "try {attempts}: {wait:?} of {ceiling:?}");
+            let delay = backoff.next_delay();
+            assert!(delay >= ceiling / 2 && delay <= ceiling, "try {attempts}: {delay:?} of {ceiling:?}");
         }
         backoff.reset();
-        assert!(backoff.next() <= min);
+        assert!(backoff.next_delay() <= min);
     }
 }

@@ -9,7 +9,7 @@ use crate::client::{Channel, groups};
 use crate::{Admin, SdkError};
 
 /// Maximum size of one response page of a consumer group's state.
-const MAX_PAGE_BYTES: usize = 64 << 20;
+const MAX_STATE_PAGE_BYTES: usize = 64 << 20;
 
 impl Admin {
     async fn backups<T, F>(&self, call: impl Fn(BackupServiceClient<Channel>) -> F) -> Result<T, SdkError>
@@ -17,7 +17,7 @@ impl Admin {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let call =
-            |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(MAX_PAGE_BYTES));
+            |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(MAX_STATE_PAGE_BYTES));
         Ok(self.client().call(self.client().options().attempt_timeout, call).await?.value)
     }
 
@@ -60,18 +60,18 @@ impl Admin {
             region: region.to_owned(),
             page: None,
         };
-        let mut merged = v1::GroupState::default();
+        let mut merged_state = v1::GroupState::default();
         loop {
             let response = call!(self.backups, get_group_state, request)?;
             let state = response.state.unwrap_or_default();
-            merged.settings = state.settings;
-            merged.handled.extend(state.handled);
-            merged.committed_partitions.extend(state.committed_partitions);
-            merged.lost.extend(state.lost);
-            merged.jobs.extend(state.jobs);
+            merged_state.settings = state.settings;
+            merged_state.handled.extend(state.handled);
+            merged_state.committed_partitions.extend(state.committed_partitions);
+            merged_state.lost.extend(state.lost);
+            merged_state.jobs.extend(state.jobs);
             request.page = response.next_page;
             if request.page.is_none() {
-                return Ok(merged);
+                return Ok(merged_state);
             }
         }
     }
@@ -92,25 +92,25 @@ impl Admin {
         const CHUNK_SIZE: usize = 1000;
         let stream = Some(self.client().stream_ref(stream).await?);
         let template = v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
-        let mut parts = Vec::new();
+        let mut split_ranges = Vec::new();
         for range in done {
-            let part = |first: u64| v1::OffsetRange {
+            let range_from = |first: u64| v1::OffsetRange {
                 first,
                 next: range.next.min(first + CHUNK_SIZE as u64),
                 ..*range
             };
-            parts.extend((range.first..range.next).step_by(CHUNK_SIZE).map(part));
+            split_ranges.extend((range.first..range.next).step_by(CHUNK_SIZE).map(range_from));
         }
-        let mut redelivered = 0;
-        for done in parts.chunks(CHUNK_SIZE) {
+        let mut redelivered_count = 0;
+        for done in split_ranges.chunks(CHUNK_SIZE) {
             let request = v1::RestoreQueueRequest { done: done.to_vec(), ..template.clone() };
-            redelivered += call!(self.backups, restore_queue, request)?.repeated;
+            redelivered_count += call!(self.backups, restore_queue, request)?.repeated;
         }
         for jobs in jobs.chunks(CHUNK_SIZE) {
             let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..template.clone() };
             call!(self.backups, restore_queue, request)?;
         }
-        Ok(redelivered)
+        Ok(redelivered_count)
     }
 
     /// Continues the numbering of invoices and credit notes after the given counts. Returns `false` if the cluster has

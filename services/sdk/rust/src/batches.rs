@@ -71,24 +71,24 @@ async fn publish_once(
     channel: Channel,
     requests: Vec<v1::PublishBatchesRequest>,
 ) -> Result<Response<Vec<v1::PublishedBatch>>, Status> {
-    let sent = requests.len();
-    let mut inbound = events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
-    let mut responses = Vec::with_capacity(sent);
+    let request_count = requests.len();
+    let mut response_stream = events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
+    let mut responses = Vec::with_capacity(request_count);
     // Read to the end, because dropping a call resets it and nodes close connections that reset often.
-    while let Some(response) = inbound.message().await? {
+    while let Some(response) = response_stream.message().await? {
         responses.push(response);
     }
-    if responses.len() != sent {
+    if responses.len() != request_count {
         return Err(Status::unavailable("the call ended before all batches were acknowledged"));
     }
     responses.sort_by_key(|response| response.request_id);
-    let mut stored = Vec::with_capacity(sent);
+    let mut published_batches = Vec::with_capacity(request_count);
     for response in responses {
         match response.result {
-            Some(BatchOutcome::Published(batch)) => stored.push(batch),
+            Some(BatchOutcome::Published(batch)) => published_batches.push(batch),
             Some(BatchOutcome::Error(error)) => return Err(ApiError::from_message(&error).into()),
-            None => stored.push(v1::PublishedBatch::default()),
+            None => published_batches.push(v1::PublishedBatch::default()),
         }
     }
-    Ok(Response::new(stored))
+    Ok(Response::new(published_batches))
 }

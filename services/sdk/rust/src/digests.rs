@@ -47,24 +47,24 @@ pub struct Digested {
 struct DigestResults {
     digests: Vec<Option<Result<RangeDigest, SdkError>>>,
     /// When a progress report or digest last arrived.
-    last_progress: Instant,
+    last_progress_at: Instant,
     /// Number of interruptions since the last digest.
     interruptions: u32,
     /// Whether batch digests were requested instead of frame digests.
-    of_batches: bool,
+    wants_batch_digests: bool,
 }
 
 impl DigestResults {
-    fn new(ranges: usize) -> Self {
+    fn new(range_count: usize) -> Self {
         Self {
-            digests: vec![None; ranges],
-            last_progress: Instant::now(),
+            digests: vec![None; range_count],
+            last_progress_at: Instant::now(),
             interruptions: 0,
-            of_batches: false,
+            wants_batch_digests: false,
         }
     }
 
-    fn missing(&self) -> Vec<usize> {
+    fn missing_indexes(&self) -> Vec<usize> {
         self.digests
             .iter()
             .enumerate()
@@ -75,30 +75,30 @@ impl DigestResults {
 
     /// Records a response for the ranges in `requested_indexes`. Returns the reason if one of them is currently
     /// unavailable.
-    fn record(&mut self, requested: &[usize], response: v1::DigestLanesResponse) -> Option<String> {
-        let mut unavailable = None;
+    fn record_response(&mut self, requested_indexes: &[usize], response: v1::DigestLanesResponse) -> Option<String> {
+        let mut unavailable_reason = None;
         let is_progress_report = response.digests.is_empty();
-        let missing_before = self.missing().len();
+        let missing_before = self.missing_indexes().len();
         for v1::RangeDigest { range, outcome } in response.digests {
-            let slot = requested.get(range as usize).and_then(|&index| self.digests.get_mut(index));
+            let slot = requested_indexes.get(range as usize).and_then(|&index| self.digests.get_mut(index));
             let (Some(slot), Some(outcome)) = (slot, outcome) else { continue };
             match outcome {
-                Outcome::Digest(digest) if digest.of_batches != self.of_batches => {
+                Outcome::Digest(digest) if digest.of_batches != self.wants_batch_digests => {
                     *slot = Some(Err(batch_digests_unsupported()));
                 }
                 Outcome::Digest(digest) => *slot = Some(range_digest(&digest)),
                 Outcome::Damaged(reason) => *slot = Some(Err(ApiError::new(Reason::Damaged, reason).into())),
-                Outcome::Unreachable(reason) => unavailable = Some(reason),
+                Outcome::Unreachable(reason) => unavailable_reason = Some(reason),
             }
         }
-        let got_digests = self.missing().len() < missing_before;
+        let got_digests = self.missing_indexes().len() < missing_before;
         if is_progress_report || got_digests {
-            self.last_progress = Instant::now();
+            self.last_progress_at = Instant::now();
         }
         if got_digests {
             self.interruptions = 0;
         }
-        unavailable
+        unavailable_reason
     }
 
     /// Whether to request the missing ranges again: the fault is retryable and there has been recent progress.
@@ -111,7 +111,7 @@ impl DigestResults {
             }
             Some(Fault::Rejected(_) | Fault::Foreign { .. }) => false,
         };
-        is_retryable && self.last_progress.elapsed() < idle_timeout
+        is_retryable && self.last_progress_at.elapsed() < idle_timeout
     }
 
     fn finish(self, error: &SdkError) -> Vec<Result<RangeDigest, SdkError>> {
@@ -134,26 +134,26 @@ impl DigestCollector<'_> {
     async fn run<S, F>(
         mut self,
         results: &mut DigestResults,
-        open: impl Fn(Vec<usize>) -> F,
+        open_stream: impl Fn(Vec<usize>) -> F,
     ) -> Result<(), CollectError>
     where
         S: Stream<Item = Result<v1::DigestLanesResponse, Status>> + Unpin,
         F: Future<Output = Result<Option<S>, SdkError>>,
     {
         loop {
-            let requested = results.missing();
-            if requested.is_empty() {
+            let requested_indexes = results.missing_indexes();
+            if requested_indexes.is_empty() {
                 return Ok(());
             }
-            let Some(mut responses) = open(requested.clone()).await? else {
+            let Some(mut responses) = open_stream(requested_indexes.clone()).await? else {
                 return Err(CollectError::Unsupported);
             };
-            let mut unavailable = None;
+            let mut unavailable_reason = None;
             let fault = loop {
                 match tokio::time::timeout(self.idle_timeout, responses.next()).await {
                     Ok(Some(Ok(response))) => {
                         (self.on_progress)(Digested { events: response.events, bytes: response.bytes });
-                        unavailable = results.record(&requested, response).or(unavailable);
+                        unavailable_reason = results.record_response(&requested_indexes, response).or(unavailable_reason);
                     }
                     Ok(None) => break None,
                     Ok(Some(Err(status))) => break Some(fault::classify_status(&status)),
@@ -162,19 +162,19 @@ impl DigestCollector<'_> {
                     }
                 }
             };
-            if results.missing().is_empty() {
+            if results.missing_indexes().is_empty() {
                 return Ok(());
             }
             if !results.should_retry(fault.as_ref(), self.idle_timeout) {
                 let default_fault = || {
-                    Fault::transport(unavailable.unwrap_or_else(|| "the response was interrupted".to_owned()))
+                    Fault::transport(unavailable_reason.unwrap_or_else(|| "the response was interrupted".to_owned()))
                 };
                 let error = fault
                     .unwrap_or_else(default_fault)
-                    .into_error(self.endpoints, results.last_progress.elapsed());
+                    .into_error(self.endpoints, results.last_progress_at.elapsed());
                 return Err(CollectError::Failed(error));
             }
-            tokio::time::sleep(self.backoff.next()).await;
+            tokio::time::sleep(self.backoff.next_delay()).await;
         }
     }
 }
@@ -245,10 +245,10 @@ impl Admin {
         &self,
         stream: &str,
         ranges: &[LaneRange],
-        of_batches: bool,
+        wants_batch_digests: bool,
         on_progress: &(dyn Fn(Digested) + Sync),
     ) -> Vec<Result<RangeDigest, SdkError>> {
-        let mut results = DigestResults { of_batches, ..DigestResults::new(ranges.len()) };
+        let mut results = DigestResults { wants_batch_digests, ..DigestResults::new(ranges.len()) };
         let client = self.client();
         let stream_ref = match client.stream_ref(stream).await {
             Ok(stream_ref) => stream_ref,
@@ -258,10 +258,10 @@ impl Admin {
             lane: Some(range.lane.into()),
             start: range.start.0,
             end: range.end.0,
-            of_batches,
+            of_batches: wants_batch_digests,
         };
-        let send_request = |requested: Vec<usize>| {
-            let ranges = requested.into_iter().map(|index| to_wire(ranges[index])).collect();
+        let send_request = |requested_indexes: Vec<usize>| {
+            let ranges = requested_indexes.into_iter().map(|index| to_wire(ranges[index])).collect();
             let request = v1::DigestLanesRequest { stream: Some(stream_ref.clone()), ranges };
             async move { Ok(self.call_cluster(|cluster| start_digests(cluster, request.clone())).await?.value) }
         };
@@ -270,7 +270,7 @@ impl Admin {
         match collector.run(&mut results, send_request).await {
             Ok(()) => results.digests.into_iter().flatten().collect(),
             Err(CollectError::Failed(error)) => results.finish(&error),
-            Err(CollectError::Unsupported) if of_batches => results.finish(&batch_digests_unsupported()),
+            Err(CollectError::Unsupported) if wants_batch_digests => results.finish(&batch_digests_unsupported()),
             Err(CollectError::Unsupported) => self.digests_per_range(stream, ranges, on_progress).await,
         }
     }
@@ -346,7 +346,7 @@ mod tests {
     }
 
     async fn collect(
-        ranges: usize,
+        range_count: usize,
         responses: Vec<Vec<(Duration, DigestResponse)>>,
     ) -> (DigestResults, Result<(), CollectError>, u64) {
         let server = ScriptedServer(Mutex::new(responses.into()));
@@ -362,26 +362,26 @@ mod tests {
             backoff,
             on_progress: &on_progress,
         };
-        let mut results = DigestResults::new(ranges);
-        let open = |_| {
+        let mut results = DigestResults::new(range_count);
+        let open_stream = |_| {
             // After the script ends, calls are accepted but get no response.
             let responses = server.0.lock().pop_front();
             let responses = responses.unwrap_or_else(|| vec![(Duration::MAX, progress(0))]);
-            let responses = stream::iter(responses).then(async |(after, response)| {
-                tokio::time::sleep(after).await;
+            let responses = stream::iter(responses).then(async |(delay, response)| {
+                tokio::time::sleep(delay).await;
                 response
             });
             std::future::ready(Ok(Some(Box::pin(responses))))
         };
-        let result = collector.run(&mut results, open).await;
+        let result = collector.run(&mut results, open_stream).await;
         (results, result, max_events.into_inner())
     }
 
     #[tokio::test(start_paused = true)]
     async fn progress_reports_prevent_timeout() {
-        let step = IDLE_TIMEOUT - Duration::from_secs(1);
-        let mut responses: Vec<_> = (1..=400).map(|events| (step, progress(events))).collect();
-        responses.push((step, final_response(vec![digest(0, 400)])));
+        let report_interval = IDLE_TIMEOUT - Duration::from_secs(1);
+        let mut responses: Vec<_> = (1..=400).map(|events| (report_interval, progress(events))).collect();
+        responses.push((report_interval, final_response(vec![digest(0, 400)])));
         let start = Instant::now();
         let (results, result, max_events) = collect(1, vec![responses]).await;
         assert!(result.is_ok() && start.elapsed() > Duration::from_secs(3600), "{result:?}");
@@ -394,18 +394,18 @@ mod tests {
         let (results, result, _) =
             collect(1, vec![vec![(IDLE_TIMEOUT / 2, progress(1)), (2 * IDLE_TIMEOUT, progress(2))]]).await;
         assert!(matches!(result, Err(CollectError::Failed(SdkError::Unreachable { .. }))), "{result:?}");
-        assert_eq!((start.elapsed().as_secs(), results.missing().len()), (15, 1));
+        assert_eq!((start.elapsed().as_secs(), results.missing_indexes().len()), (15, 1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn retries_only_missing_ranges() {
         let delay = Duration::from_millis(1);
-        let unavailable = Outcome::Unreachable("an election".to_owned());
-        let first = vec![(delay, final_response(vec![digest(0, 5), (1, unavailable), digest(2, 7)]))];
-        let broken = vec![(delay, Err(Status::unavailable("it restarts")))];
+        let unavailable_reason = Outcome::Unreachable("an election".to_owned());
+        let partial_call = vec![(delay, final_response(vec![digest(0, 5), (1, unavailable_reason), digest(2, 7)]))];
+        let broken_call = vec![(delay, Err(Status::unavailable("it restarts")))];
         // The retry requests only the missing range, which therefore has index 0.
-        let last = vec![(delay, final_response(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
-        let (results, result, _) = collect(3, vec![first, broken, last]).await;
+        let final_call = vec![(delay, final_response(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
+        let (results, result, _) = collect(3, vec![partial_call, broken_call, final_call]).await;
         assert!(result.is_ok(), "{result:?}");
         let events =
             |index: usize| results.digests[index].as_ref().unwrap().as_ref().map(|digest| digest.events);

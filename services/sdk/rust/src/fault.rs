@@ -13,7 +13,7 @@ pub(crate) enum Fault {
     /// Another attempt may succeed.
     Retry {
         /// The minimum delay that the server requested.
-        after: Option<Duration>,
+        retry_after: Option<Duration>,
         /// The server's reason, or `None` if the connection broke.
         reason: Option<Reason>,
         /// Human-readable description.
@@ -57,7 +57,7 @@ pub(crate) fn classify_status(status: &Status) -> Fault {
 }
 
 /// Classifies an error embedded in a response stream.
-pub(crate) fn classify_message(message: &v1::Error) -> Fault {
+pub(crate) fn classify_stream_error(message: &v1::Error) -> Fault {
     let code = i32::try_from(message.code).map_or(Code::Unknown, Code::from_i32);
     classify_error(ApiError::from_message(message), code)
 }
@@ -65,7 +65,7 @@ pub(crate) fn classify_message(message: &v1::Error) -> Fault {
 /// Classifies an API error by its gRPC status code, which also works for reasons that this build does not know.
 fn classify_error(error: ApiError, code: Code) -> Fault {
     if is_transient(code) {
-        Fault::Retry { after: error.retry_after, reason: Some(error.reason), text: error.to_string() }
+        Fault::Retry { retry_after: error.retry_after, reason: Some(error.reason), text: error.to_string() }
     } else {
         Fault::Rejected(error)
     }
@@ -88,7 +88,7 @@ pub(crate) fn describe_status(status: &Status) -> String {
 impl Fault {
     /// Builds the fault for a connection that broke or timed out.
     pub(crate) fn transport(text: impl Into<String>) -> Self {
-        Self::Retry { after: None, reason: None, text: text.into() }
+        Self::Retry { retry_after: None, reason: None, text: text.into() }
     }
 
     /// Converts the fault into the error to return when no more retries follow.
@@ -113,12 +113,12 @@ mod tests {
         for reason in [Reason::Overloaded, Reason::NotLeader, Reason::DiskFull, Reason::DeadlineExceeded] {
             let error = ApiError::new(reason, "later").retry_after(Duration::from_millis(70));
             let expected = Fault::Retry {
-                after: Some(Duration::from_millis(70)),
+                retry_after: Some(Duration::from_millis(70)),
                 reason: Some(reason),
                 text: format!("{reason}: later"),
             };
             assert_eq!(classify_status(&Status::from(error.clone())), expected);
-            assert_eq!(classify_message(&v1::Error::from(error)), expected);
+            assert_eq!(classify_stream_error(&v1::Error::from(error)), expected);
         }
     }
 
@@ -144,6 +144,6 @@ mod tests {
     fn classifies_unknown_reason_by_status_code() {
         let mut error = v1::Error::from(ApiError::new(Reason::Overloaded, "later"));
         error.reason = "TOO_MANY_MOONS".into();
-        assert!(matches!(classify_message(&error), Fault::Retry { .. }));
+        assert!(matches!(classify_stream_error(&error), Fault::Retry { .. }));
     }
 }

@@ -10,7 +10,7 @@ pub(crate) struct NodeErrors(Vec<NodeError>);
 #[derive(Clone, Debug)]
 struct NodeError {
     node: NodeIndex,
-    text: String,
+    message: String,
     /// True if the node itself returned the error, so it is reachable but not ready.
     is_from_node: bool,
 }
@@ -19,13 +19,13 @@ impl NodeErrors {
     /// Records a failed attempt at `node`, if the failure is retryable.
     pub(crate) fn record_failure(&mut self, node: NodeIndex, fault: &Fault) {
         if let Fault::Retry { text, reason, .. } = fault {
-            self.insert(NodeError { node, text: text.clone(), is_from_node: reason.is_some() });
+            self.insert(NodeError { node, message: text.clone(), is_from_node: reason.is_some() });
         }
     }
 
     /// Records a transient rejection by `node`.
-    pub(crate) fn record_rejection(&mut self, node: NodeIndex, text: String) {
-        self.insert(NodeError { node, text, is_from_node: true });
+    pub(crate) fn record_rejection(&mut self, node: NodeIndex, message: String) {
+        self.insert(NodeError { node, message, is_from_node: true });
     }
 
     fn insert(&mut self, error: NodeError) {
@@ -40,12 +40,12 @@ impl NodeErrors {
 
     /// Returns the latest error that a node returned, or else the latest connection error.
     pub(crate) fn best_message(&self) -> Option<&str> {
-        self.last_rejection().or_else(|| self.0.last().map(|error| error.text.as_str()))
+        self.last_rejection().or_else(|| self.0.last().map(|error| error.message.as_str()))
     }
 
     /// Returns the latest error that a node returned.
     pub(crate) fn last_rejection(&self) -> Option<&str> {
-        self.0.iter().rfind(|error| error.is_from_node).map(|error| error.text.as_str())
+        self.0.iter().rfind(|error| error.is_from_node).map(|error| error.message.as_str())
     }
 }
 
@@ -58,17 +58,17 @@ mod tests {
 
     #[test]
     fn prefers_node_error_over_connection_error() {
-        let (first, second) = (NodeIndex(0), NodeIndex(1));
+        let (first_node, second_node) = (NodeIndex(0), NodeIndex(1));
         let mut errors = NodeErrors::default();
         assert_eq!(errors.best_message(), None);
-        errors.record_failure(first, &Fault::transport("connection refused"));
+        errors.record_failure(first_node, &Fault::transport("connection refused"));
         assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection refused"), None));
         errors
-            .record_failure(second, &classify_status(&ApiError::new(Reason::NotReady, "no majority").into()));
-        errors.record_failure(first, &Fault::transport("connection refused"));
+            .record_failure(second_node, &classify_status(&ApiError::new(Reason::NotReady, "no majority").into()));
+        errors.record_failure(first_node, &Fault::transport("connection refused"));
         assert_eq!(errors.best_message(), Some("NOT_READY: no majority"));
         // The second node goes down.
-        errors.record_failure(second, &Fault::transport("connection reset"));
+        errors.record_failure(second_node, &Fault::transport("connection reset"));
         assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection reset"), None));
         errors.clear();
         assert_eq!(errors.best_message(), None);

@@ -6,7 +6,7 @@ use meridian_batch::Codec;
 use meridian_types::{Cursor, TenantName, Timestamp};
 
 /// The default time that an application may spend on an event before it counts as stuck.
-pub(crate) const MAX_HANDLING: Duration = Duration::from_secs(5 * 60);
+pub(crate) const DEFAULT_HANDLER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Generates builder methods that each set the field of the same name.
 macro_rules! setters {

@@ -13,8 +13,8 @@ pub(crate) fn now() -> Instant {
 pub(crate) async fn await_optional<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
     match call {
         None => std::future::pending().await,
-        Some(running) => {
-            let output = running.await;
+        Some(future) => {
+            let output = future.await;
             *call = None;
             output
         }

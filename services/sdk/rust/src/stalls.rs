@@ -14,12 +14,12 @@ pub(crate) struct StallReporter(watch::Sender<Vec<StalledTransaction>>);
 impl StallReporter {
     /// Replaces the list of stalled transactions, and logs each new one once.
     pub(crate) fn report(&self, stalled: Vec<StalledTransaction>) {
-        self.0.send_if_modified(|current| {
-            for new in stalled.iter().filter(|row| !current.contains(row)) {
-                tracing::warn!(reason = new.message, "reading is stalled by a transaction");
+        self.0.send_if_modified(|current_stalls| {
+            for new_stall in stalled.iter().filter(|row| !current_stalls.contains(row)) {
+                tracing::warn!(reason = new_stall.message, "reading is stalled by a transaction");
             }
-            let is_changed = *current != stalled;
-            *current = stalled;
+            let is_changed = *current_stalls != stalled;
+            *current_stalls = stalled;
             is_changed
         });
     }

@@ -21,12 +21,12 @@ const STREAMS_DIR: &str = "streams";
 /// The size of the first read from a pack when only its index is needed.
 const INDEX_READ_BYTES: u64 = 64 * 1024;
 /// The number of objects fetched concurrently, so that the next one downloads while one is processed.
-const READ_AHEAD: usize = 2;
+const READ_AHEAD_OBJECTS: usize = 2;
 /// The number of pack indexes that are read concurrently.
 const CONCURRENT_INDEX_READS: usize = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Marker {
+struct MarkerFile {
     format: u32,
     cluster: String,
 }
@@ -35,7 +35,7 @@ struct Marker {
 #[derive(Clone)]
 pub(crate) struct Archive {
     location: Location,
-    pub cluster: String,
+    pub cluster_id: String,
 }
 
 /// The packs present in a location, by stream.
@@ -48,25 +48,25 @@ impl Archive {
         let archive = match Self::find(location).await? {
             Some(archive) => archive,
             None => {
-                if let Some(other) = location.first_entry().await? {
+                if let Some(foreign_entry) = location.first_entry().await? {
                     let message = format!(
                         "cannot store backups in {name}: it is not a backup location and is not empty \
-                         (it contains {other}); choose another location"
+                         (it contains {foreign_entry}); choose another location"
                     );
                     return Err(BackupError::Input(message));
                 }
-                let marker = Marker { format: FORMAT_VERSION, cluster: cluster.to_owned() };
+                let marker = MarkerFile { format: FORMAT_VERSION, cluster: cluster.to_owned() };
                 let bytes = serde_json::to_vec(&marker).expect("a marker serialises to JSON");
                 location.write_if_absent(MARKER_FILE, bytes.into()).await?;
-                Self { location: location.clone(), cluster: cluster.to_owned() }
+                Self { location: location.clone(), cluster_id: cluster.to_owned() }
             }
         };
-        if archive.cluster == cluster {
+        if archive.cluster_id == cluster {
             return Ok(archive);
         }
         Err(BackupError::Input(format!(
             "{name} contains backups of another cluster ({}), not of cluster {cluster}: choose another location",
-            archive.cluster
+            archive.cluster_id
         )))
     }
 
@@ -80,13 +80,13 @@ impl Archive {
 
     async fn find(location: &Location) -> Result<Option<Self>, BackupError> {
         let Some(bytes) = location.read(MARKER_FILE).await? else { return Ok(None) };
-        let invalid =
+        let invalid_marker_error =
             |reason: String| BackupError::Input(format!("{MARKER_FILE} in {}: {reason}", location.name()));
-        let marker: Marker = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+        let marker: MarkerFile = serde_json::from_slice(&bytes).map_err(|error| invalid_marker_error(error.to_string()))?;
         if !(1..=FORMAT_VERSION).contains(&marker.format) {
-            return Err(invalid(newer_format_message(marker.format)));
+            return Err(invalid_marker_error(newer_format_message(marker.format)));
         }
-        Ok(Some(Self { location: location.clone(), cluster: marker.cluster }))
+        Ok(Some(Self { location: location.clone(), cluster_id: marker.cluster }))
     }
 
     /// Returns the numbers of the completed backups in ascending order.
@@ -102,11 +102,11 @@ impl Archive {
     pub async fn find_backup(&self, number: Option<u64>) -> Result<Option<Manifest>, BackupError> {
         let numbers = self.backup_numbers().await?;
         if let Some(number) = number.filter(|number| !numbers.contains(number)) {
-            let available: Vec<String> = numbers.iter().map(u64::to_string).collect();
+            let available_numbers: Vec<String> = numbers.iter().map(u64::to_string).collect();
             let message = format!(
                 "{} has no backup {number}; available backups: {}",
                 self.location.name(),
-                available.join(", ")
+                available_numbers.join(", ")
             );
             return Err(BackupError::Input(message));
         }
@@ -145,7 +145,7 @@ impl Archive {
             let archive = archive.clone();
             join_task(tokio::spawn(async move { archive.manifest(number).await }))
         };
-        stream::iter(numbers).map(read).buffered(READ_AHEAD)
+        stream::iter(numbers).map(read).buffered(READ_AHEAD_OBJECTS)
     }
 
     /// Reads the manifest of backup `number`, or of the latest backup. Fails if there is no backup yet.
@@ -160,12 +160,12 @@ impl Archive {
     }
 
     /// Completes a backup by writing its manifest, which must be the backup's last write.
-    pub async fn commit(&self, manifest: &Manifest) -> Result<(), BackupError> {
+    pub async fn commit_backup(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let (name, location) = (manifest_name(manifest.number), self.location.name());
         // Require the highest backup number so far, because a lower one may be free only after pruning, which may have
         // deleted this backup's packs too.
-        let is_next = self.backup_numbers().await?.last().is_none_or(|last| *last < manifest.number);
-        if is_next && self.location.write_if_absent(&name, manifest.to_bytes()).await? {
+        let is_newest = self.backup_numbers().await?.last().is_none_or(|latest_number| *latest_number < manifest.number);
+        if is_newest && self.location.write_if_absent(&name, manifest.to_bytes()).await? {
             return Ok(());
         }
         Err(BackupError::Input(format!(
@@ -195,10 +195,10 @@ impl Archive {
     }
 
     /// Returns a message naming the first pack of `stream` that is missing from `stored_packs`, if there is one.
-    pub fn find_missing_pack(&self, stream: &StreamEntry, stored: &PacksByStream) -> Option<String> {
-        let stored = stored.get(&stream.id);
-        let missing = stream.packs.iter().find(|pack| stored.is_none_or(|stored| !stored.contains(pack)))?;
-        let name = pack_name(stream.id, missing);
+    pub fn find_missing_pack(&self, stream: &StreamEntry, stored_packs: &PacksByStream) -> Option<String> {
+        let stored_packs = stored_packs.get(&stream.id);
+        let missing_pack = stream.packs.iter().find(|pack| stored_packs.is_none_or(|stored_packs| !stored_packs.contains(pack)))?;
+        let name = pack_name(stream.id, missing_pack);
         Some(format!("{name} in {} is missing or truncated", self.location.name()))
     }
 
@@ -223,8 +223,8 @@ impl Archive {
         &self,
         stream: StreamId,
         backup: u64,
-        after: Option<&str>,
-        stored: &PacksByStream,
+        previous_hash: Option<&str>,
+        stored_packs: &PacksByStream,
     ) -> Result<Vec<(PackEntry, PackIndex)>, BackupError> {
         let read = |entry: PackEntry| {
             let archive = self.clone();
@@ -233,11 +233,11 @@ impl Archive {
                 Ok::<_, BackupError>(index.map(|index| (entry, index)))
             }))
         };
-        let leftovers = stored.get(&stream).into_iter().flatten().filter(|entry| entry.backup == backup);
+        let leftover_packs = stored_packs.get(&stream).into_iter().flatten().filter(|entry| entry.backup == backup);
         let packs: Vec<Option<_>> =
-            stream::iter(leftovers.cloned().map(read)).buffered(CONCURRENT_INDEX_READS).try_collect().await?;
+            stream::iter(leftover_packs.cloned().map(read)).buffered(CONCURRENT_INDEX_READS).try_collect().await?;
         // An unreadable pack is skipped, so its events are copied again.
-        Ok(chain::longest_chain(after, packs.into_iter().flatten().collect()))
+        Ok(chain::longest_chain(previous_hash, packs.into_iter().flatten().collect()))
     }
 
     /// Reads a pack's index without verifying it against the batches. Returns `None` if the object is not a pack.
@@ -247,12 +247,12 @@ impl Archive {
         entry: &PackEntry,
     ) -> Result<Option<PackIndex>, BackupError> {
         let name = pack_name(stream, entry);
-        let mut start = self.location.read_prefix(&name, INDEX_READ_BYTES).await?;
-        let Ok(end) = pack::index_end(&start) else { return Ok(None) };
-        if end > start.len() {
-            start = self.location.read_prefix(&name, end as u64).await?;
+        let mut prefix = self.location.read_prefix(&name, INDEX_READ_BYTES).await?;
+        let Ok(index_end_byte) = pack::index_end_byte(&prefix) else { return Ok(None) };
+        if index_end_byte > prefix.len() {
+            prefix = self.location.read_prefix(&name, index_end_byte as u64).await?;
         }
-        Ok(pack::parse_index(&start).ok())
+        Ok(pack::parse_index(&prefix).ok())
     }
 
     /// Reads the packs of a stream in order. An inner error means that a pack is corrupt, or does not continue the
@@ -263,16 +263,16 @@ impl Archive {
     ) -> impl Stream<Item = Result<Result<Pack, String>, BackupError>> + 'a {
         let predecessors =
             iter::once(None).chain(stream.packs.iter().map(|entry| Some(entry.blake3.clone())));
-        let read = move |(entry, after): (&'a PackEntry, Option<String>)| {
+        let read = move |(entry, previous_hash): (&'a PackEntry, Option<String>)| {
             let (location, stream, entry) = (self.location.clone(), stream.id, entry.clone());
             join_task(tokio::spawn(async move {
                 let name = pack_name(stream, &entry);
                 let bytes = location.read(&name).await?;
-                Ok(parse_checked_pack(stream, &entry, after, bytes)
+                Ok(parse_checked_pack(stream, &entry, previous_hash, bytes)
                     .map_err(|reason| format!("{name}: {reason}")))
             }))
         };
-        stream::iter(stream.packs.iter().zip(predecessors)).map(read).buffered(READ_AHEAD)
+        stream::iter(stream.packs.iter().zip(predecessors)).map(read).buffered(READ_AHEAD_OBJECTS)
     }
 
     /// Removes the manifests of `backups`, and then `packs`.
@@ -285,14 +285,14 @@ impl Archive {
 fn parse_checked_pack(
     stream: StreamId,
     entry: &PackEntry,
-    after: Option<String>,
+    previous_hash: Option<String>,
     bytes: Option<Bytes>,
 ) -> Result<Pack, String> {
     let pack = Pack::read(&verify_checksum(entry, bytes)?)?;
     if pack.index.stream != stream {
         return Err("the pack belongs to another stream".to_owned());
     }
-    if pack.index.after != after {
+    if pack.index.after != previous_hash {
         return Err(
             "the pack does not continue from the previous pack: events are missing between them".to_owned()
         );

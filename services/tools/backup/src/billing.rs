@@ -132,9 +132,9 @@ async fn metering_window_ms(client: &Client, timeout: Duration) -> Result<Option
     if !tenants.iter().any(|row| row.name == tenant.as_str()) {
         return Ok(None);
     }
-    let system =
+    let system_client =
         client.with_options(ClientOptions { tenant, retry_for: timeout, ..ClientOptions::default() })?;
-    let streams = system.admin().list_streams().await?;
+    let streams = system_client.admin().list_streams().await?;
     let is_usage = |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == "usage");
     let settings = streams.into_iter().find(is_usage).and_then(|row| row.settings);
     Ok(settings.and_then(|settings| MeteringWindow::get(&settings.labels)).map(MeteringWindow::as_millis))
@@ -146,22 +146,22 @@ impl Terms {
     pub async fn read(
         client: &Client,
         timeout: Duration,
-        last: u64,
+        previous_number: u64,
         previous: Option<Self>,
     ) -> Result<Option<Self>, BackupError> {
-        let visible = Self::list(client, timeout).await?;
-        if visible == Self::default() && previous.is_none() {
+        let visible_terms = Self::list(client, timeout).await?;
+        if visible_terms == Self::default() && previous.is_none() {
             return Ok(None);
         }
-        let sees_all = client.admin().check_access(None, "manage-billing", "cluster").await?.allowed;
-        Ok(Some(if sees_all { visible } else { Self::carry_over(last, previous) }))
+        let can_list_all = client.admin().check_access(None, "manage-billing", "cluster").await?.allowed;
+        Ok(Some(if can_list_all { visible_terms } else { Self::carry_over(previous_number, previous) }))
     }
 
     /// Reuses the previous backup's billing configuration, because entries that the credentials cannot see would
     /// otherwise look deleted.
-    fn carry_over(last: u64, previous: Option<Self>) -> Self {
+    fn carry_over(previous_number: u64, previous: Option<Self>) -> Self {
         match previous {
-            Some(previous) => Self { as_of: previous.as_of.or(Some(last)), ..previous },
+            Some(previous) => Self { as_of: previous.as_of.or(Some(previous_number)), ..previous },
             None => Self { as_of: Some(0), ..Self::default() },
         }
     }
@@ -180,8 +180,8 @@ impl Terms {
 
     /// Returns the tenants that the configuration refers to.
     pub fn tenants(&self) -> impl Iterator<Item = &String> {
-        let members = self.organisations.iter().flat_map(|row| &row.tenants).map(|tenant| &tenant.name);
-        members.chain(self.quotas.iter().map(|quota| &quota.tenant).filter(|tenant| !tenant.is_empty()))
+        let member_tenants = self.organisations.iter().flat_map(|row| &row.tenants).map(|tenant| &tenant.name);
+        member_tenants.chain(self.quotas.iter().map(|quota| &quota.tenant).filter(|tenant| !tenant.is_empty()))
     }
 
     fn has_metered_quota(&self) -> bool {
@@ -237,16 +237,16 @@ mod tests {
         shop.quotas[0].stored_bytes = Some(1);
         let shop = shop.of_tenant("shop");
         assert!(shop.clone().without(&Terms::default()).count().begins_metering);
-        let visible = Terms { window_ms: None, ..shop.clone() };
-        assert_eq!(shop.without(&visible).count(), TermsBack::default());
+        let visible_terms = Terms { window_ms: None, ..shop.clone() };
+        assert_eq!(shop.without(&visible_terms).count(), TermsBack::default());
     }
 
     #[test]
     fn carries_over_previous_config_without_permission() {
         assert_eq!(config("1").omission_message(), None);
-        let carried = Terms::carry_over(4, Some(Terms::carry_over(3, Some(config("1")))));
-        assert_eq!(carried.count(), config("1").count());
-        assert!(carried.omission_message().unwrap().contains("since backup 3"));
+        let carried_over = Terms::carry_over(4, Some(Terms::carry_over(3, Some(config("1")))));
+        assert_eq!(carried_over.count(), config("1").count());
+        assert!(carried_over.omission_message().unwrap().contains("since backup 3"));
         let never_read = Terms::carry_over(2, Some(Terms::carry_over(1, None)));
         assert!(never_read.omission_message().unwrap().starts_with("organisations, quotas"));
     }

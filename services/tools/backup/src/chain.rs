@@ -12,27 +12,27 @@ type IndexedPack = (PackEntry, PackIndex);
 
 /// Returns the longest chain of packs that follows the pack whose BLAKE3 hash is `previous_hash`, or that starts the
 /// stream if it is `None`.
-pub(crate) fn longest_chain(after: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
+pub(crate) fn longest_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
     let mut successors: HashMap<Option<String>, Vec<IndexedPack>> = HashMap::new();
     for pack in packs {
         successors.entry(pack.1.after.clone()).or_default().push(pack);
     }
     // The reachable packs in breadth-first order, each with the index of its predecessor.
-    let mut reachable: Vec<(Option<usize>, IndexedPack)> = Vec::new();
-    let (mut blake3, mut parent) = (after.map(str::to_owned), None);
+    let mut reachable_packs: Vec<(Option<usize>, IndexedPack)> = Vec::new();
+    let (mut current_hash, mut parent_index) = (previous_hash.map(str::to_owned), None);
     loop {
-        reachable.extend(successors.remove(&blake3).into_iter().flatten().map(|pack| (parent, pack)));
-        let index = parent.map_or(0, |parent| parent + 1);
-        let Some((_, (entry, _))) = reachable.get(index) else { break };
-        (blake3, parent) = (Some(entry.blake3.clone()), Some(index));
+        reachable_packs.extend(successors.remove(&current_hash).into_iter().flatten().map(|pack| (parent_index, pack)));
+        let index = parent_index.map_or(0, |parent_index| parent_index + 1);
+        let Some((_, (entry, _))) = reachable_packs.get(index) else { break };
+        (current_hash, parent_index) = (Some(entry.blake3.clone()), Some(index));
     }
     let mut chain = BTreeSet::new();
-    let mut next = reachable.len().checked_sub(1);
-    while let Some(index) = next {
+    let mut next_index = reachable_packs.len().checked_sub(1);
+    while let Some(index) = next_index {
         chain.insert(index);
-        next = reachable[index].0;
+        next_index = reachable_packs[index].0;
     }
-    reachable
+    reachable_packs
         .into_iter()
         .enumerate()
         .filter(|(index, _)| chain.contains(index))
@@ -46,13 +46,13 @@ mod tests {
 
     use super::*;
 
-    fn selected_chain(after: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
-        let pack = |(name, after): &(&str, Option<&str>)| {
+    fn selected_chain(previous_hash: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
+        let pack = |(name, previous_hash): &(&str, Option<&str>)| {
             let entry = PackEntry { backup: 1, blake3: (*name).to_owned(), bytes: 1 };
-            let after = after.map(str::to_owned);
-            (entry, PackIndex { stream: StreamId(1), after, lanes: Vec::new(), lacking: Vec::new() })
+            let previous_hash = previous_hash.map(str::to_owned);
+            (entry, PackIndex { stream: StreamId(1), after: previous_hash, lanes: Vec::new(), lacking: Vec::new() })
         };
-        let chain = longest_chain(after, packs.iter().map(pack).collect());
+        let chain = longest_chain(previous_hash, packs.iter().map(pack).collect());
         chain.into_iter().map(|(entry, _)| entry.blake3).collect()
     }
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::archive::{Archive, PacksByStream};
 use crate::billing::Terms;
-use crate::extents::{Extents, LaneStarts};
+use crate::extents::{LaneRanges, LaneStarts};
 use crate::manifest::{
     AccessControl, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, USAGE_STREAM, encode_settings,
 };
@@ -43,7 +43,7 @@ const UNCHECKED_GAP_REASON: &str =
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupSummary {
     /// The backup's number in its location.
-    pub number: u64,
+    pub backup_number: u64,
     /// The cluster's id.
     pub cluster: String,
     /// The number of streams in the backup.
@@ -64,7 +64,7 @@ pub struct BackupSummary {
     /// The number of streams that lack events which the cluster has or may have. `omissions` has the details.
     pub incomplete_streams: usize,
     /// The streams in the previous backup that have since been deleted from the cluster.
-    pub deleted: Vec<StreamEventCount>,
+    pub deleted_streams: Vec<StreamEventCount>,
     /// By region, the events retained there that are older than everything this backup has of the same streams.
     pub retained_elsewhere: BTreeMap<String, Vec<StreamEventCount>>,
     /// The regions that did not report whether they retain older events.
@@ -87,8 +87,8 @@ pub async fn create(
     let begun_at_ms = SystemClock.now().0;
     let topology = client.admin().topology().await?;
     let archive = Archive::open_or_create(location, &topology.cluster_uuid).await?;
-    let mut previous = PreviousBackup::new(archive.find_backup(None).await?);
-    let number = previous.number + 1;
+    let mut previous_backup = PreviousBackup::new(archive.find_backup(None).await?);
+    let backup_number = previous_backup.number + 1;
     let packs = archive.list_packs().await?;
 
     let regions: BTreeMap<RegionId, String> = topology
@@ -98,67 +98,67 @@ pub async fn create(
         .collect();
     let (access, access_as_of) = match read_access(client).await? {
         Some(access) => (Some(access), None),
-        None => previous.access.take().unzip(),
+        None => previous_backup.access.take().unzip(),
     };
-    let terms = Box::pin(Terms::read(client, idle_timeout, previous.number, previous.terms.take())).await?;
+    let terms = Box::pin(Terms::read(client, idle_timeout, previous_backup.number, previous_backup.billing_config.take())).await?;
     let mut tenants: BTreeSet<String> = list_user_tenants(client).await?.into_iter().collect();
-    let mut rows = Vec::new();
+    let mut stream_rows = Vec::new();
     // A tenant that these credentials cannot see keeps the settings of the previous backup.
-    let mut share_groups = std::mem::take(&mut previous.share_groups);
+    let mut share_groups = std::mem::take(&mut previous_backup.share_groups);
     for tenant in &tenants {
         let client = tenant_client(client, tenant, idle_timeout)?;
         let streams = client.admin().list_streams().await?;
         share_groups.insert(tenant.clone(), Box::pin(crate::share_groups::read(&client.admin())).await?);
-        rows.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
+        stream_rows.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
     }
-    let system = tenant_client(client, TenantName::system().as_str(), idle_timeout)?;
+    let system_client = tenant_client(client, TenantName::system().as_str(), idle_timeout)?;
     let mut omissions: Vec<String> = Vec::new();
-    match usage_stream(&system).await? {
-        Some((row, true)) => rows.push((system, TenantName::system().to_string(), row)),
+    match usage_stream(&system_client).await? {
+        Some((row, true)) => stream_rows.push((system_client, TenantName::system().to_string(), row)),
         Some((_, false)) => omissions.push(
             "usage and invoices: the credentials do not have permission to read system/usage".to_owned(),
         ),
         None => {}
     }
-    let listed = rows.iter().map(|(_, _, row)| StreamId(row.id)).collect();
-    let (inaccessible, mut deleted) =
-        classify_unlisted(previous.number, previous.take_unlisted(&listed), client, idle_timeout).await?;
-    for entry in &inaccessible {
-        if let Some(missing) = archive.find_missing_pack(entry, &packs) {
+    let listed_ids = stream_rows.iter().map(|(_, _, row)| StreamId(row.id)).collect();
+    let (inaccessible_entries, mut deleted_streams) =
+        classify_unlisted(previous_backup.number, previous_backup.take_unlisted(&listed_ids), client, idle_timeout).await?;
+    for entry in &inaccessible_entries {
+        if let Some(missing_pack_message) = archive.find_missing_pack(entry, &packs) {
             let (tenant, name) = (&entry.tenant, &entry.name);
             return Err(BackupError::Damaged(format!(
-                "{missing}. These credentials cannot access {tenant}/{name}, so the stream cannot be copied \
+                "{missing_pack_message}. These credentials cannot access {tenant}/{name}, so the stream cannot be copied \
                  again. Run `meridian backup create --full` with credentials that can access the stream"
             )));
         }
     }
-    tenants.extend(inaccessible.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()));
+    tenants.extend(inaccessible_entries.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()));
     tenants.extend(terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
         // Keep the previous backup's tenants, because the grants carried over from it refer to them.
-        tenants.extend(std::mem::take(&mut previous.tenants));
+        tenants.extend(std::mem::take(&mut previous_backup.tenants));
     }
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
 
     let mut summary =
-        BackupSummary { number, cluster: topology.cluster_uuid.clone(), ..BackupSummary::default() };
-    let total_streams = rows.len();
-    let mut streams: Vec<StreamEntry> = Vec::with_capacity(total_streams + inaccessible.len());
-    let mut trimmed = Vec::new();
-    let ends = rows.into_iter().map(|(client, tenant, row)| async move {
+        BackupSummary { backup_number, cluster: topology.cluster_uuid.clone(), ..BackupSummary::default() };
+    let total_streams = stream_rows.len();
+    let mut streams: Vec<StreamEntry> = Vec::with_capacity(total_streams + inaccessible_entries.len());
+    let mut trimmed_streams = Vec::new();
+    let stream_ends = stream_rows.into_iter().map(|(client, tenant, row)| async move {
         let name = row.name.clone().unwrap_or_default().stream;
         let (task_client, task_name) = (client.clone(), name.clone());
         let end = join_task(tokio::spawn(async move { task_client.latest(&task_name).await })).await;
         (client, tenant, row, name, end)
     });
-    let mut ends = std::pin::pin!(stream::iter(ends).buffered(CONCURRENT_REQUESTS));
-    while let Some((client, tenant, row, name, end)) = ends.next().await {
+    let mut stream_ends = std::pin::pin!(stream::iter(stream_ends).buffered(CONCURRENT_REQUESTS));
+    while let Some((client, tenant, row, name, end)) = stream_ends.next().await {
         let id = StreamId(row.id);
-        let last = previous.streams.remove(&id);
-        let entry = last.as_ref().filter(|_| !is_full);
-        let mut copier = StreamCopier::new(&archive, id, number, entry, &packs).await?;
-        let mut unfilled = None;
+        let previous_entry = previous_backup.streams.remove(&id);
+        let entry = previous_entry.as_ref().filter(|_| !is_full);
+        let mut copier = StreamCopier::new(&archive, id, backup_number, entry, &packs).await?;
+        let mut unfilled_gap_reason = None;
         let copied = async {
             let end = end?.cursor;
             if end.stream != id {
@@ -166,16 +166,16 @@ pub async fn create(
             }
             let mut progress = |events: u64, bytes: u64| {
                 let (events, bytes) = (summary.new_events + events, summary.new_bytes + bytes);
-                on_progress(Progress { streams: streams.len(), total_streams, events, bytes });
+                on_progress(Progress { completed_streams: streams.len(), total_streams, events, bytes });
             };
             if let Some(earlier) = entry {
-                match Box::pin(filled_gaps::find(&client, earlier, &end, idle_timeout)).await {
-                    None => unfilled = Some(UNCHECKED_GAP_REASON),
-                    Some(filled) if filled.is_empty() => {}
-                    Some(filled) => {
-                        let mut recopy =
-                            Box::pin(StreamCopier::rewound(&archive, number, earlier, &filled)).await?;
-                        Box::pin(recopy.copy_until(
+                match Box::pin(filled_gaps::find_filled(&client, earlier, &end, idle_timeout)).await {
+                    None => unfilled_gap_reason = Some(UNCHECKED_GAP_REASON),
+                    Some(filled_lane_gaps) if filled_lane_gaps.is_empty() => {}
+                    Some(filled_lane_gaps) => {
+                        let mut recopier =
+                            Box::pin(StreamCopier::for_recopy(&archive, backup_number, earlier, &filled_lane_gaps)).await?;
+                        Box::pin(recopier.copy_until(
                             &client,
                             &name,
                             &end,
@@ -184,11 +184,11 @@ pub async fn create(
                             &mut progress,
                         ))
                         .await?;
-                        if Box::pin(recopy.replaces_earlier()).await? {
-                            copier = recopy;
+                        if Box::pin(recopier.replaces_earlier()).await? {
+                            copier = recopier;
                             return Ok(Some(end));
                         }
-                        unfilled = Some(UNFILLED_GAP_REASON);
+                        unfilled_gap_reason = Some(UNFILLED_GAP_REASON);
                     }
                 }
             }
@@ -202,28 +202,28 @@ pub async fn create(
         };
         let Some(mut end) = end else {
             // The stream was deleted. If its name has been reused, the next backup covers the new stream.
-            deleted.extend(last.as_ref().map(StreamEntry::event_count));
+            deleted_streams.extend(previous_entry.as_ref().map(StreamEntry::event_count));
             continue;
         };
-        summary.new_events += copier.events;
-        summary.new_bytes += copier.bytes;
+        summary.new_events += copier.copied_events;
+        summary.new_bytes += copier.copied_bytes;
         let settings = row.settings.unwrap_or_default();
-        let known_gaps = copier.known_gaps;
+        let known_gaps = copier.reported_gap_count;
         let mut copied = copier.finish(&tenant, &name, &settings).await?;
-        copied.groups = last.as_ref().map(|last| last.groups.clone()).unwrap_or_default();
+        copied.groups = previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
         omissions.extend(copied.omissions(known_gaps, &regions));
-        omissions.extend(unfilled.map(|reason| format!("{}: {reason}", copied.qualified_name())));
-        summary.incomplete_streams += usize::from(unfilled.is_some() || !copied.deferred.is_empty());
+        omissions.extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied.qualified_name())));
+        summary.incomplete_streams += usize::from(unfilled_gap_reason.is_some() || !copied.deferred.is_empty());
         for LaneGap { lane, first, .. } in &copied.deferred {
             end.set(lane.origin(), lane.partition, *first);
         }
-        let extents = Extents::from_entry(&copied);
-        if !extents.start_at_zero(&end) {
-            trimmed.push(TrimmedStream { client, tenant, name, extents, end });
+        let retained_ranges = LaneRanges::from_entry(&copied);
+        if !retained_ranges.all_start_at_zero(&end) {
+            trimmed_streams.push(TrimmedStream { client, tenant, name, retained_ranges, end });
         }
         streams.push(copied);
         on_progress(Progress {
-            streams: streams.len(),
+            completed_streams: streams.len(),
             total_streams,
             events: summary.new_events,
             bytes: summary.new_bytes,
@@ -231,11 +231,11 @@ pub async fn create(
     }
 
     // Save groups after the events, so that few events are redelivered after a restore.
-    let with_streams: BTreeSet<String> =
+    let tenants_with_streams: BTreeSet<String> =
         streams.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()).collect();
-    for tenant in with_streams {
+    for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
-        let Some(mut saved) = Box::pin(groups::save(&admin, regions.values().cloned().collect())).await?
+        let Some(mut saved_groups) = Box::pin(groups::export_groups(&admin, regions.values().cloned().collect())).await?
         else {
             omissions.push(format!(
                 "the groups and queues of tenant {tenant}: upgrade all nodes to release 0.3.0"
@@ -243,14 +243,14 @@ pub async fn create(
             continue;
         };
         for entry in streams.iter_mut().filter(|entry| entry.tenant == tenant) {
-            entry.groups = saved.remove(&entry.name).unwrap_or_default();
+            entry.groups = saved_groups.remove(&entry.name).unwrap_or_default();
         }
     }
 
-    summary.inaccessible_streams = inaccessible.iter().filter(|entry| !entry.is_usage()).count();
-    streams.extend(inaccessible);
+    summary.inaccessible_streams = inaccessible_entries.iter().filter(|entry| !entry.is_usage()).count();
+    streams.extend(inaccessible_entries);
     let manifest = Manifest {
-        number,
+        number: backup_number,
         cluster: topology.cluster_uuid.clone(),
         region: topology.region.clone(),
         begun_at_ms,
@@ -264,15 +264,15 @@ pub async fn create(
         share_groups,
         streams,
     };
-    archive.commit(&manifest).await?;
+    archive.commit_backup(&manifest).await?;
     summary.streams = manifest.streams.len();
     summary.groups = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
     summary.events = manifest.streams.iter().map(StreamEntry::events).sum();
     summary.omissions = manifest.inaccessible_parts().chain(omissions).collect();
-    summary.deleted = deleted;
-    if !trimmed.is_empty() {
-        for region in OtherRegion::all(&topology) {
-            let older_events = region.count_older_events(&trimmed).await;
+    summary.deleted_streams = deleted_streams;
+    if !trimmed_streams.is_empty() {
+        for region in OtherRegion::list_from_topology(&topology) {
+            let older_events = region.count_older_events(&trimmed_streams).await;
             match older_events {
                 Some(older_events) if older_events.is_empty() => {}
                 Some(older_events) => {
@@ -296,8 +296,8 @@ pub(crate) fn tenant_client(
 }
 
 /// Returns the stream system/usage if this client can see it, and whether the client may read it.
-async fn usage_stream(system: &Client) -> Result<Option<(v1::Stream, bool)>, BackupError> {
-    let admin = system.admin();
+async fn usage_stream(system_client: &Client) -> Result<Option<(v1::Stream, bool)>, BackupError> {
+    let admin = system_client.admin();
     if !admin.list_tenants().await?.iter().any(|tenant| tenant.name == TenantName::system().as_str()) {
         return Ok(None);
     }
@@ -317,27 +317,27 @@ async fn list_user_tenants(client: &Client) -> Result<Vec<String>, BackupError> 
 
 /// Splits the previous backup's unlisted streams into those that may still exist and those that were deleted.
 async fn classify_unlisted(
-    last: u64,
-    unlisted: Vec<StreamEntry>,
+    previous_number: u64,
+    unlisted_entries: Vec<StreamEntry>,
     client: &Client,
     idle_timeout: Duration,
 ) -> Result<(Vec<StreamEntry>, Vec<StreamEventCount>), BackupError> {
-    let lookups = unlisted.into_iter().map(|entry| async move {
+    let lookups = unlisted_entries.into_iter().map(|entry| async move {
         let client = tenant_client(client, &entry.tenant, idle_timeout)?;
         let lookup = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
         let count = entry.event_count();
-        Ok::<_, BackupError>((PreviousBackup::carry_forward(last, entry, lookup)?, count))
+        Ok::<_, BackupError>((PreviousBackup::carry_forward(previous_number, entry, lookup)?, count))
     });
     let results: Vec<(Option<StreamEntry>, StreamEventCount)> =
         stream::iter(lookups).buffered(CONCURRENT_REQUESTS).try_collect().await?;
-    let (mut inaccessible, mut deleted) = (Vec::new(), Vec::new());
-    for (carried, count) in results {
-        match carried {
-            Some(entry) => inaccessible.push(entry),
-            None => deleted.push(count),
+    let (mut inaccessible_entries, mut deleted_streams) = (Vec::new(), Vec::new());
+    for (carried_entry, count) in results {
+        match carried_entry {
+            Some(entry) => inaccessible_entries.push(entry),
+            None => deleted_streams.push(count),
         }
     }
-    Ok((inaccessible, deleted))
+    Ok((inaccessible_entries, deleted_streams))
 }
 
 /// Reads service accounts, grants and home tenants. Returns `None` if this client lacks permission.
@@ -349,16 +349,16 @@ async fn read_access(client: &Client) -> Result<Option<AccessControl>, BackupErr
         Err(error) => return Err(error.into()),
     };
     let grants = admin.list_grants().await?.into_iter();
-    let homes = match admin.list_home_tenants().await {
+    let home_tenants = match admin.list_home_tenants().await {
         // Older nodes have no home tenants.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
-        homes => homes?,
+        home_tenants => home_tenants?,
     };
     let entry = |v1::HomeTenant { principal, tenant, automatic }| {
         (principal, crate::manifest::HomeEntry { tenant, automatic })
     };
     Ok(Some(AccessControl {
-        home_tenants: homes.into_iter().map(entry).collect(),
+        home_tenants: home_tenants.into_iter().map(entry).collect(),
         service_accounts: accounts.into_iter().map(|account| (account.name, account.description)).collect(),
         grants: grants
             .map(|v1::Grant { principal, role, resource }| GrantEntry { principal, role, resource })
@@ -369,25 +369,25 @@ async fn read_access(client: &Client) -> Result<Option<AccessControl>, BackupErr
 /// Copies one stream into packs.
 struct StreamCopier<'a> {
     archive: &'a Archive,
-    id: StreamId,
+    stream_id: StreamId,
     /// The number of the backup that is being created.
-    backup: u64,
+    backup_number: u64,
     positions: LanePositions,
     lane_starts: LaneStarts,
     packs: Vec<PackEntry>,
     gaps: Vec<LaneGap>,
     /// The number of entries in `gaps` that an earlier backup has reported.
-    known_gaps: usize,
-    deferred: Vec<LaneGap>,
+    reported_gap_count: usize,
+    deferred_ranges: Vec<LaneGap>,
     /// When recopying to fill a gap: the earlier backup's entry for this stream.
-    earlier: Option<&'a StreamEntry>,
+    recopied_entry: Option<&'a StreamEntry>,
     /// True if the cluster has deleted events that the earlier backup has.
     has_lost_events: bool,
     packer: PackBuilder,
     /// The upload of the previous pack, which runs while the next one fills.
     pending_write: Option<JoinHandle<Result<(), BackupError>>>,
-    events: u64,
-    bytes: u64,
+    copied_events: u64,
+    copied_bytes: u64,
 }
 
 impl<'a> StreamCopier<'a> {
@@ -397,47 +397,47 @@ impl<'a> StreamCopier<'a> {
         id: StreamId,
         backup: u64,
         previous: Option<&StreamEntry>,
-        stored: &PacksByStream,
+        stored_packs: &PacksByStream,
     ) -> Result<Self, BackupError> {
-        if let Some(missing) = previous.and_then(|previous| archive.find_missing_pack(previous, stored)) {
-            return Err(BackupError::Damaged(format!("{missing}. {FULL_BACKUP_HINT}")));
+        if let Some(missing_pack_message) = previous.and_then(|previous| archive.find_missing_pack(previous, stored_packs)) {
+            return Err(BackupError::Damaged(format!("{missing_pack_message}. {FULL_BACKUP_HINT}")));
         }
         let mut copier = Self::from_entry(archive, id, backup, previous);
-        for (entry, index) in archive.resumable_packs(id, backup, copier.last_pack_hash(), stored).await? {
+        for (entry, index) in archive.resumable_packs(id, backup, copier.last_pack_hash(), stored_packs).await? {
             copier.add_pack(entry, index);
         }
         Ok(copier)
     }
 
-    fn from_entry(archive: &'a Archive, id: StreamId, backup: u64, previous: Option<&StreamEntry>) -> Self {
+    fn from_entry(archive: &'a Archive, stream_id: StreamId, backup_number: u64, previous: Option<&StreamEntry>) -> Self {
         Self {
             archive,
-            id,
-            backup,
+            stream_id,
+            backup_number,
             positions: previous.map(StreamEntry::positions).unwrap_or_default(),
             lane_starts: previous.map(LaneStarts::from_entry).unwrap_or_default(),
             packs: previous.map(|previous| previous.packs.clone()).unwrap_or_default(),
             gaps: previous.map(|previous| previous.lacking.clone()).unwrap_or_default(),
-            known_gaps: previous.map_or(0, |previous| previous.lacking.len()),
-            deferred: Vec::new(),
-            earlier: None,
+            reported_gap_count: previous.map_or(0, |previous| previous.lacking.len()),
+            deferred_ranges: Vec::new(),
+            recopied_entry: None,
             has_lost_events: false,
             packer: PackBuilder::default(),
             pending_write: None,
-            events: 0,
-            bytes: 0,
+            copied_events: 0,
+            copied_bytes: 0,
         }
     }
 
     /// Creates a copier that restarts before the first pack of `earlier` that records one of `filled_lane_gaps`.
-    async fn rewound(
+    async fn for_recopy(
         archive: &'a Archive,
         backup: u64,
         earlier: &'a StreamEntry,
-        filled: &[LaneGap],
+        filled_lane_gaps: &[LaneGap],
     ) -> Result<Self, BackupError> {
         let mut copier =
-            Self { earlier: Some(earlier), ..Self::from_entry(archive, earlier.id, backup, None) };
+            Self { recopied_entry: Some(earlier), ..Self::from_entry(archive, earlier.id, backup, None) };
         let (mut is_reused, mut starts) = (true, BTreeMap::<LaneKey, Offset>::new());
         for entry in &earlier.packs {
             let index = archive.read_index(earlier.id, entry).await?.ok_or_else(|| {
@@ -446,7 +446,7 @@ impl<'a> StreamCopier<'a> {
                     earlier.qualified_name()
                 ))
             })?;
-            is_reused &= !index.lacking.iter().any(|gap| filled.contains(gap));
+            is_reused &= !index.lacking.iter().any(|gap| filled_lane_gaps.contains(gap));
             if is_reused {
                 copier.add_pack(entry.clone(), index);
                 continue;
@@ -456,7 +456,7 @@ impl<'a> StreamCopier<'a> {
                 starts.entry(lane).and_modify(|start| *start = from.min(*start)).or_insert(from);
             }
         }
-        copier.known_gaps = copier.gaps.len();
+        copier.reported_gap_count = copier.gaps.len();
         // Lanes that only the replaced packs have are read from where those began, so that dropped events show as a gap.
         let starts = LanePositions(
             starts.into_iter().map(|(lane, next)| (lane, LanePosition { next, events: 0 })).collect(),
@@ -472,15 +472,15 @@ impl<'a> StreamCopier<'a> {
     /// Returns whether the recopied stream has every event of the earlier backup. If so, only the additional events
     /// count as new.
     async fn replaces_earlier(&mut self) -> Result<bool, BackupError> {
-        let Some(earlier) = self.earlier.filter(|_| !self.has_lost_events) else { return Ok(false) };
+        let Some(earlier) = self.recopied_entry.filter(|_| !self.has_lost_events) else { return Ok(false) };
         if !self.packer.is_empty() {
             self.flush_pack().await?;
         }
         let events: u64 = self.positions.0.values().map(|reached| reached.events).sum();
-        self.events = events.saturating_sub(earlier.events());
+        self.copied_events = events.saturating_sub(earlier.events());
         let is_reached = |entry: &LaneEntry| {
-            let (now, old) = (self.positions.0.get(&entry.lane), entry.reached);
-            now.is_some_and(|now| now.next >= old.next && now.events >= old.events)
+            let (new_position, old_position) = (self.positions.0.get(&entry.lane), entry.reached);
+            new_position.is_some_and(|new_position| new_position.next >= old_position.next && new_position.events >= old_position.events)
         };
         Ok(earlier.lanes.iter().all(is_reached))
     }
@@ -499,8 +499,8 @@ impl<'a> StreamCopier<'a> {
 
     /// Fails if the last pack of an earlier backup is corrupt. Packs before it are only checked by `verify`.
     async fn check_last_pack(&self) -> Result<(), BackupError> {
-        let Some(last) = self.packs.last().filter(|pack| pack.backup < self.backup) else { return Ok(()) };
-        match self.archive.check_pack(self.id, last).await? {
+        let Some(last_pack) = self.packs.last().filter(|pack| pack.backup < self.backup_number) else { return Ok(()) };
+        match self.archive.check_pack(self.stream_id, last_pack).await? {
             Some(mismatch) => Err(BackupError::Damaged(format!("{mismatch}. {FULL_BACKUP_HINT}"))),
             None => Ok(()),
         }
@@ -520,19 +520,19 @@ impl<'a> StreamCopier<'a> {
             let reached = self.positions.0.get(&(*lane).into());
             *next > reached.map_or(Offset::ZERO, |reached| reached.next)
         };
-        let mut remaining: HashMap<Lane, Offset> = end.lanes().filter(is_new).collect();
-        if remaining.is_empty() {
+        let mut pending_lane_ends: HashMap<Lane, Offset> = end.lanes().filter(is_new).collect();
+        if pending_lane_ends.is_empty() {
             return Ok(());
         }
         self.check_last_pack().await?;
         let mut is_first_read = self.positions.0.is_empty();
         let from = match is_first_read {
             true => StartFrom::Start,
-            false => StartFrom::Cursor(self.positions.cursor(self.id)),
+            false => StartFrom::Cursor(self.positions.cursor(self.stream_id)),
         };
         if !is_first_read {
             // Lanes that are not in the cursor are read from offset 0, even if their first events were aborted.
-            for lane in remaining.keys().map(|lane| LaneKey::from(*lane)) {
+            for lane in pending_lane_ends.keys().map(|lane| LaneKey::from(*lane)) {
                 if !self.positions.0.contains_key(&lane) {
                     self.lane_starts.record(lane, Offset::ZERO);
                 }
@@ -541,26 +541,26 @@ impl<'a> StreamCopier<'a> {
         let options = ConsumerOptions { from, timeout: idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = client.consumer(name, options)?;
         let mut last_progress = Instant::now();
-        while !remaining.is_empty() && !self.has_lost_events {
+        while !pending_lane_ends.is_empty() && !self.has_lost_events {
             let Ok(item) = timeout_at(last_progress + idle_timeout, consumer.next_batch()).await else {
-                let open = Box::pin(timeout(idle_timeout, client.open_transactions(name))).await;
-                let open = open.ok().and_then(Result::ok).unwrap_or_default();
-                return match self.defer_open(&open, &mut remaining) {
+                let open_transactions = Box::pin(timeout(idle_timeout, client.open_transactions(name))).await;
+                let open_transactions = open_transactions.ok().and_then(Result::ok).unwrap_or_default();
+                return match self.defer_open_transactions(&open_transactions, &mut pending_lane_ends) {
                     true => Ok(()),
-                    false => Err(stalled_error(name, &remaining, regions, idle_timeout)),
+                    false => Err(stalled_error(name, &pending_lane_ends, regions, idle_timeout)),
                 };
             };
             let item = item?;
             let is_batch = matches!(item, StoredItem::Batch(_));
             if let StoredItem::Mark(mark) = &item {
                 let stalls = consumer.stalled_transactions().borrow().clone();
-                self.defer_stalled(&stalls, &mark.cursor, &mut remaining);
+                self.defer_stalled(&stalls, &mark.cursor, &mut pending_lane_ends);
             }
-            if self.add_item(item, &mut remaining) {
+            if self.add_item(item, &mut pending_lane_ends) {
                 last_progress = Instant::now();
             }
             if is_batch {
-                on_progress(self.events, self.bytes);
+                on_progress(self.copied_events, self.copied_bytes);
             }
             // Record the lane starts, which the region reports only once. Otherwise the next run would read lanes
             // without a position from offset 0.
@@ -583,18 +583,18 @@ impl<'a> StreamCopier<'a> {
     fn defer_stalled(
         &mut self,
         stalls: &[v1::StalledTransaction],
-        read: &Cursor,
-        remaining: &mut HashMap<Lane, Offset>,
+        read_cursor: &Cursor,
+        pending_lane_ends: &mut HashMap<Lane, Offset>,
     ) {
         for stall in stalls {
             let Some(Ok(lane)) = stall.lane.as_ref().map(Lane::try_from) else { continue };
-            let first = Offset(stall.first);
-            if read.next(lane.origin, lane.partition) >= first
-                && let Some(next) = remaining.remove(&lane)
+            let transaction_start = Offset(stall.first);
+            if read_cursor.next(lane.origin, lane.partition) >= transaction_start
+                && let Some(next) = pending_lane_ends.remove(&lane)
             {
-                self.deferred.push(LaneGap {
+                self.deferred_ranges.push(LaneGap {
                     lane: lane.into(),
-                    first,
+                    first: transaction_start,
                     next,
                     reason: STALLED_TRANSACTION_REASON.to_owned(),
                 });
@@ -604,8 +604,8 @@ impl<'a> StreamCopier<'a> {
 
     /// If one of `open_transactions` blocks a lane, leaves all unfinished lanes to the next backup, because they may
     /// share keys with that lane. Returns whether it did.
-    fn defer_open(&mut self, open: &[(Lane, Offset)], remaining: &mut HashMap<Lane, Offset>) -> bool {
-        let is_blocked = open.iter().any(|(lane, first)| remaining.get(lane).is_some_and(|end| first < end));
+    fn defer_open_transactions(&mut self, open_transactions: &[(Lane, Offset)], pending_lane_ends: &mut HashMap<Lane, Offset>) -> bool {
+        let is_blocked = open_transactions.iter().any(|(lane, first)| pending_lane_ends.get(lane).is_some_and(|end| first < end));
         if is_blocked {
             let gap = |(lane, next): (Lane, Offset)| LaneGap {
                 lane: lane.into(),
@@ -613,32 +613,32 @@ impl<'a> StreamCopier<'a> {
                 next,
                 reason: OPEN_TRANSACTION_REASON.to_owned(),
             };
-            self.deferred.extend(remaining.drain().map(gap));
+            self.deferred_ranges.extend(pending_lane_ends.drain().map(gap));
         }
         is_blocked
     }
 
     /// Adds a consumed batch, gap or mark to the pack. Returns whether it counts as progress: marks and batches of
     /// completed lanes do not.
-    fn add_item(&mut self, item: StoredItem, remaining: &mut HashMap<Lane, Offset>) -> bool {
+    fn add_item(&mut self, item: StoredItem, pending_lane_ends: &mut HashMap<Lane, Offset>) -> bool {
         match item {
             StoredItem::Batch(batch) => {
-                let is_awaited = remaining.contains_key(&batch.lane);
-                self.events += u64::from(batch.events);
-                self.bytes += batch.bytes.len() as u64;
+                let is_awaited = pending_lane_ends.contains_key(&batch.lane);
+                self.copied_events += u64::from(batch.events);
+                self.copied_bytes += batch.bytes.len() as u64;
                 self.packer.add_batch(&batch, &self.positions);
-                advance_lane(remaining, batch.lane, batch.base.plus(u64::from(batch.events)));
+                advance_lane(pending_lane_ends, batch.lane, batch.base.plus(u64::from(batch.events)));
                 is_awaited
             }
             StoredItem::Gap(gap) => {
                 self.has_lost_events |=
-                    self.earlier.is_some_and(|earlier| filled_gaps::loses_events(earlier, &gap));
-                advance_lane(remaining, gap.lane, gap.next);
+                    self.recopied_entry.is_some_and(|earlier| filled_gaps::loses_events(earlier, &gap));
+                advance_lane(pending_lane_ends, gap.lane, gap.next);
                 self.packer.add_gap(gap, &self.positions);
                 true
             }
             StoredItem::Mark(mark) => {
-                mark.cursor.lanes().for_each(|(lane, next)| advance_lane(remaining, lane, next));
+                mark.cursor.lanes().for_each(|(lane, next)| advance_lane(pending_lane_ends, lane, next));
                 self.packer.advance_to(&mark.cursor, &self.positions);
                 false
             }
@@ -648,16 +648,16 @@ impl<'a> StreamCopier<'a> {
     /// Seals the current pack and starts uploading it. At most one upload is in flight.
     async fn flush_pack(&mut self) -> Result<(), BackupError> {
         self.wait_for_write().await?;
-        let after = self.last_pack_hash().map(str::to_owned);
-        let SealedPack { index, blake3, bytes } = std::mem::take(&mut self.packer).seal(self.id, after);
+        let previous_hash = self.last_pack_hash().map(str::to_owned);
+        let SealedPack { index, blake3, bytes } = std::mem::take(&mut self.packer).seal(self.stream_id, previous_hash);
         let entry = PackEntry {
-            backup: self.backup,
+            backup: self.backup_number,
             blake3: blake3.to_hex().to_string(),
             bytes: bytes.iter().map(|part| part.len() as u64).sum(),
         };
-        let (archive, id, written) = (self.archive.clone(), self.id, entry.clone());
+        let (archive, id, pack_entry) = (self.archive.clone(), self.stream_id, entry.clone());
         self.add_pack(entry, index);
-        self.pending_write = Some(tokio::spawn(async move { archive.write_pack(id, &written, bytes).await }));
+        self.pending_write = Some(tokio::spawn(async move { archive.write_pack(id, &pack_entry, bytes).await }));
         Ok(())
     }
 
@@ -684,7 +684,7 @@ impl<'a> StreamCopier<'a> {
             first: self.lane_starts.start(lane, &self.gaps),
         });
         let lanes: Vec<LaneEntry> = lanes.collect();
-        let mut deferred = std::mem::take(&mut self.deferred);
+        let mut deferred = std::mem::take(&mut self.deferred_ranges);
         // Shrink the deferred ranges to what is still unread, because a transaction may have ended while other lanes
         // were read.
         deferred.retain_mut(|gap| {
@@ -694,7 +694,7 @@ impl<'a> StreamCopier<'a> {
         });
         deferred.sort_by_key(|gap| gap.lane);
         Ok(StreamEntry {
-            id: self.id,
+            id: self.stream_id,
             tenant: tenant.to_owned(),
             name: name.to_owned(),
             partitions: settings.partitions,
@@ -710,20 +710,20 @@ impl<'a> StreamCopier<'a> {
 }
 
 /// Removes `lane` from `pending_lane_ends` if `next` has reached its end.
-fn advance_lane(remaining: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
-    if remaining.get(&lane).is_some_and(|end| next >= *end) {
-        remaining.remove(&lane);
+fn advance_lane(pending_lane_ends: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
+    if pending_lane_ends.get(&lane).is_some_and(|end| next >= *end) {
+        pending_lane_ends.remove(&lane);
     }
 }
 
 /// Builds the error for lanes that deliver nothing, although no transaction blocks them.
 fn stalled_error(
     name: &str,
-    remaining: &HashMap<Lane, Offset>,
+    pending_lane_ends: &HashMap<Lane, Offset>,
     regions: &BTreeMap<RegionId, String>,
     idle_timeout: Duration,
 ) -> BackupError {
-    let lane = remaining.keys().min().map(|lane| {
+    let lane = pending_lane_ends.keys().min().map(|lane| {
         let region = regions.get(&lane.origin.region).cloned().unwrap_or_else(|| lane.origin.to_string());
         format!("partition {} from {region}", lane.partition)
     });

@@ -17,7 +17,7 @@ fn location(dir: &TempDir) -> Location {
     Location::new(dir.path().to_str().unwrap(), Duration::from_secs(9)).unwrap()
 }
 
-async fn archive(dir: &TempDir) -> Archive {
+async fn open_archive(dir: &TempDir) -> Archive {
     Archive::open_or_create(&location(dir), "c").await.unwrap()
 }
 
@@ -40,7 +40,7 @@ impl StreamCopier<'_> {
     }
 
     async fn into_entry(self) -> StreamEntry {
-        let name = format!("s{}", self.id);
+        let name = format!("s{}", self.stream_id);
         self.finish("default", &name, &v1::StreamSettings::default()).await.unwrap()
     }
 }
@@ -70,7 +70,7 @@ async fn read_offsets(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap
     for pack in packs {
         for batch in pack?.batches() {
             let batch = batch?;
-            offsets.entry(batch.lane.partition.0).or_default().extend(batch.base.0..batch.end_offset().0);
+            offsets.entry(batch.lane.partition.0).or_default().extend(batch.base_offset.0..batch.end_offset().0);
         }
     }
     Ok(offsets)
@@ -79,207 +79,207 @@ async fn read_offsets(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap
 #[tokio::test]
 async fn concurrent_interrupted_runs_leave_no_gap() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
+    let archive = open_archive(&dir).await;
     // The two runs start with different partitions.
-    let mut one = new_copier(&archive, STREAM, 1, None).await;
-    let mut other = new_copier(&archive, STREAM, 1, None).await;
-    one.store_pack(&[batch(0, 0, 10)]).await;
-    other.store_pack(&[batch(1, 0, 5)]).await;
-    other.store_pack(&[batch(1, 5, 4), batch(0, 0, 3)]).await;
+    let mut shorter_run = new_copier(&archive, STREAM, 1, None).await;
+    let mut longer_run = new_copier(&archive, STREAM, 1, None).await;
+    shorter_run.store_pack(&[batch(0, 0, 10)]).await;
+    longer_run.store_pack(&[batch(1, 0, 5)]).await;
+    longer_run.store_pack(&[batch(1, 5, 4), batch(0, 0, 3)]).await;
 
-    let next = new_copier(&archive, STREAM, 1, None).await;
-    assert_eq!(next.packs, other.packs, "the longer one is taken up");
-    assert_eq!(next.positions, other.positions);
-    let complete = next.into_entry().await;
+    let next_run = new_copier(&archive, STREAM, 1, None).await;
+    assert_eq!(next_run.packs, longer_run.packs, "the longer one is taken up");
+    assert_eq!(next_run.positions, longer_run.positions);
+    let complete_entry = next_run.into_entry().await;
     let expected = BTreeMap::from([(0, vec![0, 1, 2]), (1, (0..9).collect())]);
-    assert_eq!(read_offsets(&archive, &complete).await, Ok(expected));
+    assert_eq!(read_offsets(&archive, &complete_entry).await, Ok(expected));
 
     // Reading detects a backup that mixes the two chains.
-    let mut mixed = complete.clone();
-    mixed.packs[0] = one.packs[0].clone();
-    assert!(read_offsets(&archive, &mixed).await.unwrap_err().contains("events are missing"));
-    mixed.packs.remove(0);
-    assert!(read_offsets(&archive, &mixed).await.unwrap_err().contains("events are missing"));
+    let mut mixed_entry = complete_entry.clone();
+    mixed_entry.packs[0] = shorter_run.packs[0].clone();
+    assert!(read_offsets(&archive, &mixed_entry).await.unwrap_err().contains("events are missing"));
+    mixed_entry.packs.remove(0);
+    assert!(read_offsets(&archive, &mixed_entry).await.unwrap_err().contains("events are missing"));
 }
 
 #[tokio::test]
 async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
-    let (location, deleted) = (&location(&dir), StreamId(8));
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.store_pack(&[batch(0, 0, 10)]).await;
-    let first = first.into_entry().await;
-    let mut deleted_entry = new_copier(&archive, deleted, 1, None).await;
+    let archive = open_archive(&dir).await;
+    let (location, deleted_stream_id) = (&location(&dir), StreamId(8));
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.store_pack(&[batch(0, 0, 10)]).await;
+    let first_backup = first_backup.into_entry().await;
+    let mut deleted_entry = new_copier(&archive, deleted_stream_id, 1, None).await;
     deleted_entry.store_pack(&[batch(0, 0, 2)]).await;
     let deleted_entry = deleted_entry.into_entry().await;
-    archive.commit(&manifest(1, 1000, &[&first, &deleted_entry])).await.unwrap();
+    archive.commit_backup(&manifest(1, 1000, &[&first_backup, &deleted_entry])).await.unwrap();
 
     // Two runs create backup 2, and only one of them commits.
-    let mut late = new_copier(&archive, STREAM, 2, Some(&first)).await;
-    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
-    late.store_pack(&[batch(0, 10, 1)]).await;
-    second.store_pack(&[batch(0, 10, 2)]).await;
-    let second = second.into_entry().await;
-    archive.commit(&manifest(2, 2000, &[&second])).await.unwrap();
+    let mut losing_run = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    losing_run.store_pack(&[batch(0, 10, 1)]).await;
+    second_backup.store_pack(&[batch(0, 10, 2)]).await;
+    let second_backup = second_backup.into_entry().await;
+    archive.commit_backup(&manifest(2, 2000, &[&second_backup])).await.unwrap();
 
     // Backup 3 is in progress, with the existing stream and a new one.
-    let mut third = new_copier(&archive, STREAM, 3, Some(&second)).await;
-    third.store_pack(&[batch(0, 12, 3)]).await;
-    let mut new = new_copier(&archive, StreamId(9), 3, None).await;
-    new.store_pack(&[batch(0, 0, 4)]).await;
+    let mut third_backup = new_copier(&archive, STREAM, 3, Some(&second_backup)).await;
+    third_backup.store_pack(&[batch(0, 12, 3)]).await;
+    let mut new_stream = new_copier(&archive, StreamId(9), 3, None).await;
+    new_stream.store_pack(&[batch(0, 0, 4)]).await;
 
-    let keep_two = KeepPolicy { last: NonZeroUsize::new(2), within: None };
+    let keep_two = KeepPolicy { latest_count: NonZeroUsize::new(2), max_age: None };
     let plan = plan_prune(location, keep_two).await.unwrap();
     assert!(plan.backups.iter().all(|backup| backup.is_kept));
-    assert_eq!(plan.packs, [(STREAM, late.packs[1].clone())], "that of the one that was too late");
+    assert_eq!(plan.packs_to_remove, [(STREAM, losing_run.packs[1].clone())], "that of the one that was too late");
     let plan = plan_prune(
         location,
-        KeepPolicy { within: Some(Duration::from_millis(1000)), ..KeepPolicy::default() },
+        KeepPolicy { max_age: Some(Duration::from_millis(1000)), ..KeepPolicy::default() },
     )
     .await;
     assert_eq!(plan.unwrap().removed_backups(), [0; 0]);
 
-    let keep_one = KeepPolicy { last: NonZeroUsize::new(1), within: Some(Duration::from_millis(999)) };
+    let keep_one = KeepPolicy { latest_count: NonZeroUsize::new(1), max_age: Some(Duration::from_millis(999)) };
     let plan = plan_prune(location, keep_one).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
-    assert_eq!(plan.packs, [(STREAM, late.packs[1].clone()), (deleted, deleted_entry.packs[0].clone())]);
+    assert_eq!(plan.packs_to_remove, [(STREAM, losing_run.packs[1].clone()), (deleted_stream_id, deleted_entry.packs[0].clone())]);
     // Simulate a prune that was killed after removing the manifests. The next one removes the packs.
     archive.remove(&plan.removed_backups(), &[]).await.unwrap();
     let plan = plan_prune(location, keep_one).await.unwrap();
-    assert_eq!((plan.removed_backups().len(), plan.packs.len(), plan.is_empty()), (0, 2, false));
+    assert_eq!((plan.removed_backups().len(), plan.packs_to_remove.len(), plan.is_empty()), (0, 2, false));
     prune(&plan).await.unwrap();
     prune(&plan).await.unwrap();
     assert!(plan_prune(location, keep_one).await.unwrap().is_empty());
     assert!(!dir.path().join("streams/8").exists());
 
     // The run that lost the race cannot commit under the backup number that pruning has freed.
-    let late = late.into_entry().await;
+    let losing_run = losing_run.into_entry().await;
     assert!(
         archive
-            .commit(&manifest(1, 1500, &[&late]))
+            .commit_backup(&manifest(1, 1500, &[&losing_run]))
             .await
             .unwrap_err()
             .to_string()
             .contains("another process")
     );
-    let (third, new) = (third.into_entry().await, new.into_entry().await);
-    archive.commit(&manifest(3, 3000, &[&third, &new])).await.unwrap();
-    let stored = archive.list_packs().await.unwrap();
-    assert_eq!(archive.find_missing_pack(&third, &stored).or(archive.find_missing_pack(&new, &stored)), None);
-    assert_eq!(read_offsets(&archive, &third).await, Ok(BTreeMap::from([(0, (0..15).collect())])));
+    let (third_backup, new_stream) = (third_backup.into_entry().await, new_stream.into_entry().await);
+    archive.commit_backup(&manifest(3, 3000, &[&third_backup, &new_stream])).await.unwrap();
+    let stored_packs = archive.list_packs().await.unwrap();
+    assert_eq!(archive.find_missing_pack(&third_backup, &stored_packs).or(archive.find_missing_pack(&new_stream, &stored_packs)), None);
+    assert_eq!(read_offsets(&archive, &third_backup).await, Ok(BTreeMap::from([(0, (0..15).collect())])));
     assert_eq!(archive.backup_numbers().await.unwrap(), [2, 3]);
 }
 
 #[tokio::test]
-async fn next_backup_skips_events_trimmed_before_first() {
+async fn events_trimmed_before_first_backup_are_not_a_gap_in_next() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
+    let archive = open_archive(&dir).await;
     // Partition 0 was trimmed in part, partition 1 entirely, and partition 2 never had events.
-    let retained = batch(0, 8, 2);
-    let origin = retained.lane.origin;
+    let retained_batch = batch(0, 8, 2);
+    let origin = retained_batch.lane.origin;
     let mut cursor = Cursor::start(STREAM);
     cursor.set(origin, Partition(0), Offset(10));
     cursor.set(origin, Partition(1), Offset(5));
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.packer.add_batch(&retained, &first.positions);
-    first.packer.set_lane_starts(&cursor, &first.positions);
-    let first = first.into_entry().await;
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.packer.add_batch(&retained_batch, &first_backup.positions);
+    first_backup.packer.set_lane_starts(&cursor, &first_backup.positions);
+    let first_backup = first_backup.into_entry().await;
 
-    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
-    assert_eq!(second.positions.cursor(STREAM), cursor);
-    second.store_pack(&[batch(1, 5, 1), batch(2, 0, 1)]).await;
-    let second = second.into_entry().await;
-    assert_eq!((second.events(), second.lacking.len()), (4, 0));
+    let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    assert_eq!(second_backup.positions.cursor(STREAM), cursor);
+    second_backup.store_pack(&[batch(1, 5, 1), batch(2, 0, 1)]).await;
+    let second_backup = second_backup.into_entry().await;
+    assert_eq!((second_backup.events(), second_backup.lacking.len()), (4, 0));
     let expected = BTreeMap::from([(0, vec![8, 9]), (1, vec![5]), (2, vec![0])]);
-    assert_eq!(read_offsets(&archive, &second).await, Ok(expected));
+    assert_eq!(read_offsets(&archive, &second_backup).await, Ok(expected));
 }
 
 #[tokio::test]
 async fn full_backup_makes_earlier_packs_prunable() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.store_pack(&[batch(0, 0, 10)]).await;
-    let first = first.into_entry().await;
-    archive.commit(&manifest(1, 1000, &[&first])).await.unwrap();
+    let archive = open_archive(&dir).await;
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.store_pack(&[batch(0, 0, 10)]).await;
+    let first_backup = first_backup.into_entry().await;
+    archive.commit_backup(&manifest(1, 1000, &[&first_backup])).await.unwrap();
     // The full backup is interrupted and then resumed.
-    let mut full = new_copier(&archive, STREAM, 2, None).await;
-    full.store_pack(&[batch(0, 8, 2)]).await;
-    let mut full = new_copier(&archive, STREAM, 2, None).await;
-    full.store_pack(&[batch(0, 10, 5)]).await;
-    let full = full.into_entry().await;
-    assert_eq!((full.packs.len(), full.events()), (2, 7));
-    archive.commit(&manifest(2, 2000, &[&full])).await.unwrap();
+    let mut full_backup = new_copier(&archive, STREAM, 2, None).await;
+    full_backup.store_pack(&[batch(0, 8, 2)]).await;
+    let mut full_backup = new_copier(&archive, STREAM, 2, None).await;
+    full_backup.store_pack(&[batch(0, 10, 5)]).await;
+    let full_backup = full_backup.into_entry().await;
+    assert_eq!((full_backup.packs.len(), full_backup.events()), (2, 7));
+    archive.commit_backup(&manifest(2, 2000, &[&full_backup])).await.unwrap();
     let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
-    assert_eq!((plan.removed_backups(), plan.packs), (vec![1], vec![(STREAM, first.packs[0].clone())]));
+    assert_eq!((plan.removed_backups(), plan.packs_to_remove), (vec![1], vec![(STREAM, first_backup.packs[0].clone())]));
 }
 
 #[tokio::test]
 async fn inaccessible_stream_survives_pruning() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
-    let (hidden, deleted) = (StreamId(8), StreamId(9));
-    let mut first = Vec::new();
-    for id in [STREAM, hidden, deleted] {
+    let archive = open_archive(&dir).await;
+    let (hidden_stream_id, deleted_stream_id) = (StreamId(8), StreamId(9));
+    let mut first_backup = Vec::new();
+    for id in [STREAM, hidden_stream_id, deleted_stream_id] {
         let mut stream = new_copier(&archive, id, 1, None).await;
         stream.store_pack(&[batch(0, 0, 4)]).await;
-        first.push(stream.into_entry().await);
+        first_backup.push(stream.into_entry().await);
     }
-    archive.commit(&manifest(1, 1000, &first.iter().collect::<Vec<_>>())).await.unwrap();
+    archive.commit_backup(&manifest(1, 1000, &first_backup.iter().collect::<Vec<_>>())).await.unwrap();
     for number in [2, 3] {
         let mut previous = PreviousBackup::new(archive.find_backup(None).await.unwrap());
-        let mut streams = vec![first[0].clone()];
+        let mut streams = vec![first_backup[0].clone()];
         for entry in previous.take_unlisted(&[STREAM].into()) {
-            let reason = if entry.id == deleted { Reason::StreamNotFound } else { Reason::PermissionDenied };
+            let reason = if entry.id == deleted_stream_id { Reason::StreamNotFound } else { Reason::PermissionDenied };
             let result = Err(SdkError::Refused(ApiError::new(reason, "no")).into());
             streams.extend(PreviousBackup::carry_forward(previous.number, entry, result).unwrap());
         }
-        archive.commit(&manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>())).await.unwrap();
+        archive.commit_backup(&manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>())).await.unwrap();
     }
 
     let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
     assert_eq!(
-        (plan.removed_backups(), &plan.packs[..]),
-        (vec![1, 2], &[(deleted, first[2].packs[0].clone())][..])
+        (plan.removed_backups(), &plan.packs_to_remove[..]),
+        (vec![1, 2], &[(deleted_stream_id, first_backup[2].packs[0].clone())][..])
     );
     prune(&plan).await.unwrap();
     // With credentials that can see the stream, the backup resumes where it stopped.
-    let last = archive.require_backup(None).await.unwrap();
-    assert_eq!((last.streams.len(), last.streams[1].as_of), (2, Some(1)));
-    let mut resumed = new_copier(&archive, hidden, 4, Some(&last.streams[1])).await;
-    resumed.store_pack(&[batch(0, 4, 2)]).await;
-    let resumed = resumed.into_entry().await;
-    assert_eq!((resumed.as_of, resumed.events()), (None, 6));
-    assert_eq!(read_offsets(&archive, &resumed).await, Ok(BTreeMap::from([(0, (0..6).collect())])));
+    let latest_manifest = archive.require_backup(None).await.unwrap();
+    assert_eq!((latest_manifest.streams.len(), latest_manifest.streams[1].as_of), (2, Some(1)));
+    let mut resumed_copy = new_copier(&archive, hidden_stream_id, 4, Some(&latest_manifest.streams[1])).await;
+    resumed_copy.store_pack(&[batch(0, 4, 2)]).await;
+    let resumed_copy = resumed_copy.into_entry().await;
+    assert_eq!((resumed_copy.as_of, resumed_copy.events()), (None, 6));
+    assert_eq!(read_offsets(&archive, &resumed_copy).await, Ok(BTreeMap::from([(0, (0..6).collect())])));
 }
 
 #[tokio::test]
 async fn prune_keeps_last_complete_backup_and_reports_losses() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
-    let (location, deleted) = (&location(&dir), StreamId(8));
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.store_pack(&[batch(0, 0, 10)]).await;
-    let first = first.into_entry().await;
-    let mut deleted_entry = new_copier(&archive, deleted, 1, None).await;
+    let archive = open_archive(&dir).await;
+    let (location, deleted_stream_id) = (&location(&dir), StreamId(8));
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.store_pack(&[batch(0, 0, 10)]).await;
+    let first_backup = first_backup.into_entry().await;
+    let mut deleted_entry = new_copier(&archive, deleted_stream_id, 1, None).await;
     deleted_entry.store_pack(&[batch(0, 0, 2)]).await;
     let deleted_entry = deleted_entry.into_entry().await;
-    archive.commit(&manifest(1, 1000, &[&first, &deleted_entry])).await.unwrap();
+    archive.commit_backup(&manifest(1, 1000, &[&first_backup, &deleted_entry])).await.unwrap();
     // The region had deleted the first events by the time of the full backup.
-    let mut full = new_copier(&archive, STREAM, 2, None).await;
-    full.store_pack(&[batch(0, 7, 5)]).await;
-    let full = full.into_entry().await;
-    archive.commit(&manifest(2, 2000, &[&full])).await.unwrap();
+    let mut full_backup = new_copier(&archive, STREAM, 2, None).await;
+    full_backup.store_pack(&[batch(0, 7, 5)]).await;
+    let full_backup = full_backup.into_entry().await;
+    archive.commit_backup(&manifest(2, 2000, &[&full_backup])).await.unwrap();
 
-    let keep = |last| KeepPolicy { last: NonZeroUsize::new(last), within: None };
-    let lost = [("default/s7", 7), ("default/s8", 2)]
+    let keep = |backup_count| KeepPolicy { latest_count: NonZeroUsize::new(backup_count), max_age: None };
+    let expected_losses = [("default/s7", 7), ("default/s8", 2)]
         .map(|(stream, events)| StreamEventCount { stream: stream.to_owned(), events });
-    assert_eq!(plan_prune(location, keep(1)).await.unwrap().lost, lost);
-    assert!(plan_prune(location, keep(2)).await.unwrap().lost.is_empty());
+    assert_eq!(plan_prune(location, keep(1)).await.unwrap().lost_events, expected_losses);
+    assert!(plan_prune(location, keep(2)).await.unwrap().lost_events.is_empty());
 
     // Truncate a pack of the latest backup.
-    let file = dir.path().join(format!("streams/7/00000002-{}", full.packs[0].blake3));
+    let file = dir.path().join(format!("streams/7/00000002-{}", full_backup.packs[0].blake3));
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[1..]).unwrap();
     let message = plan_prune(location, keep(1)).await.err().unwrap().to_string();
@@ -287,9 +287,9 @@ async fn prune_keeps_last_complete_backup_and_reports_losses() {
     assert_eq!(archive.backup_numbers().await.unwrap(), [1, 2]);
 
     // Once a complete backup follows the damaged backup, the damaged backup does not count towards the two to keep.
-    let mut third = new_copier(&archive, STREAM, 3, None).await;
-    third.store_pack(&[batch(0, 7, 6)]).await;
-    archive.commit(&manifest(3, 3000, &[&third.into_entry().await])).await.unwrap();
+    let mut third_backup = new_copier(&archive, STREAM, 3, None).await;
+    third_backup.store_pack(&[batch(0, 7, 6)]).await;
+    archive.commit_backup(&manifest(3, 3000, &[&third_backup.into_entry().await])).await.unwrap();
     let plan = plan_prune(location, keep(2)).await.unwrap();
     assert_eq!(plan.removed_backups(), [0; 0]);
     assert_eq!(plan.backups.iter().map(|backup| backup.is_complete).collect::<Vec<_>>(), [true, false, true]);
@@ -299,73 +299,73 @@ async fn prune_keeps_last_complete_backup_and_reports_losses() {
 #[tokio::test]
 async fn transaction_offsets_do_not_count_as_lost_events() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
+    let archive = open_archive(&dir).await;
     // The offsets between batches are markers and aborted events, which readers never receive.
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.store_pack(&[batch(0, 0, 10), batch(0, 11, 4)]).await;
-    let first = first.into_entry().await;
-    archive.commit(&manifest(1, 1000, &[&first])).await.unwrap();
-    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
-    second.store_pack(&[batch(0, 20, 5)]).await;
-    let second = second.into_entry().await;
-    archive.commit(&manifest(2, 2000, &[&second])).await.unwrap();
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.store_pack(&[batch(0, 0, 10), batch(0, 11, 4)]).await;
+    let first_backup = first_backup.into_entry().await;
+    archive.commit_backup(&manifest(1, 1000, &[&first_backup])).await.unwrap();
+    let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    second_backup.store_pack(&[batch(0, 20, 5)]).await;
+    let second_backup = second_backup.into_entry().await;
+    archive.commit_backup(&manifest(2, 2000, &[&second_backup])).await.unwrap();
 
-    assert!(Extents::from_entry(&second).start_at_zero(&second.positions().cursor(STREAM)));
+    assert!(LaneRanges::from_entry(&second_backup).all_start_at_zero(&second_backup.positions().cursor(STREAM)));
     let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
-    assert!(plan.lost.is_empty(), "{:?}", plan.lost);
+    assert!(plan.lost_events.is_empty(), "{:?}", plan.lost_events);
 }
 
 #[tokio::test]
 async fn next_backup_skips_trailing_transaction_offsets() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
+    let archive = open_archive(&dir).await;
     // Partition 0 ends with a marker, and partition 1 has nothing but an aborted transaction.
-    let committed = batch(0, 0, 2);
+    let committed_batch = batch(0, 0, 2);
     let mut end = Cursor::start(STREAM);
-    end.set(committed.lane.origin, Partition(0), Offset(3));
-    end.set(committed.lane.origin, Partition(1), Offset(5));
+    end.set(committed_batch.lane.origin, Partition(0), Offset(3));
+    end.set(committed_batch.lane.origin, Partition(1), Offset(5));
     let mark = || StoredItem::Mark(Mark { cursor: end.clone(), caught_up: true });
-    let mut remaining = end.lanes().collect();
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.add_item(StoredItem::Batch(committed), &mut remaining);
-    first.add_item(mark(), &mut remaining);
-    assert!(remaining.is_empty());
-    let first = first.into_entry().await;
+    let mut pending_lane_ends = end.lanes().collect();
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.add_item(StoredItem::Batch(committed_batch), &mut pending_lane_ends);
+    first_backup.add_item(mark(), &mut pending_lane_ends);
+    assert!(pending_lane_ends.is_empty());
+    let first_backup = first_backup.into_entry().await;
 
-    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
-    assert_eq!(second.positions.cursor(STREAM), end, "a region that has dropped these would name a gap");
-    second.add_item(mark(), &mut remaining);
-    assert!(second.packer.is_empty(), "nothing is new");
-    second.add_item(StoredItem::Batch(batch(1, 5, 1)), &mut remaining);
-    second.add_item(mark(), &mut remaining);
-    let second = second.into_entry().await;
-    assert_eq!((second.events(), second.lacking.len()), (3, 0));
-    assert_eq!(read_offsets(&archive, &second).await, Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])])));
+    let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    assert_eq!(second_backup.positions.cursor(STREAM), end, "a region that has dropped these would name a gap");
+    second_backup.add_item(mark(), &mut pending_lane_ends);
+    assert!(second_backup.packer.is_empty(), "nothing is new");
+    second_backup.add_item(StoredItem::Batch(batch(1, 5, 1)), &mut pending_lane_ends);
+    second_backup.add_item(mark(), &mut pending_lane_ends);
+    let second_backup = second_backup.into_entry().await;
+    assert_eq!((second_backup.events(), second_backup.lacking.len()), (3, 0));
+    assert_eq!(read_offsets(&archive, &second_backup).await, Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])])));
 }
 
 #[tokio::test]
 async fn refuses_to_build_on_corrupt_pack() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.store_pack(&[batch(0, 0, 10)]).await;
-    let first = first.into_entry().await;
-    let next = new_copier(&archive, STREAM, 2, Some(&first)).await;
-    next.check_last_pack().await.unwrap();
-    let file = dir.path().join(format!("streams/7/00000001-{}", first.packs[0].blake3));
+    let archive = open_archive(&dir).await;
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.store_pack(&[batch(0, 0, 10)]).await;
+    let first_backup = first_backup.into_entry().await;
+    let next_run = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    next_run.check_last_pack().await.unwrap();
+    let file = dir.path().join(format!("streams/7/00000001-{}", first_backup.packs[0].blake3));
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, &bytes).unwrap();
-    let message = next.check_last_pack().await.unwrap_err().to_string();
+    let message = next_run.check_last_pack().await.unwrap_err().to_string();
     assert!(message.contains("the file has changed") && message.contains("create --full"), "{message}");
 }
 
 #[tokio::test]
 async fn newer_format_is_rejected_and_not_pruned() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
-    archive.commit(&manifest(1, 1000, &[])).await.unwrap();
+    let archive = open_archive(&dir).await;
+    archive.commit_backup(&manifest(1, 1000, &[])).await.unwrap();
     std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":2,"parts":[]}"#).unwrap();
     let message = archive.require_backup(None).await.unwrap_err().to_string();
     assert!(message.contains("format 2") && message.contains("Do not remove the file"), "{message}");
@@ -376,69 +376,69 @@ async fn newer_format_is_rejected_and_not_pruned() {
 #[tokio::test]
 async fn defers_lane_blocked_by_open_transaction() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
+    let archive = open_archive(&dir).await;
     let lane = batch(3, 0, 1).lane;
     let regions = BTreeMap::from([(lane.origin.region, "eu".to_owned())]);
-    let mut remaining = HashMap::from([(lane, Offset(10))]);
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.add_item(StoredItem::Batch(batch(3, 0, 4)), &mut remaining);
-    assert!(!first.defer_open(&[(lane, Offset(10))], &mut remaining), "it began after what is waited for");
+    let mut pending_lane_ends = HashMap::from([(lane, Offset(10))]);
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.add_item(StoredItem::Batch(batch(3, 0, 4)), &mut pending_lane_ends);
+    assert!(!first_backup.defer_open_transactions(&[(lane, Offset(10))], &mut pending_lane_ends), "it began after what is waited for");
     assert!(
-        stalled_error("s", &remaining, &regions, Duration::from_secs(9)).to_string().contains("shard list")
+        stalled_error("s", &pending_lane_ends, &regions, Duration::from_secs(9)).to_string().contains("shard list")
     );
-    assert!(first.defer_open(&[(lane, Offset(4))], &mut remaining) && remaining.is_empty());
-    let first = first.into_entry().await;
-    let result: Vec<String> = first.omissions(0, &regions).collect();
+    assert!(first_backup.defer_open_transactions(&[(lane, Offset(4))], &mut pending_lane_ends) && pending_lane_ends.is_empty());
+    let first_backup = first_backup.into_entry().await;
+    let result: Vec<String> = first_backup.omissions(0, &regions).collect();
     assert_eq!(
         result,
         [format!("default/s7: offsets 4 to 9 of partition 3 from eu: {OPEN_TRANSACTION_REASON}")]
     );
 
-    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
-    second.store_pack(&[batch(3, 4, 6)]).await;
-    let second = second.into_entry().await;
-    assert_eq!((second.events(), second.omissions(0, &regions).count()), (10, 0));
+    let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    second_backup.store_pack(&[batch(3, 4, 6)]).await;
+    let second_backup = second_backup.into_entry().await;
+    assert_eq!((second_backup.events(), second_backup.omissions(0, &regions).count()), (10, 0));
 }
 
 #[tokio::test]
 async fn recopies_to_fill_gap_unless_events_would_be_lost() {
     let dir = TempDir::new().unwrap();
-    let archive = archive(&dir).await;
+    let archive = open_archive(&dir).await;
     let events = |partition, base, count| StoredItem::Batch(batch(partition, base, count));
-    let gap = |partition, first, next| {
+    let gap = |partition, first_backup, next_run| {
         let (lane, reason) = (batch(partition, 0, 1).lane, "skipped".to_owned());
-        StoredItem::Gap(Gap { lane, first: Offset(first), next: Offset(next), reason })
+        StoredItem::Gap(Gap { lane, first: Offset(first_backup), next: Offset(next_run), reason })
     };
-    let mut first = new_copier(&archive, STREAM, 1, None).await;
-    first.store_pack(&[batch(0, 0, 4)]).await;
+    let mut first_backup = new_copier(&archive, STREAM, 1, None).await;
+    first_backup.store_pack(&[batch(0, 0, 4)]).await;
     // Partition 1 begins with the gap, in the second pack.
     for item in [events(0, 4, 2), gap(1, 0, 2), events(1, 2, 3)] {
-        first.add_item(item, &mut HashMap::new());
+        first_backup.add_item(item, &mut HashMap::new());
     }
-    let first = first.into_entry().await;
+    let first_backup = first_backup.into_entry().await;
     let copy_again = async |items: Vec<StoredItem>| {
-        let mut resumed = StreamCopier::rewound(&archive, 2, &first, &first.lacking).await.unwrap();
-        let starts: Vec<u64> = resumed.positions.0.values().map(|reached| reached.next.0).collect();
+        let mut resumed_copy = StreamCopier::for_recopy(&archive, 2, &first_backup, &first_backup.lacking).await.unwrap();
+        let starts: Vec<u64> = resumed_copy.positions.0.values().map(|reached| reached.next.0).collect();
         assert_eq!(starts, [4, 0]);
         for item in items {
-            resumed.add_item(item, &mut HashMap::new());
+            resumed_copy.add_item(item, &mut HashMap::new());
         }
-        if resumed.replaces_earlier().await.unwrap() {
-            Some((resumed.events, resumed.into_entry().await))
+        if resumed_copy.replaces_earlier().await.unwrap() {
+            Some((resumed_copy.copied_events, resumed_copy.into_entry().await))
         } else {
             None
         }
     };
 
-    let dropped = vec![gap(0, 4, 5), events(0, 5, 9), events(1, 0, 5)];
-    assert!(copy_again(dropped).await.is_none(), "retention has dropped an event of the second pack");
+    let items_with_new_gap = vec![gap(0, 4, 5), events(0, 5, 9), events(1, 0, 5)];
+    assert!(copy_again(items_with_new_gap).await.is_none(), "retention has dropped an event of the second pack");
     assert!(copy_again(vec![events(1, 0, 5)]).await.is_none(), "partition 0 was not read to its end");
     let (_, partly_filled) = copy_again(vec![events(0, 4, 2), gap(1, 0, 1), events(1, 1, 4)]).await.unwrap();
     assert_eq!(partly_filled.lacking.len(), 1);
-    let (new_events, filled) = copy_again(vec![events(0, 4, 2), events(1, 0, 5)]).await.unwrap();
-    assert_eq!((new_events, filled.lacking.len(), &filled.packs[0]), (2, 0, &first.packs[0]));
+    let (new_events, filled_entry) = copy_again(vec![events(0, 4, 2), events(1, 0, 5)]).await.unwrap();
+    assert_eq!((new_events, filled_entry.lacking.len(), &filled_entry.packs[0]), (2, 0, &first_backup.packs[0]));
     let expected = BTreeMap::from([(0, (0..6).collect()), (1, (0..5).collect())]);
-    assert_eq!(read_offsets(&archive, &filled).await, Ok(expected));
+    assert_eq!(read_offsets(&archive, &filled_entry).await, Ok(expected));
 }
 
 #[test]

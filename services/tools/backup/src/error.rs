@@ -120,16 +120,16 @@ impl StoreErrorKind {
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    let mut next = Some(error);
+    let mut next_cause = Some(error);
     std::iter::from_fn(move || {
-        let error = next?;
-        next = error.source();
+        let error = next_cause?;
+        next_cause = error.source();
         Some(error)
     })
 }
 
 impl BackupError {
-    pub(crate) fn store(location: &str, operation: String, error: &object_store::Error) -> Self {
+    pub(crate) fn from_store_error(location: &str, operation: String, error: &object_store::Error) -> Self {
         // Use the root cause, which omits the library's retry details. For errors that a server returned, its response
         // is two levels down.
         let message = match error {
@@ -168,7 +168,7 @@ impl BackupError {
 
 /// Reduces a store's error to one line: the `Code` and `Message` of an XML response, or else the truncated text.
 fn summarise_response(text: &str) -> String {
-    const MAX_CHARS: usize = 300;
+    const MAX_SUMMARY_CHARS: usize = 300;
     let element = |name: &str| {
         let (_, rest) = text.split_once(&format!("<{name}>"))?;
         Some(rest.split_once("</")?.0)
@@ -178,7 +178,7 @@ fn summarise_response(text: &str) -> String {
     }
     let text: Vec<&str> = text.split_whitespace().collect();
     let text = text.join(" ");
-    match text.char_indices().nth(MAX_CHARS) {
+    match text.char_indices().nth(MAX_SUMMARY_CHARS) {
         Some((index, _)) => format!("{}…", &text[..index]),
         None => text,
     }
@@ -189,19 +189,19 @@ mod tests {
     use super::*;
 
     fn error_message(error: object_store::Error) -> String {
-        BackupError::store("/backups", "write it".to_owned(), &error).to_string()
+        BackupError::from_store_error("/backups", "write it".to_owned(), &error).to_string()
     }
 
     #[test]
     fn store_errors_suggest_a_remedy() {
-        let generic =
+        let generic_error =
             |source: Box<dyn Error + Send + Sync>| object_store::Error::Generic { store: "x", source };
-        let io_message = |kind: io::ErrorKind| error_message(generic(Box::new(io::Error::from(kind))));
+        let io_message = |kind: io::ErrorKind| error_message(generic_error(Box::new(io::Error::from(kind))));
         assert!(io_message(io::ErrorKind::StorageFull).contains("cannot write it: the store is full"));
         assert!(io_message(io::ErrorKind::QuotaExceeded).contains("Free some space"));
         assert!(io_message(io::ErrorKind::ReadOnlyFilesystem).contains("permission denied to write it"));
         let timeout = HttpError::new(HttpErrorKind::Timeout, io::Error::from(io::ErrorKind::TimedOut));
-        assert!(error_message(generic(Box::new(timeout))).contains("is unreachable"));
+        assert!(error_message(generic_error(Box::new(timeout))).contains("is unreachable"));
         let xml = "403 <Error><Code>AccessDenied</Code><Message>Access Denied.</Message></Error>";
         let path = "a".to_owned();
         let rejection = error_message(object_store::Error::PermissionDenied { path, source: xml.into() });

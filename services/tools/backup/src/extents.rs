@@ -10,50 +10,50 @@ use crate::pack::{LaneGap, LaneKey, LanePosition};
 
 /// The half-open offset range of each lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Extents(BTreeMap<LaneKey, (Offset, Offset)>);
+pub(crate) struct LaneRanges(BTreeMap<LaneKey, (Offset, Offset)>);
 
-impl FromIterator<(LaneKey, (Offset, Offset))> for Extents {
+impl FromIterator<(LaneKey, (Offset, Offset))> for LaneRanges {
     fn from_iter<I: IntoIterator<Item = (LaneKey, (Offset, Offset))>>(lanes: I) -> Self {
         Self(lanes.into_iter().collect())
     }
 }
 
-impl Extents {
+impl LaneRanges {
     /// Returns the ranges that a backup has of a stream.
     pub fn from_entry(entry: &StreamEntry) -> Self {
         entry
             .lanes
             .iter()
-            .map(|item| (item.lane, (start_offset(item, &entry.lacking), item.reached.next)))
+            .map(|lane_entry| (lane_entry.lane, (start_offset(lane_entry, &entry.lacking), lane_entry.reached.next)))
             .collect()
     }
 
     /// Counts the offsets that are not in `others`, which is an upper bound on the number of events.
     pub fn offsets_not_in(&self, others: &Self) -> u64 {
-        let excess = self.0.iter().map(|(lane, (first, next))| {
+        let missing_offsets = self.0.iter().map(|(lane, (first, next))| {
             let (from, to) = others.0.get(lane).copied().unwrap_or((*next, *next));
-            let before = from.0.min(next.0).saturating_sub(first.0);
-            before + next.0.saturating_sub(to.0.max(first.0))
+            let offsets_before = from.0.min(next.0).saturating_sub(first.0);
+            offsets_before + next.0.saturating_sub(to.0.max(first.0))
         });
-        excess.sum()
+        missing_offsets.sum()
     }
 
     /// Returns whether every lane starts at offset 0, so that no region can have older events. `end` is the end of each
     /// lane.
-    pub fn start_at_zero(&self, end: &Cursor) -> bool {
+    pub fn all_start_at_zero(&self, end: &Cursor) -> bool {
         end.lanes().all(|(lane, next)| self.start(lane).unwrap_or(next) == Offset::ZERO)
     }
 
     /// Counts the events that a region retains before the start of these ranges. For a lane without a range, its offset
     /// in `end` counts as the start.
-    pub fn retained_before(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
-        let before = retained.iter().filter_map(|retained| {
+    pub fn count_older_retained(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
+        let older_counts = retained.iter().filter_map(|retained| {
             let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
             let first = self.start(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
             // Events that are about to be deleted do not count.
             Some(first.0.min(retained.next).saturating_sub(retained.kept_from))
         });
-        before.sum()
+        older_counts.sum()
     }
 
     fn start(&self, lane: Lane) -> Option<Offset> {
@@ -68,7 +68,7 @@ pub(crate) struct LaneStarts(BTreeMap<LaneKey, Offset>);
 impl LaneStarts {
     /// Returns the lane starts of an earlier backup.
     pub fn from_entry(entry: &StreamEntry) -> Self {
-        Self(entry.lanes.iter().map(|item| (item.lane, start_offset(item, &entry.lacking))).collect())
+        Self(entry.lanes.iter().map(|lane_entry| (lane_entry.lane, start_offset(lane_entry, &entry.lacking))).collect())
     }
 
     /// Records that a lane was read from `from`, unless an earlier start is known.
@@ -91,15 +91,15 @@ fn start_offset(entry: &LaneEntry, gaps: &[LaneGap]) -> Offset {
 
 /// Infers a lane's start from its end, its event count and its gaps, assuming that it has no transactions.
 fn infer_start(lane: LaneKey, position: LanePosition, gaps: &[LaneGap]) -> Offset {
-    let (mut offset, mut remaining) = (position.next.0, position.events);
+    let (mut offset, mut remaining_events) = (position.next.0, position.events);
     for gap in gaps.iter().rev().filter(|gap| gap.lane == lane) {
-        let run = offset.saturating_sub(gap.next.0);
-        if run >= remaining {
+        let run_length = offset.saturating_sub(gap.next.0);
+        if run_length >= remaining_events {
             break;
         }
-        (offset, remaining) = (gap.first.0, remaining - run);
+        (offset, remaining_events) = (gap.first.0, remaining_events - run_length);
     }
-    Offset(offset.saturating_sub(remaining))
+    Offset(offset.saturating_sub(remaining_events))
 }
 
 #[cfg(test)]
@@ -112,33 +112,33 @@ mod tests {
         LaneKey { partition: Partition(partition), region: RegionId(1), incarnation: Incarnation(1) }
     }
 
-    fn extents(lanes: &[(u32, u64, u64)]) -> Extents {
-        lanes.iter().map(|(item, first, next)| (lane(*item), (Offset(*first), Offset(*next)))).collect()
+    fn extents(lanes: &[(u32, u64, u64)]) -> LaneRanges {
+        lanes.iter().map(|(partition, first, next)| (lane(*partition), (Offset(*first), Offset(*next)))).collect()
     }
 
     #[test]
     fn infers_lane_start_from_event_count_and_gaps() {
-        let gap = |first, next| {
-            let (first, next) = (Offset(first), Offset(next));
-            LaneGap { lane: lane(0), first, next, reason: "gone".into() }
+        let gap = |inferred_start, next| {
+            let (inferred_start, next) = (Offset(inferred_start), Offset(next));
+            LaneGap { lane: lane(0), first: inferred_start, next, reason: "gone".into() }
         };
-        let first = |next, events, gaps: &[LaneGap]| {
+        let inferred_start = |next, events, gaps: &[LaneGap]| {
             infer_start(lane(0), LanePosition { next: Offset(next), events }, gaps).0
         };
-        assert_eq!(first(100, 100, &[]), 0);
-        assert_eq!(first(100, 40, &[]), 60);
-        assert_eq!(first(102, 2, &[gap(0, 100)]), 100);
-        assert_eq!(first(100, 90, &[gap(50, 60)]), 0);
-        assert_eq!(first(110, 2, &[gap(0, 100), gap(102, 110)]), 100);
-        assert_eq!(first(100, 0, &[gap(0, 100)]), 100);
-        let other = LaneGap { lane: lane(1), ..gap(50, 60) };
-        assert_eq!(first(100, 90, &[other]), 10);
+        assert_eq!(inferred_start(100, 100, &[]), 0);
+        assert_eq!(inferred_start(100, 40, &[]), 60);
+        assert_eq!(inferred_start(102, 2, &[gap(0, 100)]), 100);
+        assert_eq!(inferred_start(100, 90, &[gap(50, 60)]), 0);
+        assert_eq!(inferred_start(110, 2, &[gap(0, 100), gap(102, 110)]), 100);
+        assert_eq!(inferred_start(100, 0, &[gap(0, 100)]), 100);
+        let other_lane_gap = LaneGap { lane: lane(1), ..gap(50, 60) };
+        assert_eq!(inferred_start(100, 90, &[other_lane_gap]), 10);
     }
 
     #[test]
     fn lane_starts_at_first_read_or_after_leading_gaps() {
-        let gap = |item, first, next| LaneGap {
-            lane: lane(item),
+        let gap = |partition, first, next| LaneGap {
+            lane: lane(partition),
             first: Offset(first),
             next: Offset(next),
             reason: "gone".into(),
@@ -154,13 +154,13 @@ mod tests {
 
     #[test]
     fn counts_offsets_missing_from_other_extents() {
-        let excess =
+        let missing_offsets =
             |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| extents(one).offsets_not_in(&extents(other));
-        assert_eq!(excess(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "the lane has grown");
-        assert_eq!(excess(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "the lane was copied again");
-        assert_eq!(excess(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
-        assert_eq!(excess(&[(0, 10, 20)], &[(0, 0, 15)]), 5);
-        assert_eq!(excess(&[(0, 0, 10), (1, 5, 8)], &[(0, 0, 10)]), 3);
+        assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "the lane has grown");
+        assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "the lane was copied again");
+        assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
+        assert_eq!(missing_offsets(&[(0, 10, 20)], &[(0, 0, 15)]), 5);
+        assert_eq!(missing_offsets(&[(0, 0, 10), (1, 5, 8)], &[(0, 0, 10)]), 3);
     }
 
     #[test]
@@ -177,12 +177,12 @@ mod tests {
             next,
             ..v1::KeptLane::default()
         };
-        assert!(extents(&[(0, 0, 100), (1, 0, 50)]).start_at_zero(&end));
-        assert!(!extents(&[(0, 0, 100)]).start_at_zero(&end), "nothing is left of the other one");
-        let copied = extents(&[(0, 60, 100)]);
-        assert_eq!(copied.retained_before(&end, &[retained(0, 60, 100)]), 0);
-        assert_eq!(copied.retained_before(&end, &[retained(0, 20, 130), retained(1, 0, 50)]), 40 + 50);
+        assert!(extents(&[(0, 0, 100), (1, 0, 50)]).all_start_at_zero(&end));
+        assert!(!extents(&[(0, 0, 100)]).all_start_at_zero(&end), "nothing is left of the other one");
+        let backed_up_ranges = extents(&[(0, 60, 100)]);
+        assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(0, 60, 100)]), 0);
+        assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(0, 20, 130), retained(1, 0, 50)]), 40 + 50);
         // Events that are newer than the backup's end, because they were not mirrored in time, do not count as older.
-        assert_eq!(copied.retained_before(&end, &[retained(1, 50, 70), retained(2, 0, 9)]), 0);
+        assert_eq!(backed_up_ranges.count_older_retained(&end, &[retained(1, 50, 70), retained(2, 0, 9)]), 0);
     }
 }

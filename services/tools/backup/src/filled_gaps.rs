@@ -15,18 +15,18 @@ use crate::manifest::StreamEntry;
 use crate::pack::{LaneGap, LaneKey};
 
 /// The number of lanes that are checked concurrently. Each check is a subscription.
-const CONCURRENCY: usize = 16;
+const CONCURRENT_LANE_CHECKS: usize = 16;
 
 /// Returns the first gap of each lane that is now readable, or `None` if a check failed or timed out. `end` is the end
 /// of the stream.
-pub(crate) async fn find(
+pub(crate) async fn find_filled(
     client: &Client,
-    earlier: &StreamEntry,
+    earlier_entry: &StreamEntry,
     end: &Cursor,
     check_timeout: Duration,
 ) -> Option<Vec<LaneGap>> {
     let mut lanes: BTreeMap<LaneKey, Vec<LaneGap>> = BTreeMap::new();
-    for gap in &earlier.lacking {
+    for gap in &earlier_entry.lacking {
         lanes.entry(gap.lane).or_default().push(gap.clone());
     }
     let checks = lanes.into_values().map(|gaps| async move {
@@ -37,7 +37,7 @@ pub(crate) async fn find(
             if gap.next <= unreadable_before {
                 continue;
             }
-            let check = Box::pin(unreadable_until(client, &earlier.name, &gap, end));
+            let check = Box::pin(unreadable_until(client, &earlier_entry.name, &gap, end));
             match timeout(check_timeout, check).await.ok()?.ok()? {
                 Some(offset) => unreadable_before = offset,
                 None => return Some(Some(gap)),
@@ -45,12 +45,12 @@ pub(crate) async fn find(
         }
         Some(None)
     });
-    let mut checks = std::pin::pin!(stream::iter(checks).buffered(CONCURRENCY));
-    let mut filled = Vec::new();
+    let mut checks = std::pin::pin!(stream::iter(checks).buffered(CONCURRENT_LANE_CHECKS));
+    let mut filled_gaps = Vec::new();
     while let Some(result) = checks.next().await {
-        filled.extend(result?);
+        filled_gaps.extend(result?);
     }
-    Some(filled)
+    Some(filled_gaps)
 }
 
 /// Returns an offset at or after the gap's end up to which there are still no events, or `None` if the gap now has
@@ -66,26 +66,26 @@ async fn unreadable_until(
     let options = ConsumerOptions { from: StartFrom::Cursor(from), ..ConsumerOptions::default() };
     let mut consumer = client.consumer(stream, options)?;
     loop {
-        let reached = match consumer.next_batch().await? {
+        let reached_offset = match consumer.next_batch().await? {
             StoredItem::Batch(batch) if batch.lane == lane && batch.base < gap.next => return Ok(None),
             StoredItem::Batch(batch) if batch.lane == lane => batch.base,
-            StoredItem::Gap(reported) if reported.lane == lane => reported.next,
+            StoredItem::Gap(reported_gap) if reported_gap.lane == lane => reported_gap.next,
             StoredItem::Mark(mark) if mark.caught_up => gap.next,
             StoredItem::Mark(mark) => mark.cursor.next(lane.origin, lane.partition),
             StoredItem::Batch(_) | StoredItem::Gap(_) => continue,
         };
-        if reached >= gap.next {
-            return Ok(Some(reached));
+        if reached_offset >= gap.next {
+            return Ok(Some(reached_offset));
         }
     }
 }
 
 /// Returns whether a gap met while recopying covers offsets that the earlier backup has.
-pub(crate) fn loses_events(earlier: &StreamEntry, gap: &Gap) -> bool {
+pub(crate) fn loses_events(earlier_entry: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneKey::from(gap.lane);
-    let Some(entry) = earlier.lanes.iter().find(|entry| entry.lane == lane) else { return false };
-    let known = earlier.lacking.iter().filter(|known| known.lane == lane);
-    let first_backed_up = known
-        .fold(gap.first, |offset, known| if known.first <= offset { offset.max(known.next) } else { offset });
+    let Some(entry) = earlier_entry.lanes.iter().find(|entry| entry.lane == lane) else { return false };
+    let known_gap = earlier_entry.lacking.iter().filter(|known_gap| known_gap.lane == lane);
+    let first_backed_up = known_gap
+        .fold(gap.first, |offset, known_gap| if known_gap.first <= offset { offset.max(known_gap.next) } else { offset });
     first_backed_up < gap.next.min(entry.reached.next)
 }

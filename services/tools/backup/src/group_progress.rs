@@ -12,10 +12,10 @@ use meridian_types::{Lane, Partition};
 use crate::pack::LaneKey;
 
 /// Sorted offset ranges that neither overlap nor touch.
-type Ranges = Vec<Range<u64>>;
+type OffsetRanges = Vec<Range<u64>>;
 
 /// Adds a range that starts at or after all earlier ones.
-fn append(ranges: &mut Ranges, range: Range<u64>) {
+fn append(ranges: &mut OffsetRanges, range: Range<u64>) {
     match ranges.last_mut() {
         _ if range.is_empty() => {}
         Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
@@ -24,10 +24,10 @@ fn append(ranges: &mut Ranges, range: Range<u64>) {
 }
 
 /// Returns the ranges that overlap `bounds`, clipped to it.
-fn clip(ranges: &[Range<u64>], window: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-    let Range { start, end } = window;
-    let rest = &ranges[ranges.partition_point(|range| range.end <= start)..];
-    rest.iter()
+fn clip(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let Range { start, end } = bounds;
+    let candidate_ranges = &ranges[ranges.partition_point(|range| range.end <= start)..];
+    candidate_ranges.iter()
         .take_while(move |range| range.start < end)
         .map(move |range| range.start.max(start)..range.end.min(end))
 }
@@ -36,40 +36,40 @@ fn lane_key(lane: &v1::Lane) -> Option<LaneKey> {
     Lane::try_from(lane).ok().map(LaneKey::from)
 }
 
-fn group_by_lane(ranges: &[v1::OffsetRange]) -> BTreeMap<LaneKey, Ranges> {
+fn group_by_lane(ranges: &[v1::OffsetRange]) -> BTreeMap<LaneKey, OffsetRanges> {
     let to_tuple = |range: &v1::OffsetRange| Some((lane_key(range.lane.as_ref()?)?, range.first, range.next));
     let mut sorted: Vec<(LaneKey, u64, u64)> = ranges.iter().filter_map(to_tuple).collect();
     sorted.sort_unstable();
-    let mut lanes: BTreeMap<LaneKey, Ranges> = BTreeMap::new();
+    let mut lanes: BTreeMap<LaneKey, OffsetRanges> = BTreeMap::new();
     for (lane, first, next) in sorted {
         append(lanes.entry(lane).or_default(), first..next);
     }
     lanes
 }
 
-fn lane_ranges(lanes: &BTreeMap<LaneKey, Ranges>, lane: LaneKey) -> &[Range<u64>] {
+fn lane_ranges(lanes: &BTreeMap<LaneKey, OffsetRanges>, lane: LaneKey) -> &[Range<u64>] {
     lanes.get(&lane).map_or(&[], Vec::as_slice)
 }
 
 /// The progress of one group. Restored events are numbered from 0 in each partition.
 #[derive(Default)]
 pub(crate) struct GroupProgress {
-    old_handled: BTreeMap<LaneKey, Ranges>,
-    old_jobs: BTreeMap<(LaneKey, u64), v1::StoredJob>,
-    handled: BTreeMap<Partition, Ranges>,
+    handled_in_backup: BTreeMap<LaneKey, OffsetRanges>,
+    jobs_in_backup: BTreeMap<(LaneKey, u64), v1::StoredJob>,
+    handled_after_restore: BTreeMap<Partition, OffsetRanges>,
     /// Unfinished jobs in restore order, with their new numbers as offsets.
     pub jobs: Vec<v1::StoredJob>,
 }
 
 impl GroupProgress {
     pub fn new(state: &v1::GroupState) -> Self {
-        let (mut progress, lost) = (Self::default(), group_by_lane(&state.lost));
+        let (mut progress, lost_ranges) = (Self::default(), group_by_lane(&state.lost));
         // Treat lost jobs as unhandled, so that they are delivered if the backup has their events.
-        for (lane, handled) in group_by_lane(&state.handled) {
-            let (ranges, lost) = (progress.old_handled.entry(lane).or_default(), lane_ranges(&lost, lane));
-            for range in handled {
+        for (lane, handled_ranges) in group_by_lane(&state.handled) {
+            let (ranges, lost_ranges) = (progress.handled_in_backup.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
+            for range in handled_ranges {
                 let mut start = range.start;
-                for gap in clip(lost, range.clone()) {
+                for gap in clip(lost_ranges, range.clone()) {
                     append(ranges, start..gap.start);
                     start = gap.end;
                 }
@@ -79,9 +79,9 @@ impl GroupProgress {
         for job in &state.jobs {
             let lane = v1::Lane { stream_id: 1, partition: job.partition, origin: job.origin };
             let Some(lane) = lane_key(&lane) else { continue };
-            let handled = lane_ranges(&progress.old_handled, lane);
-            if job.again == clip(handled, job.offset..job.offset + 1).next().is_some() {
-                progress.old_jobs.insert((lane, job.offset), job.clone());
+            let handled_ranges = lane_ranges(&progress.handled_in_backup, lane);
+            if job.again == clip(handled_ranges, job.offset..job.offset + 1).next().is_some() {
+                progress.jobs_in_backup.insert((lane, job.offset), job.clone());
             }
         }
         progress
@@ -89,38 +89,38 @@ impl GroupProgress {
 
     /// Records that the events at these `offsets` of a lane are restored with consecutive numbers from
     /// `first_event_number`.
-    pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, number: u64) {
-        let renumber = |offset: u64| offset - offsets.start + number;
-        for range in clip(lane_ranges(&self.old_handled, lane), offsets.clone()) {
+    pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, first_event_number: u64) {
+        let renumber = |offset: u64| offset - offsets.start + first_event_number;
+        for range in clip(lane_ranges(&self.handled_in_backup, lane), offsets.clone()) {
             append(
-                self.handled.entry(lane.partition).or_default(),
+                self.handled_after_restore.entry(lane.partition).or_default(),
                 renumber(range.start)..renumber(range.end),
             );
         }
-        for (_, job) in self.old_jobs.range((lane, offsets.start)..(lane, offsets.end)) {
+        for (_, job) in self.jobs_in_backup.range((lane, offsets.start)..(lane, offsets.end)) {
             self.jobs.push(v1::StoredJob { offset: renumber(job.offset), ..job.clone() });
         }
     }
 
     /// Counts the dead letters, redriven or not, whose events are not in the backup.
     pub fn orphaned_dead_letters(&self) -> usize {
-        let saved = self.old_jobs.values().filter(|job| job.again).count();
-        saved.saturating_sub(self.jobs.iter().filter(|job| job.again).count())
+        let saved_dead_letters = self.jobs_in_backup.values().filter(|job| job.again).count();
+        saved_dead_letters.saturating_sub(self.jobs.iter().filter(|job| job.again).count())
     }
 
     /// Returns the number of a partition's first unhandled event.
     pub fn position(&self, partition: Partition) -> u64 {
-        let first = self.handled.get(&partition).and_then(|ranges| ranges.first());
-        first.filter(|range| range.start == 0).map_or(0, |range| range.end)
+        let first_range = self.handled_after_restore.get(&partition).and_then(|ranges| ranges.first());
+        first_range.filter(|range| range.start == 0).map_or(0, |range| range.end)
     }
 
     /// Returns the ranges of handled events that lie after their partition's position.
-    pub fn handled_ahead(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
-        let handled = self
-            .handled
+    pub fn handled_after_position(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
+        let handled_ranges = self
+            .handled_after_restore
             .iter()
             .flat_map(|(partition, ranges)| ranges.iter().map(|range| (*partition, range)));
-        handled.filter(|(_, range)| range.start > 0)
+        handled_ranges.filter(|(_, range)| range.start > 0)
     }
 }
 
@@ -165,7 +165,7 @@ mod tests {
             progress.add_batch(lane(region), offsets, number);
         }
         assert_eq!([0, 1].map(|partition| progress.position(Partition(partition))), [11, 0]);
-        let ahead: Vec<_> = progress.handled_ahead().map(|(_, range)| range.clone()).collect();
+        let ahead: Vec<_> = progress.handled_after_position().map(|(_, range)| range.clone()).collect();
         assert_eq!(ahead, [12..13, 14..17]);
         assert_eq!(progress.jobs.iter().map(|job| job.offset).collect::<Vec<_>>(), [11, 15]);
         assert_eq!(progress.orphaned_dead_letters(), 1);

@@ -18,7 +18,7 @@ const CONCURRENT_READS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the groups of a tenant, by stream name. Returns `None` if the nodes' release cannot export groups.
-pub(crate) async fn save(
+pub(crate) async fn export_groups(
     admin: &Admin,
     regions: Vec<String>,
 ) -> Result<Option<HashMap<String, Vec<GroupEntry>>>, BackupError> {
@@ -54,14 +54,14 @@ pub(crate) async fn save(
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoredGroups {
     /// The number of groups and queues that were restored.
-    pub count: usize,
+    pub restored_count: usize,
     /// The groups that will receive already handled events again, with the number of such events.
-    pub repeated: BTreeMap<String, u64>,
+    pub redelivered_events: BTreeMap<String, u64>,
     /// The queues with dead letters that cannot be redriven because the backup lacks their events, with the number of
     /// such dead letters.
     pub not_redrivable: BTreeMap<String, usize>,
     /// A message for each group that was not restored, with the reason.
-    pub failed: Vec<String>,
+    pub failure_messages: Vec<String>,
 }
 
 /// The action to take if a group already exists on the restored stream.
@@ -85,50 +85,50 @@ pub(crate) struct GroupRestore<'a> {
     /// A client of the region that restored the events, for the stream's tenant.
     pub client: &'a Client,
     /// For each region of the backup, a client of the region that takes its groups.
-    pub regions: &'a BTreeMap<String, Client>,
+    pub region_clients: &'a BTreeMap<String, Client>,
     pub if_exists: IfExists,
     pub timeout: Duration,
 }
 
 /// Maps restored events to their offsets in the new stream.
 struct RestoredOffsets {
-    end: Latest,
+    stream_end: Latest,
     /// The number of restored events in each partition. They are the last events of their lane.
-    events: BTreeMap<Partition, u64>,
+    restored_counts: BTreeMap<Partition, u64>,
 }
 
 impl RestoredOffsets {
     fn offset(&self, partition: Partition, number: u64) -> Offset {
-        let end = self.end.cursor.next(self.end.confirmed, partition);
-        Offset(end.0.saturating_sub(self.events.get(&partition).copied().unwrap_or(0)) + number)
+        let end = self.stream_end.cursor.next(self.stream_end.confirmed, partition);
+        Offset(end.0.saturating_sub(self.restored_counts.get(&partition).copied().unwrap_or(0)) + number)
     }
 
     fn lane(&self, partition: Partition) -> Lane {
-        Lane { stream: self.end.cursor.stream, partition, origin: self.end.confirmed }
+        Lane { stream: self.stream_end.cursor.stream, partition, origin: self.stream_end.confirmed }
     }
 }
 
 impl GroupRestore<'_> {
     /// Restores the stream's groups. `end` is the end of the stream after its events were restored.
-    pub async fn run(&self, end: Latest, outcome: &mut RestoredGroups) -> Result<(), BackupError> {
+    pub async fn run(&self, stream_end: Latest, outcome: &mut RestoredGroups) -> Result<(), BackupError> {
         let groups = &self.entry.groups;
         let mut progress: Vec<GroupProgress> =
             groups.iter().map(|group| GroupProgress::new(&group.state)).collect();
-        let mut offsets = RestoredOffsets { end, events: BTreeMap::new() };
+        let mut offsets = RestoredOffsets { stream_end, restored_counts: BTreeMap::new() };
         let mut batches = MergedBatches::new(self.archive, self.entry);
         while let Some(batch) = batches.next().await? {
-            let number = offsets.events.entry(batch.lane.partition).or_default();
+            let number = offsets.restored_counts.entry(batch.lane.partition).or_default();
             for group in &mut progress {
-                group.add_batch(batch.lane, batch.base.0..batch.end_offset().0, *number);
+                group.add_batch(batch.lane, batch.base_offset.0..batch.end_offset().0, *number);
             }
-            *number += u64::from(batch.events);
+            *number += u64::from(batch.event_count);
         }
-        let mut unavailable: BTreeMap<&str, String> = BTreeMap::new();
+        let mut unavailable_regions: BTreeMap<&str, String> = BTreeMap::new();
         for (group, progress) in groups.iter().zip(&progress) {
             let (tenant, region) = (&self.entry.tenant, group.region.as_str());
             let title = format!("group {} of {tenant}/{} in region {region}", group.name, self.name);
             let is_global = group.settings().scope() == v1::GroupScope::Global;
-            let result = match (self.regions.get(region), unavailable.get(region)) {
+            let result = match (self.region_clients.get(region), unavailable_regions.get(region)) {
                 // Restore a global group in this region, because it moves by itself to the region where its members
                 // run.
                 _ if is_global => self.restore(self.client, group, progress, &offsets).await,
@@ -138,20 +138,20 @@ impl GroupRestore<'_> {
             };
             match result {
                 Ok(None) => {}
-                Ok(Some(repeated)) => {
-                    outcome.count += 1;
+                Ok(Some(redelivered_count)) => {
+                    outcome.restored_count += 1;
                     let dead_letters = progress.orphaned_dead_letters();
                     outcome.not_redrivable.extend((dead_letters > 0).then(|| (title.clone(), dead_letters)));
-                    outcome.repeated.extend((repeated > 0).then_some((title, repeated)));
+                    outcome.redelivered_events.extend((redelivered_count > 0).then_some((title, redelivered_count)));
                 }
                 Err(error) => {
                     if matches!(
                         error,
                         BackupError::Stalled(_) | BackupError::Client(SdkError::Unreachable { .. })
                     ) {
-                        unavailable.insert(region, error.to_string());
+                        unavailable_regions.insert(region, error.to_string());
                     }
-                    outcome.failed.push(format!(
+                    outcome.failure_messages.push(format!(
                         "cannot restore {title}: {error}. Fix the cause, delete the group if it exists, \
                          and run the same command again"
                     ));
@@ -169,7 +169,7 @@ impl GroupRestore<'_> {
         progress: &GroupProgress,
         offsets: &RestoredOffsets,
     ) -> Result<Option<u64>, BackupError> {
-        self.wait_until_mirrored(client, &offsets.end.cursor).await?;
+        self.wait_until_mirrored(client, &offsets.stream_end.cursor).await?;
         let (admin, stream, name, settings) = (client.admin(), self.name, &group.name, group.settings());
         let exists = match admin.get_group(stream, name).await {
             Ok(_) if self.if_exists == IfExists::Keep => return Ok(None),
@@ -179,10 +179,10 @@ impl GroupRestore<'_> {
         };
         // Start from the end of the stream, because lanes without restored events are empty or were emptied before the
         // restore.
-        let mut cursor = offsets.end.cursor.clone();
-        for &partition in offsets.events.keys() {
+        let mut cursor = offsets.stream_end.cursor.clone();
+        for &partition in offsets.restored_counts.keys() {
             cursor.set(
-                offsets.end.confirmed,
+                offsets.stream_end.confirmed,
                 partition,
                 offsets.offset(partition, progress.position(partition)),
             );
@@ -208,7 +208,7 @@ impl GroupRestore<'_> {
                 admin.set_group_scope(stream, name, scope).await?;
             }
         }
-        let repeated = match settings.queue {
+        let redelivered_count = match settings.queue {
             Some(_) => self.restore_jobs(&admin, name, progress, offsets).await?,
             None => self.restore_positions(&admin, group, progress, offsets, &cursor).await?,
         };
@@ -216,7 +216,7 @@ impl GroupRestore<'_> {
         if settings.deletion_protection && (!exists || self.if_exists == IfExists::Overwrite) {
             admin.set_group_deletion_protection(stream, name, true).await?;
         }
-        Ok(Some(repeated))
+        Ok(Some(redelivered_count))
     }
 
     /// Commits the positions of a consumer group, because Kafka consumers see only committed positions.
@@ -228,17 +228,17 @@ impl GroupRestore<'_> {
         offsets: &RestoredOffsets,
         cursor: &Cursor,
     ) -> Result<u64, BackupError> {
-        let mut committed = Cursor::start(cursor.stream);
+        let mut committed_cursor = Cursor::start(cursor.stream);
         for partition in group.state.committed_partitions.iter().copied().map(Partition) {
-            let origin = offsets.end.confirmed;
-            committed.set(origin, partition, cursor.next(origin, partition));
+            let origin = offsets.stream_end.confirmed;
+            committed_cursor.set(origin, partition, cursor.next(origin, partition));
         }
-        if committed.lanes().next().is_some()
-            && !admin.set_positions(self.name, &group.name, &committed, Vec::new()).await?
+        if committed_cursor.lanes().next().is_some()
+            && !admin.set_positions(self.name, &group.name, &committed_cursor, Vec::new()).await?
         {
             return Err(BackupError::Input("the group has active members; stop them".to_owned()));
         }
-        Ok(progress.handled_ahead().map(|(_, range)| range.end - range.start).sum())
+        Ok(progress.handled_after_position().map(|(_, range)| range.end - range.start).sum())
     }
 
     async fn restore_jobs(
@@ -248,17 +248,17 @@ impl GroupRestore<'_> {
         progress: &GroupProgress,
         offsets: &RestoredOffsets,
     ) -> Result<u64, SdkError> {
-        let mut done = Vec::new();
-        for (partition, range) in progress.handled_ahead() {
+        let mut done_ranges = Vec::new();
+        for (partition, range) in progress.handled_after_position() {
             let [first, next] = [range.start, range.end].map(|number| offsets.offset(partition, number).0);
-            done.push(v1::OffsetRange { lane: Some(offsets.lane(partition).into()), first, next });
+            done_ranges.push(v1::OffsetRange { lane: Some(offsets.lane(partition).into()), first, next });
         }
         let mut jobs = progress.jobs.clone();
         for job in &mut jobs {
-            job.origin = Some(offsets.end.confirmed.into());
+            job.origin = Some(offsets.stream_end.confirmed.into());
             job.offset = offsets.offset(Partition(job.partition), job.offset).0;
         }
-        admin.restore_queue(self.name, queue, &done, &jobs).await
+        admin.restore_queue(self.name, queue, &done_ranges, &jobs).await
     }
 
     /// Waits until a region stores the restored events, because a queue reads them to write its dead letters.

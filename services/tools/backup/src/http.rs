@@ -25,7 +25,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout_at};
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
     /// The TLS dialer, or the reason why the trusted CAs could not be read.
-    tls: Result<HttpDialer, String>,
+    tls_dialer: Result<HttpDialer, String>,
     /// The longest time for which no data may be transferred.
     idle_timeout: Duration,
 }
@@ -33,20 +33,20 @@ pub(crate) struct Connector {
 impl Connector {
     /// Trusts the CAs in `ca`, or else those of the system. Unless the store `needs_tls`, missing CAs only fail an `https://` request.
     pub fn new(needs_tls: bool, ca: Option<PathBuf>, idle_timeout: Duration) -> Result<Self, String> {
-        let tls = match ClientTls::read(TlsFiles { ca, ..TlsFiles::default() }) {
-            Ok(tls) => Ok(HttpDialer::new(Some(tls.for_http1()), idle_timeout)),
+        let tls_dialer = match ClientTls::read(TlsFiles { ca, ..TlsFiles::default() }) {
+            Ok(tls_dialer) => Ok(HttpDialer::new(Some(tls_dialer.for_http1()), idle_timeout)),
             Err(error) if needs_tls => return Err(error.to_string()),
             Err(error) => Err(error.to_string()),
         };
-        Ok(Self { tls, idle_timeout })
+        Ok(Self { tls_dialer, idle_timeout })
     }
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = |dialer: HttpDialer| Client::builder(TokioExecutor::new()).build(dialer);
-        let (plain, tls) = (client(HttpDialer::new(None, self.idle_timeout)), self.tls.clone().map(client));
-        Ok(HttpClient::new(StoreHttpService { plain, tls, idle_timeout: self.idle_timeout }))
+        let (plain_client, tls_client) = (client(HttpDialer::new(None, self.idle_timeout)), self.tls_dialer.clone().map(client));
+        Ok(HttpClient::new(StoreHttpService { plain_client, tls_client, idle_timeout: self.idle_timeout }))
     }
 }
 
@@ -54,8 +54,8 @@ impl HttpConnector for Connector {
 #[derive(Debug)]
 struct StoreHttpService {
     /// The client for plain HTTP, which instance and pod credential endpoints use even when the store uses TLS.
-    plain: Client<HttpDialer, RequestBody>,
-    tls: Result<Client<HttpDialer, RequestBody>, String>,
+    plain_client: Client<HttpDialer, RequestBody>,
+    tls_client: Result<Client<HttpDialer, RequestBody>, String>,
     idle_timeout: Duration,
 }
 
@@ -69,8 +69,8 @@ impl HttpService for StoreHttpService {
         Self: 'async_trait,
     {
         Box::pin(async move {
-            let client = match (request.uri().scheme_str(), &self.tls) {
-                (Some("http"), _) => &self.plain,
+            let client = match (request.uri().scheme_str(), &self.tls_client) {
+                (Some("http"), _) => &self.plain_client,
                 (_, Ok(tls)) => tls,
                 (_, Err(reason)) => {
                     return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(reason.clone())));

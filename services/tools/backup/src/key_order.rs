@@ -15,30 +15,30 @@ use tokio::time::{Instant, sleep_until};
 /// The clocks of a region's nodes are assumed to differ by less than this.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
 /// After this many distinct keys, the restore waits for all acknowledgements and forgets the keys, which bounds memory.
-const MAX_KEYS: usize = 1 << 20;
+const MAX_TRACKED_KEYS: usize = 1 << 20;
 
 /// A publisher wrapper that preserves each key's order across partitions.
 pub(crate) struct KeyOrderedPublisher<'a> {
     publisher: &'a Publisher,
     hasher: RandomState,
     /// The partition of each key hash that was sent since the last wait for all acknowledgements.
-    keys: HashMap<u64, Partition>,
+    key_partitions: HashMap<u64, Partition>,
     /// The last event sent to each partition since the last wait for all acknowledgements.
-    last_sent: BTreeMap<Partition, Either<Delivery, Ready<Result<Ack, PublishError>>>>,
+    last_deliveries: BTreeMap<Partition, Either<Delivery, Ready<Result<Ack, PublishError>>>>,
     clocks: PartitionClocks,
 }
 
 impl<'a> KeyOrderedPublisher<'a> {
     pub fn new(publisher: &'a Publisher) -> Self {
-        let (hasher, keys, last_sent, clocks) = Default::default();
-        Self { publisher, hasher, keys, last_sent, clocks }
+        let (hasher, key_partitions, last_deliveries, clocks) = Default::default();
+        Self { publisher, hasher, key_partitions, last_deliveries, clocks }
     }
 
     /// Sends an event to the partition that it names.
     pub async fn send(&mut self, event: Event) -> Result<(), PublishError> {
         self.wait_for_key_order(&event).await?;
         let partition = event.partition.unwrap_or_default();
-        self.last_sent.insert(partition, Either::Left(self.publisher.send(event).await?));
+        self.last_deliveries.insert(partition, Either::Left(self.publisher.send(event).await?));
         Ok(())
     }
 
@@ -46,29 +46,29 @@ impl<'a> KeyOrderedPublisher<'a> {
     pub async fn wait_for_key_order(&mut self, event: &Event) -> Result<(), PublishError> {
         let Some(key) = event.key.as_ref().map(|key| self.hasher.hash_one(key)) else { return Ok(()) };
         let partition = event.partition.unwrap_or_default();
-        if self.keys.len() >= MAX_KEYS || self.keys.get(&key).is_some_and(|last| *last != partition) {
-            self.barrier().await?;
+        if self.key_partitions.len() >= MAX_TRACKED_KEYS || self.key_partitions.get(&key).is_some_and(|last_partition| *last_partition != partition) {
+            self.flush_barrier().await?;
         }
-        self.keys.insert(key, partition);
-        if let Some(at) = self.clocks.passes_barrier_at(partition).filter(|at| *at > Instant::now()) {
-            sleep_until(at).await;
+        self.key_partitions.insert(key, partition);
+        if let Some(instant) = self.clocks.passes_barrier_at(partition).filter(|instant| *instant > Instant::now()) {
+            sleep_until(instant).await;
         }
         Ok(())
     }
 
     /// Records an event that another publisher sent after [`Self::wait_for_key_order`].
     pub fn record(&mut self, ack: Ack) {
-        self.last_sent.insert(ack.lane.partition, Either::Right(ok(ack)));
+        self.last_deliveries.insert(ack.lane.partition, Either::Right(ok(ack)));
     }
 
     /// Waits until all events are acknowledged.
-    async fn barrier(&mut self) -> Result<(), PublishError> {
+    async fn flush_barrier(&mut self) -> Result<(), PublishError> {
         self.publisher.flush().await?;
-        for (partition, delivery) in std::mem::take(&mut self.last_sent) {
+        for (partition, delivery) in std::mem::take(&mut self.last_deliveries) {
             let hlc = delivery.await?.hlc;
-            self.clocks.observe(partition, hlc, Instant::now());
+            self.clocks.record_reading(partition, hlc, Instant::now());
         }
-        self.keys = HashMap::new();
+        self.key_partitions = HashMap::new();
         Ok(())
     }
 }
@@ -83,18 +83,18 @@ struct PartitionClocks {
 }
 
 impl PartitionClocks {
-    fn observe(&mut self, partition: Partition, hlc: Hlc, now: Instant) {
-        let time = hlc.time().0;
-        self.readings.insert(partition, (time, now));
-        self.barrier = Some((self.barrier.map_or(time, |(newest, _)| newest.max(time)), now));
+    fn record_reading(&mut self, partition: Partition, hlc: Hlc, now: Instant) {
+        let time_ms = hlc.time().0;
+        self.readings.insert(partition, (time_ms, now));
+        self.barrier = Some((self.barrier.map_or(time_ms, |(newest_ms, _)| newest_ms.max(time_ms)), now));
     }
 
     /// Returns the instant from which a partition's leader stamps events later than all acknowledged events.
     fn passes_barrier_at(&self, partition: Partition) -> Option<Instant> {
-        let (newest, observed) = self.barrier?;
-        let latest = observed + MAX_CLOCK_SKEW;
-        let measured = |(time, at): &(u64, Instant)| *at + Duration::from_millis(newest + 1 - time);
-        Some(self.readings.get(&partition).map_or(latest, measured).min(latest))
+        let (newest_ms, observed_at) = self.barrier?;
+        let skew_deadline = observed_at + MAX_CLOCK_SKEW;
+        let measured = |(time_ms, instant): &(u64, Instant)| *instant + Duration::from_millis(newest_ms + 1 - time_ms);
+        Some(self.readings.get(&partition).map_or(skew_deadline, measured).min(skew_deadline))
     }
 }
 
@@ -108,8 +108,8 @@ mod tests {
     fn partition_with_slow_clock_waits_to_pass_barrier() {
         let (mut clocks, now) = (PartitionClocks::default(), Instant::now());
         assert_eq!(clocks.passes_barrier_at(Partition(0)), None);
-        for (partition, time) in [(0, 5000), (1, 4960), (2, 100)] {
-            clocks.observe(Partition(partition), Hlc::at(Timestamp(time)), now);
+        for (partition, time_ms) in [(0, 5000), (1, 4960), (2, 100)] {
+            clocks.record_reading(Partition(partition), Hlc::at(Timestamp(time_ms)), now);
         }
         let wait = |partition| (clocks.passes_barrier_at(Partition(partition)).unwrap() - now).as_millis();
         assert_eq!([0, 1, 2, 3].map(wait), [1, 41, 1000, 1000]);

@@ -67,7 +67,7 @@ pub struct StreamEventCount {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The number of completed streams.
-    pub streams: usize,
+    pub completed_streams: usize,
     pub total_streams: usize,
     /// The number of events processed so far.
     pub events: u64,

@@ -34,16 +34,16 @@ impl Location {
     ///
     /// # Errors
     /// If the location is neither, or there are no credentials for the store.
-    pub fn new(text: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
-        match text.strip_prefix(S3_SCHEME) {
-            Some(rest) => Self::open_s3(text, rest, idle_timeout),
-            None if text.contains("://") => {
+    pub fn new(location_text: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
+        match location_text.strip_prefix(S3_SCHEME) {
+            Some(bucket_and_prefix) => Self::open_s3(location_text, bucket_and_prefix, idle_timeout),
+            None if location_text.contains("://") => {
                 let message = format!(
-                    "unsupported backup location {text}: expected a directory or {S3_SCHEME}BUCKET/PREFIX"
+                    "unsupported backup location {location_text}: expected a directory or {S3_SCHEME}BUCKET/PREFIX"
                 );
                 Err(BackupError::Input(message))
             }
-            None => Self::open_dir(text),
+            None => Self::open_dir(location_text),
         }
     }
 
@@ -51,48 +51,48 @@ impl Location {
     ///
     /// # Errors
     /// If the directory cannot be created.
-    pub fn create_dir(text: &str) -> Result<(), BackupError> {
-        if text.contains("://") {
+    pub fn create_dir(location_text: &str) -> Result<(), BackupError> {
+        if location_text.contains("://") {
             return Ok(());
         }
-        Self::reject_file(text)?;
-        let to_error = |error| BackupError::Input(format!("cannot create directory {text}: {error}"));
-        std::fs::create_dir_all(text).map_err(to_error)
+        Self::reject_file(location_text)?;
+        let to_error = |error| BackupError::Input(format!("cannot create directory {location_text}: {error}"));
+        std::fs::create_dir_all(location_text).map_err(to_error)
     }
 
-    fn reject_file(text: &str) -> Result<(), BackupError> {
-        if FilePath::new(text).is_file() {
+    fn reject_file(location_text: &str) -> Result<(), BackupError> {
+        if FilePath::new(location_text).is_file() {
             return Err(BackupError::Input(format!(
-                "{text} is a file: specify the directory that contains the backups"
+                "{location_text} is a file: specify the directory that contains the backups"
             )));
         }
         Ok(())
     }
 
-    fn open_dir(text: &str) -> Result<Self, BackupError> {
-        Self::reject_file(text)?;
-        if !FilePath::new(text).is_dir() {
-            return Err(BackupError::Input(format!("directory {text} does not exist")));
+    fn open_dir(location_text: &str) -> Result<Self, BackupError> {
+        Self::reject_file(location_text)?;
+        if !FilePath::new(location_text).is_dir() {
+            return Err(BackupError::Input(format!("directory {location_text} does not exist")));
         }
-        let store = LocalFileSystem::new_with_prefix(text)
-            .map_err(|error| BackupError::store(text, "open the directory".to_owned(), &error))?;
+        let store = LocalFileSystem::new_with_prefix(location_text)
+            .map_err(|error| BackupError::from_store_error(location_text, "open the directory".to_owned(), &error))?;
         // Remove a deleted stream's directory together with its last file.
         let store = store.with_fsync(true).with_automatic_cleanup(true);
-        Ok(Self { store: Arc::new(store), root: Path::default(), name: text.into() })
+        Ok(Self { store: Arc::new(store), root: Path::default(), name: location_text.into() })
     }
 
-    fn open_s3(text: &str, rest: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
-        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+    fn open_s3(location_text: &str, bucket_and_prefix: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
+        let (bucket, prefix) = bucket_and_prefix.split_once('/').unwrap_or((bucket_and_prefix, ""));
         let root = Path::parse(prefix.trim_matches('/'))
-            .map_err(|error| BackupError::Input(format!("{text}: {error}")))?;
+            .map_err(|error| BackupError::Input(format!("{location_text}: {error}")))?;
         if bucket.is_empty() {
             return Err(BackupError::Input(format!(
-                "{text} does not specify a bucket: expected {S3_SCHEME}BUCKET/PREFIX"
+                "{location_text} does not specify a bucket: expected {S3_SCHEME}BUCKET/PREFIX"
             )));
         }
         let store = S3Settings::from_env().client(bucket, idle_timeout);
-        let store = store.map_err(|error| BackupError::Input(format!("{text}: {error}")))?;
-        Ok(Self { store: Arc::new(store), root, name: text.into() })
+        let store = store.map_err(|error| BackupError::Input(format!("{location_text}: {error}")))?;
+        Ok(Self { store: Arc::new(store), root, name: location_text.into() })
     }
 
     /// Returns the location as the user specified it.
@@ -105,7 +105,7 @@ impl Location {
     }
 
     fn store_error(&self, operation: &str, name: &str) -> impl Fn(object_store::Error) -> BackupError {
-        move |error| BackupError::store(&self.name, format!("{operation} {name}"), &error)
+        move |error| BackupError::from_store_error(&self.name, format!("{operation} {name}"), &error)
     }
 
     /// Reads an object, or returns `None` if it does not exist.
@@ -119,8 +119,8 @@ impl Location {
     }
 
     /// Reads up to `max_bytes` from the start of an existing object.
-    pub(crate) async fn read_prefix(&self, name: &str, bytes: u64) -> Result<Bytes, BackupError> {
-        let options = GetOptions { range: Some(GetRange::Bounded(0..bytes)), ..GetOptions::default() };
+    pub(crate) async fn read_prefix(&self, name: &str, max_bytes: u64) -> Result<Bytes, BackupError> {
+        let options = GetOptions { range: Some(GetRange::Bounded(0..max_bytes)), ..GetOptions::default() };
         let read = async { self.store.get_opts(&self.path(name), options).await?.bytes().await };
         read.await.map_err(self.store_error("read", name))
     }
@@ -146,8 +146,8 @@ impl Location {
     /// Removes objects. A missing object is not an error, because another process may have removed it.
     pub(crate) async fn remove(&self, names: impl Iterator<Item = String>) -> Result<(), BackupError> {
         let paths: Vec<_> = names.map(|name| Ok(self.path(&name))).collect();
-        let mut removed = self.store.delete_stream(stream::iter(paths).boxed());
-        while let Some(result) = removed.next().await {
+        let mut delete_results = self.store.delete_stream(stream::iter(paths).boxed());
+        while let Some(result) = delete_results.next().await {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
                 Err(error) => return Err(self.store_error("delete", "old backups")(error)),
@@ -164,8 +164,8 @@ impl Location {
                 meta.location.prefix_match(&dir_path)?.map(|part| part.as_ref().to_owned()).collect();
             Some((segments.join("/"), meta.size))
         };
-        let listed = self.store.list(Some(&dir_path)).try_filter_map(|meta| async { Ok(to_entry(meta)) });
-        listed.try_collect().await.map_err(self.store_error("list", dir))
+        let entries = self.store.list(Some(&dir_path)).try_filter_map(|meta| async { Ok(to_entry(meta)) });
+        entries.try_collect().await.map_err(self.store_error("list", dir))
     }
 
     /// Returns the name of any entry in the location, or `None` if it is empty.

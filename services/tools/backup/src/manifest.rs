@@ -211,10 +211,10 @@ impl StreamEntry {
     /// Returns messages on the stream's gaps from `first_gap_index` on, and on the ranges left to the next backup.
     pub fn omissions<'a>(
         &'a self,
-        from: usize,
+        first_gap_index: usize,
         regions: &'a BTreeMap<RegionId, String>,
     ) -> impl Iterator<Item = String> + 'a {
-        self.lacking.iter().skip(from).chain(&self.deferred).map(|LaneGap { lane, first, next, reason }| {
+        self.lacking.iter().skip(first_gap_index).chain(&self.deferred).map(|LaneGap { lane, first, next, reason }| {
             let region = regions.get(&lane.region).cloned().unwrap_or_else(|| lane.origin().to_string());
             format!(
                 "{}/{}: offsets {first} to {} of partition {} from {region}: {reason}",
@@ -291,18 +291,18 @@ impl Manifest {
 
     /// Parses a manifest file and verifies its checksum.
     pub fn read(bytes: &[u8]) -> Result<Self, ManifestError> {
-        let damaged = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
+        let damaged_error = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
         // Check the version first, because a newer format may share no other field.
-        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(damaged)?;
+        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(damaged_error)?;
         if format > FORMAT_VERSION {
             return Err(ManifestError::NewerFormat(format));
         }
-        let file: ManifestFile<'_> = serde_json::from_slice(bytes).map_err(damaged)?;
+        let file: ManifestFile<'_> = serde_json::from_slice(bytes).map_err(damaged_error)?;
         if format == 0 || blake3::hash(file.backup.get().as_bytes()).to_hex().as_str() != file.blake3 {
             return Err(ManifestError::Damaged("the file has changed since it was written".to_owned()));
         }
-        let mut manifest: Self = serde_json::from_str(file.backup.get()).map_err(damaged)?;
-        let UsageField { usage } = serde_json::from_str(file.backup.get()).map_err(damaged)?;
+        let mut manifest: Self = serde_json::from_str(file.backup.get()).map_err(damaged_error)?;
+        let UsageField { usage } = serde_json::from_str(file.backup.get()).map_err(damaged_error)?;
         manifest.streams.extend(usage);
         Ok(manifest)
     }
@@ -366,9 +366,9 @@ mod tests {
         let (manifest, bytes) = (manifest(), manifest().to_bytes());
         assert_eq!(Manifest::read(&bytes), Ok(manifest));
         for index in 0..bytes.len() {
-            let mut changed = bytes.to_vec();
-            changed[index] ^= 1;
-            assert!(Manifest::read(&changed).is_err(), "byte {index}");
+            let mut corrupted_bytes = bytes.to_vec();
+            corrupted_bytes[index] ^= 1;
+            assert!(Manifest::read(&corrupted_bytes).is_err(), "byte {index}");
         }
     }
 
@@ -387,25 +387,25 @@ mod tests {
     #[test]
     fn describes_omissions() {
         let mut manifest = manifest();
-        let events = "default/orders: offsets 4 to 13 of partition 3 from us: gone";
-        assert_eq!(manifest.omissions(), [events]);
+        let gap_omission = "default/orders: offsets 4 to 13 of partition 3 from us: gone";
+        assert_eq!(manifest.omissions(), [gap_omission]);
         manifest.access = None;
-        let access = "service accounts and grants: only a cluster owner can list them";
-        assert_eq!(manifest.omissions(), [access, events]);
+        let access_omission = "service accounts and grants: only a cluster owner can list them";
+        assert_eq!(manifest.omissions(), [access_omission, gap_omission]);
         (manifest.access, manifest.access_as_of) = (Some(AccessControl::default()), Some(1));
         let stream = manifest.streams.remove(0);
         manifest.streams.push(stream.carried_over_from(2).carried_over_from(3));
-        let changes =
+        let access_changes_omission =
             "changes to service accounts and grants since backup 1: only a cluster owner can list them";
-        let since = "default/orders: events since backup 2: the credentials used for the backup could not access the stream";
-        assert_eq!(manifest.omissions(), [changes, since, events]);
+        let stream_omission = "default/orders: events since backup 2: the credentials used for the backup could not access the stream";
+        assert_eq!(manifest.omissions(), [access_changes_omission, stream_omission, gap_omission]);
     }
 
     #[test]
     fn detects_newer_format_regardless_of_other_fields() {
         let text = String::from_utf8(manifest().to_bytes().to_vec()).unwrap();
-        let newer = text.replacen("\"format\":1", "\"format\":2", 1);
-        assert_eq!(Manifest::read(newer.as_bytes()), Err(ManifestError::NewerFormat(2)));
+        let newer_format_text = text.replacen("\"format\":1", "\"format\":2", 1);
+        assert_eq!(Manifest::read(newer_format_text.as_bytes()), Err(ManifestError::NewerFormat(2)));
         assert_eq!(Manifest::read(br#"{"format":3,"parts":[]}"#), Err(ManifestError::NewerFormat(3)));
         assert!(matches!(Manifest::read(br#"{"format":1}"#), Err(ManifestError::Damaged(_))));
     }

@@ -19,7 +19,7 @@ use crate::manifest::StreamEntry;
 use crate::pack::{LaneKey, Pack, PackedBatch};
 
 /// The memory limit for batches that wait for another lane. Further batches go to a temporary file.
-const MEMORY_BYTES: usize = 256 << 20;
+const MAX_QUEUED_BYTES: usize = 256 << 20;
 
 /// The batches of a stream in storage order. Each pack is read once.
 pub(crate) struct MergedBatches<'a> {
@@ -30,7 +30,7 @@ pub(crate) struct MergedBatches<'a> {
 impl<'a> MergedBatches<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
         let events = entry.lanes.iter().map(|lane| (lane.lane, lane.reached.events));
-        Self { packs: archive.read_packs(entry).boxed(), lanes: LaneQueues::new(events, MEMORY_BYTES) }
+        Self { packs: archive.read_packs(entry).boxed(), lanes: LaneQueues::new(events, MAX_QUEUED_BYTES) }
     }
 
     /// Returns the next batch, or `None` at the end.
@@ -70,14 +70,14 @@ fn spill_error(error: io::Error) -> BackupError {
 struct QueuedBatch {
     batch: PackedBatch,
     /// The position and length of the batch in the temporary file, if it is not in memory.
-    spilled: Option<(u64, usize)>,
+    spill_location: Option<(u64, usize)>,
 }
 
 #[derive(Default)]
 struct LaneQueue {
     batches: VecDeque<QueuedBatch>,
     /// The number of events that have not been pushed yet.
-    unread: u64,
+    unread_events: u64,
 }
 
 /// A k-way merge whose inputs arrive interleaved.
@@ -86,9 +86,9 @@ struct LaneQueues {
     /// The first queued batch of each lane.
     heads: BTreeSet<(Hlc, Origin, Partition, LaneKey)>,
     /// Lanes with unread events and an empty queue. The next batch in order may belong to one of them.
-    starved: BTreeSet<LaneKey>,
-    free_memory: usize,
-    spill: Option<File>,
+    starved_lanes: BTreeSet<LaneKey>,
+    free_memory_bytes: usize,
+    spill_file: Option<File>,
 }
 
 fn sort_key(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneKey) {
@@ -97,24 +97,24 @@ fn sort_key(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneKey) {
 
 impl LaneQueues {
     /// Creates the queues, given the number of events in each lane.
-    fn new(events: impl Iterator<Item = (LaneKey, u64)>, free_memory: usize) -> Self {
+    fn new(events: impl Iterator<Item = (LaneKey, u64)>, free_memory_bytes: usize) -> Self {
         let lanes: HashMap<LaneKey, LaneQueue> = events
             .filter(|(_, events)| *events > 0)
-            .map(|(lane, unread)| (lane, LaneQueue { unread, ..LaneQueue::default() }))
+            .map(|(lane, unread_events)| (lane, LaneQueue { unread_events, ..LaneQueue::default() }))
             .collect();
-        let starved = lanes.keys().copied().collect();
-        Self { lanes, heads: BTreeSet::new(), starved, free_memory, spill: None }
+        let starved_lanes = lanes.keys().copied().collect();
+        Self { lanes, heads: BTreeSet::new(), starved_lanes, free_memory_bytes, spill_file: None }
     }
 
     fn needs_input(&self) -> bool {
-        !self.starved.is_empty()
+        !self.starved_lanes.is_empty()
     }
 
     fn push(&mut self, mut batch: PackedBatch) -> io::Result<()> {
         let bytes = std::mem::take(&mut batch.bytes);
-        let spilled = if let Some(free) = self.free_memory.checked_sub(bytes.len()) {
+        let spill_location = if let Some(free_bytes) = self.free_memory_bytes.checked_sub(bytes.len()) {
             // Copy the bytes, because a slice would keep its whole pack in memory.
-            (self.free_memory, batch.bytes) = (free, Bytes::copy_from_slice(&bytes));
+            (self.free_memory_bytes, batch.bytes) = (free_bytes, Bytes::copy_from_slice(&bytes));
             None
         } else {
             let file = self.spill_file()?;
@@ -124,11 +124,11 @@ impl LaneQueues {
         };
         let queue = self.lanes.entry(batch.lane).or_default();
         if queue.batches.is_empty() {
-            self.starved.remove(&batch.lane);
+            self.starved_lanes.remove(&batch.lane);
             self.heads.insert(sort_key(&batch));
         }
-        queue.unread = queue.unread.saturating_sub(batch.events.into());
-        queue.batches.push_back(QueuedBatch { batch, spilled });
+        queue.unread_events = queue.unread_events.saturating_sub(batch.event_count.into());
+        queue.batches.push_back(QueuedBatch { batch, spill_location });
         Ok(())
     }
 
@@ -136,14 +136,14 @@ impl LaneQueues {
     fn pop(&mut self) -> io::Result<Option<PackedBatch>> {
         let Some((.., lane)) = self.heads.pop_first() else { return Ok(None) };
         let queue = self.lanes.entry(lane).or_default();
-        let QueuedBatch { mut batch, spilled } = queue.batches.pop_front().expect("a head is a queued batch");
+        let QueuedBatch { mut batch, spill_location } = queue.batches.pop_front().expect("a head is a queued batch");
         if let Some(next) = queue.batches.front() {
             self.heads.insert(sort_key(&next.batch));
-        } else if queue.unread > 0 {
-            self.starved.insert(lane);
+        } else if queue.unread_events > 0 {
+            self.starved_lanes.insert(lane);
         }
-        self.free_memory += batch.bytes.len();
-        if let Some((position, length)) = spilled {
+        self.free_memory_bytes += batch.bytes.len();
+        if let Some((position, length)) = spill_location {
             let (file, mut bytes) = (self.spill_file()?, vec![0; length]);
             file.seek(SeekFrom::Start(position))?;
             file.read_exact(&mut bytes)?;
@@ -153,8 +153,8 @@ impl LaneQueues {
     }
 
     fn spill_file(&mut self) -> io::Result<&mut File> {
-        let file = self.spill.take().map_or_else(tempfile::tempfile, Ok)?;
-        Ok(self.spill.insert(file))
+        let file = self.spill_file.take().map_or_else(tempfile::tempfile, Ok)?;
+        Ok(self.spill_file.insert(file))
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
                 *clocks.entry(lane).or_default() += elapsed;
                 *events.entry(lane).or_default() += 1;
                 let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
-                batches.push(PackedBatch { lane, hlc: Hlc(clocks[&lane]), base: Offset(number), events: 1, bytes });
+                batches.push(PackedBatch { lane, hlc: Hlc(clocks[&lane]), base_offset: Offset(number), event_count: 1, bytes });
             }
             let mut queues = LaneQueues::new(events.into_iter(), memory);
             let (mut input, mut merged) = (batches.iter().cloned(), Vec::new());
@@ -192,7 +192,7 @@ mod tests {
             }
             batches.sort_by_key(sort_key);
             prop_assert_eq!(merged, batches);
-            prop_assert_eq!(queues.free_memory, memory);
+            prop_assert_eq!(queues.free_memory_bytes, memory);
         }
     }
 }

@@ -7,11 +7,11 @@ use meridian_sdk::{Client, v1};
 use meridian_types::{Cursor, NodeId};
 use tokio::time::timeout;
 
-use crate::extents::Extents;
+use crate::extents::LaneRanges;
 use crate::{BackupError, StreamEventCount};
 
 /// How long to wait for another region's response.
-const REGION_TIMEOUT: Duration = Duration::from_secs(5);
+const REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of streams that are queried concurrently in a region.
 const CONCURRENT_REQUESTS: usize = 16;
 
@@ -29,27 +29,27 @@ pub(crate) struct TrimmedStream {
     pub tenant: String,
     pub name: String,
     /// The offset ranges that remain.
-    pub extents: Extents,
+    pub retained_ranges: LaneRanges,
     /// The end of each lane in the region that was read.
     pub end: Cursor,
 }
 
 impl OtherRegion {
-    pub fn all(topology: &v1::GetTopologyResponse) -> Vec<Self> {
-        let others = topology.regions.iter().filter(|region| region.name != topology.region);
+    pub fn list_from_topology(topology: &v1::GetTopologyResponse) -> Vec<Self> {
+        let other_regions = topology.regions.iter().filter(|region| region.name != topology.region);
         let region = |region: &v1::Region| {
             let nodes = topology.nodes.iter().filter(|node| node.region == region.name);
             Self { name: region.name.clone(), nodes: nodes.map(|node| NodeId(node.id)).collect() }
         };
-        others.map(region).collect()
+        other_regions.map(region).collect()
     }
 
     /// Returns the streams of which this region retains older events, or `None` if it could not be queried.
-    pub async fn count_older_events(&self, trimmed: &[TrimmedStream]) -> Option<Vec<StreamEventCount>> {
+    pub async fn count_older_events(&self, trimmed_streams: &[TrimmedStream]) -> Option<Vec<StreamEventCount>> {
         if self.nodes.is_empty() {
             return None;
         }
-        let requests = trimmed.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
+        let requests = trimmed_streams.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
         let counts: Vec<StreamEventCount> =
             stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await.ok()?;
         Some(counts.into_iter().filter(|count| count.events > 0).collect())
@@ -60,15 +60,15 @@ async fn count_older_events(
     stream: TrimmedStream,
     nodes: Vec<NodeId>,
 ) -> Result<StreamEventCount, BackupError> {
-    let TrimmedStream { client, tenant, name, extents, end } = stream;
+    let TrimmedStream { client, tenant, name, retained_ranges, end } = stream;
     let admin = client.admin().at(nodes);
-    let Ok(response) = timeout(REGION_TIMEOUT, admin.retention(&name, None)).await else {
+    let Ok(response) = timeout(REGION_RESPONSE_TIMEOUT, admin.retention(&name, None)).await else {
         return Err(BackupError::Stalled(format!(
             "timed out reading the retention state of {tenant}/{name}"
         )));
     };
     let events = match response.map_err(BackupError::from) {
-        Ok(response) if response.stream_id == end.stream.0 => extents.retained_before(&end, &response.lanes),
+        Ok(response) if response.stream_id == end.stream.0 => retained_ranges.count_older_retained(&end, &response.lanes),
         Ok(_) => 0,
         // Give no warning if the stream is deleted or the client lacks permission.
         Err(error) if error.is_not_found() || error.is_denied() => 0,

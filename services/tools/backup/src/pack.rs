@@ -128,12 +128,12 @@ pub(crate) struct SealedPack {
 impl PackBuilder {
     /// Appends a batch. It must start at or after its lane's end in `positions` and in this pack.
     pub fn add_batch(&mut self, batch: &StoredBatch, positions: &LanePositions) {
-        let number = self.segment_index(batch.lane.into(), batch.base, positions);
-        let segment = &mut self.segments[number];
+        let segment_index = self.segment_index(batch.lane.into(), batch.base, positions);
+        let segment = &mut self.segments[segment_index];
         segment.next = batch.base.plus(u64::from(batch.events));
         segment.events += u64::from(batch.events);
         // The casts to `u32` are safe, because lane counts and batch lengths are far below 2³².
-        self.batches.extend_from_slice(&(number as u32).to_le_bytes());
+        self.batches.extend_from_slice(&(segment_index as u32).to_le_bytes());
         self.batches.extend_from_slice(&batch.hlc.0.to_le_bytes());
         self.batches.extend_from_slice(&(batch.bytes.len() as u32).to_le_bytes());
         self.batches.extend_from_slice(&batch.bytes);
@@ -142,8 +142,8 @@ impl PackBuilder {
     /// Records a range of unavailable events.
     pub fn add_gap(&mut self, gap: Gap, positions: &LanePositions) {
         let Gap { lane, first, next, reason } = gap;
-        let number = self.segment_index(lane.into(), next, positions);
-        self.segments[number].next = next;
+        let segment_index = self.segment_index(lane.into(), next, positions);
+        self.segments[segment_index].next = next;
         self.gaps.push(LaneGap { lane: lane.into(), first, next, reason });
     }
 
@@ -163,8 +163,8 @@ impl PackBuilder {
         for (lane, next) in cursor.lanes() {
             let lane = LaneKey::from(lane);
             if next > positions.0.get(&lane).map_or(Offset::ZERO, |position| position.next) {
-                let number = self.segment_index(lane, next, positions);
-                let segment = &mut self.segments[number];
+                let segment_index = self.segment_index(lane, next, positions);
+                let segment = &mut self.segments[segment_index];
                 segment.next = segment.next.max(next);
             }
         }
@@ -186,8 +186,8 @@ impl PackBuilder {
         self.batches.len() >= TARGET_PACK_BYTES
     }
 
-    pub fn seal(self, stream: StreamId, after: Option<String>) -> SealedPack {
-        let index = PackIndex { stream, after, lanes: self.segments, lacking: self.gaps };
+    pub fn seal(self, stream: StreamId, previous_hash: Option<String>) -> SealedPack {
+        let index = PackIndex { stream, after: previous_hash, lanes: self.segments, lacking: self.gaps };
         let json = serde_json::to_vec(&index).expect("a pack index serialises to JSON");
         let mut header = Vec::with_capacity(HEADER_BYTES + json.len());
         header.extend_from_slice(MAGIC);
@@ -210,41 +210,41 @@ pub(crate) struct Pack {
 pub(crate) struct PackedBatch {
     pub lane: LaneKey,
     pub hlc: Hlc,
-    pub base: Offset,
-    pub events: u32,
+    pub base_offset: Offset,
+    pub event_count: u32,
     pub bytes: Bytes,
 }
 
 impl PackedBatch {
     pub fn end_offset(&self) -> Offset {
-        self.base.plus(u64::from(self.events))
+        self.base_offset.plus(u64::from(self.event_count))
     }
 }
 
 /// Returns the byte offset at which a pack's index ends, given the pack's first bytes.
-pub(crate) fn index_end(start: &[u8]) -> Result<usize, String> {
-    let rest = start.strip_prefix(MAGIC).ok_or("the file is not a pack that this release can read")?;
-    let length = rest.first_chunk().ok_or("the pack is truncated")?;
+pub(crate) fn index_end_byte(prefix: &[u8]) -> Result<usize, String> {
+    let after_magic = prefix.strip_prefix(MAGIC).ok_or("the file is not a pack that this release can read")?;
+    let length = after_magic.first_chunk().ok_or("the pack is truncated")?;
     Ok(HEADER_BYTES + u32::from_le_bytes(*length) as usize)
 }
 
 /// Parses a pack's index from the pack's first bytes.
-pub(crate) fn parse_index(start: &[u8]) -> Result<PackIndex, String> {
-    let json = start.get(HEADER_BYTES..index_end(start)?).ok_or("the pack is truncated")?;
+pub(crate) fn parse_index(prefix: &[u8]) -> Result<PackIndex, String> {
+    let json = prefix.get(HEADER_BYTES..index_end_byte(prefix)?).ok_or("the pack is truncated")?;
     serde_json::from_slice(json).map_err(|error| format!("cannot read the pack's index: {error}"))
 }
 
 impl Pack {
     /// Parses a pack's index. The batches are validated only when they are iterated.
     pub fn read(bytes: &Bytes) -> Result<Self, String> {
-        Ok(Self { index: parse_index(bytes)?, batches: bytes.slice(index_end(bytes)?..) })
+        Ok(Self { index: parse_index(bytes)?, batches: bytes.slice(index_end_byte(bytes)?..) })
     }
 
     /// Iterates over the batches in order, and ends with an error if they do not match the index.
     pub fn batches(self) -> impl Iterator<Item = Result<PackedBatch, String>> {
         let Self { index, mut batches } = self;
         let lanes = index.lanes.into_iter();
-        let mut remaining: Vec<(LaneSegment, Offset)> =
+        let mut lane_progress: Vec<(LaneSegment, Offset)> =
             lanes.map(|segment| (segment, segment.from)).collect();
         let mut is_done = false;
         std::iter::from_fn(move || {
@@ -253,10 +253,10 @@ impl Pack {
             }
             let batch = match batches.is_empty() {
                 true => {
-                    let is_short = remaining.iter().any(|(segment, _)| segment.events > 0);
-                    is_short.then(|| Err("the pack contains fewer events than its index lists".to_owned()))
+                    let lacks_events = lane_progress.iter().any(|(segment, _)| segment.events > 0);
+                    lacks_events.then(|| Err("the pack contains fewer events than its index lists".to_owned()))
                 }
-                false => Some(next_batch(&mut batches, &mut remaining)),
+                false => Some(next_batch(&mut batches, &mut lane_progress)),
             };
             is_done = !matches!(batch, Some(Ok(_)));
             batch
@@ -265,28 +265,28 @@ impl Pack {
 }
 
 /// Parses the next batch. `lane_progress` has each lane's outstanding event count and its next offset.
-fn next_batch(batches: &mut Bytes, remaining: &mut [(LaneSegment, Offset)]) -> Result<PackedBatch, String> {
+fn next_batch(batches: &mut Bytes, lane_progress: &mut [(LaneSegment, Offset)]) -> Result<PackedBatch, String> {
     if batches.len() < BATCH_HEADER_BYTES {
         return Err("the pack is truncated".to_owned());
     }
-    let (number, hlc, length) = (batches.get_u32_le(), batches.get_u64_le(), batches.get_u32_le() as usize);
+    let (segment_index, hlc, length) = (batches.get_u32_le(), batches.get_u64_le(), batches.get_u32_le() as usize);
     if batches.len() < length {
         return Err("the pack is truncated".to_owned());
     }
     let bytes = batches.split_to(length);
     let view = BatchView::new(&bytes).map_err(|error| error.to_string())?;
-    let (base, events) = (view.base_offset(), u32::try_from(view.records_count()).unwrap_or(0));
-    let (segment, next) =
-        remaining.get_mut(number as usize).ok_or("the pack contains a batch of an unknown lane")?;
-    let batch = PackedBatch { lane: segment.lane, hlc: Hlc(hlc), base, events, bytes };
-    let rest = segment.events.checked_sub(u64::from(events));
-    match rest.filter(|_| base >= *next && batch.end_offset() <= segment.next) {
-        Some(rest) => {
-            (segment.events, *next) = (rest, batch.end_offset());
+    let (base_offset, event_count) = (view.base_offset(), u32::try_from(view.records_count()).unwrap_or(0));
+    let (segment, next_offset) =
+        lane_progress.get_mut(segment_index as usize).ok_or("the pack contains a batch of an unknown lane")?;
+    let batch = PackedBatch { lane: segment.lane, hlc: Hlc(hlc), base_offset, event_count, bytes };
+    let events_left = segment.events.checked_sub(u64::from(event_count));
+    match events_left.filter(|_| base_offset >= *next_offset && batch.end_offset() <= segment.next) {
+        Some(events_left) => {
+            (segment.events, *next_offset) = (events_left, batch.end_offset());
             Ok(batch)
         }
         None => Err(format!(
-            "offset {base} of partition {} does not match the pack's index",
+            "offset {base_offset} of partition {} does not match the pack's index",
             segment.lane.partition
         )),
     }
@@ -347,7 +347,7 @@ pub(crate) mod tests {
             store(&mut builder, &mut positions);
             prop_assert_eq!(written.len(), read.len());
             for (written, read) in written.iter().zip(&read) {
-                prop_assert_eq!((written.base, written.events, written.hlc), (read.base, read.events, read.hlc));
+                prop_assert_eq!((written.base, written.events, written.hlc), (read.base_offset, read.event_count, read.hlc));
                 prop_assert_eq!((LaneKey::from(written.lane), &written.bytes), (read.lane, &read.bytes));
             }
             let events: u64 = written.iter().map(|batch| u64::from(batch.events)).sum();

@@ -22,7 +22,7 @@ pub(crate) struct PreviousBackup {
     /// The access control entries, and the number of the backup that read them.
     pub access: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
-    pub terms: Option<Terms>,
+    pub billing_config: Option<Terms>,
     /// The Kafka share group settings, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
@@ -30,31 +30,31 @@ pub(crate) struct PreviousBackup {
 
 impl PreviousBackup {
     /// Creates the state from the latest manifest, if there is one.
-    pub fn new(last: Option<Manifest>) -> Self {
-        let Some(last) = last else { return Self::default() };
-        let access_as_of = last.access_as_of.unwrap_or(last.number);
+    pub fn new(latest_manifest: Option<Manifest>) -> Self {
+        let Some(latest_manifest) = latest_manifest else { return Self::default() };
+        let access_as_of = latest_manifest.access_as_of.unwrap_or(latest_manifest.number);
         Self {
-            number: last.number,
-            tenants: last.tenants,
-            access: last.access.map(|access| (access, access_as_of)),
-            terms: last.terms,
-            share_groups: last.share_groups,
-            streams: last.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
+            number: latest_manifest.number,
+            tenants: latest_manifest.tenants,
+            access: latest_manifest.access.map(|access| (access, access_as_of)),
+            billing_config: latest_manifest.terms,
+            share_groups: latest_manifest.share_groups,
+            streams: latest_manifest.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
         }
     }
 
     /// Removes and returns the streams that the cluster did not list.
-    pub fn take_unlisted(&mut self, listed: &BTreeSet<StreamId>) -> Vec<StreamEntry> {
-        self.streams.extract_if(.., |id, _| !listed.contains(id)).map(|(_, entry)| entry).collect()
+    pub fn take_unlisted(&mut self, listed_ids: &BTreeSet<StreamId>) -> Vec<StreamEntry> {
+        self.streams.extract_if(.., |id, _| !listed_ids.contains(id)).map(|(_, entry)| entry).collect()
     }
 
     /// Returns the next backup's entry for an unlisted stream, or `None` if `lookup` shows that it was deleted.
     pub fn carry_forward(
-        number: u64,
+        previous_number: u64,
         entry: StreamEntry,
         lookup: Result<v1::Stream, BackupError>,
     ) -> Result<Option<StreamEntry>, BackupError> {
-        Ok((!is_deleted(entry.id, lookup)?).then(|| entry.carried_over_from(number)))
+        Ok((!is_deleted(entry.id, lookup)?).then(|| entry.carried_over_from(previous_number)))
     }
 }
 

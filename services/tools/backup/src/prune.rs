@@ -11,7 +11,7 @@ use futures::TryStreamExt as _;
 use meridian_types::StreamId;
 
 use crate::archive::Archive;
-use crate::extents::Extents;
+use crate::extents::LaneRanges;
 use crate::manifest::{Manifest, PackEntry, StreamEntry};
 use crate::{BackupError, Location, StreamEventCount};
 
@@ -19,10 +19,10 @@ use crate::{BackupError, Location, StreamEventCount};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeepPolicy {
     /// Keep this many of the latest complete backups.
-    pub last: Option<NonZeroUsize>,
+    pub latest_count: Option<NonZeroUsize>,
     /// Keep backups at most this much older than the latest one. The current time is not used, so nothing expires while
     /// no new backups are made.
-    pub within: Option<Duration>,
+    pub max_age: Option<Duration>,
 }
 
 /// A summary of one backup in a location.
@@ -48,11 +48,11 @@ pub struct PrunePlan {
     /// All existing backups, oldest first.
     pub backups: Vec<BackupInfo>,
     /// The bytes that would be freed, including packs left behind by interrupted runs.
-    pub bytes: u64,
+    pub freed_bytes: u64,
     /// The events that would be lost permanently, because no kept backup has them intact.
-    pub lost: Vec<StreamEventCount>,
+    pub lost_events: Vec<StreamEventCount>,
     archive: Archive,
-    pub(crate) packs: Vec<(StreamId, PackEntry)>,
+    pub(crate) packs_to_remove: Vec<(StreamId, PackEntry)>,
 }
 
 impl PrunePlan {
@@ -63,7 +63,7 @@ impl PrunePlan {
 
     /// Returns whether there is nothing to remove.
     pub fn is_empty(&self) -> bool {
-        self.packs.is_empty() && self.removed_backups().is_empty()
+        self.packs_to_remove.is_empty() && self.removed_backups().is_empty()
     }
 }
 
@@ -71,21 +71,21 @@ impl PrunePlan {
 #[derive(Default)]
 struct LossTracker {
     /// The extents of each stream in kept backups. Extents contained in a newer backup's are not stored again.
-    retained: BTreeMap<StreamId, Vec<Extents>>,
-    lost: BTreeMap<StreamId, StreamEventCount>,
+    retained_ranges: BTreeMap<StreamId, Vec<LaneRanges>>,
+    lost_events: BTreeMap<StreamId, StreamEventCount>,
 }
 
 impl LossTracker {
     fn add_retained(&mut self, entry: &StreamEntry) {
-        let (extents, retained) = (Extents::from_entry(entry), self.retained.entry(entry.id).or_default());
+        let (extents, retained) = (LaneRanges::from_entry(entry), self.retained_ranges.entry(entry.id).or_default());
         if retained.iter().all(|retained| extents.offsets_not_in(retained) > 0) {
             retained.push(extents);
         }
     }
 
     fn add_removed(&mut self, entry: &StreamEntry) {
-        let extents = Extents::from_entry(entry);
-        let retained = self.retained.get(&entry.id).into_iter().flatten();
+        let extents = LaneRanges::from_entry(entry);
+        let retained = self.retained_ranges.get(&entry.id).into_iter().flatten();
         let events = match retained.map(|retained| extents.offsets_not_in(retained)).min() {
             Some(0) => return,
             Some(offsets) => offsets.min(entry.events()),
@@ -93,7 +93,7 @@ impl LossTracker {
             None => entry.events(),
         };
         let lost = self
-            .lost
+            .lost_events
             .entry(entry.id)
             .or_insert_with(|| StreamEventCount { stream: entry.qualified_name(), events });
         lost.events = lost.events.max(events);
@@ -109,24 +109,24 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
     let archive = Archive::open(location).await?;
     let numbers = archive.backup_numbers().await?;
     // List packs after manifests, so that every pack of a listed backup is seen.
-    let stored = archive.list_packs().await?;
+    let stored_packs = archive.list_packs().await?;
     let mut backups = Vec::new();
     let mut complete_count = 0;
     let mut losses = LossTracker::default();
     let mut manifests = std::pin::pin!(archive.manifests(numbers.into_iter().rev()));
     // Match packs by hash and not by size, because one that is still being copied into the location is shorter.
-    let mut needed: BTreeSet<(StreamId, u64, String)> = BTreeSet::new();
-    let mut last: Option<(u64, u64)> = None;
+    let mut needed_packs: BTreeSet<(StreamId, u64, String)> = BTreeSet::new();
+    let mut latest_backup: Option<(u64, u64)> = None;
     while let Some(Manifest { number, region, begun_at_ms, streams, .. }) = manifests.try_next().await? {
-        let (_, last_begun_at_ms) = *last.get_or_insert((number, begun_at_ms));
-        let is_kept = policy.keeps(complete_count, last_begun_at_ms.saturating_sub(begun_at_ms));
+        let (_, last_begun_at_ms) = *latest_backup.get_or_insert((number, begun_at_ms));
+        let is_kept = policy.should_keep(complete_count, last_begun_at_ms.saturating_sub(begun_at_ms));
         let mut is_complete = true;
         for entry in &streams {
-            let missing = archive.find_missing_pack(entry, &stored);
-            match (is_kept, &missing) {
-                (true, Some(missing)) if backups.is_empty() => {
+            let missing_pack = archive.find_missing_pack(entry, &stored_packs);
+            match (is_kept, &missing_pack) {
+                (true, Some(missing_pack)) if backups.is_empty() => {
                     return Err(BackupError::Damaged(format!(
-                        "cannot prune: the latest backup ({number}) is damaged, because {missing}. Run \
+                        "cannot prune: the latest backup ({number}) is damaged, because {missing_pack}. Run \
                          `meridian backup create --full`, then prune again; nothing was deleted"
                     )));
                 }
@@ -134,7 +134,7 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
                 (true, None) => losses.add_retained(entry),
                 (false, _) => losses.add_removed(entry),
             }
-            is_complete &= missing.is_none();
+            is_complete &= missing_pack.is_none();
         }
         complete_count += usize::from(is_complete);
         let events = streams.iter().map(StreamEntry::events).sum();
@@ -148,33 +148,33 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
             is_kept,
         });
         if is_kept {
-            let packs = streams.into_iter().flat_map(|StreamEntry { id, packs, .. }| {
-                packs.into_iter().map(move |pack| (id, pack.backup, pack.blake3))
+            let packs_to_remove = streams.into_iter().flat_map(|StreamEntry { id, packs: packs_to_remove, .. }| {
+                packs_to_remove.into_iter().map(move |pack| (id, pack.backup, pack.blake3))
             });
-            needed.extend(packs);
+            needed_packs.extend(packs_to_remove);
         }
     }
     backups.reverse();
     // Keep packs written for a backup that is newer than the latest complete one, because it may still be running.
-    let is_finished = |pack: &PackEntry| last.is_some_and(|(last, _)| pack.backup <= last);
-    let packs: Vec<_> = stored
+    let is_finished = |pack: &PackEntry| latest_backup.is_some_and(|(latest_backup, _)| pack.backup <= latest_backup);
+    let packs_to_remove: Vec<_> = stored_packs
         .into_iter()
-        .flat_map(|(stream, packs)| packs.into_iter().map(move |pack| (stream, pack)))
+        .flat_map(|(stream, packs_to_remove)| packs_to_remove.into_iter().map(move |pack| (stream, pack)))
         .filter(|(stream, pack)| {
-            is_finished(pack) && !needed.contains(&(*stream, pack.backup, pack.blake3.clone()))
+            is_finished(pack) && !needed_packs.contains(&(*stream, pack.backup, pack.blake3.clone()))
         })
         .collect();
-    let bytes = packs.iter().map(|(_, pack)| pack.bytes).sum();
-    let lost = losses.lost.into_values().collect();
-    Ok(PrunePlan { backups, bytes, lost, archive, packs })
+    let freed_bytes = packs_to_remove.iter().map(|(_, pack)| pack.bytes).sum();
+    let lost_events = losses.lost_events.into_values().collect();
+    Ok(PrunePlan { backups, freed_bytes, lost_events, archive, packs_to_remove })
 }
 
 impl KeepPolicy {
     /// Returns whether to keep a backup, given the number of newer complete backups and its age relative to the latest.
-    fn keeps(self, newer_complete: usize, older_by_ms: u64) -> bool {
+    fn should_keep(self, newer_complete: usize, older_by_ms: u64) -> bool {
         newer_complete == 0
-            || self.last.is_some_and(|last| newer_complete < last.get())
-            || self.within.is_some_and(|within| u128::from(older_by_ms) <= within.as_millis())
+            || self.latest_count.is_some_and(|last| newer_complete < last.get())
+            || self.max_age.is_some_and(|within| u128::from(older_by_ms) <= within.as_millis())
     }
 }
 
@@ -183,5 +183,5 @@ impl KeepPolicy {
 /// # Errors
 /// [`BackupError`]. The next plan includes whatever was not removed.
 pub async fn prune(plan: &PrunePlan) -> Result<(), BackupError> {
-    plan.archive.remove(&plan.removed_backups(), &plan.packs).await
+    plan.archive.remove(&plan.removed_backups(), &plan.packs_to_remove).await
 }

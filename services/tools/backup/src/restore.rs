@@ -29,13 +29,13 @@ use crate::{BackupError, Finding, Location, Progress, ProgressCallback};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
     /// The backup's number, or `None` for the latest.
-    pub backup: Option<u64>,
+    pub backup_number: Option<u64>,
     /// Restore only this tenant.
     pub tenant: Option<String>,
     /// Restore only this stream.
     pub stream: Option<String>,
     /// A new name for the selected stream.
-    pub rename: Option<String>,
+    pub new_stream_name: Option<String>,
     /// Restore only missing streams, and leave existing streams and permissions unchanged.
     pub is_missing_only: bool,
 }
@@ -45,7 +45,7 @@ pub struct RestorePlan {
     /// The plan for each selected stream.
     pub streams: Vec<StreamPlan>,
     /// The backup's number.
-    pub backup: u64,
+    pub backup_number: u64,
     /// The id of the backed-up cluster.
     pub cluster: String,
     /// The number of service accounts to restore.
@@ -53,11 +53,11 @@ pub struct RestorePlan {
     /// The number of grants to restore.
     pub grants: usize,
     /// The numbers of organisations, quotas, budgets and rate cards to restore.
-    pub terms: TermsBack,
+    pub billing_counts: TermsBack,
     /// The number of consumer groups and work queues in the selected streams.
     pub groups: usize,
     /// Messages on the events of the selected streams that the backup lacks, and why.
-    pub gaps: Vec<String>,
+    pub gap_messages: Vec<String>,
     /// The regions that the groups belong to.
     pub group_regions: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
@@ -83,7 +83,7 @@ pub struct StreamPlan {
     pub state: StreamState,
     /// The stream's settings in the cluster, if it exists.
     pub existing_settings: Option<v1::StreamSettings>,
-    existing: ExistingEvents,
+    existing_events: ExistingEvents,
     /// The end of the restored events in a dead-letter stream that has received more dead letters since.
     restored_end: Option<Cursor>,
 }
@@ -94,7 +94,7 @@ struct ExistingEvents {
     /// The number of events in each partition.
     events: EventCounts,
     /// The number of earlier events that were deleted.
-    dropped: u64,
+    deleted_events: u64,
 }
 
 type EventCounts = BTreeMap<Partition, u64>;
@@ -140,13 +140,13 @@ pub struct RestoreSummary {
     /// The number of events that this run published.
     pub events: u64,
     /// The streams that were left unchanged because of a conflict.
-    pub skipped: Vec<Finding>,
+    pub skipped_streams: Vec<Finding>,
     /// The streams that were not fully restored because the backup is damaged.
-    pub damaged: Vec<Finding>,
+    pub damaged_streams: Vec<Finding>,
     /// The streams that were not fully restored because their size limit could not be raised for an event.
-    pub too_large: Vec<Finding>,
+    pub oversized_event_streams: Vec<Finding>,
     /// Messages on the organisations, quotas, budgets and rate cards that the cluster rejected.
-    pub rejected: Vec<String>,
+    pub rejection_messages: Vec<String>,
     /// The outcome for consumer groups and work queues.
     pub groups: RestoredGroups,
     /// The invoice numbers after which the cluster now continues, if the restore set them.
@@ -173,27 +173,27 @@ pub async fn plan(
     on_progress: ProgressCallback<'_>,
 ) -> Result<RestorePlan, BackupError> {
     let archive = Archive::open(location).await?;
-    let mut manifest = archive.require_backup(options.backup).await?;
+    let mut manifest = archive.require_backup(options.backup_number).await?;
     let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
     let is_full_restore = options.tenant.is_none() && options.stream.is_none() && !options.is_missing_only;
     let is_other_cluster = client.admin().topology().await?.cluster_uuid != manifest.cluster;
     // Treat an empty stream as absent, unless the user chose the backup explicitly.
     let has_stream = |manifest: &Manifest, name: &str| {
         let is_wanted =
-            |entry: &StreamEntry| options.backup.is_some() || !events_by_partition(entry).is_empty();
+            |entry: &StreamEntry| options.backup_number.is_some() || !events_by_partition(entry).is_empty();
         manifest.streams.iter().any(|entry| entry.name == name && is_wanted(entry))
     };
     if let Some(name) = options.stream.as_ref().filter(|name| !has_stream(&manifest, name)) {
         // The stream was probably deleted before this backup, and perhaps recreated. Look for an earlier backup that
         // has it.
-        let missing = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
+        let missing_description = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
         let numbers =
             archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
-        let mut earlier = std::pin::pin!(archive.manifests(numbers));
-        while let Some(earlier) = earlier.next().await {
-            if let Some(Manifest { number, .. }) = earlier.ok().filter(|earlier| has_stream(earlier, name)) {
+        let mut earlier_manifest = std::pin::pin!(archive.manifests(numbers));
+        while let Some(earlier_manifest) = earlier_manifest.next().await {
+            if let Some(Manifest { number, .. }) = earlier_manifest.ok().filter(|earlier_manifest| has_stream(earlier_manifest, name)) {
                 return Err(BackupError::Input(format!(
-                    "backup {} in {} has {missing} {name}; to restore the stream from backup {number}, add \
+                    "backup {} in {} has {missing_description} {name}; to restore the stream from backup {number}, add \
                      --backup {number}",
                     manifest.number,
                     location.name()
@@ -212,21 +212,21 @@ pub async fn plan(
     }
     for entry in &manifest.streams {
         let client = tenant_client(client, &entry.tenant, idle_timeout)?;
-        let name = options.rename.clone().unwrap_or_else(|| entry.name.clone());
+        let name = options.new_stream_name.clone().unwrap_or_else(|| entry.name.clone());
         let target = RestoreTarget { archive: &archive, entry, client: &client, name: &name, idle_timeout };
-        let (mut state, existing_settings, existing) = target.inspect(&mut progress, on_progress).await?;
+        let (mut state, existing_settings, existing_events) = target.inspect(&mut progress, on_progress).await?;
         let mut restored_end = None;
         // A dead-letter stream that starts with the backup's events counts as complete, because restored queues append
         // to it and must not block a second run.
         if matches!(state, StreamState::Conflict(_))
             && dead_letter_streams.contains(&(entry.tenant.clone(), name.clone()))
-            && let Some(end) = Box::pin(target.restored_end(&mut progress, on_progress)).await?
+            && let Some(end) = Box::pin(target.find_restored_end(&mut progress, on_progress)).await?
         {
             (state, restored_end) = (StreamState::Complete, Some(end));
         }
-        let is_emptied = existing.dropped > 0 && options.stream.is_none();
+        let is_emptied = existing_events.deleted_events > 0 && options.stream.is_none();
         let state = state.with_blockers(is_emptied, archive.find_missing_pack(entry, &packs));
-        progress.streams += 1;
+        progress.completed_streams += 1;
         let settings = entry.settings().map_err(|reason| {
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", entry.name))
         })?;
@@ -238,7 +238,7 @@ pub async fn plan(
             settings,
             state,
             existing_settings,
-            existing,
+            existing_events,
             restored_end,
         });
     }
@@ -250,14 +250,14 @@ pub async fn plan(
     Ok(RestorePlan {
         streams,
         groups: groups().count(),
-        gaps: manifest.gaps(),
+        gap_messages: manifest.gaps(),
         group_regions: groups().map(|group| group.region.clone()).collect(),
         usage: usage.filter(|_| is_full_restore && is_other_cluster),
-        backup: manifest.number,
+        backup_number: manifest.number,
         cluster: manifest.cluster.clone(),
         service_accounts: access.map_or(0, |access| access.service_accounts.len()),
         grants: access.map_or(0, |access| access.grants.len()),
-        terms: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
+        billing_counts: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
         skips_conflicts: options.is_missing_only,
         archive,
         manifest,
@@ -277,9 +277,9 @@ fn filter_manifest(
     let reject = |message| Err(BackupError::Input(message));
     let number = manifest.number;
     if let Some(tenant) = options.tenant.as_ref().filter(|tenant| !manifest.tenants.contains(tenant)) {
-        let all = manifest.tenants.join(", ");
+        let tenant_list = manifest.tenants.join(", ");
         return reject(format!(
-            "backup {number} in {location} has no tenant {tenant}; available tenants: {all}"
+            "backup {number} in {location} has no tenant {tenant}; available tenants: {tenant_list}"
         ));
     }
     manifest.tenants.retain(|tenant| matches_tenant(tenant));
@@ -294,14 +294,14 @@ fn filter_manifest(
         match &tenants[..] {
             [] => return reject(format!("backup {number} in {location} has no stream {name}")),
             [_] => {}
-            several => {
-                let several = several.join(", ");
+            matching_tenants => {
+                let matching_tenants = matching_tenants.join(", ");
                 return reject(format!(
-                    "stream {name} exists in several tenants: add --tenant with one of {several}"
+                    "stream {name} exists in several tenants: add --tenant with one of {matching_tenants}"
                 ));
             }
         }
-    } else if options.rename.is_some() {
+    } else if options.new_stream_name.is_some() {
         return reject("only a single stream can be renamed: select it with --stream".to_owned());
     }
     manifest.streams.retain(matches_stream);
@@ -394,37 +394,37 @@ impl RestoreTarget<'_> {
         let is_remote = |lane: Lane| lane.origin != latest.confirmed;
         if lanes.iter().any(|(lane, first, next)| first < next && is_remote(*lane)) {
             let has_local = lanes.iter().any(|(lane, first, next)| first < next && !is_remote(*lane));
-            let others = retained.iter().filter(|(lane, retention)| {
+            let other_regions = retained.iter().filter(|(lane, retention)| {
                 retention.kept_from < retention.next && lane.origin.region != latest.confirmed.region
             });
-            let others: BTreeSet<&str> =
-                others.map(|(_, retention)| retention.origin_region.as_str()).collect();
-            return conflict(foreign_events_message(has_local, &others));
+            let other_regions: BTreeSet<&str> =
+                other_regions.map(|(_, retention)| retention.origin_region.as_str()).collect();
+            return conflict(foreign_events_message(has_local, &other_regions));
         }
-        let dropped: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
-        if dropped > 0
-            && let Some(reason) = self.retained_elsewhere(&latest.cursor, &lanes).await?
+        let deleted_events: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
+        if deleted_events > 0
+            && let Some(reason) = self.check_other_regions(&latest.cursor, &lanes).await?
         {
             return conflict(reason);
         }
-        let existing = lanes.iter().filter(|(_, first, next)| first < next);
-        let existing: EventCounts =
-            existing.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
-        let expected = events_by_partition(self.entry);
-        if existing.is_empty() {
-            let state = if expected.is_empty() { StreamState::Complete } else { StreamState::Empty };
-            return Ok((state, ExistingEvents { events: existing, dropped }));
+        let existing_counts = lanes.iter().filter(|(_, first, next)| first < next);
+        let existing_counts: EventCounts =
+            existing_counts.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
+        let backup_counts = events_by_partition(self.entry);
+        if existing_counts.is_empty() {
+            let state = if backup_counts.is_empty() { StreamState::Complete } else { StreamState::Empty };
+            return Ok((state, ExistingEvents { events: existing_counts, deleted_events }));
         }
         let has_more =
-            existing.iter().any(|(partition, events)| expected.get(partition).is_none_or(|all| events > all));
+            existing_counts.iter().any(|(partition, events)| backup_counts.get(partition).is_none_or(|backup_count| events > backup_count));
         if has_more {
             return conflict("the stream already contains other events".to_owned());
         }
         let mut from = Cursor::start(latest.cursor.stream);
         lanes.iter().for_each(|(lane, first, _)| from.set(lane.origin, lane.partition, *first));
         // Compare each partition's first event first, which usually finds a conflict without reading everything.
-        let first_events: EventCounts = existing.keys().map(|partition| (*partition, 1)).collect();
-        for events in [&first_events, &existing] {
+        let first_events: EventCounts = existing_counts.keys().map(|partition| (*partition, 1)).collect();
+        for events in [&first_events, &existing_counts] {
             let retained = match self.backup_digests(events, progress, on_progress).await {
                 Err(BackupError::Damaged(reason)) => {
                     return Ok((StreamState::Damaged(reason), ExistingEvents::default()));
@@ -435,66 +435,66 @@ impl RestoreTarget<'_> {
                 return conflict("the stream already contains other events".to_owned());
             }
         }
-        let state = if existing == expected {
+        let state = if existing_counts == backup_counts {
             StreamState::Complete
         } else {
-            StreamState::Partial(existing.values().sum())
+            StreamState::Partial(existing_counts.values().sum())
         };
-        Ok((state, ExistingEvents { events: existing, dropped }))
+        Ok((state, ExistingEvents { events: existing_counts, deleted_events }))
     }
 
     /// Returns the cursor after the backup's events, if this region's lanes start with all of those events.
-    async fn restored_end(
+    async fn find_restored_end(
         &self,
         progress: &mut Progress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Option<Cursor>, BackupError> {
-        let (latest, expected) = (self.client.latest(self.name).await?, events_by_partition(self.entry));
+        let (latest, backup_counts) = (self.client.latest(self.name).await?, events_by_partition(self.entry));
         let (local_origin, mut from) = (latest.confirmed, latest.cursor);
         let retained = self.client.admin().retention(self.name, None).await?.lanes;
-        let is_short =
-            expected.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
-        if is_short || retained.iter().any(|lane| lane.kept_from > 0) {
+        let lacks_events =
+            backup_counts.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
+        if lacks_events || retained.iter().any(|lane| lane.kept_from > 0) {
             return Ok(None);
         }
         let mut end = Cursor::start(from.stream);
-        for (&partition, &events) in &expected {
+        for (&partition, &events) in &backup_counts {
             from.set(local_origin, partition, Offset::ZERO);
             end.set(local_origin, partition, Offset(events));
         }
-        let backed_up = match self.backup_digests(&expected, progress, on_progress).await {
+        let backup_digests = match self.backup_digests(&backup_counts, progress, on_progress).await {
             Err(BackupError::Damaged(_)) => return Ok(None),
             digests => digests?,
         };
-        Ok((self.cluster_digests(&expected, &from).await? == backed_up).then_some(end))
+        Ok((self.cluster_digests(&backup_counts, &from).await? == backup_digests).then_some(end))
     }
 
     /// Returns a conflict message if another region may still have events that this region deleted, because the restore
     /// would duplicate them there.
-    async fn retained_elsewhere(
+    async fn check_other_regions(
         &self,
         end: &Cursor,
         lanes: &[(Lane, Offset, Offset)],
     ) -> Result<Option<String>, BackupError> {
-        let remaining =
+        let retained_ranges =
             lanes.iter().map(|(lane, first, next)| (LaneKey::from(*lane), (*first, *next))).collect();
-        let trimmed = [TrimmedStream {
+        let trimmed_streams = [TrimmedStream {
             client: self.client.clone(),
             tenant: self.entry.tenant.clone(),
             name: self.name.to_owned(),
-            extents: remaining,
+             retained_ranges,
             end: end.clone(),
         }];
         let topology = self.client.admin().topology().await?;
-        for region in OtherRegion::all(&topology) {
-            let older = region.count_older_events(&trimmed).await;
-            match older.as_deref() {
+        for region in OtherRegion::list_from_topology(&topology) {
+            let older_events = region.count_older_events(&trimmed_streams).await;
+            match older_events.as_deref() {
                 None => {
                     let name = &region.name;
                     return Ok(Some(format!("cannot check whether region {name} has events of the stream")));
                 }
-                Some([older, ..]) => {
-                    let (name, events) = (&region.name, older.events);
+                Some([older_events, ..]) => {
+                    let (name, events) = (&region.name, older_events.events);
                     return Ok(Some(format!(
                         "{events} events were deleted in this region, but region {name} still stores them"
                     )));
@@ -514,9 +514,9 @@ impl RestoreTarget<'_> {
         let from = StartFrom::Cursor(from.clone());
         let options = ConsumerOptions { from, timeout: self.idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = self.client.consumer(self.name, options)?;
-        let mut prefix = PrefixHasher::new(existing);
+        let mut prefix_hasher = PrefixHasher::new(existing);
         let mut last_progress = Instant::now();
-        while !prefix.is_complete() {
+        while !prefix_hasher.is_complete() {
             let Ok(item) = timeout_at(last_progress + self.idle_timeout, consumer.next()).await else {
                 // A timeout means that events were deleted in the meantime, so return no digests, which match no
                 // backup.
@@ -526,10 +526,10 @@ impl RestoreTarget<'_> {
                 last_progress = Instant::now();
                 let (key, value, headers) = (event.key, event.value, event.headers);
                 let timestamp = event.timestamp;
-                prefix.add(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
+                prefix_hasher.add(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
             }
         }
-        Ok(prefix.digests())
+        Ok(prefix_hasher.digests())
     }
 
     /// Returns a digest per partition of the first `existing` events in the backup.
@@ -539,41 +539,41 @@ impl RestoreTarget<'_> {
         progress: &mut Progress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Vec<blake3::Hash>, BackupError> {
-        let mut prefix = PrefixHasher::new(existing);
+        let mut prefix_hasher = PrefixHasher::new(existing);
         let mut batches = MergedBatches::new(self.archive, self.entry);
-        while !prefix.is_complete()
+        while !prefix_hasher.is_complete()
             && let Some(batch) = batches.next().await?
         {
             let partition = batch.lane.partition;
             for record in decode_records(batch)? {
-                progress.events += u64::from(prefix.add(partition, &record.event));
+                progress.events += u64::from(prefix_hasher.add(partition, &record.event));
             }
             on_progress(*progress);
         }
-        Ok(prefix.digests())
+        Ok(prefix_hasher.digests())
     }
 }
 
 /// Hashes a given number of leading events in each partition.
 struct PrefixHasher {
-    remaining: BTreeMap<Partition, (u64, blake3::Hasher)>,
+    partition_hashers: BTreeMap<Partition, (u64, blake3::Hasher)>,
 }
 
 impl PrefixHasher {
     fn new(existing: &EventCounts) -> Self {
         let remaining =
             existing.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
-        Self { remaining: remaining.collect() }
+        Self { partition_hashers: remaining.collect() }
     }
 
     fn is_complete(&self) -> bool {
-        self.remaining.values().all(|(remaining, _)| *remaining == 0)
+        self.partition_hashers.values().all(|(remaining, _)| *remaining == 0)
     }
 
     /// Hashes an event. Returns `false` if it lies beyond the prefix.
     fn add(&mut self, partition: Partition, event: &BatchEvent) -> bool {
         let Some((remaining, hasher)) =
-            self.remaining.get_mut(&partition).filter(|(remaining, _)| *remaining > 0)
+            self.partition_hashers.get_mut(&partition).filter(|(remaining, _)| *remaining > 0)
         else {
             return false;
         };
@@ -594,7 +594,7 @@ impl PrefixHasher {
     }
 
     fn digests(&self) -> Vec<blake3::Hash> {
-        self.remaining.values().map(|(_, hasher)| hasher.finalize()).collect()
+        self.partition_hashers.values().map(|(_, hasher)| hasher.finalize()).collect()
     }
 }
 
@@ -609,9 +609,9 @@ fn events_by_partition(entry: &StreamEntry) -> EventCounts {
 
 /// Returns the conflict message for a stream with events from other regions. `has_local` means that it also has events
 /// from this region.
-fn foreign_events_message(has_local: bool, others: &BTreeSet<&str>) -> String {
-    let mut others = others.iter();
-    match (has_local, others.next(), others.next()) {
+fn foreign_events_message(has_local: bool, other_regions: &BTreeSet<&str>) -> String {
+    let mut other_regions = other_regions.iter();
+    match (has_local, other_regions.next(), other_regions.next()) {
         (false, Some(region), None) => format!(
             "the stream is not empty: it has events that were published in region {region}. If a restore \
              was interrupted in that region, resume it with --region {region}"
@@ -656,14 +656,14 @@ pub async fn restore(
         return Err(BackupError::Input(conflict_message(&conflicts, plan.streams.len() > 1)));
     }
     let admin = client.admin();
-    let existing: Vec<String> = admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
-    let in_terms: BTreeSet<&String> = plan.manifest.terms.iter().flat_map(Terms::tenants).collect();
+    let existing_tenants: Vec<String> = admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
+    let billing_tenants: BTreeSet<&String> = plan.manifest.terms.iter().flat_map(Terms::tenants).collect();
     for tenant in &plan.manifest.tenants {
         let is_needed = plan.manifest.access.is_some()
-            || in_terms.contains(tenant)
+            || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
-        if is_needed && !existing.contains(tenant) {
+        if is_needed && !existing_tenants.contains(tenant) {
             admin.create_tenant(tenant).await?;
         }
     }
@@ -672,8 +672,8 @@ pub async fn restore(
             admin.create_service_account(name, description).await?;
         }
         // Keep existing home tenants, because changing one would move running clients to another tenant.
-        let homes = if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
-        let has_home = |name: &str| homes.iter().any(|home| home.principal == name);
+        let home_tenants = if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
+        let has_home = |name: &str| home_tenants.iter().any(|home| home.principal == name);
         // Set home tenants before grants, whose order would otherwise choose an automatic home tenant.
         for (principal, home) in access.home_tenants.iter().filter(|(name, _)| !has_home(name)) {
             let (principal, tenant) = (principal.clone(), home.tenant.clone());
@@ -685,22 +685,22 @@ pub async fn restore(
             admin.create_grant(v1::Grant { principal, role, resource }).await?;
         }
     }
-    let (mut restored, mut complete) = (RestoreSummary::default(), Vec::new());
+    let (mut summary, mut streams_with_groups) = (RestoreSummary::default(), Vec::new());
     for (stream, entry) in plan.streams.iter().zip(&plan.manifest.streams) {
         let finding = |reason: &String| Finding {
             stream: format!("{}/{}", stream.tenant, stream.name),
             message: reason.clone(),
         };
-        let before = restored.streams;
+        let streams_before = summary.streams;
         match &stream.state {
-            StreamState::Conflict(reason) => restored.skipped.push(finding(reason)),
-            StreamState::Damaged(reason) => restored.damaged.push(finding(reason)),
-            StreamState::Complete => restored.streams += 1,
+            StreamState::Conflict(reason) => summary.skipped_streams.push(finding(reason)),
+            StreamState::Damaged(reason) => summary.damaged_streams.push(finding(reason)),
+            StreamState::Complete => summary.streams += 1,
             StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
                 let total_streams = plan.streams.len();
                 let mut progress =
-                    Progress { streams: restored.streams, total_streams, events: restored.events, bytes: 0 };
+                    Progress { completed_streams: summary.streams, total_streams, events: summary.events, bytes: 0 };
                 let target = RestoreTarget {
                     archive: &plan.archive,
                     entry,
@@ -708,30 +708,30 @@ pub async fn restore(
                     name: &stream.name,
                     idle_timeout,
                 };
-                let mut limit = SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
+                let mut size_limit = SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
                 let failure =
-                    Box::pin(publish_missing(&target, stream, &mut limit, &mut progress, on_progress)).await;
+                    Box::pin(publish_missing(&target, stream, &mut size_limit, &mut progress, on_progress)).await;
                 // Reset the limit even after a failure, or the next run would take the raised limit for the original
                 // one.
-                Box::pin(limit.reset()).await?;
-                restored.events = progress.events;
+                Box::pin(size_limit.reset()).await?;
+                summary.events = progress.events;
                 match failure? {
-                    Some(StreamFailure::Damaged(reason)) => restored.damaged.push(finding(&reason)),
-                    Some(StreamFailure::TooLarge(reason)) => restored.too_large.push(finding(&reason)),
-                    None => restored.streams += 1,
+                    Some(StreamFailure::Damaged(reason)) => summary.damaged_streams.push(finding(&reason)),
+                    Some(StreamFailure::TooLarge(reason)) => summary.oversized_event_streams.push(finding(&reason)),
+                    None => summary.streams += 1,
                 }
             }
         }
-        if restored.streams > before && !entry.groups.is_empty() {
+        if summary.streams > streams_before && !entry.groups.is_empty() {
             let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
             if let Some(cursor) = &stream.restored_end {
                 end.cursor = cursor.clone();
             }
-            complete.push((stream, entry, end));
+            streams_with_groups.push((stream, entry, end));
         }
     }
     // Restore groups after all streams, because a queue writes to its dead-letter stream.
-    for (stream, entry, end) in complete {
+    for (stream, entry, end) in streams_with_groups {
         let for_tenant = |client| tenant_client(client, &stream.tenant, idle_timeout);
         let mut clients = BTreeMap::from([(plan.manifest.region.clone(), for_tenant(client)?)]);
         for (region, client) in regions {
@@ -748,44 +748,44 @@ pub async fn restore(
             entry,
             name,
             client,
-            regions: &clients,
+            region_clients: &clients,
             if_exists,
             timeout: idle_timeout,
         };
-        Box::pin(groups.run(end, &mut restored.groups)).await?;
+        Box::pin(groups.run(end, &mut summary.groups)).await?;
     }
     // Restore billing last, so that no quota throttles the events, and a cluster that is not metering yet does not
     // bill them again.
     if let Some(terms) = &plan.manifest.terms {
-        restored.rejected = Box::pin(terms.put(&admin)).await?;
+        summary.rejection_messages = Box::pin(terms.put(&admin)).await?;
     }
     for (tenant, groups) in &plan.manifest.share_groups {
         let admin = tenant_client(client, tenant, idle_timeout)?.admin();
-        restored.rejected.extend(Box::pin(crate::share_groups::from_snapshot(&admin, groups)).await?);
+        summary.rejection_messages.extend(Box::pin(crate::share_groups::restore_missing(&admin, groups)).await?);
     }
     if let Some(usage) = &plan.usage {
         let mut history = InvoiceHistory::default();
         match Box::pin(history.restore(&plan.archive, usage, &admin)).await {
-            Ok(numbers) => restored.invoice_numbers = numbers,
-            Err(error) => restored.rejected.push(format!("cannot restore the billing state: {error}")),
+            Ok(numbers) => summary.invoice_numbers = numbers,
+            Err(error) => summary.rejection_messages.push(format!("cannot restore the billing state: {error}")),
         }
-        restored.invoiced_through = history.last_months;
+        summary.invoiced_through = history.last_invoiced_months;
     }
-    Ok(restored)
+    Ok(summary)
 }
 
 /// Publishes the events that a stream does not have yet. Returns the failure if not all could be restored.
 async fn publish_missing(
     target: &RestoreTarget<'_>,
     stream: &StreamPlan,
-    limit: &mut SizeLimitOverride<'_>,
+    size_limit: &mut SizeLimitOverride<'_>,
     progress: &mut Progress,
     on_progress: ProgressCallback<'_>,
 ) -> Result<Option<StreamFailure>, BackupError> {
     let RestoreTarget { archive, entry, client, idle_timeout, .. } = *target;
     let mut batches = MergedBatches::new(archive, entry);
-    let mut next = batches.next().await;
-    if let Err(BackupError::Damaged(reason)) = &next {
+    let mut next_batch = batches.next().await;
+    if let Err(BackupError::Damaged(reason)) = &next_batch {
         // Fail before creating the stream, because an empty stream would look as if it had been restored.
         return Ok(Some(StreamFailure::Damaged(format!(
             "{reason}; none of the stream's events were restored"
@@ -803,16 +803,16 @@ async fn publish_missing(
     }
     let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };
     let publisher = client.publisher(&stream.name, options).await?;
-    let mut target = stream.existing.events.clone();
+    let mut target = stream.existing_events.events.clone();
     let mut restored_count: u64 = target.values().sum();
     let partial_message = |reason: &str, restored_count: u64| {
         format!("{reason}; only the first {restored_count} of {} events were restored", stream.events)
     };
-    let event_bytes = publisher.event_bytes();
-    let mut ordered = KeyOrderedPublisher::new(&publisher);
+    let max_event_bytes = publisher.event_bytes();
+    let mut ordered_publisher = KeyOrderedPublisher::new(&publisher);
     let damage = loop {
         let decoded =
-            next.and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
+            next_batch.and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
         let (partition, events) = match decoded {
             Ok(Some((lane, records))) => (lane.partition, records.map(|record| record.event)),
             Ok(None) => break None,
@@ -829,13 +829,13 @@ async fn publish_missing(
             let BatchEvent { key, value, headers, timestamp } = event;
             let (timestamp, partition) = (Some(timestamp), Some(partition));
             let event = Event { key, value, headers, timestamp, partition };
-            if bytes <= event_bytes {
-                ordered.send(event).await?;
+            if bytes <= max_event_bytes {
+                ordered_publisher.send(event).await?;
             } else {
                 publisher.flush().await?;
-                ordered.wait_for_key_order(&event).await?;
-                match Box::pin(limit.publish(&event)).await? {
-                    Ok(ack) => ordered.record(ack),
+                ordered_publisher.wait_for_key_order(&event).await?;
+                match Box::pin(size_limit.publish(&event)).await? {
+                    Ok(ack) => ordered_publisher.record(ack),
                     Err(reason) => {
                         return Ok(Some(StreamFailure::TooLarge(partial_message(&reason, restored_count))));
                     }
@@ -847,17 +847,17 @@ async fn publish_missing(
                 on_progress(*progress);
             }
         }
-        next = batches.next().await;
+        next_batch = batches.next().await;
     };
     publisher.flush().await?;
     if let Some(reason) = damage {
         return Ok(Some(StreamFailure::Damaged(partial_message(&reason, restored_count))));
     }
     let ends = client.latest(&stream.name).await?.cursor;
-    let existing = ends.lanes().map(|(_, next)| next.0).sum::<u64>().saturating_sub(stream.existing.dropped);
-    if existing != stream.events {
+    let stored_events = ends.lanes().map(|(_, next_batch)| next_batch.0).sum::<u64>().saturating_sub(stream.existing_events.deleted_events);
+    if stored_events != stream.events {
         return Err(BackupError::Input(format!(
-            "another client published to {}/{} during the restore: the stream has {existing} events, but the \
+            "another client published to {}/{} during the restore: the stream has {stored_events} events, but the \
              backup has {}. Stop all publishers, then restore the stream under another name with \
              --stream and --as",
             stream.tenant, stream.name, stream.events

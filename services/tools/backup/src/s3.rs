@@ -47,8 +47,8 @@ impl S3Settings {
         let mut builder = AmazonS3Builder::new();
         // A bucket with Object Lock rejects uploads without a checksum. The opt-out variable is the same as in the AWS
         // SDKs.
-        let checksums = self.0.get("AWS_REQUEST_CHECKSUM_CALCULATION");
-        if !checksums.is_some_and(|mode| mode.eq_ignore_ascii_case("when_required")) {
+        let checksum_mode = self.0.get("AWS_REQUEST_CHECKSUM_CALCULATION");
+        if !checksum_mode.is_some_and(|mode| mode.eq_ignore_ascii_case("when_required")) {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
         }
         for (name, value) in &self.0 {
@@ -90,7 +90,7 @@ mod tests {
     fn mock_server() -> (String, Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (heads, received) = channel();
+        let (request_heads, received_heads) = channel();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let mut reader = BufReader::new(&stream);
@@ -104,55 +104,55 @@ mod tests {
                     "/latest/meta-data/iam/security-credentials/role" | "/pod" => CREDENTIALS,
                     _ => "",
                 };
-                let _ = heads.send(head);
+                let _ = request_heads.send(head);
                 let headers = format!("Connection: close\r\nETag: \"1\"\r\nContent-Length: {}", body.len());
                 let _ = write!(&stream, "HTTP/1.1 200 OK\r\n{headers}\r\n\r\n{body}");
             }
         });
-        (url, received)
+        (url, received_heads)
     }
 
     /// Builds a client that ignores the process environment. Every address, including the credential fallback, points
     /// to the mock.
-    fn client(mock_url: &str, extra: &[(&str, &str)]) -> AmazonS3 {
-        let loopback = ["AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_STS"];
-        let variables = [&loopback.map(|name| (name, mock_url))[..], extra].concat();
+    fn client(mock_url: &str, extra_variables: &[(&str, &str)]) -> AmazonS3 {
+        let endpoint_variables = ["AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_STS"];
+        let variables = [&endpoint_variables.map(|name| (name, mock_url))[..], extra_variables].concat();
         settings(&variables).client("bucket", Duration::from_secs(5)).unwrap()
     }
 
     #[tokio::test]
     async fn roles_are_fetched_over_plain_http_for_a_store_behind_tls() {
-        let (url, heads) = mock_server();
+        let (url, request_heads) = mock_server();
         let dir = tempfile::TempDir::new().unwrap();
         let (token, ca) = (dir.path().join("token"), dir.path().join("ca.crt"));
         std::fs::write(&token, "pod-token").unwrap();
         let authority = Authority::new("test", Validity::lasting(Duration::from_secs(3600))).unwrap();
-        std::fs::write(&ca, authority.issued().certificate).unwrap();
+        std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
         let (tls_url, pod_url) = (url.replace("http:", "https:"), format!("{url}/pod"));
-        let store = [("AWS_ENDPOINT_URL", tls_url.as_str()), ("AWS_CA_BUNDLE", ca.to_str().unwrap())];
-        let pod = [
+        let store_variables = [("AWS_ENDPOINT_URL", tls_url.as_str()), ("AWS_CA_BUNDLE", ca.to_str().unwrap())];
+        let pod_variables = [
             ("AWS_CONTAINER_CREDENTIALS_FULL_URI", pod_url.as_str()),
             ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.to_str().unwrap()),
         ];
         for (role, header) in
-            [(&[][..], "x-aws-ec2-metadata-token: session"), (&pod[..], "authorization: pod-token")]
+            [(&[][..], "x-aws-ec2-metadata-token: session"), (&pod_variables[..], "authorization: pod-token")]
         {
-            let client = client(&url, &[&store[..], role].concat());
+            let client = client(&url, &[&store_variables[..], role].concat());
             assert_eq!(client.credentials().get_credential().await.unwrap().key_id, "ROLE");
-            let last = heads.try_iter().last().unwrap();
-            assert!(last.contains(header), "{last}");
+            let last_request = request_heads.try_iter().last().unwrap();
+            assert!(last_request.contains(header), "{last_request}");
         }
     }
 
     #[tokio::test]
     async fn uploads_carry_a_checksum_unless_it_is_turned_off() {
-        let (url, heads) = mock_server();
+        let (url, request_heads) = mock_server();
         // SHA-256 of "abc".
         let checksum = "x-amz-checksum-sha256: ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=".to_lowercase();
         for (mode, is_sent) in [("", true), ("when_required", false)] {
             let client = client(&url, &[("AWS_REQUEST_CHECKSUM_CALCULATION", mode)]);
             client.put(&Path::from("a"), PutPayload::from_static(b"abc")).await.unwrap();
-            let upload = heads.try_iter().last().unwrap();
+            let upload = request_heads.try_iter().last().unwrap();
             assert!(upload.starts_with("put /bucket/a ") && upload.contains("credential=role/"), "{upload}");
             assert_eq!(upload.contains(&checksum), is_sent, "{upload}");
         }

@@ -28,9 +28,9 @@ pub(crate) async fn read(admin: &Admin) -> Result<ShareGroups, SdkError> {
 }
 
 /// Stores the settings of the groups that have none. Returns a message for each group that the cluster rejects.
-pub(crate) async fn from_snapshot(admin: &Admin, groups: &ShareGroups) -> Result<Vec<String>, SdkError> {
-    let (existing, mut rejections) = (read(admin).await?, Vec::new());
-    for (group, entry) in groups.iter().filter(|(group, _)| !existing.contains_key(*group)) {
+pub(crate) async fn restore_missing(admin: &Admin, groups: &ShareGroups) -> Result<Vec<String>, SdkError> {
+    let (existing_groups, mut rejections) = (read(admin).await?, Vec::new());
+    for (group, entry) in groups.iter().filter(|(group, _)| !existing_groups.contains_key(*group)) {
         let ShareGroupEntry { lease_ms, max_tries } = *entry;
         match admin
             .put_share_group_settings(v1::ShareGroupSettings { group: group.clone(), lease_ms, max_tries })

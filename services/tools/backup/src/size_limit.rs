@@ -16,7 +16,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct SizeLimitOverride<'a> {
     client: &'a Client,
     tenant: &'a str,
-    name: &'a str,
+    stream_name: &'a str,
     timeout: Duration,
     is_raised: bool,
     /// The value of the size label before the limit was raised.
@@ -24,8 +24,8 @@ pub(crate) struct SizeLimitOverride<'a> {
 }
 
 impl<'a> SizeLimitOverride<'a> {
-    pub fn new(client: &'a Client, tenant: &'a str, name: &'a str, timeout: Duration) -> Self {
-        Self { client, tenant, name, timeout, is_raised: false, original_label: None }
+    pub fn new(client: &'a Client, tenant: &'a str, stream_name: &'a str, timeout: Duration) -> Self {
+        Self { client, tenant, stream_name, timeout, is_raised: false, original_label: None }
     }
 
     /// Publishes an event that exceeds the stream's limit. No other event may be in flight, because it would overtake
@@ -57,7 +57,7 @@ impl<'a> SizeLimitOverride<'a> {
             return Ok(());
         }
         self.set_label(self.original_label.clone()).await.map(drop).map_err(|error| {
-            let (tenant, name) = (self.tenant, self.name);
+            let (tenant, name) = (self.tenant, self.stream_name);
             BackupError::Input(format!(
                 "cannot reset the event size limit of {tenant}/{name}: {error}. The restore had raised \
                  the limit temporarily. Run `{}`, then run the restore again to resume",
@@ -69,7 +69,7 @@ impl<'a> SizeLimitOverride<'a> {
     /// Sends an event through a new publisher, because a publisher reads the limit only when it starts.
     async fn send(&self, event: Event) -> Result<Ack, PublishError> {
         let options = PublisherOptions { progress_timeout: self.timeout, ..PublisherOptions::default() };
-        let publisher = self.client.publisher(self.name, options).await?;
+        let publisher = self.client.publisher(self.stream_name, options).await?;
         let delivery = publisher.send(event).await?;
         delivery.await
     }
@@ -79,26 +79,26 @@ impl<'a> SizeLimitOverride<'a> {
         let admin = self.client.admin();
         let deadline = Instant::now() + self.timeout;
         loop {
-            let row = admin.get_stream(self.name).await?;
+            let row = admin.get_stream(self.stream_name).await?;
             let mut settings = row.settings.unwrap_or_default();
             let original_label = match &label {
                 Some(label) => settings.labels.insert(MESSAGE_BYTES_LABEL.to_owned(), label.clone()),
                 None => settings.labels.remove(MESSAGE_BYTES_LABEL),
             };
-            match admin.update_stream(self.name, settings, row.version).await {
+            match admin.update_stream(self.stream_name, settings, row.version).await {
                 Err(SdkError::Refused(error))
                     if error.reason == Reason::VersionConflict && Instant::now() < deadline => {}
-                updated => return updated.map(|_| original_label),
+                update_result => return update_result.map(|_| original_label),
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
     fn too_large_message(&self, reason: &str) -> String {
-        let raise = label_command(self.tenant, self.name, Some(&LARGE_EVENT_BYTES.to_string()));
+        let raise_command = label_command(self.tenant, self.stream_name, Some(&LARGE_EVENT_BYTES.to_string()));
         format!(
             "an event exceeds the stream's size limit, and the limit could not be raised ({reason}). Run \
-             `{raise}`, then run the restore again to resume"
+             `{raise_command}`, then run the restore again to resume"
         )
     }
 }
@@ -141,14 +141,14 @@ mod tests {
 
     #[test]
     fn command_sets_or_removes_size_label() {
-        let update = "meridian stream update big --tenant shop";
+        let command_prefix = "meridian stream update big --tenant shop";
         assert_eq!(
             label_command("shop", "big", Some("9")),
-            format!("{update} --label kafka.max.message.bytes=9")
+            format!("{command_prefix} --label kafka.max.message.bytes=9")
         );
         assert_eq!(
             label_command("shop", "big", None),
-            format!("{update} --remove-label kafka.max.message.bytes")
+            format!("{command_prefix} --remove-label kafka.max.message.bytes")
         );
     }
 }

@@ -73,9 +73,9 @@ async fn visit_frames(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InvoiceNumbers {
     /// The highest invoice number, or 0 if no invoice was issued.
-    pub invoices: u64,
+    pub last_invoice: u64,
     /// The highest credit note number, or 0 if no credit note was issued.
-    pub credit_notes: u64,
+    pub last_credit_note: u64,
 }
 
 /// The last month for which the backed-up cluster invoiced an organisation.
@@ -93,11 +93,11 @@ pub(crate) struct InvoiceHistory {
     numbers: InvoiceNumbers,
     /// The newest version of each organisation, by id.
     organisations: BTreeMap<u64, v1::Organisation>,
-    deleted: BTreeSet<u64>,
+    deleted_organisations: BTreeSet<u64>,
     /// Invoices by organisation id, then invoice number.
     invoices: BTreeMap<u64, BTreeMap<String, v1::Invoice>>,
     /// The last invoiced month of each organisation, by name. Set by `restore`.
-    pub last_months: BTreeMap<String, InvoicedThrough>,
+    pub last_invoiced_months: BTreeMap<String, InvoicedThrough>,
 }
 
 impl InvoiceHistory {
@@ -110,11 +110,11 @@ impl InvoiceHistory {
         admin: &Admin,
     ) -> Result<Option<InvoiceNumbers>, BackupError> {
         visit_frames(archive, entry, &mut |_, _, frame| self.add_frame(frame)).await?;
-        let InvoiceNumbers { invoices, credit_notes } = self.numbers;
-        if invoices == 0 {
+        let InvoiceNumbers { last_invoice, last_credit_note } = self.numbers;
+        if last_invoice == 0 {
             return Ok(None);
         }
-        let is_changed = admin.restore_invoice_numbers(invoices, credit_notes).await?;
+        let is_changed = admin.restore_invoice_numbers(last_invoice, last_credit_note).await?;
         let balances = self.opening_balances()?;
         for (name, balance) in &balances {
             admin.restore_opening_balance(name, balance.clone()).await?;
@@ -124,22 +124,22 @@ impl InvoiceHistory {
             rows.into_iter().filter_map(|row| Some((row.name, row.opening_balance?))).collect();
         for (name, balance) in balances {
             let carried_over = current_balances.get(&name) == Some(&balance);
-            self.last_months.insert(name, InvoicedThrough { month: balance.invoiced_through, carried_over });
+            self.last_invoiced_months.insert(name, InvoicedThrough { month: balance.invoiced_through, carried_over });
         }
         Ok(is_changed.then_some(self.numbers))
     }
 
     /// Returns the balance of each existing organisation that was ever invoiced, by name.
     fn opening_balances(&self) -> Result<BTreeMap<String, v1::OpeningBalance>, BackupError> {
-        let InvoiceNumbers { invoices, credit_notes } = self.numbers;
+        let InvoiceNumbers { last_invoice, last_credit_note } = self.numbers;
         let mut balances = BTreeMap::new();
-        for row in self.organisations.values().filter(|row| !self.deleted.contains(&row.id)) {
-            let its_invoices = self.invoices.get(&row.id).into_iter().flat_map(BTreeMap::values);
-            let balance = meridian_invoice::opening_balance(row, its_invoices).map_err(|error| {
+        for row in self.organisations.values().filter(|row| !self.deleted_organisations.contains(&row.id)) {
+            let organisation_invoices = self.invoices.get(&row.id).into_iter().flat_map(BTreeMap::values);
+            let balance = meridian_invoice::opening_balance(row, organisation_invoices).map_err(|error| {
                 BackupError::Input(format!("organisation {}: {}", row.name, error.message))
             })?;
             if let Some(balance) = balance {
-                balances.insert(row.name.clone(), v1::OpeningBalance { invoices, credit_notes, ..balance });
+                balances.insert(row.name.clone(), v1::OpeningBalance { invoices: last_invoice, credit_notes: last_credit_note, ..balance });
             }
         }
         Ok(balances)
@@ -152,14 +152,14 @@ impl InvoiceHistory {
     }
 
     fn add(&mut self, fact: Fact) {
-        let InvoiceNumbers { invoices, credit_notes } = &mut self.numbers;
+        let InvoiceNumbers { last_invoice, last_credit_note } = &mut self.numbers;
         match fact {
             Fact::Invoice(invoice) => {
                 let number: Option<u64> =
                     invoice.number.split_once('-').and_then(|(_, digits)| digits.parse().ok());
-                let last =
-                    if invoice.kind() == v1::invoice::Kind::CreditNote { credit_notes } else { invoices };
-                *last = number.unwrap_or(0).max(*last);
+                let highest_number =
+                    if invoice.kind() == v1::invoice::Kind::CreditNote { last_credit_note } else { last_invoice };
+                *highest_number = number.unwrap_or(0).max(*highest_number);
                 self.invoices
                     .entry(invoice.organisation_id)
                     .or_default()
@@ -167,14 +167,14 @@ impl InvoiceHistory {
             }
             Fact::Organisation(row) => {
                 if let Some(balance) = &row.opening_balance {
-                    *invoices = balance.invoices.max(*invoices);
-                    *credit_notes = balance.credit_notes.max(*credit_notes);
+                    *last_invoice = balance.invoices.max(*last_invoice);
+                    *last_credit_note = balance.credit_notes.max(*last_credit_note);
                 }
                 if self.organisations.get(&row.id).is_none_or(|existing| existing.version < row.version) {
                     self.organisations.insert(row.id, row);
                 }
             }
-            Fact::OrganisationDeleted(id) => _ = self.deleted.insert(id),
+            Fact::OrganisationDeleted(id) => _ = self.deleted_organisations.insert(id),
             _ => {}
         }
     }
@@ -213,14 +213,14 @@ mod tests {
                 ..Default::default()
             }));
         }
-        assert_eq!(history.numbers, InvoiceNumbers { invoices: 4, credit_notes: 1 });
+        assert_eq!(history.numbers, InvoiceNumbers { last_invoice: 4, last_credit_note: 1 });
         let mut balances = history.opening_balances().unwrap();
         let months: Vec<_> =
             balances.iter().map(|(name, row)| (&name[..], &row.invoiced_through[..])).collect();
         assert_eq!(months, [("acme", "2026-03"), ("beta", "2026-02")]);
 
-        let mut restored = InvoiceHistory::default();
-        restored.add(organisation(1, "acme", balances.remove("acme")));
-        assert_eq!(restored.numbers, history.numbers, "a second restore continues the numbers too");
+        let mut restored_history = InvoiceHistory::default();
+        restored_history.add(organisation(1, "acme", balances.remove("acme")));
+        assert_eq!(restored_history.numbers, history.numbers, "a second restore continues the numbers too");
     }
 }

@@ -71,7 +71,7 @@ pub async fn verify(
         ..VerifyReport::default()
     };
     for (index, entry) in manifest.streams.iter().enumerate() {
-        let mut runs = match &mut cluster {
+        let mut range_hasher = match &mut cluster {
             Some(cluster) => cluster.comparable_ranges(entry).await?,
             None => RangeHasher::default(),
         };
@@ -90,15 +90,15 @@ pub async fn verify(
             for batch in pack.batches() {
                 match batch {
                     Ok(batch) => {
-                        report.events += u64::from(batch.events);
+                        report.events += u64::from(batch.event_count);
                         report.bytes += batch.bytes.len() as u64;
-                        runs.add(&batch);
+                        range_hasher.add(&batch);
                     }
                     Err(reason) => findings.push(format!("pack {}: {reason}", number + 1)),
                 }
             }
             let (events, bytes) = (report.events, report.bytes);
-            on_progress(Progress { streams: index, total_streams: manifest.streams.len(), events, bytes });
+            on_progress(Progress { completed_streams: index, total_streams: manifest.streams.len(), events, bytes });
         }
         if findings.is_empty() && positions != entry.positions() {
             findings
@@ -106,7 +106,7 @@ pub async fn verify(
         }
         report.is_damaged |= !findings.is_empty();
         if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_events) {
-            *matched_events += cluster.compare(entry, runs, &mut findings).await?;
+            *matched_events += cluster.compare(entry, range_hasher, &mut findings).await?;
         }
         let stream = format!("{}/{}", entry.tenant, entry.name);
         report
@@ -119,7 +119,7 @@ pub async fn verify(
 /// The cluster that a backup is compared with.
 struct LiveCluster {
     /// The tenant client and current name of each stream. Deleted streams have no entry.
-    names: HashMap<StreamId, (Client, String)>,
+    streams_by_id: HashMap<StreamId, (Client, String)>,
     regions: BTreeMap<RegionId, String>,
 }
 
@@ -139,7 +139,7 @@ impl LiveCluster {
                 manifest.cluster
             )));
         }
-        let mut names = HashMap::new();
+        let mut streams_by_id = HashMap::new();
         for tenant in manifest.streams.iter().map(|entry| &entry.tenant).collect::<BTreeSet<_>>() {
             let client = tenant_client(client, tenant, idle_timeout)?;
             let rows = match client.admin().list_streams().await.map_err(BackupError::from) {
@@ -147,15 +147,15 @@ impl LiveCluster {
                 rows => rows?,
             };
             for row in rows {
-                names.insert(StreamId(row.id), (client.clone(), row.name.unwrap_or_default().stream));
+                streams_by_id.insert(StreamId(row.id), (client.clone(), row.name.unwrap_or_default().stream));
             }
         }
-        Ok(Self { names, regions: manifest.regions.clone() })
+        Ok(Self { streams_by_id, regions: manifest.regions.clone() })
     }
 
     /// Returns a hasher limited to the offset ranges that this region stores of a stream.
     async fn comparable_ranges(&mut self, entry: &StreamEntry) -> Result<RangeHasher, BackupError> {
-        let Some((client, name)) = self.names.get(&entry.id) else { return Ok(RangeHasher::default()) };
+        let Some((client, name)) = self.streams_by_id.get(&entry.id) else { return Ok(RangeHasher::default()) };
         let extents = match client.admin().list_lanes(name).await {
             Ok(extents) => extents,
             Err(error) => {
@@ -163,49 +163,49 @@ impl LiveCluster {
                 if !error.is_not_found() {
                     return Err(error);
                 }
-                self.names.remove(&entry.id);
+                self.streams_by_id.remove(&entry.id);
                 return Ok(RangeHasher::default());
             }
         };
         let stored_ranges =
             extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
-        Ok(RangeHasher { stored_ranges: stored_ranges.collect(), runs: Vec::new(), last_run: HashMap::new() })
+        Ok(RangeHasher { stored_ranges: stored_ranges.collect(), hashed_ranges: Vec::new(), last_range_index: HashMap::new() })
     }
 
     /// Compares the hashed ranges with the region's disks, and returns the number of matching events.
     async fn compare(
         &self,
         entry: &StreamEntry,
-        runs: RangeHasher,
+        range_hasher: RangeHasher,
         findings: &mut Vec<String>,
     ) -> Result<u64, BackupError> {
-        let Some((client, name)) = self.names.get(&entry.id) else { return Ok(0) };
-        let range = |run: &HashedRange| LaneRange {
-            lane: run.lane.to_lane(entry.id),
-            start: run.first,
-            end: run.next,
+        let Some((client, name)) = self.streams_by_id.get(&entry.id) else { return Ok(0) };
+        let range = |hashed_range: &HashedRange| LaneRange {
+            lane: hashed_range.lane.to_lane(entry.id),
+            start: hashed_range.first_offset,
+            end: hashed_range.end_offset,
         };
-        let ranges: Vec<LaneRange> = runs.runs.iter().map(range).collect();
+        let ranges: Vec<LaneRange> = range_hasher.hashed_ranges.iter().map(range).collect();
         if ranges.is_empty() {
             return Ok(0);
         }
         let digests = client.admin().batch_digests(name, &ranges, &|_| {}).await;
         let (mut matched_events, mut mismatches) = (0, Vec::new());
-        for (run, digest) in runs.runs.into_iter().zip(digests) {
-            let Lane { partition, origin, .. } = run.lane.to_lane(entry.id);
+        for (hashed_range, digest) in range_hasher.hashed_ranges.into_iter().zip(digests) {
+            let Lane { partition, origin, .. } = hashed_range.lane.to_lane(entry.id);
             let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
             let description =
-                format!("offsets {} to {} of partition {partition} from {region}", run.first, run.next);
+                format!("offsets {} to {} of partition {partition} from {region}", hashed_range.first_offset, hashed_range.end_offset);
             match digest {
-                Ok(digest) if digest.blake3 == *run.hasher.finalize().as_bytes() => {
+                Ok(digest) if digest.blake3 == *hashed_range.hasher.finalize().as_bytes() => {
                     matched_events += digest.events
                 }
                 Ok(digest) => match digest.damaged {
-                    Some((index, reason)) => {
+                    Some((damaged_offset, reason)) => {
                         findings
-                            .push(format!("{description} are damaged in the cluster, at {index}: {reason}"));
+                            .push(format!("{description} are damaged in the cluster, at {damaged_offset}: {reason}"));
                     }
-                    None => mismatches.push((run, description)),
+                    None => mismatches.push((hashed_range, description)),
                 },
                 Err(SdkError::Refused(error)) => {
                     findings.push(format!("cannot verify {description}: the cluster returned {error}"))
@@ -216,11 +216,11 @@ impl LiveCluster {
         if !mismatches.is_empty() {
             // Events that the cluster deleted in the meantime are not a difference.
             let extents = client.admin().list_lanes(name).await?;
-            let is_retained = |run: &HashedRange| {
-                let extent = extents.iter().find(|extent| LaneKey::from(extent.lane) == run.lane);
-                extent.is_some_and(|extent| extent.start <= run.first)
+            let is_retained = |hashed_range: &HashedRange| {
+                let extent = extents.iter().find(|extent| LaneKey::from(extent.lane) == hashed_range.lane);
+                extent.is_some_and(|extent| extent.start <= hashed_range.first_offset)
             };
-            mismatches.retain(|(run, _)| is_retained(run));
+            mismatches.retain(|(hashed_range, _)| is_retained(hashed_range));
             findings.extend(
                 mismatches
                     .into_iter()
@@ -236,33 +236,33 @@ impl LiveCluster {
 struct RangeHasher {
     /// The offset range that the region stores of each lane.
     stored_ranges: HashMap<LaneKey, (Offset, Offset)>,
-    runs: Vec<HashedRange>,
+    hashed_ranges: Vec<HashedRange>,
     /// The index in `hashed_ranges` of each lane's last range.
-    last_run: HashMap<LaneKey, usize>,
+    last_range_index: HashMap<LaneKey, usize>,
 }
 
 /// A contiguous range of a lane, and the hash of its batches.
 struct HashedRange {
     lane: LaneKey,
-    first: Offset,
-    next: Offset,
+    first_offset: Offset,
+    end_offset: Offset,
     hasher: blake3::Hasher,
 }
 
 impl RangeHasher {
     fn add(&mut self, batch: &PackedBatch) {
-        let (lane, base) = (batch.lane, batch.base);
+        let (lane, base) = (batch.lane, batch.base_offset);
         if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base)) {
             return;
         }
-        let last = self.last_run.get(&lane).copied().filter(|&last| self.runs[last].next == base);
-        let index = last.unwrap_or_else(|| {
-            self.runs.push(HashedRange { lane, first: base, next: base, hasher: blake3::Hasher::new() });
-            self.runs.len() - 1
+        let adjacent_index = self.last_range_index.get(&lane).copied().filter(|&adjacent_index| self.hashed_ranges[adjacent_index].end_offset == base);
+        let index = adjacent_index.unwrap_or_else(|| {
+            self.hashed_ranges.push(HashedRange { lane, first_offset: base, end_offset: base, hasher: blake3::Hasher::new() });
+            self.hashed_ranges.len() - 1
         });
-        self.last_run.insert(lane, index);
-        let run = &mut self.runs[index];
-        run.next = batch.end_offset();
-        run.hasher.update(&batch.hlc.0.to_le_bytes()).update(&batch.bytes);
+        self.last_range_index.insert(lane, index);
+        let hashed_range = &mut self.hashed_ranges[index];
+        hashed_range.end_offset = batch.end_offset();
+        hashed_range.hasher.update(&batch.hlc.0.to_le_bytes()).update(&batch.bytes);
     }
 }

@@ -13,7 +13,7 @@ use super::common::{
     ConnectionArgs, IgnoreNotFoundArgs, ResourceName, check_empty_list, not_found, to_failure,
     with_suggestions,
 };
-use super::text::{self, unknown_item};
+use super::text::{self, unknown_item_error};
 
 /// Subcommands of `meridian budget`.
 #[derive(Debug, Subcommand)]
@@ -90,7 +90,7 @@ fn parse_percent(text: &str) -> Result<u32, String> {
 
 impl BudgetRef {
     /// Lists all budgets of this budget's organisation.
-    async fn list_siblings(&self, admin: &Admin) -> Result<Vec<v1::Budget>, Failure> {
+    async fn list_organisation_budgets(&self, admin: &Admin) -> Result<Vec<v1::Budget>, Failure> {
         let budgets = fetch_budgets(admin, &self.organisation, true).await?;
         Ok(budgets.into_iter().filter_map(|row| row.budget).collect())
     }
@@ -101,9 +101,9 @@ impl BudgetRef {
 }
 
 impl Set {
-    fn build_budget(&self, siblings: Vec<v1::Budget>) -> Result<v1::Budget, Failure> {
+    fn build_budget(&self, organisation_budgets: Vec<v1::Budget>) -> Result<v1::Budget, Failure> {
         let BudgetRef { organisation, budget: name } = &self.budget_ref;
-        let mut budget = match siblings.iter().find(|budget| budget.name == *name) {
+        let mut budget = match organisation_budgets.iter().find(|budget| budget.name == *name) {
             Some(existing) => existing.clone(),
             None if self.amount.is_some() => {
                 v1::Budget { organisation: organisation.clone(), name: name.clone(), ..Default::default() }
@@ -111,7 +111,7 @@ impl Set {
             None => {
                 let suggestion = meridian_terminal::suggest::among(
                     name,
-                    siblings.iter().map(|budget| budget.name.as_str()),
+                    organisation_budgets.iter().map(|budget| budget.name.as_str()),
                 );
                 return Err(Failure::input(format!(
                     "{} does not exist{suggestion}; add --amount to create it",
@@ -120,7 +120,7 @@ impl Set {
             }
         };
         for key in &self.remove_label {
-            budget.labels.remove(key).ok_or_else(|| unknown_item("label", key, budget.labels.keys()))?;
+            budget.labels.remove(key).ok_or_else(|| unknown_item_error("label", key, budget.labels.keys()))?;
         }
         budget.labels.extend(self.label.iter().cloned());
         budget.amount = self.amount.clone().unwrap_or(budget.amount);
@@ -149,7 +149,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(args) => {
             let admin = args.connection.admin()?;
-            let budget = args.build_budget(args.budget_ref.list_siblings(&admin).await?)?;
+            let budget = args.build_budget(args.budget_ref.list_organisation_budgets(&admin).await?)?;
             let response = admin.put_budget(budget.clone()).await;
             let response = with_suggestions(
                 &admin,
@@ -188,8 +188,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::Delete(Delete { budget_ref, ignore_not_found, connection }) => {
             let admin = connection.admin()?;
             if !admin.delete_budget(&budget_ref.organisation, &budget_ref.budget).await.map_err(to_failure)? {
-                let siblings = budget_ref.list_siblings(&admin).await.unwrap_or_default();
-                let names: Vec<String> = siblings.into_iter().map(|budget| budget.name).collect();
+                let organisation_budgets = budget_ref.list_organisation_budgets(&admin).await.unwrap_or_default();
+                let names: Vec<String> = organisation_budgets.into_iter().map(|budget| budget.name).collect();
                 return ignore_not_found.handle_missing(not_found(
                     &budget_ref.title(),
                     &budget_ref.budget,
@@ -205,19 +205,19 @@ pub async fn run(command: Command) -> Outcome {
 
 /// Returns whether `labels` is non-empty and no tenant has all of them.
 fn matches_no_tenant(labels: &text::Labels, organisation: &v1::Organisation) -> bool {
-    let has_all = |tenant: &v1::OrganisationTenant| {
+    let has_all_labels = |tenant: &v1::OrganisationTenant| {
         labels.iter().all(|(key, value)| {
             let label = tenant.labels.get(key).or_else(|| organisation.labels.get(key));
             label.or_else(|| (key == "project").then_some(&tenant.name)) == Some(value)
         })
     };
-    !labels.is_empty() && !organisation.tenants.iter().any(has_all)
+    !labels.is_empty() && !organisation.tenants.iter().any(has_all_labels)
 }
 
 fn list_page(budgets: &[v1::BudgetStanding]) -> Page {
     let rows = budgets.iter().cloned().map(|row| {
         let budget = row.budget.unwrap_or_default();
-        let reached = if row.reached == 0 { String::new() } else { format!("{}%", row.reached) };
+        let reached_threshold = if row.reached == 0 { String::new() } else { format!("{}%", row.reached) };
         let labels = text::format_labels(&budget.labels);
         vec![
             budget.organisation,
@@ -226,7 +226,7 @@ fn list_page(budgets: &[v1::BudgetStanding]) -> Page {
             row.spent,
             row.forecast,
             row.currency,
-            reached,
+            reached_threshold,
             labels,
         ]
     });

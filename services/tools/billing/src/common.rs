@@ -27,7 +27,7 @@ impl ConnectionArgs {
 
     /// Returns an admin client for a node in `region`.
     pub fn admin_in(&self, region: String) -> Result<Admin, Failure> {
-        Ok(self.target.region(Some(region), self.timeout)?.admin())
+        Ok(self.target.region_client(Some(region), self.timeout)?.admin())
     }
 
     /// Returns a client for the system tenant, whose streams the cluster writes itself.
@@ -39,7 +39,7 @@ impl ConnectionArgs {
     pub fn client_in(&self, region: Option<String>) -> Result<Client, Failure> {
         region.map_or_else(
             || self.client(),
-            |region| self.target.tenant_region(TenantName::system(), region, self.timeout),
+            |region| self.target.tenant_region_client(TenantName::system(), region, self.timeout),
         )
     }
 }
@@ -108,14 +108,14 @@ impl<'a> ResourceName<'a> {
                 Self::RateCard(_) => admin.list_rate_cards().await?.into_iter().map(|row| row.name).collect(),
             })
         };
-        let names = tokio::time::timeout(suggest::LOOKUP_TIMEOUT, Box::pin(names)).await;
+        let names = tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(names)).await;
         names.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Prints a warning if the name is not empty and no such resource exists.
     pub async fn warn_if_missing(self, admin: &Admin) {
         if !self.as_str().is_empty()
-            && !self.existing_names(admin).await.iter().any(|other| other == self.as_str())
+            && !self.existing_names(admin).await.iter().any(|existing_name| existing_name == self.as_str())
         {
             eprintln!("meridian: {}", self.not_found(admin).await.message);
         }
@@ -149,8 +149,8 @@ pub async fn check_empty_list<T>(admin: &Admin, organisation: &str, items: &[T])
 }
 
 /// Builds a not-found error for `name` that suggests similar `existing` names and points to `meridian <command> list`.
-pub fn not_found(description: &str, name: &str, existing: &[String], command: &str) -> Failure {
-    let suggestion = suggest::among(name, existing.iter().map(String::as_str));
+pub fn not_found(description: &str, name: &str, existing_names: &[String], command: &str) -> Failure {
+    let suggestion = suggest::among(name, existing_names.iter().map(String::as_str));
     let message = format!(
         "{description} does not exist{suggestion}; run `meridian {command} list` to see the names you can access"
     );
@@ -195,9 +195,9 @@ pub async fn with_suggestions<T>(
         if !kind_matches || name.as_str().is_empty() || !failure.message.contains(name.as_str()) {
             continue;
         }
-        let existing = name.existing_names(admin).await;
-        if !existing.iter().any(|other| other == name.as_str()) {
-            suggest::add_suggestions(&mut failure, name.as_str(), &existing);
+        let existing_names = name.existing_names(admin).await;
+        if !existing_names.iter().any(|existing_name| existing_name == name.as_str()) {
+            suggest::add_suggestions(&mut failure, name.as_str(), &existing_names);
             break;
         }
     }

@@ -31,10 +31,10 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let by = if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
+    let dimension = if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
     let request = v1::GetCostRequest {
         month: text::month_param(args.month),
-        by: by.to_owned(),
+        by: dimension.to_owned(),
         organisation: args.organisation.unwrap_or_default(),
         page_size: 10_000,
         page_token: String::new(),
@@ -47,24 +47,24 @@ pub async fn run(args: Args) -> Outcome {
     )
     .await?;
     if args.json {
-        output::json(&to_json(by, &cost))?;
+        output::json(&to_json(dimension, &cost))?;
     } else {
-        output::text(cost_page(by, &cost).text())?;
-        notes(by, &cost).iter().for_each(|note| eprintln!("{}", human::escape(note)));
+        output::text(cost_page(dimension, &cost).text())?;
+        cost_notes(dimension, &cost).iter().for_each(|note| eprintln!("{}", human::escape(note)));
     }
     Ok(Exit::Ok)
 }
 
-fn cost_page(by: &str, cost: &v1::GetCostResponse) -> Page {
+fn cost_page(dimension: &str, cost: &v1::GetCostResponse) -> Page {
     let rows = cost.rows.iter().cloned().map(|row| vec![row.key, row.amount, row.currency]);
     let totals = cost
         .totals
         .iter()
         .map(|(currency, total)| vec!["(total)".to_owned(), total.clone(), currency.clone()]);
-    table::page(&[Text(by), Number("cost"), Text("currency")], rows.chain(totals))
+    table::page(&[Text(dimension), Number("cost"), Text("currency")], rows.chain(totals))
 }
 
-fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
+fn cost_notes(dimension: &str, cost: &v1::GetCostResponse) -> Vec<String> {
     let state = if cost.sealed {
         "final, according to the sealed invoices and credit notes"
     } else {
@@ -79,7 +79,7 @@ fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
         )];
     }
     if !cost.rows.is_empty() && cost.rows.iter().all(|row| row.key.is_empty()) {
-        let reason = match by {
+        let reason = match dimension {
             "principal" => {
                 "principals are recorded only when authentication is enabled, and only for ingress, \
                  egress and requests"
@@ -90,17 +90,17 @@ fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
             _ if cost.sealed => "a sealed invoice keeps the labels from the time it was sealed",
             _ => "run `meridian organisation describe` to see the existing labels",
         };
-        notes.push(format!("cannot group the cost by {by}: {reason}"));
+        notes.push(format!("cannot group the cost by {dimension}: {reason}"));
     }
     notes.extend(cost.left_out.iter().map(|reason| format!("not included: {reason}")));
     notes
 }
 
-fn to_json(by: &str, cost: &v1::GetCostResponse) -> Value {
+fn to_json(dimension: &str, cost: &v1::GetCostResponse) -> Value {
     let rows =
         cost.rows.iter().map(|row| json!({ "key": row.key, "currency": row.currency, "amount": row.amount }));
     json!({
-        "month": cost.month, "by": by, "rows": rows.collect::<Value>(), "totals": cost.totals, "sealed": cost.sealed,
+        "month": cost.month, "by": dimension, "rows": rows.collect::<Value>(), "totals": cost.totals, "sealed": cost.sealed,
         "left_out": cost.left_out,
     })
 }
@@ -130,12 +130,12 @@ web      10.50  EUR
 (total)    300  JPY
 ";
         assert_eq!(cost_page("team", &cost).text(), expected);
-        assert_eq!(notes("team", &cost).len(), 1);
+        assert_eq!(cost_notes("team", &cost).len(), 1);
         cost.rows.remove(0);
-        assert!(notes("taem", &cost)[1].contains("cannot group the cost by taem"));
-        assert!(notes("principal", &cost)[1].contains("authentication is enabled"));
+        assert!(cost_notes("taem", &cost)[1].contains("cannot group the cost by taem"));
+        assert!(cost_notes("principal", &cost)[1].contains("authentication is enabled"));
         cost.sealed = true;
-        assert!(notes("team", &cost)[1].contains("keeps the labels"));
-        assert!(notes("team", &v1::GetCostResponse::default())[0].contains("cannot show the cost for"));
+        assert!(cost_notes("team", &cost)[1].contains("keeps the labels"));
+        assert!(cost_notes("team", &v1::GetCostResponse::default())[0].contains("cannot show the cost for"));
     }
 }

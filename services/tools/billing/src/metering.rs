@@ -82,7 +82,7 @@ pub async fn run(command: Command) -> Outcome {
             if json {
                 output::json(&status_json(&status))
             } else {
-                output::text(status_page(&status).text())
+                output::text(render_status(&status).text())
             }?;
             Ok(Exit::Ok)
         }
@@ -92,7 +92,7 @@ pub async fn run(command: Command) -> Outcome {
             if json {
                 output::json(&reconciliation_json(&report))
             } else {
-                output::text(reconciliation_page(&report).text())
+                output::text(render_reconciliation(&report).text())
             }?;
             Ok(if alarm_count(&report) == 0 { Exit::Ok } else { Exit::CheckFailed })
         }
@@ -129,11 +129,11 @@ fn describe_metering(metering: &v1::Metering) -> String {
 }
 
 /// Formats a timestamp. Returns an empty string for 0, which means unset.
-fn format_time(ms: u64) -> String {
-    if ms == 0 { String::new() } else { timestamp::format_utc(ms) }
+fn format_time(unix_ms: u64) -> String {
+    if unix_ms == 0 { String::new() } else { timestamp::format_utc(unix_ms) }
 }
 
-fn status_page(status: &v1::GetMeteringResponse) -> Page {
+fn render_status(status: &v1::GetMeteringResponse) -> Page {
     let mut page = Page::default();
     let Some(metering) = &status.metering else {
         page.line("usage is not metered; run `meridian billing start` to enable metering");
@@ -160,7 +160,7 @@ fn alarm_count(report: &v1::GetReconciliationResponse) -> u64 {
     report.differences.iter().filter(|difference| difference.alarm).count() as u64
 }
 
-fn location(difference: &v1::UsageDifference) -> String {
+fn format_location(difference: &v1::UsageDifference) -> String {
     let v1::UsageDifference { region, tenant, stream, node, .. } = difference;
     let node = if *node == 0 { String::new() } else { format!("node {node}") };
     let resource = if stream.is_empty() { tenant.clone() } else { format!("{tenant}/{stream}") };
@@ -169,7 +169,7 @@ fn location(difference: &v1::UsageDifference) -> String {
     parts.join(", ")
 }
 
-fn reconciliation_page(report: &v1::GetReconciliationResponse) -> Page {
+fn render_reconciliation(report: &v1::GetReconciliationResponse) -> Page {
     let sums = report.sums.iter().cloned();
     let sums = sums.map(|sum| vec![sum.check, sum.place, sum.left_name, sum.left, sum.right_name, sum.right]);
     let columns = [
@@ -188,7 +188,7 @@ fn reconciliation_page(report: &v1::GetReconciliationResponse) -> Page {
                 state.to_owned(),
                 row.check.clone(),
                 format_time(row.window_ms),
-                location(row),
+                format_location(row),
                 row.message.clone(),
             ]
         });
@@ -200,9 +200,9 @@ fn reconciliation_page(report: &v1::GetReconciliationResponse) -> Page {
         );
     }
     let (month, alarms) = (human::escape(&report.month), alarm_count(report));
-    let explained = human::pluralise(report.differences.len() as u64 - alarms, "difference");
+    let explained_text = human::pluralise(report.differences.len() as u64 - alarms, "difference");
     page.line(format_args!(
-        "\n{month}: {}; {explained} with a known cause",
+        "\n{month}: {}; {explained_text} with a known cause",
         human::pluralise(alarms, "alarm")
     ));
     page
@@ -229,14 +229,14 @@ mod tests {
 
     #[test]
     fn only_unexplained_differences_are_alarms() {
-        let killed = v1::UsageDifference {
+        let explained_difference = v1::UsageDifference {
             check: "reports".into(),
             region: "us".into(),
             node: 2,
             message: "it was killed".into(),
             ..Default::default()
         };
-        let unexplained = v1::UsageDifference {
+        let unexplained_difference = v1::UsageDifference {
             check: "gateways".into(),
             region: "eu".into(),
             tenant: "shop".into(),
@@ -249,7 +249,7 @@ mod tests {
         let report = v1::GetReconciliationResponse {
             month: "2024-03".into(),
             sums: Vec::new(),
-            differences: vec![killed, unexplained],
+            differences: vec![explained_difference, unexplained_difference],
         };
         let expected = "
 STATE      CHECK     WINDOW                LOCATION         DIFFERENCE
@@ -258,7 +258,7 @@ ALARM      gateways  2024-03-04T12:00:00Z  eu, shop/orders  9 bytes more
 
 2024-03: 1 alarm; 1 difference with a known cause
 ";
-        let page = reconciliation_page(&report);
+        let page = render_reconciliation(&report);
         assert!(page.text().ends_with(expected), "{}", page.text());
         assert_eq!(reconciliation_json(&report)["alarms"], 1);
     }
@@ -266,7 +266,7 @@ ALARM      gateways  2024-03-04T12:00:00Z  eu, shop/orders  9 bytes more
     #[test]
     fn status_explains_how_to_enable_metering() {
         let status = v1::GetMeteringResponse::default();
-        assert!(status_page(&status).text().contains("meridian billing start"));
+        assert!(render_status(&status).text().contains("meridian billing start"));
         assert_eq!(status_json(&status)["metered"], false);
         assert!(parse_window("0s").is_err(), "it would be taken for an hour");
     }

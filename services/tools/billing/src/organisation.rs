@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::common::{
     ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure, with_suggestions,
 };
-use super::text::{self, unknown_item};
+use super::text::{self, unknown_item_error};
 
 /// Maximum number of attempts at an update that conflicts with concurrent changes.
 const MAX_UPDATE_ATTEMPTS: usize = 5;
@@ -158,7 +158,7 @@ fn tenant_mut<'a>(
 ) -> Result<&'a mut v1::OrganisationTenant, Failure> {
     match organisation.tenants.iter().position(|tenant| tenant.name == name) {
         Some(index) => Ok(&mut organisation.tenants[index]),
-        None => Err(unknown_item("tenant", name, organisation.tenants.iter().map(|tenant| &tenant.name))),
+        None => Err(unknown_item_error("tenant", name, organisation.tenants.iter().map(|tenant| &tenant.name))),
     }
 }
 
@@ -185,7 +185,7 @@ impl SetArgs {
         Ok(organisation)
     }
 
-    fn names(&self) -> impl Iterator<Item = ResourceName<'_>> {
+    fn referenced_resources(&self) -> impl Iterator<Item = ResourceName<'_>> {
         self.tenant
             .iter()
             .map(|name| ResourceName::Tenant(name))
@@ -195,18 +195,18 @@ impl SetArgs {
 
 impl RemoveArgs {
     /// Fails if an item to remove does not exist. Otherwise a misspelt name could silently leave an owner in place.
-    fn check(&self, organisation: &v1::Organisation) -> Result<(), Failure> {
+    fn check_items_exist(&self, organisation: &v1::Organisation) -> Result<(), Failure> {
         let mut organisation = organisation.clone();
         if let Some(owner) = self.remove_owner.iter().find(|owner| !organisation.owners.contains(owner)) {
-            return Err(unknown_item("owner", owner, &organisation.owners));
+            return Err(unknown_item_error("owner", owner, &organisation.owners));
         }
         if let Some(key) = self.remove_label.iter().find(|key| !organisation.labels.contains_key(*key)) {
-            return Err(unknown_item("label", key, organisation.labels.keys()));
+            return Err(unknown_item_error("label", key, organisation.labels.keys()));
         }
         for (name, key) in &self.remove_tenant_label {
             let labels = &tenant_mut(&mut organisation, name)?.labels;
             if !labels.contains_key(key) {
-                return Err(unknown_item(&format!("tenant {name}'s label"), key, labels.keys()));
+                return Err(unknown_item_error(&format!("tenant {name}'s label"), key, labels.keys()));
             }
         }
         self.remove_tenant.iter().try_for_each(|name| tenant_mut(&mut organisation, name).map(drop))
@@ -237,12 +237,12 @@ pub async fn run(command: Command) -> Outcome {
             let organisations = connection.admin()?.list_organisations().await.map_err(to_failure)?;
             match json {
                 true => organisations.iter().try_for_each(|row| output::json(&to_json(row)))?,
-                false => output::text(list_page(&organisations).text())?,
+                false => output::text(render_list(&organisations).text())?,
             }
         }
         Command::Describe(Describe { organisation, json, connection }) => {
-            let fetched = fetch_existing(&connection.admin()?, &organisation).await?;
-            if json { output::json(&to_json(&fetched)) } else { output::text(detail_page(&fetched).text()) }?;
+            let details = fetch_existing(&connection.admin()?, &organisation).await?;
+            if json { output::json(&to_json(&details)) } else { output::text(render_details(&details).text()) }?;
         }
     }
     Ok(Exit::Ok)
@@ -260,8 +260,8 @@ async fn create(Create { organisation: name, updates, connection }: &Create) -> 
     let desired = updates.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
     let is_new = match admin.put_organisation(desired, Some(0)).await {
         Err(error) if error.reason() == Some(Reason::VersionConflict) => {
-            let current = fetch_existing(&admin, name).await?;
-            if updates.apply_to(current.clone())? != current {
+            let existing = fetch_existing(&admin, name).await?;
+            if updates.apply_to(existing.clone())? != existing {
                 let message = format!(
                     "organisation {name} already exists with different settings; use `meridian \
                      organisation update` to change it"
@@ -270,7 +270,7 @@ async fn create(Create { organisation: name, updates, connection }: &Create) -> 
             }
             false
         }
-        result => with_suggestions(&admin, updates.names(), result).await?.changed,
+        result => with_suggestions(&admin, updates.referenced_resources(), result).await?.changed,
     };
     match is_new {
         true => eprintln!("created organisation {name}"),
@@ -283,20 +283,20 @@ async fn update(
     Update { organisation: name, updates, removals, connection }: &Update,
 ) -> Result<(), Failure> {
     let admin = connection.admin()?;
-    let mut current = fetch_existing(&admin, name).await?;
-    removals.check(&current)?;
+    let mut existing = fetch_existing(&admin, name).await?;
+    removals.check_items_exist(&existing)?;
     let mut attempts = 1;
     let changed = loop {
-        let version = current.version;
-        match admin.put_organisation(updates.apply_to(removals.remove_from(current))?, Some(version)).await {
+        let version = existing.version;
+        match admin.put_organisation(updates.apply_to(removals.remove_from(existing))?, Some(version)).await {
             Err(error)
                 if error.reason() == Some(Reason::VersionConflict) && attempts < MAX_UPDATE_ATTEMPTS =>
             {
                 attempts += 1
             }
-            result => break with_suggestions(&admin, updates.names(), result).await?.changed,
+            result => break with_suggestions(&admin, updates.referenced_resources(), result).await?.changed,
         }
-        current = fetch_existing(&admin, name).await?;
+        existing = fetch_existing(&admin, name).await?;
     };
     eprintln!("organisation {name} {}", if changed { "updated" } else { "is unchanged" });
     Ok(())
@@ -309,17 +309,17 @@ async fn delete(
     if admin.organisation(name).await.map_err(to_failure)?.is_none() {
         return ignore_not_found.handle_missing(ResourceName::Organisation(name).not_found(&admin).await);
     }
-    let unbilled = if *force { " Its unbilled usage will never be billed." } else { "" };
+    let unbilled_warning = if *force { " Its unbilled usage will never be billed." } else { "" };
     confirmation.confirm(&format!(
         "delete organisation {name} and its budgets? Reusing the name later creates a separate \
-         organisation.{unbilled}"
+         organisation.{unbilled_warning}"
     ))?;
     admin.delete_organisation(name, *force).await.map_err(to_failure)?;
     eprintln!("deleted organisation {name}");
     Ok(Exit::Ok)
 }
 
-fn list_page(organisations: &[v1::Organisation]) -> Page {
+fn render_list(organisations: &[v1::Organisation]) -> Page {
     let rows = organisations.iter().map(|row| {
         let tenants = human::count(row.tenants.len() as u64);
         vec![
@@ -336,7 +336,7 @@ fn list_page(organisations: &[v1::Organisation]) -> Page {
     )
 }
 
-fn detail_page(organisation: &v1::Organisation) -> Page {
+fn render_details(organisation: &v1::Organisation) -> Page {
     let mut page = Page::default();
     for (name, value) in [
         ("organisation:", organisation.name.clone()),
@@ -383,31 +383,31 @@ mod tests {
         update: Update,
     }
 
-    fn apply_update(before: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
+    fn apply_update(original: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
         let Update { updates, removals, .. } =
             TestCli::parse_from(format!("update acme {args}").split(' ')).update;
-        let after = removals.check(&before).and_then(|()| updates.apply_to(removals.remove_from(before)));
-        after.map_err(|failure| failure.message)
+        let updated = removals.check_items_exist(&original).and_then(|()| updates.apply_to(removals.remove_from(original)));
+        updated.map_err(|failure| failure.message)
     }
 
-    fn acme() -> v1::Organisation {
+    fn sample_organisation() -> v1::Organisation {
         let args = "--tenant shop,lab --owner user:ada --label centre=1 --tenant-label shop:team=a:b --rate-card list";
         apply_update(v1::Organisation::default(), args).unwrap()
     }
 
     #[test]
     fn update_changes_only_given_fields() {
-        assert_eq!(apply_update(acme(), "--tenant shop --owner user:ada"), Ok(acme()));
-        let after = to_json(
-            &apply_update(acme(), "--remove-tenant lab --tenant-label shop:project=web --no-rate-card")
+        assert_eq!(apply_update(sample_organisation(), "--tenant shop --owner user:ada"), Ok(sample_organisation()));
+        let updated = to_json(
+            &apply_update(sample_organisation(), "--remove-tenant lab --tenant-label shop:project=web --no-rate-card")
                 .unwrap(),
         );
         assert_eq!(
-            after["tenants"],
+            updated["tenants"],
             json!([{ "name": "shop", "labels": { "project": "web", "team": "a:b" } }])
         );
         assert_eq!(
-            [&after["owners"][0], &after["labels"]["centre"], &after["rate_card"]],
+            [&updated["owners"][0], &updated["labels"]["centre"], &updated["rate_card"]],
             ["user:ada", "1", ""]
         );
     }
@@ -421,7 +421,7 @@ mod tests {
             ("--remove-tenant-label shop:taem", "team"),
             ("--tenant-label shpo:team=a", "shop"),
         ] {
-            let message = apply_update(acme(), args).unwrap_err();
+            let message = apply_update(sample_organisation(), args).unwrap_err();
             assert!(
                 message.ends_with(&format!("(did you mean {suggestion}?); nothing was changed")),
                 "{message}"
@@ -431,9 +431,9 @@ mod tests {
     }
 
     #[test]
-    fn escapes_display_name() {
-        let organisation = v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..acme() };
-        for page in [detail_page(&organisation), list_page(std::slice::from_ref(&organisation))] {
+    fn escapes_control_characters_in_display_name() {
+        let organisation = v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..sample_organisation() };
+        for page in [render_details(&organisation), render_list(std::slice::from_ref(&organisation))] {
             assert!(page.text().contains(r"Acme\nowners: \u{9b}2J"), "{}", page.text());
         }
     }

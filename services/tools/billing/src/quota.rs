@@ -147,19 +147,19 @@ pub struct QuotaField {
 
 /// Returns every limit of `quota`, whether set or not.
 pub fn fields(quota: &v1::Quota) -> [QuotaField; 8] {
-    let field = |name, value, flag, formatter: fn(u64) -> String| QuotaField { name, value, flag, formatter };
-    let rate = |bytes| format!("{}/s", human::bytes(bytes));
+    let new_field = |name, value, flag, formatter: fn(u64) -> String| QuotaField { name, value, flag, formatter };
+    let format_byte_rate = |bytes| format!("{}/s", human::bytes(bytes));
     [
-        field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", rate),
-        field("egress_bytes_per_second", quota.egress_bytes_per_second, "egress", rate),
-        field("requests_per_second", quota.requests_per_second, "requests", |count| {
+        new_field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", format_byte_rate),
+        new_field("egress_bytes_per_second", quota.egress_bytes_per_second, "egress", format_byte_rate),
+        new_field("requests_per_second", quota.requests_per_second, "requests", |count| {
             format!("{}/s", human::count(count))
         }),
-        field("connections", quota.connections, "connections", human::count),
-        field("streams", quota.streams, "streams", human::count),
-        field("partitions", quota.partitions, "partitions", human::count),
-        field("stored_bytes", quota.stored_bytes, "stored", human::bytes),
-        field("mirrored_bytes", quota.mirrored_bytes, "mirrored", human::bytes),
+        new_field("connections", quota.connections, "connections", human::count),
+        new_field("streams", quota.streams, "streams", human::count),
+        new_field("partitions", quota.partitions, "partitions", human::count),
+        new_field("stored_bytes", quota.stored_bytes, "stored", human::bytes),
+        new_field("mirrored_bytes", quota.mirrored_bytes, "mirrored", human::bytes),
     ]
 }
 
@@ -169,7 +169,7 @@ pub fn subject_name(quota: &v1::Quota) -> String {
 }
 
 impl SubjectArgs {
-    fn unlimited(&self) -> v1::Quota {
+    fn unlimited_quota(&self) -> v1::Quota {
         let (tenant, principal) =
             (self.tenant.clone().unwrap_or_default(), self.principal.clone().unwrap_or_default());
         v1::Quota { tenant, principal, ..Default::default() }
@@ -178,7 +178,7 @@ impl SubjectArgs {
 
 impl Limits {
     fn apply_to(&self, quota: v1::Quota) -> v1::Quota {
-        let merge = |update: Option<Limit>, before| update.map_or(before, |limit| limit.0);
+        let merge = |update: Option<Limit>, old_limit| update.map_or(old_limit, |limit| limit.0);
         v1::Quota {
             ingress_bytes_per_second: merge(self.ingress, quota.ingress_bytes_per_second),
             egress_bytes_per_second: merge(self.egress, quota.egress_bytes_per_second),
@@ -198,17 +198,17 @@ pub async fn run(command: Command) -> Outcome {
         Command::Set(args) => set(&args).await?,
         Command::List(List { tenant, principal, region, json, connection }) => {
             let admin = region.map_or_else(|| connection.admin(), |region| connection.admin_in(region))?;
-            let response = fetch_quotas(&admin, &SubjectArgs { tenant, principal }.unlimited()).await?;
+            let response = fetch_quotas(&admin, &SubjectArgs { tenant, principal }.unlimited_quota()).await?;
             match json {
                 true => response
                     .quotas
                     .iter()
                     .try_for_each(|row| output::json(&to_json(row, &response.region)))?,
-                false => output::text(list_page(&response).text())?,
+                false => output::text(render_list(&response).text())?,
             }
         }
         Command::Delete(Delete { subject, ignore_not_found, connection }) => {
-            let (admin, quota) = (connection.admin()?, subject.unlimited());
+            let (admin, quota) = (connection.admin()?, subject.unlimited_quota());
             let subject = subject_name(&quota);
             if !delete_quota(&admin, &quota).await? {
                 let quotas = fetch_quotas(&admin, &v1::Quota::default())
@@ -247,10 +247,10 @@ async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Failur
 }
 
 async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
-    let (admin, unlimited) = (connection.admin()?, subject.unlimited());
-    let before = fetch_quotas(&admin, &unlimited).await?.quotas.into_iter().find_map(|row| row.quota);
-    let quota = limits.apply_to(before.unwrap_or_else(|| unlimited.clone()));
-    let changed = match quota == unlimited {
+    let (admin, unlimited_quota) = (connection.admin()?, subject.unlimited_quota());
+    let existing_quota = fetch_quotas(&admin, &unlimited_quota).await?.quotas.into_iter().find_map(|row| row.quota);
+    let quota = limits.apply_to(existing_quota.unwrap_or_else(|| unlimited_quota.clone()));
+    let changed = match quota == unlimited_quota {
         true => delete_quota(&admin, &quota).await?,
         false => {
             with_suggestions(
@@ -266,8 +266,8 @@ async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
 }
 
 fn describe_limits(quota: &v1::Quota) -> String {
-    let limit = |field: QuotaField| Some(format!("{} {}", field.flag, (field.formatter)(field.value?)));
-    let limits: Vec<String> = fields(quota).into_iter().filter_map(limit).collect();
+    let format_limit = |field: QuotaField| Some(format!("{} {}", field.flag, (field.formatter)(field.value?)));
+    let limits: Vec<String> = fields(quota).into_iter().filter_map(format_limit).collect();
     let subject = human::escape(&subject_name(quota));
     if limits.is_empty() {
         format!("{subject} has no limits")
@@ -276,7 +276,7 @@ fn describe_limits(quota: &v1::Quota) -> String {
     }
 }
 
-fn list_page(response: &v1::ListQuotasResponse) -> Page {
+fn render_list(response: &v1::ListQuotasResponse) -> Page {
     let mut rows = Vec::new();
     for status in &response.quotas {
         let Some(quota) = &status.quota else { continue };
@@ -292,7 +292,7 @@ fn list_page(response: &v1::ListQuotasResponse) -> Page {
 }
 
 fn to_json(status: &v1::QuotaStanding, region: &str) -> Value {
-    let numbers = |quota: &Option<v1::Quota>| -> Map<String, Value> {
+    let to_json_map = |quota: &Option<v1::Quota>| -> Map<String, Value> {
         quota
             .iter()
             .flat_map(fields)
@@ -301,7 +301,7 @@ fn to_json(status: &v1::QuotaStanding, region: &str) -> Value {
     };
     let v1::Quota { tenant, principal, .. } = status.quota.clone().unwrap_or_default();
     json!({
-        "tenant": tenant, "principal": principal, "limits": numbers(&status.quota), "region": region, "used": numbers(&status.used),
+        "tenant": tenant, "principal": principal, "limits": to_json_map(&status.quota), "region": region, "used": to_json_map(&status.used),
         "reached": status.reached,
     })
 }
@@ -324,8 +324,8 @@ mod tests {
 
     #[test]
     fn set_preserves_omitted_limits() {
-        let first = parse_set("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
-        let quota = first.limits.apply_to(first.subject.unlimited());
+        let set_args = parse_set("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
+        let quota = set_args.limits.apply_to(set_args.subject.unlimited_quota());
         assert_eq!(
             describe_limits(&quota),
             "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0"
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn requires_one_subject_and_a_valid_limit() {
-        for bad in [
+        for invalid_args in [
             "--tenant shop",
             "--streams 1",
             "--tenant= --streams 1",
@@ -346,7 +346,7 @@ mod tests {
             "--tenant a --streams 1k",
             "--tenant a --stored 1GiB/s",
         ] {
-            assert!(parse_set(bad).is_err(), "{bad}");
+            assert!(parse_set(invalid_args).is_err(), "{invalid_args}");
         }
     }
 
@@ -375,6 +375,6 @@ SUBJECT      QUOTA            LIMIT  USED IN US  STATE
 service:etl  egress       2.0 KiB/s   2.0 KiB/s  reached
 service:etl  connections          5           -  -
 ";
-        assert_eq!(list_page(&response).text(), expected);
+        assert_eq!(render_list(&response).text(), expected);
     }
 }

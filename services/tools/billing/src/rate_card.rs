@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::common::{ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure};
 
 /// Read limit for a rate card file, far above the size of a valid card in any encoding.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_CARD_FILE_BYTES: u64 = 1 << 20;
 
 /// Subcommands of `meridian rate-card`.
 #[derive(Debug, Subcommand)]
@@ -96,7 +96,7 @@ pub struct Delete {
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Check(Check { files }) => return check(&files),
+        Command::Check(Check { files }) => return validate_files(&files),
         Command::Apply(args) => apply(&args).await?,
         Command::Show(args) => show(&args).await?,
         Command::List(List { json, connection }) => {
@@ -104,7 +104,7 @@ pub async fn run(command: Command) -> Outcome {
             if json {
                 cards.iter().try_for_each(|card| output::json(&to_json(card)))?;
             } else {
-                let row = |card: v1::RateCard| {
+                let to_row = |card: v1::RateCard| {
                     vec![
                         card.name,
                         card.version.to_string(),
@@ -113,7 +113,7 @@ pub async fn run(command: Command) -> Outcome {
                     ]
                 };
                 let columns = [Text("rate card"), Number("version"), Text("currency"), Text("changed")];
-                output::text(table::page(&columns, cards.into_iter().map(row)).text())?;
+                output::text(table::page(&columns, cards.into_iter().map(to_row)).text())?;
             }
         }
         Command::Delete(Delete { card, ignore_not_found, confirmation, connection }) => {
@@ -143,13 +143,13 @@ fn read_card(file: &Path) -> Result<(String, Card), Failure> {
 
 fn read_text(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+    if file.take(MAX_CARD_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_CARD_FILE_BYTES {
         return Err(io::Error::other("the file is too long for a rate card"));
     }
     meridian_files::decode_text(&bytes)
 }
 
-fn check(files: &[PathBuf]) -> Outcome {
+fn validate_files(files: &[PathBuf]) -> Outcome {
     let mut exit = Exit::Ok;
     for file in files {
         match read_card(file) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use meridian_connect::target::ClusterTarget;
 use meridian_sdk::Client;
-use meridian_sinks::{Config, RunOptions, SinkError, SinkEvent, SinkStatus, Source as _};
+use meridian_sinks::{Config, RunOptions, SinkError, SinkEvent, SinkStatus, UsageSource as _};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human::{self, escape};
 use meridian_terminal::signals::Signals;
@@ -65,7 +65,7 @@ impl SinkArgs {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Run { once, sinks } => Box::pin(export(&sinks, once)).await,
-        Command::Check(sinks) => Box::pin(check(&sinks)).await,
+        Command::Check(sinks) => Box::pin(test_sinks(&sinks)).await,
         Command::Status { json, sinks } => Box::pin(status(&sinks, json)).await,
     }
 }
@@ -73,13 +73,13 @@ pub async fn run(command: Command) -> Outcome {
 async fn export(sinks: &SinkArgs, once: bool) -> Outcome {
     let (config, client) = (Config::read(&sinks.config).map_err(to_failure)?, sinks.client()?);
     let signals = Signals::listen()?;
-    let pace = RunOptions { once: once.then_some(sinks.timeout), ..RunOptions::default() };
+    let run_options = RunOptions { run_once_timeout: once.then_some(sinks.timeout), ..RunOptions::default() };
     let failures = tokio::select! {
-        failures = Box::pin(meridian_sinks::run(&config, &client, pace, &log_event)) => failures.map_err(to_failure)?,
+        failures = Box::pin(meridian_sinks::run(&config, &client, run_options, &log_sink_event)) => failures.map_err(to_failure)?,
         // Without `--once`, a signal is the normal way to stop and is not a failure.
         exit = signals.wait() => return Ok(if once { exit } else { Exit::Ok }),
     };
-    let mut exit = print_status(&meridian_sinks::status(&config, None).map_err(to_failure)?, false)?;
+    let mut exit = print_status(&meridian_sinks::read_statuses(&config, None).map_err(to_failure)?, false)?;
     for (sink, error) in failures {
         let failure = to_failure(error);
         eprintln!(
@@ -91,7 +91,7 @@ async fn export(sinks: &SinkArgs, once: bool) -> Outcome {
     Ok(exit)
 }
 
-fn log_event(sink: &str, event: SinkEvent) {
+fn log_sink_event(sink: &str, event: SinkEvent) {
     let text = match event {
         SinkEvent::Failed { reason, retry_in } => format!("{reason}; retrying in {}", human::time(retry_in)),
         SinkEvent::Recovered => "recovered".to_owned(),
@@ -106,7 +106,7 @@ fn log_event(sink: &str, event: SinkEvent) {
     eprintln!("meridian: sink {sink}: {}", escape(&text));
 }
 
-async fn check(sinks: &SinkArgs) -> Outcome {
+async fn test_sinks(sinks: &SinkArgs) -> Outcome {
     let check_result =
         meridian_sinks::check(&Config::read(&sinks.config).map_err(to_failure)?, &sinks.client()?)
             .await
@@ -126,11 +126,11 @@ async fn check(sinks: &SinkArgs) -> Outcome {
 async fn status(sinks: &SinkArgs, json: bool) -> Outcome {
     let config = Config::read(&sinks.config).map_err(to_failure)?;
     // Most of the status comes from local files, so it is available even if the cluster is down.
-    let extent = async { sinks.client()?.extent().await.map_err(to_failure) }.await;
-    let extent = extent.inspect_err(|failure| {
+    let usage_log_extent = async { sinks.client()?.extent().await.map_err(to_failure) }.await;
+    let usage_log_extent = usage_log_extent.inspect_err(|failure| {
         eprintln!("meridian: cannot determine the lag of the sinks: {}", failure.message)
     });
-    print_status(&meridian_sinks::status(&config, extent.ok().as_ref()).map_err(to_failure)?, json)
+    print_status(&meridian_sinks::read_statuses(&config, usage_log_extent.ok().as_ref()).map_err(to_failure)?, json)
 }
 
 fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
@@ -149,10 +149,10 @@ fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
         Number("rejected"),
     ];
     let rows = statuses.iter().map(|sink| {
-        let through = sink.through.map(|through| timestamp::format_utc(through.0)).unwrap_or_default();
+        let exported_through = sink.through.map(|exported_through| timestamp::format_utc(exported_through.0)).unwrap_or_default();
         let lag = sink.frames_behind.map(human::count).unwrap_or_default();
         let counts = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
-        [sink.name.clone(), sink.kind.clone(), through, lag].into_iter().chain(counts).collect()
+        [sink.name.clone(), sink.kind.clone(), exported_through, lag].into_iter().chain(counts).collect()
     });
     let mut page = table::page(&columns, rows);
     for SinkStatus { name, trouble: error, set_aside, refused_file, .. } in statuses {

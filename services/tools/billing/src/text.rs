@@ -20,10 +20,10 @@ pub fn parse_month(text: &str) -> Result<Month, String> {
     parse_month_relative(text, current_month())
 }
 
-fn parse_month_relative(text: &str, current: Month) -> Result<Month, String> {
+fn parse_month_relative(text: &str, this_month: Month) -> Result<Month, String> {
     match text.trim() {
-        "this" => Ok(current),
-        "last" => Ok(current.previous()),
+        "this" => Ok(this_month),
+        "last" => Ok(this_month.previous()),
         text => text.parse().map_err(|error| format!("{error}; `this` and `last` are also accepted")),
     }
 }
@@ -48,7 +48,7 @@ pub fn format_labels(labels: &Labels) -> String {
 }
 
 /// Builds the error for removing an item that does not exist, with suggestions from `names`.
-pub fn unknown_item<'a>(kind: &str, name: &str, names: impl IntoIterator<Item = &'a String>) -> Failure {
+pub fn unknown_item_error<'a>(kind: &str, name: &str, names: impl IntoIterator<Item = &'a String>) -> Failure {
     let suggestion = suggest::among(name, names.into_iter().map(String::as_str));
     Failure::input(meridian_terminal::human::escape(&format!(
         "cannot change or remove {kind} {name}: not found{suggestion}; nothing was changed"
@@ -67,8 +67,8 @@ mod tests {
             [parse("last"), parse("this"), parse("2026-03")].map(Result::unwrap),
             ["2026-12", "2027-01", "2026-03"]
         );
-        for bad in ["", "2026-13", "March", "2026-03-01"] {
-            assert!(parse(bad).unwrap_err().contains("`last` are also accepted"), "{bad:?}");
+        for invalid_month in ["", "2026-13", "March", "2026-03-01"] {
+            assert!(parse(invalid_month).unwrap_err().contains("`last` are also accepted"), "{invalid_month:?}");
         }
     }
 

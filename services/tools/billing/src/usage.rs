@@ -79,10 +79,10 @@ impl Dimension {
 }
 
 impl Query {
-    fn request(&self) -> v1::GetUsageRequest {
+    fn to_request(&self) -> v1::GetUsageRequest {
         v1::GetUsageRequest {
             month: text::month_param(self.month),
-            by: self.by.iter().map(|by| by.as_str().to_owned()).collect(),
+            by: self.by.iter().map(|dimension| dimension.as_str().to_owned()).collect(),
             organisation: self.organisation.clone().unwrap_or_default(),
             tenant: self.tenant.clone().unwrap_or_default(),
             stream: self.stream.clone().unwrap_or_default(),
@@ -93,15 +93,15 @@ impl Query {
     }
 
     /// Prints the usage in a locally computed ledger. `current_month` is the default month.
-    pub fn print_from(&self, ledger: &Ledger, current_month: Month) -> Outcome {
-        let (mut request, month) = (self.request(), self.month.unwrap_or(current_month));
-        let read = |request: &v1::GetUsageRequest| {
+    pub fn print_ledger_usage(&self, ledger: &Ledger, current_month: Month) -> Outcome {
+        let (mut request, month) = (self.to_request(), self.month.unwrap_or(current_month));
+        let read_page = |request: &v1::GetUsageRequest| {
             ledger.usage(request, month, &|_, _| true).map_err(|error| to_failure(error.into()))
         };
-        let mut usage = read(&request)?;
+        let mut usage = read_page(&request)?;
         while !usage.next_page_token.is_empty() {
             request.page_token = usage.next_page_token;
-            let page = read(&request)?;
+            let page = read_page(&request)?;
             usage.rows.extend(page.rows);
             usage.next_page_token = page.next_page_token;
         }
@@ -109,11 +109,11 @@ impl Query {
     }
 
     fn print(&self, usage: &v1::GetUsageResponse) -> Outcome {
-        let by: Vec<&str> = self.by.iter().map(|by| by.as_str()).collect();
+        let dimensions: Vec<&str> = self.by.iter().map(|dimensions| dimensions.as_str()).collect();
         if self.json {
-            output::json(&to_json(&by, usage))?;
+            output::json(&to_json(&dimensions, usage))?;
         } else {
-            output::text(usage_page(&by, usage).text())?;
+            output::text(render_usage(&dimensions, usage).text())?;
             eprintln!("{}", finality_note(usage));
         }
         Ok(Exit::Ok)
@@ -121,7 +121,7 @@ impl Query {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let request = args.query.request();
+    let request = args.query.to_request();
     let admin = args.connection.admin()?;
     let usage = admin.usage(request.clone()).await.map_err(to_failure)?;
     if usage.rows.is_empty() {
@@ -138,9 +138,9 @@ fn quantity(row: &v1::UsageRow, meter: Meter) -> &str {
     row.counted.get(meter.as_str()).map_or("0", String::as_str)
 }
 
-fn usage_page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
+fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Page {
     let meters = Meter::ALL.map(|meter| Number(meter.as_str()));
-    let columns: Vec<Column<'_>> = by.iter().copied().map(Text).chain(meters).collect();
+    let columns: Vec<Column<'_>> = dimensions.iter().copied().map(Text).chain(meters).collect();
     let rows = usage.rows.iter().map(|row| {
         let quantities = Meter::ALL.map(|meter| text::format_quantity(meter.as_str(), quantity(row, meter)));
         row.keys.iter().cloned().chain(quantities).collect()
@@ -178,21 +178,21 @@ fn finality_note(usage: &v1::GetUsageResponse) -> String {
         0 => format!(
             "{month}: all figures may still increase, because no usage window is sealed in all regions yet"
         ),
-        ms if usage.month.parse::<Month>().is_ok_and(|month| month.end().0 <= ms) => {
+        sealed_ms if usage.month.parse::<Month>().is_ok_and(|month| month.end().0 <= sealed_ms) => {
             format!("{month}: all usage windows are sealed")
         }
-        ms => {
+        sealed_ms => {
             format!(
                 "{month}: sealed through {}; usage after that time may still increase",
-                timestamp::format_utc(ms)
+                timestamp::format_utc(sealed_ms)
             )
         }
     }
 }
 
-fn to_json(by: &[&str], usage: &v1::GetUsageResponse) -> Value {
+fn to_json(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Value {
     let rows = usage.rows.iter().map(|row| {
-        let keys = by.iter().copied().zip(row.keys.iter().map(String::as_str));
+        let keys = dimensions.iter().copied().zip(row.keys.iter().map(String::as_str));
         let quantities = Meter::ALL.map(|meter| (meter.as_str(), quantity(row, meter)));
         keys.chain(quantities)
             .map(|(name, value)| (name.to_owned(), Value::from(value)))
@@ -214,7 +214,7 @@ fn to_json(by: &[&str], usage: &v1::GetUsageResponse) -> Value {
 mod tests {
     use super::*;
 
-    fn usage() -> v1::GetUsageResponse {
+    fn sample_usage() -> v1::GetUsageResponse {
         let counted = [("ingress", "1536"), ("requests", "340282366920938463463374607431768211455")];
         let counted = counted.map(|(meter, counted)| (meter.to_owned(), counted.to_owned())).into();
         let rows = vec![v1::UsageRow { keys: vec!["shop".into(), String::new()], counted }];
@@ -223,18 +223,18 @@ mod tests {
 
     #[test]
     fn table_uses_units_and_json_is_exact() {
-        let by = ["tenant", "principal"];
-        let page = usage_page(&by, &usage());
+        let dimensions = ["tenant", "principal"];
+        let page = render_usage(&dimensions, &sample_usage());
         assert!(page.text().starts_with("TENANT  PRINCIPAL  INGRESS  EGRESS  TRANSFER"), "{}", page.text());
         assert!(page.text().contains("\nshop    -          1.5 KiB     0 B       0 B"), "{}", page.text());
-        let row = &to_json(&by, &usage())["rows"][0];
+        let row = &to_json(&dimensions, &sample_usage())["rows"][0];
         assert_eq!([&row["tenant"], &row["ingress"], &row["egress"]], ["shop", "1536", "0"]);
         assert_eq!(row["requests"], u128::MAX.to_string());
     }
 
     #[test]
     fn notes_which_usage_may_still_increase() {
-        let note = |sealed_through_ms| finality_note(&v1::GetUsageResponse { sealed_through_ms, ..usage() });
+        let note = |sealed_through_ms| finality_note(&v1::GetUsageResponse { sealed_through_ms, ..sample_usage() });
         assert!(note(0).contains("no usage window"));
         assert!(note(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
         assert!(note(1_711_929_600_000).contains("all usage windows"));

@@ -15,7 +15,7 @@ pub struct ClusterFacts {
     pub regions: Vec<RegionFacts>,
     pub nodes: Vec<NodeFacts>,
     /// Display names of the nodes.
-    pub names: NodeNames,
+    pub node_names: NodeNames,
 }
 
 /// A region's topology and shards, as reported by one of its nodes.
@@ -33,12 +33,12 @@ pub struct NodeFacts {
     /// The node's entry in its region's topology.
     pub info: Node,
     /// The node's diagnostics, or the reason that they are missing.
-    pub report: Result<NodeReport, NoReport>,
+    pub report: Result<NodeReport, NoReportReason>,
 }
 
 /// The reason why a node provided no report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NoReport {
+pub enum NoReportReason {
     /// The node sends no heartbeats to its region.
     Dead,
     /// The node was added to the cluster but has not joined yet.
@@ -51,7 +51,7 @@ pub enum NoReport {
     RequestFailed(String),
 }
 
-impl std::fmt::Display for NoReport {
+impl std::fmt::Display for NoReportReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Dead => "unreachable: the node sends no heartbeats to its region",
@@ -144,8 +144,8 @@ mod tests {
         // The network takes 40 ms each way, and the node takes 500 ms to reply.
         let reading = ClockReading::new(1_000, 6_040, 6_540, 1_580);
         assert_eq!(reading, ClockReading { ahead_ms: 5_000, uncertainty_ms: 40 });
-        let behind = ClockReading::new(10_000, 7_001, 7_001, 10_002);
-        assert_eq!(behind, ClockReading { ahead_ms: -3_000, uncertainty_ms: 1 });
+        let slow_clock_reading = ClockReading::new(10_000, 7_001, 7_001, 10_002);
+        assert_eq!(slow_clock_reading, ClockReading { ahead_ms: -3_000, uncertainty_ms: 1 });
         assert_eq!(ClockReading::new(9, 0, 5, 9).uncertainty_ms, 0, "a clock was corrected meanwhile");
     }
 }

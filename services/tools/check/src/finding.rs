@@ -124,10 +124,10 @@ impl Finding {
 }
 
 /// Returns the verdict for a measured value that should stay below both thresholds.
-pub fn threshold_verdict<T: PartialOrd>(value: T, warning: T, problem: T) -> Verdict {
-    if value >= problem {
+pub fn threshold_verdict<T: PartialOrd>(value: T, warning_threshold: T, problem_threshold: T) -> Verdict {
+    if value >= problem_threshold {
         Verdict::Problem
-    } else if value >= warning {
+    } else if value >= warning_threshold {
         Verdict::Warning
     } else {
         Verdict::Ok

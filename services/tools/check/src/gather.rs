@@ -14,13 +14,13 @@ use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::Failure;
 use meridian_types::{Clock as _, NodeId, SystemClock};
 
-use super::facts::{ClockReading, ClusterFacts, NoReport, NodeFacts, NodeReport, RegionFacts};
+use super::facts::{ClockReading, ClusterFacts, NoReportReason, NodeFacts, NodeReport, RegionFacts};
 
 /// Maximum number of extra clock readings taken to get the uncertainty within `MAX_CLOCK_UNCERTAINTY_MS`.
 const MAX_CLOCK_RETRIES: usize = 2;
-const CLOCK_TOLERANCE_MS: u64 = 100;
+const MAX_CLOCK_UNCERTAINTY_MS: u64 = 100;
 /// How far back to look for the peak publish rate.
-const HISTORY_WINDOW: Duration = Duration::from_secs(3600);
+const PEAK_RATE_LOOKBACK: Duration = Duration::from_secs(3600);
 
 /// Collects the facts about a cluster, including `log_lines` lines of each node's log. Unreachable nodes are recorded
 /// as such.
@@ -28,22 +28,22 @@ const HISTORY_WINDOW: Duration = Duration::from_secs(3600);
 /// # Errors
 /// Fails if no node responds or the caller lacks permission.
 pub async fn gather(target: &Target, timeout: Duration, log_lines: u32) -> Result<ClusterFacts, Failure> {
-    let admin = target.any_region(timeout)?.admin();
+    let admin = target.any_region_client(timeout)?.admin();
     let topology = admin.topology().await?;
-    let names = target.node_names(&topology)?;
-    let overview = match admin.world(HISTORY_WINDOW).await {
+    let node_names = target.node_names(&topology)?;
+    let overview = match admin.world(PEAK_RATE_LOOKBACK).await {
         Err(error) if is_unimplemented(&error) => overview_from_topology(topology),
         overview => overview?,
     };
-    let clients = target.all_regions(timeout).await?;
-    let reachable = overview.regions.iter().filter(|region| region.unreachable.is_empty());
-    let clients = reachable.filter_map(|region| clients.iter().find(|client| client.name == region.name));
+    let clients = target.all_region_clients(timeout).await?;
+    let reachable_regions = overview.regions.iter().filter(|region| region.unreachable.is_empty());
+    let clients = reachable_regions.filter_map(|region| clients.iter().find(|client| client.name == region.name));
     let request = GetNodeRequest { measure: true, log_lines };
     let nodes =
         overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
     let nodes = nodes.map(|(region, node)| query_node(&admin, region, node, request));
     let (regions, nodes) = join(join_all(clients.map(query_region)), join_all(nodes)).await;
-    Ok(ClusterFacts { regions: regions.into_iter().flatten().collect(), nodes, names, overview })
+    Ok(ClusterFacts { regions: regions.into_iter().flatten().collect(), nodes, node_names, overview })
 }
 
 fn is_unimplemented(error: &SdkError) -> bool {
@@ -81,31 +81,31 @@ async fn query_node(
 ) -> NodeFacts {
     let info = node.node.clone().unwrap_or_default();
     let report = if !region.unreachable.is_empty() {
-        Err(NoReport::RegionUnreachable)
+        Err(NoReportReason::RegionUnreachable)
     } else if info.joined == Some(false) {
-        Err(NoReport::NotJoined)
+        Err(NoReportReason::NotJoined)
     } else if info.live == Some(false) {
-        Err(NoReport::Dead)
+        Err(NoReportReason::Dead)
     } else {
         fetch_report(&admin.at([NodeId(info.id)]), request).await
     };
     NodeFacts { info, report }
 }
 
-async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeReport, NoReport> {
+async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeReport, NoReportReason> {
     let (response, mut clock) =
-        examine(admin, request).await.map_err(|error| match is_unimplemented(&error) {
-            true => NoReport::OldVersion,
-            false => NoReport::RequestFailed(error.to_string()),
+        fetch_diagnostics(admin, request).await.map_err(|error| match is_unimplemented(&error) {
+            true => NoReportReason::OldVersion,
+            false => NoReportReason::RequestFailed(error.to_string()),
         })?;
     // Measure the clock again if needed, because the first request may have waited for a connection, which inflates
     // the uncertainty.
     for _ in 0..MAX_CLOCK_RETRIES {
-        if clock.is_none_or(|clock| clock.uncertainty_ms <= CLOCK_TOLERANCE_MS) {
+        if clock.is_none_or(|clock| clock.uncertainty_ms <= MAX_CLOCK_UNCERTAINTY_MS) {
             break;
         }
-        let retry = examine(admin, GetNodeRequest::default()).await.ok().and_then(|(_, clock)| clock);
-        clock = clock.into_iter().chain(retry).min_by_key(|clock| clock.uncertainty_ms);
+        let retry_reading = fetch_diagnostics(admin, GetNodeRequest::default()).await.ok().and_then(|(_, clock)| clock);
+        clock = clock.into_iter().chain(retry_reading).min_by_key(|clock| clock.uncertainty_ms);
     }
     Ok(NodeReport {
         clock,
@@ -115,7 +115,7 @@ async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeRepo
 }
 
 /// Fetches a node's diagnostics and measures its clock offset.
-async fn examine(
+async fn fetch_diagnostics(
     admin: &Admin,
     request: GetNodeRequest,
 ) -> Result<(GetNodeResponse, Option<ClockReading>), SdkError> {

@@ -11,12 +11,12 @@ use super::finding::{Check, Finding, Verdict};
 const LABEL_WIDTH: usize = 9;
 
 /// Formats the findings as text. With `show_passed`, each passed finding gets its own line too.
-pub fn render(findings: &[Finding], names: &NodeNames, all: bool) -> String {
+pub fn render(findings: &[Finding], names: &NodeNames, show_passed: bool) -> String {
     let mut page = String::new();
-    let visible: Vec<&Finding> =
-        findings.iter().filter(|finding| all || finding.verdict != Verdict::Ok).collect();
+    let visible_findings: Vec<&Finding> =
+        findings.iter().filter(|finding| show_passed || finding.verdict != Verdict::Ok).collect();
     // Print advice that applies to several nodes only once.
-    for group in visible
+    for group in visible_findings
         .chunk_by(|previous, next| (previous.verdict, &previous.advice) == (next.verdict, &next.advice))
     {
         group.iter().for_each(|finding| page += &format_finding(finding, names));
@@ -25,11 +25,11 @@ pub fn render(findings: &[Finding], names: &NodeNames, all: bool) -> String {
             page += &format!("{:LABEL_WIDTH$}{advice}{manual}\n", "");
         }
     }
-    let passed = passed_checks(findings);
-    if !all && !passed.is_empty() {
-        page += &format!("{:<LABEL_WIDTH$}{}\n", "fine", passed.join(", "));
+    let passed_names = passed_checks(findings);
+    if !show_passed && !passed_names.is_empty() {
+        page += &format!("{:<LABEL_WIDTH$}{}\n", "fine", passed_names.join(", "));
     }
-    page + &summary(findings) + "\n"
+    page + &format_summary(findings) + "\n"
 }
 
 fn format_finding(finding: &Finding, names: &NodeNames) -> String {
@@ -61,7 +61,7 @@ fn check_name(check: Check) -> String {
     check.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-fn summary(findings: &[Finding]) -> String {
+fn format_summary(findings: &[Finding]) -> String {
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;
     match (count(Verdict::Problem), count(Verdict::Warning)) {
         (0, 0) => "no problems or warnings".to_owned(),
@@ -79,13 +79,13 @@ mod tests {
 
     #[test]
     fn groups_findings_with_their_advice() {
-        let passed = Finding::new(Check::Clocks, Verdict::Ok, "they agree");
-        let slow = Finding::new(Check::DiskSync, Verdict::Problem, "a sync takes 200 ms").at_node("us", 3);
-        let slow = slow.with_advice("Take a local disk", "docs/operate/nodes.md");
-        let even = Finding::new(Check::Quorum, Verdict::Warning, "two nodes").in_region("eu");
-        let other = Finding::new(Check::Quorum, Verdict::Ok, "three nodes").in_region("us");
-        let slow_too = Finding { node: Some(4), ..slow.clone() };
-        let findings = [slow, slow_too, even, passed, other];
+        let clocks_ok = Finding::new(Check::Clocks, Verdict::Ok, "they agree");
+        let slow_disk = Finding::new(Check::DiskSync, Verdict::Problem, "a sync takes 200 ms").at_node("us", 3);
+        let slow_disk = slow_disk.with_advice("Take a local disk", "docs/operate/nodes.md");
+        let quorum_warning = Finding::new(Check::Quorum, Verdict::Warning, "two nodes").in_region("eu");
+        let quorum_ok = Finding::new(Check::Quorum, Verdict::Ok, "three nodes").in_region("us");
+        let second_slow_disk = Finding { node: Some(4), ..slow_disk.clone() };
+        let findings = [slow_disk, second_slow_disk, quorum_warning, clocks_ok, quorum_ok];
         assert_eq!(
             render(&findings, &NodeNames::default(), false),
             "PROBLEM  node 3: a sync takes 200 ms\nPROBLEM  node 4: a sync takes 200 ms\n         Take a local disk (docs/operate/nodes.md)\n\
@@ -93,9 +93,9 @@ mod tests {
              fine     clocks\n\
              2 problems, 1 warning\n"
         );
-        let all = render(&findings, &NodeNames::default(), true);
-        assert!(all.contains("fine     they agree\nfine     region us: three nodes\n"), "{all}");
-        assert_eq!(summary(&findings[3..]), "no problems or warnings");
-        assert_eq!(summary(&findings[2..]), "1 warning, no problems");
+        let full_report = render(&findings, &NodeNames::default(), true);
+        assert!(full_report.contains("fine     they agree\nfine     region us: three nodes\n"), "{full_report}");
+        assert_eq!(format_summary(&findings[3..]), "no problems or warnings");
+        assert_eq!(format_summary(&findings[2..]), "1 warning, no problems");
     }
 }

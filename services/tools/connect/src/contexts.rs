@@ -36,14 +36,14 @@ pub fn update<T>(
     // Lock the configuration directory until this function returns.
     let lock = File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| file_error(&error))?;
     lock.lock().map_err(|error| file_error(&error))?;
-    let (before, text) = load_from(&path)?;
-    let mut contexts = before.clone();
+    let (original_contexts, text) = load_from(&path)?;
+    let mut contexts = original_contexts.clone();
     let result = apply(&mut contexts)?;
-    if contexts != before {
-        let edited = edit::edit(&text, &before, &contexts).map_err(|error| file_error(&error))?;
+    if contexts != original_contexts {
+        let edited_text = edit::apply_changes(&text, &original_contexts, &contexts).map_err(|error| file_error(&error))?;
         // Keep the edited text only if it parses to the intended contexts. Otherwise rewrite the whole file.
-        let text = match parse(&edited) {
-            Ok(parsed) if parsed == contexts => edited,
+        let text = match parse(&edited_text) {
+            Ok(parsed_contexts) if parsed_contexts == contexts => edited_text,
             _ => toml::to_string_pretty(&contexts).map_err(|error| file_error(&error))?,
         };
         private_file::replace(&resolve_symlinks(&path), &text)?;
@@ -58,11 +58,11 @@ mod tests {
 
     use super::*;
 
-    fn name(text: &str) -> ContextName {
+    fn context_name(text: &str) -> ContextName {
         text.parse().unwrap()
     }
 
-    fn with_endpoint(endpoint: &str) -> Context {
+    fn context_with_endpoint(endpoint: &str) -> Context {
         Context { endpoints: vec![endpoint.to_owned()], ..Context::default() }
     }
 
@@ -77,7 +77,7 @@ mod tests {
         let env_var = |env_var: &str| (env_var == "HOME").then(|| home.clone());
         // The link's target does not exist in the first iteration.
         for context in ["prod", "lab"] {
-            update(&env_var, |contexts| contexts.add(name(context), with_endpoint("a:1"), false)).unwrap();
+            update(&env_var, |contexts| contexts.add(context_name(context), context_with_endpoint("a:1"), false)).unwrap();
             assert!(link.is_symlink() && target.is_file());
         }
         assert_eq!(load(&env_var).unwrap().iter().count(), 2);
@@ -89,13 +89,13 @@ mod tests {
         let home = home.path().to_str().unwrap().to_owned();
         let env_var = |env_var: &str| (env_var == "HOME").then(|| home.clone());
         assert_eq!(load(&env_var).unwrap(), Contexts::default());
-        let mut context = with_endpoint("https://a.example:7401");
+        let mut context = context_with_endpoint("https://a.example:7401");
         context.credentials.tls_ca = Some("/etc/ca.pem".into());
         context.tenant = Some(TenantName::new("shop").unwrap());
-        update(&env_var, |contexts| contexts.add(name("ada@prod"), context.clone(), false)).unwrap();
-        let stored = load(&env_var).unwrap();
-        assert_eq!(stored.current().unwrap(), Some(&name("ada@prod")));
-        assert_eq!(stored.get(&name("ada@prod")).unwrap(), &context);
+        update(&env_var, |contexts| contexts.add(context_name("ada@prod"), context.clone(), false)).unwrap();
+        let loaded_contexts = load(&env_var).unwrap();
+        assert_eq!(loaded_contexts.current().unwrap(), Some(&context_name("ada@prod")));
+        assert_eq!(loaded_contexts.get(&context_name("ada@prod")).unwrap(), &context);
 
         let file = Path::new(&home).join(".config/meridian/contexts.toml");
         assert_eq!(path(&env_var), Some(file.clone()));

@@ -98,8 +98,8 @@ impl NodeNames {
 
 /// Returns the node's short host name if it is unique, otherwise its full host name if that is unique.
 fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
-    let full = host_name(&node.endpoint)?;
-    let short = full.split('.').next().unwrap_or(full);
+    let full_host = host_name(&node.endpoint)?;
+    let short_host = full_host.split('.').next().unwrap_or(full_host);
     let is_unique = |name: &str, shorten: fn(&str) -> &str| {
         nodes
             .iter()
@@ -108,10 +108,10 @@ fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
             .count()
             == 1
     };
-    let name = if is_unique(short, |host| host.split('.').next().unwrap_or(host)) {
-        short
-    } else if is_unique(full, |host| host) {
-        full
+    let name = if is_unique(short_host, |host| host.split('.').next().unwrap_or(host)) {
+        short_host
+    } else if is_unique(full_host, |host| host) {
+        full_host
     } else {
         return None;
     };
@@ -133,8 +133,8 @@ pub fn is_local(endpoint: &str) -> bool {
 
 /// Returns the endpoint's host name or IP address.
 pub fn host_or_address(endpoint: &str) -> &str {
-    let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
-    let host = rest.rsplit_once(':').map_or(rest, |(host, _)| host);
+    let host_and_port = endpoint.split_once("://").map_or(endpoint, |(_, host_and_port)| host_and_port);
+    let host = host_and_port.rsplit_once(':').map_or(host_and_port, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
@@ -146,7 +146,7 @@ mod tests {
         v1::Node { id, region: "us".into(), endpoint: endpoint.to_owned(), ..v1::Node::default() }
     }
 
-    fn id(names: &NodeNames, arg: &str) -> Result<NodeId, String> {
+    fn resolve_id(names: &NodeNames, arg: &str) -> Result<NodeId, String> {
         names.resolve(&arg.parse().unwrap()).map_err(|failure| failure.message)
     }
 
@@ -160,9 +160,9 @@ mod tests {
         let nodes = [node(4, "http://127.0.0.1:1"), node(5, "http://127.0.0.1:2")];
         let names = NodeNames::new(Some(&file), &nodes);
         assert_eq!(names.all_labels(), "eu-1 (4), 5");
-        assert_eq!((id(&names, "eu-1"), id(&names, "4")), (Ok(NodeId(4)), Ok(NodeId(4))));
-        assert_eq!(id(&names, "9"), Ok(NodeId(9)), "the cluster says what it thinks of that");
-        assert!(id(&names, "eu-4").unwrap_err().contains("available nodes: eu-1 (4), 5"));
+        assert_eq!((resolve_id(&names, "eu-1"), resolve_id(&names, "4")), (Ok(NodeId(4)), Ok(NodeId(4))));
+        assert_eq!(resolve_id(&names, "9"), Ok(NodeId(9)), "the cluster says what it thinks of that");
+        assert!(resolve_id(&names, "eu-4").unwrap_err().contains("available nodes: eu-1 (4), 5"));
     }
 
     #[test]
@@ -181,9 +181,9 @@ mod tests {
             node(11, "http://us-6.example:7401"),
         ];
         let names = NodeNames::new(None, &nodes);
-        let assigned: Vec<&str> = (1..=11).map(|id| names.get(id).unwrap_or("-")).collect();
-        let machines = ["a", "b.us.example", "b.eu.example"];
-        assert_eq!(assigned[..3], machines);
-        assert_eq!(assigned[3..], ["us-4", "us-5", "-", "us-7", "us-8", "-", "-", "us-6"]);
+        let assigned_names: Vec<&str> = (1..=11).map(|id| names.get(id).unwrap_or("-")).collect();
+        let host_names = ["a", "b.us.example", "b.eu.example"];
+        assert_eq!(assigned_names[..3], host_names);
+        assert_eq!(assigned_names[3..], ["us-4", "us-5", "-", "us-7", "us-8", "-", "-", "us-6"]);
     }
 }

@@ -18,12 +18,12 @@ use crate::options::{CONNECTION_HEADING, ConnectionOptions, CredentialArgs};
 /// Interval between checks for unresponsive nodes. A notice is printed after `FAILED_POLLS_BEFORE_NOTICE` consecutive
 /// failed checks.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const STALL_POLLS: u32 = 4;
+const FAILED_POLLS_BEFORE_NOTICE: u32 = 4;
 
 /// Environment variable that suppresses the warning about sending an API key without TLS.
 const ALLOW_PLAIN_KEY_VAR: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
 /// Ensures that the warning about sending an API key without TLS is printed at most once.
-static PLAIN_KEY_WARNING: Once = Once::new();
+static UNENCRYPTED_KEY_WARNING: Once = Once::new();
 
 /// Connection options that select a cluster, and optionally a region and a tenant.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -52,58 +52,58 @@ pub struct ClusterTarget {
 
 impl ClusterTarget {
     /// Returns a client for the nodes that the user specified, or for `fallback_endpoints` if there are none.
-    pub fn client(&self, fallback: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn client(&self, fallback_endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
-        if target.settings()?.whom == Destination::Unspecified {
-            target.options.endpoint = fallback;
+        if target.resolve_settings()?.whom == Destination::Unspecified {
+            target.options.endpoint = fallback_endpoints;
         }
-        target.any_region(retry_for)
+        target.any_region_client(retry_for)
     }
 
     /// Returns a client for the streams of `tenant`.
     pub fn tenant_client(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         target.options.tenant = Some(tenant);
-        target.any_region(retry_for)
+        target.any_region_client(retry_for)
     }
 
     /// Returns a client for each region, for the streams of `tenant`.
-    pub async fn tenant_regions(
+    pub async fn tenant_region_clients(
         &self,
         tenant: TenantName,
         retry_for: Duration,
     ) -> Result<Vec<RegionClient>, Failure> {
         let mut target = self.target();
         target.options.tenant = Some(tenant);
-        target.all_regions(retry_for).await
+        target.all_region_clients(retry_for).await
     }
 
     /// Returns a client for one region in the default tenant, for commands that iterate over all tenants.
-    pub fn region(&self, region: Option<String>, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn region_client(&self, region: Option<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         target.options.region = region;
         target.options.tenant = Some(TenantName::default());
-        target.region(retry_for)
+        target.region_client(retry_for)
     }
 
     /// Returns a client for region `name`, whichever region the user selected. Uses the region's endpoints in the
     /// cluster file, or else `advertised_endpoints`.
-    pub fn other_region(
+    pub fn other_region_client(
         &self,
         name: &str,
-        advertised: Vec<String>,
+        advertised_endpoints: Vec<String>,
         retry_for: Duration,
     ) -> Result<Client, Failure> {
-        let settings = self.target().in_tenant(TenantName::default()).settings()?;
+        let settings = self.target().in_tenant(TenantName::default()).resolve_settings()?;
         let endpoints = match &settings.whom {
             Destination::Cluster(file) => file.region(name).ok().map(|region| region.endpoints()),
             _ => None,
         };
-        client(&settings, endpoints.unwrap_or(advertised), retry_for)
+        client(&settings, endpoints.unwrap_or(advertised_endpoints), retry_for)
     }
 
     /// Returns a client for one region, for the streams of `tenant`.
-    pub fn tenant_region(
+    pub fn tenant_region_client(
         &self,
         tenant: TenantName,
         region: String,
@@ -111,7 +111,7 @@ impl ClusterTarget {
     ) -> Result<Client, Failure> {
         let mut target = self.target().in_tenant(tenant);
         target.options.region = Some(region);
-        target.region(retry_for)
+        target.region_client(retry_for)
     }
 
     /// Returns the display names of the nodes.
@@ -151,7 +151,7 @@ impl Target {
     /// Extracts the connection options from an incomplete command line, for shell completion.
     pub fn from_partial_args(words: &[String]) -> Self {
         // Suppress the warning about an unencrypted API key during shell completion.
-        PLAIN_KEY_WARNING.call_once(|| {});
+        UNENCRYPTED_KEY_WARNING.call_once(|| {});
         let option_value = |option: &str| {
             let index = words.iter().rposition(|word| {
                 word.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
@@ -159,19 +159,19 @@ impl Target {
             let value = words[index].split_once('=').map(|(_, value)| value.to_owned());
             value.or_else(|| words.get(index + 1).cloned()).filter(|value| !value.is_empty())
         };
-        let file = |option| option_value(option).map(PathBuf::from);
+        let path_option = |option| option_value(option).map(PathBuf::from);
         let endpoint = option_value("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
         let options = ConnectionOptions {
-            cluster: file("--cluster"),
+            cluster: path_option("--cluster"),
             region: None,
             endpoint: endpoint.unwrap_or_default(),
             context: option_value("--context").and_then(|name| name.parse().ok()),
             tenant: option_value("--tenant").and_then(|name| TenantName::new(name).ok()),
             credentials: CredentialArgs {
-                tls_ca: file("--tls-ca"),
-                tls_cert: file("--tls-cert"),
-                tls_key: file("--tls-key"),
-                api_key_file: file("--api-key-file"),
+                tls_ca: path_option("--tls-ca"),
+                tls_cert: path_option("--tls-cert"),
+                tls_key: path_option("--tls-key"),
+                api_key_file: path_option("--api-key-file"),
             },
         };
         Self { options }
@@ -190,13 +190,13 @@ impl Target {
         }
     }
 
-    fn settings(&self) -> Result<Resolved, Failure> {
+    fn resolve_settings(&self) -> Result<Resolved, Failure> {
         Ok(Settings::from(self.options.clone()).resolve()?)
     }
 
     /// Returns a client for exactly one region, as needed to publish or consume.
-    pub fn region(&self, retry_for: Duration) -> Result<Client, Failure> {
-        let settings = self.settings()?;
+    pub fn region_client(&self, retry_for: Duration) -> Result<Client, Failure> {
+        let settings = self.resolve_settings()?;
         client(&settings, settings.endpoints()?, retry_for)
     }
 
@@ -207,30 +207,30 @@ impl Target {
 
     /// Returns whether a `cluster.json` lists every region's endpoints, so that each can be queried directly.
     pub fn has_cluster_file(&self) -> Result<bool, Failure> {
-        Ok(matches!(self.settings()?.whom, Destination::Cluster(_)))
+        Ok(matches!(self.resolve_settings()?.whom, Destination::Cluster(_)))
     }
 
     /// Returns a client for the selected region, or for the nodes of all regions if none is selected. Use it for data
     /// that is the same in every region.
-    pub fn any_region(&self, retry_for: Duration) -> Result<Client, Failure> {
-        let settings = self.settings()?;
+    pub fn any_region_client(&self, retry_for: Duration) -> Result<Client, Failure> {
+        let settings = self.resolve_settings()?;
         match &settings.whom {
             Destination::Cluster(file) if settings.region.is_none() => {
                 let endpoints = file.regions.iter().flat_map(|region| region.endpoints()).collect();
                 client(&settings, endpoints, retry_for)
             }
-            _ => self.region(retry_for),
+            _ => self.region_client(retry_for),
         }
     }
 
     /// Returns a client for the region that `--region` or `--endpoint` selects. With only a cluster file, returns one
     /// client per region.
-    pub async fn selected_regions(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
-        let settings = self.settings()?;
+    pub async fn selected_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
+        let settings = self.resolve_settings()?;
         match &settings.whom {
-            Destination::Cluster(_) if settings.region.is_none() => self.all_regions(retry_for).await,
+            Destination::Cluster(_) if settings.region.is_none() => self.all_region_clients(retry_for).await,
             _ => {
-                let admin = self.region(retry_for)?.admin();
+                let admin = self.region_client(retry_for)?.admin();
                 let name = admin.topology().await?.region;
                 Ok(vec![RegionClient { name, admin }])
             }
@@ -239,7 +239,7 @@ impl Target {
 
     /// Returns the display names of the nodes in `topology`.
     pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, Failure> {
-        let destination = self.settings()?.whom;
+        let destination = self.resolve_settings()?.whom;
         let file = if let Destination::Cluster(file) = &destination { Some(file) } else { None };
         Ok(NodeNames::new(file, &topology.nodes))
     }
@@ -247,16 +247,16 @@ impl Target {
     /// Resolves a node argument and connects to the node's region. If the topology does not list the ID, uses the
     /// region that the user selected.
     pub async fn resolve_node(&self, node: &NodeArg, retry_for: Duration) -> Result<ResolvedNode, Failure> {
-        let topology = self.any_region(retry_for)?.admin().topology().await?;
+        let topology = self.any_region_client(retry_for)?.admin().topology().await?;
         let names = self.node_names(&topology)?;
         let id = names.resolve(node)?;
         if let Some(row) = topology.nodes.iter().find(|row| row.id == id.0) {
-            let regions = self.all_regions(retry_for).await?;
+            let regions = self.all_region_clients(retry_for).await?;
             if let Some(region) = regions.into_iter().find(|region| region.name == row.region) {
                 return Ok(ResolvedNode { id, region, names });
             }
         }
-        let settings = self.settings()?;
+        let settings = self.resolve_settings()?;
         if matches!(settings.whom, Destination::Cluster(_)) && settings.region.is_none() {
             return Err(Failure::input(format!(
                 "node {id} does not exist in this cluster; available nodes: {} (for a removed node, \
@@ -264,14 +264,14 @@ impl Target {
                 names.all_labels()
             )));
         }
-        let admin = self.region(retry_for)?.admin();
+        let admin = self.region_client(retry_for)?.admin();
         let name = admin.topology().await?.region;
         Ok(ResolvedNode { id, region: RegionClient { name, admin }, names })
     }
 
     /// Returns a client for every region: directly with a cluster file, or else routed through the given endpoint.
-    pub async fn all_regions(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
-        let settings = self.settings()?;
+    pub async fn all_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
+        let settings = self.resolve_settings()?;
         let file = match &settings.whom {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
@@ -290,23 +290,23 @@ impl Target {
 
     /// Returns one client per node, grouped by region.
     pub async fn node_clients(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
-        let settings = self.settings()?;
+        let settings = self.resolve_settings()?;
         let file = match &settings.whom {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
                 let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
-                let single_node =
+                let connect_to_node =
                     |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
-                return Ok(regions.into_iter().map(|(name, nodes)| (name, single_node(nodes))).collect());
+                return Ok(regions.into_iter().map(|(name, nodes)| (name, connect_to_node(nodes))).collect());
             }
         };
-        let single_node = |endpoint| {
+        let connect_to_node = |endpoint| {
             let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
             Ok(connect(&settings, vec![endpoint], options)?.admin())
         };
         let region = |region: &RegionEntry| {
-            let nodes = region.endpoints().into_iter().map(single_node).collect::<Result<_, Failure>>()?;
+            let nodes = region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, Failure>>()?;
             Ok((region.name.clone(), nodes))
         };
         file.regions.iter().map(region).collect()
@@ -349,20 +349,20 @@ fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) 
     let retry_for = human::time(options.retry_for);
     let client = settings.connect(endpoints, options)?;
     warn_if_key_unencrypted(&client);
-    let monitored = client.clone();
+    let monitored_client = client.clone();
     tokio::spawn(async move {
         let (mut failed_polls, mut last_notice) = (0, String::new());
         loop {
             tokio::time::sleep(STALL_POLL_INTERVAL).await;
-            let Some(error) = monitored.trouble() else {
+            let Some(error) = monitored_client.trouble() else {
                 failed_polls = 0;
                 continue;
             };
             failed_polls += 1;
-            if failed_polls == STALL_POLLS {
-                let notice = match monitored.refusal() {
+            if failed_polls == FAILED_POLLS_BEFORE_NOTICE {
+                let notice = match monitored_client.refusal() {
                     Some(reason) => format!("request not completed yet ({reason})"),
-                    None => format!("no response from {} yet ({error})", monitored.endpoints()),
+                    None => format!("no response from {} yet ({error})", monitored_client.endpoints()),
                 };
                 // Do not repeat the same notice just because a node served other requests in between.
                 if notice != last_notice {
@@ -381,7 +381,7 @@ fn warn_if_key_unencrypted(client: &Client) {
     else {
         return;
     };
-    PLAIN_KEY_WARNING.call_once(|| {
+    UNENCRYPTED_KEY_WARNING.call_once(|| {
         eprintln!(
             "meridian: warning: your API key is sent to {endpoint} unencrypted and can be intercepted; \
              use https://, or set {ALLOW_PLAIN_KEY_VAR}=1 if the network is trusted"

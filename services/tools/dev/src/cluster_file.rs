@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 use meridian_types::{NodeId, RegionName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ impl ClusterFile {
     /// The file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), DevError> {
         let text = serde_json::to_vec_pretty(self).map_err(|e| io_error(path)(e.into()))?;
-        replace(path, &text, Readers::All).map_err(io_error(path))
+        replace(path, &text, ReadAccess::SystemDefault).map_err(io_error(path))
     }
 
     /// Reads and parses the file.
@@ -96,7 +96,7 @@ impl ClusterFileWriter {
     }
 
     /// Returns the current contents.
-    pub(super) fn file(&self) -> ClusterFile {
+    pub(super) fn contents(&self) -> ClusterFile {
         self.inner.lock().0.clone()
     }
 

@@ -36,9 +36,9 @@ pub struct DevOptions {
     /// The regions' names, in order. Default: us, eu, ap.
     pub regions: Option<Vec<RegionName>>,
     /// Nodes in each region. Default: 1.
-    pub nodes: Option<u32>,
+    pub nodes_per_region: Option<u32>,
     /// The cluster's directory.
-    pub data: PathBuf,
+    pub cluster_dir: PathBuf,
     /// The first client port. Peer ports are 100 higher, admin ports 200 and Kafka ports 300. Default: free ports.
     pub base_port: Option<u16>,
     /// Simulated round-trip times between regions. Default: none.
@@ -55,11 +55,11 @@ pub struct DevOptions {
 
 impl DevOptions {
     /// Returns the default options for a cluster stored in `cluster_dir`.
-    pub fn new(data: impl Into<PathBuf>) -> Self {
+    pub fn new(cluster_dir: impl Into<PathBuf>) -> Self {
         Self {
             regions: None,
-            nodes: None,
-            data: data.into(),
+            nodes_per_region: None,
+            cluster_dir: cluster_dir.into(),
             base_port: None,
             wan: None,
             secure: false,
@@ -122,13 +122,13 @@ pub enum DevEvent {
         node: String,
         pid: u32,
         /// Time since the node was started.
-        after: Duration,
+        startup_time: Duration,
     },
     /// A node did not become ready in time, but keeps trying.
     NotReady {
         node: String,
         /// Time since the node was started.
-        after: Duration,
+        waited: Duration,
     },
     /// A node exited unexpectedly or failed to start.
     Died { node: String, reason: String },
@@ -138,7 +138,7 @@ pub enum DevEvent {
     Respawning {
         node: String,
         /// Delay before the restart.
-        after: Duration,
+        delay: Duration,
     },
     /// A node stopped on request.
     Stopped { node: String },
@@ -162,16 +162,16 @@ impl std::fmt::Display for DevEvent {
                 certificate.display()
             ),
             Self::Started { node, pid } => write!(f, "{node}: started, process {pid}"),
-            Self::Ready { node, pid, after } => {
-                write!(f, "{node}: ready after {:.1} s, process {pid}", after.as_secs_f64())
+            Self::Ready { node, pid, startup_time } => {
+                write!(f, "{node}: ready after {:.1} s, process {pid}", startup_time.as_secs_f64())
             }
-            Self::NotReady { node, after } => {
-                write!(f, "{node}: not ready after {:.0} s; still trying, see its log", after.as_secs_f64())
+            Self::NotReady { node, waited: startup_time } => {
+                write!(f, "{node}: not ready after {:.0} s; still trying, see its log", startup_time.as_secs_f64())
             }
             Self::Died { node, reason } => write!(f, "{node}: died: {reason}"),
             Self::Removed { node } => write!(f, "{node}: removed from the cluster; it will not be restarted"),
-            Self::Respawning { node, after } => {
-                write!(f, "{node}: restarting in {:.1} s", after.as_secs_f64())
+            Self::Respawning { node, delay: startup_time } => {
+                write!(f, "{node}: restarting in {:.1} s", startup_time.as_secs_f64())
             }
             Self::Stopped { node } => write!(f, "{node}: stopped"),
             Self::ClusterFileError { error } => write!(f, "cannot write cluster.json: {error}"),

@@ -21,7 +21,7 @@ use super::{
 
 const LOCK_FILE: &str = "dev.lock";
 const CLUSTER_FILE: &str = "cluster.json";
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const OWNER_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running local cluster. Stop it with [`LocalCluster::stop`]. Dropping it also stops the nodes, but does not wait
 /// for them.
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct LocalCluster {
     dir: PathBuf,
     plan: Plan,
-    handles: Vec<NodeHandle>,
+    node_handles: Vec<NodeHandle>,
     cluster_file: Arc<ClusterFileWriter>,
     _lock: DirLock,
 }
@@ -52,20 +52,20 @@ impl LocalCluster {
         launcher: Launcher,
         events: mpsc::UnboundedSender<DevEvent>,
     ) -> Result<Self, DevError> {
-        if is_node_dir(&options.data) {
-            return Err(DevError::NodeDataDir { dir: options.data });
+        if is_node_dir(&options.cluster_dir) {
+            return Err(DevError::NodeDataDir { dir: options.cluster_dir });
         }
-        std::fs::create_dir_all(&options.data).map_err(io_error(&options.data))?;
+        std::fs::create_dir_all(&options.cluster_dir).map_err(io_error(&options.cluster_dir))?;
         // Paths in `cluster.json` and in child process arguments must work from any directory.
-        let dir = options.data.canonicalize().map_err(io_error(&options.data))?;
+        let dir = options.cluster_dir.canonicalize().map_err(io_error(&options.cluster_dir))?;
         let lock = DirLock::acquire(&dir, LOCK_FILE)?;
-        let options = DevOptions { data: dir.clone(), ..options };
-        let PreparedCluster { plan, configs, new_ca } = Plan::load_or_create(&options)?.prepare(&dir)?;
+        let options = DevOptions { cluster_dir: dir.clone(), ..options };
+        let PreparedCluster { plan, configs, recreated_ca_path } = Plan::load_or_create(&options)?.prepare(&dir)?;
 
         let warnings =
             plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
-        let new_ca = new_ca.map(|certificate| DevEvent::CaRecreated { certificate });
-        for event in warnings.chain(new_ca) {
+        let recreated_ca_path = recreated_ca_path.map(|certificate| DevEvent::CaRecreated { certificate });
+        for event in warnings.chain(recreated_ca_path) {
             // Ignore send errors, because the receiver may have been dropped.
             let _ = events.send(event);
         }
@@ -81,11 +81,11 @@ impl LocalCluster {
 
         let owner_key_node =
             configs.iter().find(|config| plan.secure && owner_key::is_pending(config)).cloned();
-        let mut handles = Vec::with_capacity(plan.nodes.len());
+        let mut node_handles = Vec::with_capacity(plan.nodes.len());
         for (node, config) in plan.nodes.iter().zip(configs) {
             let is_founder = config.is_founder();
             let (commands, inbox) = mpsc::unbounded_channel();
-            let (state, watcher) = watch::channel(State::Starting);
+            let (state, state_receiver) = watch::channel(State::Starting);
             let supervisor = NodeSupervisor {
                 node: node.clone(),
                 cluster_dir: dir.clone(),
@@ -99,19 +99,19 @@ impl LocalCluster {
                 commands: inbox,
                 log: None,
             };
-            handles.push(NodeHandle {
+            node_handles.push(NodeHandle {
                 commands,
-                state: watcher,
+                state: state_receiver,
                 task: tokio::spawn(supervisor.run()),
                 is_founder,
             });
         }
-        let cluster = Self { dir, plan, handles, cluster_file, _lock: lock };
-        let ready = cluster.wait_all_ready(&options).await;
-        if let (Ok(()), Some(node)) = (&ready, owner_key_node) {
+        let cluster = Self { dir, plan, node_handles, cluster_file, _lock: lock };
+        let ready_result = cluster.wait_for_founders(&options).await;
+        if let (Ok(()), Some(node)) = (&ready_result, owner_key_node) {
             wait_for_owner_key(&node, options.ready_timeout).await;
         }
-        match ready.and_then(|()| cluster.cluster_file.publish()) {
+        match ready_result.and_then(|()| cluster.cluster_file.publish()) {
             Ok(()) => Ok(cluster),
             Err(error) => {
                 cluster.stop().await;
@@ -120,8 +120,8 @@ impl LocalCluster {
         }
     }
 
-    async fn wait_all_ready(&self, options: &DevOptions) -> Result<(), DevError> {
-        for (node, handle) in self.plan.nodes.iter().zip(&self.handles) {
+    async fn wait_for_founders(&self, options: &DevOptions) -> Result<(), DevError> {
+        for (node, handle) in self.plan.nodes.iter().zip(&self.node_handles) {
             // Wait only for founders, because a manually added node may need the running cluster to admit it first.
             if handle.is_founder {
                 self.wait_ready(&node.name, options.ready_timeout).await?;
@@ -135,11 +135,11 @@ impl LocalCluster {
     /// # Errors
     /// The node died or did not become ready in time.
     pub async fn wait_ready(&self, name: &str, timeout: Duration) -> Result<(), DevError> {
-        let mut state = self.handle(name)?.state.clone();
+        let mut state = self.node_handle(name)?.state.clone();
         let node = name.to_owned();
-        let current = state.wait_for(|state| *state != State::Starting).await;
-        let current = current.map(|s| s.clone()).unwrap_or(State::Stopped);
-        match current {
+        let current_state = state.wait_for(|state| *state != State::Starting).await;
+        let current_state = current_state.map(|s| s.clone()).unwrap_or(State::Stopped);
+        match current_state {
             State::Ready | State::Removed => Ok(()),
             State::Dead(reason, log_tail) => Err(DevError::Died { node, reason, log_tail }),
             State::Stopped => {
@@ -166,7 +166,7 @@ impl LocalCluster {
 
     /// The current contents of `cluster.json`.
     pub fn cluster_file(&self) -> ClusterFile {
-        self.cluster_file.file()
+        self.cluster_file.contents()
     }
 
     /// Kills a node with SIGKILL and waits for it to exit.
@@ -174,9 +174,9 @@ impl LocalCluster {
     /// # Errors
     /// The node does not exist or runs in this process.
     pub async fn kill(&self, name: &str) -> Result<(), DevError> {
-        let (reply, killed) = oneshot::channel();
+        let (reply, kill_reply) = oneshot::channel();
         self.send_command(name, NodeCommand::Kill(reply))?;
-        killed.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
+        kill_reply.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
     }
 
     /// Restarts a dead node.
@@ -184,35 +184,35 @@ impl LocalCluster {
     /// # Errors
     /// The node does not exist, is already running, or fails to start.
     pub async fn start_node(&self, name: &str) -> Result<(), DevError> {
-        let (reply, started) = oneshot::channel();
+        let (reply, start_reply) = oneshot::channel();
         self.send_command(name, NodeCommand::Start(reply))?;
-        started.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
+        start_reply.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
     }
 
     /// Stops all nodes. Each may drain for 10 s before it is killed.
     pub async fn stop(self) {
         let mut replies = Vec::new();
-        for handle in &self.handles {
-            let (reply, stopped) = oneshot::channel();
+        for handle in &self.node_handles {
+            let (reply, stop_reply) = oneshot::channel();
             if handle.commands.send(NodeCommand::Stop(reply)).is_ok() {
-                replies.push(stopped);
+                replies.push(stop_reply);
             }
         }
-        for stopped in replies {
-            let _ = stopped.await;
+        for stop_reply in replies {
+            let _ = stop_reply.await;
         }
-        for handle in self.handles {
+        for handle in self.node_handles {
             let _ = handle.task.await;
         }
     }
 
     fn send_command(&self, name: &str, command: NodeCommand) -> Result<(), DevError> {
-        self.handle(name)?.commands.send(command).map_err(|_| DevError::NoSuchNode(name.to_owned()))
+        self.node_handle(name)?.commands.send(command).map_err(|_| DevError::NoSuchNode(name.to_owned()))
     }
 
-    fn handle(&self, name: &str) -> Result<&NodeHandle, DevError> {
+    fn node_handle(&self, name: &str) -> Result<&NodeHandle, DevError> {
         let index = self.plan.nodes.iter().position(|node| node.name == name);
-        index.and_then(|index| self.handles.get(index)).ok_or_else(|| DevError::NoSuchNode(name.to_owned()))
+        index.and_then(|index| self.node_handles.get(index)).ok_or_else(|| DevError::NoSuchNode(name.to_owned()))
     }
 
     fn log_tail(&self, name: &str) -> String {
@@ -223,13 +223,13 @@ impl LocalCluster {
 
 /// Waits until the catalog has registered the owner key, which the user's first command needs.
 async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
-    let registered = async {
+    let wait_for_registration = async {
         while owner_key::is_pending(node) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(OWNER_KEY_POLL_INTERVAL).await;
         }
     };
     // Ignore a timeout, because the node logs the reason and keeps retrying the registration.
-    let _ = tokio::time::timeout(timeout, registered).await;
+    let _ = tokio::time::timeout(timeout, wait_for_registration).await;
 }
 
 fn build_cluster_file(plan: &Plan, dir: &Path) -> ClusterFile {
@@ -248,6 +248,6 @@ fn build_cluster_file(plan: &Plan, dir: &Path) -> ClusterFile {
             })
             .collect(),
     });
-    let (tls_ca, api_key_file) = plan.secure.then(security::client_files).unzip();
+    let (tls_ca, api_key_file) = plan.secure.then(security::client_credential_paths).unzip();
     ClusterFile { regions: regions.collect(), tls_ca, api_key_file }
 }

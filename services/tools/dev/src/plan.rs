@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_files::{Readers, replace};
+use meridian_files::{ReadAccess, replace};
 use meridian_node::config::{
     AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MAX_FOUNDERS, NodeConfig, NodeEntry,
     NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection, WanTable,
@@ -46,7 +46,7 @@ pub(super) struct PreparedCluster {
     /// One configuration per node of `plan`, in the same order.
     pub configs: Vec<NodeConfig>,
     /// Path of the CA certificate, if a missing CA had to be recreated.
-    pub new_ca: Option<PathBuf>,
+    pub recreated_ca_path: Option<PathBuf>,
 }
 
 /// A region of the plan.
@@ -76,7 +76,7 @@ pub struct PlannedNode {
 
 impl PlannedNode {
     pub fn admin_url(&self) -> String {
-        url(self.admin_port)
+        loopback_url(self.admin_port)
     }
 
     pub fn dir(&self, cluster_dir: &Path) -> PathBuf {
@@ -97,12 +97,12 @@ impl PlannedNode {
     }
 
     fn ports(&self) -> Vec<(&'static str, u16)> {
-        let required = [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
-        required.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
+        let required_ports = [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
+        required_ports.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
     }
 }
 
-fn url(port: u16) -> String {
+fn loopback_url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
@@ -112,7 +112,7 @@ impl Plan {
     /// # Errors
     /// The options are invalid or conflict with the existing cluster.
     pub(super) fn load_or_create(options: &DevOptions) -> Result<Self, DevError> {
-        let file = options.data.join(FILE);
+        let file = options.cluster_dir.join(FILE);
         let mut plan = match std::fs::read(&file) {
             Ok(text) => {
                 let plan: Self = serde_json::from_slice(&text)
@@ -153,7 +153,7 @@ impl Plan {
                 i + 1
             )));
         }
-        let nodes = options.nodes.unwrap_or(1);
+        let nodes = options.nodes_per_region.unwrap_or(1);
         let (nodes_per_region, regions) = (nodes as usize, names.len());
         if !(1..=MAX_FOUNDERS).contains(&nodes_per_region.saturating_mul(regions)) {
             return Err(DevError::InvalidNodeCount { nodes, regions });
@@ -186,26 +186,26 @@ impl Plan {
     }
 
     /// Assigns a Kafka port to each node that has none.
-    fn assign_kafka_ports(&mut self, base: Option<u16>) -> Result<(), DevError> {
+    fn assign_kafka_ports(&mut self, base_port: Option<u16>) -> Result<(), DevError> {
         let nodes = self.nodes.len();
-        let ports: Vec<u16> = match base {
-            Some(base) => {
-                let first = u32::from(base) + u32::from(KAFKA_PORT_OFFSET);
-                let ports = (first..).take(nodes).map(u16::try_from).collect::<Result<_, _>>();
+        let ports: Vec<u16> = match base_port {
+            Some(base_port) => {
+                let first_kafka_port = u32::from(base_port) + u32::from(KAFKA_PORT_OFFSET);
+                let ports = (first_kafka_port..).take(nodes).map(u16::try_from).collect::<Result<_, _>>();
                 ports.map_err(|_| DevError::BasePortTooHigh {
-                    base,
+                    base: base_port,
                     nodes,
-                    last: first + nodes as u32 - 1,
+                    last: first_kafka_port + nodes as u32 - 1,
                 })?
             }
             None => {
                 // Exclude ports that the plan already assigns. They are not bound yet, so the search for free ports
                 // may return them again.
-                let assigned: Vec<u16> =
+                let assigned_ports: Vec<u16> =
                     self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
-                let count = nodes + assigned.len();
-                let free = ports::reserve_free(count).ok_or(DevError::NoFreePorts(count))?;
-                free.into_iter().filter(|port| !assigned.contains(port)).collect()
+                let count = nodes + assigned_ports.len();
+                let free_ports = ports::reserve_free(count).ok_or(DevError::NoFreePorts(count))?;
+                free_ports.into_iter().filter(|port| !assigned_ports.contains(port)).collect()
             }
         };
         for (node, port) in self.nodes.iter_mut().zip(ports) {
@@ -216,30 +216,30 @@ impl Plan {
 
     /// Checks that the options agree with the existing cluster.
     fn check_matches_options(&self, options: &DevOptions) -> Result<(), DevError> {
-        let list = |names: &mut dyn Iterator<Item = &RegionName>| {
+        let join_names = |names: &mut dyn Iterator<Item = &RegionName>| {
             names.map(RegionName::as_str).collect::<Vec<_>>().join(",")
         };
-        let existing = list(&mut self.regions.iter().map(|r| &r.name));
+        let existing = join_names(&mut self.regions.iter().map(|r| &r.name));
         if let Some(requested) = &options.regions {
-            let requested = list(&mut requested.iter());
+            let requested = join_names(&mut requested.iter());
             if requested != existing {
-                return Err(DevError::RegionsMismatch { dir: options.data.clone(), existing, requested });
+                return Err(DevError::RegionsMismatch { dir: options.cluster_dir.clone(), existing, requested });
             }
         }
-        if let Some(requested) = options.nodes {
+        if let Some(requested) = options.nodes_per_region {
             for PlannedRegion { name, .. } in &self.regions {
                 let existing = self.nodes_in(name).count();
                 if existing != requested as usize {
-                    let (dir, region) = (options.data.clone(), name.clone());
+                    let (dir, region) = (options.cluster_dir.clone(), name.clone());
                     return Err(DevError::NodeCountMismatch { dir, region, existing, requested });
                 }
             }
         }
         match (options.base_port, self.nodes.first()) {
-            (Some(requested), Some(first)) if first.client_port != requested => {
+            (Some(requested), Some(first_node)) if first_node.client_port != requested => {
                 Err(DevError::BasePortMismatch {
-                    dir: options.data.clone(),
-                    existing: first.client_port,
+                    dir: options.cluster_dir.clone(),
+                    existing: first_node.client_port,
                     requested,
                 })
             }
@@ -268,18 +268,18 @@ impl Plan {
     /// An edited configuration no longer matches the plan, or a formatted directory was lost.
     pub(super) fn prepare(mut self, cluster_dir: &Path) -> Result<PreparedCluster, DevError> {
         let is_removed = |node: &PlannedNode| data_dir::is_removed(&node.dir(cluster_dir));
-        let mut present = Self {
+        let mut active_plan = Self {
             nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(),
             ..self.clone()
         };
-        let added = present.find_added_nodes(cluster_dir);
-        present.nodes.extend(added.iter().map(|(node, _)| node.clone()));
-        present.check_ports()?;
+        let added_nodes = active_plan.find_added_nodes(cluster_dir);
+        active_plan.nodes.extend(added_nodes.iter().map(|(node, _)| node.clone()));
+        active_plan.check_ports()?;
         // Save first, so that the ports and UUID stay the same even if this run is interrupted.
         self.save(cluster_dir)?;
-        let planned = self.nodes.iter().filter(|node| !is_removed(node));
+        let planned_nodes = self.nodes.iter().filter(|node| !is_removed(node));
         let mut configs =
-            planned.map(|node| self.configure(node, cluster_dir)).collect::<Result<Vec<_>, _>>()?;
+            planned_nodes.map(|node| self.write_node_config(node, cluster_dir)).collect::<Result<Vec<_>, _>>()?;
         if !self.formatted {
             for config in &configs {
                 if !data_dir::is_formatted(config)? {
@@ -289,7 +289,7 @@ impl Plan {
                 }
             }
         }
-        let new_ca =
+        let recreated_ca_path =
             if self.secure { security::provision(cluster_dir, &configs, !self.formatted)? } else { None };
         if !self.formatted {
             self.formatted = true;
@@ -299,9 +299,9 @@ impl Plan {
             // Reject a previously formatted directory that is now empty, before any node starts.
             drop(data_dir::DataDir::open(config)?);
         }
-        configs.extend(added.into_iter().map(|(_, config)| config));
-        present.formatted = true;
-        Ok(PreparedCluster { plan: present, configs, new_ca })
+        configs.extend(added_nodes.into_iter().map(|(_, config)| config));
+        active_plan.formatted = true;
+        Ok(PreparedCluster { plan: active_plan, configs, recreated_ca_path })
     }
 
     /// Finds manually added nodes whose directories are in `cluster_dir`. Nodes that are already running are skipped.
@@ -311,7 +311,7 @@ impl Plan {
             entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
         names.sort();
         let is_planned = |name: &String| self.nodes.iter().any(|node| node.name == *name);
-        let added = names.into_iter().filter(|name| !is_planned(name)).filter_map(|name| {
+        let added_nodes = names.into_iter().filter(|name| !is_planned(name)).filter_map(|name| {
             let config = NodeConfig::load(&cluster_dir.join(&name).join("node.toml")).ok()?;
             let node = PlannedNode {
                 id: config.node.id,
@@ -326,18 +326,18 @@ impl Plan {
                 config.cluster.uuid == self.cluster && !self.nodes.iter().any(|other| other.id == node.id);
             (is_new_member && data_dir::is_formatted(&config).unwrap_or(false)).then_some((node, config))
         });
-        added.collect()
+        added_nodes.collect()
     }
 
     fn save(&self, cluster_dir: &Path) -> Result<(), DevError> {
         let file = cluster_dir.join(FILE);
         let text = serde_json::to_vec_pretty(self).map_err(|e| io_error(&file)(e.into()))?;
-        replace(&file, &text, Readers::All).map_err(io_error(&file))
+        replace(&file, &text, ReadAccess::SystemDefault).map_err(io_error(&file))
     }
 
     /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and Kafka
     /// settings.
-    fn configure(&self, node: &PlannedNode, cluster_dir: &Path) -> Result<NodeConfig, DevError> {
+    fn write_node_config(&self, node: &PlannedNode, cluster_dir: &Path) -> Result<NodeConfig, DevError> {
         let file = node.config_file(cluster_dir);
         let dir = node.dir(cluster_dir);
         std::fs::create_dir_all(&dir).map_err(io_error(&dir))?;
@@ -368,7 +368,7 @@ impl Plan {
         {
             return Err(DevError::ConfigMismatch { file, key, found, expected });
         }
-        let original = config.clone();
+        let original_config = config.clone();
         config.listen.kafka = config.listen.kafka.or(expected.listen.kafka);
         if config.wan != self.wan {
             config.wan.clone_from(&self.wan);
@@ -377,7 +377,7 @@ impl Plan {
         if self.secure && config.tls == TlsSection::default() {
             (config.tls, config.auth, config.cluster) = (expected.tls, expected.auth, expected.cluster);
         }
-        if config != original {
+        if config != original_config {
             config.check()?;
             write_config(&config)?;
         }
@@ -400,7 +400,7 @@ impl Plan {
     }
 
     fn build_config(&self, node: &PlannedNode, file: &Path) -> NodeConfig {
-        let local = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
+        let loopback_addr = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
         let regions = self.regions.iter();
         let nodes = self.nodes.iter();
         let (limits, storage, runtime) = self.resource_settings();
@@ -426,16 +426,16 @@ impl Plan {
                     .map(|n| NodeEntry {
                         id: n.id,
                         region: n.region.clone(),
-                        peer: url(n.peer_port),
+                        peer: loopback_url(n.peer_port),
                         client: self.endpoint(n),
                     })
                     .collect(),
             },
             listen: ListenSection {
-                client: local(node.client_port),
-                peer: local(node.peer_port),
-                admin: local(node.admin_port),
-                kafka: node.kafka_port.map(local),
+                client: loopback_addr(node.client_port),
+                peer: loopback_addr(node.peer_port),
+                admin: loopback_addr(node.admin_port),
+                kafka: node.kafka_port.map(loopback_addr),
                 insecure_non_loopback: false,
             },
             tls: if self.secure { security::tls_section() } else { TlsSection::default() },
@@ -478,20 +478,20 @@ fn write_config(config: &NodeConfig) -> Result<(), DevError> {
         "# A node of a local cluster created by `meridian dev`. To start it manually: meridian serve \
          --config node.toml\n\n{text}"
     );
-    replace(&config.file, text.as_bytes(), Readers::All).map_err(io_error(&config.file))
+    replace(&config.file, text.as_bytes(), ReadAccess::SystemDefault).map_err(io_error(&config.file))
 }
 
 /// Chooses each node's client, peer and admin ports.
-fn choose_ports(base: Option<u16>, nodes: usize) -> Result<Vec<[u16; 3]>, DevError> {
-    if let Some(base) = base {
-        let last = u32::from(base) + u32::from(ADMIN_PORT_OFFSET) + nodes as u32 - 1;
-        if last > u32::from(u16::MAX) || nodes > usize::from(PEER_PORT_OFFSET) || base == 0 {
-            return Err(DevError::BasePortTooHigh { base, nodes, last });
+fn choose_ports(base_port: Option<u16>, node_count: usize) -> Result<Vec<[u16; 3]>, DevError> {
+    if let Some(base_port) = base_port {
+        let last = u32::from(base_port) + u32::from(ADMIN_PORT_OFFSET) + node_count as u32 - 1;
+        if last > u32::from(u16::MAX) || node_count > usize::from(PEER_PORT_OFFSET) || base_port == 0 {
+            return Err(DevError::BasePortTooHigh { base: base_port, nodes: node_count, last });
         }
-        return Ok((0..nodes as u16)
-            .map(|i| [base + i, base + PEER_PORT_OFFSET + i, base + ADMIN_PORT_OFFSET + i])
+        return Ok((0..node_count as u16)
+            .map(|i| [base_port + i, base_port + PEER_PORT_OFFSET + i, base_port + ADMIN_PORT_OFFSET + i])
             .collect());
     }
-    let free = ports::reserve_free(3 * nodes).ok_or(DevError::NoFreePorts(3 * nodes))?;
-    Ok(free.chunks_exact(3).map(|p| [p[0], p[1], p[2]]).collect())
+    let free_ports = ports::reserve_free(3 * node_count).ok_or(DevError::NoFreePorts(3 * node_count))?;
+    Ok(free_ports.chunks_exact(3).map(|p| [p[0], p[1], p[2]]).collect())
 }

@@ -27,7 +27,7 @@ pub(super) fn tls_section() -> TlsSection {
 }
 
 /// Paths of the CA certificate and the owner key, as listed in `cluster.json`.
-pub(super) fn client_files() -> (PathBuf, PathBuf) {
+pub(super) fn client_credential_paths() -> (PathBuf, PathBuf) {
     (Path::new(CA_DIR).join("ca.crt"), OWNER_KEY_FILE.into())
 }
 
@@ -45,12 +45,12 @@ pub(super) fn provision(
     };
     let had_ca =
         !is_new_cluster && nodes.iter().any(|node| node.resolve_path(Path::new(CERTIFICATE_DIR)).exists());
-    let replaced = authority.as_ref().filter(|_| had_ca).map(AuthorityDir::certificate_path);
-    let missing: Vec<&NodeConfig> =
+    let replaced_ca_path = authority.as_ref().filter(|_| had_ca).map(AuthorityDir::certificate_path);
+    let nodes_without_certs: Vec<&NodeConfig> =
         nodes.iter().filter(|node| authority.is_some() || !has_certificates(node)).collect();
-    if !missing.is_empty() {
+    if !nodes_without_certs.is_empty() {
         let authority = authority.map_or_else(|| AuthorityDir::open(&ca_dir), Ok)?;
-        for node in missing {
+        for node in nodes_without_certs {
             let hosts = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
             authority.issue_node(
                 node_name(node),
@@ -60,13 +60,13 @@ pub(super) fn provision(
             )?;
         }
     }
-    let key = cluster_dir.join(OWNER_KEY_FILE);
-    if is_new_cluster || !key.exists() {
-        let Some(founder) = nodes.iter().find(|node| node.is_founder()) else { return Ok(replaced) };
-        owner_key::create(founder).map_err(io_error(&key))?;
-        std::fs::rename(owner_key::path(founder), &key).map_err(io_error(&key))?;
+    let owner_key_path = cluster_dir.join(OWNER_KEY_FILE);
+    if is_new_cluster || !owner_key_path.exists() {
+        let Some(founder) = nodes.iter().find(|node| node.is_founder()) else { return Ok(replaced_ca_path) };
+        owner_key::create(founder).map_err(io_error(&owner_key_path))?;
+        std::fs::rename(owner_key::path(founder), &owner_key_path).map_err(io_error(&owner_key_path))?;
     }
-    Ok(replaced)
+    Ok(replaced_ca_path)
 }
 
 fn node_name(node: &NodeConfig) -> NodeName {
@@ -78,9 +78,9 @@ fn node_name(node: &NodeConfig) -> NodeName {
 fn has_certificates(node: &NodeConfig) -> bool {
     let tls = &node.tls;
     let resolve = |file: &Option<PathBuf>| file.as_deref().map(|file| node.resolve_path(file));
-    let is_valid = |audience, certificate, key, ca| {
+    let is_valid = |audience, certificate, owner_key_path, ca| {
         let files =
-            TlsFiles { certificate: resolve(certificate), key: resolve(key), ca: resolve(ca), crl: None };
+            TlsFiles { certificate: resolve(certificate), key: resolve(owner_key_path), ca: resolve(ca), crl: None };
         ServerTls::check(audience, files).is_ok()
     };
     is_valid(Audience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)

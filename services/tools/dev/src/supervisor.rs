@@ -77,7 +77,7 @@ pub(super) struct NodeSupervisor {
 pub(super) struct ProcessLog {
     file: File,
     /// Byte offset in the log file at which the node process's output starts.
-    start_offset: u64,
+    start_byte_offset: u64,
 }
 
 /// A handle to a running node.
@@ -135,45 +135,45 @@ impl RunningNode {
 impl NodeSupervisor {
     /// Runs the node and handles commands until it is stopped or the cluster is dropped.
     pub async fn run(mut self) {
-        let mut running = self.start_or_report();
-        let mut started = Instant::now();
-        let mut probe = Some(Box::pin(self.probe()));
-        let mut ready_deadline = Some(started + self.ready_timeout);
+        let mut running_node = self.start_or_report();
+        let mut started_at = Instant::now();
+        let mut ready_probe = Some(Box::pin(self.readiness_probe()));
+        let mut ready_deadline = Some(started_at + self.ready_timeout);
         let mut respawn_at = None;
         let mut backoff = MIN_RESPAWN_BACKOFF;
         loop {
             let mut exit_reason = None;
             tokio::select! {
-                reason = wait_for_exit(&mut running), if running.is_some() => exit_reason = Some(reason),
+                reason = wait_for_exit(&mut running_node), if running_node.is_some() => exit_reason = Some(reason),
                 () = wait_for_deadline(respawn_at), if respawn_at.is_some() => {
                     respawn_at = None;
-                    running = self.start_or_report();
-                    started = Instant::now();
-                    probe = Some(Box::pin(self.probe()));
-                    ready_deadline = Some(started + self.ready_timeout);
-                    if running.is_none() {
-                        respawn_at = Some(started + backoff);
-                        (probe, ready_deadline) = (None, None);
+                    running_node = self.start_or_report();
+                    started_at = Instant::now();
+                    ready_probe = Some(Box::pin(self.readiness_probe()));
+                    ready_deadline = Some(started_at + self.ready_timeout);
+                    if running_node.is_none() {
+                        respawn_at = Some(started_at + backoff);
+                        (ready_probe, ready_deadline) = (None, None);
                     }
                 }
-                () = wait_for_probe(&mut probe), if probe.is_some() && running.is_some() => {
-                    (probe, ready_deadline) = (None, None);
-                    let pid = pid_of(running.as_ref());
+                () = wait_for_probe(&mut ready_probe), if ready_probe.is_some() && running_node.is_some() => {
+                    (ready_probe, ready_deadline) = (None, None);
+                    let pid = pid_of(running_node.as_ref());
                     self.cluster_file.set_pid(self.node.id, pid);
                     self.state.send_replace(State::Ready);
-                    self.emit(DevEvent::Ready { node: self.node.name.clone(), pid, after: started.elapsed() });
+                    self.emit(DevEvent::Ready { node: self.node.name.clone(), pid, startup_time: started_at.elapsed() });
                 }
-                () = wait_for_deadline(ready_deadline), if ready_deadline.is_some() && running.is_some() => {
+                () = wait_for_deadline(ready_deadline), if ready_deadline.is_some() && running_node.is_some() => {
                     ready_deadline = None;
                     self.state.send_replace(State::NotReady);
-                    self.emit(DevEvent::NotReady { node: self.node.name.clone(), after: self.ready_timeout });
+                    self.emit(DevEvent::NotReady { node: self.node.name.clone(), waited: self.ready_timeout });
                 }
                 command = self.commands.recv() => match command {
                     Some(NodeCommand::Kill(reply)) => {
-                        let killed = match &mut running {
+                        let kill_result = match &mut running_node {
                             Some(RunningNode::Process { child, .. }) => match child.start_kill() {
                                 Ok(()) => {
-                                    exit_reason = Some(wait_for_exit(&mut running).await);
+                                    exit_reason = Some(wait_for_exit(&mut running_node).await);
                                     Ok(())
                                 }
                                 Err(error) => Err(io_error(self.node.dir(&self.cluster_dir))(error)),
@@ -181,25 +181,25 @@ impl NodeSupervisor {
                             Some(RunningNode::Task { .. }) => Err(DevError::NotAProcess(self.node.name.clone())),
                             None => Ok(()),
                         };
-                        let _ = reply.send(killed);
+                        let _ = reply.send(kill_result);
                     }
                     Some(NodeCommand::Start(reply)) => {
-                        let result = if running.is_some() {
+                        let result = if running_node.is_some() {
                             Err(DevError::AlreadyRunning(self.node.name.clone()))
                         } else {
                             respawn_at = None;
                             self.start().map(|node| {
-                                running = Some(node);
-                                started = Instant::now();
-                                probe = Some(Box::pin(self.probe()));
-                                ready_deadline = Some(started + self.ready_timeout);
+                                running_node = Some(node);
+                                started_at = Instant::now();
+                                ready_probe = Some(Box::pin(self.readiness_probe()));
+                                ready_deadline = Some(started_at + self.ready_timeout);
                             })
                         };
                         let _ = reply.send(result);
                     }
                     Some(NodeCommand::Stop(reply)) => {
-                        if let Some(running) = running {
-                            running.stop().await;
+                        if let Some(running_node) = running_node {
+                            running_node.stop().await;
                             self.emit(DevEvent::Stopped { node: self.node.name.clone() });
                         }
                         self.state.send_replace(State::Stopped);
@@ -207,16 +207,16 @@ impl NodeSupervisor {
                         return;
                     }
                     None => {
-                        if let Some(running) = running {
-                            running.stop().await;
+                        if let Some(running_node) = running_node {
+                            running_node.stop().await;
                         }
                         return;
                     }
                 },
             }
             if let Some(reason) = exit_reason {
-                running = None;
-                (probe, ready_deadline) = (None, None);
+                running_node = None;
+                (ready_probe, ready_deadline) = (None, None);
                 if data_dir::is_removed(&self.config.data_dir()) {
                     self.state.send_replace(State::Removed);
                     self.emit(DevEvent::Removed { node: self.node.name.clone() });
@@ -224,18 +224,18 @@ impl NodeSupervisor {
                 }
                 self.report_death(reason);
                 if self.respawn {
-                    if started.elapsed() > STABLE_UPTIME {
+                    if started_at.elapsed() > STABLE_UPTIME {
                         backoff = MIN_RESPAWN_BACKOFF;
                     }
                     respawn_at = Some(Instant::now() + backoff);
-                    self.emit(DevEvent::Respawning { node: self.node.name.clone(), after: backoff });
+                    self.emit(DevEvent::Respawning { node: self.node.name.clone(), delay: backoff });
                     backoff = (backoff * 2).min(MAX_RESPAWN_BACKOFF);
                 }
             }
         }
     }
 
-    fn probe(&self) -> impl Future<Output = ()> + Send + use<> {
+    fn readiness_probe(&self) -> impl Future<Output = ()> + Send + use<> {
         ready::wait_until_ready(self.node.admin_port)
     }
 
@@ -245,7 +245,7 @@ impl NodeSupervisor {
 
     fn start(&mut self) -> Result<RunningNode, DevError> {
         self.log = None;
-        let running = match self.launcher.clone() {
+        let running_node = match self.launcher.clone() {
             Launcher::InProcess(serve) => {
                 let stop = CancellationToken::new();
                 let task = tokio::spawn(serve(self.config.clone(), stop.clone()));
@@ -257,19 +257,19 @@ impl NodeSupervisor {
             }
         };
         self.state.send_replace(State::Starting);
-        let pid = pid_of(Some(&running));
+        let pid = pid_of(Some(&running_node));
         self.emit(DevEvent::Started { node: self.node.name.clone(), pid });
-        Ok(running)
+        Ok(running_node)
     }
 
     fn spawn(&mut self, exe: &Path) -> Result<Child, DevError> {
         let path = self.node.log_file(&self.cluster_dir);
-        let open =
+        let open_log =
             || OpenOptions::new().create(true).append(true).read(true).open(&path).map_err(io_error(&path));
-        let (log, file) = (open()?, open()?);
+        let (log, file) = (open_log()?, open_log()?);
         let stderr_log = log.try_clone().map_err(io_error(&path))?;
-        let start_offset = file.metadata().map_err(io_error(&path))?.len();
-        self.log = Some(ProcessLog { file, start_offset });
+        let start_byte_offset = file.metadata().map_err(io_error(&path))?.len();
+        self.log = Some(ProcessLog { file, start_byte_offset });
         Command::new(exe)
             .arg("serve")
             .arg("--config")
@@ -289,7 +289,7 @@ impl NodeSupervisor {
     }
 
     fn report_death(&self, reason: String) {
-        let log = self.log.as_ref().map(|log| read_tail(&log.file, log.start_offset)).unwrap_or_default();
+        let log = self.log.as_ref().map(|log| read_tail(&log.file, log.start_byte_offset)).unwrap_or_default();
         let detailed_reason = last_error(&log).map(|line| format!("{reason}; last error: {line}"));
         self.state.send_replace(State::Dead(reason.clone(), log));
         self.emit(DevEvent::Died { node: self.node.name.clone(), reason: detailed_reason.unwrap_or(reason) });
@@ -301,16 +301,16 @@ impl NodeSupervisor {
     }
 }
 
-async fn wait_for_exit(running: &mut Option<RunningNode>) -> String {
-    match running {
-        Some(running) => running.wait_for_exit().await,
+async fn wait_for_exit(running_node: &mut Option<RunningNode>) -> String {
+    match running_node {
+        Some(running_node) => running_node.wait_for_exit().await,
         None => std::future::pending().await,
     }
 }
 
-async fn wait_for_probe(probe: &mut Option<std::pin::Pin<Box<impl Future<Output = ()>>>>) {
-    match probe {
-        Some(probe) => probe.await,
+async fn wait_for_probe(ready_probe: &mut Option<std::pin::Pin<Box<impl Future<Output = ()>>>>) {
+    match ready_probe {
+        Some(ready_probe) => ready_probe.await,
         None => std::future::pending().await,
     }
 }
@@ -322,8 +322,8 @@ async fn wait_for_deadline(instant: Option<Instant>) {
     }
 }
 
-fn pid_of(running: Option<&RunningNode>) -> u32 {
-    match running {
+fn pid_of(running_node: Option<&RunningNode>) -> u32 {
+    match running_node {
         Some(RunningNode::Process { child, .. }) => child.id().unwrap_or(0),
         _ => std::process::id(),
     }
@@ -335,16 +335,16 @@ pub(super) fn read_log_tail(log: &Path) -> String {
 }
 
 /// Returns the last lines of `file` after `start_byte_offset`.
-fn read_tail(mut file: &File, start_offset: u64) -> String {
+fn read_tail(mut file: &File, start_byte_offset: u64) -> String {
     use std::io::{Read as _, Seek as _, SeekFrom};
-    let mut read = || -> std::io::Result<Vec<u8>> {
+    let mut read_tail_bytes = || -> std::io::Result<Vec<u8>> {
         let len = file.metadata()?.len();
-        file.seek(SeekFrom::Start(len.saturating_sub(LOG_TAIL_BYTES).max(start_offset)))?;
+        file.seek(SeekFrom::Start(len.saturating_sub(LOG_TAIL_BYTES).max(start_byte_offset)))?;
         let mut bytes = Vec::new();
         file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    let text = String::from_utf8_lossy(&read().unwrap_or_default()).into_owned();
+    let text = String::from_utf8_lossy(&read_tail_bytes().unwrap_or_default()).into_owned();
     let lines: Vec<_> = text.lines().collect();
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
@@ -370,12 +370,12 @@ mod tests {
         std::fs::write(&path, "meridian: an error of the start before\n").unwrap();
         let mut writer = OpenOptions::new().append(true).open(&path).unwrap();
         let file = File::open(&path).unwrap();
-        let start_offset = file.metadata().unwrap().len();
-        assert_eq!(last_error(&read_tail(&file, start_offset)), None);
+        let start_byte_offset = file.metadata().unwrap().len();
+        assert_eq!(last_error(&read_tail(&file, start_byte_offset)), None);
         drop(dir);
         writer
             .write_all(b"2024 ERROR a file is gone\nmeridian: the volume failed\n2024 INFO ended\n")
             .unwrap();
-        assert_eq!(last_error(&read_tail(&file, start_offset)), Some("meridian: the volume failed"));
+        assert_eq!(last_error(&read_tail(&file, start_byte_offset)), Some("meridian: the volume failed"));
     }
 }

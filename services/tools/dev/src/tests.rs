@@ -46,8 +46,8 @@ fn in_process_launcher() -> Launcher {
 /// Writes an executable script through a child process. If this process opened the file, a child forked by another test
 /// could inherit the write handle, and the script could not be executed while that handle is open.
 fn write_script(path: &Path, text: &str) {
-    let write = ["-c", "printf %s \"$1\" >\"$0\" && chmod 755 \"$0\"", path.to_str().unwrap(), text];
-    assert!(std::process::Command::new("sh").args(write).status().unwrap().success());
+    let shell_args = ["-c", "printf %s \"$1\" >\"$0\" && chmod 755 \"$0\"", path.to_str().unwrap(), text];
+    assert!(std::process::Command::new("sh").args(shell_args).status().unwrap().success());
 }
 
 /// Launches this test binary as a node: `serve --config X` runs only the test `as_a_process`.
@@ -68,11 +68,11 @@ async fn as_a_process() {
     let Ok(config) = std::env::var("FAKE_NODE") else { return };
     let config = NodeConfig::load(Path::new(&config)).unwrap();
     let stop = CancellationToken::new();
-    let mut term = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
-    let on_term = stop.clone();
+    let mut sigterm = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
+    let stop_on_sigterm = stop.clone();
     tokio::spawn(async move {
-        term.recv().await;
-        on_term.cancel();
+        sigterm.recv().await;
+        stop_on_sigterm.cancel();
     });
     // Stop when stdin closes, like `--until-stdin-ends`.
     let on_stdin_close = stop.clone();
@@ -85,23 +85,23 @@ async fn as_a_process() {
     std::fs::write(dir.join("drained"), "").unwrap();
 }
 
-fn options(dir: &Path) -> DevOptions {
+fn test_options(dir: &Path) -> DevOptions {
     DevOptions { ready_timeout: Duration::from_secs(20), ..DevOptions::new(dir) }
 }
 
-fn regions(names: &[&str]) -> Option<Vec<RegionName>> {
+fn region_names(names: &[&str]) -> Option<Vec<RegionName>> {
     Some(names.iter().map(|n| RegionName::new(*n).unwrap()).collect())
 }
 
 type Events = mpsc::UnboundedReceiver<DevEvent>;
 
-async fn start(options: DevOptions, launcher: Launcher) -> Result<(LocalCluster, Events), DevError> {
+async fn start_cluster(options: DevOptions, launcher: Launcher) -> Result<(LocalCluster, Events), DevError> {
     let (sender, events) = mpsc::unbounded_channel();
     LocalCluster::start(options, launcher, sender).await.map(|local_cluster| (local_cluster, events))
 }
 
 async fn wait_for_event(events: &mut Events, predicate: impl Fn(&DevEvent) -> bool) -> DevEvent {
-    let next = async {
+    let next_match = async {
         loop {
             let event = events.recv().await.expect("the cluster is still running");
             if predicate(&event) {
@@ -109,39 +109,39 @@ async fn wait_for_event(events: &mut Events, predicate: impl Fn(&DevEvent) -> bo
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), next).await.expect("in time")
+    tokio::time::timeout(Duration::from_secs(20), next_match).await.expect("in time")
 }
 
 #[tokio::test]
 async fn second_run_resumes_same_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let wan: WanTable = "us-eu=80ms".parse().unwrap();
-    let dev_options = DevOptions { wan: Some(wan.clone()), ..options(dir.path()) };
-    let (local_cluster, _events) = start(dev_options, in_process_launcher()).await.unwrap();
-    let first = local_cluster.plan().clone();
+    let dev_options = DevOptions { wan: Some(wan.clone()), ..test_options(dir.path()) };
+    let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
+    let first_plan = local_cluster.plan().clone();
     assert_eq!(ClusterFile::read(local_cluster.cluster_file_path()).unwrap(), local_cluster.cluster_file());
     let names: Vec<_> = local_cluster.cluster_file().regions.iter().map(|r| r.name.to_string()).collect();
     assert_eq!(names, ["us", "eu", "ap"]);
-    let us = &local_cluster.cluster_file().regions[0].nodes[0];
-    assert_eq!(us.pid, std::process::id());
-    assert_eq!(us.endpoint, first.endpoint(&first.nodes[0]));
-    let config = NodeConfig::load(&Path::new(&us.dir).join("node.toml")).unwrap();
+    let us_node = &local_cluster.cluster_file().regions[0].nodes[0];
+    assert_eq!(us_node.pid, std::process::id());
+    assert_eq!(us_node.endpoint, first_plan.endpoint(&first_plan.nodes[0]));
+    let config = NodeConfig::load(&Path::new(&us_node.dir).join("node.toml")).unwrap();
     assert_eq!(config.wan, wan);
-    assert_eq!(config.listen.client.port(), first.nodes[0].client_port);
+    assert_eq!(config.listen.client.port(), first_plan.nodes[0].client_port);
     local_cluster.stop().await;
 
     // Manual edits to `node.toml` survive the next run.
     let file = dir.path().join("us-1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("{text}\n[limits]\nsubscribers = 7\n")).unwrap();
-    let (local_cluster, _events) = start(options(dir.path()), in_process_launcher()).await.unwrap();
-    assert_eq!(local_cluster.plan(), &first);
+    let (local_cluster, _events) = start_cluster(test_options(dir.path()), in_process_launcher()).await.unwrap();
+    assert_eq!(local_cluster.plan(), &first_plan);
     local_cluster.stop().await;
     assert_eq!(NodeConfig::load(&file).unwrap().limits.subscribers, 7);
 
     // Round-trip times may be changed on a later run.
-    let dev_options = DevOptions { wan: Some("us-ap=150ms".parse().unwrap()), ..options(dir.path()) };
-    let (local_cluster, _events) = start(dev_options, in_process_launcher()).await.unwrap();
+    let dev_options = DevOptions { wan: Some("us-ap=150ms".parse().unwrap()), ..test_options(dir.path()) };
+    let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     local_cluster.stop().await;
     let config = NodeConfig::load(&file).unwrap();
     assert_eq!(config.wan, "us-ap=150ms".parse().unwrap());
@@ -153,8 +153,8 @@ async fn kafka_listeners_stay_enabled() {
     let dir = tempfile::tempdir().unwrap();
     let run_once = async |kafka| {
         let dev_options =
-            DevOptions { kafka, regions: regions(&["us"]), nodes: Some(2), ..options(dir.path()) };
-        let (local_cluster, _events) = start(dev_options, in_process_launcher()).await.unwrap();
+            DevOptions { kafka, regions: region_names(&["us"]), nodes_per_region: Some(2), ..test_options(dir.path()) };
+        let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
         let plan = local_cluster.plan().clone();
         let nodes = local_cluster.cluster_file().regions.remove(0).nodes;
         local_cluster.stop().await;
@@ -176,75 +176,75 @@ async fn kafka_listeners_stay_enabled() {
 #[tokio::test]
 async fn secure_cluster_stays_secure_after_move() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, second) = (dir.path().join("first"), dir.path().join("second"));
+    let (original_dir, moved_dir) = (dir.path().join("first"), dir.path().join("second"));
     let run_with_events = async |cluster_dir: &Path, secure| {
-        let dev_options = DevOptions { secure, regions: regions(&["us", "eu"]), ..options(cluster_dir) };
-        let (local_cluster, mut events) = start(dev_options, in_process_launcher()).await.unwrap();
+        let dev_options = DevOptions { secure, regions: region_names(&["us", "eu"]), ..test_options(cluster_dir) };
+        let (local_cluster, mut events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
         let cluster = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
         local_cluster.stop().await;
-        let mut warned = false;
+        let mut ca_recreated = false;
         while let Ok(event) = events.try_recv() {
-            warned |= matches!(event, DevEvent::CaRecreated { .. });
+            ca_recreated |= matches!(event, DevEvent::CaRecreated { .. });
         }
-        (cluster, warned)
+        (cluster, ca_recreated)
     };
     let run_once = async |cluster_dir: &Path, secure| {
-        let (cluster, warned) = run_with_events(cluster_dir, secure).await;
-        assert!(!warned, "nobody relied on another CA");
+        let (cluster, ca_recreated) = run_with_events(cluster_dir, secure).await;
+        assert!(!ca_recreated, "nobody relied on another CA");
         cluster
     };
     let config =
         |cluster_dir: &Path, node: &str| NodeConfig::load(&cluster_dir.join(node).join("node.toml")).unwrap();
     let read = |cluster_dir: &Path, file: &str| std::fs::read(cluster_dir.join(file)).unwrap();
 
-    let plain = run_once(&first, false).await;
-    assert_eq!((plain.tls_ca, plain.api_key_file), (None, None));
-    assert!(plain.regions[0].nodes[0].endpoint.starts_with("http://"));
-    let text = String::from_utf8(read(&first, "dev.json")).unwrap();
+    let plaintext_cluster = run_once(&original_dir, false).await;
+    assert_eq!((plaintext_cluster.tls_ca, plaintext_cluster.api_key_file), (None, None));
+    assert!(plaintext_cluster.regions[0].nodes[0].endpoint.starts_with("http://"));
+    let text = String::from_utf8(read(&original_dir, "dev.json")).unwrap();
     assert!(!text.contains("secure"), "a version that does not know the word reads it: {text}");
 
     // A plaintext cluster can be made secure.
-    let secure = run_once(&first, true).await;
-    let node = config(&first, "eu-1");
+    let secure = run_once(&original_dir, true).await;
+    let node = config(&original_dir, "eu-1");
     assert!(node.auth.required && node.tls.requires_tls("client") && node.tls.requires_tls("peer"));
     assert!(secure.regions[1].nodes[0].endpoint.starts_with("https://127.0.0.1:"));
     for file in [&secure.tls_ca, &secure.api_key_file] {
-        assert!(first.join(file.as_ref().unwrap()).is_file() && file.as_ref().unwrap().is_relative());
+        assert!(original_dir.join(file.as_ref().unwrap()).is_file() && file.as_ref().unwrap().is_relative());
     }
 
-    let (ca, key) = (read(&first, "pki/ca.crt"), read(&first, "owner.key"));
-    std::fs::rename(&first, &second).unwrap();
-    std::fs::remove_dir_all(second.join("us-1/tls")).unwrap();
-    assert_eq!(run_once(&second, false).await.tls_ca, secure.tls_ca);
-    assert_eq!((read(&second, "pki/ca.crt"), read(&second, "owner.key")), (ca.clone(), key.clone()));
-    assert!(second.join("us-1/tls/peer.crt").is_file(), "a lost certificate is recreated");
+    let (ca, key) = (read(&original_dir, "pki/ca.crt"), read(&original_dir, "owner.key"));
+    std::fs::rename(&original_dir, &moved_dir).unwrap();
+    std::fs::remove_dir_all(moved_dir.join("us-1/tls")).unwrap();
+    assert_eq!(run_once(&moved_dir, false).await.tls_ca, secure.tls_ca);
+    assert_eq!((read(&moved_dir, "pki/ca.crt"), read(&moved_dir, "owner.key")), (ca.clone(), key.clone()));
+    assert!(moved_dir.join("us-1/tls/peer.crt").is_file(), "a lost certificate is recreated");
 
     // Certificates from another CA are replaced, and so is the owner key of a deleted cluster.
-    std::fs::remove_dir_all(second.join("pki")).unwrap();
-    let before = read(&second, "eu-1/tls/peer.crt");
-    assert!(run_with_events(&second, false).await.1, "the new CA is reported");
-    assert_ne!((read(&second, "pki/ca.crt"), read(&second, "eu-1/tls/peer.crt")), (ca, before));
+    std::fs::remove_dir_all(moved_dir.join("pki")).unwrap();
+    let old_peer_cert = read(&moved_dir, "eu-1/tls/peer.crt");
+    assert!(run_with_events(&moved_dir, false).await.1, "the new CA is reported");
+    assert_ne!((read(&moved_dir, "pki/ca.crt"), read(&moved_dir, "eu-1/tls/peer.crt")), (ca, old_peer_cert));
 
     // Simulate a manually created CA.
-    let other = AuthorityDir::create(&second.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
-    let before = read(&second, "eu-1/tls/peer.crt");
-    run_once(&second, false).await;
+    let manual_ca = AuthorityDir::create(&moved_dir.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
+    let old_peer_cert = read(&moved_dir, "eu-1/tls/peer.crt");
+    run_once(&moved_dir, false).await;
     assert_ne!(
-        read(&second, "eu-1/tls/peer.crt"),
-        before,
+        read(&moved_dir, "eu-1/tls/peer.crt"),
+        old_peer_cert,
         "nodes trust {}",
-        other.certificate_path().display()
+        manual_ca.certificate_path().display()
     );
     for part in ["dev.json", "us-1", "eu-1"] {
-        let part = second.join(part);
+        let part = moved_dir.join(part);
         if part.is_dir() {
             std::fs::remove_dir_all(part).unwrap()
         } else {
             std::fs::remove_file(part).unwrap()
         }
     }
-    run_once(&second, true).await;
-    assert_ne!(read(&second, "owner.key"), key);
+    run_once(&moved_dir, true).await;
+    assert_ne!(read(&moved_dir, "owner.key"), key);
 }
 
 #[tokio::test]
@@ -253,7 +253,7 @@ async fn rejects_single_node_data_directory() {
     for name in ["node.toml", "node.lock", "volume"] {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join(name)).unwrap();
-        let Err(error) = start(options(dir.path()), in_process_launcher()).await else {
+        let Err(error) = start_cluster(test_options(dir.path()), in_process_launcher()).await else {
             panic!("a node's data directory must be rejected")
         };
         assert!(matches!(error, DevError::NodeDataDir { .. }), "{error}");
@@ -264,27 +264,27 @@ async fn rejects_single_node_data_directory() {
 #[tokio::test]
 async fn resumes_after_node_replacement() {
     let dir = tempfile::tempdir().unwrap();
-    let dev_options = || DevOptions { regions: regions(&["us"]), nodes: Some(3), ..options(dir.path()) };
-    let (local_cluster, _events) = start(dev_options(), in_process_launcher()).await.unwrap();
-    let [first, second] =
+    let dev_options = || DevOptions { regions: region_names(&["us"]), nodes_per_region: Some(3), ..test_options(dir.path()) };
+    let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
+    let [first_config, second_config] =
         [1, 2].map(|node| NodeConfig::load(&dir.path().join(format!("us-{node}/node.toml"))).unwrap());
     local_cluster.stop().await;
 
     // One node has recorded its removal, and another has been added in the cluster's directory.
-    meridian_node::data_dir::DataDir::open(&first).unwrap().mark_removed().unwrap();
+    meridian_node::data_dir::DataDir::open(&first_config).unwrap().mark_removed().unwrap();
     let ports = ports::reserve_free(3).unwrap();
     let listen =
         ports.iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], *port))).collect::<Vec<_>>();
-    let mut added = NodeConfig { file: dir.path().join("spare/node.toml"), ..first.clone() };
-    added.node.id = meridian_types::NodeId(9);
-    (added.listen.client, added.listen.peer, added.listen.admin) = (listen[0], listen[1], listen[2]);
-    added.node.advertise_peer = Some(format!("http://{}", listen[1]));
-    added.node.advertise_client = Some(format!("http://{}", listen[0]));
+    let mut added_config = NodeConfig { file: dir.path().join("spare/node.toml"), ..first_config.clone() };
+    added_config.node.id = meridian_types::NodeId(9);
+    (added_config.listen.client, added_config.listen.peer, added_config.listen.admin) = (listen[0], listen[1], listen[2]);
+    added_config.node.advertise_peer = Some(format!("http://{}", listen[1]));
+    added_config.node.advertise_client = Some(format!("http://{}", listen[0]));
     std::fs::create_dir(dir.path().join("spare")).unwrap();
-    std::fs::write(&added.file, added.to_toml().unwrap()).unwrap();
-    meridian_node::data_dir::format(&added).unwrap();
+    std::fs::write(&added_config.file, added_config.to_toml().unwrap()).unwrap();
+    meridian_node::data_dir::format(&added_config).unwrap();
 
-    let (local_cluster, mut events) = start(dev_options(), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
     let names: Vec<&str> = local_cluster.plan().nodes.iter().map(|node| node.name.as_str()).collect();
     assert_eq!(names, ["us-2", "us-3", "spare"]);
     local_cluster.wait_ready("spare", Duration::from_secs(20)).await.unwrap();
@@ -293,7 +293,7 @@ async fn resumes_after_node_replacement() {
     assert_eq!(node_ids, [2, 3, 9]);
 
     // A node is removed while it runs, and the cluster continues without it.
-    std::fs::write(second.data_dir().join("removed"), "").unwrap();
+    std::fs::write(second_config.data_dir().join("removed"), "").unwrap();
     std::fs::write(dir.path().join("us-2/die"), "").unwrap();
     wait_for_event(&mut events, |e| matches!(e, DevEvent::Removed { node } if node == "us-2")).await;
     local_cluster.wait_ready("us-2", Duration::ZERO).await.unwrap();
@@ -304,52 +304,52 @@ async fn resumes_after_node_replacement() {
 async fn rejects_invalid_options_with_specific_errors() {
     let dir = tempfile::tempdir().unwrap();
     let start_error =
-        async |options: DevOptions| start(options, in_process_launcher()).await.unwrap_err().to_string();
-    let defaults = || options(dir.path());
+        async |options: DevOptions| start_cluster(options, in_process_launcher()).await.unwrap_err().to_string();
+    let defaults = || test_options(dir.path());
     for nodes in [0, 22, u32::MAX] {
-        let message = start_error(DevOptions { nodes: Some(nodes), ..defaults() }).await;
+        let message = start_error(DevOptions { nodes_per_region: Some(nodes), ..defaults() }).await;
         assert!(message.contains(&format!("--nodes {nodes}: with 3 regions")), "{message}");
     }
     assert!(start_error(DevOptions { regions: Some(vec![]), ..defaults() }).await.contains("--regions"));
-    let twice = start_error(DevOptions { regions: regions(&["us", "eu", "us"]), ..defaults() }).await;
-    assert!(twice.contains("us is listed twice"), "{twice}");
+    let duplicate_region_error = start_error(DevOptions { regions: region_names(&["us", "eu", "us"]), ..defaults() }).await;
+    assert!(duplicate_region_error.contains("us is listed twice"), "{duplicate_region_error}");
     assert!(start_error(DevOptions { base_port: Some(65_400), ..defaults() }).await.contains("65602"));
     let wan = start_error(DevOptions { wan: Some("us-mars=1s".parse().unwrap()), ..defaults() }).await;
     assert!(wan.contains("--wan") && wan.contains("us-mars"), "{wan}");
     assert!(!dir.path().join("dev.json").exists(), "a rejected start writes no plan");
 
-    let (local_cluster, _events) = start(defaults(), in_process_launcher()).await.unwrap();
-    let again = start(defaults(), in_process_launcher()).await.unwrap_err();
-    assert!(matches!(again, DevError::Lock(LockError::InUse { .. })), "{again}");
+    let (local_cluster, _events) = start_cluster(defaults(), in_process_launcher()).await.unwrap();
+    let lock_error = start_cluster(defaults(), in_process_launcher()).await.unwrap_err();
+    assert!(matches!(lock_error, DevError::Lock(LockError::InUse { .. })), "{lock_error}");
     let existing_port = local_cluster.plan().nodes[0].client_port;
     local_cluster.stop().await;
-    let other = start_error(DevOptions { regions: regions(&["us", "eu"]), ..defaults() }).await;
-    assert!(other.contains("regions us,eu,ap, not us,eu"), "{other}");
-    let other = start_error(DevOptions { base_port: Some(existing_port - 1), ..defaults() }).await;
-    assert!(other.contains(&format!("with base port {existing_port}")), "{other}");
+    let mismatch_error = start_error(DevOptions { regions: region_names(&["us", "eu"]), ..defaults() }).await;
+    assert!(mismatch_error.contains("regions us,eu,ap, not us,eu"), "{mismatch_error}");
+    let mismatch_error = start_error(DevOptions { base_port: Some(existing_port - 1), ..defaults() }).await;
+    assert!(mismatch_error.contains(&format!("with base port {existing_port}")), "{mismatch_error}");
 
-    let busy = std::net::TcpListener::bind(("127.0.0.1", existing_port)).unwrap();
+    let blocking_listener = std::net::TcpListener::bind(("127.0.0.1", existing_port)).unwrap();
     let message = start_error(defaults()).await;
     assert!(
         message.contains(&format!("port {existing_port} (client listener of us-1) is in use")),
         "{message}"
     );
-    drop(busy);
+    drop(blocking_listener);
 
     std::fs::remove_dir_all(dir.path().join("eu-1")).unwrap();
-    let lost = start_error(defaults()).await;
+    let lost_data_error = start_error(defaults()).await;
     assert!(
-        lost.contains("eu-1: this directory contains no node data") && lost.contains("give it a new id"),
-        "{lost}"
+        lost_data_error.contains("eu-1: this directory contains no node data") && lost_data_error.contains("give it a new id"),
+        "{lost_data_error}"
     );
 }
 
 #[tokio::test]
 async fn starts_requested_nodes_per_region() {
     let dir = tempfile::tempdir().unwrap();
-    let dev_options = || DevOptions { regions: regions(&["us", "eu"]), ..options(dir.path()) };
+    let dev_options = || DevOptions { regions: region_names(&["us", "eu"]), ..test_options(dir.path()) };
     let (local_cluster, mut events) =
-        start(DevOptions { nodes: Some(3), ..dev_options() }, in_process_launcher()).await.unwrap();
+        start_cluster(DevOptions { nodes_per_region: Some(3), ..dev_options() }, in_process_launcher()).await.unwrap();
     while let Ok(event) = events.try_recv() {
         assert!(!matches!(event, DevEvent::NoFaultTolerance { .. }), "{event}");
     }
@@ -377,9 +377,9 @@ async fn starts_requested_nodes_per_region() {
         assert_eq!(region.name.as_str(), expected_name);
         assert_eq!(region.nodes.len(), 3);
         for node in &region.nodes {
-            let planned = plan.nodes.iter().find(|n| n.id == node.id).unwrap();
-            assert_eq!((&node.name, &node.endpoint), (&planned.name, &plan.endpoint(planned)));
-            assert_eq!(Path::new(&node.dir), planned.dir(local_cluster.dir()));
+            let planned_node = plan.nodes.iter().find(|n| n.id == node.id).unwrap();
+            assert_eq!((&node.name, &node.endpoint), (&planned_node.name, &plan.endpoint(planned_node)));
+            assert_eq!(Path::new(&node.dir), planned_node.dir(local_cluster.dir()));
             let config = NodeConfig::load(&Path::new(&node.dir).join("node.toml")).unwrap();
             assert_eq!((config.node.id, config.region_peer_count()), (node.id, 2));
             assert_eq!(config.cluster.nodes.len(), 6);
@@ -392,19 +392,19 @@ async fn starts_requested_nodes_per_region() {
 
     // The cluster survives the death of a node.
     std::fs::write(dir.path().join("us-2/die"), "").unwrap();
-    let died = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
-    assert_eq!(died, DevEvent::Died { node: "us-2".into(), reason: "told to die".into() });
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
+    assert_eq!(death_event, DevEvent::Died { node: "us-2".into(), reason: "told to die".into() });
     std::fs::remove_file(dir.path().join("us-2/die")).unwrap();
     local_cluster.start_node("us-2").await.unwrap();
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
     local_cluster.stop().await;
 
-    let other = start(DevOptions { nodes: Some(1), ..dev_options() }, in_process_launcher())
+    let mismatch_error = start_cluster(DevOptions { nodes_per_region: Some(1), ..dev_options() }, in_process_launcher())
         .await
         .unwrap_err()
         .to_string();
-    assert!(other.contains("with 3 in region us, not 1"), "{other}");
-    let (local_cluster, _events) = start(dev_options(), in_process_launcher()).await.unwrap();
+    assert!(mismatch_error.contains("with 3 in region us, not 1"), "{mismatch_error}");
+    let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
     assert_eq!(local_cluster.plan(), &plan, "the existing plan is reused");
     local_cluster.stop().await;
 }
@@ -413,17 +413,17 @@ async fn starts_requested_nodes_per_region() {
 async fn warns_about_two_nodes_but_not_one() {
     let dir = tempfile::tempdir().unwrap();
     let with_nodes = |nodes, name: &str| DevOptions {
-        nodes: Some(nodes),
-        regions: regions(&["us"]),
-        ..options(&dir.path().join(name))
+        nodes_per_region: Some(nodes),
+        regions: region_names(&["us"]),
+        ..test_options(&dir.path().join(name))
     };
-    let (local_cluster, mut events) = start(with_nodes(2, "two"), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) = start_cluster(with_nodes(2, "two"), in_process_launcher()).await.unwrap();
     let warning =
         wait_for_event(&mut events, |e| matches!(e, DevEvent::NoFaultTolerance { .. })).await.to_string();
     assert!(warning.starts_with("us: warning: a region with two nodes cannot tolerate"), "{warning}");
     local_cluster.stop().await;
 
-    let (local_cluster, mut events) = start(with_nodes(1, "one"), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) = start_cluster(with_nodes(1, "one"), in_process_launcher()).await.unwrap();
     let node = &local_cluster.plan().nodes[0];
     assert_eq!((node.id.get(), node.name.as_str()), (1, "us-1"));
     let config = NodeConfig::load(&node.config_file(local_cluster.dir())).unwrap();
@@ -441,11 +441,11 @@ async fn base_port_sets_every_port() {
         let base = ports::reserve_free(1).unwrap()[0];
         let dev_options = DevOptions {
             base_port: Some(base),
-            regions: regions(&["a"]),
-            nodes: Some(2),
-            ..options(dir.path())
+            regions: region_names(&["a"]),
+            nodes_per_region: Some(2),
+            ..test_options(dir.path())
         };
-        match start(dev_options, in_process_launcher()).await {
+        match start_cluster(dev_options, in_process_launcher()).await {
             Ok((local_cluster, _events)) => {
                 for (node, base) in local_cluster.plan().nodes.iter().zip([base, base + 1]) {
                     let ports = (node.client_port, node.peer_port, node.admin_port);
@@ -455,8 +455,8 @@ async fn base_port_sets_every_port() {
             }
             // One of the ports is in use. Check that the error names it, and try another base port.
             Err(DevError::PortInUse { port, .. }) => {
-                let all = [base, base + 1].map(|port| [port, port + 100, port + 200]);
-                assert!(all.as_flattened().contains(&port), "{port} of {base}");
+                let expected_ports = [base, base + 1].map(|port| [port, port + 100, port + 200]);
+                assert!(expected_ports.as_flattened().contains(&port), "{port} of {base}");
             }
             Err(error) => panic!("{error}"),
         }
@@ -467,10 +467,10 @@ async fn base_port_sets_every_port() {
 #[tokio::test]
 async fn restarts_dead_node_only_on_request() {
     let dir = tempfile::tempdir().unwrap();
-    let (local_cluster, mut events) = start(options(dir.path()), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) = start_cluster(test_options(dir.path()), in_process_launcher()).await.unwrap();
     std::fs::write(dir.path().join("eu-1/die"), "").unwrap();
-    let died = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
-    assert_eq!(died, DevEvent::Died { node: "eu-1".into(), reason: "told to die".into() });
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
+    assert_eq!(death_event, DevEvent::Died { node: "eu-1".into(), reason: "told to die".into() });
     assert!(matches!(local_cluster.kill("us-1").await, Err(DevError::NotAProcess(_))));
     assert!(matches!(local_cluster.start_node("us-1").await, Err(DevError::AlreadyRunning(_))));
     assert!(matches!(local_cluster.start_node("mars-1").await, Err(DevError::NoSuchNode(_))));
@@ -479,8 +479,8 @@ async fn restarts_dead_node_only_on_request() {
     local_cluster.wait_ready("eu-1", Duration::from_secs(20)).await.unwrap();
     local_cluster.stop().await;
 
-    let dev_options = DevOptions { respawn: true, ..options(dir.path()) };
-    let (local_cluster, mut events) = start(dev_options, in_process_launcher()).await.unwrap();
+    let dev_options = DevOptions { respawn: true, ..test_options(dir.path()) };
+    let (local_cluster, mut events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     std::fs::write(dir.path().join("eu-1/die"), "").unwrap();
     wait_for_event(&mut events, |e| matches!(e, DevEvent::Respawning { .. })).await;
     std::fs::remove_file(dir.path().join("eu-1/die")).unwrap();
@@ -492,11 +492,11 @@ async fn restarts_dead_node_only_on_request() {
 async fn kills_restarts_and_stops_processes() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_dir = dir.path().join("world");
-    let dev_options = DevOptions { regions: regions(&["us", "eu"]), ..options(&cluster_dir) };
-    let (local_cluster, mut events) = start(dev_options, process_launcher(dir.path())).await.unwrap();
-    let before = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
+    let dev_options = DevOptions { regions: region_names(&["us", "eu"]), ..test_options(&cluster_dir) };
+    let (local_cluster, mut events) = start_cluster(dev_options, process_launcher(dir.path())).await.unwrap();
+    let file_before_kill = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
     let pids = |file: &ClusterFile| [file.regions[0].nodes[0].pid, file.regions[1].nodes[0].pid];
-    assert!(!pids(&before).contains(&std::process::id()));
+    assert!(!pids(&file_before_kill).contains(&std::process::id()));
 
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(events.try_recv().is_ok_and(|e| matches!(e, DevEvent::Started { .. })));
@@ -504,19 +504,19 @@ async fn kills_restarts_and_stops_processes() {
         assert!(!matches!(event, DevEvent::Died { .. }), "{event}");
     }
     local_cluster.kill("us-1").await.unwrap();
-    let died = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
-    assert!(died.to_string().contains("signal: 9"), "{died}");
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
+    assert!(death_event.to_string().contains("signal: 9"), "{death_event}");
     local_cluster.start_node("us-1").await.unwrap();
     local_cluster.wait_ready("us-1", Duration::from_secs(20)).await.unwrap();
-    let after = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
-    assert_ne!(pids(&after)[0], pids(&before)[0]);
-    assert_eq!(pids(&after)[1], pids(&before)[1]);
+    let file_after_restart = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
+    assert_ne!(pids(&file_after_restart)[0], pids(&file_before_kill)[0]);
+    assert_eq!(pids(&file_after_restart)[1], pids(&file_before_kill)[1]);
 
     local_cluster.stop().await;
     assert!(cluster_dir.join("us-1/drained").exists() && cluster_dir.join("eu-1/drained").exists());
-    for pid in pids(&after) {
-        let alive = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid as i32), None);
-        assert!(alive.is_err(), "process {pid} is left");
+    for pid in pids(&file_after_restart) {
+        let signal_result = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid as i32), None);
+        assert!(signal_result.is_err(), "process {pid} is left");
     }
 }
 
@@ -524,8 +524,8 @@ async fn kills_restarts_and_stops_processes() {
 async fn kills_and_restarts_node_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_dir = dir.path().join("world");
-    let dev_options = DevOptions { regions: regions(&["us"]), nodes: Some(3), ..options(&cluster_dir) };
-    let (local_cluster, mut events) = start(dev_options, process_launcher(dir.path())).await.unwrap();
+    let dev_options = DevOptions { regions: region_names(&["us"]), nodes_per_region: Some(3), ..test_options(&cluster_dir) };
+    let (local_cluster, mut events) = start_cluster(dev_options, process_launcher(dir.path())).await.unwrap();
     let pids = || {
         ClusterFile::read(local_cluster.cluster_file_path()).unwrap().regions[0]
             .nodes
@@ -533,19 +533,19 @@ async fn kills_and_restarts_node_by_name() {
             .map(|n| n.pid)
             .collect()
     };
-    let before: Vec<u32> = pids();
+    let pids_before: Vec<u32> = pids();
     local_cluster.kill("us-2").await.unwrap();
-    let died = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
-    assert!(matches!(&died, DevEvent::Died { node, .. } if node == "us-2"), "{died}");
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
+    assert!(matches!(&death_event, DevEvent::Died { node, .. } if node == "us-2"), "{death_event}");
     assert!(
         matches!(local_cluster.kill("us").await, Err(DevError::NoSuchNode(_))),
         "a region name is not a node name"
     );
     local_cluster.start_node("us-2").await.unwrap();
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
-    let after: Vec<u32> = pids();
-    assert_eq!((after[0], after[2]), (before[0], before[2]));
-    assert_ne!(after[1], before[1]);
+    let pids_after: Vec<u32> = pids();
+    assert_eq!((pids_after[0], pids_after[2]), (pids_before[0], pids_before[2]));
+    assert_ne!(pids_after[1], pids_before[1]);
     while let Ok(event) = events.try_recv() {
         assert!(!matches!(event, DevEvent::Died { .. }), "{event}");
     }
@@ -559,12 +559,12 @@ async fn startup_failure_includes_log_tail() {
     let exe = dir.path().join("broken");
     write_script(&exe, "#!/bin/sh\necho 'the volume is damaged' >&2\nexit 3\n");
     let cluster_dir = dir.path().join("world");
-    let error = start(options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
+    let error = start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
     assert!(error.contains("us-1 exited before it was ready: exit status: 3"), "{error}");
     assert!(error.contains("the volume is damaged"), "{error}");
     assert!(!cluster_dir.join("cluster.json").exists());
 
     let exe = dir.path().join("absent");
-    let error = start(options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
+    let error = start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
     assert!(error.contains("absent"), "{error}");
 }

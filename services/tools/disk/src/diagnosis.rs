@@ -18,16 +18,16 @@ use crate::inspect::{
     StoreError, StoredVolume, VolumeError,
 };
 
-const STARTUP_MANUAL: &str = "docs/operate/failures.md#a-node-does-not-start";
-const LOST_DISK_MANUAL: &str = "docs/operate/nodes.md#replace-a-dead-node";
-const DAMAGE_MANUAL: &str = "docs/operate/failures.md#data-is-damaged";
-const FULL_DISK_MANUAL: &str = "docs/operate/failures.md#a-disk-is-full";
-const FORMATS_MANUAL: &str = "docs/operate/upgrading.md#formats-on-disk";
+const STARTUP_MANUAL_LINK: &str = "docs/operate/failures.md#a-node-does-not-start";
+const LOST_DISK_MANUAL_LINK: &str = "docs/operate/nodes.md#replace-a-dead-node";
+const DAMAGE_MANUAL_LINK: &str = "docs/operate/failures.md#data-is-damaged";
+const FULL_DISK_MANUAL_LINK: &str = "docs/operate/failures.md#a-disk-is-full";
+const FORMATS_MANUAL_LINK: &str = "docs/operate/upgrading.md#formats-on-disk";
 
 /// Width of the verdict column, which fits the longest label.
 const LABEL_WIDTH: usize = 9;
 /// Maximum number of findings with the same advice in the text output.
-const MAX_PRINTED_PER_GROUP: usize = 10;
+const MAX_FINDINGS_PER_ADVICE: usize = 10;
 /// Free space that a node needs for its writes during startup.
 const MIN_FREE_BYTES: u64 = 32 << 20;
 
@@ -71,18 +71,18 @@ pub struct Report {
 /// Diagnoses the disk of a stopped node.
 pub fn diagnose(
     data_dir: &DataDirInspector,
-    parts: &DataDirContents,
+    contents: &DataDirContents,
     config: Option<&NodeConfig>,
     names: &DiskNames,
 ) -> Report {
     let mut findings = Findings::default();
     findings.check_data_dir(data_dir, config);
-    for part in &parts.lost {
-        findings.add_with_advice(Verdict::Refused, part.to_string(), "", LOST_DISK_MANUAL);
+    for part in &contents.lost_parts {
+        findings.add_with_advice(Verdict::Refused, part.to_string(), "", LOST_DISK_MANUAL_LINK);
     }
-    findings.check_raft_group(parts.catalog.as_ref().err());
-    findings.check_raft_group(parts.placement.as_ref().err());
-    match &parts.index {
+    findings.check_raft_group(contents.catalog.as_ref().err());
+    findings.check_raft_group(contents.placement.as_ref().err());
+    match &contents.index {
         Ok(index) if index.format.is_none() && data_dir.last_boot.as_ref().is_ok_and(|boot| boot.0 > 0) => {
             findings.add(
                 Verdict::Ok,
@@ -90,12 +90,12 @@ pub fn diagnose(
             );
         }
         Ok(_) => {}
-        Err(error) => findings.add_with_advice(Verdict::Refused, error.to_string(), "", FORMATS_MANUAL),
+        Err(error) => findings.add_with_advice(Verdict::Refused, error.to_string(), "", FORMATS_MANUAL_LINK),
     }
-    match &parts.volume {
+    match &contents.volume {
         Ok(volume) => {
             findings.check_volume(volume, names);
-            findings.check_shards(&parts.openings, names);
+            findings.check_shards(&contents.open_plans, names);
         }
         Err(error) => findings.add_volume_error(error),
     }
@@ -105,13 +105,13 @@ pub fn diagnose(
 /// Diagnoses the disk of a running node, from its completed writes only.
 pub fn diagnose_running(
     data_dir: &DataDirInspector,
-    finished: &Result<SealedFilesReport, VolumeError>,
+    sealed_files: &Result<SealedFilesReport, VolumeError>,
     config: Option<&NodeConfig>,
 ) -> Report {
     let mut findings = Findings::default();
     findings.check_data_dir(data_dir, config);
-    match finished {
-        Ok(finished) => findings.check_finished_writes(finished),
+    match sealed_files {
+        Ok(sealed_files) => findings.check_sealed_files(sealed_files),
         Err(error) => findings.add_volume_error(error),
     }
     findings.add(
@@ -150,24 +150,24 @@ impl Findings {
                 Verdict::Refused,
                 message,
                 "Delete this data directory, and use a new ID for a new node",
-                LOST_DISK_MANUAL,
+                LOST_DISK_MANUAL_LINK,
             );
         }
         if let Some(config) = config
             && let Err(error) = data_dir.identity.check_owner(config.cluster.uuid, config.node.id)
         {
-            self.add_with_advice(Verdict::Refused, error.to_string(), "", STARTUP_MANUAL);
+            self.add_with_advice(Verdict::Refused, error.to_string(), "", STARTUP_MANUAL_LINK);
         }
         if let Err(error) = &data_dir.last_boot {
-            self.add_with_advice(Verdict::Refused, error.to_string(), "", LOST_DISK_MANUAL);
+            self.add_with_advice(Verdict::Refused, error.to_string(), "", LOST_DISK_MANUAL_LINK);
         }
-        if data_dir.usage.free < MIN_FREE_BYTES {
-            let message = format!("the disk has only {} free", human::bytes(data_dir.usage.free));
+        if data_dir.usage.free_bytes < MIN_FREE_BYTES {
+            let message = format!("the disk has only {} free", human::bytes(data_dir.usage.free_bytes));
             self.add_with_advice(
                 Verdict::Warning,
                 message,
                 "Free up disk space; until then the node rejects new events",
-                FULL_DISK_MANUAL,
+                FULL_DISK_MANUAL_LINK,
             );
         }
     }
@@ -175,24 +175,24 @@ impl Findings {
     fn check_raft_group(&mut self, error: Option<&StoreError>) {
         if let Some(error) = error {
             let manual =
-                if matches!(error, StoreError::Damaged { .. }) { LOST_DISK_MANUAL } else { STARTUP_MANUAL };
+                if matches!(error, StoreError::Damaged { .. }) { LOST_DISK_MANUAL_LINK } else { STARTUP_MANUAL_LINK };
             self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
         }
     }
 
-    fn check_finished_writes(&mut self, finished: &SealedFilesReport) {
-        for damage in &finished.damage {
+    fn check_sealed_files(&mut self, sealed_files: &SealedFilesReport) {
+        for damage in &sealed_files.damage {
             let advice = "The node repairs the damage when the data is next read. Replace the disk if this happens again";
-            self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL);
+            self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL_LINK);
         }
-        if !finished.missing.is_empty() {
-            let message = format!("missing: {}", format_files(&finished.missing));
+        if !sealed_files.missing_files.is_empty() {
+            let message = format!("missing: {}", format_files(&sealed_files.missing_files));
             let advice = "Stop the node and run this check again to see which data is affected";
-            self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL);
+            self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
-        let files = human::pluralise(finished.files as u64, "file");
-        let read = format!("{files} ({})", human::bytes(finished.bytes));
-        self.add(Verdict::Ok, format!("checked the completed part of the volume: {read}"));
+        let files = human::pluralise(sealed_files.files as u64, "file");
+        let checked_summary = format!("{files} ({})", human::bytes(sealed_files.bytes));
+        self.add(Verdict::Ok, format!("checked the completed part of the volume: {checked_summary}"));
     }
 
     fn into_report(self, data_dir: &DataDirInspector) -> Report {
@@ -212,9 +212,9 @@ impl Findings {
         let manual = match error {
             VolumeError::FilesMissing
             | VolumeError::Identity(IdentityError::Damaged(_) | IdentityError::Missing(_)) => {
-                LOST_DISK_MANUAL
+                LOST_DISK_MANUAL_LINK
             }
-            _ => STARTUP_MANUAL,
+            _ => STARTUP_MANUAL_LINK,
         };
         self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
     }
@@ -224,7 +224,7 @@ impl Findings {
             if let Some(message) = describe_missing_files(volume, damage) {
                 let advice = "Restore the missing files before the next start. Otherwise the node starts without the \
                  files, and recovers as much data as possible from other nodes";
-                self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL);
+                self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
                 continue;
             }
             let is_read_at_startup = volume.startup_recovery.damage.contains(damage);
@@ -234,23 +234,23 @@ impl Findings {
                 "The node does not read this data at startup, because the data is already indexed. The \
                  node repairs the damage when the data is next read"
             };
-            self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL);
+            self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL_LINK);
         }
         for (shard, seq, location) in &volume.contents.corrupt_frames {
             let message = format!(
                 "frame {seq} of shard {} was already corrupt when the node wrote it (file {}, byte {})",
-                names.shard(*shard),
-                location.file,
-                location.offset
+                names.format_shard(*shard),
+                location.file_number,
+                location.byte_offset
             );
-            self.add_with_advice(Verdict::Problem, message, "Test the machine's memory", DAMAGE_MANUAL);
+            self.add_with_advice(Verdict::Problem, message, "Test the machine's memory", DAMAGE_MANUAL_LINK);
         }
-        for (shard, stored) in &volume.contents.shards {
-            if stored.matches_index == Some(false) {
-                let message = format!("the index does not match the log of shard {}", names.shard(*shard));
+        for (shard, stored_shard) in &volume.contents.shards {
+            if stored_shard.matches_index == Some(false) {
+                let message = format!("the index does not match the log of shard {}", names.format_shard(*shard));
                 let advice = "Run `meridian node rebuild-index`; the next start then rebuilds the index by reading \
                  the whole volume";
-                self.add_with_advice(Verdict::Problem, message, advice, FORMATS_MANUAL);
+                self.add_with_advice(Verdict::Problem, message, advice, FORMATS_MANUAL_LINK);
             }
         }
         for file in volume.contents.files.iter().filter(|file| file.is_truncated) {
@@ -259,46 +259,46 @@ impl Findings {
                 Verdict::Warning,
                 message,
                 "The node still reads the file but no longer writes to it. Find out why the file was truncated",
-                DAMAGE_MANUAL,
+                DAMAGE_MANUAL_LINK,
             );
         }
-        if let Some(torn) = &volume.startup_recovery.torn_tail {
+        if let Some(torn_write) = &volume.startup_recovery.torn_tail {
             self.add(
                 Verdict::Ok,
                 format!(
                     "the process exited during its last write (file {}, byte {}); that write was never \
                      acknowledged and will be discarded",
-                    torn.file, torn.offset
+                    torn_write.file, torn_write.byte_offset
                 ),
             );
         }
     }
 
-    fn check_shards(&mut self, openings: &BTreeMap<ShardId, OpenPlan>, names: &DiskNames) {
-        let named_shards = || openings.iter().map(|(shard, opening)| (names.shard(*shard), opening));
-        for (shard, opening) in named_shards().filter(|(_, opening)| !opening.damaged.is_empty()) {
-            let lost = opening.damaged.iter().map(|range| format_range(*range.start(), *range.end()));
-            let message = format!("shard {shard} has missing or damaged frames: {}", listed(lost));
+    fn check_shards(&mut self, open_plans: &BTreeMap<ShardId, OpenPlan>, names: &DiskNames) {
+        let named_shards = || open_plans.iter().map(|(shard, open_plan)| (names.format_shard(*shard), open_plan));
+        for (shard, open_plan) in named_shards().filter(|(_, open_plan)| !open_plan.damaged_seqs.is_empty()) {
+            let damaged_ranges = open_plan.damaged_seqs.iter().map(|range| format_range(*range.start(), *range.end()));
+            let message = format!("shard {shard} has missing or damaged frames: {}", listed(damaged_ranges));
             let advice = "The node can start. It does not serve these frames until it has fetched them from \
                  another replica or region";
-            self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL);
+            self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
-        for (shard, opening) in named_shards() {
-            if let Some(from) = opening.doubt_from {
-                let reason = opening.reason.unwrap_or_default();
-                let message = format!("shard {shard} may be missing frames from {from} onwards: {reason}");
+        for (shard, open_plan) in named_shards() {
+            if let Some(first_missing_seq) = open_plan.doubt_from {
+                let reason = open_plan.damage_reason.unwrap_or_default();
+                let message = format!("shard {shard} may be missing frames from {first_missing_seq} onwards: {reason}");
                 let advice = "The node can start. It asks other replicas which frames were acknowledged, and only \
                  then can it lead these shards";
-                self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL);
+                self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
             }
         }
-        for (shard, opening) in
-            named_shards().filter(|(_, opening)| opening.promise_maybe_lost && opening.doubt_from.is_none())
+        for (shard, open_plan) in
+            named_shards().filter(|(_, open_plan)| open_plan.promise_maybe_lost && open_plan.doubt_from.is_none())
         {
-            let message = format!("shard {shard}: {}", opening.reason.unwrap_or_default());
+            let message = format!("shard {shard}: {}", open_plan.damage_reason.unwrap_or_default());
             let advice =
                 "The node can start. Before voting on these shards, it consults the region's placement group";
-            self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL);
+            self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
     }
 }
@@ -310,21 +310,21 @@ impl Report {
     }
 
     /// Formats the report as text.
-    pub fn page(&self) -> Page {
+    pub fn render(&self) -> Page {
         let mut page = Page::default();
         // Print advice that applies to several findings only once.
         let same = |previous: &Finding, next: &Finding| {
             (previous.verdict, previous.advice, previous.manual) == (next.verdict, next.advice, next.manual)
         };
         for same in self.findings.chunk_by(same) {
-            for finding in same.iter().take(MAX_PRINTED_PER_GROUP) {
+            for finding in same.iter().take(MAX_FINDINGS_PER_ADVICE) {
                 page.line(format_args!("{}{}", verdict_label(finding.verdict), finding.found));
             }
-            if same.len() > MAX_PRINTED_PER_GROUP {
+            if same.len() > MAX_FINDINGS_PER_ADVICE {
                 page.line(format_args!(
                     "{:LABEL_WIDTH$}and {} more; use --json to list all",
                     "",
-                    same.len() - MAX_PRINTED_PER_GROUP
+                    same.len() - MAX_FINDINGS_PER_ADVICE
                 ));
             }
             if let Some(Finding { advice, manual: Some(manual), .. }) = same.first() {
@@ -358,8 +358,8 @@ fn describe_missing_files(volume: &StoredVolume, damage: &Damage) -> Option<Stri
 }
 
 fn format_files(files: &[RangeInclusive<u64>]) -> String {
-    let is_single = matches!(files, [run] if run.start() == run.end());
-    let numbers = listed(files.iter().map(|run| format_range(*run.start(), *run.end())));
+    let is_single = matches!(files, [file_range] if file_range.start() == file_range.end());
+    let numbers = listed(files.iter().map(|file_range| format_range(*file_range.start(), *file_range.end())));
     format!("{} {numbers} of the volume", if is_single { "file" } else { "files" })
 }
 
@@ -386,7 +386,7 @@ mod tests {
     #[test]
     fn manual_links_resolve() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-        for manual in [STARTUP_MANUAL, LOST_DISK_MANUAL, DAMAGE_MANUAL, FULL_DISK_MANUAL, FORMATS_MANUAL] {
+        for manual in [STARTUP_MANUAL_LINK, LOST_DISK_MANUAL_LINK, DAMAGE_MANUAL_LINK, FULL_DISK_MANUAL_LINK, FORMATS_MANUAL_LINK] {
             let (file, heading) = manual.split_once('#').unwrap();
             let text = std::fs::read_to_string(root.join(file)).unwrap();
             let anchor = |line: &str| line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
@@ -398,13 +398,13 @@ mod tests {
     #[test]
     fn lists_missing_files() {
         let mut findings = Findings::default();
-        findings.check_finished_writes(&SealedFilesReport {
-            missing: vec![2..=2, 4..=6],
+        findings.check_sealed_files(&SealedFilesReport {
+            missing_files: vec![2..=2, 4..=6],
             ..SealedFilesReport::default()
         });
-        let first = &findings.0[0];
+        let first_finding = &findings.0[0];
         assert_eq!(
-            (first.verdict, &*first.found),
+            (first_finding.verdict, &*first_finding.found),
             (Verdict::Problem, "missing: files 2, 4 to 6 of the volume")
         );
     }
@@ -412,19 +412,19 @@ mod tests {
     #[test]
     fn prints_shared_advice_once() {
         let mut findings = Findings::default();
-        for number in 0..MAX_PRINTED_PER_GROUP + 2 {
+        for number in 0..MAX_FINDINGS_PER_ADVICE + 2 {
             findings.add_with_advice(
                 Verdict::Problem,
                 format!("damaged: {number}"),
                 "Replace it",
-                DAMAGE_MANUAL,
+                DAMAGE_MANUAL_LINK,
             );
         }
         let findings = findings.0;
         let report =
             Report { node: 1, running: None, starts: Some(true), verdict: Verdict::Problem, findings };
-        let page = report.page();
-        assert_eq!(page.text().lines().count(), MAX_PRINTED_PER_GROUP + 3, "{}", page.text());
+        let page = report.render();
+        assert_eq!(page.text().lines().count(), MAX_FINDINGS_PER_ADVICE + 3, "{}", page.text());
         assert!(page.text().contains(
             "and 2 more; use --json to list all\n         Replace it (docs/operate/failures.md#data-is-damaged)\n"
         ));

@@ -35,7 +35,7 @@ impl EntryFilter {
 }
 
 /// Prints the write rounds (group commits) that match `filter`, file by file.
-pub fn print(data_dir: &DataDirInspector, filter: &EntryFilter, names: &DiskNames, is_json: bool) -> Outcome {
+pub fn print_rounds(data_dir: &DataDirInspector, filter: &EntryFilter, names: &DiskNames, is_json: bool) -> Outcome {
     let read_error = |error: std::io::Error| Failure {
         exit: Exit::CheckFailed,
         message: format!("cannot read the volume in {}: {error}", data_dir.root.display()),
@@ -48,10 +48,10 @@ pub fn print(data_dir: &DataDirInspector, filter: &EntryFilter, names: &DiskName
             listed(file_numbers.iter().map(u64::to_string))
         )));
     }
-    let mut found = false;
+    let mut has_matches = false;
     for file in file_numbers.into_iter().filter(|file| filter.file.is_none_or(|filter| filter == *file)) {
-        let scanned = scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(read_error)?;
-        for round in scanned
+        let scanned_file = scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(read_error)?;
+        for round in scanned_file
             .rounds
             .iter()
             .filter(|round| filter.round.is_none_or(|number| number == round.header.number))
@@ -60,15 +60,15 @@ pub fn print(data_dir: &DataDirInspector, filter: &EntryFilter, names: &DiskName
             if shard.is_some() && entries.is_empty() {
                 continue;
             }
-            found = true;
+            has_matches = true;
             if is_json {
                 output::json(&round_json(file, round, &entries, names))?;
             } else {
-                output::text(round_page(file, round, &entries, names).text())?;
+                output::text(render_round(file, round, &entries, names).text())?;
             }
         }
     }
-    if !found {
+    if !has_matches {
         eprintln!("no matching entries in the volume");
     }
     Ok(Exit::Ok)
@@ -78,15 +78,15 @@ fn shard_entries(round: &ScannedRound, shard: Option<ShardId>) -> Vec<&ScannedEn
     round.entries.iter().filter(|entry| shard.is_none_or(|shard| entry.shard() == shard)).collect()
 }
 
-fn round_page(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Page {
+fn render_round(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Page {
     let header = &round.header;
     let mut page = Page::default();
-    let damage = if round.is_intact { String::new() } else { Tone::Error.paint("  DAMAGED") };
+    let damage_marker = if round.is_intact { String::new() } else { Tone::Error.paint("  DAMAGED") };
     page.line(format_args!(
-        "round {} in file {file} at byte {}: {}, {}{damage}",
+        "round {} in file {file} at byte {}: {}, {}{damage_marker}",
         header.number,
-        header.offset,
-        format_entry_count(u64::from(header.entries)),
+        header.byte_offset,
+        format_entry_count(u64::from(header.entry_count)),
         human::bytes(u64::from(header.body_len))
     ));
     for entry in entries {
@@ -104,7 +104,7 @@ fn format_entry_count(count: u64) -> String {
 
 /// Formats an entry as one line.
 fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
-    let shard = names.shard(entry.shard());
+    let shard = names.format_shard(entry.shard());
     match entry {
         ScannedEntry::Frame { header, location, is_moved, is_intact } => {
             let mut text = format!(
@@ -116,7 +116,7 @@ fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
             if header.events > 0 {
                 text += &format!(
                     "{} partition {}, offsets {}..{}, ",
-                    names.stream(header.stream),
+                    names.format_stream(header.stream),
                     header.partition,
                     header.base_offset,
                     header.next_offset()
@@ -124,7 +124,7 @@ fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
             } else {
                 text += &format!("{:?}, ", header.kind);
             }
-            text += &format!("{} at byte {}", human::bytes(u64::from(location.len)), location.offset);
+            text += &format!("{} at byte {}", human::bytes(u64::from(location.len)), location.byte_offset);
             if *is_moved {
                 text += ", rewritten";
             }
@@ -152,7 +152,7 @@ fn round_json(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names:
     json!({
         "file": file,
         "round": round.header.number,
-        "at": round.header.offset,
+        "at": round.header.byte_offset,
         "bytes": round.header.body_len,
         "whole": round.is_intact,
         "hidden": round.unreadable_entries(),
@@ -161,7 +161,7 @@ fn round_json(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names:
 }
 
 fn entry_json(entry: &ScannedEntry, names: &DiskNames) -> Value {
-    let shard = names.shard(entry.shard());
+    let shard = names.format_shard(entry.shard());
     match entry {
         ScannedEntry::Frame { header, location, is_moved, is_intact } => json!({
             "entry": "frame",
@@ -174,7 +174,7 @@ fn entry_json(entry: &ScannedEntry, names: &DiskNames) -> Value {
             "partition": header.partition,
             "offset": header.base_offset,
             "events": header.events,
-            "at": location.offset,
+            "at": location.byte_offset,
             "bytes": location.len,
             "again": is_moved,
             "whole": is_intact,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use meridian_metadata::StateMachine;
 use meridian_metadata::catalog::StreamRow;
 use meridian_metadata::placement::Placement;
-use meridian_node::data_dir::{self, Layout};
+use meridian_node::data_dir::{self, DataDirLayout};
 use meridian_node::lock::LockError;
 use meridian_storage::ReadOnlyDisk;
 use meridian_types::{Boot, Incarnation, Origin, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId};
@@ -21,7 +21,7 @@ use nix::unistd::{AccessFlags, access};
 
 pub use meridian_metadata::catalog::Catalog;
 pub use meridian_metadata::{StoreError, StoredGroup};
-pub use meridian_node::data_dir::LostPart;
+pub use meridian_node::data_dir::LostSubdirectory;
 pub use meridian_shard::OpenPlan;
 pub use meridian_storage::index::IndexError;
 pub use meridian_storage::inspect::{
@@ -34,7 +34,7 @@ pub use meridian_storage::{
 
 /// Maximum number of attempts to read data that a running node may be modifying.
 const MAX_READ_ATTEMPTS: usize = 5;
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const READ_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error that prevents a directory from being inspected.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ pub enum InspectError {
     Empty(PathBuf),
     /// The volume is missing, and the rest of the data directory cannot be read without it.
     #[error("{}: {part}", dir.display())]
-    Lost { dir: PathBuf, part: LostPart },
+    Lost { dir: PathBuf, part: LostSubdirectory },
     #[error("permission denied for {}: run the command as the node's user, or as root", .0.display())]
     PermissionDenied(PathBuf),
     /// The disk identity is unreadable, and nothing else can be read without it.
@@ -74,14 +74,14 @@ pub enum InspectError {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     /// Size of the volume, including preallocated and quarantined files.
-    pub volume: u64,
-    pub index: u64,
+    pub volume_bytes: u64,
+    pub index_bytes: u64,
     /// Combined size of the catalog and placement Raft logs.
-    pub raft: u64,
+    pub raft_log_bytes: u64,
     /// Available space on the file system.
-    pub free: u64,
+    pub free_bytes: u64,
     /// Total size of the file system.
-    pub capacity: u64,
+    pub capacity_bytes: u64,
 }
 
 /// A read-only view of a data directory.
@@ -96,21 +96,21 @@ pub struct DataDirInspector {
     pub last_boot: Result<Boot, IdentityError>,
     pub usage: DiskUsage,
     volume: Arc<ReadOnlyDisk>,
-    layout: Layout,
+    layout: DataDirLayout,
 }
 
 /// The result of reading each part of a data directory.
 pub struct DataDirContents {
     pub index: Result<StoredIndex, IndexError>,
     /// Raft groups that the node had joined but whose data is missing.
-    pub lost: Vec<LostPart>,
+    pub lost_parts: Vec<LostSubdirectory>,
     /// The stored catalog, or `None` if there is none. Startup then creates one, unless it is listed in `lost_parts`.
     pub catalog: Result<Option<StoredGroup<Catalog>>, StoreError>,
     /// The stored placement, or `None` if there is none. Startup then creates one, unless it is listed in `lost_parts`.
     pub placement: Result<Option<StoredGroup<Placement>>, StoreError>,
     pub volume: Result<StoredVolume, VolumeError>,
     /// The state in which startup would open each shard.
-    pub openings: BTreeMap<ShardId, OpenPlan>,
+    pub open_plans: BTreeMap<ShardId, OpenPlan>,
 }
 
 impl DataDirInspector {
@@ -119,8 +119,8 @@ impl DataDirInspector {
     /// # Errors
     /// See [`InspectError`].
     pub fn open(root: &Path) -> Result<Self, InspectError> {
-        let io = |source| InspectError::Io { path: root.to_owned(), source };
-        let layout = Layout::new(root.to_owned());
+        let to_io_error = |source| InspectError::Io { path: root.to_owned(), source };
+        let layout = DataDirLayout::new(root.to_owned());
         if !root.is_dir() {
             return Err(permission_error(root).unwrap_or_else(|| InspectError::NotFound(root.to_owned())));
         }
@@ -128,7 +128,7 @@ impl DataDirInspector {
             return Err(permission_error(root).unwrap_or_else(|| diagnose_non_data_dir(root)));
         }
         let usage = DiskUsage::measure(&layout)?;
-        let volume = ReadOnlyDisk::open(&layout.volume).map_err(io)?;
+        let volume = ReadOnlyDisk::open(&layout.volume).map_err(to_io_error)?;
         let identity = match DiskIdentity::read(&volume) {
             Ok(identity) => identity,
             Err(IdentityError::NotFormatted) => return Err(missing_volume_error(root)),
@@ -164,12 +164,12 @@ impl DataDirInspector {
         // Read the index before the volume, so that the index cannot refer to writes that the volume read missed.
         let index = self.read_with_retry(|| StoredIndex::read(&self.layout.index), Result::is_ok);
         let catalog = self.catalog();
-        let lost = self.lost_raft_groups(&catalog)?;
-        let home = catalog
+        let lost_parts = self.lost_raft_groups(&catalog)?;
+        let local_region = catalog
             .as_ref()
             .ok()
             .and_then(|catalog| local_origin(&catalog.as_ref()?.machine, &self.identity));
-        let incarnation = home.map_or(Incarnation(1), |(origin, _)| origin.incarnation);
+        let incarnation = local_region.map_or(Incarnation(1), |(origin, _)| origin.incarnation);
         let placement = self.read_raft_group(&self.layout.placement_dir(incarnation));
         // Without a usable index, read the whole volume, as startup does after a damaged index is removed.
         let empty_index = StoredIndex::default();
@@ -178,27 +178,27 @@ impl DataDirInspector {
             || StoredVolume::read(&self.volume, stored_index, on_progress),
             |volume| volume.as_ref().is_ok_and(|volume| !is_damaged_at_end(volume)),
         );
-        let openings = volume.as_ref().map(|volume| openings(volume, stored_index, home)).unwrap_or_default();
+        let open_plans = volume.as_ref().map(|volume| plan_shard_opens(volume, stored_index, local_region)).unwrap_or_default();
         // Check the lock again, because the node may have started during the read.
         self.lock_holder = self.lock_holder.take().or(lock_holder(&self.root)?);
-        Ok(DataDirContents { index, lost, catalog, placement, volume, openings })
+        Ok(DataDirContents { index, lost_parts, catalog, placement, volume, open_plans })
     }
 
     fn lost_raft_groups(
         &self,
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
-    ) -> Result<Vec<LostPart>, InspectError> {
-        let io = |source| InspectError::Io { path: self.root.clone(), source };
-        let mut lost = data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(io)?;
+    ) -> Result<Vec<LostSubdirectory>, InspectError> {
+        let to_io_error = |source| InspectError::Io { path: self.root.clone(), source };
+        let mut lost = data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(to_io_error)?;
         // A node that has joined a cluster never has an empty catalog, so an empty one counts as lost. An earlier
         // start may have created it in place of the real one.
-        let is_blank =
-            catalog.as_ref().is_ok_and(|found| found.as_ref().is_none_or(|group| group.applied == 0));
-        if is_blank
-            && !lost.contains(&LostPart::Catalog)
-            && data_dir::has_joined(&*self.volume).map_err(io)?
+        let is_catalog_empty =
+            catalog.as_ref().is_ok_and(|stored_catalog| stored_catalog.as_ref().is_none_or(|group| group.applied_entries == 0));
+        if is_catalog_empty
+            && !lost.contains(&LostSubdirectory::Catalog)
+            && data_dir::has_joined(&*self.volume).map_err(to_io_error)?
         {
-            lost.push(LostPart::Catalog);
+            lost.push(LostSubdirectory::Catalog);
         }
         Ok(lost)
     }
@@ -216,7 +216,7 @@ impl DataDirInspector {
             if self.lock_holder.is_none() || is_ok(&result) {
                 break;
             }
-            std::thread::sleep(RETRY_INTERVAL);
+            std::thread::sleep(READ_RETRY_INTERVAL);
             result = read();
         }
         result
@@ -239,23 +239,23 @@ pub fn stream_names(catalog: &Catalog) -> BTreeMap<StreamId, String> {
 
 impl DiskUsage {
     /// Measures the disk usage, and checks that all files are readable.
-    fn measure(layout: &Layout) -> Result<Self, InspectError> {
-        let io = |source| InspectError::Io { path: layout.root.clone(), source };
-        let disk = statvfs(&layout.root).map_err(|error| io(error.into()))?;
-        let mut raft = total_bytes(&layout.catalog)?;
-        for entry in std::fs::read_dir(&layout.root).map_err(io)? {
-            let entry = entry.map_err(io)?;
+    fn measure(layout: &DataDirLayout) -> Result<Self, InspectError> {
+        let to_io_error = |source| InspectError::Io { path: layout.root.clone(), source };
+        let fs_stats = statvfs(&layout.root).map_err(|error| to_io_error(error.into()))?;
+        let mut raft_log_bytes = total_bytes(&layout.catalog)?;
+        for entry in std::fs::read_dir(&layout.root).map_err(to_io_error)? {
+            let entry = entry.map_err(to_io_error)?;
             // Each incarnation of the region has its own placement directory.
             if entry.file_name().to_string_lossy().starts_with("placement") {
-                raft += total_bytes(&entry.path())?;
+                raft_log_bytes += total_bytes(&entry.path())?;
             }
         }
         Ok(Self {
-            volume: total_bytes(&layout.volume)?,
-            index: total_bytes(&layout.index)?,
-            raft,
-            free: disk.blocks_available().saturating_mul(disk.fragment_size()),
-            capacity: disk.blocks().saturating_mul(disk.fragment_size()),
+            volume_bytes: total_bytes(&layout.volume)?,
+            index_bytes: total_bytes(&layout.index)?,
+            raft_log_bytes,
+            free_bytes: fs_stats.blocks_available().saturating_mul(fs_stats.fragment_size()),
+            capacity_bytes: fs_stats.blocks().saturating_mul(fs_stats.fragment_size()),
         })
     }
 }
@@ -269,18 +269,18 @@ fn total_bytes(path: &Path) -> Result<u64, InspectError> {
     if !path.is_dir() {
         return Ok(metadata.len());
     }
-    let io = |source| InspectError::Io { path: path.to_owned(), source };
-    let mut sum = 0;
-    for entry in std::fs::read_dir(path).map_err(io)? {
-        sum += total_bytes(&entry.map_err(io)?.path())?;
+    let to_io_error = |source| InspectError::Io { path: path.to_owned(), source };
+    let mut sum_bytes = 0;
+    for entry in std::fs::read_dir(path).map_err(to_io_error)? {
+        sum_bytes += total_bytes(&entry.map_err(to_io_error)?.path())?;
     }
-    Ok(sum)
+    Ok(sum_bytes)
 }
 
 /// Returns an error if the current user may not read `path`.
 fn permission_error(path: &Path) -> Option<InspectError> {
-    let needed = if path.is_dir() { AccessFlags::R_OK | AccessFlags::X_OK } else { AccessFlags::R_OK };
-    matches!(access(path, needed), Err(nix::errno::Errno::EACCES))
+    let required_access = if path.is_dir() { AccessFlags::R_OK | AccessFlags::X_OK } else { AccessFlags::R_OK };
+    matches!(access(path, required_access), Err(nix::errno::Errno::EACCES))
         .then(|| InspectError::PermissionDenied(path.to_owned()))
 }
 
@@ -312,9 +312,9 @@ fn diagnose_non_data_dir(root: &Path) -> InspectError {
 /// The error for a node's directory without a volume, which distinguishes an unformatted directory from a lost volume.
 fn missing_volume_error(root: &Path) -> InspectError {
     let dir = root.to_owned();
-    match data_dir::non_volume_parts(root) {
+    match data_dir::non_volume_subdirs(root) {
         Ok(parts) if parts.is_empty() => InspectError::Empty(dir),
-        Ok(_) => InspectError::Lost { dir, part: LostPart::Volume },
+        Ok(_) => InspectError::Lost { dir, part: LostSubdirectory::Volume },
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => InspectError::PermissionDenied(dir),
         Err(source) => InspectError::Io { path: dir, source },
     }
@@ -331,36 +331,36 @@ fn lock_holder(root: &Path) -> Result<Option<String>, InspectError> {
 
 /// Whether the last file is damaged. On a running node, this may just be a write in progress.
 fn is_damaged_at_end(volume: &StoredVolume) -> bool {
-    let last = volume.contents.files.last().map(|file| file.number);
-    volume.full_recovery.damage.iter().any(|damage| Some(damage.file) == last)
+    let last_file_number = volume.contents.files.last().map(|file| file.number);
+    volume.full_recovery.damage.iter().any(|damage| Some(damage.file) == last_file_number)
 }
 
 /// The current origin and shard count of the node's region.
 fn local_origin(catalog: &Catalog, identity: &DiskIdentity) -> Option<(Origin, u16)> {
     let region = catalog.region(catalog.node(identity.node)?.region)?;
-    Some((region.origin(), region.shards))
+    Some((region.origin(), region.shard_count))
 }
 
 /// Computes how startup would open each local shard and each shard known to the volume or index.
-fn openings(
+fn plan_shard_opens(
     volume: &StoredVolume,
     index: &StoredIndex,
-    home: Option<(Origin, u16)>,
+    local_region: Option<(Origin, u16)>,
 ) -> BTreeMap<ShardId, OpenPlan> {
-    let start = &volume.startup_recovery;
-    let local_shards = home
+    let recovery = &volume.startup_recovery;
+    let local_shards = local_region
         .into_iter()
-        .flat_map(|(origin, shards)| (0..shards).map(move |no| ShardId { origin, no: ShardNo(no) }));
+        .flat_map(|(origin, shards)| (0..shards).map(move |shard_no| ShardId { origin, no: ShardNo(shard_no) }));
     let shards: BTreeSet<ShardId> = local_shards
-        .chain(start.shards.keys().copied())
+        .chain(recovery.shards.keys().copied())
         .chain(index.marks.keys().copied())
-        .chain(start.promises.keys().copied())
+        .chain(recovery.promises.keys().copied())
         .collect();
-    let opening = |shard: ShardId| {
-        let applied = index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
-        let promised = start.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
-        let is_past = home.is_some_and(|(origin, _)| OpenPlan::is_past_incarnation(shard, origin, promised));
-        (shard, OpenPlan::new(start.shards.get(&shard), applied, start.has_hidden_entries, is_past))
+    let plan_open = |shard: ShardId| {
+        let applied_seq = index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
+        let promised_epoch = recovery.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
+        let is_past_incarnation = local_region.is_some_and(|(origin, _)| OpenPlan::is_past_incarnation(shard, origin, promised_epoch));
+        (shard, OpenPlan::new(recovery.shards.get(&shard), applied_seq, recovery.has_hidden_entries, is_past_incarnation))
     };
-    shards.into_iter().map(opening).collect()
+    shards.into_iter().map(plan_open).collect()
 }

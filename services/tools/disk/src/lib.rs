@@ -112,18 +112,18 @@ fn inspect(args: &Inspect) -> Outcome {
     }
     if args.filter.is_set() {
         let names = DiskNames::new(&data_dir.catalog(), config.as_ref());
-        return entries::print(&data_dir, &args.filter, &names, args.json);
+        return entries::print_rounds(&data_dir, &args.filter, &names, args.json);
     }
-    let parts = read_parts(&mut data_dir)?;
-    let names = DiskNames::new(&parts.catalog, config.as_ref());
+    let contents = read_contents(&mut data_dir)?;
+    let names = DiskNames::new(&contents.catalog, config.as_ref());
     if args.json {
-        output::json(&overview::json(&data_dir, &parts, &names))?;
+        output::json(&overview::to_json(&data_dir, &contents, &names))?;
     } else {
-        output::text(overview::page(&data_dir, &parts, &names).text())?;
+        output::text(overview::render(&data_dir, &contents, &names).text())?;
     }
     // Only a volume error fails the command, because errors in the index and Raft logs are already shown in the
     // output.
-    parts.volume.map(|_| Exit::Ok).map_err(|error| {
+    contents.volume.map(|_| Exit::Ok).map_err(|error| {
         let advice = match data_dir.lock_holder {
             Some(_) => ". The running node may have just deleted the file; try again, or stop the node first",
             None => "",
@@ -134,40 +134,40 @@ fn inspect(args: &Inspect) -> Outcome {
 
 fn check(args: &Check) -> Outcome {
     let (mut data_dir, config) = args.dir.open()?;
-    let parts = if data_dir.lock_holder.is_none() { Some(read_parts(&mut data_dir)?) } else { None };
+    let contents = if data_dir.lock_holder.is_none() { Some(read_contents(&mut data_dir)?) } else { None };
     // Check the lock again, because the node may have started during the read, and a write in progress would look like
     // damage.
-    let report = match (parts, &data_dir.lock_holder) {
-        (Some(parts), None) => {
-            let names = DiskNames::new(&parts.catalog, config.as_ref());
-            diagnosis::diagnose(&data_dir, &parts, config.as_ref(), &names)
+    let report = match (contents, &data_dir.lock_holder) {
+        (Some(contents), None) => {
+            let names = DiskNames::new(&contents.catalog, config.as_ref());
+            diagnosis::diagnose(&data_dir, &contents, config.as_ref(), &names)
         }
-        _ => diagnosis::diagnose_running(&data_dir, &read_finished(&data_dir), config.as_ref()),
+        _ => diagnosis::diagnose_running(&data_dir, &read_sealed_files(&data_dir), config.as_ref()),
     };
     if args.json {
         output::json(&report)?;
     } else {
-        output::text(report.page().text())?;
+        output::text(report.render().text())?;
     }
     Ok(if report.is_healthy() { Exit::Ok } else { Exit::CheckFailed })
 }
 
-fn read_parts(data_dir: &mut DataDirInspector) -> Result<DataDirContents, Failure> {
-    Ok(with_progress(data_dir.usage.volume, |on_progress| data_dir.read(on_progress))?)
+fn read_contents(data_dir: &mut DataDirInspector) -> Result<DataDirContents, Failure> {
+    Ok(with_progress(data_dir.usage.volume_bytes, |on_progress| data_dir.read(on_progress))?)
 }
 
-fn read_finished(data_dir: &DataDirInspector) -> Result<SealedFilesReport, VolumeError> {
-    with_progress(data_dir.usage.volume, |on_progress| {
+fn read_sealed_files(data_dir: &DataDirInspector) -> Result<SealedFilesReport, VolumeError> {
+    with_progress(data_dir.usage.volume_bytes, |on_progress| {
         SealedFilesReport::read(data_dir.volume(), on_progress)
     })
 }
 
 /// Runs `read` while showing its progress towards `total_bytes`.
 fn with_progress<T>(total_bytes: u64, read: impl FnOnce(&dyn Fn(u64)) -> T) -> T {
-    let (progress, bytes) = (ReadProgress::new(), Cell::new(0));
+    let (progress, bytes_read) = (ReadProgress::new(), Cell::new(0));
     let result = read(&|read| {
-        bytes.set(bytes.get() + read);
-        progress.set_progress(bytes.get(), total_bytes, bytes.get());
+        bytes_read.set(bytes_read.get() + read);
+        progress.set_progress(bytes_read.get(), total_bytes, bytes_read.get());
     });
     progress.finish();
     result

@@ -24,9 +24,9 @@ impl DiskNames {
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
         config: Option<&NodeConfig>,
     ) -> Self {
-        let configured = config.iter().flat_map(|config| &config.cluster.regions);
+        let configured_regions = config.iter().flat_map(|config| &config.cluster.regions);
         let mut names = Self {
-            regions: configured
+            regions: configured_regions
                 .map(|region| (region.id, (region.name.to_string(), Incarnation(1))))
                 .collect(),
             streams: BTreeMap::new(),
@@ -39,21 +39,21 @@ impl DiskNames {
     }
 
     /// Formats an origin as `us`, or as `us@1` if the region has been restored since.
-    pub fn origin(&self, origin: Origin) -> String {
+    pub fn format_origin(&self, origin: Origin) -> String {
         let region = self.regions.get(&origin.region);
         region.map_or_else(
             || origin.to_string(),
-            |(name, current)| writer_name(name, origin.incarnation, *current),
+            |(name, current_incarnation)| writer_name(name, origin.incarnation, *current_incarnation),
         )
     }
 
     /// Formats a shard as `us/3`.
-    pub fn shard(&self, shard: ShardId) -> String {
-        format!("{}/{}", self.origin(shard.origin), shard.no)
+    pub fn format_shard(&self, shard: ShardId) -> String {
+        format!("{}/{}", self.format_origin(shard.origin), shard.no)
     }
 
     /// Formats a stream as `orders (7)`, or as `7` if its name is unknown.
-    pub fn stream(&self, stream: StreamId) -> String {
+    pub fn format_stream(&self, stream: StreamId) -> String {
         self.streams.get(&stream).map_or_else(|| stream.to_string(), |name| format!("{name} ({stream})"))
     }
 
@@ -62,22 +62,22 @@ impl DiskNames {
         if let Ok(shard) = text.parse() {
             return Ok(shard);
         }
-        let invalid = || {
+        let invalid_shard_error = || {
             Failure::input(format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3 or r1.1/3"))
         };
-        let (origin, number) = text.rsplit_once('/').ok_or_else(invalid)?;
-        let number = number.parse().map(meridian_types::ShardNo).map_err(|_| invalid())?;
-        let mut origins = self.regions.iter().flat_map(|(region, (_, current))| {
-            (1..=current.0).map(|number| Origin { region: *region, incarnation: Incarnation(number) })
+        let (origin, number) = text.rsplit_once('/').ok_or_else(invalid_shard_error)?;
+        let number = number.parse().map(meridian_types::ShardNo).map_err(|_| invalid_shard_error())?;
+        let mut origins = self.regions.iter().flat_map(|(region, (_, current_incarnation))| {
+            (1..=current_incarnation.0).map(|number| Origin { region: *region, incarnation: Incarnation(number) })
         });
-        match origins.find(|candidate| self.origin(*candidate) == origin) {
+        match origins.find(|candidate| self.format_origin(*candidate) == origin) {
             Some(origin) => Ok(ShardId { origin, no: number }),
             None if self.regions.is_empty() => Err(Failure::input(format!(
                 "cannot resolve region {origin:?} from this disk; use the form that logs use, such as r1.1/{number}"
             ))),
             None => {
                 let names: Vec<&str> = self.regions.values().map(|(name, _)| name.as_str()).collect();
-                Err(suggest::unknown_region(origin, &names))
+                Err(suggest::unknown_region_error(origin, &names))
             }
         }
     }
@@ -96,11 +96,11 @@ mod tests {
         for (incarnation, name) in [(1, "us@1/3"), (2, "us/3")] {
             let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
             let shard = ShardId { origin, no: ShardNo(3) };
-            assert_eq!(names.shard(shard), name);
+            assert_eq!(names.format_shard(shard), name);
             assert_eq!(names.parse_shard(name).unwrap(), shard);
             assert_eq!(names.parse_shard(&shard.to_string()).unwrap(), shard);
         }
-        assert_eq!([names.stream(StreamId(7)), names.stream(StreamId(8))], ["orders (7)", "8"]);
+        assert_eq!([names.format_stream(StreamId(7)), names.format_stream(StreamId(8))], ["orders (7)", "8"]);
         assert!(names.parse_shard("use/3").unwrap_err().message.contains("did you mean us?"));
         assert!(names.parse_shard("us").unwrap_err().message.contains("expected ORIGIN/NUMBER"));
         assert!(DiskNames::default().parse_shard("us/3").unwrap_err().message.contains("as r1.1/3"));

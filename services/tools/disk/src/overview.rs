@@ -61,7 +61,7 @@ struct LaneRow {
 
 /// Summary of a Raft group's log.
 #[derive(Debug, Serialize)]
-struct GroupRow {
+struct RaftGroupRow {
     term: u64,
     entries: u64,
     purged: u64,
@@ -70,8 +70,8 @@ struct GroupRow {
 
 fn file_rows(volume: &StoredVolume) -> Vec<FileRow> {
     let row = |file: &FileContents| {
-        let FileContents { number, generation, bytes, used_bytes, rounds, frames, records, .. } = *file;
-        let (first_round, last_round) = rounds.unzip();
+        let FileContents { number, generation, bytes, used_bytes, round_range, frames, records, .. } = *file;
+        let (first_round, last_round) = round_range.unzip();
         FileRow {
             file: number,
             generation,
@@ -86,66 +86,66 @@ fn file_rows(volume: &StoredVolume) -> Vec<FileRow> {
     volume.contents.files.iter().map(row).collect()
 }
 
-fn shard_rows(parts: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<ShardRow> {
-    let (contents, scan) = (&volume.contents, &volume.full_recovery);
+fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<ShardRow> {
+    let (contents, recovery) = (&volume.contents, &volume.full_recovery);
     let shard_ids: BTreeSet<ShardId> =
-        contents.shards.keys().chain(scan.shards.keys()).chain(scan.promises.keys()).copied().collect();
+        contents.shards.keys().chain(recovery.shards.keys()).chain(recovery.promises.keys()).copied().collect();
     let row = |id: ShardId| {
-        let stored = contents.shards.get(&id).cloned().unwrap_or_default();
-        let scanned = scan.shards.get(&id);
-        let last = scanned.and_then(|scanned| scanned.last);
-        let mark = parts.index.as_ref().ok().and_then(|index| index.marks.get(&id));
-        let applied = scanned.map_or(Seq::ZERO, |scanned| scanned.applied);
+        let stored_shard = contents.shards.get(&id).cloned().unwrap_or_default();
+        let recovered_shard = recovery.shards.get(&id);
+        let last_frame = recovered_shard.and_then(|recovered_shard| recovered_shard.last_header);
+        let mark = dir_contents.index.as_ref().ok().and_then(|index| index.marks.get(&id));
+        let applied = recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq);
         ShardRow {
-            shard: names.shard(id),
-            first: last.map(|_| stored.first),
-            last: last.map(|last| last.seq),
-            last_ms: last.map(|last| last.hlc.time().0),
-            first_epoch: stored.epochs.first().map(|(epoch, _)| epoch.0),
-            last_epoch: stored.epochs.last().map(|(epoch, _)| epoch.0),
-            promised: scan.promises.get(&id).map(|promise| promise.epoch.0),
+            shard: names.format_shard(id),
+            first: last_frame.map(|_| stored_shard.first_seq),
+            last: last_frame.map(|last_frame| last_frame.seq),
+            last_ms: last_frame.map(|last_frame| last_frame.hlc.time().0),
+            first_epoch: stored_shard.epochs.first().map(|(epoch, _)| epoch.0),
+            last_epoch: stored_shard.epochs.last().map(|(epoch, _)| epoch.0),
+            promised: recovery.promises.get(&id).map(|promise| promise.epoch.0),
             applied: mark.map_or(applied, |mark| mark.seq.max(applied)),
-            truncations: stored.truncations,
-            frames: stored.frames,
-            bytes: stored.bytes,
-            doubt: parts.openings.get(&id).and_then(|opening| opening.doubt_from),
+            truncations: stored_shard.truncations,
+            frames: stored_shard.frames,
+            bytes: stored_shard.bytes,
+            doubt: dir_contents.open_plans.get(&id).and_then(|opening| opening.doubt_from),
         }
     };
     shard_ids.into_iter().map(row).collect()
 }
 
-fn lane_rows(parts: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<LaneRow> {
-    let indexed = parts.index.as_ref().ok().map(|index| &index.lanes);
-    let row = |(lane, stored): (&Lane, &LaneContents)| {
-        let state = indexed.and_then(|lanes| lanes.get(lane));
+fn lane_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<LaneRow> {
+    let indexed_lanes = dir_contents.index.as_ref().ok().map(|index| &index.lanes);
+    let row = |(lane, stored_lane): (&Lane, &LaneContents)| {
+        let state = indexed_lanes.and_then(|lanes| lanes.get(lane));
         LaneRow {
             stream: lane.stream.0,
-            name: names.stream(lane.stream),
+            name: names.format_stream(lane.stream),
             partition: lane.partition.0,
-            origin: names.origin(lane.origin),
-            shard: names.shard(stored.shard),
-            start: state.map_or(stored.start, |state| state.start.max(stored.start)),
-            end: stored.end,
+            origin: names.format_origin(lane.origin),
+            shard: names.format_shard(stored_lane.shard),
+            start: state.map_or(stored_lane.start, |state| state.start.max(stored_lane.start)),
+            end: stored_lane.end,
             indexed: state.map_or(Offset::ZERO, |state| state.end),
         }
     };
     volume.contents.lanes.iter().map(row).collect()
 }
 
-fn to_group_row<M>(group: &StoredGroup<M>) -> GroupRow {
-    let StoredGroup { term, entries, purged, applied, .. } = *group;
-    GroupRow { term, entries, purged, applied }
+fn to_group_row<M>(group: &StoredGroup<M>) -> RaftGroupRow {
+    let StoredGroup { term, appended_entries, purged_entries, applied_entries, .. } = *group;
+    RaftGroupRow { term, entries: appended_entries, purged: purged_entries, applied: applied_entries }
 }
 
 /// Returns the node's region according to the catalog.
-fn region_name(data_dir: &DataDirInspector, parts: &DataDirContents) -> Option<String> {
-    let catalog = &parts.catalog.as_ref().ok()?.as_ref()?.machine;
+fn region_name(data_dir: &DataDirInspector, dir_contents: &DataDirContents) -> Option<String> {
+    let catalog = &dir_contents.catalog.as_ref().ok()?.as_ref()?.machine;
     let region = catalog.region(catalog.node(data_dir.identity.node)?.region)?;
     Some(region.name.to_string())
 }
 
 /// Returns the summary as JSON. An unreadable part becomes an object with an `error` field.
-pub fn json(data_dir: &DataDirInspector, parts: &DataDirContents, names: &DiskNames) -> Value {
+pub fn to_json(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names: &DiskNames) -> Value {
     fn or_error(value: Result<Value, String>) -> Value {
         value.unwrap_or_else(|reason| json!({ "error": reason }))
     }
@@ -157,36 +157,36 @@ pub fn json(data_dir: &DataDirInspector, parts: &DataDirContents, names: &DiskNa
                 .map_err(ToString::to_string),
         )
     }
-    let (identity, space) = (&data_dir.identity, &data_dir.usage);
-    let volume = parts.volume.as_ref().map(|volume| {
+    let (identity, disk_usage) = (&data_dir.identity, &data_dir.usage);
+    let volume = dir_contents.volume.as_ref().map(|volume| {
         json!({
             "files": file_rows(volume),
-            "shards": shard_rows(parts, volume, names),
-            "lanes": lane_rows(parts, volume, names),
+            "shards": shard_rows(dir_contents, volume, names),
+            "lanes": lane_rows(dir_contents, volume, names),
         })
     });
     json!({
         "folder": data_dir.root,
         "cluster": identity.cluster,
         "node": identity.node,
-        "region": region_name(data_dir, parts),
+        "region": region_name(data_dir, dir_contents),
         "disk": identity.disk,
         "boots": or_error(data_dir.last_boot.as_ref().map(|boot| json!(boot)).map_err(ToString::to_string)),
         "running": data_dir.lock_holder,
         "removed": data_dir.is_removed,
-        "bytes": { "volume": space.volume, "index": space.index, "raft": space.raft, "free": space.free, "disk": space.capacity },
-        "index_format": or_error(parts.index.as_ref().map(|index| json!(index.format)).map_err(ToString::to_string)),
-        "catalog": group_json(&parts.catalog),
-        "placement": group_json(&parts.placement),
+        "bytes": { "volume": disk_usage.volume_bytes, "index": disk_usage.index_bytes, "raft": disk_usage.raft_log_bytes, "free": disk_usage.free_bytes, "disk": disk_usage.capacity_bytes },
+        "index_format": or_error(dir_contents.index.as_ref().map(|index| json!(index.format)).map_err(ToString::to_string)),
+        "catalog": group_json(&dir_contents.catalog),
+        "placement": group_json(&dir_contents.placement),
         "volume": or_error(volume.map_err(ToString::to_string)),
     })
 }
 
 /// Formats the summary as text.
-pub fn page(data_dir: &DataDirInspector, parts: &DataDirContents, names: &DiskNames) -> Page {
+pub fn render(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names: &DiskNames) -> Page {
     let mut page = Page::default();
-    let (identity, space) = (&data_dir.identity, &data_dir.usage);
-    let region = region_name(data_dir, parts).map(|name| format!(" of region {name}")).unwrap_or_default();
+    let (identity, disk_usage) = (&data_dir.identity, &data_dir.usage);
+    let region = region_name(data_dir, dir_contents).map(|name| format!(" of region {name}")).unwrap_or_default();
     page.line(format_args!("node {}{region}, cluster {}", identity.node, identity.cluster));
     page.line(format_args!(
         "disk {}, {}",
@@ -201,32 +201,32 @@ pub fn page(data_dir: &DataDirInspector, parts: &DataDirContents, names: &DiskNa
     }
     page.line(format_args!(
         "volume {}, index {}, Raft logs {}; disk has {} of {} free",
-        human::bytes(space.volume),
-        human::bytes(space.index),
-        human::bytes(space.raft),
-        human::bytes(space.free),
-        human::bytes(space.capacity)
+        human::bytes(disk_usage.volume_bytes),
+        human::bytes(disk_usage.index_bytes),
+        human::bytes(disk_usage.raft_log_bytes),
+        human::bytes(disk_usage.free_bytes),
+        human::bytes(disk_usage.capacity_bytes)
     ));
     page.line(format_args!(
         "index: {}",
-        match &parts.index {
+        match &dir_contents.index {
             Ok(index) => index.format.map_or_else(|| "none".to_owned(), |format| format!("format {format}")),
             Err(error) => Tone::Error.paint(error),
         }
     ));
-    page.line(format_args!("catalog: {}", group_line(&parts.catalog)));
-    page.line(format_args!("placement: {}", group_line(&parts.placement)));
-    if let Ok(volume) = &parts.volume {
-        file_table(&mut page, &file_rows(volume));
-        shard_table(&mut page, &shard_rows(parts, volume, names));
-        lane_table(&mut page, &lane_rows(parts, volume, names));
+    page.line(format_args!("catalog: {}", format_raft_group(&dir_contents.catalog)));
+    page.line(format_args!("placement: {}", format_raft_group(&dir_contents.placement)));
+    if let Ok(volume) = &dir_contents.volume {
+        append_file_table(&mut page, &file_rows(volume));
+        append_shard_table(&mut page, &shard_rows(dir_contents, volume, names));
+        append_lane_table(&mut page, &lane_rows(dir_contents, volume, names));
     }
     page
 }
 
-fn group_line<M>(stored: &Result<Option<StoredGroup<M>>, StoreError>) -> String {
-    match stored.as_ref().map(|stored| stored.as_ref().map(to_group_row)) {
-        Ok(Some(GroupRow { term, entries, purged, applied })) => {
+fn format_raft_group<M>(stored_group: &Result<Option<StoredGroup<M>>, StoreError>) -> String {
+    match stored_group.as_ref().map(|stored_group| stored_group.as_ref().map(to_group_row)) {
+        Ok(Some(RaftGroupRow { term, entries, purged, applied })) => {
             let purged_note = if purged > 0 {
                 format!(" (the first {purged} compacted into a snapshot)")
             } else {
@@ -252,7 +252,7 @@ fn or_dash(value: Option<impl std::fmt::Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-fn file_table(page: &mut Page, rows: &[FileRow]) {
+fn append_file_table(page: &mut Page, rows: &[FileRow]) {
     page.line(format_args!(
         "\n{:>6} {:>10} {:>17} {:>9} {:>9} {:>10} {:>10}",
         "FILE", "GENERATION", "ROUNDS", "FRAMES", "RECORDS", "USED", "SIZE"
@@ -271,7 +271,7 @@ fn file_table(page: &mut Page, rows: &[FileRow]) {
     }
 }
 
-fn shard_table(page: &mut Page, rows: &[ShardRow]) {
+fn append_shard_table(page: &mut Page, rows: &[ShardRow]) {
     if rows.is_empty() {
         return;
     }
@@ -296,7 +296,7 @@ fn shard_table(page: &mut Page, rows: &[ShardRow]) {
     }
 }
 
-fn lane_table(page: &mut Page, rows: &[LaneRow]) {
+fn append_lane_table(page: &mut Page, rows: &[LaneRow]) {
     if rows.is_empty() {
         return;
     }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept, decode_foreign, layout, reissue,
+    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept, decode_foreign, layout, rewrite_producer,
 };
 use meridian_types::ProducerId;
 use meridian_types::limits::EVENT_BYTES;
@@ -19,8 +19,8 @@ use crate::offset_map::{KafkaOffset, OffsetRun};
 const SMALL_BATCH_BYTES: usize = 4 * 1024;
 /// Size limit of a re-encoded batch. Together with `MAX_REBUILT_BATCH_EVENTS`, it keeps the offset runs of one publish
 /// request small enough for one journal entry.
-const MAX_REBUILT_BYTES: usize = 256 * 1024;
-const MAX_REBUILT_EVENTS: u32 = 4000;
+const MAX_REBUILT_BATCH_BYTES: usize = 256 * 1024;
+const MAX_REBUILT_BATCH_EVENTS: u32 = 4000;
 /// Lenient limits for decoding Kafka's batches. Events over Meridian's limits are detected when they are re-encoded.
 const DECODE_LIMITS: Limits = Limits {
     uncompressed_bytes: 256 * 1024 * 1024,
@@ -35,17 +35,17 @@ pub(crate) struct FetchedRecords {
     /// The record batches. The first may start before the requested offset, and the last may be truncated.
     pub records: Bytes,
     /// The producer and first offset of each aborted transaction in `records`.
-    pub aborted: Vec<(ProducerId, KafkaOffset)>,
+    pub aborted_transactions: Vec<(ProducerId, KafkaOffset)>,
 }
 
 /// A batch that is ready to publish to Meridian.
 #[derive(Debug)]
 pub(crate) struct ConvertedBatch {
     pub batch: Bytes,
-    pub events: u32,
+    pub event_count: u32,
     /// The Kafka offsets of the batch's events, as runs of consecutive offsets. The first event in the batch has number
     /// 0.
-    pub steps: Vec<OffsetRun>,
+    pub offset_runs: Vec<OffsetRun>,
 }
 
 /// The result of converting one fetch.
@@ -53,9 +53,9 @@ pub(crate) struct ConvertedBatch {
 pub(crate) struct Conversion {
     pub batches: Vec<ConvertedBatch>,
     /// The offset from which to fetch next.
-    pub next: KafkaOffset,
+    pub next_offset: KafkaOffset,
     /// The offsets of events that were skipped for exceeding Meridian's limits.
-    pub skipped: Vec<KafkaOffset>,
+    pub skipped_offsets: Vec<KafkaOffset>,
     /// Why the Kafka record at `next_offset` cannot be copied, or `None` if conversion succeeded.
     pub error: Option<ConvertError>,
 }
@@ -78,35 +78,35 @@ impl From<BatchError> for ConvertError {
 /// size limit.
 pub(crate) fn convert(
     fetched: FetchedRecords,
-    from: KafkaOffset,
-    event_bytes: usize,
-    skips_large: bool,
+    start_offset: KafkaOffset,
+    max_event_bytes: usize,
+    skip_oversized: bool,
 ) -> Conversion {
     let (conversion, limits) =
-        (Conversion { next: from, ..Conversion::default() }, Limits { event_bytes, ..Limits::DEFAULT });
-    let mut converter = Converter { conversion, open: None, limits, skips_large };
+        (Conversion { next_offset: start_offset, ..Conversion::default() }, Limits { event_bytes: max_event_bytes, ..Limits::DEFAULT });
+    let mut converter = Converter { conversion, open_batch: None, limits, skip_oversized };
     let failure = converter.convert_all(fetched).err();
-    match converter.close() {
+    match converter.finish_open_batch() {
         Ok(()) => Conversion { error: failure, ..converter.conversion },
-        Err(error) => Conversion { next: from, error: Some(error.into()), ..Conversion::default() },
+        Err(error) => Conversion { next_offset: start_offset, error: Some(error.into()), ..Conversion::default() },
     }
 }
 
 struct Converter {
     conversion: Conversion,
     /// The batch that is being re-encoded, and the Kafka offsets of its events.
-    open: Option<(BatchBuilder, Vec<OffsetRun>)>,
+    open_batch: Option<(BatchBuilder, Vec<OffsetRun>)>,
     /// The destination stream's limits.
     limits: Limits,
-    skips_large: bool,
+    skip_oversized: bool,
 }
 
 impl Converter {
     fn convert_all(
         &mut self,
-        FetchedRecords { mut records, mut aborted }: FetchedRecords,
+        FetchedRecords { mut records, mut aborted_transactions }: FetchedRecords,
     ) -> Result<(), ConvertError> {
-        aborted.sort_by_key(|(_, first)| std::cmp::Reverse(*first));
+        aborted_transactions.sort_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
         let mut aborted_producers = HashSet::new();
         while let Some(length) = first_batch_len(&records) {
             let batch = records.split_to(length);
@@ -114,77 +114,77 @@ impl Converter {
                 return Err(ConvertError::OldFormat);
             }
             let view = BatchView::new(&batch)?;
-            let first = KafkaOffset(view.base_offset().0);
-            let end = first.plus(u64::from(view.last_offset_delta().max(0).cast_unsigned()) + 1);
-            while let Some((producer, _)) = aborted.pop_if(|(_, first)| *first < end) {
+            let first_offset = KafkaOffset(view.base_offset().0);
+            let end_offset = first_offset.plus(u64::from(view.last_offset_delta().max(0).cast_unsigned()) + 1);
+            while let Some((producer, _)) = aborted_transactions.pop_if(|(_, first_offset)| *first_offset < end_offset) {
                 aborted_producers.insert(producer);
             }
             let is_aborted = view.is_transactional() && aborted_producers.contains(&view.producer_id());
             if view.is_control() {
                 aborted_producers.remove(&view.producer_id());
-            } else if !is_aborted && end > self.conversion.next && view.records_count() > 0 {
-                let can_merge = self.open.is_some()
-                    || first_batch_len(&records).is_some_and(|next| next < SMALL_BATCH_BYTES);
-                let can_reuse = first >= self.conversion.next && !(length < SMALL_BATCH_BYTES && can_merge);
-                if !(can_reuse && self.try_reuse(&batch, first)?) {
+            } else if !is_aborted && end_offset > self.conversion.next_offset && view.records_count() > 0 {
+                let can_merge = self.open_batch.is_some()
+                    || first_batch_len(&records).is_some_and(|next_batch_len| next_batch_len < SMALL_BATCH_BYTES);
+                let can_reuse = first_offset >= self.conversion.next_offset && !(length < SMALL_BATCH_BYTES && can_merge);
+                if !(can_reuse && self.try_reuse_batch(&batch, first_offset)?) {
                     let codec = view.codec().unwrap_or_default();
                     decode_foreign(&batch, &DECODE_LIMITS)?
                         .iter()
-                        .try_for_each(|record| self.push(record, codec))?;
+                        .try_for_each(|record| self.push_record(record, codec))?;
                 }
             }
-            self.conversion.next = self.conversion.next.max(end);
+            self.conversion.next_offset = self.conversion.next_offset.max(end_offset);
         }
         Ok(())
     }
 
     /// Reuses a batch without re-encoding its records. Returns `false` if Meridian would reject it.
-    fn try_reuse(&mut self, batch: &[u8], first: KafkaOffset) -> Result<bool, BatchError> {
-        let Ok((batch, info)) = reissue(batch, None).and_then(|batch| accept(batch, &self.limits)) else {
+    fn try_reuse_batch(&mut self, batch: &[u8], first_offset: KafkaOffset) -> Result<bool, BatchError> {
+        let Ok((batch, info)) = rewrite_producer(batch, None).and_then(|batch| accept(batch, &self.limits)) else {
             return Ok(false);
         };
-        self.close()?;
+        self.finish_open_batch()?;
         self.conversion.batches.push(ConvertedBatch {
             batch,
-            events: info.events,
-            steps: vec![OffsetRun(0, first)],
+            event_count: info.events,
+            offset_runs: vec![OffsetRun(0, first_offset)],
         });
         Ok(true)
     }
 
-    fn push(&mut self, Record { offset, event }: &Record, codec: Codec) -> Result<(), ConvertError> {
+    fn push_record(&mut self, Record { offset, event }: &Record, codec: Codec) -> Result<(), ConvertError> {
         let offset = KafkaOffset(offset.0);
-        if offset < self.conversion.next {
+        if offset < self.conversion.next_offset {
             return Ok(());
         }
         let (bytes, headers) = (event.bytes(), event.headers.len());
         if bytes > self.limits.event_bytes || headers > self.limits.event_headers {
-            if !self.skips_large {
-                self.conversion.next = offset;
+            if !self.skip_oversized {
+                self.conversion.next_offset = offset;
                 return Err(ConvertError::TooLarge { bytes, headers });
             }
-            self.conversion.skipped.push(offset);
+            self.conversion.skipped_offsets.push(offset);
         } else {
             if bytes > EVENT_BYTES {
                 // Finish the open batch first, because a large event may need a batch of its own.
-                self.close()?;
+                self.finish_open_batch()?;
             }
-            let new = || (BatchBuilder::new(codec).with_limits(self.limits), Vec::new());
-            let (builder, steps) = self.open.get_or_insert_with(new);
-            OffsetRun(builder.events().into(), offset).append_to(steps);
+            let new_open_batch = || (BatchBuilder::new(codec).with_limits(self.limits), Vec::new());
+            let (builder, offset_runs) = self.open_batch.get_or_insert_with(new_open_batch);
+            OffsetRun(builder.events().into(), offset).append_to(offset_runs);
             builder.push(event)?;
-            if builder.bytes() >= MAX_REBUILT_BYTES || builder.events() >= MAX_REBUILT_EVENTS {
-                self.close()?;
+            if builder.bytes() >= MAX_REBUILT_BATCH_BYTES || builder.events() >= MAX_REBUILT_BATCH_EVENTS {
+                self.finish_open_batch()?;
             }
         }
-        self.conversion.next = offset.plus(1);
+        self.conversion.next_offset = offset.plus(1);
         Ok(())
     }
 
-    fn close(&mut self) -> Result<(), BatchError> {
-        if let Some((builder, steps)) = self.open.take() {
-            let events = builder.events();
-            self.conversion.batches.push(ConvertedBatch { batch: builder.build()?, events, steps });
+    fn finish_open_batch(&mut self) -> Result<(), BatchError> {
+        if let Some((builder, offset_runs)) = self.open_batch.take() {
+            let event_count = builder.events();
+            self.conversion.batches.push(ConvertedBatch { batch: builder.build()?, event_count, offset_runs });
         }
         Ok(())
     }
@@ -192,8 +192,8 @@ impl Converter {
 
 /// Returns the length of the first batch, or `None` if it is incomplete.
 fn first_batch_len(records: &[u8]) -> Option<usize> {
-    let declared = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH..)?.first_chunk()?);
-    Some(layout::LEADER_EPOCH + declared as usize).filter(|length| *length <= records.len())
+    let declared_len = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH..)?.first_chunk()?);
+    Some(layout::LEADER_EPOCH + declared_len as usize).filter(|length| *length <= records.len())
 }
 
 #[cfg(test)]

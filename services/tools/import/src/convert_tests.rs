@@ -9,7 +9,7 @@ use meridian_types::limits::LARGE_EVENT_BYTES;
 use super::*;
 
 /// Encodes a batch with the `kafka_protocol` crate. Each event's value is its offset.
-fn batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut records::Record)) -> Vec<u8> {
+fn encode_batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut records::Record)) -> Vec<u8> {
     let record = |offset: &i64| {
         let mut record = records::Record {
             transactional: false,
@@ -40,25 +40,25 @@ fn batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut records
 }
 
 fn plain_batch(offsets: &[i64]) -> Vec<u8> {
-    batch(offsets, Compression::None, |_| {})
+    encode_batch(offsets, Compression::None, |_| {})
 }
 
 fn transactional_batch(producer: i64, offsets: &[i64], is_marker: bool) -> Vec<u8> {
-    batch(offsets, Compression::None, |record| {
+    encode_batch(offsets, Compression::None, |record| {
         (record.transactional, record.control, record.producer_id) = (true, is_marker, producer);
     })
 }
 
-fn convert_batches(batches: &[Vec<u8>], from: u64) -> Conversion {
+fn convert_batches(batches: &[Vec<u8>], start_offset: u64) -> Conversion {
     convert(
-        FetchedRecords { records: batches.concat().into(), aborted: Vec::new() },
-        KafkaOffset(from),
+        FetchedRecords { records: batches.concat().into(), aborted_transactions: Vec::new() },
+        KafkaOffset(start_offset),
         EVENT_BYTES,
         false,
     )
 }
 
-fn events(conversion: &Conversion) -> Vec<Event> {
+fn decoded_events(conversion: &Conversion) -> Vec<Event> {
     let records = conversion
         .batches
         .iter()
@@ -67,14 +67,14 @@ fn events(conversion: &Conversion) -> Vec<Event> {
 }
 
 /// Returns the Kafka offsets of the converted events, and asserts that each equals its event's value.
-fn offsets(conversion: &Conversion) -> Vec<u64> {
+fn checked_kafka_offsets(conversion: &Conversion) -> Vec<u64> {
     let batch_offsets = |converted: &ConvertedBatch| {
         let offset_of =
-            |number| converted.steps.iter().rfind(|run| run.0 <= number).map(|run| run.1.0 + number - run.0);
-        (0..u64::from(converted.events)).filter_map(offset_of).collect::<Vec<u64>>()
+            |event_number| converted.offset_runs.iter().rfind(|run| run.0 <= event_number).map(|run| run.1.0 + event_number - run.0);
+        (0..u64::from(converted.event_count)).filter_map(offset_of).collect::<Vec<u64>>()
     };
     let offsets: Vec<u64> = conversion.batches.iter().flat_map(batch_offsets).collect();
-    let values: Vec<_> = events(conversion).into_iter().map(|event| event.value.unwrap()).collect();
+    let values: Vec<_> = decoded_events(conversion).into_iter().map(|event| event.value.unwrap()).collect();
     assert_eq!(values, offsets.iter().map(u64::to_string).collect::<Vec<_>>());
     offsets
 }
@@ -83,12 +83,12 @@ fn offsets(conversion: &Conversion) -> Vec<u64> {
 fn preserves_records_and_removes_holes_for_every_codec() {
     use Compression::{Gzip, Lz4, None, Snappy, Zstd};
     for compression in [None, Gzip, Snappy, Lz4, Zstd] {
-        let contiguous = [batch(&[5, 6, 7], compression, |record| record.transactional = true)];
-        let copied = convert_batches(&contiguous, 5);
-        assert_eq!(offsets(&copied), [5, 6, 7]);
-        assert_eq!(copied.batches[0].batch[HEADER_BYTES..], contiguous[0][HEADER_BYTES..]);
-        assert_eq!(offsets(&convert_batches(&contiguous, 6)), [6, 7]);
-        assert_eq!(offsets(&convert_batches(&[batch(&[5, 9, 10], compression, |_| {})], 2)), [5, 9, 10]);
+        let contiguous_log = [encode_batch(&[5, 6, 7], compression, |record| record.transactional = true)];
+        let conversion = convert_batches(&contiguous_log, 5);
+        assert_eq!(checked_kafka_offsets(&conversion), [5, 6, 7]);
+        assert_eq!(conversion.batches[0].batch[HEADER_BYTES..], contiguous_log[0][HEADER_BYTES..]);
+        assert_eq!(checked_kafka_offsets(&convert_batches(&contiguous_log, 6)), [6, 7]);
+        assert_eq!(checked_kafka_offsets(&convert_batches(&[encode_batch(&[5, 9, 10], compression, |_| {})], 2)), [5, 9, 10]);
     }
 }
 
@@ -106,21 +106,21 @@ fn copies_only_committed_events() {
         transactional_batch(2, &[19], true),
     ];
     // Producer 1's aborted transaction started before the fetch offset.
-    let aborted = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
-    let copied = convert(
-        FetchedRecords { records: log.concat().into(), aborted },
+    let aborted_transactions = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
+    let conversion = convert(
+        FetchedRecords { records: log.concat().into(), aborted_transactions },
         KafkaOffset(10),
         EVENT_BYTES,
         false,
     );
-    assert_eq!((offsets(&copied), copied.next), (vec![12, 13, 15], KafkaOffset(20)));
-    assert_eq!(copied.batches.len(), 1, "tiny batches are joined");
+    assert_eq!((checked_kafka_offsets(&conversion), conversion.next_offset), (vec![12, 13, 15], KafkaOffset(20)));
+    assert_eq!(conversion.batches.len(), 1, "tiny batches are joined");
 }
 
 #[test]
 fn defers_truncated_batch() {
-    let copied = convert_batches(&[plain_batch(&[0]), plain_batch(&[1, 2])[..70].to_vec()], 0);
-    assert_eq!((offsets(&copied), copied.next, copied.error), (vec![0], KafkaOffset(1), None));
+    let conversion = convert_batches(&[plain_batch(&[0]), plain_batch(&[1, 2])[..70].to_vec()], 0);
+    assert_eq!((checked_kafka_offsets(&conversion), conversion.next_offset, conversion.error), (vec![0], KafkaOffset(1), None));
 }
 
 #[test]
@@ -130,60 +130,60 @@ fn preserves_tombstones_duplicate_headers_and_append_times() {
     let event = Event { key: Some("k".into()), value: None, headers, timestamp: Timestamp(5) };
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&event).unwrap();
-    let mut appended = builder.build().unwrap().to_vec();
-    appended[layout::ATTRIBUTES + 1] |= layout::LOG_APPEND_TIME as u8;
-    appended[layout::MAX_TIMESTAMP + 7] = 99;
-    let crc = crc32c::crc32c(&appended[layout::ATTRIBUTES..]);
-    appended[layout::CRC..layout::ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
-    assert_eq!(events(&convert_batches(&[appended], 0)), [Event { timestamp: Timestamp(99), ..event }]);
+    let mut append_time_batch = builder.build().unwrap().to_vec();
+    append_time_batch[layout::ATTRIBUTES + 1] |= layout::LOG_APPEND_TIME_FLAG as u8;
+    append_time_batch[layout::MAX_TIMESTAMP + 7] = 99;
+    let crc = crc32c::crc32c(&append_time_batch[layout::ATTRIBUTES..]);
+    append_time_batch[layout::CRC..layout::ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
+    assert_eq!(decoded_events(&convert_batches(&[append_time_batch], 0)), [Event { timestamp: Timestamp(99), ..event }]);
 
-    let no_timestamp = batch(&[0], Compression::None, |record| record.timestamp = -1);
-    assert_eq!(events(&convert_batches(&[no_timestamp], 0))[0].timestamp, Timestamp(0));
+    let no_timestamp = encode_batch(&[0], Compression::None, |record| record.timestamp = -1);
+    assert_eq!(decoded_events(&convert_batches(&[no_timestamp], 0))[0].timestamp, Timestamp(0));
 }
 
 #[test]
 fn stops_at_or_skips_oversized_event() {
-    let log = [batch(&[0, 1, 2], Compression::Lz4, |record| {
+    let log = [encode_batch(&[0, 1, 2], Compression::Lz4, |record| {
         record.key = (record.offset == 1).then(|| vec![0; 1 << 20].into());
     })];
-    let stopped = convert_batches(&log, 0);
-    assert_eq!((offsets(&stopped), stopped.next), (vec![0], KafkaOffset(1)));
-    assert_eq!(stopped.error, Some(ConvertError::TooLarge { bytes: (1 << 20) + 1, headers: 0 }));
+    let without_skip = convert_batches(&log, 0);
+    assert_eq!((checked_kafka_offsets(&without_skip), without_skip.next_offset), (vec![0], KafkaOffset(1)));
+    assert_eq!(without_skip.error, Some(ConvertError::TooLarge { bytes: (1 << 20) + 1, headers: 0 }));
     let with_skip = convert(
-        FetchedRecords { records: log.concat().into(), aborted: Vec::new() },
+        FetchedRecords { records: log.concat().into(), aborted_transactions: Vec::new() },
         KafkaOffset(0),
         EVENT_BYTES,
         true,
     );
-    assert_eq!((offsets(&with_skip), with_skip.skipped), (vec![0, 2], vec![KafkaOffset(1)]));
+    assert_eq!((checked_kafka_offsets(&with_skip), with_skip.skipped_offsets), (vec![0, 2], vec![KafkaOffset(1)]));
 }
 
 #[test]
 fn copies_large_events_within_raised_limit() {
     let with_key = |offsets: &[i64], bytes: usize| {
-        batch(offsets, Compression::None, |record| record.key = Some(vec![0; bytes].into()))
+        encode_batch(offsets, Compression::None, |record| record.key = Some(vec![0; bytes].into()))
     };
     // The first batch is reused unchanged. The second has offset gaps, so it is re-encoded, and its events do not fit
     // in one batch.
-    let with_holes = batch(&[1, 3], Compression::None, |record| {
+    let with_holes = encode_batch(&[1, 3], Compression::None, |record| {
         record.key = Some(vec![0; if record.offset == 1 { 100_000 } else { LARGE_EVENT_BYTES - 1 }].into());
     });
     let log = [with_key(&[0], 5 << 20), with_holes, with_key(&[4], LARGE_EVENT_BYTES)];
-    let fetched = FetchedRecords { records: log.concat().into(), aborted: Vec::new() };
-    let copied = convert(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
-    assert_eq!(offsets(&copied), [0, 1, 3]);
-    assert_eq!(copied.error, Some(ConvertError::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));
+    let fetched = FetchedRecords { records: log.concat().into(), aborted_transactions: Vec::new() };
+    let conversion = convert(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
+    assert_eq!(checked_kafka_offsets(&conversion), [0, 1, 3]);
+    assert_eq!(conversion.error, Some(ConvertError::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));
 }
 
 #[test]
 fn stops_at_damaged_or_old_format_batch() {
     for (index, byte) in [(HEADER_BYTES + 6, b'x'), (layout::MAGIC, 1)] {
-        let mut bad = plain_batch(&[1]);
-        bad[index] = byte;
-        let copied = convert_batches(&[plain_batch(&[0]), bad], 0);
-        assert_eq!((offsets(&copied), copied.next), (vec![0], KafkaOffset(1)));
+        let mut corrupt_batch = plain_batch(&[1]);
+        corrupt_batch[index] = byte;
+        let conversion = convert_batches(&[plain_batch(&[0]), corrupt_batch], 0);
+        assert_eq!((checked_kafka_offsets(&conversion), conversion.next_offset), (vec![0], KafkaOffset(1)));
         assert!(matches!(
-            (byte, copied.error),
+            (byte, conversion.error),
             (1, Some(ConvertError::OldFormat)) | (b'x', Some(ConvertError::Damaged(BatchError::Crc { .. })))
         ));
     }

@@ -19,7 +19,7 @@ pub(crate) type PartitionCopiers = Vec<Arc<PartitionCopier>>;
 
 /// Copies from one broker until a non-retryable error occurs, and returns that error.
 pub(crate) async fn copy_from_broker(
-    shared: Arc<ImportContext>,
+    context: Arc<ImportContext>,
     broker: BrokerId,
     copiers: watch::Receiver<PartitionCopiers>,
 ) -> ImportError {
@@ -30,9 +30,9 @@ pub(crate) async fn copy_from_broker(
         // Rotate the partition order, because Kafka returns an oversized batch only for the first partition in a
         // fetch.
         rotation = rotation.wrapping_add(1);
-        let first = rotation.checked_rem(partitions.len()).unwrap_or_default();
-        partitions.rotate_left(first);
-        match fetch_and_store(&shared, broker, &partitions).await {
+        let first_index = rotation.checked_rem(partitions.len()).unwrap_or_default();
+        partitions.rotate_left(first_index);
+        match fetch_and_store(&context, broker, &partitions).await {
             Ok(true) => {}
             Ok(false) => tokio::time::sleep(IDLE_BACKOFF).await,
             Err(error) => return error,
@@ -42,7 +42,7 @@ pub(crate) async fn copy_from_broker(
 
 /// Fetches once and stores the results. Returns `false` if the caller should back off.
 async fn fetch_and_store(
-    shared: &ImportContext,
+    context: &ImportContext,
     broker: BrokerId,
     partitions: &PartitionCopiers,
 ) -> Result<bool, ImportError> {
@@ -51,24 +51,24 @@ async fn fetch_and_store(
     }
     let requests: Vec<_> = partitions
         .iter()
-        .map(|copier| (&copier.topic_partition, copier.topic_id, copier.state().next))
+        .map(|copier| (&copier.topic_partition, copier.topic_id, copier.state().next_kafka_offset))
         .collect();
-    let results = match shared.kafka.fetch(broker, &requests).await {
+    let results = match context.kafka.fetch(broker, &requests).await {
         Err(ImportError::Unreachable(reason)) => {
             partitions.iter().map(|_| FetchResult::Failed(ImportError::Unreachable(reason.clone()))).collect()
         }
         results => results?,
     };
-    let has_more = results
+    let has_records = results
         .iter()
         .any(|result| matches!(result, FetchResult::Records(fetched) if !fetched.records.is_empty()));
-    let stores: Vec<_> = partitions
+    let store_futures: Vec<_> = partitions
         .iter()
         .zip(&requests)
         .zip(results)
         .map(|((copier, request), result)| copier.on_fetch(request.2, result))
         .collect();
     let successes: Vec<bool> =
-        stream::iter(stores).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await?;
-    Ok(has_more || !successes.contains(&false))
+        stream::iter(store_futures).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await?;
+    Ok(has_records || !successes.contains(&false))
 }

@@ -70,84 +70,84 @@ type LaneStarts = HashMap<Lane, Offset>;
 #[derive(Default)]
 pub(crate) struct GroupSync {
     /// The positions last set for each group, and when.
-    last_set: HashMap<GroupKey, (Instant, Positions)>,
+    last_set_positions: HashMap<GroupKey, (Instant, Positions)>,
     /// Groups that were seen with members on Meridian. The import no longer sets their positions, even while those
     /// members restart.
-    had_members: HashSet<GroupKey>,
+    groups_with_local_members: HashSet<GroupKey>,
     /// Groups that the journal records as switched to Meridian.
-    moved: HashSet<GroupKey>,
+    switched_groups: HashSet<GroupKey>,
     /// The cached earliest retained offsets of each stream, and when they were fetched.
-    starts: HashMap<String, (Instant, LaneStarts)>,
+    lane_starts_cache: HashMap<String, (Instant, LaneStarts)>,
     /// Groups that the user was already warned about, because their position precedes the earliest retained event.
-    warned_behind: HashSet<GroupKey>,
+    warned_lagging_groups: HashSet<GroupKey>,
 }
 
 impl GroupSync {
     /// Updates the groups' positions. `copiers` has each imported partition with its end offset in Kafka.
-    pub async fn sync(
+    pub async fn sync_positions(
         &mut self,
-        shared: &ImportContext,
+        context: &ImportContext,
         selection: &Selection,
         groups: Vec<Group>,
         copiers: &HashMap<&TopicPartition, (&Arc<PartitionCopier>, KafkaOffset)>,
     ) -> Result<Vec<GroupStatus>, ImportError> {
-        let listed = shared.client.admin().list_groups(None).await?.into_iter();
-        let listed = listed.map(|item| {
+        let listed_groups = context.client.admin().list_groups(None).await?.into_iter();
+        let listed_groups = listed_groups.map(|item| {
             ((item.stream.unwrap_or_default().stream, item.group), (item.members, item.is_queue))
         });
-        let local: HashMap<GroupKey, (u32, bool)> = listed.collect();
+        let meridian_groups: HashMap<GroupKey, (u32, bool)> = listed_groups.collect();
         // A group that was deleted on Meridian is imported again.
-        self.last_set.retain(|key, _| local.contains_key(key));
-        self.had_members.retain(|key| local.contains_key(key));
-        self.moved.retain(|key| local.contains_key(key));
-        self.had_members
-            .extend(local.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
+        self.last_set_positions.retain(|key, _| meridian_groups.contains_key(key));
+        self.groups_with_local_members.retain(|key| meridian_groups.contains_key(key));
+        self.switched_groups.retain(|key| meridian_groups.contains_key(key));
+        self.groups_with_local_members
+            .extend(meridian_groups.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
 
         // Evict expired lane starts, and those of streams that other clients also publish to. In such a stream a
         // group's imported position stops advancing, so retention can overtake it.
-        let mixed = copiers.values().filter(|(copier, _)| copier.state().tail.mixed_from.is_some());
-        let mixed: HashSet<&str> = mixed.map(|(copier, _)| copier.stream.as_str()).collect();
-        self.starts.retain(|stream, (at, _)| {
-            at.elapsed() < POSITION_SYNC_INTERVAL && !mixed.contains(stream.as_str())
+        let mixed_streams = copiers.values().filter(|(copier, _)| copier.state().tail.first_mixed_offset.is_some());
+        let mixed_streams: HashSet<&str> = mixed_streams.map(|(copier, _)| copier.stream.as_str()).collect();
+        self.lane_starts_cache.retain(|stream, (fetched_at, _)| {
+            fetched_at.elapsed() < POSITION_SYNC_INTERVAL && !mixed_streams.contains(stream.as_str())
         });
 
-        let ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
-        let mut rows = Vec::new();
+        let kafka_group_ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
+        let mut statuses = Vec::new();
         for Group { name, has_members, positions, .. } in groups {
             if has_members && positions.is_empty() {
-                rows.push(GroupStatus { group: name, state: GroupState::Unknown, has_members });
+                statuses.push(GroupStatus { group: name, state: GroupState::Unknown, has_members });
                 continue;
             }
-            let (mut by_stream, mut is_awaiting_copy) = (BTreeMap::<&str, Positions>::new(), false);
-            for (partition_id, CommittedOffset { next, metadata }) in positions {
+            let (mut positions_by_stream, mut is_awaiting_copy) = (BTreeMap::<&str, Positions>::new(), false);
+            for (partition_id, CommittedOffset { next_offset, metadata }) in positions {
                 let Some((copier, end)) = copiers.get(&partition_id) else { continue };
-                is_awaiting_copy |= copier.state().next < next.min(*end);
-                by_stream
+                is_awaiting_copy |= copier.state().next_kafka_offset < next_offset.min(*end);
+                positions_by_stream
                     .entry(&copier.stream)
                     .or_default()
-                    .insert(copier.lane, (copier.translate_offset(next), metadata));
+                    .insert(copier.lane, (copier.translate_offset(next_offset), metadata));
             }
-            if by_stream.is_empty() {
+            if positions_by_stream.is_empty() {
                 continue;
             }
-            let Some(local_name) = local_group_name(&name, &ids) else {
-                rows.push(GroupStatus { group: name, state: GroupState::BadName, has_members });
+            let Some(local_name) = local_group_name(&name, &kafka_group_ids) else {
+                statuses.push(GroupStatus { group: name, state: GroupState::BadName, has_members });
                 continue;
             };
             let (mut has_moved, mut is_queue) = (false, false);
-            for (stream, mut desired) in by_stream {
+            for (stream, mut desired_positions) in positions_by_stream {
                 let key = (stream.to_owned(), local_name.to_string());
-                if local.get(&key).is_some_and(|(_, is_queue)| *is_queue) {
+                if meridian_groups.get(&key).is_some_and(|(_, is_queue)| *is_queue) {
                     is_queue = true;
                     continue;
                 }
-                let is_behind = !self.moved.contains(&key)
-                    && clamp_to_retained(&mut desired, self.lane_starts(shared, stream).await?);
+                let is_behind = !self.switched_groups.contains(&key)
+                    && clamp_to_retained(&mut desired_positions, self.lane_starts(context, stream).await?);
                 let scope = selection.is_global(&name).then_some(GroupScope::Global);
-                if !self.set_positions(shared, key.clone(), scope, desired, has_members).await? {
+                if !self.set_positions(context, key.clone(), scope, desired_positions, has_members).await? {
                     has_moved = true;
-                } else if is_behind && self.warned_behind.insert(key) {
-                    shared.warn(format!(
+                } else if is_behind && self.warned_lagging_groups.insert(key) {
+                    context.warn(format!(
                         "group {name} resumes at the earliest retained event of stream {stream}, because \
                          some of the group's unread events were already deleted. Configure the group's \
                          members with auto.offset.reset=earliest, in case more events are deleted before \
@@ -163,94 +163,94 @@ impl GroupSync {
                 (false, false) if is_awaiting_copy => GroupState::AwaitingCopy,
                 (false, false) => GroupState::Ready,
             };
-            rows.push(GroupStatus { group: name, state, has_members });
+            statuses.push(GroupStatus { group: name, state, has_members });
         }
-        Ok(rows)
+        Ok(statuses)
     }
 
     async fn lane_starts(
         &mut self,
-        shared: &ImportContext,
+        context: &ImportContext,
         stream: &str,
     ) -> Result<&LaneStarts, ImportError> {
-        if !self.starts.contains_key(stream) {
-            let retained = shared.client.admin().retention(stream, None).await?.lanes;
-            let starts = retained
+        if !self.lane_starts_cache.contains_key(stream) {
+            let retained_lanes = context.client.admin().retention(stream, None).await?.lanes;
+            let starts = retained_lanes
                 .iter()
                 .filter_map(|item| Some((Lane::try_from(item.lane.as_ref()?).ok()?, Offset(item.first))));
-            self.starts.insert(stream.to_owned(), (Instant::now(), starts.collect()));
+            self.lane_starts_cache.insert(stream.to_owned(), (Instant::now(), starts.collect()));
         }
-        Ok(&self.starts[stream].1)
+        Ok(&self.lane_starts_cache[stream].1)
     }
 
     /// Sets a group's positions in one stream. Returns `false` if the group already reads from Meridian.
     async fn set_positions(
         &mut self,
-        shared: &ImportContext,
+        context: &ImportContext,
         key: GroupKey,
         scope: Option<GroupScope>,
-        desired: Positions,
-        can_wait: bool,
+        desired_positions: Positions,
+        can_defer: bool,
     ) -> Result<bool, ImportError> {
-        let (admin, journal) = (shared.client.admin(), &shared.journal);
+        let (admin, journal) = (context.client.admin(), &context.journal);
         let (stream, group) = (key.0.as_str(), key.1.as_str());
-        if self.moved.contains(&key) {
+        if self.switched_groups.contains(&key) {
             return Ok(false);
         }
-        let is_used = self.had_members.contains(&key);
-        let is_fresh = self.last_set.get(&key).is_some_and(|(offsets, last)| {
-            *last == desired || (can_wait && offsets.elapsed() < POSITION_SYNC_INTERVAL)
+        let had_local_members = self.groups_with_local_members.contains(&key);
+        let is_up_to_date = self.last_set_positions.get(&key).is_some_and(|(offsets, last_positions)| {
+            *last_positions == desired_positions || (can_defer && offsets.elapsed() < POSITION_SYNC_INTERVAL)
         });
-        let Some(first) = desired.keys().next().copied().filter(|_| is_used || !is_fresh) else {
+        let Some(first_lane) = desired_positions.keys().next().copied().filter(|_| had_local_members || !is_up_to_date) else {
             return Ok(true);
         };
-        let (local, is_new) = match none_if(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
-            Some(local) => (local, false),
+        let (meridian_group, is_new) = match none_if(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
+            Some(meridian_group) => (meridian_group, false),
             None => admin.create_group(stream, group, StartFrom::Start, scope).await?,
         };
-        if let Some(scope) = scope.filter(|_| local.scope() != v1::GroupScope::Global) {
+        if let Some(scope) = scope.filter(|_| meridian_group.scope() != v1::GroupScope::Global) {
             // An earlier run created the group without `--global-groups`.
             admin.set_group_scope(stream, group, scope).await?;
         }
-        let (target, created_ms) = ((stream, first.stream), local.created_ms);
+        let (target, created_ms) = ((stream, first_lane.stream), meridian_group.created_ms);
         let to_record = |offsets, has_moved| JournalRecord::Group {
             name: group.to_owned(),
             is: GroupRecord { created_ms, at: offsets, has_moved },
         };
-        let recorded =
-            journal.state().stream(first.stream).and_then(|recorded| recorded.groups.get(group).cloned());
-        let recorded = recorded.filter(|recorded| !is_new && recorded.created_ms == created_ms);
-        let (had_moved, imported) =
-            recorded.map(|recorded| (recorded.has_moved, recorded.at)).unwrap_or_default();
-        let committed = local
+        let journal_record =
+            journal.state().stream(first_lane.stream).and_then(|journal_record| journal_record.groups.get(group).cloned());
+        let journal_record = journal_record.filter(|journal_record| !is_new && journal_record.created_ms == created_ms);
+        let (had_moved, imported_offsets) =
+            journal_record.map(|journal_record| (journal_record.has_moved, journal_record.at)).unwrap_or_default();
+        let committed_offsets = meridian_group
             .committed
             .iter()
             .filter_map(|item| Some((Lane::try_from(item.lane.as_ref()?).ok()?, Offset(item.next))));
-        let committed: Vec<(Lane, Offset)> =
-            committed.filter(|(lane, _)| desired.contains_key(lane)).collect();
-        if had_moved || (!is_new && (is_used || has_moved_locally(&committed, &imported, &desired))) {
+        let committed_offsets: Vec<(Lane, Offset)> =
+            committed_offsets.filter(|(lane, _)| desired_positions.contains_key(lane)).collect();
+        if had_moved || (!is_new && (had_local_members || has_moved_locally(&committed_offsets, &imported_offsets, &desired_positions))) {
             if !had_moved {
                 journal.append(target, to_record(Vec::new(), true)).await?;
             }
-            self.moved.insert(key);
+            self.switched_groups.insert(key);
             return Ok(false);
         }
         // Record both the old and the new positions before changing them, so that the journal matches the group even
         // if this run is killed midway.
         let offsets: Vec<(Partition, Offset)> =
-            desired.iter().map(|(lane, (next, _))| (lane.partition, *next)).collect();
-        let mut old_and_new = offsets.clone();
-        old_and_new.extend(committed.iter().map(|(lane, next)| (lane.partition, *next)));
-        journal.append(target, to_record(old_and_new, false)).await?;
-        let mut cursor = Cursor::start(first.stream);
-        desired.iter().for_each(|(lane, (next, _))| cursor.set(lane.origin, lane.partition, *next));
-        let notes = desired.iter().filter(|(_, (_, note))| !note.is_empty());
+            desired_positions.iter().map(|(lane, (next_offset, _))| (lane.partition, *next_offset)).collect();
+        let mut old_and_new_offsets = offsets.clone();
+        old_and_new_offsets.extend(committed_offsets.iter().map(|(lane, next_offset)| (lane.partition, *next_offset)));
+        journal.append(target, to_record(old_and_new_offsets, false)).await?;
+        let mut cursor = Cursor::start(first_lane.stream);
+        desired_positions.iter().for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
+        let notes = desired_positions.iter().filter(|(_, (_, note))| !note.is_empty());
         let notes =
             notes.map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
         let is_set = admin.set_positions(stream, group, &cursor, notes.collect()).await?;
         if is_set {
             journal.append(target, to_record(offsets, false)).await?;
-            self.last_set.insert(key, (Instant::now(), desired));
+            self.last_set_positions.insert(key, (Instant::now(), desired_positions));
         }
         Ok(is_set)
     }
@@ -260,9 +260,9 @@ impl GroupSync {
 /// would get an out-of-range error and by default skip to the end, missing unread events.
 fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
     let mut was_clamped = false;
-    for (lane, (next, _)) in positions {
-        if let Some(start) = starts.get(lane).filter(|start| **start > *next) {
-            (*next, was_clamped) = (*start, true);
+    for (lane, (next_offset, _)) in positions {
+        if let Some(start) = starts.get(lane).filter(|start| **start > *next_offset) {
+            (*next_offset, was_clamped) = (*start, true);
         }
     }
     was_clamped
@@ -270,22 +270,22 @@ fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
 
 /// Returns a Kafka group's name on Meridian, which the Kafka listener also uses. Returns `None` if the id is too long,
 /// or if its escaped name is in `kafka_group_ids`.
-fn local_group_name(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
-    group_ids::name_of(id).ok().filter(|name| name.as_str() == id || !ids.contains(name.as_str()))
+fn local_group_name(id: &str, kafka_group_ids: &HashSet<String>) -> Option<StreamName> {
+    group_ids::group_name_for(id).ok().filter(|name| name.as_str() == id || !kafka_group_ids.contains(name.as_str()))
 }
 
 /// Returns whether something other than an import changed the group's offsets on Meridian, such as a commit or a reset.
 /// In a partition with no imported offset, a change is detected only if the group is further ahead than in Kafka.
 fn has_moved_locally(
-    local: &[(Lane, Offset)],
-    imported: &[(Partition, Offset)],
-    desired: &Positions,
+    committed_offsets: &[(Lane, Offset)],
+    imported_offsets: &[(Partition, Offset)],
+    desired_positions: &Positions,
 ) -> bool {
-    local.iter().any(|(lane, next)| {
-        if imported.iter().any(|(partition, _)| *partition == lane.partition) {
-            !imported.contains(&(lane.partition, *next))
+    committed_offsets.iter().any(|(lane, next_offset)| {
+        if imported_offsets.iter().any(|(partition, _)| *partition == lane.partition) {
+            !imported_offsets.contains(&(lane.partition, *next_offset))
         } else {
-            desired.get(lane).is_some_and(|(desired, _)| desired < next)
+            desired_positions.get(lane).is_some_and(|(desired_positions, _)| desired_positions < next_offset)
         }
     })
 }
@@ -296,23 +296,23 @@ mod tests {
 
     #[test]
     fn escapes_invalid_group_id_unless_name_collides() {
-        let ids = HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
-        let local = |id: &str| local_group_name(id, &ids).map(|name| name.to_string());
-        assert_eq!(local("billing").as_deref(), Some("billing"));
-        assert_eq!(local("my group").as_deref(), Some("_kafka.my_20group"));
-        assert_eq!(local("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
-        assert_eq!((local("a b"), local(&" ".repeat(81))), (None, None));
+        let kafka_group_ids = HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
+        let local_name = |id: &str| local_group_name(id, &kafka_group_ids).map(|name| name.to_string());
+        assert_eq!(local_name("billing").as_deref(), Some("billing"));
+        assert_eq!(local_name("my group").as_deref(), Some("_kafka.my_20group"));
+        assert_eq!(local_name("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
+        assert_eq!((local_name("a b"), local_name(&" ".repeat(81))), (None, None));
     }
 
     #[test]
     fn rewinds_group_only_from_imported_position() {
         let lane = Lane::default();
-        let has_moved = |imported: &[u64], in_kafka| {
-            let imported: Vec<_> = imported.iter().map(|next| (lane.partition, Offset(*next))).collect();
+        let has_moved = |imported_offsets: &[u64], kafka_offset| {
+            let imported_offsets: Vec<_> = imported_offsets.iter().map(|next_offset| (lane.partition, Offset(*next_offset))).collect();
             has_moved_locally(
                 &[(lane, Offset(10))],
-                &imported,
-                &Positions::from([(lane, (Offset(in_kafka), String::new()))]),
+                &imported_offsets,
+                &Positions::from([(lane, (Offset(kafka_offset), String::new()))]),
             )
         };
         assert!(!has_moved(&[], 10) && !has_moved(&[], 12));
@@ -325,25 +325,25 @@ mod tests {
     #[test]
     fn clamps_positions_to_retained_events() {
         let lane = |partition| Lane { partition: Partition(partition), ..Lane::default() };
-        let at = |offsets: [u64; 3]| -> Positions {
-            (0..).zip(offsets).map(|(item, next)| (lane(item), (Offset(next), "note".to_owned()))).collect()
+        let positions_at = |offsets: [u64; 3]| -> Positions {
+            (0..).zip(offsets).map(|(item, next_offset)| (lane(item), (Offset(next_offset), "note".to_owned()))).collect()
         };
         let starts = LaneStarts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
-        let mut positions = at([3, 9, 0]);
+        let mut positions = positions_at([3, 9, 0]);
         assert!(clamp_to_retained(&mut positions, &starts));
-        assert_eq!(positions, at([7, 9, 0]));
+        assert_eq!(positions, positions_at([7, 9, 0]));
         assert!(!clamp_to_retained(&mut positions, &starts));
     }
 
     #[test]
     fn known_kafka_readers_block_publishers() {
-        let blocks =
+        let blocks_publishers =
             |state, has_members| GroupStatus { group: String::new(), state, has_members }.blocks_publishers();
         assert!(
-            blocks(GroupState::Queue, true)
-                && blocks(GroupState::BadName, true)
-                && blocks(GroupState::AwaitingCopy, false)
+            blocks_publishers(GroupState::Queue, true)
+                && blocks_publishers(GroupState::BadName, true)
+                && blocks_publishers(GroupState::AwaitingCopy, false)
         );
-        assert!(!blocks(GroupState::Queue, false) && !blocks(GroupState::Unknown, true));
+        assert!(!blocks_publishers(GroupState::Queue, false) && !blocks_publishers(GroupState::Unknown, true));
     }
 }

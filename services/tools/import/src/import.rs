@@ -52,11 +52,11 @@ pub struct TopicProgress {
     /// The name of the destination stream.
     pub stream: String,
     /// The number of copied events, including those of earlier runs.
-    pub copied: u64,
+    pub copied_events: u64,
     /// The number of Kafka offsets not copied yet, which is an upper bound on the events.
-    pub lag: u64,
+    pub uncopied_offsets: u64,
     /// The number of uncopied offsets that wait for an open Kafka transaction to end.
-    pub uncommitted: u64,
+    pub uncommitted_offsets: u64,
 }
 
 /// A topic that is being imported.
@@ -67,10 +67,10 @@ struct ImportedTopic {
 
 impl ImportedTopic {
     /// Counts the uncopied Kafka offsets before `end_offsets`.
-    fn uncopied_offsets(&self, ends: &EndOffsets) -> u64 {
+    fn uncopied_offsets(&self, end_offsets: &EndOffsets) -> u64 {
         self.partitions
             .iter()
-            .filter_map(|copier| Some(copier.state().next.distance_to(*ends.get(&copier.topic_partition)?)))
+            .filter_map(|copier| Some(copier.state().next_kafka_offset.distance_to(*end_offsets.get(&copier.topic_partition)?)))
             .sum()
     }
 }
@@ -81,22 +81,22 @@ type EndOffsets = HashMap<TopicPartition, KafkaOffset>;
 /// A running import.
 pub struct Import {
     planner: Planner,
-    imported: BTreeMap<String, ImportedTopic>,
+    imported_topics: BTreeMap<String, ImportedTopic>,
     /// Imported topics that are no longer visible in Kafka.
     deleted_topics: BTreeSet<String>,
     skipped_topics: BTreeSet<String>,
-    groups: GroupSync,
+    group_sync: GroupSync,
     partitions: watch::Sender<PartitionCopiers>,
     broker_tasks: JoinSet<ImportError>,
-    brokers: BTreeSet<BrokerId>,
+    brokers_with_tasks: BTreeSet<BrokerId>,
     /// The last stable offsets in Kafka that the copy must reach next, and when they were observed.
-    target: Option<(Instant, EndOffsets)>,
+    catch_up_target: Option<(Instant, EndOffsets)>,
     /// The time up to which all events committed in Kafka are copied. `None` until the import first catches up.
-    reached_at: Option<Instant>,
+    caught_up_as_of: Option<Instant>,
     /// The current end offsets, and the time since which they are unchanged.
-    ends: (Instant, EndOffsets),
+    current_end_offsets: (Instant, EndOffsets),
     /// The last known end offsets, including those of deleted topics.
-    last_ends: EndOffsets,
+    last_known_end_offsets: EndOffsets,
     /// When the next poll of Kafka's metadata and offsets is due.
     next_poll_at: Instant,
     last_poll_at: Instant,
@@ -118,24 +118,24 @@ impl Import {
                 "cannot import the following topics; nothing was changed.{conflicts}"
             )));
         }
-        let mut imported = BTreeMap::new();
+        let mut imported_topics = BTreeMap::new();
         for plan in &topics {
-            imported.insert(plan.topic.clone(), open_topic(&planner, plan, None).await?);
+            imported_topics.insert(plan.topic.clone(), open_topic(&planner, plan, None).await?);
         }
         let now = Instant::now();
         Ok(Self {
             planner,
-            imported,
+            imported_topics,
             deleted_topics: BTreeSet::new(),
             skipped_topics: BTreeSet::new(),
-            groups: GroupSync::default(),
+            group_sync: GroupSync::default(),
             partitions: watch::Sender::default(),
             broker_tasks: JoinSet::new(),
-            brokers: BTreeSet::new(),
-            target: None,
-            reached_at: None,
-            ends: (now, EndOffsets::new()),
-            last_ends: EndOffsets::new(),
+            brokers_with_tasks: BTreeSet::new(),
+            catch_up_target: None,
+            caught_up_as_of: None,
+            current_end_offsets: (now, EndOffsets::new()),
+            last_known_end_offsets: EndOffsets::new(),
             next_poll_at: now,
             last_poll_at: now,
         })
@@ -155,13 +155,13 @@ impl Import {
         }
         let result = Box::pin(self.poll()).await;
         self.next_poll_at = Instant::now() + POLL_INTERVAL;
-        let (since, reason) = match result {
+        let (failing_since, reason) = match result {
             Ok(progress) => {
                 self.last_poll_at = Instant::now();
                 let errors =
                     self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
                 // Ignore brief errors, such as those from a leader change.
-                match errors.filter(|(since, _)| since.elapsed() > 2 * POLL_INTERVAL) {
+                match errors.filter(|(failing_since, _)| failing_since.elapsed() > 2 * POLL_INTERVAL) {
                     Some(failure) => failure,
                     None => return Ok(Ok(progress)),
                 }
@@ -169,10 +169,10 @@ impl Import {
             Err(ImportError::Unreachable(reason)) => (self.last_poll_at, reason),
             Err(error) => return Err(error),
         };
-        if since.elapsed() > self.planner.shared.timeout {
-            let waited = since.elapsed().as_secs();
+        if failing_since.elapsed() > self.planner.context.timeout {
+            let waited_secs = failing_since.elapsed().as_secs();
             return Err(ImportError::Unreachable(format!(
-                "{reason}; gave up after {waited} s. Run the same command again to resume"
+                "{reason}; gave up after {waited_secs} s. Run the same command again to resume"
             )));
         }
         Ok(Err(reason))
@@ -189,7 +189,7 @@ impl Import {
     }
 
     fn all_partitions(&self) -> PartitionCopiers {
-        self.imported.values().flat_map(|imported| imported.partitions.iter().cloned()).collect()
+        self.imported_topics.values().flat_map(|imported| imported.partitions.iter().cloned()).collect()
     }
 
     /// Takes the messages for the user that have accumulated since the last call.
@@ -198,9 +198,9 @@ impl Import {
     }
 
     async fn poll(&mut self) -> Result<Progress, ImportError> {
-        let shared = Arc::clone(&self.planner.shared);
-        check_streams(&shared, &self.imported).await?;
-        let kafka_topics = shared.kafka.topics().await?;
+        let context = Arc::clone(&self.planner.context);
+        check_streams_exist(&context, &self.imported_topics).await?;
+        let kafka_topics = context.kafka.list_topics().await?;
         // Update leaders before adding topics, so that a new topic that is not ready does not delay the existing ones.
         self.update_leaders(&kafka_topics)?;
         if self.add_new_topics(&kafka_topics).await? {
@@ -209,72 +209,72 @@ impl Import {
         let partitions = self.partitions.borrow().clone();
         let leaders: Vec<_> =
             partitions.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
-        checkpoint_partitions(&shared, &partitions).await?;
+        checkpoint_partitions(&context, &partitions).await?;
         let now = Instant::now();
         // Read the end offsets before the last stable offsets. Otherwise events that arrive in between would appear
         // uncommitted.
-        let ends = shared.kafka.list_offsets(&leaders, OffsetSpec::End).await?;
-        let stable = shared.kafka.list_offsets(&leaders, OffsetSpec::Stable).await?;
-        self.last_ends.extend(ends.clone());
-        if self.ends.1 != ends {
-            self.ends = (now, ends.clone());
+        let end_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::End).await?;
+        let stable_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::Stable).await?;
+        self.last_known_end_offsets.extend(end_offsets.clone());
+        if self.current_end_offsets.1 != end_offsets {
+            self.current_end_offsets = (now, end_offsets.clone());
         }
         // Update the catch-up target before syncing groups, so that group positions cover all events reported as
         // copied.
         let has_reached = |target: &EndOffsets| {
             partitions.iter().all(|copier| {
-                target.get(&copier.topic_partition).is_some_and(|end| *end <= copier.state().next)
+                target.get(&copier.topic_partition).is_some_and(|end| *end <= copier.state().next_kafka_offset)
             })
         };
         let covers_all = |target: &EndOffsets| {
             partitions.iter().all(|copier| target.contains_key(&copier.topic_partition))
         };
-        match &self.target {
-            _ if has_reached(&stable) => {
-                (self.reached_at, self.target) = (Some(now), Some((now, stable.clone())))
+        match &self.catch_up_target {
+            _ if has_reached(&stable_offsets) => {
+                (self.caught_up_as_of, self.catch_up_target) = (Some(now), Some((now, stable_offsets.clone())))
             }
             Some((observed_at, target)) if has_reached(target) => {
-                (self.reached_at, self.target) = (Some(*observed_at), Some((now, stable.clone())))
+                (self.caught_up_as_of, self.catch_up_target) = (Some(*observed_at), Some((now, stable_offsets.clone())))
             }
             Some((_, target)) if covers_all(target) => {}
-            _ => self.target = Some((now, stable.clone())),
+            _ => self.catch_up_target = Some((now, stable_offsets.clone())),
         }
 
         let selection = &self.planner.selection;
-        let in_kafka = if selection.no_groups {
+        let kafka_groups = if selection.no_groups {
             Vec::new()
         } else {
-            shared.kafka.groups(|name| selection.includes_group(name)).await?
+            context.kafka.groups(|name| selection.includes_group(name)).await?
         };
-        shared.journal.refresh().await?;
+        context.journal.refresh().await?;
         partitions
             .iter()
-            .try_for_each(|copier| shared.journal.check_ownership((&copier.stream, copier.lane.stream)))?;
-        let by_partition = partitions
+            .try_for_each(|copier| context.journal.check_ownership((&copier.stream, copier.lane.stream)))?;
+        let copiers_by_partition = partitions
             .iter()
-            .map(|copier| (&copier.topic_partition, (copier, ends[&copier.topic_partition])))
+            .map(|copier| (&copier.topic_partition, (copier, end_offsets[&copier.topic_partition])))
             .collect();
-        let groups = self.groups.sync(&shared, selection, in_kafka, &by_partition).await?;
+        let groups = self.group_sync.sync_positions(&context, selection, kafka_groups, &copiers_by_partition).await?;
 
         let topics: Vec<TopicProgress> = self
-            .imported
+            .imported_topics
             .iter()
-            .map(|(name, imported)| topic_progress(name, imported, &stable, &ends))
+            .map(|(name, imported)| topic_progress(name, imported, &stable_offsets, &end_offsets))
             .collect();
         let inputs = PhaseInputs {
-            time_lag: self.reached_at.map(|reached| now - reached),
-            lag: topics.iter().map(|topic| topic.lag).sum(),
-            idle_for: now - self.ends.0,
-            has_readers: groups.iter().any(GroupStatus::blocks_publishers),
+            time_lag: self.caught_up_as_of.map(|caught_up_at| now - caught_up_at),
+            uncopied_offsets: topics.iter().map(|topic| topic.uncopied_offsets).sum(),
+            idle_for: now - self.current_end_offsets.0,
+            has_kafka_readers: groups.iter().any(GroupStatus::blocks_publishers),
         };
-        let incomplete = self
+        let incomplete_topics = self
             .deleted_topics
             .iter()
-            .filter(|name| self.imported[*name].uncopied_offsets(&self.last_ends) > 0);
-        let skipped_topics = self.skipped_topics.iter().chain(incomplete).cloned().collect();
+            .filter(|name| self.imported_topics[*name].uncopied_offsets(&self.last_known_end_offsets) > 0);
+        let skipped_topics = self.skipped_topics.iter().chain(incomplete_topics).cloned().collect();
         Ok(Progress {
             phase: inputs.phase(),
-            has_caught_up: self.reached_at.is_some(),
+            has_caught_up: self.caught_up_as_of.is_some(),
             topics,
             groups,
             skipped_topics,
@@ -283,17 +283,17 @@ impl Import {
 
     /// Points each partition at its current leader, and starts a task for each new broker.
     fn update_leaders(&mut self, kafka_topics: &BTreeMap<String, Topic>) -> Result<(), ImportError> {
-        let shared = &self.planner.shared;
-        let mut all = PartitionCopiers::new();
-        for (name, imported) in &self.imported {
+        let context = &self.planner.context;
+        let mut all_copiers = PartitionCopiers::new();
+        for (name, imported) in &self.imported_topics {
             let Some(topic) = kafka_topics.get(name) else {
                 if self.deleted_topics.insert(name.clone()) {
-                    shared.warn(deleted_topic_message(name, imported.uncopied_offsets(&self.last_ends)));
+                    context.warn(deleted_topic_message(name, imported.uncopied_offsets(&self.last_known_end_offsets)));
                 }
                 continue;
             };
             self.deleted_topics.remove(name);
-            if let Some(reason) = imported.source.mismatch(&topic.source) {
+            if let Some(reason) = imported.source.mismatch_reason(&topic.source) {
                 return Err(ImportError::Input(format!(
                     "cannot resume the import of topic {name}, because {reason}; delete the stream, or \
                      choose another stream with --rename {name}=NAME"
@@ -301,14 +301,14 @@ impl Import {
             }
             for (index, copier) in imported.partitions.iter().enumerate() {
                 copier.set_leader(topic.leaders.get(index).copied().flatten());
-                all.push(Arc::clone(copier));
+                all_copiers.push(Arc::clone(copier));
             }
         }
-        let leaders: BTreeSet<BrokerId> = all.iter().filter_map(|copier| copier.state().leader).collect();
-        self.partitions.send_replace(all);
-        for broker in leaders.into_iter().filter(|broker| self.brokers.insert(*broker)) {
+        let leaders: BTreeSet<BrokerId> = all_copiers.iter().filter_map(|copier| copier.state().leader).collect();
+        self.partitions.send_replace(all_copiers);
+        for broker in leaders.into_iter().filter(|broker| self.brokers_with_tasks.insert(*broker)) {
             self.broker_tasks.spawn(copy_from_broker(
-                Arc::clone(shared),
+                Arc::clone(context),
                 broker,
                 self.partitions.subscribe(),
             ));
@@ -321,27 +321,27 @@ impl Import {
         let (planner, mut has_new) = (&self.planner, false);
         self.skipped_topics.retain(|name| kafka_topics.contains_key(name));
         for (name, topic) in kafka_topics {
-            let existing = self.imported.get(name);
-            let is_known = existing.is_some_and(|imported| imported.partitions.len() >= topic.leaders.len());
+            let existing_topic = self.imported_topics.get(name);
+            let is_known = existing_topic.is_some_and(|imported| imported.partitions.len() >= topic.leaders.len());
             if is_known || self.skipped_topics.contains(name) || !planner.is_selected(topic) {
                 continue;
             }
             let plan = planner.plan_topic(topic, kafka_topics).await?;
             match &plan.state {
-                StreamState::Conflict(reason) if existing.is_some() => {
+                StreamState::Conflict(reason) if existing_topic.is_some() => {
                     return Err(ImportError::Input(format!("topic {name}: {reason}")));
                 }
                 StreamState::Conflict(reason) => {
-                    planner.shared.warn(format!("skipping new topic {name}: {reason}"));
+                    planner.context.warn(format!("skipping new topic {name}: {reason}"));
                     self.skipped_topics.insert(name.clone());
                 }
                 _ => {
-                    planner.shared.warn(match existing {
+                    planner.context.warn(match existing_topic {
                         Some(_) => format!("topic {name} now has {} partitions", plan.partitions),
                         None => format!("importing new topic {name}"),
                     });
-                    let imported = open_topic(planner, &plan, existing).await?;
-                    self.imported.insert(name.clone(), imported);
+                    let imported = open_topic(planner, &plan, existing_topic).await?;
+                    self.imported_topics.insert(name.clone(), imported);
                     has_new = true;
                 }
             }
@@ -350,12 +350,12 @@ impl Import {
     }
 }
 
-fn deleted_topic_message(topic: &str, missing: u64) -> String {
-    let detail = match missing {
+fn deleted_topic_message(topic: &str, uncopied_count: u64) -> String {
+    let detail = match uncopied_count {
         0 => "all of the topic's known events were copied and remain in the stream".to_owned(),
         _ => {
             format!(
-                "{missing} of the topic's known offsets were not copied; the copied events remain in the stream"
+                "{uncopied_count} of the topic's known offsets were not copied; the copied events remain in the stream"
             )
         }
     };
@@ -363,16 +363,16 @@ fn deleted_topic_message(topic: &str, missing: u64) -> String {
 }
 
 /// Fails if a destination stream was deleted or recreated, which would go unnoticed while no events are stored.
-async fn check_streams(
-    shared: &ImportContext,
+async fn check_streams_exist(
+    context: &ImportContext,
     imported: &BTreeMap<String, ImportedTopic>,
 ) -> Result<(), ImportError> {
-    let admin = shared.client.admin();
-    let listed: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
+    let admin = context.client.admin();
+    let stream_ids: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
     for imported in imported.values() {
         let Some(copier) = imported.partitions.first() else { continue };
         let id = copier.lane.stream.0;
-        if listed.contains(&id) {
+        if stream_ids.contains(&id) {
             continue;
         }
         if none_if(Reason::StreamNotFound, admin.get_stream(&copier.stream).await)?
@@ -390,16 +390,16 @@ async fn check_streams(
 
 /// Writes to the journal the start offsets of new partitions, and the copied event counts of idle partitions.
 async fn checkpoint_partitions(
-    shared: &ImportContext,
+    context: &ImportContext,
     partitions: &PartitionCopiers,
 ) -> Result<(), ImportError> {
-    let new: Vec<_> = partitions.iter().filter(|copier| !copier.has_start_offset()).collect();
+    let new_copiers: Vec<_> = partitions.iter().filter(|copier| !copier.has_start_offset()).collect();
     let leaders: Vec<_> =
-        new.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
-    let starts = shared.kafka.list_offsets(&leaders, OffsetSpec::Start).await?;
-    let inits: Vec<_> =
-        new.iter().map(|copier| copier.record_start(starts[&copier.topic_partition])).collect();
-    stream::iter(inits).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
+        new_copiers.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
+    let start_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::Start).await?;
+    let start_writes: Vec<_> =
+        new_copiers.iter().map(|copier| copier.record_start(start_offsets[&copier.topic_partition])).collect();
+    stream::iter(start_writes).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     let checkpoints: Vec<_> =
         partitions.iter().map(|copier| copier.checkpoint(CHECKPOINT_IDLE_TIME)).collect();
     stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
@@ -410,41 +410,41 @@ async fn checkpoint_partitions(
 async fn open_topic(
     planner: &Planner,
     plan: &TopicPlan,
-    existing: Option<&ImportedTopic>,
+    existing_topic: Option<&ImportedTopic>,
 ) -> Result<ImportedTopic, ImportError> {
-    let (shared, source) = (&planner.shared, plan.source.clone());
-    let id = planner.prepare(plan).await?;
-    if existing.is_none() {
-        shared.journal.append((&plan.stream, id), JournalRecord::Takes(source.clone())).await?;
+    let (context, source) = (&planner.context, plan.source.clone());
+    let id = planner.prepare_stream(plan).await?;
+    if existing_topic.is_none() {
+        context.journal.append((&plan.stream, id), JournalRecord::Takes(source.clone())).await?;
     }
-    let latest = shared.client.latest(&plan.stream).await?;
-    let mut partitions = existing.map(|imported| imported.partitions.clone()).unwrap_or_default();
-    let opened = topic_partitions(&plan.topic).take(plan.partitions as usize).skip(partitions.len());
+    let latest = context.client.latest(&plan.stream).await?;
+    let mut partitions = existing_topic.map(|imported| imported.partitions.clone()).unwrap_or_default();
+    let new_copiers = topic_partitions(&plan.topic).take(plan.partitions as usize).skip(partitions.len());
     let max_event_bytes = event_bytes(&plan.settings.labels);
-    let opened = opened.map(|partition| {
-        PartitionCopier::open(shared, (partition, source.id), (&plan.stream, &latest), max_event_bytes)
+    let new_copiers = new_copiers.map(|partition| {
+        PartitionCopier::open(context, (partition, source.id), (&plan.stream, &latest), max_event_bytes)
     });
-    let opened: PartitionCopiers = stream::iter(opened).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
-    partitions.extend(opened);
+    let new_copiers: PartitionCopiers = stream::iter(new_copiers).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
+    partitions.extend(new_copiers);
     Ok(ImportedTopic { source, partitions })
 }
 
 fn topic_progress(
     topic: &str,
     imported: &ImportedTopic,
-    stable: &EndOffsets,
-    ends: &EndOffsets,
+    stable_offsets: &EndOffsets,
+    end_offsets: &EndOffsets,
 ) -> TopicProgress {
     let mut row = TopicProgress { topic: topic.to_owned(), ..TopicProgress::default() };
     for copier in &imported.partitions {
         let state = copier.state();
         row.stream.clone_from(&copier.stream);
-        row.copied += state.tail.copied;
-        if let (Some(stable), Some(end)) =
-            (stable.get(&copier.topic_partition), ends.get(&copier.topic_partition))
+        row.copied_events += state.tail.copied_events;
+        if let (Some(stable_offsets), Some(end)) =
+            (stable_offsets.get(&copier.topic_partition), end_offsets.get(&copier.topic_partition))
         {
-            row.lag += state.next.distance_to(*end);
-            row.uncommitted += state.next.max(*stable).distance_to(*end);
+            row.uncopied_offsets += state.next_kafka_offset.distance_to(*end);
+            row.uncommitted_offsets += state.next_kafka_offset.max(*stable_offsets).distance_to(*end);
         }
     }
     row

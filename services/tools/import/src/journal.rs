@@ -20,26 +20,26 @@ pub const JOURNAL_STREAM: &str = "_kafka-import";
 pub(crate) struct Journal {
     client: Client,
     timeout: Duration,
-    run: Uuid,
+    run_id: Uuid,
     state: Mutex<JournalState>,
-    reader: tokio::sync::Mutex<Reader>,
+    reader: tokio::sync::Mutex<JournalReader>,
     publisher: OnceCell<Publisher>,
 }
 
-struct Reader {
+struct JournalReader {
     consumer: Consumer,
-    next: Offset,
+    next_offset: Offset,
 }
 
 impl Journal {
     /// Opens the journal and reads its existing entries, without writing anything.
     pub async fn open(client: &Client, timeout: Duration) -> Result<Self, ImportError> {
         let options = ConsumerOptions { timeout, ..ConsumerOptions::default() };
-        let reader = Reader { consumer: client.consumer(JOURNAL_STREAM, options)?, next: Offset::ZERO };
+        let reader = JournalReader { consumer: client.consumer(JOURNAL_STREAM, options)?, next_offset: Offset::ZERO };
         let journal = Self {
             client: client.clone(),
             timeout,
-            run: Uuid::new_v4(),
+            run_id: Uuid::new_v4(),
             state: Mutex::default(),
             reader: reader.into(),
             publisher: OnceCell::new(),
@@ -66,8 +66,8 @@ impl Journal {
         record: JournalRecord,
     ) -> Result<(), ImportError> {
         let publisher = self.publisher.get_or_try_init(|| self.create_publisher()).await?;
-        let entry = serde_json::to_vec(&JournalEntry { run: self.run, stream, says: record })
-            .map_err(corrupt_state)?;
+        let entry = serde_json::to_vec(&JournalEntry { run: self.run_id, stream, says: record })
+            .map_err(corrupt_state_error)?;
         let event = Event { partition: Some(Partition(0)), ..Event::new(entry) };
         let ack = publisher.send(event).await?.await?;
         self.read_until(ack.lane.origin, ack.offset.plus(1)).await?;
@@ -76,7 +76,7 @@ impl Journal {
 
     /// Fails if the journal entries read so far show that another import run owns the stream.
     pub fn check_ownership(&self, (name, stream): (&str, StreamId)) -> Result<(), ImportError> {
-        if self.state().stream(stream).is_some_and(|recorded| recorded.run == self.run) {
+        if self.state().stream(stream).is_some_and(|stream_state| stream_state.owner_run_id == self.run_id) {
             return Ok(());
         }
         Err(ImportError::Rejected(format!(
@@ -95,7 +95,7 @@ impl Journal {
         partition: Partition,
         query: impl FnOnce(&OffsetMap) -> T,
     ) -> T {
-        match self.state().stream(stream).and_then(|recorded| recorded.offset_maps.get(&partition)) {
+        match self.state().stream(stream).and_then(|stream_state| stream_state.offset_maps.get(&partition)) {
             Some(map) => query(map),
             None => query(&OffsetMap::default()),
         }
@@ -112,30 +112,30 @@ impl Journal {
         Ok(self.client.publisher(JOURNAL_STREAM, options).await?)
     }
 
-    async fn read_until(&self, origin: Origin, end: Offset) -> Result<(), ImportError> {
+    async fn read_until(&self, origin: Origin, end_offset: Offset) -> Result<(), ImportError> {
         let mut reader = self.reader.lock().await;
-        while reader.next < end {
+        while reader.next_offset < end_offset {
             let item = tokio::time::timeout(self.timeout, reader.consumer.next()).await;
             match item.map_err(|_| {
                 ImportError::Unreachable(format!("timed out reading stream {JOURNAL_STREAM}"))
             })?? {
-                Item::Event(event) if event.lane.origin == origin && event.offset == reader.next => {
+                Item::Event(event) if event.lane.origin == origin && event.offset == reader.next_offset => {
                     let entry =
-                        serde_json::from_slice(&event.value.unwrap_or_default()).map_err(corrupt_state)?;
+                        serde_json::from_slice(&event.value.unwrap_or_default()).map_err(corrupt_state_error)?;
                     self.state().apply(entry);
-                    reader.next = event.offset.plus(1);
+                    reader.next_offset = event.offset.plus(1);
                 }
                 Item::Event(event) if event.lane.origin != origin => {}
                 Item::Gap(gap) if gap.lane.origin != origin => {}
-                Item::Mark(mark) if mark.cursor.next(origin, Partition(0)) <= reader.next => {}
-                _ => return Err(corrupt_state("some of the state was deleted")),
+                Item::Mark(mark) if mark.cursor.next(origin, Partition(0)) <= reader.next_offset => {}
+                _ => return Err(corrupt_state_error("some of the state was deleted")),
             }
         }
         Ok(())
     }
 }
 
-fn corrupt_state(reason: impl std::fmt::Display) -> ImportError {
+fn corrupt_state_error(reason: impl std::fmt::Display) -> ImportError {
     ImportError::Rejected(format!(
         "the import state in stream {JOURNAL_STREAM} is corrupt ({reason}); to start again, delete that stream and \
          the imported streams"

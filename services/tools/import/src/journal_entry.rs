@@ -40,7 +40,7 @@ pub(crate) enum JournalRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CopiedCount {
     /// A lower bound on the number of copied events.
-    pub copied: u64,
+    pub copied_events: u64,
     /// Whether `copied_events` is exact rather than a lower bound.
     pub is_exact: bool,
 }
@@ -66,7 +66,7 @@ pub(crate) struct SourceTopic {
 
 impl SourceTopic {
     /// Returns why an import from this topic cannot resume from `current`, or `None` if they are the same topic.
-    pub fn mismatch(&self, current: &Self) -> Option<String> {
+    pub fn mismatch_reason(&self, current: &Self) -> Option<String> {
         if self.cluster != current.cluster {
             Some(format!("the stream was imported from another Kafka cluster ({})", self.cluster))
         } else if self.topic != current.topic {
@@ -82,10 +82,10 @@ impl SourceTopic {
 /// The journal's state for one stream.
 #[derive(Debug)]
 pub(crate) struct StreamState {
-    pub run: Uuid,
+    pub owner_run_id: Uuid,
     pub source: SourceTopic,
     pub offset_maps: HashMap<Partition, OffsetMap>,
-    pub counts: HashMap<Partition, CopiedCount>,
+    pub copied_counts: HashMap<Partition, CopiedCount>,
     pub groups: HashMap<String, GroupRecord>,
 }
 
@@ -99,42 +99,42 @@ impl JournalState {
     }
 
     /// Returns the streams that a topic was imported into, including deleted ones.
-    pub fn streams_of(&self, source: &SourceTopic) -> Vec<StreamId> {
+    pub fn destination_streams(&self, source: &SourceTopic) -> Vec<StreamId> {
         self.0
             .iter()
-            .filter(|(_, state)| state.source.mismatch(source).is_none())
+            .filter(|(_, state)| state.source.mismatch_reason(source).is_none())
             .map(|(id, _)| *id)
             .collect()
     }
 
-    pub fn count(&self, stream: StreamId, partition: Partition) -> CopiedCount {
-        self.stream(stream).and_then(|state| state.counts.get(&partition)).copied().unwrap_or_default()
+    pub fn copied_count(&self, stream: StreamId, partition: Partition) -> CopiedCount {
+        self.stream(stream).and_then(|state| state.copied_counts.get(&partition)).copied().unwrap_or_default()
     }
 
-    pub fn apply(&mut self, JournalEntry { run, stream, says }: JournalEntry) {
-        let owned = self.0.get_mut(&stream).filter(|state| state.run == run);
-        match (says, owned) {
+    pub fn apply(&mut self, JournalEntry { run: owner_run_id, stream, says }: JournalEntry) {
+        let owned_stream = self.0.get_mut(&stream).filter(|state| state.owner_run_id == owner_run_id);
+        match (says, owned_stream) {
             (JournalRecord::Takes(source), _) => {
-                let previous =
-                    self.0.remove(&stream).filter(|state| state.source.mismatch(&source).is_none());
-                let (offset_maps, counts, groups) =
-                    previous.map(|state| (state.offset_maps, state.counts, state.groups)).unwrap_or_default();
-                self.0.insert(stream, StreamState { run, source, offset_maps, counts, groups });
+                let previous_state =
+                    self.0.remove(&stream).filter(|state| state.source.mismatch_reason(&source).is_none());
+                let (offset_maps, copied_counts, groups) =
+                    previous_state.map(|state| (state.offset_maps, state.copied_counts, state.groups)).unwrap_or_default();
+                self.0.insert(stream, StreamState { owner_run_id, source, offset_maps, copied_counts, groups });
             }
-            (JournalRecord::Offsets { partition, steps }, Some(owned)) => {
-                owned.offset_maps.entry(partition).or_default().apply(&steps);
+            (JournalRecord::Offsets { partition, steps }, Some(owned_stream)) => {
+                owned_stream.offset_maps.entry(partition).or_default().apply(&steps);
             }
-            (JournalRecord::Undo { partition }, Some(owned)) => {
-                owned.offset_maps.entry(partition).or_default().undo()
+            (JournalRecord::Undo { partition }, Some(owned_stream)) => {
+                owned_stream.offset_maps.entry(partition).or_default().undo()
             }
-            (JournalRecord::Rests { partition, copied }, Some(owned)) => {
-                owned.counts.insert(partition, CopiedCount { copied, is_exact: true });
+            (JournalRecord::Rests { partition, copied: copied_events }, Some(owned_stream)) => {
+                owned_stream.copied_counts.insert(partition, CopiedCount { copied_events, is_exact: true });
             }
-            (JournalRecord::Stores { partition }, Some(owned)) => {
-                owned.counts.entry(partition).or_default().is_exact = false
+            (JournalRecord::Stores { partition }, Some(owned_stream)) => {
+                owned_stream.copied_counts.entry(partition).or_default().is_exact = false
             }
-            (JournalRecord::Group { name, is }, Some(owned)) => {
-                owned.groups.insert(name, is);
+            (JournalRecord::Group { name, is }, Some(owned_stream)) => {
+                owned_stream.groups.insert(name, is);
             }
             (_, None) => {}
         }
@@ -146,30 +146,30 @@ mod tests {
     use super::*;
     use crate::offset_map::KafkaOffset;
 
-    fn source(id: u128) -> SourceTopic {
+    fn source_topic(id: u128) -> SourceTopic {
         SourceTopic { cluster: "c".to_owned(), topic: "t".to_owned(), id: Uuid::from_u128(id) }
     }
 
     #[test]
     fn ignores_entries_of_superseded_run() {
         let mut journal = JournalState::default();
-        let offsets = |number, at| JournalRecord::Offsets {
+        let offsets = |number, kafka_offset| JournalRecord::Offsets {
             partition: Partition(0),
-            steps: vec![OffsetRun(number, KafkaOffset(at))],
+            steps: vec![OffsetRun(number, KafkaOffset(kafka_offset))],
         };
-        let claim = JournalRecord::Takes(source(1));
+        let claim = JournalRecord::Takes(source_topic(1));
         for (run, says) in [(1, claim.clone()), (1, offsets(0, 5)), (2, claim), (1, offsets(3, 50))] {
             journal.apply(JournalEntry { run: Uuid::from_u128(run), stream: StreamId(9), says });
         }
         let state = journal.stream(StreamId(9)).unwrap();
-        assert_eq!(state.run, Uuid::from_u128(2));
+        assert_eq!(state.owner_run_id, Uuid::from_u128(2));
         assert_eq!(state.offset_maps[&Partition(0)].offset_of(3), Some(KafkaOffset(8)));
     }
 
     #[test]
     fn recreated_topic_differs_but_newly_assigned_id_does_not() {
-        assert!(source(1).mismatch(&source(2)).unwrap().contains("recreated"));
-        assert_eq!(source(0).mismatch(&source(2)), None);
+        assert!(source_topic(1).mismatch_reason(&source_topic(2)).unwrap().contains("recreated"));
+        assert_eq!(source_topic(0).mismatch_reason(&source_topic(2)), None);
     }
 
     #[test]
@@ -178,7 +178,7 @@ mod tests {
         for (text, says) in [
             (
                 format!(r#"{{"takes":{{"cluster":"c","topic":"t","id":"{nil}"}}}}"#),
-                JournalRecord::Takes(source(0)),
+                JournalRecord::Takes(source_topic(0)),
             ),
             (r#"{"undo":{"partition":2}}"#.to_owned(), JournalRecord::Undo { partition: Partition(2) }),
             (
@@ -200,7 +200,7 @@ mod tests {
         let (mut journal, stream, partition) = (JournalState::default(), StreamId(9), Partition(0));
         let is = GroupRecord { created_ms: 1, at: vec![(partition, Offset(4))], has_moved: true };
         let group = JournalRecord::Group { name: "g".to_owned(), is: is.clone() };
-        let claim = JournalRecord::Takes(source(1));
+        let claim = JournalRecord::Takes(source_topic(1));
         for (run, says) in
             [(1, claim.clone()), (1, JournalRecord::Rests { partition, copied: 10 }), (1, group), (2, claim)]
         {
@@ -208,14 +208,14 @@ mod tests {
                 serde_json::to_string(&JournalEntry { run: Uuid::from_u128(run), stream, says }).unwrap();
             journal.apply(serde_json::from_str(&text).unwrap());
         }
-        assert_eq!(journal.count(stream, partition), CopiedCount { copied: 10, is_exact: true });
+        assert_eq!(journal.copied_count(stream, partition), CopiedCount { copied_events: 10, is_exact: true });
         assert_eq!(journal.stream(stream).unwrap().groups["g"], is);
-        assert_eq!((journal.streams_of(&source(1)), journal.streams_of(&source(2))), (vec![stream], vec![]));
+        assert_eq!((journal.destination_streams(&source_topic(1)), journal.destination_streams(&source_topic(2))), (vec![stream], vec![]));
         journal.apply(JournalEntry {
             run: Uuid::from_u128(2),
             stream,
             says: JournalRecord::Stores { partition },
         });
-        assert_eq!(journal.count(stream, partition), CopiedCount { copied: 10, is_exact: false });
+        assert_eq!(journal.copied_count(stream, partition), CopiedCount { copied_events: 10, is_exact: false });
     }
 }

@@ -22,8 +22,8 @@ impl KafkaOffset {
     }
 
     /// Returns how many offsets `self` is behind `later_offset`, or 0 if it is ahead.
-    pub fn distance_to(self, later: Self) -> u64 {
-        later.0.saturating_sub(self.0)
+    pub fn distance_to(self, later_offset: Self) -> u64 {
+        later_offset.0.saturating_sub(self.0)
     }
 }
 
@@ -33,8 +33,8 @@ impl KafkaOffset {
 pub(crate) struct OffsetRun(pub u64, pub KafkaOffset);
 
 impl OffsetRun {
-    fn offset_of(self, number: u64) -> KafkaOffset {
-        self.1.plus(number.saturating_sub(self.0))
+    fn offset_of(self, event_number: u64) -> KafkaOffset {
+        self.1.plus(event_number.saturating_sub(self.0))
     }
 
     /// Appends this run to `runs`, unless it merely continues their last run.
@@ -56,43 +56,43 @@ pub(crate) struct OffsetMap {
 
 impl OffsetMap {
     /// Returns the Kafka offset of an event. For the next event to copy, this is where to resume reading.
-    pub fn offset_of(&self, number: u64) -> Option<KafkaOffset> {
-        self.runs[..self.count_up_to(number)].last().map(|run| run.offset_of(number))
+    pub fn offset_of(&self, event_number: u64) -> Option<KafkaOffset> {
+        self.runs[..self.count_runs_up_to(event_number)].last().map(|run| run.offset_of(event_number))
     }
 
     /// Returns the number of the first event at or after `offset`.
-    pub fn number_at(&self, offset: KafkaOffset) -> u64 {
-        let (before, after) = self.runs.split_at(self.runs.partition_point(|run| run.1 <= offset));
-        let number = before.last().map_or(0, |run| run.0.saturating_add(run.1.distance_to(offset)));
-        after.first().map_or(number, |next| number.min(next.0))
+    pub fn event_number_at(&self, offset: KafkaOffset) -> u64 {
+        let (earlier_runs, later_runs) = self.runs.split_at(self.runs.partition_point(|run| run.1 <= offset));
+        let event_number = earlier_runs.last().map_or(0, |run| run.0.saturating_add(run.1.distance_to(offset)));
+        later_runs.first().map_or(event_number, |next| event_number.min(next.0))
     }
 
     /// Returns whether the map already equals `runs`, from their start up to `last_event_number`.
-    pub fn matches(&self, runs: &[OffsetRun], last: u64) -> bool {
-        let Some((first, rest)) = runs.split_first() else { return true };
-        self.offset_of(first.0) == Some(first.1)
-            && self.runs.get(self.count_up_to(first.0)..self.count_up_to(last)) == Some(rest)
+    pub fn matches(&self, runs: &[OffsetRun], last_event_number: u64) -> bool {
+        let Some((first_run, other_runs)) = runs.split_first() else { return true };
+        self.offset_of(first_run.0) == Some(first_run.1)
+            && self.runs.get(self.count_runs_up_to(first_run.0)..self.count_runs_up_to(last_event_number)) == Some(other_runs)
     }
 
     /// Replaces the map from the start of `runs` onwards.
     pub fn apply(&mut self, runs: &[OffsetRun]) {
-        let Some(first) = runs.first() else { return };
-        let kept_count = self.runs.partition_point(|run| run.0 < first.0);
+        let Some(first_run) = runs.first() else { return };
+        let kept_count = self.runs.partition_point(|run| run.0 < first_run.0);
         self.undo_state = Some((kept_count, self.runs.split_off(kept_count)));
         runs.iter().for_each(|run| run.append_to(&mut self.runs));
     }
 
     /// Reverts the last `apply`.
     pub fn undo(&mut self) {
-        if let Some((kept_count, removed)) = self.undo_state.take() {
+        if let Some((kept_count, removed_runs)) = self.undo_state.take() {
             self.runs.truncate(kept_count);
-            self.runs.extend(removed);
+            self.runs.extend(removed_runs);
         }
     }
 
     /// Counts the runs that start at or before `event_number`.
-    fn count_up_to(&self, number: u64) -> usize {
-        self.runs.partition_point(|run| run.0 <= number)
+    fn count_runs_up_to(&self, event_number: u64) -> usize {
+        self.runs.partition_point(|run| run.0 <= event_number)
     }
 }
 
@@ -102,11 +102,11 @@ mod tests {
 
     use super::*;
 
-    fn runs_from(first: u64, offsets: &[u64]) -> Vec<OffsetRun> {
+    fn runs_from(first_event_number: u64, offsets: &[u64]) -> Vec<OffsetRun> {
         let mut runs = Vec::new();
-        (first..)
+        (first_event_number..)
             .zip(offsets)
-            .for_each(|(number, offset)| OffsetRun(number, KafkaOffset(*offset)).append_to(&mut runs));
+            .for_each(|(event_number, offset)| OffsetRun(event_number, KafkaOffset(*offset)).append_to(&mut runs));
         runs
     }
 
@@ -146,12 +146,12 @@ mod tests {
                     map.apply(&runs);
                 }
             }
-            for (number, offset) in (0..).zip(&offsets) {
-                prop_assert_eq!(map.offset_of(number), Some(KafkaOffset(*offset)));
+            for (event_number, offset) in (0..).zip(&offsets) {
+                prop_assert_eq!(map.offset_of(event_number), Some(KafkaOffset(*offset)));
             }
             for position in 0..=offsets[offsets.len() - 1] {
                 let before = offsets.iter().filter(|offset| **offset < position).count();
-                prop_assert_eq!(map.number_at(KafkaOffset(position)), before as u64);
+                prop_assert_eq!(map.event_number_at(KafkaOffset(position)), before as u64);
             }
         }
     }

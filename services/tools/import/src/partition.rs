@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::messages::BrokerId;
-use meridian_batch::reissue;
+use meridian_batch::rewrite_producer;
 use meridian_sdk::{Client, Latest, Reason, SdkError};
 use meridian_types::limits::{LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::{Lane, Offset, StreamId};
@@ -25,9 +25,9 @@ use crate::tail::{self, CopiedTail, ProducerSession};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SkipOptions {
     /// Skip events that exceed the stream's size limit.
-    pub too_large: bool,
+    pub oversized_events: bool,
     /// Skip events that Kafka deleted before they were copied.
-    pub dropped: bool,
+    pub deleted_events: bool,
     /// Assume that all events deleted from a stream had been imported, and not published by others.
     pub assume_import_only: bool,
 }
@@ -38,7 +38,7 @@ pub(crate) struct ImportContext {
     pub client: Client,
     pub journal: Journal,
     pub timeout: Duration,
-    pub skips: SkipOptions,
+    pub skip_options: SkipOptions,
     /// Messages that have not been shown to the user yet.
     pub warnings: Mutex<Vec<String>>,
 }
@@ -50,13 +50,13 @@ impl ImportContext {
 }
 
 pub(crate) struct PartitionCopier {
-    shared: Arc<ImportContext>,
+    context: Arc<ImportContext>,
     pub topic_partition: TopicPartition,
     pub topic_id: Uuid,
     pub stream: String,
     pub lane: Lane,
     /// The largest event that the stream accepts.
-    event_bytes: usize,
+    max_event_bytes: usize,
     state: Mutex<CopierState>,
     /// Serialises stores, because a partition's old and new leader may both respond. The flag is true once this import
     /// run has stored a batch.
@@ -68,7 +68,7 @@ pub(crate) struct PartitionCopier {
 pub(crate) struct CopierState {
     pub tail: CopiedTail,
     /// The Kafka offset before which everything is copied.
-    pub next: KafkaOffset,
+    pub next_kafka_offset: KafkaOffset,
     pub leader: Option<BrokerId>,
     /// The time since which fetching has failed, and the latest error.
     pub read_error: Option<(Instant, String)>,
@@ -83,30 +83,30 @@ pub(crate) struct CopierState {
 impl PartitionCopier {
     /// Creates a copier, and finds out how much of the partition is already copied.
     pub async fn open(
-        shared: &Arc<ImportContext>,
+        context: &Arc<ImportContext>,
         (topic_partition, topic_id): (TopicPartition, Uuid),
         (stream, latest): (&str, &Latest),
-        event_bytes: usize,
+        max_event_bytes: usize,
     ) -> Result<Arc<Self>, ImportError> {
         let lane = Lane {
             stream: latest.cursor.stream,
             partition: topic_partition.partition,
             origin: latest.confirmed,
         };
-        let (shared, stream) = (Arc::clone(shared), stream.to_owned());
+        let (context, stream) = (Arc::clone(context), stream.to_owned());
         let copier = Self {
-            shared,
+            context,
             topic_partition,
             topic_id,
             stream,
             lane,
-            event_bytes,
+            max_event_bytes,
             state: Mutex::default(),
             store_lock: false.into(),
         };
-        let recorded = copier.recorded_count();
-        copier.state.lock().is_checkpointed = recorded.is_exact;
-        copier.load_tail(latest, recorded).await?;
+        let recorded_count = copier.recorded_count();
+        copier.state.lock().is_checkpointed = recorded_count.is_exact;
+        copier.load_tail(latest, recorded_count).await?;
         Ok(Arc::new(copier))
     }
 
@@ -121,10 +121,10 @@ impl PartitionCopier {
     /// Returns whether the journal records the Kafka offset at which copying starts. If Kafka deletes uncopied events
     /// after that offset, they count as lost.
     pub fn has_start_offset(&self) -> bool {
-        let copied = self.state().tail.copied;
-        self.shared
+        let copied_events = self.state().tail.copied_events;
+        self.context
             .journal
-            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied).is_some())
+            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied_events).is_some())
     }
 
     /// Records the Kafka partition's start offset, even if it has no events.
@@ -139,16 +139,16 @@ impl PartitionCopier {
     }
 
     /// Writes the count of copied events to the journal, if nothing was stored for `min_idle_time`.
-    pub async fn checkpoint(&self, after: Duration) -> Result<(), ImportError> {
+    pub async fn checkpoint(&self, min_idle_time: Duration) -> Result<(), ImportError> {
         let is_due = |state: &CopierState| {
             let is_recorded =
-                self.recorded_count() == CopiedCount { copied: state.tail.copied, is_exact: true };
-            !is_recorded && state.stable_since.is_some_and(|since| since.elapsed() >= after)
+                self.recorded_count() == CopiedCount { copied_events: state.tail.copied_events, is_exact: true };
+            !is_recorded && state.stable_since.is_some_and(|since| since.elapsed() >= min_idle_time)
         };
         // A running copier returns early if no checkpoint is due. A stopped copier takes the lock anyway, to wait for
         // batches in flight.
-        let before = self.state();
-        if !before.is_stopped && !is_due(&before) {
+        let state_before_lock = self.state();
+        if !state_before_lock.is_stopped && !is_due(&state_before_lock) {
             return Ok(());
         }
         let _guard = self.store_lock.lock().await;
@@ -156,34 +156,34 @@ impl PartitionCopier {
         if !is_due(&state) {
             return Ok(());
         }
-        self.shared.journal.check_ownership(self.target())?;
+        self.context.journal.check_ownership(self.destination_stream())?;
         self.state.lock().is_checkpointed = true;
-        let record = JournalRecord::Rests { partition: self.lane.partition, copied: state.tail.copied };
-        self.shared.journal.append(self.target(), record).await
+        let record = JournalRecord::Rests { partition: self.lane.partition, copied: state.tail.copied_events };
+        self.context.journal.append(self.destination_stream(), record).await
     }
 
     fn recorded_count(&self) -> CopiedCount {
-        self.shared.journal.state().count(self.lane.stream, self.lane.partition)
+        self.context.journal.state().copied_count(self.lane.stream, self.lane.partition)
     }
 
     /// Translates a consumer's Kafka offset into a stream offset, capped at the end of the copied events. It is also
     /// capped at the first event of another publisher, so the consumer may get duplicates but misses nothing.
-    pub fn translate_offset(&self, next: KafkaOffset) -> Offset {
-        let CopiedTail { copied, mixed_from, .. } = self.state().tail;
-        let number = self
-            .shared
+    pub fn translate_offset(&self, next_offset: KafkaOffset) -> Offset {
+        let CopiedTail { copied_events, first_mixed_offset, .. } = self.state().tail;
+        let event_number = self
+            .context
             .journal
-            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.number_at(next));
-        Offset(number.min(copied).min(mixed_from.map_or(copied, |from| from.0)))
+            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.event_number_at(next_offset));
+        Offset(event_number.min(copied_events).min(first_mixed_offset.map_or(copied_events, |from| from.0)))
     }
 
     /// Handles the result of a fetch from `fetch_offset`. Returns `false` if the partition is temporarily unreadable.
-    pub async fn on_fetch(&self, from: KafkaOffset, read: FetchResult) -> Result<bool, ImportError> {
+    pub async fn on_fetch(&self, fetch_offset: KafkaOffset, fetch_result: FetchResult) -> Result<bool, ImportError> {
         let mut has_stored = self.store_lock.lock().await;
-        let outcome = match read {
-            _ if self.state().next != from || self.state().is_stopped => Ok(()),
-            FetchResult::Records(fetched) => self.store(from, fetched, &mut has_stored).await,
-            FetchResult::OutOfRange => self.on_out_of_range(from).await,
+        let outcome = match fetch_result {
+            _ if self.state().next_kafka_offset != fetch_offset || self.state().is_stopped => Ok(()),
+            FetchResult::Records(fetched) => self.store(fetch_offset, fetched, &mut has_stored).await,
+            FetchResult::OutOfRange => self.on_out_of_range(fetch_offset).await,
             FetchResult::Failed(error) => Err(error),
         };
         let mut state = self.state.lock();
@@ -197,19 +197,19 @@ impl PartitionCopier {
         Ok(state.read_error.is_none())
     }
 
-    fn target(&self) -> (&str, StreamId) {
+    fn destination_stream(&self) -> (&str, StreamId) {
         (&self.stream, self.lane.stream)
     }
 
     /// Reads the end of the destination partition, so that copying resumes after the events that it already has.
-    async fn load_tail(&self, latest: &Latest, recorded: CopiedCount) -> Result<(), ImportError> {
-        let ImportContext { client, journal, timeout, skips, .. } = &*self.shared;
-        let checkpoint = (recorded, skips.assume_import_only);
+    async fn load_tail(&self, latest: &Latest, recorded_count: CopiedCount) -> Result<(), ImportError> {
+        let ImportContext { client, journal, timeout, skip_options, .. } = &*self.context;
+        let checkpoint = (recorded_count, skip_options.assume_import_only);
         let tail =
             tail::read_tail(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout).await?;
-        let next =
-            journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied));
-        if next.is_none() && tail.copied > 0 {
+        let next_offset =
+            journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied_events));
+        if next_offset.is_none() && tail.copied_events > 0 {
             let reason = format!(
                 "stream {} contains events that were not imported from {}",
                 self.stream, self.topic_partition
@@ -217,100 +217,100 @@ impl PartitionCopier {
             return Err(ImportError::Input(reason));
         }
         let mut state = self.state.lock();
-        (state.tail, state.next) = (tail, next.unwrap_or_default());
+        (state.tail, state.next_kafka_offset) = (tail, next_offset.unwrap_or_default());
         state.stable_since = Some(Instant::now());
         Ok(())
     }
 
     async fn store(
         &self,
-        from: KafkaOffset,
+        fetch_offset: KafkaOffset,
         fetched: FetchedRecords,
         has_stored: &mut bool,
     ) -> Result<(), ImportError> {
-        let converted = convert(fetched, from, self.event_bytes, self.shared.skips.too_large);
-        for offset in &converted.skipped {
-            self.shared.warn(format!(
+        let conversion = convert(fetched, fetch_offset, self.max_event_bytes, self.context.skip_options.oversized_events);
+        for offset in &conversion.skipped_offsets {
+            self.context.warn(format!(
                 "skipped an event that is too large: offset {} in {}",
                 offset.0, self.topic_partition
             ));
         }
-        if converted.batches.is_empty() && converted.next != from {
-            self.skip_to(converted.next).await?;
+        if conversion.batches.is_empty() && conversion.next_offset != fetch_offset {
+            self.skip_to(conversion.next_offset).await?;
         }
-        let mut rest = &converted.batches[..];
-        while !rest.is_empty() {
+        let mut remaining_batches = &conversion.batches[..];
+        while !remaining_batches.is_empty() {
             // Send the first batch alone, so that it is stored entirely or not at all if the previous run had batches
             // in flight.
             let chunk;
-            (chunk, rest) =
-                rest.split_at(rest.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
-            let next = rest.first().and_then(|batch| batch.steps.first()).map_or(converted.next, |run| run.1);
-            if !self.send(chunk, next, *has_stored).await? {
+            (chunk, remaining_batches) =
+                remaining_batches.split_at(remaining_batches.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
+            let next_offset = remaining_batches.first().and_then(|batch| batch.offset_runs.first()).map_or(conversion.next_offset, |run| run.1);
+            if !self.publish_batches(chunk, next_offset, *has_stored).await? {
                 return Ok(());
             }
             *has_stored = true;
         }
-        converted.error.map_or(Ok(()), |blocker| Err(self.to_error(&blocker, converted.next)))
+        conversion.error.map_or(Ok(()), |convert_error| Err(self.to_error(&convert_error, conversion.next_offset)))
     }
 
     /// Advances to a later Kafka offset and records the skip in the journal. Otherwise a later run would report lost
     /// events once Kafka deletes the skipped range.
-    async fn skip_to(&self, next: KafkaOffset) -> Result<(), ImportError> {
-        let copied = self.state().tail.copied;
-        self.record_offsets(vec![OffsetRun(copied, next)], copied).await?;
-        self.state.lock().next = next;
+    async fn skip_to(&self, next_offset: KafkaOffset) -> Result<(), ImportError> {
+        let copied_events = self.state().tail.copied_events;
+        self.record_offsets(vec![OffsetRun(copied_events, next_offset)], copied_events).await?;
+        self.state.lock().next_kafka_offset = next_offset;
         Ok(())
     }
 
     /// Records offset runs in the journal. Returns `false` if they were already recorded.
-    async fn record_offsets(&self, steps: Vec<OffsetRun>, last: u64) -> Result<bool, ImportError> {
-        let (journal, partition) = (&self.shared.journal, self.lane.partition);
-        journal.check_ownership(self.target())?;
-        if journal.with_offset_map(self.lane.stream, partition, |map| map.matches(&steps, last)) {
+    async fn record_offsets(&self, offset_runs: Vec<OffsetRun>, last_event_number: u64) -> Result<bool, ImportError> {
+        let (journal, partition) = (&self.context.journal, self.lane.partition);
+        journal.check_ownership(self.destination_stream())?;
+        if journal.with_offset_map(self.lane.stream, partition, |map| map.matches(&offset_runs, last_event_number)) {
             return Ok(false);
         }
-        journal.append(self.target(), JournalRecord::Offsets { partition, steps }).await.map(|()| true)
+        journal.append(self.destination_stream(), JournalRecord::Offsets { partition, steps: offset_runs }).await.map(|()| true)
     }
 
     /// Publishes batches, after which fetching continues at `next_offset`. Returns `false` if another import run stored
     /// them first, in which case copying resumes after that run's events.
-    async fn send(
+    async fn publish_batches(
         &self,
-        converted: &[ConvertedBatch],
-        next: KafkaOffset,
+        converted_batches: &[ConvertedBatch],
+        next_offset: KafkaOffset,
         has_stored: bool,
     ) -> Result<bool, ImportError> {
-        let ImportContext { client, journal, .. } = &*self.shared;
-        let CopiedTail { copied, mut session, mut mixed_from } = self.state().tail;
-        let (mut steps, mut numbers, mut end) = (Vec::new(), Vec::new(), copied);
-        for converted_batch in converted {
-            converted_batch.steps.iter().for_each(|run| OffsetRun(end + run.0, run.1).append_to(&mut steps));
-            numbers.push(end);
-            end += u64::from(converted_batch.events);
+        let ImportContext { client, journal, .. } = &*self.context;
+        let CopiedTail { copied_events, mut session, mut first_mixed_offset } = self.state().tail;
+        let (mut offset_runs, mut first_event_numbers, mut end_event_number) = (Vec::new(), Vec::new(), copied_events);
+        for converted_batch in converted_batches {
+            converted_batch.offset_runs.iter().for_each(|run| OffsetRun(end_event_number + run.0, run.1).append_to(&mut offset_runs));
+            first_event_numbers.push(end_event_number);
+            end_event_number += u64::from(converted_batch.event_count);
         }
-        OffsetRun(end, next).append_to(&mut steps);
+        OffsetRun(end_event_number, next_offset).append_to(&mut offset_runs);
         if self.state().is_checkpointed {
-            journal.append(self.target(), JournalRecord::Stores { partition: self.lane.partition }).await?;
+            journal.append(self.destination_stream(), JournalRecord::Stores { partition: self.lane.partition }).await?;
             self.state.lock().is_checkpointed = false;
         }
-        let has_recorded = self.record_offsets(steps, end).await?;
+        let has_recorded = self.record_offsets(offset_runs, end_event_number).await?;
         // Treat the count of copied events as exact, because retention cannot yet have deleted anything stored from
         // now on.
-        let checkpoint = CopiedCount { copied, is_exact: true };
-        if session.producer(end).is_none() {
-            session = ProducerSession(copied);
+        let checkpoint = CopiedCount { copied_events, is_exact: true };
+        if session.producer(end_event_number).is_none() {
+            session = ProducerSession(copied_events);
         }
-        let stored = loop {
-            let batches = converted
+        let stored_batches = loop {
+            let batches = converted_batches
                 .iter()
-                .zip(&numbers)
-                .map(|(item, number)| reissue(&item.batch, session.producer(*number)));
+                .zip(&first_event_numbers)
+                .map(|(item, event_number)| rewrite_producer(&item.batch, session.producer(*event_number)));
             let batches: Vec<Bytes> =
-                batches.collect::<Result<_, _>>().map_err(|error| self.to_error(&error.into(), next))?;
+                batches.collect::<Result<_, _>>().map_err(|error| self.to_error(&error.into(), next_offset))?;
             self.state.lock().stable_since = None;
-            let rejection = match client.publish_batches(self.target(), self.lane.partition, &batches).await {
-                Ok(stored) if has_stored || stored.iter().all(|batch| !batch.was_there) => break stored,
+            let rejection = match client.publish_batches(self.destination_stream(), self.lane.partition, &batches).await {
+                Ok(stored_batches) if has_stored || stored_batches.iter().all(|batch| !batch.was_there) => break stored_batches,
                 Ok(_) => None,
                 Err(SdkError::Refused(error))
                     if matches!(error.reason, Reason::OutOfSequence | Reason::ProducerExpired) =>
@@ -320,27 +320,27 @@ impl PartitionCopier {
                 Err(error) => return Err(error.into()),
             };
             journal.refresh().await?;
-            journal.check_ownership(self.target())?;
+            journal.check_ownership(self.destination_stream())?;
             let latest = client.latest(&self.stream).await?;
             self.load_tail(&latest, checkpoint).await?;
             match rejection {
                 // Nothing new was stored. If the cluster has expired the idle producer, retry with a new one.
-                Some(error) if self.state().tail.copied == copied => match error.reason {
-                    Reason::ProducerExpired if session != ProducerSession(copied) => {
-                        session = ProducerSession(copied)
+                Some(error) if self.state().tail.copied_events == copied_events => match error.reason {
+                    Reason::ProducerExpired if session != ProducerSession(copied_events) => {
+                        session = ProducerSession(copied_events)
                     }
                     _ => return Err(SdkError::Refused(error).into()),
                 },
                 _ if has_recorded && !has_stored => {
                     journal
-                        .append(self.target(), JournalRecord::Undo { partition: self.lane.partition })
+                        .append(self.destination_stream(), JournalRecord::Undo { partition: self.lane.partition })
                         .await?;
                     return self.load_tail(&latest, checkpoint).await.map(|()| false);
                 }
                 _ => return Ok(false),
             }
         };
-        for (batch, number) in stored.iter().zip(numbers) {
+        for (batch, event_number) in stored_batches.iter().zip(first_event_numbers) {
             if batch.lane != self.lane {
                 let reason = format!(
                     "the destination region was restored during the import; delete stream {} and import \
@@ -349,9 +349,9 @@ impl PartitionCopier {
                 );
                 return Err(ImportError::Rejected(reason));
             }
-            if batch.first.0 != number && mixed_from.is_none() {
-                mixed_from = Some(Offset(number));
-                self.shared.warn(format!(
+            if batch.first.0 != event_number && first_mixed_offset.is_none() {
+                first_mixed_offset = Some(Offset(event_number));
+                self.context.warn(format!(
                     "other clients are publishing to stream {} while {} still receives events. Order \
                      between the two sources is not preserved. If you switch a group to Meridian from \
                      now on, the group will receive some events twice",
@@ -360,53 +360,53 @@ impl PartitionCopier {
             }
         }
         let mut state = self.state.lock();
-        (state.tail, state.next) = (CopiedTail { copied: end, session, mixed_from }, next);
+        (state.tail, state.next_kafka_offset) = (CopiedTail { copied_events: end_event_number, session, first_mixed_offset }, next_offset);
         state.stable_since = Some(Instant::now());
         Ok(true)
     }
 
     /// Handles an out-of-range offset by checking whether Kafka deleted or lost events.
-    async fn on_out_of_range(&self, from: KafkaOffset) -> Result<(), ImportError> {
+    async fn on_out_of_range(&self, fetch_offset: KafkaOffset) -> Result<(), ImportError> {
         let (CopierState { leader, .. }, topic_partition) = (self.state(), &self.topic_partition);
         let query = [(topic_partition.clone(), leader)];
-        let start = self.shared.kafka.list_offsets(&query, OffsetSpec::Start).await?[topic_partition];
-        if from < start {
+        let start = self.context.kafka.list_offsets(&query, OffsetSpec::Start).await?[topic_partition];
+        if fetch_offset < start {
             if self.has_start_offset() {
                 let message = format!(
                     "Kafka deleted offsets {} to {} of {topic_partition} before they were copied",
-                    from.0,
+                    fetch_offset.0,
                     start.0 - 1
                 );
-                if !self.shared.skips.dropped {
+                if !self.context.skip_options.deleted_events {
                     return Err(ImportError::Rejected(format!(
                         "{message}. Increase the topic's retention, then add --skip-dropped to continue \
                          without the deleted events"
                     )));
                 }
-                self.shared.warn(message);
+                self.context.warn(message);
             }
             return self.skip_to(start).await;
         }
-        let end = self.shared.kafka.list_offsets(&query, OffsetSpec::End).await?[topic_partition];
-        if end < from {
+        let end = self.context.kafka.list_offsets(&query, OffsetSpec::End).await?[topic_partition];
+        if end < fetch_offset {
             return Err(ImportError::Rejected(format!(
                 "{topic_partition} ends at offset {}, but the import has already reached offset {}. Either the \
                  topic was recreated, or Kafka has lost events. Delete stream {} and import the topic \
                  again",
-                end.0, from.0, self.stream
+                end.0, fetch_offset.0, self.stream
             )));
         }
         Err(ImportError::Unreachable(format!(
             "Kafka is temporarily unable to return offset {} of {topic_partition}",
-            from.0
+            fetch_offset.0
         )))
     }
 
-    fn to_error(&self, blocker: &ConvertError, location: KafkaOffset) -> ImportError {
+    fn to_error(&self, convert_error: &ConvertError, location: KafkaOffset) -> ImportError {
         let location = format!("offset {} in {}", location.0, self.topic_partition);
-        match blocker {
+        match convert_error {
             ConvertError::TooLarge { bytes, headers } => {
-                let (stream, max_bytes) = (&self.stream, self.event_bytes);
+                let (stream, max_bytes) = (&self.stream, self.max_event_bytes);
                 let raise_hint = match (max_bytes + 1..=LARGE_EVENT_BYTES).contains(bytes) {
                     true => format!(
                         ", or raise the limit with `meridian stream update {stream} --label \

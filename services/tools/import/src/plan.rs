@@ -25,11 +25,11 @@ const IMPORT_REGION_LABEL: &str = "kafka-import";
 const MIN_RETENTION_MS: u64 = 60_000;
 /// Kafka's default `max.message.bytes` values, since 2.5 and before it. A stream accepts about this size by default, so
 /// these values need no label.
-const DEFAULT_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
+const KAFKA_DEFAULT_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
 /// How long planning retries until all partition leaders are reachable.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of topics planned concurrently, each over its own connection.
-const CONCURRENT_TOPICS: usize = 4;
+const MAX_CONCURRENT_TOPIC_PLANS: usize = 4;
 
 /// The changes that an import would make.
 pub struct ImportPlan {
@@ -49,14 +49,14 @@ pub struct TopicPlan {
     /// The topic's partition count.
     pub partitions: u32,
     /// The number of offsets in the topic, which is an upper bound on its events.
-    pub offsets: u64,
+    pub offset_count: u64,
     /// The current state of the destination stream.
     pub state: StreamState,
     /// The settings that the stream has, or will be created with.
     pub settings: v1::StreamSettings,
     pub(crate) source: SourceTopic,
     /// The version of the stream's settings, or 0 if it does not exist.
-    version: u64,
+    settings_version: u64,
 }
 
 impl TopicPlan {
@@ -64,10 +64,10 @@ impl TopicPlan {
     pub fn config_summary(&self) -> Vec<String> {
         let label = |name| self.settings.labels.get(name);
         let max_bytes = label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
-        let compacted = label(CleanupPolicy::LABEL).map(|policy| {
+        let compaction_label = label(CleanupPolicy::LABEL).map(|policy| {
             format!("cleanup.policy={policy} (events need keys, but the stream is not compacted)")
         });
-        max_bytes.into_iter().chain(compacted).collect()
+        max_bytes.into_iter().chain(compaction_label).collect()
     }
 }
 
@@ -86,10 +86,10 @@ pub enum StreamState {
 
 /// Plans topics and creates their streams.
 pub(crate) struct Planner {
-    pub shared: Arc<ImportContext>,
+    pub context: Arc<ImportContext>,
     pub selection: Selection,
     /// The id of the Meridian cluster.
-    cluster: String,
+    cluster_uuid: String,
     region: String,
 }
 
@@ -102,12 +102,12 @@ impl ImportPlan {
     pub async fn new(
         settings: KafkaSettings,
         selection: Selection,
-        skips: SkipOptions,
+        skip_options: SkipOptions,
         client: Client,
         timeout: Duration,
     ) -> Result<Self, ImportError> {
         let kafka = KafkaClient::new(settings);
-        let mut kafka_topics = kafka.topics().await?;
+        let mut kafka_topics = kafka.list_topics().await?;
         if let Some(name) = selection
             .topics
             .iter()
@@ -121,16 +121,16 @@ impl ImportPlan {
         }
         let topology = client.admin().topology().await?;
         let journal = Journal::open(&client, timeout).await?;
-        let shared =
-            Arc::new(ImportContext { kafka, client, journal, timeout, skips, warnings: Default::default() });
-        let planner = Planner { shared, selection, cluster: topology.cluster_uuid, region: topology.region };
-        let started = Instant::now();
+        let context =
+            Arc::new(ImportContext { kafka, client, journal, timeout, skip_options, warnings: Default::default() });
+        let planner = Planner { context, selection, cluster_uuid: topology.cluster_uuid, region: topology.region };
+        let started_at = Instant::now();
         loop {
             match planner.plan_all(&kafka_topics).await {
                 Ok((topics, groups)) => return Ok(Self { topics, groups, planner }),
-                Err(ImportError::Unreachable(_)) if started.elapsed() < LEADER_TIMEOUT => {
-                    tokio::time::sleep(LEADER_TIMEOUT / 10).await;
-                    kafka_topics = planner.shared.kafka.topics().await?;
+                Err(ImportError::Unreachable(_)) if started_at.elapsed() < LEADER_WAIT_TIMEOUT => {
+                    tokio::time::sleep(LEADER_WAIT_TIMEOUT / 10).await;
+                    kafka_topics = planner.context.kafka.list_topics().await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -145,7 +145,7 @@ impl ImportPlan {
 
 impl Planner {
     pub fn take_warnings(&self) -> Vec<String> {
-        std::mem::take(&mut self.shared.warnings.lock())
+        std::mem::take(&mut self.context.warnings.lock())
     }
 
     pub fn is_selected(&self, topic: &Topic) -> bool {
@@ -157,43 +157,43 @@ impl Planner {
         &self,
         kafka_topics: &BTreeMap<String, Topic>,
     ) -> Result<(Vec<TopicPlan>, Vec<String>), ImportError> {
-        let kafka = &self.shared.kafka;
-        let selected: Vec<&Topic> = kafka_topics.values().filter(|topic| self.is_selected(topic)).collect();
-        if selected.is_empty() {
+        let kafka = &self.context.kafka;
+        let selected_topics: Vec<&Topic> = kafka_topics.values().filter(|topic| self.is_selected(topic)).collect();
+        if selected_topics.is_empty() {
             return Err(ImportError::Input(format!(
                 "the selection matches none of the {} topics visible to this Kafka user. A pattern is a \
                  regular expression that must match the entire name, such as 'shop\\..*'",
                 kafka_topics.len()
             )));
         }
-        let partitions: Vec<_> = selected
+        let partitions: Vec<_> = selected_topics
             .iter()
             .flat_map(|topic| topic_partitions(&topic.source.topic).zip(topic.leaders.clone()))
             .collect();
-        let (starts, ends) = (
+        let (start_offsets, end_offsets) = (
             kafka.list_offsets(&partitions, OffsetSpec::Start).await?,
             kafka.list_offsets(&partitions, OffsetSpec::End).await?,
         );
-        let mut offsets: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut offset_counts: BTreeMap<&str, u64> = BTreeMap::new();
         for (partition, _) in &partitions {
-            *offsets.entry(&partition.topic).or_default() += starts[partition].distance_to(ends[partition]);
+            *offset_counts.entry(&partition.topic).or_default() += start_offsets[partition].distance_to(end_offsets[partition]);
         }
-        let plans: Vec<_> = selected.iter().map(|topic| self.plan_topic(topic, kafka_topics)).collect();
+        let plans: Vec<_> = selected_topics.iter().map(|topic| self.plan_topic(topic, kafka_topics)).collect();
         let mut topics: Vec<TopicPlan> =
-            stream::iter(plans).buffered(CONCURRENT_TOPICS).try_collect().await?;
+            stream::iter(plans).buffered(MAX_CONCURRENT_TOPIC_PLANS).try_collect().await?;
         topics
             .iter_mut()
-            .for_each(|plan| plan.offsets = offsets.get(&*plan.topic).copied().unwrap_or_default());
+            .for_each(|plan| plan.offset_count = offset_counts.get(&*plan.topic).copied().unwrap_or_default());
         let mut groups = match self.selection.no_groups {
             true => Vec::new(),
             false => kafka.groups(|name| self.selection.includes_group(name)).await?,
         };
-        self.shared.warnings.lock().extend(share_group_warning(&groups));
-        groups.retain(|group| group.positions.keys().any(|partition| ends.contains_key(partition)));
-        let all: Vec<&str> = kafka_topics.keys().map(String::as_str).collect();
+        self.context.warnings.lock().extend(share_group_warning(&groups));
+        groups.retain(|group| group.positions.keys().any(|partition| end_offsets.contains_key(partition)));
+        let all_topic_names: Vec<&str> = kafka_topics.keys().map(String::as_str).collect();
         let selected_names: Vec<&str> = topics.iter().map(|plan| plan.topic.as_str()).collect();
-        let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
-        self.shared.warnings.lock().extend(self.selection.unmatched_patterns(&all, &selected_names, &names));
+        let group_names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
+        self.context.warnings.lock().extend(self.selection.unmatched_pattern_warnings(&all_topic_names, &selected_names, &group_names));
         Ok((topics, groups.into_iter().map(|group| group.name).collect()))
     }
 
@@ -203,7 +203,7 @@ impl Planner {
         topic: &Topic,
         kafka_topics: &BTreeMap<String, Topic>,
     ) -> Result<TopicPlan, ImportError> {
-        let ImportContext { kafka, client, journal, .. } = &*self.shared;
+        let ImportContext { kafka, client, journal, .. } = &*self.context;
         let name = &topic.source.topic;
         if topic.leaders.is_empty() {
             return Err(ImportError::Unreachable(format!("topic {name} has no partitions yet")));
@@ -212,11 +212,11 @@ impl Planner {
             topic: name.clone(),
             stream: name.clone(),
             partitions: u32::try_from(topic.leaders.len()).unwrap_or(u32::MAX),
-            offsets: 0,
+            offset_count: 0,
             state: StreamState::New,
             settings: v1::StreamSettings::default(),
             source: topic.source.clone(),
-            version: 0,
+            settings_version: 0,
         };
         match self.stream_name(&plan, kafka_topics) {
             Ok(stream) => plan.stream = stream,
@@ -224,33 +224,33 @@ impl Planner {
         }
         let Some(row) = none_if(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
         else {
-            plan.settings = stream_settings(plan.partitions, &kafka.configs(name).await?);
+            plan.settings = stream_settings(plan.partitions, &kafka.fetch_topic_config(name).await?);
             return self.check_earlier_import(plan).await;
         };
-        (plan.settings, plan.version) = (row.settings.unwrap_or_default(), row.version);
+        (plan.settings, plan.settings_version) = (row.settings.unwrap_or_default(), row.version);
         let has_events =
             client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
         // Reread the journal, because another import run may have started meanwhile.
         journal.refresh().await?;
-        let recorded_source = journal.state().stream(StreamId(row.id)).map(|noted| noted.source.clone());
+        let recorded_source = journal.state().stream(StreamId(row.id)).map(|stream_state| stream_state.source.clone());
         plan.state = classify_stream(&plan, recorded_source.as_ref(), has_events, &self.region);
         self.check_earlier_import(plan).await
     }
 
     /// Checks whether a topic that would be imported from the start was already imported into another stream.
     async fn check_earlier_import(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
-        let earlier_streams = self.shared.journal.state().streams_of(&plan.source);
+        let earlier_streams = self.context.journal.state().destination_streams(&plan.source);
         if earlier_streams.is_empty() || !matches!(plan.state, StreamState::New | StreamState::Empty) {
             return Ok(plan);
         }
-        let streams = self.shared.client.admin().list_streams().await?;
+        let streams = self.context.client.admin().list_streams().await?;
         match check_second_import(
             &plan,
             &earlier_streams,
             streams,
             self.selection.renames.contains_key(&plan.topic),
         ) {
-            Ok(warning) => self.shared.warnings.lock().extend(warning),
+            Ok(warning) => self.context.warnings.lock().extend(warning),
             Err(reason) => plan.state = StreamState::Conflict(reason),
         }
         Ok(plan)
@@ -263,15 +263,15 @@ impl Planner {
         kafka_topics: &BTreeMap<String, Topic>,
     ) -> Result<String, String> {
         let stream = self.selection.stream_name(&plan.topic)?;
-        let collides = |other: &&String| {
-            **other != plan.topic
-                && kafka_topics.get(*other).is_some_and(|other| self.is_selected(other))
-                && self.selection.stream_name(other).as_ref() == Ok(&stream)
+        let collides = |other_topic: &&String| {
+            **other_topic != plan.topic
+                && kafka_topics.get(*other_topic).is_some_and(|other_topic| self.is_selected(other_topic))
+                && self.selection.stream_name(other_topic).as_ref() == Ok(&stream)
         };
         let name = stream.to_string();
-        if let Some(other) = self.selection.renames.keys().chain([&name]).find(collides) {
+        if let Some(other_topic) = self.selection.renames.keys().chain([&name]).find(collides) {
             return Err(format!(
-                "topic {other} also maps to stream {name}: rename one of them with --rename"
+                "topic {other_topic} also maps to stream {name}: rename one of them with --rename"
             ));
         }
         if name == JOURNAL_STREAM {
@@ -279,7 +279,7 @@ impl Planner {
         }
         // A region's Kafka listener reports its cluster id as `CLUSTER.REGION`.
         let is_destination =
-            plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster);
+            plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster_uuid);
         if is_destination && name == plan.topic {
             return Err("the topic is a stream of the destination cluster, so it cannot be imported; point \
                  --bootstrap-server at a Kafka broker"
@@ -295,13 +295,13 @@ impl Planner {
     }
 
     /// Creates the stream, or adds the partitions that it needs, and labels it with this region. Returns its id.
-    pub async fn prepare(&self, plan: &TopicPlan) -> Result<StreamId, ImportError> {
-        let admin = self.shared.client.admin();
+    pub async fn prepare_stream(&self, plan: &TopicPlan) -> Result<StreamId, ImportError> {
+        let admin = self.context.client.admin();
         let mut settings = plan.settings.clone();
         settings.partitions = settings.partitions.max(plan.partitions);
         settings.labels.insert(IMPORT_REGION_LABEL.to_owned(), self.region.clone());
         if settings.partitions > plan.partitions {
-            self.shared.warn(format!(
+            self.context.warn(format!(
                 "stream {} has more partitions than its topic: after publishers switch, keys will map to \
                  different partitions",
                 plan.stream
@@ -310,7 +310,7 @@ impl Planner {
         let row = match plan.state {
             StreamState::New => admin.create_stream(&plan.stream, settings).await?.0,
             _ if settings == plan.settings => admin.get_stream(&plan.stream).await?,
-            _ => admin.update_stream(&plan.stream, settings, plan.version).await?,
+            _ => admin.update_stream(&plan.stream, settings, plan.settings_version).await?,
         };
         Ok(StreamId(row.id))
     }
@@ -343,15 +343,15 @@ fn check_second_import(
     let Some(row) = streams.into_iter().find(|row| earlier_streams.contains(&StreamId(row.id))) else {
         return Ok(None);
     };
-    let (topic, first, second) = (&plan.topic, row.name.unwrap_or_default().stream, &plan.stream);
+    let (topic, earlier_stream, new_stream) = (&plan.topic, row.name.unwrap_or_default().stream, &plan.stream);
     if is_renamed {
         Ok(Some(format!(
-            "topic {topic} was already imported into stream {first}; importing it again into stream {second}"
+            "topic {topic} was already imported into stream {earlier_stream}; importing it again into stream {new_stream}"
         )))
     } else {
         Err(format!(
-            "the topic was already imported into stream {first}. To resume that import, pass --rename \
-             {topic}={first}. To import the topic a second time, pass --rename {topic}={topic}"
+            "the topic was already imported into stream {earlier_stream}. To resume that import, pass --rename \
+             {topic}={earlier_stream}. To import the topic a second time, pass --rename {topic}={topic}"
         ))
     }
 }
@@ -370,12 +370,12 @@ fn classify_stream(
 ) -> StreamState {
     let TopicPlan { topic, stream, partitions, settings, source, .. } = plan;
     let rename_hint = format!("delete the stream, or choose another stream with --rename {topic}=NAME");
-    if let Some(other) = settings.labels.get(IMPORT_REGION_LABEL).filter(|other| *other != region) {
+    if let Some(other_region) = settings.labels.get(IMPORT_REGION_LABEL).filter(|other_region| *other_region != region) {
         return StreamState::Conflict(format!(
-            "stream {stream} is being imported in region {other}: resume the import with --region {other}"
+            "stream {stream} is being imported in region {other_region}: resume the import with --region {other_region}"
         ));
     }
-    StreamState::Conflict(match recorded_source.map(|recorded_source| recorded_source.mismatch(source)) {
+    StreamState::Conflict(match recorded_source.map(|recorded_source| recorded_source.mismatch_reason(source)) {
         Some(None) => return StreamState::Resumable,
         Some(Some(reason)) if has_events => {
             format!("cannot resume the import into stream {stream}, because {reason}; {rename_hint}")
@@ -398,23 +398,23 @@ fn classify_stream(
 /// Derives stream settings with the topic's size limit and retention. A topic that is only compacted gets unlimited
 /// retention.
 fn stream_settings(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings {
-    let list = configs.get("cleanup.policy");
-    let policy = CleanupPolicy::from_list(list);
-    let limit = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.delete);
+    let policy_list = configs.get("cleanup.policy");
+    let policy = CleanupPolicy::from_list(policy_list);
+    let retention_limit = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.delete);
     // Keep the compaction policy as a label, because Kafka Connect and Kafka Streams check that their topics are
     // compacted.
-    let compacted =
-        list.filter(|_| policy.compact).map(|list| (CleanupPolicy::LABEL.to_owned(), list.clone()));
+    let compaction_label =
+        policy_list.filter(|_| policy.compact).map(|policy_list| (CleanupPolicy::LABEL.to_owned(), policy_list.clone()));
     let max_bytes =
-        configs.get("max.message.bytes").filter(|bytes| !DEFAULT_MESSAGE_BYTES.contains(&bytes.as_str()));
+        configs.get("max.message.bytes").filter(|bytes| !KAFKA_DEFAULT_MESSAGE_BYTES.contains(&bytes.as_str()));
     let max_bytes = max_bytes.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));
     v1::StreamSettings {
         partitions,
-        retention_ms: limit("retention.ms")
+        retention_ms: retention_limit("retention.ms")
             .filter(|ms| *ms < i64::MAX.cast_unsigned())
             .map(|ms| ms.max(MIN_RETENTION_MS)),
-        retention_bytes: limit("retention.bytes").map(|bytes| bytes.max(1)),
-        labels: compacted.into_iter().chain(max_bytes).collect(),
+        retention_bytes: retention_limit("retention.bytes").map(|bytes| bytes.max(1)),
+        labels: compaction_label.into_iter().chain(max_bytes).collect(),
         ..v1::StreamSettings::default()
     }
 }
@@ -431,20 +431,20 @@ mod tests {
 
     fn plan(settings: v1::StreamSettings) -> TopicPlan {
         let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), StreamState::New);
-        TopicPlan { topic, stream, partitions: 4, offsets: 0, state, settings, source: source(1), version: 1 }
+        TopicPlan { topic, stream, partitions: 4, offset_count: 0, state, settings, source: source(1), settings_version: 1 }
     }
 
     #[test]
     fn forgotten_rename_does_not_import_twice() {
-        let second = |copy, is_renamed| {
+        let import_again = |earlier_stream_id, is_renamed| {
             let name = Some(v1::StreamRef { stream: "first".into(), ..Default::default() });
             let streams = vec![v1::Stream { id: 7, name, ..Default::default() }];
-            check_second_import(&plan(v1::StreamSettings::default()), &[StreamId(copy)], streams, is_renamed)
+            check_second_import(&plan(v1::StreamSettings::default()), &[StreamId(earlier_stream_id)], streams, is_renamed)
         };
-        let reason = second(7, false).unwrap_err();
+        let reason = import_again(7, false).unwrap_err();
         assert!(reason.contains("--rename t=first") && reason.contains("--rename t=t"), "{reason}");
-        assert!(second(7, true).unwrap().unwrap().contains("importing it again into stream t"));
-        assert_eq!(second(6, false), Ok(None), "the first copy was deleted");
+        assert!(import_again(7, true).unwrap().unwrap().contains("importing it again into stream t"));
+        assert_eq!(import_again(6, false), Ok(None), "the first copy was deleted");
     }
 
     #[test]
@@ -493,8 +493,8 @@ mod tests {
                 .config_summary()
         };
         assert!(summary("delete", "1048588").is_empty());
-        let both = summary("compact", "3000000").join(" and ");
-        assert!(both.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("), "{both}");
+        let joined_summary = summary("compact", "3000000").join(" and ");
+        assert!(joined_summary.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("), "{joined_summary}");
     }
 
     #[test]

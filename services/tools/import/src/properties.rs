@@ -9,20 +9,20 @@ pub(crate) type Properties = BTreeMap<String, String>;
 pub(crate) fn parse(text: &str) -> Properties {
     let mut properties = Properties::new();
     let mut lines = text.lines().map(str::trim_start);
-    while let Some(first) = lines.next() {
-        if first.is_empty() || first.starts_with(['#', '!']) {
+    while let Some(first_line) = lines.next() {
+        if first_line.is_empty() || first_line.starts_with(['#', '!']) {
             continue;
         }
-        let mut line = first.to_owned();
+        let mut line = first_line.to_owned();
         while is_continued(&line) {
             line.truncate(line.trim_end().len() - 1);
             let Some(next) = lines.next() else { break };
             line += next;
         }
-        let mut rest = line.chars();
-        let (key, end) = unescape_until(&mut rest, |next| next.is_whitespace() || matches!(next, '=' | ':'));
-        let mut value = rest.as_str().trim_start();
-        if end.is_some_and(char::is_whitespace) {
+        let mut line_chars = line.chars();
+        let (key, delimiter) = unescape_until(&mut line_chars, |next| next.is_whitespace() || matches!(next, '=' | ':'));
+        let mut value = line_chars.as_str().trim_start();
+        if delimiter.is_some_and(char::is_whitespace) {
             value = value.strip_prefix(['=', ':']).unwrap_or(value);
         }
         properties.insert(key, unescape_until(&mut value.chars(), |_| false).0.trim().to_owned());
@@ -37,47 +37,47 @@ fn is_continued(line: &str) -> bool {
 }
 
 /// Unescapes text up to the first unescaped delimiter. Returns the text and that delimiter.
-fn unescape_until(rest: &mut Chars<'_>, is_delimiter: impl Fn(char) -> bool) -> (String, Option<char>) {
+fn unescape_until(chars: &mut Chars<'_>, is_delimiter: impl Fn(char) -> bool) -> (String, Option<char>) {
     // Collect UTF-16 units, because two Java escapes can form one character.
-    let mut units = Vec::new();
-    let end = loop {
-        let next = match rest.next() {
-            Some('\\') => match rest.next() {
+    let mut utf16_units = Vec::new();
+    let delimiter = loop {
+        let next_char = match chars.next() {
+            Some('\\') => match chars.next() {
                 Some('u') => {
-                    let digits: String = rest.by_ref().take(4).collect();
-                    units.push(u16::from_str_radix(&digits, 16).unwrap_or(0xfffd));
+                    let digits: String = chars.by_ref().take(4).collect();
+                    utf16_units.push(u16::from_str_radix(&digits, 16).unwrap_or(0xfffd));
                     continue;
                 }
                 Some('t') => '\t',
                 Some('n') => '\n',
                 Some('r') => '\r',
                 Some('f') => '\x0c',
-                Some(other) => other,
+                Some(escaped_char) => escaped_char,
                 None => break None,
             },
-            Some(next) if !is_delimiter(next) => next,
-            end => break end,
+            Some(next_char) if !is_delimiter(next_char) => next_char,
+            delimiter => break delimiter,
         };
-        units.extend_from_slice(next.encode_utf16(&mut [0; 2]));
+        utf16_units.extend_from_slice(next_char.encode_utf16(&mut [0; 2]));
     };
-    (String::from_utf16_lossy(&units), end)
+    (String::from_utf16_lossy(&utf16_units), delimiter)
 }
 
 /// Parses the options of `…LoginModule required username="ada" password="secret";`.
-pub(crate) fn jaas_options(entry: &str) -> Properties {
-    let (mut options, mut rest) = (Properties::new(), entry);
-    while let Some((before, after)) = rest.split_once('=') {
-        let key = before.split_whitespace().last().unwrap_or_default();
-        let mut after = after.trim_start().chars();
-        let (value, _) = match after.clone().next() {
+pub(crate) fn parse_jaas_options(entry: &str) -> Properties {
+    let (mut options, mut unparsed) = (Properties::new(), entry);
+    while let Some((before_equals, after_equals)) = unparsed.split_once('=') {
+        let key = before_equals.split_whitespace().last().unwrap_or_default();
+        let mut after_equals = after_equals.trim_start().chars();
+        let (value, _) = match after_equals.clone().next() {
             Some(quote @ ('"' | '\'')) => {
-                after.next();
-                unescape_until(&mut after, |next| next == quote)
+                after_equals.next();
+                unescape_until(&mut after_equals, |next_char| next_char == quote)
             }
-            _ => unescape_until(&mut after, |next| next.is_whitespace() || next == ';'),
+            _ => unescape_until(&mut after_equals, |next_char| next_char.is_whitespace() || next_char == ';'),
         };
         options.insert(key.to_owned(), value);
-        rest = after.as_str();
+        unparsed = after_equals.as_str();
     }
     options
 }
@@ -101,13 +101,13 @@ mod tests {
     #[test]
     fn joins_continued_lines() {
         let text = "sasl.jaas.config=a.b.ScramLoginModule required \\\r\n   username=\"ada\" \\ \r\n  password='x y=\";#';\r\n";
-        let options = jaas_options(&parse(text)["sasl.jaas.config"]);
+        let options = parse_jaas_options(&parse(text)["sasl.jaas.config"]);
         assert_eq!(pairs(&options), [("password", "x y=\";#"), ("username", "ada")]);
     }
 
     #[test]
     fn parses_quoted_and_unquoted_jaas_options() {
-        let options = jaas_options(r#"Module required password = "a\"b\\" username=ada;"#);
+        let options = parse_jaas_options(r#"Module required password = "a\"b\\" username=ada;"#);
         assert_eq!(pairs(&options), [("password", "a\"b\\"), ("username", "ada")]);
     }
 }

@@ -27,20 +27,20 @@ pub(crate) struct PhaseInputs {
     /// How far the import is behind Kafka in time, or `None` if it has never caught up.
     pub time_lag: Option<Duration>,
     /// The number of offsets not copied, including those of open transactions.
-    pub lag: u64,
+    pub uncopied_offsets: u64,
     /// The time since any Kafka partition last received an event.
     pub idle_for: Duration,
     /// Whether any group has members in Kafka, or has read past the copied events.
-    pub has_readers: bool,
+    pub has_kafka_readers: bool,
 }
 
 impl PhaseInputs {
     pub fn phase(&self) -> Phase {
-        if self.time_lag.is_none_or(|behind| behind > MAX_CAUGHT_UP_LAG) {
+        if self.time_lag.is_none_or(|time_lag| time_lag > MAX_CAUGHT_UP_LAG) {
             Phase::Copying
-        } else if self.has_readers {
+        } else if self.has_kafka_readers {
             Phase::ReadersCanSwitch
-        } else if self.lag > 0 || self.idle_for < DRAINED_IDLE_TIME {
+        } else if self.uncopied_offsets > 0 || self.idle_for < DRAINED_IDLE_TIME {
             Phase::PublishersCanSwitch
         } else {
             Phase::Drained
@@ -54,25 +54,25 @@ mod tests {
 
     #[test]
     fn readers_switch_first_and_drained_requires_no_lag() {
-        let done = PhaseInputs {
+        let drained_inputs = PhaseInputs {
             time_lag: Some(Duration::ZERO),
-            lag: 0,
+            uncopied_offsets: 0,
             idle_for: DRAINED_IDLE_TIME,
-            has_readers: false,
+            has_kafka_readers: false,
         };
-        assert_eq!(done.phase(), Phase::Drained);
+        assert_eq!(drained_inputs.phase(), Phase::Drained);
         assert_eq!(
-            PhaseInputs { lag: 1, ..done }.phase(),
+            PhaseInputs { uncopied_offsets: 1, ..drained_inputs }.phase(),
             Phase::PublishersCanSwitch,
             "a transaction is open"
         );
         assert_eq!(
-            PhaseInputs { idle_for: DRAINED_IDLE_TIME / 2, ..done }.phase(),
+            PhaseInputs { idle_for: DRAINED_IDLE_TIME / 2, ..drained_inputs }.phase(),
             Phase::PublishersCanSwitch
         );
-        assert_eq!(PhaseInputs { has_readers: true, lag: 900, ..done }.phase(), Phase::ReadersCanSwitch);
+        assert_eq!(PhaseInputs { has_kafka_readers: true, uncopied_offsets: 900, ..drained_inputs }.phase(), Phase::ReadersCanSwitch);
         for time_lag in [None, Some(MAX_CAUGHT_UP_LAG * 2)] {
-            assert_eq!(PhaseInputs { time_lag, ..done }.phase(), Phase::Copying);
+            assert_eq!(PhaseInputs { time_lag, ..drained_inputs }.phase(), Phase::Copying);
         }
     }
 }

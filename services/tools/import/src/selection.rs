@@ -14,9 +14,9 @@ impl FromStr for Pattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let anchored = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
-        anchored
-            .map(|anchored| Self(anchored, text.to_owned()))
+        let anchored_regex = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
+        anchored_regex
+            .map(|anchored_regex| Self(anchored_regex, text.to_owned()))
             .map_err(|error| format!("invalid regular expression ({error}); use .* to match any characters"))
     }
 }
@@ -42,26 +42,26 @@ pub struct Selection {
 
 impl Selection {
     pub(crate) fn includes_topic(&self, name: &str, is_internal: bool) -> bool {
-        let is_all = self.topics.is_empty() && self.include.is_empty();
-        let is_matched = (is_all || matches(&self.include, name)) && !matches(&self.exclude, name);
-        self.topics.iter().any(|named| named == name) || (is_matched && !is_internal && !is_tool_topic(name))
+        let selects_all_topics = self.topics.is_empty() && self.include.is_empty();
+        let is_matched = (selects_all_topics || matches_any(&self.include, name)) && !matches_any(&self.exclude, name);
+        self.topics.iter().any(|listed_topic| listed_topic == name) || (is_matched && !is_internal && !is_tool_topic(name))
     }
 
     pub(crate) fn includes_group(&self, name: &str) -> bool {
-        self.groups.is_empty() || matches(&self.groups, name)
+        self.groups.is_empty() || matches_any(&self.groups, name)
     }
 
     pub(crate) fn is_global(&self, group: &str) -> bool {
-        matches(&self.global_groups, group)
+        matches_any(&self.global_groups, group)
     }
 
     /// Returns a warning for each pattern that matches nothing, which is probably a typo. `groups` are the groups that
     /// have read `imported_topics`.
-    pub(crate) fn unmatched_patterns(&self, all: &[&str], selected: &[&str], groups: &[&str]) -> Vec<String> {
+    pub(crate) fn unmatched_pattern_warnings(&self, all_topics: &[&str], imported_topics: &[&str], groups: &[&str]) -> Vec<String> {
         let mut warnings = Vec::new();
         for (option, patterns, names, kind) in [
-            ("--include", &self.include, selected, "imported topic"),
-            ("--exclude", &self.exclude, all, "topic"),
+            ("--include", &self.include, imported_topics, "imported topic"),
+            ("--exclude", &self.exclude, all_topics, "topic"),
             ("--groups", &self.groups, groups, "group with committed offsets in these topics"),
             ("--global-groups", &self.global_groups, groups, "group with committed offsets in these topics"),
         ] {
@@ -82,7 +82,7 @@ impl Selection {
     }
 }
 
-fn matches(patterns: &[Pattern], name: &str) -> bool {
+fn matches_any(patterns: &[Pattern], name: &str) -> bool {
     patterns.iter().any(|pattern| pattern.0.is_match(name))
 }
 
@@ -134,7 +134,7 @@ mod tests {
             groups: vec!["biling".parse().unwrap()],
             ..Selection::default()
         };
-        let unmatched = selection.unmatched_patterns(&TOPICS, &selected_topics(&selection), &["billing"]);
+        let unmatched = selection.unmatched_pattern_warnings(&TOPICS, &selected_topics(&selection), &["billing"]);
         assert_eq!(unmatched.len(), 2, "{unmatched:?}");
         assert!(
             unmatched[0].starts_with("--include 'ordres.*'") && unmatched[1].starts_with("--groups 'biling'")

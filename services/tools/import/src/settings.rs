@@ -11,11 +11,11 @@ use crate::ImportError;
 use crate::properties::{self, Properties};
 
 /// The port used if a broker address has none.
-const DEFAULT_PORT: u16 = 9092;
+const DEFAULT_BROKER_PORT: u16 = 9092;
 
 /// The settings for connecting to Kafka.
 pub struct KafkaSettings {
-    pub(crate) servers: Vec<Address>,
+    pub(crate) bootstrap_servers: Vec<Address>,
     pub(crate) tls: Option<ClientTls>,
     pub(crate) credentials: Option<SaslCredentials>,
     pub(crate) client_id: String,
@@ -72,11 +72,11 @@ impl KafkaSettings {
         Self::parse_settings(servers, &properties::parse(&text)).map_err(file_error)
     }
 
-    fn parse_settings(servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
-        let servers = servers.or(first_value(properties, &["bootstrap.servers", "metadata.broker.list"]));
-        let servers = servers.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty());
-        let servers: Vec<Address> = servers.map(Address::parse).collect::<Result<_, _>>()?;
-        if servers.is_empty() {
+    fn parse_settings(bootstrap_servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
+        let bootstrap_servers = bootstrap_servers.or(first_value(properties, &["bootstrap.servers", "metadata.broker.list"]));
+        let bootstrap_servers = bootstrap_servers.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty());
+        let bootstrap_servers: Vec<Address> = bootstrap_servers.map(Address::parse).collect::<Result<_, _>>()?;
+        if bootstrap_servers.is_empty() {
             return Err("no Kafka broker is specified: add --bootstrap-server HOST:PORT".to_owned());
         }
         let protocol = first_value(properties, &["security.protocol"]).map(str::to_uppercase);
@@ -98,7 +98,7 @@ impl KafkaSettings {
             }
         };
         Ok(Self {
-            servers,
+            bootstrap_servers,
             credentials: uses_sasl.then(|| read_credentials(properties)).transpose()?,
             tls: uses_tls.then(|| read_tls(properties)).transpose()?,
             client_id: first_value(properties, &["client.id"]).unwrap_or("meridian-import").to_owned(),
@@ -112,16 +112,16 @@ fn first_value<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str>
 }
 
 fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> {
-    let configured = first_value(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
-    let supported = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
-    let mechanism = supported.into_iter().find(|item| item.name().eq_ignore_ascii_case(configured)).ok_or(
+    let mechanism_name = first_value(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
+    let supported_mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
+    let mechanism = supported_mechanisms.into_iter().find(|item| item.name().eq_ignore_ascii_case(mechanism_name)).ok_or(
         "set sasl.mechanism to PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; if Kafka accepts none of these, \
          copy with MirrorMaker 2",
     )?;
-    let jaas = properties::jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
-    let lookup =
+    let jaas = properties::parse_jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
+    let sasl_option =
         |key: &str| first_value(&jaas, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
-    let (Some(user), Some(password)) = (lookup("username"), lookup("password")) else {
+    let (Some(user), Some(password)) = (sasl_option("username"), sasl_option("password")) else {
         return Err("the SASL username or password is missing: set username=\"…\" password=\"…\" in \
              sasl.jaas.config (end each continued line with \\), or set sasl.username and sasl.password"
             .to_owned());
@@ -130,15 +130,15 @@ fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> 
 }
 
 fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
-    for (inline, file) in [
+    for (inline_setting, file) in [
         ("ssl.truststore.certificates", "ssl.truststore.location"),
         ("ssl.ca.pem", "ssl.ca.location"),
         ("ssl.keystore.key", "ssl.keystore.location"),
         ("ssl.key.pem", "ssl.key.location"),
     ] {
-        if first_value(properties, &[inline]).is_some() {
+        if first_value(properties, &[inline_setting]).is_some() {
             return Err(format!(
-                "{inline} is not supported: save its value to a file, and set {file} to that file"
+                "{inline_setting} is not supported: save its value to a file, and set {file} to that file"
             ));
         }
     }
@@ -170,8 +170,8 @@ fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
 /// Returns whether a file starts like a JKS or PKCS #12 store.
 fn is_java_store(file: &Path) -> bool {
     let mut magic = [0; 2];
-    let read = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut magic));
-    read.is_ok() && matches!(magic, [0xfe, 0xed] | [0x30, 0x80..=0xff])
+    let read_result = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut magic));
+    read_result.is_ok() && matches!(magic, [0xfe, 0xed] | [0x30, 0x80..=0xff])
 }
 
 impl Address {
@@ -185,7 +185,7 @@ impl Address {
         let host_port = text.split_once("://").map_or(text, |(_, host_port)| host_port).trim_end_matches('/');
         let (host, port) = match host_port.rsplit_once(':').filter(|_| !host_port.ends_with(']')) {
             Some((host, port)) => (host, port.parse().ok()),
-            None => (host_port, Some(DEFAULT_PORT)),
+            None => (host_port, Some(DEFAULT_BROKER_PORT)),
         };
         match (host.trim_matches(['[', ']']), port) {
             (host, Some(port)) if !host.is_empty() => Ok(Self { host: host.to_owned(), port }),
@@ -211,13 +211,13 @@ mod tests {
 
     #[test]
     fn parses_broker_addresses_like_kafka() {
-        let configured = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
+        let server_list = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
         let settings =
-            KafkaSettings::parse_settings(configured, &properties::parse("bootstrap.servers=c:1")).unwrap();
-        let servers: Vec<String> = settings.servers.iter().map(Address::to_string).collect();
+            KafkaSettings::parse_settings(server_list, &properties::parse("bootstrap.servers=c:1")).unwrap();
+        let servers: Vec<String> = settings.bootstrap_servers.iter().map(Address::to_string).collect();
         assert_eq!(servers, ["a:9092", "b:9093", "[::1]:7", "[::2]:9092"]);
-        for bad in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {
-            let reason = KafkaSettings::parse_settings(Some(bad), &Properties::new()).err().unwrap();
+        for invalid_address in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {
+            let reason = KafkaSettings::parse_settings(Some(invalid_address), &Properties::new()).err().unwrap();
             assert!(!reason.contains("secret"), "{reason}");
         }
     }

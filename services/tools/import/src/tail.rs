@@ -22,8 +22,8 @@ pub(crate) struct ProducerSession(pub u64);
 impl ProducerSession {
     /// Returns the producer and sequence of a batch that starts at `event_number`, or `None` if the sequence would
     /// overflow.
-    pub fn producer(self, number: u64) -> Option<Producer> {
-        let sequence = Sequence::new(i32::try_from(number.checked_sub(self.0)?).ok()?)?;
+    pub fn producer(self, event_number: u64) -> Option<Producer> {
+        let sequence = Sequence::new(i32::try_from(event_number.checked_sub(self.0)?).ok()?)?;
         Some(Producer {
             id: ProducerId((PRODUCER_ID_BASE + self.0).cast_signed()),
             epoch: ProducerEpoch(0),
@@ -35,11 +35,11 @@ impl ProducerSession {
     /// import sent it.
     fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
         let view = BatchView::new(batch).ok()?;
-        let first = u64::try_from(view.producer_id().0)
+        let session_start = u64::try_from(view.producer_id().0)
             .ok()?
             .checked_sub(PRODUCER_ID_BASE)
-            .filter(|first| *first < PRODUCER_ID_BASE)?;
-        Some((Self(first), first + u64::try_from(view.base_sequence()).ok()?))
+            .filter(|session_start| *session_start < PRODUCER_ID_BASE)?;
+        Some((Self(session_start), session_start + u64::try_from(view.base_sequence()).ok()?))
     }
 }
 
@@ -47,60 +47,60 @@ impl ProducerSession {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CopiedTail {
     /// The number of copied events, which is also the index of the next event to copy.
-    pub copied: u64,
+    pub copied_events: u64,
     pub session: ProducerSession,
     /// The stream offset at which events of other publishers start to interleave. From there on, a copied event's index
     /// differs from its stream offset.
-    pub mixed_from: Option<Offset>,
+    pub first_mixed_offset: Option<Offset>,
 }
 
 /// The state of a backward search from the end of a lane.
 #[derive(Debug, Default)]
 struct TailSearch {
     /// The producer session of the last imported batch, and the number of events copied up to its end.
-    last: Option<(ProducerSession, u64)>,
+    last_imported_batch: Option<(ProducerSession, u64)>,
     /// The end offset of the last imported batch that no other publisher's events precede.
     aligned_end: Option<Offset>,
     /// The lowest retained offset read. It may hold a transaction marker or an aborted event.
-    first: Option<Offset>,
+    lowest_retained_offset: Option<Offset>,
 }
 
 impl TailSearch {
     fn record_retained(&mut self, offset: Offset) {
-        self.first = Some(self.first.map_or(offset, |first| first.min(offset)));
+        self.lowest_retained_offset = Some(self.lowest_retained_offset.map_or(offset, |first| first.min(offset)));
     }
 
     /// Records a batch. Batches can be observed in any order.
-    fn observe(&mut self, offset: Offset, events: u32, batch: &[u8]) {
+    fn record_batch(&mut self, offset: Offset, events: u32, batch: &[u8]) {
         self.record_retained(offset);
-        let Some((session, number)) = ProducerSession::from_batch(batch) else { return };
-        let next = number + u64::from(events);
-        if self.last.is_none_or(|(_, last)| last < next) {
-            self.last = Some((session, next));
+        let Some((session, event_number)) = ProducerSession::from_batch(batch) else { return };
+        let end_event_number = event_number + u64::from(events);
+        if self.last_imported_batch.is_none_or(|(_, last_end_number)| last_end_number < end_event_number) {
+            self.last_imported_batch = Some((session, end_event_number));
         }
-        if number == offset.0 {
-            self.aligned_end = self.aligned_end.max(Some(Offset(next)));
+        if event_number == offset.0 {
+            self.aligned_end = self.aligned_end.max(Some(Offset(end_event_number)));
         }
     }
 
     /// Returns how far the partition is copied, or `None` if the copied events were deleted and their count is unknown.
     /// `assume_import_only` means that the user vouches that only imports have published.
-    fn tail(&self, end: Offset, recorded: CopiedCount, assume_import_only: bool) -> Option<CopiedTail> {
-        if let Some((session, copied)) = self.last {
-            let mixed_from =
-                self.aligned_end.or(self.first).filter(|_| self.aligned_end != Some(Offset(copied)));
-            return Some(CopiedTail { copied, session, mixed_from });
+    fn to_copied_tail(&self, end_offset: Offset, recorded_count: CopiedCount, assume_import_only: bool) -> Option<CopiedTail> {
+        if let Some((session, copied_events)) = self.last_imported_batch {
+            let first_mixed_offset =
+                self.aligned_end.or(self.lowest_retained_offset).filter(|_| self.aligned_end != Some(Offset(copied_events)));
+            return Some(CopiedTail { copied_events, session, first_mixed_offset });
         }
         // All imported events were deleted, but the deleted range may also include events of other publishers.
-        let dropped = self.first.unwrap_or(end).0;
-        let copied = if recorded.is_exact || dropped <= recorded.copied {
-            recorded.copied.min(dropped)
-        } else if assume_import_only && self.first.is_none() {
-            dropped
+        let deleted_count = self.lowest_retained_offset.unwrap_or(end_offset).0;
+        let copied_events = if recorded_count.is_exact || deleted_count <= recorded_count.copied_events {
+            recorded_count.copied_events.min(deleted_count)
+        } else if assume_import_only && self.lowest_retained_offset.is_none() {
+            deleted_count
         } else {
             return None;
         };
-        Some(CopiedTail { copied, session: ProducerSession(copied), mixed_from: None })
+        Some(CopiedTail { copied_events, session: ProducerSession(copied_events), first_mixed_offset: None })
     }
 }
 
@@ -111,43 +111,43 @@ pub(crate) async fn read_tail(
     stream: &str,
     partition: Partition,
     Latest { cursor, confirmed: origin }: &Latest,
-    (recorded, assume_import_only): (CopiedCount, bool),
+    (recorded_count, assume_import_only): (CopiedCount, bool),
     timeout: Duration,
 ) -> Result<CopiedTail, ImportError> {
-    let end = cursor.next(*origin, partition);
-    let (mut search, mut until, mut window) = (TailSearch::default(), end, 1_u64);
-    while search.aligned_end.is_none() && until > Offset::ZERO {
-        let from = Offset(until.0.saturating_sub(window));
+    let end_offset = cursor.next(*origin, partition);
+    let (mut search, mut range_end, mut range_len) = (TailSearch::default(), end_offset, 1_u64);
+    while search.aligned_end.is_none() && range_end > Offset::ZERO {
+        let range_start = Offset(range_end.0.saturating_sub(range_len));
         let mut start = cursor.clone();
-        start.set(*origin, partition, from);
+        start.set(*origin, partition, range_start);
         let options = ConsumerOptions { from: StartFrom::Cursor(start), timeout, ..Default::default() };
         let mut consumer = client.consumer(stream, options)?.only_partitions([partition]);
-        let (mut next, mut retained_from) = (from, from);
-        while next < until {
-            let timed_out = |_| ImportError::Unreachable(format!("timed out reading stream {stream}"));
-            match tokio::time::timeout(timeout, consumer.next_batch()).await.map_err(timed_out)?? {
+        let (mut next_offset, mut retained_from) = (range_start, range_start);
+        while next_offset < range_end {
+            let timeout_error = |_| ImportError::Unreachable(format!("timed out reading stream {stream}"));
+            match tokio::time::timeout(timeout, consumer.next_batch()).await.map_err(timeout_error)?? {
                 StoredItem::Batch(batch) if batch.lane.origin == *origin => {
-                    search.observe(batch.base, batch.events, &batch.bytes);
-                    next = batch.base.plus(batch.events.into());
+                    search.record_batch(batch.base, batch.events, &batch.bytes);
+                    next_offset = batch.base.plus(batch.events.into());
                 }
                 StoredItem::Gap(gap) if gap.lane.origin == *origin => {
-                    (next, retained_from) = (next.max(gap.next), retained_from.max(gap.next))
+                    (next_offset, retained_from) = (next_offset.max(gap.next), retained_from.max(gap.next))
                 }
-                StoredItem::Mark(mark) => next = next.max(mark.cursor.next(*origin, partition)),
+                StoredItem::Mark(mark) => next_offset = next_offset.max(mark.cursor.next(*origin, partition)),
                 _ => {}
             }
         }
         // Use gaps to find the first retained offset. Missing offsets alone prove nothing, because consumers never
         // receive transaction markers or aborted events.
-        if retained_from < until {
+        if retained_from < range_end {
             search.record_retained(retained_from);
         }
         // Stop at the first deleted event, because everything before it is deleted too.
-        let Some(first) = search.first.filter(|first| *first <= from) else { break };
-        (until, window) = (first, window.saturating_mul(16));
+        let Some(lowest_offset) = search.lowest_retained_offset.filter(|lowest_offset| *lowest_offset <= range_start) else { break };
+        (range_end, range_len) = (lowest_offset, range_len.saturating_mul(16));
     }
-    search.tail(end, recorded, assume_import_only).ok_or_else(|| {
-        let hint = match search.first {
+    search.to_copied_tail(end_offset, recorded_count, assume_import_only).ok_or_else(|| {
+        let hint = match search.lowest_retained_offset {
             None => "If only imports have published to the stream, resume with --assume-import-only. ",
             Some(_) => "",
         };
@@ -162,7 +162,7 @@ pub(crate) async fn read_tail(
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, reissue};
+    use meridian_batch::{BatchBuilder, Codec, Event, rewrite_producer};
 
     use super::*;
 
@@ -172,12 +172,12 @@ mod tests {
         builder.push(&Event::default()).unwrap();
         let batch = builder.build().unwrap();
         let mut search = TailSearch::default();
-        for (index, number) in batches.iter().enumerate().rev() {
-            let producer = number.map(|number| ProducerSession(number / 2).producer(number).unwrap());
-            search.observe(Offset(first + 10 * index as u64), 10, &reissue(&batch, producer).unwrap());
+        for (index, event_number) in batches.iter().enumerate().rev() {
+            let producer = event_number.map(|event_number| ProducerSession(event_number / 2).producer(event_number).unwrap());
+            search.record_batch(Offset(first + 10 * index as u64), 10, &rewrite_producer(&batch, producer).unwrap());
         }
-        let tail = search.tail(Offset(first + 10 * batches.len() as u64), CopiedCount::default(), false)?;
-        Some((tail.copied, tail.mixed_from.map(|from| from.0)))
+        let tail = search.to_copied_tail(Offset(first + 10 * batches.len() as u64), CopiedCount::default(), false)?;
+        Some((tail.copied_events, tail.first_mixed_offset.map(|from| from.0)))
     }
 
     #[test]
@@ -188,11 +188,11 @@ mod tests {
 
     #[test]
     fn deleted_events_count_only_with_journal_or_user_assumption() {
-        let copied = |first: Option<u64>, end, is_exact, assume_import_only| {
-            let search = TailSearch { first: first.map(Offset), ..TailSearch::default() };
+        let copied = |first: Option<u64>, end_offset, is_exact, assume_import_only| {
+            let search = TailSearch { lowest_retained_offset: first.map(Offset), ..TailSearch::default() };
             search
-                .tail(Offset(end), CopiedCount { copied: 10, is_exact }, assume_import_only)
-                .map(|tail| tail.copied)
+                .to_copied_tail(Offset(end_offset), CopiedCount { copied_events: 10, is_exact }, assume_import_only)
+                .map(|tail| tail.copied_events)
         };
         assert_eq!(copied(None, 10, true, false), Some(10));
         assert_eq!(copied(None, 60, true, false), Some(10), "others have published 50");

@@ -9,7 +9,7 @@ use flate2::bufread::MultiGzDecoder;
 /// A type-erased byte source.
 pub type BoxedReader = Box<dyn Read + Send>;
 
-const BUFFER_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 const UTF_8_BOM: &[u8] = &[0xef, 0xbb, 0xbf];
@@ -21,26 +21,26 @@ const UTF_32BE_BOM: &[u8] = &[0, 0, 0xfe, 0xff];
 
 /// Wraps the input in a reader that yields decompressed UTF-8.
 pub fn utf8_reader(bytes: BoxedReader) -> io::Result<BoxedReader> {
-    let (head, bytes) = peek_prefix(bytes, &[GZIP_MAGIC, ZSTD_MAGIC])?;
-    let bytes: BoxedReader = if head.starts_with(GZIP_MAGIC) {
-        Box::new(MultiGzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, bytes)))
-    } else if head.starts_with(ZSTD_MAGIC) {
+    let (prefix, bytes) = peek_prefix(bytes, &[GZIP_MAGIC, ZSTD_MAGIC])?;
+    let bytes: BoxedReader = if prefix.starts_with(GZIP_MAGIC) {
+        Box::new(MultiGzDecoder::new(BufReader::with_capacity(READ_BUFFER_BYTES, bytes)))
+    } else if prefix.starts_with(ZSTD_MAGIC) {
         Box::new(zstd::Decoder::new(bytes)?)
     } else {
         bytes
     };
     let signatures = [UTF_8_BOM, UTF_16LE_BOM, UTF_16BE_BOM, UTF_32LE_BOM, UTF_32BE_BOM];
-    let (head, mut bytes) = peek_prefix(bytes, &signatures)?;
-    if head.starts_with(UTF_32LE_BOM) || head.starts_with(UTF_32BE_BOM) {
+    let (prefix, mut bytes) = peek_prefix(bytes, &signatures)?;
+    if prefix.starts_with(UTF_32LE_BOM) || prefix.starts_with(UTF_32BE_BOM) {
         return Err(io::Error::other("UTF-32 is not supported; convert it with iconv -f UTF-32 -t UTF-8"));
     }
-    if head.starts_with(UTF_8_BOM) {
+    if prefix.starts_with(UTF_8_BOM) {
         bytes.read_exact(&mut [0; 3])?;
         return Ok(bytes);
     }
     // Without a byte order mark, detect UTF-16 by its zero bytes. JSON starts with an ASCII character and contains no
     // NUL.
-    let encoding = match head[..] {
+    let encoding = match prefix[..] {
         [0xff, 0xfe, ..] => UTF_16LE,
         [0xfe, 0xff, ..] => UTF_16BE,
         [1..=0x7f, 0, ..] => UTF_16LE,
@@ -53,50 +53,50 @@ pub fn utf8_reader(bytes: BoxedReader) -> io::Result<BoxedReader> {
 /// Returns the first bytes and a reader for the whole input. Reads at least two bytes, and enough to tell the
 /// `signatures` apart.
 fn peek_prefix(mut bytes: BoxedReader, signatures: &[&[u8]]) -> io::Result<(Vec<u8>, BoxedReader)> {
-    let mut head = vec![0; BUFFER_BYTES];
+    let mut prefix = vec![0; READ_BUFFER_BYTES];
     let mut len = 0;
-    let is_ambiguous = |head: &[u8]| {
-        signatures.iter().any(|signature| signature.len() > head.len() && signature.starts_with(head))
+    let is_ambiguous = |prefix: &[u8]| {
+        signatures.iter().any(|signature| signature.len() > prefix.len() && signature.starts_with(prefix))
     };
-    while len < 2 || is_ambiguous(&head[..len]) {
-        match bytes.read(&mut head[len..]) {
+    while len < 2 || is_ambiguous(&prefix[..len]) {
+        match bytes.read(&mut prefix[len..]) {
             Ok(0) => break,
-            Ok(read) => len += read,
+            Ok(read_len) => len += read_len,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    head.truncate(len);
-    Ok((head[..len.min(4)].to_vec(), Box::new(Cursor::new(head).chain(bytes))))
+    prefix.truncate(len);
+    Ok((prefix[..len.min(4)].to_vec(), Box::new(Cursor::new(prefix).chain(bytes))))
 }
 
 /// A reader that converts text in another encoding to UTF-8.
 struct Transcoder {
-    bytes: BoxedReader,
+    source: BoxedReader,
     encoding_name: &'static str,
     decoder: Decoder,
-    raw: Vec<u8>,
+    raw_buffer: Vec<u8>,
     /// Decoded text that has not been read yet.
-    text: Cursor<Vec<u8>>,
+    decoded_text: Cursor<Vec<u8>>,
     is_eof: bool,
 }
 
 impl Transcoder {
-    fn new(bytes: BoxedReader, encoding: &'static Encoding) -> Self {
+    fn new(source: BoxedReader, encoding: &'static Encoding) -> Self {
         let decoder = encoding.new_decoder_with_bom_removal();
-        let (raw, text) = (vec![0; BUFFER_BYTES], Cursor::default());
-        Self { bytes, encoding_name: encoding.name(), decoder, raw, text, is_eof: false }
+        let (raw_buffer, decoded_text) = (vec![0; READ_BUFFER_BYTES], Cursor::default());
+        Self { source, encoding_name: encoding.name(), decoder, raw_buffer, decoded_text, is_eof: false }
     }
 }
 
 impl Read for Transcoder {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.text.fill_buf()?.is_empty() && !self.is_eof {
-            let read = self.bytes.read(&mut self.raw)?;
-            self.is_eof = read == 0;
-            let capacity = self.decoder.max_utf8_buffer_length_without_replacement(read);
+        while self.decoded_text.fill_buf()?.is_empty() && !self.is_eof {
+            let read_len = self.source.read(&mut self.raw_buffer)?;
+            self.is_eof = read_len == 0;
+            let capacity = self.decoder.max_utf8_buffer_length_without_replacement(read_len);
             let mut text = String::with_capacity(capacity.unwrap_or_default());
-            let raw = &self.raw[..read];
+            let raw = &self.raw_buffer[..read_len];
             let (result, _) = self.decoder.decode_to_string_without_replacement(raw, &mut text, self.is_eof);
             if result != DecoderResult::InputEmpty {
                 return Err(io::Error::other(format!(
@@ -104,9 +104,9 @@ impl Read for Transcoder {
                     self.encoding_name
                 )));
             }
-            self.text = Cursor::new(text.into_bytes());
+            self.decoded_text = Cursor::new(text.into_bytes());
         }
-        self.text.read(buffer)
+        self.decoded_text.read(buffer)
     }
 }
 
@@ -130,15 +130,15 @@ mod tests {
     }
 
     fn read(bytes: &[u8]) -> io::Result<String> {
-        let read_all = |bytes: BoxedReader| -> io::Result<String> {
-            let mut read = String::new();
-            utf8_reader(bytes)?.read_to_string(&mut read)?;
-            Ok(read)
+        let decode_all = |bytes: BoxedReader| -> io::Result<String> {
+            let mut read_len = String::new();
+            utf8_reader(bytes)?.read_to_string(&mut read_len)?;
+            Ok(read_len)
         };
-        let whole = read_all(Box::new(Cursor::new(bytes.to_vec())));
-        let bytewise = read_all(Box::new(OneByteReader(Cursor::new(bytes.to_vec()))));
-        assert_eq!(whole.as_ref().ok(), bytewise.as_ref().ok());
-        whole
+        let one_shot_result = decode_all(Box::new(Cursor::new(bytes.to_vec())));
+        let bytewise_result = decode_all(Box::new(OneByteReader(Cursor::new(bytes.to_vec()))));
+        assert_eq!(one_shot_result.as_ref().ok(), bytewise_result.as_ref().ok());
+        one_shot_result
     }
 
     fn utf_16(text: &str, bytes: impl Fn(u16) -> [u8; 2]) -> Vec<u8> {
@@ -160,8 +160,8 @@ mod tests {
         ] {
             assert_eq!(read(&bytes).unwrap(), TEXT, "{:?}", &bytes[..4]);
         }
-        for short in ["", "1", "1\n"] {
-            assert_eq!(read(short.as_bytes()).unwrap(), short);
+        for short_text in ["", "1", "1\n"] {
+            assert_eq!(read(short_text.as_bytes()).unwrap(), short_text);
         }
         let utf_32: Vec<u8> = with_bom.chars().flat_map(|char| (char as u32).to_le_bytes()).collect();
         assert!(read(&utf_32).unwrap_err().to_string().contains("UTF-32"));

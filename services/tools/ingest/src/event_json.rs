@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn parses_hand_written_rows() {
         let parse = |text: &str| parse(text.as_bytes()).map(Option::unwrap);
-        let full = parse(
+        let full_row = parse(
             r#"{"key":7,"value":{"a": 1},"timestamp":"2024-03-04T12:00:00Z","headers":[{"name":"h"},{"name":"h","value":""}]}"#,
         );
         let headers = [None, Some(Bytes::new())].map(|value| Header { key: "h".into(), value }).to_vec();
@@ -294,9 +294,9 @@ mod tests {
             timestamp: Some(Timestamp(1_709_553_600_000)),
             partition: None,
         };
-        assert_eq!(full, Ok(expected));
+        assert_eq!(full_row, Ok(expected));
         assert_eq!(parse(r#"{"key":"a","value":null}"#), Ok(Event::default().with_key("a")));
-        for (bad, fragment) in [
+        for (invalid_row, fragment) in [
             (r#"{"key":"a"}"#, "value"),
             (r#"{"value":1,"vlaue":2}"#, "vlaue"),
             (r#"{"value":1,"value_base64":"AA=="}"#, "base64"),
@@ -304,8 +304,8 @@ mod tests {
             (r#"{"value":1,"timestamp":"noon"}"#, "timestamp"),
             ("[1]", "invalid event (expected the format of consume"),
         ] {
-            let message = parse(bad).unwrap_err().to_string();
-            assert!(message.contains(fragment), "{bad}: {message}");
+            let message = parse(invalid_row).unwrap_err().to_string();
+            assert!(message.contains(fragment), "{invalid_row}: {message}");
         }
     }
 
@@ -316,17 +316,17 @@ mod tests {
         let regions = RegionNames::new();
         let mut row = EventRow::new(&event, &regions);
         row.may_be_repeated = true;
-        let marked = serde_json::to_string(&row).unwrap();
+        let repeated_row = serde_json::to_string(&row).unwrap();
         assert!(
-            marked.ends_with(r#""may_be_repeated":true}"#) && is_metadata_row(marked.as_bytes()),
-            "{marked}"
+            repeated_row.ends_with(r#""may_be_repeated":true}"#) && is_metadata_row(repeated_row.as_bytes()),
+            "{repeated_row}"
         );
         let gap = Gap { lane: event.lane, first: Offset(1), next: Offset(2), reason: "gone".into() };
         let gap = serde_json::to_string(&GapRow::new(&gap, &regions)).unwrap();
         assert!(is_metadata_row(gap.as_bytes()));
         assert_eq!(parse(gap.as_bytes()), Ok(None));
-        for other in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"] {
-            assert!(!is_metadata_row(other.as_bytes()), "{other}");
+        for non_row in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"] {
+            assert!(!is_metadata_row(non_row.as_bytes()), "{non_row}");
         }
     }
 

@@ -9,16 +9,16 @@ use meridian_sdk::Event;
 use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::there_are;
 
-use super::values::{Next, SyntaxError, Value, ValueSplitter};
+use super::values::{SplitResult, SyntaxError, Value, ValueSplitter};
 use super::{InputError, InputEvent, InputFormat, ReadOptions, decode, fields, format};
 use crate::event_json;
 
-const CHUNK_LINES: usize = 256;
-const CHUNK_BYTES: usize = 128 * 1024;
+const MAX_CHUNK_EVENTS: usize = 256;
+const MAX_CHUNK_BYTES: usize = 128 * 1024;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum number of events searched for a requested field before anything is published.
-const FIELD_SEARCH_EVENTS: usize = 1000;
-const FIELD_SEARCH_BYTES: usize = 8 * EVENT_BYTES;
+const MAX_FIELD_SEARCH_EVENTS: usize = 1000;
+const MAX_FIELD_SEARCH_BYTES: usize = 8 * EVENT_BYTES;
 /// How many times larger an event may be in the file than when published, because of whitespace, escapes and base64.
 const MAX_ENCODING_FACTOR: usize = 8;
 
@@ -37,18 +37,18 @@ pub enum ReadEnd {
 /// Reads events from a byte stream.
 pub struct EventReader {
     /// The raw input. The first read detects its compression and encoding, and moves it to `text_reader`.
-    raw: Option<decode::BoxedReader>,
-    text: Option<decode::BoxedReader>,
+    raw_reader: Option<decode::BoxedReader>,
+    text_reader: Option<decode::BoxedReader>,
     buffer: Vec<u8>,
-    values: ValueSplitter,
+    splitter: ValueSplitter,
     /// Read options. An `Auto` format is resolved by the first event.
     pub options: ReadOptions,
     max_event_bytes: usize,
     /// Number of values read so far, including skipped ones.
-    count: u64,
+    values_read: u64,
     /// Whether any event so far had the requested key field. Also true if no key field is required.
-    has_key: bool,
-    has_time: bool,
+    key_field_found: bool,
+    time_field_found: bool,
     /// Whether the first events are being held back until one has the requested key and timestamp fields.
     is_buffering: Arc<AtomicBool>,
 }
@@ -58,94 +58,94 @@ impl EventReader {
     pub fn new(bytes: decode::BoxedReader, options: ReadOptions, is_buffering: Arc<AtomicBool>) -> Self {
         let max_event_bytes = options.max_event_bytes.unwrap_or(EVENT_BYTES);
         Self {
-            raw: Some(bytes),
-            text: None,
+            raw_reader: Some(bytes),
+            text_reader: None,
             buffer: vec![0; READ_BUFFER_BYTES],
-            values: match options.format {
+            splitter: match options.format {
                 InputFormat::Text => ValueSplitter::for_lines(MAX_ENCODING_FACTOR * max_event_bytes),
-                form => {
-                    ValueSplitter::new(form == InputFormat::Verbatim, MAX_ENCODING_FACTOR * max_event_bytes)
+                input_format => {
+                    ValueSplitter::new(input_format == InputFormat::Verbatim, MAX_ENCODING_FACTOR * max_event_bytes)
                 }
             },
-            has_key: options.allow_missing || options.fields.key.is_none(),
-            has_time: options.allow_missing || options.fields.time.is_none(),
+            key_field_found: options.allow_missing_fields || options.fields.key_field.is_none(),
+            time_field_found: options.allow_missing_fields || options.fields.time_field.is_none(),
             is_buffering,
             options,
             max_event_bytes,
-            count: 0,
+            values_read: 0,
         }
     }
 
     /// Returns the next events, stopping when the chunk is full, more input is needed, or the input ends. If a key or
     /// timestamp field was requested, the first events are held back until one has it.
     pub fn next_chunk(&mut self) -> (Vec<InputEvent>, Option<ReadEnd>) {
-        let (mut lines, mut bytes) = (Vec::new(), 0);
+        let (mut chunk, mut chunk_bytes) = (Vec::new(), 0);
         loop {
-            let end = match self.values.next() {
-                Next::Value(value) => match self.parse_event(value) {
-                    Ok(line) => {
-                        bytes += line.as_ref().map_or(0, |line| event_size(&line.event));
-                        lines.extend(line);
+            let end = match self.splitter.next() {
+                SplitResult::Value(value) => match self.parse_event(value) {
+                    Ok(parsed) => {
+                        chunk_bytes += parsed.as_ref().map_or(0, |parsed| event_size(&parsed.event));
+                        chunk.extend(parsed);
                         None
                     }
-                    Err(invalid) => Some(ReadEnd::Invalid(invalid)),
+                    Err(input_error) => Some(ReadEnd::Invalid(input_error)),
                 },
-                Next::NeedMore if lines.is_empty() || self.lacks_field() => {
-                    self.is_buffering.store(!lines.is_empty(), Ordering::Relaxed);
-                    let read_error = self.fill().err();
+                SplitResult::NeedMore if chunk.is_empty() || self.lacks_field() => {
+                    self.is_buffering.store(!chunk.is_empty(), Ordering::Relaxed);
+                    let read_error = self.fill_splitter().err();
                     read_error.map(|error| {
-                        self.invalid(self.values.line(), format!("failed to read the input: {error}"), false)
+                        self.invalid_input(self.splitter.line(), format!("failed to read the input: {error}"), false)
                     })
                 }
-                Next::NeedMore => return (lines, None),
-                Next::End if self.count < self.options.skip => {
-                    let ReadOptions { skip, .. } = self.options;
+                SplitResult::NeedMore => return (chunk, None),
+                SplitResult::End if self.values_read < self.options.skip_events => {
+                    let ReadOptions { skip_events, .. } = self.options;
                     let reason = format!(
-                        "--skip {skip} is past the end of the input: {}",
-                        there_are(self.count, "event")
+                        "--skip {skip_events} is past the end of the input: {}",
+                        there_are(self.values_read, "event")
                     );
-                    let (number, events_before) = (self.values.line(), 0);
-                    Some(ReadEnd::Invalid(InputError { number, reason, events_before, is_skippable: false }))
+                    let (line_number, events_before) = (self.splitter.line(), 0);
+                    Some(ReadEnd::Invalid(InputError { line_number, reason, events_before, is_skippable: false }))
                 }
-                Next::End => Some(ReadEnd::Complete),
-                Next::Invalid(syntax_error) if syntax_error.is_line && self.count < self.options.skip => {
-                    self.values.skip_line();
-                    self.count += 1;
+                SplitResult::End => Some(ReadEnd::Complete),
+                SplitResult::Invalid(syntax_error) if syntax_error.is_line_delimited && self.values_read < self.options.skip_events => {
+                    self.splitter.skip_line();
+                    self.values_read += 1;
                     None
                 }
-                Next::Invalid(SyntaxError { line, reason, is_line }) => {
+                SplitResult::Invalid(SyntaxError { line: parsed, reason, is_line_delimited }) => {
                     // Detect other formats only at the start of the input. After valid values, the error is just
                     // invalid JSON.
-                    let prefix: &[u8] = if self.count == 0 { self.values.remaining() } else { b"" };
-                    let format_hint = format::detect(prefix);
-                    let can_be_skipped = is_line && format_hint.is_none();
+                    let prefix: &[u8] = if self.values_read == 0 { self.splitter.remaining() } else { b"" };
+                    let format_hint = format::conversion_hint(prefix);
+                    let can_be_skipped = is_line_delimited && format_hint.is_none();
                     let mut reason = format_hint.map_or(reason, str::to_owned);
-                    if (is_line || format_hint.is_some()) && format::may_be_text(prefix) {
+                    if (is_line_delimited || format_hint.is_some()) && format::may_be_text(prefix) {
                         reason += TEXT_HINT;
                     }
-                    Some(self.invalid(line, reason, can_be_skipped))
+                    Some(self.invalid_input(parsed, reason, can_be_skipped))
                 }
             };
             let (max_events, max_bytes) = if self.lacks_field() {
-                (FIELD_SEARCH_EVENTS, FIELD_SEARCH_BYTES)
+                (MAX_FIELD_SEARCH_EVENTS, MAX_FIELD_SEARCH_BYTES)
             } else {
-                (CHUNK_LINES, CHUNK_BYTES)
+                (MAX_CHUNK_EVENTS, MAX_CHUNK_BYTES)
             };
-            if end.is_some() || lines.len() >= max_events || bytes >= max_bytes {
-                return self.check_fields(lines, end);
+            if end.is_some() || chunk.len() >= max_events || chunk_bytes >= max_bytes {
+                return self.check_fields(chunk, end);
             }
         }
     }
 
-    fn fill(&mut self) -> io::Result<()> {
-        if let Some(bytes) = self.raw.take() {
-            self.text = Some(decode::utf8_reader(bytes)?);
+    fn fill_splitter(&mut self) -> io::Result<()> {
+        if let Some(bytes) = self.raw_reader.take() {
+            self.text_reader = Some(decode::utf8_reader(bytes)?);
         }
-        let Some(text) = &mut self.text else { return Ok(()) };
+        let Some(text) = &mut self.text_reader else { return Ok(()) };
         loop {
             match text.read(&mut self.buffer) {
-                Ok(0) => self.values.finish(),
-                Ok(read) => self.values.feed(&self.buffer[..read]),
+                Ok(0) => self.splitter.finish(),
+                Ok(read) => self.splitter.feed(&self.buffer[..read]),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             }
@@ -155,31 +155,31 @@ impl EventReader {
 
     /// Converts a value to an event. Returns `None` if the value is skipped.
     fn parse_event(&mut self, value: Value) -> Result<Option<InputEvent>, InputError> {
-        let Value { line: number, text } = value;
-        self.count += 1;
-        if self.count <= self.options.skip {
+        let Value { line: line_number, text } = value;
+        self.values_read += 1;
+        if self.values_read <= self.options.skip_events {
             return Ok(None);
         }
-        let invalid =
-            |reason| InputError { number, reason, events_before: self.count - 1, is_skippable: true };
+        let input_error =
+            |reason| InputError { line_number, reason, events_before: self.values_read - 1, is_skippable: true };
         let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
         if *format == InputFormat::Auto {
             // Skip detection of `consume --with-metadata` rows if a key or timestamp field was requested, because that
             // field refers to the whole JSON object.
-            let is_row = fields.key.is_none() && fields.time.is_none() && event_json::is_metadata_row(&text);
-            *format = if is_row { InputFormat::WithMetadata } else { InputFormat::Verbatim };
+            let is_metadata_row = fields.key_field.is_none() && fields.time_field.is_none() && event_json::is_metadata_row(&text);
+            *format = if is_metadata_row { InputFormat::WithMetadata } else { InputFormat::Verbatim };
         }
         let mut event = match *format {
             InputFormat::WithMetadata => {
-                let event = event_json::parse(&text).map_err(|error| invalid(error.to_string()))?;
+                let event = event_json::parse(&text).map_err(|error| input_error(error.to_string()))?;
                 let Some(event) = event else { return Ok(None) };
                 event
             }
             InputFormat::Text => Event::new(text),
             InputFormat::Auto | InputFormat::Verbatim => {
-                let extracted = fields.extract(&text).map_err(|error| invalid(error.to_string()))?;
-                self.has_key |= extracted.has_key;
-                self.has_time |= extracted.has_time;
+                let extracted = fields.extract(&text).map_err(|error| input_error(error.to_string()))?;
+                self.key_field_found |= extracted.has_key;
+                self.time_field_found |= extracted.has_time;
                 let value = Some(compact_json(text));
                 Event { key: extracted.key, value, timestamp: extracted.time, ..Event::default() }
             }
@@ -189,36 +189,36 @@ impl EventReader {
             event = event.with_trace(trace);
         }
         if event_size(&event) > self.max_event_bytes {
-            return Err(invalid(too_large_message(self.max_event_bytes)));
+            return Err(input_error(too_large_message(self.max_event_bytes)));
         }
-        Ok(Some(InputEvent { number, index: self.count, event }))
+        Ok(Some(InputEvent { line_number, event_number: self.values_read, event }))
     }
 
-    fn invalid(&self, number: u64, reason: String, is_skippable: bool) -> ReadEnd {
-        ReadEnd::Invalid(InputError { number, reason, events_before: self.count, is_skippable })
+    fn invalid_input(&self, line_number: u64, reason: String, is_skippable: bool) -> ReadEnd {
+        ReadEnd::Invalid(InputError { line_number, reason, events_before: self.values_read, is_skippable })
     }
 
     /// Returns whether a requested key or timestamp field has not appeared in any event yet.
     fn lacks_field(&self) -> bool {
-        !(self.has_key && self.has_time)
+        !(self.key_field_found && self.time_field_found)
     }
 
     /// Returns the chunk, or an error and no events if none of them has the requested key or timestamp field.
     fn check_fields(
         &mut self,
-        lines: Vec<InputEvent>,
+        chunk: Vec<InputEvent>,
         end: Option<ReadEnd>,
     ) -> (Vec<InputEvent>, Option<ReadEnd>) {
         self.is_buffering.store(false, Ordering::Relaxed);
-        let Some(first) = lines.first().filter(|_| self.lacks_field()) else { return (lines, end) };
-        let field = if self.has_key { &self.options.fields.time } else { &self.options.fields.key };
+        let Some(first_event) = chunk.first().filter(|_| self.lacks_field()) else { return (chunk, end) };
+        let field = if self.key_field_found { &self.options.fields.time_field } else { &self.options.fields.key_field };
         let field = field.as_deref().unwrap_or_default();
-        let scope = match lines.len() {
+        let scope = match chunk.len() {
             1 => "the first event has no".to_owned(),
             events => format!("none of the first {events} events has a"),
         };
-        let names = fields::field_names(first.event.value.as_deref().unwrap_or_default());
-        let subject = if lines.len() == 1 { "it" } else { "the first event" };
+        let names = fields::field_names(first_event.event.value.as_deref().unwrap_or_default());
+        let subject = if chunk.len() == 1 { "it" } else { "the first event" };
         let detail = match names[..] {
             [] => format!("{subject} is not a JSON object"),
             _ => format!("{subject} has the fields {}", names.join(", ")),
@@ -227,9 +227,9 @@ impl EventReader {
             "{scope} field {field:?}: {detail}; nothing was published (use --allow-missing to publish \
              events without the field)"
         );
-        let invalid =
-            InputError { number: first.number, reason, events_before: first.index - 1, is_skippable: false };
-        (Vec::new(), Some(ReadEnd::Invalid(invalid)))
+        let input_error =
+            InputError { line_number: first_event.line_number, reason, events_before: first_event.event_number - 1, is_skippable: false };
+        (Vec::new(), Some(ReadEnd::Invalid(input_error)))
     }
 }
 
@@ -277,12 +277,12 @@ mod tests {
     use super::*;
     use crate::FieldNames;
 
-    fn events(bytes: impl io::Read + Send + 'static, options: ReadOptions) -> EventReader {
+    fn event_reader(bytes: impl io::Read + Send + 'static, options: ReadOptions) -> EventReader {
         EventReader::new(Box::new(bytes), options, Arc::default())
     }
 
     fn read_with(bytes: impl AsRef<[u8]>, options: ReadOptions) -> (Vec<InputEvent>, Option<InputError>) {
-        let mut events = events(io::Cursor::new(bytes.as_ref().to_vec()), options);
+        let mut events = event_reader(io::Cursor::new(bytes.as_ref().to_vec()), options);
         let mut lines = Vec::new();
         loop {
             let (chunk, end) = events.next_chunk();
@@ -290,15 +290,15 @@ mod tests {
             match end {
                 None => {}
                 Some(ReadEnd::Complete) => return (lines, None),
-                Some(ReadEnd::Invalid(invalid)) => return (lines, Some(invalid)),
+                Some(ReadEnd::Invalid(input_error)) => return (lines, Some(input_error)),
             }
         }
     }
 
     fn read(bytes: impl AsRef<[u8]>) -> (Vec<(u64, String)>, Option<InputError>) {
-        let (lines, invalid) = read_with(bytes, ReadOptions::default());
+        let (lines, input_error) = read_with(bytes, ReadOptions::default());
         let text = |line: InputEvent| String::from_utf8(line.event.value.unwrap().to_vec()).unwrap();
-        (lines.into_iter().map(|line| (line.number, text(line))).collect(), invalid)
+        (lines.into_iter().map(|line| (line.line_number, text(line))).collect(), input_error)
     }
 
     fn texts(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
@@ -307,16 +307,16 @@ mod tests {
 
     fn with_key_field(field: &str) -> ReadOptions {
         ReadOptions {
-            fields: FieldNames { key: Some(field.to_owned()), time: None },
+            fields: FieldNames { key_field: Some(field.to_owned()), time_field: None },
             ..ReadOptions::default()
         }
     }
 
     #[test]
     fn preserves_bytes_and_skips_empty_lines() {
-        let (lines, invalid) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3");
+        let (lines, input_error) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3");
         assert_eq!(lines, texts(&[(1, "{\"a\": 1}"), (4, " {\"b\":2} "), (5, "3")]));
-        assert_eq!(invalid, None);
+        assert_eq!(input_error, None);
         assert_eq!(read(""), (vec![], None));
     }
 
@@ -329,24 +329,24 @@ mod tests {
     #[test]
     fn stops_at_invalid_line_and_resumes_with_skip() {
         let text = "1\n\n2\n{\"a\":\n4\n";
-        let (lines, invalid) = read(text);
+        let (lines, input_error) = read(text);
         assert_eq!(lines, texts(&[(1, "1"), (3, "2")]));
-        let invalid = invalid.unwrap();
-        assert_eq!((invalid.number, invalid.events_before, invalid.is_skippable), (4, 2, true));
-        assert!(invalid.reason.contains("invalid JSON"), "{}", invalid.reason);
+        let input_error = input_error.unwrap();
+        assert_eq!((input_error.line_number, input_error.events_before, input_error.is_skippable), (4, 2, true));
+        assert!(input_error.reason.contains("invalid JSON"), "{}", input_error.reason);
         // Resume after fixing the line, and after skipping it.
-        let rest = |text: &str, skip| {
-            let (lines, invalid) = read_with(text, ReadOptions { skip, ..ReadOptions::default() });
-            assert_eq!(invalid, None);
-            lines.iter().map(|line| (line.number, line.index)).collect::<Vec<_>>()
+        let read_after_skip = |text: &str, skip_events| {
+            let (lines, input_error) = read_with(text, ReadOptions { skip_events, ..ReadOptions::default() });
+            assert_eq!(input_error, None);
+            lines.iter().map(|line| (line.line_number, line.event_number)).collect::<Vec<_>>()
         };
-        assert_eq!(rest("1\n\n2\n{\"a\":3}\n4\n", 2), [(4, 3), (5, 4)]);
-        assert_eq!(rest(text, 3), [(5, 4)]);
-        assert_eq!(rest("[1,2,3,4]", 2), [(1, 3), (1, 4)]);
+        assert_eq!(read_after_skip("1\n\n2\n{\"a\":3}\n4\n", 2), [(4, 3), (5, 4)]);
+        assert_eq!(read_after_skip(text, 3), [(5, 4)]);
+        assert_eq!(read_after_skip("[1,2,3,4]", 2), [(1, 3), (1, 4)]);
         // An error that only the JSON parser detects can be skipped too.
-        let (lines, invalid) = read("1\n{\"a\":01}\n3");
+        let (lines, input_error) = read("1\n{\"a\":01}\n3");
         assert_eq!(
-            (lines.len(), invalid.map(|invalid| (invalid.events_before, invalid.is_skippable))),
+            (lines.len(), input_error.map(|input_error| (input_error.events_before, input_error.is_skippable))),
             (1, Some((1, true)))
         );
     }
@@ -356,21 +356,21 @@ mod tests {
         for (text, expected) in
             [("a,b\n1,2\n", "CSV"), ("PAR1....", "Parquet"), ("{\"a\":\"\u{0}\"}", "invalid JSON")]
         {
-            let (lines, invalid) = read(text);
-            let invalid = invalid.unwrap();
-            assert!(lines.is_empty() && invalid.reason.contains(expected), "{text}: {}", invalid.reason);
+            let (lines, input_error) = read(text);
+            let input_error = input_error.unwrap();
+            assert!(lines.is_empty() && input_error.reason.contains(expected), "{text}: {}", input_error.reason);
         }
-        let latin = read(b"{\"a\":\"\xe9\"}").1.unwrap();
-        assert!(latin.reason.contains("invalid UTF-8 at byte 7"), "{}", latin.reason);
+        let latin1_error = read(b"{\"a\":\"\xe9\"}").1.unwrap();
+        assert!(latin1_error.reason.contains("invalid UTF-8 at byte 7"), "{}", latin1_error.reason);
     }
 
     #[test]
     fn reads_text_mode_and_suggests_it_for_plain_text() {
         let text = ReadOptions { format: InputFormat::Text, ..ReadOptions::default() };
-        let (lines, invalid) = read_with(b"hello, w\xf6rld\n{\"a\":\n", text);
+        let (lines, input_error) = read_with(b"hello, w\xf6rld\n{\"a\":\n", text);
         let values: Vec<Event> = lines.into_iter().map(|line| line.event).collect();
         assert_eq!(values, [Event::new(&b"hello, w\xf6rld"[..]), Event::new("{\"a\":")]);
-        assert_eq!(invalid, None);
+        assert_eq!(input_error, None);
         let suggests_text = |text: &str| read(text).1.unwrap().reason.ends_with(TEXT_HINT);
         for text in ["hello\n", "hello, world\n", "2024-03-04 12:00:00 INFO up\n", "two words\nand more\n"] {
             assert!(suggests_text(text), "{text}");
@@ -388,27 +388,27 @@ mod tests {
         compressed.extend(zstd::encode_all(&b"3\n"[..], 1).unwrap());
         assert_eq!(read(&compressed), (texts(&[(1, "1"), (2, "2"), (3, "3")]), None));
         compressed.truncate(compressed.len() - 3);
-        let (lines, invalid) = read(&compressed);
+        let (lines, input_error) = read(&compressed);
         assert_eq!(lines[..2], texts(&[(1, "1"), (2, "2")]));
-        assert!(invalid.unwrap().reason.contains("failed to read the input"));
+        assert!(input_error.unwrap().reason.contains("failed to read the input"));
     }
 
     #[test]
     fn rejects_oversized_and_endless_values() {
-        let fits = format!("\"{}\"", "x".repeat(EVENT_BYTES - 2));
-        let (lines, invalid) = read(format!("1\n{fits}\n"));
-        assert_eq!((lines.len(), invalid), (2, None));
-        let (lines, invalid) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
+        let max_size_value = format!("\"{}\"", "x".repeat(EVENT_BYTES - 2));
+        let (lines, input_error) = read(format!("1\n{max_size_value}\n"));
+        assert_eq!((lines.len(), input_error), (2, None));
+        let (lines, input_error) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
         assert_eq!(lines.len(), 1);
-        assert_eq!(invalid.map(|b| (b.number, b.reason)), Some((2, too_large_message(EVENT_BYTES))));
+        assert_eq!(input_error.map(|b| (b.line_number, b.reason)), Some((2, too_large_message(EVENT_BYTES))));
         // The event's key counts towards the size limit.
-        let (_, invalid) =
+        let (_, input_error) =
             read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), with_key_field("k"));
-        assert_eq!(invalid.map(|b| b.reason), Some(too_large_message(EVENT_BYTES)));
+        assert_eq!(input_error.map(|b| b.reason), Some(too_large_message(EVENT_BYTES)));
         // Endless input without a newline.
-        let mut endless = events(io::repeat(b'1'), ReadOptions::default());
+        let mut endless_reader = event_reader(io::repeat(b'1'), ReadOptions::default());
         assert!(
-            matches!(endless.next_chunk(), (lines, Some(ReadEnd::Invalid(InputError { number: 1, .. }))) if lines.is_empty())
+            matches!(endless_reader.next_chunk(), (lines, Some(ReadEnd::Invalid(InputError { line_number: 1, .. }))) if lines.is_empty())
         );
     }
 
@@ -423,46 +423,46 @@ mod tests {
         let limit = 2 * EVENT_BYTES;
         let options =
             ReadOptions { format: InputFormat::Text, max_event_bytes: Some(limit), ..ReadOptions::default() };
-        let fits = "x".repeat(limit);
-        let (lines, invalid) = read_with(format!("{fits}\n{fits}x\n"), options);
+        let max_size_value = "x".repeat(limit);
+        let (lines, input_error) = read_with(format!("{max_size_value}\n{max_size_value}x\n"), options);
         assert_eq!(lines.len(), 1);
-        assert_eq!(invalid.map(|b| (b.number, b.reason)), Some((2, too_large_message(limit))));
+        assert_eq!(input_error.map(|b| (b.line_number, b.reason)), Some((2, too_large_message(limit))));
     }
 
     #[test]
     fn fails_early_if_key_field_is_missing() {
-        let text = "{\"customer\":1}\n".repeat(3 * CHUNK_LINES);
-        let (lines, invalid) = read_with(&text, with_key_field("custmer"));
-        let invalid = invalid.unwrap();
-        assert!(lines.is_empty() && invalid.events_before == 0);
+        let text = "{\"customer\":1}\n".repeat(3 * MAX_CHUNK_EVENTS);
+        let (lines, input_error) = read_with(&text, with_key_field("custmer"));
+        let input_error = input_error.unwrap();
+        assert!(lines.is_empty() && input_error.events_before == 0);
         assert!(
-            invalid.reason.contains("\"custmer\"") && invalid.reason.contains("customer"),
+            input_error.reason.contains("\"custmer\"") && input_error.reason.contains("customer"),
             "{}",
-            invalid.reason
+            input_error.reason
         );
         // One event with the field is enough, even if its value is null.
         assert_eq!(read_with(format!("{text}{{\"custmer\":null}}"), with_key_field("custmer")).1, None);
         assert_eq!(
-            read_with(&text, ReadOptions { allow_missing: true, ..with_key_field("custmer") }).1,
+            read_with(&text, ReadOptions { allow_missing_fields: true, ..with_key_field("custmer") }).1,
             None
         );
         // Events that arrive one at a time are buffered until one has the field.
         let streaming =
             io::Cursor::new("{\"a\":1}\n").chain(io::Cursor::new("{\"b\":1}\n")).chain(io::repeat(b' '));
-        let mut streaming = events(streaming, with_key_field("b"));
+        let mut streaming = event_reader(streaming, with_key_field("b"));
         assert_eq!(streaming.next_chunk().0.len(), 2);
     }
 
     #[test]
     fn detects_events_with_metadata_unless_verbatim() {
-        let printed =
+        let metadata_row =
             r#"{"partition":0,"origin":"us","offset":1,"hlc":"1.0","timestamp":5,"key":"k","value":null}"#;
         let event = Event::default().with_key("k").at(Timestamp(5));
-        assert_eq!(read_with(printed, ReadOptions::default()).0[0].event, event);
-        let key = read_with(printed, with_key_field("offset")).0.remove(0).event;
-        assert_eq!((key.key, key.value), (Some(Bytes::from("1")), Some(Bytes::from(printed))));
+        assert_eq!(read_with(metadata_row, ReadOptions::default()).0[0].event, event);
+        let key = read_with(metadata_row, with_key_field("offset")).0.remove(0).event;
+        assert_eq!((key.key, key.value), (Some(Bytes::from("1")), Some(Bytes::from(metadata_row))));
         let verbatim = ReadOptions { format: InputFormat::Verbatim, ..ReadOptions::default() };
-        assert_eq!(read_with(printed, verbatim.clone()).0[0].event, Event::new(printed));
+        assert_eq!(read_with(metadata_row, verbatim.clone()).0[0].event, Event::new(metadata_row));
         assert_eq!(read_with("[{},{}]", verbatim).0[0].event, Event::new("[{},{}]"));
         let rows = ReadOptions { format: InputFormat::WithMetadata, ..ReadOptions::default() };
         assert_eq!(read_with(r#"{"value":"a"}"#, rows.clone()).0[0].event, Event::new("a"));

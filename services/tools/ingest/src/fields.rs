@@ -40,9 +40,9 @@ pub enum ValueError {
 #[derive(Clone, Debug, Default)]
 pub struct FieldNames {
     /// Name of the key field.
-    pub key: Option<String>,
+    pub key_field: Option<String>,
     /// Name of the timestamp field.
-    pub time: Option<String>,
+    pub time_field: Option<String>,
 }
 
 /// The key and timestamp extracted from a value.
@@ -63,7 +63,7 @@ impl FieldNames {
     /// Extracts the fields from a JSON value. If a field occurs twice, the last occurrence wins.
     pub fn extract(&self, value: &[u8]) -> Result<FieldValues, ValueError> {
         let text = std::str::from_utf8(value).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
-        let names = [self.key.as_deref(), self.time.as_deref()];
+        let names = [self.key_field.as_deref(), self.time_field.as_deref()];
         if names == [None; 2] {
             return Ok(FieldValues::default());
         }
@@ -72,13 +72,13 @@ impl FieldNames {
             FieldsVisitor(names).deserialize(&mut json).map_err(|error| from_json_error(&error))?;
         let mut values =
             FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
-        if let (Some(raw), Some(name)) = (key, &self.key) {
+        if let (Some(raw), Some(name)) = (key, &self.key_field) {
             values.key = raw_to_bytes(raw)?;
             if raw.get().starts_with(['{', '[']) {
                 return Err(ValueError::Key(name.clone()));
             }
         }
-        if let (Some(raw), Some(name)) = (time, &self.time) {
+        if let (Some(raw), Some(name)) = (time, &self.time_field) {
             let time_error = |reason| ValueError::Time(name.clone(), reason);
             let text = raw_to_bytes(raw)?;
             let time = text.map(|text| timestamp::parse_absolute(&String::from_utf8_lossy(&text)));
@@ -221,100 +221,100 @@ mod tests {
 
     use super::*;
 
-    fn key_of(line: &[u8], field: Option<&str>) -> Result<Option<Bytes>, ValueError> {
-        FieldNames { key: field.map(str::to_owned), time: None }.extract(line).map(|values| values.key)
+    fn extract_key(line: &[u8], field: Option<&str>) -> Result<Option<Bytes>, ValueError> {
+        FieldNames { key_field: field.map(str::to_owned), time_field: None }.extract(line).map(|values| values.key)
     }
 
-    fn key(line: &str) -> Result<Option<String>, ValueError> {
-        key_of(line.as_bytes(), Some("k")).map(|key| key.map(|key| String::from_utf8(key.to_vec()).unwrap()))
+    fn extract_key_text(line: &str) -> Result<Option<String>, ValueError> {
+        extract_key(line.as_bytes(), Some("k")).map(|key| key.map(|key| String::from_utf8(key.to_vec()).unwrap()))
     }
 
-    fn some(text: &str) -> Result<Option<String>, ValueError> {
+    fn ok_key(text: &str) -> Result<Option<String>, ValueError> {
         Ok(Some(text.to_owned()))
     }
 
     #[test]
     fn extracts_key_from_field() {
-        assert_eq!(key(r#"{"a":1,"k":"N14228"}"#), some("N14228"));
-        assert_eq!(key(r#"{"k":""}"#), some(""));
-        assert_eq!(key(r#"{"k":"a\"b\u00e9\n"}"#), some("a\"bé\n"));
-        assert_eq!(key(r#"{"k":true}"#), some("true"));
-        assert_eq!(key(r#"{"k":null}"#), Ok(None));
-        assert_eq!(key(r#"{"a":{"k":1}}"#), Ok(None));
-        assert_eq!(key(r#"{"k":1,"k":2}"#), some("2"));
-        assert_eq!(key(r#"{"\u006b":1}"#), some("1"));
-        assert_eq!(key("  {\"k\" : 7 }\r"), some("7"));
+        assert_eq!(extract_key_text(r#"{"a":1,"k":"N14228"}"#), ok_key("N14228"));
+        assert_eq!(extract_key_text(r#"{"k":""}"#), ok_key(""));
+        assert_eq!(extract_key_text(r#"{"k":"a\"b\u00e9\n"}"#), ok_key("a\"bé\n"));
+        assert_eq!(extract_key_text(r#"{"k":true}"#), ok_key("true"));
+        assert_eq!(extract_key_text(r#"{"k":null}"#), Ok(None));
+        assert_eq!(extract_key_text(r#"{"a":{"k":1}}"#), Ok(None));
+        assert_eq!(extract_key_text(r#"{"k":1,"k":2}"#), ok_key("2"));
+        assert_eq!(extract_key_text(r#"{"\u006b":1}"#), ok_key("1"));
+        assert_eq!(extract_key_text("  {\"k\" : 7 }\r"), ok_key("7"));
     }
 
     #[test]
     fn numeric_key_keeps_its_text() {
         for number in ["0", "-0", "1.0", "1.50", "1e3", "1E+3", "123456789012345678901234567890"] {
-            assert_eq!(key(&format!(r#"{{"k":{number}}}"#)), some(number));
+            assert_eq!(extract_key_text(&format!(r#"{{"k":{number}}}"#)), ok_key(number));
         }
     }
 
     #[test]
     fn non_objects_have_no_key() {
         for line in ["1", "-1", "1.5", "\"k\"", "null", "true", "[{\"k\":1}]", "{}"] {
-            assert_eq!(key(line), Ok(None), "{line}");
+            assert_eq!(extract_key_text(line), Ok(None), "{line}");
         }
     }
 
     #[test]
     fn rejects_array_or_object_as_key() {
-        assert_eq!(key(r#"{"k":[1]}"#), Err(ValueError::Key("k".into())));
-        assert_eq!(key(r#"{"k":{}}"#), Err(ValueError::Key("k".into())));
+        assert_eq!(extract_key_text(r#"{"k":[1]}"#), Err(ValueError::Key("k".into())));
+        assert_eq!(extract_key_text(r#"{"k":{}}"#), Err(ValueError::Key("k".into())));
     }
 
     #[test]
     fn extracts_timestamp_from_field() {
         let time = |line: &str, key: Option<&str>| {
-            let names = FieldNames { key: key.map(str::to_owned), time: Some("t".to_owned()) };
+            let names = FieldNames { key_field: key.map(str::to_owned), time_field: Some("t".to_owned()) };
             names.extract(line.as_bytes())
         };
-        for noon in [
+        for noon_text in [
             r#""2024-03-04T12:00:00Z""#,
             r#""2024-03-04 12:00""#,
             "1709553600",
             "1709553600000",
             "\"1709553600\"",
         ] {
-            let result = time(&format!(r#"{{"k":1,"t":{noon}}}"#), Some("k")).unwrap();
+            let result = time(&format!(r#"{{"k":1,"t":{noon_text}}}"#), Some("k")).unwrap();
             assert_eq!(
                 (result.time, result.key),
                 (Some(Timestamp(1_709_553_600_000)), Some(Bytes::from("1"))),
-                "{noon}"
+                "{noon_text}"
             );
         }
         assert_eq!(time(r#"{"t":5}"#, Some("t")).unwrap().key, Some(Bytes::from("5")), "one field for both");
-        let absent = time(r#"{"t":null}"#, None).unwrap();
-        assert!(absent.time.is_none() && absent.has_time && !time("{}", None).unwrap().has_time);
-        for bad in [r#""noon""#, "true", "{}", "-5"] {
-            let result = time(&format!(r#"{{"t":{bad}}}"#), None).unwrap_err().to_string();
-            assert!(result.contains(r#"field "t""#), "{bad}: {result}");
+        let null_time = time(r#"{"t":null}"#, None).unwrap();
+        assert!(null_time.time.is_none() && null_time.has_time && !time("{}", None).unwrap().has_time);
+        for invalid_time in [r#""noon""#, "true", "{}", "-5"] {
+            let result = time(&format!(r#"{{"t":{invalid_time}}}"#), None).unwrap_err().to_string();
+            assert!(result.contains(r#"field "t""#), "{invalid_time}: {result}");
         }
     }
 
     #[test]
     fn rejects_invalid_utf8() {
         for field in [None, Some("k")] {
-            assert_eq!(key_of(b"{\"a\":\"\xff\"}", field), Err(ValueError::Utf8(7)));
+            assert_eq!(extract_key(b"{\"a\":\"\xff\"}", field), Err(ValueError::Utf8(7)));
         }
     }
 
     #[test]
     fn deep_nesting_does_not_overflow_stack() {
-        let deep = "[".repeat(200_000);
-        assert!(key(&deep).is_err());
-        let inside = format!("{{\"a\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
-        assert_eq!(key(&inside), Ok(None));
+        let unclosed_arrays = "[".repeat(200_000);
+        assert!(extract_key_text(&unclosed_arrays).is_err());
+        let nested_field = format!("{{\"a\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
+        assert_eq!(extract_key_text(&nested_field), Ok(None));
     }
 
     proptest! {
         #[test]
         fn string_key_round_trips(text in ".*") {
             let line = serde_json::to_string(&serde_json::json!({ "a": 1, "k": text })).unwrap();
-            prop_assert_eq!(key(&line), some(&text));
+            prop_assert_eq!(extract_key_text(&line), ok_key(&text));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Detects non-JSON input formats from their first bytes, and suggests how to convert them.
 
 /// Leading bytes of known formats, each with its conversion hint.
-const SIGNATURES: &[(&[u8], &str)] = &[
+const FORMAT_SIGNATURES: &[(&[u8], &str)] = &[
     (
         b"BZh",
         "the input is compressed with bzip2; decompress it with bzip2 -dc FILE | meridian publish STREAM --file -",
@@ -53,18 +53,18 @@ const SIGNATURES: &[(&[u8], &str)] = &[
 const TAR_SIGNATURE: (usize, &[u8]) = (257, b"ustar");
 
 /// A heuristic that tests whether text is in a particular format.
-type Detector = fn(&[u8]) -> bool;
+type FormatDetector = fn(&[u8]) -> bool;
 
 /// Returns a conversion hint for the detected format, or `None` if the format is unknown.
-pub fn detect(text: &[u8]) -> Option<&'static str> {
+pub fn conversion_hint(text: &[u8]) -> Option<&'static str> {
     if text.get(TAR_SIGNATURE.0..).is_some_and(|text| text.starts_with(TAR_SIGNATURE.1)) {
         return Some(
             "the input is a tar archive; extract it with tar -xOf FILE | meridian publish STREAM --file -",
         );
     }
-    let by_signature =
-        SIGNATURES.iter().find(|(signature, _)| text.starts_with(signature)).map(|(_, hint)| *hint);
-    let detectors: [(Detector, &str); 3] = [
+    let signature_hint =
+        FORMAT_SIGNATURES.iter().find(|(signature, _)| text.starts_with(signature)).map(|(_, hint)| *hint);
+    let detectors: [(FormatDetector, &str); 3] = [
         (
             is_yaml,
             "the input looks like YAML; convert it to JSON first with yq -o json FILE | meridian publish \
@@ -81,14 +81,14 @@ pub fn detect(text: &[u8]) -> Option<&'static str> {
              (--itsv for tab-separated input)",
         ),
     ];
-    by_signature.or_else(|| detectors.iter().find(|(is_match, _)| is_match(text)).map(|(_, hint)| *hint))
+    signature_hint.or_else(|| detectors.iter().find(|(is_match, _)| is_match(text)).map(|(_, hint)| *hint))
 }
 
 /// Returns whether the input may be plain text: its first line does not start like JSON and has no control characters.
 pub fn may_be_text(text: &[u8]) -> bool {
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let is_text_byte = |byte: &u8| !byte.is_ascii_control() || b"\t\r".contains(byte);
-    line.first().is_some_and(|first| !b"{[\"'".contains(first)) && line.iter().all(is_text_byte)
+    line.first().is_some_and(|first_byte| !b"{[\"'".contains(first_byte)) && line.iter().all(is_text_byte)
 }
 
 /// Returns the first non-empty lines. The last line may be truncated, so it is dropped unless it is the only one.
@@ -106,14 +106,14 @@ fn is_yaml(text: &[u8]) -> bool {
     let lines = leading_lines(text);
     let is_entry = |line: &str| {
         let line = line.trim_start().trim_start_matches("- ");
-        let Some((name, rest)) = line.split_once(':') else { return false };
+        let Some((name, after_colon)) = line.split_once(':') else { return false };
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte);
         // A leading level such as `INFO:` indicates a log, not YAML.
         !name.is_empty()
             && name.bytes().all(is_name)
             && name.bytes().any(|byte| byte.is_ascii_alphabetic())
             && !LOG_LEVELS.contains(&name.to_ascii_uppercase().as_str())
-            && (rest.is_empty() || rest.starts_with(' '))
+            && (after_colon.is_empty() || after_colon.starts_with(' '))
     };
     let is_item = |line: &str| line.trim_start().starts_with("- ");
     let is_comment = |line: &str| line.trim_start().starts_with('#');
@@ -135,9 +135,9 @@ fn is_log(text: &[u8]) -> bool {
             .any(|(index, _)| index % 3 == 0 && word.len() == 3)
     };
     let is_time = |word: &str| {
-        let digits = word.bytes().filter(u8::is_ascii_digit).count();
-        let separators = word.bytes().filter(|byte| b":-/.TZ+,".contains(byte)).count();
-        digits >= 4 && separators >= 2 && digits + separators == word.len()
+        let digit_count = word.bytes().filter(u8::is_ascii_digit).count();
+        let separator_count = word.bytes().filter(|byte| b":-/.TZ+,".contains(byte)).count();
+        digit_count >= 4 && separator_count >= 2 && digit_count + separator_count == word.len()
     };
     let strip_punctuation =
         |word: &str| word.trim_matches(['[', ']', ':', '<', '>', '(', ')', '|']).to_owned();
@@ -148,7 +148,7 @@ fn is_log(text: &[u8]) -> bool {
         && (is_time(&words[0])
             || is_month(&words[0])
             || words.iter().any(|word| LOG_LEVELS.contains(&word.as_str()))
-            || line.split_once(" [").is_some_and(|(_, rest)| rest.contains(':') && rest.contains("] \"")))
+            || line.split_once(" [").is_some_and(|(_, after_bracket)| after_bracket.contains(':') && after_bracket.contains("] \"")))
 }
 
 /// Returns whether the first line is a CSV header: names with a common separator and no JSON syntax.
@@ -192,12 +192,12 @@ mod tests {
             (b"1709553600 WARN low\n", "jq -cR"),
             (b"10.0.0.1 - - [04/Mar/2024:12:00:00 +0000] \"GET / HTTP/1.1\" 200 5\n", "jq -cR"),
         ] {
-            let hint = detect(text).unwrap_or_default();
+            let hint = conversion_hint(text).unwrap_or_default();
             assert!(hint.contains(expected), "{text:?}: {hint}");
         }
         let mut tar = vec![b'a'; 600];
         tar[257..262].copy_from_slice(b"ustar");
-        assert!(detect(&tar).unwrap().contains("tar -xOf"));
+        assert!(conversion_hint(&tar).unwrap().contains("tar -xOf"));
     }
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
             "{\"a\":1},",
             "nul",
         ] {
-            assert_eq!(detect(text.as_bytes()), None, "{text}");
+            assert_eq!(conversion_hint(text.as_bytes()), None, "{text}");
         }
     }
 }

@@ -28,9 +28,9 @@ pub use self::fields::{FieldNames, ValueError};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InputEvent {
     /// Line on which the event starts, counted from 1.
-    pub number: u64,
+    pub line_number: u64,
     /// Position among the input's events, counted from 1.
-    pub index: u64,
+    pub event_number: u64,
     pub event: Event,
 }
 
@@ -38,7 +38,7 @@ pub struct InputEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InputError {
     /// Line number, counted from 1.
-    pub number: u64,
+    pub line_number: u64,
     /// Description of the error.
     pub reason: String,
     /// Number of events before the error.
@@ -53,14 +53,14 @@ pub struct ReadOptions {
     /// JSON fields that provide the key and the timestamp.
     pub fields: FieldNames,
     /// Whether to publish even if no event has the key or timestamp field named in `fields`.
-    pub allow_missing: bool,
+    pub allow_missing_fields: bool,
     pub format: InputFormat,
     /// Headers added to every event.
     pub headers: Vec<Header>,
     /// Trace context for events that have none.
     pub trace: Option<Trace>,
     /// Number of events to skip at the start.
-    pub skip: u64,
+    pub skip_events: u64,
     /// The stream's event size limit. `None` selects the default limit.
     pub max_event_bytes: Option<usize>,
 }
@@ -80,21 +80,21 @@ pub enum InputFormat {
 }
 
 /// Number of chunks buffered between the reader thread and the publisher.
-const CHANNEL_CAPACITY: usize = 8;
+const MAX_BUFFERED_CHUNKS: usize = 8;
 
 /// An open file or stdin from which events are read.
 pub struct Input {
     /// File name, or `stdin`, for messages.
     pub name: String,
     /// File size before decompression. `None` for stdin.
-    pub size: Option<u64>,
+    pub size_bytes: Option<u64>,
     /// Number of bytes read so far.
-    pub position: Arc<AtomicU64>,
+    pub bytes_read: Arc<AtomicU64>,
     /// Whether the input was detected as `consume --with-metadata` output.
     pub has_metadata: Arc<AtomicBool>,
     /// Whether the first events are being held back until one has the requested key or timestamp field.
     pub is_buffering: Arc<AtomicBool>,
-    bytes: decode::BoxedReader,
+    reader: decode::BoxedReader,
 }
 
 impl Input {
@@ -114,17 +114,17 @@ impl Input {
         Ok(Self::new(name, size, file))
     }
 
-    fn new(name: String, size: Option<u64>, inner: impl Read + Send + 'static) -> Self {
-        let position = Arc::new(AtomicU64::new(0));
-        let bytes = Box::new(CountingReader { inner, position: Arc::clone(&position) });
-        Self { name, size, position, has_metadata: Arc::default(), is_buffering: Arc::default(), bytes }
+    fn new(name: String, size_bytes: Option<u64>, inner: impl Read + Send + 'static) -> Self {
+        let bytes_read = Arc::new(AtomicU64::new(0));
+        let reader = Box::new(CountingReader { inner, bytes_read: Arc::clone(&bytes_read) });
+        Self { name, size_bytes, bytes_read, has_metadata: Arc::default(), is_buffering: Arc::default(), reader }
     }
 
     /// Reads on a new thread until the end of the input, the first invalid value, or the receiver is dropped.
-    pub fn read(self, options: ReadOptions) -> mpsc::Receiver<Result<Vec<InputEvent>, InputError>> {
-        let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
+    pub fn spawn_reader(self, options: ReadOptions) -> mpsc::Receiver<Result<Vec<InputEvent>, InputError>> {
+        let (sender, receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         std::thread::spawn(move || {
-            let mut events = EventReader::new(self.bytes, options, Arc::clone(&self.is_buffering));
+            let mut events = EventReader::new(self.reader, options, Arc::clone(&self.is_buffering));
             loop {
                 let (chunk, end) = events.next_chunk();
                 self.has_metadata
@@ -150,13 +150,13 @@ impl Input {
 /// A reader that counts the bytes read through it.
 struct CountingReader<R> {
     inner: R,
-    position: Arc<AtomicU64>,
+    bytes_read: Arc<AtomicU64>,
 }
 
 impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(buffer)?;
-        self.position.fetch_add(read as u64, Ordering::Relaxed);
-        Ok(read)
+        let read_len = self.inner.read(buffer)?;
+        self.bytes_read.fetch_add(read_len as u64, Ordering::Relaxed);
+        Ok(read_len)
     }
 }

@@ -26,12 +26,12 @@ pub struct SyntaxError {
     /// Description of the error.
     pub reason: String,
     /// Whether the input has one value per line, so that reading can resume on the next line after this error.
-    pub is_line: bool,
+    pub is_line_delimited: bool,
 }
 
 /// The result of asking the splitter for the next value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum SplitResult {
     /// A complete value.
     Value(Value),
     /// More input is needed.
@@ -77,14 +77,14 @@ pub struct ValueSplitter {
     /// Whether each line is a value, regardless of its content.
     is_text: bool,
     /// Maximum length of a value's text, in bytes.
-    max_len: usize,
+    max_value_bytes: usize,
     /// Buffer length in bytes at the last parse attempt that found no complete value.
     incomplete_len: usize,
 }
 
 impl ValueSplitter {
     /// Creates a JSON splitter. With `is_verbatim`, arrays are never split.
-    pub fn new(is_verbatim: bool, max_len: usize) -> Self {
+    pub fn new(is_verbatim: bool, max_value_bytes: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
             is_eof: false,
@@ -94,14 +94,14 @@ impl ValueSplitter {
             array_state: ArrayState::Outside,
             is_line_delimited: None,
             is_text: false,
-            max_len,
+            max_value_bytes,
             incomplete_len: 0,
         }
     }
 
     /// Creates a splitter that returns each non-empty line as a value.
-    pub fn for_lines(max_len: usize) -> Self {
-        Self { is_text: true, ..Self::new(true, max_len) }
+    pub fn for_lines(max_value_bytes: usize) -> Self {
+        Self { is_text: true, ..Self::new(true, max_value_bytes) }
     }
 
     /// Appends input.
@@ -130,12 +130,12 @@ impl ValueSplitter {
     }
 
     /// Returns the next value, if one is complete.
-    pub fn next(&mut self) -> Next {
+    pub fn next(&mut self) -> SplitResult {
         // Avoid parsing a long value from its start again for every small piece that arrives.
-        let (buffered, scanned) = (self.buffer.len(), self.incomplete_len);
-        let should_retry = self.is_eof || buffered >= 2 * scanned || self.buffer[scanned..].contains(&b'\n');
-        if !should_retry && buffered <= self.max_len {
-            return Next::NeedMore;
+        let (buffered_len, scanned_len) = (self.buffer.len(), self.incomplete_len);
+        let should_retry = self.is_eof || buffered_len >= 2 * scanned_len || self.buffer[scanned_len..].contains(&b'\n');
+        if !should_retry && buffered_len <= self.max_value_bytes {
+            return SplitResult::NeedMore;
         }
         if self.is_text {
             return self.next_line();
@@ -148,7 +148,7 @@ impl ValueSplitter {
             let is_array = self.array_state == ArrayState::Outside && self.buffer[start] == b'[';
             let should_split = self
                 .split_arrays
-                .or_else(|| if is_array { self.is_element_array(start) } else { Some(false) });
+                .or_else(|| if is_array { self.should_split_array(start) } else { Some(false) });
             let Some(should_split) = should_split else { return self.need_more() };
             self.split_arrays = Some(should_split);
             if should_split && is_array {
@@ -166,31 +166,31 @@ impl ValueSplitter {
     }
 
     /// Returns the next non-empty line, without its line ending.
-    fn next_line(&mut self) -> Next {
+    fn next_line(&mut self) -> SplitResult {
         loop {
-            let (end, next) = match self.line_end() {
+            let (end, next_line_start) = match self.line_end() {
                 Some(end) => (end, end + 1),
                 None if !self.is_eof => return self.need_more(),
-                None if self.buffer.is_empty() => return Next::End,
+                None if self.buffer.is_empty() => return SplitResult::End,
                 None => (self.buffer.len(), self.buffer.len()),
             };
-            let line = self.buffer[..end].strip_suffix(b"\r").unwrap_or(&self.buffer[..end]).len();
-            if line > 0 {
-                return self.emit(0..line, next);
+            let line_len = self.buffer[..end].strip_suffix(b"\r").unwrap_or(&self.buffer[..end]).len();
+            if line_len > 0 {
+                return self.emit(0..line_len, next_line_start);
             }
-            self.discard(next);
+            self.discard(next_line_start);
         }
     }
 
     /// Skips whitespace and array punctuation, and returns the byte offset at which the next value starts.
-    fn seek_value(&mut self) -> Result<usize, Next> {
+    fn seek_value(&mut self) -> Result<usize, SplitResult> {
         loop {
-            let blank = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+            let whitespace_len = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             // Discard only whole blank lines, because a value on its own line keeps its leading whitespace.
-            let lines =
-                self.buffer[..blank].iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-            self.discard(lines);
-            let start = blank - lines;
+            let blank_lines_len =
+                self.buffer[..whitespace_len].iter().rposition(|byte| *byte == b'\n').map_or(0, |last_newline| last_newline + 1);
+            self.discard(blank_lines_len);
+            let start = whitespace_len - blank_lines_len;
             // Skip byte order marks between values, which remain when files are concatenated.
             if self.buffer[start..].starts_with(BYTE_ORDER_MARK) {
                 self.discard(start + BYTE_ORDER_MARK.len());
@@ -200,7 +200,7 @@ impl ValueSplitter {
             let Some(byte) = self.buffer.get(start).copied() else {
                 return Err(match (self.is_eof, self.array_state) {
                     (false, _) => self.need_more(),
-                    (true, ArrayState::Outside) => Next::End,
+                    (true, ArrayState::Outside) => SplitResult::End,
                     (true, _) => self.syntax_error(Some(UNCLOSED_ARRAY)),
                 });
             };
@@ -217,32 +217,32 @@ impl ValueSplitter {
 
     /// Returns whether a leading array should be split into its elements, or `None` if more input is needed. It is
     /// split if it spans several lines or is the whole input, but not if it is one line of many.
-    fn is_element_array(&self, start: usize) -> Option<bool> {
+    fn should_split_array(&self, start: usize) -> Option<bool> {
         let text = &self.buffer[start..];
         let line = self.line_end().map_or(text, |end| &self.buffer[start..end]);
-        let is_last = text[line.len()..].trim_ascii().is_empty();
-        if line.len() > self.max_len {
+        let is_last_line = text[line.len()..].trim_ascii().is_empty();
+        if line.len() > self.max_value_bytes {
             return Some(true);
         }
-        if is_last && !self.is_eof {
+        if is_last_line && !self.is_eof {
             return None;
         }
-        Some(end_of_value(line).map_or_else(|error| error.is_eof(), |_| is_last))
+        Some(end_of_value(line).map_or_else(|error| error.is_eof(), |_| is_last_line))
     }
 
     /// Returns the value at `start..end`, after checking what follows it.
-    fn take_value(&mut self, start: usize, end: usize) -> Next {
+    fn take_value(&mut self, start: usize, end: usize) -> SplitResult {
         let trailing = &self.buffer[end..];
-        let blank = trailing.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
-        match (self.array_state, trailing.get(blank).copied()) {
+        let whitespace_len = trailing.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
+        match (self.array_state, trailing.get(whitespace_len).copied()) {
             (_, None) if !self.is_eof => self.need_more(),
             (ArrayState::Outside, None | Some(b'\n')) => {
                 let is_line = self.column == 0 && !self.buffer[..end].contains(&b'\n');
                 self.is_line_delimited = Some(is_line && self.is_line_delimited != Some(false));
                 // A value on its own line is returned unchanged, except for the line ending.
-                let ending = trailing[..blank].iter().rev().take_while(|byte| **byte == b'\r').count();
-                let text = if is_line { 0..end + blank - ending } else { start..end };
-                self.emit(text, end + blank)
+                let line_ending_len = trailing[..whitespace_len].iter().rev().take_while(|byte| **byte == b'\r').count();
+                let text = if is_line { 0..end + whitespace_len - line_ending_len } else { start..end };
+                self.emit(text, end + whitespace_len)
             }
             // Objects and arrays need no separator, since some systems write them back to back.
             (ArrayState::Outside, Some(b'{' | b'[')) if matches!(self.buffer[start], b'{' | b'[') => {
@@ -259,39 +259,39 @@ impl ValueSplitter {
     }
 
     /// Returns the byte range `value` of the buffer as a value, and consumes the first `consumed_len` bytes.
-    fn emit(&mut self, value: std::ops::Range<usize>, next: usize) -> Next {
+    fn emit(&mut self, value: std::ops::Range<usize>, consumed_len: usize) -> SplitResult {
         let line = self.line;
-        self.track_position(next);
-        let text = self.buffer.split_to(next).freeze().slice(value);
-        Next::Value(Value { line, text })
+        self.track_position(consumed_len);
+        let text = self.buffer.split_to(consumed_len).freeze().slice(value);
+        SplitResult::Value(Value { line, text })
     }
 
-    fn need_more(&mut self) -> Next {
-        if self.buffer.len() > self.max_len {
+    fn need_more(&mut self) -> SplitResult {
+        if self.buffer.len() > self.max_value_bytes {
             let reason =
-                format!("value is larger than {} bytes, which exceeds the event size limit", self.max_len);
-            return Next::Invalid(SyntaxError { line: self.line, reason, is_line: false });
+                format!("value is larger than {} bytes, which exceeds the event size limit", self.max_value_bytes);
+            return SplitResult::Invalid(SyntaxError { line: self.line, reason, is_line_delimited: false });
         }
         self.incomplete_len = self.buffer.len();
-        Next::NeedMore
+        SplitResult::NeedMore
     }
 
     /// Reports an error at the current position, with `message` or else the parser's message.
-    fn syntax_error(&mut self, message: Option<&str>) -> Next {
+    fn syntax_error(&mut self, message: Option<&str>) -> SplitResult {
         let error = parse_error(&self.buffer);
         // Wait for the rest of the line before reporting the error, because that gives a better message and a
         // truncated number may still become valid.
-        let lines = self.buffer.iter().filter(|byte| **byte == b'\n').count();
-        let is_in_last_line = error.as_ref().filter(|_| message.is_none()).map_or(1, Error::line) > lines;
-        if is_in_last_line && !self.is_eof && self.buffer.len() <= self.max_len {
+        let newline_count = self.buffer.iter().filter(|byte| **byte == b'\n').count();
+        let is_in_last_line = error.as_ref().filter(|_| message.is_none()).map_or(1, Error::line) > newline_count;
+        if is_in_last_line && !self.is_eof && self.buffer.len() <= self.max_value_bytes {
             return self.need_more();
         }
         // In line-delimited input, report the error within the line itself instead of in the lines after it.
         let line_error = parse_error(&self.buffer[..self.line_end().unwrap_or(self.buffer.len())]);
         let is_truncated = line_error.as_ref().is_some_and(Error::is_eof);
-        let is_line =
+        let is_line_delimited =
             self.array_state == ArrayState::Outside && self.is_line_delimited.unwrap_or(!is_truncated);
-        let error = if is_line { line_error } else { error };
+        let error = if is_line_delimited { line_error } else { error };
         let reason = match (message, error) {
             (Some(message), _) => message.to_owned(),
             (None, None) => "invalid JSON".to_owned(),
@@ -304,25 +304,25 @@ impl ValueSplitter {
                 format!("invalid JSON: {} ({position})", json_error_reason(&error))
             }
         };
-        Next::Invalid(SyntaxError { line: self.line, reason, is_line })
+        SplitResult::Invalid(SyntaxError { line: self.line, reason, is_line_delimited })
     }
 
     fn line_end(&self) -> Option<usize> {
         self.buffer.iter().position(|byte| *byte == b'\n')
     }
 
-    fn discard(&mut self, bytes: usize) {
-        self.track_position(bytes);
-        bytes::Buf::advance(&mut self.buffer, bytes);
+    fn discard(&mut self, byte_count: usize) {
+        self.track_position(byte_count);
+        bytes::Buf::advance(&mut self.buffer, byte_count);
     }
 
     /// Advances the line and column past bytes that are about to be consumed.
-    fn track_position(&mut self, bytes: usize) {
-        let consumed = &self.buffer[..bytes];
+    fn track_position(&mut self, byte_count: usize) {
+        let consumed = &self.buffer[..byte_count];
         self.line += consumed.iter().filter(|byte| **byte == b'\n').count() as u64;
         self.column = match consumed.iter().rposition(|byte| *byte == b'\n') {
-            Some(last) => bytes - last - 1,
-            None => self.column + bytes,
+            Some(last_newline) => byte_count - last_newline - 1,
+            None => self.column + byte_count,
         };
         self.incomplete_len = 0;
     }

@@ -4,27 +4,27 @@ use proptest::prelude::*;
 
 use super::*;
 
-const MAX_LEN: usize = 100;
+const MAX_VALUE_BYTES: usize = 100;
 
 /// Feeds `parts` one at a time, draining the values in between, and returns the values and the final error.
 fn read_with(is_verbatim: bool, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
-    read_from(ValueSplitter::new(is_verbatim, MAX_LEN), parts)
+    read_from(ValueSplitter::new(is_verbatim, MAX_VALUE_BYTES), parts)
 }
 
 fn read_from(mut values: ValueSplitter, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
-    let mut read = Vec::new();
+    let mut read_values = Vec::new();
     let mut parts = parts.iter();
     loop {
         match values.next() {
-            Next::Value(Value { line, text }) => {
-                read.push((line, String::from_utf8(text.to_vec()).unwrap()));
+            SplitResult::Value(Value { line, text }) => {
+                read_values.push((line, String::from_utf8(text.to_vec()).unwrap()));
             }
-            Next::NeedMore => match parts.next() {
+            SplitResult::NeedMore => match parts.next() {
                 Some(part) => values.feed(part.as_bytes()),
                 None => values.finish(),
             },
-            Next::End => return (read, None),
-            Next::Invalid(error) => return (read, Some(error)),
+            SplitResult::End => return (read_values, None),
+            SplitResult::Invalid(error) => return (read_values, Some(error)),
         }
     }
 }
@@ -33,32 +33,32 @@ fn read(text: &str) -> (Vec<(u64, String)>, Option<SyntaxError>) {
     read_with(false, &[text])
 }
 
-fn texts(text: &str) -> Vec<String> {
-    let (read, end) = read(text);
-    assert_eq!(end, None, "{text}");
-    read.into_iter().map(|(_, text)| text).collect()
+fn split_texts(text: &str) -> Vec<String> {
+    let (read_values, final_error) = read(text);
+    assert_eq!(final_error, None, "{text}");
+    read_values.into_iter().map(|(_, text)| text).collect()
 }
 
 #[test]
 fn returns_line_unchanged_without_line_ending() {
-    let (values, end) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3\r\n\"x\"");
+    let (values, final_error) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3\r\n\"x\"");
     let expected = [(1, "{\"a\": 1}"), (4, " {\"b\":2} "), (5, "3"), (6, "\"x\"")];
     assert_eq!(values, expected.map(|(line, text)| (line, text.to_owned())));
-    assert_eq!(end, None);
-    assert!(texts("").is_empty() && texts(" \n\r\n").is_empty());
-    assert_eq!(texts("1\n\u{feff}2\n\u{feff}"), ["1", "2"]);
+    assert_eq!(final_error, None);
+    assert!(split_texts("").is_empty() && split_texts(" \n\r\n").is_empty());
+    assert_eq!(split_texts("1\n\u{feff}2\n\u{feff}"), ["1", "2"]);
 }
 
 #[test]
 fn text_mode_returns_any_line() {
     for parts in [&["hello\n\n {\"a\":\r\n[1\n\r\nend"][..], &["hel", "lo\n\n {\"a\":\r", "\n[1\n\r\nend"]] {
-        let (lines, end) = read_from(ValueSplitter::for_lines(MAX_LEN), parts);
+        let (lines, final_error) = read_from(ValueSplitter::for_lines(MAX_VALUE_BYTES), parts);
         let expected = [(1, "hello"), (3, " {\"a\":"), (4, "[1"), (6, "end")];
         assert_eq!(lines, expected.map(|(line, text)| (line, text.to_owned())));
-        assert_eq!(end, None);
+        assert_eq!(final_error, None);
     }
-    let (lines, end) = read_from(ValueSplitter::for_lines(MAX_LEN), &["a\n", &"x".repeat(2 * MAX_LEN)]);
-    assert_eq!((lines.len(), end.map(|error| error.line)), (1, Some(2)));
+    let (lines, final_error) = read_from(ValueSplitter::for_lines(MAX_VALUE_BYTES), &["a\n", &"x".repeat(2 * MAX_VALUE_BYTES)]);
+    assert_eq!((lines.len(), final_error.map(|error| error.line)), (1, Some(2)));
 }
 
 #[test]
@@ -66,34 +66,34 @@ fn splits_multi_line_and_concatenated_values() {
     let (values, _) = read("{\n  \"a\": 1\n}\n{\n  \"a\": 2\n}\n{}\n");
     assert_eq!(values.iter().map(|(line, _)| *line).collect::<Vec<_>>(), [1, 4, 7]);
     assert_eq!(values[1].1, "{\n  \"a\": 2\n}");
-    assert_eq!(texts("{}\n{\n\"a\":1}\n"), ["{}", "{\n\"a\":1}"]);
-    assert_eq!(texts(r#"{"a":1}{"a":2} {"a":3}"#), [r#"{"a":1}"#, r#"{"a":2}"#, r#"{"a":3}"#]);
+    assert_eq!(split_texts("{}\n{\n\"a\":1}\n"), ["{}", "{\n\"a\":1}"]);
+    assert_eq!(split_texts(r#"{"a":1}{"a":2} {"a":3}"#), [r#"{"a":1}"#, r#"{"a":2}"#, r#"{"a":3}"#]);
 }
 
 #[test]
 fn splits_array_unless_line_delimited() {
-    assert_eq!(texts(r#"[{"a":1},{"a":2}]"#), [r#"{"a":1}"#, r#"{"a":2}"#]);
-    assert_eq!(texts("[\n  {\"a\":1},\n  {\"a\":2}\n]\n"), [r#"{"a":1}"#, r#"{"a":2}"#]);
-    assert_eq!(texts("[1, \"a\", [2]]\n\n"), ["1", "\"a\"", "[2]"]);
-    assert_eq!(texts("[\n1,\n2\n]"), ["1", "2"]);
-    assert!(texts("[]").is_empty());
-    assert_eq!(texts("[1,2]\n[3,4]\n"), ["[1,2]", "[3,4]"]);
-    assert_eq!(texts("[{\"a\":1}]\n\n[{\"a\":2}]\n"), [r#"[{"a":1}]"#, r#"[{"a":2}]"#]);
-    assert_eq!(texts("{}\n[{}]\n"), ["{}", "[{}]"]);
-    let long = format!("[{}1]\n2", "1,".repeat(MAX_LEN));
-    assert_eq!(texts(&long).len(), MAX_LEN + 2, "no line of events is so long");
-    let (whole, _) = read_with(true, &["[{\"a\":1},{\"a\":2}]"]);
-    assert_eq!(whole, [(1, r#"[{"a":1},{"a":2}]"#.to_owned())]);
+    assert_eq!(split_texts(r#"[{"a":1},{"a":2}]"#), [r#"{"a":1}"#, r#"{"a":2}"#]);
+    assert_eq!(split_texts("[\n  {\"a\":1},\n  {\"a\":2}\n]\n"), [r#"{"a":1}"#, r#"{"a":2}"#]);
+    assert_eq!(split_texts("[1, \"a\", [2]]\n\n"), ["1", "\"a\"", "[2]"]);
+    assert_eq!(split_texts("[\n1,\n2\n]"), ["1", "2"]);
+    assert!(split_texts("[]").is_empty());
+    assert_eq!(split_texts("[1,2]\n[3,4]\n"), ["[1,2]", "[3,4]"]);
+    assert_eq!(split_texts("[{\"a\":1}]\n\n[{\"a\":2}]\n"), [r#"[{"a":1}]"#, r#"[{"a":2}]"#]);
+    assert_eq!(split_texts("{}\n[{}]\n"), ["{}", "[{}]"]);
+    let long_array = format!("[{}1]\n2", "1,".repeat(MAX_VALUE_BYTES));
+    assert_eq!(split_texts(&long_array).len(), MAX_VALUE_BYTES + 2, "no line of events is so long");
+    let (verbatim_values, _) = read_with(true, &["[{\"a\":1},{\"a\":2}]"]);
+    assert_eq!(verbatim_values, [(1, r#"[{"a":1},{"a":2}]"#.to_owned())]);
 }
 
 #[test]
 fn returns_value_as_soon_as_complete() {
-    let mut values = ValueSplitter::new(false, MAX_LEN);
+    let mut values = ValueSplitter::new(false, MAX_VALUE_BYTES);
     let mut feed = |part: &str| {
         values.feed(part.as_bytes());
         std::iter::from_fn(|| match values.next() {
-            Next::Value(value) => Some(value.text.len()),
-            next => (next != Next::NeedMore).then(|| panic!("{next:?}")),
+            SplitResult::Value(value) => Some(value.text.len()),
+            next => (next != SplitResult::NeedMore).then(|| panic!("{next:?}")),
         })
         .collect::<Vec<_>>()
     };
@@ -107,10 +107,10 @@ fn returns_value_as_soon_as_complete() {
 #[test]
 fn reports_error_position_and_skippability() {
     let error_of = |text: &str| match read(text) {
-        (values, Some(SyntaxError { line, reason, is_line })) => (values.len(), line, reason, is_line),
-        other => panic!("{text}: {other:?}"),
+        (values, Some(SyntaxError { line, reason, is_line_delimited })) => (values.len(), line, reason, is_line_delimited),
+        unexpected => panic!("{text}: {unexpected:?}"),
     };
-    for (text, before, line, reason, is_line) in [
+    for (text, values_before_error, line, reason, is_line_delimited) in [
         ("1\n\n{\"a\":\n4\n5\n", 1, 3, "invalid JSON: EOF while parsing a value (column 5)", true),
         ("{}\n {}}\n", 1, 2, "invalid JSON: trailing characters (column 4)", true),
         ("{'a':1}\n{}\n", 0, 1, "invalid JSON: expected a field name in double quotes (column 2)", true),
@@ -136,23 +136,23 @@ fn reports_error_position_and_skippability() {
         ("[{},{}", 2, 1, UNCLOSED_ARRAY, false),
         ("[1,2,]\n[3,4]\n", 0, 1, "invalid JSON: expected value (column 6)", true),
     ] {
-        assert_eq!(error_of(text), (before, line, reason.to_owned(), is_line), "{text}");
+        assert_eq!(error_of(text), (values_before_error, line, reason.to_owned(), is_line_delimited), "{text}");
     }
-    let mut values = ValueSplitter::new(false, MAX_LEN);
+    let mut values = ValueSplitter::new(false, MAX_VALUE_BYTES);
     values.feed(b"1\n{\"a\":1,\n{\"a\":2}\n");
-    assert!(matches!(values.next(), Next::Value(_)));
-    assert!(matches!(values.next(), Next::Invalid(SyntaxError { is_line: true, .. })));
+    assert!(matches!(values.next(), SplitResult::Value(_)));
+    assert!(matches!(values.next(), SplitResult::Invalid(SyntaxError { is_line_delimited: true, .. })));
     values.skip_line();
-    assert!(matches!(values.next(), Next::Value(Value { line: 3, .. })));
+    assert!(matches!(values.next(), SplitResult::Value(Value { line: 3, .. })));
 }
 
 #[test]
 fn rejects_unterminated_value_over_limit() {
-    let [text, arrays, number, spaces] = ["a", "[", "1", " "].map(|part| part.repeat(2 * MAX_LEN));
-    for endless in [format!("\"{text}"), arrays, number, spaces] {
-        let mut values = ValueSplitter::new(false, MAX_LEN);
-        values.feed(endless.as_bytes());
-        assert!(matches!(values.next(), Next::Invalid(SyntaxError { line: 1, .. })), "{endless}");
+    let [text, arrays, number, spaces] = ["a", "[", "1", " "].map(|part| part.repeat(2 * MAX_VALUE_BYTES));
+    for unterminated in [format!("\"{text}"), arrays, number, spaces] {
+        let mut values = ValueSplitter::new(false, MAX_VALUE_BYTES);
+        values.feed(unterminated.as_bytes());
+        assert!(matches!(values.next(), SplitResult::Invalid(SyntaxError { line: 1, .. })), "{unterminated}");
     }
 }
 
@@ -162,7 +162,7 @@ proptest! {
     fn preserves_line_delimited_values(
         lines in prop::collection::vec(r#" ?(\{"a": ?[0-9]\}|[0-9]|\[1, 2\]|\[\{\}\]|"x y"|null) ?"#, 2..6),
     ) {
-        prop_assert_eq!(texts(&lines.join("\n")), lines);
+        prop_assert_eq!(split_texts(&lines.join("\n")), lines);
     }
 
     /// The result does not depend on where the input is split.

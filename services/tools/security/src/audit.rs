@@ -23,7 +23,7 @@ pub struct Args {
     #[arg(long, value_name = "PRINCIPAL")]
     principal: Option<PrincipalName>,
     /// Start time: -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix time in seconds or milliseconds.
-    #[arg(long, value_name = "TIME", default_value = "-1d", value_parser = parse_moment, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", default_value = "-1d", value_parser = parse_start_time, allow_hyphen_values = true)]
     since: Timestamp,
     /// Print the stored audit events as JSON, one object per line.
     #[arg(long)]
@@ -35,7 +35,7 @@ pub struct Args {
     target: ClusterTarget,
 }
 
-fn parse_moment(text: &str) -> Result<Timestamp, String> {
+fn parse_start_time(text: &str) -> Result<Timestamp, String> {
     timestamp::parse(text, jiff::Timestamp::now())
 }
 
@@ -45,29 +45,29 @@ pub async fn run(args: Args) -> Outcome {
     let options = ConsumerOptions { from: start, timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer(AUDIT_STREAM, options)?;
     let signals = Signals::listen()?;
-    let mut calls = CallTracker::default();
+    let mut call_tracker = CallTracker::default();
     let history = tokio::select! {
-        history = read_history(&mut consumer, &mut calls, args.timeout) => history?,
+        history = read_history(&mut consumer, &mut call_tracker, args.timeout) => history?,
         exit = signals.wait() => return Ok(exit),
     };
     if !args.json {
         output::line(format_columns(["TIME", "PRINCIPAL", "SOURCE", "METHOD", "RESOURCE"], "OUTCOME"))?;
     }
-    history.iter().try_for_each(|record| print(record, &args))?;
+    history.iter().try_for_each(|record| print_record(record, &args))?;
     if !args.follow {
         return Ok(Exit::Ok);
     }
-    let mut reader_gone = std::pin::pin!(output::stdout_closed());
+    let mut stdout_closed = std::pin::pin!(output::stdout_closed());
     loop {
         let item = tokio::select! {
             item = consumer.next() => item?,
             exit = signals.wait() => return Ok(exit),
-            () = &mut reader_gone => return Ok(Exit::Ok),
+            () = &mut stdout_closed => return Ok(Exit::Ok),
         };
         if let Item::Event(event) = item
-            && let Some(record) = calls.apply(event.value.as_deref().unwrap_or_default())
+            && let Some(record) = call_tracker.apply(event.value.as_deref().unwrap_or_default())
         {
-            print(&record, &args)?;
+            print_record(&record, &args)?;
         }
     }
 }
@@ -75,9 +75,9 @@ pub async fn run(args: Args) -> Outcome {
 /// Reads the audit records that the region already stores, sorted by time.
 async fn read_history(
     consumer: &mut Consumer,
-    calls: &mut CallTracker,
+    call_tracker: &mut CallTracker,
     timeout: Duration,
-) -> Result<Vec<Record>, Failure> {
+) -> Result<Vec<AuditRecord>, Failure> {
     let mut history = Vec::new();
     loop {
         let item = tokio::time::timeout(timeout, consumer.next()).await.map_err(|_| {
@@ -86,19 +86,19 @@ async fn read_history(
             Failure { exit: Exit::Unreachable, message: message.to_owned() }
         })?;
         match item? {
-            Item::Event(event) => history.extend(calls.apply(event.value.as_deref().unwrap_or_default())),
+            Item::Event(event) => history.extend(call_tracker.apply(event.value.as_deref().unwrap_or_default())),
             Item::Mark(mark) if mark.caught_up => break,
             Item::Mark(_) | Item::Gap(_) => {}
         }
     }
-    history.extend(calls.unfinished());
+    history.extend(call_tracker.unfinished_calls());
     history.sort_by_key(|record| record.started_ms);
     Ok(history)
 }
 
 /// An audited API call, with its latest audit event.
 #[derive(Clone, Debug, PartialEq)]
-struct Record {
+struct AuditRecord {
     /// The time at which the call arrived.
     started_ms: u64,
     event: AuditEvent,
@@ -110,38 +110,38 @@ struct Record {
 #[derive(Debug, Default)]
 struct CallTracker {
     /// Calls whose outcome is not known yet, by id.
-    requested: BTreeMap<String, Record>,
-    completed: BTreeSet<String>,
+    pending_calls: BTreeMap<String, AuditRecord>,
+    completed_call_ids: BTreeSet<String>,
 }
 
 impl CallTracker {
     /// Processes an audit event and returns the call that it completes, if any.
-    fn apply(&mut self, json: &[u8]) -> Option<Record> {
+    fn apply(&mut self, json: &[u8]) -> Option<AuditRecord> {
         let event: AuditEvent = serde_json::from_slice(json).ok()?;
         let json = String::from_utf8_lossy(json).into_owned();
         let id = event.id.clone();
-        let mut record = Record { started_ms: event.time_ms, event, json };
-        if self.completed.contains(&id) {
+        let mut record = AuditRecord { started_ms: event.time_ms, event, json };
+        if self.completed_call_ids.contains(&id) {
             return None;
         }
         if record.event.stage == AuditStage::Requested {
-            self.requested.insert(id, record);
+            self.pending_calls.insert(id, record);
             return None;
         }
-        if let Some(requested) = self.requested.remove(&id) {
-            record.started_ms = requested.started_ms;
+        if let Some(pending_call) = self.pending_calls.remove(&id) {
+            record.started_ms = pending_call.started_ms;
         }
-        self.completed.insert(id);
+        self.completed_call_ids.insert(id);
         Some(record)
     }
 
     /// Returns the calls that are still running, or whose node died before recording the outcome.
-    fn unfinished(&self) -> impl Iterator<Item = Record> {
-        self.requested.values().cloned()
+    fn unfinished_calls(&self) -> impl Iterator<Item = AuditRecord> {
+        self.pending_calls.values().cloned()
     }
 }
 
-fn print(record: &Record, args: &Args) -> Result<(), Failure> {
+fn print_record(record: &AuditRecord, args: &Args) -> Result<(), Failure> {
     if args
         .principal
         .as_ref()
@@ -152,7 +152,7 @@ fn print(record: &Record, args: &Args) -> Result<(), Failure> {
     if args.json { output::line(&record.json) } else { output::line(format_record(record)) }
 }
 
-fn format_record(record: &Record) -> String {
+fn format_record(record: &AuditRecord) -> String {
     let event = &record.event;
     // Method names are unique even without their service.
     let call = event.call.as_deref().map(|call| call.rsplit('.').next().unwrap_or(call));
@@ -186,21 +186,21 @@ mod tests {
 
     #[test]
     fn merges_request_and_completion_into_one_record() {
-        let mut calls = CallTracker::default();
-        assert_eq!(calls.apply(&event("a", "requested", 1000, "")), None);
-        assert_eq!(calls.apply(&event("b", "requested", 2000, "")), None);
-        assert_eq!(calls.apply(b"nothing that this build knows"), None);
+        let mut call_tracker = CallTracker::default();
+        assert_eq!(call_tracker.apply(&event("a", "requested", 1000, "")), None);
+        assert_eq!(call_tracker.apply(&event("b", "requested", 2000, "")), None);
+        assert_eq!(call_tracker.apply(b"nothing that this build knows"), None);
         let completed = event("a", "completed", 9000, r#","outcome":"OK""#);
-        let record = calls.apply(&completed).unwrap();
+        let record = call_tracker.apply(&completed).unwrap();
         assert_eq!((record.started_ms, record.json.as_bytes()), (1000, &completed[..]));
         for duplicate in [event("a", "requested", 1000, ""), completed] {
-            assert_eq!(calls.apply(&duplicate), None, "a duplicate is ignored");
+            assert_eq!(call_tracker.apply(&duplicate), None, "a duplicate is ignored");
         }
-        let open: Vec<String> = calls.unfinished().map(|record| record.event.id).collect();
-        assert_eq!(open, ["b"]);
-        assert!(calls.apply(&event("c", "refused", 3000, "")).is_some());
+        let unfinished_ids: Vec<String> = call_tracker.unfinished_calls().map(|record| record.event.id).collect();
+        assert_eq!(unfinished_ids, ["b"]);
+        assert!(call_tracker.apply(&event("c", "refused", 3000, "")).is_some());
         assert!(
-            calls.apply(&event("d", "completed", 3000, "")).is_some(),
+            call_tracker.apply(&event("d", "completed", 3000, "")).is_some(),
             "it began before the first that is read"
         );
     }

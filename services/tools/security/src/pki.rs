@@ -148,7 +148,7 @@ pub fn run(command: Command) -> Outcome {
         Command::Issue(Issue::Node(args)) => issue_nodes(&args),
         Command::Issue(Issue::Server(Server { hosts, signing })) => {
             let name = format!("server-{}", hosts.first().map(String::as_str).unwrap_or_default());
-            issue(&signing, &Subject::Server(hosts), &name)?;
+            issue_certificate(&signing, &Subject::Server(hosts), &name)?;
             Ok(Exit::Ok)
         }
         Command::Issue(Issue::User(args)) => issue_principal(&args, "user", Subject::User),
@@ -171,10 +171,10 @@ impl CaDirArgs {
 
     /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new certificates'
     /// validity.
-    fn print_notes(&self, issued: &[IssuedCertificate]) {
-        let replaced = issued.iter().filter_map(|issued| issued.replaced.as_ref());
-        let replaced: Vec<String> = replaced.map(CertificateNames::serial_text).collect();
-        if !replaced.is_empty() {
+    fn print_renewal_notes(&self, issued: &[IssuedCertificate]) {
+        let replaced_serials = issued.iter().filter_map(|issued| issued.replaced_certificate.as_ref());
+        let replaced_serials: Vec<String> = replaced_serials.map(CertificateNames::serial_text).collect();
+        if !replaced_serials.is_empty() {
             let dir = match self.dir.as_path() == Path::new(DEFAULT_CA_DIR) {
                 true => String::new(),
                 false => format!(" --dir {}", self.dir.display()),
@@ -182,7 +182,7 @@ impl CaDirArgs {
             eprintln!(
                 "the old certificates remain valid until they expire. When the new certificates are in \
                  use, revoke the old ones: meridian pki revoke {}{dir}",
-                replaced.join(" ")
+                replaced_serials.join(" ")
             );
         }
         if let Some(expiry) = issued.iter().find_map(|issued| issued.capped_expiry) {
@@ -222,7 +222,7 @@ fn init(args: &Init) -> Outcome {
 
 /// The node list of a `node.toml`. The rest is ignored, because it may refer to files that have not been created yet.
 #[derive(Debug, Deserialize)]
-struct NodeFile {
+struct PartialNodeConfig {
     node: Option<NodeSection>,
     cluster: ClusterSection,
 }
@@ -248,12 +248,12 @@ struct NodeEntry {
 
 /// A node to issue certificates for, and the hosts that clients use to reach it.
 #[derive(Debug, PartialEq, Eq)]
-struct NodeRequest {
+struct NodeCertificateRequest {
     node: NodeName,
     hosts: Vec<String>,
 }
 
-impl NodeFile {
+impl PartialNodeConfig {
     fn read(path: &Path) -> Result<Self, Failure> {
         let file_error =
             |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
@@ -262,11 +262,11 @@ impl NodeFile {
     }
 
     /// Returns the nodes with these IDs, or all nodes if `ids` is empty.
-    fn node_requests(&self, ids: &[u32]) -> Result<Vec<NodeRequest>, Failure> {
+    fn node_requests(&self, ids: &[u32]) -> Result<Vec<NodeCertificateRequest>, Failure> {
         let cluster = self.cluster.uuid;
-        let added =
+        let local_node =
             self.node.as_ref().and_then(|section| Some((section.id, section.advertise_client.as_deref()?)));
-        let nodes = self.cluster.nodes.iter().map(|node| (node.id, node.client.as_str())).chain(added);
+        let nodes = self.cluster.nodes.iter().map(|node| (node.id, node.client.as_str())).chain(local_node);
         let nodes: Vec<(u32, &str)> = nodes.collect();
         let known_ids: BTreeSet<u32> = nodes.iter().map(|(id, _)| *id).collect();
         if let Some(id) = ids.iter().find(|id| !known_ids.contains(id)) {
@@ -277,36 +277,36 @@ impl NodeFile {
         }
         let requests = nodes.into_iter().filter(|(id, _)| ids.is_empty() || ids.contains(id));
         let requests = requests.map(|(id, client)| {
-            Ok(NodeRequest { node: NodeName { cluster, node: NodeId(id) }, hosts: vec![host(client)?] })
+            Ok(NodeCertificateRequest { node: NodeName { cluster, node: NodeId(id) }, hosts: vec![url_host(client)?] })
         });
         requests.collect()
     }
 }
 
-fn host(url: &str) -> Result<String, Failure> {
+fn url_host(url: &str) -> Result<String, Failure> {
     meridian_wire::endpoint_host(url).map_err(Failure::input)
 }
 
 fn issue_nodes(args: &Node) -> Outcome {
     let requests = match &args.config {
-        Some(file) => NodeFile::read(file)?.node_requests(&args.nodes)?,
+        Some(file) => PartialNodeConfig::read(file)?.node_requests(&args.nodes)?,
         None => {
             // clap guarantees that `--cluster-uuid` is present.
             let cluster = args.cluster_uuid.unwrap_or_default();
             let node =
-                |id: &u32| NodeRequest { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
+                |id: &u32| NodeCertificateRequest { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
             args.nodes.iter().map(node).collect()
         }
     };
     let authority = args.signing.ca.open()?;
     let mut issued = Vec::new();
-    for NodeRequest { node, mut hosts } in requests {
+    for NodeCertificateRequest { node, mut hosts } in requests {
         hosts.extend(args.host.iter().cloned());
         let summary =
             format!("certificates for node {}, with client addresses {}", node.node, hosts.join(", "));
-        for local in LOCAL_HOSTS.map(str::to_owned) {
-            if !hosts.contains(&local) {
-                hosts.push(local);
+        for local_host in LOCAL_HOSTS.map(str::to_owned) {
+            if !hosts.contains(&local_host) {
+                hosts.push(local_host);
             }
         }
         let node_dir = args.signing.ca.dir.join(format!("node-{}", node.node));
@@ -318,7 +318,7 @@ fn issue_nodes(args: &Node) -> Outcome {
         }
         eprintln!("{}: {summary}", node_dir.display());
     }
-    args.signing.ca.print_notes(&issued);
+    args.signing.ca.print_renewal_notes(&issued);
     eprintln!(
         "copy each directory to its node, next to node.toml, and name the copy `{NODE_TLS_DIR}`. Make the copy \
          readable only by the node's user. Then add this to node.toml:"
@@ -329,23 +329,23 @@ fn issue_nodes(args: &Node) -> Outcome {
 
 /// Returns the `[tls]` settings for certificates in `NODE_TLS_DIR`, omitting default values.
 fn tls_section() -> Result<String, Failure> {
-    let text =
+    let to_toml =
         |section: &TlsSection| toml::to_string(section).map_err(|error| Failure::input(error.to_string()));
-    let configured = text(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
-    let defaults = text(&TlsSection::default())?;
-    let lines = configured.lines().filter(|line| !defaults.lines().any(|defaults| defaults == *line));
+    let configured_toml = to_toml(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
+    let defaults = to_toml(&TlsSection::default())?;
+    let lines = configured_toml.lines().filter(|line| !defaults.lines().any(|defaults| defaults == *line));
     Ok(lines.map(|line| format!("{line}\n")).collect())
 }
 
 /// Issues one certificate, and prints and returns the paths of the certificate and its key.
-fn issue(signing: &SigningArgs, subject: &Subject, name: &str) -> Result<(PathBuf, PathBuf), Failure> {
+fn issue_certificate(signing: &SigningArgs, subject: &Subject, name: &str) -> Result<(PathBuf, PathBuf), Failure> {
     let authority = signing.ca.open()?;
     let issued = authority.issue(subject, signing.valid_for, name)?;
     let files = issued.files.clone();
     let (certificate, key) = (files.certificate.unwrap_or_default(), files.key.unwrap_or_default());
     eprintln!("{}: certificate", certificate.display());
     eprintln!("{}: private key, readable only by you", key.display());
-    signing.ca.print_notes(&[issued]);
+    signing.ca.print_renewal_notes(&[issued]);
     Ok((certificate, key))
 }
 
@@ -353,7 +353,7 @@ fn issue_principal(args: &PrincipalArgs, kind: &str, subject: fn(String) -> Subj
     let name = args.name.strip_prefix(&format!("{kind}:")).unwrap_or(&args.name);
     let principal =
         PrincipalName::new(format!("{kind}:{name}")).map_err(|error| Failure::input(error.to_string()))?;
-    let (certificate, key) = issue(&args.signing, &subject(name.to_owned()), &format!("{kind}-{name}"))?;
+    let (certificate, key) = issue_certificate(&args.signing, &subject(name.to_owned()), &format!("{kind}-{name}"))?;
     eprintln!(
         "to authenticate as {}, use --tls-cert {} --tls-key {}",
         principal.as_str(),
@@ -368,11 +368,11 @@ fn revoke(args: &Revoke) -> Outcome {
     for names in authority.revoke(&args.certificates)? {
         eprintln!("revoked the certificate of {names}, serial number {}", names.serial_text());
     }
-    let list = authority.crl_path();
+    let crl_path = authority.crl_path();
     eprintln!(
         "updated {}. Nodes that read this file (tls.client_crl, tls.peer_crl) apply the change within \
          seconds. Copy the file to all other nodes",
-        list.display()
+        crl_path.display()
     );
     Ok(Exit::Ok)
 }
@@ -380,19 +380,19 @@ fn revoke(args: &Revoke) -> Outcome {
 fn show(args: &Show) -> Outcome {
     for file in &args.files {
         let names = CertificateNames::from_file(file)?;
-        let (from, until) = (unix_millis(names.not_before), unix_millis(names.not_after));
+        let (valid_from_ms, valid_until_ms) = (unix_millis(names.not_before), unix_millis(names.not_after));
         let is_revoked = || certificates::is_revoked(file, &names);
-        let state = if is_revoked() { "revoked" } else { validity(&names, SystemTime::now()) };
+        let state = if is_revoked() { "revoked" } else { validity_state(&names, SystemTime::now()) };
         if args.json {
             output::json(&serde_json::json!({
                 "file": file,
                 "for": names.to_string(),
                 "uris": names.uris,
-                "dns": names.dns,
+                "dns": names.dns_names,
                 "ips": names.ips,
                 "serial": names.serial_text(),
-                "not_before_ms": from,
-                "not_after_ms": until,
+                "not_before_ms": valid_from_ms,
+                "not_after_ms": valid_until_ms,
                 "state": state,
             }))?;
             continue;
@@ -400,8 +400,8 @@ fn show(args: &Show) -> Outcome {
         output::line(format_args!(
             "{}: {names}, {state}, from {} until {}, serial number {}",
             file.display(),
-            timestamp::format_utc(from),
-            timestamp::format_utc(until),
+            timestamp::format_utc(valid_from_ms),
+            timestamp::format_utc(valid_until_ms),
             names.serial_text()
         ))?;
     }
@@ -409,7 +409,7 @@ fn show(args: &Show) -> Outcome {
 }
 
 /// Returns the validity state of a certificate at `now`.
-fn validity(names: &CertificateNames, now: SystemTime) -> &'static str {
+fn validity_state(names: &CertificateNames, now: SystemTime) -> &'static str {
     if now < names.not_before {
         "not valid yet"
     } else if now > names.not_after {
@@ -439,7 +439,7 @@ mod tests {
         ]"#;
 
     fn node_requests(ids: &[u32]) -> Result<Vec<(u32, Vec<String>)>, String> {
-        let file: NodeFile = toml::from_str(FILE).unwrap();
+        let file: PartialNodeConfig = toml::from_str(FILE).unwrap();
         let requests = file.node_requests(ids).map_err(|failure| failure.message)?;
         Ok(requests.into_iter().map(|requests| (requests.node.node.0, requests.hosts)).collect())
     }
@@ -447,8 +447,8 @@ mod tests {
     #[test]
     fn reads_nodes_and_hosts_from_config() {
         let host = |host: &str| vec![host.to_owned()];
-        let all = vec![(1, host("10.0.0.1")), (2, host("b.example")), (4, host("d.example"))];
-        assert_eq!(node_requests(&[]), Ok(all));
+        let all_nodes = vec![(1, host("10.0.0.1")), (2, host("b.example")), (4, host("d.example"))];
+        assert_eq!(node_requests(&[]), Ok(all_nodes));
         assert_eq!(node_requests(&[2]), Ok(vec![(2, host("b.example"))]));
         assert!(node_requests(&[3]).unwrap_err().contains("lists nodes 1, 2, 4"));
     }
@@ -457,8 +457,8 @@ mod tests {
     fn issues_shows_and_revokes_certificates() {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("pki");
-        let line = |line: &str| {
-            let words = line.split(' ').map(|word| if word == "DIR" { dir.to_str().unwrap() } else { word });
+        let run_pki = |run_pki: &str| {
+            let words = run_pki.split(' ').map(|word| if word == "DIR" { dir.to_str().unwrap() } else { word });
             #[derive(clap::Parser)]
             struct TestCli {
                 #[command(subcommand)]
@@ -468,38 +468,38 @@ mod tests {
             run(<TestCli as clap::Parser>::try_parse_from(words).unwrap().command)
                 .map_err(|failure| failure.message)
         };
-        assert!(line("issue service billing --dir DIR").unwrap_err().contains("meridian pki init"));
-        line("init --dir DIR").unwrap();
-        assert!(line("init --dir DIR").unwrap_err().contains("already contains a CA"));
-        line("issue service service:billing --dir DIR").unwrap();
-        line("issue user ada@example.com --dir DIR").unwrap();
-        line("issue server lb.example.com 10.0.0.9 --dir DIR").unwrap();
-        assert!(line("issue service no/name --dir DIR").unwrap_err().contains("invalid principal"));
+        assert!(run_pki("issue service billing --dir DIR").unwrap_err().contains("meridian pki init"));
+        run_pki("init --dir DIR").unwrap();
+        assert!(run_pki("init --dir DIR").unwrap_err().contains("already contains a CA"));
+        run_pki("issue service service:billing --dir DIR").unwrap();
+        run_pki("issue user ada@example.com --dir DIR").unwrap();
+        run_pki("issue server lb.example.com 10.0.0.9 --dir DIR").unwrap();
+        assert!(run_pki("issue service no/name --dir DIR").unwrap_err().contains("invalid principal"));
         let names = |file: &str| CertificateNames::from_file(&dir.join(file)).unwrap();
         assert_eq!(names("service-billing.crt").principal().as_deref(), Some("service:billing"));
         assert_eq!(names("user-ada@example.com.crt").principal().as_deref(), Some("user:ada@example.com"));
         assert_eq!(names("server-lb.example.com.crt").to_string(), "lb.example.com, 10.0.0.9");
 
-        line("issue node 3 --cluster-uuid 0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21 --host c.example --dir DIR")
+        run_pki("issue node 3 --cluster-uuid 0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21 --host c.example --dir DIR")
             .unwrap();
         assert_eq!(names("node-3/peer.crt").node().unwrap().node, NodeId(3));
-        assert_eq!(names("node-3/client.crt").dns, ["c.example", "localhost"]);
+        assert_eq!(names("node-3/client.crt").dns_names, ["c.example", "localhost"]);
         assert!(dir.join("node-3/ca.crt").exists() && dir.join("node-3/ca.crl").exists());
 
         let (billing, day) = (names("service-billing.crt"), Duration::from_secs(24 * 3600));
         let states = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
-        assert_eq!(states.map(|time| validity(&billing, time)), ["not valid yet", "valid", "expired"]);
+        assert_eq!(states.map(|time| validity_state(&billing, time)), ["not valid yet", "valid", "expired"]);
 
-        let before = std::fs::read(dir.join("ca.crl")).unwrap();
+        let original_crl = std::fs::read(dir.join("ca.crl")).unwrap();
         let certificate = dir.join("service-billing.crt");
-        line(&format!("revoke {} --dir DIR", certificate.display())).unwrap();
-        line(&format!("init --dir {}", temp_dir.path().join("other").display())).unwrap();
-        let other_ca =
+        run_pki(&format!("revoke {} --dir DIR", certificate.display())).unwrap();
+        run_pki(&format!("init --dir {}", temp_dir.path().join("other").display())).unwrap();
+        let revoke_with_other_ca =
             format!("revoke {} --dir {}", certificate.display(), temp_dir.path().join("other").display());
-        assert!(line(&other_ca).unwrap_err().contains("was not issued by the CA"));
-        assert_ne!(std::fs::read(dir.join("ca.crl")).unwrap(), before);
-        line("revoke node-3 user:ada@example.com --dir DIR").unwrap();
-        assert!(line("revoke node-4 --dir DIR").unwrap_err().contains("node-4: is not a file"));
-        line(&format!("show {}", certificate.display())).unwrap();
+        assert!(run_pki(&revoke_with_other_ca).unwrap_err().contains("was not issued by the CA"));
+        assert_ne!(std::fs::read(dir.join("ca.crl")).unwrap(), original_crl);
+        run_pki("revoke node-3 user:ada@example.com --dir DIR").unwrap();
+        assert!(run_pki("revoke node-4 --dir DIR").unwrap_err().contains("node-4: is not a file"));
+        run_pki(&format!("show {}", certificate.display())).unwrap();
     }
 }

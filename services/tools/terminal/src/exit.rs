@@ -99,7 +99,7 @@ fn error_message(
     client_error: Option<&SdkError>,
     advice: Option<&String>,
 ) -> String {
-    let (id, is_auth_failure) = match client_error {
+    let (request_id, is_auth_failure) = match client_error {
         Some(SdkError::Refused(rejection)) => {
             (rejection.request_id(), rejection.reason == Reason::Unauthenticated)
         }
@@ -107,8 +107,8 @@ fn error_message(
         _ => (None, false),
     };
     let mut text = error.to_string();
-    if let Some(id) = id {
-        text += &format!("\nrequest id: {id}");
+    if let Some(request_id) = request_id {
+        text += &format!("\nrequest id: {request_id}");
     }
     if let Some(advice) = advice.filter(|_| is_auth_failure) {
         text += &format!("\n{advice}");
@@ -215,7 +215,7 @@ fn publish_exit_code(error: &PublishError) -> Exit {
 }
 
 /// Prints the error, if any, and exits the process.
-pub fn finish(outcome: Outcome) -> ! {
+pub fn exit_with_outcome(outcome: Outcome) -> ! {
     let exit = match outcome {
         Ok(exit) => exit,
         Err(failure) => {
@@ -261,15 +261,15 @@ mod tests {
     #[test]
     fn maps_errors_to_exit_codes() {
         let rejection = SdkError::Refused(ApiError::new(Reason::StreamNotFound, "no stream of that name"));
-        let unreachable =
+        let unreachable_error =
             SdkError::Unreachable { endpoints: "a".into(), waited: Duration::ZERO, last: "b".into() };
         assert_eq!(Failure::from(rejection.clone()).exit, Exit::Rejected);
-        let limit = SdkError::Refused(ApiError::new(Reason::BadPartitionCount, "at most 1024"));
-        assert_eq!(Failure::from(limit).exit, Exit::BadInput);
-        assert_eq!(Failure::from(unreachable).exit, Exit::Unreachable);
+        let limit_error = SdkError::Refused(ApiError::new(Reason::BadPartitionCount, "at most 1024"));
+        assert_eq!(Failure::from(limit_error).exit, Exit::BadInput);
+        assert_eq!(Failure::from(unreachable_error).exit, Exit::Unreachable);
         assert_eq!(Failure::from(SdkError::NoEndpoints).exit, Exit::BadInput);
         assert_eq!(Failure::from(PublishError::Client(rejection.clone())).exit, Exit::Rejected);
-        let abandoned = PublishError::Abandoned {
+        let abandoned_error = PublishError::Abandoned {
             earlier: std::sync::Arc::new(PublishError::Stalled {
                 waited: Duration::ZERO,
                 events: 1,
@@ -279,7 +279,7 @@ mod tests {
             }),
             stored: Stored::Unknown,
         };
-        assert_eq!(Failure::from(abandoned).exit, Exit::Unreachable);
+        assert_eq!(Failure::from(abandoned_error).exit, Exit::Unreachable);
     }
 
     #[test]
@@ -300,12 +300,12 @@ mod tests {
         let has_advice = |error: SdkError| {
             error_message(&error, Some(&error), Some(&advice)).ends_with(&format!("\n{advice}"))
         };
-        let foreign =
+        let foreign_error =
             |code: &str| SdkError::Foreign { endpoints: "a".into(), code: code.into(), message: "b".into() };
         assert!(has_advice(SdkError::Refused(ApiError::new(Reason::Unauthenticated, "no"))));
-        assert!(has_advice(foreign("")), "its CA is not trusted");
+        assert!(has_advice(foreign_error("")), "its CA is not trusted");
         assert!(!has_advice(SdkError::Refused(ApiError::new(Reason::PermissionDenied, "no"))));
-        assert!(!has_advice(foreign("NotFound")));
+        assert!(!has_advice(foreign_error("NotFound")));
     }
 
     #[test]

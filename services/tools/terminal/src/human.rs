@@ -31,7 +31,7 @@ pub fn pluralise(number: u64, noun: &str) -> String {
 pub fn one_of(words: impl IntoIterator<Item = &'static str>) -> String {
     let words: Vec<&str> = words.into_iter().collect();
     match &words[..] {
-        [first @ .., last] if !first.is_empty() => format!("{} or {last}", first.join(", ")),
+        [leading_words @ .., last_word] if !leading_words.is_empty() => format!("{} or {last_word}", leading_words.join(", ")),
         _ => words.concat(),
     }
 }
@@ -44,12 +44,12 @@ pub fn bytes(bytes: u64) -> String {
     }
     let mut value = bytes as f64 / 1024.0;
     let mut unit = UNITS[0];
-    for next in &UNITS[1..] {
+    for larger_unit in &UNITS[1..] {
         if value < 1024.0 {
             break;
         }
         value /= 1024.0;
-        unit = next;
+        unit = larger_unit;
     }
     format!("{value:.1} {unit}")
 }
@@ -69,9 +69,9 @@ pub fn time(time: Duration) -> String {
 pub fn exact_time(time: Duration) -> String {
     const UNITS: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let ms = time.as_millis();
-    let (size, unit) =
-        UNITS.into_iter().find(|(size, _)| ms > 0 && ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
-    format!("{}{unit}", ms / size)
+    let (unit_ms, unit) =
+        UNITS.into_iter().find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / unit_ms)
 }
 
 /// Formats an approximate duration compactly: `0.3 s`, `42 s`, `12 min`, `5 h`, `12 d`.
@@ -102,7 +102,7 @@ pub fn short_count(number: u64) -> String {
 /// Returns a message that describes the accepted forms.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
     let (number, unit) = split_unit(text);
-    let factor = match unit {
+    let unit_secs = match unit {
         "ms" => 0.001,
         "s" => 1.0,
         "m" | "min" => 60.0,
@@ -118,7 +118,7 @@ pub fn parse_time(text: &str) -> Result<Duration, String> {
     let number: f64 = number
         .parse()
         .map_err(|_| format!("invalid duration {text:?}: expected a value such as 500ms, 30s or 2m"))?;
-    Duration::try_from_secs_f64(number * factor).map_err(|_| format!("{text:?} is out of range"))
+    Duration::try_from_secs_f64(number * unit_secs).map_err(|_| format!("{text:?} is out of range"))
 }
 
 /// Parses a label of the form `KEY=VALUE`.
@@ -145,8 +145,8 @@ pub fn escape(text: &str) -> String {
 
 /// Like `escape`, but keeps line breaks and tabs.
 pub fn escape_lines(text: &str) -> String {
-    let line = |line: &str| line.split('\t').map(escape).collect::<Vec<_>>().join("\t");
-    text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
+    let escape_line = |escape_line: &str| escape_line.split('\t').map(escape).collect::<Vec<_>>().join("\t");
+    text.replace("\r\n", "\n").split('\n').map(escape_line).collect::<Vec<_>>().join("\n")
 }
 
 fn split_unit(text: &str) -> (&str, &str) {
@@ -172,8 +172,8 @@ mod tests {
 
     #[test]
     fn formats_approximate_values_compactly() {
-        let approx = |seconds: f64| approx_time(Duration::from_secs_f64(seconds));
-        let formatted = [0.25, 9.9, 119.0, 120.0, 7_199.0, 7_200.0, 90_000.0, 1e7].map(approx);
+        let format_approx = |seconds: f64| approx_time(Duration::from_secs_f64(seconds));
+        let formatted = [0.25, 9.9, 119.0, 120.0, 7_199.0, 7_200.0, 90_000.0, 1e7].map(format_approx);
         assert_eq!(formatted, ["0.2 s", "9.9 s", "119 s", "2 min", "119 min", "2 h", "25 h", "115 d"]);
         let formatted = [7, 9_999, 10_000, 999_999, 1_250_000, 100_000_000].map(short_count);
         assert_eq!(formatted, ["7", "9,999", "10k", "999k", "1.2M", "100M"]);
@@ -192,12 +192,12 @@ mod tests {
     }
 
     #[test]
-    fn parses_valid_and_rejects_invalid_units() {
+    fn parse_time_requires_number_and_known_unit() {
         assert_eq!(parse_time("2m"), Ok(Duration::from_secs(120)));
         assert_eq!(parse_time("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(parse_time("1.5s"), Ok(Duration::from_millis(1500)));
-        for bad in ["", "2", "m", "-1s", "2 fortnights", "1e400s"] {
-            assert!(parse_time(bad).is_err(), "{bad:?}");
+        for invalid_text in ["", "2", "m", "-1s", "2 fortnights", "1e400s"] {
+            assert!(parse_time(invalid_text).is_err(), "{invalid_text:?}");
         }
     }
 }

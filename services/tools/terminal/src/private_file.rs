@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use meridian_files::Readers;
+use meridian_files::ReadAccess;
 
 use crate::exit::Failure;
 
@@ -18,7 +18,7 @@ pub fn create(path: &Path) -> Result<File, Failure> {
 /// Replaces a file atomically, creating its directory if needed.
 pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
     create_parent_dir(path)?;
-    meridian_files::replace(path, text.as_bytes(), Readers::Owner).map_err(|error| io_failure(path, &error))
+    meridian_files::replace(path, text.as_bytes(), ReadAccess::Owner).map_err(|error| io_failure(path, &error))
 }
 
 /// Creates the parent directory of `path` with mode 0700.
@@ -45,8 +45,8 @@ mod tests {
         let path = dir.path().join("new/file");
         replace(&path, "one").unwrap();
         replace(&path, "two").unwrap();
-        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
+        let file_mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        assert_eq!((file_mode(&path), file_mode(path.parent().unwrap())), (0o600, 0o700));
         assert_eq!(fs::read_to_string(&path).unwrap(), "two");
         assert!(create(&path).is_err(), "the file already exists");
     }

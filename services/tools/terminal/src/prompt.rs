@@ -24,8 +24,8 @@ pub fn is_interactive() -> bool {
 pub fn confirm(question: &str) -> Result<(), Failure> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
-    let read = stdin().read_line(&mut answer);
-    match read {
+    let read_result = stdin().read_line(&mut answer);
+    match read_result {
         Ok(_) if is_yes(&answer) => Ok(()),
         _ => Err(Failure::input("cancelled because you did not answer \"yes\"; nothing was changed")),
     }
@@ -47,21 +47,21 @@ pub fn abort_on_piped_no() -> Result<(), Failure> {
 fn peek_stdin() -> io::Result<Vec<u8>> {
     let stdin = stdin();
     let mut file = File::from(stdin.as_fd().try_clone_to_owned()?);
-    let kind = file.metadata()?.file_type();
+    let file_type = file.metadata()?.file_type();
     let mut prefix = [0; 16];
-    let read = if kind.is_file() {
+    let peeked_len = if file_type.is_file() {
         let position = file.stream_position()?;
         file.read_at(&mut prefix, position)?
-    } else if kind.is_fifo() && wait_readable(&file)? {
+    } else if file_type.is_fifo() && wait_readable(&file)? {
         let (mut pipe_reader, pipe_writer) = io::pipe()?;
-        let copied = tee(&file, &pipe_writer, prefix.len(), SpliceFFlags::SPLICE_F_NONBLOCK)?;
-        pipe_reader.read(&mut prefix[..copied])?
-    } else if kind.is_socket() && wait_readable(&file)? {
+        let copied_len = tee(&file, &pipe_writer, prefix.len(), SpliceFFlags::SPLICE_F_NONBLOCK)?;
+        pipe_reader.read(&mut prefix[..copied_len])?
+    } else if file_type.is_socket() && wait_readable(&file)? {
         recv(file.as_raw_fd(), &mut prefix, MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT)?
     } else {
         0
     };
-    Ok(prefix[..read].to_vec())
+    Ok(prefix[..peeked_len].to_vec())
 }
 
 fn wait_readable(file: &File) -> io::Result<bool> {
@@ -77,7 +77,7 @@ fn is_yes(answer: &str) -> bool {
 /// Returns whether the first line is `n` or `no`.
 fn is_no(input: &[u8]) -> bool {
     let line = input.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    ["n", "no"].iter().any(|no| line.trim_ascii().eq_ignore_ascii_case(no.as_bytes()))
+    ["n", "no"].iter().any(|negative_answer| line.trim_ascii().eq_ignore_ascii_case(negative_answer.as_bytes()))
 }
 
 #[cfg(test)]

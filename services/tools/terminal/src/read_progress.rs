@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 
 use crate::human;
 
-const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A progress display for a verification.
 pub struct ReadProgress {
     bar: Option<ProgressBar>,
     started_at: Instant,
-    last_printed: Mutex<Instant>,
+    last_printed_at: Mutex<Instant>,
 }
 
 impl Default for ReadProgress {
@@ -37,7 +37,7 @@ impl ReadProgress {
             bar
         });
         let now = Instant::now();
-        Self { bar, started_at: now, last_printed: Mutex::new(now) }
+        Self { bar, started_at: now, last_printed_at: Mutex::new(now) }
     }
 
     /// Shows the progress of a stream's verification.
@@ -46,19 +46,19 @@ impl ReadProgress {
     }
 
     /// Shows that `completed_units` of `total_units` are done, and the read rate from `bytes_read`.
-    pub fn set_progress(&self, done: u64, total: u64, bytes: u64) {
-        let rate = bytes as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
-        let message = format!("{} read, {}/s", human::bytes(bytes), human::bytes(rate as u64));
+    pub fn set_progress(&self, completed_units: u64, total_units: u64, bytes_read: u64) {
+        let bytes_per_sec = bytes_read as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
+        let message = format!("{} read, {}/s", human::bytes(bytes_read), human::bytes(bytes_per_sec as u64));
         if let Some(bar) = &self.bar {
-            bar.set_length(total);
-            bar.set_position(done.min(total));
+            bar.set_length(total_units);
+            bar.set_position(completed_units.min(total_units));
             bar.set_message(message);
             return;
         }
-        let mut last_printed = self.last_printed.lock();
-        if last_printed.elapsed() >= PLAIN_OUTPUT_INTERVAL {
-            *last_printed = Instant::now();
-            eprintln!("{}% verified: {message}", percent(done, total));
+        let mut last_printed_at = self.last_printed_at.lock();
+        if last_printed_at.elapsed() >= PROGRESS_LINE_INTERVAL {
+            *last_printed_at = Instant::now();
+            eprintln!("{}% verified: {message}", percent_complete(completed_units, total_units));
         }
     }
 
@@ -71,6 +71,6 @@ impl ReadProgress {
 }
 
 /// Returns the completed percentage, capped at 100 because the last frame can extend past the verified range.
-fn percent(done: u64, total: u64) -> u64 {
-    (done.saturating_mul(100) / total.max(1)).min(100)
+fn percent_complete(completed_units: u64, total_units: u64) -> u64 {
+    (completed_units.saturating_mul(100) / total_units.max(1)).min(100)
 }

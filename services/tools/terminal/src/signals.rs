@@ -10,20 +10,20 @@ use tokio_util::sync::CancellationToken;
 use crate::exit::{Exit, Failure, exit_by_sigterm, exit_immediately};
 
 /// Time after a signal before a client command is forced to exit, since it may be blocked writing its output.
-const GRACE_PERIOD: Duration = Duration::from_secs(5);
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Records the first signal. A second signal exits the process immediately.
 #[derive(Clone)]
 pub struct Signals {
     stop: CancellationToken,
-    first: Arc<OnceLock<Exit>>,
+    first_signal_exit: Arc<OnceLock<Exit>>,
 }
 
 impl Signals {
     /// Starts listening for signals, for a command that should exit promptly. The process is terminated
     /// `EXIT_GRACE_PERIOD` after the first signal.
     pub fn listen() -> Result<Self, Failure> {
-        Self::new(CancellationToken::new(), Some(GRACE_PERIOD))
+        Self::new(CancellationToken::new(), Some(EXIT_GRACE_PERIOD))
     }
 
     /// Starts listening for signals, for a command that shuts down slowly. The first signal cancels `stop`, and the
@@ -35,41 +35,41 @@ impl Signals {
     fn new(stop: CancellationToken, grace_period: Option<Duration>) -> Result<Self, Failure> {
         let listen_error =
             |error: std::io::Error| Failure::input(format!("cannot listen for signals: {error}"));
-        let mut terminate = signal(SignalKind::terminate()).map_err(listen_error)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(listen_error)?;
-        let signals = Self { stop, first: Arc::default() };
-        let shared = signals.clone();
+        let mut sigterm = signal(SignalKind::terminate()).map_err(listen_error)?;
+        let mut sigint = signal(SignalKind::interrupt()).map_err(listen_error)?;
+        let signals = Self { stop, first_signal_exit: Arc::default() };
+        let task_signals = signals.clone();
         tokio::spawn(async move {
-            let mut next = async || {
+            let mut next_signal = async || {
                 tokio::select! {
-                    _ = terminate.recv() => Exit::Terminated,
-                    _ = interrupt.recv() => Exit::Interrupted,
+                    _ = sigterm.recv() => Exit::Terminated,
+                    _ = sigint.recv() => Exit::Interrupted,
                 }
             };
-            let first = next().await;
-            let _ = shared.first.set(first);
-            shared.stop.cancel();
+            let first_signal_exit = next_signal().await;
+            let _ = task_signals.first_signal_exit.set(first_signal_exit);
+            task_signals.stop.cancel();
             if let Some(grace_period) = grace_period {
-                let exit = timeout(grace_period, next()).await.unwrap_or(first);
+                let exit = timeout(grace_period, next_signal()).await.unwrap_or(first_signal_exit);
                 if exit == Exit::Terminated {
                     exit_by_sigterm();
                 }
                 exit_immediately(exit);
             }
-            next().await;
+            next_signal().await;
             exit_immediately(Exit::Interrupted);
         });
         Ok(signals)
     }
 
     /// Returns the exit code for the first signal, if one has arrived.
-    pub fn received(&self) -> Option<Exit> {
-        self.first.get().copied()
+    pub fn received_exit_code(&self) -> Option<Exit> {
+        self.first_signal_exit.get().copied()
     }
 
     /// Waits for a signal and returns its exit code.
     pub async fn wait(&self) -> Exit {
         self.stop.cancelled().await;
-        self.received().unwrap_or(Exit::Interrupted)
+        self.received_exit_code().unwrap_or(Exit::Interrupted)
     }
 }

@@ -10,9 +10,9 @@ pub use meridian_types::did_you_mean as among;
 use crate::exit::Failure;
 
 /// The minimum similarity, from 0 to 1, at which a valid word counts as a typo of a keyword: about one wrong letter in seven.
-const TYPO_SIMILARITY: f64 = 0.8;
+const MIN_TYPO_SIMILARITY: f64 = 0.8;
 /// Maximum time that an error is delayed to look up suggestions.
-pub const LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
+pub const SUGGESTION_LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// An error that may carry a node's rejection reason.
 pub trait HasReason: Into<Failure> {
@@ -60,11 +60,11 @@ impl HasReason for GroupError {
 /// Returns whether `word` is probably a misspelling of `intended`.
 pub fn is_typo(word: &str, intended: &str) -> bool {
     word != intended
-        && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), intended) >= TYPO_SIMILARITY
+        && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), intended) >= MIN_TYPO_SIMILARITY
 }
 
 /// Builds the error for a region that does not exist.
-pub fn unknown_region(name: &str, regions: &[&str]) -> Failure {
+pub fn unknown_region_error(name: &str, regions: &[&str]) -> Failure {
     meridian_sdk::settings::cluster_file::unknown_region(name, regions).into()
 }
 
@@ -84,7 +84,7 @@ pub async fn for_stream<T>(
 pub async fn stream_failure(admin: &Admin, name: &str, error: impl HasReason) -> Failure {
     let is_missing = error.reason() == Some(Reason::StreamNotFound);
     let mut failure: Failure = error.into();
-    if is_missing && let Ok(Ok(streams)) = tokio::time::timeout(LOOKUP_TIMEOUT, admin.list_streams()).await {
+    if is_missing && let Ok(Ok(streams)) = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_streams()).await {
         let names: Vec<String> = streams.into_iter().filter_map(|stream| Some(stream.name?.stream)).collect();
         add_suggestions(&mut failure, name, &names);
     }
@@ -104,7 +104,7 @@ pub async fn for_group<T>(
         Err(error) => return Err(stream_failure(admin, stream, error).await),
     };
     let mut failure = Failure::from(error);
-    if let Ok(Ok(groups)) = tokio::time::timeout(LOOKUP_TIMEOUT, admin.list_groups(Some(stream))).await {
+    if let Ok(Ok(groups)) = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_groups(Some(stream))).await {
         let names: Vec<String> = groups.into_iter().map(|group| group.group).collect();
         add_suggestions(&mut failure, name, &names);
     }
@@ -132,7 +132,7 @@ pub async fn for_grant<T>(admin: &Admin, grant: &Grant, result: Result<T, SdkErr
             _ => return None,
         })
     };
-    let candidates = tokio::time::timeout(LOOKUP_TIMEOUT, candidates).await.ok().flatten();
+    let candidates = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, candidates).await.ok().flatten();
     let mut failure = Failure::from(error);
     if let Some((name, candidates)) =
         candidates.filter(|(name, candidates)| !candidates.iter().any(|candidates| candidates == name))
@@ -162,8 +162,8 @@ mod tests {
         assert_eq!(suggest("orders.eu"), " (did you mean orders-eu or Orders?)");
         assert_eq!(suggest("fli"), " (did you mean flights or flights.eu?)");
         assert_eq!(suggest("paymnet"), " (did you mean payments?)");
-        for other in ["clicks", "x", "", "eu"] {
-            assert_eq!(suggest(other), "", "{other:?}");
+        for unrelated_word in ["clicks", "x", "", "eu"] {
+            assert_eq!(suggest(unrelated_word), "", "{unrelated_word:?}");
         }
     }
 
@@ -172,14 +172,14 @@ mod tests {
         for typo in ["clustr", "clsuter", "Cluster", "clusters", "custer"] {
             assert!(is_typo(typo, "cluster"), "{typo}");
         }
-        for other in ["cluster", "customers", "cluster-events", "clicks", "clu", "muster"] {
-            assert!(!is_typo(other, "cluster"), "{other}");
+        for unrelated_word in ["cluster", "customers", "cluster-events", "clicks", "clu", "muster"] {
+            assert!(!is_typo(unrelated_word, "cluster"), "{unrelated_word}");
         }
     }
 
     #[test]
     fn unknown_region_lists_available_regions() {
-        let message = unknown_region("uss", &["us", "eu"]).message;
+        let message = unknown_region_error("uss", &["us", "eu"]).message;
         assert_eq!(
             message,
             "region \"uss\" does not exist in this cluster (did you mean us?); available regions: us, eu"

@@ -6,7 +6,7 @@ use jiff::{Span, SpanRelativeTo};
 use meridian_types::Timestamp;
 
 /// Examples of the accepted forms, for error messages.
-const ACCEPTED_FORMS: &str =
+const ACCEPTED_TIME_FORMATS: &str =
     "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or milliseconds such as 1709553600";
 
 /// Parses a time in any form that [`parse_absolute`] accepts, `now`, or a relative time such as `-5m` or `2 hours ago`.
@@ -31,7 +31,7 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
         })?;
         return to_timestamp(text, time);
     }
-    parse_time(text, &format!("expected now, -5m, {ACCEPTED_FORMS}"))
+    parse_time(text, &format!("expected now, -5m, {ACCEPTED_TIME_FORMATS}"))
 }
 
 /// Parses a date, a date and time (UTC if it has no offset), or a Unix timestamp.
@@ -39,13 +39,13 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
 /// # Errors
 /// Returns a message that describes the accepted forms.
 pub fn parse_absolute(text: &str) -> Result<Timestamp, String> {
-    parse_time(text.trim(), &format!("expected {ACCEPTED_FORMS}"))
+    parse_time(text.trim(), &format!("expected {ACCEPTED_TIME_FORMATS}"))
 }
 
 /// Formats Unix milliseconds as a UTC time with second precision.
-pub fn format_utc(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    time.map_or_else(|| ms.to_string(), |time| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
+pub fn format_utc(unix_ms: u64) -> String {
+    let time = i64::try_from(unix_ms).ok().and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
+    time.map_or_else(|| unix_ms.to_string(), |time| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
 fn parse_time(text: &str, hint: &str) -> Result<Timestamp, String> {
@@ -63,8 +63,8 @@ fn parse_time(text: &str, hint: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
         return to_timestamp(text, time);
     }
-    let in_utc = text.parse::<DateTime>().and_then(|date| date.to_zoned(TimeZone::UTC));
-    match in_utc {
+    let utc_time = text.parse::<DateTime>().and_then(|date| date.to_zoned(TimeZone::UTC));
+    match utc_time {
         Ok(time) => to_timestamp(text, time.timestamp()),
         Err(_) => Err(format!("invalid time {text:?}: {hint}")),
     }
@@ -78,19 +78,19 @@ fn to_timestamp(text: &str, time: jiff::Timestamp) -> Result<Timestamp, String> 
 /// Parses Unix seconds, milliseconds, microseconds or nanoseconds, distinguished by magnitude. Each unit covers the
 /// years 1973 to 5138. Seconds may have a fraction.
 fn parse_unix(text: &str) -> Option<Timestamp> {
-    const SECONDS_LIMIT: u64 = 100_000_000_000;
-    const MILLIS_LIMIT: u64 = SECONDS_LIMIT * 1000;
-    const MICROS_LIMIT: u64 = MILLIS_LIMIT * 1000;
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let whole: u64 = whole.parse().ok()?;
-    if !fraction.bytes().all(|byte| byte.is_ascii_digit()) || (text.contains('.') && whole >= SECONDS_LIMIT) {
+    const UNIX_SECONDS_LIMIT: u64 = 100_000_000_000;
+    const UNIX_MILLIS_LIMIT: u64 = UNIX_SECONDS_LIMIT * 1000;
+    const UNIX_MICROS_LIMIT: u64 = UNIX_MILLIS_LIMIT * 1000;
+    let (integer_part, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let integer_part: u64 = integer_part.parse().ok()?;
+    if !fraction.bytes().all(|byte| byte.is_ascii_digit()) || (text.contains('.') && integer_part >= UNIX_SECONDS_LIMIT) {
         return None;
     }
-    let ms = match whole {
-        ..SECONDS_LIMIT => whole * 1000 + format!("{fraction:0<3}")[..3].parse::<u64>().ok()?,
-        SECONDS_LIMIT..MILLIS_LIMIT => whole,
-        MILLIS_LIMIT..MICROS_LIMIT => whole / 1000,
-        _ => whole / 1_000_000,
+    let ms = match integer_part {
+        ..UNIX_SECONDS_LIMIT => integer_part * 1000 + format!("{fraction:0<3}")[..3].parse::<u64>().ok()?,
+        UNIX_SECONDS_LIMIT..UNIX_MILLIS_LIMIT => integer_part,
+        UNIX_MILLIS_LIMIT..UNIX_MICROS_LIMIT => integer_part / 1000,
+        _ => integer_part / 1_000_000,
     };
     Some(Timestamp(ms))
 }
@@ -100,23 +100,23 @@ mod tests {
     use super::*;
 
     /// 2024-03-04T12:00:00Z in Unix milliseconds.
-    const NOON: u64 = 1_709_553_600_000;
+    const NOON_MS: u64 = 1_709_553_600_000;
 
     fn parse_time(text: &str) -> Result<u64, String> {
-        parse(text, jiff::Timestamp::from_millisecond(NOON as i64).unwrap()).map(|time| time.0)
+        parse(text, jiff::Timestamp::from_millisecond(NOON_MS as i64).unwrap()).map(|time| time.0)
     }
 
     #[test]
     fn infers_unix_time_unit_from_magnitude() {
         for text in ["1709553600", "1709553600000", "1709553600000000", "1709553600000000000", "1709553600.0"]
         {
-            assert_eq!(parse_time(text), Ok(NOON), "{text}");
+            assert_eq!(parse_time(text), Ok(NOON_MS), "{text}");
         }
-        assert_eq!(parse_time("1709553600.25"), Ok(NOON + 250));
-        assert_eq!(parse_time("1709553600.123456789"), Ok(NOON + 123));
+        assert_eq!(parse_time("1709553600.25"), Ok(NOON_MS + 250));
+        assert_eq!(parse_time("1709553600.123456789"), Ok(NOON_MS + 123));
         assert_eq!(parse_time("0"), Ok(0));
-        for bad in ["99999999999999999999999", "1.2.3", "1709553600000.5", "1709553600,5"] {
-            assert!(parse_time(bad).unwrap_err().contains("invalid time"), "{bad}");
+        for invalid_text in ["99999999999999999999999", "1.2.3", "1709553600000.5", "1709553600,5"] {
+            assert!(parse_time(invalid_text).unwrap_err().contains("invalid time"), "{invalid_text}");
         }
     }
 
@@ -129,22 +129,22 @@ mod tests {
             "2024-03-04T12:00:00",
             "2024-03-04 12:00:00Z",
         ] {
-            assert_eq!(parse_time(text), Ok(NOON), "{text}");
+            assert_eq!(parse_time(text), Ok(NOON_MS), "{text}");
         }
-        assert_eq!(parse_time("2024-03-04"), Ok(NOON - 12 * 3_600_000));
-        assert_eq!(parse_time("20240304"), Ok(NOON - 12 * 3_600_000), "and not seconds");
+        assert_eq!(parse_time("2024-03-04"), Ok(NOON_MS - 12 * 3_600_000));
+        assert_eq!(parse_time("20240304"), Ok(NOON_MS - 12 * 3_600_000), "and not seconds");
         assert!(parse_time("1969-12-31").unwrap_err().contains("before 1970"));
     }
 
     #[test]
     fn parses_relative_times() {
-        assert_eq!(parse_time("now"), Ok(NOON));
+        assert_eq!(parse_time("now"), Ok(NOON_MS));
         for text in ["-5m", "-300s", "5 minutes ago", "5m ago"] {
-            assert_eq!(parse_time(text), Ok(NOON - 300_000), "{text}");
+            assert_eq!(parse_time(text), Ok(NOON_MS - 300_000), "{text}");
         }
-        assert_eq!(parse_time("-1h30m"), Ok(NOON - 5_400_000));
-        assert_eq!(parse_time("-7d"), Ok(NOON - 7 * 86_400_000));
-        assert_eq!(parse_time("+1h"), Ok(NOON + 3_600_000));
+        assert_eq!(parse_time("-1h30m"), Ok(NOON_MS - 5_400_000));
+        assert_eq!(parse_time("-7d"), Ok(NOON_MS - 7 * 86_400_000));
+        assert_eq!(parse_time("+1h"), Ok(NOON_MS + 3_600_000));
         assert!(parse_time("5m").unwrap_err().contains("write -5m"));
         assert!(parse_time("-1mo").unwrap_err().contains("use weeks, days"));
         assert!(parse_time("-100000d").unwrap_err().contains("before 1970"));
@@ -152,11 +152,11 @@ mod tests {
 
     #[test]
     fn rejects_invalid_times_with_examples() {
-        for bad in ["", "yesterday", "noon", "2024-02-30", "2024-13-01", "04.03.2024", "12:00", "-5", "-"] {
-            let message = parse_time(bad).unwrap_err();
+        for invalid_text in ["", "yesterday", "noon", "2024-02-30", "2024-13-01", "04.03.2024", "12:00", "-5", "-"] {
+            let message = parse_time(invalid_text).unwrap_err();
             assert!(
                 message.contains("invalid time") && message.contains("2024-03-04T12:00:00Z"),
-                "{bad}: {message}"
+                "{invalid_text}: {message}"
             );
         }
     }

@@ -26,15 +26,15 @@ pub enum SyncOutcome {
 }
 
 #[derive(Debug, Default)]
-struct Rules {
+struct SyncFaultRules {
     /// Path pattern and remaining count of the syncs that must fail.
-    fail: Option<(String, u32)>,
-    failed: u64,
-    slow: Option<(String, Duration)>,
-    block: Option<String>,
-    ignore: Option<String>,
-    release: Option<ReleaseMode>,
-    blocked: u64,
+    fail_rule: Option<(String, u32)>,
+    failed_syncs: u64,
+    delay_rule: Option<(String, Duration)>,
+    block_pattern: Option<String>,
+    ignore_pattern: Option<String>,
+    release_mode: Option<ReleaseMode>,
+    blocked_syncs: u64,
     /// Set during a power loss, when no sync has an effect, including those in progress.
     losing_power: bool,
 }
@@ -42,105 +42,105 @@ struct Rules {
 /// The active fault rules, with a condition variable for blocked syncs.
 #[derive(Debug, Default)]
 pub struct SyncFaults {
-    rules: Mutex<Rules>,
-    changed: Condvar,
+    rules: Mutex<SyncFaultRules>,
+    rules_changed: Condvar,
 }
 
 impl SyncFaults {
     /// Makes the next `times` syncs of paths that contain `pattern` fail.
-    pub fn fail(&self, pattern: &str, times: u32) {
-        self.rules.lock().fail = Some((pattern.to_owned(), times));
+    pub fn fail_syncs(&self, pattern: &str, times: u32) {
+        self.rules.lock().fail_rule = Some((pattern.to_owned(), times));
     }
 
     /// Returns the number of injected failures.
-    pub fn failed(&self) -> u64 {
-        self.rules.lock().failed
+    pub fn failed_count(&self) -> u64 {
+        self.rules.lock().failed_syncs
     }
 
     /// Delays syncs of paths that contain the given text. `None` removes the delay.
-    pub fn slow(&self, slow: Option<(&str, Duration)>) {
-        self.rules.lock().slow = slow.map(|(pattern, delay)| (pattern.to_owned(), delay));
+    pub fn delay_syncs(&self, slow: Option<(&str, Duration)>) {
+        self.rules.lock().delay_rule = slow.map(|(pattern, delay)| (pattern.to_owned(), delay));
     }
 
     /// Makes syncs of paths that contain `pattern` succeed immediately without effect.
-    pub fn ignore(&self, pattern: &str) {
-        self.rules.lock().ignore = Some(pattern.to_owned());
+    pub fn ignore_syncs(&self, pattern: &str) {
+        self.rules.lock().ignore_pattern = Some(pattern.to_owned());
     }
 
     /// Stops ignoring syncs. Data from earlier ignored syncs stays unsynced.
     pub fn stop_ignoring(&self) {
-        self.rules.lock().ignore = None;
+        self.rules.lock().ignore_pattern = None;
     }
 
     /// Blocks syncs of paths that contain `pattern` until [`SyncFaults::release`] is called.
-    pub fn block(&self, pattern: &str) {
+    pub fn block_syncs(&self, pattern: &str) {
         let mut rules = self.rules.lock();
-        (rules.block, rules.release) = (Some(pattern.to_owned()), None);
+        (rules.block_pattern, rules.release_mode) = (Some(pattern.to_owned()), None);
     }
 
     /// Returns the number of syncs that are currently blocked.
-    pub fn blocked(&self) -> u64 {
-        self.rules.lock().blocked
+    pub fn blocked_count(&self) -> u64 {
+        self.rules.lock().blocked_syncs
     }
 
     /// Releases the blocked syncs and stops blocking new ones.
     pub fn release(&self, mode: ReleaseMode) {
         let mut rules = self.rules.lock();
-        (rules.block, rules.release) = (None, Some(mode));
-        self.changed.notify_all();
+        (rules.block_pattern, rules.release_mode) = (None, Some(mode));
+        self.rules_changed.notify_all();
     }
 
     /// Makes all syncs, including those in progress, return without blocking and without effect.
     pub fn begin_power_loss(&self) {
         self.rules.lock().losing_power = true;
-        self.changed.notify_all();
+        self.rules_changed.notify_all();
     }
 
     /// Restores normal operation and clears the block rule.
     pub fn end_power_loss(&self) {
         let mut rules = self.rules.lock();
-        (rules.losing_power, rules.block) = (false, None);
+        (rules.losing_power, rules.block_pattern) = (false, None);
     }
 
     /// Returns whether a sync of `path` may be delayed or blocked, and so needs its own thread.
     pub fn may_wait(&self, path: &Path) -> bool {
         let path = path.to_string_lossy();
         let rules = self.rules.lock();
-        let is_blocked = rules.block.as_ref().is_some_and(|pattern| path.contains(pattern));
-        is_blocked || rules.slow.as_ref().is_some_and(|(pattern, _)| path.contains(pattern))
+        let is_blocked = rules.block_pattern.as_ref().is_some_and(|pattern| path.contains(pattern));
+        is_blocked || rules.delay_rule.as_ref().is_some_and(|(pattern, _)| path.contains(pattern))
     }
 
     /// Applies the rules to a sync of `path`, waiting as long as they require.
     pub fn await_outcome(&self, path: &Path) -> SyncOutcome {
         let path = path.to_string_lossy();
         let mut rules = self.rules.lock();
-        if let Some((pattern, times)) = &mut rules.fail
+        if let Some((pattern, times)) = &mut rules.fail_rule
             && *times > 0
             && path.contains(pattern.as_str())
         {
             *times -= 1;
-            rules.failed += 1;
+            rules.failed_syncs += 1;
             return SyncOutcome::Fail;
         }
-        if rules.ignore.as_ref().is_some_and(|pattern| path.contains(pattern)) {
+        if rules.ignore_pattern.as_ref().is_some_and(|pattern| path.contains(pattern)) {
             return SyncOutcome::Abandon;
         }
-        if let Some((_, delay)) = rules.slow.as_ref().filter(|(pattern, _)| path.contains(pattern)) {
+        if let Some((_, delay)) = rules.delay_rule.as_ref().filter(|(pattern, _)| path.contains(pattern)) {
             let delay = *delay;
             parking_lot::MutexGuard::unlocked(&mut rules, || std::thread::sleep(delay));
         }
         if rules.losing_power {
             return SyncOutcome::Abandon;
         }
-        if rules.block.as_ref().is_none_or(|pattern| !path.contains(pattern)) {
+        if rules.block_pattern.as_ref().is_none_or(|pattern| !path.contains(pattern)) {
             return SyncOutcome::Sync;
         }
-        rules.blocked += 1;
-        while rules.block.is_some() && !rules.losing_power {
-            self.changed.wait(&mut rules);
+        rules.blocked_syncs += 1;
+        while rules.block_pattern.is_some() && !rules.losing_power {
+            self.rules_changed.wait(&mut rules);
         }
-        rules.blocked -= 1;
-        match rules.release {
+        rules.blocked_syncs -= 1;
+        match rules.release_mode {
             _ if rules.losing_power => SyncOutcome::Abandon,
             Some(ReleaseMode::Abandon) => SyncOutcome::Abandon,
             _ => SyncOutcome::Sync,
@@ -173,11 +173,11 @@ mod tests {
     fn power_loss_abandons_sync_in_progress() {
         let slow = Duration::from_millis(30);
         assert_eq!(
-            outcome_at_power_loss(|faults| faults.slow(Some(("volume", slow))), |_| true),
+            outcome_at_power_loss(|faults| faults.delay_syncs(Some(("volume", slow))), |_| true),
             SyncOutcome::Abandon
         );
         assert_eq!(
-            outcome_at_power_loss(|faults| faults.block("volume"), |faults| faults.blocked() == 1),
+            outcome_at_power_loss(|faults| faults.block_syncs("volume"), |faults| faults.blocked_count() == 1),
             SyncOutcome::Abandon
         );
         let faults = SyncFaults::default();

@@ -18,7 +18,7 @@ use super::names::TRASH_DIR;
 use super::tree::{FileTree, ROOT_INODE};
 
 /// Disables kernel caching of entries and attributes, which would be stale after a power loss.
-const TTL: Duration = Duration::ZERO;
+const KERNEL_CACHE_TTL: Duration = Duration::ZERO;
 const O_TRUNC: i32 = 0o1000;
 const O_DSYNC: i32 = 0o10000;
 const FALLOC_KEEP_SIZE: i32 = 1;
@@ -72,7 +72,7 @@ fn reply_empty(reply: ReplyEmpty, result: io::Result<()>) {
 impl FuseAdapter {
     fn reply_attr(&self, inode: u64, reply: ReplyAttr) {
         match self.0.metadata(inode) {
-            Ok((metadata, len)) => reply.attr(&TTL, &attributes(&metadata, len, inode)),
+            Ok((metadata, len)) => reply.attr(&KERNEL_CACHE_TTL, &attributes(&metadata, len, inode)),
             Err(error) => reply.error(errno(&error)),
         }
     }
@@ -97,7 +97,7 @@ impl Filesystem for FuseAdapter {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         match self.0.lookup(parent.0, Path::new(name)) {
             Ok((metadata, len)) => {
-                reply.entry(&TTL, &attributes(&metadata, len, metadata.ino()), Generation(0))
+                reply.entry(&KERNEL_CACHE_TTL, &attributes(&metadata, len, metadata.ino()), Generation(0))
             }
             Err(error) => reply.error(errno(&error)),
         }
@@ -135,7 +135,7 @@ impl Filesystem for FuseAdapter {
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         match self.0.create_dir(parent.0, Path::new(name), mode & !umask) {
-            Ok(metadata) => reply.entry(&TTL, &attributes(&metadata, 4096, metadata.ino()), Generation(0)),
+            Ok(metadata) => reply.entry(&KERNEL_CACHE_TTL, &attributes(&metadata, 4096, metadata.ino()), Generation(0)),
             Err(error) => reply.error(errno(&error)),
         }
     }
@@ -184,7 +184,7 @@ impl Filesystem for FuseAdapter {
     ) {
         match self.0.create(parent.0, Path::new(name), mode & !umask) {
             Ok((handle, metadata)) => reply.created(
-                &TTL,
+                &KERNEL_CACHE_TTL,
                 &attributes(&metadata, 0, metadata.ino()),
                 Generation(0),
                 FileHandle(handle),
@@ -264,7 +264,7 @@ impl Filesystem for FuseAdapter {
             Ok(listing) => listing,
             Err(error) => return reply.error(errno(&error)),
         };
-        let dots = [".", ".."].map(|name| (INodeNo(ROOT_INODE), FileType::Directory, name.into()));
+        let dot_entries = [".", ".."].map(|name| (INodeNo(ROOT_INODE), FileType::Directory, name.into()));
         let mut entries: Vec<_> = listing
             .flatten()
             .filter(|entry| entry.file_name() != TRASH_DIR)
@@ -275,7 +275,7 @@ impl Filesystem for FuseAdapter {
             })
             .collect();
         entries.sort_by(|a, b| a.2.cmp(&b.2));
-        for (index, (inode, kind, name)) in dots.into_iter().chain(entries).enumerate().skip(offset as usize)
+        for (index, (inode, kind, name)) in dot_entries.into_iter().chain(entries).enumerate().skip(offset as usize)
         {
             if reply.add(inode, index as u64 + 1, kind, name) {
                 break;

@@ -39,18 +39,18 @@ pub enum PowerLoss {
     /// All unsynced data is lost.
     All,
     /// A random subset of the unsynced blocks is lost or torn. The value is the random seed.
-    Some(u64),
+    Partial(u64),
 }
 
 /// A mounted file system that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
-pub struct PowerFs {
+pub struct PowerLossFs {
     tree: Arc<FileTree>,
-    mount: PathBuf,
+    mount_point: PathBuf,
     session: Option<BackgroundSession>,
 }
 
-impl PowerFs {
+impl PowerLossFs {
     /// Mounts `backing` at `mount`, creating both directories if needed.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl PowerFs {
         config.n_threads = Some(FUSE_THREADS);
         let session = fuser::spawn_mount(FuseAdapter(Arc::clone(&tree)), mount, &config)
             .map_err(|error| ChaosError::Skip(format!("FUSE cannot be mounted: {error}")))?;
-        Ok(Self { tree, mount: mount.to_owned(), session: Some(session) })
+        Ok(Self { tree, mount_point: mount.to_owned(), session: Some(session) })
     }
 
     /// Unmounts the file systems of an interrupted run.
@@ -75,8 +75,8 @@ impl PowerFs {
     /// # Errors
     /// Fails if the mount table cannot be read or an unmount fails.
     pub fn remove_leftovers() -> Result<(), ChaosError> {
-        let table = std::fs::read_to_string("/proc/self/mounts").context("the table of mounts")?;
-        for line in table.lines() {
+        let mount_table = std::fs::read_to_string("/proc/self/mounts").context("the table of mounts")?;
+        for line in mount_table.lines() {
             let mut fields = line.split(' ');
             if let (Some(FS_NAME), Some(mount)) = (fields.next(), fields.next()) {
                 run("umount", &["--lazy", mount])?;
@@ -87,7 +87,7 @@ impl PowerFs {
 
     /// Returns the mount point.
     pub fn path(&self) -> &Path {
-        &self.mount
+        &self.mount_point
     }
 
     /// Turns in-progress syncs into no-ops. Call it right after killing the processes that use this file system;
@@ -103,32 +103,32 @@ impl PowerFs {
     pub fn lose_power(&self, loss: PowerLoss) -> Result<(), ChaosError> {
         let mut rng = match loss {
             PowerLoss::All => None,
-            PowerLoss::Some(seed) => Some(StdRng::seed_from_u64(seed)),
+            PowerLoss::Partial(seed) => Some(StdRng::seed_from_u64(seed)),
         };
         let result = self.tree.lose_power(rng.as_mut());
         self.tree.faults.end_power_loss();
-        result.context(format!("power loss of {}", self.mount.display()))
+        result.context(format!("power loss of {}", self.mount_point.display()))
     }
 
     /// Makes the next `times` syncs of paths that contain `pattern` fail with EIO.
     pub fn fail_syncs(&self, pattern: &str, times: u32) {
-        self.tree.faults.fail(pattern, times);
+        self.tree.faults.fail_syncs(pattern, times);
     }
 
     /// Returns the number of injected sync failures.
     pub fn failed_syncs(&self) -> u64 {
-        self.tree.faults.failed()
+        self.tree.faults.failed_count()
     }
 
     /// Delays syncs of paths that contain the given text. `None` removes the delay.
     pub fn slow_syncs(&self, slow: Option<(&str, Duration)>) {
-        self.tree.faults.slow(slow);
+        self.tree.faults.delay_syncs(slow);
     }
 
     /// Makes syncs of paths that contain `pattern` succeed without effect. No application can survive this, so the
     /// checks must detect it.
     pub fn ignore_syncs(&self, pattern: &str) {
-        self.tree.faults.ignore(pattern);
+        self.tree.faults.ignore_syncs(pattern);
     }
 
     pub fn stop_ignoring_syncs(&self) {
@@ -137,12 +137,12 @@ impl PowerFs {
 
     /// Blocks syncs of paths that contain `pattern` until `release_syncs` is called.
     pub fn block_syncs(&self, pattern: &str) {
-        self.tree.faults.block(pattern);
+        self.tree.faults.block_syncs(pattern);
     }
 
     /// Returns the number of syncs that are currently blocked.
     pub fn blocked_syncs(&self) -> u64 {
-        self.tree.faults.blocked()
+        self.tree.faults.blocked_count()
     }
 
     /// Unblocks all blocked syncs.
@@ -161,11 +161,11 @@ impl PowerFs {
     }
 }
 
-impl Drop for PowerFs {
+impl Drop for PowerLossFs {
     fn drop(&mut self) {
         self.tree.faults.release(ReleaseMode::Sync);
         if let Some(session) = self.session.take() {
-            let _ = run("umount", &["--lazy", &self.mount.to_string_lossy()]);
+            let _ = run("umount", &["--lazy", &self.mount_point.to_string_lossy()]);
             drop(session);
         }
     }

@@ -15,11 +15,11 @@ pub const TRASH_DIR: &str = ".power-kept";
 
 /// The action that reverts one name change.
 #[derive(Debug)]
-enum Undo {
+enum UndoAction {
     /// Reverts the creation of a file or directory.
     Remove(PathBuf),
     /// Reverts the removal or replacement of a file.
-    Restore { trashed: PathBuf, path: PathBuf },
+    Restore { trash_path: PathBuf, path: PathBuf },
     /// Reverts a rename.
     RenameBack { from: PathBuf, to: PathBuf },
     /// Reverts the removal of an empty directory.
@@ -32,7 +32,7 @@ pub struct NameTable {
     root: PathBuf,
     paths: HashMap<u64, PathBuf>,
     /// Undo records, oldest first, each with the directory whose sync discards it.
-    undo_log: Vec<(PathBuf, Undo)>,
+    undo_log: Vec<(PathBuf, UndoAction)>,
     trash_count: u64,
 }
 
@@ -66,88 +66,88 @@ impl NameTable {
 
     /// Records that `path` was created.
     pub fn record_create(&mut self, path: &Path) {
-        self.push_undo(path, Undo::Remove(path.to_owned()));
+        self.push_undo(path, UndoAction::Remove(path.to_owned()));
     }
 
     /// Removes a file.
     pub fn remove_file(&mut self, path: &Path) -> io::Result<()> {
-        let trashed = self.move_to_trash(path)?;
-        self.push_undo(path, Undo::Restore { trashed, path: path.to_owned() });
+        let trash_path = self.move_to_trash(path)?;
+        self.push_undo(path, UndoAction::Restore { trash_path, path: path.to_owned() });
         Ok(())
     }
 
     /// Removes an empty directory.
     pub fn remove_dir(&mut self, path: &Path) -> io::Result<()> {
         fs::remove_dir(self.backing_path(path))?;
-        self.push_undo(path, Undo::CreateDir(path.to_owned()));
+        self.push_undo(path, UndoAction::CreateDir(path.to_owned()));
         Ok(())
     }
 
     /// Renames `from` to `to`, replacing any existing file.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         if self.backing_path(to).is_file() {
-            let trashed = self.move_to_trash(to)?;
-            self.push_undo(to, Undo::Restore { trashed, path: to.to_owned() });
+            let trash_path = self.move_to_trash(to)?;
+            self.push_undo(to, UndoAction::Restore { trash_path, path: to.to_owned() });
         }
         fs::rename(self.backing_path(from), self.backing_path(to))?;
         self.update_paths(from, to);
-        self.push_undo(to, Undo::RenameBack { from: from.to_owned(), to: to.to_owned() });
+        self.push_undo(to, UndoAction::RenameBack { from: from.to_owned(), to: to.to_owned() });
         Ok(())
     }
 
     /// Makes the changes in `directory` durable. Returns the inodes that this deleted permanently.
     pub fn sync(&mut self, directory: &Path) -> io::Result<Vec<u64>> {
-        let mut deleted = Vec::new();
-        let (durable, pending) = std::mem::take(&mut self.undo_log)
+        let mut deleted_inodes = Vec::new();
+        let (durable_changes, unsynced_changes) = std::mem::take(&mut self.undo_log)
             .into_iter()
             .partition(|(parent, _)| parent.as_path() == directory);
-        self.undo_log = pending;
-        let durable: Vec<(PathBuf, Undo)> = durable;
-        for (_, undo) in durable {
-            if let Undo::Restore { trashed, .. } = undo {
-                let backing = self.backing_path(&trashed);
-                deleted.push(fs::symlink_metadata(&backing)?.ino());
-                fs::remove_file(backing)?;
+        self.undo_log = unsynced_changes;
+        let durable_changes: Vec<(PathBuf, UndoAction)> = durable_changes;
+        for (_, undo) in durable_changes {
+            if let UndoAction::Restore { trash_path, .. } = undo {
+                let backing_path = self.backing_path(&trash_path);
+                deleted_inodes.push(fs::symlink_metadata(&backing_path)?.ino());
+                fs::remove_file(backing_path)?;
             }
         }
-        Ok(deleted)
+        Ok(deleted_inodes)
     }
 
     /// Reverts all unsynced name changes. Returns the inodes that no longer exist.
     pub fn lose_power(&mut self) -> io::Result<Vec<u64>> {
-        let mut deleted = Vec::new();
+        let mut deleted_inodes = Vec::new();
         while let Some((_, undo)) = self.undo_log.pop() {
             match undo {
-                Undo::Remove(path) => {
-                    let backing = self.backing_path(&path);
-                    match fs::symlink_metadata(&backing) {
-                        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(backing)?,
+                UndoAction::Remove(path) => {
+                    let backing_path = self.backing_path(&path);
+                    match fs::symlink_metadata(&backing_path) {
+                        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(backing_path)?,
                         Ok(metadata) => {
-                            deleted.push(metadata.ino());
-                            fs::remove_file(backing)?;
+                            deleted_inodes.push(metadata.ino());
+                            fs::remove_file(backing_path)?;
                         }
                         // Nothing to remove, because the entry was moved to a directory that has since been synced.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(error),
                     }
                 }
-                Undo::Restore { trashed, path } => {
-                    fs::rename(self.backing_path(&trashed), self.backing_path(&path))?;
-                    self.update_paths(&trashed, &path);
+                UndoAction::Restore { trash_path, path } => {
+                    fs::rename(self.backing_path(&trash_path), self.backing_path(&path))?;
+                    self.update_paths(&trash_path, &path);
                 }
-                Undo::RenameBack { from, to } => {
+                UndoAction::RenameBack { from, to } => {
                     if self.backing_path(&to).exists() {
                         fs::rename(self.backing_path(&to), self.backing_path(&from))?;
                         self.update_paths(&to, &from);
                     }
                 }
-                Undo::CreateDir(path) => fs::create_dir(self.backing_path(&path))?,
+                UndoAction::CreateDir(path) => fs::create_dir(self.backing_path(&path))?,
             }
         }
-        Ok(deleted)
+        Ok(deleted_inodes)
     }
 
-    fn push_undo(&mut self, path: &Path, undo: Undo) {
+    fn push_undo(&mut self, path: &Path, undo: UndoAction) {
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         self.undo_log.push((directory, undo));
     }
@@ -164,13 +164,13 @@ impl NameTable {
     /// Updates the recorded paths after a rename, including those of descendants.
     fn update_paths(&mut self, from: &Path, to: &Path) {
         for path in self.paths.values_mut() {
-            if let Ok(rest) = path.strip_prefix(from) {
-                *path = if rest.as_os_str().is_empty() { to.to_owned() } else { to.join(rest) };
+            if let Ok(relative_path) = path.strip_prefix(from) {
+                *path = if relative_path.as_os_str().is_empty() { to.to_owned() } else { to.join(relative_path) };
             }
         }
         for (directory, _) in &mut self.undo_log {
-            if let Ok(rest) = directory.strip_prefix(from) {
-                *directory = if rest.as_os_str().is_empty() { to.to_owned() } else { to.join(rest) };
+            if let Ok(relative_path) = directory.strip_prefix(from) {
+                *directory = if relative_path.as_os_str().is_empty() { to.to_owned() } else { to.join(relative_path) };
             }
         }
     }

@@ -32,7 +32,7 @@ pub enum BlockLoss<'a, R> {
     /// Every unsynced block is lost.
     All,
     /// A random subset of the unsynced blocks is lost or torn, because a disk may reorder writes.
-    Some(&'a mut R),
+    Partial(&'a mut R),
 }
 
 /// The page cache of one file.
@@ -44,17 +44,17 @@ pub struct PageCache {
     synced_len: u64,
     /// Lowest length that the file was truncated to since the last sync, or `u64::MAX`. Disk content beyond it is
     /// hidden.
-    truncated_at: u64,
+    min_truncated_len: u64,
     /// Blocks that are written but not synced.
-    dirty: BTreeMap<u64, Block>,
+    dirty_blocks: BTreeMap<u64, Block>,
     /// Blocks of a failed sync, which stay readable but are never written.
-    failed: BTreeMap<u64, Block>,
+    failed_sync_blocks: BTreeMap<u64, Block>,
 }
 
 impl PageCache {
     /// Creates an empty cache for a file of `len` bytes.
     pub fn new(len: u64) -> Self {
-        Self { len, synced_len: len, truncated_at: u64::MAX, dirty: BTreeMap::new(), failed: BTreeMap::new() }
+        Self { len, synced_len: len, min_truncated_len: u64::MAX, dirty_blocks: BTreeMap::new(), failed_sync_blocks: BTreeMap::new() }
     }
 
     /// Returns the file length as seen by readers.
@@ -64,15 +64,15 @@ impl PageCache {
 
     /// Returns whether the disk has everything that readers see.
     pub fn is_synced(&self) -> bool {
-        self.dirty.is_empty()
-            && self.failed.is_empty()
+        self.dirty_blocks.is_empty()
+            && self.failed_sync_blocks.is_empty()
             && self.len == self.synced_len
-            && self.truncated_at == u64::MAX
+            && self.min_truncated_len == u64::MAX
     }
 
     /// Returns the size of the dirty blocks.
     pub fn dirty_bytes(&self) -> u64 {
-        self.dirty.len() as u64 * BLOCK_BYTES
+        self.dirty_blocks.len() as u64 * BLOCK_BYTES
     }
 
     /// Reads up to `len` bytes.
@@ -83,14 +83,14 @@ impl PageCache {
         }
         let mut bytes = vec![0; (end - offset) as usize];
         // Read from disk in one piece, then overlay the cached blocks.
-        let on_disk = end.min(self.synced_len).min(self.truncated_at).saturating_sub(offset) as usize;
-        disk.read(&mut bytes[..on_disk], offset)?;
-        for blocks in [&self.failed, &self.dirty] {
-            for (number, block) in blocks.range(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)) {
-                let start = number * BLOCK_BYTES;
-                let (from, to) = (start.max(offset), (start + BLOCK_BYTES).min(end));
-                bytes[(from - offset) as usize..(to - offset) as usize]
-                    .copy_from_slice(&block[(from - start) as usize..(to - start) as usize]);
+        let disk_len = end.min(self.synced_len).min(self.min_truncated_len).saturating_sub(offset) as usize;
+        disk.read(&mut bytes[..disk_len], offset)?;
+        for blocks in [&self.failed_sync_blocks, &self.dirty_blocks] {
+            for (block_number, block) in blocks.range(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)) {
+                let block_start = block_number * BLOCK_BYTES;
+                let (copy_start, copy_end) = (block_start.max(offset), (block_start + BLOCK_BYTES).min(end));
+                bytes[(copy_start - offset) as usize..(copy_end - offset) as usize]
+                    .copy_from_slice(&block[(copy_start - block_start) as usize..(copy_end - block_start) as usize]);
             }
         }
         Ok(bytes)
@@ -99,20 +99,20 @@ impl PageCache {
     /// Writes to the cache only.
     pub fn write(&mut self, disk: &impl BackingStore, bytes: &[u8], offset: u64) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
-        for number in offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) {
-            let start = number * BLOCK_BYTES;
-            let (from, to) = (start.max(offset), (start + BLOCK_BYTES).min(end));
-            let chunk = &bytes[(from - offset) as usize..(to - offset) as usize];
-            let block = if self.dirty.contains_key(&number) || chunk.len() as u64 == BLOCK_BYTES {
-                self.dirty.entry(number).or_insert_with(|| Box::new([0; BLOCK_BYTES as usize]))
+        for block_number in offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) {
+            let block_start = block_number * BLOCK_BYTES;
+            let (copy_start, copy_end) = (block_start.max(offset), (block_start + BLOCK_BYTES).min(end));
+            let chunk = &bytes[(copy_start - offset) as usize..(copy_end - offset) as usize];
+            let block = if self.dirty_blocks.contains_key(&block_number) || chunk.len() as u64 == BLOCK_BYTES {
+                self.dirty_blocks.entry(block_number).or_insert_with(|| Box::new([0; BLOCK_BYTES as usize]))
             } else {
                 let mut block = Box::new([0; BLOCK_BYTES as usize]);
-                let current = self.read(disk, start, BLOCK_BYTES as usize)?;
-                block[..current.len()].copy_from_slice(&current);
-                self.dirty.entry(number).or_insert(block)
+                let existing_bytes = self.read(disk, block_start, BLOCK_BYTES as usize)?;
+                block[..existing_bytes.len()].copy_from_slice(&existing_bytes);
+                self.dirty_blocks.entry(block_number).or_insert(block)
             };
-            block[(from - start) as usize..(to - start) as usize].copy_from_slice(chunk);
-            self.failed.remove(&number);
+            block[(copy_start - block_start) as usize..(copy_end - block_start) as usize].copy_from_slice(chunk);
+            self.failed_sync_blocks.remove(&block_number);
         }
         self.len = self.len.max(end);
         Ok(())
@@ -121,13 +121,13 @@ impl PageCache {
     /// Truncates or extends the file in the cache only.
     pub fn set_len(&mut self, len: u64) {
         if len < self.len {
-            for blocks in [&mut self.dirty, &mut self.failed] {
+            for blocks in [&mut self.dirty_blocks, &mut self.failed_sync_blocks] {
                 blocks.split_off(&len.div_ceil(BLOCK_BYTES));
                 if let Some(block) = blocks.get_mut(&(len / BLOCK_BYTES)) {
                     block[(len % BLOCK_BYTES) as usize..].fill(0);
                 }
             }
-            self.truncated_at = self.truncated_at.min(len);
+            self.min_truncated_len = self.min_truncated_len.min(len);
         }
         self.len = len;
     }
@@ -135,15 +135,15 @@ impl PageCache {
     /// Writes the dirty blocks and the length to disk.
     pub fn sync(&mut self, disk: &mut impl BackingStore) -> io::Result<()> {
         self.apply_len(disk, self.len)?;
-        for (number, block) in std::mem::take(&mut self.dirty) {
-            write_block(disk, number, &block[..], self.len)?;
+        for (block_number, block) in std::mem::take(&mut self.dirty_blocks) {
+            write_block(disk, block_number, &block[..], self.len)?;
         }
         disk.sync()
     }
 
     /// Simulates a failed sync: the dirty blocks will never be written.
     pub fn fail_sync(&mut self) {
-        self.failed.append(&mut self.dirty);
+        self.failed_sync_blocks.append(&mut self.dirty_blocks);
     }
 
     /// Simulates a power loss: writes the surviving blocks and clears the cache.
@@ -152,21 +152,21 @@ impl PageCache {
         disk: &mut impl BackingStore,
         loss: BlockLoss<'_, impl Rng>,
     ) -> io::Result<()> {
-        if let BlockLoss::Some(rng) = loss {
+        if let BlockLoss::Partial(rng) = loss {
             let len = if rng.random_bool(0.5) {
                 self.len
             } else {
-                self.synced_len.min(self.len.min(self.truncated_at))
+                self.synced_len.min(self.len.min(self.min_truncated_len))
             };
-            if len != self.synced_len || self.truncated_at != u64::MAX {
+            if len != self.synced_len || self.min_truncated_len != u64::MAX {
                 self.apply_len(disk, len)?;
             }
-            for (number, block) in std::mem::take(&mut self.dirty) {
+            for (block_number, block) in std::mem::take(&mut self.dirty_blocks) {
                 let sectors = rng.random_range(0..=BLOCK_BYTES as usize / SECTOR_BYTES);
                 if rng.random_bool(0.5) {
                     let written_len =
                         if rng.random_bool(0.2) { sectors * SECTOR_BYTES } else { BLOCK_BYTES as usize };
-                    write_block(disk, number, &block[..written_len], self.synced_len)?;
+                    write_block(disk, block_number, &block[..written_len], self.synced_len)?;
                 }
             }
             disk.sync()?;
@@ -176,24 +176,24 @@ impl PageCache {
     }
 
     fn apply_len(&mut self, disk: &mut impl BackingStore, len: u64) -> io::Result<()> {
-        if self.truncated_at < self.synced_len {
-            disk.set_len(self.truncated_at)?;
-            self.synced_len = self.truncated_at;
+        if self.min_truncated_len < self.synced_len {
+            disk.set_len(self.min_truncated_len)?;
+            self.synced_len = self.min_truncated_len;
         }
         if len != self.synced_len {
             disk.set_len(len)?;
             self.synced_len = len;
         }
-        self.truncated_at = u64::MAX;
+        self.min_truncated_len = u64::MAX;
         Ok(())
     }
 }
 
 /// Writes the part of `block` that lies within a file of `len` bytes.
-fn write_block(disk: &mut impl BackingStore, number: u64, block: &[u8], len: u64) -> io::Result<()> {
-    let start = number * BLOCK_BYTES;
-    let valid_len = (len.saturating_sub(start) as usize).min(block.len());
-    disk.write(&block[..valid_len], start)
+fn write_block(disk: &mut impl BackingStore, block_number: u64, block: &[u8], len: u64) -> io::Result<()> {
+    let block_start = block_number * BLOCK_BYTES;
+    let valid_len = (len.saturating_sub(block_start) as usize).min(block.len());
+    disk.write(&block[..valid_len], block_start)
 }
 
 #[cfg(test)]

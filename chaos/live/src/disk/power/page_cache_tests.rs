@@ -34,7 +34,7 @@ impl BackingStore for Vec<u8> {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum CacheOperation {
     Write { at: u64, len: usize, byte: u8 },
     SetLen(u64),
     Sync,
@@ -42,25 +42,25 @@ enum Step {
     Read { at: u64, len: usize },
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn arbitrary_operation() -> impl Strategy<Value = CacheOperation> {
     const MAX_OFFSET: u64 = 5 * BLOCK_BYTES;
     prop_oneof![
-        4 => (0..MAX_OFFSET, 0..9000usize, 1..=255u8).prop_map(|(at, len, byte)| Step::Write { at, len, byte }),
-        1 => (0..MAX_OFFSET).prop_map(Step::SetLen),
-        1 => Just(Step::Sync),
-        1 => Just(Step::LosePower),
-        2 => (0..MAX_OFFSET, 0..9000usize).prop_map(|(at, len)| Step::Read { at, len }),
+        4 => (0..MAX_OFFSET, 0..9000usize, 1..=255u8).prop_map(|(at, len, byte)| CacheOperation::Write { at, len, byte }),
+        1 => (0..MAX_OFFSET).prop_map(CacheOperation::SetLen),
+        1 => Just(CacheOperation::Sync),
+        1 => Just(CacheOperation::LosePower),
+        2 => (0..MAX_OFFSET, 0..9000usize).prop_map(|(at, len)| CacheOperation::Read { at, len }),
     ]
 }
 
 proptest! {
     #[test]
-    fn reads_see_latest_write_and_power_loss_reverts_to_sync(steps in prop::collection::vec(step(), 1..60)) {
+    fn reads_see_latest_write_and_power_loss_reverts_to_sync(steps in prop::collection::vec(arbitrary_operation(), 1..60)) {
         let (mut cache, mut disk) = (PageCache::new(0), Vec::new());
         let (mut visible, mut synced): (Vec<u8>, Vec<u8>) = Default::default();
         for step in steps {
             match step {
-                Step::Write { at, len, byte } => {
+                CacheOperation::Write { at, len, byte } => {
                     cache.write(&disk, &vec![byte; len], at).unwrap();
                     if len > 0 {
                         let end = at as usize + len;
@@ -71,20 +71,20 @@ proptest! {
                         visible.resize(cache.len() as usize, 0);
                     }
                 }
-                Step::SetLen(len) => {
+                CacheOperation::SetLen(len) => {
                     cache.set_len(len);
                     visible.resize(len as usize, 0);
                 }
-                Step::Sync => {
+                CacheOperation::Sync => {
                     cache.sync(&mut disk).unwrap();
                     synced.clone_from(&visible);
                     prop_assert!(cache.is_synced() && disk == synced);
                 }
-                Step::LosePower => {
+                CacheOperation::LosePower => {
                     cache.lose_power(&mut disk, BlockLoss::<StdRng>::All).unwrap();
                     visible.clone_from(&synced);
                 }
-                Step::Read { at, len } => {
+                CacheOperation::Read { at, len } => {
                     let end = visible.len().min(at as usize + len);
                     let expected = visible.get(at as usize..end).unwrap_or_default();
                     prop_assert_eq!(cache.read(&disk, at, len).unwrap(), expected);
@@ -105,7 +105,7 @@ proptest! {
             cache.write(&disk, &vec![2; BLOCK_BYTES as usize], block * BLOCK_BYTES).unwrap();
         }
         let cached_len = cache.len() as usize;
-        cache.lose_power(&mut disk, BlockLoss::Some(&mut StdRng::seed_from_u64(seed))).unwrap();
+        cache.lose_power(&mut disk, BlockLoss::Partial(&mut StdRng::seed_from_u64(seed))).unwrap();
         prop_assert!(cache.is_synced() && cache.len() == disk.len() as u64);
         prop_assert!(disk.len() == cached_len || disk.len() == 10 * BLOCK_BYTES as usize);
         for (number, sector) in disk.chunks(SECTOR_BYTES).enumerate() {

@@ -30,10 +30,10 @@ pub struct CachedFile {
 #[derive(Debug)]
 pub struct FileTree {
     names: Mutex<NameTable>,
-    caches: Mutex<HashMap<u64, Arc<CachedFile>>>,
-    handles: Mutex<HashMap<u64, Arc<CachedFile>>>,
+    files_by_inode: Mutex<HashMap<u64, Arc<CachedFile>>>,
+    files_by_handle: Mutex<HashMap<u64, Arc<CachedFile>>>,
     next_handle: AtomicU64,
-    syncs: AtomicU64,
+    sync_count: AtomicU64,
     /// Fault rules applied to syncs.
     pub faults: SyncFaults,
 }
@@ -42,11 +42,11 @@ struct BackingFile<'a>(&'a File);
 
 impl BackingStore for BackingFile<'_> {
     fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut filled = 0;
-        while filled < buf.len() {
-            match self.0.read_at(&mut buf[filled..], offset + filled as u64)? {
+        let mut bytes_read = 0;
+        while bytes_read < buf.len() {
+            match self.0.read_at(&mut buf[bytes_read..], offset + bytes_read as u64)? {
                 0 => break,
-                read => filled += read,
+                read => bytes_read += read,
             }
         }
         Ok(())
@@ -75,10 +75,10 @@ impl FileTree {
     pub fn new(root: &Path) -> io::Result<Self> {
         Ok(Self {
             names: Mutex::new(NameTable::new(root)?),
-            caches: Mutex::default(),
-            handles: Mutex::default(),
+            files_by_inode: Mutex::default(),
+            files_by_handle: Mutex::default(),
             next_handle: AtomicU64::new(1),
-            syncs: AtomicU64::new(0),
+            sync_count: AtomicU64::new(0),
             faults: SyncFaults::default(),
         })
     }
@@ -112,9 +112,9 @@ impl FileTree {
 
     /// Returns an inode's metadata and visible length.
     pub fn metadata(&self, inode: u64) -> io::Result<(fs::Metadata, u64)> {
-        let cached = self.caches.lock().get(&inode).cloned();
-        let metadata = match &cached {
-            Some(cached) => cached.file.metadata()?,
+        let cached_file = self.files_by_inode.lock().get(&inode).cloned();
+        let metadata = match &cached_file {
+            Some(cached_file) => cached_file.file.metadata()?,
             None => fs::symlink_metadata(self.backing_path(&self.path(inode)?))?,
         };
         let len = self.visible_len(inode, &metadata);
@@ -122,17 +122,17 @@ impl FileTree {
     }
 
     fn visible_len(&self, inode: u64, metadata: &fs::Metadata) -> u64 {
-        let cached = self.caches.lock().get(&inode).cloned();
-        cached.map_or(metadata.len(), |cached| cached.page_cache.lock().len())
+        let cached_file = self.files_by_inode.lock().get(&inode).cloned();
+        cached_file.map_or(metadata.len(), |cached_file| cached_file.page_cache.lock().len())
     }
 
     /// Opens a file and returns its handle.
     pub fn open(&self, inode: u64, truncate: bool) -> io::Result<u64> {
-        let cached = self.cached_file(inode)?;
+        let cached_file = self.cached_file(inode)?;
         if truncate {
-            cached.page_cache.lock().set_len(0);
+            cached_file.page_cache.lock().set_len(0);
         }
-        Ok(self.new_handle(cached))
+        Ok(self.new_handle(cached_file))
     }
 
     /// Creates and opens a file.
@@ -140,78 +140,78 @@ impl FileTree {
         let path = self.child_path(parent, name)?;
         let file = {
             let mut names = self.names.lock();
-            let backing = names.backing_path(&path);
-            let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(backing)?;
+            let backing_path = names.backing_path(&path);
+            let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(backing_path)?;
             names.record_create(&path);
             names.register(&path)?;
             file
         };
         let metadata = file.metadata()?;
-        let cached = CachedFile { inode: metadata.ino(), file, page_cache: Mutex::new(PageCache::new(0)) };
-        let cached = Arc::new(cached);
+        let cached_file = CachedFile { inode: metadata.ino(), file, page_cache: Mutex::new(PageCache::new(0)) };
+        let cached_file = Arc::new(cached_file);
         // The inode number may be reused from a deleted file, so replace any old entry.
-        self.caches.lock().insert(metadata.ino(), Arc::clone(&cached));
-        Ok((self.new_handle(cached), metadata))
+        self.files_by_inode.lock().insert(metadata.ino(), Arc::clone(&cached_file));
+        Ok((self.new_handle(cached_file), metadata))
     }
 
     /// Closes a handle. The page cache is kept while it has unsynced data.
     pub fn close(&self, handle: u64) {
-        let Some(cached) = self.handles.lock().remove(&handle) else { return };
-        let mut caches = self.caches.lock();
-        let inode = cached.inode;
+        let Some(cached_file) = self.files_by_handle.lock().remove(&handle) else { return };
+        let mut caches = self.files_by_inode.lock();
+        let inode = cached_file.inode;
         // Two references mean that only the map and this function hold the file.
-        if Arc::strong_count(&cached) <= 2 && cached.page_cache.lock().is_synced() {
+        if Arc::strong_count(&cached_file) <= 2 && cached_file.page_cache.lock().is_synced() {
             caches.remove(&inode);
         }
     }
 
-    fn new_handle(&self, cached: Arc<CachedFile>) -> u64 {
+    fn new_handle(&self, cached_file: Arc<CachedFile>) -> u64 {
         let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
-        self.handles.lock().insert(handle, cached);
+        self.files_by_handle.lock().insert(handle, cached_file);
         handle
     }
 
     fn file_of_handle(&self, handle: u64) -> io::Result<Arc<CachedFile>> {
-        self.handles.lock().get(&handle).cloned().ok_or_else(not_found)
+        self.files_by_handle.lock().get(&handle).cloned().ok_or_else(not_found)
     }
 
     fn cached_file(&self, inode: u64) -> io::Result<Arc<CachedFile>> {
-        let backing = self.backing_path(&self.path(inode)?);
-        let mut caches = self.caches.lock();
-        if let Some(cached) = caches.get(&inode) {
-            return Ok(Arc::clone(cached));
+        let backing_path = self.backing_path(&self.path(inode)?);
+        let mut caches = self.files_by_inode.lock();
+        if let Some(cached_file) = caches.get(&inode) {
+            return Ok(Arc::clone(cached_file));
         }
-        let file = OpenOptions::new().read(true).write(true).open(backing)?;
+        let file = OpenOptions::new().read(true).write(true).open(backing_path)?;
         let page_cache = Mutex::new(PageCache::new(file.metadata()?.len()));
-        let cached = Arc::new(CachedFile { inode, file, page_cache });
-        caches.insert(inode, Arc::clone(&cached));
-        Ok(cached)
+        let cached_file = Arc::new(CachedFile { inode, file, page_cache });
+        caches.insert(inode, Arc::clone(&cached_file));
+        Ok(cached_file)
     }
 
     pub fn read(&self, handle: u64, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let cached = self.file_of_handle(handle)?;
-        let page_cache = cached.page_cache.lock();
-        page_cache.read(&BackingFile(&cached.file), offset, len)
+        let cached_file = self.file_of_handle(handle)?;
+        let page_cache = cached_file.page_cache.lock();
+        page_cache.read(&BackingFile(&cached_file.file), offset, len)
     }
 
     /// Writes to the page cache, and also syncs if `dsync` (O_DSYNC) is set.
     pub fn write(&self, handle: u64, bytes: &[u8], offset: u64, dsync: bool) -> io::Result<()> {
-        let cached = self.file_of_handle(handle)?;
-        cached.page_cache.lock().write(&BackingFile(&cached.file), bytes, offset)?;
+        let cached_file = self.file_of_handle(handle)?;
+        cached_file.page_cache.lock().write(&BackingFile(&cached_file.file), bytes, offset)?;
         if dsync { self.sync(handle) } else { Ok(()) }
     }
 
     /// Truncates or extends a file in the page cache.
     pub fn set_len(&self, inode: u64, len: u64) -> io::Result<()> {
-        let cached = self.cached_file(inode)?;
-        cached.page_cache.lock().set_len(len);
+        let cached_file = self.cached_file(inode)?;
+        cached_file.page_cache.lock().set_len(len);
         Ok(())
     }
 
     /// Extends the file to at least `len` bytes, like fallocate.
     pub fn extend_to(&self, handle: u64, len: u64) -> io::Result<()> {
-        let cached = self.file_of_handle(handle)?;
-        let mut page_cache = cached.page_cache.lock();
+        let cached_file = self.file_of_handle(handle)?;
+        let mut page_cache = cached_file.page_cache.lock();
         if page_cache.len() < len {
             page_cache.set_len(len);
         }
@@ -225,18 +225,18 @@ impl FileTree {
 
     /// Returns the path of an open file, for matching against the fault rules.
     pub fn path_of_handle(&self, handle: u64) -> PathBuf {
-        let inode = self.handles.lock().get(&handle).map(|cached| cached.inode);
+        let inode = self.files_by_handle.lock().get(&handle).map(|cached_file| cached_file.inode);
         inode.and_then(|inode| self.names.lock().path(inode)).unwrap_or_default()
     }
 
     /// Syncs a file, subject to the fault rules.
     pub fn sync(&self, handle: u64) -> io::Result<()> {
-        let cached = self.file_of_handle(handle)?;
+        let cached_file = self.file_of_handle(handle)?;
         let outcome = self.faults.await_outcome(&self.path_of_handle(handle));
-        self.syncs.fetch_add(1, Ordering::Relaxed);
-        let mut page_cache = cached.page_cache.lock();
+        self.sync_count.fetch_add(1, Ordering::Relaxed);
+        let mut page_cache = cached_file.page_cache.lock();
         match outcome {
-            SyncOutcome::Sync => page_cache.sync(&mut BackingFile(&cached.file)),
+            SyncOutcome::Sync => page_cache.sync(&mut BackingFile(&cached_file.file)),
             SyncOutcome::Fail => {
                 page_cache.fail_sync();
                 // 5 is EIO.
@@ -252,13 +252,13 @@ impl FileTree {
         if self.faults.await_outcome(&path) == SyncOutcome::Fail {
             return Err(io::Error::from_raw_os_error(5));
         }
-        let deleted = self.names.lock().sync(&path)?;
-        self.evict(&deleted);
+        let deleted_inodes = self.names.lock().sync(&path)?;
+        self.evict(&deleted_inodes);
         Ok(())
     }
 
     fn evict(&self, inodes: &[u64]) {
-        let mut caches = self.caches.lock();
+        let mut caches = self.files_by_inode.lock();
         for inode in inodes {
             caches.remove(inode);
         }
@@ -288,35 +288,35 @@ impl FileTree {
 
     /// Returns the unsynced bytes of files whose path contains `pattern`.
     pub fn unsynced_bytes(&self, pattern: &str) -> u64 {
-        let cached: Vec<_> = self.caches.lock().values().cloned().collect();
+        let cached_file: Vec<_> = self.files_by_inode.lock().values().cloned().collect();
         let names = self.names.lock();
-        let matches_pattern = |cached: &&Arc<CachedFile>| {
-            names.path(cached.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
+        let matches_pattern = |cached_file: &&Arc<CachedFile>| {
+            names.path(cached_file.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
         };
-        cached.iter().filter(matches_pattern).map(|cached| cached.page_cache.lock().dirty_bytes()).sum()
+        cached_file.iter().filter(matches_pattern).map(|cached_file| cached_file.page_cache.lock().dirty_bytes()).sum()
     }
 
     /// Returns the number of file syncs so far.
     pub fn sync_count(&self) -> u64 {
-        self.syncs.load(Ordering::Relaxed)
+        self.sync_count.load(Ordering::Relaxed)
     }
 
     /// Simulates a power loss. Names are reverted first, so that files whose name was never durable are simply dropped.
     pub fn lose_power<R: Rng>(&self, mut rng: Option<&mut R>) -> io::Result<()> {
-        let deleted = self.names.lock().lose_power()?;
-        self.evict(&deleted);
-        let mut caches = self.caches.lock();
+        let deleted_inodes = self.names.lock().lose_power()?;
+        self.evict(&deleted_inodes);
+        let mut caches = self.files_by_inode.lock();
         let mut files: Vec<_> = caches.values().cloned().collect();
         // Sort so that the same seed gives the same result.
-        files.sort_by_key(|cached| cached.inode);
-        for cached in files {
+        files.sort_by_key(|cached_file| cached_file.inode);
+        for cached_file in files {
             let loss = match &mut rng {
-                Some(rng) => BlockLoss::Some(&mut **rng),
+                Some(rng) => BlockLoss::Partial(&mut **rng),
                 None => BlockLoss::All,
             };
-            cached.page_cache.lock().lose_power(&mut BackingFile(&cached.file), loss)?;
+            cached_file.page_cache.lock().lose_power(&mut BackingFile(&cached_file.file), loss)?;
         }
-        let handles = self.handles.lock();
+        let handles = self.files_by_handle.lock();
         caches.retain(|inode, _| handles.values().any(|open| open.inode == *inode));
         Ok(())
     }

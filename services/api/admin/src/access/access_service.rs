@@ -23,7 +23,7 @@ use meridian_gateway::gateway::caller::{AuthMethod, Caller};
 use meridian_transport::connections::Connection;
 
 /// Maximum number of grants in a `WhoAmI` response.
-const MAX_GRANTS: usize = 1000;
+const MAX_WHO_AM_I_GRANTS: usize = 1000;
 
 /// Implements AccessService.
 pub struct AccessApi(pub Gateway);
@@ -54,7 +54,7 @@ fn parse_grant(grant: Option<v1::Grant>) -> Result<Grant, ApiError> {
     })
 }
 
-fn grant_message(grant: &Grant) -> v1::Grant {
+fn grant_to_wire(grant: &Grant) -> v1::Grant {
     v1::Grant {
         principal: grant.principal.to_string(),
         role: grant.role.to_string(),
@@ -67,13 +67,13 @@ fn unix_millis(time: SystemTime) -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn key_message(key: &StoredKey) -> v1::ApiKey {
+fn api_key_to_wire(key: &StoredKey) -> v1::ApiKey {
     v1::ApiKey {
         id: key.id.to_string(),
         principal: key.principal.to_string(),
         created_at_ms: key.created_at.0,
-        expires_at_ms: key.expires_at.map_or(0, |at| at.0),
-        last_used_ms: key.last_used.map_or(0, |at| at.0),
+        expires_at_ms: key.expires_at.map_or(0, |timestamp| timestamp.0),
+        last_used_ms: key.last_used.map_or(0, |timestamp| timestamp.0),
     }
 }
 
@@ -91,20 +91,20 @@ pub async fn add_cluster_owner(
     let (resource, details) =
         (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
     let key = build_stored_key(gateway, key, principal, None).await?;
-    let apply = async {
+    let apply_changes = async {
         for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(key)] {
             gateway.propose_change(Change::ChangeAccess(change)).await?;
         }
         Ok(())
     };
     if !gateway.is_audit_enabled() {
-        return apply.await;
+        return apply_changes.await;
     }
     // Adding an owner is requested through a file, not an RPC, so the audit record names the CLI command.
     let call = Some("auth new-owner".to_owned());
     let event = AuditEvent { call, on: resource, details, ..gateway.audit_event(AuditStage::Requested) };
     // Boxed so that this rare operation does not enlarge the node's startup future.
-    Box::pin(gateway.run_audited(event, apply, CallOutcome::outcome_of)).await?
+    Box::pin(gateway.run_audited(event, apply_changes, CallOutcome::outcome_of)).await?
 }
 
 impl AccessApi {
@@ -133,14 +133,14 @@ impl AccessApi {
         v1::WhoAmIResponse {
             principal: caller.principal.to_string(),
             api_key_id: caller.key().map(|id| id.to_string()).unwrap_or_default(),
-            api_key_expires_at_ms: key.and_then(|key| key.expires_at).map_or(0, |at| at.0),
-            grants: caller_grants.iter().take(MAX_GRANTS).map(grant_message).collect(),
+            api_key_expires_at_ms: key.and_then(|key| key.expires_at).map_or(0, |timestamp| timestamp.0),
+            grants: caller_grants.iter().take(MAX_WHO_AM_I_GRANTS).map(grant_to_wire).collect(),
             tenant,
             certificate_expires_at_ms: certificate.map_or(0, |cert| unix_millis(cert.names().not_after)),
         }
     }
 
-    fn check(&self, request: &v1::CheckAccessRequest) -> Result<v1::CheckAccessResponse, ApiError> {
+    fn evaluate_access(&self, request: &v1::CheckAccessRequest) -> Result<v1::CheckAccessResponse, ApiError> {
         let (permission, resource): (Permission, Resource) =
             (parse_arg(&request.permission)?, parse_arg(&request.resource)?);
         let state = self.0.catalog().state();
@@ -154,7 +154,7 @@ impl AccessApi {
                 let caller_decision =
                     state.access().authorize(caller, Permission::ManageAccess, &Resource::Cluster);
                 caller_decision
-                    .map_err(|denied| ApiError::new(Reason::PermissionDenied, denied.to_string()))?;
+                    .map_err(|denial| ApiError::new(Reason::PermissionDenied, denial.to_string()))?;
                 state.access().authorize(&subject, permission, &resource)
             }
             (Some(subject), _) => state.access().authorize(&subject, permission, &resource),
@@ -164,10 +164,10 @@ impl AccessApi {
         };
         Ok(match decision {
             Ok(()) => v1::CheckAccessResponse { allowed: true, ..v1::CheckAccessResponse::default() },
-            Err(denied) => v1::CheckAccessResponse {
+            Err(denial) => v1::CheckAccessResponse {
                 allowed: false,
-                why: denied.to_string(),
-                smallest_role: denied.smallest_role().map(|role| role.to_string()).unwrap_or_default(),
+                why: denial.to_string(),
+                smallest_role: denial.smallest_role().map(|role| role.to_string()).unwrap_or_default(),
             },
         })
     }
@@ -185,9 +185,9 @@ impl AccessApi {
     }
 
     fn list_tenants(&self, request: &v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, ApiError> {
-        let after: Option<TenantName> = parse_page_token(&request.page_token)?;
+        let previous_page_end: Option<TenantName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.tenants_after(after.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
+        let rows = state.tenants_after(previous_page_end.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
         let rows = rows.map(|row| v1::Tenant { name: row.name.to_string() });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
@@ -220,9 +220,9 @@ impl AccessApi {
         &self,
         request: &v1::ListServiceAccountsRequest,
     ) -> Result<v1::ListServiceAccountsResponse, ApiError> {
-        let after: Option<PrincipalName> = parse_page_token(&request.page_token)?;
+        let previous_page_end: Option<PrincipalName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().accounts_after(after.as_ref()).map(|row| v1::ServiceAccount {
+        let rows = state.access().accounts_after(previous_page_end.as_ref()).map(|row| v1::ServiceAccount {
             name: row.name.to_string(),
             description: row.description.clone(),
             created_at_ms: row.created_at.0,
@@ -231,11 +231,11 @@ impl AccessApi {
         Ok(v1::ListServiceAccountsResponse { service_accounts, next_page_token })
     }
 
-    async fn set_home(
+    async fn update_home_tenant(
         &self,
-        requested: Option<v1::HomeTenant>,
+        home_tenant: Option<v1::HomeTenant>,
     ) -> Result<v1::SetHomeTenantResponse, ApiError> {
-        let v1::HomeTenant { principal, tenant, automatic } = requested.unwrap_or_default();
+        let v1::HomeTenant { principal, tenant, automatic } = home_tenant.unwrap_or_default();
         let principal: PrincipalName = parse_arg(&principal)?;
         let home = if tenant.is_empty() {
             None
@@ -246,13 +246,13 @@ impl AccessApi {
         Ok(v1::SetHomeTenantResponse { changed })
     }
 
-    fn list_homes(
+    fn home_tenants_page(
         &self,
         request: &v1::ListHomeTenantsRequest,
     ) -> Result<v1::ListHomeTenantsResponse, ApiError> {
-        let after: Option<PrincipalName> = parse_page_token(&request.page_token)?;
+        let previous_page_end: Option<PrincipalName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().homes_after(after.as_ref()).map(|(principal, home)| v1::HomeTenant {
+        let rows = state.access().home_tenants_after(previous_page_end.as_ref()).map(|(principal, home)| v1::HomeTenant {
             principal: principal.to_string(),
             tenant: home.tenant.to_string(),
             automatic: home.automatic,
@@ -268,11 +268,11 @@ impl AccessApi {
         let (access, principal) = (state.access(), &grant.principal);
         let Some(tenant) = access.tenant_displaced_by(grant) else { return Ok(()) };
         let by_cluster_owner = self.0.can_see(&Resource::Cluster);
-        let may_be_running = access.keys().any(|key| key.principal == *principal)
+        let may_have_running_clients = access.keys().any(|key| key.principal == *principal)
             || (principal.kind() == PrincipalKind::Service && self.0.config().client_certificates);
         // A principal without clients is still being set up, so the order of its grants must not decide its home
         // tenant.
-        if by_cluster_owner && !may_be_running {
+        if by_cluster_owner && !may_have_running_clients {
             return Ok(());
         }
         if let Some(node) = state.nodes().find(|node| !node.supports(FeatureLevel::V0_3)) {
@@ -309,9 +309,9 @@ impl AccessApi {
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         let key = ApiKey::new(id, rand::random());
-        let stored = build_stored_key(&self.0, &key, parse_arg(&request.principal)?, expires_at).await?;
-        let message = key_message(&stored);
-        self.commit_access_change(AccessChange::CreateApiKey(stored)).await?;
+        let stored_key = build_stored_key(&self.0, &key, parse_arg(&request.principal)?, expires_at).await?;
+        let message = api_key_to_wire(&stored_key);
+        self.commit_access_change(AccessChange::CreateApiKey(stored_key)).await?;
         Ok(v1::CreateApiKeyResponse { key: Some(message), secret: key.reveal() })
     }
 
@@ -322,13 +322,13 @@ impl AccessApi {
     }
 
     fn list_keys(&self, request: &v1::ListApiKeysRequest) -> Result<v1::ListApiKeysResponse, ApiError> {
-        let after: Option<KeyId> = parse_page_token(&request.page_token)?;
+        let previous_page_end: Option<KeyId> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().keys_after(after).map(|key| {
+        let rows = state.access().keys_after(previous_page_end).map(|key| {
             // Include uses of the API key that this node has not yet recorded in the catalog, such as the current
             // call.
             let last_used = self.0.used_keys().last_used(key.id).max(key.last_used);
-            key_message(&StoredKey { last_used, ..StoredKey::clone(key) })
+            api_key_to_wire(&StoredKey { last_used, ..StoredKey::clone(key) })
         });
         let (keys, next_page_token) = paginate(rows, request.page_size, |key| key.id.clone());
         Ok(v1::ListApiKeysResponse { keys, next_page_token })
@@ -353,13 +353,13 @@ impl AccessApi {
     }
 
     fn list_grants(&self, request: &v1::ListGrantsRequest) -> Result<v1::ListGrantsResponse, ApiError> {
-        let after: Option<Grant> = parse_page_token(&request.page_token)?;
+        let previous_page_end: Option<Grant> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.access().grants().iter_after(after.as_ref());
-        let is_callers = |grant: &Grant| self.0.principal() == Some(&grant.principal);
-        let rows = rows.filter(|grant| is_callers(grant) || self.0.can_see(&grant.resource));
+        let rows = state.access().grants().iter_after(previous_page_end.as_ref());
+        let is_granted_to_caller = |grant: &Grant| self.0.principal() == Some(&grant.principal);
+        let rows = rows.filter(|grant| is_granted_to_caller(grant) || self.0.can_see(&grant.resource));
         let (grants, next_page_token) = paginate(rows, request.page_size, Grant::to_string);
-        Ok(v1::ListGrantsResponse { grants: grants.iter().map(grant_message).collect(), next_page_token })
+        Ok(v1::ListGrantsResponse { grants: grants.iter().map(grant_to_wire).collect(), next_page_token })
     }
 }
 
@@ -376,7 +376,7 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::CheckAccessRequest>,
     ) -> Result<Response<v1::CheckAccessResponse>, Status> {
-        self.0.respond(self.check(request.get_ref()))
+        self.0.respond(self.evaluate_access(request.get_ref()))
     }
 
     async fn create_tenant(
@@ -425,14 +425,14 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::SetHomeTenantRequest>,
     ) -> Result<Response<v1::SetHomeTenantResponse>, Status> {
-        self.0.respond(self.set_home(request.into_inner().home_tenant).await)
+        self.0.respond(self.update_home_tenant(request.into_inner().home_tenant).await)
     }
 
     async fn list_home_tenants(
         &self,
         request: Request<v1::ListHomeTenantsRequest>,
     ) -> Result<Response<v1::ListHomeTenantsResponse>, Status> {
-        self.0.respond(self.list_homes(request.get_ref()))
+        self.0.respond(self.home_tenants_page(request.get_ref()))
     }
 
     async fn create_api_key(

@@ -24,7 +24,7 @@ pub(super) async fn build_stored_key(
     principal: PrincipalName,
     expires_at: Option<Timestamp>,
 ) -> Result<StoredKey, ApiError> {
-    let scram = if gateway.catalog().state().has_level(FeatureLevel::Scram) {
+    let scram_verifiers = if gateway.catalog().state().has_level(FeatureLevel::Scram) {
         let (key, principal) = (key.clone(), principal.clone());
         let verifiers = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
         Some(verifiers.map_err(|error| {
@@ -34,7 +34,7 @@ pub(super) async fn build_stored_key(
         None
     };
     let (id, hash, created_at) = (key.id(), key.hash(), gateway.clock().now());
-    Ok(StoredKey { id, principal, hash, scram: scram.map(Box::new), created_at, expires_at, last_used: None })
+    Ok(StoredKey { id, principal, hash, scram: scram_verifiers.map(Box::new), created_at, expires_at, last_used: None })
 }
 
 /// Enables SCRAM for keys created from now on. Returns `false` if a node does not support SCRAM or the catalog has no

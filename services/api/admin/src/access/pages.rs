@@ -6,14 +6,14 @@ const MAX_PAGE_SIZE: u32 = 1000;
 /// Returns the first page of `rows` and, if more rows follow, the token of the page's last row.
 pub(crate) fn paginate<T>(
     rows: impl Iterator<Item = T>,
-    size: u32,
-    token: impl Fn(&T) -> String,
+    page_size: u32,
+    token_for_row: impl Fn(&T) -> String,
 ) -> (Vec<T>, String) {
-    let size = if size == 0 { MAX_PAGE_SIZE } else { size.min(MAX_PAGE_SIZE) } as usize;
-    let mut page: Vec<T> = rows.take(size + 1).collect();
-    let has_more = page.len() > size;
-    page.truncate(size);
-    let next_token = page.last().filter(|_| has_more).map(token).unwrap_or_default();
+    let page_size = if page_size == 0 { MAX_PAGE_SIZE } else { page_size.min(MAX_PAGE_SIZE) } as usize;
+    let mut page: Vec<T> = rows.take(page_size + 1).collect();
+    let has_more = page.len() > page_size;
+    page.truncate(page_size);
+    let next_token = page.last().filter(|_| has_more).map(token_for_row).unwrap_or_default();
     (page, next_token)
 }
 

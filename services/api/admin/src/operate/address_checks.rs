@@ -17,7 +17,7 @@ use meridian_wire::v1::address_service_server::{AddressService, AddressServiceSe
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 use meridian_wire::v1::unreached_address::Listener;
 use meridian_wire::v1::{self, UnreachedAddress};
-use meridian_wire::{ApiError, CLUSTER_KEY, NODE_KEY, Reason};
+use meridian_wire::{ApiError, CLUSTER_METADATA_KEY, NODE_METADATA_KEY, Reason};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
@@ -34,21 +34,21 @@ use meridian_transport::metrics::AddressLabel;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of other nodes that are asked to dial this node. An address is reachable if any of them connects.
-const MAX_CHECKERS: usize = 5;
+const MAX_CHECKING_NODES: usize = 5;
 /// Timeout for dialling one advertised address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the addresses that every responding node failed to reach.
 fn unreachable_from_all(responses: &[Vec<UnreachedAddress>]) -> Vec<UnreachedAddress> {
-    let Some((first, others)) = responses.split_first() else { return Vec::new() };
+    let Some((first_response, other_responses)) = responses.split_first() else { return Vec::new() };
     let reported_by_all = |entry: &&UnreachedAddress| {
-        others.iter().all(|other| other.iter().any(|reported| reported.listener == entry.listener))
+        other_responses.iter().all(|other| other.iter().any(|reported| reported.listener == entry.listener))
     };
-    first.iter().filter(reported_by_all).cloned().collect()
+    first_response.iter().filter(reported_by_all).cloned().collect()
 }
 
-fn audience(listener: Listener) -> &'static str {
+fn listener_audience(listener: Listener) -> &'static str {
     match listener {
         Listener::Peer => "other nodes",
         Listener::Client | Listener::Unspecified => "clients",
@@ -59,13 +59,13 @@ fn audience(listener: Listener) -> &'static str {
 #[derive(Clone)]
 pub struct AddressServer {
     admin: Arc<OnceLock<Admin>>,
-    vetting: PeerValidator,
+    peer_validator: PeerValidator,
 }
 
 impl AddressServer {
     /// Creates a server that accepts only the nodes that pass `peer_validator`.
-    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: PeerValidator) -> Self {
-        Self { admin, vetting }
+    pub fn new(admin: Arc<OnceLock<Admin>>, peer_validator: PeerValidator) -> Self {
+        Self { admin, peer_validator }
     }
 
     pub fn into_service(self) -> AddressServiceServer<Self> {
@@ -82,16 +82,16 @@ impl AddressService for AddressServer {
         let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
         let admin = self.admin.get().ok_or_else(not_ready)?;
         let peer = PeerHello::from_inbound(request.get_ref(), request.extensions())?;
-        peer.check(admin.local_node())?;
-        (self.vetting)(&peer)?;
+        peer.check_compatible(admin.local_node())?;
+        (self.peer_validator)(&peer)?;
         let node = peer.identity.node;
         let unreached = admin.probe_addresses(node).await;
-        let (failed, recovered) =
+        let (newly_unreachable, newly_reachable) =
             admin.unreachable_addresses().record(node, unreached.clone(), Instant::now());
-        for UnreachedAddress { address, why, .. } in &failed {
+        for UnreachedAddress { address, why, .. } in &newly_unreachable {
             tracing::warn!(%node, address, why, "a running node is unreachable at its advertised address");
         }
-        for UnreachedAddress { address, .. } in &recovered {
+        for UnreachedAddress { address, .. } in &newly_reachable {
             tracing::info!(%node, address, "the node is reachable again, or advertises a different address");
         }
         Ok(Response::new(v1::CheckAddressesResponse { unreached }))
@@ -100,12 +100,12 @@ impl AddressService for AddressServer {
 
 impl Admin {
     /// Sets the gauges of unreached addresses.
-    pub(crate) fn collect_addresses(&self) {
+    pub(crate) fn update_address_gauges(&self) {
         let unreached = &self.metrics().unreached_addresses;
         unreached.clear();
         let now = Instant::now();
         for node in self.catalog().state().nodes() {
-            for entry in self.unreachable_addresses().failed_address(node.id, now) {
+            for entry in self.unreachable_addresses().for_node(node.id, now) {
                 let listener = if entry.listener() == Listener::Peer { "peer" } else { "client" };
                 unreached.get_or_create(&AddressLabel { node: node.id.0, listener }).set(1);
             }
@@ -130,21 +130,21 @@ impl Admin {
 
     /// Returns this node's addresses that no other node reaches, or `None` if no node responded.
     async fn request_checks(&self) -> Option<Vec<UnreachedAddress>> {
-        let local = self.local_node();
+        let local_node = self.local_node();
         let state = self.catalog().state();
-        let home = state.node(local.node)?.region;
-        let mut others: Vec<_> = state.nodes().filter(|node| node.id != local.node).collect();
-        if others.is_empty() {
+        let local_region = state.node(local_node.node)?.region;
+        let mut other_nodes: Vec<_> = state.nodes().filter(|node| node.id != local_node.node).collect();
+        if other_nodes.is_empty() {
             // The only node of a cluster dials itself. It has no peers, so only its client address matters.
-            let mut unreached = self.probe_addresses(local.node).await;
+            let mut unreached = self.probe_addresses(local_node.node).await;
             unreached.retain(|entry| entry.listener() == Listener::Client);
             return Some(unreached);
         }
-        others.sort_by_key(|node| (node.region != home, node.id));
-        let requests = others.into_iter().take(MAX_CHECKERS).map(|node| async {
+        other_nodes.sort_by_key(|node| (node.region != local_region, node.id));
+        let requests = other_nodes.into_iter().take(MAX_CHECKING_NODES).map(|node| async {
             let channel = self.channels().channel(node.id).ok()?;
             let mut client = AddressServiceClient::new(channel);
-            let response = tokio::time::timeout(CHECK_TIMEOUT, client.check_addresses(local.to_hello()));
+            let response = tokio::time::timeout(CHECK_TIMEOUT, client.check_addresses(local_node.to_hello()));
             Some(response.await.ok()?.ok()?.into_inner().unreached)
         });
         let responses: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
@@ -153,9 +153,9 @@ impl Admin {
 
     fn record_local_result(&self, unreached: Vec<UnreachedAddress>) {
         let node = self.local_node().node;
-        let (failed, recovered) = self.unreachable_addresses().record(node, unreached, Instant::now());
-        for entry in &failed {
-            let (audience_name, UnreachedAddress { address, why, .. }) = (audience(entry.listener()), entry);
+        let (newly_unreachable, newly_reachable) = self.unreachable_addresses().record(node, unreached, Instant::now());
+        for entry in &newly_unreachable {
+            let (audience_name, UnreachedAddress { address, why, .. }) = (listener_audience(entry.listener()), entry);
             tracing::warn!(
                 address,
                 why,
@@ -164,7 +164,7 @@ impl Admin {
                  and restart the node"
             );
         }
-        for UnreachedAddress { address, .. } in &recovered {
+        for UnreachedAddress { address, .. } in &newly_reachable {
             tracing::info!(address, "this node is reachable at its advertised address again");
         }
     }
@@ -203,8 +203,8 @@ impl Admin {
             let cluster = self.local_node().cluster.to_string();
             let cluster =
                 cluster.parse().map_err(|_| "the cluster UUID is not a valid header value".to_owned())?;
-            request.metadata_mut().insert(CLUSTER_KEY, cluster);
-            request.metadata_mut().insert(NODE_KEY, node.id.0.into());
+            request.metadata_mut().insert(CLUSTER_METADATA_KEY, cluster);
+            request.metadata_mut().insert(NODE_METADATA_KEY, node.id.0.into());
         }
         match ClusterServiceClient::new(channel).get_topology(request).await {
             Ok(response) => {
@@ -254,17 +254,17 @@ async fn check_health(channel: Channel) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn unreached(listener: Listener, address: &str) -> UnreachedAddress {
+    fn unreached_address(listener: Listener, address: &str) -> UnreachedAddress {
         UnreachedAddress { listener: listener.into(), address: address.into(), why: "refused".into() }
     }
 
     #[test]
     fn address_is_reachable_if_any_node_reaches_it() {
-        let (peer, client) = (unreached(Listener::Peer, "p"), unreached(Listener::Client, "c"));
+        let (peer, client) = (unreached_address(Listener::Peer, "p"), unreached_address(Listener::Client, "c"));
         assert_eq!(unreachable_from_all(&[]), []);
-        let (both, client_only) = (vec![peer, client.clone()], vec![client.clone()]);
-        assert_eq!(unreachable_from_all(std::slice::from_ref(&both)), both);
-        assert_eq!(unreachable_from_all(&[both.clone(), client_only.clone()]), client_only);
-        assert_eq!(unreachable_from_all(&[client_only, both, vec![]]), []);
+        let (both_addresses, client_only) = (vec![peer, client.clone()], vec![client.clone()]);
+        assert_eq!(unreachable_from_all(std::slice::from_ref(&both_addresses)), both_addresses);
+        assert_eq!(unreachable_from_all(&[both_addresses.clone(), client_only.clone()]), client_only);
+        assert_eq!(unreachable_from_all(&[client_only, both_addresses, vec![]]), []);
     }
 }

@@ -11,7 +11,7 @@ use crate::operate::gauges::set_at_risk_gauges;
 use meridian_reads::backlog::local_at_risk;
 use meridian_reads::backlog::read_at_risk;
 use meridian_reads::backlog::{RiskReport, add_backlog, add_risk};
-use meridian_reads::gather::{Gathered, unserved_shards};
+use meridian_reads::gather::{GatherResult, unserved_shards};
 
 /// Interval at which this region's shards are checked for new events, to estimate the events' age.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,27 +23,27 @@ impl Admin {
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
-            let home = self.host().local_origin();
-            for shard in self.host().all().iter().filter(|shard| shard.id.origin == home) {
+            let local_origin = self.host().local_origin();
+            for shard in self.host().all_shards().iter().filter(|shard| shard.id.origin == local_origin) {
                 self.reads().shard_ages().observe(shard);
             }
         }
     }
 
     /// Sets the data-at-risk gauges for the shards that this node leads. The sum over all nodes is the region's total.
-    pub(crate) async fn collect_at_risk(&self) {
-        let home = self.host().local_origin();
-        let (mut led, mut leaderless) = (Vec::new(), 0);
-        for shard in self.host().all().iter().filter(|shard| shard.id.origin == home) {
+    pub(crate) async fn update_at_risk_gauges(&self) {
+        let local_origin = self.host().local_origin();
+        let (mut led_shards, mut leaderless_count) = (Vec::new(), 0);
+        for shard in self.host().all_shards().iter().filter(|shard| shard.id.origin == local_origin) {
             let progress = shard.progress();
             if progress.leader_epoch.is_some() {
-                led.push(shard.id);
-            } else if progress.following.is_none() && !self.is_placed_elsewhere(shard.id) {
-                leaderless += 1;
+                led_shards.push(shard.id);
+            } else if progress.followed_leader.is_none() && !self.is_placed_elsewhere(shard.id) {
+                leaderless_count += 1;
             }
         }
-        if let Ok((_, mut at_risk)) = local_at_risk(self.reads(), led).await {
-            at_risk.unknown_shards += leaderless;
+        if let Ok((_, mut at_risk)) = local_at_risk(self.reads(), led_shards).await {
+            at_risk.unknown_shards += leaderless_count;
             set_at_risk_gauges(self.metrics(), self.local_node().region.as_str(), &at_risk);
         }
     }
@@ -52,47 +52,47 @@ impl Admin {
     pub(crate) async fn at_risk(&self) -> Result<RiskReport, ApiError> {
         let origin = self.host().local_origin();
         let state = self.catalog().state();
-        let shards = state.region(origin.region).map_or(0, |region| region.shards);
-        self.at_risk_of((0..shards).map(|no| ShardId { origin, no: ShardNo(no) })).await
+        let shards = state.region(origin.region).map_or(0, |region| region.shard_count);
+        self.at_risk_for_shards((0..shards).map(|shard_number| ShardId { origin, no: ShardNo(shard_number) })).await
     }
 
     /// Returns the data at risk: what other regions have not yet replicated from `shards`.
-    pub(crate) async fn at_risk_of(
+    pub(crate) async fn at_risk_for_shards(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
     ) -> Result<RiskReport, ApiError> {
-        let local = |shards| local_at_risk(self.reads(), shards);
-        let remote = |node, shards: Vec<ShardId>| async move {
+        let query_local = |shards| local_at_risk(self.reads(), shards);
+        let query_remote = |node, shards: Vec<ShardId>| async move {
             let response = self.reads().peers().at_risk(node, &shards).await?;
             let not_hosted = unserved_shards(&response.not_here);
             Ok(((response.outbound, response.at_risk.unwrap_or_default()), not_hosted))
         };
-        let Gathered { mut parts, missing } =
-            self.reads().gather(shards, Duration::ZERO, local, remote).await?;
+        let GatherResult { mut responses, unreachable_shards } =
+            self.reads().gather(shards, Duration::ZERO, query_local, query_remote).await?;
         // Add an empty report so that every region has a row.
-        parts.push(read_at_risk(self.reads(), &[]));
-        let (links, mut at_risk) = merge_reports(parts);
-        at_risk.unknown_shards += u32::try_from(missing.len()).unwrap_or(u32::MAX);
+        responses.push(read_at_risk(self.reads(), &[]));
+        let (links, mut at_risk) = merge_reports(responses);
+        at_risk.unknown_shards += u32::try_from(unreachable_shards.len()).unwrap_or(u32::MAX);
         Ok((links, at_risk))
     }
 }
 
 /// Sums the reports of several nodes.
-fn merge_reports(parts: Vec<RiskReport>) -> RiskReport {
+fn merge_reports(node_reports: Vec<RiskReport>) -> RiskReport {
     let mut links: BTreeMap<String, v1::Link> = BTreeMap::new();
-    let mut total = v1::AtRisk::default();
-    for (outbound, at_risk) in parts {
+    let mut total_at_risk = v1::AtRisk::default();
+    for (outbound, at_risk) in node_reports {
         for link in outbound {
-            let Some(merged) = links.get_mut(&link.region) else {
+            let Some(merged_link) = links.get_mut(&link.region) else {
                 links.insert(link.region.clone(), link);
                 continue;
             };
-            add_backlog(merged.backlog.get_or_insert_default(), &link.backlog.unwrap_or_default());
-            merged.known = merged.known.zip(link.known).map(|(left, right)| left && right);
+            add_backlog(merged_link.backlog.get_or_insert_default(), &link.backlog.unwrap_or_default());
+            merged_link.known = merged_link.known.zip(link.known).map(|(left, right)| left && right);
         }
-        add_risk(&mut total, &at_risk);
+        add_risk(&mut total_at_risk, &at_risk);
     }
-    (links.into_values().collect(), total)
+    (links.into_values().collect(), total_at_risk)
 }
 
 #[cfg(test)]
@@ -115,12 +115,12 @@ mod tests {
             (vec![link("eu", 1, Some(true)), link("ap", 2, Some(true))], risk(1)),
             (vec![link("eu", 5, Some(false))], risk(7)),
         ];
-        let (links, total) = merge_reports(parts);
-        let combined = v1::Backlog { oldest_ms: 5, ..backlog(6) };
+        let (links, total_at_risk) = merge_reports(parts);
+        let combined_backlog = v1::Backlog { oldest_ms: 5, ..backlog(6) };
         assert_eq!(
             links,
-            [link("ap", 2, Some(true)), v1::Link { backlog: Some(combined), ..link("eu", 0, Some(false)) }]
+            [link("ap", 2, Some(true)), v1::Link { backlog: Some(combined_backlog), ..link("eu", 0, Some(false)) }]
         );
-        assert_eq!(total, v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..risk_from_backlog(backlog(8)) });
+        assert_eq!(total_at_risk, v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..risk_from_backlog(backlog(8)) });
     }
 }

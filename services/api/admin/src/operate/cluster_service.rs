@@ -14,7 +14,7 @@ use crate::digest_stream::{DigestResponses, stream_digests};
 use crate::operate::overview::get_node::describe_node;
 use crate::operate::overview::get_world::cluster_overview;
 use meridian_reads::digest_progress::DigestProgress;
-use meridian_reads::digests::{parse_ranges, unknown_origin};
+use meridian_reads::digests::{parse_ranges, unknown_origin_error};
 use meridian_reads::node_report::inbound_links;
 
 /// Implements ClusterService.
@@ -23,7 +23,7 @@ pub(crate) struct ClusterApi(pub Admin);
 impl ClusterApi {
     async fn topology(&self) -> v1::GetTopologyResponse {
         let deciders = self.0.placement_voters().await;
-        let supported = self.0.catalog().state().nodes().map(|node| node.max_feature_level).min();
+        let supported_feature_level = self.0.catalog().state().nodes().map(|node| node.max_feature_level).min();
         v1::GetTopologyResponse {
             cluster_uuid: self.0.local_node().cluster.to_string(),
             regions: self.0.region_rows(),
@@ -31,23 +31,23 @@ impl ClusterApi {
             node: self.0.local_node().node.0,
             region: self.0.local_node().region.to_string(),
             catalog_leader: self.0.catalog().status().leader.map(|node| node.0),
-            replication: u32::try_from(self.0.region().placement().replication()).unwrap_or(u32::MAX),
+            replication: u32::try_from(self.0.region().placement().replication_factor()).unwrap_or(u32::MAX),
             deciders,
-            supported_feature_level: supported.unwrap_or_default(),
+            supported_feature_level: supported_feature_level.unwrap_or_default(),
         }
     }
 
     /// Returns the replication lag over all shards of this region. Shards that no reachable node serves count as
     /// unknown, without waiting, because the caller may be diagnosing an outage.
-    async fn lag(&self) -> Result<v1::GetLagResponse, ApiError> {
+    async fn replication_lag(&self) -> Result<v1::GetLagResponse, ApiError> {
         self.0.check_readable()?;
         let (outbound, at_risk) = self.0.at_risk().await?;
         Ok(v1::GetLagResponse { inbound: inbound_links(self.0.reads()), outbound, at_risk: Some(at_risk) })
     }
 
-    async fn lanes(&self, request: v1::ListLanesRequest) -> Result<v1::ListLanesResponse, ApiError> {
-        let (_, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
-        let lanes = self.0.reads().extents(row.id, self.0.reads().shards_of_stream(&row), None).await?;
+    async fn list_stream_lanes(&self, request: v1::ListLanesRequest) -> Result<v1::ListLanesResponse, ApiError> {
+        let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        let lanes = self.0.reads().extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None).await?;
         let state = self.0.catalog().state();
         let lanes = lanes
             .into_iter()
@@ -62,43 +62,43 @@ impl ClusterApi {
                 bytes: extent.bytes,
             })
             .collect();
-        Ok(v1::ListLanesResponse { stream_id: row.id.0, partitions: row.settings.partitions, lanes })
+        Ok(v1::ListLanesResponse { stream_id: stream_row.id.0, partitions: stream_row.settings.partitions, lanes })
     }
 
-    async fn digest(&self, request: v1::DigestLaneRequest) -> Result<v1::DigestLaneResponse, ApiError> {
-        let (_, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+    async fn compute_lane_digest(&self, request: v1::DigestLaneRequest) -> Result<v1::DigestLaneResponse, ApiError> {
+        let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let lane = request
             .lane
             .as_ref()
             .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
         let lane = Lane::try_from(lane)?;
-        check_lane_in_stream(&row, lane)?;
+        check_lane_in_stream(&stream_row, lane)?;
         let range =
             LaneRange { lane, start: Offset(request.start), end: Offset(request.end), batches_only: false };
-        let shard = self.0.reads().shard_of(lane).ok_or_else(|| unknown_origin(lane))?;
-        let local = |_| self.0.reads().local_digest(range);
-        let remote =
+        let shard = self.0.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
+        let digest_locally = |_| self.0.reads().local_digest(range);
+        let digest_remotely =
             |node, _| async move { Ok((self.0.reads().peers().digest(node, range).await?, BTreeSet::new())) };
-        let digest = self.0.reads().gather_all([shard], local, remote).await?.pop();
+        let digest = self.0.reads().gather_all([shard], digest_locally, digest_remotely).await?.pop();
         digest.ok_or_else(|| ApiError::new(Reason::Internal, "no node returned a digest"))
     }
 
-    async fn digests(&self, request: v1::DigestLanesRequest) -> Result<DigestResponses, ApiError> {
-        let (_, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+    async fn stream_lane_digests(&self, request: v1::DigestLanesRequest) -> Result<DigestResponses, ApiError> {
+        let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let ranges = parse_ranges(&request.ranges)?;
-        ranges.iter().try_for_each(|range| check_lane_in_stream(&row, range.lane))?;
+        ranges.iter().try_for_each(|range| check_lane_in_stream(&stream_row, range.lane))?;
         let (admin, progress) = (self.0.clone(), Arc::new(DigestProgress::default()));
         let task_progress = progress.clone();
-        let work = async move { admin.reads().digest_ranges(&ranges, &task_progress).await };
-        Ok(stream_digests(&self.0, progress, work))
+        let compute_digests = async move { admin.reads().digest_ranges(&ranges, &task_progress).await };
+        Ok(stream_digests(&self.0, progress, compute_digests))
     }
 }
 
-fn check_lane_in_stream(row: &StreamRow, lane: Lane) -> Result<(), ApiError> {
-    if lane.stream == row.id {
+fn check_lane_in_stream(stream_row: &StreamRow, lane: Lane) -> Result<(), ApiError> {
+    if lane.stream == stream_row.id {
         return Ok(());
     }
-    let message = format!("lane {lane} does not belong to stream {} ({})", row.name, row.id);
+    let message = format!("lane {lane} does not belong to stream {} ({})", stream_row.name, stream_row.id);
     Err(ApiError::new(Reason::InvalidArgument, message))
 }
 
@@ -117,7 +117,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         &self,
         _request: Request<v1::GetLagRequest>,
     ) -> Result<Response<v1::GetLagResponse>, Status> {
-        self.0.gateway().respond(self.lag().await)
+        self.0.gateway().respond(self.replication_lag().await)
     }
 
     async fn get_world(
@@ -138,14 +138,14 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         &self,
         request: Request<v1::ListLanesRequest>,
     ) -> Result<Response<v1::ListLanesResponse>, Status> {
-        self.0.gateway().respond(self.lanes(request.into_inner()).await)
+        self.0.gateway().respond(self.list_stream_lanes(request.into_inner()).await)
     }
 
     async fn get_retention(
         &self,
         request: Request<v1::GetRetentionRequest>,
     ) -> Result<Response<v1::GetRetentionResponse>, Status> {
-        self.0.gateway().respond(self.0.retention(request.into_inner()).await)
+        self.0.gateway().respond(self.0.retention_report(request.into_inner()).await)
     }
 
     async fn list_gaps(
@@ -166,14 +166,14 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         &self,
         request: Request<v1::DigestLaneRequest>,
     ) -> Result<Response<v1::DigestLaneResponse>, Status> {
-        self.0.gateway().respond(self.digest(request.into_inner()).await)
+        self.0.gateway().respond(self.compute_lane_digest(request.into_inner()).await)
     }
 
     async fn digest_lanes(
         &self,
         request: Request<v1::DigestLanesRequest>,
     ) -> Result<Response<DigestResponses>, Status> {
-        self.0.gateway().respond(self.digests(request.into_inner()).await)
+        self.0.gateway().respond(self.stream_lane_digests(request.into_inner()).await)
     }
 
     async fn list_shards(
@@ -181,7 +181,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::ListShardsRequest>,
     ) -> Result<Response<v1::ListShardsResponse>, Status> {
         let durable = request.into_inner().durable;
-        let shards = self.0.shards(durable);
+        let shards = self.0.list_region_shards(durable);
         if durable {
             self.0.host().flush_index().await;
         }

@@ -12,44 +12,44 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{Atomic, Gauge};
 
 use crate::admin::Admin;
-use crate::operate::group_gauges::collect_groups;
+use crate::operate::group_gauges::update_group_gauges;
 use meridian_transport::metrics::{GroupLabel, Metrics, RegionLabel, SetCounter as _, SourceLabel};
 
 /// Updates all scrape-time metrics.
 pub async fn collect_metrics(admin: &Admin) {
     let metrics = admin.metrics();
-    admin.collect_at_risk().await;
-    collect_shards(admin);
-    admin.collect_addresses();
+    admin.update_at_risk_gauges().await;
+    update_shard_gauges(admin);
+    admin.update_address_gauges();
     admin.update_gap_metrics();
-    collect_groups(admin).await;
+    update_group_gauges(admin).await;
     set_link_gauges(metrics, &admin.links().statuses());
     admin.gateway().stream_counts().export(&admin.catalog().state(), metrics);
     set_raft_gauges(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
     let (status, leader) = admin.region().group_status();
     set_raft_gauges(metrics, "placement", &status, leader);
-    let in_flight = saturating_i64(admin.gateway().request_budget().used());
-    metrics.requests_in_hand_bytes.set(in_flight);
-    metrics.request_bytes_in_hand.set(in_flight);
+    let in_flight_bytes = saturating_i64(admin.gateway().request_budget().used_bytes());
+    metrics.requests_in_hand_bytes.set(in_flight_bytes);
+    metrics.request_bytes_in_hand.set(in_flight_bytes);
 }
 
 /// Sets the shard and storage gauges. Shards that are placed only on other nodes do not count as damaged.
-fn collect_shards(admin: &Admin) {
+fn update_shard_gauges(admin: &Admin) {
     let metrics = admin.metrics();
-    let (mut damaged, mut quarantined, mut repaired, mut stored) = (0, 0, 0, 0);
-    for shard in admin.host().all() {
+    let (mut damaged_shards, mut quarantined_frames, mut repaired_frames, mut stored_bytes) = (0, 0, 0, 0);
+    for shard in admin.host().all_shards() {
         let progress = shard.progress();
-        damaged += i64::from(progress.damaged && !admin.is_placed_elsewhere(shard.id));
-        stored += progress.totals.bytes;
-        let (outstanding, repairs) = shard.quarantine_counts();
-        quarantined += outstanding;
-        repaired += repairs;
+        damaged_shards += i64::from(progress.is_damaged && !admin.is_placed_elsewhere(shard.id));
+        stored_bytes += progress.totals.bytes;
+        let (shard_quarantined, shard_repaired) = shard.quarantine_counts();
+        quarantined_frames += shard_quarantined;
+        repaired_frames += shard_repaired;
     }
-    metrics.damaged_shards.set(damaged);
-    metrics.quarantined_frames.set(saturating_i64(quarantined));
-    metrics.frame_repairs.set(repaired);
-    metrics.repaired_frames.set(saturating_i64(repaired));
-    metrics.stored_bytes.set(saturating_i64(stored));
+    metrics.damaged_shards.set(damaged_shards);
+    metrics.quarantined_frames.set(saturating_i64(quarantined_frames));
+    metrics.frame_repairs.set(repaired_frames);
+    metrics.repaired_frames.set(saturating_i64(repaired_frames));
+    metrics.stored_bytes.set(saturating_i64(stored_bytes));
     metrics.leaderless_shards.set(saturating_i64(admin.region().leaderless_count()));
     metrics.disk_full.set(i64::from(admin.host().is_full()));
     let volume = admin.host().volume_usage();
@@ -58,8 +58,8 @@ fn collect_shards(admin: &Admin) {
     metrics.volume_written_bytes.set(volume.written_bytes);
     metrics.volume_reused_files.set(volume.reused_files);
     let reader = admin.host().reader();
-    metrics.held_bytes.set(saturating_i64(reader.holds().bytes()));
-    metrics.held_limit_bytes.set(saturating_i64(reader.holds().max_bytes()));
+    metrics.held_bytes.set(saturating_i64(reader.retention_holds().held_bytes()));
+    metrics.held_limit_bytes.set(saturating_i64(reader.retention_holds().max_bytes()));
 }
 
 /// Sets the data-at-risk gauges of a region.
@@ -75,14 +75,14 @@ pub(crate) fn set_at_risk_gauges(metrics: &Metrics, region: &str, at_risk: &AtRi
 
 fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
     for link in links {
-        let source = link.source.as_ref().map(ToString::to_string).unwrap_or_default();
+        let source = link.origin_region.as_ref().map(ToString::to_string).unwrap_or_default();
         let label = SourceLabel { source };
         let if_known = |count| link.is_lag_known.then(|| saturating_i64(count));
-        let age = link.oldest_age.filter(|_| link.is_lag_known);
+        let age = link.oldest_missing_age.filter(|_| link.is_lag_known);
         for (family, flag) in [
             (&metrics.link_backlog_known, link.is_lag_known),
             (&metrics.link_live, link.state == LinkState::Live),
-            (&metrics.link_relayed, link.relay.is_some()),
+            (&metrics.link_relayed, link.relay_region.is_some()),
         ] {
             family.get_or_create(&label).set(flag.into());
         }
@@ -93,8 +93,8 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
         set_or_remove(&metrics.link_round_trip_seconds, &label, link.round_trip.map(|rtt| rtt.as_secs_f64()));
         metrics.link_faulted_shards.get_or_create(&label).set(saturating_i64(link.faults.len()));
         metrics.link_legs.get_or_create(&label).set(link.extra_connections.into());
-        metrics.link_stalled_connections.get_or_create(&label).set(link.stalls);
-        metrics.link_stalls.get_or_create(&label).set(saturating_i64(link.stalls));
+        metrics.link_stalled_connections.get_or_create(&label).set(link.stall_count);
+        metrics.link_stalls.get_or_create(&label).set(saturating_i64(link.stall_count));
         metrics.link_stalled_seconds.get_or_create(&label).set(link.stalled_time.as_secs_f64());
         metrics.link_stalled_ms.get_or_create(&label).set(saturating_i64(link.stalled_time.as_millis()));
     }
@@ -106,8 +106,8 @@ fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &Status, lead
     // A stopped Raft group reports no term. Skip it, because the election counter must not decrease.
     if status.role != Role::Stopped {
         metrics.raft_elections.get_or_create(&label).set(status.term);
-        let unapplied = status.last_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));
-        metrics.raft_unapplied_entries.get_or_create(&label).set(saturating_i64(unapplied));
+        let unapplied_entries = status.last_log_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));
+        metrics.raft_unapplied_entries.get_or_create(&label).set(saturating_i64(unapplied_entries));
     }
 }
 
@@ -138,12 +138,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_values_have_no_series() {
+    fn omits_metric_series_whose_value_is_unknown() {
         let metrics = Metrics::default();
-        let exported = |is_lag_known, oldest_age| {
-            let source = Some(RegionName::new("eu").unwrap());
+        let exported_backlog = |is_lag_known, oldest_missing_age| {
+            let origin_region = Some(RegionName::new("eu").unwrap());
             let link =
-                LinkStatus { source, is_lag_known, oldest_age, lag_events: 7, ..LinkStatus::default() };
+                LinkStatus { origin_region, is_lag_known, oldest_missing_age, lag_events: 7, ..LinkStatus::default() };
             set_link_gauges(&metrics, &[link]);
             let text = metrics.encode();
             ["known", "events", "seconds", "ms"].map(|name| {
@@ -153,17 +153,17 @@ mod tests {
         };
         let text = |value: &str| Some(value.to_owned());
         let age = Some(Duration::from_millis(2_500));
-        assert_eq!(exported(true, age), [text("1"), text("7"), text("2.5"), text("2500")]);
-        assert_eq!(exported(false, age), [text("0"), None, None, None]);
-        assert_eq!(exported(true, None), [text("1"), text("7"), None, None], "a clock was corrected");
+        assert_eq!(exported_backlog(true, age), [text("1"), text("7"), text("2.5"), text("2500")]);
+        assert_eq!(exported_backlog(false, age), [text("0"), None, None, None]);
+        assert_eq!(exported_backlog(true, None), [text("1"), text("7"), None, None], "a clock was corrected");
 
-        let strays = |value| {
+        let stray_events_line = |value| {
             metrics.stray_events.set(value);
             metrics.encode().lines().find(|line| line.starts_with("meridian_stray_events")).map(str::to_owned)
         };
-        assert_eq!(strays(None), None, "as after a start");
-        assert_eq!(strays(Some(0)), text("meridian_stray_events 0"));
-        assert_eq!(strays(None), None);
+        assert_eq!(stray_events_line(None), None, "as after a start");
+        assert_eq!(stray_events_line(Some(0)), text("meridian_stray_events 0"));
+        assert_eq!(stray_events_line(None), None);
 
         let at_risk = AtRisk { events: 3, age_unknown: true, unknown_shards: 1, ..AtRisk::default() };
         set_at_risk_gauges(&metrics, "us", &at_risk);
@@ -184,7 +184,7 @@ mod tests {
             role,
             leader: None,
             term,
-            last_index: Some(9),
+            last_log_index: Some(9),
             applied_index: Some(7),
             snapshot_index: None,
             voters: Vec::new(),

@@ -19,7 +19,7 @@ use meridian_groups::runtime::coordinator::{Coordinator, GroupCell};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
 /// Maximum number of consumer groups and queues for which metrics are exported.
-const MAX_GROUPS: usize = 100;
+const MAX_EXPORTED_GROUPS: usize = 100;
 /// Maximum number of groups whose lag is computed concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Timeout for computing group lag. A slower group's lag is omitted, so that the metrics scrape does not time out.
@@ -46,21 +46,21 @@ struct GroupMetrics {
 }
 
 /// Sets the gauges of groups and queues.
-pub(super) async fn collect_groups(admin: &Admin) {
-    let cells = oldest_groups(admin);
+pub(super) async fn update_group_gauges(admin: &Admin) {
+    let group_cells = oldest_groups(admin);
     let mut refreshes = Vec::new();
-    for (coordinator, id, cell) in &cells {
+    for (coordinator, id, cell) in &group_cells {
         let refresh = refresh_group(admin.clone(), coordinator.clone(), id.clone(), cell.clone());
         refreshes.push(tokio::spawn(refresh));
     }
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refreshes)).await;
     let snapshots: Vec<GroupSnapshot> =
-        cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
+        group_cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
     let deadline = Instant::now() + LAG_TIMEOUT;
     let lookups = futures::stream::iter(snapshots).map(|snapshots| async move {
         let GroupSnapshot { label, stream, cursor, queue } = snapshots;
         let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor)).await;
-        let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| unprocessed(&lag, queue.as_ref()));
+        let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| unprocessed_count_and_age(&lag, queue.as_ref()));
         GroupMetrics { label, lag, queue: queue.map(|(_, counts)| counts) }
     });
     let groups: Vec<GroupMetrics> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
@@ -87,14 +87,14 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
 
 /// Returns the `MAX_EXPORTED_GROUPS` oldest groups, so that a new group never displaces one whose metrics are exported.
 fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<GroupCell>)> {
-    let mut by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
+    let mut groups_by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
     for coordinator in admin.groups().coordinators().all() {
-        by_age.extend(coordinator.cells().into_iter().filter_map(|(id, cell)| {
-            let created = cell.state.get()?.lock().group.as_ref()?.created;
-            Some(((created, id.clone()), (coordinator.clone(), id, cell)))
+        groups_by_age.extend(coordinator.cells().into_iter().filter_map(|(id, cell)| {
+            let created_at = cell.state.get()?.lock().group.as_ref()?.created_at;
+            Some(((created_at, id.clone()), (coordinator.clone(), id, cell)))
         }));
     }
-    by_age.into_values().take(MAX_GROUPS).collect()
+    groups_by_age.into_values().take(MAX_EXPORTED_GROUPS).collect()
 }
 
 fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<GroupSnapshot> {
@@ -105,19 +105,19 @@ fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<Group
     // Locking also prevents the group's eviction from memory. A group whose members have all died gets no requests,
     // but still needs its lag exported.
     let state = cell.lock()?;
-    let Some(work) = &state.queue_state else {
+    let Some(queue_state) = &state.queue_state else {
         let cursor = state.group.as_ref()?.cursor(|_| true);
         return Some(GroupSnapshot { label, stream, cursor, queue: None });
     };
-    let settled = work.queue.settled_after_cursor().into_values().sum();
-    let counts = work.queue.counts(|stream| catalog.is_deleted(stream));
-    Some(GroupSnapshot { label, stream, cursor: work.queue.cursor(), queue: Some((settled, counts)) })
+    let settled_events = queue_state.queue.settled_after_cursor().into_values().sum();
+    let counts = queue_state.queue.counts(|stream| catalog.is_deleted(stream));
+    Some(GroupSnapshot { label, stream, cursor: queue_state.queue.cursor(), queue: Some((settled_events, counts)) })
 }
 
 /// Returns the number of unprocessed events and the age of the oldest in milliseconds.
-fn unprocessed(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>) -> (u64, u64) {
-    let (settled, redriven) = queue.map_or((0, 0), |(settled, counts)| (*settled, counts.redriven));
-    let events = lag.events.saturating_sub(settled);
+fn unprocessed_count_and_age(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>) -> (u64, u64) {
+    let (settled_events, redriven) = queue.map_or((0, 0), |(settled_events, counts)| (*settled_events, counts.redriven));
+    let events = lag.events.saturating_sub(settled_events);
     // Redriven events were dead-lettered earlier, so the cursor has already passed them.
     (events + redriven, if events > 0 { lag.oldest_ms } else { 0 })
 }
@@ -141,16 +141,16 @@ fn set_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
 mod tests {
     use super::*;
 
-    fn lag(events: u64) -> GroupLag {
+    fn group_lag(events: u64) -> GroupLag {
         GroupLag { events, oldest_ms: 2_500, ..GroupLag::default() }
     }
 
     #[test]
     fn queue_lag_excludes_settled_and_includes_redriven() {
-        let queue = |settled, redriven| Some((settled, QueueCounts { redriven, ..QueueCounts::default() }));
-        assert_eq!(unprocessed(&lag(7), None), (7, 2_500));
-        assert_eq!(unprocessed(&lag(7), queue(5, 0).as_ref()), (2, 2_500));
-        assert_eq!(unprocessed(&lag(7), queue(7, 3).as_ref()), (3, 0));
+        let queue = |settled_events, redriven| Some((settled_events, QueueCounts { redriven, ..QueueCounts::default() }));
+        assert_eq!(unprocessed_count_and_age(&group_lag(7), None), (7, 2_500));
+        assert_eq!(unprocessed_count_and_age(&group_lag(7), queue(5, 0).as_ref()), (2, 2_500));
+        assert_eq!(unprocessed_count_and_age(&group_lag(7), queue(7, 3).as_ref()), (3, 0));
     }
 
     #[test]
@@ -160,7 +160,7 @@ mod tests {
             let label = StreamGroupLabel { stream: "orders".into(), group: name.into() };
             GroupMetrics { label, lag, queue }
         };
-        let exported = |groups: &[GroupMetrics]| -> Vec<String> {
+        let exported_lines = |groups: &[GroupMetrics]| -> Vec<String> {
             set_gauges(&metrics, groups);
             let is_group_metric =
                 |line: &&str| line.starts_with("meridian_group_") || line.starts_with("meridian_queue_");
@@ -169,7 +169,7 @@ mod tests {
         let counts =
             QueueCounts { leased: 2, delayed: 3, dead: 5, dropped: 4, lost: 2, ..QueueCounts::default() };
         assert_eq!(
-            exported(&[group("billing", Some((7, 2_500)), None), group("mails", None, Some(counts))]),
+            exported_lines(&[group("billing", Some((7, 2_500)), None), group("mails", None, Some(counts))]),
             [
                 "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 7",
                 "meridian_group_lag_seconds{stream=\"orders\",group=\"billing\"} 2.5",
@@ -179,6 +179,6 @@ mod tests {
                 "meridian_queue_lost_events{stream=\"orders\",group=\"mails\"} 6",
             ]
         );
-        assert!(exported(&[]).is_empty(), "all were deleted");
+        assert!(exported_lines(&[]).is_empty(), "all were deleted");
     }
 }

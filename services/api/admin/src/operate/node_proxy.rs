@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use meridian_metadata::catalog::NodeRow;
 use meridian_types::NodeId;
 use meridian_wire::v1::cluster_service_server::ClusterServiceServer;
-use meridian_wire::{ApiError, CLUSTER_KEY, ConnectedNode, NODE_KEY, PRINCIPAL_KEY, Reason};
+use meridian_wire::{ApiError, CLUSTER_METADATA_KEY, ConnectedNode, NODE_METADATA_KEY, PRINCIPAL_METADATA_KEY, Reason};
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tonic::{Code, Status};
@@ -21,9 +21,9 @@ use crate::admin::Admin;
 use crate::operate::cluster_service::ClusterApi;
 use crate::operate::root_cause::root_cause;
 
-const NODE: HeaderName = HeaderName::from_static(NODE_KEY);
-const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_KEY);
-const PRINCIPAL: HeaderName = HeaderName::from_static(PRINCIPAL_KEY);
+const NODE_HEADER: HeaderName = HeaderName::from_static(NODE_METADATA_KEY);
+const CLUSTER_HEADER: HeaderName = HeaderName::from_static(CLUSTER_METADATA_KEY);
+const PRINCIPAL_HEADER: HeaderName = HeaderName::from_static(PRINCIPAL_METADATA_KEY);
 
 /// Whether a call comes directly from a client or was forwarded by another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Service<Request<Body>> for NodeProxy {
                 Err(error) => Err(error),
             };
             let mut response = response.unwrap_or_else(|error| Status::from(error).into_http());
-            response.headers_mut().insert(NODE, HeaderValue::from(admin.local_node().node.0));
+            response.headers_mut().insert(NODE_HEADER, HeaderValue::from(admin.local_node().node.0));
             Ok(response)
         })
     }
@@ -120,38 +120,38 @@ fn forward_target(
     caller: Caller,
     headers: &HeaderMap,
 ) -> Result<Option<Arc<NodeRow>>, ApiError> {
-    let local = admin.local_node();
-    let target = headers.get(NODE).map(|value| {
+    let local_node = admin.local_node();
+    let target_node = headers.get(NODE_HEADER).map(|value| {
         let id = value.to_str().ok().and_then(|text| text.parse().ok()).map(NodeId);
         id.ok_or_else(|| {
             ApiError::new(
                 Reason::InvalidArgument,
-                format!("invalid value {value:?} for {NODE_KEY}: expected a node id"),
+                format!("invalid value {value:?} for {NODE_METADATA_KEY}: expected a node id"),
             )
         })
     });
-    let target = target.transpose()?;
+    let target_node = target_node.transpose()?;
     if caller == Caller::Peer {
-        let is_same_cluster = headers.get(CLUSTER).is_some_and(|value| *value == local.cluster.to_string());
-        return match target {
-            Some(node) if node == local.node && is_same_cluster => Ok(None),
+        let is_same_cluster = headers.get(CLUSTER_HEADER).is_some_and(|value| *value == local_node.cluster.to_string());
+        return match target_node {
+            Some(node) if node == local_node.node && is_same_cluster => Ok(None),
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
                 format!(
                     "this is node {} of cluster {}, but the request is addressed to a different node",
-                    local.node, local.cluster
+                    local_node.node, local_node.cluster
                 ),
             )),
         };
     }
-    let Some(node) = target.filter(|node| *node != local.node) else { return Ok(None) };
+    let Some(node) = target_node.filter(|node| *node != local_node.node) else { return Ok(None) };
     let state = admin.catalog().state();
     match state.node(node) {
         Some(row) => Ok(Some(row.clone())),
         None => {
-            let ids: Vec<String> = state.nodes().map(|row| row.id.to_string()).collect();
+            let node_ids: Vec<String> = state.nodes().map(|row| row.id.to_string()).collect();
             let message =
-                format!("node {node} does not exist in this cluster; the nodes are: {}", ids.join(", "));
+                format!("node {node} does not exist in this cluster; the nodes are: {}", node_ids.join(", "));
             Err(ApiError::new(Reason::NodeNotFound, message).with("node", node))
         }
     }
@@ -159,7 +159,7 @@ fn forward_target(
 
 /// Forwards a call with its headers, including the deadline.
 async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Result<Response<Body>, ApiError> {
-    let unreachable = |reason: String| {
+    let unreachable_error = |reason: String| {
         let message = format!(
             "node {} is unreachable from node {} at {} ({reason}); check that the unreachable node is \
              running and that its advertised address is correct",
@@ -172,28 +172,28 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
             .with("address", &node.peer_address)
     };
     let (parts, body) = request.into_parts();
-    let mut forwarded = Request::new(body);
-    (*forwarded.method_mut(), *forwarded.uri_mut(), *forwarded.version_mut()) =
+    let mut forwarded_request = Request::new(body);
+    (*forwarded_request.method_mut(), *forwarded_request.uri_mut(), *forwarded_request.version_mut()) =
         (parts.method, parts.uri, parts.version);
-    *forwarded.headers_mut() = parts.headers;
+    *forwarded_request.headers_mut() = parts.headers;
     let cluster = admin.local_node().cluster.to_string();
-    let cluster = HeaderValue::try_from(cluster).map_err(|error| unreachable(error.to_string()))?;
-    forwarded.headers_mut().insert(CLUSTER, cluster);
+    let cluster = HeaderValue::try_from(cluster).map_err(|error| unreachable_error(error.to_string()))?;
+    forwarded_request.headers_mut().insert(CLUSTER_HEADER, cluster);
     // Strip the credentials, because the target node authorizes by principal name alone.
-    forwarded.headers_mut().remove(AUTHORIZATION);
-    forwarded.headers_mut().remove(PRINCIPAL);
+    forwarded_request.headers_mut().remove(AUTHORIZATION);
+    forwarded_request.headers_mut().remove(PRINCIPAL_HEADER);
     if let Some(principal) = admin.gateway().principal() {
         let principal =
-            HeaderValue::try_from(principal.as_str()).map_err(|error| unreachable(error.to_string()))?;
-        forwarded.headers_mut().insert(PRINCIPAL, principal);
+            HeaderValue::try_from(principal.as_str()).map_err(|error| unreachable_error(error.to_string()))?;
+        forwarded_request.headers_mut().insert(PRINCIPAL_HEADER, principal);
     }
-    let mut channel = admin.channels().channel(node.id).map_err(|error| unreachable(error.reason))?;
+    let mut channel = admin.channels().channel(node.id).map_err(|error| unreachable_error(error.reason))?;
     let response = async {
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
-        channel.call(forwarded).await
+        channel.call(forwarded_request).await
     };
-    let response = response.await.map_err(|error| unreachable(root_cause(&error)))?;
-    if !response.headers().contains_key(NODE) {
+    let response = response.await.map_err(|error| unreachable_error(root_cause(&error)))?;
+    if !response.headers().contains_key(NODE_HEADER) {
         // Without the node header, the response did not come from a node that serves forwarded calls.
         let status = Status::from_header_map(response.headers());
         let reason = match status {
@@ -203,7 +203,7 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
             Some(status) => status.message().to_owned(),
             None => "a different service is listening at that address".to_owned(),
         };
-        return Err(unreachable(reason));
+        return Err(unreachable_error(reason));
     }
     Ok(response)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, RestoreRegion};
-use meridian_metadata::placement::{ChangeMembers, Join, NodeState};
+use meridian_metadata::placement::{ChangeReplicaSet, JoinRequest, NodeState};
 use meridian_region::{Presence, find_live_suspect, survey_surviving_data};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
@@ -23,7 +23,7 @@ const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for other nodes to report whose heartbeats they receive.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a removed node to leave the Raft groups.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const RAFT_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the timeout to use for a call. It is shorter than the caller's, so that the caller receives the error.
 fn call_timeout(timeout_ms: u64) -> Duration {
@@ -43,7 +43,7 @@ impl Admin {
     /// Returns whether a node has joined this region, or `None` if it is in another region.
     pub(crate) fn is_joined_node(&self, node: &NodeRow) -> Option<bool> {
         let state = self.region().placement();
-        let is_local = state.region_info().is_some_and(|founded| founded.region == node.region);
+        let is_local = state.region_info().is_some_and(|region_info| region_info.region == node.region);
         is_local.then(|| state.node(node.id).is_some())
     }
 
@@ -55,7 +55,7 @@ impl Admin {
     }
 
     /// Returns a node's liveness, or `None` if it is in another region.
-    pub(crate) fn presence(&self, node: &NodeRow) -> Option<Presence> {
+    pub(crate) fn node_presence(&self, node: &NodeRow) -> Option<Presence> {
         self.is_joined_node(node).map(|_| self.region().presence(node.id))
     }
 
@@ -77,15 +77,15 @@ impl Admin {
                 ),
             ));
         }
-        let invalid = |message: String| ApiError::new(Reason::InvalidArgument, message);
+        let invalid_argument = |message: String| ApiError::new(Reason::InvalidArgument, message);
         if !(1..=NODE_IDS).contains(&request.node) {
-            return Err(invalid(format!("invalid node id {}: expected 1 to {NODE_IDS}", request.node)));
+            return Err(invalid_argument(format!("invalid node id {}: expected 1 to {NODE_IDS}", request.node)));
         }
         let disk = DiskUuid(parse_uuid("disk_uuid", &request.disk_uuid)?);
         let mut addresses =
             [&request.peer, &request.client].map(|address| address.trim_end_matches('/').to_owned());
         for (listener, address) in ["peer", "client"].into_iter().zip(&addresses) {
-            endpoint_host(address).map_err(|problem| invalid(format!("the {listener} address {problem}")))?;
+            endpoint_host(address).map_err(|problem| invalid_argument(format!("the {listener} address {problem}")))?;
         }
         let state = self.catalog().state();
         let region = RegionName::new(request.region.as_str()).ok();
@@ -102,28 +102,28 @@ impl Admin {
         };
         let region = region.id;
         let replaces = (request.replaces > 0).then_some(NodeId(request.replaces));
-        let is_recorded = |old| state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(old));
-        if let Some(old) = replaces.filter(|old| !is_recorded(*old)) {
-            let alternative = format!(
-                "add node {} without replacing it, then run `meridian node drain {old}`",
+        let is_replacement_recorded = |replaced_node| state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(replaced_node));
+        if let Some(replaced_node) = replaces.filter(|replaced_node| !is_replacement_recorded(*replaced_node)) {
+            let suggested_action = format!(
+                "add node {} without replacing it, then run `meridian node drain {replaced_node}`",
                 request.node
             );
-            self.reject_if_alive([old], &alternative, timeout / 3).await?;
+            self.reject_if_alive([replaced_node], &suggested_action, timeout / 3).await?;
         }
         self.enable_membership_changes(timeout / 3).await?;
-        if let Some(old) = replaces.and_then(|old| state.node(old))
-            && addresses.iter().any(|address| [&old.peer_address, &old.client_address].contains(&address))
+        if let Some(replaced_node) = replaces.and_then(|replaced_node| state.node(replaced_node))
+            && addresses.iter().any(|address| [&replaced_node.peer_address, &replaced_node.client_address].contains(&address))
         {
             self.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
                 error.message = format!(
                     "cannot reuse the addresses of node {}: {}. Alternatively, give node {} different addresses",
-                    old.id, error.message, request.node
+                    replaced_node.id, error.message, request.node
                 );
                 error
             })?;
         }
         let state = self.catalog().state();
-        let existing = state.node(NodeId(request.node));
+        let existing_node = state.node(NodeId(request.node));
         let [peer_address, client_address] = addresses.each_mut().map(std::mem::take);
         let row = NodeRow {
             id: NodeId(request.node),
@@ -132,12 +132,12 @@ impl Admin {
             peer_address,
             client_address,
             // Provisional value: the added node reports its own feature level once it has joined.
-            max_feature_level: existing.map_or(state.feature_level(), |existing| existing.max_feature_level),
-            added_after_genesis: existing.is_none_or(|existing| existing.added_after_genesis),
+            max_feature_level: existing_node.map_or(state.feature_level(), |existing_node| existing_node.max_feature_level),
+            added_after_genesis: existing_node.is_none_or(|existing_node| existing_node.added_after_genesis),
             replaces,
         };
         self.change_catalog(catalog::Change::RegisterNode(row), timeout / 3).await?;
-        Ok(v1::AddNodeResponse { added: existing.is_none() })
+        Ok(v1::AddNodeResponse { added: existing_node.is_none() })
     }
 
     /// Starts draining a node, or cancels the drain if `request.undo` is set.
@@ -147,9 +147,9 @@ impl Admin {
     ) -> Result<v1::DrainNodeResponse, ApiError> {
         let node = NodeId(request.node);
         self.propose_placement(if request.undo {
-            ChangeMembers::Undrain { node }
+            ChangeReplicaSet::Undrain { node }
         } else {
-            ChangeMembers::Drain { node }
+            ChangeReplicaSet::Drain { node }
         })
         .await?;
         Ok(v1::DrainNodeResponse {})
@@ -166,13 +166,13 @@ impl Admin {
             Some(join) => {
                 self.check_ready()?;
                 let changes = vec![
-                    ChangeMembers::Join(join),
-                    ChangeMembers::Drain { node },
-                    ChangeMembers::Remove { node },
+                    ChangeReplicaSet::JoinNode(join),
+                    ChangeReplicaSet::Drain { node },
+                    ChangeReplicaSet::RemoveNode { node },
                 ];
                 self.region().request_changes(changes).await.map_err(|error| self.placement_error(error))?;
             }
-            None => self.propose_placement(ChangeMembers::Remove { node }).await?,
+            None => self.propose_placement(ChangeReplicaSet::RemoveNode { node }).await?,
         }
         self.enable_membership_changes(PROPOSE_TIMEOUT).await?;
         self.change_catalog(catalog::Change::RemoveNode(node), PROPOSE_TIMEOUT).await?;
@@ -207,33 +207,33 @@ impl Admin {
             remote_seqs: request.recovered.into_iter().map(Seq).collect(),
             ..PastIncarnation::default()
         };
-        let past = request.past.into_iter().map(PastIncarnation::try_from).collect::<Result<Vec<_>, _>>()?;
+        let past_incarnations = request.past.into_iter().map(PastIncarnation::try_from).collect::<Result<Vec<_>, _>>()?;
         // Older clients send `recovered` instead of `past`.
-        let past = past.into_iter().chain((!recovered.remote_seqs.is_empty()).then_some(recovered)).collect();
+        let past_incarnations = past_incarnations.into_iter().chain((!recovered.remote_seqs.is_empty()).then_some(recovered)).collect();
         let nodes = |ids: Vec<u32>| ids.into_iter().map(NodeId).collect::<Vec<_>>();
         let restore = RestoreRegion {
             region: region.id,
             incarnation: Incarnation(incarnation),
             voters: nodes(request.voters),
-            lost: nodes(request.lost),
-            past,
+            lost_nodes: nodes(request.lost),
+            past_incarnations,
         };
         let timeout = call_timeout(request.timeout_ms);
-        let (region_id, lost) = (region.id, restore.lost.clone());
-        self.reject_if_alive(lost.clone(), "start or drain the nodes that are down", timeout / 4).await?;
+        let (region_id, lost_nodes) = (region.id, restore.lost_nodes.clone());
+        self.reject_if_alive(lost_nodes.clone(), "start or drain the nodes that are down", timeout / 4).await?;
         // Survey the surviving data again, because the client may reach fewer nodes than this node does.
-        let (discovered, _) = survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
-        let restore = RestoreRegion { past: merge_past(restore.past, discovered), ..restore };
+        let (surveyed_incarnations, _) = survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
+        let restore = RestoreRegion { past_incarnations: merge_past_incarnations(restore.past_incarnations, surveyed_incarnations), ..restore };
         tracing::warn!(%restore, "restoring a region at an operator's request");
         self.enable_membership_changes(timeout / 4).await?;
-        let changed = self.change_catalog(catalog::Change::RestoreRegion(restore), timeout / 4).await;
+        let change_result = self.change_catalog(catalog::Change::RestoreRegion(restore), timeout / 4).await;
         // Ignore an error if the region is already restored, because an earlier call may have succeeded and lost its
         // response.
         let state = self.catalog().state();
-        let is_next =
+        let is_next_incarnation =
             state.region(region_id).is_some_and(|row| row.incarnation.0.checked_sub(1) == Some(incarnation));
-        if !is_next || !lost.iter().all(|node| state.is_removed(*node)) {
-            changed?;
+        if !is_next_incarnation || !lost_nodes.iter().all(|node| state.is_removed(*node)) {
+            change_result?;
         }
         Ok(v1::RestoreRegionResponse { incarnation: u32::from(incarnation) + 1 })
     }
@@ -241,12 +241,12 @@ impl Admin {
     /// Fails if any node can still reach one of the nodes that are declared lost.
     async fn reject_if_alive(
         &self,
-        lost: impl IntoIterator<Item = NodeId>,
-        alternative: &str,
+        lost_nodes: impl IntoIterator<Item = NodeId>,
+        suggested_action: &str,
         timeout: Duration,
     ) -> Result<(), ApiError> {
         let timeout = timeout.min(LIVENESS_TIMEOUT);
-        let Some((node, witness)) = find_live_suspect(self.catalog(), lost, timeout).await else {
+        let Some((node, witness)) = find_live_suspect(self.catalog(), lost_nodes, timeout).await else {
             return Ok(());
         };
         let witness = if witness == self.local_node().node {
@@ -255,18 +255,18 @@ impl Admin {
             format!("node {witness}")
         };
         let message = format!(
-            "node {node} is still running ({witness} can reach it), so its disk is not lost; {alternative}. To \
+            "node {node} is still running ({witness} can reach it), so its disk is not lost; {suggested_action}. To \
              abandon node {node} permanently, stop it first"
         );
         Err(ApiError::new(Reason::CatalogRefused, message).with("node", node))
     }
 
     /// Returns the `Join` for a node that was admitted to this region but never joined.
-    fn pending_join(&self, node: NodeId) -> Option<Join> {
+    fn pending_join(&self, node: NodeId) -> Option<JoinRequest> {
         let (state, catalog) = (self.region().placement(), self.catalog().state());
         let row = catalog.node(node)?;
-        let is_local = state.region_info().is_some_and(|founded| founded.region == row.region);
-        (is_local && state.node(node).is_none() && !state.is_removed(node)).then(|| Join {
+        let is_local = state.region_info().is_some_and(|region_info| region_info.region == row.region);
+        (is_local && state.node(node).is_none() && !state.is_removed(node)).then(|| JoinRequest {
             node,
             disk: row.disk,
             peer_address: row.peer_address.clone(),
@@ -277,8 +277,8 @@ impl Admin {
     /// Raises the cluster's feature level, if necessary, until nodes can be added and removed.
     async fn enable_membership_changes(&self, timeout: Duration) -> Result<(), ApiError> {
         while !self.catalog().state().has_level(FeatureLevel::NodeChanges) {
-            let next = self.catalog().state().feature_level() + 1;
-            let command = Command::new(self.clock().now(), catalog::Change::RaiseFeatureLevel(next));
+            let next_level = self.catalog().state().feature_level() + 1;
+            let command = Command::new(self.clock().now(), catalog::Change::RaiseFeatureLevel(next_level));
             self.catalog().propose(command, timeout).await??;
         }
         Ok(())
@@ -297,8 +297,8 @@ impl Admin {
 
     /// Waits until `node` has left both the catalog and placement Raft groups, after which it is safe to stop.
     async fn wait_left_raft_groups(&self, node: NodeId) -> Result<(), ApiError> {
-        let deadline = Instant::now() + LEAVE_TIMEOUT;
-        let (mut catalog, mut placement) = (self.catalog().watch_applied(), self.region().changed());
+        let deadline = Instant::now() + RAFT_LEAVE_TIMEOUT;
+        let (mut catalog, mut placement) = (self.catalog().watch_applied(), self.region().watch_placement());
         loop {
             catalog.mark_unchanged();
             placement.mark_unchanged();
@@ -307,13 +307,13 @@ impl Admin {
             if !is_member && self.region().has_left_group(node) {
                 return Ok(());
             }
-            let changed = async {
+            let any_change = async {
                 tokio::select! {
                     _ = catalog.changed() => {}
                     _ = placement.changed() => {}
                 }
             };
-            if timeout_at(deadline, changed).await.is_err() {
+            if timeout_at(deadline, any_change).await.is_err() {
                 let message = format!(
                     "node {node} was removed, but is still a voter in a Raft group. Check that a \
                      majority of the group's other voters is running, then try again. If node {node} is \
@@ -326,14 +326,14 @@ impl Admin {
 }
 
 /// Merges two reports of the data that survives from past incarnations.
-fn merge_past(mut past: Vec<PastIncarnation>, discovered: Vec<PastIncarnation>) -> Vec<PastIncarnation> {
-    for discovered in discovered {
-        match past.iter_mut().find(|past| past.origin == discovered.origin) {
-            Some(past) => past.merge(&discovered),
-            None => past.push(discovered),
+fn merge_past_incarnations(mut past_incarnations: Vec<PastIncarnation>, surveyed_incarnations: Vec<PastIncarnation>) -> Vec<PastIncarnation> {
+    for surveyed_incarnations in surveyed_incarnations {
+        match past_incarnations.iter_mut().find(|past_incarnations| past_incarnations.origin == surveyed_incarnations.origin) {
+            Some(past_incarnations) => past_incarnations.merge(&surveyed_incarnations),
+            None => past_incarnations.push(surveyed_incarnations),
         }
     }
-    past
+    past_incarnations
 }
 
 #[cfg(test)]
@@ -342,18 +342,18 @@ mod tests {
 
     #[test]
     fn merge_takes_highest_seq_from_either_report() {
-        let past = |incarnation: u16, elsewhere: &[u64], held: &[u64]| PastIncarnation {
+        let past_incarnations = |incarnation: u16, remote_seqs: &[u64], node_seqs: &[u64]| PastIncarnation {
             origin: Origin { region: meridian_types::RegionId(1), incarnation: Incarnation(incarnation) },
-            remote_seqs: elsewhere.iter().copied().map(Seq).collect(),
-            node_seqs: [(NodeId(3), held.iter().copied().map(Seq).collect())].into(),
+            remote_seqs: remote_seqs.iter().copied().map(Seq).collect(),
+            node_seqs: [(NodeId(3), node_seqs.iter().copied().map(Seq).collect())].into(),
         };
-        let reported = vec![past(1, &[5, 0], &[1, 9])];
-        let discovered = vec![past(1, &[4, 7], &[2, 8]), past(2, &[1], &[1])];
+        let reported = vec![past_incarnations(1, &[5, 0], &[1, 9])];
+        let surveyed_incarnations = vec![past_incarnations(1, &[4, 7], &[2, 8]), past_incarnations(2, &[1], &[1])];
         assert_eq!(
-            merge_past(reported, discovered.clone()),
-            [past(1, &[5, 7], &[2, 9]), past(2, &[1], &[1])]
+            merge_past_incarnations(reported, surveyed_incarnations.clone()),
+            [past_incarnations(1, &[5, 7], &[2, 9]), past_incarnations(2, &[1], &[1])]
         );
-        assert_eq!(merge_past(Vec::new(), discovered.clone()), discovered, "the requester reached no node");
+        assert_eq!(merge_past_incarnations(Vec::new(), surveyed_incarnations.clone()), surveyed_incarnations, "the requester reached no node");
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Finds the cause of a transport error, whose own message says little.
 
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut last = error;
-    while let Some(cause) = last.source() {
-        last = cause;
+    let mut innermost_error = error;
+    while let Some(cause) = innermost_error.source() {
+        innermost_error = cause;
     }
-    last.to_string()
+    innermost_error.to_string()
 }

@@ -19,8 +19,8 @@ impl Admin {
     }
 
     fn node_row(&self, row: &NodeRow, region: String) -> v1::Node {
-        let presence = self.presence(row);
-        let mut unreached = self.unreachable_addresses().failed_address(row.id, Instant::now());
+        let presence = self.node_presence(row);
+        let mut unreached = self.unreachable_addresses().for_node(row.id, Instant::now());
         // Ignore addresses that the node no longer advertises.
         unreached.retain(|entry| [&row.peer_address, &row.client_address].contains(&&entry.address));
         v1::Node {
@@ -47,6 +47,6 @@ fn region_row(row: &RegionRow) -> v1::Region {
         id: u32::from(row.id.0),
         name: row.name.to_string(),
         incarnation: u32::from(row.incarnation.0),
-        shards: u32::from(row.shards),
+        shards: u32::from(row.shard_count),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::placement::{ChangeMembers, ShardRow};
+use meridian_metadata::placement::{ChangeReplicaSet, ShardRow};
 use meridian_region::PlacementChangeError;
 use meridian_shard::{Progress, ShardHandle};
 use meridian_types::{NodeId, ShardId, ShardNo};
@@ -13,22 +13,22 @@ use crate::admin::Admin;
 impl Admin {
     /// Lists the region's shards with the progress of this node's replicas. `include_unplaced` adds shards that are on
     /// this node's disk but not assigned to it.
-    pub(crate) fn shards(&self, include_unplaced: bool) -> v1::ListShardsResponse {
-        let local: BTreeMap<ShardId, ShardHandle> =
-            self.host().all().into_iter().map(|shard| (shard.id, shard)).collect();
-        let state = self.region().placement();
+    pub(crate) fn list_region_shards(&self, include_unplaced: bool) -> v1::ListShardsResponse {
+        let local_shards: BTreeMap<ShardId, ShardHandle> =
+            self.host().all_shards().into_iter().map(|shard| (shard.id, shard)).collect();
+        let placement = self.region().placement();
         let self_id = self.local_node().node;
-        let placed = state.shards().map(|(shard, row)| {
+        let placed_shards = placement.shards().map(|(shard, row)| {
             let is_replica = row.members.contains(&self_id) || row.learner == Some(self_id);
             let progress =
-                local.get(&shard).filter(|_| include_unplaced || is_replica).map(ShardHandle::progress);
+                local_shards.get(&shard).filter(|_| include_unplaced || is_replica).map(ShardHandle::progress);
             shard_to_wire(shard, row, self_id, progress.as_ref())
         });
-        let mut shards: Vec<v1::Shard> = placed.collect();
-        let unplaced = local.iter().filter(|(shard, _)| include_unplaced && state.shard(**shard).is_none());
-        shards.extend(unplaced.map(|(shard, handle)| {
+        let mut shards: Vec<v1::Shard> = placed_shards.collect();
+        let unplaced_shards = local_shards.iter().filter(|(shard, _)| include_unplaced && placement.shard(**shard).is_none());
+        shards.extend(unplaced_shards.map(|(shard, handle)| {
             let progress = handle.progress();
-            let damaged = progress.damaged;
+            let damaged = progress.is_damaged;
             let [appended, committed, applied] =
                 [progress.appended, progress.committed, progress.applied].map(|seq| seq.0);
             let (origin, number) = (Some(shard.origin.into()), u32::from(shard.no.0));
@@ -49,7 +49,7 @@ impl Admin {
         })?;
         let shard = ShardId { origin, no: ShardNo(no) };
         let (from, to) = (NodeId(request.from), NodeId(request.to));
-        self.propose_placement(ChangeMembers::Move { shard, from, to }).await?;
+        self.propose_placement(ChangeReplicaSet::Move { shard, from, to }).await?;
         Ok(v1::MoveShardResponse {})
     }
 
@@ -65,11 +65,11 @@ impl Admin {
             );
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-        self.propose_placement(ChangeMembers::SetReplication { replicas }).await?;
+        self.propose_placement(ChangeReplicaSet::SetReplication { replicas }).await?;
         Ok(v1::SetReplicationResponse {})
     }
 
-    pub(crate) async fn propose_placement(&self, change: ChangeMembers) -> Result<(), ApiError> {
+    pub(crate) async fn propose_placement(&self, change: ChangeReplicaSet) -> Result<(), ApiError> {
         self.check_ready()?;
         self.region().request_change(change).await.map_err(|error| self.placement_error(error))
     }
@@ -78,26 +78,26 @@ impl Admin {
     pub(crate) fn placement_error(&self, error: PlacementChangeError) -> ApiError {
         match error {
             PlacementChangeError::Rejected(reason) => {
-                ApiError::new(Reason::PlacementRefused, self.catalog().state().with_names(&reason))
+                ApiError::new(Reason::PlacementRefused, self.catalog().state().replace_ids_with_names(&reason))
             }
             PlacementChangeError::Group(error) => ApiError::from(error),
         }
     }
 }
 
-fn shard_to_wire(shard: ShardId, row: &ShardRow, self_id: NodeId, local: Option<&Progress>) -> v1::Shard {
+fn shard_to_wire(shard: ShardId, row: &ShardRow, self_id: NodeId, local_progress: Option<&Progress>) -> v1::Shard {
     use v1::shard::Role;
-    let placed = row.leader().map(|elected| (elected.node, elected.epoch));
+    let placement_leader = row.leader().map(|elected| (elected.node, elected.epoch));
     // The local replica and the placement state can each be out of date, so use the leader with the highest epoch.
-    let local_leader = local.and_then(|p| p.leader_epoch.map(|epoch| (self_id, epoch)).or(p.following));
-    let leader = placed.into_iter().chain(local_leader).max_by_key(|(_, epoch)| *epoch);
+    let local_leader = local_progress.and_then(|p| p.leader_epoch.map(|epoch| (self_id, epoch)).or(p.followed_leader));
+    let leader = placement_leader.into_iter().chain(local_leader).max_by_key(|(_, epoch)| *epoch);
     let leader = leader.filter(|(_, epoch)| *epoch >= row.latest_epoch);
     let epoch = leader.map_or(row.latest_epoch, |(_, epoch)| epoch);
-    let role = match local {
+    let role = match local_progress {
         None => Role::NotHere,
         // A deposed leader may still consider itself the leader, so require the newest epoch.
         Some(progress) if progress.leader_epoch == Some(epoch) => Role::Leader,
-        Some(progress) if progress.following.is_some() => Role::Follower,
+        Some(progress) if progress.followed_leader.is_some() => Role::Follower,
         Some(_) => Role::Idle,
     };
     v1::Shard {
@@ -110,9 +110,9 @@ fn shard_to_wire(shard: ShardId, row: &ShardRow, self_id: NodeId, local: Option<
         version: row.version.0,
         changing: row.previous_members.is_some() || row.learner.is_some() || row.pending_move.is_some(),
         role: role.into(),
-        appended: local.map_or(0, |progress| progress.appended.0),
-        committed: local.map_or(0, |progress| progress.committed.0),
-        applied: local.map_or(0, |progress| progress.applied.0),
-        damaged: local.is_some_and(|progress| progress.damaged),
+        appended: local_progress.map_or(0, |progress| progress.appended.0),
+        committed: local_progress.map_or(0, |progress| progress.committed.0),
+        applied: local_progress.map_or(0, |progress| progress.applied.0),
+        damaged: local_progress.is_some_and(|progress| progress.is_damaged),
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::placement::{ChangeMembers, Skip};
+use meridian_metadata::placement::{ChangeReplicaSet, SkippedTransaction};
 use meridian_storage::index::OpenTransaction;
 use meridian_types::stall_setting::skip_stalled_after;
 use meridian_types::{Lane, NodeId, Offset, ProducerId, RegionId};
@@ -26,12 +26,12 @@ use meridian_transport::metrics::SourceLabel;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum transactions in a node's report, which must fit in one message. Stalled ones come first.
-const REPORT_LIMIT: usize = 1000;
+const MAX_REPORTED_TRANSACTIONS: usize = 1000;
 /// Maximum changes in one placement command.
 const CHANGES_PER_COMMAND: usize = 500;
 /// How long, in milliseconds, a transaction that was skipped but later committed is counted in
 /// `skipped_committed_transactions`.
-const ALERT_DURATION_MS: u64 = 24 * 60 * 60 * 1000;
+const COMMITTED_SKIP_ALERT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Lanes whose readers are blocked by open transactions, each with its end offset and those transactions.
 type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
@@ -50,47 +50,47 @@ impl Admin {
     }
 
     async fn poll_stalls(&self) -> Result<(), ApiError> {
-        let (catalog, tracker) = (self.catalog().state(), self.reads().overview_state());
+        let (catalog, overview_state) = (self.catalog().state(), self.reads().overview_state());
         let links =
-            self.links().statuses().into_iter().filter(|link| !link.is_lag_known || link.relay.is_some());
-        let names: BTreeSet<_> = links.filter_map(|link| link.source).collect();
-        let unreachable: BTreeSet<RegionId> =
-            catalog.regions().filter(|row| names.contains(&row.name)).map(|row| row.id).collect();
-        let blocked = self.blocked_lanes(&unreachable).await?;
-        let now = tracker.now();
-        tracker.stalls.lock().observe(
+            self.links().statuses().into_iter().filter(|link| !link.is_lag_known || link.relay_region.is_some());
+        let unreachable_names: BTreeSet<_> = links.filter_map(|link| link.origin_region).collect();
+        let unreachable_regions: BTreeSet<RegionId> =
+            catalog.regions().filter(|row| unreachable_names.contains(&row.name)).map(|row| row.id).collect();
+        let blocked_lanes = self.blocked_lanes(&unreachable_regions).await?;
+        let now = overview_state.now();
+        overview_state.stalls.lock().observe(
             now,
-            &unreachable,
-            blocked.iter().map(|(lane, (end, _))| (*lane, *end)),
+            &unreachable_regions,
+            blocked_lanes.iter().map(|(lane, (end, _))| (*lane, *end)),
         );
 
-        let (mut report, mut overdue, mut stalled) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for (lane, (end, open)) in blocked.into_iter().filter(|(lane, _)| self.leads_lane(*lane)) {
-            let stalled_for = tracker.stalls.lock().stalled_for(lane, now);
+        let (mut report, mut overdue_transactions, mut stalled_transactions) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for (lane, (end, open_transactions)) in blocked_lanes.into_iter().filter(|(lane, _)| self.leads_lane(*lane)) {
+            let stalled_for = overview_state.stalls.lock().stalled_for(lane, now);
             let (Some(age), Some(stream)) = (stalled_for, catalog.stream(lane.stream)) else { continue };
             let is_overdue = skip_stalled_after(&stream.settings.labels).is_some_and(|limit| age >= limit);
-            for OpenTransaction { producer, first_offset, .. } in open {
+            for OpenTransaction { producer, first_offset, .. } in open_transactions {
                 let row = v1::StalledTransaction {
                     producer_id: producer.0,
                     next: end.0,
                     age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
                     ..describe_transaction(self.gateway(), lane, first_offset, State::Stalled)
                 };
-                overdue.extend(is_overdue.then(|| row.clone()));
-                stalled.insert((lane, first_offset));
+                overdue_transactions.extend(is_overdue.then(|| row.clone()));
+                stalled_transactions.insert((lane, first_offset));
                 report.push(row);
             }
         }
-        let skips: Vec<Skip> =
+        let skips: Vec<SkippedTransaction> =
             self.region().placement().skips().filter(|skip| self.leads_lane(skip.lane)).copied().collect();
-        let unreported = skips.iter().filter(|skip| !stalled.contains(&(skip.lane, skip.first)));
-        report.extend(unreported.map(|skip| describe_skip(self.gateway(), skip)));
+        let unreported_skips = skips.iter().filter(|skip| !stalled_transactions.contains(&(skip.lane, skip.first_offset)));
+        report.extend(unreported_skips.map(|skip| describe_skip(self.gateway(), skip)));
         self.update_stall_metrics(&report);
-        report.truncate(REPORT_LIMIT);
-        tracker.stalls.lock().report = report;
+        report.truncate(MAX_REPORTED_TRANSACTIONS);
+        overview_state.stalls.lock().stalled_transactions = report;
 
-        self.review_skips(skips).await?;
-        self.record_skips(&overdue).await
+        self.record_skip_outcomes(skips).await?;
+        self.record_skips(&overdue_transactions).await
     }
 
     fn leads_lane(&self, lane: Lane) -> bool {
@@ -105,29 +105,29 @@ impl Admin {
         }
         let (admin, origins) = (self.clone(), origins.clone());
         run_blocking(move || {
-            let (reader, mut blocked) = (admin.host().reader(), BlockedLanes::new());
-            for (lane, open) in reader.open_transactions()? {
+            let (reader, mut blocked_lanes) = (admin.host().reader(), BlockedLanes::new());
+            for (lane, open_transaction) in reader.open_transactions()? {
                 if origins.contains(&lane.origin.region)
                     && let Some(state) = reader.lane(lane)?
                     && admin.reads().stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end)
                         < state.end
                 {
-                    blocked.entry(lane).or_insert((state.end, Vec::new())).1.push(open);
+                    blocked_lanes.entry(lane).or_insert((state.end, Vec::new())).1.push(open_transaction);
                 }
             }
-            Ok(blocked)
+            Ok(blocked_lanes)
         })
         .await
     }
 
     fn update_stall_metrics(&self, report: &[v1::StalledTransaction]) {
         let metrics = self.metrics();
-        for source in self.links().statuses().into_iter().filter_map(|link| link.source) {
+        for source in self.links().statuses().into_iter().filter_map(|link| link.origin_region) {
             let label = SourceLabel { source: source.to_string() };
             for (family, state, max_age_ms) in [
                 (&metrics.stalled_transactions, State::Stalled, u64::MAX),
                 (&metrics.skipped_transactions, State::Skipped, u64::MAX),
-                (&metrics.skipped_committed_transactions, State::Committed, ALERT_DURATION_MS),
+                (&metrics.skipped_committed_transactions, State::Committed, COMMITTED_SKIP_ALERT_MS),
             ] {
                 let rows = report.iter().filter(|row| row.origin_region == label.source);
                 let count = rows.filter(|row| row.state() == state && row.age_ms <= max_age_ms).count();
@@ -137,7 +137,7 @@ impl Admin {
     }
 
     /// Records the outcome of each skipped transaction whose commit or abort marker has since arrived.
-    async fn review_skips(&self, skips: Vec<Skip>) -> Result<(), ApiError> {
+    async fn record_skip_outcomes(&self, skips: Vec<SkippedTransaction>) -> Result<(), ApiError> {
         if skips.is_empty() {
             return Ok(());
         }
@@ -145,18 +145,18 @@ impl Admin {
         let changes = run_blocking(move || {
             let (reader, mut changes) = (admin.host().reader(), Vec::new());
             for skip in skips {
-                let Skip { lane, producer, first, next, .. } = skip;
+                let SkippedTransaction { lane, producer, first_offset, lane_end_offset, .. } = skip;
                 if admin.catalog().state().is_deleted(lane.stream) {
-                    changes.push(ChangeMembers::RemoveSkip(skip));
+                    changes.push(ChangeReplicaSet::RemoveSkip(skip));
                     continue;
                 }
                 // Wait until the skipped range is applied locally, because the index reports any batch that it has no
                 // row for as committed.
-                if reader.lane(lane)?.is_none_or(|state| state.end < next) {
+                if reader.lane(lane)?.is_none_or(|state| state.end < lane_end_offset) {
                     continue;
                 }
-                let outcome = reader.transaction_outcomes(lane, first, next)?.status(producer, first);
-                let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < next);
+                let outcome = reader.transaction_outcomes(lane, first_offset, lane_end_offset)?.status(producer, first_offset);
+                let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < lane_end_offset);
                 changes.extend(review_skip(
                     skip,
                     is_stored.then_some(outcome),
@@ -210,23 +210,23 @@ impl Admin {
         Ok(v1::SkipTransactionsResponse { region, transactions })
     }
 
-    async fn record_skips(&self, stalled: &[v1::StalledTransaction]) -> Result<(), ApiError> {
+    async fn record_skips(&self, stalled_transactions: &[v1::StalledTransaction]) -> Result<(), ApiError> {
         let skipped_at = self.clock().now();
         let change = |row: &v1::StalledTransaction| {
-            Some(ChangeMembers::PutSkip(Skip {
+            Some(ChangeReplicaSet::PutSkip(SkippedTransaction {
                 lane: Lane::try_from(row.lane.as_ref()?).ok()?,
                 producer: ProducerId(row.producer_id),
-                first: Offset(row.first),
-                next: Offset(row.next),
+                first_offset: Offset(row.first),
+                lane_end_offset: Offset(row.next),
                 skipped_at,
                 committed_at: None,
             }))
         };
-        let changes: Vec<ChangeMembers> = stalled.iter().filter_map(change).collect();
+        let changes: Vec<ChangeReplicaSet> = stalled_transactions.iter().filter_map(change).collect();
         self.propose_skip_changes(&changes).await
     }
 
-    async fn propose_skip_changes(&self, changes: &[ChangeMembers]) -> Result<(), ApiError> {
+    async fn propose_skip_changes(&self, changes: &[ChangeReplicaSet]) -> Result<(), ApiError> {
         for changes in changes.chunks(CHANGES_PER_COMMAND) {
             self.check_skips_supported().await?;
             self.region()
@@ -234,11 +234,11 @@ impl Admin {
                 .await
                 .map_err(|error| self.placement_error(error))?;
             for change in changes {
-                let ChangeMembers::PutSkip(Skip { lane, first, committed_at, .. }) = change else { continue };
+                let ChangeReplicaSet::PutSkip(SkippedTransaction { lane, first_offset, committed_at, .. }) = change else { continue };
                 if committed_at.is_some() {
-                    tracing::warn!(%lane, %first, "a skipped transaction was committed: some readers may have missed its events");
+                    tracing::warn!(%lane, %first_offset, "a skipped transaction was committed: some readers may have missed its events");
                 } else {
-                    tracing::warn!(%lane, %first, "skipped a stalled transaction: readers get a gap for its events");
+                    tracing::warn!(%lane, %first_offset, "skipped a stalled transaction: readers get a gap for its events");
                 }
             }
         }
@@ -253,8 +253,8 @@ impl Admin {
         let statuses = join_all(nodes.iter().map(|node| fetch_node_report(self, node))).await;
         let catalog = self.catalog().state();
         for (node, status) in nodes.iter().zip(&statuses) {
-            let recorded = catalog.node(NodeId(node.id)).map_or(0, |row| row.max_feature_level);
-            if status.as_ref().map_or(recorded, |status| status.max_feature_level)
+            let catalog_level = catalog.node(NodeId(node.id)).map_or(0, |row| row.max_feature_level);
+            if status.as_ref().map_or(catalog_level, |status| status.max_feature_level)
                 < FeatureLevel::V0_3.number()
             {
                 let message = format!(

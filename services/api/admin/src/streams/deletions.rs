@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{self, Catalog, Command, Deletion, SettleDeletion, StreamRow};
+use meridian_metadata::catalog::{self, Catalog, Command, StreamDeletion, SettleDeletion, StreamRow};
 use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -28,32 +28,32 @@ const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a node waits after learning of a deletion before it checks for stray events, so that the deleting node has
 /// recorded the confirmations and in-flight publishes are stored.
-const REPORT_DELAY: Duration = Duration::from_secs(10);
+const STRAY_CHECK_DELAY: Duration = Duration::from_secs(10);
 const MAX_LANES_PER_COMMAND: usize = 2000;
 const MAX_PAGE_SIZE: u32 = 100;
 
 /// The offsets `[start_offset, end_offset)` of events that a lane accepted after its stream was deleted.
 struct StrayRange {
     lane: Lane,
-    first: Offset,
-    next: Offset,
+    start_offset: Offset,
+    end_offset: Offset,
 }
 
 impl Admin {
     /// Returns the lane end offsets of a stream that is about to be deleted.
     pub(crate) async fn ends_before_deletion(&self, row: &StreamRow) -> Cursor {
-        let mut ends = Cursor::start(row.id);
+        let mut end_offsets = Cursor::start(row.id);
         let extents = self.reads().extents(row.id, self.reads().shards_of_stream(row), None);
         match tokio::time::timeout(END_LOOKUP_TIMEOUT, extents).await {
             Ok(Ok(extents)) => {
-                extents.iter().for_each(|e| ends.set(e.lane.origin, e.lane.partition, e.end));
+                extents.iter().for_each(|e| end_offsets.set(e.lane.origin, e.lane.partition, e.end));
             }
             Ok(Err(error)) => {
                 tracing::warn!(%error, stream = %row.id, "failed to read the stream's end offsets")
             }
             Err(_) => tracing::warn!(stream = %row.id, "timed out reading the stream's end offsets"),
         }
-        ends
+        end_offsets
     }
 
     /// Raises the feature level so that the events of deleted streams are dropped, or failing that, so that deletions
@@ -76,28 +76,28 @@ impl Admin {
     pub(crate) async fn record_deletion_acks(
         &self,
         stream: StreamId,
-        unconfirmed: BTreeSet<NodeId>,
-        ends: Cursor,
+        unconfirmed_nodes: BTreeSet<NodeId>,
+        end_offsets: Cursor,
     ) {
         let admin = self.clone();
         let task = tokio::spawn(async move {
             let state = admin.catalog().state();
             let Some(deletion) = state.deletion(stream).cloned() else { return };
             let regions: BTreeSet<_> =
-                unconfirmed.iter().filter_map(|node| deletion.pending_nodes.get(node)).copied().collect();
+                unconfirmed_nodes.iter().filter_map(|node| deletion.pending_nodes.get(node)).copied().collect();
             let lanes: Vec<_> =
-                ends.lanes().filter(|(lane, _)| regions.contains(&lane.origin.region)).collect();
-            let confirmed =
-                deletion.pending_nodes.keys().copied().filter(|node| !unconfirmed.contains(node)).collect();
+                end_offsets.lanes().filter(|(lane, _)| regions.contains(&lane.origin.region)).collect();
+            let confirmed_nodes =
+                deletion.pending_nodes.keys().copied().filter(|node| !unconfirmed_nodes.contains(node)).collect();
             // Record the confirming nodes after the end offsets, so that no events count as stray (accepted after the
             // deletion) only because their lane's end is missing.
             let parts = lanes
                 .chunks(MAX_LANES_PER_COMMAND)
                 .map(|lanes| (Vec::new(), Some(build_cursor(stream, lanes))));
-            for (confirmed, resolved_before) in parts.chain([(confirmed, None)]) {
+            for (confirmed_nodes, resolved_before) in parts.chain([(confirmed_nodes, None)]) {
                 let change = catalog::Change::SettleDeletion(SettleDeletion {
                     stream,
-                    acked_nodes: confirmed,
+                    acked_nodes: confirmed_nodes,
                     resolved_before,
                 });
                 while let Err(error) = admin.propose_settlement(change.clone()).await {
@@ -121,19 +121,19 @@ impl Admin {
     /// Returns the ranges of events in this region that were accepted after `deletion`.
     async fn stray_ranges(
         &self,
-        deletion: &Deletion,
+        deletion: &StreamDeletion,
         local_origin_only: bool,
     ) -> Result<Vec<StrayRange>, ApiError> {
-        let home = self.host().local_origin().region;
+        let local_region = self.host().local_origin().region;
         let mut shards = self.reads().shards_of_stream(&deletion.stream);
         shards.retain(|shard| {
-            deletion.may_hold_strays(shard.origin.region)
-                && (!local_origin_only || shard.origin.region == home)
+            deletion.may_have_stray_events(shard.origin.region)
+                && (!local_origin_only || shard.origin.region == local_region)
         });
         let extents = self.reads().extents(deletion.stream.id, shards, None).await?;
         let stray = extents.into_iter().filter_map(|extent| {
-            let first = deletion.first_stray_offset(extent.lane)?.max(extent.start);
-            (first < extent.end).then_some(StrayRange { lane: extent.lane, first, next: extent.end })
+            let first_stray_offset = deletion.first_stray_offset(extent.lane)?.max(extent.start);
+            (first_stray_offset < extent.end).then_some(StrayRange { lane: extent.lane, start_offset: first_stray_offset, end_offset: extent.end })
         });
         Ok(stray.collect())
     }
@@ -149,17 +149,17 @@ impl Admin {
                 "invalid page_token: use the token from the previous ListDeletions response",
             )
         };
-        let after = match request.page_token.as_str() {
+        let previous_page_end = match request.page_token.as_str() {
             "" => StreamId(0),
             token => StreamId(token.parse().map_err(invalid_token)?),
         };
-        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
+        let page_size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
             as usize;
         let state = self.catalog().state();
         let rows =
-            state.deletions().filter(|row| row.stream.tenant == principal.tenant && row.stream.id > after);
-        let (mut page, mut budget) = (v1::ListDeletionsResponse::default(), PageBudget::new(size));
-        let mut last = after;
+            state.deletions().filter(|row| row.stream.tenant == principal.tenant && row.stream.id > previous_page_end);
+        let (mut page, mut budget) = (v1::ListDeletionsResponse::default(), PageBudget::new(page_size));
+        let mut last_listed_stream = previous_page_end;
         for deletion in rows {
             // Skip the lookup of stray events if the page is already full.
             let row = if budget.is_full() {
@@ -169,10 +169,10 @@ impl Admin {
                 Some(deletion_to_wire(&state, principal.tenant_name.as_str(), deletion, &strays))
             };
             let Some(row) = row.filter(|row| budget.try_reserve(row)) else {
-                page.next_page_token = last.0.to_string();
+                page.next_page_token = last_listed_stream.0.to_string();
                 break;
             };
-            last = deletion.stream.id;
+            last_listed_stream = deletion.stream.id;
             page.deletions.push(row);
         }
         Ok(page)
@@ -218,19 +218,19 @@ impl Admin {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let state = self.catalog().state();
-            let pending: Vec<_> = state
+            let pending_deletions: Vec<_> = state
                 .deletions()
                 .map(|deletion| (deletion, self.represented_nodes(&state, deletion)))
                 .filter(|(_, nodes)| !nodes.is_empty())
                 .collect();
-            first_seen.retain(|stream, _| pending.iter().any(|(deletion, _)| deletion.stream.id == *stream));
+            first_seen.retain(|stream, _| pending_deletions.iter().any(|(deletion, _)| deletion.stream.id == *stream));
             if !self.is_ready() {
                 continue;
             }
-            let (mut count, mut is_count_known) = (0, true);
-            for (deletion, nodes) in pending {
+            let (mut stray_event_count, mut is_count_known) = (0, true);
+            for (deletion, nodes) in pending_deletions {
                 let stream = deletion.stream.id;
-                if first_seen.entry(stream).or_insert_with(Instant::now).elapsed() < REPORT_DELAY {
+                if first_seen.entry(stream).or_insert_with(Instant::now).elapsed() < STRAY_CHECK_DELAY {
                     is_count_known = false;
                     continue;
                 }
@@ -241,7 +241,7 @@ impl Admin {
                         let _ = self.propose_settlement(catalog::Change::SettleDeletion(settlement)).await;
                     }
                     Ok(strays) => {
-                        count += strays.iter().map(|stray| stray.next.0 - stray.first.0).sum::<u64>()
+                        stray_event_count += strays.iter().map(|stray| stray.end_offset.0 - stray.start_offset.0).sum::<u64>()
                     }
                     Err(error) => {
                         tracing::debug!(%error, %stream, "failed to count the events accepted after a deletion");
@@ -249,16 +249,16 @@ impl Admin {
                     }
                 }
             }
-            self.metrics().stray_events.set(is_count_known.then_some(count));
+            self.metrics().stray_events.set(is_count_known.then_some(stray_event_count));
         }
     }
 
     /// Returns the nodes for which this node confirms `deletion`: itself and the removed nodes of its region.
-    fn represented_nodes(&self, state: &Catalog, deletion: &Deletion) -> Vec<NodeId> {
-        let (local_node, home) = (self.local_node().node, self.host().local_origin().region);
-        let unconfirmed = deletion.pending_nodes.iter();
-        let represented = unconfirmed.filter(|(node, region)| {
-            **node == local_node || **region == home && state.node(**node).is_none()
+    fn represented_nodes(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
+        let (local_node, local_region) = (self.local_node().node, self.host().local_origin().region);
+        let unconfirmed_nodes = deletion.pending_nodes.iter();
+        let represented = unconfirmed_nodes.filter(|(node, region)| {
+            **node == local_node || **region == local_region && state.node(**node).is_none()
         });
         represented.map(|(node, _)| *node).collect()
     }
@@ -273,16 +273,16 @@ fn build_cursor(stream: StreamId, lanes: &[(Lane, Offset)]) -> Cursor {
 fn deletion_to_wire(
     state: &Catalog,
     tenant: &str,
-    deletion: &Deletion,
+    deletion: &StreamDeletion,
     strays: &[StrayRange],
 ) -> v1::Deletion {
     let region = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();
     let row = &deletion.stream;
-    let unconfirmed = deletion.pending_nodes.iter();
+    let unconfirmed_nodes = deletion.pending_nodes.iter();
     v1::Deletion {
         stream: Some(stream_message(tenant, row)),
-        deleted_at_ms: deletion.at.0,
-        unheard: unconfirmed
+        deleted_at_ms: deletion.deleted_at.0,
+        unheard: unconfirmed_nodes
             .map(|(node, region_id)| v1::UnheardNode { id: node.0, region: region(*region_id) })
             .collect(),
         strays: strays
@@ -290,8 +290,8 @@ fn deletion_to_wire(
             .map(|stray| v1::StrayEvents {
                 lane: Some(stray.lane.into()),
                 origin_region: region(stray.lane.origin.region),
-                first: stray.first.0,
-                next: stray.next.0,
+                first: stray.start_offset.0,
+                next: stray.end_offset.0,
             })
             .collect(),
         recreated_as: state.stream_by_name(row.tenant, &row.name).map_or(0, |row| row.id.0),

@@ -44,10 +44,10 @@ impl RetentionUsage {
         // extended.
         let full_in_ms =
             [disk.full_in_ms, self.ms_to_grow_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
-        let by_age = self.max_age_ms.map(|limit| limit.saturating_sub(self.age_ms));
-        let headroom = self.max_bytes.map(|limit| limit.saturating_sub(self.bytes));
-        let by_size = headroom.map(|headroom| self.ms_to_grow_by(headroom).unwrap_or(0));
-        let first_drop_ms = [by_age, by_size].into_iter().flatten().min().unwrap_or(FORECAST_HORIZON_MS);
+        let ms_until_age_limit = self.max_age_ms.map(|limit| limit.saturating_sub(self.age_ms));
+        let headroom_bytes = self.max_bytes.map(|limit| limit.saturating_sub(self.bytes));
+        let ms_until_size_limit = headroom_bytes.map(|headroom_bytes| self.ms_to_grow_by(headroom_bytes).unwrap_or(0));
+        let first_drop_ms = [ms_until_age_limit, ms_until_size_limit].into_iter().flatten().min().unwrap_or(FORECAST_HORIZON_MS);
         (full_in_ms < first_drop_ms).then_some(full_in_ms)
     }
 }
@@ -60,8 +60,8 @@ pub(super) async fn disk_full_at(
     stream: &StreamRow,
     now: Timestamp,
 ) -> Option<u64> {
-    let home = admin.local_node().region.as_str();
-    let nodes = admin.node_rows().into_iter().filter(|node| node.region == home);
+    let local_region_name = admin.local_node().region.as_str();
+    let nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);
     let statuses = join_all(nodes.map(|node| async move { fetch_node_report(admin, &node).await })).await;
     let placement = admin.region().placement();
     let shards =
@@ -79,47 +79,47 @@ pub(super) async fn disk_full_at(
 mod tests {
     use super::*;
 
-    const DAY: u64 = 24 * 3_600_000;
+    const DAY_MS: u64 = 24 * 3_600_000;
     const GIB: u64 = 1 << 30;
 
-    fn disk(free: u64, full_in_days: Option<u64>) -> NodeUsage {
-        let full_in_ms = full_in_days.map(|days| days * DAY);
-        NodeUsage { disk_free_bytes: free * GIB, full_in_ms, ..NodeUsage::default() }
+    fn disk(free_gib: u64, full_in_days: Option<u64>) -> NodeUsage {
+        let full_in_ms = full_in_days.map(|days_until_full| days_until_full * DAY_MS);
+        NodeUsage { disk_free_bytes: free_gib * GIB, full_in_ms, ..NodeUsage::default() }
     }
 
     /// Returns the usage of a stream that received 10 GiB in the last ten days.
     fn usage_with_limits(max_days: Option<u64>, max_gib: Option<u64>) -> RetentionUsage {
-        let (max_age_ms, max_bytes) = (max_days.map(|days| days * DAY), max_gib.map(|gib| gib * GIB));
-        RetentionUsage { bytes: 10 * GIB, age_ms: 10 * DAY, max_age_ms, max_bytes }
+        let (max_age_ms, max_bytes) = (max_days.map(|days_until_full| days_until_full * DAY_MS), max_gib.map(|gib| gib * GIB));
+        RetentionUsage { bytes: 10 * GIB, age_ms: 10 * DAY_MS, max_age_ms, max_bytes }
     }
 
     #[test]
     fn forecasts_full_disk_when_retention_exceeds_capacity() {
-        let days = |usage: RetentionUsage, disk: &NodeUsage| usage.ms_until_full(disk).map(|ms| ms / DAY);
+        let days_until_full = |usage: RetentionUsage, disk: &NodeUsage| usage.ms_until_full(disk).map(|ms| ms / DAY_MS);
         // Steady state: with ten days of retention, disk usage is constant.
-        let steady = disk(20, None);
-        assert_eq!(days(usage_with_limits(Some(10), None), &steady), None);
-        assert_eq!(days(usage_with_limits(Some(29), None), &steady), None);
-        assert_eq!(days(usage_with_limits(Some(31), None), &steady), Some(20));
-        assert_eq!(days(usage_with_limits(None, None), &steady), Some(20), "for ever");
-        assert_eq!(days(usage_with_limits(None, None), &disk(1_000, None)), None, "in years");
+        let steady_disk = disk(20, None);
+        assert_eq!(days_until_full(usage_with_limits(Some(10), None), &steady_disk), None);
+        assert_eq!(days_until_full(usage_with_limits(Some(29), None), &steady_disk), None);
+        assert_eq!(days_until_full(usage_with_limits(Some(31), None), &steady_disk), Some(20));
+        assert_eq!(days_until_full(usage_with_limits(None, None), &steady_disk), Some(20), "for ever");
+        assert_eq!(days_until_full(usage_with_limits(None, None), &disk(1_000, None)), None, "in years");
         // This disk fills sooner, because other streams grow too.
-        let filling = disk(20, Some(5));
-        assert_eq!(days(usage_with_limits(Some(31), None), &filling), Some(5));
-        assert_eq!(days(usage_with_limits(Some(12), None), &filling), None, "something goes before");
+        let filling_disk = disk(20, Some(5));
+        assert_eq!(days_until_full(usage_with_limits(Some(31), None), &filling_disk), Some(5));
+        assert_eq!(days_until_full(usage_with_limits(Some(12), None), &filling_disk), None, "something goes before");
         // A size limit also bounds growth.
-        assert_eq!(days(usage_with_limits(Some(31), Some(15)), &steady), None);
-        assert_eq!(days(usage_with_limits(None, Some(40)), &steady), Some(20));
+        assert_eq!(days_until_full(usage_with_limits(Some(31), Some(15)), &steady_disk), None);
+        assert_eq!(days_until_full(usage_with_limits(None, Some(40)), &steady_disk), Some(20));
     }
 
     #[test]
     fn new_stream_uses_only_disk_forecast() {
         let new_stream =
-            |max_days: u64| RetentionUsage { max_age_ms: Some(max_days * DAY), ..RetentionUsage::default() };
+            |max_days: u64| RetentionUsage { max_age_ms: Some(max_days * DAY_MS), ..RetentionUsage::default() };
         assert_eq!(new_stream(7).ms_until_full(&disk(20, None)), None);
-        assert_eq!(new_stream(7).ms_until_full(&disk(20, Some(3))), Some(3 * DAY));
+        assert_eq!(new_stream(7).ms_until_full(&disk(20, Some(3))), Some(3 * DAY_MS));
         assert_eq!(new_stream(2).ms_until_full(&disk(20, Some(3))), None);
-        let young = RetentionUsage { bytes: GIB, age_ms: 1_000, ..new_stream(7) };
-        assert_eq!(young.ms_until_full(&disk(20, None)), None, "a moment tells nothing");
+        let young_stream = RetentionUsage { bytes: GIB, age_ms: 1_000, ..new_stream(7) };
+        assert_eq!(young_stream.ms_until_full(&disk(20, None)), None, "a moment tells nothing");
     }
 }

@@ -33,7 +33,7 @@ impl Admin {
             })?,
         };
         let state = self.catalog().state();
-        let name = |gap: &Gap| {
+        let visible_stream_name = |gap: &Gap| {
             let row = state.stream(gap.lane.stream).filter(|row| row.tenant == principal.tenant)?;
             self.gateway().can_see_stream(&principal.tenant_name, &row.name).then(|| row.name.to_string())
         };
@@ -41,7 +41,7 @@ impl Admin {
         let rows = gaps.iter().filter_map(|(gap, status)| {
             let origin = state.region(gap.lane.origin.region);
             Some(v1::RegionGap {
-                stream: name(gap)?,
+                stream: visible_stream_name(gap)?,
                 origin_region: origin.map(|row| row.name.to_string()).unwrap_or_default(),
                 is_expired: *status == GapStatus::Expired,
                 held_by: self.gap_holders().regions_for(gap).iter().map(ToString::to_string).collect(),
@@ -67,24 +67,24 @@ impl Admin {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
-            let mut streams: BTreeMap<StreamId, Vec<Gap>> = BTreeMap::new();
+            let mut gaps_by_stream: BTreeMap<StreamId, Vec<Gap>> = BTreeMap::new();
             for (gap, _) in self.reads().active_gaps() {
-                streams.entry(gap.lane.stream).or_default().push(gap);
+                gaps_by_stream.entry(gap.lane.stream).or_default().push(gap);
             }
             let mut holders = BTreeMap::new();
-            for (stream, gaps) in streams {
+            for (stream, gaps) in gaps_by_stream {
                 let shards = gaps.iter().filter_map(|gap| self.reads().shard_of(gap.lane)).collect();
                 let remote_ranges = self.reads().remote_ranges(stream, &shards, None).await;
                 let retention_cutoff = self.reads().retained_since(stream).unwrap_or_default();
                 for gap in gaps {
-                    let Gap { lane, first, next, .. } = gap;
+                    let Gap { lane, start_offset, end_offset, .. } = gap;
                     // Do not require the other region to have the start of the gap if retention may have dropped it
                     // there too.
-                    let is_expiring = gap.cause != GapCause::NeverReceived && gap.oldest() < retention_cutoff;
-                    let start = if is_expiring { next } else { first };
-                    let has_all = |range: &&RemoteRange| range.start <= start && range.end >= next;
-                    let covering = remote_ranges.get(&lane).into_iter().flatten().filter(has_all);
-                    holders.insert((lane, first), covering.map(|range| range.region.clone()).collect());
+                    let is_expiring = gap.cause != GapCause::NeverReceived && gap.earliest_received_at() < retention_cutoff;
+                    let required_start = if is_expiring { end_offset } else { start_offset };
+                    let covers_gap = |range: &&RemoteRange| range.start <= required_start && range.end >= end_offset;
+                    let covering_ranges = remote_ranges.get(&lane).into_iter().flatten().filter(covers_gap);
+                    holders.insert((lane, start_offset), covering_ranges.map(|range| range.region.clone()).collect());
                 }
             }
             self.gap_holders().replace(holders);
@@ -93,10 +93,10 @@ impl Admin {
 
     /// Sets the gauge of missing events that readers cannot get from any other region.
     pub(crate) fn update_gap_metrics(&self) {
-        let missed = self.reads().active_gaps().into_iter().filter(|(gap, status)| {
+        let unrecoverable_gaps = self.reads().active_gaps().into_iter().filter(|(gap, status)| {
             *status == GapStatus::Missed && self.gap_holders().regions_for(gap).is_empty()
         });
-        let events: u64 = missed.map(|(gap, _)| gap.events()).sum();
+        let events: u64 = unrecoverable_gaps.map(|(gap, _)| gap.event_count()).sum();
         let label = RegionLabel { region: self.local_node().region.to_string() };
         self.metrics().gap_events.get_or_create(&label).set(i64::try_from(events).unwrap_or(i64::MAX));
     }

@@ -20,7 +20,7 @@ use crate::streams::disk_forecast::disk_full_at;
 use crate::streams::settings::parse_settings;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_gateway::subscribe::uneven_drops::record_uneven_trim;
-use meridian_reads::digests::unknown_origin;
+use meridian_reads::digests::unknown_origin_error;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::LaneBatch;
 
@@ -35,14 +35,14 @@ const AGE_TOLERANCE_MS: u64 = 1000;
 /// The offset range of a stored batch and the time at which it was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct BatchPosition {
-    base: Offset,
-    next: Offset,
+    base_offset: Offset,
+    next_offset: Offset,
     received_at: Timestamp,
 }
 
 impl BatchPosition {
     fn from_batch(batch: &LaneBatch) -> Self {
-        Self { base: batch.base, next: batch.next(), received_at: Hlc(batch.hlc).time() }
+        Self { base_offset: batch.base_offset, next_offset: batch.next_offset(), received_at: Hlc(batch.hlc).time() }
     }
 }
 
@@ -65,9 +65,9 @@ impl TimeSearch {
     fn narrow(&mut self, offset: Offset, position: Option<BatchPosition>, time: Timestamp) {
         match position {
             Some(position) if position.received_at < time => {
-                self.low = position.next.max(Offset(offset.0 + 1))
+                self.low = position.next_offset.max(Offset(offset.0 + 1))
             }
-            Some(position) => self.high = position.base.min(offset),
+            Some(position) => self.high = position.base_offset.min(offset),
             None => self.high = offset,
         }
     }
@@ -77,21 +77,21 @@ impl TimeSearch {
 fn start_for_size_limit(extent: &Extent, max_bytes: Option<u64>) -> Offset {
     let excess_bytes = max_bytes.map_or(0, |max_bytes| extent.bytes.saturating_sub(max_bytes));
     let events = extent.end.0 - extent.start.0;
-    let dropped = u128::from(events) * u128::from(excess_bytes) / u128::from(extent.bytes.max(1));
-    Offset(extent.start.0 + u64::try_from(dropped).unwrap_or(events))
+    let dropped_events = u128::from(events) * u128::from(excess_bytes) / u128::from(extent.bytes.max(1));
+    Offset(extent.start.0 + u64::try_from(dropped_events).unwrap_or(events))
 }
 
 impl Admin {
     /// Returns the batch that contains or follows `offset`, or `None` if the lane ends before it.
     async fn batch_at(&self, lane: Lane, offset: Offset) -> Result<Option<BatchPosition>, ApiError> {
-        let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_origin(lane))?;
+        let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
         let read_local = |_| self.reads().read_local(lane, offset, 1);
         let read_remote = |node, _| async move {
             Ok((self.reads().peers().read_lane(node, lane, offset, 1).await?, BTreeSet::new()))
         };
         let read = self.reads().gather_all([shard], read_local, read_remote).await?.pop();
         Ok(read.and_then(|(batches, _)| {
-            batches.iter().find(|batch| batch.events > 0).map(BatchPosition::from_batch)
+            batches.iter().find(|batch| batch.event_count > 0).map(BatchPosition::from_batch)
         }))
     }
 
@@ -105,34 +105,34 @@ impl Admin {
     }
 
     /// Returns the lane's start offset once all whole batches below `drop_before` are dropped.
-    async fn start_after_drop(&self, extent: Extent, before: Offset) -> Result<Offset, ApiError> {
-        if before <= extent.start || before >= extent.end {
-            return Ok(before.clamp(extent.start, extent.end));
+    async fn start_after_drop(&self, extent: Extent, drop_before: Offset) -> Result<Offset, ApiError> {
+        if drop_before <= extent.start || drop_before >= extent.end {
+            return Ok(drop_before.clamp(extent.start, extent.end));
         }
-        let position = self.batch_at(extent.lane, before).await?;
-        Ok(position.map_or(before, |position| position.base.min(before)).max(extent.start))
+        let position = self.batch_at(extent.lane, drop_before).await?;
+        Ok(position.map_or(drop_before, |position| position.base_offset.min(drop_before)).max(extent.start))
     }
 
     /// Implements `TrimStream`, which makes every region drop the events before a cursor.
-    pub(crate) async fn trim(
+    pub(crate) async fn trim_before_cursor(
         &self,
         request: v1::TrimStreamRequest,
     ) -> Result<v1::TrimStreamResponse, ApiError> {
         let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
-        let before = parse_cursor(&row, &request.before)?;
-        self.check_cursor_in_range(&row, &before).await?;
+        let drop_before = parse_cursor(&row, &request.before)?;
+        self.check_cursor_in_range(&row, &drop_before).await?;
         self.gateway().raise_feature_level(FeatureLevel::Retention).await?;
-        Box::pin(record_uneven_trim(self.gateway(), &row, &before)).await?;
-        let all: Vec<(Lane, Offset)> = before.lanes().collect();
-        let mut chunks = all.chunks(MAX_LANES_PER_COMMAND).peekable();
+        Box::pin(record_uneven_trim(self.gateway(), &row, &drop_before)).await?;
+        let trim_offsets: Vec<(Lane, Offset)> = drop_before.lanes().collect();
+        let mut chunks = trim_offsets.chunks(MAX_LANES_PER_COMMAND).peekable();
         while let Some(lanes) = chunks.next() {
-            let mut part = Cursor::start(row.id);
-            lanes.iter().for_each(|(lane, next)| part.set(lane.origin, lane.partition, *next));
+            let mut partial_cursor = Cursor::start(row.id);
+            lanes.iter().for_each(|(lane, next)| partial_cursor.set(lane.origin, lane.partition, *next));
             // Wait for other nodes only on the last chunk, because they apply the chunks in order.
             if chunks.peek().is_some() {
-                self.gateway().propose_change(Change::TrimStream(part)).await?;
+                self.gateway().propose_change(Change::TrimStream(partial_cursor)).await?;
             } else {
-                self.gateway().commit_change(Change::TrimStream(part)).await?;
+                self.gateway().commit_change(Change::TrimStream(partial_cursor)).await?;
             }
         }
         Ok(v1::TrimStreamResponse {})
@@ -162,7 +162,7 @@ impl Admin {
     }
 
     /// Reports what this region retains of a stream and what it is about to drop.
-    pub(crate) async fn retention(
+    pub(crate) async fn retention_report(
         &self,
         request: v1::GetRetentionRequest,
     ) -> Result<v1::GetRetentionResponse, ApiError> {
@@ -170,20 +170,20 @@ impl Admin {
         let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
         let (state, now) = (self.catalog().state(), self.clock().now());
         let policy = state.retention_policy(row.id, self.host().local_origin().region);
-        let (ms, bytes) =
-            (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes);
-        let mut bounds = RetentionBounds::new(ms, bytes, policy.trimmed, now);
+        let (retention_ms, bytes) =
+            (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes_per_lane);
+        let mut bounds = RetentionBounds::new(retention_ms, bytes, policy.trim_cursor, now);
         // Only retention limits wait for other regions to mirror events. An explicit trim does not.
-        let is_held = self.host().reader().holds().max_bytes() > 0
+        let is_held = self.host().reader().retention_holds().max_bytes() > 0
             && matches!(request.what_if, None | Some(WhatIf::Settings(_)));
-        let mut limits = Some((ms, bytes));
+        let mut limits = Some((retention_ms, bytes));
         match request.what_if {
             None => {}
             Some(WhatIf::Settings(settings)) => {
-                let (ms, bytes) =
+                let (retention_ms, bytes) =
                     parse_settings(Some(settings), &state)?.retention_in(&self.local_node().region);
-                bounds = RetentionBounds::new(ms, bytes, bounds.trim_before, now);
-                limits = Some((ms, bytes));
+                bounds = RetentionBounds::new(retention_ms, bytes, bounds.trim_before, now);
+                limits = Some((retention_ms, bytes));
             }
             Some(WhatIf::TrimmedBefore(bytes)) => {
                 limits = None;
@@ -204,38 +204,38 @@ impl Admin {
             }
         }
         let extents = self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await?;
-        let retained = stream::iter(extents).map(|extent| self.lane_retention(extent, &bounds, now));
-        let retained: Vec<LaneRetention> = retained.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
-        let lagging = self.lagging_regions(&retained, now).await?;
+        let lane_retention = stream::iter(extents).map(|extent| self.lane_retention(extent, &bounds, now));
+        let lane_retention: Vec<LaneRetention> = lane_retention.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
+        let lagging = self.lagging_regions(&lane_retention, now).await?;
         let disk_full_at_ms = match limits {
-            Some((max_age_ms, most_bytes)) => {
-                let oldest = retained.iter().filter_map(|retained| retained.oldest).min();
+            Some((max_age_ms, max_lane_bytes)) => {
+                let oldest_received_at = lane_retention.iter().filter_map(|lane_retention| lane_retention.oldest_received_at).min();
                 let usage = disk_forecast::RetentionUsage {
-                    bytes: retained.iter().map(|retained| retained.extent.bytes).sum(),
-                    age_ms: oldest.map_or(0, |oldest| now.0.saturating_sub(oldest.0)),
+                    bytes: lane_retention.iter().map(|lane_retention| lane_retention.extent.bytes).sum(),
+                    age_ms: oldest_received_at.map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
                     max_age_ms,
-                    max_bytes: most_bytes.map(|limits| limits.saturating_mul(retained.len() as u64)),
+                    max_bytes: max_lane_bytes.map(|limits| limits.saturating_mul(lane_retention.len() as u64)),
                 };
                 disk_full_at(self, usage, &row, now).await
             }
             None => None,
         };
         let lanes =
-            retained.into_iter().map(|LaneRetention { extent, oldest, new_start, newest_dropped }| {
-                let writer = state.region(extent.lane.origin.region);
+            lane_retention.into_iter().map(|LaneRetention { extent, oldest_received_at, new_start, newest_dropped_at }| {
+                let origin_region = state.region(extent.lane.origin.region);
                 let lagging = self.reads().shard_of(extent.lane).and_then(|shard| lagging.get(&shard));
                 let will_drop = |first: Timestamp| {
-                    newest_dropped.is_some_and(|last| first.0 <= last.0 + AGE_TOLERANCE_MS)
+                    newest_dropped_at.is_some_and(|last| first.0 <= last.0 + AGE_TOLERANCE_MS)
                 };
                 let lagging = lagging.into_iter().flatten().filter(|(_, first)| will_drop(*first));
                 let unread_by: Vec<String> = lagging.map(|(region, _)| region.clone()).collect();
                 v1::KeptLane {
                     lane: Some(extent.lane.into()),
-                    origin_region: writer.map(|row| row.name.to_string()).unwrap_or_default(),
+                    origin_region: origin_region.map(|row| row.name.to_string()).unwrap_or_default(),
                     first: extent.start.0,
                     next: extent.end.0,
                     bytes: extent.bytes,
-                    oldest_ms: oldest.map(|time| time.0),
+                    oldest_ms: oldest_received_at.map(|time| time.0),
                     kept_from: new_start.0,
                     is_held: is_held && !unread_by.is_empty(),
                     unread_by,
@@ -244,7 +244,7 @@ impl Admin {
         Ok(v1::GetRetentionResponse {
             stream_id: row.id.0,
             region: self.local_node().region.to_string(),
-            retention_ms: ms,
+             retention_ms,
             retention_bytes: bytes,
             lanes: lanes.collect(),
             now_ms: now.0,
@@ -259,51 +259,51 @@ impl Admin {
         now: Timestamp,
     ) -> Result<LaneRetention, ApiError> {
         let lane = extent.lane;
-        let first = if extent.start < extent.end { self.batch_at(lane, extent.start).await? } else { None };
-        let trimmed = bounds
+        let first_batch = if extent.start < extent.end { self.batch_at(lane, extent.start).await? } else { None };
+        let trim_offset = bounds
             .trim_before
             .as_ref()
             .map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
         let mut new_start = self
-            .start_after_drop(extent, trimmed.max(start_for_size_limit(&extent, bounds.max_lane_bytes)))
+            .start_after_drop(extent, trim_offset.max(start_for_size_limit(&extent, bounds.max_lane_bytes)))
             .await?;
-        if let (Some(expired), Some(first)) = (bounds.expire_before, first)
-            && first.received_at < expired
+        if let (Some(expire_before), Some(first_batch)) = (bounds.expire_before, first_batch)
+            && first_batch.received_at < expire_before
         {
-            new_start = new_start.max(self.first_offset_since(extent, expired).await?);
+            new_start = new_start.max(self.first_offset_since(extent, expire_before).await?);
         }
-        let newest_dropped = match new_start > extent.start {
+        let newest_dropped_at = match new_start > extent.start {
             true => {
-                let last = self.batch_at(lane, Offset(new_start.0 - 1)).await?;
-                Some(last.map_or(now, |last| last.received_at))
+                let last_dropped_batch = self.batch_at(lane, Offset(new_start.0 - 1)).await?;
+                Some(last_dropped_batch.map_or(now, |last_dropped_batch| last_dropped_batch.received_at))
             }
             false => None,
         };
-        Ok(LaneRetention { extent, oldest: first.map(|first| first.received_at), new_start, newest_dropped })
+        Ok(LaneRetention { extent, oldest_received_at: first_batch.map(|first_batch| first_batch.received_at), new_start, newest_dropped_at })
     }
 
     /// For each locally written shard that is about to drop events, returns the regions that still lag behind, each
     /// with the time of its oldest missing event.
     async fn lagging_regions(
         &self,
-        retained: &[LaneRetention],
+        lane_retention: &[LaneRetention],
         now: Timestamp,
     ) -> Result<BTreeMap<ShardId, Vec<(String, Timestamp)>>, ApiError> {
-        let home = self.host().local_origin();
-        let dropping = retained.iter().filter(|retained| {
-            retained.new_start > retained.extent.start && retained.extent.lane.origin == home
+        let local_origin = self.host().local_origin();
+        let dropping_lanes = lane_retention.iter().filter(|lane_retention| {
+            lane_retention.new_start > lane_retention.extent.start && lane_retention.extent.lane.origin == local_origin
         });
         let shards: BTreeSet<ShardId> =
-            dropping.filter_map(|retained| self.reads().shard_of(retained.extent.lane)).collect();
+            dropping_lanes.filter_map(|lane_retention| self.reads().shard_of(lane_retention.extent.lane)).collect();
         let mut lagging = BTreeMap::new();
         for shard in shards {
-            let (links, _) = self.at_risk_of([shard]).await?;
-            let first = |link: v1::Link| {
+            let (links, _) = self.at_risk_for_shards([shard]).await?;
+            let oldest_unmirrored = |link: v1::Link| {
                 let backlog = link.backlog.filter(|backlog| backlog.events > 0)?;
                 let age = if backlog.age_unknown { now.0 } else { backlog.oldest_ms };
                 Some((link.region, Timestamp(now.0.saturating_sub(age))))
             };
-            lagging.insert(shard, links.into_iter().filter_map(first).collect());
+            lagging.insert(shard, links.into_iter().filter_map(oldest_unmirrored).collect());
         }
         Ok(lagging)
     }
@@ -321,13 +321,13 @@ struct RetentionBounds {
 
 impl RetentionBounds {
     fn new(
-        ms: Option<u64>,
+        max_age_ms: Option<u64>,
         max_lane_bytes: Option<u64>,
         trim_before: Option<Cursor>,
         now: Timestamp,
     ) -> Self {
         Self {
-            expire_before: ms.and_then(|ms| now.0.checked_sub(ms)).map(Timestamp),
+            expire_before: max_age_ms.and_then(|max_age_ms| now.0.checked_sub(max_age_ms)).map(Timestamp),
             max_lane_bytes,
             trim_before,
         }
@@ -352,11 +352,11 @@ fn parse_cursor(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
 struct LaneRetention {
     extent: Extent,
     /// Receive time of the oldest stored event.
-    oldest: Option<Timestamp>,
+    oldest_received_at: Option<Timestamp>,
     /// Events before this offset are about to be dropped.
     new_start: Offset,
     /// Receive time of the newest event that is about to be dropped.
-    newest_dropped: Option<Timestamp>,
+    newest_dropped_at: Option<Timestamp>,
 }
 
 #[cfg(test)]
@@ -372,8 +372,8 @@ mod tests {
             start: Offset(start),
             end: Offset(end),
             bytes,
-            time_offset: Offset(end),
-            stable: Offset(end),
+            offset_at_time: Offset(end),
+            last_stable_offset: Offset(end),
         }
     }
 
@@ -383,7 +383,7 @@ mod tests {
         let position = sizes.iter().map(|(events, received)| {
             let base = next;
             next += events;
-            BatchPosition { base: Offset(base), next: Offset(next), received_at: Timestamp(*received) }
+            BatchPosition { base_offset: Offset(base), next_offset: Offset(next), received_at: Timestamp(*received) }
         });
         position.collect()
     }
@@ -391,18 +391,18 @@ mod tests {
     #[test]
     fn finds_first_batch_at_or_after_time() {
         let batches = batches(&[(1, 5), (7, 5), (100, 6), (1, 9), (1, 9), (30, 12)]);
-        let end = batches.last().unwrap().next;
+        let end = batches.last().unwrap().next_offset;
         for time in 0..15 {
             for start in [10, 12, 18, 119] {
-                let remaining = || batches.iter().filter(|batch| batch.next > Offset(start));
+                let remaining = || batches.iter().filter(|batch| batch.next_offset > Offset(start));
                 let expected =
-                    remaining().find(|batch| batch.received_at.0 >= time).map_or(end, |batch| batch.base);
+                    remaining().find(|batch| batch.received_at.0 >= time).map_or(end, |batch| batch.base_offset);
                 let mut search = TimeSearch { low: Offset(start), high: end };
                 let mut probes = 0;
                 while let Some(offset) = search.next_probe() {
                     search.narrow(
                         offset,
-                        remaining().find(|batch| batch.next > offset).copied(),
+                        remaining().find(|batch| batch.next_offset > offset).copied(),
                         Timestamp(time),
                     );
                     probes += 1;

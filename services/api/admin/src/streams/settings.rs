@@ -19,10 +19,10 @@ pub(crate) fn parse_settings(
     catalog: &Catalog,
 ) -> Result<StreamSettings, ApiError> {
     let regions: Vec<&RegionName> = catalog.regions().map(|row| &row.name).collect();
-    validate(settings, &regions)
+    validate_settings(settings, &regions)
 }
 
-fn validate(
+fn validate_settings(
     settings: Option<v1::StreamSettings>,
     regions: &[&RegionName],
 ) -> Result<StreamSettings, ApiError> {
@@ -97,10 +97,10 @@ fn store_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn check_retention(ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
-    if let Some(ms) = ms.filter(|ms| *ms < MIN_RETENTION_MS) {
+fn check_retention(retention_ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
+    if let Some(retention_ms) = retention_ms.filter(|retention_ms| *retention_ms < MIN_RETENTION_MS) {
         return Err(invalid_argument(format!(
-            "retention_ms {ms} is less than a minute: use at least {MIN_RETENTION_MS}, such as 604800000 for 7 \
+            "retention_ms {retention_ms} is less than a minute: use at least {MIN_RETENTION_MS}, such as 604800000 for 7 \
              days. To retain events indefinitely, omit retention_ms. To delete existing events, trim the \
              stream"
         )));
@@ -125,21 +125,21 @@ mod tests {
     #[test]
     fn rejects_invalid_retention_with_advice() {
         let eu = RegionName::new("eu").unwrap();
-        let check = |ms: Option<u64>, bytes: Option<u64>, regions: &[(&str, Option<u64>)]| {
-            let retention = |(name, ms): &(&str, Option<u64>)| {
-                let retention = v1::RegionRetention { retention_ms: *ms, retention_bytes: None };
+        let check = |retention_ms: Option<u64>, bytes: Option<u64>, regions: &[(&str, Option<u64>)]| {
+            let retention = |(name, retention_ms): &(&str, Option<u64>)| {
+                let retention = v1::RegionRetention { retention_ms: *retention_ms, retention_bytes: None };
                 ((*name).to_owned(), retention)
             };
             let settings = v1::StreamSettings {
                 partitions: 1,
-                retention_ms: ms,
+                 retention_ms,
                 retention_bytes: bytes,
                 region_retention: regions.iter().map(retention).collect(),
                 ..v1::StreamSettings::default()
             };
-            validate(Some(settings), &[&eu]).map_err(|error| error.message)
+            validate_settings(Some(settings), &[&eu]).map_err(|error| error.message)
         };
-        for (ms, bytes, regions, advice) in [
+        for (retention_ms, bytes, regions, advice) in [
             (Some(0), None, &[][..], "at least 60000"),
             (Some(59_999), None, &[], "604800000 for 7 days"),
             (None, Some(0), &[], "10737418240 for 10 GiB"),
@@ -147,16 +147,16 @@ mod tests {
             (None, None, &[("eu", None)], "omit the region"),
             (None, None, &[("eu", Some(7))], "at least 60000"),
         ] {
-            let message = check(ms, bytes, regions).unwrap_err();
+            let message = check(retention_ms, bytes, regions).unwrap_err();
             assert!(message.contains(advice), "{message}");
         }
         assert!(check(Some(60_000), Some(1), &[("eu", Some(u64::MAX))]).unwrap().has_retention());
         assert!(!check(None, None, &[]).unwrap().has_retention());
         let with_min_regions =
             |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
-        assert_eq!(validate(Some(with_min_regions(1)), &[&eu]).unwrap().min_regions, 1);
+        assert_eq!(validate_settings(Some(with_min_regions(1)), &[&eu]).unwrap().min_regions, 1);
         assert!(
-            validate(Some(with_min_regions(2)), &[&eu])
+            validate_settings(Some(with_min_regions(2)), &[&eu])
                 .unwrap_err()
                 .message
                 .contains("number of regions (eu)")
@@ -167,7 +167,7 @@ mod tests {
     fn skip_stalled_label_must_be_milliseconds() {
         let with_label = |value: &str| {
             let labels = [(SKIP_STALLED_LABEL.to_owned(), value.to_owned())].into();
-            validate(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[]).is_ok()
+            validate_settings(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[]).is_ok()
         };
         assert_eq!(["5000", "4999", "20m", ""].map(with_label), [true, false, false, false]);
     }
@@ -176,7 +176,7 @@ mod tests {
     fn message_size_label_must_be_bytes() {
         let with_label = |value: &str| {
             let labels = [(MaxMessageBytes::LABEL.to_owned(), value.to_owned())].into();
-            validate(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
+            validate_settings(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
         };
         assert!(with_label("10485760").is_ok());
         assert!(with_label("5MiB").unwrap_err().message.contains("5242880 for 5 MiB"));

@@ -25,19 +25,19 @@ const MAX_PAGE_SIZE: u32 = 1000;
 
 /// Returns the deadline for other nodes' confirmations, given the call's timeout.
 fn propagation_deadline(timeout_ms: u64) -> Instant {
-    let requested = Duration::from_millis(timeout_ms) * 4 / 5;
+    let wait_time = Duration::from_millis(timeout_ms) * 4 / 5;
     Instant::now()
-        + if timeout_ms == 0 { DEFAULT_PROPAGATION_TIMEOUT } else { requested.min(MAX_PROPAGATION_WAIT) }
+        + if timeout_ms == 0 { DEFAULT_PROPAGATION_TIMEOUT } else { wait_time.min(MAX_PROPAGATION_WAIT) }
 }
 
 /// Implements StreamService.
 pub struct StreamApi(pub Admin);
 
 impl StreamApi {
-    fn nodes_to_wire(&self, unconfirmed: &BTreeSet<NodeId>) -> Vec<v1::UnheardNode> {
+    fn nodes_to_wire(&self, unconfirmed_node_ids: &BTreeSet<NodeId>) -> Vec<v1::UnheardNode> {
         let state = self.0.catalog().state();
         let region = |node: &NodeRow| state.region(node.region).map(|row| row.name.to_string());
-        let nodes = unconfirmed.iter().filter_map(|node| state.node(*node));
+        let nodes = unconfirmed_node_ids.iter().filter_map(|node| state.node(*node));
         nodes
             .map(|node| v1::UnheardNode { id: node.id.0, region: region(node).unwrap_or_default() })
             .collect()
@@ -46,9 +46,9 @@ impl StreamApi {
     /// Validates the settings and raises the cluster's feature level if they require it.
     async fn prepare_settings(
         &self,
-        requested: Option<v1::StreamSettings>,
+        requested_settings: Option<v1::StreamSettings>,
     ) -> Result<StreamSettings, ApiError> {
-        let settings = parse_settings(requested, &self.0.catalog().state())?;
+        let settings = parse_settings(requested_settings, &self.0.catalog().state())?;
         if settings.required_level() > FeatureLevel::Initial {
             self.0.gateway().raise_feature_level(settings.required_level()).await?;
         }
@@ -63,12 +63,12 @@ impl StreamApi {
         let deadline = propagation_deadline(request.timeout_ms);
         let settings = self.prepare_settings(request.settings).await?;
         let change = Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings });
-        let (outcome, unconfirmed) =
+        let (outcome, unconfirmed_node_ids) =
             self.0.gateway().commit_change_with_limits(change, PROPOSE_TIMEOUT, deadline).await?;
         match outcome {
             Outcome::StreamCreated { stream, created } => {
                 let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &stream));
-                Ok(v1::CreateStreamResponse { stream, created, unheard: self.nodes_to_wire(&unconfirmed) })
+                Ok(v1::CreateStreamResponse { stream, created, unheard: self.nodes_to_wire(&unconfirmed_node_ids) })
             }
             other => Err(unexpected_outcome(&other)),
         }
@@ -76,18 +76,18 @@ impl StreamApi {
 
     async fn update(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ApiError> {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
-        let mut requested = request.settings;
-        if let Some(requested) = requested.as_mut().filter(|_| !request.has_region_retention) {
+        let mut requested_settings = request.settings;
+        if let Some(requested_settings) = requested_settings.as_mut().filter(|_| !request.has_region_retention) {
             // Preserve `region_retention`, because an older client omits it without meaning to clear it.
-            requested.region_retention = v1::StreamSettings::from(&row.settings).region_retention;
+            requested_settings.region_retention = v1::StreamSettings::from(&row.settings).region_retention;
         }
-        if let Some(requested) = requested.as_mut().filter(|_| !request.has_min_regions) {
-            requested.min_regions = row.settings.min_regions;
+        if let Some(requested_settings) = requested_settings.as_mut().filter(|_| !request.has_min_regions) {
+            requested_settings.min_regions = row.settings.min_regions;
         }
-        if let Some(requested) = requested.as_mut() {
-            requested.deletion_protection.get_or_insert(row.settings.deletion_protection);
+        if let Some(requested_settings) = requested_settings.as_mut() {
+            requested_settings.deletion_protection.get_or_insert(row.settings.deletion_protection);
         }
-        let settings = self.prepare_settings(requested).await?;
+        let settings = self.prepare_settings(requested_settings).await?;
         let expected_version = (request.expected_version > 0).then_some(request.expected_version);
         let change = Change::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
         match self.0.gateway().commit_change(change).await? {
@@ -103,16 +103,16 @@ impl StreamApi {
         let (_, row) = self.0.gateway().stream_with_id(request.stream.as_ref(), request.stream_id).await?;
         Box::pin(check_no_protected_groups(self.0.groups(), &row)).await?;
         self.0.enable_deletion_tracking().await;
-        let ends = self.0.ends_before_deletion(&row).await;
-        let (outcome, unconfirmed) = self
+        let end_offsets = self.0.ends_before_deletion(&row).await;
+        let (outcome, unconfirmed_node_ids) = self
             .0
             .gateway()
             .commit_change_with_limits(Change::DeleteStream(row.id), PROPOSE_TIMEOUT, deadline)
             .await?;
         match outcome {
             Outcome::StreamDeleted(stream) => {
-                let unconfirmed_nodes = self.nodes_to_wire(&unconfirmed);
-                self.0.record_deletion_acks(stream.id, unconfirmed, ends).await;
+                let unconfirmed_nodes = self.nodes_to_wire(&unconfirmed_node_ids);
+                self.0.record_deletion_acks(stream.id, unconfirmed_node_ids, end_offsets).await;
                 Ok(v1::DeleteStreamResponse { unheard: unconfirmed_nodes })
             }
             other => Err(unexpected_outcome(&other)),
@@ -121,7 +121,7 @@ impl StreamApi {
 
     fn list(&self, request: &v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, ApiError> {
         let principal = self.0.gateway().admit_tenant(&request.tenant)?;
-        let after = match request.page_token.as_str() {
+        let previous_page_end = match request.page_token.as_str() {
             "" => None,
             token => Some(StreamName::new(token).map_err(|_| {
                 ApiError::new(
@@ -130,37 +130,37 @@ impl StreamApi {
                 )
             })?),
         };
-        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
+        let page_size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
             as usize;
         let state = self.0.catalog().state();
         let tenant = &principal.tenant_name;
-        let sees_all = self.0.gateway().can_see(&Resource::Tenant(tenant.clone()));
+        let can_see_all_streams = self.0.gateway().can_see(&Resource::Tenant(tenant.clone()));
         let is_listed = |name: &StreamName| {
             contains_ignore_case(name.as_str(), &request.name_contains)
-                && (sees_all || self.0.gateway().can_see_stream(tenant, name))
+                && (can_see_all_streams || self.0.gateway().can_see_stream(tenant, name))
         };
-        let listed = |after| {
-            let names = state.stream_names(principal.tenant, after);
+        let visible_streams = |previous_page_end| {
+            let names = state.stream_names(principal.tenant, previous_page_end);
             names.filter(|(name, _)| is_listed(name))
         };
-        let rows = listed(after.as_ref()).filter_map(|(_, id)| state.stream(id));
-        let page = first_page(rows.map(|row| stream_to_wire(tenant.as_str(), row)), size);
-        let total = match sees_all && request.name_contains.is_empty() {
+        let rows = visible_streams(previous_page_end.as_ref()).filter_map(|(_, id)| state.stream(id));
+        let page = first_page(rows.map(|row| stream_to_wire(tenant.as_str(), row)), page_size);
+        let total_streams = match can_see_all_streams && request.name_contains.is_empty() {
             true => state.stream_count(principal.tenant),
-            false => listed(None).count(),
+            false => visible_streams(None).count(),
         };
-        Ok(v1::ListStreamsResponse { total: total as u64, ..page })
+        Ok(v1::ListStreamsResponse { total: total_streams as u64, ..page })
     }
 }
 
 /// Returns whether `name` contains `substring`, ignoring ASCII case.
-fn contains_ignore_case(name: &str, part: &str) -> bool {
-    let is_match = |window: &[u8]| window.eq_ignore_ascii_case(part.as_bytes());
-    part.is_empty() || name.as_bytes().windows(part.len()).any(is_match)
+fn contains_ignore_case(name: &str, substring: &str) -> bool {
+    let is_match = |window: &[u8]| window.eq_ignore_ascii_case(substring.as_bytes());
+    substring.is_empty() || name.as_bytes().windows(substring.len()).any(is_match)
 }
 
-fn first_page(streams: impl Iterator<Item = v1::Stream>, size: usize) -> v1::ListStreamsResponse {
-    let (mut page, mut budget) = (v1::ListStreamsResponse::default(), PageBudget::new(size));
+fn first_page(streams: impl Iterator<Item = v1::Stream>, page_size: usize) -> v1::ListStreamsResponse {
+    let (mut page, mut budget) = (v1::ListStreamsResponse::default(), PageBudget::new(page_size));
     for stream in streams {
         if !budget.try_reserve(&stream) {
             let last = page.streams.last().and_then(|last| last.name.as_ref());
@@ -221,7 +221,7 @@ impl v1::stream_service_server::StreamService for StreamApi {
         &self,
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        self.0.gateway().respond(self.0.trim(request.into_inner()).await)
+        self.0.gateway().respond(self.0.trim_before_cursor(request.into_inner()).await)
     }
 
     async fn list_deletions(
@@ -246,19 +246,19 @@ mod tests {
     use super::*;
     use meridian_transport::pages::MAX_PAGE_BYTES;
 
-    fn stream(number: usize, label: usize) -> v1::Stream {
-        let labels = [("about".to_owned(), "x".repeat(label))].into();
+    fn stream(number: usize, label_bytes: usize) -> v1::Stream {
+        let labels = [("about".to_owned(), "x".repeat(label_bytes))].into();
         let settings = v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() };
         let name = v1::StreamRef { tenant: "default".into(), stream: format!("s{number:03}") };
         v1::Stream { name: Some(name), settings: Some(settings), ..v1::Stream::default() }
     }
 
     /// Pages through `all_streams` and returns the number of streams on each page.
-    fn page_sizes(all: &[v1::Stream], size: usize) -> Vec<usize> {
+    fn page_sizes(all_streams: &[v1::Stream], page_size: usize) -> Vec<usize> {
         let (mut pages, mut token) = (Vec::new(), String::new());
         loop {
-            let rest = all.iter().filter(|stream| stream.name.as_ref().unwrap().stream > token);
-            let page = first_page(rest.cloned(), size);
+            let remaining_streams = all_streams.iter().filter(|stream| stream.name.as_ref().unwrap().stream > token);
+            let page = first_page(remaining_streams.cloned(), page_size);
             assert!(page.encoded_len() < 4 << 20);
             pages.push(page.streams.len());
             token = page.next_page_token;
@@ -270,23 +270,23 @@ mod tests {
 
     #[test]
     fn name_filter_matches_any_substring() {
-        for part in ["", "orders", "EU-", "s.e", "Orders.eu-1"] {
-            assert!(contains_ignore_case("orders.EU-1", part), "{part}");
+        for substring in ["", "orders", "EU-", "s.e", "Orders.eu-1"] {
+            assert!(contains_ignore_case("orders.EU-1", substring), "{substring}");
         }
-        for part in ["order ", "orders.eu-12", "ü"] {
-            assert!(!contains_ignore_case("orders.EU-1", part), "{part}");
+        for substring in ["order ", "orders.eu-12", "ü"] {
+            assert!(!contains_ignore_case("orders.EU-1", substring), "{substring}");
         }
     }
 
     #[test]
     fn page_respects_row_and_byte_limits() {
-        let short: Vec<_> = (0..10).map(|number| stream(number, 1)).collect();
-        assert_eq!(page_sizes(&short, 1000), [10]);
-        assert_eq!(page_sizes(&short, 5), [5, 5]);
-        assert_eq!(page_sizes(&short, 4), [4, 4, 2]);
+        let small_streams: Vec<_> = (0..10).map(|number| stream(number, 1)).collect();
+        assert_eq!(page_sizes(&small_streams, 1000), [10]);
+        assert_eq!(page_sizes(&small_streams, 5), [5, 5]);
+        assert_eq!(page_sizes(&small_streams, 4), [4, 4, 2]);
         assert_eq!(page_sizes(&[], 4), [0]);
-        let long: Vec<_> = (0..400).map(|number| stream(number, 20_000)).collect();
-        assert_eq!(page_sizes(&long, 1000), [156, 156, 88]);
+        let large_streams: Vec<_> = (0..400).map(|number| stream(number, 20_000)).collect();
+        assert_eq!(page_sizes(&large_streams, 1000), [156, 156, 88]);
         let mut budget = PageBudget::new(5);
         assert!(budget.try_reserve(&stream(1, 2 * MAX_PAGE_BYTES)) && !budget.try_reserve(&stream(2, 1)));
     }

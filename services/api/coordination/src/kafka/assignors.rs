@@ -20,7 +20,7 @@ pub(super) struct Subscriber<'a> {
     /// The subscribed topics and their partition counts.
     pub topics: &'a BTreeMap<Uuid, i32>,
     /// The member's previous target assignment.
-    pub previous: &'a BTreeSet<TopicPartition>,
+    pub previous_assignment: &'a BTreeSet<TopicPartition>,
 }
 
 /// An assignment strategy, named as in Kafka.
@@ -53,12 +53,12 @@ impl Assignor {
             for (id, partitions) in member.topics {
                 let topic = topics.entry(*id).or_default();
                 topic.partitions = topic.partitions.max(*partitions);
-                topic.members.push(index);
+                topic.subscriber_indices.push(index);
             }
         }
         match self {
-            Self::Uniform => uniform(members, &topics),
-            Self::Range => range(members.len(), &topics),
+            Self::Uniform => assign_uniformly(members, &topics),
+            Self::Range => assign_by_range(members.len(), &topics),
         }
     }
 }
@@ -67,47 +67,47 @@ impl Assignor {
 #[derive(Debug, Default)]
 struct SubscribedTopic {
     partitions: i32,
-    members: Vec<usize>,
+    subscriber_indices: Vec<usize>,
 }
 
 impl SubscribedTopic {
     /// Returns the subscriber with the fewest assigned partitions.
     fn least_loaded(&self, assignments: &[BTreeSet<TopicPartition>]) -> usize {
-        self.members.iter().copied().min_by_key(|member| assignments[*member].len()).unwrap_or_default()
+        self.subscriber_indices.iter().copied().min_by_key(|member| assignments[*member].len()).unwrap_or_default()
     }
 }
 
-fn range(members: usize, topics: &BTreeMap<Uuid, SubscribedTopic>) -> Vec<BTreeSet<TopicPartition>> {
+fn assign_by_range(members: usize, topics: &BTreeMap<Uuid, SubscribedTopic>) -> Vec<BTreeSet<TopicPartition>> {
     let mut assignments = vec![BTreeSet::new(); members];
     for (&id, topic) in topics {
-        let count = topic.members.len();
+        let count = topic.subscriber_indices.len();
         for partition in 0..topic.partitions {
             // The first members get one extra partition if the count does not divide evenly.
-            let (per_member, extra) = (topic.partitions as usize / count, topic.partitions as usize % count);
+            let (per_member, extra_partitions) = (topic.partitions as usize / count, topic.partitions as usize % count);
             let index = partition as usize;
-            let position = if index < extra * (per_member + 1) {
+            let position = if index < extra_partitions * (per_member + 1) {
                 index / (per_member + 1)
             } else {
-                extra + (index - extra * (per_member + 1)) / per_member
+                extra_partitions + (index - extra_partitions * (per_member + 1)) / per_member
             };
-            assignments[topic.members[position]].insert(TopicPartition { topic: id, partition });
+            assignments[topic.subscriber_indices[position]].insert(TopicPartition { topic: id, partition });
         }
     }
     assignments
 }
 
-fn uniform(
+fn assign_uniformly(
     members: &[Subscriber<'_>],
     topics: &BTreeMap<Uuid, SubscribedTopic>,
 ) -> Vec<BTreeSet<TopicPartition>> {
-    let all = topics.iter().flat_map(|(&topic, info)| {
+    let all_partitions = topics.iter().flat_map(|(&topic, info)| {
         (0..info.partitions).map(move |partition| TopicPartition { topic, partition })
     });
-    let mut unassigned: BTreeSet<TopicPartition> = all.collect();
+    let mut unassigned: BTreeSet<TopicPartition> = all_partitions.collect();
     let retain_previous = |member: &Subscriber<'_>| {
         let is_subscribed = |previous: &&TopicPartition| member.topics.contains_key(&previous.topic);
         member
-            .previous
+            .previous_assignment
             .iter()
             .filter(is_subscribed)
             .filter(|previous| unassigned.remove(*previous))
@@ -116,12 +116,12 @@ fn uniform(
     };
     let mut assignments: Vec<BTreeSet<TopicPartition>> = members.iter().map(retain_previous).collect();
     for partition in unassigned {
-        let to = topics[&partition.topic].least_loaded(&assignments);
-        assignments[to].insert(partition);
+        let to_member = topics[&partition.topic].least_loaded(&assignments);
+        assignments[to_member].insert(partition);
     }
-    while let Some((from, to, partition)) = next_move(topics, &assignments) {
-        assignments[from].remove(&partition);
-        assignments[to].insert(partition);
+    while let Some((from_member, to_member, partition)) = next_move(topics, &assignments) {
+        assignments[from_member].remove(&partition);
+        assignments[to_member].insert(partition);
     }
     assignments
 }
@@ -134,18 +134,18 @@ fn next_move(
 ) -> Option<(usize, usize, TopicPartition)> {
     let least_loaded: Vec<(Uuid, usize)> =
         topics.iter().map(|(id, topic)| (*id, topic.least_loaded(assignments))).collect();
-    let mut by_load: Vec<usize> = (0..assignments.len()).collect();
-    by_load.sort_by_key(|member| Reverse(assignments[*member].len()));
-    by_load.into_iter().find_map(|from| {
+    let mut members_by_load: Vec<usize> = (0..assignments.len()).collect();
+    members_by_load.sort_by_key(|member| Reverse(assignments[*member].len()));
+    members_by_load.into_iter().find_map(|from_member| {
         let moves =
-            least_loaded.iter().filter(|(_, to)| assignments[*to].len() + 1 < assignments[from].len());
-        let moves = moves.filter_map(|&(topic, to)| {
-            let first = TopicPartition { topic, partition: 0 };
+            least_loaded.iter().filter(|(_, to_member)| assignments[*to_member].len() + 1 < assignments[from_member].len());
+        let moves = moves.filter_map(|&(topic, to_member)| {
+            let first_partition = TopicPartition { topic, partition: 0 };
             let partition =
-                assignments[from].range(first..).next().filter(|candidate| candidate.topic == topic)?;
-            Some((from, to, *partition))
+                assignments[from_member].range(first_partition..).next().filter(|candidate| candidate.topic == topic)?;
+            Some((from_member, to_member, *partition))
         });
-        moves.min_by_key(|(_, to, _)| assignments[*to].len())
+        moves.min_by_key(|(_, to_member, _)| assignments[*to_member].len())
     })
 }
 
@@ -164,10 +164,10 @@ mod tests {
     fn assign(
         assignor: Assignor,
         members: &[Topics],
-        previous: &[BTreeSet<TopicPartition>],
+        previous_assignment: &[BTreeSet<TopicPartition>],
     ) -> Vec<BTreeSet<TopicPartition>> {
         let members: Vec<Subscriber<'_>> =
-            members.iter().zip(previous).map(|(topics, previous)| Subscriber { topics, previous }).collect();
+            members.iter().zip(previous_assignment).map(|(topics, previous_assignment)| Subscriber { topics, previous_assignment }).collect();
         assignor.assign(&members)
     }
 
@@ -186,8 +186,8 @@ mod tests {
         assert_eq!(to_pairs(&assignments[0]), [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)]);
         assert_eq!(to_pairs(&assignments[1]), [(1, 3), (1, 4), (2, 3), (2, 4)]);
         assert_eq!(to_pairs(&assignments[2]), [(3, 0)]);
-        let too_many = [topics(&[(1, 1)]), topics(&[(1, 1)])];
-        assert!(assign(Assignor::Range, &too_many, &empty_assignments(2))[1].is_empty());
+        let surplus_members = [topics(&[(1, 1)]), topics(&[(1, 1)])];
+        assert!(assign(Assignor::Range, &surplus_members, &empty_assignments(2))[1].is_empty());
     }
 
     proptest! {

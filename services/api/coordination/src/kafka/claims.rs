@@ -28,10 +28,10 @@ pub type Claims = BTreeSet<Claim>;
 /// Whether common claims connect all these members, directly or through others.
 pub fn are_connected<'a>(members: impl Iterator<Item = &'a Claims>) -> bool {
     let mut unvisited: BTreeSet<&Claims> = members.collect();
-    let mut reached = unvisited.pop_first().cloned().unwrap_or_default();
-    while let Some(next) = unvisited.iter().copied().find(|claims| !claims.is_disjoint(&reached)) {
-        unvisited.remove(next);
-        reached.extend(next.iter().cloned());
+    let mut connected_claims = unvisited.pop_first().cloned().unwrap_or_default();
+    while let Some(member_claims) = unvisited.iter().copied().find(|claims| !claims.is_disjoint(&connected_claims)) {
+        unvisited.remove(member_claims);
+        connected_claims.extend(member_claims.iter().cloned());
     }
     unvisited.is_empty()
 }

@@ -44,7 +44,7 @@ pub struct Protocol {
 #[derive(Clone, Debug)]
 pub struct MemberProfile {
     /// The client ID.
-    pub client: Arc<str>,
+    pub client_id: Arc<str>,
     pub host: Arc<str>,
     /// The member is removed after this long without a heartbeat.
     pub session_timeout: Duration,
@@ -59,9 +59,9 @@ pub struct MemberProfile {
 pub struct JoinRequest {
     pub identity: MemberIds,
     /// The ID to assign if the member has none.
-    pub new_id: Arc<str>,
+    pub new_member_id: Arc<str>,
     /// Whether the client must first receive its ID and then join with it, so that a retry leaves no orphaned member.
-    pub needs_id: bool,
+    pub requires_member_id: bool,
     /// Whether the client, as leader, supports being told to skip the assignment.
     pub can_skip_assignment: bool,
     /// `consumer`, except for Kafka Connect and similar clients.
@@ -185,7 +185,7 @@ pub struct ClassicGroup<W> {
     protocol: Arc<str>,
     leader: Arc<str>,
     members: BTreeMap<Arc<str>, Member<W>>,
-    pending: BTreeMap<Arc<str>, PendingMember>,
+    pending_members: BTreeMap<Arc<str>, PendingMember>,
     /// Responses not yet returned to the caller.
     responses: Vec<(W, GroupResponse)>,
 }
@@ -194,8 +194,8 @@ impl<W> ClassicGroup<W> {
     /// Creates an empty group whose first generation follows `generation`.
     pub fn new(generation: i32) -> Self {
         let (protocol_type, protocol, leader) = Default::default();
-        let (members, pending, responses) = Default::default();
-        Self { phase: Phase::Empty, generation, protocol_type, protocol, leader, members, pending, responses }
+        let (members, pending_members, responses) = Default::default();
+        Self { phase: Phase::Empty, generation, protocol_type, protocol, leader, members, pending_members, responses }
     }
 
     /// Handles a request and returns the responses that are now ready, possibly for other members too.
@@ -223,18 +223,18 @@ impl<W> ClassicGroup<W> {
 
     /// Removes members whose session or sync has timed out, and returns the responses that are now ready.
     pub fn tick(&mut self, now: Instant) -> Vec<(W, GroupResponse)> {
-        self.pending.retain(|_, pending| now < pending.expires_at);
-        let is_late = match self.phase {
+        self.pending_members.retain(|_, pending| now < pending.expires_at);
+        let is_rebalance_overdue = match self.phase {
             Phase::Syncing { since } | Phase::Stable { since } => now >= since + self.rebalance_timeout(),
             Phase::Empty | Phase::Joining { .. } => false,
         };
         let is_expired = |member: &Member<W>| {
-            member.session_deadline().is_some_and(|end| now >= end) || is_late && !member.has_synced
+            member.session_deadline().is_some_and(|end| now >= end) || is_rebalance_overdue && !member.has_synced
         };
-        let expired: Vec<Arc<str>> =
+        let expired_members: Vec<Arc<str>> =
             self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
-        for id in expired {
-            self.remove(&id, now);
+        for id in expired_members {
+            self.remove_member(&id, now);
         }
         self.try_complete_join(now);
         std::mem::take(&mut self.responses)
@@ -244,7 +244,7 @@ impl<W> ClassicGroup<W> {
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let sessions = self.members.values().filter_map(Member::session_deadline);
         let pending = self
-            .pending
+            .pending_members
             .values()
             .flat_map(|pending| [pending.since + PENDING_MEMBER_WAIT, pending.expires_at]);
         let phase = match self.phase {
@@ -252,8 +252,8 @@ impl<W> ClassicGroup<W> {
             Phase::Joining { since, not_before } => Some([not_before, since + self.rebalance_timeout()]),
             Phase::Syncing { since } | Phase::Stable { since } => Some([since + self.rebalance_timeout(); 2]),
         };
-        let all = sessions.chain(pending).chain(phase.into_iter().flatten());
-        all.filter(|at| *at > now).min()
+        let deadlines = sessions.chain(pending).chain(phase.into_iter().flatten());
+        deadlines.filter(|at| *at > now).min()
     }
 
     /// Checks that a client may commit offsets now, which also counts as a heartbeat. Non-members may commit while the
@@ -270,9 +270,9 @@ impl<W> ClassicGroup<W> {
         if generation < 0 && self.members.is_empty() {
             return Ok(());
         }
-        let (phase, current) = (self.phase, self.generation);
+        let (phase, current_generation) = (self.phase, self.generation);
         let member = self.member(identity)?;
-        if generation != current {
+        if generation != current_generation {
             return Err(ResponseError::IllegalGeneration);
         }
         if matches!(phase, Phase::Syncing { .. }) {
@@ -286,7 +286,7 @@ impl<W> ClassicGroup<W> {
 
     /// Removes all members and fails their pending requests with `error`.
     pub fn disband(&mut self, error: ResponseError) -> Vec<(W, GroupResponse)> {
-        self.pending.clear();
+        self.pending_members.clear();
         let members = std::mem::take(&mut self.members).into_values();
         let waiters = members.flat_map(|member| member.join_waiter.into_iter().chain(member.sync_waiter));
         let responses = waiters.map(|waiter| (waiter, GroupResponse::Rejected(error))).collect();
@@ -296,7 +296,7 @@ impl<W> ClassicGroup<W> {
 
     /// Returns whether the group has no current or pending members.
     pub fn is_unused(&self) -> bool {
-        self.members.is_empty() && self.pending.is_empty()
+        self.members.is_empty() && self.pending_members.is_empty()
     }
 
     pub fn members(&self) -> &BTreeMap<Arc<str>, Member<W>> {
@@ -319,14 +319,14 @@ impl<W> ClassicGroup<W> {
     }
 
     /// Estimates the group's memory usage.
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let member_bytes = |member: &Member<W>| {
             let protocols = member.profile.protocols.iter();
             MEMBER_OVERHEAD_BYTES
                 + member.assignment.len()
                 + protocols.map(|supported| supported.metadata.len()).sum::<usize>()
         };
-        self.members.values().map(member_bytes).sum::<usize>() + self.pending.len() * MEMBER_OVERHEAD_BYTES
+        self.members.values().map(member_bytes).sum::<usize>() + self.pending_members.len() * MEMBER_OVERHEAD_BYTES
     }
 
     /// Returns the ID of the member that has this instance ID.
@@ -350,12 +350,12 @@ impl<W> ClassicGroup<W> {
 
     /// Returns whether the joining member shares a protocol type and a protocol with all other members.
     fn is_compatible(&self, join: &JoinRequest, member_id: Option<&Arc<str>>) -> bool {
-        let others: Vec<_> =
+        let other_members: Vec<_> =
             self.members.iter().filter(|(id, _)| Some(*id) != member_id).map(|(_, member)| member).collect();
         let protocols = &join.profile.protocols;
         !join.protocol_type.is_empty()
-            && (others.is_empty() || join.protocol_type == self.protocol_type)
-            && protocols.iter().any(|offered| others.iter().all(|other| other.supports(&offered.name)))
+            && (other_members.is_empty() || join.protocol_type == self.protocol_type)
+            && protocols.iter().any(|offered| other_members.iter().all(|other| other.supports(&offered.name)))
     }
 
     fn join(&mut self, join: JoinRequest, waiter: W, now: Instant) {
@@ -365,24 +365,24 @@ impl<W> ClassicGroup<W> {
         let member_id = if id.is_empty() { static_id.clone() } else { Some(id.clone()) };
         if !self.is_compatible(&join, member_id.as_ref()) {
             self.responses.push((waiter, GroupResponse::Rejected(ResponseError::InconsistentGroupProtocol)));
-        } else if static_id.is_none() && self.pending.remove(&id).is_some() {
-            self.add(id, join, waiter, now);
+        } else if static_id.is_none() && self.pending_members.remove(&id).is_some() {
+            self.add_member(id, join, waiter, now);
         } else if !id.is_empty() {
             self.rejoin(join, waiter, now);
         } else if let Some(old_id) = static_id {
             self.replace_static_member(&old_id, join, waiter, now);
-        } else if self.members.len() + self.pending.len() >= MAX_MEMBERS {
+        } else if self.members.len() + self.pending_members.len() >= MAX_MEMBERS {
             self.responses.push((waiter, GroupResponse::Rejected(ResponseError::GroupMaxSizeReached)));
-        } else if join.needs_id && join.identity.instance.is_none() {
+        } else if join.requires_member_id && join.identity.instance.is_none() {
             let pending = PendingMember { since: now, expires_at: now + join.profile.session_timeout };
-            self.pending.insert(join.new_id.clone(), pending);
-            self.responses.push((waiter, GroupResponse::MemberIdRequired(join.new_id)));
+            self.pending_members.insert(join.new_member_id.clone(), pending);
+            self.responses.push((waiter, GroupResponse::MemberIdRequired(join.new_member_id)));
         } else {
-            self.add(join.new_id.clone(), join, waiter, now);
+            self.add_member(join.new_member_id.clone(), join, waiter, now);
         }
     }
 
-    fn add(&mut self, id: Arc<str>, join: JoinRequest, waiter: W, now: Instant) {
+    fn add_member(&mut self, id: Arc<str>, join: JoinRequest, waiter: W, now: Instant) {
         if self.members.is_empty() {
             self.protocol_type = join.protocol_type;
         }
@@ -411,17 +411,17 @@ impl<W> ClassicGroup<W> {
             Ok(member) => member,
             Err(error) => return self.responses.push((waiter, GroupResponse::Rejected(error))),
         };
-        let is_same = member.profile.protocols == join.profile.protocols;
+        let has_same_protocols = member.profile.protocols == join.profile.protocols;
         (member.profile, member.last_seen) = (join.profile, now);
         let keeps_generation = match phase {
-            Phase::Syncing { .. } => is_same,
+            Phase::Syncing { .. } => has_same_protocols,
             // A leader rejoins when the partitions to assign have changed, so that always causes a rebalance.
-            Phase::Stable { .. } => is_same && !is_leader,
+            Phase::Stable { .. } => has_same_protocols && !is_leader,
             Phase::Empty | Phase::Joining { .. } => false,
         };
         if keeps_generation {
-            let joined = self.join_result(&join.identity.member);
-            return self.responses.push((waiter, GroupResponse::JoinResult(joined)));
+            let join_result = self.join_result(&join.identity.member);
+            return self.responses.push((waiter, GroupResponse::JoinResult(join_result)));
         }
         if let Some(old_waiter) = member.join_waiter.replace(waiter) {
             self.responses.push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
@@ -431,31 +431,31 @@ impl<W> ClassicGroup<W> {
 
     /// Replaces the member that has the same instance ID. In a stable group this needs no rebalance.
     fn replace_static_member(&mut self, old_id: &str, join: JoinRequest, waiter: W, now: Instant) {
-        let JoinRequest { new_id: id, can_skip_assignment, profile, .. } = join;
+        let JoinRequest { new_member_id: id, can_skip_assignment, profile, .. } = join;
         let leader = self.leader.clone();
-        let Some(old) = self.members.remove(old_id) else {
+        let Some(old_member) = self.members.remove(old_id) else {
             return self.responses.push((waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId)));
         };
-        let waiters = old.join_waiter.into_iter().chain(old.sync_waiter);
+        let waiters = old_member.join_waiter.into_iter().chain(old_member.sync_waiter);
         self.responses
             .extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::FencedInstanceId))));
         self.members.insert(
             id.clone(),
-            Member { profile, last_seen: now, join_waiter: None, sync_waiter: None, ..old },
+            Member { profile, last_seen: now, join_waiter: None, sync_waiter: None, ..old_member },
         );
         if *leader == *old_id {
             self.leader = id.clone();
         }
         if matches!(self.phase, Phase::Stable { .. }) && self.select_protocol() == self.protocol {
-            let mut joined = self.join_result(&id);
+            let mut join_result = self.join_result(&id);
             if can_skip_assignment {
-                joined.skip_assignment = self.leader == id;
+                join_result.skip_assignment = self.leader == id;
             } else {
                 // This client cannot skip the assignment, so do not tell it that it is the leader. It would compute an
                 // assignment that no other member receives.
-                (joined.leader, joined.members) = (leader, Vec::new());
+                (join_result.leader, join_result.members) = (leader, Vec::new());
             }
-            return self.responses.push((waiter, GroupResponse::JoinResult(joined)));
+            return self.responses.push((waiter, GroupResponse::JoinResult(join_result)));
         }
         if let Some(member) = self.members.get_mut(&id) {
             member.join_waiter = Some(waiter);
@@ -524,9 +524,9 @@ impl<W> ClassicGroup<W> {
         generation: i32,
         now: Instant,
     ) -> Result<(), ResponseError> {
-        let (phase, current) = (self.phase, self.generation);
+        let (phase, current_generation) = (self.phase, self.generation);
         let member = self.member(identity)?;
-        if generation != current {
+        if generation != current_generation {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen = now;
@@ -535,7 +535,7 @@ impl<W> ClassicGroup<W> {
 
     /// Removes a member. Admin tools identify it by instance ID alone.
     fn leave(&mut self, identity: &MemberIds, now: Instant) -> Result<(), ResponseError> {
-        if self.pending.remove(&identity.member).is_some() {
+        if self.pending_members.remove(&identity.member).is_some() {
             return Ok(());
         }
         let id = match &identity.instance {
@@ -543,11 +543,11 @@ impl<W> ClassicGroup<W> {
             _ => self.member(identity).map(|_| Some(identity.member.clone()))?,
         };
         let id = id.ok_or(ResponseError::UnknownMemberId)?;
-        self.remove(&id, now);
+        self.remove_member(&id, now);
         Ok(())
     }
 
-    fn remove(&mut self, id: &str, now: Instant) {
+    fn remove_member(&mut self, id: &str, now: Instant) {
         let Some(member) = self.members.remove(id) else { return };
         let waiters = member.join_waiter.into_iter().chain(member.sync_waiter);
         self.responses
@@ -575,9 +575,9 @@ impl<W> ClassicGroup<W> {
         let Phase::Joining { since, not_before } = self.phase else { return };
         let is_awaited = |pending: &PendingMember| now < pending.since + PENDING_MEMBER_WAIT;
         let all_joined = self.members.values().all(|member| member.join_waiter.is_some())
-            && !self.pending.values().any(is_awaited);
-        let is_late = now >= since + self.rebalance_timeout();
-        if !self.members.is_empty() && (now < not_before || !all_joined && !is_late) {
+            && !self.pending_members.values().any(is_awaited);
+        let is_rebalance_overdue = now >= since + self.rebalance_timeout();
+        if !self.members.is_empty() && (now < not_before || !all_joined && !is_rebalance_overdue) {
             return;
         }
         // Drop members that did not rejoin, except static members, which remain until their sessions expire.
@@ -587,28 +587,28 @@ impl<W> ClassicGroup<W> {
             return;
         }
         let has_joined = |member: &Member<W>| member.join_waiter.is_some();
-        let Some(first) =
+        let Some(first_joined_member) =
             self.members.iter().find(|(_, member)| has_joined(member)).map(|(id, _)| id.clone())
         else {
             self.phase = Phase::Joining { since: now, not_before: now };
             return;
         };
         if !self.members.get(&self.leader).is_some_and(has_joined) {
-            self.leader = first;
+            self.leader = first_joined_member;
         }
         self.generation = self.generation.wrapping_add(1).max(1);
         self.protocol = self.select_protocol();
         self.phase = Phase::Syncing { since: now };
-        let have_joined = self.members.iter().filter(|(_, member)| has_joined(member));
-        let results: Vec<JoinResult> = have_joined.map(|(id, _)| self.join_result(id)).collect();
+        let joined_members = self.members.iter().filter(|(_, member)| has_joined(member));
+        let results: Vec<JoinResult> = joined_members.map(|(id, _)| self.join_result(id)).collect();
         for member in self.members.values_mut() {
             (member.assignment, member.has_synced) = (Bytes::new(), false);
         }
-        for joined in results {
-            let Some(member) = self.members.get_mut(&joined.member) else { continue };
+        for join_result in results {
+            let Some(member) = self.members.get_mut(&join_result.member) else { continue };
             member.last_seen = now;
             self.responses
-                .extend(member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(joined))));
+                .extend(member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(join_result))));
         }
     }
 
@@ -632,20 +632,20 @@ impl<W> ClassicGroup<W> {
 
     /// Selects the protocol that most members prefer among those that all support.
     fn select_protocol(&self) -> Arc<str> {
-        let first = self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
-        let common: BTreeSet<&Arc<str>> = first
+        let first_member_protocols = self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
+        let common_protocols: BTreeSet<&Arc<str>> = first_member_protocols
             .map(|protocol| &protocol.name)
             .filter(|name| self.members.values().all(|member| member.supports(name)))
             .collect();
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {
             let mut names = member.profile.protocols.iter().map(|protocol| &protocol.name);
-            if let Some(best) = names.find(|name| common.contains(name)) {
-                *votes.entry(best).or_default() += 1;
+            if let Some(preferred_protocol) = names.find(|name| common_protocols.contains(name)) {
+                *votes.entry(preferred_protocol).or_default() += 1;
             }
         }
-        let best = votes.into_iter().max_by_key(|(_, votes)| *votes);
-        best.map(|(name, _)| name.clone()).unwrap_or_default()
+        let preferred_protocol = votes.into_iter().max_by_key(|(_, votes)| *votes);
+        preferred_protocol.map(|(name, _)| name.clone()).unwrap_or_default()
     }
 
     /// Returns the longest rebalance timeout of any member.
@@ -661,14 +661,14 @@ impl<W> ClassicGroup<W> {
             name: protocol.name.to_string(),
             metadata: protocol.metadata.clone(),
         };
-        let member = |member: &Member<W>| v1::StoredClassicMember {
-            instance: member.instance.as_deref().map(str::to_owned),
-            client_id: member.profile.client.to_string(),
-            host: member.profile.host.to_string(),
-            session_timeout_ms: millis(member.profile.session_timeout),
-            rebalance_timeout_ms: millis(member.profile.rebalance_timeout),
-            protocols: member.profile.protocols.iter().map(protocol).collect(),
-            assignment: member.assignment.clone(),
+        let encode_member = |encode_member: &Member<W>| v1::StoredClassicMember {
+            instance: encode_member.instance.as_deref().map(str::to_owned),
+            client_id: encode_member.profile.client_id.to_string(),
+            host: encode_member.profile.host.to_string(),
+            session_timeout_ms: millis(encode_member.profile.session_timeout),
+            rebalance_timeout_ms: millis(encode_member.profile.rebalance_timeout),
+            protocols: encode_member.profile.protocols.iter().map(protocol).collect(),
+            assignment: encode_member.assignment.clone(),
         };
         let phase = match self.phase {
             Phase::Empty | Phase::Joining { .. } => StoredPhase::Joining,
@@ -681,7 +681,7 @@ impl<W> ClassicGroup<W> {
             protocol_type: self.protocol_type.to_string(),
             protocol: self.protocol.to_string(),
             leader: self.leader.to_string(),
-            members: self.members.iter().map(|(id, one)| (id.to_string(), member(one))).collect(),
+            members: self.members.iter().map(|(id, entry)| (id.to_string(), encode_member(entry))).collect(),
         }
     }
 
@@ -700,7 +700,7 @@ impl<W> ClassicGroup<W> {
         let member = |member: v1::StoredClassicMember| Member {
             instance: member.instance.map(Arc::from),
             profile: MemberProfile {
-                client: member.client_id.into(),
+                client_id: member.client_id.into(),
                 host: member.host.into(),
                 session_timeout: Duration::from_millis(member.session_timeout_ms),
                 rebalance_timeout: Duration::from_millis(member.rebalance_timeout_ms),
@@ -718,7 +718,7 @@ impl<W> ClassicGroup<W> {
             protocol_type: stored.protocol_type.into(),
             protocol: stored.protocol.into(),
             leader: stored.leader.into(),
-            members: stored.members.into_iter().map(|(id, one)| (id.into(), member(one))).collect(),
+            members: stored.members.into_iter().map(|(id, stored_member)| (id.into(), member(stored_member))).collect(),
             ..Self::new(stored.generation)
         }
     }

@@ -12,11 +12,11 @@ fn identity(member: &str, instance: Option<&str>) -> MemberIds {
 }
 
 /// Builds a join request in which each protocol's metadata is its name.
-fn join(member_identity: MemberIds, new_id: &str, protocols: &[&str]) -> JoinRequest {
+fn join_request(member_identity: MemberIds, new_id: &str, protocols: &[&str]) -> JoinRequest {
     let protocol =
         |name: &&str| Protocol { name: (*name).into(), metadata: Bytes::copy_from_slice(name.as_bytes()) };
     let profile = MemberProfile {
-        client: "test".into(),
+        client_id: "test".into(),
         host: "here".into(),
         session_timeout: SESSION_TIMEOUT,
         rebalance_timeout: REBALANCE_TIMEOUT,
@@ -24,8 +24,8 @@ fn join(member_identity: MemberIds, new_id: &str, protocols: &[&str]) -> JoinReq
     };
     JoinRequest {
         identity: member_identity,
-        new_id: new_id.into(),
-        needs_id: false,
+        new_member_id: new_id.into(),
+        requires_member_id: false,
         can_skip_assignment: true,
         protocol_type: "consumer".into(),
         profile,
@@ -50,14 +50,14 @@ impl Fixture {
         self.responses.remove(caller)
     }
 
-    fn join(&mut self, member: &'static str, protocols: &[&str]) -> Option<GroupResponse> {
+    fn send_join(&mut self, member: &'static str, protocols: &[&str]) -> Option<GroupResponse> {
         let id = if self.group.members().contains_key(member) { member } else { "" };
-        self.send(member, GroupRequest::JoinRequest(join(identity(id, None), member, protocols)))
+        self.send(member, GroupRequest::JoinRequest(join_request(identity(id, None), member, protocols)))
     }
 
     fn sync(&mut self, member: &'static str, generation: i32, assignments: &[&str]) -> Option<GroupResponse> {
-        let share = |member_id: &&str| ((*member_id).into(), Bytes::copy_from_slice(member_id.as_bytes()));
-        let assignments = assignments.iter().map(share).collect();
+        let assignment_for = |member_id: &&str| ((*member_id).into(), Bytes::copy_from_slice(member_id.as_bytes()));
+        let assignments = assignments.iter().map(assignment_for).collect();
         self.send(
             member,
             GroupRequest::Sync {
@@ -102,9 +102,9 @@ impl Fixture {
     }
 
     /// Creates a stable group with these members.
-    fn stable(members: &[&'static str]) -> Self {
+    fn with_stable_group(members: &[&'static str]) -> Self {
         let mut fixture = Self::new();
-        members.iter().for_each(|&member| assert_eq!(fixture.join(member, &["range"]), None));
+        members.iter().for_each(|&member| assert_eq!(fixture.send_join(member, &["range"]), None));
         fixture.advance(INITIAL_REBALANCE_DELAY);
         let leader = fixture.take_join_response(members[0]);
         assert_eq!(
@@ -112,8 +112,8 @@ impl Fixture {
             (1, members[0], members.len())
         );
         for &member in members.iter().rev() {
-            let shares = if member == members[0] { members } else { &[] };
-            fixture.sync(member, 1, shares);
+            let member_assignments = if member == members[0] { members } else { &[] };
+            fixture.sync(member, 1, member_assignments);
         }
         assert_eq!(fixture.group.state(), "Stable");
         fixture.responses.clear();
@@ -127,58 +127,58 @@ fn rejected(error: ResponseError) -> Option<GroupResponse> {
 
 #[test]
 fn stable_group_survives_failover_until_a_session_expires() {
-    let mut rig = Fixture::stable(&["a", "b"]);
-    rig.now += SESSION_TIMEOUT * 2;
-    rig.fail_over();
+    let mut fixture = Fixture::with_stable_group(&["a", "b"]);
+    fixture.now += SESSION_TIMEOUT * 2;
+    fixture.fail_over();
     // Send heartbeats for longer than the rebalance timeout, to show that the restored group does not rebalance.
     for _ in 0..6 {
-        rig.advance(SESSION_TIMEOUT / 2);
+        fixture.advance(SESSION_TIMEOUT / 2);
         assert_eq!(
-            [rig.heartbeat("a", 1), rig.heartbeat("b", 1)],
+            [fixture.heartbeat("a", 1), fixture.heartbeat("b", 1)],
             [Some(GroupResponse::Done), Some(GroupResponse::Done)]
         );
     }
-    assert_eq!(rig.check_commit("b", 1), Ok(()));
-    assert_eq!(&rig.group.members()["b"].assignment[..], b"b");
+    assert_eq!(fixture.check_commit("b", 1), Ok(()));
+    assert_eq!(&fixture.group.members()["b"].assignment[..], b"b");
 
-    rig.fail_over();
-    rig.advance(SESSION_TIMEOUT / 2);
-    rig.heartbeat("a", 1);
-    rig.advance(SESSION_TIMEOUT / 2);
-    assert_eq!(rig.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress), "b has timed out");
+    fixture.fail_over();
+    fixture.advance(SESSION_TIMEOUT / 2);
+    fixture.heartbeat("a", 1);
+    fixture.advance(SESSION_TIMEOUT / 2);
+    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress), "b has timed out");
 }
 
 #[test]
 fn rebalance_continues_after_failover() {
-    let mut rig = Fixture::stable(&["a", "b"]);
-    assert_eq!(rig.join("a", &["range"]), None);
-    rig.fail_over();
-    assert_eq!(rig.heartbeat("b", 1), rejected(ResponseError::RebalanceInProgress));
-    assert_eq!(rig.join("a", &["range"]), None);
+    let mut fixture = Fixture::with_stable_group(&["a", "b"]);
+    assert_eq!(fixture.send_join("a", &["range"]), None);
+    fixture.fail_over();
+    assert_eq!(fixture.heartbeat("b", 1), rejected(ResponseError::RebalanceInProgress));
+    assert_eq!(fixture.send_join("a", &["range"]), None);
     assert!(matches!(
-        rig.join("b", &["range"]),
+        fixture.send_join("b", &["range"]),
         Some(GroupResponse::JoinResult(JoinResult { generation: 2, .. }))
     ));
-    rig.fail_over();
-    assert_eq!(rig.check_commit("b", 2), Err(ResponseError::RebalanceInProgress));
-    assert!(matches!(rig.sync("a", 2, &["a", "b"]), Some(GroupResponse::Synced { .. })));
-    assert_eq!(rig.group.state(), "Stable");
+    fixture.fail_over();
+    assert_eq!(fixture.check_commit("b", 2), Err(ResponseError::RebalanceInProgress));
+    assert!(matches!(fixture.sync("a", 2, &["a", "b"]), Some(GroupResponse::Synced { .. })));
+    assert_eq!(fixture.group.state(), "Stable");
 }
 
 #[test]
 fn static_member_keeps_its_generation_after_failover() {
-    let mut rig = Fixture::new();
-    let start = |id| GroupRequest::JoinRequest(join(identity("", Some("pod")), id, &["range"]));
-    rig.send("a", start("a"));
-    rig.advance(INITIAL_REBALANCE_DELAY);
-    rig.sync("a", 1, &["a"]);
-    rig.fail_over();
-    let joined = rig.send("b", start("b"));
+    let mut fixture = Fixture::new();
+    let start = |id| GroupRequest::JoinRequest(join_request(identity("", Some("pod")), id, &["range"]));
+    fixture.send("a", start("a"));
+    fixture.advance(INITIAL_REBALANCE_DELAY);
+    fixture.sync("a", 1, &["a"]);
+    fixture.fail_over();
+    let joined = fixture.send("b", start("b"));
     assert!(matches!(
         joined,
         Some(GroupResponse::JoinResult(JoinResult { generation: 1, skip_assignment: true, .. }))
     ));
-    assert_eq!(&rig.group.members()["b"].assignment[..], b"a");
+    assert_eq!(&fixture.group.members()["b"].assignment[..], b"a");
 }
 
 fn sync_response(text: &str) -> GroupResponse {
@@ -189,9 +189,9 @@ fn sync_response(text: &str) -> GroupResponse {
 #[test]
 fn concurrent_joins_share_generation_and_get_leader_assignment() {
     let mut fixture = Fixture::new();
-    assert_eq!((fixture.join("a", &["range"]), fixture.group.state()), (None, "PreparingRebalance"));
+    assert_eq!((fixture.send_join("a", &["range"]), fixture.group.state()), (None, "PreparingRebalance"));
     fixture.advance(INITIAL_REBALANCE_DELAY / 2);
-    assert_eq!(fixture.join("b", &["range"]), None);
+    assert_eq!(fixture.send_join("b", &["range"]), None);
     fixture.advance(INITIAL_REBALANCE_DELAY / 2);
     assert!(fixture.responses.is_empty(), "more may come");
     fixture.advance(INITIAL_REBALANCE_DELAY);
@@ -212,28 +212,28 @@ fn concurrent_joins_share_generation_and_get_leader_assignment() {
 #[test]
 fn returns_member_id_before_first_join() {
     let mut fixture = Fixture::new();
-    let first = JoinRequest { needs_id: true, ..join(identity("", None), "a", &["range"]) };
+    let initial_join = JoinRequest { requires_member_id: true, ..join_request(identity("", None), "a", &["range"]) };
     assert_eq!(
-        fixture.send("a", GroupRequest::JoinRequest(first)),
+        fixture.send("a", GroupRequest::JoinRequest(initial_join)),
         Some(GroupResponse::MemberIdRequired("a".into()))
     );
     assert_eq!(
-        fixture.send("a", GroupRequest::JoinRequest(join(identity("a", None), "x", &["range"]))),
+        fixture.send("a", GroupRequest::JoinRequest(join_request(identity("a", None), "x", &["range"]))),
         None
     );
     fixture.advance(INITIAL_REBALANCE_DELAY);
     assert_eq!(&*fixture.take_join_response("a").member, "a");
-    let unknown = fixture.send("b", GroupRequest::JoinRequest(join(identity("b", None), "x", &["range"])));
-    assert_eq!(unknown, rejected(ResponseError::UnknownMemberId), "it is of another life of the group");
+    let unknown_member_response = fixture.send("b", GroupRequest::JoinRequest(join_request(identity("b", None), "x", &["range"])));
+    assert_eq!(unknown_member_response, rejected(ResponseError::UnknownMemberId), "it is of another life of the group");
 }
 
 #[test]
 fn join_triggers_rebalance_and_old_generation_commits_until_it_ends() {
-    let mut fixture = Fixture::stable(&["a", "b"]);
-    assert_eq!(fixture.join("c", &["range"]), None);
+    let mut fixture = Fixture::with_stable_group(&["a", "b"]);
+    assert_eq!(fixture.send_join("c", &["range"]), None);
     assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress));
     assert_eq!(fixture.check_commit("a", 1), Ok(()));
-    assert_eq!((fixture.join("a", &["range"]), fixture.join("b", &["range"]).is_some()), (None, true));
+    assert_eq!((fixture.send_join("a", &["range"]), fixture.send_join("b", &["range"]).is_some()), (None, true));
     assert_eq!(
         (fixture.take_join_response("a").generation, fixture.take_join_response("c").generation),
         (2, 2)
@@ -244,9 +244,9 @@ fn join_triggers_rebalance_and_old_generation_commits_until_it_ends() {
 
 #[test]
 fn removes_member_that_does_not_rejoin() {
-    let mut fixture = Fixture::stable(&["a", "b", "c"]);
+    let mut fixture = Fixture::with_stable_group(&["a", "b", "c"]);
     fixture.send("c", GroupRequest::Leave(identity("c", None)));
-    assert_eq!(fixture.join("a", &["range"]), None);
+    assert_eq!(fixture.send_join("a", &["range"]), None);
     for _ in 0..10 {
         fixture.advance(SESSION_TIMEOUT / 4);
         // The member still sends heartbeats, but its application does not poll.
@@ -258,12 +258,12 @@ fn removes_member_that_does_not_rejoin() {
 
 #[test]
 fn removes_member_after_session_timeout() {
-    let mut fixture = Fixture::stable(&["a", "b"]);
+    let mut fixture = Fixture::with_stable_group(&["a", "b"]);
     fixture.advance(SESSION_TIMEOUT / 2);
     fixture.heartbeat("a", 1);
     fixture.advance(SESSION_TIMEOUT / 2);
     assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress), "b has gone");
-    assert_eq!(fixture.join("a", &["range"]).map(|_| fixture.group.members().len()), Some(1));
+    assert_eq!(fixture.send_join("a", &["range"]).map(|_| fixture.group.members().len()), Some(1));
     fixture.advance(SESSION_TIMEOUT + REBALANCE_TIMEOUT);
     assert!(fixture.group.is_unused());
     assert_eq!(
@@ -277,7 +277,7 @@ fn removes_member_after_session_timeout() {
 fn rebalances_without_leader_that_never_syncs() {
     let mut fixture = Fixture::new();
     for member in ["a", "b"] {
-        fixture.join(member, &["range"]);
+        fixture.send_join(member, &["range"]);
     }
     fixture.advance(INITIAL_REBALANCE_DELAY);
     fixture.responses.clear();
@@ -288,17 +288,17 @@ fn rebalances_without_leader_that_never_syncs() {
     }
     assert_eq!(fixture.responses.remove("b"), rejected(ResponseError::RebalanceInProgress));
     assert!(
-        matches!(fixture.join("b", &["range"]), Some(GroupResponse::JoinResult(joined)) if &*joined.leader == "b")
+        matches!(fixture.send_join("b", &["range"]), Some(GroupResponse::JoinResult(joined)) if &*joined.leader == "b")
     );
 }
 
 #[test]
 fn static_member_restarts_without_rebalance() {
-    let mut fixture = Fixture::stable(&["a", "b"]);
-    let static_join = |member: &str, id: &str| join(identity(member, Some("pod-0")), id, &["range"]);
+    let mut fixture = Fixture::with_stable_group(&["a", "b"]);
+    let static_join = |member: &str, id: &str| join_request(identity(member, Some("pod-0")), id, &["range"]);
     assert_eq!(fixture.send("c", GroupRequest::JoinRequest(static_join("", "c"))), None);
     for member in ["a", "b"] {
-        fixture.join(member, &["range"]);
+        fixture.send_join(member, &["range"]);
     }
     let assignments = |id: &str| {
         let (member_identity, assignments) = (identity(id, Some("pod-0")), Vec::new());
@@ -323,8 +323,8 @@ fn static_member_restarts_without_rebalance() {
         (fixture.heartbeat("a", 2), fixture.heartbeat("b", 2)),
         (Some(GroupResponse::Done), Some(GroupResponse::Done))
     );
-    let old = GroupRequest::Heartbeat { identity: identity("c", Some("pod-0")), generation: 2 };
-    assert_eq!(fixture.send("c", old), rejected(ResponseError::FencedInstanceId));
+    let stale_heartbeat = GroupRequest::Heartbeat { identity: identity("c", Some("pod-0")), generation: 2 };
+    assert_eq!(fixture.send("c", stale_heartbeat), rejected(ResponseError::FencedInstanceId));
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn restarted_static_leader_skips_assignment() {
     let mut fixture = Fixture::new();
     let static_join = |id: &str, can_skip_assignment| JoinRequest {
         can_skip_assignment,
-        ..join(identity("", Some("pod-0")), id, &["range"])
+        ..join_request(identity("", Some("pod-0")), id, &["range"])
     };
     fixture.send("a", GroupRequest::JoinRequest(static_join("a", true)));
     fixture.advance(INITIAL_REBALANCE_DELAY);
@@ -344,19 +344,19 @@ fn restarted_static_leader_skips_assignment() {
         assignments,
     };
     assert_eq!(fixture.send("a", request), Some(sync_response("all")));
-    let Some(GroupResponse::JoinResult(new)) =
+    let Some(GroupResponse::JoinResult(new_client_result)) =
         fixture.send("b", GroupRequest::JoinRequest(static_join("b", true)))
     else {
         panic!("it waits")
     };
-    assert_eq!((&*new.leader, new.skip_assignment, new.members.len()), ("b", true, 1));
-    let Some(GroupResponse::JoinResult(old)) =
+    assert_eq!((&*new_client_result.leader, new_client_result.skip_assignment, new_client_result.members.len()), ("b", true, 1));
+    let Some(GroupResponse::JoinResult(old_client_result)) =
         fixture.send("c", GroupRequest::JoinRequest(static_join("c", false)))
     else {
         panic!("it waits")
     };
     assert_eq!(
-        (&*old.leader, old.skip_assignment, old.members.len()),
+        (&*old_client_result.leader, old_client_result.skip_assignment, old_client_result.members.len()),
         ("b", false, 0),
         "an older client would decide"
     );
@@ -365,14 +365,14 @@ fn restarted_static_leader_skips_assignment() {
 #[test]
 fn selects_most_preferred_common_protocol() {
     let mut fixture = Fixture::new();
-    fixture.join("a", &["sticky", "range"]);
-    fixture.join("b", &["range", "sticky"]);
-    fixture.join("c", &["other", "range", "sticky"]);
-    assert_eq!(fixture.join("d", &["other"]), rejected(ResponseError::InconsistentGroupProtocol));
-    let connect =
-        JoinRequest { protocol_type: "connect".into(), ..join(identity("", None), "e", &["range"]) };
+    fixture.send_join("a", &["sticky", "range"]);
+    fixture.send_join("b", &["range", "sticky"]);
+    fixture.send_join("c", &["other", "range", "sticky"]);
+    assert_eq!(fixture.send_join("d", &["other"]), rejected(ResponseError::InconsistentGroupProtocol));
+    let connect_join =
+        JoinRequest { protocol_type: "connect".into(), ..join_request(identity("", None), "e", &["range"]) };
     assert_eq!(
-        fixture.send("e", GroupRequest::JoinRequest(connect)),
+        fixture.send("e", GroupRequest::JoinRequest(connect_join)),
         rejected(ResponseError::InconsistentGroupProtocol)
     );
     fixture.advance(INITIAL_REBALANCE_DELAY);
@@ -382,7 +382,7 @@ fn selects_most_preferred_common_protocol() {
 
 /// A simulated client that follows the protocol.
 #[derive(Clone, Debug, Default)]
-struct Client {
+struct SimulatedClient {
     id: Arc<str>,
     generation: Option<i32>,
     /// The members to assign partitions to, if this client is the leader.
@@ -401,26 +401,26 @@ enum Action {
     Wait(u64),
 }
 
-struct Sim {
+struct GroupSimulation {
     group: ClassicGroup<(usize, u32)>,
-    clients: Vec<Client>,
+    clients: Vec<SimulatedClient>,
     now: Instant,
-    last_id: u32,
+    last_member_id: u32,
     /// The assignment that each client received in each generation.
     assignments: BTreeMap<(i32, usize), Bytes>,
     /// Every member id and generation seen so far.
     memberships: BTreeSet<(Arc<str>, i32)>,
 }
 
-impl Sim {
+impl GroupSimulation {
     fn new() -> Self {
         let (assignments, membership) = Default::default();
-        let clients = vec![Client::default(); 4];
+        let clients = vec![SimulatedClient::default(); 4];
         Self {
             group: ClassicGroup::new(0),
             clients,
             now: Instant::now(),
-            last_id: 0,
+            last_member_id: 0,
             assignments,
             memberships: membership,
         }
@@ -437,26 +437,26 @@ impl Sim {
                 let (member_identity, client) = (self.identity(index), self.clients[index].clone());
                 let request = match (client.generation, &client.assignment) {
                     (None, _) => {
-                        self.last_id += 1;
-                        let new_id = format!("{index}-{}", self.last_id);
+                        self.last_member_id += 1;
+                        let new_id = format!("{index}-{}", self.last_member_id);
                         GroupRequest::JoinRequest(JoinRequest {
-                            needs_id: index % 2 == 1,
-                            ..join(member_identity, &new_id, &["range"])
+                            requires_member_id: index % 2 == 1,
+                            ..join_request(member_identity, &new_id, &["range"])
                         })
                     }
                     (Some(generation), None) => {
                         let count = client.members.len().max(1);
-                        let share = |part: usize| {
+                        let assignment_for = |part: usize| {
                             (0..6)
                                 .filter(|partition| usize::from(*partition) % count == part)
                                 .collect::<Vec<u8>>()
                         };
-                        let shares = (0..).zip(client.members).map(|(part, id)| (id, share(part).into()));
+                        let member_assignments = (0..).zip(client.members).map(|(part, id)| (id, assignment_for(part).into()));
                         GroupRequest::Sync {
                             identity: member_identity,
                             generation,
                             protocols: [None, None],
-                            assignments: shares.collect(),
+                            assignments: member_assignments.collect(),
                         }
                     }
                     (Some(generation), Some(_)) => {
@@ -468,7 +468,7 @@ impl Sim {
             Action::Step(_) => {}
             Action::Crash(index) => {
                 let request_seq = self.clients[index].request_seq + 1;
-                self.clients[index] = Client { request_seq, ..Client::default() };
+                self.clients[index] = SimulatedClient { request_seq, ..SimulatedClient::default() };
             }
             Action::Leave(index) => {
                 let member_identity = self.identity(index);
@@ -540,14 +540,14 @@ impl Sim {
                 GroupResponse::Rejected(ResponseError::RebalanceInProgress) => {
                     (client.generation, client.assignment) = (None, None);
                 }
-                GroupResponse::Rejected(_) => *client = Client { request_seq, ..Client::default() },
+                GroupResponse::Rejected(_) => *client = SimulatedClient { request_seq, ..SimulatedClient::default() },
             }
         }
     }
 
     fn is_converged(&self) -> bool {
-        let first = self.clients[0].generation;
-        self.clients.iter().all(|client| client.assignment.is_some() && client.generation == first)
+        let first_generation = self.clients[0].generation;
+        self.clients.iter().all(|client| client.assignment.is_some() && client.generation == first_generation)
             && self.group.members().len() == self.clients.len()
     }
 }
@@ -566,7 +566,7 @@ proptest! {
 
     #[test]
     fn only_one_generation_commits_and_group_converges(actions in prop::collection::vec(any_action(), 0..120)) {
-        let mut sim = Sim::new();
+        let mut sim = GroupSimulation::new();
         for action in actions {
             sim.apply(action);
             sim.check_invariants();

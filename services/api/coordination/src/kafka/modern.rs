@@ -44,7 +44,7 @@ pub struct PatternMatch {
 
 impl PatternMatch {
     /// Returns the approximate memory usage.
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         const NAME_OVERHEAD_BYTES: usize = 32;
         self.pattern.len()
             + self.topic_names.iter().map(|name| NAME_OVERHEAD_BYTES + name.len()).sum::<usize>()
@@ -60,7 +60,7 @@ pub struct Heartbeat {
     pub instance: Option<Arc<str>>,
     pub rack: Option<Arc<str>>,
     /// Kafka client id.
-    pub client: Arc<str>,
+    pub client_id: Arc<str>,
     pub host: Arc<str>,
     /// Time that the member may take to release revoked partitions.
     pub rebalance_timeout: Option<Duration>,
@@ -69,10 +69,10 @@ pub struct Heartbeat {
     /// Topics subscribed to by pattern. `None` if the member has no pattern.
     pub pattern_match: Option<PatternMatch>,
     /// Partition count of each subscribed topic that exists.
-    pub topics: BTreeMap<Uuid, i32>,
+    pub partition_counts: BTreeMap<Uuid, i32>,
     pub assignor: Option<Assignor>,
     /// Partitions that the member reports as owned.
-    pub owned: Option<BTreeSet<TopicPartition>>,
+    pub owned_partitions: Option<BTreeSet<TopicPartition>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,22 +88,22 @@ pub struct HeartbeatResponse {
 pub struct Member {
     pub instance: Option<Arc<str>>,
     pub rack: Option<Arc<str>>,
-    pub client: Arc<str>,
+    pub client_id: Arc<str>,
     pub host: Arc<str>,
     pub topic_names: Vec<Arc<str>>,
     pub pattern_match: Option<PatternMatch>,
     pub epoch: i32,
     /// The partitions that the member should own once the rebalance completes.
-    pub target: BTreeSet<TopicPartition>,
+    pub target_assignment: BTreeSet<TopicPartition>,
     /// Assigned partitions, each with the epoch in which it was assigned.
-    assigned: BTreeMap<TopicPartition, i32>,
+    assigned_partitions: BTreeMap<TopicPartition, i32>,
     /// Revoked partitions that the member may not have released yet.
-    revoking: BTreeMap<TopicPartition, i32>,
+    revoking_partitions: BTreeMap<TopicPartition, i32>,
     /// Start of the pending revocation.
     revoking_since: Option<Instant>,
     /// Partitions that the member last reported as owned.
-    reported: BTreeSet<TopicPartition>,
-    topics: BTreeMap<Uuid, i32>,
+    reported_partitions: BTreeSet<TopicPartition>,
+    partition_counts: BTreeMap<Uuid, i32>,
     assignor: Option<Assignor>,
     rebalance_timeout: Duration,
     last_heartbeat: Instant,
@@ -114,22 +114,22 @@ pub struct Member {
 impl Member {
     /// Returns the partitions assigned to the member.
     pub fn assignment(&self) -> impl Iterator<Item = &TopicPartition> {
-        self.assigned.keys()
+        self.assigned_partitions.keys()
     }
 
     fn is_reconciled(&self) -> bool {
-        self.revoking.is_empty() && self.assigned.len() == self.target.len()
+        self.revoking_partitions.is_empty() && self.assigned_partitions.len() == self.target_assignment.len()
     }
 
     /// Whether the member has reported owning exactly its assigned partitions. Its epoch does not show this, because an
     /// assignment can change within an epoch.
     fn has_acknowledged(&self) -> bool {
-        self.reported.iter().eq(self.assigned.keys())
+        self.reported_partitions.iter().eq(self.assigned_partitions.keys())
     }
 
     /// Whether the member owned the partition in `epoch` and still does.
     fn has_owned_since(&self, partition: &TopicPartition, epoch: i32) -> bool {
-        let since = self.assigned.get(partition).or_else(|| self.revoking.get(partition));
+        let since = self.assigned_partitions.get(partition).or_else(|| self.revoking_partitions.get(partition));
         since.is_some_and(|since| *since <= epoch)
     }
 
@@ -142,11 +142,11 @@ impl Member {
 
     /// The member's state without its timers. A heartbeat that leaves this unchanged needs no write.
     pub fn to_stored(&self) -> v1::StoredModernMember {
-        let strings = |names: &[Arc<str>]| -> Vec<String> { names.iter().map(ToString::to_string).collect() };
+        let strings = |topic_name_bytes: &[Arc<str>]| -> Vec<String> { topic_name_bytes.iter().map(ToString::to_string).collect() };
         v1::StoredModernMember {
             instance: self.instance.as_deref().map(str::to_owned),
             rack: self.rack.as_deref().map(str::to_owned),
-            client_id: self.client.to_string(),
+            client_id: self.client_id.to_string(),
             host: self.host.to_string(),
             epoch: self.epoch,
             previous_epoch: self.previous_epoch,
@@ -159,11 +159,11 @@ impl Member {
                 .as_ref()
                 .map(|matched| strings(&matched.topic_names))
                 .unwrap_or_default(),
-            partition_counts: self.topics.iter().map(|(topic, count)| (topic.to_string(), *count)).collect(),
-            target: encode_partitions(self.target.iter().map(|partition| (partition, &0))),
-            assigned: encode_partitions(self.assigned.iter()),
-            revoking: encode_partitions(self.revoking.iter()),
-            reported: encode_partitions(self.reported.iter().map(|partition| (partition, &0))),
+            partition_counts: self.partition_counts.iter().map(|(topic, count)| (topic.to_string(), *count)).collect(),
+            target: encode_partitions(self.target_assignment.iter().map(|partition| (partition, &0))),
+            assigned: encode_partitions(self.assigned_partitions.iter()),
+            revoking: encode_partitions(self.revoking_partitions.iter()),
+            reported: encode_partitions(self.reported_partitions.iter().map(|partition| (partition, &0))),
         }
     }
 
@@ -173,7 +173,7 @@ impl Member {
         Self {
             instance: stored.instance.map(Arc::from),
             rack: stored.rack.map(Arc::from),
-            client: stored.client_id.into(),
+            client_id: stored.client_id.into(),
             host: stored.host.into(),
             topic_names: stored.topic_names.into_iter().map(Arc::from).collect(),
             // Revision 0 makes the next heartbeat match the pattern again.
@@ -183,12 +183,12 @@ impl Member {
                 topic_names,
             }),
             epoch: stored.epoch,
-            target: decode_partitions(&stored.target).into_keys().collect(),
-            assigned: decode_partitions(&stored.assigned),
-            revoking: decode_partitions(&stored.revoking),
+            target_assignment: decode_partitions(&stored.target).into_keys().collect(),
+            assigned_partitions: decode_partitions(&stored.assigned),
+            revoking_partitions: decode_partitions(&stored.revoking),
             revoking_since: (!stored.revoking.is_empty()).then_some(now),
-            reported: decode_partitions(&stored.reported).into_keys().collect(),
-            topics: stored.partition_counts.into_iter().filter_map(topic).collect(),
+            reported_partitions: decode_partitions(&stored.reported).into_keys().collect(),
+            partition_counts: stored.partition_counts.into_iter().filter_map(topic).collect(),
             assignor: Assignor::from_name(&stored.assignor),
             rebalance_timeout: Duration::from_millis(stored.rebalance_timeout_ms),
             last_heartbeat: now,
@@ -276,33 +276,33 @@ impl ConsumerGroup {
         let is_new = if is_join { self.admit(&heartbeat, now)? } else { false };
         self.check_heartbeat(&heartbeat)?;
         let has_subscription = heartbeat.topic_names.is_some() || heartbeat.pattern_match.is_some();
-        let is_full =
-            is_join || heartbeat.rebalance_timeout.is_some() && has_subscription && heartbeat.owned.is_some();
+        let needs_full_response =
+            is_join || heartbeat.rebalance_timeout.is_some() && has_subscription && heartbeat.owned_partitions.is_some();
         let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
-        let is_full = is_full || heartbeat.epoch != member.epoch;
-        let is_same_subscription = member.topics == heartbeat.topics;
+        let needs_full_response = needs_full_response || heartbeat.epoch != member.epoch;
+        let is_same_subscription = member.partition_counts == heartbeat.partition_counts;
         let assignor = heartbeat.assignor.or(member.assignor);
         let has_changed = is_new || !is_same_subscription || assignor != member.assignor;
-        (member.topics, member.assignor, member.last_heartbeat) = (heartbeat.topics, assignor, now);
-        (member.client, member.host, member.pattern_match) =
-            (heartbeat.client, heartbeat.host, heartbeat.pattern_match);
+        (member.partition_counts, member.assignor, member.last_heartbeat) = (heartbeat.partition_counts, assignor, now);
+        (member.client_id, member.host, member.pattern_match) =
+            (heartbeat.client_id, heartbeat.host, heartbeat.pattern_match);
         member.rack = heartbeat.rack.or(member.rack.take());
         member.topic_names = heartbeat.topic_names.unwrap_or_else(|| std::mem::take(&mut member.topic_names));
         member.rebalance_timeout = heartbeat.rebalance_timeout.unwrap_or(member.rebalance_timeout);
         if has_changed {
-            self.assign();
+            self.recompute_assignment();
         }
-        let assignment_changed = self.reconcile(&heartbeat.member, heartbeat.owned.as_ref(), now);
+        let assignment_changed = self.reconcile(&heartbeat.member, heartbeat.owned_partitions.as_ref(), now);
         let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
-        if let Some(owned) = heartbeat.owned {
-            member.reported = owned;
+        if let Some(owned) = heartbeat.owned_partitions {
+            member.reported_partitions = owned;
         }
         let is_reconciled = member.is_reconciled() && member.has_acknowledged();
-        let is_waiting = !is_reconciled && member.assigned.is_empty() && member.revoking.is_empty();
+        let is_waiting = !is_reconciled && member.assigned_partitions.is_empty() && member.revoking_partitions.is_empty();
         Ok(HeartbeatResponse {
             epoch: member.epoch,
-            assignment: (is_full || assignment_changed || !is_reconciled)
-                .then(|| member.assigned.keys().copied().collect()),
+            assignment: (needs_full_response || assignment_changed || !is_reconciled)
+                .then(|| member.assigned_partitions.keys().copied().collect()),
             heartbeat_interval: if is_waiting { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL },
         })
     }
@@ -331,10 +331,10 @@ impl ConsumerGroup {
         if is_temporary && member.instance.is_some() {
             (member.epoch, member.previous_epoch, member.revoking_since) =
                 (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH, None);
-            member.revoking.clear();
+            member.revoking_partitions.clear();
         } else {
             self.members.remove(id);
-            self.assign();
+            self.recompute_assignment();
         }
         Ok(())
     }
@@ -344,7 +344,7 @@ impl ConsumerGroup {
         let previous_len = self.members.len();
         self.members.retain(|_, member| now < member.expires_at());
         if self.members.len() < previous_len {
-            self.assign();
+            self.recompute_assignment();
         }
     }
 
@@ -409,12 +409,12 @@ impl ConsumerGroup {
     /// Returns Kafka's name for the group state.
     pub fn state(&self) -> &'static str {
         let is_current = |member: &Member| member.epoch == self.epoch && member.has_acknowledged();
-        let is_done = |member: &Member| {
+        let is_stable = |member: &Member| {
             member.is_reconciled() && (member.epoch == STATIC_LEAVE_EPOCH || is_current(member))
         };
         if self.members.is_empty() {
             "Empty"
-        } else if self.members.values().all(is_done) {
+        } else if self.members.values().all(is_stable) {
             "Stable"
         } else {
             "Reconciling"
@@ -422,18 +422,18 @@ impl ConsumerGroup {
     }
 
     /// Returns the approximate memory usage.
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         const PARTITION_BYTES: usize = 64;
         let member_bytes = |member: &Member| {
-            let names: usize = member.topic_names.iter().map(|name| name.len()).sum();
+            let topic_name_bytes: usize = member.topic_names.iter().map(|name| name.len()).sum();
             MEMBER_OVERHEAD_BYTES
-                + names
-                + member.pattern_match.as_ref().map_or(0, PatternMatch::bytes)
+                + topic_name_bytes
+                + member.pattern_match.as_ref().map_or(0, PatternMatch::memory_bytes)
                 + PARTITION_BYTES
-                    * (member.assigned.len()
-                        + member.revoking.len()
-                        + member.target.len()
-                        + member.reported.len())
+                    * (member.assigned_partitions.len()
+                        + member.revoking_partitions.len()
+                        + member.target_assignment.len()
+                        + member.reported_partitions.len())
         };
         self.members.values().map(member_bytes).sum()
     }
@@ -441,14 +441,14 @@ impl ConsumerGroup {
     /// Adds a joining member, or resets a rejoining one. Returns whether the member is new, which requires a new
     /// assignment.
     fn admit(&mut self, heartbeat: &Heartbeat, now: Instant) -> Result<bool, ResponseError> {
-        let holder =
+        let static_member_id =
             heartbeat.instance.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
         let mut is_new = false;
-        if let Some(holder) = holder.filter(|holder| *holder != heartbeat.member) {
-            if self.members.get(&holder).is_some_and(|holder| holder.epoch != STATIC_LEAVE_EPOCH) {
+        if let Some(static_member_id) = static_member_id.filter(|static_member_id| *static_member_id != heartbeat.member) {
+            if self.members.get(&static_member_id).is_some_and(|static_member_id| static_member_id.epoch != STATIC_LEAVE_EPOCH) {
                 return Err(ResponseError::UnreleasedInstanceId);
             }
-            let previous = self.members.remove(&holder);
+            let previous = self.members.remove(&static_member_id);
             self.members.extend(previous.map(|previous| (heartbeat.member.clone(), previous)));
         } else if !self.members.contains_key(&heartbeat.member) {
             if self.members.len() >= MAX_MEMBERS {
@@ -458,17 +458,17 @@ impl ConsumerGroup {
             let member = Member {
                 instance: heartbeat.instance.clone(),
                 rack: None,
-                client: heartbeat.client.clone(),
+                client_id: heartbeat.client_id.clone(),
                 host: heartbeat.host.clone(),
                 topic_names: Vec::new(),
                 pattern_match: None,
                 epoch: 0,
-                target: BTreeSet::new(),
-                assigned: BTreeMap::new(),
-                revoking: BTreeMap::new(),
+                target_assignment: BTreeSet::new(),
+                assigned_partitions: BTreeMap::new(),
+                revoking_partitions: BTreeMap::new(),
                 revoking_since: None,
-                reported: BTreeSet::new(),
-                topics: BTreeMap::new(),
+                reported_partitions: BTreeSet::new(),
+                partition_counts: BTreeMap::new(),
                 assignor: None,
                 rebalance_timeout: SESSION_TIMEOUT,
                 last_heartbeat: now,
@@ -478,8 +478,8 @@ impl ConsumerGroup {
         }
         if let Some(member) = self.members.get_mut(&heartbeat.member) {
             (member.epoch, member.previous_epoch, member.revoking_since) = (0, 0, None);
-            member.assigned.clear();
-            member.revoking.clear();
+            member.assigned_partitions.clear();
+            member.revoking_partitions.clear();
         }
         Ok(is_new)
     }
@@ -493,7 +493,7 @@ impl ConsumerGroup {
     fn check_instance(&self, id: &Arc<str>, instance: Option<&Arc<str>>) -> Result<(), ResponseError> {
         let Some(instance) = instance else { return Ok(()) };
         match self.find_static_member(instance) {
-            Some(holder) if holder != id => Err(ResponseError::FencedInstanceId),
+            Some(static_member_id) if static_member_id != id => Err(ResponseError::FencedInstanceId),
             Some(_) => Ok(()),
             None => Err(ResponseError::UnknownMemberId),
         }
@@ -505,10 +505,10 @@ impl ConsumerGroup {
         // Accept the previous epoch if the member owns only assigned partitions, because it may have missed the last
         // response.
         let owned = |owned: &BTreeSet<TopicPartition>| {
-            owned.iter().all(|partition| member.assigned.contains_key(partition))
+            owned.iter().all(|partition| member.assigned_partitions.contains_key(partition))
         };
         let missed_response =
-            heartbeat.epoch == member.previous_epoch && heartbeat.owned.as_ref().is_some_and(owned);
+            heartbeat.epoch == member.previous_epoch && heartbeat.owned_partitions.as_ref().is_some_and(owned);
         if heartbeat.epoch == member.epoch || missed_response {
             Ok(())
         } else {
@@ -517,59 +517,59 @@ impl ConsumerGroup {
     }
 
     /// Increments the group epoch and recomputes the target assignment.
-    fn assign(&mut self) {
+    fn recompute_assignment(&mut self) {
         self.epoch = next_epoch(self.epoch);
         let mut votes: BTreeMap<Assignor, usize> = BTreeMap::new();
         for assignor in self.members.values().filter_map(|member| member.assignor) {
             *votes.entry(assignor).or_default() += 1;
         }
-        let best = votes.into_iter().max_by_key(|(_, votes)| *votes);
-        self.assignor = best.map(|(assignor, _)| assignor).unwrap_or_default();
+        let preferred_assignor = votes.into_iter().max_by_key(|(_, votes)| *votes);
+        self.assignor = preferred_assignor.map(|(assignor, _)| assignor).unwrap_or_default();
         let mut members: Vec<(&Arc<str>, &mut Member)> = self.members.iter_mut().collect();
         // Sort by instance id where there is one, so that ranges are stable across restarts.
         members.sort_by_cached_key(|(id, member)| member.instance.clone().unwrap_or_else(|| (*id).clone()));
-        let readers =
-            members.iter().map(|(_, member)| Subscriber { topics: &member.topics, previous: &member.target });
-        let targets = self.assignor.assign(&readers.collect::<Vec<_>>());
+        let subscribers =
+            members.iter().map(|(_, member)| Subscriber { topics: &member.partition_counts, previous_assignment: &member.target_assignment });
+        let targets = self.assignor.assign(&subscribers.collect::<Vec<_>>());
         for ((_, member), target) in members.into_iter().zip(targets) {
-            member.target = target;
+            member.target_assignment = target;
         }
     }
 
     /// Moves a member towards its target assignment. Returns whether its assignment changed.
     fn reconcile(&mut self, id: &Arc<str>, owned: Option<&BTreeSet<TopicPartition>>, now: Instant) -> bool {
-        let holds = |member: &Member, candidate: &TopicPartition| {
-            member.assigned.contains_key(candidate) || member.revoking.contains_key(candidate)
+        let owns_partition = |member: &Member, candidate: &TopicPartition| {
+            member.assigned_partitions.contains_key(candidate) || member.revoking_partitions.contains_key(candidate)
         };
         let is_free = |candidate: &TopicPartition| {
-            !self.members.iter().any(|(other, member)| other != id && holds(member, candidate))
+            !self.members.iter().any(|(other, member)| other != id && owns_partition(member, candidate))
         };
         let Some(member) = self.members.get(id) else { return false };
-        let candidate = member.target.iter().filter(|candidate| !member.assigned.contains_key(*candidate));
-        let free: Vec<TopicPartition> = candidate.filter(|candidate| is_free(candidate)).copied().collect();
+        let candidate = member.target_assignment.iter().filter(|candidate| !member.assigned_partitions.contains_key(*candidate));
+        let free_partitions: Vec<TopicPartition> = candidate.filter(|candidate| is_free(candidate)).copied().collect();
         let Some(member) = self.members.get_mut(id) else { return false };
         let old_epoch = member.epoch;
         let has_released = |owned: &BTreeSet<TopicPartition>| {
-            !member.revoking.keys().any(|topic_partition| owned.contains(topic_partition))
+            !member.revoking_partitions.keys().any(|topic_partition| owned.contains(topic_partition))
         };
-        if !member.revoking.is_empty() && owned.is_some_and(has_released) {
-            member.revoking.clear();
+        if !member.revoking_partitions.is_empty() && owned.is_some_and(has_released) {
+            member.revoking_partitions.clear();
             // Advance the member's epoch, so that its late commits for the released partitions are rejected.
             (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);
         }
-        let target = &member.target;
+        let target = &member.target_assignment;
         let revoked: Vec<_> =
-            member.assigned.extract_if(.., |topic_partition, _| !target.contains(topic_partition)).collect();
+            member.assigned_partitions.extract_if(.., |topic_partition, _| !target.contains(topic_partition)).collect();
         let restored: Vec<_> =
-            member.revoking.extract_if(.., |topic_partition, _| target.contains(topic_partition)).collect();
+            member.revoking_partitions.extract_if(.., |topic_partition, _| target.contains(topic_partition)).collect();
         let mut assignment_changed = !revoked.is_empty() || !restored.is_empty();
-        member.revoking.extend(revoked);
-        member.assigned.extend(restored);
-        if member.revoking.is_empty() {
+        member.revoking_partitions.extend(revoked);
+        member.assigned_partitions.extend(restored);
+        if member.revoking_partitions.is_empty() {
             (member.epoch, member.revoking_since) = (self.epoch, None);
-            for partition in free {
-                assignment_changed |= !member.assigned.contains_key(&partition);
-                member.assigned.entry(partition).or_insert(self.epoch);
+            for partition in free_partitions {
+                assignment_changed |= !member.assigned_partitions.contains_key(&partition);
+                member.assigned_partitions.entry(partition).or_insert(self.epoch);
             }
         } else {
             // The member must release its revoked partitions before it gets new ones.

@@ -16,14 +16,14 @@ fn heartbeat(member: &str, epoch: i32, topics: &[(u128, i32)]) -> Heartbeat {
         epoch,
         instance: None,
         rack: None,
-        client: "test".into(),
+        client_id: "test".into(),
         host: "here".into(),
         rebalance_timeout: (epoch == 0).then_some(REBALANCE_TIMEOUT),
         topic_names: (epoch == 0).then(Vec::new),
         pattern_match: None,
-        topics: topics.iter().map(|&(id, partitions)| (topic(id), partitions)).collect(),
+        partition_counts: topics.iter().map(|&(id, partitions)| (topic(id), partitions)).collect(),
         assignor: None,
-        owned: (epoch == 0).then(BTreeSet::new),
+        owned_partitions: (epoch == 0).then(BTreeSet::new),
     }
 }
 
@@ -54,21 +54,21 @@ fn new_member_gets_partitions_only_after_release() {
     assert_eq!((a.epoch, a.assignment.as_ref().map(BTreeSet::len)), (1, Some(2)), "it is to give up two");
     let (retained, released): (Vec<i32>, Vec<i32>) =
         (0..4).partition(|partition| partition_numbers(&a.assignment).contains(partition));
-    let unreleased = Heartbeat { owned: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, ONE_TOPIC) };
+    let unreleased = Heartbeat { owned_partitions: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, ONE_TOPIC) };
     assert_eq!(group.handle_heartbeat(unreleased, now).unwrap().epoch, 1);
     assert_eq!(
         partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
         Vec::<i32>::new()
     );
-    let all = Vec::from_iter(partitions_of(&released));
-    assert_eq!(group.check_commit("a", 1, &all, now), Ok(()), "it commits before it gives them up");
-    let done = Heartbeat { owned: Some(partitions_of(&retained)), ..heartbeat("a", 1, ONE_TOPIC) };
-    assert_eq!(group.handle_heartbeat(done, now).unwrap().epoch, 2);
+    let released_partitions = Vec::from_iter(partitions_of(&released));
+    assert_eq!(group.check_commit("a", 1, &released_partitions, now), Ok(()), "it commits before it gives them up");
+    let release_heartbeat = Heartbeat { owned_partitions: Some(partitions_of(&retained)), ..heartbeat("a", 1, ONE_TOPIC) };
+    assert_eq!(group.handle_heartbeat(release_heartbeat, now).unwrap().epoch, 2);
     assert_eq!(
         partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
         released
     );
-    assert_eq!(group.check_commit("a", 1, &all, now), Err(ResponseError::StaleMemberEpoch));
+    assert_eq!(group.check_commit("a", 1, &released_partitions, now), Err(ResponseError::StaleMemberEpoch));
     let retained = Vec::from_iter(partitions_of(&retained));
     assert_eq!(
         group.check_commit("a", 1, &retained, now),
@@ -77,7 +77,7 @@ fn new_member_gets_partitions_only_after_release() {
     );
     group
         .handle_heartbeat(
-            Heartbeat { owned: Some(partitions_of(&released)), ..heartbeat("b", 2, ONE_TOPIC) },
+            Heartbeat { owned_partitions: Some(partitions_of(&released)), ..heartbeat("b", 2, ONE_TOPIC) },
             now,
         )
         .unwrap();
@@ -88,11 +88,11 @@ fn new_member_gets_partitions_only_after_release() {
 fn failover_at_any_step_changes_no_response() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
     let mut stored = group.to_stored();
-    let mut send = |beat: Heartbeat| {
+    let mut send = |request: Heartbeat| {
         let mut restored = ConsumerGroup::from_stored(stored.clone(), now);
         assert_eq!((restored.state(), restored.next_deadline()), (group.state(), group.next_deadline()));
-        let response = group.handle_heartbeat(beat.clone(), now);
-        assert_eq!(restored.handle_heartbeat(beat, now), response);
+        let response = group.handle_heartbeat(request.clone(), now);
+        assert_eq!(restored.handle_heartbeat(request, now), response);
         stored = restored.to_stored();
         assert_eq!(stored, group.to_stored());
         response
@@ -102,33 +102,33 @@ fn failover_at_any_step_changes_no_response() {
         revision: 7,
         topic_names: vec![Arc::<str>::from("orders")].into(),
     });
-    let first = Heartbeat {
+    let initial_join = Heartbeat {
         instance: Some("pod".into()),
         assignor: Some(Assignor::Range),
         ..heartbeat("a", 0, ONE_TOPIC)
     };
-    send(Heartbeat { pattern_match, ..first.clone() }).unwrap();
+    send(Heartbeat { pattern_match, ..initial_join.clone() }).unwrap();
     send(heartbeat("b", 0, ONE_TOPIC)).unwrap();
-    let kept = send(heartbeat("a", 1, ONE_TOPIC)).unwrap().assignment;
+    let retained_partitions = send(heartbeat("a", 1, ONE_TOPIC)).unwrap().assignment;
     assert!(
         partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).is_empty(),
         "a has not released any yet"
     );
     // Send the heartbeat twice, as if the member had missed the first response.
     for _ in 0..2 {
-        assert_eq!(send(Heartbeat { owned: kept.clone(), ..heartbeat("a", 1, ONE_TOPIC) }).unwrap().epoch, 2);
+        assert_eq!(send(Heartbeat { owned_partitions: retained_partitions.clone(), ..heartbeat("a", 1, ONE_TOPIC) }).unwrap().epoch, 2);
     }
     assert_eq!(partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).len(), 2);
-    assert_eq!(send(Heartbeat { member: "c".into(), ..first }), Err(ResponseError::UnreleasedInstanceId));
+    assert_eq!(send(Heartbeat { member: "c".into(), ..initial_join }), Err(ResponseError::UnreleasedInstanceId));
 }
 
 #[test]
 fn epochs_start_with_zero_byte() {
-    for first in [0, MAX_EPOCH - 1, MAX_EPOCH, 62_000_000, i32::MAX] {
-        let (mut group, now) = (ConsumerGroup::new(first), Instant::now());
+    for initial_epoch in [0, MAX_EPOCH - 1, MAX_EPOCH, 62_000_000, i32::MAX] {
+        let (mut group, now) = (ConsumerGroup::new(initial_epoch), Instant::now());
         for member in ["a", "b", "c"] {
             let epoch = group.handle_heartbeat(heartbeat(member, 0, ONE_TOPIC), now).unwrap().epoch;
-            assert!(epoch > 0 && epoch.to_be_bytes()[0] == 0, "{epoch} after {first}");
+            assert!(epoch > 0 && epoch.to_be_bytes()[0] == 0, "{epoch} after {initial_epoch}");
         }
     }
 }
@@ -166,16 +166,16 @@ fn fences_wrong_epoch_unless_response_was_lost() {
         group.handle_heartbeat(heartbeat("a", 2, ONE_TOPIC), now),
         Err(ResponseError::FencedMemberEpoch)
     );
-    let more: &[(u128, i32)] = &[(1, 5)];
+    let enlarged_topic: &[(u128, i32)] = &[(1, 5)];
     assert_eq!(
-        partition_numbers(&group.handle_heartbeat(heartbeat("a", 1, more), now).unwrap().assignment),
+        partition_numbers(&group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now).unwrap().assignment),
         [0, 1, 2, 3, 4]
     );
-    assert_eq!(group.handle_heartbeat(heartbeat("a", 1, more), now), Err(ResponseError::FencedMemberEpoch));
-    let retry = Heartbeat { owned: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, more) };
+    assert_eq!(group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now), Err(ResponseError::FencedMemberEpoch));
+    let retry = Heartbeat { owned_partitions: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, enlarged_topic) };
     let response = group.handle_heartbeat(retry, now).unwrap();
     assert_eq!((response.epoch, partition_numbers(&response.assignment)), (2, vec![0, 1, 2, 3, 4]));
-    let ack = Heartbeat { owned: response.assignment, ..heartbeat("a", 2, more) };
+    let ack = Heartbeat { owned_partitions: response.assignment, ..heartbeat("a", 2, enlarged_topic) };
     assert_eq!(
         group.handle_heartbeat(ack, now).unwrap().assignment,
         None,
@@ -194,17 +194,17 @@ fn repeats_assignment_until_acknowledged() {
         "a member with partitions may have requests in flight"
     );
     group
-        .handle_heartbeat(Heartbeat { owned: revoked.assignment, ..heartbeat("a", 1, ONE_TOPIC) }, now)
+        .handle_heartbeat(Heartbeat { owned_partitions: revoked.assignment, ..heartbeat("a", 1, ONE_TOPIC) }, now)
         .unwrap();
 
     // The heartbeat times out at the client. Its epoch is unchanged, so its next heartbeat is an ordinary one.
-    let lost = group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap();
-    assert_eq!((lost.epoch, partition_numbers(&lost.assignment).len()), (2, 2));
-    assert_eq!(group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap(), lost);
+    let lost_response = group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap();
+    assert_eq!((lost_response.epoch, partition_numbers(&lost_response.assignment).len()), (2, 2));
+    assert_eq!(group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap(), lost_response);
     assert_eq!(group.state(), "Reconciling");
 
     let acknowledged = group
-        .handle_heartbeat(Heartbeat { owned: lost.assignment, ..heartbeat("b", 2, ONE_TOPIC) }, now)
+        .handle_heartbeat(Heartbeat { owned_partitions: lost_response.assignment, ..heartbeat("b", 2, ONE_TOPIC) }, now)
         .unwrap();
     assert_eq!((acknowledged.assignment, group.state()), (None, "Stable"));
 }
@@ -227,8 +227,8 @@ fn static_member_keeps_assignment_across_restart() {
         2
     );
     assert_eq!((group.epoch(), group.members().len()), (epoch, 2), "nobody else notices");
-    let old = Heartbeat { instance: Some("pod-0".into()), ..heartbeat("a", 1, ONE_TOPIC) };
-    assert_eq!(group.handle_heartbeat(old, now), Err(ResponseError::FencedInstanceId));
+    let stale_heartbeat = Heartbeat { instance: Some("pod-0".into()), ..heartbeat("a", 1, ONE_TOPIC) };
+    assert_eq!(group.handle_heartbeat(stale_heartbeat, now), Err(ResponseError::FencedInstanceId));
     group.leave(&"c".into(), None, false).unwrap();
     assert_eq!(
         partition_numbers(&group.handle_heartbeat(heartbeat("b", epoch, ONE_TOPIC), now).unwrap().assignment),
@@ -238,17 +238,17 @@ fn static_member_keeps_assignment_across_restart() {
 
 /// A simulated client that follows the protocol.
 #[derive(Clone, Debug, Default)]
-struct Client {
+struct SimulatedClient {
     id: Arc<str>,
     epoch: i32,
     /// Partitions that the client is consuming. May lag behind `assigned_partitions`.
-    owned: BTreeSet<TopicPartition>,
-    assigned: BTreeSet<TopicPartition>,
+    owned_partitions: BTreeSet<TopicPartition>,
+    assigned_partitions: BTreeSet<TopicPartition>,
     /// Set if the last response was lost, so the next heartbeat must carry all fields.
     needs_full_heartbeat: bool,
     ownership_changed: bool,
     /// Assigned partitions that the client reported as not owned, in heartbeats whose responses were lost.
-    disclaimed: BTreeSet<TopicPartition>,
+    reported_unowned: BTreeSet<TopicPartition>,
     /// Partitions that the client acquired after reporting them as not owned. Another member may own them too, until a
     /// response confirms them.
     acquired_late: BTreeSet<TopicPartition>,
@@ -269,74 +269,74 @@ enum Action {
     Wait(u64),
 }
 
-struct Sim {
+struct GroupSimulation {
     group: ConsumerGroup,
-    clients: Vec<Client>,
+    clients: Vec<SimulatedClient>,
     now: Instant,
-    last_id: u32,
+    last_member_id: u32,
     partitions: i32,
     /// Every member, epoch and owned partition seen so far.
     ownership_history: BTreeSet<(Arc<str>, i32, TopicPartition)>,
 }
 
-impl Sim {
+impl GroupSimulation {
     fn new() -> Self {
-        let clients = vec![Client::default(); 4];
+        let clients = vec![SimulatedClient::default(); 4];
         let (now, ownership_history) = (Instant::now(), BTreeSet::new());
-        Self { group: ConsumerGroup::new(0), clients, now, last_id: 0, partitions: 4, ownership_history }
+        Self { group: ConsumerGroup::new(0), clients, now, last_member_id: 0, partitions: 4, ownership_history }
     }
 
     fn heartbeat(&mut self, index: usize, is_lost: bool) {
         let client = &mut self.clients[index];
         if client.id.is_empty() {
-            self.last_id += 1;
-            client.id = format!("{index}-{}", self.last_id).into();
+            self.last_member_id += 1;
+            client.id = format!("{index}-{}", self.last_member_id).into();
         }
         let is_full = client.needs_full_heartbeat || client.epoch == 0;
-        let both = [(1, self.partitions), (2, 3)];
+        let both_topics = [(1, self.partitions), (2, 3)];
         // Client 3 subscribes to one topic only. Client 0 is a static member.
-        let subscribed = if index == 3 { &both[1..] } else { &both[..] };
+        let subscribed = if index == 3 { &both_topics[1..] } else { &both_topics[..] };
         let request = Heartbeat {
             instance: (index == 0 && is_full).then(|| "pod-0".into()),
             rebalance_timeout: is_full.then_some(REBALANCE_TIMEOUT),
             topic_names: is_full.then(Vec::new),
-            owned: (is_full || client.ownership_changed).then(|| client.owned.clone()),
+            owned_partitions: (is_full || client.ownership_changed).then(|| client.owned_partitions.clone()),
             ..heartbeat(&client.id, client.epoch, subscribed)
         };
         let disclaimed: Vec<_> =
-            request.owned.iter().flat_map(|owned| client.assigned.difference(owned)).copied().collect();
+            request.owned_partitions.iter().flat_map(|owned| client.assigned_partitions.difference(owned)).copied().collect();
         let response = self.group.handle_heartbeat(request, self.now);
         client.needs_full_heartbeat = is_lost;
         match response {
-            _ if is_lost => client.disclaimed.extend(disclaimed),
+            _ if is_lost => client.reported_unowned.extend(disclaimed),
             Ok(response) => {
                 (client.epoch, client.ownership_changed) = (response.epoch, false);
-                client.assigned = response.assignment.unwrap_or_else(|| std::mem::take(&mut client.assigned));
-                client.disclaimed.clear();
-                client.acquired_late.retain(|late| !client.assigned.contains(late));
+                client.assigned_partitions = response.assignment.unwrap_or_else(|| std::mem::take(&mut client.assigned_partitions));
+                client.reported_unowned.clear();
+                client.acquired_late.retain(|late| !client.assigned_partitions.contains(late));
             }
             Err(ResponseError::UnreleasedInstanceId) => {}
             Err(ResponseError::FencedMemberEpoch) => {
-                *client = Client { id: client.id.clone(), ..Client::default() };
+                *client = SimulatedClient { id: client.id.clone(), ..SimulatedClient::default() };
             }
-            Err(_) => *client = Client::default(),
+            Err(_) => *client = SimulatedClient::default(),
         }
     }
 
     fn apply_assignment(&mut self, index: usize) {
         let client = &mut self.clients[index];
-        let previous = client.owned.clone();
-        client.owned.retain(|partition| client.assigned.contains(partition));
-        if client.owned.len() == previous.len() {
-            client.owned.extend(&client.assigned);
+        let previous = client.owned_partitions.clone();
+        client.owned_partitions.retain(|partition| client.assigned_partitions.contains(partition));
+        if client.owned_partitions.len() == previous.len() {
+            client.owned_partitions.extend(&client.assigned_partitions);
         }
-        client.ownership_changed |= client.owned != previous;
+        client.ownership_changed |= client.owned_partitions != previous;
         client
             .acquired_late
-            .extend(client.owned.difference(&previous).filter(|new| client.disclaimed.contains(new)));
-        client.acquired_late.retain(|late| client.owned.contains(late));
+            .extend(client.owned_partitions.difference(&previous).filter(|new| client.reported_unowned.contains(new)));
+        client.acquired_late.retain(|late| client.owned_partitions.contains(late));
         self.ownership_history
-            .extend(client.owned.iter().map(|partition| (client.id.clone(), client.epoch, *partition)));
+            .extend(client.owned_partitions.iter().map(|partition| (client.id.clone(), client.epoch, *partition)));
     }
 
     fn apply(&mut self, action: Action) {
@@ -349,7 +349,7 @@ impl Sim {
                 self.clients[index].needs_full_heartbeat = needed_full_heartbeat;
             }
             Action::ApplyAssignment(index) => self.apply_assignment(index),
-            Action::Crash(index) => self.clients[index] = Client::default(),
+            Action::Crash(index) => self.clients[index] = SimulatedClient::default(),
             Action::Leave(index) => {
                 let client = std::mem::take(&mut self.clients[index]);
                 // The member may have expired already.
@@ -368,7 +368,7 @@ impl Sim {
         for client in &self.clients {
             let member = self.group.members().get(&client.id);
             if member.is_some_and(|member| [member.epoch, member.previous_epoch].contains(&client.epoch)) {
-                for owned_partition in client.owned.difference(&client.acquired_late) {
+                for owned_partition in client.owned_partitions.difference(&client.acquired_late) {
                     assert_eq!(
                         owners.insert(*owned_partition, &client.id),
                         None,
@@ -381,14 +381,14 @@ impl Sim {
         let mut committers = BTreeMap::new();
         for (id, epoch, partition) in &self.ownership_history {
             if group.check_commit(id, *epoch, &[*partition], self.now).is_ok() {
-                let first = committers.entry(partition).or_insert(id);
-                assert_eq!(*first, id, "two commit {partition:?}");
+                let first_committer = committers.entry(partition).or_insert(id);
+                assert_eq!(*first_committer, id, "two commit {partition:?}");
             }
         }
     }
 
     fn is_converged(&self) -> bool {
-        let owned: usize = self.clients.iter().map(|client| client.owned.len()).sum();
+        let owned: usize = self.clients.iter().map(|client| client.owned_partitions.len()).sum();
         self.group.state() == "Stable"
             && self.group.members().len() == 4
             && owned == self.partitions as usize + 3
@@ -399,7 +399,7 @@ impl Sim {
 #[test]
 fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
     use Action::{ApplyAssignment, Heartbeat, LoseResponse, Wait};
-    let mut sim = Sim::new();
+    let mut sim = GroupSimulation::new();
     // Client 1 is assigned partitions but does not acquire them. Client 3 joins and is due to get some of them.
     let setup = [
         Heartbeat(0),
@@ -422,19 +422,19 @@ fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
         sim.apply(action);
         sim.check_invariants();
     }
-    let (late, next) = (sim.clients[1].clone(), sim.clients[3].clone());
-    let both: Vec<_> = late.owned.intersection(&next.owned).copied().collect();
-    assert!(!both.is_empty(), "{late:?} {next:?}");
-    for partition in &both {
+    let (late, next_owner) = (sim.clients[1].clone(), sim.clients[3].clone());
+    let shared_partitions: Vec<_> = late.owned_partitions.intersection(&next_owner.owned_partitions).copied().collect();
+    assert!(!shared_partitions.is_empty(), "{late:?} {next_owner:?}");
+    for partition in &shared_partitions {
         let mut commit =
-            |client: &Client| sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now);
-        assert_eq!((commit(&late), commit(&next)), (Err(ResponseError::StaleMemberEpoch), Ok(())));
+            |client: &SimulatedClient| sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now);
+        assert_eq!((commit(&late), commit(&next_owner)), (Err(ResponseError::StaleMemberEpoch), Ok(())));
     }
 
     sim.apply(Heartbeat(1));
     let late = &sim.clients[1];
     assert_eq!(
-        (late.epoch, late.owned.len(), late.assigned.len()),
+        (late.epoch, late.owned_partitions.len(), late.assigned_partitions.len()),
         (0, 0, 0),
         "the member is fenced and must rejoin"
     );
@@ -468,7 +468,7 @@ proptest! {
 
     #[test]
     fn every_partition_gets_a_reader_whichever_heartbeats_time_out(actions in prop::collection::vec(action_under_load(), 0..80)) {
-        let mut sim = Sim::new();
+        let mut sim = GroupSimulation::new();
         for action in actions {
             sim.apply(action);
         }
@@ -487,7 +487,7 @@ proptest! {
 
     #[test]
     fn partitions_have_one_owner_and_group_converges(actions in prop::collection::vec(any_action(), 0..150)) {
-        let mut sim = Sim::new();
+        let mut sim = GroupSimulation::new();
         for action in actions {
             sim.apply(action);
             sim.check_invariants();

@@ -10,18 +10,18 @@ use meridian_storage::StateRow;
 use meridian_types::TenantId;
 use meridian_wire::{Message as _, v1};
 
-const KIND: u8 = 6;
+const MEMBERSHIP_ROW_KIND: u8 = 6;
 /// Maximum size of a row, which must fit into one frame and one message between nodes.
 pub const MAX_ROW_BYTES: usize = 3 << 20;
 
 /// Returns the key of a Kafka group's membership row. No other row key has it as a prefix.
-pub fn key(tenant: TenantId, group: &str) -> Vec<u8> {
-    [&[KIND][..], &tenant.0.to_be_bytes(), group.as_bytes(), &[0]].concat()
+pub fn membership_key(tenant: TenantId, group: &str) -> Vec<u8> {
+    [&[MEMBERSHIP_ROW_KIND][..], &tenant.0.to_be_bytes(), group.as_bytes(), &[0]].concat()
 }
 
 /// Builds the stored membership of one Kafka group ID, versioned by a hash of its content. Returns `None` if it exceeds
 /// [`MAX_ROW_BYTES`].
-pub fn versioned(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMembership> {
+pub fn build_membership(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMembership> {
     let mut membership = v1::StoredKafkaMembership { version: 0, groups };
     if membership.encoded_len() > MAX_ROW_BYTES {
         return None;
@@ -35,20 +35,20 @@ pub fn versioned(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMem
 }
 
 /// Decodes a row. A missing, deleted or unreadable row has no members, so its clients rejoin.
-pub fn read(row: Option<&StateRow>) -> v1::StoredKafkaMembership {
+pub fn decode_membership(row: Option<&StateRow>) -> v1::StoredKafkaMembership {
     row.and_then(|row| v1::StoredKafkaMembership::decode(&row.value[..]).ok()).unwrap_or_default()
 }
 
 /// Returns the row to write, or `None` if `current_version` is not the expected one. Repeating a write succeeds. A
 /// membership without groups encodes to an empty value, which deletes the row.
-pub fn replace(
+pub fn compare_and_swap(
     key: Vec<u8>,
-    current: u64,
-    expected: u64,
-    new: &v1::StoredKafkaMembership,
+    current_version: u64,
+    expected_version: u64,
+    new_membership: &v1::StoredKafkaMembership,
 ) -> Option<StateRow> {
-    let row = || StateRow { key: key.into(), value: Bytes::from(new.encode_to_vec()) };
-    (current == expected || current == new.version).then(row)
+    let row = || StateRow { key: key.into(), value: Bytes::from(new_membership.encode_to_vec()) };
+    (current_version == expected_version || current_version == new_membership.version).then(row)
 }
 
 #[cfg(test)]
@@ -64,15 +64,15 @@ mod tests {
 
     #[test]
     fn key_format_is_stable() {
-        assert_eq!(key(TenantId(0x0102_0304), "ab"), [6, 1, 2, 3, 4, b'a', b'b', 0]);
+        assert_eq!(membership_key(TenantId(0x0102_0304), "ab"), [6, 1, 2, 3, 4, b'a', b'b', 0]);
     }
 
     #[test]
     fn stale_writer_cannot_replace_the_row() {
-        let [first, second] = ["a", "b"].map(|leader| versioned(groups(leader)).unwrap());
-        let write = |current, expected, new| replace(key(TenantId(1), "app"), current, expected, new);
+        let [first, second] = ["a", "b"].map(|leader| build_membership(groups(leader)).unwrap());
+        let write = |current, expected, new| compare_and_swap(membership_key(TenantId(1), "app"), current, expected, new);
         let row = write(0, 0, &first).unwrap();
-        assert_eq!(read(Some(&row)), first);
+        assert_eq!(decode_membership(Some(&row)), first);
         assert_eq!(write(first.version, 0, &first), Some(row), "a retry succeeds");
         assert_eq!(write(first.version, 0, &second), None);
         assert!(write(first.version, first.version, &second).is_some());
@@ -80,15 +80,15 @@ mod tests {
 
     #[test]
     fn row_survives_compaction_until_the_last_member_leaves() {
-        let write = |groups| replace(key(TenantId(1), "app"), 0, 0, &versioned(groups).unwrap()).unwrap();
+        let write = |groups| compare_and_swap(membership_key(TenantId(1), "app"), 0, 0, &build_membership(groups).unwrap()).unwrap();
         assert!(CompactionPlan::default().retains(&write(groups("a"))));
         let deleted = write(Vec::new());
         assert!(!CompactionPlan::default().retains(&deleted));
-        assert_eq!(read(Some(&deleted)), read(None));
+        assert_eq!(decode_membership(Some(&deleted)), decode_membership(None));
     }
 
     #[test]
     fn oversized_membership_is_not_stored() {
-        assert_eq!(versioned(groups(&"x".repeat(MAX_ROW_BYTES))), None);
+        assert_eq!(build_membership(groups(&"x".repeat(MAX_ROW_BYTES))), None);
     }
 }

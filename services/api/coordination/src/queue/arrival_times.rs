@@ -22,9 +22,9 @@ pub const MAX_SPANS_BYTES: usize = MAX_SPANS * size_of::<ArrivalSpan>();
 /// `earliest_arrival` and `latest_arrival`.
 #[derive(Clone, Copy, Debug)]
 struct ArrivalSpan {
-    end: Offset,
-    first: Instant,
-    last: Instant,
+    end_offset: Offset,
+    earliest_arrival: Instant,
+    latest_arrival: Instant,
 }
 
 /// The start times of the delays of a lane's events, as spans in offset order.
@@ -34,25 +34,25 @@ pub struct ArrivalTimes(VecDeque<ArrivalSpan>);
 impl ArrivalTimes {
     /// Records that all events before `end` have arrived, and that the last was stored at `stored_at`. `delay` is the
     /// queue's delivery delay.
-    pub fn record(&mut self, end: Offset, stored_at: Hlc, delay: Duration, now: Now) {
+    pub fn record(&mut self, end_offset: Offset, stored_at: Hlc, delay: Duration, now: Now) {
         let mut since = stored_instant(stored_at, now);
         if let Some(last_span) = self.0.back_mut() {
-            if end <= last_span.end {
+            if end_offset <= last_span.end_offset {
                 return;
             }
             // A later offset never starts its delay earlier, even if the clocks disagree.
-            since = since.max(last_span.last);
-            if since <= last_span.first + delay / SPANS_PER_DELAY {
-                (last_span.end, last_span.last) = (end, since);
+            since = since.max(last_span.latest_arrival);
+            if since <= last_span.earliest_arrival + delay / SPANS_PER_DELAY {
+                (last_span.end_offset, last_span.latest_arrival) = (end_offset, since);
                 return;
             }
         }
-        self.0.push_back(ArrivalSpan { end, first: since, last: since });
+        self.0.push_back(ArrivalSpan { end_offset, earliest_arrival: since, latest_arrival: since });
         // Spans whose delay has passed are merged into one.
         while let [oldest, next, ..] = self.0.make_contiguous()
-            && next.last + delay <= now.instant
+            && next.latest_arrival + delay <= now.instant
         {
-            next.first = oldest.first;
+            next.earliest_arrival = oldest.earliest_arrival;
             self.0.pop_front();
         }
     }
@@ -60,8 +60,8 @@ impl ArrivalTimes {
     /// Returns the time at which an event's delay started.
     pub fn waiting_since(&self, offset: Offset, stored_at: Hlc, now: Now) -> Instant {
         let since = stored_instant(stored_at, now);
-        let span = self.0.get(self.0.partition_point(|span| span.end <= offset));
-        span.map_or(since, |span| since.clamp(span.first, span.last))
+        let span = self.0.get(self.0.partition_point(|span| span.end_offset <= offset));
+        span.map_or(since, |span| since.clamp(span.earliest_arrival, span.latest_arrival))
     }
 }
 

@@ -14,14 +14,14 @@ pub struct Tick(u64);
 /// The monotonic and wall-clock time of the last update.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    origin: Option<Instant>,
+    started_at: Option<Instant>,
     now: Tick,
     wall_time: Timestamp,
 }
 
 impl Clock {
     pub fn update(&mut self, now: Now) {
-        self.origin = self.origin.or(Some(now.instant));
+        self.started_at = self.started_at.or(Some(now.instant));
         (self.now, self.wall_time) = (Tick(millis(self.elapsed_at(now.instant))), now.time);
     }
 
@@ -30,24 +30,24 @@ impl Clock {
     }
 
     /// Converts an instant to a tick, rounding up.
-    pub fn to_tick(self, at: Instant) -> Tick {
-        let elapsed = self.elapsed_at(at);
+    pub fn to_tick(self, instant: Instant) -> Tick {
+        let elapsed = self.elapsed_at(instant);
         let whole_ms = millis(elapsed);
         Tick(whole_ms + u64::from(elapsed > Duration::from_millis(whole_ms)))
     }
 
     /// Converts a tick to an instant. Returns `None` before the first update.
-    pub fn to_instant(self, at: Tick) -> Option<Instant> {
-        Some(self.origin? + Duration::from_millis(at.0))
+    pub fn to_instant(self, tick: Tick) -> Option<Instant> {
+        Some(self.started_at? + Duration::from_millis(tick.0))
     }
 
     /// Converts a tick to wall-clock time, assuming that the wall clock does not jump.
-    pub fn wall_time(&self, at: Tick) -> Timestamp {
-        Timestamp(self.wall_time.0.saturating_add(at.0).saturating_sub(self.now.0))
+    pub fn wall_time(&self, tick: Tick) -> Timestamp {
+        Timestamp(self.wall_time.0.saturating_add(tick.0).saturating_sub(self.now.0))
     }
 
-    fn elapsed_at(&self, at: Instant) -> Duration {
-        self.origin.map_or(Duration::ZERO, |origin| at.saturating_duration_since(origin))
+    fn elapsed_at(&self, instant: Instant) -> Duration {
+        self.started_at.map_or(Duration::ZERO, |origin| instant.saturating_duration_since(origin))
     }
 }
 
@@ -62,13 +62,13 @@ mod tests {
         let mut clock = Clock::default();
         assert_eq!(clock.to_instant(Tick(0)), None);
         clock.update(Now { instant: start, time: Timestamp(1_000_000) });
-        let due = clock.to_tick(at(5_001));
-        assert_eq!((clock.to_instant(due), clock.wall_time(due)), (Some(at(6_000)), Timestamp(1_000_006)));
+        let deadline = clock.to_tick(at(5_001));
+        assert_eq!((clock.to_instant(deadline), clock.wall_time(deadline)), (Some(at(6_000)), Timestamp(1_000_006)));
         clock.update(Now { instant: at(5_999), time: Timestamp(500_000) });
-        assert!(clock.now() < due);
-        assert_eq!(clock.wall_time(due), Timestamp(500_001), "that clock was set back");
+        assert!(clock.now() < deadline);
+        assert_eq!(clock.wall_time(deadline), Timestamp(500_001), "that clock was set back");
         clock.update(Now { instant: at(6_000), time: Timestamp(500_001) });
-        assert_eq!(clock.now(), due);
+        assert_eq!(clock.now(), deadline);
         assert_eq!(clock.to_tick(start), Tick(0));
     }
 }

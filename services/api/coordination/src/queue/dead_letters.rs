@@ -10,9 +10,9 @@ use super::jobs::EventPosition;
 
 /// Maximum number of tracked dead-letter streams. All are listed in the row that is written whenever a job is
 /// dead-lettered.
-const MAX_STREAMS: usize = 64;
+const MAX_DEAD_LETTER_STREAMS: usize = 64;
 /// Number of redrive calls whose results are remembered.
-const MAX_CALLS: usize = 16;
+const MAX_REDRIVE_CALLS: usize = 16;
 
 /// Maximum number of queue resets that are remembered per dead-letter stream.
 const MAX_REPLAYS: usize = 8;
@@ -51,9 +51,9 @@ pub struct DeadLetterBatch {
 pub struct Replay {
     /// The end of the dead-letter stream at the time of the reset.
     pub letters_end: Cursor,
-    pub from: Cursor,
+    pub replay_start: Cursor,
     /// The position that the queue had reached at the next reset, or `None` if there was no later reset.
-    pub to: Option<Cursor>,
+    pub replay_end: Option<Cursor>,
 }
 
 /// A queue's record of its dead letters in one stream.
@@ -64,7 +64,7 @@ pub struct DeadLetterStream {
     /// The position up to which dead letters have been redriven.
     pub redrive_cursor: Cursor,
     /// The position after the last dead letter.
-    pub end: Cursor,
+    pub end_cursor: Cursor,
     /// The stream's first retained position at the last check. Not stored in the log.
     pub retained_from: Cursor,
     /// Resets that made dead letters obsolete, oldest first.
@@ -80,7 +80,7 @@ impl DeadLetterStream {
         Self {
             count: 0,
             redrive_cursor: start(),
-            end: start(),
+            end_cursor: start(),
             retained_from: start(),
             replays: Vec::new(),
             needs_recount: false,
@@ -88,18 +88,18 @@ impl DeadLetterStream {
     }
 
     /// Records that the queue is reset from `previous_cursor` to `start`.
-    pub fn record_reset(&mut self, reached: &Cursor, start: &Cursor) {
+    pub fn record_reset(&mut self, previous_cursor: &Cursor, start: &Cursor) {
         self.replays.retain(|replay| !self.redrive_cursor.has_reached(&replay.letters_end));
-        if let Some(last) = self.replays.last_mut() {
-            last.to.get_or_insert_with(|| reached.clone());
+        if let Some(last_replay) = self.replays.last_mut() {
+            last_replay.replay_end.get_or_insert_with(|| previous_cursor.clone());
         }
-        if self.redrive_cursor.has_reached(&self.end) {
+        if self.redrive_cursor.has_reached(&self.end_cursor) {
             return;
         }
         if self.replays.len() >= MAX_REPLAYS {
             self.replays.remove(0);
         }
-        self.replays.push(Replay { letters_end: self.end.clone(), from: start.clone(), to: None });
+        self.replays.push(Replay { letters_end: self.end_cursor.clone(), replay_start: start.clone(), replay_end: None });
         self.needs_recount = true;
     }
 
@@ -108,21 +108,21 @@ impl DeadLetterStream {
         let is_before = |position: EventPosition, cursor: &Cursor| {
             position.offset < cursor.next(position.lane.origin, position.lane.partition)
         };
-        self.replays.iter().any(|Replay { letters_end, from, to }| {
+        self.replays.iter().any(|Replay { letters_end, replay_start, replay_end }| {
             is_before(letter, letters_end)
-                && !is_before(event, from)
-                && to.as_ref().is_none_or(|to| is_before(event, to))
+                && !is_before(event, replay_start)
+                && replay_end.as_ref().is_none_or(|replay_end| is_before(event, replay_end))
         })
     }
 
     /// Returns the number of dead letters that the stream still retains. This is an upper bound if others also write to
     /// the stream.
-    pub fn remaining(&self) -> u64 {
+    pub fn retained_count(&self) -> u64 {
         let retained = |(lane, end): (Lane, Offset)| {
             let from = |cursor: &Cursor| cursor.next(lane.origin, lane.partition);
             end.0.saturating_sub(from(&self.redrive_cursor).max(from(&self.retained_from)).0)
         };
-        let mut retained = self.end.lanes().map(retained).peekable();
+        let mut retained = self.end_cursor.lanes().map(retained).peekable();
         // Fall back to `count` for rows in the older format, which have no end position.
         if retained.peek().is_none() { self.count } else { self.count.min(retained.sum()) }
     }
@@ -133,7 +133,7 @@ impl DeadLetterStream {
 pub struct RedriveResult {
     pub redriven: u32,
     /// Number of events that could not be redriven because the stream has deleted them.
-    pub gone: u32,
+    pub already_deleted: u32,
 }
 
 /// A redrive request. A client that misses the response resends the request with the same id.
@@ -152,9 +152,9 @@ pub struct DeadLetters {
     /// The record of each dead-letter stream. There are several if the queue's dead-letter stream was changed.
     pub streams: BTreeMap<StreamId, DeadLetterStream>,
     /// The last batch prepared for publishing.
-    pub batch: Option<DeadLetterBatch>,
+    pub last_batch: Option<DeadLetterBatch>,
     /// The most recent redrive calls.
-    pub calls: VecDeque<RedriveCall>,
+    pub redrive_calls: VecDeque<RedriveCall>,
     /// Whether this state must be written to the log.
     pub is_dirty: bool,
 }
@@ -163,9 +163,9 @@ impl DeadLetters {
     /// Returns or creates a dead-letter stream's record. At `MAX_DEAD_LETTER_STREAMS`, first evicts a record without
     /// dead letters, or else the one with the lowest stream id.
     pub fn stream_mut(&mut self, stream: StreamId) -> &mut DeadLetterStream {
-        if self.streams.len() >= MAX_STREAMS && !self.streams.contains_key(&stream) {
-            let empty = self.streams.iter().find(|(_, record)| record.count == 0).map(|(stream, _)| *stream);
-            if let Some(evicted) = empty.or_else(|| self.streams.keys().next().copied()) {
+        if self.streams.len() >= MAX_DEAD_LETTER_STREAMS && !self.streams.contains_key(&stream) {
+            let empty_stream = self.streams.iter().find(|(_, record)| record.count == 0).map(|(stream, _)| *stream);
+            if let Some(evicted) = empty_stream.or_else(|| self.streams.keys().next().copied()) {
                 self.streams.remove(&evicted);
             }
         }
@@ -174,14 +174,14 @@ impl DeadLetters {
 
     /// Returns the redrive call with this id, creating it if necessary.
     pub fn call_mut(&mut self, id: &Bytes) -> &mut RedriveCall {
-        let index = self.calls.iter().position(|call| call.id == *id).unwrap_or_else(|| {
-            if self.calls.len() >= MAX_CALLS {
-                self.calls.pop_front();
+        let index = self.redrive_calls.iter().position(|call| call.id == *id).unwrap_or_else(|| {
+            if self.redrive_calls.len() >= MAX_REDRIVE_CALLS {
+                self.redrive_calls.pop_front();
             }
-            self.calls.push_back(RedriveCall { id: id.clone(), ..RedriveCall::default() });
-            self.calls.len() - 1
+            self.redrive_calls.push_back(RedriveCall { id: id.clone(), ..RedriveCall::default() });
+            self.redrive_calls.len() - 1
         });
-        &mut self.calls[index]
+        &mut self.redrive_calls[index]
     }
 }
 
@@ -248,19 +248,19 @@ mod tests {
     #[test]
     fn limits_tracked_streams_and_calls() {
         let mut letters = DeadLetters::default();
-        for index in 0..MAX_STREAMS as u64 {
+        for index in 0..MAX_DEAD_LETTER_STREAMS as u64 {
             letters.stream_mut(StreamId(index)).count = u64::from(index != 5);
         }
         letters.stream_mut(StreamId(1000)).count = 1;
         letters.stream_mut(StreamId(1001)).count = 1;
         let remaining: Vec<u64> = letters.streams.keys().map(|stream| stream.0).take(6).collect();
-        assert_eq!((remaining, letters.streams.len()), (vec![1, 2, 3, 4, 6, 7], MAX_STREAMS));
+        assert_eq!((remaining, letters.streams.len()), (vec![1, 2, 3, 4, 6, 7], MAX_DEAD_LETTER_STREAMS));
 
         let id = |index: u8| Bytes::from(vec![index]);
-        for index in 0..=MAX_CALLS as u8 {
+        for index in 0..=MAX_REDRIVE_CALLS as u8 {
             letters.call_mut(&id(index)).result.redriven = u32::from(index) + 1;
         }
-        assert_eq!((letters.call_mut(&id(1)).result.redriven, letters.calls.len()), (2, MAX_CALLS));
+        assert_eq!((letters.call_mut(&id(1)).result.redriven, letters.redrive_calls.len()), (2, MAX_REDRIVE_CALLS));
         assert_eq!(letters.call_mut(&id(0)).result, RedriveResult::default(), "it was long ago");
     }
 

@@ -18,44 +18,44 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Queue {
     pub(super) fn is_suspect(&self, job: &Job) -> bool {
-        let tries = SUSPECT_AFTER_TRIES.min(self.settings.max_tries.saturating_sub(1));
-        matches!(job.state, JobState::Expired { .. }) && u32::from(job.tries) >= tries
+        let min_tries = SUSPECT_AFTER_TRIES.min(self.settings.max_tries.saturating_sub(1));
+        matches!(job.state, JobState::Expired { .. }) && u32::from(job.tries) >= min_tries
     }
 
     /// Whether any job suspected of crashing workers is waiting or running. If so, some workers may be denied jobs that
     /// others would get.
     pub fn is_isolating(&self) -> bool {
-        !self.suspects.is_empty() || !self.isolated.is_empty()
+        !self.suspects.is_empty() || !self.isolated_workers.is_empty()
     }
 
     /// Returns the complete response for a worker affected by isolation: one suspect, or no events. Returns `None` if
     /// the worker may lease ordinary jobs.
     pub(super) fn lease_isolated(&mut self, request: &LeaseRequest, now: Now) -> Option<Vec<LeasedEvent>> {
         let jobs = &self.jobs;
-        self.isolated.retain(|_, (position, lease_id)| {
+        self.isolated_workers.retain(|_, (position, lease_id)| {
             jobs.get(position)
                 .is_some_and(|job| job.lease_id == *lease_id && matches!(job.state, JobState::Leased { .. }))
         });
-        if self.isolated.contains_key(&request.worker) {
+        if self.isolated_workers.contains_key(&request.worker) {
             return Some(Vec::new());
         }
         let position = self.next_suspect(request)?;
-        if self.jobs.leased_to(&request.worker) == 0 {
+        if self.jobs.lease_count(&request.worker) == 0 {
             let leased = self.lease(position, None, None, request, now);
-            self.isolated.insert(request.worker.clone(), (position, leased.lease_id));
-            self.draining = None;
+            self.isolated_workers.insert(request.worker.clone(), (position, leased.lease_id));
+            self.draining_worker = None;
             return Some(vec![leased]);
         }
         self.enqueue(position);
         // A suspect job needs an idle worker. Under load none is idle, so withhold new jobs from one worker until it
         // is.
-        let is_another_draining = self.draining.as_ref().is_some_and(|(worker, polled_at)| {
+        let is_another_draining = self.draining_worker.as_ref().is_some_and(|(worker, polled_at)| {
             *worker != request.worker && now.instant < *polled_at + DRAIN_TIMEOUT
         });
         if is_another_draining {
             return None;
         }
-        self.draining = Some((request.worker.clone(), now.instant));
+        self.draining_worker = Some((request.worker.clone(), now.instant));
         Some(Vec::new())
     }
 

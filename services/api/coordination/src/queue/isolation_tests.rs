@@ -3,23 +3,23 @@
 use super::*;
 
 /// Runs workers of concurrency 10 that crash on the jobs in `poison_offsets`. Returns the offsets of the dead jobs.
-fn dead_after_crashes(max_tries: u32, poison: &[u64]) -> Vec<u64> {
+fn dead_after_crashes(max_tries: u32, poison_offsets: &[u64]) -> Vec<u64> {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { max_tries, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 40]);
     for round in 0..200 {
-        let now = at(start, round * 10_000);
+        let now = time_at(start, round * 10_000);
         let leased = lease_events(&mut queue, 10, now);
         assert!(leased.iter().all(|leased| leased.tries <= max_tries));
-        if leased.iter().all(|leased| !poison.contains(&leased.position.offset.0)) {
+        if leased.iter().all(|leased| !poison_offsets.contains(&leased.position.offset.0)) {
             for leased in leased {
                 queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
             }
         }
     }
-    let dead: Vec<u64> = queue.jobs.failed().iter().map(|position| position.offset.0).collect();
-    assert_eq!(queue.jobs.iter().count(), dead.len(), "all other jobs are done");
-    dead
+    let dead_offsets: Vec<u64> = queue.jobs.failed_jobs().iter().map(|position| position.offset.0).collect();
+    assert_eq!(queue.jobs.iter().count(), dead_offsets.len(), "all other jobs are done");
+    dead_offsets
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn dead_letters_only_poison_jobs() {
 }
 
 #[test]
-fn drains_only_one_worker_for_suspect() {
+fn withholds_jobs_from_only_one_worker_to_isolate_suspect_job() {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { max_tries: 2, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 9]);
@@ -39,17 +39,17 @@ fn drains_only_one_worker_for_suspect() {
         queue
             .lease_events(
                 &LeaseRequest { worker: worker_key("host", id), ..lease_request("", 1) },
-                at(start, millis),
+                time_at(start, millis),
             )
             .0
     };
     lease_as(&mut queue, "crashes", 0);
-    let first = lease_as(&mut queue, "a", 5_000).remove(0);
+    let first_lease = lease_as(&mut queue, "a", 5_000).remove(0);
     lease_as(&mut queue, "b", 5_000);
     assert_eq!(queue.workers().keys().map(|name| &**name).collect::<Vec<_>>(), ["host"]);
     assert_eq!(lease_as(&mut queue, "a", 10_000), []);
     assert_eq!(positions(&lease_as(&mut queue, "b", 10_000)), [(0, 3)]);
-    queue.settle(first.position, first.lease_id, Outcome::Done, at(start, 10_000)).unwrap();
+    queue.settle(first_lease.position, first_lease.lease_id, Outcome::Done, time_at(start, 10_000)).unwrap();
     assert_eq!(positions(&lease_as(&mut queue, "a", 10_000)), [(0, 0)]);
     assert_eq!(lease_as(&mut queue, "a", 10_000), [], "the suspect runs alone");
 }
@@ -59,23 +59,23 @@ fn repeats_shared_last_try_in_isolation() {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { max_tries: 2, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 2]);
-    let failed = lease_events(&mut queue, 1, at(start, 0)).remove(0);
-    queue.settle(failed.position, failed.lease_id, retry(Some(0), false), at(start, 0)).unwrap();
-    assert_eq!(lease_events(&mut queue, 2, at(start, 0)).len(), 2);
-    let alone = lease_events(&mut queue, 2, at(start, 10_000));
-    assert_eq!((positions(&alone), alone[0].tries, queue.has_failed_jobs()), (vec![(0, 0)], 2, false));
+    let failed_lease = lease_events(&mut queue, 1, time_at(start, 0)).remove(0);
+    queue.settle(failed_lease.position, failed_lease.lease_id, retry(Some(0), false), time_at(start, 0)).unwrap();
+    assert_eq!(lease_events(&mut queue, 2, time_at(start, 0)).len(), 2);
+    let isolated_leases = lease_events(&mut queue, 2, time_at(start, 10_000));
+    assert_eq!((positions(&isolated_leases), isolated_leases[0].tries, queue.has_failed_jobs()), (vec![(0, 0)], 2, false));
 }
 
 #[test]
 fn idle_time_counts_from_last_worker_request() {
     let (mut queue, start) = (queue(false), Instant::now());
-    let idle = |queue: &Queue, time| queue.idle_time(at(start, time)).as_millis();
-    assert_eq!(idle(&queue, 5_000), 0, "unknown");
+    let idle_ms = |queue: &Queue, time| queue.idle_time(time_at(start, time)).as_millis();
+    assert_eq!(idle_ms(&queue, 5_000), 0, "unknown");
     feed_events(&mut queue, 0, 0, &[""; 2]);
-    let leased = lease_events(&mut queue, 2, at(start, 5_000));
-    queue.settle(leased[0].position, leased[0].lease_id, Outcome::Done, at(start, 5_100)).unwrap();
-    queue.tick(at(start, 605_100));
-    assert_eq!((queue.workers().len(), idle(&queue, 605_100)), (0, 600_000));
-    reject(&mut queue, at(start, 605_100));
-    assert_eq!(idle(&queue, 609_000), 0, "a dead letter is pending");
+    let leased = lease_events(&mut queue, 2, time_at(start, 5_000));
+    queue.settle(leased[0].position, leased[0].lease_id, Outcome::Done, time_at(start, 5_100)).unwrap();
+    queue.tick(time_at(start, 605_100));
+    assert_eq!((queue.workers().len(), idle_ms(&queue, 605_100)), (0, 600_000));
+    lease_and_reject(&mut queue, time_at(start, 605_100));
+    assert_eq!(idle_ms(&queue, 609_000), 0, "a dead letter is pending");
 }

@@ -131,7 +131,7 @@ type Page = [Option<JobEntry>; JOBS_PER_PAGE];
 struct WorkerLoad {
     leases: u32,
     /// The highest number of leases that the worker has held at once since it last held none.
-    peak: u32,
+    peak_leases: u32,
     /// Time at which the worker last took or extended a lease.
     last_seen: Tick,
 }
@@ -161,7 +161,7 @@ pub struct JobTable {
     dirty_pages: BTreeSet<u16>,
     /// Deadlines of leases and delays.
     timers: BTreeSet<(Tick, Slot)>,
-    failed: BTreeSet<EventPosition>,
+    failed_jobs: BTreeSet<EventPosition>,
     workers: HashMap<StringId, WorkerLoad>,
     counts: JobCounts,
 }
@@ -191,14 +191,14 @@ impl JobTable {
         change: impl FnOnce(&mut Job, &mut StringPool) -> T,
     ) -> Option<T> {
         let slot = self.slot(position)?;
-        let before = self.entry(slot)?.job;
-        let mut job = before;
+        let old_job = self.entry(slot)?.job;
+        let mut job = old_job;
         let result = change(&mut job, &mut self.strings);
         // Acquire the new strings before releasing the old ones, so that a string in both is not freed.
         job.string_ids().into_iter().for_each(|text| self.strings.acquire(text));
-        self.untrack(slot, *position, &before);
+        self.untrack(slot, *position, &old_job);
         self.track(slot, *position, &job);
-        before.string_ids().into_iter().for_each(|text| self.strings.release(text));
+        old_job.string_ids().into_iter().for_each(|text| self.strings.release(text));
         if let Some(entry) = self.entry_mut(slot) {
             entry.job = job;
         }
@@ -302,14 +302,14 @@ impl JobTable {
                 self.counts.leased += 1;
                 let load = self.workers.entry(worker).or_default();
                 let leases = load.leases + 1;
-                *load = WorkerLoad { leases, peak: load.peak.max(leases), last_seen: self.clock.now() };
+                *load = WorkerLoad { leases, peak_leases: load.peak_leases.max(leases), last_seen: self.clock.now() };
             }
             JobState::Delayed { until } => {
                 self.timers.insert((until, slot));
                 self.counts.delayed += 1;
             }
             JobState::Failed => {
-                self.failed.insert(position);
+                self.failed_jobs.insert(position);
             }
         }
         self.counts.redriven += u64::from(job.is_redriven && job.state != JobState::Failed);
@@ -334,7 +334,7 @@ impl JobTable {
                 self.counts.delayed -= 1;
             }
             JobState::Failed => {
-                self.failed.remove(&position);
+                self.failed_jobs.remove(&position);
             }
         }
         self.counts.redriven -= u64::from(job.is_redriven && job.state != JobState::Failed);
@@ -347,23 +347,23 @@ impl JobTable {
     }
 
     /// Iterates over a lane's jobs with offsets in `start_offset..end_offset`.
-    pub fn range(&self, lane: Lane, first: Offset, next: Offset) -> impl Iterator<Item = (Offset, Job)> {
+    pub fn range(&self, lane: Lane, start_offset: Offset, end_offset: Offset) -> impl Iterator<Item = (Offset, Job)> {
         let slots =
-            self.slots.get(&lane).into_iter().flat_map(move |slots| slots.range(first..next.max(first)));
+            self.slots.get(&lane).into_iter().flat_map(move |slots| slots.range(start_offset..end_offset.max(start_offset)));
         slots.filter_map(move |(offset, slot)| Some((*offset, self.entry(*slot)?.job)))
     }
 
     /// Number of jobs that are leased to a worker.
-    pub fn leased_to(&self, worker: &str) -> u32 {
+    pub fn lease_count(&self, worker: &str) -> u32 {
         self.strings.find(worker).and_then(|text| self.workers.get(&text)).map_or(0, |load| load.leases)
     }
 
     /// Whether a leased job has shared its worker with other jobs.
-    pub fn was_shared(&self, position: &EventPosition) -> bool {
+    pub fn has_shared_worker(&self, position: &EventPosition) -> bool {
         let Some(Job { state: JobState::Leased { worker, .. }, .. }) = self.get(position) else {
             return false;
         };
-        self.workers.get(&worker).is_some_and(|load| load.peak > 1)
+        self.workers.get(&worker).is_some_and(|load| load.peak_leases > 1)
     }
 
     pub fn counts(&self) -> JobCounts {
@@ -371,8 +371,8 @@ impl JobTable {
     }
 
     /// Returns the jobs that are waiting to be dead-lettered.
-    pub fn failed(&self) -> &BTreeSet<EventPosition> {
-        &self.failed
+    pub fn failed_jobs(&self) -> &BTreeSet<EventPosition> {
+        &self.failed_jobs
     }
 
     /// Iterates over the workers that hold leases, with each one's lease count and last activity.
@@ -384,8 +384,8 @@ impl JobTable {
 
     /// Returns a job whose lease or delay has expired.
     pub fn next_due(&self) -> Option<EventPosition> {
-        let (index, slot) = self.timers.first()?;
-        if *index > self.clock.now() {
+        let (deadline, slot) = self.timers.first()?;
+        if *deadline > self.clock.now() {
             return None;
         }
         Some(self.entry(*slot)?.position)
@@ -423,8 +423,8 @@ impl JobTable {
     }
 
     /// Returns the table's estimated memory use in bytes.
-    pub fn memory(&self) -> usize {
-        self.pages.len() * PAGE_BYTES + self.len * INDEX_BYTES_PER_JOB + self.strings.memory()
+    pub fn memory_bytes(&self) -> usize {
+        self.pages.len() * PAGE_BYTES + self.len * INDEX_BYTES_PER_JOB + self.strings.memory_bytes()
     }
 }
 

@@ -44,10 +44,10 @@ impl JobTable {
             }
             counts.redriven += u64::from(job.is_redriven && job.state != JobState::Failed);
         }
-        assert_eq!((self.counts, &self.timers, &self.failed), (counts, &timers, &failed));
-        let counted: HashMap<StringId, u32> =
+        assert_eq!((self.counts, &self.timers, &self.failed_jobs), (counts, &timers, &failed));
+        let tracked_leases: HashMap<StringId, u32> =
             self.workers.iter().map(|(worker, load)| (*worker, load.leases)).collect();
-        assert_eq!((counted, self.len), (workers, self.iter().count()));
+        assert_eq!((tracked_leases, self.len), (workers, self.iter().count()));
         let is_open = |page: &u16| self.pages.get(page).is_none_or(|jobs| jobs.iter().any(Option::is_none));
         assert!(self.open_pages.iter().all(is_open), "{:?}", self.open_pages);
     }
@@ -76,7 +76,7 @@ fn limits_job_count_and_memory() {
     (0..MAX_JOBS as u64).for_each(|offset| assert!(jobs.add(position(offset), job(1))));
     assert_eq!(MAX_JOBS, 1_048_576);
     assert!(!jobs.has_capacity() && !jobs.add(position(MAX_JOBS as u64), job(1)));
-    let bytes_per_job = jobs.memory() / MAX_JOBS;
+    let bytes_per_job = jobs.memory_bytes() / MAX_JOBS;
     assert!(bytes_per_job <= 154, "{bytes_per_job} bytes each");
     jobs.remove(&position(7));
     assert!(jobs.has_capacity() && jobs.add(position(MAX_JOBS as u64), job(1)));
@@ -87,8 +87,8 @@ fn limits_job_count_and_memory() {
 #[test]
 fn memory_estimate_covers_job_size() {
     let btree_bytes = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);
-    let slot = size_of::<Option<JobEntry>>();
-    assert!(slot <= SLOT_BYTES, "{slot}");
+    let slot_bytes = size_of::<Option<JobEntry>>();
+    assert!(slot_bytes <= SLOT_BYTES, "{slot_bytes}");
     let index_bytes =
         btree_bytes(size_of::<Offset>() + size_of::<Slot>()) + btree_bytes(size_of::<(Tick, Slot)>());
     assert!(index_bytes <= INDEX_BYTES_PER_JOB, "{index_bytes}");
@@ -144,6 +144,6 @@ proptest! {
             jobs.remove(&position(offset));
         }
         jobs.check_invariants();
-        prop_assert_eq!(jobs.memory(), 0);
+        prop_assert_eq!(jobs.memory_bytes(), 0);
     }
 }

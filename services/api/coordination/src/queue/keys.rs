@@ -6,14 +6,14 @@ use std::collections::{HashMap, VecDeque};
 use super::jobs::{EventPosition, KeyHash};
 
 /// Estimated memory per event key, assuming the worst case of a half-full hash table.
-pub const KEY_BYTES: usize = 76;
+pub const KEY_ENTRY_BYTES: usize = 76;
 const BLOCKED_EVENT_BYTES: usize = 48;
 
 /// The active event of each key, and the events that it blocks.
 #[derive(Debug, Default)]
 pub struct KeyOrder {
     /// The event of each key that may be processed now.
-    first: HashMap<KeyHash, EventPosition>,
+    active_event: HashMap<KeyHash, EventPosition>,
     /// For each key, the events that wait behind its active event. Keys without any have no entry.
     blocked: HashMap<KeyHash, VecDeque<EventPosition>>,
     /// Total number of events in `blocked`.
@@ -23,7 +23,7 @@ pub struct KeyOrder {
 impl KeyOrder {
     /// Adds an event. Returns whether it is the first of its key.
     pub fn insert(&mut self, key: KeyHash, position: EventPosition) -> bool {
-        if let Entry::Vacant(entry) = self.first.entry(key) {
+        if let Entry::Vacant(entry) = self.active_event.entry(key) {
             entry.insert(position);
             return true;
         }
@@ -45,10 +45,10 @@ impl KeyOrder {
 
     /// Removes an event. If it was the first of its key, returns the event that becomes first.
     pub fn remove(&mut self, key: KeyHash, position: EventPosition) -> Option<EventPosition> {
-        let was_first = self.first(key)? == position;
+        let was_first = self.active_event(key)? == position;
         let Some(positions) = self.blocked.get_mut(&key) else {
             if was_first {
-                self.first.remove(&key);
+                self.active_event.remove(&key);
             }
             return None;
         };
@@ -58,14 +58,14 @@ impl KeyOrder {
         if positions.is_empty() {
             self.blocked.remove(&key);
         }
-        let next = removed.filter(|_| was_first)?;
-        self.first.insert(key, next);
-        Some(next)
+        let next_event = removed.filter(|_| was_first)?;
+        self.active_event.insert(key, next_event);
+        Some(next_event)
     }
 
     /// Returns the event of `key` that may be processed now.
-    pub fn first(&self, key: KeyHash) -> Option<EventPosition> {
-        self.first.get(&key).copied()
+    pub fn active_event(&self, key: KeyHash) -> Option<EventPosition> {
+        self.active_event.get(&key).copied()
     }
 
     /// Returns the number of events that wait for another event with the same key.
@@ -78,8 +78,8 @@ impl KeyOrder {
     }
 
     /// Returns the estimated memory use in bytes.
-    pub fn memory(&self) -> usize {
-        self.first.len() * KEY_BYTES + self.blocked_count * BLOCKED_EVENT_BYTES
+    pub fn memory_bytes(&self) -> usize {
+        self.active_event.len() * KEY_ENTRY_BYTES + self.blocked_count * BLOCKED_EVENT_BYTES
     }
 }
 
@@ -98,35 +98,35 @@ mod tests {
 
     #[test]
     fn releases_events_of_key_in_order() {
-        let (mut keys, one, two) = (KeyOrder::default(), KeyHash::new(1), KeyHash::new(2));
+        let (mut keys, first_key, second_key) = (KeyOrder::default(), KeyHash::new(1), KeyHash::new(2));
         assert!(
-            keys.insert(one, position(0, 5)) && keys.insert(two, position(0, 6)),
+            keys.insert(first_key, position(0, 5)) && keys.insert(second_key, position(0, 6)),
             "keys are not in each other's way"
         );
         assert!(
-            !keys.insert(one, position(0, 9))
-                && !keys.insert(one, position(1, 2))
-                && !keys.insert(one, position(0, 7))
+            !keys.insert(first_key, position(0, 9))
+                && !keys.insert(first_key, position(1, 2))
+                && !keys.insert(first_key, position(0, 7))
         );
         assert_eq!(keys.blocked_count(), 3);
-        assert_eq!(keys.remove(one, position(0, 9)), None, "it was not its turn");
-        assert_eq!(keys.remove(one, position(0, 9)), None);
-        assert_eq!(keys.remove(one, position(0, 5)), Some(position(0, 7)), "in the order of the lane");
+        assert_eq!(keys.remove(first_key, position(0, 9)), None, "it was not its turn");
+        assert_eq!(keys.remove(first_key, position(0, 9)), None);
+        assert_eq!(keys.remove(first_key, position(0, 5)), Some(position(0, 7)), "in the order of the lane");
         assert_eq!(
-            (keys.first(one), keys.remove(one, position(0, 7))),
+            (keys.active_event(first_key), keys.remove(first_key, position(0, 7))),
             (Some(position(0, 7)), Some(position(1, 2)))
         );
         assert_eq!(
-            (keys.remove(one, position(1, 2)), keys.first(one), keys.blocked_count()),
+            (keys.remove(first_key, position(1, 2)), keys.active_event(first_key), keys.blocked_count()),
             (None, None, 0)
         );
-        assert_eq!(keys.memory(), KEY_BYTES, "a key without events takes no memory");
+        assert_eq!(keys.memory_bytes(), KEY_ENTRY_BYTES, "a key without events takes no memory");
     }
 
     #[test]
     fn memory_estimate_covers_key_size() {
         // A hash table has one control byte per entry. It doubles when 7/8 full, so it is at least 7/16 full.
         let entry = size_of::<KeyHash>() + size_of::<EventPosition>() + 1;
-        assert!(entry * 16 / 7 <= KEY_BYTES, "{entry}");
+        assert!(entry * 16 / 7 <= KEY_ENTRY_BYTES, "{entry}");
     }
 }

@@ -9,7 +9,7 @@ use meridian_types::{Lane, Offset, Origin};
 use super::jobs::EventPosition;
 
 /// Minimum length of a polling round. A worker that is waiting for events polls at least once per round.
-const ROUND_DURATION: Duration = Duration::from_secs(1);
+const POLL_ROUND_DURATION: Duration = Duration::from_secs(1);
 
 /// The lanes from which a worker leases events. An empty set matches all lanes.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +31,7 @@ pub(super) struct ReadyList {
     /// Each lane's offsets with their tickets, which give the order of insertion. No list is empty.
     by_lane: BTreeMap<Lane, VecDeque<(u64, Offset)>>,
     /// The lanes, keyed by the ticket (insertion number) of their oldest entry.
-    heads: BTreeMap<u64, Lane>,
+    lanes_by_head_ticket: BTreeMap<u64, Lane>,
     last_ticket: u64,
 }
 
@@ -40,19 +40,19 @@ impl ReadyList {
         self.last_ticket += 1;
         let entries = self.by_lane.entry(position.lane).or_default();
         if entries.is_empty() {
-            self.heads.insert(self.last_ticket, position.lane);
+            self.lanes_by_head_ticket.insert(self.last_ticket, position.lane);
         }
         entries.push_back((self.last_ticket, position.offset));
     }
 
     /// Removes the oldest event in any of the given lanes.
     pub fn pop(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
-        let lane = *self.heads.values().find(|lane| lanes.matches(**lane))?;
+        let lane = *self.lanes_by_head_ticket.values().find(|lane| lanes.matches(**lane))?;
         let entries = self.by_lane.get_mut(&lane)?;
         let (ticket, offset) = entries.pop_front()?;
-        self.heads.remove(&ticket);
-        if let Some((next, _)) = entries.front() {
-            self.heads.insert(*next, lane);
+        self.lanes_by_head_ticket.remove(&ticket);
+        if let Some((next_ticket, _)) = entries.front() {
+            self.lanes_by_head_ticket.insert(*next_ticket, lane);
         } else {
             self.by_lane.remove(&lane);
         }
@@ -60,7 +60,7 @@ impl ReadyList {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.heads.is_empty()
+        self.lanes_by_head_ticket.is_empty()
     }
 }
 
@@ -69,35 +69,35 @@ impl ReadyList {
 #[derive(Debug, Default)]
 pub(super) struct LaneDemand {
     round_start: Option<Instant>,
-    round: u64,
+    poll_round: u64,
     /// The last polling round in which a worker requested all lanes.
     all_lanes_round: u64,
-    by_lane: BTreeMap<Lane, u64>,
-    by_origin: BTreeMap<Origin, u64>,
+    last_round_by_lane: BTreeMap<Lane, u64>,
+    last_round_by_origin: BTreeMap<Origin, u64>,
 }
 
 impl LaneDemand {
     /// Records a worker's request. Lanes that do not exist are ignored.
     pub fn record(&mut self, lanes: &LaneFilter, exists: impl Fn(&Lane) -> bool, now: Instant) {
-        if self.round_start.is_none_or(|round_start| round_start + ROUND_DURATION <= now) {
-            (self.round_start, self.round) = (Some(now), self.round + 1);
+        if self.round_start.is_none_or(|round_start| round_start + POLL_ROUND_DURATION <= now) {
+            (self.round_start, self.poll_round) = (Some(now), self.poll_round + 1);
         }
         if lanes.matches_all() {
-            self.all_lanes_round = self.round;
+            self.all_lanes_round = self.poll_round;
         }
         for lane in lanes.0.iter().filter(|lane| exists(lane)) {
-            self.by_lane.insert(*lane, self.round);
-            self.by_origin.insert(lane.origin, self.round);
+            self.last_round_by_lane.insert(*lane, self.poll_round);
+            self.last_round_by_origin.insert(lane.origin, self.poll_round);
         }
     }
 
     /// Like [`LaneDemand::is_requested`], for any lane of an origin. Kafka clients see each origin as a topic.
     pub fn is_origin_requested(&self, origin: Origin) -> bool {
-        self.all_lanes_round.max(self.by_origin.get(&origin).copied().unwrap_or(0)) + 1 >= self.round
+        self.all_lanes_round.max(self.last_round_by_origin.get(&origin).copied().unwrap_or(0)) + 1 >= self.poll_round
     }
 
     /// Whether a worker has requested the lane in the current or the previous polling round.
     pub fn is_requested(&self, lane: Lane) -> bool {
-        self.all_lanes_round.max(self.by_lane.get(&lane).copied().unwrap_or(0)) + 1 >= self.round
+        self.all_lanes_round.max(self.last_round_by_lane.get(&lane).copied().unwrap_or(0)) + 1 >= self.poll_round
     }
 }

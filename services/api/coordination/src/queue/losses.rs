@@ -3,7 +3,7 @@
 use meridian_wire::v1;
 
 /// Maximum ranges of lost offsets per lane. Small, because every stored row of settled events repeats them.
-const MAX_RANGES: usize = 32;
+const MAX_LOSS_RANGES: usize = 32;
 
 /// Status of an offset in the loss record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Losses {
     count: u64,
     /// Half-open offset ranges in ascending order.
     ranges: Vec<(u64, u64)>,
-    is_first_merged: bool,
+    is_first_range_merged: bool,
 }
 
 impl Losses {
@@ -27,25 +27,25 @@ impl Losses {
         self.count
     }
 
-    pub fn add(&mut self, first: u64, next: u64) {
-        self.count += next - first;
-        let index = self.ranges.partition_point(|(_, end)| *end < first);
+    pub fn add(&mut self, start_offset: u64, end_offset: u64) {
+        self.count += end_offset - start_offset;
+        let index = self.ranges.partition_point(|(_, end)| *end < start_offset);
         match self.ranges.get_mut(index) {
-            Some(range) if range.0 <= next => *range = (range.0.min(first), range.1.max(next)),
-            _ => self.ranges.insert(index, (first, next)),
+            Some(range) if range.0 <= end_offset => *range = (range.0.min(start_offset), range.1.max(end_offset)),
+            _ => self.ranges.insert(index, (start_offset, end_offset)),
         }
-        if self.ranges.len() > MAX_RANGES {
+        if self.ranges.len() > MAX_LOSS_RANGES {
             self.ranges[0].1 = self.ranges.remove(1).1;
-            self.is_first_merged = true;
+            self.is_first_range_merged = true;
         }
     }
 
     pub fn find(&self, offset: u64) -> Option<Loss> {
-        let index = self.ranges.iter().position(|(first, next)| (*first..*next).contains(&offset))?;
-        Some(if index == 0 && self.is_first_merged { Loss::Possible } else { Loss::Certain })
+        let index = self.ranges.iter().position(|(start_offset, end_offset)| (*start_offset..*end_offset).contains(&offset))?;
+        Some(if index == 0 && self.is_first_range_merged { Loss::Possible } else { Loss::Certain })
     }
 
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         size_of_val(&self.ranges[..])
     }
 
@@ -53,14 +53,14 @@ impl Losses {
     pub fn to_stored(&self) -> Option<v1::StoredLosses> {
         (self.count > 0).then(|| v1::StoredLosses {
             count: self.count,
-            ranges: self.ranges.iter().flat_map(|(first, next)| [*first, *next]).collect(),
-            merged: self.is_first_merged,
+            ranges: self.ranges.iter().flat_map(|(start_offset, end_offset)| [*start_offset, *end_offset]).collect(),
+            merged: self.is_first_range_merged,
         })
     }
 
     pub fn from_stored(stored: &v1::StoredLosses) -> Self {
-        let ranges = stored.ranges.as_chunks::<2>().0.iter().map(|[first, next]| (*first, *next)).collect();
-        Self { count: stored.count, ranges, is_first_merged: stored.merged }
+        let ranges = stored.ranges.as_chunks::<2>().0.iter().map(|[start_offset, end_offset]| (*start_offset, *end_offset)).collect();
+        Self { count: stored.count, ranges, is_first_range_merged: stored.merged }
     }
 }
 
@@ -74,10 +74,10 @@ mod tests {
         losses.add(0, 2);
         losses.add(2, 3);
         assert_eq!((losses.find(2), losses.find(3)), (Some(Loss::Certain), None));
-        (1..=MAX_RANGES as u64).for_each(|range| losses.add(range * 10, range * 10 + 1));
-        assert_eq!((losses.count(), losses.ranges.len()), (3 + MAX_RANGES as u64, MAX_RANGES));
-        let found = [5, 10, 15, 20].map(|offset| losses.find(offset));
-        assert_eq!(found, [Some(Loss::Possible), Some(Loss::Possible), None, Some(Loss::Certain)]);
+        (1..=MAX_LOSS_RANGES as u64).for_each(|range| losses.add(range * 10, range * 10 + 1));
+        assert_eq!((losses.count(), losses.ranges.len()), (3 + MAX_LOSS_RANGES as u64, MAX_LOSS_RANGES));
+        let loss_statuses = [5, 10, 15, 20].map(|offset| losses.find(offset));
+        assert_eq!(loss_statuses, [Some(Loss::Possible), Some(Loss::Possible), None, Some(Loss::Certain)]);
         assert_eq!(Losses::from_stored(&losses.to_stored().unwrap()), losses);
     }
 }

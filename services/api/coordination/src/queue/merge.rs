@@ -20,10 +20,10 @@ impl Queue {
     /// Records the end offsets of the lanes, and whether partitions were ever added. Call it before
     /// [`Queue::on_events`], with ends that were looked up after the arriving events were stored, so that they include
     /// every earlier event.
-    pub fn set_ends(&mut self, ends: impl IntoIterator<Item = (Lane, Offset)>, has_added_partitions: bool) {
+    pub fn set_end_offsets(&mut self, ends: impl IntoIterator<Item = (Lane, Offset)>, has_added_partitions: bool) {
         self.has_added_partitions = has_added_partitions;
         for (lane, end) in ends {
-            self.update_lane(lane, |lane_state| lane_state.end = lane_state.end.max(end));
+            self.update_lane(lane, |lane_state| lane_state.known_end_offset = lane_state.known_end_offset.max(end));
         }
     }
 
@@ -34,11 +34,11 @@ impl Queue {
         now: Now,
         next_at: &mut Option<Instant>,
     ) -> Option<UntriedEvent> {
-        let (mut stalled, mut after) = (BTreeSet::new(), Bound::Unbounded);
+        let (mut stalled_partitions, mut lower_bound) = (BTreeSet::new(), Bound::Unbounded);
         loop {
             let (hlc, lane) =
-                *self.pending_lanes.range::<(Hlc, Lane), _>((after, Bound::Unbounded)).next()?;
-            if !stalled.contains(&lane.partition) && self.demand.is_origin_requested(lane.origin) {
+                *self.pending_lanes.range::<(Hlc, Lane), _>((lower_bound, Bound::Unbounded)).next()?;
+            if !stalled_partitions.contains(&lane.partition) && self.lane_demand.is_origin_requested(lane.origin) {
                 if !self.buffered_lanes.contains(&lane) && !self.stalled_lanes.contains_key(&lane) {
                     // This lane may hold the earliest event, so wait until it has been read.
                     return None;
@@ -47,10 +47,10 @@ impl Queue {
                     Admission::Ready(untried) => return Some(untried),
                     Admission::Blocked => continue,
                     Admission::Stalled if self.has_added_partitions => return None,
-                    Admission::Stalled => stalled.insert(lane.partition),
+                    Admission::Stalled => stalled_partitions.insert(lane.partition),
                 };
             }
-            after = Bound::Excluded((hlc, lane));
+            lower_bound = Bound::Excluded((hlc, lane));
         }
     }
 
@@ -60,43 +60,43 @@ impl Queue {
         if !self.settings.ordered_by_key {
             return (!std::mem::take(&mut self.paused_lanes).is_empty()).then_some(ReadAction::Restart);
         }
-        let (mut stalled, mut blocked, mut runnable) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let (mut stalled_partitions, mut blocked_lanes, mut runnable_lanes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for &(_, lane) in &self.pending_lanes {
             let is_held_back =
-                stalled.contains(&lane.partition) || self.has_added_partitions && !stalled.is_empty();
-            if !self.demand.is_origin_requested(lane.origin) {
-                blocked.insert(lane);
+                stalled_partitions.contains(&lane.partition) || self.has_added_partitions && !stalled_partitions.is_empty();
+            if !self.lane_demand.is_origin_requested(lane.origin) {
+                blocked_lanes.insert(lane);
             } else if is_held_back
                 || self.stalled_lanes.contains_key(&lane)
                 || self.stalled_since(lane, now).is_some()
             {
-                stalled.insert(lane.partition);
-                blocked.insert(lane);
+                stalled_partitions.insert(lane.partition);
+                blocked_lanes.insert(lane);
             } else {
-                runnable.push(lane);
+                runnable_lanes.push(lane);
             }
         }
-        let awaited = runnable.first().copied().filter(|lane| !self.buffered_lanes.contains(lane));
-        let needs_space = awaited.is_some() || !blocked.is_disjoint(&self.buffered_lanes);
-        let mut has_changed = needs_space && self.is_full() && self.evict(&blocked);
-        if awaited.is_some_and(|lane| self.paused_lanes.contains_key(&lane)) {
-            self.resume(&runnable);
+        let awaited_lane = runnable_lanes.first().copied().filter(|lane| !self.buffered_lanes.contains(lane));
+        let needs_space = awaited_lane.is_some() || !blocked_lanes.is_disjoint(&self.buffered_lanes);
+        let mut has_changed = needs_space && self.is_buffer_full() && self.evict_latest_events(&blocked_lanes);
+        if awaited_lane.is_some_and(|lane| self.paused_lanes.contains_key(&lane)) {
+            self.resume_paused_lanes(&runnable_lanes);
             has_changed = true;
         }
-        if has_changed { Some(ReadAction::Restart) } else { awaited.map(|_| ReadAction::Continue) }
+        if has_changed { Some(ReadAction::Restart) } else { awaited_lane.map(|_| ReadAction::Continue) }
     }
 
     /// Keeps the earliest batches, about half of the buffer, and pauses the lanes that lose events. Returns whether it paused another lane.
-    fn evict(&mut self, blocked: &BTreeSet<Lane>) -> bool {
+    fn evict_latest_events(&mut self, blocked_lanes: &BTreeSet<Lane>) -> bool {
         let mut buffered: Vec<(Hlc, Lane, usize)> = Vec::new();
-        for &lane in self.buffered_lanes.difference(blocked) {
+        for &lane in self.buffered_lanes.difference(blocked_lanes) {
             let buffer = self.lanes.get(&lane).into_iter().flat_map(|lane_state| &lane_state.buffer);
             buffered.extend(buffer.map(|content| (content.hlc, lane, content.bytes())));
         }
         buffered.sort_unstable();
         let (mut last_retained, mut bytes) = (None, 0);
-        for (hlc, lane, size) in buffered.into_iter().take(READ_AHEAD_EVENTS / 2) {
-            (last_retained, bytes) = (Some((hlc, lane)), bytes + size);
+        for (hlc, lane, event_bytes) in buffered.into_iter().take(READ_AHEAD_EVENTS / 2) {
+            (last_retained, bytes) = (Some((hlc, lane)), bytes + event_bytes);
             if bytes >= READ_AHEAD_BYTES / 2 {
                 break;
             }
@@ -105,11 +105,11 @@ impl Queue {
         for lane in self.buffered_lanes.clone() {
             let Some(lane_state) = self.lanes.get(&lane) else { continue };
             let is_retained = |content: &EventContent| {
-                !blocked.contains(&lane) && Some((content.hlc, lane)) <= last_retained
+                !blocked_lanes.contains(&lane) && Some((content.hlc, lane)) <= last_retained
             };
             let keep_count = lane_state.buffer.partition_point(is_retained);
-            let Some(first) = lane_state.buffer.get(keep_count) else { continue };
-            let batch = lane_state.buffer.range(keep_count..).take_while(|content| content.hlc == first.hlc);
+            let Some(first_evicted) = lane_state.buffer.get(keep_count) else { continue };
+            let batch = lane_state.buffer.range(keep_count..).take_while(|content| content.hlc == first_evicted.hlc);
             has_paused |= self.paused_lanes.insert(lane, batch.map(EventContent::bytes).sum()).is_none();
             self.rewind(lane, keep_count);
         }
@@ -117,9 +117,9 @@ impl Queue {
     }
 
     /// Resumes the first paused lanes, until their next batches would fill the buffer.
-    fn resume(&mut self, runnable: &[Lane]) {
+    fn resume_paused_lanes(&mut self, runnable_lanes: &[Lane]) {
         let mut bytes = 0;
-        for lane in runnable.iter().filter(|lane| !self.buffered_lanes.contains(*lane)) {
+        for lane in runnable_lanes.iter().filter(|lane| !self.buffered_lanes.contains(*lane)) {
             bytes += self.paused_lanes.remove(lane).unwrap_or(0);
             if bytes >= READ_AHEAD_BYTES {
                 break;

@@ -6,11 +6,11 @@ use super::*;
 type Batches = Vec<Vec<(u64, u64)>>;
 
 /// Simulates the reader and one worker. Returns the events' storage times in lease order, and the peak buffer size.
-fn drain(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
-    let (mut queue, now) = (queue(true), at(Instant::now(), 0));
+fn lease_all_events(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
+    let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
     let end = |batches: &Vec<(u64, u64)>| Offset(batches.iter().map(|(_, events)| events).sum());
-    queue.set_ends((0..).map(lane).zip(lanes.iter().map(end)), true);
-    let (mut cursor, mut order, mut peak) = (queue.read_cursor(), Vec::new(), 0);
+    queue.set_end_offsets((0..).map(lane).zip(lanes.iter().map(end)), true);
+    let (mut cursor, mut lease_order, mut peak_buffered_events) = (queue.read_cursor(), Vec::new(), 0);
     for partition in (0..lanes.len()).cycle().take(2_000) {
         match queue.read_action(now) {
             ReadAction::Restart => cursor = queue.read_cursor(),
@@ -18,14 +18,14 @@ fn drain(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
             ReadAction::Continue => {
                 let (lane, mut base, mut batches_left) = (lane(partition as u32), 0, batches_per_read);
                 for &(time, events) in &lanes[partition] {
-                    let first = cursor.next(lane.origin, lane.partition).0.max(base);
+                    let first_offset = cursor.next(lane.origin, lane.partition).0.max(base);
                     base += events;
-                    if first < base && batches_left > 0 {
+                    if first_offset < base && batches_left > 0 {
                         batches_left -= 1;
                         queue.on_events(
                             lane,
                             Hlc(time),
-                            (first..base).map(|at| event(at, "k")).collect(),
+                            (first_offset..base).map(|at| event(at, "k")).collect(),
                             now,
                         );
                         cursor.set(lane.origin, lane.partition, Offset(base));
@@ -33,13 +33,13 @@ fn drain(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
                 }
             }
         }
-        peak = peak.max(queue.buffered.events);
+        peak_buffered_events = peak_buffered_events.max(queue.buffer_usage.events);
         while let Some(leased) = lease_events(&mut queue, 1, now).pop() {
-            order.push(leased.content.unwrap().hlc.0);
+            lease_order.push(leased.content.unwrap().hlc.0);
             queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
         }
     }
-    (order, peak)
+    (lease_order, peak_buffered_events)
 }
 
 #[test]
@@ -48,17 +48,17 @@ fn merges_large_backlog_by_storage_time() {
         (0..6).map(|lane| (0..200).map(|at| (at * 6 + lane + 1, 10)).collect()).collect();
     let oldest_last: Batches = (0..6).map(|lane| vec![(20 - lane, 1_500), (40 - lane, 500)]).collect();
     for (lanes, batches_per_read) in [(interleaved, 150), (oldest_last, 1)] {
-        let (order, peak) = drain(&lanes, batches_per_read);
-        assert!(order.is_sorted());
-        assert_eq!(order.len(), 12_000);
-        assert!(peak < 2 * READ_AHEAD_EVENTS, "{peak}");
+        let (lease_order, peak_buffered_events) = lease_all_events(&lanes, batches_per_read);
+        assert!(lease_order.is_sorted());
+        assert_eq!(lease_order.len(), 12_000);
+        assert!(peak_buffered_events < 2 * READ_AHEAD_EVENTS, "{peak_buffered_events}");
     }
 }
 
 #[test]
 fn event_waits_until_earlier_lanes_are_read_or_lost() {
-    let (mut queue, now) = (queue(true), at(Instant::now(), 0));
-    queue.set_ends([(lane(0), Offset(5))], false);
+    let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
+    queue.set_end_offsets([(lane(0), Offset(5))], false);
     queue.on_events(lane(1), Hlc(9), vec![event(0, "k")], now);
     assert_eq!(lease_events(&mut queue, 1, now), []);
     queue.on_gap(lane(0), Offset(5));
@@ -68,9 +68,9 @@ fn event_waits_until_earlier_lanes_are_read_or_lost() {
 #[test]
 fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
     let restored_region = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
-    for (has_grown, expected) in [(false, vec![(1, 0)]), (true, vec![])] {
-        let (mut queue, now) = (queue(true), at(Instant::now(), 0));
-        queue.set_ends([], has_grown);
+    for (has_added_partitions, expected) in [(false, vec![(1, 0)]), (true, vec![])] {
+        let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
+        queue.set_end_offsets([], has_added_partitions);
         for (time, lane) in (1..).zip([lane(0), restored_region, lane(1)]) {
             queue.on_events(lane, Hlc(time), vec![event(0, "")], now);
         }
@@ -86,18 +86,18 @@ fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
 fn unrequested_origin_blocks_nothing() {
     let (mut queue, start) = (queue(true), Instant::now());
     let other_region = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
-    queue.set_ends([], true);
+    queue.set_end_offsets([], true);
     for (time, lane) in (1..).zip([other_region, lane(0), lane(1)]) {
-        queue.on_events(lane, Hlc(time), vec![event(0, "")], at(start, 0));
+        queue.on_events(lane, Hlc(time), vec![event(0, "")], time_at(start, 0));
     }
     let local_request =
         LeaseRequest { lanes: LaneFilter([lane(0), lane(1)].into()), ..lease_request("w", 9) };
     assert_eq!(
-        queue.lease_events(&local_request, at(start, 0)).0,
+        queue.lease_events(&local_request, time_at(start, 0)).0,
         [],
         "another worker may be about to ask for it"
     );
-    assert_eq!(positions(&queue.lease_events(&local_request, at(start, 1_000)).0), [(0, 0), (1, 0)]);
-    let remaining = lease_events(&mut queue, 9, at(start, 1_000));
+    assert_eq!(positions(&queue.lease_events(&local_request, time_at(start, 1_000)).0), [(0, 0), (1, 0)]);
+    let remaining = lease_events(&mut queue, 9, time_at(start, 1_000));
     assert_eq!(remaining.iter().map(|leased| leased.position.lane).collect::<Vec<_>>(), [other_region]);
 }

@@ -67,7 +67,7 @@ const MAX_REASON_BYTES: usize = 500;
 /// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
 const MAX_EXPIRIES_PER_TICK: usize = 1000;
 /// Estimated memory used by the state of one lane.
-const LANE_BYTES: usize = 500;
+const LANE_OVERHEAD_BYTES: usize = 500;
 const BLOCKED_ENTRY_BYTES: usize = 160;
 /// Memory of an entry of `Queue::redriven_from`.
 const REDRIVEN_ENTRY_BYTES: usize = 80;
@@ -108,7 +108,7 @@ pub struct LeaseRequest {
     /// Approximate limit on the total size of the events.
     pub max_bytes: usize,
     /// Lease duration, or `None` for the queue's setting.
-    pub lease: Option<Duration>,
+    pub lease_duration: Option<Duration>,
     pub lanes: LaneFilter,
 }
 
@@ -177,12 +177,12 @@ enum Admission {
 struct LaneState {
     progress: LaneProgress,
     /// The next offset expected from the reader.
-    next: Offset,
+    next_read_offset: Offset,
     buffer: VecDeque<EventContent>,
     /// Start times of the delivery delay of untried events.
     arrivals: ArrivalTimes,
     /// The lane is known to have events up to here.
-    end: Offset,
+    known_end_offset: Offset,
     /// No event from `next_read_offset` on was stored before this time.
     unread_since: Hlc,
     /// The HLC under which the lane is listed in `Queue::pending_lanes`, if it is listed.
@@ -194,7 +194,7 @@ struct LaneState {
 
 impl LaneState {
     fn new(progress: LaneProgress) -> Self {
-        Self { next: progress.floor(), progress, ..Self::default() }
+        Self { next_read_offset: progress.floor(), progress, ..Self::default() }
     }
 }
 
@@ -230,27 +230,27 @@ pub struct Queue {
     paused_lanes: BTreeMap<Lane, usize>,
     /// Whether partitions were ever added, in which case any two lanes may share keys.
     has_added_partitions: bool,
-    demand: LaneDemand,
+    lane_demand: LaneDemand,
     /// The worker that polled last, and the time of that poll.
     last_poll: Option<(Arc<str>, Instant)>,
     /// When a worker last polled or settled, or a job's last lease expired.
     last_active: Option<Instant>,
-    buffered: BufferUsage,
+    buffer_usage: BufferUsage,
     jobs: JobTable,
-    blocked: BTreeMap<EventPosition, BlockedEvent>,
+    blocked_events: BTreeMap<EventPosition, BlockedEvent>,
     blocked_bytes: usize,
-    keys: KeyOrder,
+    key_order: KeyOrder,
     /// Jobs that are ready for another try, which are leased before any untried event. Entries may be stale.
     retries: ReadyList,
     /// Formerly blocked events, which are leased once the job table has capacity. Entries may be stale.
-    unblocked: ReadyList,
+    unblocked_events: ReadyList,
     /// Jobs suspected of crashing their worker. Each waits for a worker that has no other jobs.
     suspects: ReadyList,
     /// Workers that are running a job suspected of crashing workers, each with that job's position and lease id.
-    isolated: BTreeMap<Arc<str>, (EventPosition, u64)>,
+    isolated_workers: BTreeMap<Arc<str>, (EventPosition, u64)>,
     /// The worker that gets no new jobs, so that it can run a suspected crashing job alone, and the time of its last
     /// poll.
-    draining: Option<(Arc<str>, Instant)>,
+    draining_worker: Option<(Arc<str>, Instant)>,
     dead_letters: DeadLetters,
     /// For each redriven job, the position of its copy in the dead-letter stream.
     redriven_from: BTreeMap<EventPosition, EventPosition>,
@@ -274,19 +274,19 @@ impl Queue {
             pending_lanes: BTreeSet::new(),
             paused_lanes: BTreeMap::new(),
             has_added_partitions: false,
-            demand: LaneDemand::default(),
+            lane_demand: LaneDemand::default(),
             last_poll: None,
             last_active: None,
-            buffered: BufferUsage::default(),
+            buffer_usage: BufferUsage::default(),
             jobs: JobTable::default(),
-            blocked: BTreeMap::new(),
+            blocked_events: BTreeMap::new(),
             blocked_bytes: 0,
-            keys: KeyOrder::default(),
+            key_order: KeyOrder::default(),
             retries: ReadyList::default(),
-            unblocked: ReadyList::default(),
+            unblocked_events: ReadyList::default(),
             suspects: ReadyList::default(),
-            isolated: BTreeMap::new(),
-            draining: None,
+            isolated_workers: BTreeMap::new(),
+            draining_worker: None,
             dead_letters: DeadLetters::default(),
             redriven_from: BTreeMap::new(),
             last_lease_id: 0,
@@ -296,9 +296,9 @@ impl Queue {
 
     /// Returns a queue with the same settings and dead letters that reads from `start`.
     pub fn reset_to(&self, term: u64, start: Cursor) -> Self {
-        let mut dead_letters = DeadLetters { is_dirty: true, batch: None, ..self.dead_letters.clone() };
-        let reached = self.cursor();
-        dead_letters.streams.values_mut().for_each(|record| record.record_reset(&reached, &start));
+        let mut dead_letters = DeadLetters { is_dirty: true, last_batch: None, ..self.dead_letters.clone() };
+        let previous_cursor = self.cursor();
+        dead_letters.streams.values_mut().for_each(|record| record.record_reset(&previous_cursor, &start));
         Self {
             dead_letters,
             last_lease_id: self.last_lease_id,
@@ -317,35 +317,35 @@ impl Queue {
 
     /// Buffers events of a lane, given in stream order. Each must have been passed to [`detach_buffers`].
     pub fn on_events(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: Now) {
-        if let Some(last) = events.last() {
-            let delay = self.settings.delay;
-            self.lane_state_mut(lane).arrivals.record(Offset(last.offset).plus(1), hlc, delay, now);
+        if let Some(last_event) = events.last() {
+            let delay = self.settings.delivery_delay;
+            self.lane_state_mut(lane).arrivals.record(Offset(last_event.offset).plus(1), hlc, delay, now);
         }
         if self.is_suspended(lane) {
             return;
         }
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
-        let before = lane_state.progress.memory();
+        let bytes_before = lane_state.progress.memory_bytes();
         for event in events {
             let offset = Offset(event.offset);
-            if offset < lane_state.next {
+            if offset < lane_state.next_read_offset {
                 continue;
             }
             // Skip any offsets between events, which belong to transaction markers and aborted events.
-            lane_state.progress.mark_skipped(lane_state.next, offset);
-            (lane_state.next, lane_state.unread_since) = (offset.plus(1), hlc);
+            lane_state.progress.mark_skipped(lane_state.next_read_offset, offset);
+            (lane_state.next_read_offset, lane_state.unread_since) = (offset.plus(1), hlc);
             let position = EventPosition { lane, offset };
-            let is_known = self.jobs.get(&position).is_some() || self.blocked.contains_key(&position);
+            let is_known = self.jobs.get(&position).is_some() || self.blocked_events.contains_key(&position);
             if is_known || lane_state.progress.is_settled(offset) {
                 continue;
             }
             let content = EventContent { hlc, event };
-            self.buffered.events += 1;
-            self.buffered.bytes += content.bytes();
+            self.buffer_usage.events += 1;
+            self.buffer_usage.bytes += content.bytes();
             lane_state.buffer.push_back(content);
             self.buffered_lanes.insert(lane);
         }
-        self.settled_bytes = self.settled_bytes + lane_state.progress.memory() - before;
+        self.settled_bytes = self.settled_bytes + lane_state.progress.memory_bytes() - bytes_before;
         self.reindex(lane);
     }
 
@@ -355,8 +355,8 @@ impl Queue {
             return;
         }
         self.update_lane(lane, |lane_state| {
-            lane_state.progress.mark_skipped(lane_state.next, next);
-            lane_state.next = lane_state.next.max(next);
+            lane_state.progress.mark_skipped(lane_state.next_read_offset, next);
+            lane_state.next_read_offset = lane_state.next_read_offset.max(next);
         });
     }
 
@@ -374,10 +374,10 @@ impl Queue {
     /// Applies `change` to a lane's state, and updates the memory accounting and the indexes.
     fn update_lane(&mut self, lane: Lane, change: impl FnOnce(&mut LaneState)) {
         let lane_state = self.lane_state_mut(lane);
-        let before = lane_state.progress.memory();
+        let bytes_before = lane_state.progress.memory_bytes();
         change(lane_state);
-        let after = lane_state.progress.memory();
-        self.settled_bytes = self.settled_bytes + after - before;
+        let bytes_after = lane_state.progress.memory_bytes();
+        self.settled_bytes = self.settled_bytes + bytes_after - bytes_before;
         self.reindex(lane);
     }
 
@@ -387,11 +387,11 @@ impl Queue {
         if lane_state.progress.is_dirty() {
             self.dirty_lanes.insert(lane);
         }
-        let unread = (lane_state.next < lane_state.end).then_some(lane_state.unread_since);
-        let pending_hlc = lane_state.buffer.front().map(|first| first.hlc).or(unread);
-        let before = std::mem::replace(&mut lane_state.pending_hlc, pending_hlc);
-        if before != pending_hlc {
-            if let Some(hlc) = before {
+        let unread_hlc = (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.unread_since);
+        let pending_hlc = lane_state.buffer.front().map(|first_event| first_event.hlc).or(unread_hlc);
+        let previous_hlc = std::mem::replace(&mut lane_state.pending_hlc, pending_hlc);
+        if previous_hlc != pending_hlc {
+            if let Some(hlc) = previous_hlc {
                 self.pending_lanes.remove(&(hlc, lane));
             }
             self.pending_lanes.extend(pending_hlc.map(|hlc| (hlc, lane)));
@@ -403,12 +403,12 @@ impl Queue {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
         let dropped = lane_state.buffer.split_off(keep_count);
         lane_state.buffer.shrink_to_fit();
-        if let Some(first) = dropped.front() {
-            lane_state.end = lane_state.end.max(lane_state.next);
-            (lane_state.next, lane_state.unread_since) = (Offset(first.event.offset), first.hlc);
+        if let Some(first_event) = dropped.front() {
+            lane_state.known_end_offset = lane_state.known_end_offset.max(lane_state.next_read_offset);
+            (lane_state.next_read_offset, lane_state.unread_since) = (Offset(first_event.event.offset), first_event.hlc);
         }
-        self.buffered.events -= dropped.len();
-        self.buffered.bytes -= dropped.iter().map(EventContent::bytes).sum::<usize>();
+        self.buffer_usage.events -= dropped.len();
+        self.buffer_usage.bytes -= dropped.iter().map(EventContent::bytes).sum::<usize>();
         if keep_count == 0 {
             self.buffered_lanes.remove(&lane);
         }
@@ -423,11 +423,11 @@ impl Queue {
     }
 
     /// Returns the queue's estimated memory use in bytes.
-    pub fn memory(&self) -> usize {
-        let marks = if self.settings.delay.is_zero() { 0 } else { MAX_SPANS_BYTES };
-        let indexes = self.jobs.memory() + self.keys.memory() + self.lanes.len() * (LANE_BYTES + marks);
-        let events = self.buffered.bytes + self.blocked.len() * BLOCKED_ENTRY_BYTES + self.blocked_bytes;
-        indexes + events + self.settled_bytes + self.redriven_from.len() * REDRIVEN_ENTRY_BYTES
+    pub fn memory_bytes(&self) -> usize {
+        let arrival_span_bytes = if self.settings.delivery_delay.is_zero() { 0 } else { MAX_SPANS_BYTES };
+        let index_bytes = self.jobs.memory_bytes() + self.key_order.memory_bytes() + self.lanes.len() * (LANE_OVERHEAD_BYTES + arrival_span_bytes);
+        let event_bytes = self.buffer_usage.bytes + self.blocked_events.len() * BLOCKED_ENTRY_BYTES + self.blocked_bytes;
+        index_bytes + event_bytes + self.settled_bytes + self.redriven_from.len() * REDRIVEN_ENTRY_BYTES
     }
 
     /// Returns the position from which to continue reading the stream.
@@ -435,7 +435,7 @@ impl Queue {
         let mut cursor = self.start.clone();
         for (lane, lane_state) in &self.lanes {
             // Start a paused lane at its end, because events read from it would be discarded.
-            let next = if self.paused_lanes.contains_key(lane) { lane_state.end } else { lane_state.next };
+            let next = if self.paused_lanes.contains_key(lane) { lane_state.known_end_offset } else { lane_state.next_read_offset };
             cursor.set(lane.origin, lane.partition, next);
         }
         cursor
@@ -445,10 +445,10 @@ impl Queue {
     pub fn read_action(&mut self, now: Now) -> ReadAction {
         let can_resume = |(lane, since): &(&Lane, &Instant)| {
             let lane_state = self.lanes.get(*lane);
-            **since + self.settings.delay <= now.instant + PREFETCH_LEAD_TIME
-                && self.demand.is_requested(**lane)
-                && self.blocked.len() < MAX_BLOCKED_EVENTS / 2
-                && lane_state.is_none_or(|lane_state| lane_state.progress.is_in_window(lane_state.next))
+            **since + self.settings.delivery_delay <= now.instant + PREFETCH_LEAD_TIME
+                && self.lane_demand.is_requested(**lane)
+                && self.blocked_events.len() < MAX_BLOCKED_EVENTS / 2
+                && lane_state.is_none_or(|lane_state| lane_state.progress.is_in_window(lane_state.next_read_offset))
         };
         let resumable: Vec<Lane> =
             self.stalled_lanes.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
@@ -456,7 +456,7 @@ impl Queue {
             self.stalled_lanes.retain(|lane, _| !resumable.contains(lane));
             return ReadAction::Restart;
         }
-        if self.is_full() {
+        if self.is_buffer_full() {
             for lane in self.buffered_lanes.clone() {
                 if let Some(since) = self.stalled_since(lane, now) {
                     self.rewind(lane, 0);
@@ -465,32 +465,32 @@ impl Queue {
             }
         }
         let merge_action = self.balance_buffer(now);
-        merge_action.unwrap_or(if self.is_full() { ReadAction::Pause } else { ReadAction::Continue })
+        merge_action.unwrap_or(if self.is_buffer_full() { ReadAction::Pause } else { ReadAction::Continue })
     }
 
-    fn is_full(&self) -> bool {
-        self.buffered.events >= READ_AHEAD_EVENTS || self.buffered.bytes >= READ_AHEAD_BYTES
+    fn is_buffer_full(&self) -> bool {
+        self.buffer_usage.events >= READ_AHEAD_EVENTS || self.buffer_usage.bytes >= READ_AHEAD_BYTES
     }
 
     /// Returns the time since which a lane's next buffered event has waited, if it cannot be leased soon or no worker
     /// requests its lane.
     fn stalled_since(&self, lane: Lane, now: Now) -> Option<Instant> {
         let lane_state = self.lanes.get(&lane)?;
-        let first = lane_state.buffer.front()?;
-        let offset = Offset(first.event.offset);
-        let key = key_hash(first.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
-        let is_blocked = key.is_some_and(|key| self.keys.first(key).is_some());
+        let first_event = lane_state.buffer.front()?;
+        let offset = Offset(first_event.event.offset);
+        let key = key_hash(first_event.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
+        let is_blocked = key.is_some_and(|key| self.key_order.active_event(key).is_some());
         let is_full = !lane_state.progress.is_in_window(offset)
-            || is_blocked && self.blocked.len() >= MAX_BLOCKED_EVENTS;
-        let since = lane_state.arrivals.waiting_since(offset, first.hlc, now);
-        let is_delayed = since + self.settings.delay > now.instant + LONG_DELAY_THRESHOLD;
-        (is_full || is_delayed || !self.demand.is_requested(lane)).then_some(since)
+            || is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS;
+        let since = lane_state.arrivals.waiting_since(offset, first_event.hlc, now);
+        let is_delayed = since + self.settings.delivery_delay > now.instant + LONG_DELAY_THRESHOLD;
+        (is_full || is_delayed || !self.lane_demand.is_requested(lane)).then_some(since)
     }
 
     /// Leases events to a worker. Also returns the time at which more may become available, if known.
     pub fn lease_events(&mut self, request: &LeaseRequest, now: Now) -> (Vec<LeasedEvent>, Option<Instant>) {
         self.tick(now);
-        self.demand.record(&request.lanes, |lane| self.lanes.contains_key(lane), now.instant);
+        self.lane_demand.record(&request.lanes, |lane| self.lanes.contains_key(lane), now.instant);
         self.last_poll = Some((request.worker.clone(), now.instant));
         self.last_active = Some(now.instant);
         if let Some(leased) = self.lease_isolated(request, now) {
@@ -500,7 +500,7 @@ impl Queue {
         while leased.len() < request.max_events && bytes < request.max_bytes {
             let candidate = match self.next_available(&request.lanes) {
                 Some(position) => {
-                    let blocked = self.blocked.remove(&position);
+                    let blocked = self.blocked_events.remove(&position);
                     let key = blocked.as_ref().map(|blocked| blocked.key);
                     let content = blocked.and_then(|blocked| blocked.content).map(|content| *content);
                     self.blocked_bytes -= content.as_ref().map_or(0, EventContent::bytes);
@@ -528,7 +528,7 @@ impl Queue {
         self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.time).0
             | (self.term % LEASE_TERM_MODULUS);
         let (lease_id, expires_at) =
-            (self.last_lease_id, now.instant + request.lease.unwrap_or(self.settings.lease));
+            (self.last_lease_id, now.instant + request.lease_duration.unwrap_or(self.settings.lease_duration));
         if self.jobs.get(&position).is_none() {
             self.jobs.add(position, Job::new(key));
         }
@@ -552,9 +552,9 @@ impl Queue {
             }
         }
         while self.jobs.has_capacity()
-            && let Some(position) = self.unblocked.pop(lanes)
+            && let Some(position) = self.unblocked_events.pop(lanes)
         {
-            let blocked = self.blocked.get(&position);
+            let blocked = self.blocked_events.get(&position);
             if blocked.is_some_and(|blocked| self.is_first_for_key(position, Some(blocked.key))) {
                 return Some(position);
             }
@@ -563,7 +563,7 @@ impl Queue {
     }
 
     fn is_first_for_key(&self, position: EventPosition, key: Option<KeyHash>) -> bool {
-        !self.settings.ordered_by_key || key.is_none_or(|key| self.keys.first(key) == Some(position))
+        !self.settings.ordered_by_key || key.is_none_or(|key| self.key_order.active_event(key) == Some(position))
     }
 
     /// Returns the next untried event, taking the lanes in turn. Sets `next_at` to the time at which a delayed event is
@@ -578,8 +578,8 @@ impl Queue {
             return self.next_in_order(lanes, now, next_at);
         }
         for _ in 0..self.buffered_lanes.len() {
-            let after = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
-            let lane = *self.buffered_lanes.range(after).next().or_else(|| self.buffered_lanes.first())?;
+            let later_lanes = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
+            let lane = *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
             self.last_served_lane = lane;
             if lanes.matches(lane)
                 && let Admission::Ready(untried) = self.admit(lane, now, next_at)
@@ -593,38 +593,38 @@ impl Queue {
     /// Takes a lane's next event out of the buffer, unless it has to wait.
     fn admit(&mut self, lane: Lane, now: Now, next_at: &mut Option<Instant>) -> Admission {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return Admission::Stalled };
-        let Some(first) = lane_state.buffer.front() else { return Admission::Stalled };
-        let position = EventPosition { lane, offset: Offset(first.event.offset) };
+        let Some(first_event) = lane_state.buffer.front() else { return Admission::Stalled };
+        let position = EventPosition { lane, offset: Offset(first_event.event.offset) };
         if !lane_state.progress.is_in_window(position.offset) {
             return Admission::Stalled;
         }
-        let due_at = lane_state.arrivals.waiting_since(position.offset, first.hlc, now) + self.settings.delay;
+        let due_at = lane_state.arrivals.waiting_since(position.offset, first_event.hlc, now) + self.settings.delivery_delay;
         if due_at > now.instant {
             *next_at = Some(next_at.map_or(due_at, |earliest| earliest.min(due_at)));
             return Admission::Stalled;
         }
-        let key = key_hash(first.event.key.as_ref());
-        let ordered = key.filter(|_| self.settings.ordered_by_key);
-        let is_blocked = ordered.is_some_and(|key| self.keys.first(key).is_some());
-        if is_blocked && self.blocked.len() >= MAX_BLOCKED_EVENTS {
+        let key = key_hash(first_event.event.key.as_ref());
+        let ordering_key = key.filter(|_| self.settings.ordered_by_key);
+        let is_blocked = ordering_key.is_some_and(|key| self.key_order.active_event(key).is_some());
+        if is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS {
             return Admission::Stalled;
         }
         let Some(content) = lane_state.buffer.pop_front() else { return Admission::Stalled };
-        self.buffered.events -= 1;
-        self.buffered.bytes -= content.bytes();
+        self.buffer_usage.events -= 1;
+        self.buffer_usage.bytes -= content.bytes();
         if lane_state.buffer.is_empty() {
             self.buffered_lanes.remove(&lane);
         }
         self.reindex(lane);
-        if let Some(key) = ordered
-            && !self.keys.insert(key, position)
+        if let Some(key) = ordering_key
+            && !self.key_order.insert(key, position)
         {
             let total_bytes = self.blocked_bytes + content.bytes();
             let content = (total_bytes <= MAX_BLOCKED_BYTES).then(|| Box::new(content));
             if content.is_some() {
                 self.blocked_bytes = total_bytes;
             }
-            self.blocked.insert(position, BlockedEvent { key, content });
+            self.blocked_events.insert(position, BlockedEvent { key, content });
             return Admission::Blocked;
         }
         Admission::Ready((position, key, Some(content)))
@@ -652,18 +652,18 @@ impl Queue {
                 self.jobs.update(&position, |job, _| job.state = JobState::Leased { worker, until });
             }
             Outcome::Retry { delay, reason, untried } => {
-                let wait = if untried { Duration::ZERO } else { self.settings.retry_backoff(tries) };
-                let is_last = !untried && tries >= self.settings.max_tries;
+                let retry_delay = if untried { Duration::ZERO } else { self.settings.retry_backoff(tries) };
+                let is_last_try = !untried && tries >= self.settings.max_tries;
                 self.jobs.update(&position, |job, strings| {
                     job.tries = job.tries.saturating_sub(u16::from(untried));
                     if !reason.is_empty() {
                         job.reason = strings.intern(truncate_reason(&reason));
                     }
                 });
-                if is_last {
+                if is_last_try {
                     self.mark_failed(position)
                 } else {
-                    self.schedule_retry(position, delay.unwrap_or(wait), now)
+                    self.schedule_retry(position, delay.unwrap_or(retry_delay), now)
                 }
             }
             Outcome::Reject(reason) => {
@@ -675,12 +675,12 @@ impl Queue {
         Ok(())
     }
 
-    fn schedule_retry(&mut self, position: EventPosition, wait: Duration, now: Now) {
-        if wait.is_zero() {
+    fn schedule_retry(&mut self, position: EventPosition, retry_delay: Duration, now: Now) {
+        if retry_delay.is_zero() {
             self.jobs.update(&position, |job, _| job.state = JobState::Waiting);
             self.enqueue(position);
         } else {
-            let until = self.jobs.clock.to_tick(now.instant + wait);
+            let until = self.jobs.clock.to_tick(now.instant + retry_delay);
             self.jobs.update(&position, |job, _| job.state = JobState::Delayed { until });
         }
     }
@@ -692,8 +692,8 @@ impl Queue {
         for _ in 0..MAX_EXPIRIES_PER_TICK {
             let Some(position) = self.jobs.next_due() else { break };
             has_expired = true;
-            let was_shared = self.jobs.was_shared(&position);
-            let was_last = self.jobs.update_in_memory(&position, |job, strings| {
+            let was_shared = self.jobs.has_shared_worker(&position);
+            let was_last_try = self.jobs.update_in_memory(&position, |job, strings| {
                 let JobState::Leased { worker, .. } = job.state else {
                     job.state = JobState::Waiting;
                     return false;
@@ -702,7 +702,7 @@ impl Queue {
                 (job.state, job.reason) = (JobState::Expired { worker }, strings.intern(&reason));
                 u32::from(job.tries) >= max_tries
             });
-            if was_last != Some(true) {
+            if was_last_try != Some(true) {
                 self.enqueue(position);
             } else if was_shared && max_tries > 1 {
                 // Another job may have crashed the worker, so repeat this job's last try on a worker with no other
@@ -747,15 +747,15 @@ impl Queue {
 
     /// Removes an event from its key's queue, and makes the key's next event available.
     fn release_key(&mut self, key: Option<KeyHash>, position: EventPosition) {
-        if let Some(next) = key.and_then(|key| self.keys.remove(key, position)) {
+        if let Some(next) = key.and_then(|key| self.key_order.remove(key, position)) {
             self.enqueue(next);
         }
     }
 
     /// Makes an event available for leasing.
     fn enqueue(&mut self, position: EventPosition) {
-        if self.blocked.contains_key(&position) {
-            self.unblocked.push(position);
+        if self.blocked_events.contains_key(&position) {
+            self.unblocked_events.push(position);
         } else if !self.jobs.set_enqueued(&position, true) {
             let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_suspect(&job));
             if is_suspect { self.suspects.push(position) } else { self.retries.push(position) }
@@ -764,8 +764,8 @@ impl Queue {
 
     /// Rebuilds the per-key order and the lists of events that can be leased.
     fn rebuild_order(&mut self) {
-        self.keys.clear();
-        (self.retries, self.unblocked, self.suspects) = Default::default();
+        self.key_order.clear();
+        (self.retries, self.unblocked_events, self.suspects) = Default::default();
         self.jobs.clear_enqueued();
         let is_ordered = self.settings.ordered_by_key;
         let mut available = Vec::new();
@@ -776,7 +776,7 @@ impl Queue {
                     continue;
                 }
                 let is_first_for_key =
-                    !is_ordered || job.key.is_none_or(|key| self.keys.insert(key, position));
+                    !is_ordered || job.key.is_none_or(|key| self.key_order.insert(key, position));
                 if is_first_for_key && job.is_available() {
                     available.push(position);
                 }
@@ -785,9 +785,9 @@ impl Queue {
         for position in available {
             self.enqueue(position);
         }
-        for (position, blocked) in &self.blocked {
-            if !is_ordered || self.keys.insert(blocked.key, *position) {
-                self.unblocked.push(*position);
+        for (position, blocked) in &self.blocked_events {
+            if !is_ordered || self.key_order.insert(blocked.key, *position) {
+                self.unblocked_events.push(*position);
             }
         }
     }

@@ -9,7 +9,7 @@ fn lease_from(queue: &mut Queue, partitions: &[u32], now: Now) -> Vec<LeasedEven
 
 #[test]
 fn lane_filter_applies_to_new_events_and_retries() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     (0..3).for_each(|partition| feed_events(&mut queue, partition, 0, &["", ""]));
     let mut leased = lease_from(&mut queue, &[1, 9], now);
     assert_eq!(positions(&leased), [(1, 0), (1, 1)]);
@@ -27,11 +27,11 @@ fn lane_filter_applies_to_new_events_and_retries() {
 fn evicts_unrequested_lane_and_resumes_on_request() {
     let (mut queue, start) = (queue(false), Instant::now());
     feed_events(&mut queue, 0, 0, &[""; 2 * READ_AHEAD_EVENTS]);
-    assert_eq!(lease_from(&mut queue, &[0], at(start, 0)).len(), 10);
+    assert_eq!(lease_from(&mut queue, &[0], time_at(start, 0)).len(), 10);
     // The worker of lane 0 may just have been busy, so the lane is not evicted yet.
-    assert_eq!(lease_from(&mut queue, &[1], at(start, 60_000)), []);
-    assert_eq!(queue.read_action(at(start, 60_000)), ReadAction::Pause);
-    let later = at(start, 61_000);
+    assert_eq!(lease_from(&mut queue, &[1], time_at(start, 60_000)), []);
+    assert_eq!(queue.read_action(time_at(start, 60_000)), ReadAction::Pause);
+    let later = time_at(start, 61_000);
     assert_eq!(lease_from(&mut queue, &[1], later), []);
     assert_eq!([queue.read_action(later), queue.read_action(later)], [ReadAction::Continue; 2]);
     feed_events(&mut queue, 1, 0, &[""]);

@@ -10,21 +10,21 @@ use meridian_types::Offset;
 use super::losses::{Loss, Losses};
 
 /// Number of events covered by one chunk: a bitmap of settled events, stored as one row.
-pub const CHUNK_EVENTS: u64 = 4096;
+pub const EVENTS_PER_CHUNK: u64 = 4096;
 /// Number of bitmap rows per lane, which are reused as a ring.
-pub const MAX_CHUNKS: u64 = 256;
-const CHUNK_WORDS: usize = CHUNK_EVENTS as usize / 64;
+pub const MAX_CHUNKS_PER_LANE: u64 = 256;
+const CHUNK_WORDS: usize = EVENTS_PER_CHUNK as usize / 64;
 
 /// Estimated memory per bitmap chunk, including its map entry.
 const CHUNK_BYTES: usize = CHUNK_WORDS * 8 + 48;
-const GAP_BYTES: usize = 56;
+const SKIPPED_RANGE_BYTES: usize = 56;
 
 type Bitmap = Box<[u64; CHUNK_WORDS]>;
 
 /// A range of offsets without events for workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SkippedRange {
-    next: u64,
+    end_offset: u64,
     is_lost: bool,
 }
 
@@ -38,7 +38,7 @@ pub struct LaneProgress {
     settled_count: u64,
     /// Disjoint ranges of skipped or lost offsets above the floor, keyed by first offset. Not stored, because rereading
     /// the lane finds them again.
-    skipped: BTreeMap<u64, SkippedRange>,
+    skipped_ranges: BTreeMap<u64, SkippedRange>,
     /// Number of lost offsets in `skipped_ranges`. They move to `losses` when the floor passes them.
     pending_losses: u64,
     losses: Losses,
@@ -59,7 +59,7 @@ impl LaneProgress {
         chunks: impl Iterator<Item = (u64, &'a [u8])>,
     ) -> Self {
         let mut progress = Self { losses, ..Self::new(floor) };
-        for (chunk, bytes) in chunks.filter(|(chunk, _)| *chunk >= floor.0 / CHUNK_EVENTS) {
+        for (chunk, bytes) in chunks.filter(|(chunk, _)| *chunk >= floor.0 / EVENTS_PER_CHUNK) {
             let mut bits = Box::new([0; CHUNK_WORDS]);
             for (index, byte) in bytes.iter().take(CHUNK_WORDS * 8).enumerate() {
                 bits[index / 8] |= u64::from(*byte) << (index % 8 * 8);
@@ -78,7 +78,7 @@ impl LaneProgress {
 
     /// Whether the offset is close enough to the lane's oldest unsettled event to be settled out of order.
     pub fn is_in_window(&self, offset: Offset) -> bool {
-        offset.0 / CHUNK_EVENTS < self.floor.0 / CHUNK_EVENTS + MAX_CHUNKS
+        offset.0 / EVENTS_PER_CHUNK < self.floor.0 / EVENTS_PER_CHUNK + MAX_CHUNKS_PER_LANE
     }
 
     pub fn is_settled(&self, offset: Offset) -> bool {
@@ -86,16 +86,16 @@ impl LaneProgress {
     }
 
     fn is_set(&self, offset: u64) -> bool {
-        let bit = (offset % CHUNK_EVENTS) as usize;
-        self.chunks.get(&(offset / CHUNK_EVENTS)).is_some_and(|bits| bits[bit / 64] >> (bit % 64) & 1 == 1)
+        let bit = (offset % EVENTS_PER_CHUNK) as usize;
+        self.chunks.get(&(offset / EVENTS_PER_CHUNK)).is_some_and(|bits| bits[bit / 64] >> (bit % 64) & 1 == 1)
     }
 
     fn skipped_range_at(&self, offset: u64) -> Option<SkippedRange> {
-        self.skipped
+        self.skipped_ranges
             .range(..=offset)
             .next_back()
             .map(|(_, skipped)| *skipped)
-            .filter(|skipped| skipped.next > offset)
+            .filter(|skipped| skipped.end_offset > offset)
     }
 
     /// Marks an event as permanently settled.
@@ -103,7 +103,7 @@ impl LaneProgress {
         if self.is_settled(offset) {
             return;
         }
-        let (chunk, bit) = (offset.0 / CHUNK_EVENTS, (offset.0 % CHUNK_EVENTS) as usize);
+        let (chunk, bit) = (offset.0 / EVENTS_PER_CHUNK, (offset.0 % EVENTS_PER_CHUNK) as usize);
         let bits = self.chunks.entry(chunk).or_insert_with(|| Box::new([0; CHUNK_WORDS]));
         bits[bit / 64] |= 1 << (bit % 64);
         self.settled_count += 1;
@@ -124,45 +124,45 @@ impl LaneProgress {
     /// Records the loss of a redriven event, which the lane already counts as settled.
     pub fn mark_settled_lost(&mut self, offset: Offset) {
         self.losses.add(offset.0, offset.0 + 1);
-        self.dirty_chunks.insert(self.floor.0 / CHUNK_EVENTS);
+        self.dirty_chunks.insert(self.floor.0 / EVENTS_PER_CHUNK);
     }
 
-    fn skip(&mut self, first: Offset, next: Offset, is_lost: bool) {
-        if first >= next {
+    fn skip(&mut self, first: Offset, end_offset: Offset, is_lost: bool) {
+        if first >= end_offset {
             return;
         }
         let floor = self.floor;
-        for (first, next) in self.unsettled_ranges(first, next) {
-            self.skipped.insert(first, SkippedRange { next, is_lost });
-            self.pending_losses += if is_lost { next - first } else { 0 };
+        for (first, end_offset) in self.unsettled_ranges(first, end_offset) {
+            self.skipped_ranges.insert(first, SkippedRange { end_offset, is_lost });
+            self.pending_losses += if is_lost { end_offset - first } else { 0 };
         }
         self.advance_floor();
         if self.floor > floor {
-            self.dirty_chunks.insert(self.floor.0 / CHUNK_EVENTS);
+            self.dirty_chunks.insert(self.floor.0 / EVENTS_PER_CHUNK);
         }
     }
 
     /// Returns the ranges of unsettled offsets in `first..next`.
     pub fn unsettled_ranges(&self, first: Offset, next: Offset) -> Vec<(u64, u64)> {
-        let (mut offset, mut runs) = (first.max(self.floor).0, Vec::<(u64, u64)>::new());
+        let (mut offset, mut unsettled_runs) = (first.max(self.floor).0, Vec::<(u64, u64)>::new());
         while offset < next.0 {
             if let Some(skipped) = self.skipped_range_at(offset) {
-                offset = skipped.next;
+                offset = skipped.end_offset;
                 continue;
             }
-            let limit = self.skipped.range(offset..).next().map_or(next.0, |(first, _)| next.0.min(*first));
-            let end = match self.chunks.range(offset / CHUNK_EVENTS..).next() {
-                Some((chunk, _)) => (chunk * CHUNK_EVENTS).max(offset + 1).min(limit),
+            let limit = self.skipped_ranges.range(offset..).next().map_or(next.0, |(first, _)| next.0.min(*first));
+            let end = match self.chunks.range(offset / EVENTS_PER_CHUNK..).next() {
+                Some((chunk, _)) => (chunk * EVENTS_PER_CHUNK).max(offset + 1).min(limit),
                 None => limit,
             };
-            match runs.last_mut() {
+            match unsettled_runs.last_mut() {
                 _ if self.is_set(offset) => {}
                 Some(last) if last.1 == offset => last.1 = end,
-                _ => runs.push((offset, end)),
+                _ => unsettled_runs.push((offset, end)),
             }
             offset = end;
         }
-        runs
+        unsettled_runs
     }
 
     pub fn lost_count(&self) -> u64 {
@@ -181,20 +181,20 @@ impl LaneProgress {
     }
 
     /// Returns the number of settled events at or above both the floor and `first`.
-    pub fn settled_from(&self, first: Offset) -> u64 {
+    pub fn settled_count_from(&self, first: Offset) -> u64 {
         let first = first.max(self.floor).0;
-        let (chunk, bit) = (first / CHUNK_EVENTS, (first % CHUNK_EVENTS) as usize);
-        let earlier: u64 = self.chunks.range(..chunk).map(|(_, bits)| count_ones(&bits[..])).sum();
+        let (chunk, bit) = (first / EVENTS_PER_CHUNK, (first % EVENTS_PER_CHUNK) as usize);
+        let in_earlier_chunks: u64 = self.chunks.range(..chunk).map(|(_, bits)| count_ones(&bits[..])).sum();
         let before_first = self.chunks.get(&chunk).map_or(0, |bits| {
             let (words, rest) = (bit / 64, bit % 64);
             count_ones(&bits[..words]) + count_ones(&[bits[words] & !(u64::MAX << rest)])
         });
-        self.settled_count - earlier - before_first
+        self.settled_count - in_earlier_chunks - before_first
     }
 
     /// Returns the estimated memory use in bytes.
-    pub fn memory(&self) -> usize {
-        self.chunks.len() * CHUNK_BYTES + self.skipped.len() * GAP_BYTES + self.losses.memory()
+    pub fn memory_bytes(&self) -> usize {
+        self.chunks.len() * CHUNK_BYTES + self.skipped_ranges.len() * SKIPPED_RANGE_BYTES + self.losses.memory_bytes()
     }
 
     /// Whether [`LaneProgress::take_dirty_chunks`] has anything to return.
@@ -216,30 +216,30 @@ impl LaneProgress {
 
     /// Marks all chunks for writing to the log.
     pub fn mark_all_dirty(&mut self) {
-        self.dirty_chunks.insert(self.floor.0 / CHUNK_EVENTS);
+        self.dirty_chunks.insert(self.floor.0 / EVENTS_PER_CHUNK);
         self.dirty_chunks.extend(self.chunks.keys());
     }
 
     fn advance_floor(&mut self) {
         loop {
             let floor = self.floor.0;
-            if let Some(SkippedRange { next, is_lost }) = self.skipped.remove(&floor) {
-                self.floor = Offset(next);
+            if let Some(SkippedRange { end_offset, is_lost }) = self.skipped_ranges.remove(&floor) {
+                self.floor = Offset(end_offset);
                 if is_lost {
-                    self.pending_losses -= next - floor;
-                    self.losses.add(floor, next);
+                    self.pending_losses -= end_offset - floor;
+                    self.losses.add(floor, end_offset);
                 }
                 continue;
             }
-            let (chunk, bit) = (floor / CHUNK_EVENTS, (floor % CHUNK_EVENTS) as usize);
-            let unset = self.chunks.get(&chunk).map_or(bit, |bits| first_unset_bit(bits, bit));
-            if unset == bit {
+            let (chunk, bit) = (floor / EVENTS_PER_CHUNK, (floor % EVENTS_PER_CHUNK) as usize);
+            let unset_bit = self.chunks.get(&chunk).map_or(bit, |bits| first_unset_bit(bits, bit));
+            if unset_bit == bit {
                 break;
             }
-            self.floor = Offset(chunk * CHUNK_EVENTS + unset as u64);
+            self.floor = Offset(chunk * EVENTS_PER_CHUNK + unset_bit as u64);
         }
-        let first = self.floor.0 / CHUNK_EVENTS;
-        while let Some(entry) = self.chunks.first_entry().filter(|entry| *entry.key() < first) {
+        let floor_chunk = self.floor.0 / EVENTS_PER_CHUNK;
+        while let Some(entry) = self.chunks.first_entry().filter(|entry| *entry.key() < floor_chunk) {
             self.settled_count -= count_ones(&entry.remove()[..]);
         }
     }
@@ -252,15 +252,15 @@ fn count_ones(words: &[u64]) -> u64 {
 /// Returns the index of the first zero bit at or after `from`, or [`EVENTS_PER_CHUNK`] if there is none.
 fn first_unset_bit(bits: &[u64; CHUNK_WORDS], from: usize) -> usize {
     let mut word = from / 64;
-    let mut unset = !bits[word] & (u64::MAX << (from % 64));
-    while unset == 0 {
+    let mut unset_bit = !bits[word] & (u64::MAX << (from % 64));
+    while unset_bit == 0 {
         word += 1;
         if word == CHUNK_WORDS {
-            return CHUNK_EVENTS as usize;
+            return EVENTS_PER_CHUNK as usize;
         }
-        unset = !bits[word];
+        unset_bit = !bits[word];
     }
-    word * 64 + unset.trailing_zeros() as usize
+    word * 64 + unset_bit.trailing_zeros() as usize
 }
 
 #[cfg(test)]
@@ -278,13 +278,13 @@ mod tests {
     #[test]
     fn floor_advances_over_settled_offsets() {
         let mut progress = progress_with(10, [11, 12, 14]);
-        assert_eq!((progress.floor(), progress.settled_from(Offset::ZERO)), (Offset(10), 3));
+        assert_eq!((progress.floor(), progress.settled_count_from(Offset::ZERO)), (Offset(10), 3));
         progress.settle(Offset(10));
-        assert_eq!((progress.floor(), progress.settled_from(Offset::ZERO)), (Offset(13), 1));
+        assert_eq!((progress.floor(), progress.settled_count_from(Offset::ZERO)), (Offset(13), 1));
         assert!(progress.is_settled(Offset(14)) && !progress.is_settled(Offset(13)));
-        let whole = progress_with(0, (1..3 * CHUNK_EVENTS).chain([0]));
-        assert_eq!((whole.floor(), whole.settled_from(Offset::ZERO)), (Offset(3 * CHUNK_EVENTS), 0));
-        assert!(whole.chunks.is_empty(), "what is behind the floor takes no memory");
+        let fully_settled = progress_with(0, (1..3 * EVENTS_PER_CHUNK).chain([0]));
+        assert_eq!((fully_settled.floor(), fully_settled.settled_count_from(Offset::ZERO)), (Offset(3 * EVENTS_PER_CHUNK), 0));
+        assert!(fully_settled.chunks.is_empty(), "what is behind the floor takes no memory");
     }
 
     #[test]
@@ -299,18 +299,18 @@ mod tests {
     }
 
     #[test]
-    fn limits_window_above_floor() {
-        let progress = LaneProgress::new(Offset(CHUNK_EVENTS + 5));
-        assert!(progress.is_in_window(Offset((MAX_CHUNKS + 1) * CHUNK_EVENTS - 1)));
+    fn limits_how_far_past_oldest_unsettled_event_offsets_can_settle() {
+        let progress = LaneProgress::new(Offset(EVENTS_PER_CHUNK + 5));
+        assert!(progress.is_in_window(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK - 1)));
         assert!(
-            !progress.is_in_window(Offset((MAX_CHUNKS + 1) * CHUNK_EVENTS)),
+            !progress.is_in_window(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK)),
             "its row is that of the floor"
         );
     }
 
     proptest! {
         #[test]
-        fn round_trips_through_rows(from in 0..2 * CHUNK_EVENTS, offsets in prop::collection::vec(0..4 * CHUNK_EVENTS, 0..300)) {
+        fn round_trips_through_rows(from in 0..2 * EVENTS_PER_CHUNK, offsets in prop::collection::vec(0..4 * EVENTS_PER_CHUNK, 0..300)) {
             let (mut progress, mut rows, mut floor) = (LaneProgress::new(Offset(from)), BTreeMap::new(), Offset(from));
             for offset in offsets {
                 progress.settle(Offset(offset));
@@ -321,10 +321,10 @@ mod tests {
             }
             prop_assert_eq!(floor, progress.floor(), "the last row that was written knows it");
             let restored = LaneProgress::restored(floor, Losses::default(), rows.iter().map(|(chunk, bytes)| (*chunk, &bytes[..])));
-            let above_floor = progress.floor().0..4 * CHUNK_EVENTS;
+            let above_floor = progress.floor().0..4 * EVENTS_PER_CHUNK;
             let settled = above_floor.filter(|offset| progress.is_settled(Offset(*offset))).count() as u64;
-            prop_assert_eq!((restored.settled_from(Offset::ZERO), progress.settled_from(Offset::ZERO)), (settled, settled));
-            for offset in 0..4 * CHUNK_EVENTS {
+            prop_assert_eq!((restored.settled_count_from(Offset::ZERO), progress.settled_count_from(Offset::ZERO)), (settled, settled));
+            for offset in 0..4 * EVENTS_PER_CHUNK {
                 prop_assert_eq!(restored.is_settled(Offset(offset)), progress.is_settled(Offset(offset)), "{}", offset);
             }
         }

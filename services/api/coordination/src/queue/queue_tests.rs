@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use super::dead_letters::{DeadLetterBatch, RedriveResult};
 use super::jobs::MAX_JOBS;
-use super::progress::{CHUNK_EVENTS, MAX_CHUNKS};
+use super::progress::{EVENTS_PER_CHUNK, MAX_CHUNKS_PER_LANE};
 use super::redrive::{RedriveBatch, RedriveEntry, RedriveStep};
 use super::rows::QueueLoader;
 use super::*;
@@ -29,7 +29,7 @@ mod named_lanes;
 const STREAM: StreamId = StreamId(7);
 const DEAD_LETTER_STREAM: StreamId = StreamId(8);
 
-fn id() -> GroupId {
+fn queue_id() -> GroupId {
     GroupId { tenant: TenantId(1), name: "billing".into(), stream: STREAM }
 }
 
@@ -43,12 +43,12 @@ fn position(partition: u32, offset: u64) -> EventPosition {
 
 fn settings(ordered_by_key: bool) -> Settings {
     Settings {
-        lease: Duration::from_secs(10),
+        lease_duration: Duration::from_secs(10),
         max_tries: 3,
         dead_letter_stream: "dead".into(),
         ordered_by_key,
         retry_after: Duration::from_secs(1),
-        delay: Duration::ZERO,
+        delivery_delay: Duration::ZERO,
     }
 }
 
@@ -57,7 +57,7 @@ fn queue(ordered_by_key: bool) -> Queue {
 }
 
 /// Returns the time `millis` after `start`. The test events are stored at time 0.
-fn at(start: Instant, millis: u64) -> Now {
+fn time_at(start: Instant, millis: u64) -> Now {
     Now { instant: start + Duration::from_millis(millis), time: Timestamp(millis) }
 }
 
@@ -67,15 +67,15 @@ fn event(offset: u64, key: &str) -> v1::StoredEvent {
 }
 
 /// Feeds events that arrived long ago, so that no delivery delay applies.
-fn feed_events(queue: &mut Queue, partition: u32, first: u64, keys: &[&str]) {
-    let events = (first..).zip(keys).map(|(offset, key)| event(offset, key)).collect();
-    let before = Instant::now().checked_sub(Duration::from_secs(3_600)).unwrap();
-    queue.on_events(lane(partition), Hlc::ZERO, events, at(before, 0));
+fn feed_events(queue: &mut Queue, partition: u32, first_offset: u64, keys: &[&str]) {
+    let events = (first_offset..).zip(keys).map(|(offset, key)| event(offset, key)).collect();
+    let an_hour_ago = Instant::now().checked_sub(Duration::from_secs(3_600)).unwrap();
+    queue.on_events(lane(partition), Hlc::ZERO, events, time_at(an_hour_ago, 0));
 }
 
 /// Feeds events to partition 0 that were stored at `stored_ms` by their region's clock.
-fn feed_events_at(queue: &mut Queue, first: u64, count: usize, stored_ms: u64, now: Now) {
-    let events = (first..).take(count).map(|offset| event(offset, "")).collect();
+fn feed_events_at(queue: &mut Queue, first_offset: u64, count: usize, stored_ms: u64, now: Now) {
+    let events = (first_offset..).take(count).map(|offset| event(offset, "")).collect();
     queue.on_events(lane(0), Hlc::at(Timestamp(stored_ms)), events, now);
 }
 
@@ -84,7 +84,7 @@ fn lease_request(worker: &str, max_events: usize) -> LeaseRequest {
         worker: worker.into(),
         max_events,
         max_bytes: 1 << 20,
-        lease: None,
+        lease_duration: None,
         lanes: LaneFilter::default(),
     }
 }
@@ -103,10 +103,10 @@ fn counts(queue: &Queue) -> v1::QueueCounts {
 
 /// Dead-letters the failed jobs as one batch in the only lane of `stream`.
 fn dead_letter(queue: &mut Queue, stream: StreamId, end: u64) {
-    let (failed, None) = queue.pending_dead_letters(10).unwrap() else {
+    let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
     };
-    let letters = failed.iter().map(|failed| (failed.position, failed.lease_id)).collect();
+    let letters = failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
     let batch = DeadLetterBatch { stream, producer: ProducerId(5), sequence: Sequence::ZERO, letters };
     queue.set_dead_letter_batch(Some(batch.clone()));
     queue.on_dead_letters_stored(&batch, (Lane { stream, ..lane(0) }, Offset(end)));
@@ -118,17 +118,17 @@ fn redrive_batch(stream: StreamId, from: u64, letters: &[Option<EventPosition>])
         position.map(|position| RedriveEntry { position, key: None, is_lost: false })
     };
     let letters = (from + 1..).map(Offset).zip(letters.iter().map(redriven)).collect();
-    RedriveBatch { lane: Lane { stream, ..lane(0) }, from: Offset(from), letters }
+    RedriveBatch { lane: Lane { stream, ..lane(0) }, start_offset: Offset(from), letters }
 }
 
-fn reject(queue: &mut Queue, now: Now) {
+fn lease_and_reject(queue: &mut Queue, now: Now) {
     let leased = lease_events(queue, 1, now);
     queue.settle(leased[0].position, leased[0].lease_id, Outcome::Reject("never".into()), now).unwrap();
 }
 
-fn restored(queue: &Queue, rows: &[StateRow], now: Now) -> Queue {
+fn restore_from_rows(queue: &Queue, rows: &[StateRow], now: Now) -> Queue {
     let config = (queue.settings.clone(), 1, Cursor::start(STREAM));
-    let mut loader = QueueLoader::new(config, &id(), now);
+    let mut loader = QueueLoader::new(config, &queue_id(), now);
     rows.iter().for_each(|row| loader.load_row(row));
     loader.finish()
 }
@@ -139,7 +139,7 @@ fn retry(delay: Option<u64>, untried: bool) -> Outcome {
 
 #[test]
 fn leases_events_round_robin_across_lanes() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     // Each partition's events arrive as one batch, which must not affect the order.
     (0..3).for_each(|partition| feed_events(&mut queue, partition, 0, &[""; 40]));
     let first_six: Vec<_> = (0..6).flat_map(|_| positions(&lease_events(&mut queue, 1, now))).collect();
@@ -152,26 +152,26 @@ fn leases_events_round_robin_across_lanes() {
 fn expired_lease_goes_to_next_worker() {
     let (mut queue, start) = (queue(false), Instant::now());
     feed_events(&mut queue, 0, 0, &["", ""]);
-    let first = lease_events(&mut queue, 2, at(start, 0));
-    let (leased_none, next_at) = queue.lease_events(&lease_request("v", 1), at(start, 9_999));
-    assert_eq!((leased_none, next_at), (vec![], Some(at(start, 10_000).instant)));
+    let first_leases = lease_events(&mut queue, 2, time_at(start, 0));
+    let (leased_none, next_at) = queue.lease_events(&lease_request("v", 1), time_at(start, 9_999));
+    assert_eq!((leased_none, next_at), (vec![], Some(time_at(start, 10_000).instant)));
     let extended = queue.settle(
-        first[1].position,
-        first[1].lease_id,
+        first_leases[1].position,
+        first_leases[1].lease_id,
         Outcome::Extend(Duration::from_secs(60)),
-        at(start, 9_999),
+        time_at(start, 9_999),
     );
     assert_eq!(extended, Ok(()));
-    let second = lease_events(&mut queue, 2, at(start, 10_000));
-    assert_eq!((positions(&second), second[0].tries), (vec![(0, 0)], 2));
-    let late = at(start, 10_001);
-    assert_eq!(queue.settle(first[0].position, first[0].lease_id, Outcome::Done, late), Err(LeaseLost));
-    assert_eq!(queue.settle(second[0].position, second[0].lease_id, Outcome::Done, late), Ok(()));
-    assert_eq!(queue.settle(second[0].position, second[0].lease_id, Outcome::Done, late), Err(LeaseLost));
+    let second_leases = lease_events(&mut queue, 2, time_at(start, 10_000));
+    assert_eq!((positions(&second_leases), second_leases[0].tries), (vec![(0, 0)], 2));
+    let late = time_at(start, 10_001);
+    assert_eq!(queue.settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Done, late), Err(LeaseLost));
+    assert_eq!(queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late), Ok(()));
+    assert_eq!(queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, late), Err(LeaseLost));
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(1));
     // This lease has expired too, but the event was not leased again, so the late result is accepted.
-    let much_later = at(start, 80_000);
-    assert_eq!(queue.settle(first[1].position, first[1].lease_id, Outcome::Done, much_later), Ok(()));
+    let much_later = time_at(start, 80_000);
+    assert_eq!(queue.settle(first_leases[1].position, first_leases[1].lease_id, Outcome::Done, much_later), Ok(()));
     assert!(lease_events(&mut queue, 2, much_later).is_empty() && queue.is_idle());
 }
 
@@ -179,22 +179,22 @@ fn expired_lease_goes_to_next_worker() {
 fn retry_blocks_only_its_key() {
     let (mut queue, start) = (queue(true), Instant::now());
     feed_events(&mut queue, 0, 0, &["a", "a", "b", "a", "", ""]);
-    let now = at(start, 0);
-    let first = lease_events(&mut queue, 10, now);
-    assert_eq!(positions(&first), [(0, 0), (0, 2), (0, 4), (0, 5)]);
+    let now = time_at(start, 0);
+    let first_leases = lease_events(&mut queue, 10, now);
+    assert_eq!(positions(&first_leases), [(0, 0), (0, 2), (0, 4), (0, 5)]);
     let blocked = queue.event_status(position(0, 3));
     assert_eq!((blocked.state(), blocked.behind), (State::BehindKey, Some(0)));
     assert_eq!(counts(&queue).behind_keys, 2);
-    queue.settle(first[0].position, first[0].lease_id, retry(None, false), now).unwrap();
+    queue.settle(first_leases[0].position, first_leases[0].lease_id, retry(None, false), now).unwrap();
     feed_events(&mut queue, 0, 6, &["b", "c", "a"]);
     assert_eq!(positions(&lease_events(&mut queue, 10, now)), [(0, 7)]);
-    queue.settle(first[1].position, first[1].lease_id, Outcome::Done, now).unwrap();
+    queue.settle(first_leases[1].position, first_leases[1].lease_id, Outcome::Done, now).unwrap();
     assert_eq!(positions(&lease_events(&mut queue, 10, now)), [(0, 6)]);
-    let retried = lease_events(&mut queue, 10, at(start, 1_000));
+    let retried = lease_events(&mut queue, 10, time_at(start, 1_000));
     assert_eq!(positions(&retried), [(0, 0)]);
-    queue.settle(retried[0].position, retried[0].lease_id, Outcome::Done, at(start, 1_000)).unwrap();
-    let next = lease_events(&mut queue, 10, at(start, 1_000));
-    assert_eq!((positions(&next), next[0].content.is_some()), (vec![(0, 1)], true));
+    queue.settle(retried[0].position, retried[0].lease_id, Outcome::Done, time_at(start, 1_000)).unwrap();
+    let next_leases = lease_events(&mut queue, 10, time_at(start, 1_000));
+    assert_eq!((positions(&next_leases), next_leases[0].content.is_some()), (vec![(0, 1)], true));
 }
 
 #[test]
@@ -203,23 +203,23 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     feed_events(&mut queue, 0, 0, &["a", "b"]);
     let mut time = 0;
     for tries in 1..=3 {
-        let leased = lease_events(&mut queue, 1, at(start, time));
+        let leased = lease_events(&mut queue, 1, time_at(start, time));
         assert_eq!((positions(&leased), leased[0].tries), (vec![(0, 0)], tries));
-        queue.settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), at(start, time)).unwrap();
+        queue.settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, time)).unwrap();
         time += 5;
     }
-    let rejected = lease_events(&mut queue, 2, at(start, time));
+    let rejected = lease_events(&mut queue, 2, time_at(start, time));
     assert_eq!(positions(&rejected), [(0, 1)]);
     let rejection = Outcome::Reject("no such customer".into());
-    queue.settle(rejected[0].position, rejected[0].lease_id, rejection, at(start, time)).unwrap();
+    queue.settle(rejected[0].position, rejected[0].lease_id, rejection, time_at(start, time)).unwrap();
     assert_eq!((counts(&queue).dead, queue.event_status(position(0, 0)).state()), (2, State::Dead));
 
-    let (failed, None) = queue.pending_dead_letters(10).unwrap() else {
+    let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
     };
-    let failures: Vec<_> = failed.iter().map(|failed| (failed.tries, failed.reason.as_str())).collect();
+    let failures: Vec<_> = failed_jobs.iter().map(|failed_jobs| (failed_jobs.tries, failed_jobs.reason.as_str())).collect();
     assert_eq!(failures, [(3, "busy"), (1, "no such customer")]);
-    let letters = failed.iter().map(|failed| (failed.position, failed.lease_id)).collect();
+    let letters = failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
     let batch = DeadLetterBatch {
         stream: DEAD_LETTER_STREAM,
         producer: ProducerId(5),
@@ -229,7 +229,7 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     queue.set_dead_letter_batch(Some(batch.clone()));
     assert_eq!(
         queue.pending_dead_letters(1),
-        Some((failed, Some(batch.clone()))),
+        Some((failed_jobs, Some(batch.clone()))),
         "the same batch until it is known to be stored"
     );
     let end = (Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(3));
@@ -241,28 +241,28 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     let mut batch_to_redrive =
         redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)), None, Some(position(0, 1))]);
     batch_to_redrive.letters[2].1.as_mut().unwrap().is_lost = true;
-    let (one, other) = (Bytes::from("one"), Bytes::from("other"));
-    assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &one), Some(RedriveStep::Done));
-    assert_eq!(queue.finish_redrive(&one), RedriveResult { redriven: 1, gone: 0 });
-    assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &other), None, "no letter is driven twice");
-    let rest =
-        RedriveBatch { from: Offset(2), letters: batch_to_redrive.letters[2..].to_vec(), ..batch_to_redrive };
-    assert_eq!(queue.redrive(rest, 9, &other), Some(RedriveStep::Continue));
+    let (first_call_id, second_call_id) = (Bytes::from("one"), Bytes::from("other"));
+    assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &first_call_id), Some(RedriveStep::Done));
+    assert_eq!(queue.finish_redrive(&first_call_id), RedriveResult { redriven: 1, already_deleted: 0 });
+    assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &second_call_id), None, "no letter is driven twice");
+    let remaining_batch =
+        RedriveBatch { start_offset: Offset(2), letters: batch_to_redrive.letters[2..].to_vec(), ..batch_to_redrive };
+    assert_eq!(queue.redrive(remaining_batch, 9, &second_call_id), Some(RedriveStep::Continue));
     assert_eq!(
-        (queue.finish_redrive(&other), queue.dead_letter_count()),
-        (RedriveResult { redriven: 0, gone: 1 }, 0)
+        (queue.finish_redrive(&second_call_id), queue.dead_letter_count()),
+        (RedriveResult { redriven: 0, already_deleted: 1 }, 0)
     );
-    let retried = lease_events(&mut queue, 9, at(start, time));
+    let retried = lease_events(&mut queue, 9, time_at(start, time));
     assert_eq!((positions(&retried), retried[0].tries), (vec![(0, 0)], 1));
-    queue.settle(retried[0].position, retried[0].lease_id, Outcome::Done, at(start, time)).unwrap();
-    assert!(queue.is_idle() && lease_events(&mut queue, 9, at(start, time + 99_999)).is_empty());
+    queue.settle(retried[0].position, retried[0].lease_id, Outcome::Done, time_at(start, time)).unwrap();
+    assert!(queue.is_idle() && lease_events(&mut queue, 9, time_at(start, time + 99_999)).is_empty());
 }
 
 #[test]
 fn redrive_stops_at_unconfirmed_dead_letter() {
-    let (mut queue, now, call) = (queue(false), at(Instant::now(), 0), Bytes::from("call"));
+    let (mut queue, now, call) = (queue(false), time_at(Instant::now(), 0), Bytes::from("call"));
     feed_events(&mut queue, 0, 0, &["a"]);
-    reject(&mut queue, now);
+    lease_and_reject(&mut queue, now);
     let letters = redrive_batch(DEAD_LETTER_STREAM, 0, &[None, Some(position(0, 0))]);
     assert_eq!(queue.redrive(letters, 9, &call), Some(RedriveStep::RetryLater));
     let redriven = queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane(0).origin, Partition(0));
@@ -272,20 +272,20 @@ fn redrive_stops_at_unconfirmed_dead_letter() {
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 0))]), 9, &call),
         Some(RedriveStep::Continue)
     );
-    assert_eq!(queue.finish_redrive(&call), RedriveResult { redriven: 1, gone: 0 }, "of all its parts");
+    assert_eq!(queue.finish_redrive(&call), RedriveResult { redriven: 1, already_deleted: 0 }, "of all its parts");
     assert_eq!(positions(&lease_events(&mut queue, 9, now)), [(0, 0)]);
 }
 
 #[test]
 fn tracks_old_dead_letter_stream_until_deleted() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     let (other_stream, call) = (StreamId(9), Bytes::from("call"));
     feed_events(&mut queue, 0, 0, &["", "", ""]);
-    reject(&mut queue, now);
-    reject(&mut queue, now);
+    lease_and_reject(&mut queue, now);
+    lease_and_reject(&mut queue, now);
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
     queue.set_settings(Settings { dead_letter_stream: "elsewhere".into(), ..settings(false) });
-    reject(&mut queue, now);
+    lease_and_reject(&mut queue, now);
     dead_letter(&mut queue, other_stream, 1);
     assert_eq!(
         (queue.dead_letter_streams(), queue.dead_letter_count()),
@@ -297,7 +297,7 @@ fn tracks_old_dead_letter_stream_until_deleted() {
 
     // Retention has deleted a dead letter from the first stream, which is not reported individually.
     let mut remaining = redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]);
-    remaining.from = Offset(0);
+    remaining.start_offset = Offset(0);
     assert_eq!(queue.redrive(remaining, 9, &call), Some(RedriveStep::Continue));
     assert_eq!((queue.finish_redrive(&call).redriven, queue.dead_letter_count()), (1, 1));
     queue.remove_dead_letter_streams(|stream| stream == other_stream);
@@ -306,14 +306,14 @@ fn tracks_old_dead_letter_stream_until_deleted() {
 
 #[test]
 fn dead_count_excludes_expired_letters() {
-    let (mut queue, now, call) = (queue(false), at(Instant::now(), 0), Bytes::from("call"));
+    let (mut queue, now, call) = (queue(false), time_at(Instant::now(), 0), Bytes::from("call"));
     feed_events(&mut queue, 0, 0, &["", "", ""]);
     for end in 1..=3 {
-        reject(&mut queue, now);
+        lease_and_reject(&mut queue, now);
         dead_letter(&mut queue, DEAD_LETTER_STREAM, end);
     }
     let start_at =
-        |first: u64| BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first))]);
+        |first_offset: u64| BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first_offset))]);
     queue.set_dead_letters_start(DEAD_LETTER_STREAM, &start_at(1));
     assert_eq!((queue.dead_letter_count(), counts(&queue).dead), (2, 2));
     assert_eq!(
@@ -329,37 +329,37 @@ fn dead_count_excludes_expired_letters() {
 
 #[test]
 fn redrive_is_idempotent_across_failover() {
-    let (mut queue, now, call) = (queue(false), at(Instant::now(), 0), Bytes::from("call"));
+    let (mut queue, now, call) = (queue(false), time_at(Instant::now(), 0), Bytes::from("call"));
     feed_events(&mut queue, 0, 0, &["", ""]);
-    reject(&mut queue, now);
-    reject(&mut queue, now);
+    lease_and_reject(&mut queue, now);
+    lease_and_reject(&mut queue, now);
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
     assert_eq!(
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0))]), 9, &call),
         Some(RedriveStep::Continue)
     );
-    let rows = queue.take_rows(&id());
-    let mut next = restored(&queue, &rows, now);
-    assert_eq!(next.dead_letter_count(), 1);
+    let rows = queue.take_rows(&queue_id());
+    let mut second_coordinator = restore_from_rows(&queue, &rows, now);
+    assert_eq!(second_coordinator.dead_letter_count(), 1);
     assert_eq!(
-        next.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call),
+        second_coordinator.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call),
         Some(RedriveStep::Continue)
     );
-    let result = next.finish_redrive(&call);
-    assert_eq!(result, RedriveResult { redriven: 2, gone: 0 });
-    let rows = next.take_rows(&id());
-    let mut after = restored(&next, &rows, now);
+    let result = second_coordinator.finish_redrive(&call);
+    assert_eq!(result, RedriveResult { redriven: 2, already_deleted: 0 });
+    let rows = second_coordinator.take_rows(&queue_id());
+    let mut third_coordinator = restore_from_rows(&second_coordinator, &rows, now);
     assert_eq!(
-        after.redrive(redrive_batch(DEAD_LETTER_STREAM, 2, &[None]), 9, &call),
+        third_coordinator.redrive(redrive_batch(DEAD_LETTER_STREAM, 2, &[None]), 9, &call),
         Some(RedriveStep::Done),
         "it does no more"
     );
-    assert_eq!(after.finish_redrive(&call), result);
+    assert_eq!(third_coordinator.finish_redrive(&call), result);
 }
 
 #[test]
 fn counts_dead_letters_in_legacy_rows() {
-    let (queue, now) = (queue(false), at(Instant::now(), 0));
+    let (queue, now) = (queue(false), time_at(Instant::now(), 0));
     let mut redriven = Cursor::start(DEAD_LETTER_STREAM);
     redriven.set(lane(0).origin, Partition(0), Offset(4));
     let stored = v1::StoredLetters {
@@ -368,8 +368,8 @@ fn counts_dead_letters_in_legacy_rows() {
         driven: vec![redriven.to_bytes().into()],
         ..v1::StoredLetters::default()
     };
-    let row = StateRow { key: id().dead_letters_key().into(), value: stored.encode_to_vec().into() };
-    let restored = restored(&queue, &[row], now);
+    let row = StateRow { key: queue_id().dead_letters_key().into(), value: stored.encode_to_vec().into() };
+    let restored = restore_from_rows(&queue, &[row], now);
     assert_eq!((restored.dead_letter_count(), restored.redrive_cursor(DEAD_LETTER_STREAM)), (3, redriven));
 }
 
@@ -377,21 +377,21 @@ fn counts_dead_letters_in_legacy_rows() {
 fn full_queue_still_retries_existing_jobs() {
     let (mut queue, start) = (queue(true), Instant::now());
     feed_events(&mut queue, 0, 0, &["a", "a"]);
-    let first = lease_events(&mut queue, 9, at(start, 0));
-    assert_eq!(positions(&first), [(0, 0)]);
-    let others = (0..MAX_JOBS as u64 - 1).map(|offset| position(1, offset));
-    others.for_each(|position| assert!(queue.jobs.add(position, Job::new(None))));
+    let first_leases = lease_events(&mut queue, 9, time_at(start, 0));
+    assert_eq!(positions(&first_leases), [(0, 0)]);
+    let filler_positions = (0..MAX_JOBS as u64 - 1).map(|offset| position(1, offset));
+    filler_positions.for_each(|position| assert!(queue.jobs.add(position, Job::new(None))));
     assert!(!queue.jobs.has_capacity());
 
     // The key's next event is unblocked, but the job table is full.
     queue
-        .settle(first[0].position, first[0].lease_id, Outcome::Reject("never".into()), at(start, 0))
+        .settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Reject("never".into()), time_at(start, 0))
         .unwrap();
-    assert!(lease_events(&mut queue, 9, at(start, 0)).is_empty());
+    assert!(lease_events(&mut queue, 9, time_at(start, 0)).is_empty());
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 1);
-    assert_eq!(positions(&lease_events(&mut queue, 9, at(start, 0))), [(0, 1)]);
+    assert_eq!(positions(&lease_events(&mut queue, 9, time_at(start, 0))), [(0, 1)]);
 
-    let retried = lease_events(&mut queue, 9, at(start, 10_000));
+    let retried = lease_events(&mut queue, 9, time_at(start, 10_000));
     assert_eq!((positions(&retried), retried[0].tries), (vec![(0, 1)], 2));
 }
 
@@ -400,17 +400,17 @@ fn million_jobs_fit_in_256_mib() {
     let (mut queue, start) = (queue(true), Instant::now());
     for offset in 0..MAX_JOBS as u64 {
         let (position, key) = (position(offset as u32 % 4, offset / 4), KeyHash::new(offset));
-        assert!(queue.jobs.add(position, Job::new(Some(key))) && queue.keys.insert(key, position));
+        assert!(queue.jobs.add(position, Job::new(Some(key))) && queue.key_order.insert(key, position));
     }
-    let bytes_per_job = queue.memory() / MAX_JOBS;
+    let bytes_per_job = queue.memory_bytes() / MAX_JOBS;
     assert!(bytes_per_job <= 230, "{bytes_per_job} bytes each: docs/develop/queues.md says 230");
     // A mass expiry is spread over several ticks, so that other work can run in between.
     queue.rebuild_order();
-    let many = LeaseRequest { max_bytes: usize::MAX, ..lease_request("w", 5_000) };
-    assert_eq!(queue.lease_events(&many, at(start, 0)).0.len(), 5_000);
-    assert!(queue.tick(at(start, 10_000)));
+    let large_request = LeaseRequest { max_bytes: usize::MAX, ..lease_request("w", 5_000) };
+    assert_eq!(queue.lease_events(&large_request, time_at(start, 0)).0.len(), 5_000);
+    assert!(queue.tick(time_at(start, 10_000)));
     assert_eq!(counts(&queue).leased, 4_000);
-    while queue.tick(at(start, 10_000)) {}
+    while queue.tick(time_at(start, 10_000)) {}
     assert_eq!(counts(&queue).leased, 0);
 }
 
@@ -419,9 +419,9 @@ fn abandons_unreadable_job_unless_failed() {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { max_tries: 1, ..settings(false) });
     feed_events(&mut queue, 0, 0, &["", ""]);
-    let leased = lease_events(&mut queue, 2, at(start, 0));
+    let leased = lease_events(&mut queue, 2, time_at(start, 0));
     queue.abandon(leased[0].position, leased[0].lease_id);
-    queue.tick(at(start, 10_000));
+    queue.tick(time_at(start, 10_000));
     queue.abandon(leased[1].position, leased[1].lease_id);
     assert!(queue.has_failed_jobs());
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 1);
@@ -432,88 +432,88 @@ fn abandons_unreadable_job_unless_failed() {
 #[test]
 fn delay_counts_from_storage_time() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { delay: Duration::from_secs(5), ..settings(false) });
-    feed_events_at(&mut queue, 0, 1, 0, at(start, 1_000));
+    queue.set_settings(Settings { delivery_delay: Duration::from_secs(5), ..settings(false) });
+    feed_events_at(&mut queue, 0, 1, 0, time_at(start, 1_000));
     assert_eq!(
-        queue.lease_events(&lease_request("w", 1), at(start, 2_000)),
-        (vec![], Some(at(start, 5_000).instant))
+        queue.lease_events(&lease_request("w", 1), time_at(start, 2_000)),
+        (vec![], Some(time_at(start, 5_000).instant))
     );
-    assert_eq!(lease_events(&mut queue, 1, at(start, 5_000)).len(), 1);
+    assert_eq!(lease_events(&mut queue, 1, time_at(start, 5_000)).len(), 1);
 }
 
 #[test]
 fn delay_is_unaffected_by_clock_skew() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { delay: Duration::from_secs(5), ..settings(false) });
-    let hour = 3_600_000;
+    queue.set_settings(Settings { delivery_delay: Duration::from_secs(5), ..settings(false) });
+    let hour_ms = 3_600_000;
     // The origin region's clock is or was ahead, so its HLC times stand still.
-    feed_events_at(&mut queue, 0, 1, hour, at(start, 0));
-    feed_events_at(&mut queue, 1, 1, hour, at(start, 1_000));
+    feed_events_at(&mut queue, 0, 1, hour_ms, time_at(start, 0));
+    feed_events_at(&mut queue, 1, 1, hour_ms, time_at(start, 1_000));
     let until =
-        |queue: &Queue, offset, now| queue.delayed_until(position(0, offset), Hlc::at(Timestamp(hour)), now);
-    assert_eq!(until(&queue, 0, at(start, 2_000)), Some(Timestamp(5_000)));
+        |queue: &Queue, offset, now| queue.delayed_until(position(0, offset), Hlc::at(Timestamp(hour_ms)), now);
+    assert_eq!(until(&queue, 0, time_at(start, 2_000)), Some(Timestamp(5_000)));
     assert_eq!(
-        queue.lease_events(&lease_request("w", 9), at(start, 4_999)),
-        (vec![], Some(at(start, 5_000).instant))
+        queue.lease_events(&lease_request("w", 9), time_at(start, 4_999)),
+        (vec![], Some(time_at(start, 5_000).instant))
     );
-    assert_eq!(until(&queue, 0, at(start, 5_000)), None);
-    assert_eq!(positions(&lease_events(&mut queue, 9, at(start, 5_000))), [(0, 0)]);
+    assert_eq!(until(&queue, 0, time_at(start, 5_000)), None);
+    assert_eq!(positions(&lease_events(&mut queue, 9, time_at(start, 5_000))), [(0, 0)]);
     // Now the coordinator's own clock jumps ahead as well.
-    let later = |millis| Now { time: Timestamp(9 * hour), ..at(start, millis) };
-    assert_eq!(queue.lease_events(&lease_request("w", 9), later(5_999)).1, Some(at(start, 6_000).instant));
+    let later = |millis| Now { time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
+    assert_eq!(queue.lease_events(&lease_request("w", 9), later(5_999)).1, Some(time_at(start, 6_000).instant));
     assert_eq!(positions(&lease_events(&mut queue, 9, later(6_000))), [(0, 1)]);
 }
 
 #[test]
 fn rereading_event_does_not_restart_delay() {
     let (mut queue, start) = (queue(false), Instant::now());
-    let (delay, lease) = (Duration::from_secs(60), Duration::from_secs(600));
-    queue.set_settings(Settings { delay, lease, ..settings(false) });
-    let (hour, many) = (3_600_000, READ_AHEAD_EVENTS as u64);
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour, at(start, 0));
-    assert_eq!(queue.read_action(at(start, 0)), ReadAction::Continue, "others have their turn");
-    feed_events_at(&mut queue, many, 1, hour, at(start, 10_000));
-    assert_eq!(queue.read_action(at(start, 58_000)), ReadAction::Restart);
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour, at(start, 58_000));
-    assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, at(start, 59_999)), []);
-    assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, at(start, 60_000)).len(), READ_AHEAD_EVENTS);
-    feed_events_at(&mut queue, many, 1, hour, at(start, 60_000));
-    assert_eq!(lease_events(&mut queue, 1, at(start, 69_999)), []);
-    assert_eq!(positions(&lease_events(&mut queue, 1, at(start, 70_000))), [(0, many)]);
+    let (delivery_delay, lease_duration) = (Duration::from_secs(60), Duration::from_secs(600));
+    queue.set_settings(Settings { delivery_delay, lease_duration, ..settings(false) });
+    let (hour_ms, last_offset) = (3_600_000, READ_AHEAD_EVENTS as u64);
+    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour_ms, time_at(start, 0));
+    assert_eq!(queue.read_action(time_at(start, 0)), ReadAction::Continue, "others have their turn");
+    feed_events_at(&mut queue, last_offset, 1, hour_ms, time_at(start, 10_000));
+    assert_eq!(queue.read_action(time_at(start, 58_000)), ReadAction::Restart);
+    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour_ms, time_at(start, 58_000));
+    assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, time_at(start, 59_999)), []);
+    assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, time_at(start, 60_000)).len(), READ_AHEAD_EVENTS);
+    feed_events_at(&mut queue, last_offset, 1, hour_ms, time_at(start, 60_000));
+    assert_eq!(lease_events(&mut queue, 1, time_at(start, 69_999)), []);
+    assert_eq!(positions(&lease_events(&mut queue, 1, time_at(start, 70_000))), [(0, last_offset)]);
 }
 
 #[test]
 fn recreated_queue_rejects_old_leases() {
     // The clock stands still, so only the queue's term (its ownership generation) distinguishes the lease ids.
-    let now = at(Instant::now(), 0);
+    let now = time_at(Instant::now(), 0);
     let leased = |term| {
         let mut queue = Queue::new(settings(false), term, Cursor::start(STREAM));
         feed_events(&mut queue, 0, 0, &[""]);
         let leased = lease_events(&mut queue, 1, now).remove(0);
         (queue, leased)
     };
-    let ((_, old), (mut queue, new)) = (leased(1), leased(2));
-    assert_eq!(queue.settle(old.position, old.lease_id, Outcome::Done, now), Err(LeaseLost));
-    assert_eq!(queue.settle(new.position, new.lease_id, Outcome::Done, now), Ok(()));
+    let ((_, old_lease), (mut queue, new_lease)) = (leased(1), leased(2));
+    assert_eq!(queue.settle(old_lease.position, old_lease.lease_id, Outcome::Done, now), Err(LeaseLost));
+    assert_eq!(queue.settle(new_lease.position, new_lease.lease_id, Outcome::Done, now), Ok(()));
 }
 
 #[test]
-fn caps_restored_delay() {
+fn caps_restored_retry_delay_at_15_minutes() {
     let (mut queue, start) = (queue(false), Instant::now());
     feed_events(&mut queue, 0, 0, &[""]);
-    let hour = 3_600_000;
-    let leased = lease_events(&mut queue, 1, at(start, hour));
-    queue.settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), at(start, hour)).unwrap();
-    let rows = queue.take_rows(&id());
+    let hour_ms = 3_600_000;
+    let leased = lease_events(&mut queue, 1, time_at(start, hour_ms));
+    queue.settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, hour_ms)).unwrap();
+    let rows = queue.take_rows(&queue_id());
     // The next coordinator's clock is an hour behind.
-    let mut next = restored(&queue, &rows, at(start, 0));
-    assert_eq!(lease_events(&mut next, 1, at(start, 899_999)), []);
-    assert_eq!(lease_events(&mut next, 1, at(start, 900_000)).len(), 1);
+    let mut restored_queue = restore_from_rows(&queue, &rows, time_at(start, 0));
+    assert_eq!(lease_events(&mut restored_queue, 1, time_at(start, 899_999)), []);
+    assert_eq!(lease_events(&mut restored_queue, 1, time_at(start, 900_000)).len(), 1);
 }
 
 #[test]
 fn untried_release_does_not_count_as_try() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""]);
     for _ in 0..9 {
         let leased = lease_events(&mut queue, 1, now);
@@ -524,41 +524,41 @@ fn untried_release_does_not_count_as_try() {
 
 #[test]
 fn stalled_lane_does_not_block_others() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    let window = CHUNK_EVENTS * MAX_CHUNKS;
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
+    let max_offsets_ahead = EVENTS_PER_CHUNK * MAX_CHUNKS_PER_LANE;
     feed_events(&mut queue, 0, 0, &[""]);
-    let oldest = lease_events(&mut queue, 1, now);
-    queue.skip_to(lane(0), Offset(window));
-    feed_events(&mut queue, 0, window, &[""; READ_AHEAD_EVENTS]);
+    let oldest_lease = lease_events(&mut queue, 1, now);
+    queue.skip_to(lane(0), Offset(max_offsets_ahead));
+    feed_events(&mut queue, 0, max_offsets_ahead, &[""; READ_AHEAD_EVENTS]);
     assert!(lease_events(&mut queue, 1, now).is_empty(), "it is too far ahead of the oldest");
     assert_eq!(queue.read_action(now), ReadAction::Continue);
-    feed_events(&mut queue, 0, window + READ_AHEAD_EVENTS as u64, &[""]);
+    feed_events(&mut queue, 0, max_offsets_ahead + READ_AHEAD_EVENTS as u64, &[""]);
     feed_events(&mut queue, 1, 0, &[""]);
     assert_eq!(positions(&lease_events(&mut queue, 9, now)), [(1, 0)]);
-    queue.settle(oldest[0].position, oldest[0].lease_id, Outcome::Done, now).unwrap();
+    queue.settle(oldest_lease[0].position, oldest_lease[0].lease_id, Outcome::Done, now).unwrap();
     assert_eq!(queue.read_action(now), ReadAction::Restart);
-    assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(window), "nothing was lost");
+    assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(max_offsets_ahead), "nothing was lost");
     assert_eq!(queue.read_action(now), ReadAction::Continue);
 }
 
 #[test]
 fn delayed_events_do_not_block_others() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { delay: Duration::from_secs(60), ..settings(false) });
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, at(start, 0));
-    assert_eq!(queue.read_action(at(start, 1_000)), ReadAction::Continue);
-    feed_events_at(&mut queue, READ_AHEAD_EVENTS as u64, 1, 0, at(start, 1_000));
-    assert_eq!(queue.read_action(at(start, 57_000)), ReadAction::Continue);
-    assert_eq!(queue.read_action(at(start, 58_000)), ReadAction::Restart);
+    queue.set_settings(Settings { delivery_delay: Duration::from_secs(60), ..settings(false) });
+    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, time_at(start, 0));
+    assert_eq!(queue.read_action(time_at(start, 1_000)), ReadAction::Continue);
+    feed_events_at(&mut queue, READ_AHEAD_EVENTS as u64, 1, 0, time_at(start, 1_000));
+    assert_eq!(queue.read_action(time_at(start, 57_000)), ReadAction::Continue);
+    assert_eq!(queue.read_action(time_at(start, 58_000)), ReadAction::Restart);
     assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(0), "nothing was lost");
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, at(start, 58_000));
-    assert_eq!(queue.read_action(at(start, 58_000)), ReadAction::Pause, "their time is near");
-    assert_eq!(positions(&lease_events(&mut queue, 1, at(start, 60_000))), [(0, 0)]);
+    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, time_at(start, 58_000));
+    assert_eq!(queue.read_action(time_at(start, 58_000)), ReadAction::Pause, "their time is near");
+    assert_eq!(positions(&lease_events(&mut queue, 1, time_at(start, 60_000))), [(0, 0)]);
 }
 
 #[test]
 fn limits_read_ahead() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; READ_AHEAD_EVENTS]);
     assert_eq!(queue.read_action(now), ReadAction::Pause);
     lease_events(&mut queue, 1, now);
@@ -569,16 +569,16 @@ fn limits_read_ahead() {
 #[derive(Clone, Copy, Debug)]
 struct ActiveLease {
     lease_id: u64,
-    expires_at: u64,
+    expires_at_ms: u64,
 }
 
 /// A simulated queue with its log, stream, workers and dead letters.
 struct Simulation {
     queue: Queue,
-    ordered: bool,
+    is_ordered_by_key: bool,
     log: BTreeMap<Bytes, Bytes>,
     start: Instant,
-    time: u64,
+    time_ms: u64,
     /// The keys of each lane's events.
     lane_keys: [Vec<String>; 2],
     /// All leases that workers have received, including old ones.
@@ -592,20 +592,20 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn new(ordered: bool, keys: &[(bool, u8)]) -> Self {
+    fn new(is_ordered_by_key: bool, keys: &[(bool, u8)]) -> Self {
         let keys_of = |lane: bool| {
             let keys = keys.iter().filter(|(other, _)| *other == lane);
             keys.map(|(_, key)| if *key == 0 { String::new() } else { format!("k{key}") }).collect()
         };
         let (log, issued_leases, active, reported_done) = Default::default();
         let (confirmed_done, dead_letters) = Default::default();
-        let (queue, lane_keys) = (queue(ordered), [keys_of(false), keys_of(true)]);
+        let (queue, lane_keys) = (queue(is_ordered_by_key), [keys_of(false), keys_of(true)]);
         Self {
             queue,
-            ordered,
+            is_ordered_by_key,
             log,
             start: Instant::now(),
-            time: 0,
+            time_ms: 0,
             lane_keys,
             issued_leases,
             active_leases: active,
@@ -616,7 +616,7 @@ impl Simulation {
     }
 
     fn now(&self) -> Now {
-        at(self.start, self.time)
+        time_at(self.start, self.time_ms)
     }
 
     fn key(&self, position: EventPosition) -> &str {
@@ -627,7 +627,7 @@ impl Simulation {
     /// worker gets a response.
     fn persist(&mut self, crash_after: Option<usize>) -> bool {
         let rows: BTreeMap<Bytes, Bytes> =
-            self.queue.take_rows(&id()).into_iter().map(|row| (row.key, row.value)).collect();
+            self.queue.take_rows(&queue_id()).into_iter().map(|row| (row.key, row.value)).collect();
         self.log.extend(rows.into_iter().take(crash_after.unwrap_or(usize::MAX)));
         if crash_after.is_some() {
             self.restart();
@@ -638,7 +638,7 @@ impl Simulation {
     fn restart(&mut self) {
         let row = |(key, value): (&Bytes, &Bytes)| StateRow { key: key.clone(), value: value.clone() };
         let rows: Vec<_> = self.log.iter().map(row).collect();
-        self.queue = restored(&self.queue, &rows, self.now());
+        self.queue = restore_from_rows(&self.queue, &rows, self.now());
     }
 
     fn feed(&mut self, limit: usize) {
@@ -659,13 +659,13 @@ impl Simulation {
         for LeasedEvent { position, lease_id, .. } in leased {
             assert!(!self.confirmed_done.contains(&position), "{position:?} comes again after it was done");
             assert!(!self.pending_letters().contains(&position), "{position:?} is dead");
-            let is_active = |active: &ActiveLease| active.expires_at > self.time;
+            let is_active = |active: &ActiveLease| active.expires_at_ms > self.time_ms;
             assert!(
                 !self.active_leases.get(&position).is_some_and(is_active),
                 "{position:?} has two workers"
             );
             self.active_leases.remove(&position);
-            if self.ordered && !self.key(position).is_empty() {
+            if self.is_ordered_by_key && !self.key(position).is_empty() {
                 let key = self.key(position);
                 let has_same_key = |other: &EventPosition| self.key(*other) == key;
                 let concurrent = self
@@ -684,7 +684,7 @@ impl Simulation {
                 }
             }
             self.issued_leases.push((position, lease_id));
-            self.active_leases.insert(position, ActiveLease { lease_id, expires_at: self.time + 10_000 });
+            self.active_leases.insert(position, ActiveLease { lease_id, expires_at_ms: self.time_ms + 10_000 });
         }
     }
 
@@ -710,7 +710,7 @@ impl Simulation {
         match outcome {
             Outcome::Extend(time) if is_persisted => {
                 self.active_leases
-                    .insert(position, ActiveLease { lease_id, expires_at: self.time + millis(time) });
+                    .insert(position, ActiveLease { lease_id, expires_at_ms: self.time_ms + millis(time) });
             }
             // The extension was lost in a crash, so the lease keeps at least its previous deadline.
             Outcome::Extend(_) => {}
@@ -726,10 +726,10 @@ impl Simulation {
     }
 
     fn dead_letter(&mut self, crash_after: Option<usize>) {
-        let Some((failed, previous_batch)) = self.queue.pending_dead_letters(3) else { return };
+        let Some((failed_jobs, previous_batch)) = self.queue.pending_dead_letters(3) else { return };
         let letters: Vec<(EventPosition, u64)> =
-            failed.iter().map(|failed| (failed.position, failed.lease_id)).collect();
-        let producer = ProducerId(self.dead_letters.len() as i64 * 1_000 + self.time as i64 % 1_000 + 1);
+            failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
+        let producer = ProducerId(self.dead_letters.len() as i64 * 1_000 + self.time_ms as i64 % 1_000 + 1);
         let batch = previous_batch.clone().unwrap_or(DeadLetterBatch {
             stream: DEAD_LETTER_STREAM,
             producer,
@@ -758,15 +758,15 @@ impl Simulation {
 
     fn redrive(&mut self, limit: u32, crash: bool) {
         let lane = Lane { stream: DEAD_LETTER_STREAM, ..lane(0) };
-        let from = self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane.origin, lane.partition);
+        let start_offset = self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane.origin, lane.partition);
         let redriven = |position: EventPosition| {
             let key = key_hash(event(0, self.key(position)).key.as_ref());
             Some(RedriveEntry { position, key, is_lost: false })
         };
         let letters =
-            (from.0 + 1..).map(Offset).zip(self.pending_letters().into_iter().map(redriven)).collect();
-        let call = Bytes::from(format!("{} {from}", self.time));
-        assert!(self.queue.redrive(RedriveBatch { lane, from, letters }, limit, &call).is_some());
+            (start_offset.0 + 1..).map(Offset).zip(self.pending_letters().into_iter().map(redriven)).collect();
+        let call = Bytes::from(format!("{} {start_offset}", self.time_ms));
+        assert!(self.queue.redrive(RedriveBatch { lane, start_offset, letters }, limit, &call).is_some());
         // A redrive is written in one frame, so a crash loses all of it or none.
         self.persist(crash.then_some(0));
     }
@@ -777,28 +777,28 @@ impl Simulation {
         queue.jobs.check_invariants();
         let jobs = queue.jobs.iter().filter(|(_, job)| job.state != JobState::Failed);
         let keys = jobs.filter_map(|(position, job)| Some((position, job.key?)));
-        let keys = keys.chain(queue.blocked.iter().map(|(position, blocked)| (*position, blocked.key)));
+        let keys = keys.chain(queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)));
         let is_blocked = |(position, key): &(EventPosition, KeyHash)| {
-            self.ordered && queue.keys.first(*key) != Some(*position)
+            self.is_ordered_by_key && queue.key_order.active_event(*key) != Some(*position)
         };
         assert_eq!(counts(queue).behind_keys, keys.filter(is_blocked).count() as u64);
-        let settled: usize = queue.lanes.values().map(|lane_state| lane_state.progress.memory()).sum();
+        let settled: usize = queue.lanes.values().map(|lane_state| lane_state.progress.memory_bytes()).sum();
         let buffered: usize =
             queue.lanes.values().flat_map(|lane_state| &lane_state.buffer).map(EventContent::bytes).sum();
         let blocked: usize = queue
-            .blocked
+            .blocked_events
             .values()
             .filter_map(|blocked| blocked.content.as_deref())
             .map(EventContent::bytes)
             .sum();
-        let counted = (queue.settled_bytes, queue.buffered.bytes, queue.blocked_bytes);
-        assert_eq!(counted, (settled, buffered, blocked));
+        let tracked_bytes = (queue.settled_bytes, queue.buffer_usage.bytes, queue.blocked_bytes);
+        assert_eq!(tracked_bytes, (settled, buffered, blocked));
     }
 
     /// Handles all remaining events, and asserts that none is lost.
     fn finish(&mut self) {
         for _ in 0..1_000 {
-            self.time += 1_000_000;
+            self.time_ms += 1_000_000;
             self.feed(1_000);
             self.lease_events(1_000, None);
             for index in (0..self.issued_leases.len()).rev() {
@@ -851,7 +851,7 @@ proptest! {
                 4 => sim.settle(index, retry(None, number % 2 == 0), crash_after),
                 5 => sim.settle(index, Outcome::Extend(Duration::from_secs(20)), crash_after),
                 6 => sim.settle(index, Outcome::Reject("never".into()), crash_after),
-                7 => sim.time += u64::from(number) * 60,
+                7 => sim.time_ms += u64::from(number) * 60,
                 8 => sim.dead_letter(crash_after),
                 9 => sim.redrive(u32::from(number) % 4 + 1, crash_after.is_some()),
                 _ => sim.queue.clear_buffers(),
@@ -859,6 +859,6 @@ proptest! {
             sim.check_invariants();
         }
         sim.finish();
-        assert_eq!(sim.queue.jobs.memory(), 0);
+        assert_eq!(sim.queue.jobs.memory_bytes(), 0);
     }
 }

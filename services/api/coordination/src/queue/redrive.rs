@@ -24,7 +24,7 @@ pub struct RedriveEntry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedriveBatch {
     pub lane: Lane,
-    pub from: Offset,
+    pub start_offset: Offset,
     /// For each event, the offset after it and its entry. The entry is `None` if the event is not a dead letter of this
     /// queue.
     pub letters: Vec<(Offset, Option<RedriveEntry>)>,
@@ -48,15 +48,15 @@ impl Queue {
 
     /// Returns the number of dead letters that can be redriven.
     pub fn dead_letter_count(&self) -> u64 {
-        self.dead_letters.streams.values().map(DeadLetterStream::remaining).sum()
+        self.dead_letters.streams.values().map(DeadLetterStream::retained_count).sum()
     }
 
     /// Records the first retained offsets of a dead-letter stream.
     pub fn set_dead_letters_start(&mut self, stream: StreamId, lanes: &BTreeMap<Lane, Offset>) {
-        let Some(record) = self.dead_letters.streams.get_mut(&stream) else { return };
-        record.retained_from = Cursor::start(stream);
+        let Some(stream_record) = self.dead_letters.streams.get_mut(&stream) else { return };
+        stream_record.retained_from = Cursor::start(stream);
         for (lane, first) in lanes {
-            record.retained_from.set(lane.origin, lane.partition, *first);
+            stream_record.retained_from.set(lane.origin, lane.partition, *first);
         }
     }
 
@@ -65,7 +65,7 @@ impl Queue {
         self.dead_letters
             .streams
             .get(&stream)
-            .map_or_else(|| Cursor::start(stream), |record| record.redrive_cursor.clone())
+            .map_or_else(|| Cursor::start(stream), |stream_record| stream_record.redrive_cursor.clone())
     }
 
     /// Returns the queue's record of its dead letters in a stream.
@@ -75,11 +75,11 @@ impl Queue {
 
     /// Corrects the dead-letter count after a reset: `valid_count` of the dead letters counted in `snapshot` can still
     /// be redriven.
-    pub fn recount_dead_letters(&mut self, snapshot: &DeadLetterStream, valid: u64) {
-        let Some(record) = self.dead_letters.streams.get_mut(&snapshot.redrive_cursor.stream) else { return };
-        if record.needs_recount && record.redrive_cursor == snapshot.redrive_cursor {
-            record.count = valid + record.count.saturating_sub(snapshot.count);
-            (record.needs_recount, self.dead_letters.is_dirty) = (false, true);
+    pub fn recount_dead_letters(&mut self, snapshot: &DeadLetterStream, valid_count: u64) {
+        let Some(stream_record) = self.dead_letters.streams.get_mut(&snapshot.redrive_cursor.stream) else { return };
+        if stream_record.needs_recount && stream_record.redrive_cursor == snapshot.redrive_cursor {
+            stream_record.count = valid_count + stream_record.count.saturating_sub(snapshot.count);
+            (stream_record.needs_recount, self.dead_letters.is_dirty) = (false, true);
         }
     }
 
@@ -106,16 +106,16 @@ impl Queue {
     /// Requeues the events of a batch, up to `limit` across all batches of the call. Returns `None` if another call has
     /// already redriven this batch.
     pub fn redrive(&mut self, batch: RedriveBatch, limit: u32, call_id: &Bytes) -> Option<RedriveStep> {
-        let RedriveBatch { lane, from, letters } = batch;
+        let RedriveBatch { lane, start_offset, letters } = batch;
         let mut cursor = self.redrive_cursor(lane.stream);
-        if cursor.next(lane.origin, lane.partition) > from {
+        if cursor.next(lane.origin, lane.partition) > start_offset {
             return None;
         }
         let RedriveCall { mut result, is_finished, .. } = self.dead_letters.call_mut(call_id).clone();
         if is_finished {
             return Some(RedriveStep::Done);
         }
-        let (mut processed, mut step) = (0, RedriveStep::Continue);
+        let (mut processed_letters, mut step) = (0, RedriveStep::Continue);
         for (next, letter) in letters {
             if let Some(RedriveEntry { position, key, is_lost }) = letter {
                 // Stop while the job is still marked failed, because its dead letter could never be redriven once the
@@ -128,9 +128,9 @@ impl Queue {
                     step = RedriveStep::Done;
                     break;
                 }
-                processed += 1;
+                processed_letters += 1;
                 if is_lost {
-                    result.gone += 1;
+                    result.already_deleted += 1;
                     self.mark_dead_job_lost(position);
                 } else if self.requeue(position, key) {
                     self.redriven_from
@@ -140,11 +140,11 @@ impl Queue {
             }
             cursor.set(lane.origin, lane.partition, next);
         }
-        let record = self.dead_letters.stream_mut(lane.stream);
+        let stream_record = self.dead_letters.stream_mut(lane.stream);
         // Zero the count at the end of the stream, because dead letters deleted by retention were never subtracted.
-        let is_empty = record.end.lanes().next().is_some() && cursor.has_reached(&record.end);
-        record.count = if is_empty { 0 } else { record.count.saturating_sub(processed) };
-        record.redrive_cursor = cursor;
+        let is_empty = stream_record.end_cursor.lanes().next().is_some() && cursor.has_reached(&stream_record.end_cursor);
+        stream_record.count = if is_empty { 0 } else { stream_record.count.saturating_sub(processed_letters) };
+        stream_record.redrive_cursor = cursor;
         self.dead_letters.call_mut(call_id).result = result;
         self.dead_letters.is_dirty = true;
         Some(step)
@@ -171,8 +171,8 @@ impl Queue {
         if !self.jobs.add(position, job) {
             return false;
         }
-        let ordered = key.filter(|_| self.settings.ordered_by_key);
-        if ordered.is_none_or(|key| self.keys.insert(key, position)) {
+        let ordering_key = key.filter(|_| self.settings.ordered_by_key);
+        if ordering_key.is_none_or(|key| self.key_order.insert(key, position)) {
             self.enqueue(position);
         }
         true

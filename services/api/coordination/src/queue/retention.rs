@@ -16,17 +16,17 @@ impl Queue {
         if self.is_suspended(lane) {
             return;
         }
-        let from = self.lane_state_mut(lane).next;
+        let read_offset = self.lane_state_mut(lane).next_read_offset;
         // Existing jobs do not count as lost yet, because a worker may still finish them. Otherwise they are abandoned
         // at their next try.
-        let job_offsets: Vec<Offset> = self.jobs.range(lane, from, next).map(|(offset, _)| offset).collect();
+        let job_offsets: Vec<Offset> = self.jobs.range(lane, read_offset, next).map(|(offset, _)| offset).collect();
         self.update_lane(lane, |lane_state| {
             for offset in job_offsets {
-                lane_state.progress.mark_lost(lane_state.next, offset);
-                lane_state.next = offset.plus(1);
+                lane_state.progress.mark_lost(lane_state.next_read_offset, offset);
+                lane_state.next_read_offset = offset.plus(1);
             }
-            lane_state.progress.mark_lost(lane_state.next, next);
-            lane_state.next = lane_state.next.max(next);
+            lane_state.progress.mark_lost(lane_state.next_read_offset, next);
+            lane_state.next_read_offset = lane_state.next_read_offset.max(next);
         });
     }
 
@@ -43,15 +43,15 @@ impl Queue {
     }
 
     /// Records the first offset of a lane that any reachable region still has, and the first that was not trimmed.
-    pub fn set_retained(&mut self, lane: Lane, retained: Offset, untrimmed: Offset) {
+    pub fn set_retained(&mut self, lane: Lane, first_retained: Offset, first_untrimmed: Offset) {
         let lane_state = self.lane_state_mut(lane);
-        (lane_state.retained, lane_state.untrimmed) = (retained.max(untrimmed), untrimmed);
+        (lane_state.retained, lane_state.untrimmed) = (first_retained.max(first_untrimmed), first_untrimmed);
     }
 
     /// Skips the offsets in `first..next`, which hold only transaction markers and aborted events. Has no effect unless
     /// the lane's read position is `first`.
     pub fn skip_hidden(&mut self, lane: Lane, first: Offset, next: Offset) {
-        if self.lane_state_mut(lane).next == first {
+        if self.lane_state_mut(lane).next_read_offset == first {
             self.skip_to(lane, next);
         }
     }
@@ -77,7 +77,7 @@ impl Queue {
     pub(super) fn loss(&self, position: EventPosition) -> Option<Loss> {
         let lane_state = self.lanes.get(&position.lane)?;
         let is_lost = match self.jobs.get(&position) {
-            Some(job) => !job.is_redriven && !is_claimed(&job),
+            Some(job) => !job.is_redriven && !is_leased_or_failed(&job),
             None if lane_state.progress.is_settled(position.offset) => {
                 return lane_state.progress.loss(position.offset);
             }
@@ -85,7 +85,7 @@ impl Queue {
                 let buffered = lane_state
                     .buffer
                     .binary_search_by_key(&position.offset.0, |content| content.event.offset);
-                let is_blocked = self.blocked.get(&position).is_some_and(|blocked| blocked.content.is_some());
+                let is_blocked = self.blocked_events.get(&position).is_some_and(|blocked| blocked.content.is_some());
                 position.offset < lane_state.untrimmed || !(buffered.is_ok() || is_blocked)
             }
         };
@@ -98,34 +98,34 @@ impl Queue {
         if retained <= floor {
             return 0;
         }
-        let unsettled: u64 = lane_state
+        let unsettled_count: u64 = lane_state
             .progress
             .unsettled_ranges(floor, retained)
             .iter()
             .map(|(first, next)| next - first)
             .sum();
-        unsettled.saturating_sub(self.surviving_offsets(lane, lane_state).count() as u64)
+        unsettled_count.saturating_sub(self.surviving_offsets(lane, lane_state).count() as u64)
     }
 
     /// The unsettled offsets that the stream has dropped, but that a worker can still finish.
     fn surviving_offsets(&self, lane: Lane, lane_state: &LaneState) -> impl Iterator<Item = Offset> {
         let (floor, retained) = (lane_state.progress.floor(), lane_state.retained);
-        let claimed =
-            self.jobs.range(lane, floor, retained).filter(|(_, job)| !job.is_redriven && is_claimed(job));
+        let claimed_jobs =
+            self.jobs.range(lane, floor, retained).filter(|(_, job)| !job.is_redriven && is_leased_or_failed(job));
         // Events in memory are still delivered, unless they were trimmed.
-        let deliverable = lane_state.untrimmed..retained;
+        let deliverable_offsets = lane_state.untrimmed..retained;
         let buffered = lane_state.buffer.iter().map(|content| Offset(content.event.offset));
-        let buffered = buffered.filter(move |offset| deliverable.contains(offset));
-        let blocked = self.blocked.range(
+        let buffered = buffered.filter(move |offset| deliverable_offsets.contains(offset));
+        let blocked = self.blocked_events.range(
             EventPosition { lane, offset: lane_state.untrimmed }..EventPosition { lane, offset: retained },
         );
         let blocked =
             blocked.filter(|(_, blocked)| blocked.content.is_some()).map(|(position, _)| position.offset);
-        claimed.map(|(offset, _)| offset).chain(buffered).chain(blocked)
+        claimed_jobs.map(|(offset, _)| offset).chain(buffered).chain(blocked)
     }
 }
 
 /// Whether a job can end without its event being read again.
-fn is_claimed(job: &Job) -> bool {
+fn is_leased_or_failed(job: &Job) -> bool {
     matches!(job.state, JobState::Leased { .. } | JobState::Failed)
 }

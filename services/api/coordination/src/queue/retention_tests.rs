@@ -2,41 +2,41 @@
 
 use super::*;
 
-fn states(queue: &Queue, end: u64) -> Vec<State> {
+fn event_states(queue: &Queue, end: u64) -> Vec<State> {
     (0..end).map(|offset| queue.event_status(position(0, offset)).state()).collect()
 }
 
 #[test]
 fn gap_counts_unhandled_events_as_lost_once() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; 2]);
     let leased = lease_events(&mut queue, 2, now);
     queue.settle(leased[1].position, leased[1].lease_id, Outcome::Done, now).unwrap();
     let mut log = BTreeMap::new();
     let mut restart = |queue: &mut Queue| {
-        log.extend(queue.take_rows(&id()).into_iter().map(|row| (row.key.clone(), row)));
-        *queue = restored(queue, &log.values().cloned().collect::<Vec<StateRow>>(), now);
+        log.extend(queue.take_rows(&queue_id()).into_iter().map(|row| (row.key.clone(), row)));
+        *queue = restore_from_rows(queue, &log.values().cloned().collect::<Vec<StateRow>>(), now);
     };
     for _ in 0..2 {
         restart(&mut queue);
         queue.on_gap(lane(0), Offset(4));
         assert_eq!(counts(&queue).dropped, 2);
-        assert_eq!(states(&queue, 5), [State::Leased, State::Done, State::Lost, State::Lost, State::Waiting]);
+        assert_eq!(event_states(&queue, 5), [State::Leased, State::Done, State::Lost, State::Lost, State::Waiting]);
     }
     queue.abandon(leased[0].position, leased[0].lease_id);
     restart(&mut queue);
     queue.on_gap(lane(0), Offset(4));
     assert_eq!(counts(&queue).dropped, 3);
-    assert_eq!(states(&queue, 4), [State::Lost, State::Done, State::Lost, State::Lost]);
+    assert_eq!(event_states(&queue, 4), [State::Lost, State::Done, State::Lost, State::Lost]);
 }
 
 #[test]
 fn reports_losses_before_gap_is_read() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; 2]);
     lease_events(&mut queue, 1, now);
     queue.set_retained(lane(0), Offset(3), Offset(0));
-    assert_eq!(states(&queue, 4), [State::Leased, State::Waiting, State::Lost, State::Waiting]);
+    assert_eq!(event_states(&queue, 4), [State::Leased, State::Waiting, State::Lost, State::Waiting]);
     assert_eq!(counts(&queue).dropped, 1, "the buffered event is still delivered");
     queue.set_retained(lane(0), Offset(3), Offset(3));
     assert_eq!(counts(&queue).dropped, 2, "unless it was trimmed");
@@ -46,23 +46,23 @@ fn reports_losses_before_gap_is_read() {
 
 #[test]
 fn next_offset_is_first_deliverable_event() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    let next = |queue: &Queue| queue.next_offsets().next(lane(0).origin, Partition(0)).0;
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
+    let next_offset = |queue: &Queue| queue.next_offsets().next(lane(0).origin, Partition(0)).0;
     feed_events(&mut queue, 0, 0, &[""; 2]);
     let leased = lease_events(&mut queue, 1, now).remove(0);
     queue.set_retained(lane(0), Offset(5), Offset(0));
-    assert_eq!(next(&queue), 0, "the leased event");
+    assert_eq!(next_offset(&queue), 0, "the leased event");
     queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
-    assert_eq!(next(&queue), 1, "the buffered event");
+    assert_eq!(next_offset(&queue), 1, "the buffered event");
     queue.set_retained(lane(0), Offset(5), Offset(5));
-    assert_eq!(next(&queue), 5);
+    assert_eq!(next_offset(&queue), 5);
 }
 
 #[test]
 fn dead_job_without_content_is_lost() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""]);
-    reject(&mut queue, now);
+    lease_and_reject(&mut queue, now);
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
     // After another region takes the queue over, one job can have two dead letters.
     let mut letters = redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)); 2]);
@@ -70,9 +70,9 @@ fn dead_job_without_content_is_lost() {
         letter.as_mut().unwrap().is_lost = true;
     }
     queue.redrive(letters, 9, &Bytes::from("call")).unwrap();
-    let rows = queue.take_rows(&id());
-    let queue = restored(&queue, &rows, now);
-    assert_eq!((states(&queue, 1), counts(&queue).dropped), (vec![State::Lost], 1));
+    let rows = queue.take_rows(&queue_id());
+    let queue = restore_from_rows(&queue, &rows, now);
+    assert_eq!((event_states(&queue, 1), counts(&queue).dropped), (vec![State::Lost], 1));
 }
 
 #[test]
@@ -81,24 +81,24 @@ fn hidden_offsets_are_skipped_only_at_the_read_position() {
     queue.skip_hidden(lane(0), Offset(0), Offset(2));
     queue.skip_hidden(lane(0), Offset(3), Offset(4));
     queue.set_retained(lane(0), Offset(4), Offset(4));
-    assert_eq!(states(&queue, 3), [State::Done, State::Done, State::Lost]);
+    assert_eq!(event_states(&queue, 3), [State::Done, State::Done, State::Lost]);
 }
 
 #[test]
 fn transaction_marker_is_not_counted_as_lost() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     queue.skip_to(lane(0), Offset(1));
-    let rows = queue.take_rows(&id());
-    let mut queue = restored(&queue, &rows, now);
+    let rows = queue.take_rows(&queue_id());
+    let mut queue = restore_from_rows(&queue, &rows, now);
     queue.on_gap(lane(0), Offset(1));
     assert_eq!(counts(&queue).dropped, 0);
 }
 
 #[test]
 fn reset_makes_replayed_dead_letters_obsolete() {
-    let (mut queue, now) = (queue(false), at(Instant::now(), 0));
+    let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; 3]);
-    (0..3).for_each(|_| reject(&mut queue, now));
+    (0..3).for_each(|_| lease_and_reject(&mut queue, now));
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 3);
     let cursor = |offset| {
         let mut cursor = Cursor::start(STREAM);
@@ -109,12 +109,12 @@ fn reset_makes_replayed_dead_letters_obsolete() {
         lane: Lane { stream: DEAD_LETTER_STREAM, ..lane(0) },
         offset: Offset(offset),
     };
-    let obsolete = |queue: &Queue| {
+    let obsolete_flags = |queue: &Queue| {
         [0, 1, 2]
             .map(|at| queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(at), position(0, at)))
     };
     let mut queue = queue.reset_to(1, cursor(1));
-    assert_eq!(obsolete(&queue), [false, true, true]);
+    assert_eq!(obsolete_flags(&queue), [false, true, true]);
     assert!(
         !queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(3), position(0, 1)),
         "a later letter of the same event counts"
@@ -124,7 +124,7 @@ fn reset_makes_replayed_dead_letters_obsolete() {
     let leased = lease_events(&mut queue, 1, now).remove(0);
     queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
     let mut queue = queue.reset_to(1, cursor(3));
-    let rows = queue.take_rows(&id());
-    let queue = restored(&queue, &rows, now);
-    assert_eq!(obsolete(&queue), [false, true, false], "the second reset skipped the last event");
+    let rows = queue.take_rows(&queue_id());
+    let queue = restore_from_rows(&queue, &rows, now);
+    assert_eq!(obsolete_flags(&queue), [false, true, false], "the second reset skipped the last event");
 }

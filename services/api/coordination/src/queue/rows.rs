@@ -19,7 +19,7 @@ use super::dead_letters::{
 };
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::Losses;
-use super::progress::{LaneProgress, MAX_CHUNKS};
+use super::progress::{LaneProgress, MAX_CHUNKS_PER_LANE};
 use super::string_pool::StringId;
 use super::{LaneState, Queue};
 use crate::group::Now;
@@ -41,7 +41,7 @@ impl Queue {
                 let mut key = id.settled_prefix();
                 key.extend_from_slice(&lane.partition.0.to_be_bytes());
                 key.extend_from_slice(&lane.origin.to_u32().to_be_bytes());
-                key.push((chunk % MAX_CHUNKS) as u8);
+                key.push((chunk % MAX_CHUNKS_PER_LANE) as u8);
                 let losses = lane_state.progress.losses().to_stored();
                 let settled = v1::StoredSettled { term, chunk, floor, settled: settled.into(), losses };
                 rows.push(row(key, &settled));
@@ -53,7 +53,7 @@ impl Queue {
                 rows.push(StateRow { key: key.into(), value: bytes::Bytes::new() });
                 continue;
             }
-            let jobs = jobs.into_iter().map(|(position, job)| self.stored_job(position, &job)).collect();
+            let jobs = jobs.into_iter().map(|(position, job)| self.encode_job(position, &job)).collect();
             rows.push(row(key, &v1::StoredJobs { term, jobs }));
         }
         if std::mem::take(&mut self.dead_letters.is_dirty) {
@@ -75,25 +75,25 @@ impl Queue {
     /// Makes this region continue a queue loaded from another region's rows, under a new `term` (ownership generation).
     pub fn take_over(&mut self, term: u64) {
         // A producer's sequences are per region, so the last batch of dead letters cannot be continued here.
-        (self.term, self.dead_letters.batch) = (term, None);
+        (self.term, self.dead_letters.last_batch) = (term, None);
         self.mark_all_dirty();
     }
 
     /// Settles events and adds jobs from a backup, before any worker runs. Returns how many events are too far ahead to be settled.
     pub fn restore(
         &mut self,
-        done: &[(Lane, Range<u64>)],
+        completed_ranges: &[(Lane, Range<u64>)],
         jobs: &[(EventPosition, v1::StoredJob)],
         now: Now,
     ) -> u64 {
-        let mut repeated = 0;
-        for (lane, offsets) in done {
+        let mut unsettleable_count = 0;
+        for (lane, offsets) in completed_ranges {
             self.update_lane(*lane, |lane_state| {
                 for offset in offsets.clone().map(Offset) {
                     if lane_state.progress.is_in_window(offset) {
                         lane_state.progress.settle(offset);
                     } else {
-                        repeated += 1;
+                        unsettleable_count += 1;
                     }
                 }
             });
@@ -111,9 +111,9 @@ impl Queue {
             if !is_new || !self.jobs.add(*position, job) {
                 continue;
             }
-            let remaining =
+            let remaining_time =
                 Duration::from_millis(stored.until_ms.saturating_sub(now.time.0)).min(MAX_RESTORED_DELAY);
-            let until = self.jobs.clock.to_tick(now.instant + remaining);
+            let until = self.jobs.clock.to_tick(now.instant + remaining_time);
             self.jobs.update(position, |job, strings| {
                 job.reason = strings.intern(super::truncate_reason(&stored.reason));
                 job.state = match stored.state() {
@@ -124,10 +124,10 @@ impl Queue {
             });
         }
         self.rebuild_order();
-        repeated
+        unsettleable_count
     }
 
-    fn stored_job(&self, position: EventPosition, job: &Job) -> v1::StoredJob {
+    fn encode_job(&self, position: EventPosition, job: &Job) -> v1::StoredJob {
         let letter = self.redriven_from(position);
         let (state, until, worker) = match job.state {
             JobState::Waiting => (State::Waiting, None, StringId::default()),
@@ -164,7 +164,7 @@ pub struct QueueLoader {
     pub key_prefixes: [Vec<u8>; 3],
     now: Now,
     /// Each lane's floor and settled chunks, buffered until all have been loaded.
-    settled: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
+    settled_chunks: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
 }
 
 impl QueueLoader {
@@ -172,12 +172,12 @@ impl QueueLoader {
         let mut queue = Queue::new(settings, term, start);
         queue.jobs.clock.update(now);
         let key_prefixes = [id.settled_prefix(), id.jobs_prefix(), id.dead_letters_key()];
-        Self { queue, id: id.clone(), key_prefixes, now, settled: BTreeMap::new() }
+        Self { queue, id: id.clone(), key_prefixes, now, settled_chunks: BTreeMap::new() }
     }
 
     /// Returns the estimated memory use so far, in bytes.
-    pub fn memory(&self) -> usize {
-        self.queue.memory()
+    pub fn memory_bytes(&self) -> usize {
+        self.queue.memory_bytes()
     }
 
     /// Loads the next row. Ignores rows written under another term (ownership generation) of the queue.
@@ -186,7 +186,7 @@ impl QueueLoader {
         if let Some(suffix) = key.strip_prefix(&settled_prefix[..]) {
             let settled = v1::StoredSettled::decode(&value[..]).ok().filter(|decoded| decoded.term == term);
             let (Some(settled), Some(lane)) = (settled, parse_lane(&self.id, suffix)) else { return };
-            let (floor, chunks) = self.settled.entry(lane).or_default();
+            let (floor, chunks) = self.settled_chunks.entry(lane).or_default();
             *floor = settled.floor.max(*floor);
             chunks.push(settled);
         } else if let Some(suffix) = key.strip_prefix(&jobs_prefix[..]) {
@@ -208,21 +208,21 @@ impl QueueLoader {
         self.restore_lanes();
         // New lease ids must exceed those in the last dead-letter batch, so that a job that fails again is not
         // mistaken for part of that batch.
-        let batch_jobs = self.queue.dead_letters.batch.iter().flat_map(|batch| &batch.letters);
-        let last = batch_jobs.map(|(_, lease_id)| *lease_id).max().unwrap_or(0);
-        self.queue.last_lease_id = self.queue.last_lease_id.max(last);
+        let batch_jobs = self.queue.dead_letters.last_batch.iter().flat_map(|batch| &batch.letters);
+        let max_batch_lease_id = batch_jobs.map(|(_, lease_id)| *lease_id).max().unwrap_or(0);
+        self.queue.last_lease_id = self.queue.last_lease_id.max(max_batch_lease_id);
         self.queue.rebuild_order();
         self.queue
     }
 
     fn restore_lanes(&mut self) {
-        for (lane, (floor, chunks)) in std::mem::take(&mut self.settled) {
+        for (lane, (floor, chunks)) in std::mem::take(&mut self.settled_chunks) {
             let losses =
                 chunks.iter().filter_map(|stored| stored.losses.as_ref()).max_by_key(|losses| losses.count);
             let losses = losses.map(Losses::from_stored).unwrap_or_default();
             let chunks = chunks.iter().map(|stored| (stored.chunk, &stored.settled[..]));
             let progress = LaneProgress::restored(Offset(floor), losses, chunks);
-            self.queue.settled_bytes += progress.memory();
+            self.queue.settled_bytes += progress.memory_bytes();
             self.queue.lanes.insert(lane, LaneState::new(progress));
         }
     }
@@ -245,9 +245,9 @@ impl QueueLoader {
         }
         let max_remaining =
             if stored.state() == State::Delayed { MAX_RESTORED_DELAY } else { MAX_RESTORED_LEASE };
-        let remaining =
+        let remaining_time =
             Duration::from_millis(stored.until_ms.saturating_sub(self.now.time.0)).min(max_remaining);
-        let until = self.queue.jobs.clock.to_tick(self.now.instant + remaining);
+        let until = self.queue.jobs.clock.to_tick(self.now.instant + remaining_time);
         let mut job = Job::new(stored.key.map(KeyHash::new));
         (job.lease_id, job.is_redriven) = (stored.number, stored.again);
         job.tries = u16::try_from(stored.tries).unwrap_or(u16::MAX);
@@ -265,7 +265,7 @@ impl QueueLoader {
 
 impl DeadLetters {
     fn to_stored(&self, term: u64) -> v1::StoredLetters {
-        let batch = self.batch.as_ref();
+        let batch = self.last_batch.as_ref();
         let letter = |(position, lease_id): &(EventPosition, u64)| v1::StoredLetter {
             origin: Some(position.lane.origin.into()),
             partition: position.lane.partition.0,
@@ -274,26 +274,26 @@ impl DeadLetters {
         };
         let replay = |replay: &Replay| v1::StoredReplay {
             letters_end: replay.letters_end.to_bytes().into(),
-            from: replay.from.to_bytes().into(),
-            to: replay.to.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
+            from: replay.replay_start.to_bytes().into(),
+            to: replay.replay_end.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
         };
         let record = |record: &DeadLetterStream| v1::StoredGrave {
             dead: record.count,
             driven: record.redrive_cursor.to_bytes().into(),
-            end: record.end.to_bytes().into(),
+            end: record.end_cursor.to_bytes().into(),
             replays: record.replays.iter().map(replay).collect(),
             needs_recount: record.needs_recount,
         };
         let call = |call: &RedriveCall| v1::StoredRedrive {
             call_id: call.id.clone(),
             redriven: call.result.redriven,
-            gone: call.result.gone,
+            gone: call.result.already_deleted,
             is_over: call.is_finished,
         };
         v1::StoredLetters {
             term,
             graves: self.streams.values().map(record).collect(),
-            redrives: self.calls.iter().map(call).collect(),
+            redrives: self.redrive_calls.iter().map(call).collect(),
             stream_id: batch.map_or(0, |batch| batch.stream.0),
             producer: batch.map_or(0, |batch| batch.producer.0),
             sequence: batch.map_or(0, |batch| batch.sequence.get()),
@@ -306,13 +306,13 @@ impl DeadLetters {
         let replay = |replay: &v1::StoredReplay| {
             Some(Replay {
                 letters_end: Cursor::from_bytes(&replay.letters_end).ok()?,
-                from: Cursor::from_bytes(&replay.from).ok()?,
-                to: Cursor::from_bytes(&replay.to).ok(),
+                replay_start: Cursor::from_bytes(&replay.from).ok()?,
+                replay_end: Cursor::from_bytes(&replay.to).ok(),
             })
         };
         let record = |record: &v1::StoredGrave| {
             let redrive_cursor = Cursor::from_bytes(&record.driven).ok()?;
-            let end = Cursor::from_bytes(&record.end).ok()?;
+            let end_cursor = Cursor::from_bytes(&record.end).ok()?;
             let stream = redrive_cursor.stream;
             let (count, needs_recount) = (record.dead, record.needs_recount);
             let replays = record.replays.iter().filter_map(replay).collect();
@@ -321,7 +321,7 @@ impl DeadLetters {
                 DeadLetterStream {
                     count,
                     redrive_cursor,
-                    end,
+                    end_cursor,
                     replays,
                     needs_recount,
                     ..DeadLetterStream::new(stream)
@@ -330,7 +330,7 @@ impl DeadLetters {
         };
         let call = |call: &v1::StoredRedrive| RedriveCall {
             id: call.call_id.clone(),
-            result: RedriveResult { redriven: call.redriven, gone: call.gone },
+            result: RedriveResult { redriven: call.redriven, already_deleted: call.gone },
             is_finished: call.is_over,
         };
         let letter = |letter: &v1::StoredLetter| {
@@ -346,8 +346,8 @@ impl DeadLetters {
         };
         let mut dead_letters = Self {
             streams: stored.graves.iter().filter_map(record).collect(),
-            calls: stored.redrives.iter().map(call).collect(),
-            batch: Some(batch).filter(|batch| !batch.letters.is_empty()),
+            redrive_calls: stored.redrives.iter().map(call).collect(),
+            last_batch: Some(batch).filter(|batch| !batch.letters.is_empty()),
             is_dirty: false,
         };
         // Rows in the older format have one count for all streams.
@@ -355,9 +355,9 @@ impl DeadLetters {
             let stream = redrive_cursor.stream;
             dead_letters.stream_mut(stream).redrive_cursor = redrive_cursor;
         }
-        let last = dead_letters.streams.keys().next_back().copied().max(Some(StreamId(stored.stream_id)));
-        if let Some(last) = last.filter(|last| stored.dead > 0 && last.0 > 0) {
-            dead_letters.stream_mut(last).count = stored.dead;
+        let newest_stream = dead_letters.streams.keys().next_back().copied().max(Some(StreamId(stored.stream_id)));
+        if let Some(newest_stream) = newest_stream.filter(|newest_stream| stored.dead > 0 && newest_stream.0 > 0) {
+            dead_letters.stream_mut(newest_stream).count = stored.dead;
         }
         dead_letters
     }

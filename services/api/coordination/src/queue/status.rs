@@ -28,22 +28,22 @@ impl Queue {
 
     /// Returns the number of retained, settled events after the cursor, by partition.
     pub fn settled_after_cursor(&self) -> BTreeMap<Partition, u64> {
-        let mut settled = BTreeMap::new();
+        let mut settled_counts = BTreeMap::new();
         for (lane, lane_state) in &self.lanes {
-            *settled.entry(lane.partition).or_default() +=
-                lane_state.progress.settled_from(lane_state.retained);
+            *settled_counts.entry(lane.partition).or_default() +=
+                lane_state.progress.settled_count_from(lane_state.retained);
         }
-        settled
+        settled_counts
     }
 
     /// Returns the workers that hold leases, by name, with each one's lease count and last activity.
     pub fn workers(&self) -> BTreeMap<Arc<str>, (u32, Instant)> {
-        let mut by_name: BTreeMap<Arc<str>, (u32, Instant)> = BTreeMap::new();
+        let mut workers_by_name: BTreeMap<Arc<str>, (u32, Instant)> = BTreeMap::new();
         for (worker, leases, last_seen) in self.jobs.workers() {
-            let entry = by_name.entry(worker_name(worker).into()).or_insert((0, last_seen));
+            let entry = workers_by_name.entry(worker_name(worker).into()).or_insert((0, last_seen));
             *entry = (entry.0 + leases, entry.1.max(last_seen));
         }
-        by_name
+        workers_by_name
     }
 
     /// Returns the worker that polled last, and the time of that poll.
@@ -60,7 +60,7 @@ impl Queue {
 
     /// Whether any jobs are waiting to be dead-lettered.
     pub fn has_failed_jobs(&self) -> bool {
-        !self.jobs.failed().is_empty()
+        !self.jobs.failed_jobs().is_empty()
     }
 
     /// Whether the queue has no jobs, and therefore no timers.
@@ -75,24 +75,24 @@ impl Queue {
 
     /// Returns the queue's counts by state. Dead letters in streams for which `is_deleted` holds count as lost.
     pub fn counts(&self, is_deleted: impl Fn(StreamId) -> bool) -> v1::QueueCounts {
-        let (job_counts, failed) = (self.jobs.counts(), self.jobs.failed().len() as u64);
-        let lost = self.dead_letters.streams.iter().filter(|(stream, _)| is_deleted(**stream));
-        let lost: u64 = lost.map(|(_, record)| record.remaining()).sum();
+        let (job_counts, failed_count) = (self.jobs.counts(), self.jobs.failed_jobs().len() as u64);
+        let lost_letters = self.dead_letters.streams.iter().filter(|(stream, _)| is_deleted(**stream));
+        let lost_letters: u64 = lost_letters.map(|(_, record)| record.retained_count()).sum();
         v1::QueueCounts {
             leased: job_counts.leased,
             delayed: job_counts.delayed,
-            behind_keys: self.keys.blocked_count() as u64,
-            dead: self.dead_letter_count() - lost + failed,
+            behind_keys: self.key_order.blocked_count() as u64,
+            dead: self.dead_letter_count() - lost_letters + failed_count,
             redriven: job_counts.redriven,
-            lost,
+            lost: lost_letters,
             dropped: self.dropped_count(),
         }
     }
 
     /// Returns the active event of `key`, if it blocks the event at `position`.
     fn blocking_event(&self, position: EventPosition, key: Option<KeyHash>) -> Option<EventPosition> {
-        let first = key.filter(|_| self.settings.ordered_by_key).and_then(|key| self.keys.first(key));
-        first.filter(|first| *first != position)
+        let active_event = key.filter(|_| self.settings.ordered_by_key).and_then(|key| self.key_order.active_event(key));
+        active_event.filter(|active_event| *active_event != position)
     }
 
     /// Returns an event's status. The queue does not know whether a settled event was dead-lettered, or whether a
@@ -124,7 +124,7 @@ impl Queue {
                 buffered.binary_search_by_key(&position.offset.0, |content| content.event.offset).ok()?;
             key_hash(buffered[index].event.key.as_ref())
         };
-        let key = self.blocked.get(&position).map(|blocked| blocked.key).or_else(buffered);
+        let key = self.blocked_events.get(&position).map(|blocked| blocked.key).or_else(buffered);
         waiting_status(self.blocking_event(position, key), v1::GetQueuedEventResponse::default())
     }
 
@@ -132,7 +132,7 @@ impl Queue {
     pub fn delayed_until(&self, position: EventPosition, stored_at: Hlc, now: Now) -> Option<Timestamp> {
         let no_arrivals = ArrivalTimes::default();
         let arrivals = self.lanes.get(&position.lane).map_or(&no_arrivals, |lane_state| &lane_state.arrivals);
-        let until = arrivals.waiting_since(position.offset, stored_at, now) + self.settings.delay;
+        let until = arrivals.waiting_since(position.offset, stored_at, now) + self.settings.delivery_delay;
         let remaining = until.saturating_duration_since(now.instant);
         (!remaining.is_zero()).then(|| Timestamp(now.time.0 + millis(remaining)))
     }
@@ -164,15 +164,15 @@ impl Queue {
 }
 
 fn waiting_status(
-    first: Option<EventPosition>,
+    active_event: Option<EventPosition>,
     status: v1::GetQueuedEventResponse,
 ) -> v1::GetQueuedEventResponse {
-    match first {
+    match active_event {
         None => v1::GetQueuedEventResponse { state: State::Waiting.into(), ..status },
-        Some(first) => v1::GetQueuedEventResponse {
+        Some(active_event) => v1::GetQueuedEventResponse {
             state: State::BehindKey.into(),
-            behind: Some(first.offset.0),
-            behind_lane: Some(first.lane.into()),
+            behind: Some(active_event.offset.0),
+            behind_lane: Some(active_event.lane.into()),
             ..status
         },
     }

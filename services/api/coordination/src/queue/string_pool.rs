@@ -94,15 +94,15 @@ impl StringPool {
         if entry.ref_count > 0 {
             return;
         }
-        let removed = entry.text.clone();
+        let removed_text = entry.text.clone();
         self.entries[id.0 as usize - 1] = None;
         self.free_ids.push(id);
-        self.bytes -= removed.len() + ENTRY_OVERHEAD_BYTES;
-        self.ids.remove(&removed);
+        self.bytes -= removed_text.len() + ENTRY_OVERHEAD_BYTES;
+        self.ids.remove(&removed_text);
     }
 
     /// Returns the estimated memory use in bytes.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
@@ -118,29 +118,29 @@ mod tests {
     #[test]
     fn interns_string_until_last_release() {
         let mut pool = StringPool::default();
-        let busy = pool.intern("busy");
-        pool.acquire(busy);
-        pool.acquire(busy);
-        let late = pool.intern("late");
-        pool.acquire(late);
-        assert_eq!((pool.intern("busy"), pool.get(busy), pool.get(late)), (busy, "busy", "late"));
-        pool.release(busy);
-        assert_eq!(pool.get(busy), "busy");
-        pool.release(busy);
-        assert_eq!(pool.memory(), "late".len() + ENTRY_OVERHEAD_BYTES);
-        assert_eq!((pool.intern("new"), pool.get(late)), (busy, "late"), "its number is used again");
-        let none = pool.intern("");
-        pool.acquire(none);
-        pool.release(none);
-        assert_eq!((none, pool.get(none)), (StringId::default(), ""));
+        let busy_id = pool.intern("busy");
+        pool.acquire(busy_id);
+        pool.acquire(busy_id);
+        let late_id = pool.intern("late");
+        pool.acquire(late_id);
+        assert_eq!((pool.intern("busy"), pool.get(busy_id), pool.get(late_id)), (busy_id, "busy", "late"));
+        pool.release(busy_id);
+        assert_eq!(pool.get(busy_id), "busy");
+        pool.release(busy_id);
+        assert_eq!(pool.memory_bytes(), "late".len() + ENTRY_OVERHEAD_BYTES);
+        assert_eq!((pool.intern("new"), pool.get(late_id)), (busy_id, "late"), "its number is used again");
+        let empty_id = pool.intern("");
+        pool.acquire(empty_id);
+        pool.release(empty_id);
+        assert_eq!((empty_id, pool.get(empty_id)), (StringId::default(), ""));
     }
 
     #[test]
     fn limits_pool_memory() {
         let mut pool = StringPool::default();
-        let long = "x".repeat(1 << 20);
-        let ids = (0..20).map(|number| pool.intern(&format!("{number}{long}")));
+        let large_text = "x".repeat(1 << 20);
+        let ids = (0..20).map(|number| pool.intern(&format!("{number}{large_text}")));
         assert_eq!(ids.filter(|text| *text != StringId::default()).count(), 15);
-        assert!(pool.memory() <= MAX_POOL_BYTES);
+        assert!(pool.memory_bytes() <= MAX_POOL_BYTES);
     }
 }

@@ -22,12 +22,12 @@ type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 #[derive(Clone)]
 pub struct AuthService<F> {
     gateway: Gateway,
-    service: F,
+    make_service: F,
 }
 
 impl<F> AuthService<F> {
-    pub fn new(gateway: &Gateway, service: F) -> Self {
-        Self { gateway: gateway.clone(), service }
+    pub fn new(gateway: &Gateway, make_service: F) -> Self {
+        Self { gateway: gateway.clone(), make_service }
     }
 }
 
@@ -52,14 +52,14 @@ where
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let remote_addr = request.extensions().get::<Connection>().and_then(Connection::remote_address);
         let deadline = grpc_timeout(request.headers()).map(|timeout| Instant::now() + timeout * 4 / 5);
-        let gateway = self.gateway.for_call(request.uri().path(), request.headers(), remote_addr);
-        let admitted = gateway.admit_call(&request);
-        match admitted
-            .and_then(|admitted| admitted.precheck_publish_quota(request.uri().path()).map(|()| admitted))
+        let gateway = self.gateway.with_audit_context(request.uri().path(), request.headers(), remote_addr);
+        let admitted_gateway = gateway.admit_call(&request);
+        match admitted_gateway
+            .and_then(|admitted_gateway| admitted_gateway.precheck_publish_quota(request.uri().path()).map(|()| admitted_gateway))
         {
             Ok(gateway) => {
                 with_bootstrap_check(gateway.with_deadline(deadline), request, |gateway, request| {
-                    gateway.dispatch_call(request, &self.service)
+                    gateway.dispatch_call(request, &self.make_service)
                 })
             }
             Err(error) => Box::pin(std::future::ready(Ok(gateway.reject_call(error)))),

@@ -97,20 +97,20 @@ pub(crate) fn parse_client_principal(name: &str) -> Result<PrincipalName, AuthEr
 /// # Errors
 /// [`AuthError`] if credentials are missing or invalid.
 pub(crate) fn authenticate<B>(
-    state: &Catalog,
+    catalog: &Catalog,
     now: Timestamp,
     request: &Request<B>,
 ) -> Result<(PrincipalName, AuthMethod), AuthError> {
     if let Some(key) = bearer_key(request.headers())? {
-        return Ok((state.access().principal_of(&key, now)?.clone(), AuthMethod::Key(key.id())));
+        return Ok((catalog.access().principal_of(&key, now)?.clone(), AuthMethod::Key(key.id())));
     }
     if let Some(login) = request.extensions().get::<SessionCredential>() {
-        return authenticate_session(state, now, login);
+        return authenticate_session(catalog, now, login);
     }
     let connection = request.extensions().get::<Connection>();
     let certificate = connection.and_then(Connection::certificate).ok_or(AuthError::MissingCredentials)?;
     let principal = certificate_principal(certificate.names())?;
-    revalidate(state, now, &principal, AuthMethod::Certificate)?;
+    revalidate(catalog, now, &principal, AuthMethod::Certificate)?;
     Ok((principal, AuthMethod::Certificate))
 }
 
@@ -119,22 +119,22 @@ pub(crate) fn authenticate<B>(
 /// # Errors
 /// [`AuthError`] if the key or the account is gone.
 pub(crate) fn authenticate_session(
-    state: &Catalog,
+    catalog: &Catalog,
     now: Timestamp,
     login: &SessionCredential,
 ) -> Result<(PrincipalName, AuthMethod), AuthError> {
     match login {
-        SessionCredential::Key(id) => Ok((key_principal(state, now, *id)?.clone(), AuthMethod::Key(*id))),
+        SessionCredential::Key(id) => Ok((key_principal(catalog, now, *id)?.clone(), AuthMethod::Key(*id))),
         SessionCredential::Certificate(principal) => {
-            revalidate(state, now, principal, AuthMethod::Certificate)?;
+            revalidate(catalog, now, principal, AuthMethod::Certificate)?;
             Ok((principal.clone(), AuthMethod::Certificate))
         }
     }
 }
 
 /// Returns the principal of a previously verified key, if the key is still valid.
-fn key_principal(state: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalName, KeyAuthError> {
-    match state.access().key(id) {
+fn key_principal(catalog: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalName, KeyAuthError> {
+    match catalog.access().key(id) {
         Some(key) if key.is_valid_at(now) => Ok(&key.principal),
         Some(_) => Err(KeyAuthError::Expired(id)),
         None => Err(KeyAuthError::Unknown(id)),
@@ -147,17 +147,17 @@ fn key_principal(state: &Catalog, now: Timestamp, id: KeyId) -> Result<&Principa
 /// # Errors
 /// [`AuthError`] if the key or the account is gone.
 pub(crate) fn revalidate(
-    state: &Catalog,
+    catalog: &Catalog,
     now: Timestamp,
     principal: &PrincipalName,
     method: AuthMethod,
 ) -> Result<(), AuthError> {
-    let has_account = || state.access().account(principal).is_some();
+    let has_account = || catalog.access().account(principal).is_some();
     match method {
         AuthMethod::Forwarded => Ok(()),
         AuthMethod::Certificate if principal.kind() != PrincipalKind::Service || has_account() => Ok(()),
         AuthMethod::Certificate => Err(AuthError::UnknownAccount(principal.clone())),
-        AuthMethod::Key(id) => Ok(key_principal(state, now, id).map(drop)?),
+        AuthMethod::Key(id) => Ok(key_principal(catalog, now, id).map(drop)?),
     }
 }
 
@@ -167,17 +167,17 @@ pub(crate) fn revalidate(
 /// # Errors
 /// UNAUTHENTICATED, PERMISSION_DENIED.
 pub fn admit_operator(
-    state: &Catalog,
+    catalog: &Catalog,
     now: Timestamp,
     headers: &HeaderMap,
     permission: Permission,
 ) -> Result<KeyId, ApiError> {
     let key = bearer_key(headers)?.ok_or(AuthError::MissingCredentials)?;
-    let principal = state.access().principal_of(&key, now).map_err(AuthError::from)?;
-    let decision = state.access().authorize(principal, permission, &Resource::Cluster);
-    decision.map_err(|denied| {
-        let error = ApiError::new(Reason::PermissionDenied, denied.to_string());
-        error.with("principal", &denied.principal).with("resource", &denied.resource)
+    let principal = catalog.access().principal_of(&key, now).map_err(AuthError::from)?;
+    let decision = catalog.access().authorize(principal, permission, &Resource::Cluster);
+    decision.map_err(|denial| {
+        let error = ApiError::new(Reason::PermissionDenied, denial.to_string());
+        error.with("principal", &denial.principal).with("resource", &denial.resource)
     })?;
     Ok(key.id())
 }

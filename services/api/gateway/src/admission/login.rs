@@ -80,14 +80,14 @@ impl Gateway {
     /// Records a failed login for the audit stream and returns the error for the client.
     pub fn reject_login(&self, auth_error: AuthError, remote_addr: SocketAddr) -> ApiError {
         let error = self.authentication_error(auth_error);
-        self.for_call("/session", &HeaderMap::new(), Some(remote_addr)).record_rejection(&error);
+        self.with_audit_context("/session", &HeaderMap::new(), Some(remote_addr)).record_rejection(&error);
         error
     }
 }
 
 fn verify_key(state: &Catalog, now: Timestamp, text: &str) -> Result<Arc<StoredKey>, AuthError> {
     let key: ApiKey = text.trim().parse()?;
-    let stored = state.access().key(key.id()).ok_or(KeyAuthError::Unknown(key.id()))?;
-    stored.check(&key, now)?;
-    Ok(stored.clone())
+    let stored_key = state.access().key(key.id()).ok_or(KeyAuthError::Unknown(key.id()))?;
+    stored_key.check(&key, now)?;
+    Ok(stored_key.clone())
 }

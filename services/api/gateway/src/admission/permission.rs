@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::{HeaderMap, Request};
 use meridian_access::{PrincipalName, Requirement, Resource, Scope, requirement_for};
 use meridian_types::{StreamName, TenantName};
-use meridian_wire::{ApiError, PRINCIPAL_KEY, Reason};
+use meridian_wire::{ApiError, PRINCIPAL_METADATA_KEY, Reason};
 use parking_lot::Mutex;
 
 use super::credentials::{AuthError, authenticate, revalidate};
@@ -16,7 +16,7 @@ use crate::gateway::caller::{AuthMethod, AuthenticatedCaller, Caller};
 use meridian_transport::connections::Connection;
 
 /// Interval at which an open call is authorized again.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Gateway {
     /// Authenticates a client call and returns a gateway scoped to its caller.
@@ -39,7 +39,7 @@ impl Gateway {
 
     /// Converts an authentication failure into an API error: NOT_READY if this node may just not know the caller yet.
     pub(super) fn authentication_error(&self, error: AuthError) -> ApiError {
-        if error.may_be_stale_catalog() && !self.is_ready() { self.not_ready() } else { error.into() }
+        if error.may_be_stale_catalog() && !self.is_ready() { self.not_ready_error() } else { error.into() }
     }
 
     /// Admits a call forwarded by another node, which has already authenticated the caller.
@@ -50,7 +50,7 @@ impl Gateway {
         if !self.config().auth_required {
             return Ok(self.on_behalf_of(Caller::Anonymous(None)));
         }
-        let name = headers.get(PRINCIPAL_KEY).and_then(|value| value.to_str().ok()?.parse().ok());
+        let name = headers.get(PRINCIPAL_METADATA_KEY).and_then(|value| value.to_str().ok()?.parse().ok());
         match name {
             Some(name) => self.admit_principal(path, name, AuthMethod::Forwarded, None),
             // Nodes also call each other on their own behalf, but only methods that need no permission.
@@ -76,7 +76,7 @@ impl Gateway {
         method: AuthMethod,
         connection: Option<Connection>,
     ) -> Result<Self, ApiError> {
-        let Some(needs) = requirement_for(path) else {
+        let Some(requirement) = requirement_for(path) else {
             // Deny methods that are missing from the permission table, although the service would reject them too.
             return Err(ApiError::new(
                 Reason::PermissionDenied,
@@ -87,14 +87,14 @@ impl Gateway {
             principal,
             auth_method: method,
             connection,
-            needs,
+            requirement,
             last_resource: Mutex::new(None),
         };
-        let admitted = self.on_behalf_of(Caller::Authenticated(Arc::new(caller)));
-        if matches!(needs, Requirement::Permission(_, Scope::Cluster)) {
-            admitted.authorize(&Resource::Cluster)?;
+        let admitted_gateway = self.on_behalf_of(Caller::Authenticated(Arc::new(caller)));
+        if matches!(requirement, Requirement::Permission(_, Scope::Cluster)) {
+            admitted_gateway.authorize(&Resource::Cluster)?;
         }
-        Ok(admitted)
+        Ok(admitted_gateway)
     }
 
     /// Checks that the caller has the call's permission on `resource`.
@@ -112,7 +112,7 @@ impl Gateway {
     }
 
     fn check_permission(&self, caller: &AuthenticatedCaller, resource: &Resource) -> Result<(), ApiError> {
-        let Requirement::Permission(permission, scope) = caller.needs else { return Ok(()) };
+        let Requirement::Permission(permission, scope) = caller.requirement else { return Ok(()) };
         let state = self.catalog().state();
         let grants = state.access().grants();
         if scope == Scope::Rows
@@ -120,12 +120,12 @@ impl Gateway {
         {
             return Ok(());
         }
-        grants.decide(&caller.principal, permission, resource).map_err(|denied| {
-            let error = ApiError::new(Reason::PermissionDenied, denied.to_string())
-                .with("principal", &denied.principal)
-                .with("permission", denied.permission)
-                .with("resource", &denied.resource);
-            match denied.smallest_role() {
+        grants.decide(&caller.principal, permission, resource).map_err(|denial| {
+            let error = ApiError::new(Reason::PermissionDenied, denial.to_string())
+                .with("principal", &denial.principal)
+                .with("permission", denial.permission)
+                .with("resource", &denial.resource);
+            match denial.smallest_role() {
                 Some(role) => error.with("smallest_role", role),
                 None => error,
             }
@@ -135,7 +135,7 @@ impl Gateway {
     /// Whether `resource` is visible to the caller in list results.
     pub fn can_see(&self, resource: &Resource) -> bool {
         let Caller::Authenticated(caller) = self.caller() else { return true };
-        let Requirement::Permission(permission, _) = caller.needs else { return true };
+        let Requirement::Permission(permission, _) = caller.requirement else { return true };
         self.catalog().state().access().authorize(&caller.principal, permission, resource).is_ok()
     }
 
@@ -162,7 +162,7 @@ impl Gateway {
     pub async fn until_access_revoked(&self) -> ApiError {
         let Caller::Authenticated(caller) = self.caller() else { return std::future::pending().await };
         loop {
-            tokio::time::sleep(RECHECK_INTERVAL).await;
+            tokio::time::sleep(REAUTHORIZE_INTERVAL).await;
             if let Err(error) = self.reauthorize(caller) {
                 return error;
             }
@@ -176,15 +176,15 @@ impl Gateway {
             let connection = self.caller().connection().filter(|connection| connection.is_encrypted());
             let Some(connection) = connection else { return std::future::pending().await };
             loop {
-                tokio::time::sleep(RECHECK_INTERVAL).await;
-                if let Some(end_error) = connection.expiry_error() {
-                    return end_error;
+                tokio::time::sleep(REAUTHORIZE_INTERVAL).await;
+                if let Some(expiry_error) = connection.expiry_error() {
+                    return expiry_error;
                 }
             }
         };
         tokio::select! {
             error = self.until_access_revoked() => error,
-            end_error = connection_expired => end_error,
+            expiry_error = connection_expired => expiry_error,
         }
     }
 

@@ -61,7 +61,7 @@ impl Gateway {
     pub fn default_tenant(&self) -> Result<TenantName, ApiError> {
         let Some(principal) = self.principal() else { return Ok(TenantName::default()) };
         let state = self.catalog().state();
-        if let Some(home) = state.access().home(principal) {
+        if let Some(home) = state.access().home_tenant(principal) {
             return Ok(home.tenant.clone());
         }
         let mut tenants: Vec<TenantName> = match state.access().grants().tenants_of(principal) {
@@ -130,20 +130,20 @@ impl Gateway {
         let state = self.catalog().state();
         match state.stream_by_name(principal.tenant, &name) {
             Some(row) if row.id.0 >= id => check_stream_id(row, id).map(|()| (principal, row.clone())),
-            _ if id > 0 && !state.is_assigned(StreamId(id)) => self.newest_stream(stream, id).await,
-            _ => self.current_stream(stream, id).await,
+            _ if id > 0 && !state.is_stream_id_assigned(StreamId(id)) => self.lookup_stream_synced(stream, id).await,
+            _ => self.lookup_stream_confirmed(stream, id).await,
         }
     }
 
     /// Looks up a stream once this node's catalog is known to have every acknowledged change. That needs no wait while
     /// the node holds the catalog's read lease.
-    pub(crate) async fn current_stream(
+    pub(crate) async fn lookup_stream_confirmed(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
         let (principal, name) = self.authorize_stream(stream)?;
-        Box::pin(self.catalog().confirm_current())
+        Box::pin(self.catalog().confirm_state_current())
             .await
             .map_err(|cause| lookup_unavailable(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
@@ -155,13 +155,13 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`Gateway::stream_with_id`].
-    pub(crate) async fn newest_stream(
+    pub(crate) async fn lookup_stream_synced(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
         let (principal, name) = self.authorize_stream(stream)?;
-        Box::pin(self.catalog().sync()).await.map_err(|cause| lookup_unavailable(&name, &cause))?;
+        Box::pin(self.catalog().fail_fast_barrier()).await.map_err(|cause| lookup_unavailable(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
         check_stream_id(&row, id).map(|()| (principal, row))
     }
@@ -226,9 +226,9 @@ impl Gateway {
         for extent in
             self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
         {
-            let first =
-                deletion.first_stray_offset(extent.lane).map_or(extent.end, |first| first.max(extent.start));
-            cursor.set(extent.lane.origin, extent.lane.partition, first);
+            let first_stray_offset =
+                deletion.first_stray_offset(extent.lane).map_or(extent.end, |first_stray_offset| first_stray_offset.max(extent.start));
+            cursor.set(extent.lane.origin, extent.lane.partition, first_stray_offset);
         }
         Ok(cursor)
     }
@@ -264,8 +264,8 @@ impl Gateway {
     /// Returns the stream that a subscription reads, or `None` if it no longer exists.
     pub fn readable_stream(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
         let state = self.catalog().state();
-        let deleted = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
-        state.stream(stream).or(deleted).cloned()
+        let deleted_stream = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
+        state.stream(stream).or(deleted_stream).cloned()
     }
 }
 
@@ -345,9 +345,9 @@ mod tests {
         let remedy = |name: &str| {
             missing_stream_hint(&TenantName::default(), &StreamName::new(name).unwrap(), &["us", "eu"])
         };
-        let topic = remedy("eu.orders");
-        assert!(topic.contains("Kafka topic") && topic.contains("region eu"), "{topic}");
-        assert!(topic.contains("use the stream name orders") && !topic.contains("create"), "{topic}");
+        let topic_hint = remedy("eu.orders");
+        assert!(topic_hint.contains("Kafka topic") && topic_hint.contains("region eu"), "{topic_hint}");
+        assert!(topic_hint.contains("use the stream name orders") && !topic_hint.contains("create"), "{topic_hint}");
         for name in ["orders", "eu", "europe.orders"] {
             assert!(remedy(name).contains("meridian stream create"), "{name}");
         }

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use meridian_access::{AuditEvent, AuditStage, KeyId, Resource, ResourceError, RpcMethod};
 use meridian_types::NodeId;
 use meridian_wire::audit::{self, RequestResource, RequestSummary};
-use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, NODE_KEY, REQUEST_ID_KEY, Reason};
+use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, NODE_METADATA_KEY, REQUEST_ID_KEY, Reason};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
@@ -85,7 +85,7 @@ impl CallOutcome {
     }
 
     /// Sets the outcome fields of an audit event.
-    pub fn add_to(self, event: AuditEvent) -> AuditEvent {
+    pub fn apply_to_event(self, event: AuditEvent) -> AuditEvent {
         AuditEvent { outcome: Some(self.outcome), message: self.message, ..event }
     }
 }
@@ -98,7 +98,7 @@ fn buffered_body(message: Bytes, trailers: Option<HeaderMap>) -> Body {
 
 impl Gateway {
     /// Returns a gateway that carries the call's audit context. Nothing is audited if authentication is disabled.
-    pub fn for_call(&self, path: &str, headers: &HeaderMap, remote_addr: Option<SocketAddr>) -> Self {
+    pub fn with_audit_context(&self, path: &str, headers: &HeaderMap, remote_addr: Option<SocketAddr>) -> Self {
         if !self.config().auth_required {
             return self.clone();
         }
@@ -115,9 +115,9 @@ impl Gateway {
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture>,
         S: Send + 'static,
     {
-        let Some(incoming) = self.call_context() else { return service(self).call(request) };
-        let request_id = incoming.request_id();
-        let change = incoming.call.filter(|call| call.is_change && self.is_audit_enabled());
+        let Some(call_context) = self.call_context() else { return service(self).call(request) };
+        let request_id = call_context.request_id();
+        let change = call_context.rpc_method.filter(|call| call.is_change && self.is_audit_enabled());
         let response: ResponseFuture = match change {
             // Drop the audit context, so that a rejection is recorded as the change's outcome and not as a denial.
             Some(call) => {
@@ -133,7 +133,7 @@ impl Gateway {
     /// Records that a call was not admitted, and builds its error response.
     pub(crate) fn reject_call(&self, error: ApiError) -> Response<Body> {
         self.record_rejection(&error);
-        let request_id = self.call_context().and_then(|incoming| incoming.request_id());
+        let request_id = self.call_context().and_then(|call_context| call_context.request_id());
         with_request_id(Status::from(error).into_http(), request_id)
     }
 
@@ -150,12 +150,12 @@ impl Gateway {
             Err(status) => return Ok(status.into_http()),
         };
         let message = body.slice(GRPC_PREFIX_BYTES.min(body.len())..);
-        let new_key = NewKeyId(KeyId(rand::random()));
-        let summary = match self.authorize_change(call, message, &parts.headers, new_key) {
+        let new_key_id = NewKeyId(KeyId(rand::random()));
+        let summary = match self.authorize_change(call, message, &parts.headers, new_key_id) {
             Ok(summary) => summary,
             Err(error) => return Ok(self.reject_call(error)),
         };
-        parts.extensions.insert(new_key);
+        parts.extensions.insert(new_key_id);
         let RequestSummary { target, details, .. } = summary;
         let event = AuditEvent { on: Some(target), details, ..self.audit_event(AuditStage::Requested) };
         let request = Request::from_parts(parts, Body::new(Full::new(body)));
@@ -180,14 +180,14 @@ impl Gateway {
         call: &RpcMethod,
         message: Bytes,
         headers: &HeaderMap,
-        new_key: NewKeyId,
+        new_key_id: NewKeyId,
     ) -> Result<RequestSummary, ApiError> {
         let state = self.catalog().state();
         // The call may be addressed to a node in another region, with this node as a proxy.
-        let target_node = headers.get(NODE_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).map(NodeId);
+        let target_node = headers.get(NODE_METADATA_KEY).and_then(|id| id.to_str().ok()?.parse().ok()).map(NodeId);
         let region = target_node.and_then(|node| state.region(state.node(node)?.region)).map(|row| &row.name);
         let region = region.unwrap_or(&self.local_node().region).as_str();
-        let mut summary = summarise(call, message, AuditContext { catalog: &state, region, new_key })?;
+        let mut summary = summarise(call, message, AuditContext { catalog: &state, region, new_key: new_key_id })?;
         match &summary.resource {
             RequestResource::Cluster => {}
             RequestResource::Tenant(tenant) => {
@@ -232,7 +232,7 @@ impl Gateway {
         }
         let result = change.await;
         let event = AuditEvent { stage: AuditStage::Completed, time_ms: self.clock().now().0, ..event };
-        let event = to_outcome(&result).add_to(event);
+        let event = to_outcome(&result).apply_to_event(event);
         self.write_outcome(event).await;
         Ok(result)
     }
@@ -257,7 +257,7 @@ fn with_request_id(mut response: Response<Body>, id: Option<HeaderValue>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use meridian_wire::{framed, v1};
+    use meridian_wire::{encode_grpc_frame, v1};
 
     use super::*;
 
@@ -269,26 +269,26 @@ mod tests {
 
     #[tokio::test]
     async fn derives_outcome_from_response() {
-        let drain = "ClusterService/DrainNode";
+        let drain_method = "ClusterService/DrainNode";
         let error = ApiError::new(Reason::CatalogRefused, "x".repeat(10_000));
-        let (outcome, message) = outcome_of(drain, Status::from(error).into_http()).await;
+        let (outcome, message) = outcome_of(drain_method, Status::from(error).into_http()).await;
         assert_eq!((outcome.as_str(), message.chars().count()), ("CATALOG_REFUSED", MAX_MESSAGE_CHARS + 1));
-        let unknown = Status::unimplemented("no");
+        let unimplemented_status = Status::unimplemented("no");
         assert_eq!(
-            outcome_of(drain, unknown.clone().into_http()).await,
+            outcome_of(drain_method, unimplemented_status.clone().into_http()).await,
             ("Unimplemented".into(), "no".into())
         );
-        assert_eq!(outcome_of(drain, Response::new(Body::empty())).await, ("OK".into(), String::new()));
+        assert_eq!(outcome_of(drain_method, Response::new(Body::empty())).await, ("OK".into(), String::new()));
         // The status may also arrive in the trailers.
         let trailer_error =
-            buffered_body(Bytes::new(), Some(unknown.into_http::<()>().into_parts().0.headers));
-        assert_eq!(outcome_of(drain, Response::new(trailer_error)).await.0, "Unimplemented");
+            buffered_body(Bytes::new(), Some(unimplemented_status.into_http::<()>().into_parts().0.headers));
+        assert_eq!(outcome_of(drain_method, Response::new(trailer_error)).await.0, "Unimplemented");
     }
 
     #[tokio::test]
     async fn detects_noop_and_preserves_response() {
         for (deleted, outcome) in [(true, "OK"), (false, "UNCHANGED")] {
-            let message = framed(&v1::DeleteTenantResponse { deleted });
+            let message = encode_grpc_frame(&v1::DeleteTenantResponse { deleted });
             let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), "0".parse().unwrap())]);
             let call = RpcMethod::from_path("/meridian.v1.AccessService/DeleteTenant").unwrap();
             let response = Response::new(buffered_body(message.clone(), Some(trailers.clone())));

@@ -30,7 +30,7 @@ const OUTCOME_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time that each region gets to publish the records buffered in the catalog before the next region tries.
-const REGION_STAGGER: Duration = Duration::from_secs(5);
+const REGION_STAGGER_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of catalog-buffered records published in one batch.
 const MAX_BATCH_RECORDS: usize = 100;
 
@@ -65,7 +65,7 @@ impl Gateway {
         let local_node = self.local_node();
         let (time_ms, region) = (self.clock().now().0, local_node.region.to_string());
         let event = AuditEvent { stage, time_ms, node: local_node.node.0, region, ..AuditEvent::default() };
-        let Some(incoming) = self.call_context() else {
+        let Some(call_context) = self.call_context() else {
             let id = format!("{:032x}", rand::random::<u128>());
             return AuditEvent { id, principal: Some(format!("node:{}", local_node.node)), ..event };
         };
@@ -73,13 +73,13 @@ impl Gateway {
             Caller::Authenticated(caller) => caller.key(),
             Caller::Internal | Caller::Anonymous(_) => None,
         };
-        let request_id = incoming.request_id();
+        let request_id = call_context.request_id();
         AuditEvent {
-            id: incoming.id(),
+            id: call_context.audit_id(),
             principal: self.principal().map(ToString::to_string),
             api_key: key.map(|id| id.to_string()),
-            from: incoming.remote_addr.map(|remote_addr| remote_addr.to_string()),
-            call: incoming.call.map(|call| call.name()),
+            from: call_context.remote_addr.map(|remote_addr| remote_addr.to_string()),
+            call: call_context.rpc_method.map(|call| call.display_name()),
             request_id: request_id.and_then(|id| id.to_str().ok().map(str::to_owned)),
             ..event
         }
@@ -98,7 +98,7 @@ impl Gateway {
     /// Records that the admin listener denied a request for a path such as `/metrics`.
     pub fn record_admin_denial(&self, path: &str, remote_addr: std::net::SocketAddr, error: &ApiError) {
         let event =
-            self.for_call(path, &http::HeaderMap::new(), Some(remote_addr)).audit_event(AuditStage::Refused);
+            self.with_audit_context(path, &http::HeaderMap::new(), Some(remote_addr)).audit_event(AuditStage::Refused);
         self.queue_denial(AuditEvent { call: Some(path.to_owned()), ..event }, error);
     }
 
@@ -106,7 +106,7 @@ impl Gateway {
         // If the call was never admitted, only the error names the principal.
         let principal = event.principal.clone().or_else(|| error.metadata.get("principal").cloned());
         let event = AuditEvent { principal, on: error.metadata.get("resource").cloned(), ..event };
-        self.denials().lock().record(CallOutcome::from_error(error).add_to(event));
+        self.denials().lock().record(CallOutcome::from_error(error).apply_to_event(event));
     }
 
     /// Stores an audit record durably.
@@ -158,7 +158,7 @@ impl Gateway {
     /// calls that are not audited.
     fn publish_audit(&self, records: Vec<Bytes>, timeout: Duration) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
-            let row = self.open_audit().await?;
+            let row = self.open_audit_stream().await?;
             publish_system_events(self, &row, records.into_iter().map(to_stream_event).collect(), timeout)
                 .await
                 .map(drop)
@@ -166,11 +166,11 @@ impl Gateway {
     }
 
     /// Returns the audit stream, creating it if necessary.
-    async fn open_audit(&self) -> Result<Arc<StreamRow>, ApiError> {
+    async fn open_audit_stream(&self) -> Result<Arc<StreamRow>, ApiError> {
         if let Some(row) = self.catalog().state().audit_stream() {
             return Ok(row.clone());
         }
-        match self.propose_change(Change::Audit(AuditChange::Open)).await? {
+        match self.propose_change(Change::Audit(AuditChange::CreateStream)).await? {
             Outcome::StreamCreated { stream, .. } => Ok(stream),
             other => Err(ApiError::new(
                 Reason::Internal,
@@ -187,11 +187,11 @@ impl Gateway {
 
     async fn ensure_audit_stream(&self) {
         while self.config().auth_required {
-            let opened = async {
+            let open_stream = async {
                 self.raise_feature_level(FeatureLevel::Audit).await?;
-                self.open_audit().await
+                self.open_audit_stream().await
             };
-            match opened.await {
+            match open_stream.await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "failed to open the audit stream; will retry"),
             }
@@ -203,8 +203,8 @@ impl Gateway {
         while self.config().auth_required {
             tokio::time::sleep(POLL_INTERVAL).await;
             if self.is_audit_enabled() {
-                let due = self.denials().lock().take_due(self.clock().now());
-                self.write_denials(due, BACKGROUND_WRITE_TIMEOUT).await;
+                let due_denials = self.denials().lock().take_due(self.clock().now());
+                self.write_denials(due_denials, BACKGROUND_WRITE_TIMEOUT).await;
             }
         }
     }
@@ -212,8 +212,8 @@ impl Gateway {
     /// Writes the remaining aggregated records of denied requests. Call this at shutdown, once no more can arrive.
     pub async fn flush_audit(&self) {
         if self.is_audit_enabled() {
-            let remaining = self.denials().lock().take_final(self.clock().now());
-            self.write_denials(remaining, WRITE_TIMEOUT).await;
+            let remaining_denials = self.denials().lock().take_final(self.clock().now());
+            self.write_denials(remaining_denials, WRITE_TIMEOUT).await;
         }
     }
 
@@ -244,9 +244,9 @@ impl Gateway {
                 pending_since = None;
                 continue;
             }
-            let home = self.host().local_origin().region;
-            let region_index = state.regions().take_while(|region| region.id != home).count();
-            let delay = REGION_STAGGER * u32::try_from(region_index).unwrap_or(u32::MAX);
+            let local_region = self.host().local_origin().region;
+            let region_index = state.regions().take_while(|region| region.id != local_region).count();
+            let delay = REGION_STAGGER_DELAY * u32::try_from(region_index).unwrap_or(u32::MAX);
             if pending_since.get_or_insert_with(Instant::now).elapsed() >= delay
                 && let Err(error) = self.publish_audit_backlog().await
             {
@@ -256,7 +256,7 @@ impl Gateway {
     }
 
     async fn publish_audit_backlog(&self) -> Result<(), ApiError> {
-        let row = self.open_audit().await?;
+        let row = self.open_audit_stream().await?;
         let shard = self.host().local_shard_id(row.id, Partition(0));
         if self.local_leader(shard)?.is_none() {
             return Ok(());
@@ -264,10 +264,10 @@ impl Gateway {
         let state = self.catalog().state();
         let backlog =
             state.pending_audit_events().take(MAX_BATCH_RECORDS).map(|(number, json)| (number, json.clone()));
-        let (numbers, records): (Vec<u64>, Vec<Bytes>) = backlog.unzip();
+        let (record_numbers, records): (Vec<u64>, Vec<Bytes>) = backlog.unzip();
         self.publish_audit(records, BACKGROUND_WRITE_TIMEOUT).await?;
         // If this proposal fails, the audit records are published again, and readers deduplicate them by id and stage.
-        self.propose_change(Change::Audit(AuditChange::Published(numbers))).await.map(drop)
+        self.propose_change(Change::Audit(AuditChange::Published(record_numbers))).await.map(drop)
     }
 }
 
@@ -283,7 +283,7 @@ mod tests {
             (event.value, event.key, event.timestamp),
             (Some(newer_record), Some("user:ada".into()), Timestamp(7))
         );
-        let malformed = to_stream_event(Bytes::from_static(b"?"));
-        assert_eq!((malformed.value.as_deref(), malformed.key), (Some(&b"?"[..]), None));
+        let malformed_event = to_stream_event(Bytes::from_static(b"?"));
+        assert_eq!((malformed_event.value.as_deref(), malformed_event.key), (Some(&b"?"[..]), None));
     }
 }

@@ -43,13 +43,13 @@ pub(super) fn summarise(
     message: Bytes,
     context: AuditContext<'_>,
 ) -> Result<RequestSummary, ApiError> {
-    let not_audited = || ApiError::new(Reason::Internal, format!("{} has no audit option", call.name()));
+    let not_audited = || ApiError::new(Reason::Internal, format!("{} has no audit option", call.display_name()));
     let mut summary = summarise_request(call.path, message.clone())?.ok_or_else(not_audited)?;
     add_computed_values(&mut summary, call, message, context)?;
     summary.target = truncate(&summary.target, MAX_TARGET_CHARS);
-    let bytes = summary.details.to_string().len();
-    if bytes > MAX_DETAILS_BYTES {
-        summary.details = json!({ "left_out_bytes": bytes });
+    let details_bytes = summary.details.to_string().len();
+    if details_bytes > MAX_DETAILS_BYTES {
+        summary.details = json!({ "left_out_bytes": details_bytes });
     }
     Ok(summary)
 }
@@ -96,19 +96,19 @@ fn add_computed_values(
         }
         "MoveShard" => {
             let v1::MoveShardRequest { origin, number, .. } = decode(message)?;
-            let row = meridian_wire::parse_origin(origin.as_ref())
+            let catalog_row = meridian_wire::parse_origin(origin.as_ref())
                 .ok()
                 .and_then(|origin| catalog.region(origin.region));
-            *target = format!("shard {}/{number}", row.map_or("?", |row| row.name.as_str()));
+            *target = format!("shard {}/{number}", catalog_row.map_or("?", |catalog_row| catalog_row.name.as_str()));
         }
         "SetReplication" => *target = format!("region {region}"),
         "DeleteTenant" => {
             if let Ok(tenant) = decode::<v1::DeleteTenantRequest>(message)?.name.parse::<TenantName>() {
                 let grants = catalog.access().grants().iter_after(None);
                 add_names(details, "grants", grants.filter(|grant| grant.resource.tenant() == Some(&tenant)));
-                let row =
-                    catalog.tenant_by_name(&tenant).and_then(|row| catalog.billing().organisation_of(row.id));
-                add_names(details, "organisations", row.map(|row| &row.organisation.name));
+                let catalog_row =
+                    catalog.tenant_by_name(&tenant).and_then(|catalog_row| catalog.billing().organisation_of(catalog_row.id));
+                add_names(details, "organisations", catalog_row.map(|catalog_row| &catalog_row.organisation.name));
             }
         }
         "CreateServiceAccount" => {
@@ -147,11 +147,11 @@ fn add_computed_values(
         }
         "DeleteOrganisation" => {
             let name = decode::<v1::DeleteOrganisationRequest>(message)?.name;
-            let budgets = catalog.billing().organisation(&name).into_iter().flat_map(|row| row.budgets());
+            let budgets = catalog.billing().organisation(&name).into_iter().flat_map(|catalog_row| catalog_row.budgets());
             add_names(details, "budgets", budgets.map(|budget| &budget.name));
         }
         "PutQuota" => {
-            name_tenant_quota(
+            set_tenant_quota_target(
                 target,
                 &decode::<v1::PutQuotaRequest>(message)?.quota.unwrap_or_default().tenant,
             );
@@ -160,7 +160,7 @@ fn add_computed_values(
                 *details = json!({});
             }
         }
-        "DeleteQuota" => name_tenant_quota(target, &decode::<v1::DeleteQuotaRequest>(message)?.tenant),
+        "DeleteQuota" => set_tenant_quota_target(target, &decode::<v1::DeleteQuotaRequest>(message)?.tenant),
         // Record only a hash of the rate card, because the usage stream stores its full text.
         "PutRateCard" => {
             let text = decode::<v1::PutRateCardRequest>(message)?.text;
@@ -200,7 +200,7 @@ fn start_json(start: Option<v1::GroupStart>) -> Value {
 }
 
 /// Sets the audit target to the tenant's quota if `tenant` is not empty. By default the target names a principal.
-fn name_tenant_quota(target: &mut String, tenant: &str) {
+fn set_tenant_quota_target(target: &mut String, tenant: &str) {
     if !tenant.is_empty() {
         *target = format!("quota of tenant {tenant}");
     }
@@ -209,14 +209,14 @@ fn name_tenant_quota(target: &mut String, tenant: &str) {
 /// Records a list of names under `key`, unless the list is empty.
 fn add_names(details: &mut Value, key: &str, names: impl IntoIterator<Item = impl ToString>) {
     let mut names = names.into_iter();
-    let mut listed: Vec<String> =
+    let mut listed_names: Vec<String> =
         names.by_ref().take(MAX_LISTED_NAMES).map(|name| name.to_string()).collect();
-    if listed.len() == MAX_LISTED_NAMES {
-        let omitted = names.count();
-        listed.extend((omitted > 0).then(|| format!("and {omitted} more")));
+    if listed_names.len() == MAX_LISTED_NAMES {
+        let omitted_count = names.count();
+        listed_names.extend((omitted_count > 0).then(|| format!("and {omitted_count} more")));
     }
-    if !listed.is_empty() {
-        details[key] = listed.into();
+    if !listed_names.is_empty() {
+        details[key] = listed_names.into();
     }
 }
 
@@ -226,13 +226,13 @@ fn add_tenant_changes(details: &mut Value, organisation: &v1::Organisation, bill
     fn labels_by_tenant(organisation: &v1::Organisation) -> BTreeMap<&String, &BTreeMap<String, String>> {
         organisation.tenants.iter().map(|tenant| (&tenant.name, &tenant.labels)).collect()
     }
-    let old = billing.organisation(&organisation.name).map(|row| labels_by_tenant(&row.organisation));
-    let (old, new) = (old.unwrap_or_default(), labels_by_tenant(organisation));
-    let relabelled = new.keys().filter(|name| old.get(**name).is_some_and(|labels| *labels != new[**name]));
-    add_names(details, "tenants_added", new.keys().filter(|name| !old.contains_key(**name)));
+    let old_labels = billing.organisation(&organisation.name).map(|row| labels_by_tenant(&row.organisation));
+    let (old_labels, new_labels) = (old_labels.unwrap_or_default(), labels_by_tenant(organisation));
+    let relabelled = new_labels.keys().filter(|name| old_labels.get(**name).is_some_and(|labels| *labels != new_labels[**name]));
+    add_names(details, "tenants_added", new_labels.keys().filter(|name| !old_labels.contains_key(**name)));
     add_names(details, "tenants_relabelled", relabelled);
-    add_names(details, "tenants_removed", old.keys().filter(|name| !new.contains_key(**name)));
-    details["tenants"] = new.len().into();
+    add_names(details, "tenants_removed", old_labels.keys().filter(|name| !new_labels.contains_key(**name)));
+    details["tenants"] = new_labels.len().into();
 }
 
 #[cfg(test)]
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     /// Builds a catalog with the single region `us` and applies `changes`.
-    fn catalog(changes: impl IntoIterator<Item = Change>) -> Catalog {
+    fn build_catalog(changes: impl IntoIterator<Item = Change>) -> Catalog {
         let region = RegionId(1);
         let node = NodeRow {
             id: NodeId(1),
@@ -264,7 +264,7 @@ mod tests {
         let genesis = Genesis {
             cluster: "00000000-0000-0000-0000-0000000000c1".parse().unwrap(),
             feature_level: MAX_FEATURE_LEVEL,
-            regions: vec![RegionRow::first(region, RegionName::new("us").unwrap(), 16)],
+            regions: vec![RegionRow::first_incarnation(region, RegionName::new("us").unwrap(), 16)],
             nodes: vec![node],
         };
         let mut catalog = Catalog::default();
@@ -274,23 +274,23 @@ mod tests {
         catalog
     }
 
-    fn parse_with_catalog(catalog: &Catalog, path: &str, message: &impl Message) -> RequestSummary {
+    fn summarise_with_catalog(catalog: &Catalog, path: &str, message: &impl Message) -> RequestSummary {
         let call = RpcMethod::from_path(&format!("/meridian.v1.{path}")).expect(path);
         let context = AuditContext { catalog, region: "eu", new_key: NewKeyId(KeyId(7)) };
         summarise(call, message.encode_to_vec().into(), context).unwrap()
     }
 
-    fn read(path: &str, message: &impl Message) -> RequestSummary {
-        parse_with_catalog(&catalog([]), path, message)
+    fn summarise_call(path: &str, message: &impl Message) -> RequestSummary {
+        summarise_with_catalog(&build_catalog([]), path, message)
     }
 
     #[test]
-    fn every_change_parses_with_matching_scope() {
+    fn audited_resource_matches_permission_scope_for_every_change() {
         let catalog = Catalog::default();
         let context = AuditContext { catalog: &catalog, region: "us", new_key: NewKeyId(KeyId(1)) };
         for call in CALLS.iter().filter(|call| call.is_change) {
             let request = summarise(call, Bytes::new(), context).unwrap_or_else(|error| panic!("{error}"));
-            let Requirement::Permission(_, scope) = call.requirement else { panic!("{}", call.name()) };
+            let Requirement::Permission(_, scope) = call.requirement else { panic!("{}", call.display_name()) };
             let scopes_match = match request.resource {
                 RequestResource::Cluster => scope == Scope::Cluster,
                 RequestResource::Tenant(_) => scope == Scope::Tenant,
@@ -299,39 +299,39 @@ mod tests {
                 RequestResource::Grant(_) => scope == Scope::Grant,
                 RequestResource::Organisation(_) => scope == Scope::Owned,
             };
-            assert!(scopes_match, "{}", call.name());
+            assert!(scopes_match, "{}", call.display_name());
         }
     }
 
     #[test]
-    fn records_target_and_details() {
+    fn audit_record_has_request_target_and_details() {
         let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
         let labels = [("team".to_owned(), "a".to_owned())].into();
-        let requested = v1::StreamSettings { partitions: 4, labels, ..v1::StreamSettings::default() };
-        let create = v1::CreateStreamRequest { stream, settings: Some(requested), timeout_ms: 5 };
-        let request = read("StreamService/CreateStream", &create);
+        let settings_request = v1::StreamSettings { partitions: 4, labels, ..v1::StreamSettings::default() };
+        let create = v1::CreateStreamRequest { stream, settings: Some(settings_request), timeout_ms: 5 };
+        let request = summarise_call("StreamService/CreateStream", &create);
         assert_eq!(request.target, "shop/orders");
         assert_eq!(request.details, json!({ "partitions": 4, "labels": { "team": "a" } }));
 
         let origin = Some(v1::Origin { region: 1, incarnation: 2 });
         let move_shard = v1::MoveShardRequest { origin, number: 3, from: 4, to: 5 };
-        assert_eq!(read("ClusterService/MoveShard", &move_shard).target, "shard us/3");
+        assert_eq!(summarise_call("ClusterService/MoveShard", &move_shard).target, "shard us/3");
         let replicas = v1::SetReplicationRequest { replicas: 3 };
-        assert_eq!(read("ClusterService/SetReplication", &replicas).target, "region eu", "where it is done");
+        assert_eq!(summarise_call("ClusterService/SetReplication", &replicas).target, "region eu", "where it is done");
 
         let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
         let to = Some(v1::GroupStart { from: Some(v1::group_start::From::TimeMs(5)) });
         let reset = v1::ResetGroupRequest { stream, group: "billing".into(), to, dry_run: false };
-        let reset = read("GroupService/ResetGroup", &reset);
+        let reset = summarise_call("GroupService/ResetGroup", &reset);
         assert_eq!(reset.target, "shop/orders@billing");
         assert_eq!(reset.details, json!({ "to": { "time_ms": 5 }, "dry_run": false }));
 
         let grant =
             v1::Grant { principal: "service:x".into(), role: "viewer".into(), resource: "shop/*".into() };
-        let granted = read("AccessService/CreateGrant", &v1::CreateGrantRequest { grant: Some(grant) });
-        assert_eq!(granted.target, "service:x");
-        assert_eq!(granted.resource, RequestResource::Grant("shop/*".into()));
-        assert_eq!(granted.details, json!({ "role": "viewer", "resource": "shop/*" }));
+        let grant_summary = summarise_call("AccessService/CreateGrant", &v1::CreateGrantRequest { grant: Some(grant) });
+        assert_eq!(grant_summary.target, "service:x");
+        assert_eq!(grant_summary.resource, RequestResource::Grant("shop/*".into()));
+        assert_eq!(grant_summary.details, json!({ "role": "viewer", "resource": "shop/*" }));
     }
 
     #[test]
@@ -350,7 +350,7 @@ mod tests {
             last_used: None,
         };
         let grant: Grant = "service:billing publisher shop/orders".parse().unwrap();
-        let catalog = catalog(
+        let catalog = build_catalog(
             [
                 AccessChange::CreateTenant("shop".parse().unwrap()),
                 AccessChange::CreateServiceAccount(account),
@@ -361,31 +361,31 @@ mod tests {
         );
         let name = || "service:billing".to_owned();
         let created = v1::CreateApiKeyRequest { principal: name(), expires_at_ms: 9 };
-        let created = parse_with_catalog(&catalog, "AccessService/CreateApiKey", &created);
+        let created = summarise_with_catalog(&catalog, "AccessService/CreateApiKey", &created);
         assert_eq!(created.target, name());
         assert_eq!(created.details, json!({ "new_api_key": "0000000000000007", "expires_at_ms": 9 }));
 
-        let revoked = |id: &str| {
+        let summarise_revocation = |id: &str| {
             let request = v1::RevokeApiKeyRequest { id: id.to_owned() };
-            let request = parse_with_catalog(&catalog, "AccessService/RevokeApiKey", &request);
+            let request = summarise_with_catalog(&catalog, "AccessService/RevokeApiKey", &request);
             (request.target, request.details)
         };
         let expected = json!({ "principal": "service:billing" });
-        assert_eq!(revoked("00000000000000ab"), ("API key 00000000000000ab".to_owned(), expected));
-        assert_eq!(revoked("ab"), ("API key ab".to_owned(), Value::Null));
+        assert_eq!(summarise_revocation("00000000000000ab"), ("API key 00000000000000ab".to_owned(), expected));
+        assert_eq!(summarise_revocation("ab"), ("API key ab".to_owned(), Value::Null));
 
         let delete = v1::DeleteServiceAccountRequest { name: name() };
         assert_eq!(
-            parse_with_catalog(&catalog, "AccessService/DeleteServiceAccount", &delete).details,
+            summarise_with_catalog(&catalog, "AccessService/DeleteServiceAccount", &delete).details,
             json!({ "api_keys": ["00000000000000ab"], "grants": ["publisher shop/orders"] })
         );
         let delete = v1::DeleteTenantRequest { name: "shop".to_owned() };
         assert_eq!(
-            parse_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details,
+            summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details,
             json!({ "grants": ["service:billing publisher shop/orders"] })
         );
         let delete = v1::DeleteTenantRequest { name: "default".to_owned() };
-        assert_eq!(parse_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details, Value::Null);
+        assert_eq!(summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details, Value::Null);
     }
 
     #[test]
@@ -400,24 +400,24 @@ mod tests {
             v1::Organisation { name: "acme".into(), tenants, ..v1::Organisation::default() }
         };
         let tenants = ["a", "b", "c"].map(|name| AccessChange::CreateTenant(name.parse().unwrap()));
-        let before = organisation(&[("a", "x"), ("b", "x"), ("c", "x")]);
-        let put = Change::billing(BillingChange::PutOrganisation(before), None);
-        let catalog = catalog(tenants.map(Change::ChangeAccess).into_iter().chain([put]));
+        let old_organisation = organisation(&[("a", "x"), ("b", "x"), ("c", "x")]);
+        let put = Change::billing(BillingChange::PutOrganisation(old_organisation), None);
+        let catalog = build_catalog(tenants.map(Change::ChangeAccess).into_iter().chain([put]));
         let organisation = Some(organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
         let put = v1::PutOrganisationRequest { organisation, expected_version: None };
-        let put = parse_with_catalog(&catalog, "BillingService/PutOrganisation", &put);
+        let put = summarise_with_catalog(&catalog, "BillingService/PutOrganisation", &put);
         let expected = json!({ "tenants": 3, "tenants_added": ["d"], "tenants_relabelled": ["b"], "tenants_removed": ["c"] });
         assert_eq!((put.target.as_str(), put.details), ("organisation acme", expected));
 
         let quota = Some(v1::Quota { tenant: "a".into(), streams: Some(0), ..v1::Quota::default() });
-        let put = read("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
+        let put = summarise_call("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
         assert_eq!((put.target.as_str(), put.details), ("quota of tenant a", json!({ "streams": 0 })));
 
         let text = "x".repeat(60_000);
         let expected =
             json!({ "bytes": 60_000, "blake3": blake3::hash(text.as_bytes()).to_string(), "dry_run": false });
         let card = v1::PutRateCardRequest { name: "list".into(), text, dry_run: false };
-        assert_eq!(read("BillingService/PutRateCard", &card).details, expected);
+        assert_eq!(summarise_call("BillingService/PutRateCard", &card).details, expected);
     }
 
     #[test]
@@ -427,19 +427,19 @@ mod tests {
             name: StreamName::new("orders").unwrap(),
             settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
         };
-        let catalog = catalog([Change::CreateStream(orders), Change::DeleteStream(StreamId(1))]);
+        let catalog = build_catalog([Change::CreateStream(orders), Change::DeleteStream(StreamId(1))]);
         let settled = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 1, strays: vec![] };
-        let settled = parse_with_catalog(&catalog, "StreamService/SettleDeletion", &settled);
+        let settled = summarise_with_catalog(&catalog, "StreamService/SettleDeletion", &settled);
         assert_eq!(settled.target, "default, deleted stream 1");
         assert_eq!(settled.details, json!({ "lanes": 0, "name": "orders" }));
     }
 
     #[test]
     fn truncates_oversized_requests() {
-        let long = "é".repeat(20_000);
+        let long_text = "é".repeat(20_000);
         let account =
-            v1::CreateServiceAccountRequest { name: long.clone(), description: long, has_description: true };
-        let request = read("AccessService/CreateServiceAccount", &account);
+            v1::CreateServiceAccountRequest { name: long_text.clone(), description: long_text, has_description: true };
+        let request = summarise_call("AccessService/CreateServiceAccount", &account);
         assert_eq!(request.target.chars().count(), MAX_TARGET_CHARS + 1);
         assert!(request.details["left_out_bytes"].as_u64().unwrap() > 40_000);
     }
@@ -449,7 +449,7 @@ mod tests {
     fn create_and_delete_calls_report_noops() {
         /// Methods for which an empty response is not a no-op. A key is always new, deleting a missing stream or group
         /// is an error, `CreateGroup` reports `existed`, and no-ops of `PutQueue` are not detected.
-        const EXCEPTIONS: [&str; 5] =
+        const EXEMPT_METHODS: [&str; 5] =
             ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
         for call in CALLS.iter().filter(|call| call.is_change) {
             let creates_or_deletes = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
@@ -459,9 +459,9 @@ mod tests {
             let reports_noop = is_unchanged(call.path, Bytes::new()).unwrap();
             assert_eq!(
                 reports_noop,
-                creates_or_deletes && !EXCEPTIONS.contains(&call.method()),
+                creates_or_deletes && !EXEMPT_METHODS.contains(&call.method()),
                 "{}",
-                call.name()
+                call.display_name()
             );
         }
         let create = RpcMethod::from_path("/meridian.v1.GroupService/CreateGroup").unwrap();
@@ -479,14 +479,14 @@ mod tests {
     }
 
     #[test]
-    fn computed_values_override_the_declared_ones() {
+    fn computed_audit_values_override_proto_options() {
         let seal = v1::SealInvoicesRequest { final_month: "2026-03".into(), ..Default::default() };
-        let seal = read("BillingService/SealInvoices", &seal);
+        let seal = summarise_call("BillingService/SealInvoices", &seal);
         assert_eq!(seal.target, "all organisations");
         assert_eq!(seal.details, json!({ "month": "2026-03", "early": false, "final": true }));
 
         let quota = Some(v1::Quota { principal: "user:ada".into(), ..Default::default() });
-        let put = read("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
+        let put = summarise_call("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
         assert_eq!((put.target.as_str(), put.details), ("quota of user:ada", json!({})));
     }
 }

@@ -13,10 +13,10 @@ use meridian_types::StreamId;
 /// Maximum number of streams that get their own metric series.
 pub(crate) const MAX_STREAM_SERIES: usize = 100;
 /// Half-life of the decaying byte count by which streams are ranked.
-const HALF_LIFE: Duration = Duration::from_secs(600);
+const LOAD_HALF_LIFE: Duration = Duration::from_secs(600);
 /// A stream takes over another stream's metric series only when it is this many times as busy, so that similar streams
 /// do not flap.
-const REPLACEMENT_FACTOR: f64 = 2.0;
+const REPLACEMENT_LOAD_RATIO: f64 = 2.0;
 
 /// Events and bytes published to and delivered from a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,9 +39,9 @@ impl AddAssign for Throughput {
 #[derive(Debug, Default)]
 struct StreamLoad {
     /// Bytes of traffic, with exponential decay.
-    load: f64,
+    decayed_bytes: f64,
     /// Traffic counted while the stream had its own metric series.
-    total: Throughput,
+    exported_total: Throughput,
     is_exported: bool,
 }
 
@@ -49,66 +49,66 @@ struct StreamLoad {
 #[derive(Debug, Default)]
 pub(crate) struct BusiestStreams {
     streams: HashMap<StreamId, StreamLoad>,
-    others: Throughput,
+    unexported_total: Throughput,
 }
 
 impl BusiestStreams {
     /// Adds the traffic of the last `elapsed` period. Returns the streams that lost their metric series.
-    pub fn add(
+    pub fn add_traffic(
         &mut self,
         throughput: &[(StreamId, Throughput)],
         elapsed: Duration,
-        exists: impl Fn(StreamId) -> bool,
+        stream_exists: impl Fn(StreamId) -> bool,
     ) -> Vec<StreamId> {
-        let mut removed = self.decay(elapsed, &exists);
-        for (id, throughput) in throughput.iter().filter(|(id, _)| exists(*id)) {
+        let mut demoted_streams = self.decay(elapsed, &stream_exists);
+        for (id, throughput) in throughput.iter().filter(|(id, _)| stream_exists(*id)) {
             let load = throughput.published_bytes + throughput.delivered_bytes;
-            self.streams.entry(*id).or_default().load += load as f64;
+            self.streams.entry(*id).or_default().decayed_bytes += load as f64;
         }
-        self.select_busiest(&mut removed);
+        self.select_busiest(&mut demoted_streams);
         for (id, throughput) in throughput {
             match self.streams.get_mut(id).filter(|stream| stream.is_exported) {
-                Some(stream) => stream.total += *throughput,
-                None => self.others += *throughput,
+                Some(stream) => stream.exported_total += *throughput,
+                None => self.unexported_total += *throughput,
             }
         }
-        removed
+        demoted_streams
     }
 
     /// Returns the totals of the streams that have their own metric series.
-    pub fn exported(&self) -> impl Iterator<Item = (StreamId, Throughput)> {
-        self.streams.iter().filter(|(_, stream)| stream.is_exported).map(|(id, stream)| (*id, stream.total))
+    pub fn exported_totals(&self) -> impl Iterator<Item = (StreamId, Throughput)> {
+        self.streams.iter().filter(|(_, stream)| stream.is_exported).map(|(id, stream)| (*id, stream.exported_total))
     }
 
     /// Returns the combined traffic of the streams that have no metric series of their own.
-    pub fn others(&self) -> Throughput {
-        self.others
+    pub fn unexported_total(&self) -> Throughput {
+        self.unexported_total
     }
 
     /// Decays every stream's load, and forgets deleted streams and idle unexported ones. Returns the streams that lost
     /// their metric series.
-    fn decay(&mut self, elapsed: Duration, exists: &impl Fn(StreamId) -> bool) -> Vec<StreamId> {
-        let factor = 0.5_f64.powf(elapsed.as_secs_f64() / HALF_LIFE.as_secs_f64());
-        let mut removed = Vec::new();
+    fn decay(&mut self, elapsed: Duration, stream_exists: &impl Fn(StreamId) -> bool) -> Vec<StreamId> {
+        let decay_factor = 0.5_f64.powf(elapsed.as_secs_f64() / LOAD_HALF_LIFE.as_secs_f64());
+        let mut demoted_streams = Vec::new();
         self.streams.retain(|id, stream| {
-            stream.load *= factor;
-            let is_retained = exists(*id) && (stream.is_exported || stream.load >= 1.0);
+            stream.decayed_bytes *= decay_factor;
+            let is_retained = stream_exists(*id) && (stream.is_exported || stream.decayed_bytes >= 1.0);
             if !is_retained && stream.is_exported {
-                removed.push(*id);
+                demoted_streams.push(*id);
             }
             is_retained
         });
-        removed
+        demoted_streams
     }
 
-    fn select_busiest(&mut self, removed: &mut Vec<StreamId>) {
+    fn select_busiest(&mut self, demoted_streams: &mut Vec<StreamId>) {
         let by_load = |(a, a_load): &(StreamId, f64), (b, b_load): &(StreamId, f64)| {
             b_load.total_cmp(a_load).then(a.cmp(b))
         };
         let (mut exported, mut candidates) = (Vec::new(), Vec::new());
         for (id, stream) in &self.streams {
             let list = if stream.is_exported { &mut exported } else { &mut candidates };
-            list.push((*id, stream.load));
+            list.push((*id, stream.decayed_bytes));
         }
         if candidates.len() > MAX_STREAM_SERIES {
             candidates.select_nth_unstable_by(MAX_STREAM_SERIES, by_load);
@@ -120,12 +120,12 @@ impl BusiestStreams {
         for (rank, (id, load)) in candidates.into_iter().enumerate() {
             if rank >= free_slots {
                 let Some((least_busy, _)) =
-                    exported.pop().filter(|(_, a_load)| load > REPLACEMENT_FACTOR * a_load)
+                    exported.pop().filter(|(_, a_load)| load > REPLACEMENT_LOAD_RATIO * a_load)
                 else {
                     return;
                 };
                 self.set_exported(least_busy, false);
-                removed.push(least_busy);
+                demoted_streams.push(least_busy);
             }
             self.set_exported(id, true);
         }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     fn exported_bytes(busiest: &BusiestStreams, stream: u64) -> Option<u64> {
-        let sums = busiest.exported().find(|(id, _)| *id == StreamId(stream));
+        let sums = busiest.exported_totals().find(|(id, _)| *id == StreamId(stream));
         sums.map(|(_, sum)| sum.published_bytes)
     }
 
@@ -158,38 +158,38 @@ mod tests {
     fn exports_busiest_without_double_counting() {
         let mut busiest = BusiestStreams::default();
         let samples: Vec<_> = (1..=300).map(|id| sample(id, 1_000 * id)).collect();
-        assert_eq!(busiest.add(&samples, SCRAPE_INTERVAL, |_| true), []);
-        assert_eq!(busiest.exported().count(), MAX_STREAM_SERIES);
-        assert!(busiest.exported().all(|(id, _)| id.0 > 200));
-        let exported_total = busiest.exported().map(|(_, sum)| sum.published_bytes).sum::<u64>();
+        assert_eq!(busiest.add_traffic(&samples, SCRAPE_INTERVAL, |_| true), []);
+        assert_eq!(busiest.exported_totals().count(), MAX_STREAM_SERIES);
+        assert!(busiest.exported_totals().all(|(id, _)| id.0 > 200));
+        let exported_total = busiest.exported_totals().map(|(_, sum)| sum.published_bytes).sum::<u64>();
         let all_bytes: u64 = samples.iter().map(|(_, throughput)| throughput.published_bytes).sum();
-        assert_eq!(exported_total + busiest.others().published_bytes, all_bytes);
-        assert_eq!(busiest.others().published_events, 200);
+        assert_eq!(exported_total + busiest.unexported_total().published_bytes, all_bytes);
+        assert_eq!(busiest.unexported_total().published_events, 200);
     }
 
     #[test]
     fn replaces_series_at_double_load_and_stays_monotonic() {
         let mut busiest = BusiestStreams::default();
         let samples: Vec<_> = (1..=100).map(|id| sample(id, 10_000 + id)).collect();
-        busiest.add(&samples, SCRAPE_INTERVAL, |_| true);
-        assert_eq!(busiest.add(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), []);
-        assert_eq!((exported_bytes(&busiest, 101), busiest.others().published_bytes), (None, 15_000));
-        assert_eq!(busiest.add(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), [StreamId(1)]);
-        assert_eq!((exported_bytes(&busiest, 101), busiest.others().published_bytes), (Some(15_000), 15_000));
+        busiest.add_traffic(&samples, SCRAPE_INTERVAL, |_| true);
+        assert_eq!(busiest.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), []);
+        assert_eq!((exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes), (None, 15_000));
+        assert_eq!(busiest.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), [StreamId(1)]);
+        assert_eq!((exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes), (Some(15_000), 15_000));
         // A stream that regains its series continues from its previous total.
-        busiest.add(&[sample(1, 100_000)], SCRAPE_INTERVAL, |_| true);
+        busiest.add_traffic(&[sample(1, 100_000)], SCRAPE_INTERVAL, |_| true);
         assert_eq!(exported_bytes(&busiest, 1), Some(10_001 + 100_000));
-        assert_eq!(busiest.others().published_bytes, 15_000);
+        assert_eq!(busiest.unexported_total().published_bytes, 15_000);
     }
 
     #[test]
     fn drops_deleted_stream_and_keeps_idle_one() {
         let mut busiest = BusiestStreams::default();
-        busiest.add(&[sample(1, 500), sample(2, 500)], SCRAPE_INTERVAL, |_| true);
-        let long_idle = 10_000 * HALF_LIFE;
-        assert_eq!(busiest.add(&[sample(2, 7)], long_idle, |id| id != StreamId(2)), [StreamId(2)]);
+        busiest.add_traffic(&[sample(1, 500), sample(2, 500)], SCRAPE_INTERVAL, |_| true);
+        let long_idle = 10_000 * LOAD_HALF_LIFE;
+        assert_eq!(busiest.add_traffic(&[sample(2, 7)], long_idle, |id| id != StreamId(2)), [StreamId(2)]);
         assert_eq!((exported_bytes(&busiest, 1), exported_bytes(&busiest, 2)), (Some(500), None));
-        assert_eq!(busiest.others().published_bytes, 7, "what was on its way when it was deleted");
+        assert_eq!(busiest.unexported_total().published_bytes, 7, "what was on its way when it was deleted");
         assert_eq!(busiest.streams.len(), 1);
     }
 }

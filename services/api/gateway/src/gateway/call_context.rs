@@ -13,30 +13,30 @@ const MAX_REQUEST_ID_BYTES: usize = 128;
 #[derive(Debug)]
 pub struct CallContext {
     /// The method called, or `None` if the path is not in the permission table.
-    pub call: Option<&'static RpcMethod>,
+    pub rpc_method: Option<&'static RpcMethod>,
     pub remote_addr: Option<SocketAddr>,
     /// The id of the call's audit record. The server generates it, so that a caller cannot reuse another call's id.
-    id: u128,
+    audit_id: u128,
     /// The request id that the client supplied, if it is valid.
     client_request_id: Option<HeaderValue>,
 }
 
 impl CallContext {
     /// Creates the context for a call. `id` must be random.
-    pub fn new(path: &str, headers: &HeaderMap, remote_addr: Option<SocketAddr>, id: u128) -> Self {
+    pub fn new(path: &str, headers: &HeaderMap, remote_addr: Option<SocketAddr>, audit_id: u128) -> Self {
         let client_request_id =
             headers.get(REQUEST_ID_KEY).filter(|value| is_valid_request_id(value.as_bytes())).cloned();
-        Self { call: RpcMethod::from_path(path), remote_addr, id, client_request_id }
+        Self { rpc_method: RpcMethod::from_path(path), remote_addr, audit_id, client_request_id }
     }
 
     /// Returns the id of the call's audit record.
-    pub fn id(&self) -> String {
-        format!("{:032x}", self.id)
+    pub fn audit_id(&self) -> String {
+        format!("{:032x}", self.audit_id)
     }
 
     /// Returns the request id for the response: the client's own, or else the generated one.
     pub fn request_id(&self) -> Option<HeaderValue> {
-        self.client_request_id.clone().or_else(|| HeaderValue::try_from(self.id()).ok())
+        self.client_request_id.clone().or_else(|| HeaderValue::try_from(self.audit_id()).ok())
     }
 }
 

@@ -26,7 +26,7 @@ pub struct AuthenticatedCaller {
     pub auth_method: AuthMethod,
     /// The client's connection, or `None` if another node forwarded the call.
     pub connection: Option<Connection>,
-    pub needs: Requirement,
+    pub requirement: Requirement,
     /// The resource last authorized. It is rechecked so that the call ends when access is revoked.
     pub last_resource: Mutex<Option<Resource>>,
 }

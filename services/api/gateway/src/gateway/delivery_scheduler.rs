@@ -46,25 +46,25 @@ mod tests {
 
     #[tokio::test]
     async fn many_readers_or_a_stuck_one_do_not_block_other_tasks() {
-        let (scheduler, completed) =
+        let (scheduler, finished_readers) =
             (Arc::new(DeliveryScheduler(Semaphore::new(1))), Arc::new(Mutex::new(Vec::new())));
-        let spawn_reader = |number: u32| {
-            let (scheduler, completed) = (scheduler.clone(), completed.clone());
+        let spawn_reader = |reader_index: u32| {
+            let (scheduler, finished_readers) = (scheduler.clone(), finished_readers.clone());
             tokio::spawn(async move {
                 let delivery = async {
-                    if number == 0 {
+                    if reader_index == 0 {
                         std::future::pending::<()>().await;
                     }
-                    completed.lock().push(number);
+                    finished_readers.lock().push(reader_index);
                 };
                 scheduler.run(delivery).await;
             })
         };
         let mut readers: Vec<_> = (0..100).map(spawn_reader).collect();
-        let observed = completed.clone();
+        let observed = finished_readers.clone();
         let completed_count = tokio::spawn(async move { observed.lock().len() }).await.unwrap();
         assert!(completed_count < 5, "{completed_count} readers came before what was spawned behind them");
         readers.pop().unwrap().await.unwrap();
-        assert_eq!(*completed.lock(), (1..100).collect::<Vec<_>>());
+        assert_eq!(*finished_readers.lock(), (1..100).collect::<Vec<_>>());
     }
 }

@@ -9,13 +9,13 @@ use meridian_access::AuditEvent;
 use meridian_types::Timestamp;
 
 /// Maximum number of audit events written in a burst.
-const BURST_EVENTS: u64 = 100;
+const MAX_AUDIT_BURST_EVENTS: u64 = 100;
 /// The rate limiter allows one more audit event per interval, which amounts to at most 10 MB a day.
-const REFILL_INTERVAL_MS: u64 = 6_000;
+const TOKEN_REFILL_INTERVAL_MS: u64 = 6_000;
 /// After an audit event is written, further denials with the same `DenialKey` are only counted for this long.
 const AGGREGATION_WINDOW_MS: u64 = 60_000;
 /// Maximum number of distinct `DenialKey`s tracked. Denials beyond that share one catch-all entry.
-const MAX_KEYS: usize = 500;
+const MAX_DENIAL_KEYS: usize = 500;
 
 /// The fields by which denials are grouped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,21 +41,21 @@ impl DenialKey {
 struct DenialEntry {
     event: AuditEvent,
     /// Number of denials since the last audit event was written for this entry.
-    count: u64,
+    unwritten_count: u64,
     /// When the last audit event for this entry was written.
     written_at: Option<Timestamp>,
 }
 
 impl DenialEntry {
     fn is_due(&self, now: Timestamp) -> bool {
-        self.count > 0 && self.is_window_over(now)
+        self.unwritten_count > 0 && self.is_window_over(now)
     }
 
     /// Whether a full aggregation window has passed since this entry's last audit event.
     fn is_window_over(&self, now: Timestamp) -> bool {
         // A write time in the future means that the clock was set back, which also ends the window.
         self.written_at
-            .is_none_or(|written| now < written || now.0 >= written.0.saturating_add(AGGREGATION_WINDOW_MS))
+            .is_none_or(|last_write_time| now < last_write_time || now.0 >= last_write_time.0.saturating_add(AGGREGATION_WINDOW_MS))
     }
 }
 
@@ -72,39 +72,39 @@ impl DenialAggregator {
     /// Queues an audit event, which may stand for several denials.
     pub fn record(&mut self, mut event: AuditEvent) {
         let mut key = DenialKey::from_event(&event);
-        if self.entries.len() >= MAX_KEYS && !self.entries.contains_key(&key) {
+        if self.entries.len() >= MAX_DENIAL_KEYS && !self.entries.contains_key(&key) {
             key = DenialKey::default();
-            let AuditEvent { id, stage, time_ms, node, region, count, .. } = event;
-            event = AuditEvent { id, stage, time_ms, node, region, count, ..AuditEvent::default() };
+            let AuditEvent { id, stage, time_ms, node, region, count: unwritten_count, .. } = event;
+            event = AuditEvent { id, stage, time_ms, node, region, count: unwritten_count, ..AuditEvent::default() };
         }
-        let (count, written_at) =
-            self.entries.get(&key).map_or((0, None), |entry| (entry.count, entry.written_at));
-        let count = count + event.count;
-        self.entries.insert(key, DenialEntry { event, count, written_at });
+        let (unwritten_count, written_at) =
+            self.entries.get(&key).map_or((0, None), |entry| (entry.unwritten_count, entry.written_at));
+        let unwritten_count = unwritten_count + event.count;
+        self.entries.insert(key, DenialEntry { event, unwritten_count, written_at });
     }
 
     /// Takes the audit events that are due to be written. The caller must record them again if the write fails.
     pub fn take_due(&mut self, now: Timestamp) -> Vec<AuditEvent> {
         self.refilled_at = self.refilled_at.min(now);
-        let refilled = (now.0 - self.refilled_at.0) / REFILL_INTERVAL_MS;
-        self.spent_tokens = self.spent_tokens.saturating_sub(refilled);
+        let refilled_tokens = (now.0 - self.refilled_at.0) / TOKEN_REFILL_INTERVAL_MS;
+        self.spent_tokens = self.spent_tokens.saturating_sub(refilled_tokens);
         self.refilled_at = if self.spent_tokens == 0 {
             now
         } else {
-            Timestamp(self.refilled_at.0 + refilled * REFILL_INTERVAL_MS)
+            Timestamp(self.refilled_at.0 + refilled_tokens * TOKEN_REFILL_INTERVAL_MS)
         };
-        let mut due: Vec<&mut DenialEntry> =
+        let mut due_entries: Vec<&mut DenialEntry> =
             self.entries.values_mut().filter(|entry| entry.is_due(now)).collect();
         // Entries that were never written come first, then those that have waited longest.
-        due.sort_by_key(|entry| entry.written_at);
-        let available = usize::try_from(BURST_EVENTS - self.spent_tokens).unwrap_or(0);
-        let events = due.into_iter().take(available).map(|entry| {
+        due_entries.sort_by_key(|entry| entry.written_at);
+        let available_tokens = usize::try_from(MAX_AUDIT_BURST_EVENTS - self.spent_tokens).unwrap_or(0);
+        let events = due_entries.into_iter().take(available_tokens).map(|entry| {
             entry.written_at = Some(now);
-            AuditEvent { count: std::mem::take(&mut entry.count), ..entry.event.clone() }
+            AuditEvent { count: std::mem::take(&mut entry.unwritten_count), ..entry.event.clone() }
         });
         let events: Vec<AuditEvent> = events.collect();
         self.spent_tokens += events.len() as u64;
-        self.entries.retain(|_, entry| entry.count > 0 || !entry.is_window_over(now));
+        self.entries.retain(|_, entry| entry.unwritten_count > 0 || !entry.is_window_over(now));
         events
     }
 
@@ -152,24 +152,24 @@ mod tests {
     fn bounds_writes_without_losing_counts() {
         let mut denials = DenialAggregator::default();
         let start = Timestamp(1_000_000_000);
-        let (mut recorded, mut written, mut counted) = (0, 0, 0);
+        let (mut recorded_denials, mut written_events, mut reported_denials) = (0, 0, 0);
         let hours = 2;
         for second in 0..hours * 3600 {
             // Every denial has a different key.
             for principal_id in 0..50 {
                 denials.record(denial(second * 50 + principal_id, 1));
-                recorded += 1;
+                recorded_denials += 1;
             }
-            assert!(denials.entries.len() <= MAX_KEYS + 1);
+            assert!(denials.entries.len() <= MAX_DENIAL_KEYS + 1);
             let events = denials.take_due(Timestamp(start.0 + second as u64 * 1000));
-            written += events.len() as u64;
-            counted += counts(&events).iter().sum::<u64>();
+            written_events += events.len() as u64;
+            reported_denials += counts(&events).iter().sum::<u64>();
         }
-        let allowed = BURST_EVENTS + hours as u64 * 3_600_000 / REFILL_INTERVAL_MS;
-        assert!((allowed / 2..=allowed).contains(&written), "{written} of {allowed}");
+        let max_events = MAX_AUDIT_BURST_EVENTS + hours as u64 * 3_600_000 / TOKEN_REFILL_INTERVAL_MS;
+        assert!((max_events / 2..=max_events).contains(&written_events), "{written_events} of {max_events}");
         // The remaining denials are still pending.
-        let pending: u64 = denials.entries.values().map(|entry| entry.count).sum();
-        assert_eq!(counted + pending, recorded);
+        let pending_denials: u64 = denials.entries.values().map(|entry| entry.unwritten_count).sum();
+        assert_eq!(reported_denials + pending_denials, recorded_denials);
     }
 
     #[test]
@@ -193,6 +193,6 @@ mod tests {
         assert_eq!(denials.take_due(Timestamp(1_000_000_000)).len(), 100);
         record_many(&mut denials);
         assert_eq!(denials.take_due(Timestamp(5)).len(), 0);
-        assert_eq!(denials.take_due(Timestamp(5 + REFILL_INTERVAL_MS)).len(), 1);
+        assert_eq!(denials.take_due(Timestamp(5 + TOKEN_REFILL_INTERVAL_MS)).len(), 1);
     }
 }

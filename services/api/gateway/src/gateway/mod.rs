@@ -100,7 +100,7 @@ struct Inner {
 pub struct Gateway {
     shared: ErasedArc<Inner>,
     caller: Caller,
-    incoming: Option<Arc<CallContext>>,
+    call_context: Option<Arc<CallContext>>,
     deadline: Option<Instant>,
 }
 
@@ -114,7 +114,7 @@ impl Gateway {
                 reads.metrics().clone(),
             ),
             budgets,
-            producer_ids: ProducerIds::new(reads.local_node().node, reads.local_node().boot),
+            producer_ids: ProducerIds::new(reads.local_node().node, reads.local_node().boot_count),
             subscriber_slots: SubscriberSlots::new(config.max_subscribers, reads.metrics().clone()),
             shared_readers: SharedReaders::default(),
             delivery_scheduler: DeliveryScheduler::default(),
@@ -127,7 +127,7 @@ impl Gateway {
             quota_table: QuotaTable::default(),
             usage_counters: UsageCounters::default(),
         };
-        Self { shared: ErasedArc::new(inner), caller: Caller::Internal, incoming: None, deadline: None }
+        Self { shared: ErasedArc::new(inner), caller: Caller::Internal, call_context: None, deadline: None }
     }
 
     pub fn reads(&self) -> &Reads {
@@ -136,17 +136,17 @@ impl Gateway {
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.
     pub fn as_node(&self) -> Self {
-        Self { caller: Caller::Internal, incoming: None, ..self.clone() }
+        Self { caller: Caller::Internal, call_context: None, ..self.clone() }
     }
 
     /// Returns a handle that acts for `caller`.
     pub fn on_behalf_of(&self, caller: Caller) -> Self {
-        Self { shared: self.shared.clone(), caller, incoming: self.incoming.clone(), deadline: self.deadline }
+        Self { shared: self.shared.clone(), caller, call_context: self.call_context.clone(), deadline: self.deadline }
     }
 
     /// Returns a handle with the given audit context. With `None`, rejections are not audited as denials.
     pub fn with_call_context(&self, call: Option<CallContext>) -> Self {
-        Self { incoming: call.map(Arc::new), ..self.clone() }
+        Self { call_context: call.map(Arc::new), ..self.clone() }
     }
 
     /// Sets the deadline for the call's optional waits, so that the client gets its response in time.
@@ -162,7 +162,7 @@ impl Gateway {
 
     /// Returns the audit context of the current call, if calls are audited.
     pub(crate) fn call_context(&self) -> Option<&CallContext> {
-        self.incoming.as_deref()
+        self.call_context.as_deref()
     }
 
     /// Denied requests that are not written to the audit stream yet.

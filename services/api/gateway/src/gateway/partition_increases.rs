@@ -18,7 +18,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Period in which a `Publish` that began before a partition increase may still be retried. Only the client's timeout
 /// limits retries, so this assumes that a client gives up within a day.
-const RETRY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
+const PUBLISH_RETRY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of cached streams, not counting those whose increase is still propagating.
 const MAX_CACHED_STREAMS: usize = 16 * 1024;
 
@@ -29,7 +29,7 @@ pub(crate) struct PartitionIncreases(Mutex<HashMap<StreamId, PartitionIncrease>>
 struct PartitionIncrease {
     partitions: u32,
     /// The catalog revision at which this node first saw the increase.
-    revision: u64,
+    catalog_revision: u64,
     first_seen_at: Instant,
     is_propagated: bool,
 }
@@ -37,8 +37,8 @@ struct PartitionIncrease {
 impl PartitionIncreases {
     /// Waits until all live nodes of the region know how many partitions a stream has.
     pub async fn until_propagated(&self, row: &StreamRow, catalog: &CatalogHandle, region: &Region) {
-        let have_applied = |revision| region.peers_have_applied(revision);
-        while !self.check_propagated(row, catalog.state().revision(), Instant::now(), have_applied) {
+        let peers_have_applied = |revision| region.peers_have_applied(revision);
+        while !self.check_propagated(row, catalog.state().revision(), Instant::now(), peers_have_applied) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -48,9 +48,9 @@ impl PartitionIncreases {
     fn check_propagated(
         &self,
         row: &StreamRow,
-        revision: u64,
+        catalog_revision: u64,
         now: Instant,
-        have_applied: impl Fn(u64) -> bool,
+        peers_have_applied: impl Fn(u64) -> bool,
     ) -> bool {
         if row.past_partition_counts.is_empty() {
             return true;
@@ -61,14 +61,14 @@ impl PartitionIncreases {
         }
         let partitions = row.settings.partitions;
         let new_increase =
-            || PartitionIncrease { partitions, revision, first_seen_at: now, is_propagated: false };
+            || PartitionIncrease { partitions, catalog_revision, first_seen_at: now, is_propagated: false };
         let increase = increases.entry(row.id).or_insert_with(new_increase);
         if increase.partitions < partitions {
             *increase = new_increase();
         }
         increase.is_propagated = increase.is_propagated
             || now >= increase.first_seen_at + PROPAGATION_TIMEOUT
-            || have_applied(increase.revision);
+            || peers_have_applied(increase.catalog_revision);
         increase.is_propagated
     }
 
@@ -76,7 +76,7 @@ impl PartitionIncreases {
     /// increase, so it restarts with the node.
     pub(crate) fn is_in_retry_window(&self, row: &StreamRow, now: Instant) -> bool {
         let increases = self.0.lock();
-        increases.get(&row.id).is_none_or(|increase| now < increase.first_seen_at + RETRY_WINDOW)
+        increases.get(&row.id).is_none_or(|increase| now < increase.first_seen_at + PUBLISH_RETRY_WINDOW)
     }
 }
 
@@ -102,8 +102,8 @@ mod tests {
     #[test]
     fn increase_takes_effect_after_propagation_or_timeout() {
         let (increases, now) = (PartitionIncreases::default(), Instant::now());
-        let is_propagated = |row: &StreamRow, revision, now, applied| {
-            increases.check_propagated(row, revision, now, |required| applied >= required)
+        let is_propagated = |row: &StreamRow, revision, now, applied_revision| {
+            increases.check_propagated(row, revision, now, |required_revision| applied_revision >= required_revision)
         };
         assert!(is_propagated(&row(1, 4, &[]), 9, now, 0), "it never grew");
         let increased = row(1, 8, &[4]);
@@ -127,21 +127,21 @@ mod tests {
     fn retry_window_restarts_with_each_increase() {
         let (increases, now) = (PartitionIncreases::default(), Instant::now());
         let observe = |row: &StreamRow, now| increases.check_propagated(row, 1, now, |_| true);
-        let (once, twice) = (row(1, 8, &[4]), row(1, 9, &[4, 8]));
-        assert!(increases.is_in_retry_window(&once, now), "not met yet");
-        observe(&once, now);
-        let later = now + RETRY_WINDOW;
+        let (increased_once, increased_twice) = (row(1, 8, &[4]), row(1, 9, &[4, 8]));
+        assert!(increases.is_in_retry_window(&increased_once, now), "not met yet");
+        observe(&increased_once, now);
+        let later = now + PUBLISH_RETRY_WINDOW;
         assert!(
-            increases.is_in_retry_window(&once, later - POLL_INTERVAL)
-                && !increases.is_in_retry_window(&once, later)
+            increases.is_in_retry_window(&increased_once, later - POLL_INTERVAL)
+                && !increases.is_in_retry_window(&increased_once, later)
         );
-        observe(&twice, later);
-        assert!(increases.is_in_retry_window(&twice, later));
-        assert!(!increases.is_in_retry_window(&twice, later + RETRY_WINDOW));
+        observe(&increased_twice, later);
+        assert!(increases.is_in_retry_window(&increased_twice, later));
+        assert!(!increases.is_in_retry_window(&increased_twice, later + PUBLISH_RETRY_WINDOW));
     }
 
     #[test]
-    fn evicts_propagated_entries() {
+    fn evicts_propagated_increases_when_cache_is_full() {
         let (increases, now) = (PartitionIncreases::default(), Instant::now());
         assert!(!increases.check_propagated(&row(0, 8, &[4]), 1, now, |_| false));
         for id in 1..10 * MAX_CACHED_STREAMS as u64 {

@@ -13,13 +13,13 @@ const NODE_BITS: u32 = 15;
 pub struct ProducerIds {
     node: NodeId,
     boot: Boot,
-    issued: AtomicU64,
+    issued_count: AtomicU64,
 }
 
 impl ProducerIds {
     /// Creates the allocator for one boot of a node.
     pub fn new(node: NodeId, boot: Boot) -> Self {
-        Self { node, boot, issued: AtomicU64::new(0) }
+        Self { node, boot, issued_count: AtomicU64::new(0) }
     }
 
     /// Returns the next unused id.
@@ -27,7 +27,7 @@ impl ProducerIds {
     /// # Errors
     /// OVERLOADED if the ids of this boot are exhausted.
     pub fn next(&self) -> Result<ProducerId, ApiError> {
-        let count = self.issued.fetch_add(1, Ordering::Relaxed);
+        let count = self.issued_count.fetch_add(1, Ordering::Relaxed);
         let (node, boot) = (u64::from(self.node.0), self.boot.0);
         if count >> COUNTER_BITS != 0 || boot >> BOOT_BITS != 0 || node >> NODE_BITS != 0 {
             return Err(ApiError::new(
@@ -47,11 +47,11 @@ mod tests {
     #[test]
     fn ids_are_unique_and_positive() {
         let ids = |node, boot| ProducerIds::new(NodeId(node), Boot(boot));
-        let (first, restarted, other) = (ids(1, 1), ids(1, 2), ids((1 << NODE_BITS) - 1, 1));
-        let issued = [&first, &first, &restarted, &other].map(|ids| ids.next().unwrap().0);
-        assert!(issued.iter().all(|id| *id > 0));
-        assert_eq!(issued.iter().collect::<std::collections::BTreeSet<_>>().len(), 4);
-        first.issued.store(1 << COUNTER_BITS, Ordering::Relaxed);
-        assert_eq!(first.next().unwrap_err().reason, Reason::Overloaded);
+        let (first_boot, second_boot, other_node) = (ids(1, 1), ids(1, 2), ids((1 << NODE_BITS) - 1, 1));
+        let issued_ids = [&first_boot, &first_boot, &second_boot, &other_node].map(|ids| ids.next().unwrap().0);
+        assert!(issued_ids.iter().all(|id| *id > 0));
+        assert_eq!(issued_ids.iter().collect::<std::collections::BTreeSet<_>>().len(), 4);
+        first_boot.issued_count.store(1 << COUNTER_BITS, Ordering::Relaxed);
+        assert_eq!(first_boot.next().unwrap_err().reason, Reason::Overloaded);
     }
 }

@@ -101,9 +101,9 @@ impl QuotaTable {
     }
 
     /// Stores the demand reported by another node of the region.
-    pub fn record_peer_demands(&self, node: NodeId, reported: Vec<v1::QuotaDemand>) {
+    pub fn record_peer_demands(&self, node: NodeId, reported_demands: Vec<v1::QuotaDemand>) {
         let mut demands = DemandsBySubject::new();
-        for mut demand in reported {
+        for mut demand in reported_demands {
             demands.entry(std::mem::take(&mut demand.subject)).or_default().push(demand);
         }
         self.peer_demands.lock().insert(node, (Instant::now(), Arc::new(demands)));
@@ -112,7 +112,7 @@ impl QuotaTable {
     /// Returns the recent demand reports of other nodes, in node id order.
     pub fn peer_demands(&self) -> Vec<(NodeId, Arc<DemandsBySubject>)> {
         let mut peer_demands = self.peer_demands.lock();
-        peer_demands.retain(|_, (at, _)| at.elapsed() < REPORT_TTL);
+        peer_demands.retain(|_, (received_at, _)| received_at.elapsed() < REPORT_TTL);
         peer_demands.iter().map(|(node, (_, demands))| (*node, demands.clone())).collect()
     }
 }

@@ -14,14 +14,14 @@ use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 pub const RESPONSE_CACHE_BYTES: u64 = 16 << 20;
 /// Maximum size of one batch's responses that is cached. Larger ones are not cached, because encoding them costs little
 /// more than copying.
-const MAX_ENTRY_BYTES: usize = 16 * 1024;
+const MAX_CACHE_ENTRY_BYTES: usize = 16 * 1024;
 
 /// Minimum number of readers for which a stream's responses are cached. With fewer, caching costs more than it saves.
 const MIN_READERS_TO_SHARE: usize = 8;
 /// Cache size per lane. At 5,000 events of 1 KiB per second over 4 partitions, it fills in 90 ms.
 const LANE_CACHE_BYTES: usize = 128 * 1024;
-const LANE_CACHE_BATCHES: usize = 1024;
-const LANE_CACHE_MEMORY: u64 = (LANE_CACHE_BYTES + LANE_CACHE_BATCHES * size_of::<CachedBatch>()) as u64;
+const MAX_LANE_CACHE_BATCHES: usize = 1024;
+const LANE_CACHE_TOTAL_BYTES: u64 = (LANE_CACHE_BYTES + MAX_LANE_CACHE_BATCHES * size_of::<CachedBatch>()) as u64;
 
 /// The encoding of responses. Readers that use the same form receive identical bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +47,7 @@ impl Default for SharedReaders {
 
 impl SharedReaders {
     /// Registers a reader of `stream` for as long as the returned handle is held.
-    pub fn join(&self, stream: StreamId) -> Arc<StreamReaders> {
+    pub fn register_reader(&self, stream: StreamId) -> Arc<StreamReaders> {
         let mut streams = self.streams.lock();
         if let Some(stream_readers) = streams.get(&stream).and_then(Weak::upgrade) {
             return stream_readers;
@@ -78,20 +78,20 @@ struct LaneCache {
 
 #[derive(Debug)]
 struct CachedBatch {
-    first: Offset,
-    next: Offset,
+    first_offset: Offset,
+    next_offset: Offset,
     /// Flow-control credit that the batch's responses consume.
     credit: u64,
     /// Byte position of the batch's responses, counted from the first byte ever cached for the lane.
-    position: u64,
-    bytes: usize,
+    byte_position: u64,
+    response_bytes: usize,
 }
 
 /// The result of copying from the cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CopiedResponses {
     /// Number of batches whose responses were copied.
-    pub batches: usize,
+    pub batch_count: usize,
     /// Flow-control credit that the copied responses consume.
     pub credit: u64,
 }
@@ -102,7 +102,7 @@ impl StreamReaders {
     }
 
     /// Whether the stream has enough readers to make caching worthwhile.
-    pub fn should_share(self: &Arc<Self>) -> bool {
+    pub fn should_share_responses(self: &Arc<Self>) -> bool {
         self.reader_count() >= MIN_READERS_TO_SHARE
     }
 
@@ -129,14 +129,14 @@ impl StreamReaders {
         responses: &[u8],
         credit: u64,
     ) {
-        if responses.len() > MAX_ENTRY_BYTES {
+        if responses.len() > MAX_CACHE_ENTRY_BYTES {
             return;
         }
         let mut cache = self.caches.write();
         let cache = match cache.entry(key) {
             Entry::Occupied(cache) => cache.into_mut(),
             Entry::Vacant(entry) => {
-                let Some(permit) = self.budget.try_acquire(LANE_CACHE_MEMORY) else { return };
+                let Some(permit) = self.budget.try_acquire(LANE_CACHE_TOTAL_BYTES) else { return };
                 entry.insert(LaneCache::new(permit))
             }
         };
@@ -148,24 +148,24 @@ impl LaneCache {
     /// Allocates the full capacity up front. The cache never grows.
     fn new(permit: BytePermit) -> Self {
         let responses = VecDeque::with_capacity(LANE_CACHE_BYTES);
-        Self { responses, batches: VecDeque::with_capacity(LANE_CACHE_BATCHES), _permit: permit }
+        Self { responses, batches: VecDeque::with_capacity(MAX_LANE_CACHE_BATCHES), _permit: permit }
     }
 
-    fn add(&mut self, (first, next): (Offset, Offset), responses: &[u8], credit: u64) {
-        let last = self.batches.back();
+    fn add(&mut self, (first_offset, next_offset): (Offset, Offset), responses: &[u8], credit: u64) {
+        let newest_batch = self.batches.back();
         // Skip the batch if another reader already cached it or a later one.
-        if last.is_some_and(|last| first < last.next) {
+        if newest_batch.is_some_and(|newest_batch| first_offset < newest_batch.next_offset) {
             return;
         }
-        let position = last.map_or(0, |last| last.position + last.bytes as u64);
-        while self.batches.len() == LANE_CACHE_BATCHES
+        let byte_position = newest_batch.map_or(0, |newest_batch| newest_batch.byte_position + newest_batch.response_bytes as u64);
+        while self.batches.len() == MAX_LANE_CACHE_BATCHES
             || self.responses.len() + responses.len() > LANE_CACHE_BYTES
         {
-            let Some(oldest) = self.batches.pop_front() else { break };
-            drop(self.responses.drain(..oldest.bytes));
+            let Some(oldest_batch) = self.batches.pop_front() else { break };
+            drop(self.responses.drain(..oldest_batch.response_bytes));
         }
         self.responses.extend(responses);
-        self.batches.push_back(CachedBatch { first, next, credit, position, bytes: responses.len() });
+        self.batches.push_back(CachedBatch { first_offset, next_offset, credit, byte_position, response_bytes: responses.len() });
     }
 
     fn copy(
@@ -175,19 +175,19 @@ impl LaneCache {
         out: &mut Vec<u8>,
     ) -> CopiedResponses {
         let mut batches = batches.peekable();
-        let Some(&(first, _)) = batches.peek() else { return CopiedResponses::default() };
-        let index = self.batches.partition_point(|cached| cached.first < first);
+        let Some(&(first_offset, _)) = batches.peek() else { return CopiedResponses::default() };
+        let index = self.batches.partition_point(|cached| cached.first_offset < first_offset);
         let (mut copied, mut bytes) = (CopiedResponses::default(), 0);
-        for (cached, requested) in self.batches.range(index..).zip(batches) {
-            if (cached.first, cached.next) != requested || bytes + cached.bytes > max_bytes {
+        for (cached, requested_offsets) in self.batches.range(index..).zip(batches) {
+            if (cached.first_offset, cached.next_offset) != requested_offsets || bytes + cached.response_bytes > max_bytes {
                 break;
             }
-            bytes += cached.bytes;
-            copied.batches += 1;
+            bytes += cached.response_bytes;
+            copied.batch_count += 1;
             copied.credit += cached.credit;
         }
-        if let (Some(oldest), Some(cached)) = (self.batches.front(), self.batches.get(index)) {
-            let start = (cached.position - oldest.position) as usize;
+        if let (Some(oldest_batch), Some(cached)) = (self.batches.front(), self.batches.get(index)) {
+            let start = (cached.byte_position - oldest_batch.byte_position) as usize;
             append_range(&self.responses, start..start + bytes, out);
         }
         copied
@@ -197,9 +197,9 @@ impl LaneCache {
 /// Appends a range of the ring buffer, which may wrap around.
 fn append_range(buffer: &VecDeque<u8>, range: Range<usize>, out: &mut Vec<u8>) {
     let (front, back) = buffer.as_slices();
-    let middle = front.len();
-    out.extend_from_slice(&front[range.start.min(middle)..range.end.min(middle)]);
-    out.extend_from_slice(&back[range.start.saturating_sub(middle)..range.end.saturating_sub(middle)]);
+    let wrap_index = front.len();
+    out.extend_from_slice(&front[range.start.min(wrap_index)..range.end.min(wrap_index)]);
+    out.extend_from_slice(&back[range.start.saturating_sub(wrap_index)..range.end.saturating_sub(wrap_index)]);
 }
 
 #[cfg(test)]
@@ -225,28 +225,28 @@ mod tests {
         let mut responses = Vec::new();
         let batch = (Offset(batch.0), Offset(batch.1));
         let copied = stream_readers.copy_cached(key, [batch].into_iter(), usize::MAX, &mut responses);
-        assert_eq!(copied.batches == 0, responses.is_empty());
-        (copied.batches == 1).then_some(responses)
+        assert_eq!(copied.batch_count == 0, responses.is_empty());
+        (copied.batch_count == 1).then_some(responses)
     }
 
     #[test]
     fn frees_cache_after_last_reader() {
         let shared_readers = SharedReaders::default();
-        let mut readers: Vec<_> = (1..MIN_READERS_TO_SHARE).map(|_| shared_readers.join(STREAM)).collect();
-        let other = shared_readers.join(StreamId(2));
+        let mut readers: Vec<_> = (1..MIN_READERS_TO_SHARE).map(|_| shared_readers.register_reader(STREAM)).collect();
+        let other_stream_readers = shared_readers.register_reader(StreamId(2));
         assert_eq!(
-            (readers[0].reader_count(), readers[0].should_share(), other.reader_count()),
+            (readers[0].reader_count(), readers[0].should_share_responses(), other_stream_readers.reader_count()),
             (MIN_READERS_TO_SHARE - 1, false, 1)
         );
-        readers.push(shared_readers.join(STREAM));
-        assert!(readers[0].should_share() && !other.should_share());
+        readers.push(shared_readers.register_reader(STREAM));
+        assert!(readers[0].should_share_responses() && !other_stream_readers.should_share_responses());
 
         readers[0].cache_responses((lane(0), ResponseForm::Batches), (Offset(0), Offset(1)), b"answers", 7);
-        assert_eq!(shared_readers.budget.used(), LANE_CACHE_MEMORY);
+        assert_eq!(shared_readers.budget.used_bytes(), LANE_CACHE_TOTAL_BYTES);
         drop(readers);
-        assert_eq!(shared_readers.budget.used(), 0);
+        assert_eq!(shared_readers.budget.used_bytes(), 0);
         assert_eq!(
-            cached_responses(&shared_readers.join(STREAM), (lane(0), ResponseForm::Batches), (0, 1)),
+            cached_responses(&shared_readers.register_reader(STREAM), (lane(0), ResponseForm::Batches), (0, 1)),
             None
         );
         assert_eq!(shared_readers.streams.lock().len(), 2, "its place is used again");
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn caches_per_lane_and_form() {
-        let stream_readers = SharedReaders::default().join(STREAM);
+        let stream_readers = SharedReaders::default().register_reader(STREAM);
         let keys = [
             (lane(0), ResponseForm::Batches),
             (lane(0), ResponseForm::Events),
@@ -276,29 +276,29 @@ mod tests {
     #[test]
     fn bounds_memory_per_lane_and_in_total() {
         let shared_readers = SharedReaders::default();
-        let stream_readers = shared_readers.join(STREAM);
+        let stream_readers = shared_readers.register_reader(STREAM);
         let key = (lane(0), ResponseForm::Batches);
         for (len, max_batches) in
-            [(0, LANE_CACHE_BATCHES), (MAX_ENTRY_BYTES, LANE_CACHE_BYTES / MAX_ENTRY_BYTES)]
+            [(0, MAX_LANE_CACHE_BATCHES), (MAX_CACHE_ENTRY_BYTES, LANE_CACHE_BYTES / MAX_CACHE_ENTRY_BYTES)]
         {
-            let from = stream_readers
+            let start_index = stream_readers
                 .caches
                 .read()
                 .get(&key)
-                .map_or(0, |cache| cache.batches.back().unwrap().next.0);
-            for at in from..from + 2 * LANE_CACHE_BATCHES as u64 {
-                stream_readers.cache_responses(key, (Offset(at), Offset(at + 1)), &vec![1; len], 1);
+                .map_or(0, |cache| cache.batches.back().unwrap().next_offset.0);
+            for batch_index in start_index..start_index + 2 * MAX_LANE_CACHE_BATCHES as u64 {
+                stream_readers.cache_responses(key, (Offset(batch_index), Offset(batch_index + 1)), &vec![1; len], 1);
             }
             let cache = stream_readers.caches.read();
             let cache = &cache[&key];
             assert_eq!(cache.batches.len(), max_batches);
             let capacity = cache.responses.capacity() + cache.batches.capacity() * size_of::<CachedBatch>();
-            assert_eq!(capacity as u64, LANE_CACHE_MEMORY);
+            assert_eq!(capacity as u64, LANE_CACHE_TOTAL_BYTES);
         }
         stream_readers.cache_responses(
             (lane(1), ResponseForm::Batches),
             (Offset(0), Offset(1)),
-            &vec![1; MAX_ENTRY_BYTES + 1],
+            &vec![1; MAX_CACHE_ENTRY_BYTES + 1],
             1,
         );
         assert_eq!(
@@ -315,9 +315,9 @@ mod tests {
                 1,
             );
         }
-        assert!(shared_readers.budget.used() <= RESPONSE_CACHE_BYTES);
+        assert!(shared_readers.budget.used_bytes() <= RESPONSE_CACHE_BYTES);
         let lanes = stream_readers.caches.read().len() as u64;
-        assert_eq!(lanes, RESPONSE_CACHE_BYTES / LANE_CACHE_MEMORY);
+        assert_eq!(lanes, RESPONSE_CACHE_BYTES / LANE_CACHE_TOTAL_BYTES);
         assert_eq!(cached_responses(&stream_readers, (lane(999), ResponseForm::Events), (0, 1)), None);
     }
 
@@ -325,35 +325,35 @@ mod tests {
     fn copies_cached_responses_from_any_offset() {
         for seed in 0..20 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let stream_readers = SharedReaders::default().join(STREAM);
+            let stream_readers = SharedReaders::default().register_reader(STREAM);
             let key = (lane(0), ResponseForm::Batches);
             let mut history: Vec<((Offset, Offset), Vec<u8>)> = Vec::new();
             for round in 0..400_u64 {
-                let next = history.last().map_or(Offset(0), |((_, next), _)| *next);
+                let next_offset = history.last().map_or(Offset(0), |((_, next_offset), _)| *next_offset);
                 // Occasionally leave a gap between batches.
-                let first = next.plus(rng.random_range(0..10) / 9);
-                let batch = (first, first.plus(rng.random_range(1..4)));
+                let first_offset = next_offset.plus(rng.random_range(0..10) / 9);
+                let batch = (first_offset, first_offset.plus(rng.random_range(1..4)));
                 let responses = vec![round as u8; rng.random_range(1..4000)];
                 stream_readers.cache_responses(key, batch, &responses, responses.len() as u64);
                 history.push((batch, responses));
 
-                let from = rng.random_range(history.len().saturating_sub(100)..history.len());
+                let start_index = rng.random_range(history.len().saturating_sub(100)..history.len());
                 let max_bytes = rng.random_range(1..100_000);
                 let mut output = vec![7];
-                let requested = history[from..].iter().map(|(batch, _)| *batch);
-                let copied = stream_readers.copy_cached(key, requested, max_bytes, &mut output);
+                let requested_offsets = history[start_index..].iter().map(|(batch, _)| *batch);
+                let copied = stream_readers.copy_cached(key, requested_offsets, max_bytes, &mut output);
                 let expected =
-                    history[from..from + copied.batches].iter().map(|(_, responses)| &responses[..]);
+                    history[start_index..start_index + copied.batch_count].iter().map(|(_, responses)| &responses[..]);
                 let expected: Vec<u8> = expected.collect::<Vec<_>>().concat();
                 assert_eq!((output[0], &output[1..]), (7, &expected[..]), "seed {seed}, round {round}");
                 assert_eq!(copied.credit, expected.len() as u64);
-                let copied_all = from + copied.batches == history.len();
-                let is_full = || expected.len() + history[from + copied.batches].1.len() > max_bytes;
-                let is_cached = |at: usize| {
-                    let after: usize = history[at..].iter().map(|(_, responses)| responses.len()).sum();
-                    after <= LANE_CACHE_BYTES
+                let copied_all = start_index + copied.batch_count == history.len();
+                let is_full = || expected.len() + history[start_index + copied.batch_count].1.len() > max_bytes;
+                let is_cached = |batch_index: usize| {
+                    let bytes_from_index: usize = history[batch_index..].iter().map(|(_, responses)| responses.len()).sum();
+                    bytes_from_index <= LANE_CACHE_BYTES
                 };
-                assert!(copied_all || is_full() || !is_cached(from), "seed {seed}, round {round}");
+                assert!(copied_all || is_full() || !is_cached(start_index), "seed {seed}, round {round}");
             }
         }
     }

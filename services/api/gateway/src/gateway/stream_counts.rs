@@ -17,10 +17,10 @@ use meridian_transport::metrics::{Metrics, SetCounter as _, StreamLabel};
 
 const STREAMS_PER_CHUNK: usize = 256;
 /// Enough counter chunks for about a million consecutive stream ids. Any further streams share one set of counters.
-const MAX_CHUNKS: usize = 4096;
+const MAX_COUNTER_CHUNKS: usize = 4096;
 /// Label of the metric series shared by all streams that lack their own. It is not a valid stream name, so it cannot
 /// collide.
-const OTHERS_LABEL: &str = "(others)";
+const OTHER_STREAMS_LABEL: &str = "(others)";
 
 /// A stream's traffic since the last export to the metrics.
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ struct CounterChunk {
 /// The throughput counters of all streams.
 pub struct StreamCounts {
     chunks: Box<[OnceLock<CounterChunk>]>,
-    overflow: StreamCounters,
+    overflow_counters: StreamCounters,
     export_state: Mutex<ExportState>,
 }
 
@@ -87,8 +87,8 @@ impl Default for StreamCounts {
             labels: HashMap::new(),
         };
         Self {
-            chunks: (0..MAX_CHUNKS).map(|_| OnceLock::new()).collect(),
-            overflow: StreamCounters::default(),
+            chunks: (0..MAX_COUNTER_CHUNKS).map(|_| OnceLock::new()).collect(),
+            overflow_counters: StreamCounters::default(),
             export_state: Mutex::new(export_state),
         }
     }
@@ -99,13 +99,13 @@ impl StreamCounts {
     pub fn for_stream(&self, stream: StreamId) -> &StreamCounters {
         let index = (stream.0 % STREAMS_PER_CHUNK as u64) as usize;
         let first_stream_id = stream.0 - index as u64;
-        let chunk_index = (first_stream_id / STREAMS_PER_CHUNK as u64) as usize % MAX_CHUNKS;
+        let chunk_index = (first_stream_id / STREAMS_PER_CHUNK as u64) as usize % MAX_COUNTER_CHUNKS;
         let new_chunk = || CounterChunk {
             first_stream_id,
             counts: (0..STREAMS_PER_CHUNK).map(|_| StreamCounters::default()).collect(),
         };
         let chunk = self.chunks[chunk_index].get_or_init(new_chunk);
-        if chunk.first_stream_id == first_stream_id { &chunk.counts[index] } else { &self.overflow }
+        if chunk.first_stream_id == first_stream_id { &chunk.counts[index] } else { &self.overflow_counters }
     }
 
     /// Adds the traffic since the last export to the metrics.
@@ -114,31 +114,31 @@ impl StreamCounts {
         let ExportState { exported_at, busiest, labels } = &mut *export_state;
         let now = Instant::now();
         let elapsed = now - std::mem::replace(exported_at, now);
-        for removed in busiest.add(&self.take(), elapsed, |id| catalog.stream(id).is_some()) {
-            if let Some(label) = labels.remove(&removed) {
-                families(metrics).iter().for_each(|family| _ = family.remove(&label));
+        for demoted_stream in busiest.add_traffic(&self.take_throughput(), elapsed, |id| catalog.stream(id).is_some()) {
+            if let Some(label) = labels.remove(&demoted_stream) {
+                stream_metric_families(metrics).iter().for_each(|family| _ = family.remove(&label));
             }
         }
-        for (id, sum) in busiest.exported() {
+        for (id, sum) in busiest.exported_totals() {
             set_counters(metrics, labels.entry(id).or_insert_with(|| stream_label(catalog, id)), sum);
         }
-        if busiest.others() != Throughput::default() {
-            set_counters(metrics, &StreamLabel { stream: OTHERS_LABEL.to_owned() }, busiest.others());
+        if busiest.unexported_total() != Throughput::default() {
+            set_counters(metrics, &StreamLabel { stream: OTHER_STREAMS_LABEL.to_owned() }, busiest.unexported_total());
         }
     }
 
-    fn take(&self) -> Vec<(StreamId, Throughput)> {
+    fn take_throughput(&self) -> Vec<(StreamId, Throughput)> {
         let counts = self.chunks.iter().filter_map(OnceLock::get).flat_map(|chunk| {
             chunk.counts.iter().zip(chunk.first_stream_id..).map(|(counts, id)| (StreamId(id), counts))
         });
         // Report the overflow counters under an id that no stream has.
-        let counts = counts.chain([(StreamId(u64::MAX), &self.overflow)]);
+        let counts = counts.chain([(StreamId(u64::MAX), &self.overflow_counters)]);
         let throughput = counts.map(|(id, counts)| (id, counts.take()));
         throughput.filter(|(_, throughput)| *throughput != Throughput::default()).collect()
     }
 }
 
-fn families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 4] {
+fn stream_metric_families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 4] {
     [
         &metrics.stream_published_events,
         &metrics.stream_published_bytes,
@@ -149,7 +149,7 @@ fn families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 4] {
 
 fn set_counters(metrics: &Metrics, label: &StreamLabel, sum: Throughput) {
     let sums = [sum.published_events, sum.published_bytes, sum.delivered_events, sum.delivered_bytes];
-    for (family, sum) in families(metrics).into_iter().zip(sums) {
+    for (family, sum) in stream_metric_families(metrics).into_iter().zip(sums) {
         family.get_or_create(label).set(sum);
     }
 }
@@ -178,7 +178,7 @@ mod tests {
         counts.for_stream(StreamId(1)).record_published(3, 300);
         counts.for_stream(StreamId(1)).record_delivered(6, 600);
         counts.for_stream(StreamId(257)).record_published(1, 100);
-        let capacity = (MAX_CHUNKS * STREAMS_PER_CHUNK) as u64;
+        let capacity = (MAX_COUNTER_CHUNKS * STREAMS_PER_CHUNK) as u64;
         counts.for_stream(StreamId(capacity)).record_published(1, 1);
         counts.for_stream(StreamId(capacity + 1)).record_published(1, 1);
         let throughput = |published_events, published_bytes, delivered_events, delivered_bytes| Throughput {
@@ -187,20 +187,20 @@ mod tests {
             delivered_events,
             delivered_bytes,
         };
-        let taken = counts.take();
+        let taken_throughput = counts.take_throughput();
         assert_eq!(
-            taken,
+            taken_throughput,
             [
                 (StreamId(1), throughput(3, 300, 6, 600)),
                 (StreamId(257), throughput(1, 100, 0, 0)),
                 (StreamId(u64::MAX), throughput(2, 2, 0, 0)),
             ]
         );
-        assert_eq!(counts.take(), []);
+        assert_eq!(counts.take_throughput(), []);
         let high_ids = StreamCounts::default();
         high_ids.for_stream(StreamId(695_087_001)).record_published(1, 1);
         assert_eq!(
-            high_ids.take(),
+            high_ids.take_throughput(),
             [(StreamId(695_087_001), throughput(1, 1, 0, 0))],
             "a cluster may begin there"
         );
@@ -209,6 +209,6 @@ mod tests {
 
     #[test]
     fn others_label_is_not_a_valid_stream_name() {
-        assert!(meridian_types::StreamName::new(OTHERS_LABEL).is_err());
+        assert!(meridian_types::StreamName::new(OTHER_STREAMS_LABEL).is_err());
     }
 }

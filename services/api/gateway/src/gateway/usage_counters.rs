@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::caller::{AuthenticatedCaller, Caller};
 
 /// Number of per-thread counter sets (stripes). If there are more threads, they share stripes.
-const STRIPES: usize = 64;
+const STRIPE_COUNT: usize = 64;
 /// Maximum number of per-principal rows in a stripe. Further usage is attributed to the stream only, as streams are
 /// bounded but stream-principal pairs are not.
 const MAX_PRINCIPAL_ROWS: usize = 1 << 16;
@@ -58,9 +58,9 @@ pub(crate) type UsageKey = (TenantId, StreamId);
 
 #[derive(Default)]
 struct StripeRows {
-    unattributed: BTreeMap<UsageKey, UsageAmounts>,
+    without_principal: BTreeMap<UsageKey, UsageAmounts>,
     by_principal: BTreeMap<PrincipalName, BTreeMap<UsageKey, UsageAmounts>>,
-    principal_rows: usize,
+    principal_row_count: usize,
 }
 
 impl StripeRows {
@@ -69,13 +69,13 @@ impl StripeRows {
             if let Some(row) = self.by_principal.get_mut(principal).and_then(|rows| rows.get_mut(&key)) {
                 return row.add(amounts);
             }
-            if self.principal_rows < MAX_PRINCIPAL_ROWS {
-                self.principal_rows += 1;
+            if self.principal_row_count < MAX_PRINCIPAL_ROWS {
+                self.principal_row_count += 1;
                 self.by_principal.entry(principal.clone()).or_default().insert(key, amounts);
                 return;
             }
         }
-        self.unattributed.entry(key).or_default().add(amounts);
+        self.without_principal.entry(key).or_default().add(amounts);
     }
 }
 
@@ -93,7 +93,7 @@ pub struct UsageCounters {
 impl Default for UsageCounters {
     fn default() -> Self {
         Self {
-            stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
+            stripes: (0..STRIPE_COUNT).map(|_| Stripe::default()).collect(),
             is_enabled: AtomicBool::new(false),
         }
     }
@@ -114,28 +114,28 @@ impl UsageCounters {
 
     /// Adds usage to the current thread's stripe.
     pub fn add(&self, key: UsageKey, principal: Option<&PrincipalName>, amounts: UsageAmounts) {
-        self.stripes[thread_stripe()].0.lock().add(key, principal, amounts);
+        self.stripes[thread_stripe_index()].0.lock().add(key, principal, amounts);
     }
 
     /// Starts tracking a batch of `bytes` that is submitted to its shard. The node's own publishes do not count as
     /// requests.
     pub fn track_batch(&self, key: UsageKey, bytes: u64, caller: &Caller) -> PendingBatchUsage {
-        let (authenticated, is_request) = match caller {
+        let (authenticated_caller, is_request) = match caller {
             Caller::Internal => (None, false),
             Caller::Anonymous(_) => (None, true),
             Caller::Authenticated(identity) => (Some(identity.clone()), true),
         };
         let amounts = UsageAmounts { doubtful_bytes: bytes, ..UsageAmounts::default() };
-        PendingBatchUsage { stripes: self.stripes.clone(), key, caller: authenticated, is_request, amounts }
+        PendingBatchUsage { stripes: self.stripes.clone(), key, caller: authenticated_caller, is_request, amounts }
     }
 
     /// Takes all usage counted since the last call, merged across stripes.
     pub fn take(&self) -> Vec<UsageRow> {
         let mut totals: BTreeMap<(UsageKey, Option<PrincipalName>), UsageAmounts> = BTreeMap::new();
         for stripe in self.stripes.iter() {
-            let StripeRows { unattributed, by_principal, .. } = std::mem::take(&mut *stripe.0.lock());
+            let StripeRows { without_principal, by_principal, .. } = std::mem::take(&mut *stripe.0.lock());
             let by_principal = by_principal.into_iter().map(|(principal, rows)| (Some(principal), rows));
-            for (principal, rows) in by_principal.chain([(None, unattributed)]) {
+            for (principal, rows) in by_principal.chain([(None, without_principal)]) {
                 for (key, amounts) in rows {
                     totals.entry((key, principal.clone())).or_default().add(amounts);
                 }
@@ -150,10 +150,10 @@ impl UsageCounters {
     }
 }
 
-fn thread_stripe() -> usize {
+fn thread_stripe_index() -> usize {
     static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
-        static STRIPE_INDEX: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES;
+        static STRIPE_INDEX: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPE_COUNT;
     }
     STRIPE_INDEX.with(|index| *index)
 }
@@ -172,7 +172,7 @@ impl PendingBatchUsage {
     /// Classifies the batch by the shard's response and counts it.
     pub fn complete(mut self, result: &Result<Ack, Rejection>) {
         match result {
-            Ok(ack) if !ack.duplicate => {
+            Ok(ack) if !ack.is_duplicate => {
                 let (ingress_bytes, requests) = (self.amounts.doubtful_bytes, self.is_request.into());
                 self.amounts = UsageAmounts { ingress_bytes, requests, ..UsageAmounts::default() };
             }
@@ -188,7 +188,7 @@ impl Drop for PendingBatchUsage {
     fn drop(&mut self) {
         if self.amounts != UsageAmounts::default() {
             let principal = self.caller.as_ref().map(|identity| &identity.principal);
-            self.stripes[thread_stripe()].0.lock().add(self.key, principal, self.amounts);
+            self.stripes[thread_stripe_index()].0.lock().add(self.key, principal, self.amounts);
         }
     }
 }
@@ -197,7 +197,7 @@ impl Drop for PendingBatchUsage {
 mod tests {
     use super::*;
 
-    const KEY: UsageKey = (TenantId::DEFAULT, StreamId(7));
+    const USAGE_KEY: UsageKey = (TenantId::DEFAULT, StreamId(7));
 
     fn egress(egress_bytes: u64) -> UsageAmounts {
         UsageAmounts { egress_bytes, ..UsageAmounts::default() }
@@ -209,8 +209,8 @@ mod tests {
         std::thread::scope(|threads| {
             for _ in 0..4 {
                 threads.spawn(|| {
-                    counters.add(KEY, Some(&ada), egress(10));
-                    counters.add(KEY, None, egress(1));
+                    counters.add(USAGE_KEY, Some(&ada), egress(10));
+                    counters.add(USAGE_KEY, None, egress(1));
                 });
             }
         });
@@ -233,9 +233,9 @@ mod tests {
     #[test]
     fn batch_with_unknown_outcome_is_doubtful() {
         let counters = UsageCounters::default();
-        drop(counters.track_batch(KEY, 1, &Caller::Anonymous(None)));
-        counters.track_batch(KEY, 10, &Caller::Anonymous(None)).complete(&Err(Rejection::NotLeader));
-        counters.track_batch(KEY, 100, &Caller::Anonymous(None)).complete(&Err(Rejection::ProducerExpired));
+        drop(counters.track_batch(USAGE_KEY, 1, &Caller::Anonymous(None)));
+        counters.track_batch(USAGE_KEY, 10, &Caller::Anonymous(None)).complete(&Err(Rejection::NotLeader));
+        counters.track_batch(USAGE_KEY, 100, &Caller::Anonymous(None)).complete(&Err(Rejection::ProducerExpired));
         let row = &counters.take()[0];
         assert_eq!((row.ingress_bytes, row.doubtful_bytes, row.requests), (0, 11, 0));
     }

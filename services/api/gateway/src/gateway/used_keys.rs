@@ -11,20 +11,20 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct UsedKeys {
     last_used: Mutex<BTreeMap<KeyId, Timestamp>>,
-    first_use: Notify,
+    first_use_notify: Notify,
 }
 
 impl UsedKeys {
     /// Records a use of an API key. `is_first_use` means that the catalog has no earlier use of the key.
-    pub fn insert(&self, id: KeyId, now: Timestamp, is_first: bool) {
-        if self.last_used.lock().insert(id, now).is_none() && is_first {
-            self.first_use.notify_one();
+    pub fn insert(&self, id: KeyId, now: Timestamp, is_first_use: bool) {
+        if self.last_used.lock().insert(id, now).is_none() && is_first_use {
+            self.first_use_notify.notify_one();
         }
     }
 
     /// Resolves when an API key is used for the first time.
     pub async fn until_first_use(&self) {
-        self.first_use.notified().await;
+        self.first_use_notify.notified().await;
     }
 
     /// Returns the API key's last-use time, if that time is not in the catalog yet.

@@ -24,14 +24,14 @@ use crate::publish::sent_batch::SentBatch;
 use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long a batch waits for an election before its client gets NOT_LEADER.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the error for a shard queue that stayed full until the client's deadline.
-pub(crate) fn queue_full() -> ApiError {
+pub(crate) fn queue_full_error() -> ApiError {
     let message = "cannot publish the batch: the shard's queue stayed full until the deadline. Try again; nothing was stored";
     ApiError::new(Reason::DeadlineExceeded, message).retry_after(RETRY_AFTER)
 }
@@ -48,15 +48,15 @@ pub(crate) fn deadline_exceeded() -> ApiError {
 /// The memory-budget permits that a batch keeps while the node has it in memory.
 #[derive(Default)]
 pub struct BatchMemory {
-    _message: BytePermit,
-    _events: BytePermit,
+    _message_permit: BytePermit,
+    _events_permit: BytePermit,
 }
 
 impl BatchMemory {
     /// `message` is the permit for the request's bytes. `events` is the permit for any extra memory that the decoded
     /// events need.
     pub fn new(message: BytePermit, events: BytePermit) -> Self {
-        Self { _message: message, _events: events }
+        Self { _message_permit: message, _events_permit: events }
     }
 }
 
@@ -66,7 +66,7 @@ pub struct QueuedBatch {
     ack_rx: Option<oneshot::Receiver<Result<Ack, Rejection>>>,
     memory: BatchMemory,
     deadline: Instant,
-    sent: SentBatch,
+    sent_batch: SentBatch,
     usage: Option<PendingBatchUsage>,
 }
 
@@ -81,7 +81,7 @@ impl QueuedBatch {
 #[derive(Clone, Copy, Debug)]
 pub struct AckPolicy {
     /// Number of regions that must store the batch, including this one.
-    pub regions: u32,
+    pub min_regions: u32,
     pub deadline: Instant,
 }
 
@@ -90,11 +90,11 @@ pub struct CheckedBatch {
     pub publish: Publish,
     pub info: BatchInfo,
     pub shard: ShardId,
-    pub started: Instant,
+    pub started_at: Instant,
     pub deadline: Instant,
     pub memory: BatchMemory,
     /// Number of regions that must store the batch before it is acknowledged.
-    pub regions: u32,
+    pub min_regions: u32,
     /// Whether a client published the batch, rather than the node itself.
     pub from_client: bool,
 }
@@ -105,10 +105,10 @@ impl CheckedBatch {
     }
 
     /// Returns the record of this batch that is retained until its shard replies.
-    pub fn to_sent(&self, gateway: &Gateway) -> SentBatch {
-        let Self { publish, info, started, regions, .. } = self;
-        SentBatch::new(publish.stream, info, &publish.batch, *started, gateway.traces())
-            .with_regions(*regions)
+    pub fn to_sent_batch(&self, gateway: &Gateway) -> SentBatch {
+        let Self { publish, info, started_at, min_regions, .. } = self;
+        SentBatch::new(publish.stream, info, &publish.batch, *started_at, gateway.traces())
+            .with_regions(*min_regions)
     }
 }
 
@@ -137,8 +137,8 @@ impl Drop for QueuedBatch {
 }
 
 /// Converts a request's timeout in milliseconds to a deadline. 0 selects the default.
-pub(crate) fn deadline(millis: u64) -> Instant {
-    Instant::now() + if millis == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(millis.min(3_600_000)) }
+pub(crate) fn deadline_from_timeout(timeout_ms: u64) -> Instant {
+    Instant::now() + if timeout_ms == 0 { DEFAULT_PUBLISH_TIMEOUT } else { Duration::from_millis(timeout_ms.min(3_600_000)) }
 }
 
 impl Gateway {
@@ -170,7 +170,7 @@ impl Gateway {
             );
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
-        let payer = self.payer(stream.tenant);
+        let payer = self.caller_quotas(stream.tenant);
         payer.check_ledger_limits()?;
         payer.consume(LimitKind::Ingress, batch.len() as u64);
         payer.consume(LimitKind::Requests, 1);
@@ -183,23 +183,23 @@ impl Gateway {
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
-        awaited: AckPolicy,
-        held: BatchMemory,
-        sender: BatchSource,
+        ack_policy: AckPolicy,
+        memory: BatchMemory,
+        source: BatchSource,
     ) -> Result<CheckedBatch, ApiError> {
-        let limits = batch_limits(self, stream, sender);
-        let (accepted, choice) = match sender {
-            BatchSource::Client(choice) => (accept(batch, &limits), choice),
+        let limits = batch_limits(self, stream, source);
+        let (validated_batch, partitioning) = match source {
+            BatchSource::Client(partitioning) => (accept(batch, &limits), partitioning),
             BatchSource::Kafka => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.transactions_enabled() {
                     // The producer has just got its id from another node, and this node's catalog is behind.
-                    return Err(self.not_ready());
+                    return Err(self.not_ready_error());
                 }
                 (accept_in_transaction(batch, &limits), None)
             }
         };
-        let checked = self.build_checked(stream, partition, accepted, awaited, held, choice)?;
+        let checked = self.build_checked_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
         Ok(CheckedBatch { from_client: true, ..checked })
     }
 
@@ -214,37 +214,37 @@ impl Gateway {
         marker: Marker,
         ack_policy: AckPolicy,
     ) -> Result<CheckedBatch, ApiError> {
-        let (max_timestamp, first) = (
+        let (max_timestamp, marker_producer) = (
             self.clock().now(),
             Producer { id: marker.producer, epoch: marker.epoch, sequence: Sequence::ZERO },
         );
-        let accepted = marker.to_batch(max_timestamp).map(|batch| {
-            let (producer, uncompressed_bytes) = (marker.fences.then_some(first), batch.len() - HEADER_BYTES);
+        let validated_batch = marker.to_batch(max_timestamp).map(|batch| {
+            let (producer, uncompressed_bytes) = (marker.fences_previous_epoch.then_some(marker_producer), batch.len() - HEADER_BYTES);
             (batch, BatchInfo { events: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes })
         });
-        self.build_checked(stream, partition, accepted, ack_policy, BatchMemory::default(), None)
+        self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)
     }
 
     /// Validates a batch that the node itself publishes, which it may do before it serves clients.
     ///
     /// # Errors
     /// The reason why the batch is rejected.
-    pub fn check_batch(
+    pub fn check_internal_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
         ack_policy: AckPolicy,
     ) -> Result<CheckedBatch, ApiError> {
-        let accepted = accept(batch, &batch_limits(self, stream, BatchSource::Client(None)));
-        self.build_checked(stream, partition, accepted, ack_policy, BatchMemory::default(), None)
+        let validated_batch = accept(batch, &batch_limits(self, stream, BatchSource::Client(None)));
+        self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)
     }
 
-    fn build_checked(
+    fn build_checked_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
-        accepted: Result<(Bytes, BatchInfo), BatchError>,
+        validated_batch: Result<(Bytes, BatchInfo), BatchError>,
         ack_policy: AckPolicy,
         memory: BatchMemory,
         partitioning: Option<KeyPartitioning>,
@@ -260,7 +260,7 @@ impl Gateway {
             )
             .with("partitions", stream.settings.partitions));
         }
-        let (batch, info) = accepted.map_err(batch_error)?;
+        let (batch, info) = validated_batch.map_err(batch_error)?;
         let publish = Publish {
             // A placeholder, because the shard's task assigns the request id.
             request: RequestId(0),
@@ -268,14 +268,14 @@ impl Gateway {
             stream: stream.id,
             partition,
             batch,
-            events: info.events,
+            event_count: info.events,
             producer: info.producer,
             partitioning,
         };
         let shard = self.host().local_shard_id(publish.stream, publish.partition);
-        let AckPolicy { regions, deadline } = ack_policy;
-        let started = Instant::now();
-        Ok(CheckedBatch { publish, info, shard, started, deadline, memory, regions, from_client: false })
+        let AckPolicy { min_regions, deadline } = ack_policy;
+        let started_at = Instant::now();
+        Ok(CheckedBatch { publish, info, shard, started_at, deadline, memory, min_regions, from_client: false })
     }
 
     /// Queues a batch at its shard's leader. It waits out a short election, so that most clients never notice one.
@@ -283,15 +283,15 @@ impl Gateway {
     /// # Errors
     /// The batch was not queued, so nothing was stored.
     pub async fn enqueue(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
-        let election_deadline = batch.started + ELECTION_TIMEOUT;
+        let election_deadline = batch.started_at + ELECTION_TIMEOUT;
         loop {
             match self.try_enqueue(batch).await {
                 Ok(queued) => return Ok(queued),
                 Err(EnqueueError::Rejected(error)) => return Err(error),
-                Err(EnqueueError::NoLeader(unqueued))
-                    if Instant::now() < election_deadline.min(unqueued.deadline) =>
+                Err(EnqueueError::NoLeader(returned_batch))
+                    if Instant::now() < election_deadline.min(returned_batch.deadline) =>
                 {
-                    batch = *unqueued
+                    batch = *returned_batch
                 }
                 Err(EnqueueError::NoLeader(_)) => {
                     return Err(publish_error(PublishError::Rejected(Rejection::NotLeader)));
@@ -309,13 +309,13 @@ impl Gateway {
     pub(crate) async fn try_enqueue(&self, batch: CheckedBatch) -> Result<QueuedBatch, EnqueueError> {
         self.check_disk_space(batch.shard).map_err(EnqueueError::Rejected)?;
         let queued = tokio::time::timeout_at(batch.deadline, self.send_to_leader(&batch));
-        let queued = queued.await.map_err(|_| EnqueueError::Rejected(queue_full()))?;
+        let queued = queued.await.map_err(|_| EnqueueError::Rejected(queue_full_error()))?;
         match queued {
             Ok(reply) => {
-                let (sent, usage) =
-                    (batch.to_sent(self), meter_publish(self, &batch.publish, batch.from_client));
+                let (sent_batch, usage) =
+                    (batch.to_sent_batch(self), meter_publish(self, &batch.publish, batch.from_client));
                 let CheckedBatch { deadline, memory, .. } = batch;
-                Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent, usage })
+                Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent_batch, usage })
             }
             Err(PublishError::Rejected(Rejection::NotLeader)) => Err(EnqueueError::NoLeader(Box::new(batch))),
             Err(error) => Err(EnqueueError::Rejected(publish_error(error))),
@@ -376,11 +376,11 @@ impl Gateway {
         queued: &QueuedBatch,
         result: Result<Ack, Rejection>,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let (frame, min_regions) = (result.as_ref().ok().map(|ack| self.frame_of(ack)), queued.sent.regions);
-        let mut published = self.complete_publish(result, &queued.sent)?;
-        if let (Some(frame), Some(first)) = (frame.filter(|_| min_regions > 1), &mut published.first) {
+        let (frame, min_regions) = (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
+        let mut published = self.complete_publish(result, &queued.sent_batch)?;
+        if let (Some(frame), Some(first_position)) = (frame.filter(|_| min_regions > 1), &mut published.first) {
             self.wait_for_regions(frame, min_regions, queued.deadline).await;
-            self.fill_regions(first, frame, min_regions);
+            self.fill_regions(first_position, frame, min_regions);
         }
         Ok(published)
     }
@@ -390,14 +390,14 @@ impl Gateway {
     /// # Errors
     /// The deadline passed or the shard stopped, so the outcome is unknown.
     pub async fn wait_for_ack(&self, queued: &mut QueuedBatch) -> Result<Result<Ack, Rejection>, ApiError> {
-        let stopped = || publish_error(PublishError::Stopped);
-        let reply = queued.ack_rx.as_mut().ok_or_else(stopped)?;
+        let stopped_error = || publish_error(PublishError::Stopped);
+        let reply = queued.ack_rx.as_mut().ok_or_else(stopped_error)?;
         let reply = tokio::time::timeout_at(queued.deadline, reply).await.map_err(|_| deadline_exceeded())?;
         queued.ack_rx = None;
         if let (Ok(reply), Some(usage)) = (&reply, queued.usage.take()) {
             usage.complete(reply);
         }
-        reply.map_err(|_| stopped())
+        reply.map_err(|_| stopped_error())
     }
 
     /// Builds the response from a shard's reply, and updates the publish metrics.
@@ -409,13 +409,13 @@ impl Gateway {
         result: Result<Ack, Rejection>,
         sent: &SentBatch,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let ack = result.map_err(|reject| self.rejection_error(reject, sent.stream))?;
+        let ack = result.map_err(|rejection| self.rejection_error(rejection, sent.stream))?;
         let metrics = self.metrics();
         sent.record_ack(&ack, metrics, self.traces());
-        if ack.duplicate {
+        if ack.is_duplicate {
             metrics.duplicate_batches.inc();
         } else {
-            let (events, bytes) = (u64::from(sent.events), sent.bytes as u64);
+            let (events, bytes) = (u64::from(sent.event_count), sent.batch_bytes as u64);
             metrics.published_events.inc_by(events);
             metrics.published_bytes.inc_by(bytes);
             self.stream_counts().for_stream(sent.stream).record_published(events, bytes);
@@ -425,19 +425,19 @@ impl Gateway {
                 lane: Some(ack.lane.into()),
                 offset: ack.base_offset.0,
                 hlc: ack.hlc.0,
-                regions: self.durable_in(self.frame_of(&ack)),
+                regions: self.durable_regions(self.frame_position(&ack)),
                 missing_regions: 0,
             }),
-            events: sent.events,
-            duplicate: ack.duplicate,
+            events: sent.event_count,
+            duplicate: ack.is_duplicate,
         })
     }
 
     /// Converts a shard's rejection to an API error. If the producer expired because the stream was deleted and
     /// recreated, the message says so.
-    fn rejection_error(&self, reject: Rejection, stream: StreamId) -> ApiError {
-        let is_expired = matches!(reject, Rejection::ProducerExpired);
-        let mut error = publish_error(reject.into());
+    fn rejection_error(&self, rejection: Rejection, stream: StreamId) -> ApiError {
+        let is_expired = matches!(rejection, Rejection::ProducerExpired);
+        let mut error = publish_error(rejection.into());
         let state = self.catalog().state();
         let row = state.stream(stream).filter(|_| is_expired);
         if let Some((row, old_id)) = row.and_then(|row| Some((row, state.deleted_predecessors(row).next()?)))
@@ -470,7 +470,7 @@ pub(crate) fn publish_error(error: PublishError) -> ApiError {
     let message = error.to_string();
     match error {
         PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER),
-        PublishError::Rejected(reject) => match reject {
+        PublishError::Rejected(rejection) => match rejection {
             Rejection::NotLeader => ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER),
             Rejection::ProducerFenced { current, .. } => {
                 ApiError::new(Reason::ProducerFenced, message).with("epoch", current)

@@ -20,12 +20,12 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
 use crate::publish::batch::{
-    AckPolicy, BatchMemory, BatchSource, CheckedBatch, EnqueueError, QueuedBatch, deadline, publish_error,
-    queue_full,
+    AckPolicy, BatchMemory, BatchSource, CheckedBatch, EnqueueError, QueuedBatch, deadline_from_timeout, publish_error,
+    queue_full_error,
 };
 use crate::publish::pending_responses::{BatchReply, Deadlines, PendingResponse};
 use crate::quotas::accounting::meter_publish;
-use crate::quotas::throttle::MAX_THROTTLE;
+use crate::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::request_messages::RequestStream;
 use meridian_transport::response_stream::ResponseStream;
@@ -35,7 +35,7 @@ use meridian_transport::response_stream::ResponseStream;
 const MAX_PARKED_BYTES: u32 = 1024 * 1024;
 
 /// Maximum bytes in a request besides its batch: names, numbers and the gRPC frame.
-const MAX_REQUEST_OVERHEAD: u64 = 4096;
+const MAX_REQUEST_OVERHEAD_BYTES: u64 = 4096;
 
 /// Reads batches until the client closes its side or the node stops, and responds to each by its deadline.
 pub(crate) async fn serve_batch_stream(
@@ -58,20 +58,20 @@ async fn read_requests(
 ) {
     let in_flight = Arc::new(());
     let mut queues = ShardQueues::default();
-    let (mut cached, mut throttled_for) = (None, None);
+    let (mut cached_stream, mut throttled_tenant) = (None, None);
     let parked_budget = Arc::new(Semaphore::new(MAX_PARKED_BYTES as usize));
     let draining = gateway.until_draining();
-    let rejected = gateway.until_reconnect_needed();
-    tokio::pin!(draining, rejected);
-    let end = 'taking: loop {
+    let reconnect_needed = gateway.until_reconnect_needed();
+    tokio::pin!(draining, reconnect_needed);
+    let final_error = 'taking: loop {
         // Reserve the response slot before reading the batch, so that a client that does not read its responses is not
         // read from and holds no memory.
         let permit = tokio::select! {
             // Poll the deadlines first, so that a client that sends continuously cannot starve them.
             biased;
             () = deadlines.expire_next() => continue,
-            () = &mut draining => break gateway.not_ready(),
-            error = &mut rejected => {
+            () = &mut draining => break gateway.not_ready_error(),
+            error = &mut reconnect_needed => {
                 gateway.record_rejection(&error);
                 break error;
             }
@@ -85,8 +85,8 @@ async fn read_requests(
             tokio::select! {
                 biased;
                 () = deadlines.expire_next() => {}
-                () = &mut draining => break 'taking gateway.not_ready(),
-                error = &mut rejected => {
+                () = &mut draining => break 'taking gateway.not_ready_error(),
+                error = &mut reconnect_needed => {
                     gateway.record_rejection(&error);
                     break 'taking error;
                 }
@@ -97,22 +97,22 @@ async fn read_requests(
             Ok(Some(message)) => message,
             Ok(None) => return,
             // The stream ends with this status after the responses to the queued batches.
-            Err(status) => return responses.end_with(status),
+            Err(status) => return responses.end_with_status(status),
         };
         let mut pending =
             PendingResponse::new(gateway.clone(), permit, request.request_id, in_flight.clone());
-        let checked = check_request(
+        let checked_batch = check_request(
             gateway,
             request,
             message_permit,
-            &mut cached,
-            throttled_for,
+            &mut cached_stream,
+            throttled_tenant,
             &mut pending.partitions,
         );
-        let checked = deadlines.run_during(checked).await;
-        throttled_for =
-            cached.as_ref().and_then(|cached| throttle_next(gateway, &requests, cached.row.tenant));
-        let queued = match checked {
+        let checked_batch = deadlines.run_during(checked_batch).await;
+        throttled_tenant =
+            cached_stream.as_ref().and_then(|cached_stream| throttle_next_batch(gateway, &requests, cached_stream.row.tenant));
+        let queued = match checked_batch {
             Err(error) if error.reason == Reason::QuotaExceeded => {
                 gateway.record_rejection(&error);
                 break error;
@@ -129,7 +129,7 @@ async fn read_requests(
             },
         };
         match queued {
-            Ok(enqueued) => drop(tokio::spawn(finish(pending, Ok(enqueued)))),
+            Ok(enqueued) => drop(tokio::spawn(finish_and_respond(pending, Ok(enqueued)))),
             Err(EnqueueError::Rejected(error)) => pending.send(Err(error)),
             Err(EnqueueError::NoLeader(batch)) => {
                 // If the budget is exhausted, reading pauses until a parked batch is queued or rejected.
@@ -141,39 +141,39 @@ async fn read_requests(
                     let ticket = ticket.wait().await;
                     let enqueued = pending.gateway.enqueue(*batch).await;
                     drop((ticket, parked_permit));
-                    finish(pending, enqueued).await;
+                    finish_and_respond(pending, enqueued).await;
                 });
             }
         }
     };
-    responses.end(end);
+    responses.end_with_error(final_error);
 }
 
 /// Makes the next batch wait for a tenant's quotas before it is read. Returns the tenant, or `None` if no publish quota
 /// applies.
-fn throttle_next(
+fn throttle_next_batch(
     gateway: &Gateway,
     requests: &RequestStream<v1::PublishBatchesRequest>,
     tenant: TenantId,
 ) -> Option<TenantId> {
-    let payer = gateway.payer(tenant);
+    let payer = gateway.caller_quotas(tenant);
     payer.limit(LimitKind::Ingress).or_else(|| payer.limit(LimitKind::Requests))?;
     let gateway = gateway.clone();
-    requests.gate_next(Box::pin(async move {
-        gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE).await
+    requests.delay_next_message(Box::pin(async move {
+        gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT).await
     }));
     Some(tenant)
 }
 
 /// Throttles a batch that was read before its tenant was known. While it waits, its bytes are returned to the node's
 /// request budget.
-async fn throttle_received(
+async fn throttle_received_batch(
     gateway: &Gateway,
     tenant: TenantId,
     message: BytePermit,
 ) -> Result<BytePermit, ApiError> {
-    let payer = gateway.payer(tenant);
-    gateway.check_quotas(&payer, PUBLISH_LIMITS, MAX_THROTTLE)?;
+    let payer = gateway.caller_quotas(tenant);
+    gateway.check_quotas(&payer, PUBLISH_LIMITS, MAX_THROTTLE_WAIT)?;
     if payer.wait_time(PUBLISH_LIMITS).is_zero() {
         return Ok(message);
     }
@@ -181,7 +181,7 @@ async fn throttle_received(
         return payer.check(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
     };
     drop(message);
-    Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE)).await.map(|()| throttle_permit)
+    Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT)).await.map(|()| throttle_permit)
 }
 
 /// Queues a batch at a leader on this node, whose task then sends the response.
@@ -191,17 +191,17 @@ async fn enqueue_local(
     pending: PendingResponse,
     deadlines: &mut Deadlines<PendingResponse>,
 ) {
-    let sent = batch.to_sent(&pending.gateway);
+    let sent_batch = batch.to_sent_batch(&pending.gateway);
     let CheckedBatch { publish, deadline, memory, .. } = batch;
     let slot = tokio::time::timeout_at(deadline, leader.reserve());
     match deadlines.run_during(slot).await {
         Ok(Ok(slot)) => {
             let usage = meter_publish(&pending.gateway, &publish, true);
             let response = deadlines.insert(pending, deadline);
-            slot.publish(publish, Box::new(BatchReply::new(response, sent, usage, memory)));
+            slot.publish(publish, Box::new(BatchReply::new(response, sent_batch, usage, memory)));
         }
         Ok(Err(error)) => pending.send(Err(publish_error(error))),
-        Err(_) => pending.send(Err(queue_full())),
+        Err(_) => pending.send(Err(queue_full_error())),
     }
 }
 
@@ -219,30 +219,30 @@ async fn check_request(
     gateway: &Gateway,
     request: v1::PublishBatchesRequest,
     mut message: BytePermit,
-    cached: &mut Option<CachedStream>,
-    throttled_for: Option<TenantId>,
+    cached_stream: &mut Option<CachedStream>,
+    throttled_tenant: Option<TenantId>,
     partitions: &mut u32,
 ) -> Result<CheckedBatch, ApiError> {
     // The lookup is repeated whenever the catalog changes: while the connection is open, a stream can be deleted or
     // gain partitions, and a publisher can lose its permissions.
     let state = gateway.catalog().state();
-    let is_same = |cached: &&CachedStream| {
-        request.stream.as_ref() == Some(&cached.stream_ref)
-            && (request.stream_id == 0 || request.stream_id == cached.row.id.0)
-            && std::ptr::eq(cached.catalog.as_ptr(), Arc::as_ptr(&state))
+    let is_cache_valid = |cached_stream: &&CachedStream| {
+        request.stream.as_ref() == Some(&cached_stream.stream_ref)
+            && (request.stream_id == 0 || request.stream_id == cached_stream.row.id.0)
+            && std::ptr::eq(cached_stream.catalog.as_ptr(), Arc::as_ptr(&state))
     };
     let has_partition = |row: &Arc<StreamRow>| {
         request.partition < row.settings.partitions && request.partitions <= row.settings.partitions
     };
-    let row = match cached.as_ref().filter(is_same).map(|cached| cached.row.clone()).filter(has_partition) {
+    let row = match cached_stream.as_ref().filter(is_cache_valid).map(|cached_stream| cached_stream.row.clone()).filter(has_partition) {
         Some(row) => row,
         None => {
             let (_, mut row) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
             if !has_partition(&row) {
                 // The client may have learnt of new partitions before this node.
-                (_, row) = gateway.newest_stream(request.stream.as_ref(), request.stream_id).await?;
+                (_, row) = gateway.lookup_stream_synced(request.stream.as_ref(), request.stream_id).await?;
             }
-            *cached = request.stream.map(|stream_ref| CachedStream {
+            *cached_stream = request.stream.map(|stream_ref| CachedStream {
                 stream_ref,
                 catalog: Arc::downgrade(&state),
                 row: row.clone(),
@@ -250,33 +250,33 @@ async fn check_request(
             row
         }
     };
-    if throttled_for != Some(row.tenant) {
-        message = throttle_received(gateway, row.tenant, message).await?;
+    if throttled_tenant != Some(row.tenant) {
+        message = throttle_received_batch(gateway, row.tenant, message).await?;
     }
     *partitions = row.settings.partitions;
-    let choice = (request.partitions > 0).then(|| KeyPartitioning {
+    let partitioning = (request.partitions > 0).then(|| KeyPartitioning {
         current_partitions: *partitions,
         ..KeyPartitioning::new(request.partitions)
     });
-    if choice.is_some() {
+    if partitioning.is_some() {
         gateway.partition_increases().until_propagated(&row, gateway.catalog(), gateway.region()).await;
     }
-    let regions = gateway.required_regions(request.durability.as_ref(), &row)?;
-    let ack_policy = AckPolicy { regions, deadline: deadline(request.deadline_ms) };
+    let min_regions = gateway.required_regions(request.durability.as_ref(), &row)?;
+    let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
     let partition = Partition(request.partition);
     let batch = copy_if_small(request.batch, message.bytes());
     let memory = BatchMemory::new(message, BytePermit::default());
-    gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Client(choice))
+    gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Client(partitioning))
 }
 
 /// Copies a batch that is a small part of its message. Batches stay cached for readers long after the message's permit
 /// is released, and would keep the whole message alive.
 fn copy_if_small(batch: Bytes, message_bytes: u64) -> Bytes {
-    let fills_message = message_bytes <= batch.len() as u64 + MAX_REQUEST_OVERHEAD;
+    let fills_message = message_bytes <= batch.len() as u64 + MAX_REQUEST_OVERHEAD_BYTES;
     if fills_message { batch } else { Bytes::copy_from_slice(&batch) }
 }
 
-async fn finish(pending: PendingResponse, enqueued: Result<QueuedBatch, ApiError>) {
+async fn finish_and_respond(pending: PendingResponse, enqueued: Result<QueuedBatch, ApiError>) {
     let result = match enqueued {
         Ok(enqueued) => pending.gateway.finish_publish(enqueued).await,
         Err(error) => Err(error),
@@ -297,8 +297,8 @@ struct QueueTicket {
 impl ShardQueues {
     /// Returns whether any batch is waiting for a shard.
     fn has_waiters(&mut self, shard: ShardId) -> bool {
-        let last = self.0.get_mut(&shard).map(oneshot::Receiver::try_recv);
-        let has_waiters = matches!(last, Some(Err(oneshot::error::TryRecvError::Empty)));
+        let last_ticket_state = self.0.get_mut(&shard).map(oneshot::Receiver::try_recv);
+        let has_waiters = matches!(last_ticket_state, Some(Err(oneshot::error::TryRecvError::Empty)));
         if !has_waiters {
             self.0.remove(&shard);
         }

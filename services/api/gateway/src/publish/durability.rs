@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::deadline;
+use crate::publish::batch::deadline_from_timeout;
 use meridian_reads::local_replicas::run_blocking;
 
 /// The position of a frame in a shard that this region writes.
@@ -51,36 +51,36 @@ impl Gateway {
         durability: Option<&v1::Durability>,
         row: &StreamRow,
     ) -> Result<u32, ApiError> {
-        let requested = durability.map_or(Ok(1), requested_regions)?;
-        self.check_regions(requested)?;
-        Ok(requested.max(row.settings.min_regions))
+        let requested_count = durability.map_or(Ok(1), requested_regions)?;
+        self.check_regions(requested_count)?;
+        Ok(requested_count.max(row.settings.min_regions))
     }
 
-    fn check_regions(&self, requested: u32) -> Result<(), ApiError> {
+    fn check_regions(&self, requested_count: u32) -> Result<(), ApiError> {
         let state = self.catalog().state();
         let regions: BTreeSet<_> = state.nodes().map(|node| node.region).collect();
         // A node that has just started may know of no regions.
-        let count = regions.len().max(1);
-        if requested as usize > count {
+        let region_count = regions.len().max(1);
+        if requested_count as usize > region_count {
             let message = format!(
-                "cannot store events in {requested} regions: too few regions have nodes; request at most {count}"
+                "cannot store events in {requested_count} regions: too few regions have nodes; request at most {region_count}"
             );
-            return Err(api_error(Reason::DurabilityUnavailable, message).with("limit", count));
+            return Err(api_error(Reason::DurabilityUnavailable, message).with("limit", region_count));
         }
         Ok(())
     }
 
     /// Returns the position of an acknowledged batch's frame.
-    pub fn frame_of(&self, ack: &Ack) -> FramePosition {
+    pub fn frame_position(&self, ack: &Ack) -> FramePosition {
         // Use the origin in the ack, because a retried batch may have been stored in the log of an earlier incarnation
         // of the region.
-        let home = self.host().local_shard_id(ack.lane.stream, ack.lane.partition);
-        FramePosition { shard: ShardId { origin: ack.lane.origin, ..home }, seq: ack.seq }
+        let local_shard = self.host().local_shard_id(ack.lane.stream, ack.lane.partition);
+        FramePosition { shard: ShardId { origin: ack.lane.origin, ..local_shard }, seq: ack.seq }
     }
 
     /// Returns the names of this region and of those that have reported a frame as durable.
-    pub fn durable_in(&self, frame: FramePosition) -> Vec<String> {
-        let mut regions = self.durable_board().regions_with(frame.shard, frame.seq);
+    pub fn durable_regions(&self, frame: FramePosition) -> Vec<String> {
+        let mut regions = self.durable_marks().regions_with_frame(frame.shard, frame.seq);
         regions.insert(0, self.local_node().region.to_string());
         regions
     }
@@ -88,22 +88,22 @@ impl Gateway {
     /// Waits until `min_regions` regions, including this one, store a frame, or until the deadline passes.
     pub async fn wait_for_regions(&self, frame: FramePosition, min_regions: u32, deadline: Instant) {
         if min_regions > 1 {
-            let (sender, reached) = oneshot::channel();
-            self.durable_board().notify_when_durable(
+            let (sender, durable_rx) = oneshot::channel();
+            self.durable_marks().notify_when_durable(
                 frame.shard,
                 frame.seq,
                 min_regions as usize - 1,
                 Box::new(RegionWaiter(sender)),
             );
-            let _ = tokio::time::timeout_at(deadline, reached).await;
+            let _ = tokio::time::timeout_at(deadline, durable_rx).await;
         }
     }
 
     /// Sets in `position` the regions that store its event, and how many of `min_regions` are missing.
     pub(crate) fn fill_regions(&self, position: &mut v1::Position, frame: FramePosition, min_regions: u32) {
-        position.regions = self.durable_in(frame);
-        let stored_in = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
-        position.missing_regions = min_regions.saturating_sub(stored_in);
+        position.regions = self.durable_regions(frame);
+        let stored_region_count = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
+        position.missing_regions = min_regions.saturating_sub(stored_region_count);
     }
 
     /// Implements AwaitDurable: waits until an event is stored in the requested number of regions.
@@ -112,7 +112,7 @@ impl Gateway {
         request: v1::AwaitDurableRequest,
     ) -> Result<v1::AwaitDurableResponse, ApiError> {
         self.check_ready()?;
-        let wait_until = deadline(request.deadline_ms);
+        let wait_until = deadline_from_timeout(request.deadline_ms);
         let (_, row) = self.stream(request.stream.as_ref()).await?;
         let invalid = |message: String| api_error(Reason::InvalidArgument, message);
         let position =
@@ -205,13 +205,13 @@ mod tests {
 
     #[test]
     fn parses_durability_and_rejects_invalid_combinations() {
-        let requested =
+        let requested_count =
             |level, regions| requested_regions(&v1::Durability { level, regions }).map_err(|e| e.reason);
         assert_eq!(
-            [requested(0, 0), requested(1, 0), requested(2, 1), requested(2, 3)],
+            [requested_count(0, 0), requested_count(1, 0), requested_count(2, 1), requested_count(2, 3)],
             [Ok(1), Ok(1), Ok(1), Ok(3)]
         );
-        assert_eq!([requested(2, 0), requested(0, 2), requested(1, 2)], [Err(Reason::InvalidArgument); 3]);
-        assert_eq!(requested(9, 2), Err(Reason::DurabilityUnavailable));
+        assert_eq!([requested_count(2, 0), requested_count(0, 2), requested_count(1, 2)], [Err(Reason::InvalidArgument); 3]);
+        assert_eq!(requested_count(9, 2), Err(Reason::DurabilityUnavailable));
     }
 }

@@ -6,38 +6,38 @@ use meridian_batch::{BatchBuilder, Codec, Event, Header, Limits, Producer, Seque
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp};
-use meridian_wire::{ApiError, MAX_PUBLISH_EVENTS, PublishCounts, Reason, count_publish, decode, v1};
+use meridian_wire::{ApiError, MAX_PUBLISH_EVENTS, PublishCounts, Reason, count_publish_request, decode, v1};
 
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::PUBLISH_LIMITS;
-use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, batch_error, deadline};
+use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, batch_error, deadline_from_timeout};
 use crate::publish::idempotent::publish_idempotent;
-use crate::publish::idempotent::{Candidates, partition_of};
+use crate::publish::idempotent::{CandidatePartitions, partition_of};
 use crate::publish::limits::batch_limits;
-use crate::quotas::throttle::UNARY_GRACE;
+use crate::quotas::throttle::UNARY_QUOTA_GRACE;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::{BATCH_OVERHEAD_BYTES, RESERVED_PUBLISH_BATCHES};
 use meridian_transport::request_messages::RequestMessage;
 
 /// Bytes that an event occupies in a batch besides its key, value and headers, rounded up.
-const EVENT_OVERHEAD: usize = 32;
+const EVENT_OVERHEAD_BYTES: usize = 32;
 /// Memory overhead of one decoded event and its result. It is budgeted because two bytes on the wire are enough to
 /// create an event.
-const EVENT_MEMORY: u64 = 384;
-const HEADER_MEMORY: u64 = 192;
+const DECODED_EVENT_OVERHEAD_BYTES: u64 = 384;
+const DECODED_HEADER_OVERHEAD_BYTES: u64 = 192;
 /// Decoded events up to this size need no permit, because the per-request memory bound covers them.
-pub(crate) const UNBUDGETED_BYTES: u64 = 256 * 1024;
+pub(crate) const MAX_UNBUDGETED_DECODE_BYTES: u64 = 256 * 1024;
 
 /// Acquires a permit for the decoded events, in addition to the message's.
 async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
     let (events, headers) = (counts.events as u64, counts.headers as u64);
     let batches = events.saturating_sub(RESERVED_PUBLISH_BATCHES).min(PARTITIONS.into());
-    let bytes = events * EVENT_MEMORY + headers * HEADER_MEMORY + batches * BATCH_OVERHEAD_BYTES;
-    if batches == 0 && bytes <= UNBUDGETED_BYTES {
+    let bytes = events * DECODED_EVENT_OVERHEAD_BYTES + headers * DECODED_HEADER_OVERHEAD_BYTES + batches * BATCH_OVERHEAD_BYTES;
+    if batches == 0 && bytes <= MAX_UNBUDGETED_DECODE_BYTES {
         return Ok(BytePermit::default());
     }
     // Holders of this permit wait for no other one, so there is no deadlock.
-    gateway.budgets().decoded.acquire_with_timeout(bytes, "large publishes").await
+    gateway.budgets().decoded_events.acquire_with_timeout(bytes, "large publishes").await
 }
 
 /// Publishes a request's events, and returns the response with its memory permit. `keyless_partition` chooses the
@@ -45,20 +45,20 @@ async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Resu
 pub(crate) async fn publish_events(
     gateway: &Gateway,
     message: RequestMessage,
-    keyless: impl FnOnce() -> u32 + Send,
+    keyless_partition: impl FnOnce() -> u32 + Send,
 ) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
     let RequestMessage { bytes, permit: mut message_permit } = message;
-    let counts = count_publish(&bytes)?;
+    let counts = count_publish_request(&bytes)?;
     // There cannot be more batches than events, so release the rest of the permit.
     let batches = RESERVED_PUBLISH_BATCHES.min(counts.events as u64);
     message_permit = message_permit.split(bytes.len() as u64 + batches * BATCH_OVERHEAD_BYTES);
-    let mut decoded = reserve_decode_memory(gateway, counts).await?;
+    let mut decode_permit = reserve_decode_memory(gateway, counts).await?;
     let request: v1::PublishRequest = decode(bytes)?;
     let (_, mut stream) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
-    let payer = gateway.payer(stream.tenant);
+    let payer = gateway.caller_quotas(stream.tenant);
     payer.check_ledger_limits()?;
-    gateway.check_quotas(&payer, PUBLISH_LIMITS, UNARY_GRACE)?;
-    let regions = gateway.required_regions(request.durability.as_ref(), &stream)?;
+    gateway.check_quotas(&payer, PUBLISH_LIMITS, UNARY_QUOTA_GRACE)?;
+    let min_regions = gateway.required_regions(request.durability.as_ref(), &stream)?;
     // Requests with too many events were rejected before decoding.
     if request.events.is_empty() {
         return Err(ApiError::new(
@@ -68,32 +68,32 @@ pub(crate) async fn publish_events(
     }
     let max_partition = request.events.iter().filter_map(|event| event.partition).max();
     if max_partition.is_some_and(|partition| partition >= stream.settings.partitions) {
-        (_, stream) = gateway.current_stream(request.stream.as_ref(), request.stream_id).await?;
+        (_, stream) = gateway.lookup_stream_confirmed(request.stream.as_ref(), request.stream_id).await?;
     }
     gateway.partition_increases().until_propagated(&stream, gateway.catalog(), gateway.region()).await;
-    let ack_policy = AckPolicy { regions, deadline: deadline(request.deadline_ms) };
+    let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
     let (now, limits) = (gateway.clock().now(), batch_limits(gateway, &stream, BatchSource::Client(None)));
     if let Some(producer) = request.producer.as_ref().map(parse_producer).transpose()? {
         // Keyless events are partitioned by producer id, so that retries find their originals.
-        let candidates = Candidates::new(&stream, &request.events, producer.id.0 as u32);
+        let candidates = CandidatePartitions::new(&stream, &request.events, producer.id.0 as u32);
         let events = request.events.into_iter().map(|event| event_from_wire(event, now)).collect();
-        let batch = encode(events, Some(producer), limits)?;
-        let memory = batch_memory(&batch, &mut message_permit, &mut decoded);
+        let batch = encode_batch(events, Some(producer), limits)?;
+        let memory = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
         drop(message_permit);
         let published = publish_idempotent(gateway, &stream, candidates, batch, ack_policy, memory).await;
         let published = published.map(Ok)?;
         let results = (0..counts.events as u64).map(|index| event_result(&published, index)).collect();
-        return Ok((v1::PublishResponse { results }, decoded.split(counts.events as u64 * EVENT_MEMORY)));
+        return Ok((v1::PublishResponse { results }, decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES)));
     }
-    let by_partition = group_by_partition(&stream, request.events, keyless(), now);
-    let mut pending = Vec::new();
+    let by_partition = group_by_partition(&stream, request.events, keyless_partition(), now);
+    let mut pending_batches = Vec::new();
     let mut results: Vec<Option<v1::EventResult>> = Vec::new();
     for (partition, events) in by_partition {
         let (indices, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
         results.resize(results.len() + indices.len(), None);
-        let queued = match encode(events, None, limits) {
+        let queued = match encode_batch(events, None, limits) {
             Ok(batch) => {
-                let memory = batch_memory(&batch, &mut message_permit, &mut decoded);
+                let memory = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
                 match gateway.check_publish(
                     &stream,
                     partition,
@@ -108,13 +108,13 @@ pub(crate) async fn publish_events(
             }
             Err(error) => Err(error),
         };
-        pending.push((indices, queued));
+        pending_batches.push((indices, queued));
     }
     // Each batch now holds its own share of the permit.
     drop(message_permit);
     // A request that fails as a whole gets an error status; one that fails in part has a result for each event.
-    let is_single_batch = pending.len() == 1;
-    for (indices, queued) in pending {
+    let is_single_batch = pending_batches.len() == 1;
+    for (indices, queued) in pending_batches {
         let published = match queued {
             Ok(queued) => gateway.finish_publish(queued).await,
             Err(error) => Err(error),
@@ -127,19 +127,19 @@ pub(crate) async fn publish_events(
         }
     }
     let response = v1::PublishResponse { results: results.into_iter().flatten().collect() };
-    Ok((response, decoded.split(counts.events as u64 * EVENT_MEMORY)))
+    Ok((response, decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES)))
 }
 
 /// Groups events by partition, each with its index in the request.
 fn group_by_partition(
     stream: &StreamRow,
     events: Vec<v1::Event>,
-    keyless: u32,
+    keyless_partition: u32,
     now: Timestamp,
 ) -> BTreeMap<Partition, Vec<(usize, Event)>> {
     let mut groups: BTreeMap<Partition, Vec<(usize, Event)>> = BTreeMap::new();
     for (index, event) in events.into_iter().enumerate() {
-        let partition = partition_of(&event, keyless, stream.settings.partitions);
+        let partition = partition_of(&event, keyless_partition, stream.settings.partitions);
         groups.entry(partition).or_default().push((index, event_from_wire(event, now)));
     }
     groups
@@ -152,15 +152,15 @@ fn event_from_wire(event: v1::Event, now: Timestamp) -> Event {
 }
 
 /// Takes a batch's permits from the message's permit, and any remainder from that of the decoded events.
-fn batch_memory(batch: &[u8], message_permit: &mut BytePermit, decoded: &mut BytePermit) -> BatchMemory {
-    let needed = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
-    let message = message_permit.split(needed);
-    let missing = needed - message.bytes();
-    BatchMemory::new(message, decoded.split(missing))
+fn take_batch_memory(batch: &[u8], message_permit: &mut BytePermit, decode_permit: &mut BytePermit) -> BatchMemory {
+    let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
+    let message = message_permit.split(needed_bytes);
+    let missing_bytes = needed_bytes - message.bytes();
+    BatchMemory::new(message, decode_permit.split(missing_bytes))
 }
 
-fn encode(events: Vec<Event>, producer: Option<Producer>, limits: Limits) -> Result<bytes::Bytes, ApiError> {
-    let capacity = events.iter().map(|event| event.bytes() + EVENT_OVERHEAD).sum();
+fn encode_batch(events: Vec<Event>, producer: Option<Producer>, limits: Limits) -> Result<bytes::Bytes, ApiError> {
+    let capacity = events.iter().map(|event| event.bytes() + EVENT_OVERHEAD_BYTES).sum();
     let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_capacity(capacity);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);

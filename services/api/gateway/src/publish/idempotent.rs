@@ -19,47 +19,47 @@ use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, CheckedBatch};
 use meridian_reads::lane_read::read_with_permit;
 
 /// Returns the partition of an event. `keyless_partition` is used for events that have neither a partition nor a key.
-pub(crate) fn partition_of(event: &v1::Event, keyless: u32, partitions: u32) -> Partition {
+pub(crate) fn partition_of(event: &v1::Event, keyless_partition: u32, partitions: u32) -> Partition {
     match (event.partition, &event.key) {
         (Some(partition), _) => Partition(partition),
         (None, Some(key)) => partition_for_key(key, partitions),
-        (None, None) => Partition(keyless % partitions),
+        (None, None) => Partition(keyless_partition % partitions),
     }
 }
 
 /// The partition to which all events of a publish map when the stream has `partition_count` partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Candidate {
+struct CandidatePartition {
     partition: Partition,
     partition_count: u32,
 }
 
 /// The partition of an idempotent publish, and those that it would have had before partitions were added.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Candidates {
+pub(crate) struct CandidatePartitions {
     /// The partition under the current partition count. `None` if the events map to several partitions, which is
     /// rejected.
-    current: Option<Candidate>,
+    current: Option<CandidatePartition>,
     /// The partitions that the events mapped to under earlier partition counts, newest first and without duplicates.
-    previous: Vec<Candidate>,
+    previous: Vec<CandidatePartition>,
     /// Whether the request specifies the partition.
     is_explicit: bool,
 }
 
-impl Candidates {
-    pub fn new(row: &StreamRow, events: &[v1::Event], keyless: u32) -> Self {
+impl CandidatePartitions {
+    pub fn new(row: &StreamRow, events: &[v1::Event], keyless_partition: u32) -> Self {
         let candidate = |partition_count: u32| {
-            let mut partitions = events.iter().map(|event| partition_of(event, keyless, partition_count));
+            let mut partitions = events.iter().map(|event| partition_of(event, keyless_partition, partition_count));
             let partition = partitions.next()?;
-            partitions.all(|other| other == partition).then_some(Candidate { partition, partition_count })
+            partitions.all(|other| other == partition).then_some(CandidatePartition { partition, partition_count })
         };
         let current = candidate(row.settings.partitions);
-        let mut previous: Vec<Candidate> = Vec::new();
-        for earlier in
+        let mut previous: Vec<CandidatePartition> = Vec::new();
+        for former_candidate in
             row.past_partition_counts.iter().rev().filter_map(|partition_count| candidate(*partition_count))
         {
-            if current.iter().chain(&previous).all(|listed| listed.partition != earlier.partition) {
-                previous.push(earlier);
+            if current.iter().chain(&previous).all(|listed| listed.partition != former_candidate.partition) {
+                previous.push(former_candidate);
             }
         }
         Self { current, previous, is_explicit: events.iter().all(|event| event.partition.is_some()) }
@@ -73,20 +73,20 @@ impl Candidates {
 pub(crate) async fn publish_idempotent(
     gateway: &Gateway,
     row: &StreamRow,
-    candidates: Candidates,
+    candidates: CandidatePartitions,
     batch: Bytes,
     ack_policy: AckPolicy,
     mut memory: BatchMemory,
 ) -> Result<v1::PublishedBatch, ApiError> {
     gateway.admit_publish(row, &batch)?;
-    let current_count = row.settings.partitions;
-    if let Some(Candidate { partition, partition_count }) = candidates.current
+    let current_partitions = row.settings.partitions;
+    if let Some(CandidatePartition { partition, partition_count }) = candidates.current
         && !candidates.previous.is_empty()
         && !gateway.partition_increases().is_in_retry_window(row, Instant::now())
     {
-        let choice = (!candidates.is_explicit).then_some(KeyPartitioning {
+        let partitioning = (!candidates.is_explicit).then_some(KeyPartitioning {
             assumed_partitions: partition_count,
-            current_partitions: current_count,
+             current_partitions,
             continues_sequence: false,
         });
         let probe = gateway.check_admitted(
@@ -95,7 +95,7 @@ pub(crate) async fn publish_idempotent(
             batch.clone(),
             ack_policy,
             memory,
-            BatchSource::Client(choice),
+            BatchSource::Client(partitioning),
         )?;
         let mut queued = gateway.enqueue(probe).await?;
         match gateway.wait_for_ack(&mut queued).await? {
@@ -107,13 +107,13 @@ pub(crate) async fn publish_idempotent(
         }
     }
     let mut continues_sequence = false;
-    for Candidate { partition, partition_count } in candidates.previous {
+    for CandidatePartition { partition, partition_count } in candidates.previous {
         if !gateway.region().supports_batch_lookup(gateway.host().local_shard_id(row.id, partition)) {
             continue;
         }
-        let choice = Some(KeyPartitioning {
+        let partitioning = Some(KeyPartitioning {
             assumed_partitions: partition_count,
-            current_partitions: current_count,
+             current_partitions,
             continues_sequence: false,
         });
         let probe = gateway.check_admitted(
@@ -122,49 +122,49 @@ pub(crate) async fn publish_idempotent(
             batch.clone(),
             ack_policy,
             memory,
-            BatchSource::Client(choice),
+            BatchSource::Client(partitioning),
         )?;
         match find_duplicate(gateway, probe).await? {
-            Lookup::Found(published) => return Ok(published),
-            Lookup::NotFound { is_next, memory: returned } => {
+            DuplicateLookup::Found(published) => return Ok(published),
+            DuplicateLookup::NotFound { is_next, memory: returned_memory } => {
                 continues_sequence |= is_next;
-                memory = returned;
+                memory = returned_memory;
             }
         }
     }
-    let Candidate { partition, partition_count } = candidates.current.ok_or_else(|| {
+    let CandidatePartition { partition, partition_count } = candidates.current.ok_or_else(|| {
             let message = "a publish request with a producer session must go to one partition: specify `partition`, or \
              send one request per partition";
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-    let choice = (!candidates.is_explicit).then_some(KeyPartitioning {
+    let partitioning = (!candidates.is_explicit).then_some(KeyPartitioning {
         assumed_partitions: partition_count,
-        current_partitions: current_count,
+         current_partitions,
         continues_sequence,
     });
     let checked =
-        gateway.check_admitted(row, partition, batch, ack_policy, memory, BatchSource::Client(choice))?;
+        gateway.check_admitted(row, partition, batch, ack_policy, memory, BatchSource::Client(partitioning))?;
     gateway.finish_publish(gateway.enqueue(checked).await?).await.map_err(map_partitions_changed)
 }
 
 /// Looks for an earlier copy of a batch in a partition that its keys used to map to. Never stores the batch there.
-async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<Lookup, ApiError> {
+async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<DuplicateLookup, ApiError> {
     let batch = probe.publish.batch.clone();
     let mut queued = gateway.enqueue(probe).await?;
     match gateway.wait_for_ack(&mut queued).await? {
-        Err(Rejection::PartitionsChanged { is_next, .. }) => {
-            Ok(Lookup::NotFound { is_next, memory: queued.into_memory() })
+        Err(Rejection::PartitionsChanged { is_next_in_sequence, .. }) => {
+            Ok(DuplicateLookup::NotFound { is_next: is_next_in_sequence, memory: queued.into_memory() })
         }
-        Ok(ack) if ack.duplicate && !matches_stored(gateway, &ack, batch).await? => {
-            Ok(Lookup::NotFound { is_next: false, memory: queued.into_memory() })
+        Ok(ack) if ack.is_duplicate && !matches_stored_batch(gateway, &ack, batch).await? => {
+            Ok(DuplicateLookup::NotFound { is_next: false, memory: queued.into_memory() })
         }
-        result => gateway.finish_acknowledged(&queued, result).await.map(Lookup::Found),
+        result => gateway.finish_acknowledged(&queued, result).await.map(DuplicateLookup::Found),
     }
 }
 
 /// Returns whether the events at the acknowledged offset are those of `batch`. A client that numbers each partition's
 /// events from 0 may use the same sequence for different events.
-async fn matches_stored(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
+async fn matches_stored_batch(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
     let (lane, offset) = (ack.lane, ack.base_offset);
     let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
     let local =
@@ -176,7 +176,7 @@ async fn matches_stored(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bo
     let read = gateway.reads().gather_all([shard], local, remote).await?;
     let mut stored = read.iter().flat_map(|(batches, ..)| batches);
     Ok(stored
-        .find(|stored| stored.base == offset)
+        .find(|stored| stored.base_offset == offset)
         .is_none_or(|stored| have_same_events(stored.batch.clone(), batch)))
 }
 
@@ -199,7 +199,7 @@ fn have_same_events(left: Bytes, right: Bytes) -> bool {
         .eq(right.map(|event| (event.key, event.value, event.headers)))
 }
 
-enum Lookup {
+enum DuplicateLookup {
     Found(v1::PublishedBatch),
     /// `is_next` is true if the batch's sequence would have been its producer's next in that partition.
     NotFound {
@@ -227,7 +227,7 @@ mod tests {
         }
     }
 
-    fn keyed(key: u64) -> v1::Event {
+    fn keyed_event(key: u64) -> v1::Event {
         v1::Event { key: Some(Bytes::from(format!("key{key}"))), ..v1::Event::default() }
     }
 
@@ -235,8 +235,8 @@ mod tests {
     fn candidates_list_each_former_partition_once() {
         let row = row(12, &[1, 2, 4]);
         for key in 0..100 {
-            let events = [keyed(key), keyed(key)];
-            let candidates = Candidates::new(&row, &events, 0);
+            let events = [keyed_event(key), keyed_event(key)];
+            let candidates = CandidatePartitions::new(&row, &events, 0);
             let partition_for =
                 |partition_count| partition_for_key(events[0].key.as_ref().expect("a key"), partition_count);
             let mut expected = vec![partition_for(12)];
@@ -260,21 +260,21 @@ mod tests {
     fn split_keys_have_only_their_former_partition() {
         let row = row(8, &[1, 8]);
         let other = (1..).find(|key| {
-            let partition_for = |key| partition_of(&keyed(key), 0, 8);
+            let partition_for = |key| partition_of(&keyed_event(key), 0, 8);
             partition_for(*key) != partition_for(0)
         });
-        let events = [keyed(0), keyed(other.expect("another partition"))];
-        let candidates = Candidates::new(&row, &events, 0);
+        let events = [keyed_event(0), keyed_event(other.expect("another partition"))];
+        let candidates = CandidatePartitions::new(&row, &events, 0);
         assert_eq!(
             (candidates.current, candidates.previous),
-            (None, vec![Candidate { partition: Partition(0), partition_count: 1 }])
+            (None, vec![CandidatePartition { partition: Partition(0), partition_count: 1 }])
         );
     }
 
     #[test]
     fn explicit_partition_has_no_former_candidates() {
-        let events = [v1::Event { partition: Some(3), ..keyed(1) }];
-        let candidates = Candidates::new(&row(8, &[4]), &events, 0);
+        let events = [v1::Event { partition: Some(3), ..keyed_event(1) }];
+        let candidates = CandidatePartitions::new(&row(8, &[4]), &events, 0);
         assert!(candidates.is_explicit && candidates.previous.is_empty());
         assert_eq!(candidates.current.expect("one").partition, Partition(3));
     }

@@ -28,12 +28,12 @@ pub fn batch_limits(gateway: &Gateway, stream: &StreamRow, source: BatchSource) 
 fn limits_from_labels(
     labels: &BTreeMap<String, String>,
     source: BatchSource,
-    level: impl FnOnce() -> u32,
+    feature_level: impl FnOnce() -> u32,
 ) -> Limits {
     let mut limits = Limits::DEFAULT;
     let Some(message_bytes) = message_bytes(labels) else { return limits };
     // Allow large events only once all nodes support them, because older releases would treat them as corruption.
-    if level() >= FeatureLevel::LargeEvents.number() {
+    if feature_level() >= FeatureLevel::LargeEvents.number() {
         limits.event_bytes = event_bytes(labels);
     }
     // Only Kafka clients size their batches by `max.message.bytes`. Other clients and restores may send batches of any
@@ -51,12 +51,12 @@ mod tests {
 
     use super::*;
 
-    fn limits(setting: &str, source: BatchSource, level: u32) -> Limits {
-        limits_from_labels(&[(MESSAGE_BYTES_LABEL.to_owned(), setting.to_owned())].into(), source, || level)
+    fn limits(setting: &str, source: BatchSource, feature_level: u32) -> Limits {
+        limits_from_labels(&[(MESSAGE_BYTES_LABEL.to_owned(), setting.to_owned())].into(), source, || feature_level)
     }
 
     #[test]
-    fn limits_follow_setting_up_to_batch_maximum() {
+    fn limits_follow_max_message_bytes_up_to_batch_maximum() {
         for (setting, event_bytes, batch_bytes) in [
             ("1000", EVENT_BYTES, 1000),
             ("3000000", 3_000_000, 3_000_000),

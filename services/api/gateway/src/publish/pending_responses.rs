@@ -23,7 +23,7 @@ use crate::publish::durability::FramePosition;
 use crate::publish::sent_batch::SentBatch;
 
 /// Sent responses are purged from the deadline heap when it has twice this many entries.
-const CLEANUP_THRESHOLD: usize = 1024;
+const HEAP_CLEANUP_ENTRIES: usize = 1024;
 /// Interval at which an ended stream checks whether responses are still pending.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -35,14 +35,14 @@ pub(crate) struct PendingResponse {
     /// The stream's partition count, or 0 if unknown.
     pub partitions: u32,
     /// Set once the batch is stored locally and is waiting for other regions.
-    stored: Option<StoredBatch>,
+    stored_batch: Option<StoredBatch>,
     _in_flight: Arc<()>,
 }
 
 struct StoredBatch {
     published: v1::PublishedBatch,
     frame: FramePosition,
-    regions: u32,
+    min_regions: u32,
 }
 
 impl PendingResponse {
@@ -53,7 +53,7 @@ impl PendingResponse {
         request_id: u64,
         in_flight: Arc<()>,
     ) -> Self {
-        Self { gateway, permit, request_id, partitions: 0, stored: None, _in_flight: in_flight }
+        Self { gateway, permit, request_id, partitions: 0, stored_batch: None, _in_flight: in_flight }
     }
 
     pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
@@ -76,9 +76,9 @@ impl PendingResponse {
 impl PendingResponse {
     /// Acknowledges the batch with the regions that store it so far.
     fn send_stored(self, stored: StoredBatch) {
-        let StoredBatch { mut published, frame, regions } = stored;
+        let StoredBatch { mut published, frame, min_regions } = stored;
         if let Some(first) = &mut published.first {
-            self.gateway.fill_regions(first, frame, regions);
+            self.gateway.fill_regions(first, frame, min_regions);
         }
         self.send(Ok(published));
     }
@@ -86,7 +86,7 @@ impl PendingResponse {
 
 impl Expiring for PendingResponse {
     fn expire(mut self) {
-        match self.stored.take() {
+        match self.stored_batch.take() {
             Some(stored) => self.send_stored(stored),
             None => self.send(Err(deadline_exceeded())),
         }
@@ -116,7 +116,7 @@ type SharedResponse<O> = Arc<Mutex<Option<O>>>;
 /// The callback through which a shard replies to a batch. It holds the batch's permits until the shard is done with it.
 pub(crate) struct BatchReply {
     response: SharedResponse<PendingResponse>,
-    sent: SentBatch,
+    sent_batch: SentBatch,
     usage: Option<PendingBatchUsage>,
     _memory: BatchMemory,
 }
@@ -124,16 +124,16 @@ pub(crate) struct BatchReply {
 impl BatchReply {
     pub fn new(
         response: SharedResponse<PendingResponse>,
-        sent: SentBatch,
+        sent_batch: SentBatch,
         usage: Option<PendingBatchUsage>,
         memory: BatchMemory,
     ) -> Self {
-        Self { response, sent, usage, _memory: memory }
+        Self { response, sent_batch, usage, _memory: memory }
     }
 
     fn send(&self, result: Result<Ack, Rejection>) {
         match result {
-            Ok(ack) if self.sent.regions > 1 => self.wait_for_regions(ack),
+            Ok(ack) if self.sent_batch.min_regions > 1 => self.wait_for_regions(ack),
             result => self.send_now(result),
         }
     }
@@ -142,21 +142,21 @@ impl BatchReply {
     fn wait_for_regions(&self, ack: Ack) {
         let mut response = self.response.lock();
         let Some(pending) = response.as_mut() else { return };
-        let (gateway, regions) = (pending.gateway.clone(), self.sent.regions);
-        let frame = gateway.frame_of(&ack);
-        match gateway.complete_publish(Ok(ack), &self.sent) {
-            Ok(published) => pending.stored = Some(StoredBatch { published, frame, regions }),
+        let (gateway, min_regions) = (pending.gateway.clone(), self.sent_batch.min_regions);
+        let frame = gateway.frame_position(&ack);
+        match gateway.complete_publish(Ok(ack), &self.sent_batch) {
+            Ok(published) => pending.stored_batch = Some(StoredBatch { published, frame, min_regions }),
             Err(_) => return,
         }
         drop(response);
         let waiter = Box::new(ResponseWaiter(Arc::downgrade(&self.response)));
-        gateway.durable_board().notify_when_durable(frame.shard, frame.seq, regions as usize - 1, waiter);
+        gateway.durable_marks().notify_when_durable(frame.shard, frame.seq, min_regions as usize - 1, waiter);
     }
 
     fn send_now(&self, result: Result<Ack, Rejection>) {
         let pending = self.response.lock().take();
         if let Some(pending) = pending {
-            let published = pending.gateway.complete_publish(result, &self.sent);
+            let published = pending.gateway.complete_publish(result, &self.sent_batch);
             pending.send(published);
         }
     }
@@ -177,7 +177,7 @@ impl Reply for BatchReply {
 
 impl Drop for BatchReply {
     fn drop(&mut self) {
-        let pending = self.response.lock().take_if(|pending| pending.stored.is_none());
+        let pending = self.response.lock().take_if(|pending| pending.stored_batch.is_none());
         if let Some(pending) = pending {
             pending.send(Err(publish_error(PublishError::Stopped)));
         }
@@ -192,37 +192,37 @@ pub(crate) trait Expiring {
 
 /// The deadlines of pending responses.
 pub(crate) struct Deadlines<O> {
-    heap: BinaryHeap<Reverse<Expiry<O>>>,
+    heap: BinaryHeap<Reverse<DeadlineEntry<O>>>,
     /// Fires at the earliest deadline, or before.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-struct Expiry<O> {
+struct DeadlineEntry<O> {
     deadline: Instant,
     response: SharedResponse<O>,
 }
 
-impl<O> Ord for Expiry<O> {
+impl<O> Ord for DeadlineEntry<O> {
     fn cmp(&self, other: &Self) -> Ordering {
         self.deadline.cmp(&other.deadline)
     }
 }
 
-impl<O> PartialOrd for Expiry<O> {
+impl<O> PartialOrd for DeadlineEntry<O> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<O> PartialEq for Expiry<O> {
+impl<O> PartialEq for DeadlineEntry<O> {
     fn eq(&self, other: &Self) -> bool {
         self.deadline == other.deadline
     }
 }
 
-impl<O> Eq for Expiry<O> {}
+impl<O> Eq for DeadlineEntry<O> {}
 
-impl<O> Expiry<O> {
+impl<O> DeadlineEntry<O> {
     fn is_sent(&self) -> bool {
         self.response.lock().is_none()
     }
@@ -238,24 +238,24 @@ impl<O: Expiring> Deadlines<O> {
     /// Adds a pending response that expires at `deadline`.
     pub fn insert(&mut self, pending: O, deadline: Instant) -> SharedResponse<O> {
         let response = Arc::new(Mutex::new(Some(pending)));
-        self.heap.push(Reverse(Expiry { deadline, response: response.clone() }));
+        self.heap.push(Reverse(DeadlineEntry { deadline, response: response.clone() }));
         response
     }
 
     /// Returns the earliest deadline of a response that is still pending.
-    fn earliest(&mut self) -> Option<Instant> {
+    fn earliest_deadline(&mut self) -> Option<Instant> {
         while self.heap.peek().is_some_and(|Reverse(entry)| entry.is_sent()) {
             self.heap.pop();
         }
         // Purge the whole heap when it is large, because popping cannot reach sent responses below a pending one.
-        if self.heap.len() > 2 * CLEANUP_THRESHOLD {
+        if self.heap.len() > 2 * HEAP_CLEANUP_ENTRIES {
             self.heap.retain(|Reverse(entry)| !entry.is_sent());
         }
         self.heap.peek().map(|Reverse(entry)| entry.deadline)
     }
 
     fn expire(&mut self, now: Instant) {
-        while self.earliest().is_some_and(|at| at <= now) {
+        while self.earliest_deadline().is_some_and(|at| at <= now) {
             let pending = self.heap.pop().and_then(|Reverse(entry)| entry.response.lock().take());
             if let Some(pending) = pending {
                 pending.expire();
@@ -277,10 +277,10 @@ impl<O: Expiring> Deadlines<O> {
 
     /// Waits for the earliest deadline and expires all entries that are due. Never resolves if there are no entries.
     pub async fn expire_next(&mut self) {
-        let Some(first) = self.earliest() else { return std::future::pending().await };
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(first)));
-        if timer.is_elapsed() || timer.deadline() > first {
-            timer.as_mut().reset(first);
+        let Some(next_deadline) = self.earliest_deadline() else { return std::future::pending().await };
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(next_deadline)));
+        if timer.is_elapsed() || timer.deadline() > next_deadline {
+            timer.as_mut().reset(next_deadline);
         }
         timer.as_mut().await;
         self.expire(Instant::now());
@@ -288,8 +288,8 @@ impl<O: Expiring> Deadlines<O> {
 
     /// Expires entries as they become due, until none is pending.
     pub async fn drain(mut self) {
-        while let Some(first) = self.earliest() {
-            sleep_until(first.min(Instant::now() + DRAIN_POLL_INTERVAL)).await;
+        while let Some(next_deadline) = self.earliest_deadline() {
+            sleep_until(next_deadline.min(Instant::now() + DRAIN_POLL_INTERVAL)).await;
             self.expire(Instant::now());
         }
     }
@@ -309,38 +309,38 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn overdue_entries_expire_once() {
-        let (expired, started) = (Arc::new(Mutex::new(0)), Instant::now());
+        let (expired_count, started) = (Arc::new(Mutex::new(0)), Instant::now());
         let at = |millis| started + Duration::from_millis(millis);
         let mut deadlines = Deadlines::default();
-        let mut insert = |millis| deadlines.insert(ExpiryCounter(expired.clone()), at(millis));
-        let (last, first, completed) = (insert(3000), insert(10), insert(20));
+        let mut insert = |millis| deadlines.insert(ExpiryCounter(expired_count.clone()), at(millis));
+        let (latest_entry, first, completed) = (insert(3000), insert(10), insert(20));
         drop(completed.lock().take());
         deadlines.expire_next().await;
-        assert_eq!((Instant::now() - started, *expired.lock()), (Duration::from_millis(10), 1));
-        assert!(first.lock().is_none() && last.lock().is_some());
+        assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(10), 1));
+        assert!(first.lock().is_none() && latest_entry.lock().is_some());
         // A later entry may have an earlier deadline.
-        let sooner = deadlines.insert(ExpiryCounter(expired.clone()), at(500));
+        let sooner_entry = deadlines.insert(ExpiryCounter(expired_count.clone()), at(500));
         deadlines.expire_next().await;
-        assert_eq!((Instant::now() - started, *expired.lock()), (Duration::from_millis(500), 2));
-        assert!(sooner.lock().is_none());
+        assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(500), 2));
+        assert!(sooner_entry.lock().is_none());
         deadlines.drain().await;
-        assert_eq!((Instant::now() - started, *expired.lock()), (Duration::from_millis(3000), 3));
+        assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(3000), 3));
     }
 
     #[tokio::test(start_paused = true)]
     async fn completed_entries_are_removed_behind_pending_one() {
-        let expired = Arc::new(Mutex::new(0));
+        let expired_count = Arc::new(Mutex::new(0));
         let mut deadlines = Deadlines::default();
         let soon = Instant::now() + Duration::from_secs(1);
-        let _pending = deadlines.insert(ExpiryCounter(expired.clone()), soon);
-        for _ in 0..10 * CLEANUP_THRESHOLD {
+        let _pending = deadlines.insert(ExpiryCounter(expired_count.clone()), soon);
+        for _ in 0..10 * HEAP_CLEANUP_ENTRIES {
             drop(
-                deadlines.insert(ExpiryCounter(expired.clone()), soon + Duration::from_secs(1)).lock().take(),
+                deadlines.insert(ExpiryCounter(expired_count.clone()), soon + Duration::from_secs(1)).lock().take(),
             );
-            assert_eq!(deadlines.earliest(), Some(soon));
-            assert!(deadlines.heap.len() <= 2 * CLEANUP_THRESHOLD);
+            assert_eq!(deadlines.earliest_deadline(), Some(soon));
+            assert!(deadlines.heap.len() <= 2 * HEAP_CLEANUP_ENTRIES);
         }
         deadlines.drain().await;
-        assert_eq!(*expired.lock(), 1);
+        assert_eq!(*expired_count.lock(), 1);
     }
 }

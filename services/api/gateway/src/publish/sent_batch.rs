@@ -14,13 +14,13 @@ use meridian_transport::metrics::Metrics;
 /// The data about a batch that is retained until its shard replies, for metrics and tracing.
 pub struct SentBatch {
     pub stream: StreamId,
-    pub events: u32,
-    pub bytes: usize,
+    pub event_count: u32,
+    pub batch_bytes: usize,
     /// Number of regions that must store the batch before it is acknowledged.
-    pub regions: u32,
-    started: Instant,
+    pub min_regions: u32,
+    received_at: Instant,
     /// The batch itself, if tracing is enabled.
-    traced: Option<Bytes>,
+    traced_batch: Option<Bytes>,
 }
 
 impl SentBatch {
@@ -29,35 +29,35 @@ impl SentBatch {
         stream: StreamId,
         info: &BatchInfo,
         batch: &Bytes,
-        started: Instant,
+        received_at: Instant,
         traces: Option<&Arc<dyn Traces>>,
     ) -> Self {
         Self {
             stream,
-            events: info.events,
-            bytes: batch.len(),
-            regions: 1,
-            started,
-            traced: traces.map(|_| batch.clone()),
+            event_count: info.events,
+            batch_bytes: batch.len(),
+            min_regions: 1,
+            received_at,
+            traced_batch: traces.map(|_| batch.clone()),
         }
     }
 
     /// Sets the number of regions that must store the batch.
-    pub fn with_regions(self, regions: u32) -> Self {
-        Self { regions, ..self }
+    pub fn with_regions(self, min_regions: u32) -> Self {
+        Self { min_regions, ..self }
     }
 
     /// Records the time from receipt to acknowledgement.
     pub fn record_ack(&self, ack: &Ack, metrics: &Metrics, traces: Option<&Arc<dyn Traces>>) {
-        let elapsed = self.started.elapsed();
-        let is_traced = traces.zip(self.traced.as_ref()).is_some_and(|(traces, batch)| {
+        let elapsed = self.received_at.elapsed();
+        let is_traced = traces.zip(self.traced_batch.as_ref()).is_some_and(|(traces, batch)| {
             traces.record(CompletedStep {
                 step: Step::Publish,
                 lane: ack.lane,
-                base: ack.base_offset,
-                events: self.events,
+                base_offset: ack.base_offset,
+                event_count: self.event_count,
                 batch: batch.clone(),
-                from: ack.base_offset,
+                from_offset: ack.base_offset,
                 not_before: None,
                 started_at: SystemTime::now() - elapsed,
                 duration: elapsed,

@@ -14,14 +14,14 @@ use meridian_transport::call_limits::CallKind;
 
 /// A unary call is admitted if its quota wait would be at most this long. Without this grace, streaming calls would use
 /// the whole quota.
-pub(crate) const UNARY_GRACE: Duration = Duration::from_millis(250);
+pub(crate) const UNARY_QUOTA_GRACE: Duration = Duration::from_millis(250);
 /// The longest quota wait before a publisher gets an error instead, because clients treat a long silence as a dead
 /// node.
-pub const MAX_THROTTLE: Duration = Duration::from_secs(10);
+pub const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(10);
 
 impl Gateway {
     /// Returns the quotas that apply to the caller in a tenant.
-    pub fn payer(&self, tenant: TenantId) -> CallerQuotas {
+    pub fn caller_quotas(&self, tenant: TenantId) -> CallerQuotas {
         if tenant == TenantId::SYSTEM || self.is_internal_caller() {
             return self.quota_table().quotas_for(None, None);
         }
@@ -40,12 +40,12 @@ impl Gateway {
     /// QUOTA_EXCEEDED.
     pub(crate) fn check_quotas(
         &self,
-        payer: &CallerQuotas,
-        rates: &[LimitKind],
+        quotas: &CallerQuotas,
+        rate_limits: &[LimitKind],
         grace: Duration,
     ) -> Result<(), ApiError> {
-        payer.admit_connection(self.caller().connection())?;
-        payer.check(rates, grace)
+        quotas.admit_connection(self.caller().connection())?;
+        quotas.check(rate_limits, grace)
     }
 
     /// Rejects a Publish before its message is read, if the principal alone shows that it is over a quota.
@@ -59,10 +59,10 @@ impl Gateway {
         }
         let state = self.catalog().state();
         let tenant = match state.access().grants().tenants_of(principal).as_deref() {
-            Some([only]) => state.tenant_by_name(only).map(|row| row.id),
+            Some([only_tenant]) => state.tenant_by_name(only_tenant).map(|row| row.id),
             _ => None,
         };
-        self.quota_table().quotas_for(tenant, Some(principal)).check(PUBLISH_LIMITS, UNARY_GRACE)
+        self.quota_table().quotas_for(tenant, Some(principal)).check(PUBLISH_LIMITS, UNARY_QUOTA_GRACE)
     }
 
     /// Waits until the caller's quotas in a tenant allow it to continue.
@@ -72,19 +72,19 @@ impl Gateway {
     pub async fn wait_for_quota(
         &self,
         tenant: TenantId,
-        rates: &[LimitKind],
+        rate_limits: &[LimitKind],
         max_wait: Duration,
     ) -> Result<(), ApiError> {
         loop {
-            let payer = self.payer(tenant);
-            self.check_quotas(&payer, rates, max_wait)?;
-            let Some(mut ticket) = payer.throttle(rates) else { return Ok(()) };
+            let quotas = self.caller_quotas(tenant);
+            self.check_quotas(&quotas, rate_limits, max_wait)?;
+            let Some(mut throttle) = quotas.throttle(rate_limits) else { return Ok(()) };
             loop {
-                match ticket.poll() {
+                match throttle.poll() {
                     ThrottleStatus::Ready => return Ok(()),
                     ThrottleStatus::LimitChanged => break,
-                    ThrottleStatus::WaitUntil(_) if self.is_draining() => return Err(self.not_ready()),
-                    ThrottleStatus::WaitUntil(at) => sleep_until(at).await,
+                    ThrottleStatus::WaitUntil(_) if self.is_draining() => return Err(self.not_ready_error()),
+                    ThrottleStatus::WaitUntil(wake_at) => sleep_until(wake_at).await,
                 }
             }
         }

@@ -18,7 +18,7 @@ use crate::subscribe::time_filter::TimeFilter;
 use meridian_reads::lane_read::LaneBatch;
 
 /// The default message size limit of gRPC clients.
-const DEFAULT_MESSAGE_BYTES: u64 = 4 << 20;
+const DEFAULT_MAX_MESSAGE_BYTES: u64 = 4 << 20;
 /// The smallest message size limit that a reader may set. It fits any cursor, and any event within the default event
 /// size limit.
 const MIN_MESSAGE_BYTES: u64 = 2 << 20;
@@ -32,7 +32,7 @@ const EVENT_OVERHEAD_BYTES: usize = 4;
 /// The format that a reader asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryFormat {
-    message_bytes: usize,
+    max_message_bytes: usize,
     as_events: bool,
     time_filter: TimeFilter,
 }
@@ -57,8 +57,8 @@ impl DeliveryFormat {
                 start.format
             ))
         })?;
-        let message_bytes = match start.max_message_bytes {
-            0 => DEFAULT_MESSAGE_BYTES,
+        let max_message_bytes = match start.max_message_bytes {
+            0 => DEFAULT_MAX_MESSAGE_BYTES,
             bytes if bytes < MIN_MESSAGE_BYTES => {
                 let message = format!(
                     "max_message_bytes is {bytes}, but a single event can be larger; set \
@@ -68,14 +68,14 @@ impl DeliveryFormat {
             }
             bytes => bytes,
         };
-        let message_bytes = usize::try_from(message_bytes).unwrap_or(usize::MAX);
+        let max_message_bytes = usize::try_from(max_message_bytes).unwrap_or(usize::MAX);
         let as_events = format == Format::Events;
         let time = match start.from {
             // For individual events, the start time also acts as the time filter.
             Some(From::TimeMs(time)) if as_events => start.not_before_ms.or(Some(time)),
             _ => start.not_before_ms,
         };
-        Ok(Self { message_bytes, as_events, time_filter: TimeFilter(time.map(Timestamp)) })
+        Ok(Self { max_message_bytes, as_events, time_filter: TimeFilter(time.map(Timestamp)) })
     }
 
     pub fn time_filter(&self) -> TimeFilter {
@@ -103,8 +103,8 @@ impl DeliveryFormat {
     }
 
     /// Returns whether `batch` can be sent unchanged.
-    pub fn sends_whole(&self, batch: &LaneBatch) -> bool {
-        !self.as_events && batch.batch.len().saturating_add(RESPONSE_OVERHEAD_BYTES) <= self.message_bytes
+    pub fn sends_whole_batch(&self, batch: &LaneBatch) -> bool {
+        !self.as_events && batch.batch.len().saturating_add(RESPONSE_OVERHEAD_BYTES) <= self.max_message_bytes
     }
 
     /// Returns an upper bound on the extra memory needed to split `batch`, in bytes.
@@ -117,50 +117,50 @@ impl DeliveryFormat {
     /// Bytes of memory for the smaller batch being built. Zero for individual events, which are slices of the stored
     /// batch.
     fn part_bytes(&self) -> usize {
-        if self.as_events { 0 } else { self.message_bytes.min(BATCH_BYTES) }
+        if self.as_events { 0 } else { self.max_message_bytes.min(BATCH_BYTES) }
     }
 
     /// Splits a batch into responses, starting at `first_offset`.
     ///
     /// # Errors
     /// Fails if the batch is damaged.
-    pub fn split(self, lane: Lane, batch: LaneBatch, first: Offset) -> Result<BatchSplitter, BatchError> {
+    pub fn split(self, lane: Lane, batch: LaneBatch, first_offset: Offset) -> Result<BatchSplitter, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
         let mut records = decode(batch.batch, &Limits::STORED)?;
         let info = *records.info();
-        for _ in batch.base.0..first.0 {
+        for _ in batch.base_offset.0..first_offset.0 {
             records.next();
         }
         Ok(BatchSplitter {
             format: self,
             lane,
             hlc: batch.hlc,
-            base: batch.base,
+            base_offset: batch.base_offset,
             epoch,
             info,
-            omitted: OmittedEvents { first, mask: Vec::new() },
+            omitted: OmittedEvents { first_offset, mask: Vec::new() },
             records: records.peekable(),
         })
     }
 }
 
 /// Builds the response for an unchanged batch.
-pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first: Offset) -> ResponsePart {
+pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first_offset: Offset) -> ResponsePart {
     let credit = batch.batch.len() as u64;
     let batch = v1::Batch {
         lane: Some(lane.into()),
-        base_offset: batch.base.0,
-        events: batch.events,
+        base_offset: batch.base_offset.0,
+        events: batch.event_count,
         hlc: batch.hlc,
-        first_wanted: first.0,
+        first_wanted: first_offset.0,
         batch: batch.batch,
     };
     ResponsePart { response: ResponseKind::Batch(batch), credit }
 }
 
 /// Builds the response for offsets `[first_offset, next_offset)`, which contain no events for the reader.
-pub(crate) fn skipped_response(lane: Lane, first: Offset, next: Offset) -> ResponsePart {
-    let skipped = v1::Skipped { lane: Some(lane.into()), first: first.0, next: next.0 };
+pub(crate) fn skipped_response(lane: Lane, first_offset: Offset, next_offset: Offset) -> ResponsePart {
+    let skipped = v1::Skipped { lane: Some(lane.into()), first: first_offset.0, next: next_offset.0 };
     ResponsePart { response: ResponseKind::Skipped(skipped), credit: 0 }
 }
 
@@ -169,7 +169,7 @@ pub(crate) struct BatchSplitter {
     format: DeliveryFormat,
     lane: Lane,
     hlc: u64,
-    base: Offset,
+    base_offset: Offset,
     epoch: LogEpoch,
     info: BatchInfo,
     omitted: OmittedEvents,
@@ -178,14 +178,14 @@ pub(crate) struct BatchSplitter {
 
 /// The events of a batch that the reader does not receive.
 struct OmittedEvents {
-    first: Offset,
+    first_offset: Offset,
     /// Whether each event is omitted, starting at `first_offset`. Empty if none is.
     mask: Vec<bool>,
 }
 
 impl OmittedEvents {
     fn contains(&self, offset: Offset) -> bool {
-        usize::try_from(offset.0 - self.first.0).is_ok_and(|index| self.mask.get(index) == Some(&true))
+        usize::try_from(offset.0 - self.first_offset.0).is_ok_and(|index| self.mask.get(index) == Some(&true))
     }
 }
 
@@ -194,11 +194,11 @@ impl BatchSplitter {
     ///
     /// # Errors
     /// Fails if there are too many keys.
-    pub fn filter_superseded(&mut self, newest: &mut NewestByKey) -> Result<(), ApiError> {
+    pub fn filter_superseded(&mut self, newest_by_key: &mut NewestByKey) -> Result<(), ApiError> {
         let mut omitted = Vec::with_capacity(self.records.len());
         for record in self.records.clone() {
             omitted.push(
-                !newest
+                !newest_by_key
                     .should_deliver(&record.event, EventPosition::new(self.hlc, self.lane, record.offset))?,
             );
         }
@@ -221,12 +221,12 @@ impl BatchSplitter {
 
     /// Consumes the next run of omitted events and returns a `Skipped` response for it.
     fn skip_omitted(&mut self) -> Option<ResponsePart> {
-        let first = self.records.peek()?.offset;
-        let mut next = first;
+        let first_offset = self.records.peek()?.offset;
+        let mut next_offset = first_offset;
         while let Some(record) = self.records.next_if(|record| self.omitted.contains(record.offset)) {
-            next = record.offset.plus(1);
+            next_offset = record.offset.plus(1);
         }
-        (next > first).then(|| skipped_response(self.lane, first, next))
+        (next_offset > first_offset).then(|| skipped_response(self.lane, first_offset, next_offset))
     }
 
     /// Returns the memory needed in addition to the batch itself.
@@ -237,17 +237,17 @@ impl BatchSplitter {
 
     /// Builds the next smaller batch. Events keep their producer sequences.
     fn next_batch(&mut self) -> Option<Result<ResponsePart, BatchError>> {
-        let Record { offset: first, event } = self.records.next()?;
-        let batch_bytes = self.format.message_bytes - RESPONSE_OVERHEAD_BYTES;
+        let Record { offset: first_offset, event } = self.records.next()?;
+        let batch_bytes = self.format.max_message_bytes - RESPONSE_OVERHEAD_BYTES;
         let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
         if self.omitted.mask.is_empty() {
             builder = builder.with_capacity(self.info.uncompressed_bytes.min(batch_bytes));
         }
         if let Some(producer) = self.info.producer {
             // Batches have far fewer events than `u32::MAX`.
-            let preceding = u32::try_from(first.0 - self.base.0).unwrap_or(u32::MAX);
+            let preceding_events = u32::try_from(first_offset.0 - self.base_offset.0).unwrap_or(u32::MAX);
             builder =
-                builder.with_producer(Producer { sequence: producer.sequence.plus(preceding), ..producer });
+                builder.with_producer(Producer { sequence: producer.sequence.plus(preceding_events), ..producer });
         }
         // An event larger than the message limit is sent alone. The reader either accepts it or gets a gRPC error that
         // states its size.
@@ -264,13 +264,13 @@ impl BatchSplitter {
                 Err(error) => return Some(Err(error)),
             }
         }
-        let events = builder.events();
+        let event_count = builder.events();
         Some(builder.build().map(|batch| {
-            let batch = stamped(batch, first, self.epoch);
+            let batch = stamped(batch, first_offset, self.epoch);
             batch_response(
                 self.lane,
-                LaneBatch { base: first, events, hlc: self.hlc, batch, fate: Default::default() },
-                first,
+                LaneBatch { base_offset: first_offset, event_count, hlc: self.hlc, batch, transaction_status: Default::default() },
+                first_offset,
             )
         }))
     }

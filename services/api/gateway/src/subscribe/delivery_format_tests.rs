@@ -9,7 +9,7 @@ use meridian_transport::byte_budget::ByteBudget;
 
 const LANE: Lane =
     Lane { stream: StreamId(u64::MAX), partition: Partition(7), origin: Origin::first(RegionId(3)) };
-const BASE: Offset = Offset(u64::MAX >> 2);
+const BASE_OFFSET: Offset = Offset(u64::MAX >> 2);
 const EPOCH: LogEpoch = LogEpoch(9);
 
 fn event(number: u32, bytes: usize) -> Event {
@@ -21,22 +21,22 @@ fn event(number: u32, bytes: usize) -> Event {
     }
 }
 
-fn lane_batch(events: u32, bytes: usize, codec: Codec) -> LaneBatch {
+fn lane_batch(event_count: u32, bytes: usize, codec: Codec) -> LaneBatch {
     let producer = Producer {
         id: ProducerId(4),
         epoch: ProducerEpoch(1),
         sequence: Sequence::new(i32::MAX - 2).unwrap(),
     };
     let mut builder = BatchBuilder::new(codec).with_producer(producer);
-    for number in 0..events {
+    for number in 0..event_count {
         builder.push(&event(number, bytes)).unwrap();
     }
     LaneBatch {
-        base: BASE,
-        events,
+        base_offset: BASE_OFFSET,
+        event_count,
         hlc: u64::MAX,
-        batch: stamped(builder.build().unwrap(), BASE, EPOCH),
-        fate: Default::default(),
+        batch: stamped(builder.build().unwrap(), BASE_OFFSET, EPOCH),
+        transaction_status: Default::default(),
     }
 }
 
@@ -52,14 +52,14 @@ fn encoded_len(response: &ResponseKind) -> usize {
 
 #[test]
 fn sends_batch_unchanged_if_it_fits() {
-    let source = lane_batch(1000, 1000, Codec::None);
-    let size = source.batch.len() as u64;
-    assert!(delivery_format(0, Format::Unspecified).sends_whole(&source));
-    let large = LaneBatch { batch: Bytes::from(vec![0; 4 << 20]), ..source.clone() };
-    assert!(!delivery_format(0, Format::Unspecified).sends_whole(&large));
-    assert!(delivery_format(5 << 20, Format::Unspecified).sends_whole(&large));
-    assert!(!delivery_format(5 << 20, Format::Events).sends_whole(&source));
-    let ResponsePart { response, credit } = batch_response(LANE, source, BASE);
+    let stored_batch = lane_batch(1000, 1000, Codec::None);
+    let size = stored_batch.batch.len() as u64;
+    assert!(delivery_format(0, Format::Unspecified).sends_whole_batch(&stored_batch));
+    let large = LaneBatch { batch: Bytes::from(vec![0; 4 << 20]), ..stored_batch.clone() };
+    assert!(!delivery_format(0, Format::Unspecified).sends_whole_batch(&large));
+    assert!(delivery_format(5 << 20, Format::Unspecified).sends_whole_batch(&large));
+    assert!(!delivery_format(5 << 20, Format::Events).sends_whole_batch(&stored_batch));
+    let ResponsePart { response, credit } = batch_response(LANE, stored_batch, BASE_OFFSET);
     assert_eq!(credit, size);
     assert!(
         encoded_len(&response) <= size as usize + RESPONSE_OVERHEAD_BYTES,
@@ -70,12 +70,12 @@ fn sends_batch_unchanged_if_it_fits() {
 #[test]
 fn splits_large_batch_preserving_events_and_offsets() {
     for codec in [Codec::None, Codec::Zstd] {
-        let source = lane_batch(7000, 1000, codec);
+        let stored_batch = lane_batch(7000, 1000, codec);
         let delivery_format = delivery_format(2 << 20, Format::Unspecified);
-        for first in [0, 1, 4321, 6999] {
-            let parts = delivery_format.split(LANE, source.clone(), BASE.plus(first)).unwrap();
-            assert!(parts.memory_bytes() <= delivery_format.split_memory_bound(&source));
-            let (mut next, mut sizes) = (first as u32, Vec::new());
+        for first_index in [0, 1, 4321, 6999] {
+            let parts = delivery_format.split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index)).unwrap();
+            assert!(parts.memory_bytes() <= delivery_format.split_memory_bound(&stored_batch));
+            let (mut next, mut sizes) = (first_index as u32, Vec::new());
             for part in parts {
                 let ResponsePart { response, credit } = part.unwrap();
                 assert!(encoded_len(&response) <= 2 << 20);
@@ -86,7 +86,7 @@ fn splits_large_batch_preserving_events_and_offsets() {
                 );
                 assert_eq!(
                     (batch.base_offset, batch.first_wanted),
-                    (BASE.plus(next.into()).0, batch.base_offset)
+                    (BASE_OFFSET.plus(next.into()).0, batch.base_offset)
                 );
                 let view = BatchView::new(&batch.batch).unwrap();
                 assert_eq!((view.base_offset().0, view.partition_leader_epoch()), (batch.base_offset, EPOCH));
@@ -99,7 +99,7 @@ fn splits_large_batch_preserving_events_and_offsets() {
                 );
                 assert_eq!(info.events, batch.events);
                 for record in decode(batch.batch, &Limits::DEFAULT).unwrap() {
-                    assert_eq!(record.offset, BASE.plus(next.into()));
+                    assert_eq!(record.offset, BASE_OFFSET.plus(next.into()));
                     assert_eq!(record.event, event(next, 1000));
                     next += 1;
                 }
@@ -108,9 +108,9 @@ fn splits_large_batch_preserving_events_and_offsets() {
             assert_eq!(next, 7000);
             sizes.pop();
             // An event and its header have less than 1,100 bytes.
-            let full = (2 << 20) - RESPONSE_OVERHEAD_BYTES - 1100;
-            assert!(sizes.iter().all(|size| *size > full), "as few as can be: {sizes:?}");
-            assert!(first > 1 || sizes.len() > 1, "several");
+            let min_full_part_bytes = (2 << 20) - RESPONSE_OVERHEAD_BYTES - 1100;
+            assert!(sizes.iter().all(|size| *size > min_full_part_bytes), "as few as can be: {sizes:?}");
+            assert!(first_index > 1 || sizes.len() > 1, "several");
         }
     }
 }
@@ -118,11 +118,11 @@ fn splits_large_batch_preserving_events_and_offsets() {
 #[test]
 fn events_format_preserves_all_fields() {
     for (count, bytes, codec) in [(1, 0, Codec::None), (5000, 100, Codec::Lz4), (7, 1_000_000, Codec::None)] {
-        let source = lane_batch(count, bytes, codec);
-        for first in [0, count / 2] {
-            let mut next = first;
+        let stored_batch = lane_batch(count, bytes, codec);
+        for first_index in [0, count / 2] {
+            let mut next = first_index;
             for part in delivery_format(0, Format::Events)
-                .split(LANE, source.clone(), BASE.plus(first.into()))
+                .split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
                 .unwrap()
             {
                 let ResponsePart { response, credit } = part.unwrap();
@@ -141,7 +141,7 @@ fn events_format_preserves_all_fields() {
                     let expected = event(next, bytes);
                     assert_eq!(
                         (stored.offset, stored.timestamp_ms),
-                        (BASE.0 + u64::from(next), expected.timestamp.0)
+                        (BASE_OFFSET.0 + u64::from(next), expected.timestamp.0)
                     );
                     assert_eq!((stored.key, stored.value), (expected.key, expected.value));
                     let headers =
@@ -157,19 +157,19 @@ fn events_format_preserves_all_fields() {
 
 #[test]
 fn time_filter_omits_old_events_within_batch() {
-    let source = lane_batch(1000, 10, Codec::Lz4);
-    let offsets = |start: v1::SubscribeStart, first: u64| {
+    let stored_batch = lane_batch(1000, 10, Codec::Lz4);
+    let offsets = |start: v1::SubscribeStart, first_index: u64| {
         let start = v1::SubscribeStart { format: Format::Events.into(), ..start };
         let parts = DeliveryFormat::from_request(&start)
             .unwrap()
-            .split(LANE, source.clone(), BASE.plus(first))
+            .split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index))
             .unwrap();
         let mut offsets = Vec::new();
         for part in parts {
             let ResponsePart { response: ResponseKind::Events(events), credit: 1.. } = part.unwrap() else {
                 panic!("events")
             };
-            offsets.extend(events.events.iter().map(|event| event.offset - BASE.0));
+            offsets.extend(events.events.iter().map(|event| event.offset - BASE_OFFSET.0));
         }
         offsets
     };
@@ -182,8 +182,8 @@ fn time_filter_omits_old_events_within_batch() {
         assert_eq!(offsets(start.clone(), 98), [98, 99]);
         assert!(offsets(start, 100).is_empty(), "no offsets are reported");
     }
-    let both = v1::SubscribeStart { not_before_ms: Some(time + 98), ..from_time.clone() };
-    assert_eq!(offsets(both, 0), [0, 1]);
+    let start_with_both_times = v1::SubscribeStart { not_before_ms: Some(time + 98), ..from_time.clone() };
+    assert_eq!(offsets(start_with_both_times, 0), [0, 1]);
     assert_eq!(offsets(v1::SubscribeStart::default(), 0).len(), 1000, "without a time all come");
     // A batch reader filters events itself. Whole batches are skipped only if it sets `not_before_ms`.
     let as_batches = |start: &v1::SubscribeStart| DeliveryFormat::from_request(start).unwrap().time_filter();
@@ -194,27 +194,27 @@ fn time_filter_omits_old_events_within_batch() {
 
 #[test]
 fn skips_superseded_events_and_preserves_offsets() {
-    let source = lane_batch(100, 10, Codec::Lz4);
+    let stored_batch = lane_batch(100, 10, Codec::Lz4);
     let start = v1::SubscribeStart { latest_by_key: true, ..Default::default() };
     // These events are superseded by newer ones with the same key.
     let superseded = [0, 4, 6, 8, 98];
-    let filtered_parts = |format, first: u32| {
+    let filtered_parts = |format, first_index: u32| {
         let mut newest = NewestByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
         for (number, after) in superseded.iter().zip(100..) {
             newest
-                .should_deliver(&event(*number, 10), EventPosition::new(u64::MAX, LANE, BASE.plus(after)))
+                .should_deliver(&event(*number, 10), EventPosition::new(u64::MAX, LANE, BASE_OFFSET.plus(after)))
                 .unwrap();
         }
         let mut parts =
-            delivery_format(0, format).split(LANE, source.clone(), BASE.plus(first.into())).unwrap();
+            delivery_format(0, format).split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into())).unwrap();
         parts.filter_superseded(&mut newest).unwrap();
         parts
     };
-    for first in [0, 5, 99] {
-        let expected: Vec<u32> = (first..100).filter(|number| !superseded.contains(number)).collect();
-        let parts = filtered_parts(Format::Unspecified, first);
-        assert_eq!((parts.delivered_count(), parts.delivers_all()), (expected.len() as u64, first == 99));
-        let (mut next, mut delivered) = (BASE.0 + u64::from(first), Vec::new());
+    for first_index in [0, 5, 99] {
+        let expected: Vec<u32> = (first_index..100).filter(|number| !superseded.contains(number)).collect();
+        let parts = filtered_parts(Format::Unspecified, first_index);
+        assert_eq!((parts.delivered_count(), parts.delivers_all()), (expected.len() as u64, first_index == 99));
+        let (mut next, mut delivered) = (BASE_OFFSET.0 + u64::from(first_index), Vec::new());
         for part in parts {
             match part.unwrap().response {
                 ResponseKind::Skipped(skipped) => {
@@ -230,15 +230,15 @@ fn skips_superseded_events_and_preserves_offsets() {
                 other => panic!("{other:?}"),
             }
         }
-        let all = expected.iter().map(|number| (BASE.plus((*number).into()), event(*number, 10)));
-        assert_eq!((next, delivered), (BASE.0 + 100, all.collect()));
+        let expected_events = expected.iter().map(|number| (BASE_OFFSET.plus((*number).into()), event(*number, 10)));
+        assert_eq!((next, delivered), (BASE_OFFSET.0 + 100, expected_events.collect()));
 
         let mut offsets = Vec::new();
-        for part in filtered_parts(Format::Events, first) {
+        for part in filtered_parts(Format::Events, first_index) {
             let ResponsePart { response: ResponseKind::Events(events), .. } = part.unwrap() else {
                 panic!("events")
             };
-            offsets.extend(events.events.iter().map(|event| (event.offset - BASE.0) as u32));
+            offsets.extend(events.events.iter().map(|event| (event.offset - BASE_OFFSET.0) as u32));
         }
         assert_eq!(offsets, expected);
     }
@@ -250,10 +250,10 @@ fn sends_oversized_event_alone() {
     for (number, bytes) in [(1, 10), (2, 10), (3, 5 << 20), (4, 10)] {
         builder.push(&event(number, bytes)).unwrap();
     }
-    let batch = stamped(builder.build().unwrap(), BASE, EPOCH);
-    let source = LaneBatch { base: BASE, events: 4, hlc: 0, batch, fate: Default::default() };
+    let batch = stamped(builder.build().unwrap(), BASE_OFFSET, EPOCH);
+    let stored_batch = LaneBatch { base_offset: BASE_OFFSET, event_count: 4, hlc: 0, batch, transaction_status: Default::default() };
     for format in [Format::Unspecified, Format::Events] {
-        let parts = delivery_format(0, format).split(LANE, source.clone(), BASE).unwrap();
+        let parts = delivery_format(0, format).split(LANE, stored_batch.clone(), BASE_OFFSET).unwrap();
         let summary = parts.map(|part| {
             let response = part.unwrap().response;
             let events = match &response {
@@ -271,15 +271,15 @@ fn sends_oversized_event_alone() {
 fn empty_event_costs_credit() {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&Event::default()).unwrap();
-    let source = LaneBatch {
-        base: Offset::ZERO,
-        events: 1,
+    let stored_batch = LaneBatch {
+        base_offset: Offset::ZERO,
+        event_count: 1,
         hlc: 0,
         batch: builder.build().unwrap(),
-        fate: Default::default(),
+        transaction_status: Default::default(),
     };
     let parts: Vec<_> =
-        delivery_format(0, Format::Events).split(LANE, source, Offset::ZERO).unwrap().collect();
+        delivery_format(0, Format::Events).split(LANE, stored_batch, Offset::ZERO).unwrap().collect();
     let [Ok(ResponsePart { response: ResponseKind::Events(events), credit: 1.. })] = &parts[..] else {
         panic!("{parts:?}")
     };
@@ -289,8 +289,8 @@ fn empty_event_costs_credit() {
 #[test]
 fn rejects_small_message_limit_and_unknown_format() {
     let error_for = |start: v1::SubscribeStart| DeliveryFormat::from_request(&start).unwrap_err();
-    let small = error_for(v1::SubscribeStart { max_message_bytes: 1 << 20, ..Default::default() });
-    assert_eq!((small.reason, small.metadata["least"].as_str()), (Reason::InvalidArgument, "2097152"));
-    let unknown = error_for(v1::SubscribeStart { format: 99, ..Default::default() });
-    assert_eq!(unknown.reason, Reason::InvalidArgument);
+    let small_limit_error = error_for(v1::SubscribeStart { max_message_bytes: 1 << 20, ..Default::default() });
+    assert_eq!((small_limit_error.reason, small_limit_error.metadata["least"].as_str()), (Reason::InvalidArgument, "2097152"));
+    let unknown_format_error = error_for(v1::SubscribeStart { format: 99, ..Default::default() });
+    assert_eq!(unknown_format_error.reason, Reason::InvalidArgument);
 }

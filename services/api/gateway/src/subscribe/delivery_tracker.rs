@@ -30,11 +30,11 @@ pub(crate) struct DeliveryTracker {
 
 struct TrackedBatch {
     hlc: Hlc,
-    base: Offset,
-    from: Offset,
+    base_offset: Offset,
+    first_delivered: Offset,
     events: u32,
     /// The encoded batch. Retained only if tracing is enabled.
-    bytes: Option<Bytes>,
+    traced_batch: Option<Bytes>,
 }
 
 impl DeliveryTracker {
@@ -44,31 +44,31 @@ impl DeliveryTracker {
     }
 
     /// Adds a batch that is delivered starting at offset `from`.
-    pub fn add(&mut self, batch: &LaneBatch, from: Offset) {
-        let bytes = self.traces.as_ref().map(|_| batch.batch.clone());
-        let (hlc, base, events) = (Hlc(batch.hlc), batch.base, batch.events);
-        self.batches.push(TrackedBatch { hlc, base, from, events, bytes });
+    pub fn add(&mut self, batch: &LaneBatch, first_delivered: Offset) {
+        let traced_batch = self.traces.as_ref().map(|_| batch.batch.clone());
+        let (hlc, base_offset, events) = (Hlc(batch.hlc), batch.base_offset, batch.event_count);
+        self.batches.push(TrackedBatch { hlc, base_offset, first_delivered, events, traced_batch });
     }
 
     /// Records that the batches were sent. Batches published before `subscribed_at` are excluded from the latency
     /// metric.
     pub fn record_sent(self, subscribed_at: Timestamp, clock: &dyn Clock, metrics: &Metrics) {
         let now = clock.now();
-        for TrackedBatch { hlc, base, from, events, bytes } in self.batches {
-            let published = hlc.time();
-            let age = Duration::from_millis(now.0.saturating_sub(published.0));
-            let latency = (published >= subscribed_at).then_some(age);
-            let is_traced = self.traces.as_ref().zip(bytes).is_some_and(|((traces, began), batch)| {
+        for TrackedBatch { hlc, base_offset, first_delivered, events: event_count, traced_batch } in self.batches {
+            let published_at = hlc.time();
+            let age = Duration::from_millis(now.0.saturating_sub(published_at.0));
+            let latency = (published_at >= subscribed_at).then_some(age);
+            let is_traced = self.traces.as_ref().zip(traced_batch).is_some_and(|((traces, delivery_start), batch)| {
                 traces.record(CompletedStep {
                     step: Step::Deliver,
                     lane: self.lane,
-                    base,
-                    events,
+                    base_offset,
+                    event_count,
                     batch,
-                    from,
+                    from_offset: first_delivered,
                     not_before: self.not_before,
-                    started_at: *began,
-                    duration: began.elapsed().unwrap_or_default(),
+                    started_at: *delivery_start,
+                    duration: delivery_start.elapsed().unwrap_or_default(),
                     latency,
                 })
             });
@@ -96,14 +96,14 @@ mod tests {
         }
     }
 
-    fn batch(base: u64, published: u64) -> LaneBatch {
-        let hlc = Hlc::at(Timestamp(published)).0;
+    fn batch(base: u64, published_at: u64) -> LaneBatch {
+        let hlc = Hlc::at(Timestamp(published_at)).0;
         LaneBatch {
-            base: Offset(base),
-            events: 2,
+            base_offset: Offset(base),
+            event_count: 2,
             hlc,
             batch: Bytes::from_static(b"batch"),
-            fate: Default::default(),
+            transaction_status: Default::default(),
         }
     }
 
@@ -121,8 +121,8 @@ mod tests {
     fn measures_only_batches_published_after_subscribing() {
         let (metrics, clock) = (Metrics::default(), ManualClock::new(Timestamp(5_000)));
         let mut tracker = DeliveryTracker::new(Lane::default(), None, None);
-        for (base, published) in [(0, 999), (2, 1_000), (4, 4_500), (6, 5_001)] {
-            tracker.add(&batch(base, published), Offset(base));
+        for (base, published_at) in [(0, 999), (2, 1_000), (4, 4_500), (6, 5_001)] {
+            tracker.add(&batch(base, published_at), Offset(base));
         }
         tracker.record_sent(Timestamp(1_000), &clock, &metrics);
         assert_eq!(latency_count_and_sum(&metrics), ("3".to_owned(), "4.5".to_owned()));
@@ -143,8 +143,8 @@ mod tests {
             "the one that was not taken"
         );
         let recorder = recorder.0.lock();
-        let first = &recorder[0];
-        assert_eq!((first.step, first.base, first.from), (Step::Deliver, Offset(0), Offset(1)));
-        assert_eq!((first.not_before, first.latency), (Some(Timestamp(7)), Some(Duration::from_secs(1))));
+        let first_step = &recorder[0];
+        assert_eq!((first_step.step, first_step.base_offset, first_step.from_offset), (Step::Deliver, Offset(0), Offset(1)));
+        assert_eq!((first_step.not_before, first_step.latency), (Some(Timestamp(7)), Some(Duration::from_secs(1))));
     }
 }

@@ -14,7 +14,7 @@ use meridian_reads::lane_read::LaneBatch;
 
 /// How long a publisher may keep using the old partition count after an increase: twice Kafka's default
 /// `metadata.max.age.ms`.
-const STALE_PUBLISHER_MS: u64 = 10 * 60 * 1000;
+const MAX_PUBLISHER_STALENESS_MS: u64 = 10 * 60 * 1000;
 /// The catalog keeps only this many earlier partition counts.
 const MAX_PARTITION_HISTORY: usize = 16;
 
@@ -27,7 +27,7 @@ struct LaneHead {
     is_held_back: bool,
 }
 
-type Family = BTreeMap<Lane, LaneHead>;
+type LaneFamily = BTreeMap<Lane, LaneHead>;
 
 /// Orders the batches of lanes that may share keys.
 ///
@@ -35,15 +35,15 @@ type Family = BTreeMap<Lane, LaneHead>;
 /// `None` if there are none to wait for.
 #[derive(Debug, Default)]
 pub(crate) struct LaneMerge {
-    partitions: u32,
-    origins: usize,
-    modulus: u32,
+    partition_count: u32,
+    origin_count: usize,
+    family_modulus: u32,
     /// The first partition added by the last increase. `None` if no partitions were ever added.
-    first_added: Option<u32>,
-    families: BTreeMap<(RegionId, u32), Family>,
+    first_added_partition: Option<u32>,
+    families: BTreeMap<(RegionId, u32), LaneFamily>,
     /// For each origin, the HLC after which all batches use the current partition count, so that its lanes stop waiting
     /// for each other.
-    horizons: BTreeMap<Origin, Hlc>,
+    merge_horizons: BTreeMap<Origin, Hlc>,
 }
 
 impl LaneMerge {
@@ -53,20 +53,20 @@ impl LaneMerge {
         stream: StreamId,
         origins: &[Origin],
         partitions: u32,
-        grown_from: &[u32],
+        past_partition_counts: &[u32],
     ) {
-        if partitions <= self.partitions && origins.len() == self.origins {
+        if partitions <= self.partition_count && origins.len() == self.origin_count {
             return;
         }
-        (self.partitions, self.origins) = (partitions, origins.len());
-        self.first_added = grown_from.last().copied();
-        let is_complete = grown_from.len() < MAX_PARTITION_HISTORY;
-        self.modulus = if is_complete { grown_from.iter().copied().fold(partitions, gcd) } else { 1 };
-        self.horizons.clear();
-        let previous_heads: Family = std::mem::take(&mut self.families).into_values().flatten().collect();
+        (self.partition_count, self.origin_count) = (partitions, origins.len());
+        self.first_added_partition = past_partition_counts.last().copied();
+        let is_history_complete = past_partition_counts.len() < MAX_PARTITION_HISTORY;
+        self.family_modulus = if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
+        self.merge_horizons.clear();
+        let previous_heads: LaneFamily = std::mem::take(&mut self.families).into_values().flatten().collect();
         for &origin in origins {
-            let is_restored = origins.iter().any(|other| other.region == origin.region && *other != origin);
-            if grown_from.is_empty() && !is_restored {
+            let is_restored = origins.iter().any(|other_lane| other_lane.region == origin.region && *other_lane != origin);
+            if past_partition_counts.is_empty() && !is_restored {
                 continue;
             }
             for partition in (0..partitions).map(Partition) {
@@ -79,12 +79,12 @@ impl LaneMerge {
     }
 
     /// Returns the partition count last passed to `update_lanes`.
-    pub fn partitions(&self) -> u32 {
-        self.partitions
+    pub fn partition_count(&self) -> u32 {
+        self.partition_count
     }
 
     fn family_key(&self, lane: Lane) -> (RegionId, u32) {
-        (lane.origin.region, lane.partition.0 % self.modulus.max(1))
+        (lane.origin.region, lane.partition.0 % self.family_modulus.max(1))
     }
 
     fn head(&self, lane: Lane) -> Option<LaneHead> {
@@ -93,42 +93,42 @@ impl LaneMerge {
 
     /// Returns the size of the lane's family (the lanes that may share keys with it), or 0 if the lane is not merged.
     pub fn family_size(&self, lane: Lane) -> usize {
-        self.families.get(&self.family_key(lane)).map_or(0, Family::len)
+        self.families.get(&self.family_key(lane)).map_or(0, LaneFamily::len)
     }
 
     /// Returns whether the last partition increase added this lane's partition.
-    pub fn is_added(&self, lane: Lane) -> bool {
-        self.first_added.is_some_and(|first| lane.partition.0 >= first)
+    pub fn is_added_partition(&self, lane: Lane) -> bool {
+        self.first_added_partition.is_some_and(|first| lane.partition.0 >= first)
     }
 
     /// Records the HLC of any batch of a lane. A batch in an added partition proves that the origin knew of the
     /// increase by then.
     pub fn record_batch(&mut self, lane: Lane, hlc: Hlc) {
-        if self.is_added(lane) {
-            let horizon = Hlc::at(Timestamp(hlc.time().0 + STALE_PUBLISHER_MS));
-            let earliest = self.horizons.entry(lane.origin).or_insert(horizon);
+        if self.is_added_partition(lane) {
+            let horizon = Hlc::at(Timestamp(hlc.time().0 + MAX_PUBLISHER_STALENESS_MS));
+            let earliest = self.merge_horizons.entry(lane.origin).or_insert(horizon);
             *earliest = horizon.min(*earliest);
         }
     }
 
     /// Returns whether the HLC after which an origin's lanes stop waiting for each other is known.
     pub fn has_horizon(&self, origin: Origin) -> bool {
-        self.horizons.contains_key(&origin)
+        self.merge_horizons.contains_key(&origin)
     }
 
     /// Returns the position before which a lane's batches may be delivered, or `None` if there is no limit.
     pub fn barrier(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> Option<(Hlc, Partition)> {
         let family = self.families.get(&self.family_key(lane))?;
-        let horizon = self.horizons.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
-        let barriers = family.iter().filter_map(|(&other, head)| {
-            if other.origin.incarnation < lane.origin.incarnation {
-                return unread(other).map(|_| (Hlc::ZERO, Partition(0)));
+        let horizon = self.merge_horizons.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
+        let barriers = family.iter().filter_map(|(&other_lane, head)| {
+            if other_lane.origin.incarnation < lane.origin.incarnation {
+                return unread(other_lane).map(|_| (Hlc::ZERO, Partition(0)));
             }
-            if other == lane || other.origin != lane.origin || head.hlc > horizon {
+            if other_lane == lane || other_lane.origin != lane.origin || head.hlc > horizon {
                 return None;
             }
-            let hlc = unread(other)?.max(head.hlc);
-            (hlc <= horizon).then_some((hlc, other.partition))
+            let hlc = unread(other_lane)?.max(head.hlc);
+            (hlc <= horizon).then_some((hlc, other_lane.partition))
         });
         barriers.min()
     }
@@ -153,26 +153,26 @@ impl LaneMerge {
         max_bytes: usize,
         unread: impl Fn(Lane) -> Option<Hlc>,
     ) -> usize {
-        if let Some(first) = batches.iter().find(|batch| batch.events > 0) {
+        if let Some(first) = batches.iter().find(|batch| batch.event_count > 0) {
             self.record_batch(lane, Hlc(first.hlc));
         }
         let barrier = self.barrier(lane, unread);
-        let (mut released, mut bytes) = (0, 0);
+        let (mut released_count, mut bytes) = (0, 0);
         for batch in batches {
             bytes += batch.batch.len();
             let is_before_barrier = barrier.is_none_or(|barrier| (Hlc(batch.hlc), lane.partition) < barrier);
             // A batch without events only reports a gap.
-            if batch.events > 0 && (!is_before_barrier || (released > 0 && bytes > max_bytes)) {
+            if batch.event_count > 0 && (!is_before_barrier || (released_count > 0 && bytes > max_bytes)) {
                 break;
             }
-            released += 1;
+            released_count += 1;
         }
         let key = self.family_key(lane);
         if let Some(head) = self.families.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
-            let hlc = batches.get(released).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
-            *head = LaneHead { hlc: head.hlc.max(hlc), is_held_back: released < batches.len() };
+            let hlc = batches.get(released_count).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
+            *head = LaneHead { hlc: head.hlc.max(hlc), is_held_back: released_count < batches.len() };
         }
-        released
+        released_count
     }
 
     /// Returns the held-back lane that is delivered next among the lanes that may share keys with `lane`.

@@ -27,7 +27,7 @@ fn hlc_at(ms: u64) -> Hlc {
 /// Batches of one byte, stored at these times.
 fn batches(times: &[u64]) -> Vec<LaneBatch> {
     let batch = |ms: &u64| LaneBatch {
-        events: 1,
+        event_count: 1,
         hlc: hlc_at(*ms).0,
         batch: Bytes::from_static(b"x"),
         ..LaneBatch::gap_before(Offset::ZERO)
@@ -71,49 +71,49 @@ fn waits_only_for_lanes_that_share_keys() {
 
 #[test]
 fn delivers_older_incarnation_first_regardless_of_hlc() {
-    let (mut merge, old, new) = (merge(&[US, RESTORED_US], 2, &[]), lane(US, 0), lane(RESTORED_US, 0));
-    assert_eq!(release(&mut merge, old, &[9], &[new]), 1);
-    assert_eq!(release(&mut merge, new, &[1], &[old]), 0);
-    assert_eq!(release(&mut merge, new, &[1], &[lane(US, 1)]), 1);
+    let (mut merge, old_lane, restored_lane) = (merge(&[US, RESTORED_US], 2, &[]), lane(US, 0), lane(RESTORED_US, 0));
+    assert_eq!(release(&mut merge, old_lane, &[9], &[restored_lane]), 1);
+    assert_eq!(release(&mut merge, restored_lane, &[1], &[old_lane]), 0);
+    assert_eq!(release(&mut merge, restored_lane, &[1], &[lane(US, 1)]), 1);
 }
 
 #[test]
 fn stops_at_horizon_and_resumes_on_next_increase() {
-    let (mut merge, old, added) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
-    let late = 2 * STALE_PUBLISHER_MS;
-    assert_eq!(release(&mut merge, added, &[5, late + 9], &[old]), 0);
-    assert_eq!(release(&mut merge, old, &[1, late], &[added]), 1);
-    assert_eq!(release(&mut merge, added, &[5, late + 9], &[old]), 2);
+    let (mut merge, old_lane, added_lane) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
+    let past_horizon_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
+    assert_eq!(release(&mut merge, added_lane, &[5, past_horizon_ms + 9], &[old_lane]), 0);
+    assert_eq!(release(&mut merge, old_lane, &[1, past_horizon_ms], &[added_lane]), 1);
+    assert_eq!(release(&mut merge, added_lane, &[5, past_horizon_ms + 9], &[old_lane]), 2);
     merge.update_lanes(STREAM, &[US], 3, &[1, 2]);
-    assert_eq!(release(&mut merge, added, &[late + 10], &[old]), 0);
+    assert_eq!(release(&mut merge, added_lane, &[past_horizon_ms + 10], &[old_lane]), 0);
 }
 
 #[test]
 fn open_transaction_holds_back_only_later_batches() {
-    let (mut merge, old, added) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
+    let (mut merge, old_lane, added_lane) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
     assert_eq!(
-        merge.release(added, &batches(&[1, 9]), usize::MAX, |other| (other == old).then_some(hlc_at(5))),
+        merge.release(added_lane, &batches(&[1, 9]), usize::MAX, |other| (other == old_lane).then_some(hlc_at(5))),
         1
     );
 }
 
 #[test]
 fn waits_for_mirrored_lane_until_confirmed_past_horizon() {
-    let (mut merge, added) = (merge(&[US], 2, &[1]), lane(US, 1));
-    let late = 2 * STALE_PUBLISHER_MS;
+    let (mut merge, added_lane) = (merge(&[US], 2, &[1]), lane(US, 1));
+    let past_horizon_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
     let mut offer = |times: &[u64], confirmed| {
-        merge.release(added, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)))
+        merge.release(added_lane, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)))
     };
     assert_eq!(offer(&[5, 9], 0), 0);
     assert_eq!(offer(&[5, 9], 7), 1);
-    assert_eq!(offer(&[9, late], 10), 1);
-    assert_eq!(offer(&[late, 2 * late], late), 2);
+    assert_eq!(offer(&[9, past_horizon_ms], 10), 1);
+    assert_eq!(offer(&[past_horizon_ms, 2 * past_horizon_ms], past_horizon_ms), 2);
 }
 
 #[test]
 fn releases_gaps_and_first_batch_despite_byte_limit() {
-    let (mut merge, added) = (merge(&[US], 2, &[1]), lane(US, 1));
-    assert_eq!(merge.release(added, &[LaneBatch::gap_before(Offset(7))], 0, |_| Some(Hlc::ZERO)), 1);
-    assert_eq!(merge.release(added, &batches(&[1, 2]), 0, |_| None), 1);
-    assert!(merge.held_back_hlc(added).is_some() && !merge.must_wait(added, |_| None));
+    let (mut merge, added_lane) = (merge(&[US], 2, &[1]), lane(US, 1));
+    assert_eq!(merge.release(added_lane, &[LaneBatch::gap_before(Offset(7))], 0, |_| Some(Hlc::ZERO)), 1);
+    assert_eq!(merge.release(added_lane, &batches(&[1, 2]), 0, |_| None), 1);
+    assert!(merge.held_back_hlc(added_lane).is_some() && !merge.must_wait(added_lane, |_| None));
 }

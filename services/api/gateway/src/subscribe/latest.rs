@@ -26,21 +26,21 @@ pub(crate) async fn latest_with_open_transactions(
     gateway: &Gateway,
     row: &StreamRow,
 ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
-    let home = gateway.host().local_origin();
+    let local_origin = gateway.host().local_origin();
     // Query every shard of this region, because other nodes may know of added partitions that this node does not.
     let state = gateway.catalog().state();
-    let current_shards = state.region(home.region).into_iter().flat_map(|region| region.shards_of(home));
-    let (local, mirrored): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
+    let current_shards = state.region(local_origin.region).into_iter().flat_map(|region| region.shards_of(local_origin));
+    let (local_shards, mirrored): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
         .reads()
         .shards_of_stream(row)
         .into_iter()
-        .partition(|shard| shard.origin.region == home.region);
-    let confirmed = gateway.reads().confirmed_extents(row.id, current_shards.chain(local).collect());
+        .partition(|shard| shard.origin.region == local_origin.region);
+    let confirmed = gateway.reads().confirmed_extents(row.id, current_shards.chain(local_shards).collect());
     let (confirmed, mirrored) = tokio::try_join!(confirmed, gateway.reads().extents(row.id, mirrored, None))?;
-    let (mut cursor, mut open) = (Cursor::start(row.id), Vec::new());
+    let (mut cursor, mut open_transactions) = (Cursor::start(row.id), Vec::new());
     for extent in confirmed.into_iter().chain(mirrored) {
         cursor.set(extent.lane.origin, extent.lane.partition, extent.end);
-        open.extend(gateway.reads().blocked_at(&extent).map(|first| (extent.lane, first)));
+        open_transactions.extend(gateway.reads().blocked_at(&extent).map(|blocked_offset| (extent.lane, blocked_offset)));
     }
-    Ok((cursor, open))
+    Ok((cursor, open_transactions))
 }

@@ -18,7 +18,7 @@ use meridian_types::{Hlc, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::subscribe_start::From;
 
-use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// Memory per key: a 16-byte hash and a 24-byte position, in a tree whose nodes are two thirds full.
@@ -50,7 +50,7 @@ impl EventPosition {
 #[derive(Debug)]
 pub(crate) struct NewestByKey {
     /// The newest position of each event key, by the key's 128-bit hash, which is long enough to stand in for the key.
-    newest: BTreeMap<u128, EventPosition>,
+    newest_positions: BTreeMap<u128, EventPosition>,
     /// Randomly seeded, so that a publisher cannot craft colliding keys.
     hashers: [RandomState; 2],
     /// Whether the reader starts with no state, so that existing tombstones have nothing to delete.
@@ -93,7 +93,7 @@ impl NewestByKey {
         let hashers = [RandomState::new(), RandomState::new()];
         let indexed_since = starts_empty.then_some(Hlc::ZERO);
         Self {
-            newest: BTreeMap::new(),
+            newest_positions: BTreeMap::new(),
             hashers,
             starts_empty,
             indexed_since,
@@ -126,7 +126,7 @@ impl NewestByKey {
     /// Fails if the batch is damaged or there are too many keys.
     pub fn index_batch(&mut self, lane: Lane, batch: LaneBatch) -> Result<(), ApiError> {
         let records = decode(batch.batch, &Limits::STORED);
-        for record in records.map_err(|error| damaged(lane, batch.base, &error))? {
+        for record in records.map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))? {
             if let Some(key) = &record.event.key {
                 self.compare_and_record(key, EventPosition::new(batch.hlc, lane, record.offset))?;
             }
@@ -152,31 +152,31 @@ impl NewestByKey {
     fn compare_and_record(&mut self, key: &[u8], position: EventPosition) -> Result<Ordering, ApiError> {
         let [high, low] = self.hashers.each_ref().map(|hasher| u128::from(hasher.hash_one(key)));
         let key = high << 64 | low;
-        if let Some(newest) = self.newest.get_mut(&key) {
+        if let Some(newest) = self.newest_positions.get_mut(&key) {
             let order = position.cmp(newest);
             *newest = position.max(*newest);
             return Ok(order);
         }
-        self.reserve_key()?;
-        self.newest.insert(key, position);
+        self.reserve_key_memory()?;
+        self.newest_positions.insert(key, position);
         Ok(Ordering::Greater)
     }
 
     /// Reserves more memory if another key would not fit.
-    fn reserve_key(&mut self) -> Result<(), ApiError> {
-        let keys = self.newest.len() as u64;
-        if (keys + 1) * BYTES_PER_KEY <= self.reserved_bytes {
+    fn reserve_key_memory(&mut self) -> Result<(), ApiError> {
+        let key_count = self.newest_positions.len() as u64;
+        if (key_count + 1) * BYTES_PER_KEY <= self.reserved_bytes {
             return Ok(());
         }
-        let step = self.reserved_bytes.clamp(RESERVATION_STEP_BYTES.0, RESERVATION_STEP_BYTES.1);
-        if let Some(permit) = self.budget.try_acquire(step) {
-            self.reserved_bytes += step;
+        let step_bytes = self.reserved_bytes.clamp(RESERVATION_STEP_BYTES.0, RESERVATION_STEP_BYTES.1);
+        if let Some(permit) = self.budget.try_acquire(step_bytes) {
+            self.reserved_bytes += step_bytes;
             self.permits.push(permit);
             return Ok(());
         }
         let limit = self.budget.capacity();
         let message = format!(
-            "not enough memory for latest_by_key: this reader tracks {keys} keys at {BYTES_PER_KEY} bytes \
+            "not enough memory for latest_by_key: this reader tracks {key_count} keys at {BYTES_PER_KEY} bytes \
              each, and the limit for all readers on this node is {limit} bytes. Raise \
              limits.latest_by_key_bytes, or read without latest_by_key"
         );

@@ -19,27 +19,27 @@ struct LaneLog {
 
 impl LaneLog {
     fn random(lane: Lane, rng: &mut StdRng) -> Self {
-        let (mut batches, mut events) = (Vec::new(), Vec::new());
+        let (mut batches, mut event_count) = (Vec::new(), Vec::new());
         let mut time = rng.random_range(0..20);
         for _ in 0..rng.random_range(0..8) {
             // Use coarse steps, so that lanes often write at the same time.
             time += rng.random_range(1..5);
             let hlc = Hlc::at(Timestamp(time * 4_000)).0;
-            let base = Offset(events.len() as u64);
+            let base_offset = Offset(event_count.len() as u64);
             let mut builder = BatchBuilder::new(Codec::Lz4);
             for _ in 0..rng.random_range(1..5) {
-                let position = EventPosition::new(hlc, lane, Offset(events.len() as u64));
+                let position = EventPosition::new(hlc, lane, Offset(event_count.len() as u64));
                 let key = rng.random_bool(0.9).then(|| Bytes::from(vec![rng.random_range(0..6)]));
                 let value = rng.random_bool(0.7).then(|| Bytes::from(format!("{position:?}")));
                 let event = Event { key, value, ..Event::default() };
                 builder.push(&event).unwrap();
-                events.push((position, event));
+                event_count.push((position, event));
             }
-            let events = builder.events();
-            let batch = stamped(builder.build().unwrap(), base, LogEpoch(1));
-            batches.push(LaneBatch { base, events, hlc, batch, fate: Default::default() });
+            let event_count = builder.events();
+            let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
+            batches.push(LaneBatch { base_offset, event_count, hlc, batch, transaction_status: Default::default() });
         }
-        Self { lane, batches, events }
+        Self { lane, batches, events: event_count }
     }
 }
 
@@ -55,17 +55,17 @@ fn random_stream(rng: &mut StdRng) -> Vec<LaneLog> {
 
 /// Returns the key-value map after applying all events, oldest first.
 fn final_state(logs: &[LaneLog]) -> BTreeMap<Bytes, Bytes> {
-    let mut all: Vec<_> = logs.iter().flat_map(|log| &log.events).collect();
-    all.sort_by_key(|(position, _)| *position);
-    let mut map = BTreeMap::new();
-    all.into_iter().for_each(|(_, event)| apply(event, &mut map));
-    map
+    let mut all_events: Vec<_> = logs.iter().flat_map(|log| &log.events).collect();
+    all_events.sort_by_key(|(position, _)| *position);
+    let mut key_values = BTreeMap::new();
+    all_events.into_iter().for_each(|(_, event)| apply(event, &mut key_values));
+    key_values
 }
 
-fn apply(event: &Event, map: &mut BTreeMap<Bytes, Bytes>) {
+fn apply(event: &Event, key_values: &mut BTreeMap<Bytes, Bytes>) {
     match (&event.key, &event.value) {
-        (Some(key), Some(value)) => drop(map.insert(key.clone(), value.clone())),
-        (Some(key), None) => drop(map.remove(key)),
+        (Some(key), Some(value)) => drop(key_values.insert(key.clone(), value.clone())),
+        (Some(key), None) => drop(key_values.remove(key)),
         (None, _) => {}
     }
 }
@@ -75,7 +75,7 @@ fn applying_delivered_events_yields_final_state() {
     for seed in 0..200 {
         let mut rng = StdRng::seed_from_u64(seed);
         let logs = random_stream(&mut rng);
-        let (mut map, mut read, mut starts_empty) = (BTreeMap::new(), vec![0; logs.len()], true);
+        let (mut key_values, mut read, mut starts_empty) = (BTreeMap::new(), vec![0; logs.len()], true);
         let unread = |read: &[usize]| -> Vec<usize> {
             (0..logs.len()).filter(|log| read[*log] < logs[*log].events.len()).collect()
         };
@@ -87,13 +87,13 @@ fn applying_delivered_events_yields_final_state() {
             let (mut stored_counts, mut already_read) = (Vec::new(), Vec::new());
             for (log, read) in logs.iter().zip(&read) {
                 let read = Offset(*read as u64);
-                let done = log.batches.iter().take_while(|batch| batch.next() <= read).count();
-                let (before, after) = log.batches.split_at(done);
-                already_read.extend(before.iter().map(|batch| (log.lane, batch)));
-                let partly_read = after.iter().take_while(|batch| batch.base < read).count();
-                let after = &after[..rng.random_range(partly_read..=after.len())];
-                after.iter().for_each(|batch| newest.index_batch(log.lane, batch.clone()).unwrap());
-                stored_counts.push(after.last().or(before.last()).map_or(0, |batch| batch.next().0 as usize));
+                let fully_read_count = log.batches.iter().take_while(|batch| batch.next_offset() <= read).count();
+                let (read_batches, unread_batches) = log.batches.split_at(fully_read_count);
+                already_read.extend(read_batches.iter().map(|batch| (log.lane, batch)));
+                let partly_read = unread_batches.iter().take_while(|batch| batch.base_offset < read).count();
+                let unread_batches = &unread_batches[..rng.random_range(partly_read..=unread_batches.len())];
+                unread_batches.iter().for_each(|batch| newest.index_batch(log.lane, batch.clone()).unwrap());
+                stored_counts.push(unread_batches.last().or(read_batches.last()).map_or(0, |batch| batch.next_offset().0 as usize));
             }
             let record = |expected_newest: &mut BTreeMap<Bytes, EventPosition>,
                           (position, event): &(EventPosition, Event)| {
@@ -106,7 +106,7 @@ fn applying_delivered_events_yields_final_state() {
                 log.events[..*stored_counts].iter().for_each(|event| record(&mut expected_newest, event));
             }
 
-            let mut keys = BTreeSet::new();
+            let mut delivered_keys = BTreeSet::new();
             for _ in 0..rng.random_range(1..60) {
                 let unread = unread(&read);
                 if unread.is_empty() {
@@ -119,8 +119,8 @@ fn applying_delivered_events_yields_final_state() {
                 record(&mut expected_newest, stored);
                 let (position, event) = stored;
                 if let Some(since) = newest.required_lookback(position.hlc) {
-                    let late = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
-                    late.for_each(|(lane, batch)| newest.index_batch(*lane, (*batch).clone()).unwrap());
+                    let lookback_batches = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
+                    lookback_batches.for_each(|(lane, batch)| newest.index_batch(*lane, (*batch).clone()).unwrap());
                     newest.set_indexed_since(since);
                     assert_eq!(newest.required_lookback(position.hlc), None);
                 }
@@ -130,22 +130,22 @@ fn applying_delivered_events_yields_final_state() {
                     starts_empty && was_stored && event.key.is_some() && event.value.is_none();
                 assert_eq!(is_delivered, is_latest && !is_old_tombstone, "seed {seed}: {stored:?}");
                 if let Some(key) = event.key.as_ref().filter(|_| is_delivered && was_stored) {
-                    assert!(keys.insert(key.clone()), "seed {seed}: {key:?} comes twice of what was held");
+                    assert!(delivered_keys.insert(key.clone()), "seed {seed}: {key:?} comes twice of what was held");
                 }
                 if is_delivered {
-                    apply(event, &mut map);
+                    apply(event, &mut key_values);
                 }
             }
             starts_empty = false;
         }
-        assert_eq!(map, final_state(&logs), "seed {seed}");
+        assert_eq!(key_values, final_state(&logs), "seed {seed}");
     }
 }
 
 #[test]
 fn keys_reserve_and_release_budget() {
-    const LIMIT: u64 = 64 << 10;
-    let budget = ByteBudget::new(LIMIT);
+    const BUDGET_BYTES: u64 = 64 << 10;
+    let budget = ByteBudget::new(BUDGET_BYTES);
     let fill = || {
         let mut newest = NewestByKey::new(true, budget.clone());
         let rejection = (0_u64..).find_map(|number| {
@@ -154,13 +154,13 @@ fn keys_reserve_and_release_budget() {
         });
         (newest, rejection.unwrap())
     };
-    let (first, error) = fill();
+    let (full_index, error) = fill();
     assert_eq!(error.reason, Reason::InvalidArgument);
     assert!(error.message.contains("limits.latest_by_key_bytes"), "{error}");
-    assert_eq!((first.newest.len() as u64, budget.used()), (LIMIT / BYTES_PER_KEY, LIMIT));
-    assert!(fill().0.newest.is_empty(), "the first has it all");
-    drop(first);
-    assert_eq!(budget.used(), 0);
+    assert_eq!((full_index.newest_positions.len() as u64, budget.used_bytes()), (BUDGET_BYTES / BYTES_PER_KEY, BUDGET_BYTES));
+    assert!(fill().0.newest_positions.is_empty(), "the first has it all");
+    drop(full_index);
+    assert_eq!(budget.used_bytes(), 0);
 }
 
 #[test]

@@ -8,17 +8,17 @@ use meridian_types::Lane;
 use tokio::time::Instant;
 
 /// Delay before a damaged frame is read again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const DAMAGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a reader waits for a repair. Then it gets an error, and can try another node.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The retry state of each damaged lane of a subscription.
 #[derive(Debug, Default)]
-pub(crate) struct PendingRepairs(BTreeMap<Lane, Damage>);
+pub(crate) struct PendingRepairs(BTreeMap<Lane, LaneDamage>);
 
 #[derive(Debug)]
-struct Damage {
-    since: Instant,
+struct LaneDamage {
+    first_seen_at: Instant,
     /// When to read the lane again. `None` while a retry is in progress.
     retry_at: Option<Instant>,
 }
@@ -26,9 +26,9 @@ struct Damage {
 impl PendingRepairs {
     /// Records that a read hit damage and schedules a retry. Returns `false` once `REPAIR_TIMEOUT` has passed.
     pub fn record_damage(&mut self, lane: Lane, now: Instant) -> bool {
-        let damage = self.0.entry(lane).or_insert(Damage { since: now, retry_at: None });
-        damage.retry_at = Some(now + RETRY_INTERVAL);
-        now.saturating_duration_since(damage.since) < REPAIR_TIMEOUT
+        let damage = self.0.entry(lane).or_insert(LaneDamage { first_seen_at: now, retry_at: None });
+        damage.retry_at = Some(now + DAMAGE_RETRY_INTERVAL);
+        now.saturating_duration_since(damage.first_seen_at) < REPAIR_TIMEOUT
     }
 
     /// Forgets a lane's damage after a successful read.
@@ -47,13 +47,13 @@ impl PendingRepairs {
 
     /// Returns the lanes whose retry is due and marks them as in progress.
     pub fn take_due(&mut self, now: Instant) -> Vec<Lane> {
-        let mut due = Vec::new();
+        let mut due_lanes = Vec::new();
         for (lane, damage) in &mut self.0 {
             if damage.retry_at.take_if(|retry_at| *retry_at <= now).is_some() {
-                due.push(*lane);
+                due_lanes.push(*lane);
             }
         }
-        due
+        due_lanes
     }
 }
 
@@ -87,15 +87,15 @@ mod tests {
     }
 
     #[test]
-    fn successful_read_resets_timeout() {
+    fn successful_read_resets_repair_timeout() {
         let (mut repairs, start) = (PendingRepairs::default(), Instant::now());
         assert!(
-            repairs.record_damage(lane(1), start) && repairs.record_damage(lane(2), start + RETRY_INTERVAL)
+            repairs.record_damage(lane(1), start) && repairs.record_damage(lane(2), start + DAMAGE_RETRY_INTERVAL)
         );
-        assert_eq!(repairs.next_retry_at(), Some(start + RETRY_INTERVAL));
+        assert_eq!(repairs.next_retry_at(), Some(start + DAMAGE_RETRY_INTERVAL));
         repairs.clear(lane(1));
-        assert_eq!(repairs.next_retry_at(), Some(start + 2 * RETRY_INTERVAL));
+        assert_eq!(repairs.next_retry_at(), Some(start + 2 * DAMAGE_RETRY_INTERVAL));
         assert!(repairs.record_damage(lane(1), start + REPAIR_TIMEOUT), "it is damaged in another place");
-        assert!(!repairs.record_damage(lane(2), start + RETRY_INTERVAL + REPAIR_TIMEOUT));
+        assert!(!repairs.record_damage(lane(2), start + DAMAGE_RETRY_INTERVAL + REPAIR_TIMEOUT));
     }
 }

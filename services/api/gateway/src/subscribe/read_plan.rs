@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use meridian_region::Holders;
+use meridian_region::ReadableReplicas;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, ShardId, shard_of};
 
@@ -26,8 +26,8 @@ pub(crate) struct NewBatches {
 /// A range of offsets whose events are no longer retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
-    pub first: Offset,
-    pub next: Offset,
+    pub first_offset: Offset,
+    pub next_offset: Offset,
 }
 
 /// A lane read that is ready to be issued.
@@ -35,7 +35,7 @@ pub(crate) struct Gap {
 pub(crate) struct DueRead {
     pub lane: Lane,
     pub shard: ShardId,
-    pub from: Offset,
+    pub from_offset: Offset,
     pub source: ReadSource,
 }
 
@@ -55,7 +55,7 @@ struct ShardState {
     /// The shard's leader when the source was last chosen.
     leader: Option<NodeId>,
     /// Nodes that failed to serve the shard.
-    excluded: BTreeSet<NodeId>,
+    excluded_nodes: BTreeSet<NodeId>,
 }
 
 /// The cursor, shard sources and read queue of one subscription.
@@ -68,15 +68,15 @@ pub(crate) struct ReadPlan {
     origins: BTreeMap<Origin, (u16, u32)>,
     shards: BTreeMap<ShardId, ShardState>,
     /// Shards whose source has not confirmed yet that it serves them.
-    unconfirmed: BTreeSet<ShardId>,
+    unconfirmed_shards: BTreeSet<ShardId>,
     /// Queue of lanes that may have new events, without duplicates. A lane is queued only while its shard has a
     /// confirmed source.
-    due: VecDeque<Lane>,
-    queued: BTreeSet<Lane>,
+    due_lanes: VecDeque<Lane>,
+    queued_lanes: BTreeSet<Lane>,
     /// Lanes whose current source has fewer events than an earlier source had.
-    behind: BTreeSet<Lane>,
+    lagging_lanes: BTreeSet<Lane>,
     /// Lanes whose last read hit an open transaction, with that batch's offset and HLC.
-    blocked: BTreeMap<Lane, (Offset, Hlc)>,
+    blocked_lanes: BTreeMap<Lane, (Offset, Hlc)>,
     /// The partitions to read. Empty means all.
     partition_filter: BTreeSet<Partition>,
 }
@@ -89,11 +89,11 @@ impl ReadPlan {
             is_from_start: true,
             origins: BTreeMap::new(),
             shards: BTreeMap::new(),
-            unconfirmed: BTreeSet::new(),
-            due: VecDeque::new(),
-            queued: BTreeSet::new(),
-            behind: BTreeSet::new(),
-            blocked: BTreeMap::new(),
+            unconfirmed_shards: BTreeSet::new(),
+            due_lanes: VecDeque::new(),
+            queued_lanes: BTreeSet::new(),
+            lagging_lanes: BTreeSet::new(),
+            blocked_lanes: BTreeMap::new(),
             partition_filter: BTreeSet::new(),
         }
     }
@@ -120,15 +120,15 @@ impl ReadPlan {
 
     /// Adds an origin's lanes for the first `partitions` partitions. Existing lanes are unchanged.
     pub fn add_lanes(&mut self, origin: Origin, shards: u16, partitions: u32) {
-        let (_, followed) = self.origins.entry(origin).or_insert((shards, 0));
-        let added = *followed..partitions;
-        *followed = partitions.max(*followed);
-        for partition in added.map(Partition) {
+        let (_, followed_partitions) = self.origins.entry(origin).or_insert((shards, 0));
+        let added_partitions = *followed_partitions..partitions;
+        *followed_partitions = partitions.max(*followed_partitions);
+        for partition in added_partitions.map(Partition) {
             let lane = Lane { stream: self.cursor.stream, partition, origin };
             let Some(id) = self.shard(lane) else { continue };
             if let Some(shard) = self.shards.get_mut(&id) {
                 shard.lanes.push((partition, Offset::ZERO));
-                if !self.unconfirmed.contains(&id) {
+                if !self.unconfirmed_shards.contains(&id) {
                     self.enqueue(lane);
                 }
                 continue;
@@ -138,10 +138,10 @@ impl ReadPlan {
                 lanes,
                 source: ReadSource::Unavailable,
                 leader: None,
-                excluded: BTreeSet::new(),
+                excluded_nodes: BTreeSet::new(),
             };
             self.shards.insert(id, shard);
-            self.unconfirmed.insert(id);
+            self.unconfirmed_shards.insert(id);
         }
     }
 
@@ -161,7 +161,7 @@ impl ReadPlan {
 
     /// Whether any shard has no replica to read from.
     pub fn needs_source(&self) -> bool {
-        self.unconfirmed.iter().any(|shard| self.source_of(*shard) == ReadSource::Unavailable)
+        self.unconfirmed_shards.iter().any(|shard| self.source_of(*shard) == ReadSource::Unavailable)
     }
 
     fn source_of(&self, shard: ShardId) -> ReadSource {
@@ -170,26 +170,26 @@ impl ReadPlan {
 
     /// Returns a lane's shard, or `None` if the plan does not read the lane.
     pub fn shard(&self, lane: Lane) -> Option<ShardId> {
-        let (shards, followed) = self.origins.get(&lane.origin)?;
+        let (shards, followed_partitions) = self.origins.get(&lane.origin)?;
         let is_selected = self.partition_filter.is_empty() || self.partition_filter.contains(&lane.partition);
-        let is_followed = lane.stream == self.cursor.stream && lane.partition.0 < *followed && is_selected;
+        let is_followed = lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
         let no = shard_of(lane.stream, lane.partition, *shards);
         is_followed.then_some(ShardId { origin: lane.origin, no })
     }
 
     /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_served`]
     /// is called.
-    pub fn update_source(&mut self, id: ShardId, holders: &Holders) -> Option<SourceChange> {
+    pub fn update_source(&mut self, id: ShardId, holders: &ReadableReplicas) -> Option<SourceChange> {
         let shard = self.shards.get_mut(&id)?;
         if shard.leader != holders.leader {
             shard.leader = holders.leader;
             // A previously excluded node may serve the shard now that it is the leader.
-            shard.excluded.retain(|node| Some(*node) != holders.leader);
+            shard.excluded_nodes.retain(|node| Some(*node) != holders.leader);
         }
-        let to = choose_source(shard.source, holders, &shard.excluded);
+        let to = choose_source(shard.source, holders, &shard.excluded_nodes);
         if to == ReadSource::Unavailable {
             // Try every node again next time.
-            shard.excluded.clear();
+            shard.excluded_nodes.clear();
         }
         let from = std::mem::replace(&mut shard.source, to);
         (from != to).then(|| {
@@ -201,7 +201,7 @@ impl ReadPlan {
     /// Records that `source` serves a shard, and queues all of the shard's lanes.
     pub fn on_served(&mut self, id: ShardId, source: ReadSource) {
         let Some(shard) = self.shards.get(&id).filter(|shard| shard.source == source) else { return };
-        self.unconfirmed.remove(&id);
+        self.unconfirmed_shards.remove(&id);
         let lanes: Vec<Partition> = shard.lanes.iter().map(|(partition, _)| *partition).collect();
         for partition in lanes {
             self.enqueue(Lane { stream: self.cursor.stream, partition, origin: id.origin });
@@ -212,7 +212,7 @@ impl ReadPlan {
     pub fn on_append(&mut self, lane: Lane, source: ReadSource) {
         if let Some(shard) = self.shard(lane)
             && self.source_of(shard) == source
-            && !self.unconfirmed.contains(&shard)
+            && !self.unconfirmed_shards.contains(&shard)
         {
             self.enqueue(lane);
         }
@@ -221,7 +221,7 @@ impl ReadPlan {
     /// Records that `node` does not serve a shard.
     pub fn on_not_served(&mut self, id: ShardId, node: NodeId) {
         let Some(shard) = self.shards.get_mut(&id) else { return };
-        shard.excluded.insert(node);
+        shard.excluded_nodes.insert(node);
         if shard.source == ReadSource::Peer(node) {
             shard.source = ReadSource::Unavailable;
             self.stop_reading(id);
@@ -238,38 +238,38 @@ impl ReadPlan {
     }
 
     fn stop_reading(&mut self, id: ShardId) {
-        self.unconfirmed.insert(id);
+        self.unconfirmed_shards.insert(id);
         let (origins, stream) = (&self.origins, self.cursor.stream);
         let is_in_shard = |lane: &Lane| {
             let shards = origins.get(&lane.origin).map_or(1, |(shards, _)| *shards);
             lane.origin == id.origin && shard_of(stream, lane.partition, shards) == id.no
         };
-        self.due.retain(|lane| !is_in_shard(lane));
-        self.queued.retain(|lane| !is_in_shard(lane));
+        self.due_lanes.retain(|lane| !is_in_shard(lane));
+        self.queued_lanes.retain(|lane| !is_in_shard(lane));
     }
 
     fn enqueue(&mut self, lane: Lane) {
-        if self.queued.insert(lane) {
-            self.due.push_back(lane);
+        if self.queued_lanes.insert(lane) {
+            self.due_lanes.push_back(lane);
         }
     }
 
     /// Whether there is anything to read.
-    pub fn has_due(&self) -> bool {
-        !self.due.is_empty()
+    pub fn has_due_lanes(&self) -> bool {
+        !self.due_lanes.is_empty()
     }
 
     pub fn due_count(&self) -> usize {
-        self.due.len()
+        self.due_lanes.len()
     }
 
     /// Returns the next read, taking lanes in round-robin order.
-    pub fn next(&mut self) -> Option<DueRead> {
-        let lane = self.due.pop_front()?;
-        self.queued.remove(&lane);
+    pub fn next_read(&mut self) -> Option<DueRead> {
+        let lane = self.due_lanes.pop_front()?;
+        self.queued_lanes.remove(&lane);
         let shard = self.shard(lane)?;
-        let from = self.cursor.next(lane.origin, lane.partition);
-        Some(DueRead { lane, shard, from, source: self.source_of(shard) })
+        let from_offset = self.cursor.next(lane.origin, lane.partition);
+        Some(DueRead { lane, shard, from_offset, source: self.source_of(shard) })
     }
 
     /// Returns whether the reader expects a specific next offset in `lane`.
@@ -284,20 +284,20 @@ impl ReadPlan {
         let has_known_start = self.has_known_start(lane);
         let (mut next, mut new_batches) = (from, NewBatches::default());
         for batch in batches {
-            if batch.next() <= next {
+            if batch.next_offset() <= next {
                 continue;
             }
-            if batch.base > next && next > from {
+            if batch.base_offset > next && next > from {
                 // The next read starts at this gap and reports it.
                 break;
             }
-            if batch.base > next && (has_known_start || batch.fate == TransactionStatus::Unknown) {
-                new_batches.gap = Some(Gap { first: next, next: batch.base });
+            if batch.base_offset > next && (has_known_start || batch.transaction_status == TransactionStatus::Unknown) {
+                new_batches.gap = Some(Gap { first_offset: next, next_offset: batch.base_offset });
             }
-            let first = batch.base.max(next);
-            next = batch.next();
-            if batch.events > 0 {
-                new_batches.batches.push((batch, first));
+            let first_new_offset = batch.base_offset.max(next);
+            next = batch.next_offset();
+            if batch.event_count > 0 {
+                new_batches.batches.push((batch, first_new_offset));
             }
         }
         if next > from {
@@ -305,10 +305,10 @@ impl ReadPlan {
         }
         let is_behind = self.is_behind(lane, end) || (next == from && from < end);
         // An open transaction shortens the end of a read, which does not mean that the source lags.
-        if is_behind && !self.blocked.contains_key(&lane) {
-            self.behind.insert(lane);
+        if is_behind && !self.blocked_lanes.contains_key(&lane) {
+            self.lagging_lanes.insert(lane);
         } else {
-            self.behind.remove(&lane);
+            self.lagging_lanes.remove(&lane);
         }
         if from < next && next < end {
             self.enqueue(lane);
@@ -318,37 +318,37 @@ impl ReadPlan {
 
     /// Records whether a read hit an open transaction.
     pub fn update_blocked(&mut self, lane: Lane, stored: &[LaneBatch]) {
-        match stored.iter().find(|batch| batch.fate == TransactionStatus::Open) {
-            Some(open) => self.blocked.insert(lane, (open.base, Hlc(open.hlc))),
-            None => self.blocked.remove(&lane),
+        match stored.iter().find(|batch| batch.transaction_status == TransactionStatus::Open) {
+            Some(open_batch) => self.blocked_lanes.insert(lane, (open_batch.base_offset, Hlc(open_batch.hlc))),
+            None => self.blocked_lanes.remove(&lane),
         };
     }
 
     /// The lanes in which the reader waits for an open transaction, with the offset and the time of that batch.
-    pub fn blocked(&self) -> impl Iterator<Item = (Lane, Offset, Hlc)> + '_ {
-        self.blocked.iter().map(|(lane, (offset, hlc))| (*lane, *offset, *hlc))
+    pub fn blocked_lanes(&self) -> impl Iterator<Item = (Lane, Offset, Hlc)> + '_ {
+        self.blocked_lanes.iter().map(|(lane, (offset, hlc))| (*lane, *offset, *hlc))
     }
 
     /// Returns the HLC of the open transaction's batch that blocks `lane`.
     pub fn blocked_since(&self, lane: Lane) -> Option<Hlc> {
-        self.blocked.get(&lane).map(|(_, hlc)| *hlc)
+        self.blocked_lanes.get(&lane).map(|(_, hlc)| *hlc)
     }
 
     /// Whether a lane is read, and its shard's source has confirmed that it serves it.
     pub fn is_served(&self, lane: Lane) -> bool {
-        self.shard(lane).is_some_and(|shard| !self.unconfirmed.contains(&shard))
+        self.shard(lane).is_some_and(|shard| !self.unconfirmed_shards.contains(&shard))
     }
 
     /// Whether a lane is read and may have events that were not sent, other than those behind an open transaction.
     pub fn may_have_more(&self, lane: Lane) -> bool {
-        self.queued.contains(&lane)
-            || self.behind.contains(&lane)
-            || self.shard(lane).is_some_and(|shard| self.unconfirmed.contains(&shard))
+        self.queued_lanes.contains(&lane)
+            || self.lagging_lanes.contains(&lane)
+            || self.shard(lane).is_some_and(|shard| self.unconfirmed_shards.contains(&shard))
     }
 
     /// Records that the lane's next batch cannot be read now, so the reader has not caught up.
     pub fn mark_behind(&mut self, lane: Lane) {
-        self.behind.insert(lane);
+        self.lagging_lanes.insert(lane);
     }
 
     /// Queues a lane for another read, if its shard is served.
@@ -373,7 +373,7 @@ impl ReadPlan {
 
     /// Whether the reader has been sent every event that its source replicas last reported.
     pub fn has_caught_up(&self) -> bool {
-        self.due.is_empty() && self.behind.is_empty() && self.unconfirmed.is_empty()
+        self.due_lanes.is_empty() && self.lagging_lanes.is_empty() && self.unconfirmed_shards.is_empty()
     }
 }
 

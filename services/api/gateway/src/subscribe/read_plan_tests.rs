@@ -29,16 +29,16 @@ fn plan(partitions: u32) -> ReadPlan {
     plan
 }
 
-fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> Holders {
-    Holders { is_local: false, leader, others: others.to_vec(), members: others.to_vec() }
+fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> ReadableReplicas {
+    ReadableReplicas { is_locally_readable: false, leader, live_peers: others.to_vec(), members: others.to_vec() }
 }
 
-fn local_replica() -> Holders {
-    Holders { is_local: true, ..remote_replicas(Some(A), &[A, B]) }
+fn local_replica() -> ReadableReplicas {
+    ReadableReplicas { is_locally_readable: true, ..remote_replicas(Some(A), &[A, B]) }
 }
 
-fn batch(base: u64, events: u32) -> LaneBatch {
-    LaneBatch { base: Offset(base), events, hlc: 1, batch: Bytes::new(), fate: Default::default() }
+fn batch(base: u64, event_count: u32) -> LaneBatch {
+    LaneBatch { base_offset: Offset(base), event_count, hlc: 1, batch: Bytes::new(), transaction_status: Default::default() }
 }
 
 fn first_offsets(new_batches: &NewBatches) -> Vec<u64> {
@@ -60,7 +60,7 @@ fn prefers_local_then_leader_then_current_source() {
         "it has left"
     );
     assert_eq!(
-        choose_source(ReadSource::Local, &Holders::default(), &excluded(&[])),
+        choose_source(ReadSource::Local, &ReadableReplicas::default(), &excluded(&[])),
         ReadSource::Unavailable
     );
 }
@@ -68,20 +68,20 @@ fn prefers_local_then_leader_then_current_source() {
 #[test]
 fn waits_for_source_to_confirm_before_reading() {
     let mut plan = plan(1);
-    assert!(!plan.has_due() && !plan.has_caught_up() && plan.needs_source());
+    assert!(!plan.has_due_lanes() && !plan.has_caught_up() && plan.needs_source());
     let change = plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B]));
     assert_eq!(change, Some(SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(A) }));
-    assert!(!plan.has_due() && !plan.has_caught_up() && !plan.needs_source());
+    assert!(!plan.has_due_lanes() && !plan.has_caught_up() && !plan.needs_source());
     plan.on_append(lane(0), ReadSource::Peer(A));
     plan.on_served(shard(0), ReadSource::Peer(B));
-    assert!(!plan.has_due(), "another replica has been queried");
+    assert!(!plan.has_due_lanes(), "another replica has been queried");
     plan.on_served(shard(0), ReadSource::Peer(A));
     assert!(!plan.has_caught_up());
-    let due = plan.next().unwrap();
-    assert_eq!((due.lane, due.from, due.source), (lane(0), Offset(0), ReadSource::Peer(A)));
+    let due = plan.next_read().unwrap();
+    assert_eq!((due.lane, due.from_offset, due.source), (lane(0), Offset(0), ReadSource::Peer(A)));
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 3)], Offset(5))), [0]);
-    assert!(plan.has_due(), "there is more");
-    assert_eq!(plan.next().unwrap().from, Offset(3));
+    assert!(plan.has_due_lanes(), "there is more");
+    assert_eq!(plan.next_read().unwrap().from_offset, Offset(3));
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(3, 2)], Offset(5))), [3]);
     assert!(plan.has_caught_up());
 }
@@ -92,7 +92,7 @@ fn failover_drops_duplicates_and_waits_for_lagging_replica() {
     let holders = remote_replicas(Some(A), &[A, B]);
     let _ = plan.update_source(shard(0), &holders);
     plan.on_served(shard(0), ReadSource::Peer(A));
-    let _ = plan.next().unwrap();
+    let _ = plan.next_read().unwrap();
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 4), batch(4, 4)], Offset(8))), [0, 4]);
     assert!(plan.has_caught_up());
 
@@ -105,12 +105,12 @@ fn failover_drops_duplicates_and_waits_for_lagging_replica() {
         "a lost node is tried last"
     );
     plan.on_served(shard(0), ReadSource::Peer(B));
-    assert_eq!(plan.next().unwrap().from, Offset(8));
+    assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
     // The new source has fewer events than were delivered, so the reader has not caught up.
     assert_eq!(plan.apply_read(lane(0), vec![], Offset(6)), NewBatches::default());
-    assert!(!plan.has_due() && !plan.has_caught_up());
+    assert!(!plan.has_due_lanes() && !plan.has_caught_up());
     plan.on_append(lane(0), ReadSource::Peer(B));
-    let _ = plan.next().unwrap();
+    let _ = plan.next_read().unwrap();
     // The new source has different batch boundaries. Delivered events must not be repeated.
     let new_batches = plan.apply_read(lane(0), vec![batch(0, 6), batch(6, 6)], Offset(12));
     assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![8], None));
@@ -122,12 +122,12 @@ fn reports_missing_offsets_as_gaps() {
     let mut plan = plan(1);
     let _ = plan.update_source(shard(0), &local_replica());
     plan.on_served(shard(0), ReadSource::Local);
-    let _ = plan.next();
-    let gap = |at, next| Some(Gap { first: Offset(at), next: Offset(next) });
+    let _ = plan.next_read();
+    let gap = |at, next| Some(Gap { first_offset: Offset(at), next_offset: Offset(next) });
     // Batches after a second gap wait for the next read, so that gaps are reported in order.
     let new_batches = plan.apply_read(lane(0), vec![batch(10, 2), batch(15, 1)], Offset(16));
     assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![10], gap(0, 10)));
-    assert_eq!(plan.next().map(|due| due.from), Some(Offset(12)));
+    assert_eq!(plan.next_read().map(|due| due.from_offset), Some(Offset(12)));
     let new_batches = plan.apply_read(lane(0), vec![batch(15, 1)], Offset(16));
     assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![15], gap(12, 15)));
     assert!(plan.has_caught_up());
@@ -143,18 +143,18 @@ fn unreadable_lane_is_retried_and_not_caught_up() {
     let mut plan = plan(1);
     let _ = plan.update_source(shard(0), &local_replica());
     plan.on_served(shard(0), ReadSource::Local);
-    assert!(plan.next().is_some());
+    assert!(plan.next_read().is_some());
     plan.mark_behind(lane(0));
-    assert!(!plan.has_due() && !plan.has_caught_up());
+    assert!(!plan.has_due_lanes() && !plan.has_caught_up());
     plan.requeue(lane(0));
-    assert_eq!(plan.next().map(|due| (due.from, due.source)), Some((Offset(0), ReadSource::Local)));
+    assert_eq!(plan.next_read().map(|due| (due.from_offset, due.source)), Some((Offset(0), ReadSource::Local)));
     plan.mark_behind(lane(0));
     // The source changes in the meantime. The lane is read once the new source confirms.
     let _ = plan.update_source(shard(0), &remote_replicas(Some(B), &[B]));
     plan.requeue(lane(0));
-    assert!(!plan.has_due());
+    assert!(!plan.has_due_lanes());
     plan.on_served(shard(0), ReadSource::Peer(B));
-    assert_eq!(plan.next().map(|due| due.source), Some(ReadSource::Peer(B)));
+    assert_eq!(plan.next_read().map(|due| due.source), Some(ReadSource::Peer(B)));
     let new_batches = plan.apply_read(lane(0), vec![batch(0, 5)], Offset(5));
     assert_eq!((first_offsets(&new_batches), plan.has_caught_up()), (vec![0], true));
 }
@@ -167,7 +167,7 @@ fn cursor_beyond_end_waits() {
     plan.add_lanes(ORIGIN, SHARDS, 1);
     let _ = plan.update_source(shard(0), &local_replica());
     plan.on_served(shard(0), ReadSource::Local);
-    assert_eq!(plan.next().unwrap().from, Offset(8));
+    assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
     assert_eq!(plan.apply_read(lane(0), vec![], Offset(5)), NewBatches::default());
     assert!(plan.has_caught_up(), "the region holds no more");
 }
@@ -200,7 +200,7 @@ fn reads_new_partitions_and_origins_from_start() {
         let _ = plan.update_source(shard, &local_replica());
         plan.on_served(shard, ReadSource::Local);
     }
-    let _ = plan.next().unwrap();
+    let _ = plan.next_read().unwrap();
     let _ = plan.apply_read(lane(0), vec![], Offset(0));
     assert!(plan.has_caught_up());
     plan.add_lanes(ORIGIN, SHARDS, 40);
@@ -212,7 +212,7 @@ fn reads_new_partitions_and_origins_from_start() {
         plan.on_served(shard, ReadSource::Local);
     }
     let mut lanes = BTreeSet::new();
-    while let Some(due) = plan.next() {
+    while let Some(due) = plan.next_read() {
         assert!(lanes.insert(due.lane), "once: {due:?}");
         assert_eq!(plan.apply_read(due.lane, vec![batch(0, 1)], Offset(1)).batches.len(), 1);
     }
@@ -263,48 +263,48 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// A model of the region's replicas and of the events delivered to the reader.
-struct Model {
+struct RegionModel {
     plan: ReadPlan,
     /// Each lane's batches.
-    published: BTreeMap<u32, Vec<LaneBatch>>,
+    published_batches: BTreeMap<u32, Vec<LaneBatch>>,
     /// The number of batches that each replica has of each partition.
-    replicated: BTreeMap<(ReadSource, u32), usize>,
+    replicated_counts: BTreeMap<(ReadSource, u32), usize>,
     replica_sets: BTreeMap<u16, Vec<ReadSource>>,
-    reachable: BTreeSet<NodeId>,
-    delivered: BTreeMap<u32, u64>,
+    reachable_nodes: BTreeSet<NodeId>,
+    delivered_offsets: BTreeMap<u32, u64>,
 }
 
-impl Model {
+impl RegionModel {
     fn new() -> Self {
         Self {
             plan: plan(PARTITIONS),
-            published: (0..PARTITIONS).map(|partition| (partition, Vec::new())).collect(),
-            replicated: BTreeMap::new(),
+            published_batches: (0..PARTITIONS).map(|partition| (partition, Vec::new())).collect(),
+            replicated_counts: BTreeMap::new(),
             replica_sets: (0..SHARDS)
                 .map(|no| (no, vec![ReadSource::Peer(A), ReadSource::Peer(B)]))
                 .collect(),
-            reachable: NODES.into(),
-            delivered: BTreeMap::new(),
+            reachable_nodes: NODES.into(),
+            delivered_offsets: BTreeMap::new(),
         }
     }
 
     fn is_reachable(&self, source: ReadSource) -> bool {
         match source {
-            ReadSource::Peer(node) => self.reachable.contains(&node),
+            ReadSource::Peer(node) => self.reachable_nodes.contains(&node),
             ReadSource::Local => true,
             ReadSource::Unavailable => false,
         }
     }
 
-    fn holders(&self, shard: ShardId) -> Holders {
+    fn holders(&self, shard: ShardId) -> ReadableReplicas {
         let set = &self.replica_sets[&shard.no.0];
         let node = |source: &ReadSource| match source {
-            ReadSource::Peer(node) if self.reachable.contains(node) => Some(*node),
+            ReadSource::Peer(node) if self.reachable_nodes.contains(node) => Some(*node),
             _ => None,
         };
-        let others: Vec<NodeId> = set.iter().filter_map(node).collect();
+        let live_peers: Vec<NodeId> = set.iter().filter_map(node).collect();
         let leader = set.first().and_then(node);
-        Holders { is_local: set.contains(&ReadSource::Local), leader, members: others.clone(), others }
+        ReadableReplicas { is_locally_readable: set.contains(&ReadSource::Local), leader, members: live_peers.clone(), live_peers }
     }
 
     fn serves(&self, source: ReadSource, shard: ShardId) -> bool {
@@ -312,13 +312,13 @@ impl Model {
     }
 
     fn batch_count(&self, source: ReadSource, partition: u32) -> usize {
-        self.replicated.get(&(source, partition)).copied().unwrap_or(0)
+        self.replicated_counts.get(&(source, partition)).copied().unwrap_or(0)
     }
 
     fn end(&self, source: ReadSource, partition: u32) -> Offset {
-        self.published[&partition][..self.batch_count(source, partition)]
+        self.published_batches[&partition][..self.batch_count(source, partition)]
             .last()
-            .map_or(Offset(0), LaneBatch::next)
+            .map_or(Offset(0), LaneBatch::next_offset)
     }
 
     fn update_sources(&mut self) {
@@ -334,7 +334,7 @@ impl Model {
         for shard in self.plan.shards() {
             match source {
                 _ if self.serves(source, shard) => self.plan.on_served(shard, source),
-                ReadSource::Peer(node) if self.reachable.contains(&node) => {
+                ReadSource::Peer(node) if self.reachable_nodes.contains(&node) => {
                     self.plan.on_not_served(shard, node)
                 }
                 ReadSource::Peer(node) => self.plan.on_node_lost(node),
@@ -345,25 +345,25 @@ impl Model {
 
     /// Reads the next due lane. Returns `false` if none is due.
     fn read(&mut self, batches: usize, overlap: usize, is_lost: bool) -> bool {
-        let Some(due) = self.plan.next() else { return false };
+        let Some(due) = self.plan.next_read() else { return false };
         let partition = due.lane.partition.0;
-        assert_eq!(due.from.0, self.delivered.get(&partition).copied().unwrap_or(0));
+        assert_eq!(due.from_offset.0, self.delivered_offsets.get(&partition).copied().unwrap_or(0));
         if let ReadSource::Peer(node) = due.source
             && (is_lost || !self.serves(due.source, due.shard))
         {
             self.plan.on_not_served(due.shard, node);
             return true;
         }
-        let stored = &self.published[&partition][..self.batch_count(due.source, partition)];
-        let first = stored.iter().position(|batch| batch.next() > due.from).unwrap_or(stored.len());
+        let stored = &self.published_batches[&partition][..self.batch_count(due.source, partition)];
+        let first = stored.iter().position(|batch| batch.next_offset() > due.from_offset).unwrap_or(stored.len());
         let read = &stored[first.saturating_sub(overlap)..(first + batches).min(stored.len())];
         let (read, end) = (read.to_vec(), self.end(due.source, partition));
         let new_batches = self.plan.apply_read(due.lane, read, end);
         assert_eq!(new_batches.gap, None);
-        let delivered = self.delivered.entry(partition).or_insert(0);
+        let delivered = self.delivered_offsets.entry(partition).or_insert(0);
         for (batch, first) in new_batches.batches {
             assert_eq!(first.0, *delivered, "no gap and no twin");
-            *delivered = batch.next().0;
+            *delivered = batch.next_offset().0;
         }
         true
     }
@@ -371,20 +371,20 @@ impl Model {
     fn step(&mut self, step: Step) {
         match step {
             Step::Publish(partition, sizes) => {
-                let lane = self.published.get_mut(&partition).unwrap();
+                let lane = self.published_batches.get_mut(&partition).unwrap();
                 for events in sizes {
-                    lane.push(batch(lane.last().map_or(0, |batch| batch.next().0), events));
+                    lane.push(batch(lane.last().map_or(0, |batch| batch.next_offset().0), events));
                 }
             }
             Step::Replicate(source, partition, batches) => {
-                let all = self.published[&partition].len();
-                let stored = self.replicated.entry((source, partition)).or_insert(0);
-                *stored = (*stored + batches).min(all);
+                let published_count = self.published_batches[&partition].len();
+                let stored = self.replicated_counts.entry((source, partition)).or_insert(0);
+                *stored = (*stored + batches).min(published_count);
             }
             Step::SetReplicas(shard, set) => drop(self.replica_sets.insert(shard, set)),
-            Step::SetReachable(node, true) => drop(self.reachable.insert(node)),
+            Step::SetReachable(node, true) => drop(self.reachable_nodes.insert(node)),
             Step::SetReachable(node, false) => {
-                self.reachable.remove(&node);
+                self.reachable_nodes.remove(&node);
             }
             Step::UpdateSources => self.update_sources(),
             Step::Report(source) => self.report(source),
@@ -401,7 +401,7 @@ impl Model {
         for partition in 0..PARTITIONS {
             let source = self.plan.source_of(shard(partition));
             assert!(source != ReadSource::Unavailable, "partition {partition} is read nowhere");
-            let delivered = self.delivered.get(&partition).copied().unwrap_or(0);
+            let delivered = self.delivered_offsets.get(&partition).copied().unwrap_or(0);
             assert!(
                 self.end(source, partition).0 >= delivered,
                 "partition {partition} was longer than its source has it"
@@ -413,13 +413,13 @@ impl Model {
 proptest! {
     #[test]
     fn delivers_every_event_once_in_order_under_any_schedule(steps in prop::collection::vec(step(), 0..200)) {
-        let mut model = Model::new();
+        let mut model = RegionModel::new();
         for step in steps {
             model.step(step);
             model.check_invariants();
         }
         // Heal the cluster: every shard has a replica, and every replica has all events.
-        model.reachable = NODES.into();
+        model.reachable_nodes = NODES.into();
         for no in 0..SHARDS {
             let set = model.replica_sets.get_mut(&no).unwrap();
             if set.is_empty() {
@@ -428,7 +428,7 @@ proptest! {
         }
         for partition in 0..PARTITIONS {
             for source in [ReadSource::Local, ReadSource::Peer(A), ReadSource::Peer(B), ReadSource::Peer(C)] {
-                model.replicated.insert((source, partition), model.published[&partition].len());
+                model.replicated_counts.insert((source, partition), model.published_batches[&partition].len());
             }
         }
         for _ in 0..4 {
@@ -443,9 +443,9 @@ proptest! {
         }
         while model.read(2, 1, false) {}
         prop_assert!(model.plan.has_caught_up());
-        for (partition, batches) in &model.published {
-            let end = batches.last().map_or(0, |batch| batch.next().0);
-            prop_assert_eq!(model.delivered.get(partition).copied().unwrap_or(0), end);
+        for (partition, batches) in &model.published_batches {
+            let end = batches.last().map_or(0, |batch| batch.next_offset().0);
+            prop_assert_eq!(model.delivered_offsets.get(partition).copied().unwrap_or(0), end);
         }
     }
 }
@@ -455,27 +455,27 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     let mut plan = plan(1);
     plan.update_source(shard(0), &local_replica());
     plan.on_served(shard(0), ReadSource::Local);
-    plan.next();
+    plan.next_read();
     plan.apply_read(lane(0), vec![batch(0, 3)], Offset(9));
-    plan.next();
-    plan.update_blocked(lane(0), &[LaneBatch { fate: TransactionStatus::Open, ..batch(3, 2) }]);
+    plan.next_read();
+    plan.update_blocked(lane(0), &[LaneBatch { transaction_status: TransactionStatus::Open, ..batch(3, 2) }]);
     plan.apply_read(lane(0), Vec::new(), Offset(3));
     assert!(plan.has_caught_up(), "the end that the first read showed is out of reach");
-    assert_eq!(plan.blocked().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
+    assert_eq!(plan.blocked_lanes().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
 
-    let skipped = || vec![LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }];
+    let skipped = || vec![LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }];
     plan.update_blocked(lane(0), &skipped());
     assert_eq!(
         plan.apply_read(lane(0), skipped(), Offset(9)).gap,
-        Some(Gap { first: Offset(3), next: Offset(5) })
+        Some(Gap { first_offset: Offset(3), next_offset: Offset(5) })
     );
-    assert_eq!(plan.blocked().count(), 0);
+    assert_eq!(plan.blocked_lanes().count(), 0);
 
     // A reader that started at the end, before the lane had any events, also gets the gap.
-    let mut late = self::plan(1);
-    late.allow_any_start();
+    let mut late_plan = self::plan(1);
+    late_plan.allow_any_start();
     assert_eq!(
-        late.apply_read(lane(0), skipped(), Offset(9)).gap,
-        Some(Gap { first: Offset(0), next: Offset(5) })
+        late_plan.apply_read(lane(0), skipped(), Offset(9)).gap,
+        Some(Gap { first_offset: Offset(0), next_offset: Offset(5) })
     );
 }

@@ -8,7 +8,7 @@ use v1::subscribe_response::Response as ResponseKind;
 
 use crate::gateway::shared_readers::{CopiedResponses, ResponseForm, StreamReaders};
 use crate::subscribe::delivery_format::RESPONSE_OVERHEAD_BYTES;
-use crate::subscribe::time_filter::Selection;
+use crate::subscribe::time_filter::BatchSelection;
 use meridian_transport::byte_budget::BytePermit;
 
 /// Maximum size of a chunk, unless it consists of a single larger response.
@@ -66,9 +66,9 @@ impl ResponsePacker {
         }
         self.expected_bytes = self.expected_bytes.saturating_sub(size);
         let response = v1::SubscribeResponse { response: Some(response) };
-        meridian_wire::frame_into(&response, &mut self.buffer);
-        if let Some((_, content)) = &mut self.share_start {
-            *content += bytes as u64;
+        meridian_wire::append_grpc_frame(&response, &mut self.buffer);
+        if let Some((_, content_bytes)) = &mut self.share_start {
+            *content_bytes += bytes as u64;
         }
         full_chunk
     }
@@ -76,11 +76,11 @@ impl ResponsePacker {
     /// Copies the responses for leading batches that another reader has already encoded, as far as they fit.
     pub fn add_shared(
         &mut self,
-        audience: &StreamReaders,
+        stream_readers: &StreamReaders,
         key: (Lane, ResponseForm),
-        batches: &[Selection],
+        batches: &[BatchSelection],
     ) -> CopiedResponses {
-        if batches.first().and_then(Selection::whole_range).is_none() {
+        if batches.first().and_then(BatchSelection::whole_range).is_none() {
             return CopiedResponses::default();
         }
         self.flush_skip(None);
@@ -88,9 +88,9 @@ impl ResponsePacker {
             self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES));
         }
         let old_len = self.buffer.len();
-        let whole = batches.iter().map_while(Selection::whole_range);
+        let whole_ranges = batches.iter().map_while(BatchSelection::whole_range);
         let copied =
-            audience.copy_cached(key, whole, MAX_CHUNK_BYTES.saturating_sub(old_len), &mut self.buffer);
+            stream_readers.copy_cached(key, whole_ranges, MAX_CHUNK_BYTES.saturating_sub(old_len), &mut self.buffer);
         self.expected_bytes = self.expected_bytes.saturating_sub(self.buffer.len() - old_len);
         copied
     }
@@ -104,12 +104,12 @@ impl ResponsePacker {
     /// Shares the responses added since `start_sharing`, if they are all still buffered.
     pub fn finish_sharing(
         &mut self,
-        audience: &StreamReaders,
+        stream_readers: &StreamReaders,
         key: (Lane, ResponseForm),
         batch: (Offset, Offset),
     ) {
-        if let Some((start, content)) = self.share_start.take() {
-            audience.cache_responses(key, batch, &self.buffer[start..], content);
+        if let Some((start, content_bytes)) = self.share_start.take() {
+            stream_readers.cache_responses(key, batch, &self.buffer[start..], content_bytes);
         }
     }
 
@@ -117,7 +117,7 @@ impl ResponsePacker {
     fn flush_skip(&mut self, next: Option<v1::Skipped>) {
         if let Some(skipped) = std::mem::replace(&mut self.pending_skip, next) {
             let response = v1::SubscribeResponse { response: Some(ResponseKind::Skipped(skipped)) };
-            meridian_wire::frame_into(&response, &mut self.buffer);
+            meridian_wire::append_grpc_frame(&response, &mut self.buffer);
         }
     }
 

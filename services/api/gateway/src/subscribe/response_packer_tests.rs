@@ -36,19 +36,19 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
             let timestamp = Timestamp(rng.random_range(0..100));
             builder.push(&Event { value, timestamp, ..Event::default() }).unwrap();
         }
-        let base = batches.last().map_or(Offset(0), LaneBatch::next);
-        let events = builder.events();
-        let batch = stamped(builder.build().unwrap(), base, LogEpoch(1));
-        batches.push(LaneBatch { base, events, hlc, batch, fate: Default::default() });
+        let base_offset = batches.last().map_or(Offset(0), LaneBatch::next_offset);
+        let event_count = builder.events();
+        let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
+        batches.push(LaneBatch { base_offset, event_count, hlc, batch, transaction_status: Default::default() });
     }
     batches
 }
 
 fn parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<ResponsePart> {
-    if format.sends_whole(batch) {
-        return vec![batch_response(LANE, batch.clone(), batch.base)];
+    if format.sends_whole_batch(batch) {
+        return vec![batch_response(LANE, batch.clone(), batch.base_offset)];
     }
-    format.split(LANE, batch.clone(), batch.base).unwrap().map(Result::unwrap).collect()
+    format.split(LANE, batch.clone(), batch.base_offset).unwrap().map(Result::unwrap).collect()
 }
 
 /// The responses that a reader receives and the credit they cost.
@@ -70,19 +70,19 @@ fn encode_alone(format: DeliveryFormat, batches: &[LaneBatch]) -> ReaderOutput {
 
 /// Returns the output of a reader that shares responses with others, and how many batches it encoded itself.
 fn encode_shared(
-    audience: &StreamReaders,
+    stream_readers: &StreamReaders,
     format: DeliveryFormat,
     batches: &[LaneBatch],
 ) -> (ReaderOutput, usize) {
     let form = format.shared_form().map(|form| (LANE, form));
-    let next: Vec<_> = batches.iter().map(|batch| Selection::Deliver(batch.clone(), batch.base)).collect();
+    let selections: Vec<_> = batches.iter().map(|batch| BatchSelection::Deliver(batch.clone(), batch.base_offset)).collect();
     let mut packer = ResponsePacker::default();
     packer.start_lane(BytePermit::default(), batches.iter().map(|batch| batch.batch.len()).sum());
-    let (mut sent, mut credit, mut index, mut encoded) = (Vec::new(), 0, 0, 0);
+    let (mut sent_bytes, mut credit, mut index, mut encoded_batches) = (Vec::new(), 0, 0, 0);
     loop {
         if let Some(form) = form {
-            let copied = packer.add_shared(audience, form, &next[index..]);
-            (credit, index) = (credit + copied.credit, index + copied.batches);
+            let copied = packer.add_shared(stream_readers, form, &selections[index..]);
+            (credit, index) = (credit + copied.credit, index + copied.batch_count);
         }
         let Some(batch) = batches.get(index) else { break };
         if form.is_some() {
@@ -91,15 +91,15 @@ fn encode_shared(
         for part in parts(format, batch) {
             credit += part.credit;
             let chunk = packer.add(part.response, part.credit as usize);
-            sent.extend(chunk.into_iter().flat_map(|(chunk, _)| chunk));
+            sent_bytes.extend(chunk.into_iter().flat_map(|(chunk, _)| chunk));
         }
         if let Some(form) = form {
-            packer.finish_sharing(audience, form, (batch.base, batch.next()));
+            packer.finish_sharing(stream_readers, form, (batch.base_offset, batch.next_offset()));
         }
-        (index, encoded) = (index + 1, encoded + 1);
+        (index, encoded_batches) = (index + 1, encoded_batches + 1);
     }
-    sent.extend(packer.take().into_iter().flat_map(|(last, _)| last));
-    (ReaderOutput { messages: decode_messages(sent.into()), credit }, encoded)
+    sent_bytes.extend(packer.take().into_iter().flat_map(|(last, _)| last));
+    (ReaderOutput { messages: decode_messages(sent_bytes.into()), credit }, encoded_batches)
 }
 
 #[test]
@@ -114,35 +114,35 @@ fn readers_with_same_format_share_encoded_responses() {
     ];
     for seed in 0..20 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (audience, batches) = (SharedReaders::default().join(LANE.stream), random_batches(&mut rng));
+        let (stream_readers, batches) = (SharedReaders::default().register_reader(LANE.stream), random_batches(&mut rng));
         let mut readers: Vec<_> = formats.iter().cycle().take(16).map(|format| (*format, 0)).collect();
-        let (mut total, mut encoded) = (0, 0);
+        let (mut total_batches, mut encoded_batches) = (0, 0);
         for end in 1..=batches.len() {
             for (format, next) in &mut readers {
                 if end < batches.len() && rng.random_bool(0.7) {
                     continue;
                 }
                 let new_batches = &batches[std::mem::replace(next, end)..end];
-                let (output, self_encoded) = encode_shared(&audience, *format, new_batches);
+                let (output, self_encoded) = encode_shared(&stream_readers, *format, new_batches);
                 assert_eq!(output, encode_alone(*format, new_batches), "seed {seed}");
-                (total, encoded) = (total + new_batches.len(), encoded + self_encoded);
+                (total_batches, encoded_batches) = (total_batches + new_batches.len(), encoded_batches + self_encoded);
             }
         }
         // A quarter of the readers encode everything, and every reader encodes the large batches.
-        assert!(3 * encoded < 2 * total, "seed {seed}: {encoded} of {total}");
+        assert!(3 * encoded_batches < 2 * total_batches, "seed {seed}: {encoded_batches} of {total_batches}");
     }
 }
 
 #[test]
 fn packs_lanes_and_permits_together() {
     let budget = ByteBudget::new(1000);
-    let other = Lane { partition: Partition(8), ..LANE };
+    let other_lane = Lane { partition: Partition(8), ..LANE };
     let batch = |bytes| LaneBatch {
-        base: Offset(5),
-        events: 2,
+        base_offset: Offset(5),
+        event_count: 2,
         hlc: 1,
         batch: vec![1; bytes].into(),
-        fate: Default::default(),
+        transaction_status: Default::default(),
     };
     let mut packer = ResponsePacker::default();
     packer.start_lane(budget.try_acquire(100).unwrap(), 100);
@@ -151,23 +151,23 @@ fn packs_lanes_and_permits_together() {
     packer.mark_packed(60);
     assert!(packer.add(skipped_response(LANE, Offset(7), Offset(9)).response, 0).is_none());
     packer.finish_lane();
-    assert_eq!(budget.used(), 60, "the rest was read for nothing");
+    assert_eq!(budget.used_bytes(), 60, "the rest was read for nothing");
     packer.start_lane(budget.try_acquire(50).unwrap(), 50);
-    assert!(packer.add(skipped_response(other, Offset(9), Offset(10)).response, 0).is_none());
-    assert!(packer.add(batch_response(other, batch(50), Offset(5)).response, 50).is_none());
+    assert!(packer.add(skipped_response(other_lane, Offset(9), Offset(10)).response, 0).is_none());
+    assert!(packer.add(batch_response(other_lane, batch(50), Offset(5)).response, 50).is_none());
     packer.mark_packed(50);
     packer.finish_lane();
     let (chunk, permit) = packer.take().unwrap();
-    assert_eq!((permit.bytes(), budget.used()), (110, 110));
+    assert_eq!((permit.bytes(), budget.used_bytes()), (110, 110));
     let expected = [
         skipped_response(LANE, Offset(0), Offset(5)),
         batch_response(LANE, batch(60), Offset(5)),
         skipped_response(LANE, Offset(7), Offset(9)),
-        skipped_response(other, Offset(9), Offset(10)),
-        batch_response(other, batch(50), Offset(5)),
+        skipped_response(other_lane, Offset(9), Offset(10)),
+        batch_response(other_lane, batch(50), Offset(5)),
     ];
     let expected = expected.map(|part| v1::SubscribeResponse { response: Some(part.response) });
     assert_eq!(decode_messages(chunk), expected);
     drop(permit);
-    assert!(packer.take().is_none() && budget.used() == 0);
+    assert!(packer.take().is_none() && budget.used_bytes() == 0);
 }

@@ -31,7 +31,7 @@ use crate::gateway::quota_table::limit::LimitKind;
 use crate::gateway::shared_readers::StreamReaders;
 use crate::gateway::subscriber_slots::SubscriberSlot;
 use crate::quotas::accounting::meter_read;
-use crate::quotas::throttle::UNARY_GRACE;
+use crate::quotas::throttle::UNARY_QUOTA_GRACE;
 use crate::subscribe::credits::{CreditSource, request_error};
 use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::delivery_tracker::DeliveryTracker;
@@ -43,7 +43,7 @@ use crate::subscribe::response_packer::{ResponseChunk, ResponsePacker};
 use crate::subscribe::uneven_drops::unevenly_dropped_lanes;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::LocalGap;
-use meridian_reads::lane_reader::HoldingsCache;
+use meridian_reads::lane_reader::RemoteRangesCache;
 use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::peers::{LaneUpdates, PeerWatch};
 use meridian_reads::read_source::ReadSource;
@@ -108,13 +108,13 @@ pub(crate) async fn open(
     reset: Option<ResetHandle>,
 ) -> Result<SubscriptionOutput, ApiError> {
     gateway.check_readable()?;
-    let first = match requests.message().await {
+    let first_request = match requests.message().await {
         // Hold the message's permit until it has been decoded.
         Ok(message) => message.and_then(|(message, permit)| Some((message.request?, permit))),
         Err(status) => return Err(request_error(&status)),
     };
-    let (first, _permit) = first.unzip();
-    let Some(RequestKind::Start(start)) = first else {
+    let (first_request, _permit) = first_request.unzip();
+    let Some(RequestKind::Start(start)) = first_request else {
         return Err(ApiError::new(
             Reason::InvalidArgument,
             "the first message of a subscription must be `start`",
@@ -154,12 +154,12 @@ async fn spawn_subscription(
     reset: Option<ResetHandle>,
 ) -> Result<SubscriptionOutput, ApiError> {
     let format = DeliveryFormat::from_request(&start)?;
-    let newest = NewestByKey::from_request(&start, &gateway.budgets().keys)?;
+    let newest_by_key = NewestByKey::from_request(&start, &gateway.budgets().latest_by_key)?;
     let stream = match start.deleted {
         true => gateway.deleted_stream_named(start.stream.as_ref(), StreamId(start.stream_id))?,
         false => gateway.stream_with_id(start.stream.as_ref(), start.stream_id).await?.1,
     };
-    gateway.check_quotas(&gateway.payer(stream.tenant), &[LimitKind::Requests], UNARY_GRACE)?;
+    gateway.check_quotas(&gateway.caller_quotas(stream.tenant), &[LimitKind::Requests], UNARY_QUOTA_GRACE)?;
     let slot = gateway.subscriber_slots().try_acquire()?;
     let mut subscription = Subscription {
         plan: ReadPlan::new(Cursor::start(stream.id)),
@@ -169,38 +169,38 @@ async fn spawn_subscription(
         assigned_stream_partitions: start.assigned_stream_partitions,
         row: stream.clone(),
         format,
-        merge: (order != DeliveryOrder::ByLane && newest.is_none()).then(|| MergeState::new(order)),
-        keys: newest.map(KeyIndex::new),
-        credit: saturating_i64(start.credit_bytes),
-        appends: LaneWatch::new(stream.id, gateway.host()),
+        merge: (order != DeliveryOrder::ByLane && newest_by_key.is_none()).then(|| MergeState::new(order)),
+        key_index: newest_by_key.map(KeyIndex::new),
+        credit_bytes: saturating_i64(start.credit_bytes),
+        local_watch: LaneWatch::new(stream.id, gateway.host()),
         peer_watches: BTreeMap::new(),
         notify: Arc::default(),
         repairs: PendingRepairs::default(),
         gaps: BTreeMap::new(),
         holdings: Arc::default(),
-        stalled: Vec::new(),
+        reported_stalls: Vec::new(),
         caught_up_sent: false,
         caught_up_sent_at: None,
-        audience: gateway.shared_readers().join(stream.id),
+        stream_readers: gateway.shared_readers().register_reader(stream.id),
         packer: ResponsePacker::default(),
-        deliveries: Vec::new(),
+        delivery_trackers: Vec::new(),
         started_at: gateway.clock().now(),
         last_mark_at: Instant::now(),
         last_sent_at: Instant::now(),
         cursor_permit: BytePermit::default(),
-        quota_ticket: None,
+        quota_throttle: None,
         _slot: slot,
         gateway,
     };
     subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
-    subscription.spawn_subscription(&stream, start.from).await?;
+    subscription.seek_start(&stream, start.from).await?;
     subscription.update_lanes(&stream);
     meter_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     // One message waits for the connection while the next is read. A longer queue would only take memory.
     let slow_timeout = subscription.gateway.config().slow_reader_timeout;
-    let (out, response_rx, end) = response_stream::<ResponseChunk>(1, reset, slow_timeout);
+    let (out, response_rx, final_status) = response_stream::<ResponseChunk>(1, reset, slow_timeout);
     tokio::spawn(subscription.run(credits, out, stream.settings.partitions));
-    Ok((response_rx, end))
+    Ok((response_rx, final_status))
 }
 
 struct Subscription {
@@ -219,12 +219,12 @@ struct Subscription {
     /// Keeps each event key's order across lanes. `None` if the reader or `key_index` does that.
     merge: Option<MergeState>,
     /// Set if the reader wants only the latest event of each key.
-    keys: Option<KeyIndex>,
+    key_index: Option<KeyIndex>,
     /// Remaining credit in bytes. An oversized batch makes it negative until the reader repays it. Otherwise each such
     /// batch would widen the window permanently.
-    credit: i64,
+    credit_bytes: i64,
     /// Watches the local replicas for new events.
-    appends: LaneWatch,
+    local_watch: LaneWatch,
     /// Watches of the other nodes that are read from.
     peer_watches: BTreeMap<NodeId, PeerWatch>,
     /// Notified when a peer watch has updates or an origin has reported its end offsets.
@@ -232,18 +232,18 @@ struct Subscription {
     repairs: PendingRepairs,
     /// Lanes that are temporarily read from another region.
     gaps: BTreeMap<Lane, LocalGap>,
-    holdings: Arc<HoldingsCache>,
+    holdings: Arc<RemoteRangesCache>,
     /// The stalled transactions reported in the last mark (progress message) sent to the reader.
-    stalled: Vec<v1::StalledTransaction>,
+    reported_stalls: Vec<v1::StalledTransaction>,
     /// Whether a caught-up mark was sent and no events have followed it.
     caught_up_sent: bool,
     caught_up_sent_at: Option<Instant>,
     /// State shared by all readers of this stream on this node.
-    audience: Arc<StreamReaders>,
+    stream_readers: Arc<StreamReaders>,
     /// Responses waiting to be sent.
     packer: ResponsePacker,
     /// Batches whose last response is in `packer`. Their latency is recorded once it is sent.
-    deliveries: Vec<DeliveryTracker>,
+    delivery_trackers: Vec<DeliveryTracker>,
     started_at: Timestamp,
     /// When a cursor was last sent in a mark.
     last_mark_at: Instant,
@@ -251,7 +251,7 @@ struct Subscription {
     /// The permit for a large cursor.
     cursor_permit: BytePermit,
     /// The subscription's current wait while it is over a quota.
-    quota_ticket: Option<Throttle>,
+    quota_throttle: Option<Throttle>,
     _slot: SubscriberSlot,
 }
 
@@ -262,7 +262,7 @@ impl Subscription {
         let mut origins = Vec::new();
         for region in state.regions() {
             for origin in region.origins() {
-                self.plan.add_lanes(origin, region.shards, row.settings.partitions);
+                self.plan.add_lanes(origin, region.shard_count, row.settings.partitions);
                 origins.push(origin);
             }
         }
@@ -273,7 +273,7 @@ impl Subscription {
     /// Chooses the replica from which each shard is read.
     fn update_sources(&mut self) {
         for shard in self.plan.shards() {
-            let holders = self.gateway.region().holders(shard);
+            let holders = self.gateway.region().readable_replicas(shard);
             if let Some(change) = self.plan.update_source(shard, &holders) {
                 self.switch_source(shard, change);
             }
@@ -285,7 +285,7 @@ impl Subscription {
     /// Moves a shard's watch to its new source.
     fn switch_source(&mut self, shard: ShardId, change: SourceChange) {
         match change.from {
-            ReadSource::Local => self.appends.unwatch(shard),
+            ReadSource::Local => self.local_watch.unwatch(shard),
             ReadSource::Peer(node) => {
                 if let Some(watch) = self.peer_watches.get(&node) {
                     watch.remove_shard(shard);
@@ -296,7 +296,7 @@ impl Subscription {
         match change.to {
             ReadSource::Local => {
                 if let Some(handle) = self.gateway.host().get(shard) {
-                    self.appends.watch(&handle);
+                    self.local_watch.watch(&handle);
                     self.plan.on_served(shard, ReadSource::Local);
                 }
             }
@@ -328,7 +328,7 @@ impl Subscription {
 
     /// Applies all pending append notifications from local replicas.
     fn drain_local_appends(&mut self) {
-        while let Some(Some(appended)) = self.appends.next().now_or_never() {
+        while let Some(Some(appended)) = self.local_watch.next().now_or_never() {
             self.on_local_append(appended);
         }
     }
@@ -351,14 +351,14 @@ impl Subscription {
             self.peer_watches.iter().map(|(node, watch)| (*node, watch.take_updates())).collect();
         let mut sources_changed = false;
         for (node, updates) in updates {
-            for shard in updates.served {
+            for shard in updates.served_shards {
                 self.plan.on_served(shard, ReadSource::Peer(node));
             }
-            for lane in updates.appended {
+            for lane in updates.appended_lanes {
                 self.plan.on_append(lane, ReadSource::Peer(node));
             }
-            sources_changed |= updates.is_disconnected || !updates.not_served.is_empty();
-            for shard in updates.not_served {
+            sources_changed |= updates.is_disconnected || !updates.unserved_shards.is_empty();
+            for shard in updates.unserved_shards {
                 self.plan.on_not_served(shard, node);
             }
             if updates.is_disconnected {
@@ -376,7 +376,7 @@ impl Subscription {
     }
 
     /// Sets the cursor to the requested start.
-    async fn spawn_subscription(&mut self, row: &StreamRow, from: Option<From>) -> Result<(), ApiError> {
+    async fn seek_start(&mut self, row: &StreamRow, from: Option<From>) -> Result<(), ApiError> {
         match from {
             None | Some(From::Earliest(_)) if self.is_deleted => {
                 self.plan.start_at(self.gateway.cursor_before_strays(self.stream).await?);
@@ -439,16 +439,16 @@ impl Subscription {
         }
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut extents = self.gateway.reads().extents(self.stream, shards, None).await.unwrap_or_default();
-        if self.keys.is_some() {
+        if self.key_index.is_some() {
             // Start lanes that retention trimmed unevenly at offset 0, so that the reader gets a gap. If the check
             // fails, start all lanes there.
-            let uneven = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
-            extents.retain(|extent| uneven.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
+            let uneven_lanes = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
+            extents.retain(|extent| uneven_lanes.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
-        let missing = self.missing_locally(None).await;
+        let missing_history = self.missing_locally(None).await;
         let mut cursor = Cursor::start(self.stream);
         for Extent { lane, start, .. } in extents.into_iter().filter(|extent| extent.start > Offset::ZERO) {
-            cursor.set(lane.origin, lane.partition, missing.reader_start(lane, start));
+            cursor.set(lane.origin, lane.partition, missing_history.reader_start(lane, start));
         }
         self.plan.start_at(cursor);
     }
@@ -460,12 +460,12 @@ impl Subscription {
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
         let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
-        let missing =
+        let missing_history =
             if time.is_some() { self.missing_locally(time).await } else { MissingHistory::default() };
-        for Extent { lane, start, time_offset, .. } in extents {
+        for Extent { lane, start, offset_at_time, .. } in extents {
             // If the offset is past the lane's start, this region has older events and need not look elsewhere.
-            let first = if time_offset == start { missing.reader_start(lane, start) } else { time_offset };
-            cursor.set(lane.origin, lane.partition, first);
+            let start_offset = if offset_at_time == start { missing_history.reader_start(lane, start) } else { offset_at_time };
+            cursor.set(lane.origin, lane.partition, start_offset);
         }
         self.plan.start_at(cursor);
         self.plan.allow_any_start();
@@ -474,7 +474,7 @@ impl Subscription {
 
     /// Finds events that only other regions have. A latest-by-key reader uses local events only.
     async fn missing_locally(&self, time: Option<Timestamp>) -> MissingHistory {
-        match &self.keys {
+        match &self.key_index {
             Some(_) => MissingHistory::default(),
             None => self.gateway.reads().missing_history(self.stream, time).await,
         }
@@ -483,7 +483,7 @@ impl Subscription {
     async fn run(mut self, mut credits: CreditSource, out: ResponseStream<ResponseChunk>, partitions: u32) {
         let reason = self.serve(&mut credits, &out, partitions).await;
         let gateway = self.gateway.clone();
-        if let Some(keys) = self.keys.take() {
+        if let Some(keys) = self.key_index.take() {
             // Freeing millions of keys is slow.
             drop(tokio::task::spawn_blocking(move || drop(keys)));
         }
@@ -496,7 +496,7 @@ impl Subscription {
             }
             CloseReason::Error(error) => {
                 gateway.record_rejection(&error);
-                out.end(error);
+                out.end_with_error(error);
             }
         }
     }
@@ -511,39 +511,39 @@ impl Subscription {
             stream_id: self.stream.0,
             partitions,
             cursor: self.plan.cursor().to_bytes().into(),
-            latest_by_key: self.keys.is_some(),
+            latest_by_key: self.key_index.is_some(),
         };
         if let Err(reason) = self.send(out, ResponseKind::Started(started)).await {
             return reason;
         }
         let gateway = self.gateway.clone();
         let draining = gateway.until_draining();
-        let displaced = gateway.until_reconnect_needed();
-        tokio::pin!(draining, displaced);
+        let reconnect_needed = gateway.until_reconnect_needed();
+        tokio::pin!(draining, reconnect_needed);
         let mut catalog_ticker = tokio::time::interval(CATALOG_POLL_INTERVAL);
         catalog_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut source_ticker = tokio::time::interval(SOURCE_RETRY_INTERVAL);
         source_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut placement_rx = self.gateway.region().changed();
+        let mut placement_rx = self.gateway.region().watch_placement();
         // A client that has closed its side still reads until its credit is used up.
         let mut requests_closed = false;
         let mut linger_until: Option<Instant> = None;
         loop {
-            if self.keys.as_ref().is_some_and(KeyIndex::needs_scan) {
+            if self.key_index.as_ref().is_some_and(KeyIndex::needs_scan) {
                 tokio::select! {
                     biased;
                     () = &mut draining => return stopping_error(),
-                    error = &mut displaced => return error.into(),
+                    error = &mut reconnect_needed => return error.into(),
                     result = self.scan_keys(out) => if let Err(reason) = result {
                         return reason;
                     },
                 }
             }
             let is_lingering = linger_until.is_some();
-            let wants_to_read = !is_lingering && self.credit > 0 && self.plan.has_due();
+            let wants_to_read = !is_lingering && self.credit_bytes > 0 && self.plan.has_due_lanes();
             let throttled_until = if wants_to_read { self.throttled_until() } else { None };
             let can_read = wants_to_read && throttled_until.is_none();
-            if requests_closed && self.credit <= 0 {
+            if requests_closed && self.credit_bytes <= 0 {
                 return CloseReason::Disconnected;
             }
             let (needs_mark, mark_at) = (!is_lingering && self.needs_caught_up_mark(), self.next_mark_at());
@@ -552,9 +552,9 @@ impl Subscription {
             tokio::select! {
                 biased;
                 () = &mut draining => return stopping_error(),
-                error = &mut displaced => return error.into(),
+                error = &mut reconnect_needed => return error.into(),
                 credit = credits.next(), if !requests_closed => match credit {
-                    Ok(Some(bytes)) => self.credit = self.credit.saturating_add(saturating_i64(bytes)),
+                    Ok(Some(bytes)) => self.credit_bytes = self.credit_bytes.saturating_add(saturating_i64(bytes)),
                     Ok(None) => requests_closed = true,
                     Err(error) => return error.into(),
                 },
@@ -563,11 +563,11 @@ impl Subscription {
                         Some(row) => self.update_lanes(&row),
                         None => return self.deleted_error().into(),
                     }
-                    if let Err(error) = self.payer().admit_connection(gateway.caller().connection()) {
+                    if let Err(error) = self.caller_quotas().admit_connection(gateway.caller().connection()) {
                         return error.into();
                     }
-                    self.resume_skipped();
-                    if self.stalled != self.stalled_transactions() {
+                    self.resume_skipped_lanes();
+                    if self.reported_stalls != self.stalled_transactions() {
                         let mark = self.build_mark();
                         if let Err(reason) = self.send(out, mark).await {
                             return reason;
@@ -594,26 +594,26 @@ impl Subscription {
                 () = tokio::time::sleep_until(throttled_until.unwrap_or_else(Instant::now)), if throttled_until.is_some() => {}
                 // Reading takes priority over append notifications, which never stop on a busy stream.
                 () = std::future::ready(()), if can_read => {
-                    self.quota_ticket = None;
-                    let linger = linger_for(self.audience.reader_count());
-                    let sending = self.send_due(out);
-                    let sent = match linger {
+                    self.quota_throttle = None;
+                    let linger = linger_for(self.stream_readers.reader_count());
+                    let sending = self.send_due_lanes(out);
+                    let send_result = match linger {
                         Some(_) => Box::pin(gateway.delivery_scheduler().run(sending)).await,
                         None => sending.await,
                     };
-                    if let Err(reason) = sent {
+                    if let Err(reason) = send_result {
                         return reason;
                     }
                     // Send a due mark before lingering, because a busy stream always has more events afterwards.
                     let is_mark_due = self.needs_caught_up_mark() && self.next_mark_at() <= Instant::now();
-                    if !is_mark_due && !self.plan.has_due() {
+                    if !is_mark_due && !self.plan.has_due_lanes() {
                         linger_until = linger.map(|linger| Instant::now() + linger);
                     }
                     if let CreditSource::Automatic(bytes) = credits {
                         if let Err(reason) = self.wait_for_drain(out).await {
                             return reason;
                         }
-                        self.credit = *bytes;
+                        self.credit_bytes = *bytes;
                     }
                 }
                 () = tokio::time::sleep_until(mark_at), if needs_mark => {
@@ -627,7 +627,7 @@ impl Subscription {
                     let mark = self.build_mark();
                     self.send_keepalive(out, mark);
                 }
-                Some(appended) = self.appends.next(), if !is_lingering => self.on_local_append(appended),
+                Some(appended) = self.local_watch.next(), if !is_lingering => self.on_local_append(appended),
             }
         }
     }

@@ -11,18 +11,18 @@ pub(crate) struct TimeFilter(pub Option<Timestamp>);
 
 /// A batch to send to the reader, or a run of consecutive batches to skip.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Selection {
+pub(crate) enum BatchSelection {
     /// A batch to deliver, starting at the given offset.
     Deliver(LaneBatch, Offset),
     /// Offsets `[first, next)` contain no matching event.
     Skipped { first: Offset, next: Offset },
 }
 
-impl Selection {
+impl BatchSelection {
     /// Returns the batch's offset range `[base, next)` if it is delivered in full.
     pub fn whole_range(&self) -> Option<(Offset, Offset)> {
         match self {
-            Self::Deliver(batch, first) if *first == batch.base => Some((batch.base, batch.next())),
+            Self::Deliver(batch, first) if *first == batch.base_offset => Some((batch.base_offset, batch.next_offset())),
             Self::Deliver(..) | Self::Skipped { .. } => None,
         }
     }
@@ -30,30 +30,30 @@ impl Selection {
 
 impl TimeFilter {
     pub fn matches(self, time: Timestamp) -> bool {
-        self.0.is_none_or(|first| time >= first)
+        self.0.is_none_or(|min_time| time >= min_time)
     }
 
     /// Returns whether a batch may contain matching events, judging by its header.
     fn may_match_batch(self, batch: &[u8]) -> bool {
-        let latest = BatchView::new(batch).ok().and_then(|view| u64::try_from(view.max_timestamp()).ok());
+        let max_timestamp = BatchView::new(batch).ok().and_then(|view| u64::try_from(view.max_timestamp()).ok());
         // Without a maximum timestamp, the reader must check the events itself. A damaged batch is reported later.
-        latest.is_none_or(|latest| self.matches(Timestamp(latest)))
+        max_timestamp.is_none_or(|max_timestamp| self.matches(Timestamp(max_timestamp)))
     }
 
     /// Decides which of a lane's batches are delivered and which are skipped. Each batch is paired with its first
     /// unread offset.
-    pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<Selection> {
-        let mut selected = Vec::with_capacity(batches.len());
+    pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<BatchSelection> {
+        let mut selections = Vec::with_capacity(batches.len());
         for (batch, first) in batches {
             if !batch.is_hidden() && self.may_match_batch(&batch.batch) {
-                selected.push(Selection::Deliver(batch, first));
-            } else if let Some(Selection::Skipped { next, .. }) = selected.last_mut() {
-                *next = batch.next();
+                selections.push(BatchSelection::Deliver(batch, first));
+            } else if let Some(BatchSelection::Skipped { next, .. }) = selections.last_mut() {
+                *next = batch.next_offset();
             } else {
-                selected.push(Selection::Skipped { first, next: batch.next() });
+                selections.push(BatchSelection::Skipped { first, next: batch.next_offset() });
             }
         }
-        selected
+        selections
     }
 }
 
@@ -72,11 +72,11 @@ mod tests {
             batch.push(&event).unwrap();
         }
         let lane_batch = LaneBatch {
-            base: Offset(base),
-            events: times.len() as u32,
+            base_offset: Offset(base),
+            event_count: times.len() as u32,
             hlc: 1,
             batch: batch.build().unwrap(),
-            fate: Default::default(),
+            transaction_status: Default::default(),
         };
         (lane_batch, Offset(base))
     }
@@ -91,32 +91,32 @@ mod tests {
             batch_at(6, &[11]),
         ];
         let [_, _, third, _, last] = &batches[..] else { panic!("five") };
-        let selected = TimeFilter(Some(Timestamp(10))).select(batches.clone());
+        let selections = TimeFilter(Some(Timestamp(10))).select(batches.clone());
         let expected = [
-            Selection::Skipped { first: Offset(0), next: Offset(3) },
-            Selection::Deliver(third.0.clone(), Offset(3)),
-            Selection::Skipped { first: Offset(5), next: Offset(6) },
-            Selection::Deliver(last.0.clone(), Offset(6)),
+            BatchSelection::Skipped { first: Offset(0), next: Offset(3) },
+            BatchSelection::Deliver(third.0.clone(), Offset(3)),
+            BatchSelection::Skipped { first: Offset(5), next: Offset(6) },
+            BatchSelection::Deliver(last.0.clone(), Offset(6)),
         ];
-        assert_eq!(selected, expected);
+        assert_eq!(selections, expected);
         assert_eq!(TimeFilter(None).select(batches).len(), 5, "without a time all are sent");
     }
 
     #[test]
     fn skips_partly_read_batch_from_first_new_offset() {
         let (old, _) = batch_at(4, &[1, 2, 3]);
-        let selected = TimeFilter(Some(Timestamp(10))).select(vec![(old, Offset(6))]);
-        assert_eq!(selected, [Selection::Skipped { first: Offset(6), next: Offset(7) }]);
+        let selections = TimeFilter(Some(Timestamp(10))).select(vec![(old, Offset(6))]);
+        assert_eq!(selections, [BatchSelection::Skipped { first: Offset(6), next: Offset(7) }]);
     }
 
     #[test]
     fn delivers_batch_without_max_timestamp() {
-        let (mut undated, first) = batch_at(0, &[1]);
-        let mut bytes = undated.batch.to_vec();
+        let (mut undated_batch, first) = batch_at(0, &[1]);
+        let mut bytes = undated_batch.batch.to_vec();
         let position = meridian_batch::layout::MAX_TIMESTAMP;
         bytes[position..position + 8].copy_from_slice(&(-1_i64).to_be_bytes());
-        undated.batch = Bytes::from(bytes);
-        let selected = TimeFilter(Some(Timestamp(10))).select(vec![(undated.clone(), first)]);
-        assert_eq!(selected, [Selection::Deliver(undated, first)]);
+        undated_batch.batch = Bytes::from(bytes);
+        let selections = TimeFilter(Some(Timestamp(10))).select(vec![(undated_batch.clone(), first)]);
+        assert_eq!(selections, [BatchSelection::Deliver(undated_batch, first)]);
     }
 }

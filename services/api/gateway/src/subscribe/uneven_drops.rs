@@ -27,39 +27,39 @@ pub(crate) async fn unevenly_dropped_lanes(
     extents: &[Extent],
 ) -> Result<Vec<Lane>, ApiError> {
     let state = gateway.catalog().state();
-    let size_limit = state.retention_policy(row.id, gateway.host().local_origin().region).max_bytes;
-    let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
+    let size_limit = state.retention_policy(row.id, gateway.host().local_origin().region).max_bytes_per_lane;
+    let mut newest_dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in extents.iter().filter(|extent| extent.start > Offset::ZERO) {
-        let mut newest = state.trim_time(extent.lane);
+        let mut dropped_hlc = state.trim_time(extent.lane);
         if size_limit.is_some_and(|limit| extent.bytes >= limit) {
             // The time of the last dropped event is not stored, so use the next event's time as an upper bound.
-            newest = newest.max(hlc_at(gateway, extent.lane, extent.start).await?);
+            dropped_hlc = dropped_hlc.max(hlc_at(gateway, extent.lane, extent.start).await?);
         }
-        dropped.extend(newest.map(|hlc| (extent.lane, hlc)));
+        newest_dropped.extend(dropped_hlc.map(|hlc| (extent.lane, hlc)));
     }
-    Ok(with_older_survivors(gateway, row, extents, dropped).await?.into_keys().collect())
+    Ok(with_older_survivors(gateway, row, extents, newest_dropped).await?.into_keys().collect())
 }
 
 /// Records in the catalog the trim times that [`unevenly_dropped_lanes`] needs. Must be called before the events are
 /// dropped.
-pub async fn record_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cursor) -> Result<(), ApiError> {
+pub async fn record_uneven_trim(gateway: &Gateway, row: &StreamRow, trim_cursor: &Cursor) -> Result<(), ApiError> {
     let shards = gateway.reads().shards_of_stream(row);
     let mut extents =
-        gateway.reads().reachable_extents(row.id, shards, None, Duration::ZERO).await?.parts.concat();
+        gateway.reads().reachable_extents(row.id, shards, None, Duration::ZERO).await?.responses.concat();
     let stored_lanes: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
-    let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
+    let mut newest_dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in &mut extents {
         let (lane, end) = (extent.lane, extent.end);
-        let next = before.next(lane.origin, lane.partition).min(end);
-        if next > extent.start && stored_lanes.iter().any(|other| share_keys(row, lane, *other)) {
-            dropped.extend(hlc_at(gateway, lane, Offset(next.0 - 1)).await?.map(|hlc| (lane, hlc)));
+        let trim_offset = trim_cursor.next(lane.origin, lane.partition).min(end);
+        if trim_offset > extent.start && stored_lanes.iter().any(|other_lane| share_keys(row, lane, *other_lane)) {
+            newest_dropped.extend(hlc_at(gateway, lane, Offset(trim_offset.0 - 1)).await?.map(|hlc| (lane, hlc)));
         }
-        extent.start = extent.start.max(next);
+        extent.start = extent.start.max(trim_offset);
     }
-    let lanes = with_older_survivors(gateway, row, &extents, dropped).await?;
+    let hlc_by_lane = with_older_survivors(gateway, row, &extents, newest_dropped).await?;
     // If older nodes prevent raising the feature level, the trim proceeds without this record.
-    if !lanes.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
-        gateway.propose_change(Change::RecordTrimTimes(TrimTimes { stream: row.id, lanes })).await?;
+    if !hlc_by_lane.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
+        gateway.propose_change(Change::RecordTrimTimes(TrimTimes { stream: row.id, hlc_by_lane })).await?;
     }
     Ok(())
 }
@@ -69,19 +69,19 @@ async fn with_older_survivors(
     gateway: &Gateway,
     row: &StreamRow,
     extents: &[Extent],
-    mut dropped: BTreeMap<Lane, Hlc>,
+    mut newest_dropped: BTreeMap<Lane, Hlc>,
 ) -> Result<BTreeMap<Lane, Hlc>, ApiError> {
-    let mut oldest: Vec<(Lane, Hlc)> = Vec::new();
+    let mut oldest_retained: Vec<(Lane, Hlc)> = Vec::new();
     for extent in extents {
-        let first = extent.start.max(gateway.reads().first_untrimmed(extent.lane));
-        if first < extent.end && dropped.keys().any(|lane| share_keys(row, *lane, extent.lane)) {
-            oldest.extend(hlc_at(gateway, extent.lane, first).await?.map(|hlc| (extent.lane, hlc)));
+        let first_retained = extent.start.max(gateway.reads().first_untrimmed(extent.lane));
+        if first_retained < extent.end && newest_dropped.keys().any(|lane| share_keys(row, *lane, extent.lane)) {
+            oldest_retained.extend(hlc_at(gateway, extent.lane, first_retained).await?.map(|hlc| (extent.lane, hlc)));
         }
     }
-    dropped.retain(|lane, newest| {
-        oldest.iter().any(|(other, hlc)| *hlc < *newest && share_keys(row, *lane, *other))
+    newest_dropped.retain(|lane, dropped_hlc| {
+        oldest_retained.iter().any(|(other_lane, hlc)| *hlc < *dropped_hlc && share_keys(row, *lane, *other_lane))
     });
-    Ok(dropped)
+    Ok(newest_dropped)
 }
 
 async fn hlc_at(gateway: &Gateway, lane: Lane, offset: Offset) -> Result<Option<Hlc>, ApiError> {

@@ -14,9 +14,9 @@ use meridian_wire::v1;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{Coordinator, GroupCell};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const COLOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes that were in flight during a partition increase are stored within this time.
-const MAX_IN_FLIGHT_MS: u64 = 2000;
+const MAX_PUBLISH_FLIGHT_MS: u64 = 2000;
 
 /// The end offset of each lane.
 type LaneEnds = BTreeMap<Lane, Offset>;
@@ -30,17 +30,17 @@ pub(super) async fn run_colocation_watch(
 ) {
     let mut target_ends = LaneEnds::new();
     while !coordinator.is_stale()
-        && let Some((increase, term, committed)) = next_check(&cell)
+        && let Some((increase, term, committed_cursor)) = next_check(&cell)
     {
-        if Box::pin(check_increase_passed(&manager, increase, &committed, &mut target_ends)).await
+        if Box::pin(check_increase_passed(&manager, increase, &committed_cursor, &mut target_ends)).await
             != Some(true)
         {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(COLOCATION_CHECK_INTERVAL).await;
             continue;
         }
         target_ends.clear();
         let Some(mut state) = cell.lock() else { return };
-        let partitions = state.partitions;
+        let partitions = state.partition_count;
         if let Some(group) = state.group.as_mut().filter(|group| group.term == term) {
             group.colocation.complete(increase);
             group.resume(partitions, manager.now());
@@ -54,7 +54,7 @@ pub(super) async fn run_colocation_watch(
 fn next_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cursor)> {
     let mut state = cell.lock()?;
     let group = state.group.as_mut()?;
-    let increase = group.colocation.oldest().filter(|_| group.members.len() > 1);
+    let increase = group.colocation.oldest_increase().filter(|_| group.members.len() > 1);
     group.colocation.is_watched = increase.is_some();
     Some((increase?, group.term, group.cursor(|_| true)))
 }
@@ -67,28 +67,28 @@ fn next_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cursor)> {
 async fn check_increase_passed(
     manager: &GroupManager,
     increase: PartitionIncrease,
-    committed: &Cursor,
+    committed_cursor: &Cursor,
     target_ends: &mut LaneEnds,
 ) -> Option<bool> {
-    let row = manager.gateway().readable_stream(committed.stream, false)?;
-    let (now, home) = (manager.clock().now(), manager.host().local_origin());
+    let row = manager.gateway().readable_stream(committed_cursor.stream, false)?;
+    let (now, local_origin) = (manager.clock().now(), manager.host().local_origin());
     let origin_ends = ends_at_origins(manager, &row).await;
     let extents = manager.reads().extents(row.id, manager.reads().shards_of_stream(&row), None).await.ok()?;
     // A region that was cut off applies an increase late, so each origin has its own time of increase.
-    let origins: BTreeSet<Origin> = extents.iter().map(|extent| extent.lane.origin).chain([home]).collect();
+    let origins: BTreeSet<Origin> = extents.iter().map(|extent| extent.lane.origin).chain([local_origin]).collect();
     for origin in origins {
-        let mut cursor = Cursor::start(committed.stream);
+        let mut cursor = Cursor::start(committed_cursor.stream);
         for extent in &extents {
             let (lane, partition) = (extent.lane, extent.lane.partition);
             if lane.origin != origin {
                 cursor.set(lane.origin, partition, Offset(u64::MAX));
             } else if partition.0 < increase.old_count {
-                let next = committed.next(origin, partition);
+                let next = committed_cursor.next(origin, partition);
                 // Subscriptions do not wait for an open transaction of an unreachable region either.
-                let is_stalled = extent.stable < extent.end
-                    && origin.region != home.region
+                let is_stalled = extent.last_stable_offset < extent.end
+                    && origin.region != local_origin.region
                     && !origin_ends.contains_key(&lane)
-                    && manager.next_visible_offset(extent, next.max(extent.start)).await >= extent.stable;
+                    && manager.next_visible_offset(extent, next.max(extent.start)).await >= extent.last_stable_offset;
                 cursor.set(origin, partition, if is_stalled { extent.end } else { next });
             }
         }
@@ -112,8 +112,8 @@ async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> LaneEnds {
         .filter(|(lane, _)| manager.reads().has_live_origin(*lane))
         .filter_map(|(lane, holdings)| {
             let origin = &catalog.region(lane.origin.region)?.name;
-            let at_origin = holdings.iter().filter(|holding| holding.region == *origin);
-            Some((lane, at_origin.map(|holding| holding.end).max()?))
+            let origin_ranges = holdings.iter().filter(|holding| holding.region == *origin);
+            Some((lane, origin_ranges.map(|holding| holding.end).max()?))
         });
     ends.collect()
 }
@@ -138,9 +138,9 @@ fn is_lag_past_increase(
     lags: &BTreeMap<Partition, v1::GroupLag>,
     now: Timestamp,
 ) -> bool {
-    let added = lags.range(Partition(increase.old_count)..).map(|(_, lag)| lag.oldest_ms);
-    let age_ms = added.fold(now.0.saturating_sub(increase.observed_at.0), u64::max);
-    let Some(settled_ms) = age_ms.checked_sub(MAX_IN_FLIGHT_MS) else { return false };
+    let added_partition_ages = lags.range(Partition(increase.old_count)..).map(|(_, lag)| lag.oldest_ms);
+    let age_ms = added_partition_ages.fold(now.0.saturating_sub(increase.observed_at.0), u64::max);
+    let Some(settled_ms) = age_ms.checked_sub(MAX_PUBLISH_FLIGHT_MS) else { return false };
     // An `oldest_ms` of 0 means that the event's age could not be looked up.
     lags.range(..Partition(increase.old_count))
         .all(|(_, lag)| lag.events == 0 || (1..settled_ms).contains(&lag.oldest_ms))
@@ -169,10 +169,10 @@ mod tests {
     fn increase_is_passed_once_older_events_are_committed() {
         let lag = |events, oldest_ms| v1::GroupLag { events, oldest_ms, ..v1::GroupLag::default() };
         let increase = PartitionIncrease { old_count: 1, observed_at: Timestamp(100_000) };
-        let is_past = |old, added, now| {
+        let is_past = |old, added_partition_ages, now| {
             is_lag_past_increase(
                 increase,
-                &BTreeMap::from([(Partition(0), old), (Partition(1), added)]),
+                &BTreeMap::from([(Partition(0), old), (Partition(1), added_partition_ages)]),
                 Timestamp(now),
             )
         };

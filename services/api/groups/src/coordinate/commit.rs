@@ -10,7 +10,7 @@ use super::GroupCall;
 use crate::errors::{RETRY_AFTER, invalid, not_persisted};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
-const MAX_METADATA_BYTES: usize = 1 << 20;
+const MAX_GROUP_METADATA_BYTES: usize = 1 << 20;
 /// Metadata up to this size is accepted even when memory is short. Most Kafka commits carry this much, for the leader
 /// epoch.
 const SMALL_METADATA_BYTES: usize = 16;
@@ -31,7 +31,7 @@ impl GroupCall<'_> {
         if metadata.values().any(|note| note.len() > SMALL_METADATA_BYTES) {
             self.coordinator.memory.check_group_capacity()?;
         }
-        let (lost, ticket) = {
+        let (lost_partitions, ticket) = {
             let mut state = self.state()?;
             let Some(group) = &mut state.group else {
                 // The group is now active in another region, or was deleted.
@@ -47,16 +47,16 @@ impl GroupCall<'_> {
                 allow_rewind: request.may_go_back,
             };
             let now = self.manager.clock().now();
-            let (lost, changed) = group.commit(&request.member, commit, self.partitions, now);
+            let (lost_partitions, changed_partitions) = group.commit(&request.member, commit, self.partition_count, now);
             let rows: Vec<_> =
-                changed.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
+                changed_partitions.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
             if !rows.is_empty() {
-                state.ticket = self.coordinator.writer.enqueue(rows);
+                state.last_write_ticket = self.coordinator.writer.enqueue(rows);
             }
-            (lost, state.ticket)
+            (lost_partitions, state.last_write_ticket)
         };
         self.coordinator.writer.until_committed(ticket).await.map_err(not_persisted)?;
-        Ok(v1::CommitResponse { lost: lost.into_iter().map(|partition| partition.0).collect() })
+        Ok(v1::CommitResponse { lost: lost_partitions.into_iter().map(|partition| partition.0).collect() })
     }
 
     /// Applies the offsets of a committed transaction. Ownership is not checked: the member owned the partitions when
@@ -81,14 +81,14 @@ impl GroupCall<'_> {
                 metadata.clear();
             }
             let commit = Commit { owned_epochs: &[], cursor: &cursor, notes: &metadata, allow_rewind: true };
-            let changed = group.store_positions(commit, |_| true, self.manager.clock().now());
+            let changed_partitions = group.store_positions(commit, |_| true, self.manager.clock().now());
             let rows =
-                changed.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
+                changed_partitions.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
             if !existed {
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
-            state.ticket = self.coordinator.writer.enqueue(rows);
-            state.ticket
+            state.last_write_ticket = self.coordinator.writer.enqueue(rows);
+            state.last_write_ticket
         };
         self.until_committed(ticket).await.map(|()| v1::CommitResponse::default())
     }
@@ -131,22 +131,22 @@ fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), A
         .map(|position| position.note.len())
         .chain(metadata.values().map(String::len))
         .sum::<usize>();
-    if bytes <= MAX_METADATA_BYTES {
+    if bytes <= MAX_GROUP_METADATA_BYTES {
         return Ok(());
     }
     let message = format!(
         "the group's offset metadata is too large: {bytes} bytes across all lanes, and the limit is \
-         {MAX_METADATA_BYTES}; commit shorter metadata"
+         {MAX_GROUP_METADATA_BYTES}; commit shorter metadata"
     );
-    Err(invalid(message).with("limit_bytes", MAX_METADATA_BYTES))
+    Err(invalid(message).with("limit_bytes", MAX_GROUP_METADATA_BYTES))
 }
 
 /// Converts the group's committed positions to API messages.
 pub(super) fn committed_positions(group: &Group) -> Vec<v1::CommittedLane> {
     let to_message =
-        |CommittedPosition { lane, next, committed_at, note }: CommittedPosition<'_>| v1::CommittedLane {
+        |CommittedPosition { lane, next_offset, committed_at, note }: CommittedPosition<'_>| v1::CommittedLane {
             lane: Some(lane.into()),
-            next: next.0,
+            next: next_offset.0,
             committed_ms: committed_at.0,
             note: note.to_owned(),
         };

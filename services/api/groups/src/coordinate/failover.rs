@@ -14,7 +14,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::super::errors::not_leader;
 use super::super::lookup::highest_term;
 use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus};
-use super::{GroupCall, MAX_GLOBAL_WAIT};
+use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
 
@@ -33,47 +33,47 @@ impl GroupCall<'_> {
             let mut state = self.state()?;
             let is_regional = state.group.as_ref().is_some_and(|group| !group.is_global);
             let is_local = state.active_region == ActiveRegion::Local;
-            if is_regional && is_local || state.rows_compared_at.elapsed() < MAX_GLOBAL_WAIT / 2 {
+            if is_regional && is_local || state.mirrors_checked_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2 {
                 return Ok(());
             }
             if is_local || !is_read_only {
-                state.rows_compared_at = Instant::now();
+                state.mirrors_checked_at = Instant::now();
             }
             state.active_region
         };
-        let record = self.manager.find_group(&self.id).await?;
-        let is_gone = record.as_ref().is_none_or(|record| record.stored.deleted);
-        if is_gone && let ActiveRegion::Remote(region, _) = active_region {
+        let group_record = self.manager.find_group(&self.id).await?;
+        let is_deleted_or_missing = group_record.as_ref().is_none_or(|group_record| group_record.stored.deleted);
+        if is_deleted_or_missing && let ActiveRegion::Remote(region, _) = active_region {
             // If no log has the group, its rows are either still being mirrored or were removed after a deletion.
             let status =
-                if record.is_none() { self.manager.group_status_in(region, &self.id).await } else { None };
+                if group_record.is_none() { self.manager.group_status_in(region, &self.id).await } else { None };
             if status.is_none_or(|status| !status.is_active) {
                 let mut state = self.state()?;
-                state.term = state.term.max(record.map_or(0, |record| record.term()));
+                state.term = state.term.max(group_record.map_or(0, |group_record| group_record.term()));
                 state.active_region = ActiveRegion::Local;
             }
             return Ok(());
         }
-        let Some(record) = record else { return Ok(()) };
-        let (home, region) = (self.manager.host().local_origin().region, record.shard.origin.region);
+        let Some(group_record) = group_record else { return Ok(()) };
+        let (local_region, region) = (self.manager.host().local_origin().region, group_record.shard.origin.region);
         match active_region {
-            ActiveRegion::Local if region != home => {
+            ActiveRegion::Local if region != local_region => {
                 let mut state = self.state()?;
-                if record.stored.deleted && state.group.is_none() {
+                if group_record.stored.deleted && state.group.is_none() {
                     // A group created here must get a higher term (ownership generation) than the deleted group.
-                    state.term = state.term.max(record.term());
-                } else if record.term() >= state.term {
+                    state.term = state.term.max(group_record.term());
+                } else if group_record.term() >= state.term {
                     tracing::info!(group = %self.id.name, %region, "another region has taken over the consumer group or queue");
                     (state.group, state.term, state.active_region) =
-                        (None, record.term(), ActiveRegion::Remote(region, Instant::now()));
+                        (None, group_record.term(), ActiveRegion::Remote(region, Instant::now()));
                     state.queue_state = None;
-                    self.cell.changed.send_replace(());
+                    self.cell.membership_changed.send_replace(());
                 }
             }
             ActiveRegion::Local => {}
             ActiveRegion::Remote(previous_region, _) => {
                 // If this region's rows are the newest, the active region's rows have not been mirrored yet.
-                let region = if region == home { previous_region } else { region };
+                let region = if region == local_region { previous_region } else { region };
                 if region != previous_region {
                     self.state()?.active_region = ActiveRegion::Remote(region, Instant::now());
                 }
@@ -89,13 +89,13 @@ impl GroupCall<'_> {
                 if !may_take_over(&*self.state()?) {
                     return Ok(());
                 }
-                let positions = self.manager.scan_prefix(self.id.positions_prefix(), record.shard).await?;
+                let positions = self.manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
                 let mut group =
-                    Group::from_rows(&record.stored, &positions, Instant::now()).ok_or_else(not_leader)?;
-                let mut queue_state = Box::pin(self.load_queue(&group, record.shard)).await?;
+                    Group::from_rows(&group_record.stored, &positions, Instant::now()).ok_or_else(not_leader)?;
+                let mut queue_state = Box::pin(self.load_queue(&group, group_record.shard)).await?;
                 let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
                 self.apply_partition_increase(&mut group);
-                group.take_over(region, self.partitions, LogTime { now, last_hlc: &last_hlc });
+                group.take_over(region, self.partition_count, LogTime { now, last_hlc: &last_hlc });
                 if let Some(queue_state) = &mut queue_state {
                     queue_state.queue.take_over(group.term);
                 }
@@ -156,7 +156,7 @@ impl GroupCall<'_> {
     /// # Errors
     /// GROUP_EXISTS if a region has a regional group of that name, as both would handle all events.
     pub(super) async fn check_regions_before_start(&self, creates_global: bool) -> Result<(), ApiError> {
-        let is_first = {
+        let is_first_start = {
             let state = self.state()?;
             match &state.group {
                 Some(group) => {
@@ -167,7 +167,7 @@ impl GroupCall<'_> {
                 None => creates_global && state.active_region == ActiveRegion::Local,
             }
         };
-        if !is_first {
+        if !is_first_start {
             return Ok(());
         }
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
@@ -219,11 +219,11 @@ pub(super) fn apply_region_statuses(
     statuses: &RegionStatuses,
 ) {
     let Some(mut state) = cell.lock() else { return };
-    let stances = region_stances(statuses, &manager.local_node().region.to_string());
-    let (now, last_hlc) = (manager.now(), |partition| coordinator.last_stored.get(id.stream, partition));
+    let votes = region_votes(statuses, &manager.local_node().region.to_string());
+    let (now, last_hlc) = (manager.now(), |partition| coordinator.latest_hlcs.get(id.stream, partition));
     if let Some(group) = &mut state.group
         && group.is_global
-        && group.on_region_votes(&stances, LogTime { now, last_hlc: &last_hlc })
+        && group.on_region_votes(&votes, LogTime { now, last_hlc: &last_hlc })
     {
         coordinator.persist_group(id, &mut state, cell);
     }
@@ -235,8 +235,8 @@ fn last_active_at(group: &v1::Group) -> Option<Instant> {
     if !group.members.is_empty() {
         return Some(Instant::now());
     }
-    let idle = Duration::from_millis(group.queue_idle_ms);
-    Instant::now().checked_sub(TAKEOVER_TIMEOUT).filter(|_| idle >= TAKEOVER_TIMEOUT)
+    let idle_time = Duration::from_millis(group.queue_idle_ms);
+    Instant::now().checked_sub(TAKEOVER_TIMEOUT).filter(|_| idle_time >= TAKEOVER_TIMEOUT)
 }
 
 fn may_take_over(state: &GroupState) -> bool {
@@ -255,19 +255,19 @@ pub(super) fn find_active_region(
 }
 
 /// Determines for each other region whether it agrees that the global group is active in `local_region`.
-pub(super) fn region_stances(statuses: &RegionStatuses, home: &str) -> BTreeMap<RegionId, RegionVote> {
-    let to_stance = |(region, status): &(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)| {
-        let stance = match status {
+pub(super) fn region_votes(statuses: &RegionStatuses, local_region: &str) -> BTreeMap<RegionId, RegionVote> {
+    let to_vote = |(region, status): &(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)| {
+        let vote = match status {
             Err(RegionUnreachable) => RegionVote::Unreachable,
             // A regional group of the same name is a different group, and does not conflict here.
             Ok(Some(RemoteGroupStatus { group, .. }))
-                if group.scope() == v1::GroupScope::Global && group.active_region != home =>
+                if group.scope() == v1::GroupScope::Global && group.active_region != local_region =>
             {
                 RegionVote::Denies
             }
             Ok(_) => RegionVote::Agrees,
         };
-        (*region, stance)
+        (*region, vote)
     };
-    statuses.iter().map(to_stance).collect()
+    statuses.iter().map(to_vote).collect()
 }

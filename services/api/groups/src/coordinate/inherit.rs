@@ -14,7 +14,7 @@ use super::GroupCall;
 use crate::runtime::coordinator::{ActiveRegion, QueueState};
 
 /// Number of deleted streams of the same name that are searched for the group's settings.
-const MAX_PREDECESSORS: usize = 4;
+const MAX_PREDECESSOR_STREAMS: usize = 4;
 
 impl GroupCall<'_> {
     /// If this request would create the group implicitly, creates it as it was on the deleted stream. Positions are not inherited.
@@ -33,24 +33,24 @@ impl GroupCall<'_> {
         if !self.is_new()? {
             return Ok(());
         }
-        let is_compatible = |previous: &v1::StoredGroup| {
-            !previous.deleted
-                && previous.queue.is_some() == is_queue
-                && [v1::GroupScope::Unspecified, previous.scope()].contains(&scope)
+        let is_compatible = |previous_group: &v1::StoredGroup| {
+            !previous_group.deleted
+                && previous_group.queue.is_some() == is_queue
+                && [v1::GroupScope::Unspecified, previous_group.scope()].contains(&scope)
         };
-        let Some(previous) = self.predecessor().await?.filter(is_compatible) else { return Ok(()) };
-        self.check_regions_before_start(previous.scope() == v1::GroupScope::Global).await?;
+        let Some(previous_group) = self.find_predecessor_group().await?.filter(is_compatible) else { return Ok(()) };
+        self.check_regions_before_start(previous_group.scope() == v1::GroupScope::Global).await?;
 
         let mut state = self.state()?;
         if state.group.is_some() || state.active_region != ActiveRegion::Local {
             return Ok(());
         }
-        let (group, _) = self.get_or_create_group(&mut state, previous.scope(), Reason::GroupExists)?;
-        group.queue = previous.queue.as_ref().map(Settings::from_message);
+        let (group, _) = self.get_or_create_group(&mut state, previous_group.scope(), Reason::GroupExists)?;
+        group.queue = previous_group.queue.as_ref().map(Settings::from_message);
         let queue = group.queue.clone().map(|settings| Queue::new(settings, group.term, group.start.clone()));
         state.queue_state = queue.map(QueueState::new);
         self.coordinator.persist_group(&self.id, &mut state, &self.cell);
-        tracing::info!(stream = %self.stream, group = %self.id.name, "the stream was recreated: the group keeps its settings");
+        tracing::info!(stream = %self.stream_name, group = %self.id.name, "the stream was recreated: the group keeps its settings");
         Ok(())
     }
 
@@ -61,11 +61,11 @@ impl GroupCall<'_> {
     }
 
     /// The row of this group on the most recently deleted stream of the same name that had one.
-    async fn predecessor(&self) -> Result<Option<v1::StoredGroup>, ApiError> {
+    async fn find_predecessor_group(&self) -> Result<Option<v1::StoredGroup>, ApiError> {
         let streams: Vec<StreamId> = {
             let catalog = self.manager.catalog().state();
             let Some(row) = catalog.stream(self.id.stream) else { return Ok(None) };
-            catalog.deleted_predecessors(row).take(MAX_PREDECESSORS).collect()
+            catalog.deleted_predecessors(row).take(MAX_PREDECESSOR_STREAMS).collect()
         };
         for stream in streams {
             let id = GroupId { stream, ..self.id.clone() };

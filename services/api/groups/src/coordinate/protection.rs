@@ -3,7 +3,7 @@
 use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
-use super::super::errors::not_found;
+use super::super::errors::group_not_found;
 use super::super::protection::unprotect_hint;
 use super::{GroupCall, active_elsewhere_error};
 
@@ -15,13 +15,13 @@ impl GroupCall<'_> {
             if let Some(region) = self.active_elsewhere(&state) {
                 return Err(active_elsewhere_error(&region));
             }
-            let group = state.group.as_mut().ok_or_else(|| not_found(&self.id))?;
+            let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
             let changed = group.deletion_protection != enabled;
             if changed {
                 group.deletion_protection = enabled;
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
-            (changed, state.ticket)
+            (changed, state.last_write_ticket)
         };
         self.until_committed(ticket).await?;
         Ok(changed)
@@ -30,8 +30,8 @@ impl GroupCall<'_> {
     /// Rejects the deletion of a protected group.
     pub(super) fn check_unprotected(&self, group: Option<&Group>) -> Result<(), ApiError> {
         let Some(group) = group.filter(|group| group.deletion_protection) else { return Ok(()) };
-        let (catalog, home) = (self.manager.catalog().state(), self.manager.host().local_origin().region);
-        let message = unprotect_hint(&catalog, &self.id, group.queue.is_some(), home);
+        let (catalog, local_region) = (self.manager.catalog().state(), self.manager.host().local_origin().region);
+        let message = unprotect_hint(&catalog, &self.id, group.queue.is_some(), local_region);
         Err(ApiError::new(Reason::CatalogRefused, message).with("group", &self.id.name))
     }
 }

@@ -8,12 +8,12 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::errors::{RETRY_AFTER, invalid};
 use super::super::queue::handle::lease_lost;
-use super::{GroupCall, MAX_GLOBAL_WAIT};
+use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
 use crate::queue::exposure::exposes_dead_letters;
 use crate::runtime::coordinator::ActiveRegion;
 
 /// A waiting worker polls every second, so it is considered gone after this long.
-const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_WORKER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl GroupCall<'_> {
     /// Leases events to a worker. Creates the queue if it does not exist.
@@ -31,7 +31,7 @@ impl GroupCall<'_> {
             };
             if is_standby || is_global == Some(true) {
                 // Limit the long poll, because the active region is only checked between requests.
-                request.wait_ms = request.wait_ms.min(millis(MAX_GLOBAL_WAIT));
+                request.wait_ms = request.wait_ms.min(millis(MAX_GLOBAL_POLL_WAIT));
             }
             if is_standby {
                 tokio::time::sleep(Duration::from_millis(request.wait_ms)).await;
@@ -61,20 +61,20 @@ impl GroupCall<'_> {
     pub(super) fn is_between_polls(&self) -> Result<bool, ApiError> {
         let state = self.state()?;
         let is_global = state.group.as_ref().is_some_and(|group| group.is_global);
-        let poll = state.queue_state.as_ref().and_then(|queue_state| queue_state.queue.last_poll());
-        Ok(is_global && poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_WAIT / 2))
+        let last_poll = state.queue_state.as_ref().and_then(|queue_state| queue_state.queue.last_poll());
+        Ok(is_global && last_poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2))
     }
 
     /// Rejects creating a queue implicitly if its default dead-letter stream would expose events to a principal that
     /// cannot read them.
     fn check_default_dead_letters(&self) -> Result<(), ApiError> {
-        let settings = resolve(v1::QueueSettings::default(), &self.stream, &self.id.name).map_err(invalid)?;
+        let settings = resolve(v1::QueueSettings::default(), &self.stream_name, &self.id.name).map_err(invalid)?;
         let catalog = self.manager.catalog().state();
         let row = catalog.stream(self.id.stream);
         if !row.is_some_and(|row| exposes_dead_letters(self.manager, row, &settings.dead_letters)) {
             return Ok(());
         }
-        let (stream, queue, dead_letters) = (&self.stream, &self.id.name, settings.dead_letters);
+        let (stream, queue, dead_letters) = (&self.stream_name, &self.id.name, settings.dead_letters);
         let tenant = row.and_then(|row| catalog.tenant(row.tenant)).map_or("?", |row| row.name.as_str());
         let message = format!(
             "cannot create queue {queue}: a principal that cannot read stream {stream} could read the \
@@ -98,8 +98,8 @@ impl GroupCall<'_> {
             );
             return Err(ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER));
         }
-        let lost = v1::SettledLease { error: Some(lease_lost().into()) };
-        Ok(v1::SettleResponse { leases: vec![lost; request.settlements.len()] })
+        let lost_lease = v1::SettledLease { error: Some(lease_lost().into()) };
+        Ok(v1::SettleResponse { leases: vec![lost_lease; request.settlements.len()] })
     }
 }
 
@@ -115,8 +115,8 @@ pub(super) fn workers_as_members(queue: &Queue, is_global: bool) -> Vec<v1::Grou
     let mut members: Vec<_> =
         queue.workers().into_iter().map(|(name, (_, last_seen))| member(&name, last_seen)).collect();
     if is_global && members.is_empty() {
-        let idle = queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < POLL_TIMEOUT);
-        members.extend(idle.map(|(name, polled_at)| member(name, polled_at)));
+        let idle_worker = queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < IDLE_WORKER_TIMEOUT);
+        members.extend(idle_worker.map(|(name, polled_at)| member(name, polled_at)));
     }
     members
 }

@@ -3,7 +3,7 @@
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
-use super::super::errors::{invalid, not_found};
+use super::super::errors::{invalid, group_not_found};
 use super::super::lookup::highest_term;
 use super::GroupCall;
 use super::failover::{apply_region_statuses, find_active_region, regional_conflict_error};
@@ -28,7 +28,7 @@ impl GroupCall<'_> {
             match &state.group {
                 Some(group) => group.is_global,
                 None if self.active_elsewhere(&state).is_some() => true,
-                None => return Err(not_found(&self.id)),
+                None => return Err(group_not_found(&self.id)),
             }
         };
         if is_global && scope == v1::GroupScope::Region {
@@ -42,27 +42,27 @@ impl GroupCall<'_> {
         if changed {
             self.make_global().await?;
         }
-        let ticket = self.state()?.ticket;
+        let ticket = self.state()?.last_write_ticket;
         self.until_committed(ticket).await?;
         Ok(changed)
     }
 
     async fn make_global(&self) -> Result<(), ApiError> {
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
-        let mirrored = self.manager.same_name_groups(&self.id).await?;
+        let mirrored_records = self.manager.same_name_groups(&self.id).await?;
         // For an unreachable region, use the last row that it replicated to this one.
-        let has_group = |region: &RegionId| mirrored.get(region).is_some_and(|record| !record.stored.deleted);
-        let unreachable = statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region);
+        let has_group = |region: &RegionId| mirrored_records.get(region).is_some_and(|record| !record.stored.deleted);
+        let unreachable_regions = statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region);
         let active_regions = [v1::GroupScope::Region, v1::GroupScope::Global]
             .into_iter()
             .filter_map(|scope| Some(find_active_region(&statuses, scope)?.0));
-        if let Some(region) = active_regions.chain(unreachable.filter(has_group)).next() {
+        if let Some(region) = active_regions.chain(unreachable_regions.filter(has_group)).next() {
             return Err(regional_conflict_error(&self.region_name(region), &self.id.name));
         }
         {
             let mut state = self.state()?;
-            let group = state.group.as_mut().ok_or_else(|| not_found(&self.id))?;
-            group.make_global(highest_term(&mirrored, &statuses));
+            let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
+            group.make_global(highest_term(&mirrored_records, &statuses));
             self.coordinator.persist_group(&self.id, &mut state, &self.cell);
         }
         apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.cell), &statuses);

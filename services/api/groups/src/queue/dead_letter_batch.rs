@@ -17,44 +17,44 @@ pub(super) const TARGET_BATCH_BYTES: usize = 4 << 20;
 const MAX_KEY_BYTES: usize = 512 * 1024;
 /// Header that lists the parts of the event that a dead letter omits, because they were too large or no longer
 /// retained.
-const OMITTED_HEADER: &str = "meridian-dead-left-out";
+const OMITTED_PARTS_HEADER: &str = "meridian-dead-left-out";
 
 /// Dead letters that are about to be encoded and published.
-pub(super) struct DraftBatch<'a> {
+pub(super) struct DeadLetterDraft<'a> {
     /// The name of the queue's stream.
     pub stream: &'a str,
     pub queue: &'a str,
     pub producer: Producer,
-    pub letters: &'a [FailedJob],
+    pub failed_jobs: &'a [FailedJob],
     /// The original events that are still retained.
-    pub events: BTreeMap<EventPosition, Event>,
+    pub original_events: BTreeMap<EventPosition, Event>,
 }
 
-impl DraftBatch<'_> {
+impl DeadLetterDraft<'_> {
     /// Encodes as many dead letters as fit into one batch, and returns the batch and their number.
     pub fn encode(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(limits).with_producer(self.producer);
         let mut count = 0;
-        for letter in self.letters {
+        for letter in self.failed_jobs {
             if batch.bytes() >= TARGET_BATCH_BYTES {
                 break;
             }
-            let content = self.events.get(&letter.position);
+            let content = self.original_events.get(&letter.position);
             let mut event =
                 to_dead_letter(content.cloned().unwrap_or_default(), letter, self.stream, self.queue);
             if content.is_none() {
                 event
                     .headers
-                    .push(Header { key: OMITTED_HEADER.into(), value: Some("key, value, headers".into()) });
+                    .push(Header { key: OMITTED_PARTS_HEADER.into(), value: Some("key, value, headers".into()) });
             }
             match batch.push(&event) {
                 Err(BatchError::EventTooLarge { .. } | BatchError::TooManyHeaders { .. }) => {
                     let key = event.key.filter(|key| key.len() <= MAX_KEY_BYTES);
-                    let stripped = Event { key, timestamp: event.timestamp, ..Event::default() };
-                    let mut stripped = to_dead_letter(stripped, letter, self.stream, self.queue);
-                    let omitted = Header { key: OMITTED_HEADER.into(), value: Some("value, headers".into()) };
-                    stripped.headers.push(omitted);
-                    batch.push(&stripped)?;
+                    let stripped_event = Event { key, timestamp: event.timestamp, ..Event::default() };
+                    let mut stripped_event = to_dead_letter(stripped_event, letter, self.stream, self.queue);
+                    let omitted_header = Header { key: OMITTED_PARTS_HEADER.into(), value: Some("value, headers".into()) };
+                    stripped_event.headers.push(omitted_header);
+                    batch.push(&stripped_event)?;
                 }
                 // A dead letter that does not fit starts the next batch.
                 Err(error) if error.is_full() && count > 0 => break,
@@ -69,7 +69,7 @@ impl DraftBatch<'_> {
     /// they might be stored twice.
     pub fn encode_retry(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
         let (batch, count) = self.encode(limits)?;
-        if count == self.letters.len() { Ok((batch, count)) } else { self.encode(Limits::DEFAULT) }
+        if count == self.failed_jobs.len() { Ok((batch, count)) } else { self.encode(Limits::DEFAULT) }
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) fn into_event(EventContent { event, .. }: EventContent) -> Event {
 /// without marking them.
 pub(super) fn is_complete(letter: &Event) -> bool {
     (letter.key.is_some() || letter.value.is_some())
-        && letter.headers.iter().all(|header| header.key != OMITTED_HEADER)
+        && letter.headers.iter().all(|header| header.key != OMITTED_PARTS_HEADER)
 }
 
 /// Reconstructs the event at `position` from its dead letter. `None` if the dead letter is incomplete.
@@ -118,17 +118,17 @@ mod tests {
         };
         let letters: Vec<FailedJob> = (0..values.len() as u64).map(letter).collect();
         let event = |size: usize| Event { value: Some(vec![0_u8; size * MIB].into()), ..Event::default() };
-        let events =
+        let original_events =
             letters.iter().zip(values).map(|(letter, size)| (letter.position, event(*size))).collect();
         let producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
-        let draft = DraftBatch { stream: "jobs", queue: "billing", producer, letters: &letters, events };
+        let draft = DeadLetterDraft { stream: "jobs", queue: "billing", producer, failed_jobs: &letters, original_events };
         let limits = Limits { event_bytes: limit * MIB, ..Limits::DEFAULT };
         let (batch, count) =
             if is_retry { draft.encode_retry(limits) } else { draft.encode(limits) }.unwrap();
         let mut sizes = Vec::new();
         for record in decode(batch, &limits).unwrap() {
             let Event { value, headers, .. } = record.event;
-            assert_eq!(headers.iter().any(|header| header.key == OMITTED_HEADER), value.is_none());
+            assert_eq!(headers.iter().any(|header| header.key == OMITTED_PARTS_HEADER), value.is_none());
             sizes.push(value.map(|value| value.len() / MIB));
         }
         assert_eq!(sizes.len(), count);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{Limits, Producer, Record, Sequence, decode, outside_transaction};
+use meridian_batch::{Limits, Producer, Record, Sequence, decode, clear_transactional_flag};
 use meridian_coordination::queue::dead_letters::{
     DeadLetterBatch, DeadLetterInfo, DeadLetterStream, parse_dead_letter,
 };
@@ -20,20 +20,20 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, Stream
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::dead_letter_batch::{DraftBatch, TARGET_BATCH_BYTES, into_event, is_complete};
+use super::dead_letter_batch::{DeadLetterDraft, TARGET_BATCH_BYTES, into_event, is_complete};
 use super::fetch::FetchedEvents;
 use super::handle::QueueHandle;
 use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error};
 use meridian_gateway::publish::limits::batch_limits;
-use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 
 /// Maximum number of dead letters in one batch.
-const MAX_BATCH_LETTERS: usize = 100;
+const MAX_BATCH_DEAD_LETTERS: usize = 100;
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a redrive checks whether the queue has recorded a dead letter as stored.
 const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const DEFAULT_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
+const DEAD_LETTER_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// A dead letter read from its stream, with the key of its event.
 struct StoredDeadLetter {
@@ -48,7 +48,7 @@ struct RedriveCall {
     id: Bytes,
     max_events: u32,
     /// The first retained offset of each lane of the stream that the queue reads.
-    first_retained: BTreeMap<Lane, Offset>,
+    first_retained_offsets: BTreeMap<Lane, Offset>,
     /// Deadline for waiting on dead letters that the queue has not yet recorded as stored.
     confirm_deadline: Instant,
 }
@@ -56,7 +56,7 @@ struct RedriveCall {
 impl RedriveCall {
     /// Returns whether this event is no longer retained in the queue's stream.
     fn is_dropped(&self, position: EventPosition) -> bool {
-        self.first_retained.get(&position.lane).is_none_or(|start| position.offset < *start)
+        self.first_retained_offsets.get(&position.lane).is_none_or(|start| position.offset < *start)
     }
 }
 
@@ -73,10 +73,10 @@ impl QueueHandle {
     /// Publishes the next batch of dead letters. The batch and its producer sequence are persisted first, so that a
     /// retry stores no duplicates.
     pub async fn publish_dead_letters(&self) -> Result<(), ApiError> {
-        let ((pending, last, name), mut ticket) = self.update(|work, _| {
-            let queue = &work.queue;
+        let ((pending, last_batch, name), mut ticket) = self.update(|queue_state, _| {
+            let queue = &queue_state.queue;
             (
-                queue.pending_dead_letters(MAX_BATCH_LETTERS),
+                queue.pending_dead_letters(MAX_BATCH_DEAD_LETTERS),
                 queue.last_dead_letter_batch().cloned(),
                 queue.settings.dead_letter_stream.clone(),
             )
@@ -86,39 +86,39 @@ impl QueueHandle {
             None => self.ensure_dead_letter_stream(&name).await?,
             Some(batch) => match self.manager.catalog().state().stream(batch.stream).cloned() {
                 Some(row) => row,
-                None => return self.update(|work, _| work.queue.set_dead_letter_batch(None)).map(drop),
+                None => return self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(None)).map(drop),
             },
         };
         // A retried batch must contain the same dead letters as before.
         let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
         let positions = letters.iter().map(|letter| letter.position).collect();
-        let FetchedEvents { found, unavailable, deferred } = self.fetch_events(positions, max_bytes).await;
+        let FetchedEvents { contents, unavailable_lanes, deferred_positions } = self.fetch_events(positions, max_bytes).await;
         if retried_batch.is_none() {
             letters.retain(|letter| {
-                !unavailable.contains(&letter.position.lane) && !deferred.contains(&letter.position)
+                !unavailable_lanes.contains(&letter.position.lane) && !deferred_positions.contains(&letter.position)
             });
         }
-        if letters.is_empty() || retried_batch.is_some() && !unavailable.is_empty() {
+        if letters.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
             return Err(ApiError::new(
                 Reason::NotReady,
                 "cannot read the original events of the dead letters at the moment",
             ));
         }
-        let (producer, sequence) = match (&retried_batch, last.filter(|last| last.stream == row.id)) {
+        let (producer, sequence) = match (&retried_batch, last_batch.filter(|last_batch| last_batch.stream == row.id)) {
             (Some(batch), _) => (batch.producer, batch.sequence),
             // Reuse the previous producer id, because lanes remember every producer permanently.
-            (None, Some(last)) => (last.producer, last.sequence.plus(last.letters.len() as u32)),
+            (None, Some(last_batch)) => (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32)),
             (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
         };
         let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
         let stream = self.source_stream().map(|row| row.name.to_string()).unwrap_or_default();
-        let events = found.into_iter().map(|(position, content)| (position, into_event(content))).collect();
-        let draft = DraftBatch {
+        let original_events = contents.into_iter().map(|(position, content)| (position, into_event(content))).collect();
+        let draft = DeadLetterDraft {
             stream: &stream,
             queue: &self.id.name,
             producer: batch_producer,
-            letters: &letters,
-            events,
+            failed_jobs: &letters,
+            original_events,
         };
         let limits = batch_limits(self.manager.gateway(), &row, BatchSource::Client(None));
         let encoded = if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_retry(limits) };
@@ -129,17 +129,17 @@ impl QueueHandle {
         let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
         let batch = DeadLetterBatch { stream: row.id, producer, sequence, letters };
         if retried_batch.is_none() {
-            ticket = self.update(|work, _| work.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
+            ticket = self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
         }
         // A retried batch waits too, because persisting it may have timed out the first time.
         self.wait_persisted(ticket).await?;
-        let ack_policy = AckPolicy { regions: 1, deadline: Instant::now() + PUBLISH_TIMEOUT };
+        let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + PUBLISH_TIMEOUT };
         let manager = &self.manager;
-        let checked = manager.gateway().check_batch(&row, Partition(0), encoded, ack_policy)?;
+        let checked = manager.gateway().check_internal_batch(&row, Partition(0), encoded, ack_policy)?;
         match manager.gateway().finish_publish(manager.gateway().enqueue(checked).await?).await {
             Ok(published) => {
                 let end = end_position(&published)?;
-                self.update(|work, _| work.queue.on_dead_letters_stored(&batch, end)).map(drop)
+                self.update(|queue_state, _| queue_state.queue.on_dead_letters_stored(&batch, end)).map(drop)
             }
             Err(error) => {
                 if matches!(
@@ -148,7 +148,7 @@ impl QueueHandle {
                 ) {
                     // The stream rejected this producer state, so nothing of the batch was stored. A new producer
                     // publishes it.
-                    self.update(|work, _| work.queue.set_dead_letter_batch(None))?;
+                    self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(None))?;
                 }
                 Err(error)
             }
@@ -172,7 +172,7 @@ impl QueueHandle {
             return Ok(Some(row));
         }
         // Refresh the catalog, because the stream may have been created through another node.
-        Box::pin(catalog.confirm_current()).await.map_err(|error| {
+        Box::pin(catalog.confirm_state_current()).await.map_err(|error| {
             ApiError::new(Reason::CatalogUnavailable, format!("cannot query the catalog: {error}"))
         })?;
         Ok(find())
@@ -187,7 +187,7 @@ impl QueueHandle {
         let max_event_bytes = self
             .source_stream()
             .map(|row| batch_limits(self.manager.gateway(), &row, BatchSource::Client(None)).event_bytes);
-        let retention_ms = u64::try_from(DEFAULT_RETENTION.as_millis()).ok();
+        let retention_ms = u64::try_from(DEAD_LETTER_RETENTION.as_millis()).ok();
         let mut settings = StreamSettings { partitions: 1, retention_ms, ..StreamSettings::default() };
         if let Some(bytes) = max_event_bytes.filter(|bytes| *bytes > EVENT_BYTES) {
             MaxMessageBytes(bytes as u64).set(&mut settings.labels);
@@ -206,31 +206,31 @@ impl QueueHandle {
 
     /// Returns the streams that contain the queue's dead letters, oldest first. New dead letters go to the last one.
     async fn dead_letter_streams(&self) -> Result<Vec<Arc<StreamRow>>, ApiError> {
-        let ((name, streams), _) = self.update(|work, _| {
-            (work.queue.settings.dead_letter_stream.clone(), work.queue.dead_letter_streams())
+        let ((name, streams), _) = self.update(|queue_state, _| {
+            (queue_state.queue.settings.dead_letter_stream.clone(), queue_state.queue.dead_letter_streams())
         })?;
-        let current = self.find_dead_letter_stream(&stream_name(&name)?).await?;
+        let current_stream = self.find_dead_letter_stream(&stream_name(&name)?).await?;
         let state = self.manager.catalog().state();
-        let is_current = |id: &StreamId| current.as_ref().is_some_and(|current| current.id == *id);
-        let earlier = streams.iter().filter(|id| !is_current(id)).filter_map(|id| state.stream(*id).cloned());
-        Ok(earlier.chain(current.clone()).collect())
+        let is_current = |id: &StreamId| current_stream.as_ref().is_some_and(|current_stream| current_stream.id == *id);
+        let earlier_streams = streams.iter().filter(|id| !is_current(id)).filter_map(|id| state.stream(*id).cloned());
+        Ok(earlier_streams.chain(current_stream.clone()).collect())
     }
 
     /// Returns the lanes that may contain the queue's dead letters: this region's, and those of regions in which a
     /// global queue was active before.
     fn dead_letter_lanes(&self, stream_state: &DeadLetterStream) -> BTreeSet<Lane> {
-        let (state, home) = (self.manager.catalog().state(), self.manager.host().local_origin());
-        let origins = state.region(home.region).into_iter().flat_map(|region| region.origins());
-        let local = origins.map(|origin| Lane {
+        let (state, local_origin) = (self.manager.catalog().state(), self.manager.host().local_origin());
+        let origins = state.region(local_origin.region).into_iter().flat_map(|region| region.origins());
+        let local_lanes = origins.map(|origin| Lane {
             stream: stream_state.redrive_cursor.stream,
             partition: Partition(0),
             origin,
         });
-        local.chain(stream_state.end.lanes().map(|(lane, _)| lane)).collect()
+        local_lanes.chain(stream_state.end_cursor.lanes().map(|(lane, _)| lane)).collect()
     }
 
     fn dead_letter_state(&self, stream: StreamId) -> Result<DeadLetterStream, ApiError> {
-        self.update(|work, _| work.queue.dead_letter_record(stream)).map(|(stream_state, _)| stream_state)
+        self.update(|queue_state, _| queue_state.queue.dead_letter_record(stream)).map(|(stream_state, _)| stream_state)
     }
 
     /// Reads the next events of a dead-letter lane, each with the offset that follows it. The result is empty at the
@@ -244,8 +244,8 @@ impl QueueHandle {
         if from >= end {
             return Ok(Vec::new());
         }
-        let _decode_permit = self.manager.gateway().budgets().unpacked.acquire(BATCH_BYTES as u64).await;
-        let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created);
+        let _decode_permit = self.manager.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+        let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created_at);
         let stream_state = self.dead_letter_state(lane.stream)?;
         let belongs_to_queue = move |letter: &DeadLetterInfo, offset: Offset, stored_at: Timestamp| {
             // A deleted queue with the same name may have written earlier dead letters.
@@ -257,7 +257,7 @@ impl QueueHandle {
         let read =
             tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, belongs_to_queue))
                 .await;
-        read.map_err(|_| self.manager.not_ready())?
+        read.map_err(|_| self.manager.not_ready_error())?
     }
 
     /// Visits the valid dead letters in a stream that were not redriven, each with its position there.
@@ -286,22 +286,22 @@ impl QueueHandle {
         &self,
         position: EventPosition,
     ) -> Result<Option<DeadLetterInfo>, ApiError> {
-        let mut found = None;
+        let mut dead_letter = None;
         for row in self.dead_letter_streams().await? {
             let stream_state = self.dead_letter_state(row.id)?;
             let visit = |_: EventPosition, letter: DeadLetterInfo| {
                 if letter.position == position {
-                    found = Some(letter);
+                    dead_letter = Some(letter);
                 }
             };
             self.scan_dead_letters(&stream_state, visit).await?;
         }
-        Ok(found)
+        Ok(dead_letter)
     }
 
     /// After a reset, removes obsolete dead letters from the count. What cannot be read now is counted at the next call.
     pub async fn recount_dead_letters(&self) {
-        let Ok((streams, _)) = self.update(|work, _| work.queue.dead_letter_streams()) else { return };
+        let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else { return };
         for stream in streams {
             let exists = self.manager.catalog().state().stream(stream).is_some();
             let Some(stream_state) = self
@@ -311,15 +311,15 @@ impl QueueHandle {
             else {
                 continue;
             };
-            let mut valid = 0;
+            let mut valid_count = 0;
             let visit = |position: EventPosition, _: DeadLetterInfo| {
-                valid += u64::from(
-                    position.offset < stream_state.end.next(position.lane.origin, position.lane.partition),
+                valid_count += u64::from(
+                    position.offset < stream_state.end_cursor.next(position.lane.origin, position.lane.partition),
                 );
             };
             if self.scan_dead_letters(&stream_state, visit).await.is_ok() {
                 // If the queue was deleted or reset meanwhile, the count is obsolete.
-                let _ = self.update(|work, _| work.queue.recount_dead_letters(&stream_state, valid));
+                let _ = self.update(|queue_state, _| queue_state.queue.recount_dead_letters(&stream_state, valid_count));
             }
         }
     }
@@ -331,12 +331,12 @@ impl QueueHandle {
         let call = RedriveCall {
             id: id.unwrap_or_else(|| Bytes::copy_from_slice(&rand::random::<[u8; 16]>())),
             max_events: if request.max_events == 0 { u32::MAX } else { request.max_events },
-            first_retained: self.manager.first_retained(&Cursor::start(self.id.stream)).await?,
+            first_retained_offsets: self.manager.first_retained_offsets(&Cursor::start(self.id.stream)).await?,
             confirm_deadline: Instant::now() + CONFIRM_TIMEOUT,
         };
         let streams = self.dead_letter_streams().await?;
         let is_deleted = |stream| self.manager.catalog().state().is_deleted(stream);
-        self.update(|work, _| work.queue.remove_dead_letter_streams(is_deleted))?;
+        self.update(|queue_state, _| queue_state.queue.remove_dead_letter_streams(is_deleted))?;
         let mut lanes: Vec<Lane> = Vec::new();
         for row in &streams {
             lanes.extend(self.dead_letter_lanes(&self.dead_letter_state(row.id)?));
@@ -346,17 +346,17 @@ impl QueueHandle {
                 break;
             }
         }
-        let (totals, ticket) = self.update(|work, _| work.queue.finish_redrive(&call.id))?;
+        let (totals, ticket) = self.update(|queue_state, _| queue_state.queue.finish_redrive(&call.id))?;
         self.wait_persisted(ticket).await?;
-        Ok(v1::RedriveResponse { redriven: totals.redriven, gone: totals.gone })
+        Ok(v1::RedriveResponse { redriven: totals.redriven, gone: totals.already_deleted })
     }
 
     /// Redrives the dead letters of one lane. Returns false if the redrive must stop.
     async fn redrive_lane(&self, lane: Lane, call: &RedriveCall) -> Result<bool, ApiError> {
         loop {
-            let (redriven, _) = self.update(|work, _| work.queue.redrive_cursor(lane.stream))?;
-            let from = redriven.next(lane.origin, lane.partition);
-            let letters = self.read_dead_letters(lane, from).await?;
+            let (redriven, _) = self.update(|queue_state, _| queue_state.queue.redrive_cursor(lane.stream))?;
+            let start_offset = redriven.next(lane.origin, lane.partition);
+            let letters = self.read_dead_letters(lane, start_offset).await?;
             if letters.is_empty() {
                 return Ok(true);
             }
@@ -374,9 +374,9 @@ impl QueueHandle {
                 RedriveEntry { position, key: key_hash(key.as_ref()), is_lost }
             };
             let letters = letters.into_iter().map(|(next, stored)| (next, stored.map(redriven))).collect();
-            let part = RedriveBatch { lane, from, letters };
+            let redrive_batch = RedriveBatch { lane, start_offset, letters };
             let (next, ticket) =
-                self.update(|work, _| work.queue.redrive(part, call.max_events, &call.id))?;
+                self.update(|queue_state, _| queue_state.queue.redrive(redrive_batch, call.max_events, &call.id))?;
             self.cell.event_available.notify_one();
             self.wait_persisted(ticket).await?;
             match next {
@@ -396,13 +396,13 @@ impl QueueHandle {
         self.manager.refresh_retention(&self.cell).await;
         Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.cell)).await;
         self.recount_dead_letters().await;
-        let Ok((streams, _)) = self.update(|work, _| work.queue.dead_letter_streams()) else { return };
+        let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else { return };
         for stream in streams {
             // A deleted stream has no lanes.
             let lanes = self.lane_starts(stream).await.unwrap_or_default();
             if !lanes.is_empty() {
                 // The update is irrelevant if the queue was deleted meanwhile.
-                let _ = self.update(|work, _| work.queue.set_dead_letters_start(stream, &lanes));
+                let _ = self.update(|queue_state, _| queue_state.queue.set_dead_letters_start(stream, &lanes));
             }
         }
     }
@@ -420,10 +420,10 @@ fn stream_name(name: &str) -> Result<StreamName, ApiError> {
 
 /// Returns the lane of a published batch and the offset that follows the batch.
 fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
-    let first = published.first.as_ref().and_then(|first| Some((first.lane.as_ref()?, first.offset)));
+    let first_position = published.first.as_ref().and_then(|first_position| Some((first_position.lane.as_ref()?, first_position.offset)));
     let no_position =
         || ApiError::new(Reason::Internal, "dead letters were published, but the response has no position");
-    let (lane, offset) = first.ok_or_else(no_position)?;
+    let (lane, offset) = first_position.ok_or_else(no_position)?;
     Ok((Lane::try_from(lane)?, Offset(offset).plus(published.events.into())))
 }
 
@@ -435,14 +435,14 @@ fn decode_dead_letters(
 ) -> Result<Vec<(Offset, Option<StoredDeadLetter>)>, ApiError> {
     let mut letters = Vec::new();
     for batch in batches {
-        let (base, next, stored_at) = (batch.base, batch.next(), Hlc(batch.hlc).time());
+        let (base, next, stored_at) = (batch.base_offset, batch.next_offset(), Hlc(batch.hlc).time());
         // Skip gaps and hidden transactional batches, which other producers to this stream can cause.
-        if batch.events == 0 || batch.is_hidden() {
+        if batch.event_count == 0 || batch.is_hidden() {
             letters.push((next, None));
             continue;
         }
-        let records = decode(outside_transaction(batch.batch), &Limits::STORED)
-            .map_err(|error| damaged(lane, base, &error))?;
+        let records = decode(clear_transactional_flag(batch.batch), &Limits::STORED)
+            .map_err(|error| damaged_batch_error(lane, base, &error))?;
         for (number, Record { event, .. }) in (1..).zip(records) {
             let next_offset = base.plus(number);
             if next_offset > from {

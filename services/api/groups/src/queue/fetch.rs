@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_batch::{Limits, decode, outside_transaction};
+use meridian_batch::{Limits, decode, clear_transactional_flag};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::{EventContent, detach_buffers};
 use meridian_types::limits::BATCH_BYTES;
@@ -12,21 +12,21 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::dead_letter_batch::original_event;
 use super::handle::QueueHandle;
 use crate::manager::GroupManager;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged, read_with_permit};
+use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged_batch_error, read_with_permit};
 use meridian_reads::peers::PeerError;
 use meridian_reads::routed_read::read_in_region;
 
 /// Size of one read. A larger batch is returned whole.
-const READ_BYTES: usize = 128 * 1024;
+const LANE_READ_BYTES: usize = 128 * 1024;
 
 /// The result of fetching events. A requested event that appears in none of the fields no longer exists.
 #[derive(Debug, Default)]
 pub(super) struct FetchedEvents {
-    pub found: BTreeMap<EventPosition, EventContent>,
+    pub contents: BTreeMap<EventPosition, EventContent>,
     /// Lanes that cannot be read now.
-    pub unavailable: BTreeSet<Lane>,
+    pub unavailable_lanes: BTreeSet<Lane>,
     /// Events that were not read because the byte limit was reached.
-    pub deferred: BTreeSet<EventPosition>,
+    pub deferred_positions: BTreeSet<EventPosition>,
 }
 
 impl QueueHandle {
@@ -39,14 +39,14 @@ impl QueueHandle {
     ) -> FetchedEvents {
         let mut fetched = self.read_positions(&positions, max_bytes).await;
         positions
-            .retain(|position| !fetched.found.contains_key(position) && !fetched.deferred.contains(position));
+            .retain(|position| !fetched.contents.contains_key(position) && !fetched.deferred_positions.contains(position));
         if positions.is_empty() {
             return fetched;
         }
-        let letters = self.update(|work, _| {
+        let letters = self.update(|queue_state, _| {
             positions
                 .iter()
-                .filter_map(|position| Some((*position, work.queue.redriven_from(*position)?)))
+                .filter_map(|position| Some((*position, queue_state.queue.redriven_from(*position)?)))
                 .collect()
         });
         let mut letters: BTreeMap<EventPosition, EventPosition> =
@@ -56,15 +56,15 @@ impl QueueHandle {
         let mut fetched_letters = self.read_positions(&letter_positions, max_bytes).await;
         for (position, letter) in letters {
             if let Some(content) = fetched_letters
-                .found
+                .contents
                 .remove(&letter)
                 .and_then(|dead_letter| original_event(dead_letter, position))
             {
-                fetched.found.insert(position, content);
-            } else if fetched_letters.deferred.contains(&letter) {
-                fetched.deferred.insert(position);
-            } else if fetched_letters.unavailable.contains(&letter.lane) {
-                fetched.unavailable.insert(position.lane);
+                fetched.contents.insert(position, content);
+            } else if fetched_letters.deferred_positions.contains(&letter) {
+                fetched.deferred_positions.insert(position);
+            } else if fetched_letters.unavailable_lanes.contains(&letter.lane) {
+                fetched.unavailable_lanes.insert(position.lane);
             }
         }
         fetched
@@ -85,15 +85,15 @@ impl QueueHandle {
                     remaining_bytes =
                         remaining_bytes.saturating_sub(found.values().map(EventContent::bytes).sum());
                     fetched
-                        .deferred
+                        .deferred_positions
                         .extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
                     let found =
                         found.into_iter().map(|(offset, content)| (EventPosition { lane, offset }, content));
-                    fetched.found.extend(found);
+                    fetched.contents.extend(found);
                 }
                 Err(error) => {
                     tracing::debug!(%lane, %error, "failed to read a queue's events");
-                    fetched.unavailable.insert(lane);
+                    fetched.unavailable_lanes.insert(lane);
                 }
             }
         }
@@ -104,8 +104,8 @@ impl QueueHandle {
 impl GroupManager {
     /// Reads batches of a lane from any node of the region that serves it. Also returns the lane's end.
     pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
-        let read = || read_in_region(self.reads(), lane, from, READ_BYTES);
-        read_with_permit(&self.gateway().budgets().delivery, READ_BYTES, read).await
+        let read = || read_in_region(self.reads(), lane, from, LANE_READ_BYTES);
+        read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read).await
     }
 
     /// Reads events of a lane until they total `max_bytes`, and returns them with the offsets not yet read. Events that
@@ -116,31 +116,31 @@ impl GroupManager {
         offsets: BTreeSet<Offset>,
         max_bytes: usize,
     ) -> Result<(BTreeMap<Offset, EventContent>, BTreeSet<Offset>), ApiError> {
-        let mut pending = offsets.clone();
-        let (mut found, mut bytes) = (BTreeMap::new(), 0);
-        while let Some(from) = pending.first().copied().filter(|_| bytes < max_bytes) {
+        let mut pending_offsets = offsets.clone();
+        let (mut events_by_offset, mut bytes) = (BTreeMap::new(), 0);
+        while let Some(from) = pending_offsets.first().copied().filter(|_| bytes < max_bytes) {
             let (batches, _, _permit) = self.read_batches(lane, from).await?;
-            let next = batches.last().map_or(from, LaneBatch::next);
+            let next = batches.last().map_or(from, LaneBatch::next_offset);
             if next <= from && !self.reads().has_live_origin(lane) {
                 // The lane ended when its region was restored or removed. Only another region can have more of it.
-                pending.clear();
+                pending_offsets.clear();
                 break;
             }
             if next <= from {
                 let message = format!("this region does not have offset {from} of lane {lane} yet");
                 return Err(ApiError::new(Reason::NotReady, message));
             }
-            let rest = pending.split_off(&next);
-            let decoded = self.decode_batches(lane, batches, std::mem::replace(&mut pending, rest)).await?;
+            let later_offsets = pending_offsets.split_off(&next);
+            let decoded = self.decode_batches(lane, batches, std::mem::replace(&mut pending_offsets, later_offsets)).await?;
             bytes += decoded.iter().map(|(_, content)| content.bytes()).sum::<usize>();
-            found.extend(decoded);
+            events_by_offset.extend(decoded);
         }
-        let is_missing = |offset: &Offset| !found.contains_key(offset) && !pending.contains(offset);
-        let missing = offsets.into_iter().filter(is_missing).collect::<BTreeSet<_>>();
-        if !missing.is_empty() {
-            found.extend(self.read_remote_offsets(lane, missing).await?);
+        let is_missing = |offset: &Offset| !events_by_offset.contains_key(offset) && !pending_offsets.contains(offset);
+        let missing_offsets = offsets.into_iter().filter(is_missing).collect::<BTreeSet<_>>();
+        if !missing_offsets.is_empty() {
+            events_by_offset.extend(self.read_remote_offsets(lane, missing_offsets).await?);
         }
-        Ok((found, pending))
+        Ok((events_by_offset, pending_offsets))
     }
 
     /// Reads from other regions the events that this region no longer has, or never had.
@@ -150,29 +150,29 @@ impl GroupManager {
         offsets: BTreeSet<Offset>,
     ) -> Result<BTreeMap<Offset, EventContent>, ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(BTreeMap::new()) };
-        let mut found = BTreeMap::new();
-        let remote = self.reads().remote_ranges(lane.stream, &BTreeSet::from([shard]), None).await;
+        let mut events_by_offset = BTreeMap::new();
+        let remote_ranges = self.reads().remote_ranges(lane.stream, &BTreeSet::from([shard]), None).await;
         for offset in offsets {
-            if found.contains_key(&offset) {
+            if events_by_offset.contains_key(&offset) {
                 continue;
             }
-            let ranges = remote.get(&lane).into_iter().flatten();
+            let ranges = remote_ranges.get(&lane).into_iter().flatten();
             for range in ranges.filter(|range| range.start <= offset && offset < range.end) {
                 match self.read_remote_batches(range.node, lane, offset).await {
                     Ok(batches) => {
-                        found.extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
+                        events_by_offset.extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
                         break;
                     }
                     Err(error) => tracing::debug!(%lane, ?error, "failed to read events from another region"),
                 }
             }
-            if !found.contains_key(&offset) && self.is_any_region_unreachable() {
+            if !events_by_offset.contains_key(&offset) && self.is_any_region_unreachable() {
                 let message = "cannot fetch the event: it is not in this region, and another region that may have it \
                  is unreachable";
                 return Err(ApiError::new(Reason::NotReady, message));
             }
         }
-        Ok(found)
+        Ok(events_by_offset)
     }
 
     async fn read_remote_batches(
@@ -181,8 +181,8 @@ impl GroupManager {
         lane: Lane,
         from: Offset,
     ) -> Result<Vec<LaneBatch>, PeerError> {
-        let read = || self.reads().peers().read_lane(node, lane, from, READ_BYTES as u64);
-        Ok(read_with_permit(&self.gateway().budgets().delivery, READ_BYTES, read).await?.0)
+        let read = || self.reads().peers().read_lane(node, lane, from, LANE_READ_BYTES as u64);
+        Ok(read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read).await?.0)
     }
 
     fn is_any_region_unreachable(&self) -> bool {
@@ -199,9 +199,9 @@ impl GroupManager {
         batches: Vec<LaneBatch>,
         offsets: BTreeSet<Offset>,
     ) -> Result<Vec<(Offset, EventContent)>, ApiError> {
-        let _permit = self.gateway().budgets().unpacked.acquire(BATCH_BYTES as u64).await;
+        let _permit = self.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
         let extracted = tokio::task::spawn_blocking(move || extract_events(lane, batches, &offsets)).await;
-        extracted.map_err(|_| self.not_ready())?
+        extracted.map_err(|_| self.not_ready_error())?
     }
 }
 
@@ -212,12 +212,12 @@ fn extract_events(
 ) -> Result<Vec<(Offset, EventContent)>, ApiError> {
     let mut extracted = Vec::new();
     for batch in batches {
-        let (base, hlc) = (batch.base, Hlc(batch.hlc));
-        if offsets.range(base..batch.next()).next().is_none() || batch.is_hidden() {
+        let (base, hlc) = (batch.base_offset, Hlc(batch.hlc));
+        if offsets.range(base..batch.next_offset()).next().is_none() || batch.is_hidden() {
             continue;
         }
-        let records = decode(outside_transaction(batch.batch), &Limits::STORED)
-            .map_err(|error| damaged(lane, base, &error))?;
+        let records = decode(clear_transactional_flag(batch.batch), &Limits::STORED)
+            .map_err(|error| damaged_batch_error(lane, base, &error))?;
         for (index, record) in (0..).zip(records) {
             let offset = base.plus(index);
             if offsets.contains(&offset) {
@@ -255,13 +255,13 @@ mod tests {
             for value in values {
                 builder.push(&Event { value: Some(Bytes::from(*value)), ..Event::default() }).unwrap();
             }
-            let events = values.len() as u32;
+            let event_count = values.len() as u32;
             LaneBatch {
-                base: Offset(base),
-                events,
+                base_offset: Offset(base),
+                event_count,
                 hlc: base,
                 batch: builder.build().unwrap(),
-                fate: Default::default(),
+                transaction_status: Default::default(),
             }
         };
         let batches = vec![batch(10, &["a", "b", "c"]), LaneBatch::gap_before(Offset(20)), batch(20, &["d"])];

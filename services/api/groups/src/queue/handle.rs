@@ -14,7 +14,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as WireOutcome;
 
-use super::super::errors::{invalid, not_found, not_leader, not_persisted};
+use super::super::errors::{invalid, group_not_found, not_leader, not_persisted};
 use crate::manager::GroupManager;
 use crate::queue::transactions::withheld_by_transaction;
 use crate::runtime::coordinator::{Coordinator, GroupCell, QueueState};
@@ -22,7 +22,7 @@ use crate::runtime::row_writer::WriteTicket;
 
 /// Size of an encoded lease: queue name hash u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ lease number
 /// u64, all big-endian.
-const LEASE_BYTES: usize = 36;
+const LEASE_TOKEN_BYTES: usize = 36;
 
 /// A handle to a queue, valid for one term: until the queue is reset, deleted or taken over by another region.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ pub struct QueueHandle {
     pub id: GroupId,
     pub term: u64,
     /// The queue's creation time.
-    pub created: Timestamp,
+    pub created_at: Timestamp,
 }
 
 impl QueueHandle {
@@ -48,10 +48,10 @@ impl QueueHandle {
     ) -> Result<(T, WriteTicket), ApiError> {
         let mut guard = self.cell.lock().ok_or_else(not_leader)?;
         let (state, now) = (&mut *guard, self.manager.now());
-        let work = state.queue_state.as_mut().filter(|work| work.queue.term == self.term);
-        let result = change(work.ok_or_else(|| not_found(&self.id))?, now);
+        let queue_state = state.queue_state.as_mut().filter(|queue_state| queue_state.queue.term == self.term);
+        let result = change(queue_state.ok_or_else(|| group_not_found(&self.id))?, now);
         self.coordinator.persist_queue(&self.id, state);
-        Ok((result, state.ticket))
+        Ok((result, state.last_write_ticket))
     }
 
     pub async fn wait_persisted(&self, ticket: WriteTicket) -> Result<(), ApiError> {
@@ -63,22 +63,22 @@ impl QueueHandle {
         let state = self.manager.catalog().state();
         let parse = |settlements| parse_settlement(&self.id, settlements, |stream| state.is_deleted(stream));
         let settlements = request.settlements.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        let (settled, ticket) = self.update(|work, now| {
-            let settle = |(position, number, outcome)| work.queue.settle(position, number, outcome, now);
+        let (settle_result, ticket) = self.update(|queue_state, now| {
+            let settle = |(position, lease_id, outcome)| queue_state.queue.settle(position, lease_id, outcome, now);
             settlements.into_iter().map(settle).collect::<Vec<_>>()
         })?;
         self.start_tasks(false)?;
         self.cell.event_available.notify_one();
         self.cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
-        let to_response = |settled: Result<(), LeaseLost>| v1::SettledLease {
-            error: settled.err().map(|LeaseLost| lease_lost().into()),
+        let to_response = |settle_result: Result<(), LeaseLost>| v1::SettledLease {
+            error: settle_result.err().map(|LeaseLost| lease_lost().into()),
         };
-        Ok(v1::SettleResponse { leases: settled.into_iter().map(to_response).collect() })
+        Ok(v1::SettleResponse { leases: settle_result.into_iter().map(to_response).collect() })
     }
 
     /// Returns the state of an event in the queue, with the reason for it.
-    pub async fn look_up(
+    pub async fn look_up_event(
         &self,
         request: &v1::GetQueuedEventRequest,
     ) -> Result<v1::GetQueuedEventResponse, ApiError> {
@@ -88,12 +88,12 @@ impl QueueHandle {
             offset: Offset(request.offset),
         };
         Box::pin(self.manager.refresh_retention(&self.cell)).await;
-        let ((response, dead_letters, is_redriven), ticket) = self.update(|work, now| {
-            work.queue.tick(now);
+        let ((response, dead_letters, is_redriven), ticket) = self.update(|queue_state, now| {
+            queue_state.queue.tick(now);
             (
-                work.queue.event_status(position),
-                work.queue.dead_letter_count(),
-                work.queue.redriven_from(position).is_some(),
+                queue_state.queue.event_status(position),
+                queue_state.queue.dead_letter_count(),
+                queue_state.queue.redriven_from(position).is_some(),
             )
         })?;
         self.wait_persisted(ticket).await?;
@@ -127,8 +127,8 @@ impl QueueHandle {
                     );
                     return Err(invalid(message));
                 };
-                let (until, _) = self.update(|work, now| work.queue.delayed_until(position, hlc, now))?;
-                Ok(match until {
+                let (delayed_until, _) = self.update(|queue_state, now| queue_state.queue.delayed_until(position, hlc, now))?;
+                Ok(match delayed_until {
                     None => response,
                     Some(Timestamp(until_ms)) => {
                         v1::GetQueuedEventResponse { state: State::Delayed.into(), until_ms, ..response }
@@ -169,21 +169,21 @@ pub(crate) fn lease_lost() -> ApiError {
 }
 
 /// Encodes the token that a worker presents to settle an event.
-pub(super) fn encode_lease(queue: &GroupId, position: EventPosition, number: u64) -> Vec<u8> {
+pub(super) fn encode_lease(queue: &GroupId, position: EventPosition, lease_id: u64) -> Vec<u8> {
     let EventPosition { lane, offset } = position;
-    let mut lease = Vec::with_capacity(LEASE_BYTES);
+    let mut lease = Vec::with_capacity(LEASE_TOKEN_BYTES);
     lease.put_u32(murmur2(queue.name.as_bytes()));
     lease.put_u64(lane.stream.0);
     lease.put_u32(lane.partition.0);
     lease.put_u32(lane.origin.to_u32());
     lease.put_u64(offset.0);
-    lease.put_u64(number);
+    lease.put_u64(lease_id);
     lease
 }
 
 /// Decodes a lease into the hash of the queue's name, the event's position and the lease number.
 fn decode_lease(mut lease: &[u8]) -> Option<(u32, EventPosition, u64)> {
-    (lease.len() == LEASE_BYTES).then(|| {
+    (lease.len() == LEASE_TOKEN_BYTES).then(|| {
         let (queue, stream, partition) = (lease.get_u32(), StreamId(lease.get_u64()), lease.get_u32().into());
         let lane = Lane { stream, partition, origin: Origin::from_u32(lease.get_u32()) };
         (queue, EventPosition { lane, offset: Offset(lease.get_u64()) }, lease.get_u64())
@@ -199,10 +199,10 @@ fn parse_settlement(
     settlement: &v1::Settlement,
     is_deleted: impl Fn(StreamId) -> bool,
 ) -> Result<(EventPosition, u64, Outcome), ApiError> {
-    let (name, position, number) = decode_lease(&settlement.lease)
+    let (queue_name_hash, position, lease_id) = decode_lease(&settlement.lease)
         .ok_or_else(|| invalid("invalid `lease`: use the value that Receive returned"))?;
     let stream = position.lane.stream;
-    if name != murmur2(queue.name.as_bytes()) || stream != queue.stream && !is_deleted(stream) {
+    if queue_name_hash != murmur2(queue.name.as_bytes()) || stream != queue.stream && !is_deleted(stream) {
         return Err(invalid(
             "`lease` belongs to another queue or stream: settle the lease on the queue that issued the lease",
         ));
@@ -223,7 +223,7 @@ fn parse_settlement(
         }
         Some(WireOutcome::Reject(reason)) => Outcome::Reject(reason.clone()),
     };
-    Ok((position, number, outcome))
+    Ok((position, lease_id, outcome))
 }
 
 #[cfg(test)]

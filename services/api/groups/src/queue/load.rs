@@ -15,7 +15,7 @@ use crate::runtime::memory::{GroupMemory, MemoryReservation};
 use meridian_reads::state_rows::RowQuery;
 
 /// Rows per page. This many rows of a queue always fit into one message.
-const PAGE_ROWS: usize = 100;
+const ROWS_PER_PAGE: usize = 100;
 /// A queue with less in-flight state than this is loaded under the same memory limit as a consumer group.
 const SMALL_QUEUE_BYTES: usize = 64 << 10;
 
@@ -23,13 +23,13 @@ const SMALL_QUEUE_BYTES: usize = 64 << 10;
 struct RowPager {
     shard: ShardId,
     prefix: Vec<u8>,
-    after: Option<Vec<u8>>,
+    last_key: Option<Vec<u8>>,
     is_done: bool,
 }
 
 impl RowPager {
     fn new(shard: ShardId, prefix: Vec<u8>) -> Self {
-        Self { shard, prefix, after: None, is_done: false }
+        Self { shard, prefix, last_key: None, is_done: false }
     }
 
     /// Returns the next page, or `None` after the last.
@@ -38,18 +38,18 @@ impl RowPager {
             return Ok(None);
         }
         let shard = self.shard;
-        let query = RowQuery { prefix: self.prefix.clone(), after: self.after.take(), limit: PAGE_ROWS };
+        let query = RowQuery { key_prefix: self.prefix.clone(), after_key: self.last_key.take(), max_rows_per_shard: ROWS_PER_PAGE };
         let pages = if shard.origin == manager.host().local_origin() {
             manager.reads().read_local_rows(vec![shard], query).await?
         } else {
             manager.reads().read_rows([shard], &query).await?
         };
         if pages.is_empty() {
-            return Err(manager.reads().shard_unreachable(shard));
+            return Err(manager.reads().shard_unreachable_error(shard));
         }
         let rows: Vec<StateRow> = pages.into_iter().flat_map(|(_, rows)| rows).collect();
-        self.is_done = rows.len() < PAGE_ROWS;
-        self.after = rows.last().map(|row| row.key.to_vec());
+        self.is_done = rows.len() < ROWS_PER_PAGE;
+        self.last_key = rows.last().map(|row| row.key.to_vec());
         Ok(Some(rows))
     }
 }
@@ -60,23 +60,23 @@ impl RowPager {
 /// SHARD_UNREACHABLE if the log cannot be read. OVERLOADED if there is not enough memory for the queue.
 pub(crate) async fn restore_queue(
     manager: &GroupManager,
-    initial: (Settings, u64, Cursor),
+    initial_state: (Settings, u64, Cursor),
     id: &GroupId,
     shard: ShardId,
     memory: &Arc<GroupMemory>,
 ) -> Result<Queue, ApiError> {
-    let (mut restorer, mut reservation) =
-        (QueueLoader::new(initial, id, manager.now()), MemoryReservation::new(memory));
-    for prefix in restorer.key_prefixes.clone() {
+    let (mut loader, mut reservation) =
+        (QueueLoader::new(initial_state, id, manager.now()), MemoryReservation::new(memory));
+    for prefix in loader.key_prefixes.clone() {
         let mut pager = RowPager::new(shard, prefix);
         while let Some(page) = pager.next_page(manager).await? {
-            page.iter().for_each(|row| restorer.load_row(row));
-            reservation.set(restorer.memory());
-            if restorer.memory() > SMALL_QUEUE_BYTES && !reservation.can_grow() {
+            page.iter().for_each(|row| loader.load_row(row));
+            reservation.set(loader.memory_bytes());
+            if loader.memory_bytes() > SMALL_QUEUE_BYTES && !reservation.can_grow() {
                 return Err(memory.full_error());
             }
         }
     }
     // Finish on a blocking thread, because this is slow for a queue with a million events.
-    tokio::task::spawn_blocking(move || restorer.finish()).await.map_err(|_| manager.not_ready())
+    tokio::task::spawn_blocking(move || loader.finish()).await.map_err(|_| manager.not_ready_error())
 }

@@ -10,7 +10,7 @@ use super::handle::QueueHandle;
 use super::reader::run_reader;
 
 /// Maximum interval between checks of the queue's timers.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TIMER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive failures to publish dead letters before a warning is logged. It is more than a leader election causes.
 const WARN_AFTER_FAILURES: u32 = 10;
 
@@ -18,16 +18,16 @@ impl QueueHandle {
     /// Starts the background tasks that are needed and not yet running. `has_worker` is true if a worker is requesting
     /// events.
     pub fn start_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
-        let ((starts_maintenance, starts_reader), _) = self.update(|work, now| {
+        let ((starts_maintenance, starts_reader), _) = self.update(|queue_state, now| {
             let starts_maintenance =
-                !work.queue.is_idle() && !std::mem::replace(&mut work.has_maintenance_task, true);
+                !queue_state.queue.is_idle() && !std::mem::replace(&mut queue_state.has_maintenance_task, true);
             if !has_worker {
                 return (starts_maintenance, false);
             }
-            work.last_request_at = now.instant;
-            let starts_reader = !std::mem::replace(&mut work.is_reading, true);
+            queue_state.last_request_at = now.instant;
+            let starts_reader = !std::mem::replace(&mut queue_state.is_reading, true);
             // Until the new reader has caught up, the queue cannot be reported as empty.
-            work.has_caught_up &= !starts_reader;
+            queue_state.has_caught_up &= !starts_reader;
             (starts_maintenance, starts_reader)
         })?;
         if starts_maintenance {
@@ -56,33 +56,33 @@ impl QueueHandle {
 }
 
 async fn run_maintenance(queue: QueueHandle) {
-    let mut failures = 0_u32;
+    let mut consecutive_failures = 0_u32;
     loop {
         // A deleted stream cannot be read. In-flight events wait in case the stream is undeleted.
         let stream_exists = queue.manager.catalog().state().stream(queue.id.stream).is_some();
-        let polled = queue.update(|work, now| {
-            let has_expired = work.queue.tick(now);
-            work.has_maintenance_task = stream_exists && !work.queue.is_idle();
-            (has_expired, work.has_maintenance_task, work.queue.has_failed_jobs(), work.queue.next_timer())
+        let queue_status = queue.update(|queue_state, now| {
+            let has_expired = queue_state.queue.tick(now);
+            queue_state.has_maintenance_task = stream_exists && !queue_state.queue.is_idle();
+            (has_expired, queue_state.has_maintenance_task, queue_state.queue.has_failed_jobs(), queue_state.queue.next_timer())
         });
         // The queue was deleted or reset.
-        let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = polled else { return };
+        let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = queue_status else { return };
         if has_expired {
             queue.cell.event_available.notify_one();
         }
         if !is_active || queue.coordinator.is_stale() {
             return;
         }
-        let mut wake_at = Instant::now() + POLL_INTERVAL;
+        let mut wake_at = Instant::now() + TIMER_POLL_INTERVAL;
         if has_dead_letters {
             match Box::pin(queue.publish_dead_letters()).await {
                 Ok(()) => {
-                    failures = 0;
+                    consecutive_failures = 0;
                     continue;
                 }
                 Err(error) => {
-                    failures = failures.saturating_add(1);
-                    if failures == WARN_AFTER_FAILURES {
+                    consecutive_failures = consecutive_failures.saturating_add(1);
+                    if consecutive_failures == WARN_AFTER_FAILURES {
                         tracing::warn!(queue = %queue.id.name, %error, "cannot publish dead letters; the queue retains them and will retry");
                     }
                     tracing::debug!(queue = %queue.id.name, %error, "failed to publish dead letters; will retry");

@@ -19,20 +19,20 @@ use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_with_auto_cr
 
 /// The reader stops after this long without a worker request. It exceeds the longest time that a worker may wait for an
 /// event.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The subscription is closed after the buffer has been full for this long, since it would eventually be disconnected
 /// as a slow consumer.
 const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flow-control credit of the subscription.
-const CREDIT_BYTES: u64 = 256 * 1024;
+const SUBSCRIPTION_CREDIT_BYTES: u64 = 256 * 1024;
 /// Minimum credit per lane for a key-ordered queue, whose lanes share the credit because it needs the next events of
 /// all of them.
 const MIN_MERGE_CREDIT_BYTES: u64 = 8 * 1024;
 
 /// The last two lookups of the lanes' end offsets. A lookup is not atomic, so `latest` is complete only for events that
 /// `previous` included.
-struct KnownEnds {
+struct LaneEndSnapshots {
     previous: Cursor,
     latest: Cursor,
 }
@@ -40,7 +40,7 @@ struct KnownEnds {
 /// Reads the stream into the queue until no worker has requested events for `READER_IDLE_TIMEOUT`.
 pub(super) async fn run_reader(queue: QueueHandle) {
     let mut ends =
-        KnownEnds { previous: Cursor::start(queue.id.stream), latest: Cursor::start(queue.id.stream) };
+        LaneEndSnapshots { previous: Cursor::start(queue.id.stream), latest: Cursor::start(queue.id.stream) };
     while let Some(from) = queue.wait_for_demand().await {
         if let Err(error) = Box::pin(queue.run_subscription(from, &mut ends)).await {
             tracing::debug!(queue = %queue.id.name, %error, "failed to read a queue's stream; restarting the read");
@@ -55,16 +55,16 @@ impl QueueHandle {
     /// Waits until the queue needs more events, and returns the cursor to read from. `None` if the reader should stop.
     async fn wait_for_demand(&self) -> Option<Cursor> {
         loop {
-            let polled = self.update(|work, now| {
-                let idle = now.instant.saturating_duration_since(work.last_request_at);
-                work.is_reading = idle < IDLE_TIMEOUT;
-                if !work.is_reading {
-                    work.queue.clear_buffers();
+            let next_read = self.update(|queue_state, now| {
+                let idle_time = now.instant.saturating_duration_since(queue_state.last_request_at);
+                queue_state.is_reading = idle_time < READER_IDLE_TIMEOUT;
+                if !queue_state.is_reading {
+                    queue_state.queue.clear_buffers();
                     return None;
                 }
-                Some((self.demand(work, now) != ReadAction::Pause).then(|| work.queue.read_cursor()))
+                Some((self.demand(queue_state, now) != ReadAction::Pause).then(|| queue_state.queue.read_cursor()))
             });
-            match polled.ok()?.0? {
+            match next_read.ok()?.0? {
                 _ if self.coordinator.is_stale() => return None,
                 Some(from) => return Some(from),
                 None => self.wait_for_lease(POLL_INTERVAL).await,
@@ -73,8 +73,8 @@ impl QueueHandle {
     }
 
     /// Returns the queue's demand for events, which is none while the node's memory budget is exhausted.
-    fn demand(&self, work: &mut QueueState, now: Now) -> ReadAction {
-        if self.coordinator.memory.is_full() { ReadAction::Pause } else { work.queue.read_action(now) }
+    fn demand(&self, queue_state: &mut QueueState, now: Now) -> ReadAction {
+        if self.coordinator.memory.is_full() { ReadAction::Pause } else { queue_state.queue.read_action(now) }
     }
 
     async fn wait_for_lease(&self, timeout: Duration) {
@@ -82,26 +82,26 @@ impl QueueHandle {
     }
 
     /// Runs one subscription. Returns `Ok` if it is no longer needed or must be reopened at another position.
-    async fn run_subscription(&self, from: Cursor, ends: &mut KnownEnds) -> Result<(), ApiError> {
-        let (is_ordered, _) = self.update(|work, _| work.queue.settings.ordered_by_key)?;
+    async fn run_subscription(&self, from: Cursor, ends: &mut LaneEndSnapshots) -> Result<(), ApiError> {
+        let (is_ordered, _) = self.update(|queue_state, _| queue_state.queue.settings.ordered_by_key)?;
         let partitions = self.source_stream().filter(|_| is_ordered).map_or(1, |row| row.settings.partitions);
         let start = v1::SubscribeStart {
             stream: self.stream_ref(),
             stream_id: self.id.stream.0,
             from: Some(From::Cursor(from.to_bytes().into())),
-            credit_bytes: (CREDIT_BYTES / u64::from(partitions.max(1))).max(MIN_MERGE_CREDIT_BYTES),
+            credit_bytes: (SUBSCRIPTION_CREDIT_BYTES / u64::from(partitions.max(1))).max(MIN_MERGE_CREDIT_BYTES),
             format: Format::Events.into(),
             ..v1::SubscribeStart::default()
         };
         let order = if is_ordered { DeliveryOrder::MirroredByKey } else { DeliveryOrder::ByLane };
-        let (mut responses, mut end) =
+        let (mut responses, mut final_status) =
             open_with_auto_credit(self.manager.gateway().clone(), start, order, None).await?;
         let mut full_since = None;
         loop {
-            let ((demand, is_ordered), _) = self.update(|work, now| {
-                let idle = now.instant.saturating_duration_since(work.last_request_at);
-                let demand = (idle < IDLE_TIMEOUT).then(|| self.demand(work, now));
-                (demand, work.queue.settings.ordered_by_key)
+            let ((demand, is_ordered), _) = self.update(|queue_state, now| {
+                let idle_time = now.instant.saturating_duration_since(queue_state.last_request_at);
+                let demand = (idle_time < READER_IDLE_TIMEOUT).then(|| self.demand(queue_state, now));
+                (demand, queue_state.queue.settings.ordered_by_key)
             })?;
             match demand {
                 _ if self.coordinator.is_stale() => return Ok(()),
@@ -122,9 +122,9 @@ impl QueueHandle {
                 () = self.wait_for_lease(POLL_INTERVAL) => continue,
             };
             let Some((framed, _permit)) = response else {
-                let status = end.next().await;
-                let ended = || ApiError::new(Reason::NotReady, "the subscription has ended");
-                return Err(status.and_then(|status| ApiError::from_status(&status)).unwrap_or_else(ended));
+                let status = final_status.next().await;
+                let ended_error = || ApiError::new(Reason::NotReady, "the subscription has ended");
+                return Err(status.and_then(|status| ApiError::from_status(&status)).unwrap_or_else(ended_error));
             };
             let messages = decode_messages(framed)?;
             if is_ordered {
@@ -139,7 +139,7 @@ impl QueueHandle {
     async fn refresh_lane_ends(
         &self,
         received: &[v1::SubscribeResponse],
-        known_ends: &mut KnownEnds,
+        known_ends: &mut LaneEndSnapshots,
     ) -> Result<(), ApiError> {
         let is_new = |response: &v1::SubscribeResponse| {
             let Some(ResponseKind::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response
@@ -160,7 +160,7 @@ impl QueueHandle {
         }
         let has_added_partitions =
             self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
-        self.update(|work, _| work.queue.set_ends(ends.lanes(), has_added_partitions))?;
+        self.update(|queue_state, _| queue_state.queue.set_end_offsets(ends.lanes(), has_added_partitions))?;
         known_ends.previous = std::mem::replace(&mut known_ends.latest, ends);
         Ok(())
     }
@@ -179,30 +179,30 @@ impl QueueHandle {
                 events.events.iter_mut().for_each(detach_buffers);
             }
         }
-        let (has_caught_up, _) = self.update(|work, now| {
+        let (has_caught_up, _) = self.update(|queue_state, now| {
             let mut has_caught_up = false;
             for response in responses {
                 match response.response {
                     Some(ResponseKind::Events(v1::Events { lane: Some(lane), hlc, events, .. })) => {
-                        work.queue.on_events(Lane::try_from(&lane)?, Hlc(hlc), events, now);
+                        queue_state.queue.on_events(Lane::try_from(&lane)?, Hlc(hlc), events, now);
                     }
                     Some(ResponseKind::Gap(v1::Gap { lane: Some(lane), first, next, .. })) => {
                         let lane = Lane::try_from(&lane)?;
-                        work.queue.skip_to(lane, Offset(first));
-                        work.queue.on_gap(lane, Offset(next));
+                        queue_state.queue.skip_to(lane, Offset(first));
+                        queue_state.queue.on_gap(lane, Offset(next));
                     }
                     Some(ResponseKind::Mark(mark)) => {
                         // A lane may end with transaction markers, which must not count as lost once they are dropped.
                         if let Ok(cursor) = Cursor::from_bytes(&mark.cursor) {
-                            cursor.lanes().for_each(|(lane, next)| work.queue.skip_to(lane, next));
+                            cursor.lanes().for_each(|(lane, next)| queue_state.queue.skip_to(lane, next));
                         }
                         has_caught_up |= mark.caught_up;
-                        work.stalled = mark.stalled;
+                        queue_state.stalled_transactions = mark.stalled;
                     }
                     _ => {}
                 }
             }
-            work.has_caught_up |= has_caught_up;
+            queue_state.has_caught_up |= has_caught_up;
             Ok::<bool, ApiError>(has_caught_up)
         })?;
         if has_caught_up? {
@@ -240,7 +240,7 @@ mod tests {
         };
         let mut framed = Vec::new();
         for cursor in [&b"one"[..], b"", b"three"] {
-            meridian_wire::frame_into(&mark(cursor), &mut framed);
+            meridian_wire::append_grpc_frame(&mark(cursor), &mut framed);
         }
         let framed = Bytes::from(framed);
         assert_eq!(decode_messages(framed.clone()).unwrap(), [mark(b"one"), mark(b""), mark(b"three")]);

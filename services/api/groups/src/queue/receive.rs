@@ -29,7 +29,7 @@ const INITIAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before an event that could not be read is retried.
 const UNREADABLE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks that the stream still exists.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counts a worker as waiting. On drop, it wakes another waiting worker to check for events.
 struct WaiterGuard(Arc<GroupCell>);
@@ -73,7 +73,7 @@ impl QueueHandle {
             worker: worker_key(&request.worker, &request.worker_id),
             max_events: request.max_events.max(1) as usize,
             max_bytes: TARGET_RESPONSE_BYTES,
-            lease: (request.lease_ms > 0).then(|| Duration::from_millis(request.lease_ms)),
+            lease_duration: (request.lease_ms > 0).then(|| Duration::from_millis(request.lease_ms)),
             lanes: LaneFilter(request.lanes.iter().map(Lane::try_from).collect::<Result<_, _>>()?),
         };
         let mut was_isolating = false;
@@ -82,10 +82,10 @@ impl QueueHandle {
             let notified =
                 self.cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
             self.start_tasks(true)?;
-            let ((leased, next_at, has_caught_up, stalled, is_isolating), ticket) =
-                self.update(|work, now| {
-                    let (leased, next_at) = work.queue.lease_events(&lease_request, now);
-                    (leased, next_at, work.has_caught_up, work.stalled.clone(), work.queue.is_isolating())
+            let ((leased, next_event_at, has_caught_up, stalled, is_isolating), ticket) =
+                self.update(|queue_state, now| {
+                    let (leased, next_event_at) = queue_state.queue.lease_events(&lease_request, now);
+                    (leased, next_event_at, queue_state.has_caught_up, queue_state.stalled_transactions.clone(), queue_state.queue.is_isolating())
                 })?;
             // Wake the reader even if nothing was leased, because events may have left the buffer to wait behind
             // others with the same key.
@@ -109,13 +109,13 @@ impl QueueHandle {
             let deadline =
                 if has_caught_up { deadline } else { deadline.max(started + INITIAL_READ_TIMEOUT) };
             if self.manager.is_draining() {
-                return Err(self.manager.not_ready());
+                return Err(self.manager.not_ready_error());
             }
             if Instant::now() >= deadline {
                 return Ok(v1::ReceiveResponse { stalled, ..Default::default() });
             }
             let wake_at =
-                next_at.map_or(deadline, |at| deadline.min(at.into())).min(Instant::now() + POLL_INTERVAL);
+                next_event_at.map_or(deadline, |at| deadline.min(at.into())).min(Instant::now() + STREAM_CHECK_INTERVAL);
             tokio::select! {
                 () = notified => {}
                 () = tokio::time::sleep_until(wake_at) => {}
@@ -142,46 +142,46 @@ impl QueueHandle {
         let mut guard = LeaseGuard { queue: self, leases };
         // The maintenance task must run to expire these leases.
         self.start_tasks(true)?;
-        let mut trimmed = BTreeMap::new();
+        let mut first_untrimmed = BTreeMap::new();
         for LeasedEvent { position, content, .. } in &mut leased {
             // The event may have been prefetched before it was trimmed.
             if position.offset
-                < *trimmed
+                < *first_untrimmed
                     .entry(position.lane)
                     .or_insert_with(|| self.manager.reads().first_untrimmed(position.lane))
             {
                 *content = None;
             }
         }
-        let unread: Vec<EventPosition> =
+        let unread_positions: Vec<EventPosition> =
             leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.position).collect();
         let (persisted, fetched) =
-            tokio::join!(self.wait_persisted(ticket), self.fetch_events(unread, TARGET_RESPONSE_BYTES));
+            tokio::join!(self.wait_persisted(ticket), self.fetch_events(unread_positions, TARGET_RESPONSE_BYTES));
         persisted?;
-        let FetchedEvents { mut found, unavailable, deferred } = fetched;
-        let (mut events, mut bytes, mut lost, mut delayed) =
+        let FetchedEvents { mut contents, unavailable_lanes, deferred_positions } = fetched;
+        let (mut events, mut response_bytes, mut lost_events, mut delayed_leases) =
             (Vec::new(), 0, Vec::new(), BTreeMap::<EventPosition, u64>::new());
         let now = std::time::Instant::now();
         for LeasedEvent { position, lease_id, tries, expires_at, content } in leased {
             // If persisting was slow, the lease may have expired and gone to another worker.
-            if deferred.contains(&position) || expires_at <= now {
+            if deferred_positions.contains(&position) || expires_at <= now {
                 continue;
             }
-            let Some(content) = content.or_else(|| found.remove(&position)) else {
+            let Some(content) = content.or_else(|| contents.remove(&position)) else {
                 guard.leases.remove(&position);
-                if unavailable.contains(&position.lane) {
-                    delayed.insert(position, lease_id);
+                if unavailable_lanes.contains(&position.lane) {
+                    delayed_leases.insert(position, lease_id);
                 } else {
-                    lost.push((position, lease_id));
+                    lost_events.push((position, lease_id));
                 }
                 continue;
             };
-            if !fits_in_response(bytes, content.bytes()) {
+            if !fits_in_response(response_bytes, content.bytes()) {
                 // Mark the response as full, so that no later event overtakes this one.
-                bytes = TARGET_RESPONSE_BYTES;
+                response_bytes = TARGET_RESPONSE_BYTES;
                 continue;
             }
-            bytes += content.bytes();
+            response_bytes += content.bytes();
             guard.leases.remove(&position);
             events.push(v1::LeasedEvent {
                 lease: encode_lease(&self.id, position, lease_id).into(),
@@ -192,13 +192,13 @@ impl QueueHandle {
                 lease_ms: millis(expires_at.saturating_duration_since(now)),
             });
         }
-        if !delayed.is_empty() {
-            self.release_untried(delayed, UNREADABLE_RETRY_DELAY)?;
+        if !delayed_leases.is_empty() {
+            self.release_untried(delayed_leases, UNREADABLE_RETRY_DELAY)?;
         }
-        if !lost.is_empty() {
-            tracing::warn!(queue = %self.id.name, events = lost.len(), "a queue lost events: the stream deleted them before a worker processed them");
-            self.update(|work, _| {
-                lost.into_iter().for_each(|(position, lease_id)| work.queue.abandon(position, lease_id));
+        if !lost_events.is_empty() {
+            tracing::warn!(queue = %self.id.name, events = lost_events.len(), "a queue lost events: the stream deleted them before a worker processed them");
+            self.update(|queue_state, _| {
+                lost_events.into_iter().for_each(|(position, lease_id)| queue_state.queue.abandon(position, lease_id));
             })?;
         }
         Ok(events)
@@ -206,11 +206,11 @@ impl QueueHandle {
 
     /// Releases leases without counting them as delivery attempts.
     fn release_untried(&self, leases: BTreeMap<EventPosition, u64>, delay: Duration) -> Result<(), ApiError> {
-        self.update(|work, now| {
-            for (position, number) in leases {
+        self.update(|queue_state, now| {
+            for (position, lease_id) in leases {
                 let outcome = Outcome::Retry { delay: Some(delay), reason: String::new(), untried: true };
                 // The lease may have expired already.
-                let _ = work.queue.settle(position, number, outcome, now);
+                let _ = queue_state.queue.settle(position, lease_id, outcome, now);
             }
         })?;
         self.cell.event_available.notify_one();

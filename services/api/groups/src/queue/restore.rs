@@ -18,9 +18,9 @@ impl QueueHandle {
         if self.coordinator.memory.is_full() {
             return Err(self.coordinator.memory.full_error());
         }
-        let mut done: Vec<(Lane, Range<u64>)> = Vec::new();
+        let mut done_ranges: Vec<(Lane, Range<u64>)> = Vec::new();
         for range in &request.done {
-            done.push((self.validate_lane(&range.lane.unwrap_or_default())?, range.first..range.next));
+            done_ranges.push((self.validate_lane(&range.lane.unwrap_or_default())?, range.first..range.next));
         }
         let mut jobs = Vec::new();
         for job in &request.jobs {
@@ -32,7 +32,7 @@ impl QueueHandle {
         }
         let (repeated, ticket) = self.update(|queue_state, now| {
             let is_unused = !queue_state.is_reading && queue_state.queue.workers().is_empty();
-            is_unused.then(|| queue_state.queue.restore(&done, &jobs, now))
+            is_unused.then(|| queue_state.queue.restore(&done_ranges, &jobs, now))
         })?;
         let repeated = repeated.ok_or_else(|| {
             let message =

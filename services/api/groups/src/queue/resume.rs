@@ -23,21 +23,21 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resumes the queues of each shard that this node starts to lead. Never returns.
 pub async fn run_queue_resumer(manager: GroupManager) {
-    let mut resumed: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
+    let mut resumed_epochs: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        let home = manager.host().local_origin();
-        for shard in manager.host().all() {
-            let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == home);
-            let Some(epoch) = leader_epoch.filter(|epoch| resumed.get(&shard.id) != Some(epoch)) else {
+        let local_origin = manager.host().local_origin();
+        for shard in manager.host().all_shards() {
+            let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == local_origin);
+            let Some(epoch) = leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch)) else {
                 continue;
             };
             let resume = Box::pin(resume_queues(&manager, shard.id));
             match tokio::time::timeout(RESUME_TIMEOUT, resume).await {
                 Ok(Ok(())) => {
-                    resumed.insert(shard.id, epoch);
+                    resumed_epochs.insert(shard.id, epoch);
                 }
                 // The next tick retries.
                 Ok(Err(error)) => {
@@ -53,7 +53,7 @@ pub async fn run_queue_resumer(manager: GroupManager) {
 async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
     let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader()) };
     wait_applied(&leader).await?;
-    let mut overloaded = None;
+    let mut overload_error = None;
     for row in manager.scan_prefix(all_groups_prefix(), shard).await? {
         let is_queue = decode_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
         let Some(id) = GroupId::from_group_key(&row.key).filter(|_| is_queue) else { continue };
@@ -66,10 +66,10 @@ async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), Api
                 return Err(error);
             }
             // There may still be enough memory for the other queues.
-            Err(error) if error.reason == Reason::Overloaded => overloaded = Some(error),
+            Err(error) if error.reason == Reason::Overloaded => overload_error = Some(error),
             // Any other error most likely means that the stream was deleted, so no worker is waiting.
             _ => {}
         }
     }
-    overloaded.map_or(Ok(()), Err)
+    overload_error.map_or(Ok(()), Err)
 }

@@ -13,25 +13,25 @@ use meridian_reads::extents::Extent;
 impl GroupManager {
     /// Returns the first offset of each lane that any reachable region retains. Other regions are queried only for
     /// lanes that start after `needed_from` here.
-    pub(super) async fn first_retained(&self, needed: &Cursor) -> Result<BTreeMap<Lane, Offset>, ApiError> {
-        let extents = self.queue_extents(needed.stream).await?;
-        let incomplete = extents
+    pub(super) async fn first_retained_offsets(&self, needed_from: &Cursor) -> Result<BTreeMap<Lane, Offset>, ApiError> {
+        let extents = self.queue_extents(needed_from.stream).await?;
+        let incomplete_extents = extents
             .iter()
-            .filter(|extent| extent.start > needed.next(extent.lane.origin, extent.lane.partition));
+            .filter(|extent| extent.start > needed_from.next(extent.lane.origin, extent.lane.partition));
         let shards: BTreeSet<ShardId> =
-            incomplete.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
-        let remote = match shards.is_empty() {
+            incomplete_extents.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
+        let remote_ranges = match shards.is_empty() {
             true => BTreeMap::new(),
-            false => self.reads().remote_ranges(needed.stream, &shards, None).await,
+            false => self.reads().remote_ranges(needed_from.stream, &shards, None).await,
         };
-        let first = |extent: &Extent| {
-            let starts = remote.get(&extent.lane).into_iter().flatten().map(|range| range.start);
+        let lane_start = |extent: &Extent| {
+            let starts = remote_ranges.get(&extent.lane).into_iter().flatten().map(|range| range.start);
             (
                 extent.lane,
                 starts.fold(extent.start, Offset::min).max(self.reads().first_untrimmed(extent.lane)),
             )
         };
-        Ok(extents.iter().map(first).collect())
+        Ok(extents.iter().map(lane_start).collect())
     }
 
     /// Returns the extents of all lanes of a stream, or none if it was deleted.
@@ -44,9 +44,9 @@ impl GroupManager {
     /// events do not count as lost.
     pub(crate) async fn queue_start(&self, start: &Cursor) -> Result<Cursor, ApiError> {
         let mut start = start.clone();
-        for (lane, first) in self.first_retained(&start).await? {
-            if first > Offset::ZERO && !start.has(lane.origin, lane.partition) {
-                start.set(lane.origin, lane.partition, first);
+        for (lane, first_offset) in self.first_retained_offsets(&start).await? {
+            if first_offset > Offset::ZERO && !start.has(lane.origin, lane.partition) {
+                start.set(lane.origin, lane.partition, first_offset);
             }
         }
         Ok(start)
@@ -55,19 +55,19 @@ impl GroupManager {
     /// Moves a queue without workers past upcoming transaction markers and aborted events, because once retention drops
     /// them they look like lost events.
     pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &GroupCell) {
-        let unread = cell.lock().and_then(|state| {
-            state.queue_state.as_ref().filter(|work| !work.is_reading).map(|work| work.queue.read_cursor())
+        let read_cursor = cell.lock().and_then(|state| {
+            state.queue_state.as_ref().filter(|queue_state| !queue_state.is_reading).map(|queue_state| queue_state.queue.read_cursor())
         });
-        let Some(unread) = unread.filter(|_| self.gateway().transactions_enabled()) else { return };
+        let Some(read_cursor) = read_cursor.filter(|_| self.gateway().transactions_enabled()) else { return };
         for extent in self.queue_extents(id.stream).await.unwrap_or_default() {
-            let first = unread.next(extent.lane.origin, extent.lane.partition);
+            let first_offset = read_cursor.next(extent.lane.origin, extent.lane.partition);
             let next =
-                if first < extent.start { first } else { self.next_visible_offset(&extent, first).await };
-            if next > first
+                if first_offset < extent.start { first_offset } else { self.next_visible_offset(&extent, first_offset).await };
+            if next > first_offset
                 && let Some(mut state) = cell.lock()
-                && let Some(work) = &mut state.queue_state
+                && let Some(queue_state) = &mut state.queue_state
             {
-                work.queue.skip_hidden(extent.lane, first, next);
+                queue_state.queue.skip_hidden(extent.lane, first_offset, next);
                 coordinator.persist_queue(id, &mut state);
             }
         }
@@ -78,11 +78,11 @@ impl GroupManager {
     pub async fn refresh_retention(&self, cell: &GroupCell) {
         let cursor = cell.lock().and_then(|state| Some(state.queue_state.as_ref()?.queue.cursor()));
         let Some(cursor) = cursor else { return };
-        let Ok(retained) = self.first_retained(&cursor).await else { return };
+        let Ok(retained) = self.first_retained_offsets(&cursor).await else { return };
         let Some(mut state) = cell.lock() else { return };
-        let Some(work) = &mut state.queue_state else { return };
-        for (lane, first) in retained.into_iter().filter(|(_, first)| *first > Offset::ZERO) {
-            work.queue.set_retained(lane, first, self.reads().first_untrimmed(lane));
+        let Some(queue_state) = &mut state.queue_state else { return };
+        for (lane, first_offset) in retained.into_iter().filter(|(_, first_offset)| *first_offset > Offset::ZERO) {
+            queue_state.queue.set_retained(lane, first_offset, self.reads().first_untrimmed(lane));
         }
     }
 }

@@ -21,21 +21,21 @@ pub(super) async fn withheld_by_transaction(
     }
     let (batches, _, permit) = manager.read_batches(lane, offset).await.ok()?;
     let hidden_reason =
-        no_event_reason(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
+        no_event_reason(batches.iter().find(|batch| (batch.base_offset..batch.next_offset()).contains(&offset))?);
     drop((batches, permit));
     if let Some(reason) = hidden_reason {
         let (state, reason) = (State::NoEvent.into(), reason.to_owned());
         return Some(v1::GetQueuedEventResponse { state, reason, ..Default::default() });
     }
     let extents = manager.reads().extents(lane.stream, [manager.reads().shard_of(lane)?], None).await.ok()?;
-    let first = manager.reads().blocked_at(extents.iter().find(|extent| extent.lane == lane)?)?;
+    let blocked_offset = manager.reads().blocked_at(extents.iter().find(|extent| extent.lane == lane)?)?;
     let state = State::BehindTransaction.into();
-    (first <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
+    (blocked_offset <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
 }
 
 /// Returns why a batch is never delivered, or `None` if it can be.
 fn no_event_reason(batch: &LaneBatch) -> Option<&'static str> {
-    match batch.fate {
+    match batch.transaction_status {
         TransactionStatus::Aborted => Some("its transaction was aborted"),
         TransactionStatus::Unknown => Some("the outcome of its transaction is unknown in this region"),
         TransactionStatus::Committed if batch.is_hidden() => {
@@ -47,7 +47,7 @@ fn no_event_reason(batch: &LaneBatch) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Marker, within_transaction};
+    use meridian_batch::{BatchBuilder, Codec, Event, Marker, set_transactional_flag};
     use meridian_types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
     use super::*;
@@ -56,11 +56,11 @@ mod tests {
     fn distinguishes_markers_and_uncommitted_batches_from_events() {
         let mut events = BatchBuilder::new(Codec::None);
         events.push(&Event::default()).unwrap();
-        let events = within_transaction(events.build().unwrap());
+        let events = set_transactional_flag(events.build().unwrap());
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
-        let marker = Marker { producer, epoch, is_committed: false, number: 1, fences: false };
+        let marker = Marker { producer, epoch, is_committed: false, transaction_number: 1, fences_previous_epoch: false };
         let reason_for =
-            |batch, fate| no_event_reason(&LaneBatch { base: Offset(0), events: 1, hlc: 1, batch, fate });
+            |batch, transaction_status| no_event_reason(&LaneBatch { base_offset: Offset(0), event_count: 1, hlc: 1, batch, transaction_status });
         assert!(
             reason_for(marker.to_batch(Timestamp(1)).unwrap(), TransactionStatus::Committed)
                 .unwrap()

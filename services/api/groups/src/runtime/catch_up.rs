@@ -11,7 +11,7 @@ const SAMPLE_WINDOW: Duration = Duration::from_secs(300);
 /// Samples that are closer together than this do not give a useful rate.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of tracked groups. Exceeding it clears all samples.
-const MAX_GROUPS: usize = 4096;
+const MAX_TRACKED_GROUPS: usize = 4096;
 
 /// Recent lag samples per group.
 #[derive(Default)]
@@ -22,23 +22,23 @@ impl CatchUpEstimator {
     /// that is unknown or the lag is not shrinking.
     pub fn observe(&self, id: &GroupId, lag: u64, now: Instant) -> Option<u64> {
         let mut groups = self.0.lock();
-        if groups.len() >= MAX_GROUPS && !groups.contains_key(id) {
+        if groups.len() >= MAX_TRACKED_GROUPS && !groups.contains_key(id) {
             groups.clear();
         }
         let samples = groups.entry(id.clone()).or_default();
-        while samples.pop_front_if(|(at, _)| now.saturating_duration_since(*at) > SAMPLE_WINDOW).is_some() {}
-        let oldest = samples.front().copied();
-        if samples.back().is_none_or(|(at, _)| now.saturating_duration_since(*at) >= MIN_SAMPLE_INTERVAL) {
+        while samples.pop_front_if(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > SAMPLE_WINDOW).is_some() {}
+        let oldest_sample = samples.front().copied();
+        if samples.back().is_none_or(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL) {
             samples.push_back((now, lag));
         }
         if lag == 0 {
             return None;
         }
-        let (at, previous_lag) =
-            oldest.filter(|(at, _)| now.saturating_duration_since(*at) >= MIN_SAMPLE_INTERVAL)?;
-        let handled = previous_lag.checked_sub(lag).filter(|handled| *handled > 0)?;
-        let elapsed_ms = now.saturating_duration_since(at).as_millis();
-        u64::try_from(u128::from(lag) * elapsed_ms / u128::from(handled)).ok()
+        let (sampled_at, previous_lag) =
+            oldest_sample.filter(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) >= MIN_SAMPLE_INTERVAL)?;
+        let lag_reduction = previous_lag.checked_sub(lag).filter(|lag_reduction| *lag_reduction > 0)?;
+        let elapsed_ms = now.saturating_duration_since(sampled_at).as_millis();
+        u64::try_from(u128::from(lag) * elapsed_ms / u128::from(lag_reduction)).ok()
     }
 }
 

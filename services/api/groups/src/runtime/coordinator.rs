@@ -20,7 +20,7 @@ use tokio::sync::{Notify, OnceCell, watch};
 use super::last_stored::LatestHlcs;
 use super::memory::{GroupMemory, MemoryReservation, estimate_group_bytes};
 use super::row_writer::{COMMIT_TIMEOUT, CommitError, RowWriter, WriteTicket};
-use super::waiters::Waiters;
+use super::waiters::WaitingWorkers;
 
 /// Interval between checks for expired sessions.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,7 +46,7 @@ pub struct QueueState {
     /// Whether the reader has caught up with this region's events at least once since it started.
     pub has_caught_up: bool,
     /// The stalled transactions that the queue's subscription last reported.
-    pub stalled: Vec<meridian_wire::v1::StalledTransaction>,
+    pub stalled_transactions: Vec<meridian_wire::v1::StalledTransaction>,
     /// Whether a task is handling the queue's lease expiry, delays and dead letters.
     pub has_maintenance_task: bool,
 }
@@ -59,7 +59,7 @@ impl QueueState {
             last_request_at,
             is_reading: false,
             has_caught_up: false,
-            stalled: Vec::new(),
+            stalled_transactions: Vec::new(),
             has_maintenance_task: false,
         }
     }
@@ -72,18 +72,18 @@ pub struct GroupState {
     /// Set if the group is a work queue.
     pub queue_state: Option<QueueState>,
     /// Members that have left, including while the group was active in another region.
-    pub departed: DepartedMembers,
+    pub departed_members: DepartedMembers,
     /// The highest term (ownership generation) seen for this group.
     pub term: u64,
     pub active_region: ActiveRegion,
     /// When the rows mirrored from other regions were last checked.
-    pub rows_compared_at: Instant,
+    pub mirrors_checked_at: Instant,
     /// When the other regions were last asked where the group is active.
     pub regions_queried_at: Instant,
     /// Identifies the group's most recent log write, so that callers can wait for its commit.
-    pub ticket: WriteTicket,
+    pub last_write_ticket: WriteTicket,
     /// The stream's last known partition count.
-    pub partitions: u32,
+    pub partition_count: u32,
     last_used_at: Instant,
     reservation: Option<MemoryReservation>,
 }
@@ -91,17 +91,17 @@ pub struct GroupState {
 impl GroupState {
     pub fn new(group: Option<Group>, term: u64, active_region: ActiveRegion) -> Self {
         let now = Instant::now();
-        let ticket = WriteTicket::default();
+        let last_write_ticket = WriteTicket::default();
         Self {
             group,
             queue_state: None,
-            departed: DepartedMembers::default(),
+            departed_members: DepartedMembers::default(),
             term,
             active_region,
-            rows_compared_at: now,
+            mirrors_checked_at: now,
             regions_queried_at: now,
-            ticket,
-            partitions: 0,
+            last_write_ticket,
+            partition_count: 0,
             last_used_at: now,
             reservation: None,
         }
@@ -112,9 +112,9 @@ impl GroupState {
 pub struct GroupCell {
     pub state: OnceCell<Mutex<GroupState>>,
     /// Notified whenever the membership or assignment changes.
-    pub changed: watch::Sender<()>,
+    pub membership_changed: watch::Sender<()>,
     /// Wakes workers when an event may be available.
-    pub event_available: Waiters,
+    pub event_available: WaitingWorkers,
     /// Notified when workers take prefetched events.
     pub prefetch_consumed: Notify,
     /// Notified when the maintenance task has new work.
@@ -128,7 +128,7 @@ impl Default for GroupCell {
         let (event_available, prefetch_consumed, maintenance_due, waiting_workers) = Default::default();
         Self {
             state: OnceCell::new(),
-            changed: watch::Sender::new(()),
+            membership_changed: watch::Sender::new(()),
             event_available,
             prefetch_consumed,
             maintenance_due,
@@ -153,19 +153,19 @@ pub struct Coordinator {
     pub writer: RowWriter,
     /// The memory budget for groups and queues, shared by all coordinators on this node.
     pub memory: Arc<GroupMemory>,
-    pub last_stored: Arc<LatestHlcs>,
+    pub latest_hlcs: Arc<LatestHlcs>,
     cells: Mutex<HashMap<GroupId, Arc<GroupCell>>>,
     /// The shard's transactions, loaded on first use.
     pub transactions: OnceCell<Mutex<Transactions>>,
     /// Notified when a transaction has ended on all its participants.
     pub transaction_ended: watch::Sender<()>,
     /// Locked between reading the version of a Kafka membership row and queueing its replacement.
-    pub kafka_writes: tokio::sync::Mutex<()>,
+    pub kafka_write_lock: tokio::sync::Mutex<()>,
 }
 
 impl Coordinator {
     /// Returns the group's in-memory state holder, creating an empty one if necessary.
-    pub fn cell(&self, id: &GroupId) -> Arc<GroupCell> {
+    pub fn group_cell(&self, id: &GroupId) -> Arc<GroupCell> {
         self.cells.lock().entry(id.clone()).or_default().clone()
     }
 
@@ -177,14 +177,14 @@ impl Coordinator {
     /// Queues the group's row and its queue's changed rows for the log.
     pub fn persist_group(&self, id: &GroupId, state: &mut GroupState, cell: &GroupCell) {
         if let Some(group) = &state.group {
-            state.term = group.rank();
+            state.term = group.effective_term();
             let mut rows = vec![group.row(id)];
             // Write the group and queue rows together, because queue rows are ignored if their term (ownership
             // generation) differs from the group's.
             rows.extend(state.queue_state.iter_mut().flat_map(|queue_state| queue_state.queue.take_rows(id)));
-            state.ticket = self.writer.enqueue(rows);
+            state.last_write_ticket = self.writer.enqueue(rows);
             self.update_memory_usage(state);
-            cell.changed.send_replace(());
+            cell.membership_changed.send_replace(());
         }
     }
 
@@ -193,14 +193,14 @@ impl Coordinator {
         let rows =
             state.queue_state.as_mut().map_or_else(Vec::new, |queue_state| queue_state.queue.take_rows(id));
         if !rows.is_empty() {
-            state.ticket = self.writer.enqueue(rows);
+            state.last_write_ticket = self.writer.enqueue(rows);
         }
         self.update_memory_usage(state);
     }
 
     /// Updates the group's memory reservation to its current size.
     fn update_memory_usage(&self, state: &mut GroupState) {
-        let queue_bytes = state.queue_state.as_ref().map_or(0, |queue_state| queue_state.queue.memory());
+        let queue_bytes = state.queue_state.as_ref().map_or(0, |queue_state| queue_state.queue.memory_bytes());
         let bytes = estimate_group_bytes(state.group.as_ref()) + queue_bytes;
         state.reservation.get_or_insert_with(|| MemoryReservation::new(&self.memory)).set(bytes);
     }
@@ -208,7 +208,7 @@ impl Coordinator {
     /// Waits until a majority confirms, after this call began, that this node still leads the shard. A partitioned
     /// leader is unaware of its successor, which reassigns partitions once the members' sessions expire there.
     pub async fn confirm_leadership(&self) -> Result<(), CommitError> {
-        match tokio::time::timeout(COMMIT_TIMEOUT, self.leader.read()).await {
+        match tokio::time::timeout(COMMIT_TIMEOUT, self.leader.read_committed_mark()).await {
             Ok(Ok(_)) if !self.is_stale() => Ok(()),
             Ok(_) => Err(CommitError::NotLeader),
             Err(_) => Err(CommitError::TimedOut),
@@ -230,18 +230,18 @@ impl Coordinator {
             };
             let mut state = state.lock();
             self.update_memory_usage(&mut state);
-            let partitions = state.partitions;
+            let partitions = state.partition_count;
             if let Some(group) = &mut state.group
                 && !group.members.is_empty()
             {
-                let last_hlc = |partition| self.last_stored.get(id.stream, partition);
+                let last_hlc = |partition| self.latest_hlcs.get(id.stream, partition);
                 if group.tick(partitions, LogTime { now, last_hlc: &last_hlc }) {
                     self.persist_group(&id, &mut state, &cell);
                 }
                 continue;
             }
             let is_idle = now.instant.saturating_duration_since(state.last_used_at) > IDLE_TIMEOUT;
-            if is_idle && self.writer.is_committed(state.ticket) {
+            if is_idle && self.writer.is_committed(state.last_write_ticket) {
                 drop(state);
                 self.remove_unused(&id, &cell);
             }
@@ -259,7 +259,7 @@ impl Coordinator {
         let mut cells = self.cells.lock();
         // The last holder may have made a change that is not committed yet.
         let is_persisted =
-            || cell.state.get().is_none_or(|state| self.writer.is_committed(state.lock().ticket));
+            || cell.state.get().is_none_or(|state| self.writer.is_committed(state.lock().last_write_ticket));
         if Arc::strong_count(cell) == 2 && is_persisted() {
             cells.remove(id);
         }
@@ -270,7 +270,7 @@ impl Coordinator {
 pub struct Coordinators {
     clock: Arc<dyn Clock>,
     memory: Arc<GroupMemory>,
-    last_stored: Arc<LatestHlcs>,
+    latest_hlcs: Arc<LatestHlcs>,
     by_shard: Arc<Mutex<HashMap<ShardId, Arc<Coordinator>>>>,
 }
 
@@ -278,7 +278,7 @@ impl Coordinators {
     /// `memory_bytes` is the approximate memory limit for all groups and queues.
     pub fn new(clock: Arc<dyn Clock>, last_stored: LatestHlcs, memory_bytes: u64) -> Self {
         let memory = GroupMemory::new(memory_bytes);
-        Self { clock, memory, last_stored: Arc::new(last_stored), by_shard: Arc::default() }
+        Self { clock, memory, latest_hlcs: Arc::new(last_stored), by_shard: Arc::default() }
     }
 
     /// Returns the live coordinators of all shards with groups in memory.
@@ -304,11 +304,11 @@ impl Coordinators {
             epoch,
             writer,
             memory,
-            last_stored: self.last_stored.clone(),
+            latest_hlcs: self.latest_hlcs.clone(),
             cells: Mutex::default(),
             transactions: OnceCell::new(),
             transaction_ended: watch::Sender::new(()),
-            kafka_writes: tokio::sync::Mutex::default(),
+            kafka_write_lock: tokio::sync::Mutex::default(),
         });
         by_shard.insert(leader.id, coordinator.clone());
         tokio::spawn(run_ticker(

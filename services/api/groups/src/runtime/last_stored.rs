@@ -21,7 +21,7 @@ impl LatestHlcs {
     pub fn get(&self, stream: StreamId, partition: Partition) -> Hlc {
         let state = self.catalog.state();
         let shards = state.regions().flat_map(|region| {
-            let shard_number = shard_of(stream, partition, region.shards);
+            let shard_number = shard_of(stream, partition, region.shard_count);
             region.origins().map(move |origin| ShardId { origin, no: shard_number })
         });
         shards.filter_map(|shard| Some(self.host.get(shard)?.progress().hlc)).max().unwrap_or_default()

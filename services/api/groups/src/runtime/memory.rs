@@ -18,9 +18,9 @@ pub const MAX_GROUP_OVERSHOOT_BYTES: u64 = GROUP_HEADROOM_BYTES + (64 << 20);
 /// Fixed cost of a group in memory, including its tasks.
 const GROUP_OVERHEAD_BYTES: usize = 2 << 10;
 /// Estimated size of a member with names of maximum length.
-const MEMBER_BYTES: usize = 1 << 10;
+const MEMBER_ESTIMATE_BYTES: usize = 1 << 10;
 /// Estimated size of a partition's positions and start offsets, for a few regions.
-const PARTITION_BYTES: usize = 512;
+const PARTITION_ESTIMATE_BYTES: usize = 512;
 
 /// Retry delay suggested to clients when memory is full.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -29,29 +29,29 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) fn estimate_group_bytes(group: Option<&Group>) -> usize {
     GROUP_OVERHEAD_BYTES
         + group.map_or(0, |group| {
-            group.members.len() * MEMBER_BYTES + group.ownership.len() * PARTITION_BYTES + group.note_bytes
+            group.members.len() * MEMBER_ESTIMATE_BYTES + group.ownership.len() * PARTITION_ESTIMATE_BYTES + group.note_bytes
         })
 }
 
 /// The memory budget for groups and queues across all shards of a node.
 pub struct GroupMemory {
-    limit: u64,
-    used: AtomicU64,
+    limit_bytes: u64,
+    used_bytes: AtomicU64,
 }
 
 impl GroupMemory {
-    pub fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { limit, used: AtomicU64::new(0) })
+    pub fn new(limit_bytes: u64) -> Arc<Self> {
+        Arc::new(Self { limit_bytes, used_bytes: AtomicU64::new(0) })
     }
 
     /// Whether the limit is reached, so that queues must not read more events.
     pub fn is_full(&self) -> bool {
-        self.used.load(Ordering::Relaxed) >= self.limit
+        self.used_bytes.load(Ordering::Relaxed) >= self.limit_bytes
     }
 
     /// Whether the headroom for consumer groups is used up too.
     pub fn is_exhausted(&self) -> bool {
-        self.used.load(Ordering::Relaxed) >= self.limit.saturating_add(GROUP_HEADROOM_BYTES)
+        self.used_bytes.load(Ordering::Relaxed) >= self.limit_bytes.saturating_add(GROUP_HEADROOM_BYTES)
     }
 
     /// Checks that there is memory for another group or member.
@@ -64,7 +64,7 @@ impl GroupMemory {
 
     /// Returns the OVERLOADED error for a request that needs more memory.
     pub fn full_error(&self) -> ApiError {
-        let limit = self.limit;
+        let limit = self.limit_bytes;
         let message = format!(
             "this node has reached its memory limit of {limit} bytes for consumer groups and work \
              queues; try again, reduce the number of leased and delayed events, or raise \
@@ -86,15 +86,15 @@ impl MemoryReservation {
     }
 
     pub fn set(&mut self, bytes: usize) {
-        let previous = std::mem::replace(&mut self.bytes, bytes as u64);
+        let previous_bytes = std::mem::replace(&mut self.bytes, bytes as u64);
         // Wrapping arithmetic turns the addition into a subtraction when the reservation shrinks.
-        self.memory.used.fetch_add(self.bytes.wrapping_sub(previous), Ordering::Relaxed);
+        self.memory.used_bytes.fetch_add(self.bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
     }
 
     /// Whether this reservation may grow. The only reservation always may, because a lowered limit would otherwise
     /// block it permanently.
     pub fn can_grow(&self) -> bool {
-        !self.memory.is_full() || self.memory.used.load(Ordering::Relaxed) <= self.bytes
+        !self.memory.is_full() || self.memory.used_bytes.load(Ordering::Relaxed) <= self.bytes
     }
 }
 
@@ -127,6 +127,6 @@ mod tests {
         drop(first);
         assert!(memory.check_group_capacity().is_ok());
         drop(second);
-        assert_eq!(memory.used.load(Ordering::Relaxed), 0);
+        assert_eq!(memory.used_bytes.load(Ordering::Relaxed), 0);
     }
 }

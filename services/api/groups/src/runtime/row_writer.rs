@@ -37,7 +37,7 @@ pub enum CommitError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitProgress {
-    Through(WriteTicket),
+    CommittedThrough(WriteTicket),
     Failed,
 }
 
@@ -81,7 +81,7 @@ impl PendingRows {
     }
 
     /// Takes the backlog as frames. The rows are in memory twice until [`PendingRows::finish_write`].
-    fn take(&mut self) -> (WriteTicket, Vec<Vec<StateRow>>) {
+    fn take_frames(&mut self) -> (WriteTicket, Vec<Vec<StateRow>>) {
         self.in_flight_bytes = 2 * self.backlog.bytes();
         let frames = self.backlog.take();
         self.update_reservation();
@@ -94,17 +94,17 @@ impl PendingRows {
     }
 
     fn update_reservation(&mut self) {
-        if let Some(share) = &mut self.reservation {
-            share.set(self.backlog.bytes() + self.in_flight_bytes);
+        if let Some(memory_reservation) = &mut self.reservation {
+            memory_reservation.set(self.backlog.bytes() + self.in_flight_bytes);
         }
     }
 }
 
 /// Queues rows for a shard's log and tracks their commit.
 pub struct RowWriter {
-    pending: Arc<Mutex<PendingRows>>,
+    pending_rows: Arc<Mutex<PendingRows>>,
     /// Wakes the writer task, which exits when this sender is dropped.
-    wake: mpsc::Sender<()>,
+    wake_tx: mpsc::Sender<()>,
     progress: watch::Receiver<CommitProgress>,
     memory: Arc<GroupMemory>,
 }
@@ -112,68 +112,68 @@ pub struct RowWriter {
 impl RowWriter {
     /// Starts a writer for a shard that this node leads in `epoch`.
     pub fn new(leader: ShardHandle, epoch: LeaderEpoch, memory: Arc<GroupMemory>) -> Self {
-        let pending = Arc::new(Mutex::new(PendingRows::new(Some(MemoryReservation::new(&memory)))));
-        let (wake, wake_rx) = mpsc::channel(1);
-        let (progress_tx, progress) = watch::channel(CommitProgress::Through(WriteTicket(0)));
-        tokio::spawn(run_writer((leader, epoch), pending.clone(), wake_rx, progress_tx));
-        Self { pending, wake, progress, memory }
+        let pending_rows = Arc::new(Mutex::new(PendingRows::new(Some(MemoryReservation::new(&memory)))));
+        let (wake_tx, wake_rx) = mpsc::channel(1);
+        let (progress_tx, progress) = watch::channel(CommitProgress::CommittedThrough(WriteTicket(0)));
+        tokio::spawn(run_writer((leader, epoch), pending_rows.clone(), wake_rx, progress_tx));
+        Self { pending_rows, wake_tx, progress, memory }
     }
 
     /// Queues the rows of one change. They are committed together if they fit in a frame, and never before rows queued
     /// earlier.
     pub fn enqueue(&self, rows: Vec<StateRow>) -> WriteTicket {
-        let ticket = self.pending.lock().add(rows);
-        self.wake();
+        let ticket = self.pending_rows.lock().add(rows);
+        self.wake_tx();
         ticket
     }
 
     /// Returns the ticket of the most recently queued change.
     pub fn last_ticket(&self) -> WriteTicket {
-        self.pending.lock().last_ticket
+        self.pending_rows.lock().last_ticket
     }
 
     /// Begins rewriting rows that are already in the log. Only one rewrite may run at a time.
     pub fn begin_rewrite(&self) -> RowRewrite<'_> {
-        let mut pending = self.pending.lock();
+        let mut pending = self.pending_rows.lock();
         pending.changed_keys = Some(BTreeSet::new());
         RowRewrite { writer: self, start_ticket: pending.last_ticket }
     }
 
-    fn wake(&self) {
+    fn wake_tx(&self) {
         // Errors are harmless: a pending wakeup also covers these rows, and waiters are notified if the task has
         // exited.
-        let _ = self.wake.try_send(());
+        let _ = self.wake_tx.try_send(());
     }
 
     /// Waits until the change with this ticket, and all earlier ones, are committed.
     pub async fn until_committed(&self, ticket: WriteTicket) -> Result<(), CommitError> {
         let mut progress = self.progress.clone();
         let is_settled = |progress: &CommitProgress| match progress {
-            CommitProgress::Through(through) => *through >= ticket,
+            CommitProgress::CommittedThrough(committed_ticket) => *committed_ticket >= ticket,
             CommitProgress::Failed => true,
         };
         let settled = progress.wait_for(is_settled);
         match tokio::time::timeout(COMMIT_TIMEOUT, settled).await {
-            Ok(Ok(progress)) if matches!(*progress, CommitProgress::Through(_)) => Ok(()),
+            Ok(Ok(progress)) if matches!(*progress, CommitProgress::CommittedThrough(_)) => Ok(()),
             Ok(_) => Err(CommitError::NotLeader),
             Err(_) => Err(CommitError::TimedOut),
         }
     }
 
     pub fn is_committed(&self, ticket: WriteTicket) -> bool {
-        matches!(*self.progress.borrow(), CommitProgress::Through(through) if through >= ticket)
+        matches!(*self.progress.borrow(), CommitProgress::CommittedThrough(committed_ticket) if committed_ticket >= ticket)
     }
 
     /// Whether the backlog is so large that new work must be rejected.
     pub fn is_backlogged(&self) -> bool {
         let limit = if self.memory.is_exhausted() { TARGET_FRAME_BYTES } else { MAX_PENDING_BYTES };
-        self.pending.lock().backlog.bytes() > limit
+        self.pending_rows.lock().backlog.bytes() > limit
     }
 
     /// Whether a write failed, in which case the in-memory state may be ahead of the log.
     pub fn has_failed(&self) -> bool {
         // The writer task exits early only on failure.
-        *self.progress.borrow() == CommitProgress::Failed || self.wake.is_closed()
+        *self.progress.borrow() == CommitProgress::Failed || self.wake_tx.is_closed()
     }
 }
 
@@ -191,15 +191,15 @@ impl RowRewrite<'_> {
 
     /// Queues the rows that were read, and ends the rewrite.
     pub fn enqueue(self, rows: Vec<StateRow>) -> WriteTicket {
-        let ticket = self.writer.pending.lock().add_rewritten(rows);
-        self.writer.wake();
+        let ticket = self.writer.pending_rows.lock().add_rewritten(rows);
+        self.writer.wake_tx();
         ticket
     }
 }
 
 impl Drop for RowRewrite<'_> {
     fn drop(&mut self) {
-        self.writer.pending.lock().changed_keys = None;
+        self.writer.pending_rows.lock().changed_keys = None;
     }
 }
 
@@ -210,7 +210,7 @@ async fn run_writer(
     progress_tx: watch::Sender<CommitProgress>,
 ) {
     while wake_rx.recv().await.is_some() {
-        let (last_ticket, frames) = pending.lock().take();
+        let (last_ticket, frames) = pending.lock().take_frames();
         for payload in frames.into_iter().map(|rows| StateRow::encode_all(&rows)) {
             // This node may have lost and regained the shard. State from the old epoch must not overwrite newer rows.
             let is_deposed = leader.progress().leader_epoch != Some(epoch);
@@ -220,7 +220,7 @@ async fn run_writer(
             }
         }
         pending.lock().finish_write();
-        progress_tx.send_replace(CommitProgress::Through(last_ticket));
+        progress_tx.send_replace(CommitProgress::CommittedThrough(last_ticket));
     }
 }
 
@@ -237,19 +237,19 @@ mod tests {
         let mut pending = PendingRows::new(None);
         assert_eq!(pending.add(vec![row(9, 3), row(5, 1)]), WriteTicket(1));
         assert_eq!(pending.add(vec![row(9, 2)]), WriteTicket(2));
-        assert_eq!(pending.take(), (WriteTicket(2), vec![vec![row(5, 1), row(9, 2)]]));
+        assert_eq!(pending.take_frames(), (WriteTicket(2), vec![vec![row(5, 1), row(9, 2)]]));
         assert_eq!(pending.add(Vec::new()), WriteTicket(3));
-        assert_eq!(pending.take(), (WriteTicket(3), Vec::new()));
+        assert_eq!(pending.take_frames(), (WriteTicket(3), Vec::new()));
     }
 
     #[test]
     fn rewrite_skips_concurrently_changed_rows() {
         let mut pending = PendingRows { changed_keys: Some(BTreeSet::new()), ..PendingRows::new(None) };
         pending.add(vec![row(1, 5)]);
-        assert_eq!(pending.take().1, [[row(1, 5)]], "on its way, and no more among those that wait");
+        assert_eq!(pending.take_frames().1, [[row(1, 5)]], "on its way, and no more among those that wait");
         pending.add_rewritten(vec![row(1, 2), row(2, 2)]);
-        assert_eq!(pending.take().1, [[row(2, 2)]]);
+        assert_eq!(pending.take_frames().1, [[row(2, 2)]]);
         pending.add_rewritten(vec![row(1, 5)]);
-        assert_eq!(pending.take().1, [[row(1, 5)]], "what changed before that counts no more");
+        assert_eq!(pending.take_frames().1, [[row(1, 5)]], "what changed before that counts no more");
     }
 }

@@ -5,14 +5,14 @@ use tokio::sync::futures::Notified;
 
 /// The workers waiting on one queue.
 #[derive(Default)]
-pub struct Waiters {
+pub struct WaitingWorkers {
     /// Workers that accept any event. Only one worker is woken, and it wakes the next.
     unfiltered: Notify,
     /// Workers that accept only some lanes. All are woken, because the first may not want the new event.
     lane_filtered: Notify,
 }
 
-impl Waiters {
+impl WaitingWorkers {
     /// Signals that an event may be available.
     pub fn notify_one(&self) {
         self.unfiltered.notify_one();

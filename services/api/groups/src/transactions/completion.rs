@@ -34,12 +34,12 @@ impl GroupManager {
         self,
         coordinator: Arc<Coordinator>,
         key: Option<TransactionKey>,
-        decided: v1::StoredTransaction,
+        transaction: v1::StoredTransaction,
     ) -> BoxFuture<'static, ()> {
         async move {
             let result = tokio::select! {
                 () = self.until_draining() => return,
-                result = self.apply_outcome(&coordinator, key.as_ref().map(|key| key.0), &decided) => result,
+                result = self.apply_outcome(&coordinator, key.as_ref().map(|key| key.0), &transaction) => result,
             };
             if let (Ok(()), Some(key), Some(table)) = (result, key, coordinator.transactions.get()) {
                 self.update_transactions(&coordinator, table, |table, now| table.on_completed(key, now));
@@ -53,7 +53,7 @@ impl GroupManager {
         &self,
         coordinator: &Coordinator,
         tenant: Option<TenantId>,
-        decided: &v1::StoredTransaction,
+        transaction: &v1::StoredTransaction,
     ) -> Result<(), CommitError> {
         // Until the decision is persisted, the next coordinator could decide differently.
         let ticket = coordinator.writer.last_ticket();
@@ -62,24 +62,24 @@ impl GroupManager {
                 return Err(error);
             }
         }
-        let producer = decided.producer.unwrap_or_default();
+        let producer = transaction.producer.unwrap_or_default();
         let marker = Marker {
             producer: ProducerId(producer.id),
             epoch: ProducerEpoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX)),
-            is_committed: decided.state() == State::Committing,
-            number: decided.number,
-            fences: decided.fences,
+            is_committed: transaction.state() == State::Committing,
+            transaction_number: transaction.number,
+            fences_previous_epoch: transaction.fences,
         };
         let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
-        for lane in &decided.lanes {
+        for lane in &transaction.lanes {
             let write =
                 move || self.write_marker(StreamId(lane.stream_id), Partition(lane.partition), marker);
-            writes.push(retry_until_done(coordinator, &decided.id, write).boxed());
+            writes.push(retry_until_done(coordinator, &transaction.id, write).boxed());
         }
         if let Some(tenant) = tenant.filter(|_| marker.is_committed) {
-            for positions in &decided.positions {
+            for positions in &transaction.positions {
                 writes.push(
-                    retry_until_done(coordinator, &decided.id, move || {
+                    retry_until_done(coordinator, &transaction.id, move || {
                         self.commit_group_positions(tenant, positions)
                     })
                     .boxed(),
@@ -100,23 +100,23 @@ impl GroupManager {
         let state = self.catalog().state();
         let Some(row) = state.stream(stream) else { return self.ok_if_deleted(stream) };
         let ack_policy =
-            AckPolicy { regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
+            AckPolicy { min_regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
         let queued =
             self.gateway().enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?).await?;
         match self.gateway().finish_publish(queued).await {
             // The lane already has this producer epoch or a later one, so end its open transaction with a marker that
             // does not fence.
             Err(error)
-                if marker.fences
+                if marker.fences_previous_epoch
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
             {
-                let non_fencing = self.gateway().check_marker(
+                let non_fencing_marker = self.gateway().check_marker(
                     row,
                     partition,
-                    Marker { fences: false, ..marker },
+                    Marker { fences_previous_epoch: false, ..marker },
                     ack_policy,
                 )?;
-                self.gateway().finish_publish(self.gateway().enqueue(non_fencing).await?).await.map(drop)
+                self.gateway().finish_publish(self.gateway().enqueue(non_fencing_marker).await?).await.map(drop)
             }
             published => published.map(drop),
         }
@@ -151,7 +151,7 @@ impl GroupManager {
     /// Succeeds if the unknown stream was deleted and so needs no update. Otherwise it may be new and not yet in this
     /// node's catalog.
     fn ok_if_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
-        if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready()) }
+        if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready_error()) }
     }
 }
 

@@ -52,13 +52,13 @@ impl GroupManager {
         tenant: TenantId,
         request: &v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        let (table, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
+        let (transactions, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
         if matches!(request.ask, Some(Operation::Init(_))) {
-            table.lock().release_unless(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
+            transactions.lock().release_if_owner_invalid(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
         }
         let apply = || {
-            self.update_transactions(coordinator, table, |table, now| {
-                table.handle_request(tenant, request, now)
+            self.update_transactions(coordinator, transactions, |transactions, now| {
+                transactions.handle_request(tenant, request, now)
             })
         };
         let mut completions = coordinator.transaction_ended.subscribe();
@@ -66,8 +66,8 @@ impl GroupManager {
         let is_decided =
             matches!(request.ask, Some(Operation::Commit(_))) && response.refusal() == Refusal::Unspecified;
         if is_decided || response.refusal() == Refusal::Ending {
-            let completed = completions.wait_for(|()| !table.lock().is_ending(&key));
-            let _ = tokio::time::timeout(COMPLETION_TIMEOUT, completed).await;
+            let completion = completions.wait_for(|()| !transactions.lock().is_ending(&key));
+            let _ = tokio::time::timeout(COMPLETION_TIMEOUT, completion).await;
             if !is_decided {
                 (response, ticket) = apply();
             }
@@ -95,11 +95,11 @@ impl GroupManager {
     ) -> Result<&'a Mutex<Transactions>, ApiError> {
         let load = || async {
             wait_applied(&coordinator.leader).await?;
-            let (mut table, now) = (Transactions::default(), self.now());
+            let (mut transactions, now) = (Transactions::default(), self.now());
             for row in self.scan_prefix(KEY_PREFIX.to_vec(), coordinator.leader.id).await? {
-                table.restore(&row, now);
+                transactions.restore(&row, now);
             }
-            Ok(Mutex::new(table))
+            Ok(Mutex::new(transactions))
         };
         coordinator.transactions.get_or_try_init(load).await
     }
@@ -109,17 +109,17 @@ impl GroupManager {
     pub(crate) fn update_transactions<T>(
         &self,
         coordinator: &Arc<Coordinator>,
-        table: &Mutex<Transactions>,
+        transactions: &Mutex<Transactions>,
         change: impl FnOnce(&mut Transactions, Now) -> T,
     ) -> (T, Option<WriteTicket>) {
-        let mut table = table.lock();
-        let result = change(&mut table, self.now());
-        let rows = table.take_rows();
+        let mut transactions = transactions.lock();
+        let result = change(&mut transactions, self.now());
+        let rows = transactions.take_rows();
         let ticket = (!rows.is_empty()).then(|| coordinator.writer.enqueue(rows));
-        for fenced in table.take_fenced() {
+        for fenced in transactions.take_fenced() {
             self.transaction_log().log_fenced(&fenced);
         }
-        for (key, decided) in table.take_decided() {
+        for (key, decided) in transactions.take_decided() {
             let manager = self.as_node();
             tokio::spawn(manager.complete_transaction(coordinator.clone(), key, decided));
         }

@@ -24,22 +24,22 @@ const LINGER_THRESHOLD: Duration = Duration::from_secs(15);
 impl GroupManager {
     /// Monitors timeouts, lingering transactions and stalls. Never returns.
     pub async fn run_transaction_monitor(self) {
-        tokio::join!(self.watch_timeouts(), self.watch_lanes());
+        tokio::join!(self.watch_timeouts(), self.watch_lingering_transactions());
     }
 
     async fn watch_timeouts(&self) {
         let mut ticker = interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut resumed: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
+        let mut resumed_epochs: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
         loop {
             ticker.tick().await;
             if !self.gateway().transactions_enabled() {
                 continue;
             }
-            let home = self.host().local_origin();
-            for shard in self.host().all().into_iter().filter(|shard| shard.id.origin == home) {
+            let local_origin = self.host().local_origin();
+            for shard in self.host().all_shards().into_iter().filter(|shard| shard.id.origin == local_origin) {
                 let Some(epoch) =
-                    shard.progress().leader_epoch.filter(|epoch| resumed.get(&shard.id) != Some(epoch))
+                    shard.progress().leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch))
                 else {
                     continue;
                 };
@@ -47,7 +47,7 @@ impl GroupManager {
                 if let Ok(Ok(())) =
                     tokio::time::timeout(POLL_INTERVAL * 4, self.resume_transactions(&shard)).await
                 {
-                    resumed.insert(shard.id, epoch);
+                    resumed_epochs.insert(shard.id, epoch);
                 }
             }
             for coordinator in self.coordinators().all() {
@@ -61,7 +61,7 @@ impl GroupManager {
     /// Loads the transactions in a shard's log into memory, if there are any.
     async fn resume_transactions(&self, leader: &ShardHandle) -> Result<(), ApiError> {
         wait_applied(leader).await?;
-        let probe = RowQuery { prefix: KEY_PREFIX.to_vec(), after: None, limit: 1 };
+        let probe = RowQuery { key_prefix: KEY_PREFIX.to_vec(), after_key: None, max_rows_per_shard: 1 };
         if self.reads().read_local_rows(vec![leader.id], probe).await?.iter().all(|(_, rows)| rows.is_empty())
         {
             return Ok(());
@@ -70,7 +70,7 @@ impl GroupManager {
         self.load_transactions(&coordinator).await.map(drop)
     }
 
-    async fn watch_lanes(&self) {
+    async fn watch_lingering_transactions(&self) {
         let mut ticker = interval(LINGER_THRESHOLD);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -84,22 +84,22 @@ impl GroupManager {
     }
 
     async fn report_lingering(&self) -> Result<(), ApiError> {
-        let (reader, home, now) = (self.host().reader(), self.host().local_origin(), self.clock().now());
-        for (lane, open) in run_blocking(move || reader.open_transactions()).await? {
+        let (reader, local_origin, now) = (self.host().reader(), self.host().local_origin(), self.clock().now());
+        for (lane, open_transaction) in run_blocking(move || reader.open_transactions()).await? {
             let is_leader =
                 |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some());
             // Use the absolute difference, because a clock may have been ahead.
             let is_recent =
-                u128::from(now.0.abs_diff(open.started_at.time().0)) < LINGER_THRESHOLD.as_millis();
+                u128::from(now.0.abs_diff(open_transaction.started_at.time().0)) < LINGER_THRESHOLD.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
             let Some(tenant) = tenant.filter(|_| {
-                lane.origin == home && !is_recent && self.reads().shard_of(lane).is_some_and(is_leader)
+                lane.origin == local_origin && !is_recent && self.reads().shard_of(lane).is_some_and(is_leader)
             }) else {
                 continue;
             };
             let request = v1::TransactionRequest {
-                producer: Some(v1::TransactionProducer { id: open.producer.0, epoch: open.epoch.0.into() }),
-                ask: Some(Ask::Lingering(Lingering { lane: Some(lane.into()), first: open.first_offset.0 })),
+                producer: Some(v1::TransactionProducer { id: open_transaction.producer.0, epoch: open_transaction.epoch.0.into() }),
+                ask: Some(Ask::Lingering(Lingering { lane: Some(lane.into()), first: open_transaction.first_offset.0 })),
                 ..v1::TransactionRequest::default()
             };
             self.call_transaction_coordinator(tenant, request).await?;

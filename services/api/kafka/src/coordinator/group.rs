@@ -47,16 +47,16 @@ const GENERATION_BASE_SECS: u64 = 1_735_689_600;
 
 /// State shared by all groups that use the same Kafka group ID.
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct SharedGroupState {
     /// Memory used by all groups of the node, in bytes.
-    pub taken: Arc<AtomicUsize>,
+    pub used_bytes: Arc<AtomicUsize>,
     /// Increases whenever the stored form of a group may have changed.
     pub revision: AtomicU64,
     /// Cancelled when the groups in memory are no longer authoritative.
     pub unloaded: CancellationToken,
 }
 
-impl Shared {
+impl SharedGroupState {
     /// Runs a task until the groups are unloaded.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let unloaded = self.unloaded.clone();
@@ -134,8 +134,8 @@ impl Members {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Classic(classic) => classic.bytes(),
-            Self::Modern(modern) => modern.bytes(),
+            Self::Classic(classic) => classic.memory_bytes(),
+            Self::Modern(modern) => modern.memory_bytes(),
         }
     }
 }
@@ -143,37 +143,37 @@ impl Members {
 struct State<C> {
     members: Members,
     /// Each member's credentials and subscriptions, keyed by member id.
-    contexts: BTreeMap<Arc<str>, MemberContext<C>>,
+    member_contexts: BTreeMap<Arc<str>, MemberContext<C>>,
     /// The client that is waiting to become the first member, and the time of its last attempt.
     pending_join: Option<(Instant, MemberContext<C>)>,
     /// When a joining client last reserved each claim (a principal, stream or protocol). This keeps the group for it
     /// until it becomes a member.
-    reserved: BTreeMap<Claim, Instant>,
+    reserved_claims: BTreeMap<Claim, Instant>,
     /// Proxy members that have joined, or are joining, a native group.
     proxies: BTreeMap<StreamId, Arc<ProxyMember>>,
     /// Memory charged for this group, in bytes.
-    bytes: usize,
+    charged_bytes: usize,
 }
 
 impl<C> State<C> {
     /// Returns the members, and any joining client, whose credentials may be used for backend calls.
     fn active_contexts(&self) -> impl Iterator<Item = &MemberContext<C>> {
-        let pending_join = self.pending_join.iter().filter(|(at, _)| at.elapsed() < PENDING_JOIN_TTL);
-        self.contexts
+        let pending_join = self.pending_join.iter().filter(|(recorded_at, _)| recorded_at.elapsed() < PENDING_JOIN_TTL);
+        self.member_contexts
             .values()
             .chain(pending_join.map(|(_, context)| context))
             .filter(|context| context.caller.is_some())
     }
 
     fn expire_reservations(&mut self) {
-        self.reserved.retain(|_, at| at.elapsed() < PENDING_JOIN_TTL);
+        self.reserved_claims.retain(|_, recorded_at| recorded_at.elapsed() < PENDING_JOIN_TTL);
     }
 
     /// Forces all members to rejoin, which selects their group again.
     fn dissolve(&mut self) {
         self.members.disband(ResponseError::UnknownMemberId);
-        self.contexts.clear();
-        self.reserved.clear();
+        self.member_contexts.clear();
+        self.reserved_claims.clear();
         self.pending_join = None;
     }
 
@@ -188,12 +188,12 @@ pub(crate) struct Group<C: Caller> {
     state: Mutex<State<C>>,
     /// Notified when the next deadline may have moved earlier.
     pub(super) deadline_changed: Arc<Notify>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedGroupState>,
 }
 
 impl<C: Caller> Drop for Group<C> {
     fn drop(&mut self) {
-        self.shared.taken.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
+        self.shared.used_bytes.fetch_sub(self.state.get_mut().charged_bytes, Ordering::Relaxed);
     }
 }
 
@@ -209,10 +209,10 @@ fn send_responses(responses: Vec<(oneshot::Sender<GroupResponse>, GroupResponse)
 }
 
 impl<C: Caller> Group<C> {
-    pub(super) fn new(name: GroupName, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(name: GroupName, shared: Arc<SharedGroupState>) -> Self {
         let members = Members::Classic(ClassicGroup::new(first_generation()));
-        let (contexts, reserved, proxies) = Default::default();
-        let state = State { members, contexts, pending_join: None, reserved, proxies, bytes: 0 };
+        let (member_contexts, reserved_claims, proxies) = Default::default();
+        let state = State { members, member_contexts, pending_join: None, reserved_claims, proxies, charged_bytes: 0 };
         Self { name, state: Mutex::new(state), deadline_changed: Arc::default(), shared }
     }
 
@@ -225,7 +225,7 @@ impl<C: Caller> Group<C> {
             Members::Modern(modern) => StoredProtocol::Modern(modern.to_stored()),
         };
         let clients =
-            state.contexts.iter().map(|(id, context)| (id.to_string(), context.to_stored())).collect();
+            state.member_contexts.iter().map(|(id, context)| (id.to_string(), context.to_stored())).collect();
         Some(v1::StoredKafkaGroup { protocol: Some(protocol), clients })
     }
 
@@ -240,7 +240,7 @@ impl<C: Caller> Group<C> {
             None => return,
         };
         let clients = stored.clients.into_iter();
-        state.contexts =
+        state.member_contexts =
             clients.map(|(id, client)| (id.into(), MemberContext::from_stored(client))).collect();
         self.reconcile(&mut state);
         self.deadline_changed.notify_one();
@@ -253,7 +253,7 @@ impl<C: Caller> Group<C> {
 
     /// Adds a classic-protocol member and waits for its generation to start.
     pub async fn join(self: &Arc<Self>, context: MemberContext<C>, join: JoinRequest) -> GroupResponse {
-        let id = if join.identity.member.is_empty() { &join.new_id } else { &join.identity.member };
+        let id = if join.identity.member.is_empty() { &join.new_member_id } else { &join.identity.member };
         if let Err(error) = self.admit(&context, id).await {
             return GroupResponse::Rejected(error);
         }
@@ -262,7 +262,7 @@ impl<C: Caller> Group<C> {
             if matches!(&state.members, Members::Modern(modern) if modern.members().is_empty()) {
                 state.members = Members::Classic(ClassicGroup::new(first_generation()));
             }
-            state.contexts.insert(id.clone(), context);
+            state.member_contexts.insert(id.clone(), context);
         }
         self.handle_classic(GroupRequest::JoinRequest(join)).await
     }
@@ -326,10 +326,10 @@ impl<C: Caller> Group<C> {
         if stored != modern.members().get(&id).map(Member::to_stored) {
             self.shared.mark_changed();
         }
-        let is_same =
-            |previous: &MemberContext<C>| previous.caller.is_some() && previous.claims == context.claims;
-        let is_same_subscription = state.contexts.get(&id).is_some_and(is_same);
-        state.contexts.insert(id, context);
+        let has_same_claims =
+            |previous_value: &MemberContext<C>| previous_value.caller.is_some() && previous_value.claims == context.claims;
+        let is_same_subscription = state.member_contexts.get(&id).is_some_and(has_same_claims);
+        state.member_contexts.insert(id, context);
         if !is_same_subscription {
             self.reconcile(&mut state);
         }
@@ -375,7 +375,7 @@ impl<C: Caller> Group<C> {
     /// uses `caller` from now on to run the proxy members for its streams.
     pub(super) fn attach(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
-        let Some(context) = state.contexts.get_mut(member) else { return false };
+        let Some(context) = state.member_contexts.get_mut(member) else { return false };
         if context.caller.is_none() && context.claims.contains(&Claim::Principal(caller.view_key().principal))
         {
             context.caller = Some(caller.clone());
@@ -388,21 +388,21 @@ impl<C: Caller> Group<C> {
     pub(super) fn has_any_claim(&self, claims: &Claims) -> bool {
         let mut state = self.state.lock();
         state.expire_reservations();
-        claims.iter().any(|claim| state.reserved.contains_key(claim))
-            || state.contexts.values().any(|context| !context.claims.is_disjoint(claims))
+        claims.iter().any(|claim| state.reserved_claims.contains_key(claim))
+            || state.member_contexts.values().any(|context| !context.claims.is_disjoint(claims))
     }
 
     /// Whether any client may reuse the group.
     pub(super) fn is_unclaimed(&self) -> bool {
         let mut state = self.state.lock();
         state.expire_reservations();
-        state.reserved.is_empty() && state.contexts.is_empty()
+        state.reserved_claims.is_empty() && state.member_contexts.is_empty()
     }
 
     /// Holds the group for a client that is about to join.
     pub(super) fn reserve(&self, claims: &Claims) {
         let now = Instant::now();
-        self.state.lock().reserved.extend(claims.iter().map(|claim| (claim.clone(), now)));
+        self.state.lock().reserved_claims.extend(claims.iter().map(|claim| (claim.clone(), now)));
     }
 
     /// Makes all members join again, because they belong to another group under the same id.
@@ -414,18 +414,18 @@ impl<C: Caller> Group<C> {
 
     /// Whether any member reads the stream.
     pub fn reads_stream(&self, stream: StreamId) -> bool {
-        self.state.lock().contexts.values().any(|context| context.streams.contains_key(&stream))
+        self.state.lock().member_contexts.values().any(|context| context.streams.contains_key(&stream))
     }
 
     /// Returns the streams that a member reads, or `None` if the member is unknown.
     pub fn member_streams(&self, member: &str) -> Option<BTreeMap<StreamId, StreamName>> {
-        self.state.lock().contexts.get(member).map(|context| context.streams.clone())
+        self.state.lock().member_contexts.get(member).map(|context| context.streams.clone())
     }
 
     /// Returns the names of the streams that the members read.
     pub fn streams(&self) -> Vec<StreamName> {
         let state = self.state.lock();
-        let streams: BTreeMap<_, _> = state.contexts.values().flat_map(|context| &context.streams).collect();
+        let streams: BTreeMap<_, _> = state.member_contexts.values().flat_map(|context| &context.streams).collect();
         streams.into_values().cloned().collect()
     }
 
@@ -445,7 +445,7 @@ impl<C: Caller> Group<C> {
     /// Processes expired timers. Returns the next deadline, or `None` if there are no members.
     pub(super) fn tick(self: &Arc<Self>) -> Option<Instant> {
         let (mut state, now) = (self.state.lock(), Instant::now());
-        let next = match &mut state.members {
+        let next_deadline = match &mut state.members {
             Members::Classic(classic) => {
                 send_responses(classic.tick(now));
                 classic.next_deadline(now)
@@ -456,7 +456,7 @@ impl<C: Caller> Group<C> {
             }
         };
         self.reconcile(&mut state);
-        next.map(|next| next.min(now + EXPIRY_CHECK_INTERVAL))
+        next_deadline.map(|next_deadline| next_deadline.min(now + EXPIRY_CHECK_INTERVAL))
     }
 
     /// Whether the group has no members or proxy members, and can be dropped.
@@ -474,7 +474,7 @@ impl<C: Caller> Group<C> {
     async fn admit(self: &Arc<Self>, context: &MemberContext<C>, id: &Arc<str>) -> Result<(), ResponseError> {
         let proxy = {
             let mut state = self.state.lock();
-            if self.shared.taken.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES && !state.members.contains(id) {
+            if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES && !state.members.contains(id) {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             // Every region checks the group's first stream, because otherwise each region could acquire some streams
@@ -521,30 +521,30 @@ impl<C: Caller> Group<C> {
     /// Keeps exactly one proxy member per subscribed stream, and updates the memory accounting.
     fn reconcile(self: &Arc<Self>, state: &mut State<C>) {
         let members = &state.members;
-        state.contexts.retain(|id, _| members.contains(id));
+        state.member_contexts.retain(|id, _| members.contains(id));
         // Split the group if the only member that linked two unrelated sets of clients has left. This matters only in
         // the classic protocol, where one member assigns the partitions of others.
         if matches!(members, Members::Classic(_))
-            && !are_connected(state.contexts.values().map(|context| &context.claims))
+            && !are_connected(state.member_contexts.values().map(|context| &context.claims))
         {
             state.dissolve();
         }
-        if !state.contexts.is_empty() {
+        if !state.member_contexts.is_empty() {
             state.pending_join = None;
         }
-        let attached = state.contexts.values().filter(|context| context.caller.is_some());
-        let subscribed: BTreeMap<_, _> = attached.flat_map(|context| &context.streams).collect();
-        let new = subscribed.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
-        let new: Vec<(StreamId, StreamName)> = new.map(|(stream, name)| (*stream, name.clone())).collect();
-        for (stream, name) in new {
+        let attached_context = state.member_contexts.values().filter(|context| context.caller.is_some());
+        let subscribed: BTreeMap<_, _> = attached_context.flat_map(|context| &context.streams).collect();
+        let new_streams = subscribed.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
+        let new_streams: Vec<(StreamId, StreamName)> = new_streams.map(|(stream, name)| (*stream, name.clone())).collect();
+        for (stream, name) in new_streams {
             self.ensure_proxy(state, stream, &name);
         }
         for proxy in state.proxies.values().filter(|proxy| !state.is_subscribed(proxy.stream)) {
             proxy.wakeup.notify_one();
         }
-        let previous = std::mem::replace(&mut state.bytes, MEMBER_OVERHEAD_BYTES + state.members.bytes());
+        let previous_value = std::mem::replace(&mut state.charged_bytes, MEMBER_OVERHEAD_BYTES + state.members.bytes());
         // The wrapping addition subtracts if usage has shrunk.
-        self.shared.taken.fetch_add(state.bytes.wrapping_sub(previous), Ordering::Relaxed);
+        self.shared.used_bytes.fetch_add(state.charged_bytes.wrapping_sub(previous_value), Ordering::Relaxed);
         self.shared.mark_changed();
     }
 
@@ -578,10 +578,10 @@ impl<C: Caller> Group<C> {
     fn stand_by(self: &Arc<Self>, proxy: &ProxyMember) {
         let mut state = self.state.lock();
         let deciding_stream =
-            state.contexts.values().filter_map(|context| context.streams.keys().next()).min();
+            state.member_contexts.values().filter_map(|context| context.streams.keys().next()).min();
         if deciding_stream == Some(&proxy.stream) {
-            let attached = state.contexts.values().find(|context| context.caller.is_some()).cloned();
-            state.pending_join = attached.map(|context| (Instant::now(), context));
+            let attached_context = state.member_contexts.values().find(|context| context.caller.is_some()).cloned();
+            state.pending_join = attached_context.map(|context| (Instant::now(), context));
             state.members.disband(ResponseError::UnknownMemberId);
             self.reconcile(&mut state);
         }
@@ -633,7 +633,7 @@ async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
             }
             Err(error) => {
                 drop(live_group);
-                tracing::debug!(stream = %proxy.name, %error, "failed to join the underlying group for a Kafka consumer group");
+                tracing::debug!(stream = %proxy.stream_name, %error, "failed to join the underlying group for a Kafka consumer group");
                 let reason = match error.reason {
                     // The native group of this name is a work queue.
                     Reason::InvalidArgument => ResponseError::InconsistentGroupProtocol,

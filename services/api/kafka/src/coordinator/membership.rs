@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::claims::Claims;
-use meridian_coordination::kafka::stored::{MAX_ROW_BYTES, versioned};
+use meridian_coordination::kafka::stored::{MAX_ROW_BYTES, build_membership};
 use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::group::{Group, Shared};
+use super::group::{Group, SharedGroupState};
 use super::{GroupName, MAX_GROUPS_BYTES};
 use crate::backend::Caller;
 use crate::error_codes;
@@ -25,11 +25,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The groups that use one Kafka group ID.
 pub(crate) struct Membership<C: Caller> {
     name: GroupName,
-    shared: Arc<Shared>,
+    shared: Arc<SharedGroupState>,
     /// The groups, oldest first. There are several if unrelated clients use the same group ID: see [`Claims`].
     groups: Mutex<Vec<Arc<Group<C>>>>,
     /// The version of the stored row, once it is loaded. Locked during a write, so that concurrent changes share the next write.
-    version: OnceCell<tokio::sync::Mutex<u64>>,
+    stored_version: OnceCell<tokio::sync::Mutex<u64>>,
     /// The highest revision of the groups' shared state that has been saved to the log.
     saved_revision: AtomicU64,
     /// The client of the latest request. Changes without a request, such as a session timeout, are saved on its behalf.
@@ -37,12 +37,12 @@ pub(crate) struct Membership<C: Caller> {
 }
 
 impl<C: Caller> Membership<C> {
-    pub(super) fn new(name: GroupName, caller: C, taken: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(name: GroupName, caller: C, used_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             name,
-            shared: Arc::new(Shared { taken, ..Shared::default() }),
+            shared: Arc::new(SharedGroupState { used_bytes, ..SharedGroupState::default() }),
             groups: Mutex::default(),
-            version: OnceCell::new(),
+            stored_version: OnceCell::new(),
             saved_revision: AtomicU64::new(0),
             last_caller: Mutex::new(caller),
         }
@@ -60,7 +60,7 @@ impl<C: Caller> Membership<C> {
             }
             Ok::<_, ResponseError>(tokio::sync::Mutex::new(stored.version))
         };
-        self.version.get_or_try_init(load).await.map(drop)
+        self.stored_version.get_or_try_init(load).await.map(drop)
     }
 
     /// Waits until all changes so far are stored. Stores nothing while a node runs 0.2.0.
@@ -71,7 +71,7 @@ impl<C: Caller> Membership<C> {
         let revision = self.shared.revision.load(Ordering::SeqCst);
         let is_saved = || self.saved_revision.load(Ordering::SeqCst) >= revision;
         if !is_saved()
-            && let Some(version) = self.version.get()
+            && let Some(version) = self.stored_version.get()
             && caller.stores_membership()
         {
             let mut version = version.lock().await;
@@ -87,7 +87,7 @@ impl<C: Caller> Membership<C> {
         let revision = self.shared.revision.load(Ordering::SeqCst);
         let groups = self.groups.lock().iter().filter_map(|group| group.to_stored()).collect();
         // A membership that is too large to store deletes the stored row, which would otherwise be outdated.
-        let membership = versioned(groups).unwrap_or_else(|| {
+        let membership = build_membership(groups).unwrap_or_else(|| {
             if expected_version != 0 {
                 tracing::warn!(group = %self.name.name, limit_bytes = MAX_ROW_BYTES, "a Kafka consumer group is too large to store: its members will rejoin after a coordinator failover");
             }
@@ -134,12 +134,12 @@ impl<C: Caller> Membership<C> {
     /// GROUP_MAX_SIZE_REACHED if the node has no memory for another group.
     pub fn open(self: &Arc<Self>, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
         let mut groups = self.groups.lock();
-        let related: Vec<_> = groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
-        related.iter().skip(1).for_each(|group| group.dissolve());
-        let found = related.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
-        let group = match found {
+        let related_groups: Vec<_> = groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
+        related_groups.iter().skip(1).for_each(|group| group.dissolve());
+        let existing_group = related_groups.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
+        let group = match existing_group {
             Some(group) => group,
-            None if self.shared.taken.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES => {
+            None if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES => {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             None => self.add(&mut groups),
@@ -172,13 +172,13 @@ impl<C: Caller> Membership<C> {
 /// Runs a group's timeouts until the group is unused.
 async fn run_timers<C: Caller>(membership: Weak<Membership<C>>, group: Weak<Group<C>>) {
     loop {
-        let (sooner, next) = match group.upgrade() {
+        let (deadline_changed, next_deadline) = match group.upgrade() {
             Some(group) => (group.deadline_changed.clone(), group.tick()),
             None => return,
         };
-        let until = next.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT);
-        let has_news = tokio::time::timeout_at(until.into(), sooner.notified()).await.is_ok();
-        let is_idle = next.is_none() && !has_news;
+        let wake_at = next_deadline.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT);
+        let was_notified = tokio::time::timeout_at(wake_at.into(), deadline_changed.notified()).await.is_ok();
+        let is_idle = next_deadline.is_none() && !was_notified;
         if is_idle && membership.upgrade().is_none_or(|membership| membership.remove_unused(&group)) {
             return;
         }

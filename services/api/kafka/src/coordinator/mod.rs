@@ -72,15 +72,15 @@ pub(crate) struct GroupRegistry<C: Caller> {
     used_bytes: Arc<AtomicUsize>,
     /// The topics that match members' subscription patterns.
     pub patterns: PatternCache,
-    pub shares: Arc<ShareGroups<C>>,
+    pub share_groups: Arc<ShareGroups<C>>,
 }
 
 impl<C: Caller> Default for GroupRegistry<C> {
     fn default() -> Self {
         let used_bytes = Arc::<AtomicUsize>::default();
-        let shares =
+        let share_groups =
             Arc::new(ShareGroups::new(MemoryBudget::new(used_bytes.clone(), MAX_SHARE_GROUPS_BYTES)));
-        Self { by_name: Mutex::default(), used_bytes, patterns: PatternCache::default(), shares }
+        Self { by_name: Mutex::default(), used_bytes, patterns: PatternCache::default(), share_groups }
     }
 }
 
@@ -97,12 +97,12 @@ impl<C: Caller> GroupRegistry<C> {
     ) -> Result<Arc<Membership<C>>, ResponseError> {
         let membership = {
             let mut by_name = self.by_name.lock();
-            let loaded = by_name.get(name).filter(|known| !known.is_unloaded()).cloned();
+            let loaded = by_name.get(name).filter(|existing| !existing.is_unloaded()).cloned();
             loaded.unwrap_or_else(|| {
-                let new = Arc::new(Membership::new(name.clone(), caller.clone(), self.used_bytes.clone()));
-                by_name.insert(name.clone(), new.clone());
-                tokio::spawn(maintain(Arc::downgrade(self), name.clone(), Arc::downgrade(&new)));
-                new
+                let new_membership = Arc::new(Membership::new(name.clone(), caller.clone(), self.used_bytes.clone()));
+                by_name.insert(name.clone(), new_membership.clone());
+                tokio::spawn(maintain(Arc::downgrade(self), name.clone(), Arc::downgrade(&new_membership)));
+                new_membership
             })
         };
         membership.load(caller).await?;
@@ -110,18 +110,18 @@ impl<C: Caller> GroupRegistry<C> {
     }
 
     /// Returns the recently used groups with this name.
-    pub fn with_name(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
+    pub fn groups_named(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
         self.by_name.lock().get(name).map(|membership| membership.groups()).unwrap_or_default()
     }
 
     /// Returns the groups with this name that have members.
-    pub fn active(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
-        self.with_name(name).into_iter().filter(|group| !group.with_members(Members::is_empty)).collect()
+    pub fn active_groups(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
+        self.groups_named(name).into_iter().filter(|group| !group.with_members(Members::is_empty)).collect()
     }
 
     /// The group that has this member, or else the group of the caller's principal. Attaches the caller to a restored member.
     pub fn find(&self, name: &GroupName, caller: &C, member: &str) -> Option<Arc<Group<C>>> {
-        let groups = self.with_name(name);
+        let groups = self.groups_named(name);
         let by_principal = || {
             let claims = Claims::from([Claim::Principal(caller.view_key().principal)]);
             groups.iter().find(|group| group.has_any_claim(&claims))
@@ -132,14 +132,14 @@ impl<C: Caller> GroupRegistry<C> {
     /// Returns all of a tenant's groups on this node.
     pub fn in_tenant(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
         let by_name = self.by_name.lock();
-        let own = by_name.iter().filter(|(name, _)| name.tenant == *tenant);
-        own.flat_map(|(_, membership)| membership.groups()).collect()
+        let tenant_memberships = by_name.iter().filter(|(name, _)| name.tenant == *tenant);
+        tenant_memberships.flat_map(|(_, membership)| membership.groups()).collect()
     }
 
     /// Drops a group ID from memory if it has no groups and no request uses it.
     fn remove_unused(&self, name: &GroupName) {
         let mut by_name = self.by_name.lock();
-        if by_name.get(name).is_some_and(|known| Arc::strong_count(known) == 1 && known.groups().is_empty()) {
+        if by_name.get(name).is_some_and(|existing| Arc::strong_count(existing) == 1 && existing.groups().is_empty()) {
             by_name.remove(name);
         }
     }

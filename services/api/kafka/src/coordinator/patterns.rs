@@ -19,7 +19,7 @@ use crate::topic::pattern::{Pattern, PatternError};
 /// Maximum number of topics that a pattern may match, because each heartbeat checks every matched topic.
 const MAX_MATCHED_TOPICS: usize = 10_000;
 /// A cached result is used for this long even if the metadata has changed.
-const MAX_STALENESS: Duration = Duration::from_secs(2);
+const MAX_CACHE_STALENESS: Duration = Duration::from_secs(2);
 /// Entries are evicted after this long. By then the members hold their own copy.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const MAX_CACHE_BYTES: usize = 16 << 20;
@@ -36,7 +36,7 @@ pub(crate) struct PatternCache {
 }
 
 struct CacheEntry {
-    matched: PatternMatch,
+    pattern_match: PatternMatch,
     cached_at: Instant,
     bytes: usize,
 }
@@ -91,27 +91,27 @@ impl PatternCache {
 
     fn lookup(&self, key: &CacheKey, revision: u64) -> Option<PatternMatch> {
         let is_fresh = |entry: &&CacheEntry| {
-            entry.matched.revision == revision || entry.cached_at.elapsed() < MAX_STALENESS
+            entry.pattern_match.revision == revision || entry.cached_at.elapsed() < MAX_CACHE_STALENESS
         };
-        self.entries.lock().get(key).filter(is_fresh).map(|entry| entry.matched.clone())
+        self.entries.lock().get(key).filter(is_fresh).map(|entry| entry.pattern_match.clone())
     }
 
-    fn insert(&self, key: CacheKey, matched: PatternMatch) {
+    fn insert(&self, key: CacheKey, pattern_match: PatternMatch) {
         /// Charged per entry in addition to its names, which also bounds the number of entries.
         const ENTRY_OVERHEAD_BYTES: usize = 4 << 10;
-        let bytes = ENTRY_OVERHEAD_BYTES + matched.bytes();
+        let bytes = ENTRY_OVERHEAD_BYTES + pattern_match.memory_bytes();
         let mut entries = self.entries.lock();
         entries.retain(|_, entry| entry.cached_at.elapsed() < CACHE_TTL);
         if bytes + entries.values().map(|entry| entry.bytes).sum::<usize>() > MAX_CACHE_BYTES {
             entries.clear();
         }
-        entries.insert(key, CacheEntry { matched, cached_at: Instant::now(), bytes });
+        entries.insert(key, CacheEntry { pattern_match, cached_at: Instant::now(), bytes });
     }
 }
 
-fn matching_topics(pattern: &Pattern, visible: &StreamNames) -> Result<Arc<[Arc<str>]>, PatternError> {
+fn matching_topics(pattern: &Pattern, visible_names: &StreamNames) -> Result<Arc<[Arc<str>]>, PatternError> {
     let mut matches = BTreeSet::new();
-    for name in names::of(visible).filter(|name| pattern.matches(name)) {
+    for name in names::listed_topic_names(visible_names).filter(|name| pattern.matches(name)) {
         matches.insert(Arc::<str>::from(name));
         if matches.len() > MAX_MATCHED_TOPICS {
             return Err(PatternError::TooMany(MAX_MATCHED_TOPICS));
@@ -133,40 +133,40 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn caches_matches_until_topics_change() {
-        let (bus, patterns) = (FakeBackend::default(), PatternCache::default());
-        let caller = bus.caller();
+        let (backend, patterns) = (FakeBackend::default(), PatternCache::default());
+        let caller = backend.caller();
         let find =
             |previous: Option<&PatternMatch>| patterns.find(&caller, "(eu.)?o.*".into(), previous.cloned());
-        bus.stream("orders", 1);
-        bus.stream("clicks", 1);
-        let first = find(None).await.unwrap();
-        assert_eq!(names(&first), ["eu.orders", "orders"]);
-        tokio::time::advance(MAX_STALENESS).await;
+        backend.create_stream("orders", 1);
+        backend.create_stream("clicks", 1);
+        let first_match = find(None).await.unwrap();
+        assert_eq!(names(&first_match), ["eu.orders", "orders"]);
+        tokio::time::advance(MAX_CACHE_STALENESS).await;
         assert!(
-            Arc::ptr_eq(&find(None).await.unwrap().topic_names, &first.topic_names),
+            Arc::ptr_eq(&find(None).await.unwrap().topic_names, &first_match.topic_names),
             "nothing has changed"
         );
 
-        bus.stream("offers", 1);
+        backend.create_stream("offers", 1);
         let guard = patterns.scan_lock.lock().await;
-        assert_eq!(find(Some(&first)).await.unwrap(), first, "a member does not wait for news");
+        assert_eq!(find(Some(&first_match)).await.unwrap(), first_match, "a member does not wait for news");
         drop(guard);
-        let second = find(Some(&first)).await.unwrap();
-        assert_eq!(names(&second), ["eu.offers", "eu.orders", "offers", "orders"]);
+        let second_match = find(Some(&first_match)).await.unwrap();
+        assert_eq!(names(&second_match), ["eu.offers", "eu.orders", "offers", "orders"]);
 
-        bus.stream("outbox", 1);
-        assert_eq!(find(Some(&second)).await.unwrap(), second, "it was looked just now");
-        let other = patterns.find(&caller, "c.*".into(), Some(second)).await.unwrap();
-        assert_eq!(names(&other), ["clicks"]);
+        backend.create_stream("outbox", 1);
+        assert_eq!(find(Some(&second_match)).await.unwrap(), second_match, "it was looked just now");
+        let other_match = patterns.find(&caller, "c.*".into(), Some(second_match)).await.unwrap();
+        assert_eq!(names(&other_match), ["clicks"]);
     }
 
     #[test]
     fn limits_number_of_matched_topics() {
         let streams = (0..100_000).map(|number| StreamName::new(format!("shop-{number}")).unwrap());
-        let visible =
+        let visible_names =
             StreamNames { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
-        let found = |text| matching_topics(&Pattern::new(text).unwrap(), &visible).map(|found| found.len());
-        assert_eq!(found(r".*-9999\d"), Ok(20));
-        assert_eq!(found(".*"), Err(PatternError::TooMany(MAX_MATCHED_TOPICS)));
+        let match_count = |text| matching_topics(&Pattern::new(text).unwrap(), &visible_names).map(|match_count| match_count.len());
+        assert_eq!(match_count(r".*-9999\d"), Ok(20));
+        assert_eq!(match_count(".*"), Err(PatternError::TooMany(MAX_MATCHED_TOPICS)));
     }
 }

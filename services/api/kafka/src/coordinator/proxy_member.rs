@@ -39,7 +39,7 @@ pub(crate) enum ProxyStatus {
 /// One membership in the native group, from joining to leaving.
 #[derive(Debug)]
 pub(super) struct MemberSession {
-    id: String,
+    member_id: String,
     generation: u64,
     held_partitions: Vec<v1::HeldPartition>,
     /// Set once native members have asked for partitions, so that the warning is logged once.
@@ -50,7 +50,7 @@ impl MemberSession {
     /// Creates a session with a random member id.
     pub fn new() -> Self {
         Self {
-            id: Uuid::new_v4().to_string(),
+            member_id: Uuid::new_v4().to_string(),
             generation: 0,
             held_partitions: Vec::new(),
             has_native_members: false,
@@ -61,7 +61,7 @@ impl MemberSession {
 /// The native group member that stands in for all members of a Kafka group.
 pub(crate) struct ProxyMember {
     pub stream: StreamId,
-    pub name: StreamName,
+    pub stream_name: StreamName,
     group: String,
     /// The native member id and the current status.
     status: watch::Sender<(String, ProxyStatus)>,
@@ -71,10 +71,10 @@ pub(crate) struct ProxyMember {
 
 impl ProxyMember {
     /// Creates a proxy member in the `Pending` state.
-    pub(super) fn new(stream: StreamId, name: StreamName, group: String) -> Self {
+    pub(super) fn new(stream: StreamId, stream_name: StreamName, group: String) -> Self {
         Self {
             stream,
-            name,
+            stream_name,
             group,
             status: watch::Sender::new((String::new(), ProxyStatus::Pending)),
             wakeup: Notify::new(),
@@ -86,7 +86,7 @@ impl ProxyMember {
     }
 
     pub(super) fn set_status(&self, session: &MemberSession, status: ProxyStatus) {
-        self.status.send_replace((session.id.clone(), status));
+        self.status.send_replace((session.member_id.clone(), status));
     }
 
     /// Waits up to `timeout` for a status that satisfies `predicate`. Returns the member id and the latest status.
@@ -120,14 +120,14 @@ impl ProxyMember {
             ..self.heartbeat_request(session)
         };
         let response = caller.call(request).await?;
-        let held = &response.partitions;
-        if !session.has_native_members && held.iter().any(|held| held.give_up) {
+        let assigned = &response.partitions;
+        if !session.has_native_members && assigned.iter().any(|assigned| assigned.give_up) {
             session.has_native_members = true;
-            let (group, stream) = (&self.group, &self.name);
+            let (group, stream) = (&self.group, &self.stream_name);
             tracing::warn!(%group, %stream, "a group has both Kafka and native members: the native members wait until the Kafka members have left");
         }
         // Keep even the partitions that native members want, because the Kafka members read all partitions.
-        let epochs: BTreeMap<u32, u64> = held.iter().map(|held| (held.partition, held.epoch)).collect();
+        let epochs: BTreeMap<u32, u64> = assigned.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
         session.generation = response.generation;
         session.held_partitions =
             epochs.iter().map(|(&partition, &epoch)| v1::HeldPartition { partition, epoch }).collect();
@@ -145,15 +145,15 @@ impl ProxyMember {
         let request = v1::HeartbeatRequest { leaves: true, ..self.heartbeat_request(session) };
         let result = caller.call(request).await;
         if let Err(error) = result {
-            tracing::debug!(group = %self.group, stream = %self.name, %error, "failed to report that a Kafka consumer group is empty");
+            tracing::debug!(group = %self.group, stream = %self.stream_name, %error, "failed to report that a Kafka consumer group is empty");
         }
     }
 
     fn heartbeat_request(&self, session: &MemberSession) -> v1::HeartbeatRequest {
         v1::HeartbeatRequest {
-            stream: Some(v1::StreamRef { tenant: String::new(), stream: self.name.to_string() }),
+            stream: Some(v1::StreamRef { tenant: String::new(), stream: self.stream_name.to_string() }),
             group: self.group.clone(),
-            member: session.id.clone(),
+            member: session.member_id.clone(),
             instance: PROXY_INSTANCE_ID.to_owned(),
             holds: session.held_partitions.clone(),
             generation: session.generation,

@@ -12,13 +12,13 @@ use meridian_batch::{BatchView, Marker};
 
 /// The aborted transactions of one partition in a response.
 #[derive(Debug, Default)]
-pub(super) struct AbortedList {
+pub(super) struct AbortedTransactions {
     pub transactions: Vec<AbortedTransaction>,
     /// Producers whose batches the client is skipping at this point of the response.
     skipped_producers: BTreeSet<i64>,
 }
 
-impl AbortedList {
+impl AbortedTransactions {
     /// Records the response's next batch. Returns `false` if the batch must wait for the next response, because the
     /// previous transaction's abort marker is missing.
     pub fn admit(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
@@ -41,7 +41,7 @@ impl AbortedList {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, stamped, within_transaction};
+    use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, stamped, set_transactional_flag};
     use meridian_types::{LogEpoch, Offset, ProducerEpoch, Timestamp};
 
     use super::*;
@@ -50,22 +50,22 @@ mod tests {
     /// `C` commit marker. Returns the first offsets of the listed transactions and the number of batches accepted.
     fn build_response(batches: &str) -> (Vec<i64>, usize) {
         let (mut aborted, producer, epoch) =
-            (AbortedList::default(), meridian_types::ProducerId(7), ProducerEpoch(0));
+            (AbortedTransactions::default(), meridian_types::ProducerId(7), ProducerEpoch(0));
         let admit = |(offset, kind): &(u64, char)| {
             let batch = if kind.is_uppercase() {
-                let marker = Marker { producer, epoch, is_committed: *kind == 'C', number: 1, fences: false };
+                let marker = Marker { producer, epoch, is_committed: *kind == 'C', transaction_number: 1, fences_previous_epoch: false };
                 marker.to_batch(Timestamp(1)).unwrap()
             } else {
                 let identity = Producer { id: producer, epoch, sequence: Sequence::ZERO };
                 let mut batch = BatchBuilder::new(Codec::None).with_producer(identity);
                 batch.push(&Event::default()).unwrap();
-                within_transaction(batch.build().unwrap())
+                set_transactional_flag(batch.build().unwrap())
             };
             aborted
                 .admit(&BatchView::new(&stamped(batch, Offset(*offset), LogEpoch(1))).unwrap(), *kind == 'a')
         };
-        let count = (0..).zip(batches.chars()).take_while(admit).count();
-        (aborted.transactions.iter().map(|transaction| transaction.first_offset).collect(), count)
+        let accepted_batches = (0..).zip(batches.chars()).take_while(admit).count();
+        (aborted.transactions.iter().map(|transaction| transaction.first_offset).collect(), accepted_batches)
     }
 
     #[test]

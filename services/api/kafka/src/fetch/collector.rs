@@ -14,7 +14,7 @@ use meridian_wire::v1::stalled_transaction::State;
 
 use crate::backend::{ReadRequest, ReadResult};
 use crate::error_codes;
-use crate::fetch::aborted::AbortedList;
+use crate::fetch::aborted::AbortedTransactions;
 use crate::topic::names::Topic;
 
 /// Backend memory permits for the batches read, held until the response has been sent.
@@ -22,9 +22,9 @@ pub(crate) type MemoryPermits = Vec<Box<dyn Any + Send + Sync>>;
 
 /// The partitions of a fetch response, in the order in which they are served.
 pub(crate) struct FetchCollector {
-    parts: Vec<Result<PartitionRead, ResponseError>>,
+    partitions: Vec<Result<PartitionRead, ResponseError>>,
     /// For each read in progress: the index into `partitions`, and whether the read requests batches or only offsets.
-    in_flight: Vec<(usize, bool)>,
+    in_flight_reads: Vec<(usize, bool)>,
     budget: ByteBudget,
     permits: MemoryPermits,
     /// Lanes whose requested offset is missing, each with its next available offset.
@@ -37,16 +37,16 @@ pub(crate) struct PartitionRead {
     topic: Topic,
     lane: Lane,
     /// The offset that the client asked for.
-    from: Offset,
+    fetch_offset: Offset,
     /// The first offset after `batches`.
-    next: Offset,
+    next_offset: Offset,
     batches: Vec<Bytes>,
     budget: ByteBudget,
-    start: Offset,
-    end: Offset,
-    stable: Offset,
+    log_start_offset: Offset,
+    high_watermark: Offset,
+    last_stable_offset: Offset,
     /// Aborted transactions to list in the response. `None` unless the client uses `read_committed`.
-    aborted: Option<AbortedList>,
+    aborted_transactions: Option<AbortedTransactions>,
     /// Stalled or skipped transactions that the reads reported.
     transactions: Vec<(State, Offset)>,
     /// Whether the response has no space for more batches of this partition.
@@ -54,7 +54,7 @@ pub(crate) struct PartitionRead {
     /// Whether the last read returned no batches although the partition has more data.
     is_stuck: bool,
     /// Whether the requested offset has been checked against the end of the partition.
-    is_checked: bool,
+    is_offset_checked: bool,
 }
 
 /// A requested offset beyond the partition's end as known on this node.
@@ -63,67 +63,67 @@ pub(crate) struct OffsetPastEnd {
     index: usize,
     pub topic: Topic,
     pub lane: Lane,
-    pub from: Offset,
+    pub fetch_offset: Offset,
 }
 
 /// A byte limit. As in Kafka, the first batch may exceed it, or the consumer could never get past that batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ByteBudget {
-    remaining: usize,
-    used: usize,
+    remaining_bytes: usize,
+    used_bytes: usize,
 }
 
 impl ByteBudget {
     fn new(bytes: usize) -> Self {
         // A limit of 0 would request no batches.
-        Self { remaining: bytes.max(1), used: 0 }
+        Self { remaining_bytes: bytes.max(1), used_bytes: 0 }
     }
 
     fn fits(&self, bytes: usize) -> bool {
-        self.used == 0 || bytes <= self.remaining
+        self.used_bytes == 0 || bytes <= self.remaining_bytes
     }
 
     fn consume(&mut self, bytes: usize) {
-        self.used += bytes;
-        self.remaining = self.remaining.saturating_sub(bytes);
+        self.used_bytes += bytes;
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
     }
 }
 
 impl PartitionRead {
     /// Starts reading up to `bytes` of a lane at the client's fetch offset.
-    pub fn new(topic: Topic, lane: Lane, from: Offset, bytes: usize) -> Self {
-        let (is_full, is_stuck, is_checked) = (false, false, false);
+    pub fn new(topic: Topic, lane: Lane, fetch_offset: Offset, bytes: usize) -> Self {
+        let (is_full, is_stuck, is_offset_checked) = (false, false, false);
         let (batches, budget) = (Vec::new(), ByteBudget::new(bytes));
-        let (next, start, end, stable) = (from, from, from, from);
+        let (next_offset, log_start_offset, high_watermark, last_stable_offset) = (fetch_offset, fetch_offset, fetch_offset, fetch_offset);
         Self {
             topic,
             lane,
-            from,
-            next,
+            fetch_offset,
+            next_offset,
             batches,
             budget,
-            start,
-            end,
-            stable,
-            aborted: None,
+            log_start_offset,
+            high_watermark,
+            last_stable_offset,
+            aborted_transactions: None,
             transactions: Vec::new(),
             is_full,
             is_stuck,
-            is_checked,
+            is_offset_checked,
         }
     }
 
     /// Returns the end offset under the client's isolation level.
     fn readable_end(&self) -> Offset {
-        if self.aborted.is_some() { self.stable } else { self.end }
+        if self.aborted_transactions.is_some() { self.last_stable_offset } else { self.high_watermark }
     }
 
     fn read_request(&self, max_bytes: usize) -> ReadRequest {
-        ReadRequest { lane: self.lane, from: self.next, max_bytes, read_committed: self.aborted.is_some() }
+        ReadRequest { lane: self.lane, from: self.next_offset, max_bytes, read_committed: self.aborted_transactions.is_some() }
     }
 
     fn has_more(&self) -> bool {
-        !self.is_full && !self.is_stuck && self.readable_end() > self.next
+        !self.is_full && !self.is_stuck && self.readable_end() > self.next_offset
     }
 
     /// Adds the batches that fit and returns their memory permit, or `None` if none were added.
@@ -133,55 +133,55 @@ impl PartitionRead {
         wants_batches: bool,
         budget: &mut ByteBudget,
     ) -> Result<Option<Box<dyn Any + Send + Sync>>, ResponseError> {
-        let ReadResult { batches, start, end, stable, aborted, transactions, memory_guard } = result;
-        if self.next < start {
+        let ReadResult { batches, start, end, stable_offset, aborted_offsets, stalled_transactions, memory_guard } = result;
+        if self.next_offset < start {
             return Err(ResponseError::OffsetOutOfRange);
         }
-        (self.start, self.end, self.stable) = (start, end, stable);
+        (self.log_start_offset, self.high_watermark, self.last_stable_offset) = (start, end, stable_offset);
         // Report a stalled transaction only if the latest read found it and this partition has no batches to return.
         self.transactions.retain(|(state, _)| *state == State::Skipped);
-        let applies = |(state, _): &(State, Offset)| *state != State::Stalled || self.batches.is_empty();
-        let transactions: Vec<_> = transactions.into_iter().filter(applies).collect();
-        self.transactions.extend(transactions);
-        self.is_stuck = wants_batches && batches.is_empty() && self.readable_end() > self.next;
+        let is_reportable = |(state, _): &(State, Offset)| *state != State::Stalled || self.batches.is_empty();
+        let stalled_transactions: Vec<_> = stalled_transactions.into_iter().filter(is_reportable).collect();
+        self.transactions.extend(stalled_transactions);
+        self.is_stuck = wants_batches && batches.is_empty() && self.readable_end() > self.next_offset;
         let previous_len = self.batches.len();
         for batch in batches {
             let view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
-            let next = next_offset(&view).ok_or(ResponseError::KafkaStorageError)?;
-            let admit = |list: &mut AbortedList| {
-                list.admit(&view, aborted.binary_search(&view.base_offset()).is_ok())
+            let batch_end_offset = next_offset(&view).ok_or(ResponseError::KafkaStorageError)?;
+            let admit = |list: &mut AbortedTransactions| {
+                list.admit(&view, aborted_offsets.binary_search(&view.base_offset()).is_ok())
             };
             if !self.budget.fits(batch.len())
                 || !budget.fits(batch.len())
-                || !self.aborted.as_mut().is_none_or(admit)
+                || !self.aborted_transactions.as_mut().is_none_or(admit)
             {
                 self.is_full = true;
                 break;
             }
             self.budget.consume(batch.len());
             budget.consume(batch.len());
-            self.next = next;
+            self.next_offset = batch_end_offset;
             self.batches.push(batch);
         }
-        self.is_full |= self.budget.remaining == 0;
+        self.is_full |= self.budget.remaining_bytes == 0;
         Ok((self.batches.len() > previous_len).then_some(memory_guard))
     }
 
     fn into_response(self) -> PartitionData {
-        let records = concat_batches(self.batches, self.topic.epoch());
+        let records = concat_batches(self.batches, self.topic.leader_epoch());
         PartitionData::default()
-            .with_high_watermark(self.end.0 as i64)
-            .with_last_stable_offset(self.stable.0 as i64)
-            .with_aborted_transactions(self.aborted.map(|aborted| aborted.transactions))
-            .with_log_start_offset(self.start.0 as i64)
+            .with_high_watermark(self.high_watermark.0 as i64)
+            .with_last_stable_offset(self.last_stable_offset.0 as i64)
+            .with_aborted_transactions(self.aborted_transactions.map(|aborted| aborted.transactions))
+            .with_log_start_offset(self.log_start_offset.0 as i64)
             .with_records(Some(records))
     }
 }
 
 /// Returns the offset after a stored batch.
 fn next_offset(view: &BatchView<'_>) -> Option<Offset> {
-    let last = u64::try_from(view.last_offset_delta()).ok()?;
-    view.base_offset().0.checked_add(last + 1).map(Offset)
+    let last_offset_delta = u64::try_from(view.last_offset_delta()).ok()?;
+    view.base_offset().0.checked_add(last_offset_delta + 1).map(Offset)
 }
 
 /// Concatenates batches and overwrites their leader epoch with the one in the metadata. Clients remember the newest
@@ -189,9 +189,9 @@ fn next_offset(view: &BatchView<'_>) -> Option<Offset> {
 fn concat_batches(batches: Vec<Bytes>, epoch: i32) -> Bytes {
     let mut buffer = BytesMut::with_capacity(batches.iter().map(Bytes::len).sum());
     for batch in batches {
-        let epoch_at = buffer.len() + layout::LEADER_EPOCH;
+        let epoch_byte_offset = buffer.len() + layout::LEADER_EPOCH;
         buffer.extend_from_slice(&batch);
-        buffer[epoch_at..epoch_at + 4].copy_from_slice(&epoch.to_be_bytes());
+        buffer[epoch_byte_offset..epoch_byte_offset + 4].copy_from_slice(&epoch.to_be_bytes());
     }
     buffer.freeze()
 }
@@ -209,10 +209,10 @@ fn fetch_error(error: &ApiError) -> ResponseError {
 
 impl FetchCollector {
     /// Creates a collector that reads up to `bytes` in total from the given partitions.
-    pub fn new(parts: Vec<Result<PartitionRead, ResponseError>>, bytes: usize) -> Self {
+    pub fn new(partitions: Vec<Result<PartitionRead, ResponseError>>, bytes: usize) -> Self {
         Self {
-            parts,
-            in_flight: Vec::new(),
+            partitions,
+            in_flight_reads: Vec::new(),
             budget: ByteBudget::new(bytes),
             permits: Vec::new(),
             gaps: Vec::new(),
@@ -220,50 +220,50 @@ impl FetchCollector {
     }
 
     /// Stops reads at the first open transaction, and lists aborted transactions in the response.
-    pub fn read_committed(&mut self) {
-        self.parts.iter_mut().flatten().for_each(|part| part.aborted = Some(AbortedList::default()));
+    pub fn enable_read_committed(&mut self) {
+        self.partitions.iter_mut().flatten().for_each(|part| part.aborted_transactions = Some(AbortedTransactions::default()));
     }
 
     /// Returns the partitions that can take more data, with their indexes.
-    fn open_parts(&self) -> impl Iterator<Item = (usize, &PartitionRead)> {
-        let parts = self.parts.iter().enumerate();
+    fn open_partitions(&self) -> impl Iterator<Item = (usize, &PartitionRead)> {
+        let parts = self.partitions.iter().enumerate();
         parts.filter_map(|(index, part)| Some((index, part.as_ref().ok()?))).filter(|(_, part)| !part.is_full)
     }
 
     /// Returns the next reads: of the partitions known to have data if there are any, otherwise of all open partitions.
     pub fn next_reads(&mut self) -> Vec<ReadRequest> {
         let has_more = self.has_more();
-        let mut remaining = self.budget.remaining;
+        let mut remaining_bytes = self.budget.remaining_bytes;
         let (mut in_flight, mut requests) = (Vec::new(), Vec::new());
-        for (index, part) in self.open_parts().filter(|(_, part)| !has_more || part.has_more()) {
+        for (index, part) in self.open_partitions().filter(|(_, part)| !has_more || part.has_more()) {
             // Once the byte budget is spent, a read of 0 bytes only fetches the partition's offsets. Partitions found
             // to have data are read next.
-            let bytes = part.budget.remaining.min(remaining);
-            remaining -= bytes;
+            let bytes = part.budget.remaining_bytes.min(remaining_bytes);
+            remaining_bytes -= bytes;
             in_flight.push((index, bytes > 0));
             requests.push(part.read_request(bytes));
         }
-        self.in_flight = in_flight;
+        self.in_flight_reads = in_flight;
         requests
     }
 
     /// Applies the results of the reads from [`Self::next_reads`].
     pub fn add_results(&mut self, result: Vec<Result<ReadResult, ApiError>>) {
-        for ((index, wants_batches), result) in std::mem::take(&mut self.in_flight).into_iter().zip(result) {
-            let Ok(part) = &mut self.parts[index] else { continue };
+        for ((index, wants_batches), result) in std::mem::take(&mut self.in_flight_reads).into_iter().zip(result) {
+            let Ok(part) = &mut self.partitions[index] else { continue };
             let result = result.map_err(|error| fetch_error(&error));
             let gap = result
                 .as_ref()
                 .ok()
-                .filter(|result| result.start > part.next)
+                .filter(|result| result.start > part.next_offset)
                 .map(|result| (part.lane, result.start));
             match result.and_then(|result| part.add_result(result, wants_batches, &mut self.budget)) {
-                Ok(held) => self.permits.extend(held),
+                Ok(permit) => self.permits.extend(permit),
                 // Return the batches already read. The next fetch reports the error.
                 Err(_) if !part.batches.is_empty() => part.is_full = true,
                 Err(error) => {
                     self.gaps.extend(gap);
-                    self.parts[index] = Err(error);
+                    self.partitions[index] = Err(error);
                 }
             }
         }
@@ -278,10 +278,10 @@ impl FetchCollector {
     /// requested offset and stalled or skipped transactions. The client keeps its position, and gets the events with
     /// its next fetch.
     pub fn report_transactions(&mut self, must_report: impl Fn(Lane, Offset, &[(State, Offset)]) -> bool) {
-        for slot in &mut self.parts {
+        for slot in &mut self.partitions {
             if let Ok(part) = slot
                 && !part.transactions.is_empty()
-                && must_report(part.lane, part.from, &part.transactions)
+                && must_report(part.lane, part.fetch_offset, &part.transactions)
             {
                 *slot = Err(ResponseError::UnknownServerError);
             }
@@ -290,59 +290,59 @@ impl FetchCollector {
 
     /// Whether no batch has been read yet.
     pub fn is_empty(&self) -> bool {
-        self.budget.used == 0
+        self.budget.used_bytes == 0
     }
 
     /// Whether `bytes` have been collected or the response is full.
     pub fn has_enough(&self, bytes: usize) -> bool {
-        self.budget.used >= bytes || self.budget.remaining == 0
+        self.budget.used_bytes >= bytes || self.budget.remaining_bytes == 0
     }
 
     /// Whether more data can be read without waiting.
     pub fn has_more(&self) -> bool {
-        self.open_parts().any(|(_, part)| part.has_more())
+        self.open_partitions().any(|(_, part)| part.has_more())
     }
 
     /// Whether to respond without waiting, because a partition has an error or all are full.
     pub fn is_done(&self) -> bool {
-        self.parts.iter().any(Result::is_err) || self.open_parts().next().is_none()
+        self.partitions.iter().any(Result::is_err) || self.open_partitions().next().is_none()
     }
 
     /// Whether a partition has data that could not be read.
     pub fn is_stuck(&self) -> bool {
-        self.open_parts().any(|(_, part)| part.is_stuck)
+        self.open_partitions().any(|(_, part)| part.is_stuck)
     }
 
     /// Returns the lane positions at which to wait for new data.
     pub fn pending_reads(&self) -> Vec<ReadRequest> {
-        self.open_parts().map(|(_, part)| part.read_request(part.budget.remaining)).collect()
+        self.open_partitions().map(|(_, part)| part.read_request(part.budget.remaining_bytes)).collect()
     }
 
     /// Returns the fetch offsets that lie beyond the end of a locally written lane, each only once. Mirrors are
     /// skipped, because they may just be lagging.
     pub fn offsets_past_end(&mut self) -> Vec<OffsetPastEnd> {
-        let parts = self.parts.iter_mut().enumerate();
-        let ahead = parts.filter_map(|(index, part)| {
+        let parts = self.partitions.iter_mut().enumerate();
+        let past_end = parts.filter_map(|(index, part)| {
             let part = part.as_mut().ok()?;
-            let is_ahead = part.topic.is_local() && part.next > part.end && !part.is_checked;
+            let is_ahead = part.topic.is_local() && part.next_offset > part.high_watermark && !part.is_offset_checked;
             is_ahead.then(|| {
-                part.is_checked = true;
-                OffsetPastEnd { index, topic: part.topic.clone(), lane: part.lane, from: part.next }
+                part.is_offset_checked = true;
+                OffsetPastEnd { index, topic: part.topic.clone(), lane: part.lane, fetch_offset: part.next_offset }
             })
         });
-        ahead.collect()
+        past_end.collect()
     }
 
     /// Fails the partition with OFFSET_OUT_OF_RANGE.
-    pub fn reject(&mut self, ahead: &OffsetPastEnd) {
-        self.parts[ahead.index] = Err(ResponseError::OffsetOutOfRange);
+    pub fn reject(&mut self, past_end: &OffsetPastEnd) {
+        self.partitions[past_end.index] = Err(ResponseError::OffsetOutOfRange);
     }
 
     /// Returns the bytes collected per stream, omitting streams with none.
     pub fn bytes_by_stream(&self) -> BTreeMap<StreamId, u64> {
         let mut streams = BTreeMap::new();
-        for part in self.parts.iter().flatten().filter(|part| part.budget.used > 0) {
-            *streams.entry(part.lane.stream).or_default() += part.budget.used as u64;
+        for part in self.partitions.iter().flatten().filter(|part| part.budget.used_bytes > 0) {
+            *streams.entry(part.lane.stream).or_default() += part.budget.used_bytes as u64;
         }
         streams
     }
@@ -353,7 +353,7 @@ impl FetchCollector {
             Ok(part) => part.into_response(),
             Err(error) => PartitionData::default().with_error_code(error.code()).with_high_watermark(-1),
         };
-        (self.parts.into_iter().map(response).collect(), self.permits)
+        (self.partitions.into_iter().map(response).collect(), self.permits)
     }
 }
 
@@ -367,17 +367,17 @@ mod tests {
     use crate::fake::{self, FakeBackend};
 
     /// Creates a collector with one partition per start offset.
-    fn new_collector(from: &[u64], partition_bytes: usize, total_bytes: usize) -> FetchCollector {
-        let topic = Topic::local(FakeBackend::default().stream("orders", 4)).unwrap();
-        let read = |(partition, from): (i32, &u64)| {
+    fn new_collector(start_offsets: &[u64], partition_bytes: usize, total_bytes: usize) -> FetchCollector {
+        let topic = Topic::local(FakeBackend::default().create_stream("orders", 4)).unwrap();
+        let read = |(partition, start_offsets): (i32, &u64)| {
             Ok(PartitionRead::new(
                 topic.clone(),
                 topic.lane(partition).unwrap(),
-                Offset(*from),
+                Offset(*start_offsets),
                 partition_bytes,
             ))
         };
-        FetchCollector::new((0..).zip(from).map(read).collect(), total_bytes)
+        FetchCollector::new((0..).zip(start_offsets).map(read).collect(), total_bytes)
     }
 
     /// Builds a stored batch of one event with leader epoch 5.
@@ -391,9 +391,9 @@ mod tests {
             batches,
             start: Offset(0),
             end: Offset(end),
-            stable: Offset(end),
-            aborted: Vec::new(),
-            transactions: Vec::new(),
+            stable_offset: Offset(end),
+            aborted_offsets: Vec::new(),
+            stalled_transactions: Vec::new(),
             memory_guard: Box::new(()),
         })
     }
@@ -462,18 +462,18 @@ mod tests {
     #[test]
     fn events_before_a_gap_are_delivered_before_it_is_reported() {
         let gap = || read_result(0..0, 30).map(|result| ReadResult { start: Offset(20), ..result });
-        let mut before = new_collector(&[8], 1 << 20, 1 << 20);
+        let mut before_gap = new_collector(&[8], 1 << 20, 1 << 20);
         for read in [read_result(8..10, 30), gap()] {
-            before.next_reads();
-            before.add_results(vec![read]);
+            before_gap.next_reads();
+            before_gap.add_results(vec![read]);
         }
-        assert!(before.gaps().is_empty());
-        assert_eq!(batch_counts(before), [2]);
-        let mut at = new_collector(&[10], 1 << 20, 1 << 20);
-        at.next_reads();
-        at.add_results(vec![gap()]);
-        assert_eq!(at.gaps().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(), [20]);
-        assert_eq!(at.into_responses().0[0].error_code, ResponseError::OffsetOutOfRange.code());
+        assert!(before_gap.gaps().is_empty());
+        assert_eq!(batch_counts(before_gap), [2]);
+        let mut at_gap = new_collector(&[10], 1 << 20, 1 << 20);
+        at_gap.next_reads();
+        at_gap.add_results(vec![gap()]);
+        assert_eq!(at_gap.gaps().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(), [20]);
+        assert_eq!(at_gap.into_responses().0[0].error_code, ResponseError::OffsetOutOfRange.code());
     }
 
     #[test]
@@ -488,10 +488,10 @@ mod tests {
     #[test]
     fn read_committed_stops_at_open_transaction() {
         let mut collector = new_collector(&[0], 1 << 20, 1 << 20);
-        collector.read_committed();
+        collector.enable_read_committed();
         assert!(collector.next_reads()[0].read_committed);
         collector
-            .add_results(vec![read_result(0..2, 5).map(|result| ReadResult { stable: Offset(2), ..result })]);
+            .add_results(vec![read_result(0..2, 5).map(|result| ReadResult { stable_offset: Offset(2), ..result })]);
         assert!(!collector.has_more() && !collector.is_stuck());
         let (responses, _) = collector.into_responses();
         assert_eq!((responses[0].last_stable_offset, responses[0].high_watermark), (2, 5));

@@ -54,32 +54,32 @@ async fn handle_fetch<C: Caller>(
 ) -> (FetchResponse, MemoryPermits) {
     let options = FetchOptions::from_request(&request);
     let deadline = Instant::now() + options.max_wait;
-    let started = sessions.lock().start(session_request(version, request));
-    let pending = match started {
-        Ok(pending) => pending,
+    let start_result = sessions.lock().start(session_request(version, request));
+    let pending_fetch = match start_result {
+        Ok(pending_fetch) => pending_fetch,
         Err(error) => return (FetchResponse::default().with_error_code(error.code()), MemoryPermits::new()),
     };
     // Cap the response at the client's egress limit, because a larger one would be followed by a long throttle.
-    let allowed = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    let egress_limit_bytes = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     let mut collector =
-        FetchCollector::new(resolve_partitions(caller, &pending.fetches), options.max_bytes.min(allowed));
+        FetchCollector::new(resolve_partitions(caller, &pending_fetch.fetches), options.max_bytes.min(egress_limit_bytes));
     if options.read_committed {
-        collector.read_committed();
+        collector.enable_read_committed();
     }
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
-    collector.gaps().iter().for_each(|(lane, resume)| notices.record_gap(*lane, *resume));
+    collector.gaps().iter().for_each(|(lane, resume_offset)| notices.record_gap(*lane, *resume_offset));
     if version >= TRANSACTION_NOTICES_FROM_VERSION {
-        collector.report_transactions(|lane, from, transactions| {
-            notices.record_transactions(lane, from, transactions)
+        collector.report_transactions(|lane, fetch_offset, transactions| {
+            notices.record_transactions(lane, fetch_offset, transactions)
         });
     }
     let bytes_read = collector.bytes_by_stream();
     let (responses, permits) = collector.into_responses();
-    let finished = sessions.lock().finish(pending, responses, new_session_id());
-    let response = match finished {
-        Ok((id, included)) => {
+    let finish_result = sessions.lock().finish(pending_fetch, responses, new_session_id());
+    let response = match finish_result {
+        Ok((id, partition_responses)) => {
             bytes_read.into_iter().for_each(|(stream, bytes)| caller.record_egress(stream, bytes));
-            FetchResponse::default().with_session_id(id).with_responses(group_by_topic(included))
+            FetchResponse::default().with_session_id(id).with_responses(group_by_topic(partition_responses))
         }
         Err(error) => FetchResponse::default().with_error_code(error.code()),
     };
@@ -123,18 +123,18 @@ fn resolve_partition(
     params: &FetchParams,
 ) -> Result<PartitionRead, ResponseError> {
     let lane = topic.lane(partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    if params.leader_epoch > topic.epoch() {
+    if params.leader_epoch > topic.leader_epoch() {
         return Err(ResponseError::UnknownLeaderEpoch);
     }
     // FENCED_LEADER_EPOCH makes the client check that its offset is valid in the lane that now backs the topic.
-    if (0..topic.epoch()).contains(&params.leader_epoch) {
+    if (0..topic.leader_epoch()).contains(&params.leader_epoch) {
         return Err(ResponseError::FencedLeaderEpoch);
     }
-    let from = u64::try_from(params.offset).map_err(|_| ResponseError::OffsetOutOfRange)?;
-    if topic.is_internal() && from > 0 {
+    let fetch_offset = u64::try_from(params.offset).map_err(|_| ResponseError::OffsetOutOfRange)?;
+    if topic.is_internal() && fetch_offset > 0 {
         return Err(ResponseError::OffsetOutOfRange);
     }
-    Ok(PartitionRead::new(topic.clone(), lane, Offset(from), usize::try_from(params.max_bytes).unwrap_or(0)))
+    Ok(PartitionRead::new(topic.clone(), lane, Offset(fetch_offset), usize::try_from(params.max_bytes).unwrap_or(0)))
 }
 
 /// Reads until `min_bytes` are collected or the deadline passes.
@@ -145,12 +145,12 @@ async fn collect_batches<C: Caller>(
     deadline: Instant,
 ) {
     loop {
-        let reading = internal::read(caller, collector.next_reads());
+        let read_future = internal::read(caller, collector.next_reads());
         let results = if collector.is_empty() {
-            reading.await
+            read_future.await
         } else {
             // A fetch that already holds read memory must not wait indefinitely for more.
-            let Ok(results) = timeout_at(deadline, reading).await else { return };
+            let Ok(results) = timeout_at(deadline, read_future).await else { return };
             results
         };
         collector.add_results(results);
@@ -182,11 +182,11 @@ async fn collect_batches<C: Caller>(
 /// This node's end offset may be stale, so each lane's current end is queried first. A wrongly rejected client would
 /// reset its offset, and reread or skip events.
 async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCollector) {
-    for ahead in collector.offsets_past_end() {
-        let extents = caller.extents(ahead.topic.stream(), None).await;
-        let ends_before = |extent: &Extent| extent.lane == ahead.lane && extent.end < ahead.from;
-        if extents.is_ok_and(|extents| extents.iter().any(ends_before)) {
-            collector.reject(&ahead);
+    for past_end in collector.offsets_past_end() {
+        let extents = caller.extents(past_end.topic.stream(), None).await;
+        let ends_before_offset = |extent: &Extent| extent.lane == past_end.lane && extent.end < past_end.fetch_offset;
+        if extents.is_ok_and(|extents| extents.iter().any(ends_before_offset)) {
+            collector.reject(&past_end);
         }
     }
 }

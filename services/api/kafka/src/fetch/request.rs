@@ -11,9 +11,9 @@ use crate::fetch_sessions::{FetchParams, PartitionKey, SessionRequest, TopicRef}
 /// Maximum size of a fetch response. It bounds memory use, because a response is buffered until sent.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// Limits how long a waiting fetch holds the memory of the batches that it has read.
-const MAX_WAIT: Duration = Duration::from_secs(30);
+const MAX_FETCH_WAIT: Duration = Duration::from_secs(30);
 /// First Fetch version that identifies topics by id.
-const TOPIC_ID_VERSION: i16 = 13;
+const FIRST_TOPIC_ID_VERSION: i16 = 13;
 
 /// The size limits, wait time and isolation level of a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl FetchOptions {
     pub fn from_request(request: &FetchRequest) -> Self {
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(MAX_RESPONSE_BYTES);
         let min_bytes = usize::try_from(request.min_bytes).unwrap_or(0);
-        let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(MAX_WAIT);
+        let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(MAX_FETCH_WAIT);
         Self {
             // With `min_bytes` 0 the fetch does not wait, but still returns the available data.
             min_bytes: min_bytes.max(1),
@@ -42,10 +42,10 @@ impl FetchOptions {
 
 /// Extracts the fields of a request that update its fetch session.
 pub(crate) fn session_request(version: i16, request: FetchRequest) -> SessionRequest {
-    let by_id = version >= TOPIC_ID_VERSION;
+    let uses_topic_ids = version >= FIRST_TOPIC_ID_VERSION;
     let topic_ref = |name: &TopicName, id: Uuid| {
         // Copy the name, because a slice would keep the whole request in memory.
-        if by_id { TopicRef::Id(id) } else { TopicRef::Name(Arc::from(name.as_str())) }
+        if uses_topic_ids { TopicRef::Id(id) } else { TopicRef::Name(Arc::from(name.as_str())) }
     };
     let mut fetches = Vec::new();
     for topic in request.topics {
@@ -59,11 +59,11 @@ pub(crate) fn session_request(version: i16, request: FetchRequest) -> SessionReq
             (PartitionKey { topic: topic_ref.clone(), partition: partition.partition }, params)
         }));
     }
-    let mut forgotten = Vec::new();
+    let mut forgotten_partitions = Vec::new();
     for topic in request.forgotten_topics_data {
         let topic_ref = topic_ref(&topic.topic, topic.topic_id);
         let key = |partition| PartitionKey { topic: topic_ref.clone(), partition };
-        forgotten.extend(topic.partitions.into_iter().map(key));
+        forgotten_partitions.extend(topic.partitions.into_iter().map(key));
     }
-    SessionRequest { session: request.session_id, epoch: request.session_epoch, by_id, fetches, forgotten }
+    SessionRequest { session_id: request.session_id, epoch: request.session_epoch, uses_topic_ids, fetches, forgotten_partitions }
 }

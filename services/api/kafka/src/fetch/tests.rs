@@ -10,7 +10,7 @@ use super::*;
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
 
 /// A client of the stream `orders`, which has three partitions.
-struct Client {
+struct TestClient {
     backend: FakeBackend,
     caller: FakeCaller,
     sessions: Mutex<FetchSessions>,
@@ -22,14 +22,14 @@ struct Client {
 struct FetchedPartition {
     partition: i32,
     error: Option<ResponseError>,
-    end: i64,
+    high_watermark: i64,
     offsets: Vec<u64>,
 }
 
-impl Client {
+impl TestClient {
     fn new() -> Self {
         let backend = FakeBackend::default();
-        let stream = backend.stream("orders", 3);
+        let stream = backend.create_stream("orders", 3);
         let lane = Lane { stream: stream.id, partition: Partition(0), origin: LOCAL_ORIGIN };
         Self { caller: backend.caller(), backend, sessions: Mutex::default(), lane }
     }
@@ -42,7 +42,7 @@ impl Client {
         handle_fetch(&self.caller, &self.sessions, &GapNotices::default(), 12, request).await.0
     }
 
-    async fn decode_partition(&self, request: FetchRequest) -> Vec<FetchedPartition> {
+    async fn fetch_partitions(&self, request: FetchRequest) -> Vec<FetchedPartition> {
         let response = self.fetch(request).await;
         assert_eq!(response.error_code, 0);
         response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect()
@@ -57,11 +57,11 @@ fn decode_partition(data: PartitionData) -> FetchedPartition {
         offsets.extend(batch.map(|record| record.offset.0));
     }
     let error = ResponseError::try_from_code(data.error_code);
-    FetchedPartition { partition: data.partition_index, error, end: data.high_watermark, offsets }
+    FetchedPartition { partition: data.partition_index, error, high_watermark: data.high_watermark, offsets }
 }
 
 /// Builds a request for these partitions and offsets that waits up to ten seconds for one byte.
-fn request(topic: &'static str, partitions: &[(i32, i64)]) -> FetchRequest {
+fn fetch_request(topic: &'static str, partitions: &[(i32, i64)]) -> FetchRequest {
     let partition = |(partition, offset): &(i32, i64)| {
         FetchPartition::default()
             .with_partition(*partition)
@@ -76,19 +76,19 @@ fn request(topic: &'static str, partitions: &[(i32, i64)]) -> FetchRequest {
 
 #[tokio::test(start_paused = true)]
 async fn returns_whole_batch_for_offset_inside_it() {
-    let client = Client::new();
+    let client = TestClient::new();
     client.append(1, &["a", "b", "c"]);
-    let fetched = client.decode_partition(request("orders", &[(0, 0), (1, 2)])).await;
-    let idle = FetchedPartition { partition: 0, error: None, end: 0, offsets: vec![] };
+    let fetched_partitions = client.fetch_partitions(fetch_request("orders", &[(0, 0), (1, 2)])).await;
+    let idle_partition = FetchedPartition { partition: 0, error: None, high_watermark: 0, offsets: vec![] };
     assert_eq!(
-        fetched,
-        [idle, FetchedPartition { partition: 1, error: None, end: 3, offsets: vec![0, 1, 2] }]
+        fetched_partitions,
+        [idle_partition, FetchedPartition { partition: 1, error: None, high_watermark: 3, offsets: vec![0, 1, 2] }]
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn waits_for_min_bytes() {
-    let client = Client::new();
+    let client = TestClient::new();
     let started = Instant::now();
     let delayed_appends = async {
         sleep(Duration::from_secs(1)).await;
@@ -96,99 +96,99 @@ async fn waits_for_min_bytes() {
         sleep(Duration::from_secs(1)).await;
         client.append(2, &["b"]);
     };
-    let two_batches = request("orders", &[(2, 0)]).with_min_bytes(batch(&["a"]).len() as i32 + 1);
-    let (fetched, ()) = tokio::join!(client.decode_partition(two_batches), delayed_appends);
-    assert_eq!((&fetched[0].offsets[..], started.elapsed().as_secs()), (&[0, 1][..], 2));
+    let two_batches = fetch_request("orders", &[(2, 0)]).with_min_bytes(batch(&["a"]).len() as i32 + 1);
+    let (fetched_partitions, ()) = tokio::join!(client.fetch_partitions(two_batches), delayed_appends);
+    assert_eq!((&fetched_partitions[0].offsets[..], started.elapsed().as_secs()), (&[0, 1][..], 2));
 
     let started = Instant::now();
-    let empty = client.decode_partition(request("orders", &[(2, 2)])).await;
-    assert_eq!((empty[0].offsets.len(), started.elapsed().as_secs()), (0, 10));
+    let empty_response = client.fetch_partitions(fetch_request("orders", &[(2, 2)])).await;
+    assert_eq!((empty_response[0].offsets.len(), started.elapsed().as_secs()), (0, 10));
     let started = Instant::now();
-    client.decode_partition(request("orders", &[(2, 2)]).with_min_bytes(0)).await;
-    client.decode_partition(request("orders", &[])).await;
+    client.fetch_partitions(fetch_request("orders", &[(2, 2)]).with_min_bytes(0)).await;
+    client.fetch_partitions(fetch_request("orders", &[])).await;
     assert_eq!(started.elapsed().as_secs(), 0, "who wants nothing does not wait");
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejects_out_of_range_offset_unless_mirror_may_lag() {
-    let client = Client::new();
+    let client = TestClient::new();
     client.append(0, &["a", "b"]);
     client.backend.append(Lane { origin: REMOTE_ORIGIN, ..client.lane }, batch(&["c"])).unwrap();
     client.backend.trim(client.lane, Offset(1));
-    let errors = client.decode_partition(request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
+    let errors = client.fetch_partitions(fetch_request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
     assert!(
-        errors.iter().all(|fetched| fetched.error == Some(ResponseError::OffsetOutOfRange)),
+        errors.iter().all(|fetched_partitions| fetched_partitions.error == Some(ResponseError::OffsetOutOfRange)),
         "{errors:?}"
     );
 
     // The client may have read further in `eu` than this mirror has replicated.
     let started = Instant::now();
-    let ahead = client.decode_partition(request("eu.orders", &[(0, 5)])).await;
-    assert_eq!(ahead, [FetchedPartition { partition: 0, error: None, end: 1, offsets: vec![] }]);
+    let past_end_response = client.fetch_partitions(fetch_request("eu.orders", &[(0, 5)])).await;
+    assert_eq!(past_end_response, [FetchedPartition { partition: 0, error: None, high_watermark: 1, offsets: vec![] }]);
     assert_eq!(started.elapsed().as_secs(), 10);
 }
 
 #[tokio::test(start_paused = true)]
 async fn returns_partition_errors_immediately_alongside_data() {
-    let client = Client::new();
+    let client = TestClient::new();
     client.append(0, &["a"]);
-    let mut both = request("orders", &[(0, 0), (3, 0)]);
-    both.topics.extend(request("clicks", &[(0, 0)]).topics);
-    let fetched = client.decode_partition(both).await;
-    let unknown = Some(ResponseError::UnknownTopicOrPartition);
-    let errors: Vec<_> = fetched.iter().map(|fetched| (fetched.partition, fetched.error)).collect();
-    assert_eq!(errors, [(0, None), (3, unknown), (0, unknown)]);
-    assert_eq!(fetched[0].offsets, [0]);
+    let mut two_topic_request = fetch_request("orders", &[(0, 0), (3, 0)]);
+    two_topic_request.topics.extend(fetch_request("clicks", &[(0, 0)]).topics);
+    let fetched_partitions = client.fetch_partitions(two_topic_request).await;
+    let unknown_topic_error = Some(ResponseError::UnknownTopicOrPartition);
+    let errors: Vec<_> = fetched_partitions.iter().map(|fetched_partitions| (fetched_partitions.partition, fetched_partitions.error)).collect();
+    assert_eq!(errors, [(0, None), (3, unknown_topic_error), (0, unknown_topic_error)]);
+    assert_eq!(fetched_partitions[0].offsets, [0]);
 
     for (epoch, error) in [(0, ResponseError::FencedLeaderEpoch), (2, ResponseError::UnknownLeaderEpoch)] {
-        let mut request = request("orders", &[(0, 0)]);
+        let mut request = fetch_request("orders", &[(0, 0)]);
         request.topics[0].partitions[0].current_leader_epoch = epoch;
-        assert_eq!(client.decode_partition(request).await[0].error, Some(error));
+        assert_eq!(client.fetch_partitions(request).await[0].error, Some(error));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stalled_or_skipped_transaction_is_reported_once_and_costs_no_events() {
+async fn reports_stalled_or_skipped_transaction_once_without_losing_events() {
     use meridian_wire::v1::stalled_transaction::State;
 
-    let (client, node) = (Client::new(), GapNotices::default());
+    let (client, node) = (TestClient::new(), GapNotices::default());
     client.append(0, &["a"]);
     client.append(0, &["b"]);
     client.append(1, &["other"]);
     // Fetches and returns the error and the offsets of partition 0.
-    let fetch = async |id: &'static str, version: i16, from: i64| {
+    let fetch = async |id: &'static str, version: i16, fetch_offset: i64| {
         let notices = node.for_client([127, 0, 0, 1].into(), StrBytes::from_static_str(id));
-        let request = request("orders", &[(0, from), (1, 0)]).with_isolation_level(1);
+        let request = fetch_request("orders", &[(0, fetch_offset), (1, 0)]).with_isolation_level(1);
         let (response, _) = handle_fetch(&client.caller, &client.sessions, &notices, version, request).await;
-        let mut all: Vec<FetchedPartition> =
+        let mut partitions: Vec<FetchedPartition> =
             response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect();
-        assert_eq!(all[1].offsets, [0], "the other partition is served");
-        let first = all.remove(0);
-        (first.error, first.offsets)
+        assert_eq!(partitions[1].offsets, [0], "the other partition is served");
+        let first_partition = partitions.remove(0);
+        (first_partition.error, first_partition.offsets)
     };
-    let reported = (Some(ResponseError::UnknownServerError), vec![]);
-    for (state, from, offsets) in
+    let error_response = (Some(ResponseError::UnknownServerError), vec![]);
+    for (state, fetch_offset, offsets) in
         [(State::Stalled, 2, vec![]), (State::Skipped, 0, vec![0, 1]), (State::Committed, 1, vec![1])]
     {
         client.backend.report_transaction(client.lane, state, Offset::ZERO);
-        let served = (None, offsets);
-        assert_eq!(fetch("a", 11, from).await, served, "an old client would stop");
-        assert_eq!(fetch("a", 12, from).await, reported, "{state:?}");
-        assert_eq!(fetch("a", 12, from).await, served, "{state:?}");
-        assert_eq!(fetch("b", 12, from).await, reported, "{state:?}");
+        let normal_response = (None, offsets);
+        assert_eq!(fetch("a", 11, fetch_offset).await, normal_response, "an old client would stop");
+        assert_eq!(fetch("a", 12, fetch_offset).await, error_response, "{state:?}");
+        assert_eq!(fetch("a", 12, fetch_offset).await, normal_response, "{state:?}");
+        assert_eq!(fetch("b", 12, fetch_offset).await, error_response, "{state:?}");
     }
-    for from in [0, 1] {
-        assert_eq!(fetch("c", 12, from).await.0, None, "it read the transaction after the commit");
+    for fetch_offset in [0, 1] {
+        assert_eq!(fetch("c", 12, fetch_offset).await.0, None, "it read the transaction after the commit");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn resolves_topics_by_id() {
-    let client = Client::new();
+    let client = TestClient::new();
     client.append(0, &["a"]);
     let id = Topic::local(client.caller.stream("orders").await.unwrap()).unwrap().id();
     for (id, error) in [(id, None), (uuid::Uuid::max(), Some(ResponseError::UnknownTopicId))] {
-        let mut request = request("", &[(0, 0)]);
+        let mut request = fetch_request("", &[(0, 0)]);
         request.topics[0].topic_id = id;
         let (mut response, _) =
             handle_fetch(&client.caller, &client.sessions, &GapNotices::default(), 13, request).await;
@@ -199,49 +199,49 @@ async fn resolves_topics_by_id() {
 
 #[tokio::test(start_paused = true)]
 async fn session_serves_partitions_round_robin() {
-    let client = Client::new();
+    let client = TestClient::new();
     for partition in 0..3 {
         client.append(partition, &["a"]);
         client.append(partition, &["b"]);
     }
     // Only one batch fits in each response.
-    let first = request("orders", &[(0, 0), (1, 0), (2, 0)]).with_max_bytes(1).with_session_epoch(0);
-    let response = client.fetch(first).await;
+    let first_request = fetch_request("orders", &[(0, 0), (1, 0), (2, 0)]).with_max_bytes(1).with_session_epoch(0);
+    let response = client.fetch(first_request).await;
     let session = response.session_id;
-    let fetched: Vec<FetchedPartition> =
+    let fetched_partitions: Vec<FetchedPartition> =
         response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect();
-    assert!(session > 0 && fetched.len() == 3 && fetched[0].offsets == [0], "{fetched:?}");
+    assert!(session > 0 && fetched_partitions.len() == 3 && fetched_partitions[0].offsets == [0], "{fetched_partitions:?}");
     let mut served_order = Vec::new();
     for (epoch, changed) in [(1, (0, 1)), (2, (1, 1)), (3, (2, 1))] {
-        let next = request("orders", &[changed]).with_max_bytes(1);
-        let fetched = client.decode_partition(next.with_session_id(session).with_session_epoch(epoch)).await;
+        let next_request = fetch_request("orders", &[changed]).with_max_bytes(1);
+        let fetched_partitions = client.fetch_partitions(next_request.with_session_id(session).with_session_epoch(epoch)).await;
         served_order.extend(
-            fetched.iter().filter(|fetched| !fetched.offsets.is_empty()).map(|fetched| fetched.partition),
+            fetched_partitions.iter().filter(|fetched_partitions| !fetched_partitions.offsets.is_empty()).map(|fetched_partitions| fetched_partitions.partition),
         );
     }
     assert_eq!(served_order, [1, 2, 0]);
-    let stale = request("orders", &[]).with_session_id(session).with_session_epoch(3);
-    assert_eq!(client.fetch(stale).await.error_code, ResponseError::InvalidFetchSessionEpoch.code());
+    let stale_request = fetch_request("orders", &[]).with_session_id(session).with_session_epoch(3);
+    assert_eq!(client.fetch(stale_request).await.error_code, ResponseError::InvalidFetchSessionEpoch.code());
 }
 
 #[tokio::test(start_paused = true)]
 async fn internal_topic_returns_empty_after_max_wait() {
-    let (client, started) = (Client::new(), Instant::now());
-    let fetched = client.decode_partition(request("__consumer_offsets", &[(0, 0)])).await;
-    assert_eq!(fetched, [FetchedPartition { partition: 0, error: None, end: 0, offsets: vec![] }]);
+    let (client, started) = (TestClient::new(), Instant::now());
+    let fetched_partitions = client.fetch_partitions(fetch_request("__consumer_offsets", &[(0, 0)])).await;
+    assert_eq!(fetched_partitions, [FetchedPartition { partition: 0, error: None, high_watermark: 0, offsets: vec![] }]);
     assert!(started.elapsed() >= Duration::from_secs(10));
-    let ahead = client.decode_partition(request("__consumer_offsets", &[(0, 1)])).await;
-    assert_eq!(ahead[0].error, Some(ResponseError::OffsetOutOfRange));
+    let past_end_response = client.fetch_partitions(fetch_request("__consumer_offsets", &[(0, 1)])).await;
+    assert_eq!(past_end_response[0].error, Some(ResponseError::OffsetOutOfRange));
 }
 
 #[tokio::test(start_paused = true)]
 async fn counts_response_bytes_once_and_reports_throttle_time() {
-    let client = Client::new();
-    let all = || request("orders", &[(0, 0), (1, 0)]);
-    assert_eq!((client.fetch(all()).await.throttle_time_ms, client.backend.egress()), (0, vec![]));
+    let client = TestClient::new();
+    let both_partitions = || fetch_request("orders", &[(0, 0), (1, 0)]);
+    assert_eq!((client.fetch(both_partitions()).await.throttle_time_ms, client.backend.egress()), (0, vec![]));
     client.append(0, &["a"]);
     client.append(1, &["b"]);
     client.backend.throttle_reading(std::time::Duration::from_secs(2));
-    assert_eq!(client.fetch(all()).await.throttle_time_ms, 2000);
+    assert_eq!(client.fetch(both_partitions()).await.throttle_time_ms, 2000);
     assert_eq!(client.backend.egress(), [(client.lane.stream, 2 * batch(&["a"]).len() as u64)]);
 }

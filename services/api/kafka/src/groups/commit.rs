@@ -31,12 +31,12 @@ use crate::{Caller, error_codes};
 /// How long a commit waits for the proxy member to join the native group.
 const PROXY_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of commit attempts, each with the proxy member's latest state.
-const MAX_ATTEMPTS: usize = 3;
+const MAX_COMMIT_ATTEMPTS: usize = 3;
 
 /// The offsets to commit for one stream: the next offset and a metadata note per lane.
 pub(super) struct StreamOffsets {
     pub stream: StreamId,
-    pub name: StreamName,
+    pub stream_name: StreamName,
     pub lanes: BTreeMap<Lane, (Offset, String)>,
 }
 
@@ -46,11 +46,11 @@ pub(crate) async fn offset_commit<C: Caller>(
     _version: i16,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let resolved = ResolvedCommit::resolve(session.caller(), &request).await;
-    let result = commit_all(session, &resolved).await;
+    let resolved_commit = ResolvedCommit::resolve(session.caller(), &request).await;
+    let result = commit_all(session, &resolved_commit).await;
     let errors =
         |lane: &Lane| result.as_ref().map_or_else(|error| Some(*error), |errors| errors.get(lane).copied());
-    let topics = resolved.error_codes(errors).map(|(name, partitions)| {
+    let topics = resolved_commit.error_codes(errors).map(|(name, partitions)| {
         let partition = |(index, code)| {
             OffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
         };
@@ -90,7 +90,7 @@ impl<'a> ResolvedCommit<'a> {
     ) -> Result<ValidatedCommit<C>, ResponseError> {
         let Self { request, topics: resolved_topic, lanes } = self;
         let name = GroupName::resolve(session.caller(), &request.group_id)?;
-        let (mut by_stream, mut partitions) = (BTreeMap::<StreamId, StreamOffsets>::new(), Vec::new());
+        let (mut offsets_by_stream, mut partitions) = (BTreeMap::<StreamId, StreamOffsets>::new(), Vec::new());
         for ((topic, resolved_topic), lanes) in request.topics.iter().zip(resolved_topic).zip(lanes) {
             // The internal topic has no events. Pattern subscribers commit it along with other topics, so ignore it
             // instead of failing.
@@ -100,14 +100,14 @@ impl<'a> ResolvedCommit<'a> {
                 continue;
             };
             let stream = resolved_topic.stream();
-            let offsets = by_stream.entry(stream.id).or_insert_with(|| StreamOffsets {
+            let offsets = offsets_by_stream.entry(stream.id).or_insert_with(|| StreamOffsets {
                 stream: stream.id,
-                name: stream.name.clone(),
+                stream_name: stream.name.clone(),
                 lanes: BTreeMap::new(),
             });
             for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
-                offsets.lanes.insert(*lane, notes::encode(committed(partition)));
+                offsets.lanes.insert(*lane, notes::encode(committed_offset(partition)));
                 partitions.push(TopicPartition {
                     topic: resolved_topic.id(),
                     partition: partition.partition_index,
@@ -121,9 +121,9 @@ impl<'a> ResolvedCommit<'a> {
         }
         // A tool that is not a member commits through the group that reads these streams.
         let reads_stream =
-            |group: &Arc<Group<C>>| by_stream.keys().any(|stream| group.proxy(*stream).is_some());
+            |group: &Arc<Group<C>>| offsets_by_stream.keys().any(|stream| group.proxy(*stream).is_some());
         let group = session.groups().find(&name, session.caller(), &request.member_id);
-        let group = group.or_else(|| session.groups().with_name(&name).into_iter().find(reads_stream));
+        let group = group.or_else(|| session.groups().groups_named(&name).into_iter().find(reads_stream));
         let generation = request.generation_id_or_member_epoch;
         let identity = MemberIds {
             member: owned_str(&request.member_id),
@@ -135,8 +135,8 @@ impl<'a> ResolvedCommit<'a> {
             None if generation < 0 => {}
             None => return Err(ResponseError::UnknownMemberId),
         }
-        by_stream.retain(|_, positions| !positions.lanes.is_empty());
-        Ok((name, group, by_stream.into_values().collect()))
+        offsets_by_stream.retain(|_, stream_offsets| !stream_offsets.lanes.is_empty());
+        Ok((name, group, offsets_by_stream.into_values().collect()))
     }
 
     /// Returns the error code of each partition, grouped by topic.
@@ -154,7 +154,7 @@ impl<'a> ResolvedCommit<'a> {
     }
 }
 
-fn committed(partition: &OffsetCommitRequestPartition) -> CommittedOffset<'_> {
+fn committed_offset(partition: &OffsetCommitRequestPartition) -> CommittedOffset<'_> {
     CommittedOffset {
         offset: partition.committed_offset,
         epoch: partition.committed_leader_epoch,
@@ -167,7 +167,7 @@ fn resolve_lanes(
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
         let resolved_topic = resolved_topic.as_ref().map_err(error_codes::error)?;
-        if !notes::is_storable(committed(partition)) {
+        if !notes::is_storable(committed_offset(partition)) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }
         resolved_topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)
@@ -178,21 +178,21 @@ fn resolve_lanes(
 /// Commits the offsets of all streams. Returns the errors of the lanes that failed.
 async fn commit_all<C: Caller>(
     session: &Session<C>,
-    resolved: &ResolvedCommit<'_>,
+    resolved_commit: &ResolvedCommit<'_>,
 ) -> Result<BTreeMap<Lane, ResponseError>, ResponseError> {
-    let (name, group, streams) = resolved.validate(session, true).await?;
+    let (name, group, streams) = resolved_commit.validate(session, true).await?;
     let result = streams
         .iter()
-        .map(|positions| commit_stream(session.caller(), group.as_deref(), &name, positions))
+        .map(|stream_offsets| commit_stream(session.caller(), group.as_deref(), &name, stream_offsets))
         .collect();
     let mut errors = BTreeMap::new();
-    for (positions, result) in streams.iter().zip(run_concurrently(result).await) {
-        let lanes = positions.lanes.keys().copied();
+    for (stream_offsets, result) in streams.iter().zip(run_concurrently(result).await) {
+        let lanes = stream_offsets.lanes.keys().copied();
         match result {
             // The lost partitions are owned by native members, or by the group's next coordinator.
-            Ok(lost) => errors.extend(
+            Ok(lost_partitions) => errors.extend(
                 lanes
-                    .filter(|lane| lost.contains(&lane.partition.0))
+                    .filter(|lane| lost_partitions.contains(&lane.partition.0))
                     .map(|lane| (lane, ResponseError::UnknownMemberId)),
             ),
             Err(error) => errors.extend(lanes.map(|lane| (lane, error_codes::group_error(&error)))),
@@ -210,12 +210,12 @@ pub(super) async fn commit_stream<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,
     name: &GroupName,
-    positions: &StreamOffsets,
+    stream_offsets: &StreamOffsets,
 ) -> Result<BTreeSet<u32>, ApiError> {
-    let partitions: BTreeSet<u32> = positions.lanes.keys().map(|lane| lane.partition.0).collect();
-    let mut lost = partitions.clone();
-    for _ in 0..MAX_ATTEMPTS {
-        let proxy: Option<Arc<ProxyMember>> = group.and_then(|group| group.proxy(positions.stream));
+    let partitions: BTreeSet<u32> = stream_offsets.lanes.keys().map(|lane| lane.partition.0).collect();
+    let mut lost_partitions = partitions.clone();
+    for _ in 0..MAX_COMMIT_ATTEMPTS {
+        let proxy: Option<Arc<ProxyMember>> = group.and_then(|group| group.proxy(stream_offsets.stream));
         let proxy_state = match &proxy {
             Some(proxy) => {
                 proxy.wait_for(|status| status.allows_commit(&partitions), PROXY_JOIN_TIMEOUT).await
@@ -233,7 +233,7 @@ pub(super) async fn commit_stream<C: Caller>(
             }
         };
         let has_no_member = member.is_empty();
-        let request = commit_request(name, positions, member, &partitions, &epochs);
+        let request = commit_request(name, stream_offsets, member, &partitions, &epochs);
         let response = caller.call(request).await?;
         if response.lost.is_empty() {
             return Ok(BTreeSet::new());
@@ -242,45 +242,45 @@ pub(super) async fn commit_stream<C: Caller>(
             // Return a retriable error, because the member keeps its partitions at the new coordinator.
             return Err(ApiError::new(Reason::NotLeader, "another node now coordinates the group"));
         }
-        lost = response.lost.into_iter().collect();
+        lost_partitions = response.lost.into_iter().collect();
         if has_no_member {
             // The stream's native group may not exist yet.
-            let create = v1::CreateGroupRequest {
-                stream: Some(stream_ref(positions.name.as_str())),
+            let create_request = v1::CreateGroupRequest {
+                stream: Some(stream_ref(stream_offsets.stream_name.as_str())),
                 group: name.name.to_string(),
                 ..v1::CreateGroupRequest::default()
             };
-            caller.call(create).await?;
+            caller.call(create_request).await?;
         }
     }
-    Ok(lost)
+    Ok(lost_partitions)
 }
 
 fn commit_request(
     name: &GroupName,
-    positions: &StreamOffsets,
+    stream_offsets: &StreamOffsets,
     member: String,
     partitions: &BTreeSet<u32>,
     epochs: &BTreeMap<u32, u64>,
 ) -> v1::CommitRequest {
-    let mut cursor = Cursor::start(positions.stream);
+    let mut cursor = Cursor::start(stream_offsets.stream);
     let mut notes = Vec::new();
-    for (lane, (next, note)) in &positions.lanes {
-        cursor.set(lane.origin, lane.partition, *next);
+    for (lane, (next_offset, note)) in &stream_offsets.lanes {
+        cursor.set(lane.origin, lane.partition, *next_offset);
         if !note.is_empty() {
             notes.push(v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
         }
     }
     // Include partitions that the proxy member does not own, so that the backend reports them as lost.
-    let held = |&partition: &u32| v1::HeldPartition {
+    let held_partition = |&partition: &u32| v1::HeldPartition {
         partition,
         epoch: epochs.get(&partition).copied().unwrap_or_default(),
     };
     v1::CommitRequest {
-        stream: Some(stream_ref(positions.name.as_str())),
+        stream: Some(stream_ref(stream_offsets.stream_name.as_str())),
         group: name.name.to_string(),
         member,
-        holds: partitions.iter().map(held).collect(),
+        holds: partitions.iter().map(held_partition).collect(),
         cursor: cursor.to_bytes().into(),
         may_go_back: true,
         notes,

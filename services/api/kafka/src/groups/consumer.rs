@@ -63,8 +63,8 @@ pub(crate) async fn consumer_group_heartbeat<C: Caller>(
 ) -> ConsumerGroupHeartbeatResponse {
     let response = ConsumerGroupHeartbeatResponse::default();
     // Older clients expect the server to generate the member id.
-    let needs_id = request.member_id.is_empty() && request.member_epoch == 0;
-    let member = if needs_id { Uuid::new_v4().to_string().into() } else { owned_str(&request.member_id) };
+    let needs_member_id = request.member_id.is_empty() && request.member_epoch == 0;
+    let member = if needs_member_id { Uuid::new_v4().to_string().into() } else { owned_str(&request.member_id) };
     match handle_heartbeat(session, &member, &request).await {
         Ok(result) => response
             .with_member_id(Some(str_bytes(member)))
@@ -113,8 +113,8 @@ async fn handle_heartbeat<C: Caller>(
     }
     let has_subscription =
         request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
-    let is_full = request.rebalance_timeout_ms >= 0 && has_subscription;
-    if is_join && !(is_full && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)) {
+    let has_join_fields = request.rebalance_timeout_ms >= 0 && has_subscription;
+    if is_join && !(has_join_fields && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)) {
         return Err(invalid_request(
             "a joining member must send its subscription, a rebalance timeout and an empty list of owned \
              partitions",
@@ -130,20 +130,20 @@ async fn handle_heartbeat<C: Caller>(
     let all_topics: Vec<&str> = all_topics.map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, member, &all_topics).await?;
     let caller = session.caller();
-    let (mut topics, mut readable) = (BTreeMap::new(), HashSet::new());
+    let (mut partition_counts, mut readable_topics) = (BTreeMap::new(), HashSet::new());
     for name in all_topics {
         let topic = names::resolve(name, |stream| caller.cached_stream(stream));
         if let Some(topic) =
             topic.filter(|topic| topic.is_internal() || context.streams.contains_key(&topic.stream().id))
         {
-            topics.insert(topic.id(), topic.stream().partitions.cast_signed());
-            readable.insert(name);
+            partition_counts.insert(topic.id(), topic.stream().partitions.cast_signed());
+            readable_topics.insert(name);
         }
     }
     // Drop the topics that the member can see but not read, so that they are not checked again until the metadata
     // changes.
     let pattern_match = pattern_match.as_ref().map(|pattern_match| {
-        let names = pattern_match.topic_names.iter().filter(|name| readable.contains(&***name));
+        let names = pattern_match.topic_names.iter().filter(|name| readable_topics.contains(&***name));
         PatternMatch { topic_names: names.cloned().collect(), ..pattern_match.clone() }
     });
     let heartbeat = Heartbeat {
@@ -151,23 +151,23 @@ async fn handle_heartbeat<C: Caller>(
         epoch,
         instance: identity.instance,
         rack: request.rack_id.as_deref().map(owned_str),
-        client: owned_str(session.client_id()),
+        client_id: owned_str(session.client_id()),
         host: context.host.clone(),
         rebalance_timeout: u64::try_from(request.rebalance_timeout_ms).ok().map(Duration::from_millis),
-        topics,
+        partition_counts,
         topic_names: (is_join || request.subscribed_topic_names.is_some()).then(|| topic_names.clone()),
         pattern_match,
         assignor,
-        owned: request.topic_partitions.as_ref().map(|owned| {
-            let to_partitions = |owned: &OwnPartitions| {
-                let topic = owned.topic_id;
-                owned
+        owned_partitions: request.topic_partitions.as_ref().map(|owned_partitions| {
+            let to_partitions = |owned_partitions: &OwnPartitions| {
+                let topic = owned_partitions.topic_id;
+                owned_partitions
                     .partitions
                     .iter()
                     .map(move |&partition| TopicPartition { topic, partition })
                     .collect::<Vec<_>>()
             };
-            owned.iter().flat_map(to_partitions).collect()
+            owned_partitions.iter().flat_map(to_partitions).collect()
         }),
     };
     let group = membership.open(&context.claims)?;
@@ -188,19 +188,19 @@ async fn resolve_subscription<C: Caller>(
         let Members::Modern(modern) = members else { return None };
         modern.members().get(member).map(|member| (member.topic_names.clone(), member.pattern_match.clone()))
     };
-    let (topic_names, previous) = if request.member_epoch == 0 {
+    let (topic_names, previous_match) = if request.member_epoch == 0 {
         (Vec::new(), None)
     } else {
         let group = session.groups().find(group, session.caller(), member);
         group.and_then(|group| group.with_members(subscription)).ok_or(ResponseError::UnknownMemberId)?
     };
-    let requested = request.subscribed_topic_names.as_ref();
+    let requested_subscription = request.subscribed_topic_names.as_ref();
     let topic_names =
-        requested.map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
-    let requested = request.subscribed_topic_regex.as_deref().map(owned_str);
-    let pattern = requested.or_else(|| previous.as_ref().map(|previous| previous.pattern.clone()));
+        requested_subscription.map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
+    let requested_subscription = request.subscribed_topic_regex.as_deref().map(owned_str);
+    let pattern = requested_subscription.or_else(|| previous_match.as_ref().map(|previous_match| previous_match.pattern.clone()));
     let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((topic_names, None)) };
-    Ok((topic_names, Some(session.groups().patterns.find(session.caller(), pattern, previous).await?)))
+    Ok((topic_names, Some(session.groups().patterns.find(session.caller(), pattern, previous_match).await?)))
 }
 
 /// Handles ConsumerGroupDescribe.
@@ -211,38 +211,38 @@ pub(crate) async fn consumer_group_describe<C: Caller>(
 ) -> ConsumerGroupDescribeResponse {
     let mut groups = Vec::with_capacity(request.group_ids.len());
     for id in request.group_ids {
-        let described = match describe(session, &id).await {
-            Ok(described) => described,
+        let description = match describe_group(session, &id).await {
+            Ok(description) => description,
             Err(error) => DescribedGroup::default().with_error_code(error.code()),
         };
-        groups.push(described.with_group_id(id));
+        groups.push(description.with_group_id(id));
     }
     ConsumerGroupDescribeResponse::default().with_groups(groups)
 }
 
-async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
+async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
     let describe_members = |members: &Members| {
         let Members::Modern(modern) = members else { return None };
         let members =
             modern.members().iter().map(|(id, member)| describe_member(caller, id, member)).collect();
-        let described = DescribedGroup::default()
+        let description = DescribedGroup::default()
             .with_group_state(str_bytes(modern.state()))
             .with_group_epoch(modern.epoch())
             .with_assignment_epoch(modern.epoch())
             .with_assignor_name(str_bytes(modern.assignor().name()));
-        Some(described.with_members(members))
+        Some(description.with_members(members))
     };
-    let visible = permissions::permitted_groups(session, permissions::VIEW, &name).await?;
-    let merged = visible.iter().filter_map(|group| group.with_members(describe_members)).reduce(
-        |mut combined, other| {
-            combined.members.extend(other.members);
-            combined
+    let visible_groups = permissions::permitted_groups(session, permissions::VIEW_PERMISSION, &name).await?;
+    let merged_description = visible_groups.iter().filter_map(|group| group.with_members(describe_members)).reduce(
+        |mut merged, other_description| {
+            merged.members.extend(other_description.members);
+            merged
         },
     );
     // GROUP_ID_NOT_FOUND makes clients fall back to DescribeGroups, which handles classic groups.
-    merged.ok_or(ResponseError::GroupIdNotFound)
+    merged_description.ok_or(ResponseError::GroupIdNotFound)
 }
 
 fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMember {
@@ -251,8 +251,8 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMem
     let partitions = |topics: BTreeMap<Uuid, Vec<i32>>| {
         let topics = topics.into_iter().filter_map(|(id, partitions)| {
             let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
-            let described = ShownPartitions::default().with_topic_id(id).with_topic_name(name);
-            Some(described.with_partitions(partitions))
+            let description = ShownPartitions::default().with_topic_id(id).with_topic_name(name);
+            Some(description.with_partitions(partitions))
         });
         ShownAssignment::default().with_topic_partitions(topics.collect())
     };
@@ -261,13 +261,13 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMem
         .with_instance_id(member.instance.as_ref().map(str_bytes))
         .with_rack_id(member.rack.as_ref().map(str_bytes))
         .with_member_epoch(member.epoch)
-        .with_client_id(str_bytes(&member.client))
+        .with_client_id(str_bytes(&member.client_id))
         .with_client_host(str_bytes(&member.host))
         .with_subscribed_topic_names(
             member.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
         )
         .with_subscribed_topic_regex(member.pattern_match.as_ref().map(|matched| str_bytes(&matched.pattern)))
         .with_assignment(partitions(partitions_by_topic(member.assignment())))
-        .with_target_assignment(partitions(partitions_by_topic(member.target.iter())))
+        .with_target_assignment(partitions(partitions_by_topic(member.target_assignment.iter())))
         .with_member_type(CONSUMER_MEMBER_TYPE)
 }

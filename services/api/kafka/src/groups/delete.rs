@@ -14,7 +14,7 @@ use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, v1};
 
 use super::commit::{StreamOffsets, commit_stream};
-use super::native_groups::{delete_group, get, get_any, list, list_all, positions, stream_name, stream_ref};
+use super::native_groups::{delete_group, get_consumer_group, get_group_or_queue, list_consumer_groups, list_groups_and_queues, resume_positions, stream_name, stream_ref};
 use super::share::has_members;
 use super::{error_code, permissions};
 use crate::coordinator::GroupName;
@@ -30,40 +30,40 @@ pub(crate) async fn delete_groups<C: Caller>(
 ) -> DeleteGroupsResponse {
     let mut results = Vec::with_capacity(request.groups_names.len());
     for id in request.groups_names {
-        let deleted = delete(session, &id).await;
-        results.push(DeletableGroupResult::default().with_error_code(error_code(deleted)).with_group_id(id));
+        let delete_result = delete_idle_group(session, &id).await;
+        results.push(DeletableGroupResult::default().with_error_code(error_code(delete_result)).with_group_id(id));
     }
     DeleteGroupsResponse::default().with_results(results)
 }
 
-async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), ResponseError> {
+async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<(), ResponseError> {
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
-    if !permissions::permitted_groups(session, permissions::VIEW, &name).await?.is_empty() {
+    if !permissions::permitted_groups(session, permissions::VIEW_PERMISSION, &name).await?.is_empty() {
         return Err(ResponseError::NonEmptyGroup);
     }
-    for group in session.groups().with_name(&name) {
+    for group in session.groups().groups_named(&name) {
         group.wait_for_released_proxies().await;
     }
     let group_error = |error| error_codes::group_error(&error);
-    let (groups, queues) = list_all(caller, name.name.as_str()).await.map_err(group_error)?;
+    let (groups, queues) = list_groups_and_queues(caller, name.name.as_str()).await.map_err(group_error)?;
     // As in ListGroups, a consumer group takes precedence over another stream's queue of the same name.
     if groups.is_empty() && has_members(session, &name) {
         return Err(ResponseError::NonEmptyGroup);
     }
-    let listed = if groups.is_empty() { queues } else { groups };
-    if listed.is_empty() {
+    let native_groups = if groups.is_empty() { queues } else { groups };
+    if native_groups.is_empty() {
         return Err(ResponseError::GroupIdNotFound);
     }
     // Check deletion protection up front, so that a group is never partly deleted. The first stream is skipped,
     // because its delete call checks it.
-    for group in listed.iter().skip(1) {
-        let details = get_any(caller, stream_name(group), &name.name).await.map_err(group_error)?;
+    for group in native_groups.iter().skip(1) {
+        let details = get_group_or_queue(caller, stream_name(group), &name.name).await.map_err(group_error)?;
         if details.is_some_and(|details| details.deletion_protection) {
             return Err(ResponseError::PolicyViolation);
         }
     }
-    for group in &listed {
+    for group in &native_groups {
         delete_group(caller, stream_name(group), &name.name).await.map_err(group_error)?;
     }
     Ok(())
@@ -76,15 +76,15 @@ pub(crate) async fn offset_delete<C: Caller>(
     request: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
     let response = OffsetDeleteResponse::default();
-    let name = match existing_group(session, &request.group_id).await {
+    let name = match resolve_existing_group(session, &request.group_id).await {
         Ok(name) => name,
         Err(error) => return response.with_error_code(error.code()),
     };
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
-        let indexes: Vec<i32> = topic.partitions.iter().map(|partition| partition.partition_index).collect();
-        let status = error_code(delete_offsets(session, &name, &topic.name, &indexes).await);
-        let partitions = indexes.into_iter().map(|index| {
+        let partition_indexes: Vec<i32> = topic.partitions.iter().map(|partition| partition.partition_index).collect();
+        let status = error_code(delete_offsets(session, &name, &topic.name, &partition_indexes).await);
+        let partitions = partition_indexes.into_iter().map(|index| {
             OffsetDeleteResponsePartition::default().with_partition_index(index).with_error_code(status)
         });
         let partitions = partitions.collect();
@@ -94,11 +94,11 @@ pub(crate) async fn offset_delete<C: Caller>(
 }
 
 /// Resolves a group id, and checks that the group exists on some stream.
-async fn existing_group<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
+async fn resolve_existing_group<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
     let name = GroupName::resolve(session.caller(), id)?;
     session.groups().load(session.caller(), &name).await?;
-    let listed = list(session.caller(), name.name.as_str()).await;
-    let is_missing = listed.map_err(|error| error_codes::group_error(&error))?.is_empty();
+    let native_groups = list_consumer_groups(session.caller(), name.name.as_str()).await;
+    let is_missing = native_groups.map_err(|error| error_codes::group_error(&error))?.is_empty();
     if is_missing { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }
 }
 
@@ -114,7 +114,7 @@ async fn delete_offsets<C: Caller>(
     if topic.is_internal() {
         return Ok(());
     }
-    for group in session.groups().with_name(name) {
+    for group in session.groups().groups_named(name) {
         if group.reads_stream(topic.stream().id) {
             return Err(ResponseError::GroupSubscribedToTopic);
         }
@@ -130,33 +130,33 @@ async fn delete_lane_offsets<C: Caller>(
     caller: &C,
     name: &GroupName,
     stream: &StreamView,
-    deleted: &BTreeSet<Lane>,
+    lanes_to_delete: &BTreeSet<Lane>,
 ) -> Result<(), ApiError> {
-    let committed = positions(get(caller, stream.name.as_str(), &name.name).await?);
-    if !committed.keys().any(|lane| deleted.contains(lane)) {
+    let committed = resume_positions(get_consumer_group(caller, stream.name.as_str(), &name.name).await?);
+    if !committed.keys().any(|lane| lanes_to_delete.contains(lane)) {
         return Ok(());
     }
-    let remaining = committed.into_iter().filter(|(lane, _)| !deleted.contains(lane));
+    let remaining_positions = committed.into_iter().filter(|(lane, _)| !lanes_to_delete.contains(lane));
     let lanes: BTreeMap<Lane, (Offset, String)> =
-        remaining.map(|(lane, committed)| (lane, (Offset(committed.next), committed.note))).collect();
+        remaining_positions.map(|(lane, committed)| (lane, (Offset(committed.next), committed.note))).collect();
     // A reset clears all of a group's commits, so reset it to the remaining positions and commit them again. As in
     // Kafka, the group still exists if none remain.
     let mut cursor = Cursor::start(stream.id);
-    lanes.iter().for_each(|(lane, (next, _))| cursor.set(lane.origin, lane.partition, *next));
-    let from = v1::group_start::From::Cursor(cursor.to_bytes().into());
-    let reset = v1::ResetGroupRequest {
+    lanes.iter().for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
+    let start_position = v1::group_start::From::Cursor(cursor.to_bytes().into());
+    let reset_request = v1::ResetGroupRequest {
         stream: Some(stream_ref(stream.name.as_str())),
         group: name.name.to_string(),
-        to: Some(v1::GroupStart { from: Some(from) }),
+        to: Some(v1::GroupStart { from: Some(start_position) }),
         dry_run: false,
     };
-    caller.call(reset).await?;
+    caller.call(reset_request).await?;
     if !lanes.is_empty() {
         commit_stream(
             caller,
             None,
             name,
-            &StreamOffsets { stream: stream.id, name: stream.name.clone(), lanes },
+            &StreamOffsets { stream: stream.id, stream_name: stream.name.clone(), lanes },
         )
         .await?;
     }

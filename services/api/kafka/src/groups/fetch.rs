@@ -16,8 +16,8 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_types::{Lane, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::native_groups::{committed, get, list, positions, run_concurrently, stream_name};
-use super::notes::{self, CommittedOffset, NO_EPOCH};
+use super::native_groups::{committed_positions, get_consumer_group, list_consumer_groups, resume_positions, run_concurrently, stream_name};
+use super::notes::{self, CommittedOffset, NO_LEADER_EPOCH};
 use super::str_bytes;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
@@ -44,14 +44,14 @@ struct PartitionOffset {
     partition: i32,
     /// The committed offset, or -1 if nothing was committed.
     offset: i64,
-    epoch: i32,
+    leader_epoch: i32,
     metadata: StrBytes,
-    error: i16,
+    error_code: i16,
 }
 
 impl PartitionOffset {
-    fn unset(partition: i32, error: i16) -> Self {
-        Self { partition, offset: -1, epoch: NO_EPOCH, metadata: StrBytes::new(), error }
+    fn unset(partition: i32, error_code: i16) -> Self {
+        Self { partition, offset: -1, leader_epoch: NO_LEADER_EPOCH, metadata: StrBytes::new(), error_code }
     }
 
     /// Reports that an open transaction is about to change the offset. The client retries.
@@ -60,11 +60,11 @@ impl PartitionOffset {
     }
 
     fn from_committed(topic: &Topic, partition: i32, entry: &v1::CommittedLane) -> Self {
-        let CommittedOffset { offset, epoch, metadata } = notes::decode(entry.next, &entry.note);
+        let CommittedOffset { offset, epoch: leader_epoch, metadata } = notes::decode(entry.next, &entry.note);
         // Omit the leader epoch for a mirror. A client would use it to validate its offset, and if a failed-over group
         // is ahead of this mirror, it would assume that the log was truncated instead of waiting.
-        let epoch = if topic.is_local() { epoch } else { NO_EPOCH };
-        Self { partition, offset, epoch, metadata: str_bytes(metadata), error: 0 }
+        let leader_epoch = if topic.is_local() { leader_epoch } else { NO_LEADER_EPOCH };
+        Self { partition, offset, leader_epoch, metadata: str_bytes(metadata), error_code: 0 }
     }
 }
 
@@ -83,23 +83,23 @@ pub(crate) async fn offset_fetch<C: Caller>(
             .collect();
         return response.with_groups(run_concurrently(groups).await);
     }
-    let requested = request.topics.map(|topics| {
-        let requested = |topic: OffsetFetchRequestTopic| RequestedTopic {
+    let requested_topics = request.topics.map(|topics| {
+        let requested_topics = |topic: OffsetFetchRequestTopic| RequestedTopic {
             name: topic.name,
             partitions: topic.partition_indexes,
         };
-        topics.into_iter().map(requested).collect::<Vec<RequestedTopic>>()
+        topics.into_iter().map(requested_topics).collect::<Vec<RequestedTopic>>()
     });
-    match fetch(session, &request.group_id, None, requested.clone(), request.require_stable).await {
+    match fetch_offsets(session, &request.group_id, None, requested_topics.clone(), request.require_stable).await {
         Ok(offsets) => response.with_topics(offsets.into_iter().map(topic_response).collect()),
         // Version 1 has no top-level error code.
         Err(error) if version == 1 => {
-            let failed = |requested: RequestedTopic| {
-                let failed = |partition| PartitionOffset::unset(partition, error.code());
-                let partitions = requested.partitions.into_iter().map(failed).collect();
-                topic_response(TopicOffsets { name: requested.name, partitions })
+            let error_response = |requested_topics: RequestedTopic| {
+                let error_response = |partition| PartitionOffset::unset(partition, error.code());
+                let partitions = requested_topics.partitions.into_iter().map(error_response).collect();
+                topic_response(TopicOffsets { name: requested_topics.name, partitions })
             };
-            response.with_topics(requested.into_iter().flatten().map(failed).collect())
+            response.with_topics(requested_topics.into_iter().flatten().map(error_response).collect())
         }
         Err(error) => response.with_error_code(error.code()),
     }
@@ -108,17 +108,17 @@ pub(crate) async fn offset_fetch<C: Caller>(
 async fn fetch_group<C: Caller>(
     session: &Session<C>,
     group: OffsetFetchRequestGroup,
-    only_stable: bool,
+    require_stable: bool,
 ) -> OffsetFetchResponseGroup {
-    let requested = group.topics.map(|topics| {
-        let requested = |topic: OffsetFetchRequestTopics| RequestedTopic {
+    let requested_topics = group.topics.map(|topics| {
+        let requested_topics = |topic: OffsetFetchRequestTopics| RequestedTopic {
             name: topic.name,
             partitions: topic.partition_indexes,
         };
-        topics.into_iter().map(requested).collect()
+        topics.into_iter().map(requested_topics).collect()
     });
     let member = group.member_id.as_deref().map(|member| (member, group.member_epoch));
-    let offsets = fetch(session, &group.group_id, member, requested, only_stable).await;
+    let offsets = fetch_offsets(session, &group.group_id, member, requested_topics, require_stable).await;
     let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
     let offsets = match offsets {
         Ok(offsets) => offsets,
@@ -129,9 +129,9 @@ async fn fetch_group<C: Caller>(
             OffsetFetchResponsePartitions::default()
                 .with_partition_index(entry.partition)
                 .with_committed_offset(entry.offset)
-                .with_committed_leader_epoch(entry.epoch)
+                .with_committed_leader_epoch(entry.leader_epoch)
                 .with_metadata(Some(entry.metadata))
-                .with_error_code(entry.error)
+                .with_error_code(entry.error_code)
         });
         OffsetFetchResponseTopics::default().with_name(offsets.name).with_partitions(partitions.collect())
     });
@@ -143,19 +143,19 @@ fn topic_response(offsets: TopicOffsets) -> OffsetFetchResponseTopic {
         OffsetFetchResponsePartition::default()
             .with_partition_index(entry.partition)
             .with_committed_offset(entry.offset)
-            .with_committed_leader_epoch(entry.epoch)
+            .with_committed_leader_epoch(entry.leader_epoch)
             .with_metadata(Some(entry.metadata))
-            .with_error_code(entry.error)
+            .with_error_code(entry.error_code)
     });
     OffsetFetchResponseTopic::default().with_name(offsets.name).with_partitions(partitions.collect())
 }
 
-async fn fetch<C: Caller>(
+async fn fetch_offsets<C: Caller>(
     session: &Session<C>,
     group: &str,
     member: Option<(&str, i32)>,
-    requested: Option<Vec<RequestedTopic>>,
-    only_stable: bool,
+    requested_topics: Option<Vec<RequestedTopic>>,
+    require_stable: bool,
 ) -> Result<Vec<TopicOffsets>, ResponseError> {
     let caller = session.caller();
     let name = GroupName::resolve(caller, group)?;
@@ -169,18 +169,18 @@ async fn fetch<C: Caller>(
         })?;
     }
     // Check transactions before reading offsets, so that the offsets include any transaction that ends in between.
-    let unstable_lanes = match only_stable {
+    let unstable_lanes = match require_stable {
         true => transactions::pending_offset_lanes(caller, name.name.as_str())
             .await
             .map_err(|error| error_codes::group_error(&error))?,
         false => Vec::new(),
     };
-    let Some(requested) = requested else {
-        return fetch_all(caller, &name, &unstable_lanes)
+    let Some(requested_topics) = requested_topics else {
+        return fetch_all_offsets(caller, &name, &unstable_lanes)
             .await
             .map_err(|error| error_codes::group_error(&error));
     };
-    let topics = requested.iter().map(|requested| find::by_name(caller, &requested.name)).collect();
+    let topics = requested_topics.iter().map(|requested_topics| find::by_name(caller, &requested_topics.name)).collect();
     let topics: Vec<Result<Topic, ApiError>> = run_concurrently(topics).await;
     let stream_topics = topics.iter().flatten().filter(|topic| !topic.is_internal());
     let streams: BTreeMap<StreamId, &Arc<StreamView>> =
@@ -188,18 +188,18 @@ async fn fetch<C: Caller>(
     let groups =
         run_concurrently(streams.values().map(|stream| resume_offsets(caller, stream, &name)).collect())
             .await;
-    let mut by_stream: BTreeMap<StreamId, Result<BTreeMap<Lane, v1::CommittedLane>, ApiError>> =
-        BTreeMap::from([(internal::ID, Ok(BTreeMap::new()))]);
+    let mut offsets_by_stream: BTreeMap<StreamId, Result<BTreeMap<Lane, v1::CommittedLane>, ApiError>> =
+        BTreeMap::from([(internal::STREAM_ID, Ok(BTreeMap::new()))]);
     for (stream, group) in streams.into_keys().zip(groups) {
         if let Err(error) = &group
             && error.reason.is_passing()
         {
             return Err(error_codes::group_error(error));
         }
-        by_stream.insert(stream, group);
+        offsets_by_stream.insert(stream, group);
     }
-    let offsets = requested.into_iter().zip(&topics).map(|(requested, topic)| {
-        let entry = topic.as_ref().map(|topic| (topic, &by_stream[&topic.stream().id]));
+    let offsets = requested_topics.into_iter().zip(&topics).map(|(requested_topics, topic)| {
+        let entry = topic.as_ref().map(|topic| (topic, &offsets_by_stream[&topic.stream().id]));
         let position = |partition| match entry {
             Ok((topic, Ok(_)))
                 if topic.lane(partition).is_some_and(|lane| unstable_lanes.contains(&lane)) =>
@@ -221,8 +221,8 @@ async fn fetch<C: Caller>(
             Err(_) => PartitionOffset::unset(partition, 0),
         };
         TopicOffsets {
-            name: requested.name,
-            partitions: requested.partitions.into_iter().map(position).collect(),
+            name: requested_topics.name,
+            partitions: requested_topics.partitions.into_iter().map(position).collect(),
         }
     });
     Ok(offsets.collect())
@@ -238,17 +238,17 @@ async fn resume_offsets<C: Caller>(
     stream: &Arc<StreamView>,
     name: &GroupName,
 ) -> Result<BTreeMap<Lane, v1::CommittedLane>, ApiError> {
-    let group = get(caller, stream.name.as_str(), &name.name).await?;
-    let Some(global) = group.as_ref().filter(|group| group.scope() == v1::GroupScope::Global) else {
-        return Ok(positions(group));
+    let group = get_consumer_group(caller, stream.name.as_str(), &name.name).await?;
+    let Some(global_group) = group.as_ref().filter(|group| group.scope() == v1::GroupScope::Global) else {
+        return Ok(resume_positions(group));
     };
-    if global.cursor.is_empty() {
+    if global_group.cursor.is_empty() {
         let message =
             "the group's active region is unreachable, and this region has not taken over the group yet";
         return Err(ApiError::new(Reason::NotReady, message));
     }
-    let mut lanes = positions(group);
-    for writer in &stream.writers {
+    let mut lanes = resume_positions(group);
+    for writer in &stream.writer_regions {
         for partition in (0..stream.partitions).map(Partition) {
             lanes.entry(Lane { stream: stream.id, partition, origin: writer.origin }).or_default();
         }
@@ -267,16 +267,16 @@ async fn resume_offsets<C: Caller>(
 }
 
 /// Returns all committed offsets of a group, except for deleted topics and those that the client may not see.
-async fn fetch_all<C: Caller>(
+async fn fetch_all_offsets<C: Caller>(
     caller: &C,
     name: &GroupName,
     unstable_lanes: &[Lane],
 ) -> Result<Vec<TopicOffsets>, ApiError> {
-    let streams = list(caller, name.name.as_str()).await?;
-    let groups = streams.iter().map(|group| get(caller, stream_name(group), &name.name)).collect();
+    let streams = list_consumer_groups(caller, name.name.as_str()).await?;
+    let groups = streams.iter().map(|group| get_consumer_group(caller, stream_name(group), &name.name)).collect();
     let mut topics: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
     for group in run_concurrently(groups).await {
-        for (lane, entry) in committed(group?) {
+        for (lane, entry) in committed_positions(group?) {
             let Some(topic) = find::by_lane(caller, lane.stream, lane.origin) else { continue };
             let partition = lane.partition.0.cast_signed();
             let position = if unstable_lanes.contains(&lane) {

@@ -18,7 +18,7 @@ use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_coordination::kafka::modern::ConsumerGroup;
 use meridian_wire::v1;
 
-use super::native_groups::{get, list, list_all, stream_name};
+use super::native_groups::{get_consumer_group, list_consumer_groups, list_groups_and_queues, stream_name};
 use super::share::has_members;
 use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, permissions, str_bytes};
 use crate::coordinator::GroupName;
@@ -29,7 +29,7 @@ use crate::topic::{find, names};
 use crate::{Caller, error_codes, group_ids};
 
 /// Group type and protocol type of share groups.
-const SHARE_TYPE: &str = "share";
+const SHARE_GROUP_TYPE: &str = "share";
 
 /// One group in a ListGroups response.
 struct GroupListing {
@@ -44,25 +44,25 @@ pub(crate) async fn list_groups<C: Caller>(
     _version: i16,
     request: ListGroupsRequest,
 ) -> ListGroupsResponse {
-    let rows = match collect_listings(session).await {
-        Ok(rows) => rows,
+    let listings = match collect_listings(session).await {
+        Ok(listings) => listings,
         Err(error) => return ListGroupsResponse::default().with_error_code(error.code()),
     };
     let matches_filter = |filter: &[StrBytes], value: &str| {
         filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
     };
-    let filter = rows.into_iter().filter(|(_, row)| {
-        matches_filter(&request.states_filter, row.state)
-            && matches_filter(&request.types_filter, row.group_type)
+    let filter = listings.into_iter().filter(|(_, listing)| {
+        matches_filter(&request.states_filter, listing.state)
+            && matches_filter(&request.types_filter, listing.group_type)
     });
-    let listed = filter.map(|(name, row)| {
+    let listed_groups = filter.map(|(name, listing)| {
         ListedGroup::default()
-            .with_group_id(GroupId(str_bytes(group_ids::id_of(&name))))
-            .with_protocol_type(str_bytes(row.protocol_type))
-            .with_group_state(str_bytes(row.state))
-            .with_group_type(str_bytes(row.group_type))
+            .with_group_id(GroupId(str_bytes(group_ids::kafka_id_for(&name))))
+            .with_protocol_type(str_bytes(listing.protocol_type))
+            .with_group_state(str_bytes(listing.state))
+            .with_group_type(str_bytes(listing.group_type))
     });
-    ListGroupsResponse::default().with_groups(listed.collect())
+    ListGroupsResponse::default().with_groups(listed_groups.collect())
 }
 
 async fn collect_listings<C: Caller>(
@@ -75,8 +75,8 @@ async fn collect_listings<C: Caller>(
     for group in session.groups().in_tenant(&tenant) {
         group.wait_for_released_proxies().await;
     }
-    let mut rows: BTreeMap<String, GroupListing> = BTreeMap::new();
-    let (groups, queues) = list_all(caller, "").await.map_err(group_error)?;
+    let mut listings: BTreeMap<String, GroupListing> = BTreeMap::new();
+    let (groups, queues) = list_groups_and_queues(caller, "").await.map_err(group_error)?;
     for group in groups {
         if caller.coordinator(&group.group) != Some(local_node) {
             continue;
@@ -86,13 +86,13 @@ async fn collect_listings<C: Caller>(
             state: "Empty",
             group_type: "classic",
         };
-        let row = rows.entry(group.group).or_insert_with(empty_group);
+        let listing = listings.entry(group.group).or_insert_with(empty_group);
         if group.members > 0 {
-            row.state = "Stable";
+            listing.state = "Stable";
         }
     }
     for group in session.groups().in_tenant(&tenant) {
-        let row = group.with_members(|members| match members {
+        let listing = group.with_members(|members| match members {
             _ if members.is_empty() => None,
             Members::Classic(classic) => {
                 let (protocol_type, state) = (classic.protocols().0.to_string(), classic.state());
@@ -107,11 +107,11 @@ async fn collect_listings<C: Caller>(
         let name = group.name.name.to_string();
         // Hide groups whose native group the client may not see.
         let streams = group.streams();
-        let sees_stream = streams.iter().any(|stream| caller.cached_stream(stream.as_str()).is_some());
-        if let Some(row) = row
-            && (rows.contains_key(&name) && sees_stream || streams.is_empty())
+        let can_see_stream = streams.iter().any(|stream| caller.cached_stream(stream.as_str()).is_some());
+        if let Some(listing) = listing
+            && (listings.contains_key(&name) && can_see_stream || streams.is_empty())
         {
-            rows.insert(name, row);
+            listings.insert(name, listing);
         }
     }
     for queue in queues {
@@ -119,13 +119,13 @@ async fn collect_listings<C: Caller>(
         let Ok(name) = GroupName::resolve(caller, &queue.group) else { continue };
         let state = if has_members(session, &name) { "Stable" } else { "Empty" };
         // Each name is listed once, and a consumer group takes precedence.
-        rows.entry(queue.group).or_insert(GroupListing {
-            protocol_type: SHARE_TYPE.to_owned(),
+        listings.entry(queue.group).or_insert(GroupListing {
+            protocol_type: SHARE_GROUP_TYPE.to_owned(),
             state,
-            group_type: SHARE_TYPE,
+            group_type: SHARE_GROUP_TYPE,
         });
     }
-    Ok(rows)
+    Ok(listings)
 }
 
 /// Handles DescribeGroups.
@@ -136,60 +136,60 @@ pub(crate) async fn describe_groups<C: Caller>(
 ) -> DescribeGroupsResponse {
     let mut groups = Vec::with_capacity(request.groups.len());
     for id in request.groups {
-        let described = match describe(session, &id).await {
-            Ok(described) => described,
+        let description = match describe_group(session, &id).await {
+            Ok(description) => description,
             Err(error) => DescribedGroup::default().with_error_code(error.code()),
         };
-        groups.push(described.with_group_id(id));
+        groups.push(description.with_group_id(id));
     }
     DescribeGroupsResponse::default().with_groups(groups)
 }
 
-async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
+async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
-    let visible = permissions::permitted_groups(session, permissions::VIEW, &name).await?;
-    let described =
-        visible.iter().filter_map(|group| group.with_members(|members| describe_members(caller, members)));
-    let merged = described.reduce(|mut combined, other| {
-        combined.members.extend(other.members);
+    let visible_groups = permissions::permitted_groups(session, permissions::VIEW_PERMISSION, &name).await?;
+    let description =
+        visible_groups.iter().filter_map(|group| group.with_members(|members| describe_members(caller, members)));
+    let merged_description = description.reduce(|mut combined, other_description| {
+        combined.members.extend(other_description.members);
         combined
     });
-    if let Some(merged) = merged {
-        return Ok(merged);
+    if let Some(merged_description) = merged_description {
+        return Ok(merged_description);
     }
     let group_error = |error| error_codes::group_error(&error);
-    let listed = list(caller, name.name.as_str()).await.map_err(group_error)?;
-    if listed.is_empty() {
-        if let Some(hidden) = session.groups().active(&name).pop() {
-            permissions::check_view(caller, &name, &hidden.streams()).await?;
+    let listed_groups = list_consumer_groups(caller, name.name.as_str()).await.map_err(group_error)?;
+    if listed_groups.is_empty() {
+        if let Some(hidden_group) = session.groups().active_groups(&name).pop() {
+            permissions::check_view(caller, &name, &hidden_group.streams()).await?;
         }
         return Ok(DescribedGroup::default().with_group_state(str_bytes("Dead")));
     }
     let mut members: BTreeMap<String, (String, Vec<TopicPartition>)> = BTreeMap::new();
-    for group in listed.iter().filter(|group| group.members > 0) {
+    for group in listed_groups.iter().filter(|group| group.members > 0) {
         let stream = stream_name(group);
-        let Some(group) = get(caller, stream, &name.name).await.map_err(group_error)? else { continue };
+        let Some(group) = get_consumer_group(caller, stream, &name.name).await.map_err(group_error)? else { continue };
         let topics: Vec<String> = caller
             .cached_stream(stream)
-            .map(|stream| names::all(&[stream]).into_keys().collect())
+            .map(|stream| names::topics_by_name(&[stream]).into_keys().collect())
             .unwrap_or_default();
         for member in group.members.iter().filter(|member| member.instance != PROXY_INSTANCE_ID) {
-            let (_, assigned) =
+            let (_, assigned_partitions) =
                 members.entry(member.member.clone()).or_insert((member.host.clone(), Vec::new()));
-            assigned.extend(topics.iter().map(|topic| native_assignment(&group, member, topic)));
+            assigned_partitions.extend(topics.iter().map(|topic| native_assignment(&group, member, topic)));
         }
     }
-    let described = DescribedGroup::default()
+    let description = DescribedGroup::default()
         .with_group_state(str_bytes(if members.is_empty() { "Empty" } else { "Stable" }))
         .with_protocol_type(str_bytes(CONSUMER_PROTOCOL_TYPE));
-    let members = members.into_iter().map(|(id, (host, assigned))| {
+    let members = members.into_iter().map(|(id, (host, assigned_partitions))| {
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
             .with_client_host(str_bytes(host))
-            .with_member_assignment(encode_assignment(assigned))
+            .with_member_assignment(encode_assignment(assigned_partitions))
     });
-    Ok(described.with_members(members.collect()))
+    Ok(description.with_members(members.collect()))
 }
 
 /// Describes a group's Kafka members, or returns `None` if it has none. Newer tools use ConsumerGroupDescribe for
@@ -205,30 +205,30 @@ fn describe_members<C: Caller>(caller: &C, members: &Members) -> Option<Describe
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
             .with_group_instance_id(member.instance.as_ref().map(str_bytes))
-            .with_client_id(str_bytes(&member.profile.client))
+            .with_client_id(str_bytes(&member.profile.client_id))
             .with_client_host(str_bytes(&member.profile.host))
             .with_member_metadata(member.metadata(protocol))
             .with_member_assignment(member.assignment.clone())
     });
-    let described = DescribedGroup::default()
+    let description = DescribedGroup::default()
         .with_group_state(str_bytes(classic.state()))
         .with_protocol_type(str_bytes(protocol_type))
         .with_protocol_data(str_bytes(protocol));
-    Some(described.with_members(members.collect()))
+    Some(description.with_members(members.collect()))
 }
 
 fn describe_consumer_group<C: Caller>(caller: &C, modern: &ConsumerGroup) -> DescribedGroup {
     let members = modern.members().iter().map(|(id, member)| {
-        let assigned = partitions_by_topic(member.assignment()).into_iter().filter_map(|(id, partitions)| {
+        let assigned_partitions = partitions_by_topic(member.assignment()).into_iter().filter_map(|(id, partitions)| {
             let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
             Some(TopicPartition::default().with_topic(name).with_partitions(partitions))
         });
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
             .with_group_instance_id(member.instance.as_ref().map(str_bytes))
-            .with_client_id(str_bytes(&member.client))
+            .with_client_id(str_bytes(&member.client_id))
             .with_client_host(str_bytes(&member.host))
-            .with_member_assignment(encode_assignment(assigned.collect()))
+            .with_member_assignment(encode_assignment(assigned_partitions.collect()))
     });
     DescribedGroup::default()
         .with_group_state(str_bytes(modern.state()))
@@ -239,18 +239,18 @@ fn describe_consumer_group<C: Caller>(caller: &C, modern: &ConsumerGroup) -> Des
 
 /// Returns the partitions of a topic that a native member owns.
 fn native_assignment(group: &v1::Group, member: &v1::GroupMember, topic: &str) -> TopicPartition {
-    let owned = group.partitions.iter().filter(|partition| partition.member == member.member);
-    let partitions = owned.map(|partition| partition.partition.cast_signed()).collect();
+    let owned_partitions = group.partitions.iter().filter(|partition| partition.member == member.member);
+    let partitions = owned_partitions.map(|partition| partition.partition.cast_signed()).collect();
     TopicPartition::default().with_topic(TopicName(str_bytes(topic))).with_partitions(partitions)
 }
 
 /// Encodes an assignment in the format that Kafka group leaders use.
-fn encode_assignment(assigned: Vec<TopicPartition>) -> Bytes {
-    const VERSION: i16 = 0;
+fn encode_assignment(assigned_partitions: Vec<TopicPartition>) -> Bytes {
+    const ASSIGNMENT_VERSION: i16 = 0;
     let mut bytes = BytesMut::new();
-    bytes.put_i16(VERSION);
-    let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(assigned);
+    bytes.put_i16(ASSIGNMENT_VERSION);
+    let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(assigned_partitions);
     // Encoding fails only for over-long strings, which topic names never are.
-    let is_encoded = assignment.encode(&mut bytes, VERSION).is_ok();
+    let is_encoded = assignment.encode(&mut bytes, ASSIGNMENT_VERSION).is_ok();
     if is_encoded { bytes.freeze() } else { Bytes::new() }
 }

@@ -43,18 +43,18 @@ async fn send_to_group<C: Caller>(
     request: GroupRequest,
 ) -> GroupResponse {
     let caller = session.caller();
-    let answer = async {
+    let group_response = async {
         let name = GroupName::resolve(caller, group)?;
         let membership = session.groups().load(caller, &name).await?;
         let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
         let is_heartbeat = matches!(request, GroupRequest::Heartbeat { .. });
-        let answer = group.handle_classic(request).await;
+        let group_response = group.handle_classic(request).await;
         if !is_heartbeat {
             membership.save(caller).await?;
         }
-        Ok::<_, ResponseError>(answer)
+        Ok::<_, ResponseError>(group_response)
     };
-    answer.await.unwrap_or_else(GroupResponse::Rejected)
+    group_response.await.unwrap_or_else(GroupResponse::Rejected)
 }
 
 fn into_result(outcome: GroupResponse) -> Result<(), ResponseError> {
@@ -72,21 +72,21 @@ pub(crate) async fn join_group<C: Caller>(
     request: JoinGroupRequest,
 ) -> JoinGroupResponse {
     let response = JoinGroupResponse::default().with_member_id(request.member_id.clone());
-    match join(session, version, &request).await.unwrap_or_else(GroupResponse::Rejected) {
-        GroupResponse::JoinResult(joined) => {
-            let members = joined.members.into_iter().map(|(identity, metadata)| {
+    match handle_join(session, version, &request).await.unwrap_or_else(GroupResponse::Rejected) {
+        GroupResponse::JoinResult(join_result) => {
+            let members = join_result.members.into_iter().map(|(identity, metadata)| {
                 JoinGroupResponseMember::default()
                     .with_member_id(str_bytes(identity.member))
                     .with_group_instance_id(identity.instance.map(str_bytes))
                     .with_metadata(metadata)
             });
             response
-                .with_generation_id(joined.generation)
-                .with_protocol_type(Some(str_bytes(joined.protocol_type)))
-                .with_protocol_name(Some(str_bytes(joined.protocol)))
-                .with_leader(str_bytes(joined.leader))
-                .with_skip_assignment(joined.skip_assignment)
-                .with_member_id(str_bytes(joined.member))
+                .with_generation_id(join_result.generation)
+                .with_protocol_type(Some(str_bytes(join_result.protocol_type)))
+                .with_protocol_name(Some(str_bytes(join_result.protocol)))
+                .with_leader(str_bytes(join_result.leader))
+                .with_skip_assignment(join_result.skip_assignment)
+                .with_member_id(str_bytes(join_result.member))
                 .with_members(members.collect())
         }
         GroupResponse::MemberIdRequired(id) => {
@@ -96,7 +96,7 @@ pub(crate) async fn join_group<C: Caller>(
     }
 }
 
-async fn join<C: Caller>(
+async fn handle_join<C: Caller>(
     session: &Session<C>,
     version: i16,
     request: &JoinGroupRequest,
@@ -119,13 +119,13 @@ async fn join<C: Caller>(
         metadata: Bytes::copy_from_slice(&protocol.metadata),
     });
     let join = JoinRequest {
-        new_id: format!("{id_prefix}-{}", Uuid::new_v4()).into(),
-        needs_id: version >= 4,
+        new_member_id: format!("{id_prefix}-{}", Uuid::new_v4()).into(),
+        requires_member_id: version >= 4,
         can_skip_assignment: version >= 9,
         protocol_type: owned_str(&request.protocol_type),
         profile: MemberProfile {
-            client: owned_str(session.client_id()),
-            host: owned_str(&session.address().to_string()),
+            client_id: owned_str(session.client_id()),
+            host: owned_str(&session.client_address().to_string()),
             session_timeout: millis(request.session_timeout_ms),
             rebalance_timeout: millis(rebalance_timeout_ms),
             protocols: protocols.collect(),
@@ -140,17 +140,17 @@ async fn join<C: Caller>(
         context.claims.insert(Claim::Protocol(join.protocol_type.clone()));
     }
     let group = membership.open(&context.claims)?;
-    let answer = group.join(context, join).await;
-    if matches!(answer, GroupResponse::JoinResult(_)) {
+    let group_response = group.join(context, join).await;
+    if matches!(group_response, GroupResponse::JoinResult(_)) {
         membership.save(session.caller()).await?;
     }
-    Ok(answer)
+    Ok(group_response)
 }
 
 /// Returns the topics in a member's standard consumer subscription. Empty for other protocol types.
 fn subscribed_topics(join: &JoinRequest) -> Vec<StrBytes> {
-    let first = join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
-    let mut metadata = first.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
+    let first_protocol = join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
+    let mut metadata = first_protocol.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
     // Later versions only append fields, so decode as version 0.
     let subscription = metadata.try_get_i16().ok().and_then(|_| messages::read(metadata, 0).ok());
     subscription.map(|subscription: ConsumerProtocolSubscription| subscription.topics).unwrap_or_default()
@@ -165,7 +165,7 @@ pub(crate) async fn sync_group<C: Caller>(
     let assignments = request.assignments.iter();
     let assignments = assignments
         .map(|assignment| (owned_str(&assignment.member_id), Bytes::copy_from_slice(&assignment.assignment)));
-    let sync = GroupRequest::Sync {
+    let sync_request = GroupRequest::Sync {
         identity: member_identity(&request.member_id, request.group_instance_id.as_ref()),
         generation: request.generation_id,
         protocols: [&request.protocol_type, &request.protocol_name]
@@ -173,7 +173,7 @@ pub(crate) async fn sync_group<C: Caller>(
         assignments: assignments.collect(),
     };
     let response = SyncGroupResponse::default();
-    match send_to_group(session, &request.group_id, &request.member_id, sync).await {
+    match send_to_group(session, &request.group_id, &request.member_id, sync_request).await {
         GroupResponse::Synced { protocol_type, protocol, assignment } => response
             .with_protocol_type(Some(str_bytes(protocol_type)))
             .with_protocol_name(Some(str_bytes(protocol)))
@@ -208,25 +208,25 @@ pub(crate) async fn leave_group<C: Caller>(
             send_to_group(session, &request.group_id, &request.member_id, leave).await,
         )));
     }
-    match leave(session, &request.group_id, &request.members).await {
+    match remove_members(session, &request.group_id, &request.members).await {
         Ok(members) => response.with_members(members),
         Err(error) => response.with_error_code(error.code()),
     }
 }
 
-async fn leave<C: Caller>(
+async fn remove_members<C: Caller>(
     session: &Session<C>,
     group: &str,
     members: &[MemberIdentity],
 ) -> Result<Vec<MemberResponse>, ResponseError> {
     let name = GroupName::resolve(session.caller(), group)?;
     let membership = session.groups().load(session.caller(), &name).await?;
-    let mut permitted = Vec::new();
+    let mut permitted_groups = Vec::new();
     if members.iter().any(|member| member.member_id.is_empty()) {
-        permitted = permissions::permitted_groups(session, permissions::CONSUME, &name).await?;
-        if permitted.is_empty() {
+        permitted_groups = permissions::permitted_groups(session, permissions::CONSUME_PERMISSION, &name).await?;
+        if permitted_groups.is_empty() {
             let streams =
-                session.groups().active(&name).pop().map(|group| group.streams()).unwrap_or_default();
+                session.groups().active_groups(&name).pop().map(|group| group.streams()).unwrap_or_default();
             permissions::check_consume(session.caller(), &name, &streams).await?;
         }
     }
@@ -234,7 +234,7 @@ async fn leave<C: Caller>(
     for member in members {
         let identity = member_identity(&member.member_id, member.group_instance_id.as_ref());
         let groups = if identity.member.is_empty() {
-            permitted.clone()
+            permitted_groups.clone()
         } else {
             Vec::from_iter(session.groups().find(&name, session.caller(), &identity.member))
         };

@@ -25,7 +25,7 @@ pub(crate) use lists::{describe_groups, list_groups};
 pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use share::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets, list_queue_settings,
-    preset_queue, put_queue_settings, share_acknowledge, share_fetch, share_group_describe,
+    prepare_preset_queue, put_queue_settings, share_acknowledge, share_fetch, share_group_describe,
     share_group_heartbeat, store_preset, stored_preset,
 };
 pub(crate) use transactional::txn_offset_commit;
@@ -52,8 +52,8 @@ fn owned_str(text: &str) -> Arc<str> {
 }
 
 /// Groups partition numbers by topic id.
-fn partitions_by_topic<'a>(assigned: impl Iterator<Item = &'a TopicPartition>) -> BTreeMap<Uuid, Vec<i32>> {
-    group_by_topic(assigned.map(|assigned| (*assigned, assigned.partition)))
+fn partitions_by_topic<'a>(assigned_partitions: impl Iterator<Item = &'a TopicPartition>) -> BTreeMap<Uuid, Vec<i32>> {
+    group_by_topic(assigned_partitions.map(|assigned_partitions| (*assigned_partitions, assigned_partitions.partition)))
 }
 
 /// Groups per-partition values by topic id.

@@ -19,8 +19,8 @@ pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
 ///
 /// # Errors
 /// The backend cannot list all groups at the moment.
-pub(super) async fn list<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
-    Ok(list_all(caller, name).await?.0)
+pub(super) async fn list_consumer_groups<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
+    Ok(list_groups_and_queues(caller, name).await?.0)
 }
 
 /// Lists the work queues that the client may see. A non-empty `name` filters by queue name.
@@ -31,14 +31,14 @@ pub(super) async fn list_queues<C: Caller>(
     caller: &C,
     name: &str,
 ) -> Result<Vec<v1::GroupSummary>, ApiError> {
-    Ok(list_all(caller, name).await?.1)
+    Ok(list_groups_and_queues(caller, name).await?.1)
 }
 
 /// Lists the consumer groups and the work queues that the client may see, in that order.
 ///
 /// # Errors
 /// The backend cannot list all groups at the moment.
-pub(super) async fn list_all<C: Caller>(
+pub(super) async fn list_groups_and_queues<C: Caller>(
     caller: &C,
     name: &str,
 ) -> Result<(Vec<v1::GroupSummary>, Vec<v1::GroupSummary>), ApiError> {
@@ -67,12 +67,12 @@ pub(super) fn stream_name(group: &v1::GroupSummary) -> &str {
 ///
 /// # Errors
 /// The backend call fails.
-pub(super) async fn get<C: Caller>(
+pub(super) async fn get_consumer_group<C: Caller>(
     caller: &C,
     stream: &str,
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
-    Ok(get_any(caller, stream, name).await?.filter(|group| group.queue.is_none()))
+    Ok(get_group_or_queue(caller, stream, name).await?.filter(|group| group.queue.is_none()))
 }
 
 /// Returns a stream's work queue, or `None` if it does not exist or is a consumer group.
@@ -84,14 +84,14 @@ pub(super) async fn get_queue<C: Caller>(
     stream: &str,
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
-    Ok(get_any(caller, stream, name).await?.filter(|group| group.queue.is_some()))
+    Ok(get_group_or_queue(caller, stream, name).await?.filter(|group| group.queue.is_some()))
 }
 
 /// Returns a stream's consumer group or work queue, if it exists.
 ///
 /// # Errors
 /// The backend call fails.
-pub(super) async fn get_any<C: Caller>(
+pub(super) async fn get_group_or_queue<C: Caller>(
     caller: &C,
     stream: &str,
     name: &StreamName,
@@ -120,20 +120,20 @@ pub(super) async fn delete_group<C: Caller>(
 }
 
 /// Returns a group's committed positions by lane.
-pub(super) fn committed(group: Option<v1::Group>) -> BTreeMap<Lane, v1::CommittedLane> {
+pub(super) fn committed_positions(group: Option<v1::Group>) -> BTreeMap<Lane, v1::CommittedLane> {
     let lanes = group.into_iter().flat_map(|group| group.committed);
     lanes.filter_map(|committed| Some((Lane::try_from(committed.lane.as_ref()?).ok()?, committed))).collect()
 }
 
 /// Returns the offset at which a group resumes in each lane: the committed offset, or else the start chosen when the
 /// group was created or reset.
-pub(super) fn positions(group: Option<v1::Group>) -> BTreeMap<Lane, v1::CommittedLane> {
+pub(super) fn resume_positions(group: Option<v1::Group>) -> BTreeMap<Lane, v1::CommittedLane> {
     let cursor = group.as_ref().and_then(|group| Cursor::from_bytes(&group.cursor).ok());
-    let mut lanes = committed(group);
-    for (lane, next) in cursor.iter().flat_map(Cursor::lanes) {
+    let mut lanes = committed_positions(group);
+    for (lane, next_offset) in cursor.iter().flat_map(Cursor::lanes) {
         lanes
             .entry(lane)
-            .or_insert_with(|| v1::CommittedLane { next: next.0, ..v1::CommittedLane::default() });
+            .or_insert_with(|| v1::CommittedLane { next: next_offset.0, ..v1::CommittedLane::default() });
     }
     lanes
 }

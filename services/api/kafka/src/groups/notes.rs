@@ -13,7 +13,7 @@ use meridian_types::Offset;
 /// Maximum length of a native note, and of Kafka's offset metadata.
 const MAX_NOTE_BYTES: usize = 4096;
 /// Kafka's value for an unknown leader epoch.
-pub(super) const NO_EPOCH: i32 = -1;
+pub(super) const NO_LEADER_EPOCH: i32 = -1;
 /// Delimiters around the numbers in a note. Client metadata is not expected to start with these characters.
 const OFFSET_DELIMITER: char = '\0';
 const EPOCH_DELIMITER: char = '\u{1}';
@@ -29,37 +29,37 @@ pub(super) struct CommittedOffset<'a> {
 /// Returns the native position and note. The epoch is optional for clients, so it is omitted if the note would be too
 /// long.
 pub(super) fn encode(CommittedOffset { offset, epoch, metadata }: CommittedOffset<'_>) -> (Offset, String) {
-    let (next, note) = match u64::try_from(offset) {
-        Ok(next) => (Offset(next), metadata.to_owned()),
+    let (next_offset, note) = match u64::try_from(offset) {
+        Ok(next_offset) => (Offset(next_offset), metadata.to_owned()),
         Err(_) => (Offset::ZERO, format!("{OFFSET_DELIMITER}{offset}{OFFSET_DELIMITER}{metadata}")),
     };
     // Also write the epoch if the metadata starts with its delimiter, so that decoding is unambiguous.
-    let with_epoch = (epoch >= 0 || note.starts_with(EPOCH_DELIMITER))
+    let note_with_epoch = (epoch >= 0 || note.starts_with(EPOCH_DELIMITER))
         .then(|| format!("{EPOCH_DELIMITER}{epoch}{EPOCH_DELIMITER}{note}"));
-    (next, with_epoch.filter(|note| note.len() <= MAX_NOTE_BYTES).unwrap_or(note))
+    (next_offset, note_with_epoch.filter(|note| note.len() <= MAX_NOTE_BYTES).unwrap_or(note))
 }
 
 /// Whether the commit fits in a note and reads back with the same offset and metadata. A negative offset takes up
 /// part of the note, and metadata that imitates a prefix can be ambiguous.
 pub(super) fn is_storable(committed: CommittedOffset<'_>) -> bool {
-    let (next, note) = encode(committed);
-    let decoded = decode(next.0, &note);
+    let (next_offset, note) = encode(committed);
+    let decoded = decode(next_offset.0, &note);
     note.len() <= MAX_NOTE_BYTES
         && (decoded.offset, decoded.metadata) == (committed.offset, committed.metadata)
 }
 
 /// Rebuilds a Kafka committed offset, leader epoch and metadata from a native position and its note.
-pub(super) fn decode(next: u64, note: &str) -> CommittedOffset<'_> {
-    let (epoch, note) = parse_prefix::<i32>(note, EPOCH_DELIMITER).unwrap_or((NO_EPOCH, note));
-    let negative = parse_prefix::<i64>(note, OFFSET_DELIMITER).filter(|(offset, _)| next == 0 && *offset < 0);
-    let (offset, metadata) = negative.unwrap_or((next.cast_signed(), note));
+pub(super) fn decode(next_offset: u64, note: &str) -> CommittedOffset<'_> {
+    let (epoch, note) = parse_delimited_number::<i32>(note, EPOCH_DELIMITER).unwrap_or((NO_LEADER_EPOCH, note));
+    let negative_offset = parse_delimited_number::<i64>(note, OFFSET_DELIMITER).filter(|(offset, _)| next_offset == 0 && *offset < 0);
+    let (offset, metadata) = negative_offset.unwrap_or((next_offset.cast_signed(), note));
     CommittedOffset { offset, epoch, metadata }
 }
 
 /// Parses a leading number between two delimiters. Returns it and the rest of the note.
-fn parse_prefix<T: FromStr>(note: &str, delimiter: char) -> Option<(T, &str)> {
-    let (number, rest) = note.strip_prefix(delimiter)?.split_once(delimiter)?;
-    Some((number.parse().ok()?, rest))
+fn parse_delimited_number<T: FromStr>(note: &str, delimiter: char) -> Option<(T, &str)> {
+    let (number, remaining_note) = note.strip_prefix(delimiter)?.split_once(delimiter)?;
+    Some((number.parse().ok()?, remaining_note))
 }
 
 #[cfg(test)]
@@ -70,11 +70,11 @@ mod tests {
     fn committed_offset_round_trips() {
         let edge_cases = [(-2, "a\0b"), (7, "\0-1\0"), (0, "\0a\0"), (7, "\u{1}3\u{1}")];
         for (offset, metadata) in [(7, "a"), (0, ""), (-1, "")].into_iter().chain(edge_cases) {
-            for epoch in [NO_EPOCH, 0, 15] {
+            for epoch in [NO_LEADER_EPOCH, 0, 15] {
                 let committed = CommittedOffset { offset, epoch, metadata };
-                let (next, note) = encode(committed);
-                assert_eq!(next.0.cast_signed(), offset.max(0));
-                assert_eq!(decode(next.0, &note), committed);
+                let (next_offset, note) = encode(committed);
+                assert_eq!(next_offset.0.cast_signed(), offset.max(0));
+                assert_eq!(decode(next_offset.0, &note), committed);
             }
         }
     }
@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn decodes_notes_without_epoch() {
-        assert_eq!(decode(7, "a"), CommittedOffset { offset: 7, epoch: NO_EPOCH, metadata: "a" });
-        assert_eq!(decode(0, "\0-2\0a"), CommittedOffset { offset: -2, epoch: NO_EPOCH, metadata: "a" });
+        assert_eq!(decode(7, "a"), CommittedOffset { offset: 7, epoch: NO_LEADER_EPOCH, metadata: "a" });
+        assert_eq!(decode(0, "\0-2\0a"), CommittedOffset { offset: -2, epoch: NO_LEADER_EPOCH, metadata: "a" });
     }
 
     #[test]

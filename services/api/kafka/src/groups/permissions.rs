@@ -9,7 +9,7 @@ use meridian_coordination::kafka::claims::Claim;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, v1};
 
-use super::native_groups::{get, run_concurrently, stream_ref};
+use super::native_groups::{get_consumer_group, run_concurrently, stream_ref};
 use super::owned_str;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::{Group, MemberContext};
@@ -18,8 +18,8 @@ use crate::topic::names;
 use crate::{Caller, error_codes};
 
 /// Native permission names.
-pub(super) const CONSUME: &str = "consume";
-pub(super) const VIEW: &str = "view";
+pub(super) const CONSUME_PERMISSION: &str = "consume";
+pub(super) const VIEW_PERMISSION: &str = "view";
 /// Maximum number of streams tried in one permission check.
 const MAX_CHECKED_STREAMS: usize = 100;
 /// Stream name used in a denial's audit record when the client named no stream and can see none.
@@ -32,25 +32,25 @@ async fn is_allowed<C: Caller>(caller: &C, permission: &str, resource: String) -
     Ok(result.allowed)
 }
 
-fn resource(group: &GroupName, stream: &str) -> String {
+fn group_resource_name(group: &GroupName, stream: &str) -> String {
     format!("{}/{stream}@{}", group.tenant, group.name)
 }
 
 /// Records a denial in the audit log by making a backend call that needs the permission, because CheckAccess is not
 /// audited. The call is harmless if the permission has been granted meanwhile.
 async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName, stream: &str) {
-    if permission == VIEW {
-        let _ = get(caller, stream, &group.name).await;
+    if permission == VIEW_PERMISSION {
+        let _ = get_consumer_group(caller, stream, &group.name).await;
         return;
     }
-    let leave = v1::HeartbeatRequest {
+    let leave_request = v1::HeartbeatRequest {
         stream: Some(stream_ref(stream)),
         group: group.name.to_string(),
         member: "denied".to_owned(),
         leaves: true,
         ..v1::HeartbeatRequest::default()
     };
-    let _ = caller.call(leave).await;
+    let _ = caller.call(leave_request).await;
 }
 
 /// Returns the streams to check a permission on: `streams`, or all visible streams if that is empty.
@@ -69,7 +69,7 @@ async fn has_permission<C: Caller>(
     streams: &[String],
 ) -> Result<bool, ResponseError> {
     let mut resources: Vec<String> =
-        streams.iter().take(MAX_CHECKED_STREAMS).map(|stream| resource(group, stream)).collect();
+        streams.iter().take(MAX_CHECKED_STREAMS).map(|stream| group_resource_name(group, stream)).collect();
     if resources.is_empty() {
         resources.push(format!("{}/*", group.tenant));
     }
@@ -110,15 +110,15 @@ pub(super) async fn permitted_groups<C: Caller>(
     permission: &str,
     name: &GroupName,
 ) -> Result<Vec<Arc<Group<C>>>, ResponseError> {
-    let (caller, mut permitted) = (session.caller(), Vec::new());
+    let (caller, mut allowed_groups) = (session.caller(), Vec::new());
     session.groups().load(caller, name).await?;
-    for group in session.groups().active(name) {
+    for group in session.groups().active_groups(name) {
         let streams = candidate_streams(caller, group.streams().iter().map(ToString::to_string).collect());
         if has_permission(caller, permission, name, &streams).await? {
-            permitted.push(group);
+            allowed_groups.push(group);
         }
     }
-    Ok(permitted)
+    Ok(allowed_groups)
 }
 
 /// Checks that the client may view the members of a group that reads these streams.
@@ -130,7 +130,7 @@ pub(super) async fn check_view<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    require_permission(caller, VIEW, group, streams.iter().map(ToString::to_string).collect()).await
+    require_permission(caller, VIEW_PERMISSION, group, streams.iter().map(ToString::to_string).collect()).await
 }
 
 /// Checks that the client may consume as a group that reads these streams.
@@ -142,7 +142,7 @@ pub(super) async fn check_consume<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    require_permission(caller, CONSUME, group, streams.iter().map(ToString::to_string).collect()).await
+    require_permission(caller, CONSUME_PERMISSION, group, streams.iter().map(ToString::to_string).collect()).await
 }
 
 /// Builds a member's context from the requested topics that exist and that it may read as this group.
@@ -159,35 +159,35 @@ pub(super) async fn authorize_member<C: Caller>(
     // An existing member's streams were authorized earlier, and are not checked again.
     let previous_streams =
         session.groups().find(group, caller, member).and_then(|group| group.member_streams(member));
-    let is_known = |stream: &StreamId| {
+    let is_already_authorized = |stream: &StreamId| {
         previous_streams.as_ref().is_some_and(|previous_streams| previous_streams.contains_key(stream))
     };
-    let requested =
+    let requested_topics =
         topics.iter().filter_map(|topic| names::resolve(topic, |stream| caller.cached_stream(stream)));
-    let requested = requested.filter(|topic| !topic.is_internal());
+    let requested_topics = requested_topics.filter(|topic| !topic.is_internal());
     let mut streams: BTreeMap<StreamId, StreamName> =
-        requested.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
-    let unchecked: Vec<(StreamId, String)> = streams
+        requested_topics.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
+    let unchecked_streams: Vec<(StreamId, String)> = streams
         .iter()
-        .filter(|(stream, _)| !is_known(stream))
-        .map(|(stream, name)| (*stream, resource(group, name.as_str())))
+        .filter(|(stream, _)| !is_already_authorized(stream))
+        .map(|(stream, name)| (*stream, group_resource_name(group, name.as_str())))
         .collect();
-    let checks =
-        unchecked.iter().map(|(_, resource)| is_allowed(caller, CONSUME, resource.clone())).collect();
-    let mut denied = Vec::new();
-    for ((stream, _), result) in unchecked.iter().zip(run_concurrently(checks).await) {
+    let permission_checks =
+        unchecked_streams.iter().map(|(_, resource)| is_allowed(caller, CONSUME_PERMISSION, resource.clone())).collect();
+    let mut denied_streams = Vec::new();
+    for ((stream, _), result) in unchecked_streams.iter().zip(run_concurrently(permission_checks).await) {
         if !result.map_err(|error| error_codes::group_error(&error))? {
-            denied.extend(streams.remove(stream));
+            denied_streams.extend(streams.remove(stream));
         }
     }
     if streams.is_empty() && previous_streams.is_none() {
         // Treat an invalid stream name as a missing topic. A group authorization error would stop the client.
         let valid_names = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
-        require_permission(caller, CONSUME, group, valid_names.map(|name| name.to_string()).collect())
+        require_permission(caller, CONSUME_PERMISSION, group, valid_names.map(|name| name.to_string()).collect())
             .await?;
     }
-    for stream in denied {
-        audit_denial(caller, CONSUME, group, stream.as_str()).await;
+    for stream in denied_streams {
+        audit_denial(caller, CONSUME_PERMISSION, group, stream.as_str()).await;
     }
     let claims = streams
         .keys()
@@ -197,7 +197,7 @@ pub(super) async fn authorize_member<C: Caller>(
         .collect();
     Ok(MemberContext {
         caller: Some(caller.clone()),
-        host: owned_str(&session.address().to_string()),
+        host: owned_str(&session.client_address().to_string()),
         streams,
         claims,
     })

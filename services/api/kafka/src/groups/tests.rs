@@ -36,7 +36,7 @@ use crate::topic::find::by_id;
 #[derive(Default)]
 struct FakeGroup {
     member: String,
-    committed: BTreeMap<Lane, (u64, String)>,
+    committed_offsets: BTreeMap<Lane, (u64, String)>,
 }
 
 struct Fixture {
@@ -49,7 +49,7 @@ impl Fixture {
     /// Clients have all permissions for the group `billing` on streams whose names start with `orders`, and no others.
     fn new() -> Self {
         let (backend, native_group) = (FakeBackend::default(), Arc::<Mutex<FakeGroup>>::default());
-        backend.stream("orders", 2);
+        backend.create_stream("orders", 2);
         backend.on(|request: v1::CheckAccessRequest| {
             let allowed = request.resource.contains("/orders") && request.resource.ends_with("@billing");
             Ok(v1::CheckAccessResponse { allowed, ..v1::CheckAccessResponse::default() })
@@ -74,22 +74,22 @@ impl Fixture {
                 let lost = request.holds.iter().map(|held| held.partition).collect();
                 return Ok(v1::CommitResponse { lost });
             }
-            for (lane, next) in Cursor::from_bytes(&request.cursor).unwrap().lanes() {
+            for (lane, next_offset) in Cursor::from_bytes(&request.cursor).unwrap().lanes() {
                 let is_for_lane = |note: &&v1::LaneNote| note.lane == Some(lane.into());
                 let note = request.notes.iter().find(is_for_lane).map(|note| note.note.clone());
-                group.committed.insert(lane, (next.0, note.unwrap_or_default()));
+                group.committed_offsets.insert(lane, (next_offset.0, note.unwrap_or_default()));
             }
             Ok(v1::CommitResponse::default())
         });
         let group = native_group.clone();
         backend.on(move |_: v1::GetGroupRequest| {
-            let lane = |(lane, (next, note)): (&Lane, &(u64, String))| v1::CommittedLane {
+            let lane = |(lane, (next_offset, note)): (&Lane, &(u64, String))| v1::CommittedLane {
                 lane: Some((*lane).into()),
-                next: *next,
+                next: *next_offset,
                 committed_ms: 1,
                 note: note.clone(),
             };
-            let committed = group.lock().committed.iter().map(lane).collect();
+            let committed = group.lock().committed_offsets.iter().map(lane).collect();
             Ok(v1::GetGroupResponse { group: Some(v1::Group { committed, ..v1::Group::default() }) })
         });
         backend.on(|request: v1::ListGroupsRequest| {
@@ -100,7 +100,7 @@ impl Fixture {
         });
         let group = native_group.clone();
         backend.on(move |_: v1::ResetGroupRequest| {
-            group.lock().committed.clear();
+            group.lock().committed_offsets.clear();
             Ok(v1::ResetGroupResponse::default())
         });
         backend.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
@@ -130,27 +130,27 @@ impl Fixture {
     async fn join_alone(&self) -> (String, i32) {
         let first_join = self.join("billing", "").await;
         assert_eq!(first_join.error_code, ResponseError::MemberIdRequired.code());
-        let joined = self.join("billing", &first_join.member_id).await;
-        assert_eq!((joined.error_code, &joined.leader, joined.members.len()), (0, &first_join.member_id, 1));
+        let join_response = self.join("billing", &first_join.member_id).await;
+        assert_eq!((join_response.error_code, &join_response.leader, join_response.members.len()), (0, &first_join.member_id, 1));
         let assignment = SyncGroupRequestAssignment::default()
-            .with_member_id(joined.member_id.clone())
+            .with_member_id(join_response.member_id.clone())
             .with_assignment(Bytes::from_static(b"all"));
         let request = SyncGroupRequest::default()
             .with_group_id(group_id("billing"))
-            .with_generation_id(joined.generation_id)
-            .with_member_id(joined.member_id.clone())
+            .with_generation_id(join_response.generation_id)
+            .with_member_id(join_response.member_id.clone())
             .with_assignments(vec![assignment]);
-        let synced = sync_group(&self.session, 5, request).await;
-        assert_eq!((synced.error_code, &synced.assignment[..]), (0, &b"all"[..]));
-        (joined.member_id.to_string(), joined.generation_id)
+        let sync_response = sync_group(&self.session, 5, request).await;
+        assert_eq!((sync_response.error_code, &sync_response.assignment[..]), (0, &b"all"[..]));
+        (join_response.member_id.to_string(), join_response.generation_id)
     }
 
     /// Commits `next_offset` to partitions 0 and 9, and returns their error codes.
-    async fn commit(&self, member: &str, generation: i32, next: i64) -> Vec<i16> {
+    async fn commit(&self, member: &str, generation: i32, next_offset: i64) -> Vec<i16> {
         let partition = |partition| {
             OffsetCommitRequestPartition::default()
                 .with_partition_index(partition)
-                .with_committed_offset(next)
+                .with_committed_offset(next_offset)
                 .with_committed_metadata(Some(str_bytes("here")))
         };
         let orders = OffsetCommitRequestTopic::default()
@@ -204,19 +204,19 @@ fn group_id(group: &str) -> GroupId {
 async fn commits_fetches_and_deletes_group_offsets() {
     let fixture = Fixture::new();
     let (member, generation) = fixture.join_alone().await;
-    let unknown = ResponseError::UnknownTopicOrPartition.code();
-    assert_eq!(fixture.commit(&member, generation, 7).await, [0, unknown]);
+    let unknown_code = ResponseError::UnknownTopicOrPartition.code();
+    assert_eq!(fixture.commit(&member, generation, 7).await, [0, unknown_code]);
     assert!(!fixture.native_group.lock().member.is_empty(), "the group has its place on the bus");
-    let stale = ResponseError::IllegalGeneration.code();
-    assert_eq!(fixture.commit(&member, generation - 1, 9).await, [stale, unknown]);
+    let stale_generation_code = ResponseError::IllegalGeneration.code();
+    assert_eq!(fixture.commit(&member, generation - 1, 9).await, [stale_generation_code, unknown_code]);
     let unknown_member = ResponseError::UnknownMemberId.code();
     assert_eq!(
         fixture.commit("", -1, 9).await,
-        [unknown_member, unknown],
+        [unknown_member, unknown_code],
         "tools wait until there are no members"
     );
     let fetched =
-        |topic: &str, partition, next, note: &str| (topic.to_owned(), partition, next, note.to_owned());
+        |topic: &str, partition, next_offset, note: &str| (topic.to_owned(), partition, next_offset, note.to_owned());
     assert_eq!(
         fixture.fetch(Some(&["orders", "other"])).await,
         [
@@ -229,22 +229,22 @@ async fn commits_fetches_and_deletes_group_offsets() {
     assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 7, "here")]);
     let delete =
         || DeleteGroupsRequest::default().with_groups_names(vec![group_id("billing"), group_id("none")]);
-    let deleted = delete_groups(&fixture.session, 2, delete()).await;
+    let delete_response = delete_groups(&fixture.session, 2, delete()).await;
     let codes = |response: kafka_protocol::messages::DeleteGroupsResponse| {
         response.results.iter().map(|result| result.error_code).collect::<Vec<_>>()
     };
     let (in_use, not_found) = (ResponseError::NonEmptyGroup.code(), ResponseError::GroupIdNotFound.code());
-    assert_eq!(codes(deleted), [in_use, not_found]);
+    assert_eq!(codes(delete_response), [in_use, not_found]);
 
     let leave =
         LeaveGroupRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes(&member));
     assert_eq!(leave_group(&fixture.session, 2, leave).await.error_code, 0);
-    assert_eq!(fixture.commit("", -1, 3).await, [0, unknown], "a tool has it go back");
+    assert_eq!(fixture.commit("", -1, 3).await, [0, unknown_code], "a tool has it go back");
     assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 3, "here")]);
-    let first = OffsetDeleteRequestPartition::default().with_partition_index(0);
+    let first_partition = OffsetDeleteRequestPartition::default().with_partition_index(0);
     let orders = OffsetDeleteRequestTopic::default()
         .with_name(TopicName(str_bytes("orders")))
-        .with_partitions(vec![first]);
+        .with_partitions(vec![first_partition]);
     let delete_offsets =
         OffsetDeleteRequest::default().with_group_id(group_id("billing")).with_topics(vec![orders]);
     let offsets_deleted = offset_delete(&fixture.session, 0, delete_offsets).await;
@@ -260,11 +260,11 @@ async fn uncommitted_lane_resumes_at_group_start() {
     let stream = fixture.session.caller().cached_stream("orders").unwrap().id;
     let mut cursor = Cursor::start(stream);
     cursor.set(LOCAL_ORIGIN, Partition(0), Offset(4));
-    let trimmed = Lane { stream, partition: Partition(1), origin: REMOTE_ORIGIN };
+    let trimmed_lane = Lane { stream, partition: Partition(1), origin: REMOTE_ORIGIN };
     for _ in 0..3 {
-        fixture.backend.append(trimmed, batch(&["old"])).unwrap();
+        fixture.backend.append(trimmed_lane, batch(&["old"])).unwrap();
     }
-    fixture.backend.trim(trimmed, Offset(2));
+    fixture.backend.trim(trimmed_lane, Offset(2));
     let set_group = |scope: v1::GroupScope, cursor: Vec<u8>| {
         let group = v1::Group { scope: scope.into(), cursor: cursor.into(), ..v1::Group::default() };
         fixture
@@ -291,13 +291,13 @@ async fn uncommitted_lane_resumes_at_group_start() {
 #[tokio::test]
 async fn rejects_unauthorized_join() {
     let fixture = Fixture::new();
-    let rejected = fixture.join("mails", "").await;
-    assert_eq!(rejected.error_code, ResponseError::GroupAuthorizationFailed.code());
+    let rejection = fixture.join("mails", "").await;
+    assert_eq!(rejection.error_code, ResponseError::GroupAuthorizationFailed.code());
     assert_eq!(fixture.join("", "").await.error_code, ResponseError::InvalidGroupId.code());
     let request =
         HeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("nobody"));
-    let unknown = ResponseError::UnknownMemberId.code();
-    assert_eq!(heartbeat(&fixture.session, 4, request).await.error_code, unknown);
+    let unknown_code = ResponseError::UnknownMemberId.code();
+    assert_eq!(heartbeat(&fixture.session, 4, request).await.error_code, unknown_code);
     let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("billing"), group_id("mails")]);
     let groups = describe_groups(&fixture.session, 5, describe).await.groups;
     assert_eq!(groups.iter().map(|group| &*group.group_state).collect::<Vec<_>>(), ["Empty", "Dead"]);
@@ -314,19 +314,19 @@ async fn consumer_protocol_member_receives_assignment() {
             .with_subscribed_topic_names(Some(vec![TopicName(str_bytes("orders"))]))
             .with_topic_partitions(Some(Vec::new()))
     };
-    let joined = consumer_group_heartbeat(&fixture.session, 1, join_request()).await;
-    let assigned = joined.assignment.unwrap().topic_partitions;
-    assert_eq!((joined.error_code, &assigned[0].partitions[..]), (0, &[0, 1][..]));
+    let join_response = consumer_group_heartbeat(&fixture.session, 1, join_request()).await;
+    let assigned = join_response.assignment.unwrap().topic_partitions;
+    assert_eq!((join_response.error_code, &assigned[0].partitions[..]), (0, &[0, 1][..]));
     let heartbeat_request = ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group_id("billing"))
         .with_member_id(str_bytes("m"))
-        .with_member_epoch(joined.member_epoch);
-    let owned = TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
-    let ack = heartbeat_request.clone().with_topic_partitions(Some(vec![owned]));
+        .with_member_epoch(join_response.member_epoch);
+    let owned_partitions = TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
+    let ack = heartbeat_request.clone().with_topic_partitions(Some(vec![owned_partitions]));
     let response = consumer_group_heartbeat(&fixture.session, 1, ack).await;
     assert_eq!(
         (response.error_code, response.member_epoch, response.assignment),
-        (0, joined.member_epoch, None)
+        (0, join_response.member_epoch, None)
     );
     assert_eq!(fixture.join("billing", "").await.error_code, ResponseError::InconsistentGroupProtocol.code());
     consumer_group_heartbeat(&fixture.session, 1, heartbeat_request.with_member_epoch(-1)).await;
@@ -337,7 +337,7 @@ async fn consumer_protocol_member_receives_assignment() {
 #[tokio::test(start_paused = true)]
 async fn pattern_assigns_only_readable_topics() {
     let fixture = Fixture::new();
-    fixture.backend.stream("offers", 2);
+    fixture.backend.create_stream("offers", 2);
     let base_request = ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group_id("billing"))
         .with_member_id(str_bytes("m"));
@@ -351,23 +351,23 @@ async fn pattern_assigns_only_readable_topics() {
             assigned.map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
         (base_request.clone().with_member_epoch(response.member_epoch), assigned.collect::<Vec<_>>())
     };
-    let bad = join_request.clone().with_subscribed_topic_regex(Some(str_bytes("o(")));
-    let rejected = consumer_group_heartbeat(&fixture.session, 1, bad).await;
-    assert_eq!(rejected.error_code, ResponseError::InvalidRegularExpression.code());
-    assert!(rejected.error_message.unwrap().contains("unclosed group"));
+    let invalid_regex_request = join_request.clone().with_subscribed_topic_regex(Some(str_bytes("o(")));
+    let rejection = consumer_group_heartbeat(&fixture.session, 1, invalid_regex_request).await;
+    assert_eq!(rejection.error_code, ResponseError::InvalidRegularExpression.code());
+    assert!(rejection.error_message.unwrap().contains("unclosed group"));
 
     let (heartbeat_request, topics) =
         send_heartbeat(join_request.with_subscribed_topic_regex(Some(str_bytes("o.*")))).await;
     assert_eq!(topics, ["orders"]);
-    let checks = || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
-    let checks_before = checks();
+    let access_check_count = || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
+    let checks_before = access_check_count();
     send_heartbeat(heartbeat_request.clone()).await;
-    assert_eq!(checks(), checks_before, "nothing has changed");
+    assert_eq!(access_check_count(), checks_before, "nothing has changed");
     let describe_request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("billing")]);
-    let described = consumer_group_describe(&fixture.session, 1, describe_request).await;
-    assert_eq!(described.groups[0].members[0].subscribed_topic_regex.as_deref(), Some("o.*"));
+    let description = consumer_group_describe(&fixture.session, 1, describe_request).await;
+    assert_eq!(description.groups[0].members[0].subscribed_topic_regex.as_deref(), Some("o.*"));
 
-    fixture.backend.stream("orders-2", 2);
+    fixture.backend.create_stream("orders-2", 2);
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (heartbeat_request, topics) = send_heartbeat(heartbeat_request).await;
     assert_eq!(topics, ["orders", "orders-2"]);
@@ -413,9 +413,9 @@ async fn rejects_txn_commit_for_group_active_in_other_region() {
 
     let fixture = Fixture::new();
     let local_region = fixture.session.caller().cluster_info().region.to_string();
-    for (active, error) in [(local_region, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())] {
+    for (active_region, error) in [(local_region, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())] {
         fixture.backend.on(move |_: v1::GetGroupRequest| {
-            let group = v1::Group { active_region: active.clone(), ..v1::Group::default() };
+            let group = v1::Group { active_region: active_region.clone(), ..v1::Group::default() };
             Ok(v1::GetGroupResponse { group: Some(group) })
         });
         let topic = TxnOffsetCommitRequestTopic::default()
@@ -492,10 +492,10 @@ async fn lists_escaped_group_under_its_kafka_id() {
         let groups = if is_match { vec![group] } else { Vec::new() };
         Ok(v1::ListGroupsResponse { groups, next_page_token: String::new() })
     });
-    let listed =
+    let list_response =
         list_groups(&fixture.session, 4, kafka_protocol::messages::ListGroupsRequest::default()).await;
-    assert_eq!(listed.groups[0].group_id, group_id("my group"));
+    assert_eq!(list_response.groups[0].group_id, group_id("my group"));
     let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("my group")]);
-    let described = describe_groups(&fixture.session, 5, describe).await.groups.remove(0);
-    assert_eq!((&described.group_id, described.group_state.as_str()), (&group_id("my group"), "Empty"));
+    let description = describe_groups(&fixture.session, 5, describe).await.groups.remove(0);
+    assert_eq!((&description.group_id, description.group_state.as_str()), (&group_id("my group"), "Empty"));
 }

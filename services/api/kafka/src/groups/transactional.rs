@@ -37,16 +37,16 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         .with_member_id(request.member_id.clone())
         .with_group_instance_id(request.group_instance_id.clone())
         .with_topics(request.topics.iter().map(to_commit_topic).collect());
-    let resolved = ResolvedCommit::resolve(session.caller(), &commit).await;
+    let resolved_commit = ResolvedCommit::resolve(session.caller(), &commit).await;
     // Producers before version 3, and those that are given only the group id, do not identify a member.
     let has_member = request.generation_id >= 0 || !request.member_id.is_empty();
-    let validated = match resolved.validate(session, has_member).await {
+    let validated_commit = match resolved_commit.validate(session, has_member).await {
         // Accept the commit during a rebalance, because the generation is valid and the partitions' next owner waits
         // for the transaction to end.
-        Err(ResponseError::RebalanceInProgress) => resolved.validate(session, false).await,
-        validated => validated,
+        Err(ResponseError::RebalanceInProgress) => resolved_commit.validate(session, false).await,
+        validated_commit => validated_commit,
     };
-    let added = match validated {
+    let add_result = match validated_commit {
         Ok((name, group, streams)) if !streams.is_empty() => {
             let add = async {
                 for positions in &streams {
@@ -66,7 +66,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration),
         Err(error) => Err(error),
     };
-    let topics = resolved.error_codes(|_| added.err()).map(|(name, partitions)| {
+    let topics = resolved_commit.error_codes(|_| add_result.err()).map(|(name, partitions)| {
         let partition = |(index, code)| {
             TxnOffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
         };
@@ -88,7 +88,7 @@ async fn check_group_is_local<C: Caller>(
     if proxy.is_some_and(|proxy| matches!(proxy.status(), ProxyStatus::Joined { .. })) {
         return Ok(());
     }
-    let native_group = native_groups::get_any(caller, positions.name.as_str(), &name.name).await;
+    let native_group = native_groups::get_group_or_queue(caller, positions.stream_name.as_str(), &name.name).await;
     let Some(native_group) = native_group.map_err(|error| error_codes::group_error(&error))? else {
         return Ok(());
     };
@@ -109,9 +109,9 @@ fn to_commit_topic(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTo
 }
 
 fn to_txn_positions(group: &str, positions: &StreamOffsets) -> v1::TransactionPositions {
-    let lanes = positions.lanes.iter().map(|(lane, (next, note))| v1::CommittedLane {
+    let lanes = positions.lanes.iter().map(|(lane, (next_offset, note))| v1::CommittedLane {
         lane: Some((*lane).into()),
-        next: next.0,
+        next: next_offset.0,
         note: note.clone(),
         committed_ms: 0,
     });

@@ -24,7 +24,7 @@ pub(super) struct Listener<B: Backend> {
     pub gap_notices: GapNotices,
     /// One permit per byte of request memory that is still available.
     pub request_budget: Arc<Semaphore>,
-    pub log: ErrorLog,
+    pub error_log: ErrorLog,
 }
 
 impl<B: Backend> Listener<B> {
@@ -36,7 +36,7 @@ impl<B: Backend> Listener<B> {
             groups: Arc::default(),
             gap_notices: GapNotices::default(),
             request_budget,
-            log: ErrorLog::default(),
+            error_log: ErrorLog::default(),
         }
     }
 }
@@ -86,7 +86,7 @@ impl<B: Backend> ConnectionAuth<B> {
     fn set_caller(&self, caller: B::Caller) {
         let mut session = self.session.lock();
         *session = Some(match session.take() {
-            Some(previous) => previous.reauthenticated(caller),
+            Some(previous_session) => previous_session.reauthenticated(caller),
             None => self.new_session(caller),
         });
     }
@@ -99,21 +99,21 @@ impl<B: Backend> ConnectionAuth<B> {
     /// it authenticates.
     pub fn session(&self, client_id: Option<StrBytes>) -> Result<Session<B::Caller>, ApiError> {
         let mut session = self.session.lock();
-        if let Some(existing) = &*session {
-            existing.caller().check_credentials()?;
-            return Ok(existing.for_request(client_id));
+        if let Some(existing_auth) = &*session {
+            existing_auth.caller().check_credentials()?;
+            return Ok(existing_auth.for_request(client_id));
         }
-        let initial =
+        let initial_session =
             self.new_session(self.listener.backend.authenticate(&self.peer, Credentials::Anonymous)?);
-        let next = initial.for_request(client_id);
-        *session = Some(initial);
-        Ok(next)
+        let request_session = initial_session.for_request(client_id);
+        *session = Some(initial_session);
+        Ok(request_session)
     }
 
     /// Returns the caller if the client is authenticated or needs no key.
     pub fn caller(&self) -> Option<B::Caller> {
-        let existing = self.session.lock().as_ref().map(|session| session.caller().clone());
-        existing.or_else(|| Some(self.session(None).ok()?.caller().clone()))
+        let existing_auth = self.session.lock().as_ref().map(|session| session.caller().clone());
+        existing_auth.or_else(|| Some(self.session(None).ok()?.caller().clone()))
     }
 
     fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {

@@ -17,12 +17,12 @@ use super::error::ConnectionError;
 use super::frames::FrameReader;
 use super::outbox::{Outbox, Response};
 use super::sasl::Handshake;
-use super::step::{Step, step};
+use super::step::{FrameAction, step};
 use crate::backend::{Backend, Caller, Peer};
 use crate::dispatch::{DispatchError, answer};
 
 /// Maximum number of requests per connection that are being processed or whose responses are unsent.
-const MAX_IN_FLIGHT: usize = 16;
+const MAX_IN_FLIGHT_REQUESTS: usize = 16;
 /// A client that reads no response bytes for this long is disconnected, because unsent responses hold memory.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long in-flight requests may continue after their connection ends. Some clients produce and disconnect
@@ -46,16 +46,16 @@ pub(super) async fn serve<B: Backend>(
     let auth = ConnectionAuth::new(listener, peer);
     let mut frames = FrameReader::new(reader, &auth);
     if let Err(error) = serve_requests(&mut frames, &mut writer, &auth, &shutdown).await {
-        if let ConnectionError::WrongProtocol(foreign) = &error {
-            let (protocol, port) = (foreign.name(), auth.listener().settings.client_port);
+        if let ConnectionError::WrongProtocol(foreign_protocol) = &error {
+            let (protocol, port) = (foreign_protocol.name(), auth.listener().settings.client_port);
             let text = format!("this port serves the Kafka protocol, not {protocol}: connect to port {port}");
             sleep(WRONG_PROTOCOL_DELAY).await;
-            let _ = writer.write_all(&foreign.error_response(&text)).await;
+            let _ = writer.write_all(&foreign_protocol.error_response(&text)).await;
         }
         if matches!(error, ConnectionError::Unauthenticated(_)) {
             sleep(AUTH_FAILURE_DELAY).await;
         }
-        auth.listener().log.record(auth.address(), &error);
+        auth.listener().error_log.record(auth.address(), &error);
     }
     let _ = writer.shutdown().await;
     frames.linger().await;
@@ -70,8 +70,8 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
     // A stream makes reading cancel-safe: it keeps its progress, such as its position in the semaphore's queue, while
     // other branches run.
     let frames = futures::stream::unfold(frames, |frames| async move {
-        let next = frames.next().await.transpose()?;
-        Some((next, frames))
+        let next_frame = frames.next().await.transpose()?;
+        Some((next_frame, frames))
     });
     tokio::pin!(frames);
     let mut handshake = Handshake::default();
@@ -81,7 +81,7 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
     let mut allows_pipelining = true;
     let outcome = loop {
         let has_capacity =
-            in_flight.len() + outbox.len() < MAX_IN_FLIGHT && (allows_pipelining || in_flight.is_empty());
+            in_flight.len() + outbox.len() < MAX_IN_FLIGHT_REQUESTS && (allows_pipelining || in_flight.is_empty());
         tokio::select! {
             biased;
             Some(result) = in_flight.next(), if !in_flight.is_empty() => match result {
@@ -93,12 +93,12 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
                     break Err(error.into());
                 }
             },
-            sent = send(&mut outbox, writer), if !outbox.is_done() => sent?,
+            sent = write_responses(&mut outbox, writer), if !outbox.is_flushed() => sent?,
             () = shutdown.cancelled() => break Ok(()),
-            next = frames.next(), if has_capacity => match next {
+            next_frame = frames.next(), if has_capacity => match next_frame {
                 Some(Ok(frame)) => match step(frame, &mut handshake, auth) {
                     Ok(step) => {
-                        let is_last = matches!(step, Step::Reject(_));
+                        let is_last = matches!(step, FrameAction::Reject(_));
                         allows_pipelining = step.allows_pipelining();
                         in_flight.push_back(run_step(step).boxed());
                         if is_last {
@@ -119,22 +119,22 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
             if let Some(response) = response {
                 outbox.push(response);
             }
-            send(&mut outbox, writer).await?;
+            write_responses(&mut outbox, writer).await?;
         }
-        send(&mut outbox, writer).await
+        write_responses(&mut outbox, writer).await
     };
     // A failure to send the last responses does not change why the connection ended.
     let _ = timeout(DRAIN_TIMEOUT, drain).await;
     outcome
 }
 
-async fn run_step<C: Caller>(step: Step<C>) -> Result<Option<Response>, DispatchError> {
-    if matches!(step, Step::Reject(_)) {
+async fn run_step<C: Caller>(step: FrameAction<C>) -> Result<Option<Response>, DispatchError> {
+    if matches!(step, FrameAction::Reject(_)) {
         sleep(AUTH_FAILURE_DELAY).await;
     }
     match step {
-        Step::Respond(bytes) | Step::Reject(bytes) => Ok(Some(Response { bytes, _permits: Vec::new() })),
-        Step::Dispatch { session, request, permit } => {
+        FrameAction::Respond(bytes) | FrameAction::Reject(bytes) => Ok(Some(Response { bytes, _permits: Vec::new() })),
+        FrameAction::Dispatch { session, request, permit } => {
             let response = answer(&session, request).await?;
             drop(permit);
             Ok(response.map(|bytes| Response { bytes, _permits: session.into_guards() }))
@@ -143,7 +143,7 @@ async fn run_step<C: Caller>(step: Step<C>) -> Result<Option<Response>, Dispatch
 }
 
 /// Writes and flushes all queued responses. Cancel-safe: the next call continues where this one stopped.
-async fn send(outbox: &mut Outbox, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn write_responses(outbox: &mut Outbox, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     while outbox.has_remaining() {
         match timeout(WRITE_TIMEOUT, writer.write_buf(outbox)).await {
             Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),

@@ -71,7 +71,7 @@ impl ErrorLog {
         let mut last_warning = self.0.lock();
         let is_repeat = last_warning
             .as_ref()
-            .is_some_and(|(last, logged_at)| last == reason && logged_at.elapsed() < LOG_REPEAT_INTERVAL);
+            .is_some_and(|(last_reason, logged_at)| last_reason == reason && logged_at.elapsed() < LOG_REPEAT_INTERVAL);
         if !is_repeat {
             *last_warning = Some((reason.to_owned(), Instant::now()));
         }

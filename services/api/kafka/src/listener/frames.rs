@@ -32,13 +32,13 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum buffer space reserved for each socket read, enough for most requests.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Size of the length prefix of each request.
-const PREFIX_BYTES: usize = 4;
+const LENGTH_PREFIX_BYTES: usize = 4;
 /// Size of the Kafka API key, the first field of a request.
 const API_KEY_BYTES: usize = 2;
 
 /// Returns the quota that a request waits for before it is read, if any. ShareFetch is throttled later, because it also
 /// carries acknowledgements.
-fn quota_flow(key: i16) -> Option<Direction> {
+fn quota_direction(key: i16) -> Option<Direction> {
     match ApiKey::try_from(key) {
         Ok(ApiKey::Produce) => Some(Direction::Produce),
         Ok(ApiKey::Fetch) => Some(Direction::Fetch),
@@ -59,12 +59,12 @@ pub(super) struct FrameReader<'a, B: Backend, R> {
     reader: R,
     /// Bytes received but not yet returned as a frame.
     buffer: BytesMut,
-    has_received: bool,
+    has_received_data: bool,
 }
 
 impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
     pub fn new(reader: R, auth: &'a ConnectionAuth<B>) -> Self {
-        Self { auth, reader, buffer: BytesMut::new(), has_received: false }
+        Self { auth, reader, buffer: BytesMut::new(), has_received_data: false }
     }
 
     /// Returns the next frame, or `None` if the client has closed the connection.
@@ -77,58 +77,58 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
             // Release the buffer, which may have grown for a large request.
             self.buffer = BytesMut::new();
             let time_limit =
-                if self.has_received { listener.settings.idle_timeout } else { FIRST_BYTE_TIMEOUT };
-            if !timeout(time_limit, self.fill(1))
+                if self.has_received_data { listener.settings.idle_timeout } else { FIRST_BYTE_TIMEOUT };
+            if !timeout(time_limit, self.fill_buffer(1))
                 .await
                 .map_err(|_| ConnectionError::IdleTimeout(time_limit))??
             {
                 return Ok(None);
             }
-            self.has_received = true;
+            self.has_received_data = true;
         }
-        self.fill_with_timeout(PREFIX_BYTES, READ_TIMEOUT).await?;
+        self.fill_with_timeout(LENGTH_PREFIX_BYTES, READ_TIMEOUT).await?;
         let prefix = [self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]];
         if let Some(foreign) = ForeignProtocol::detect(prefix) {
             return Err(ConnectionError::WrongProtocol(foreign));
         }
         let bytes = u32::from_be_bytes(prefix) as usize;
-        let mut flow = None;
+        let mut direction = None;
         if bytes >= API_KEY_BYTES {
-            self.fill_with_timeout(PREFIX_BYTES + API_KEY_BYTES, READ_TIMEOUT).await?;
-            flow = quota_flow(i16::from_be_bytes([self.buffer[PREFIX_BYTES], self.buffer[PREFIX_BYTES + 1]]));
+            self.fill_with_timeout(LENGTH_PREFIX_BYTES + API_KEY_BYTES, READ_TIMEOUT).await?;
+            direction = quota_direction(i16::from_be_bytes([self.buffer[LENGTH_PREFIX_BYTES], self.buffer[LENGTH_PREFIX_BYTES + 1]]));
         }
         if bytes > MAX_UNAUTHENTICATED_BYTES {
-            let type_limit =
-                if flow == Some(Direction::Produce) { MAX_PRODUCE_BYTES } else { MAX_OTHER_REQUEST_BYTES };
-            let limit = type_limit.min(listener.settings.max_request_bytes);
+            let api_limit_bytes =
+                if direction == Some(Direction::Produce) { MAX_PRODUCE_BYTES } else { MAX_OTHER_REQUEST_BYTES };
+            let limit = api_limit_bytes.min(listener.settings.max_request_bytes);
             if bytes > limit {
                 return Err(ConnectionError::TooLarge { bytes, limit });
             }
             self.auth.session(None)?;
         }
         // As in Kafka, mute a client that is over its quota. Do so before it reserves any memory.
-        if let Some(flow) = flow
+        if let Some(direction) = direction
             && let Some(caller) = self.auth.caller()
         {
             // A disconnect is not noticed while the client is muted, so apply the idle timeout.
-            let idle = listener.settings.idle_timeout;
-            timeout(idle, caller.wait_for_quota(flow))
+            let idle_timeout = listener.settings.idle_timeout;
+            timeout(idle_timeout, caller.wait_for_quota(direction))
                 .await
-                .map_err(|_| ConnectionError::IdleTimeout(idle))?;
+                .map_err(|_| ConnectionError::IdleTimeout(idle_timeout))?;
         }
         // `bytes` is within the limits checked above, and the semaphore is never closed.
         let permit = listener.request_budget.clone().acquire_many_owned(bytes as u32).await.ok();
         self.fill_with_timeout(
-            PREFIX_BYTES + bytes,
+            LENGTH_PREFIX_BYTES + bytes,
             READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (bytes >> 20) as u32,
         )
         .await?;
-        self.buffer.advance(PREFIX_BYTES);
+        self.buffer.advance(LENGTH_PREFIX_BYTES);
         Ok(Some(Frame { bytes: self.buffer.split_to(bytes).freeze(), permit }))
     }
 
     /// Reads until `bytes` are buffered. Returns `false` if the client closes the connection first.
-    async fn fill(&mut self, bytes: usize) -> Result<bool, ConnectionError> {
+    async fn fill_buffer(&mut self, bytes: usize) -> Result<bool, ConnectionError> {
         while self.buffer.len() < bytes {
             self.buffer.reserve(READ_BUFFER_BYTES.max(bytes - self.buffer.len()));
             if self.reader.read_buf(&mut self.buffer).await? == 0 {
@@ -139,7 +139,7 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
     }
 
     async fn fill_with_timeout(&mut self, bytes: usize, time_limit: Duration) -> Result<(), ConnectionError> {
-        match timeout(time_limit, self.fill(bytes)).await {
+        match timeout(time_limit, self.fill_buffer(bytes)).await {
             Ok(Ok(true)) => Ok(()),
             Ok(Ok(false)) => Err(ConnectionError::Io(std::io::ErrorKind::UnexpectedEof.into())),
             Ok(Err(error)) => Err(error),

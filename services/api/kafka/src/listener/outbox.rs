@@ -33,7 +33,7 @@ impl Outbox {
     }
 
     /// Whether all responses have been written and flushed.
-    pub fn is_done(&self) -> bool {
+    pub fn is_flushed(&self) -> bool {
         self.responses.is_empty() && !self.needs_flush
     }
 
@@ -62,9 +62,9 @@ impl Buf for Outbox {
 
     fn advance(&mut self, mut count: usize) {
         while let Some(response) = self.responses.front_mut() {
-            let sent = count.min(response.bytes.len());
-            response.bytes.advance(sent);
-            count -= sent;
+            let sent_bytes = count.min(response.bytes.len());
+            response.bytes.advance(sent_bytes);
+            count -= sent_bytes;
             if !response.bytes.is_empty() {
                 return;
             }
@@ -94,8 +94,8 @@ mod tests {
         outbox.advance(2);
         assert_eq!((outbox.chunk(), Arc::strong_count(&memory)), (&b"e"[..], 2));
         outbox.advance(1);
-        assert!(!outbox.is_done() && outbox.len() == 0);
+        assert!(!outbox.is_flushed() && outbox.len() == 0);
         outbox.mark_flushed();
-        assert!(outbox.is_done());
+        assert!(outbox.is_flushed());
     }
 }

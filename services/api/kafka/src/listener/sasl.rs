@@ -6,7 +6,7 @@ use meridian_access::{Proof, Salt, ScramHash};
 use super::scram::Challenge;
 
 /// Supported SASL mechanisms.
-pub(super) const MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"];
+pub(super) const SASL_MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"];
 
 /// The kind of token that the client must send next.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) enum TokenOutcome {
 /// State of a connection's SASL exchange.
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
-    expected: Option<ExpectedToken>,
+    expected_token: Option<ExpectedToken>,
     /// After a version 0 handshake, tokens are sent without a request header.
     is_token_bare: bool,
 }
@@ -39,19 +39,19 @@ impl Handshake {
     /// Starts an exchange. Returns `false` if the mechanism is not supported.
     pub fn select_mechanism(&mut self, mechanism: &str, version: i16) -> bool {
         self.is_token_bare = version == 0;
-        self.expected = match mechanism {
+        self.expected_token = match mechanism {
             "PLAIN" => Some(ExpectedToken::Password),
             "SCRAM-SHA-256" => Some(ExpectedToken::ScramUser(ScramHash::Sha256)),
             "SCRAM-SHA-512" => Some(ExpectedToken::ScramUser(ScramHash::Sha512)),
             "OAUTHBEARER" => Some(ExpectedToken::Bearer),
             _ => None,
         };
-        self.expected.is_some()
+        self.expected_token.is_some()
     }
 
     /// Whether the next frame is a raw token instead of a request.
     pub fn awaits_bare_token(&self) -> bool {
-        self.expected.is_some() && self.is_token_bare
+        self.expected_token.is_some() && self.is_token_bare
     }
 
     /// Processes a token. The exchange ends unless the result is a challenge.
@@ -60,7 +60,7 @@ impl Handshake {
     /// A message for the client if the token is unexpected or malformed.
     pub fn handle_token(&mut self, token: &[u8]) -> Result<TokenOutcome, &'static str> {
         let expected =
-            self.expected.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
+            self.expected_token.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
         let token = std::str::from_utf8(token).map_err(|_| "the SASL token is not valid UTF-8")?;
         match expected {
             ExpectedToken::Password => parse_plain(token).map(TokenOutcome::Key),
@@ -69,7 +69,7 @@ impl Handshake {
                 let nonce = format!("{:032x}", rand::random::<u128>());
                 let challenge = Challenge::new(hash, token, &nonce, Salt::for_principal)?;
                 let server_first = challenge.server_first().to_owned();
-                self.expected = Some(ExpectedToken::ScramProof(challenge));
+                self.expected_token = Some(ExpectedToken::ScramProof(challenge));
                 Ok(TokenOutcome::Challenge(server_first))
             }
             ExpectedToken::ScramProof(challenge) => challenge.parse_proof(token).map(TokenOutcome::Proof),
@@ -142,6 +142,6 @@ mod tests {
         assert!(!handshake.select_mechanism("GSSAPI", 0) && !handshake.awaits_bare_token());
         assert!(handshake.select_mechanism("PLAIN", 0) && handshake.awaits_bare_token());
         assert!(handshake.handle_token(b"\0app\0mk_1").is_ok() && !handshake.awaits_bare_token());
-        assert!(MECHANISMS.iter().all(|mechanism| handshake.select_mechanism(mechanism, 1)));
+        assert!(SASL_MECHANISMS.iter().all(|mechanism| handshake.select_mechanism(mechanism, 1)));
     }
 }

@@ -13,7 +13,7 @@ const DEFAULT_GS2_HEADER: &str = "n,,";
 pub(super) struct Challenge {
     hash: ScramHash,
     principal: PrincipalName,
-    header: String,
+    gs2_header: String,
     /// The client's first message, without its GS2 header.
     client_first: String,
     /// The client nonce followed by the server nonce.
@@ -33,20 +33,20 @@ impl Challenge {
         nonce: &str,
         salt_of: impl Fn(&PrincipalName) -> Salt,
     ) -> Result<Self, &'static str> {
-        const MALFORMED: &str = "invalid first SCRAM message: expected n,,n=USER,r=NONCE";
-        let (binding, rest) = message.split_once(',').ok_or(MALFORMED)?;
-        let (authzid, client_first) = rest.split_once(',').ok_or(MALFORMED)?;
+        const MALFORMED_MESSAGE: &str = "invalid first SCRAM message: expected n,,n=USER,r=NONCE";
+        let (binding, after_binding) = message.split_once(',').ok_or(MALFORMED_MESSAGE)?;
+        let (authzid, client_first) = after_binding.split_once(',').ok_or(MALFORMED_MESSAGE)?;
         match binding {
             "n" | "y" => {}
             _ if binding.starts_with("p=") => {
                 return Err("SCRAM channel binding is not supported; disable it in the client");
             }
-            _ => return Err(MALFORMED),
+            _ => return Err(MALFORMED_MESSAGE),
         }
         // Read only the user and nonce attributes, and ignore any extensions after them.
         let mut attributes = client_first.split(',');
-        let mut next = |name| attributes.next()?.strip_prefix(name).filter(|value| !value.is_empty());
-        let (user, client_nonce) = (next("n=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);
+        let mut next_attribute = |name| attributes.next()?.strip_prefix(name).filter(|value| !value.is_empty());
+        let (user, client_nonce) = (next_attribute("n=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
         if !authzid.is_empty() && authzid.strip_prefix("a=") != Some(user) {
             return Err("acting as another user is not supported; omit the authorization id");
         }
@@ -54,8 +54,8 @@ impl Challenge {
         let nonce = format!("{client_nonce}{nonce}");
         let server_first =
             format!("r={nonce},s={},i={SCRAM_ITERATIONS}", BASE64.encode(salt_of(&principal).0));
-        let header = format!("{binding},{authzid},");
-        Ok(Self { hash, principal, header, client_first: client_first.to_owned(), nonce, server_first })
+        let gs2_header = format!("{binding},{authzid},");
+        Ok(Self { hash, principal, gs2_header, client_first: client_first.to_owned(), nonce, server_first })
     }
 
     /// Returns the server's first message.
@@ -68,22 +68,22 @@ impl Challenge {
     /// # Errors
     /// A message for the client if its message is malformed or does not match this exchange.
     pub fn parse_proof(self, message: &str) -> Result<Proof, &'static str> {
-        const MALFORMED: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
-        let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED)?;
+        const MALFORMED_MESSAGE: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
+        let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED_MESSAGE)?;
         let mut attributes = without_proof.split(',');
-        let mut next = |name| attributes.next()?.strip_prefix(name);
-        let (header, nonce) = (next("c=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);
+        let mut next_attribute = |name| attributes.next()?.strip_prefix(name);
+        let (header, nonce) = (next_attribute("c=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
         // Some clients always send the default header here, and librdkafka before 2.6.1 prepends its own nonce a
         // second time.
-        let header_matches = [self.header.as_str(), DEFAULT_GS2_HEADER]
+        let header_matches = [self.gs2_header.as_str(), DEFAULT_GS2_HEADER]
             .iter()
             .any(|candidate| BASE64.encode(candidate) == header);
         if !header_matches || !nonce.ends_with(&self.nonce) {
             return Err("the final SCRAM message does not match the header and nonce of this connection");
         }
-        let bytes = BASE64.decode(proof).map_err(|_| MALFORMED)?;
+        let client_proof = BASE64.decode(proof).map_err(|_| MALFORMED_MESSAGE)?;
         let auth_message = format!("{},{},{without_proof}", self.client_first, self.server_first);
-        Ok(Proof { principal: self.principal, hash: self.hash, auth_message, bytes })
+        Ok(Proof { principal: self.principal, hash: self.hash, auth_message, client_proof })
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
         let client_final =
             format!("c=biws,r={client_nonce}{server_nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
         let signature =
-            Verifiers::new("pencil", salt).check(&challenge.parse_proof(&client_final).unwrap()).unwrap();
+            Verifiers::new("pencil", salt).verify_proof(&challenge.parse_proof(&client_final).unwrap()).unwrap();
         assert_eq!(server_final(&signature), "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 

@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::auth::ConnectionAuth;
 use super::error::ConnectionError;
 use super::frames::Frame;
-use super::sasl::{Handshake, MECHANISMS, TokenOutcome};
+use super::sasl::{Handshake, SASL_MECHANISMS, TokenOutcome};
 use super::scram;
 use crate::backend::{Backend, Caller};
 use crate::dispatch::Request;
@@ -24,7 +24,7 @@ use crate::session::Session;
 use crate::versions;
 
 /// The action to take for a frame.
-pub(super) enum Step<C: Caller> {
+pub(super) enum FrameAction<C: Caller> {
     /// Send this response.
     Respond(BytesMut),
     /// Send this response, then stop reading from the client.
@@ -38,7 +38,7 @@ pub(super) enum Step<C: Caller> {
     },
 }
 
-impl<C: Caller> Step<C> {
+impl<C: Caller> FrameAction<C> {
     /// Whether later requests may start before this one is answered.
     ///
     /// Clients pipeline Produce requests, and a Fetch waits for events. Any other request may be a prerequisite of the
@@ -59,7 +59,7 @@ pub(super) fn step<B: Backend>(
     frame: Frame,
     handshake: &mut Handshake,
     auth: &ConnectionAuth<B>,
-) -> Result<Step<B::Caller>, ConnectionError> {
+) -> Result<FrameAction<B::Caller>, ConnectionError> {
     let Frame { mut bytes, permit } = frame;
     if handshake.awaits_bare_token() {
         let token = authenticate(&bytes, handshake, auth)?;
@@ -67,33 +67,33 @@ pub(super) fn step<B: Backend>(
         // The cast is safe: the token is about as long as the client's, which fitted in a frame.
         token_frame.put_u32(token.len() as u32);
         token_frame.put_slice(token.as_bytes());
-        return Ok(Step::Respond(token_frame));
+        return Ok(FrameAction::Respond(token_frame));
     }
     let (key, version, correlation_id) =
         header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
-    let Some(key) = versions::find(key, version) else {
+    let Some(key) = versions::find_supported_api(key, version) else {
         if key != ApiKey::ApiVersions as i16 {
             return Err(ConnectionError::UnsupportedApi { key, version });
         }
         // Every client can read version 0 of this response, and retries with a version listed in it (KIP-511).
         let request = Request { key: ApiKey::ApiVersions, version: 0, correlation_id, body: bytes };
         let rejection = versions::api_versions().with_error_code(ResponseError::UnsupportedVersion.code());
-        return Ok(Step::Respond(request.encode_response(&rejection)?));
+        return Ok(FrameAction::Respond(request.encode_response(&rejection)?));
     };
     let header = RequestHeader::decode(&mut bytes, key.request_header_version(version));
     let client_id = header.map_err(|_| ConnectionError::MalformedRequest)?.client_id;
     let mut request = Request { key, version, correlation_id, body: bytes };
     match key {
-        ApiKey::ApiVersions => Ok(Step::Respond(request.encode_response(&versions::api_versions())?)),
+        ApiKey::ApiVersions => Ok(FrameAction::Respond(request.encode_response(&versions::api_versions())?)),
         ApiKey::SaslHandshake => {
             let sasl_request: SaslHandshakeRequest = request.decode()?;
-            let mechanisms = MECHANISMS.map(StrBytes::from_static_str).to_vec();
+            let mechanisms = SASL_MECHANISMS.map(StrBytes::from_static_str).to_vec();
             let response = SaslHandshakeResponse::default().with_mechanisms(mechanisms);
             if handshake.select_mechanism(&sasl_request.mechanism, version) {
-                return Ok(Step::Respond(request.encode_response(&response)?));
+                return Ok(FrameAction::Respond(request.encode_response(&response)?));
             }
             let response = response.with_error_code(ResponseError::UnsupportedSaslMechanism.code());
-            Ok(Step::Reject(request.encode_response(&response)?))
+            Ok(FrameAction::Reject(request.encode_response(&response)?))
         }
         ApiKey::SaslAuthenticate => {
             let sasl_request: SaslAuthenticateRequest = request.decode()?;
@@ -101,15 +101,15 @@ pub(super) fn step<B: Backend>(
             let message = match authenticate(&sasl_request.auth_bytes, handshake, auth) {
                 Ok(token) => {
                     let response = response.with_error_message(None).with_auth_bytes(token.into());
-                    return Ok(Step::Respond(request.encode_response(&response)?));
+                    return Ok(FrameAction::Respond(request.encode_response(&response)?));
                 }
                 Err(error) => error.message,
             };
             let response = response.with_error_code(ResponseError::SaslAuthenticationFailed.code());
             let response = response.with_error_message(Some(StrBytes::from_string(message)));
-            Ok(Step::Reject(request.encode_response(&response)?))
+            Ok(FrameAction::Reject(request.encode_response(&response)?))
         }
-        _ => Ok(Step::Dispatch { session: auth.session(client_id)?, request, permit }),
+        _ => Ok(FrameAction::Dispatch { session: auth.session(client_id)?, request, permit }),
     }
 }
 

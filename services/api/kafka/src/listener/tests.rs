@@ -28,13 +28,13 @@ const SETTINGS: Settings =
     Settings { max_request_bytes: 1024 * 1024, idle_timeout: Duration::from_secs(5), client_port: 7400 };
 
 /// A test client with its own listener.
-struct Client {
+struct TestClient {
     io: DuplexStream,
     listener: JoinHandle<()>,
     shutdown: CancellationToken,
 }
 
-impl Client {
+impl TestClient {
     fn connect(backend: &FakeBackend) -> Self {
         let (io, server_io) = tokio::io::duplex(64 * 1024);
         let peer = Peer { address: ([127, 0, 0, 1], 50_000).into(), certificate: None };
@@ -97,13 +97,13 @@ impl Client {
     }
 }
 
-fn orders() -> TopicName {
+fn orders_topic() -> TopicName {
     TopicName(StrBytes::from_static_str("orders"))
 }
 
 #[tokio::test]
 async fn answers_unknown_api_versions_request_with_v0() {
-    let mut client = Client::connect(&FakeBackend::default());
+    let mut client = TestClient::connect(&FakeBackend::default());
     let mut request = BytesMut::new();
     request.put_i16(ApiKey::ApiVersions as i16);
     request.put_i16(99);
@@ -126,7 +126,7 @@ async fn accepts_key_as_password_or_bearer_token() {
     for (mechanism, token) in
         [("PLAIN", &b"\0app\0mk_1"[..]), ("OAUTHBEARER", &b"n,,\x01auth=Bearer mk_1\x01\x01"[..])]
     {
-        let mut client = Client::connect(&backend);
+        let mut client = TestClient::connect(&backend);
         assert_eq!(client.handshake(mechanism, 1).await.error_code, 0);
         assert_eq!(client.authenticate(token).await.error_code, 0);
         assert!(client.is_authenticated().await, "{mechanism}");
@@ -135,7 +135,7 @@ async fn accepts_key_as_password_or_bearer_token() {
         assert_eq!(client.authenticate(token).await.error_code, 0);
         assert!(client.is_authenticated().await, "{mechanism}");
     }
-    let mut legacy_client = Client::connect(&backend);
+    let mut legacy_client = TestClient::connect(&backend);
     assert_eq!(legacy_client.handshake("PLAIN", 0).await.error_code, 0);
     legacy_client.send_frame(b"\0app\0mk_1").await;
     assert_eq!(legacy_client.io.read_u32().await.unwrap(), 0, "an empty token");
@@ -143,25 +143,25 @@ async fn accepts_key_as_password_or_bearer_token() {
 }
 
 /// The SCRAM client-first message.
-const SCRAM_FIRST: &str = "n,,n=billing,r=theirs";
+const SCRAM_CLIENT_FIRST: &str = "n,,n=billing,r=theirs";
 
 /// Builds the SCRAM client-final message.
 fn scram_final(hash: ScramHash, challenge: &[u8], password: &str) -> String {
     let challenge = std::str::from_utf8(challenge).unwrap();
     let [nonce, salt, "i=4096"] = challenge.split(',').collect::<Vec<_>>()[..] else { panic!("{challenge}") };
     let salt = Salt(BASE64.decode(&salt[2..]).unwrap().try_into().unwrap());
-    let exchange = format!("{},{challenge},c=biws,{nonce}", &SCRAM_FIRST[3..]);
+    let exchange = format!("{},{challenge},c=biws,{nonce}", &SCRAM_CLIENT_FIRST[3..]);
     let proof = Proof::new("service:billing".parse().unwrap(), hash, exchange, password, salt);
-    format!("c=biws,{nonce},p={}", BASE64.encode(proof.bytes))
+    format!("c=biws,{nonce},p={}", BASE64.encode(proof.client_proof))
 }
 
 #[tokio::test]
 async fn authenticates_with_scram() {
     let backend = FakeBackend::with_key("mk_1");
-    let mut client = Client::connect(&backend);
+    let mut client = TestClient::connect(&backend);
     for (mechanism, hash) in [("SCRAM-SHA-256", ScramHash::Sha256), ("SCRAM-SHA-512", ScramHash::Sha512)] {
         assert_eq!(client.handshake(mechanism, 1).await.error_code, 0);
-        let challenge = client.authenticate(SCRAM_FIRST.as_bytes()).await.auth_bytes;
+        let challenge = client.authenticate(SCRAM_CLIENT_FIRST.as_bytes()).await.auth_bytes;
         let final_message = client.authenticate(scram_final(hash, &challenge, "mk_1").as_bytes()).await;
         assert!(
             final_message.error_code == 0 && final_message.auth_bytes.starts_with(b"v="),
@@ -169,9 +169,9 @@ async fn authenticates_with_scram() {
         );
         assert!(client.is_authenticated().await, "{mechanism}");
     }
-    let mut legacy_client = Client::connect(&backend);
+    let mut legacy_client = TestClient::connect(&backend);
     legacy_client.handshake("SCRAM-SHA-256", 0).await;
-    legacy_client.send_frame(SCRAM_FIRST.as_bytes()).await;
+    legacy_client.send_frame(SCRAM_CLIENT_FIRST.as_bytes()).await;
     let challenge = legacy_client.receive_frame().await.unwrap();
     legacy_client.send_frame(scram_final(ScramHash::Sha256, &challenge, "mk_1").as_bytes()).await;
     assert!(legacy_client.receive_frame().await.unwrap().starts_with(b"v="));
@@ -182,21 +182,21 @@ async fn authenticates_with_scram() {
 async fn rejects_bad_scram_proof_after_delay() {
     let backend = FakeBackend::with_key("mk_1");
     let start_scram = async || {
-        let mut client = Client::connect(&backend);
+        let mut client = TestClient::connect(&backend);
         client.handshake("SCRAM-SHA-256", 1).await;
-        let challenge = client.authenticate(SCRAM_FIRST.as_bytes()).await.auth_bytes;
+        let challenge = client.authenticate(SCRAM_CLIENT_FIRST.as_bytes()).await.auth_bytes;
         (client, challenge)
     };
-    let (mut incomplete, old_challenge) = start_scram().await;
-    assert!(!incomplete.is_authenticated().await);
+    let (mut unfinished_client, old_challenge) = start_scram().await;
+    assert!(!unfinished_client.is_authenticated().await);
     for (password, is_replayed) in [("mk_2", false), ("mk_1", true)] {
         let (mut client, challenge) = start_scram().await;
         let final_message =
             scram_final(ScramHash::Sha256, if is_replayed { &old_challenge } else { &challenge }, password);
-        let started = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         let rejection = client.authenticate(final_message.as_bytes()).await;
         assert!(rejection.error_code == 58 && rejection.auth_bytes.is_empty(), "{rejection:?}");
-        assert!(started.elapsed() >= Duration::from_millis(100));
+        assert!(started_at.elapsed() >= Duration::from_millis(100));
         assert!(client.receive().await.is_none(), "closed");
     }
 }
@@ -204,21 +204,21 @@ async fn rejects_bad_scram_proof_after_delay() {
 #[tokio::test]
 async fn rejects_missing_or_wrong_key() {
     let backend = FakeBackend::with_key("mk_1");
-    assert!(!Client::connect(&backend).is_authenticated().await);
+    assert!(!TestClient::connect(&backend).is_authenticated().await);
 
-    let mut client = Client::connect(&backend);
+    let mut client = TestClient::connect(&backend);
     client.handshake("PLAIN", 1).await;
     let rejection = client.authenticate(b"\0app\0mk_2").await;
     assert_eq!((rejection.error_code, &*rejection.error_message.unwrap()), (58, "that is not the key"));
     assert!(client.receive().await.is_none(), "closed");
 
-    let mut client = Client::connect(&backend);
+    let mut client = TestClient::connect(&backend);
     let rejection = client.handshake("GSSAPI", 1).await;
     assert_eq!((rejection.error_code, rejection.mechanisms.len()), (33, 4));
     assert!(client.receive().await.is_none(), "closed");
 
     // An unauthenticated client cannot send a large request.
-    let mut client = Client::connect(&backend);
+    let mut client = TestClient::connect(&backend);
     client.io.write_u32(100_000).await.unwrap();
     client.io.write_i16(ApiKey::Produce as i16).await.unwrap();
     assert!(client.receive().await.is_none(), "closed");
@@ -227,7 +227,7 @@ async fn rejects_missing_or_wrong_key() {
 #[tokio::test]
 async fn revoking_key_closes_connections() {
     let backend = FakeBackend::with_key("mk_1");
-    let mut client = Client::connect(&backend);
+    let mut client = TestClient::connect(&backend);
     client.handshake("PLAIN", 1).await;
     client.authenticate(b"\0app\0mk_1").await;
     assert!(client.is_authenticated().await);
@@ -240,7 +240,7 @@ async fn oversized_length_closes_connection_before_buffering() {
     for (key, length) in
         [(ApiKey::Produce, 2_000_000), (ApiKey::Metadata, 5_000_000), (ApiKey::Metadata, u32::MAX)]
     {
-        let mut client = Client::connect(&FakeBackend::default());
+        let mut client = TestClient::connect(&FakeBackend::default());
         client.io.write_u32(length).await.unwrap();
         client.io.write_i16(key as i16).await.unwrap();
         assert!(client.receive().await.is_none(), "{length}");
@@ -250,7 +250,7 @@ async fn oversized_length_closes_connection_before_buffering() {
 #[tokio::test]
 async fn points_http_clients_to_client_port() {
     for greeting in ["GET /metrics HTTP/1.1\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
-        let mut client = Client::connect(&FakeBackend::default());
+        let mut client = TestClient::connect(&FakeBackend::default());
         client.io.write_all(greeting.as_bytes()).await.unwrap();
         let mut response = Vec::new();
         client.io.read_to_end(&mut response).await.unwrap();
@@ -258,8 +258,8 @@ async fn points_http_clients_to_client_port() {
     }
 }
 
-fn fetch(max_wait_ms: i32) -> FetchRequest {
-    let topic = FetchTopic::default().with_topic(orders());
+fn fetch_request(max_wait_ms: i32) -> FetchRequest {
+    let topic = FetchTopic::default().with_topic(orders_topic());
     let topic = topic.with_partitions(vec![FetchPartition::default().with_partition_max_bytes(1024)]);
     let request = FetchRequest::default().with_max_wait_ms(max_wait_ms).with_min_bytes(1);
     request.with_max_bytes(1024).with_topics(vec![topic])
@@ -267,21 +267,21 @@ fn fetch(max_wait_ms: i32) -> FetchRequest {
 
 #[tokio::test(start_paused = true)]
 async fn read_quota_delays_only_fetches() {
-    let (backend, started) = (FakeBackend::default(), tokio::time::Instant::now());
-    backend.stream("orders", 1);
+    let (backend, started_at) = (FakeBackend::default(), tokio::time::Instant::now());
+    backend.create_stream("orders", 1);
     backend.throttle_reading(Duration::from_secs(3));
-    let mut client = Client::connect(&backend);
-    assert!(client.is_authenticated().await && started.elapsed() < Duration::from_secs(1));
-    client.send(ApiKey::Fetch, 4, 1, &fetch(0)).await;
-    assert_eq!((client.receive().await.unwrap().0, started.elapsed().as_secs()), (1, 3));
+    let mut client = TestClient::connect(&backend);
+    assert!(client.is_authenticated().await && started_at.elapsed() < Duration::from_secs(1));
+    client.send(ApiKey::Fetch, 4, 1, &fetch_request(0)).await;
+    assert_eq!((client.receive().await.unwrap().0, started_at.elapsed().as_secs()), (1, 3));
 }
 
 #[tokio::test(start_paused = true)]
 async fn responds_in_request_order() {
     let backend = FakeBackend::default();
-    backend.stream("orders", 1);
-    let mut client = Client::connect(&backend);
-    client.send(ApiKey::Fetch, 4, 1, &fetch(500)).await;
+    backend.create_stream("orders", 1);
+    let mut client = TestClient::connect(&backend);
+    client.send(ApiKey::Fetch, 4, 1, &fetch_request(500)).await;
     client.send(ApiKey::ApiVersions, 0, 2, &ApiVersionsRequest::default()).await;
     assert_eq!(client.receive().await.unwrap().0, 1);
     assert_eq!(client.receive().await.unwrap().0, 2);
@@ -290,9 +290,9 @@ async fn responds_in_request_order() {
 #[tokio::test(start_paused = true)]
 async fn answers_in_flight_requests_before_shutdown() {
     let backend = FakeBackend::default();
-    backend.stream("orders", 1);
-    let mut client = Client::connect(&backend);
-    client.send(ApiKey::Fetch, 4, 1, &fetch(500)).await;
+    backend.create_stream("orders", 1);
+    let mut client = TestClient::connect(&backend);
+    client.send(ApiKey::Fetch, 4, 1, &fetch_request(500)).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     client.shutdown.cancel();
     assert_eq!(client.receive().await.unwrap().0, 1);
@@ -304,10 +304,10 @@ async fn answers_in_flight_requests_before_shutdown() {
 #[tokio::test]
 async fn stores_events_if_client_disconnects_immediately() {
     let backend = FakeBackend::default();
-    let stream = backend.stream("orders", 1);
-    let mut client = Client::connect(&backend);
+    let stream = backend.create_stream("orders", 1);
+    let mut client = TestClient::connect(&backend);
     let partition = PartitionProduceData::default().with_records(Some(batch(&["a", "b"])));
-    let topic = TopicProduceData::default().with_name(orders()).with_partition_data(vec![partition]);
+    let topic = TopicProduceData::default().with_name(orders_topic()).with_partition_data(vec![partition]);
     let request = ProduceRequest::default().with_acks(0).with_timeout_ms(1000).with_topic_data(vec![topic]);
     client.send(ApiKey::Produce, 9, 1, &request).await;
     drop(client.io);
@@ -319,11 +319,11 @@ async fn stores_events_if_client_disconnects_immediately() {
 #[tokio::test(start_paused = true)]
 async fn closes_idle_connection_but_not_long_poll() {
     let backend = FakeBackend::default();
-    backend.stream("orders", 1);
-    assert!(Client::connect(&backend).receive().await.is_none(), "the client sent nothing");
-    let mut client = Client::connect(&backend);
+    backend.create_stream("orders", 1);
+    assert!(TestClient::connect(&backend).receive().await.is_none(), "the client sent nothing");
+    let mut client = TestClient::connect(&backend);
     let max_wait = SETTINGS.idle_timeout * 2;
-    client.send(ApiKey::Fetch, 4, 1, &fetch(max_wait.as_millis() as i32)).await;
+    client.send(ApiKey::Fetch, 4, 1, &fetch_request(max_wait.as_millis() as i32)).await;
     assert_eq!(client.receive().await.unwrap().0, 1);
     assert!(client.receive().await.is_none(), "the client sent no further request");
 }

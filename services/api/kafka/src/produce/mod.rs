@@ -36,7 +36,7 @@ use crate::topic::names::{self, Topic};
 pub(crate) use producer_id::init_producer_id;
 
 /// Lower bound on the publish timeout. Kafka ignores the timeout with `acks=1`, so some clients send none.
-const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+const MIN_PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The `acks` value that requires the stream's `min_regions`, just as it requires `min.insync.replicas` in Kafka.
 const ACKS_ALL: i16 = -1;
@@ -47,14 +47,14 @@ struct ProduceError {
     error: ResponseError,
     message: String,
     /// The partition's start offset, if the client needs it.
-    log_start: Option<Offset>,
+    log_start_offset: Option<Offset>,
     /// Indexes of the invalid events. Empty if the error concerns the whole batch.
-    invalid_events: Vec<i32>,
+    invalid_event_indexes: Vec<i32>,
 }
 
 impl ProduceError {
     fn new(error: ResponseError, message: impl Into<String>) -> Self {
-        Self { error, message: message.into(), log_start: None, invalid_events: Vec::new() }
+        Self { error, message: message.into(), log_start_offset: None, invalid_event_indexes: Vec::new() }
     }
 }
 
@@ -77,7 +77,7 @@ async fn handle<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
     let acks = request.acks;
     // The Java client abandons the request after the same timeout, so respond slightly earlier.
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
-    let publish_timeout = (timeout * 9 / 10).max(MIN_TIMEOUT);
+    let publish_timeout = (timeout * 9 / 10).max(MIN_PUBLISH_TIMEOUT);
     let mut topics = Vec::new();
     let mut writes: Vec<MaybeDone<BoxFuture<'_, Result<PublishResult, ProduceError>>>> = Vec::new();
     for data in request.topic_data {
@@ -85,7 +85,7 @@ async fn handle<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
         let mut partitions = Vec::new();
         for partition_data in data.partition_data {
             partitions.push(partition_data.index);
-            let prepared = topic.clone().and_then(|topic| {
+            let prepared_batches = topic.clone().and_then(|topic| {
                 prepare_batches(
                     caller,
                     &topic,
@@ -95,7 +95,7 @@ async fn handle<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
                     acks,
                 )
             });
-            writes.push(maybe_done(store(caller, prepared).boxed()));
+            writes.push(maybe_done(store_batches(caller, prepared_batches).boxed()));
         }
         topics.push((data.name, partitions));
     }
@@ -134,7 +134,7 @@ fn writable_topic<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic,
         ));
     }
     if !topic.is_local() {
-        let (stream, region) = (&topic.stream().name, &topic.writer().region);
+        let (stream, region) = (&topic.stream().name, &topic.writer_index().region);
         let message = format!(
             "topic {name} is a read-only view of the events that region {region} publishes to stream \
              {stream}; publish to topic {stream}"
@@ -174,13 +174,13 @@ fn prepare_batches<C: Caller>(
 }
 
 /// Stores a partition's batches and returns the result of the first one.
-async fn store<C: Caller>(
+async fn store_batches<C: Caller>(
     caller: &C,
-    prepared: Result<PartitionBatches, ProduceError>,
+    prepared_batches: Result<PartitionBatches, ProduceError>,
 ) -> Result<PublishResult, ProduceError> {
-    let PartitionBatches { lane, batches } = prepared?;
+    let PartitionBatches { lane, batches } = prepared_batches?;
     let results = try_join_all(batches.into_iter().map(|batch| publish(caller, lane, batch))).await?;
-    Ok(results.into_iter().min_by_key(|published| published.base_offset).unwrap_or_default())
+    Ok(results.into_iter().min_by_key(|publish_result| publish_result.base_offset).unwrap_or_default())
 }
 
 async fn publish<C: Caller>(
@@ -190,13 +190,13 @@ async fn publish<C: Caller>(
 ) -> Result<PublishResult, ProduceError> {
     let (stream, bytes) = (batch.stream.clone(), batch.batch.clone());
     let error = match caller.publish(batch).await {
-        Ok(published) => return Ok(published),
+        Ok(publish_result) => return Ok(publish_result),
         Err(error) => error,
     };
     let mut produce_error = ProduceError::new(kafka_error(&error, &bytes), error.message);
     if error.reason == Reason::ProducerExpired {
         // The Java client continues with a new epoch only if it knows the partition's start offset.
-        produce_error.log_start = log_start_offset(caller, &stream, lane).await;
+        produce_error.log_start_offset = log_start_offset(caller, &stream, lane).await;
     }
     Err(produce_error)
 }
@@ -229,14 +229,14 @@ fn partition_response(
     match result {
         // The start offset may be stale here. That is harmless, because producers use it only from error responses,
         // where it is exact.
-        Ok(PublishResult { base_offset, log_start }) => {
-            response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start.0 as i64)
+        Ok(PublishResult { base_offset, log_start: log_start_offset }) => {
+            response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start_offset.0 as i64)
         }
-        Err(ProduceError { error, message, log_start, invalid_events }) => response
-            .with_record_errors(invalid_events.into_iter().map(record_error).collect())
+        Err(ProduceError { error, message, log_start_offset, invalid_event_indexes }) => response
+            .with_record_errors(invalid_event_indexes.into_iter().map(record_error).collect())
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_string(message)))
             .with_base_offset(-1)
-            .with_log_start_offset(log_start.map_or(-1, |log_start| log_start.0 as i64)),
+            .with_log_start_offset(log_start_offset.map_or(-1, |log_start_offset| log_start_offset.0 as i64)),
     }
 }

@@ -22,11 +22,11 @@ pub(super) async fn handle<C: Caller>(
     version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let allocated = caller.call(v1::InitProducerRequest::default()).await;
-    let producer = match (allocated, &request.transactional_id) {
+    let allocation = caller.call(v1::InitProducerRequest::default()).await;
+    let producer = match (allocation, &request.transactional_id) {
         (Err(error), _) => Err(kafka_error(&error)),
-        (Ok(fresh), None) => Ok(v1::TransactionProducer { id: fresh.id, epoch: 0 }),
-        (Ok(fresh), Some(id)) => transactions::init(caller, version, (id, &request), fresh.id).await,
+        (Ok(new_producer), None) => Ok(v1::TransactionProducer { id: new_producer.id, epoch: 0 }),
+        (Ok(new_producer), Some(id)) => transactions::init_transactional_producer(caller, version, (id, &request), new_producer.id).await,
     };
     let response = InitProducerIdResponse::default();
     match producer {

@@ -26,9 +26,9 @@ fn first_batch_len(records: &[u8]) -> Result<usize, ProduceError> {
         );
         return Err(ProduceError::new(ResponseError::UnsupportedForMessageFormat, message));
     }
-    let declared = records.get(layout::BATCH_LENGTH..).and_then(|rest| rest.first_chunk());
-    let declared = declared.map_or(0, |declared| u32::from_be_bytes(*declared) as usize);
-    let length = layout::LEADER_EPOCH + declared;
+    let declared_length = records.get(layout::BATCH_LENGTH..).and_then(|rest| rest.first_chunk());
+    let declared_length = declared_length.map_or(0, |declared_length| u32::from_be_bytes(*declared_length) as usize);
+    let length = layout::LEADER_EPOCH + declared_length;
     if (HEADER_BYTES..=records.len()).contains(&length) {
         return Ok(length);
     }
@@ -48,19 +48,19 @@ mod tests {
 
     #[test]
     fn splits_concatenated_batches() {
-        let (first, second) = (batch(&["a"]), batch(&["b", "c"]));
-        assert_eq!(split_batches(first.clone()), Ok(vec![first.clone()]));
-        assert_eq!(split_batches([&first[..], &second[..]].concat().into()), Ok(vec![first, second]));
+        let (first_batch, second_batch) = (batch(&["a"]), batch(&["b", "c"]));
+        assert_eq!(split_batches(first_batch.clone()), Ok(vec![first_batch.clone()]));
+        assert_eq!(split_batches([&first_batch[..], &second_batch[..]].concat().into()), Ok(vec![first_batch, second_batch]));
     }
 
     #[test]
     fn rejects_malformed_batches() {
-        let valid = batch(&["a"]);
+        let valid_batch = batch(&["a"]);
         assert_eq!(split_error(&[]), ResponseError::InvalidRecord);
-        assert_eq!(split_error(&valid[..10]), ResponseError::InvalidRecord);
-        assert_eq!(split_error(&valid[..valid.len() - 1]), ResponseError::InvalidRecord);
-        assert_eq!(split_error(&[&valid[..], &[0][..]].concat()), ResponseError::InvalidRecord);
-        let mut bad_length = valid.to_vec();
+        assert_eq!(split_error(&valid_batch[..10]), ResponseError::InvalidRecord);
+        assert_eq!(split_error(&valid_batch[..valid_batch.len() - 1]), ResponseError::InvalidRecord);
+        assert_eq!(split_error(&[&valid_batch[..], &[0][..]].concat()), ResponseError::InvalidRecord);
+        let mut bad_length = valid_batch.to_vec();
         for length in [0, u32::MAX] {
             bad_length[layout::BATCH_LENGTH..layout::LEADER_EPOCH].copy_from_slice(&length.to_be_bytes());
             assert_eq!(split_error(&bad_length), ResponseError::InvalidRecord);

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Event, Limits, Records, accept, decode, outside_transaction,
-    within_transaction,
+    BatchBuilder, BatchError, BatchView, Codec, Event, Limits, Records, accept, decode, clear_transactional_flag,
+    set_transactional_flag,
 };
 use meridian_types::Timestamp;
 
@@ -37,38 +37,38 @@ pub(super) fn apply(
     }
     let Ok(records) = decode_records(batch.clone()) else { return Ok(batch) };
     if is_compacted {
-        reject_matching(&records, |event| event.key.is_none()).map_err(|invalid_events| {
+        reject_matching(&records, |event| event.key.is_none()).map_err(|invalid_event_indexes| {
             let message = format!("topic {topic} has cleanup.policy=compact: give each event a key");
-            ProduceError { invalid_events, ..ProduceError::new(ResponseError::InvalidRecord, message) }
+            ProduceError { invalid_event_indexes, ..ProduceError::new(ResponseError::InvalidRecord, message) }
         })?;
     }
     if has_time_limits {
-        let earliest = max_past_ms.map_or(0, |limit| now.0.saturating_sub(limit));
-        let latest = max_future_ms.map_or(u64::MAX, |limit| now.0.saturating_add(limit));
-        reject_matching(&records, |event| !(earliest..=latest).contains(&event.timestamp.0)).map_err(
-            |invalid_events| {
+        let earliest_ms = max_past_ms.map_or(0, |limit| now.0.saturating_sub(limit));
+        let latest_ms = max_future_ms.map_or(u64::MAX, |limit| now.0.saturating_add(limit));
+        reject_matching(&records, |event| !(earliest_ms..=latest_ms).contains(&event.timestamp.0)).map_err(
+            |invalid_event_indexes| {
                 let message = format!(
-                    "topic {topic} currently accepts timestamps from {earliest} to {latest}: check the \
+                    "topic {topic} currently accepts timestamps from {earliest_ms} to {latest_ms}: check the \
                  producer's clock, or raise message.timestamp.before.max.ms or \
                  message.timestamp.after.max.ms"
                 );
-                ProduceError { invalid_events, ..ProduceError::new(ResponseError::InvalidTimestamp, message) }
+                ProduceError { invalid_event_indexes, ..ProduceError::new(ResponseError::InvalidTimestamp, message) }
             },
         )?;
     }
     let Some(codec) = codec else { return Ok(batch) };
-    let encoded = encode(records, codec).map_err(|error| {
+    let encoded_batch = encode(records, codec).map_err(|error| {
         ProduceError::new(
             ResponseError::MessageTooLarge,
             format!("cannot encode the batch as {codec} for topic {topic}: {error}"),
         )
     })?;
-    Ok(if is_transactional { within_transaction(encoded) } else { encoded })
+    Ok(if is_transactional { set_transactional_flag(encoded_batch) } else { encoded_batch })
 }
 
 fn decode_records(batch: Bytes) -> Result<Records, BatchError> {
     // The backend enforces the event size limit.
-    let (batch, limits) = (outside_transaction(batch), &Limits::STORED);
+    let (batch, limits) = (clear_transactional_flag(batch), &Limits::STORED);
     match decode(batch.clone(), limits) {
         // Some clients leave the maximum timestamp for the broker to fill in.
         Err(BatchError::MaxTimestamp { .. }) => {
@@ -80,8 +80,8 @@ fn decode_records(batch: Bytes) -> Result<Records, BatchError> {
 
 /// Fails with the indexes of the events that match `is_invalid`, if there are any.
 fn reject_matching(records: &Records, is_invalid: impl Fn(&Event) -> bool) -> Result<(), Vec<i32>> {
-    let invalid = (0..).zip(records.clone()).filter(|(_, record)| is_invalid(&record.event));
-    let events: Vec<i32> = invalid.map(|(index, _)| index).take(MAX_RECORD_ERRORS).collect();
+    let invalid_records = (0..).zip(records.clone()).filter(|(_, record)| is_invalid(&record.event));
+    let events: Vec<i32> = invalid_records.map(|(index, _)| index).take(MAX_RECORD_ERRORS).collect();
     if events.is_empty() { Ok(()) } else { Err(events) }
 }
 
@@ -121,33 +121,33 @@ mod tests {
     fn reports_missing_keys_but_accepts_empty_key() {
         let rules = TopicRules { is_compacted: true, ..TopicRules::default() };
         for codec in [Codec::None, Codec::Zstd] {
-            let keyed = batch(codec, &[(Some("a"), 1), (Some(""), 1)]);
-            assert_eq!(apply("users", rules, keyed.clone(), NOW), Ok(keyed));
+            let keyed_batch = batch(codec, &[(Some("a"), 1), (Some(""), 1)]);
+            assert_eq!(apply("users", rules, keyed_batch.clone(), NOW), Ok(keyed_batch));
             let error = apply("users", rules, batch(codec, &[(None, 1), (Some("a"), 1), (None, 1)]), NOW)
                 .unwrap_err();
-            assert_eq!((error.error, error.invalid_events), (ResponseError::InvalidRecord, vec![0, 2]));
+            assert_eq!((error.error, error.invalid_event_indexes), (ResponseError::InvalidRecord, vec![0, 2]));
         }
     }
 
     #[test]
     fn reports_out_of_range_timestamps() {
         let rules = TopicRules { max_past_ms: Some(100), max_future_ms: Some(10), ..TopicRules::default() };
-        let produced = batch(Codec::Lz4, &[899, 900, 1010, 1011].map(|time| (None, time)));
-        let error = apply("orders", rules, produced, NOW).unwrap_err();
-        assert_eq!((error.error, error.invalid_events), (ResponseError::InvalidTimestamp, vec![0, 3]));
+        let produced_batch = batch(Codec::Lz4, &[899, 900, 1010, 1011].map(|time| (None, time)));
+        let error = apply("orders", rules, produced_batch, NOW).unwrap_err();
+        assert_eq!((error.error, error.invalid_event_indexes), (ResponseError::InvalidTimestamp, vec![0, 3]));
     }
 
     #[test]
     fn recompression_preserves_producer_and_transaction() {
         let rules = TopicRules { codec: Some(Codec::Zstd), ..TopicRules::default() };
         let events = [(Some("a"), 5), (None, 3)];
-        let produced = within_transaction(batch(Codec::Gzip, &events));
-        let stored = apply("orders", rules, produced.clone(), NOW).unwrap();
-        assert_eq!(stored, within_transaction(batch(Codec::Zstd, &events)));
-        let (_, info) = accept_in_transaction(stored, &Limits::DEFAULT).unwrap();
+        let produced_batch = set_transactional_flag(batch(Codec::Gzip, &events));
+        let stored_batch = apply("orders", rules, produced_batch.clone(), NOW).unwrap();
+        assert_eq!(stored_batch, set_transactional_flag(batch(Codec::Zstd, &events)));
+        let (_, info) = accept_in_transaction(stored_batch, &Limits::DEFAULT).unwrap();
         assert_eq!((info.codec, info.producer), (Codec::Zstd, Some(PRODUCER)));
-        let mut corrupt = produced.to_vec();
-        *corrupt.last_mut().unwrap() ^= 1;
-        assert_eq!(apply("orders", rules, corrupt.clone().into(), NOW), Ok(corrupt.into()));
+        let mut corrupt_batch = produced_batch.to_vec();
+        *corrupt_batch.last_mut().unwrap() ^= 1;
+        assert_eq!(apply("orders", rules, corrupt_batch.clone().into(), NOW), Ok(corrupt_batch.into()));
     }
 }

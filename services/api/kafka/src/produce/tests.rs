@@ -12,7 +12,7 @@ use crate::backend::{ClusterInfo, Extent, ReadRequest, ReadResult, StreamNames, 
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
 
 /// Builds a Produce request for some partitions of a topic.
-fn request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> ProduceRequest {
+fn produce_request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> ProduceRequest {
     let partition =
         |(index, records)| PartitionProduceData::default().with_index(index).with_records(Some(records));
     let topic = TopicProduceData::default()
@@ -37,49 +37,49 @@ async fn produce_outcomes<C: Caller>(
 #[tokio::test]
 async fn returns_base_offset_per_partition() {
     let backend = FakeBackend::default();
-    backend.stream("orders", 3);
+    backend.create_stream("orders", 3);
     let caller = backend.caller();
     let two_batches = [&batch(&["a", "b"])[..], &batch(&["c"])[..]].concat();
     let batches = vec![(2, two_batches.into()), (0, batch(&["d"]))];
-    assert_eq!(produce_outcomes(&caller, request("orders", batches)).await, [(2, None, 0), (0, None, 0)]);
-    assert_eq!(produce_outcomes(&caller, request("orders", vec![(2, batch(&["e"]))])).await, [(2, None, 3)]);
+    assert_eq!(produce_outcomes(&caller, produce_request("orders", batches)).await, [(2, None, 0), (0, None, 0)]);
+    assert_eq!(produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["e"]))])).await, [(2, None, 3)]);
 
-    let no_acks = request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
+    let no_acks = produce_request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
     assert_eq!(handle(&caller, no_acks).await, None);
-    assert_eq!(produce_outcomes(&caller, request("orders", vec![(2, batch(&["g"]))])).await, [(2, None, 5)]);
+    assert_eq!(produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["g"]))])).await, [(2, None, 5)]);
 }
 
 #[tokio::test]
 async fn returns_log_start_offset() {
     let backend = FakeBackend::default();
-    let lane = Lane { stream: backend.stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
-    for start in [0_i64, 2] {
-        backend.trim(lane, Offset(start.cast_unsigned()));
-        let response = handle(&backend.caller(), request("orders", vec![(0, batch(&["a", "b"]))])).await;
-        assert_eq!(response.unwrap().responses[0].partition_responses[0].log_start_offset, start);
+    let lane = Lane { stream: backend.create_stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+    for log_start_offset in [0_i64, 2] {
+        backend.trim(lane, Offset(log_start_offset.cast_unsigned()));
+        let response = handle(&backend.caller(), produce_request("orders", vec![(0, batch(&["a", "b"]))])).await;
+        assert_eq!(response.unwrap().responses[0].partition_responses[0].log_start_offset, log_start_offset);
     }
 }
 
 #[tokio::test]
 async fn rejects_invalid_partitions_independently() {
     let backend = FakeBackend::default();
-    backend.stream("orders", 1);
+    backend.create_stream("orders", 1);
     let caller = backend.caller();
-    let mut corrupt = batch(&["a"]).to_vec();
-    *corrupt.last_mut().unwrap() ^= 1;
-    let batches = vec![(1, batch(&["b"])), (0, corrupt.into()), (0, batch(&["c"]))];
-    let unknown = Some(ResponseError::UnknownTopicOrPartition);
-    let expected = [(1, unknown, -1), (0, Some(ResponseError::CorruptMessage), -1), (0, None, 0)];
-    assert_eq!(produce_outcomes(&caller, request("orders", batches)).await, expected);
+    let mut corrupt_batch = batch(&["a"]).to_vec();
+    *corrupt_batch.last_mut().unwrap() ^= 1;
+    let batches = vec![(1, batch(&["b"])), (0, corrupt_batch.into()), (0, batch(&["c"]))];
+    let unknown_topic_error = Some(ResponseError::UnknownTopicOrPartition);
+    let expected = [(1, unknown_topic_error, -1), (0, Some(ResponseError::CorruptMessage), -1), (0, None, 0)];
+    assert_eq!(produce_outcomes(&caller, produce_request("orders", batches)).await, expected);
 
-    let single_batch = |topic| request(topic, vec![(0, batch(&["d"]))]);
-    assert_eq!(produce_outcomes(&caller, single_batch("clicks")).await, [(0, unknown, -1)]);
+    let single_batch = |topic| produce_request(topic, vec![(0, batch(&["d"]))]);
+    assert_eq!(produce_outcomes(&caller, single_batch("clicks")).await, [(0, unknown_topic_error, -1)]);
     let response = handle(&caller, single_batch("eu.orders")).await.unwrap();
-    let remote = &response.responses[0].partition_responses[0];
-    assert_eq!(remote.error_code, ResponseError::InvalidTopicException.code());
-    assert!(remote.error_message.as_ref().unwrap().ends_with("publish to topic orders"));
-    let internal = Some(ResponseError::InvalidTopicException);
-    assert_eq!(produce_outcomes(&caller, single_batch("__consumer_offsets")).await, [(0, internal, -1)]);
+    let remote_topic_response = &response.responses[0].partition_responses[0];
+    assert_eq!(remote_topic_response.error_code, ResponseError::InvalidTopicException.code());
+    assert!(remote_topic_response.error_message.as_ref().unwrap().ends_with("publish to topic orders"));
+    let internal_topic_error = Some(ResponseError::InvalidTopicException);
+    assert_eq!(produce_outcomes(&caller, single_batch("__consumer_offsets")).await, [(0, internal_topic_error, -1)]);
     let acks = Some(ResponseError::InvalidRequiredAcks);
     assert_eq!(produce_outcomes(&caller, single_batch("orders").with_acks(2)).await, [(0, acks, -1)]);
 }
@@ -87,12 +87,12 @@ async fn rejects_invalid_partitions_independently() {
 #[tokio::test]
 async fn compacted_topic_rejects_keyless_events() {
     let backend = FakeBackend::default();
-    backend.stream("users", 1);
+    backend.create_stream("users", 1);
     backend.compact("users");
-    let response = handle(&backend.caller(), request("users", vec![(0, batch(&["a", "b"]))])).await.unwrap();
-    let rejected = &response.responses[0].partition_responses[0];
-    let indexes: Vec<i32> = rejected.record_errors.iter().map(|event| event.batch_index).collect();
-    assert_eq!((rejected.error_code, indexes), (ResponseError::InvalidRecord.code(), vec![0, 1]));
+    let response = handle(&backend.caller(), produce_request("users", vec![(0, batch(&["a", "b"]))])).await.unwrap();
+    let rejection = &response.responses[0].partition_responses[0];
+    let indexes: Vec<i32> = rejection.record_errors.iter().map(|event| event.batch_index).collect();
+    assert_eq!((rejection.error_code, indexes), (ResponseError::InvalidRecord.code(), vec![0, 1]));
 }
 
 /// A caller that records the partition of each publish, and blocks the publish until `gate` is closed.
@@ -147,8 +147,8 @@ impl Caller for GatedCaller {
         self.inner.can_publish(stream)
     }
 
-    async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
-        self.inner.transact(request).await
+    async fn send_transaction_request(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+        self.inner.send_transaction_request(request).await
     }
 
     async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
@@ -186,7 +186,7 @@ impl Caller for GatedCaller {
 
 fn gated_caller(reject_with: Option<Reason>) -> GatedCaller {
     let backend = FakeBackend::default();
-    backend.stream("orders", 200);
+    backend.create_stream("orders", 200);
     GatedCaller {
         inner: backend.caller(),
         published_partitions: Arc::default(),
@@ -199,25 +199,25 @@ fn gated_caller(reject_with: Option<Reason>) -> GatedCaller {
 async fn submits_all_batches_on_first_poll() {
     let caller = gated_caller(None);
     let batches = (0..200).map(|partition| (partition, batch(&["a"]))).collect();
-    let mut first = Box::pin(handle(&caller, request("orders", batches)));
-    assert!(futures::poll!(&mut first).is_pending());
+    let mut first_produce = Box::pin(handle(&caller, produce_request("orders", batches)));
+    assert!(futures::poll!(&mut first_produce).is_pending());
     assert_eq!(*caller.published_partitions.lock(), (0..200).collect::<Vec<_>>());
     caller.gate.close();
-    let next = produce_outcomes(&caller, request("orders", vec![(63, batch(&["b"]))]));
-    let (first, next) = tokio::join!(first, next);
-    assert_eq!((first.unwrap().responses[0].partition_responses.len(), next.len()), (200, 1));
+    let second_produce = produce_outcomes(&caller, produce_request("orders", vec![(63, batch(&["b"]))]));
+    let (first_produce, second_produce) = tokio::join!(first_produce, second_produce);
+    assert_eq!((first_produce.unwrap().responses[0].partition_responses.len(), second_produce.len()), (200, 1));
 }
 
 /// Without the start offset, the Java client resends the batch until its timeout expires.
 #[tokio::test]
 async fn expired_producer_gets_log_start_offset() {
-    for (reason, start) in [(Reason::ProducerExpired, 0), (Reason::OutOfSequence, -1)] {
+    for (reason, log_start_offset) in [(Reason::ProducerExpired, 0), (Reason::OutOfSequence, -1)] {
         let caller = gated_caller(Some(reason));
         caller.gate.close();
-        let response = handle(&caller, request("orders", vec![(7, batch(&["a"]))])).await;
+        let response = handle(&caller, produce_request("orders", vec![(7, batch(&["a"]))])).await;
         let partition = &response.unwrap().responses[0].partition_responses[0];
         let error = error_codes::error(&ApiError::new(reason, ""));
-        assert_eq!((partition.error_code, partition.log_start_offset), (error.code(), start));
+        assert_eq!((partition.error_code, partition.log_start_offset), (error.code(), log_start_offset));
     }
 }
 

@@ -41,8 +41,8 @@ fn local_topic(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
 /// Looks up a topic by id. `None` corresponds to UNKNOWN_TOPIC_ID.
 pub(crate) fn by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
     let (stream, origin) = names::parse_id(id)?;
-    if stream == internal::ID {
-        return names::resolve(internal::NAME, |stream| caller.cached_stream(stream))
+    if stream == internal::STREAM_ID {
+        return names::resolve(internal::TOPIC_NAME, |stream| caller.cached_stream(stream))
             .filter(|topic| topic.id() == id);
     }
     by_lane(caller, stream, origin).filter(|topic| topic.id() == id)

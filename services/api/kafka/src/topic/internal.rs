@@ -13,14 +13,14 @@ use meridian_wire::ApiError;
 use crate::{Caller, Extent, ReadRequest, ReadResult, StreamView, TopicRules, WriterRegion};
 
 /// Name of the internal topic. A real stream with this name takes precedence.
-pub(crate) const NAME: &str = "__consumer_offsets";
+pub(crate) const TOPIC_NAME: &str = "__consumer_offsets";
 /// The empty stream whose placeholder queues store the settings of share groups below feature level 13.
 pub(crate) const SHARE_STATE_STREAM: &str = "__share_group_state";
 /// Stream id of the internal topic. No real stream has this id.
-pub(crate) const ID: StreamId = StreamId(0);
+pub(crate) const STREAM_ID: StreamId = StreamId(0);
 /// The internal topic's only lane.
-pub(super) const LANE: Lane =
-    Lane { stream: ID, partition: Partition(0), origin: Origin::first(RegionId(0)) };
+pub(super) const INTERNAL_LANE: Lane =
+    Lane { stream: STREAM_ID, partition: Partition(0), origin: Origin::first(RegionId(0)) };
 /// Error message for attempts to modify the internal topic.
 pub(crate) const READ_ONLY_MESSAGE: &str = "topic __consumer_offsets is internal and read-only; change offsets by committing them, or with \
  `meridian group reset`";
@@ -28,14 +28,14 @@ pub(crate) const READ_ONLY_MESSAGE: &str = "topic __consumer_offsets is internal
 /// Returns the synthetic stream behind the internal topic.
 pub(super) fn stream() -> Arc<StreamView> {
     static STREAM: LazyLock<Arc<StreamView>> = LazyLock::new(|| {
-        let name = StreamName::new(NAME).expect("the internal topic name is a valid stream name");
+        let name = StreamName::new(TOPIC_NAME).expect("the internal topic name is a valid stream name");
         let region = RegionName::new("nowhere").expect("the placeholder is a valid region name");
-        let writers = vec![WriterRegion { region, origin: LANE.origin, is_closed: false }];
+        let writer_regions = vec![WriterRegion { region, origin: INTERNAL_LANE.origin, is_closed: false }];
         Arc::new(StreamView {
-            id: ID,
+            id: STREAM_ID,
             name,
             partitions: 1,
-            writers,
+            writer_regions,
             leaders: vec![None],
             rules: TopicRules::default(),
         })
@@ -52,14 +52,14 @@ pub(crate) async fn extents<C: Caller>(
     stream: &Arc<StreamView>,
     since: Option<Timestamp>,
 ) -> Result<Vec<Extent>, ApiError> {
-    if stream.id != ID {
+    if stream.id != STREAM_ID {
         return caller.extents(stream, since).await;
     }
     Ok(vec![Extent {
-        lane: LANE,
+        lane: INTERNAL_LANE,
         start: Offset::ZERO,
         end: Offset::ZERO,
-        stable: Offset::ZERO,
+        stable_offset: Offset::ZERO,
         offset_at_time: None,
         bytes: 0,
     }])
@@ -71,27 +71,27 @@ pub(crate) async fn read<C: Caller>(
     requests: Vec<ReadRequest>,
 ) -> Vec<Result<ReadResult, ApiError>> {
     let internal_indexes: Vec<usize> =
-        (0..requests.len()).filter(|index| requests[*index].lane == LANE).collect();
+        (0..requests.len()).filter(|index| requests[*index].lane == INTERNAL_LANE).collect();
     let mut results = caller.read(without_internal(requests)).await;
     for index in internal_indexes {
-        let (start, end, stable) = (Offset::ZERO, Offset::ZERO, Offset::ZERO);
-        let empty = ReadResult {
+        let (start, end, stable_offset) = (Offset::ZERO, Offset::ZERO, Offset::ZERO);
+        let empty_result = ReadResult {
             batches: Vec::new(),
             start,
             end,
-            stable,
-            aborted: Vec::new(),
-            transactions: Vec::new(),
+            stable_offset,
+            aborted_offsets: Vec::new(),
+            stalled_transactions: Vec::new(),
             memory_guard: Box::new(()),
         };
-        results.insert(index, Ok(empty));
+        results.insert(index, Ok(empty_result));
     }
     results
 }
 
 /// Removes requests for the internal lane, which never has events.
 pub(crate) fn without_internal(mut requests: Vec<ReadRequest>) -> Vec<ReadRequest> {
-    requests.retain(|request| request.lane != LANE);
+    requests.retain(|request| request.lane != INTERNAL_LANE);
     requests
 }
 
@@ -105,10 +105,10 @@ mod tests {
     async fn reads_as_empty_alongside_real_lanes() {
         let backend = FakeBackend::default();
         let orders =
-            Lane { stream: backend.stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+            Lane { stream: backend.create_stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
         backend.append(orders, batch(&["a", "b"])).unwrap();
         let request = |lane| ReadRequest { lane, from: Offset::ZERO, max_bytes: 1, read_committed: false };
-        let results = read(&backend.caller(), [LANE, orders, LANE].map(request).to_vec()).await;
+        let results = read(&backend.caller(), [INTERNAL_LANE, orders, INTERNAL_LANE].map(request).to_vec()).await;
         assert_eq!(results.into_iter().map(|results| results.unwrap().end.0).collect::<Vec<_>>(), [0, 2, 0]);
         let extents = extents(&backend.caller(), &stream(), None).await.unwrap();
         assert_eq!((extents.len(), extents[0].end), (1, Offset::ZERO));
@@ -117,11 +117,11 @@ mod tests {
     #[tokio::test]
     async fn real_stream_shadows_internal_topic() {
         let backend = FakeBackend::default();
-        let synthetic = find::by_name(&backend.caller(), NAME).await.unwrap();
-        assert!(synthetic.is_internal() && !synthetic.is_local());
-        assert_eq!(find::by_id(&backend.caller(), synthetic.id()).unwrap().name(), NAME);
-        backend.stream(NAME, 2);
-        assert!(find::by_name(&backend.caller(), NAME).await.unwrap().is_local());
-        assert_eq!(find::by_id(&backend.caller(), synthetic.id()), None);
+        let synthetic_topic = find::by_name(&backend.caller(), TOPIC_NAME).await.unwrap();
+        assert!(synthetic_topic.is_internal() && !synthetic_topic.is_local());
+        assert_eq!(find::by_id(&backend.caller(), synthetic_topic.id()).unwrap().name(), TOPIC_NAME);
+        backend.create_stream(TOPIC_NAME, 2);
+        assert!(find::by_name(&backend.caller(), TOPIC_NAME).await.unwrap().is_local());
+        assert_eq!(find::by_id(&backend.caller(), synthetic_topic.id()), None);
     }
 }

@@ -23,7 +23,7 @@ use crate::{StreamNames, StreamView, WriterRegion};
 pub(crate) struct Topic {
     stream: Arc<StreamView>,
     /// Index into the stream's writers. 0 is this region.
-    writer: usize,
+    writer_index: usize,
 }
 
 impl Topic {
@@ -39,12 +39,12 @@ impl Topic {
 
     /// Returns the synthetic `__consumer_offsets` topic.
     fn internal() -> Self {
-        Self { stream: internal::stream(), writer: 0 }
+        Self { stream: internal::stream(), writer_index: 0 }
     }
 
     /// Whether this is the synthetic topic, which the backend does not know.
     pub(crate) fn is_internal(&self) -> bool {
-        self.stream.id == internal::ID
+        self.stream.id == internal::STREAM_ID
     }
 
     /// Whether tools and clients should omit the topic unless it is requested explicitly.
@@ -53,8 +53,8 @@ impl Topic {
     }
 
     fn find_writer(stream: Arc<StreamView>, predicate: impl Fn(&WriterRegion) -> bool) -> Option<Self> {
-        let writer = stream.writers.iter().position(predicate)?;
-        Some(Self { stream, writer })
+        let writer_index = stream.writer_regions.iter().position(predicate)?;
+        Some(Self { stream, writer_index })
     }
 
     pub(crate) fn stream(&self) -> &Arc<StreamView> {
@@ -62,18 +62,18 @@ impl Topic {
     }
 
     /// Returns the region and origin that write the topic.
-    pub(crate) fn writer(&self) -> &WriterRegion {
-        &self.stream.writers[self.writer]
+    pub(crate) fn writer_index(&self) -> &WriterRegion {
+        &self.stream.writer_regions[self.writer_index]
     }
 
     /// Whether this region writes the topic. All other topics are read-only here.
     pub(crate) fn is_local(&self) -> bool {
-        self.writer == 0 && !self.is_internal()
+        self.writer_index == 0 && !self.is_internal()
     }
 
     pub(crate) fn name(&self) -> String {
         let stream = &self.stream.name;
-        if self.writer == 0 { stream.to_string() } else { remote_name(&self.writer().region, stream) }
+        if self.writer_index == 0 { stream.to_string() } else { remote_name(&self.writer_index().region, stream) }
     }
 
     /// Returns the Kafka topic id. It changes when the region is restored or the stream is recreated.
@@ -81,23 +81,23 @@ impl Topic {
         let stream = u128::from(self.stream.id.0) << 32;
         // A closed incarnation gets another prefix, so that a client that cached a topic id before a restore does not
         // mistake the closed lanes for the live topic.
-        let id_prefix = if self.writer().is_closed { CLOSED_ID_PREFIX } else { ID_PREFIX };
-        Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer().origin.to_u32()))
+        let id_prefix = if self.writer_index().is_closed { CLOSED_ID_PREFIX } else { TOPIC_ID_PREFIX };
+        Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer_index().origin.to_u32()))
     }
 
     /// Returns the leader epoch of all partitions, which is the region's incarnation. Elections within an incarnation
     /// lose no data, so clients need not see them.
-    pub(crate) fn epoch(&self) -> i32 {
-        i32::from(self.writer().origin.incarnation.0)
+    pub(crate) fn leader_epoch(&self) -> i32 {
+        i32::from(self.writer_index().origin.incarnation.0)
     }
 
     /// Returns the error that makes a client with a different leader epoch refresh its metadata. -1 means that the
     /// client has no epoch.
     pub(crate) fn epoch_error(&self, epoch: i32) -> Option<ResponseError> {
-        let current = self.epoch();
-        if epoch < 0 || epoch == current {
+        let current_epoch = self.leader_epoch();
+        if epoch < 0 || epoch == current_epoch {
             None
-        } else if epoch < current {
+        } else if epoch < current_epoch {
             Some(ResponseError::FencedLeaderEpoch)
         } else {
             Some(ResponseError::UnknownLeaderEpoch)
@@ -108,12 +108,12 @@ impl Topic {
     pub(crate) fn lane(&self, partition: i32) -> Option<Lane> {
         let partition =
             u32::try_from(partition).ok().filter(|&partition| partition < self.stream.partitions)?;
-        Some(Lane { stream: self.stream.id, partition: Partition(partition), origin: self.writer().origin })
+        Some(Lane { stream: self.stream.id, partition: Partition(partition), origin: self.writer_index().origin })
     }
 
     /// Length of the region prefix in the topic's name. If two topics have the same name, the shorter prefix wins.
     fn prefix_len(&self) -> usize {
-        if self.is_local() { 0 } else { self.writer().region.as_str().len() }
+        if self.is_local() { 0 } else { self.writer_index().region.as_str().len() }
     }
 }
 
@@ -123,14 +123,14 @@ fn remote_name(region: &RegionName, stream: &StreamName) -> String {
 }
 
 /// The first bytes of each topic id. Never 0, because Kafka reserves the lowest ids.
-const ID_PREFIX: u128 = 0x6d65_7231;
+const TOPIC_ID_PREFIX: u128 = 0x6d65_7231;
 /// The id prefix for topics of closed incarnations.
 const CLOSED_ID_PREFIX: u128 = 0x6d65_7232;
 
 /// Decodes the stream and origin from a [`Topic::id`]. Returns `None` for an id that Meridian did not generate.
 pub(crate) fn parse_id(id: Uuid) -> Option<(StreamId, Origin)> {
     let id = id.as_u128();
-    matches!(id >> 96, ID_PREFIX | CLOSED_ID_PREFIX)
+    matches!(id >> 96, TOPIC_ID_PREFIX | CLOSED_ID_PREFIX)
         .then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
 }
 
@@ -146,31 +146,31 @@ pub(crate) fn resolve(name: &str, lookup: impl Fn(&str) -> Option<Arc<StreamView
     lookup(name)
         .and_then(Topic::local)
         .or_else(remote)
-        .or_else(|| (name == internal::NAME).then(Topic::internal))
+        .or_else(|| (name == internal::TOPIC_NAME).then(Topic::internal))
 }
 
 /// Returns the names of the topics in [`listed_topics`], unordered and possibly with duplicates.
-pub(crate) fn of(visible: &StreamNames) -> impl Iterator<Item = String> {
-    let names = visible.streams.iter().flat_map(|stream| {
-        let remote = visible.other_regions.iter().map(|region| remote_name(region, stream));
+pub(crate) fn listed_topic_names(visible_streams: &StreamNames) -> impl Iterator<Item = String> {
+    let names = visible_streams.streams.iter().flat_map(|stream| {
+        let remote = visible_streams.other_regions.iter().map(|region| remote_name(region, stream));
         remote.chain([stream.to_string()])
     });
-    names.filter(|name| name.len() <= NAME_BYTES).chain([internal::NAME.to_owned()])
+    names.filter(|name| name.len() <= NAME_BYTES).chain([internal::TOPIC_NAME.to_owned()])
 }
 
 /// Returns the topics to list for a client: those of `streams`, plus `__consumer_offsets`.
-pub(crate) fn listed(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
-    let mut topics = all(streams);
-    topics.entry(internal::NAME.to_owned()).or_insert_with(Topic::internal);
+pub(crate) fn listed_topics(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
+    let mut topics = topics_by_name(streams);
+    topics.entry(internal::TOPIC_NAME.to_owned()).or_insert_with(Topic::internal);
     topics
 }
 
 /// Returns all topics of `streams` by name, omitting names that are too long for Kafka.
-pub(crate) fn all(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
+pub(crate) fn topics_by_name(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = BTreeMap::new();
     for stream in streams {
-        for writer in 0..stream.writers.len() {
-            let topic = Topic { stream: stream.clone(), writer };
+        for writer_index in 0..stream.writer_regions.len() {
+            let topic = Topic { stream: stream.clone(), writer_index };
             let name = topic.name();
             if name.len() > NAME_BYTES {
                 continue;
@@ -206,7 +206,7 @@ mod tests {
             id: StreamId(id),
             name: StreamName::new(name).unwrap(),
             partitions: 4,
-            writers: vec![writer(1, "us", 1), writer(3, "ap.east", 1), writer(2, "eu", 3)],
+            writer_regions: vec![writer(1, "us", 1), writer(3, "ap.east", 1), writer(2, "eu", 3)],
             leaders: vec![None; 4],
             rules: crate::TopicRules::default(),
         })
@@ -216,7 +216,7 @@ mod tests {
         let lookup = |name: &str| streams.iter().find(|stream| stream.name.as_str() == name).cloned();
         let topic = resolve(name, lookup)?;
         assert_eq!(topic.name(), name);
-        Some((topic.stream().id.0, topic.writer().region.to_string()))
+        Some((topic.stream().id.0, topic.writer_index().region.to_string()))
     }
 
     #[test]
@@ -237,28 +237,28 @@ mod tests {
     fn stream_name_shadows_remote_topic() {
         let streams = [stream(7, "orders"), stream(9, "eu.orders")];
         assert_eq!(resolve_name(&streams, "eu.orders"), Some((9, "us".into())));
-        let all_topics = all(&streams);
+        let all_topics = topics_by_name(&streams);
         let names: Vec<&str> = all_topics.keys().map(String::as_str).collect();
         assert_eq!(names, ["ap.east.eu.orders", "ap.east.orders", "eu.eu.orders", "eu.orders", "orders"]);
         for (name, topic) in &all_topics {
             assert_eq!(
                 resolve_name(&streams, name),
-                Some((topic.stream().id.0, topic.writer().region.to_string()))
+                Some((topic.stream().id.0, topic.writer_index().region.to_string()))
             );
         }
     }
 
     #[test]
     fn omits_names_too_long_for_kafka() {
-        let longest = "x".repeat(NAME_BYTES);
-        let all_topics = all(&[stream(7, &longest)]);
-        assert_eq!(all_topics.keys().collect::<Vec<_>>(), [&longest]);
+        let longest_name = "x".repeat(NAME_BYTES);
+        let all_topics = topics_by_name(&[stream(7, &longest_name)]);
+        assert_eq!(all_topics.keys().collect::<Vec<_>>(), [&longest_name]);
     }
 
     #[test]
     fn id_encodes_stream_and_origin() {
         let orders = stream(u64::MAX, "orders");
-        for writer in &orders.writers {
+        for writer in &orders.writer_regions {
             let topic = Topic::for_origin(orders.clone(), writer.origin).unwrap();
             assert_eq!(parse_id(topic.id()), Some((orders.id, writer.origin)));
         }
@@ -272,23 +272,23 @@ mod tests {
 
     #[test]
     fn closed_incarnation_is_read_only_topic_with_new_id() {
-        let before = Topic::local(stream(7, "orders")).unwrap();
-        let mut restored = StreamView::clone(before.stream());
-        restored.writers.extend(WriterRegion::closed(&before.writer().region, before.writer().origin));
-        restored.writers[0].origin.incarnation = Incarnation(2);
-        let closed = all(&[Arc::new(restored)]).remove("us-v1.orders").unwrap();
-        assert_eq!((closed.lane(1), closed.is_local()), (before.lane(1), false));
-        assert_ne!(closed.id(), before.id());
-        assert_eq!(parse_id(closed.id()), parse_id(before.id()));
+        let original_topic = Topic::local(stream(7, "orders")).unwrap();
+        let mut restored_stream = StreamView::clone(original_topic.stream());
+        restored_stream.writer_regions.extend(WriterRegion::closed(&original_topic.writer_index().region, original_topic.writer_index().origin));
+        restored_stream.writer_regions[0].origin.incarnation = Incarnation(2);
+        let closed_topic = topics_by_name(&[Arc::new(restored_stream)]).remove("us-v1.orders").unwrap();
+        assert_eq!((closed_topic.lane(1), closed_topic.is_local()), (original_topic.lane(1), false));
+        assert_ne!(closed_topic.id(), original_topic.id());
+        assert_eq!(parse_id(closed_topic.id()), parse_id(original_topic.id()));
     }
 
     #[test]
     fn partition_maps_to_writer_lane() {
         let orders = stream(7, "orders");
-        let topic = Topic::for_origin(orders.clone(), orders.writers[2].origin).unwrap();
-        let lane = Lane { stream: StreamId(7), partition: Partition(3), origin: orders.writers[2].origin };
+        let topic = Topic::for_origin(orders.clone(), orders.writer_regions[2].origin).unwrap();
+        let lane = Lane { stream: StreamId(7), partition: Partition(3), origin: orders.writer_regions[2].origin };
         assert_eq!((topic.lane(3), topic.lane(4), topic.lane(-1)), (Some(lane), None, None));
-        assert_eq!((topic.epoch(), topic.is_local()), (3, false));
+        assert_eq!((topic.leader_epoch(), topic.is_local()), (3, false));
         let codes = [-1, 2, 3, 4].map(|epoch| topic.epoch_error(epoch).map_or(0, |error| error.code()));
         assert_eq!(codes, [0, 74, 0, 75]);
     }

@@ -41,12 +41,12 @@ impl Pattern {
         }
         // Names are ASCII. Unicode mode must stay off: only test builds have the tables that it needs for `\w`, `\d` and `(?i)`.
         let syntax = syntax::Config::new().unicode(false).utf8(false);
-        let parsed = syntax::parse_with(&expand_quotes(text), &syntax);
-        let parsed = parsed.map_err(|error| PatternError::Syntax(error.to_string()))?;
+        let parsed_pattern = syntax::parse_with(&expand_quotes(text), &syntax);
+        let parsed_pattern = parsed_pattern.map_err(|error| PatternError::Syntax(error.to_string()))?;
         let nfa = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
         let nfa = thompson::Compiler::new()
             .configure(nfa.nfa_size_limit(Some(MAX_AUTOMATON_BYTES)))
-            .build_from_hir(&parsed);
+            .build_from_hir(&parsed_pattern);
         // `MatchKind::All` finds the longest match, which is the whole name if that matches.
         let config = Config::new().match_kind(MatchKind::All).start_kind(StartKind::Anchored);
         let config = config
@@ -65,21 +65,21 @@ impl Pattern {
 
 /// Rewrites `\Q…\E`, as produced by Java's `Pattern.quote`, to escapes that the parser supports.
 fn expand_quotes(text: &str) -> String {
-    let (mut expanded, mut rest) = (String::with_capacity(text.len()), text);
-    while let Some((before, escaped)) = rest.split_once('\\') {
-        expanded.push_str(before);
+    let (mut expanded, mut remaining_text) = (String::with_capacity(text.len()), text);
+    while let Some((before_backslash, escaped)) = remaining_text.split_once('\\') {
+        expanded.push_str(before_backslash);
         if let Some(quoted) = escaped.strip_prefix('Q') {
             let (quoted, tail) = quoted.split_once("\\E").unwrap_or((quoted, ""));
             expanded.extend(quoted.bytes().map(|byte| format!("\\x{byte:02x}")));
-            rest = tail;
+            remaining_text = tail;
         } else {
             let mut tail = escaped.chars();
             expanded.push('\\');
             expanded.extend(tail.next());
-            rest = tail.as_str();
+            remaining_text = tail.as_str();
         }
     }
-    expanded + rest
+    expanded + remaining_text
 }
 
 #[cfg(test)]
@@ -89,9 +89,9 @@ mod tests {
     #[test]
     fn matches_whole_name_only() {
         let names = ["orders", "orders-2", "eu.orders", "euXorders", "Orders"];
-        let documented = Pattern::new(r"^((us|eu)\.)?orders$").unwrap();
-        assert!(documented.matches("orders") && documented.matches("eu.orders"));
-        assert!(!documented.matches("test.orders") && !documented.matches("orders-dlq"));
+        let documented_pattern = Pattern::new(r"^((us|eu)\.)?orders$").unwrap();
+        assert!(documented_pattern.matches("orders") && documented_pattern.matches("eu.orders"));
+        assert!(!documented_pattern.matches("test.orders") && !documented_pattern.matches("orders-dlq"));
         for (text, expected) in [
             ("orders", &["orders"][..]),
             ("order", &[]),

@@ -15,13 +15,13 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::grants::{Acl, Filter, TOPIC, acls_of, grants_for};
+use super::grants::{Acl, Filter, RESOURCE_TOPIC, acls_of, grants_for};
 use super::{TopicError, join_bounded, names};
 use crate::Caller;
 use crate::session::Session;
 
 /// Maximum number of ACLs per request. The meaning of one ACL can depend on all the others.
-const MAX_ACLS: usize = 1000;
+const MAX_ACLS_PER_REQUEST: usize = 1000;
 
 /// Returns the caller's tenant. Grants name a tenant and ACLs do not, so ACLs apply to this one.
 async fn caller_tenant<C: Caller>(caller: &C) -> Result<String, TopicError> {
@@ -43,7 +43,7 @@ fn cluster_error(error: ApiError) -> TopicError {
 
 /// Lists the grants that the client can see, each with its equivalent ACLs.
 async fn list_grants<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Grant, Vec<Acl>)>, TopicError> {
-    let (mut visible, mut page_token) = (Vec::new(), String::new());
+    let (mut visible_grants, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListGrantsRequest { page_size: 0, page_token };
         let response = caller.call(request).await.map_err(cluster_error)?;
@@ -51,10 +51,10 @@ async fn list_grants<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Gra
             let acls = acls_of(&grant, tenant);
             (grant, acls)
         });
-        visible.extend(grants.filter(|(_, acls)| !acls.is_empty()));
+        visible_grants.extend(grants.filter(|(_, acls)| !acls.is_empty()));
         page_token = response.next_page_token;
         if page_token.is_empty() {
-            return Ok(visible);
+            return Ok(visible_grants);
         }
     }
 }
@@ -114,15 +114,15 @@ pub(crate) async fn create_acls<C: Caller>(
 }
 
 async fn create_all<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateAclsResponse {
-    let tenant = if creations.len() > MAX_ACLS {
-        let message = format!("too many ACLs ({}): create at most {MAX_ACLS} per request", creations.len());
+    let tenant = if creations.len() > MAX_ACLS_PER_REQUEST {
+        let message = format!("too many ACLs ({}): create at most {MAX_ACLS_PER_REQUEST} per request", creations.len());
         Err(TopicError::new(ResponseError::InvalidRequest, message))
     } else {
         caller_tenant(caller).await
     };
-    let created =
-        join_bounded(creations.iter().map(|acl| create(caller, acl, creations, &tenant)).collect()).await;
-    let results = created.into_iter().map(|created| match created {
+    let create_result =
+        join_bounded(creations.iter().map(|acl| create_acl(caller, acl, creations, &tenant)).collect()).await;
+    let results = create_result.into_iter().map(|create_result| match create_result {
         Ok(()) => AclCreationResult::default().with_error_message(None),
         Err(rejection) => AclCreationResult::default()
             .with_error_code(rejection.code())
@@ -131,7 +131,7 @@ async fn create_all<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateA
     CreateAclsResponse::default().with_results(results.collect())
 }
 
-async fn create<C: Caller>(
+async fn create_acl<C: Caller>(
     caller: &C,
     acl: &AclCreation,
     creations: &[AclCreation],
@@ -139,7 +139,7 @@ async fn create<C: Caller>(
 ) -> Result<(), TopicError> {
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
     let topic = names::resolve(&acl.resource_name, |stream| caller.cached_stream(stream));
-    if let Some(topic) = topic.filter(|topic| acl.resource_type == TOPIC && !topic.is_local()) {
+    if let Some(topic) = topic.filter(|topic| acl.resource_type == RESOURCE_TOPIC && !topic.is_local()) {
         return Err(TopicError::read_only(
             &topic,
             "create the ACL on the stream's main topic, whose ACLs also apply to this topic",
@@ -161,7 +161,7 @@ pub(crate) async fn delete_acls<C: Caller>(
     let mut results = Vec::with_capacity(request.filters.len());
     // Apply the filters sequentially, so that a filter does not match ACLs that an earlier one deleted.
     for filter in &request.filters {
-        results.push(match delete(session.caller(), filter).await {
+        results.push(match delete_matching_grants(session.caller(), filter).await {
             Ok(acls) => DeleteAclsFilterResult::default().with_error_message(None).with_matching_acls(acls),
             Err(rejection) => DeleteAclsFilterResult::default()
                 .with_error_code(rejection.code())
@@ -172,24 +172,24 @@ pub(crate) async fn delete_acls<C: Caller>(
 }
 
 /// Deletes every grant that has an ACL matching the filter, and returns all ACLs of those grants.
-async fn delete<C: Caller>(
+async fn delete_matching_grants<C: Caller>(
     caller: &C,
     filter: &DeleteAclsFilter,
 ) -> Result<Vec<DeleteAclsMatchingAcl>, TopicError> {
     let tenant = caller_tenant(caller).await?;
     let filter = Filter::from(filter);
-    let mut removed = Vec::new();
+    let mut removed_acls = Vec::new();
     for (grant, acls) in list_grants(caller, &tenant).await? {
         if !acls.iter().any(|acl| filter.matches(acl)) {
             continue;
         }
         let request = v1::DeleteGrantRequest { grant: Some(grant) };
-        let deleted = caller.call(request).await.map_err(cluster_error);
-        let (error, message) = match deleted {
+        let delete_result = caller.call(request).await.map_err(cluster_error);
+        let (error, message) = match delete_result {
             Ok(_) => (0, None),
             Err(rejection) => (rejection.code(), rejection.into_message()),
         };
-        removed.extend(acls.into_iter().map(|acl| {
+        removed_acls.extend(acls.into_iter().map(|acl| {
             DeleteAclsMatchingAcl::default()
                 .with_error_code(error)
                 .with_error_message(message.clone())
@@ -202,7 +202,7 @@ async fn delete<C: Caller>(
                 .with_permission_type(Acl::PERMISSION)
         }));
     }
-    Ok(removed)
+    Ok(removed_acls)
 }
 
 #[cfg(test)]
@@ -222,25 +222,25 @@ mod tests {
         backend.on(|_: v1::WhoAmIRequest| {
             Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..v1::WhoAmIResponse::default() })
         });
-        let stored = grants.clone();
+        let stored_grants = grants.clone();
         backend.on(move |request: v1::CreateGrantRequest| {
-            stored.lock().push(request.grant.unwrap());
+            stored_grants.lock().push(request.grant.unwrap());
             Ok(v1::CreateGrantResponse { created: true })
         });
-        let stored = grants.clone();
+        let stored_grants = grants.clone();
         // Return one grant per page.
         backend.on(move |request: v1::ListGrantsRequest| {
-            let (stored, index) = (stored.lock(), request.page_token.parse::<usize>().unwrap_or_default());
+            let (stored_grants, index) = (stored_grants.lock(), request.page_token.parse::<usize>().unwrap_or_default());
             let next_page_token =
-                if index + 1 < stored.len() { (index + 1).to_string() } else { String::new() };
+                if index + 1 < stored_grants.len() { (index + 1).to_string() } else { String::new() };
             Ok(v1::ListGrantsResponse {
-                grants: stored.iter().skip(index).take(1).cloned().collect(),
+                grants: stored_grants.iter().skip(index).take(1).cloned().collect(),
                 next_page_token,
             })
         });
-        let stored = grants.clone();
+        let stored_grants = grants.clone();
         backend.on(move |request: v1::DeleteGrantRequest| {
-            stored.lock().retain(|grant| Some(grant) != request.grant.as_ref());
+            stored_grants.lock().retain(|grant| Some(grant) != request.grant.as_ref());
             Ok(v1::DeleteGrantResponse { deleted: true })
         });
         (backend, grants)
@@ -250,19 +250,19 @@ mod tests {
     async fn creates_describes_and_deletes_acls() {
         let (backend, grants) = backend_with_grants();
         let caller = backend.caller();
-        backend.stream("orders", 1);
+        backend.create_stream("orders", 1);
         let acl = |name: &'static str, operation| {
             AclCreation::default()
-                .with_resource_type(TOPIC)
+                .with_resource_type(RESOURCE_TOPIC)
                 .with_resource_name(name.into())
                 .with_principal("User:ada".into())
                 .with_host("*".into())
                 .with_operation(operation)
                 .with_permission_type(Acl::PERMISSION)
         };
-        let created = create_all(&caller, &[acl("orders", 3), acl("other", 4), acl("eu.orders", 3)]).await;
-        created.encode(&mut BytesMut::new(), 3).unwrap();
-        assert_eq!(created.results.iter().map(|entry| entry.error_code).collect::<Vec<_>>(), [0, 0, 29]);
+        let create_result = create_all(&caller, &[acl("orders", 3), acl("other", 4), acl("eu.orders", 3)]).await;
+        create_result.encode(&mut BytesMut::new(), 3).unwrap();
+        assert_eq!(create_result.results.iter().map(|entry| entry.error_code).collect::<Vec<_>>(), [0, 0, 29]);
         assert_eq!(grants.lock().len(), 2);
 
         let match_all = DescribeAclsRequest::default()
@@ -280,15 +280,15 @@ mod tests {
         assert_eq!(described.collect::<Vec<_>>(), [("orders", 3), ("other", 4)]);
 
         let filter = DeleteAclsFilter::default()
-            .with_resource_type_filter(TOPIC)
+            .with_resource_type_filter(RESOURCE_TOPIC)
             .with_resource_name_filter(Some("orders".into()))
             .with_pattern_type_filter(3)
             .with_operation(1)
             .with_permission_type(1)
             .with_principal_filter(None)
             .with_host_filter(None);
-        assert_eq!(delete(&caller, &filter).await.unwrap().len(), 1);
+        assert_eq!(delete_matching_grants(&caller, &filter).await.unwrap().len(), 1);
         assert_eq!(grants.lock()[0].resource, "shop/other");
-        assert_eq!(delete(&caller, &filter).await, Ok(Vec::new()));
+        assert_eq!(delete_matching_grants(&caller, &filter).await, Ok(Vec::new()));
     }
 }

@@ -27,7 +27,7 @@ use uuid::Uuid;
 
 use super::configs::config_source;
 use super::names::{self, Topic};
-use super::offsets::{by_lane, extent_of};
+use super::offsets::{extents_by_lane, extent_of};
 use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
 use super::settings::{self, Configs, DEFAULT_PARTITIONS};
@@ -39,7 +39,7 @@ use crate::{Caller, ClusterInfo, Extent};
 /// The DeleteRecords offset that deletes all records.
 const HIGH_WATERMARK: i64 = -1;
 /// Time to wait for a change to reach the nodes, if the request has no timeout.
-const DEFAULT_TIMEOUT_MS: u64 = 2000;
+const DEFAULT_PROPAGATION_TIMEOUT_MS: u64 = 2000;
 
 /// Converts a request's timeout to the time to wait for a change to reach the nodes. Negative values become 0.
 fn propagation_timeout_ms(timeout_ms: i32) -> u64 {
@@ -57,10 +57,10 @@ pub(crate) async fn create_topics<C: Caller>(
 
 async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
-    let created =
-        join_bounded(request.topics.iter().map(|topic| create(caller, topic, timeout_ms)).collect()).await;
-    let results = request.topics.iter().zip(created).map(|(topic, created)| {
-        created
+    let create_result =
+        join_bounded(request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect()).await;
+    let results = request.topics.iter().zip(create_result).map(|(topic, create_result)| {
+        create_result
             .unwrap_or_else(|rejection| {
                 CreatableTopicResult::default()
                     .with_error_code(rejection.controller_code())
@@ -72,17 +72,17 @@ async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> Crea
 }
 
 /// Creates a topic with default settings. Succeeds if the topic already exists.
-pub(super) async fn create_default<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
+pub(super) async fn create_default_topic<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
     let requested =
         CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
-    match create(caller, &requested, Some(DEFAULT_TIMEOUT_MS)).await {
+    match create_topic(caller, &requested, Some(DEFAULT_PROPAGATION_TIMEOUT_MS)).await {
         Err(rejection) if rejection.error != ResponseError::TopicAlreadyExists => Err(rejection.error),
         _ => Ok(()),
     }
 }
 
 /// Creates a topic, or only validates the request if `timeout_ms` is `None`.
-async fn create<C: Caller>(
+async fn create_topic<C: Caller>(
     caller: &C,
     requested: &CreatableTopic,
     timeout_ms: Option<u64>,
@@ -160,20 +160,20 @@ fn stream_settings(
         (partitions, _) => partitions,
     };
     let mut settings =
-        v1::StreamSettings { partitions: partition_count(partitions)?, ..v1::StreamSettings::default() };
+        v1::StreamSettings { partitions: check_partition_count(partitions)?, ..v1::StreamSettings::default() };
     let mut configs = Configs::new();
     let mut entries = requested.configs.iter();
     entries
         .try_for_each(|entry| {
-            settings::change(&mut configs, &entry.name, settings::SET, entry.value.as_deref())
+            settings::apply_config_change(&mut configs, &entry.name, settings::SET, entry.value.as_deref())
         })
-        .and_then(|()| settings::write(&configs, &mut settings, replica_count(cluster)))
+        .and_then(|()| settings::write_topic_configs(&configs, &mut settings, replica_count(cluster)))
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
     Ok(settings)
 }
 
 /// Validates a partition count.
-fn partition_count(partitions: i32) -> Result<u32, TopicError> {
+fn check_partition_count(partitions: i32) -> Result<u32, TopicError> {
     let count = u32::try_from(partitions).ok().filter(|count| (1..=limits::PARTITIONS).contains(count));
     count.ok_or_else(|| {
         let message = format!("a topic must have 1 to {} partitions, not {partitions}", limits::PARTITIONS);
@@ -184,12 +184,12 @@ fn partition_count(partitions: i32) -> Result<u32, TopicError> {
 /// Rejects an assignment that is empty, or names an unknown or duplicate broker.
 fn check_nodes(assigned: &[BrokerId], cluster: &ClusterInfo) -> Result<(), TopicError> {
     let reject = |message: String| Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
-    let mut seen = HashSet::new();
+    let mut seen_brokers = HashSet::new();
     for id in assigned {
         if !cluster.brokers.iter().any(|broker| broker_id(broker.node) == *id) {
             return reject(format!("broker {} does not exist", id.0));
         }
-        if !seen.insert(*id) {
+        if !seen_brokers.insert(*id) {
             return reject(format!("a partition is assigned to broker {} twice", id.0));
         }
     }
@@ -234,8 +234,8 @@ async fn add_partitions<C: Caller>(
             "add partitions to the stream's main topic instead; the change applies to all regions",
         ));
     }
-    let (stream, mut settings) = stream_catalog::read(caller, &topic).await?;
-    let (old_count, new_count) = (settings.partitions, partition_count(requested.count)?);
+    let (stream, mut settings) = stream_catalog::get_stream(caller, &topic).await?;
+    let (old_count, new_count) = (settings.partitions, check_partition_count(requested.count)?);
     if new_count <= old_count {
         let message = format!(
             "topic {} already has {old_count} partitions; the partition count can only be increased",
@@ -244,10 +244,10 @@ async fn add_partitions<C: Caller>(
         return Err(TopicError::new(ResponseError::InvalidPartitions, message));
     }
     if let Some(assignments) = &requested.assignments {
-        let added = (new_count - old_count) as usize;
-        if assignments.len() != added {
+        let added_partitions = (new_count - old_count) as usize;
+        if assignments.len() != added_partitions {
             let message = format!(
-                "the assignment lists {} partitions, but the request adds {added}",
+                "the assignment lists {} partitions, but the request adds {added_partitions}",
                 assignments.len()
             );
             return Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
@@ -259,7 +259,7 @@ async fn add_partitions<C: Caller>(
         return check_can_manage(caller, topic.stream().name.as_str()).await;
     }
     settings.partitions = new_count;
-    stream_catalog::update(caller, stream, settings).await.map_err(TopicError::from)
+    stream_catalog::update_settings(caller, stream, settings).await.map_err(TopicError::from)
 }
 
 /// Handles DeleteTopics.
@@ -277,8 +277,8 @@ async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> Dele
     let by_name =
         request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
     let topics: Vec<DeleteTopicState> = request.topics.into_iter().chain(by_name).collect();
-    let deleted = join_bounded(topics.iter().map(|topic| delete(caller, topic, timeout_ms)).collect()).await;
-    let results = topics.into_iter().zip(deleted).map(|(requested, deleted)| match deleted {
+    let delete_result = join_bounded(topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect()).await;
+    let results = topics.into_iter().zip(delete_result).map(|(requested, delete_result)| match delete_result {
         Ok(topic) => DeletableTopicResult::default()
             .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
             .with_topic_id(topic.id()),
@@ -291,7 +291,7 @@ async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> Dele
     DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
-async fn delete<C: Caller>(
+async fn delete_topic<C: Caller>(
     caller: &C,
     requested: &DeleteTopicState,
     timeout_ms: u64,
@@ -299,9 +299,9 @@ async fn delete<C: Caller>(
     let topic = if requested.topic_id.is_nil() {
         find::by_name(caller, requested.name.as_ref().map_or("", |name| name.as_str())).await?
     } else {
-        let unknown =
+        let unknown_id_error =
             || TopicError::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
-        find::by_id(caller, requested.topic_id).ok_or_else(unknown)?
+        find::by_id(caller, requested.topic_id).ok_or_else(unknown_id_error)?
     };
     if !topic.is_local() {
         return Err(TopicError::read_only(
@@ -330,10 +330,10 @@ pub(crate) async fn delete_records<C: Caller>(
 }
 
 async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let trimmed = join_bounded(request.topics.iter().map(|topic| trim(caller, topic)).collect()).await;
-    let results = request.topics.into_iter().zip(trimmed).map(|(topic, trimmed)| {
+    let trim_result = join_bounded(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect()).await;
+    let results = request.topics.into_iter().zip(trim_result).map(|(topic, trim_result)| {
         let low_watermarks =
-            trimmed.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
+            trim_result.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
         let partitions = topic.partitions.iter().zip(low_watermarks).map(|(entry, low_watermark)| {
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(entry.partition_index)
@@ -346,7 +346,7 @@ async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> Delet
 }
 
 /// Deletes records and returns each partition's new low watermark.
-async fn trim<C: Caller>(
+async fn trim_topic<C: Caller>(
     caller: &C,
     requested: &DeleteRecordsTopic,
 ) -> Result<Vec<Result<Offset, ResponseError>>, TopicError> {
@@ -355,7 +355,7 @@ async fn trim<C: Caller>(
         return Err(TopicError::read_only(&topic, "delete the records in that region"));
     }
     if topic.stream().rules.is_compacted
-        && !settings::cleanup_policy(&stream_catalog::read(caller, &topic).await?.1).delete
+        && !settings::cleanup_policy(&stream_catalog::get_stream(caller, &topic).await?.1).delete
     {
         let message = format!(
             "topic {} has cleanup.policy=compact; to delete records, set cleanup.policy=compact,delete",
@@ -363,7 +363,7 @@ async fn trim<C: Caller>(
         );
         return Err(TopicError::new(ResponseError::PolicyViolation, message));
     }
-    let extents = by_lane(caller.extents(topic.stream(), None).await?);
+    let extents = extents_by_lane(caller.extents(topic.stream(), None).await?);
     let mut trim_cursor = Cursor::start(topic.stream().id);
     let low_watermarks = requested.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
         let lane = topic.lane(entry.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
@@ -433,8 +433,8 @@ mod tests {
             creatable_topic("a", -1, -1).with_assignments(items.collect())
         };
         assert_eq!(partitions(&assigned(&[(1, 1), (0, 1)])), Ok(2));
-        for bad in [&[(1, 1)][..], &[(0, 1), (0, 1)], &[(0, 7)]] {
-            assert_eq!(error_code(&assigned(bad)), 39, "{bad:?}");
+        for invalid_assignment in [&[(1, 1)][..], &[(0, 1), (0, 1)], &[(0, 7)]] {
+            assert_eq!(error_code(&assigned(invalid_assignment)), 39, "{invalid_assignment:?}");
         }
         assert_eq!(error_code(&assigned(&[(0, 1)]).with_num_partitions(1)), 42);
     }
@@ -446,7 +446,7 @@ mod tests {
         backend.on(move |request: v1::CreateStreamRequest| {
             let settings = request.settings.unwrap();
             assert_eq!(settings.retention_ms, Some(60_000));
-            handler_backend.stream(&request.stream.unwrap().stream, settings.partitions);
+            handler_backend.create_stream(&request.stream.unwrap().stream, settings.partitions);
             Ok(v1::CreateStreamResponse { created: true, ..v1::CreateStreamResponse::default() })
         });
         let config = |name: &'static str, value: &'static str| {
@@ -464,10 +464,10 @@ mod tests {
             (2..=7).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             response.topics
         };
-        let created = send(topics).await;
-        assert_eq!(created.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
+        let create_result = send(topics).await;
+        assert_eq!(create_result.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
         let topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
-        assert_eq!((created[0].topic_id, created[0].num_partitions), (topic.id(), 2));
+        assert_eq!((create_result[0].topic_id, create_result[0].num_partitions), (topic.id(), 2));
         let duplicates = send(vec![orders(), creatable_topic("eu.orders", 1, 1)]).await;
         assert_eq!(duplicates.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [36, 36]);
     }
@@ -486,7 +486,7 @@ mod tests {
     #[tokio::test]
     async fn deletes_only_local_topic() {
         let backend = FakeBackend::default();
-        let orders = backend.stream("orders", 1);
+        let orders = backend.create_stream("orders", 1);
         backend.on(move |request: v1::DeleteStreamRequest| {
             assert_eq!((request.stream_id, request.timeout_ms), (orders.id.0, 500));
             Ok(v1::DeleteStreamResponse::default())
@@ -514,7 +514,7 @@ mod tests {
         for (policy, error) in [("compact", ResponseError::PolicyViolation.code()), ("compact,delete", 0)] {
             let backend = FakeBackend::default();
             let lane =
-                Lane { stream: backend.stream("users", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+                Lane { stream: backend.create_stream("users", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
             backend.append(lane, batch(&["a"])).unwrap();
             backend.compact("users");
             backend.on(move |_: v1::GetStreamRequest| {
@@ -540,14 +540,14 @@ mod tests {
     #[tokio::test]
     async fn delete_records_trims_local_lanes() {
         let backend = FakeBackend::default();
-        let stream = backend.stream("orders", 4);
+        let stream = backend.create_stream("orders", 4);
         for partition in (0..4).map(Partition) {
             let lane = Lane { stream: stream.id, partition, origin: LOCAL_ORIGIN };
             backend.append(lane, batch(&["a", "b", "c"])).unwrap();
         }
         backend.on(move |request: v1::TrimStreamRequest| {
-            let before = Cursor::from_bytes(&request.before).unwrap();
-            let lanes = before.lanes().map(|(lane, next)| (lane.partition.0, lane.origin, next.0));
+            let trim_cursor = Cursor::from_bytes(&request.before).unwrap();
+            let lanes = trim_cursor.lanes().map(|(lane, next)| (lane.partition.0, lane.origin, next.0));
             assert_eq!(lanes.collect::<Vec<_>>(), [(0, LOCAL_ORIGIN, 3), (1, LOCAL_ORIGIN, 2)]);
             Ok(v1::TrimStreamResponse {})
         });

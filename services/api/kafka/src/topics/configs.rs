@@ -23,9 +23,9 @@ use crate::Caller;
 use crate::session::Session;
 
 /// Resource types (Kafka's `ConfigResource.Type`).
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
-const GROUP: i8 = 32;
+const RESOURCE_TOPIC: i8 = 2;
+const RESOURCE_BROKER: i8 = 4;
+const RESOURCE_GROUP: i8 = 32;
 /// Sources of a value (Kafka's `ConfigSource`).
 const SOURCE_TOPIC: i8 = 1;
 const SOURCE_DEFAULT: i8 = 5;
@@ -41,8 +41,8 @@ pub(crate) async fn describe_configs<C: Caller>(
 }
 
 async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) -> DescribeConfigsResponse {
-    let mut seen = HashSet::new();
-    request.resources.retain(|item| seen.insert((item.resource_type, item.resource_name.clone())));
+    let mut seen_resources = HashSet::new();
+    request.resources.retain(|item| seen_resources.insert((item.resource_type, item.resource_name.clone())));
     let lookup =
         join_bounded(request.resources.iter().map(|resource| read_configs(caller, resource)).collect()).await;
     let results = request.resources.into_iter().zip(lookup).map(|(resource, lookup)| {
@@ -59,7 +59,7 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
         let keys = resource.configuration_keys.filter(|keys| !keys.is_empty());
         let is_requested =
             |item: &ConfigEntry| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *item.name));
-        let source = if resource.resource_type == GROUP { SOURCE_GROUP } else { SOURCE_TOPIC };
+        let source = if resource.resource_type == RESOURCE_GROUP { SOURCE_GROUP } else { SOURCE_TOPIC };
         let entries = configs.into_iter().filter(is_requested).map(|item| {
             let documentation =
                 request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
@@ -83,9 +83,9 @@ fn config_result(config: ConfigEntry, set_source: i8, with_synonyms: bool) -> De
     let synonym = |value: &str, source| {
         DescribeConfigsSynonym::default().with_name(name.clone()).with_value(text(value)).with_source(source)
     };
-    let explicit = config.is_set.then(|| synonym(&config.value, set_source));
+    let explicit_synonym = config.is_set.then(|| synonym(&config.value, set_source));
     let default = config.default.as_deref().map(|default| synonym(default, SOURCE_DEFAULT));
-    let synonyms = explicit.into_iter().chain(default).filter(|_| with_synonyms).collect();
+    let synonyms = explicit_synonym.into_iter().chain(default).filter(|_| with_synonyms).collect();
     DescribeConfigsResourceResult::default()
         .with_name(name.clone())
         .with_value(text(&config.value))
@@ -102,21 +102,21 @@ async fn read_configs<C: Caller>(
     let cluster = caller.cluster_info();
     let name = resource.resource_name.as_str();
     match resource.resource_type {
-        TOPIC => {
+        RESOURCE_TOPIC => {
             let topic = find::by_name(caller, name).await?;
             let settings = match topic.is_internal() {
                 true => v1::StreamSettings::default(),
-                false => stream_catalog::read(caller, &topic).await?.1,
+                false => stream_catalog::get_stream(caller, &topic).await?.1,
             };
             Ok((settings::describe(&settings, replica_count(&cluster)), !topic.is_local()))
         }
-        GROUP => Ok((group_configs::describe(caller, name).await?, false)),
+        RESOURCE_GROUP => Ok((group_configs::describe(caller, name).await?, false)),
         // An empty name requests the dynamic defaults for all brokers, of which there are none.
-        BROKER if name.is_empty() => Ok((Vec::new(), true)),
-        BROKER if cluster.brokers.iter().any(|broker| broker_id(broker.node).to_string() == name) => {
+        RESOURCE_BROKER if name.is_empty() => Ok((Vec::new(), true)),
+        RESOURCE_BROKER if cluster.brokers.iter().any(|broker| broker_id(broker.node).to_string() == name) => {
             Ok((settings::broker_configs(replica_count(&cluster), &cluster), true))
         }
-        BROKER => {
+        RESOURCE_BROKER => {
             Err(TopicError::new(ResponseError::InvalidRequest, format!("broker {name:?} does not exist")))
         }
         _ => Err(TopicError::new(
@@ -127,7 +127,7 @@ async fn read_configs<C: Caller>(
 }
 
 /// The requested changes to one resource's configuration.
-struct Alteration {
+struct ConfigAlteration {
     resource_type: i8,
     name: StrBytes,
     /// Whether configuration keys that are not in `changes` revert to their defaults.
@@ -142,14 +142,14 @@ pub(crate) async fn alter_configs<C: Caller>(
     _version: i16,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
-    let alteration = request.resources.into_iter().map(|item| Alteration {
+    let alteration = request.resources.into_iter().map(|item| ConfigAlteration {
         resource_type: item.resource_type,
         name: item.resource_name,
         replace_all: true,
         changes: item.configs.into_iter().map(|config| (config.name, settings::SET, config.value)).collect(),
     });
-    let altered = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
-    let responses = altered.into_iter().map(|(alteration, error, message)| {
+    let alter_results = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
+    let responses = alter_results.into_iter().map(|(alteration, error, message)| {
         alter_configs_response::AlterConfigsResourceResponse::default()
             .with_resource_type(alteration.resource_type)
             .with_resource_name(alteration.name)
@@ -165,7 +165,7 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
     _version: i16,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
-    let alteration = request.resources.into_iter().map(|item| Alteration {
+    let alteration = request.resources.into_iter().map(|item| ConfigAlteration {
         resource_type: item.resource_type,
         name: item.resource_name,
         replace_all: false,
@@ -175,8 +175,8 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
             .map(|config| (config.name, config.config_operation, config.value))
             .collect(),
     });
-    let altered = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
-    let responses = altered.into_iter().map(|(alteration, error, message)| {
+    let alter_results = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
+    let responses = alter_results.into_iter().map(|(alteration, error, message)| {
         incremental_alter_configs_response::AlterConfigsResourceResponse::default()
             .with_resource_type(alteration.resource_type)
             .with_resource_name(alteration.name)
@@ -189,25 +189,25 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
 /// Applies the alterations, and returns each with its error code and message.
 async fn alter_all<C: Caller>(
     caller: &C,
-    alterations: Vec<Alteration>,
+    alterations: Vec<ConfigAlteration>,
     validate_only: bool,
-) -> Vec<(Alteration, i16, Option<StrBytes>)> {
-    let altered =
-        join_bounded(alterations.iter().map(|alteration| alter(caller, alteration, validate_only)).collect())
+) -> Vec<(ConfigAlteration, i16, Option<StrBytes>)> {
+    let alter_results =
+        join_bounded(alterations.iter().map(|alteration| alter_resource(caller, alteration, validate_only)).collect())
             .await;
-    let results = alterations.into_iter().zip(altered).map(|(alteration, altered)| match altered {
+    let results = alterations.into_iter().zip(alter_results).map(|(alteration, alter_results)| match alter_results {
         Ok(()) => (alteration, 0, None),
         Err(rejection) => (alteration, rejection.controller_code(), rejection.into_message()),
     });
     results.collect()
 }
 
-async fn alter<C: Caller>(
+async fn alter_resource<C: Caller>(
     caller: &C,
-    alteration: &Alteration,
+    alteration: &ConfigAlteration,
     validate_only: bool,
 ) -> Result<(), TopicError> {
-    if alteration.resource_type == GROUP {
+    if alteration.resource_type == RESOURCE_GROUP {
         return group_configs::alter(
             caller,
             &alteration.name,
@@ -217,7 +217,7 @@ async fn alter<C: Caller>(
         )
         .await;
     }
-    if alteration.resource_type != TOPIC {
+    if alteration.resource_type != RESOURCE_TOPIC {
         let message = "only topics and share groups can be configured through the Kafka API; configure a node in \
              its node.toml";
         return Err(TopicError::new(ResponseError::InvalidRequest, message));
@@ -229,23 +229,23 @@ async fn alter<C: Caller>(
             "configure the stream's main topic instead; its settings apply to all regions",
         ));
     }
-    let (stream, mut settings) = stream_catalog::read(caller, &topic).await?;
-    let before = settings.clone();
-    let mut configs = if alteration.replace_all { Configs::new() } else { settings::read(&settings) };
+    let (stream, mut settings) = stream_catalog::get_stream(caller, &topic).await?;
+    let previous_settings = settings.clone();
+    let mut configs = if alteration.replace_all { Configs::new() } else { settings::read_topic_configs(&settings) };
     let change = |(name, operation, value): &(StrBytes, i8, Option<StrBytes>)| {
-        settings::change(&mut configs, name, *operation, value.as_deref())
+        settings::apply_config_change(&mut configs, name, *operation, value.as_deref())
     };
-    let changed = alteration.changes.iter().try_for_each(change);
-    changed
-        .and_then(|()| settings::write(&configs, &mut settings, replica_count(&caller.cluster_info())))
+    let change_result = alteration.changes.iter().try_for_each(change);
+    change_result
+        .and_then(|()| settings::write_topic_configs(&configs, &mut settings, replica_count(&caller.cluster_info())))
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
     if validate_only {
         return check_can_manage(caller, topic.stream().name.as_str()).await;
     }
-    if settings == before {
+    if settings == previous_settings {
         return Ok(());
     }
-    stream_catalog::update(caller, stream, settings).await.map_err(TopicError::from_settings_error)
+    stream_catalog::update_settings(caller, stream, settings).await.map_err(TopicError::from_settings_error)
 }
 
 #[cfg(test)]
@@ -259,7 +259,7 @@ mod tests {
     /// Creates a backend whose stream `orders` has a retention of one minute and accepts only an update to two minutes.
     fn fake_backend() -> FakeBackend {
         let backend = FakeBackend::default();
-        backend.stream("orders", 2);
+        backend.create_stream("orders", 2);
         backend.on(|request: v1::GetStreamRequest| {
             let settings =
                 v1::StreamSettings { partitions: 2, retention_ms: Some(60_000), ..Default::default() };
@@ -285,13 +285,13 @@ mod tests {
                 .with_configuration_keys(None)
         };
         let retention =
-            resource(TOPIC, "eu.orders").with_configuration_keys(Some(vec!["retention.ms".into()]));
+            resource(RESOURCE_TOPIC, "eu.orders").with_configuration_keys(Some(vec!["retention.ms".into()]));
         let resources = vec![
-            resource(TOPIC, "orders"),
+            resource(RESOURCE_TOPIC, "orders"),
             retention,
-            resource(BROKER, "1"),
-            resource(BROKER, "9"),
-            resource(TOPIC, "none"),
+            resource(RESOURCE_BROKER, "1"),
+            resource(RESOURCE_BROKER, "9"),
+            resource(RESOURCE_TOPIC, "none"),
             resource(8, "1"),
         ];
         let request = DescribeConfigsRequest::default().with_resources(resources).with_include_synonyms(true);
@@ -319,7 +319,7 @@ mod tests {
     async fn altering_topic_updates_stream_settings() {
         let alteration =
             |resource_type, name: &'static str, replace_all, key: &'static str, value: &'static str| {
-                Alteration {
+                ConfigAlteration {
                     resource_type,
                     name: name.into(),
                     replace_all,
@@ -327,17 +327,17 @@ mod tests {
                 }
             };
         let alterations = vec![
-            alteration(TOPIC, "orders", false, "retention.ms", "120000"),
-            alteration(TOPIC, "orders", true, "retention.ms", "120000"),
+            alteration(RESOURCE_TOPIC, "orders", false, "retention.ms", "120000"),
+            alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "120000"),
             // The value is unchanged, so no update is sent.
-            alteration(TOPIC, "orders", true, "retention.ms", "60000"),
-            alteration(TOPIC, "orders", false, "retention.s", "1"),
-            alteration(TOPIC, "eu.orders", false, "retention.ms", "120000"),
-            alteration(BROKER, "1", false, "retention.ms", "120000"),
+            alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "60000"),
+            alteration(RESOURCE_TOPIC, "orders", false, "retention.s", "1"),
+            alteration(RESOURCE_TOPIC, "eu.orders", false, "retention.ms", "120000"),
+            alteration(RESOURCE_BROKER, "1", false, "retention.ms", "120000"),
         ];
         let backend = fake_backend();
-        let altered = alter_all(&backend.caller(), alterations, false).await;
-        let errors = altered.iter().map(|(_, error, message)| (*error, message.is_some()));
+        let alter_results = alter_all(&backend.caller(), alterations, false).await;
+        let errors = alter_results.iter().map(|(_, error, message)| (*error, message.is_some()));
         let expected = [(0, false), (0, false), (0, false), (40, true), (29, true), (42, true)];
         assert_eq!(errors.collect::<Vec<_>>(), expected);
         let updates = backend.calls().into_iter().filter(|path| path.ends_with("/UpdateStream"));

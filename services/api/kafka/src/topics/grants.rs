@@ -25,20 +25,20 @@ use super::operations::{ALL, ANY, CREATE, DESCRIBE, IDEMPOTENT_WRITE, READ, WRIT
 use crate::group_ids;
 
 /// Resource types (Kafka's `ResourceType`).
-pub(super) const TOPIC: i8 = 2;
-const GROUP: i8 = 3;
-const CLUSTER: i8 = 4;
+pub(super) const RESOURCE_TOPIC: i8 = 2;
+const RESOURCE_GROUP: i8 = 3;
+const RESOURCE_CLUSTER: i8 = 4;
 /// Name pattern types (Kafka's `PatternType`).
-const MATCH: i8 = 2;
-const LITERAL: i8 = 3;
-const PREFIXED: i8 = 4;
+const PATTERN_MATCH: i8 = 2;
+const PATTERN_LITERAL: i8 = 3;
+const PATTERN_PREFIXED: i8 = 4;
 /// The only supported `AclPermissionType`.
 const ALLOW: i8 = 3;
 
 /// Matches all topics, groups or hosts.
 const WILDCARD: &str = "*";
 
-const ROLES: [(&str, i8); 4] =
+const ROLE_OPERATIONS: [(&str, i8); 4] =
     [("viewer", DESCRIBE), ("publisher", WRITE), ("consumer", READ), ("developer", ALL)];
 
 /// An ALLOW ACL that applies to all hosts.
@@ -73,7 +73,7 @@ fn kafka_principal(principal: &str) -> String {
 
 /// Returns the ACLs that are equivalent to a grant, or none if Kafka cannot express it.
 pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
-    let operation = ROLES.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
+    let operation = ROLE_OPERATIONS.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
     let scope = grant.resource.strip_prefix(tenant).and_then(|resource| resource.strip_prefix('/'));
     let (Some(operation), Some(scope)) = (operation, scope) else { return Vec::new() };
     let acl = |resource_type, pattern_type, name: &str| Acl {
@@ -86,14 +86,14 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
     match (scope.split_once('@'), scope.strip_suffix('*')) {
         (Some((stream, group)), _) => {
             // A group that is named `*` must not appear as the wildcard.
-            let id = group_ids::id_of(group);
+            let id = group_ids::kafka_id_for(group);
             vec![
-                acl(TOPIC, LITERAL, stream),
-                acl(GROUP, LITERAL, if id == WILDCARD { group } else { id.as_str() }),
+                acl(RESOURCE_TOPIC, PATTERN_LITERAL, stream),
+                acl(RESOURCE_GROUP, PATTERN_LITERAL, if id == WILDCARD { group } else { id.as_str() }),
             ]
         }
-        (None, Some(prefix)) if !prefix.is_empty() => vec![acl(TOPIC, PREFIXED, prefix)],
-        _ => vec![acl(TOPIC, LITERAL, scope)],
+        (None, Some(prefix)) if !prefix.is_empty() => vec![acl(RESOURCE_TOPIC, PATTERN_PREFIXED, prefix)],
+        _ => vec![acl(RESOURCE_TOPIC, PATTERN_LITERAL, scope)],
     }
 }
 
@@ -134,12 +134,12 @@ impl Filter {
         let field_matches = |requested: i8, actual: i8| requested == ANY || requested == actual;
         let name_matches = |name: &String| match (self.pattern_type, acl.pattern_type) {
             // MATCH selects every ACL that would apply to a resource with this name.
-            (MATCH, PREFIXED) => name.starts_with(&acl.name),
-            (MATCH, _) => *name == acl.name || acl.name == WILDCARD,
+            (PATTERN_MATCH, PATTERN_PREFIXED) => name.starts_with(&acl.name),
+            (PATTERN_MATCH, _) => *name == acl.name || acl.name == WILDCARD,
             _ => *name == acl.name,
         };
         field_matches(self.resource_type, acl.resource_type)
-            && (self.pattern_type == MATCH || field_matches(self.pattern_type, acl.pattern_type))
+            && (self.pattern_type == PATTERN_MATCH || field_matches(self.pattern_type, acl.pattern_type))
             && self.name.as_ref().is_none_or(name_matches)
             && self.principal.as_ref().is_none_or(|principal| *principal == native_principal(&acl.principal))
             && self.host.as_ref().is_none_or(|host| host == WILDCARD)
@@ -170,35 +170,35 @@ pub(super) fn grants_for(
         return invalid_request("wildcard principals are not supported: specify each principal");
     }
     let related_acls = |resource_type: i8, operation: i8| -> Vec<&AclCreation> {
-        let is_related = |other: &&AclCreation| {
-            (other.resource_type, other.operation, other.permission_type) == (resource_type, operation, ALLOW)
-                && other.principal == acl.principal
+        let is_related = |other_acl: &&AclCreation| {
+            (other_acl.resource_type, other_acl.operation, other_acl.permission_type) == (resource_type, operation, ALLOW)
+                && other_acl.principal == acl.principal
         };
         creations.iter().filter(is_related).collect()
     };
-    let (topics, groups) = (related_acls(TOPIC, READ), related_acls(GROUP, READ));
-    let is_read = acl.operation == READ || acl.resource_type == GROUP;
+    let (topics, groups) = (related_acls(RESOURCE_TOPIC, READ), related_acls(RESOURCE_GROUP, READ));
+    let is_read = acl.operation == READ || acl.resource_type == RESOURCE_GROUP;
     match (acl.resource_type, acl.operation) {
-        (TOPIC, CREATE)
-            if related_acls(TOPIC, WRITE).iter().any(|other| other.resource_name == acl.resource_name) =>
+        (RESOURCE_TOPIC, CREATE)
+            if related_acls(RESOURCE_TOPIC, WRITE).iter().any(|other_acl| other_acl.resource_name == acl.resource_name) =>
         {
             // Accept CREATE without a grant, because `kafka-acls --producer` always adds it for brokers that create a
             // topic on the first write.
             return Ok(Vec::new());
         }
         // Every principal that can write can also write idempotently.
-        (CLUSTER, IDEMPOTENT_WRITE) => return Ok(Vec::new()),
-        (TOPIC | GROUP, _) if is_read && !can_be_paired(&topics, &groups) => {
+        (RESOURCE_CLUSTER, IDEMPOTENT_WRITE) => return Ok(Vec::new()),
+        (RESOURCE_TOPIC | RESOURCE_GROUP, _) if is_read && !can_be_paired(&topics, &groups) => {
             return invalid_request(
                 "an ACL for a specific group requires a specific topic: use literal names for the group \
                  and the topic, or allow every group with `*`",
             );
         }
-        (TOPIC, _) => {}
+        (RESOURCE_TOPIC, _) => {}
         // A group ACL needs no grant of its own: a named group is part of its topics' grants, and any topic grant
         // implies the wildcard group.
-        (GROUP, READ | DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => return Ok(Vec::new()),
-        (GROUP, _) => {
+        (RESOURCE_GROUP, READ | DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => return Ok(Vec::new()),
+        (RESOURCE_GROUP, _) => {
             return invalid_request(
                 "an ACL for a specific group must be in the same request as the topic's ACL, but \
                  `kafka-acls` sends two requests. Use `meridian grant create PRINCIPAL consumer \
@@ -213,7 +213,7 @@ pub(super) fn grants_for(
             );
         }
     }
-    let Some((role, _)) = ROLES.iter().find(|(_, operation)| *operation == acl.operation) else {
+    let Some((role, _)) = ROLE_OPERATIONS.iter().find(|(_, operation)| *operation == acl.operation) else {
         return invalid_request(
             "topic ACLs support only READ, WRITE, DESCRIBE and ALL; ALL includes creating, altering and \
              deleting the topic",
@@ -221,15 +221,15 @@ pub(super) fn grants_for(
     };
     let name = acl.resource_name.as_str();
     let resources = match acl.resource_pattern_type {
-        LITERAL if is_read && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) => {
+        PATTERN_LITERAL if is_read && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) => {
             let mut resources = Vec::new();
             for group in &groups {
                 resources.push(format!("{name}@{}", group_ids::name_of(&group.resource_name)?));
             }
             resources
         }
-        LITERAL => vec![name.to_owned()],
-        PREFIXED => vec![format!("{name}*")],
+        PATTERN_LITERAL => vec![name.to_owned()],
+        PATTERN_PREFIXED => vec![format!("{name}*")],
         _ => return invalid_request("the pattern type of an ACL must be LITERAL or PREFIXED"),
     };
     let grant = |resources: String| v1::Grant {
@@ -245,12 +245,12 @@ fn invalid_request<T>(message: &str) -> Result<T, TopicError> {
 }
 
 fn is_wildcard(acl: &AclCreation) -> bool {
-    acl.resource_pattern_type == LITERAL && &*acl.resource_name == WILDCARD
+    acl.resource_pattern_type == PATTERN_LITERAL && &*acl.resource_name == WILDCARD
 }
 
 /// Whether grants can allow exactly these groups to read exactly these topics.
 fn can_be_paired(topics: &[&AclCreation], groups: &[&AclCreation]) -> bool {
-    let is_specific = |acl: &&AclCreation| acl.resource_pattern_type == LITERAL && !is_wildcard(acl);
+    let is_specific = |acl: &&AclCreation| acl.resource_pattern_type == PATTERN_LITERAL && !is_wildcard(acl);
     groups.is_empty()
         || groups.iter().any(|group| is_wildcard(group))
         || topics.iter().chain(groups).all(is_specific)
@@ -294,15 +294,15 @@ mod tests {
     #[test]
     fn topic_acl_maps_to_stream_role() {
         for (acl, grant) in [
-            (acl(TOPIC, LITERAL, "orders", READ), "consumer shop/orders"),
-            (acl(TOPIC, PREFIXED, "or", WRITE), "publisher shop/or*"),
-            (acl(TOPIC, LITERAL, "*", DESCRIBE), "viewer shop/*"),
-            (acl(TOPIC, LITERAL, "orders", ALL), "developer shop/orders"),
+            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ), "consumer shop/orders"),
+            (acl(RESOURCE_TOPIC, PATTERN_PREFIXED, "or", WRITE), "publisher shop/or*"),
+            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", DESCRIBE), "viewer shop/*"),
+            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", ALL), "developer shop/orders"),
         ] {
             assert_eq!(grants_of_request(std::slice::from_ref(&acl)), [ok_grants(&[grant])]);
             let grants = grants_for(&acl, &[], "shop").unwrap();
             let expected = Acl {
-                resource_type: TOPIC,
+                resource_type: RESOURCE_TOPIC,
                 pattern_type: acl.resource_pattern_type,
                 name: acl.resource_name.to_string(),
                 principal: "User:ada".to_owned(),
@@ -315,10 +315,10 @@ mod tests {
 
     #[test]
     fn combined_acls_grant_no_more_than_requested() {
-        let topic = |operation| acl(TOPIC, LITERAL, "orders", operation);
-        let group = |name| acl(GROUP, LITERAL, name, READ);
+        let topic = |operation| acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", operation);
+        let group = |name| acl(RESOURCE_GROUP, PATTERN_LITERAL, name, READ);
         let no_grants = ok_grants(&[]);
-        let rejected: Result<Vec<String>, i16> = Err(42);
+        let rejection: Result<Vec<String>, i16> = Err(42);
         let group_consumer = ok_grants(&["consumer shop/orders@billing"]);
         let viewer = ok_grants(&["viewer shop/orders"]);
         assert_eq!(
@@ -330,7 +330,7 @@ mod tests {
                 topic(WRITE),
                 topic(DESCRIBE),
                 topic(CREATE),
-                acl(CLUSTER, LITERAL, "kafka-cluster", IDEMPOTENT_WRITE)
+                acl(RESOURCE_CLUSTER, PATTERN_LITERAL, "kafka-cluster", IDEMPOTENT_WRITE)
             ]),
             [ok_grants(&["publisher shop/orders"]), viewer, no_grants.clone(), no_grants.clone()]
         );
@@ -339,24 +339,24 @@ mod tests {
             [ok_grants(&["consumer shop/orders"]), no_grants.clone()]
         );
         assert_eq!(grants_of_request(&[group("*")]), [no_grants], "the tool asks for its topic by itself");
-        let all_topics = acl(TOPIC, LITERAL, "*", READ);
-        assert_eq!(grants_of_request(&[all_topics, group("billing")]), [rejected.clone(), rejected.clone()]);
+        let all_topics = acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", READ);
+        assert_eq!(grants_of_request(&[all_topics, group("billing")]), [rejection.clone(), rejection.clone()]);
         assert_eq!(
             grants_of_request(&[group("billing"), topic(CREATE)]),
-            [rejected.clone(), rejected.clone()]
+            [rejection.clone(), rejection.clone()]
         );
-        let denied = topic(READ).with_permission_type(2);
+        let deny_acl = topic(READ).with_permission_type(2);
         let host_specific = topic(READ).with_host("10.0.0.1".into());
         let any_user = topic(READ).with_principal("User:*".into());
         assert_eq!(
-            grants_of_request(&[denied, host_specific, any_user]),
-            [rejected.clone(), rejected.clone(), rejected]
+            grants_of_request(&[deny_acl, host_specific, any_user]),
+            [rejection.clone(), rejection.clone(), rejection]
         );
     }
 
     #[test]
     fn grant_uses_native_group_name() {
-        let requested = [acl(TOPIC, LITERAL, "orders", READ), acl(GROUP, LITERAL, "my group", READ)];
+        let requested = [acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ), acl(RESOURCE_GROUP, PATTERN_LITERAL, "my group", READ)];
         let resource = "shop/orders@_kafka.my_20group";
         assert_eq!(grants_of_request(&requested)[0], Ok(vec![format!("consumer {resource}")]));
         let grant =
@@ -396,10 +396,10 @@ mod tests {
         assert_eq!(matching(&match_all), ["orders", "mail", "or", "*"]);
         let topics = match_all
             .clone()
-            .with_resource_type_filter(TOPIC)
+            .with_resource_type_filter(RESOURCE_TOPIC)
             .with_resource_name_filter(Some("orders".into()));
         assert_eq!(matching(&topics), ["orders"]);
-        assert_eq!(matching(&topics.clone().with_pattern_type_filter(MATCH)), ["orders", "or", "*"]);
+        assert_eq!(matching(&topics.clone().with_pattern_type_filter(PATTERN_MATCH)), ["orders", "or", "*"]);
         assert_eq!(matching(&match_all.clone().with_operation(WRITE)), ["or"]);
         assert_eq!(matching(&match_all.clone().with_principal_filter(Some("service:mail".into()))), [""; 0]);
         assert_eq!(matching(&match_all.with_principal_filter(Some("User:service:billing".into()))).len(), 4);

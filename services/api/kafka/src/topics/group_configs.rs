@@ -8,16 +8,16 @@ use meridian_wire::{Reason, v1};
 use super::TopicError;
 use super::permissions::check_permission;
 use super::settings::{ConfigEntry, ConfigType, DELETE, SET};
-use crate::groups::{list_queue_settings, preset_queue, put_queue_settings, store_preset, stored_preset};
+use crate::groups::{list_queue_settings, prepare_preset_queue, put_queue_settings, store_preset, stored_preset};
 use crate::topic::internal::SHARE_STATE_STREAM;
 use crate::{Caller, group_ids};
 
-const OFFSET_RESET: &str = "share.auto.offset.reset";
+const OFFSET_RESET_CONFIG: &str = "share.auto.offset.reset";
 const LOCK_DURATION: &str = "share.record.lock.duration.ms";
 const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
 const ISOLATION_LEVEL: &str = "share.isolation.level";
 /// The permission to change a queue.
-const CONSUME: &str = "consume";
+const CONSUME_PERMISSION: &str = "consume";
 /// The only supported offset reset policy for new queues.
 const EARLIEST: &str = "earliest";
 /// The only isolation level that queues support.
@@ -32,7 +32,7 @@ pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<Conf
     };
     let definitions = [
         (
-            OFFSET_RESET,
+            OFFSET_RESET_CONFIG,
             ConfigType::Text,
             EARLIEST,
             None,
@@ -86,45 +86,45 @@ pub(super) async fn alter<C: Caller>(
     validate_only: bool,
 ) -> Result<(), TopicError> {
     let invalid = |message| TopicError::new(ResponseError::InvalidConfig, message);
-    let mut pending = if replace_all {
+    let mut queue_changes = if replace_all {
         QueueChanges { lease_ms: Some(0), max_tries: Some(0) }
     } else {
         QueueChanges::default()
     };
     for (key, operation, value) in changes {
-        pending.record(key, *operation, value.as_deref()).map_err(invalid)?;
+        queue_changes.record(key, *operation, value.as_deref()).map_err(invalid)?;
     }
-    if pending == QueueChanges::default() {
+    if queue_changes == QueueChanges::default() {
         return Ok(());
     }
     let name = group_ids::name_of(id)?;
     let mut queues = list_queue_settings(caller, name.as_str()).await?;
     let preset = stored_preset(caller, &name).await?;
-    let sets_value = [pending.lease_ms, pending.max_tries].into_iter().flatten().any(|number| number > 0);
-    let is_new = queues.is_empty() && preset.is_none() && sets_value;
+    let sets_value = [queue_changes.lease_ms, queue_changes.max_tries].into_iter().flatten().any(|number| number > 0);
+    let needs_new_preset = queues.is_empty() && preset.is_none() && sets_value;
     // A client that may not store a preset in the catalog can still store it as a placeholder queue, if it has a grant
     // on `SHARE_STATE_STREAM`.
-    let may_use_placeholder = is_new && caller.cached_stream(SHARE_STATE_STREAM).is_some();
+    let may_use_placeholder = needs_new_preset && caller.cached_stream(SHARE_STATE_STREAM).is_some();
     if validate_only {
         for (stream, _) in &queues {
-            check_permission(caller, CONSUME, &format!("{stream}@{name}")).await?;
+            check_permission(caller, CONSUME_PERMISSION, &format!("{stream}@{name}")).await?;
         }
         if may_use_placeholder {
-            check_permission(caller, CONSUME, &format!("{SHARE_STATE_STREAM}@{name}")).await?;
-        } else if queues.is_empty() && (is_new || preset.is_some()) {
-            check_permission(caller, CONSUME, "*").await?;
+            check_permission(caller, CONSUME_PERMISSION, &format!("{SHARE_STATE_STREAM}@{name}")).await?;
+        } else if queues.is_empty() && (needs_new_preset || preset.is_some()) {
+            check_permission(caller, CONSUME_PERMISSION, "*").await?;
         }
         return Ok(());
     }
-    if is_new || preset.is_some() {
+    if needs_new_preset || preset.is_some() {
         let mut preset = preset.unwrap_or_default();
-        pending.apply_to(&mut preset);
+        queue_changes.apply_to(&mut preset);
         let result = store_preset(caller, &name, preset).await;
         let reason = result.as_ref().err().map(|error| error.reason);
         let (is_denied, has_old_nodes) =
             (reason == Some(Reason::PermissionDenied), reason == Some(Reason::CatalogRefused));
-        let result = if is_new && has_old_nodes || may_use_placeholder && is_denied {
-            preset_queue(caller).await.map(|placeholder| queues.push(placeholder))
+        let result = if needs_new_preset && has_old_nodes || may_use_placeholder && is_denied {
+            prepare_preset_queue(caller).await.map(|placeholder| queues.push(placeholder))
         } else if is_denied && !queues.is_empty() {
             // Ignore the denied preset update, because the client can still change the group's existing queues.
             Ok(())
@@ -132,7 +132,7 @@ pub(super) async fn alter<C: Caller>(
             result
         };
         result.map_err(|mut error| {
-            if is_new {
+            if needs_new_preset {
                 error.message = format!(
                     "cannot store the settings of share group {id}, which has not subscribed to a topic yet. \
                      Start a member first, or use `meridian queue create STREAM {name}`. Cause: {}",
@@ -142,7 +142,7 @@ pub(super) async fn alter<C: Caller>(
             TopicError::from_settings_error(error)
         })?;
     }
-    queues.iter_mut().for_each(|(_, settings)| pending.apply_to(settings));
+    queues.iter_mut().for_each(|(_, settings)| queue_changes.apply_to(settings));
     put_queue_settings(caller, name.as_str(), queues).await.map_err(TopicError::from_settings_error)
 }
 
@@ -168,8 +168,8 @@ impl QueueChanges {
         match key {
             LOCK_DURATION => self.lease_ms = number(|ms, key| check_lease(ms.into(), key))?,
             DELIVERY_LIMIT => self.max_tries = number(check_tries)?,
-            OFFSET_RESET if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
-            OFFSET_RESET => {
+            OFFSET_RESET_CONFIG if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
+            OFFSET_RESET_CONFIG => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
                     "a new share group starts at the {EARLIEST} event. To start elsewhere, use {advice}. \
@@ -205,40 +205,40 @@ mod tests {
 
     #[tokio::test]
     async fn validate_only_needs_the_permission_of_the_change() {
-        for (granted, is_allowed) in [("shop/orders@mails", true), ("shop/orders@other", false)] {
-            let bus = FakeBackend::default();
-            bus.on(|_: v1::WhoAmIRequest| {
+        for (granted_resource, is_allowed) in [("shop/orders@mails", true), ("shop/orders@other", false)] {
+            let backend = FakeBackend::default();
+            backend.on(|_: v1::WhoAmIRequest| {
                 Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..Default::default() })
             });
-            bus.on(|_: v1::ListGroupsRequest| {
+            backend.on(|_: v1::ListGroupsRequest| {
                 let stream = Some(v1::StreamRef { stream: "orders".into(), ..Default::default() });
                 let groups = vec![v1::GroupSummary { stream, is_queue: true, ..Default::default() }];
                 Ok(v1::ListGroupsResponse { groups, ..Default::default() })
             });
-            bus.on(|_: v1::GetGroupRequest| {
+            backend.on(|_: v1::GetGroupRequest| {
                 let group = v1::Group { queue: Some(Default::default()), ..Default::default() };
                 Ok(v1::GetGroupResponse { group: Some(group) })
             });
-            bus.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
-            bus.on(move |request: v1::CheckAccessRequest| {
-                let allowed = request.permission == "consume" && request.resource == granted;
+            backend.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
+            backend.on(move |request: v1::CheckAccessRequest| {
+                let allowed = request.permission == "consume" && request.resource == granted_resource;
                 Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
             });
             let changes = [(LOCK_DURATION.into(), SET, Some("15000".into()))];
-            let result = alter(&bus.caller(), "mails", &changes, false, true).await;
-            assert_eq!(result.is_ok(), is_allowed, "{granted}");
+            let result = alter(&backend.caller(), "mails", &changes, false, true).await;
+            assert_eq!(result.is_ok(), is_allowed, "{granted_resource}");
         }
     }
 
     #[tokio::test]
-    async fn a_placeholder_queue_is_created_only_while_the_cluster_has_old_nodes() {
+    async fn creates_placeholder_queue_only_with_old_nodes() {
         for has_old_nodes in [false, true] {
-            let bus = FakeBackend::default();
-            bus.on(|_: v1::ListGroupsRequest| Ok(Default::default()));
-            bus.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
-            bus.on(|_: v1::CreateStreamRequest| Ok(Default::default()));
-            bus.on(|_: v1::PutQueueRequest| Ok(Default::default()));
-            bus.on(move |request: v1::PutShareGroupSettingsRequest| {
+            let backend = FakeBackend::default();
+            backend.on(|_: v1::ListGroupsRequest| Ok(Default::default()));
+            backend.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
+            backend.on(|_: v1::CreateStreamRequest| Ok(Default::default()));
+            backend.on(|_: v1::PutQueueRequest| Ok(Default::default()));
+            backend.on(move |request: v1::PutShareGroupSettingsRequest| {
                 assert_eq!(request.settings.unwrap().lease_ms, 15_000);
                 if has_old_nodes {
                     return Err(meridian_wire::ApiError::new(Reason::CatalogRefused, "upgrade the node"));
@@ -246,16 +246,16 @@ mod tests {
                 Ok(v1::PutShareGroupSettingsResponse { changed: true })
             });
             let changes = [(LOCK_DURATION.into(), SET, Some("15000".into()))];
-            alter(&bus.caller(), "mails", &changes, false, false).await.unwrap();
-            assert_eq!(bus.calls().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
+            alter(&backend.caller(), "mails", &changes, false, false).await.unwrap();
+            assert_eq!(backend.calls().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
         }
     }
 
     #[test]
     fn accepts_only_supported_queue_settings() {
-        let mut pending = QueueChanges::default();
+        let mut queue_changes = QueueChanges::default();
         let invalid = [
-            (OFFSET_RESET, "latest"),
+            (OFFSET_RESET_CONFIG, "latest"),
             (LOCK_DURATION, "0"),
             (LOCK_DURATION, "999"),
             (DELIVERY_LIMIT, "1001"),
@@ -264,21 +264,21 @@ mod tests {
             ("other", "x"),
         ];
         for (key, value) in invalid {
-            assert!(pending.record(key, SET, Some(value)).is_err(), "{key}");
+            assert!(queue_changes.record(key, SET, Some(value)).is_err(), "{key}");
         }
-        for (key, value) in [(OFFSET_RESET, "earliest"), (ISOLATION_LEVEL, "read_committed")] {
-            assert_eq!((pending.record(key, SET, Some(value)), &pending), (Ok(()), &QueueChanges::default()));
+        for (key, value) in [(OFFSET_RESET_CONFIG, "earliest"), (ISOLATION_LEVEL, "read_committed")] {
+            assert_eq!((queue_changes.record(key, SET, Some(value)), &queue_changes), (Ok(()), &QueueChanges::default()));
         }
-        pending.record(LOCK_DURATION, SET, Some("15000")).unwrap();
-        pending.record(DELIVERY_LIMIT, DELETE, None).unwrap();
+        queue_changes.record(LOCK_DURATION, SET, Some("15000")).unwrap();
+        queue_changes.record(DELIVERY_LIMIT, DELETE, None).unwrap();
         let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };
-        pending.apply_to(&mut settings);
+        queue_changes.apply_to(&mut settings);
         assert_eq!((settings.lease_ms, settings.max_tries, settings.delay_ms), (15_000, 0, 7));
     }
 
     #[test]
     fn offset_reset_error_names_queue_create_flags() {
-        let message = QueueChanges::default().record(OFFSET_RESET, SET, Some("latest")).unwrap_err();
+        let message = QueueChanges::default().record(OFFSET_RESET_CONFIG, SET, Some("latest")).unwrap_err();
         for part in ["queue create --from", "--max-tries for share.delivery", "--lease for share.record"] {
             assert!(message.contains(part), "{message}");
         }

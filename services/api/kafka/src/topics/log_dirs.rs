@@ -13,7 +13,7 @@ use kafka_protocol::protocol::StrBytes;
 
 use super::join_bounded;
 use super::names::{self, Topic};
-use super::offsets::by_lane;
+use super::offsets::extents_by_lane;
 use super::replicas::{broker_id, replica_nodes};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo};
@@ -31,19 +31,19 @@ pub(crate) async fn describe_log_dirs<C: Caller>(
 }
 
 async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
-    let (cluster, visible) = (caller.cluster_info(), names::all(&caller.streams()));
+    let (cluster, visible_topics) = (caller.cluster_info(), names::topics_by_name(&caller.streams()));
     let mut lookups = Vec::new();
     match request.topics {
         None => {
-            for topic in visible.values() {
+            for topic in visible_topics.values() {
                 let partitions = (0..topic.stream().partitions.cast_signed()).collect();
                 lookups.push(partition_sizes(caller, &cluster, topic, partitions));
             }
         }
-        Some(requested) => {
-            let mut seen = HashSet::new();
-            for entry in requested {
-                if let Some(topic) = visible.get(entry.topic.as_str()).filter(|topic| seen.insert(topic.id()))
+        Some(requested_topics) => {
+            let mut seen_topic_ids = HashSet::new();
+            for entry in requested_topics {
+                if let Some(topic) = visible_topics.get(entry.topic.as_str()).filter(|topic| seen_topic_ids.insert(topic.id()))
                 {
                     lookups.push(partition_sizes(caller, &cluster, topic, entry.partitions));
                 }
@@ -64,7 +64,7 @@ async fn partition_sizes<C: Caller>(
     topic: &Topic,
     partitions: Vec<i32>,
 ) -> DescribeLogDirsTopic {
-    let extents = by_lane(caller.extents(topic.stream(), None).await.unwrap_or_default());
+    let extents = extents_by_lane(caller.extents(topic.stream(), None).await.unwrap_or_default());
     let partitions = partitions.into_iter().filter_map(|index| {
         let extent = extents.get(&topic.lane(index)?)?;
         let is_local =
@@ -91,7 +91,7 @@ mod tests {
     async fn sizes_are_reported_for_all_partitions_or_the_requested_ones() {
         let backend = FakeBackend::default();
         let lane =
-            Lane { stream: backend.stream("orders", 2).id, partition: Partition(1), origin: LOCAL_ORIGIN };
+            Lane { stream: backend.create_stream("orders", 2).id, partition: Partition(1), origin: LOCAL_ORIGIN };
         backend.append(lane, batch(&["a"])).unwrap();
         let list_sizes = async |topics: Option<Vec<DescribableLogDirTopic>>| {
             let response =
@@ -111,11 +111,11 @@ mod tests {
             list_sizes(None).await,
             ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", non_empty_row.as_str()]
         );
-        let requested = ["orders", "none"].map(|name| {
+        let requested_topics = ["orders", "none"].map(|name| {
             DescribableLogDirTopic::default()
                 .with_topic(TopicName(StrBytes::from_static_str(name)))
                 .with_partitions(vec![1, 2])
         });
-        assert_eq!(list_sizes(Some(requested.to_vec())).await, [non_empty_row]);
+        assert_eq!(list_sizes(Some(requested_topics.to_vec())).await, [non_empty_row]);
     }
 }

@@ -50,25 +50,25 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
     let wants_all = request.topics.as_ref().is_none_or(|topics| version == 0 && topics.is_empty());
     let mut topics = Vec::new();
     if wants_all {
-        for topic in names::listed(&caller.streams()).values() {
+        for topic in names::listed_topics(&caller.streams()).values() {
             topics.push(
                 topic_metadata(topic, &cluster)
-                    .with_topic_authorized_operations(permissions.on_topic(topic).await),
+                    .with_topic_authorized_operations(permissions.topic_operations(topic).await),
             );
         }
     } else {
         let mut requested = request.topics.unwrap_or_default();
-        let mut seen = HashSet::new();
-        requested.retain(|topic| seen.insert((topic.topic_id, topic.name.clone())));
+        let mut seen_topics = HashSet::new();
+        requested.retain(|topic| seen_topics.insert((topic.topic_id, topic.name.clone())));
         let auto_create = cluster.auto_create_topics && request.allow_auto_topic_creation;
-        let found = join_bounded(
+        let lookup_result = join_bounded(
             requested.iter().map(|topic| find_or_create(caller, topic, auto_create, &cluster)).collect(),
         )
         .await;
-        for (requested, found) in requested.into_iter().zip(found) {
-            topics.push(match found {
+        for (requested, lookup_result) in requested.into_iter().zip(lookup_result) {
+            topics.push(match lookup_result {
                 Ok(topic) => topic_metadata(&topic, &cluster)
-                    .with_topic_authorized_operations(permissions.on_topic(&topic).await),
+                    .with_topic_authorized_operations(permissions.topic_operations(&topic).await),
                 Err(error) => MetadataResponseTopic::default()
                     .with_error_code(error.code())
                     .with_name(requested.name)
@@ -77,7 +77,7 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
         }
     }
     let permissions =
-        Permissions::load(caller, request.include_cluster_authorized_operations).await.on_cluster().await;
+        Permissions::load(caller, request.include_cluster_authorized_operations).await.cluster_operations().await;
     MetadataResponse::default()
         .with_brokers(brokers(&cluster))
         .with_controller_id(broker_id(cluster.local_node))
@@ -93,8 +93,8 @@ async fn find_or_create<C: Caller>(
     auto_create: bool,
     cluster: &ClusterInfo,
 ) -> Result<Topic, ResponseError> {
-    let found = look_up(caller, requested);
-    let is_missing = matches!(found, Err(ResponseError::UnknownTopicOrPartition));
+    let lookup_result = find_topic_locally(caller, requested);
+    let is_missing = matches!(lookup_result, Err(ResponseError::UnknownTopicOrPartition));
     // Never auto-create a name such as `eu.orders`: it would permanently hide eu's part of a later stream `orders`.
     // Kafka's internal topics, such as `__transaction_state`, would never contain what their readers expect.
     let is_reserved = |name: &TopicName| {
@@ -103,16 +103,16 @@ async fn find_or_create<C: Caller>(
     };
     let Some(name) = requested.name.clone().filter(|name| auto_create && is_missing && !is_reserved(name))
     else {
-        return found;
+        return lookup_result;
     };
     // Query the catalog before creating the topic, because a lookup fails immediately if the catalog has no leader,
     // whereas a creation would wait for one.
     match find::by_name(caller, &name).await {
         Err(error) if error.reason == Reason::StreamNotFound => {}
-        found => return found.map_err(|error| lookup_error(&error)),
+        lookup_result => return lookup_result.map_err(|error| lookup_error(&error)),
     }
-    match admin::create_default(caller, name).await {
-        Ok(()) => look_up(caller, requested),
+    match admin::create_default_topic(caller, name).await {
+        Ok(()) => find_topic_locally(caller, requested),
         Err(error) if error.is_retriable() => Err(ResponseError::LeaderNotAvailable),
         Err(error) => Err(error),
     }
@@ -120,7 +120,7 @@ async fn find_or_create<C: Caller>(
 
 /// Looks up a topic in local state only, as a Kafka broker does, because later requests on the connection wait for this
 /// response.
-fn look_up<C: Caller>(caller: &C, requested: &MetadataRequestTopic) -> Result<Topic, ResponseError> {
+fn find_topic_locally<C: Caller>(caller: &C, requested: &MetadataRequestTopic) -> Result<Topic, ResponseError> {
     if !requested.topic_id.is_nil() {
         return find::by_id(caller, requested.topic_id).ok_or(ResponseError::UnknownTopicId);
     }
@@ -164,7 +164,7 @@ fn topic_metadata(topic: &Topic, cluster: &ClusterInfo) -> MetadataResponseTopic
             .with_error_code(error)
             .with_partition_index(partition.cast_signed())
             .with_leader_id(leader)
-            .with_leader_epoch(topic.epoch())
+            .with_leader_epoch(topic.leader_epoch())
             .with_isr_nodes(nodes.clone())
             .with_replica_nodes(nodes)
     });
@@ -191,7 +191,7 @@ pub(crate) async fn describe_cluster<C: Caller>(
             .with_endpoint_type(request.endpoint_type);
     }
     let permissions =
-        Permissions::load(caller, request.include_cluster_authorized_operations).await.on_cluster().await;
+        Permissions::load(caller, request.include_cluster_authorized_operations).await.cluster_operations().await;
     let brokers = brokers(&cluster).into_iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(broker.node_id)
@@ -230,22 +230,22 @@ async fn describe_page<C: Caller>(
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
     let (cluster, permissions) = (caller.cluster_info(), Permissions::load(caller, true).await);
-    let (first_topic, mut from) = match &request.cursor {
+    let (first_topic, mut first_partition) = match &request.cursor {
         Some(cursor) => (cursor.topic_name.to_string(), cursor.partition_index.max(0).cast_unsigned()),
         None => (String::new(), 0),
     };
     let mut names: BTreeSet<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
     if names.is_empty() {
-        names = names::listed(&caller.streams()).into_keys().collect();
+        names = names::listed_topics(&caller.streams()).into_keys().collect();
     }
-    let mut remaining = request.response_partition_limit.clamp(1, MAX_PAGE_PARTITIONS).cast_unsigned();
+    let mut partitions_left = request.response_partition_limit.clamp(1, MAX_PAGE_PARTITIONS).cast_unsigned();
     let mut response = DescribeTopicPartitionsResponse::default();
     for name in names.range(first_topic.clone()..) {
         if *name != first_topic {
-            from = 0;
+            first_partition = 0;
         }
-        if remaining == 0 {
-            return response.with_next_cursor(Some(cursor(name, from)));
+        if partitions_left == 0 {
+            return response.with_next_cursor(Some(page_cursor(name, first_partition)));
         }
         let entry = DescribeTopicPartitionsResponseTopic::default().with_name(Some(topic_name(name)));
         let topic = match find::by_name(caller, name).await {
@@ -255,25 +255,25 @@ async fn describe_page<C: Caller>(
                 continue;
             }
         };
-        let end = topic.stream().partitions.min(from.saturating_add(remaining));
-        remaining -= end.saturating_sub(from);
+        let end_partition = topic.stream().partitions.min(first_partition.saturating_add(partitions_left));
+        partitions_left -= end_partition.saturating_sub(first_partition);
         let entry = entry
             .with_topic_id(topic.id())
             .with_is_internal(topic.is_hidden())
-            .with_topic_authorized_operations(permissions.on_topic(&topic).await)
+            .with_topic_authorized_operations(permissions.topic_operations(&topic).await)
             .with_partitions(
-                (from..end).map(|partition| partition_description(&topic, partition, &cluster)).collect(),
+                (first_partition..end_partition).map(|partition| partition_description(&topic, partition, &cluster)).collect(),
             );
         response.topics.push(entry);
-        if end < topic.stream().partitions {
-            return response.with_next_cursor(Some(cursor(name, end)));
+        if end_partition < topic.stream().partitions {
+            return response.with_next_cursor(Some(page_cursor(name, end_partition)));
         }
     }
     response
 }
 
 /// Builds the cursor at which the next page starts.
-fn cursor(name: &str, partition: u32) -> Cursor {
+fn page_cursor(name: &str, partition: u32) -> Cursor {
     Cursor::default().with_topic_name(topic_name(name)).with_partition_index(partition.cast_signed())
 }
 
@@ -288,7 +288,7 @@ fn partition_description(
         .with_error_code(error)
         .with_partition_index(partition.cast_signed())
         .with_leader_id(leader)
-        .with_leader_epoch(topic.epoch())
+        .with_leader_epoch(topic.leader_epoch())
         .with_isr_nodes(nodes.clone())
         .with_replica_nodes(nodes)
         // These lists default to null, which makes the Java client fail.
@@ -329,13 +329,13 @@ mod tests {
     #[tokio::test]
     async fn empty_topic_list_means_all_only_in_v0() {
         let backend = FakeBackend::default();
-        backend.stream("orders", 2);
+        backend.create_stream("orders", 2);
         for version in 0..=13 {
-            let all = ["__consumer_offsets 0", "eu.orders 0", "orders 0"];
-            let none: [&str; 0] = [];
-            assert_eq!(topic_summaries(&backend, version, None).await, all);
+            let all_topics = ["__consumer_offsets 0", "eu.orders 0", "orders 0"];
+            let no_topics: [&str; 0] = [];
+            assert_eq!(topic_summaries(&backend, version, None).await, all_topics);
             let for_empty_list = topic_summaries(&backend, version, Some(Vec::new())).await;
-            assert_eq!(for_empty_list, if version == 0 { &all[..] } else { &none[..] }, "{version}");
+            assert_eq!(for_empty_list, if version == 0 { &all_topics[..] } else { &no_topics[..] }, "{version}");
             let by_name = ["orders", "none", "orders"].map(request_topic).to_vec();
             assert_eq!(topic_summaries(&backend, version, Some(by_name)).await, ["orders 0", "none 3"]);
         }
@@ -346,7 +346,7 @@ mod tests {
         let backend = FakeBackend::default();
         let handler_backend = backend.clone();
         backend.on(move |request: v1::CreateStreamRequest| {
-            handler_backend.stream(&request.stream.unwrap().stream, request.settings.unwrap().partitions);
+            handler_backend.create_stream(&request.stream.unwrap().stream, request.settings.unwrap().partitions);
             Ok(v1::CreateStreamResponse { created: true, ..v1::CreateStreamResponse::default() })
         });
         let by_name = || Some(["eu.bills", "shop.orders"].map(request_topic).to_vec());
@@ -364,7 +364,7 @@ mod tests {
     #[tokio::test]
     async fn marks_internal_topics() {
         let backend = FakeBackend::default();
-        backend.stream("orders", 2);
+        backend.create_stream("orders", 2);
         let topics =
             build_metadata(&backend.caller(), 12, MetadataRequest::default().with_topics(None)).await.topics;
         assert_eq!(topics.iter().map(|topic| topic.is_internal).collect::<Vec<_>>(), [true, false, false]);
@@ -374,15 +374,15 @@ mod tests {
     #[tokio::test]
     async fn finds_topic_by_id() {
         let backend = FakeBackend::default();
-        let topic = Topic::for_origin(backend.stream("orders", 3), REMOTE_ORIGIN).unwrap();
+        let topic = Topic::for_origin(backend.create_stream("orders", 3), REMOTE_ORIGIN).unwrap();
         let ids = [topic.id(), Uuid::from_u128(7)];
         let requested = ids.map(|id| MetadataRequestTopic::default().with_topic_id(id).with_name(None));
         let request = MetadataRequest::default().with_topics(Some(requested.to_vec()));
         let response = build_metadata(&backend.caller(), 12, request).await;
         response.encode(&mut BytesMut::new(), 12).unwrap();
-        let [known, unknown] = &response.topics[..] else { panic!("{:?}", response.topics) };
-        assert_eq!((known.name.clone(), known.partitions.len()), (Some(topic_name("eu.orders")), 3));
-        assert_eq!((unknown.name.clone(), unknown.topic_id, unknown.error_code), (None, ids[1], 100));
+        let [known_topic, unknown_topic] = &response.topics[..] else { panic!("{:?}", response.topics) };
+        assert_eq!((known_topic.name.clone(), known_topic.partitions.len()), (Some(topic_name("eu.orders")), 3));
+        assert_eq!((unknown_topic.name.clone(), unknown_topic.topic_id, unknown_topic.error_code), (None, ids[1], 100));
     }
 
     #[tokio::test]
@@ -390,7 +390,7 @@ mod tests {
         let backend = FakeBackend::default();
         backend.on(|_: v1::WhoAmIRequest| Ok(v1::WhoAmIResponse::default()));
         for (name, partitions) in [("a", 3), ("b", 2), ("c", 1)] {
-            backend.stream(name, partitions);
+            backend.create_stream(name, partitions);
         }
         let topics = ["c", "b", "none", "a"];
         let topics = topics.map(|name| TopicRequest::default().with_name(topic_name(name))).to_vec();
@@ -411,11 +411,11 @@ mod tests {
                 format!("{}{partitions:?}", topic.name.as_ref().unwrap().as_str())
             });
             pages.push(summaries.collect::<Vec<_>>().join(" "));
-            let Some(next) = response.next_cursor else { break };
-            let next = describe_topic_partitions_request::Cursor::default()
-                .with_topic_name(next.topic_name)
-                .with_partition_index(next.partition_index);
-            from = Some(next);
+            let Some(next_cursor) = response.next_cursor else { break };
+            let next_cursor = describe_topic_partitions_request::Cursor::default()
+                .with_topic_name(next_cursor.topic_name)
+                .with_partition_index(next_cursor.partition_index);
+            from = Some(next_cursor);
         }
         assert_eq!(pages, ["a[0, 1]", "a[2] b[0]", "b[1] c[0]", "none[]"]);
     }

@@ -26,11 +26,11 @@ use crate::session::Session;
 use crate::{Caller, Extent, error_codes};
 
 /// Special timestamp values in ListOffsets requests.
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
+const LATEST_TIMESTAMP: i64 = -1;
+const EARLIEST_TIMESTAMP: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
-const EARLIEST_LOCAL: i64 = -4;
-const LATEST_TIERED: i64 = -5;
+const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
+const LATEST_TIERED_TIMESTAMP: i64 = -5;
 /// The isolation level at which a partition ends at the first open transaction.
 const READ_COMMITTED: i8 = 1;
 /// First ListOffsets version whose response has the leader epoch.
@@ -88,35 +88,35 @@ async fn lookup_offsets<C: Caller>(
     requested: &ListOffsetsTopic,
 ) -> Result<Vec<ListOffsetsPartitionResponse>, ResponseError> {
     // All searches start from the earliest requested timestamp and read forward.
-    let earliest =
+    let earliest_timestamp =
         requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
-    let since = earliest.map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
+    let since = earliest_timestamp.map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
     let (topic, mut extents) =
         topic_extents(caller, &requested.name, since).await.map_err(|error| error_codes::error(&error))?;
     if only_stable {
         for extent in extents.values_mut() {
             (extent.end, extent.offset_at_time) =
-                (extent.stable, extent.offset_at_time.filter(|position| *position < extent.stable));
+                (extent.stable_offset, extent.offset_at_time.filter(|position| *position < extent.stable_offset));
         }
     }
-    let (mut seen, mut lookups) = (HashSet::new(), Vec::new());
+    let (mut seen_partitions, mut lookups) = (HashSet::new(), Vec::new());
     for partition in &requested.partitions {
         // As in Kafka, a duplicate partition is an error.
-        let extent = match seen.insert(partition.partition_index) {
+        let extent = match seen_partitions.insert(partition.partition_index) {
             true => extent_for(&topic, partition, &extents),
             false => Err(ResponseError::InvalidRequest),
         };
         let extent = extent.map(|extent| after_reported_gap(extent, notices));
-        lookups.push(locate(caller, extent, partition.timestamp));
+        lookups.push(find_offset(caller, extent, partition.timestamp));
     }
     let result =
         requested.partitions.iter().zip(join_bounded(lookups).await).map(
-            |(partition, located)| match located {
+            |(partition, lookup_result)| match lookup_result {
                 Ok((offset, timestamp)) => ListOffsetsPartitionResponse::default()
                     .with_partition_index(partition.partition_index)
                     .with_offset(offset)
                     .with_timestamp(timestamp)
-                    .with_leader_epoch(if version >= FIRST_EPOCH_VERSION { topic.epoch() } else { -1 }),
+                    .with_leader_epoch(if version >= FIRST_EPOCH_VERSION { topic.leader_epoch() } else { -1 }),
                 Err(error) => error_response(partition, error),
             },
         );
@@ -130,14 +130,14 @@ async fn topic_extents<C: Caller>(
     since: Option<Timestamp>,
 ) -> Result<(Topic, Extents), ApiError> {
     let topic = find::by_name(caller, name).await?;
-    let extents = by_lane(internal::extents(caller, topic.stream(), since).await?);
+    let extents = extents_by_lane(internal::extents(caller, topic.stream(), since).await?);
     Ok((topic, extents))
 }
 
 /// The extents of a stream, by lane.
 pub(super) type Extents = HashMap<Lane, Extent>;
 
-pub(super) fn by_lane(extents: Vec<Extent>) -> Extents {
+pub(super) fn extents_by_lane(extents: Vec<Extent>) -> Extents {
     extents.into_iter().map(|extent| (extent.lane, extent)).collect()
 }
 
@@ -152,29 +152,29 @@ fn extent_for(
 
 /// Moves the extent's start past a gap that was reported to the client, so that its offset reset skips the gap.
 fn after_reported_gap(extent: Extent, notices: &GapNotices) -> Extent {
-    let Some(resume) = notices.take(extent.lane) else { return extent };
-    let start = extent.start.max(resume.min(extent.end));
+    let Some(resume_offset) = notices.take_resume_offset(extent.lane) else { return extent };
+    let start = extent.start.max(resume_offset.min(extent.end));
     Extent { start, offset_at_time: extent.offset_at_time.map(|offset| offset.max(start)), ..extent }
 }
 
 /// Returns the offset and timestamp for a lookup, with -1 for a missing value.
-async fn locate<C: Caller>(
+async fn find_offset<C: Caller>(
     caller: &C,
     extent: Result<Extent, ResponseError>,
     time: i64,
 ) -> Result<(i64, i64), ResponseError> {
     let extent = extent?;
-    let found = match time {
-        LATEST => return Ok((extent.end.0.cast_signed(), -1)),
-        EARLIEST | EARLIEST_LOCAL => return Ok((extent.start.0.cast_signed(), -1)),
+    let found_event = match time {
+        LATEST_TIMESTAMP => return Ok((extent.end.0.cast_signed(), -1)),
+        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => return Ok((extent.start.0.cast_signed(), -1)),
         MAX_TIMESTAMP => time_lookup::max_timestamp_event(caller, extent).await?,
         // There is no tiered storage.
-        LATEST_TIERED => None,
-        0.. => time_lookup::first_since(caller, extent, time).await?,
+        LATEST_TIERED_TIMESTAMP => None,
+        0.. => time_lookup::first_event_since(caller, extent, time).await?,
         _ => return Err(ResponseError::UnsupportedVersion),
     };
     // A retained batch can contain events from before the lane's start, so clamp the offset.
-    Ok(found.map_or((-1, -1), |found| (found.offset.max(extent.start).0.cast_signed(), found.timestamp)))
+    Ok(found_event.map_or((-1, -1), |found_event| (found_event.offset.max(extent.start).0.cast_signed(), found_event.timestamp)))
 }
 
 /// Returns a lane's extent, or a retriable error if no reachable node has the lane.
@@ -223,7 +223,7 @@ fn epoch_end(
     if let Some(error) = topic.epoch_error(requested.current_leader_epoch) {
         return Err(error);
     }
-    let (extent, epoch) = (extent_of(lane, extents)?, topic.epoch());
+    let (extent, epoch) = (extent_of(lane, extents)?, topic.leader_epoch());
     Ok(match requested.leader_epoch {
         requested_epoch if requested_epoch == epoch => Some((epoch, extent.end)),
         // Treat leader epoch 0, which no region has, like the current one. Clients without epoch support commit it,
@@ -231,7 +231,7 @@ fn epoch_end(
         0 => Some((0, extent.end)),
         // An earlier leader epoch predates a restore, so its events are in other lanes. A client that read them
         // continues at the start of the current lane.
-        earlier @ 1.. if earlier < epoch => Some((earlier, extent.start)),
+        earlier_epoch @ 1.. if earlier_epoch < epoch => Some((earlier_epoch, extent.start)),
         _ => None,
     })
 }
@@ -275,19 +275,19 @@ mod tests {
     async fn lists_offsets_by_position_and_timestamp() {
         let backend = FakeBackend::default();
         let lane =
-            Lane { stream: backend.stream("orders", 2).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+            Lane { stream: backend.create_stream("orders", 2).id, partition: Partition(0), origin: LOCAL_ORIGIN };
         for values in [&["a", "b", "c"][..], &["d"]] {
             backend.append(lane, batch(values)).unwrap();
         }
         for version in 1..=10 {
             let epoch = if version < 4 { -1 } else { 1 };
             for (partition, time, offset, timestamp) in [
-                (0, LATEST, 4, -1),
-                (0, EARLIEST, 0, -1),
+                (0, LATEST_TIMESTAMP, 4, -1),
+                (0, EARLIEST_TIMESTAMP, 0, -1),
                 (0, 2, 1, 2),
                 (0, 4, -1, -1),
                 (0, MAX_TIMESTAMP, 2, 3),
-                (1, LATEST, 0, -1),
+                (1, LATEST_TIMESTAMP, 0, -1),
                 (1, 2, -1, -1),
             ] {
                 let result = query_offsets(&backend, version, "orders", &[(partition, time)]).await;
@@ -296,36 +296,36 @@ mod tests {
         }
         let error_row = |error| (error, -1, -1, -1);
         let with_duplicate =
-            query_offsets(&backend, 4, "orders", &[(0, LATEST), (0, EARLIEST), (2, LATEST)]).await;
+            query_offsets(&backend, 4, "orders", &[(0, LATEST_TIMESTAMP), (0, EARLIEST_TIMESTAMP), (2, LATEST_TIMESTAMP)]).await;
         assert_eq!(with_duplicate, [(0, 4, -1, 1), error_row(42), error_row(3)]);
-        assert_eq!(query_offsets(&backend, 4, "eu.orders", &[(0, LATEST)]).await, [(0, 0, -1, 1)]);
-        assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST)]).await, [error_row(3)]);
+        assert_eq!(query_offsets(&backend, 4, "eu.orders", &[(0, LATEST_TIMESTAMP)]).await, [(0, 0, -1, 1)]);
+        assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST_TIMESTAMP)]).await, [error_row(3)]);
         backend.trim(lane, Offset(2));
-        assert_eq!(query_offsets(&backend, 4, "orders", &[(0, EARLIEST)]).await, [(0, 2, -1, 1)]);
+        assert_eq!(query_offsets(&backend, 4, "orders", &[(0, EARLIEST_TIMESTAMP)]).await, [(0, 2, -1, 1)]);
         assert_eq!(query_offsets(&backend, 4, "orders", &[(0, 0)]).await, [(0, 2, 3, 1)]);
     }
 
     #[test]
     fn epoch_before_restore_ends_at_lane_start() {
-        let stream = FakeBackend::default().stream("orders", 1);
+        let stream = FakeBackend::default().create_stream("orders", 1);
         let mut restored = crate::StreamView::clone(&stream);
-        restored.writers[1].origin.incarnation.0 = 3;
-        let origin = restored.writers[1].origin;
+        restored.writer_regions[1].origin.incarnation.0 = 3;
+        let origin = restored.writer_regions[1].origin;
         assert_eq!(origin.region, REMOTE_ORIGIN.region);
         let topic = Topic::for_origin(restored.into(), origin).unwrap();
         let lane = topic.lane(0).unwrap();
-        let extents = by_lane(vec![Extent {
+        let extents = extents_by_lane(vec![Extent {
             lane,
             start: Offset(5),
             end: Offset(9),
-            stable: Offset(9),
+            stable_offset: Offset(9),
             offset_at_time: None,
             bytes: 0,
         }]);
-        let query = |epoch, current| {
+        let query = |epoch, current_epoch| {
             let requested = OffsetForLeaderPartition::default()
                 .with_leader_epoch(epoch)
-                .with_current_leader_epoch(current);
+                .with_current_leader_epoch(current_epoch);
             epoch_end(&topic, &requested, &extents)
         };
         assert_eq!(query(3, 3), Ok(Some((3, Offset(9)))));

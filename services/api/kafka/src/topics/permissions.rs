@@ -11,7 +11,7 @@ use super::operations::{
 use crate::Caller;
 
 /// The mask to report if the client did not request it or the backend cannot determine it.
-pub(super) const UNKNOWN: i32 = i32::MIN;
+pub(super) const UNKNOWN_OPERATIONS: i32 = i32::MIN;
 
 /// The Kafka topic operations that each native permission allows.
 const TOPIC_OPERATIONS: [(&str, &[i8]); 4] = [
@@ -36,53 +36,53 @@ pub(super) struct Permissions<'a, C> {
     /// The client's tenant. Empty if it has several, or if the operations were not requested.
     tenant: String,
     /// Mask of the operations that are allowed on every topic.
-    on_all_topics: i32,
+    all_topics_mask: i32,
 }
 
 impl<'a, C: Caller> Permissions<'a, C> {
     /// Loads the client's permissions, unless `is_requested` is false.
     pub(super) async fn load(caller: &'a C, is_requested: bool) -> Self {
-        let mut permissions = Self { caller, tenant: String::new(), on_all_topics: 0 };
+        let mut permissions = Self { caller, tenant: String::new(), all_topics_mask: 0 };
         if is_requested {
             let identity = caller.call(v1::WhoAmIRequest {}).await;
             permissions.tenant = identity.map(|identity| identity.tenant).unwrap_or_default();
         }
         if !permissions.tenant.is_empty() {
-            permissions.on_all_topics = permissions.on_matching("*").await;
+            permissions.all_topics_mask = permissions.pattern_operations("*").await;
         }
         permissions
     }
 
     /// Returns the operations allowed on a topic. Another region's topic is read-only.
-    pub(super) async fn on_topic(&self, topic: &Topic) -> i32 {
-        match self.on_stream(topic.stream().name.as_str()).await {
-            UNKNOWN => UNKNOWN,
+    pub(super) async fn topic_operations(&self, topic: &Topic) -> i32 {
+        match self.stream_operations(topic.stream().name.as_str()).await {
+            UNKNOWN_OPERATIONS => UNKNOWN_OPERATIONS,
             mask if topic.is_local() => mask,
             mask => mask & operation_mask(&[READ, DESCRIBE, DESCRIBE_CONFIGS]),
         }
     }
 
     /// Returns the operations allowed on a stream's local topic, which need not exist.
-    pub(super) async fn on_stream(&self, name: &str) -> i32 {
-        if self.tenant.is_empty() { UNKNOWN } else { self.on_matching(name).await }
+    pub(super) async fn stream_operations(&self, name: &str) -> i32 {
+        if self.tenant.is_empty() { UNKNOWN_OPERATIONS } else { self.pattern_operations(name).await }
     }
 
     /// Returns the operations allowed on the cluster. Every client may describe it, and may write idempotently wherever
     /// it may write.
-    pub(super) async fn on_cluster(&self) -> i32 {
+    pub(super) async fn cluster_operations(&self) -> i32 {
         if self.tenant.is_empty() {
-            return UNKNOWN;
+            return UNKNOWN_OPERATIONS;
         }
-        let alter =
+        let alter_mask =
             if self.is_allowed("manage-access", "cluster").await { operation_mask(&[ALTER]) } else { 0 };
-        alter
-            | (self.on_all_topics & operation_mask(&[CREATE]))
+        alter_mask
+            | (self.all_topics_mask & operation_mask(&[CREATE]))
             | operation_mask(&[DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE])
     }
 
-    async fn on_matching(&self, pattern: &str) -> i32 {
+    async fn pattern_operations(&self, pattern: &str) -> i32 {
         let resource = format!("{}/{pattern}", self.tenant);
-        let mut mask = self.on_all_topics;
+        let mut mask = self.all_topics_mask;
         for (permission, operations) in TOPIC_OPERATIONS {
             let operations = operation_mask(operations);
             if mask & operations != operations && self.is_allowed(permission, &resource).await {
@@ -120,11 +120,11 @@ pub(super) async fn check_permission<C: Caller>(
     permission: &str,
     resource: &str,
 ) -> Result<(), TopicError> {
-    let who = caller.call(v1::WhoAmIRequest {}).await?;
+    let identity = caller.call(v1::WhoAmIRequest {}).await?;
     let request = v1::CheckAccessRequest {
         principal: String::new(),
         permission: permission.to_owned(),
-        resource: format!("{}/{resource}", who.tenant),
+        resource: format!("{}/{resource}", identity.tenant),
     };
     let response = caller.call(request).await?;
     match response.allowed {
@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test]
     async fn authorized_operations_follow_grants() {
         let backend = FakeBackend::default();
-        let orders = backend.stream("orders", 1);
+        let orders = backend.create_stream("orders", 1);
         backend.on(|_: v1::WhoAmIRequest| {
             Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..v1::WhoAmIResponse::default() })
         });
@@ -155,10 +155,10 @@ mod tests {
         let caller = backend.caller();
         let permissions = Permissions::load(&caller, true).await;
         let (view, write) = (operation_mask(&[DESCRIBE, DESCRIBE_CONFIGS]), operation_mask(&[WRITE]));
-        assert_eq!(permissions.on_topic(&Topic::local(orders.clone()).unwrap()).await, view | write);
-        assert_eq!(permissions.on_topic(&Topic::for_origin(orders, REMOTE_ORIGIN).unwrap()).await, view);
-        assert_eq!(permissions.on_stream("other").await, view);
-        assert_eq!(permissions.on_cluster().await, view | operation_mask(&[IDEMPOTENT_WRITE]));
-        assert_eq!(Permissions::load(&caller, false).await.on_cluster().await, UNKNOWN);
+        assert_eq!(permissions.topic_operations(&Topic::local(orders.clone()).unwrap()).await, view | write);
+        assert_eq!(permissions.topic_operations(&Topic::for_origin(orders, REMOTE_ORIGIN).unwrap()).await, view);
+        assert_eq!(permissions.stream_operations("other").await, view);
+        assert_eq!(permissions.cluster_operations().await, view | operation_mask(&[IDEMPOTENT_WRITE]));
+        assert_eq!(Permissions::load(&caller, false).await.cluster_operations().await, UNKNOWN_OPERATIONS);
     }
 }

@@ -30,8 +30,8 @@ pub(super) fn replica_nodes(topic: &Topic, partition: u32, cluster: &ClusterInfo
     let leader = leader.filter(|_| topic.is_local());
     let leader_index = brokers.iter().position(|broker| Some(broker.node) == leader);
     // Without a leader, spread the partitions over the brokers to share the load.
-    let first = leader_index.unwrap_or_else(|| partition as usize % brokers.len().max(1));
-    let nodes = brokers.iter().cycle().skip(first).take(replica_count(cluster));
+    let first_broker_index = leader_index.unwrap_or_else(|| partition as usize % brokers.len().max(1));
+    let nodes = brokers.iter().cycle().skip(first_broker_index).take(replica_count(cluster));
     nodes.map(|broker| broker_id(broker.node)).collect()
 }
 
@@ -50,13 +50,13 @@ mod tests {
         let cluster =
             ClusterInfo { brokers: [2, 3, 5, 7].map(broker).into(), ..backend.caller().cluster_info() };
         let leaders = vec![Some(NodeId(5)), None, Some(NodeId(4))];
-        let orders = Arc::new(StreamView { leaders, ..StreamView::clone(&backend.stream("orders", 3)) });
+        let orders = Arc::new(StreamView { leaders, ..StreamView::clone(&backend.create_stream("orders", 3)) });
         let nodes = |topic: &Topic| [0, 1, 2].map(|partition| replica_nodes(topic, partition, &cluster));
         let ids = |ids: [i32; 3]| ids.map(BrokerId).to_vec();
-        let local = Topic::local(orders.clone()).unwrap();
-        assert_eq!(nodes(&local), [ids([5, 7, 2]), ids([3, 5, 7]), ids([5, 7, 2])]);
-        let remote = Topic::for_origin(orders, REMOTE_ORIGIN).unwrap();
-        assert_eq!(nodes(&remote), [ids([2, 3, 5]), ids([3, 5, 7]), ids([5, 7, 2])]);
-        assert!(replica_nodes(&local, 0, &ClusterInfo { brokers: Vec::new(), ..cluster.clone() }).is_empty());
+        let local_topic = Topic::local(orders.clone()).unwrap();
+        assert_eq!(nodes(&local_topic), [ids([5, 7, 2]), ids([3, 5, 7]), ids([5, 7, 2])]);
+        let remote_topic = Topic::for_origin(orders, REMOTE_ORIGIN).unwrap();
+        assert_eq!(nodes(&remote_topic), [ids([2, 3, 5]), ids([3, 5, 7]), ids([5, 7, 2])]);
+        assert!(replica_nodes(&local_topic, 0, &ClusterInfo { brokers: Vec::new(), ..cluster.clone() }).is_empty());
     }
 }

@@ -54,12 +54,12 @@ const fn define(
     ConfigDef { name, kind, default, documentation }
 }
 
-const fn no_effect(name: &'static str, kind: ConfigType) -> ConfigDef {
+const fn define_ignored(name: &'static str, kind: ConfigType) -> ConfigDef {
     define(name, kind, None, "Tunes Kafka's storage engine. Has no effect in Meridian.")
 }
 
 /// Defines a lower bound on durability or retention that Meridian always satisfies.
-const fn always_satisfied(name: &'static str) -> ConfigDef {
+const fn define_satisfied(name: &'static str) -> ConfigDef {
     define(
         name,
         ConfigType::Long,
@@ -73,9 +73,9 @@ const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const COMPRESSION_TYPE: &str = "compression.type";
-const MAX_PAST: &str = "message.timestamp.before.max.ms";
-const MAX_FUTURE: &str = "message.timestamp.after.max.ms";
-const MAX_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
+const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
+const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
+const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
 const MAX_COMPACTION_LAG: &str = "max.compaction.lag.ms";
 const REMOTE_STORAGE: &str = "remote.storage.enable";
 /// Kafka's value for "no limit".
@@ -93,8 +93,8 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         Some("delete"),
         "With compact alone, Meridian retains all events, and readers can request the latest event of each key.",
     ),
-    no_effect("compression.gzip.level", ConfigType::Int),
-    no_effect("compression.lz4.level", ConfigType::Int),
+    define_ignored("compression.gzip.level", ConfigType::Int),
+    define_ignored("compression.lz4.level", ConfigType::Int),
     define(
         COMPRESSION_TYPE,
         ConfigType::Text,
@@ -102,16 +102,16 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         "Compression codec for storing batches from Kafka producers. To keep the codec that the producer \
          chose, specify `producer`.",
     ),
-    no_effect("compression.zstd.level", ConfigType::Int),
-    always_satisfied("delete.retention.ms"),
-    no_effect("file.delete.delay.ms", ConfigType::Long),
-    always_satisfied("flush.messages"),
-    always_satisfied("flush.ms"),
-    no_effect("follower.replication.throttled.replicas", ConfigType::List),
-    no_effect("index.interval.bytes", ConfigType::Int),
-    no_effect("leader.replication.throttled.replicas", ConfigType::List),
-    no_effect("local.retention.bytes", ConfigType::Long),
-    no_effect("local.retention.ms", ConfigType::Long),
+    define_ignored("compression.zstd.level", ConfigType::Int),
+    define_satisfied("delete.retention.ms"),
+    define_ignored("file.delete.delay.ms", ConfigType::Long),
+    define_satisfied("flush.messages"),
+    define_satisfied("flush.ms"),
+    define_ignored("follower.replication.throttled.replicas", ConfigType::List),
+    define_ignored("index.interval.bytes", ConfigType::Int),
+    define_ignored("leader.replication.throttled.replicas", ConfigType::List),
+    define_ignored("local.retention.bytes", ConfigType::Long),
+    define_ignored("local.retention.ms", ConfigType::Long),
     define(MAX_COMPACTION_LAG, ConfigType::Long, None, "Always unlimited: compaction never removes events."),
     define(
         MAX_MESSAGE_BYTES,
@@ -120,22 +120,22 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         "Maximum batch size in bytes, capped at 8 MiB. If this is unset, a batch larger than the default \
          is accepted as long as none of its events exceeds 1 MiB.",
     ),
-    no_effect("message.downconversion.enable", ConfigType::Boolean),
-    no_effect("message.format.version", ConfigType::Text),
+    define_ignored("message.downconversion.enable", ConfigType::Boolean),
+    define_ignored("message.format.version", ConfigType::Text),
     define(
-        MAX_FUTURE,
+        TIMESTAMP_AFTER_MAX_MS,
         ConfigType::Long,
         Some(UNLIMITED),
         "Maximum time in milliseconds that an event's timestamp may be ahead of the node's clock.",
     ),
     define(
-        MAX_PAST,
+        TIMESTAMP_BEFORE_MAX_MS,
         ConfigType::Long,
         Some(UNLIMITED),
         "Maximum time in milliseconds that an event's timestamp may be behind the node's clock.",
     ),
     define(
-        MAX_DIFFERENCE,
+        TIMESTAMP_DIFFERENCE_MAX_MS,
         ConfigType::Long,
         None,
         "Default for message.timestamp.before.max.ms and message.timestamp.after.max.ms.",
@@ -146,8 +146,8 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         Some("CreateTime"),
         "Always CreateTime: events keep the timestamp that the producer set.",
     ),
-    no_effect("min.cleanable.dirty.ratio", ConfigType::Double),
-    always_satisfied("min.compaction.lag.ms"),
+    define_ignored("min.cleanable.dirty.ratio", ConfigType::Double),
+    define_satisfied("min.compaction.lag.ms"),
     define(
         MIN_INSYNC_REPLICAS,
         ConfigType::Int,
@@ -155,9 +155,9 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         "Regardless of this value, an event is acknowledged once a majority of its replicas has synced \
          it to disk.",
     ),
-    no_effect("preallocate", ConfigType::Boolean),
-    no_effect("remote.log.copy.disable", ConfigType::Boolean),
-    no_effect("remote.log.delete.on.disable", ConfigType::Boolean),
+    define_ignored("preallocate", ConfigType::Boolean),
+    define_ignored("remote.log.copy.disable", ConfigType::Boolean),
+    define_ignored("remote.log.delete.on.disable", ConfigType::Boolean),
     define(REMOTE_STORAGE, ConfigType::Boolean, None, "Always false: tiered storage is not supported."),
     define(
         RETENTION_BYTES,
@@ -171,11 +171,11 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         Some("-1"),
         "Time in milliseconds to retain an event after the cluster received it, or -1 for no limit.",
     ),
-    no_effect("segment.bytes", ConfigType::Int),
-    no_effect("segment.index.bytes", ConfigType::Int),
-    no_effect("segment.jitter.ms", ConfigType::Long),
-    no_effect("segment.ms", ConfigType::Long),
-    no_effect("unclean.leader.election.enable", ConfigType::Boolean),
+    define_ignored("segment.bytes", ConfigType::Int),
+    define_ignored("segment.index.bytes", ConfigType::Int),
+    define_ignored("segment.jitter.ms", ConfigType::Long),
+    define_ignored("segment.ms", ConfigType::Long),
+    define_ignored("unclean.leader.election.enable", ConfigType::Boolean),
 ];
 
 /// Operations of IncrementalAlterConfigs.
@@ -209,7 +209,7 @@ fn validate(name: &str, value: &str, replicas: usize) -> Result<(), String> {
         COMPRESSION_TYPE if value != "producer" && parse_codec(value).is_none() => {
             invalid("expected producer, uncompressed, gzip, snappy, lz4 or zstd")
         }
-        MAX_PAST | MAX_FUTURE | MAX_DIFFERENCE if number < 0 => invalid("expected 0 or more milliseconds"),
+        TIMESTAMP_BEFORE_MAX_MS | TIMESTAMP_AFTER_MAX_MS | TIMESTAMP_DIFFERENCE_MAX_MS if number < 0 => invalid("expected 0 or more milliseconds"),
         MAX_COMPACTION_LAG if number != i64::MAX => invalid(
             "compaction never removes superseded events; to remove old events, set \
              cleanup.policy=compact,delete and retention.ms",
@@ -243,8 +243,8 @@ pub fn topic_rules(labels: &BTreeMap<String, String>) -> TopicRules {
     TopicRules {
         is_compacted: CleanupPolicy::effective(labels, false).compact,
         codec: value(COMPRESSION_TYPE).and_then(parse_codec),
-        max_past_ms: limit(MAX_PAST).or(limit(MAX_DIFFERENCE)),
-        max_future_ms: limit(MAX_FUTURE).or(limit(MAX_DIFFERENCE)),
+        max_past_ms: limit(TIMESTAMP_BEFORE_MAX_MS).or(limit(TIMESTAMP_DIFFERENCE_MAX_MS)),
+        max_future_ms: limit(TIMESTAMP_AFTER_MAX_MS).or(limit(TIMESTAMP_DIFFERENCE_MAX_MS)),
     }
 }
 
@@ -255,26 +255,26 @@ pub(super) fn cleanup_policy(settings: &v1::StreamSettings) -> CleanupPolicy {
 
 /// Raises a retention limit to the minimum that a stream supports. Kafka also retains events beyond the limit, until
 /// its next check.
-fn clamp_retention(name: &str, bound: u64) -> u64 {
-    bound.max(if name == RETENTION_MS { MIN_RETENTION_MS } else { 1 })
+fn clamp_retention(name: &str, retention_limit: u64) -> u64 {
+    retention_limit.max(if name == RETENTION_MS { MIN_RETENTION_MS } else { 1 })
 }
 
 /// Returns the explicitly set configuration of a stream's topic.
-pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
+pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> Configs {
     let from_labels = settings.labels.iter().filter_map(|(key, value)| {
         let definition = find_def(key.strip_prefix(LABEL_PREFIX)?).ok()?;
         Some((definition.name.to_owned(), value.clone()))
     });
     let mut configs: Configs = from_labels.collect();
-    for (name, effective) in
+    for (name, effective_limit) in
         [(RETENTION_MS, settings.retention_ms), (RETENTION_BYTES, settings.retention_bytes)]
     {
-        let Some(effective) = effective else { continue };
+        let Some(effective_limit) = effective_limit else { continue };
         // Report the requested value if it was raised to the minimum.
         let requested = configs.get(name).and_then(|requested| requested.parse().ok());
-        let effective =
-            requested.filter(|requested| clamp_retention(name, *requested) == effective).unwrap_or(effective);
-        configs.insert(name.to_owned(), effective.min(i64::MAX.cast_unsigned()).to_string());
+        let effective_limit =
+            requested.filter(|requested| clamp_retention(name, *requested) == effective_limit).unwrap_or(effective_limit);
+        configs.insert(name.to_owned(), effective_limit.min(i64::MAX.cast_unsigned()).to_string());
     }
     // A retention limit that was set through another API adds `delete` to the policy.
     let policy = cleanup_policy(settings);
@@ -288,27 +288,27 @@ pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
 ///
 /// # Errors
 /// A message that names the invalid value and what is expected.
-pub(super) fn write(
+pub(super) fn write_topic_configs(
     configs: &Configs,
     settings: &mut v1::StreamSettings,
     replicas: usize,
 ) -> Result<(), String> {
     // Validate only changed values. Earlier releases accepted more, and those values must not block other changes.
-    let before = read(settings);
-    let mut changed = configs.iter().filter(|(name, value)| before.get(*name) != Some(*value));
-    changed.try_for_each(|(name, value)| validate(name, value, replicas))?;
+    let previous_configs = read_topic_configs(settings);
+    let mut changed_configs = configs.iter().filter(|(name, value)| previous_configs.get(*name) != Some(*value));
+    changed_configs.try_for_each(|(name, value)| validate(name, value, replicas))?;
     let retains_all = !CleanupPolicy::from_list(configs.get(CLEANUP_POLICY)).delete;
-    let bound = |name: &str| {
-        let bound: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
-        bound.and_then(|bound| u64::try_from(bound).ok()).filter(|_| !retains_all)
+    let retention_limit = |name: &str| {
+        let retention_limit: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
+        retention_limit.and_then(|retention_limit| u64::try_from(retention_limit).ok()).filter(|_| !retains_all)
     };
-    let effective = |name: &str| bound(name).map(|bound| clamp_retention(name, bound));
-    (settings.retention_ms, settings.retention_bytes) = (effective(RETENTION_MS), effective(RETENTION_BYTES));
+    let effective_limit = |name: &str| retention_limit(name).map(|retention_limit| clamp_retention(name, retention_limit));
+    (settings.retention_ms, settings.retention_bytes) = (effective_limit(RETENTION_MS), effective_limit(RETENTION_BYTES));
     settings
         .labels
         .retain(|key, _| key.strip_prefix(LABEL_PREFIX).is_none_or(|name| find_def(name).is_err()));
     for (name, value) in configs {
-        let is_exact = bound(name).is_some() && bound(name) == effective(name);
+        let is_exact = retention_limit(name).is_some() && retention_limit(name) == effective_limit(name);
         if !matches!(name.as_str(), RETENTION_MS | RETENTION_BYTES) || !is_exact {
             settings.labels.insert(format!("{LABEL_PREFIX}{name}"), value.clone());
         }
@@ -320,7 +320,7 @@ pub(super) fn write(
 ///
 /// # Errors
 /// If the key is unknown, the value is missing, or the operation does not suit the key's type.
-pub(super) fn change(
+pub(super) fn apply_config_change(
     configs: &mut Configs,
     name: &str,
     operation: i8,
@@ -336,8 +336,8 @@ pub(super) fn change(
     let value = match operation {
         SET => value.trim().to_owned(),
         APPEND | SUBTRACT if definition.kind == ConfigType::List => {
-            let before = configs.get(name).map(String::as_str).or(definition.default).unwrap_or_default();
-            let mut items: Vec<&str> = split_list(before).filter(|part| !part.is_empty()).collect();
+            let current_list = configs.get(name).map(String::as_str).or(definition.default).unwrap_or_default();
+            let mut items: Vec<&str> = split_list(current_list).filter(|part| !part.is_empty()).collect();
             if operation == SUBTRACT {
                 items.retain(|item| !split_list(value).any(|part| part == *item));
             } else {
@@ -369,19 +369,19 @@ pub(super) struct ConfigEntry {
 
 /// Returns the configuration to report for a stream's topic.
 pub(super) fn describe(settings: &v1::StreamSettings, replicas: usize) -> Vec<ConfigEntry> {
-    let mut configs = read(settings);
-    let described = CONFIG_DEFS.iter().filter_map(|definition| {
+    let mut configs = read_topic_configs(settings);
+    let config_entries = CONFIG_DEFS.iter().filter_map(|definition| {
         let default = match definition.name {
             MIN_INSYNC_REPLICAS => Some(majority(replicas).to_string()),
             _ => definition.default.map(str::to_owned),
         };
-        let explicit = match definition.name {
+        let explicit_value = match definition.name {
             MAX_MESSAGE_BYTES => message_bytes(&settings.labels).map(|bytes| bytes.to_string()),
             // An earlier release or a label may have stored an invalid value. The default then applies.
             name => configs.remove(name).filter(|value| validate(name, value, replicas).is_ok()),
         };
-        let is_set = explicit.is_some();
-        let value = explicit.or_else(|| default.clone())?;
+        let is_set = explicit_value.is_some();
+        let value = explicit_value.or_else(|| default.clone())?;
         Some(ConfigEntry {
             name: definition.name,
             kind: definition.kind,
@@ -391,7 +391,7 @@ pub(super) fn describe(settings: &v1::StreamSettings, replicas: usize) -> Vec<Co
             documentation: definition.documentation,
         })
     });
-    described.collect()
+    config_entries.collect()
 }
 
 /// Returns the read-only broker configuration that Kafka tools request. It describes the defaults for new topics.
@@ -461,11 +461,11 @@ pub(super) fn broker_configs(replicas: usize, cluster: &ClusterInfo) -> Vec<Conf
             "Set by kafka.max_transaction_timeout in node.toml.",
         ),
     ];
-    let described = entries.into_iter().map(|(name, kind, value, documentation)| {
+    let config_entries = entries.into_iter().map(|(name, kind, value, documentation)| {
         let default = Some(value.clone());
         ConfigEntry { name, kind, value, is_set: false, default, documentation }
     });
-    described.collect()
+    config_entries.collect()
 }
 
 const fn majority(replicas: usize) -> usize {
@@ -482,11 +482,11 @@ mod tests {
     fn clamps_low_retention_but_reports_requested_value() {
         let requested = configs(&[(RETENTION_MS, "1000"), (RETENTION_BYTES, "0")]);
         let mut settings = v1::StreamSettings::default();
-        write(&requested, &mut settings, 3).unwrap();
+        write_topic_configs(&requested, &mut settings, 3).unwrap();
         assert_eq!((settings.retention_ms, settings.retention_bytes), (Some(60_000), Some(1)));
-        assert_eq!(read(&settings), requested);
+        assert_eq!(read_topic_configs(&settings), requested);
         settings.retention_ms = Some(90_000);
-        assert_eq!(read(&settings)[RETENTION_MS], "90000");
+        assert_eq!(read_topic_configs(&settings)[RETENTION_MS], "90000");
     }
 
     fn configs(entries: &[(&str, &str)]) -> Configs {
@@ -497,7 +497,7 @@ mod tests {
         let labels = [("team", "shop"), ("kafka.segment.ms", "7"), ("kafka.own", "x")];
         let mut settings =
             v1::StreamSettings { partitions: 3, labels: configs(&labels), ..Default::default() };
-        write(&configs(entries), &mut settings, 3)?;
+        write_topic_configs(&configs(entries), &mut settings, 3)?;
         assert_eq!(settings.labels.get("team").map(String::as_str), Some("shop"));
         assert_eq!(settings.labels.get("kafka.own").map(String::as_str), Some("x"));
         Ok(settings)
@@ -516,24 +516,24 @@ mod tests {
             ],
             &[("cleanup.policy", "compact,delete"), ("retention.ms", "604800000")],
         ] {
-            assert_eq!(read(&settings_with(entries).unwrap()), configs(entries));
+            assert_eq!(read_topic_configs(&settings_with(entries).unwrap()), configs(entries));
         }
     }
 
     #[test]
     fn retention_applies_unless_compact_only() {
-        let effective =
+        let effective_limit =
             |entries: &[(&str, &str)]| settings_with(entries).map(|settings| settings.retention_ms);
         let week = ("retention.ms", "604800000");
-        assert_eq!(effective(&[week]), Ok(Some(604_800_000)));
-        assert_eq!(effective(&[week, ("cleanup.policy", "compact")]), Ok(None));
-        assert_eq!(effective(&[week, ("cleanup.policy", "compact,delete")]), Ok(Some(604_800_000)));
-        assert_eq!(effective(&[("retention.ms", "-1")]), Ok(None));
+        assert_eq!(effective_limit(&[week]), Ok(Some(604_800_000)));
+        assert_eq!(effective_limit(&[week, ("cleanup.policy", "compact")]), Ok(None));
+        assert_eq!(effective_limit(&[week, ("cleanup.policy", "compact,delete")]), Ok(Some(604_800_000)));
+        assert_eq!(effective_limit(&[("retention.ms", "-1")]), Ok(None));
         // A retention that is later set on the stream takes effect.
         let mut compacted = settings_with(&[("cleanup.policy", "compact")]).unwrap();
         compacted.retention_ms = Some(60_000);
-        let described = configs(&[("cleanup.policy", "compact,delete"), ("retention.ms", "60000")]);
-        assert_eq!(read(&compacted), described);
+        let config_entries = configs(&[("cleanup.policy", "compact,delete"), ("retention.ms", "60000")]);
+        assert_eq!(read_topic_configs(&compacted), config_entries);
     }
 
     #[test]
@@ -563,27 +563,27 @@ mod tests {
         let labels =
             configs(&[("kafka.max.message.bytes", "10485760"), ("kafka.max.compaction.lag.ms", "5")]);
         let mut settings = v1::StreamSettings { labels, ..Default::default() };
-        let mut entries = read(&settings);
-        change(&mut entries, RETENTION_MS, SET, Some("60000")).unwrap();
-        write(&entries, &mut settings, 3).unwrap();
-        let described = describe(&settings, 3);
-        let value = |name| described.iter().find(|item| item.name == name).map(|item| item.value.as_str());
+        let mut entries = read_topic_configs(&settings);
+        apply_config_change(&mut entries, RETENTION_MS, SET, Some("60000")).unwrap();
+        write_topic_configs(&entries, &mut settings, 3).unwrap();
+        let config_entries = describe(&settings, 3);
+        let value = |name| config_entries.iter().find(|item| item.name == name).map(|item| item.value.as_str());
         assert_eq!((value(MAX_MESSAGE_BYTES), value(MAX_COMPACTION_LAG)), (Some("8388608"), None));
     }
 
     #[test]
     fn caps_max_message_bytes_but_stores_requested_value() {
-        for (set, effective) in [("1000", 1000), ("10485760", BATCH_BYTES)] {
-            let settings = settings_with(&[(MAX_MESSAGE_BYTES, set)]).unwrap();
-            assert_eq!(message_bytes(&settings.labels), Some(effective));
-            assert_eq!(read(&settings)[MAX_MESSAGE_BYTES], set);
+        for (configured_value, effective_limit) in [("1000", 1000), ("10485760", BATCH_BYTES)] {
+            let settings = settings_with(&[(MAX_MESSAGE_BYTES, configured_value)]).unwrap();
+            assert_eq!(message_bytes(&settings.labels), Some(effective_limit));
+            assert_eq!(read_topic_configs(&settings)[MAX_MESSAGE_BYTES], configured_value);
         }
     }
 
     #[test]
     fn applies_incremental_operations() {
         let mut entries = configs(&[("flush.ms", "9")]);
-        let mut change = |name, operation, value| change(&mut entries, name, operation, value);
+        let mut change = |name, operation, value| apply_config_change(&mut entries, name, operation, value);
         change("cleanup.policy", APPEND, Some("compact")).unwrap();
         change("retention.ms", SET, Some(" 60000 ")).unwrap();
         change("flush.ms", DELETE, None).unwrap();
@@ -591,18 +591,18 @@ mod tests {
         assert!(change("flush.ms", SET, None).unwrap_err().contains("requires a value"));
         assert!(change("flush", DELETE, None).is_err());
         assert_eq!(entries, configs(&[("cleanup.policy", "delete,compact"), ("retention.ms", "60000")]));
-        super::change(&mut entries, "cleanup.policy", APPEND, Some("delete")).unwrap();
+        super::apply_config_change(&mut entries, "cleanup.policy", APPEND, Some("delete")).unwrap();
         assert_eq!(entries["cleanup.policy"], "delete,compact");
-        super::change(&mut entries, "cleanup.policy", SUBTRACT, Some("delete")).unwrap();
+        super::apply_config_change(&mut entries, "cleanup.policy", SUBTRACT, Some("delete")).unwrap();
         assert_eq!(entries["cleanup.policy"], "compact");
     }
 
     #[test]
     fn describes_explicit_and_default_values() {
         let settings = settings_with(&[("retention.ms", "60000"), ("flush.ms", "9")]).unwrap();
-        let described = describe(&settings, 3);
+        let config_entries = describe(&settings, 3);
         let value = |name| {
-            described.iter().find(|item| item.name == name).map(|item| (item.value.as_str(), item.is_set))
+            config_entries.iter().find(|item| item.name == name).map(|item| (item.value.as_str(), item.is_set))
         };
         assert_eq!(value("retention.ms"), Some(("60000", true)));
         assert_eq!(value("flush.ms"), Some(("9", true)));
@@ -617,7 +617,7 @@ mod tests {
     fn derives_topic_rules_from_labels() {
         let rules = |entries: &[(&str, &str)]| topic_rules(&settings_with(entries).unwrap().labels);
         assert_eq!(
-            rules(&[(CLEANUP_POLICY, "delete"), (COMPRESSION_TYPE, "producer"), (MAX_PAST, UNLIMITED)]),
+            rules(&[(CLEANUP_POLICY, "delete"), (COMPRESSION_TYPE, "producer"), (TIMESTAMP_BEFORE_MAX_MS, UNLIMITED)]),
             TopicRules::default()
         );
         assert!(
@@ -625,7 +625,7 @@ mod tests {
                 && rules(&[(CLEANUP_POLICY, "delete, compact")]).is_compacted
         );
         assert_eq!(rules(&[(COMPRESSION_TYPE, "uncompressed")]).codec, Some(Codec::None));
-        let limited = rules(&[(MAX_DIFFERENCE, "9"), (MAX_FUTURE, "5")]);
-        assert_eq!((limited.max_past_ms, limited.max_future_ms), (Some(9), Some(5)));
+        let time_limited_rules = rules(&[(TIMESTAMP_DIFFERENCE_MAX_MS, "9"), (TIMESTAMP_AFTER_MAX_MS, "5")]);
+        assert_eq!((time_limited_rules.max_past_ms, time_limited_rules.max_future_ms), (Some(9), Some(5)));
     }
 }

@@ -14,7 +14,7 @@ pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
 ///
 /// # Errors
 /// As `GetStream`.
-pub(super) async fn read<C: Caller>(
+pub(super) async fn get_stream<C: Caller>(
     caller: &C,
     topic: &Topic,
 ) -> Result<(v1::Stream, v1::StreamSettings), ApiError> {
@@ -30,7 +30,7 @@ pub(super) async fn read<C: Caller>(
 ///
 /// # Errors
 /// VERSION_CONFLICT if the stream has changed since it was read; otherwise as `UpdateStream`.
-pub(super) async fn update<C: Caller>(
+pub(super) async fn update_settings<C: Caller>(
     caller: &C,
     stream: v1::Stream,
     settings: v1::StreamSettings,

@@ -6,7 +6,7 @@
 //! increase.
 
 use bytes::Bytes;
-use meridian_batch::{BatchView, Limits, decode, outside_transaction};
+use meridian_batch::{BatchView, Limits, decode, clear_transactional_flag};
 use meridian_types::Offset;
 
 /// Number of sequential reads before the search switches to bisection.
@@ -22,17 +22,17 @@ pub(super) struct TimestampedOffset {
 
 /// A search in one lane for the first event at or after a timestamp.
 #[derive(Debug)]
-pub(super) struct Search {
-    time: i64,
-    end: Offset,
-    stage: Stage,
+pub(super) struct TimestampSearch {
+    target_timestamp: i64,
+    end_offset: Offset,
+    stage: SearchStage,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum SearchStage {
     /// Read sequentially from `next_offset`, at most `reads_left` more times.
     Scan {
-        at: Offset,
+        next_offset: Offset,
         reads_left: u32,
     },
     /// The event is between `low` and `high`. It may not exist if `high` is the end of the lane.
@@ -42,38 +42,38 @@ enum Stage {
     },
     /// The matching event is in the batch that starts at `next_offset`.
     FinalBatch {
-        at: Offset,
+        next_offset: Offset,
     },
     Done(Option<TimestampedOffset>),
 }
 
-impl Search {
+impl TimestampSearch {
     /// Starts a search for the first event at or after the timestamp, between `from` and the end offset. No event
     /// before `from` may match.
-    pub fn since(time: i64, from: Offset, end: Offset) -> Self {
+    pub fn since(target_timestamp: i64, from: Offset, end_offset: Offset) -> Self {
         let stage =
-            if from < end { Stage::Scan { at: from, reads_left: MAX_SCAN_READS } } else { Stage::Done(None) };
-        Self { time, end, stage }
+            if from < end_offset { SearchStage::Scan { next_offset: from, reads_left: MAX_SCAN_READS } } else { SearchStage::Done(None) };
+        Self { target_timestamp, end_offset, stage }
     }
 
     /// Returns the result, or `None` while more reads are needed.
     pub fn result(&self) -> Option<Option<TimestampedOffset>> {
-        if let Stage::Done(found) = self.stage { Some(found) } else { None }
+        if let SearchStage::Done(found_event) = self.stage { Some(found_event) } else { None }
     }
 
     /// Returns the offset and approximate size in bytes of the next read.
     pub fn next_read(&self) -> (Offset, usize) {
-        let bytes = if matches!(self.stage, Stage::Scan { .. }) { SCAN_READ_BYTES } else { 1 };
+        let bytes = if matches!(self.stage, SearchStage::Scan { .. }) { SCAN_READ_BYTES } else { 1 };
         (self.next_offset(), bytes)
     }
 
     fn next_offset(&self) -> Offset {
         match self.stage {
-            Stage::Scan { at, .. } | Stage::FinalBatch { at } => at,
+            SearchStage::Scan { next_offset, .. } | SearchStage::FinalBatch { next_offset } => next_offset,
             // Check the last event first, because usually no event is late enough.
-            Stage::Bisect { high, .. } if high == self.end => Offset(self.end.0 - 1),
-            Stage::Bisect { low, high } => low.plus((high.0 - low.0) / 2),
-            Stage::Done(_) => self.end,
+            SearchStage::Bisect { high, .. } if high == self.end_offset => Offset(self.end_offset.0 - 1),
+            SearchStage::Bisect { low, high } => low.plus((high.0 - low.0) / 2),
+            SearchStage::Done(_) => self.end_offset,
         }
     }
 
@@ -82,47 +82,47 @@ impl Search {
         let from = self.next_offset();
         // Stored batches were validated when they were written.
         let views = || batches.iter().filter_map(|batch| Some((batch, BatchView::new(batch).ok()?)));
-        self.stage = match std::mem::replace(&mut self.stage, Stage::Done(None)) {
-            Stage::Scan { reads_left, .. } => {
-                let mut candidates = views().filter(|(_, view)| view.max_timestamp() >= self.time);
-                let found = candidates.find_map(|(batch, _)| self.first_match(batch, from));
-                match views().next_back().map(|(_, view)| end_offset(&view)).filter(|at| *at < self.end) {
-                    Some(at) if found.is_none() && reads_left > 1 => {
-                        Stage::Scan { at, reads_left: reads_left - 1 }
+        self.stage = match std::mem::replace(&mut self.stage, SearchStage::Done(None)) {
+            SearchStage::Scan { reads_left, .. } => {
+                let mut candidates = views().filter(|(_, view)| view.max_timestamp() >= self.target_timestamp);
+                let found_event = candidates.find_map(|(batch, _)| self.first_match(batch, from));
+                match views().next_back().map(|(_, view)| end_offset(&view)).filter(|next_offset| *next_offset < self.end_offset) {
+                    Some(next_offset) if found_event.is_none() && reads_left > 1 => {
+                        SearchStage::Scan { next_offset, reads_left: reads_left - 1 }
                     }
-                    Some(at) if found.is_none() => Stage::Bisect { low: at, high: self.end },
-                    _ => Stage::Done(found),
+                    Some(next_offset) if found_event.is_none() => SearchStage::Bisect { low: next_offset, high: self.end_offset },
+                    _ => SearchStage::Done(found_event),
                 }
             }
-            Stage::Bisect { low, high } => {
+            SearchStage::Bisect { low, high } => {
                 let (low, high) = match views().next() {
-                    Some((_, view)) if view.max_timestamp() >= self.time => {
+                    Some((_, view)) if view.max_timestamp() >= self.target_timestamp => {
                         (low, view.base_offset().min(from))
                     }
                     Some((_, view)) => (end_offset(&view), high),
                     None => (from.plus(1), high),
                 };
                 match low < high {
-                    true => Stage::Bisect { low, high },
-                    false if high == self.end => Stage::Done(None),
-                    false => Stage::FinalBatch { at: high },
+                    true => SearchStage::Bisect { low, high },
+                    false if high == self.end_offset => SearchStage::Done(None),
+                    false => SearchStage::FinalBatch { next_offset: high },
                 }
             }
-            Stage::FinalBatch { .. } => {
-                Stage::Done(batches.first().and_then(|batch| self.first_match(batch, Offset::ZERO)))
+            SearchStage::FinalBatch { .. } => {
+                SearchStage::Done(batches.first().and_then(|batch| self.first_match(batch, Offset::ZERO)))
             }
-            done @ Stage::Done(_) => done,
+            done @ SearchStage::Done(_) => done,
         };
     }
 
     /// Returns the first event in a batch that is at or after both the search time and `from`.
     fn first_match(&self, batch: &Bytes, from: Offset) -> Option<TimestampedOffset> {
-        let records = decode(outside_transaction(batch.clone()), &Limits::STORED).ok()?;
+        let records = decode(clear_transactional_flag(batch.clone()), &Limits::STORED).ok()?;
         let mut times = records.map(|record| TimestampedOffset {
             offset: record.offset,
             timestamp: record.event.timestamp.0.cast_signed(),
         });
-        times.find(|found| found.timestamp >= self.time && found.offset >= from)
+        times.find(|found_event| found_event.timestamp >= self.target_timestamp && found_event.offset >= from)
     }
 }
 
@@ -139,25 +139,25 @@ mod tests {
     use super::*;
 
     /// Builds a lane of batches with these event timestamps.
-    fn lane(batches: &[&[u64]]) -> Vec<Bytes> {
-        let mut next = Offset::ZERO;
+    fn build_lane(batches: &[&[u64]]) -> Vec<Bytes> {
+        let mut next_offset = Offset::ZERO;
         let stored = batches.iter().map(|times| {
             let mut batch = BatchBuilder::new(Codec::None);
             for time in *times {
                 batch.push(&Event { timestamp: Timestamp(*time), ..Event::default() }).unwrap();
             }
-            let base = next;
-            next = next.plus(times.len() as u64);
-            stamped(batch.build().unwrap(), base, LogEpoch(1))
+            let base_offset = next_offset;
+            next_offset = next_offset.plus(times.len() as u64);
+            stamped(batch.build().unwrap(), base_offset, LogEpoch(1))
         });
         stored.collect()
     }
 
     /// Runs a search with one batch per read. Returns the result and the number of reads.
-    fn run(mut search: Search, lane: &[Bytes]) -> (Option<(u64, i64)>, usize) {
+    fn run_search(mut search: TimestampSearch, lane: &[Bytes]) -> (Option<(u64, i64)>, usize) {
         for reads in 0.. {
-            if let Some(found) = search.result() {
-                return (found.map(|found| (found.offset.0, found.timestamp)), reads);
+            if let Some(found_event) = search.result() {
+                return (found_event.map(|found_event| (found_event.offset.0, found_event.timestamp)), reads);
             }
             let (from, _) = search.next_read();
             let position = lane.iter().position(|batch| end_offset(&BatchView::new(batch).unwrap()) > from);
@@ -168,8 +168,8 @@ mod tests {
 
     #[test]
     fn finds_first_event_with_unordered_timestamps() {
-        let lane = lane(&[&[100, 400], &[250], &[300, 500]]);
-        let since = |time, from| run(Search::since(time, Offset(from), Offset(5)), &lane).0;
+        let lane = build_lane(&[&[100, 400], &[250], &[300, 500]]);
+        let since = |time, from| run_search(TimestampSearch::since(time, Offset(from), Offset(5)), &lane).0;
         assert_eq!(since(50, 0), Some((0, 100)));
         assert_eq!(since(150, 0), Some((1, 400)));
         assert_eq!(since(401, 0), Some((4, 500)));
@@ -182,7 +182,7 @@ mod tests {
     fn searches_long_lane_in_few_reads() {
         let times: Vec<[u64; 3]> =
             (0..10_000).map(|index| [index * 10, index * 10 + 3, index * 10 + 6]).collect();
-        let lane = lane(&times.iter().map(<[u64; 3]>::as_slice).collect::<Vec<_>>());
+        let lane = build_lane(&times.iter().map(<[u64; 3]>::as_slice).collect::<Vec<_>>());
         let end = Offset(30_000);
         for (time, expected) in [
             (0, Some((0, 0))),
@@ -192,7 +192,7 @@ mod tests {
             (99_996, Some((29_999, 99_996))),
             (99_997, None),
         ] {
-            let (actual, reads) = run(Search::since(time, Offset::ZERO, end), &lane);
+            let (actual, reads) = run_search(TimestampSearch::since(time, Offset::ZERO, end), &lane);
             assert_eq!(actual, expected, "{time}");
             assert!(reads <= 40, "{time}: {reads}");
         }

@@ -21,7 +21,7 @@ use crate::session::Session;
 use crate::topic::find;
 
 /// Kafka's name for each transaction state.
-const STATES: [(State, &str); 6] = [
+const STATE_NAMES: [(State, &str); 6] = [
     (State::Unspecified, "Empty"),
     (State::Open, "Ongoing"),
     (State::Committing, "PrepareCommit"),
@@ -32,15 +32,15 @@ const STATES: [(State, &str); 6] = [
 /// Kafka states that never occur in Meridian.
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
-fn state_name(stored: &v1::StoredTransaction) -> StrBytes {
-    let name = STATES.iter().find(|(state, _)| *state == stored.state()).map_or("", |(_, name)| name);
+fn state_name(transaction: &v1::StoredTransaction) -> StrBytes {
+    let name = STATE_NAMES.iter().find(|(state, _)| *state == transaction.state()).map_or("", |(_, name)| name);
     StrBytes::from_static_str(name)
 }
 
-async fn list<C: Caller>(caller: &C, ids: Vec<String>) -> Result<Vec<v1::StoredTransaction>, ResponseError> {
+async fn fetch_transactions<C: Caller>(caller: &C, ids: Vec<String>) -> Result<Vec<v1::StoredTransaction>, ResponseError> {
     let request =
         v1::TransactionRequest { ask: Some(Ask::List(List { ids })), ..v1::TransactionRequest::default() };
-    caller.transact(request).await.map(|response| response.listed).map_err(|error| kafka_error(&error))
+    caller.send_transaction_request(request).await.map(|response| response.listed).map_err(|error| kafka_error(&error))
 }
 
 /// Handles ListTransactions. Clients merge the responses of all nodes, so only the coordinator returns transactions.
@@ -51,31 +51,31 @@ pub(crate) async fn list_transactions<C: Caller>(
 ) -> ListTransactionsResponse {
     let caller = session.caller();
     let transactions = match caller.coordinator(COORDINATOR_KEY) {
-        Some(node) if node == caller.cluster_info().local_node => list(caller, Vec::new()).await,
+        Some(node) if node == caller.cluster_info().local_node => fetch_transactions(caller, Vec::new()).await,
         Some(_) => Ok(Vec::new()),
         None => Err(ResponseError::CoordinatorLoadInProgress),
     };
     let (error_code, now) = (error_code(&transactions), SystemClock.now().0);
-    let matches_filters = |stored: &v1::StoredTransaction| {
+    let matches_filters = |transaction: &v1::StoredTransaction| {
         let (states, producers) = (&request.state_filters, &request.producer_id_filters);
-        let age_ms = now.saturating_sub(stored.began_ms).cast_signed();
-        (states.is_empty() || states.contains(&state_name(stored)))
+        let age_ms = now.saturating_sub(transaction.began_ms).cast_signed();
+        (states.is_empty() || states.contains(&state_name(transaction)))
             && (producers.is_empty()
-                || producers.contains(&ProducerId(stored.producer.unwrap_or_default().id)))
-            && (request.duration_filter < 0 || stored.began_ms > 0 && age_ms > request.duration_filter)
+                || producers.contains(&ProducerId(transaction.producer.unwrap_or_default().id)))
+            && (request.duration_filter < 0 || transaction.began_ms > 0 && age_ms > request.duration_filter)
     };
-    let states = transactions.unwrap_or_default().into_iter().filter(matches_filters).map(|stored| {
+    let states = transactions.unwrap_or_default().into_iter().filter(matches_filters).map(|transaction| {
         listed::TransactionState::default()
-            .with_producer_id(ProducerId(stored.producer.unwrap_or_default().id))
-            .with_transaction_state(state_name(&stored))
-            .with_transactional_id(TransactionalId(StrBytes::from_string(stored.id)))
+            .with_producer_id(ProducerId(transaction.producer.unwrap_or_default().id))
+            .with_transaction_state(state_name(&transaction))
+            .with_transactional_id(TransactionalId(StrBytes::from_string(transaction.id)))
     });
     let is_known = |name: &str| {
-        UNUSED_STATES.contains(&name) || STATES.iter().any(|(_, known_name)| *known_name == name)
+        UNUSED_STATES.contains(&name) || STATE_NAMES.iter().any(|(_, known_name)| *known_name == name)
     };
-    let unknown = request.state_filters.iter().filter(|name| !is_known(name)).cloned().collect();
+    let unknown_states = request.state_filters.iter().filter(|name| !is_known(name)).cloned().collect();
     let response = ListTransactionsResponse::default().with_error_code(error_code);
-    response.with_transaction_states(states.collect()).with_unknown_state_filters(unknown)
+    response.with_transaction_states(states.collect()).with_unknown_state_filters(unknown_states)
 }
 
 /// Handles DescribeTransactions.
@@ -85,30 +85,30 @@ pub(crate) async fn describe_transactions<C: Caller>(
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let (caller, ids) = (session.caller(), request.transactional_ids);
-    let transactions = list(caller, ids.iter().map(|id| id.to_string()).collect()).await;
+    let transactions = fetch_transactions(caller, ids.iter().map(|id| id.to_string()).collect()).await;
     let states = ids.into_iter().map(|id| {
-        let found = transactions.as_ref().map_err(|error| *error).and_then(|transactions| {
+        let lookup_result = transactions.as_ref().map_err(|error| *error).and_then(|transactions| {
             transactions
                 .iter()
-                .find(|stored| stored.id == id.as_str())
+                .find(|transaction| transaction.id == id.as_str())
                 .ok_or(ResponseError::TransactionalIdNotFound)
         });
         let state = described::TransactionState::default()
             .with_transactional_id(id)
-            .with_error_code(error_code(&found));
-        let Ok(stored) = found else { return state };
-        let producer = stored.producer.unwrap_or_default();
+            .with_error_code(error_code(&lookup_result));
+        let Ok(transaction) = lookup_result else { return state };
+        let producer = transaction.producer.unwrap_or_default();
         state
-            .with_transaction_state(state_name(stored))
-            .with_transaction_timeout_ms(stored.timeout_ms.cast_signed())
-            .with_transaction_start_time_ms(if stored.began_ms == 0 {
+            .with_transaction_state(state_name(transaction))
+            .with_transaction_timeout_ms(transaction.timeout_ms.cast_signed())
+            .with_transaction_start_time_ms(if transaction.began_ms == 0 {
                 -1
             } else {
-                stored.began_ms.cast_signed()
+                transaction.began_ms.cast_signed()
             })
             .with_producer_id(ProducerId(producer.id))
             .with_producer_epoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX))
-            .with_topics(visible_topics(caller, &stored.lanes))
+            .with_topics(visible_topics(caller, &transaction.lanes))
     });
     DescribeTransactionsResponse::default().with_transaction_states(states.collect())
 }

@@ -60,7 +60,7 @@ impl Producer<'_> {
             ask: Some(operation),
             ..v1::TransactionRequest::default()
         };
-        let response = caller.transact(request).await.map_err(|error| kafka_error(&error))?;
+        let response = caller.send_transaction_request(request).await.map_err(|error| kafka_error(&error))?;
         Err(match response.refusal() {
             Refusal::Unspecified => return Ok(response),
             Refusal::Fenced if self.supports_fenced => ResponseError::ProducerFenced,
@@ -92,7 +92,7 @@ fn error_code<T>(result: &Result<T, ResponseError>) -> i16 {
 ///
 /// # Errors
 /// The Kafka error to return to the client.
-pub(crate) async fn init<C: Caller>(
+pub(crate) async fn init_transactional_producer<C: Caller>(
     caller: &C,
     version: i16,
     (transactional_id, request): (&str, &InitProducerIdRequest),
@@ -119,7 +119,7 @@ pub(crate) async fn add_partitions<C: Caller>(
     for topic in &request.v3_and_below_topics {
         lanes.push(lanes_of(caller, topic).await);
     }
-    let resolved: Result<Vec<v1::Lane>, _> =
+    let resolved_lanes: Result<Vec<v1::Lane>, _> =
         lanes.iter().flatten().map(|lane| lane.map(v1::Lane::from)).collect();
     let producer = Producer {
         transactional_id: &request.v3_and_below_transactional_id,
@@ -127,14 +127,14 @@ pub(crate) async fn add_partitions<C: Caller>(
         epoch: request.v3_and_below_producer_epoch,
         supports_fenced: version >= FENCED_MIN_VERSION,
     };
-    let added = match resolved {
+    let add_result = match resolved_lanes {
         Ok(lanes) => producer.send(caller, Ask::Add(Add { lanes, positions: Vec::new() })).await.map(drop),
         Err(_) => Err(ResponseError::OperationNotAttempted),
     };
     let topics = request.v3_and_below_topics.iter().zip(lanes).map(|(topic, lanes)| {
         let partitions = topic.partitions.iter().zip(lanes).map(|(partition, lane)| {
             let result = AddPartitionsToTxnPartitionResult::default().with_partition_index(*partition);
-            result.with_partition_error_code(error_code(&lane.and(added)))
+            result.with_partition_error_code(error_code(&lane.and(add_result)))
         });
         let result = AddPartitionsToTxnTopicResult::default().with_name(topic.name.clone());
         result.with_results_by_partition(partitions.collect())
@@ -171,11 +171,11 @@ pub(crate) async fn add_offsets<C: Caller>(
     let (id, epoch, supports_fenced) =
         (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
     let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced };
-    let added = match group_ids::name_of(&request.group_id) {
+    let add_result = match group_ids::name_of(&request.group_id) {
         Ok(_) => producer.send(session.caller(), Ask::Add(Add::default())).await,
         Err(_) => Err(ResponseError::InvalidGroupId),
     };
-    AddOffsetsToTxnResponse::default().with_error_code(error_code(&added))
+    AddOffsetsToTxnResponse::default().with_error_code(error_code(&add_result))
 }
 
 /// Handles EndTxn.
@@ -198,7 +198,7 @@ pub(crate) async fn end_txn<C: Caller>(
 pub(crate) async fn pending_offset_lanes<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
     let operation = Some(Ask::MovingGroup(group.to_owned()));
     let response = caller
-        .transact(v1::TransactionRequest { ask: operation, ..v1::TransactionRequest::default() })
+        .send_transaction_request(v1::TransactionRequest { ask: operation, ..v1::TransactionRequest::default() })
         .await?;
     response.moving.iter().map(|lane| Ok(Lane::try_from(lane)?)).collect()
 }

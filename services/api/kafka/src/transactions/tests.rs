@@ -14,7 +14,7 @@ use crate::fake::{FakeBackend, FakeCaller};
 /// Returns a session whose backend responds with `refusal`, and the requests that the backend receives.
 fn session(refusal: Refusal) -> (Session<FakeCaller>, Arc<Mutex<Vec<v1::TransactionRequest>>>) {
     let (backend, requests) = (FakeBackend::default(), Arc::new(Mutex::new(Vec::new())));
-    backend.stream("orders", 2);
+    backend.create_stream("orders", 2);
     let recorded = requests.clone();
     backend.on_transaction(move |request: v1::TransactionRequest| {
         recorded.lock().push(request);

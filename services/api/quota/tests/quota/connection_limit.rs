@@ -14,11 +14,11 @@ fn holds_permit_until_close_or_lower_limit() {
         connections.each_mut().map(|permits| limiter.ensure_permit(permits))
     };
     assert_eq!(admit_all(&mut connections), [true, true, false]);
-    assert_eq!((admit_all(&mut connections), limiter.open()), ([true, true, false], 2));
+    assert_eq!((admit_all(&mut connections), limiter.open_connections()), ([true, true, false], 2));
     limiter.set_limit(1);
-    assert_eq!((admit_all(&mut connections), limiter.open()), ([false, true, false], 1));
+    assert_eq!((admit_all(&mut connections), limiter.open_connections()), ([false, true, false], 1));
     connections[1].clear();
-    assert_eq!((admit_all(&mut connections), limiter.open()), ([true, false, false], 1));
+    assert_eq!((admit_all(&mut connections), limiter.open_connections()), ([true, false, false], 1));
 }
 
 #[test]

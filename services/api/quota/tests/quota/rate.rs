@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use meridian_quota::{RateCounter, RateExceeded, RateShare, RefillClock};
 
-const fn at(millis: u64) -> Duration {
+const fn from_millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
 fn single_node(limit: u64) -> (RateCounter, RefillClock) {
-    (RateCounter::default(), RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), at(0)))
+    (RateCounter::default(), RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), from_millis(0)))
 }
 
 #[test]
 fn burst_is_one_second_regardless_of_idle_time() {
     let (rate, clock) = single_node(10);
-    for now in [at(0), at(3_600_000)] {
+    for now in [from_millis(0), from_millis(3_600_000)] {
         let try_consume = || clock.throttle(rate.mark(), now).is_none().then(|| rate.consume(&clock, now, 1));
         assert_eq!(std::iter::from_fn(try_consume).count(), 10);
     }
@@ -24,41 +24,41 @@ fn burst_is_one_second_regardless_of_idle_time() {
 #[test]
 fn oversized_batch_passes_and_creates_debt() {
     let (rate, clock) = single_node(1000);
-    assert_eq!(clock.throttle(rate.mark(), at(0)), None);
-    rate.consume(&clock, at(0), 5000);
-    assert_eq!(clock.throttle(rate.mark(), at(0)), Some(RateExceeded { excess: 4000, wait: at(4000) }));
-    assert_eq!(clock.throttle(rate.mark(), at(3000)), Some(RateExceeded { excess: 1000, wait: at(1000) }));
-    assert_eq!(clock.throttle(rate.mark(), at(4001)), None);
+    assert_eq!(clock.throttle(rate.mark(), from_millis(0)), None);
+    rate.consume(&clock, from_millis(0), 5000);
+    assert_eq!(clock.throttle(rate.mark(), from_millis(0)), Some(RateExceeded { excess_units: 4000, wait: from_millis(4000) }));
+    assert_eq!(clock.throttle(rate.mark(), from_millis(3000)), Some(RateExceeded { excess_units: 1000, wait: from_millis(1000) }));
+    assert_eq!(clock.throttle(rate.mark(), from_millis(4001)), None);
 }
 
 #[test]
 fn later_usage_does_not_delay_waiter() {
     let (rate, clock) = single_node(1000);
-    rate.consume(&clock, at(0), 2000);
+    rate.consume(&clock, from_millis(0), 2000);
     let mark = rate.mark();
-    rate.consume(&clock, at(500), 9000);
-    assert!(clock.throttle(mark, at(1001)).is_none() && clock.throttle(rate.mark(), at(1001)).is_some());
+    rate.consume(&clock, from_millis(500), 9000);
+    assert!(clock.throttle(mark, from_millis(1001)).is_none() && clock.throttle(rate.mark(), from_millis(1001)).is_some());
 }
 
 #[test]
 fn handles_zero_and_maximum_limits() {
     let (rate, clock) = single_node(0);
     assert_eq!(
-        clock.throttle(rate.mark(), at(1_000_000)),
-        Some(RateExceeded { excess: 1, wait: Duration::MAX })
+        clock.throttle(rate.mark(), from_millis(1_000_000)),
+        Some(RateExceeded { excess_units: 1, wait: Duration::MAX })
     );
     let (rate, clock) = single_node(u64::MAX);
-    rate.consume(&clock, at(1_000_000), 1 << 40);
-    assert_eq!(clock.throttle(rate.mark(), at(1_000_000)), None);
+    rate.consume(&clock, from_millis(1_000_000), 1 << 40);
+    assert_eq!(clock.throttle(rate.mark(), from_millis(1_000_000)), None);
 }
 
 #[test]
 fn changing_share_preserves_debt() {
     let (rate, clock) = single_node(1000);
-    rate.consume(&clock, at(0), 3000);
-    let halved_clock = clock.with_share(RateShare::compute(1000, 2000.0, &[2000.0], 2), at(1000));
+    rate.consume(&clock, from_millis(0), 3000);
+    let halved_clock = clock.with_share(RateShare::compute(1000, 2000.0, &[2000.0], 2), from_millis(1000));
     assert_eq!(
-        (halved_clock.debt(rate.mark(), at(1000)), halved_clock.debt(rate.mark(), at(3000))),
+        (halved_clock.debt(rate.mark(), from_millis(1000)), halved_clock.debt(rate.mark(), from_millis(3000))),
         (2000.0, 1000.0)
     );
 }
@@ -74,8 +74,8 @@ fn counts_concurrent_consumption() {
     let (rate, clock) = single_node(1000);
     std::thread::scope(|threads| {
         for _ in 0..4 {
-            threads.spawn(|| (0..10_000).for_each(|_| rate.consume(&clock, at(0), 3)));
+            threads.spawn(|| (0..10_000).for_each(|_| rate.consume(&clock, from_millis(0), 3)));
         }
     });
-    assert_eq!(clock.debt(rate.mark(), at(0)), 120_000.0);
+    assert_eq!(clock.debt(rate.mark(), from_millis(0)), 120_000.0);
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 use meridian_quota::{REPORT_INTERVAL, REPORT_TTL, RateCounter, RateShare, RefillClock};
 use proptest::prelude::*;
 
-const LIMIT: u64 = 1_000_000;
-const SECONDS: u64 = 40;
+const LIMIT_PER_SECOND: u64 = 1_000_000;
+const SIMULATED_SECONDS: u64 = 40;
 const STEP_MS: u64 = 5;
 
 #[derive(Clone, Debug)]
 struct Scenario {
     /// The time of each node's first report, in milliseconds.
-    phases: Vec<u64>,
+    first_report_ms: Vec<u64>,
     /// Network delay of a report.
     delay_ms: u64,
     /// One in this many reports is lost.
@@ -21,9 +21,9 @@ struct Scenario {
 }
 
 fn scenarios() -> impl Strategy<Value = Scenario> {
-    let phases = prop::collection::vec((0..40u64).prop_map(|phase| phase * STEP_MS), 2..6);
-    (phases, 0..60u64, 7..50u64, prop_oneof![100..2000u64, 2000..100_000u64]).prop_map(
-        |(phases, delay_ms, loss_period, batch_size)| Scenario { phases, delay_ms, loss_period, batch_size },
+    let first_report_ms = prop::collection::vec((0..40u64).prop_map(|phase| phase * STEP_MS), 2..6);
+    (first_report_ms, 0..60u64, 7..50u64, prop_oneof![100..2000u64, 2000..100_000u64]).prop_map(
+        |(first_report_ms, delay_ms, loss_period, batch_size)| Scenario { first_report_ms, delay_ms, loss_period, batch_size },
     )
 }
 
@@ -33,69 +33,69 @@ struct Node {
     /// Each peer's last reported debt, and when the report arrived.
     peer_reports: Vec<Option<(f64, Duration)>>,
     /// Units that the node's clients are ready to send.
-    offered: f64,
+    offered_units: f64,
 }
 
 #[derive(Debug)]
 struct Outcome {
     /// Admitted units, by node and second.
-    admitted: Vec<Vec<u64>>,
-    throttled: u64,
+    admitted_units: Vec<Vec<u64>>,
+    throttled_batches: u64,
 }
 
 impl Outcome {
     /// Returns the units admitted by all nodes during `seconds`, as a fraction of the limit.
     fn utilisation(&self, seconds: std::ops::Range<usize>) -> f64 {
-        let admitted: u64 = self.admitted.iter().flat_map(|node| &node[seconds.clone()]).sum();
-        admitted as f64 / (LIMIT * seconds.len() as u64) as f64
+        let admitted: u64 = self.admitted_units.iter().flat_map(|node| &node[seconds.clone()]).sum();
+        admitted as f64 / (LIMIT_PER_SECOND * seconds.len() as u64) as f64
     }
 }
 
 /// Runs a scenario. Given a node and a second, `load` returns the offered load as a multiple of the limit, and
 /// `is_dead` whether the node is down.
-fn run(
+fn simulate(
     scenario: &Scenario,
     load: impl Fn(usize, u64) -> f64,
     is_dead: impl Fn(usize, u64) -> bool,
 ) -> Outcome {
-    let count = scenario.phases.len();
-    let clock = RefillClock::new(RateShare::compute(LIMIT, 0.0, &[], count), Duration::ZERO);
+    let node_count = scenario.first_report_ms.len();
+    let clock = RefillClock::new(RateShare::compute(LIMIT_PER_SECOND, 0.0, &[], node_count), Duration::ZERO);
     let node =
-        |_| Node { rate: RateCounter::default(), clock, peer_reports: vec![None; count], offered: 0.0 };
-    let mut nodes: Vec<Node> = (0..count).map(node).collect();
-    let mut outcome = Outcome { admitted: vec![vec![0; SECONDS as usize]; count], throttled: 0 };
+        |_| Node { rate: RateCounter::default(), clock, peer_reports: vec![None; node_count], offered_units: 0.0 };
+    let mut nodes: Vec<Node> = (0..node_count).map(node).collect();
+    let mut outcome = Outcome { admitted_units: vec![vec![0; SIMULATED_SECONDS as usize]; node_count], throttled_batches: 0 };
     let (mut in_flight, mut reports_sent) = (Vec::<(u64, usize, usize, f64)>::new(), 0);
-    for millis in (0..SECONDS * 1000).step_by(STEP_MS as usize) {
+    for millis in (0..SIMULATED_SECONDS * 1000).step_by(STEP_MS as usize) {
         let (now, second) = (Duration::from_millis(millis), millis / 1000);
         for (_, from, to, debt) in in_flight.extract_if(.., |report| report.0 <= millis) {
             nodes[to].peer_reports[from] = Some((debt, now));
         }
         for (index, node) in nodes.iter_mut().enumerate().filter(|(index, _)| !is_dead(*index, second)) {
-            if millis % REPORT_INTERVAL.as_millis() as u64 == scenario.phases[index] {
+            if millis % REPORT_INTERVAL.as_millis() as u64 == scenario.first_report_ms[index] {
                 let debt = node.clock.debt(node.rate.mark(), now);
-                let fresh = node
+                let fresh_reports = node
                     .peer_reports
                     .iter()
                     .flatten()
                     .filter(|(_, received_at)| now - *received_at < REPORT_TTL);
-                let others: Vec<f64> = fresh.map(|(debt, _)| *debt).collect();
-                node.clock = node.clock.with_share(RateShare::compute(LIMIT, debt, &others, count), now);
-                for to in (0..count).filter(|to| *to != index) {
+                let peer_debts: Vec<f64> = fresh_reports.map(|(debt, _)| *debt).collect();
+                node.clock = node.clock.with_share(RateShare::compute(LIMIT_PER_SECOND, debt, &peer_debts, node_count), now);
+                for to in (0..node_count).filter(|to| *to != index) {
                     reports_sent += 1;
                     if reports_sent % scenario.loss_period != 0 {
                         in_flight.push((millis + scenario.delay_ms, index, to, debt));
                     }
                 }
             }
-            node.offered += load(index, second) * (LIMIT * STEP_MS) as f64 / 1000.0;
-            while node.offered >= scenario.batch_size as f64 {
-                node.offered -= scenario.batch_size as f64;
+            node.offered_units += load(index, second) * (LIMIT_PER_SECOND * STEP_MS) as f64 / 1000.0;
+            while node.offered_units >= scenario.batch_size as f64 {
+                node.offered_units -= scenario.batch_size as f64;
                 if node.clock.throttle(node.rate.mark(), now).is_some() {
-                    outcome.throttled += 1;
+                    outcome.throttled_batches += 1;
                     continue;
                 }
                 node.rate.consume(&node.clock, now, scenario.batch_size);
-                outcome.admitted[index][second as usize] += scenario.batch_size;
+                outcome.admitted_units[index][second as usize] += scenario.batch_size;
             }
         }
     }
@@ -109,7 +109,7 @@ fn never_dead(_: usize, _: u64) -> bool {
 /// Asserts that throughput is within 10% of the limit, over the whole run and over any ten seconds after the initial
 /// burst.
 fn assert_near_limit(outcome: &Outcome) -> Result<(), TestCaseError> {
-    let total_seconds = SECONDS as usize;
+    let total_seconds = SIMULATED_SECONDS as usize;
     for seconds in
         (4..=total_seconds - 10).map(|from| from..from + 10).chain(std::iter::once(0..total_seconds))
     {
@@ -124,45 +124,45 @@ proptest! {
 
     #[test]
     fn single_loaded_node_gets_whole_limit(scenario in scenarios()) {
-        assert_near_limit(&run(&scenario, |node, _| if node == 0 { 10.0 } else { 0.0 }, never_dead))?;
+        assert_near_limit(&simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.0 }, never_dead))?;
     }
 
     #[test]
     fn saturated_nodes_get_equal_shares(scenario in scenarios()) {
-        let outcome = run(&scenario, |node, _| 2.0 + 4.0 * node as f64, never_dead);
+        let outcome = simulate(&scenario, |node, _| 2.0 + 4.0 * node as f64, never_dead);
         assert_near_limit(&outcome)?;
-        let equal_share = (LIMIT * SECONDS) as f64 / scenario.phases.len() as f64;
-        for node in &outcome.admitted {
+        let equal_share = (LIMIT_PER_SECOND * SIMULATED_SECONDS) as f64 / scenario.first_report_ms.len() as f64;
+        for node in &outcome.admitted_units {
             prop_assert!(node.iter().sum::<u64>() as f64 > 0.85 * equal_share, "{outcome:?}");
         }
     }
 
     #[test]
     fn enforces_limit_when_load_moves(scenario in scenarios(), dwell_seconds in 1..8u64) {
-        let count = scenario.phases.len() as u64;
-        assert_near_limit(&run(&scenario, |node, second| if second / dwell_seconds % count == node as u64 { 10.0 } else { 0.0 }, never_dead))?;
+        let node_count = scenario.first_report_ms.len() as u64;
+        assert_near_limit(&simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 10.0 } else { 0.0 }, never_dead))?;
     }
 
     #[test]
     fn meets_small_demand_and_redistributes_rest(scenario in scenarios()) {
-        let outcome = run(&scenario, |node, _| if node == 0 { 10.0 } else { 0.08 }, never_dead);
+        let outcome = simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.08 }, never_dead);
         assert_near_limit(&outcome)?;
-        let offered = 0.08 * (LIMIT * SECONDS) as f64;
-        prop_assert!(outcome.admitted[1].iter().sum::<u64>() as f64 > 0.95 * offered);
+        let offered = 0.08 * (LIMIT_PER_SECOND * SIMULATED_SECONDS) as f64;
+        prop_assert!(outcome.admitted_units[1].iter().sum::<u64>() as f64 > 0.95 * offered);
     }
 
     #[test]
     fn never_throttles_below_limit(scenario in scenarios(), dwell_seconds in 3..8u64) {
-        let count = scenario.phases.len() as u64;
-        let moving = run(&scenario, |node, second| if second / dwell_seconds % count == node as u64 { 0.8 } else { 0.0 }, never_dead);
-        let on_one = run(&scenario, |node, _| if node == 0 { 0.95 } else { 0.0 }, never_dead);
-        let on_all = run(&scenario, |_, _| 0.9 / count as f64, never_dead);
-        prop_assert_eq!((moving.throttled, on_one.throttled, on_all.throttled), (0, 0, 0));
+        let node_count = scenario.first_report_ms.len() as u64;
+        let moving = simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 0.8 } else { 0.0 }, never_dead);
+        let on_one = simulate(&scenario, |node, _| if node == 0 { 0.95 } else { 0.0 }, never_dead);
+        let on_all = simulate(&scenario, |_, _| 0.9 / node_count as f64, never_dead);
+        prop_assert_eq!((moving.throttled_batches, on_one.throttled_batches, on_all.throttled_batches), (0, 0, 0));
     }
 
     #[test]
     fn redistributes_share_of_dead_node(scenario in scenarios()) {
-        let outcome = run(&scenario, |_, _| 10.0, |node, second| node == 0 && second >= 20);
+        let outcome = simulate(&scenario, |_, _| 10.0, |node, second| node == 0 && second >= 20);
         for seconds in [4..20, 22..40] {
             let utilisation = outcome.utilisation(seconds);
             prop_assert!((0.9..=1.1).contains(&utilisation), "{utilisation}");

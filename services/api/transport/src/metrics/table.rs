@@ -31,7 +31,7 @@ pub struct MetricRow {
     /// `counter`, `gauge` or `histogram`.
     pub kind: String,
     /// The label names.
-    pub labels: &'static [&'static str],
+    pub label_names: &'static [&'static str],
     pub help: &'static str,
     /// The name that replaces this metric, if the metric is deprecated.
     pub renamed: Option<String>,
@@ -97,10 +97,10 @@ metrics! {
         refused_connections: Counter, "Connections rejected because `limits.connections` was reached";
         requests_in_hand_bytes: Gauge, "Bytes of accepted publish requests that a shard has not finished processing; limited by \
          `limits.publish_bytes_in_flight`";
-        publish_seconds: Latency = Latency::new(buckets(0.000_1)), "Seconds from receiving a batch to acknowledging it";
+        publish_seconds: Latency = Latency::new(bucket_bounds(0.000_1)), "Seconds from receiving a batch to acknowledging it";
         delivered_events: Counter, "Events delivered to subscribers";
         delivered_bytes: Counter, "Bytes of batches delivered to subscribers";
-        end_to_end_seconds: Latency = Latency::new(buckets(0.001)), "Seconds from publishing an event in any region to delivering it to an already connected \
+        end_to_end_seconds: Latency = Latency::new(bucket_bounds(0.001)), "Seconds from publishing an event in any region to delivering it to an already connected \
          subscriber on this node. Measured with the clocks of both nodes, in whole milliseconds";
         subscribers: Gauge, "Open subscriptions";
 
@@ -187,8 +187,8 @@ metrics! {
         volume_dead_bytes: Gauge, "Reclaimable part of volume_size_bytes: data that was deleted or rewritten elsewhere";
         volume_written_bytes: Counter, "Bytes written to the volume, including rewritten data";
         volume_reused_files: Counter, "Volume files that were emptied and reused";
-        volume_round_seconds: Histogram = durations(0.000_05), "Seconds to write and sync one round (group commit) to the volume";
-        volume_sync_seconds: Histogram = durations(0.000_05), "Seconds to sync one round (group commit), excluding the write";
+        volume_round_seconds: Histogram = duration_histogram(0.000_05), "Seconds to write and sync one round (group commit) to the volume";
+        volume_sync_seconds: Histogram = duration_histogram(0.000_05), "Seconds to sync one round (group commit), excluding the write";
 
         unreached_addresses: Family<AddressLabel, Gauge>, "1 if a running node is unreachable at its advertised address";
         certificate_expires_seconds: Family<CertificateLabel, Gauge>, "Seconds until the certificate expires, negative once expired; certificate=\"ca\" is the CA that \
@@ -238,12 +238,12 @@ fn build_info() -> Family<BuildLabel, Gauge> {
 }
 
 /// Returns bucket bounds that double from `min_seconds` to 131,072 times that.
-fn buckets(min_seconds: f64) -> impl Iterator<Item = f64> {
+fn bucket_bounds(min_seconds: f64) -> impl Iterator<Item = f64> {
     exponential_buckets(min_seconds, 2.0, 18)
 }
 
-fn durations(min_seconds: f64) -> Histogram {
-    Histogram::new(buckets(min_seconds))
+fn duration_histogram(min_seconds: f64) -> Histogram {
+    Histogram::new(bucket_bounds(min_seconds))
 }
 
 /// Adds the `meridian_` prefix, except to Prometheus's standard `process_` metrics.
@@ -264,26 +264,26 @@ fn register(registry: &mut Registry, name: &str, help: &'static str, metric: &(i
 }
 
 /// A metric's type, with the labels that its series will have.
-trait Series: TypedMetric {
+trait LabelledMetric: TypedMetric {
     const LABELS: &'static [&'static str] = &[];
 }
 
-impl<N, A> Series for Counter<N, A> {}
-impl<N, A> Series for Gauge<N, A> {}
-impl Series for Histogram {}
-impl<S> Series for HistogramWithExemplars<S> {}
-impl Series for MaybeGauge {}
-impl<L: Labels, N> Series for GaugeSet<L, N> {
+impl<N, A> LabelledMetric for Counter<N, A> {}
+impl<N, A> LabelledMetric for Gauge<N, A> {}
+impl LabelledMetric for Histogram {}
+impl<S> LabelledMetric for HistogramWithExemplars<S> {}
+impl LabelledMetric for MaybeGauge {}
+impl<L: Labels, N> LabelledMetric for GaugeSet<L, N> {
     const LABELS: &'static [&'static str] = L::NAMES;
 }
-impl<L: Labels, M: TypedMetric> Series for Family<L, M> {
+impl<L: Labels, M: TypedMetric> LabelledMetric for Family<L, M> {
     const LABELS: &'static [&'static str] = L::NAMES;
 }
 
-fn row<S: Series>(name: &str, help: &'static str) -> MetricRow {
+fn row<S: LabelledMetric>(name: &str, help: &'static str) -> MetricRow {
     let kind = S::TYPE.as_str().to_owned();
     let suffix = if kind == "counter" { "_total" } else { "" };
-    MetricRow { name: full_name(name) + suffix, kind, labels: S::LABELS, help, renamed: None }
+    MetricRow { name: full_name(name) + suffix, kind, label_names: S::LABELS, help, renamed: None }
 }
 
 #[cfg(test)]
@@ -348,11 +348,11 @@ mod tests {
                 |row: &MetricRow| name == row.name || row.kind == "histogram" && name.starts_with(&row.name);
             assert!(rows.iter().any(matches_row), "{line}");
         }
-        let old =
+        let replacement_name =
             rows.iter().find(|row| row.name == "meridian_handshakes").and_then(|row| row.renamed.clone());
-        assert_eq!(old.as_deref(), Some("meridian_tls_handshakes_total"));
-        let labels = |name: &str| rows.iter().find(|row| row.name == name).map(|row| row.labels);
-        assert_eq!(labels("meridian_unreached_addresses"), Some(&["node", "listener"][..]));
-        assert_eq!(labels("meridian_publish_seconds"), Some(&[][..]));
+        assert_eq!(replacement_name.as_deref(), Some("meridian_tls_handshakes_total"));
+        let labels_of = |name: &str| rows.iter().find(|row| row.name == name).map(|row| row.label_names);
+        assert_eq!(labels_of("meridian_unreached_addresses"), Some(&["node", "listener"][..]));
+        assert_eq!(labels_of("meridian_publish_seconds"), Some(&[][..]));
     }
 }

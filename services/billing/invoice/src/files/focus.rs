@@ -1,12 +1,12 @@
 //! Writes an invoice as a FOCUS 1.3 Cost and Usage dataset (<https://focus.finops.org>), with all mandatory columns and
 //! the conditional ones that apply. An empty cell is null.
 
-use meridian_rating::{Day, Decimal, Item, Meter, Month};
+use meridian_rating::{Day, Decimal, ChargeItem, Meter, Month};
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, v1};
 
 use super::sheet::Cell::{Number, Text};
-use super::sheet::{ShareEntry, Sheet};
+use super::sheet::{ShareEntry, CsvSheet};
 use crate::line::parse_field;
 
 const SERVICE_NAME: &str = "Meridian";
@@ -15,13 +15,13 @@ const GLOBAL_REGION: &str = "global";
 
 /// The column names, separated by spaces. `ProviderName` and `PublisherName` are kept for tools older than FOCUS 1.3.
 /// Add new columns last, because scripts may read by position.
-const COLUMNS: &str = "BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd BillingPeriodStart \
+const FOCUS_COLUMNS: &str = "BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd BillingPeriodStart \
     ChargeCategory ChargeClass ChargeDescription ChargeFrequency ChargePeriodEnd ChargePeriodStart ConsumedQuantity ConsumedUnit \
     ContractedCost EffectiveCost HostProviderName InvoiceId InvoiceIssuerName ListCost \
     PricingQuantity PricingUnit ProviderName PublisherName RegionId RegionName ServiceCategory ServiceName ServiceProviderName \
     ServiceSubcategory SkuId SkuMeter SkuPriceId SubAccountId SubAccountName Tags x_InvoiceLine ContractedUnitPrice ListUnitPrice";
 
-fn midnight(day: Day) -> String {
+fn format_midnight(day: Day) -> String {
     format!("{day}T00:00:00Z")
 }
 
@@ -42,7 +42,7 @@ fn focus_unit(card_unit: &str) -> String {
 }
 
 /// The row's average price, because FOCUS requires that unit price times quantity is the cost, also with tiers and allowances.
-fn unit_price(amount: &str, quantity: &str) -> Option<String> {
+fn average_unit_price(amount: &str, quantity: &str) -> Option<String> {
     let price = amount.parse::<Decimal>().ok()?.checked_div(quantity.parse().ok()?)?;
     Some(price.round_dp(20).normalize().to_string())
 }
@@ -58,53 +58,53 @@ fn consumed_unit(meter: Meter) -> &'static str {
 
 pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
     let month: Month = parse_field(&invoice.month)?;
-    let (start, end) = (midnight(month.first_day()), midnight(month.next().first_day()));
+    let (period_start, period_end) = (format_midnight(month.first_day()), format_midnight(month.next().first_day()));
     let issuer = if invoice.issuer.is_empty() { SERVICE_NAME } else { &invoice.issuer };
-    let account = invoice.organisation_id.to_string();
-    let name = if invoice.display_name.is_empty() { &invoice.organisation } else { &invoice.display_name };
+    let account_id = invoice.organisation_id.to_string();
+    let account_name = if invoice.display_name.is_empty() { &invoice.organisation } else { &invoice.display_name };
 
-    Sheet::build(
+    CsvSheet::build(
         invoice,
-        COLUMNS.split(' '),
-        |sheet, ShareEntry { wire_line, line, tenant, counted, quantity, amount }| {
+        FOCUS_COLUMNS.split(' '),
+        |sheet, ShareEntry { wire_line, line, tenant, raw_quantity, quantity, amount }| {
             let subject = &line.subject;
             let (category, frequency) = match subject.item {
-                Item::Usage(..) => ("Usage", "Usage-Based"),
-                Item::Minimum => ("Adjustment", "Recurring"),
-                Item::Commitment(_) => ("Adjustment", "One-Time"),
-                Item::Credit(_) => ("Credit", "One-Time"),
+                ChargeItem::Usage(..) => ("Usage", "Usage-Based"),
+                ChargeItem::Minimum => ("Adjustment", "Recurring"),
+                ChargeItem::Commitment(_) => ("Adjustment", "One-Time"),
+                ChargeItem::Credit(_) => ("Credit", "One-Time"),
             };
             let is_correction = matches!(wire_line.kind(), Kind::Adjustment | Kind::Correction);
-            let consumed = subject.meter().filter(|_| line.unit.is_some()).map_or("", consumed_unit);
+            let usage_unit = subject.meter().filter(|_| line.unit.is_some()).map_or("", consumed_unit);
             let sku_price_id = line.unit.map(|_| {
                 let region = if wire_line.region.is_empty() { "*" } else { &wire_line.region };
                 format!("{}/{}/{region}/{}", invoice.rate_card, wire_line.meter, subject.first_day)
             });
-            let (region, per_unit) = match (&subject.item, is_correction) {
-                (Item::Usage(_, region), true) => (region.as_deref().unwrap_or(GLOBAL_REGION), String::new()),
-                (Item::Usage(_, region), false) => (
+            let (region, price_per_unit) = match (&subject.item, is_correction) {
+                (ChargeItem::Usage(_, region), true) => (region.as_deref().unwrap_or(GLOBAL_REGION), String::new()),
+                (ChargeItem::Usage(_, region), false) => (
                     region.as_deref().unwrap_or(GLOBAL_REGION),
-                    unit_price(&amount, &quantity).unwrap_or_else(|| "0".to_owned()),
+                    average_unit_price(&amount, &quantity).unwrap_or_else(|| "0".to_owned()),
                 ),
                 _ => ("", String::new()),
             };
-            let id = if tenant.id == 0 { String::new() } else { tenant.id.to_string() };
+            let sub_account_id = if tenant.id == 0 { String::new() } else { tenant.id.to_string() };
             let tags = (!tenant.labels.is_empty()).then(|| serde_json::json!(tenant.labels).to_string());
             sheet.write_row([
                 Number(amount.clone()),
-                Text(&account),
-                Text(name),
+                Text(&account_id),
+                Text(account_name),
                 Text(&invoice.currency),
-                Text(&end),
-                Text(&start),
+                Text(&period_end),
+                Text(&period_start),
                 Text(category),
                 Text(if is_correction { "Correction" } else { "" }),
                 Text(&wire_line.description),
                 Text(frequency),
-                Text(&midnight(subject.last_day.next())),
-                Text(&midnight(subject.first_day)),
-                Number(counted),
-                Text(consumed),
+                Text(&format_midnight(subject.last_day.next())),
+                Text(&format_midnight(subject.first_day)),
+                Number(raw_quantity),
+                Text(usage_unit),
                 Number(amount.clone()),
                 Number(amount.clone()),
                 Text(issuer),
@@ -124,12 +124,12 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Text(&wire_line.meter),
                 Text(&wire_line.meter),
                 Text(&sku_price_id.unwrap_or_default()),
-                Text(&id),
+                Text(&sub_account_id),
                 Text(&tenant.name),
                 Text(&tags.unwrap_or_default()),
                 Number(wire_line.number.to_string()),
-                Number(per_unit.clone()),
-                Number(per_unit),
+                Number(price_per_unit.clone()),
+                Number(price_per_unit),
             ])
         },
     )

@@ -4,7 +4,7 @@ use std::fmt::{self, Write as _};
 
 use super::statement::{Row, Statement, Table};
 
-const HEAD: &str = r#"<!doctype html>
+const HTML_HEAD: &str = r#"<!doctype html>
 <html lang="en">
 <head>
 <meta charset="utf-8">
@@ -48,8 +48,8 @@ impl fmt::Display for Escaped<'_> {
 
 pub(super) fn write(statement: &Statement) -> String {
     let title = Escaped(&statement.title);
-    let mut page = format!("{HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
-    for (name, value) in &statement.details {
+    let mut page = format!("{HTML_HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
+    for (name, value) in &statement.header_fields {
         page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Escaped(value));
     }
     page += "</dl>\n";
@@ -57,33 +57,33 @@ pub(super) fn write(statement: &Statement) -> String {
         page += &render_table(section, statement);
     }
     page += "</main>\n<footer>\n";
-    for note in &statement.notes {
+    for note in &statement.footnotes {
         page += &format!("<p>{}</p>\n", Escaped(note));
     }
     page + "</footer>\n</body>\n</html>\n"
 }
 
 fn render_table(table: &Table, statement: &Statement) -> String {
-    let numbered = table.rows.iter().any(|row| !row.number.is_empty());
-    let (span, quantity) =
-        if numbered { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
+    let has_line_numbers = table.rows.iter().any(|row| !row.line_number.is_empty());
+    let (heading_colspan, quantity) =
+        if has_line_numbers { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
     let row = |row: &Row| {
         let steps: String =
-            row.steps.iter().map(|step| format!("<small>{}</small>", Escaped(step))).collect();
-        let mut cells = format!("<td>{}{steps}</td>", Escaped(&row.text));
-        if numbered {
-            let (number, quantity) = (Escaped(&row.number), Escaped(&row.quantity));
+            row.pricing_steps.iter().map(|step| format!("<small>{}</small>", Escaped(step))).collect();
+        let mut cells = format!("<td>{}{steps}</td>", Escaped(&row.description));
+        if has_line_numbers {
+            let (number, quantity) = (Escaped(&row.line_number), Escaped(&row.quantity));
             cells = format!("<td class=\"number\">{number}</td>{cells}<td class=\"figure\">{quantity}</td>");
         }
         format!("<tr>{cells}<td class=\"figure\">{}</td></tr>\n", Escaped(&row.amount))
     };
     format!(
-        "<table>\n<thead><tr><th scope=\"col\" colspan=\"{span}\">{}</th>{quantity}<th scope=\"col\" class=\"figure\">{}</th></tr></thead>\n\
+        "<table>\n<thead><tr><th scope=\"col\" colspan=\"{heading_colspan}\">{}</th>{quantity}<th scope=\"col\" class=\"figure\">{}</th></tr></thead>\n\
          <tbody>\n{}<tr class=\"total\"><th scope=\"row\" colspan=\"{}\">Total</th><th class=\"figure\">{}</th></tr>\n</tbody>\n</table>\n",
         Escaped(&table.heading),
         statement.currency,
         table.rows.iter().map(row).collect::<String>(),
-        2 * span - 1,
+        2 * heading_colspan - 1,
         Escaped(&statement.total),
     )
 }

@@ -28,7 +28,7 @@ pub struct InvoiceFile {
 
 /// Renders an invoice. Returns `None` if no format is specified, or if this release cannot read the invoice.
 pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
-    const CSV: &str = "text/csv; charset=utf-8";
+    const CSV_MEDIA_TYPE: &str = "text/csv; charset=utf-8";
     let (extension, media_type, bytes) = match format {
         Format::Unspecified => return None,
         Format::Html => (
@@ -37,13 +37,13 @@ pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
             html::write(&Statement::from_invoice(invoice).ok()?).into_bytes(),
         ),
         Format::Pdf => ("pdf", "application/pdf", pdf::write(&Statement::from_invoice(invoice).ok()?)),
-        Format::Csv => ("csv", CSV, sheet::write(invoice).ok()?),
-        Format::Focus => ("focus.csv", CSV, focus::write(invoice).ok()?),
+        Format::Csv => ("csv", CSV_MEDIA_TYPE, sheet::write(invoice).ok()?),
+        Format::Focus => ("focus.csv", CSV_MEDIA_TYPE, focus::write(invoice).ok()?),
     };
-    let stem = match invoice.number.as_str() {
+    let file_stem = match invoice.number.as_str() {
         "" => format!("draft-{}-{}", invoice.organisation, invoice.month),
         number => number.to_owned(),
     };
-    let stem = stem.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "_");
-    Some(InvoiceFile { name: format!("{stem}.{extension}"), media_type, bytes: bytes.into() })
+    let file_stem = file_stem.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "_");
+    Some(InvoiceFile { name: format!("{file_stem}.{extension}"), media_type, bytes: bytes.into() })
 }

@@ -15,42 +15,42 @@ use pdf_writer::{Name, Pdf, Rect, Ref, Str};
 static FILE: &[u8] = include_bytes!("../../font/Arimo-subset.ttf");
 const UNITS_PER_EM: f32 = 2048.0;
 /// The embedded font's name. PDF requires a prefix of six capital letters for a font subset.
-pub(super) const NAME: Name = Name(b"MERIDN+Arimo");
+pub(super) const FONT_NAME: Name = Name(b"MERIDN+Arimo");
 
-fn u16_at(offset: usize) -> u16 {
-    u16::from_be_bytes([FILE[offset], FILE[offset + 1]])
+fn read_u16(byte_offset: usize) -> u16 {
+    u16::from_be_bytes([FILE[byte_offset], FILE[byte_offset + 1]])
 }
 
-fn offset_at(offset: usize) -> usize {
-    (usize::from(u16_at(offset)) << 16) | usize::from(u16_at(offset + 2))
+fn read_byte_offset(byte_offset: usize) -> usize {
+    (usize::from(read_u16(byte_offset)) << 16) | usize::from(read_u16(byte_offset + 2))
 }
 
 /// Returns the byte offset of a TrueType table in the font file.
-fn table_offset(tag: &[u8; 4]) -> usize {
-    let mut records = (0..usize::from(u16_at(4))).map(|index| 12 + 16 * index);
-    offset_at(records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8)
+fn table_byte_offset(tag: &[u8; 4]) -> usize {
+    let mut table_records = (0..usize::from(read_u16(4))).map(|index| 12 + 16 * index);
+    read_byte_offset(table_records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8)
 }
 
 /// The glyph of a character, from the first `cmap` subtable, which has format 4.
-pub(super) fn glyph(character: char) -> Option<u16> {
-    let code = u16::try_from(u32::from(character)).ok()?;
-    let cmap = table_offset(b"cmap");
-    let subtable = cmap + offset_at(cmap + 8);
-    let array_bytes = usize::from(u16_at(subtable + 6));
-    let end = (subtable + 14..).step_by(2).take(array_bytes / 2).find(|end| u16_at(*end) >= code)?;
+pub(super) fn glyph_id(character: char) -> Option<u16> {
+    let code_point = u16::try_from(u32::from(character)).ok()?;
+    let cmap = table_byte_offset(b"cmap");
+    let subtable = cmap + read_byte_offset(cmap + 8);
+    let array_bytes = usize::from(read_u16(subtable + 6));
+    let end = (subtable + 14..).step_by(2).take(array_bytes / 2).find(|end| read_u16(*end) >= code_point)?;
     let [start, delta, range] = [1, 2, 3].map(|array| end + 2 + array * array_bytes);
-    let index = code.checked_sub(u16_at(start))?;
-    let glyph = match usize::from(u16_at(range)) {
-        0 => code,
-        offset => Some(u16_at(range + offset + 2 * usize::from(index))).filter(|glyph| *glyph != 0)?,
+    let index = code_point.checked_sub(read_u16(start))?;
+    let glyph = match usize::from(read_u16(range)) {
+        0 => code_point,
+        offset => Some(read_u16(range + offset + 2 * usize::from(index))).filter(|glyph| *glyph != 0)?,
     };
-    Some(glyph.wrapping_add(u16_at(delta))).filter(|glyph| *glyph != 0)
+    Some(glyph.wrapping_add(read_u16(delta))).filter(|glyph| *glyph != 0)
 }
 
 /// The advance of a glyph, in thousandths of the font size.
-pub(super) fn width(glyph: u16) -> f32 {
-    let last_metric = u16_at(table_offset(b"hhea") + 34) - 1;
-    f32::from(u16_at(table_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric)))) * 1000.0 / UNITS_PER_EM
+pub(super) fn glyph_width(glyph: u16) -> f32 {
+    let last_metric = read_u16(table_byte_offset(b"hhea") + 34) - 1;
+    f32::from(read_u16(table_byte_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric)))) * 1000.0 / UNITS_PER_EM
 }
 
 /// The glyphs that one document uses.
@@ -62,7 +62,7 @@ impl EmbeddedFont {
     pub(super) fn encode(&mut self, text: &str) -> Vec<u8> {
         let mut bytes = Vec::new();
         for character in text.chars() {
-            let glyph = glyph(character).unwrap_or(0);
+            let glyph = glyph_id(character).unwrap_or(0);
             self.0.insert(glyph, character);
             bytes.extend(glyph.to_be_bytes());
         }
@@ -70,34 +70,34 @@ impl EmbeddedFont {
     }
 
     /// Writes the font to the PDF and returns its object id, or `None` if no text uses the font.
-    pub(super) fn write(&self, pdf: &mut Pdf, next: &mut Ref) -> Option<Ref> {
+    pub(super) fn write(&self, pdf: &mut Pdf, next_ref: &mut Ref) -> Option<Ref> {
         if self.0.is_empty() {
             return None;
         }
-        let [font, descendant, descriptor, file, to_unicode] = [(); 5].map(|()| next.bump());
+        let [font, descendant, descriptor, file, to_unicode] = [(); 5].map(|()| next_ref.bump());
         let identity = SystemInfo { registry: Str(b"Adobe"), ordering: Str(b"Identity"), supplement: 0 };
         pdf.type0_font(font)
-            .base_font(NAME)
+            .base_font(FONT_NAME)
             .encoding_predefined(Name(b"Identity-H"))
             .descendant_font(descendant)
             .to_unicode(to_unicode);
-        let mut characters = UnicodeCmap::<u16>::new(Name(b"Custom"), identity);
+        let mut unicode_map = UnicodeCmap::<u16>::new(Name(b"Custom"), identity);
         {
             let mut cid_font = pdf.cid_font(descendant);
             cid_font
                 .subtype(CidFontType::Type2)
-                .base_font(NAME)
+                .base_font(FONT_NAME)
                 .system_info(identity)
                 .font_descriptor(descriptor)
                 .cid_to_gid_map_predefined(Name(b"Identity"));
             let mut widths = cid_font.widths();
             for (&glyph, &character) in &self.0 {
-                widths.consecutive(glyph, [width(glyph)]);
-                characters.pair(glyph, character);
+                widths.consecutive(glyph, [glyph_width(glyph)]);
+                unicode_map.pair(glyph, character);
             }
         }
         pdf.font_descriptor(descriptor)
-            .name(NAME)
+            .name(FONT_NAME)
             .flags(FontFlags::SYMBOLIC)
             .bbox(Rect::new(-544.0, -390.0, 2797.0, 1043.0))
             .italic_angle(0.0)
@@ -107,7 +107,7 @@ impl EmbeddedFont {
             .stem_v(80.0)
             .font_file2(file);
         pdf.stream(file, FILE).pair(Name(b"Length1"), FILE.len() as i32);
-        pdf.stream(to_unicode, &characters.finish());
+        pdf.stream(to_unicode, &unicode_map.finish());
         Some(font)
     }
 }
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn glyphs_and_widths_are_read_from_the_font() {
-        let widths = ['0', 'Ł', 'ź', 'Ω', 'Ж', 'ệ'].map(|character| width(glyph(character).unwrap()).round());
+        let widths = ['0', 'Ł', 'ź', 'Ω', 'Ж', 'ệ'].map(|character| glyph_width(glyph_id(character).unwrap()).round());
         assert_eq!(widths, [556.0, 556.0, 500.0, 748.0, 923.0, 556.0]);
-        assert_eq!(['\u{1}', '東', '\u{ffff}', '😀'].map(glyph), [None; 4]);
+        assert_eq!(['\u{1}', '東', '\u{ffff}', '😀'].map(glyph_id), [None; 4]);
     }
 }

@@ -23,18 +23,18 @@ pub(super) struct ShareEntry<'a> {
     pub(super) wire_line: &'a v1::InvoiceLine,
     pub(super) line: &'a Line,
     pub(super) tenant: &'a v1::InvoiceTenant,
-    pub(super) counted: String,
+    pub(super) raw_quantity: String,
     pub(super) quantity: String,
     pub(super) amount: String,
 }
 
-pub(super) struct Sheet(csv::Writer<Vec<u8>>);
+pub(super) struct CsvSheet(csv::Writer<Vec<u8>>);
 
 fn csv_error(error: impl std::fmt::Display) -> ApiError {
     ApiError::new(Reason::Internal, format!("cannot write CSV: {error}"))
 }
 
-impl Sheet {
+impl CsvSheet {
     pub(super) fn write_row<'a>(
         &mut self,
         cells: impl IntoIterator<Item = Cell<'a>>,
@@ -64,14 +64,14 @@ impl Sheet {
         let currency: Currency = parse_field(&invoice.currency)?;
         let tenants: BTreeMap<u32, _> = invoice.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
         let unknown_tenant = v1::InvoiceTenant::default();
-        for (wire_line, line) in invoice.lines.iter().zip(&Line::read_all(invoice)?) {
-            for (tenant, share) in &line.shares {
+        for (wire_line, line) in invoice.lines.iter().zip(&Line::parse_all(invoice)?) {
+            for (tenant, share) in &line.tenant_shares {
                 let entry = ShareEntry {
                     wire_line,
                     line,
                     tenant: tenants.get(&tenant.0).copied().unwrap_or(&unknown_tenant),
-                    counted: line.unit.map(|_| share.counted.to_string()).unwrap_or_default(),
-                    quantity: line.quantity(share.counted),
+                    raw_quantity: line.unit.map(|_| share.raw_quantity.to_string()).unwrap_or_default(),
+                    quantity: line.format_quantity(share.raw_quantity),
                     amount: currency.format(share.amount),
                 };
                 row(&mut sheet, entry)?;
@@ -82,20 +82,20 @@ impl Sheet {
 }
 
 pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut tenants_per_label: BTreeMap<&str, usize> = BTreeMap::new();
     for key in invoice.tenants.iter().flat_map(|tenant| tenant.labels.keys()) {
-        *counts.entry(key).or_default() += 1;
+        *tenants_per_label.entry(key).or_default() += 1;
     }
-    let mut keys: Vec<&str> = counts.keys().copied().collect();
-    keys.sort_by_key(|key| Reverse(counts[key]));
-    keys.truncate(MAX_LABEL_COLUMNS);
-    keys.sort_unstable();
+    let mut label_keys: Vec<&str> = tenants_per_label.keys().copied().collect();
+    label_keys.sort_by_key(|key| Reverse(tenants_per_label[key]));
+    label_keys.truncate(MAX_LABEL_COLUMNS);
+    label_keys.sort_unstable();
 
     let fixed_columns = "invoice,organisation,month,line,kind,description,meter,region,first_day,last_day,tenant,quantity,unit,counted,amount,currency";
-    let labels: Vec<String> = keys.iter().map(|key| format!("label:{key}")).collect();
-    Sheet::build(
+    let label_columns: Vec<String> = label_keys.iter().map(|key| format!("label:{key}")).collect();
+    CsvSheet::build(
         invoice,
-        fixed_columns.split(',').chain(labels.iter().map(String::as_str)),
+        fixed_columns.split(',').chain(label_columns.iter().map(String::as_str)),
         |sheet, entry| {
             use Cell::{Number, Text};
             let ShareEntry { wire_line: line, tenant, .. } = entry;
@@ -114,12 +114,12 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Text(&tenant.name),
                 Number(entry.quantity),
                 Text(&line.unit),
-                Number(entry.counted),
+                Number(entry.raw_quantity),
                 Number(entry.amount),
                 Text(&invoice.currency),
             ];
             let label = |key: &&str| Text(tenant.labels.get(*key).map_or("", String::as_str));
-            sheet.write_row(cells.into_iter().chain(keys.iter().map(label)))
+            sheet.write_row(cells.into_iter().chain(label_keys.iter().map(label)))
         },
     )
 }

@@ -11,12 +11,12 @@ use crate::line::{amount, parse_field};
 
 pub(super) struct Statement {
     pub(super) title: String,
-    pub(super) details: Vec<(&'static str, String)>,
+    pub(super) header_fields: Vec<(&'static str, String)>,
     pub(super) currency: Currency,
     pub(super) total: String,
     /// The invoice lines, then the cost by project and by each other label. Every table sums to the total.
     pub(super) tables: Vec<Table>,
-    pub(super) notes: Vec<String>,
+    pub(super) footnotes: Vec<String>,
 }
 
 pub(super) struct Table {
@@ -26,9 +26,9 @@ pub(super) struct Table {
 
 #[derive(Default)]
 pub(super) struct Row {
-    pub(super) number: String,
-    pub(super) text: String,
-    pub(super) steps: Vec<String>,
+    pub(super) line_number: String,
+    pub(super) description: String,
+    pub(super) pricing_steps: Vec<String>,
     pub(super) quantity: String,
     pub(super) amount: String,
 }
@@ -47,7 +47,7 @@ impl Statement {
         };
         let seal_date =
             (invoice.sealed_at_ms > 0).then(|| Day::of(Timestamp(invoice.sealed_at_ms)).to_string());
-        let details = [
+        let header_fields = [
             ("From", invoice.issuer.clone()),
             ("To", recipient),
             ("Month", invoice.month.clone()),
@@ -59,9 +59,9 @@ impl Statement {
         ];
 
         let row = |line: &v1::InvoiceLine| Row {
-            number: line.number.to_string(),
-            text: line.description.clone(),
-            steps: line.steps.clone(),
+            line_number: line.number.to_string(),
+            description: line.description.clone(),
+            pricing_steps: line.steps.clone(),
             quantity: format!("{} {}", line.quantity, line.unit).trim().to_owned(),
             amount: line.amount.clone(),
         };
@@ -69,21 +69,21 @@ impl Statement {
             vec![Table { heading: "Lines".to_owned(), rows: invoice.lines.iter().map(row).collect() }];
         tables.extend(label_tables(invoice, currency)?);
 
-        let mut notes = vec![
+        let mut footnotes = vec![
             "Days are in UTC. Each line is rounded once, half to even. Taxes are not computed.".to_owned(),
         ];
         if invoice.is_final {
-            notes.push(
+            footnotes.push(
                 "This is the final invoice. It includes any shortfall of a running commitment.".to_owned(),
             );
         } else if invoice.early {
-            notes.push(
+            footnotes.push(
                 "This invoice was sealed early. The rest of the month is billed as an adjustment on the \
                  next invoice."
                     .to_owned(),
             );
         }
-        notes.push(match invoice.number.as_str() {
+        footnotes.push(match invoice.number.as_str() {
             "" => "This is a draft: it can change until it is sealed.".to_owned(),
             number => {
                 format!(
@@ -92,31 +92,31 @@ impl Statement {
                 )
             }
         });
-        let details = details.into_iter().filter(|(_, value)| !value.is_empty()).collect();
-        Ok(Self { title, details, currency, total: invoice.total.clone(), tables, notes })
+        let header_fields = header_fields.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+        Ok(Self { title, header_fields, currency, total: invoice.total.clone(), tables, footnotes })
     }
 }
 
 fn label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
     let total = amount(currency, &invoice.total)?;
-    let mut keys: BTreeMap<(bool, &str), BTreeMap<&str, Amount>> = BTreeMap::new();
+    let mut amounts_by_label: BTreeMap<(bool, &str), BTreeMap<&str, Amount>> = BTreeMap::new();
     for tenant in &invoice.tenants {
         let share = amount(currency, &tenant.amount)?;
         for (key, value) in &tenant.labels {
-            *keys.entry((key != "project", key)).or_default().entry(value).or_default() += share;
+            *amounts_by_label.entry((key != "project", key)).or_default().entry(value).or_default() += share;
         }
     }
     let table = |((_, key), values): ((bool, &str), BTreeMap<&str, Amount>)| {
-        let unlabelled = total - values.values().copied().sum();
+        let unlabelled_amount = total - values.values().copied().sum();
         let mut values = Vec::from_iter(values);
         values.sort_by_key(|(_, amount)| Reverse(*amount));
-        values.extend((unlabelled != Amount::ZERO).then_some(("(none)", unlabelled)));
+        values.extend((unlabelled_amount != Amount::ZERO).then_some(("(none)", unlabelled_amount)));
         let row = |(value, amount): (&str, Amount)| Row {
-            text: value.to_owned(),
+            description: value.to_owned(),
             amount: currency.format(amount),
             ..Row::default()
         };
         Table { heading: format!("Cost by {key}"), rows: values.into_iter().map(row).collect() }
     };
-    Ok(keys.into_iter().map(table).collect())
+    Ok(amounts_by_label.into_iter().map(table).collect())
 }

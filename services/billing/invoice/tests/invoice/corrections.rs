@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_invoice::{check_billed, check_sealable, draft, resolve_organisation_id, unbilled_months};
+use meridian_invoice::{check_fully_billed, check_sealable, draft, resolve_organisation_id, unbilled_months};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ fn bills_late_usage_once_with_original_card_version() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
     // Replace the card, as if it had been deleted and recreated.
-    cluster.put_card("list", &CENT_CARD.replace("0.01", "0.09"));
+    cluster.put_rate_card("list", &CENT_CARD.replace("0.01", "0.09"));
     cluster.advance_to("02-02").requests(SHOP, 1).report(US, day_start("01-31"), 30, 25).advance_to("04-01");
     assert_eq!(lines(&cluster.draft(1, "03")), [""; 0], "the adjustment is on February's invoice");
     let february = cluster.seal(1, "02");
@@ -32,8 +32,8 @@ fn late_usage_covered_by_minimum_costs_nothing() {
         TestCluster::new(&CENT_CARD.replacen("[[period]]", "[[period]]\nuntil = 2026-01-31\nminimum = 5", 1));
     assert!(cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01").early);
     assert_eq!(unbilled_months(&cluster.advance_to("01-20").requests(SHOP, 300).ledger, 1, month("01")), []);
-    let adjusted = ["Adjustment for 2026-01: Requests 3.00", "Adjustment for 2026-01: Monthly minimum -3.00"];
-    assert_eq!(lines(&cluster.draft(1, "02")), adjusted);
+    let expected_adjustments = ["Adjustment for 2026-01: Requests 3.00", "Adjustment for 2026-01: Monthly minimum -3.00"];
+    assert_eq!(lines(&cluster.draft(1, "02")), expected_adjustments);
     assert_eq!(unbilled_months(&cluster.requests(SHOP, 101).ledger, 1, month("01")), [month("02")]);
     assert_eq!(cluster.draft(1, "02").total, "0.01");
 }
@@ -44,7 +44,7 @@ fn bills_late_usage_of_skipped_month_once_priced() {
     cluster.advance_to("03-01").seal(1, "02");
     cluster.report(US, day_start("01-31"), 20, 25);
     assert_eq!(draft(&cluster.ledger, 1, month("03")).unwrap_err().reason, Reason::BadRateCard);
-    cluster.put_card("list", CENT_CARD);
+    cluster.put_rate_card("list", CENT_CARD);
     assert_eq!(
         check_sealable(&cluster.advance_to("05-01").ledger, 1, month("04")).unwrap_err().reason,
         Reason::MonthOpen
@@ -57,15 +57,15 @@ fn bills_late_usage_of_skipped_month_once_priced() {
 fn credit_notes_cannot_exceed_remaining_amount() {
     let mut cluster =
         TestCluster::new(&format!("{CENT_CARD}[[credit]]\nname = \"gift\"\nfrom = 2026-01-01\namount = 1"));
-    cluster.advance_to("01-09").requests(SHOP, 200).requests(SEARCH, 100).publish(SHOP, 100);
+    cluster.advance_to("01-09").requests(SHOP, 200).requests(SEARCH, 100).publish_bytes(SHOP, 100);
     assert_eq!(cluster.advance_to("02-01").seal(1, "01").total, "3.00");
-    let first = cluster.credit("INV-000001", 2, "1", "outage").unwrap();
+    let first_note = cluster.credit("INV-000001", 2, "1", "outage").unwrap();
     assert_eq!(
-        (lines(&first), first.total.as_str()),
+        (lines(&first_note), first_note.total.as_str()),
         (vec!["Correction: Requests -1.00".to_owned()], "-1.00")
     );
-    assert_eq!(tenants(&first), ["shop -0.67", "search -0.33"]);
-    assert_eq!(cluster.credit("inv-000001", 2, "1.00", "outage"), Ok(first));
+    assert_eq!(tenants(&first_note), ["shop -0.67", "search -0.33"]);
+    assert_eq!(cluster.credit("inv-000001", 2, "1.00", "outage"), Ok(first_note));
 
     for (invoice, line, amount, reason, expected) in [
         ("INV-000001", 1, "1.01", "x", "1.00 USD that can still be credited on line 1"),
@@ -83,11 +83,11 @@ fn credit_notes_cannot_exceed_remaining_amount() {
         assert!(error.message.contains(expected), "{error}");
     }
 
-    let rest = cluster.credit("INV-000001", 0, "", "goodwill").unwrap();
-    let reversed =
+    let remainder_note = cluster.credit("INV-000001", 0, "", "goodwill").unwrap();
+    let expected_lines =
         ["Correction: Ingress -1.00", "Correction: Requests -2.00", "Correction: Credit: gift 1.00"];
-    assert_eq!(lines(&rest), reversed);
-    assert_eq!(cluster.credit("INV-000001", 0, "", "goodwill"), Ok(rest));
+    assert_eq!(lines(&remainder_note), expected_lines);
+    assert_eq!(cluster.credit("INV-000001", 0, "", "goodwill"), Ok(remainder_note));
     assert!(
         cluster.credit("INV-000001", 1, "0.01", "more").unwrap_err().message.contains("no remaining amount")
     );
@@ -95,10 +95,10 @@ fn credit_notes_cannot_exceed_remaining_amount() {
 }
 
 #[test]
-fn unbilled_error_after_early_seal_suggests_working_steps() {
+fn unbilled_cost_error_names_month_to_seal_after_early_seal() {
     let mut cluster = TestCluster::new(CENT_CARD);
     let error_message = |cluster: &TestCluster, month_name| {
-        check_billed(&cluster.ledger, 1, month(month_name)).err().map(|error| error.message)
+        check_fully_billed(&cluster.ledger, 1, month(month_name)).err().map(|error| error.message)
     };
     assert!(
         error_message(cluster.advance_to("01-09").requests(SHOP, 100), "01")

@@ -8,10 +8,10 @@ use crate::harness::{
     CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, day_start, month, organisation,
 };
 
-fn query_cost(cluster: &TestCluster, month_name: &str, by: &str) -> Result<v1::GetCostResponse, ApiError> {
+fn query_cost(cluster: &TestCluster, month_name: &str, group_by: &str) -> Result<v1::GetCostResponse, ApiError> {
     cost_report(
         &cluster.ledger,
-        &v1::GetCostRequest { by: by.to_owned(), ..Default::default() },
+        &v1::GetCostRequest { by: group_by.to_owned(), ..Default::default() },
         month(month_name),
         &|_| true,
     )
@@ -26,8 +26,8 @@ fn attributes_cost_by_each_dimension() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, SEARCH, LAB]));
     cluster.advance_to("01-09").requests(SHOP, 100).report(EU, day_start("01-09"), 21, 20);
-    cluster.advance_to("01-10").requests(LAB, 400).publish(SEARCH, 3);
-    for (by, expected) in [
+    cluster.advance_to("01-10").requests(LAB, 400).publish_bytes(SEARCH, 3);
+    for (group_by, expected) in [
         ("", "acme=5.23"),
         ("tenant", "lab=4.00 shop=1.20 search=0.03"),
         ("team", "=4.00 red=1.20 blue=0.03"),
@@ -38,7 +38,7 @@ fn attributes_cost_by_each_dimension() {
         ("stream", "lab/a=4.00 shop/a=1.00 shop/b=0.20 search/a=0.03"),
         ("principal", "key:ann=5.00 key:bob=0.20 =0.03"),
     ] {
-        assert_eq!(format_rows(&query_cost(&cluster, "01", by).unwrap()), expected);
+        assert_eq!(format_rows(&query_cost(&cluster, "01", group_by).unwrap()), expected);
     }
     let error = query_cost(&cluster, "01", "taem").unwrap_err();
     assert!(error.message.ends_with("or by a label: cost-centre, project, team"), "{error}");
@@ -46,7 +46,7 @@ fn attributes_cost_by_each_dimension() {
 }
 
 #[test]
-fn reports_amount_recorded_after_seal() {
+fn cost_report_notes_late_usage_of_sealed_month() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
     assert_eq!(query_cost(&cluster, "01", "").unwrap().left_out, [""; 0]);
@@ -62,7 +62,7 @@ fn reports_amount_recorded_after_seal() {
 }
 
 #[test]
-fn hides_streams_and_principals_of_unowned_days() {
+fn cost_report_hides_detail_of_tenant_that_joined_mid_month() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.advance_to("01-05").report(EU, day_start("01-05"), 41, 9);
     cluster.advance_to("01-09").put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
@@ -84,17 +84,17 @@ fn breakdowns_sum_to_invoices_minus_credit_notes() {
     let (mut cluster, february) = busy_cluster();
     cluster.credit(&february.number, 0, "1.01", "outage").unwrap();
     cluster.advance_to("03-09").requests(SHOP, 77);
-    let january = cents(&query_cost(&cluster, "01", "").unwrap().totals["EUR"]);
+    let january_cents = cents(&query_cost(&cluster, "01", "").unwrap().totals["EUR"]);
     for (month_name, total) in
-        [("01", january), ("02", cents(&february.total) - 101), ("03", cents(&cluster.draft(1, "03").total))]
+        [("01", january_cents), ("02", cents(&february.total) - 101), ("03", cents(&cluster.draft(1, "03").total))]
     {
-        for by in "organisation tenant stream region principal meter day project team".split(' ') {
-            let response = query_cost(&cluster, month_name, by).unwrap();
+        for group_by in "organisation tenant stream region principal meter day project team".split(' ') {
+            let response = query_cost(&cluster, month_name, group_by).unwrap();
             let sum: i64 = response.rows.iter().map(|row| cents(&row.amount)).sum();
             assert_eq!(
                 (sum, cents(&response.totals["EUR"]), response.sealed),
                 (total, total, month_name != "03"),
-                "{month_name} {by}"
+                "{month_name} {group_by}"
             );
         }
     }
@@ -103,27 +103,27 @@ fn breakdowns_sum_to_invoices_minus_credit_notes() {
 #[test]
 fn separates_currencies_and_hides_other_organisations() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.put_card("yen", &CENT_CARD.replace("USD", "JPY").replace("0.01", "1"));
-    let mut secret = organisation(2, "secret", "yen", &[LAB]);
-    secret.labels.insert("hidden".to_owned(), "yes".to_owned());
-    cluster.put_organisation(secret);
+    cluster.put_rate_card("yen", &CENT_CARD.replace("USD", "JPY").replace("0.01", "1"));
+    let mut hidden_organisation = organisation(2, "secret", "yen", &[LAB]);
+    hidden_organisation.labels.insert("hidden".to_owned(), "yes".to_owned());
+    cluster.put_organisation(hidden_organisation);
     cluster.put_organisation(organisation(3, "unpriced", "", &[]));
     cluster.requests(SHOP, 5).requests(SEARCH, 6).requests(LAB, 7);
 
     let mut request = v1::GetCostRequest { by: "tenant".to_owned(), page_size: 2, ..Default::default() };
-    let first = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
+    let first_page = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
     assert_eq!(
-        (format_rows(&first).as_str(), &first.totals["JPY"][..], &first.totals["USD"][..]),
+        (format_rows(&first_page).as_str(), &first_page.totals["JPY"][..], &first_page.totals["USD"][..]),
         ("lab=7 search=0.06", "7", "0.11")
     );
-    assert!(first.left_out.len() == 1 && first.left_out[0].contains("unpriced"));
-    request.page_token = first.next_page_token;
-    let last = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
-    assert_eq!((format_rows(&last).as_str(), last.next_page_token.as_str()), ("shop=0.05", ""));
+    assert!(first_page.left_out.len() == 1 && first_page.left_out[0].contains("unpriced"));
+    request.page_token = first_page.next_page_token;
+    let last_page = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
+    assert_eq!((format_rows(&last_page).as_str(), last_page.next_page_token.as_str()), ("shop=0.05", ""));
 
-    let query_as_acme = |by: &str, organisation: &str| {
+    let query_as_acme = |group_by: &str, organisation: &str| {
         let request = v1::GetCostRequest {
-            by: by.to_owned(),
+            by: group_by.to_owned(),
             organisation: organisation.to_owned(),
             ..Default::default()
         };
@@ -159,7 +159,7 @@ fn budget_reports_spend_and_forecast() {
     assert_eq!(summary(&cluster, "6.26", None, &[]), "USD 5.00 12.00 0");
     assert_eq!(summary(&cluster, "1", Some("blue"), &[50, 125, 200]), "USD 1.25 3.00 125");
     assert_eq!(summary(&cluster, "999999999999999999", Some("green"), &[u32::MAX]), "USD 0.00 0.00 0");
-    let mut unpriced = TestCluster::new(CENT_CARD);
-    unpriced.put_organisation(organisation(1, "acme", "", &[SHOP]));
-    assert_eq!(summary(&unpriced, "1", None, &[]), "   0");
+    let mut unpriced_cluster = TestCluster::new(CENT_CARD);
+    unpriced_cluster.put_organisation(organisation(1, "acme", "", &[SHOP]));
+    assert_eq!(summary(&unpriced_cluster, "1", None, &[]), "   0");
 }

@@ -82,7 +82,7 @@ fn credit_note_does_not_repeat_adjustment_refund() {
 /// month and tenant.
 fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<(String, u32), i64> {
     let days = ["01-29", "01-30", "01-31", "02-01", "02-02", "03-01", "03-02"];
-    let (mut day, mut next_id, mut used) = (0, 2, BTreeMap::new());
+    let (mut day, mut next_id, mut request_counts) = (0, 2, BTreeMap::new());
     let mut organisations = vec![(1, vec![SHOP, SEARCH])];
     cluster.advance_to(days[day]);
     for &(kind, selector, value) in steps {
@@ -91,7 +91,7 @@ fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<
             0..3 => {
                 let period = days[if kind == 0 { selector % (day + 1) } else { day }];
                 cluster.report(US, day_start(period), u64::from(tenant) * 10, value);
-                *used.entry((format!("2026-{}", &period[..2]), tenant)).or_default() += value as i64;
+                *request_counts.entry((format!("2026-{}", &period[..2]), tenant)).or_default() += value as i64;
             }
             3 => {
                 day = (day + 1).min(days.len() - 1);
@@ -134,7 +134,7 @@ fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<
             }
         }
     }
-    used
+    request_counts
 }
 
 proptest! {

@@ -1,7 +1,7 @@
 //! Tests which invoice and rate card apply to usage, and the order in which months are sealed.
 
 use meridian_invoice::{
-    check_billed, check_sealable, draft, final_draft, find, replay, seal, unbilled_months,
+    check_fully_billed, check_sealable, draft, final_draft, find_invoice, replay, seal, unbilled_months,
 };
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
@@ -14,8 +14,8 @@ fn with_minimum(card: &str) -> String {
 
 #[test]
 fn idle_month_costs_only_the_minimum() {
-    let empty = TestCluster::new(CENT_CARD).draft(1, "01");
-    assert_eq!((lines(&empty).len(), empty.total.as_str()), (0, "0.00"));
+    let empty_draft = TestCluster::new(CENT_CARD).draft(1, "01");
+    assert_eq!((lines(&empty_draft).len(), empty_draft.total.as_str()), (0, "0.00"));
     let minimum_only = TestCluster::new(&with_minimum(CENT_CARD)).draft(1, "01");
     assert_eq!(
         (lines(&minimum_only), minimum_only.tenants[0].id),
@@ -30,7 +30,7 @@ fn tenants_share_each_line_to_the_cent_and_carry_their_labels() {
         .advance_to("01-09")
         .requests(SHOP, 100)
         .requests(SEARCH, 150)
-        .publish(SEARCH, 50)
+        .publish_bytes(SEARCH, 50)
         .requests(LAB, 999);
     let invoice = cluster.draft(1, "01");
     assert_eq!(lines(&invoice), ["Ingress 0.50", "Requests 2.50", "Monthly minimum 2.00"]);
@@ -47,9 +47,9 @@ fn bills_day_to_last_owner_of_tenant() {
     cluster.put_organisation(organisation(1, "acme", "list", &[SEARCH]));
     cluster.put_organisation(organisation(2, "other", "list", &[SHOP]));
     cluster.advance_to("01-11").requests(SHOP, 100);
-    let (before, after) = (cluster.draft(1, "01"), cluster.draft(2, "01"));
-    assert_eq!([tenants(&before), tenants(&after)], [["shop 0.01"], ["shop 1.10"]]);
-    assert_eq!(before.tenants[0].labels["team"], "red", "as it was when it left");
+    let (old_owner_draft, new_owner_draft) = (cluster.draft(1, "01"), cluster.draft(2, "01"));
+    assert_eq!([tenants(&old_owner_draft), tenants(&new_owner_draft)], [["shop 0.01"], ["shop 1.10"]]);
+    assert_eq!(old_owner_draft.tenants[0].labels["team"], "red", "as it was when it left");
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn bills_last_day_of_deleted_tenant() {
 fn recreated_organisation_is_billed_separately() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.advance_to("01-09").requests(SHOP, 7);
-    let first = cluster.advance_to("02-01").seal(1, "01");
+    let first_invoice = cluster.advance_to("02-01").seal(1, "01");
     cluster.advance_to("02-02").requests(SHOP, 20).advance_to("02-03").add_fact(Fact::OrganisationDeleted(1));
     cluster.advance_to("02-04").put_organisation(organisation(2, "acme", "list", &[SHOP]));
     cluster.requests(SHOP, 300);
@@ -76,9 +76,9 @@ fn recreated_organisation_is_billed_separately() {
             month: month_name.to_owned(),
             ..Default::default()
         };
-        find(&cluster.ledger, &lookup, month("02"))
+        find_invoice(&cluster.ledger, &lookup, month("02"))
     };
-    assert_eq!(lookup("2026-01"), Ok(first));
+    assert_eq!(lookup("2026-01"), Ok(first_invoice));
     assert_eq!([lookup("").unwrap().total, cluster.draft(1, "02").total], ["3.00", "0.20"]);
     assert_eq!(check_sealable(&cluster.ledger, 2, month("02")), Ok(()));
     for (id, month_name) in [(2, "01"), (1, "03"), (3, "02")] {
@@ -100,13 +100,13 @@ fn rates_month_with_last_assigned_card_or_first_later_one() {
     assert!(error.reason == Reason::BadRateCard && error.message.contains("has no rate card"), "{error}");
     assert_eq!(unbilled_months(&cluster.ledger, 2, month("01")), []);
 
-    cluster.put_card("dear", &with_minimum(&CENT_CARD.replace("0.01", "0.02")));
+    cluster.put_rate_card("dear", &with_minimum(&CENT_CARD.replace("0.01", "0.02")));
     cluster.advance_to("02-01").put_organisation(organisation(1, "acme", "dear", &[SHOP]));
     cluster.put_organisation(organisation(2, "late", "dear", &[LAB]));
-    cluster.put_card("list", &CENT_CARD.replace("0.01", "0.03"));
-    let (acme, late) = (cluster.draft(1, "01"), cluster.draft(2, "01"));
+    cluster.put_rate_card("list", &CENT_CARD.replace("0.01", "0.03"));
+    let (acme, late_card_draft) = (cluster.draft(1, "01"), cluster.draft(2, "01"));
     assert_eq!((acme.rate_card.as_str(), acme.rate_card_version, acme.total.as_str()), ("list", 2, "3.00"));
-    assert_eq!(lines(&late), ["Requests 2.00"], "no minimum for a month in which it had no card");
+    assert_eq!(lines(&late_card_draft), ["Requests 2.00"], "no minimum for a month in which it had no card");
 }
 
 #[test]
@@ -151,38 +151,38 @@ fn carries_credit_through_unsealed_months() {
     for day in ["01-09", "02-09", "03-09"] {
         cluster.advance_to(day).requests(SHOP, 100);
     }
-    let before = cluster.draft(1, "03");
-    assert_eq!(lines(&before), ["Requests 1.00", "Credit: gift -0.50"]);
+    let draft_before_sealing = cluster.draft(1, "03");
+    assert_eq!(lines(&draft_before_sealing), ["Requests 1.00", "Credit: gift -0.50"]);
     assert_eq!(["01", "02"].map(|month_name| cluster.seal(1, month_name).total), ["0.00", "0.00"]);
-    assert_eq!(cluster.draft(1, "03").lines, before.lines);
+    assert_eq!(cluster.draft(1, "03").lines, draft_before_sealing.lines);
 }
 
 #[test]
-fn a_final_invoice_bills_a_running_commitment_once() {
+fn final_invoice_bills_unexpired_spend_commitment_once() {
     let commitment = "[[commitment]]\nname = \"spring\"\nfrom = 2026-01-01\nuntil = 2026-04-30\namount = 60";
     let mut cluster = TestCluster::new(&format!("{CENT_CARD}{commitment}"));
-    let first = cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    let first_invoice = cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
     cluster.advance_to("02-09").requests(SHOP, 200);
     let error_message =
-        |cluster: &TestCluster| check_billed(&cluster.ledger, 1, month("02")).unwrap_err().message;
+        |cluster: &TestCluster| check_fully_billed(&cluster.ledger, 1, month("02")).unwrap_err().message;
     assert!(
         error_message(&cluster).contains("57.00 USD of commitment \"spring\""),
         "{}",
         error_message(&cluster)
     );
-    let mut not_final = cluster.clone();
-    not_final.seal(1, "02");
+    let mut without_final_invoice = cluster.clone();
+    without_final_invoice.seal(1, "02");
     assert!(
-        error_message(&not_final).contains("--month 2026-03 --early --final"),
+        error_message(&without_final_invoice).contains("--month 2026-03 --early --final"),
         "{}",
-        error_message(&not_final)
+        error_message(&without_final_invoice)
     );
 
-    let last = seal(final_draft(&cluster.ledger, 1, month("02")).unwrap(), cluster.now, true);
-    let last = cluster.store_invoice(last);
-    assert_eq!(lines(&last), ["Requests 2.00", "Commitment: spring 57.00"]);
-    assert_eq!(check_billed(&cluster.ledger, 1, month("02")), Ok(()));
-    for invoice in [first, last] {
+    let final_invoice = seal(final_draft(&cluster.ledger, 1, month("02")).unwrap(), cluster.now, true);
+    let final_invoice = cluster.store_invoice(final_invoice);
+    assert_eq!(lines(&final_invoice), ["Requests 2.00", "Commitment: spring 57.00"]);
+    assert_eq!(check_fully_billed(&cluster.ledger, 1, month("02")), Ok(()));
+    for invoice in [first_invoice, final_invoice] {
         assert_eq!(replay(&cluster.ledger_at_cut(&invoice, &mut |_| {}), &invoice).differences, [""; 0]);
     }
 

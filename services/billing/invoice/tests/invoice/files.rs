@@ -8,15 +8,15 @@ use meridian_wire::v1::get_invoice_request::Format;
 
 use crate::harness::{busy_cluster, cents};
 
-const HOSTILE: &str = "=cmd|' /C calc'!A0 <script>\"&\", (Zoë) \\ € 東京\nnext";
+const INJECTION_TEXT: &str = "=cmd|' /C calc'!A0 <script>\"&\", (Zoë) \\ € 東京\nnext";
 
 fn hostile_invoice() -> v1::Invoice {
     let mut invoice = busy_cluster().1;
-    (invoice.display_name, invoice.issuer, invoice.reason) = (HOSTILE.into(), HOSTILE.into(), HOSTILE.into());
-    invoice.lines[0].description = HOSTILE.into();
-    invoice.lines[0].steps.push(HOSTILE.into());
+    (invoice.display_name, invoice.issuer, invoice.reason) = (INJECTION_TEXT.into(), INJECTION_TEXT.into(), INJECTION_TEXT.into());
+    invoice.lines[0].description = INJECTION_TEXT.into();
+    invoice.lines[0].steps.push(INJECTION_TEXT.into());
     invoice.tenants[0].name = "-shop".into();
-    invoice.tenants[0].labels.extend([(HOSTILE.into(), HOSTILE.into()), ("team".into(), "\t@red".into())]);
+    invoice.tenants[0].labels.extend([(INJECTION_TEXT.into(), INJECTION_TEXT.into()), ("team".into(), "\t@red".into())]);
     invoice
 }
 
@@ -72,10 +72,10 @@ fn csv_sums_to_total_and_escapes_formulas() {
             }
         }
     }
-    let first = &csv_rows(&hostile_invoice(), Format::Csv)[0];
+    let first_row = &csv_rows(&hostile_invoice(), Format::Csv)[0];
     assert_eq!(
-        [&first["description"], &first["tenant"], &first["label:team"]],
-        [&format!("'{HOSTILE}"), "'-shop", "'\t@red"]
+        [&first_row["description"], &first_row["tenant"], &first_row["label:team"]],
+        [&format!("'{INJECTION_TEXT}"), "'-shop", "'\t@red"]
     );
 }
 
@@ -83,10 +83,10 @@ fn csv_sums_to_total_and_escapes_formulas() {
 fn focus_export_follows_specification() {
     let invoice = hostile_invoice();
     let rows = csv_rows(&invoice, Format::Focus);
-    let never_null = "BilledCost BillingAccountId BillingCurrency BillingPeriodEnd BillingPeriodStart ChargeCategory ChargePeriodEnd \
+    let required_columns = "BilledCost BillingAccountId BillingCurrency BillingPeriodEnd BillingPeriodStart ChargeCategory ChargePeriodEnd \
         ChargePeriodStart ContractedCost EffectiveCost HostProviderName InvoiceIssuerName ListCost ServiceCategory ServiceName ServiceProviderName";
     for row in &rows {
-        assert!(never_null.split(' ').all(|column| !row[column].is_empty()), "{row:?}");
+        assert!(required_columns.split(' ').all(|column| !row[column].is_empty()), "{row:?}");
         for column in
             ["PricingQuantity", "PricingUnit", "ConsumedQuantity", "ConsumedUnit", "SkuPriceId", "RegionId"]
         {
@@ -113,32 +113,32 @@ fn focus_export_follows_specification() {
         columns.map(|column| row[column].as_str()).join("|")
     };
     assert_eq!(summary(&rows[0]), "2026-03-01T00:00:00Z|2026-03-01T00:00:00Z||0.777|KB|global");
-    let late = rows.iter().find(|row| row["x_InvoiceLine"] == "5").unwrap();
-    assert_eq!(summary(late), "2026-03-01T00:00:00Z|2026-01-16T00:00:00Z|Correction|17|Requests|eu");
+    let adjustment_row = rows.iter().find(|row| row["x_InvoiceLine"] == "5").unwrap();
+    assert_eq!(summary(adjustment_row), "2026-03-01T00:00:00Z|2026-01-16T00:00:00Z|Correction|17|Requests|eu");
 }
 
 #[test]
 fn pdf_paginates_and_notes_missing_glyphs() {
-    let plain = render_text(&busy_cluster().0.draft(1, "03"), Format::Pdf);
-    assert!(plain.starts_with("%PDF-") && plain.contains("page 1 of 1") && !plain.contains("U+"));
+    let one_page_pdf = render_text(&busy_cluster().0.draft(1, "03"), Format::Pdf);
+    assert!(one_page_pdf.starts_with("%PDF-") && one_page_pdf.contains("page 1 of 1") && !one_page_pdf.contains("U+"));
 
     let mut invoice = busy_cluster().1;
     invoice.display_name = "Tokyo 東京".to_owned();
     invoice.lines[0].description = "W".repeat(500);
     invoice.lines = invoice.lines.iter().cycle().take(100).cloned().collect();
-    let long = render_text(&invoice, Format::Pdf);
+    let multi_page_pdf = render_text(&invoice, Format::Pdf);
     assert!(
-        long.contains("Tokyo [U+6771][U+4EAC]")
-            && long.contains("page 5 of ")
-            && !long.contains(&"W".repeat(35))
+        multi_page_pdf.contains("Tokyo [U+6771][U+4EAC]")
+            && multi_page_pdf.contains("page 5 of ")
+            && !multi_page_pdf.contains(&"W".repeat(35))
     );
     // The footnote contains a non-ASCII ellipsis, so the PDF stores it as a hex string.
     let note: String = "is the Unicode code point".bytes().map(|byte| format!("{byte:02X}")).collect();
-    assert!(long.contains(&note));
+    assert!(multi_page_pdf.contains(&note));
 }
 
 #[test]
-fn a_pdf_embeds_a_font_only_for_names_that_need_it() {
+fn pdf_embeds_font_only_for_text_beyond_windows_1252() {
     let mut invoice = busy_cluster().1;
     invoice.display_name = "Zoë €".to_owned();
     assert!(!render_text(&invoice, Format::Pdf).contains("/FontFile2"));

@@ -10,7 +10,7 @@ use meridian_wire::{ApiError, Message as _, v1};
 
 pub const US: usize = 0;
 pub const EU: usize = 1;
-const HOUR: u64 = 3_600_000;
+const HOUR_MS: u64 = 3_600_000;
 
 /// Id of the test tenant `shop`. Each test tenant has stream `a` with id `10 * tenant` and stream `b` with the next id.
 pub const SHOP: u32 = 2;
@@ -116,7 +116,7 @@ pub fn organisation(id: u64, name: &str, card: &str, tenants: &[u32]) -> v1::Org
 pub struct TestCluster {
     pub ledger: Ledger,
     pub now: Timestamp,
-    lanes: [Vec<Vec<u8>>; 2],
+    frames_by_region: [Vec<Vec<u8>>; 2],
     report_counts: [u64; 2],
     published_bytes: [u64; 5],
     fact_count: u64,
@@ -129,7 +129,7 @@ impl TestCluster {
     /// `list`.
     pub fn new(card: &str) -> Self {
         let mut cluster = Self { now: day_start("01-01"), ..Self::default() };
-        cluster.add_fact(Fact::Metering(v1::Metering { since_ms: cluster.now.0, window_ms: HOUR }));
+        cluster.add_fact(Fact::Metering(v1::Metering { since_ms: cluster.now.0, window_ms: HOUR_MS }));
         for (id, name) in [(1, "us"), (2, "eu")] {
             cluster.add_fact(Fact::Region(v1::RegionFact { id, name: name.to_owned() }));
         }
@@ -145,7 +145,7 @@ impl TestCluster {
                 cluster.add_fact(Fact::Stream(stream));
             }
         }
-        cluster.put_card("list", card);
+        cluster.put_rate_card("list", card);
         cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, SEARCH]));
         cluster.advance_to("01-01");
         cluster
@@ -153,8 +153,8 @@ impl TestCluster {
 
     fn append_frame(&mut self, region: usize, frame: Frame) {
         let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
-        self.ledger.apply(origin(region), Offset(self.lanes[region].len() as u64), &value).unwrap();
-        self.lanes[region].push(value);
+        self.ledger.apply(origin(region), Offset(self.frames_by_region[region].len() as u64), &value).unwrap();
+        self.frames_by_region[region].push(value);
     }
 
     pub fn add_fact(&mut self, fact: Fact) {
@@ -167,7 +167,7 @@ impl TestCluster {
         self.add_fact(Fact::Organisation(organisation));
     }
 
-    pub fn put_card(&mut self, name: &str, text: &str) {
+    pub fn put_rate_card(&mut self, name: &str, text: &str) {
         let version =
             *self.card_versions.entry(name.to_owned()).and_modify(|version| *version += 1).or_insert(1);
         self.add_fact(Fact::RateCard(v1::RateCard {
@@ -185,7 +185,7 @@ impl TestCluster {
             let seal = v1::WindowSeal {
                 through_ms: self.now.0,
                 present_ms: self.now.0,
-                window_length_ms: HOUR,
+                window_length_ms: HOUR_MS,
                 ..Default::default()
             };
             self.append_frame(region, Frame::Seal(seal));
@@ -224,12 +224,12 @@ impl TestCluster {
     }
 
     /// Publishes bytes to the tenant's stream `a` in region us, retaining none.
-    pub fn publish(&mut self, tenant: u32, bytes: u64) -> &mut Self {
-        self.store(tenant, bytes, 0)
+    pub fn publish_bytes(&mut self, tenant: u32, bytes: u64) -> &mut Self {
+        self.publish_and_retain(tenant, bytes, 0)
     }
 
     /// Like `publish_bytes`, but the stream retains `kept_bytes` from now on.
-    pub fn store(&mut self, tenant: u32, bytes: u64, kept_bytes: u64) -> &mut Self {
+    pub fn publish_and_retain(&mut self, tenant: u32, bytes: u64, kept_bytes: u64) -> &mut Self {
         self.published_bytes[tenant as usize] += bytes;
         let (stream, bytes) = (u64::from(tenant) * 10, self.published_bytes[tenant as usize]);
         let readings = v1::ShardReadings {
@@ -292,8 +292,8 @@ impl TestCluster {
         let mut ledger = Ledger::default();
         for lane in invoice.cut.as_ref().unwrap().lanes.iter().rev() {
             let origin = meridian_wire::parse_origin(lane.origin.as_ref()).unwrap();
-            for (offset, value) in (0..lane.end).zip(&self.lanes[usize::from(origin.region.0) - 1]) {
-                ledger.apply_watched(origin, Offset(offset), value, watcher).unwrap();
+            for (offset, value) in (0..lane.end).zip(&self.frames_by_region[usize::from(origin.region.0) - 1]) {
+                ledger.apply_with_watcher(origin, Offset(offset), value, watcher).unwrap();
             }
         }
         ledger
@@ -323,9 +323,9 @@ pub fn busy_cluster() -> (TestCluster, v1::Invoice) {
         21,
         33,
     );
-    cluster.advance_to("01-20").requests(SHOP, 50).publish(SEARCH, 1_234);
+    cluster.advance_to("01-20").requests(SHOP, 50).publish_bytes(SEARCH, 1_234);
     cluster.advance_to("02-01").seal(1, "01");
-    cluster.advance_to("02-10").requests(SEARCH, 61).publish(SHOP, 777).report(
+    cluster.advance_to("02-10").requests(SEARCH, 61).publish_bytes(SHOP, 777).report(
         EU,
         day_start("01-06"),
         31,

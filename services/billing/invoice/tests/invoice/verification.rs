@@ -12,7 +12,7 @@ fn replay_at_cut(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoi
     replay(&cluster.ledger_at_cut(invoice, &mut |_| {}), invoice)
 }
 
-fn explain(
+fn explain_line(
     cluster: &TestCluster,
     invoice: &v1::Invoice,
     line: u32,
@@ -20,9 +20,9 @@ fn explain(
     token: &str,
 ) -> v1::ListLineFramesResponse {
     let request = v1::ListLineFramesRequest { line, page_size, page_token: token.to_owned(), invoice: None };
-    let mut explanation = LineExplainer::new(&cluster.ledger, invoice, &request).unwrap();
-    let ledger = cluster.ledger_at_cut(invoice, &mut |event| explanation.on_ledger_entry(event));
-    explanation.finish(&ledger)
+    let mut explainer = LineExplainer::new(&cluster.ledger, invoice, &request).unwrap();
+    let ledger = cluster.ledger_at_cut(invoice, &mut |event| explainer.on_ledger_entry(event));
+    explainer.finish(&ledger)
 }
 
 /// A sealed invoice's encoding must never change, or invoices sealed in production would no longer replay. Never
@@ -57,11 +57,11 @@ fn replay_is_unaffected_by_later_changes() {
     let (mut cluster, invoice) = busy_cluster();
     let notes = [(1, "0.5"), (0, "")]
         .map(|(line, amount)| cluster.credit(&invoice.number, line, amount, "sorry").unwrap());
-    cluster.report(US, day_start("02-11"), 20, 500).put_card("list", CENT_CARD);
+    cluster.report(US, day_start("02-11"), 20, 500).put_rate_card("list", CENT_CARD);
     cluster.add_fact(Fact::OrganisationDeleted(1));
-    for sealed in notes.iter().chain([&invoice]) {
-        let result = replay_at_cut(&cluster, sealed);
-        assert_eq!((result.differences, &result.replayed_digest), (vec![], &sealed.digest));
+    for sealed_invoice in notes.iter().chain([&invoice]) {
+        let result = replay_at_cut(&cluster, sealed_invoice);
+        assert_eq!((result.differences, &result.replayed_digest), (vec![], &sealed_invoice.digest));
         assert!(result.frames > 30);
     }
 }
@@ -85,7 +85,7 @@ fn each_line_is_the_sum_of_its_frames() {
     let january = cluster.ledger.facts().invoices()[0].as_ref().clone();
     for invoice in [&january, &february] {
         for line in &invoice.lines {
-            let response = explain(&cluster, invoice, line.number, 0, "");
+            let response = explain_line(&cluster, invoice, line.number, 0, "");
             let sum: i64 = response.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum();
             assert_eq!(
                 (sum, response.counted),
@@ -95,16 +95,16 @@ fn each_line_is_the_sum_of_its_frames() {
             assert!(response.frames.iter().all(|frame| frame.origin.is_some()), "{:?}", response.frames);
         }
     }
-    let late = &explain(&cluster, &february, 5, 0, "").frames;
+    let late_frames = &explain_line(&cluster, &february, 5, 0, "").frames;
     let summary = Vec::from_iter(
-        late.iter().map(|item| (&item.region[..], &item.tenant[..], &item.stream[..], item.window_ms)),
+        late_frames.iter().map(|item| (&item.region[..], &item.tenant[..], &item.stream[..], item.window_ms)),
     );
     assert_eq!(summary, [("eu", "search", "b", day_start("01-06").0)]);
 
-    let first = explain(&cluster, &january, 2, 1, "");
-    let second = explain(&cluster, &january, 2, 1, &first.next_page_token);
-    assert_eq!((first.count, &first.counted[..], &second.next_page_token[..]), (2, "135", ""));
-    assert_eq!([&first.frames[0].counted, &second.frames[0].counted], ["95", "40"]);
+    let first_page = explain_line(&cluster, &january, 2, 1, "");
+    let second_page = explain_line(&cluster, &january, 2, 1, &first_page.next_page_token);
+    assert_eq!((first_page.count, &first_page.counted[..], &second_page.next_page_token[..]), (2, "135", ""));
+    assert_eq!([&first_page.frames[0].counted, &second_page.frames[0].counted], ["95", "40"]);
     assert!(LineExplainer::new(&cluster.ledger, &january, &v1::ListLineFramesRequest::default()).is_err());
 }
 
@@ -113,8 +113,8 @@ fn explains_storage_of_month_sealed_early() {
     let mut cluster = TestCluster::new(&format!(
         "{CENT_CARD}[[period.price]]\nmeter = \"storage\"\nunit = \"kB-month\"\nprice = 31"
     ));
-    cluster.advance_to("01-02").store(SHOP, 1_000, 1_000).advance_to("01-12").now.0 += 600_000;
-    let january = cluster.store(SHOP, 1_000, 2_000).seal(1, "01");
+    cluster.advance_to("01-02").publish_and_retain(SHOP, 1_000, 1_000).advance_to("01-12").now.0 += 600_000;
+    let january = cluster.publish_and_retain(SHOP, 1_000, 2_000).seal(1, "01");
     let february = cluster.advance_to("02-01").draft(1, "02");
     // January bills 10 days and 10 minutes of 1 kB at 1 per day. The adjustment bills 20 days minus 10 minutes of 2
     // kB.
@@ -123,7 +123,7 @@ fn explains_storage_of_month_sealed_early() {
         ["Storage 10.01", "Adjustment for 2026-01: Storage 39.98"]
     );
     for (invoice, line) in [(&january, 2), (&february, 1)] {
-        let response = explain(&cluster, invoice, line, 0, "");
+        let response = explain_line(&cluster, invoice, line, 0, "");
         assert_eq!(response.counted, response.line.unwrap().counted);
         assert!(
             response.frames.last().unwrap().source.contains("before its window was sealed") == (line == 1)
@@ -138,7 +138,7 @@ fn usage_without_frames_gets_explanatory_row() {
     cluster.advance_to("01-09").requests(LAB, 100).seal(1, "01");
     // Adding the tenant gives the organisation a day of usage whose frames precede the sealed invoice's cut.
     cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
-    let response = explain(&cluster, &cluster.draft(1, "02"), 1, 0, "");
+    let response = explain_line(&cluster, &cluster.draft(1, "02"), 1, 0, "");
     assert!(
         response.counted == "100" && response.frames[0].source.contains("another organisation"),
         "{response:?}"
@@ -165,16 +165,16 @@ fn reconciles_once_late_usage_is_billed() {
         "{differences:?}"
     );
 
-    let mut deleted = cluster.clone();
-    deleted.add_fact(Fact::OrganisationDeleted(1));
+    let mut deleted_org_cluster = cluster.clone();
+    deleted_org_cluster.add_fact(Fact::OrganisationDeleted(1));
     assert!(
-        matches!(&reconcile_january(&deleted).1[..], [(false, message)] if message.contains("was deleted"))
+        matches!(&reconcile_january(&deleted_org_cluster).1[..], [(false, message)] if message.contains("was deleted"))
     );
-    let mut moved = cluster.clone();
-    moved.put_card("yen", &CENT_CARD.replace("USD", "JPY"));
-    moved.put_organisation(organisation(1, "acme", "yen", &[SHOP]));
-    assert!(moved.draft(1, "02").lines.is_empty());
-    assert!(matches!(&reconcile_january(&moved).1[..], [(true, message)] if message.contains("USD")));
+    let mut yen_cluster = cluster.clone();
+    yen_cluster.put_rate_card("yen", &CENT_CARD.replace("USD", "JPY"));
+    yen_cluster.put_organisation(organisation(1, "acme", "yen", &[SHOP]));
+    assert!(yen_cluster.draft(1, "02").lines.is_empty());
+    assert!(matches!(&reconcile_january(&yen_cluster).1[..], [(true, message)] if message.contains("USD")));
 
     cluster.advance_to("03-01").seal(1, "02");
     assert_eq!(reconcile_january(&cluster), (vec!["requests 105 105".to_owned()], vec![]));
@@ -194,8 +194,8 @@ fn reports_unrated_and_unowned_usage() {
 fn modified_invoice_raises_alarm() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01");
-    let sealed = seal(cluster.draft(1, "01"), cluster.now, false);
-    cluster.store_invoice(v1::Invoice { total: "0.10".to_owned(), ..sealed });
+    let sealed_invoice = seal(cluster.draft(1, "01"), cluster.now, false);
+    cluster.store_invoice(v1::Invoice { total: "0.10".to_owned(), ..sealed_invoice });
     assert!(
         matches!(&reconcile_january(&cluster).1[..], [(true, message)] if message.contains("INV-000001"))
     );

@@ -8,7 +8,7 @@ use meridian_wire::v1::usage_frame::Frame;
 
 use crate::fixtures::*;
 
-const RESTORED: Origin = Origin { incarnation: Incarnation(2), ..US };
+const RESTORED_US: Origin = Origin { incarnation: Incarnation(2), ..US };
 
 #[test]
 fn counts_each_report_once_in_any_order() {
@@ -22,16 +22,16 @@ fn counts_each_report_once_in_any_order() {
 #[test]
 fn ignores_stale_readings() {
     let mut ledger = TestLedger::with_defaults();
-    let [first, second] =
+    let [first_reading, second_reading] =
         [(1, 100), (2, 250)].map(|(end, bytes)| readings(US, MARCH + end, &[lane(1, end, bytes, bytes)]));
-    let trimmed = readings(US, MARCH + 2, &[lane(1, 2, 250, 150)]);
-    ledger.write(US, [second.clone(), first.clone(), trimmed, second.clone()]);
-    ledger.write(EU, [first.clone(), first]);
+    let trimmed_reading = readings(US, MARCH + 2, &[lane(1, 2, 250, 150)]);
+    ledger.write(US, [second_reading.clone(), first_reading.clone(), trimmed_reading, second_reading.clone()]);
+    ledger.write(EU, [first_reading.clone(), first_reading]);
     assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(US, meter, MARCH)), [250, 0]);
     assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(EU, meter, MARCH)), [0, 100]);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 150);
     assert_eq!(
-        (ledger.inner.transferred(SHOP, month(MARCH)), ledger.inner.transferred(SHOP, month(APRIL))),
+        (ledger.inner.transferred_bytes(SHOP, month(MARCH)), ledger.inner.transferred_bytes(SHOP, month(APRIL))),
         (100, 0)
     );
 }
@@ -39,15 +39,15 @@ fn ignores_stale_readings() {
 #[test]
 fn bytes_before_metering_count_as_storage_only() {
     let mut ledger = TestLedger::with_defaults();
-    let old = |stream, bytes| v1::LaneReading { predates: true, ..lane(stream, bytes, bytes, bytes) };
+    let preexisting_lane = |stream, bytes| v1::LaneReading { predates: true, ..lane(stream, bytes, bytes, bytes) };
     // The first shard leader dies in the middle of its scan, so `through_ms` is 0.
     ledger.write(
         US,
-        [Frame::Readings(v1::ShardReadings { through_ms: 0, ..shard_readings(US, MARCH, &[old(1, 5_000)]) })],
+        [Frame::Readings(v1::ShardReadings { through_ms: 0, ..shard_readings(US, MARCH, &[preexisting_lane(1, 5_000)]) })],
     );
-    ledger.write(US, [readings(US, MARCH + 1, &[old(1, 5_001), old(2, 7_000), lane(3, 20, 20, 20)])]);
+    ledger.write(US, [readings(US, MARCH + 1, &[preexisting_lane(1, 5_001), preexisting_lane(2, 7_000), lane(3, 20, 20, 20)])]);
     // Stream 4 predates metering but was empty during the first scan, so its bytes count as ingress.
-    ledger.write(US, [readings(US, MARCH + 2, &[old(4, 300)])]);
+    ledger.write(US, [readings(US, MARCH + 2, &[preexisting_lane(4, 300)])]);
     assert_eq!(ledger.month_total(US, Ingress, MARCH), 321);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 12_321);
 }
@@ -55,27 +55,27 @@ fn bytes_before_metering_count_as_storage_only() {
 #[test]
 fn unfetched_bytes_are_not_transfer() {
     let mut ledger = TestLedger::with_defaults();
-    let skipped =
+    let lane_with_unfetched =
         |bytes| v1::LaneReading { unfetched_from: 100, unfetched_to: 900, ..lane(1, bytes, bytes, 0) };
     ledger
-        .write(EU, [lane(1, 60, 60, 0), skipped(950), skipped(990)].map(|lane| readings(US, MARCH, &[lane])));
+        .write(EU, [lane(1, 60, 60, 0), lane_with_unfetched(950), lane_with_unfetched(990)].map(|lane| readings(US, MARCH, &[lane])));
     ledger.write(US, [readings(US, MARCH, &[lane(1, 990, 985, 0)])]);
     assert_eq!(ledger.month_total(EU, Transfer, MARCH), 190);
     assert_eq!(ledger.differences(), []);
 }
 
 #[test]
-fn levels_are_split_at_midnight_and_end_with_their_stream() {
+fn storage_usage_splits_at_midnight_and_ends_on_stream_deletion() {
     let mut ledger = TestLedger::with_defaults();
-    let (created, deleted) = (APRIL - 10 * SECOND, APRIL + DAY + 5 * SECOND);
-    ledger.write_at(
+    let (created_at, deleted_at) = (APRIL - 10 * SECOND, APRIL + DAY + 5 * SECOND);
+    ledger.seal_and_write(
         US,
-        created,
-        [lifecycle_frame(1, created, false), readings(US, created, &[lane(1, 1, 3, 3)])],
+        created_at,
+        [lifecycle_frame(1, created_at, false), readings(US, created_at, &[lane(1, 1, 3, 3)])],
     );
-    ledger.write_at(US, deleted, [lifecycle_frame(1, deleted, true), lifecycle_frame(1, created, false)]);
-    ledger.write_at(US, deleted + HOUR, [readings(US, deleted + HOUR, &[lane(1, 2, 8, 8)])]);
-    ledger.write_at(US, APRIL + 9 * DAY, []);
+    ledger.seal_and_write(US, deleted_at, [lifecycle_frame(1, deleted_at, true), lifecycle_frame(1, created_at, false)]);
+    ledger.seal_and_write(US, deleted_at + HOUR, [readings(US, deleted_at + HOUR, &[lane(1, 2, 8, 8)])]);
+    ledger.seal_and_write(US, APRIL + 9 * DAY, []);
     assert_eq!(
         (ledger.daily_usage(US, Storage, MARCH)[30], ledger.month_total(US, Streams, MARCH)),
         (30, 10)
@@ -96,30 +96,30 @@ fn open_window_is_visible_and_emitted_when_sealed() {
     assert_eq!([Ingress, Egress, Storage].map(|meter| ledger.month_total(US, meter, MARCH)), [10, 4, 70]);
     ledger.check_invariants();
     ledger.events.clear();
-    ledger.write_at(US, MARCH + 3 * HOUR, []);
-    let sealed = ledger.events.iter().filter_map(|event| match event {
+    ledger.seal_and_write(US, MARCH + 3 * HOUR, []);
+    let sealed_windows = ledger.events.iter().filter_map(|event| match event {
         LedgerEvent::Sealed(usage) => {
-            Some((usage.meter, (usage.from.0 - MARCH) / HOUR, (usage.until.0 - MARCH) / HOUR, usage.counted))
+            Some((usage.meter, (usage.start_time.0 - MARCH) / HOUR, (usage.end_time.0 - MARCH) / HOUR, usage.quantity))
         }
         _ => None,
     });
     let expected = [(Ingress, 0, 1, 10), (Egress, 0, 1, 4), (Storage, 0, 1, 36_000), (Storage, 1, 3, 72_000)];
-    assert_eq!(sealed.collect::<Vec<_>>(), expected);
+    assert_eq!(sealed_windows.collect::<Vec<_>>(), expected);
 }
 
 #[test]
 fn late_usage_adjusts_its_day() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
-    let late = APRIL - HOUR;
-    ledger.write_at(
+    let late_window = APRIL - HOUR;
+    ledger.seal_and_write(
         US,
         APRIL + HOUR,
-        [counts(1, late, &[row(1, 0, 9)]), readings(US, late, &[lane(1, 1, 10, 4)])],
+        [counts(1, late_window, &[row(1, 0, 9)]), readings(US, late_window, &[lane(1, 1, 10, 4)])],
     );
     let expected = [
-        (Egress, late, 9, "late"),
-        (Storage, late, -6 * 3_600, "late"),
+        (Egress, late_window, 9, "late"),
+        (Storage, late_window, -6 * 3_600, "late"),
         (Storage, APRIL, -6 * 3_600, "late"),
     ];
     assert_eq!(ledger.adjustments(), expected);
@@ -180,31 +180,31 @@ fn records_usage_on_day_of_restart_after_outage() {
 fn ignores_large_clock_jump_unless_it_persists() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
-    let ahead = MARCH + 1_000 * DAY;
-    ledger.write_at(US, ahead, []);
-    ledger.write_at(US, ahead + HOUR, []);
+    let jumped_time = MARCH + 1_000 * DAY;
+    ledger.seal_and_write(US, jumped_time, []);
+    ledger.seal_and_write(US, jumped_time + HOUR, []);
     assert_eq!(
         (ledger.inner.watermark(US.region), ledger.alarms()),
         (Timestamp(MARCH), vec![("reports".into(), 1)])
     );
-    ledger.write_at(US, MARCH + HOUR, [counts(1, MARCH + HOUR, &[row(1, 0, 5)])]);
+    ledger.seal_and_write(US, MARCH + HOUR, [counts(1, MARCH + HOUR, &[row(1, 0, 5)])]);
     assert_eq!((ledger.month_total(US, Storage, MARCH), ledger.adjustments()), (36_000, vec![]));
 
-    (0..10).for_each(|day| ledger.write_at(US, ahead + day * DAY, []));
-    assert_eq!(ledger.inner.watermark(US.region), Timestamp(ahead + 9 * DAY));
+    (0..10).for_each(|day| ledger.seal_and_write(US, jumped_time + day * DAY, []));
+    assert_eq!(ledger.inner.watermark(US.region), Timestamp(jumped_time + 9 * DAY));
     ledger.check_invariants();
 }
 
 #[test]
-fn clocks_that_are_set_back_reopen_no_window_and_lose_nothing() {
+fn clock_rollback_keeps_windows_sealed_and_loses_no_usage() {
     let mut ledger = TestLedger::with_defaults();
-    ledger.write_at(US, APRIL + DAY, []);
+    ledger.seal_and_write(US, APRIL + DAY, []);
     let now = MARCH + DAY;
-    ledger.write_at(US, now, [counts(1, now, &[row(1, 0, 5)]), readings(US, now, &[lane(1, 1, 1, 1)])]);
+    ledger.seal_and_write(US, now, [counts(1, now, &[row(1, 0, 5)]), readings(US, now, &[lane(1, 1, 1, 1)])]);
     assert_eq!(ledger.inner.watermark(US.region), Timestamp(now), "March is not over");
     assert_eq!(ledger.adjustments()[0], (Egress, now, 5, "sealed while clocks were ahead"));
     assert_eq!(ledger.alarms(), [("reports".into(), 1)]);
-    ledger.write_at(US, APRIL + 2 * DAY, []);
+    ledger.seal_and_write(US, APRIL + 2 * DAY, []);
     assert_eq!(ledger.month_total(US, Storage, MARCH), 30 * 86_400);
     ledger.check_invariants();
 }
@@ -213,32 +213,32 @@ fn clocks_that_are_set_back_reopen_no_window_and_lose_nothing() {
 fn new_incarnation_continues_from_previous_lane() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [counts(1, MARCH, &[row(1, 0, 1)]), readings(US, MARCH, &[lane(1, 9, 90, 90)])]);
-    let shorter = v1::ShardReadings { seq: 3, ..shard_readings(US, MARCH + HOUR, &[lane(1, 3, 30, 30)]) };
-    let resent = [1, 2].map(|number| counts(number, MARCH, &[row(1, 0, number)]));
-    ledger.write_at(RESTORED, MARCH + HOUR, resent.into_iter().chain([Frame::Readings(shorter)]));
+    let shorter_scan = v1::ShardReadings { seq: 3, ..shard_readings(US, MARCH + HOUR, &[lane(1, 3, 30, 30)]) };
+    let resent_reports = [1, 2].map(|number| counts(number, MARCH, &[row(1, 0, number)]));
+    ledger.seal_and_write(RESTORED_US, MARCH + HOUR, resent_reports.into_iter().chain([Frame::Readings(shorter_scan)]));
     assert_eq!([Ingress, Egress].map(|meter| ledger.month_total(US, meter, MARCH)), [90, 3]);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 30);
     assert_eq!(ledger.adjustments(), [(Egress, MARCH, 2, "after a restore")]);
 
-    let (before, value) = (ledger.inner.clone(), encode_frame(counts(3, MARCH, &[row(1, 0, 4)])));
+    let (ledger_before, value) = (ledger.inner.clone(), encode_frame(counts(3, MARCH, &[row(1, 0, 4)])));
     assert_eq!(ledger.inner.apply(US, Offset::ZERO, &value), Ok(()));
     assert_eq!(
-        ledger.inner.apply(US, before.next_offset(US), &value),
-        Err(OutOfOrderError { origin: US, later: RESTORED })
+        ledger.inner.apply(US, ledger_before.next_offset(US), &value),
+        Err(OutOfOrderError { origin: US, later: RESTORED_US })
     );
-    assert_eq!(ledger.inner, before);
+    assert_eq!(ledger.inner, ledger_before);
 }
 
 #[test]
-fn ignores_zero_and_system_usage_and_handles_maximum() {
+fn ignores_zero_and_system_usage_and_survives_u64_max_bytes() {
     let mut ledger = TestLedger::with_defaults();
     let system_row = v1::CountedRow { tenant: u32::MAX, ..row(1, 5, 5) };
     ledger
         .write(US, [counts(1, MARCH, &[row(1, 0, 0), system_row]), readings(US, MARCH, &[lane(1, 0, 0, 0)])]);
     assert_eq!((ledger.inner.tenants().len(), ledger.events.len()), (0, 0));
 
-    let full = [1, 2].map(|stream| lane(stream, 1, u64::MAX, u64::MAX));
-    ledger.write(US, [readings(US, MARCH + 1, &full), seal(APRIL, APRIL)]);
+    let max_size_lanes = [1, 2].map(|stream| lane(stream, 1, u64::MAX, u64::MAX));
+    ledger.write(US, [readings(US, MARCH + 1, &max_size_lanes), seal(APRIL, APRIL)]);
     assert_eq!(ledger.month_total(US, Storage, MARCH), 2 * u128::from(u64::MAX) * 31 * 86_400);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), u64::MAX);
     ledger.check_invariants();
@@ -251,9 +251,9 @@ fn prunes_details_after_thirteen_months_but_keeps_days() {
     let has_stream = |ledger: &TestLedger, at| {
         ledger.inner.detailed_usage(SHOP, month(at)).iter().all(|row| row.stream.is_some())
     };
-    ledger.write_at(US, MARCH + 400 * DAY, []);
+    ledger.seal_and_write(US, MARCH + 400 * DAY, []);
     assert!(has_stream(&ledger, MARCH));
-    ledger.write_at(US, MARCH + 430 * DAY, []);
+    ledger.seal_and_write(US, MARCH + 430 * DAY, []);
     assert!(!has_stream(&ledger, MARCH) && has_stream(&ledger, APRIL));
     assert_eq!(ledger.month_total(US, Ingress, MARCH), 10);
     ledger.check_invariants();

@@ -127,7 +127,7 @@ pub struct TestLedger {
     pub events: Vec<LedgerEvent>,
 }
 
-type ByDay = BTreeMap<(RegionId, TenantId, Meter, Day), i128>;
+type UsageByDay = BTreeMap<(RegionId, TenantId, Meter, Day), i128>;
 
 impl TestLedger {
     /// Starts on 1 March with regions us and eu, and tenant shop with streams orders (1) and clicks (2).
@@ -145,7 +145,7 @@ impl TestLedger {
 
     pub fn write_value(&mut self, origin: Origin, value: &[u8]) {
         let offset = self.inner.next_offset(origin);
-        self.inner.apply_watched(origin, offset, value, &mut |event| self.events.push(event)).unwrap();
+        self.inner.apply_with_watcher(origin, offset, value, &mut |event| self.events.push(event)).unwrap();
     }
 
     pub fn write(&mut self, origin: Origin, frames: impl IntoIterator<Item = Frame>) {
@@ -153,36 +153,36 @@ impl TestLedger {
     }
 
     /// Writes a seal frame that closes all usage windows before `at_ms`, followed by `frames`.
-    pub fn write_at(&mut self, origin: Origin, at: u64, frames: impl IntoIterator<Item = Frame>) {
-        self.write(origin, [seal(at / HOUR * HOUR, at)].into_iter().chain(frames));
+    pub fn seal_and_write(&mut self, origin: Origin, at_ms: u64, frames: impl IntoIterator<Item = Frame>) {
+        self.write(origin, [seal(at_ms / HOUR * HOUR, at_ms)].into_iter().chain(frames));
     }
 
     pub fn add_facts(&mut self, at_ms: u64, facts: impl IntoIterator<Item = Fact>) {
-        let numbered = facts.into_iter().zip(self.inner.facts().applied_through() + 1..);
-        let facts = numbered.map(|(kind, number)| fact(number, at_ms, kind)).collect();
+        let numbered_facts = facts.into_iter().zip(self.inner.facts().applied_through() + 1..);
+        let facts = numbered_facts.map(|(kind, number)| fact(number, at_ms, kind)).collect();
         self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
     }
 
     /// Returns the daily usage of tenant `shop` in the month of `at_ms`.
-    pub fn daily_usage(&self, origin: Origin, meter: Meter, at: u64) -> [Counted; 31] {
-        let rows = self.inner.daily_usage(SHOP, month(at));
+    pub fn daily_usage(&self, origin: Origin, meter: Meter, at_ms: u64) -> [Counted; 31] {
+        let rows = self.inner.daily_usage(SHOP, month(at_ms));
         rows.iter()
             .find(|row| (row.region, row.meter) == (origin.region, meter))
-            .map_or([0; 31], |row| row.days)
+            .map_or([0; 31], |row| row.daily_quantities)
     }
 
-    pub fn month_total(&self, origin: Origin, meter: Meter, at: u64) -> Counted {
-        self.daily_usage(origin, meter, at).iter().sum()
+    pub fn month_total(&self, origin: Origin, meter: Meter, at_ms: u64) -> Counted {
+        self.daily_usage(origin, meter, at_ms).iter().sum()
     }
 
     pub fn adjustments(&self) -> Vec<(Meter, u64, i128, &'static str)> {
-        let adjusted = self.events.iter().filter_map(|event| match event {
+        let adjustment_rows = self.events.iter().filter_map(|event| match event {
             LedgerEvent::Adjusted(adjustment) => {
-                Some((adjustment.meter, adjustment.window.0, adjustment.counted, adjustment.reason.as_str()))
+                Some((adjustment.meter, adjustment.window_start.0, adjustment.quantity, adjustment.reason.as_str()))
             }
             _ => None,
         });
-        adjusted.collect()
+        adjustment_rows.collect()
     }
 
     pub fn differences(&self) -> Vec<v1::UsageDifference> {
@@ -190,59 +190,59 @@ impl TestLedger {
     }
 
     pub fn alarms(&self) -> Vec<(String, u64)> {
-        self.inner.alarms(Timestamp(0)).into_iter().collect()
+        self.inner.alarm_counts(Timestamp(0)).into_iter().collect()
     }
 
     /// Checks that added usage sums to the daily totals, and those to the detailed totals. On sealed days, windows plus
     /// adjustments must match too. No event may be emitted twice.
     pub fn check_invariants(&self) {
-        let (mut added, mut exported, mut ids) = (ByDay::new(), ByDay::new(), BTreeSet::new());
+        let (mut added_usage, mut exported_usage, mut seen_ids) = (UsageByDay::new(), UsageByDay::new(), BTreeSet::new());
         let mut events = self.events.clone();
         self.inner.report_accruing(&mut |event| events.push(event));
         for event in events {
             match event {
                 LedgerEvent::Added(item) => {
-                    *added
+                    *added_usage
                         .entry((item.frame.origin.region, item.tenant, item.meter, item.day))
-                        .or_default() += item.counted;
+                        .or_default() += item.quantity;
                 }
                 LedgerEvent::Sealed(item) => {
-                    assert!(ids.insert(item.id()), "{item:?} was emitted twice");
-                    let key = (item.region, item.tenant, item.meter, Day::of(item.from));
-                    *exported.entry(key).or_default() += i128::try_from(item.counted).unwrap();
+                    assert!(seen_ids.insert(item.id()), "{item:?} was emitted twice");
+                    let key = (item.region, item.tenant, item.meter, Day::of(item.start_time));
+                    *exported_usage.entry(key).or_default() += i128::try_from(item.quantity).unwrap();
                 }
                 LedgerEvent::Adjusted(item) => {
-                    assert!(ids.insert(item.id()), "{item:?} was emitted twice");
-                    let key = (item.frame.origin.region, item.tenant, item.meter, Day::of(item.window));
-                    *exported.entry(key).or_default() += item.counted;
+                    assert!(seen_ids.insert(item.id()), "{item:?} was emitted twice");
+                    let key = (item.frame.origin.region, item.tenant, item.meter, Day::of(item.window_start));
+                    *exported_usage.entry(key).or_default() += item.quantity;
                 }
-                LedgerEvent::Invoice(invoice) => assert!(ids.insert(invoice.number.clone())),
+                LedgerEvent::Invoice(invoice) => assert!(seen_ids.insert(invoice.number.clone())),
             }
         }
 
         let months: BTreeSet<_> =
-            added.keys().map(|key| key.3.month()).flat_map(|item| [item, item.next()]).collect();
-        let mut days = ByDay::new();
+            added_usage.keys().map(|key| key.3.month()).flat_map(|item| [item, item.next()]).collect();
+        let mut days = UsageByDay::new();
         for (tenant, month) in
             self.inner.tenants().into_iter().flat_map(|tenant| months.iter().map(move |item| (tenant, *item)))
         {
-            let (mut by_days, mut by_detail) = (BTreeMap::new(), BTreeMap::<_, Counted>::new());
+            let (mut daily_totals, mut detail_totals) = (BTreeMap::new(), BTreeMap::<_, Counted>::new());
             for row in self.inner.daily_usage(tenant, month) {
-                by_days.insert((row.region, row.meter), row.days.iter().sum::<Counted>());
-                for (day, counted) in month.days().zip(row.days).filter(|(_, counted)| *counted > 0) {
+                daily_totals.insert((row.region, row.meter), row.daily_quantities.iter().sum::<Counted>());
+                for (day, counted) in month.days().zip(row.daily_quantities).filter(|(_, counted)| *counted > 0) {
                     days.insert((row.region, tenant, row.meter, day), i128::try_from(counted).unwrap());
                 }
             }
             for row in self.inner.detailed_usage(tenant, month) {
-                *by_detail.entry((row.region, row.meter)).or_default() += row.counted;
+                *detail_totals.entry((row.region, row.meter)).or_default() += row.quantity;
             }
-            assert_eq!(by_detail, by_days, "the detail of tenant {tenant} in {month}");
+            assert_eq!(detail_totals, daily_totals, "the detail of tenant {tenant} in {month}");
         }
-        added.retain(|_, counted| *counted != 0);
-        assert_eq!(added, days, "what was added");
-        for sums in [&mut exported, &mut days] {
+        added_usage.retain(|_, counted| *counted != 0);
+        assert_eq!(added_usage, days, "what was added");
+        for sums in [&mut exported_usage, &mut days] {
             sums.retain(|key, counted| *counted != 0 && key.3.end() <= self.inner.watermark(key.0));
         }
-        assert_eq!(exported, days, "windows and adjustments");
+        assert_eq!(exported_usage, days, "windows and adjustments");
     }
 }

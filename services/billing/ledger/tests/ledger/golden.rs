@@ -8,7 +8,7 @@ use crate::fixtures::*;
 
 #[test]
 fn frame_encoding_is_stable() {
-    let counted = v1::CountedRow { principal: 1, doubtful_bytes: 3, requests: 5, ..row(1, 2, 4) };
+    let counted_row = v1::CountedRow { principal: 1, doubtful_bytes: 3, requests: 5, ..row(1, 2, 4) };
     let reading = v1::LaneReading {
         partition: 2,
         predates: true,
@@ -16,8 +16,8 @@ fn frame_encoding_is_stable() {
         unfetched_to: 8,
         ..lane(1, 3, 9, 5)
     };
-    let lives = vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH + SECOND, deleted: true }];
-    let sealed = v1::WindowSeal {
+    let lifecycle_records = vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH + SECOND, deleted: true }];
+    let window_seal = v1::WindowSeal {
         through_ms: MARCH + HOUR,
         present_ms: MARCH + HOUR + SECOND,
         window_length_ms: HOUR,
@@ -33,7 +33,7 @@ fn frame_encoding_is_stable() {
             Frame::Counts(v1::NodeCounts {
                 last: true,
                 principals: vec!["ann".into()],
-                ..report(3, MARCH, &[counted])
+                ..report(3, MARCH, &[counted_row])
             }),
             "0a320801100118032080b8c7b5ca332880b8c7b5ca333080b8c7b5ca33380142\
              0e08071001180120022803300438054a03616e6e",
@@ -44,10 +44,10 @@ fn frame_encoding_is_stable() {
              b5ca334212080710011802200328093005380140064808",
         ),
         (
-            Frame::Lives(v1::StreamLives { after_fact: 1, through_fact: 2, lives }),
+            Frame::Lives(v1::StreamLives { after_fact: 1, through_fact: 2, lives: lifecycle_records }),
             "1a13080110021a0d0807100118e8bfc7b5ca332001",
         ),
-        (Frame::Seal(sealed), "2217088095a3b7ca3310e89ca3b7ca331880dddb0120012801"),
+        (Frame::Seal(window_seal), "2217088095a3b7ca3310e89ca3b7ca331880dddb0120012801"),
     ];
     let mut ledger = TestLedger::default();
     for (frame, expected_hex) in frames {

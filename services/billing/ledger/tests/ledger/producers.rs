@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{Counts, Reader, Reporter, UsageWriter, UsageWriterView};
+use meridian_ledger::{UsageCounts, Reader, Reporter, UsageWriter, UsageWriterView};
 use meridian_rating::Meter;
 use meridian_types::{Boot, NodeId, Seq, ShardId, ShardNo, StreamId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -21,42 +21,42 @@ fn unwrap_frames(frames: Vec<v1::UsageFrame>) -> Vec<Frame> {
     frames.into_iter().filter_map(|frame| frame.frame).collect()
 }
 
-fn reports(frames: Vec<v1::UsageFrame>) -> Vec<v1::NodeCounts> {
+fn unwrap_reports(frames: Vec<v1::UsageFrame>) -> Vec<v1::NodeCounts> {
     let report = |frame| if let Frame::Counts(report) = frame { report } else { panic!("{frame:?}") };
     unwrap_frames(frames).into_iter().map(report).collect()
 }
 
-fn egress_counts(egress_bytes: u64) -> [Counts; 1] {
-    [Counts { tenant: SHOP, egress_bytes, ..Default::default() }]
+fn egress_counts(egress_bytes: u64) -> [UsageCounts; 1] {
+    [UsageCounts { tenant: SHOP, egress_bytes, ..Default::default() }]
 }
 
 #[test]
 fn reports_at_start_then_per_interval_or_idle_window() {
     let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
-    let mut emitted = Vec::new();
+    let mut emitted_reports = Vec::new();
     for second in 0..=7_200 {
         let now = Timestamp(MARCH + second * SECOND);
         reporter.add(now, egress_counts(u64::from((1..=12).contains(&second) || second == 3_600)));
-        for report in reports(reporter.due_reports(now)) {
+        for report in unwrap_reports(reporter.due_reports(now)) {
             let egress: u64 = report.rows.iter().map(|row| row.egress_bytes).sum();
             assert_eq!(report.through_ms, now.0);
-            emitted.push((report.number, second, (report.window_ms - MARCH) / HOUR, egress));
+            emitted_reports.push((report.number, second, (report.window_ms - MARCH) / HOUR, egress));
         }
     }
-    assert_eq!(emitted, [(1, 0, 0, 0), (2, 10, 0, 10), (3, 20, 0, 2), (4, 3_600, 0, 1), (5, 7_200, 2, 0)]);
+    assert_eq!(emitted_reports, [(1, 0, 0, 0), (2, 10, 0, 10), (3, 20, 0, 2), (4, 3_600, 0, 1), (5, 7_200, 2, 0)]);
 }
 
 #[test]
 fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
     let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
     (0..200).for_each(|hour| reporter.add(Timestamp(MARCH + hour * HOUR + MINUTE), egress_counts(1)));
-    let emitted = reports(reporter.final_reports(Timestamp(MARCH + 200 * HOUR)));
+    let emitted_reports = unwrap_reports(reporter.final_reports(Timestamp(MARCH + 200 * HOUR)));
     assert_eq!(
-        (emitted.len(), emitted.iter().map(|report| report.rows[0].egress_bytes).sum::<u64>()),
+        (emitted_reports.len(), emitted_reports.iter().map(|report| report.rows[0].egress_bytes).sum::<u64>()),
         (48, 200)
     );
     assert!(
-        emitted
+        emitted_reports
             .iter()
             .all(|report| report.last == (report.number == 48) && report.last == (report.through_ms > 0))
     );
@@ -64,48 +64,48 @@ fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
 
 #[test]
 fn large_reports_are_split_and_sent_less_often() {
-    let (now, large) = (Timestamp(MARCH), u64::MAX - 10_000);
+    let (now, large_value) = (Timestamp(MARCH), u64::MAX - 10_000);
     let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
-    let counted = |number: u64| Counts {
+    let large_counts = |number: u64| UsageCounts {
         tenant: SHOP,
-        stream: Some(StreamId(large + number)),
+        stream: Some(StreamId(large_value + number)),
         principal: Some(format!("{number:0>60}")),
-        ingress_bytes: large,
-        doubtful_bytes: large,
-        egress_bytes: large,
-        requests: large,
+        ingress_bytes: large_value,
+        doubtful_bytes: large_value,
+        egress_bytes: large_value,
+        requests: large_value,
     };
-    reporter.add(now, (0..7_000).map(counted));
+    reporter.add(now, (0..7_000).map(large_counts));
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, unwrap_frames(reporter.due_reports(now)));
-    assert_eq!(ledger.month_total(US, Meter::Egress, MARCH), 7_000 * u128::from(large));
-    reporter.add(now, (0..7_000).map(counted));
+    assert_eq!(ledger.month_total(US, Meter::Egress, MARCH), 7_000 * u128::from(large_value));
+    reporter.add(now, (0..7_000).map(large_counts));
     assert!(reporter.due_reports(Timestamp(MARCH + 4 * MINUTE)).is_empty());
     assert!(!reporter.due_reports(Timestamp(MARCH + 5 * MINUTE)).is_empty());
 
     let mut reader = Reader::new(NodeId(1), SHARD, &METERING);
     let large_lane = |number| v1::LaneReading {
-        unfetched_from: large,
-        unfetched_to: large,
-        ..lane(large + number, large, large, large)
+        unfetched_from: large_value,
+        unfetched_to: large_value,
+        ..lane(large_value + number, large_value, large_value, large_value)
     };
     let frames = unwrap_frames(reader.scan(now, Seq(1), (0..6_000).map(large_lane)));
-    let throughs = frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
-    assert_eq!(throughs.collect::<Vec<_>>(), [false, false, true]);
+    let completes_scan = frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
+    assert_eq!(completes_scan.collect::<Vec<_>>(), [false, false, true]);
     assert!(!reader.is_due(Timestamp(MARCH + MINUTE)) && reader.is_due(Timestamp(MARCH + 5 * MINUTE)));
 }
 
 #[test]
 fn reader_reports_changes_and_once_per_idle_window() {
     let mut reader = Reader::new(NodeId(1), SHARD, &METERING);
-    let mut scan_at = |at: u64, lanes: &[v1::LaneReading]| {
-        assert!(reader.is_due(Timestamp(at)));
-        unwrap_frames(reader.scan(Timestamp(at), Seq(at), lanes.to_vec()))
+    let mut scan_at = |at_ms: u64, lanes: &[v1::LaneReading]| {
+        assert!(reader.is_due(Timestamp(at_ms)));
+        unwrap_frames(reader.scan(Timestamp(at_ms), Seq(at_ms), lanes.to_vec()))
     };
-    let (first, second, grown) = (lane(1, 1, 5, 5), lane(2, 1, 5, 5), lane(2, 2, 9, 9));
-    assert_eq!(scan_at(MARCH, &[first, second]), [readings(US, MARCH, &[first, second])]);
-    assert_eq!(scan_at(MARCH + MINUTE, &[first, grown]), [readings(US, MARCH + MINUTE, &[grown])]);
-    assert_eq!(scan_at(MARCH + HOUR - 1, &[first]), []);
+    let (first_lane, second_lane, grown_lane) = (lane(1, 1, 5, 5), lane(2, 1, 5, 5), lane(2, 2, 9, 9));
+    assert_eq!(scan_at(MARCH, &[first_lane, second_lane]), [readings(US, MARCH, &[first_lane, second_lane])]);
+    assert_eq!(scan_at(MARCH + MINUTE, &[first_lane, grown_lane]), [readings(US, MARCH + MINUTE, &[grown_lane])]);
+    assert_eq!(scan_at(MARCH + HOUR - 1, &[first_lane]), []);
     let window_end = v1::ShardReadings { window_ms: MARCH, ..shard_readings(US, MARCH + HOUR, &[]) };
     assert_eq!(scan_at(MARCH + HOUR, &[]), [Frame::Readings(window_end)]);
 }
@@ -131,9 +131,9 @@ impl WriterFixture {
         Self { ledger, writer: UsageWriter::default(), view }
     }
 
-    fn receive_reports(&mut self, nodes: &[u32], at: u64) {
+    fn receive_reports(&mut self, nodes: &[u32], at_ms: u64) {
         let report_from =
-            |&node| Frame::Counts(v1::NodeCounts { node, ..report(at / SECOND, at, &[row(1, 0, 1)]) });
+            |&node| Frame::Counts(v1::NodeCounts { node, ..report(at_ms / SECOND, at_ms, &[row(1, 0, 1)]) });
         self.ledger.write(US, nodes.iter().map(report_from));
     }
 
@@ -156,17 +156,17 @@ fn seals_window_after_all_reports_or_grace_period() {
     let mut fixture = WriterFixture::new(TestLedger::with_defaults());
     fixture.receive_reports(&[1, 2, 3], MARCH);
     fixture.run_until_idle(0, MARCH);
-    let end = MARCH + HOUR;
-    fixture.receive_reports(&[1, 2, 3], end);
-    assert_eq!(fixture.run_until_idle(HOUR, end), MARCH);
-    fixture.ledger.write(US, [readings(US, end, &[])]);
-    assert_eq!(fixture.run_until_idle(0, end), end);
+    let window_end = MARCH + HOUR;
+    fixture.receive_reports(&[1, 2, 3], window_end);
+    assert_eq!(fixture.run_until_idle(HOUR, window_end), MARCH);
+    fixture.ledger.write(US, [readings(US, window_end, &[])]);
+    assert_eq!(fixture.run_until_idle(0, window_end), window_end);
 
-    fixture.receive_reports(&[1, 2], end + HOUR);
-    fixture.ledger.write(US, [readings(US, end + HOUR, &[])]);
-    assert_eq!(fixture.run_until_idle(HOUR, end + HOUR), end);
-    assert_eq!(fixture.run_until_idle(4 * MINUTE, end + HOUR + 4 * MINUTE), end);
-    assert_eq!(fixture.run_until_idle(MINUTE, end + HOUR + 5 * MINUTE), end + HOUR);
+    fixture.receive_reports(&[1, 2], window_end + HOUR);
+    fixture.ledger.write(US, [readings(US, window_end + HOUR, &[])]);
+    assert_eq!(fixture.run_until_idle(HOUR, window_end + HOUR), window_end);
+    assert_eq!(fixture.run_until_idle(4 * MINUTE, window_end + HOUR + 4 * MINUTE), window_end);
+    assert_eq!(fixture.run_until_idle(MINUTE, window_end + HOUR + 5 * MINUTE), window_end + HOUR);
     assert!(
         fixture
             .ledger
@@ -207,17 +207,17 @@ fn writer_waits_for_other_nodes_after_long_outage() {
 fn writes_facts_once_and_meters_streams_from_region_start() {
     let mut fixture = WriterFixture::new(TestLedger::default());
     let streams = (1..=12_000).map(|id| (MARCH, stream(id, SHOP.0, &format!("stream-{id}"), false)));
-    let later = [(MARCH + MINUTE, region(US, "us")), (MARCH + 2 * MINUTE, tenant(SHOP.0, "shop", true))];
-    let all = [(MARCH, Fact::Metering(METERING))].into_iter().chain(streams).chain(later);
-    fixture.view.outbox = all.zip(1..).map(|((at, kind), number)| Arc::new(fact(number, at, kind))).collect();
-    fixture.view.last_fact = 12_003;
+    let later_facts = [(MARCH + MINUTE, region(US, "us")), (MARCH + 2 * MINUTE, tenant(SHOP.0, "shop", true))];
+    let all_facts = [(MARCH, Fact::Metering(METERING))].into_iter().chain(streams).chain(later_facts);
+    fixture.view.pending_facts = all_facts.zip(1..).map(|((at_ms, kind), number)| Arc::new(fact(number, at_ms, kind))).collect();
+    fixture.view.last_fact_number = 12_003;
     fixture.receive_reports(&[1, 2, 3], MARCH + 3 * MINUTE);
     fixture.run_until_idle(0, MARCH + 3 * MINUTE);
     assert_eq!(fixture.ledger.inner.facts().applied_through(), 12_003);
     assert_eq!(fixture.ledger.month_total(US, Meter::Streams, MARCH), 12_000 * 60);
 
-    let written = fixture.ledger.inner.next_offset(US);
+    let written_end_offset = fixture.ledger.inner.next_offset(US);
     fixture.writer = UsageWriter::default();
     fixture.run_until_idle(0, MARCH + 3 * MINUTE);
-    assert_eq!(fixture.ledger.inner.next_offset(US), written);
+    assert_eq!(fixture.ledger.inner.next_offset(US), written_end_offset);
 }

@@ -25,34 +25,34 @@ fn any_time() -> impl Strategy<Value = u64> {
 
 fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     let row = (6..9_u32, 0..3_u64, 0..3_u32, [any_number(), any_number(), any_number()]).prop_map(
-        |(tenant, stream, principal, n)| v1::CountedRow {
+        |(tenant, stream, principal, numbers)| v1::CountedRow {
             tenant,
             principal,
-            doubtful_bytes: n[2],
-            requests: n[2],
-            ..row(stream, n[0], n[1])
+            doubtful_bytes: numbers[2],
+            requests: numbers[2],
+            ..row(stream, numbers[0], numbers[1])
         },
     );
     let counts =
         ([any_number(), any_number()], [any_time(), any_time(), any_time()], any::<bool>(), vec(row, 0..3))
-            .prop_map(|(n, at, last, rows)| {
+            .prop_map(|(numbers, at, last, rows)| {
                 let principals = vec!["ann".to_owned()];
                 Frame::Counts(v1::NodeCounts {
-                    boot: n[0],
+                    boot: numbers[0],
                     window_ms: at[0],
                     through_ms: at[1],
                     last,
                     principals,
-                    ..report(n[1], at[2], &rows)
+                    ..report(numbers[1], at[2], &rows)
                 })
             });
     let lane = (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 5)).prop_map(
-        |(stream, partition, predates, n)| v1::LaneReading {
+        |(stream, partition, predates, numbers)| v1::LaneReading {
             partition,
             predates,
-            unfetched_from: n[3],
-            unfetched_to: n[4],
-            ..lane(stream, n[0], n[1], n[2])
+            unfetched_from: numbers[3],
+            unfetched_to: numbers[4],
+            ..lane(stream, numbers[0], numbers[1], numbers[2])
         },
     );
     let readings = (select(vec![US, EU]), any_number(), [any_time(), any_time()], vec(lane, 0..3)).prop_map(
@@ -64,7 +64,7 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
             })
         },
     );
-    let lives = (0..3_u64, any_time(), any::<bool>())
+    let lifecycle_frames = (0..3_u64, any_time(), any::<bool>())
         .prop_map(|(stream, at, deleted)| lifecycle_frame(stream, at, deleted));
     let seals = (any_time(), any_time()).prop_map(|(through, present)| seal(through, present));
     let facts = (any_number(), any_time()).prop_map(|(number, at)| {
@@ -72,7 +72,7 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
             facts: vec![fact(number, at, organisation(number, "acme", &[7, 7]))],
         })
     });
-    let frames = prop_oneof![3 => counts, 4 => readings, 2 => lives, 3 => seals, 1 => facts];
+    let frames = prop_oneof![3 => counts, 4 => readings, 2 => lifecycle_frames, 3 => seals, 1 => facts];
     prop_oneof![20 => frames.prop_map(encode_frame), 1 => vec(any::<u8>(), 0..20)]
 }
 
@@ -91,7 +91,7 @@ proptest! {
         let request = v1::GetUsageRequest { by: vec!["organisation".into(), "principal".into()], ..Default::default() };
         prop_assert!(ledger.inner.usage(&request, month(MARCH), &|_, _| true).is_ok());
         let listed_alarms = ledger.differences().iter().filter(|difference| difference.alarm).count() as u64;
-        prop_assert!(listed_alarms <= ledger.inner.alarms(Timestamp(0)).values().sum());
+        prop_assert!(listed_alarms <= ledger.inner.alarm_counts(Timestamp(0)).values().sum());
     }
 
     /// Storage usage equals the stored bytes summed minute by minute, whenever the usage windows are sealed.
@@ -105,12 +105,12 @@ proptest! {
             minute += minutes;
             stored[stream as usize] = bytes;
             let at = MARCH + minute * MINUTE;
-            ledger.write_at(US, at + late * MINUTE, [readings(US, at, &[lane(stream, 1, 1_000, bytes)])]);
+            ledger.seal_and_write(US, at + late * MINUTE, [readings(US, at, &[lane(stream, 1, 1_000, bytes)])]);
         }
         for past_minute in minute..31 * 1_440 {
             expected[(past_minute / 1_440) as usize] += 60 * u128::from(stored.iter().sum::<u64>());
         }
-        ledger.write_at(US, APRIL, []);
+        ledger.seal_and_write(US, APRIL, []);
         prop_assert_eq!(ledger.daily_usage(US, Meter::Storage, MARCH), expected);
         ledger.check_invariants();
     }

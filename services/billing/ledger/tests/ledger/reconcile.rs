@@ -7,7 +7,7 @@ use crate::fixtures::*;
 
 /// Simulates 20 hours from 1 March. Region `us` counts and stores 100 bytes in each of the first six hours, and
 /// `inject` alters the frames of the sixth.
-fn run_hours(
+fn run_with_fault(
     inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
 ) -> TestLedger {
     run_busy_hours(6, 6, inject)
@@ -18,17 +18,17 @@ fn run_busy_hours(
     fault_hour: u64,
     inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
 ) -> TestLedger {
-    let (mut ledger, mut inject, mut bytes, mut next) =
+    let (mut ledger, mut inject, mut bytes, mut next_boot_and_number) =
         (TestLedger::with_defaults(), Some(inject), 0, (1, 1));
     for hour in 1..=20 {
-        let (at, new_bytes) = (MARCH + hour * HOUR, if hour <= busy_hours { 100 } else { 0 });
-        let mut node_counts = v1::NodeCounts { boot: next.0, ..report(next.1, at, &[row(1, new_bytes, 0)]) };
-        let mut scan = shard_readings(US, at, &[lane(1, hour.min(busy_hours), bytes + new_bytes, 0)]);
+        let (at_ms, new_bytes) = (MARCH + hour * HOUR, if hour <= busy_hours { 100 } else { 0 });
+        let mut node_counts = v1::NodeCounts { boot: next_boot_and_number.0, ..report(next_boot_and_number.1, at_ms, &[row(1, new_bytes, 0)]) };
+        let mut scan = shard_readings(US, at_ms, &[lane(1, hour.min(busy_hours), bytes + new_bytes, 0)]);
         let extra_frame =
             inject.take_if(|_| hour == fault_hour).and_then(|inject| inject(&mut node_counts, &mut scan));
-        (bytes, next) = (scan.lanes[0].bytes, (node_counts.boot, node_counts.number + 1));
+        (bytes, next_boot_and_number) = (scan.lanes[0].bytes, (node_counts.boot, node_counts.number + 1));
         ledger.write(US, [Frame::Counts(node_counts), Frame::Readings(scan)].into_iter().chain(extra_frame));
-        ledger.write_at(US, at, []);
+        ledger.seal_and_write(US, at_ms, []);
     }
     ledger
 }
@@ -41,8 +41,8 @@ fn single_difference(ledger: &TestLedger, check: &str, expected_text: &str) -> v
 }
 
 #[test]
-fn equal_counts_are_shown_side_by_side() {
-    let mut ledger = run_hours(|_, _| None);
+fn reconciliation_lists_gateway_and_region_totals() {
+    let mut ledger = run_with_fault(|_, _| None);
     ledger.write(EU, [readings(US, MARCH, &[lane(1, 3, 300, 0)])]);
     assert_eq!(ledger.differences(), []);
     let sums = ledger.inner.reconciliation(month(MARCH)).sums;
@@ -57,7 +57,7 @@ fn equal_counts_are_shown_side_by_side() {
 #[test]
 fn uncounted_bytes_raise_alarm_unless_doubtful() {
     let inject = |doubtful_bytes| {
-        run_hours(|node_counts, scan| {
+        run_with_fault(|node_counts, scan| {
             node_counts.rows[0].doubtful_bytes = doubtful_bytes;
             scan.lanes[0].bytes += 7;
             None
@@ -66,14 +66,14 @@ fn uncounted_bytes_raise_alarm_unless_doubtful() {
     let difference = single_difference(&inject(0), "gateways", "contains 7 bytes");
     assert_eq!([&*difference.region, &*difference.tenant, &*difference.stream], ["us", "shop", "orders"]);
     assert_eq!((difference.window_ms, inject(0).alarms()), (MARCH + 6 * HOUR, vec![("gateways".into(), 1)]));
-    assert!(inject(0).inner.alarms(meridian_types::Timestamp(MARCH + DAY)).is_empty());
+    assert!(inject(0).inner.alarm_counts(meridian_types::Timestamp(MARCH + DAY)).is_empty());
     assert_eq!(inject(7).differences(), []);
 }
 
 #[test]
 fn missing_acknowledged_bytes_raise_alarm_unless_stream_deleted() {
     let inject = |extra_frame: Option<Frame>| {
-        run_hours(|node_counts, _| {
+        run_with_fault(|node_counts, _| {
             node_counts.rows[0].ingress_bytes += 9;
             extra_frame
         })
@@ -84,7 +84,7 @@ fn missing_acknowledged_bytes_raise_alarm_unless_stream_deleted() {
 
 #[test]
 fn killed_node_is_reported_without_alarm() {
-    let mut ledger = run_hours(|node_counts, _| {
+    let mut ledger = run_with_fault(|node_counts, _| {
         (node_counts.boot, node_counts.number, node_counts.rows[0].ingress_bytes) = (2, 1, 60);
         None
     });
@@ -105,24 +105,24 @@ fn killed_node_is_reported_without_alarm() {
 }
 
 #[test]
-fn load_masks_only_small_differences_and_exemptions_outlast_it() {
-    let large = run_busy_hours(20, 6, |_, scan| {
+fn busy_stream_alarms_on_large_mismatch_but_not_explained_ones() {
+    let large_mismatch_ledger = run_busy_hours(20, 6, |_, scan| {
         scan.lanes[0].bytes += 500;
         None
     });
-    assert!(single_difference(&large, "gateways", "contains 400 bytes").alarm);
+    assert!(single_difference(&large_mismatch_ledger, "gateways", "contains 400 bytes").alarm);
 
-    let baseline = run_busy_hours(15, 1, |_, scan| {
+    let preexisting_lane_ledger = run_busy_hours(15, 1, |_, scan| {
         (scan.lanes[0].predates, scan.lanes[0].bytes) = (true, 9_000);
         None
     });
-    assert_eq!(baseline.differences(), []);
+    assert_eq!(preexisting_lane_ledger.differences(), []);
 
-    let killed = run_busy_hours(15, 6, |node_counts, _| {
+    let killed_node_ledger = run_busy_hours(15, 6, |node_counts, _| {
         (node_counts.boot, node_counts.number, node_counts.rows[0].ingress_bytes) = (2, 1, 60);
         None
     });
-    assert!(killed.differences()[0].message.contains("contains 40 bytes") && killed.alarms().is_empty());
+    assert!(killed_node_ledger.differences()[0].message.contains("contains 40 bytes") && killed_node_ledger.alarms().is_empty());
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn missing_report_raises_alarm_until_it_arrives() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [1, 4].map(|number| counts(number, MARCH, &[])));
     assert_eq!(ledger.differences(), []);
-    ledger.write_at(US, MARCH + 20 * MINUTE, []);
+    ledger.seal_and_write(US, MARCH + 20 * MINUTE, []);
     assert!(
         single_difference(
             &ledger,
@@ -145,13 +145,13 @@ fn missing_report_raises_alarm_until_it_arrives() {
 
 #[test]
 fn unreadable_frame_raises_alarm_with_offset() {
-    let odd_window = Frame::Seal(v1::WindowSeal { window_length_ms: 7 * SECOND, ..Default::default() });
+    let invalid_window_seal = Frame::Seal(v1::WindowSeal { window_length_ms: 7 * SECOND, ..Default::default() });
     let without_origin = Frame::Readings(v1::ShardReadings::default());
     for value in [
         vec![0xff; 9],
         vec![],
         encode_frame(counts(0, MARCH, &[])),
-        encode_frame(odd_window),
+        encode_frame(invalid_window_seal),
         encode_frame(without_origin),
     ] {
         let mut ledger = TestLedger::with_defaults();
@@ -180,17 +180,17 @@ fn mirror_byte_mismatch_raises_alarm() {
 fn mirror_may_lead_only_until_origin_is_scanned() {
     let mut ledger = TestLedger::with_defaults();
     for end in 1..=20 {
-        let at = MARCH + end * 10 * MINUTE;
-        ledger.write_at(EU, at, [readings(US, at, &[lane(1, end, end, 0)])]);
+        let at_ms = MARCH + end * 10 * MINUTE;
+        ledger.seal_and_write(EU, at_ms, [readings(US, at_ms, &[lane(1, end, end, 0)])]);
     }
     assert_eq!(ledger.differences(), [], "us may be cut off");
     let now = MARCH + 200 * MINUTE;
-    ledger.write_at(US, now, [readings(US, now, &[lane(1, 2, 2, 0)])]);
+    ledger.seal_and_write(US, now, [readings(US, now, &[lane(1, 2, 2, 0)])]);
     assert!(single_difference(&ledger, "regions", "billed as transfer, but not as ingress").alarm);
 
-    let mut restored = ledger.clone();
-    restored.write_at(meridian_types::Origin { incarnation: 2.into(), ..US }, now, []);
-    assert!(!single_difference(&restored, "regions", "lost in a restore of the origin").alarm);
+    let mut restored_ledger = ledger.clone();
+    restored_ledger.seal_and_write(meridian_types::Origin { incarnation: 2.into(), ..US }, now, []);
+    assert!(!single_difference(&restored_ledger, "regions", "lost in a restore of the origin").alarm);
     ledger.write(US, [readings(US, now, &[lane(1, 20, 20, 0)])]);
     assert_eq!(ledger.differences(), []);
 }

@@ -21,9 +21,9 @@ fn build_ledger(cluster: &SimCluster) -> TestLedger {
 fn total_usage(ledger: &Ledger, region: RegionId, meter: Meter, tenants: &[u32], months: &[u64]) -> u64 {
     let rows = tenants
         .iter()
-        .flat_map(|tenant| months.iter().flat_map(|at| ledger.daily_usage(TenantId(*tenant), month(*at))));
+        .flat_map(|tenant| months.iter().flat_map(|month_ms| ledger.daily_usage(TenantId(*tenant), month(*month_ms))));
     let rows = rows.filter(|row| (row.region, row.meter) == (region, meter));
-    rows.flat_map(|row| row.days).sum::<Counted>().try_into().unwrap()
+    rows.flat_map(|row| row.daily_quantities).sum::<Counted>().try_into().unwrap()
 }
 
 /// Returns the bytes appended to a tenant's local or mirrored lanes since metering began.
@@ -32,13 +32,13 @@ fn lane_growth(sim_region: &SimRegion, tenant: u32, is_local: bool) -> u64 {
         lane.tenant == tenant && (origin.region == sim_region.origin.region) == is_local
     });
     let growth = lanes.map(|((origin, stream), lane)| {
-        let first_read = sim_region.log.frames.iter().find_map(|(_, _, frame)| match &frame.frame {
+        let first_reading = sim_region.log.frames.iter().find_map(|(_, _, frame)| match &frame.frame {
             Some(Frame::Readings(scan)) if scan.origin == Some((*origin).into()) => {
                 scan.lanes.iter().find(|reading| reading.stream == *stream)
             }
             _ => None,
         });
-        lane.bytes - if lane.predates { first_read.unwrap().bytes } else { 0 }
+        lane.bytes - if lane.predates { first_reading.unwrap().bytes } else { 0 }
     });
     growth.sum()
 }
@@ -54,13 +54,13 @@ fn unreported_egress(cluster: &SimCluster, sim_region: &SimRegion) -> u64 {
             );
         }
     }
-    let killed = cluster.egress.iter().filter(|((region, node, boot), _)| {
-        *region == sim_region.origin.region && cluster.killed.contains(&(*node, *boot))
+    let killed_boots = cluster.egress_by_boot.iter().filter(|((region, node, boot), _)| {
+        *region == sim_region.origin.region && cluster.killed_boots.contains(&(*node, *boot))
     });
-    let reported = |node, boot| {
+    let reported_egress = |node, boot| {
         reports.range((node, boot, 0)..=(node, boot, u64::MAX)).map(|(_, bytes)| bytes).sum::<u64>()
     };
-    killed.map(|((_, node, boot), counted)| counted - reported(*node, *boot)).sum()
+    killed_boots.map(|((_, node, boot), counted_bytes)| counted_bytes - reported_egress(*node, *boot)).sum()
 }
 
 fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
@@ -81,8 +81,8 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
             );
             let live_lanes =
                 sim_region.lanes.values().filter(|lane| lane.tenant == tenant && lane.stream != 3);
-            let stored: u64 = live_lanes.map(|lane| lane.kept_bytes).sum();
-            assert_eq!(inner.stored_bytes(TenantId(tenant), region), stored, "seed {seed}");
+            let stored_bytes: u64 = live_lanes.map(|lane| lane.kept_bytes).sum();
+            assert_eq!(inner.stored_bytes(TenantId(tenant), region), stored_bytes, "seed {seed}");
             let tenant_streams = STREAMS.iter().filter(|(stream, ..)| tenant_of(*stream).0 == tenant);
             let stream_seconds: u64 =
                 tenant_streams.map(|(_, created, _)| (APRIL - START_MS) / SECOND - created).sum();
@@ -92,11 +92,11 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
                 "seed {seed}"
             );
         }
-        let sent: u64 =
-            cluster.egress.iter().filter(|(key, _)| key.0 == region).map(|(_, bytes)| bytes).sum();
+        let sent_bytes: u64 =
+            cluster.egress_by_boot.iter().filter(|(key, _)| key.0 == region).map(|(_, bytes)| bytes).sum();
         assert_eq!(
             total_usage(inner, region, Meter::Egress, &[1, 2], &months),
-            sent - unreported_egress(cluster, sim_region),
+            sent_bytes - unreported_egress(cluster, sim_region),
             "seed {seed}"
         );
         assert!(inner.watermark(region).0 >= APRIL + 30 * MINUTE, "seed {seed}");
@@ -105,7 +105,7 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
         ledger.alarms(),
         [],
         "seed {seed}: {:#?}",
-        months.map(|at| inner.reconciliation(month(at)).differences)
+        months.map(|month_ms| inner.reconciliation(month(month_ms)).differences)
     );
     ledger.check_invariants();
     ledger
@@ -115,35 +115,35 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
 fn restarts_failovers_and_partitions_lose_no_usage() {
     for seed in 0..10 {
         let ledger = check_totals(seed, &SimCluster::run(seed, false)).inner;
-        for at in [MARCH, APRIL] {
-            assert_eq!(ledger.reconciliation(month(at)).differences, [], "seed {seed}");
+        for month_ms in [MARCH, APRIL] {
+            assert_eq!(ledger.reconciliation(month(month_ms)).differences, [], "seed {seed}");
         }
     }
 }
 
 #[test]
-fn kills_and_a_restore_lose_only_what_killed_nodes_had_not_reported() {
-    let (mut lost, mut reasons) = (0, Vec::new());
+fn kills_and_restore_lose_only_unreported_usage() {
+    let (mut lost_egress_bytes, mut reasons) = (0, Vec::new());
     for seed in 0..30 {
         let cluster = SimCluster::run(seed, true);
         let ledger = check_totals(seed, &cluster);
-        lost += cluster.regions.iter().map(|sim_region| unreported_egress(&cluster, sim_region)).sum::<u64>();
+        lost_egress_bytes += cluster.regions.iter().map(|sim_region| unreported_egress(&cluster, sim_region)).sum::<u64>();
         reasons.extend(ledger.adjustments().into_iter().map(|(.., reason)| reason));
         let differences =
-            [MARCH, APRIL].map(|at| ledger.inner.reconciliation(month(at)).differences).concat();
+            [MARCH, APRIL].map(|month_ms| ledger.inner.reconciliation(month(month_ms)).differences).concat();
         for (_, _, frame) in cluster.regions.iter().flat_map(|sim_region| &sim_region.log.frames) {
             let Some(Frame::Counts(report)) = &frame.frame else { continue };
             let boot = format!("boot {} of node {} ", report.boot, report.node);
             let is_reported = differences.iter().any(|difference| difference.message.starts_with(&boot));
             assert_eq!(
                 is_reported,
-                cluster.killed.contains(&(NodeId(report.node), Boot(report.boot))),
+                cluster.killed_boots.contains(&(NodeId(report.node), Boot(report.boot))),
                 "seed {seed}: {boot}"
             );
         }
     }
     assert!(
-        lost > 0 && reasons.contains(&"late") && reasons.contains(&"after a restore"),
+        lost_egress_bytes > 0 && reasons.contains(&"late") && reasons.contains(&"after a restore"),
         "the faults did not bite"
     );
 }

@@ -27,7 +27,7 @@ fn visible_rows(
         .collect()
 }
 
-fn rows(ledger: &TestLedger, request: &v1::GetUsageRequest, meter: &str) -> Vec<String> {
+fn usage_rows_for(ledger: &TestLedger, request: &v1::GetUsageRequest, meter: &str) -> Vec<String> {
     visible_rows(ledger, request, meter, &|_, _| true)
 }
 
@@ -35,7 +35,7 @@ fn rows(ledger: &TestLedger, request: &v1::GetUsageRequest, meter: &str) -> Vec<
 fn principal_shares_never_exceed_logged_ingress() {
     let mut ledger = TestLedger::with_defaults();
     let principal_row = |principal, stream, bytes| v1::CountedRow { principal, ..row(stream, bytes, 0) };
-    let counted = report(
+    let node_report = report(
         1,
         MARCH,
         &[
@@ -48,7 +48,7 @@ fn principal_shares_never_exceed_logged_ingress() {
     );
     ledger.write(
         US,
-        [Frame::Counts(v1::NodeCounts { principals: vec!["ann".into(), "bob".into()], ..counted })],
+        [Frame::Counts(v1::NodeCounts { principals: vec!["ann".into(), "bob".into()], ..node_report })],
     );
     ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 100, 0), lane(2, 1, 100, 0)])]);
     let expected = [
@@ -59,10 +59,10 @@ fn principal_shares_never_exceed_logged_ingress() {
         "shop/orders/ann=30",
         "shop/orders/bob=50",
     ];
-    assert_eq!(rows(&ledger, &group_by("stream principal"), "ingress"), expected);
-    assert_eq!(rows(&ledger, &group_by(""), "ingress"), ["=200"]);
+    assert_eq!(usage_rows_for(&ledger, &group_by("stream principal"), "ingress"), expected);
+    assert_eq!(usage_rows_for(&ledger, &group_by(""), "ingress"), ["=200"]);
     assert_eq!(
-        rows(&ledger, &v1::GetUsageRequest { stream: "orders".into(), ..group_by("region") }, "ingress"),
+        usage_rows_for(&ledger, &v1::GetUsageRequest { stream: "orders".into(), ..group_by("region") }, "ingress"),
         ["us=100"]
     );
 }
@@ -75,20 +75,20 @@ fn merges_deleted_and_recreated_tenant_by_name() {
         MARCH + DAY,
         [tenant(7, "shop", true), tenant(8, "shop", false), stream(3, 8, "orders", false)],
     );
-    ledger.write_at(
+    ledger.seal_and_write(
         EU,
         MARCH + DAY,
         [counts(1, MARCH + DAY, &[v1::CountedRow { tenant: 8, ..row(3, 0, 6) }])],
     );
-    assert_eq!(rows(&ledger, &group_by("tenant stream"), "egress"), ["shop/orders=11"]);
-    assert_eq!(rows(&ledger, &group_by("day region"), "egress"), ["2026-03-01/us=5", "2026-03-02/eu=6"]);
+    assert_eq!(usage_rows_for(&ledger, &group_by("tenant stream"), "egress"), ["shop/orders=11"]);
+    assert_eq!(usage_rows_for(&ledger, &group_by("day region"), "egress"), ["2026-03-01/us=5", "2026-03-02/eu=6"]);
     assert_eq!(
         visible_rows(&ledger, &group_by("tenant"), "egress", &|tenant, _| tenant == TenantId(8)),
         ["shop=6"]
     );
-    assert_eq!(rows(&ledger, &v1::GetUsageRequest { region: "eu".into(), ..group_by("") }, "egress"), ["=6"]);
+    assert_eq!(usage_rows_for(&ledger, &v1::GetUsageRequest { region: "eu".into(), ..group_by("") }, "egress"), ["=6"]);
     assert!(
-        rows(&ledger, &v1::GetUsageRequest { tenant: "other".into(), ..group_by("") }, "egress").is_empty()
+        usage_rows_for(&ledger, &v1::GetUsageRequest { tenant: "other".into(), ..group_by("") }, "egress").is_empty()
     );
 }
 
@@ -97,19 +97,19 @@ fn partial_access_hides_streams_and_other_adjustments() {
     let mut ledger = TestLedger::with_defaults();
     ledger.add_facts(MARCH, [organisation(1, "acme", &[7])]);
     ledger.add_facts(MARCH + DAY, [organisation(1, "acme", &[]), organisation(2, "beta", &[7])]);
-    ledger.write_at(
+    ledger.seal_and_write(
         US,
         MARCH + DAY,
         [counts(1, MARCH, &[row(1, 0, 5)]), counts(2, MARCH + DAY, &[row(2, 0, 6)])],
     );
-    assert_eq!(rows(&ledger, &group_by("organisation"), "egress"), ["acme=5", "beta=6"]);
-    assert_eq!(rows(&ledger, &group_by("stream"), "egress"), ["shop/clicks=6", "shop/orders=5"]);
-    assert_eq!(rows(&ledger, &group_by("organisation stream"), "egress"), ["acme/=5", "beta/=6"]);
-    let after_first_day = |_, day: Day| day.index() > 0;
+    assert_eq!(usage_rows_for(&ledger, &group_by("organisation"), "egress"), ["acme=5", "beta=6"]);
+    assert_eq!(usage_rows_for(&ledger, &group_by("stream"), "egress"), ["shop/clicks=6", "shop/orders=5"]);
+    assert_eq!(usage_rows_for(&ledger, &group_by("organisation stream"), "egress"), ["acme/=5", "beta/=6"]);
+    let after_first_day = |_, day: Day| day.index_in_month() > 0;
     assert_eq!(visible_rows(&ledger, &group_by("stream"), "egress", &after_first_day), ["=6"]);
     assert_eq!(ledger.inner.usage(&group_by(""), month(MARCH), &after_first_day).unwrap().adjustments, []);
     assert_eq!(
-        rows(&ledger, &v1::GetUsageRequest { organisation: "acme".into(), ..group_by("tenant") }, "egress"),
+        usage_rows_for(&ledger, &v1::GetUsageRequest { organisation: "acme".into(), ..group_by("tenant") }, "egress"),
         ["shop=5"]
     );
 }
@@ -117,33 +117,33 @@ fn partial_access_hides_streams_and_other_adjustments() {
 #[test]
 fn paging_returns_each_row_once() {
     let mut ledger = TestLedger::with_defaults();
-    let used: Vec<_> = (0..25).map(|stream| row(stream, 0, 1)).collect();
-    ledger.write(US, [counts(1, MARCH, &used)]);
-    ledger.write(EU, [counts(1, MARCH, &used)]);
+    let usage_rows: Vec<_> = (0..25).map(|stream| row(stream, 0, 1)).collect();
+    ledger.write(US, [counts(1, MARCH, &usage_rows)]);
+    ledger.write(EU, [counts(1, MARCH, &usage_rows)]);
     let query =
         |request: &v1::GetUsageRequest| ledger.inner.usage(request, month(MARCH), &|_, _| true).unwrap();
     let mut request = v1::GetUsageRequest { page_size: 5, ..group_by("stream region") };
-    let mut paged = Vec::new();
+    let mut paged_rows = Vec::new();
     for page in 1..=10 {
         let response = query(&request);
         assert_eq!(response.next_page_token.is_empty(), page == 10);
-        paged.extend(response.rows);
+        paged_rows.extend(response.rows);
         request.page_token = response.next_page_token;
     }
-    assert_eq!(paged, query(&group_by("stream region")).rows);
+    assert_eq!(paged_rows, query(&group_by("stream region")).rows);
 }
 
 #[test]
 fn rejects_invalid_queries() {
-    let token = v1::GetUsageRequest { page_token: "7".into(), ..group_by("tenant") };
-    let daily = v1::GetUsageRequest { stream: "orders".into(), ..group_by("day") };
+    let bad_token_request = v1::GetUsageRequest { page_token: "7".into(), ..group_by("tenant") };
+    let daily_stream_request = v1::GetUsageRequest { stream: "orders".into(), ..group_by("day") };
     for request in [
         group_by("colour"),
         group_by("day stream"),
         group_by("principal day"),
         group_by("tenant tenant"),
-        token,
-        daily,
+        bad_token_request,
+        daily_stream_request,
     ] {
         let error =
             TestLedger::with_defaults().inner.usage(&request, month(MARCH), &|_, _| true).unwrap_err();

@@ -4,7 +4,7 @@ use meridian_metadata::catalog::BillingChange;
 use meridian_rating::{Decimal, parse_amount};
 use meridian_wire::{ApiError, v1};
 
-use super::requests::{MAX_PAGE_SIZE, invalid, invalid_page_token, paginate, required};
+use super::requests::{MAX_PAGE_SIZE, invalid_argument, invalid_page_token, paginate, require_field};
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
 
@@ -17,12 +17,12 @@ impl Billing {
         &self,
         request: v1::PutBudgetRequest,
     ) -> Result<v1::PutBudgetResponse, ApiError> {
-        let budget = required(request.budget, "budget")?;
+        let budget = require_field(request.budget, "budget")?;
         self.gateway().authorize_org_owner(&self.catalog().state(), &budget.organisation)?;
         let amount = parse_amount(&budget.amount)
-            .map_err(|error| invalid(format!("invalid budget amount: {error}")))?;
+            .map_err(|error| invalid_argument(format!("invalid budget amount: {error}")))?;
         if amount <= Decimal::ZERO {
-            return Err(invalid(format!("invalid budget amount {amount}: expected a value above 0")));
+            return Err(invalid_argument(format!("invalid budget amount {amount}: expected a value above 0")));
         }
         let outcome = self.commit_billing_change(BillingChange::PutBudget(budget.clone()), None).await?;
         Ok(v1::PutBudgetResponse { budget: Some(budget), changed: outcome.changed })
@@ -37,25 +37,25 @@ impl Billing {
             token => token.split_once('/').ok_or_else(invalid_page_token)?,
         };
         let view = billing_view(self)?;
-        let rows = view.organisations(start_key.0, &request.organisation).flat_map(|row| row.budgets());
+        let rows = view.visible_organisations(start_key.0, &request.organisation).flat_map(|row| row.budgets());
         let rows = rows.skip_while(|budget| (budget.organisation.as_str(), budget.name.as_str()) < start_key);
         let token = |budget: &v1::Budget| format!("{}/{}", budget.organisation, budget.name);
         let (rows, next_page_token) =
             paginate(rows.map(|budget| v1::Budget::clone(budget)), (request.page_size, MAX_PAGE_SIZE), token);
         let budgets = if request.without_spend {
             let month = self.current_month();
-            let without_spend = |budget| v1::BudgetStanding {
+            let status_without_spend = |budget| v1::BudgetStanding {
                 budget: Some(budget),
                 month: month.to_string(),
                 ..Default::default()
             };
-            rows.into_iter().map(without_spend).collect()
+            rows.into_iter().map(status_without_spend).collect()
         } else {
-            let billing = view.state.billing();
-            let with_id = |budget: v1::Budget| {
+            let billing = view.catalog.billing();
+            let with_organisation_id = |budget: v1::Budget| {
                 Some((billing.organisation(&budget.organisation)?.organisation.id, budget))
             };
-            self.budget_statuses(rows.into_iter().filter_map(with_id).collect()).await?
+            self.budget_statuses(rows.into_iter().filter_map(with_organisation_id).collect()).await?
         };
         Ok(v1::ListBudgetsResponse { budgets, next_page_token })
     }

@@ -14,36 +14,36 @@ use crate::billing::state::Billing;
 use meridian_transport::metrics::{BudgetLabel, CheckLabel};
 
 /// Interval at which a node checks whether it is the usage writer.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const WRITER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The gauges are refreshed once per metering window, and at least this often.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The gauges are refreshed no sooner than this multiple of the last refresh's duration. `MAX_REFRESH_BACKOFF` caps the
 /// delay, because that duration may have been mostly waiting.
-const BACKOFF_FACTOR: u32 = 20;
-const MAX_BACKOFF: Duration = Duration::from_secs(600);
+const REFRESH_BACKOFF_FACTOR: u32 = 20;
+const MAX_REFRESH_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of budgets that get their own metric series.
 const MAX_BUDGET_SERIES: usize = 1000;
 /// Number of organisations rated per ledger read lock.
 const ORGS_PER_LOCK: usize = 200;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The names of the reconciliation checks. Each always exports a series, even if it found no differences.
-const CHECKS: [&str; 4] = ["gateways", "regions", "reports", "invoices"];
+const RECONCILIATION_CHECKS: [&str; 4] = ["gateways", "regions", "reports", "invoices"];
 
 /// The values of the billing gauges. The default exports no series.
 #[derive(Default)]
 struct BillingGauges {
     /// For each budget, the fraction spent and the highest alert threshold reached.
-    budgets: Vec<(BudgetLabel, f64, f64)>,
-    unpriced: Option<u64>,
-    differences: Vec<(CheckLabel, u64)>,
+    budget_ratios: Vec<(BudgetLabel, f64, f64)>,
+    unpriced_organisations: Option<u64>,
+    alarm_counts: Vec<(CheckLabel, u64)>,
 }
 
 /// Returns the budgets with the highest spent ratio. Floats are used only for gauges.
 fn top_budgets(statuses: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)> {
     let ratios = statuses.into_iter().filter_map(|status| {
         let v1::Budget { organisation, name, amount, .. } = status.budget?;
-        let spent = status.spent.parse::<f64>().ok()? / amount.parse::<f64>().ok()?;
-        Some((BudgetLabel { organisation, budget: name }, spent, f64::from(status.reached) / 100.0))
+        let spent_ratio = status.spent.parse::<f64>().ok()? / amount.parse::<f64>().ok()?;
+        Some((BudgetLabel { organisation, budget: name }, spent_ratio, f64::from(status.reached) / 100.0))
     });
     let mut ratios: Vec<_> = ratios.collect();
     ratios.sort_by(|a, b| b.1.total_cmp(&a.1));
@@ -54,7 +54,7 @@ fn top_budgets(statuses: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)
 /// Counts unexplained usage differences per reconciliation check. Includes the previous month, because a month's
 /// invoices are usually sealed after it ends.
 fn count_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> {
-    let mut alarms = ledger.alarms(Timestamp(now.0.saturating_sub(DAY_MS)));
+    let mut alarms = ledger.alarm_counts(Timestamp(now.0.saturating_sub(DAY_MS)));
     for month in [Month::of(now).previous(), Month::of(now)] {
         let mut report = v1::GetReconciliationResponse::default();
         meridian_invoice::reconcile(ledger, month, &mut report);
@@ -64,17 +64,17 @@ fn count_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> 
     }
     let to_sample =
         |check: &str| (CheckLabel { check: check.to_owned() }, alarms.get(check).copied().unwrap_or(0));
-    CHECKS.map(to_sample).into()
+    RECONCILIATION_CHECKS.map(to_sample).into()
 }
 
 /// Refreshes the billing gauges for as long as the node runs.
 pub async fn run_billing_gauges(billing: Billing) {
     let mut next_refresh = Instant::now();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let window = billing.catalog().state().billing().metering().map(|metering| metering.window_ms);
+        tokio::time::sleep(WRITER_CHECK_INTERVAL).await;
+        let window_ms = billing.catalog().state().billing().metering().map(|metering| metering.window_ms);
         let started = Instant::now();
-        let Some(window) = window.filter(|_| billing.meter().is_usage_writer()) else {
+        let Some(window_ms) = window_ms.filter(|_| billing.meter().is_usage_writer()) else {
             set_billing_gauges(&billing, BillingGauges::default());
             next_refresh = started;
             continue;
@@ -86,8 +86,8 @@ pub async fn run_billing_gauges(billing: Billing) {
         match compute_billing_gauges(&billing).await {
             Ok(gauges) => {
                 set_billing_gauges(&billing, gauges);
-                let backoff = (started.elapsed() * BACKOFF_FACTOR).min(MAX_BACKOFF);
-                next_refresh = started + Duration::from_millis(window).min(MAX_REFRESH_INTERVAL).max(backoff);
+                let backoff = (started.elapsed() * REFRESH_BACKOFF_FACTOR).min(MAX_REFRESH_BACKOFF);
+                next_refresh = started + Duration::from_millis(window_ms).min(MAX_REFRESH_INTERVAL).max(backoff);
             }
             Err(error) => tracing::debug!(%error, "failed to compute budgets"),
         }
@@ -96,38 +96,38 @@ pub async fn run_billing_gauges(billing: Billing) {
 
 async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiError> {
     let (state, now) = (billing.catalog().state(), billing.clock().now());
-    let differences = billing.meter().with_fresh_ledger(move |ledger| count_differences(ledger, now)).await?;
-    let (mut priced, mut budgets) = (Vec::new(), Vec::new());
+    let alarm_counts = billing.meter().with_fresh_ledger(move |ledger| count_differences(ledger, now)).await?;
+    let (mut priced_ids, mut budgets) = (Vec::new(), Vec::new());
     for row in state.billing().organisations().filter(|row| !row.organisation.rate_card.is_empty()) {
         let id = row.organisation.id;
-        priced.push(id);
+        priced_ids.push(id);
         budgets.extend(row.budgets().map(|budget| (id, v1::Budget::clone(budget))));
     }
-    let mut unpriced = 0;
-    for chunk in priced.chunks(ORGS_PER_LOCK) {
+    let mut unpriced_count = 0;
+    for chunk in priced_ids.chunks(ORGS_PER_LOCK) {
         let chunk = chunk.to_vec();
         let count = billing.meter().with_fresh_ledger(move |ledger| {
             let drafts = chunk.iter().map(|id| meridian_invoice::draft(ledger, *id, Month::of(now)));
             drafts.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
         });
-        unpriced += count.await? as u64;
+        unpriced_count += count.await? as u64;
     }
     Ok(BillingGauges {
-        budgets: top_budgets(billing.budget_statuses(budgets).await?),
-        unpriced: Some(unpriced),
-        differences,
+        budget_ratios: top_budgets(billing.budget_statuses(budgets).await?),
+        unpriced_organisations: Some(unpriced_count),
+        alarm_counts,
     })
 }
 
 fn set_billing_gauges(billing: &Billing, gauges: BillingGauges) {
     let metrics = billing.metrics();
     let samples =
-        gauges.budgets.into_iter().map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
+        gauges.budget_ratios.into_iter().map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
     let (spent, reached) = samples.unzip();
     metrics.budget_spent_ratio.set(spent);
     metrics.budget_reached_ratio.set(reached);
-    metrics.usage_unpriced_organisations.set(gauges.unpriced);
-    metrics.usage_differences.set(gauges.differences);
+    metrics.usage_unpriced_organisations.set(gauges.unpriced_organisations);
+    metrics.usage_differences.set(gauges.alarm_counts);
 }
 
 #[cfg(test)]
@@ -143,9 +143,9 @@ mod tests {
             ..Default::default()
         };
         let spent = (0..=1500).map(|spent| spent.to_string()).chain([String::new()]);
-        let top = top_budgets(spent.map(status).collect());
-        assert_eq!(top.len(), MAX_BUDGET_SERIES);
-        assert_eq!((top[0].0.budget.as_str(), top[0].1, top[0].2), ("1500", 1.5, 0.8));
-        assert_eq!(top[MAX_BUDGET_SERIES - 1].0.budget, "501");
+        let top_series = top_budgets(spent.map(status).collect());
+        assert_eq!(top_series.len(), MAX_BUDGET_SERIES);
+        assert_eq!((top_series[0].0.budget.as_str(), top_series[0].1, top_series[0].2), ("1500", 1.5, 0.8));
+        assert_eq!(top_series[MAX_BUDGET_SERIES - 1].0.budget, "501");
     }
 }

@@ -5,7 +5,7 @@ use meridian_invoice::LineExplainer;
 use meridian_ledger::Ledger;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::requests::{MAX_PAGE_SIZE, invalid, invalid_page_token, paginate, parse_month, required};
+use super::requests::{MAX_PAGE_SIZE, invalid_argument, invalid_page_token, paginate, parse_month, require_field};
 use super::visibility::BillingView;
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
@@ -18,14 +18,14 @@ fn matches_list_request(
     view: &BillingView,
 ) -> bool {
     let matches_filter = |filter: &str, value: &str| filter.is_empty() || filter == value;
-    view.owns(invoice.organisation_id)
+    view.can_view_organisation(invoice.organisation_id)
         && matches_filter(&request.organisation, &invoice.organisation)
         && matches_filter(&request.month, &invoice.month)
 }
 
 /// Returns one page of invoices. The token is the number of the page's first invoice, so newly sealed invoices do not
 /// shift pages.
-fn invoice_page(
+fn list_invoice_page(
     ledger: &Ledger,
     request: &v1::ListInvoicesRequest,
     view: &BillingView,
@@ -59,23 +59,23 @@ impl Billing {
         invoice_ref: Option<v1::InvoiceRef>,
         f: impl FnOnce(&Ledger, v1::Invoice) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (invoice_ref, view) = (required(invoice_ref, "invoice")?, billing_view(self)?);
+        let (invoice_ref, view) = (require_field(invoice_ref, "invoice")?, billing_view(self)?);
         let mut current_month = self.current_month();
         if invoice_ref.number.is_empty() {
             if invoice_ref.organisation.is_empty() {
-                return Err(invalid("specify an invoice by its number, or by its organisation and month"));
+                return Err(invalid_argument("specify an invoice by its number, or by its organisation and month"));
             }
-            self.gateway().authorize_org_owner(&view.state, &invoice_ref.organisation)?;
-            self.metered_month(&view.state, &invoice_ref.month)?;
-            current_month = self.metered_month(&view.state, "")?;
+            self.gateway().authorize_org_owner(&view.catalog, &invoice_ref.organisation)?;
+            self.metered_month(&view.catalog, &invoice_ref.month)?;
+            current_month = self.metered_month(&view.catalog, "")?;
         }
         let lookup = self.meter().with_fresh_ledger(move |ledger| {
-            match meridian_invoice::find(ledger, &invoice_ref, current_month) {
-                Ok(invoice) => view.owns(invoice.organisation_id).then(|| f(ledger, invoice)),
+            match meridian_invoice::find_invoice(ledger, &invoice_ref, current_month) {
+                Ok(invoice) => view.can_view_organisation(invoice.organisation_id).then(|| f(ledger, invoice)),
                 Err(error) if invoice_ref.number.is_empty() => {
                     let organisation_id =
                         meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
-                    organisation_id.is_none_or(|id| view.owns(id)).then_some(Err(error))
+                    organisation_id.is_none_or(|id| view.can_view_organisation(id)).then_some(Err(error))
                 }
                 Err(error) => view.is_unrestricted().then_some(Err(error)),
             }
@@ -97,7 +97,7 @@ impl Billing {
     ) -> Result<v1::GetInvoiceResponse, ApiError> {
         let format = v1::get_invoice_request::Format::try_from(request.format);
         let format = format.map_err(|_| {
-            invalid(format!("this node does not support invoice format {}; upgrade the node", request.format))
+            invalid_argument(format!("this node does not support invoice format {}; upgrade the node", request.format))
         })?;
         let wants_final = request.final_draft;
         let lookup = self.with_invoice(request.invoice, move |ledger, mut invoice| {
@@ -106,10 +106,10 @@ impl Billing {
                 invoice = meridian_invoice::final_draft(ledger, invoice.organisation_id, month)?;
             }
             let org_invoices = ledger.facts().invoices_of(invoice.organisation_id).iter();
-            let notes =
+            let note_summaries =
                 org_invoices.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
-            let notes = notes.map(|note| meridian_invoice::summary(note)).collect();
-            Ok((invoice, notes))
+            let note_summaries = note_summaries.map(|note| meridian_invoice::summary(note)).collect();
+            Ok((invoice, note_summaries))
         });
         let (invoice, credit_notes) = lookup.await?;
         // Render outside the ledger lock, because a large file takes time.
@@ -134,27 +134,27 @@ impl Billing {
         if !request.month.is_empty() {
             parse_month(&request.month)?;
         }
-        if view.state.billing().metering().is_none() {
+        if view.catalog.billing().metering().is_none() {
             return Ok(v1::ListInvoicesResponse::default());
         }
-        self.meter().with_fresh_ledger(move |ledger| invoice_page(ledger, &request, &view)).await?
+        self.meter().with_fresh_ledger(move |ledger| list_invoice_page(ledger, &request, &view)).await?
     }
 
     pub(super) async fn check_invoice(
         &self,
         request: v1::CheckInvoiceRequest,
     ) -> Result<v1::CheckInvoiceResponse, ApiError> {
-        let sealed = self.with_invoice(request.invoice, |_, invoice| Ok(invoice)).await?;
-        if sealed.number.is_empty() {
-            let v1::Invoice { organisation, month, .. } = sealed;
+        let sealed_invoice = self.with_invoice(request.invoice, |_, invoice| Ok(invoice)).await?;
+        if sealed_invoice.number.is_empty() {
+            let v1::Invoice { organisation, month, .. } = sealed_invoice;
             let message = format!(
                 "the invoice of {organisation} for {month} is a draft; only a sealed invoice can be replayed"
             );
             return Err(ApiError::new(Reason::MonthOpen, message));
         }
         let (ledger, ()) =
-            self.meter().replay_ledger(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
-        run_blocking(move || Ok(meridian_invoice::replay(&ledger, &sealed))).await
+            self.meter().replay_ledger(sealed_invoice.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
+        run_blocking(move || Ok(meridian_invoice::replay(&ledger, &sealed_invoice))).await
     }
 
     pub(super) async fn list_line_frames(
@@ -164,9 +164,9 @@ impl Billing {
         let lookup = self.with_invoice(request.invoice.clone(), move |ledger, invoice| {
             Ok((LineExplainer::new(ledger, &invoice, &request)?, invoice.cut.unwrap_or_default()))
         });
-        let (explanation, cut) = lookup.await?;
-        let (ledger, explanation) =
-            self.meter().replay_ledger(cut, explanation, LineExplainer::on_ledger_entry).await?;
-        run_blocking(move || Ok(explanation.finish(&ledger))).await
+        let (explainer, cut) = lookup.await?;
+        let (ledger, explainer) =
+            self.meter().replay_ledger(cut, explainer, LineExplainer::on_ledger_entry).await?;
+        run_blocking(move || Ok(explainer.finish(&ledger))).await
     }
 }

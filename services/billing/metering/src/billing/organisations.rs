@@ -4,7 +4,7 @@ use meridian_metadata::catalog::{BillingChange, check_organisation};
 use meridian_wire::{ApiError, v1};
 
 use super::proposals::retry_error;
-use super::requests::{MAX_PAGE_SIZE, paginate, required};
+use super::requests::{MAX_PAGE_SIZE, paginate, require_field};
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
 
@@ -13,7 +13,7 @@ impl Billing {
         &self,
         request: v1::PutOrganisationRequest,
     ) -> Result<v1::PutOrganisationResponse, ApiError> {
-        let organisation = required(request.organisation, "organisation")?;
+        let organisation = require_field(request.organisation, "organisation")?;
         // Validate before proposing, because the catalog would reject an invalid organisation only after every node
         // has logged the command.
         check_organisation(&organisation)?;
@@ -35,7 +35,7 @@ impl Billing {
         request: v1::ListOrganisationsRequest,
     ) -> Result<v1::ListOrganisationsResponse, ApiError> {
         let view = billing_view(self)?;
-        let rows = view.organisations(&request.page_token, &request.name);
+        let rows = view.visible_organisations(&request.page_token, &request.name);
         let rows = rows.map(|row| v1::Organisation::clone(&row.organisation));
         let (organisations, next_page_token) =
             paginate(rows, (request.page_size, MAX_PAGE_SIZE), |row| row.name.clone());
@@ -51,7 +51,7 @@ impl Billing {
         if let Some(id) = id.filter(|_| !force) {
             let current_month = self.current_month();
             self.meter()
-                .with_fresh_ledger(move |ledger| meridian_invoice::check_billed(ledger, id, current_month))
+                .with_fresh_ledger(move |ledger| meridian_invoice::check_fully_billed(ledger, id, current_month))
                 .await??;
         }
         let deleted = self.commit_billing_delete(BillingChange::DeleteOrganisation(name)).await?;

@@ -11,7 +11,7 @@ use crate::billing::state::Billing;
 
 /// Total time for which a change is retried after version conflicts.
 const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-const MAX_BACKOFF_MS: u64 = 100;
+const MAX_CONFLICT_BACKOFF_MS: u64 = 100;
 
 /// The result of a committed billing change.
 #[derive(Clone, Copy)]
@@ -19,7 +19,7 @@ pub(super) struct BillingOutcome {
     /// `false` if the change was a no-op.
     pub changed: bool,
     /// Sequence number of the first invoice or credit note that the change issued.
-    pub first_number: u64,
+    pub first_invoice_number: u64,
 }
 
 impl Billing {
@@ -31,17 +31,17 @@ impl Billing {
         self.check_readable()?;
         self.gateway().raise_feature_level(FeatureLevel::Billing).await?;
         match self.gateway().commit_change(Change::billing(change, expected_version)).await? {
-            Outcome::BillingChanged { changed, revision, first_number } => {
+            Outcome::BillingChanged { changed, revision, first_invoice_number } => {
                 if self.catalog().state().revision() < revision {
                     return Err(retry_error(
                         "the change was committed, but this node has not applied it yet",
                     ));
                 }
-                Ok(BillingOutcome { changed, first_number })
+                Ok(BillingOutcome { changed, first_invoice_number })
             }
-            other => Err(ApiError::new(
+            unexpected_outcome => Err(ApiError::new(
                 Reason::Internal,
-                format!("unexpected response from the catalog: {other:?}"),
+                format!("unexpected response from the catalog: {unexpected_outcome:?}"),
             )),
         }
     }
@@ -62,8 +62,8 @@ impl Billing {
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
-        let restored = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
-        let change = BillingChange::ContinueNumbers(restored);
+        let restored_numbers = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
+        let change = BillingChange::ContinueNumbers(restored_numbers);
         Ok(v1::RestoreInvoiceNumbersResponse {
             changed: self.commit_billing_change(change, None).await?.changed,
         })
@@ -104,6 +104,6 @@ where
             ));
         }
         // Jitter keeps conflicting callers from colliding again.
-        tokio::time::sleep(Duration::from_millis(rand::random_range(0..MAX_BACKOFF_MS))).await;
+        tokio::time::sleep(Duration::from_millis(rand::random_range(0..MAX_CONFLICT_BACKOFF_MS))).await;
     }
 }

@@ -10,8 +10,8 @@ use crate::billing::state::Billing;
 fn exhausted_limits(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
     let limits =
         [("streams", quota.streams.zip(used.streams)), ("partitions", quota.partitions.zip(used.partitions))];
-    let full = limits.into_iter().filter(|(_, limits)| limits.is_some_and(|(limit, used)| used >= limit));
-    full.map(|(name, _)| name.to_owned()).collect()
+    let exhausted = limits.into_iter().filter(|(_, limits)| limits.is_some_and(|(limit, used)| used >= limit));
+    exhausted.map(|(name, _)| name.to_owned()).collect()
 }
 
 /// Returns a quota's usage and the limits that have been reached.
@@ -23,24 +23,24 @@ pub(crate) fn quota_status(billing: &Billing, quota: &v1::Quota) -> v1::QuotaSta
         Some(tenant) => accounts.tenants.get(&tenant),
         None => PrincipalName::new(&quota.principal).ok().and_then(|name| accounts.principals.get(&name)),
     };
-    let mut used = v1::Quota {
+    let mut usage = v1::Quota {
         tenant: quota.tenant.clone(),
         principal: quota.principal.clone(),
         streams: quota.streams.and(tenant).map(|tenant| state.streams_of(tenant, None).count() as u64),
         partitions: quota.partitions.and(tenant).map(|tenant| state.partition_count(tenant)),
         ..v1::Quota::default()
     };
-    let mut reached = exhausted_limits(quota, &used);
+    let mut reached_limits = exhausted_limits(quota, &usage);
     // Report only limits that are still in the catalog's quota, because the node's quota table may briefly lag behind.
     let allowances = account.into_iter().flat_map(|account| account.allowances());
     for allowance in allowances.filter(|allowance| allowance.kind.value_in(quota).is_some()) {
         let status = allowance.status();
-        *allowance.kind.field_mut(&mut used) = status.used;
+        *allowance.kind.field_mut(&mut usage) = status.used;
         if status.is_reached {
-            reached.push(allowance.kind.name().to_owned());
+            reached_limits.push(allowance.kind.name().to_owned());
         }
     }
-    v1::QuotaStanding { quota: Some(quota.clone()), used: Some(used), reached }
+    v1::QuotaStanding { quota: Some(quota.clone()), used: Some(usage), reached: reached_limits }
 }
 
 #[cfg(test)]

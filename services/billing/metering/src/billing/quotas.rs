@@ -4,7 +4,7 @@ use meridian_access::PrincipalName;
 use meridian_metadata::catalog::{BillingChange, QuotaHolder};
 use meridian_wire::{ApiError, v1};
 
-use super::requests::{MAX_PAGE_SIZE, paginate, required};
+use super::requests::{MAX_PAGE_SIZE, paginate, require_field};
 use super::visibility::BillingView;
 use crate::billing::quota_status::quota_status;
 use crate::billing::state::Billing;
@@ -21,7 +21,7 @@ fn holder_name(quota: &v1::Quota) -> &str {
 
 /// Returns the quotas that the caller can see, in list order, optionally for one holder only.
 fn visible_quotas<'a>(view: &'a BillingView, holder_filter: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> {
-    let (state, billing) = (&view.state, view.state.billing());
+    let (state, billing) = (&view.catalog, view.catalog.billing());
     let tenant_quota = |id| billing.tenant_quota(id).filter(|_| view.can_view_or_owns_tenant(id));
     let principal_quota =
         |name: &PrincipalName| billing.principal_quota(name).filter(|_| view.can_view_quota_of(name));
@@ -43,7 +43,7 @@ impl Billing {
         &self,
         request: v1::PutQuotaRequest,
     ) -> Result<v1::PutQuotaResponse, ApiError> {
-        let change = BillingChange::PutQuota(required(request.quota, "quota")?);
+        let change = BillingChange::PutQuota(require_field(request.quota, "quota")?);
         Ok(v1::PutQuotaResponse { changed: self.commit_billing_change(change, None).await?.changed })
     }
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use meridian_metadata::catalog::{BillingChange, CardRow, check_name};
+use meridian_metadata::catalog::{BillingChange, RateCardRow, check_name};
 use meridian_rating::Card;
 use meridian_types::listed;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::proposals::{retry_error, retry_on_conflict};
-use super::requests::{invalid, paginate, parse_month};
+use super::requests::{invalid_argument, paginate, parse_month};
 use super::visibility::BillingView;
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
@@ -21,26 +21,26 @@ fn card_error(reason: Reason, name: &str, error: impl Display) -> ApiError {
 }
 
 /// Rejects a card that would change the prices of an already sealed month.
-fn check_sealed_months(existing: &CardRow, new: &Card) -> Result<(), ApiError> {
-    if existing.sealed_through.is_empty() {
+fn check_sealed_months(existing_row: &RateCardRow, new_card: &Card) -> Result<(), ApiError> {
+    if existing_row.last_invoiced_month.is_empty() {
         return Ok(());
     }
-    let name = &existing.card.name;
-    let old = Card::parse(&existing.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
-    let sealed_through = parse_month(&existing.sealed_through)?;
-    old.check_unchanged_through(new, sealed_through)
+    let name = &existing_row.card.name;
+    let old_card = Card::parse(&existing_row.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
+    let sealed_through = parse_month(&existing_row.last_invoiced_month)?;
+    old_card.check_unchanged_through(new_card, sealed_through)
         .map_err(|error| card_error(Reason::MonthSealed, name, error))
 }
 
 /// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
 fn check_regions(name: &str, prices: &Card, regions: &[String]) -> Result<(), ApiError> {
-    let Some(unknown) =
+    let Some(unknown_region) =
         prices.regions().into_iter().find(|region| regions.iter().all(|candidate| candidate != region))
     else {
         return Ok(());
     };
     let error = format!(
-        "the card has a price for region {unknown}, which does not exist in this cluster; use one of {}",
+        "the card has a price for region {unknown_region}, which does not exist in this cluster; use one of {}",
         listed(regions)
     );
     Err(card_error(Reason::BadRateCard, name, error))
@@ -69,16 +69,16 @@ impl Billing {
     ) -> Result<v1::PutRateCardResponse, ApiError> {
         let state = self.catalog().state();
         let billing = state.billing();
-        let existing = billing.card(&card.name);
+        let existing_row = billing.card(&card.name);
         billing.check_card(card)?;
-        existing.map_or(Ok(()), |existing| check_sealed_months(existing, prices))?;
+        existing_row.map_or(Ok(()), |existing_row| check_sealed_months(existing_row, prices))?;
         if dry_run {
-            let unchanged = existing.filter(|existing| existing.card.text == card.text);
+            let identical_row = existing_row.filter(|existing_row| existing_row.card.text == card.text);
             let next_version =
                 || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
             let rate_card =
-                Some(unchanged.map_or_else(next_version, |existing| v1::RateCard::clone(&existing.card)));
-            return Ok(v1::PutRateCardResponse { rate_card, changed: unchanged.is_none() });
+                Some(identical_row.map_or_else(next_version, |existing_row| v1::RateCard::clone(&existing_row.card)));
+            return Ok(v1::PutRateCardResponse { rate_card, changed: identical_row.is_none() });
         }
         let change = BillingChange::PutRateCard(card.clone());
         let changed = self.commit_billing_change(change, Some(billing.terms_version())).await?.changed;
@@ -96,17 +96,17 @@ impl Billing {
     ) -> Result<v1::ListRateCardsResponse, ApiError> {
         let v1::ListRateCardsRequest { page_size, page_token, name, version } = request;
         if version > 0 && name.is_empty() {
-            return Err(invalid(
+            return Err(invalid_argument(
                 "invalid request: `version` requires `name`; specify the name of the rate card",
             ));
         }
         let view = billing_view(self)?;
-        let billing = view.state.billing();
+        let billing = view.catalog.billing();
         if version > 0 && billing.card(&name).is_none_or(|row| row.card.version != version) {
-            return self.past_card_version(view, name, version).await;
+            return self.find_past_version(view, name, version).await;
         }
         let visible_cards: BTreeSet<&str> =
-            view.organisations("", "").map(|row| &*row.organisation.rate_card).collect();
+            view.visible_organisations("", "").map(|row| &*row.organisation.rate_card).collect();
         let rows = billing.cards_from(page_token.as_str().max(&name)).map(|row| &row.card);
         let rows = rows.take_while(|card| name.is_empty() || card.name == name);
         let rows = rows.filter(|card| view.is_unrestricted() || visible_cards.contains(card.name.as_str()));
@@ -118,24 +118,24 @@ impl Billing {
 
     /// Looks up an old rate card version, which only the ledger has. Organisation owners see only the versions on their
     /// invoices, because other versions may have been written for another customer.
-    async fn past_card_version(
+    async fn find_past_version(
         &self,
         view: BillingView,
         name: String,
         version: u64,
     ) -> Result<v1::ListRateCardsResponse, ApiError> {
-        if view.state.billing().metering().is_none() {
+        if view.catalog.billing().metering().is_none() {
             return Ok(v1::ListRateCardsResponse::default());
         }
         let lookup = self.meter().with_fresh_ledger(move |ledger| {
             let uses_card = |invoice: &v1::Invoice| {
-                view.owns(invoice.organisation_id)
+                view.can_view_organisation(invoice.organisation_id)
                     && invoice.rate_card == name
                     && invoice.rate_card_version == version
             };
             let is_visible =
                 view.is_unrestricted() || ledger.facts().invoices().iter().map(AsRef::as_ref).any(uses_card);
-            ledger.facts().card_version(&name, version).filter(|_| is_visible).map(|card| card.row.clone())
+            ledger.facts().card_version(&name, version).filter(|_| is_visible).map(|card| card.catalog_row.clone())
         });
         Ok(v1::ListRateCardsResponse {
             rate_cards: lookup.await?.into_iter().collect(),

@@ -8,35 +8,35 @@ use meridian_transport::pages::PageBudget;
 /// Maximum number of rows per page, for RPCs without their own limit.
 pub(super) const MAX_PAGE_SIZE: u32 = 1000;
 
-pub(super) fn invalid(message: impl Into<String>) -> ApiError {
+pub(super) fn invalid_argument(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 
 pub(super) fn invalid_page_token() -> ApiError {
-    invalid("invalid page_token: use the token from the previous page of this list")
+    invalid_argument("invalid page_token: use the token from the previous page of this list")
 }
 
 /// Unwraps a required request field, or fails with INVALID_ARGUMENT.
-pub(super) fn required<T>(field: Option<T>, field_name: &str) -> Result<T, ApiError> {
-    field.ok_or_else(|| invalid(format!("invalid request: the `{field_name}` field is required")))
+pub(super) fn require_field<T>(field: Option<T>, field_name: &str) -> Result<T, ApiError> {
+    field.ok_or_else(|| invalid_argument(format!("invalid request: the `{field_name}` field is required")))
 }
 
 pub(super) fn parse_month(text: &str) -> Result<Month, ApiError> {
-    text.parse::<Month>().map_err(|error| invalid(error.to_string()))
+    text.parse::<Month>().map_err(|error| invalid_argument(error.to_string()))
 }
 
 /// Returns as many rows as were requested and fit in a response, plus the token of the next row, if any.
 pub(super) fn paginate<T: Message>(
     rows: impl Iterator<Item = T>,
     (requested_size, max_size): (u32, u32),
-    token: impl Fn(&T) -> String,
+    token_of: impl Fn(&T) -> String,
 ) -> (Vec<T>, String) {
-    let mut capacity =
+    let mut page_budget =
         PageBudget::new(if requested_size == 0 { max_size } else { requested_size.min(max_size) } as usize);
     let mut page = Vec::new();
     for row in rows {
-        if !capacity.try_reserve(&row) {
-            return (page, token(&row));
+        if !page_budget.try_reserve(&row) {
+            return (page, token_of(&row));
         }
         page.push(row);
     }

@@ -15,7 +15,7 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 
 use super::proposals::retry_on_conflict;
-use super::requests::invalid;
+use super::requests::invalid_argument;
 use super::usage::metered_regions;
 use crate::billing::state::Billing;
 
@@ -33,7 +33,7 @@ struct SealRequest {
     month: Month,
     /// The organisation to invoice. Empty to invoice every organisation that has a rate card.
     organisation: String,
-    early: bool,
+    allow_early: bool,
     is_final: bool,
 }
 
@@ -41,8 +41,8 @@ struct SealRequest {
 #[derive(Default)]
 struct SealBatch {
     invoices: Vec<v1::Invoice>,
-    already_sealed: Vec<String>,
-    skipped: Vec<String>,
+    already_sealed_numbers: Vec<String>,
+    skip_reasons: Vec<String>,
     /// The first organisation of the next batch, or `None` if this batch is the last.
     next_organisation: Option<String>,
 }
@@ -50,8 +50,8 @@ struct SealBatch {
 /// Rejects a month that only this node's clock says has started, because months are sealed in order and a mistake
 /// cannot be undone.
 fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
-    let since = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
-    let mut watermarks = state.regions().map(|region| ledger.watermark(region.id)).chain(since);
+    let metering_start = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
+    let mut watermarks = state.regions().map(|region| ledger.watermark(region.id)).chain(metering_start);
     if watermarks.any(|time| time >= month.start()) {
         return Ok(());
     }
@@ -80,10 +80,10 @@ fn check_month_ended(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(
     Err(ApiError::new(Reason::MonthOpen, message).with("region", &region.name))
 }
 
-fn check_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
+fn check_invoice_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
     match invoice.encoded_len() {
         ..=MAX_INVOICE_BYTES => Ok(invoice),
-        bytes => Err(invalid(format!(
+        bytes => Err(invalid_argument(format!(
             "the invoice is too large to seal: {bytes} bytes, and the limit is {MAX_INVOICE_BYTES}; remove \
              labels, or use fewer per-region prices in the rate card"
         ))),
@@ -100,35 +100,35 @@ impl SealRequest {
         now: Timestamp,
     ) -> Result<SealBatch, ApiError> {
         check_month_started(state, ledger, self.month)?;
-        let month_ended = check_month_ended(state, ledger, self.month);
+        let month_end_check = check_month_ended(state, ledger, self.month);
         let mut batch = SealBatch::default();
         if !self.organisation.is_empty() {
-            batch.add(
+            batch.add_invoice(
                 ledger,
                 state.billing().require_organisation(&self.organisation)?,
                 self,
-                &month_ended,
+                &month_end_check,
                 now,
             )?;
             return Ok(batch);
         }
-        if !self.early {
-            month_ended.clone()?;
+        if !self.allow_early {
+            month_end_check.clone()?;
         }
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         for (count, row) in state.billing().organisations_from(first_organisation).enumerate() {
             let name = &row.organisation.name;
-            if count >= MAX_ORGS_PER_BATCH || bytes >= TARGET_COMMAND_BYTES {
+            if count >= MAX_ORGS_PER_BATCH || batch_bytes >= TARGET_COMMAND_BYTES {
                 batch.next_organisation = Some(name.clone());
                 break;
             }
-            match batch.add(ledger, row, self, &month_ended, now) {
-                Ok(invoice_bytes) => bytes += invoice_bytes,
+            match batch.add_invoice(ledger, row, self, &month_end_check, now) {
+                Ok(invoice_bytes) => batch_bytes += invoice_bytes,
                 // Do not report an organisation that has no rate card. It was tried only because it may have had one
                 // in that month.
                 Err(error)
                     if error.reason == Reason::BadRateCard && row.organisation.rate_card.is_empty() => {}
-                Err(error) => batch.skipped.push(format!("{name}: {}", error.message)),
+                Err(error) => batch.skip_reasons.push(format!("{name}: {}", error.message)),
             }
         }
         Ok(batch)
@@ -137,40 +137,40 @@ impl SealRequest {
 
 impl SealBatch {
     /// Adds an organisation's invoice to the batch and returns its encoded size.
-    fn add(
+    fn add_invoice(
         &mut self,
         ledger: &Ledger,
         row: &OrganisationRow,
         seal_request: &SealRequest,
-        month_ended: &Result<(), ApiError>,
+        month_end_check: &Result<(), ApiError>,
         now: Timestamp,
     ) -> Result<usize, ApiError> {
         let id = row.organisation.id;
         let (month, mut org_invoices) =
             (seal_request.month.to_string(), ledger.facts().invoices_of(id).iter());
-        if let Some(sealed) = org_invoices
+        if let Some(sealed_invoice) = org_invoices
             .find(|existing| existing.kind() == v1::invoice::Kind::Invoice && existing.month == month)
         {
-            if seal_request.is_final && !sealed.is_final {
+            if seal_request.is_final && !sealed_invoice.is_final {
                 let message = format!(
                     "{month} is already sealed as {}, which is not a final invoice. To issue a final \
                      invoice, wait until {} has started, then seal that month as final",
-                    sealed.number,
+                    sealed_invoice.number,
                     seal_request.month.next()
                 );
                 return Err(ApiError::new(Reason::MonthSealed, message));
             }
-            self.already_sealed.push(sealed.number.clone());
+            self.already_sealed_numbers.push(sealed_invoice.number.clone());
             return Ok(0);
         }
-        if !seal_request.early {
-            month_ended.clone()?;
+        if !seal_request.allow_early {
+            month_end_check.clone()?;
         }
         meridian_invoice::check_sealable(ledger, id, seal_request.month)?;
         let draft =
             if seal_request.is_final { meridian_invoice::final_draft } else { meridian_invoice::draft };
         let draft = draft(ledger, id, seal_request.month)?;
-        let invoice = check_size(meridian_invoice::seal(draft, now, month_ended.is_err()))?;
+        let invoice = check_invoice_size(meridian_invoice::seal(draft, now, month_end_check.is_err()))?;
         let bytes = invoice.encoded_len();
         self.invoices.push(invoice);
         Ok(bytes)
@@ -182,17 +182,17 @@ impl Billing {
         &self,
         request: v1::SealInvoicesRequest,
     ) -> Result<v1::SealInvoicesResponse, ApiError> {
-        let v1::SealInvoicesRequest { month, organisation, early, final_month } = request;
+        let v1::SealInvoicesRequest { month, organisation, early: allow_early, final_month } = request;
         self.check_readable()?;
         let is_final = !final_month.is_empty();
         if is_final && (organisation.is_empty() || !month.is_empty()) {
-            return Err(invalid(
+            return Err(invalid_argument(
                 "to seal a final invoice, specify `organisation` and `final_month`, and omit `month`",
             ));
         }
         let month = if is_final { final_month } else { month };
         if month.is_empty() {
-            return Err(invalid(
+            return Err(invalid_argument(
                 "specify the month to seal, such as 2026-03; there is no default because sealing cannot be undone",
             ));
         }
@@ -200,16 +200,16 @@ impl Billing {
         if is_final {
             self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
-        let seal_request = Arc::new(SealRequest { month, organisation, early, is_final });
-        let (mut response, mut next) = (v1::SealInvoicesResponse::default(), Some(String::new()));
-        while let Some(first_organisation) = next {
+        let seal_request = Arc::new(SealRequest { month, organisation, allow_early, is_final });
+        let (mut response, mut next_organisation) = (v1::SealInvoicesResponse::default(), Some(String::new()));
+        while let Some(first_organisation) = next_organisation {
             let batch =
                 retry_on_conflict(|| self.seal_batch(seal_request.clone(), first_organisation.clone()))
                     .await?;
             response.sealed.extend(batch.invoices);
-            response.sealed_before.extend(batch.already_sealed);
-            response.left_out.extend(batch.skipped);
-            next = batch.next_organisation;
+            response.sealed_before.extend(batch.already_sealed_numbers);
+            response.left_out.extend(batch.skip_reasons);
+            next_organisation = batch.next_organisation;
         }
         Ok(response)
     }
@@ -229,16 +229,16 @@ impl Billing {
             })
             .await??;
         // Any invoice's cut will do, because all of them come from one ledger read.
-        let Some(first) = batch.invoices.first() else { return Ok(batch) };
-        self.meter().wait_for_cut_mirrored(first.cut.as_ref()).await?;
+        let Some(first_invoice) = batch.invoices.first() else { return Ok(batch) };
+        self.meter().wait_for_cut_mirrored(first_invoice.cut.as_ref()).await?;
         let summaries = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
         let summaries = batch.invoices.iter().map(summaries).collect();
         let invoices = std::mem::replace(&mut batch.invoices, summaries);
         let outcome = self
             .commit_billing_change(BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(terms_version))
             .await?;
-        for (count, invoice) in (outcome.first_number..).zip(&mut batch.invoices) {
-            invoice.number = invoice_number(invoice.kind(), count);
+        for (sequence_number, invoice) in (outcome.first_invoice_number..).zip(&mut batch.invoices) {
+            invoice.number = invoice_number(invoice.kind(), sequence_number);
         }
         Ok(batch)
     }
@@ -265,7 +265,7 @@ impl Billing {
             let change = BillingChange::Credit(note.clone());
             note.number = invoice_number(
                 note.kind(),
-                self.commit_billing_change(change, Some(terms_version)).await?.first_number,
+                self.commit_billing_change(change, Some(terms_version)).await?.first_invoice_number,
             );
         }
         Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created })

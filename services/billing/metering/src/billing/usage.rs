@@ -8,17 +8,17 @@ use meridian_rating::Month;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::billing::requests::{invalid, parse_month};
+use crate::billing::requests::{invalid_argument, parse_month};
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
-use crate::usage::writing::not_metered;
+use crate::usage::writing::not_metered_error;
 
 /// Returns the regions that seal usage windows. A region without nodes seals none and has no usage.
 pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
     state.regions().filter(|region| state.nodes().any(|node| node.region == region.id))
 }
 
-fn watermarks(state: &Catalog, ledger: &Ledger) -> Vec<v1::RegionWatermark> {
+fn region_watermarks(state: &Catalog, ledger: &Ledger) -> Vec<v1::RegionWatermark> {
     let to_watermark = |region: &Arc<RegionRow>| v1::RegionWatermark {
         region: region.name.to_string(),
         through_ms: ledger.watermark(region.id).0,
@@ -27,7 +27,7 @@ fn watermarks(state: &Catalog, ledger: &Ledger) -> Vec<v1::RegionWatermark> {
 }
 
 /// Runs all reconciliation checks for a month.
-fn reconciliation(ledger: &Ledger, month: Month) -> v1::GetReconciliationResponse {
+fn run_reconciliation(ledger: &Ledger, month: Month) -> v1::GetReconciliationResponse {
     let mut response = ledger.reconciliation(month);
     meridian_invoice::reconcile(ledger, month, &mut response);
     response
@@ -43,18 +43,18 @@ impl Billing {
     /// # Errors
     /// NOT_METERED. INVALID_ARGUMENT if the month is malformed, in the future, or before metering started.
     pub(super) fn metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
-        let since_ms = state.billing().metering().ok_or_else(not_metered)?.since_ms;
+        let since_ms = state.billing().metering().ok_or_else(not_metered_error)?.since_ms;
         let first_month = Month::of(Timestamp(since_ms));
         // The node that started metering may have a clock that is ahead of this node's.
-        let current = self.current_month().max(first_month);
-        let month = if text.is_empty() { current } else { parse_month(text)? };
-        if month > current {
-            return Err(invalid(format!(
-                "{month} has not started yet: the current month on this node's clock is {current}"
+        let current_month = self.current_month().max(first_month);
+        let month = if text.is_empty() { current_month } else { parse_month(text)? };
+        if month > current_month {
+            return Err(invalid_argument(format!(
+                "{month} has not started yet: the current month on this node's clock is {current_month}"
             )));
         }
         if month < first_month {
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "usage was not metered in {month}: metering started in {first_month}"
             )));
         }
@@ -82,7 +82,7 @@ impl Billing {
         let state = self.catalog().state();
         let metering = state.billing().metering().copied();
         let regions = match metering {
-            Some(_) => self.meter().with_fresh_ledger(move |ledger| watermarks(&state, ledger)).await?,
+            Some(_) => self.meter().with_fresh_ledger(move |ledger| region_watermarks(&state, ledger)).await?,
             None => Vec::new(),
         };
         Ok(v1::GetMeteringResponse { metering, regions })
@@ -93,14 +93,14 @@ impl Billing {
         request: v1::GetUsageRequest,
     ) -> Result<v1::GetUsageResponse, ApiError> {
         let view = billing_view(self)?;
-        let month = self.metered_month(&view.state, &request.month)?;
+        let month = self.metered_month(&view.catalog, &request.month)?;
         let usage = move |ledger: &Ledger| {
-            let owns = |tenant, day| ledger.facts().owner(tenant, day).is_some_and(|id| view.owns(id));
+            let owns_tenant_day = |tenant, day| ledger.facts().billing_owner(tenant, day).is_some_and(|id| view.can_view_organisation(id));
             let usage = ledger
-                .usage(&request, month, &|tenant, day| view.can_view_tenant(tenant) || owns(tenant, day))?;
+                .usage(&request, month, &|tenant, day| view.can_view_tenant(tenant) || owns_tenant_day(tenant, day))?;
             // Compute the sealed time here, because the ledger's value would be held back by regions that no longer
             // have nodes.
-            let sealed_through = metered_regions(&view.state).map(|region| ledger.watermark(region.id).0);
+            let sealed_through = metered_regions(&view.catalog).map(|region| ledger.watermark(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed_through.min().unwrap_or_default(), ..usage })
         };
         self.meter().with_fresh_ledger(usage).await?
@@ -112,12 +112,12 @@ impl Billing {
     ) -> Result<v1::GetCostResponse, ApiError> {
         let view = billing_view(self)?;
         if !request.organisation.is_empty() {
-            self.gateway().authorize_org_owner(&view.state, &request.organisation)?;
+            self.gateway().authorize_org_owner(&view.catalog, &request.organisation)?;
         }
-        let month = self.metered_month(&view.state, &request.month)?;
+        let month = self.metered_month(&view.catalog, &request.month)?;
         self.meter()
             .with_fresh_ledger(move |ledger| {
-                meridian_invoice::cost_report(ledger, &request, month, &|id| view.owns(id))
+                meridian_invoice::cost_report(ledger, &request, month, &|id| view.can_view_organisation(id))
             })
             .await?
     }
@@ -128,6 +128,6 @@ impl Billing {
     ) -> Result<v1::GetReconciliationResponse, ApiError> {
         self.check_readable()?;
         let month = self.metered_month(&self.catalog().state(), &request.month)?;
-        self.meter().with_fresh_ledger(move |ledger| reconciliation(ledger, month)).await
+        self.meter().with_fresh_ledger(move |ledger| run_reconciliation(ledger, month)).await
     }
 }

@@ -16,13 +16,13 @@ use crate::billing::state::Billing;
 /// The billing data visible to one call, based on a catalog snapshot.
 #[derive(Clone)]
 pub(super) struct BillingView {
-    pub state: Arc<Catalog>,
+    pub catalog: Arc<Catalog>,
     /// `None` if the caller can see everything.
-    restriction: Option<Restriction>,
+    restriction: Option<VisibilityLimit>,
 }
 
 #[derive(Clone)]
-struct Restriction {
+struct VisibilityLimit {
     principal: PrincipalName,
     /// The ids of the caller's organisations. Names are not used, because a recreated organisation of the same name may
     /// belong to someone else.
@@ -36,24 +36,24 @@ struct Restriction {
 /// NOT_READY.
 pub(super) fn billing_view(billing: &Billing) -> Result<BillingView, ApiError> {
     billing.check_readable()?;
-    let state = billing.catalog().state();
+    let catalog = billing.catalog().state();
     let has_permission =
-        |principal, permission| state.access().authorize(principal, permission, &Resource::Cluster).is_ok();
+        |principal, permission| catalog.access().authorize(principal, permission, &Resource::Cluster).is_ok();
     let restriction = billing
         .gateway()
         .principal()
         .filter(|principal| !has_permission(principal, Permission::ManageBilling))
         .map(|principal| {
             let owned_organisations =
-                state.billing().organisations().filter(|row| row.is_owned_by(principal));
+                catalog.billing().organisations().filter(|row| row.is_owned_by(principal));
             let owned_organisations = owned_organisations.map(|row| row.organisation.id).collect();
-            Restriction {
+            VisibilityLimit {
                 principal: principal.clone(),
                 owned_organisations,
                 can_view_all_tenants: has_permission(principal, Permission::View),
             }
         });
-    Ok(BillingView { state, restriction })
+    Ok(BillingView { catalog, restriction })
 }
 
 impl BillingView {
@@ -62,7 +62,7 @@ impl BillingView {
     }
 
     /// Whether the caller can see all data of the organisation.
-    pub fn owns(&self, organisation: u64) -> bool {
+    pub fn can_view_organisation(&self, organisation: u64) -> bool {
         self.restriction
             .as_ref()
             .is_none_or(|restriction| restriction.owned_organisations.contains(&organisation))
@@ -70,14 +70,14 @@ impl BillingView {
 
     /// Returns the visible organisations from `start_name` on, or only the one called `name_filter` if that is not
     /// empty.
-    pub fn organisations<'a>(
+    pub fn visible_organisations<'a>(
         &'a self,
         start_name: &str,
         name_filter: &'a str,
     ) -> impl Iterator<Item = &'a OrganisationRow> + use<'a> {
-        let rows = self.state.billing().organisations_from(start_name.max(name_filter));
+        let rows = self.catalog.billing().organisations_from(start_name.max(name_filter));
         rows.take_while(move |row| name_filter.is_empty() || row.organisation.name == name_filter)
-            .filter(|row| self.owns(row.organisation.id))
+            .filter(|row| self.can_view_organisation(row.organisation.id))
     }
 
     /// Whether the caller may view the tenant, regardless of its organisation.
@@ -87,16 +87,16 @@ impl BillingView {
         else {
             return true;
         };
-        self.state.tenant(tenant).is_some_and(|row| {
+        self.catalog.tenant(tenant).is_some_and(|row| {
             let tenant = Resource::Tenant(row.name.clone());
-            self.state.access().authorize(&restriction.principal, Permission::View, &tenant).is_ok()
+            self.catalog.access().authorize(&restriction.principal, Permission::View, &tenant).is_ok()
         })
     }
 
     /// Whether the caller may view the tenant, or owns the organisation that it currently belongs to.
     pub fn can_view_or_owns_tenant(&self, tenant: TenantId) -> bool {
-        let organisation = self.state.billing().organisation_of(tenant);
-        organisation.is_some_and(|row| self.owns(row.organisation.id)) || self.can_view_tenant(tenant)
+        let organisation = self.catalog.billing().organisation_of(tenant);
+        organisation.is_some_and(|row| self.can_view_organisation(row.organisation.id)) || self.can_view_tenant(tenant)
     }
 
     /// Whether the caller can see the principal's quota. Every principal can see its own.

@@ -14,13 +14,13 @@ use tokio::time::Instant;
 use crate::usage::ledger_state::LedgerSync;
 use crate::usage::meter::UsageMeter;
 use crate::usage::replay::out_of_order_error;
-use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered};
+use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered_error};
 use meridian_reads::local_replicas::run_blocking;
 
 /// How long a caller waits for the ledger to catch up. Long enough to outlast a leader election.
-const READ_TIMEOUT: Duration = Duration::from_secs(8);
+const LEDGER_SYNC_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often the ledger is refreshed while a caller is waiting.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LEDGER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often the ledger is refreshed without callers, so that the next caller has little to wait for.
 const BACKGROUND_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -37,25 +37,25 @@ impl UsageMeter {
     ) -> Result<T, ApiError> {
         self.check_readable()?;
         let state = self.catalog().state();
-        state.billing().metering().ok_or_else(not_metered)?;
-        let (facts, deadline) = (state.billing().last_fact(), Instant::now() + READ_TIMEOUT);
+        state.billing().metering().ok_or_else(not_metered_error)?;
+        let (required_fact_number, deadline) = (state.billing().last_fact_number(), Instant::now() + LEDGER_SYNC_TIMEOUT);
         let mut reason = "this node is still reading the usage stream".to_owned();
-        while let Ok(pass) = tokio::time::timeout_at(deadline, self.refresh_ledger()).await {
-            reason = match pass.read_errors.into_values().next() {
+        while let Ok(sync_result) = tokio::time::timeout_at(deadline, self.refresh_ledger()).await {
+            reason = match sync_result.read_errors.into_values().next() {
                 Some(error) if error.reason == Reason::Damaged => return Err(error),
                 Some(error) => format!("cannot read the usage stream to its end ({})", error.message),
-                None if pass.last_fact >= facts => return self.with_ledger(f).await,
+                None if sync_result.last_fact_number >= required_fact_number => return self.with_ledger(f).await,
                 None => format!(
-                    "region {} has written only {} of the {facts} billing changes to its usage stream. \
+                    "region {} has written only {} of the {required_fact_number} billing changes to its usage stream. \
                      Check that a majority of the region's nodes is running and has free disk space",
                     self.local_node().region,
-                    pass.last_fact
+                    sync_result.last_fact_number
                 ),
             };
             if self.is_draining() {
-                return Err(self.not_ready());
+                return Err(self.not_ready_error());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(LEDGER_POLL_INTERVAL).await;
         }
         Err(ApiError::new(Reason::NotReady, format!("{reason}; try again")).retry_after(RETRY_INTERVAL))
     }
@@ -80,31 +80,31 @@ impl UsageMeter {
             *count += 1;
             request_id = *count;
         });
-        let mut pass_rx = self.ledger_state().last_sync.subscribe();
+        let mut sync_rx = self.ledger_state().last_sync.subscribe();
         // This cannot fail, because `self` owns the sender.
-        let pass = pass_rx.wait_for(|pass| pass.request_count >= request_id).await;
-        pass.map(|pass| pass.clone()).unwrap_or_default()
+        let sync_result = sync_rx.wait_for(|sync_result| sync_result.request_count >= request_id).await;
+        sync_result.map(|sync_result| sync_result.clone()).unwrap_or_default()
     }
 
     /// Reads the usage stream into the ledger, starting when the ledger is first requested. Never returns.
-    pub(super) async fn run_ledger_reader(&self, metered: &MeteringContext) {
+    pub(super) async fn run_ledger_reader(&self, context: &MeteringContext) {
         let usage_state = self.ledger_state();
         let mut request_rx = usage_state.sync_requests.subscribe();
         let _ = request_rx.wait_for(|request_id| *request_id > 0).await;
         loop {
             let request_id = *request_rx.borrow_and_update();
-            let errors = match self.read_regions(metered, &usage_state.ledger).await {
+            let errors = match self.read_regions(context, &usage_state.ledger).await {
                 Some(errors) => errors,
-                None => self.rebuild_ledger(metered).await,
+                None => self.rebuild_ledger(context).await,
             };
             let ledger = usage_state.ledger.read().await;
-            let (last_fact, watermark) =
+            let (last_fact_number, sealed_through) =
                 (ledger.facts().applied_through(), ledger.watermark(self.host().local_origin().region));
             drop(ledger);
             usage_state.last_sync.send_replace(LedgerSync {
                 request_count: request_id,
-                last_fact,
-                watermark,
+                last_fact_number,
+                sealed_through,
                 read_errors: errors,
             });
             let _ = tokio::time::timeout(BACKGROUND_REFRESH_INTERVAL, request_rx.changed()).await;
@@ -113,14 +113,14 @@ impl UsageMeter {
 
     /// Rebuilds the ledger after late frames from a past incarnation. The new ledger is built separately, so that
     /// callers never see a partial one.
-    async fn rebuild_ledger(&self, metered: &MeteringContext) -> BTreeMap<RegionId, ApiError> {
+    async fn rebuild_ledger(&self, context: &MeteringContext) -> BTreeMap<RegionId, ApiError> {
         tracing::info!("received usage that predates a region's restore; rebuilding the ledger");
-        let rebuilt = Arc::default();
-        let Some(errors) = self.read_regions(metered, &rebuilt).await else {
+        let rebuilt_ledger = Arc::default();
+        let Some(errors) = self.read_regions(context, &rebuilt_ledger).await else {
             return [(self.host().local_origin().region, out_of_order_error())].into();
         };
         if errors.is_empty() {
-            let mut guard = rebuilt.write_owned().await;
+            let mut guard = rebuilt_ledger.write_owned().await;
             std::mem::swap(&mut *self.ledger_state().ledger.write().await, &mut *guard);
             // Drop the old ledger on a blocking thread, because freeing it is slow.
             tokio::task::spawn_blocking(move || drop(guard));
@@ -135,13 +135,13 @@ impl UsageMeter {
     /// Reads all lanes to their ends and returns the errors by region. Returns `None` if the ledger must be rebuilt.
     async fn read_regions(
         &self,
-        metered: &MeteringContext,
+        context: &MeteringContext,
         ledger: &Arc<RwLock<Ledger>>,
     ) -> Option<BTreeMap<RegionId, ApiError>> {
         let regions: Vec<_> = self.catalog().state().regions().cloned().collect();
         let mut errors = BTreeMap::new();
         for region in regions {
-            match self.read_region(metered, &region, ledger).await {
+            match self.read_region(context, &region, ledger).await {
                 Ok(true) => {}
                 Ok(false) => return None,
                 Err(error) => _ = errors.insert(region.id, error),
@@ -153,21 +153,21 @@ impl UsageMeter {
     /// Reads the lanes of a region's incarnations in order. Returns `false` if the ledger must be rebuilt.
     async fn read_region(
         &self,
-        metered: &MeteringContext,
+        context: &MeteringContext,
         region: &RegionRow,
         ledger: &Arc<RwLock<Ledger>>,
     ) -> Result<bool, ApiError> {
-        for lane in region.origins().map(|origin| metered.lane(origin)) {
+        for lane in region.origins().map(|origin| context.lane(origin)) {
             self.check_reachable(lane)?;
-            let (mut next, mut until) = (ledger.read().await.next_offset(lane.origin), Offset(u64::MAX));
-            while let Some(chunk) = self.read_usage_chunk(lane, next, until).await? {
+            let (mut next_offset, mut end_offset) = (ledger.read().await.next_offset(lane.origin), Offset(u64::MAX));
+            while let Some(chunk) = self.read_usage_chunk(lane, next_offset, end_offset).await? {
                 // Stop at the end offset first seen, leaving newer frames for the next pass over the stream.
-                (next, until) = (chunk.next, until.min(chunk.end));
+                (next_offset, end_offset) = (chunk.next_offset, end_offset.min(chunk.lane_end));
                 let mut ledger = ledger.clone().write_owned().await;
-                let fold = move || {
+                let apply_chunk = move || {
                     Ok(chunk.apply_all(|origin, offset, value| ledger.apply(origin, offset, value).is_ok()))
                 };
-                if !run_blocking(fold).await?? {
+                if !run_blocking(apply_chunk).await?? {
                     return Ok(false);
                 }
             }
@@ -179,11 +179,11 @@ impl UsageMeter {
     /// blocked.
     fn check_reachable(&self, lane: Lane) -> Result<(), ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(()) };
-        let replicas = self.region().holders(shard);
-        if replicas.is_local || !replicas.others.is_empty() {
+        let replicas = self.region().readable_replicas(shard);
+        if replicas.is_locally_readable || !replicas.live_peers.is_empty() {
             Ok(())
         } else {
-            Err(self.reads().shard_unreachable(shard))
+            Err(self.reads().shard_unreachable_error(shard))
         }
     }
 }

@@ -16,9 +16,9 @@ pub struct LedgerSync {
     /// Number of sync requests made before this sync began.
     pub request_count: u64,
     /// The number of the last billing fact applied to the ledger.
-    pub last_fact: u64,
+    pub last_fact_number: u64,
     /// The time through which this region's usage windows are sealed.
-    pub watermark: Timestamp,
+    pub sealed_through: Timestamp,
     /// The regions whose lanes could not be read to the end, with the error for each.
     pub read_errors: BTreeMap<RegionId, ApiError>,
 }

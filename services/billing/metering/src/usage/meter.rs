@@ -13,17 +13,17 @@ use super::ledger_state::LedgerState;
 #[derive(Clone)]
 pub struct UsageMeter {
     gateway: Gateway,
-    bookkeeping: ErasedArc<LedgerState>,
+    ledger_state: ErasedArc<LedgerState>,
 }
 
 impl UsageMeter {
     pub fn new(gateway: Gateway) -> Self {
-        Self { gateway, bookkeeping: ErasedArc::new(LedgerState::default()) }
+        Self { gateway, ledger_state: ErasedArc::new(LedgerState::default()) }
     }
 
     /// Returns the same service, acting for the caller of `gateway`.
     pub fn with_gateway(&self, gateway: Gateway) -> Self {
-        Self { gateway, bookkeeping: self.bookkeeping.clone() }
+        Self { gateway, ledger_state: self.ledger_state.clone() }
     }
 
     pub fn gateway(&self) -> &Gateway {
@@ -35,7 +35,7 @@ impl UsageMeter {
     }
 
     pub fn ledger_state(&self) -> &LedgerState {
-        &self.bookkeeping
+        &self.ledger_state
     }
 }
 

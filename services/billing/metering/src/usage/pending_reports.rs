@@ -14,7 +14,7 @@ use meridian_gateway::publish::durability::FramePosition;
 
 /// Maximum bytes of reports kept in memory while only this region has stored them. The oldest are evicted first, and
 /// are then lost only if the region loses its disks.
-const MAX_STORED_BYTES: usize = 8 << 20;
+const MAX_UNMIRRORED_BYTES: usize = 8 << 20;
 
 /// Sets a saved shard reading's seq to 0, so that any other reading overrides its stored-bytes value. Needed because
 /// the shard may be shorter after a restore.
@@ -32,28 +32,28 @@ fn clear_reading_seq(report: Bytes) -> Bytes {
 #[derive(Debug, Default)]
 pub(super) struct PendingReports {
     unsent: VecDeque<Bytes>,
-    stored: VecDeque<(FramePosition, Bytes)>,
-    stored_bytes: usize,
+    unmirrored: VecDeque<(FramePosition, Bytes)>,
+    unmirrored_bytes: usize,
 }
 
 impl PendingReports {
     /// Decodes the output of [`PendingReports::encode`] as unsent reports. A truncated last report is ignored.
-    pub fn decode(mut saved: Bytes) -> Self {
-        let next = || {
-            let length = usize::try_from(saved.try_get_u32_le().ok()?).ok()?;
-            (1..=saved.len()).contains(&length).then(|| saved.split_to(length))
+    pub fn decode(mut file_bytes: Bytes) -> Self {
+        let next_report = || {
+            let length = usize::try_from(file_bytes.try_get_u32_le().ok()?).ok()?;
+            (1..=file_bytes.len()).contains(&length).then(|| file_bytes.split_to(length))
         };
-        Self { unsent: std::iter::from_fn(next).map(clear_reading_seq).collect(), ..Self::default() }
+        Self { unsent: std::iter::from_fn(next_report).map(clear_reading_seq).collect(), ..Self::default() }
     }
 
     /// Encodes all reports, oldest first. Each is a little-endian `u32` length followed by a `UsageFrame`.
     pub fn encode(&self) -> Vec<u8> {
-        let mut saved = Vec::new();
-        for report in self.stored.iter().map(|(_, report)| report).chain(&self.unsent) {
-            saved.put_u32_le(u32::try_from(report.len()).unwrap_or(u32::MAX));
-            saved.put_slice(report);
+        let mut file_bytes = Vec::new();
+        for report in self.unmirrored.iter().map(|(_, report)| report).chain(&self.unsent) {
+            file_bytes.put_u32_le(u32::try_from(report.len()).unwrap_or(u32::MAX));
+            file_bytes.put_slice(report);
         }
-        saved
+        file_bytes
     }
 
     /// Queues reports to be sent.
@@ -67,7 +67,7 @@ impl PendingReports {
 
     /// Returns the number of reports, both unsent and stored.
     pub fn count(&self) -> usize {
-        self.unsent.len() + self.stored.len()
+        self.unsent.len() + self.unmirrored.len()
     }
 
     /// Returns the oldest unsent reports that fit in one batch.
@@ -78,22 +78,22 @@ impl PendingReports {
     /// Records that the oldest `count` unsent reports are stored at `position`.
     pub fn mark_sent(&mut self, count: usize, position: FramePosition) {
         for report in self.unsent.drain(..count.min(self.unsent.len())) {
-            self.stored_bytes += report.len();
-            self.stored.push_back((position, report));
+            self.unmirrored_bytes += report.len();
+            self.unmirrored.push_back((position, report));
         }
     }
 
     /// Drops the oldest written reports that a second region has, or that exceed `MAX_UNMIRRORED_BYTES`. Returns how
     /// many were dropped.
     pub fn prune(&mut self, is_mirrored: impl Fn(FramePosition) -> bool) -> usize {
-        let before = self.stored.len();
-        while let Some((position, report)) = self.stored.front()
-            && (self.stored_bytes > MAX_STORED_BYTES || is_mirrored(*position))
+        let count_before = self.unmirrored.len();
+        while let Some((position, report)) = self.unmirrored.front()
+            && (self.unmirrored_bytes > MAX_UNMIRRORED_BYTES || is_mirrored(*position))
         {
-            self.stored_bytes -= report.len();
-            self.stored.pop_front();
+            self.unmirrored_bytes -= report.len();
+            self.unmirrored.pop_front();
         }
-        before - self.stored.len()
+        count_before - self.unmirrored.len()
     }
 }
 
@@ -115,13 +115,13 @@ mod tests {
         pending.mark_sent(1, position_at(9));
         assert_eq!(pending.prune(|position| position.seq <= Seq(8)), 1);
         assert_eq!((pending.next_batch(), pending.count()), (vec![Bytes::from("three")], 2));
-        let saved = Bytes::from(pending.encode());
-        assert_eq!(PendingReports::decode(saved.clone()).next_batch(), ["two", "three"]);
-        for cut in 0..saved.len() {
+        let file_bytes = Bytes::from(pending.encode());
+        assert_eq!(PendingReports::decode(file_bytes.clone()).next_batch(), ["two", "three"]);
+        for truncated_len in 0..file_bytes.len() {
             assert_eq!(
-                PendingReports::decode(saved.slice(..cut)).unsent_count(),
-                usize::from(cut >= 7),
-                "{cut}"
+                PendingReports::decode(file_bytes.slice(..truncated_len)).unsent_count(),
+                usize::from(truncated_len >= 7),
+                "{truncated_len}"
             );
         }
     }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_saved_reports() {
+    fn saved_reports_encoding_is_stable() {
         let mut pending = PendingReports::default();
         pending.add(["one", "three"].map(Bytes::from));
         assert_eq!(pending.encode(), b"\x03\0\0\0one\x05\0\0\0three");
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn size_limit_evicts_only_stored_reports() {
         let mut pending = PendingReports::default();
-        pending.add(std::iter::repeat_n(Bytes::from(vec![1; MAX_STORED_BYTES / 4]), 12));
+        pending.add(std::iter::repeat_n(Bytes::from(vec![1; MAX_UNMIRRORED_BYTES / 4]), 12));
         pending.mark_sent(6, position_at(1));
         assert_eq!((pending.prune(|_| false), pending.unsent_count(), pending.count()), (2, 6, 10));
     }

@@ -22,7 +22,7 @@ use crate::usage::writing::{MeteringContext, encode_frames, first_batch};
 struct LedShard {
     epoch: LeaderEpoch,
     /// The shard's applied seq, read before its lanes are scanned.
-    applied: Seq,
+    applied_seq: Seq,
     reader: Reader,
     /// The number of the newest billing fact at the last scan. `None` if there was no scan or it failed.
     last_scan_fact: Option<u64>,
@@ -42,12 +42,12 @@ impl LedShard {
         catalog: &Catalog,
     ) -> Option<BTreeSet<Lane>> {
         // Take the changes first, so that a lane that changes during a full scan is reported again.
-        let mut changed = index.changes().take(shard)?;
-        if self.last_scan_fact? != catalog.billing().last_fact() {
+        let mut changed_lanes = index.lane_changes().take_changed(shard)?;
+        if self.last_scan_fact? != catalog.billing().last_fact_number() {
             // A deleted stream's rows do not change until its events are dropped, so add its lanes explicitly.
-            changed.extend(self.non_empty_lanes.iter().filter(|lane| catalog.is_deleted(lane.stream)));
+            changed_lanes.extend(self.non_empty_lanes.iter().filter(|lane| catalog.is_deleted(lane.stream)));
         }
-        Some(changed)
+        Some(changed_lanes)
     }
 
     fn build_readings(
@@ -65,7 +65,7 @@ impl LedShard {
                 0 => self.non_empty_lanes.remove(lane),
                 _ => self.non_empty_lanes.insert(*lane),
             };
-            let skipped = index.changes().skipped(*lane).unwrap_or_default();
+            let unfetched_range = index.lane_changes().last_skipped_range(*lane).unwrap_or_default();
             readings.push(v1::LaneReading {
                 tenant: row.tenant.0,
                 stream: lane.stream.0,
@@ -74,39 +74,39 @@ impl LedShard {
                 bytes: row.bytes,
                 kept_bytes: retained_bytes,
                 predates: catalog.billing().predates_metering(lane.stream, lane.origin),
-                unfetched_from: skipped.start.min(row.bytes),
-                unfetched_to: skipped.end.min(row.bytes),
+                unfetched_from: unfetched_range.start.min(row.bytes),
+                unfetched_to: unfetched_range.end.min(row.bytes),
             });
         }
-        self.last_scan_fact = Some(catalog.billing().last_fact());
-        self.reader.scan(now, self.applied, readings)
+        self.last_scan_fact = Some(catalog.billing().last_fact_number());
+        self.reader.scan(now, self.applied_seq, readings)
     }
 }
 
 /// Takes usage readings of the shards that are due, or of all shards if `is_final`. A shard whose index rows cannot be
 /// read reports nothing, not even its progress. Blocks the thread.
 fn scan_shards(
-    led: &mut LedShards,
+    led_shards: &mut LedShards,
     index: &IndexReader,
     catalog: &Catalog,
     now: Timestamp,
-    is_last: bool,
+    is_final: bool,
 ) -> Vec<v1::UsageFrame> {
     let mut lanes: BTreeMap<ShardId, LaneRows> = BTreeMap::new();
-    let mut full_scan = BTreeSet::new();
-    for (&id, shard) in led.iter_mut().filter(|(_, shard)| is_last || shard.reader.is_due(now)) {
-        match shard.changed_lanes(id, index, catalog).map(|changed| read_rows(index, changed)) {
+    let mut full_scan_shards = BTreeSet::new();
+    for (&id, shard) in led_shards.iter_mut().filter(|(_, shard)| is_final || shard.reader.is_due(now)) {
+        match shard.changed_lanes(id, index, catalog).map(|changed_lanes| read_rows(index, changed_lanes)) {
             Some(Ok(rows)) => _ = lanes.insert(id, rows),
-            Some(Err(_)) | None => _ = full_scan.insert(id),
+            Some(Err(_)) | None => _ = full_scan_shards.insert(id),
         }
         shard.last_scan_fact = None;
     }
-    if !full_scan.is_empty() {
+    if !full_scan_shards.is_empty() {
         // Read all lanes once for all the shards, because the index orders its rows by stream and not by shard.
         match index.all_lanes() {
-            Ok(all) => {
-                lanes.extend(full_scan.iter().map(|id| (*id, Vec::new())));
-                for row in all.into_iter().filter(|(_, row)| full_scan.contains(&row.shard)) {
+            Ok(all_lanes) => {
+                lanes.extend(full_scan_shards.iter().map(|id| (*id, Vec::new())));
+                for row in all_lanes.into_iter().filter(|(_, row)| full_scan_shards.contains(&row.shard)) {
                     lanes.entry(row.1.shard).or_default().push(row);
                 }
             }
@@ -115,7 +115,7 @@ fn scan_shards(
     }
     let frames = lanes
         .into_iter()
-        .filter_map(|(id, rows)| Some(led.get_mut(&id)?.build_readings(rows, index, catalog, now)));
+        .filter_map(|(id, rows)| Some(led_shards.get_mut(&id)?.build_readings(rows, index, catalog, now)));
     frames.flatten().collect()
 }
 
@@ -129,61 +129,61 @@ impl UsageMeter {
     /// readings, including the final ones, so that they can be saved and their usage keeps its date.
     pub(super) async fn run_readings(
         &self,
-        metered: &MeteringContext,
+        context: &MeteringContext,
         saved_reports_sent: &CancellationToken,
     ) -> VecDeque<Bytes> {
-        let (mut led, mut unsent) = (LedShards::new(), VecDeque::new());
+        let (mut led_shards, mut unsent_frames) = (LedShards::new(), VecDeque::new());
         let shutdown = &self.ledger_state().final_report_due;
         // Usage is attributed to the first reading that reports it, so send the readings saved at the last shutdown
         // first.
         shutdown.run_until_cancelled(saved_reports_sent.cancelled()).await;
         loop {
-            let (now, is_last) = (self.clock().now(), shutdown.is_cancelled());
-            self.update_led_shards(metered, &mut led);
-            if is_last || led.values().any(|shard| shard.reader.is_due(now)) {
+            let (now, is_final) = (self.clock().now(), shutdown.is_cancelled());
+            self.update_led_shards(context, &mut led_shards);
+            if is_final || led_shards.values().any(|shard| shard.reader.is_due(now)) {
                 let (index, catalog) = (self.host().reader(), self.catalog().state());
                 let scan = tokio::task::spawn_blocking(move || {
                     let frames: Vec<Bytes> =
-                        encode_frames(scan_shards(&mut led, &index, &catalog, now, is_last)).collect();
-                    (led, frames)
+                        encode_frames(scan_shards(&mut led_shards, &index, &catalog, now, is_final)).collect();
+                    (led_shards, frames)
                 });
                 // A join error means that the node is shutting down.
                 let frames;
-                (led, frames) = scan.await.unwrap_or_default();
-                unsent.extend(frames);
+                (led_shards, frames) = scan.await.unwrap_or_default();
+                unsent_frames.extend(frames);
             }
-            if is_last {
-                return unsent;
+            if is_final {
+                return unsent_frames;
             }
-            let sending = async {
-                while !unsent.is_empty() {
-                    let batch = first_batch(&unsent);
-                    self.write_report(metered, &batch, unsent.len()).await;
-                    unsent.drain(..batch.len());
+            let send_and_wait = async {
+                while !unsent_frames.is_empty() {
+                    let batch = first_batch(&unsent_frames);
+                    self.write_report(context, &batch, unsent_frames.len()).await;
+                    unsent_frames.drain(..batch.len());
                 }
-                tokio::time::sleep(metered.until_next_poll(self.clock().now())).await;
+                tokio::time::sleep(context.until_next_poll(self.clock().now())).await;
             };
-            shutdown.run_until_cancelled(sending).await;
+            shutdown.run_until_cancelled(send_and_wait).await;
         }
     }
 
     /// Refreshes `led_shards`. A shard is included once this node leads it and has applied all its earlier commits.
-    fn update_led_shards(&self, metered: &MeteringContext, led: &mut LedShards) {
-        let mut previous = std::mem::take(led);
-        for handle in self.host().all() {
+    fn update_led_shards(&self, context: &MeteringContext, led_shards: &mut LedShards) {
+        let mut previously_led = std::mem::take(led_shards);
+        for handle in self.host().all_shards() {
             let (id, progress) = (handle.id, handle.progress());
-            let Some(epoch) = progress.leader_epoch.filter(|_| progress.ready) else { continue };
+            let Some(epoch) = progress.leader_epoch.filter(|_| progress.is_ready) else { continue };
             let shard =
-                previous.remove(&id).filter(|shard| shard.epoch == epoch).unwrap_or_else(|| LedShard {
+                previously_led.remove(&id).filter(|shard| shard.epoch == epoch).unwrap_or_else(|| LedShard {
                     epoch,
-                    applied: Seq::ZERO,
-                    reader: Reader::new(self.local_node().node, id, &metered.metering),
+                    applied_seq: Seq::ZERO,
+                    reader: Reader::new(self.local_node().node, id, &context.metering),
                     last_scan_fact: None,
                     non_empty_lanes: BTreeSet::new(),
                 });
-            led.insert(id, LedShard { applied: progress.applied, ..shard });
+            led_shards.insert(id, LedShard { applied_seq: progress.applied, ..shard });
         }
         let index = self.host().reader();
-        previous.into_keys().for_each(|shard| index.changes().unwatch(shard));
+        previously_led.into_keys().for_each(|shard| index.lane_changes().unwatch(shard));
     }
 }

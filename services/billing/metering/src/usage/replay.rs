@@ -6,23 +6,23 @@ use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered};
-use meridian_reads::lane_read::{LaneBatch, damaged};
+use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered_error};
+use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::routed_read::read_in_region;
 
 /// Bytes read from a lane at a time.
-const CHUNK_BYTES: usize = 1 << 20;
+const READ_CHUNK_BYTES: usize = 1 << 20;
 
 /// Consecutive batches of a lane, and the range of their offsets to apply.
 pub(super) struct LaneChunk {
     lane: Lane,
     batches: Vec<LaneBatch>,
-    from: Offset,
+    from_offset: Offset,
     /// The offset after the last one to apply.
-    pub next: Offset,
+    pub next_offset: Offset,
     /// The lane's end offset at the time of the read.
-    pub end: Offset,
+    pub lane_end: Offset,
 }
 
 impl LaneChunk {
@@ -31,11 +31,11 @@ impl LaneChunk {
     /// # Errors
     /// DAMAGED if a batch cannot be decoded.
     pub fn apply_all(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
-        for LaneBatch { base, batch, .. } in self.batches {
-            let records = decode(batch, &Limits::STORED).map_err(|error| damaged(self.lane, base, &error))?;
-            for (offset, record) in (base.0..).map(Offset).zip(records) {
+        for LaneBatch { base_offset, batch, .. } in self.batches {
+            let records = decode(batch, &Limits::STORED).map_err(|error| damaged_batch_error(self.lane, base_offset, &error))?;
+            for (offset, record) in (base_offset.0..).map(Offset).zip(records) {
                 let value = record.event.value.unwrap_or_default();
-                if (self.from..self.next).contains(&offset) && !apply(self.lane.origin, offset, &value) {
+                if (self.from_offset..self.next_offset).contains(&offset) && !apply(self.lane.origin, offset, &value) {
                     return Ok(false);
                 }
             }
@@ -52,27 +52,27 @@ impl UsageMeter {
     pub(super) async fn read_usage_chunk(
         &self,
         lane: Lane,
-        from: Offset,
+        from_offset: Offset,
         until: Offset,
     ) -> Result<Option<LaneChunk>, ApiError> {
-        if from >= until {
+        if from_offset >= until {
             return Ok(None);
         }
-        let (batches, end) = read_in_region(self.reads(), lane, from, CHUNK_BYTES).await?;
-        let mut next = from;
+        let (batches, lane_end) = read_in_region(self.reads(), lane, from_offset, READ_CHUNK_BYTES).await?;
+        let mut next_offset = from_offset;
         for batch in &batches {
-            if batch.base > next {
+            if batch.base_offset > next_offset {
                 let message = format!(
-                    "cannot compute invoices: this region is missing usage frames {next} to {} from \
+                    "cannot compute invoices: this region is missing usage frames {next_offset} to {} from \
                      origin {}; send the request to another region",
-                    batch.base.0 - 1,
+                    batch.base_offset.0 - 1,
                     self.catalog().state().origin_name(lane.origin)
                 );
                 return Err(ApiError::new(Reason::Damaged, message));
             }
-            next = batch.next();
+            next_offset = batch.next_offset();
         }
-        Ok((next > from).then(|| LaneChunk { lane, batches, from, next: next.min(until), end }))
+        Ok((next_offset > from_offset).then(|| LaneChunk { lane, batches, from_offset, next_offset: next_offset.min(until), lane_end }))
     }
 
     /// Rebuilds the ledger from the first frame up to `cut`. `observe` is called with each entry that a frame adds.
@@ -86,43 +86,43 @@ impl UsageMeter {
         observe: fn(&mut W, LedgerEvent),
     ) -> Result<(Ledger, W), ApiError> {
         self.check_readable()?;
-        let metered = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered)?;
-        let mut ends = Vec::new();
+        let context = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered_error)?;
+        let mut cut_ends = Vec::new();
         for lane in &cut.lanes {
-            ends.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
+            cut_ends.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
         }
         // Sort by origin, because a region's incarnations must be applied in order.
-        ends.sort_unstable();
+        cut_ends.sort_unstable();
         // Keep the lock guard with the ledger, so that the blocking thread still holds the lock if the caller is
         // cancelled.
         let lock = self.ledger_state().rebuild_lock.clone().lock_owned().await;
         let mut replay_state = (Ledger::default(), observer, lock);
-        for (origin, end) in ends {
-            let mut next = Offset::ZERO;
-            while let Some(chunk) = self.read_usage_chunk(metered.lane(origin), next, end).await? {
-                next = chunk.next;
-                let fold = move || {
+        for (origin, end) in cut_ends {
+            let mut next_offset = Offset::ZERO;
+            while let Some(chunk) = self.read_usage_chunk(context.lane(origin), next_offset, end).await? {
+                next_offset = chunk.next_offset;
+                let apply_chunk = move || {
                     let (ledger, observer, _) = &mut replay_state;
-                    let applied = chunk.apply_all(|origin, offset, value| {
+                    let apply_result = chunk.apply_all(|origin, offset, value| {
                         ledger
-                            .apply_watched(origin, offset, value, &mut |entry| observe(observer, entry))
+                            .apply_with_watcher(origin, offset, value, &mut |entry| observe(observer, entry))
                             .is_ok()
                     });
-                    Ok(applied.map(|is_in_order| is_in_order.then_some(replay_state)))
+                    Ok(apply_result.map(|is_in_order| is_in_order.then_some(replay_state)))
                 };
-                replay_state = run_blocking(fold).await??.ok_or_else(out_of_order_error)?;
+                replay_state = run_blocking(apply_chunk).await??.ok_or_else(out_of_order_error)?;
             }
-            if next < end {
-                return Err(self.incomplete_cut_error(origin, next, end));
+            if next_offset < end {
+                return Err(self.incomplete_cut_error(origin, next_offset, end));
             }
         }
         Ok((replay_state.0, replay_state.1))
     }
 
-    fn incomplete_cut_error(&self, origin: Origin, available: Offset, required: Offset) -> ApiError {
+    fn incomplete_cut_error(&self, origin: Origin, available_end: Offset, required_end: Offset) -> ApiError {
         let message = format!(
-            "cannot compute the invoice yet: it needs {required} usage frames from origin {}, but region \
-             {} has only {available}. Try again, or send the request to the region that sealed the invoice",
+            "cannot compute the invoice yet: it needs {required_end} usage frames from origin {}, but region \
+             {} has only {available_end}. Try again, or send the request to the region that sealed the invoice",
             self.catalog().state().origin_name(origin),
             self.local_node().region
         );

@@ -9,18 +9,18 @@ use crate::usage::meter::UsageMeter;
 use crate::usage::writing::MeteringContext;
 
 /// How long a stopping node waits for its final report to be written or saved.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl UsageMeter {
     /// Waits until the catalog enables metering, then runs the metering tasks until the node stops.
     pub async fn run_metering(self) {
-        let mut changed = self.catalog().watch_applied();
-        let metered = loop {
-            changed.mark_unchanged();
-            if let Some(metered) = MeteringContext::from_catalog(&self.catalog().state()) {
-                break metered;
+        let mut catalog_changes = self.catalog().watch_applied();
+        let context = loop {
+            catalog_changes.mark_unchanged();
+            if let Some(context) = MeteringContext::from_catalog(&self.catalog().state()) {
+                break context;
             }
-            if changed.changed().await.is_err() {
+            if catalog_changes.changed().await.is_err() {
                 return;
             }
         };
@@ -28,10 +28,10 @@ impl UsageMeter {
             (CancellationToken::new(), oneshot::channel());
         // Boxed, so that a node without metering does not allocate these futures.
         tokio::join!(
-            Box::pin(self.run_counter_reports(&metered, &saved_reports_sent, last_readings)),
-            Box::pin(async { _ = readings_tx.send(self.run_readings(&metered, &saved_reports_sent).await) }),
-            Box::pin(self.run_ledger_reader(&metered)),
-            Box::pin(self.run_usage_writer(&metered)),
+            Box::pin(self.run_counter_reports(&context, &saved_reports_sent, last_readings)),
+            Box::pin(async { _ = readings_tx.send(self.run_readings(&context, &saved_reports_sent).await) }),
+            Box::pin(self.run_ledger_reader(&context)),
+            Box::pin(self.run_usage_writer(&context)),
         );
     }
 
@@ -42,7 +42,7 @@ impl UsageMeter {
             return;
         }
         self.ledger_state().final_report_due.cancel();
-        if tokio::time::timeout(FINISH_TIMEOUT, self.ledger_state().final_report_stored.cancelled())
+        if tokio::time::timeout(FINAL_REPORT_TIMEOUT, self.ledger_state().final_report_stored.cancelled())
             .await
             .is_err()
         {

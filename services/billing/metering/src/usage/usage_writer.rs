@@ -28,26 +28,26 @@ impl UsageMeter {
     }
 
     /// Acts as the usage writer whenever this node leads the usage shard. Never returns.
-    pub(super) async fn run_usage_writer(&self, metered: &MeteringContext) {
+    pub(super) async fn run_usage_writer(&self, context: &MeteringContext) {
         tokio::join!(
-            self.run_writer_loop(metered),
-            self.prune_published_facts(metered),
-            self.update_writer_metrics(metered)
+            self.run_writer_loop(context),
+            self.prune_published_facts(context),
+            self.update_writer_metrics(context)
         );
     }
 
     /// Returns the region's usage shard and its leader epoch, if this node leads it.
-    fn led_usage_shard(&self, metered: &MeteringContext) -> Option<(ShardHandle, LeaderEpoch)> {
-        let shard = self.host().local_shard_id(metered.stream.id, Partition(0));
+    fn led_usage_shard(&self, context: &MeteringContext) -> Option<(ShardHandle, LeaderEpoch)> {
+        let shard = self.host().local_shard_id(context.usage_stream.id, Partition(0));
         let Route::Local(handle) = self.region().route(shard) else { return None };
         let epoch = handle.progress().leader_epoch?;
         Some((handle, epoch))
     }
 
-    async fn run_writer_loop(&self, metered: &MeteringContext) {
+    async fn run_writer_loop(&self, context: &MeteringContext) {
         loop {
-            if let Some((shard, epoch)) = self.led_usage_shard(metered)
-                && let Err(error) = self.write_while_leading(metered, &shard, epoch).await
+            if let Some((shard, epoch)) = self.led_usage_shard(context)
+                && let Err(error) = self.write_while_leading(context, &shard, epoch).await
             {
                 tracing::debug!(%error, "failed to write billing changes and window seals");
             }
@@ -59,25 +59,25 @@ impl UsageMeter {
     /// from the lane's contents.
     async fn write_while_leading(
         &self,
-        metered: &MeteringContext,
+        context: &MeteringContext,
         shard: &ShardHandle,
         epoch: LeaderEpoch,
     ) -> Result<(), ApiError> {
         let (mut writer, started) = (UsageWriter::default(), Instant::now());
-        let mut changed = self.catalog().watch_applied();
-        let mut written = Seq::ZERO;
-        while self.led_usage_shard(metered).is_some_and(|(_, current_epoch)| current_epoch == epoch) {
-            changed.mark_unchanged();
+        let mut catalog_changes = self.catalog().watch_applied();
+        let mut written_seq = Seq::ZERO;
+        while self.led_usage_shard(context).is_some_and(|(_, current_epoch)| current_epoch == epoch) {
+            catalog_changes.mark_unchanged();
             // Wait until the last write is readable, because a batch is acknowledged a moment before it can be read.
             let _ = tokio::time::timeout(
                 APPLY_TIMEOUT,
-                shard.watch().wait_for(|progress| progress.applied >= written),
+                shard.watch_progress().wait_for(|progress| progress.applied >= written_seq),
             )
             .await;
             if let Some(error) = self.refresh_ledger().await.read_errors.remove(&shard.id.origin.region) {
                 return Err(error);
             }
-            let (view, now) = (self.writer_view(metered, started), self.clock().now());
+            let (view, now) = (self.writer_view(context, started), self.clock().now());
             let frames: Vec<Bytes>;
             (writer, frames) = self
                 .with_ledger(move |ledger| {
@@ -85,30 +85,30 @@ impl UsageMeter {
                     (writer, frames)
                 })
                 .await?;
-            let mut remaining = &frames[..];
-            while !remaining.is_empty() {
-                let batch = first_batch(remaining);
-                written = self.write_usage(metered, &batch).await?.seq;
-                remaining = &remaining[batch.len()..];
+            let mut unwritten_frames = &frames[..];
+            while !unwritten_frames.is_empty() {
+                let batch = first_batch(unwritten_frames);
+                written_seq = self.write_usage(context, &batch).await?.seq;
+                unwritten_frames = &unwritten_frames[batch.len()..];
             }
-            let poll_delay = metered.until_next_poll(self.clock().now());
-            if let Ok(Err(_)) = tokio::time::timeout(poll_delay, changed.changed()).await {
-                return Err(self.not_ready());
+            let poll_delay = context.until_next_poll(self.clock().now());
+            if let Ok(Err(_)) = tokio::time::timeout(poll_delay, catalog_changes.changed()).await {
+                return Err(self.not_ready_error());
             }
         }
         Ok(())
     }
 
-    fn writer_view(&self, metered: &MeteringContext, started: Instant) -> UsageWriterView {
+    fn writer_view(&self, context: &MeteringContext, started: Instant) -> UsageWriterView {
         let state = self.catalog().state();
         UsageWriterView {
             node: self.local_node().node,
             origin: self.host().local_origin(),
-            metering: metered.metering,
+            metering: context.metering,
             nodes: state.remaining_nodes(&self.local_node().region).into_iter().collect(),
             shards: self.region().placement().shards().map(|(shard, _)| shard).collect(),
-            outbox: state.billing().pending_facts().cloned().collect(),
-            last_fact: state.billing().last_fact(),
+            pending_facts: state.billing().pending_facts().cloned().collect(),
+            last_fact_number: state.billing().last_fact_number(),
             elapsed: started.elapsed(),
         }
     }
@@ -116,26 +116,26 @@ impl UsageMeter {
     /// Removes billing facts from the catalog once two regions have them. It suffices to wait until a second region has
     /// this region's whole usage lane, because any fact in the ledger is either in that lane or came from another
     /// region.
-    async fn prune_published_facts(&self, metered: &MeteringContext) {
-        let mut pending: Option<(u64, FramePosition)> = None;
+    async fn prune_published_facts(&self, context: &MeteringContext) {
+        let mut awaiting_mirror: Option<(u64, FramePosition)> = None;
         loop {
-            tokio::time::sleep(metered.until_next_poll(self.clock().now())).await;
-            let first = self.catalog().state().billing().pending_facts().next().map(|fact| fact.number);
-            let (Some(first), Some((shard, _))) = (first, self.led_usage_shard(metered)) else {
-                pending = None;
+            tokio::time::sleep(context.until_next_poll(self.clock().now())).await;
+            let first_pending_fact = self.catalog().state().billing().pending_facts().next().map(|fact| fact.number);
+            let (Some(first_pending_fact), Some((shard, _))) = (first_pending_fact, self.led_usage_shard(context)) else {
+                awaiting_mirror = None;
                 continue;
             };
-            let (through, end) = *pending.get_or_insert_with(|| {
-                let facts = self.ledger_state().last_sync.borrow().last_fact;
-                (facts, FramePosition { shard: shard.id, seq: shard.progress().appended })
+            let (last_written_fact, lane_end) = *awaiting_mirror.get_or_insert_with(|| {
+                let last_applied_fact = self.ledger_state().last_sync.borrow().last_fact_number;
+                (last_applied_fact, FramePosition { shard: shard.id, seq: shard.progress().appended })
             });
-            if through < first {
-                pending = None;
-            } else if self.is_in_second_region(end) {
-                pending = None;
+            if last_written_fact < first_pending_fact {
+                awaiting_mirror = None;
+            } else if self.is_in_second_region(lane_end) {
+                awaiting_mirror = None;
                 if let Err(error) = self
                     .gateway()
-                    .propose_change(Change::billing(BillingChange::Published(through), None))
+                    .propose_change(Change::billing(BillingChange::Published(last_written_fact), None))
                     .await
                 {
                     tracing::debug!(%error, "failed to remove published billing changes from the catalog");
@@ -146,25 +146,25 @@ impl UsageMeter {
 
     /// Keeps the usage writer's flag and metric up to date. Runs separately from the writing loops, because those may
     /// be blocked exactly when the metric matters.
-    async fn update_writer_metrics(&self, metered: &MeteringContext) {
+    async fn update_writer_metrics(&self, context: &MeteringContext) {
         loop {
-            let (is_usage_writer, now) = (self.led_usage_shard(metered).is_some(), self.clock().now());
+            let (is_usage_writer, now) = (self.led_usage_shard(context).is_some(), self.clock().now());
             self.ledger_state().is_usage_writer.store(is_usage_writer, Ordering::Relaxed);
             // Until the node has read the usage stream once, it does not know which usage windows are sealed.
-            let sealed = Some(self.ledger_state().last_sync.borrow())
-                .filter(|pass| pass.request_count > 0)
-                .map(|pass| pass.watermark);
-            let unsealed =
-                sealed.filter(|_| is_usage_writer).map(|sealed| unsealed_seconds(metered, sealed, now));
-            self.metrics().usage_unsealed_seconds.set(unsealed);
-            tokio::time::sleep(metered.until_next_poll(now)).await;
+            let sealed_through = Some(self.ledger_state().last_sync.borrow())
+                .filter(|sync_result| sync_result.request_count > 0)
+                .map(|sync_result| sync_result.sealed_through);
+            let unsealed_secs =
+                sealed_through.filter(|_| is_usage_writer).map(|sealed_through| unsealed_seconds(context, sealed_through, now));
+            self.metrics().usage_unsealed_seconds.set(unsealed_secs);
+            tokio::time::sleep(context.until_next_poll(now)).await;
         }
     }
 }
 
 /// Returns the seconds since the end of the first usage window after `sealed_through`.
-fn unsealed_seconds(metered: &MeteringContext, sealed: Timestamp, now: Timestamp) -> u64 {
-    let (open_since_ms, window) =
-        (sealed.0.max(metered.metering.since_ms), metered.metering.window_ms.max(1));
-    now.0.saturating_sub((open_since_ms - open_since_ms % window).saturating_add(window)) / 1000
+fn unsealed_seconds(context: &MeteringContext, sealed_through: Timestamp, now: Timestamp) -> u64 {
+    let (open_since_ms, window_ms) =
+        (sealed_through.0.max(context.metering.since_ms), context.metering.window_ms.max(1));
+    now.0.saturating_sub((open_since_ms - open_since_ms % window_ms).saturating_add(window_ms)) / 1000
 }

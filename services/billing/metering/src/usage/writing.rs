@@ -16,10 +16,10 @@ use meridian_gateway::publish::durability::FramePosition;
 use meridian_gateway::system_events::publish_system_events;
 
 /// Maximum size of a batch, unless it consists of a single larger frame.
-const MAX_BATCH_BYTES: usize = 512 << 10;
+const MAX_USAGE_BATCH_BYTES: usize = 512 << 10;
 /// Timeout for writing usage frames. Deliberately long, because an abandoned write may still be stored and the retry
 /// then duplicates it.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+const USAGE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long sealing an invoice waits for a second region to mirror the invoice's usage frames.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed metering operation is retried.
@@ -34,30 +34,30 @@ pub(super) struct MeteringContext {
     /// When metering started, and the length of its usage windows.
     pub metering: v1::Metering,
     /// The `system/usage` stream.
-    pub stream: Arc<StreamRow>,
+    pub usage_stream: Arc<StreamRow>,
 }
 
 impl MeteringContext {
     /// Returns `None` if metering has not been started.
     pub fn from_catalog(state: &Catalog) -> Option<Self> {
-        Some(Self { metering: *state.billing().metering()?, stream: state.usage_stream()?.clone() })
+        Some(Self { metering: *state.billing().metering()?, usage_stream: state.usage_stream()?.clone() })
     }
 
     /// Returns an origin's lane of the usage stream.
     pub fn lane(&self, origin: Origin) -> Lane {
-        Lane { stream: self.stream.id, partition: Partition(0), origin }
+        Lane { stream: self.usage_stream.id, partition: Partition(0), origin }
     }
 
     /// Returns the time until the next poll. A poll always falls on the end of each window.
     pub fn until_next_poll(&self, now: Timestamp) -> Duration {
         let interval_ms = (self.metering.window_ms / POLLS_PER_WINDOW).clamp(1, MAX_POLL_INTERVAL_MS);
-        let window = self.metering.window_ms.max(1);
-        Duration::from_millis((interval_ms - now.0 % interval_ms).min(window - now.0 % window))
+        let window_ms = self.metering.window_ms.max(1);
+        Duration::from_millis((interval_ms - now.0 % interval_ms).min(window_ms - now.0 % window_ms))
     }
 }
 
 /// Builds the error for a cluster in which metering has not been started.
-pub(crate) fn not_metered() -> ApiError {
+pub(crate) fn not_metered_error() -> ApiError {
     ApiError::new(Reason::NotMetered, "usage is not metered; start metering with `meridian billing start`")
 }
 
@@ -69,12 +69,12 @@ pub(super) fn encode_frames(frames: impl IntoIterator<Item = v1::UsageFrame>) ->
 /// Returns the leading frames that fit in one batch.
 pub(super) fn first_batch<'a>(frames: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
     let mut bytes = 0;
-    let fits = |frame: &&Bytes| {
+    let fits_in_batch = |frame: &&Bytes| {
         let is_first = bytes == 0;
         bytes += frame.len();
-        is_first || bytes <= MAX_BATCH_BYTES
+        is_first || bytes <= MAX_USAGE_BATCH_BYTES
     };
-    frames.into_iter().take_while(fits).cloned().collect()
+    frames.into_iter().take_while(fits_in_batch).cloned().collect()
 }
 
 fn last_offset_in_cut(cut: &v1::UsageCut, origin: Origin) -> Option<Offset> {
@@ -106,16 +106,16 @@ impl UsageMeter {
     /// Fails if the region has no disk space or no leader. The batch may have been stored anyway.
     pub(super) async fn write_usage(
         &self,
-        metered: &MeteringContext,
+        context: &MeteringContext,
         batch: &[Bytes],
     ) -> Result<FramePosition, ApiError> {
         let timestamp = self.clock().now();
         let event = |frame: &Bytes| Event { value: Some(frame.clone()), timestamp, ..Event::default() };
         publish_system_events(
             self.gateway(),
-            &metered.stream,
+            &context.usage_stream,
             batch.iter().map(event).collect(),
-            WRITE_TIMEOUT,
+            USAGE_WRITE_TIMEOUT,
         )
         .await
     }
@@ -124,13 +124,13 @@ impl UsageMeter {
     /// `pending_frames`.
     pub(super) async fn write_report(
         &self,
-        metered: &MeteringContext,
+        context: &MeteringContext,
         batch: &[Bytes],
         pending_frames: usize,
     ) -> FramePosition {
         let mut gauge_guard = None;
         loop {
-            match self.write_usage(metered, batch).await {
+            match self.write_usage(context, batch).await {
                 Ok(position) => return position,
                 Err(error) => tracing::debug!(%error, "failed to report usage; will retry"),
             }
@@ -143,12 +143,12 @@ impl UsageMeter {
 
     /// Returns whether a second region has `frame`, or the cluster has only one region.
     pub(super) fn is_in_second_region(&self, frame: FramePosition) -> bool {
-        !self.durable_board().regions_with(frame.shard, frame.seq).is_empty() || self.is_only_region()
+        !self.durable_marks().regions_with_frame(frame.shard, frame.seq).is_empty() || self.is_only_region()
     }
 
     fn is_only_region(&self) -> bool {
-        let home = self.host().local_origin().region;
-        self.catalog().state().nodes().all(|node| node.region == home)
+        let local_region = self.host().local_origin().region;
+        self.catalog().state().nodes().all(|node| node.region == local_region)
     }
 
     /// Waits until a second region has this region's usage lane up to `cut`. The cut's other lanes need no wait,
@@ -157,12 +157,12 @@ impl UsageMeter {
     /// # Errors
     /// NOT_READY if no other region has the lane within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
     pub(crate) async fn wait_for_cut_mirrored(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
-        let home = self.host().local_origin();
-        let last = cut.and_then(|cut| last_offset_in_cut(cut, home)).filter(|_| !self.is_only_region());
-        let Some(last) = last else { return Ok(()) };
-        let lane = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered)?.lane(home);
+        let local_origin = self.host().local_origin();
+        let last_offset = cut.and_then(|cut| last_offset_in_cut(cut, local_origin)).filter(|_| !self.is_only_region());
+        let Some(last_offset) = last_offset else { return Ok(()) };
+        let lane = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered_error)?.lane(local_origin);
         let region = &self.local_node().region;
-        let reason = match self.gateway().find_frame(lane, last).await? {
+        let reason = match self.gateway().find_frame(lane, last_offset).await? {
             Some((frame, _)) => {
                 self.gateway().wait_for_regions(frame, 2, Instant::now() + MIRROR_TIMEOUT).await;
                 if self.is_in_second_region(frame) {
@@ -192,7 +192,7 @@ mod tests {
         };
         assert_eq!(batch_len(&[]), 0);
         assert_eq!(batch_len(&[1, 2, 3]), 3);
-        assert_eq!(batch_len(&[MAX_BATCH_BYTES - 1, 1, 1]), 2);
-        assert_eq!(batch_len(&[MAX_BATCH_BYTES + 1, 1]), 1);
+        assert_eq!(batch_len(&[MAX_USAGE_BATCH_BYTES - 1, 1, 1]), 2);
+        assert_eq!(batch_len(&[MAX_USAGE_BATCH_BYTES + 1, 1]), 1);
     }
 }

@@ -2,29 +2,29 @@
 
 use meridian_rating::Card;
 
-use crate::support::{card, card_with_price, manual_cards};
+use crate::support::{parse_card, card_with_price, manual_cards};
 
 #[test]
 fn equivalent_spellings_parse_to_same_card() {
-    let plain = card(&card_with_price("price = 0.1\nfree = 1000"));
+    let canonical_card = parse_card(&card_with_price("price = 0.1\nfree = 1000"));
     for text in [
         format!("\u{feff}{}", card_with_price("price = 0.1\nfree = 1000").replace('\n', "\r\n")),
         card_with_price("price = \"0.10\"\nfree = '1000'").replace("2026-01-01", "\"2026-01-01\""),
         card_with_price("price = 1e-1 # ten cents\nfree = 1_000\nmodel = \"flat\"").replace("USD", "usd"),
         card_with_price("price = +0.1\nfree = 1000.0").replace("[[period]]", "[period]"),
     ] {
-        assert_eq!(card(&text), plain, "{text}");
+        assert_eq!(parse_card(&text), canonical_card, "{text}");
     }
     // These two prices would be equal as floats.
-    assert_ne!(card(&card_with_price("price = 0.100000000000000001")), card(&card_with_price("price = 0.1")));
+    assert_ne!(parse_card(&card_with_price("price = 0.100000000000000001")), parse_card(&card_with_price("price = 0.1")));
 }
 
 #[test]
 fn accepts_stripe_and_lago_tier_syntax() {
-    let tiers = |tiers: &str| card(&card_with_price(&format!("model = \"graduated\"\ntiers = [{tiers}]")));
-    let plain = tiers("{ up_to = 10, price = 2 }, { price = 1 }");
-    assert_eq!(tiers("{ up_to = 10, price = 2 }, { up_to = inf, price = 1 }"), plain);
-    assert_eq!(tiers("{ from = 0, up_to = 10, price = 2 }, { from = 10, price = 1 }"), plain);
+    let tiers = |tiers: &str| parse_card(&card_with_price(&format!("model = \"graduated\"\ntiers = [{tiers}]")));
+    let canonical_card = tiers("{ up_to = 10, price = 2 }, { price = 1 }");
+    assert_eq!(tiers("{ up_to = 10, price = 2 }, { up_to = inf, price = 1 }"), canonical_card);
+    assert_eq!(tiers("{ from = 0, up_to = 10, price = 2 }, { from = 10, price = 1 }"), canonical_card);
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn errors_have_line_number_and_remedy() {
     let dated_amount = |kind: &str, name: &str, from: &str, until: &str| {
         format!("[[{kind}]]\nname = \"{name}\"\namount = 5\nfrom = {from}\nuntil = {until}\n")
     };
-    let year = dated_amount("commitment", "a", "2026-01-01", "2026-12-31");
+    let year_commitment = dated_amount("commitment", "a", "2026-01-01", "2026-12-31");
     let credit = dated_amount("credit", "a", "2026-01-01", "2026-12-31");
     for (text, line, expected) in [
         (String::new(), 1, "requires `currency`; for example, add"),
@@ -103,9 +103,9 @@ fn errors_have_line_number_and_remedy() {
         (two_periods("until = 2025-01-01", "2026-02-01"), 4, "is before `from`"),
         (two_periods("", "\"2026-02-30\""), 6, "2026-02 has 28 days"),
         (two_periods("", "2026-02-01T00:00:00Z"), 6, "invalid date"),
-        (with_extra(&year.replace("12-31", "12-30")), 12, "set `until = 2026-12-31`"),
+        (with_extra(&year_commitment.replace("12-31", "12-30")), 12, "set `until = 2026-12-31`"),
         (
-            with_extra(&(year + &dated_amount("commitment", "b", "2026-12-01", "2027-01-31"))),
+            with_extra(&(year_commitment + &dated_amount("commitment", "b", "2026-12-01", "2027-01-31"))),
             16,
             "overlapping commitments: commitment \"a\"",
         ),
@@ -127,12 +127,12 @@ fn truncated_file_does_not_panic() {
 }
 
 #[test]
-fn only_unbilled_months_may_change() {
+fn rate_card_edit_may_change_only_unbilled_months() {
     let text = manual_cards()[1];
-    let change = |from: &str, to: &str, billed: &str| {
+    let check_edit = |from: &str, to: &str, billed_month: &str| {
         assert!(text.contains(from), "{from}");
         let result =
-            card(text).check_unchanged_through(&card(&text.replacen(from, to, 1)), billed.parse().unwrap());
+            parse_card(text).check_unchanged_through(&parse_card(&text.replacen(from, to, 1)), billed_month.parse().unwrap());
         result.map_err(|error| error.to_string())
     };
     for (from, to, allowed_through, expected) in [
@@ -148,16 +148,16 @@ fn only_unbilled_months_may_change() {
             "the prices are removed on 2026-09-01",
         ),
     ] {
-        assert_eq!(change(from, to, allowed_through), Ok(()));
-        let next = allowed_through.parse::<meridian_rating::Month>().unwrap().next();
-        let error = change(from, to, &next.to_string()).unwrap_err();
+        assert_eq!(check_edit(from, to, allowed_through), Ok(()));
+        let next_month = allowed_through.parse::<meridian_rating::Month>().unwrap().next();
+        let error = check_edit(from, to, &next_month.to_string()).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
-    assert!(change("EUR", "USD", "2026-01").unwrap_err().contains("create a separate rate card"));
-    assert_eq!(change("Example Ltd", "Example plc", "2027-01"), Ok(()));
-    assert_eq!(change("price = 0.08", "price = \"0.080\"", "2027-01"), Ok(()));
-    assert_eq!(change("[[period]]", "[[period]]\nfrom = 2025-01-01\n[[period]]", "2027-01"), Ok(()));
+    assert!(check_edit("EUR", "USD", "2026-01").unwrap_err().contains("create a separate rate card"));
+    assert_eq!(check_edit("Example Ltd", "Example plc", "2027-01"), Ok(()));
+    assert_eq!(check_edit("price = 0.08", "price = \"0.080\"", "2027-01"), Ok(()));
+    assert_eq!(check_edit("[[period]]", "[[period]]\nfrom = 2025-01-01\n[[period]]", "2027-01"), Ok(()));
     assert!(
-        change("[[period]]", "[[period]]\nfrom = 2025-01-01\nminimum = 1\n[[period]]", "2027-01").is_err()
+        check_edit("[[period]]", "[[period]]\nfrom = 2025-01-01\nminimum = 1\n[[period]]", "2027-01").is_err()
     );
 }

@@ -1,33 +1,33 @@
 //! Rating examples whose amounts are calculated by hand in the comments.
 
 use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
-use meridian_rating::{CarryOver, Item, MonthUsage, RateError, Terms};
+use meridian_rating::{CarryOver, ChargeItem, MonthUsage, RateError, Terms};
 
-use crate::support::{GIB, amounts, card, card_with_price, manual_cards, rate, total, try_rate};
+use crate::support::{GIB, amounts, parse_card, card_with_price, manual_cards, rate, total, try_rate};
 
 /// Returns the cost in cents of `requests` requests in one month.
 fn cost_in_cents(price: &str, requests: u128) -> i128 {
-    total(&rate(&card(&card_with_price(price)), "2026-01", &[(Requests, "us", "05", requests)])).0
+    total(&rate(&parse_card(&card_with_price(price)), "2026-01", &[(Requests, "us", "05", requests)])).0
 }
 
 #[test]
 fn manual_examples_are_correct() {
-    let [short, full] = manual_cards()[..] else { panic!("the manual has two cards") };
-    assert_eq!(amounts(&rate(&card(short), "2026-01", &[(Ingress, "us", "01", 3 * GIB)])), [15]);
-    let month = GIB * 31 * 86_400;
-    let used = [
+    let [short_card, full_card] = manual_cards()[..] else { panic!("the manual has two cards") };
+    assert_eq!(amounts(&rate(&parse_card(short_card), "2026-01", &[(Ingress, "us", "01", 3 * GIB)])), [15]);
+    let gib_month = GIB * 31 * 86_400;
+    let usage_rows = [
         (Ingress, "us", "01", 1_000 * GIB),
         (Ingress, "eu", "31", 510 * GIB),
         (Egress, "us", "09", 6_000 * GIB),
-        (Storage, "us", "09", 150 * month),
-        (Storage, "ap", "09", 50 * month),
-        (Storage, "eu", "09", 15 * month),
+        (Storage, "us", "09", 150 * gib_month),
+        (Storage, "ap", "09", 50 * gib_month),
+        (Storage, "eu", "09", 15 * gib_month),
         (Requests, "us", "09", 21_000_000),
     ];
-    let charges = rate(&card(full), "2026-01", &used);
+    let charges = rate(&parse_card(full_card), "2026-01", &usage_rows);
     assert_eq!(amounts(&charges), [7_000, 10_000, 1_600, 142, 1_200, -10_000]);
-    assert_eq!(charges[0].steps, ["10 GiB free", "tier 1: 1000 GiB × 0.05", "tier 2: 500 GiB × 0.04"]);
-    assert_eq!(charges[3].item, Item::Usage(Storage, Some("eu".to_owned())));
+    assert_eq!(charges[0].pricing_steps, ["10 GiB free", "tier 1: 1000 GiB × 0.05", "tier 2: 500 GiB × 0.04"]);
+    assert_eq!(charges[3].item, ChargeItem::Usage(Storage, Some("eu".to_owned())));
 }
 
 #[test]
@@ -35,14 +35,14 @@ fn rounds_half_to_even_exactly() {
     assert_eq!([1, 3, 5, 7].map(|count| cost_in_cents("price = 0.005", count)), [0, 2, 2, 4]);
     assert_eq!(cost_in_cents("price = 0.005000000000000001", 1), 1);
     // At 10⁻¹⁸ dollars per PB, one byte beyond half a cent's worth adds 10⁻³³ dollars and must round up.
-    let tiny = card(
+    let tiny_price_card = parse_card(
         &card_with_price("price = 1e-18")
             .replace("\"requests\"", "\"egress\"")
             .replace("\"request\"", "\"PB\""),
     );
-    let half = 5 * 10u128.pow(30);
+    let half_cent_bytes = 5 * 10u128.pow(30);
     assert_eq!(
-        [half, half + 1].map(|bytes| total(&rate(&tiny, "2026-01", &[(Egress, "us", "01", bytes)])).0),
+        [half_cent_bytes, half_cent_bytes + 1].map(|bytes| total(&rate(&tiny_price_card, "2026-01", &[(Egress, "us", "01", bytes)])).0),
         [0, 1]
     );
     // Two tiers of 0.4 cents each are rounded together.
@@ -55,7 +55,7 @@ fn rounds_half_to_even_exactly() {
 #[test]
 fn each_currency_is_rounded_to_its_own_unit() {
     let cost = |code| {
-        let card = card(&card_with_price("price = 2.4995").replace("USD", code));
+        let card = parse_card(&card_with_price("price = 2.4995").replace("USD", code));
         card.currency().format(total(&rate(&card, "2026-01", &[(Requests, "us", "01", 1)])))
     };
     assert_eq!(["JPY", "USD", "KWD"].map(cost), ["2", "2.50", "2.500"]);
@@ -82,10 +82,10 @@ fn partial_package_is_charged_in_full() {
 
 #[test]
 fn usage_accumulates_across_mid_month_price_change() {
-    let rate_both_periods = |before: &str, after: &str| {
-        let later = card_with_price(after).replace("currency = \"USD\"\n", "").replace("01-01", "01-16");
-        let used = [(Requests, "us", "15", 70), (Requests, "eu", "16", 70)];
-        amounts(&rate(&card(&(card_with_price(before) + &later)), "2026-01", &used))
+    let rate_both_periods = |first_price: &str, second_price: &str| {
+        let second_period = card_with_price(second_price).replace("currency = \"USD\"\n", "").replace("01-01", "01-16");
+        let usage_rows = [(Requests, "us", "15", 70), (Requests, "eu", "16", 70)];
+        amounts(&rate(&parse_card(&(card_with_price(first_price) + &second_period)), "2026-01", &usage_rows))
     };
     let tiers = |model: &str, first, second| {
         format!(
@@ -104,11 +104,11 @@ fn usage_accumulates_across_mid_month_price_change() {
 
 #[test]
 fn unpriced_meter_is_free_but_uncovered_day_fails() {
-    let card = card(
+    let card = parse_card(
         &card_with_price("price = 1").replace("from = 2026-01-01", "from = 2026-01-10\nuntil = 2026-01-20"),
     );
-    let free = rate(&card, "2026-01", &[(Egress, "us", "10", GIB)]);
-    assert_eq!((amounts(&free), &free[0].steps[0][..]), (vec![0], "no price"));
+    let free_charges = rate(&card, "2026-01", &[(Egress, "us", "10", GIB)]);
+    assert_eq!((amounts(&free_charges), &free_charges[0].pricing_steps[0][..]), (vec![0], "no price"));
     for day in ["09", "21"] {
         let error =
             try_rate(&card, "2026-01", &[(Egress, "us", day, 1)], &mut CarryOver::default()).unwrap_err();
@@ -123,7 +123,7 @@ fn unpriced_meter_is_free_but_uncovered_day_fails() {
 
 #[test]
 fn prorates_minimum_by_day() {
-    let card = card(
+    let card = parse_card(
         "currency = \"USD\"\n[[period]]\nfrom = 2026-04-11\nminimum = 30\n[[period]]\nfrom = 2026-04-21\nminimum = 100",
     );
     // April's minimum is prorated over its 30 days: 30 × 10/30 + 100 × 10/30.
@@ -136,29 +136,29 @@ fn prorates_minimum_by_day() {
 }
 
 #[test]
-fn credits_last_until_they_are_used_up_and_a_commitment_is_billed_at_its_end() {
-    let card = card(&card_with_price(
+fn credits_carry_over_and_commitment_is_billed_in_last_month() {
+    let card = parse_card(&card_with_price(
         "price = 1
         [[commitment]]\nname = \"spring\"\nfrom = 2026-02-01\nuntil = 2026-04-30\namount = 100
         [[credit]]\nname = \"lasting\"\nfrom = 2026-01-01\namount = 45
         [[credit]]\nname = \"short\"\nfrom = 2026-01-31\nuntil = 2026-02-01\namount = 50",
     ));
-    let mut carried = CarryOver::default();
+    let mut carry_over = CarryOver::default();
     let months = ["2026-01", "2026-02", "2026-03", "2026-04", "2026-05"]
-        .map(|month| amounts(&try_rate(&card, month, &[(Requests, "us", "02", 20)], &mut carried).unwrap()));
+        .map(|month| amounts(&try_rate(&card, month, &[(Requests, "us", "02", 20)], &mut carry_over).unwrap()));
     // 10 USD of the credit `short` expires unused. By April, 60 of the committed 100 is spent, and 25 of the credit
     // `lasting` remains.
-    let credited = [2_000, -2_000];
-    assert_eq!(months, [&credited[..], &credited, &credited, &[2_000, 4_000, -2_500], &[2_000]]);
+    let charge_and_credit = [2_000, -2_000];
+    assert_eq!(months, [&charge_and_credit[..], &charge_and_credit, &charge_and_credit, &[2_000, 4_000, -2_500], &[2_000]]);
 }
 
 #[test]
 fn rejects_oversized_amount() {
     for price in ["price = 999999999999999999", "model = \"package\"\nsize = 1\nprice = 1e17"] {
         for counts in [[10, 0], [u128::MAX, 0], [u128::MAX, u128::MAX]] {
-            let used = [(Requests, "us", "01", counts[0]), (Requests, "us", "02", counts[1])];
-            let rated = try_rate(&card(&card_with_price(price)), "2026-01", &used, &mut CarryOver::default());
-            assert!(matches!(rated, Err(RateError::TooLarge(_))), "{rated:?}");
+            let usage_rows = [(Requests, "us", "01", counts[0]), (Requests, "us", "02", counts[1])];
+            let result = try_rate(&parse_card(&card_with_price(price)), "2026-01", &usage_rows, &mut CarryOver::default());
+            assert!(matches!(result, Err(RateError::TooLarge(_))), "{result:?}");
         }
     }
 }

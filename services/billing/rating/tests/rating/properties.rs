@@ -1,26 +1,26 @@
 //! Property tests for any card and any usage. The seed is fixed.
 
 use meridian_rating::Meter::Requests;
-use meridian_rating::{Amount, Charge, Decimal, Item, split};
+use meridian_rating::{Amount, Charge, Decimal, ChargeItem, split};
 use proptest::prelude::*;
 
-use crate::support::{card, card_with_price, rate, total};
+use crate::support::{parse_card, card_with_price, rate, total};
 
 /// Generates a price in TOML. Amounts are multiples of `step` ten-thousandths.
 fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = String> {
     let tiers = prop::collection::vec((1..400u32, 0..900i64, 0..900i64), 1..5);
     (prop::sample::select(models), 0..200u32, tiers).prop_map(move |(model, free, tiers)| {
         let money = |amount| Decimal::new(amount * step, 4);
-        let (size, first, _) = tiers[0];
+        let (size, first_price, _) = tiers[0];
         let mut end = 0;
-        let listed = tiers.iter().map(|&(width, price, flat)| {
+        let tier_entries = tiers.iter().map(|&(width, price, flat)| {
             end += width;
             format!("{{ up_to = {end}, price = {}, flat = {} }}, ", money(price), money(flat))
         });
         let keys = match model {
-            "flat" => format!("price = {}", money(first)),
-            "package" => format!("size = {size}\nprice = {}", money(first)),
-            _ => format!("tiers = [{}{{ price = {} }}]", listed.collect::<String>(), money(first)),
+            "flat" => format!("price = {}", money(first_price)),
+            "package" => format!("size = {size}\nprice = {}", money(first_price)),
+            _ => format!("tiers = [{}{{ price = {} }}]", tier_entries.collect::<String>(), money(first_price)),
         };
         format!("model = \"{model}\"\nfree = {free}\n{keys}")
     })
@@ -36,12 +36,12 @@ fn usage() -> impl Strategy<Value = Vec<(u8, &'static str, u128)>> {
 
 fn rate_january(text: &str, usage: &[(u8, &str, u128)]) -> Vec<Charge> {
     let days: Vec<String> = usage.iter().map(|(day, ..)| format!("{day:02}")).collect();
-    let used: Vec<_> = usage
+    let usage_rows: Vec<_> = usage
         .iter()
         .zip(&days)
         .map(|(&(_, region, count), day)| (Requests, region, &day[..], count))
         .collect();
-    rate(&card(text), "2026-01", &used)
+    rate(&parse_card(text), "2026-01", &usage_rows)
 }
 
 /// Returns a period with the same price, starting on `day`.
@@ -94,7 +94,7 @@ proptest! {
     fn a_month_split_at_any_day_sums_to_the_month(price in price(ALL_MODELS, 100), usage in usage(), day in 2..=31u8) {
         let regional_price = "[[period.price]]\nmeter = \"requests\"\nregion = \"ap\"\nunit = \"request\"\nprice = 1";
         let parts = rate_january(&(card_with_price(&price) + &repeated_period(&price, day) + regional_price), &usage);
-        prop_assert!(parts.iter().all(|part| part.item == Item::Usage(Requests, None) && part.last_day.index() - part.first_day.index() < 30));
+        prop_assert!(parts.iter().all(|part| part.item == ChargeItem::Usage(Requests, None) && part.last_day.index_in_month() - part.first_day.index_in_month() < 30));
         prop_assert_eq!(total(&parts), total(&rate_january(&card_with_price(&price), &usage)));
         let counted: u128 = parts.iter().map(|part| part.used.unwrap().0).sum();
         prop_assert_eq!(counted, usage.iter().map(|(.., count)| count).sum::<u128>());

@@ -7,7 +7,7 @@ pub const GIB: Counted = 1 << 30;
 /// Meter, region, day and quantity.
 pub type UsageRow<'a> = (Meter, &'a str, &'a str, Counted);
 
-pub fn card(text: &str) -> Card {
+pub fn parse_card(text: &str) -> Card {
     Card::parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
 }
 
@@ -21,24 +21,24 @@ pub fn card_with_price(price: &str) -> String {
 /// Returns the example cards in docs/billing/rate-cards.md.
 pub fn manual_cards() -> Vec<&'static str> {
     let page = include_str!("../../../../../docs/billing/rate-cards.md");
-    page.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
+    page.split("```toml\n").skip(1).map(|block_text| block_text.split("```").next().unwrap()).collect()
 }
 
 pub fn try_rate(
     card: &Card,
     month: &str,
-    used: &[UsageRow],
+    usage_rows: &[UsageRow],
     carry_over: &mut CarryOver,
 ) -> Result<Vec<Charge>, RateError> {
     let mut usage = MonthUsage::new(month.parse().unwrap());
-    for &(meter, region, day, counted) in used {
+    for &(meter, region, day, counted) in usage_rows {
         usage.add(meter, region, format!("{month}-{day}").parse::<Day>().unwrap(), counted);
     }
     card.rate(&usage, Terms::All, carry_over)
 }
 
-pub fn rate(card: &Card, month: &str, used: &[UsageRow]) -> Vec<Charge> {
-    try_rate(card, month, used, &mut CarryOver::default()).unwrap()
+pub fn rate(card: &Card, month: &str, usage_rows: &[UsageRow]) -> Vec<Charge> {
+    try_rate(card, month, usage_rows, &mut CarryOver::default()).unwrap()
 }
 
 pub fn amounts(charges: &[Charge]) -> Vec<i128> {

@@ -11,7 +11,7 @@ fn calendar_matches_jiff() {
         assert_eq!(day.start(), Timestamp(number * 86_400_000));
         assert_eq!((Day::of(day.start()), Day::of(Timestamp(day.end().0 - 1))), (day, day));
         assert_eq!(
-            (day.index() + 1, day.month().length()),
+            (day.index_in_month() + 1, day.month().length()),
             (jiff_date.day() as usize, jiff_date.days_in_month() as usize)
         );
         if number % 97 == 0 {
@@ -25,12 +25,12 @@ fn calendar_matches_jiff() {
 
 #[test]
 fn rejects_invalid_days_and_months() {
-    for bad in ["", "2026", "2026-3", "2026-13", "2026-00", "1969-12", "+026-01", "2026-03-01", "März"] {
-        assert!(bad.parse::<Month>().unwrap_err().to_string().contains("as 2026-03"), "{bad}");
+    for invalid_text in ["", "2026", "2026-3", "2026-13", "2026-00", "1969-12", "+026-01", "2026-03-01", "März"] {
+        assert!(invalid_text.parse::<Month>().unwrap_err().to_string().contains("as 2026-03"), "{invalid_text}");
     }
     assert_eq!("2026-02-29".parse::<Day>().unwrap_err().to_string(), "invalid day 29: 2026-02 has 28 days");
-    for bad in ["2026-02-00", "2026-02", "01.02.2026", "2026-02-1"] {
-        assert!(bad.parse::<Day>().is_err(), "{bad}");
+    for invalid_text in ["2026-02-00", "2026-02", "01.02.2026", "2026-02-1"] {
+        assert!(invalid_text.parse::<Day>().is_err(), "{invalid_text}");
     }
 }
 
@@ -53,7 +53,7 @@ fn formats_usage_for_display() {
 }
 
 #[test]
-fn units_have_their_sizes() {
+fn pricing_units_convert_to_base_units() {
     let february: Month = "2026-02".parse().unwrap();
     let size = |meter, unit| Unit::parse(meter, unit).map(|unit| unit.size(february));
     assert_eq!(size(Meter::Egress, "GB"), Some(1_000_000_000));
@@ -66,20 +66,20 @@ fn units_have_their_sizes() {
     );
     let gib = Unit::default_for(Meter::Ingress);
     assert_eq!(
-        [0, 100, 3 << 29].map(|counted| gib.quantity(counted, february)),
+        [0, 100, 3 << 29].map(|counted| gib.format_quantity(counted, february)),
         ["0", "0.000000093132", "1.5"]
     );
 }
 
 #[test]
-fn amounts_are_read_exactly() {
+fn parses_amounts_exactly_and_rejects_invalid_ones() {
     for (text, expected) in
         [("0.1", "0.1"), (" -1200.50", "-1200.50"), ("4e-7", "0.0000004"), ("1.5E3", "1500"), ("0e999", "0")]
     {
         assert_eq!(parse_amount(text).unwrap().to_string(), expected);
     }
-    for bad in ["", ".", "1,5", "$5", "nan", "inf", "0x10", "1e", "--1", "1.2.3", "1e99999"] {
-        assert!(matches!(parse_amount(bad), Err(AmountError::NotANumber(_))), "{bad}");
+    for invalid_text in ["", ".", "1,5", "$5", "nan", "inf", "0x10", "1e", "--1", "1.2.3", "1e99999"] {
+        assert!(matches!(parse_amount(invalid_text), Err(AmountError::NotANumber(_))), "{invalid_text}");
     }
     assert!(matches!(parse_amount("1e18"), Err(AmountError::TooLarge(_))));
     assert!(matches!(parse_amount(&"9".repeat(60)), Err(AmountError::TooLarge(_))));
@@ -87,7 +87,7 @@ fn amounts_are_read_exactly() {
 }
 
 #[test]
-fn currencies_have_their_minor_units() {
+fn currency_formats_and_parses_with_its_decimals() {
     for (code, text) in [("JPY", "-1205"), ("usd", "-12.05"), ("KWD", "-1.205"), ("CLF", "-0.1205")] {
         let currency: Currency = code.parse().unwrap();
         assert_eq!(
@@ -96,7 +96,7 @@ fn currencies_have_their_minor_units() {
         );
         assert!(matches!(currency.parse("0.00001"), Err(AmountError::TooPrecise { .. })));
     }
-    assert!(["", " ", "XXX", "€", "EURO"].iter().all(|bad| bad.parse::<Currency>().is_err()));
+    assert!(["", " ", "XXX", "€", "EURO"].iter().all(|invalid_text| invalid_text.parse::<Currency>().is_err()));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::config::SinkConfig;
-use crate::error::with_causes;
+use crate::error::format_with_causes;
 use crate::outcome::DeliveryError;
 use crate::secret::{Secret, SecretSource};
 
@@ -34,9 +34,9 @@ pub(super) struct HttpClient {
 
 pub(super) struct HttpResponse {
     pub status: StatusCode,
-    pub text: String,
+    pub body_text: String,
     /// The host, status and a redacted excerpt of the body, for error messages.
-    summary: String,
+    error_summary: String,
     retry_after: Option<Duration>,
 }
 
@@ -65,24 +65,24 @@ impl HttpClient {
     /// Like [`Self::post`], for requests that are not retried.
     pub async fn try_post(&self, path: &str, media_type: &str, body: String) -> Result<HttpResponse, String> {
         let request = Request::post(self.url_for(path)).header(CONTENT_TYPE, media_type);
-        self.call_with_key(request, body).await
+        self.call_with_bearer(request, body).await
     }
 
     /// Fetches JSON from `path` under the service's URL.
     pub async fn get(&self, path: &str) -> Result<Value, String> {
-        let response = self.call_with_key(Request::get(self.url_for(path)), String::new()).await?;
+        let response = self.call_with_bearer(Request::get(self.url_for(path)), String::new()).await?;
         if !response.status.is_success() {
-            return Err(response.summary);
+            return Err(response.error_summary);
         }
-        serde_json::from_str(&response.text)
-            .map_err(|_| format!("url does not point to the expected service: {}", response.summary))
+        serde_json::from_str(&response.body_text)
+            .map_err(|_| format!("url does not point to the expected service: {}", response.error_summary))
     }
 
     fn url_for(&self, path: &str) -> String {
         format!("{}{path}", self.url.to_string().trim_end_matches('/'))
     }
 
-    async fn call_with_key(&self, mut request: Builder, body: String) -> Result<HttpResponse, String> {
+    async fn call_with_bearer(&self, mut request: Builder, body: String) -> Result<HttpResponse, String> {
         let secret = self.secret()?;
         if let Some(secret) = &secret {
             let bearer = HeaderValue::try_from(format!("Bearer {}", secret.reveal()));
@@ -107,7 +107,7 @@ impl HttpClient {
         let exchange = async {
             let response = self.client.request(request).await;
             let (head, mut body) =
-                response.map_err(|error| format!("{host}: {}", with_causes(&error)))?.into_parts();
+                response.map_err(|error| format!("{host}: {}", format_with_causes(&error)))?.into_parts();
             let mut bytes = Vec::new();
             // Ignore errors while reading the body, because the status is valid even if the body is cut off.
             while bytes.len() < MAX_RESPONSE_BYTES
@@ -117,10 +117,10 @@ impl HttpClient {
             }
             Ok::<_, String>((head, String::from_utf8_lossy(&bytes).into_owned()))
         };
-        let timed_out = |_| format!("{host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
-        let (head, text) = Box::pin(timeout(REQUEST_TIMEOUT, exchange)).await.map_err(timed_out)??;
-        let redacted = secret.map_or_else(|| text.clone(), |secret| secret.redact(&text));
-        let excerpt: String = redacted
+        let timeout_message = |_| format!("{host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
+        let (head, body_text) = Box::pin(timeout(REQUEST_TIMEOUT, exchange)).await.map_err(timeout_message)??;
+        let redacted_body = secret.map_or_else(|| body_text.clone(), |secret| secret.redact(&body_text));
+        let excerpt: String = redacted_body
             .split_whitespace()
             .flat_map(|word| " ".chars().chain(word.chars()))
             .take(MAX_SUMMARY_CHARS)
@@ -129,8 +129,8 @@ impl HttpClient {
             head.headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value.to_str().ok()?));
         Ok(HttpResponse {
             status: head.status,
-            summary: format!("{host} returned {}{excerpt}", head.status),
-            text,
+            error_summary: format!("{host} returned {}{excerpt}", head.status),
+            body_text,
             retry_after,
         })
     }
@@ -141,8 +141,8 @@ fn parse_retry_after(retry_after: &str) -> Option<Duration> {
     if let Ok(seconds) = retry_after.parse() {
         return Some(Duration::from_secs(seconds));
     }
-    let until = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(retry_after).ok()?;
-    jiff::Timestamp::now().duration_until(until).try_into().ok()
+    let retry_at = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(retry_after).ok()?;
+    jiff::Timestamp::now().duration_until(retry_at).try_into().ok()
 }
 
 impl HttpResponse {
@@ -151,16 +151,16 @@ impl HttpResponse {
     pub fn into_result(self) -> Result<(), DeliveryError> {
         match self.status.as_u16() {
             200..300 => Ok(()),
-            400 | 413 | 422 => Err(DeliveryError::Rejected(self.summary)),
-            _ => Err(DeliveryError::Retryable { reason: self.summary, retry_after: self.retry_after }),
+            400 | 413 | 422 => Err(DeliveryError::Rejected(self.error_summary)),
+            _ => Err(DeliveryError::Retryable { reason: self.error_summary, retry_after: self.retry_after }),
         }
     }
 
     pub fn into_summary(self) -> String {
-        self.summary
+        self.error_summary
     }
 
     pub fn json(&self) -> Value {
-        serde_json::from_str(&self.text).unwrap_or_default()
+        serde_json::from_str(&self.body_text).unwrap_or_default()
     }
 }

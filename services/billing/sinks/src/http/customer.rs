@@ -7,47 +7,47 @@ use serde_json::{Value, json};
 
 use crate::config::ServiceMapping;
 use crate::outcome::Eligibility;
-use crate::record::{Record, Usage};
+use crate::record::{Record, ResolvedUsage};
 
 /// The label value for an organisation that is not billed through the service.
-const NO_CUSTOMER: &str = "none";
+const NO_CUSTOMER_LABEL: &str = "none";
 
 pub(super) struct BillingEvent<'a> {
     pub id: &'a str,
     pub customer: &'a str,
     /// The meter's name in the service.
     pub meter_name: String,
-    pub usage: &'a Usage,
+    pub usage: &'a ResolvedUsage,
 }
 
 impl ServiceMapping {
-    pub(super) fn event<'a>(&self, record: &'a Record) -> Result<BillingEvent<'a>, Eligibility> {
+    pub(super) fn billing_event<'a>(&self, record: &'a Record) -> Result<BillingEvent<'a>, Eligibility> {
         let usage = record.usage().ok_or(Eligibility::Skip)?;
         let organisation = usage.organisation.as_ref().ok_or(Eligibility::Unassigned)?;
-        let customer = match &self.label {
+        let customer = match &self.customer_label {
             None => &organisation.name,
             Some(label) => match organisation.labels.get(label).filter(|customer| !customer.is_empty()) {
-                Some(customer) if customer == NO_CUSTOMER => return Err(Eligibility::Skip),
+                Some(customer) if customer == NO_CUSTOMER_LABEL => return Err(Eligibility::Skip),
                 Some(customer) => customer,
                 None => {
                     return Err(Eligibility::Ineligible(format!(
                         "organisation {} has no label {label}; set the label to the customer ID, or to \
-                         `{NO_CUSTOMER}` to skip the organisation",
+                         `{NO_CUSTOMER_LABEL}` to skip the organisation",
                         organisation.name
                     )));
                 }
             },
         };
-        Ok(BillingEvent { id: &record.id, customer, meter_name: self.meter_name(usage.used.meter), usage })
+        Ok(BillingEvent { id: &record.id, customer, meter_name: self.meter_name(usage.entry.meter), usage })
     }
 
     /// Returns the events of the eligible records.
-    pub(super) fn events<'a>(&self, records: &'a [Record]) -> Vec<BillingEvent<'a>> {
-        records.iter().filter_map(|record| self.event(record).ok()).collect()
+    pub(super) fn billing_events<'a>(&self, records: &'a [Record]) -> Vec<BillingEvent<'a>> {
+        records.iter().filter_map(|record| self.billing_event(record).ok()).collect()
     }
 
     fn meter_name(&self, meter: Meter) -> String {
-        format!("{}{meter}", self.prefix)
+        format!("{}{meter}", self.meter_prefix)
     }
 
     /// Checks that the service has a summing meter for each exported meter. Stripe, Lago and OpenMeter all accept
@@ -57,7 +57,7 @@ impl ServiceMapping {
         meters: &[Meter],
         remote_meters: &[RemoteMeter],
     ) -> Result<String, String> {
-        let (mut missing, mut problems) = (Vec::new(), Vec::new());
+        let (mut missing_meters, mut problems) = (Vec::new(), Vec::new());
         for name in meters.iter().map(|meter| self.meter_name(*meter)) {
             // Take the best matching meter, because OpenMeter can have several for one event type and one that sums is
             // enough.
@@ -66,7 +66,7 @@ impl ServiceMapping {
                 .filter(|meter| meter.name == name)
                 .min_by_key(|meter| meter.problems.len())
             {
-                None => missing.push(name),
+                None => missing_meters.push(name),
                 Some(meter) if meter.problems.is_empty() => {}
                 Some(meter) => problems.push(format!(
                     "the service's meter {name} would bill wrong amounts: {}",
@@ -74,11 +74,11 @@ impl ServiceMapping {
                 )),
             }
         }
-        if !missing.is_empty() {
+        if !missing_meters.is_empty() {
             problems.push(format!(
                 "the service has no meter for {}; create the missing meters in the service, or remove \
                  them from `meters`",
-                listed(missing)
+                listed(missing_meters)
             ));
         }
         if problems.is_empty() {
@@ -91,13 +91,13 @@ impl ServiceMapping {
 impl BillingEvent<'_> {
     /// Returns the value and its grouping dimensions as a flat object of strings.
     pub fn properties(&self) -> Value {
-        let Usage { used, region, tenant, labels, .. } = self.usage;
+        let ResolvedUsage { entry, region, tenant, labels, .. } = self.usage;
         let mut properties =
-            json!({ "value": used.quantity.to_string(), "region": region, "tenant": tenant });
+            json!({ "value": entry.quantity.to_string(), "region": region, "tenant": tenant });
         for (key, value) in labels {
             properties[format!("label_{key}")] = value.as_str().into();
         }
-        if let Some(reason) = &used.reason {
+        if let Some(reason) = &entry.reason {
             properties["adjustment"] = reason.as_str().into();
         }
         properties
@@ -114,21 +114,21 @@ pub(super) struct RemoteMeter {
 impl RemoteMeter {
     /// Parses a billing service's list of meters. `required_settings` pairs each setting's dotted path with the value
     /// it must have; an empty value means unset.
-    pub fn parse_list(list: &Value, name_field: &str, required: &[(&str, &str)]) -> Vec<Self> {
-        let read = |meter: &Value| {
-            let problems = required.iter().filter_map(|&(path, expected)| {
+    pub fn parse_list(list: &Value, name_field: &str, required_settings: &[(&str, &str)]) -> Vec<Self> {
+        let parse_meter = |meter: &Value| {
+            let problems = required_settings.iter().filter_map(|&(path, expected)| {
                 let actual = match path.split('.').fold(meter, |value, key| &value[key]) {
                     Value::Null | Value::Bool(false) => String::new(),
                     Value::String(text) => text.clone(),
-                    other => other.to_string(),
+                    other_value => other_value.to_string(),
                 };
-                let show =
+                let describe_value =
                     |value: &str| if value.is_empty() { "unset".to_owned() } else { format!("{value:?}") };
                 (actual != expected)
-                    .then(|| format!("{path} is {} but must be {}", show(&actual), show(expected)))
+                    .then(|| format!("{path} is {} but must be {}", describe_value(&actual), describe_value(expected)))
             });
             Some(Self { name: meter[name_field].as_str()?.to_owned(), problems: problems.collect() })
         };
-        list.as_array().into_iter().flatten().filter_map(read).collect()
+        list.as_array().into_iter().flatten().filter_map(parse_meter).collect()
     }
 }

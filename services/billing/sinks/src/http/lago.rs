@@ -13,17 +13,17 @@ pub(super) async fn send(
     mapping: &ServiceMapping,
     records: &[Record],
 ) -> Result<(), DeliveryError> {
-    let events = mapping.events(records).into_iter().map(|event| {
+    let events = mapping.billing_events(records).into_iter().map(|event| {
         json!({
             "transaction_id": event.id, "external_subscription_id": event.customer, "code": event.meter_name,
-            "timestamp": event.usage.used.from.0 / 1000, "properties": event.properties(),
+            "timestamp": event.usage.entry.from.0 / 1000, "properties": event.properties(),
         })
     });
     let body = json!({ "events": events.collect::<Value>() });
     let response = client.post("/api/v1/events/batch", "application/json", body.to_string()).await?;
     // Lago rejects a whole batch if it already has one of the events, so a duplicate error means success only for a
     // single event.
-    if records.len() == 1 && response.status == 422 && response.text.contains("\"value_already_exist\"") {
+    if records.len() == 1 && response.status == 422 && response.body_text.contains("\"value_already_exist\"") {
         return Ok(());
     }
     response.into_result()
@@ -32,7 +32,7 @@ pub(super) async fn send(
 /// Lists Lago's first 100 billable metrics.
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
     // `recurring` must be unset, because a recurring metric carries its sum into the next billing period.
-    let required = [("aggregation_type", "sum_agg"), ("field_name", "value"), ("recurring", "")];
+    let required_settings = [("aggregation_type", "sum_agg"), ("field_name", "value"), ("recurring", "")];
     let list = client.get("/api/v1/billable_metrics?per_page=100").await?;
-    Ok(RemoteMeter::parse_list(&list["billable_metrics"], "code", &required))
+    Ok(RemoteMeter::parse_list(&list["billable_metrics"], "code", &required_settings))
 }

@@ -47,7 +47,7 @@ impl HttpReceiver {
             HttpKind::Webhook(_) => Eligibility::Eligible,
             HttpKind::Stripe(mapping) => stripe::classify(mapping, record, now),
             HttpKind::Lago(mapping) | HttpKind::OpenMeter(mapping) => {
-                mapping.event(record).err().unwrap_or(Eligibility::Eligible)
+                mapping.billing_event(record).err().unwrap_or(Eligibility::Eligible)
             }
         }
     }

@@ -15,8 +15,8 @@ use crate::outcome::DeliveryError;
 use crate::record::Record;
 
 /// How long OpenMeter may take to store the test events of the deduplication check.
-const STORE_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const TEST_EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+const TEST_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn send(
     client: &HttpClient,
@@ -24,13 +24,13 @@ pub(super) async fn send(
     cluster: &str,
     records: &[Record],
 ) -> Result<(), DeliveryError> {
-    let events = mapping.events(records).into_iter().map(|event| {
-        cloud_event::event(
+    let events = mapping.billing_events(records).into_iter().map(|event| {
+        cloud_event::build_event(
             cluster,
             event.id,
             &event.meter_name,
             event.customer,
-            event.usage.used.from,
+            event.usage.entry.from,
             event.properties(),
         )
     });
@@ -42,8 +42,8 @@ pub(super) async fn send(
 
 /// Lists OpenMeter's meters, named by the event type that they count.
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
-    let required = [("aggregation", "SUM"), ("valueProperty", "$.value")];
-    Ok(RemoteMeter::parse_list(&client.get("/api/v1/meters").await?, "eventType", &required))
+    let required_settings = [("aggregation", "SUM"), ("valueProperty", "$.value")];
+    Ok(RemoteMeter::parse_list(&client.get("/api/v1/meters").await?, "eventType", &required_settings))
 }
 
 /// Tests deduplication, because no API shows the setting. Sends an unmetered event twice and then a marker, and counts
@@ -51,27 +51,27 @@ pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>,
 pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> Result<(), String> {
     let now = SystemClock.now();
     let prefix = format!("check-{}-{}-", now.0, std::process::id());
-    let (repeated, marker) = (format!("{prefix}repeated"), format!("{prefix}marker"));
-    let inconclusive =
+    let (repeated_id, marker_id) = (format!("{prefix}repeated"), format!("{prefix}marker"));
+    let inconclusive_error =
         |reason: String| format!("cannot test whether OpenMeter drops duplicate events: {reason}");
-    for id in [&repeated, &repeated, &marker] {
-        let event = cloud_event::event(cluster, id, "meridian.check", "meridian-check", now, json!({}));
+    for id in [&repeated_id, &repeated_id, &marker_id] {
+        let event = cloud_event::build_event(cluster, id, "meridian.check", "meridian-check", now, json!({}));
         let response = client
             .try_post("/api/v1/events", BATCH_MEDIA_TYPE, json!([event]).to_string())
             .await
-            .map_err(inconclusive)?;
+            .map_err(inconclusive_error)?;
         if !response.status.is_success() {
-            return Err(inconclusive(response.into_summary()));
+            return Err(inconclusive_error(response.into_summary()));
         }
     }
-    let deadline = Instant::now() + STORE_TIMEOUT;
+    let deadline = Instant::now() + TEST_EVENT_TIMEOUT;
     while Instant::now() < deadline {
         // One query finds all the test events, because OpenMeter's `id` filter matches part of an id.
-        let stored = client.get(&format!("/api/v1/events?id={prefix}")).await.map_err(inconclusive)?;
+        let stored_events = client.get(&format!("/api/v1/events?id={prefix}")).await.map_err(inconclusive_error)?;
         let count_stored = |id: &str| {
-            stored.as_array().into_iter().flatten().filter(|item| item["event"]["id"] == id).count()
+            stored_events.as_array().into_iter().flatten().filter(|item| item["event"]["id"] == id).count()
         };
-        match (count_stored(&repeated), count_stored(&marker)) {
+        match (count_stored(&repeated_id), count_stored(&marker_id)) {
             (1, 1..) => return Ok(()),
             (2.., _) => {
                 return Err(
@@ -80,11 +80,11 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
                         .to_owned(),
                 );
             }
-            _ => sleep(POLL_INTERVAL).await,
+            _ => sleep(TEST_EVENT_POLL_INTERVAL).await,
         }
     }
-    Err(inconclusive(format!(
+    Err(inconclusive_error(format!(
         "OpenMeter did not store the test events within {} s; check that its sink worker is running",
-        STORE_TIMEOUT.as_secs()
+        TEST_EVENT_TIMEOUT.as_secs()
     )))
 }

@@ -9,48 +9,48 @@ use super::client::HttpClient;
 use super::customer::RemoteMeter;
 use crate::config::ServiceMapping;
 use crate::outcome::{DeliveryError, Eligibility};
-use crate::record::{Record, UsageEntry, rfc3339};
+use crate::record::{Record, UsageEntry, format_rfc3339};
 
 /// Stripe accepts events up to 35 days old. One hour is reserved for clock skew and retries.
-const MAX_AGE_MS: u64 = (35 * 24 - 1) * 3_600_000;
+const MAX_EVENT_AGE_MS: u64 = (35 * 24 - 1) * 3_600_000;
 /// How far in the future a meter event may be dated. Stripe allows five minutes, which leaves one minute of margin.
-const MAX_AHEAD_MS: u64 = 4 * 60_000;
+const MAX_EVENT_LEAD_MS: u64 = 4 * 60_000;
 /// Stripe values have at most 15 digits. Byte-seconds can exceed that, and are then split into several events.
-const MAX_VALUE: i128 = 999_999_999_999_999;
+const MAX_EVENT_VALUE: i128 = 999_999_999_999_999;
 /// Maximum number of Stripe meter events that one usage record is split into. Storing 1 PiB for an hour needs 4,054.
-const MAX_PARTS: i128 = 100_000;
+const MAX_EVENTS_PER_RECORD: i128 = 100_000;
 
 /// Values in a configured unit have at most this many decimals.
-const MAX_DECIMALS: u32 = 12;
+const MAX_VALUE_DECIMALS: u32 = 12;
 
 /// The quantity in the meter's configured unit, as digits and a number of decimals. It is rounded towards zero to fit into one value,
 /// unless its whole part alone is too long.
-fn convert(mapping: &ServiceMapping, used: &UsageEntry) -> (i128, u32) {
-    let Some((_, unit)) = mapping.units.iter().find(|(meter, _)| *meter == used.meter) else {
-        return (used.quantity, 0);
+fn convert_quantity(mapping: &ServiceMapping, usage: &UsageEntry) -> (i128, u32) {
+    let Some((_, unit)) = mapping.units.iter().find(|(meter, _)| *meter == usage.meter) else {
+        return (usage.quantity, 0);
     };
-    let size = unit.size(Month::of(used.from));
+    let unit_size = unit.size(Month::of(usage.from));
     let digits = |decimals: u32| {
-        i128::try_from(scaled(used.quantity.unsigned_abs(), 10_u128.pow(decimals), size)).unwrap_or(i128::MAX)
+        i128::try_from(scaled(usage.quantity.unsigned_abs(), 10_u128.pow(decimals), unit_size)).unwrap_or(i128::MAX)
     };
-    let decimals = (0..=MAX_DECIMALS).rev().find(|decimals| digits(*decimals) <= MAX_VALUE).unwrap_or(0);
-    (digits(decimals) * used.quantity.signum(), decimals)
+    let decimals = (0..=MAX_VALUE_DECIMALS).rev().find(|decimals| digits(*decimals) <= MAX_EVENT_VALUE).unwrap_or(0);
+    (digits(decimals) * usage.quantity.signum(), decimals)
 }
 
 pub(super) fn classify(mapping: &ServiceMapping, record: &Record, now: Timestamp) -> Eligibility {
-    match mapping.event(record).map(|event| &event.usage.used) {
+    match mapping.billing_event(record).map(|event| &event.usage.entry) {
         Err(eligibility) => eligibility,
         // Reject usage that is too old instead of redating it, because Stripe would then bill it in another period.
-        Ok(used) if now.0.saturating_sub(used.from.0) > MAX_AGE_MS => Eligibility::Ineligible(format!(
+        Ok(usage) if now.0.saturating_sub(usage.from.0) > MAX_EVENT_AGE_MS => Eligibility::Ineligible(format!(
             "Stripe rejects usage older than 35 days, and this usage is from {}; bill this usage \
              manually, or skip it with `since`",
-            rfc3339(used.from)
+            format_rfc3339(usage.from)
         )),
-        Ok(used) if convert(mapping, used).0.saturating_abs() > MAX_VALUE * MAX_PARTS => {
+        Ok(usage) if convert_quantity(mapping, usage).0.saturating_abs() > MAX_EVENT_VALUE * MAX_EVENTS_PER_RECORD => {
             Eligibility::Ineligible(format!(
                 "a quantity of {} {} exceeds Stripe's maximum value; bill this usage manually",
-                used.quantity,
-                used.meter.unit()
+                usage.quantity,
+                usage.meter.unit()
             ))
         }
         Ok(_) => Eligibility::Eligible,
@@ -62,23 +62,23 @@ pub(super) async fn send(
     mapping: &ServiceMapping,
     records: &[Record],
 ) -> Result<(), DeliveryError> {
-    for event in mapping.events(records) {
-        let used = &event.usage.used;
-        if used.from.0 > SystemClock.now().0.saturating_add(MAX_AHEAD_MS) {
+    for event in mapping.billing_events(records) {
+        let usage = &event.usage.entry;
+        if usage.from.0 > SystemClock.now().0.saturating_add(MAX_EVENT_LEAD_MS) {
             let reason = format!(
                 "the usage from {} is ahead of this machine's clock, and Stripe rejects future timestamps",
-                rfc3339(used.from)
+                format_rfc3339(usage.from)
             );
             return Err(DeliveryError::retryable(reason));
         }
-        let ((mut remaining, decimals), mut part) = (convert(mapping, used), 1);
-        while remaining != 0 {
-            let value = remaining.clamp(-MAX_VALUE, MAX_VALUE);
-            let identifier = if part == 1 { event.id.to_owned() } else { format!("{}-{part}", event.id) };
+        let ((mut remaining_value, decimals), mut part_number) = (convert_quantity(mapping, usage), 1);
+        while remaining_value != 0 {
+            let value = remaining_value.clamp(-MAX_EVENT_VALUE, MAX_EVENT_VALUE);
+            let identifier = if part_number == 1 { event.id.to_owned() } else { format!("{}-{part_number}", event.id) };
             let body = encode_form(&[
                 ("event_name", &event.meter_name),
                 ("identifier", &identifier),
-                ("timestamp", &(used.from.0 / 1000).to_string()),
+                ("timestamp", &(usage.from.0 / 1000).to_string()),
                 ("payload[stripe_customer_id]", event.customer),
                 ("payload[value]", &Decimal::from_i128_with_scale(value, decimals).normalize().to_string()),
             ]);
@@ -91,7 +91,7 @@ pub(super) async fn send(
             if !is_duplicate {
                 response.into_result()?;
             }
-            (remaining, part) = (remaining - value, part + 1);
+            (remaining_value, part_number) = (remaining_value - value, part_number + 1);
         }
     }
     Ok(())
@@ -99,7 +99,7 @@ pub(super) async fn send(
 
 /// Lists Stripe's first 100 active meters.
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
-    let required = [
+    let required_settings = [
         ("default_aggregation.formula", "sum"),
         // `event_time_window` must be unset, or Stripe keeps only the last event of each hour or day.
         ("event_time_window", ""),
@@ -107,7 +107,7 @@ pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>,
         ("customer_mapping.event_payload_key", "stripe_customer_id"),
     ];
     let list = client.get("/v1/billing/meters?status=active&limit=100").await?;
-    Ok(RemoteMeter::parse_list(&list["data"], "event_name", &required))
+    Ok(RemoteMeter::parse_list(&list["data"], "event_name", &required_settings))
 }
 
 fn encode_form(fields: &[(&str, &str)]) -> String {

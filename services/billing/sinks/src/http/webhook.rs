@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::client::{HttpClient, HttpResponse};
 use super::cloud_event::{self, BATCH_MEDIA_TYPE, SINGLE_MEDIA_TYPE};
 use crate::outcome::DeliveryError;
-use crate::record::{Body, Record};
+use crate::record::{RecordBody, Record};
 use crate::secret::Secret;
 
 /// Parses the signing keys. A secret has several during key rotation.
@@ -34,28 +34,28 @@ pub(super) async fn send(
     client: &HttpClient,
     cluster: &str,
     records: &[Record],
-    in_batches: bool,
+    is_batched: bool,
 ) -> Result<(), DeliveryError> {
     let events = records.iter().map(|record| {
         let (kind, subject) = match &record.body {
-            Body::Usage(usage) if usage.used.reason.is_some() => ("meridian.usage.adjusted", &usage.tenant),
-            Body::Usage(usage) => ("meridian.usage.sealed", &usage.tenant),
-            Body::Invoice(invoice) if invoice.kind() == Kind::CreditNote => {
+            RecordBody::ResolvedUsage(usage) if usage.entry.reason.is_some() => ("meridian.usage.adjusted", &usage.tenant),
+            RecordBody::ResolvedUsage(usage) => ("meridian.usage.sealed", &usage.tenant),
+            RecordBody::Invoice(invoice) if invoice.kind() == Kind::CreditNote => {
                 ("meridian.credit_note.sealed", &invoice.organisation)
             }
-            Body::Invoice(invoice) => ("meridian.invoice.sealed", &invoice.organisation),
+            RecordBody::Invoice(invoice) => ("meridian.invoice.sealed", &invoice.organisation),
         };
-        cloud_event::event(cluster, &record.id, kind, subject, record.time(), record.data())
+        cloud_event::build_event(cluster, &record.id, kind, subject, record.time(), record.to_json())
     });
-    post(client, events.collect(), in_batches).await.map_err(DeliveryError::retryable)?.into_result()
+    post(client, events.collect(), is_batched).await.map_err(DeliveryError::retryable)?.into_result()
 }
 
 /// Sends a test event, which is the only way to verify that the signature is accepted.
-pub(super) async fn check(client: &HttpClient, cluster: &str, in_batches: bool) -> Result<String, String> {
+pub(super) async fn check(client: &HttpClient, cluster: &str, is_batched: bool) -> Result<String, String> {
     let now = SystemClock.now();
     let event =
-        cloud_event::event(cluster, &format!("check-{}", now.0), "meridian.check", "check", now, json!({}));
-    let response = post(client, vec![event], in_batches).await?;
+        cloud_event::build_event(cluster, &format!("check-{}", now.0), "meridian.check", "check", now, json!({}));
+    let response = post(client, vec![event], is_batched).await?;
     if response.status.is_success() {
         Ok("the endpoint accepted a signed event of type meridian.check".to_owned())
     } else {
@@ -63,24 +63,24 @@ pub(super) async fn check(client: &HttpClient, cluster: &str, in_batches: bool) 
     }
 }
 
-async fn post(client: &HttpClient, events: Vec<Value>, in_batches: bool) -> Result<HttpResponse, String> {
-    let ids = events.iter().filter_map(|event| event["id"].as_str()).collect::<Vec<_>>().join(" ");
+async fn post(client: &HttpClient, events: Vec<Value>, is_batched: bool) -> Result<HttpResponse, String> {
+    let event_ids = events.iter().filter_map(|event| event["id"].as_str()).collect::<Vec<_>>().join(" ");
     let (id, media_type, body) = match &events[..] {
-        [event] if !in_batches => (ids, SINGLE_MEDIA_TYPE, event.to_string()),
+        [event] if !is_batched => (event_ids, SINGLE_MEDIA_TYPE, event.to_string()),
         _ => {
-            let ids_digest = URL_SAFE_NO_PAD.encode(digest::digest(&digest::SHA256, ids.as_bytes()));
+            let ids_digest = URL_SAFE_NO_PAD.encode(digest::digest(&digest::SHA256, event_ids.as_bytes()));
             (format!("batch-{ids_digest}"), BATCH_MEDIA_TYPE, Value::from(events).to_string())
         }
     };
     let secret = client.secret()?;
-    let seconds = SystemClock.now().0 / 1000;
-    let signed = format!("{id}.{seconds}.{body}");
-    let sign = |key: &hmac::Key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed.as_bytes())));
+    let unix_seconds = SystemClock.now().0 / 1000;
+    let signed_payload = format!("{id}.{unix_seconds}.{body}");
+    let sign = |key: &hmac::Key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed_payload.as_bytes())));
     let signatures: Vec<String> = signing_keys(secret.as_ref())?.iter().map(sign).collect();
     let request = Request::post(&client.url)
         .header(CONTENT_TYPE, format!("{media_type}; charset=utf-8"))
         .header("webhook-id", id)
-        .header("webhook-timestamp", seconds)
+        .header("webhook-timestamp", unix_seconds)
         .header("webhook-signature", signatures.join(" "));
     client.call(request, body, secret.as_ref()).await
 }

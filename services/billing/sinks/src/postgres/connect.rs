@@ -13,10 +13,10 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, config};
 
 use crate::config::{DatabaseConfig, SinkConfig, SslMode};
-use crate::error::with_causes;
+use crate::error::format_with_causes;
 use crate::secret::SecretSource;
 
-pub(super) struct Dialer {
+pub(super) struct PostgresConnector {
     database: DatabaseConfig,
     password: Option<SecretSource>,
     tls: Option<ClientTls>,
@@ -25,16 +25,16 @@ pub(super) struct Dialer {
 /// A connection that closes when dropped, even if the server is unresponsive.
 pub(super) struct Connection {
     pub client: Client,
-    task: JoinHandle<Result<(), tokio_postgres::Error>>,
+    io_task: JoinHandle<Result<(), tokio_postgres::Error>>,
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.task.abort();
+        self.io_task.abort();
     }
 }
 
-impl Dialer {
+impl PostgresConnector {
     pub fn new(sink: &SinkConfig, database: &DatabaseConfig) -> Result<Self, String> {
         sink.secret.as_ref().map(SecretSource::read).transpose()?;
         let verification = match database.sslmode {
@@ -63,22 +63,22 @@ impl Dialer {
         if let Some(password) = &self.password {
             settings.password(password.read()?.reveal());
         }
-        let describe_error = |error: &dyn std::error::Error| format!("{host}:{port}: {}", with_causes(error));
+        let describe_error = |error: &dyn std::error::Error| format!("{host}:{port}: {}", format_with_causes(error));
         let tcp = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| describe_error(&error))?;
         tcp.set_nodelay(true).map_err(|error| describe_error(&error))?;
-        let handshake = Handshake { tls: self.tls.clone(), host: host.clone() };
+        let handshake = TlsHandshake { tls: self.tls.clone(), host: host.clone() };
         let (client, connection) =
             settings.connect_raw(tcp, handshake).await.map_err(|error| describe_error(&error))?;
-        Ok(Connection { client, task: tokio::spawn(connection) })
+        Ok(Connection { client, io_task: tokio::spawn(connection) })
     }
 }
 
-struct Handshake {
+struct TlsHandshake {
     tls: Option<ClientTls>,
     host: String,
 }
 
-impl TlsConnect<TcpStream> for Handshake {
+impl TlsConnect<TcpStream> for TlsHandshake {
     type Stream = EncryptedStream;
     type Error = TlsError;
     type Future = BoxFuture<'static, Result<EncryptedStream, TlsError>>;

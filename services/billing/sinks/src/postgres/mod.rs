@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
-use self::connect::{Connection, Dialer};
+use self::connect::{Connection, PostgresConnector};
 use crate::config::{DatabaseConfig, SinkConfig};
-use crate::error::with_causes;
+use crate::error::format_with_causes;
 use crate::outcome::DeliveryError;
 use crate::position::Position;
 use crate::record::Record;
@@ -21,8 +21,8 @@ use crate::record::Record;
 /// Timeout for connecting to PostgreSQL and running one transaction.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Postgres {
-    dialer: Dialer,
+pub(crate) struct PostgresReceiver {
+    dialer: PostgresConnector,
     schema: String,
     /// A cached connection on which the tables have been checked.
     connection: Option<Connection>,
@@ -33,32 +33,32 @@ impl From<tokio_postgres::Error> for DeliveryError {
         // SQLSTATE classes 22 (data exception) and 23 (constraint violation) are caused by a row's values, so retrying
         // cannot help.
         match error.code().and_then(|state| state.code().get(..2)) {
-            Some("22" | "23") => Self::Rejected(with_causes(&error)),
-            _ => Self::retryable(with_causes(&error)),
+            Some("22" | "23") => Self::Rejected(format_with_causes(&error)),
+            _ => Self::retryable(format_with_causes(&error)),
         }
     }
 }
 
-impl Postgres {
+impl PostgresReceiver {
     pub fn new(sink: &SinkConfig, database: &DatabaseConfig) -> Result<Self, String> {
-        Ok(Self { dialer: Dialer::new(sink, database)?, schema: database.schema.clone(), connection: None })
+        Ok(Self { dialer: PostgresConnector::new(sink, database)?, schema: database.schema.clone(), connection: None })
     }
 
     pub async fn store(
         &mut self,
         cluster: &str,
         records: &[Record],
-        from: &Position,
-        to: &Position,
+        current_position: &Position,
+        next_position: &Position,
     ) -> Result<(), DeliveryError> {
-        let stored = async {
+        let store_attempt = async {
             // The connection is cached again only on success.
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => {
                     let mut connection = self.dialer.connect().await.map_err(DeliveryError::retryable)?;
                     let transaction = connection.client.transaction().await?;
-                    self.prepare(&transaction, cluster).await?;
+                    self.prepare_tables(&transaction, cluster).await?;
                     transaction.commit().await?;
                     connection
                 }
@@ -68,33 +68,33 @@ impl Postgres {
             let stored_position: Position = serde_json::from_str(row.try_get(0)?).map_err(|error| {
                 DeliveryError::retryable(format!("cannot read the position in table sink: {error}"))
             })?;
-            if stored_position != *from && stored_position != *to {
+            if stored_position != *current_position && stored_position != *next_position {
                 return Err(DeliveryError::PositionMismatch(stored_position));
             }
-            tables::insert(&transaction, records).await?;
-            if stored_position != *to {
+            tables::insert_records(&transaction, records).await?;
+            if stored_position != *next_position {
                 transaction
-                    .execute("UPDATE sink SET position = $1::text::jsonb", &[&position_json(to)])
+                    .execute("UPDATE sink SET position = $1::text::jsonb", &[&position_json(next_position)])
                     .await?;
             }
             transaction.commit().await?;
             self.connection = Some(connection);
             Ok(())
         };
-        match Box::pin(timeout(QUERY_TIMEOUT, stored)).await.unwrap_or_else(|_| Err(timeout_error())) {
+        match Box::pin(timeout(QUERY_TIMEOUT, store_attempt)).await.unwrap_or_else(|_| Err(timeout_error())) {
             Err(DeliveryError::Rejected(reason)) if records.is_empty() => {
                 Err(DeliveryError::retryable(reason))
             }
-            stored => stored,
+            store_attempt => store_attempt,
         }
     }
 
     /// Checks the database by connecting and creating or migrating the tables in a transaction that is rolled back.
     pub async fn check(&self, cluster: &str) -> Result<String, String> {
-        let checked = async {
+        let check_attempt = async {
             let mut connection = self.dialer.connect().await.map_err(DeliveryError::retryable)?;
             let transaction = connection.client.transaction().await?;
-            let tables_existed = self.prepare(&transaction, cluster).await?;
+            let tables_existed = self.prepare_tables(&transaction, cluster).await?;
             let query =
                 "SELECT current_setting('server_version'), ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
             let row = transaction.query_one(query, &[]).await?;
@@ -105,7 +105,7 @@ impl Postgres {
                 if tables_existed { "the tables exist" } else { "the first run will create the tables" };
             Ok(format!("PostgreSQL {version}, {encryption}; {tables}"))
         };
-        Box::pin(timeout(QUERY_TIMEOUT, checked)).await.unwrap_or_else(|_| Err(timeout_error())).map_err(
+        Box::pin(timeout(QUERY_TIMEOUT, check_attempt)).await.unwrap_or_else(|_| Err(timeout_error())).map_err(
             |error| match error {
                 DeliveryError::Retryable { reason, .. } | DeliveryError::Rejected(reason) => reason,
                 DeliveryError::PositionMismatch(_) => {
@@ -116,28 +116,28 @@ impl Postgres {
     }
 
     /// Creates or migrates the tables. Returns whether they already existed.
-    async fn prepare(&self, transaction: &Transaction<'_>, cluster: &str) -> Result<bool, DeliveryError> {
+    async fn prepare_tables(&self, transaction: &Transaction<'_>, cluster: &str) -> Result<bool, DeliveryError> {
         let schema = &self.schema;
         transaction
             .execute("SELECT pg_advisory_xact_lock(hashtext($1))", &[&format!("meridian sink {schema}")])
             .await?;
         let version = match tables::read_metadata(transaction).await? {
             None => 0,
-            Some((owner, _)) if owner != cluster => {
+            Some((owning_cluster, _)) if owning_cluster != cluster => {
                 return Err(DeliveryError::retryable(format!(
-                    "schema {schema} belongs to cluster {owner}, but you are connected to cluster \
+                    "schema {schema} belongs to cluster {owning_cluster}, but you are connected to cluster \
                      {cluster}; use a separate schema for each cluster"
                 )));
             }
-            Some((_, version)) if version > tables::VERSION => {
+            Some((_, version)) if version > tables::SCHEMA_VERSION => {
                 return Err(DeliveryError::retryable(format!(
                     "the tables in schema {schema} were migrated by a newer release of Meridian; run that release"
                 )));
             }
             Some((_, version)) => version,
         };
-        if version < tables::VERSION {
-            tables::upgrade(transaction, schema, version, cluster, &position_json(&Position::default()))
+        if version < tables::SCHEMA_VERSION {
+            tables::migrate(transaction, schema, version, cluster, &position_json(&Position::default()))
                 .await?;
         }
         Ok(version > 0)

@@ -3,11 +3,11 @@
 use serde_json::Value;
 use tokio_postgres::{Error, Transaction};
 
-use crate::record::{Body, Record};
+use crate::record::{RecordBody, Record};
 
 /// The migration scripts. The script at index `n` upgrades the schema from version `n` to `n + 1`.
 const MIGRATIONS: [&str; 1] = [include_str!("version_1.sql")];
-pub(super) const VERSION: i32 = MIGRATIONS.len() as i32;
+pub(super) const SCHEMA_VERSION: i32 = MIGRATIONS.len() as i32;
 
 /// Returns the UUID of the Meridian cluster that owns the tables, and the schema version. `None` if the tables do not
 /// exist.
@@ -20,7 +20,7 @@ pub(super) async fn read_metadata(transaction: &Transaction<'_>) -> Result<Optio
 }
 
 /// Migrates the tables from `from_version`, where 0 means that they do not exist.
-pub(super) async fn upgrade(
+pub(super) async fn migrate(
     transaction: &Transaction<'_>,
     schema: &str,
     from_version: i32,
@@ -36,19 +36,19 @@ pub(super) async fn upgrade(
     }
     let upsert = "INSERT INTO sink (version, cluster, position) VALUES ($1, $2, $3::text::jsonb) \
                 ON CONFLICT (only_row) DO UPDATE SET version = $1";
-    transaction.execute(upsert, &[&VERSION, &cluster, &initial_position]).await.map(drop)
+    transaction.execute(upsert, &[&SCHEMA_VERSION, &cluster, &initial_position]).await.map(drop)
 }
 
 /// Inserts the records, leaving existing rows unchanged.
-pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) -> Result<(), Error> {
+pub(super) async fn insert_records(transaction: &Transaction<'_>, records: &[Record]) -> Result<(), Error> {
     let [mut usage, mut adjustments, mut invoices, mut lines] = [const { Vec::new() }; 4];
     for record in records {
-        let mut row = without_nul(record.data());
+        let mut row = replace_nul_chars(record.to_json());
         row["id"] = record.id.as_str().into();
         match &record.body {
-            Body::Usage(record_usage) if record_usage.used.reason.is_some() => adjustments.push(row),
-            Body::Usage(_) => usage.push(row),
-            Body::Invoice(invoice) => {
+            RecordBody::ResolvedUsage(record_usage) if record_usage.entry.reason.is_some() => adjustments.push(row),
+            RecordBody::ResolvedUsage(_) => usage.push(row),
+            RecordBody::Invoice(invoice) => {
                 for line in row["lines"].take().as_array_mut().into_iter().flatten() {
                     line["invoice"] = invoice.number.as_str().into();
                     lines.push(line.take());
@@ -70,13 +70,13 @@ pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) ->
 }
 
 /// Replaces U+0000, which PostgreSQL text cannot contain.
-fn without_nul(value: Value) -> Value {
+fn replace_nul_chars(value: Value) -> Value {
     let sanitise = |text: String| text.replace('\0', "\u{fffd}");
     match value {
         Value::String(text) => sanitise(text).into(),
-        Value::Array(items) => items.into_iter().map(without_nul).collect(),
+        Value::Array(items) => items.into_iter().map(replace_nul_chars).collect(),
         Value::Object(fields) => {
-            fields.into_iter().map(|(key, value)| (sanitise(key), without_nul(value))).collect()
+            fields.into_iter().map(|(key, value)| (sanitise(key), replace_nul_chars(value))).collect()
         }
         other => other,
     }

@@ -27,17 +27,17 @@ pub struct TestDatabase {
     /// Reserves the TCP `port` against other tests, which all bind the UDP port of the same number first.
     _port_lock: UdpSocket,
     /// The certificate of the CA that signed the server's certificate for 127.0.0.1.
-    pub ca: String,
+    pub ca_certificate: String,
 }
 
 impl TestDatabase {
-    pub fn start(test: &str) -> Option<Self> {
-        let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
-        let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(home);
-        let Some(bin_dir) = build.and_then(|build| build.join("postgres/bin").canonicalize().ok()) else {
+    pub fn start(test_name: &str) -> Option<Self> {
+        let default_build_dir = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
+        let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(default_build_dir);
+        let Some(bin_dir) = build_dir.and_then(|build_dir| build_dir.join("postgres/bin").canonicalize().ok()) else {
             writeln!(
                 std::io::stderr(),
-                "SKIPPED: {test}: there is no PostgreSQL: run infra/postgres/fetch.sh"
+                "SKIPPED: {test_name}: there is no PostgreSQL: run infra/postgres/fetch.sh"
             )
             .ok();
             return None;
@@ -45,22 +45,22 @@ impl TestDatabase {
         let dir = TempDir::new_in("/tmp").unwrap();
         let validity = Validity::lasting(Duration::from_secs(3600));
         let authority = Authority::new("db.test", validity).unwrap();
-        let issued = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
-        let key = issued.write(dir.path(), "db").unwrap().key.unwrap();
+        let server_certificate = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
+        let key_path = server_certificate.write(dir.path(), "db").unwrap().key.unwrap();
         std::fs::write(dir.path().join("password"), API_KEY).unwrap();
-        let is_root = key.metadata().unwrap().uid() == 0;
+        let is_root = key_path.metadata().unwrap().uid() == 0;
         // Stay below the ephemeral range, where an outgoing connection could take the port during a restart.
         let (port, _port_lock) = (20_000..32_000)
             .filter_map(|port| Some((port, UdpSocket::bind(("127.0.0.1", port)).ok()?)))
             .find(|(port, _)| TcpListener::bind(("127.0.0.1", *port)).is_ok())
             .unwrap();
-        let database = Self { dir, bin_dir, is_root, port, _port_lock, ca: authority.issued().certificate };
+        let database = Self { dir, bin_dir, is_root, port, _port_lock, ca_certificate: authority.certificate_and_key().certificate };
         if is_root {
             for file in ["", "db.crt", "db.key", "password"] {
                 chown(database.dir.path().join(file), Some(NOBODY_UID), Some(NOBODY_UID)).unwrap();
             }
         }
-        database.run(
+        database.run_program(
             "initdb",
             "-D data -U sink -A scram-sha-256 --pwfile password -E UTF8 --no-locale --no-sync",
         );
@@ -77,7 +77,7 @@ impl TestDatabase {
         command
     }
 
-    fn run(&self, program: &str, args: &str) {
+    fn run_program(&self, program: &str, args: &str) {
         let output = self.command(program, args).output().unwrap();
         let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
         assert!(
@@ -94,12 +94,12 @@ impl TestDatabase {
             self.port
         );
         std::fs::write(self.dir.path().join("data/postgresql.conf"), settings).unwrap();
-        self.run("pg_ctl", "start -w -D data -l log");
+        self.run_program("pg_ctl", "start -w -D data -l log");
     }
 
     /// Stops the server immediately, like a crash.
     pub fn kill_server(&self) {
-        self.run("pg_ctl", "stop -w -D data -m immediate");
+        self.run_program("pg_ctl", "stop -w -D data -m immediate");
     }
 
     /// Runs `sql` and returns the rows separated by `;`, with columns separated by `|`.
@@ -109,13 +109,13 @@ impl TestDatabase {
         settings.user("sink").password(API_KEY).dbname("postgres").options("-c search_path=meridian");
         let (client, connection) = settings.connect_raw(tcp, NoTls).await.unwrap();
         tokio::spawn(connection);
-        let row = |message| match message {
-            SimpleQueryMessage::Row(row) => {
-                Some((0..row.len()).map(|index| row.get(index).unwrap_or("")).collect::<Vec<_>>().join("|"))
+        let format_row = |message| match message {
+            SimpleQueryMessage::Row(format_row) => {
+                Some((0..format_row.len()).map(|index| format_row.get(index).unwrap_or("")).collect::<Vec<_>>().join("|"))
             }
             _ => None,
         };
-        client.simple_query(sql).await.unwrap().into_iter().filter_map(row).collect::<Vec<_>>().join(";")
+        client.simple_query(sql).await.unwrap().into_iter().filter_map(format_row).collect::<Vec<_>>().join(";")
     }
 }
 

@@ -3,8 +3,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use crate::fixture::{Fixture, sink_toml, wait_until};
-use crate::stream::FakeStream;
+use crate::fixture::{SinkFixture, sink_toml, wait_until};
+use crate::stream::FakeUsageStream;
 use crate::webhook::start_webhook;
 
 /// A secret that the tests put in the wrong place, to check that no error message reveals it.
@@ -13,25 +13,25 @@ const SECRET: &str = "hunter2";
 #[test]
 fn config_errors_name_sink_and_key() {
     // These configurations are only parsed, so the hosts in them are never contacted.
-    let hook = |extra: &str| sink_toml("webhook", "https://hook.invalid", extra);
-    let database = |extra: &str| {
+    let webhook_toml = |extra: &str| sink_toml("webhook", "https://hook.invalid", extra);
+    let postgres_toml = |extra: &str| {
         format!("[[sink]]\nname = 'db'\nkind = 'postgres'\ndatabase = 'a'\nuser = 'b'\n{extra}")
     };
     for (text, expected) in [
         (String::new(), "no sinks are defined"),
         ("[sink]\nname = 'a'".into(), "each starting with [[sink]]"),
-        (hook("secret = 'hunter2'"), "sink webhook: secret: secrets are not allowed in this file"),
-        (hook("secret = hunter2"), "line 6: "),
-        (hook("batch = 'hunter2'"), "batch must be a number from 1 to 1000"),
-        (hook("batch = 0"), "batch must be"),
-        (hook("prefix = 'a'"), "unknown key prefix; valid keys are name, kind, url"),
-        (hook("meters = ['bytes']"), "meters from ingress, egress"),
-        (hook("since = 2026-01"), "line 6: "),
-        (hook("since = '2026-02-30'"), "since must be a date"),
-        (hook("secret_variable = 'A'"), "remove one"),
-        (hook("") + &hook(""), "duplicate sink name webhook"),
-        (hook("").replace("secret_file", "#"), "a secret is required"),
-        (hook("").replace("name = 'webhook'", "name = '../a'"), "sink 1: name must be"),
+        (webhook_toml("secret = 'hunter2'"), "sink webhook: secret: secrets are not allowed in this file"),
+        (webhook_toml("secret = hunter2"), "line 6: "),
+        (webhook_toml("batch = 'hunter2'"), "batch must be a number from 1 to 1000"),
+        (webhook_toml("batch = 0"), "batch must be"),
+        (webhook_toml("prefix = 'a'"), "unknown key prefix; valid keys are name, kind, url"),
+        (webhook_toml("meters = ['bytes']"), "meters from ingress, egress"),
+        (webhook_toml("since = 2026-01"), "line 6: "),
+        (webhook_toml("since = '2026-02-30'"), "since must be a date"),
+        (webhook_toml("secret_variable = 'A'"), "remove one"),
+        (webhook_toml("") + &webhook_toml(""), "duplicate sink name webhook"),
+        (webhook_toml("").replace("secret_file", "#"), "a secret is required"),
+        (webhook_toml("").replace("name = 'webhook'", "name = '../a'"), "sink 1: name must be"),
         (sink_toml("kafka", "", ""), "kind must be webhook, stripe"),
         (sink_toml("lago", "lago.invalid", ""), "url must be a URL"),
         (sink_toml("lago", "http://lago.invalid", ""), "not encrypted"),
@@ -39,29 +39,29 @@ fn config_errors_name_sink_and_key() {
             sink_toml("lago", "https://a:hunter2@lago.invalid", ""),
             "url must not contain a username or password",
         ),
-        (database("host = 'postgres://a:hunter2@db.invalid'"), "not a URL"),
-        (database("host = 'db.invalid'\npassword = 'hunter2'"), "secrets are not allowed in this file"),
-        (database("host = 'db.invalid'\nschema = 'a\"; drop'"), "schema must be"),
-        (database("host = 'db.invalid'\nsslmode = 'on'"), "verify-ca or verify-full"),
-        (database("host = 'db.invalid'\nsslmode = 'verify-ca'"), "requires tls_ca"),
+        (postgres_toml("host = 'postgres://a:hunter2@db.invalid'"), "not a URL"),
+        (postgres_toml("host = 'db.invalid'\npassword = 'hunter2'"), "secrets are not allowed in this file"),
+        (postgres_toml("host = 'db.invalid'\nschema = 'a\"; drop'"), "schema must be"),
+        (postgres_toml("host = 'db.invalid'\nsslmode = 'on'"), "verify-ca or verify-full"),
+        (postgres_toml("host = 'db.invalid'\nsslmode = 'verify-ca'"), "requires tls_ca"),
     ] {
-        let error = Fixture::new(&text).config().err().unwrap_or_else(|| panic!("{text}")).to_string();
+        let error = SinkFixture::new(&text).config().err().unwrap_or_else(|| panic!("{text}")).to_string();
         assert!(error.contains(expected) && !error.contains(SECRET), "{text}: {error}");
     }
-    assert!(Fixture::new(&sink_toml("lago", "http://lago.invalid", "allow_plain = true")).config().is_ok());
+    assert!(SinkFixture::new(&sink_toml("lago", "http://lago.invalid", "allow_plain = true")).config().is_ok());
 }
 
 #[test]
-fn manual_examples_parse() {
+fn config_examples_in_manual_parse() {
     let manual = include_str!("../../../../../docs/billing/sinks.md");
     let files: Vec<&str> =
         manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
-    assert!(!files.is_empty() && files.iter().all(|text| Fixture::new(text).config().is_ok()));
+    assert!(!files.is_empty() && files.iter().all(|text| SinkFixture::new(text).config().is_ok()));
 }
 
 #[tokio::test]
 async fn invalid_secret_fails_run_before_sending() {
-    let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new().with_sample_records());
+    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
     let assert_rejected = async |expected: &str| {
         let error = fixture.run(&stream, Some(Duration::ZERO)).await.unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains(SECRET), "{error}");
@@ -71,24 +71,24 @@ async fn invalid_secret_fails_run_before_sending() {
     for (secret, expected) in
         [(SECRET, "must be whsec_"), ("whsec_aGk=", "24 to 64 bytes"), ("\n", "is empty")]
     {
-        fixture.write("signing", secret);
+        fixture.write_file("signing", secret);
         assert_rejected(expected).await;
     }
     for (key, expected) in [("secret_file", "cannot read secret_file"), ("secret_variable", "is not set")] {
-        fixture.write(
+        fixture.write_file(
             "sinks.toml",
-            &sink_toml("webhook", &hook.url, "")
+            &sink_toml("webhook", &webhook.url, "")
                 .replace("secret_file = 'signing'", &format!("{key} = '{SECRET}'")),
         );
         assert_rejected(expected).await;
     }
-    assert_eq!(hook.state().requests, 0);
+    assert_eq!(webhook.state().request_count, 0);
 }
 
 #[tokio::test]
-async fn state_file_is_bound_to_one_run_cluster_and_kind() {
-    let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new().with_sample_records());
-    let assert_rejected = async |stream: &FakeStream, expected: &str| {
+async fn rejects_locked_mismatched_or_corrupt_state_file() {
+    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new().with_sample_records());
+    let assert_rejected = async |stream: &FakeUsageStream, expected: &str| {
         let error = fixture.run(stream, Some(Duration::ZERO)).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     };
@@ -97,15 +97,15 @@ async fn state_file_is_bound_to_one_run_cluster_and_kind() {
         assert_rejected(&stream, "another `meridian sink run` is using").await;
     };
     fixture.run_during(&stream, second_run).await;
-    let mut other = FakeStream::new().with_sample_records();
-    other.cluster = "0ther".into();
-    assert_rejected(&other, "connected to cluster 0ther").await;
+    let mut other_cluster_stream = FakeUsageStream::new().with_sample_records();
+    other_cluster_stream.cluster = "0ther".into();
+    assert_rejected(&other_cluster_stream, "connected to cluster 0ther").await;
     fixture
-        .write("sinks.toml", &sink_toml("lago", &hook.url, "").replace("name = 'lago'", "name = 'webhook'"));
+        .write_file("sinks.toml", &sink_toml("lago", &webhook.url, "").replace("name = 'lago'", "name = 'webhook'"));
     assert_rejected(&stream, "was previously of kind webhook").await;
-    fixture.write("sinks.state", "{\"version\": 2, \"sinks\": {}}");
+    fixture.write_file("sinks.state", "{\"version\": 2, \"sinks\": {}}");
     assert_rejected(&stream, "a newer release").await;
-    fixture.write("sinks.state", "{\"vers");
+    fixture.write_file("sinks.state", "{\"vers");
     assert_rejected(&stream, "invalid state file").await;
-    assert_eq!(hook.state().requests, 7);
+    assert_eq!(webhook.state().request_count, 7);
 }

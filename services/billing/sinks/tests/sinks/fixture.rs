@@ -6,40 +6,40 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use meridian_files::Readers;
+use meridian_files::ReadAccess;
 use meridian_sinks::{Config, RunOptions, SinkError, SinkEvent, SinkStatus};
 use tempfile::TempDir;
 
-use crate::stream::FakeStream;
+use crate::stream::FakeUsageStream;
 
 /// The API key of the mock services, and the database password.
 pub const API_KEY: &str = "sk_test_of_the_stand_ins";
 /// The key that webhook requests are signed with.
 pub const SIGNING_KEY: [u8; 32] = [b'k'; 32];
 /// The deadline for anything that a test waits for.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub struct Fixture {
+pub struct SinkFixture {
     pub dir: TempDir,
-    pub events: RefCell<Vec<SinkEvent>>,
+    pub sink_events: RefCell<Vec<SinkEvent>>,
 }
 
-pub fn whsec(key: &[u8]) -> String {
+pub fn encode_webhook_secret(key: &[u8]) -> String {
     format!("whsec_{}", STANDARD.encode(key))
 }
 
 /// Returns the configuration of a sink that is named after its kind.
-pub fn sink_toml(kind: &str, url: &str, extra: &str) -> String {
+pub fn sink_toml(kind: &str, url: &str, extra_toml: &str) -> String {
     let secret = if kind == "webhook" { "signing" } else { "key" };
-    format!("[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{extra}\n")
+    format!("[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{extra_toml}\n")
 }
 
-impl Fixture {
+impl SinkFixture {
     pub fn new(sinks: &str) -> Self {
-        let fixture = Self { dir: TempDir::new().unwrap(), events: RefCell::default() };
-        fixture.write("sinks.toml", sinks);
-        fixture.write("key", &format!("{API_KEY}\n"));
-        fixture.write("signing", &whsec(&SIGNING_KEY));
+        let fixture = Self { dir: TempDir::new().unwrap(), sink_events: RefCell::default() };
+        fixture.write_file("sinks.toml", sinks);
+        fixture.write_file("key", &format!("{API_KEY}\n"));
+        fixture.write_file("signing", &encode_webhook_secret(&SIGNING_KEY));
         fixture
     }
 
@@ -47,8 +47,8 @@ impl Fixture {
         self.dir.path().join(name)
     }
 
-    pub fn write(&self, name: &str, text: &str) {
-        meridian_files::replace(&self.path(name), text.as_bytes(), Readers::Owner).unwrap();
+    pub fn write_file(&self, name: &str, text: &str) {
+        meridian_files::replace(&self.path(name), text.as_bytes(), ReadAccess::Owner).unwrap();
     }
 
     pub fn delete_state(&self) {
@@ -60,56 +60,56 @@ impl Fixture {
     }
 
     /// Runs the sinks and returns those that failed, each with its error.
-    pub async fn run(&self, stream: &FakeStream, once: Option<Duration>) -> Result<Vec<String>, SinkError> {
+    pub async fn run(&self, stream: &FakeUsageStream, run_once_timeout: Option<Duration>) -> Result<Vec<String>, SinkError> {
         let [poll_interval, initial_backoff, max_backoff] = [5, 2, 20].map(Duration::from_millis);
-        let options = RunOptions { once, poll_interval, initial_backoff, max_backoff };
-        let listener = |_: &str, event| self.events.borrow_mut().push(event);
-        let failed = Box::pin(meridian_sinks::run(&self.config()?, stream, options, &listener)).await?;
-        Ok(failed.iter().map(|(sink, error)| format!("{sink}: {error}")).collect())
+        let options = RunOptions { run_once_timeout, poll_interval, initial_backoff, max_backoff };
+        let listener = |_: &str, event| self.sink_events.borrow_mut().push(event);
+        let failed_sinks = Box::pin(meridian_sinks::run(&self.config()?, stream, options, &listener)).await?;
+        Ok(failed_sinks.iter().map(|(sink, error)| format!("{sink}: {error}")).collect())
     }
 
     /// Runs the sinks until they catch up, and asserts that none fails.
-    pub async fn run_once(&self, stream: &FakeStream) {
-        assert_eq!(self.run(stream, Some(TIMEOUT)).await.unwrap(), [""; 0]);
+    pub async fn run_once(&self, stream: &FakeUsageStream) {
+        assert_eq!(self.run(stream, Some(WAIT_TIMEOUT)).await.unwrap(), [""; 0]);
     }
 
     /// Runs without retries and returns the error of the one sink that fails.
-    pub async fn run_expecting_failure(&self, stream: &FakeStream) -> String {
-        let failed = self.run(stream, Some(Duration::ZERO)).await.unwrap();
-        assert_eq!(failed.len(), 1, "{failed:?}");
-        failed.concat()
+    pub async fn run_expecting_failure(&self, stream: &FakeUsageStream) -> String {
+        let failed_sinks = self.run(stream, Some(Duration::ZERO)).await.unwrap();
+        assert_eq!(failed_sinks.len(), 1, "{failed_sinks:?}");
+        failed_sinks.concat()
     }
 
     /// Runs the sinks until `scenario` completes, then drops the run as if it were killed.
-    pub async fn run_during(&self, stream: &FakeStream, scenario: impl Future<Output = ()>) {
+    pub async fn run_during(&self, stream: &FakeUsageStream, scenario: impl Future<Output = ()>) {
         tokio::select! {
             result = self.run(stream, None) => panic!("the sinks stopped before the scenario finished: {result:?}"),
             () = scenario => {}
         }
     }
 
-    pub async fn check(&self, stream: &FakeStream) -> Result<String, String> {
+    pub async fn check(&self, stream: &FakeUsageStream) -> Result<String, String> {
         meridian_sinks::check(&self.config().unwrap(), stream).await.unwrap().remove(0).result
     }
 
     /// Returns the status of the first sink.
     pub fn status(&self) -> SinkStatus {
-        meridian_sinks::status(&self.config().unwrap(), None).unwrap().remove(0)
+        meridian_sinks::read_statuses(&self.config().unwrap(), None).unwrap().remove(0)
     }
 
     pub fn failure_count(&self) -> usize {
-        self.events.borrow().iter().filter(|event| matches!(event, SinkEvent::Failed { .. })).count()
+        self.sink_events.borrow().iter().filter(|event| matches!(event, SinkEvent::Failed { .. })).count()
     }
 
     pub fn event_log(&self) -> String {
-        format!("{:?}", self.events.borrow())
+        format!("{:?}", self.sink_events.borrow())
     }
 }
 
 pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let start = std::time::Instant::now();
     while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "never: {description}");
+        assert!(start.elapsed() < WAIT_TIMEOUT, "never: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

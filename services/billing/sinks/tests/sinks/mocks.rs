@@ -19,16 +19,16 @@ use crate::fixture::{API_KEY, SIGNING_KEY};
 #[derive(Default)]
 pub struct MockState {
     /// The accepted events, by id.
-    pub accepted: BTreeMap<String, Value>,
+    pub accepted_events: BTreeMap<String, Value>,
     /// The number of duplicate events received.
-    pub duplicates: usize,
-    pub requests: usize,
+    pub duplicate_count: usize,
+    pub request_count: usize,
     /// The mock returns 503 once it has accepted this many events.
-    pub down_after: Option<usize>,
+    pub outage_after_events: Option<usize>,
     /// The status and `Retry-After` value of the next responses.
     pub scripted_responses: VecDeque<(u16, String)>,
     /// If set, the next request is processed but its response is lost.
-    pub loses_response: bool,
+    pub lose_next_response: bool,
     /// Requests that contain this text are rejected.
     pub rejected_text: Option<&'static str>,
     /// JSON fields that override the defaults of the meter that the mock's list-meters endpoint returns.
@@ -36,7 +36,7 @@ pub struct MockState {
     /// Disables deduplication, like OpenMeter's default configuration.
     pub keeps_duplicates: bool,
     /// The test events sent by `meridian sink check`, in the format of OpenMeter's list-events response.
-    pub probes: Vec<Value>,
+    pub check_events: Vec<Value>,
 }
 
 pub struct MockService {
@@ -54,13 +54,13 @@ pub struct MockRequest {
 type MockResponse = (u16, Value);
 
 impl MockService {
-    pub async fn start(serve: fn(&mut MockState, &MockRequest) -> MockResponse) -> Self {
+    pub async fn start(handler: fn(&mut MockState, &MockRequest) -> MockResponse) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, state) = (listener.local_addr().unwrap(), Arc::<Mutex<MockState>>::default());
-        let shared = state.clone();
+        let shared_state = state.clone();
         let handle = move |uri: Uri, headers: HeaderMap, body: String| {
             let request = MockRequest { path: uri.path().to_owned(), headers, body };
-            std::future::ready(shared.lock().unwrap().respond(serve, &request))
+            std::future::ready(shared_state.lock().unwrap().respond(handler, &request))
         };
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handle)).into_future());
         Self { address, url: format!("http://{address}"), state }
@@ -70,37 +70,37 @@ impl MockService {
         self.state.lock().unwrap()
     }
 
-    pub fn count(&self) -> usize {
-        self.state().accepted.len()
+    pub fn accepted_count(&self) -> usize {
+        self.state().accepted_events.len()
     }
 
     /// Sums one field over all accepted events. `pointer` is the JSON pointer to the field, a numeric string.
-    pub fn sum(&self, pointer: &str) -> i128 {
+    pub fn sum_field(&self, pointer: &str) -> i128 {
         let number = |event: &Value| Some(event.pointer(pointer)?.as_str().unwrap().parse::<i128>().unwrap());
-        self.state().accepted.values().filter_map(number).sum()
+        self.state().accepted_events.values().filter_map(number).sum()
     }
 }
 
 impl MockState {
     fn respond(
         &mut self,
-        serve: fn(&mut Self, &MockRequest) -> MockResponse,
+        handler: fn(&mut Self, &MockRequest) -> MockResponse,
         request: &MockRequest,
     ) -> Response {
         let status = |code| StatusCode::from_u16(code).unwrap();
-        self.requests += 1;
+        self.request_count += 1;
         if let Some((code, retry_after)) = self.scripted_responses.pop_front() {
             return (status(code), [("retry-after", retry_after)]).into_response();
         }
-        if self.down_after.is_some_and(|count| self.accepted.len() >= count) {
+        if self.outage_after_events.is_some_and(|count| self.accepted_events.len() >= count) {
             return status(503).into_response();
         }
-        let (code, body) = serve(self, request);
-        let code = if std::mem::take(&mut self.loses_response) { 504 } else { code };
+        let (code, body) = handler(self, request);
+        let code = if std::mem::take(&mut self.lose_next_response) { 504 } else { code };
         (status(code), body.to_string()).into_response()
     }
 
-    fn meters(&self, mut meter: Value) -> Value {
+    fn build_meter_list(&self, mut meter: Value) -> Value {
         for (key, value) in self.meter_settings.as_object().into_iter().flatten() {
             meter[key] = value.clone();
         }
@@ -109,8 +109,8 @@ impl MockState {
 
     fn accept(&mut self, id: &Value, event: &Value) {
         let id = id.as_str().unwrap();
-        self.duplicates += usize::from(self.accepted.contains_key(id));
-        self.accepted.entry(id.to_owned()).or_insert_with(|| event.clone());
+        self.duplicate_count += usize::from(self.accepted_events.contains_key(id));
+        self.accepted_events.entry(id.to_owned()).or_insert_with(|| event.clone());
     }
 }
 
@@ -130,7 +130,7 @@ impl MockRequest {
     }
 
     /// Parses the body. `None` if it does not match its media type or lacks an attribute that CloudEvents 1.0 requires.
-    fn cloud_events(&self) -> Option<Vec<Value>> {
+    fn parse_cloud_events(&self) -> Option<Vec<Value>> {
         let events = match (self.media_type(), serde_json::from_str(&self.body).ok()?) {
             ("application/cloudevents+json", single @ Value::Object(_)) => vec![single],
             ("application/cloudevents-batch+json", Value::Array(batch)) => batch,
@@ -138,19 +138,19 @@ impl MockRequest {
         };
         let is_valid = |event: &Value| {
             event["specversion"] == "1.0"
-                && ["id", "source", "type", "subject"].iter().all(|key| is_text(&event[key]))
+                && ["id", "source", "type", "subject"].iter().all(|key| is_non_empty_string(&event[key]))
                 && event["time"].as_str().is_some_and(|time| time.parse::<jiff::Timestamp>().is_ok())
         };
         events.iter().all(is_valid).then_some(events)
     }
 }
 
-fn is_text(value: &Value) -> bool {
+fn is_non_empty_string(value: &Value) -> bool {
     value.as_str().is_some_and(|text| !text.is_empty())
 }
 
 /// Implements HMAC-SHA256 from RFC 2104, independently of the library that the sink signs with.
-fn signature(key: &[u8], message: &str) -> String {
+fn compute_signature(key: &[u8], message: &str) -> String {
     let padded = |pad: u8| (0..64).map(|index| key.get(index).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
     let inner = digest(&SHA256, &[&padded(0x36), message.as_bytes()].concat());
     format!("v1,{}", STANDARD.encode(digest(&SHA256, &[&padded(0x5c), inner.as_ref()].concat())))
@@ -158,18 +158,18 @@ fn signature(key: &[u8], message: &str) -> String {
 
 #[test]
 fn mock_signature_matches_python_hmac() {
-    assert_eq!(signature(&SIGNING_KEY, "id.1.{}"), "v1,eqEradDQyJwjzx3o0+GZJuXoqg0ilMf1FVbgDmFiik4=");
+    assert_eq!(compute_signature(&SIGNING_KEY, "id.1.{}"), "v1,eqEradDQyJwjzx3o0+GZJuXoqg0ilMf1FVbgDmFiik4=");
 }
 
-pub fn webhook(state: &mut MockState, request: &MockRequest) -> MockResponse {
+pub fn handle_webhook(state: &mut MockState, request: &MockRequest) -> MockResponse {
     let [id, time, signatures] =
         ["webhook-id", "webhook-timestamp", "webhook-signature"].map(|name| request.header(name));
-    let expected = signature(&SIGNING_KEY, &format!("{id}.{time}.{}", request.body));
+    let expected = compute_signature(&SIGNING_KEY, &format!("{id}.{time}.{}", request.body));
     let is_fresh = time.parse::<u64>().is_ok_and(|time| time.abs_diff(SystemClock.now().0 / 1000) < 300);
     if id.contains('.') || !is_fresh || !signatures.split(' ').any(|signature| signature == expected) {
         return (401, json!("no signature fits"));
     }
-    match request.cloud_events() {
+    match request.parse_cloud_events() {
         Some(_) if state.rejected_text.is_some_and(|text| request.body.contains(text)) => {
             (422, json!("not that one"))
         }
@@ -181,7 +181,7 @@ pub fn webhook(state: &mut MockState, request: &MockRequest) -> MockResponse {
     }
 }
 
-pub fn stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
+pub fn handle_stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
     let reject =
         |message: &str| (400, json!({ "error": { "type": "invalid_request_error", "message": message } }));
     if let Some(response) = request.reject_bad_key() {
@@ -193,7 +193,7 @@ pub fn stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
                 "event_name": "meridian_egress", "default_aggregation": { "formula": "sum" }, "event_time_window": null,
                 "value_settings": { "event_payload_key": "value" }, "customer_mapping": { "event_payload_key": "stripe_customer_id" },
             });
-            return (200, json!({ "data": state.meters(meter) }));
+            return (200, json!({ "data": state.build_meter_list(meter) }));
         }
         ("/v1/billing/meter_events", "application/x-www-form-urlencoded") => {}
         _ => return (404, Value::Null),
@@ -217,8 +217,8 @@ pub fn stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
     if !form["timestamp"].parse().is_ok_and(|time: u64| (now - 35 * 86_400..now + 300).contains(&time)) {
         return reject("The timestamp must be within the past 35 days.");
     }
-    if state.accepted.contains_key(&form["identifier"]) {
-        state.duplicates += 1;
+    if state.accepted_events.contains_key(&form["identifier"]) {
+        state.duplicate_count += 1;
         return reject(&format!("An event already exists with identifier {}.", form["identifier"]));
     }
     let event = json!(form);
@@ -226,7 +226,7 @@ pub fn stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
     (200, json!({ "object": "billing.meter_event" }))
 }
 
-pub fn lago(state: &mut MockState, request: &MockRequest) -> MockResponse {
+pub fn handle_lago(state: &mut MockState, request: &MockRequest) -> MockResponse {
     let reject = |details: Value| {
         (422, json!({ "status": 422, "code": "validation_errors", "error_details": details }))
     };
@@ -236,7 +236,7 @@ pub fn lago(state: &mut MockState, request: &MockRequest) -> MockResponse {
     match (request.path.as_str(), request.media_type()) {
         ("/api/v1/billable_metrics", _) => {
             let meter = json!({ "code": "meridian_egress", "aggregation_type": "sum_agg", "field_name": "value", "recurring": false });
-            return (200, json!({ "billable_metrics": state.meters(meter) }));
+            return (200, json!({ "billable_metrics": state.build_meter_list(meter) }));
         }
         ("/api/v1/events/batch", "application/json") => {}
         _ => return (404, Value::Null),
@@ -248,13 +248,13 @@ pub fn lago(state: &mut MockState, request: &MockRequest) -> MockResponse {
     }
     for (index, event) in events.iter().enumerate() {
         let is_complete =
-            ["transaction_id", "external_subscription_id", "code"].iter().all(|key| is_text(&event[key]));
+            ["transaction_id", "external_subscription_id", "code"].iter().all(|key| is_non_empty_string(&event[key]));
         if !is_complete || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100) {
             return reject(json!({ index.to_string(): { "timestamp": ["invalid_format"] } }));
         }
         // A duplicate makes Lago discard the whole batch.
-        if state.accepted.contains_key(event["transaction_id"].as_str().unwrap()) {
-            state.duplicates += 1;
+        if state.accepted_events.contains_key(event["transaction_id"].as_str().unwrap()) {
+            state.duplicate_count += 1;
             return reject(json!({ index.to_string(): { "transaction_id": ["value_already_exist"] } }));
         }
     }
@@ -262,18 +262,18 @@ pub fn lago(state: &mut MockState, request: &MockRequest) -> MockResponse {
     (200, body)
 }
 
-pub fn openmeter(state: &mut MockState, request: &MockRequest) -> MockResponse {
-    match (request.reject_bad_key(), request.path.as_str(), request.cloud_events()) {
+pub fn handle_openmeter(state: &mut MockState, request: &MockRequest) -> MockResponse {
+    match (request.reject_bad_key(), request.path.as_str(), request.parse_cloud_events()) {
         (Some(response), ..) => response,
         (None, "/api/v1/meters", _) => {
             let meter = json!({ "slug": "egress", "eventType": "meridian_egress", "aggregation": "SUM", "valueProperty": "$.value" });
-            (200, state.meters(meter))
+            (200, state.build_meter_list(meter))
         }
-        (None, "/api/v1/events", None) if request.body.is_empty() => (200, json!(state.probes)),
+        (None, "/api/v1/events", None) if request.body.is_empty() => (200, json!(state.check_events)),
         (None, "/api/v1/events", Some(events)) if events[0]["type"] == "meridian.check" => {
             let stored = json!({ "event": events[0] });
-            if state.keeps_duplicates || !state.probes.contains(&stored) {
-                state.probes.push(stored);
+            if state.keeps_duplicates || !state.check_events.contains(&stored) {
+                state.check_events.push(stored);
             }
             (204, Value::Null)
         }

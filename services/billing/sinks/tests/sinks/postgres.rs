@@ -5,8 +5,8 @@ use std::time::Duration;
 use meridian_tls::{Authority, Validity};
 
 use crate::database::TestDatabase;
-use crate::fixture::{API_KEY, Fixture, wait_until};
-use crate::stream::{FakeStream, HOSTILE_NAME, LAB, SHOP, US};
+use crate::fixture::{API_KEY, SinkFixture, wait_until};
+use crate::stream::{FakeUsageStream, INJECTION_NAME, LAB_TENANT, SHOP_TENANT, US};
 
 const TOTALS_QUERY: &str = "SELECT count(*), sum(quantity) FROM (SELECT quantity FROM usage UNION ALL SELECT quantity FROM adjustments) AS a";
 
@@ -17,9 +17,9 @@ fn sink_config(database: &TestDatabase, host: &str, extra: &str) -> String {
     )
 }
 
-fn new_fixture(database: &TestDatabase) -> Fixture {
-    let fixture = Fixture::new(&sink_config(database, "127.0.0.1", "tls_ca = 'ca.crt'"));
-    fixture.write("ca.crt", &database.ca);
+fn new_fixture(database: &TestDatabase) -> SinkFixture {
+    let fixture = SinkFixture::new(&sink_config(database, "127.0.0.1", "tls_ca = 'ca.crt'"));
+    fixture.write_file("ca.crt", &database.ca_certificate);
     fixture
 }
 
@@ -28,31 +28,31 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
     let Some(database) = TestDatabase::start("each_record_is_in_the_tables_once_whatever_is_lost") else {
         return;
     };
-    let (fixture, stream) = (new_fixture(&database), FakeStream::new().with_sample_records());
+    let (fixture, stream) = (new_fixture(&database), FakeUsageStream::new().with_sample_records());
     assert!(
         fixture.check(&stream).await.unwrap().ends_with(", encrypted; the first run will create the tables")
     );
     assert_eq!(database.query("SELECT current_schema()").await, "", "a check leaves nothing");
     fixture.run_once(&stream).await;
-    let usage = "SELECT region, tenant, organisation, labels->>'team', meter, quantity, window_end - window_start FROM usage ORDER BY quantity";
+    let usage_query = "SELECT region, tenant, organisation, labels->>'team', meter, quantity, window_end - window_start FROM usage ORDER BY quantity";
     let expected = "us|stray|||egress|1|00:01:00;us|lab|acme|all|egress|20|00:01:00;eu|shop|acme|web|egress|500|00:01:00;\
                     us|shop|acme|web|egress|1000|00:01:00";
-    assert_eq!(database.query(usage).await, expected);
+    assert_eq!(database.query(usage_query).await, expected);
     assert_eq!(database.query("SELECT quantity, reason FROM adjustments").await, "7|late");
-    let totals = "SELECT sum(total), sum(amount), min(display_name) FROM invoices JOIN invoice_lines ON invoice = invoices.number";
-    let name = HOSTILE_NAME.replace('\0', "\u{fffd}");
+    let invoice_totals_query = "SELECT sum(total), sum(amount), min(display_name) FROM invoices JOIN invoice_lines ON invoice = invoices.number";
+    let name = INJECTION_NAME.replace('\0', "\u{fffd}");
     assert_eq!(
-        database.query(totals).await,
+        database.query(invoice_totals_query).await,
         format!("12345678901234567890.02|12345678901234567890.02|{name}")
     );
-    let backup = database.query("SELECT position FROM sink").await;
+    let backed_up_position = database.query("SELECT position FROM sink").await;
 
     // The server crashes and restarts.
     let scenario = async {
-        stream.add_window(US, 1, &[(SHOP, u64::MAX)]);
+        stream.add_window(US, 1, &[(SHOP_TENANT, u64::MAX)]);
         wait_until("the records are stored", || fixture.status().sent == 8).await;
         database.kill_server();
-        stream.add_window(US, 2, &[(SHOP, 100), (LAB, 10)]);
+        stream.add_window(US, 2, &[(SHOP_TENANT, 100), (LAB_TENANT, 10)]);
         wait_until("the sink fails", || fixture.status().trouble.is_some()).await;
         database.start_server(true);
         wait_until("delivery resumes", || fixture.status().sent == 10).await;
@@ -72,7 +72,7 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
     // Simulate restoring the database from a backup: rewind the position and delete all newer rows but one.
     database
         .query(&format!(
-            "DELETE FROM usage WHERE quantity IN (10, 100); UPDATE sink SET position = '{backup}'"
+            "DELETE FROM usage WHERE quantity IN (10, 100); UPDATE sink SET position = '{backed_up_position}'"
         ))
         .await;
     fixture.run_once(&stream).await;
@@ -80,7 +80,7 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
 
     // A constraint added by the operator rejects a row.
     database.query("ALTER TABLE usage ADD CONSTRAINT lucky CHECK (quantity <> 13)").await;
-    stream.add_window(US, 3, &[(SHOP, 2), (LAB, 13)]);
+    stream.add_window(US, 3, &[(SHOP_TENANT, 2), (LAB_TENANT, 13)]);
     fixture.run_once(&stream).await;
     assert_eq!(
         (database.query("SELECT count(*) FROM usage").await.as_str(), fixture.status().set_aside),
@@ -104,12 +104,12 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
 #[tokio::test]
 async fn sslmode_means_what_it_means_to_libpq() {
     let Some(database) = TestDatabase::start("sslmode_means_what_it_means_to_libpq") else { return };
-    let (fixture, stream) = (new_fixture(&database), FakeStream::new());
-    let other = Authority::new("other.test", Validity::lasting(Duration::from_secs(3600))).unwrap();
-    fixture.write("other.crt", &other.issued().certificate);
+    let (fixture, stream) = (new_fixture(&database), FakeUsageStream::new());
+    let other_authority = Authority::new("other.test", Validity::lasting(Duration::from_secs(3600))).unwrap();
+    fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
     let assert_check = async |host: &str, mode: &str, ca: &str, expected: &str| {
         let ca = if ca.is_empty() { String::new() } else { format!("tls_ca = '{ca}.crt'") };
-        fixture.write("sinks.toml", &sink_config(&database, host, &format!("sslmode = '{mode}'\n{ca}")));
+        fixture.write_file("sinks.toml", &sink_config(&database, host, &format!("sslmode = '{mode}'\n{ca}")));
         let result = fixture.check(&stream).await;
         let should_succeed = expected.ends_with("encrypted");
         let message = format!("{result:?}");
@@ -119,20 +119,20 @@ async fn sslmode_means_what_it_means_to_libpq() {
         );
     };
     // The server's certificate is not valid for this name.
-    let alias = "localhost";
+    let uncertified_host = "localhost";
     assert_check("127.0.0.1", "verify-full", "ca", ", encrypted").await;
     assert_check("127.0.0.1", "verify-full", "other", "certificate").await;
-    assert_check(alias, "verify-full", "ca", "certificate").await;
-    assert_check(alias, "verify-ca", "ca", ", encrypted").await;
-    assert_check(alias, "verify-ca", "other", "certificate").await;
-    assert_check(alias, "require", "", ", encrypted").await;
-    assert_check(alias, "require", "other", "certificate").await;
-    assert_check(alias, "prefer", "", ", encrypted").await;
-    assert_check(alias, "disable", "", "not encrypted").await;
+    assert_check(uncertified_host, "verify-full", "ca", "certificate").await;
+    assert_check(uncertified_host, "verify-ca", "ca", ", encrypted").await;
+    assert_check(uncertified_host, "verify-ca", "other", "certificate").await;
+    assert_check(uncertified_host, "require", "", ", encrypted").await;
+    assert_check(uncertified_host, "require", "other", "certificate").await;
+    assert_check(uncertified_host, "prefer", "", ", encrypted").await;
+    assert_check(uncertified_host, "disable", "", "not encrypted").await;
     database.kill_server();
     database.start_server(false);
-    assert_check(alias, "prefer", "", "not encrypted").await;
-    assert_check(alias, "require", "", "does not support TLS").await;
-    fixture.write("key", &format!("{API_KEY}_old"));
-    assert_check(alias, "disable", "", "password authentication failed").await;
+    assert_check(uncertified_host, "prefer", "", "not encrypted").await;
+    assert_check(uncertified_host, "require", "", "does not support TLS").await;
+    fixture.write_file("key", &format!("{API_KEY}_old"));
+    assert_check(uncertified_host, "disable", "", "password authentication failed").await;
 }

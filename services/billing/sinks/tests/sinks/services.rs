@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use crate::fixture::{API_KEY, Fixture, sink_toml, wait_until};
+use crate::fixture::{API_KEY, SinkFixture, sink_toml, wait_until};
 use crate::mocks::{self, MockService};
-use crate::stream::{DAY, FakeStream, LAB, SHOP, STRAY, US};
+use crate::stream::{DAY_MS, FakeUsageStream, LAB_TENANT, SHOP_TENANT, UNASSIGNED_TENANT, US};
 
 const STRIPE_VALUE_POINTER: &str = "/payload[value]";
 
@@ -14,35 +14,35 @@ async fn start_services() -> [(&'static str, MockService, &'static str, (&'stati
     [
         (
             "stripe",
-            MockService::start(mocks::stripe).await,
+            MockService::start(mocks::handle_stripe).await,
             STRIPE_VALUE_POINTER,
             ("payload[stripe_customer_id]", "cus_a&b=c d"),
         ),
         (
             "lago",
-            MockService::start(mocks::lago).await,
+            MockService::start(mocks::handle_lago).await,
             "/properties/value",
             ("external_subscription_id", "sub_acme"),
         ),
-        ("openmeter", MockService::start(mocks::openmeter).await, "/data/value", ("subject", "acme")),
+        ("openmeter", MockService::start(mocks::handle_openmeter).await, "/data/value", ("subject", "acme")),
     ]
 }
 
 #[tokio::test]
 async fn services_count_resent_usage_once() {
-    for (kind, service, value, (field, customer)) in start_services().await {
+    for (kind, service, value_pointer, (customer_field, customer)) in start_services().await {
         let (fixture, stream) =
-            (Fixture::new(&sink_toml(kind, &service.url, "")), FakeStream::new().with_sample_records());
-        service.state().loses_response = true;
+            (SinkFixture::new(&sink_toml(kind, &service.url, "")), FakeUsageStream::new().with_sample_records());
+        service.state().lose_next_response = true;
         fixture.run_once(&stream).await;
         let status = fixture.status();
         assert_eq!((status.sent, status.passed_over, status.set_aside), (4, 2, 0), "{kind}");
         fixture.delete_state();
         fixture.run_once(&stream).await;
-        assert_eq!((service.count(), service.sum(value), fixture.status().set_aside), (4, 1527, 0), "{kind}");
+        assert_eq!((service.accepted_count(), service.sum_field(value_pointer), fixture.status().set_aside), (4, 1527, 0), "{kind}");
         let state = service.state();
         assert!(
-            state.duplicates > 4 && state.accepted.values().all(|event| event[field] == customer),
+            state.duplicate_count > 4 && state.accepted_events.values().all(|event| event[customer_field] == customer),
             "{kind}"
         );
     }
@@ -52,19 +52,19 @@ async fn services_count_resent_usage_once() {
 async fn check_detects_wrong_key_and_missing_meters() {
     for (kind, service, ..) in start_services().await {
         let (fixture, stream) = (
-            Fixture::new(&sink_toml(kind, &service.url, "meters = ['egress', 'storage']")),
-            FakeStream::new().with_sample_records(),
+            SinkFixture::new(&sink_toml(kind, &service.url, "meters = ['egress', 'storage']")),
+            FakeUsageStream::new().with_sample_records(),
         );
         assert!(
             fixture.check(&stream).await.unwrap_err().contains("no meter for meridian_storage;"),
             "{kind}"
         );
-        fixture.write("sinks.toml", &sink_toml(kind, &service.url, "meters = ['egress']"));
+        fixture.write_file("sinks.toml", &sink_toml(kind, &service.url, "meters = ['egress']"));
         assert!(fixture.check(&stream).await.is_ok(), "{kind}");
-        assert!(service.count() == 0 && !fixture.path("sinks.state").exists());
+        assert!(service.accepted_count() == 0 && !fixture.path("sinks.state").exists());
 
         // The mocks echo a wrong API key in their errors, so this checks that the sink redacts it.
-        fixture.write("key", &format!("{API_KEY}_revoked"));
+        fixture.write_file("key", &format!("{API_KEY}_revoked"));
         let messages = [
             fixture.check(&stream).await.unwrap_err(),
             fixture.run_expecting_failure(&stream).await,
@@ -80,10 +80,10 @@ async fn check_detects_wrong_key_and_missing_meters() {
 
 #[tokio::test]
 async fn usage_waits_for_customer_label() {
-    let stripe = MockService::start(mocks::stripe).await;
+    let stripe = MockService::start(mocks::handle_stripe).await;
     let (fixture, stream) = (
-        Fixture::new(&sink_toml("stripe", &stripe.url, "customer_label = 'payer'")),
-        FakeStream::new().with_sample_records(),
+        SinkFixture::new(&sink_toml("stripe", &stripe.url, "customer_label = 'payer'")),
+        FakeUsageStream::new().with_sample_records(),
     );
     fixture.run_once(&stream).await;
     assert!(
@@ -91,58 +91,58 @@ async fn usage_waits_for_customer_label() {
         "{}",
         fixture.event_log()
     );
-    stream.put_acme(&[("payer", "cus_late")]);
+    stream.set_acme_labels(&[("payer", "cus_late")]);
     fixture.run_once(&stream).await;
-    assert_eq!((stripe.sum(STRIPE_VALUE_POINTER), fixture.status().set_aside), (1527, 0));
-    stream.put_acme(&[("payer", "none")]);
-    stream.add_window(US, 1, &[(SHOP, 5)]);
+    assert_eq!((stripe.sum_field(STRIPE_VALUE_POINTER), fixture.status().set_aside), (1527, 0));
+    stream.set_acme_labels(&[("payer", "none")]);
+    stream.add_window(US, 1, &[(SHOP_TENANT, 5)]);
     fixture.run_once(&stream).await;
-    assert_eq!((stripe.sum(STRIPE_VALUE_POINTER), fixture.status().set_aside), (1527, 0));
+    assert_eq!((stripe.sum_field(STRIPE_VALUE_POINTER), fixture.status().set_aside), (1527, 0));
 }
 
 #[tokio::test]
-async fn stripe_gets_large_values_in_parts_and_nothing_too_old() {
-    let stripe = MockService::start(mocks::stripe).await;
+async fn stripe_sink_splits_large_values_and_sets_aside_old_usage() {
+    let stripe = MockService::start(mocks::handle_stripe).await;
     let (fixture, stream) =
-        (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(40));
-    stream.add_window(US, 0, &[(SHOP, 5)]);
-    let later = 10 * 1440;
-    stream.seal(US, later);
-    stream.add_window(US, later, &[(SHOP, 2_500_000_000_000_001), (LAB, 0)]);
+        (SinkFixture::new(&sink_toml("stripe", &stripe.url, "")), FakeUsageStream::started_days_ago(40));
+    stream.add_window(US, 0, &[(SHOP_TENANT, 5)]);
+    let later_window = 10 * 1440;
+    stream.seal_windows_before(US, later_window);
+    stream.add_window(US, later_window, &[(SHOP_TENANT, 2_500_000_000_000_001), (LAB_TENANT, 0)]);
     fixture.run_once(&stream).await;
-    assert_eq!((stripe.count(), stripe.sum(STRIPE_VALUE_POINTER)), (3, 2_500_000_000_000_001));
+    assert_eq!((stripe.accepted_count(), stripe.sum_field(STRIPE_VALUE_POINTER)), (3, 2_500_000_000_000_001));
     assert!(
         fixture.status().set_aside == 1 && fixture.event_log().contains("older than 35 days"),
         "{}",
         fixture.event_log()
     );
-    let since = meridian_rating::Day::of(meridian_types::Timestamp(stream.start + DAY));
-    fixture.write("sinks.toml", &sink_toml("stripe", &stripe.url, &format!("since = {since}")));
+    let since = meridian_rating::Day::of(meridian_types::Timestamp(stream.start_ms + DAY_MS));
+    fixture.write_file("sinks.toml", &sink_toml("stripe", &stripe.url, &format!("since = {since}")));
     fixture.run_once(&stream).await;
-    assert_eq!((fixture.status().set_aside, stripe.count()), (0, 3));
+    assert_eq!((fixture.status().set_aside, stripe.accepted_count()), (0, 3));
 }
 
 #[tokio::test]
 async fn lago_receives_rest_of_partly_duplicate_batch() {
-    let lago = MockService::start(mocks::lago).await;
+    let lago = MockService::start(mocks::handle_lago).await;
     let (fixture, stream) = (
-        Fixture::new(&sink_toml("lago", &lago.url, "prefix = 'bus_'")),
-        FakeStream::new().with_sample_records(),
+        SinkFixture::new(&sink_toml("lago", &lago.url, "prefix = 'bus_'")),
+        FakeUsageStream::new().with_sample_records(),
     );
-    let id = |tenant| format!("5f0c1d2e-window-1-{}-{tenant}-egress", stream.start);
-    lago.state().accepted.insert(id(LAB), json!({ "properties": { "value": "20" } }));
+    let record_id = |tenant| format!("5f0c1d2e-window-1-{}-{tenant}-egress", stream.start_ms);
+    lago.state().accepted_events.insert(record_id(LAB_TENANT), json!({ "properties": { "value": "20" } }));
     fixture.run_once(&stream).await;
-    assert_eq!((lago.sum("/properties/value"), fixture.status().set_aside), (1527, 0));
-    let shop = lago.state().accepted[&id(SHOP)].clone();
+    assert_eq!((lago.sum_field("/properties/value"), fixture.status().set_aside), (1527, 0));
+    let shop_event = lago.state().accepted_events[&record_id(SHOP_TENANT)].clone();
     assert_eq!(
-        [&shop["code"], &shop["properties"]["region"], &shop["properties"]["label_team"]],
+        [&shop_event["code"], &shop_event["properties"]["region"], &shop_event["properties"]["label_team"]],
         ["bus_egress", "us", "web"]
     );
-    assert_eq!(shop["timestamp"], stream.start / 1000);
+    assert_eq!(shop_event["timestamp"], stream.start_ms / 1000);
 }
 
 #[tokio::test]
-async fn a_check_finds_meters_that_do_not_sum() {
+async fn check_detects_misconfigured_meters() {
     let wrong_settings = [
         ("stripe", "default_aggregation", json!({ "formula": "count" })),
         ("stripe", "event_time_window", json!("hour")),
@@ -155,10 +155,10 @@ async fn a_check_finds_meters_that_do_not_sum() {
         ("openmeter", "valueProperty", json!("$.bytes")),
     ];
     for (kind, service, ..) in start_services().await {
-        let fixture = Fixture::new(&sink_toml(kind, &service.url, "meters = ['egress']"));
+        let fixture = SinkFixture::new(&sink_toml(kind, &service.url, "meters = ['egress']"));
         for (_, setting, value) in wrong_settings.iter().filter(|(setting_kind, ..)| *setting_kind == kind) {
             service.state().meter_settings = json!({ *setting: value });
-            let error = fixture.check(&FakeStream::new()).await.unwrap_err();
+            let error = fixture.check(&FakeUsageStream::new()).await.unwrap_err();
             assert!(
                 error.contains(&format!("meridian_egress would bill wrong amounts: {setting}")),
                 "{error}"
@@ -168,60 +168,60 @@ async fn a_check_finds_meters_that_do_not_sum() {
 }
 
 #[tokio::test]
-async fn a_check_finds_an_openmeter_that_keeps_duplicates() {
-    let service = MockService::start(mocks::openmeter).await;
+async fn check_detects_openmeter_without_deduplication() {
+    let service = MockService::start(mocks::handle_openmeter).await;
     service.state().keeps_duplicates = true;
-    let fixture = Fixture::new(&sink_toml("openmeter", &service.url, "meters = ['egress']"));
-    assert!(fixture.check(&FakeStream::new()).await.unwrap_err().contains("sink.dedupe.enabled"));
+    let fixture = SinkFixture::new(&sink_toml("openmeter", &service.url, "meters = ['egress']"));
+    assert!(fixture.check(&FakeUsageStream::new()).await.unwrap_err().contains("sink.dedupe.enabled"));
 }
 
 #[tokio::test]
 async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
-    for (kind, service, value, _) in start_services().await {
-        let (fixture, stream) = (Fixture::new(&sink_toml(kind, &service.url, "")), FakeStream::new());
-        stream.add_window(US, 0, &[(STRAY, 40)]);
+    for (kind, service, value_pointer, _) in start_services().await {
+        let (fixture, stream) = (SinkFixture::new(&sink_toml(kind, &service.url, "")), FakeUsageStream::new());
+        stream.add_window(US, 0, &[(UNASSIGNED_TENANT, 40)]);
         fixture.run_once(&stream).await;
-        stream.add_window(US, 1, &[(STRAY, 2), (SHOP, 500)]);
+        stream.add_window(US, 1, &[(UNASSIGNED_TENANT, 2), (SHOP_TENANT, 500)]);
         fixture
             .run_during(&stream, async {
                 wait_until("the second window is sent", || fixture.status().sent == 1).await;
-                stream.adopt_stray();
+                stream.add_tenant_to_organisation();
                 wait_until("the waiting usage is sent", || {
-                    service.count() == 3 && !fixture.path(&format!("sinks.state.{kind}.unassigned")).exists()
+                    service.accepted_count() == 3 && !fixture.path(&format!("sinks.state.{kind}.unassigned")).exists()
                 })
                 .await;
             })
             .await;
         fixture.run_once(&stream).await;
-        assert_eq!((service.sum(value), service.state().duplicates), (542, 0), "{kind}");
+        assert_eq!((service.sum_field(value_pointer), service.state().duplicate_count), (542, 0), "{kind}");
     }
 }
 
 #[tokio::test]
 async fn old_usage_without_an_organisation_is_not_kept() {
-    let stripe = MockService::start(mocks::stripe).await;
+    let stripe = MockService::start(mocks::handle_stripe).await;
     let (fixture, stream) =
-        (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(9));
-    stream.add_window(US, 0, &[(STRAY, 40)]);
+        (SinkFixture::new(&sink_toml("stripe", &stripe.url, "")), FakeUsageStream::started_days_ago(9));
+    stream.add_window(US, 0, &[(UNASSIGNED_TENANT, 40)]);
     fixture.run_once(&stream).await;
     assert!(fixture.status().passed_over == 1 && !fixture.path("sinks.state.stripe.unassigned").exists());
 }
 
 #[tokio::test]
 async fn stripe_gets_values_in_the_configured_unit() {
-    let stripe = MockService::start(mocks::stripe).await;
+    let stripe = MockService::start(mocks::handle_stripe).await;
     let (fixture, stream) =
-        (Fixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")), FakeStream::new());
+        (SinkFixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")), FakeUsageStream::new());
     for (window, bytes) in (0..).zip([3 << 29, 1, (1 << 50) + 1_100]) {
-        stream.add_window(US, window, &[(SHOP, bytes)]);
+        stream.add_window(US, window, &[(SHOP_TENANT, bytes)]);
     }
     fixture.run_once(&stream).await;
     let values: Vec<_> =
-        stripe.state().accepted.values().map(|event| event["payload[value]"].clone()).collect();
+        stripe.state().accepted_events.values().map(|event| event["payload[value]"].clone()).collect();
     assert_eq!(values, ["1.5", "0.000000000931", "1048576.00000102"]);
 
-    fixture.write("sinks.toml", &sink_toml("stripe", &stripe.url, "units = { storage = 'GiB-hour' }"));
+    fixture.write_file("sinks.toml", &sink_toml("stripe", &stripe.url, "units = { storage = 'GiB-hour' }"));
     assert!(fixture.config().is_ok());
-    fixture.write("sinks.toml", &sink_toml("stripe", &stripe.url, "units = { storage = 'GiB' }"));
+    fixture.write_file("sinks.toml", &sink_toml("stripe", &stripe.url, "units = { storage = 'GiB' }"));
     assert!(fixture.config().is_err_and(|error| error.to_string().contains("units must be")));
 }

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{RunningCommand, command, exit_code, run_against, stdout_json};
+use super::{RunningCommand, meridian_command, exit_code, run_against, stdout_json};
 
 #[test]
 fn skips_prompt_without_terminal_but_honours_piped_no() {
@@ -13,7 +13,7 @@ fn skips_prompt_without_terminal_but_honours_piped_no() {
     let delete = |input: Option<&str>, options: &[&str]| {
         assert_eq!(exit_code(&run_against(&server, &["stream", "create", "t"])), 0);
         let args = ["stream", "delete", "t", "--endpoint", &endpoint];
-        let mut command = command(&[&args[..], options].concat());
+        let mut command = meridian_command(&[&args[..], options].concat());
         let mut process = RunningCommand::start({
             command.stdin(Stdio::piped());
             command

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::support::FakeServer;
 use super::{
-    RunningCommand, command, exit_code, path_str, run_against, stderr, stdout, stdout_json, wait_until,
+    RunningCommand, meridian_command, exit_code, path_str, run_against, stderr, stdout, stdout_json, wait_until,
     write_file,
 };
 
@@ -20,7 +20,7 @@ fn start_server() -> FakeServer {
     server
 }
 
-fn committed(server: &FakeServer) -> u64 {
+fn committed_offset(server: &FakeServer) -> u64 {
     server.committed("g", 0)
 }
 
@@ -29,12 +29,12 @@ fn member_resumes_after_last_printed_event() {
     let server = start_server();
     let endpoint = server.endpoint();
     let args = ["consume", "s", "--group", "g", "--limit", "2", "--endpoint", endpoint.as_str()];
-    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let output = command(&args).stdout(full).output().unwrap();
-    assert_eq!((exit_code(&output), committed(&server)), (2, 0), "{}", stderr(&output));
-    let output = command(&args).output().unwrap();
+    let dev_full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let output = meridian_command(&args).stdout(dev_full).output().unwrap();
+    assert_eq!((exit_code(&output), committed_offset(&server)), (2, 0), "{}", stderr(&output));
+    let output = meridian_command(&args).output().unwrap();
     assert_eq!((exit_code(&output), stdout(&output).as_str()), (0, "1\n2\n"), "{}", stderr(&output));
-    assert_eq!(committed(&server), 2);
+    assert_eq!(committed_offset(&server), 2);
     assert!(server.last_heartbeat().leaves, "others need not wait");
 
     // Simulate a previous member that disappeared without leaving the group.
@@ -49,14 +49,14 @@ fn commits_printed_events_before_releasing_partition() {
     let server = start_server();
     let endpoint = server.endpoint();
     let args = ["consume", "s", "--group", "g", "--instance", "g-0", "--endpoint", endpoint.as_str()];
-    let mut consumer = RunningCommand::start(command(&args));
+    let mut consumer = RunningCommand::start(meridian_command(&args));
     let mut stdout = BufReader::new(consumer.child().stdout.take().unwrap());
     for _ in 0..3 {
         stdout.read_line(&mut String::new()).unwrap();
     }
     server.revoke(0);
     wait_until("it lets go", || server.bus.hooks(|hooks| hooks.assignment.is_empty()));
-    assert_eq!(committed(&server), 3);
+    assert_eq!(committed_offset(&server), 3);
     consumer.interrupt();
     let output = consumer.wait();
     assert_eq!(exit_code(&output), 130, "{}", stderr(&output));

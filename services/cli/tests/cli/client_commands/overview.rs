@@ -16,10 +16,10 @@ fn lag_output_is_same_with_older_nodes() {
         assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
         stdout_json(&output)
     };
-    let current = lag_json();
-    assert_eq!(current["at_risk"][0]["events"], 7);
+    let current_node_json = lag_json();
+    assert_eq!(current_node_json["at_risk"][0]["events"], 7);
     server.control.lock().placement.is_old_version = true;
-    assert_eq!(lag_json(), current);
+    assert_eq!(lag_json(), current_node_json);
 }
 
 #[test]
@@ -35,9 +35,9 @@ fn node_show_prints_status_config_and_metrics() {
     let unknown_node = run_against(&server, &["node", "show", "nobody"]);
     assert_eq!(exit_code(&unknown_node), 2, "{}", stderr(&unknown_node));
     server.control.lock().placement.is_old_version = true;
-    let old = run_against(&server, &["node", "show"]);
-    assert_eq!(exit_code(&old), 3);
-    assert!(stderr(&old).contains("does not support this call"), "{}", stderr(&old));
+    let old_node_output = run_against(&server, &["node", "show"]);
+    assert_eq!(exit_code(&old_node_output), 3);
+    assert!(stderr(&old_node_output).contains("does not support this call"), "{}", stderr(&old_node_output));
 }
 
 #[test]
@@ -49,8 +49,8 @@ fn top_prints_a_single_page_for_pipes() {
     assert!(text.contains("7 events, 70 B, 0.7 s old") && !text.contains('\x1b'), "{text}");
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     server.control.lock().placement.is_old_version = true;
-    let old = run_against(&server, &["top", "--once"]);
-    assert!(stdout(&old).contains("7 events, 70 B"), "{}", stderr(&old));
+    let old_node_output = run_against(&server, &["top", "--once"]);
+    assert!(stdout(&old_node_output).contains("7 events, 70 B"), "{}", stderr(&old_node_output));
 }
 
 /// Runs `top` in a pseudo-terminal and presses `key` once a page is drawn. Returns the exit code, the output and
@@ -72,11 +72,11 @@ fn run_top_in_terminal(key: u8, variables: &str) -> Option<(String, String, bool
     let (mut keys, mut screen) = (terminal.stdin.take().unwrap(), terminal.stdout.take().unwrap());
     let (mut output, mut chunk, mut is_pressed) = (Vec::new(), [0; 4096], false);
     loop {
-        let read = screen.read(&mut chunk).unwrap();
-        if read == 0 {
+        let bytes_read = screen.read(&mut chunk).unwrap();
+        if bytes_read == 0 {
             break;
         }
-        output.extend_from_slice(&chunk[..read]);
+        output.extend_from_slice(&chunk[..bytes_read]);
         if !is_pressed && String::from_utf8_lossy(&output).contains("7 events, 70 B") {
             keys.write_all(&[key]).unwrap();
             is_pressed = true;
@@ -84,9 +84,9 @@ fn run_top_in_terminal(key: u8, variables: &str) -> Option<(String, String, bool
     }
     assert!(terminal.wait().unwrap().success());
     let output = String::from_utf8(output).unwrap();
-    let (page, rest) = output.rsplit_once("\x1b[?1049l").unwrap_or_else(|| panic!("{output}"));
-    let code = rest.split("exit-").nth(1).unwrap_or_else(|| panic!("{output}")).trim().to_owned();
-    Some((code, page.to_owned(), rest.contains("as-before")))
+    let (page, text_after_exit) = output.rsplit_once("\x1b[?1049l").unwrap_or_else(|| panic!("{output}"));
+    let code = text_after_exit.split("exit-").nth(1).unwrap_or_else(|| panic!("{output}")).trim().to_owned();
+    Some((code, page.to_owned(), text_after_exit.contains("as-before")))
 }
 
 #[test]
@@ -100,17 +100,17 @@ fn top_restores_terminal() {
         assert!(page.starts_with("\x1b[?1049h\x1b[?25l\x1b[H") && page.ends_with("\x1b[?25h"), "{page:?}");
         assert!(page.contains("\x1b[33m7 events, 70 B"), "{page:?}");
     }
-    let (_, plain, _) = run_top_in_terminal(b'q', "NO_COLOR=1").unwrap();
-    assert!(!plain.contains("\x1b[33m"), "{plain:?}");
+    let (_, uncoloured_page, _) = run_top_in_terminal(b'q', "NO_COLOR=1").unwrap();
+    assert!(!uncoloured_page.contains("\x1b[33m"), "{uncoloured_page:?}");
 }
 
 #[test]
 fn check_warns_about_older_node_without_failing() {
     let server = FakeServer::start(64, 1);
-    let healthy = run_against(&server, &["check", "--skip", "development,quorum"]);
-    assert_eq!(exit_code(&healthy), 0, "{}{}", stdout(&healthy), stderr(&healthy));
+    let healthy_output = run_against(&server, &["check", "--skip", "development,quorum"]);
+    assert_eq!(exit_code(&healthy_output), 0, "{}{}", stdout(&healthy_output), stderr(&healthy_output));
     server.control.lock().placement.is_old_version = true;
-    let old = run_against(&server, &["check", "--skip", "development,quorum"]);
-    assert_eq!(exit_code(&old), 0, "{}{}", stdout(&old), stderr(&old));
-    assert!(stdout(&old).starts_with("WARNING  node 1: runs version 0.1.0"), "{}", stdout(&old));
+    let old_node_output = run_against(&server, &["check", "--skip", "development,quorum"]);
+    assert_eq!(exit_code(&old_node_output), 0, "{}{}", stdout(&old_node_output), stderr(&old_node_output));
+    assert!(stdout(&old_node_output).starts_with("WARNING  node 1: runs version 0.1.0"), "{}", stdout(&old_node_output));
 }

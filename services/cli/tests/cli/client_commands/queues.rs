@@ -7,11 +7,11 @@ use meridian_wire::v1::settlement::Outcome;
 use tempfile::TempDir;
 
 use super::support::FakeServer;
-use super::{RunningCommand, command, exit_code, path_str, stderr, wait_until};
+use super::{RunningCommand, meridian_command, exit_code, path_str, stderr, wait_until};
 
-const LEASE: Duration = Duration::from_secs(60);
+const LEASE_DURATION: Duration = Duration::from_secs(60);
 
-const SCRIPT: &str = r#"
+const HANDLER_SCRIPT: &str = r#"
 case $(cat) in
     slow) touch "$0"; sleep 1;;
     busy) echo 'too much to do' >&2; exit 1;;
@@ -24,7 +24,7 @@ fn reports_command_outcomes_even_after_ctrl_c() {
     let server = FakeServer::start(25, 1);
     let dir = TempDir::new().unwrap();
     let started_file = dir.path().join("begun");
-    server.fill_queue("q", LEASE, ["good", "busy", "bad", "slow"]);
+    server.fill_queue("q", LEASE_DURATION, ["good", "busy", "bad", "slow"]);
     let endpoint = server.endpoint();
     let args = [
         "queue",
@@ -36,10 +36,10 @@ fn reports_command_outcomes_even_after_ctrl_c() {
         "--",
         "sh",
         "-c",
-        SCRIPT,
+        HANDLER_SCRIPT,
         path_str(&started_file),
     ];
-    let mut worker = RunningCommand::start(command(&args));
+    let mut worker = RunningCommand::start(meridian_command(&args));
     wait_until("it has begun with the last one", || started_file.exists());
     worker.interrupt();
     let output = worker.wait();
@@ -64,24 +64,24 @@ fn reports_command_outcomes_even_after_ctrl_c() {
 #[test]
 fn worker_stops_at_limit() {
     let server = FakeServer::start(27, 1);
-    server.fill_queue("q", LEASE, 0..9);
+    server.fill_queue("q", LEASE_DURATION, 0..9);
     let endpoint = server.endpoint();
     let args =
         ["queue", "work", "s", "q", "--concurrency", "2", "--limit", "5", "--endpoint", endpoint.as_str()];
-    let output = command(&[&args[..], &["--", "true"]].concat()).output().unwrap();
+    let output = meridian_command(&[&args[..], &["--", "true"]].concat()).output().unwrap();
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     let outcomes = server.outcomes();
-    let done = outcomes.iter().filter(|outcome| **outcome == Outcome::Done(true));
-    assert_eq!(done.count(), 5, "{outcomes:?}");
+    let completed_outcomes = outcomes.iter().filter(|outcome| **outcome == Outcome::Done(true));
+    assert_eq!(completed_outcomes.count(), 5, "{outcomes:?}");
 }
 
 #[test]
-fn missing_command_uses_no_attempts() {
+fn missing_handler_program_leases_no_events() {
     let server = FakeServer::start(26, 1);
-    server.fill_queue("q", LEASE, 0..20);
+    server.fill_queue("q", LEASE_DURATION, 0..20);
     let endpoint = server.endpoint();
     let args = ["queue", "work", "s", "q", "--endpoint", endpoint.as_str(), "--", "no-such-command"];
-    let output = command(&args).output().unwrap();
+    let output = meridian_command(&args).output().unwrap();
     assert_eq!(exit_code(&output), 2, "{}", stderr(&output));
     assert!(stderr(&output).contains("command not found: no-such-command"), "{}", stderr(&output));
     assert!(server.outcomes().is_empty(), "none was taken");

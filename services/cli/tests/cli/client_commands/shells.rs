@@ -5,14 +5,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{command, path_str, run, stderr, stdout};
+use super::{meridian_command, path_str, run, stderr, stdout};
 
 #[test]
 fn completes_matching_names() {
     let server = FakeServer::start(19, 1);
     let endpoint = server.endpoint();
     let completions = |line: &[&str]| {
-        let mut shell = command(&[&["--", "meridian"][..], line].concat());
+        let mut shell = meridian_command(&[&["--", "meridian"][..], line].concat());
         stdout(&shell.env("MERIDIAN_COMPLETE", "fish").output().unwrap())
     };
     assert_eq!(completions(&["consume", "--endpoint", &endpoint, "s"]), "s\n");
@@ -38,9 +38,9 @@ fn bash_completions(line: &str) -> Option<String> {
     // Directly after `:` or `=`, that character is the last word and the current word is empty.
     let current_word = pieces.last().unwrap().clone();
     let is_new_word = line.ends_with(' ');
-    let last = pieces.pop().unwrap();
+    let last_piece = pieces.pop().unwrap();
     pieces.retain(|piece| !piece.is_empty());
-    pieces.extend((is_new_word || !last.is_empty()).then_some(last));
+    pieces.extend((is_new_word || !last_piece.is_empty()).then_some(last_piece));
     let script = r#"
         source <(meridian completions bash)
         COMP_LINE=$1 COMP_POINT=${#1} begun=$2

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{DevCluster, User};
+use super::{DevCluster, TestUser};
 
 /// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
-type Events = BTreeMap<(u64, String), Vec<Value>>;
+type EventsByLane = BTreeMap<(u64, String), Vec<Value>>;
 
-pub(super) fn read_events(user: &User, stream: &str, target: &str) -> Events {
-    let mut events = Events::new();
+pub(super) fn read_events(user: &TestUser, stream: &str, target: &str) -> EventsByLane {
+    let mut events = EventsByLane::new();
     for line in user.run_ok(&format!("consume {stream} --json --until-latest {target}")).lines() {
         let mut event: Value = serde_json::from_str(line).unwrap();
         let event = event.as_object_mut().unwrap();
@@ -27,12 +27,12 @@ pub(super) fn read_events(user: &User, stream: &str, target: &str) -> Events {
 }
 
 /// Asserts that each region's events were restored in order, and nothing else.
-pub(super) fn assert_restored(before: &Events, after: &Events) {
-    let count = |events: &Events| events.values().map(Vec::len).sum::<usize>();
-    assert!(count(before) > 0);
-    assert_eq!(count(before), count(after));
-    for ((partition, _), events) in before {
-        let restored = after
+pub(super) fn assert_restored(original_events: &EventsByLane, restored_events: &EventsByLane) {
+    let count = |events: &EventsByLane| events.values().map(Vec::len).sum::<usize>();
+    assert!(count(original_events) > 0);
+    assert_eq!(count(original_events), count(restored_events));
+    for ((partition, _), events) in original_events {
+        let restored = restored_events
             .iter()
             .filter(|((other_partition, _), _)| other_partition == partition)
             .flat_map(|(_, events)| events);
@@ -41,7 +41,7 @@ pub(super) fn assert_restored(before: &Events, after: &Events) {
     }
 }
 
-pub(super) fn publish(user: &User, stream: &str, numbers: std::ops::Range<u32>, target: &str) {
+pub(super) fn publish(user: &TestUser, stream: &str, numbers: std::ops::Range<u32>, target: &str) {
     let lines = numbers.map(|n| {
         let value = if n % 7 == 0 { "null".to_owned() } else { format!("{{\"n\":{n},\"at\":\"{target}\"}}") };
         let header = format!("{{\"name\":\"h\",\"value\":\"{n}\"}}");
@@ -58,7 +58,7 @@ pub(super) fn publish(user: &User, stream: &str, numbers: std::ops::Range<u32>, 
     ));
 }
 
-pub(super) fn json(text: &str) -> Value {
+pub(super) fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
 }
 
@@ -72,7 +72,7 @@ fn list_packs(backups: &Path) -> Vec<std::path::PathBuf> {
 
 #[test]
 fn incremental_backup_verifies_and_restores() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let (dir, backups) = (user.0.path().join("data"), user.0.path().join("backups"));
     let dev = DevCluster::start(&user, &dir, " --secure");
     let cluster = format!("--cluster {}", dir.join("cluster.json").display());
@@ -87,21 +87,21 @@ fn incremental_backup_verifies_and_restores() {
     publish(&user, "carts", 0..20, &format!("{us} --tenant shop"));
     user.run_ok(&format!("verify orders --wait 30s {cluster}"));
 
-    let create = |target: &str| json(&user.run_ok(&format!("backup create backups --json {target}")));
-    let first = create(&us);
+    let create = |target: &str| parse_json(&user.run_ok(&format!("backup create backups --json {target}")));
+    let first_backup = create(&us);
     assert_eq!(
-        (&first["backup"], &first["streams"], &first["new_events"]),
+        (&first_backup["backup"], &first_backup["streams"], &first_backup["new_events"]),
         (&1.into(), &2.into(), &520.into())
     );
     let verify = format!("backup verify backups --json --against-cluster {eu}");
-    let verified = json(&user.run_ok(&verify));
-    assert_eq!((&verified["whole"], &verified["same_in_cluster"]), (&true.into(), &520.into()));
+    let verify_report = parse_json(&user.run_ok(&verify));
+    assert_eq!((&verify_report["whole"], &verify_report["same_in_cluster"]), (&true.into(), &520.into()));
 
     // A principal that can only consume backs up the events, and the output lists what is missing.
     user.run_ok(&format!("grant create service:billing consumer cluster {cluster}"));
     user.run_ok(&format!("api-key create service:billing --file billing.key {cluster}"));
     let limited_backup =
-        json(&user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us}")));
+        parse_json(&user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us}")));
     assert_eq!(limited_backup["events"], 520);
     assert!(
         limited_backup["lacking"][0].as_str().unwrap().contains("only a cluster owner"),
@@ -117,45 +117,45 @@ fn incremental_backup_verifies_and_restores() {
         "{error}"
     );
     user.run_ok("backup prune theirs --keep-last 1 --yes");
-    let after_prune = json(&user.run_ok("backup verify theirs --json"));
+    let after_prune = parse_json(&user.run_ok("backup verify theirs --json"));
     assert_eq!(
         (&after_prune["backup"], &after_prune["streams"], &after_prune["events"]),
         (&2.into(), &2.into(), &520.into())
     );
 
     // Only new events are stored, whichever region they are read from.
-    let (stored, orders) = (list_packs(&backups), read_events(&user, "orders", &us));
+    let (initial_packs, orders) = (list_packs(&backups), read_events(&user, "orders", &us));
     publish(&user, "orders", 500..600, &eu);
     user.run_ok(&format!("verify orders --wait 30s {cluster}"));
-    let second = create(&eu);
+    let second_backup = create(&eu);
     assert_eq!(
-        (&second["backup"], &second["events"], &second["new_events"]),
+        (&second_backup["backup"], &second_backup["events"], &second_backup["new_events"]),
         (&2.into(), &620.into(), &100.into())
     );
-    assert_eq!(list_packs(&backups).len(), stored.len() + 1);
-    assert!(stored.iter().all(|pack| pack.exists()));
+    assert_eq!(list_packs(&backups).len(), initial_packs.len() + 1);
+    assert!(initial_packs.iter().all(|pack| pack.exists()));
 
     // Simulate a backup that was killed before it finished. The next one reuses the stored data.
     std::fs::remove_file(backups.join("backups/00000002.json")).unwrap();
-    assert_eq!(json(&user.run_ok("backup verify backups --json"))["events"], 520);
-    let resumed = create(&us);
+    assert_eq!(parse_json(&user.run_ok("backup verify backups --json"))["events"], 520);
+    let resumed_backup = create(&us);
     assert_eq!(
-        (&resumed["backup"], &resumed["events"], &resumed["new_events"]),
+        (&resumed_backup["backup"], &resumed_backup["events"], &resumed_backup["new_events"]),
         (&2.into(), &620.into(), &0.into())
     );
-    assert_eq!(list_packs(&backups).len(), stored.len() + 1);
+    assert_eq!(list_packs(&backups).len(), initial_packs.len() + 1);
 
     // Restore backup 1 under another stream name, then restore the latest backup to add the remaining events.
     let all_events = read_events(&user, "orders", &us);
     let restore = format!("backup restore backups --stream orders --as again --json {us}");
-    let restored = json(&user.run_ok(&format!("{restore} --backup 1")));
+    let restored = parse_json(&user.run_ok(&format!("{restore} --backup 1")));
     assert_eq!(restored["published"], 500);
     assert_restored(&orders, &read_events(&user, "again", &us));
-    let planned = json(&user.run_ok(&format!("{restore} --dry-run")));
-    assert_eq!(planned["streams"][0]["what"], "goes on after 500 events");
-    assert_eq!(json(&user.run_ok(&restore))["published"], 100);
+    let restore_plan = parse_json(&user.run_ok(&format!("{restore} --dry-run")));
+    assert_eq!(restore_plan["streams"][0]["what"], "goes on after 500 events");
+    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 100);
     assert_restored(&all_events, &read_events(&user, "again", &us));
-    assert_eq!(json(&user.run_ok(&restore))["published"], 0);
+    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 0);
 
     // A restore never writes into a stream that has other events.
     let message = user.run_err(&format!("backup restore backups {us}"));
@@ -169,9 +169,9 @@ fn incremental_backup_verifies_and_restores() {
 
     // `--missing-only` skips existing streams and restores the rest.
     user.run_ok(&format!("stream delete carts --tenant shop --yes {us}"));
-    let missing = json(&user.run_ok(&format!("backup restore backups --missing-only --json {us}")));
-    assert_eq!((&missing["streams"], &missing["published"]), (&1.into(), &20.into()), "{missing}");
-    assert_eq!(missing["passed_by"][0]["stream"], "default/orders");
+    let missing_only_summary = parse_json(&user.run_ok(&format!("backup restore backups --missing-only --json {us}")));
+    assert_eq!((&missing_only_summary["streams"], &missing_only_summary["published"]), (&1.into(), &20.into()), "{missing_only_summary}");
+    assert_eq!(missing_only_summary["passed_by"][0]["stream"], "default/orders");
 
     // A stream that was emptied by mistake is filled again.
     user.run_ok(&format!("stream trim again --before now --yes {us}"));
@@ -181,21 +181,21 @@ fn incremental_backup_verifies_and_restores() {
         std::thread::sleep(Duration::from_millis(500));
     }
     // Events deleted before a location's first backup are not reported as missing by the second.
-    let later = || json(&user.run_ok(&format!("backup create later --json {us}")));
-    later();
-    let second = later();
-    assert!(second["lacking"].as_array().unwrap().is_empty(), "{second}");
-    assert_eq!(json(&user.run_ok(&restore))["published"], 600);
-    assert_eq!(json(&user.run_ok(&restore))["published"], 0, "it is as in the backup");
+    let create_later_backup = || parse_json(&user.run_ok(&format!("backup create later --json {us}")));
+    create_later_backup();
+    let second_backup = create_later_backup();
+    assert!(second_backup["lacking"].as_array().unwrap().is_empty(), "{second_backup}");
+    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 600);
+    assert_eq!(parse_json(&user.run_ok(&restore))["published"], 0, "it is as in the backup");
 
     // Verification detects a flipped bit.
-    let mut bytes = std::fs::read(&stored[0]).unwrap();
+    let mut bytes = std::fs::read(&initial_packs[0]).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    std::fs::write(&stored[0], &bytes).unwrap();
+    std::fs::write(&initial_packs[0], &bytes).unwrap();
     assert!(user.run_err("backup verify backups").contains("the file has changed since it was written"));
     bytes[middle] ^= 1;
-    std::fs::write(&stored[0], &bytes).unwrap();
+    std::fs::write(&initial_packs[0], &bytes).unwrap();
     user.run_ok("backup verify backups");
 
     // Reject a directory that is not a backup location.
@@ -206,31 +206,31 @@ fn incremental_backup_verifies_and_restores() {
     // Pruning deletes old backups and, after a full backup, their data too.
     user.run_ok(&format!("stream delete again --yes {us}"));
     let prune =
-        |options: &str| json(&user.run_ok(&format!("backup prune backups --keep-last 1 --json {options}")));
+        |options: &str| parse_json(&user.run_ok(&format!("backup prune backups --keep-last 1 --json {options}")));
     let plan = prune("--dry-run");
     assert_eq!((&plan["backups"][0]["kept"], &plan["bytes"]), (&false.into(), &0.into()), "{plan}");
-    let full = json(&user.run_ok(&format!("backup create backups --full --json {us}")));
-    assert_eq!((&full["backup"], &full["new_events"]), (&3.into(), &620.into()));
+    let full_backup = parse_json(&user.run_ok(&format!("backup create backups --full --json {us}")));
+    assert_eq!((&full_backup["backup"], &full_backup["new_events"]), (&3.into(), &620.into()));
     assert_eq!(prune("--yes")["removed"], true);
-    assert!(stored.iter().all(|pack| !pack.exists()));
-    assert_eq!(json(&user.run_ok("backup verify backups --json"))["events"], 620);
+    assert!(initial_packs.iter().all(|pack| !pack.exists()));
+    assert_eq!(parse_json(&user.run_ok("backup verify backups --json"))["events"], 620);
     assert!(
         user.run_err("backup verify backups --backup 1").contains("has no backup 1; available backups: 3")
     );
     assert!(user.run_err("backup prune backups").contains("--keep-last"));
     dev.stop();
 
-    let other = user.0.path().join("other");
-    let dev = DevCluster::start(&user, &other, " --secure");
-    let cluster = format!("--cluster {}", other.join("cluster.json").display());
+    let other_cluster_dir = user.0.path().join("other");
+    let dev = DevCluster::start(&user, &other_cluster_dir, " --secure");
+    let cluster = format!("--cluster {}", other_cluster_dir.join("cluster.json").display());
     let other_eu = format!("{cluster} --region eu");
     assert!(user.run_err(&format!("backup create backups {other_eu}")).contains("another cluster"));
     let message = user.run_err(&format!("backup verify backups --against-cluster {other_eu}"));
     assert!(message.contains("cannot compare"), "{message}");
-    let restored = json(&user.run_ok(&format!("backup restore backups --json {other_eu}")));
+    let restored = parse_json(&user.run_ok(&format!("backup restore backups --json {other_eu}")));
     assert_eq!((&restored["streams"], &restored["published"]), (&2.into(), &620.into()));
     assert_restored(&all_events, &read_events(&user, "orders", &other_eu));
-    let stream = json(&user.run_ok(&format!("stream get orders --json {other_eu}")));
+    let stream = parse_json(&user.run_ok(&format!("stream get orders --json {other_eu}")));
     assert!(stream.to_string().contains("team"), "{stream}");
     assert!(user.run_ok(&format!("grant list {cluster}")).contains("service:billing"));
     dev.stop();
@@ -243,26 +243,26 @@ fn incremental_backup_verifies_and_restores() {
 #[test]
 fn restores_large_event_after_size_limit_is_lowered() {
     const LABEL: &str = "kafka.max.message.bytes";
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
     let dev = DevCluster::start(&user, &dir, " --secure");
     let us = format!("--cluster {} --region us", dir.join("cluster.json").display());
     user.run_ok(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us}"));
-    let large = "x".repeat(3_000_000);
-    std::fs::write(user.0.path().join("big.txt"), format!("a\n{large}\nb\n{large}\nc\n")).unwrap();
+    let large_value = "x".repeat(3_000_000);
+    std::fs::write(user.0.path().join("big.txt"), format!("a\n{large_value}\nb\n{large_value}\nc\n")).unwrap();
     user.run_ok(&format!("publish big --text --file big.txt {us}"));
-    let before = read_events(&user, "big", &us);
+    let original_events = read_events(&user, "big", &us);
 
-    let lowered = format!("--label {LABEL}=2000000");
-    for (name, change) in [("lowered", lowered), ("removed", format!("--remove-label {LABEL}"))] {
+    let lower_limit_option = format!("--label {LABEL}=2000000");
+    for (name, change) in [("lowered", lower_limit_option), ("removed", format!("--remove-label {LABEL}"))] {
         user.run_ok(&format!("stream update big {change} {us}"));
         user.run_ok(&format!("backup create backups {us}"));
         let restored =
-            json(&user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us}")));
+            parse_json(&user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us}")));
         assert_eq!(restored["published"], 5, "{restored}");
-        assert!(read_events(&user, name, &us).values().eq(before.values()), "{name} has other events");
+        assert!(read_events(&user, name, &us).values().eq(original_events.values()), "{name} has other events");
         let labels =
-            |stream: &str| json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone();
+            |stream: &str| parse_json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone();
         assert_eq!(labels(name), labels("big"));
     }
     dev.stop();

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::backup::{json, publish};
-use super::{DevCluster, User, clock};
+use super::backup::{parse_json, publish};
+use super::{DevCluster, TestUser, clock};
 
 /// A rate card that charges one cent per ingress byte, so that even a few events have a non-zero cost.
-const CARD: &str = r#"currency = "EUR"
+const RATE_CARD_TOML: &str = r#"currency = "EUR"
 
 [[period]]
 from = 2020-01-01
@@ -21,17 +21,17 @@ price = 0.01
 "#;
 
 /// A user together with the cluster that their commands go to.
-struct Operator {
+struct BillingFixture {
     dev: DevCluster,
-    user: User,
+    user: TestUser,
 }
 
-impl Operator {
+impl BillingFixture {
     fn start() -> Self {
         let user = clock::mid_month_user();
         let dev = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
         // Write the card as UTF-16 with a BOM, as PowerShell's `>` does.
-        let utf16 = [0xfeff].into_iter().chain(CARD.encode_utf16()).flat_map(u16::to_le_bytes);
+        let utf16 = [0xfeff].into_iter().chain(RATE_CARD_TOML.encode_utf16()).flat_map(u16::to_le_bytes);
         std::fs::write(user.0.path().join("list.toml"), utf16.collect::<Vec<u8>>()).unwrap();
         Self { dev, user }
     }
@@ -45,7 +45,7 @@ impl Operator {
     }
 
     fn run_json(&self, line: &str) -> Value {
-        json(&self.run_ok(&format!("{line} --json")))
+        parse_json(&self.run_ok(&format!("{line} --json")))
     }
 
     /// Asserts that the command exits with `code` and that its stderr contains `expected`.
@@ -93,7 +93,7 @@ fn parse_digits(text: &Value) -> i64 {
 
 #[test]
 fn an_invoice_is_sealed_replayed_explained_and_corrected() {
-    let operator = Operator::start();
+    let operator = BillingFixture::start();
     operator.assert_exit("usage", 3, "meridian billing start");
     operator.create_acme();
     operator.assert_exit("billing start --window 10s", 3, "windows of 1s");
@@ -103,7 +103,7 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
             &operator.user,
             "orders",
             events,
-            &Operator::with_cluster(&format!("--tenant {tenant} --region {region}")),
+            &BillingFixture::with_cluster(&format!("--tenant {tenant} --region {region}")),
         );
         operator.run_ok(&format!("verify orders --wait 30s --tenant {tenant}"));
     }
@@ -145,34 +145,34 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     operator.assert_exit("invoice replay acme", 2, "is a draft");
     operator.assert_exit("invoice seal acme --month this", 3, "MONTH_OPEN");
     let seal = "invoice seal acme --month this --early";
-    let sealed = &operator.run_json(seal)["sealed"][0];
-    assert_eq!([&sealed["number"], &sealed["total"]], [&json!("INV-000001"), &draft["total"]]);
+    let sealed_invoice = &operator.run_json(seal)["sealed"][0];
+    assert_eq!([&sealed_invoice["number"], &sealed_invoice["total"]], [&json!("INV-000001"), &draft["total"]]);
     assert_eq!(operator.run_json(seal)["sealed_before"], json!(["INV-000001"]));
 
     // Events published after sealing do not affect the replay.
-    publish(&operator.user, "orders", 300..310, &Operator::with_cluster("--tenant shop --region eu"));
-    let replayed = operator.run_json("invoice replay INV-000001");
-    assert_eq!([&replayed["same"], &replayed["replayed_digest"]], [&json!(true), &sealed["digest"]]);
+    publish(&operator.user, "orders", 300..310, &BillingFixture::with_cluster("--tenant shop --region eu"));
+    let replay_result = operator.run_json("invoice replay INV-000001");
+    assert_eq!([&replay_result["same"], &replay_result["replayed_digest"]], [&json!(true), &sealed_invoice["digest"]]);
     assert_eq!(operator.run_json("invoice replay INV-000001 --region eu")["same"], true);
-    let explained = operator.run_json("invoice explain inv-1 1 --limit 10000");
-    let frames = explained["frames"].as_array().unwrap();
+    let explanation = operator.run_json("invoice explain inv-1 1 --limit 10000");
+    let frames = explanation["frames"].as_array().unwrap();
     assert_eq!(frames.iter().map(|frame| parse_digits(&frame["counted"])).sum::<i64>(), shop + lab);
-    let first = operator.run_json("invoice explain INV-000001 1 --limit 1");
-    let second = operator.run_json(&format!(
+    let first_page = operator.run_json("invoice explain INV-000001 1 --limit 1");
+    let second_page = operator.run_json(&format!(
         "invoice explain INV-000001 1 --limit 1 --after {}",
-        first["after"].as_str().unwrap()
+        first_page["after"].as_str().unwrap()
     ));
-    assert_eq!([&first["frames"][0], &second["frames"][0]], [&frames[0], &frames[1]]);
+    assert_eq!([&first_page["frames"][0], &second_page["frames"][0]], [&frames[0], &frames[1]]);
 
     // An organisation's owner cannot read the usage stream, but gets the same result with `--at-node`.
     operator.assert_exit("invoice replay INV-000001 --api-key-file erp.key", 3, "--at-node");
     assert_eq!(
         operator.run_json("invoice replay INV-000001 --at-node --api-key-file erp.key")["replayed_digest"],
-        sealed["digest"]
+        sealed_invoice["digest"]
     );
     assert_eq!(
         operator.run_json("invoice explain INV-000001 1 --limit 10000 --at-node --api-key-file erp.key"),
-        explained
+        explanation
     );
     operator.assert_exit(
         "invoice credit INV-000001 --reason mine --api-key-file erp.key",
@@ -191,7 +191,7 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     assert_eq!(operator.run_ok("invoice list acme --json").lines().count(), 2);
     assert_eq!(operator.run_json("billing reconcile")["alarms"], 0);
 
-    std::fs::write(operator.user.0.path().join("dearer.toml"), CARD.replace("0.01", "0.02")).unwrap();
+    std::fs::write(operator.user.0.path().join("dearer.toml"), RATE_CARD_TOML.replace("0.01", "0.02")).unwrap();
     operator.assert_exit("rate-card apply list dearer.toml", 3, "MONTH_SEALED");
     assert!(operator.run_ok("audit").contains("SealInvoices"));
 
@@ -203,10 +203,10 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     let from_backup = |command: &str, extra_args: &str| {
         operator.user.run_ok(&format!("backup {command} {backups} {extra_args}"))
     };
-    assert_eq!(json(&from_backup("invoice", "INV-000001 --json")), invoice);
+    assert_eq!(parse_json(&from_backup("invoice", "INV-000001 --json")), invoice);
     assert_eq!(from_backup("invoices", "--json").lines().count(), 2);
-    assert_eq!(parse_digits(&json(&from_backup("usage", "--tenant lab --json"))["rows"][0]["ingress"]), lab);
-    let new_operator = Operator::start();
+    assert_eq!(parse_digits(&parse_json(&from_backup("usage", "--tenant lab --json"))["rows"][0]["ingress"]), lab);
+    let new_operator = BillingFixture::start();
     new_operator.assert_exit(&format!("backup restore {backups} --region us"), 0, "INV-000002 and CN-000002");
     new_operator.assert_exit(
         &format!("backup restore {backups} --region us"),
@@ -218,10 +218,10 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
 }
 
 #[test]
-fn terms_are_updated_exported_and_restored() {
-    let operator = Operator::start();
+fn billing_settings_are_updated_exported_and_restored() {
+    let operator = BillingFixture::start();
     operator.create_acme();
-    assert_eq!(operator.run_ok("rate-card show list"), CARD);
+    assert_eq!(operator.run_ok("rate-card show list"), RATE_CARD_TOML);
     operator.assert_exit("rate-card show lits", 3, "did you mean list?");
     operator.assert_exit("org create acme --tenant shop", 0, "organisation acme already exists");
     operator.assert_exit("org create acme --label centre=1", 3, "organisation update");
@@ -246,9 +246,9 @@ fn terms_are_updated_exported_and_restored() {
     operator.assert_exit("stream create carts --tenant shop", 3, "QUOTA_USED_UP");
     operator.run_ok("budget set acme all --amount 99.50 --thresholds 50,100");
 
-    let exported = operator.run_ok("export --hcl");
+    let exported_hcl = operator.run_ok("export --hcl");
     for id in ["list", "acme", "acme/all", "tenant:shop"] {
-        assert!(exported.contains(&format!("  id = \"{id}\"\n")), "{id}: {exported}");
+        assert!(exported_hcl.contains(&format!("  id = \"{id}\"\n")), "{id}: {exported_hcl}");
     }
 
     let backups = operator.user.0.path().join("backups").display().to_string();
@@ -263,14 +263,14 @@ fn terms_are_updated_exported_and_restored() {
     operator.run_ok("rate-card delete list");
     operator.dev.stop();
 
-    let new_operator = Operator::start();
+    let new_operator = BillingFixture::start();
     let restore = format!("backup restore {backups} --region us");
     new_operator.assert_exit(&restore, 0, "restarts at INV-000001");
-    let restored = new_operator.run_json("org describe acme");
+    let restored_organisation = new_operator.run_json("org describe acme");
     for field in ["display_name", "owners", "labels", "tenants", "rate_card"] {
-        assert_eq!(restored[field], acme[field], "{field}");
+        assert_eq!(restored_organisation[field], acme[field], "{field}");
     }
-    assert_eq!(new_operator.run_ok("rate-card show list"), CARD);
+    assert_eq!(new_operator.run_ok("rate-card show list"), RATE_CARD_TOML);
     assert_eq!(new_operator.run_json("quota list")["limits"], limits);
     assert_eq!(new_operator.run_json("budget list")["thresholds"], json!([50, 100]));
     assert_eq!(new_operator.run_json("billing status")["window_ms"], 1000);
@@ -282,10 +282,10 @@ fn terms_are_updated_exported_and_restored() {
 
 #[test]
 fn a_rate_card_is_checked_without_a_cluster() {
-    let user = User(TempDir::new().unwrap());
-    std::fs::write(user.0.path().join("list.toml"), format!("\u{feff}{}", CARD.replace('\n', "\r\n")))
+    let user = TestUser(TempDir::new().unwrap());
+    std::fs::write(user.0.path().join("list.toml"), format!("\u{feff}{}", RATE_CARD_TOML.replace('\n', "\r\n")))
         .unwrap();
-    std::fs::write(user.0.path().join("bad.toml"), CARD.replace("currency = \"EUR\"", "")).unwrap();
+    std::fs::write(user.0.path().join("bad.toml"), RATE_CARD_TOML.replace("currency = \"EUR\"", "")).unwrap();
     assert_eq!(user.run_ok("rate-card check list.toml"), "list.toml: valid rate card in EUR\n");
     let output = user.run("rate-card check bad.toml nowhere.toml list.toml");
     let stderr = String::from_utf8_lossy(&output.stderr);

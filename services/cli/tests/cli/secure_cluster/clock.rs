@@ -5,36 +5,36 @@ use std::sync::LazyLock;
 
 use tempfile::TempDir;
 
-use super::User;
+use super::TestUser;
 
 /// The clock starts at 2026-06-15T12:00:00Z (seconds since 1970).
-const START: i64 = 1_781_524_800;
+const START_UNIX_SECS: i64 = 1_781_524_800;
 /// A file with this name in a user's home directory puts their commands on the fake clock.
-const MARKER: &str = "fake-clock";
+const MARKER_FILE_NAME: &str = "fake-clock";
 
 /// Seconds from the machine's clock to the fake one.
-static OFFSET: LazyLock<i64> = LazyLock::new(|| START - (read_ms(0) / 1000).cast_signed());
+static CLOCK_OFFSET_SECS: LazyLock<i64> = LazyLock::new(|| START_UNIX_SECS - (read_shifted_time_ms(0) / 1000).cast_signed());
 
 /// A user whose commands, including `meridian dev`, run on the fake clock.
-pub(super) fn mid_month_user() -> User {
+pub(super) fn mid_month_user() -> TestUser {
     let home = TempDir::new().unwrap();
-    std::fs::write(home.path().join(MARKER), "").unwrap();
-    User(home)
+    std::fs::write(home.path().join(MARKER_FILE_NAME), "").unwrap();
+    TestUser(home)
 }
 
 /// Puts `command` on the fake clock if `user` came from [`mid_month_user`].
-pub(super) fn apply(user: &User, command: &mut Command) {
-    if user.0.path().join(MARKER).exists() {
-        shift(command, *OFFSET);
+pub(super) fn apply(user: &TestUser, command: &mut Command) {
+    if user.0.path().join(MARKER_FILE_NAME).exists() {
+        shift_clock(command, *CLOCK_OFFSET_SECS);
     }
 }
 
 /// The fake time, in milliseconds since 1970.
 pub(super) fn now_ms() -> u64 {
-    read_ms(*OFFSET)
+    read_shifted_time_ms(*CLOCK_OFFSET_SECS)
 }
 
-fn shift(command: &mut Command, seconds: i64) -> &mut Command {
+fn shift_clock(command: &mut Command, seconds: i64) -> &mut Command {
     // The dynamic linker expands $LIB.
     command
         .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
@@ -43,8 +43,8 @@ fn shift(command: &mut Command, seconds: i64) -> &mut Command {
 }
 
 /// Asks a child process for the time, because the test itself may run under libfaketime with another offset.
-fn read_ms(offset: i64) -> u64 {
-    let output = shift(&mut Command::new("date"), offset).arg("+%s%3N").output().unwrap();
+fn read_shifted_time_ms(offset_secs: i64) -> u64 {
+    let output = shift_clock(&mut Command::new("date"), offset_secs).arg("+%s%3N").output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.is_empty(), "cannot load libfaketime; run infra/setup.sh: {error}");
     String::from_utf8_lossy(&output.stdout).trim().parse().unwrap()

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::backup::json;
-use super::{DevCluster, READY_TIMEOUT, User};
+use super::backup::parse_json;
+use super::{DevCluster, READY_TIMEOUT, TestUser};
 
 /// A running `consume --group` or `queue work` process, killed when dropped.
-pub struct Member {
+pub struct MemberProcess {
     process: Child,
     stdout_path: PathBuf,
 }
 
-impl Member {
-    pub fn start(user: &User, name: &str, line: &str) -> Self {
+impl MemberProcess {
+    pub fn start(user: &TestUser, name: &str, line: &str) -> Self {
         let stdout_path = user.0.path().join(name);
         let mut command = user.command(line);
         command.stdout(std::fs::File::create(&stdout_path).unwrap()).stderr(Stdio::inherit());
@@ -30,8 +30,8 @@ impl Member {
         let text = std::fs::read_to_string(&self.stdout_path).unwrap();
         let complete_lines = text.rsplit_once('\n').map_or("", |(complete_lines, _)| complete_lines);
         let event = |line: &str| {
-            let row = json(line);
-            (json(row["value"].as_str().unwrap())["n"].as_u64().unwrap(), row["may_be_repeated"] == true)
+            let row = parse_json(line);
+            (parse_json(row["value"].as_str().unwrap())["n"].as_u64().unwrap(), row["may_be_repeated"] == true)
         };
         complete_lines.lines().map(event).collect()
     }
@@ -45,7 +45,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for MemberProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -60,7 +60,7 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-pub fn publish(user: &User, numbers: std::ops::Range<u64>, target: &str) {
+pub fn publish(user: &TestUser, numbers: std::ops::Range<u64>, target: &str) {
     let lines: String = numbers.map(|n| format!("{{\"n\":{n},\"key\":\"k{n}\"}}\n")).collect();
     std::fs::write(user.0.path().join("events.ndjson"), lines).unwrap();
     user.run_ok(&format!("publish orders --file events.ndjson --key-field key {target}"));
@@ -68,63 +68,63 @@ pub fn publish(user: &User, numbers: std::ops::Range<u64>, target: &str) {
 
 #[test]
 fn two_members_share_stream_and_group_can_be_reset() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
     let _dev = DevCluster::start(&user, &dir, "");
     let cluster = format!("--cluster {}", dir.join("cluster.json").display());
     let us = format!("{cluster} --region us");
     let group = |line: &str| user.run_ok(&format!("group {line} {us}"));
-    let describe = || json(&group("describe orders billing --json"));
+    let describe = || parse_json(&group("describe orders billing --json"));
     let lag_events = || describe()["lag"]["events"].as_u64().unwrap();
     user.run_ok(&format!("stream create orders --partitions 4 {cluster}"));
     publish(&user, 0..100, &us);
 
-    assert_eq!(json(&group("create orders billing --json"))["created"], true);
-    assert_eq!(json(&group("create orders billing --json"))["created"], false);
-    let conflict = user.run_err(&format!("group create orders billing --scope global {us}"));
-    assert!(conflict.contains("GROUP_EXISTS"), "{conflict}");
-    let conflict = user.run_err(&format!("consume orders --group billing --scope global {us}"));
-    assert!(conflict.contains("has scope region, not global"), "{conflict}");
+    assert_eq!(parse_json(&group("create orders billing --json"))["created"], true);
+    assert_eq!(parse_json(&group("create orders billing --json"))["created"], false);
+    let conflict_error = user.run_err(&format!("group create orders billing --scope global {us}"));
+    assert!(conflict_error.contains("GROUP_EXISTS"), "{conflict_error}");
+    let conflict_error = user.run_err(&format!("consume orders --group billing --scope global {us}"));
+    assert!(conflict_error.contains("has scope region, not global"), "{conflict_error}");
     wait_until("what there is counts as lag", || lag_events() == 100);
     assert!(group("describe orders billing").contains("no members"));
 
     let consume = format!("consume orders --group billing --with-metadata {us}");
-    let first = Member::start(&user, "one", &consume);
-    wait_until("one alone handles all", || first.events().len() >= 100);
-    let second = Member::start(&user, "two", &consume);
+    let first_member = MemberProcess::start(&user, "one", &consume);
+    wait_until("one alone handles all", || first_member.events().len() >= 100);
+    let second_member = MemberProcess::start(&user, "two", &consume);
     wait_until("each has half of the partitions", || {
-        let now = describe();
-        let members = now["members"].as_array().unwrap();
+        let description_json = describe();
+        let members = description_json["members"].as_array().unwrap();
         members.len() == 2 && members.iter().all(|member| member["partitions"].as_array().unwrap().len() == 2)
     });
-    let in_use = user.run_err(&format!("group reset orders billing --to start {us}"));
-    assert!(in_use.contains("GROUP_IN_USE"), "{in_use}");
+    let in_use_error = user.run_err(&format!("group reset orders billing --to start {us}"));
+    assert!(in_use_error.contains("GROUP_IN_USE"), "{in_use_error}");
     publish(&user, 100..300, &us);
-    wait_until("both handle all that comes", || first.events().len() + second.events().len() >= 300);
-    let (first, second) = (first.stop(), second.stop());
-    assert!(first.len() > 100 && !second.is_empty(), "{} and {}", first.len(), second.len());
-    let all: Vec<(u64, bool)> = first.into_iter().chain(second).collect();
-    let handled: BTreeSet<u64> = all.iter().map(|(n, _)| *n).collect();
-    assert_eq!(handled, (0..300).collect::<BTreeSet<u64>>(), "none is left out");
-    let marked = all.iter().filter(|(_, may_be_repeated)| *may_be_repeated).count();
-    assert!(all.len() - handled.len() <= marked, "{} came twice, {marked} say so", all.len() - handled.len());
+    wait_until("both handle all that comes", || first_member.events().len() + second_member.events().len() >= 300);
+    let (first_member, second_member) = (first_member.stop(), second_member.stop());
+    assert!(first_member.len() > 100 && !second_member.is_empty(), "{} and {}", first_member.len(), second_member.len());
+    let all_events: Vec<(u64, bool)> = first_member.into_iter().chain(second_member).collect();
+    let unique_events: BTreeSet<u64> = all_events.iter().map(|(n, _)| *n).collect();
+    assert_eq!(unique_events, (0..300).collect::<BTreeSet<u64>>(), "none is left out");
+    let flagged_repeats = all_events.iter().filter(|(_, may_be_repeated)| *may_be_repeated).count();
+    assert!(all_events.len() - unique_events.len() <= flagged_repeats, "{} came twice, {flagged_repeats} say so", all_events.len() - unique_events.len());
     wait_until("they committed before they left", || lag_events() == 0);
 
     let plan = group("reset orders billing --to start --dry-run");
     assert_eq!(plan, "300 events would be redelivered, none skipped\n");
     assert_eq!(lag_events(), 0, "a dry run changes nothing");
-    assert_eq!(json(&group("reset orders billing --to start --json"))["again"], 300);
+    assert_eq!(parse_json(&group("reset orders billing --to start --json"))["again"], 300);
     wait_until("all is to be done again", || lag_events() == 300);
     let lag = "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 300\n";
     let metrics = || user.run_ok(&format!("node show us-1 --metrics {cluster}"));
     wait_until("Prometheus hears of it", || metrics().contains(lag));
-    let batch = format!("consume orders --group billing --until-caught-up {us}");
-    assert_eq!(user.run_ok(&batch).lines().count(), 300, "the member handles all events and exits");
-    assert_eq!((lag_events(), user.run_ok(&batch).as_str()), (0, ""), "the member committed its position");
+    let batch_command = format!("consume orders --group billing --until-caught-up {us}");
+    assert_eq!(user.run_ok(&batch_command).lines().count(), 300, "the member handles all events and exits");
+    assert_eq!((lag_events(), user.run_ok(&batch_command).as_str()), (0, ""), "the member committed its position");
     group("reset orders billing --to start");
-    assert_eq!(json(&group("reset orders billing --to end --json"))["skipped"], 300);
+    assert_eq!(parse_json(&group("reset orders billing --to end --json"))["skipped"], 300);
 
-    let rows = json(&user.run_ok(&format!("group list orders --json {cluster}")));
+    let rows = parse_json(&user.run_ok(&format!("group list orders --json {cluster}")));
     assert_eq!((&rows[0]["group"], &rows[0]["members"]), (&"billing".into(), &0.into()), "{rows}");
     for (line, suggestion) in [("describe orders biling", "billing"), ("describe ordres billing", "orders")] {
         let error = user.run_err(&format!("group {line} {us}"));
@@ -138,5 +138,5 @@ fn two_members_share_stream_and_group_can_be_reset() {
     let not_found = user.run_err(&format!("group delete orders billing {us}"));
     assert!(not_found.contains("GROUP_NOT_FOUND"), "{not_found}");
     group("delete orders billing --ignore-not-found");
-    assert_eq!(json(&user.run_ok(&format!("group list --json {cluster}"))), Value::Array(Vec::new()));
+    assert_eq!(parse_json(&user.run_ok(&format!("group list --json {cluster}"))), Value::Array(Vec::new()));
 }

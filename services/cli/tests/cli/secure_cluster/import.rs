@@ -4,13 +4,13 @@
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::backup::json;
-use super::groups::{Member, publish, wait_until};
-use super::{DevCluster, User};
+use super::backup::parse_json;
+use super::groups::{MemberProcess, publish, wait_until};
+use super::{DevCluster, TestUser};
 
 #[test]
 fn imports_topic_and_group_exactly_once_despite_restarts() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let home = user.0.path();
     let dev = DevCluster::start(&user, &home.join("data"), " --secure --kafka");
     let contents = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
@@ -34,7 +34,7 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
             user.run_ok(&format!("consume {stream} --until-caught-up --with-metadata {us}{extra_args}"));
         let event =
             |row: Value| ["partition", "key", "value", "timestamp"].map(|field| row[field].to_string());
-        let mut events: Vec<_> = printed_events.lines().map(json).map(event).collect();
+        let mut events: Vec<_> = printed_events.lines().map(parse_json).map(event).collect();
         events.sort_by_key(|event| event[0].clone());
         events
     };
@@ -61,7 +61,7 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
         assert_eq!(output.status.code(), Some(code), "{line}: {contents}");
         assert!(contents.contains(expected) && !contents.contains("not-this-one"), "{line}: {contents}");
     }
-    let plan = json(&user.run_ok(&format!("{import} --dry-run")));
+    let plan = parse_json(&user.run_ok(&format!("{import} --dry-run")));
     assert_eq!(
         (&plan["topics"][0]["offsets"], &plan["groups"][0]),
         (&80.into(), &"billing".into()),
@@ -70,34 +70,34 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     assert!(!user.run_ok(&format!("stream list {us}")).contains("copy"));
 
     // A second import takes over from the first. After the second is killed, a third resumes where it stopped.
-    let mut first =
+    let mut first_import =
         user.command(&import).stdout(std::fs::File::create(home.join("first")).unwrap()).spawn().unwrap();
     wait_until("the first has caught up", || contents("first").contains("publishers_can_switch"));
-    let second = Member::start(&user, "second", &import);
+    let second_import = MemberProcess::start(&user, "second", &import);
     user.run_ok(&format!("stream update orders --partitions 3 {us}"));
     publish(&user, 130..200, us);
-    wait_until("the first ends", || first.try_wait().unwrap().is_some());
-    assert!(String::from_utf8(first.wait_with_output().unwrap().stderr).unwrap().contains("taken over"));
+    wait_until("the first ends", || first_import.try_wait().unwrap().is_some());
+    assert!(String::from_utf8(first_import.wait_with_output().unwrap().stderr).unwrap().contains("taken over"));
     wait_until("the second has all", || contents("second").contains("\"copied\":150"));
-    drop(second);
+    drop(second_import);
     publish(&user, 200..220, us);
-    let last_json = |printed: String| json(printed.lines().last().unwrap());
+    let last_json = |printed: String| parse_json(printed.lines().last().unwrap());
     let final_status = last_json(user.run_ok(&format!("{import} --until-caught-up --global-groups bill.*")));
-    assert_eq!(json(&user.run_ok(&format!("group describe copy billing --json {us}")))["scope"], "global");
+    assert_eq!(parse_json(&user.run_ok(&format!("group describe copy billing --json {us}")))["scope"], "global");
     assert_eq!(
         (&final_status["copied"], &final_status["groups"][0]["state"]),
         (&170.into(), &"ready".into()),
         "{final_status}"
     );
-    let copied = events("copy", "");
-    assert!(copied.iter().flatten().all(|field| field != "null"), "{:?}", copied[0]);
-    assert_eq!(copied, events("orders", ""));
+    let copied_events = events("copy", "");
+    assert!(copied_events.iter().flatten().all(|field| field != "null"), "{:?}", copied_events[0]);
+    assert_eq!(copied_events, events("orders", ""));
 
     // The group resumes at the same events, and a later import does not rewind it.
-    let resumed = events("copy", " --group billing");
+    let resumed_events = events("copy", " --group billing");
     assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
     assert!(events("copy", " --group billing").is_empty());
-    assert_eq!((resumed.len(), resumed), (120, events("orders", " --group billing")));
+    assert_eq!((resumed_events.len(), resumed_events), (120, events("orders", " --group billing")));
 
     // An import does not advance the group after a local reset either.
     user.run_ok(&format!("group reset copy billing --to start {us}"));
@@ -112,28 +112,28 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["copied"], 175);
     assert_eq!(events("copy", "").len(), 5);
 
-    let repeated =
+    let repeat_output =
         user.run(&format!("{kafka} --command-config good --topic orders --rename orders=other --dry-run"));
-    assert!(String::from_utf8(repeated.stderr).unwrap().contains("was already imported into stream copy"));
+    assert!(String::from_utf8(repeat_output.stderr).unwrap().contains("was already imported into stream copy"));
 
     // An idle import still ends when its stream is deleted.
-    let mut idle =
+    let mut idle_import =
         user.command(&import).stdout(std::fs::File::create(home.join("idle")).unwrap()).spawn().unwrap();
     wait_until("it has caught up", || contents("idle").contains("publishers_can_switch"));
     user.run_ok(&format!("stream delete copy --yes {us}"));
-    wait_until("it ends", || idle.try_wait().unwrap().is_some());
-    assert!(String::from_utf8(idle.wait_with_output().unwrap().stderr).unwrap().contains("was deleted"));
+    wait_until("it ends", || idle_import.try_wait().unwrap().is_some());
+    assert!(String::from_utf8(idle_import.wait_with_output().unwrap().stderr).unwrap().contains("was deleted"));
 
     // The import reports events that the source deleted before they were copied, even if the partition was empty at
     // the previous import.
     user.run_ok(&format!("stream create late {us}"));
-    let late = format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
-    user.run_ok(&late);
+    let late_import_command = format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
+    user.run_ok(&late_import_command);
     user.run_ok(&format!("publish late --file events.ndjson --key-field key {us}"));
     user.run_ok(&format!("stream trim late --before now --yes {us}"));
     wait_until("the events are gone", || events("late", "").is_empty());
-    let dropped = user.run(&late);
-    assert_eq!(dropped.status.code(), Some(3));
-    assert!(String::from_utf8(dropped.stderr).unwrap().contains("Kafka deleted offsets"));
+    let dropped_output = user.run(&late_import_command);
+    assert_eq!(dropped_output.status.code(), Some(3));
+    assert!(String::from_utf8(dropped_output.stderr).unwrap().contains("Kafka deleted offsets"));
     dev.stop();
 }

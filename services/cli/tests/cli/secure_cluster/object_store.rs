@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::backup::{assert_restored, json, publish, read_events};
-use super::{DevCluster, User};
+use super::backup::{assert_restored, parse_json, publish, read_events};
+use super::{DevCluster, TestUser};
 
 /// A SeaweedFS server on loopback, killed when dropped.
-struct Store {
+struct SeaweedStore {
     process: Child,
     port: u16,
     filer_port: u16,
@@ -22,11 +22,11 @@ struct Store {
 /// Returns the binary that `infra/object-store/fetch.sh` installed, if any.
 fn seaweedfs_binary() -> Option<PathBuf> {
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
-    let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(home)?;
-    Some(build.join("seaweedfs/bin/weed")).filter(|weed| weed.exists())
+    let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(home)?;
+    Some(build_dir.join("seaweedfs/bin/weed")).filter(|weed| weed.exists())
 }
 
-impl Store {
+impl SeaweedStore {
     fn start(weed: &Path, dir: &Path) -> Self {
         // Avoid ephemeral ports, which an outgoing connection could take in the meantime.
         let ports = meridian_node::ports::reserve_free(8).unwrap();
@@ -85,7 +85,7 @@ impl Store {
     }
 }
 
-impl Drop for Store {
+impl Drop for SeaweedStore {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -93,7 +93,7 @@ impl Drop for Store {
 }
 
 /// Runs a command against the store on `port`. Returns its stdout on success and its stderr on failure.
-fn run_with_store(user: &User, port: u16, key: &str, line: &str) -> Result<String, String> {
+fn run_with_store(user: &TestUser, port: u16, key: &str, line: &str) -> Result<String, String> {
     let mut command = user.command(line);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
         command.env_remove(name);
@@ -112,9 +112,9 @@ fn backup_round_trips_through_object_store() {
         writeln!(std::io::stderr(), "SKIPPED: backup_round_trips_through_object_store: {reason}").unwrap();
         return;
     };
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let dir = TempDir::new().unwrap();
-    let store = Store::start(&weed, dir.path());
+    let store = SeaweedStore::start(&weed, dir.path());
     let data = user.0.path().join("data");
     let dev = DevCluster::start(&user, &data, "");
     let target = format!("--cluster {} --region us", data.join("cluster.json").display());
@@ -124,13 +124,13 @@ fn backup_round_trips_through_object_store() {
     for (range, number) in [(0..200, 1), (200..300, 2)] {
         let count = range.len();
         publish(&user, "orders", range, &target);
-        let created = json(&run("writer", &create).unwrap());
-        assert_eq!((&created["backup"], &created["new_events"]), (&number.into(), &count.into()));
+        let backup_summary = parse_json(&run("writer", &create).unwrap());
+        assert_eq!((&backup_summary["backup"], &backup_summary["new_events"]), (&number.into(), &count.into()));
     }
-    let verified = json(
+    let verify_report = parse_json(
         &run("reader", &format!("backup verify s3://backups/a/b --json --against-cluster {target}")).unwrap(),
     );
-    assert_eq!((&verified["whole"], &verified["same_in_cluster"]), (&true.into(), &300.into()));
+    assert_eq!((&verify_report["whole"], &verify_report["same_in_cluster"]), (&true.into(), &300.into()));
     run("reader", &format!("backup restore s3://backups/a/b --stream orders --as again {target}")).unwrap();
     assert_restored(&read_events(&user, "orders", &target), &read_events(&user, "again", &target));
 
@@ -142,21 +142,21 @@ fn backup_round_trips_through_object_store() {
     assert!(run("writer", "backup verify s3://backups/c").unwrap_err().contains("contains no backups"));
 
     // After a full backup, pruning deletes the earlier packs too.
-    let full = json(&run("writer", &format!("{create} --full")).unwrap());
+    let full = parse_json(&run("writer", &format!("{create} --full")).unwrap());
     let prune = "backup prune s3://backups/a/b --keep-last 1 --json --yes";
     let error = run("reader", prune).unwrap_err();
     assert!(error.contains("permission denied to delete"), "{error}");
-    let pruned = json(&run("writer", prune).unwrap());
-    assert!(pruned["removed"] == true && pruned["bytes"].as_u64() > Some(0), "{pruned}");
-    let verified = json(&run("reader", "backup verify s3://backups/a/b --json").unwrap());
-    assert_eq!((&verified["backup"], &verified["events"]), (&3.into(), &full["events"]));
-    assert_eq!(json(&run("writer", prune).unwrap())["removed"], false);
+    let prune_summary = parse_json(&run("writer", prune).unwrap());
+    assert!(prune_summary["removed"] == true && prune_summary["bytes"].as_u64() > Some(0), "{prune_summary}");
+    let verify_report = parse_json(&run("reader", "backup verify s3://backups/a/b --json").unwrap());
+    assert_eq!((&verify_report["backup"], &verify_report["events"]), (&3.into(), &full["events"]));
+    assert_eq!(parse_json(&run("writer", prune).unwrap())["removed"], false);
     dev.stop();
 }
 
 #[test]
-fn failing_store_gives_clear_error() {
-    let user = User(TempDir::new().unwrap());
+fn unreachable_store_or_missing_access_key_is_reported() {
+    let user = TestUser(TempDir::new().unwrap());
     // This store accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -196,14 +196,14 @@ fn start_mock_store(status: &'static str, body: &'static str, parts: usize) -> u
 
 #[test]
 fn waits_for_slow_store_and_reports_full_one() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let verify = "backup verify s3://backups/a --timeout 2s";
     // The whole response takes longer than the timeout, but no single pause does.
-    let slow = start_mock_store("200 OK", r#"{"cluster":"one that is far away","format":9}"#, 15);
-    let error = run_with_store(&user, slow, "key", verify).unwrap_err();
+    let slow_store_port = start_mock_store("200 OK", r#"{"cluster":"one that is far away","format":9}"#, 15);
+    let error = run_with_store(&user, slow_store_port, "key", verify).unwrap_err();
     assert!(error.contains("format 9"), "its last bytes were read: {error}");
-    let full =
+    let full_store_port =
         start_mock_store("507 Insufficient Storage", "<Error><Code>XMinioStorageFull</Code></Error>", 1);
-    let error = run_with_store(&user, full, "key", verify).unwrap_err();
+    let error = run_with_store(&user, full_store_port, "key", verify).unwrap_err();
     assert!(error.contains("is full") && error.contains("Free some space"), "{error}");
 }

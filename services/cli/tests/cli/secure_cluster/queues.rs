@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::backup::json;
-use super::groups::{Member, publish, wait_until};
-use super::{DevCluster, User};
+use super::backup::parse_json;
+use super::groups::{MemberProcess, publish, wait_until};
+use super::{DevCluster, TestUser};
 
 /// The worker's handler. It waits for the file `go`, then prints its event, or fails for event 77.
 const HANDLER_SCRIPT: &str = r#"event=$(cat)
@@ -17,38 +17,38 @@ case $event in *'\"n\":77,'*) echo 'no such customer' >&2; exit 1;; esac
 printf '%s\n' "$event"
 "#;
 
-fn handled(workers: [&Member; 2]) -> Vec<u64> {
-    workers.into_iter().flat_map(Member::events).map(|(n, _)| n).collect()
+fn handled_event_numbers(workers: [&MemberProcess; 2]) -> Vec<u64> {
+    workers.into_iter().flat_map(MemberProcess::events).map(|(n, _)| n).collect()
 }
 
 #[test]
 fn two_workers_share_queue_and_dead_letter_is_redriven() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
     let _dev = DevCluster::start(&user, &dir, "");
     let us = format!("--cluster {} --region us", dir.join("cluster.json").display());
     let queue = |line: &str| user.run_ok(&format!("queue {line} {us}"));
-    let describe = || json(&user.run_ok(&format!("group describe orders mails --json {us}")));
+    let describe = || parse_json(&user.run_ok(&format!("group describe orders mails --json {us}")));
     user.run_ok(&format!("stream create orders --partitions 4 {us}"));
     publish(&user, 0..100, &us);
 
-    let created = json(&queue("create orders mails --max-tries 2 --retry-after 500ms --json"));
-    assert_eq!((&created["created"], &created["max_tries"]), (&true.into(), &2.into()));
-    let updated = json(&queue("update orders mails --lease 5m --json"));
+    let created_queue = parse_json(&queue("create orders mails --max-tries 2 --retry-after 500ms --json"));
+    assert_eq!((&created_queue["created"], &created_queue["max_tries"]), (&true.into(), &2.into()));
+    let updated_queue = parse_json(&queue("update orders mails --lease 5m --json"));
     assert_eq!(
-        (&updated["created"], &updated["max_tries"]),
+        (&updated_queue["created"], &updated_queue["max_tries"]),
         (&false.into(), &2.into()),
         "what is not named stays"
     );
     let events = user.run_ok(&format!("consume orders --with-metadata --until-latest {us}"));
-    let poison_event = events.lines().map(json).find(|row| json(row["value"].as_str().unwrap())["n"] == 77);
+    let poison_event = events.lines().map(parse_json).find(|row| parse_json(row["value"].as_str().unwrap())["n"] == 77);
     let poison_event = poison_event.unwrap();
     let position = format!("{}/us/{}", poison_event["partition"], poison_event["offset"]);
     let explain = || queue(&format!("why orders mails {position}"));
     assert_eq!(explain(), "waiting for a worker\n");
     queue("create orders later --from end");
-    let before = queue(&format!("why orders later {position}"));
-    assert_eq!(before, "not delivered: the event precedes the queue's start position\n");
+    let before_start_status = queue(&format!("why orders later {position}"));
+    assert_eq!(before_start_status, "not delivered: the event precedes the queue's start position\n");
     queue("delete orders later");
     user.run_ok(&format!("group create orders readers {us}"));
     let error = user.run_err(&format!("queue update orders readers --lease 5m {us}"));
@@ -57,37 +57,37 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
 
     std::fs::write(user.0.path().join("handle.sh"), HANDLER_SCRIPT).unwrap();
     let work = format!("queue work orders mails --with-metadata {us} -- sh handle.sh");
-    let (first, second) = (Member::start(&user, "one", &work), Member::start(&user, "two", &work));
+    let (first_worker, second_worker) = (MemberProcess::start(&user, "one", &work), MemberProcess::start(&user, "two", &work));
     wait_until("each has an event", || describe()["queue"]["leased"] == 2);
     std::fs::write(user.0.path().join("go"), "").unwrap();
-    wait_until("all are done but one", || handled([&first, &second]).len() >= 99);
+    wait_until("all are done but one", || handled_event_numbers([&first_worker, &second_worker]).len() >= 99);
     wait_until("nothing is left to do", || describe()["lag"]["events"] == 0);
     assert_eq!(describe()["queue"]["dead"], 1);
     assert_eq!(explain(), "in the dead-letter queue: 2 attempts failed, last reason: no such customer\n");
     let dead_letter =
-        json(&user.run_ok(&format!("consume orders.mails.dead --with-metadata --limit 1 {us}")));
+        parse_json(&user.run_ok(&format!("consume orders.mails.dead --with-metadata --limit 1 {us}")));
     assert_eq!(dead_letter["value"], poison_event["value"]);
-    let all = handled([&first, &second]);
+    let handled_events = handled_event_numbers([&first_worker, &second_worker]);
     assert_eq!(
-        (all.len(), all.iter().collect::<BTreeSet<_>>().len()),
+        (handled_events.len(), handled_events.iter().collect::<BTreeSet<_>>().len()),
         (99, 99),
         "no event was processed twice"
     );
 
     std::fs::write(user.0.path().join("handle.sh"), "cat\n").unwrap();
-    assert_eq!(json(&queue("redrive orders mails --json"))["redriven"], 1);
-    wait_until("it is done at last", || handled([&first, &second]).contains(&77));
+    assert_eq!(parse_json(&queue("redrive orders mails --json"))["redriven"], 1);
+    wait_until("it is done at last", || handled_event_numbers([&first_worker, &second_worker]).contains(&77));
     wait_until("and the queue knows it", || explain() == "completed: it will not be delivered again\n");
-    assert!(!first.stop().is_empty() && !second.stop().is_empty(), "both workers processed events");
+    assert!(!first_worker.stop().is_empty() && !second_worker.stop().is_empty(), "both workers processed events");
     assert_eq!(describe()["lag"]["events"], 0);
 
-    let rows = json(&user.run_ok(&format!("group list orders --json {us}")));
+    let rows = parse_json(&user.run_ok(&format!("group list orders --json {us}")));
     assert_eq!((&rows[0]["is_queue"], &rows[0]["members"]), (&true.into(), &Value::Null), "{rows}");
-    let refused = user.run_err(&format!("consume orders --group mails {us}"));
-    assert!(refused.contains("work queue"), "{refused}");
+    let rejection = user.run_err(&format!("consume orders --group mails {us}"));
+    assert!(rejection.contains("work queue"), "{rejection}");
     for (command, options) in [("delete", ""), ("reset", " --to start")] {
-        let refused = user.run_err(&format!("group {command} orders mails{options} {us}"));
-        assert!(refused.contains(&format!("`meridian queue {command}`")), "{refused}");
+        let rejection = user.run_err(&format!("group {command} orders mails{options} {us}"));
+        assert!(rejection.contains(&format!("`meridian queue {command}`")), "{rejection}");
     }
     queue("delete orders mails");
     let not_found = user.run_err(&format!("queue redrive orders mails {us}"));

@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::backup::json;
+use super::backup::parse_json;
 use super::groups::wait_until;
-use super::{DevCluster, User};
+use super::{DevCluster, TestUser};
 
-const US: &str = "--cluster data/cluster.json --region us";
-const EU: &str = "--cluster data/cluster.json --region eu";
+const US_TARGET_ARGS: &str = "--cluster data/cluster.json --region us";
+const EU_TARGET_ARGS: &str = "--cluster data/cluster.json --region eu";
 
 /// Publishes one event for each key, and waits until both regions have them. A value of `null` deletes the key.
-fn put(user: &User, keys: std::ops::Range<u32>, value: &str, target: &str) {
+fn publish_keys(user: &TestUser, keys: std::ops::Range<u32>, value: &str, target: &str) {
     let lines: String = keys.map(|key| format!("{{\"key\":\"{key}\",\"value\":{value}}}\n")).collect();
     std::fs::write(user.0.path().join("events.ndjson"), lines).unwrap();
     user.run_ok(&format!("publish orders --with-metadata --file events.ndjson {target}"));
     user.run_ok("verify orders --wait 30s --cluster data/cluster.json");
 }
 
-fn start() -> (User, DevCluster) {
-    let user = User(TempDir::new().unwrap());
+fn start() -> (TestUser, DevCluster) {
+    let user = TestUser(TempDir::new().unwrap());
     let dev = DevCluster::start(&user, &user.0.path().join("data"), "");
     (user, dev)
 }
@@ -29,30 +29,30 @@ fn start() -> (User, DevCluster) {
 #[test]
 fn restores_latest_values_across_regions_and_added_partitions() {
     let (user, _dev) = start();
-    user.run_ok(&format!("stream create orders --partitions 2 {US}"));
-    put(&user, 0..20, "\"old\"", US);
-    put(&user, 20..40, "\"old\"", EU);
-    put(&user, 0..5, "null", EU);
-    put(&user, 20..25, "null", US);
-    user.run_ok(&format!("stream update orders --partitions 5 --yes {US}"));
-    put(&user, 5..20, "\"new\"", EU);
-    put(&user, 25..40, "\"new\"", US);
-    let table = |stream: &str| {
+    user.run_ok(&format!("stream create orders --partitions 2 {US_TARGET_ARGS}"));
+    publish_keys(&user, 0..20, "\"old\"", US_TARGET_ARGS);
+    publish_keys(&user, 20..40, "\"old\"", EU_TARGET_ARGS);
+    publish_keys(&user, 0..5, "null", EU_TARGET_ARGS);
+    publish_keys(&user, 20..25, "null", US_TARGET_ARGS);
+    user.run_ok(&format!("stream update orders --partitions 5 --yes {US_TARGET_ARGS}"));
+    publish_keys(&user, 5..20, "\"new\"", EU_TARGET_ARGS);
+    publish_keys(&user, 25..40, "\"new\"", US_TARGET_ARGS);
+    let latest_by_key = |stream: &str| {
         let events =
-            user.run_ok(&format!("consume {stream} --latest-by-key --with-metadata --until-latest {US}"));
+            user.run_ok(&format!("consume {stream} --latest-by-key --with-metadata --until-latest {US_TARGET_ARGS}"));
         let entry = |event: Value| (event["key"].to_string(), event["value"].clone());
-        events.lines().map(json).map(entry).collect::<BTreeMap<_, _>>()
+        events.lines().map(parse_json).map(entry).collect::<BTreeMap<_, _>>()
     };
-    let before = table("orders");
-    assert!(before.len() == 30 && before.values().all(|value| value == "new"), "{before:?}");
-    user.run_ok(&format!("backup create backups {US}"));
-    user.run_ok(&format!("backup restore backups --stream orders --as again {US}"));
-    assert_eq!(table("again"), before);
+    let original_values = latest_by_key("orders");
+    assert!(original_values.len() == 30 && original_values.values().all(|value| value == "new"), "{original_values:?}");
+    user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
+    user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
+    assert_eq!(latest_by_key("again"), original_values);
 }
 
 #[test]
 fn missing_home_tenants_are_restored_and_existing_ones_stay() {
-    let user = User(TempDir::new().unwrap());
+    let user = TestUser(TempDir::new().unwrap());
     let _dev = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
     for line in [
         "tenant create shop",
@@ -66,9 +66,9 @@ fn missing_home_tenants_are_restored_and_existing_ones_stay() {
         "tenant home clear service:cleared",
         "backup restore backups",
     ] {
-        user.run_ok(&format!("{line} {US}"));
+        user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
     }
-    let homes = user.run_ok(&format!("tenant home list {US}"));
+    let homes = user.run_ok(&format!("tenant home list {US_TARGET_ARGS}"));
     let homes: Vec<&str> = homes.split_whitespace().collect();
     assert_eq!(homes, ["service:cleared", "shop", "service:moved", "bank"]);
 }
@@ -76,37 +76,37 @@ fn missing_home_tenants_are_restored_and_existing_ones_stay() {
 #[test]
 fn groups_and_queues_of_all_regions_continue_where_they_were() {
     let (user, _dev) = start();
-    let read = |stream: &str, group: &str, target: &str| {
+    let consume_count = |stream: &str, group: &str, target: &str| {
         user.run_ok(&format!("consume {stream} --group {group} --until-caught-up {target}")).lines().count()
     };
     let describe =
-        |kind: &str, name: &str| json(&user.run_ok(&format!("{kind} describe again {name} --json {US}")));
+        |kind: &str, name: &str| parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")));
     let work = |stream: &str, limit: u32, script: &str| {
         std::fs::write(user.0.path().join("handle.sh"), script).unwrap();
-        user.run_ok(&format!("queue work {stream} mails --limit {limit} {US} -- sh handle.sh"))
+        user.run_ok(&format!("queue work {stream} mails --limit {limit} {US_TARGET_ARGS} -- sh handle.sh"))
     };
-    user.run_ok(&format!("stream create orders --partitions 1 {US}"));
-    user.run_ok(&format!("group create orders billing --scope global {US}"));
-    user.run_ok(&format!("queue create orders mails --ordered-by-key --max-tries 7 --retry-after 10m {US}"));
-    put(&user, 0..1, "\"retry\"", US);
-    put(&user, 1..2, "\"reject\"", EU);
-    assert_eq!(read("orders", "local", EU), 2);
-    put(&user, 2..6, "\"good\"", EU);
-    assert_eq!(read("orders", "billing", US), 6);
+    user.run_ok(&format!("stream create orders --partitions 1 {US_TARGET_ARGS}"));
+    user.run_ok(&format!("group create orders billing --scope global {US_TARGET_ARGS}"));
+    user.run_ok(&format!("queue create orders mails --ordered-by-key --max-tries 7 --retry-after 10m {US_TARGET_ARGS}"));
+    publish_keys(&user, 0..1, "\"retry\"", US_TARGET_ARGS);
+    publish_keys(&user, 1..2, "\"reject\"", EU_TARGET_ARGS);
+    assert_eq!(consume_count("orders", "local", EU_TARGET_ARGS), 2);
+    publish_keys(&user, 2..6, "\"good\"", EU_TARGET_ARGS);
+    assert_eq!(consume_count("orders", "billing", US_TARGET_ARGS), 6);
     work("orders", 6, "case $(cat) in *retry*) exit 1;; *reject*) exit 65;; esac");
     wait_until("the letter is written", || {
-        user.run(&format!("stream get orders.mails.dead {US}")).status.success()
+        user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
     });
-    user.run_ok(&format!("consume orders.mails.dead --limit 1 {US}"));
-    put(&user, 6..9, "\"later\"", US);
+    user.run_ok(&format!("consume orders.mails.dead --limit 1 {US_TARGET_ARGS}"));
+    publish_keys(&user, 6..9, "\"later\"", US_TARGET_ARGS);
 
-    assert_eq!(json(&user.run_ok(&format!("backup create backups --json {US}")))["groups"], 3);
-    let restore = format!("backup restore backups --stream orders --as again --json {US}");
-    let restored = json(&user.run_ok(&restore));
-    assert_eq!((&restored["groups"], &restored["repeated"]), (&3.into(), &json("{}")), "{restored}");
+    assert_eq!(parse_json(&user.run_ok(&format!("backup create backups --json {US_TARGET_ARGS}")))["groups"], 3);
+    let restore = format!("backup restore backups --stream orders --as again --json {US_TARGET_ARGS}");
+    let restore_summary = parse_json(&user.run_ok(&restore));
+    assert_eq!((&restore_summary["groups"], &restore_summary["repeated"]), (&3.into(), &parse_json("{}")), "{restore_summary}");
     assert_eq!(describe("group", "billing")["scope"], "global");
-    assert_eq!([read("again", "billing", US), read("again", "local", EU)], [3, 7]);
-    assert_eq!(json(&user.run_ok(&restore))["groups"], 0, "a second run leaves them where they are");
+    assert_eq!([consume_count("again", "billing", US_TARGET_ARGS), consume_count("again", "local", EU_TARGET_ARGS)], [3, 7]);
+    assert_eq!(parse_json(&user.run_ok(&restore))["groups"], 0, "a second run leaves them where they are");
 
     let queue = describe("queue", "mails")["queue"].clone();
     assert_eq!(
@@ -115,37 +115,37 @@ fn groups_and_queues_of_all_regions_continue_where_they_were() {
     );
     assert_eq!((&queue["delayed"], &queue["dead"]), (&1.into(), &1.into()), "{queue}");
     assert_eq!(work("again", 3, "cat").matches("later").count(), 3);
-    user.run_ok(&format!("consume again.mails.dead --limit 1 {US}"));
-    assert_eq!(json(&user.run_ok(&format!("queue redrive again mails --json {US}")))["redriven"], 1);
+    user.run_ok(&format!("consume again.mails.dead --limit 1 {US_TARGET_ARGS}"));
+    assert_eq!(parse_json(&user.run_ok(&format!("queue redrive again mails --json {US_TARGET_ARGS}")))["redriven"], 1);
     assert!(work("again", 1, "cat").contains("reject"));
 }
 
 #[test]
-fn a_restore_runs_again_after_its_queues_have_rewritten_their_dead_letters() {
+fn repeated_restore_succeeds_after_queue_rewrites_dead_letters() {
     let (user, _dev) = start();
     let dead_letter_count =
-        || user.run_ok(&format!("consume orders.mails.dead --until-latest {US}")).lines().count();
-    user.run_ok(&format!("stream create orders --partitions 1 {US}"));
-    user.run_ok(&format!("queue create orders mails --max-tries 1 {US}"));
-    put(&user, 0..2, "\"reject\"", US);
-    user.run_ok(&format!("queue work orders mails --limit 2 {US} -- false"));
+        || user.run_ok(&format!("consume orders.mails.dead --until-latest {US_TARGET_ARGS}")).lines().count();
+    user.run_ok(&format!("stream create orders --partitions 1 {US_TARGET_ARGS}"));
+    user.run_ok(&format!("queue create orders mails --max-tries 1 {US_TARGET_ARGS}"));
+    publish_keys(&user, 0..2, "\"reject\"", US_TARGET_ARGS);
+    user.run_ok(&format!("queue work orders mails --limit 2 {US_TARGET_ARGS} -- false"));
     wait_until("the dead-letter stream exists", || {
-        user.run(&format!("stream get orders.mails.dead {US}")).status.success()
+        user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
     });
     wait_until("the letters are written", || dead_letter_count() == 2);
-    user.run_ok(&format!("group create orders.mails.dead audit {US}"));
-    let audit = format!("consume orders.mails.dead --group audit {US}");
+    user.run_ok(&format!("group create orders.mails.dead audit {US_TARGET_ARGS}"));
+    let audit = format!("consume orders.mails.dead --group audit {US_TARGET_ARGS}");
     user.run_ok(&format!("{audit} --limit 1"));
-    user.run_ok(&format!("backup create backups {US}"));
+    user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     for stream in ["orders", "orders.mails.dead"] {
-        user.run_ok(&format!("stream delete {stream} --yes {US}"));
+        user.run_ok(&format!("stream delete {stream} --yes {US_TARGET_ARGS}"));
     }
 
-    let restore = format!("backup restore backups --json {US}");
-    assert_eq!(json(&user.run_ok(&restore))["groups"], 2);
+    let restore = format!("backup restore backups --json {US_TARGET_ARGS}");
+    assert_eq!(parse_json(&user.run_ok(&restore))["groups"], 2);
     wait_until("the letters are written again", || dead_letter_count() == 4);
-    user.run_ok(&format!("group delete orders.mails.dead audit --yes {US}"));
-    assert_eq!(json(&user.run_ok(&restore))["groups"], 1, "the missing group is restored");
+    user.run_ok(&format!("group delete orders.mails.dead audit --yes {US_TARGET_ARGS}"));
+    assert_eq!(parse_json(&user.run_ok(&restore))["groups"], 1, "the missing group is restored");
     assert_eq!(dead_letter_count(), 4);
     assert_eq!(user.run_ok(&format!("{audit} --until-caught-up")).lines().count(), 3);
 }
@@ -153,21 +153,21 @@ fn a_restore_runs_again_after_its_queues_have_rewritten_their_dead_letters() {
 #[test]
 fn deletion_protection_of_groups_and_queues_is_restored() {
     let (user, _dev) = start();
-    user.run_ok(&format!("stream create orders --partitions 1 {US}"));
-    put(&user, 0..1, "1", US);
+    user.run_ok(&format!("stream create orders --partitions 1 {US_TARGET_ARGS}"));
+    publish_keys(&user, 0..1, "1", US_TARGET_ARGS);
     let kinds = [("group", "billing"), ("queue", "mails")];
     for (kind, name) in kinds {
-        user.run_ok(&format!("{kind} create orders {name} --deletion-protection {US}"));
+        user.run_ok(&format!("{kind} create orders {name} --deletion-protection {US_TARGET_ARGS}"));
     }
-    user.run_ok(&format!("queue update orders mails --max-tries 2 {US}"));
-    user.run_ok(&format!("backup create backups {US}"));
-    user.run_ok(&format!("backup restore backups --stream orders --as again {US}"));
+    user.run_ok(&format!("queue update orders mails --max-tries 2 {US_TARGET_ARGS}"));
+    user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
+    user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
     for (kind, name) in kinds {
-        let described = json(&user.run_ok(&format!("{kind} describe again {name} --json {US}")));
-        assert_eq!(described["deletion_protection"], true);
-        let error = user.run_err(&format!("{kind} delete again {name} {US}"));
+        let description = parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")));
+        assert_eq!(description["deletion_protection"], true);
+        let error = user.run_err(&format!("{kind} delete again {name} {US_TARGET_ARGS}"));
         assert!(error.contains(&format!("{kind} update again {name}")), "{error}");
-        user.run_ok(&format!("{kind} update again {name} --deletion-protection=false {US}"));
-        user.run_ok(&format!("{kind} delete again {name} {US}"));
+        user.run_ok(&format!("{kind} update again {name} --deletion-protection=false {US_TARGET_ARGS}"));
+        user.run_ok(&format!("{kind} delete again {name} {US_TARGET_ARGS}"));
     }
 }

@@ -7,14 +7,14 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_files::Readers;
+use meridian_files::ReadAccess;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::backup::{json, publish};
+use super::backup::{parse_json, publish};
 use super::{DevCluster, clock};
 
-const CARD: &str = "currency = 'EUR'\n[[period]]\nfrom = 2020-01-01\n[[period.price]]\nmeter = 'ingress'\nunit = 'B'\nprice = 0.01\n";
+const RATE_CARD_TOML: &str = "currency = 'EUR'\n[[period]]\nfrom = 2020-01-01\n[[period.price]]\nmeter = 'ingress'\nunit = 'B'\nprice = 0.01\n";
 
 #[derive(Default)]
 struct WebhookState {
@@ -23,21 +23,21 @@ struct WebhookState {
     duplicates: usize,
 }
 
-fn handle_request(mut stream: &TcpStream, hook: &Mutex<WebhookState>) {
+fn handle_request(mut stream: &TcpStream, webhook: &Mutex<WebhookState>) {
     let mut reader = BufReader::new(stream);
-    let head: Vec<String> =
+    let header_lines: Vec<String> =
         reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
-    let Some(length) = head.iter().find_map(|line| line.strip_prefix("content-length: ")) else { return };
+    let Some(length) = header_lines.iter().find_map(|line| line.strip_prefix("content-length: ")) else { return };
     let mut body = vec![0; length.parse().unwrap()];
     reader.read_exact(&mut body).unwrap();
-    let mut hook = hook.lock();
-    if !hook.is_down {
+    let mut webhook = webhook.lock();
+    if !webhook.is_down {
         for event in serde_json::from_slice::<Vec<Value>>(&body).unwrap() {
-            let previous = hook.events.insert(event["id"].as_str().unwrap().to_owned(), event);
-            hook.duplicates += usize::from(previous.is_some());
+            let previous = webhook.events.insert(event["id"].as_str().unwrap().to_owned(), event);
+            webhook.duplicates += usize::from(previous.is_some());
         }
     }
-    let status = if hook.is_down { "503 Service Unavailable" } else { "200 OK" };
+    let status = if webhook.is_down { "503 Service Unavailable" } else { "200 OK" };
     write!(stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").unwrap();
 }
 
@@ -47,19 +47,19 @@ fn webhook_receives_usage_and_invoice() {
     let dev = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
     let with_cluster = |line: &str| format!("{line} --cluster data/cluster.json");
     let run_ok = |line: &str| user.run_ok(&with_cluster(line));
-    let hook = Arc::new(Mutex::new(WebhookState::default()));
+    let webhook = Arc::new(Mutex::new(WebhookState::default()));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let sinks = format!(
         "[[sink]]\nname = 'erp'\nkind = 'webhook'\nurl = 'http://{}'\nsecret_file = 'erp.secret'\nbatch = 100\n",
         listener.local_addr().unwrap()
     );
-    let server_state = hook.clone();
+    let server_state = webhook.clone();
     std::thread::spawn(move || {
         listener.incoming().flatten().for_each(|stream| handle_request(&stream, &server_state))
     });
     let secret = format!("whsec_{}", "a".repeat(32));
-    for (name, text) in [("sinks.toml", sinks.as_str()), ("erp.secret", &secret), ("list.toml", CARD)] {
-        meridian_files::replace(&user.0.path().join(name), text.as_bytes(), Readers::Owner).unwrap();
+    for (name, text) in [("sinks.toml", sinks.as_str()), ("erp.secret", &secret), ("list.toml", RATE_CARD_TOML)] {
+        meridian_files::replace(&user.0.path().join(name), text.as_bytes(), ReadAccess::Owner).unwrap();
     }
     assert!(user.run_err(&with_cluster("sink check --config sinks.toml")).contains("meridian billing start"));
 
@@ -84,7 +84,7 @@ fn webhook_receives_usage_and_invoice() {
     let now = clock::now_ms();
     let deadline = Instant::now() + Duration::from_secs(120);
     let usage = loop {
-        let usage = json(&run_ok("usage --by tenant --json"));
+        let usage = parse_json(&run_ok("usage --by tenant --json"));
         if usage["sealed_through_ms"].as_u64() > Some(now + 2000) {
             break usage;
         }
@@ -96,28 +96,28 @@ fn webhook_receives_usage_and_invoice() {
     let sink =
         |line: &str| with_cluster(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
     assert!(user.run_ok(&sink("check")).contains("accepted a signed event"));
-    hook.lock().is_down = true;
-    let failed = user.run(&sink("run --once --timeout 3s"));
-    assert_eq!(failed.status.code(), Some(4), "{}", String::from_utf8_lossy(&failed.stderr));
+    webhook.lock().is_down = true;
+    let failed_run = user.run(&sink("run --once --timeout 3s"));
+    assert_eq!(failed_run.status.code(), Some(4), "{}", String::from_utf8_lossy(&failed_run.stderr));
     let status = user.run(&sink("status"));
     assert!(
         status.status.code() == Some(1)
             && String::from_utf8_lossy(&status.stdout).contains("erp has been failing since")
     );
-    hook.lock().is_down = false;
+    webhook.lock().is_down = false;
     // The invoice reaches the usage stream shortly after it is sealed.
-    while !hook.lock().events.values().any(|event| event["data"]["number"] == "INV-000001") {
+    while !webhook.lock().events.values().any(|event| event["data"]["number"] == "INV-000001") {
         assert!(Instant::now() < deadline + Duration::from_secs(60), "no invoice comes");
         user.run_ok(&sink("run --once"));
     }
     user.run_ok(&sink("run --once"));
-    let status = json(&user.run_ok(&sink("status --json")));
+    let status = parse_json(&user.run_ok(&sink("status --json")));
 
-    let hook = hook.lock();
-    let ingress = hook.events.values().map(|event| &event["data"]).filter(|data| data["meter"] == "ingress");
-    let sum: i64 = ingress.map(|data| data["quantity"].as_str().unwrap().parse::<i64>().unwrap()).sum();
+    let webhook = webhook.lock();
+    let ingress = webhook.events.values().map(|event| &event["data"]).filter(|data| data["meter"] == "ingress");
+    let ingress_bytes: i64 = ingress.map(|data| data["quantity"].as_str().unwrap().parse::<i64>().unwrap()).sum();
     let shop = usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == "shop").unwrap();
-    assert!(sum > 0 && shop["ingress"].as_str() == Some(&sum.to_string()), "{sum}: {usage}");
-    assert_eq!((hook.duplicates, &status["sinks"][0]["sent"]), (0, &Value::from(hook.events.len() - 1)));
+    assert!(ingress_bytes > 0 && shop["ingress"].as_str() == Some(&ingress_bytes.to_string()), "{ingress_bytes}: {usage}");
+    assert_eq!((webhook.duplicates, &status["sinks"][0]["sent"]), (0, &Value::from(webhook.events.len() - 1)));
     dev.stop();
 }

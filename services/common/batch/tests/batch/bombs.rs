@@ -8,11 +8,11 @@ use crate::common::raw_batch;
 use meridian_batch::{BatchError, Codec, Limits, validate};
 
 /// The environment variable that marks the child process in which the test runs alone.
-const CHILD_ENV: &str = "MERIDIAN_TEST_ISOLATED";
+const ISOLATED_CHILD_ENV: &str = "MERIDIAN_TEST_ISOLATED";
 const GIB: u64 = 1 << 30;
 const LIMITS: Limits = Limits::DEFAULT;
 /// The memory that rejecting a bomb may use: enough for the capped records, the decoder's window and buffer growth.
-const MAX_MEMORY_GROWTH: u64 = 40 << 20;
+const MAX_MEMORY_GROWTH_BYTES: u64 = 40 << 20;
 
 fn proc_status_bytes(field: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -24,36 +24,36 @@ fn proc_status_bytes(field: &str) -> u64 {
 fn peak_memory_growth(work: impl FnOnce()) -> u64 {
     // Reset the peak to the current usage (proc(5), clear_refs), or an earlier peak would hide this one.
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
-    let before = proc_status_bytes("VmRSS:");
+    let initial_rss = proc_status_bytes("VmRSS:");
     work();
-    proc_status_bytes("VmHWM:").saturating_sub(before)
+    proc_status_bytes("VmHWM:").saturating_sub(initial_rss)
 }
 
 fn write_zeros(out: &mut impl Write, bytes: u64) {
     io::copy(&mut io::repeat(0).take(bytes), out).unwrap();
 }
 
-fn gzip() -> Vec<u8> {
+fn gzip_bomb() -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     write_zeros(&mut encoder, GIB);
     encoder.finish().unwrap()
 }
 
-fn lz4(block: lz4_flex::frame::BlockSize) -> Vec<u8> {
+fn lz4_bomb(block: lz4_flex::frame::BlockSize) -> Vec<u8> {
     let frame = lz4_flex::frame::FrameInfo::new().block_size(block);
     let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, Vec::new());
     write_zeros(&mut encoder, GIB);
     encoder.finish().unwrap()
 }
 
-fn zstd() -> Vec<u8> {
+fn zstd_bomb() -> Vec<u8> {
     let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), 1).unwrap();
     write_zeros(&mut encoder, GIB);
     encoder.finish().unwrap()
 }
 
 /// Builds a Snappy bomb of only 128 MiB, because Snappy compresses at most 20:1 and the result must fit in a batch.
-fn snappy() -> Vec<u8> {
+fn snappy_bomb() -> Vec<u8> {
     let mut block = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).unwrap();
     block.splice(..0, (block.len() as u32).to_be_bytes());
     [&b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01"[..], &block.repeat(128)].concat()
@@ -63,10 +63,10 @@ fn snappy() -> Vec<u8> {
 fn bombs_and_lying_lengths_take_no_memory() {
     use lz4_flex::frame::BlockSize;
     // Rerun this test alone in a child process, because memory is measured for the whole process.
-    if std::env::var_os(CHILD_ENV).is_none() {
+    if std::env::var_os(ISOLATED_CHILD_ENV).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "bombs::bombs_and_lying_lengths_take_no_memory"])
-            .env(CHILD_ENV, "1")
+            .env(ISOLATED_CHILD_ENV, "1")
             .output()
             .unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
@@ -74,12 +74,12 @@ fn bombs_and_lying_lengths_take_no_memory() {
         return;
     }
     let bombs = [
-        (Codec::Gzip, gzip()),
-        (Codec::Snappy, snappy()),
-        (Codec::Lz4, lz4(BlockSize::Max4MB)),
+        (Codec::Gzip, gzip_bomb()),
+        (Codec::Snappy, snappy_bomb()),
+        (Codec::Lz4, lz4_bomb(BlockSize::Max4MB)),
         // The frame format that Kafka and Meridian write, which has its own decoding path.
-        (Codec::Lz4, lz4(BlockSize::Max64KB)),
-        (Codec::Zstd, zstd()),
+        (Codec::Lz4, lz4_bomb(BlockSize::Max64KB)),
+        (Codec::Zstd, zstd_bomb()),
     ];
     let forged_streams: [(Codec, &[u8]); 7] = [
         // An empty stored block, which Kafka treats as the end mark.
@@ -97,17 +97,17 @@ fn bombs_and_lying_lengths_take_no_memory() {
         (Codec::Zstd, b"\x28\xb5\x2f\xfd\x00\xa8\x01\x00\x00"),
         (Codec::Zstd, b"\x28\xb5\x2f\xfd\xe0\0\0\0\0\0\x02\0\0\x01\x00\x00"),
     ];
-    let growth = peak_memory_growth(|| {
+    let growth_bytes = peak_memory_growth(|| {
         for (codec, bomb) in &bombs {
             assert!(bomb.len() + 61 < LIMITS.batch_bytes, "{codec}: {} bytes", bomb.len());
             let batch = raw_batch(i16::from(codec.id()), 1, bomb);
-            let capped = BatchError::Uncompressed { limit: LIMITS.uncompressed_bytes };
-            assert_eq!(validate(&batch, &LIMITS), Err(capped), "{codec}");
+            let size_limit_error = BatchError::Uncompressed { limit: LIMITS.uncompressed_bytes };
+            assert_eq!(validate(&batch, &LIMITS), Err(size_limit_error), "{codec}");
         }
     });
-    assert!(growth < MAX_MEMORY_GROWTH, "the bombs took {growth} bytes");
+    assert!(growth_bytes < MAX_MEMORY_GROWTH_BYTES, "the bombs took {growth_bytes} bytes");
 
-    let growth = peak_memory_growth(|| {
+    let growth_bytes = peak_memory_growth(|| {
         for (codec, forged) in forged_streams {
             let error = validate(&raw_batch(i16::from(codec.id()), 1, forged), &LIMITS).unwrap_err();
             assert!(
@@ -121,9 +121,9 @@ fn bombs_and_lying_lengths_take_no_memory() {
             assert!(validate(&raw_batch(0, LIMITS.events as i32, records), &LIMITS).is_err());
         }
     });
-    assert!(growth < 1 << 20, "the lies took {growth} bytes");
+    assert!(growth_bytes < 1 << 20, "the lies took {growth_bytes} bytes");
 
     // Verify that the measurement detects a real allocation.
-    let growth = peak_memory_growth(|| assert!(vec![1u8; 64 << 20].iter().all(|byte| *byte == 1)));
-    assert!(growth > MAX_MEMORY_GROWTH, "64 MiB were held, {growth} bytes were seen");
+    let growth_bytes = peak_memory_growth(|| assert!(vec![1u8; 64 << 20].iter().all(|byte| *byte == 1)));
+    assert!(growth_bytes > MAX_MEMORY_GROWTH_BYTES, "64 MiB were held, {growth_bytes} bytes were seen");
 }

@@ -9,7 +9,7 @@ use meridian_batch::layout::{
 use meridian_batch::{BatchError, Codec, Limits, RecordFault, decode, validate};
 
 /// Asserts that `validate` and `decode` reject `batch` with the same error, and returns it.
-fn rejection(batch: &[u8]) -> BatchError {
+fn expect_rejected(batch: &[u8]) -> BatchError {
     let error = validate(batch, &Limits::DEFAULT).expect_err("a lie");
     let decoded = decode(Bytes::copy_from_slice(batch), &Limits::DEFAULT).expect_err("a lie");
     assert_eq!(decoded, error);
@@ -18,16 +18,16 @@ fn rejection(batch: &[u8]) -> BatchError {
 }
 
 /// Returns the error for a one-event batch with `field` written at `byte_offset`.
-fn error_with_field(offset: usize, field: &[u8]) -> BatchError {
+fn error_with_field(byte_offset: usize, field: &[u8]) -> BatchError {
     let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
-    batch[offset..offset + field.len()].copy_from_slice(field);
+    batch[byte_offset..byte_offset + field.len()].copy_from_slice(field);
     seal(&mut batch);
-    rejection(&batch)
+    expect_rejected(&batch)
 }
 
 /// Returns the fault reported for a batch that contains only `record`.
 fn record_fault(record: &[u8]) -> RecordFault {
-    match rejection(&raw_batch(0, 1, record)) {
+    match expect_rejected(&raw_batch(0, 1, record)) {
         BatchError::Record { index: 0, fault } => fault,
         other => panic!("{other:?}"),
     }
@@ -41,16 +41,16 @@ fn length_prefixed(body: &[u8]) -> Vec<u8> {
 
 #[test]
 fn rejects_invalid_attributes() {
-    let attributes = |bits: i16| rejection(&raw_batch(bits, 1, &MINIMAL_RECORD));
+    let error_for_attributes = |bits: i16| expect_rejected(&raw_batch(bits, 1, &MINIMAL_RECORD));
     for id in 5..=7 {
-        assert_eq!(attributes(id), BatchError::UnknownCodec(id as u8));
+        assert_eq!(error_for_attributes(id), BatchError::UnknownCodec(id as u8));
     }
-    assert_eq!(attributes(1 << 3), BatchError::LogAppendTime);
-    assert_eq!(attributes(1 << 4), BatchError::Transactional);
-    assert_eq!(attributes(1 << 5), BatchError::Control);
-    assert_eq!(attributes(1 << 4 | 1 << 5), BatchError::Control);
+    assert_eq!(error_for_attributes(1 << 3), BatchError::LogAppendTime);
+    assert_eq!(error_for_attributes(1 << 4), BatchError::Transactional);
+    assert_eq!(error_for_attributes(1 << 5), BatchError::Control);
+    assert_eq!(error_for_attributes(1 << 4 | 1 << 5), BatchError::Control);
     for bit in 6..16 {
-        assert_eq!(attributes((1u16 << bit) as i16), BatchError::UnknownAttributes((1u16 << bit) as i16));
+        assert_eq!(error_for_attributes((1u16 << bit) as i16), BatchError::UnknownAttributes((1u16 << bit) as i16));
     }
 }
 
@@ -59,32 +59,32 @@ fn rejects_other_magic_bytes() {
     for magic in [0u8, 1, 3, 255] {
         let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
         batch[16] = magic;
-        assert_eq!(rejection(&batch), BatchError::Magic(magic as i8));
+        assert_eq!(expect_rejected(&batch), BatchError::Magic(magic as i8));
     }
 }
 
 #[test]
-fn rejects_wrong_counts() {
+fn rejects_wrong_record_counts() {
     for count in [0, -1, i32::MIN] {
-        assert_eq!(rejection(&raw_batch(0, count, &MINIMAL_RECORD)), BatchError::Empty(count));
+        assert_eq!(expect_rejected(&raw_batch(0, count, &MINIMAL_RECORD)), BatchError::Empty(count));
     }
     let limit = Limits::DEFAULT.events;
     for count in [limit as i32 + 1, i32::MAX] {
         assert_eq!(
-            rejection(&raw_batch(0, count, &MINIMAL_RECORD)),
+            expect_rejected(&raw_batch(0, count, &MINIMAL_RECORD)),
             BatchError::TooManyEvents { events: count as usize, limit }
         );
     }
     // Declare one event too many, a million too many, and one too few.
-    let short = |index| BatchError::Record { index, fault: RecordFault::CutShort("length") };
-    assert_eq!(rejection(&raw_batch(0, 2, &MINIMAL_RECORD)), short(1));
-    assert_eq!(rejection(&raw_batch(0, limit as i32, &MINIMAL_RECORD)), short(1));
-    let second = [12, 0, 0, 2, 1, 1, 0];
+    let truncation_error = |index| BatchError::Record { index, fault: RecordFault::CutShort("length") };
+    assert_eq!(expect_rejected(&raw_batch(0, 2, &MINIMAL_RECORD)), truncation_error(1));
+    assert_eq!(expect_rejected(&raw_batch(0, limit as i32, &MINIMAL_RECORD)), truncation_error(1));
+    let second_record = [12, 0, 0, 2, 1, 1, 0];
     assert_eq!(
-        rejection(&raw_batch(0, 1, &[MINIMAL_RECORD, second].concat())),
+        expect_rejected(&raw_batch(0, 1, &[MINIMAL_RECORD, second_record].concat())),
         BatchError::RecordsTail { bytes: 7, events: 1 }
     );
-    assert!(validate(&raw_batch(0, 2, &[MINIMAL_RECORD, second].concat()), &Limits::DEFAULT).is_ok());
+    assert!(validate(&raw_batch(0, 2, &[MINIMAL_RECORD, second_record].concat()), &Limits::DEFAULT).is_ok());
     // Header fields that contradict each other.
     assert_eq!(
         error_with_field(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
@@ -103,13 +103,13 @@ fn rejects_invalid_offsets() {
     }
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
-    let twice = raw_batch(0, 2, &[MINIMAL_RECORD, MINIMAL_RECORD].concat());
-    assert_eq!(rejection(&twice), BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) });
+    let duplicate_delta_batch = raw_batch(0, 2, &[MINIMAL_RECORD, MINIMAL_RECORD].concat());
+    assert_eq!(expect_rejected(&duplicate_delta_batch), BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) });
 }
 
 #[test]
 fn validates_producer_fields() {
-    let fields = |id: i64, epoch: i16, sequence: i32| {
+    let batch_with_producer = |id: i64, epoch: i16, sequence: i32| {
         let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
         batch[PRODUCER_ID..PRODUCER_ID + 8].copy_from_slice(&id.to_be_bytes());
         batch[PRODUCER_EPOCH..PRODUCER_EPOCH + 2].copy_from_slice(&epoch.to_be_bytes());
@@ -119,16 +119,16 @@ fn validates_producer_fields() {
     };
     for (id, epoch, sequence) in [(5, -1, -1), (5, 0, -1), (5, -1, 0), (-2, -2, -2), (-2, -1, -1), (-2, 0, 0)]
     {
-        assert_eq!(rejection(&fields(id, epoch, sequence)), BatchError::Producer { id, epoch, sequence });
+        assert_eq!(expect_rejected(&batch_with_producer(id, epoch, sequence)), BatchError::Producer { id, epoch, sequence });
     }
     // Without a producer id, any epoch and sequence are accepted, because kafkajs writes epoch 0, and franz-go and
     // sarama write sequences.
     for (epoch, sequence) in [(-1, -1), (-1, 0), (-1, 7), (0, 0), (0, -1)] {
-        let info = validate(&fields(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
+        let info = validate(&batch_with_producer(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
         assert_eq!(info.producer, None);
     }
-    let good = validate(&fields(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT).unwrap().producer.unwrap();
-    assert_eq!((good.id.0, good.epoch.0, good.sequence.get()), (i64::MAX, i16::MAX, i32::MAX));
+    let max_producer = validate(&batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT).unwrap().producer.unwrap();
+    assert_eq!((max_producer.id.0, max_producer.epoch.0, max_producer.sequence.get()), (i64::MAX, i16::MAX, i32::MAX));
 }
 
 #[test]
@@ -143,14 +143,14 @@ fn rejects_invalid_timestamps() {
         );
     }
     assert_eq!(record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])), RecordFault::Timestamp(-1));
-    let mut huge = vec![0, 0xfe];
-    huge.extend([0xff; 8]);
-    huge.extend([1, 0, 1, 1, 0]);
-    assert_eq!(record_fault(&length_prefixed(&huge)), RecordFault::Timestamp(i128::from(i64::MAX)));
+    let mut huge_timestamp_record = vec![0, 0xfe];
+    huge_timestamp_record.extend([0xff; 8]);
+    huge_timestamp_record.extend([1, 0, 1, 1, 0]);
+    assert_eq!(record_fault(&length_prefixed(&huge_timestamp_record)), RecordFault::Timestamp(i128::from(i64::MAX)));
 }
 
 #[test]
-fn rejects_invalid_lengths() {
+fn rejects_invalid_record_field_lengths() {
     use RecordFault::{Beyond, CutShort, Negative, Tail, Varint};
     assert_eq!(record_fault(&[]), CutShort("length"));
     assert_eq!(record_fault(&[1]), Negative { field: "length", length: -1 });
@@ -203,29 +203,29 @@ fn rejects_too_many_headers() {
     let headers = i32::MAX as usize;
     let record = length_prefixed(&[0, 0, 0, 1, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]);
     assert_eq!(
-        rejection(&raw_batch(0, 1, &record)),
+        expect_rejected(&raw_batch(0, 1, &record)),
         BatchError::TooManyHeaders { index: 0, headers, limit: Limits::DEFAULT.event_headers }
     );
 }
 
 #[test]
-fn enforces_size_limits() {
+fn enforces_batch_event_and_uncompressed_size_limits() {
     let batch = sample_batch(Codec::None);
     let bytes = batch.len();
-    let tight = Limits { batch_bytes: bytes - 1, ..Limits::DEFAULT };
-    assert_eq!(validate(&batch, &tight), Err(BatchError::TooLarge { bytes, limit: bytes - 1 }));
-    let event = Limits { event_bytes: 100, ..Limits::DEFAULT };
+    let batch_size_limits = Limits { batch_bytes: bytes - 1, ..Limits::DEFAULT };
+    assert_eq!(validate(&batch, &batch_size_limits), Err(BatchError::TooLarge { bytes, limit: bytes - 1 }));
+    let event_size_limits = Limits { event_bytes: 100, ..Limits::DEFAULT };
     for codec in Codec::ALL {
         let batch = sample_batch(codec);
         assert!(matches!(
-            validate(&batch, &event),
+            validate(&batch, &event_size_limits),
             Err(BatchError::EventTooLarge { index: 0, bytes: 258, limit: 100 })
         ));
         let records = validate(&batch, &Limits::DEFAULT).unwrap().uncompressed_bytes;
-        let exact = Limits { uncompressed_bytes: records, ..Limits::DEFAULT };
-        assert!(validate(&batch, &exact).is_ok(), "{codec}: the cap itself is allowed");
-        let less = Limits { uncompressed_bytes: records - 1, ..Limits::DEFAULT };
-        assert_eq!(validate(&batch, &less), Err(BatchError::Uncompressed { limit: records - 1 }), "{codec}");
+        let exact_limits = Limits { uncompressed_bytes: records, ..Limits::DEFAULT };
+        assert!(validate(&batch, &exact_limits).is_ok(), "{codec}: the cap itself is allowed");
+        let too_small_limits = Limits { uncompressed_bytes: records - 1, ..Limits::DEFAULT };
+        assert_eq!(validate(&batch, &too_small_limits), Err(BatchError::Uncompressed { limit: records - 1 }), "{codec}");
     }
 }
 
@@ -234,7 +234,7 @@ fn rejects_invalid_compressed_streams() {
     for codec in Codec::ALL.into_iter().filter(|codec| *codec != Codec::None) {
         let id = i16::from(codec.id());
         for garbage in [&b""[..], b"\0", b"nonsense, and not a stream of any codec", &[0xff; 64]] {
-            let error = rejection(&raw_batch(id, 1, garbage));
+            let error = expect_rejected(&raw_batch(id, 1, garbage));
             assert!(
                 matches!(error, BatchError::Decompress { .. } | BatchError::Record { .. }),
                 "{codec}: {error:?}"
@@ -243,11 +243,11 @@ fn rejects_invalid_compressed_streams() {
         // A complete stream followed by a second stream, or by one byte.
         let stream = sample_batch(codec)[61..].to_vec();
         for tail in [&stream[..], &[0]] {
-            let longer = [&stream[..], tail].concat();
+            let stream_with_tail = [&stream[..], tail].concat();
             let mut batch = sample_batch(codec)[..61].to_vec();
-            batch.put_slice(&longer);
+            batch.put_slice(&stream_with_tail);
             seal(&mut batch);
-            let error = rejection(&batch);
+            let error = expect_rejected(&batch);
             assert!(
                 matches!(error, BatchError::CompressedTail { .. } | BatchError::Decompress { .. }),
                 "{codec}: {error:?}"
@@ -258,34 +258,34 @@ fn rejects_invalid_compressed_streams() {
 
 #[test]
 fn accepts_unframed_snappy() {
-    let framed = sample_batch(Codec::Snappy);
+    let framed_batch = sample_batch(Codec::Snappy);
     let records = &sample_batch(Codec::None)[61..];
-    let mut bare = framed[..61].to_vec();
+    let mut unframed_batch = framed_batch[..61].to_vec();
     // Encode one literal: the total length, tag 61 (a two-byte length follows), the length minus one, and the bytes.
-    bare.put_slice(&[records.len() as u8 | 0x80, (records.len() >> 7) as u8]);
-    bare.put_u8(61 << 2);
-    bare.put_u16_le(records.len() as u16 - 1);
-    bare.put_slice(records);
-    seal(&mut bare);
+    unframed_batch.put_slice(&[records.len() as u8 | 0x80, (records.len() >> 7) as u8]);
+    unframed_batch.put_u8(61 << 2);
+    unframed_batch.put_u16_le(records.len() as u16 - 1);
+    unframed_batch.put_slice(records);
+    seal(&mut unframed_batch);
     let events = |batch: Bytes| decode(batch, &Limits::DEFAULT).unwrap().map(|r| r.event).collect::<Vec<_>>();
-    assert_eq!(events(bare.into()), events(framed));
+    assert_eq!(events(unframed_batch.into()), events(framed_batch));
 }
 
 #[test]
 fn rejects_lz4_frames_that_kafka_cannot_read() {
-    let good = sample_batch(Codec::Lz4);
-    assert_eq!(good[61 + 4] & 0b0010_0000, 0b0010_0000, "independent blocks");
-    let mut linked = good.to_vec();
-    linked[61 + 4] &= !0b0010_0000;
-    seal(&mut linked);
-    assert!(rejection(&linked).to_string().contains("independent"));
-    let mut unterminated = good[..good.len() - 4].to_vec();
+    let valid_batch = sample_batch(Codec::Lz4);
+    assert_eq!(valid_batch[61 + 4] & 0b0010_0000, 0b0010_0000, "independent blocks");
+    let mut dependent_blocks_batch = valid_batch.to_vec();
+    dependent_blocks_batch[61 + 4] &= !0b0010_0000;
+    seal(&mut dependent_blocks_batch);
+    assert!(expect_rejected(&dependent_blocks_batch).to_string().contains("independent"));
+    let mut unterminated = valid_batch[..valid_batch.len() - 4].to_vec();
     seal(&mut unterminated);
-    assert!(rejection(&unterminated).to_string().contains("end mark"));
-    let mut legacy = good.to_vec();
-    legacy[61..65].copy_from_slice(&0x184C_2102_u32.to_le_bytes());
-    seal(&mut legacy);
-    assert!(rejection(&legacy).to_string().contains("missing LZ4 frame header"));
+    assert!(expect_rejected(&unterminated).to_string().contains("end mark"));
+    let mut legacy_frame_batch = valid_batch.to_vec();
+    legacy_frame_batch[61..65].copy_from_slice(&0x184C_2102_u32.to_le_bytes());
+    seal(&mut legacy_frame_batch);
+    assert!(expect_rejected(&legacy_frame_batch).to_string().contains("missing LZ4 frame header"));
 }
 
 #[test]
@@ -293,5 +293,5 @@ fn rejects_compressed_records_marked_uncompressed() {
     let mut batch = sample_batch(Codec::Zstd).to_vec();
     batch[ATTRIBUTES + 1] = 0;
     seal(&mut batch);
-    assert!(matches!(rejection(&batch), BatchError::Record { .. }));
+    assert!(matches!(expect_rejected(&batch), BatchError::Record { .. }));
 }

@@ -20,7 +20,7 @@ fn compression(codec: Codec) -> Compression {
     }
 }
 
-fn kafka_record(event: &Event, index: usize, base: i64, producer: Option<Producer>) -> KafkaRecord {
+fn kafka_record(event: &Event, index: usize, base_offset: i64, producer: Option<Producer>) -> KafkaRecord {
     KafkaRecord {
         transactional: false,
         control: false,
@@ -29,7 +29,7 @@ fn kafka_record(event: &Event, index: usize, base: i64, producer: Option<Produce
         producer_id: producer.map_or(-1, |p| p.id.0),
         producer_epoch: producer.map_or(-1, |p| p.epoch.0),
         timestamp_type: TimestampType::Creation,
-        offset: base + index as i64,
+        offset: base_offset + index as i64,
         sequence: producer.map_or(-1, |p| p.sequence.get()).wrapping_add(index as i32),
         timestamp: event.timestamp.0 as i64,
         key: event.key.clone(),

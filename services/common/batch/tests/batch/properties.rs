@@ -91,9 +91,9 @@ fn detects_every_bit_flip_covered_by_crc() {
         let events: Vec<_> = decode(batch.clone(), &LIMITS).unwrap().map(|r| r.event).collect();
         for bit in 0..batch.len() * 8 {
             let position = bit / 8;
-            let mut bad = batch.to_vec();
-            bad[position] ^= 1 << (bit % 8);
-            let result = validate(&bad, &LIMITS);
+            let mut corrupt_batch = batch.to_vec();
+            corrupt_batch[position] ^= 1 << (bit % 8);
+            let result = validate(&corrupt_batch, &LIMITS);
             match position {
                 // A base offset is rejected if it is negative or the events would overflow it. Any other value is
                 // valid.
@@ -102,7 +102,7 @@ fn detects_every_bit_flip_covered_by_crc() {
                 }
                 0..BATCH_LENGTH | LEADER_EPOCH..MAGIC => {
                     assert_eq!(result, Ok(info), "bit {bit}");
-                    let decoded: Vec<_> = decode(bad.into(), &LIMITS).unwrap().map(|r| r.event).collect();
+                    let decoded: Vec<_> = decode(corrupt_batch.into(), &LIMITS).unwrap().map(|r| r.event).collect();
                     assert_eq!(decoded, events, "bit {bit}");
                 }
                 BATCH_LENGTH..LEADER_EPOCH => {
@@ -127,19 +127,19 @@ fn rejects_truncated_or_extended_batches() {
             );
             // The truncated batch must also be rejected after its length and CRC are corrected.
             if len >= HEADER_BYTES {
-                let mut cut = batch[..len].to_vec();
-                seal(&mut cut);
-                assert!(validate(&cut, &LIMITS).is_err(), "{codec} cut to {len} and sealed");
+                let mut truncated_batch = batch[..len].to_vec();
+                seal(&mut truncated_batch);
+                assert!(validate(&truncated_batch, &LIMITS).is_err(), "{codec} cut to {len} and sealed");
             }
         }
-        let twice = [&batch[..], &batch[..]].concat();
+        let two_batches = [&batch[..], &batch[..]].concat();
         assert!(
-            matches!(validate(&twice, &LIMITS), Err(BatchError::Length { .. })),
+            matches!(validate(&two_batches, &LIMITS), Err(BatchError::Length { .. })),
             "two batches are not one"
         );
-        let mut longer = [&batch[..], &[0]].concat();
-        seal(&mut longer);
-        assert!(validate(&longer, &LIMITS).is_err(), "{codec} with a byte more, sealed");
+        let mut extended_batch = [&batch[..], &[0]].concat();
+        seal(&mut extended_batch);
+        assert!(validate(&extended_batch, &LIMITS).is_err(), "{codec} with a byte more, sealed");
     }
 }
 
@@ -190,10 +190,10 @@ fn skips_compression_that_saves_nothing() {
 #[test]
 fn full_builder_rejects_event_and_is_unchanged() {
     let event = Event { value: Some(Bytes::from(vec![7; 1000])), ..Event::default() };
-    let by_bytes = Limits { batch_bytes: 5_000, ..LIMITS };
-    let by_records = Limits { uncompressed_bytes: 5_000, ..LIMITS };
-    let by_events = Limits { events: 4, ..LIMITS };
-    for limits in [by_bytes, by_records, by_events] {
+    let batch_size_limits = Limits { batch_bytes: 5_000, ..LIMITS };
+    let uncompressed_size_limits = Limits { uncompressed_bytes: 5_000, ..LIMITS };
+    let event_count_limits = Limits { events: 4, ..LIMITS };
+    for limits in [batch_size_limits, uncompressed_size_limits, event_count_limits] {
         for codec in Codec::ALL {
             let mut builder = BatchBuilder::new(codec).with_limits(limits);
             let error = loop {
@@ -223,9 +223,9 @@ fn builder_enforces_exact_limits() {
     assert_eq!(push(&event), Err(BatchError::EventTooLarge { index: 0, bytes: 101, limit: 100 }));
     event.headers = vec![Default::default(); 2];
     assert_eq!(push(&event), Err(BatchError::TooManyHeaders { index: 0, headers: 2, limit: 1 }));
-    let late = Event { timestamp: Timestamp(1 << 48), ..Event::default() };
-    assert!(matches!(push(&late), Err(BatchError::Record { .. })));
-    assert!(!push(&late).unwrap_err().is_full());
+    let far_future_event = Event { timestamp: Timestamp(1 << 48), ..Event::default() };
+    assert!(matches!(push(&far_future_event), Err(BatchError::Record { .. })));
+    assert!(!push(&far_future_event).unwrap_err().is_full());
     assert_eq!(BatchBuilder::new(Codec::None).build(), Err(BatchError::Empty(0)));
 }
 

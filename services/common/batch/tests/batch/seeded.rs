@@ -11,12 +11,12 @@ use rand::{Rng, RngExt, SeedableRng};
 const SEED: u64 = 0x6d65_7269_6469_616e;
 
 #[test]
-fn mutated_batches() {
+fn mutated_batches_pass_fuzz_checks() {
     let mut rng = StdRng::seed_from_u64(SEED);
-    let mut seeds: Vec<Vec<u8>> = Codec::ALL.iter().map(|codec| sample_batch(*codec).to_vec()).collect();
-    seeds.push(build(Codec::None, None, &sample_events()[..1]).to_vec());
+    let mut seed_batches: Vec<Vec<u8>> = Codec::ALL.iter().map(|codec| sample_batch(*codec).to_vec()).collect();
+    seed_batches.push(build(Codec::None, None, &sample_events()[..1]).to_vec());
     for _ in 0..6_000 {
-        let mut batch = seeds[rng.random_range(0..seeds.len())].clone();
+        let mut batch = seed_batches[rng.random_range(0..seed_batches.len())].clone();
         for _ in 0..rng.random_range(0..4) {
             let position = rng.random_range(0..batch.len());
             match rng.random_range(0..4) {
@@ -29,17 +29,17 @@ fn mutated_batches() {
         if rng.random_ratio(1, 8) {
             batch.truncate(rng.random_range(0..=batch.len()));
         }
-        harness::any_bytes(&batch);
+        harness::check_arbitrary_bytes(&batch);
     }
 }
 
 #[test]
-fn random_bytes() {
+fn random_bytes_pass_fuzz_checks() {
     let mut rng = StdRng::seed_from_u64(SEED);
     for _ in 0..4_000 {
         let mut bytes = vec![0; rng.random_range(0..400)];
         rng.fill_bytes(&mut bytes);
-        harness::any_bytes(&bytes);
+        harness::check_arbitrary_bytes(&bytes);
         harness::round_trip(&bytes);
     }
 }

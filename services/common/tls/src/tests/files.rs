@@ -14,73 +14,73 @@ fn chmod(file: &Path, mode: u32) {
 
 #[test]
 fn errors_name_the_invalid_file() {
-    let pki = Pki::new();
-    let good = pki.server();
-    client_listener(good.clone());
-    let (certificate, key) = (good.certificate.clone().unwrap(), good.key.clone().unwrap());
+    let pki = TestCa::new();
+    let valid_files = pki.issue_server_files();
+    client_listener(valid_files.clone());
+    let (certificate, key) = (valid_files.certificate.clone().unwrap(), valid_files.key.clone().unwrap());
     let some_path = |file: &Path| Some(file.to_owned());
 
-    let missing = pki.path("missing.crt");
-    let message = load_error(TlsFiles { certificate: some_path(&missing), ..good.clone() });
+    let missing_path = pki.path("missing.crt");
+    let message = load_error(TlsFiles { certificate: some_path(&missing_path), ..valid_files.clone() });
     assert_contains_all(&message, &["cannot read", "missing.crt", "No such file"]);
-    let message = load_error(TlsFiles { certificate: some_path(&key), ..good.clone() });
+    let message = load_error(TlsFiles { certificate: some_path(&key), ..valid_files.clone() });
     assert_contains_all(&message, &["server.key contains no certificate", "BEGIN CERTIFICATE"]);
-    let message = load_error(TlsFiles { key: None, ..good.clone() });
+    let message = load_error(TlsFiles { key: None, ..valid_files.clone() });
     assert_contains_all(&message, &["server.crt cannot be used alone"]);
 
-    let public = pki.path("public.key");
-    std::fs::copy(&certificate, &public).unwrap();
-    chmod(&public, 0o600);
-    let message = load_error(TlsFiles { key: some_path(&public), ..good.clone() });
+    let non_key_path = pki.path("public.key");
+    std::fs::copy(&certificate, &non_key_path).unwrap();
+    chmod(&non_key_path, 0o600);
+    let message = load_error(TlsFiles { key: some_path(&non_key_path), ..valid_files.clone() });
     assert_contains_all(&message, &["public.key contains no private key"]);
-    let other = pki.issue("other", &Subject::Service("billing".to_owned()));
-    let message = load_error(TlsFiles { key: other.key, ..good.clone() });
+    let other_files = pki.issue("other", &Subject::Service("billing".to_owned()));
+    let message = load_error(TlsFiles { key: other_files.key, ..valid_files.clone() });
     assert_contains_all(&message, &["other.key is not the private key for", "server.crt", "issued together"]);
 
     let corrupt = std::fs::read_to_string(&certificate).unwrap().replace("-----END", "----END");
     write(&pki.path("cut.crt"), &corrupt);
-    let message = load_error(TlsFiles { certificate: some_path(&pki.path("cut.crt")), ..good.clone() });
+    let message = load_error(TlsFiles { certificate: some_path(&pki.path("cut.crt")), ..valid_files.clone() });
     assert_contains_all(&message, &["cut.crt: invalid PEM file"]);
-    let message = load_error(TlsFiles { crl: some_path(&certificate), ..good.clone() });
+    let message = load_error(TlsFiles { crl: some_path(&certificate), ..valid_files.clone() });
     assert_contains_all(&message, &["server.crt contains no revocation list"]);
 }
 
 #[test]
 fn rejects_key_accessible_to_others() {
-    let pki = Pki::new();
-    let good = pki.server();
-    let key = good.key.clone().unwrap();
+    let pki = TestCa::new();
+    let valid_files = pki.issue_server_files();
+    let key = valid_files.key.clone().unwrap();
     for mode in [0o644, 0o604, 0o620] {
         chmod(&key, mode);
         assert_contains_all(
-            &load_error(good.clone()),
+            &load_error(valid_files.clone()),
             &["server.key is accessible to other users", &format!("{mode:04o}"), "chmod 600"],
         );
     }
     // The group may read a root-owned key, as with Debian's ssl-cert. Only root can create such a file.
     let is_root = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(&key).unwrap()) == 0;
     chmod(&key, 0o640);
-    assert_eq!(ServerTls::read(Audience::Clients, good.clone(), false).is_ok(), is_root);
+    assert_eq!(ServerTls::read(Audience::Clients, valid_files.clone(), false).is_ok(), is_root);
     chmod(&key, 0o400);
-    client_listener(good);
+    client_listener(valid_files);
 }
 
 #[test]
 fn node_certificate_must_name_local_node() {
-    let pki = Pki::new();
+    let pki = TestCa::new();
     let read = |files| ServerTls::read(Audience::Nodes(node(3)), files, false).map(drop);
     read(pki.issue("own", &Subject::Node(node(3)))).unwrap();
-    let other = read(pki.issue("other", &Subject::Node(node(4)))).unwrap_err().to_string();
-    assert_contains_all(&other, &["other.crt is for node 4 of cluster", "but this is node 3 of cluster"]);
-    let server = read(pki.server()).unwrap_err().to_string();
-    assert_contains_all(&server, &["server.crt is for localhost, 127.0.0.1, but this is node 3"]);
+    let wrong_node_error = read(pki.issue("other", &Subject::Node(node(4)))).unwrap_err().to_string();
+    assert_contains_all(&wrong_node_error, &["other.crt is for node 4 of cluster", "but this is node 3 of cluster"]);
+    let server_certificate_error = read(pki.issue_server_files()).unwrap_err().to_string();
+    assert_contains_all(&server_certificate_error, &["server.crt is for localhost, 127.0.0.1, but this is node 3"]);
     let node_files = pki.issue("own", &Subject::Node(node(3)));
     assert_eq!(read(TlsFiles { ca: None, ..node_files }), Err(TlsError::NoAuthority));
 }
 
 #[test]
 fn extracts_subject_names() {
-    let pki = Pki::new();
+    let pki = TestCa::new();
     let names = |subject: &Subject| {
         pki.issue("x", subject);
         CertificateNames::from_file(&pki.path("x.crt")).unwrap()
@@ -95,21 +95,21 @@ fn extracts_subject_names() {
     let server = names(&Subject::Server(vec!["*.example.com".to_owned(), "::1".to_owned()]));
     assert_eq!(server.to_string(), "*.example.com, ::1");
     assert!(server.not_before < SystemTime::now() && server.not_after > from_now(DAY / 2));
-    for bad in [vec![], vec!["two words".to_owned()], vec![String::new()]] {
+    for invalid_hosts in [vec![], vec!["two words".to_owned()], vec![String::new()]] {
         assert!(
-            pki.authority.issue(&Subject::Server(bad.clone()), Validity::lasting(DAY)).is_err(),
-            "{bad:?}"
+            pki.authority.issue(&Subject::Server(invalid_hosts.clone()), Validity::lasting(DAY)).is_err(),
+            "{invalid_hosts:?}"
         );
     }
 }
 
 #[test]
 fn reports_expiry_in_last_fifth_of_lifetime() {
-    let pki = Pki::new();
-    pki.issue_for(
+    let pki = TestCa::new();
+    pki.issue_with_validity(
         "x",
         &Subject::Service("b".to_owned()),
-        Validity { from: ago(4 * DAY), until: from_now(DAY) },
+        Validity { not_before: ago(4 * DAY), not_after: from_now(DAY) },
     );
     let names = CertificateNames::from_file(&pki.path("x.crt")).unwrap();
     let minute = Duration::from_secs(60);
@@ -120,51 +120,51 @@ fn reports_expiry_in_last_fifth_of_lifetime() {
 
 #[test]
 fn reloaded_ca_issues_certificates() {
-    let pki = Pki::new();
-    let reloaded = Authority::read(&pki.path("ca.crt"), &pki.path("ca.key")).unwrap();
-    let issued = reloaded.issue(&Subject::Service("billing".to_owned()), Validity::lasting(DAY)).unwrap();
+    let pki = TestCa::new();
+    let reloaded_ca = Authority::read(&pki.path("ca.crt"), &pki.path("ca.key")).unwrap();
+    let issued = reloaded_ca.issue(&Subject::Service("billing".to_owned()), Validity::lasting(DAY)).unwrap();
     let files = TlsFiles { ca: Some(pki.path("ca.crt")), ..issued.write(pki.dir.path(), "later").unwrap() };
     ClientTls::read(files).unwrap();
     assert_eq!(
         CertificateNames::from_file(&pki.path("later.crt")).unwrap().uris,
         ["spiffe://example.com/service/billing"]
     );
-    pki.server();
-    let mismatch = Authority::read(&pki.path("ca.crt"), &pki.path("server.key")).err().unwrap().to_string();
-    assert_contains_all(&mismatch, &["server.key is not the private key for", "ca.crt"]);
-    let not_a_ca =
+    pki.issue_server_files();
+    let mismatch_error = Authority::read(&pki.path("ca.crt"), &pki.path("server.key")).err().unwrap().to_string();
+    assert_contains_all(&mismatch_error, &["server.key is not the private key for", "ca.crt"]);
+    let not_a_ca_error =
         Authority::read(&pki.path("server.crt"), &pki.path("server.key")).err().unwrap().to_string();
-    assert_contains_all(&not_a_ca, &["server.crt: is not a CA"]);
+    assert_contains_all(&not_a_ca_error, &["server.crt: is not a CA"]);
     assert!(Authority::new("Example Inc.", Validity::lasting(DAY)).is_err());
 }
 
 #[test]
 fn ca_validity_bounds_issued_certificates() {
-    let ca = |from, until| Authority::new("example.com", Validity { from, until }).unwrap();
-    let (billing, week) = (Subject::Service("billing".to_owned()), Validity::lasting(7 * DAY));
+    let ca = |not_before, not_after| Authority::new("example.com", Validity { not_before, not_after }).unwrap();
+    let (billing, week_validity) = (Subject::Service("billing".to_owned()), Validity::lasting(7 * DAY));
     let dir = tempfile::tempdir().unwrap();
-    let short = ca(ago(DAY), from_now(DAY));
-    let files = short.issue(&billing, week).unwrap().write(dir.path(), "x").unwrap();
+    let short_lived_ca = ca(ago(DAY), from_now(DAY));
+    let files = short_lived_ca.issue(&billing, week_validity).unwrap().write(dir.path(), "x").unwrap();
     let names = CertificateNames::from_file(&files.certificate.unwrap()).unwrap();
-    assert!(names.not_after <= short.validity().until && names.not_after > from_now(DAY / 2));
+    assert!(names.not_after <= short_lived_ca.validity().not_after && names.not_after > from_now(DAY / 2));
 
-    let started = SystemTime::now();
+    let started_at = SystemTime::now();
     for invalid_ca in [ca(ago(3 * DAY), ago(DAY)), ca(from_now(DAY), from_now(3 * DAY))] {
         let error =
-            invalid_ca.issue(&billing, week).err().expect("the CA should not issue certificates").to_string();
+            invalid_ca.issue(&billing, week_validity).err().expect("the CA should not issue certificates").to_string();
         assert_contains_all(&error, &["this CA is valid from ", " until ", "pki init"]);
-        assert_reports_time(&error, started);
+        assert_reports_time(&error, started_at);
     }
 }
 
 #[test]
 fn node_certificate_is_checked_against_local_ca() {
-    let (pki, other) = (Pki::new(), Pki::new());
+    let (pki, other_pki) = (TestCa::new(), TestCa::new());
     let node_files = pki.issue("own", &Subject::Node(node(3)));
     let check = |files: TlsFiles| ServerTls::check(Audience::Nodes(node(3)), files);
     check(node_files.clone()).unwrap();
-    let uncovered = TlsFiles { ca: Some(other.path("ca.crt")), ..node_files.clone() };
-    let error = check(uncovered.clone()).unwrap_err().to_string();
+    let files_with_other_ca = TlsFiles { ca: Some(other_pki.path("ca.crt")), ..node_files.clone() };
+    let error = check(files_with_other_ca.clone()).unwrap_err().to_string();
     assert_contains_all(
         &error,
         &[
@@ -174,20 +174,20 @@ fn node_certificate_is_checked_against_local_ca() {
         ],
     );
     // The listener still starts, because peers may trust other CAs during a rotation.
-    ServerTls::read(Audience::Nodes(node(3)), uncovered, false).unwrap();
+    ServerTls::read(Audience::Nodes(node(3)), files_with_other_ca, false).unwrap();
 
     pki.revoke(&["own.crt"]);
     let error = check(TlsFiles { crl: Some(pki.path("revoked.crl")), ..node_files }).unwrap_err().to_string();
     assert_contains_all(&error, &["own.crt is revoked"]);
     // The CA trusted for clients may differ from the one that signed the listener's certificate.
-    let server = TlsFiles { ca: Some(other.path("ca.crt")), ..pki.server() };
+    let server = TlsFiles { ca: Some(other_pki.path("ca.crt")), ..pki.issue_server_files() };
     ServerTls::check(Audience::Clients, server).unwrap();
 }
 
 #[test]
 fn reports_encrypted_key() {
-    let pki = Pki::new();
-    let files = pki.server();
+    let pki = TestCa::new();
+    let files = pki.issue_server_files();
     for pem in [
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n",
         "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nAAAA\n-----END RSA PRIVATE KEY-----\n",
@@ -199,8 +199,8 @@ fn reports_encrypted_key() {
 
 #[test]
 fn reports_version_1_certificate() {
-    let pki = Pki::new();
-    let files = pki.server();
+    let pki = TestCa::new();
+    let files = pki.issue_server_files();
     write(&pki.path("server.crt"), include_str!("version_1.crt"));
     assert_contains_all(
         &load_error(files),
@@ -210,7 +210,7 @@ fn reports_version_1_certificate() {
 
 #[tokio::test]
 async fn a_ca_used_as_a_leaf_fails_the_check_and_the_handshake() {
-    let pki = Pki::new();
+    let pki = TestCa::new();
     let files = TlsFiles {
         certificate: Some(pki.path("ca.crt")),
         key: Some(pki.path("ca.key")),
@@ -220,24 +220,24 @@ async fn a_ca_used_as_a_leaf_fails_the_check_and_the_handshake() {
     assert_contains_all(&error, &["ca.crt is a CA certificate", "CA:FALSE"]);
     // The listener still starts, because some clients accept a self-signed certificate of this kind.
     let server = ServerTls::read(Audience::Clients, files, false).unwrap();
-    let (_, connected) = connect_pair(&server, &pki.client(), &host_identity("localhost")).await;
+    let (_, client_result) = connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
     assert_contains_all(
-        &connected.err().unwrap().to_string(),
+        &client_result.err().unwrap().to_string(),
         &["the server's certificate is a CA certificate"],
     );
 }
 
 #[tokio::test]
 async fn a_node_reports_that_a_peer_refuses_its_certificate() {
-    let pki = Pki::new();
-    let (local, lenient) = (pki.node(1), pki.node(2));
-    assert_eq!(local.rejection_reason(), None);
+    let pki = TestCa::new();
+    let (local_node, peer_without_crl) = (pki.node_listener(1), pki.node_listener(2));
+    assert_eq!(local_node.rejection_reason(), None);
     pki.revoke(&["node-1.crt"]);
     let files =
         TlsFiles { crl: Some(pki.path("revoked.crl")), ..pki.issue("strict", &Subject::Node(node(2))) };
-    let strict = ServerTls::read(Audience::Nodes(node(2)), files, false).unwrap();
-    assert!(connect_pair(&strict, &local.dialer(), &ServerIdentity::Node(node(2))).await.1.is_err());
-    assert_contains_all(&local.rejection_reason().unwrap(), &["node 2 refused the certificate", "revoked"]);
-    assert!(connect_pair(&lenient, &local.dialer(), &ServerIdentity::Node(node(2))).await.1.is_ok());
-    assert_eq!(local.rejection_reason(), None);
+    let peer_with_crl = ServerTls::read(Audience::Nodes(node(2)), files, false).unwrap();
+    assert!(connect_pair(&peer_with_crl, &local_node.dialer(), &ServerIdentity::Node(node(2))).await.1.is_err());
+    assert_contains_all(&local_node.rejection_reason().unwrap(), &["node 2 refused the certificate", "revoked"]);
+    assert!(connect_pair(&peer_without_crl, &local_node.dialer(), &ServerIdentity::Node(node(2))).await.1.is_ok());
+    assert_eq!(local_node.rejection_reason(), None);
 }

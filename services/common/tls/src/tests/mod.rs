@@ -33,16 +33,16 @@ fn host_identity(name: &str) -> ServerIdentity {
 }
 
 /// A CA and its files.
-struct Pki {
+struct TestCa {
     authority: Authority,
     dir: TempDir,
 }
 
-impl Pki {
+impl TestCa {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::new("example.com", Validity::lasting(365 * DAY)).unwrap();
-        authority.issued().write(dir.path(), "ca").unwrap();
+        authority.certificate_and_key().write(dir.path(), "ca").unwrap();
         Self { authority, dir }
     }
 
@@ -52,25 +52,25 @@ impl Pki {
 
     /// Issues a certificate that is valid for a day, and returns files that trust this CA.
     fn issue(&self, name: &str, subject: &Subject) -> TlsFiles {
-        self.issue_for(name, subject, Validity::lasting(DAY))
+        self.issue_with_validity(name, subject, Validity::lasting(DAY))
     }
 
-    fn issue_for(&self, name: &str, subject: &Subject, validity: Validity) -> TlsFiles {
+    fn issue_with_validity(&self, name: &str, subject: &Subject, validity: Validity) -> TlsFiles {
         let files = self.authority.issue(subject, validity).unwrap().write(self.dir.path(), name).unwrap();
         TlsFiles { ca: Some(self.path("ca.crt")), ..files }
     }
 
     /// Issues the files for a client listener at localhost.
-    fn server(&self) -> TlsFiles {
+    fn issue_server_files(&self) -> TlsFiles {
         self.issue("server", &Subject::Server(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]))
     }
 
     /// Returns a client that trusts this CA and presents no certificate.
-    fn client(&self) -> ClientTls {
+    fn anonymous_client(&self) -> ClientTls {
         ClientTls::read(TlsFiles { ca: Some(self.path("ca.crt")), ..TlsFiles::default() }).unwrap()
     }
 
-    fn node(&self, id: u32) -> ServerTls {
+    fn node_listener(&self, id: u32) -> ServerTls {
         let files = self.issue(&format!("node-{id}"), &Subject::Node(node(id)));
         ServerTls::read(Audience::Nodes(node(id)), files, false).unwrap()
     }
@@ -79,8 +79,8 @@ impl Pki {
     fn revoke(&self, names: &[&str]) {
         let revoked: Vec<CertificateNames> =
             names.iter().map(|name| CertificateNames::from_file(&self.path(name)).unwrap()).collect();
-        let previous = std::fs::read_to_string(self.path("revoked.crl")).ok();
-        let list = self.authority.revocation_list(previous.as_deref(), &revoked).unwrap();
+        let previous_list = std::fs::read_to_string(self.path("revoked.crl")).ok();
+        let list = self.authority.sign_revocation_list(previous_list.as_deref(), &revoked).unwrap();
         std::fs::write(self.path("revoked.crl"), list).unwrap();
     }
 }
@@ -108,12 +108,12 @@ async fn rejection_messages(
     client: &ClientTls,
     identity: &ServerIdentity,
 ) -> (String, String) {
-    let (accepted, connected) = connect_pair(server, client, identity).await;
-    let client_error = match connected {
+    let (server_result, client_result) = connect_pair(server, client, identity).await;
+    let client_error = match client_result {
         Ok(mut stream) => stream.read_u8().await.unwrap_err().to_string(),
         Err(error) => error.to_string(),
     };
-    (accepted.err().expect("the server should reject the connection").to_string(), client_error)
+    (server_result.err().expect("the server should reject the connection").to_string(), client_error)
 }
 
 /// Sends a short message in each direction.
@@ -121,14 +121,14 @@ async fn ping_pong(
     client_io: &mut MaybeTlsStream<DuplexStream>,
     server_io: &mut MaybeTlsStream<DuplexStream>,
 ) -> std::io::Result<()> {
-    for (from, to) in [(&mut *client_io, &mut *server_io)] {
+    for (sender, receiver) in [(&mut *client_io, &mut *server_io)] {
         let mut buffer = [0; 4];
-        from.write_all(b"ping").await?;
-        from.flush().await?;
-        to.read_exact(&mut buffer).await?;
-        to.write_all(b"pong").await?;
-        to.flush().await?;
-        from.read_exact(&mut buffer).await?;
+        sender.write_all(b"ping").await?;
+        sender.flush().await?;
+        receiver.read_exact(&mut buffer).await?;
+        receiver.write_all(b"pong").await?;
+        receiver.flush().await?;
+        sender.read_exact(&mut buffer).await?;
         assert_eq!(&buffer, b"pong");
     }
     Ok(())
@@ -152,10 +152,10 @@ fn assert_contains_all(text: &str, parts: &[&str]) {
 /// Asserts that an error reports a local time between `since` and now.
 #[track_caller]
 fn assert_reports_time(text: &str, since: SystemTime) {
-    let (_, reported) = text.split_once(" (the local clock reads ").expect(text);
+    let (_, reported_time) = text.split_once(" (the local clock reads ").expect(text);
     let (earliest, latest) = (crate::error::format_time(since), crate::error::format_time(SystemTime::now()));
     // RFC 3339 times in UTC sort as text.
-    assert!((earliest.as_str()..=latest.as_str()).contains(&&reported[..earliest.len()]), "{text}");
+    assert!((earliest.as_str()..=latest.as_str()).contains(&&reported_time[..earliest.len()]), "{text}");
 }
 
 fn write(file: &Path, text: &str) {

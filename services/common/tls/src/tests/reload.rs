@@ -5,48 +5,48 @@ use rustls::HandshakeKind;
 use super::*;
 
 /// Returns the CA's certificate in PEM form.
-fn ca_pem(pki: &Pki) -> String {
+fn ca_pem(pki: &TestCa) -> String {
     std::fs::read_to_string(pki.path("ca.crt")).unwrap()
 }
 
 /// Waits up to five seconds for an idle connection to fail, and returns the error.
-async fn close_reason(stream: &mut MaybeTlsStream<DuplexStream>) -> String {
+async fn wait_for_close_error(stream: &mut MaybeTlsStream<DuplexStream>) -> String {
     let read = tokio::time::timeout(Duration::from_secs(5), stream.read_u8()).await;
     read.expect("the connection should close within the timeout").unwrap_err().to_string()
 }
 
 #[tokio::test(start_paused = true)]
 async fn reloads_certificates_repeatedly_without_failure() {
-    let pki = Pki::new();
-    let (server, client) = (client_listener(pki.server()), pki.client());
-    let (accepted, connected) = connect_pair(&server, &client, &host_identity("localhost")).await;
-    let (mut accepted, mut connected) = (accepted.unwrap(), connected.unwrap());
+    let pki = TestCa::new();
+    let (server, client) = (client_listener(pki.issue_server_files()), pki.anonymous_client());
+    let (server_side, client_side) = connect_pair(&server, &client, &host_identity("localhost")).await;
+    let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     for count in 1..=100 {
-        pki.server();
+        pki.issue_server_files();
         assert_eq!(server.refresh(), Ok(true));
         assert_eq!(server.refresh(), Ok(false));
-        ping_pong(&mut connected, &mut accepted).await.unwrap();
-        let (accepted, connected) = connect_pair(&server, &client, &host_identity("localhost")).await;
-        ping_pong(&mut connected.unwrap(), &mut accepted.unwrap()).await.unwrap();
-        assert_eq!(server.status().reloads, count);
+        ping_pong(&mut client_side, &mut server_side).await.unwrap();
+        let (server_side, client_side) = connect_pair(&server, &client, &host_identity("localhost")).await;
+        ping_pong(&mut client_side.unwrap(), &mut server_side.unwrap()).await.unwrap();
+        assert_eq!(server.status().successful_reloads, count);
     }
-    assert_eq!((server.status().failed_reloads, server.status().refused), (0, 0));
+    assert_eq!((server.status().failed_reloads, server.status().rejected_connections), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn mismatched_key_keeps_old_certificate() {
-    let pki = Pki::new();
-    let server = client_listener(pki.server());
-    let before = server.status();
-    let other = pki.issue("other", &Subject::Server(vec!["localhost".to_owned()]));
-    std::fs::copy(other.certificate.unwrap(), pki.path("server.crt")).unwrap();
+    let pki = TestCa::new();
+    let server = client_listener(pki.issue_server_files());
+    let initial_status = server.status();
+    let other_files = pki.issue("other", &Subject::Server(vec!["localhost".to_owned()]));
+    std::fs::copy(other_files.certificate.unwrap(), pki.path("server.crt")).unwrap();
     assert!(matches!(server.refresh(), Err(TlsError::KeyMismatch { .. })));
-    assert_eq!(server.status(), before, "the other file may come in a moment");
+    assert_eq!(server.status(), initial_status, "the other file may come in a moment");
     assert!(server.refresh().is_err() && server.refresh().is_err());
-    assert_eq!(server.status(), crate::TlsStatus { failed_reloads: 1, ..before }, "one failure");
-    let (accepted, connected) = connect_pair(&server, &pki.client(), &host_identity("localhost")).await;
-    assert!(accepted.is_ok() && connected.is_ok());
-    std::fs::copy(other.key.unwrap(), pki.path("server.key")).unwrap();
+    assert_eq!(server.status(), crate::TlsStatus { failed_reloads: 1, ..initial_status }, "one failure");
+    let (server_side, client_side) = connect_pair(&server, &pki.anonymous_client(), &host_identity("localhost")).await;
+    assert!(server_side.is_ok() && client_side.is_ok());
+    std::fs::copy(other_files.key.unwrap(), pki.path("server.key")).unwrap();
     assert_eq!(server.refresh(), Ok(true));
     std::fs::remove_file(pki.path("server.key")).unwrap();
     assert!(matches!(server.refresh(), Err(TlsError::Read { .. })));
@@ -54,47 +54,47 @@ async fn mismatched_key_keeps_old_certificate() {
 
 #[tokio::test(start_paused = true)]
 async fn ca_rotation_disconnects_clients_of_removed_ca() {
-    let (old, new) = (Pki::new(), Pki::new());
-    let server = client_listener(old.server());
-    let client_from = |pki: &Pki| {
+    let (old_pki, new_pki) = (TestCa::new(), TestCa::new());
+    let server = client_listener(old_pki.issue_server_files());
+    let client_from = |pki: &TestCa| {
         let files = pki.issue("billing", &Subject::Service("billing".to_owned()));
-        ClientTls::read(TlsFiles { ca: Some(old.path("trusted.crt")), ..files }).unwrap()
+        ClientTls::read(TlsFiles { ca: Some(old_pki.path("trusted.crt")), ..files }).unwrap()
     };
-    write(&old.path("trusted.crt"), &ca_pem(&old));
-    let (old_client, new_client) = (client_from(&old), client_from(&new));
+    write(&old_pki.path("trusted.crt"), &ca_pem(&old_pki));
+    let (old_client, new_client) = (client_from(&old_pki), client_from(&new_pki));
     let host = host_identity("localhost");
 
-    write(&old.path("ca.crt"), &format!("{}{}", ca_pem(&old), ca_pem(&new)));
+    write(&old_pki.path("ca.crt"), &format!("{}{}", ca_pem(&old_pki), ca_pem(&new_pki)));
     assert_eq!(server.refresh(), Ok(true));
-    let (accepted, connected) = connect_pair(&server, &old_client, &host).await;
-    let (mut accepted_old, mut connected_old) = (accepted.unwrap(), connected.unwrap());
-    ping_pong(&mut connected_old, &mut accepted_old).await.unwrap();
-    let (accepted, connected) = connect_pair(&server, &new_client, &host).await;
-    let (mut accepted_new, mut connected_new) = (accepted.unwrap(), connected.unwrap());
-    ping_pong(&mut connected_new, &mut accepted_new).await.unwrap();
+    let (server_side, client_side) = connect_pair(&server, &old_client, &host).await;
+    let (mut old_server_side, mut old_client_side) = (server_side.unwrap(), client_side.unwrap());
+    ping_pong(&mut old_client_side, &mut old_server_side).await.unwrap();
+    let (server_side, client_side) = connect_pair(&server, &new_client, &host).await;
+    let (mut new_server_side, mut new_client_side) = (server_side.unwrap(), client_side.unwrap());
+    ping_pong(&mut new_client_side, &mut new_server_side).await.unwrap();
     // Both clients now have session tickets, so this handshake resumes.
-    let (accepted, connected) = connect_pair(&server, &old_client, &host).await;
-    let (mut resumed, mut resuming) = (accepted.unwrap(), connected.unwrap());
-    assert_eq!(resumed.handshake_kind(), Some(HandshakeKind::Resumed));
-    assert!(resumed.certificate().is_some(), "it is known who resumes");
-    ping_pong(&mut resuming, &mut resumed).await.unwrap();
+    let (server_side, client_side) = connect_pair(&server, &old_client, &host).await;
+    let (mut resumed_server_side, mut resumed_client_side) = (server_side.unwrap(), client_side.unwrap());
+    assert_eq!(resumed_server_side.handshake_kind(), Some(HandshakeKind::Resumed));
+    assert!(resumed_server_side.certificate().is_some(), "it is known who resumes");
+    ping_pong(&mut resumed_client_side, &mut resumed_server_side).await.unwrap();
 
-    write(&old.path("ca.crt"), &ca_pem(&new));
+    write(&old_pki.path("ca.crt"), &ca_pem(&new_pki));
     assert_eq!(server.refresh(), Ok(true));
     assert_contains_all(
-        &close_reason(&mut accepted_old).await,
+        &wait_for_close_error(&mut old_server_side).await,
         &["is signed by an unknown CA, which is not among the CAs in"],
     );
-    assert_contains_all(&close_reason(&mut resumed).await, &["is signed by an unknown CA"]);
+    assert_contains_all(&wait_for_close_error(&mut resumed_server_side).await, &["is signed by an unknown CA"]);
     let (server_error, _) = rejection_messages(&server, &old_client, &host).await;
     assert_contains_all(&server_error, &["is signed by an unknown CA"]);
-    ping_pong(&mut connected_new, &mut accepted_new).await.unwrap();
+    ping_pong(&mut new_client_side, &mut new_server_side).await.unwrap();
     assert!(connect_pair(&server, &new_client, &host).await.0.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn revocation_closes_and_blocks_connections() {
-    let pki = Pki::new();
+    let pki = TestCa::new();
     let start_node = |id: u32| {
         let files = pki.issue(&format!("node-{id}"), &Subject::Node(node(id)));
         let files = TlsFiles { crl: Some(pki.path("revoked.crl")), ..files };
@@ -102,35 +102,35 @@ async fn revocation_closes_and_blocks_connections() {
     };
     pki.issue("early", &Subject::Node(node(9)));
     pki.revoke(&["early.crt"]);
-    let (one, two, three) = (start_node(1), start_node(2), start_node(3));
-    let (accepted, connected) = connect_pair(&two, &one.dialer(), &ServerIdentity::Node(node(2))).await;
-    let (mut from_one, mut to_two) = (accepted.unwrap(), connected.unwrap());
-    let (accepted, connected) = connect_pair(&three, &two.dialer(), &ServerIdentity::Node(node(3))).await;
-    let (_from_two, mut to_three) = (accepted.unwrap(), connected.unwrap());
-    ping_pong(&mut to_two, &mut from_one).await.unwrap();
+    let (node_1, node_2, node_3) = (start_node(1), start_node(2), start_node(3));
+    let (server_side, client_side) = connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
+    let (mut stream_from_node_1, mut stream_to_node_2) = (server_side.unwrap(), client_side.unwrap());
+    let (server_side, client_side) = connect_pair(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
+    let (_from_two, mut stream_to_node_3) = (server_side.unwrap(), client_side.unwrap());
+    ping_pong(&mut stream_to_node_2, &mut stream_from_node_1).await.unwrap();
 
     pki.revoke(&["node-1.crt", "node-3.crt"]);
-    assert_eq!(two.refresh(), Ok(true));
-    assert_contains_all(&close_reason(&mut from_one).await, &["the client's certificate is revoked"]);
-    assert_contains_all(&close_reason(&mut to_three).await, &["the server's certificate is revoked"]);
+    assert_eq!(node_2.refresh(), Ok(true));
+    assert_contains_all(&wait_for_close_error(&mut stream_from_node_1).await, &["the client's certificate is revoked"]);
+    assert_contains_all(&wait_for_close_error(&mut stream_to_node_3).await, &["the server's certificate is revoked"]);
     let (server_error, client_error) =
-        rejection_messages(&two, &one.dialer(), &ServerIdentity::Node(node(2))).await;
+        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node(2))).await;
     assert_contains_all(&server_error, &["the client's certificate is revoked; issue a new certificate"]);
     assert_contains_all(&client_error, &["the presented certificate is revoked"]);
-    let (_, client_error) = rejection_messages(&three, &two.dialer(), &ServerIdentity::Node(node(3))).await;
+    let (_, client_error) = rejection_messages(&node_3, &node_2.dialer(), &ServerIdentity::Node(node(3))).await;
     assert_contains_all(&client_error, &["the server's certificate is revoked"]);
-    assert_eq!(one.refresh(), Ok(true), "who is revoked reads it too");
+    assert_eq!(node_1.refresh(), Ok(true), "who is revoked reads it too");
 }
 
 #[tokio::test]
 async fn a_connection_ends_when_its_certificate_expires() {
-    let pki = Pki::new();
-    let server = client_listener(pki.server());
-    let short_validity = Validity { from: ago(DAY), until: from_now(Duration::from_millis(1500)) };
+    let pki = TestCa::new();
+    let server = client_listener(pki.issue_server_files());
+    let short_validity = Validity { not_before: ago(DAY), not_after: from_now(Duration::from_millis(1500)) };
     let client =
-        ClientTls::read(pki.issue_for("billing", &Subject::Service("billing".to_owned()), short_validity));
-    let (accepted, connected) = connect_pair(&server, &client.unwrap(), &host_identity("localhost")).await;
-    let (mut accepted, mut connected) = (accepted.unwrap(), connected.unwrap());
-    ping_pong(&mut connected, &mut accepted).await.unwrap();
-    assert_contains_all(&close_reason(&mut accepted).await, &["the client's certificate expired at "]);
+        ClientTls::read(pki.issue_with_validity("billing", &Subject::Service("billing".to_owned()), short_validity));
+    let (server_side, client_side) = connect_pair(&server, &client.unwrap(), &host_identity("localhost")).await;
+    let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
+    ping_pong(&mut client_side, &mut server_side).await.unwrap();
+    assert_contains_all(&wait_for_close_error(&mut server_side).await, &["the client's certificate expired at "]);
 }

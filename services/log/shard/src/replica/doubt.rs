@@ -24,14 +24,14 @@ use crate::Effect;
 /// Records that damage may have destroyed the log's frames from some seq on, and how far recovery has got.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Doubt {
-    from: Seq,
+    first_seq: Seq,
     /// Whether placement has reported the latest epoch.
     knows_latest_epoch: bool,
-    stage: Stage,
+    stage: DoubtStage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum DoubtStage {
     /// The doubt is not persisted yet, but recovery would find the same damage again after a restart.
     Unwritten,
     /// The doubt record has been submitted to the volume.
@@ -42,10 +42,10 @@ enum Stage {
 
 impl Replica {
     /// Marks the frames starting at `from` as possibly missing or stale.
-    pub fn set_doubt(&mut self, from: Seq) {
+    pub fn set_doubt(&mut self, first_seq: Seq) {
         let doubt =
-            self.doubt.get_or_insert(Doubt { from, knows_latest_epoch: false, stage: Stage::Unwritten });
-        doubt.from = doubt.from.min(from);
+            self.doubt.get_or_insert(Doubt { first_seq, knows_latest_epoch: false, stage: DoubtStage::Unwritten });
+        doubt.first_seq = doubt.first_seq.min(first_seq);
     }
 
     /// Records that damage may hide a promise of this replica, although its log is intact.
@@ -55,13 +55,13 @@ impl Replica {
 
     /// Returns the first seq that damage may have destroyed.
     pub fn doubt_from(&self) -> Option<Seq> {
-        self.doubt.map(|doubt| doubt.from)
+        self.doubt.map(|doubt| doubt.first_seq)
     }
 
     /// Returns the first seq in doubt, if it must be written again with every frame, so that losing one write round
     /// cannot lose it.
     pub fn doubt_to_write(&self) -> Option<Seq> {
-        self.doubt.filter(|doubt| doubt.stage == Stage::Written).map(|doubt| doubt.from)
+        self.doubt.filter(|doubt| doubt.stage == DoubtStage::Written).map(|doubt| doubt.first_seq)
     }
 
     /// Returns whether a damaged replica still needs [`crate::Input::LatestEpoch`].
@@ -86,30 +86,30 @@ impl Replica {
         doubt.knows_latest_epoch = true;
         // A shard that never had a leader cannot have lost frames. Mirrors are excluded, because they may have been
         // written under another placement group.
-        if never_led && self.kind == ShardKind::Origin && self.end().seq == Seq::ZERO {
+        if never_led && self.kind == ShardKind::Origin && self.log_end().seq == Seq::ZERO {
             self.discard_doubtful_frames(out);
         }
         self.renew_promise(epoch, out);
     }
 
     fn renew_promise(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
-        if epoch > self.promised {
-            self.promise(epoch, out);
+        if epoch > self.promised_epoch {
+            self.promise_epoch(epoch, out);
         } else {
             self.write_promise(out);
         }
-        if let Some(fence) = self.deferred_fence.take() {
-            self.on_fence(fence, out);
+        if let Some(fence_epoch) = self.deferred_fence.take() {
+            self.on_fence(fence_epoch, out);
         }
     }
 
     /// Records in the volume that frames may be missing, and truncates everything after the last good frame. Called
     /// before the replica first follows a leader.
     pub(super) fn persist_doubt(&mut self, out: &mut Vec<Effect>) {
-        if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == Stage::Unwritten) {
-            doubt.stage = Stage::Written;
-            out.push(Effect::WriteDoubt { from: Some(doubt.from) });
-            out.push(Effect::Truncate { after: self.end() });
+        if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Unwritten) {
+            doubt.stage = DoubtStage::Written;
+            out.push(Effect::WriteDoubt { from: Some(doubt.first_seq) });
+            out.push(Effect::Truncate { after: self.log_end() });
         }
     }
 
@@ -128,16 +128,16 @@ impl Replica {
     pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<Effect>) {
         let is_follower = matches!(self.role, Role::Follower(_));
         let caught_up = is_follower && self.has_caught_up();
-        if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == Stage::Written)
+        if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Written)
             && caught_up
         {
-            doubt.stage = Stage::Clearing;
+            doubt.stage = DoubtStage::Clearing;
             out.push(Effect::WriteDoubt { from: None });
         }
     }
 
     /// Marks the log as trustworthy again, once the record that ends the doubt is synced.
     pub(super) fn on_doubt_cleared(&mut self) {
-        self.doubt = self.doubt.filter(|doubt| doubt.stage != Stage::Clearing);
+        self.doubt = self.doubt.filter(|doubt| doubt.stage != DoubtStage::Clearing);
     }
 }

@@ -12,16 +12,16 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::tests_support::{SHARD, publish};
+use crate::tests_support::{SHARD, build_publish};
 use crate::{Election, ReplicaSet};
 
-const NODES: usize = 3;
-const SEEDS: u64 = 400;
-const STEPS: usize = 4000;
+const NODE_COUNT: usize = 3;
+const SEED_COUNT: u64 = 400;
+const STEPS_PER_SEED: usize = 4000;
 
 /// An entry queued for the simulated volume.
 #[derive(Clone, Debug)]
-enum Entry {
+enum VolumeEntry {
     Frame(Frame),
     Truncation(LogPoint),
     Promise(LeaderEpoch),
@@ -45,14 +45,14 @@ struct Node {
     replica: Replica,
     /// The node's log, including unsynced frames.
     log: Vec<Frame>,
-    queue: Vec<Entry>,
+    unsynced_entries: Vec<VolumeEntry>,
     disk: Disk,
     /// The leader epoch and next seq for each follower that this node feeds.
     feeds: BTreeMap<NodeId, (LeaderEpoch, Seq)>,
 }
 
 #[derive(Clone, Debug)]
-enum Event {
+enum NetworkMessage {
     Replica(Message),
     Fence(LeaderEpoch),
     Elected(Election),
@@ -68,47 +68,47 @@ struct FenceReply {
 /// Counts the situations that the seeds exercised, to check the test's coverage.
 #[derive(Debug, Default)]
 struct Coverage {
-    damaged: u64,
-    lost_committed: u64,
+    damaged_restarts: u64,
+    committed_frame_losses: u64,
     promise_lost: u64,
-    doubts: u64,
+    doubts_written: u64,
     doubts_cleared: u64,
-    elected: u64,
+    leaders_elected: u64,
     led_after_doubt: u64,
-    committed: u64,
+    committed_frames: u64,
 }
 
 struct SimCluster {
     seed: u64,
     rng: Rng,
     nodes: Vec<Node>,
-    in_flight: Vec<(usize, u64, NodeId, Event)>,
+    in_flight: Vec<(usize, u64, NodeId, NetworkMessage)>,
     latest_epoch: LeaderEpoch,
     fence_replies: BTreeMap<NodeId, FenceReply>,
     elections: Vec<Election>,
     /// The chain hashes of all frames that any leader has committed.
-    committed_chains: Vec<Chain>,
-    ever_doubted: [bool; NODES],
+    committed_chain_hashes: Vec<ChainHash>,
+    ever_doubted: [bool; NODE_COUNT],
     coverage: Coverage,
 }
 
-fn point(frame: &Frame) -> LogPoint {
+fn log_point_of(frame: &Frame) -> LogPoint {
     let header = &frame.header;
-    LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain }
+    LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash }
 }
 
 fn open_replica(id: NodeId, boot: u64, disk: &Disk) -> Replica {
     let applied = disk.applied.0.checked_sub(1).map(|index| {
         let header = disk.log[index as usize].header;
-        AppliedMark { seq: header.seq, log_epoch: header.log_epoch, hlc: header.hlc, chain: header.chain }
+        AppliedMark { seq: header.seq, log_epoch: header.log_epoch, hlc: header.hlc, chain_hash: header.chain_hash }
     });
-    let mut lanes = BTreeMap::new();
+    let mut next_offsets = BTreeMap::new();
     for frame in &disk.log[..disk.applied.0 as usize] {
         if frame.header.kind == FrameKind::Events {
-            lanes.insert((frame.header.stream, frame.header.partition), frame.header.next_offset());
+            next_offsets.insert((frame.header.stream, frame.header.partition), frame.header.next_offset());
         }
     }
-    let recovery = Recovery { applied, lanes, promised: disk.promised };
+    let recovery = Recovery { applied, next_offsets, promised_epoch: disk.promised };
     let mut replica = Replica::recover(SHARD, id, Boot(boot), ShardKind::Origin, recovery, 16);
     for frame in &disk.log[disk.applied.0 as usize..] {
         replica.replay(frame).expect("stored frames should be contiguous");
@@ -121,12 +121,12 @@ fn open_replica(id: NodeId, boot: u64, disk: &Disk) -> Replica {
 
 impl SimCluster {
     fn new(seed: u64, coverage: Coverage) -> Self {
-        let nodes = (1..=NODES as u32).map(|id| Node {
+        let nodes = (1..=NODE_COUNT as u32).map(|id| Node {
             id: NodeId(id),
             boot: 1,
             replica: open_replica(NodeId(id), 1, &Disk::default()),
             log: Vec::new(),
-            queue: Vec::new(),
+            unsynced_entries: Vec::new(),
             disk: Disk::default(),
             feeds: BTreeMap::new(),
         });
@@ -138,54 +138,54 @@ impl SimCluster {
             latest_epoch: LeaderEpoch(0),
             fence_replies: BTreeMap::new(),
             elections: Vec::new(),
-            committed_chains: Vec::new(),
-            ever_doubted: [false; NODES],
+            committed_chain_hashes: Vec::new(),
+            ever_doubted: [false; NODE_COUNT],
             coverage,
         }
     }
 
     fn replica_set() -> ReplicaSet {
-        let members = (1..=NODES as u32).map(NodeId).collect();
+        let members = (1..=NODE_COUNT as u32).map(NodeId).collect();
         ReplicaSet { version: SetVersion(1), members }
     }
 
     fn step(&mut self, index: usize, input: Input) {
         let now = Timestamp(1_000_000);
         let mut out = Vec::new();
-        let led_before = self.nodes[index].replica.leader_epoch();
+        let previous_leader_epoch = self.nodes[index].replica.leader_epoch();
         self.nodes[index].replica.step(input, now, &mut out);
         for effect in out {
             self.execute(index, effect);
         }
         let node = &self.nodes[index];
-        let leads = node.replica.leader_epoch();
-        if leads.is_some() && leads != led_before {
+        let current_leader_epoch = node.replica.leader_epoch();
+        if current_leader_epoch.is_some() && current_leader_epoch != previous_leader_epoch {
             // Invariant: a new leader has every committed frame.
-            let missing = (self.committed_chains.iter().enumerate())
-                .find(|(i, chain)| node.log.get(*i).is_none_or(|frame| frame.header.chain != **chain));
+            let missing_frame = (self.committed_chain_hashes.iter().enumerate())
+                .find(|(i, chain)| node.log.get(*i).is_none_or(|frame| frame.header.chain_hash != **chain));
             assert!(
-                missing.is_none(),
-                "seed {}: {} leads in {leads:?} without committed frame {:?}",
+                missing_frame.is_none(),
+                "seed {}: {} leads in {current_leader_epoch:?} without committed frame {:?}",
                 self.seed,
                 node.id,
-                missing.map(|(i, _)| i + 1)
+                missing_frame.map(|(i, _)| i + 1)
             );
-            self.coverage.elected += 1;
+            self.coverage.leaders_elected += 1;
             self.coverage.led_after_doubt += u64::from(self.ever_doubted[index]);
         }
         // Check only the frames already in `node.log`, because a nested step can run before the outer step's appends
         // are executed.
         let committed = node.log.len().min(node.replica.marks().committed.0 as usize);
         for i in 0..committed {
-            let chain = node.log[i].header.chain;
-            match self.committed_chains.get(i) {
+            let chain = node.log[i].header.chain_hash;
+            match self.committed_chain_hashes.get(i) {
                 Some(existing) => {
                     assert_eq!(*existing, chain, "seed {}: two frames {} are committed", self.seed, i + 1)
                 }
                 None => {
-                    assert!(leads.is_some(), "seed {}: only a leader commits", self.seed);
-                    self.committed_chains.push(chain);
-                    self.coverage.committed += 1;
+                    assert!(current_leader_epoch.is_some(), "seed {}: only a leader commits", self.seed);
+                    self.committed_chain_hashes.push(chain);
+                    self.coverage.committed_frames += 1;
                 }
             }
         }
@@ -197,21 +197,21 @@ impl SimCluster {
             Effect::Append(frame) => {
                 node.log.push(frame.clone());
                 if let from @ Some(_) = node.replica.doubt_to_write() {
-                    node.queue.push(Entry::Doubt(from));
+                    node.unsynced_entries.push(VolumeEntry::Doubt(from));
                 }
-                node.queue.push(Entry::Frame(frame));
+                node.unsynced_entries.push(VolumeEntry::Frame(frame));
             }
             Effect::Truncate { after } => {
                 node.log.truncate(after.seq.0 as usize);
-                node.queue.retain(|entry| !matches!(entry, Entry::Frame(f) if f.header.seq > after.seq));
-                node.queue.push(Entry::Truncation(after));
+                node.unsynced_entries.retain(|entry| !matches!(entry, VolumeEntry::Frame(f) if f.header.seq > after.seq));
+                node.unsynced_entries.push(VolumeEntry::Truncation(after));
             }
-            Effect::Promise(promise) => node.queue.push(Entry::Promise(promise.epoch)),
+            Effect::Promise(promise) => node.unsynced_entries.push(VolumeEntry::Promise(promise.epoch)),
             Effect::WriteDoubt { from } => {
                 self.ever_doubted[index] = true;
-                self.coverage.doubts += u64::from(from.is_some());
+                self.coverage.doubts_written += u64::from(from.is_some());
                 self.coverage.doubts_cleared += u64::from(from.is_none());
-                self.nodes[index].queue.push(Entry::Doubt(from));
+                self.nodes[index].unsynced_entries.push(VolumeEntry::Doubt(from));
             }
             Effect::RespondToFence(FenceResponse::Promised { epoch, end, doubt_from }) => {
                 if epoch == self.latest_epoch {
@@ -225,7 +225,7 @@ impl SimCluster {
             Effect::Send { to, message } => {
                 let (from, to) = (node.id, to.0 as usize - 1);
                 let boot = self.nodes[to].boot;
-                self.in_flight.push((to, boot, from, Event::Replica(message)));
+                self.in_flight.push((to, boot, from, NetworkMessage::Replica(message)));
             }
             Effect::Feed { to, epoch, after } => drop(node.feeds.insert(to, (epoch, after.next()))),
             Effect::StopFeeding => node.feeds.clear(),
@@ -238,32 +238,32 @@ impl SimCluster {
     }
 
     /// Syncs a random prefix of the volume's queue, and reports it to the replica.
-    fn sync(&mut self, index: usize) {
-        let count = self.nodes[index].queue.len();
+    fn sync_volume(&mut self, index: usize) {
+        let count = self.nodes[index].unsynced_entries.len();
         let count = if self.rng.random_bool(0.5) { count } else { self.rng.random_range(0..=count) };
-        let entries: Vec<Entry> = self.nodes[index].queue.drain(..count).collect();
+        let entries: Vec<VolumeEntry> = self.nodes[index].unsynced_entries.drain(..count).collect();
         let disk = &mut self.nodes[index].disk;
         let mut inputs = Vec::new();
         for entry in entries {
             match entry {
-                Entry::Frame(frame) => {
-                    let LogPoint { seq, chain, .. } = point(&frame);
+                VolumeEntry::Frame(frame) => {
+                    let LogPoint { seq, chain_hash, .. } = log_point_of(&frame);
                     disk.log.push(frame);
-                    inputs.push(Input::Flushed { seq, chain });
+                    inputs.push(Input::Flushed { seq, chain: chain_hash });
                 }
-                Entry::Truncation(after) => {
+                VolumeEntry::Truncation(after) => {
                     disk.log.truncate(after.seq.0 as usize);
-                    inputs.push(Input::Flushed { seq: after.seq, chain: after.chain });
+                    inputs.push(Input::Flushed { seq: after.seq, chain: after.chain_hash });
                 }
-                Entry::Promise(epoch) => {
+                VolumeEntry::Promise(epoch) => {
                     disk.promised = epoch;
                     inputs.push(Input::Promised { epoch });
                 }
-                Entry::Doubt(Some(from)) => {
+                VolumeEntry::Doubt(Some(from)) => {
                     disk.doubt = Some(disk.doubt.map_or(from, |existing| existing.min(from)));
                     disk.damaged_from = None;
                 }
-                Entry::Doubt(None) => {
+                VolumeEntry::Doubt(None) => {
                     disk.doubt = None;
                     inputs.push(Input::DoubtCleared);
                 }
@@ -276,16 +276,16 @@ impl SimCluster {
 
     /// Restarts a node. With `damage`, its disk loses the end of the log and possibly its promises.
     fn restart(&mut self, index: usize, damage: bool) {
-        let committed = self.committed_chains.len() as u64;
+        let committed = self.committed_chain_hashes.len() as u64;
         let node = &mut self.nodes[index];
         let applied = node.replica.marks().applied;
         node.disk.applied = Seq(self.rng.random_range(node.disk.applied.0..=applied.0));
         if damage {
-            let surviving = self.rng.random_range(node.disk.applied.0..=node.disk.log.len() as u64);
-            self.coverage.damaged += 1;
-            self.coverage.lost_committed += u64::from(surviving < committed.min(node.disk.log.len() as u64));
-            node.disk.log.truncate(surviving as usize);
-            let from = Seq(surviving).next();
+            let surviving_frames = self.rng.random_range(node.disk.applied.0..=node.disk.log.len() as u64);
+            self.coverage.damaged_restarts += 1;
+            self.coverage.committed_frame_losses += u64::from(surviving_frames < committed.min(node.disk.log.len() as u64));
+            node.disk.log.truncate(surviving_frames as usize);
+            let from = Seq(surviving_frames).next();
             node.disk.damaged_from = Some(node.disk.damaged_from.map_or(from, |existing| existing.min(from)));
             if self.rng.random_bool(0.5) {
                 self.coverage.promise_lost += 1;
@@ -293,7 +293,7 @@ impl SimCluster {
             }
         }
         node.boot += 1;
-        node.queue.clear();
+        node.unsynced_entries.clear();
         node.feeds.clear();
         node.log = node.disk.log.clone();
         node.replica = open_replica(node.id, node.boot, &node.disk);
@@ -301,23 +301,23 @@ impl SimCluster {
         self.in_flight.retain(|(to, target_boot, ..)| *to != index || *target_boot == boot);
     }
 
-    fn deliver(&mut self) {
+    fn deliver_random_message(&mut self) {
         if self.in_flight.is_empty() {
             return;
         }
         let choice = self.rng.random_range(0..self.in_flight.len().min(6));
         let (to, _, from, event) = self.in_flight.remove(choice);
         match event {
-            Event::Replica(message) => {
+            NetworkMessage::Replica(message) => {
                 let applied_point = self.nodes[to].replica.required_lookup(&message).map(|(seq, epoch)| {
                     let is_candidate =
                         |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
-                    self.nodes[to].log.iter().rev().find(is_candidate).map_or(LogPoint::START, point)
+                    self.nodes[to].log.iter().rev().find(is_candidate).map_or(LogPoint::START, log_point_of)
                 });
                 self.step(to, Input::PeerMessage { node: from, message, applied_point });
             }
-            Event::Fence(epoch) => self.step(to, Input::Fence { epoch }),
-            Event::Elected(election) => self.step(to, Input::Elected(election)),
+            NetworkMessage::Fence(epoch) => self.step(to, Input::Fence { epoch }),
+            NetworkMessage::Elected(election) => self.step(to, Input::Elected(election)),
         }
     }
 
@@ -325,9 +325,9 @@ impl SimCluster {
         let node = &mut self.nodes[index];
         let committed = node.replica.marks().committed;
         let mut messages = Vec::new();
-        for (to, (epoch, next)) in &mut node.feeds {
-            let frames: Vec<Frame> = node.log.iter().skip(next.0 as usize - 1).take(3).cloned().collect();
-            *next = Seq(next.0 + frames.len() as u64);
+        for (to, (epoch, next_seq)) in &mut node.feeds {
+            let frames: Vec<Frame> = node.log.iter().skip(next_seq.0 as usize - 1).take(3).cloned().collect();
+            *next_seq = Seq(next_seq.0 + frames.len() as u64);
             let message = match frames.is_empty() {
                 true => Message::Committed { epoch: *epoch, seq: committed },
                 false => Message::Frames { epoch: *epoch, frames, committed },
@@ -339,7 +339,7 @@ impl SimCluster {
         }
     }
 
-    fn send_from_placement(&mut self, index: usize, event: Event) {
+    fn send_from_placement(&mut self, index: usize, event: NetworkMessage) {
         let boot = self.nodes[index].boot;
         self.in_flight.push((index, boot, NodeId(0), event));
     }
@@ -353,30 +353,30 @@ impl SimCluster {
                 self.fence_replies.clear();
             }
             1..=9 if !has_leader => {
-                let index = self.rng.random_range(0..NODES);
+                let index = self.rng.random_range(0..NODE_COUNT);
                 self.report_latest_epoch(index);
-                self.send_from_placement(index, Event::Fence(self.latest_epoch));
+                self.send_from_placement(index, NetworkMessage::Fence(self.latest_epoch));
             }
             10..=19 if !has_leader => {
                 let has_majority = |candidate: &FenceReply| {
-                    let not_ahead =
+                    let replies_not_ahead =
                         self.fence_replies.values().filter(|a| !a.in_doubt && a.end <= candidate.end);
-                    not_ahead.count() + (NODES / 2 + 1) > NODES
+                    replies_not_ahead.count() + (NODE_COUNT / 2 + 1) > NODE_COUNT
                 };
-                let best =
+                let candidates =
                     self.fence_replies.iter().filter(|(_, reply)| !reply.in_doubt && has_majority(reply));
-                if let Some((leader, reply)) = best.max_by_key(|(_, reply)| reply.end) {
+                if let Some((leader, reply)) = candidates.max_by_key(|(_, reply)| reply.end) {
                     let (epoch, boot) = (self.latest_epoch, Boot(reply.boot));
-                    self.elections.push(Election { epoch, leader: *leader, boot, set: Self::replica_set() });
+                    self.elections.push(Election { epoch, leader: *leader, boot, replica_set: Self::replica_set() });
                 }
             }
             _ if !self.elections.is_empty() => {
                 // Usually announce the latest election, but sometimes an old one.
-                let last = self.elections.len() - 1;
-                let choice = if self.rng.random_bool(0.8) { last } else { self.rng.random_range(0..=last) };
-                let index = self.rng.random_range(0..NODES);
+                let latest_index = self.elections.len() - 1;
+                let choice = if self.rng.random_bool(0.8) { latest_index } else { self.rng.random_range(0..=latest_index) };
+                let index = self.rng.random_range(0..NODE_COUNT);
                 self.report_latest_epoch(index);
-                self.send_from_placement(index, Event::Elected(self.elections[choice].clone()));
+                self.send_from_placement(index, NetworkMessage::Elected(self.elections[choice].clone()));
             }
             _ => {}
         }
@@ -391,16 +391,16 @@ impl SimCluster {
     }
 
     fn run(&mut self) {
-        for _ in 0..STEPS {
-            let index = self.rng.random_range(0..NODES);
+        for _ in 0..STEPS_PER_SEED {
+            let index = self.rng.random_range(0..NODE_COUNT);
             match self.rng.random_range(0..400) {
-                0..=159 => self.deliver(),
-                160..=239 => self.sync(index),
+                0..=159 => self.deliver_random_message(),
+                160..=239 => self.sync_volume(index),
                 240..=299 => self.feed_followers(index),
                 300..=359 => self.step_placement(),
                 360..=389 => {
                     if let Some(leader) = self.nodes.iter().position(|node| node.replica.is_ready()) {
-                        self.step(leader, Input::Publish(publish(0, 1, None)));
+                        self.step(leader, Input::Publish(build_publish(0, 1, None)));
                     }
                 }
                 390..=394 => self.step(index, Input::Connected),
@@ -425,7 +425,7 @@ fn leader_has_all_committed_frames_despite_log_loss() {
     let mut coverage = Coverage::default();
     let fixed_seed = std::env::var("MERIDIAN_SEED").ok().map(|seed| seed.parse().expect("a number"));
     let count: u64 = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("a number"));
-    for seed in fixed_seed.map_or(0..SEEDS * count, |seed: u64| seed..seed + 1) {
+    for seed in fixed_seed.map_or(0..SEED_COUNT * count, |seed: u64| seed..seed + 1) {
         let mut cluster = SimCluster::new(seed, std::mem::take(&mut coverage));
         cluster.run();
         coverage = cluster.coverage;
@@ -433,14 +433,14 @@ fn leader_has_all_committed_frames_despite_log_loss() {
     println!("{coverage:?}");
     if fixed_seed.is_none() {
         let counts = [
-            coverage.damaged,
+            coverage.damaged_restarts,
             coverage.promise_lost,
-            coverage.doubts,
+            coverage.doubts_written,
             coverage.doubts_cleared,
-            coverage.elected,
-            coverage.committed,
+            coverage.leaders_elected,
+            coverage.committed_frames,
         ];
-        assert!(counts.into_iter().all(|count| count > SEEDS), "{coverage:?}");
-        assert!(coverage.lost_committed > SEEDS / 4 && coverage.led_after_doubt > SEEDS / 4, "{coverage:?}");
+        assert!(counts.into_iter().all(|count| count > SEED_COUNT), "{coverage:?}");
+        assert!(coverage.committed_frame_losses > SEED_COUNT / 4 && coverage.led_after_doubt > SEED_COUNT / 4, "{coverage:?}");
     }
 }

@@ -12,12 +12,12 @@ use crate::{Effect, Election, ReplicationError, invariants};
 pub(super) struct Follower {
     pub epoch: LeaderEpoch,
     pub leader: NodeId,
-    set: SetVersion,
-    state: State,
+    set_version: SetVersion,
+    state: MatchState,
     /// The last frame known to match the leader's log. It never decreases within an epoch, because a leader never
     /// truncates.
     matched_seq: Seq,
-    reported_seq: Seq,
+    reported_flushed_seq: Seq,
     /// The highest committed mark received from the leader.
     leader_committed: Seq,
     /// The leader's last seq when the logs first matched in this epoch and boot. Once the follower reaches it, it has
@@ -26,7 +26,7 @@ pub(super) struct Follower {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum MatchState {
     /// Waiting for the leader's response to a probe for `point`.
     Probing {
         attempt: u32,
@@ -38,7 +38,7 @@ enum State {
 impl Follower {
     /// Returns whether the leader has confirmed where the two logs match.
     pub fn is_matched(&self) -> bool {
-        self.state == State::Matched
+        self.state == MatchState::Matched
     }
 
     /// Records that the log matches the leader's up to `seq`.
@@ -59,20 +59,20 @@ impl Replica {
         self.role = Role::Follower(Follower {
             epoch: election.epoch,
             leader: election.leader,
-            set: election.set.version,
-            state: State::Matched,
+            set_version: election.replica_set.version,
+            state: MatchState::Matched,
             matched_seq: Seq::ZERO,
-            reported_seq: Seq::ZERO,
+            reported_flushed_seq: Seq::ZERO,
             leader_committed: Seq::ZERO,
             catch_up_target: None,
         });
-        self.probe(self.end(), out);
+        self.send_probe(self.log_end(), out);
     }
 
     /// Probes the leader after a reconnect, because it feeds a follower only after a probe.
     pub(super) fn probe_again(&mut self, out: &mut Vec<Effect>) {
         if matches!(self.role, Role::Follower(_)) {
-            self.probe(self.end(), out);
+            self.send_probe(self.log_end(), out);
         }
     }
 
@@ -81,17 +81,17 @@ impl Replica {
     pub(super) fn on_new_leader(&mut self, leader: NodeId, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role
             && (follower.leader, follower.epoch) == (leader, epoch)
-            && (follower.state != State::Matched || follower.catch_up_target.is_none())
+            && (follower.state != MatchState::Matched || follower.catch_up_target.is_none())
         {
-            self.probe(self.end(), out);
+            self.send_probe(self.log_end(), out);
         }
     }
 
-    fn probe(&mut self, point: LogPoint, out: &mut Vec<Effect>) {
+    fn send_probe(&mut self, point: LogPoint, out: &mut Vec<Effect>) {
         self.probe_attempts = self.probe_attempts.wrapping_add(1);
         let (attempt, in_doubt) = (self.probe_attempts, self.doubt.is_some());
         if let Role::Follower(follower) = &mut self.role {
-            follower.state = State::Probing { attempt, point };
+            follower.state = MatchState::Probing { attempt, point };
             // Frames from this leader are known to match, even if it has dropped them since.
             let is_trusted = point.seq <= self.marks.committed.max(follower.matched_seq);
             let message = Message::Probe { epoch: follower.epoch, attempt, point, in_doubt, is_trusted };
@@ -104,7 +104,7 @@ impl Replica {
         match &self.role {
             Role::Follower(Follower {
                 epoch: current_epoch,
-                state: State::Probing { attempt: current_attempt, point },
+                state: MatchState::Probing { attempt: current_attempt, point },
                 ..
             }) if *current_epoch == epoch && *current_attempt == attempt => Some(*point),
             _ => None,
@@ -118,32 +118,32 @@ impl Replica {
         leader_point: LogPoint,
         out: &mut Vec<Effect>,
     ) {
-        let Some(probed) = self.pending_probe(epoch, attempt) else { return };
-        let next = match self.kind {
+        let Some(probed_point) = self.pending_probe(epoch, attempt) else { return };
+        let next_probe_point = match self.kind {
             // Next, probe the newest local frame that the leader may have. It is always below the last probe, so
             // probing terminates.
             ShardKind::Origin => {
-                let newest = self.log.newest(leader_point.seq.min(probed.seq.prev()), leader_point.epoch);
-                newest.filter(|point| point.seq >= self.marks.committed)
+                let newest_point = self.log.newest_point(leader_point.seq.min(probed_point.seq.prev()), leader_point.epoch);
+                newest_point.filter(|point| point.seq >= self.marks.committed)
             }
             // A mirror has only frames that its origin committed, so a leader with a shorter log is merely behind. Any
             // other mismatch is a fault.
-            ShardKind::Mirror if leader_point.seq < probed.seq => match self.log.point(leader_point.seq) {
+            ShardKind::Mirror if leader_point.seq < probed_point.seq => match self.log.point_at(leader_point.seq) {
                 None => return self.report_applied(out),
-                next => next,
+                next_probe_point => next_probe_point,
             },
             ShardKind::Mirror => None,
         };
-        match next {
-            Some(next) => self.probe(next, out),
+        match next_probe_point {
+            Some(next_probe_point) => self.send_probe(next_probe_point, out),
             // Fall back to the last committed frame, because the leader accepts it without comparison even if it has
             // deleted that frame.
-            None if self.kind == ShardKind::Origin && probed.seq > self.marks.committed => {
-                let committed = self.log.point(self.marks.committed).unwrap_or(self.log.base());
-                self.probe(committed, out);
+            None if self.kind == ShardKind::Origin && probed_point.seq > self.marks.committed => {
+                let committed = self.log.point_at(self.marks.committed).unwrap_or(self.log.applied_point());
+                self.send_probe(committed, out);
             }
-            None => self.fail(
-                ReplicationError::LeaderMissingFrame { seq: self.marks.committed.min(probed.seq) },
+            None => self.enter_faulted_state(
+                ReplicationError::LeaderMissingFrame { seq: self.marks.committed.min(probed_point.seq) },
                 out,
             ),
         }
@@ -153,7 +153,7 @@ impl Replica {
     /// The leader either steps down or catches up with the origin.
     fn report_applied(&self, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role {
-            let (epoch, set, seq) = (follower.epoch, follower.set, self.log.base().seq);
+            let (epoch, set, seq) = (follower.epoch, follower.set_version, self.log.applied_point().seq);
             out.push(Effect::Send { to: follower.leader, message: Message::Flushed { epoch, set, seq } });
         }
     }
@@ -163,35 +163,35 @@ impl Replica {
         epoch: LeaderEpoch,
         attempt: u32,
         point: LogPoint,
-        end: Option<Seq>,
+        leader_end: Option<Seq>,
         out: &mut Vec<Effect>,
     ) {
         if let Role::Follower(follower) = &mut self.role
             && follower.epoch == epoch
         {
-            follower.catch_up_target = follower.catch_up_target.or(end);
-            if follower.state == State::Matched {
+            follower.catch_up_target = follower.catch_up_target.or(leader_end);
+            if follower.state == MatchState::Matched {
                 // The logs were already matched by frames that overtook this response. Report the flushed seq again,
                 // because the probe may have made the leader forget it.
                 self.report_flushed(true, out);
                 return self.clear_doubt_if_caught_up(out);
             }
         }
-        let Some(probed) = self.pending_probe(epoch, attempt) else { return };
-        if probed != point {
+        let Some(probed_point) = self.pending_probe(epoch, attempt) else { return };
+        if probed_point != point {
             return;
         }
         if self.kind == ShardKind::Origin && point.seq < self.marks.committed {
-            return self.fail(ReplicationError::LeaderMissingFrame { seq: self.marks.committed }, out);
+            return self.enter_faulted_state(ReplicationError::LeaderMissingFrame { seq: self.marks.committed }, out);
         }
-        if self.kind == ShardKind::Origin && invariants::must_truncate(self.end().seq, point.seq) {
+        if self.kind == ShardKind::Origin && invariants::must_truncate(self.log_end().seq, point.seq) {
             self.log.truncate(point.seq);
             self.marks.appended = point.seq;
             self.marks.flushed = self.marks.flushed.min(point.seq);
             out.push(Effect::Truncate { after: point });
         }
         if let Role::Follower(follower) = &mut self.role {
-            follower.state = State::Matched;
+            follower.state = MatchState::Matched;
             follower.matched_seq = follower.matched_seq.max(point.seq);
         }
         self.report_flushed(true, out);
@@ -201,51 +201,51 @@ impl Replica {
 
     /// Returns whether this replica has flushed everything that the leader had when their logs first matched.
     pub(super) fn has_caught_up(&self) -> bool {
-        matches!(&self.role, Role::Follower(Follower { state: State::Matched, catch_up_target: Some(catch_up_target), matched_seq, .. })
+        matches!(&self.role, Role::Follower(Follower { state: MatchState::Matched, catch_up_target: Some(catch_up_target), matched_seq, .. })
             if self.marks.flushed.min(*matched_seq) >= *catch_up_target)
     }
 
     pub(super) fn on_frames(&mut self, epoch: LeaderEpoch, frames: Vec<Frame>, out: &mut Vec<Effect>) {
         if let Role::Follower(Follower {
-            epoch: current_epoch, state: State::Probing { attempt, point }, ..
+            epoch: current_epoch, state: MatchState::Probing { attempt, point }, ..
         }) = self.role
             && current_epoch == epoch
             && frames
                 .first()
-                .is_some_and(|first| first.header.seq == point.seq.next() && first.follows(point.chain))
+                .is_some_and(|first_frame| first_frame.header.seq == point.seq.next() && first_frame.follows(point.chain_hash))
         {
             // The frames overtook the probe response. Their chain proves that the leader has the probed point.
             self.on_match(epoch, attempt, point, None, out);
         }
         for frame in frames {
             let Role::Follower(follower) = &mut self.role else { return };
-            if follower.epoch != epoch || follower.state != State::Matched || self.faulted {
+            if follower.epoch != epoch || follower.state != MatchState::Matched || self.is_faulted {
                 return;
             }
-            let (seq, chain) = (frame.header.seq, frame.header.chain);
+            let (seq, chain) = (frame.header.seq, frame.header.chain_hash);
             if seq <= self.marks.appended {
-                match self.log.point(seq) {
+                match self.log.point_at(seq) {
                     // The frame is already applied, and was verified on arrival.
                     None => {}
-                    Some(existing) if invariants::may_keep_frame(existing.matches(seq, chain)) => {
+                    Some(existing_point) if invariants::may_keep_frame(existing_point.matches(seq, chain)) => {
                         follower.matched_seq = follower.matched_seq.max(seq);
                     }
                     Some(_) => {
-                        return self.fail(ReplicationError::ChainMismatch { seq, last: self.end().seq }, out);
+                        return self.enter_faulted_state(ReplicationError::ChainMismatch { seq, last: self.log_end().seq }, out);
                     }
                 }
                 continue;
             }
             if seq > self.marks.appended.next() {
                 // Earlier frames were lost in transit, so probe again.
-                return self.probe(self.end(), out);
+                return self.send_probe(self.log_end(), out);
             }
             if self.kind == ShardKind::Origin && frame.header.log_epoch > epoch.in_origin() {
                 // The frame is from a later epoch, so the sender no longer leads that log.
                 return;
             }
             if let Err(error) = self.log.check_next(&frame) {
-                return self.fail(error, out);
+                return self.enter_faulted_state(error, out);
             }
             follower.matched_seq = seq;
             self.append(frame, out);
@@ -269,9 +269,9 @@ impl Replica {
     fn advance_committed(&mut self, out: &mut Vec<Effect>) {
         let Role::Follower(follower) = &self.role else { return };
         let seq = follower.leader_committed.min(follower.matched_seq);
-        if follower.state == State::Matched && seq > self.marks.committed {
+        if follower.state == MatchState::Matched && seq > self.marks.committed {
             self.marks.committed = seq;
-            self.advance(out);
+            self.commit_and_apply(out);
         }
     }
 
@@ -282,8 +282,8 @@ impl Replica {
         round: u64,
         out: &mut Vec<Effect>,
     ) {
-        let is_following = self.following() == Some((leader, epoch));
-        if is_following && epoch == self.promised {
+        let is_following = self.followed_leader() == Some((leader, epoch));
+        if is_following && epoch == self.promised_epoch {
             out.push(Effect::Send { to: leader, message: Message::Confirmed { epoch, round } });
         }
     }
@@ -292,19 +292,19 @@ impl Replica {
     pub(super) fn report_flushed(&mut self, force: bool, out: &mut Vec<Effect>) {
         let flushed = self.marks.flushed;
         let Role::Follower(follower) = &mut self.role else { return };
-        if follower.state != State::Matched {
+        if follower.state != MatchState::Matched {
             return;
         }
         let seq = flushed.min(follower.matched_seq);
-        if force || seq > follower.reported_seq {
-            follower.reported_seq = seq;
-            let message = Message::Flushed { epoch: follower.epoch, set: follower.set, seq };
+        if force || seq > follower.reported_flushed_seq {
+            follower.reported_flushed_seq = seq;
+            let message = Message::Flushed { epoch: follower.epoch, set: follower.set_version, seq };
             out.push(Effect::Send { to: follower.leader, message });
         }
     }
 
-    fn fail(&mut self, error: ReplicationError, out: &mut Vec<Effect>) {
-        self.faulted = true;
+    fn enter_faulted_state(&mut self, error: ReplicationError, out: &mut Vec<Effect>) {
+        self.is_faulted = true;
         self.step_down(out);
         out.push(Effect::Fault(error));
     }

@@ -3,7 +3,7 @@
 use meridian_types::{LogEpoch, SetVersion};
 
 use super::*;
-use crate::tests_support::{SHARD, publish};
+use crate::tests_support::{SHARD, build_publish};
 use crate::{Election, ReplicaSet, RequestId};
 
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -14,28 +14,28 @@ struct Node {
     volume: Vec<Frame>,
     outbox: Vec<(NodeId, Message)>,
     feeds: Vec<(NodeId, LeaderEpoch, Seq)>,
-    acked: Vec<RequestId>,
+    acked_requests: Vec<RequestId>,
     confirmed_reads: Vec<Seq>,
     faults: Vec<ReplicationError>,
     truncations: Vec<Seq>,
-    doubts: Vec<Option<Seq>>,
+    doubt_writes: Vec<Option<Seq>>,
 }
 
 impl Node {
     fn new(id: u32, kind: ShardKind) -> Self {
         let replica = Replica::recover(SHARD, NodeId(id), Boot(1), kind, Recovery::default(), 16);
         let (volume, outbox, feeds, truncations) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let (acked, confirmed_reads, faults) = (Vec::new(), Vec::new(), Vec::new());
+        let (acked_requests, confirmed_reads, faults) = (Vec::new(), Vec::new(), Vec::new());
         Self {
             replica,
             volume,
             outbox,
             feeds,
-            acked,
+            acked_requests,
             confirmed_reads,
             faults,
             truncations,
-            doubts: Vec::new(),
+            doubt_writes: Vec::new(),
         }
     }
 
@@ -50,14 +50,14 @@ impl Node {
                     self.volume.retain(|frame| frame.header.seq <= after.seq);
                 }
                 Effect::Promise(promise) => self.step(Input::Promised { epoch: promise.epoch }),
-                Effect::Apply { through } => self.step(Input::Applied(through)),
+                Effect::Apply { through: expected_applied } => self.step(Input::Applied(expected_applied)),
                 Effect::Send { to, message } => self.outbox.push((to, message)),
                 Effect::Feed { to, epoch, after } => self.feeds.push((to, epoch, after)),
                 Effect::StopFeeding => self.feeds.clear(),
-                Effect::Ack { request, .. } => self.acked.push(request),
+                Effect::Ack { request, .. } => self.acked_requests.push(request),
                 Effect::ReadConfirmed { committed, .. } => self.confirmed_reads.push(committed),
                 Effect::Fault(fault) => self.faults.push(fault),
-                Effect::WriteDoubt { from } => self.doubts.push(from),
+                Effect::WriteDoubt { from } => self.doubt_writes.push(from),
                 Effect::RespondToFence(_) | Effect::Reject { .. } => {}
             }
         }
@@ -68,25 +68,25 @@ impl Node {
             let is_candidate = |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
             self.volume.iter().rev().find(is_candidate).map_or(LogPoint::START, |frame| {
                 let header = &frame.header;
-                LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain }
+                LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash }
             })
         });
         self.step(Input::PeerMessage { node, message, applied_point });
     }
 
-    fn mirror(&mut self, frame: Frame) {
+    fn mirror_frame(&mut self, frame: Frame) {
         let epoch = self.replica.leader_epoch().unwrap_or_default();
         self.step(Input::Mirror { epoch, frame });
     }
 
-    fn sync(&mut self) {
-        let LogPoint { seq, chain, .. } = self.replica.end();
-        self.step(Input::Flushed { seq, chain });
+    fn flush_log(&mut self) {
+        let LogPoint { seq, chain_hash, .. } = self.replica.log_end();
+        self.step(Input::Flushed { seq, chain: chain_hash });
     }
 
     fn elect(&mut self, epoch: u32, leader: u32) {
-        let set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1), NodeId(2), NodeId(3)] };
-        let election = Election { epoch: LeaderEpoch(epoch), leader: NodeId(leader), boot: Boot(1), set };
+        let replica_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1), NodeId(2), NodeId(3)] };
+        let election = Election { epoch: LeaderEpoch(epoch), leader: NodeId(leader), boot: Boot(1), replica_set };
         self.step(Input::Elected(election));
     }
 
@@ -96,9 +96,9 @@ impl Node {
 }
 
 /// Delivers messages until none are left. Messages to or from nodes that are not in `connected_nodes` are dropped.
-fn deliver_all(nodes: &mut [Node; 3], connected: &[u32]) {
+fn deliver_all(nodes: &mut [Node; 3], connected_nodes: &[u32]) {
     for _ in 0..100 {
-        let mut quiet = true;
+        let mut is_quiet = true;
         for index in 0..3 {
             let from = NodeId(index as u32 + 1);
             let outbox = std::mem::take(&mut nodes[index].outbox);
@@ -110,14 +110,14 @@ fn deliver_all(nodes: &mut [Node; 3], connected: &[u32]) {
                 messages.push((to, Message::Frames { epoch, frames, committed }));
             }
             for (to, message) in messages {
-                if connected.contains(&from.0) && connected.contains(&to.0) {
-                    quiet = false;
+                if connected_nodes.contains(&from.0) && connected_nodes.contains(&to.0) {
+                    is_quiet = false;
                     nodes[to.0 as usize - 1].receive(from, message);
-                    nodes[to.0 as usize - 1].sync();
+                    nodes[to.0 as usize - 1].flush_log();
                 }
             }
         }
-        if quiet {
+        if is_quiet {
             return;
         }
     }
@@ -135,23 +135,23 @@ fn cluster_with_commits(batches: u64) -> [Node; 3] {
         node.fence(1);
         node.elect(1, 1);
     }
-    nodes[0].sync();
+    nodes[0].flush_log();
     deliver_all(&mut nodes, &[1, 2, 3]);
     for i in 0..batches {
-        nodes[0].step(Input::Publish(publish(i, 1, None)));
+        nodes[0].step(Input::Publish(build_publish(i, 1, None)));
     }
-    nodes[0].sync();
+    nodes[0].flush_log();
     replicate(&mut nodes, &[1, 2, 3]);
     nodes
 }
 
 /// Simulates a live feed: the followers probe again and so receive all new frames.
-fn replicate(nodes: &mut [Node; 3], connected: &[u32]) {
+fn replicate(nodes: &mut [Node; 3], connected_nodes: &[u32]) {
     for _ in 0..2 {
         for node in nodes.iter_mut() {
             node.step(Input::Connected);
         }
-        deliver_all(nodes, connected);
+        deliver_all(nodes, connected_nodes);
     }
 }
 
@@ -163,7 +163,7 @@ fn followers_replicate_frames_and_committed_mark() {
         let marks = node.replica.marks();
         assert_eq!((marks.committed, marks.applied), (Seq(6), Seq(6)));
     }
-    assert_eq!(nodes[0].acked.len(), 5);
+    assert_eq!(nodes[0].acked_requests.len(), 5);
 }
 
 #[test]
@@ -171,39 +171,39 @@ fn old_leader_truncates_uncommitted_frames() {
     let mut nodes = cluster_with_commits(2);
     // The partitioned leader appends frames that no other node receives.
     for i in 10..14 {
-        nodes[0].step(Input::Publish(publish(i, 1, None)));
+        nodes[0].step(Input::Publish(build_publish(i, 1, None)));
     }
-    nodes[0].sync();
+    nodes[0].flush_log();
     for node in &mut nodes[1..] {
         node.fence(2);
         node.elect(2, 2);
     }
-    nodes[1].sync();
+    nodes[1].flush_log();
     deliver_all(&mut nodes, &[2, 3]);
-    nodes[1].step(Input::Publish(publish(20, 1, None)));
-    nodes[1].sync();
+    nodes[1].step(Input::Publish(build_publish(20, 1, None)));
+    nodes[1].flush_log();
     replicate(&mut nodes, &[2, 3]);
-    assert_eq!(nodes[1].acked, [RequestId(20)]);
+    assert_eq!(nodes[1].acked_requests, [RequestId(20)]);
     assert_eq!(nodes[0].replica.marks().appended, Seq(7));
     // The old leader rejoins.
     nodes[0].elect(2, 2);
     deliver_all(&mut nodes, &[1, 2, 3]);
     assert_eq!(nodes[0].truncations, [Seq(3)]);
     assert_eq!(nodes[0].volume, nodes[1].volume);
-    assert_eq!(nodes[0].acked.len(), 2, "what was truncated was never acknowledged");
+    assert_eq!(nodes[0].acked_requests.len(), 2, "what was truncated was never acknowledged");
     assert_eq!(nodes[0].replica.marks().applied, Seq(5));
 }
 
 #[test]
 fn ignores_flush_of_truncated_frame() {
     let mut nodes = cluster_with_commits(1);
-    nodes[0].step(Input::Publish(publish(10, 1, None)));
-    let lost = nodes[0].replica.end();
+    nodes[0].step(Input::Publish(build_publish(10, 1, None)));
+    let truncated_point = nodes[0].replica.log_end();
     for node in &mut nodes[1..] {
         node.fence(2);
         node.elect(2, 2);
     }
-    nodes[1].sync();
+    nodes[1].flush_log();
     nodes[0].elect(2, 2);
     // The leader's frames reach node 1 while its volume is still flushing the truncated frame.
     let (mut to_leader, mut to_follower) = (std::mem::take(&mut nodes[0].outbox), Vec::new());
@@ -221,10 +221,10 @@ fn ignores_flush_of_truncated_frame() {
         }
         to_leader = std::mem::take(&mut nodes[0].outbox);
     }
-    assert_eq!((nodes[0].replica.end().seq, nodes[0].replica.marks().flushed), (lost.seq, Seq(2)));
-    nodes[0].step(Input::Flushed { seq: lost.seq, chain: lost.chain });
+    assert_eq!((nodes[0].replica.log_end().seq, nodes[0].replica.marks().flushed), (truncated_point.seq, Seq(2)));
+    nodes[0].step(Input::Flushed { seq: truncated_point.seq, chain: truncated_point.chain_hash });
     assert_eq!(nodes[0].replica.marks().flushed, Seq(2), "it was another frame");
-    nodes[0].sync();
+    nodes[0].flush_log();
     assert_eq!(nodes[0].replica.marks().flushed, Seq(3));
 }
 
@@ -259,8 +259,8 @@ fn fenced_follower_ignores_old_leader() {
     let mut nodes = cluster_with_commits(1);
     nodes[1].fence(2);
     nodes[2].fence(2);
-    nodes[0].step(Input::Publish(publish(9, 1, None)));
-    nodes[0].sync();
+    nodes[0].step(Input::Publish(build_publish(9, 1, None)));
+    nodes[0].flush_log();
     let (epoch, frame) = (LeaderEpoch(1), nodes[0].volume.last().unwrap().clone());
     for node in &mut nodes[1..] {
         let message = Message::Frames { epoch, frames: vec![frame.clone()], committed: Seq(2) };
@@ -268,7 +268,7 @@ fn fenced_follower_ignores_old_leader() {
         assert_eq!(node.replica.marks().appended, Seq(2));
     }
     deliver_all(&mut nodes, &[1, 2, 3]);
-    assert_eq!(nodes[0].acked.len(), 1);
+    assert_eq!(nodes[0].acked_requests.len(), 1);
 }
 
 /// A late fence for an epoch in which the replica has led must be rejected, because frames appended since the promise
@@ -276,7 +276,7 @@ fn fenced_follower_ignores_old_leader() {
 #[test]
 fn rejects_fence_for_epoch_already_led() {
     let mut nodes = cluster_with_commits(1);
-    nodes[0].step(Input::Publish(publish(9, 1, None)));
+    nodes[0].step(Input::Publish(build_publish(9, 1, None)));
     nodes[0].step(Input::PeerMessage {
         node: NodeId(2),
         message: Message::Fenced { promised: LeaderEpoch(2) },
@@ -292,8 +292,8 @@ fn rejects_fence_for_epoch_already_led() {
 fn ignores_election_of_earlier_boot() {
     let mut node = Node::new(1, ShardKind::Origin);
     node.fence(3);
-    let set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1)] };
-    let election = Election { epoch: LeaderEpoch(3), leader: NodeId(1), boot: Boot(0), set };
+    let replica_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1)] };
+    let election = Election { epoch: LeaderEpoch(3), leader: NodeId(1), boot: Boot(0), replica_set };
     node.step(Input::Elected(election));
     assert_eq!(node.replica.leader_epoch(), None);
     node.elect(3, 1);
@@ -309,9 +309,9 @@ fn longer_mirror_follower_is_not_truncated() {
     }
     nodes[0].elect(7, 1);
     for frame in &origin[0].volume {
-        nodes[0].mirror(frame.clone());
+        nodes[0].mirror_frame(frame.clone());
     }
-    nodes[0].sync();
+    nodes[0].flush_log();
     // Only node 1 has all frames. Node 2 becomes the next leader with a shorter log.
     for node in &mut nodes {
         node.fence(8);
@@ -320,18 +320,18 @@ fn longer_mirror_follower_is_not_truncated() {
         node.elect(8, 2);
     }
     for frame in &origin[0].volume[..2] {
-        nodes[1].mirror(frame.clone());
+        nodes[1].mirror_frame(frame.clone());
     }
-    nodes[1].sync();
+    nodes[1].flush_log();
     nodes[0].elect(8, 2);
     deliver_all(&mut nodes, &[1, 2]);
     assert_eq!(nodes[0].replica.marks().appended, Seq(5));
     assert!(nodes[0].truncations.is_empty() && nodes[0].faults.is_empty());
     assert_eq!(nodes[1].replica.marks().committed, Seq(2));
     for frame in &origin[0].volume[2..] {
-        nodes[1].mirror(frame.clone());
+        nodes[1].mirror_frame(frame.clone());
     }
-    nodes[1].sync();
+    nodes[1].flush_log();
     replicate(&mut nodes, &[1, 2]);
     assert_eq!(nodes[1].replica.marks().committed, Seq(5));
     assert_eq!(nodes[0].volume, nodes[1].volume);
@@ -347,19 +347,19 @@ fn mirror_leader_yields_to_member_with_more_applied() {
         node.fence(7);
     }
     let single_node_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(1)] };
-    let election = Election { epoch: LeaderEpoch(7), leader: NodeId(1), boot: Boot(1), set: single_node_set };
+    let election = Election { epoch: LeaderEpoch(7), leader: NodeId(1), boot: Boot(1), replica_set: single_node_set };
     nodes[0].step(Input::Elected(election));
     for frame in &origin[0].volume {
-        nodes[0].mirror(frame.clone());
+        nodes[0].mirror_frame(frame.clone());
     }
-    nodes[0].sync();
-    assert_eq!((nodes[0].replica.marks().applied, nodes[0].replica.durable()), (Seq(5), Seq(5)));
+    nodes[0].flush_log();
+    assert_eq!((nodes[0].replica.marks().applied, nodes[0].replica.durable_seq()), (Seq(5), Seq(5)));
     // Node 1 is accepted as a learner, because it has everything that the leader has.
     for node in &mut nodes[1..] {
         node.fence(8);
     }
     let other_nodes_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(2), NodeId(3)] };
-    let election = Election { epoch: LeaderEpoch(8), leader: NodeId(2), boot: Boot(1), set: other_nodes_set };
+    let election = Election { epoch: LeaderEpoch(8), leader: NodeId(2), boot: Boot(1), replica_set: other_nodes_set };
     for node in [1, 0] {
         nodes[node].step(Input::Elected(election.clone()));
     }
@@ -369,13 +369,13 @@ fn mirror_leader_yields_to_member_with_more_applied() {
         (Some(LeaderEpoch(8)), Some(Seq(0)))
     );
     let sent_count = |node: &Node| node.outbox.iter().filter(|(to, _)| *to == NodeId(1)).count();
-    let before = sent_count(&nodes[1]);
+    let initial_sent_count = sent_count(&nodes[1]);
     for frame in &origin[0].volume {
-        nodes[1].mirror(frame.clone());
+        nodes[1].mirror_frame(frame.clone());
     }
-    assert_eq!(sent_count(&nodes[1]), before + 1, "the follower retries once the leader has caught up");
+    assert_eq!(sent_count(&nodes[1]), initial_sent_count + 1, "the follower retries once the leader has caught up");
     deliver_all(&mut nodes, &[1, 2]);
-    assert_eq!(nodes[0].replica.following(), Some((NodeId(2), LeaderEpoch(8))));
+    assert_eq!(nodes[0].replica.followed_leader(), Some((NodeId(2), LeaderEpoch(8))));
     nodes[1] = Node::new(2, ShardKind::Mirror);
     // As a member, node 1 must take over as leader.
     for node in &mut nodes {
@@ -384,15 +384,15 @@ fn mirror_leader_yields_to_member_with_more_applied() {
     }
     deliver_all(&mut nodes, &[1, 2, 3]);
     assert!(nodes[0].faults.is_empty());
-    assert_eq!((nodes[1].replica.leader_epoch(), nodes[1].replica.following()), (None, None));
+    assert_eq!((nodes[1].replica.leader_epoch(), nodes[1].replica.followed_leader()), (None, None));
     for node in &mut nodes {
         node.fence(10);
         node.elect(10, 1);
     }
-    assert_eq!(nodes[0].replica.durable(), Seq(0), "of the set that it leads, nobody else has any");
+    assert_eq!(nodes[0].replica.durable_seq(), Seq(0), "of the set that it leads, nobody else has any");
     deliver_all(&mut nodes, &[1, 2, 3]);
     replicate(&mut nodes, &[1, 2, 3]);
-    assert_eq!((nodes[0].replica.durable(), nodes[1].volume.len()), (Seq(5), 5));
+    assert_eq!((nodes[0].replica.durable_seq(), nodes[1].volume.len()), (Seq(5), 5));
 }
 
 #[test]
@@ -401,13 +401,13 @@ fn leader_matches_lagging_follower_by_index_lookup() {
     let probe = Message::Probe {
         epoch: LeaderEpoch(1),
         attempt: 9,
-        point: LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain: nodes[0].volume[1].header.chain },
+        point: LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain_hash: nodes[0].volume[1].header.chain_hash },
         in_doubt: false,
         is_trusted: false,
     };
     assert_eq!(nodes[0].replica.required_lookup(&probe), Some((Seq(2), LogEpoch(1))));
     nodes[0].outbox.clear();
-    let applied_point = LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain: nodes[0].volume[1].header.chain };
+    let applied_point = LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain_hash: nodes[0].volume[1].header.chain_hash };
     nodes[0].step(Input::PeerMessage { node: NodeId(3), message: probe.clone(), applied_point: None });
     assert!(nodes[0].outbox.is_empty(), "no reply if the applied frame is unreadable");
     nodes[0].step(Input::PeerMessage { node: NodeId(3), message: probe, applied_point: Some(applied_point) });
@@ -424,7 +424,7 @@ fn matches_follower_that_learns_of_election_first() {
     nodes[2].elect(1, 1);
     deliver_all(&mut nodes, &[1, 2, 3]);
     nodes[0].elect(1, 1);
-    nodes[0].sync();
+    nodes[0].flush_log();
     deliver_all(&mut nodes, &[1, 2, 3]);
     assert!(nodes[0].replica.is_ready(), "{:?}", nodes[0].replica.marks());
 }
@@ -432,17 +432,17 @@ fn matches_follower_that_learns_of_election_first() {
 #[test]
 fn probe_trusts_committed_frame_before_flush() {
     let mut nodes = cluster_with_commits(0);
-    nodes[0].step(Input::Publish(publish(1, 1, None)));
-    nodes[0].sync();
+    nodes[0].step(Input::Publish(build_publish(1, 1, None)));
+    nodes[0].flush_log();
     let frames = vec![nodes[0].volume[1].clone()];
     nodes[1].receive(NodeId(1), Message::Frames { epoch: LeaderEpoch(1), frames, committed: Seq(2) });
     assert_eq!(nodes[1].replica.marks().applied, Seq(1), "its disk is slow");
     nodes[1].outbox.clear();
     nodes[1].step(Input::Connected);
-    let (_, Message::Probe { point: index, is_trusted, attempt, .. }) = nodes[1].outbox.remove(0) else {
+    let (_, Message::Probe { point: probed_point, is_trusted, attempt, .. }) = nodes[1].outbox.remove(0) else {
         panic!("no question")
     };
-    assert_eq!((index.seq, is_trusted), (Seq(2), true));
+    assert_eq!((probed_point.seq, is_trusted), (Seq(2), true));
     // If the leader lacks the committed frame anyway, the follower faults.
     nodes[1].receive(
         NodeId(1),
@@ -467,8 +467,8 @@ fn uncommitted_frame_is_not_known_to_match_while_probing() {
 #[test]
 fn keeps_frames_and_marks_that_overtake_probe_response() {
     let mut nodes = cluster_with_commits(0);
-    nodes[0].step(Input::Publish(publish(1, 1, None)));
-    nodes[0].sync();
+    nodes[0].step(Input::Publish(build_publish(1, 1, None)));
+    nodes[0].flush_log();
     let epoch = LeaderEpoch(1);
     let frame = nodes[0].volume[1].clone();
     nodes[1].step(Input::Connected);
@@ -476,20 +476,20 @@ fn keeps_frames_and_marks_that_overtake_probe_response() {
     nodes[1].step(Input::PeerMessage { node: NodeId(1), message: committed, applied_point: None });
     let frames = Message::Frames { epoch, frames: vec![frame], committed: Seq(1) };
     nodes[1].step(Input::PeerMessage { node: NodeId(1), message: frames, applied_point: None });
-    nodes[1].sync();
+    nodes[1].flush_log();
     let marks = nodes[1].replica.marks();
     assert_eq!((marks.appended, marks.committed, marks.applied), (Seq(2), Seq(2), Seq(2)));
 }
 
 /// Restarts node 3 without its election promise, and with only the first `surviving_frames` frames.
-fn damage_third_node(nodes: &mut [Node; 3], surviving: usize) {
-    let volume: Vec<Frame> = nodes[2].volume[..surviving].to_vec();
+fn damage_third_node(nodes: &mut [Node; 3], surviving_frames: usize) {
+    let volume: Vec<Frame> = nodes[2].volume[..surviving_frames].to_vec();
     nodes[2] = Node::new(3, ShardKind::Origin);
     for frame in &volume {
         nodes[2].replica.replay(frame).unwrap();
     }
     nodes[2].volume = volume;
-    nodes[2].replica.set_doubt(Seq(surviving as u64 + 1));
+    nodes[2].replica.set_doubt(Seq(surviving_frames as u64 + 1));
 }
 
 #[test]
@@ -500,17 +500,17 @@ fn damaged_replica_needs_latest_epoch_to_follow() {
     damage_third_node(&mut nodes, 2);
     nodes[2].elect(1, 1);
     deliver_all(&mut nodes, &[1, 2, 3]);
-    assert_eq!(nodes[2].replica.following(), None, "it may have promised more");
+    assert_eq!(nodes[2].replica.followed_leader(), None, "it may have promised more");
     nodes[2].step(Input::LatestEpoch { epoch: LeaderEpoch(2), never_led: false });
-    assert_eq!(nodes[2].replica.promised(), LeaderEpoch(2), "and it had");
+    assert_eq!(nodes[2].replica.promised_epoch(), LeaderEpoch(2), "and it had");
     nodes[2].elect(1, 1);
-    assert_eq!(nodes[2].replica.following(), None);
+    assert_eq!(nodes[2].replica.followed_leader(), None);
     nodes[1].fence(2);
     nodes[1].elect(2, 2);
-    nodes[1].sync();
+    nodes[1].flush_log();
     nodes[2].elect(2, 2);
     deliver_all(&mut nodes, &[2, 3]);
-    assert_eq!(nodes[2].replica.following(), Some((NodeId(2), LeaderEpoch(2))));
+    assert_eq!(nodes[2].replica.followed_leader(), Some((NodeId(2), LeaderEpoch(2))));
     assert_eq!(nodes[2].volume, nodes[1].volume);
 }
 
@@ -526,7 +526,7 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
         let is_response = |effect: &Effect| matches!(effect, Effect::RespondToFence(_));
         (out.iter().filter(|effect| is_promise(effect)).count(), out.iter().any(is_response))
     };
-    for (latest_epoch, fence) in [(2, 2), (3, 2), (2, 4)] {
+    for (latest_epoch, fence_epoch) in [(2, 2), (3, 2), (2, 4)] {
         damage_third_node(&mut nodes, 4);
         nodes[2].replica =
             Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, Recovery::default(), 16);
@@ -534,29 +534,29 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
             nodes[2].replica.replay(frame).unwrap();
         }
         nodes[2].replica.set_promise_maybe_lost();
-        assert_eq!(count_effects(&mut nodes[2], Input::Fence { epoch: LeaderEpoch(fence) }), (0, false));
-        nodes[2].elect(fence, 1);
-        assert!(nodes[2].replica.awaits_latest_epoch() && nodes[2].replica.following().is_none());
-        let (promises, rejected) = count_effects(
+        assert_eq!(count_effects(&mut nodes[2], Input::Fence { epoch: LeaderEpoch(fence_epoch) }), (0, false));
+        nodes[2].elect(fence_epoch, 1);
+        assert!(nodes[2].replica.awaits_latest_epoch() && nodes[2].replica.followed_leader().is_none());
+        let (promise_count, was_rejected) = count_effects(
             &mut nodes[2],
             Input::LatestEpoch { epoch: LeaderEpoch(latest_epoch), never_led: false },
         );
-        assert_eq!(rejected, fence < latest_epoch, "{latest_epoch} {fence}");
-        assert!(promises > 0 && !nodes[2].replica.awaits_latest_epoch());
-        assert_eq!(nodes[2].replica.promised(), LeaderEpoch(latest_epoch.max(fence)));
-        let epoch = LeaderEpoch(latest_epoch.max(fence));
+        assert_eq!(was_rejected, fence_epoch < latest_epoch, "{latest_epoch} {fence_epoch}");
+        assert!(promise_count > 0 && !nodes[2].replica.awaits_latest_epoch());
+        assert_eq!(nodes[2].replica.promised_epoch(), LeaderEpoch(latest_epoch.max(fence_epoch)));
+        let epoch = LeaderEpoch(latest_epoch.max(fence_epoch));
         let mut out = Vec::new();
         nodes[2].replica.step(Input::Promised { epoch }, NOW, &mut out);
         let is_intact_promise = |effect: &Effect| {
             matches!(effect, Effect::RespondToFence(FenceResponse::Promised { doubt_from: None, .. }))
         };
-        assert_eq!(out.iter().any(is_intact_promise), fence >= latest_epoch, "{out:?}");
+        assert_eq!(out.iter().any(is_intact_promise), fence_epoch >= latest_epoch, "{out:?}");
     }
 }
 
 #[test]
 fn reapplies_up_to_recovered_mark_within_intact_log() {
-    for (doubt_from, applied_mark, through) in [(None, 3, 3), (None, 9, 4), (Some(3), 4, 2), (None, 0, 0)] {
+    for (doubt_from, applied_mark, expected_applied) in [(None, 3, 3), (None, 9, 4), (Some(3), 4, 2), (None, 0, 0)] {
         let mut nodes = cluster_with_commits(3);
         damage_third_node(&mut nodes, 4);
         nodes[2].replica =
@@ -568,7 +568,7 @@ fn reapplies_up_to_recovered_mark_within_intact_log() {
             nodes[2].replica.set_doubt(Seq(from));
         }
         nodes[2].step(Input::RecoveredAppliedMark(Seq(applied_mark)));
-        assert_eq!(nodes[2].replica.marks().applied, Seq(through), "{doubt_from:?} {applied_mark}");
+        assert_eq!(nodes[2].replica.marks().applied, Seq(expected_applied), "{doubt_from:?} {applied_mark}");
     }
 }
 
@@ -578,11 +578,11 @@ fn doubt_clears_after_catch_up_is_synced() {
     damage_third_node(&mut nodes, 2);
     nodes[2].step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led: false });
     nodes[2].elect(1, 1);
-    assert_eq!(nodes[2].doubts, [Some(Seq(3))]);
+    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3))]);
     assert_eq!(nodes[2].truncations, [Seq(2)], "whatever is beyond it in the volume goes");
     deliver_all(&mut nodes, &[1, 3]);
     assert_eq!(nodes[2].volume, nodes[0].volume);
-    assert_eq!(nodes[2].doubts, [Some(Seq(3)), None]);
+    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3)), None]);
     assert_eq!(nodes[2].replica.doubt_from(), Some(Seq(3)), "not before it is synced");
     nodes[2].step(Input::DoubtCleared);
     assert_eq!(nodes[2].replica.doubt_from(), None);
@@ -613,12 +613,12 @@ fn replica_in_doubt_probes_again_after_lost_response() {
     let epoch = LeaderEpoch(1);
     let frames = Message::Frames { epoch, frames: nodes[0].volume[2..].to_vec(), committed: Seq(4) };
     nodes[2].receive(NodeId(1), frames);
-    nodes[2].sync();
+    nodes[2].flush_log();
     assert_eq!(nodes[2].volume, nodes[0].volume);
-    assert_eq!(nodes[2].doubts, [Some(Seq(3))], "the end of the leader's log is still unknown");
+    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3))], "the end of the leader's log is still unknown");
     nodes[2].receive(NodeId(1), Message::NewLeader { epoch });
     deliver_all(&mut nodes, &[1, 3]);
-    assert_eq!(nodes[2].doubts, [Some(Seq(3)), None]);
+    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3)), None]);
 }
 
 #[test]
@@ -628,7 +628,7 @@ fn rejoining_replica_is_caught_up_after_applying_missed_frames() {
     nodes[2] = Node::new(3, ShardKind::Origin);
     nodes[2].elect(1, 1);
     assert!(
-        nodes[2].replica.following().is_some() && !nodes[2].replica.is_caught_up(),
+        nodes[2].replica.followed_leader().is_some() && !nodes[2].replica.is_caught_up(),
         "the follower is not caught up yet"
     );
     let (_, probe) = nodes[2].outbox.remove(0);
@@ -647,14 +647,14 @@ fn rejoining_replica_is_caught_up_after_applying_missed_frames() {
 #[test]
 fn probe_after_reconnect_trusts_frames_from_leader() {
     let mut nodes = cluster_with_commits(1);
-    nodes[0].step(Input::Publish(publish(10, 1, None)));
+    nodes[0].step(Input::Publish(build_publish(10, 1, None)));
     let (epoch, frames) = (LeaderEpoch(1), nodes[0].volume[2..].to_vec());
     nodes[2].receive(NodeId(1), Message::Frames { epoch, frames, committed: Seq(2) });
     nodes[2].outbox.clear();
     nodes[2].step(Input::Connected);
     let outbox = &nodes[2].outbox;
-    let [(_, Message::Probe { point: index, is_trusted, .. })] = &outbox[..] else { panic!("{outbox:?}") };
-    assert_eq!((index.seq, *is_trusted), (Seq(3), true));
+    let [(_, Message::Probe { point: probed_point, is_trusted, .. })] = &outbox[..] else { panic!("{outbox:?}") };
+    assert_eq!((probed_point.seq, *is_trusted), (Seq(3), true));
 }
 
 #[test]
@@ -666,7 +666,7 @@ fn leader_notifies_learner_ahead_after_checkpoint() {
     let (epoch, set) = (LeaderEpoch(1), SetVersion(1));
     leader.receive(NodeId(4), Message::Flushed { epoch, set, seq: Seq(3) });
     assert_eq!(leader.outbox, []);
-    leader.step(Input::Skipped(DroppedRun::new(&crate::tests_support::frame(5).header, NOW)));
+    leader.step(Input::Skipped(DroppedRun::new(&crate::tests_support::tick_frame(5).header, NOW)));
     assert_eq!(leader.outbox, [(NodeId(4), Message::NewLeader { epoch })]);
     assert_eq!(leader.replica.flushed_by(NodeId(4)), None, "nothing is known to be the same");
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use meridian_batch::{Producer, stamped};
 use meridian_storage::index::{ProducerState, RecentBatch};
-use meridian_storage::{Chain, Frame, FrameHeader, FrameKind};
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
 use meridian_types::{
     Hlc, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, SetVersion, StreamId, TenantId, Timestamp,
 };
@@ -29,7 +29,7 @@ struct PendingAck {
 #[derive(Clone, Debug)]
 struct PendingConfirmation {
     request: RequestId,
-    round: u64,
+    confirmation_round: u64,
     /// The effect to emit after the confirmation.
     response: Effect,
 }
@@ -38,29 +38,29 @@ struct PendingConfirmation {
 #[derive(Clone, Copy, Debug)]
 struct InheritedBatch {
     producer: Producer,
-    events: u32,
+    event_count: u32,
     position: (Offset, Seq, Hlc),
 }
 
 #[derive(Debug)]
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
-    pub majority: QuorumTracker,
+    pub quorum: QuorumTracker,
     /// The lowest seq that this leader may commit: the epoch's first frame in the origin, or the applied mark in a
     /// mirror.
     pub first_seq: Seq,
     /// Once a majority has flushed this seq, the current set has everything that an earlier set may have committed.
-    pub settled_at: Seq,
+    pub settled_seq: Seq,
     /// Producer state for every appended frame: from the index, from inherited batches, and from this leader's appends.
     /// It is rebuilt in each epoch, so a truncation never has to roll it back.
     pub producers: ProducerCache,
-    inherited: BTreeMap<ProducerKey, Vec<InheritedBatch>>,
+    inherited_batches: BTreeMap<ProducerKey, Vec<InheritedBatch>>,
     /// Publishes that wait for their frames to commit, sorted by seq.
     pending_acks: VecDeque<PendingAck>,
     /// Retries whose original batch is not committed yet. The list is short and unordered.
     pending_duplicates: Vec<PendingAck>,
     pending_confirmations: VecDeque<PendingConfirmation>,
-    round: u64,
+    confirmation_round: u64,
     confirmed_rounds: BTreeMap<NodeId, u64>,
     /// For a mirror, the learners that have applied more than this leader has, with their applied marks. They are
     /// notified when the leader catches up.
@@ -73,22 +73,22 @@ impl Leader {
         &mut self,
         key: ProducerKey,
         state: Option<ProducerState>,
-        past: Option<(Origin, ProducerState)>,
+        past_state: Option<(Origin, ProducerState)>,
         applied: Seq,
     ) {
         let (stream, partition, id) = key;
         self.producers.evict_periodically(applied);
         self.producers.load(stream, partition, id, state);
-        if let Some(past) = past {
-            self.producers.load_past(stream, partition, id, past);
+        if let Some(past_state) = past_state {
+            self.producers.load_past_incarnation(stream, partition, id, past_state);
         }
-        for batch in self.inherited.get(&key).into_iter().flatten() {
+        for batch in self.inherited_batches.get(&key).into_iter().flatten() {
             // Applied batches are already in the state from the index.
             if batch.position.1 > applied {
                 self.producers.record_append(
                     (stream, partition),
                     batch.producer,
-                    batch.events,
+                    batch.event_count,
                     batch.position,
                 );
             }
@@ -100,7 +100,7 @@ impl Leader {
         if applied >= self.first_seq {
             // Forget the batches inherited from earlier leaders once they are applied, because the index then covers
             // them.
-            self.inherited.retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
+            self.inherited_batches.retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
         }
     }
 
@@ -118,7 +118,7 @@ impl Leader {
 
     /// Returns the IDs of all requests that await a response.
     pub fn pending_requests(&self) -> impl Iterator<Item = RequestId> {
-        let reads = self.pending_confirmations.iter().map(|read| read.request);
+        let reads = self.pending_confirmations.iter().map(|confirmation| confirmation.request);
         self.pending_acks.iter().chain(&self.pending_duplicates).map(|pending| pending.request).chain(reads)
     }
 }
@@ -126,21 +126,21 @@ impl Leader {
 impl Replica {
     pub(super) fn become_leader(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
         self.step_down(out);
-        let mut inherited: BTreeMap<ProducerKey, Vec<InheritedBatch>> = BTreeMap::new();
+        let mut inherited_batches: BTreeMap<ProducerKey, Vec<InheritedBatch>> = BTreeMap::new();
         for frame in self.log.unapplied() {
             if let (Some((stream, partition)), Some(producer)) = (frame.lane, frame.producer) {
-                let position = (frame.base_offset, frame.end.point.seq, frame.end.hlc);
-                let batch = InheritedBatch { producer, events: frame.events, position };
-                inherited.entry((stream, partition, producer.id)).or_default().push(batch);
+                let position = (frame.base_offset, frame.tip.point.seq, frame.tip.hlc);
+                let batch = InheritedBatch { producer, event_count: frame.event_count, position };
+                inherited_batches.entry((stream, partition, producer.id)).or_default().push(batch);
             }
         }
-        let end = self.end().seq;
+        let end = self.log_end().seq;
         let first_seq = match self.kind {
             ShardKind::Origin => end.next(),
             // A mirror's frames are already committed in the origin, whichever node leads here.
             ShardKind::Mirror => self.marks.applied,
         };
-        let mut followers: BTreeSet<NodeId> = election.set.members.iter().copied().collect();
+        let mut followers: BTreeSet<NodeId> = election.replica_set.members.iter().copied().collect();
         followers.extend(
             std::mem::take(&mut self.early_probes)
                 .into_iter()
@@ -153,15 +153,15 @@ impl Replica {
         }
         self.role = Role::Leader(Box::new(Leader {
             epoch: election.epoch,
-            majority: QuorumTracker::new(self.local_node, election.set, self.marks.flushed),
+            quorum: QuorumTracker::new(self.local_node, election.replica_set, self.marks.flushed),
             first_seq,
-            settled_at: first_seq.max(end),
+            settled_seq: first_seq.max(end),
             producers: ProducerCache::new(self.producer_cache_size),
-            inherited,
+            inherited_batches,
             pending_acks: VecDeque::new(),
             pending_duplicates: Vec::new(),
             pending_confirmations: VecDeque::new(),
-            round: 0,
+            confirmation_round: 0,
             confirmed_rounds: BTreeMap::new(),
             learners_ahead: BTreeMap::new(),
         }));
@@ -171,13 +171,13 @@ impl Replica {
                 log_epoch: election.epoch.in_origin(),
                 ..self.base_header(now)
             };
-            self.append(Frame::build(header, self.end().chain, bytes::Bytes::new()), out);
+            self.append(Frame::build(header, self.log_end().chain_hash, bytes::Bytes::new()), out);
         }
-        self.advance(out);
+        self.commit_and_apply(out);
     }
 
     pub(super) fn publish(&mut self, publish: Publish, now: Timestamp, out: &mut Vec<Effect>) {
-        let Publish { request, tenant, stream, partition, batch, events, producer, partitioning } = publish;
+        let Publish { request, tenant, stream, partition, batch, event_count, producer, partitioning } = publish;
         let mut send_rejection = |rejection| out.push(Effect::Reject { request, reason: rejection });
         if self.doubt.is_some() && matches!(self.role, Role::Idle) {
             return send_rejection(Rejection::Damaged);
@@ -189,24 +189,24 @@ impl Replica {
         let Role::Leader(leader) = &mut self.role else { return send_rejection(Rejection::NotLeader) };
         let epoch = leader.epoch;
         let lane = Lane { stream, partition, origin: self.shard.origin };
-        let mut is_next = false;
+        let mut is_next_in_sequence = false;
         if let Some(producer) = producer {
-            match leader.producers.check_sequence(stream, partition, producer, events) {
-                SequenceCheck::New => is_next = true,
+            match leader.producers.check_sequence(stream, partition, producer, event_count) {
+                SequenceCheck::New => is_next_in_sequence = true,
                 SequenceCheck::Expired
                     if partitioning.is_some_and(|partitioning| partitioning.continues_sequence) => {}
                 SequenceCheck::Expired | SequenceCheck::OutOfSequence(_)
                     if partitioning.is_some_and(|c| c.is_outdated()) => {}
-                SequenceCheck::Duplicate(original) => {
+                SequenceCheck::Duplicate(original_batch) => {
                     let ack = Ack {
                         lane,
-                        base_offset: original.base_offset,
-                        seq: original.seq,
-                        hlc: original.hlc,
-                        duplicate: true,
+                        base_offset: original_batch.base_offset,
+                        seq: original_batch.seq,
+                        hlc: original_batch.hlc,
+                        is_duplicate: true,
                     };
                     // Never acknowledge a retried batch before the original batch has committed.
-                    if invariants::may_acknowledge_duplicate(original.seq, committed) {
+                    if invariants::may_acknowledge_duplicate(original_batch.seq, committed) {
                         out.push(Effect::Ack { request, ack });
                     } else {
                         leader.pending_duplicates.push(PendingAck { request, ack });
@@ -214,9 +214,9 @@ impl Replica {
                     return;
                 }
                 // Acknowledge immediately, because all frames of an earlier incarnation are committed.
-                SequenceCheck::DuplicateInPast(origin, RecentBatch { base_offset, seq, hlc, .. }) => {
+                SequenceCheck::DuplicateFromPastIncarnation(origin, RecentBatch { base_offset, seq, hlc, .. }) => {
                     let lane = Lane { origin, ..lane };
-                    let ack = Ack { lane, base_offset, seq, hlc, duplicate: true };
+                    let ack = Ack { lane, base_offset, seq, hlc, is_duplicate: true };
                     return out.push(Effect::Ack { request, ack });
                 }
                 SequenceCheck::Fenced(current) => {
@@ -234,7 +234,7 @@ impl Replica {
         if let Some(KeyPartitioning { current_partitions, .. }) =
             partitioning.filter(KeyPartitioning::is_outdated)
         {
-            let rejection = Rejection::PartitionsChanged { partitions: current_partitions, is_next };
+            let rejection = Rejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
             return self.reject_if_leading(request, rejection, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
@@ -246,19 +246,19 @@ impl Replica {
             stream,
             partition,
             base_offset,
-            events,
+            events: event_count,
             ..self.base_header(now)
         };
-        let frame = Frame::build(header, self.end().chain, stamped(batch, base_offset, log_epoch));
+        let frame = Frame::build(header, self.log_end().chain_hash, stamped(batch, base_offset, log_epoch));
         let FrameHeader { seq, hlc, .. } = frame.header;
         if let Role::Leader(leader) = &mut self.role {
-            let ack = Ack { lane, base_offset, seq, hlc, duplicate: false };
+            let ack = Ack { lane, base_offset, seq, hlc, is_duplicate: false };
             leader.pending_acks.push_back(PendingAck { request, ack });
             if let Some(producer) = producer {
                 leader.producers.record_append(
                     (stream, partition),
                     producer,
-                    events,
+                    event_count,
                     (base_offset, seq, hlc),
                 );
             }
@@ -269,7 +269,7 @@ impl Replica {
     /// Rejects a batch, but only after a majority confirms that this replica still leads. A deposed leader may simply
     /// lack the batch, and the client would then publish it again with a new sequence or in another partition.
     fn reject_if_leading(&mut self, request: RequestId, rejection: Rejection, out: &mut Vec<Effect>) {
-        self.confirm(request, Effect::Reject { request, reason: rejection }, out);
+        self.confirm_leadership(request, Effect::Reject { request, reason: rejection }, out);
     }
 
     /// Appends a frame of state rows (such as consumer group state), which belongs to no lane. It is acknowledged like
@@ -277,7 +277,7 @@ impl Replica {
     pub(super) fn store_rows(&mut self, rows: StoreRows, now: Timestamp, out: &mut Vec<Effect>) {
         let StoreRows { request, tenant, payload } = rows;
         let is_ready = self.is_ready() && self.kind == ShardKind::Origin;
-        let (header, chain) = (self.base_header(now), self.end().chain);
+        let (header, chain) = (self.base_header(now), self.log_end().chain_hash);
         let Role::Leader(leader) = &mut self.role else {
             return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
         };
@@ -288,7 +288,7 @@ impl Replica {
         let header = FrameHeader { kind: FrameKind::CursorCommit, log_epoch, tenant, ..header };
         let frame = Frame::build(header, chain, payload);
         let FrameHeader { seq, hlc, base_offset, .. } = frame.header;
-        let ack = Ack { lane: frame.header.lane(), base_offset, seq, hlc, duplicate: false };
+        let ack = Ack { lane: frame.header.lane(), base_offset, seq, hlc, is_duplicate: false };
         leader.pending_acks.push_back(PendingAck { request, ack });
         self.append(frame, out);
     }
@@ -297,15 +297,15 @@ impl Replica {
     ///
     /// Frames requested in an earlier epoch are ignored and do not count as a hole. The link requests them again once
     /// it learns of the current epoch.
-    pub(super) fn mirror(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
+    pub(super) fn append_mirrored_frame(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
         let is_leader = self.leader_epoch() == Some(epoch) && self.kind == ShardKind::Mirror;
-        if !is_leader || self.faulted || frame.header.seq <= self.end().seq {
+        if !is_leader || self.is_faulted || frame.header.seq <= self.log_end().seq {
             // Ignore the frame if this replica must not append it, or if it is a duplicate. The stored frame was
             // verified on arrival.
             return;
         }
         if let Err(error) = self.log.check_next(&frame) {
-            self.faulted = true;
+            self.is_faulted = true;
             return out.push(Effect::Fault(error));
         }
         self.append(frame, out);
@@ -314,7 +314,7 @@ impl Replica {
 
     /// Prompts the learners that were ahead to probe again, once this leader has caught up with them.
     pub(super) fn notify_learners_ahead(&mut self, out: &mut Vec<Effect>) {
-        let end = self.end().seq;
+        let end = self.log_end().seq;
         if let Role::Leader(leader) = &mut self.role {
             let epoch = leader.epoch;
             for (to, _) in leader.learners_ahead.extract_if(.., |_, seq| *seq <= end) {
@@ -325,13 +325,13 @@ impl Replica {
 
     /// Returns the header fields that are common to every frame that this leader writes.
     fn base_header(&self, now: Timestamp) -> FrameHeader {
-        let hlc = self.log.end().hlc;
+        let hlc = self.log.tip().hlc;
         FrameHeader {
             kind: FrameKind::Tick,
             origin: self.shard.origin,
             shard: self.shard.no,
-            seq: self.end().seq.next(),
-            log_epoch: self.end().epoch,
+            seq: self.log_end().seq.next(),
+            log_epoch: self.log_end().epoch,
             hlc: invariants::next_hlc(hlc, now),
             tenant: TenantId(0),
             stream: StreamId(0),
@@ -340,7 +340,7 @@ impl Replica {
             events: 0,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         }
     }
 
@@ -353,11 +353,11 @@ impl Replica {
         applied_point: Option<LogPoint>,
         out: &mut Vec<Effect>,
     ) {
-        let end = self.end().seq;
+        let end = self.log_end().seq;
         // Find the newest frame that both logs may have. Epochs never decrease in a log.
         let leader_point = match point.seq {
             Seq::ZERO => Some(LogPoint::START),
-            seq => self.log.newest(seq, point.epoch).or(applied_point),
+            seq => self.log.newest_point(seq, point.epoch).or(applied_point),
         };
         let leader = match &mut self.role {
             Role::Leader(leader) if leader.epoch == epoch => leader,
@@ -367,7 +367,7 @@ impl Replica {
             }
         };
         if in_doubt {
-            leader.majority.reset(node);
+            leader.quorum.reset(node);
         }
         // Do not respond if the frame was trimmed or is unreadable.
         let Some(leader_point) = leader_point else { return };
@@ -375,8 +375,8 @@ impl Replica {
             let message = Message::Mismatch { epoch, attempt, leader_point };
             return out.push(Effect::Send { to: node, message });
         }
-        leader.majority.mark_matched(node);
-        let round = leader.round;
+        leader.quorum.mark_matched(node);
+        let round = leader.confirmation_round;
         let has_pending_reads = leader.pending_confirmations.back().is_some();
         out.push(Effect::Send {
             to: node,
@@ -386,7 +386,7 @@ impl Replica {
         if has_pending_reads {
             out.push(Effect::Send { to: node, message: Message::Confirm { epoch, round } });
         }
-        self.advance(out);
+        self.commit_and_apply(out);
     }
 
     pub(super) fn on_peer_flushed(
@@ -397,36 +397,36 @@ impl Replica {
         seq: Seq,
         out: &mut Vec<Effect>,
     ) {
-        let end = self.end().seq;
+        let end = self.log_end().seq;
         let Role::Leader(leader) = &mut self.role else { return };
-        let is_current = leader.epoch == epoch && leader.majority.set().version == set;
-        if is_current && self.kind == ShardKind::Mirror && leader.majority.tracker_for(node).is_none() {
+        let is_current = leader.epoch == epoch && leader.quorum.replica_set().version == set;
+        if is_current && self.kind == ShardKind::Mirror && leader.quorum.flushed_seq_of(node).is_none() {
             // An unmatched node reports a flush only if it had applied more than this leader. If it is still ahead, it
             // may have the only copy, so step down to let it lead. A learner cannot lead, so just remember its
             // position.
             if seq <= end {
                 return out.push(Effect::Send { to: node, message: Message::NewLeader { epoch } });
             }
-            if leader.majority.set().members.contains(&node) {
+            if leader.quorum.replica_set().members.contains(&node) {
                 return self.step_down(out);
             }
             leader.learners_ahead.insert(node, seq);
             return;
         }
         if is_current && node != self.local_node {
-            leader.majority.record_flush(node, seq.min(end));
-            self.advance(out);
+            leader.quorum.record_flush(node, seq.min(end));
+            self.commit_and_apply(out);
         }
     }
 
     /// Responds with the current committed mark, after a majority confirms that this replica still leads.
-    pub(super) fn read(&mut self, request: RequestId, out: &mut Vec<Effect>) {
+    pub(super) fn read_committed_mark(&mut self, request: RequestId, out: &mut Vec<Effect>) {
         let committed = self.marks.committed;
-        self.confirm(request, Effect::ReadConfirmed { request, committed }, out);
+        self.confirm_leadership(request, Effect::ReadConfirmed { request, committed }, out);
     }
 
     /// Emits `response` once a majority has confirmed, after this call, that no other replica can have become leader.
-    fn confirm(&mut self, request: RequestId, response: Effect, out: &mut Vec<Effect>) {
+    fn confirm_leadership(&mut self, request: RequestId, response: Effect, out: &mut Vec<Effect>) {
         let (ready, local_node) = (self.is_ready(), self.local_node);
         let Role::Leader(leader) = &mut self.role else {
             return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
@@ -434,13 +434,13 @@ impl Replica {
         if !ready {
             return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
         }
-        leader.round += 1;
-        let (epoch, round) = (leader.epoch, leader.round);
-        leader.pending_confirmations.push_back(PendingConfirmation { request, round, response });
-        for &to in leader.majority.set().members.iter().filter(|&&node| node != local_node) {
-            out.push(Effect::Send { to, message: Message::Confirm { epoch, round } });
+        leader.confirmation_round += 1;
+        let (epoch, confirmation_round) = (leader.epoch, leader.confirmation_round);
+        leader.pending_confirmations.push_back(PendingConfirmation { request, confirmation_round, response });
+        for &to in leader.quorum.replica_set().members.iter().filter(|&&node| node != local_node) {
+            out.push(Effect::Send { to, message: Message::Confirm { epoch, round: confirmation_round } });
         }
-        self.on_confirmed(local_node, epoch, round, out);
+        self.on_confirmed(local_node, epoch, confirmation_round, out);
     }
 
     pub(super) fn on_confirmed(
@@ -456,12 +456,12 @@ impl Replica {
         }
         let latest_round = leader.confirmed_rounds.entry(node).or_default();
         *latest_round = round.max(*latest_round);
-        let confirmed = &leader.confirmed_rounds;
+        let rounds_by_node = &leader.confirmed_rounds;
         let majority_round =
-            leader.majority.majority_value(|node| confirmed.get(&node).copied().unwrap_or(0));
-        while let Some(read) = leader.pending_confirmations.pop_front_if(|read| read.round <= majority_round)
+            leader.quorum.majority_value(|node| rounds_by_node.get(&node).copied().unwrap_or(0));
+        while let Some(confirmation) = leader.pending_confirmations.pop_front_if(|confirmation| confirmation.confirmation_round <= majority_round)
         {
-            out.push(read.response);
+            out.push(confirmation.response);
         }
     }
 }

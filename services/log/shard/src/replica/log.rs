@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use meridian_batch::Producer;
-use meridian_storage::{Chain, Frame, FrameHeader, FrameKind};
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 
 use crate::message::LogPoint;
@@ -20,11 +20,11 @@ pub(super) struct LogTip {
 /// A frame above the applied mark.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UnappliedFrame {
-    pub end: LogTip,
+    pub tip: LogTip,
     /// The lane of an Events frame. `None` for other frame kinds.
     pub lane: Option<(StreamId, Partition)>,
     pub base_offset: Offset,
-    pub events: u32,
+    pub event_count: u32,
     pub producer: Option<Producer>,
 }
 
@@ -32,23 +32,23 @@ pub(super) struct UnappliedFrame {
 pub(super) struct Log {
     shard: ShardId,
     /// The last applied frame. It is committed, so it is never truncated.
-    base: LogTip,
+    applied_tip: LogTip,
     unapplied: VecDeque<UnappliedFrame>,
     next_offsets: BTreeMap<(StreamId, Partition), Offset>,
 }
 
 impl Log {
-    pub fn new(shard: ShardId, base: LogTip, next_offsets: BTreeMap<(StreamId, Partition), Offset>) -> Self {
-        Self { shard, base, unapplied: VecDeque::new(), next_offsets }
+    pub fn new(shard: ShardId, applied_tip: LogTip, next_offsets: BTreeMap<(StreamId, Partition), Offset>) -> Self {
+        Self { shard, applied_tip, unapplied: VecDeque::new(), next_offsets }
     }
 
-    pub fn end(&self) -> LogTip {
-        self.unapplied.back().map_or(self.base, |last| last.end)
+    pub fn tip(&self) -> LogTip {
+        self.unapplied.back().map_or(self.applied_tip, |last_frame| last_frame.tip)
     }
 
     /// Returns the last applied frame.
-    pub fn base(&self) -> LogPoint {
-        self.base.point
+    pub fn applied_point(&self) -> LogPoint {
+        self.applied_tip.point
     }
 
     pub fn next_offset(&self, lane: (StreamId, Partition)) -> Offset {
@@ -56,20 +56,20 @@ impl Log {
     }
 
     /// Returns the frame at `seq`, if it is between the applied mark and the log end.
-    pub fn point(&self, seq: Seq) -> Option<LogPoint> {
-        if seq == self.base.point.seq {
-            return Some(self.base.point);
+    pub fn point_at(&self, seq: Seq) -> Option<LogPoint> {
+        if seq == self.applied_tip.point.seq {
+            return Some(self.applied_tip.point);
         }
-        let position = usize::try_from(seq.0.checked_sub(self.base.point.seq.0 + 1)?).ok()?;
-        self.unapplied.get(position).map(|frame| frame.end.point)
+        let position = usize::try_from(seq.0.checked_sub(self.applied_tip.point.seq.0 + 1)?).ok()?;
+        self.unapplied.get(position).map(|frame| frame.tip.point)
     }
 
     /// Returns the newest frame at or below `seq` whose epoch is at most `epoch`. `None` if that frame is below the
     /// applied mark.
-    pub fn newest(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
+    pub fn newest_point(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
         let is_candidate = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
-        let unapplied = self.unapplied.iter().rev().map(|frame| frame.end.point);
-        unapplied.chain([self.base.point]).find(is_candidate)
+        let unapplied = self.unapplied.iter().rev().map(|frame| frame.tip.point);
+        unapplied.chain([self.applied_tip.point]).find(is_candidate)
     }
 
     pub fn unapplied(&self) -> impl Iterator<Item = &UnappliedFrame> {
@@ -79,18 +79,18 @@ impl Log {
     /// Checks that `frame` is a valid successor of the last frame.
     pub fn check_next(&self, frame: &Frame) -> Result<(), ReplicationError> {
         let header = &frame.header;
-        let LogTip { point: last, hlc } = self.end();
+        let LogTip { point: last_point, hlc } = self.tip();
         let out_of_order = |reason| Err(ReplicationError::OutOfOrder { seq: header.seq, reason });
         if header.shard_id() != self.shard {
             return out_of_order("it belongs to another shard");
         }
-        if header.seq != last.seq.next() {
-            return invariants::reject_hole(out_of_order("its seq is not the next one"));
+        if header.seq != last_point.seq.next() {
+            return invariants::reject_seq_gap(out_of_order("its seq is not the next one"));
         }
-        if !frame.follows(last.chain) {
-            return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last.seq });
+        if !frame.follows(last_point.chain_hash) {
+            return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last_point.seq });
         }
-        if header.log_epoch < last.epoch {
+        if header.log_epoch < last_point.epoch {
             return out_of_order("its log epoch decreases");
         }
         if header.log_epoch == LogEpoch(u32::MAX) {
@@ -118,20 +118,20 @@ impl Log {
         if let Some(lane) = lane {
             self.next_offsets.insert(lane, header.next_offset());
         }
-        let point = LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain };
+        let point = LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash };
         self.unapplied.push_back(UnappliedFrame {
-            end: LogTip { point, hlc: header.hlc },
+            tip: LogTip { point, hlc: header.hlc },
             lane,
             base_offset: header.base_offset,
-            events: header.events,
+            event_count: header.events,
             producer,
         });
     }
 
     /// Removes every frame after `seq`, which must not be below the applied mark.
     pub fn truncate(&mut self, seq: Seq) {
-        assert!(seq >= self.base.point.seq, "a truncation after {seq} would drop applied frames");
-        while let Some(frame) = self.unapplied.pop_back_if(|frame| frame.end.point.seq > seq) {
+        assert!(seq >= self.applied_tip.point.seq, "a truncation after {seq} would drop applied frames");
+        while let Some(frame) = self.unapplied.pop_back_if(|frame| frame.tip.point.seq > seq) {
             match frame.lane {
                 Some(lane) if frame.base_offset == Offset::ZERO => drop(self.next_offsets.remove(&lane)),
                 Some(lane) => drop(self.next_offsets.insert(lane, frame.base_offset)),
@@ -141,18 +141,18 @@ impl Log {
     }
 
     /// Advances the log past dropped frames. All earlier frames must be applied.
-    pub fn skip(&mut self, base: LogTip, ends: impl Iterator<Item = ((StreamId, Partition), Offset)>) {
+    pub fn skip(&mut self, base: LogTip, lane_end_offsets: impl Iterator<Item = ((StreamId, Partition), Offset)>) {
         debug_assert!(self.unapplied.is_empty(), "what comes before is applied");
-        self.base = base;
-        for (lane, end) in ends {
+        self.applied_tip = base;
+        for (lane, end) in lane_end_offsets {
             let next_offset = self.next_offsets.entry(lane).or_insert(end);
             *next_offset = end.max(*next_offset);
         }
     }
 
     pub fn mark_applied(&mut self, seq: Seq) {
-        while let Some(frame) = self.unapplied.pop_front_if(|frame| frame.end.point.seq <= seq) {
-            self.base = frame.end;
+        while let Some(frame) = self.unapplied.pop_front_if(|frame| frame.tip.point.seq <= seq) {
+            self.applied_tip = frame.tip;
         }
     }
 }
@@ -166,7 +166,7 @@ impl Default for LogTip {
 
 impl LogPoint {
     /// Returns whether this point identifies the frame with `seq` and `chain`.
-    pub(super) fn matches(&self, seq: Seq, chain: Chain) -> bool {
-        self.seq == seq && self.chain == chain
+    pub(super) fn matches(&self, seq: Seq, chain: ChainHash) -> bool {
+        self.seq == seq && self.chain_hash == chain
     }
 }

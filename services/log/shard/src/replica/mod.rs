@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use meridian_batch::Producer;
 use meridian_storage::index::{AppliedMark, ProducerState};
-use meridian_storage::{Chain, DroppedRun, Frame, FrameKind, Promise};
+use meridian_storage::{ChainHash, DroppedRun, Frame, FrameKind, Promise};
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition, ProducerId, Seq, ShardId, StreamId,
     Timestamp,
@@ -46,9 +46,9 @@ pub struct Recovery {
     /// The last applied frame. `None` if nothing is applied.
     pub applied: Option<AppliedMark>,
     /// The next offset of each lane, as of the applied mark.
-    pub lanes: BTreeMap<(StreamId, Partition), Offset>,
+    pub next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     /// The highest epoch that the replica has promised not to act below, as recorded in the volume.
-    pub promised: LeaderEpoch,
+    pub promised_epoch: LeaderEpoch,
 }
 
 #[derive(Debug)]
@@ -67,9 +67,9 @@ pub struct Replica {
     boot: Boot,
     kind: ShardKind,
     role: Role,
-    promised: LeaderEpoch,
+    promised_epoch: LeaderEpoch,
     /// The highest promised epoch that is synced to the volume.
-    synced_promise: LeaderEpoch,
+    synced_promised_epoch: LeaderEpoch,
     /// Whether an election's fence request for `promised_epoch` still awaits its response.
     fence_pending: bool,
     /// An election result that is deferred until the promise for its epoch is synced to the volume.
@@ -94,7 +94,7 @@ pub struct Replica {
     /// The highest fence epoch that was received while a promise may be lost. It is answered once placement reports the
     /// latest epoch.
     deferred_fence: Option<LeaderEpoch>,
-    faulted: bool,
+    is_faulted: bool,
 }
 
 impl Replica {
@@ -107,19 +107,19 @@ impl Replica {
         recovery: Recovery,
         producer_cache_size: usize,
     ) -> Self {
-        let base = recovery.applied.map_or_else(LogTip::default, |mark| LogTip {
-            point: LogPoint { seq: mark.seq, epoch: mark.log_epoch, chain: mark.chain },
+        let applied_tip = recovery.applied.map_or_else(LogTip::default, |mark| LogTip {
+            point: LogPoint { seq: mark.seq, epoch: mark.log_epoch, chain_hash: mark.chain_hash },
             hlc: mark.hlc,
         });
-        let seq = base.point.seq;
+        let seq = applied_tip.point.seq;
         let mut replica = Self {
             shard,
             local_node,
             boot,
             kind,
             role: Role::Idle,
-            promised: recovery.promised,
-            synced_promise: recovery.promised,
+            promised_epoch: recovery.promised_epoch,
+            synced_promised_epoch: recovery.promised_epoch,
             fence_pending: false,
             pending_election: None,
             last_led_epoch: LeaderEpoch(0),
@@ -128,14 +128,14 @@ impl Replica {
             // probe.
             probe_attempts: (boot.0 as u32).wrapping_sub(1) << 16,
             early_probes: BTreeMap::new(),
-            log: Log::new(shard, base, recovery.lanes),
+            log: Log::new(shard, applied_tip, recovery.next_offsets),
             // Applied frames are always committed and flushed.
             marks: Marks { appended: seq, flushed: seq, committed: seq, applied: seq },
             producer_cache_size,
             doubt: None,
             promise_maybe_lost: false,
             deferred_fence: None,
-            faulted: false,
+            is_faulted: false,
         };
         replica.restore_promise_from_log();
         replica
@@ -152,7 +152,7 @@ impl Replica {
         self.marks.appended = frame.header.seq;
         self.marks.flushed = frame.header.seq;
         self.restore_promise_from_log();
-        self.marks.check();
+        self.marks.assert_ordered();
         Ok(())
     }
 
@@ -160,9 +160,9 @@ impl Replica {
     /// valid because a frame is accepted only after its epoch was promised.
     fn restore_promise_from_log(&mut self) {
         if self.kind == ShardKind::Origin {
-            let log_epoch = LeaderEpoch(self.log.end().point.epoch.0);
-            self.promised = self.promised.max(log_epoch);
-            self.synced_promise = self.synced_promise.max(log_epoch);
+            let log_epoch = LeaderEpoch(self.log.tip().point.epoch.0);
+            self.promised_epoch = self.promised_epoch.max(log_epoch);
+            self.synced_promised_epoch = self.synced_promised_epoch.max(log_epoch);
         }
     }
 
@@ -179,10 +179,10 @@ impl Replica {
         partition: Partition,
         id: ProducerId,
         state: Option<ProducerState>,
-        past: Option<(Origin, ProducerState)>,
+        past_state: Option<(Origin, ProducerState)>,
     ) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.load_producer((stream, partition, id), state, past, self.marks.applied);
+            leader.load_producer((stream, partition, id), state, past_state, self.marks.applied);
         }
     }
 
@@ -191,7 +191,7 @@ impl Replica {
     pub fn required_lookup(&self, message: &Message) -> Option<(Seq, LogEpoch)> {
         let Message::Probe { point, .. } = message else { return None };
         let is_leader = matches!(self.role, Role::Leader(_));
-        let in_memory = self.log.newest(point.seq, point.epoch).is_some();
+        let in_memory = self.log.newest_point(point.seq, point.epoch).is_some();
         (is_leader && point.seq > Seq::ZERO && !in_memory).then_some((point.seq, point.epoch))
     }
 
@@ -200,23 +200,23 @@ impl Replica {
     }
 
     /// Returns the highest epoch that this replica has promised.
-    pub fn promised(&self) -> LeaderEpoch {
-        self.promised
+    pub fn promised_epoch(&self) -> LeaderEpoch {
+        self.promised_epoch
     }
 
     /// Returns the last frame of the log.
-    pub fn end(&self) -> LogPoint {
-        self.log.end().point
+    pub fn log_end(&self) -> LogPoint {
+        self.log.tip().point
     }
 
     /// Returns the HLC timestamp of the last frame.
     pub fn hlc(&self) -> Hlc {
-        self.log.end().hlc
+        self.log.tip().hlc
     }
 
     /// Returns the chain hash of the last frame.
-    pub fn chain(&self) -> Chain {
-        self.end().chain
+    pub fn chain_hash(&self) -> ChainHash {
+        self.log_end().chain_hash
     }
 
     /// Returns the epoch in which this replica leads, or `None` if it is not the leader.
@@ -228,7 +228,7 @@ impl Replica {
     }
 
     /// Returns the leader that this replica follows, and its epoch.
-    pub fn following(&self) -> Option<(NodeId, LeaderEpoch)> {
+    pub fn followed_leader(&self) -> Option<(NodeId, LeaderEpoch)> {
         match &self.role {
             Role::Follower(follower) => Some((follower.leader, follower.epoch)),
             Role::Idle | Role::Leader(_) => None,
@@ -247,7 +247,7 @@ impl Replica {
         match &self.role {
             Role::Leader(_) => self.is_ready(),
             Role::Follower(follower) => {
-                follower.catch_up_target.is_some_and(|goal| self.marks.applied >= goal)
+                follower.catch_up_target.is_some_and(|target_seq| self.marks.applied >= target_seq)
             }
             Role::Idle => false,
         }
@@ -256,14 +256,14 @@ impl Replica {
     /// Returns whether this replica leads, and a majority has everything that was in its log at the election. Elections
     /// then no longer need any earlier replica set.
     pub fn is_settled(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.majority.majority_flushed() >= leader.settled_at)
+        matches!(&self.role, Role::Leader(leader) if leader.quorum.majority_flushed() >= leader.settled_seq)
     }
 
     /// Returns the last applied frame that the leader knows to be on a majority of the current set. This can be below
     /// the applied mark, which may have been reached under an earlier set.
-    pub fn durable(&self) -> Seq {
+    pub fn durable_seq(&self) -> Seq {
         match &self.role {
-            Role::Leader(leader) => self.marks.applied.min(leader.majority.majority_flushed()),
+            Role::Leader(leader) => self.marks.applied.min(leader.quorum.majority_flushed()),
             Role::Idle | Role::Follower(_) => self.marks.applied,
         }
     }
@@ -272,8 +272,8 @@ impl Replica {
     pub fn flushed_by(&self, node: NodeId) -> Option<Seq> {
         match &self.role {
             Role::Leader(leader) => {
-                let log_end = leader.learners_ahead.get(&node).map(|_| self.end().seq);
-                leader.majority.tracker_for(node).max(log_end)
+                let log_end = leader.learners_ahead.get(&node).map(|_| self.log_end().seq);
+                leader.quorum.flushed_seq_of(node).max(log_end)
             }
             Role::Idle | Role::Follower(_) => None,
         }
@@ -294,11 +294,11 @@ impl Replica {
                 self.on_message(node, message, applied_point, out)
             }
             Input::Publish(publish) => self.publish(publish, now, out),
-            Input::StoreRows(keep) => self.store_rows(keep, now, out),
-            Input::Read { request } => self.read(request, out),
-            Input::Mirror { epoch, frame } => self.mirror(epoch, frame, out),
+            Input::StoreRows(rows) => self.store_rows(rows, now, out),
+            Input::Read { request } => self.read_committed_mark(request, out),
+            Input::Mirror { epoch, frame } => self.append_mirrored_frame(epoch, frame, out),
             Input::Flushed { seq, chain } => self.on_flushed(seq, chain, out),
-            Input::Skipped(run) => self.skip(&run, out),
+            Input::Skipped(run) => self.skip_dropped_run(&run, out),
             Input::Applied(seq) => {
                 self.marks.applied = self.marks.applied.max(seq);
                 self.log.mark_applied(self.marks.applied);
@@ -307,22 +307,22 @@ impl Replica {
                 }
             }
         }
-        self.marks.check();
+        self.marks.assert_ordered();
     }
 
     fn on_fence(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if self.promise_maybe_lost {
             self.deferred_fence = self.deferred_fence.max(Some(epoch));
-        } else if epoch > self.promised {
-            self.promise(epoch, out);
+        } else if epoch > self.promised_epoch {
+            self.promise_epoch(epoch, out);
             self.fence_pending = true;
-        } else if epoch < self.promised || epoch <= self.last_active_epoch || !matches!(self.role, Role::Idle)
+        } else if epoch < self.promised_epoch || epoch <= self.last_active_epoch || !matches!(self.role, Role::Idle)
         {
             // Reject a stale fence, and also one for an epoch in which the replica has led or followed, because its
             // log end may then not be synced.
-            let promised = self.promised;
+            let promised = self.promised_epoch;
             out.push(Effect::RespondToFence(FenceResponse::Rejected { epoch, promised }));
-        } else if self.synced_promise == epoch {
+        } else if self.synced_promised_epoch == epoch {
             self.respond_to_fence(out);
         } else {
             self.fence_pending = true;
@@ -330,8 +330,8 @@ impl Replica {
     }
 
     /// Promises not to act in any epoch below `epoch`, and steps down.
-    fn promise(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
-        self.promised = epoch;
+    fn promise_epoch(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
+        self.promised_epoch = epoch;
         self.fence_pending = false;
         self.pending_election = None;
         self.write_promise(out);
@@ -339,7 +339,7 @@ impl Replica {
     }
 
     fn write_promise(&self, out: &mut Vec<Effect>) {
-        out.push(Effect::Promise(Promise { shard: self.shard, epoch: self.promised, boot: self.boot }));
+        out.push(Effect::Promise(Promise { shard: self.shard, epoch: self.promised_epoch, boot: self.boot }));
     }
 
     /// Stops leading or following, and rejects pending requests. Appended frames may still commit under another leader,
@@ -354,8 +354,8 @@ impl Replica {
     }
 
     fn on_promised(&mut self, epoch: LeaderEpoch, now: Timestamp, out: &mut Vec<Effect>) {
-        self.synced_promise = self.synced_promise.max(epoch);
-        if epoch != self.promised {
+        self.synced_promised_epoch = self.synced_promised_epoch.max(epoch);
+        if epoch != self.promised_epoch {
             return;
         }
         // Evaluate the pending fence request again, because the replica may have been removed and truncated its log
@@ -374,30 +374,30 @@ impl Replica {
         self.fence_pending = false;
         let doubt_from = self.doubt_from();
         let end = match doubt_from {
-            Some(from) => self.log.point(from.prev()).unwrap_or_else(|| self.log.base()),
-            None => self.end(),
+            Some(from) => self.log.point_at(from.prev()).unwrap_or_else(|| self.log.applied_point()),
+            None => self.log_end(),
         };
-        let epoch = self.promised;
-        out.push(Effect::RespondToFence(FenceResponse::Promised { epoch, end: end.end(), doubt_from }));
+        let epoch = self.promised_epoch;
+        out.push(Effect::RespondToFence(FenceResponse::Promised { epoch, end: end.to_log_end(), doubt_from }));
     }
 
     fn on_elected(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
         let Election { epoch, leader, boot, .. } = election;
-        if epoch < self.promised || self.faulted || self.promise_maybe_lost {
+        if epoch < self.promised_epoch || self.is_faulted || self.promise_maybe_lost {
             return;
         }
         if leader == self.local_node {
             // A mirror that may have lost frames can still lead, because it can fetch them from the origin again.
             let may_lead = self.doubt.is_none() || self.kind == ShardKind::Mirror;
-            if epoch == self.synced_promise && boot == self.boot && self.last_led_epoch < epoch && may_lead {
+            if epoch == self.synced_promised_epoch && boot == self.boot && self.last_led_epoch < epoch && may_lead {
                 (self.last_led_epoch, self.last_active_epoch) = (epoch, epoch);
                 self.discard_doubtful_frames(out);
                 self.become_leader(election, now, out);
             }
-        } else if epoch > self.promised {
-            self.promise(epoch, out);
+        } else if epoch > self.promised_epoch {
+            self.promise_epoch(epoch, out);
             self.pending_election = Some(election);
-        } else if epoch > self.synced_promise {
+        } else if epoch > self.synced_promised_epoch {
             self.pending_election = Some(election);
         } else if self.may_follow() {
             self.persist_doubt(out);
@@ -413,9 +413,9 @@ impl Replica {
         out: &mut Vec<Effect>,
     ) {
         if let Some(epoch) = message.epoch()
-            && epoch < self.promised
+            && epoch < self.promised_epoch
         {
-            let promised = self.promised;
+            let promised = self.promised_epoch;
             return out.push(Effect::Send { to: node, message: Message::Fenced { promised } });
         }
         match message {
@@ -437,25 +437,25 @@ impl Replica {
             Message::Confirm { epoch, round } => self.on_confirm(node, epoch, round, out),
             Message::Fenced { promised } => {
                 // Step down if the sender has promised a higher epoch. Placement announces the next leader.
-                let current = self.leader_epoch().or(self.following().map(|(_, epoch)| epoch));
-                if current.is_some_and(|epoch| epoch < promised) {
+                let current_epoch = self.leader_epoch().or(self.followed_leader().map(|(_, epoch)| epoch));
+                if current_epoch.is_some_and(|epoch| epoch < promised) {
                     self.step_down(out);
                 }
             }
         }
     }
 
-    fn on_flushed(&mut self, seq: Seq, chain: Chain, out: &mut Vec<Effect>) {
+    fn on_flushed(&mut self, seq: Seq, chain: ChainHash, out: &mut Vec<Effect>) {
         // Ignore the flush of a frame that has since been truncated. The truncation's own sync reports the frames
         // before it.
-        let is_in_log = self.log.point(seq).is_some_and(|point| point.matches(seq, chain));
+        let is_in_log = self.log.point_at(seq).is_some_and(|point| point.matches(seq, chain));
         if !is_in_log {
             return;
         }
         self.marks.flushed = self.marks.flushed.max(seq);
         self.report_flushed(false, out);
         self.clear_doubt_if_caught_up(out);
-        self.advance(out);
+        self.commit_and_apply(out);
     }
 
     /// Returns whether the log is known to contain the leader's frame `seq`. A follower's uncommitted frames may still be
@@ -473,7 +473,7 @@ impl Replica {
             Role::Follower(follower) if follower.epoch == epoch => follower.is_matched(),
             Role::Leader(_) | Role::Follower(_) | Role::Idle => return Some(false),
         };
-        if self.faulted { Some(false) } else { (is_matched && self.is_all_applied()).then_some(true) }
+        if self.is_faulted { Some(false) } else { (is_matched && self.is_all_applied()).then_some(true) }
     }
 
     fn is_all_applied(&self) -> bool {
@@ -482,14 +482,14 @@ impl Replica {
 
     /// Advances the log past frames that the sender had already deleted. They were committed, and the checkpoint that
     /// replaces them is stored locally.
-    fn skip(&mut self, run: &DroppedRun, out: &mut Vec<Effect>) {
+    fn skip_dropped_run(&mut self, run: &DroppedRun, out: &mut Vec<Effect>) {
         let mark = run.end();
         if !self.is_all_applied() || mark.seq <= self.marks.applied {
             return;
         }
-        let ends = run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end));
-        let point = LogPoint { seq: mark.seq, epoch: mark.log_epoch, chain: mark.chain };
-        self.log.skip(LogTip { point, hlc: mark.hlc }, ends);
+        let lane_end_offsets = run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end));
+        let point = LogPoint { seq: mark.seq, epoch: mark.log_epoch, chain_hash: mark.chain_hash };
+        self.log.skip(LogTip { point, hlc: mark.hlc }, lane_end_offsets);
         let seq = mark.seq;
         self.marks =
             Marks { appended: seq, flushed: seq, committed: self.marks.committed.max(seq), applied: seq };
@@ -499,7 +499,7 @@ impl Replica {
         self.notify_learners_ahead(out);
         self.report_flushed(false, out);
         self.clear_doubt_if_caught_up(out);
-        self.advance(out);
+        self.commit_and_apply(out);
     }
 
     /// Restores the committed mark from the volume's applied mark, because applied frames were committed.
@@ -507,7 +507,7 @@ impl Replica {
         let intact_end =
             self.doubt_from().map_or(self.marks.flushed, |from| self.marks.flushed.min(from.prev()));
         self.marks.committed = self.marks.committed.max(seq.min(intact_end));
-        self.advance(out);
+        self.commit_and_apply(out);
     }
 
     fn append(&mut self, frame: Frame, out: &mut Vec<Effect>) {
@@ -518,11 +518,11 @@ impl Replica {
 
     /// Advances the committed mark, acknowledges the newly committed publishes, and requests that eligible frames be
     /// applied.
-    fn advance(&mut self, out: &mut Vec<Effect>) {
+    fn commit_and_apply(&mut self, out: &mut Vec<Effect>) {
         if let Role::Leader(leader) = &mut self.role {
             let Marks { appended, flushed, .. } = self.marks;
-            leader.majority.record_flush(self.local_node, invariants::local_quorum_seq(appended, flushed));
-            let majority_flushed = leader.majority.majority_flushed();
+            leader.quorum.record_flush(self.local_node, invariants::local_quorum_seq(appended, flushed));
+            let majority_flushed = leader.quorum.majority_flushed();
             if majority_flushed > self.marks.committed
                 && invariants::may_commit(majority_flushed, leader.first_seq)
             {
@@ -530,7 +530,7 @@ impl Replica {
                 leader.acknowledge(majority_flushed, out);
             }
         }
-        let through = self.marks.applicable();
+        let through = self.marks.last_applicable_seq();
         if through > self.marks.applied {
             out.push(Effect::Apply { through });
         }

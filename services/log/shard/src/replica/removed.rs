@@ -15,27 +15,27 @@ impl Replica {
     /// yet. The same applies to a learner, which follows without being in any set.
     pub(super) fn on_removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         // Leave a log that may be damaged untouched.
-        let is_intact = self.doubt.is_none() && !self.promise_maybe_lost && !self.faulted;
+        let is_intact = self.doubt.is_none() && !self.promise_maybe_lost && !self.is_faulted;
         if self.is_all_applied() || !is_intact {
             return;
         }
-        if epoch > self.promised {
-            self.promise(epoch, out);
+        if epoch > self.promised_epoch {
+            self.promise_epoch(epoch, out);
         }
         let is_idle = matches!(self.role, Role::Idle) && self.pending_election.is_none();
-        if epoch < self.promised || !is_idle {
+        if epoch < self.promised_epoch || !is_idle {
             return;
         }
         // The log end is about to change, so any fence for this epoch must be rejected from now on.
         self.last_active_epoch = epoch;
         // Truncate on a mirror too, instead of applying. Applied frames count as stored by the region, but cannot be
         // fetched from a node outside the replica set.
-        let last = self.log.point(self.marks.committed).unwrap_or_else(|| self.log.base());
-        if last.seq < self.marks.appended {
-            self.log.truncate(last.seq);
-            self.marks.appended = last.seq;
-            self.marks.flushed = self.marks.flushed.min(last.seq);
-            out.push(Effect::Truncate { after: last });
+        let last_committed = self.log.point_at(self.marks.committed).unwrap_or_else(|| self.log.applied_point());
+        if last_committed.seq < self.marks.appended {
+            self.log.truncate(last_committed.seq);
+            self.marks.appended = last_committed.seq;
+            self.marks.flushed = self.marks.flushed.min(last_committed.seq);
+            out.push(Effect::Truncate { after: last_committed });
         }
     }
 }

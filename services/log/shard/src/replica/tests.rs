@@ -4,7 +4,7 @@ use meridian_storage::FrameHeader;
 use meridian_types::{Incarnation, LogEpoch, Origin, RegionId, SetVersion, ShardNo};
 
 use super::*;
-use crate::tests_support::{SHARD, publish};
+use crate::tests_support::{SHARD, build_publish};
 use crate::{Ack, KeyPartitioning, Publish, ReplicaSet};
 
 const LOCAL_NODE: NodeId = NodeId(1);
@@ -23,9 +23,9 @@ impl Fixture {
         Self { replica, frames: Vec::new(), effects: Vec::new() }
     }
 
-    fn leading(kind: ShardKind, members: &[u32]) -> Self {
+    fn new_leader(kind: ShardKind, members: &[u32]) -> Self {
         let mut fixture = Self::new(kind);
-        fixture.lead(1, members);
+        fixture.make_leader(1, members);
         fixture
     }
 
@@ -47,17 +47,17 @@ impl Fixture {
     }
 
     /// Makes the replica the leader: fences it, syncs its promise and elects it.
-    fn lead(&mut self, epoch: u32, members: &[u32]) -> Vec<Effect> {
+    fn make_leader(&mut self, epoch: u32, members: &[u32]) -> Vec<Effect> {
         let epoch = LeaderEpoch(epoch);
         let mut out = self.step(Input::Fence { epoch });
         out.extend(self.step(Input::Promised { epoch }));
-        out.extend(self.step(elected(epoch.0, 1, members)));
+        out.extend(self.step(elected_input(epoch.0, 1, members)));
         out
     }
 
     /// Reports that the volume has synced up to `seq`.
     fn flush_to(&mut self, seq: u64) -> Vec<Effect> {
-        let chain = self.replica.log.point(Seq(seq)).map_or(Chain::GENESIS, |point| point.chain);
+        let chain = self.replica.log.point_at(Seq(seq)).map_or(ChainHash::GENESIS, |point| point.chain_hash);
         self.step(Input::Flushed { seq: Seq(seq), chain })
     }
 
@@ -85,9 +85,9 @@ fn replica_set(members: &[u32]) -> ReplicaSet {
     ReplicaSet { version: SetVersion(1), members: members.iter().map(|&n| NodeId(n)).collect() }
 }
 
-fn elected(epoch: u32, leader: u32, members: &[u32]) -> Input {
+fn elected_input(epoch: u32, leader: u32, members: &[u32]) -> Input {
     let (epoch, leader) = (LeaderEpoch(epoch), NodeId(leader));
-    Input::Elected(Election { epoch, leader, boot: Boot(1), set: replica_set(members) })
+    Input::Elected(Election { epoch, leader, boot: Boot(1), replica_set: replica_set(members) })
 }
 
 fn applied_through(effects: &[Effect]) -> Option<Seq> {
@@ -111,12 +111,12 @@ fn rejections(effects: &[Effect]) -> Vec<Rejection> {
 #[test]
 fn promises_before_leading_and_starts_epoch_before_publishes() {
     let mut fixture = Fixture::new(ShardKind::Origin);
-    assert_eq!(rejections(&fixture.step(Input::Publish(publish(1, 1, None)))), [Rejection::NotLeader]);
-    fixture.step(elected(1, 1, &[1]));
+    assert_eq!(rejections(&fixture.step(Input::Publish(build_publish(1, 1, None)))), [Rejection::NotLeader]);
+    fixture.step(elected_input(1, 1, &[1]));
     assert!(fixture.frames.is_empty(), "nothing is led that was not promised");
     let effects = fixture.step(Input::Fence { epoch: LeaderEpoch(1) });
     assert!(matches!(effects[..], [Effect::Promise(p)] if p.epoch == LeaderEpoch(1) && p.boot == Boot(1)));
-    fixture.step(elected(1, 1, &[1]));
+    fixture.step(elected_input(1, 1, &[1]));
     assert!(fixture.frames.is_empty(), "nor what is not synced");
     let effects = fixture.step(Input::Promised { epoch: LeaderEpoch(1) });
     let [Effect::RespondToFence(FenceResponse::Promised { epoch: LeaderEpoch(1), doubt_from: None, .. })] =
@@ -124,39 +124,39 @@ fn promises_before_leading_and_starts_epoch_before_publishes() {
     else {
         panic!("{effects:?}")
     };
-    fixture.step(elected(1, 1, &[1]));
+    fixture.step(elected_input(1, 1, &[1]));
     assert_eq!(fixture.frames[0].header.kind, FrameKind::EpochStart);
     assert_eq!(
-        rejections(&fixture.step(Input::Publish(publish(2, 1, None)))),
+        rejections(&fixture.step(Input::Publish(build_publish(2, 1, None)))),
         [Rejection::NotLeader],
         "not applied yet"
     );
     fixture.flush_all();
-    fixture.step(Input::Publish(publish(3, 2, None)));
+    fixture.step(Input::Publish(build_publish(3, 2, None)));
     assert_eq!(fixture.frames[1].header.seq, Seq(2));
 }
 
 #[test]
 fn ack_waits_for_flush() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    assert!(acks(&fixture.step(Input::Publish(publish(1, 3, None)))).is_empty());
-    assert!(acks(&fixture.step(Input::Publish(publish(2, 2, None)))).is_empty());
-    let first = acks(&fixture.flush_to(2));
-    assert_eq!(first.len(), 1);
-    assert_eq!((first[0].0, first[0].1.base_offset), (1, Offset(0)));
-    let second = acks(&fixture.flush_to(3));
-    assert_eq!((second[0].0, second[0].1.base_offset), (2, Offset(3)));
-    assert!(second[0].1.hlc > first[0].1.hlc);
+    assert!(acks(&fixture.step(Input::Publish(build_publish(1, 3, None)))).is_empty());
+    assert!(acks(&fixture.step(Input::Publish(build_publish(2, 2, None)))).is_empty());
+    let first_acks = acks(&fixture.flush_to(2));
+    assert_eq!(first_acks.len(), 1);
+    assert_eq!((first_acks[0].0, first_acks[0].1.base_offset), (1, Offset(0)));
+    let second_acks = acks(&fixture.flush_to(3));
+    assert_eq!((second_acks[0].0, second_acks[0].1.base_offset), (2, Offset(3)));
+    assert!(second_acks[0].1.hlc > first_acks[0].1.hlc);
 }
 
 #[test]
 fn commits_on_majority_and_applies_after_local_flush() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     let epoch = LeaderEpoch(1);
-    let flushed = |seq| Message::Flushed { epoch, set: SetVersion(1), seq: Seq(seq) };
-    fixture.receive(2, flushed(1));
-    fixture.receive(3, flushed(1));
+    let flushed_message = |seq| Message::Flushed { epoch, set: SetVersion(1), seq: Seq(seq) };
+    fixture.receive(2, flushed_message(1));
+    fixture.receive(3, flushed_message(1));
     assert_eq!(fixture.replica.marks().committed, Seq(0), "unmatched logs are not counted (fault 32)");
     for node in [2, 3] {
         let out = fixture.receive(
@@ -165,8 +165,8 @@ fn commits_on_majority_and_applies_after_local_flush() {
         );
         assert!(matches!(out[1], Effect::Feed { after: Seq::ZERO, .. }));
     }
-    assert!(applied_through(&fixture.receive(2, flushed(1))).is_none());
-    let out = fixture.receive(3, flushed(1));
+    assert!(applied_through(&fixture.receive(2, flushed_message(1))).is_none());
+    let out = fixture.receive(3, flushed_message(1));
     assert_eq!(fixture.replica.marks().committed, Seq(1), "two of three");
     assert!(applied_through(&out).is_none(), "committed elsewhere, not flushed here: not applied (fault 31)");
     assert_eq!(applied_through(&fixture.flush_to(1)), Some(Seq(1)));
@@ -174,55 +174,55 @@ fn commits_on_majority_and_applies_after_local_flush() {
 
 #[test]
 fn ignores_flush_reports_from_other_epoch_or_set() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     let epoch = LeaderEpoch(1);
     fixture.receive(
         2,
         Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false },
     );
     fixture.flush_to(1);
-    let flushed = |epoch, set| Message::Flushed { epoch, set: SetVersion(set), seq: Seq(1) };
-    fixture.receive(2, flushed(LeaderEpoch(0), 1));
-    fixture.receive(2, flushed(epoch, 0));
-    fixture.receive(9, flushed(epoch, 1));
+    let flushed_message = |epoch, set| Message::Flushed { epoch, set: SetVersion(set), seq: Seq(1) };
+    fixture.receive(2, flushed_message(LeaderEpoch(0), 1));
+    fixture.receive(2, flushed_message(epoch, 0));
+    fixture.receive(9, flushed_message(epoch, 1));
     assert_eq!(fixture.replica.marks().committed, Seq(0));
-    fixture.receive(2, flushed(epoch, 1));
+    fixture.receive(2, flushed_message(epoch, 1));
     assert_eq!(fixture.replica.marks().committed, Seq(1));
 }
 
 #[test]
 fn old_epoch_frames_commit_only_with_current_epoch_frame() {
     // A log with one flushed, uncommitted frame of epoch 1; this node then leads in epoch 2.
-    let mut old = Fixture::leading(ShardKind::Origin, &[1]);
-    old.flush_all();
-    old.step(Input::Publish(publish(1, 1, None)));
+    let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
+    old_leader.flush_all();
+    old_leader.step(Input::Publish(build_publish(1, 1, None)));
     let mut fixture = Fixture::new(ShardKind::Origin);
-    for frame in &old.frames {
+    for frame in &old_leader.frames {
         fixture.replica.replay(frame).unwrap();
     }
-    let out = fixture.lead(2, &[1]);
+    let out = fixture.make_leader(2, &[1]);
     assert!(applied_through(&out).is_none());
     fixture.flush_to(2);
     assert_eq!(fixture.replica.marks().committed, Seq(0), "all of epoch 1 is flushed, none of epoch 2");
     assert_eq!(applied_through(&fixture.flush_to(3)), Some(Seq(3)));
     assert_eq!(fixture.frames[0].header.log_epoch, LogEpoch(2));
-    assert!(fixture.frames[0].follows(old.frames[1].header.chain));
+    assert!(fixture.frames[0].follows(old_leader.frames[1].header.chain_hash));
 }
 
 #[test]
 fn acks_retry_with_original_offset_after_commit() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    fixture.step(Input::Publish(publish(1, 4, Some((7, 0)))));
-    fixture.step(Input::Publish(publish(2, 2, Some((7, 4)))));
-    let retry = fixture.step(Input::Publish(publish(3, 4, Some((7, 0)))));
-    assert!(retry.is_empty(), "the original is not committed (fault 17)");
+    fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0)))));
+    fixture.step(Input::Publish(build_publish(2, 2, Some((7, 4)))));
+    let retry_effects = fixture.step(Input::Publish(build_publish(3, 4, Some((7, 0)))));
+    assert!(retry_effects.is_empty(), "the original is not committed (fault 17)");
     let acked = acks(&fixture.flush_all());
     assert_eq!(acked.len(), 3);
-    let retried = acked.iter().find(|(request, _)| *request == 3).unwrap().1;
-    assert!(retried.duplicate && retried.base_offset == Offset(0));
-    let late = acks(&fixture.step(Input::Publish(publish(4, 2, Some((7, 4))))));
-    assert!(late[0].1.duplicate && late[0].1.base_offset == Offset(4));
+    let retry_ack = acked.iter().find(|(request, _)| *request == 3).unwrap().1;
+    assert!(retry_ack.is_duplicate && retry_ack.base_offset == Offset(0));
+    let late_retry_acks = acks(&fixture.step(Input::Publish(build_publish(4, 2, Some((7, 4))))));
+    assert!(late_retry_acks[0].1.is_duplicate && late_retry_acks[0].1.base_offset == Offset(4));
     assert_eq!(fixture.frames.len(), 3, "one epoch start, two batches, no twin");
 }
 
@@ -235,36 +235,36 @@ fn keyed_publish(
 ) -> Input {
     let partitioning =
         Some(KeyPartitioning { assumed_partitions, current_partitions: 8, continues_sequence });
-    Input::Publish(Publish { partitioning, ..publish(request, 1, producer) })
+    Input::Publish(Publish { partitioning, ..build_publish(request, 1, producer) })
 }
 
 #[test]
 fn outdated_partitioning_acks_duplicates_and_rejects_new_batches() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
     fixture.step(keyed_publish(1, Some((7, 0)), 8, false));
     fixture.flush_all();
-    let retried = acks(&fixture.step(keyed_publish(2, Some((7, 0)), 2, false)));
-    assert!(retried[0].1.duplicate);
-    let changed = |is_next| [Rejection::PartitionsChanged { partitions: 8, is_next }];
-    assert_eq!(rejections(&fixture.step(keyed_publish(3, Some((7, 1)), 2, false))), changed(true));
+    let retry_ack = acks(&fixture.step(keyed_publish(2, Some((7, 0)), 2, false)));
+    assert!(retry_ack[0].1.is_duplicate);
+    let partitions_changed = |is_next_in_sequence| [Rejection::PartitionsChanged { partitions: 8, is_next_in_sequence }];
+    assert_eq!(rejections(&fixture.step(keyed_publish(3, Some((7, 1)), 2, false))), partitions_changed(true));
     assert_eq!(
         rejections(&fixture.step(keyed_publish(4, Some((7, 2)), 2, false))),
-        changed(false),
+        partitions_changed(false),
         "out of sequence"
     );
     assert_eq!(
         rejections(&fixture.step(keyed_publish(5, Some((9, 2)), 2, false))),
-        changed(false),
+        partitions_changed(false),
         "not known"
     );
-    assert_eq!(rejections(&fixture.step(keyed_publish(6, None, 2, false))), changed(false));
+    assert_eq!(rejections(&fixture.step(keyed_publish(6, None, 2, false))), partitions_changed(false));
     assert_eq!(fixture.frames.len(), 2, "one epoch start, one batch");
 }
 
 #[test]
 fn producer_continues_sequence_in_new_partition() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
     assert_eq!(
         rejections(&fixture.step(keyed_publish(1, Some((7, 5)), 8, false))),
@@ -273,15 +273,15 @@ fn producer_continues_sequence_in_new_partition() {
     fixture.step(keyed_publish(2, Some((7, 5)), 8, true));
     fixture.step(keyed_publish(3, Some((7, 6)), 8, false));
     assert_eq!(acks(&fixture.flush_all()).len(), 2);
-    let hole = Rejection::OutOfSequence { received: 8, expected: 7 };
-    assert_eq!(rejections(&fixture.step(keyed_publish(4, Some((7, 8)), 8, true))), [hole]);
+    let out_of_sequence = Rejection::OutOfSequence { received: 8, expected: 7 };
+    assert_eq!(rejections(&fixture.step(keyed_publish(4, Some((7, 8)), 8, true))), [out_of_sequence]);
 }
 
 /// A deposed leader may simply not have seen the batch, so a rejection from it would make the client publish a
 /// duplicate elsewhere.
 #[test]
 fn rejects_batch_only_after_majority_confirms_leader() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
     let epoch = LeaderEpoch(1);
     fixture.receive(
@@ -296,9 +296,9 @@ fn rejects_batch_only_after_majority_confirms_leader() {
         Effect::Send { message: Message::Confirm { round, .. }, .. } => Some(*round),
         _ => None,
     });
-    let confirmed = Message::Confirmed { epoch: LeaderEpoch(1), round: round.expect("it asks") };
-    let changed = Rejection::PartitionsChanged { partitions: 8, is_next: true };
-    assert_eq!(rejections(&fixture.receive(2, confirmed)), [changed]);
+    let confirmed_message = Message::Confirmed { epoch: LeaderEpoch(1), round: round.expect("it asks") };
+    let partitions_changed = Rejection::PartitionsChanged { partitions: 8, is_next_in_sequence: true };
+    assert_eq!(rejections(&fixture.receive(2, confirmed_message)), [partitions_changed]);
     fixture.step(keyed_publish(2, Some((7, 0)), 2, false));
     assert_eq!(
         rejections(&fixture.step(keyed_publish(3, Some((7, 5)), 8, false))),
@@ -307,73 +307,73 @@ fn rejects_batch_only_after_majority_confirms_leader() {
     );
     fixture.step(keyed_publish(4, Some((9, 0)), 8, false));
     assert_eq!(rejections(&fixture.step(keyed_publish(5, Some((9, 5)), 8, false))), [], "out of sequence");
-    let deposed = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
-    assert_eq!(rejections(&deposed), vec![Rejection::NotLeader; 4]);
+    let fence_effects = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
+    assert_eq!(rejections(&fence_effects), vec![Rejection::NotLeader; 4]);
 }
 
 #[test]
 fn detects_retry_in_replayed_frames() {
-    let mut old = Fixture::leading(ShardKind::Origin, &[1]);
-    old.flush_all();
-    old.step(Input::Publish(publish(1, 4, Some((7, 0)))));
+    let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
+    old_leader.flush_all();
+    old_leader.step(Input::Publish(build_publish(1, 4, Some((7, 0)))));
     let mut fixture = Fixture::new(ShardKind::Origin);
-    for frame in &old.frames {
+    for frame in &old_leader.frames {
         fixture.replica.replay(frame).unwrap();
     }
-    fixture.lead(2, &[1]);
+    fixture.make_leader(2, &[1]);
     fixture.replica.load_producer(StreamId(1), Partition(0), ProducerId(7), None, None);
     fixture.flush_all();
-    let acked = acks(&fixture.step(Input::Publish(publish(1, 4, Some((7, 0))))));
-    assert!(acked[0].1.duplicate && acked[0].1.seq == Seq(2));
+    let acked = acks(&fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0))))));
+    assert!(acked[0].1.is_duplicate && acked[0].1.seq == Seq(2));
 }
 
 #[test]
 fn fenced_leader_stops_committing_and_returns_not_leader() {
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    fixture.step(Input::Publish(publish(1, 1, None)));
+    fixture.step(Input::Publish(build_publish(1, 1, None)));
     let out = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
     assert_eq!(rejections(&out), [Rejection::NotLeader]);
     assert!(acks(&fixture.flush_to(2)).is_empty(), "a fenced leader acknowledges nothing (fault 38)");
     assert_eq!(fixture.replica.marks().committed, Seq(1));
-    assert_eq!(rejections(&fixture.step(Input::Publish(publish(2, 1, None)))), [Rejection::NotLeader]);
+    assert_eq!(rejections(&fixture.step(Input::Publish(build_publish(2, 1, None)))), [Rejection::NotLeader]);
     let out = fixture.step(Input::Fence { epoch: LeaderEpoch(4) });
     let rejected = FenceResponse::Rejected { epoch: LeaderEpoch(4), promised: LeaderEpoch(5) };
     assert!(
         matches!(out[..], [Effect::RespondToFence(answer)] if answer == rejected),
         "a lower fence changes nothing"
     );
-    fixture.step(elected(4, 1, &[1]));
+    fixture.step(elected_input(4, 1, &[1]));
     assert_eq!(fixture.replica.leader_epoch(), None);
 }
 
 /// Without the truncation, a removed replica's uncommitted frames would stay on its disk permanently.
 #[test]
 fn removed_replica_truncates_uncommitted_frames() {
-    let removed = |epoch| Input::Removed { epoch: LeaderEpoch(epoch) };
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
+    let removed_input = |epoch| Input::Removed { epoch: LeaderEpoch(epoch) };
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
-    assert!(fixture.step(removed(1)).is_empty(), "it leads in that epoch");
-    let out = fixture.step(removed(2));
+    assert!(fixture.step(removed_input(1)).is_empty(), "it leads in that epoch");
+    let out = fixture.step(removed_input(2));
     assert!(out.iter().any(|effect| matches!(effect, Effect::Truncate { after: LogPoint::START })));
-    assert_eq!((fixture.replica.marks(), fixture.replica.promised()), (Marks::default(), LeaderEpoch(2)));
-    assert!(fixture.step(removed(2)).is_empty(), "there is nothing more");
+    assert_eq!((fixture.replica.marks(), fixture.replica.promised_epoch()), (Marks::default(), LeaderEpoch(2)));
+    assert!(fixture.step(removed_input(2)).is_empty(), "there is nothing more");
 
     // The replica has rejoined the set, or is a learner, but its node does not know that yet.
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
     fixture.step(Input::Fence { epoch: LeaderEpoch(4) });
-    assert!(fixture.step(removed(3)).is_empty());
-    fixture.step(elected(4, 2, &[2, 3]));
+    assert!(fixture.step(removed_input(3)).is_empty());
+    fixture.step(elected_input(4, 2, &[2, 3]));
     fixture.step(Input::Promised { epoch: LeaderEpoch(4) });
-    assert!(fixture.step(removed(4)).is_empty());
+    assert!(fixture.step(removed_input(4)).is_empty());
     assert_eq!(fixture.replica.marks().flushed, Seq(1));
 }
 
 #[test]
 fn replica_removed_before_promise_sync_rejects_fence() {
     let epoch = LeaderEpoch(2);
-    let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
     fixture.step(Input::Fence { epoch });
     fixture.step(Input::Removed { epoch });
@@ -383,9 +383,9 @@ fn replica_removed_before_promise_sync_rejects_fence() {
 
 #[test]
 fn removed_mirror_replica_does_not_apply_uncommitted_frames() {
-    let mut origin = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
-    let mut mirror = Fixture::leading(ShardKind::Mirror, &[1, 2, 3]);
+    let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1, 2, 3]);
     mirror.mirror(origin.frames[0].clone());
     assert_eq!(applied_through(&mirror.flush_all()), None);
     let out = mirror.step(Input::Removed { epoch: LeaderEpoch(2) });
@@ -395,12 +395,12 @@ fn removed_mirror_replica_does_not_apply_uncommitted_frames() {
 
 #[test]
 fn mirror_appends_in_order_and_faults_on_divergence() {
-    let mut origin = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
     for i in 0..4 {
-        origin.step(Input::Publish(publish(i, 2, Some((7, i as i32 * 2)))));
+        origin.step(Input::Publish(build_publish(i, 2, Some((7, i as i32 * 2)))));
     }
-    let mut mirror = Fixture::leading(ShardKind::Mirror, &[1]);
+    let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     for frame in &origin.frames[..3] {
         mirror.mirror(frame.clone());
     }
@@ -409,12 +409,12 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
     assert_eq!(applied_through(&mirror.flush_all()), Some(Seq(3)));
 
     // The origin comes back with a different history from frame 4 on.
-    let mut other = Fixture::leading(ShardKind::Origin, &[1]);
-    other.flush_all();
+    let mut diverged_origin = Fixture::new_leader(ShardKind::Origin, &[1]);
+    diverged_origin.flush_all();
     for i in 0..4 {
-        other.step(Input::Publish(publish(i + 10, 1, None)));
+        diverged_origin.step(Input::Publish(build_publish(i + 10, 1, None)));
     }
-    let out = mirror.mirror(other.frames[3].clone());
+    let out = mirror.mirror(diverged_origin.frames[3].clone());
     assert!(matches!(
         out[..],
         [Effect::Fault(ReplicationError::ChainMismatch { seq: Seq(4), last: Seq(3) })]
@@ -426,18 +426,18 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
 /// later frames, which must be ignored rather than treated as a gap.
 #[test]
 fn mirror_ignores_frames_requested_in_earlier_epoch() {
-    let mut origin = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
     for i in 0..3 {
-        origin.step(Input::Publish(publish(i, 1, None)));
+        origin.step(Input::Publish(build_publish(i, 1, None)));
     }
-    let mut mirror = Fixture::leading(ShardKind::Mirror, &[1]);
+    let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     let old_epoch = mirror.replica.leader_epoch().expect("it leads");
     mirror.mirror(origin.frames[0].clone());
     mirror.step(Input::Fence { epoch: LeaderEpoch(9) });
     mirror.step(Input::Mirror { epoch: old_epoch, frame: origin.frames[1].clone() });
     mirror.step(Input::Promised { epoch: LeaderEpoch(9) });
-    mirror.step(elected(9, 1, &[1]));
+    mirror.step(elected_input(9, 1, &[1]));
     assert_eq!(mirror.replica.leader_epoch(), Some(LeaderEpoch(9)));
     assert!(mirror.step(Input::Mirror { epoch: old_epoch, frame: origin.frames[2].clone() }).is_empty());
     for frame in &origin.frames[1..] {
@@ -448,10 +448,10 @@ fn mirror_ignores_frames_requested_in_earlier_epoch() {
 
 #[test]
 fn mirror_rejects_seq_gap() {
-    let mut origin = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
-    origin.step(Input::Publish(publish(1, 1, None)));
-    let mut mirror = Fixture::leading(ShardKind::Mirror, &[1]);
+    origin.step(Input::Publish(build_publish(1, 1, None)));
+    let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     let out = mirror.mirror(origin.frames[1].clone());
     assert!(matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { .. })]));
     assert!(mirror.frames.is_empty());
@@ -459,14 +459,14 @@ fn mirror_rejects_seq_gap() {
 
 #[test]
 fn mirror_rejects_frame_without_events() {
-    let mut origin = Fixture::leading(ShardKind::Origin, &[1]);
+    let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
-    origin.step(Input::Publish(publish(1, 1, None)));
+    origin.step(Input::Publish(build_publish(1, 1, None)));
     for events in [0, 1] {
-        let mut mirror = Fixture::leading(ShardKind::Mirror, &[1]);
+        let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
         mirror.mirror(origin.frames[0].clone());
-        let fields = FrameHeader { events, ..origin.frames[1].header };
-        let frame = Frame::build(fields, origin.frames[0].header.chain, origin.frames[1].payload.clone());
+        let header = FrameHeader { events, ..origin.frames[1].header };
+        let frame = Frame::build(header, origin.frames[0].header.chain_hash, origin.frames[1].payload.clone());
         let out = mirror.mirror(frame);
         let rejected = matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { seq: Seq(2), .. })]);
         assert_eq!(rejected, events == 0, "it would end the process at each start");
@@ -475,8 +475,8 @@ fn mirror_rejects_frame_without_events() {
 
 #[test]
 fn mirror_rejects_publishes_and_frames_of_other_shards() {
-    let mut mirror = Fixture::leading(ShardKind::Mirror, &[1]);
-    assert_eq!(rejections(&mirror.step(Input::Publish(publish(1, 1, None)))), [Rejection::NotLeader]);
+    let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
+    assert_eq!(rejections(&mirror.step(Input::Publish(build_publish(1, 1, None)))), [Rejection::NotLeader]);
     let other_shard =
         ShardId { origin: Origin { region: RegionId(1), incarnation: Incarnation(2) }, no: ShardNo(3) };
     let mut origin =
@@ -484,7 +484,7 @@ fn mirror_rejects_publishes_and_frames_of_other_shards() {
     let mut out = Vec::new();
     origin.step(Input::Fence { epoch: LeaderEpoch(1) }, NOW, &mut out);
     origin.step(Input::Promised { epoch: LeaderEpoch(1) }, NOW, &mut out);
-    origin.step(elected(1, 1, &[1]), NOW, &mut out);
+    origin.step(elected_input(1, 1, &[1]), NOW, &mut out);
     let Some(Effect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
     assert!(matches!(mirror.mirror(frame)[..], [Effect::Fault(ReplicationError::OutOfOrder { .. })]));
 }
@@ -493,13 +493,13 @@ fn mirror_rejects_publishes_and_frames_of_other_shards() {
 fn damaged_replica_does_not_lead() {
     let mut fixture = Fixture::new(ShardKind::Origin);
     fixture.replica.set_doubt(Seq(4));
-    let out = fixture.lead(1, &[1]);
+    let out = fixture.make_leader(1, &[1]);
     let reports_doubt = out.iter().any(|effect| {
         matches!(effect, Effect::RespondToFence(FenceResponse::Promised { doubt_from: Some(Seq(4)), .. }))
     });
     assert!(reports_doubt, "it says so to whoever elects");
     assert!(fixture.frames.is_empty());
-    assert_eq!(rejections(&fixture.step(Input::Publish(publish(1, 1, None)))), [Rejection::Damaged]);
+    assert_eq!(rejections(&fixture.step(Input::Publish(build_publish(1, 1, None)))), [Rejection::Damaged]);
 }
 
 #[test]
@@ -511,9 +511,9 @@ fn clears_doubt_of_shard_that_never_had_a_leader() {
     ] {
         let mut fixture = Fixture::new(kind);
         if stored_frames > 0 {
-            let mut old = Fixture::leading(ShardKind::Origin, &[1]);
-            old.flush_all();
-            fixture.replica.replay(&old.frames[0]).unwrap();
+            let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
+            old_leader.flush_all();
+            fixture.replica.replay(&old_leader.frames[0]).unwrap();
         }
         fixture.replica.set_doubt(Seq(stored_frames + 1));
         let out = fixture.step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led });
@@ -523,7 +523,7 @@ fn clears_doubt_of_shard_that_never_had_a_leader() {
             should_lead,
             "clearing the doubt is persisted, as the volume is still damaged"
         );
-        fixture.lead(2, &[1]);
+        fixture.make_leader(2, &[1]);
         assert_eq!(
             fixture.replica.leader_epoch().is_some(),
             should_lead,
@@ -538,17 +538,17 @@ fn clears_doubt_of_shard_that_never_had_a_leader() {
 
 #[test]
 fn hlc_increases_when_new_leader_clock_is_behind() {
-    let mut old = Fixture::leading(ShardKind::Origin, &[1]);
-    old.flush_all();
-    old.step(Input::Publish(publish(1, 1, None)));
-    let mut next = Fixture::new(ShardKind::Origin);
-    for frame in &old.frames {
-        next.replica.replay(frame).unwrap();
+    let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
+    old_leader.flush_all();
+    old_leader.step(Input::Publish(build_publish(1, 1, None)));
+    let mut new_leader = Fixture::new(ShardKind::Origin);
+    for frame in &old_leader.frames {
+        new_leader.replica.replay(frame).unwrap();
     }
     let mut out = Vec::new();
-    next.replica.step(Input::Fence { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
-    next.replica.step(Input::Promised { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
-    next.replica.step(elected(2, 1, &[1]), Timestamp(5), &mut out);
+    new_leader.replica.step(Input::Fence { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
+    new_leader.replica.step(Input::Promised { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
+    new_leader.replica.step(elected_input(2, 1, &[1]), Timestamp(5), &mut out);
     let Some(Effect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
-    assert!(frame.header.hlc > old.frames[1].header.hlc);
+    assert!(frame.header.hlc > old_leader.frames[1].header.hlc);
 }

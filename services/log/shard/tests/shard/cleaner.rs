@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, local_shard, partition_in, publish, runtime};
+use crate::node::{LOCAL_ORIGIN, SimNode, NodeProcess, STREAM, local_shard, partition_in_shard, build_publish, runtime};
 use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_shard::{Ack, CleanerConfig, DiskFullPolicy, LaneRetention, Publish, RetentionLookup};
 use meridian_storage::index::MemoryKeyValue;
 use meridian_storage::{Disk, Frame, FrameKind};
 use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq, Timestamp};
 
-const BATCHES: i32 = 300;
+const BATCH_COUNT: i32 = 300;
 const FAST_CLEANER: CleanerConfig = CleanerConfig {
     interval: Duration::from_millis(10),
     max_dead_age: Duration::ZERO,
-    grace: Duration::from_millis(10),
+    removal_grace_period: Duration::from_millis(10),
 };
 
 fn lane() -> Lane {
-    Lane { stream: STREAM, partition: partition_in(0), origin: LOCAL_ORIGIN }
+    Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN }
 }
 
 /// Returns a retention that keeps the newest `bytes` of each lane.
@@ -28,7 +28,7 @@ fn retain_bytes(bytes: u64) -> RetentionLookup {
     Arc::new(move |_| Some(LaneRetention { retained_bytes: Some(bytes), ..LaneRetention::default() }))
 }
 
-async fn clean_until(process: &Process, retention: RetentionLookup, is_done: impl Fn(&Process) -> bool) {
+async fn clean_until(process: &NodeProcess, retention: RetentionLookup, is_done: impl Fn(&NodeProcess) -> bool) {
     let host = process.host.clone();
     let cleaner = tokio::spawn(async move {
         host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
@@ -45,47 +45,47 @@ async fn clean_until(process: &Process, retention: RetentionLookup, is_done: imp
 }
 
 /// Returns the lane's start offset, end offset and frames.
-fn retained(process: &Process) -> (Offset, Offset, Vec<Frame>) {
+fn retained_lane_contents(process: &NodeProcess) -> (Offset, Offset, Vec<Frame>) {
     let reader = process.host.reader();
     let state = reader.lane(lane()).expect("an index").expect("a lane");
-    let (mut frames, mut next): (Vec<Frame>, _) = (Vec::new(), state.start);
-    while next < state.end {
-        frames.extend(reader.lane_frames(lane(), next, 1 << 20).expect("readable").frames);
-        next = frames.last().expect("a frame").header.next_offset();
+    let (mut frames, mut next_offset): (Vec<Frame>, _) = (Vec::new(), state.start);
+    while next_offset < state.end {
+        frames.extend(reader.lane_frames(lane(), next_offset, 1 << 20).expect("readable").frames);
+        next_offset = frames.last().expect("a frame").header.next_offset();
     }
     (state.start, state.end, frames)
 }
 
 /// Returns whether the process has all the given frames. It may have more, because expired frames are mirrored too
 /// until their file is compacted.
-fn contains_all(process: &Process, (start, end, frames): &(Offset, Offset, Vec<Frame>)) -> bool {
-    let actual = retained(process);
+fn contains_all(process: &NodeProcess, (start, end, frames): &(Offset, Offset, Vec<Frame>)) -> bool {
+    let actual = retained_lane_contents(process);
     actual.0 <= *start && actual.1 == *end && actual.2.ends_with(frames)
 }
 
 /// Returns whether all frames before the lane's start are dropped, so that a mirror cannot receive them.
-fn is_all_dropped(process: &Process) -> bool {
-    let dropped = process.index.dropped(local_shard(0), Seq(1)).expect("an index");
-    let first = retained(process).2.first().map(|frame| frame.header.seq);
-    dropped.map(|(_, last, _)| last.next()) == first
+fn is_all_dropped(process: &NodeProcess) -> bool {
+    let dropped = process.index.dropped_range(local_shard(0), Seq(1)).expect("an index");
+    let first_retained_seq = retained_lane_contents(process).2.first().map(|frame| frame.header.seq);
+    dropped.map(|(_, last_seq, _)| last_seq.next()) == first_retained_seq
 }
 
 /// Sends all missing frames from one process to its mirror, as a link does.
-async fn catch_up_mirror(from: &Process, to: &Process) {
+async fn catch_up_mirror(source: &NodeProcess, mirror: &NodeProcess) {
     let shard = local_shard(0);
-    let mirror_shard = to.host.get_or_open(shard).expect("a copy");
-    let mut watch = mirror_shard.watch();
+    let mirror_shard = mirror.host.get_or_open(shard).expect("a copy");
+    let mut watch = mirror_shard.watch_progress();
     watch.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
-    let end = from.host.get(shard).expect("open").progress().applied;
+    let end = source.host.get(shard).expect("open").progress().applied;
     loop {
         let progress = mirror_shard.progress();
         if progress.applied >= end {
             return;
         }
-        let frames = from.host.reader().frames(shard, progress.appended.next(), 20_000).expect("readable");
-        let last = frames.last().expect("a frame").header.last_seq();
+        let frames = source.host.reader().frames(shard, progress.appended.next(), 20_000).expect("readable");
+        let last_seq = frames.last().expect("a frame").header.last_seq();
         assert!(mirror_shard.mirror(progress.leader_epoch.expect("it leads"), frames).await);
-        let applied = watch.wait_for(|progress| progress.applied >= last);
+        let applied = watch.wait_for(|progress| progress.applied >= last_seq);
         tokio::time::timeout(Duration::from_secs(20), applied)
             .await
             .expect("the mirror should apply the frames")
@@ -95,25 +95,25 @@ async fn catch_up_mirror(from: &Process, to: &Process) {
 
 #[test]
 fn reclaims_expired_events_and_mirrors_skip_them() {
-    let mut machine = Machine::new(1);
-    let mut remote = Machine::new(2);
-    remote.local_origin = Origin::first(RegionId(2));
+    let mut machine = SimNode::new(1);
+    let mut remote_machine = SimNode::new(2);
+    remote_machine.local_origin = Origin::first(RegionId(2));
     let shared_runtime = runtime();
     let (process, mirror_process, expected) = shared_runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
-        for batch_index in 0..BATCHES {
-            shard.publish(publish(partition_in(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
+        for batch_index in 0..BATCH_COUNT {
+            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
         }
         let initial_bytes = process.host.stored_bytes();
         let is_done =
-            |process: &Process| process.host.stored_bytes() < initial_bytes / 4 && is_all_dropped(process);
+            |process: &NodeProcess| process.host.stored_bytes() < initial_bytes / 4 && is_all_dropped(process);
         clean_until(&process, retain_bytes(20_000), is_done).await;
-        let expected = retained(&process);
+        let expected = retained_lane_contents(&process);
         assert!(
-            expected.0 > Offset::ZERO && expected.1 == Offset(2 * BATCHES as u64),
+            expected.0 > Offset::ZERO && expected.1 == Offset(2 * BATCH_COUNT as u64),
             "{:?}",
             (expected.0, expected.1)
         );
@@ -122,15 +122,15 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
         let cached = process.host.reader().cached_lane(local_shard(0), lane(), Offset::ZERO, 1 << 20);
         assert!(cached.is_none(), "what went is served from memory");
 
-        let mirror_process = remote.start().expect("the disk should work");
+        let mirror_process = remote_machine.start().expect("the disk should work");
         catch_up_mirror(&process, &mirror_process).await;
         assert!(contains_all(&mirror_process, &expected), "the copy holds the same");
         // Publishing and mirroring continue normally.
-        for batch_index in BATCHES..BATCHES + 5 {
-            shard.publish(publish(partition_in(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+        for batch_index in BATCH_COUNT..BATCH_COUNT + 5 {
+            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
         }
         catch_up_mirror(&process, &mirror_process).await;
-        let expected = retained(&process);
+        let expected = retained_lane_contents(&process);
         assert!(contains_all(&mirror_process, &expected), "the mirror continues");
         process.host.flush_index().await;
         mirror_process.host.flush_index().await;
@@ -138,10 +138,10 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
     });
     drop(shared_runtime);
     machine.shut_down(process);
-    remote.shut_down(mirror_process);
+    remote_machine.shut_down(mirror_process);
 
     for is_index_lost in [false, true] {
-        for machine in [&mut machine, &mut remote] {
+        for machine in [&mut machine, &mut remote_machine] {
             if is_index_lost {
                 machine.kv = Arc::new(MemoryKeyValue::new());
             }
@@ -149,7 +149,7 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
             let process = runtime.block_on(async {
                 let process = machine.start().expect("the disk should work");
                 assert!(process.wait_ready().await);
-                let mut watch = process.host.get(local_shard(0)).expect("open").watch();
+                let mut watch = process.host.get(local_shard(0)).expect("open").watch_progress();
                 let fully_applied = watch.wait_for(|progress| {
                     progress.leader_epoch.is_some() && progress.applied == progress.appended
                 });
@@ -171,45 +171,45 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
 #[test]
 fn detects_retry_after_its_events_are_deleted() {
     const SENT_BATCHES: i32 = 80;
-    async fn retry(process: &Process) -> Ack {
+    async fn publish_last_batch(process: &NodeProcess) -> Ack {
         let shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
-        shard.publish(publish(partition_in(0), (SENT_BATCHES - 1) * 2, 2, 1_000)).await.expect("an ack")
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
+        shard.publish(build_publish(partition_in_shard(0), (SENT_BATCHES - 1) * 2, 2, 1_000)).await.expect("an ack")
     }
-    let mut machine = Machine::new(5);
-    let mut remote = Machine::new(6);
-    remote.local_origin = Origin::first(RegionId(2));
+    let mut machine = SimNode::new(5);
+    let mut remote_machine = SimNode::new(6);
+    remote_machine.local_origin = Origin::first(RegionId(2));
     let shared_runtime = runtime();
-    let (process, mirror_process, first) = shared_runtime.block_on(async {
+    let (process, mirror_process, original_ack) = shared_runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         for batch_index in 0..SENT_BATCHES - 1 {
-            shard.publish(publish(partition_in(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
         }
-        let first = retry(&process).await;
-        assert!(!first.duplicate);
+        let original_ack = publish_last_batch(&process).await;
+        assert!(!original_ack.is_duplicate);
         let is_deleted =
-            |process: &Process| process.index.dropped(local_shard(0), first.seq).expect("an index").is_some();
+            |process: &NodeProcess| process.index.dropped_range(local_shard(0), original_ack.seq).expect("an index").is_some();
         clean_until(&process, retain_bytes(0), is_deleted).await;
-        let mirror_process = remote.start().expect("the disk should work");
+        let mirror_process = remote_machine.start().expect("the disk should work");
         catch_up_mirror(&process, &mirror_process).await;
         process.host.flush_index().await;
         mirror_process.host.flush_index().await;
-        (process, mirror_process, first)
+        (process, mirror_process, original_ack)
     });
     drop(shared_runtime);
     machine.shut_down(process);
-    remote.shut_down(mirror_process);
+    remote_machine.shut_down(mirror_process);
     machine.kv = Arc::new(MemoryKeyValue::new());
-    remote.local_origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
-    for machine in [&mut machine, &mut remote] {
+    remote_machine.local_origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
+    for machine in [&mut machine, &mut remote_machine] {
         let runtime = runtime();
         let process = runtime.block_on(async {
             let process = machine.start().expect("the disk should work");
             assert!(process.wait_ready().await);
-            assert_eq!(retry(&process).await, Ack { duplicate: true, ..first });
+            assert_eq!(publish_last_batch(&process).await, Ack { is_duplicate: true, ..original_ack });
             process
         });
         drop(runtime);
@@ -219,27 +219,27 @@ fn detects_retry_after_its_events_are_deleted() {
 
 #[test]
 fn shorter_retention_applies_immediately_despite_future_timestamps() {
-    let mut machine = Machine::new(4);
+    let mut machine = SimNode::new(4);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         let mut batch = BatchBuilder::new(Codec::None);
         let event = Event { timestamp: Timestamp(3_786_912_000_000), ..Event::default() };
         [&event, &event].into_iter().for_each(|event| batch.push(event).expect("a small event"));
         let batch = batch.build().expect("a small batch");
-        let future_publish = Publish { batch, producer: None, ..publish(partition_in(0), 0, 2, 0) };
+        let future_publish = Publish { batch, producer: None, ..build_publish(partition_in_shard(0), 0, 2, 0) };
         shard.publish(future_publish).await.expect("an ack");
-        let lookups = Arc::new(AtomicU32::new(0));
-        let counter = lookups.clone();
+        let lookup_count = Arc::new(AtomicU32::new(0));
+        let counter = lookup_count.clone();
         let shrinking_retention: RetentionLookup = Arc::new(move |_| {
-            let age = if counter.fetch_add(1, Ordering::Relaxed) < 5 { 3_600 } else { 0 };
-            Some(LaneRetention { max_age: Some(Duration::from_secs(age)), ..LaneRetention::default() })
+            let max_age_secs = if counter.fetch_add(1, Ordering::Relaxed) < 5 { 3_600 } else { 0 };
+            Some(LaneRetention { max_age: Some(Duration::from_secs(max_age_secs)), ..LaneRetention::default() })
         });
-        clean_until(&process, shrinking_retention, |process| retained(process).0 == Offset(2)).await;
-        assert!(lookups.load(Ordering::Relaxed) > 5);
+        clean_until(&process, shrinking_retention, |process| retained_lane_contents(process).0 == Offset(2)).await;
+        assert!(lookup_count.load(Ordering::Relaxed) > 5);
         process
     });
     drop(runtime);
@@ -248,27 +248,27 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
 
 #[test]
 fn deleted_stream_leaves_no_events_on_disk() {
-    let mut machine = Machine::new(3);
+    let mut machine = SimNode::new(3);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         for batch_index in 0..20 {
-            shard.publish(publish(partition_in(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
+            shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
         }
-        let deleted: RetentionLookup =
+        let deleted_retention: RetentionLookup =
             Arc::new(|_| Some(LaneRetention { is_deleted: true, ..LaneRetention::default() }));
         let disk = machine.disk.clone();
         let has_events = move |name: String| {
             disk.contents(&name).is_some_and(|bytes| bytes.windows(200).any(|part| part == [b'.'; 200]))
         };
         let disk = machine.disk.clone();
-        let is_deleted = move |_: &Process| !disk.list().expect("list files").into_iter().any(&has_events);
+        let is_deleted = move |_: &NodeProcess| !disk.list().expect("list files").into_iter().any(&has_events);
         let host = process.host.clone();
         assert!(!is_deleted(&process), "the events are on the disk");
-        clean_until(&process, deleted, is_deleted).await;
+        clean_until(&process, deleted_retention, is_deleted).await;
         assert_eq!(host.reader().lane(lane()).expect("an index").map(|lane| lane.start), Some(Offset(40)));
         let reader = host.reader();
         let frames = reader.frames(local_shard(0), Seq(1), 1 << 20).expect("readable");

@@ -14,7 +14,7 @@ use meridian_storage::disk::{DiskObserver, ObservedDisk};
 use meridian_storage::index::{Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    Chain, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk, Volume, VolumeConfig,
+    ChainHash, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk, Volume, VolumeConfig,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId,
@@ -23,8 +23,8 @@ use meridian_types::{
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-const SHARDS: u16 = 16;
-const CONFIG: VolumeConfig =
+const SHARD_COUNT: u16 = 16;
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 1 << 20, max_round_bytes: 128 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// Counts the bytes read from the disk, and can make file opens fail.
@@ -49,13 +49,13 @@ impl DiskObserver for ReadCounter {
 /// A node's volume and index, with a record of the frames written to them.
 struct Fixture {
     disk: SimDisk,
-    reads: Arc<ReadCounter>,
+    read_counter: Arc<ReadCounter>,
     volume: Volume,
     index: Arc<Index>,
     rng: Rng,
-    chains: BTreeMap<ShardId, (Seq, Chain)>,
-    ends: BTreeMap<Lane, Offset>,
-    stored: BTreeMap<Lane, Vec<(Frame, FrameLocation)>>,
+    shard_tips: BTreeMap<ShardId, (Seq, ChainHash)>,
+    lane_end_offsets: BTreeMap<Lane, Offset>,
+    stored_frames: BTreeMap<Lane, Vec<(Frame, FrameLocation)>>,
 }
 
 impl Fixture {
@@ -63,13 +63,13 @@ impl Fixture {
         let disk = SimDisk::new(seed);
         DiskIdentity::format_with(&disk, ClusterUuid::default(), NodeId(1), DiskUuid::default(), [7; 16])
             .unwrap();
-        let reads = Arc::new(ReadCounter::default());
-        let watched = ObservedDisk::new(Arc::new(disk.clone()), reads.clone());
-        let (volume, _) = Volume::open(Arc::new(watched), CONFIG, &|_| Seq::ZERO).unwrap();
+        let read_counter = Arc::new(ReadCounter::default());
+        let observed_disk = ObservedDisk::new(Arc::new(disk.clone()), read_counter.clone());
+        let (volume, _) = Volume::open(Arc::new(observed_disk), VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
         let index = Arc::new(Index::open(Arc::new(MemoryKeyValue::new())).unwrap());
         let rng = Rng::seed_from_u64(seed);
-        let (chains, ends, stored) = Default::default();
-        Self { disk, reads, volume, index, rng, chains, ends, stored }
+        let (shard_tips, lane_end_offsets, stored_frames) = Default::default();
+        Self { disk, read_counter, volume, index, rng, shard_tips, lane_end_offsets, stored_frames }
     }
 
     fn reader(&self) -> Reader {
@@ -77,37 +77,37 @@ impl Fixture {
     }
 
     /// Writes frames to random partitions of two streams and two origins, several in each write round.
-    fn write(&mut self, frames: usize, partitions: u32, bytes: usize) {
-        let mut remaining = frames;
-        while remaining > 0 {
-            let count = self.rng.random_range(1..=40).min(remaining);
-            remaining -= count;
-            let frames: Vec<Frame> = (0..count).map(|_| self.frame(partitions, bytes)).collect();
+    fn write_random_frames(&mut self, frames: usize, partitions: u32, bytes: usize) {
+        let mut remaining_frames = frames;
+        while remaining_frames > 0 {
+            let count = self.rng.random_range(1..=40).min(remaining_frames);
+            remaining_frames -= count;
+            let frames: Vec<Frame> = (0..count).map(|_| self.random_frame(partitions, bytes)).collect();
             let entries: Vec<Entry> = frames.iter().cloned().map(Entry::Frame).collect();
-            let places = self.volume.write_round(&entries).unwrap();
-            let mut runs: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
-            for (frame, place) in frames.into_iter().zip(places.into_iter().flatten()) {
-                runs.entry(frame.header.shard_id()).or_default().push(frame_effects(&frame, place));
-                self.stored.entry(frame.header.lane()).or_default().push((frame, place));
+            let locations = self.volume.write_round(&entries).unwrap();
+            let mut effects_by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
+            for (frame, location) in frames.into_iter().zip(locations.into_iter().flatten()) {
+                effects_by_shard.entry(frame.header.shard_id()).or_default().push(frame_effects(&frame, location));
+                self.stored_frames.entry(frame.header.lane()).or_default().push((frame, location));
             }
-            for (shard, run) in runs {
+            for (shard, run) in effects_by_shard {
                 self.index.apply(shard, &run).unwrap();
             }
         }
     }
 
-    fn frame(&mut self, partitions: u32, bytes: usize) -> Frame {
+    fn random_frame(&mut self, partitions: u32, bytes: usize) -> Frame {
         let origin = Origin::first(RegionId(self.rng.random_range(1..=2)));
         let (stream, partition) =
             (StreamId(self.rng.random_range(1..=2)), Partition(self.rng.random_range(0..partitions)));
-        let shard = ShardId { origin, no: shard_of(stream, partition, SHARDS) };
-        let (seq, chain) = self.chains.get(&shard).copied().unwrap_or((Seq::ZERO, Chain::GENESIS));
-        let end = self.ends.entry(Lane { stream, partition, origin }).or_default();
+        let shard = ShardId { origin, no: shard_of(stream, partition, SHARD_COUNT) };
+        let (seq, chain) = self.shard_tips.get(&shard).copied().unwrap_or((Seq::ZERO, ChainHash::GENESIS));
+        let end = self.lane_end_offsets.entry(Lane { stream, partition, origin }).or_default();
         let base_offset = *end;
         let events = self.rng.random_range(1..=9);
         *end = base_offset.plus(u64::from(events));
         let payload = vec![self.rng.random::<u8>(); self.rng.random_range(0..=2 * bytes)];
-        let fields = FrameHeader {
+        let header = FrameHeader {
             kind: FrameKind::Events,
             origin,
             shard: shard.no,
@@ -121,43 +121,43 @@ impl Fixture {
             events,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
-        let frame = Frame::build(fields, chain, Bytes::from(payload));
-        self.chains.insert(shard, (frame.header.seq, frame.header.chain));
+        let frame = Frame::build(header, chain, Bytes::from(payload));
+        self.shard_tips.insert(shard, (frame.header.seq, frame.header.chain_hash));
         frame
     }
 
     fn full_ranges(&self) -> Vec<LaneRange> {
         let (start, end) = (Offset::ZERO, Offset(u64::MAX));
         let full_range = |lane: &Lane| LaneRange { lane: *lane, start, end, batches_only: false };
-        self.stored.keys().map(full_range).collect()
+        self.stored_frames.keys().map(full_range).collect()
     }
 
     /// Returns the digests, and the number of bytes read from the disk.
-    fn digests(&self, ranges: &[LaneRange]) -> (Vec<LaneDigest>, u64) {
-        let before = self.reads.bytes.load(Ordering::Relaxed);
+    fn run_digests(&self, ranges: &[LaneRange]) -> (Vec<LaneDigest>, u64) {
+        let initial_bytes_read = self.read_counter.bytes.load(Ordering::Relaxed);
         let mut pass = DigestPass::new(self.reader(), ranges);
         while pass.step() {}
         let progress = pass.progress();
         let digests: Vec<LaneDigest> = pass.finish().into_iter().map(|digest| digest.unwrap()).collect();
         let sum = |field: fn(&LaneDigest) -> u64| digests.iter().map(field).sum::<u64>();
         assert_eq!(progress, DigestTotals { events: sum(|d| d.events), bytes: sum(|d| d.bytes) });
-        (digests, self.reads.bytes.load(Ordering::Relaxed) - before)
+        (digests, self.read_counter.bytes.load(Ordering::Relaxed) - initial_bytes_read)
     }
 
     /// Computes the reference digest over the frames whose first offset is in the range, up to the first damaged one.
-    fn expected(&self, range: &LaneRange, damaged: Option<FrameLocation>) -> (LaneDigest, Option<Offset>) {
+    fn expected_digest(&self, range: &LaneRange, damaged: Option<FrameLocation>) -> (LaneDigest, Option<Offset>) {
         let mut hasher = blake3::Hasher::new();
         let mut digest = LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
         let mut damaged_at = None;
-        for (frame, place) in self.stored.get(&range.lane).into_iter().flatten() {
-            let base = frame.header.base_offset;
-            if !(range.start..range.end).contains(&base) {
+        for (frame, location) in self.stored_frames.get(&range.lane).into_iter().flatten() {
+            let base_offset = frame.header.base_offset;
+            if !(range.start..range.end).contains(&base_offset) {
                 continue;
             }
-            if damaged == Some(*place) {
-                damaged_at = Some(base);
+            if damaged == Some(*location) {
+                damaged_at = Some(base_offset);
                 break;
             }
             if range.batches_only {
@@ -179,7 +179,7 @@ fn each_digest_covers_only_its_own_frames() {
     for seed in 0..20 {
         let mut fixture = Fixture::new(seed);
         let bytes = [10, 500, 9_000][seed as usize % 3];
-        fixture.write(400, 1 + seed as u32, bytes);
+        fixture.write_random_frames(400, 1 + seed as u32, bytes);
         let mut ranges = fixture.full_ranges();
         // Use partial ranges for some lanes, and add a lane that has no data.
         for range in &mut ranges {
@@ -196,20 +196,20 @@ fn each_digest_covers_only_its_own_frames() {
             end: Offset(5),
             batches_only: false,
         });
-        let (digests, _) = fixture.digests(&ranges);
+        let (digests, _) = fixture.run_digests(&ranges);
         for (range, digest) in ranges.iter().zip(&digests) {
-            assert_eq!(*digest, fixture.expected(range, None).0, "seed {seed}: {range:?}");
+            assert_eq!(*digest, fixture.expected_digest(range, None).0, "seed {seed}: {range:?}");
         }
 
         // A corrupted byte damages its own lane and no other.
         let lane = ranges[fixture.rng.random_range(0..ranges.len() - 1)].lane;
-        let frames = &fixture.stored[&lane];
-        let (_, place) = frames[seed as usize % frames.len()];
-        assert!(fixture.disk.flip_bits(&file_name(place.file), place.offset + u64::from(place.len) / 2, 4));
+        let frames = &fixture.stored_frames[&lane];
+        let (_, location) = frames[seed as usize % frames.len()];
+        assert!(fixture.disk.flip_bits(&file_name(location.file_number), location.byte_offset + u64::from(location.len) / 2, 4));
         let ranges = fixture.full_ranges();
-        for (range, mut digest) in ranges.iter().zip(fixture.digests(&ranges).0) {
-            let (expected, damaged_at) = fixture.expected(range, Some(place));
-            assert_eq!(digest.damaged.take().map(|(at, _)| at), damaged_at, "seed {seed}: {range:?}");
+        for (range, mut digest) in ranges.iter().zip(fixture.run_digests(&ranges).0) {
+            let (expected, damaged_at) = fixture.expected_digest(range, Some(location));
+            assert_eq!(digest.damaged.take().map(|(damaged_offset, _)| damaged_offset), damaged_at, "seed {seed}: {range:?}");
             assert_eq!(digest, expected, "seed {seed}: {range:?}");
         }
     }
@@ -218,16 +218,16 @@ fn each_digest_covers_only_its_own_frames() {
 #[test]
 fn transient_read_error_is_not_reported_as_damage() {
     let mut fixture = Fixture::new(5);
-    fixture.write(60, 4, 100);
+    fixture.write_random_frames(60, 4, 100);
     let (reader, ranges) = (fixture.reader(), fixture.full_ranges());
-    fixture.reads.fail_opens.store(true, Ordering::Relaxed);
+    fixture.read_counter.fail_opens.store(true, Ordering::Relaxed);
     let mut pass = DigestPass::new(reader.clone(), &ranges);
     while pass.step() {}
     let digests = pass.finish();
     assert!(digests.iter().all(|digest| digest.as_ref().is_err_and(ReadError::is_transient)), "{digests:?}");
-    assert_eq!(reader.quarantine().first_per_shard(), [], "nothing is to be repaired");
-    fixture.reads.fail_opens.store(false, Ordering::Relaxed);
-    assert!(fixture.digests(&ranges).0.iter().all(|digest| digest.damaged.is_none()));
+    assert_eq!(reader.quarantine().first_damaged_per_shard(), [], "nothing is to be repaired");
+    fixture.read_counter.fail_opens.store(false, Ordering::Relaxed);
+    assert!(fixture.run_digests(&ranges).0.iter().all(|digest| digest.damaged.is_none()));
 }
 
 #[test]
@@ -236,8 +236,8 @@ fn reads_disk_once_for_any_partition_count() {
         let mut fixture = Fixture::new(7);
         let mut reads = Vec::new();
         for frames in [2_000, 18_000] {
-            fixture.write(frames, partitions, 150);
-            let (digests, bytes_read) = fixture.digests(&fixture.full_ranges());
+            fixture.write_random_frames(frames, partitions, 150);
+            let (digests, bytes_read) = fixture.run_digests(&fixture.full_ranges());
             let stored_bytes: u64 = digests.iter().map(|digest| digest.bytes).sum();
             // Allow twice the stored bytes, because write rounds have headers and are padded to whole blocks.
             assert!(
@@ -257,7 +257,7 @@ fn reads_disk_once_for_any_partition_count() {
 #[test]
 fn dropping_the_future_stops_the_digest() {
     let mut fixture = Fixture::new(3);
-    fixture.write(4_000, 8, 1_000);
+    fixture.write_random_frames(4_000, 8, 1_000);
     let (reader, ranges) = (fixture.reader(), fixture.full_ranges());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let (progress_tx, progress_rx) = mpsc::channel();
@@ -267,16 +267,16 @@ fn dropping_the_future_stops_the_digest() {
         // Block until the sender is dropped.
         let _ = resume_rx.recv();
     };
-    let mut digests = Box::pin(reader.digests(ranges, DigestPriority::Background, on_progress));
+    let mut digests = Box::pin(reader.compute_digests(ranges, DigestPriority::Background, on_progress));
     runtime.block_on(async {
         // After the first poll, the digest runs without being polled again.
         assert!(futures::poll!(&mut digests).is_pending());
     });
-    let first = progress_rx.recv().unwrap();
+    let first_progress = progress_rx.recv().unwrap();
     drop(digests);
     drop(resume_tx);
     assert!(progress_rx.recv().is_err(), "it ends with the extent that it was at");
     let total_bytes: u64 =
-        fixture.stored.values().flatten().map(|(frame, _)| frame.encoded_len() as u64).sum();
-    assert!(first.bytes * 4 < total_bytes, "{first:?} of {total_bytes} bytes");
+        fixture.stored_frames.values().flatten().map(|(frame, _)| frame.encoded_len() as u64).sum();
+    assert!(first_progress.bytes * 4 < total_bytes, "{first_progress:?} of {total_bytes} bytes");
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, partition_in, publish, runtime};
+use crate::node::{LOCAL_ORIGIN, SimNode, NodeProcess, STREAM, partition_in_shard, build_publish, runtime};
 use meridian_shard::{CleanerConfig, DiskFullPolicy, EarlyDrop, LaneRetention, Publish, RetentionLookup};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
@@ -14,30 +14,30 @@ const FILE: u64 = 64 << 10;
 /// free.
 const RESERVE_BYTES: u64 = 4 * FILE;
 /// A stream without a retention limit.
-const ARCHIVE: StreamId = StreamId(2);
+const ARCHIVE_STREAM: StreamId = StreamId(2);
 const FAST_CLEANER: CleanerConfig = CleanerConfig {
     interval: Duration::from_millis(10),
     max_dead_age: Duration::from_secs(3600),
-    grace: Duration::from_millis(10),
+    removal_grace_period: Duration::from_millis(10),
 };
-const TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn lane(stream: StreamId, partition: Partition) -> Lane {
     Lane { stream, partition, origin: LOCAL_ORIGIN }
 }
 
 /// Returns a lane's start and end offsets.
-fn lane_bounds(process: &Process, lane: Lane) -> (Offset, Offset) {
+fn lane_bounds(process: &NodeProcess, lane: Lane) -> (Offset, Offset) {
     let state = process.host.reader().lane(lane).expect("an index").expect("a lane");
     (state.start, state.end)
 }
 
 /// Publishes a two-event batch to a lane, and waits until it is stored.
-async fn store(process: &Process, lane: Lane, batch_index: i32) {
+async fn publish_and_wait(process: &NodeProcess, lane: Lane, batch_index: i32) {
     let shard =
         process.host.local_shard(lane.stream, lane.partition).expect("the local shard should be open");
-    let batch = Publish { stream: lane.stream, ..publish(lane.partition, batch_index * 2, 2, 1_000) };
-    tokio::time::timeout(TIMEOUT, shard.publish(batch)).await.expect("in time").expect("an ack");
+    let batch = Publish { stream: lane.stream, ..build_publish(lane.partition, batch_index * 2, 2, 1_000) };
+    tokio::time::timeout(WAIT_TIMEOUT, shard.publish(batch)).await.expect("in time").expect("an ack");
 }
 
 async fn wait_until(description: &str, condition: impl Fn() -> bool) {
@@ -46,18 +46,18 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, poll)
+    tokio::time::timeout(WAIT_TIMEOUT, poll)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
 /// Publishes until the disk is full, and returns the number of batches.
-async fn fill_disk(process: &Process, lane: Lane) -> i32 {
+async fn fill_disk(process: &NodeProcess, lane: Lane) -> i32 {
     let mut batch_index = 0;
     while !process.host.is_full() {
         // A publish waits if there is no space. It may be stored later, and its retry is then a duplicate.
         tokio::select! {
-            () = store(process, lane, batch_index) => batch_index += 1,
+            () = publish_and_wait(process, lane, batch_index) => batch_index += 1,
             () = wait_until("it is full", || process.host.is_full()) => {}
         }
     }
@@ -72,56 +72,56 @@ fn one_year_retention() -> RetentionLookup {
     })
 }
 
-fn start(machine: &mut Machine, capacity: u64) -> Process {
+fn start_with_capacity(machine: &mut SimNode, capacity_bytes: u64) -> NodeProcess {
     machine.reserve_bytes = RESERVE_BYTES;
-    machine.disk.set_capacity(capacity);
+    machine.disk.set_capacity(capacity_bytes);
     machine.start().expect("the disk should work")
 }
 
 #[test]
 fn drops_oldest_events_but_not_from_streams_without_retention() {
-    const BATCHES: i32 = 300;
-    let mut machine = Machine::new(21);
+    const BATCH_COUNT: i32 = 300;
+    let mut machine = SimNode::new(21);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = start(&mut machine, 20 * FILE);
+        let process = start_with_capacity(&mut machine, 20 * FILE);
         assert!(process.wait_ready().await);
-        let (host, early_count) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
+        let (host, early_dropped_events) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
         let cleaner = tokio::spawn({
-            let early_count = early_count.clone();
+            let early_dropped_events = early_dropped_events.clone();
             let on_report = move |report: meridian_shard::CleanupReport| {
                 assert!(
                     report
                         .early_drops
                         .iter()
-                        .all(|deleted| deleted.lane.stream == STREAM && deleted.oldest <= deleted.newest)
+                        .all(|deleted| deleted.lane.stream == STREAM && deleted.first_received_at <= deleted.last_received_at)
                 );
-                early_count
+                early_dropped_events
                     .fetch_add(report.early_drops.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
             };
             let policy = DiskFullPolicy::DropOldest(Arc::new(|_| None));
             async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, on_report).await }
         });
-        let lanes = [0, 1].map(|shard| lane(STREAM, partition_in(shard)));
-        let archive = lane(ARCHIVE, partition_in(0));
-        for batch_index in 0..BATCHES {
+        let lanes = [0, 1].map(|shard| lane(STREAM, partition_in_shard(shard)));
+        let archive_lane = lane(ARCHIVE_STREAM, partition_in_shard(0));
+        for batch_index in 0..BATCH_COUNT {
             // Wait for space before publishing, as the gateway does.
             wait_until("there is room", || !process.host.is_full()).await;
             for lane in lanes {
-                store(&process, lane, batch_index).await;
+                publish_and_wait(&process, lane, batch_index).await;
             }
             if batch_index % 10 == 0 {
-                store(&process, archive, batch_index / 10).await;
+                publish_and_wait(&process, archive_lane, batch_index / 10).await;
             }
         }
         let deleted = || lanes.map(|lane| lane_bounds(&process, lane).0.0).iter().sum::<u64>();
-        wait_until("all that went is counted", || early_count.load(Ordering::Relaxed) == deleted()).await;
+        wait_until("all that went is counted", || early_dropped_events.load(Ordering::Relaxed) == deleted()).await;
         cleaner.abort();
-        assert_eq!(lane_bounds(&process, archive), (Offset::ZERO, Offset(BATCHES as u64 / 5)));
+        assert_eq!(lane_bounds(&process, archive_lane), (Offset::ZERO, Offset(BATCH_COUNT as u64 / 5)));
         let [(first_start, end), (second_start, _)] = lanes.map(|lane| lane_bounds(&process, lane));
-        assert_eq!(end, Offset(2 * BATCHES as u64), "all were taken");
+        assert_eq!(end, Offset(2 * BATCH_COUNT as u64), "all were taken");
         assert!(
-            first_start > Offset(BATCHES as u64 / 2) && first_start < end,
+            first_start > Offset(BATCH_COUNT as u64 / 2) && first_start < end,
             "twice as much came as there is room for: {first_start}"
         );
         assert!(
@@ -136,27 +136,27 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
 
 #[test]
 fn does_not_drop_unmirrored_events_early() {
-    let mut machine = Machine::new(22);
+    let mut machine = SimNode::new(22);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = start(&mut machine, 24 * FILE);
+        let process = start_with_capacity(&mut machine, 24 * FILE);
         assert!(process.wait_ready().await);
-        let (host, mirrored) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
+        let (host, mirrored_seq) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
         let cleaner = tokio::spawn({
-            let mirrored = mirrored.clone();
+            let mirrored_seq = mirrored_seq.clone();
             let policy =
-                DiskFullPolicy::DropOldest(Arc::new(move |_| Some(Seq(mirrored.load(Ordering::Relaxed)))));
+                DiskFullPolicy::DropOldest(Arc::new(move |_| Some(Seq(mirrored_seq.load(Ordering::Relaxed)))));
             async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, |_| {}).await }
         });
-        let lane = lane(STREAM, partition_in(0));
-        let stored = fill_disk(&process, lane).await;
+        let lane = lane(STREAM, partition_in_shard(0));
+        let stored_batches = fill_disk(&process, lane).await;
         tokio::time::sleep(10 * FAST_CLEANER.interval).await;
         assert!(process.host.is_full());
         assert_eq!(lane_bounds(&process, lane).0, Offset::ZERO);
 
-        mirrored.store(u64::MAX, Ordering::Relaxed);
+        mirrored_seq.store(u64::MAX, Ordering::Relaxed);
         wait_until("there is room again", || !process.host.is_full()).await;
-        store(&process, lane, stored).await;
+        publish_and_wait(&process, lane, stored_batches).await;
         assert!(lane_bounds(&process, lane).0 > Offset::ZERO);
         cleaner.abort();
         process
@@ -169,27 +169,27 @@ fn does_not_drop_unmirrored_events_early() {
 /// rewrite their live frames.
 #[test]
 fn completely_full_disk_recovers_after_trim() {
-    let mut machine = Machine::new(23);
+    let mut machine = SimNode::new(23);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = start(&mut machine, u64::MAX);
+        let process = start_with_capacity(&mut machine, u64::MAX);
         assert!(process.wait_ready().await);
-        let lane = lane(STREAM, partition_in(0));
+        let lane = lane(STREAM, partition_in_shard(0));
         for batch_index in 0..600 {
-            store(&process, lane, batch_index).await;
+            publish_and_wait(&process, lane, batch_index).await;
         }
         machine.disk.set_capacity(machine.disk.used_bytes());
         // Unlike the gateway, keep publishing until the last file is full too.
-        let stored = AtomicU64::new(600);
+        let stored_batches = AtomicU64::new(600);
         let publishing = async {
             loop {
-                store(&process, lane, stored.load(Ordering::Relaxed) as i32).await;
-                stored.fetch_add(1, Ordering::Relaxed);
+                publish_and_wait(&process, lane, stored_batches.load(Ordering::Relaxed) as i32).await;
+                stored_batches.fetch_add(1, Ordering::Relaxed);
             }
         };
         let waiting = async {
             wait_until("it is full", || process.host.is_full()).await;
-            let last = stored.load(Ordering::Relaxed);
+            let batches_when_full = stored_batches.load(Ordering::Relaxed);
             let (host, retained_bytes) = (process.host.clone(), 20_000);
             let retention: RetentionLookup = Arc::new(move |_| {
                 Some(LaneRetention { retained_bytes: Some(retained_bytes), ..LaneRetention::default() })
@@ -197,7 +197,7 @@ fn completely_full_disk_recovers_after_trim() {
             let cleaner = tokio::spawn(async move {
                 host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
             });
-            wait_until("publishing resumes", || stored.load(Ordering::Relaxed) > last + 20).await;
+            wait_until("publishing resumes", || stored_batches.load(Ordering::Relaxed) > batches_when_full + 20).await;
             wait_until("there is room again", || !process.host.is_full()).await;
             cleaner.abort();
         };

@@ -5,24 +5,24 @@
 
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, local_shard, partition_in, publish, runtime};
+use crate::node::{LOCAL_ORIGIN, SimNode, NodeProcess, STREAM, local_shard, partition_in_shard, build_publish, runtime};
 use meridian_storage::{Frame, PowerLoss};
 use meridian_types::{Incarnation, Origin, Seq, ShardId, ShardNo};
 
 const NEXT_ORIGIN: Origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
 
 /// Publishes batches `from..to`, each of two events, to shard 0.
-async fn publish_batches(process: &Process, from: i32, to: i32) {
-    let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
-    for batch_index in from..to {
-        shard.publish(publish(partition_in(0), batch_index * 2, 2, 10)).await.expect("an ack");
+async fn publish_batches(process: &NodeProcess, first_batch: i32, end_batch: i32) {
+    let shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
+    for batch_index in first_batch..end_batch {
+        shard.publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 10)).await.expect("an ack");
     }
 }
 
-fn read_log(process: &Process, shard: ShardId) -> Vec<Frame> {
-    let end = process.host.get(shard).expect("open").progress().applied;
+fn read_log(process: &NodeProcess, shard: ShardId) -> Vec<Frame> {
+    let applied_seq = process.host.get(shard).expect("open").progress().applied;
     let (reader, mut log) = (process.host.reader(), Vec::new());
-    while log.len() < end.0 as usize {
+    while log.len() < applied_seq.0 as usize {
         log.extend(reader.frames(shard, Seq(log.len() as u64 + 1), 10_000).expect("readable"));
     }
     log
@@ -30,10 +30,10 @@ fn read_log(process: &Process, shard: ShardId) -> Vec<Frame> {
 
 /// Publishes six batches in incarnation 1 and kills the node, so that only five are durably marked as applied. Returns
 /// the full log, as another region may have mirrored it.
-fn run_first_incarnation(machine: &mut Machine) -> Vec<Frame> {
+fn run_first_incarnation(node: &mut SimNode) -> Vec<Frame> {
     let runtime = runtime();
     let (process, full_log) = runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         publish_batches(&process, 0, 3).await;
         process.host.flush_index().await;
@@ -42,24 +42,24 @@ fn run_first_incarnation(machine: &mut Machine) -> Vec<Frame> {
         (process, full_log)
     });
     drop(runtime);
-    machine.kill(process);
-    machine.disk.kill();
+    node.kill(process);
+    node.disk.kill();
     full_log
 }
 
 #[test]
 fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
-    let mut machine = Machine::new(22);
-    let full_log = run_first_incarnation(&mut machine);
+    let mut node = SimNode::new(22);
+    let full_log = run_first_incarnation(&mut node);
     assert_eq!(full_log.len(), 7, "an epoch's start and six batches");
-    machine.local_origin = NEXT_ORIGIN;
+    node.local_origin = NEXT_ORIGIN;
     for boot in 0..3 {
         let runtime = runtime();
         let process = runtime.block_on(async {
-            let process = machine.start().expect("the disk should work");
+            let process = node.start().expect("the disk should work");
             let past_shard =
                 process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
-            let mut watch = past_shard.watch();
+            let mut watch = past_shard.watch_progress();
             watch.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
             let progress = past_shard.progress();
             assert_eq!((progress.appended, progress.applied), (Seq(6), Seq(6)), "life {boot}");
@@ -78,41 +78,41 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
             process
         });
         drop(runtime);
-        machine.kill(process);
-        machine.disk.lose_power(PowerLoss::KeepNone);
+        node.kill(process);
+        node.disk.lose_power(PowerLoss::KeepNone);
     }
     let runtime = runtime();
     runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(read_log(&process, local_shard(0)) == full_log, "what came back stays");
-        assert!(process.recovered.damage.is_empty(), "{:?}", process.recovered.damage);
+        assert!(process.recovery.damage.is_empty(), "{:?}", process.recovery.damage);
     });
 }
 
 /// The applied mark reaches the volume even if no further frame is written.
 #[test]
 fn persists_applied_mark_when_idle() {
-    let mut machine = Machine::new(24);
-    machine.mark_delay = Duration::from_millis(1);
-    machine.writer_idle = Duration::from_secs(3600);
+    let mut node = SimNode::new(24);
+    node.mark_delay = Duration::from_millis(1);
+    node.writer_idle_delay = Duration::from_secs(3600);
     let runtime = runtime();
     let process = runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         publish_batches(&process, 0, 1).await;
-        let mut watch = process.host.get(local_shard(0)).expect("the local shard should be open").watch();
+        let mut watch = process.host.get(local_shard(0)).expect("the local shard should be open").watch_progress();
         watch.wait_for(|progress| progress.persisted_applied == Seq(2)).await.expect("a task");
         process
     });
     drop(runtime);
-    machine.kill(process);
-    machine.disk.lose_power(PowerLoss::KeepNone);
-    machine.local_origin = NEXT_ORIGIN;
+    node.kill(process);
+    node.disk.lose_power(PowerLoss::KeepNone);
+    node.local_origin = NEXT_ORIGIN;
     let runtime = self::runtime();
     runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         let mut watch =
-            process.host.get(local_shard(0)).expect("the past incarnation's shard should be open").watch();
+            process.host.get(local_shard(0)).expect("the past incarnation's shard should be open").watch_progress();
         let applied = watch.wait_for(|progress| progress.applied == Seq(2)).await;
         applied.expect("the epoch start and one batch should be applied");
     });
@@ -120,43 +120,43 @@ fn persists_applied_mark_when_idle() {
 
 #[test]
 fn acks_retries_from_past_incarnation_and_continues_sequence() {
-    let mut machine = Machine::new(23);
-    let _ = run_first_incarnation(&mut machine);
-    machine.local_origin = NEXT_ORIGIN;
+    let mut node = SimNode::new(23);
+    let _ = run_first_incarnation(&mut node);
+    node.local_origin = NEXT_ORIGIN;
     let runtime = runtime();
     runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let past_shard =
             process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
-        past_shard.watch().wait_for(|progress| progress.applied == Seq(6)).await.expect("a task");
+        past_shard.watch_progress().wait_for(|progress| progress.applied == Seq(6)).await.expect("a task");
 
         let current_shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         assert_eq!(current_shard.id, ShardId { origin: NEXT_ORIGIN, no: ShardNo(0) });
         // The client sent six batches and received no acknowledgement. Five survived, and one was lost with the
         // region.
         for batch_index in 0..6 {
             let ack = current_shard
-                .publish(publish(partition_in(0), batch_index * 2, 2, 10))
+                .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 10))
                 .await
                 .expect("an ack");
-            let is_past = batch_index < 5;
+            let in_past_incarnation = batch_index < 5;
             assert_eq!(
-                (ack.duplicate, ack.lane.origin == LOCAL_ORIGIN),
-                (is_past, is_past),
+                (ack.is_duplicate, ack.lane.origin == LOCAL_ORIGIN),
+                (in_past_incarnation, in_past_incarnation),
                 "batch {batch_index}"
             );
-            let offset = if is_past { batch_index as u64 * 2 } else { 0 };
+            let offset = if in_past_incarnation { batch_index as u64 * 2 } else { 0 };
             assert_eq!(ack.base_offset.0, offset, "batch {batch_index}");
         }
         // Retry the batches once more.
         for batch_index in 1..6 {
-            let retried = current_shard
-                .publish(publish(partition_in(0), batch_index * 2, 2, 10))
+            let retry_ack = current_shard
+                .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 10))
                 .await
                 .expect("an ack");
-            assert!(retried.duplicate, "batch {batch_index}");
+            assert!(retry_ack.is_duplicate, "batch {batch_index}");
         }
         assert_eq!(
             read_log(&process, current_shard.id).len(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::{Machine, STREAM, local_shard, partition_in, publish, runtime};
+use crate::node::{SimNode, STREAM, local_shard, partition_in_shard, build_publish, runtime};
 use meridian_shard::{Election, Placement, ReplicaSet, SoleReplica};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, SetVersion, ShardId};
 
@@ -11,69 +11,69 @@ use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, SetVersion, ShardId};
 struct NoQuorumPlacement(SoleReplica);
 
 impl Placement for NoQuorumPlacement {
-    fn start_election(&self, shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election> {
-        let set = ReplicaSet { version: SetVersion(2), members: vec![self.0.node, NodeId(9)] };
-        Some(Election { set, ..self.0.start_election(shard, promised, end)? })
+    fn start_election(&self, shard: ShardId, promised_epoch: LeaderEpoch, end: LogEnd) -> Option<Election> {
+        let replica_set = ReplicaSet { version: SetVersion(2), members: vec![self.0.node, NodeId(9)] };
+        Some(Election { replica_set, ..self.0.start_election(shard, promised_epoch, end)? })
     }
 }
 
 #[test]
 fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
-    let mut machine = Machine::new(31);
+    let mut node = SimNode::new(31);
     let first_runtime = runtime();
     let process = first_runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         for sequence in 0..2 {
-            shard.publish(publish(partition_in(0), sequence, 1, 10)).await.expect("an ack");
+            shard.publish(build_publish(partition_in_shard(0), sequence, 1, 10)).await.expect("an ack");
         }
         process.host.flush_index().await;
         process
     });
     drop(first_runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 
-    machine.placement = |sole_replica| Arc::new(NoQuorumPlacement(sole_replica));
+    node.placement = |sole_replica| Arc::new(NoQuorumPlacement(sole_replica));
     let second_runtime = runtime();
     let process = second_runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
+        let process = node.start().expect("the disk should work");
         let shard = process.host.get(local_shard(0)).expect("the local shard should be open");
-        let mut watch = shard.watch();
-        let leading = watch.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended == Seq(4)).await;
-        let promised = leading.expect("a task").promised;
-        let place = || process.index.location(local_shard(0), Seq(3)).expect("an index");
-        let old_place = place();
-        assert!(shard.notify_removed(promised.next()).await);
+        let mut watch = shard.watch_progress();
+        let leader_progress = watch.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended == Seq(4)).await;
+        let promised_epoch = leader_progress.expect("a task").promised_epoch;
+        let frame_location = || process.index.location(local_shard(0), Seq(3)).expect("an index");
+        let old_location = frame_location();
+        assert!(shard.notify_removed(promised_epoch.next()).await);
         let after_removal =
             watch.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended == Seq(3)).await;
         assert_eq!(after_removal.expect("a task").applied, Seq(3));
-        let rewritten = async {
-            while place() == old_place {
+        let wait_for_rewrite = async {
+            while frame_location() == old_location {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), rewritten)
+        tokio::time::timeout(Duration::from_secs(20), wait_for_rewrite)
             .await
             .expect("the last frame should be rewritten");
         process
     });
     drop(second_runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 
-    machine.placement = |sole_replica| Arc::new(sole_replica);
+    node.placement = |sole_replica| Arc::new(sole_replica);
     let third_runtime = runtime();
     let process = third_runtime.block_on(async {
-        let process = machine.start().expect("the disk should work");
-        assert!(process.wait_ready().await && process.recovered.damage.is_empty());
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await && process.recovery.damage.is_empty());
         let shard =
-            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
-        let retried = shard.publish(publish(partition_in(0), 1, 1, 10)).await.expect("an ack");
-        let next = shard.publish(publish(partition_in(0), 2, 1, 10)).await.expect("an ack");
-        assert_eq!((retried.duplicate, retried.seq, next.duplicate), (true, Seq(3), false));
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
+        let retry_ack = shard.publish(build_publish(partition_in_shard(0), 1, 1, 10)).await.expect("an ack");
+        let next_ack = shard.publish(build_publish(partition_in_shard(0), 2, 1, 10)).await.expect("an ack");
+        assert_eq!((retry_ack.is_duplicate, retry_ack.seq, next_ack.is_duplicate), (true, Seq(3), false));
         process
     });
     drop(third_runtime);
-    machine.shut_down(process);
+    node.shut_down(process);
 }

@@ -54,7 +54,7 @@ impl DataDir {
     fn is_at_original_path(&self) -> bool {
         let file_id = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         match (fs::metadata(&self.dir), self.handle.metadata()) {
-            (Ok(at_path), Ok(opened)) => file_id(at_path) == file_id(opened),
+            (Ok(path_metadata), Ok(handle_metadata)) => file_id(path_metadata) == file_id(handle_metadata),
             _ => false,
         }
     }

@@ -32,8 +32,8 @@ const MIN_STABLE_ROUNDS: u32 = 512;
 /// Selects the faster I/O mode, separately for small and large writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IoModeSelector {
-    small: ModeComparison,
-    large: ModeComparison,
+    small_writes: ModeComparison,
+    large_writes: ModeComparison,
 }
 
 /// Reports that a new mode has been consistently faster.
@@ -48,25 +48,25 @@ pub(super) struct ModeChange {
 
 #[derive(Clone, Debug)]
 struct ModeComparison {
-    preferred: IoMode,
-    direct: CostSamples,
-    buffered: CostSamples,
+    preferred_mode: IoMode,
+    direct_costs: CostSamples,
+    buffered_costs: CostSamples,
     /// Number of writes since the non-preferred I/O mode was last tried.
     rounds_since_probe: u32,
     /// Number of writes since the preferred I/O mode changed.
     stable_rounds: u32,
-    reported: Option<IoMode>,
+    reported_mode: Option<IoMode>,
 }
 
 impl Default for ModeComparison {
     fn default() -> Self {
         Self {
-            preferred: IoMode::Direct,
-            direct: CostSamples::default(),
-            buffered: CostSamples::default(),
+            preferred_mode: IoMode::Direct,
+            direct_costs: CostSamples::default(),
+            buffered_costs: CostSamples::default(),
             rounds_since_probe: 0,
             stable_rounds: 0,
-            reported: None,
+            reported_mode: None,
         }
     }
 }
@@ -85,27 +85,27 @@ impl IoModeSelector {
     }
 
     /// Records how long a write and its fsync took. Returns a change of I/O mode to log, if any.
-    pub fn record(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<ModeChange> {
+    pub fn record_write(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<ModeChange> {
         let weighted_bytes = bytes as f64 + SYNC_COST_BYTES;
         let comparison = self.comparison_for(bytes);
         comparison.cost_mut(mode).add(elapsed.as_secs_f64() / weighted_bytes);
-        if !comparison.evaluate() {
+        if !comparison.update_preferred_mode() {
             return None;
         }
-        let rate = |mode| {
-            bytes as f64 / (comparison.cost(mode).mean() * weighted_bytes).max(f64::MIN_POSITIVE) / 1e6
+        let mb_per_sec = |mode| {
+            bytes as f64 / (comparison.cost(mode).trimmed_mean() * weighted_bytes).max(f64::MIN_POSITIVE) / 1e6
         };
-        let mode = comparison.preferred;
+        let mode = comparison.preferred_mode;
         Some(ModeChange {
             is_large: bytes > MAX_SMALL_ROUND_BYTES,
             mode,
-            rate: rate(mode),
-            other_rate: rate(mode.other()),
+            rate: mb_per_sec(mode),
+            other_rate: mb_per_sec(mode.other()),
         })
     }
 
     fn comparison_for(&mut self, bytes: usize) -> &mut ModeComparison {
-        if bytes > MAX_SMALL_ROUND_BYTES { &mut self.large } else { &mut self.small }
+        if bytes > MAX_SMALL_ROUND_BYTES { &mut self.large_writes } else { &mut self.small_writes }
     }
 }
 
@@ -129,53 +129,53 @@ impl IoMode {
 impl ModeComparison {
     fn choose(&mut self) -> IoMode {
         self.rounds_since_probe += 1;
-        let (best, other) = (self.cost(self.preferred), self.cost(self.preferred.other()));
-        let probe_interval = if other.has_enough_samples() && best.has_enough_samples() {
-            PROBE_INTERVAL_ROUNDS * (other.mean() / best.mean()).max(1.0)
+        let (preferred_cost, other_cost) = (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
+        let probe_interval = if other_cost.has_enough_samples() && preferred_cost.has_enough_samples() {
+            PROBE_INTERVAL_ROUNDS * (other_cost.trimmed_mean() / preferred_cost.trimmed_mean()).max(1.0)
         } else {
             2.0
         };
         if f64::from(self.rounds_since_probe) < probe_interval {
-            return self.preferred;
+            return self.preferred_mode;
         }
         self.rounds_since_probe = 0;
-        self.preferred.other()
+        self.preferred_mode.other()
     }
 
     /// Updates the preferred mode. Returns whether there is a change to report.
-    fn evaluate(&mut self) -> bool {
-        let (best, other) = (self.cost(self.preferred), self.cost(self.preferred.other()));
-        if !best.has_enough_samples() || !other.has_enough_samples() {
+    fn update_preferred_mode(&mut self) -> bool {
+        let (preferred_cost, other_cost) = (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
+        if !preferred_cost.has_enough_samples() || !other_cost.has_enough_samples() {
             return false;
         }
-        if other.mean() < best.mean() * SWITCH_COST_RATIO {
-            self.preferred = self.preferred.other();
+        if other_cost.trimmed_mean() < preferred_cost.trimmed_mean() * SWITCH_COST_RATIO {
+            self.preferred_mode = self.preferred_mode.other();
             (self.rounds_since_probe, self.stable_rounds) = (0, 0);
             return false;
         }
         self.stable_rounds = self.stable_rounds.saturating_add(1);
         self.stable_rounds >= MIN_STABLE_ROUNDS
-            && self.reported.replace(self.preferred) != Some(self.preferred)
+            && self.reported_mode.replace(self.preferred_mode) != Some(self.preferred_mode)
     }
 
     fn cost(&self, mode: IoMode) -> &CostSamples {
         match mode {
-            IoMode::Direct => &self.direct,
-            IoMode::Buffered => &self.buffered,
+            IoMode::Direct => &self.direct_costs,
+            IoMode::Buffered => &self.buffered_costs,
         }
     }
 
     fn cost_mut(&mut self, mode: IoMode) -> &mut CostSamples {
         match mode {
-            IoMode::Direct => &mut self.direct,
-            IoMode::Buffered => &mut self.buffered,
+            IoMode::Direct => &mut self.direct_costs,
+            IoMode::Buffered => &mut self.buffered_costs,
         }
     }
 }
 
 impl CostSamples {
-    fn add(&mut self, seconds: f64) {
-        self.samples[self.count % SAMPLE_COUNT] = seconds;
+    fn add(&mut self, secs_per_byte: f64) {
+        self.samples[self.count % SAMPLE_COUNT] = secs_per_byte;
         self.count += 1;
     }
 
@@ -184,9 +184,9 @@ impl CostSamples {
     }
 
     /// Returns the mean without the slowest sample, which is probably due to unrelated disk activity.
-    fn mean(&self) -> f64 {
-        let worst = self.samples.iter().copied().fold(0.0, f64::max);
-        (self.samples.iter().sum::<f64>() - worst) / (SAMPLE_COUNT - 1) as f64
+    fn trimmed_mean(&self) -> f64 {
+        let slowest_sample = self.samples.iter().copied().fold(0.0, f64::max);
+        (self.samples.iter().sum::<f64>() - slowest_sample) / (SAMPLE_COUNT - 1) as f64
     }
 }
 
@@ -196,45 +196,45 @@ mod tests {
 
     /// A disk with a throughput in MB/s for each mode, and a sync time of 50 µs.
     struct ModelDisk {
-        direct: f64,
-        buffered: f64,
+        direct_mb_per_sec: f64,
+        buffered_mb_per_sec: f64,
     }
 
     impl ModelDisk {
         fn write_time(&self, mode: IoMode, bytes: usize) -> Duration {
-            let rate = if mode == IoMode::Direct { self.direct } else { self.buffered };
+            let rate = if mode == IoMode::Direct { self.direct_mb_per_sec } else { self.buffered_mb_per_sec };
             Duration::from_secs_f64(50e-6 + bytes as f64 / rate / 1e6)
         }
 
         /// Simulates `rounds` writes in the selected modes. Returns the total time and the number of direct writes.
         fn write(&self, selector: &mut IoModeSelector, bytes: usize, rounds: u32) -> (Duration, u32) {
-            let (mut total, mut direct) = (Duration::ZERO, 0);
+            let (mut total_time, mut direct_writes) = (Duration::ZERO, 0);
             for round in 0..rounds {
                 let mode = selector.choose(bytes);
                 let elapsed = self.write_time(mode, bytes);
                 // Simulate an occasional stall from unrelated disk activity.
                 let stall = if round % 50 == 7 { Duration::from_millis(80) } else { Duration::ZERO };
-                selector.record(mode, bytes, elapsed + stall);
-                total += elapsed;
-                direct += u32::from(mode == IoMode::Direct);
+                selector.record_write(mode, bytes, elapsed + stall);
+                total_time += elapsed;
+                direct_writes += u32::from(mode == IoMode::Direct);
             }
-            (total, direct)
+            (total_time, direct_writes)
         }
     }
 
     #[test]
     fn selects_faster_mode_for_each_disk() {
-        for (direct, buffered) in [(400.0, 1180.0), (1180.0, 400.0), (900.0, 1100.0), (3000.0, 100.0)] {
-            let disk = ModelDisk { direct, buffered };
+        for (direct_mb_per_sec, buffered_mb_per_sec) in [(400.0, 1180.0), (1180.0, 400.0), (900.0, 1100.0), (3000.0, 100.0)] {
+            let disk = ModelDisk { direct_mb_per_sec, buffered_mb_per_sec };
             for bytes in [4096, MAX_SMALL_ROUND_BYTES, MAX_SMALL_ROUND_BYTES + 1, 4 << 20] {
                 let mut selector = IoModeSelector::default();
                 disk.write(&mut selector, bytes, 100);
-                let (total, _) = disk.write(&mut selector, bytes, 2_000);
-                let best =
+                let (total_time, _) = disk.write(&mut selector, bytes, 2_000);
+                let optimal_time =
                     disk.write_time(IoMode::Direct, bytes).min(disk.write_time(IoMode::Buffered, bytes))
                         * 2_000;
-                let ratio = total.as_secs_f64() / best.as_secs_f64();
-                assert!(ratio < 1.05, "{direct} and {buffered} MB/s, {bytes} bytes: {ratio} of the best");
+                let ratio = total_time.as_secs_f64() / optimal_time.as_secs_f64();
+                assert!(ratio < 1.05, "{direct_mb_per_sec} and {buffered_mb_per_sec} MB/s, {bytes} bytes: {ratio} of the best");
             }
         }
     }
@@ -242,18 +242,18 @@ mod tests {
     #[test]
     fn adapts_when_disk_performance_changes() {
         let mut selector = IoModeSelector::default();
-        let (before, after) =
-            (ModelDisk { direct: 400.0, buffered: 1180.0 }, ModelDisk { direct: 1000.0, buffered: 300.0 });
-        before.write(&mut selector, 1 << 20, 1_000);
-        after.write(&mut selector, 1 << 20, 3_000);
-        let (_, direct) = after.write(&mut selector, 1 << 20, 1_000);
+        let (initial_disk, changed_disk) =
+            (ModelDisk { direct_mb_per_sec: 400.0, buffered_mb_per_sec: 1180.0 }, ModelDisk { direct_mb_per_sec: 1000.0, buffered_mb_per_sec: 300.0 });
+        initial_disk.write(&mut selector, 1 << 20, 1_000);
+        changed_disk.write(&mut selector, 1 << 20, 3_000);
+        let (_, direct) = changed_disk.write(&mut selector, 1 << 20, 1_000);
         assert!(direct > 950, "{direct} of 1000");
     }
 
     #[test]
     fn tracks_round_sizes_separately_and_reports_each_choice_once() {
         let mut selector = IoModeSelector::default();
-        let disk = ModelDisk { direct: 400.0, buffered: 1180.0 };
+        let disk = ModelDisk { direct_mb_per_sec: 400.0, buffered_mb_per_sec: 1180.0 };
         let mut changes = Vec::new();
         for bytes in [1 << 20, 4096] {
             for _ in 0..1_000 {
@@ -264,7 +264,7 @@ mod tests {
                     (4096, IoMode::Buffered) => Duration::from_micros(90),
                     _ => disk.write_time(mode, bytes),
                 };
-                changes.extend(selector.record(mode, bytes, elapsed));
+                changes.extend(selector.record_write(mode, bytes, elapsed));
             }
         }
         assert_eq!(changes.len(), 2, "{changes:?}");

@@ -25,7 +25,7 @@ const ZERO_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Returns whether an error means that the disk is full or a quota is exceeded. Such an error is not a disk failure,
 /// and ends once space is freed.
-pub fn is_full(error: &io::Error) -> bool {
+pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -91,7 +91,7 @@ pub trait Disk: Send + Sync + 'static {
     ///
     /// # Errors
     /// Any I/O error.
-    fn available(&self) -> io::Result<u64>;
+    fn available_bytes(&self) -> io::Result<u64>;
 }
 
 /// An open file. Offsets are absolute, and calls may come from several threads.
@@ -100,20 +100,20 @@ pub trait DiskFile: Send + Sync {
     ///
     /// # Errors
     /// `UnexpectedEof` if the file is too short, or another I/O error.
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
+    fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()>;
 
     /// Fills `buf` with the bytes at `byte_offset`, bypassing the page cache where possible. The result may include
     /// unsynced bytes, so sync first to read only durable data.
     ///
     /// # Errors
     /// Same as [`DiskFile::read_at`].
-    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
+    fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()>;
 
     /// Writes all of `bytes` at `byte_offset`. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
     /// An error that matches [`is_disk_full`], or another I/O error. Any part of the data may have been written.
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    fn write_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()>;
 
     /// Extends an empty file to `len` zero bytes, and preallocates the space. Durable after [`DiskFile::sync_data`].
     ///
@@ -126,8 +126,8 @@ pub trait DiskFile: Send + Sync {
     ///
     /// # Errors
     /// Same as [`DiskFile::write_at`].
-    fn zero(&self, offset: u64, len: u64) -> io::Result<()> {
-        write_zeros(offset, len, |zeros, offset| self.write_at(zeros, offset))
+    fn zero(&self, byte_offset: u64, len: u64) -> io::Result<()> {
+        write_zeros(byte_offset, len, |zeros, byte_offset| self.write_at(zeros, byte_offset))
     }
 
     /// Makes the written data durable (fdatasync).
@@ -151,13 +151,13 @@ pub trait DiskFile: Send + Sync {
     }
 }
 
-fn write_zeros(offset: u64, len: u64, write: impl Fn(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
+fn write_zeros(byte_offset: u64, len: u64, write: impl Fn(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
     let zeros = AlignedBuf::zeroed(len.min(ZERO_CHUNK_BYTES) as usize);
-    let mut written = 0;
-    while written < len {
-        let chunk_len = (len - written).min(ZERO_CHUNK_BYTES);
-        write(&zeros.bytes()[..chunk_len as usize], offset + written)?;
-        written += chunk_len;
+    let mut bytes_written = 0;
+    while bytes_written < len {
+        let chunk_len = (len - bytes_written).min(ZERO_CHUNK_BYTES);
+        write(&zeros.bytes()[..chunk_len as usize], byte_offset + bytes_written)?;
+        bytes_written += chunk_len;
     }
     Ok(())
 }

@@ -85,8 +85,8 @@ impl Disk for ObservedDisk {
         self.disk.sync_dir()
     }
 
-    fn available(&self) -> io::Result<u64> {
-        self.disk.available()
+    fn available_bytes(&self) -> io::Result<u64> {
+        self.disk.available_bytes()
     }
 }
 
@@ -97,17 +97,17 @@ impl Drop for ObservedFile {
 }
 
 impl DiskFile for ObservedFile {
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_at(buf, offset)
+    fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+        self.file.read_at(buf, byte_offset)
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         self.observer.before_uncached_read(buf.len());
-        self.file.read_at_uncached(buf, offset)
+        self.file.read_at_uncached(buf, byte_offset)
     }
 
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_at(bytes, offset)
+    fn write_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
+        self.file.write_at(bytes, byte_offset)
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {

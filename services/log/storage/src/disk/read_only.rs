@@ -59,7 +59,7 @@ impl Disk for ReadOnlyDisk {
         Ok(())
     }
 
-    fn available(&self) -> io::Result<u64> {
+    fn available_bytes(&self) -> io::Result<u64> {
         available_bytes(&self.data_dir)
     }
 }
@@ -71,12 +71,12 @@ struct ReadOnlyFile {
 }
 
 impl DiskFile for ReadOnlyFile {
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buf, offset)
+    fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buf, byte_offset)
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        read_uncached(&self.data_dir, &self.path, &self.file, buf, offset)
+    fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+        read_uncached(&self.data_dir, &self.path, &self.file, buf, byte_offset)
     }
 
     fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::data_dir::DataDir;
 use super::io_mode::{IoMode, IoModeSelector, ModeChange};
 use super::{Disk, DiskFile, write_zeros};
-use crate::aligned::{AlignedBuf, BLOCK, align_up};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 
 const LOCK_FILE: &str = "volume.lock";
 
@@ -26,7 +26,7 @@ const LOCK_FILE: &str = "volume.lock";
 pub struct RealDisk {
     data_dir: Arc<DataDir>,
     // Kept open only for its lock, which the OS releases when the process exits, even on `kill -9`.
-    lock: File,
+    lock_file: File,
     mode_selector: Arc<Mutex<IoModeSelector>>,
 }
 
@@ -38,8 +38,8 @@ impl RealDisk {
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let dir = dir.as_ref().to_path_buf();
         fs::create_dir_all(&dir)?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
-        lock.try_lock().map_err(|error| match error {
+        let lock_file = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
+        lock_file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::new(
                 io::ErrorKind::WouldBlock,
                 format!(
@@ -53,7 +53,7 @@ impl RealDisk {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock, mode_selector: Arc::default() })
+        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock_file, mode_selector: Arc::default() })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -72,9 +72,9 @@ impl RealDisk {
         mode_selector: Option<Arc<Mutex<IoModeSelector>>>,
     ) -> io::Result<Arc<dyn DiskFile>> {
         let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
-        let direct = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
+        let direct_writer = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
             match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&path) {
-                Ok(file) => Some(DirectWriter { file, unsupported: AtomicBool::new(false) }),
+                Ok(file) => Some(DirectWriter { file, is_unsupported: AtomicBool::new(false) }),
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
                 Err(error) => return Err(error),
             }
@@ -82,8 +82,8 @@ impl RealDisk {
             None
         };
         let round_timer =
-            mode_selector.map(|mode_selector| RoundTimer { mode_selector, unsynced: Mutex::default() });
-        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct, round_timer }))
+            mode_selector.map(|mode_selector| RoundTimer { mode_selector, unsynced_write: Mutex::default() });
+        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct_writer, round_timer }))
     }
 
     pub fn dir(&self) -> &Path {
@@ -94,7 +94,7 @@ impl RealDisk {
 impl Drop for RealDisk {
     fn drop(&mut self) {
         // Closing the file is not enough, because a forked child shares it until it calls `exec`.
-        let _ = self.lock.unlock();
+        let _ = self.lock_file.unlock();
     }
 }
 
@@ -105,7 +105,7 @@ impl Disk for RealDisk {
             data_dir: Arc::clone(&self.data_dir),
             path,
             file,
-            direct: None,
+            direct_writer: None,
             round_timer: None,
         }))
     }
@@ -125,7 +125,7 @@ impl Disk for RealDisk {
             data_dir: Arc::clone(&self.data_dir),
             path,
             file,
-            direct: None,
+            direct_writer: None,
             round_timer: None,
         }))
     }
@@ -146,7 +146,7 @@ impl Disk for RealDisk {
         self.data_dir.sync()
     }
 
-    fn available(&self) -> io::Result<u64> {
+    fn available_bytes(&self) -> io::Result<u64> {
         available_bytes(&self.data_dir)
     }
 }
@@ -176,7 +176,7 @@ struct RealFile {
     data_dir: Arc<DataDir>,
     path: PathBuf,
     file: File,
-    direct: Option<DirectWriter>,
+    direct_writer: Option<DirectWriter>,
     /// Times each write and fsync. `None` unless the file was opened with `open_for_rounds`.
     round_timer: Option<RoundTimer>,
 }
@@ -185,13 +185,13 @@ struct RealFile {
 struct RoundTimer {
     mode_selector: Arc<Mutex<IoModeSelector>>,
     /// The mode, size and start time of the write that is not yet synced.
-    unsynced: Mutex<Option<(IoMode, usize, Instant)>>,
+    unsynced_write: Mutex<Option<(IoMode, usize, Instant)>>,
 }
 
 impl RoundTimer {
     fn record_sync(&self) {
-        let Some((mode, bytes, started)) = self.unsynced.lock().take() else { return };
-        let change = self.mode_selector.lock().record(mode, bytes, started.elapsed());
+        let Some((mode, bytes, started)) = self.unsynced_write.lock().take() else { return };
+        let change = self.mode_selector.lock().record_write(mode, bytes, started.elapsed());
         if let Some(ModeChange { is_large, mode, rate, other_rate }) = change {
             let (rounds, way) = (if is_large { "large" } else { "small" }, mode.name());
             let (rate, other_rate) = (rate.round(), other_rate.round());
@@ -210,24 +210,24 @@ impl RoundTimer {
 struct DirectWriter {
     file: File,
     /// Set once the OS has rejected a direct write because the device's blocks are larger than `BLOCK_BYTES`.
-    unsupported: AtomicBool,
+    is_unsupported: AtomicBool,
 }
 
 impl DirectWriter {
-    fn can_write(&self, bytes: &[u8], offset: u64) -> bool {
-        is_aligned(bytes, offset) && !self.unsupported.load(Ordering::Relaxed)
+    fn can_write(&self, bytes: &[u8], byte_offset: u64) -> bool {
+        is_aligned(bytes, byte_offset) && !self.is_unsupported.load(Ordering::Relaxed)
     }
 
     /// Writes with direct I/O. Returns `None` if that is not possible, and the caller must then write all the bytes
     /// with buffered I/O.
-    fn write(&self, bytes: &[u8], offset: u64) -> Option<io::Result<()>> {
-        if !self.can_write(bytes, offset) {
+    fn write(&self, bytes: &[u8], byte_offset: u64) -> Option<io::Result<()>> {
+        if !self.can_write(bytes, byte_offset) {
             return None;
         }
-        match self.file.write_all_at(bytes, offset) {
+        match self.file.write_all_at(bytes, byte_offset) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                self.unsupported.store(true, Ordering::Relaxed);
-                tracing::warn!(%error, "this file system does not support direct I/O with {BLOCK}-byte blocks; using buffered \
+                self.is_unsupported.store(true, Ordering::Relaxed);
+                tracing::warn!(%error, "this file system does not support direct I/O with {BLOCK_BYTES}-byte blocks; using buffered \
                  I/O, which costs more");
                 None
             }
@@ -242,32 +242,32 @@ pub(super) fn read_uncached(
     path: &Path,
     file: &File,
     buf: &mut [u8],
-    offset: u64,
+    byte_offset: u64,
 ) -> io::Result<()> {
-    match read_direct(data_dir, path, buf, offset) {
+    match read_direct(data_dir, path, buf, byte_offset) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             // O_DIRECT is unsupported (tmpfs, some network file systems), so evict the clean pages instead.
-            let (from, len) = (offset as i64, buf.len() as i64);
+            let (from, len) = (byte_offset as i64, buf.len() as i64);
             posix_fadvise(file, from, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-            file.read_exact_at(buf, offset)
+            file.read_exact_at(buf, byte_offset)
         }
         other => other,
     }
 }
 
 /// Reads whole aligned blocks with O_DIRECT. Fails with `InvalidInput` if the file system does not support it.
-fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], offset: u64) -> io::Result<()> {
+fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
     // Open the O_DIRECT descriptor on demand to save descriptors, since only recovery and verification read this way.
-    let direct = OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
-    let direct = direct.map_err(|error| data_dir.annotate_error(error))?;
-    if is_aligned(buf, offset) {
-        return read_blocks(&direct, buf, offset);
+    let direct_file = OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
+    let direct_file = direct_file.map_err(|error| data_dir.annotate_error(error))?;
+    if is_aligned(buf, byte_offset) {
+        return read_blocks(&direct_file, buf, byte_offset);
     }
-    let start = offset / BLOCK as u64 * BLOCK as u64;
-    let skip = (offset - start) as usize;
-    let mut blocks = AlignedBuf::zeroed(align_up((skip + buf.len()) as u64) as usize);
-    read_blocks(&direct, blocks.bytes_mut(), start)?;
-    buf.copy_from_slice(&blocks.bytes()[skip..skip + buf.len()]);
+    let block_start = byte_offset / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+    let skip_bytes = (byte_offset - block_start) as usize;
+    let mut blocks = AlignedBuf::zeroed(align_up((skip_bytes + buf.len()) as u64) as usize);
+    read_blocks(&direct_file, blocks.bytes_mut(), block_start)?;
+    buf.copy_from_slice(&blocks.bytes()[skip_bytes..skip_bytes + buf.len()]);
     Ok(())
 }
 
@@ -291,20 +291,20 @@ fn is_direct_io_safe(kind: FsType) -> bool {
 }
 
 /// Returns whether the buffer address, length and offset are aligned for direct I/O.
-fn is_aligned(bytes: &[u8], offset: u64) -> bool {
-    let is_block_multiple = |value: u64| value.is_multiple_of(BLOCK as u64);
-    is_block_multiple(offset)
+fn is_aligned(bytes: &[u8], byte_offset: u64) -> bool {
+    let is_block_multiple = |value: u64| value.is_multiple_of(BLOCK_BYTES as u64);
+    is_block_multiple(byte_offset)
         && is_block_multiple(bytes.len() as u64)
-        && bytes.as_ptr().align_offset(BLOCK) == 0
+        && bytes.as_ptr().align_offset(BLOCK_BYTES) == 0
 }
 
 /// Like `read_exact_at`, but a short read must end at a block boundary, so that the next read is aligned.
-fn read_blocks(file: &File, buf: &mut [u8], offset: u64) -> io::Result<()> {
-    let mut filled = 0;
-    while filled < buf.len() {
-        match file.read_at(&mut buf[filled..], offset + filled as u64) {
-            Ok(n) if n == 0 || n % BLOCK != 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(n) => filled += n,
+fn read_blocks(file: &File, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+    let mut bytes_read = 0;
+    while bytes_read < buf.len() {
+        match file.read_at(&mut buf[bytes_read..], byte_offset + bytes_read as u64) {
+            Ok(n) if n == 0 || n % BLOCK_BYTES != 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(n) => bytes_read += n,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -313,11 +313,11 @@ fn read_blocks(file: &File, buf: &mut [u8], offset: u64) -> io::Result<()> {
 }
 
 impl RealFile {
-    fn preallocate(&self, flags: FallocateFlags, offset: u64, len: u64) -> io::Result<()> {
+    fn preallocate(&self, flags: FallocateFlags, byte_offset: u64, len: u64) -> io::Result<()> {
         let to_i64 = |bytes: u64| i64::try_from(bytes).map_err(|_| io::ErrorKind::StorageFull);
-        let (offset, len) = (to_i64(offset)?, to_i64(len)?);
+        let (byte_offset, len) = (to_i64(byte_offset)?, to_i64(len)?);
         loop {
-            return match fallocate(&self.file, flags, offset, len) {
+            return match fallocate(&self.file, flags, byte_offset, len) {
                 Ok(()) => Ok(()),
                 Err(Errno::EINTR) => continue,
                 Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::EINVAL) => {
@@ -330,37 +330,37 @@ impl RealFile {
 }
 
 impl DiskFile for RealFile {
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buf, offset)
+    fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buf, byte_offset)
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        read_uncached(&self.data_dir, &self.path, &self.file, buf, offset)
+    fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+        read_uncached(&self.data_dir, &self.path, &self.file, buf, byte_offset)
     }
 
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let direct = self.direct.as_ref().filter(|direct| direct.can_write(bytes, offset));
+    fn write_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
+        let direct = self.direct_writer.as_ref().filter(|direct| direct.can_write(bytes, byte_offset));
         let mut mode = IoMode::Direct;
         if let (Some(timer), Some(_)) = (&self.round_timer, direct) {
             mode = timer.mode_selector.lock().choose(bytes.len());
-            *timer.unsynced.lock() = Some((mode, bytes.len(), Instant::now()));
+            *timer.unsynced_write.lock() = Some((mode, bytes.len(), Instant::now()));
         }
-        let direct = direct.filter(|_| mode == IoMode::Direct).and_then(|direct| direct.write(bytes, offset));
-        direct.unwrap_or_else(|| self.file.write_all_at(bytes, offset))
+        let direct = direct.filter(|_| mode == IoMode::Direct).and_then(|direct| direct.write(bytes, byte_offset));
+        direct.unwrap_or_else(|| self.file.write_all_at(bytes, byte_offset))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         self.preallocate(FallocateFlags::empty(), 0, len)
     }
 
-    fn zero(&self, offset: u64, len: u64) -> io::Result<()> {
+    fn zero(&self, byte_offset: u64, len: u64) -> io::Result<()> {
         if len == 0 {
             return Ok(());
         }
         let flags = FallocateFlags::FALLOC_FL_ZERO_RANGE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        match self.preallocate(flags, offset, len) {
+        match self.preallocate(flags, byte_offset, len) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                write_zeros(offset, len, |zeros, offset| self.write_at(zeros, offset))
+                write_zeros(byte_offset, len, |zeros, byte_offset| self.write_at(zeros, byte_offset))
             }
             result => result,
         }

@@ -44,15 +44,15 @@ struct State {
     rng: Rng,
     /// Incremented at each restart, which invalidates the file handles of the previous process.
     generation: u64,
-    names: BTreeMap<String, u64>,
-    durable_names: BTreeMap<String, u64>,
+    file_ids_by_name: BTreeMap<String, u64>,
+    durable_file_ids: BTreeMap<String, u64>,
     name_changes: Vec<NameChange>,
-    files: BTreeMap<u64, Content>,
-    next_file: u64,
-    capacity: u64,
-    quota: u64,
-    ops: u64,
-    crash_at: Option<u64>,
+    files: BTreeMap<u64, FileContent>,
+    next_file_id: u64,
+    capacity_bytes: u64,
+    quota_bytes: u64,
+    op_count: u64,
+    crash_at_op: Option<u64>,
     crashed: bool,
     syncs_until_failure: Option<u64>,
     writes_until_failure: Option<u64>,
@@ -65,13 +65,13 @@ enum NameChange {
 }
 
 #[derive(Default)]
-struct Content {
+struct FileContent {
     /// The contents as the process reads them, including unsynced writes.
-    cache: Vec<u8>,
+    cached_bytes: Vec<u8>,
     /// The contents that survive a power loss.
-    durable: Vec<u8>,
+    durable_bytes: Vec<u8>,
     /// Writes since the last sync, in order.
-    unsynced: Vec<(usize, Vec<u8>)>,
+    unsynced_writes: Vec<(usize, Vec<u8>)>,
     /// Sectors that a failed fsync did not write. They are clean in the cache, but not on the disk.
     lost_sectors: BTreeSet<usize>,
 }
@@ -82,15 +82,15 @@ impl SimDisk {
         let state = State {
             rng: Rng::seed_from_u64(seed),
             generation: 0,
-            names: BTreeMap::new(),
-            durable_names: BTreeMap::new(),
+            file_ids_by_name: BTreeMap::new(),
+            durable_file_ids: BTreeMap::new(),
             name_changes: Vec::new(),
             files: BTreeMap::new(),
-            next_file: 0,
-            capacity: u64::MAX,
-            quota: u64::MAX,
-            ops: 0,
-            crash_at: None,
+            next_file_id: 0,
+            capacity_bytes: u64::MAX,
+            quota_bytes: u64::MAX,
+            op_count: 0,
+            crash_at_op: None,
             crashed: false,
             syncs_until_failure: None,
             writes_until_failure: None,
@@ -108,18 +108,18 @@ impl SimDisk {
             PowerLoss::KeepRandom => [0.0, 0.05, 0.5, 0.95, 1.0][state.rng.random_range(0..5)],
         };
         for content in state.files.values_mut() {
-            content.persist_some(&mut state.rng, keep_probability);
-            content.cache = content.durable.clone();
-            content.unsynced.clear();
+            content.persist_random_sectors(&mut state.rng, keep_probability);
+            content.cached_bytes = content.durable_bytes.clone();
+            content.unsynced_writes.clear();
             content.lost_sectors.clear();
         }
         for change in std::mem::take(&mut state.name_changes) {
             if state.rng.random_bool(keep_probability) {
-                change.apply(&mut state.durable_names);
+                change.apply(&mut state.durable_file_ids);
             }
         }
-        state.names = state.durable_names.clone();
-        let linked_files: BTreeSet<u64> = state.names.values().copied().collect();
+        state.file_ids_by_name = state.durable_file_ids.clone();
+        let linked_files: BTreeSet<u64> = state.file_ids_by_name.values().copied().collect();
         state.files.retain(|file, _| linked_files.contains(file));
         state.restart();
     }
@@ -131,13 +131,13 @@ impl SimDisk {
 
     /// Returns the number of mutating operations so far.
     pub fn ops(&self) -> u64 {
-        self.state.lock().ops
+        self.state.lock().op_count
     }
 
     /// Crashes during operation `op`, as counted by [`SimDisk::ops`]. That operation is partly done, and all later ones
     /// fail until [`SimDisk::lose_power`] or [`SimDisk::kill`].
     pub fn crash_at(&self, op: u64) {
-        self.state.lock().crash_at = Some(op);
+        self.state.lock().crash_at_op = Some(op);
     }
 
     /// Whether the point given to [`SimDisk::crash_at`] was reached.
@@ -147,23 +147,23 @@ impl SimDisk {
 
     /// Makes a data sync fail with EIO after `after_successes` successful ones. The unsynced pages stay readable and
     /// are marked clean.
-    pub fn fail_sync(&self, after: u64) {
-        self.state.lock().syncs_until_failure = Some(after);
+    pub fn fail_sync(&self, after_successes: u64) {
+        self.state.lock().syncs_until_failure = Some(after_successes);
     }
 
     /// Makes a write fail with EIO after `after_successes` successful ones. A random prefix of its data is written.
-    pub fn fail_write(&self, after: u64) {
-        self.state.lock().writes_until_failure = Some(after);
+    pub fn fail_write(&self, after_successes: u64) {
+        self.state.lock().writes_until_failure = Some(after_successes);
     }
 
     /// Sets the maximum total size of all files.
     pub fn set_capacity(&self, bytes: u64) {
-        self.state.lock().capacity = bytes;
+        self.state.lock().capacity_bytes = bytes;
     }
 
     /// Like [`SimDisk::set_capacity`], but [`Disk::available`] does not reflect the limit.
     pub fn set_quota(&self, bytes: u64) {
-        self.state.lock().quota = bytes;
+        self.state.lock().quota_bytes = bytes;
     }
 
     /// Returns the total size of all files.
@@ -172,28 +172,28 @@ impl SimDisk {
     }
 
     /// Flips the bits of `mask` in one byte, both on the disk and in the cache. Returns whether the byte exists.
-    pub fn flip_bits(&self, name: &str, offset: u64, mask: u8) -> bool {
+    pub fn flip_bits(&self, name: &str, byte_offset: u64, mask: u8) -> bool {
         let mut state = self.state.lock();
-        let offset = offset as usize;
+        let byte_offset = byte_offset as usize;
         state.content_mut(name).is_some_and(|content| {
-            let mut found = false;
-            for bytes in [&mut content.cache, &mut content.durable] {
-                if let Some(byte) = bytes.get_mut(offset) {
+            let mut byte_exists = false;
+            for bytes in [&mut content.cached_bytes, &mut content.durable_bytes] {
+                if let Some(byte) = bytes.get_mut(byte_offset) {
                     *byte ^= mask;
-                    found = true;
+                    byte_exists = true;
                 }
             }
-            found
+            byte_exists
         })
     }
 
     /// Zeroes a range both on the disk and in the cache, to simulate a write that the disk confirmed but dropped.
-    pub fn zero(&self, name: &str, offset: u64, len: u64) {
+    pub fn zero(&self, name: &str, byte_offset: u64, len: u64) {
         let mut state = self.state.lock();
         if let Some(content) = state.content_mut(name) {
-            for bytes in [&mut content.cache, &mut content.durable] {
-                let end = bytes.len().min((offset + len) as usize);
-                bytes[(offset as usize).min(end)..end].fill(0);
+            for bytes in [&mut content.cached_bytes, &mut content.durable_bytes] {
+                let end = bytes.len().min((byte_offset + len) as usize);
+                bytes[(byte_offset as usize).min(end)..end].fill(0);
             }
         }
     }
@@ -201,17 +201,17 @@ impl SimDisk {
     /// Removes a file permanently. Returns whether it existed.
     pub fn lose_file(&self, name: &str) -> bool {
         let mut state = self.state.lock();
-        state.durable_names.remove(name);
-        state.names.remove(name).is_some()
+        state.durable_file_ids.remove(name);
+        state.file_ids_by_name.remove(name).is_some()
     }
 
     /// Returns a file's contents as a process would read them.
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
-        self.state.lock().content_mut(name).map(|content| content.cache.clone())
+        self.state.lock().content_mut(name).map(|content| content.cached_bytes.clone())
     }
 
-    fn file(&self, state: &State, file: u64) -> Arc<dyn DiskFile> {
-        Arc::new(SimFile { state: Arc::clone(&self.state), generation: state.generation, file })
+    fn new_handle(&self, state: &State, file_id: u64) -> Arc<dyn DiskFile> {
+        Arc::new(SimFile { state: Arc::clone(&self.state), generation: state.generation, file_id })
     }
 }
 
@@ -219,8 +219,8 @@ impl fmt::Debug for SimDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state.lock();
         f.debug_struct("SimDisk")
-            .field("ops", &state.ops)
-            .field("names", &state.names)
+            .field("ops", &state.op_count)
+            .field("names", &state.file_ids_by_name)
             .finish_non_exhaustive()
     }
 }
@@ -228,18 +228,18 @@ impl fmt::Debug for SimDisk {
 impl State {
     fn restart(&mut self) {
         self.generation += 1;
-        self.crash_at = None;
+        self.crash_at_op = None;
         self.crashed = false;
         self.syncs_until_failure = None;
         self.writes_until_failure = None;
     }
 
     fn used_bytes(&self) -> u64 {
-        self.names.values().filter_map(|file| self.files.get(file)).map(|c| c.cache.len() as u64).sum()
+        self.file_ids_by_name.values().filter_map(|file| self.files.get(file)).map(|c| c.cached_bytes.len() as u64).sum()
     }
 
-    fn content_mut(&mut self, name: &str) -> Option<&mut Content> {
-        let file = self.names.get(name)?;
+    fn content_mut(&mut self, name: &str) -> Option<&mut FileContent> {
+        let file = self.file_ids_by_name.get(name)?;
         self.files.get_mut(file)
     }
 
@@ -250,8 +250,8 @@ impl State {
     /// Counts an operation. Returns `Ok(true)` if the crash hits this operation, which must then be only partly done.
     fn begin_op(&mut self) -> io::Result<bool> {
         self.check_alive()?;
-        self.ops += 1;
-        self.crashed = self.crash_at.is_some_and(|crash_op| self.ops >= crash_op);
+        self.op_count += 1;
+        self.crashed = self.crash_at_op.is_some_and(|crash_op| self.op_count >= crash_op);
         Ok(self.crashed)
     }
 
@@ -261,7 +261,7 @@ impl State {
     }
 
     fn change_name(&mut self, change: NameChange) -> io::Result<()> {
-        change.apply(&mut self.names);
+        change.apply(&mut self.file_ids_by_name);
         self.name_changes.push(change);
         self.check_alive()
     }
@@ -284,29 +284,29 @@ impl NameChange {
     }
 }
 
-impl Content {
+impl FileContent {
     /// Makes each sector of each unsynced write durable with the given probability, in write order.
-    fn persist_some(&mut self, rng: &mut Rng, keep_probability: f64) {
-        for (offset, bytes) in &self.unsynced {
-            for (sector, part) in sectors(*offset, bytes) {
+    fn persist_random_sectors(&mut self, rng: &mut Rng, keep_probability: f64) {
+        for (byte_offset, bytes) in &self.unsynced_writes {
+            for (sector, part) in split_into_sectors(*byte_offset, bytes) {
                 if rng.random_bool(keep_probability) {
-                    write_into(&mut self.durable, sector, part);
+                    write_into(&mut self.durable_bytes, sector, part);
                 }
             }
         }
     }
 
     fn sync(&mut self) {
-        for (offset, bytes) in std::mem::take(&mut self.unsynced) {
-            write_into(&mut self.durable, offset, &bytes);
+        for (byte_offset, bytes) in std::mem::take(&mut self.unsynced_writes) {
+            write_into(&mut self.durable_bytes, byte_offset, &bytes);
         }
     }
 
     fn fail_sync(&mut self, rng: &mut Rng) {
-        for (offset, bytes) in std::mem::take(&mut self.unsynced) {
-            for (position, part) in sectors(offset, &bytes) {
+        for (byte_offset, bytes) in std::mem::take(&mut self.unsynced_writes) {
+            for (position, part) in split_into_sectors(byte_offset, &bytes) {
                 if rng.random_bool(0.5) {
-                    write_into(&mut self.durable, position, part);
+                    write_into(&mut self.durable_bytes, position, part);
                     self.lost_sectors.remove(&(position / SECTOR_BYTES));
                 } else {
                     self.lost_sectors.insert(position / SECTOR_BYTES);
@@ -315,69 +315,69 @@ impl Content {
         }
     }
 
-    fn write(&mut self, offset: usize, bytes: &[u8]) {
-        write_into(&mut self.cache, offset, bytes);
-        for (position, _) in sectors(offset, bytes) {
+    fn write(&mut self, byte_offset: usize, bytes: &[u8]) {
+        write_into(&mut self.cached_bytes, byte_offset, bytes);
+        for (position, _) in split_into_sectors(byte_offset, bytes) {
             self.lost_sectors.remove(&(position / SECTOR_BYTES));
         }
-        self.unsynced.push((offset, bytes.to_vec()));
+        self.unsynced_writes.push((byte_offset, bytes.to_vec()));
     }
 }
 
 /// Splits a write at sector boundaries, and returns each part with its offset.
-fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
-    let mut consumed = 0;
+fn split_into_sectors(byte_offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let mut consumed_bytes = 0;
     std::iter::from_fn(move || {
-        let position = offset + consumed;
-        let len = (SECTOR_BYTES - position % SECTOR_BYTES).min(bytes.len() - consumed);
-        let part = &bytes[consumed..consumed + len];
-        consumed += len;
+        let position = byte_offset + consumed_bytes;
+        let len = (SECTOR_BYTES - position % SECTOR_BYTES).min(bytes.len() - consumed_bytes);
+        let part = &bytes[consumed_bytes..consumed_bytes + len];
+        consumed_bytes += len;
         (len > 0).then_some((position, part))
     })
 }
 
-fn write_into(target: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
-    if target.len() < offset + bytes.len() {
-        target.resize(offset + bytes.len(), 0);
+fn write_into(target: &mut Vec<u8>, byte_offset: usize, bytes: &[u8]) {
+    if target.len() < byte_offset + bytes.len() {
+        target.resize(byte_offset + bytes.len(), 0);
     }
-    target[offset..offset + bytes.len()].copy_from_slice(bytes);
+    target[byte_offset..byte_offset + bytes.len()].copy_from_slice(bytes);
 }
 
 impl Disk for SimDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let state = self.state.lock();
         state.check_alive()?;
-        let file = *state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(self.file(&state, file))
+        let file = *state.file_ids_by_name.get(name).ok_or(io::ErrorKind::NotFound)?;
+        Ok(self.new_handle(&state, file))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.begin_atomic_op()?;
-        let file = state.next_file;
-        state.next_file += 1;
-        state.files.insert(file, Content::default());
+        let file = state.next_file_id;
+        state.next_file_id += 1;
+        state.files.insert(file, FileContent::default());
         state.change_name(NameChange::Set(name.to_owned(), file))?;
-        Ok(self.file(&state, file))
+        Ok(self.new_handle(&state, file))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
         let state = self.state.lock();
         state.check_alive()?;
-        Ok(state.names.keys().cloned().collect())
+        Ok(state.file_ids_by_name.keys().cloned().collect())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin_atomic_op()?;
-        let file = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
+        let file = *state.file_ids_by_name.get(from).ok_or(io::ErrorKind::NotFound)?;
         state.change_name(NameChange::Rename(from.to_owned(), to.to_owned(), file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin_atomic_op()?;
-        if !state.names.contains_key(name) {
+        if !state.file_ids_by_name.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
         state.change_name(NameChange::Remove(name.to_owned()))
@@ -386,28 +386,28 @@ impl Disk for SimDisk {
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin_atomic_op()?;
-        state.durable_names = state.names.clone();
+        state.durable_file_ids = state.file_ids_by_name.clone();
         state.name_changes.clear();
         state.check_alive()
     }
 
-    fn available(&self) -> io::Result<u64> {
+    fn available_bytes(&self) -> io::Result<u64> {
         let state = self.state.lock();
         state.check_alive()?;
-        Ok(state.capacity.saturating_sub(state.used_bytes()))
+        Ok(state.capacity_bytes.saturating_sub(state.used_bytes()))
     }
 }
 
 struct SimFile {
     state: Arc<Mutex<State>>,
     generation: u64,
-    file: u64,
+    file_id: u64,
 }
 
 impl SimFile {
     fn with_content<T>(
         &self,
-        action: impl FnOnce(&mut State, &mut Content) -> io::Result<T>,
+        action: impl FnOnce(&mut State, &mut FileContent) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state.lock();
         state.check_alive()?;
@@ -416,15 +416,15 @@ impl SimFile {
         }
         // Remove the content during the call, so that it and the rest of the state can both be borrowed mutably. An
         // unlinked file lives on while it is open, as on Unix.
-        let mut content = state.files.remove(&self.file).unwrap_or_default();
+        let mut content = state.files.remove(&self.file_id).unwrap_or_default();
         let result = action(&mut state, &mut content);
-        state.files.insert(self.file, content);
+        state.files.insert(self.file_id, content);
         result
     }
 }
 
-fn read(source: &[u8], buf: &mut [u8], offset: usize) -> io::Result<()> {
-    let bytes = source.get(offset..offset + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+fn read(source: &[u8], buf: &mut [u8], byte_offset: usize) -> io::Result<()> {
+    let bytes = source.get(byte_offset..byte_offset + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
     buf.copy_from_slice(bytes);
     Ok(())
 }
@@ -442,48 +442,48 @@ fn should_fail(countdown: &mut Option<u64>) -> bool {
 }
 
 impl DiskFile for SimFile {
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.with_content(|_, content| read(&content.cache, buf, offset as usize))
+    fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+        self.with_content(|_, content| read(&content.cached_bytes, buf, byte_offset as usize))
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         self.with_content(|_, content| {
-            read(&content.cache, buf, offset as usize)?;
-            let (from, to) = (offset as usize, offset as usize + buf.len());
+            read(&content.cached_bytes, buf, byte_offset as usize)?;
+            let (from, to) = (byte_offset as usize, byte_offset as usize + buf.len());
             for sector in content.lost_sectors.range(from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES)) {
                 for position in (sector * SECTOR_BYTES).max(from)..((sector + 1) * SECTOR_BYTES).min(to) {
-                    buf[position - from] = content.durable.get(position).copied().unwrap_or(0);
+                    buf[position - from] = content.durable_bytes.get(position).copied().unwrap_or(0);
                 }
             }
             Ok(())
         })
     }
 
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    fn write_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
         self.with_content(|state, content| {
-            let offset = offset as usize;
-            let growth = (offset + bytes.len()).saturating_sub(content.cache.len()) as u64;
+            let byte_offset = byte_offset as usize;
+            let growth_bytes = (byte_offset + bytes.len()).saturating_sub(content.cached_bytes.len()) as u64;
             // Add this file's size, because `with_content` has temporarily removed it from the state.
-            let used = state.used_bytes() + content.cache.len() as u64;
-            let free_bytes = state.capacity.min(state.quota).saturating_sub(used);
+            let used_bytes = state.used_bytes() + content.cached_bytes.len() as u64;
+            let free_bytes = state.capacity_bytes.min(state.quota_bytes).saturating_sub(used_bytes);
             if state.begin_op()? {
                 let partial_len = state.rng.random_range(0..=bytes.len());
-                content.write(offset, &bytes[..partial_len]);
+                content.write(byte_offset, &bytes[..partial_len]);
                 return state.check_alive();
             }
             if should_fail(&mut state.writes_until_failure) {
                 let partial_len = state.rng.random_range(0..=bytes.len());
-                content.write(offset, &bytes[..partial_len]);
+                content.write(byte_offset, &bytes[..partial_len]);
                 return Err(io::Error::other("simulated EIO"));
             }
-            if growth > free_bytes {
-                content.write(offset, &bytes[..bytes.len() - (growth - free_bytes) as usize]);
-                let is_quota = state.quota < state.capacity;
+            if growth_bytes > free_bytes {
+                content.write(byte_offset, &bytes[..bytes.len() - (growth_bytes - free_bytes) as usize]);
+                let is_quota = state.quota_bytes < state.capacity_bytes;
                 let error_kind =
                     if is_quota { io::ErrorKind::QuotaExceeded } else { io::ErrorKind::StorageFull };
                 return Err(error_kind.into());
             }
-            content.write(offset, bytes);
+            content.write(byte_offset, bytes);
             Ok(())
         })
     }
@@ -495,7 +495,7 @@ impl DiskFile for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         self.with_content(|state, content| {
             if state.begin_op()? {
-                content.persist_some(&mut state.rng, 0.5);
+                content.persist_random_sectors(&mut state.rng, 0.5);
                 return state.check_alive();
             }
             if should_fail(&mut state.syncs_until_failure) {
@@ -508,6 +508,6 @@ impl DiskFile for SimFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.with_content(|_, content| Ok(content.cache.len() as u64))
+        self.with_content(|_, content| Ok(content.cached_bytes.len() as u64))
     }
 }

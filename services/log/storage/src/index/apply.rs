@@ -14,7 +14,7 @@ use super::rows::{LaneFrame, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsR
 use super::state_rows::StateRowUpdates;
 use super::transactions::{TransactionStep, TransactionUpdates};
 use super::{AppliedMark, Batch, IndexError, KeyValue, LaneState, ProducerState, RecentBatch, Usage, keys};
-use crate::{Chain, FrameHeader, FrameKind, FrameLocation};
+use crate::{ChainHash, FrameHeader, FrameKind, FrameLocation};
 
 /// The parts of a committed, flushed frame that the index needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(super) struct ApplyRun<'a> {
     kv: &'a dyn KeyValue,
     cache: &'a mut RowCache,
     shard: ShardId,
-    mark: AppliedMark,
+    applied_mark: AppliedMark,
     first_seq: Seq,
     locations: Vec<FrameLocation>,
     lanes: BTreeMap<Lane, LaneUpdate>,
@@ -72,15 +72,15 @@ impl<'a> ApplyRun<'a> {
             seq: Seq::ZERO,
             log_epoch: Default::default(),
             hlc: Hlc::ZERO,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
-        let mark = cache.mark(kv, shard)?.unwrap_or(initial_mark);
+        let applied_mark = cache.mark(kv, shard)?.unwrap_or(initial_mark);
         Ok(Self {
             kv,
             cache,
             shard,
-            mark,
-            first_seq: mark.seq.next(),
+            applied_mark,
+            first_seq: applied_mark.seq.next(),
             locations: Vec::new(),
             lanes: BTreeMap::new(),
             producers: BTreeMap::new(),
@@ -92,17 +92,17 @@ impl<'a> ApplyRun<'a> {
     }
 
     /// Adds the next frame, or fails if it does not continue the log.
-    pub fn add(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
+    pub fn add_frame(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
         let header = &frame.header;
         let (shard, seq) = (self.shard, header.seq);
         if header.shard_id() != shard {
             return Err(IndexError::WrongShard { shard, got: header.shard_id(), seq });
         }
-        let expected = self.mark.seq.next();
-        if seq != expected {
-            return Err(IndexError::OutOfOrder { shard, expected, got: seq });
+        let expected_seq = self.applied_mark.seq.next();
+        if seq != expected_seq {
+            return Err(IndexError::OutOfOrder { shard, expected: expected_seq, got: seq });
         }
-        if !header.follows(self.mark.chain) {
+        if !header.follows(self.applied_mark.chain_hash) {
             return Err(IndexError::ChainMismatch { shard, seq });
         }
         self.locations.push(frame.location);
@@ -118,7 +118,7 @@ impl<'a> ApplyRun<'a> {
         if let Some(payload) = &frame.state_rows {
             self.state_rows.add(seq, payload);
         }
-        self.mark = AppliedMark { seq, log_epoch: header.log_epoch, hlc: header.hlc, chain: header.chain };
+        self.applied_mark = AppliedMark { seq, log_epoch: header.log_epoch, hlc: header.hlc, chain_hash: header.chain_hash };
         Ok(())
     }
 
@@ -173,14 +173,14 @@ impl<'a> ApplyRun<'a> {
             None => self.cache.producer(self.kv, key)?,
         };
         let mut state = state.unwrap_or_else(|| ProducerState::new(batch.epoch));
-        let recent = RecentBatch {
+        let recent_batch = RecentBatch {
             first_sequence: batch.first_sequence,
             last_sequence: batch.last_sequence,
             base_offset: frame.header.base_offset,
             seq: frame.header.seq,
             hlc: frame.header.hlc,
         };
-        state.add(batch.epoch, recent);
+        state.add(batch.epoch, recent_batch);
         self.producers.insert(key, state);
         Ok(())
     }
@@ -204,7 +204,7 @@ impl<'a> ApplyRun<'a> {
             kv,
             cache,
             shard,
-            mark,
+            applied_mark,
             first_seq,
             locations,
             lanes,
@@ -226,11 +226,11 @@ impl<'a> ApplyRun<'a> {
             seq = Seq(seq.0 + locations.len() as u64);
         }
         for (lane, LaneUpdate { state, first_offset: first_seq, frames }) in &lanes {
-            let mut base = *first_seq;
+            let mut base_offset = *first_seq;
             for frames in frames.chunks(MAX_FRAMES_PER_ROW) {
                 let row = OffsetsRow { shard_no: shard.no, frames: frames.to_vec() };
-                batch.put(OffsetsRow::FAMILY, keys::offset(*lane, base), row.encode());
-                base = base.plus(frames.iter().map(|frame| u64::from(frame.events)).sum());
+                batch.put(OffsetsRow::FAMILY, keys::offset(*lane, base_offset), row.encode());
+                base_offset = base_offset.plus(frames.iter().map(|frame| u64::from(frame.events)).sum());
             }
             batch.put(LaneRow::FAMILY, keys::lane(*lane), LaneRow::from_state(*lane, state).encode());
         }
@@ -240,7 +240,7 @@ impl<'a> ApplyRun<'a> {
         for ((tenant, stream), usage) in &usage {
             batch.put(Usage::FAMILY, keys::usage(*tenant, *stream, shard), usage.encode());
         }
-        batch.put(AppliedMark::FAMILY, keys::shard(shard), mark.encode());
+        batch.put(AppliedMark::FAMILY, keys::shard(shard), applied_mark.encode());
         if let Err(error) = kv.write(batch) {
             // Clear the cache, because the failed write may or may not have taken effect.
             cache.clear();
@@ -248,7 +248,7 @@ impl<'a> ApplyRun<'a> {
         }
         let lanes = lanes.into_iter().map(|(lane, run)| (lane, run.state));
         let usage = usage.into_iter().map(|((tenant, stream), usage)| ((tenant, stream, shard), usage));
-        cache.update((shard, mark), lanes, producers, usage);
+        cache.update((shard, applied_mark), lanes, producers, usage);
         Ok(dead_bytes)
     }
 }

@@ -11,37 +11,37 @@ use parking_lot::Mutex;
 /// Recently changed lanes per watched shard, and the last skipped byte range per lane.
 #[derive(Debug, Default)]
 pub struct LaneChanges {
-    changed: Mutex<BTreeMap<ShardId, BTreeSet<Lane>>>,
-    skipped: Mutex<BTreeMap<Lane, Range<u64>>>,
+    changed_lanes: Mutex<BTreeMap<ShardId, BTreeSet<Lane>>>,
+    skipped_ranges: Mutex<BTreeMap<Lane, Range<u64>>>,
 }
 
 impl LaneChanges {
     /// Returns the lanes that grew or were trimmed since the last call. Returns `None` and starts watching if the shard
     /// was not watched.
-    pub fn take(&self, shard: ShardId) -> Option<BTreeSet<Lane>> {
-        self.changed.lock().insert(shard, BTreeSet::new())
+    pub fn take_changed(&self, shard: ShardId) -> Option<BTreeSet<Lane>> {
+        self.changed_lanes.lock().insert(shard, BTreeSet::new())
     }
 
     pub fn unwatch(&self, shard: ShardId) {
-        self.changed.lock().remove(&shard);
+        self.changed_lanes.lock().remove(&shard);
     }
 
     /// Returns the last range of the lane's bytes that this replica skipped instead of receiving, since the index was
     /// opened. Positions count from the lane's first byte.
-    pub fn skipped(&self, lane: Lane) -> Option<Range<u64>> {
-        self.skipped.lock().get(&lane).cloned()
+    pub fn last_skipped_range(&self, lane: Lane) -> Option<Range<u64>> {
+        self.skipped_ranges.lock().get(&lane).cloned()
     }
 
     /// Marks lanes as changed. Call this after writing their rows, because the watcher then reads them.
     pub(super) fn record_changed(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
-        if let Some(changed) = self.changed.lock().get_mut(&shard) {
+        if let Some(changed) = self.changed_lanes.lock().get_mut(&shard) {
             changed.extend(lanes);
         }
     }
 
     /// Records a skipped range. Call this before writing the lane's row, so the bytes are never counted as received.
     pub(super) fn record_skipped(&self, lane: Lane, bytes: Range<u64>) {
-        let mut skipped = self.skipped.lock();
+        let mut skipped = self.skipped_ranges.lock();
         let previous = skipped.get(&lane).filter(|previous| previous.end == bytes.start);
         let start = previous.map_or(bytes.start, |previous| previous.start);
         skipped.insert(lane, start..bytes.end);
@@ -62,13 +62,13 @@ mod tests {
     fn reports_changes_once_for_watched_shards() {
         let (changes, shard) = (LaneChanges::default(), ShardId::default());
         changes.record_changed(shard, [lane(1)]);
-        assert_eq!(changes.take(shard), None);
+        assert_eq!(changes.take_changed(shard), None);
         changes.record_changed(shard, [lane(2), lane(3), lane(2)]);
-        assert_eq!(changes.take(shard), Some([lane(2), lane(3)].into()));
-        assert_eq!(changes.take(shard), Some([].into()));
+        assert_eq!(changes.take_changed(shard), Some([lane(2), lane(3)].into()));
+        assert_eq!(changes.take_changed(shard), Some([].into()));
         changes.unwatch(shard);
         changes.record_changed(shard, [lane(4)]);
-        assert_eq!(changes.take(shard), None);
+        assert_eq!(changes.take_changed(shard), None);
     }
 
     #[test]
@@ -76,8 +76,8 @@ mod tests {
         let changes = LaneChanges::default();
         changes.record_skipped(lane(1), 10..20);
         changes.record_skipped(lane(1), 20..50);
-        assert_eq!((changes.skipped(lane(1)), changes.skipped(lane(2))), (Some(10..50), None));
+        assert_eq!((changes.last_skipped_range(lane(1)), changes.last_skipped_range(lane(2))), (Some(10..50), None));
         changes.record_skipped(lane(1), 70..80);
-        assert_eq!(changes.skipped(lane(1)), Some(70..80));
+        assert_eq!(changes.last_skipped_range(lane(1)), Some(70..80));
     }
 }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use super::{Batch, Direction, Family, KeyRange, KeyValue, Pair};
+use super::{Batch, Direction, Family, KeyRange, KeyValue, KeyValuePair};
 
 /// A key-value store under test that can simulate a crash.
 pub(super) trait TestStore: Sized {
@@ -14,14 +14,14 @@ pub(super) trait TestStore: Sized {
 }
 
 /// Runs every conformance check, each on a fresh store.
-pub(super) fn run_suite<S: TestStore>(new: impl Fn() -> S) {
-    starts_empty(new());
-    last_write_wins(new());
-    families_are_independent(new());
-    scans_range_in_both_directions(new());
-    crash_rolls_back_to_last_flush(new());
-    delete_is_durable_only_after_flush(new());
-    empty_flush_succeeds(new());
+pub(super) fn run_suite<S: TestStore>(new_store: impl Fn() -> S) {
+    starts_empty(new_store());
+    last_write_wins(new_store());
+    families_are_independent(new_store());
+    scans_range_in_both_directions(new_store());
+    crash_rolls_back_to_last_flush(new_store());
+    delete_is_durable_only_after_flush(new_store());
+    empty_flush_succeeds(new_store());
 }
 
 fn put(kv: &dyn KeyValue, family: Family, key: &[u8], value: &[u8]) {
@@ -40,7 +40,7 @@ fn get(kv: &dyn KeyValue, family: Family, key: &[u8]) -> Option<Vec<u8>> {
     kv.get(family, key).expect("a read")
 }
 
-fn scan_all(kv: &dyn KeyValue, family: Family) -> Vec<Pair> {
+fn scan_all(kv: &dyn KeyValue, family: Family) -> Vec<KeyValuePair> {
     kv.scan(family, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan")
 }
 
@@ -91,12 +91,12 @@ fn scans_range_in_both_directions(store: impl TestStore) {
         let pairs = kv.scan(Family::Offsets, range, direction, limit).expect("a scan");
         pairs.into_iter().map(|(key, _)| key).collect()
     };
-    let b = KeyRange::prefix(b"b");
-    assert_eq!(scan(&b, Direction::Forward, 9), [&b"b"[..], b"b\0", b"ba", b"b\xff"]);
-    assert_eq!(scan(&b, Direction::Reverse, 9), [&b"b\xff"[..], b"ba", b"b\0", b"b"]);
-    assert_eq!(scan(&b, Direction::Forward, 2), [&b"b"[..], b"b\0"]);
-    assert_eq!(scan(&b, Direction::Reverse, 1), [b"b\xff"]);
-    assert!(scan(&b, Direction::Reverse, 0).is_empty());
+    let prefix_b = KeyRange::prefix(b"b");
+    assert_eq!(scan(&prefix_b, Direction::Forward, 9), [&b"b"[..], b"b\0", b"ba", b"b\xff"]);
+    assert_eq!(scan(&prefix_b, Direction::Reverse, 9), [&b"b\xff"[..], b"ba", b"b\0", b"b"]);
+    assert_eq!(scan(&prefix_b, Direction::Forward, 2), [&b"b"[..], b"b\0"]);
+    assert_eq!(scan(&prefix_b, Direction::Reverse, 1), [b"b\xff"]);
+    assert!(scan(&prefix_b, Direction::Reverse, 0).is_empty());
     assert_eq!(scan(&KeyRange::prefix_from(b"b", b"ba"), Direction::Forward, 9), [&b"ba"[..], b"b\xff"]);
     assert_eq!(scan(&KeyRange::prefix_through(b"b", b"b"), Direction::Reverse, 9), [b"b"]);
     assert_eq!(scan(&KeyRange::prefix_through(b"b", b"bz"), Direction::Reverse, 1), [b"ba"]);
@@ -164,7 +164,7 @@ enum Step {
     Crash,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps_strategy() -> impl Strategy<Value = Vec<Step>> {
     // Use few, short keys so that they collide and are prefixes of each other.
     let family = || prop::sample::select(&Family::ALL[..4]);
     let key = || prop::collection::vec(prop::sample::select(&[0u8, 1, 0x7f, 0xff][..]), 0..3);
@@ -182,9 +182,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Applies the same random steps to both stores and checks that results and final contents match.
-pub(super) fn compare<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: impl Fn() -> B) {
+pub(super) fn compare_stores<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: impl Fn() -> B) {
     let mut runner = TestRunner::new(Config { cases: 48, source_file: Some(file!()), ..Config::default() });
-    let result = runner.run(&steps(), |steps| {
+    let result = runner.run(&steps_strategy(), |steps| {
         let (mut a, mut b) = (a(), b());
         for step in steps {
             match step {
@@ -199,8 +199,8 @@ pub(super) fn compare<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: impl Fn(
                     prop_assert_eq!(a.kv().write(batch.clone()), b.kv().write(batch));
                 }
                 Step::Get(family, key) => prop_assert_eq!(a.kv().get(family, &key), b.kv().get(family, &key)),
-                Step::Scan(family, from, to, forward, limit) => {
-                    let range = KeyRange { from, to };
+                Step::Scan(family, start_key, end_key, forward, limit) => {
+                    let range = KeyRange { start_key, end_key };
                     let direction = if forward { Direction::Forward } else { Direction::Reverse };
                     let actual = a.kv().scan(family, &range, direction, limit);
                     prop_assert_eq!(actual, b.kv().scan(family, &range, direction, limit));

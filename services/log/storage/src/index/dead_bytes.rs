@@ -13,7 +13,7 @@ pub struct DeadBytes {
     /// Total size of the dead frames.
     pub bytes: u64,
     /// Time at which the file first had dead bytes.
-    pub since: Timestamp,
+    pub first_dead_at: Timestamp,
 }
 
 /// Dead bytes, keyed by file number.
@@ -22,14 +22,14 @@ pub(super) type DeadBytesByFile = BTreeMap<u64, DeadBytes>;
 impl DeadBytes {
     /// Loads the counts of all files from the index.
     pub(super) fn read_all(kv: &dyn KeyValue) -> Result<DeadBytesByFile, IndexError> {
-        let range = KeyRange::prefix(&keys::cursor(keys::DEAD_BYTES, &[]));
+        let range = KeyRange::prefix(&keys::cursor(keys::DEAD_BYTES_KIND, &[]));
         let pairs = kv.scan(Family::Cursors, &range, Direction::Forward, usize::MAX)?;
         let parse_row = |(key, value): (Vec<u8>, Vec<u8>)| {
             let parse_u64 = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
             let parse = || {
                 let (file, bytes, since) =
                     (parse_u64(key.get(1..)?)?, parse_u64(value.get(..8)?)?, parse_u64(value.get(8..)?)?);
-                Some((file, DeadBytes { bytes, since: Timestamp(since) }))
+                Some((file, DeadBytes { bytes, first_dead_at: Timestamp(since) }))
             };
             let error = RowError::Value("invalid record of a file's deleted data");
             parse().ok_or(IndexError::InvalidRow { family: Family::Cursors, key: key.clone(), error })
@@ -38,6 +38,6 @@ impl DeadBytes {
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
-        [self.bytes.to_be_bytes(), self.since.0.to_be_bytes()].concat()
+        [self.bytes.to_be_bytes(), self.first_dead_at.0.to_be_bytes()].concat()
     }
 }

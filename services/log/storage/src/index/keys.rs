@@ -65,25 +65,25 @@ pub const COMPACTION_FORMAT: u32 = 3;
 pub const BASE_FORMAT: u32 = 2;
 
 /// First key byte of state rows in the `cursors` column family.
-pub const STATE_ROWS: u8 = 2;
+pub const STATE_ROW_KIND: u8 = 2;
 
 /// First key byte of a volume file's dead-byte count in the `cursors` column family.
-pub const DEAD_BYTES: u8 = 4;
+pub const DEAD_BYTES_KIND: u8 = 4;
 
 /// First key byte of a lane's open transactions in the `cursors` column family.
-pub const OPEN_TRANSACTIONS: u8 = 6;
+pub const OPEN_TRANSACTIONS_KIND: u8 = 6;
 
 /// First key byte of an aborted transaction in the `cursors` column family.
-pub const ABORTED_TRANSACTIONS: u8 = 7;
+pub const ABORTED_TRANSACTION_KIND: u8 = 7;
 
 /// The key under which the index's format version is stored, in [`Family::Default`].
 pub const FORMAT_KEY: &[u8] = b"format";
 
 /// Encoded length of a shard ID in an index key.
-pub const SHARD_BYTES: usize = 6;
+pub const SHARD_KEY_BYTES: usize = 6;
 
 /// Encoded length of a lane ID in an index key.
-pub const LANE_BYTES: usize = 16;
+pub const LANE_KEY_BYTES: usize = 16;
 
 macro_rules! families {
     ($($(#[$doc:meta])* $variant:ident = $name:literal),+ $(,)?) => {
@@ -132,32 +132,32 @@ impl Family {
     /// written in key order.
     pub const fn prefix_bytes(self) -> usize {
         match self {
-            Self::Places | Self::Marks => SHARD_BYTES,
-            Self::Offsets | Self::Times | Self::Lanes | Self::Producers => LANE_BYTES,
+            Self::Places | Self::Marks => SHARD_KEY_BYTES,
+            Self::Offsets | Self::Times | Self::Lanes | Self::Producers => LANE_KEY_BYTES,
             Self::Default | Self::Cursors | Self::Usage => 4,
         }
     }
 }
 
 /// Encodes a `marks` key, which is also the prefix of the shard's `places` keys.
-pub fn shard(shard: ShardId) -> [u8; SHARD_BYTES] {
-    let mut key = [0; SHARD_BYTES];
+pub fn shard(shard: ShardId) -> [u8; SHARD_KEY_BYTES] {
+    let mut key = [0; SHARD_KEY_BYTES];
     key[..4].copy_from_slice(&shard.origin.to_u32().to_be_bytes());
     key[4..].copy_from_slice(&shard.no.0.to_be_bytes());
     key
 }
 
 /// Encodes a `places` key: `shard ‖ seq`.
-pub fn location(id: ShardId, seq: Seq) -> [u8; SHARD_BYTES + 8] {
-    let mut key = [0; SHARD_BYTES + 8];
-    key[..SHARD_BYTES].copy_from_slice(&shard(id));
-    key[SHARD_BYTES..].copy_from_slice(&seq.0.to_be_bytes());
+pub fn location(id: ShardId, seq: Seq) -> [u8; SHARD_KEY_BYTES + 8] {
+    let mut key = [0; SHARD_KEY_BYTES + 8];
+    key[..SHARD_KEY_BYTES].copy_from_slice(&shard(id));
+    key[SHARD_KEY_BYTES..].copy_from_slice(&seq.0.to_be_bytes());
     key
 }
 
 /// Encodes a `lanes` key, which is also the prefix of the lane's keys in other families.
-pub fn lane(lane: Lane) -> [u8; LANE_BYTES] {
-    let mut key = [0; LANE_BYTES];
+pub fn lane(lane: Lane) -> [u8; LANE_KEY_BYTES] {
+    let mut key = [0; LANE_KEY_BYTES];
     key[..8].copy_from_slice(&lane.stream.0.to_be_bytes());
     key[8..12].copy_from_slice(&lane.partition.0.to_be_bytes());
     key[12..].copy_from_slice(&lane.origin.to_u32().to_be_bytes());
@@ -170,18 +170,18 @@ pub fn stream(stream: StreamId) -> [u8; 8] {
 }
 
 /// Encodes an `offsets` key: `lane ‖ base offset`.
-pub fn offset(lane: Lane, base_offset: Offset) -> [u8; LANE_BYTES + 8] {
-    lane_scoped(lane, base_offset.0)
+pub fn offset(lane: Lane, base_offset: Offset) -> [u8; LANE_KEY_BYTES + 8] {
+    lane_scoped_key(lane, base_offset.0)
 }
 
 /// Encodes a `times` key: `lane ‖ timestamp`.
-pub fn time(lane: Lane, timestamp: Timestamp) -> [u8; LANE_BYTES + 8] {
-    lane_scoped(lane, timestamp.0)
+pub fn time(lane: Lane, timestamp: Timestamp) -> [u8; LANE_KEY_BYTES + 8] {
+    lane_scoped_key(lane, timestamp.0)
 }
 
 /// Encodes a `producers` key: `lane ‖ producer id`. Idempotent producer ids are never negative, so they sort correctly.
-pub fn producer(lane: Lane, id: ProducerId) -> [u8; LANE_BYTES + 8] {
-    lane_scoped(lane, id.0.cast_unsigned())
+pub fn producer(lane: Lane, id: ProducerId) -> [u8; LANE_KEY_BYTES + 8] {
+    lane_scoped_key(lane, id.0.cast_unsigned())
 }
 
 /// Encodes the prefix of a stream's `usage` keys: `tenant ‖ stream`.
@@ -193,8 +193,8 @@ pub fn usage_prefix(tenant: TenantId, stream: StreamId) -> [u8; 12] {
 }
 
 /// Encodes a `usage` key: `tenant ‖ stream ‖ shard`.
-pub fn usage(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD_BYTES] {
-    let mut key = [0; 12 + SHARD_BYTES];
+pub fn usage(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD_KEY_BYTES] {
+    let mut key = [0; 12 + SHARD_KEY_BYTES];
     key[..12].copy_from_slice(&usage_prefix(tenant, stream));
     key[12..].copy_from_slice(&shard(id));
     key
@@ -210,28 +210,28 @@ pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
 
 /// Encodes the `cursors` key of a lane's open transactions: `6 ‖ lane`.
 pub fn open_transactions(lane_id: Lane) -> Vec<u8> {
-    cursor(OPEN_TRANSACTIONS, &lane(lane_id))
+    cursor(OPEN_TRANSACTIONS_KIND, &lane(lane_id))
 }
 
 /// Encodes the key prefix of a lane's aborted transactions: `7 ‖ lane`.
 pub fn aborted_prefix(lane_id: Lane) -> Vec<u8> {
-    cursor(ABORTED_TRANSACTIONS, &lane(lane_id))
+    cursor(ABORTED_TRANSACTION_KIND, &lane(lane_id))
 }
 
 /// Encodes the `cursors` key of an aborted transaction: `7 ‖ lane ‖ offset ‖ producer id`.
-pub fn aborted(lane_id: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
+pub fn aborted_transaction(lane_id: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
     [&aborted_prefix(lane_id)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
 }
 
 /// Parses the end offset and producer from an aborted transaction's key.
 pub fn parse_aborted(key: &[u8]) -> Result<(Offset, ProducerId), RowError> {
     let (end, id) =
-        key.get(1 + LANE_BYTES..).and_then(|rest| rest.split_at_checked(8)).ok_or(RowError::Key)?;
+        key.get(1 + LANE_KEY_BYTES..).and_then(|rest| rest.split_at_checked(8)).ok_or(RowError::Key)?;
     Ok((Offset(parse_u64(end)?), ProducerId(parse_u64(id)?.cast_signed())))
 }
 
 pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
-    let key: &[u8; SHARD_BYTES] = key.try_into().map_err(|_| RowError::Key)?;
+    let key: &[u8; SHARD_KEY_BYTES] = key.try_into().map_err(|_| RowError::Key)?;
     let [a, b, c, d, e, f] = *key;
     let origin = Origin::from_u32(u32::from_be_bytes([a, b, c, d]));
     Ok(ShardId { origin, no: ShardNo(u16::from_be_bytes([e, f])) })
@@ -239,7 +239,7 @@ pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
 
 /// Parses a `shard ‖ seq` key.
 pub fn parse_location(key: &[u8]) -> Result<(ShardId, Seq), RowError> {
-    let (id, seq) = key.split_at_checked(SHARD_BYTES).ok_or(RowError::Key)?;
+    let (id, seq) = key.split_at_checked(SHARD_KEY_BYTES).ok_or(RowError::Key)?;
     Ok((parse_shard(id)?, Seq(parse_u64(seq)?)))
 }
 
@@ -256,7 +256,7 @@ pub fn parse_lane(key: &[u8]) -> Result<Lane, RowError> {
 
 /// Parses a `lane ‖ number` key, where the number is a base offset, timestamp or producer id.
 pub fn parse_lane_scoped(key: &[u8]) -> Result<(Lane, u64), RowError> {
-    let (lane, number) = key.split_at_checked(LANE_BYTES).ok_or(RowError::Key)?;
+    let (lane, number) = key.split_at_checked(LANE_KEY_BYTES).ok_or(RowError::Key)?;
     Ok((parse_lane(lane)?, parse_u64(number)?))
 }
 
@@ -287,10 +287,10 @@ impl StoredFormat {
     }
 }
 
-fn lane_scoped(id: Lane, number: u64) -> [u8; LANE_BYTES + 8] {
-    let mut key = [0; LANE_BYTES + 8];
-    key[..LANE_BYTES].copy_from_slice(&lane(id));
-    key[LANE_BYTES..].copy_from_slice(&number.to_be_bytes());
+fn lane_scoped_key(id: Lane, number: u64) -> [u8; LANE_KEY_BYTES + 8] {
+    let mut key = [0; LANE_KEY_BYTES + 8];
+    key[..LANE_KEY_BYTES].copy_from_slice(&lane(id));
+    key[LANE_KEY_BYTES..].copy_from_slice(&number.to_be_bytes());
     key
 }
 
@@ -321,11 +321,11 @@ mod tests {
 
     /// Pins the on-disk key encoding. Changing a key requires a new format and a reader for the old one.
     #[test]
-    fn golden_keys() {
+    fn key_encoding_is_stable() {
         let names: Vec<&str> = Family::ALL.iter().map(|family| family.name()).collect();
-        let on_disk =
+        let expected_names =
             ["default", "places", "offsets", "times", "lanes", "producers", "cursors", "usage", "marks"];
-        assert_eq!(names, on_disk);
+        assert_eq!(names, expected_names);
         assert_eq!(FORMAT_KEY, b"format");
         assert_eq!(hex(&shard(SHARD)), "010203040506");
         assert_eq!(hex(&location(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))), "010203040506a1a2a3a4a5a6a7a8");
@@ -386,10 +386,10 @@ mod tests {
 
         #[test]
         fn rejects_keys_of_wrong_length(key in prop::collection::vec(any::<u8>(), 0..40)) {
-            prop_assert_eq!(parse_shard(&key).is_ok(), key.len() == SHARD_BYTES);
-            prop_assert_eq!(parse_location(&key).is_ok(), key.len() == SHARD_BYTES + 8);
-            prop_assert_eq!(parse_lane(&key).is_ok(), key.len() == LANE_BYTES);
-            prop_assert_eq!(parse_lane_scoped(&key).is_ok(), key.len() == LANE_BYTES + 8);
+            prop_assert_eq!(parse_shard(&key).is_ok(), key.len() == SHARD_KEY_BYTES);
+            prop_assert_eq!(parse_location(&key).is_ok(), key.len() == SHARD_KEY_BYTES + 8);
+            prop_assert_eq!(parse_lane(&key).is_ok(), key.len() == LANE_KEY_BYTES);
+            prop_assert_eq!(parse_lane_scoped(&key).is_ok(), key.len() == LANE_KEY_BYTES + 8);
         }
     }
 }

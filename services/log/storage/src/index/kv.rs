@@ -5,7 +5,7 @@ use std::fmt;
 use super::keys::Family;
 
 /// A key and its value.
-pub type Pair = (Vec<u8>, Vec<u8>);
+pub type KeyValuePair = (Vec<u8>, Vec<u8>);
 
 /// An ordered key-value store with column families and atomic batches.
 ///
@@ -25,7 +25,7 @@ pub trait KeyValue: Send + Sync + 'static {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Vec<Pair>, KvError>;
+    ) -> Result<Vec<KeyValuePair>, KvError>;
 
     /// Makes all writes durable, atomically across families, and blocks until done.
     fn flush(&self) -> Result<(), KvError>;
@@ -72,9 +72,9 @@ impl Batch {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
     /// Inclusive lower bound.
-    pub from: Vec<u8>,
+    pub start_key: Vec<u8>,
     /// Exclusive upper bound; `None` if unbounded.
-    pub to: Option<Vec<u8>>,
+    pub end_key: Option<Vec<u8>>,
 }
 
 impl KeyRange {
@@ -84,34 +84,34 @@ impl KeyRange {
 
     /// The keys that begin with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Self {
-        Self { from: prefix.to_vec(), to: prefix_end(prefix) }
+        Self { start_key: prefix.to_vec(), end_key: prefix_end(prefix) }
     }
 
     /// Returns the keys that start with `prefix`, from `key` onwards.
     pub fn prefix_from(prefix: &[u8], key: &[u8]) -> Self {
-        Self { from: key.to_vec(), to: prefix_end(prefix) }
+        Self { start_key: key.to_vec(), end_key: prefix_end(prefix) }
     }
 
     /// Returns the keys that start with `prefix`, up to and including `key`.
     pub fn prefix_through(prefix: &[u8], key: &[u8]) -> Self {
         let mut to = key.to_vec();
         to.push(0);
-        Self { from: prefix.to_vec(), to: Some(to) }
+        Self { start_key: prefix.to_vec(), end_key: Some(to) }
     }
 
     /// Returns whether the range contains no key. Scans check this first, because neither `BTreeMap::range` nor RocksDB
     /// accepts crossed bounds.
     pub(super) fn is_empty(&self) -> bool {
-        self.to.as_ref().is_some_and(|to| *to <= self.from)
+        self.end_key.as_ref().is_some_and(|to| *to <= self.start_key)
     }
 }
 
 /// Returns the smallest key above all keys with `prefix`, or `None` if there is none.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
+    let increment_index = prefix.iter().rposition(|&byte| byte != 0xff)?;
+    let mut end_key = prefix[..=increment_index].to_vec();
+    end_key[increment_index] += 1;
+    Some(end_key)
 }
 
 /// An error from the key-value store.
@@ -175,9 +175,9 @@ mod tests {
 
     #[test]
     fn prefix_range_ends_at_next_prefix() {
-        assert_eq!(KeyRange::prefix(&[1, 2]).to, Some(vec![1, 3]));
-        assert_eq!(KeyRange::prefix(&[1, 0xff, 0xff]).to, Some(vec![2]));
-        assert_eq!(KeyRange::prefix(&[0xff, 0xff]).to, None);
+        assert_eq!(KeyRange::prefix(&[1, 2]).end_key, Some(vec![1, 3]));
+        assert_eq!(KeyRange::prefix(&[1, 0xff, 0xff]).end_key, Some(vec![2]));
+        assert_eq!(KeyRange::prefix(&[0xff, 0xff]).end_key, None);
         assert_eq!(KeyRange::prefix(&[]), KeyRange::all());
     }
 }

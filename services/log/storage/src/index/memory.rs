@@ -6,20 +6,20 @@ use std::ops::Bound;
 use parking_lot::Mutex;
 
 use super::keys::Family;
-use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, Pair};
+use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, KeyValuePair};
 
 /// An in-memory [`KeyValue`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
 #[derive(Debug, Default)]
 pub struct MemoryKeyValue(Mutex<State>);
 
-type Rows = BTreeMap<Family, BTreeMap<Vec<u8>, Vec<u8>>>;
+type RowsByFamily = BTreeMap<Family, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 #[derive(Debug, Default)]
 struct State {
-    live: Rows,
-    durable: Rows,
+    live_rows: RowsByFamily,
+    durable_rows: RowsByFamily,
     /// Changes since the last flush, kept so that a flush takes time proportional to the writes, not to the store size.
-    unflushed: Vec<Change>,
+    unflushed_changes: Vec<Change>,
 }
 
 impl MemoryKeyValue {
@@ -30,12 +30,12 @@ impl MemoryKeyValue {
     /// Simulates a crash by rolling all families back to the last flush.
     pub fn crash(&self) {
         let mut state = self.0.lock();
-        state.unflushed.clear();
-        state.live = state.durable.clone();
+        state.unflushed_changes.clear();
+        state.live_rows = state.durable_rows.clone();
     }
 }
 
-fn apply_change(rows: &mut Rows, change: Change) {
+fn apply_change(rows: &mut RowsByFamily, change: Change) {
     match change {
         Change::Put { family, key, value } => {
             rows.entry(family).or_default().insert(key, value);
@@ -50,14 +50,14 @@ impl KeyValue for MemoryKeyValue {
     fn write(&self, batch: Batch) -> Result<(), KvError> {
         let mut state = self.0.lock();
         for change in batch.changes {
-            state.unflushed.push(change.clone());
-            apply_change(&mut state.live, change);
+            state.unflushed_changes.push(change.clone());
+            apply_change(&mut state.live_rows, change);
         }
         Ok(())
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        Ok(self.0.lock().live.get(&family).and_then(|rows| rows.get(key)).cloned())
+        Ok(self.0.lock().live_rows.get(&family).and_then(|rows| rows.get(key)).cloned())
     }
 
     fn scan(
@@ -66,14 +66,14 @@ impl KeyValue for MemoryKeyValue {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Vec<Pair>, KvError> {
+    ) -> Result<Vec<KeyValuePair>, KvError> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
         let state = self.0.lock();
-        let Some(rows) = state.live.get(&family) else { return Ok(Vec::new()) };
-        let to = range.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let rows = rows.range::<[u8], _>((Bound::Included(range.from.as_slice()), to));
+        let Some(rows) = state.live_rows.get(&family) else { return Ok(Vec::new()) };
+        let upper_bound = range.end_key.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let rows = rows.range::<[u8], _>((Bound::Included(range.start_key.as_slice()), upper_bound));
         let clone_pair = |(key, value): (&Vec<u8>, &Vec<u8>)| (key.clone(), value.clone());
         Ok(match direction {
             Direction::Forward => rows.take(limit).map(clone_pair).collect(),
@@ -83,8 +83,8 @@ impl KeyValue for MemoryKeyValue {
 
     fn flush(&self) -> Result<(), KvError> {
         let state = &mut *self.0.lock();
-        for change in state.unflushed.drain(..) {
-            apply_change(&mut state.durable, change);
+        for change in state.unflushed_changes.drain(..) {
+            apply_change(&mut state.durable_rows, change);
         }
         Ok(())
     }

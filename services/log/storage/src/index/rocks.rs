@@ -17,7 +17,7 @@ use rustix::process::{Pid, setpriority_process};
 
 use super::keys::{FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
 use super::kv::Operation;
-use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, Pair};
+use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, KeyValuePair};
 use crate::disk::DirectoryMovedError;
 use crate::priority::BACKGROUND_NICE;
 
@@ -31,13 +31,13 @@ pub struct RocksConfig {
     /// Threads for flushes and compactions.
     pub background_jobs: u16,
     /// Maximum number of open files.
-    pub open_files: u16,
+    pub max_open_files: u16,
 }
 
 impl Default for RocksConfig {
     /// 32 MiB of cache, 32 MiB of memtables, 2 threads, 256 files.
     fn default() -> Self {
-        Self { block_cache_bytes: 32 << 20, memtable_bytes: 32 << 20, background_jobs: 2, open_files: 256 }
+        Self { block_cache_bytes: 32 << 20, memtable_bytes: 32 << 20, background_jobs: 2, max_open_files: 256 }
     }
 }
 
@@ -79,7 +79,7 @@ impl RocksKeyValue {
     pub fn open_read_only(dir: &Path) -> Result<Self, KvError> {
         check_format(dir)?;
         let mut options = Options::default();
-        options.set_max_open_files(i32::from(RocksConfig::default().open_files));
+        options.set_max_open_files(i32::from(RocksConfig::default().max_open_files));
         let families = Family::ALL.iter().map(|family| family.name());
         let db = DB::open_cf_for_read_only(&options, dir, families, false)
             .map_err(|error| to_kv_error(Operation::Open, dir, error))?;
@@ -94,10 +94,10 @@ impl RocksKeyValue {
         if has_room == *compaction_enabled {
             return;
         }
-        let disabled = if has_room { "false" } else { "true" };
+        let disable_option = if has_room { "false" } else { "true" };
         let set_option = |family: &Family| {
             let family = self.family(*family).ok()?;
-            self.db.set_options_cf(family, &[("disable_auto_compactions", disabled)]).ok()
+            self.db.set_options_cf(family, &[("disable_auto_compactions", disable_option)]).ok()
         };
         if Family::ALL.iter().all(|family| set_option(family).is_some()) {
             *compaction_enabled = has_room;
@@ -109,8 +109,8 @@ impl RocksKeyValue {
     }
 
     fn family(&self, family: Family) -> Result<&ColumnFamily, KvError> {
-        let missing = || KvError::Damaged { detail: format!("no column family {}", family.name()) };
-        self.db.cf_handle(family.name()).ok_or_else(missing)
+        let missing_family_error = || KvError::Damaged { detail: format!("no column family {}", family.name()) };
+        self.db.cf_handle(family.name()).ok_or_else(missing_family_error)
     }
 
     fn to_kv_error(&self, operation: Operation, error: rocksdb::Error) -> KvError {
@@ -142,13 +142,13 @@ impl KeyValue for RocksKeyValue {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Vec<Pair>, KvError> {
+    ) -> Result<Vec<KeyValuePair>, KvError> {
         if range.is_empty() || limit == 0 {
             return Ok(Vec::new());
         }
         let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(range.from.as_slice());
-        if let Some(to) = &range.to {
+        options.set_iterate_lower_bound(range.start_key.as_slice());
+        if let Some(to) = &range.end_key {
             options.set_iterate_upper_bound(to.as_slice());
         }
         let mut rows = self.db.raw_iterator_cf_opt(self.family(family)?, options);
@@ -194,16 +194,16 @@ const VOLUME_HEADROOM_BYTES: u64 = 512 << 20;
 fn has_room_to_compact(dir: &Path, is_enabled: bool) -> bool {
     let tables = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let tables = tables.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "sst"));
-    let bytes: u64 = tables.filter_map(|table| Some(table.metadata().ok()?.len())).sum();
+    let sst_bytes: u64 = tables.filter_map(|table| Some(table.metadata().ok()?.len())).sum();
     // A directory that does not exist yet has nothing to compact.
     statvfs(dir).map_or(true, |disk| {
-        compaction_fits(disk.blocks_available().saturating_mul(disk.fragment_size()), bytes, is_enabled)
+        compaction_fits(disk.blocks_available().saturating_mul(disk.fragment_size()), sst_bytes, is_enabled)
     })
 }
 
-fn compaction_fits(available: u64, index_bytes: u64, is_enabled: bool) -> bool {
-    let needed = index_bytes.min(MAX_COMPACTION_BYTES) + VOLUME_HEADROOM_BYTES;
-    available >= if is_enabled { needed } else { needed + needed / 4 }
+fn compaction_fits(available_bytes: u64, index_bytes: u64, is_enabled: bool) -> bool {
+    let needed_bytes = index_bytes.min(MAX_COMPACTION_BYTES) + VOLUME_HEADROOM_BYTES;
+    available_bytes >= if is_enabled { needed_bytes } else { needed_bytes + needed_bytes / 4 }
 }
 
 /// Rejects a newer or invalid format. Opens the store read-only, since a writable open would create files.
@@ -263,7 +263,7 @@ fn database_options(
     options.set_atomic_flush(true);
     options.set_write_buffer_manager(write_buffers);
     options.set_max_background_jobs(i32::from(config.background_jobs));
-    options.set_max_open_files(i32::from(config.open_files));
+    options.set_max_open_files(i32::from(config.max_open_files));
     options.set_log_level(LogLevel::Warn);
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(4 << 20);
@@ -282,8 +282,8 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     table.set_bloom_filter(10.0, false);
     // Rows of a shard or lane arrive in key order, so an insert hint avoids a memtable search for each. The bindings
     // have no setter for this option.
-    let hint = format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.prefix_bytes());
-    let mut options = Options::default().get_options_from_string(&hint)?;
+    let insert_hint_option = format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.prefix_bytes());
+    let mut options = Options::default().get_options_from_string(&insert_hint_option)?;
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     // Let each column family use a quarter of the memtable budget, because `places` and `offsets` grow much faster
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn matches_memory_store() {
-        conformance::compare(TempStore::new, Arc::<MemoryKeyValue>::default);
+        conformance::compare_stores(TempStore::new, Arc::<MemoryKeyValue>::default);
     }
 
     #[test]
@@ -364,8 +364,8 @@ mod tests {
         let config = RocksConfig { memtable_bytes: 512 << 10, ..RocksConfig::default() };
         let kv = RocksKeyValue::open(dir.path(), &config).expect("create index");
         // Each batch writes to two families. Several MiB of batches trigger repeated automatic flushes.
-        let written = 20_000u32;
-        for number in 0..written {
+        let batch_count = 20_000u32;
+        for number in 0..batch_count {
             let mut batch = Batch::default();
             batch.put(Family::Places, number.to_be_bytes(), [number as u8; 200]);
             batch.put(Family::Marks, b"mark", number.to_le_bytes());
@@ -373,15 +373,15 @@ mod tests {
         }
         drop(kv);
         let kv = RocksKeyValue::open(dir.path(), &config).expect("reopen index after crash");
-        let mark = kv
+        let last_batch_number = kv
             .get(Family::Marks, b"mark")
             .expect("a read")
             .expect("RocksDB should have flushed automatically");
-        let mark = u32::from_le_bytes(mark.try_into().expect("four bytes"));
+        let last_batch_number = u32::from_le_bytes(last_batch_number.try_into().expect("four bytes"));
         let rows = kv.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
-        let expected: Vec<Pair> =
-            (0..=mark).map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200])).collect();
-        assert!(rows == expected, "mark {mark}, but {} rows", rows.len());
+        let expected: Vec<KeyValuePair> =
+            (0..=last_batch_number).map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200])).collect();
+        assert!(rows == expected, "mark {last_batch_number}, but {} rows", rows.len());
     }
 
     #[test]
@@ -399,13 +399,13 @@ mod tests {
         store.kv().flush().expect("a flush");
         let TempStore { kv, dir } = store;
         drop(kv);
-        let before = contents(dir.path());
+        let contents_before = read_dir_contents(dir.path());
         let error = open_small(dir.path()).err();
         assert!(
             matches!(error, Some(KvError::NewerFormat { found, supported: LATEST_FORMAT, .. }) if found == LATEST_FORMAT + 1),
             "{error:?}"
         );
-        assert!(before == contents(dir.path()), "the directory was modified");
+        assert!(contents_before == read_dir_contents(dir.path()), "the directory was modified");
     }
 
     #[test]
@@ -422,12 +422,12 @@ mod tests {
     #[test]
     fn reports_moved_directory() {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let (original, moved) = (dir.path().join("index"), dir.path().join("elsewhere"));
-        let kv = open_small(&original).expect("open");
+        let (original_dir, moved_dir) = (dir.path().join("index"), dir.path().join("elsewhere"));
+        let kv = open_small(&original_dir).expect("open");
         let mut batch = Batch::default();
         batch.put(Family::Marks, *b"key", *b"value");
         kv.write(batch).expect("a write");
-        std::fs::rename(&original, &moved).expect("a move");
+        std::fs::rename(&original_dir, &moved_dir).expect("a move");
         let message = kv.flush().expect_err("there is nothing to write to").to_string();
         assert!(message.contains("was moved or deleted"), "{message}");
     }
@@ -444,7 +444,7 @@ mod tests {
         kv.write(batch).expect("a write");
         kv.flush().expect("a flush");
         drop(kv);
-        for path in tables(dir.path()) {
+        for path in sst_paths(dir.path()) {
             let mut bytes = std::fs::read(&path).expect("a table");
             bytes[40] ^= 1;
             std::fs::write(&path, bytes).expect("a table");
@@ -455,14 +455,14 @@ mod tests {
         assert!(matches!(result, Err(IndexError::Kv(KvError::Damaged { .. }))), "{result:?}");
     }
 
-    fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    fn read_dir_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         let entries = std::fs::read_dir(dir).expect("read the directory");
         let paths = entries.map(|entry| entry.expect("an entry").path());
         paths.map(|path| (path.clone(), std::fs::read(&path).expect("a file"))).collect()
     }
 
-    fn tables(dir: &Path) -> Vec<PathBuf> {
-        contents(dir).into_keys().filter(|path| path.extension().is_some_and(|ext| ext == "sst")).collect()
+    fn sst_paths(dir: &Path) -> Vec<PathBuf> {
+        read_dir_contents(dir).into_keys().filter(|path| path.extension().is_some_and(|ext| ext == "sst")).collect()
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::keys::{self, Family};
 use super::row_error::RowError;
 use super::{Direction, IndexError, KeyRange, KeyValue};
 use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
-use crate::{Chain, FrameLocation};
+use crate::{ChainHash, FrameLocation};
 
 /// Identifies the last frame of a shard that was applied to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct AppliedMark {
     pub log_epoch: LogEpoch,
     pub hlc: Hlc,
     /// The chain hash of the last applied frame, which the next frame must continue.
-    pub chain: Chain,
+    pub chain_hash: ChainHash,
 }
 
 /// Offsets and totals of a lane's applied frames.
@@ -68,8 +68,8 @@ impl LocationsRow {
     }
 
     /// Returns the last seq that the row covers, given the seq of its first frame.
-    pub fn last(&self, first: Seq) -> Seq {
-        self.checkpoint_end.unwrap_or(Seq(first.0 + self.locations.len() as u64 - 1))
+    pub fn last_seq(&self, first_seq: Seq) -> Seq {
+        self.checkpoint_end.unwrap_or(Seq(first_seq.0 + self.locations.len() as u64 - 1))
     }
 }
 
@@ -210,53 +210,53 @@ pub(super) fn find_locations_row(
     seq: Seq,
 ) -> Result<Option<(Seq, LocationsRow)>, IndexError> {
     let range = KeyRange::prefix_through(&keys::shard(shard), &keys::location(shard, seq));
-    let floor = read_rows(kv, &range, Direction::Reverse, 1, keys::parse_location)?.pop();
-    Ok(floor.map(|((_, first), row)| (first, row)))
+    let floor_row = read_rows(kv, &range, Direction::Reverse, 1, keys::parse_location)?.pop();
+    Ok(floor_row.map(|((_, first), row)| (first, row)))
 }
 
 /// A cursor over the undecoded bytes of a value.
 pub(super) struct FieldReader<'a>(&'a [u8]);
 
 impl FieldReader<'_> {
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], RowError> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], RowError> {
         let (head, rest) = self.0.split_first_chunk::<N>().ok_or(RowError::Short)?;
         self.0 = rest;
         Ok(*head)
     }
 
     pub fn u8(&mut self) -> Result<u8, RowError> {
-        Ok(self.array::<1>()?[0])
+        Ok(self.read_array::<1>()?[0])
     }
 
     fn u16(&mut self) -> Result<u16, RowError> {
-        self.array().map(u16::from_le_bytes)
+        self.read_array().map(u16::from_le_bytes)
     }
 
     pub fn u32(&mut self) -> Result<u32, RowError> {
-        self.array().map(u32::from_le_bytes)
+        self.read_array().map(u32::from_le_bytes)
     }
 
     pub fn u64(&mut self) -> Result<u64, RowError> {
-        self.array().map(u64::from_le_bytes)
+        self.read_array().map(u64::from_le_bytes)
     }
 
     pub fn i16(&mut self) -> Result<i16, RowError> {
-        self.array().map(i16::from_le_bytes)
+        self.read_array().map(i16::from_le_bytes)
     }
 
     pub fn i32(&mut self) -> Result<i32, RowError> {
-        self.array().map(i32::from_le_bytes)
+        self.read_array().map(i32::from_le_bytes)
     }
 }
 
 fn encode_location(location: &FrameLocation, out: &mut Vec<u8>) {
-    out.extend_from_slice(&location.file.to_le_bytes());
-    out.extend_from_slice(&location.offset.to_le_bytes());
+    out.extend_from_slice(&location.file_number.to_le_bytes());
+    out.extend_from_slice(&location.byte_offset.to_le_bytes());
     out.extend_from_slice(&location.len.to_le_bytes());
 }
 
 fn decode_location(fields: &mut FieldReader<'_>) -> Result<FrameLocation, RowError> {
-    Ok(FrameLocation { file: fields.u64()?, offset: fields.u64()?, len: fields.u32()? })
+    Ok(FrameLocation { file_number: fields.u64()?, byte_offset: fields.u64()?, len: fields.u32()? })
 }
 
 fn encode_count(count: usize, out: &mut Vec<u8>) {
@@ -308,8 +308,8 @@ impl Row for LocationsRow {
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![if self.checkpoint_end.is_some() { 3 } else { Self::VERSION }];
         match (self.checkpoint_end, self.locations.first()) {
-            (Some(through), Some(location)) => {
-                out.extend_from_slice(&through.0.to_le_bytes());
+            (Some(checkpoint_end), Some(location)) => {
+                out.extend_from_slice(&checkpoint_end.0.to_le_bytes());
                 encode_location(location, &mut out);
             }
             _ => self.encode_fields(&mut out),
@@ -469,7 +469,7 @@ impl Row for AppliedMark {
         out.extend_from_slice(&self.seq.0.to_le_bytes());
         out.extend_from_slice(&self.log_epoch.0.to_le_bytes());
         out.extend_from_slice(&self.hlc.0.to_le_bytes());
-        out.extend_from_slice(&self.chain.0);
+        out.extend_from_slice(&self.chain_hash.0);
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
@@ -477,7 +477,7 @@ impl Row for AppliedMark {
             seq: Seq(fields.u64()?),
             log_epoch: LogEpoch(fields.u32()?),
             hlc: Hlc(fields.u64()?),
-            chain: Chain(fields.array()?),
+            chain_hash: ChainHash(fields.read_array()?),
         })
     }
 }
@@ -488,7 +488,7 @@ mod tests {
 
     use super::*;
 
-    const LOCATION: FrameLocation = FrameLocation { file: 0x11, offset: 0x22, len: 0x33 };
+    const LOCATION: FrameLocation = FrameLocation { file_number: 0x11, byte_offset: 0x22, len: 0x33 };
 
     const FRAME: LaneFrame = LaneFrame { events: 0x44, seq: Seq(0x77), location: LOCATION };
 
@@ -519,7 +519,7 @@ mod tests {
     }
 
     fn mark() -> AppliedMark {
-        AppliedMark { seq: Seq(1), log_epoch: LogEpoch(2), hlc: Hlc(3), chain: Chain([0xcc; 16]) }
+        AppliedMark { seq: Seq(1), log_epoch: LogEpoch(2), hlc: Hlc(3), chain_hash: ChainHash([0xcc; 16]) }
     }
 
     /// Asserts that `row` round-trips through `hex`, and that shorter or longer input is rejected.
@@ -530,16 +530,16 @@ mod tests {
         for len in 0..value.len() {
             assert_eq!(R::decode(&value[..len]), Err(RowError::Short), "{len} bytes of {row:?}");
         }
-        let mut changed = value.clone();
-        changed.push(0);
-        assert_eq!(R::decode(&changed), Err(RowError::Long));
-        changed[0] = 9;
-        assert_eq!(R::decode(&changed), Err(RowError::Version(9)));
+        let mut corrupted = value.clone();
+        corrupted.push(0);
+        assert_eq!(R::decode(&corrupted), Err(RowError::Long));
+        corrupted[0] = 9;
+        assert_eq!(R::decode(&corrupted), Err(RowError::Version(9)));
     }
 
     /// Pins the on-disk value encoding. Changing a value requires a new version and a reader for the old one.
     #[test]
-    fn golden_values() {
+    fn value_encoding_is_stable() {
         let location = "1100000000000000 2200000000000000 33000000";
         assert_golden(LocationsRow::new(&[LOCATION]), &format!("02 0100 {location}"));
         assert_golden(
@@ -587,9 +587,9 @@ mod tests {
         let offset = from_hex("01 44000000 6655 7700000000000000 1100000000000000 2200000000000000 33000000");
         let frames = vec![FRAME];
         assert_eq!(OffsetsRow::decode(&offset), Ok(OffsetsRow { shard_no: ShardNo(0x5566), frames }));
-        for (value, longer) in [(&location, false), (&offset, true)] {
+        for (value, is_offsets_row) in [(&location, false), (&offset, true)] {
             for len in 0..value.len() {
-                assert_eq!(LocationsRow::decode(&value[..len]).is_ok(), longer && len == location.len());
+                assert_eq!(LocationsRow::decode(&value[..len]).is_ok(), is_offsets_row && len == location.len());
                 assert!(OffsetsRow::decode(&value[..len]).is_err());
             }
         }
@@ -605,8 +605,8 @@ mod tests {
             row[1..3].copy_from_slice(&count.to_le_bytes());
             assert!(matches!(LocationsRow::decode(&row), Err(RowError::Value(_))));
         }
-        let backwards = LaneRow { end: Offset(3), ..lane() };
-        assert!(matches!(LaneRow::decode(&backwards.encode()), Err(RowError::Value(_))));
+        let inverted_lane = LaneRow { end: Offset(3), ..lane() };
+        assert!(matches!(LaneRow::decode(&inverted_lane.encode()), Err(RowError::Value(_))));
         let mut too_many_batches = producer(MAX_RECENT_BATCHES).encode();
         too_many_batches[3] += 1;
         assert!(matches!(ProducerState::decode(&too_many_batches), Err(RowError::Value(_))));

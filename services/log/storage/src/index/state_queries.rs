@@ -19,13 +19,13 @@ impl Index {
         &self,
         shard: ShardId,
         prefix: &[u8],
-        after: Option<&[u8]>,
+        after_key: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<StateRow>, IndexError> {
         let (key_prefix, shard_prefix_len) = (row_key(shard, prefix), row_key(shard, &[]).len());
-        let range = match after {
+        let range = match after_key {
             // Appending a zero byte gives the smallest key after `after_key`.
-            Some(after) => KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after)[..], &[0]].concat()),
+            Some(after_key) => KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after_key)[..], &[0]].concat()),
             None => KeyRange::prefix(&key_prefix),
         };
         let pairs = self.kv.scan(Family::Cursors, &range, Direction::Forward, limit)?;
@@ -65,7 +65,7 @@ mod tests {
 
     use super::*;
     use crate::index::{FrameEffects, MemoryKeyValue};
-    use crate::{Chain, DroppedRun, FrameHeader, FrameKind, FrameLocation};
+    use crate::{ChainHash, DroppedRun, FrameHeader, FrameKind, FrameLocation};
 
     const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
 
@@ -77,7 +77,7 @@ mod tests {
         StateRow { key: key.into(), value: value.into() }
     }
 
-    fn frame(seq: Seq, prev_chain: Chain, payload: Bytes) -> Frame {
+    fn frame(seq: Seq, prev_chain: ChainHash, payload: Bytes) -> Frame {
         let fields = FrameHeader {
             kind: FrameKind::CursorCommit,
             origin: SHARD.origin,
@@ -92,26 +92,26 @@ mod tests {
             events: 0,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
         Frame::build(fields, prev_chain, payload)
     }
 
-    fn log(frames: &[&[StateRow]]) -> Vec<Frame> {
+    fn build_log(frames: &[&[StateRow]]) -> Vec<Frame> {
         let mut log: Vec<Frame> = Vec::new();
         for (seq, rows) in (1..).zip(frames) {
-            let prev_chain = log.last().map_or(Chain::GENESIS, |last| last.header.chain);
+            let prev_chain = log.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
             log.push(frame(Seq(seq), prev_chain, StateRow::encode_all(rows)));
         }
         log
     }
 
     fn location(frame: &Frame) -> FrameLocation {
-        FrameLocation { file: frame.header.seq.0, offset: 4096, len: 100 }
+        FrameLocation { file_number: frame.header.seq.0, byte_offset: 4096, len: 100 }
     }
 
     fn apply(index: &Index, frames: &[Frame]) {
-        let effects = |frame: &Frame| FrameEffects {
+        let to_effects = |frame: &Frame| FrameEffects {
             transaction: None,
             header: frame.header,
             location: location(frame),
@@ -119,7 +119,7 @@ mod tests {
             max_timestamp: Timestamp(0),
             state_rows: Some(frame.payload.clone()),
         };
-        index.apply(SHARD, &frames.iter().map(effects).collect::<Vec<_>>()).unwrap();
+        index.apply(SHARD, &frames.iter().map(to_effects).collect::<Vec<_>>()).unwrap();
     }
 
     fn rows(index: &Index) -> Vec<StateRow> {
@@ -132,34 +132,34 @@ mod tests {
     fn retains_frame_from_newer_version() {
         let payload = StateRow::encode_all(&[row("key", "value")]);
         let newer_payload = [&[payload[0] + 1], &payload[1..]].concat();
-        let is_live = |payload| index().has_live_rows(&frame(Seq(1), Chain::GENESIS, payload)).unwrap();
+        let is_live = |payload| index().has_live_rows(&frame(Seq(1), ChainHash::GENESIS, payload)).unwrap();
         assert!(!is_live(payload), "the index has no such row");
         assert!(is_live(newer_payload.into()));
     }
 
     #[test]
     fn purge_frees_frames_even_on_replica_with_gap() {
-        let log = log(&[
+        let log = build_log(&[
             &[row("deleted", "1"), row("old", "1"), row("stays", "1")],
             &[row("deleted", "")],
             &[row("later", "1"), row("stays", "1")],
             &[StateRow::purge_marker(Seq(2))],
         ]);
         let expected = [row("later", "1"), row("stays", "1")];
-        let (one_by_one, batched) = (index(), index());
-        log.iter().for_each(|frame| apply(&one_by_one, std::slice::from_ref(frame)));
-        apply(&batched, &log);
-        for index in [one_by_one, batched] {
+        let (unbatched_index, batched_index) = (index(), index());
+        log.iter().for_each(|frame| apply(&unbatched_index, std::slice::from_ref(frame)));
+        apply(&batched_index, &log);
+        for index in [unbatched_index, batched_index] {
             assert_eq!(rows(&index), expected);
             let is_live: Vec<bool> = log.iter().map(|frame| index.has_live_rows(frame).unwrap()).collect();
             assert_eq!(is_live, [false, false, true, true]);
-            let dead: Vec<u64> = index.dead_bytes_by_file().into_keys().collect();
-            assert_eq!(dead, [1, 2], "their room comes back");
+            let files_with_dead_bytes: Vec<u64> = index.dead_bytes_by_file().into_keys().collect();
+            assert_eq!(files_with_dead_bytes, [1, 2], "their room comes back");
         }
 
         let replica = index();
         apply(&replica, &log[..1]);
-        replica.skip(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1])).unwrap();
+        replica.skip_dropped_run(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1])).unwrap();
         assert_eq!(rows(&replica).len(), 3, "the replica skipped the deletion");
         apply(&replica, &log[2..]);
         assert_eq!(rows(&replica), expected);

@@ -24,7 +24,7 @@ const PURGE_BATCH_ROWS: usize = 1024;
 pub(super) struct StateRowUpdates {
     rows: BTreeMap<Bytes, (Seq, Bytes)>,
     /// Bytes of overwritten rows, by the frame that wrote them.
-    overwritten: BTreeMap<Seq, u64>,
+    overwritten_bytes: BTreeMap<Seq, u64>,
     /// Rows written by frames up to this seq are purged.
     purge_through: Seq,
 }
@@ -37,9 +37,9 @@ impl StateRowUpdates {
             self.purge_through =
                 self.purge_through.max(row.purges_through().unwrap_or_default().min(seq.prev()));
             let StateRow { key, value } = row;
-            let len = key.len();
-            if let Some((old_seq, old)) = self.rows.insert(key, (seq, value)) {
-                *self.overwritten.entry(old_seq).or_default() += (len + old.len()) as u64;
+            let key_len = key.len();
+            if let Some((old_seq, old_value)) = self.rows.insert(key, (seq, value)) {
+                *self.overwritten_bytes.entry(old_seq).or_default() += (key_len + old_value.len()) as u64;
             }
         }
     }
@@ -50,40 +50,40 @@ impl StateRowUpdates {
         self,
         kv: &dyn KeyValue,
         shard: ShardId,
-        (first, locations): (Seq, &[FrameLocation]),
+        (first_seq, locations): (Seq, &[FrameLocation]),
         batch: &mut Batch,
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
-        let Self { mut rows, mut overwritten, purge_through } = self;
+        let Self { mut rows, mut overwritten_bytes, purge_through } = self;
         if purge_through > Seq::ZERO {
             rows.retain(|key, (seq, value)| {
                 let is_retained = *seq > purge_through;
                 if !is_retained {
-                    *overwritten.entry(*seq).or_default() += (key.len() + value.len()) as u64;
+                    *overwritten_bytes.entry(*seq).or_default() += (key.len() + value.len()) as u64;
                 }
                 is_retained
             });
-            purge(kv, shard, purge_through, &rows, (&mut overwritten, &mut *batch))?;
+            purge(kv, shard, purge_through, &rows, (&mut overwritten_bytes, &mut *batch))?;
         }
         for (key, (seq, value)) in rows {
             let full_key = row_key(shard, &key);
-            if let Some(old) = kv.get(Family::Cursors, &full_key)? {
-                let (old_seq, old) = split_value(&full_key, &old)?;
-                *overwritten.entry(old_seq).or_default() += (key.len() + old.len()) as u64;
+            if let Some(old_value) = kv.get(Family::Cursors, &full_key)? {
+                let (old_seq, old_value) = split_value(&full_key, &old_value)?;
+                *overwritten_bytes.entry(old_seq).or_default() += (key.len() + old_value.len()) as u64;
             }
             batch.put(Family::Cursors, full_key, [&seq.0.to_le_bytes()[..], &value].concat());
         }
         let mut dead_bytes = BTreeMap::new();
-        for (seq, bytes) in overwritten {
+        for (seq, bytes) in overwritten_bytes {
             let run_location =
-                seq.0.checked_sub(first.0).and_then(|index| locations.get(usize::try_from(index).ok()?));
+                seq.0.checked_sub(first_seq.0).and_then(|index| locations.get(usize::try_from(index).ok()?));
             let location = match run_location {
                 Some(location) => Some(*location),
-                None => find_locations_row(kv, shard, seq)?.and_then(|(first, row)| {
-                    row.locations.get(usize::try_from(seq.0 - first.0).ok()?).copied()
+                None => find_locations_row(kv, shard, seq)?.and_then(|(first_seq, row)| {
+                    row.locations.get(usize::try_from(seq.0 - first_seq.0).ok()?).copied()
                 }),
             };
             if let Some(location) = location {
-                *dead_bytes.entry(location.file).or_default() += bytes;
+                *dead_bytes.entry(location.file_number).or_default() += bytes;
             }
         }
         Ok(dead_bytes)
@@ -94,8 +94,8 @@ impl StateRowUpdates {
 fn purge(
     kv: &dyn KeyValue,
     shard: ShardId,
-    through: Seq,
-    written: &BTreeMap<Bytes, (Seq, Bytes)>,
+    through_seq: Seq,
+    new_rows: &BTreeMap<Bytes, (Seq, Bytes)>,
     (overwritten, batch): (&mut BTreeMap<Seq, u64>, &mut Batch),
 ) -> Result<(), IndexError> {
     let prefix = row_key(shard, &[]);
@@ -104,19 +104,19 @@ fn purge(
         let pairs = kv.scan(Family::Cursors, &range, Direction::Forward, PURGE_BATCH_ROWS)?;
         for (full_key, value) in &pairs {
             let ((seq, value), key) = (split_value(full_key, value)?, &full_key[prefix.len()..]);
-            if seq <= through && !written.contains_key(key) {
+            if seq <= through_seq && !new_rows.contains_key(key) {
                 *overwritten.entry(seq).or_default() += (key.len() + value.len()) as u64;
                 batch.delete(Family::Cursors, full_key.clone());
             }
         }
-        let Some((last, _)) = pairs.last().filter(|_| pairs.len() == PURGE_BATCH_ROWS) else { return Ok(()) };
-        range = KeyRange::prefix_from(&prefix, &[&last[..], &[0]].concat());
+        let Some((last_key, _)) = pairs.last().filter(|_| pairs.len() == PURGE_BATCH_ROWS) else { return Ok(()) };
+        range = KeyRange::prefix_from(&prefix, &[&last_key[..], &[0]].concat());
     }
 }
 
 /// Returns the store key of a state row.
 pub(super) fn row_key(shard: ShardId, key: &[u8]) -> Vec<u8> {
-    keys::cursor(keys::STATE_ROWS, &[&keys::shard(shard)[..], key].concat())
+    keys::cursor(keys::STATE_ROW_KIND, &[&keys::shard(shard)[..], key].concat())
 }
 
 /// Splits a stored value into the writer's seq and the row's value.

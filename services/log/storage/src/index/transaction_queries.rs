@@ -25,9 +25,9 @@ impl Index {
     ) -> Result<TransactionStatuses, IndexError> {
         // Read open transactions first, so that one which ends concurrently appears in both lists instead of neither.
         let mut statuses =
-            TransactionStatuses { open: read_open_row(&*self.kv, lane)?.open, aborted: Vec::new() };
+            TransactionStatuses { open_transactions: read_open_row(&*self.kv, lane)?.open_transactions, aborted_transactions: Vec::new() };
         let mut range =
-            KeyRange::prefix_from(&keys::aborted_prefix(lane), &keys::aborted(lane, from, ProducerId(0)));
+            KeyRange::prefix_from(&keys::aborted_prefix(lane), &keys::aborted_transaction(lane, from, ProducerId(0)));
         loop {
             let rows = self.scan_rows::<AbortedRow, _>(
                 &range,
@@ -35,15 +35,15 @@ impl Index {
                 SCAN_BATCH_ROWS,
                 keys::parse_aborted,
             )?;
-            let is_last = rows.len() < SCAN_BATCH_ROWS;
+            let is_last_page = rows.len() < SCAN_BATCH_ROWS;
             for ((end, producer), row) in rows {
-                statuses.aborted.push((producer, end, row));
+                statuses.aborted_transactions.push((producer, end, row));
                 if row.stable_offset >= to {
                     return Ok(statuses);
                 }
-                range.from = [&keys::aborted(lane, end, producer)[..], &[0]].concat();
+                range.start_key = [&keys::aborted_transaction(lane, end, producer)[..], &[0]].concat();
             }
-            if is_last {
+            if is_last_page {
                 return Ok(statuses);
             }
         }
@@ -57,7 +57,7 @@ impl Index {
         if !self.has_transactions() {
             return Ok(None);
         }
-        Ok(read_open_row(&*self.kv, lane)?.open.first().map(|open| open.first_offset))
+        Ok(read_open_row(&*self.kv, lane)?.open_transactions.first().map(|open| open.first_offset))
     }
 
     /// The open transactions of all lanes.
@@ -65,14 +65,14 @@ impl Index {
     /// # Errors
     /// The index cannot be read.
     pub fn open_transactions(&self) -> Result<Vec<(Lane, OpenTransaction)>, IndexError> {
-        let range = KeyRange::prefix(&[keys::OPEN_TRANSACTIONS]);
+        let range = KeyRange::prefix(&[keys::OPEN_TRANSACTIONS_KIND]);
         let rows =
             self.scan_rows::<OpenTransactionsRow, _>(&range, Direction::Forward, usize::MAX, |key| {
                 keys::parse_lane(&key[1..])
             })?;
         Ok(rows
             .into_iter()
-            .flat_map(|(lane, row)| row.open.into_iter().map(move |open| (lane, open)))
+            .flat_map(|(lane, row)| row.open_transactions.into_iter().map(move |open| (lane, open)))
             .collect())
     }
 
@@ -88,7 +88,7 @@ impl Index {
             return Ok(());
         }
         let mut row = read_open_row(&*self.kv, lane)?;
-        while !row.open.is_empty() {
+        while !row.open_transactions.is_empty() {
             row.abort(0, (lane, offset), true, batch);
         }
         batch.put(OpenTransactionsRow::FAMILY, keys::open_transactions(lane), row.encode());
@@ -106,8 +106,8 @@ impl Index {
             return Ok(());
         }
         let range = KeyRange {
-            from: keys::aborted_prefix(lane),
-            to: Some(keys::aborted(lane, start, ProducerId(0))),
+            start_key: keys::aborted_prefix(lane),
+            end_key: Some(keys::aborted_transaction(lane, start, ProducerId(0))),
         };
         for (key, _) in
             read_rows::<AbortedRow, _>(&*self.kv, &range, Direction::Forward, usize::MAX, |key| {
@@ -142,19 +142,19 @@ mod tests {
 
     /// Applies `steps` at consecutive offsets, starting at `from`.
     fn apply(index: &Index, from: u64, steps: &[TransactionStep]) {
-        let (mut run, mut batch) = (TransactionUpdates::default(), Batch::default());
+        let (mut updates, mut batch) = (TransactionUpdates::default(), Batch::default());
         for (offset, step) in (from..).zip(steps) {
-            run.add(&*index.kv, (Lane::default(), Offset(offset), Hlc(offset)), *step, &mut batch).unwrap();
+            updates.add(&*index.kv, (Lane::default(), Offset(offset), Hlc(offset)), *step, &mut batch).unwrap();
         }
-        run.write(&mut batch);
+        updates.write(&mut batch);
         index.kv.write(batch).unwrap();
     }
 
-    fn events(producer: i64) -> TransactionStep {
+    fn events_step(producer: i64) -> TransactionStep {
         TransactionStep::Events(ProducerId(producer), ProducerEpoch(0))
     }
 
-    fn end(producer: i64, number: i32, is_committed: bool) -> TransactionStep {
+    fn end_step(producer: i64, number: i32, is_committed: bool) -> TransactionStep {
         TransactionStep::End { producer: ProducerId(producer), number, is_committed }
     }
 
@@ -172,7 +172,7 @@ mod tests {
             run in 1_usize..50,
         ) {
             let step = |(number, (producer, outcome)): (i32, &(i64, Option<bool>))| {
-                outcome.map_or(events(*producer), |is_committed| end(*producer, number, is_committed))
+                outcome.map_or(events_step(*producer), |is_committed| end_step(*producer, number, is_committed))
             };
             let (steps, index): (Vec<_>, _) = ((1..).zip(&inputs).map(step).collect(), index());
             (0..).step_by(run).zip(steps.chunks(run)).for_each(|(from, steps)| apply(&index, from, steps));
@@ -192,12 +192,12 @@ mod tests {
     #[test]
     fn duplicate_marker_does_not_end_next_transaction() {
         let index = index();
-        apply(&index, 0, &[events(1), end(1, 1, true), events(1), end(1, 1, true)]);
+        apply(&index, 0, &[events_step(1), end_step(1, 1, true), events_step(1), end_step(1, 1, true)]);
         assert_eq!(
             [status(&index, 1, 0), status(&index, 1, 2)],
             [TransactionStatus::Committed, TransactionStatus::Open]
         );
-        apply(&index, 4, &[end(1, 0, false), events(1), end(1, 0, false)]);
+        apply(&index, 4, &[end_step(1, 0, false), events_step(1), end_step(1, 0, false)]);
         assert_eq!(
             [status(&index, 1, 2), status(&index, 1, 5)],
             [TransactionStatus::Aborted; 2],
@@ -208,11 +208,11 @@ mod tests {
     #[test]
     fn transaction_open_at_gap_stays_unknown() {
         let (index, mut batch) = (index(), Batch::default());
-        apply(&index, 0, &[events(1), events(2)]);
+        apply(&index, 0, &[events_step(1), events_step(2)]);
         assert_eq!(index.open_transactions().unwrap().len(), 2);
         index.mark_open_as_unknown(Lane::default(), Offset(2), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
-        apply(&index, 10, &[events(1), end(1, 5, true)]);
+        apply(&index, 10, &[events_step(1), end_step(1, 5, true)]);
         assert_eq!(
             [status(&index, 1, 0), status(&index, 2, 1), status(&index, 1, 10)],
             [TransactionStatus::Unknown, TransactionStatus::Unknown, TransactionStatus::Committed]
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn fully_trimmed_lane_leaves_no_rows() {
         let (index, mut batch) = (index(), Batch::default());
-        apply(&index, 0, &[events(1), end(1, 1, false), events(2)]);
+        apply(&index, 0, &[events_step(1), end_step(1, 1, false), events_step(2)]);
         index.trim_transactions(Lane::default(), (Offset(3), Offset(3)), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
         assert_eq!(index.kv.scan(Family::Cursors, &KeyRange::all(), Direction::Forward, 1).unwrap(), []);
@@ -230,7 +230,7 @@ mod tests {
 
     /// Pins the on-disk encoding of transaction rows.
     #[test]
-    fn golden_values() {
+    fn transaction_row_encoding_is_stable() {
         let open = OpenTransaction {
             producer: ProducerId(1),
             epoch: ProducerEpoch(2),
@@ -238,7 +238,7 @@ mod tests {
             started_at: Hlc(4),
         };
         let number = |number: u64| number.to_le_bytes().to_vec();
-        let row = OpenTransactionsRow { open: vec![open], recent_markers: vec![(ProducerId(5), 6)] };
+        let row = OpenTransactionsRow { open_transactions: vec![open], recent_markers: vec![(ProducerId(5), 6)] };
         let bytes = [
             vec![1, 1, 0, 0, 0],
             number(1),

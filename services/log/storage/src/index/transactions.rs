@@ -59,7 +59,7 @@ pub struct OpenTransaction {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OpenTransactionsRow {
     /// Open transactions, ordered by first offset.
-    pub(super) open: Vec<OpenTransaction>,
+    pub(super) open_transactions: Vec<OpenTransaction>,
     /// Producer and transaction number of the latest markers.
     pub(super) recent_markers: Vec<(ProducerId, i32)>,
 }
@@ -83,11 +83,11 @@ impl OpenTransactionsRow {
         is_unknown: bool,
         batch: &mut Batch,
     ) {
-        let OpenTransaction { producer, first_offset, .. } = self.open.remove(index);
-        let stable_offset = self.open.first().map_or(offset, |open| open.first_offset);
+        let OpenTransaction { producer, first_offset, .. } = self.open_transactions.remove(index);
+        let stable_offset = self.open_transactions.first().map_or(offset, |open| open.first_offset);
         batch.put(
             AbortedRow::FAMILY,
-            keys::aborted(lane, offset, producer),
+            keys::aborted_transaction(lane, offset, producer),
             AbortedRow { first_offset, stable_offset, is_unknown }.encode(),
         );
     }
@@ -111,11 +111,11 @@ impl TransactionUpdates {
             Entry::Vacant(vacant) => vacant.insert(read_open_row(kv, lane)?),
         };
         let index =
-            |row: &OpenTransactionsRow, producer| row.open.iter().position(|open| open.producer == producer);
+            |row: &OpenTransactionsRow, producer| row.open_transactions.iter().position(|open| open.producer == producer);
         match step {
             TransactionStep::Events(producer, epoch) => {
                 if index(row, producer).is_none() {
-                    row.open.push(OpenTransaction { producer, epoch, first_offset: offset, started_at });
+                    row.open_transactions.push(OpenTransaction { producer, epoch, first_offset: offset, started_at });
                 }
             }
             TransactionStep::End { producer, number, .. }
@@ -126,7 +126,7 @@ impl TransactionUpdates {
                     row.recent_markers.drain(..row.recent_markers.len().saturating_sub(MAX_RECENT_MARKERS));
                 }
                 match index(row, producer) {
-                    Some(index) if is_committed => drop(row.open.remove(index)),
+                    Some(index) if is_committed => drop(row.open_transactions.remove(index)),
                     Some(index) => row.abort(index, (lane, offset), false, batch),
                     None => {}
                 }
@@ -150,21 +150,21 @@ pub(super) fn read_open_row(kv: &dyn KeyValue, lane: Lane) -> Result<OpenTransac
 /// The open and aborted transactions that affect a range of a lane.
 #[derive(Clone, Debug, Default)]
 pub struct TransactionStatuses {
-    pub(super) open: Vec<OpenTransaction>,
+    pub(super) open_transactions: Vec<OpenTransaction>,
     /// Producer, end offset and row of each aborted transaction.
-    pub(super) aborted: Vec<(ProducerId, Offset, AbortedRow)>,
+    pub(super) aborted_transactions: Vec<(ProducerId, Offset, AbortedRow)>,
 }
 
 impl TransactionStatuses {
     /// Returns the status of the producer's transactional batch at `base_offset`.
-    pub fn status(&self, producer: ProducerId, base: Offset) -> TransactionStatus {
-        let covers = |(owner, end, row): &&(ProducerId, Offset, AbortedRow)| {
-            *owner == producer && (row.first_offset..*end).contains(&base)
+    pub fn status(&self, producer: ProducerId, base_offset: Offset) -> TransactionStatus {
+        let covers_batch = |(aborted_producer, end, row): &&(ProducerId, Offset, AbortedRow)| {
+            *aborted_producer == producer && (row.first_offset..*end).contains(&base_offset)
         };
-        match self.aborted.iter().find(covers) {
+        match self.aborted_transactions.iter().find(covers_batch) {
             Some((.., row)) if row.is_unknown => TransactionStatus::Unknown,
             Some(_) => TransactionStatus::Aborted,
-            None if self.open.iter().any(|open| open.producer == producer && open.first_offset <= base) => {
+            None if self.open_transactions.iter().any(|open| open.producer == producer && open.first_offset <= base_offset) => {
                 TransactionStatus::Open
             }
             None => TransactionStatus::Committed,
@@ -176,8 +176,8 @@ impl Row for OpenTransactionsRow {
     const FAMILY: Family = Family::Cursors;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&(self.open.len() as u32).to_le_bytes());
-        for open in &self.open {
+        out.extend_from_slice(&(self.open_transactions.len() as u32).to_le_bytes());
+        for open in &self.open_transactions {
             out.extend_from_slice(&open.producer.0.to_le_bytes());
             out.extend_from_slice(&open.epoch.0.to_le_bytes());
             out.extend_from_slice(&open.first_offset.0.to_le_bytes());
@@ -194,7 +194,7 @@ impl Row for OpenTransactionsRow {
         let mut row = Self::default();
         for _ in 0..fields.u32()? {
             let (producer, epoch) = (ProducerId(fields.u64()?.cast_signed()), ProducerEpoch(fields.i16()?));
-            row.open.push(OpenTransaction {
+            row.open_transactions.push(OpenTransaction {
                 producer,
                 epoch,
                 first_offset: Offset(fields.u64()?),

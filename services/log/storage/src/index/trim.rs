@@ -9,7 +9,7 @@ use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use super::dead_bytes::DeadBytes;
 use super::keys::{self, COMPACTION_FORMAT, Family};
 use super::rows::{LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, Row, TimeRow};
-use super::typed::{row_frames, stripe};
+use super::typed::{row_frames, lock_stripe};
 use super::{AppliedMark, Batch, Direction, Index, IndexError, KeyRange, LaneState, ProducerState};
 use crate::checkpoint::DroppedEnd;
 use crate::{DroppedRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
@@ -41,11 +41,11 @@ pub struct SkipCounts {
 #[derive(Clone, Debug, Default)]
 pub struct CompactionResult {
     /// Number of the compacted file.
-    pub file: u64,
+    pub file_number: u64,
     /// Rewritten frames, with their old and new locations.
-    pub moved: Vec<(FrameHeader, FrameLocation, FrameLocation)>,
+    pub moved_frames: Vec<(FrameHeader, FrameLocation, FrameLocation)>,
     /// Dropped ranges, each with the location of the checkpoint that replaces it.
-    pub dropped: Vec<(DroppedRun, FrameLocation)>,
+    pub dropped_runs: Vec<(DroppedRun, FrameLocation)>,
 }
 
 impl Index {
@@ -60,7 +60,7 @@ impl Index {
     /// Fails if the index cannot be written.
     pub fn remove_file(&self, file: u64) -> Result<(), IndexError> {
         let mut batch = Batch::default();
-        batch.delete(Family::Cursors, keys::cursor(keys::DEAD_BYTES, &file.to_be_bytes()));
+        batch.delete(Family::Cursors, keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()));
         self.dead_bytes.lock().remove(&file);
         Ok(self.kv.write(batch)?)
     }
@@ -69,13 +69,13 @@ impl Index {
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
-    pub fn trim(&self, lane: Lane, before: Offset, now: Timestamp) -> Result<TrimResult, IndexError> {
-        let Some(current) = self.lane(lane)? else { return Ok(TrimResult::default()) };
-        if before <= current.start || current.start == current.end {
+    pub fn trim(&self, lane: Lane, before_offset: Offset, now: Timestamp) -> Result<TrimResult, IndexError> {
+        let Some(initial_state) = self.lane(lane)? else { return Ok(TrimResult::default()) };
+        if before_offset <= initial_state.start || initial_state.start == initial_state.end {
             return Ok(TrimResult::default());
         }
         self.upgrade_format(COMPACTION_FORMAT)?;
-        let mut cache = self.apply_locks[stripe(current.shard)].lock();
+        let mut cache = self.apply_locks[lock_stripe(initial_state.shard)].lock();
         let Some(mut state) = self.lane(lane)? else { return Ok(TrimResult::default()) };
         let range = KeyRange::prefix(&keys::lane(lane));
         let rows = self.scan_rows::<OffsetsRow, _>(
@@ -85,57 +85,57 @@ impl Index {
             keys::parse_lane_scoped,
         )?;
         let mut batch = Batch::default();
-        let mut trimmed = TrimResult { has_more: rows.len() == TRIM_BATCH_ROWS, ..TrimResult::default() };
+        let mut trim_result = TrimResult { has_more: rows.len() == TRIM_BATCH_ROWS, ..TrimResult::default() };
         // Whether this step removes the lane's last remaining rows.
-        let mut is_last = !trimmed.has_more;
+        let mut reached_lane_end = !trim_result.has_more;
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
-        for ((_, first), row) in rows {
-            let first = Offset(first);
-            let removed: Vec<_> =
-                row_frames(lane, first, &row).take_while(|frame| frame.next_offset() <= before).collect();
-            let Some(last) = removed.last() else {
+        for ((_, first_offset), row) in rows {
+            let first_offset = Offset(first_offset);
+            let removed_frames: Vec<_> =
+                row_frames(lane, first_offset, &row).take_while(|frame| frame.next_offset() <= before_offset).collect();
+            let Some(last_removed) = removed_frames.last() else {
                 // Advance the start over any gap before this row: those offsets were dropped before this replica could
                 // receive them.
-                state.start = state.start.max(before.min(first));
-                (trimmed.has_more, is_last) = (false, false);
+                state.start = state.start.max(before_offset.min(first_offset));
+                (trim_result.has_more, reached_lane_end) = (false, false);
                 break;
             };
-            for frame in &removed {
+            for frame in &removed_frames {
                 let bytes = u64::from(frame.location.len);
-                *dead_bytes.entry(frame.location.file).or_default() += bytes;
-                trimmed.events += u64::from(frame.events);
-                trimmed.bytes += bytes.saturating_sub(FRAME_HEADER_BYTES as u64);
+                *dead_bytes.entry(frame.location.file_number).or_default() += bytes;
+                trim_result.events += u64::from(frame.events);
+                trim_result.bytes += bytes.saturating_sub(FRAME_HEADER_BYTES as u64);
             }
-            state.start = last.next_offset();
-            batch.delete(OffsetsRow::FAMILY, keys::offset(lane, first));
-            if removed.len() < row.frames.len() {
-                let rest =
-                    OffsetsRow { shard_no: row.shard_no, frames: row.frames[removed.len()..].to_vec() };
-                batch.put(OffsetsRow::FAMILY, keys::offset(lane, state.start), rest.encode());
-                (trimmed.has_more, is_last) = (false, false);
+            state.start = last_removed.next_offset();
+            batch.delete(OffsetsRow::FAMILY, keys::offset(lane, first_offset));
+            if removed_frames.len() < row.frames.len() {
+                let remaining_row =
+                    OffsetsRow { shard_no: row.shard_no, frames: row.frames[removed_frames.len()..].to_vec() };
+                batch.put(OffsetsRow::FAMILY, keys::offset(lane, state.start), remaining_row.encode());
+                (trim_result.has_more, reached_lane_end) = (false, false);
                 break;
             }
         }
-        if is_last {
-            state.start = state.start.max(before.min(state.end));
+        if reached_lane_end {
+            state.start = state.start.max(before_offset.min(state.end));
         }
-        state.dropped_bytes = state.dropped_bytes.saturating_add(trimmed.bytes);
+        state.dropped_bytes = state.dropped_bytes.saturating_add(trim_result.bytes);
         self.trim_times(lane, state.start, &mut batch)?;
         self.trim_transactions(lane, (state.start, state.end), &mut batch)?;
         batch.put(LaneRow::FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
         self.add_dead_bytes(dead_bytes, now, &mut batch);
         cache.clear();
         self.kv.write(batch)?;
-        self.changes().record_changed(state.shard, [lane]);
-        Ok(trimmed)
+        self.lane_changes().record_changed(state.shard, [lane]);
+        Ok(trim_result)
     }
 
     pub(super) fn add_dead_bytes(&self, dead_bytes: BTreeMap<u64, u64>, now: Timestamp, batch: &mut Batch) {
         let mut files = self.dead_bytes.lock();
         for (file, bytes) in dead_bytes {
-            let entry = files.entry(file).or_insert(DeadBytes { bytes: 0, since: now });
+            let entry = files.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_at: now });
             entry.bytes += bytes;
-            batch.put(Family::Cursors, keys::cursor(keys::DEAD_BYTES, &file.to_be_bytes()), entry.encode());
+            batch.put(Family::Cursors, keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()), entry.encode());
         }
     }
 
@@ -146,8 +146,8 @@ impl Index {
         let limit = TRIM_BATCH_ROWS * MAX_FRAMES_PER_ROW;
         let times =
             self.scan_rows::<TimeRow, _>(&range, Direction::Forward, limit, keys::parse_lane_scoped)?;
-        let before = times.iter().take_while(|(_, TimeRow(offset))| *offset < start).count();
-        for ((_, time), _) in &times[..before.saturating_sub(1)] {
+        let rows_before_start = times.iter().take_while(|(_, TimeRow(offset))| *offset < start).count();
+        for ((_, time), _) in &times[..rows_before_start.saturating_sub(1)] {
             batch.delete(TimeRow::FAMILY, keys::time(lane, Timestamp(*time)));
         }
         Ok(())
@@ -165,45 +165,45 @@ impl Index {
         now: Timestamp,
     ) -> Result<(), IndexError> {
         self.upgrade_format(COMPACTION_FORMAT)?;
-        let mut cache = self.apply_locks[stripe(shard)].lock();
+        let mut cache = self.apply_locks[lock_stripe(shard)].lock();
         let mut batch = Batch::default();
         // Each entry is (first seq, last seq, change); sorted by first seq below.
         let mut changes: Vec<(Seq, Seq, FrameChange<'_>)> = Vec::new();
         changes.extend(
-            result.moved.iter().map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))),
+            result.moved_frames.iter().map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))),
         );
-        changes.extend(result.dropped.iter().map(|(run, checkpoint_location)| {
-            (run.first(), run.last(), FrameChange::Dropped(*checkpoint_location))
+        changes.extend(result.dropped_runs.iter().map(|(run, checkpoint_location)| {
+            (run.first_seq(), run.last_seq(), FrameChange::Dropped(*checkpoint_location))
         }));
         changes.sort_by_key(|(first, ..)| *first);
         let mut offsets: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
         // Bytes of checkpoints in other files that the new checkpoints supersede.
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
-        for group in changes.chunk_by(|prev, next| next.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP) {
+        for group in changes.chunk_by(|prev, next_change| next_change.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP) {
             let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
             let mut rows = self.load_locations(shard, first.0, last.1)?;
             let old_keys: BTreeSet<Seq> = rows.row_keys.clone();
             for (first, last, change) in group {
                 match change {
                     FrameChange::Dropped(checkpoint_location) => {
-                        rows.frames.retain(|seq, (existing, _)| {
+                        rows.frames.retain(|seq, (stored_location, _)| {
                             let is_replaced = (*first..=*last).contains(seq);
-                            if is_replaced && existing.file != result.file {
-                                *dead_bytes.entry(existing.file).or_default() += u64::from(existing.len);
+                            if is_replaced && stored_location.file_number != result.file_number {
+                                *dead_bytes.entry(stored_location.file_number).or_default() += u64::from(stored_location.len);
                             }
                             !is_replaced
                         });
                         rows.frames.insert(*first, (*checkpoint_location, Some(*last)));
                     }
-                    FrameChange::Moved((header, from, to)) => {
-                        let Some((existing, _)) =
-                            rows.frames.get_mut(first).filter(|(existing, _)| existing == from)
+                    FrameChange::Moved((header, old_location, new_location)) => {
+                        let Some((stored_location, _)) =
+                            rows.frames.get_mut(first).filter(|(stored_location, _)| stored_location == old_location)
                         else {
                             continue;
                         };
-                        *existing = *to;
+                        *stored_location = *new_location;
                         if header.kind == FrameKind::Events {
-                            self.relocate_event(header, *from, *to, &mut offsets)?;
+                            self.relocate_events_frame(header, *old_location, *new_location, &mut offsets)?;
                         }
                     }
                 }
@@ -221,21 +221,21 @@ impl Index {
         Ok(self.kv.write(batch)?)
     }
 
-    fn relocate_event(
+    fn relocate_events_frame(
         &self,
         header: &FrameHeader,
-        from: FrameLocation,
-        to: FrameLocation,
+        old_location: FrameLocation,
+        new_location: FrameLocation,
         offsets: &mut BTreeMap<(Lane, Offset), OffsetsRow>,
     ) -> Result<(), IndexError> {
         let lane = header.lane();
         // A missing row means that the frame was trimmed in the meantime.
-        let Some((first, row)) = self.offsets_row(lane, header.base_offset)? else { return Ok(()) };
-        let row = offsets.entry((lane, first)).or_insert(row);
+        let Some((first_offset, row)) = self.offsets_row(lane, header.base_offset)? else { return Ok(()) };
+        let row = offsets.entry((lane, first_offset)).or_insert(row);
         if let Some(frame) =
-            row.frames.iter_mut().find(|frame| frame.seq == header.seq && frame.location == from)
+            row.frames.iter_mut().find(|frame| frame.seq == header.seq && frame.location == old_location)
         {
-            frame.location = to;
+            frame.location = new_location;
         }
         Ok(())
     }
@@ -245,24 +245,24 @@ impl Index {
     ///
     /// # Errors
     /// Fails if `run` does not start directly after the applied mark, or if the index cannot be read or written.
-    pub fn skip(
+    pub fn skip_dropped_run(
         &self,
         shard: ShardId,
         run: &DroppedRun,
         location: FrameLocation,
     ) -> Result<SkipCounts, IndexError> {
         self.upgrade_format(COMPACTION_FORMAT)?;
-        let mut cache = self.apply_locks[stripe(shard)].lock();
-        let expected = self.applied(shard)?.map_or(Seq::ZERO, |mark| mark.seq).next();
-        if run.first() != expected {
-            return Err(IndexError::OutOfOrder { shard, expected, got: run.first() });
+        let mut cache = self.apply_locks[lock_stripe(shard)].lock();
+        let expected_seq = self.applied_mark(shard)?.map_or(Seq::ZERO, |mark| mark.seq).next();
+        if run.first_seq() != expected_seq {
+            return Err(IndexError::OutOfOrder { shard, expected: expected_seq, got: run.first_seq() });
         }
-        let (mut batch, mut skipped) = (Batch::default(), SkipCounts::default());
-        let row = LocationsRow { locations: vec![location], checkpoint_end: Some(run.last()) };
-        batch.put(LocationsRow::FAMILY, keys::location(shard, run.first()), row.encode());
+        let (mut batch, mut skip_counts) = (Batch::default(), SkipCounts::default());
+        let row = LocationsRow { locations: vec![location], checkpoint_end: Some(run.last_seq()) };
+        batch.put(LocationsRow::FAMILY, keys::location(shard, run.first_seq()), row.encode());
         for (stream, partition, dropped) in run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
-            let initial = LaneState {
+            let empty_state = LaneState {
                 shard,
                 tenant: dropped.tenant,
                 start: Offset::ZERO,
@@ -274,7 +274,7 @@ impl Index {
                 events: 0,
                 dropped_bytes: 0,
             };
-            let mut state = self.lane(lane)?.unwrap_or(initial);
+            let mut state = self.lane(lane)?.unwrap_or(empty_state);
             if dropped.end <= state.end {
                 continue;
             }
@@ -294,11 +294,11 @@ impl Index {
             state.end = dropped.end;
             state.last_hlc = state.last_hlc.max(dropped.last_hlc);
             state.events = state.events.saturating_add(events);
-            self.changes().record_skipped(lane, state.bytes..state.bytes.saturating_add(bytes));
+            self.lane_changes().record_skipped(lane, state.bytes..state.bytes.saturating_add(bytes));
             state.bytes = state.bytes.saturating_add(bytes);
             state.dropped_bytes = state.dropped_bytes.saturating_add(bytes);
-            skipped.events += events;
-            skipped.bytes += bytes;
+            skip_counts.events += events;
+            skip_counts.bytes += bytes;
             batch.put(LaneRow::FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
         }
         for (stream, partition, id, dropped) in run.producers() {
@@ -307,23 +307,23 @@ impl Index {
             dropped.batches.iter().for_each(|batch| state.add(dropped.epoch, *batch));
             batch.put(ProducerState::FAMILY, keys::producer(lane, id), state.encode());
         }
-        let DroppedEnd { seq, log_epoch, hlc, chain } = run.end();
-        let mark = AppliedMark { seq, log_epoch, hlc, chain };
+        let DroppedEnd { seq, log_epoch, hlc, chain_hash } = run.end();
+        let mark = AppliedMark { seq, log_epoch, hlc, chain_hash };
         batch.put(AppliedMark::FAMILY, keys::shard(shard), mark.encode());
         cache.clear();
         self.kv.write(batch)?;
         let lanes =
             run.lanes().map(|(stream, partition, _)| Lane { stream, partition, origin: shard.origin });
-        self.changes().record_changed(shard, lanes);
-        Ok(skipped)
+        self.lane_changes().record_changed(shard, lanes);
+        Ok(skip_counts)
     }
 
     /// Loads every location row that covers a frame in `first_seq..=last_seq`.
-    fn load_locations(&self, shard: ShardId, first: Seq, last: Seq) -> Result<FrameLocations, IndexError> {
+    fn load_locations(&self, shard: ShardId, first_seq: Seq, last_seq: Seq) -> Result<FrameLocations, IndexError> {
         let mut locations = FrameLocations::default();
-        let mut next = self.locations_row(shard, first)?.map_or(first, |(key, _)| key);
-        while next <= last {
-            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next));
+        let mut next_seq = self.locations_row(shard, first_seq)?.map_or(first_seq, |(key, _)| key);
+        while next_seq <= last_seq {
+            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next_seq));
             let rows = self.scan_rows::<LocationsRow, _>(
                 &range,
                 Direction::Forward,
@@ -334,10 +334,10 @@ impl Index {
                 break;
             }
             for ((_, key), row) in rows {
-                if key > last {
+                if key > last_seq {
                     return Ok(locations);
                 }
-                next = row.last(key).next();
+                next_seq = row.last_seq(key).next();
                 locations.row_keys.insert(key);
                 locations.frames.extend(
                     (key.0..)
@@ -367,12 +367,12 @@ struct FrameLocations {
 impl FrameLocations {
     fn put(self, shard: ShardId, batch: &mut Batch) {
         let mut run: Vec<FrameLocation> = Vec::new();
-        let mut first = Seq::ZERO;
-        let mut flush_run = |first: Seq, run: &mut Vec<FrameLocation>| {
+        let mut first_seq = Seq::ZERO;
+        let mut flush_run = |first_seq: Seq, run: &mut Vec<FrameLocation>| {
             if !run.is_empty() {
                 batch.put(
                     LocationsRow::FAMILY,
-                    keys::location(shard, first),
+                    keys::location(shard, first_seq),
                     LocationsRow::new(run).encode(),
                 );
                 run.clear();
@@ -382,10 +382,10 @@ impl FrameLocations {
         for (seq, (location, checkpoint_end)) in self.frames {
             if checkpoint_end.is_some()
                 || run.len() == MAX_FRAMES_PER_ROW
-                || seq.0 != first.0 + run.len() as u64
+                || seq.0 != first_seq.0 + run.len() as u64
             {
-                flush_run(first, &mut run);
-                first = seq;
+                flush_run(first_seq, &mut run);
+                first_seq = seq;
             }
             match checkpoint_end {
                 Some(_) => {
@@ -394,7 +394,7 @@ impl FrameLocations {
                 None => run.push(location),
             }
         }
-        flush_run(first, &mut run);
+        flush_run(first_seq, &mut run);
         for (seq, row) in checkpoints {
             batch.put(LocationsRow::FAMILY, keys::location(shard, seq), row.encode());
         }

@@ -39,7 +39,7 @@ pub struct Index {
     durable_marks: Mutex<BTreeMap<ShardId, AppliedMark>>,
     /// The stored format number, and a lock held while upgrading it.
     format: (AtomicU32, Mutex<()>),
-    changes: LaneChanges,
+    lane_changes: LaneChanges,
 }
 
 /// A frame of a lane, with its offsets and location.
@@ -69,11 +69,11 @@ pub enum CursorKind {
     /// A mirror's position.
     Mirror = 1,
     /// A consumer group's state.
-    Group = keys::STATE_ROWS,
+    Group = keys::STATE_ROW_KIND,
     /// The point at which volume recovery starts ([`ReplayPoint`](crate::volume::ReplayPoint)).
     ReplayPoint = 3,
     /// The dead-byte count of a volume file.
-    DeadBytes = keys::DEAD_BYTES,
+    DeadBytes = keys::DEAD_BYTES_KIND,
     /// The time of the last retention check.
     Clock = 5,
 }
@@ -106,10 +106,10 @@ impl Index {
         let stored_format = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
         let format =
             (AtomicU32::new(stored_format.map_or(BASE_FORMAT, u32::from_le_bytes)), Mutex::default());
-        let (apply_locks, durable_marks, changes) = Default::default();
-        let index = Self { kv, apply_locks, dead_bytes, durable_marks, format, changes };
+        let (apply_locks, durable_marks, lane_changes) = Default::default();
+        let index = Self { kv, apply_locks, dead_bytes, durable_marks, format, lane_changes };
         // Nothing has been written since opening, so every stored mark is durable.
-        *index.durable_marks.lock() = index.shards()?.into_iter().collect();
+        *index.durable_marks.lock() = index.applied_marks()?.into_iter().collect();
         Ok(index)
     }
 
@@ -128,17 +128,17 @@ impl Index {
         if frames.iter().any(|frame| frame.transaction.is_some()) {
             self.upgrade_format(LATEST_FORMAT)?;
         }
-        let mut cache = self.apply_locks[stripe(shard)].lock();
+        let mut cache = self.apply_locks[lock_stripe(shard)].lock();
         let mut run = ApplyRun::new(&*self.kv, &mut cache, shard)?;
         for frame in frames {
-            run.add(frame)?;
+            run.add_frame(frame)?;
         }
         let dead_bytes = run.write()?;
         let events = frames.iter().filter(|frame| frame.header.kind == FrameKind::Events);
-        self.changes.record_changed(shard, events.map(|frame| frame.header.lane()));
-        let Some(last) = frames.last().filter(|_| !dead_bytes.is_empty()) else { return Ok(()) };
+        self.lane_changes.record_changed(shard, events.map(|frame| frame.header.lane()));
+        let Some(last_frame) = frames.last().filter(|_| !dead_bytes.is_empty()) else { return Ok(()) };
         let mut batch = Batch::default();
-        self.add_dead_bytes(dead_bytes, last.header.hlc.time(), &mut batch);
+        self.add_dead_bytes(dead_bytes, last_frame.header.hlc.time(), &mut batch);
         Ok(self.kv.write(batch)?)
     }
 
@@ -151,52 +151,52 @@ impl Index {
         shard: ShardId,
         frames: &[(FrameHeader, FrameLocation)],
     ) -> Result<(), IndexError> {
-        let _guard = self.apply_locks[stripe(shard)].lock();
-        let applied = self.applied(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
+        let _guard = self.apply_locks[lock_stripe(shard)].lock();
+        let applied_seq = self.applied_mark(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
         let mut locations = BTreeMap::new();
         let mut offsets = BTreeMap::new();
         for (header, location) in frames {
             let seq = header.seq;
-            let not_applied = Err(IndexError::NotApplied { shard, seq });
-            if header.shard_id() != shard || seq > applied {
-                return not_applied;
+            let not_applied_error = Err(IndexError::NotApplied { shard, seq });
+            if header.shard_id() != shard || seq > applied_seq {
+                return not_applied_error;
             }
             let existing = self.locations_row(shard, seq)?.filter(|(_, row)| row.checkpoint_end.is_none());
-            let Some((first, row)) = existing else { return not_applied };
-            let row = locations.entry(first).or_insert(row);
-            let Some(existing) = row_index(seq.0 - first.0).and_then(|index| row.locations.get_mut(index))
+            let Some((row_start, row)) = existing else { return not_applied_error };
+            let row = locations.entry(row_start).or_insert(row);
+            let Some(existing) = row_index(seq.0 - row_start.0).and_then(|index| row.locations.get_mut(index))
             else {
-                return not_applied;
+                return not_applied_error;
             };
             *existing = *location;
             let (lane, base) = (header.lane(), header.base_offset);
             // A trimmed frame no longer has an offsets row.
             let is_retained = |state: LaneState| header.next_offset() > state.start;
             if header.kind == FrameKind::Events && self.lane(lane)?.is_none_or(is_retained) {
-                let Some((first, row)) = self.offsets_row(lane, base)? else { return not_applied };
-                let row = offsets.entry((lane, first)).or_insert(row);
-                let existing = row_frames(lane, first, row).position(|frame| {
+                let Some((row_start, row)) = self.offsets_row(lane, base)? else { return not_applied_error };
+                let row = offsets.entry((lane, row_start)).or_insert(row);
+                let existing = row_frames(lane, row_start, row).position(|frame| {
                     (frame.base_offset, frame.shard, frame.seq, frame.events)
                         == (base, shard, seq, header.events)
                 });
                 let Some(existing) = existing.and_then(|index| row.frames.get_mut(index)) else {
-                    return not_applied;
+                    return not_applied_error;
                 };
                 existing.location = *location;
             }
         }
         let mut batch = Batch::default();
-        for (first, row) in locations {
-            batch.put(LocationsRow::FAMILY, keys::location(shard, first), row.encode());
+        for (row_start, row) in locations {
+            batch.put(LocationsRow::FAMILY, keys::location(shard, row_start), row.encode());
         }
-        for ((lane, first), row) in offsets {
-            batch.put(OffsetsRow::FAMILY, keys::offset(lane, first), row.encode());
+        for ((lane, row_start), row) in offsets {
+            batch.put(OffsetsRow::FAMILY, keys::offset(lane, row_start), row.encode());
         }
         Ok(self.kv.write(batch)?)
     }
 
     /// The last applied frame of a shard.
-    pub fn applied(&self, shard: ShardId) -> Result<Option<AppliedMark>, IndexError> {
+    pub fn applied_mark(&self, shard: ShardId) -> Result<Option<AppliedMark>, IndexError> {
         read_row(&*self.kv, &keys::shard(shard))
     }
 
@@ -206,22 +206,22 @@ impl Index {
     }
 
     /// Returns the applied marks of all shards, ordered by shard.
-    pub fn shards(&self) -> Result<Vec<(ShardId, AppliedMark)>, IndexError> {
+    pub fn applied_marks(&self) -> Result<Vec<(ShardId, AppliedMark)>, IndexError> {
         self.scan_rows(&KeyRange::all(), Direction::Forward, usize::MAX, keys::parse_shard)
     }
 
     pub fn location(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
         let row = self.locations_row(shard, seq)?;
-        Ok(row.and_then(|(first, row)| row.locations.get(row_index(seq.0 - first.0)?).copied()))
+        Ok(row.and_then(|(first_seq, row)| row.locations.get(row_index(seq.0 - first_seq.0)?).copied()))
     }
 
     /// Returns the first and last seq of the dropped range that contains `seq`, and the location of its checkpoint.
     /// `None` if the frame was not dropped.
-    pub fn dropped(&self, shard: ShardId, seq: Seq) -> Result<Option<(Seq, Seq, FrameLocation)>, IndexError> {
-        let Some((first, row)) = self.locations_row(shard, seq)? else { return Ok(None) };
+    pub fn dropped_range(&self, shard: ShardId, seq: Seq) -> Result<Option<(Seq, Seq, FrameLocation)>, IndexError> {
+        let Some((first_seq, row)) = self.locations_row(shard, seq)? else { return Ok(None) };
         let run =
-            row.checkpoint_end.zip(row.locations.first()).map(|(last, location)| (first, last, *location));
-        Ok(run.filter(|(_, last, _)| seq <= *last))
+            row.checkpoint_end.zip(row.locations.first()).map(|(last_seq, location)| (first_seq, last_seq, *location));
+        Ok(run.filter(|(_, last_seq, _)| seq <= *last_seq))
     }
 
     /// Returns up to `limit` frame locations from `from` onwards, in seq order. A dropped range appears as a checkpoint
@@ -232,10 +232,10 @@ impl Index {
         from: Seq,
         limit: usize,
     ) -> Result<Vec<(Seq, FrameLocation)>, IndexError> {
-        let mut next = self.locations_row(shard, from)?.map_or(from, |(first, _)| first);
+        let mut next_seq = self.locations_row(shard, from)?.map_or(from, |(first_seq, _)| first_seq);
         let mut locations = Vec::new();
         while locations.len() < limit {
-            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next));
+            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next_seq));
             let scan_limit = SCAN_BATCH_ROWS.min(limit);
             let rows = self.scan_rows::<LocationsRow, _>(
                 &range,
@@ -243,16 +243,16 @@ impl Index {
                 scan_limit,
                 keys::parse_location,
             )?;
-            let is_last = rows.len() < scan_limit;
-            for ((_, first), row) in rows {
-                let last = row.last(first);
-                next = last.next();
+            let is_last_page = rows.len() < scan_limit;
+            for ((_, first_seq), row) in rows {
+                let last_seq = row.last_seq(first_seq);
+                next_seq = last_seq.next();
                 let is_checkpoint = row.checkpoint_end.is_some();
-                let frames = (first.0..).map(Seq).zip(row.locations);
-                let frames = frames.filter(|(seq, _)| *seq >= from || is_checkpoint && last >= from);
+                let frames = (first_seq.0..).map(Seq).zip(row.locations);
+                let frames = frames.filter(|(seq, _)| *seq >= from || is_checkpoint && last_seq >= from);
                 locations.extend(frames.take(limit - locations.len()));
             }
-            if is_last {
+            if is_last_page {
                 break;
             }
         }
@@ -275,24 +275,24 @@ impl Index {
     }
 
     /// Returns the tracker of recently changed lanes.
-    pub fn changes(&self) -> &LaneChanges {
-        &self.changes
+    pub fn lane_changes(&self) -> &LaneChanges {
+        &self.lane_changes
     }
 
     /// Returns the frame that holds `offset`, or `None` if the offset is outside the lane's range.
     pub fn locate(&self, lane: Lane, offset: Offset) -> Result<Option<IndexedFrame>, IndexError> {
-        let Some((first, row)) = self.offsets_row(lane, offset)? else { return Ok(None) };
+        let Some((first_offset, row)) = self.offsets_row(lane, offset)? else { return Ok(None) };
         let contains_offset =
             |frame: &IndexedFrame| (frame.base_offset..frame.next_offset()).contains(&offset);
-        Ok(row_frames(lane, first, &row).find(contains_offset))
+        Ok(row_frames(lane, first_offset, &row).find(contains_offset))
     }
 
     /// Returns up to `limit` frames in order, starting with the one that holds `from`.
     pub fn read_lane(&self, lane: Lane, from: Offset, limit: usize) -> Result<Vec<IndexedFrame>, IndexError> {
-        let mut next = self.offsets_row(lane, from)?.map_or(from, |(first, _)| first);
+        let mut next_offset = self.offsets_row(lane, from)?.map_or(from, |(first_offset, _)| first_offset);
         let mut frames: Vec<IndexedFrame> = Vec::new();
         while frames.len() < limit {
-            let range = KeyRange::prefix_from(&keys::lane(lane), &keys::offset(lane, next));
+            let range = KeyRange::prefix_from(&keys::lane(lane), &keys::offset(lane, next_offset));
             let scan_limit = SCAN_BATCH_ROWS.min(limit);
             let rows = self.scan_rows::<OffsetsRow, _>(
                 &range,
@@ -300,16 +300,16 @@ impl Index {
                 scan_limit,
                 keys::parse_lane_scoped,
             )?;
-            let is_last = rows.len() < scan_limit;
-            for ((_, first), row) in rows {
-                for frame in row_frames(lane, Offset(first), &row) {
-                    next = frame.next_offset();
-                    if next > from && frames.len() < limit {
+            let is_last_page = rows.len() < scan_limit;
+            for ((_, first_offset), row) in rows {
+                for frame in row_frames(lane, Offset(first_offset), &row) {
+                    next_offset = frame.next_offset();
+                    if next_offset > from && frames.len() < limit {
                         frames.push(frame);
                     }
                 }
             }
-            if is_last {
+            if is_last_page {
                 break;
             }
         }
@@ -371,10 +371,10 @@ impl Index {
     pub fn flush(&self) -> Result<(), IndexError> {
         // Read the applied marks before flushing, because a mark that advances during the flush may not become
         // durable.
-        let applied = self.shards()?;
+        let applied_marks = self.applied_marks()?;
         self.kv.flush()?;
         let mut durable_marks = self.durable_marks.lock();
-        for (shard, mark) in applied {
+        for (shard, mark) in applied_marks {
             let existing = durable_marks.entry(shard).or_insert(mark);
             if existing.seq < mark.seq {
                 *existing = mark;
@@ -422,8 +422,8 @@ impl Index {
         offset: Offset,
     ) -> Result<Option<(Offset, OffsetsRow)>, IndexError> {
         let range = KeyRange::prefix_through(&keys::lane(lane), &keys::offset(lane, offset));
-        let floor = self.scan_rows(&range, Direction::Reverse, 1, keys::parse_lane_scoped)?.pop();
-        Ok(floor.map(|((_, first), row)| (Offset(first), row)))
+        let floor_row = self.scan_rows(&range, Direction::Reverse, 1, keys::parse_lane_scoped)?.pop();
+        Ok(floor_row.map(|((_, first), row)| (Offset(first), row)))
     }
 
     pub(super) fn scan_rows<R: Row, K>(
@@ -446,18 +446,18 @@ fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
 }
 
 /// Iterates over the frames of a row that starts at `first_offset`.
-pub(super) fn row_frames(lane: Lane, first: Offset, row: &OffsetsRow) -> impl Iterator<Item = IndexedFrame> {
+pub(super) fn row_frames(lane: Lane, first_offset: Offset, row: &OffsetsRow) -> impl Iterator<Item = IndexedFrame> {
     let shard = ShardId { origin: lane.origin, no: row.shard_no };
-    row.frames.iter().scan(first, move |next, frame| {
-        let indexed = IndexedFrame {
-            base_offset: *next,
+    row.frames.iter().scan(first_offset, move |next_offset, frame| {
+        let indexed_frame = IndexedFrame {
+            base_offset: *next_offset,
             events: frame.events,
             shard,
             seq: frame.seq,
             location: frame.location,
         };
-        *next = indexed.next_offset();
-        Some(indexed)
+        *next_offset = indexed_frame.next_offset();
+        Some(indexed_frame)
     })
 }
 
@@ -466,6 +466,6 @@ fn row_index(distance: u64) -> Option<usize> {
     usize::try_from(distance).ok()
 }
 
-pub(super) fn stripe(shard: ShardId) -> usize {
+pub(super) fn lock_stripe(shard: ShardId) -> usize {
     (shard.origin.to_u32() as usize).wrapping_mul(31).wrapping_add(usize::from(shard.no.0)) % LOCK_STRIPES
 }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use meridian_types::{Lane, LogEpoch, Offset, Seq, ShardId, TenantId};
 
-use crate::aligned::BLOCK;
+use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::identity::Secret;
 use crate::index::AppliedMark;
@@ -28,7 +28,7 @@ pub struct VolumeContents {
     /// own does not.
     pub corrupt_frames: Vec<(ShardId, Seq, FrameLocation)>,
     /// Files that were deliberately removed after compaction, according to the newest file header.
-    released: ReleasedFiles,
+    released_files: ReleasedFiles,
 }
 
 /// A summary of one volume file.
@@ -44,7 +44,7 @@ pub struct FileContents {
     /// Byte position at which the file's written data ends.
     pub used_bytes: u64,
     /// Numbers of the file's first and last write round.
-    pub rounds: Option<(u64, u64)>,
+    pub round_range: Option<(u64, u64)>,
     /// Number of frames.
     pub frames: u64,
     /// Number of volume records (node-local metadata entries).
@@ -55,7 +55,7 @@ pub struct FileContents {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardContents {
     /// The lowest seq.
-    pub first: Seq,
+    pub first_seq: Seq,
     /// Each epoch with its first seq, excluding truncated epochs.
     pub epochs: Vec<(LogEpoch, Seq)>,
     /// Number of stored frames, including truncated and rewritten ones.
@@ -65,13 +65,13 @@ pub struct ShardContents {
     /// Number of truncations.
     pub truncations: u64,
     /// Number of frames rewritten by repair or compaction.
-    pub moved: u64,
+    pub moved_frames: u64,
     /// Whether the frame at the applied mark has the chain hash that the index recorded. `None` if that frame was not
     /// found.
     pub matches_index: Option<bool>,
-    last: Seq,
+    last_seq: Seq,
     /// Event frames that may still be truncated, each with its lane's previous end offset.
-    tail: VecDeque<(Seq, Lane, Offset)>,
+    unapplied_frames: VecDeque<(Seq, Lane, Offset)>,
 }
 
 /// The offset range of a lane in a volume.
@@ -106,12 +106,12 @@ impl VolumeContents {
         secret: &Secret,
         marks: &BTreeMap<ShardId, AppliedMark>,
     ) {
-        let scanned = ScannedFile::parse(bytes, secret, number);
-        let header = scanned.header.ok();
+        let scanned_file = ScannedFile::parse(bytes, secret, number);
+        let header = scanned_file.header.ok();
         if let Some(header) = &header {
-            self.released = header.released.clone();
+            self.released_files = header.released_files.clone();
         }
-        let rounds = &scanned.rounds;
+        let rounds = &scanned_file.rounds;
         let mut file = FileContents {
             number,
             generation: header
@@ -120,8 +120,8 @@ impl VolumeContents {
                 .or(rounds.first().map(|round| round.header.generation)),
             bytes: bytes.len() as u64,
             is_truncated: header.is_some_and(|header| header.len > bytes.len() as u64),
-            used_bytes: rounds.last().map_or(BLOCK as u64, ScannedRound::end).min(bytes.len() as u64),
-            rounds: rounds
+            used_bytes: rounds.last().map_or(BLOCK_BYTES as u64, ScannedRound::end_byte).min(bytes.len() as u64),
+            round_range: rounds
                 .first()
                 .zip(rounds.last())
                 .map(|(first, last)| (first.header.number, last.header.number)),
@@ -150,19 +150,19 @@ impl VolumeContents {
 
     /// Returns the missing files that held rounds `first..=last`. Empty if an existing file lost those rounds.
     pub fn missing_files(&self, first: u64, last: u64) -> Vec<RangeInclusive<u64>> {
-        let (mut next, mut missing) = (1, Vec::new());
+        let (mut next_file, mut missing_ranges) = (1, Vec::new());
         for file in &self.files {
-            missing.extend(self.released.unreleased(next, file.number));
-            next = file.number.saturating_add(1);
-            match file.rounds {
+            missing_ranges.extend(self.released_files.unreleased_files(next_file, file.number));
+            next_file = file.number.saturating_add(1);
+            match file.round_range {
                 Some((begin, end)) if begin < first && last < end => return Vec::new(),
                 // Files missing before this one held earlier rounds.
-                Some((_, end)) if end < first => missing.clear(),
+                Some((_, end)) if end < first => missing_ranges.clear(),
                 Some((begin, _)) if last < begin => break,
                 _ => {}
             }
         }
-        missing
+        missing_ranges
     }
 
     fn add_frame(
@@ -177,13 +177,13 @@ impl VolumeContents {
         shard.frames += 1;
         shard.bytes += u64::from(location.len);
         if let Some(mark) = mark.filter(|mark| mark.seq == header.seq) {
-            shard.matches_index = Some(mark.chain == header.chain);
+            shard.matches_index = Some(mark.chain_hash == header.chain_hash);
         }
         if is_moved {
-            shard.moved += 1;
+            shard.moved_frames += 1;
             // Count a moved frame towards the shard's range, because its original file may be gone.
-            if shard.first == Seq::ZERO || header.seq < shard.first {
-                shard.first = header.seq;
+            if shard.first_seq == Seq::ZERO || header.seq < shard.first_seq {
+                shard.first_seq = header.seq;
             }
             if header.kind == FrameKind::Events {
                 let contents = self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at(header));
@@ -192,14 +192,14 @@ impl VolumeContents {
             }
             return;
         }
-        if header.seq <= shard.last {
+        if header.seq <= shard.last_seq {
             // A log goes backwards only through a truncation, whose record must have been damaged.
             self.truncate(id, header.seq);
         }
         let shard = self.shards.entry(id).or_default();
-        shard.last = header.seq;
-        if shard.first == Seq::ZERO {
-            shard.first = header.seq;
+        shard.last_seq = header.seq;
+        if shard.first_seq == Seq::ZERO {
+            shard.first_seq = header.seq;
         }
         if shard.epochs.last().is_none_or(|(epoch, _)| *epoch != header.log_epoch) {
             shard.epochs.push((header.log_epoch, header.seq));
@@ -211,7 +211,7 @@ impl VolumeContents {
         let contents = self.lanes.entry(lane).or_insert(LaneContents::empty_at(header));
         // Applied frames are committed and are never truncated.
         if mark.is_none_or(|mark| mark.seq < header.seq) {
-            shard.tail.push_back((header.seq, lane, contents.end));
+            shard.unapplied_frames.push_back((header.seq, lane, contents.end));
         }
         contents.end = header.next_offset();
     }
@@ -223,33 +223,33 @@ impl VolumeContents {
                 self.truncate(shard, from);
             }
             Record::Applied { shard, through } => {
-                let tail = &mut self.shards.entry(shard).or_default().tail;
+                let tail = &mut self.shards.entry(shard).or_default().unapplied_frames;
                 while tail.pop_front_if(|(seq, _, _)| *seq <= through).is_some() {}
             }
             Record::Promise(_) | Record::Moved { .. } | Record::Doubt { .. } => {}
         }
     }
 
-    fn truncate(&mut self, shard: ShardId, from: Seq) {
+    fn truncate(&mut self, shard: ShardId, from_seq: Seq) {
         let shard = self.shards.entry(shard).or_default();
-        while shard.epochs.pop_if(|(_, first)| *first >= from).is_some() {}
-        while let Some((_, lane, end)) = shard.tail.pop_back_if(|(seq, _, _)| *seq >= from) {
+        while shard.epochs.pop_if(|(_, first)| *first >= from_seq).is_some() {}
+        while let Some((_, lane, end)) = shard.unapplied_frames.pop_back_if(|(seq, _, _)| *seq >= from_seq) {
             match self.lanes.get_mut(&lane) {
                 Some(contents) if contents.start < end => contents.end = end,
                 _ => _ = self.lanes.remove(&lane),
             }
         }
-        shard.last = shard.last.min(from.prev());
+        shard.last_seq = shard.last_seq.min(from_seq.prev());
         // Compare with `first_seq`, because `last_seq` ignores rewritten frames.
-        if from <= shard.first {
-            shard.first = Seq::ZERO;
+        if from_seq <= shard.first_seq {
+            shard.first_seq = Seq::ZERO;
         }
     }
 }
 
 /// Checks a frame's payload against the CRC in its header. The location may extend past the end of a truncated file.
 fn payload_crc_matches(header: &FrameHeader, location: FrameLocation, file: &[u8]) -> bool {
-    let from = location.offset as usize + FRAME_HEADER_BYTES;
-    let payload = file.get(from..location.offset as usize + location.len as usize);
+    let payload_start = location.byte_offset as usize + FRAME_HEADER_BYTES;
+    let payload = file.get(payload_start..location.byte_offset as usize + location.len as usize);
     payload.is_some_and(|payload| crc32c::crc32c(payload) == header.payload_crc)
 }

@@ -8,7 +8,7 @@ use meridian_types::{Lane, ShardId};
 
 use crate::index::keys::{FORMAT_KEY, LATEST_FORMAT};
 use crate::index::{
-    AppliedMark, Batch, Direction, Family, Index, IndexError, KeyRange, KeyValue, KvError, LaneState, Pair,
+    AppliedMark, Batch, Direction, Family, Index, IndexError, KeyRange, KeyValue, KvError, LaneState, KeyValuePair,
     RocksKeyValue,
 };
 use crate::volume::ReplayPoint;
@@ -35,13 +35,13 @@ impl StoredIndex {
         if !dir.join("CURRENT").exists() {
             return Ok(Self::default());
         }
-        let rocks = ReadOnlyKeyValue(RocksKeyValue::open_read_only(dir)?);
-        let format = rocks.get(Family::Default, FORMAT_KEY)?;
+        let read_only_store = ReadOnlyKeyValue(RocksKeyValue::open_read_only(dir)?);
+        let format = read_only_store.get(Family::Default, FORMAT_KEY)?;
         let format = format.and_then(|value| value.try_into().ok()).map_or(LATEST_FORMAT, u32::from_le_bytes);
-        let index = Index::open(Arc::new(rocks))?;
+        let index = Index::open(Arc::new(read_only_store))?;
         Ok(Self {
             format: Some(format),
-            marks: index.shards()?.into_iter().collect(),
+            marks: index.applied_marks()?.into_iter().collect(),
             lanes: index.all_lanes()?.into_iter().collect(),
             replay_point: ReplayPoint::load(&index)?,
         })
@@ -66,7 +66,7 @@ impl KeyValue for ReadOnlyKeyValue {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Vec<Pair>, KvError> {
+    ) -> Result<Vec<KeyValuePair>, KvError> {
         self.0.scan(family, range, direction, limit)
     }
 

@@ -17,7 +17,7 @@ pub use contents::{FileContents, LaneContents, ShardContents, VolumeContents};
 pub use index::StoredIndex;
 pub use sealed_files::SealedFilesReport;
 
-use crate::aligned::{AlignedBuf, BLOCK};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::{Disk, ReadOnlyDisk};
 use crate::identity::{DiskIdentity, Secret};
 use crate::volume::{Recovered, ScannedFile, VolumeError, file_name, file_number, survey};
@@ -44,14 +44,14 @@ impl StoredVolume {
         on_progress: &dyn Fn(u64),
     ) -> Result<Self, VolumeError> {
         let secret = DiskIdentity::read(&**disk)?.secret;
-        let applied = |shard: ShardId| index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
+        let applied_seq = |shard: ShardId| index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
         let run_survey = |replay_point| {
             let contents = RefCell::new(VolumeContents::default());
-            let on_file = |number, bytes: &[u8]| {
-                contents.borrow_mut().add_file(number, bytes, &secret, &index.marks);
+            let on_file = |file_no, bytes: &[u8]| {
+                contents.borrow_mut().add_file(file_no, bytes, &secret, &index.marks);
                 on_progress(bytes.len() as u64);
             };
-            let recovered = survey(disk, replay_point, &applied, &on_file)?;
+            let recovered = survey(disk, replay_point, &applied_seq, &on_file)?;
             Ok::<_, VolumeError>((recovered, contents.into_inner()))
         };
         let (startup_recovery, contents) = run_survey(index.replay_point.as_ref())?;
@@ -68,19 +68,19 @@ impl StoredVolume {
 /// # Errors
 /// Fails on an I/O error.
 pub fn list_files(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
-    let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|name| file_number(name)).collect();
-    numbers.sort_unstable();
-    Ok(numbers)
+    let mut file_numbers: Vec<u64> = disk.list()?.iter().filter_map(|name| file_number(name)).collect();
+    file_numbers.sort_unstable();
+    Ok(file_numbers)
 }
 
 /// Reads every entry of one volume file.
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn scan_file(disk: &ReadOnlyDisk, secret: &Secret, number: u64) -> io::Result<ScannedFile> {
-    let file = disk.open(&file_name(number))?;
+pub fn scan_file(disk: &ReadOnlyDisk, secret: &Secret, file_no: u64) -> io::Result<ScannedFile> {
+    let file = disk.open(&file_name(file_no))?;
     let len = file.len()?;
-    let mut bytes = AlignedBuf::zeroed((len - len % BLOCK as u64) as usize);
+    let mut bytes = AlignedBuf::zeroed((len - len % BLOCK_BYTES as u64) as usize);
     file.read_at_uncached(bytes.bytes_mut(), 0)?;
-    Ok(ScannedFile::parse(bytes.bytes(), secret, number))
+    Ok(ScannedFile::parse(bytes.bytes(), secret, file_no))
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::RangeInclusive;
 
 use super::{list_files, scan_file};
-use crate::aligned::BLOCK;
+use crate::aligned::BLOCK_BYTES;
 use crate::disk::{DirectoryMovedError, ReadOnlyDisk};
 use crate::identity::DiskIdentity;
 use crate::volume::{
@@ -24,13 +24,13 @@ pub struct SealedFilesReport {
     pub bytes: u64,
     pub damage: Vec<Damage>,
     /// Ranges of files that are missing although they were never released.
-    pub missing: Vec<RangeInclusive<u64>>,
+    pub missing_files: Vec<RangeInclusive<u64>>,
 }
 
 /// The position after a file's last write round.
 struct RoundsEnd {
-    file: u64,
-    offset: u64,
+    file_number: u64,
+    byte_offset: u64,
     next_round: u64,
 }
 
@@ -47,11 +47,11 @@ impl SealedFilesReport {
         };
         let secret = DiskIdentity::read(disk)?.secret;
         let (mut report, mut prev_end) = (Self::default(), None);
-        let numbers = list()?;
-        for number in &numbers {
+        let file_numbers = list()?;
+        for number in &file_numbers {
             let name = file_name(*number);
-            let scanned = match scan_file(disk, &secret, *number) {
-                Ok(scanned) => scanned,
+            let scanned_file = match scan_file(disk, &secret, *number) {
+                Ok(scanned_file) => scanned_file,
                 Err(error)
                     if error.kind() == io::ErrorKind::NotFound
                         && !DirectoryMovedError::is_cause_of(&error) =>
@@ -60,75 +60,75 @@ impl SealedFilesReport {
                 }
                 Err(source) => return Err(VolumeError::Io { action: "read", name, source }),
             };
-            if let Err(FileHeaderError::Newer(version)) = scanned.header {
+            if let Err(FileHeaderError::Newer(version)) = scanned_file.header {
                 return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
             }
             // Report any write rounds missing between the previous file and this one, because a file is started only
             // after all earlier rounds are synced.
-            if let (Some(RoundsEnd { file, offset, next_round }), Ok(header)) =
-                (prev_end.take(), &scanned.header)
-                && file + 1 == *number
+            if let (Some(RoundsEnd { file_number, byte_offset, next_round }), Ok(header)) =
+                (prev_end.take(), &scanned_file.header)
+                && file_number + 1 == *number
             {
-                report.record_lost_rounds(file, offset, next_round, header.first_round);
+                report.record_lost_rounds(file_number, byte_offset, next_round, header.first_round);
             }
-            if Some(number) == numbers.last() {
+            if Some(number) == file_numbers.last() {
                 break;
             }
-            prev_end = report.check_file(*number, &scanned);
-            let bytes = scanned.header.map_or(0, |header| header.len);
+            prev_end = report.check_file(*number, &scanned_file);
+            let bytes = scanned_file.header.map_or(0, |header| header.len);
             report.files += 1;
             report.bytes += bytes;
             on_progress(bytes);
         }
         // A file released during the scan may already have been reused, so ignore its damage.
-        let existing = list()?;
-        report.damage.retain(|damage| existing.contains(&damage.file));
+        let existing_files = list()?;
+        report.damage.retain(|damage| existing_files.contains(&damage.file));
         // Read the released files last. A file is removed only after a newer header lists it, so this covers every
         // file that was removed before the scan.
-        let released = read_released_files(disk, &secret, &existing);
-        let mut next = 1;
-        for number in numbers {
-            report.missing.extend(released.unreleased(next, number));
-            next = number.saturating_add(1);
+        let released_files = read_released_files(disk, &secret, &existing_files);
+        let mut next_file = 1;
+        for number in file_numbers {
+            report.missing_files.extend(released_files.unreleased_files(next_file, number));
+            next_file = number.saturating_add(1);
         }
         Ok(report)
     }
 
     /// Records a file's damage and returns where its rounds end, or `None` if its round numbers are unknown.
-    fn check_file(&mut self, number: u64, scanned: &ScannedFile) -> Option<RoundsEnd> {
-        let header = scanned.header.as_ref().ok();
+    fn check_file(&mut self, number: u64, scanned_file: &ScannedFile) -> Option<RoundsEnd> {
+        let header = scanned_file.header.as_ref().ok();
         if header.is_none() {
-            self.damage.push(Damage { file: number, offset: 0, kind: DamageKind::FileHeader });
+            self.damage.push(Damage { file: number, byte_offset: 0, kind: DamageKind::FileHeader });
         }
-        let first = scanned.rounds.first().map(|round| round.header.number);
+        let first_round = scanned_file.rounds.first().map(|round| round.header.number);
         let mut end = RoundsEnd {
-            file: number,
-            offset: BLOCK as u64,
-            next_round: header.map(|header| header.first_round).or(first)?,
+            file_number: number,
+            byte_offset: BLOCK_BYTES as u64,
+            next_round: header.map(|header| header.first_round).or(first_round)?,
         };
-        for round in &scanned.rounds {
+        for round in &scanned_file.rounds {
             let header = &round.header;
-            self.record_lost_rounds(number, end.offset, end.next_round, header.number);
+            self.record_lost_rounds(number, end.byte_offset, end.next_round, header.number);
             if !round.is_intact {
-                let damaged = round.entries.iter().filter_map(|entry| match entry {
+                let damaged_frames = round.entries.iter().filter_map(|entry| match entry {
                     ScannedEntry::Frame { header, is_intact: false, .. } => {
                         Some((header.shard_id(), header.seq))
                     }
                     _ => None,
                 });
-                let (frames, hidden) = (damaged.collect(), round.unreadable_entries() > 0);
+                let (frames, hidden) = (damaged_frames.collect(), round.unreadable_entries() > 0);
                 let kind = DamageKind::Round { number: header.number, frames, hidden };
-                self.damage.push(Damage { file: number, offset: header.offset, kind });
+                self.damage.push(Damage { file: number, byte_offset: header.byte_offset, kind });
             }
-            end = RoundsEnd { file: number, offset: round.end(), next_round: header.number + 1 };
+            end = RoundsEnd { file_number: number, byte_offset: round.end_byte(), next_round: header.number + 1 };
         }
         Some(end)
     }
 
     /// Records the rounds `first..next` as lost, if there are any.
-    fn record_lost_rounds(&mut self, file: u64, offset: u64, first: u64, next: u64) {
+    fn record_lost_rounds(&mut self, file: u64, byte_offset: u64, first: u64, next: u64) {
         if first < next {
-            self.damage.push(Damage { file, offset, kind: DamageKind::Rounds { first, last: next - 1 } });
+            self.damage.push(Damage { file, byte_offset, kind: DamageKind::Rounds { first, last: next - 1 } });
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use meridian_types::{Seq, ShardId};
 
-use super::file_cache::is_out_of_files;
+use super::file_cache::is_out_of_descriptors;
 use crate::disk::DirectoryMovedError;
 use crate::frame::FrameError;
 use crate::identity::IdentityError;
@@ -109,7 +109,7 @@ impl ReadError {
     /// Returns whether the error says nothing about the frame itself: file descriptors ran out, the directory was
     /// moved, or the file was released.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if is_out_of_files(source) || DirectoryMovedError::is_cause_of(source))
+        matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source) || DirectoryMovedError::is_cause_of(source))
             || matches!(self, Self::Released(_))
     }
 }

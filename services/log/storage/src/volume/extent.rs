@@ -7,15 +7,15 @@ use bytes::Bytes;
 
 use super::error::ReadError;
 use super::reader::VolumeReader;
-use crate::aligned::{AlignedBuf, BLOCK, align_up};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 use crate::frame::Frame;
 use crate::location::FrameLocation;
 
 /// A buffered byte range of a volume file, returned by [`VolumeReader::read_extent`].
 pub struct Extent {
     reader: VolumeReader,
-    file: u64,
-    offset: u64,
+    file_number: u64,
+    byte_offset: u64,
     /// The buffered file contents, or empty if the read failed.
     bytes: Bytes,
 }
@@ -23,21 +23,21 @@ pub struct Extent {
 impl VolumeReader {
     /// Reads from the start of `first` to the end of `last`, in the same file, bypassing the page cache where possible.
     pub fn read_extent(&self, first: FrameLocation, last: FrameLocation) -> Extent {
-        let offset = first.offset / BLOCK as u64 * BLOCK as u64;
-        let end = last.offset.saturating_add(u64::from(last.len));
-        let bytes = self.read_blocks(first.file, offset, end).unwrap_or_default();
-        Extent { reader: self.clone(), file: first.file, offset, bytes }
+        let byte_offset = first.byte_offset / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+        let end_byte = last.byte_offset.saturating_add(u64::from(last.len));
+        let bytes = self.read_blocks(first.file_number, byte_offset, end_byte).unwrap_or_default();
+        Extent { reader: self.clone(), file_number: first.file_number, byte_offset, bytes }
     }
 
     /// Reads whole blocks from the synced part of a file.
-    fn read_blocks(&self, file: u64, offset: u64, end: u64) -> Option<Bytes> {
+    fn read_blocks(&self, file: u64, byte_offset: u64, end_byte: u64) -> Option<Bytes> {
         let volume_file = self.file(file)?;
-        if offset < BLOCK as u64 || end > volume_file.synced_len() {
+        if byte_offset < BLOCK_BYTES as u64 || end_byte > volume_file.synced_len() {
             return None;
         }
-        let len = usize::try_from(align_up(end).checked_sub(offset)?).ok()?;
+        let len = usize::try_from(align_up(end_byte).checked_sub(byte_offset)?).ok()?;
         let mut blocks = AlignedBuf::zeroed(len);
-        volume_file.read_at_uncached(blocks.bytes_mut(), offset).ok()?;
+        volume_file.read_at_uncached(blocks.bytes_mut(), byte_offset).ok()?;
         Some(Bytes::from_owner(blocks))
     }
 }
@@ -55,9 +55,9 @@ impl Extent {
     }
 
     fn slice(&self, location: FrameLocation) -> Option<Bytes> {
-        let from = location.offset.checked_sub(self.offset).filter(|_| location.file == self.file)?;
-        let from = usize::try_from(from).ok()?;
-        let end = from.checked_add(location.len as usize).filter(|end| *end <= self.bytes.len())?;
-        Some(self.bytes.slice(from..end))
+        let start_in_extent = location.byte_offset.checked_sub(self.byte_offset).filter(|_| location.file_number == self.file_number)?;
+        let start_in_extent = usize::try_from(start_in_extent).ok()?;
+        let end_byte = start_in_extent.checked_add(location.len as usize).filter(|end_byte| *end_byte <= self.bytes.len())?;
+        Some(self.bytes.slice(start_in_extent..end_byte))
     }
 }

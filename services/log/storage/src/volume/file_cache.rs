@@ -25,31 +25,31 @@ const MAX_OPEN_FILES: u64 = 128;
 pub(super) struct VolumeFiles {
     by_number: RwLock<BTreeMap<u64, Arc<VolumeFile>>>,
     /// Files removed since this process started.
-    removed: RwLock<BTreeSet<u64>>,
+    removed_files: RwLock<BTreeSet<u64>>,
     cache: Arc<OpenFileCache>,
 }
 
 impl VolumeFiles {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
-        let capacity = (limit / FD_LIMIT_DIVISOR).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
+        let max_open_files = (limit / FD_LIMIT_DIVISOR).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
         Self {
             by_number: RwLock::default(),
-            removed: RwLock::default(),
-            cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }),
+            removed_files: RwLock::default(),
+            cache: Arc::new(OpenFileCache { disk, max_open_files, lru: Mutex::default() }),
         }
     }
 
     /// Registers a file whose first `synced_len` bytes are durable.
-    pub fn add(&self, number: u64, synced: u64) {
-        let file = VolumeFile { number, synced_len: AtomicU64::new(synced), cache: Arc::clone(&self.cache) };
+    pub fn add(&self, number: u64, synced_len: u64) {
+        let file = VolumeFile { number, synced_len: AtomicU64::new(synced_len), cache: Arc::clone(&self.cache) };
         self.by_number.write().insert(number, Arc::new(file));
     }
 
     /// Unregisters a released file; reads in progress complete. Returns whether it has no readers, and so can be
     /// reused.
     pub fn remove(&self, number: u64) -> bool {
-        self.removed.write().insert(number);
+        self.removed_files.write().insert(number);
         let file = self.by_number.write().remove(&number);
         let has_no_readers = file.is_some_and(|file| Arc::into_inner(file).is_some());
         self.cache.lru.lock().retain(|(file_number, _)| *file_number != number);
@@ -58,11 +58,11 @@ impl VolumeFiles {
 
     /// Whether the file was removed since this process started.
     pub fn was_removed(&self, number: u64) -> bool {
-        self.removed.read().contains(&number)
+        self.removed_files.read().contains(&number)
     }
 
     /// Returns each file's number and synced length in ascending order. The last is the current file.
-    pub fn all(&self) -> Vec<(u64, u64)> {
+    pub fn synced_lengths(&self) -> Vec<(u64, u64)> {
         self.by_number.read().values().map(|file| (file.number(), file.synced_len())).collect()
     }
 
@@ -71,7 +71,7 @@ impl VolumeFiles {
     }
 
     /// Returns the file that is being written.
-    pub fn last(&self) -> Option<Arc<VolumeFile>> {
+    pub fn current_file(&self) -> Option<Arc<VolumeFile>> {
         self.by_number.read().last_key_value().map(|(_, file)| Arc::clone(file))
     }
 
@@ -103,27 +103,27 @@ impl VolumeFile {
         self.synced_len.load(Ordering::Acquire)
     }
 
-    pub fn set_synced(&self, end: u64) {
+    pub fn set_synced_len(&self, end: u64) {
         self.synced_len.store(end, Ordering::Release);
     }
 
     /// As [`DiskFile::read_at`].
-    pub fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.cache.get(self.number)?.read_at(buf, offset)
+    pub fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
+        self.cache.get(self.number)?.read_at(buf, byte_offset)
     }
 
     /// As [`DiskFile::read_at_uncached`].
-    pub fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    pub fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         let file = self.cache.get(self.number)?;
         // An uncached read may open an extra descriptor.
-        self.cache.retry_on_fd_limit(|| file.read_at_uncached(buf, offset))
+        self.cache.retry_on_fd_limit(|| file.read_at_uncached(buf, byte_offset))
     }
 }
 
 /// An LRU cache of read handles to volume files.
 pub(super) struct OpenFileCache {
     disk: Arc<dyn Disk>,
-    capacity: usize,
+    max_open_files: usize,
     /// Open files, most recently used last.
     lru: Mutex<VecDeque<(u64, Arc<dyn DiskFile>)>>,
 }
@@ -137,7 +137,7 @@ impl OpenFileCache {
         let file = self.retry_on_fd_limit(|| self.disk.open(&file_name(number)))?;
         let mut lru = self.lru.lock();
         lru.push_back((number, Arc::clone(&file)));
-        let closed = if lru.len() > self.capacity { lru.pop_front() } else { None };
+        let closed = if lru.len() > self.max_open_files { lru.pop_front() } else { None };
         // An evicted file stays open until its last reader drops it.
         drop(lru);
         drop(closed);
@@ -156,7 +156,7 @@ impl OpenFileCache {
     /// Runs `open`. If the process is out of descriptors, closes the cached files and retries once.
     pub fn retry_on_fd_limit<T>(&self, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match open() {
-            Err(error) if is_out_of_files(&error) => {
+            Err(error) if is_out_of_descriptors(&error) => {
                 let closed = std::mem::take(&mut *self.lru.lock());
                 tracing::warn!(closed = closed.len(), %error, "too many open files; closed cached files to continue. Raise the open file limit");
                 drop(closed);
@@ -168,7 +168,7 @@ impl OpenFileCache {
 }
 
 /// Returns whether the process or system is out of file descriptors, which is not a disk fault.
-pub(super) fn is_out_of_files(error: &io::Error) -> bool {
+pub(super) fn is_out_of_descriptors(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| [Errno::EMFILE, Errno::ENFILE].contains(&Errno::from_raw(code)))
 }
 
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn reads_more_files_than_fd_limit() {
-        for (capacity, limit) in [(4, 1000), (50, 4), (4, 1)] {
+        for (max_open_files, limit) in [(4, 1000), (50, 4), (4, 1)] {
             let disk = SimDisk::new(1);
             for number in 0..40u64 {
                 disk.create(&file_name(number)).unwrap().write_at(&number.to_le_bytes(), 0).unwrap();
@@ -210,7 +210,7 @@ mod tests {
             let disk = Arc::new(ObservedDisk::new(Arc::new(disk), fd_limit.clone()));
             let files = VolumeFiles::new(disk.clone());
             let files = VolumeFiles {
-                cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }),
+                cache: Arc::new(OpenFileCache { disk, max_open_files, lru: Mutex::default() }),
                 ..files
             };
             for number in 0..40 {
@@ -218,15 +218,15 @@ mod tests {
             }
             assert_eq!(fd_limit.open_count.load(Ordering::Relaxed), 0, "nothing is opened before it is read");
             for number in (0..40).chain([39, 38, 39, 0, 7, 0]) {
-                let mut read = [0; 8];
-                files.get(number).unwrap().read_at(&mut read, 0).unwrap();
-                assert_eq!(u64::from_le_bytes(read), number);
-                assert!(fd_limit.open_count.load(Ordering::Relaxed) <= capacity.min(limit));
+                let mut buf = [0; 8];
+                files.get(number).unwrap().read_at(&mut buf, 0).unwrap();
+                assert_eq!(u64::from_le_bytes(buf), number);
+                assert!(fd_limit.open_count.load(Ordering::Relaxed) <= max_open_files.min(limit));
             }
             // The most recently used files are still open.
-            let last: Vec<u64> = files.cache.lru.lock().iter().map(|(number, _)| *number).collect();
-            assert_eq!(last.last(), Some(&0));
-            assert!(capacity < 4 || limit < 4 || last.contains(&7), "{last:?}");
+            let open_files: Vec<u64> = files.cache.lru.lock().iter().map(|(number, _)| *number).collect();
+            assert_eq!(open_files.last(), Some(&0));
+            assert!(max_open_files < 4 || limit < 4 || open_files.contains(&7), "{open_files:?}");
         }
     }
 }

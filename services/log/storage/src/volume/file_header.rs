@@ -21,20 +21,20 @@
 //! A released file may be recycled. Its old contents have another generation and count as free space, because the
 //! generation is the file number and numbers are never reused.
 
-use super::released::{MAX_RANGES, RANGE_BYTES, ReleasedFiles};
-use crate::aligned::{AlignedBuf, BLOCK};
+use super::released::{MAX_RELEASED_RANGES, ENCODED_RANGE_BYTES, ReleasedFiles};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::DiskFile;
 use crate::identity::{DISK_FORMAT, Secret};
 
 /// Format version of headers that list released files.
 const RELEASED_FILES_FORMAT: u32 = 2;
-const RELEASED_OFFSET: usize = 56;
-const _: () = assert!(RELEASED_OFFSET + MAX_RANGES * RANGE_BYTES <= CRC_OFFSET, "all runs have room");
+const RELEASED_RANGES_POSITION: usize = 56;
+const _: () = assert!(RELEASED_RANGES_POSITION + MAX_RELEASED_RANGES * ENCODED_RANGE_BYTES <= HEADER_CRC_POSITION, "all runs have room");
 
 /// Number of copies of a header that lists released files.
 const HEADER_COPIES: usize = 2;
-const MAGIC: &[u8; 8] = b"MRDNFILE";
-const CRC_OFFSET: usize = BLOCK - 4;
+const FILE_MAGIC: &[u8; 8] = b"MRDNFILE";
+const HEADER_CRC_POSITION: usize = BLOCK_BYTES - 4;
 
 /// The header in the first one or two blocks of a volume file. It is synced before the file gets its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub struct FileHeader {
     /// The file's length in bytes.
     pub len: u64,
     /// The earlier files that have been released.
-    pub released: ReleasedFiles,
+    pub released_files: ReleasedFiles,
 }
 
 /// An error from decoding a file header.
@@ -63,16 +63,16 @@ pub enum FileHeaderError {
 impl FileHeader {
     /// Encodes all copies of the header.
     pub fn to_blocks(&self, secret: &Secret) -> Vec<u8> {
-        self.encode(secret).repeat(self.copies())
+        self.encode(secret).repeat(self.copy_count())
     }
 
     /// Returns the byte position at which the file's data starts, after the header.
-    pub fn data_offset(&self) -> u64 {
-        (self.copies() * BLOCK) as u64
+    pub fn data_start_byte(&self) -> u64 {
+        (self.copy_count() * BLOCK_BYTES) as u64
     }
 
-    fn copies(&self) -> usize {
-        if self.released.is_empty() { 1 } else { HEADER_COPIES }
+    fn copy_count(&self) -> usize {
+        if self.released_files.is_empty() { 1 } else { HEADER_COPIES }
     }
 
     /// Returns the first intact header of file `number` at the start of `bytes`.
@@ -80,7 +80,7 @@ impl FileHeader {
     /// # Errors
     /// See [`FileHeaderError`].
     pub fn find(bytes: &[u8], secret: &Secret, number: u64) -> Result<Self, FileHeaderError> {
-        let mut copies = bytes.chunks(BLOCK).take(HEADER_COPIES).map(|block| Self::decode(block, secret));
+        let mut copies = bytes.chunks(BLOCK_BYTES).take(HEADER_COPIES).map(|block| Self::decode(block, secret));
         let is_conclusive = |copy: &Result<Self, FileHeaderError>| match copy {
             Ok(header) => header.number == number,
             Err(error) => *error != FileHeaderError::Damaged,
@@ -90,42 +90,42 @@ impl FileHeader {
 
     /// Like [`FileHeader::find`], but reads from disk. `None` if no copy is readable.
     pub(super) fn read(file: &dyn DiskFile, secret: &Secret, number: u64) -> Option<Self> {
-        let mut blocks = AlignedBuf::zeroed(HEADER_COPIES * BLOCK);
+        let mut blocks = AlignedBuf::zeroed(HEADER_COPIES * BLOCK_BYTES);
         file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;
         Self::find(blocks.bytes(), secret, number).ok()
     }
 
     /// Encodes one copy of the header.
-    pub fn encode(&self, secret: &Secret) -> [u8; BLOCK] {
-        let mut block = [0u8; BLOCK];
-        block[..8].copy_from_slice(MAGIC);
-        let runs = self.released.encode();
-        let format = if runs.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT };
+    pub fn encode(&self, secret: &Secret) -> [u8; BLOCK_BYTES] {
+        let mut block = [0u8; BLOCK_BYTES];
+        block[..8].copy_from_slice(FILE_MAGIC);
+        let encoded_ranges = self.released_files.encode();
+        let format = if encoded_ranges.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT };
         block[8..12].copy_from_slice(&format.to_le_bytes());
-        block[48..52].copy_from_slice(&((runs.len() / RANGE_BYTES) as u32).to_le_bytes());
-        block[RELEASED_OFFSET..RELEASED_OFFSET + runs.len()].copy_from_slice(&runs);
+        block[48..52].copy_from_slice(&((encoded_ranges.len() / ENCODED_RANGE_BYTES) as u32).to_le_bytes());
+        block[RELEASED_RANGES_POSITION..RELEASED_RANGES_POSITION + encoded_ranges.len()].copy_from_slice(&encoded_ranges);
         block[16..24].copy_from_slice(&self.number.to_le_bytes());
         block[24..32].copy_from_slice(&self.generation.to_le_bytes());
         block[32..40].copy_from_slice(&self.first_round.to_le_bytes());
         block[40..48].copy_from_slice(&self.len.to_le_bytes());
-        let crc = crc(secret, &block[..CRC_OFFSET]);
-        block[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc(secret, &block[..HEADER_CRC_POSITION]);
+        block[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
         block
     }
 
     /// Reads a header block.
     pub fn decode(bytes: &[u8], secret: &Secret) -> Result<Self, FileHeaderError> {
-        let block = bytes.first_chunk::<BLOCK>().ok_or(FileHeaderError::Damaged)?;
+        let block = bytes.first_chunk::<BLOCK_BYTES>().ok_or(FileHeaderError::Damaged)?;
         let u64_at =
             |offset: usize| block[offset..offset + 8].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
         let u32_at = |offset: usize| (u64_at(offset) & 0xffff_ffff) as u32;
         let stored_crc = u32::from_le_bytes([
-            block[CRC_OFFSET],
-            block[CRC_OFFSET + 1],
-            block[CRC_OFFSET + 2],
-            block[CRC_OFFSET + 3],
+            block[HEADER_CRC_POSITION],
+            block[HEADER_CRC_POSITION + 1],
+            block[HEADER_CRC_POSITION + 2],
+            block[HEADER_CRC_POSITION + 3],
         ]);
-        if block[..8] != *MAGIC || crc(secret, &block[..CRC_OFFSET]) != stored_crc {
+        if block[..8] != *FILE_MAGIC || crc(secret, &block[..HEADER_CRC_POSITION]) != stored_crc {
             return Err(FileHeaderError::Damaged);
         }
         match u32_at(8) {
@@ -134,10 +134,10 @@ impl FileHeader {
                 generation: u64_at(24),
                 first_round: u64_at(32),
                 len: u64_at(40),
-                released: ReleasedFiles::decode(&block[RELEASED_OFFSET..CRC_OFFSET], u32_at(48) as usize)
+                released_files: ReleasedFiles::decode(&block[RELEASED_RANGES_POSITION..HEADER_CRC_POSITION], u32_at(48) as usize)
                     .ok_or(FileHeaderError::Damaged)?,
             }),
-            newer => Err(FileHeaderError::Newer(newer)),
+            newer_format => Err(FileHeaderError::Newer(newer_format)),
         }
     }
 }

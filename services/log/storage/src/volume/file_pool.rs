@@ -22,15 +22,15 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::error::WriteError;
-use super::file_cache::is_out_of_files;
+use super::file_cache::is_out_of_descriptors;
 use super::file_header::file_name;
 use super::fill_rate::FillRate;
 use super::reserve::Reserve;
 use super::zeroing::ZeroingBenefit;
 use crate::aligned::AlignedBuf;
-use crate::disk::{Disk, is_full};
+use crate::disk::{Disk, is_disk_full};
 
-const FILE_PREFIX: &str = "stock-";
+const SPARE_FILE_PREFIX: &str = "stock-";
 const PARTIAL_SUFFIX: &str = ".part";
 /// Name suffix of a recycled file, which may still contain old events.
 const RECYCLED_SUFFIX: &str = "-used";
@@ -52,14 +52,14 @@ pub struct FilePool {
     disk: Arc<dyn Disk>,
     file_bytes: u64,
     reserve: Reserve,
-    target: usize,
-    ready: Mutex<VecDeque<String>>,
+    target_spare_files: usize,
+    ready_files: Mutex<VecDeque<String>>,
     /// Maximum number of recycled files in `ready_files`.
     recycle_limit: AtomicUsize,
-    reused: AtomicU64,
+    reused_files: AtomicU64,
     file_taken: Condvar,
     /// Number of files filled since startup.
-    filled: AtomicU64,
+    filled_files: AtomicU64,
     filled_at_last_release: AtomicU64,
     /// Serialises file creation; two at once would only double the shortfall on a full disk.
     create_lock: Mutex<()>,
@@ -68,10 +68,10 @@ pub struct FilePool {
     last_round_large: AtomicBool,
     /// Bytes written to the volume since startup.
     written_bytes: AtomicU64,
-    remaining_in_file: AtomicU64,
+    bytes_left_in_file: AtomicU64,
     /// Whether the current file is believed to be prewritten.
     current_is_zeroed: AtomicBool,
-    zeroing: Mutex<ZeroingBenefit>,
+    zeroing_benefit: Mutex<ZeroingBenefit>,
     /// A caller is waiting for the file being zeroed, so pacing is off.
     has_waiter: AtomicBool,
     stopped: AtomicBool,
@@ -89,18 +89,18 @@ enum Allocation {
 impl FilePool {
     /// Adopts complete spare files of the right size. Deletes the others, including recycled ones that may hold old
     /// events.
-    pub fn open(disk: Arc<dyn Disk>, file_bytes: u64, reserve_bytes: u64, target: usize) -> io::Result<Self> {
+    pub fn open(disk: Arc<dyn Disk>, file_bytes: u64, reserve_bytes: u64, target_spare_files: usize) -> io::Result<Self> {
         let mut ready = VecDeque::new();
-        let mut next = 0;
+        let mut next_id = 0;
         for name in disk.list()? {
-            let Some(rest) = name.strip_prefix(FILE_PREFIX) else { continue };
+            let Some(name_suffix) = name.strip_prefix(SPARE_FILE_PREFIX) else { continue };
             let number =
-                rest.trim_end_matches(PARTIAL_SUFFIX).trim_end_matches(RECYCLED_SUFFIX).parse::<u64>();
-            next = next.max(number.map_or(0, |n| n + 1));
+                name_suffix.trim_end_matches(PARTIAL_SUFFIX).trim_end_matches(RECYCLED_SUFFIX).parse::<u64>();
+            next_id = next_id.max(number.map_or(0, |n| n + 1));
             // A file loses its `.part` suffix only after a sync, so only the length needs checking: the configured
             // file size may have changed.
-            if !rest.ends_with(PARTIAL_SUFFIX)
-                && !rest.ends_with(RECYCLED_SUFFIX)
+            if !name_suffix.ends_with(PARTIAL_SUFFIX)
+                && !name_suffix.ends_with(RECYCLED_SUFFIX)
                 && disk.open(&name)?.len()? == file_bytes
             {
                 ready.push_back(name);
@@ -113,21 +113,21 @@ impl FilePool {
             disk,
             file_bytes,
             reserve,
-            target,
-            ready: Mutex::new(ready),
+            target_spare_files,
+            ready_files: Mutex::new(ready),
             recycle_limit: AtomicUsize::new(0),
-            reused: AtomicU64::new(0),
+            reused_files: AtomicU64::new(0),
             file_taken: Condvar::new(),
-            filled: AtomicU64::new(0),
+            filled_files: AtomicU64::new(0),
             filled_at_last_release: AtomicU64::new(0),
             create_lock: Mutex::new(()),
-            next_id: AtomicU64::new(next),
+            next_id: AtomicU64::new(next_id),
             disk_full: AtomicBool::new(false),
             last_round_large: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),
-            remaining_in_file: AtomicU64::new(0),
+            bytes_left_in_file: AtomicU64::new(0),
             current_is_zeroed: AtomicBool::new(true),
-            zeroing: Mutex::default(),
+            zeroing_benefit: Mutex::default(),
             has_waiter: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
         })
@@ -136,7 +136,7 @@ impl FilePool {
     /// Creates files until the pool is full. With `duty_percent` below 100, writing is limited to that share of the
     /// time and paced to demand, until [`FilePool::stop`].
     pub fn fill(&self, duty_percent: u32) -> Result<(), WriteError> {
-        while self.ready.lock().len() < self.target {
+        while self.ready_files.lock().len() < self.target_spare_files {
             match self.add_zeroed_file(duty_percent) {
                 Err(WriteError::Fatal(error)) if error.kind() == io::ErrorKind::Interrupted => break,
                 result => result?,
@@ -147,13 +147,13 @@ impl FilePool {
 
     /// Creates a zeroed file at full speed if the pool is empty. Used at startup, when no round is waiting.
     pub fn ensure_one_ready(&self) -> Result<(), WriteError> {
-        if self.ready.lock().is_empty() { self.add_zeroed_file(100) } else { Ok(()) }
+        if self.ready_files.lock().is_empty() { self.add_zeroed_file(100) } else { Ok(()) }
     }
 
     /// Takes a spare file, creating one immediately if the pool is empty.
     pub fn take(&self) -> Result<String, WriteError> {
         loop {
-            if let Some(name) = self.ready.lock().pop_front() {
+            if let Some(name) = self.ready_files.lock().pop_front() {
                 self.file_taken.notify_all();
                 self.current_is_zeroed.store(true, Ordering::Relaxed);
                 return Ok(name);
@@ -182,9 +182,9 @@ impl FilePool {
 
     /// Creates a file from the reserve for compaction on a full disk, if `min_spare_bytes` would remain. It keeps its
     /// `.part` suffix, so the next process deletes it instead of using it as a spare.
-    pub fn lend(&self, spare: u64) -> Result<String, WriteError> {
+    pub fn borrow_from_reserve(&self, min_spare_bytes: u64) -> Result<String, WriteError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let partial_name = format!("{FILE_PREFIX}{id:010}{PARTIAL_SUFFIX}");
+        let partial_name = format!("{SPARE_FILE_PREFIX}{id:010}{PARTIAL_SUFFIX}");
         let create = || {
             let file = self.disk.create(&partial_name)?;
             match file.allocate(self.file_bytes) {
@@ -195,11 +195,11 @@ impl FilePool {
             }
             file.sync_data()
         };
-        match self.reserve.lend(self.file_bytes, spare, create) {
+        match self.reserve.lend(self.file_bytes, min_spare_bytes, create) {
             Ok(()) => Ok(partial_name),
             Err(error) => {
                 let _ = self.disk.remove(&partial_name);
-                Err(if is_full(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) })
+                Err(if is_disk_full(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) })
             }
         }
     }
@@ -209,12 +209,12 @@ impl FilePool {
     }
 
     pub fn record_file_filled(&self) {
-        self.filled.fetch_add(1, Ordering::Relaxed);
+        self.filled_files.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of files filled since startup.
     pub fn filled_count(&self) -> u64 {
-        self.filled.load(Ordering::Relaxed)
+        self.filled_files.load(Ordering::Relaxed)
     }
 
     /// Sets the recycle limit to the number of files filled since the last release, minus the spares that are zeroed in
@@ -222,13 +222,13 @@ impl FilePool {
     pub fn update_recycle_limit(&self) {
         let filled = self.filled_count();
         let newly_filled = filled - self.filled_at_last_release.swap(filled, Ordering::Relaxed);
-        self.recycle_limit.store((newly_filled as usize).saturating_sub(self.target), Ordering::Relaxed);
+        self.recycle_limit.store((newly_filled as usize).saturating_sub(self.target_spare_files), Ordering::Relaxed);
     }
 
     /// Adds a released file to the pool if it will be needed soon and has no readers; otherwise deletes it.
-    pub fn recycle(&self, number: u64, is_unread: bool) -> io::Result<()> {
+    pub fn recycle(&self, number: u64, has_no_readers: bool) -> io::Result<()> {
         let name = file_name(number);
-        let should_reuse = is_unread && self.should_recycle(&name)?;
+        let should_reuse = has_no_readers && self.should_recycle(&name)?;
         let result = if should_reuse { self.reuse(&name) } else { self.disk.remove(&name) };
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -237,39 +237,39 @@ impl FilePool {
     }
 
     fn should_recycle(&self, name: &str) -> io::Result<bool> {
-        let recycled = self.ready.lock().iter().filter(|name| has_leftovers(name)).count();
-        if recycled >= self.recycle_limit.load(Ordering::Relaxed) {
+        let recycled_count = self.ready_files.lock().iter().filter(|name| has_leftovers(name)).count();
+        if recycled_count >= self.recycle_limit.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let required_bytes = RECYCLED_SPACE_DIVISOR * (recycled as u64 + 1) * self.file_bytes;
+        let required_bytes = RECYCLED_SPACE_DIVISOR * (recycled_count as u64 + 1) * self.file_bytes;
         let len = self.disk.open(name).and_then(|file| file.len());
         Ok(len.is_ok_and(|len| len == self.file_bytes) && self.reserve.leaves_room_for(required_bytes)?)
     }
 
     fn reuse(&self, name: &str) -> io::Result<()> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let spare_name = format!("{FILE_PREFIX}{id:010}{RECYCLED_SUFFIX}");
+        let spare_name = format!("{SPARE_FILE_PREFIX}{id:010}{RECYCLED_SUFFIX}");
         self.disk.rename(name, &spare_name)?;
         // Without this sync, a crash could leave the file under both its old and its next name.
         self.disk.sync_dir()?;
-        self.ready.lock().push_front(spare_name);
-        self.reused.fetch_add(1, Ordering::Relaxed);
+        self.ready_files.lock().push_front(spare_name);
+        self.reused_files.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     /// Deletes the recycled files, which may hold old events, when they are not needed soon.
     pub fn remove_recycled(&self) -> Result<(), WriteError> {
         self.recycle_limit.store(0, Ordering::Relaxed);
-        let mut ready = self.ready.lock();
-        let (recycled, others): (VecDeque<String>, _) = ready.drain(..).partition(|name| has_leftovers(name));
-        *ready = others;
+        let mut ready = self.ready_files.lock();
+        let (recycled_files, zeroed_files): (VecDeque<String>, _) = ready.drain(..).partition(|name| has_leftovers(name));
+        *ready = zeroed_files;
         drop(ready);
-        recycled.iter().try_for_each(|name| self.disk.remove(name)).map_err(WriteError::Fatal)
+        recycled_files.iter().try_for_each(|name| self.disk.remove(name)).map_err(WriteError::Fatal)
     }
 
     /// Returns the number of files recycled since startup.
     pub fn reused_count(&self) -> u64 {
-        self.reused.load(Ordering::Relaxed)
+        self.reused_files.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes of rounds written since startup.
@@ -278,14 +278,14 @@ impl FilePool {
     }
 
     /// Records a write of `bytes` to a file that had `remaining_bytes` free before it.
-    pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining: u64) {
+    pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining_bytes: u64) {
         let is_large = bytes >= LARGE_ROUND_BYTES;
         if is_large {
-            self.zeroing.lock().record_round(self.current_is_zeroed.load(Ordering::Relaxed), bytes, elapsed);
+            self.zeroing_benefit.lock().record_round(self.current_is_zeroed.load(Ordering::Relaxed), bytes, elapsed);
         }
         self.last_round_large.store(is_large, Ordering::Relaxed);
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.remaining_in_file.store(remaining.saturating_sub(bytes), Ordering::Relaxed);
+        self.bytes_left_in_file.store(remaining_bytes.saturating_sub(bytes), Ordering::Relaxed);
     }
 
     /// Returns an unused file to the pool. A file borrowed from the reserve is deleted instead.
@@ -294,17 +294,17 @@ impl FilePool {
             // If this fails, the next start removes the file.
             let _ = self.disk.remove(&name);
         } else {
-            self.ready.lock().push_front(name);
+            self.ready_files.lock().push_front(name);
         }
     }
 
     /// Waits up to `timeout` for the pool to fall below its target. Returns whether it is below.
-    pub fn wait_until_short(&self, timeout: Duration) -> bool {
-        let mut ready = self.ready.lock();
-        if ready.len() >= self.target {
+    pub fn wait_until_below_target(&self, timeout: Duration) -> bool {
+        let mut ready = self.ready_files.lock();
+        if ready.len() >= self.target_spare_files {
             self.file_taken.wait_for(&mut ready, timeout);
         }
-        ready.len() < self.target
+        ready.len() < self.target_spare_files
     }
 
     pub fn reserve(&self) -> &Reserve {
@@ -319,17 +319,17 @@ impl FilePool {
     }
 
     /// Returns how many bytes must be freed before the volume can take `bytes` more.
-    pub fn shortfall(&self, bytes: u64) -> io::Result<u64> {
-        let ready = self.ready.lock().len() as u64 * self.file_bytes;
-        let missing = self.reserve.shortfall(bytes.saturating_sub(ready))?;
+    pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
+        let ready_bytes = self.ready_files.lock().len() as u64 * self.file_bytes;
+        let missing_bytes = self.reserve.shortfall_bytes(bytes.saturating_sub(ready_bytes))?;
         // If file creation ran out of space, report at least `bytes`, because free-space figures do not reflect
         // quotas.
-        Ok(if self.is_exhausted() { missing.max(bytes) } else { missing })
+        Ok(if self.is_exhausted() { missing_bytes.max(bytes) } else { missing_bytes })
     }
 
     /// Returns whether the pool is empty and the last attempt to create a file ran out of space.
     pub fn is_exhausted(&self) -> bool {
-        self.disk_full.load(Ordering::Acquire) && self.ready.lock().is_empty()
+        self.disk_full.load(Ordering::Acquire) && self.ready_files.lock().is_empty()
     }
 
     fn add_zeroed_file(&self, duty_percent: u32) -> Result<(), WriteError> {
@@ -342,17 +342,17 @@ impl FilePool {
         if duty_percent == 100 {
             self.has_waiter.store(false, Ordering::Relaxed);
         }
-        if self.ready.lock().len() >= self.target.max(1) {
+        if self.ready_files.lock().len() >= self.target_spare_files.max(1) {
             return Ok(()); // another thread created it in the meantime
         }
         let name = self.create_file(Allocation::WriteZeros(duty_percent))?;
-        self.ready.lock().push_back(name);
+        self.ready_files.lock().push_back(name);
         Ok(())
     }
 
     fn create_file(&self, method: Allocation) -> Result<String, WriteError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let name = format!("{FILE_PREFIX}{id:010}");
+        let name = format!("{SPARE_FILE_PREFIX}{id:010}");
         let partial_name = format!("{name}{PARTIAL_SUFFIX}");
         let result =
             self.allocate_file(&partial_name, method).and_then(|()| self.disk.rename(&partial_name, &name));
@@ -362,15 +362,15 @@ impl FilePool {
                 Ok(name)
             }
             Err(error) => {
-                let full = is_full(&error);
-                if full && self.disk.available().is_ok_and(|remaining| remaining >= self.file_bytes) {
+                let is_out_of_space = is_disk_full(&error);
+                if is_out_of_space && self.disk.available_bytes().is_ok_and(|remaining_bytes| remaining_bytes >= self.file_bytes) {
                     self.reserve.mark_quota();
                 }
                 // Delete the partial file to free its space.
                 let _ = self.disk.remove(&partial_name);
-                self.disk_full.store(full, Ordering::Release);
+                self.disk_full.store(is_out_of_space, Ordering::Release);
                 // Running out of file descriptors is temporary too.
-                let is_transient = full || is_out_of_files(&error);
+                let is_transient = is_out_of_space || is_out_of_descriptors(&error);
                 Err(if is_transient { WriteError::NoSpace } else { WriteError::Fatal(error) })
             }
         }
@@ -395,33 +395,33 @@ impl FilePool {
     fn write_zeros(&self, name: &str, duty_percent: u32) -> io::Result<()> {
         // Bypass the page cache, since the zeros are never read.
         let file = self.disk.open_uncached(name)?;
-        let chunk =
+        let chunk_bytes =
             if duty_percent < 100 { ZERO_CHUNK_BYTES } else { SYNC_INTERVAL_BYTES }.min(self.file_bytes);
-        let zeros = AlignedBuf::zeroed(chunk as usize);
+        let zeros = AlignedBuf::zeroed(chunk_bytes as usize);
         let mut fill_rate = FillRate::default();
-        let (mut offset, mut last_written, mut since) =
+        let (mut zeroed_bytes, mut last_written, mut last_sample_at) =
             (0, self.written_bytes.load(Ordering::Relaxed), Instant::now());
-        while offset < self.file_bytes {
+        while zeroed_bytes < self.file_bytes {
             let start = Instant::now();
-            let len = chunk.min(self.file_bytes - offset);
-            file.write_at(&zeros.bytes()[..len as usize], offset)?;
-            offset += len;
-            if offset.is_multiple_of(SYNC_INTERVAL_BYTES) || offset == self.file_bytes {
+            let len = chunk_bytes.min(self.file_bytes - zeroed_bytes);
+            file.write_at(&zeros.bytes()[..len as usize], zeroed_bytes)?;
+            zeroed_bytes += len;
+            if zeroed_bytes.is_multiple_of(SYNC_INTERVAL_BYTES) || zeroed_bytes == self.file_bytes {
                 file.sync_data()?;
             }
             let elapsed = start.elapsed();
-            self.zeroing.lock().record_zeroing(len, elapsed);
-            if duty_percent >= 100 || offset == self.file_bytes || self.has_waiter.load(Ordering::Relaxed) {
+            self.zeroing_benefit.lock().record_zeroing(len, elapsed);
+            if duty_percent >= 100 || zeroed_bytes == self.file_bytes || self.has_waiter.load(Ordering::Relaxed) {
                 continue;
             }
-            let remaining = self.remaining_in_file.load(Ordering::Relaxed)
-                + self.ready.lock().len() as u64 * self.file_bytes;
-            let remaining = remaining.saturating_sub(self.file_bytes / READY_MARGIN_DIVISOR);
-            thread::sleep(fill_rate.pause(len, elapsed, self.file_bytes - offset, remaining, duty_percent));
-            let written = self.written_bytes.load(Ordering::Relaxed);
-            fill_rate.record(written - last_written, since.elapsed());
-            (last_written, since) = (written, Instant::now());
-            self.wait_until_zeroing_pays(self.file_bytes - offset)?;
+            let remaining_bytes = self.bytes_left_in_file.load(Ordering::Relaxed)
+                + self.ready_files.lock().len() as u64 * self.file_bytes;
+            let remaining_bytes = remaining_bytes.saturating_sub(self.file_bytes / READY_MARGIN_DIVISOR);
+            thread::sleep(fill_rate.pause_after_chunk(len, elapsed, self.file_bytes - zeroed_bytes, remaining_bytes, duty_percent));
+            let written_bytes = self.written_bytes.load(Ordering::Relaxed);
+            fill_rate.record(written_bytes - last_written, last_sample_at.elapsed());
+            (last_written, last_sample_at) = (written_bytes, Instant::now());
+            self.wait_until_zeroing_pays(self.file_bytes - zeroed_bytes)?;
             if self.stopped.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
             }
@@ -431,9 +431,9 @@ impl FilePool {
 
     /// Pauses zeroing while the volume's writes are large and would not benefit, then checks again that `missing_bytes`
     /// fit.
-    fn wait_until_zeroing_pays(&self, missing: u64) -> io::Result<()> {
+    fn wait_until_zeroing_pays(&self, missing_bytes: u64) -> io::Result<()> {
         let is_worth_it =
-            || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing.lock().is_worthwhile();
+            || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing_benefit.lock().is_worthwhile();
         if is_worth_it() {
             return Ok(());
         }
@@ -441,7 +441,7 @@ impl FilePool {
             thread::sleep(POLL_INTERVAL);
         }
         // Other files may have used the space in the meantime.
-        if self.reserve.leaves_room_for(missing)? { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+        if self.reserve.leaves_room_for(missing_bytes)? { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 }
 
@@ -495,7 +495,7 @@ mod tests {
         while disk.used_bytes() == 0 {
             thread::sleep(POLL_INTERVAL);
         }
-        assert!(!pool.is_exhausted() && pool.ready.lock().is_empty());
+        assert!(!pool.is_exhausted() && pool.ready_files.lock().is_empty());
         pool.stop();
         filler.join().unwrap().unwrap();
     }
@@ -505,21 +505,21 @@ mod tests {
         let disk = SimDisk::new(1);
         let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), 16 * FILE, 0, 1).unwrap());
         let filler = |pool: &Arc<FilePool>| {
-            let (pool, used) = (Arc::clone(pool), disk.used_bytes());
+            let (pool, used_bytes) = (Arc::clone(pool), disk.used_bytes());
             let filler = thread::spawn(move || pool.fill(50));
-            while disk.used_bytes() == used {
+            while disk.used_bytes() == used_bytes {
                 thread::sleep(POLL_INTERVAL);
             }
             filler
         };
         let start = Instant::now();
-        let first = filler(&pool);
+        let first_filler = filler(&pool);
         pool.ensure_one_ready().unwrap();
-        first.join().unwrap().unwrap();
+        first_filler.join().unwrap().unwrap();
         pool.take().unwrap();
-        let next = filler(&pool);
+        let second_filler = filler(&pool);
         pool.stop();
-        next.join().unwrap().unwrap();
+        second_filler.join().unwrap().unwrap();
         // With pacing, each file would take eight seconds.
         assert!(start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
         assert_eq!(disk.used_bytes(), 16 * FILE, "what is half made is gone");

@@ -6,33 +6,33 @@
 use std::time::Duration;
 
 /// Minimum zeroing rate, so that spare files are ready for a burst.
-const MIN_BYTES_PER_SEC: f64 = 8e6;
+const MIN_ZEROING_BYTES_PER_SEC: f64 = 8e6;
 /// Time constant of the write rate's exponential moving average.
 const RATE_WINDOW: Duration = Duration::from_millis(250);
 
 /// The volume's recent write rate, in bytes per second.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FillRate {
-    rate: f64,
+    bytes_per_sec: f64,
 }
 
 impl FillRate {
     /// Records that `bytes` were written in `elapsed`.
     pub fn record(&mut self, bytes: u64, elapsed: Duration) {
-        let sample = bytes as f64 / elapsed.as_secs_f64().max(1e-6);
+        let sample_rate = bytes as f64 / elapsed.as_secs_f64().max(1e-6);
         let weight = 1.0 - (-elapsed.as_secs_f64() / RATE_WINDOW.as_secs_f64()).exp();
-        self.rate += (sample - self.rate) * weight;
+        self.bytes_per_sec += (sample_rate - self.bytes_per_sec) * weight;
     }
 
     /// Returns the rate, in bytes per second, that zeroes `remaining_bytes` before the volume takes
     /// `bytes_until_needed` more.
     pub fn zeroing_rate(self, remaining_bytes: u64, bytes_until_needed: u64) -> f64 {
-        let required_rate = self.rate * remaining_bytes as f64 / (bytes_until_needed as f64).max(1.0);
-        required_rate.max(MIN_BYTES_PER_SEC)
+        let required_rate = self.bytes_per_sec * remaining_bytes as f64 / (bytes_until_needed as f64).max(1.0);
+        required_rate.max(MIN_ZEROING_BYTES_PER_SEC)
     }
 
     /// Returns the pause after zeroing one chunk. At most `duty_percent` of the time is spent writing.
-    pub fn pause(
+    pub fn pause_after_chunk(
         self,
         chunk_bytes: u64,
         write_time: Duration,
@@ -60,38 +60,38 @@ mod tests {
     /// the fraction of disk time used.
     fn simulate_zeroing(rate: f64, bytes_until_needed: u64) -> (f64, f64) {
         let write_time = Duration::from_secs_f64(CHUNK_BYTES as f64 / 1e9);
-        let (mut fill_rate, mut seconds, mut busy) = (FillRate::default(), 0.0, 0.0);
+        let (mut fill_rate, mut seconds, mut busy_secs) = (FillRate::default(), 0.0, 0.0);
         for chunk in 0..FILE / CHUNK_BYTES {
             let bytes_until_needed = bytes_until_needed.saturating_sub((rate * seconds) as u64 + FILE / 4);
             let pause =
-                fill_rate.pause(CHUNK_BYTES, write_time, FILE - chunk * CHUNK_BYTES, bytes_until_needed, 50);
+                fill_rate.pause_after_chunk(CHUNK_BYTES, write_time, FILE - chunk * CHUNK_BYTES, bytes_until_needed, 50);
             let elapsed = write_time + pause;
             fill_rate.record((rate * elapsed.as_secs_f64()) as u64, elapsed);
             seconds += elapsed.as_secs_f64();
-            busy += write_time.as_secs_f64();
+            busy_secs += write_time.as_secs_f64();
         }
-        (seconds, busy / seconds)
+        (seconds, busy_secs / seconds)
     }
 
     #[test]
     fn file_is_ready_just_in_time() {
         for rate in [5e6, 20e6, 100e6, 300e6] {
             for bytes_until_needed in [FILE, 2 * FILE] {
-                let (seconds, busy) = simulate_zeroing(rate, bytes_until_needed);
-                let needed = bytes_until_needed as f64 / rate;
-                assert!(seconds < needed, "at {rate} a second it takes {seconds} s of {needed}");
-                assert!(seconds > needed / 10.0 || seconds > 4.0, "{seconds} s of {needed}");
-                assert!(busy < 0.02 + 3.0 * rate / 1e9, "{busy} of the disk's time at {rate}");
+                let (seconds, busy_time_share) = simulate_zeroing(rate, bytes_until_needed);
+                let secs_until_needed = bytes_until_needed as f64 / rate;
+                assert!(seconds < secs_until_needed, "at {rate} a second it takes {seconds} s of {secs_until_needed}");
+                assert!(seconds > secs_until_needed / 10.0 || seconds > 4.0, "{seconds} s of {secs_until_needed}");
+                assert!(busy_time_share < 0.02 + 3.0 * rate / 1e9, "{busy_time_share} of the disk's time at {rate}");
             }
         }
     }
 
     #[test]
     fn respects_minimum_rate_and_duty_cycle() {
-        let (seconds, busy) = simulate_zeroing(0.0, 2 * FILE);
-        assert!((7.0..10.0).contains(&seconds) && busy < 0.01, "{seconds} s, {busy}");
+        let (seconds, busy_time_share) = simulate_zeroing(0.0, 2 * FILE);
+        assert!((7.0..10.0).contains(&seconds) && busy_time_share < 0.01, "{seconds} s, {busy_time_share}");
         let write_time = Duration::from_millis(90);
-        assert_eq!(FillRate { rate: 1e12 }.pause(CHUNK_BYTES, write_time, FILE, 0, 50), write_time);
-        assert_eq!(FillRate { rate: 1e12 }.pause(CHUNK_BYTES, write_time, FILE, 0, 100), Duration::ZERO);
+        assert_eq!(FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 50), write_time);
+        assert_eq!(FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 100), Duration::ZERO);
     }
 }

@@ -34,18 +34,18 @@ impl RoundIntegrity {
 /// Computes the entries' CRC from the payload CRCs in their headers. `None` if the headers cannot be followed to the
 /// end.
 fn crc_from_headers(seed: CrcSeed, body: &[u8]) -> Option<u32> {
-    let (mut crc, mut offset) = (seed.crc(&[]), 0);
-    while let Some(kind) = body.get(offset) {
-        let rest = &body[offset..];
+    let (mut crc, mut byte_offset) = (seed.crc(&[]), 0);
+    while let Some(kind) = body.get(byte_offset) {
+        let remaining_bytes = &body[byte_offset..];
         if *kind >= RECORD_KIND_MIN {
-            crc = crc32c_append(crc, rest.get(..RECORD_BYTES)?);
-            offset += RECORD_BYTES;
+            crc = crc32c_append(crc, remaining_bytes.get(..RECORD_BYTES)?);
+            byte_offset += RECORD_BYTES;
             continue;
         }
-        let frame = FrameHeader::decode(rest).ok().filter(|frame| frame.frame_len() <= rest.len())?;
-        crc = crc32c_append(crc, &rest[..FRAME_HEADER_BYTES]);
+        let frame = FrameHeader::decode(remaining_bytes).ok().filter(|frame| frame.frame_len() <= remaining_bytes.len())?;
+        crc = crc32c_append(crc, &remaining_bytes[..FRAME_HEADER_BYTES]);
         crc = crc32c_combine(crc, frame.payload_crc, frame.frame_len() - FRAME_HEADER_BYTES);
-        offset += frame.frame_len();
+        byte_offset += frame.frame_len();
     }
     Some(crc)
 }
@@ -62,7 +62,7 @@ mod tests {
     use crate::identity::Secret;
     use crate::record::{Entry, Promise};
     use crate::round::{ROUND_HEADER_BYTES, RoundBuilder};
-    use crate::{Chain, Frame, FrameKind};
+    use crate::{ChainHash, Frame, FrameKind};
 
     #[test]
     fn distinguishes_payload_damage_from_other_damage() {
@@ -81,26 +81,26 @@ mod tests {
             events: 1,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
-        let frame = |payload| Entry::Frame(Frame::build(fields, Chain::GENESIS, Bytes::from_static(payload)));
+        let frame = |payload| Entry::Frame(Frame::build(fields, ChainHash::GENESIS, Bytes::from_static(payload)));
         let secret = Secret([7; 16]);
         let mut round = RoundBuilder::new(4096);
         round.push(&frame(b"one payload"));
         round.push(&Entry::Promise(Promise { shard, epoch: LeaderEpoch(2), boot: Boot(3) }));
         round.push(&frame(b"another"));
         round.push(&frame(b""));
-        let sealed = round.seal(&secret, 5, 6, 4096).to_vec();
-        let header = RoundHeader::decode(&sealed, &secret, 5, 4096).unwrap();
+        let round_bytes = round.seal(&secret, 5, 6, 4096).to_vec();
+        let header = RoundHeader::decode(&round_bytes, &secret, 5, 4096).unwrap();
         let end = ROUND_HEADER_BYTES + header.body_len as usize;
         let seed = CrcSeed::new(&secret, 5);
-        let payloads = [88..99, 99 + 32 + 88..99 + 32 + 88 + 7];
-        for offset in 0..header.body_len as usize {
-            let mut body = sealed[ROUND_HEADER_BYTES..end].to_vec();
-            body[offset] ^= 1 << (offset % 8);
-            let is_payload = payloads.iter().any(|payload| payload.contains(&offset));
+        let payload_ranges = [88..99, 99 + 32 + 88..99 + 32 + 88 + 7];
+        for byte_offset in 0..header.body_len as usize {
+            let mut body = round_bytes[ROUND_HEADER_BYTES..end].to_vec();
+            body[byte_offset] ^= 1 << (byte_offset % 8);
+            let is_payload = payload_ranges.iter().any(|payload| payload.contains(&byte_offset));
             let expected = if is_payload { RoundIntegrity::PayloadsDamaged } else { RoundIntegrity::Unknown };
-            assert_eq!(RoundIntegrity::classify_damaged(&header, seed, &body), expected, "byte {offset}");
+            assert_eq!(RoundIntegrity::classify_damaged(&header, seed, &body), expected, "byte {byte_offset}");
         }
     }
 }

@@ -48,16 +48,16 @@ pub use span_reader::SpanReader;
 pub(crate) use survey::read_released_files;
 pub use survey::survey;
 
-use crate::aligned::BLOCK;
-use crate::disk::{Disk, is_full};
+use crate::aligned::BLOCK_BYTES;
+use crate::disk::{Disk, is_disk_full};
 use crate::identity::DiskIdentity;
 use crate::invariants;
 use crate::location::FrameLocation;
 use crate::record::{Entry, Promise};
 use crate::round::RoundBuilder;
-use file_cache::{VolumeFiles, is_out_of_files};
+use file_cache::{VolumeFiles, is_out_of_descriptors};
 use recovery::{Recovery, WritePosition, max_round_len, padded_round_len};
-use replay_point::EMPTY_LOG;
+use replay_point::EMPTY_LOG_TAIL;
 use reserve_loan::ReserveLoan;
 use span_cache::SpanCache;
 use survey::DirListing;
@@ -94,7 +94,7 @@ impl Default for VolumeConfig {
 
 impl VolumeConfig {
     fn check(&self) -> Result<(), VolumeError> {
-        if !self.file_bytes.is_multiple_of(BLOCK as u64) || self.file_bytes < 8 * BLOCK as u64 {
+        if !self.file_bytes.is_multiple_of(BLOCK_BYTES as u64) || self.file_bytes < 8 * BLOCK_BYTES as u64 {
             return Err(VolumeError::Config("file_bytes must be a multiple of 4 KiB and at least 32 KiB"));
         }
         if self.max_round_bytes == 0
@@ -118,14 +118,14 @@ pub(crate) enum StageResult {
 #[derive(Clone, Copy, Debug)]
 pub struct RoundTiming {
     /// Time to write and sync the round.
-    pub total: Duration,
+    pub total_time: Duration,
     /// Time spent in the sync alone.
-    pub sync: Duration,
+    pub sync_time: Duration,
 }
 
 /// The end of a shard's log.
 #[derive(Clone, Copy, Debug)]
-struct Tail {
+struct LogTail {
     seq: Seq,
     /// Location of the last frame; `None` if unknown, as after a truncation.
     location: Option<FrameLocation>,
@@ -139,37 +139,37 @@ pub struct Volume {
     files: Arc<VolumeFiles>,
     pool: Arc<FilePool>,
     /// Where the next write goes. `None` until a file is open for writing.
-    current: Option<WritePosition>,
+    write_position: Option<WritePosition>,
     next_file: u64,
     next_round: u64,
-    last_is_empty: bool,
+    last_round_empty: bool,
     /// Whether the current file was borrowed from the reserve.
-    loan: ReserveLoan,
+    reserve_loan: ReserveLoan,
     /// The last frame of each shard that has frames here.
-    tails: HashMap<ShardId, Tail>,
+    log_tails: HashMap<ShardId, LogTail>,
     promises: BTreeMap<ShardId, Promise>,
     /// Shards whose last leader-epoch promise may have been lost to disk damage, until they promise again.
-    promise_hidden: BTreeSet<ShardId>,
+    shards_with_hidden_promise: BTreeSet<ShardId>,
     /// For each shard that may have lost flushed frames to damage, the first such seq.
-    doubts: BTreeMap<ShardId, Seq>,
+    doubt_start_seqs: BTreeMap<ShardId, Seq>,
     first_file: u64,
     /// The number of each file's first write round, where it is known.
     first_rounds: BTreeMap<u64, u64>,
-    released: ReleasedFiles,
+    released_files: ReleasedFiles,
     /// Whether the volume has no damage and no possibly lost frames.
     is_clean: bool,
     replay_points: PendingReplayPoints,
-    spans: Arc<SpanCache>,
-    round: RoundBuilder,
-    staged: Vec<Option<(u64, u32)>>,
+    span_cache: Arc<SpanCache>,
+    staged_round: RoundBuilder,
+    staged_frame_ranges: Vec<Option<(u64, u32)>>,
     /// Each shard's last frame in the pending write, with byte offsets relative to the start of that write.
-    staged_tails: HashMap<ShardId, Tail>,
+    staged_tails: HashMap<ShardId, LogTail>,
     staged_promises: Vec<Promise>,
     staged_doubts: Vec<(ShardId, Option<Seq>)>,
     /// Called with the timing of each non-empty round.
     round_observer: Option<Box<dyn Fn(RoundTiming) + Send>>,
     /// The first fatal error. Once set, all writes fail.
-    poison: Option<(io::ErrorKind, String)>,
+    fatal_error: Option<(io::ErrorKind, String)>,
 }
 
 impl std::fmt::Debug for Volume {
@@ -189,9 +189,9 @@ impl Volume {
     pub fn open(
         disk: Arc<dyn Disk>,
         config: VolumeConfig,
-        applied_from: &dyn Fn(ShardId) -> Seq,
+        applied_seq_of: &dyn Fn(ShardId) -> Seq,
     ) -> Result<(Self, Recovered), VolumeError> {
-        Self::open_at(disk, config, None, applied_from)
+        Self::open_at(disk, config, None, applied_seq_of)
     }
 
     /// Like [`Volume::open`], but starts reading at `replay_point` if it belongs to this volume and everything before
@@ -203,22 +203,22 @@ impl Volume {
         disk: Arc<dyn Disk>,
         config: VolumeConfig,
         replay_point: Option<&ReplayPoint>,
-        applied_from: &dyn Fn(ShardId) -> Seq,
+        applied_seq_of: &dyn Fn(ShardId) -> Seq,
     ) -> Result<(Self, Recovered), VolumeError> {
         config.check()?;
         let dir_error =
             |action| move |source| VolumeError::Io { action, name: "the data directory".into(), source };
-        let DirListing { identity, has_marker, numbers, awaiting_removal, released } =
+        let DirListing { identity, has_volume_marker, file_numbers, awaiting_removal, released_files } =
             DirListing::read(&*disk)?;
         // Recovery relies on the file names, so make them durable first.
         disk.sync_dir().map_err(dir_error("sync"))?;
         let outcome = Recovery::run(
             &disk,
             &identity.secret,
-            &numbers,
-            &released,
+            &file_numbers,
+            &released_files,
             replay_point,
-            applied_from,
+            applied_seq_of,
             &|_, _| {},
         )?;
         // Remove files that an earlier process released but did not get to delete.
@@ -230,24 +230,24 @@ impl Volume {
         let pool =
             FilePool::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.spare_files)
                 .map_err(dir_error("tidy"))?;
-        let loan =
+        let reserve_loan =
             ReserveLoan::detect(outcome.has_new_frames, pool.reserve()).map_err(dir_error("measure"))?;
         // A log's tail is the highest seq ever applied or rewritten here, even if that frame has since been lost.
         let tail = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
-            let last = recovered_shard.last.map_or(Seq::ZERO, |header| header.last_seq());
-            let listed = recovered_shard.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
-            let seq = last.max(listed).max(applied_from(*id));
-            (*id, Tail { seq, location: recovered_shard.last_location.filter(|_| last == seq) })
+            let last_seq = recovered_shard.last_header.map_or(Seq::ZERO, |header| header.last_seq());
+            let last_listed_seq = recovered_shard.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
+            let seq = last_seq.max(last_listed_seq).max(applied_seq_of(*id));
+            (*id, LogTail { seq, location: recovered_shard.last_location.filter(|_| last_seq == seq) })
         };
         let recovered = &outcome.recovered;
-        let tails = recovered.shards.iter().map(tail).collect();
-        let promise_hidden =
+        let log_tails = recovered.shards.iter().map(tail).collect();
+        let shards_with_hidden_promise =
             recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_hidden);
-        let promise_hidden = promise_hidden.map(|(shard, _)| *shard).collect();
-        let doubts = recovered
+        let shards_with_hidden_promise = shards_with_hidden_promise.map(|(shard, _)| *shard).collect();
+        let doubt_start_seqs = recovered
             .shards
             .iter()
-            .filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.doubt?)))
+            .filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.doubt_from?)))
             .collect();
         let is_clean = recovered.damage.is_empty() && recovered.shards.values().all(RecoveredShard::is_clean);
         let mut volume = Self {
@@ -256,30 +256,30 @@ impl Volume {
             identity,
             files: outcome.files,
             pool: Arc::new(pool),
-            current: outcome.position,
-            next_file: numbers.last().map_or(1, |last| last + 1),
+            write_position: outcome.position,
+            next_file: file_numbers.last().map_or(1, |last_seq| last_seq + 1),
             next_round: outcome.next_round,
-            last_is_empty: outcome.last_is_empty,
-            loan,
-            tails,
+            last_round_empty: outcome.last_round_empty,
+            reserve_loan,
+            log_tails,
             promises: recovered.promises.clone(),
-            promise_hidden,
-            doubts,
-            first_file: numbers.first().copied().unwrap_or(1),
+            shards_with_hidden_promise,
+            doubt_start_seqs,
+            first_file: file_numbers.first().copied().unwrap_or(1),
             first_rounds: outcome.first_rounds,
-            released: outcome.released,
+            released_files: outcome.released_files,
             is_clean,
             replay_points: PendingReplayPoints::default(),
-            spans: Arc::new(SpanCache::new(config.file_bytes)),
-            round: RoundBuilder::new(config.max_round_bytes),
-            staged: Vec::new(),
+            span_cache: Arc::new(SpanCache::new(config.file_bytes)),
+            staged_round: RoundBuilder::new(config.max_round_bytes),
+            staged_frame_ranges: Vec::new(),
             staged_tails: HashMap::new(),
             staged_promises: Vec::new(),
             staged_doubts: Vec::new(),
             round_observer: None,
-            poison: None,
+            fatal_error: None,
         };
-        volume.start(has_marker)?;
+        volume.start(has_volume_marker)?;
         Ok((volume, outcome.recovered))
     }
 
@@ -296,9 +296,9 @@ impl Volume {
                 source: io::Error::other(other),
             },
         };
-        if self.current.is_none() {
+        if self.write_position.is_none() {
             self.pool.ensure_one_ready().map_err(to_volume_error)?;
-            self.roll().map_err(to_volume_error)?;
+            self.roll_file().map_err(to_volume_error)?;
         }
         if !has_marker {
             let result = self.disk.create(VOLUME_MARKER_FILE).and_then(|_| self.disk.sync_dir());
@@ -322,7 +322,7 @@ impl Volume {
 
     /// Returns a reader that can be used from any thread.
     pub fn reader(&self) -> VolumeReader {
-        VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.spans), self.identity.secret)
+        VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.span_cache), self.identity.secret)
     }
 
     /// Returns a handle to the replay points that the volume produces as it grows.
@@ -355,16 +355,16 @@ impl Volume {
     /// After [`WriteError::Fatal`] every later call fails too. After any other error nothing was written.
     pub fn write_round(&mut self, entries: &[Entry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
         let mut locations = Vec::with_capacity(entries.len());
-        let result = self.stage_all(entries).and_then(|()| self.commit(&mut locations));
-        self.discard();
+        let result = self.stage_all(entries).and_then(|()| self.commit_round(&mut locations));
+        self.discard_round();
         result.map(|()| locations)
     }
 
     fn stage_all(&mut self, entries: &[Entry]) -> Result<(), WriteError> {
         for entry in entries {
             if self.stage(entry, usize::MAX)? == StageResult::Full {
-                let body = (self.round.body_len() + entry.encoded_len()) as u64;
-                return Err(self.too_large(body));
+                let body_bytes = (self.staged_round.body_len() + entry.encoded_len()) as u64;
+                return Err(self.too_large_error(body_bytes));
             }
         }
         Ok(())
@@ -377,7 +377,7 @@ impl Volume {
     /// [`WriteError::Fatal`].
     pub fn write_idle_round(&mut self) -> Result<bool, WriteError> {
         self.check_poison()?;
-        if self.last_is_empty || self.round.entries() > 0 {
+        if self.last_round_empty || self.staged_round.entry_count() > 0 {
             return Ok(false);
         }
         self.write_empty_round()
@@ -409,14 +409,14 @@ impl Volume {
     }
 
     fn zero_unused_space(&mut self) -> Result<(), WriteError> {
-        let Some(current) = self.current.as_mut().filter(|current| current.has_leftovers) else {
+        let Some(position) = self.write_position.as_mut().filter(|position| position.has_leftovers) else {
             return Ok(());
         };
-        let zeroed = current.file.zero(current.offset, current.len.saturating_sub(current.offset));
-        match zeroed.and_then(|()| current.file.sync_data()) {
-            Ok(()) => current.has_leftovers = false,
+        let zero_result = position.file.zero(position.byte_offset, position.file_len.saturating_sub(position.byte_offset));
+        match zero_result.and_then(|()| position.file.sync_data()) {
+            Ok(()) => position.has_leftovers = false,
             // Zeroing can itself need space. Ignore a full disk, so as not to block work that frees space.
-            Err(error) if is_full(&error) => {}
+            Err(error) if is_disk_full(&error) => {}
             Err(error) => return Err(WriteError::Fatal(error)),
         }
         Ok(())
@@ -433,49 +433,49 @@ impl Volume {
     }
 
     /// Adds an entry to the round that [`Volume::commit_round`] writes, unless the round would exceed `limit_bytes`.
-    pub(crate) fn stage(&mut self, entry: &Entry, limit: usize) -> Result<StageResult, WriteError> {
+    pub(crate) fn stage(&mut self, entry: &Entry, limit_bytes: usize) -> Result<StageResult, WriteError> {
         self.check_poison()?;
         let len = entry.encoded_len();
         if padded_round_len(len as u64) > max_round_len(self.config.file_bytes) {
-            return Err(self.too_large(len as u64));
+            return Err(self.too_large_error(len as u64));
         }
-        let body = self.round.body_len() + len;
-        let fits = padded_round_len(body as u64) <= max_round_len(self.config.file_bytes);
-        if self.round.entries() > 0 && (body > limit || !fits) {
+        let body_bytes = self.staged_round.body_len() + len;
+        let fits = padded_round_len(body_bytes as u64) <= max_round_len(self.config.file_bytes);
+        if self.staged_round.entry_count() > 0 && (body_bytes > limit_bytes || !fits) {
             return Ok(StageResult::Full);
         }
         let shard = entry.shard();
-        let tail = self.staged_tails.get(&shard).or_else(|| self.tails.get(&shard)).map(|tail| tail.seq);
+        let tail_seq = self.staged_tails.get(&shard).or_else(|| self.log_tails.get(&shard)).map(|tail_seq| tail_seq.seq);
         match entry {
             Entry::Frame(frame) => {
                 let seq = frame.header.seq;
                 // A tail of 0 means an empty or fully truncated log, which may start at any seq.
-                if let Some(last) = tail.filter(|last| *last > Seq::ZERO)
+                if let Some(last) = tail_seq.filter(|last| *last > Seq::ZERO)
                     && seq != last.next()
                 {
                     return Err(WriteError::OutOfOrder { shard, last, found: seq });
                 }
-                let offset = self.round.push(entry);
-                let location = Some(FrameLocation { file: 0, offset, len: len as u32 });
-                self.staged_tails.insert(shard, Tail { seq: frame.header.last_seq(), location });
-                self.staged.push(Some((offset, len as u32)));
+                let byte_offset = self.staged_round.push(entry);
+                let location = Some(FrameLocation { file_number: 0, byte_offset, len: len as u32 });
+                self.staged_tails.insert(shard, LogTail { seq: frame.header.last_seq(), location });
+                self.staged_frame_ranges.push(Some((byte_offset, len as u32)));
             }
             Entry::Truncation { from, .. } => {
-                if tail.is_some_and(|last| *from <= last) {
-                    self.staged_tails.insert(shard, Tail { seq: from.prev(), location: None });
+                if tail_seq.is_some_and(|last| *from <= last) {
+                    self.staged_tails.insert(shard, LogTail { seq: from.prev(), location: None });
                 }
-                self.round.push(entry);
-                self.staged.push(None);
+                self.staged_round.push(entry);
+                self.staged_frame_ranges.push(None);
             }
             Entry::Moved(frame) => {
-                let offset = self.round.push(entry);
+                let byte_offset = self.staged_round.push(entry);
                 let len = frame.encoded_len() as u32;
                 // Track the new location of the log's last frame, because replay points refer to it.
-                if tail == Some(frame.header.last_seq()) {
-                    let location = Some(FrameLocation { file: 0, offset, len });
-                    self.staged_tails.insert(shard, Tail { seq: frame.header.last_seq(), location });
+                if tail_seq == Some(frame.header.last_seq()) {
+                    let location = Some(FrameLocation { file_number: 0, byte_offset, len });
+                    self.staged_tails.insert(shard, LogTail { seq: frame.header.last_seq(), location });
                 }
-                self.staged.push(Some((offset, len)));
+                self.staged_frame_ranges.push(Some((byte_offset, len)));
             }
             Entry::Promise(_) | Entry::Doubt { .. } | Entry::Applied { .. } => {
                 if let Entry::Promise(promise) = entry {
@@ -485,8 +485,8 @@ impl Volume {
                     self.staged_doubts.push((*shard, *from));
                     self.is_clean = false;
                 }
-                self.round.push(entry);
-                self.staged.push(None);
+                self.staged_round.push(entry);
+                self.staged_frame_ranges.push(None);
             }
         }
         Ok(StageResult::Added)
@@ -494,134 +494,134 @@ impl Volume {
 
     /// Returns whether the last round is empty, which proves that the one before it was synced.
     pub(crate) fn last_round_is_empty(&self) -> bool {
-        self.last_is_empty
+        self.last_round_empty
     }
 
     /// Returns whether the current file has space for `bytes` more bytes.
     pub(crate) fn has_room_in_file(&self, bytes: u64) -> bool {
-        self.current.as_ref().is_some_and(|current| current.offset + bytes < current.len)
+        self.write_position.as_ref().is_some_and(|position| position.byte_offset + bytes < position.file_len)
     }
 
     pub(crate) fn staged_bytes(&self) -> usize {
-        self.round.body_len()
+        self.staged_round.body_len()
     }
 
     /// Writes and syncs the staged round, and appends each entry's location to `locations`. After
     /// [`WriteError::NoSpace`] the round stays staged for a retry.
-    pub(crate) fn commit(&mut self, locations: &mut Vec<Option<FrameLocation>>) -> Result<(), WriteError> {
+    pub(crate) fn commit_round(&mut self, locations: &mut Vec<Option<FrameLocation>>) -> Result<(), WriteError> {
         self.check_poison()?;
-        if self.round.entries() == 0 {
+        if self.staged_round.entry_count() == 0 {
             return Ok(());
         }
-        let len = self.round.padded_len();
+        let len = self.staged_round.padded_len();
         // One block stays free for the empty round that follows this one.
-        if self.current.as_ref().is_none_or(|current| current.offset + len + BLOCK as u64 > current.len) {
-            let result = self.roll();
+        if self.write_position.as_ref().is_none_or(|position| position.byte_offset + len + BLOCK_BYTES as u64 > position.file_len) {
+            let result = self.roll_file();
             self.poison_if_fatal(result)?;
             self.pool.record_file_filled();
         }
-        let (file, start) = self.write_staged()?;
-        self.last_is_empty = false;
+        let (file_number, round_start_byte) = self.write_staged()?;
+        self.last_round_empty = false;
         locations.extend(
-            self.staged.iter().map(|staged| {
-                staged.map(|(offset, len)| FrameLocation { file, offset: start + offset, len })
+            self.staged_frame_ranges.iter().map(|staged| {
+                staged.map(|(offset, len)| FrameLocation { file_number, byte_offset: round_start_byte + offset, len })
             }),
         );
         let resolve_location =
-            |location: FrameLocation| FrameLocation { file, offset: start + location.offset, ..location };
+            |location: FrameLocation| FrameLocation { file_number, byte_offset: round_start_byte + location.byte_offset, ..location };
         let tails = self.staged_tails.drain();
-        self.tails
+        self.log_tails
             .extend(tails.map(|(shard, tail)| {
-                (shard, Tail { location: tail.location.map(resolve_location), ..tail })
+                (shard, LogTail { location: tail.location.map(resolve_location), ..tail })
             }));
         for promise in self.staged_promises.drain(..) {
-            self.promise_hidden.remove(&promise.shard);
+            self.shards_with_hidden_promise.remove(&promise.shard);
             self.promises.insert(promise.shard, promise);
         }
         for (shard, from) in self.staged_doubts.drain(..) {
             match from {
-                Some(from) => self.doubts.insert(shard, from),
-                None => self.doubts.remove(&shard),
+                Some(from) => self.doubt_start_seqs.insert(shard, from),
+                None => self.doubt_start_seqs.remove(&shard),
             };
         }
-        self.discard();
+        self.discard_round();
         Ok(())
     }
 
     /// Discards the staged round.
-    pub(crate) fn discard(&mut self) {
-        self.round.clear();
-        self.staged.clear();
+    pub(crate) fn discard_round(&mut self) {
+        self.staged_round.clear();
+        self.staged_frame_ranges.clear();
         self.staged_tails.clear();
         self.staged_promises.clear();
         self.staged_doubts.clear();
     }
 
-    fn too_large(&self, body: u64) -> WriteError {
-        WriteError::TooLarge { bytes: padded_round_len(body), max: max_round_len(self.config.file_bytes) }
+    fn too_large_error(&self, body_bytes: u64) -> WriteError {
+        WriteError::TooLarge { bytes: padded_round_len(body_bytes), max: max_round_len(self.config.file_bytes) }
     }
 
     /// Writes an empty round if the file has space, which it always has after a non-empty round.
     fn write_empty_round(&mut self) -> Result<bool, WriteError> {
         let has_room =
-            self.current.as_ref().is_some_and(|current| current.offset + BLOCK as u64 <= current.len);
+            self.write_position.as_ref().is_some_and(|position| position.byte_offset + BLOCK_BYTES as u64 <= position.file_len);
         if !has_room {
             return Ok(false);
         }
-        self.discard();
+        self.discard_round();
         self.write_staged()?;
-        self.last_is_empty = true;
+        self.last_round_empty = true;
         Ok(true)
     }
 
     /// Writes and syncs the round at the current position. Returns the file number and the round's offset.
     fn write_staged(&mut self) -> Result<(u64, u64), WriteError> {
-        let Some(current) = &mut self.current else {
+        let Some(position) = &mut self.write_position else {
             return Err(WriteError::Fatal(io::Error::other("no file to write to")));
         };
-        let zeroed = if self.round.needs_zeroed_space() {
-            current.file.zero(current.offset, self.round.padded_len()).and_then(|()| current.file.sync_data())
+        let zero_result = if self.staged_round.needs_zeroed_space() {
+            position.file.zero(position.byte_offset, self.staged_round.padded_len()).and_then(|()| position.file.sync_data())
         } else {
             Ok(())
         };
         let bytes =
-            self.round.seal(&self.identity.secret, current.generation, self.next_round, current.offset);
+            self.staged_round.seal(&self.identity.secret, position.generation, self.next_round, position.byte_offset);
         // Check the alignment, because a misaligned write would silently fall back to the page cache.
-        debug_assert!(current.offset.is_multiple_of(BLOCK as u64) && bytes.as_ptr().align_offset(BLOCK) == 0);
+        debug_assert!(position.byte_offset.is_multiple_of(BLOCK_BYTES as u64) && bytes.as_ptr().align_offset(BLOCK_BYTES) == 0);
         let started_at = Instant::now();
-        let written = zeroed.and_then(|()| current.file.write_at(bytes, current.offset));
-        if let Err(error) = &written
-            && is_full(error)
+        let write_result = zero_result.and_then(|()| position.file.write_at(bytes, position.byte_offset));
+        if let Err(error) = &write_result
+            && is_disk_full(error)
         {
             // A copy-on-write file system can run out of space on an overwrite. That is not fatal, because these
             // blocks have no acknowledged data.
             return Err(WriteError::NoSpace);
         }
         let write_time = started_at.elapsed();
-        let synced = written.and_then(|()| current.file.sync_data());
-        let total = started_at.elapsed();
-        self.pool.record_round(bytes.len() as u64, total, current.len.saturating_sub(current.offset));
-        let start = current.offset;
-        if synced.is_ok() {
-            current.offset += bytes.len() as u64;
+        let sync_result = write_result.and_then(|()| position.file.sync_data());
+        let total_time = started_at.elapsed();
+        self.pool.record_round(bytes.len() as u64, total_time, position.file_len.saturating_sub(position.byte_offset));
+        let round_start_byte = position.byte_offset;
+        if sync_result.is_ok() {
+            position.byte_offset += bytes.len() as u64;
             self.next_round += 1;
-            if let Some(open) = self.files.get(current.number) {
-                open.set_synced(current.offset);
+            if let Some(open) = self.files.get(position.file_number) {
+                open.set_synced_len(position.byte_offset);
             }
         }
-        let number = current.number;
-        self.poison_if_fatal(synced.map_err(WriteError::Fatal))?;
-        if let Some(observer) = self.round_observer.as_ref().filter(|_| !self.staged.is_empty()) {
-            observer(RoundTiming { total, sync: total - write_time });
+        let number = position.file_number;
+        self.poison_if_fatal(sync_result.map_err(WriteError::Fatal))?;
+        if let Some(observer) = self.round_observer.as_ref().filter(|_| !self.staged_frame_ranges.is_empty()) {
+            observer(RoundTiming { total_time, sync_time: total_time - write_time });
         }
-        Ok((number, start))
+        Ok((number, round_start_byte))
     }
 
     /// Switches to a new file. Its header is synced before the rename, and the rename before the first round.
-    fn roll(&mut self) -> Result<(), WriteError> {
+    fn roll_file(&mut self) -> Result<(), WriteError> {
         let spare_name = self.pool.take()?;
         self.roll_to(spare_name)?;
-        self.loan = ReserveLoan::NotBorrowed;
+        self.reserve_loan = ReserveLoan::NotBorrowed;
         Ok(())
     }
 
@@ -632,17 +632,17 @@ impl Volume {
             generation: self.next_file,
             first_round: self.next_round,
             len: self.config.file_bytes,
-            released: self.released.clone(),
+            released_files: self.released_files.clone(),
         };
         let name = file_name(header.number);
-        let opened = self.files.cache().retry_on_fd_limit(|| self.disk.open(&spare_name));
-        let result = opened.and_then(|file| {
+        let open_result = self.files.cache().retry_on_fd_limit(|| self.disk.open(&spare_name));
+        let result = open_result.and_then(|file| {
             file.write_at(&header.to_blocks(&self.identity.secret), 0)?;
             file.sync_data()?;
             self.disk.rename(&spare_name, &name)
         });
         match result {
-            Err(error) if is_full(&error) || is_out_of_files(&error) => {
+            Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {
                 self.pool.put_back(spare_name);
                 return Err(WriteError::NoSpace);
             }
@@ -655,16 +655,16 @@ impl Volume {
             .cache()
             .retry_on_fd_limit(|| self.disk.open_for_rounds(&name))
             .map_err(WriteError::Fatal)?;
-        let (number, offset) = (header.number, header.data_offset());
-        self.files.add(number, offset);
-        self.first_rounds.insert(number, header.first_round);
+        let (file_number, byte_offset) = (header.number, header.data_start_byte());
+        self.files.add(file_number, byte_offset);
+        self.first_rounds.insert(file_number, header.first_round);
         self.next_file += 1;
         if let Some(replay_point) = self.replay_point_at(&header) {
             self.replay_points.push(replay_point);
         }
-        let (generation, len, has_leftovers) =
+        let (generation, file_len, has_leftovers) =
             (header.generation, self.config.file_bytes, has_leftovers(&spare_name));
-        self.current = Some(WritePosition { number, generation, file, offset, len, has_leftovers });
+        self.write_position = Some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers });
         Ok(())
     }
 
@@ -672,18 +672,18 @@ impl Volume {
     /// unknown.
     fn replay_point_at(&self, header: &FileHeader) -> Option<ReplayPoint> {
         // Include fully truncated logs, so that recovery from this point does not treat their old frames as valid.
-        let resolve_location = |(shard, tail): (&ShardId, &Tail)| match tail.seq {
-            Seq::ZERO => Some((*shard, EMPTY_LOG)),
+        let resolve_location = |(shard, tail): (&ShardId, &LogTail)| match tail.seq {
+            Seq::ZERO => Some((*shard, EMPTY_LOG_TAIL)),
             seq => Some((*shard, (seq, tail.location?))),
         };
-        let tails = self.tails.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
-        let tails = tails.filter(|_| self.is_clean)?;
+        let log_tails = self.log_tails.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
+        let log_tails = log_tails.filter(|_| self.is_clean)?;
         Some(ReplayPoint {
             first_file: self.first_file,
-            file: header.number,
+            start_file: header.number,
             generation: header.generation,
             first_round: header.first_round,
-            tails,
+            log_tails,
             promises: self.promises.clone(),
         })
     }
@@ -703,12 +703,12 @@ impl Volume {
         applied: &[(ShardId, Seq)],
     ) -> Result<Vec<u64>, WriteError> {
         self.check_poison()?;
-        let (mut released, mut released_files) = (self.released.clone(), Vec::new());
+        let (mut released, mut released_files) = (self.released_files.clone(), Vec::new());
         for &(file, last_round) in files {
             // Keep the file if it has writes that compaction did not see, or if damage hid a promise, because neither
             // was rewritten.
             let rounds = self.round_range(file).filter(|rounds| rounds.1 == last_round);
-            if self.promise_hidden.is_empty() && rounds.is_some_and(|rounds| released.add(file, rounds)) {
+            if self.shards_with_hidden_promise.is_empty() && rounds.is_some_and(|rounds| released.add(file, rounds)) {
                 released_files.push(file);
             }
         }
@@ -716,9 +716,9 @@ impl Volume {
             return Ok(released_files);
         }
         // Set aside any staged write that is waiting for disk space, and restore it afterwards.
-        let suspended = self.suspend_round();
+        let suspended_round = self.suspend_round();
         let result = self.write_release(released, applied);
-        self.resume_round(suspended);
+        self.resume_round(suspended_round);
         result?;
         if !released_files.is_empty() {
             self.pool.update_recycle_limit();
@@ -735,59 +735,59 @@ impl Volume {
         applied: &[(ShardId, Seq)],
     ) -> Result<(), WriteError> {
         let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
-        let ends = self.tails.iter().filter(|_| invariants::must_restate_ends());
-        let ends = ends.map(|(shard, tail)| (*shard, tail.seq.next()));
-        let ends = ends.map(|(shard, from)| Entry::Truncation { shard, from });
+        let log_ends = self.log_tails.iter().filter(|_| invariants::must_rewrite_log_ends());
+        let log_ends = log_ends.map(|(shard, tail)| (*shard, tail.seq.next()));
+        let log_ends = log_ends.map(|(shard, from)| Entry::Truncation { shard, from });
         let doubts =
-            self.doubts.iter().map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
+            self.doubt_start_seqs.iter().map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
         let applied =
             applied.iter().map(|(shard, through)| Entry::Applied { shard: *shard, through: *through });
-        let records: Vec<Entry> = promises.chain(ends).chain(doubts).chain(applied).collect();
+        let records: Vec<Entry> = promises.chain(log_ends).chain(doubts).chain(applied).collect();
         for entries in records.chunks(MAX_RECORDS_PER_ROUND) {
             match self.write_round(entries) {
                 Err(WriteError::NoSpace) => self.roll_to_release().and_then(|()| self.write_round(entries)),
-                written => written,
+                write_result => write_result,
             }?;
         }
-        let before = std::mem::replace(&mut self.released, released);
-        self.roll_to_release().inspect_err(|_| self.released = before)
+        let previous_released = std::mem::replace(&mut self.released_files, released);
+        self.roll_to_release().inspect_err(|_| self.released_files = previous_released)
     }
 
     /// Returns live files that must be compacted because the file header's list of released ranges is almost full.
     /// Releasing them merges two ranges.
     pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
-        self.released.smallest_gap()
+        self.released_files.smallest_gap()
     }
 
     /// Returns the last seq of each known shard's log; 0 if it was fully truncated.
     pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
-        self.tails.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
+        self.log_tails.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
     }
 
     fn roll_to_release(&mut self) -> Result<(), WriteError> {
         let (spare_name, loan) = match self.pool.take() {
-            Err(WriteError::NoSpace) => (self.pool.lend(0), ReserveLoan::ThisProcess),
+            Err(WriteError::NoSpace) => (self.pool.borrow_from_reserve(0), ReserveLoan::ThisProcess),
             taken => (taken, ReserveLoan::NotBorrowed),
         };
-        let rolled = spare_name.and_then(|spare_name| self.roll_to(spare_name));
-        self.loan = if rolled.is_ok() { loan } else { self.loan };
-        self.poison_if_fatal(rolled)
+        let roll_result = spare_name.and_then(|spare_name| self.roll_to(spare_name));
+        self.reserve_loan = if roll_result.is_ok() { loan } else { self.reserve_loan };
+        self.poison_if_fatal(roll_result)
     }
 
     /// Returns the first and last round of a sealed file, or `None` if they are unknown.
     fn round_range(&self, file: u64) -> Option<(u64, u64)> {
-        let first = *self.first_rounds.get(&file)?;
-        if self.current.as_ref().is_none_or(|current| current.number == file) {
+        let first_round = *self.first_rounds.get(&file)?;
+        if self.write_position.as_ref().is_none_or(|position| position.file_number == file) {
             return None;
         }
-        let next = self.first_rounds.range(file + 1..).next().map(|(_, round)| *round)?;
-        let last =
-            self.released.next_released_round(first + 1).map_or(next, |released| released.min(next)) - 1;
-        Some((first, last))
+        let next_file_round = self.first_rounds.range(file + 1..).next().map(|(_, round)| *round)?;
+        let last_round =
+            self.released_files.next_released_round(first_round + 1).map_or(next_file_round, |released| released.min(next_file_round)) - 1;
+        Some((first_round, last_round))
     }
 
     fn check_poison(&self) -> Result<(), WriteError> {
-        match &self.poison {
+        match &self.fatal_error {
             Some((kind, message)) => Err(WriteError::Fatal(io::Error::new(*kind, message.clone()))),
             None => Ok(()),
         }
@@ -795,7 +795,7 @@ impl Volume {
 
     fn poison_if_fatal<T>(&mut self, result: Result<T, WriteError>) -> Result<T, WriteError> {
         if let Err(WriteError::Fatal(error)) = &result {
-            self.poison.get_or_insert((error.kind(), error.to_string()));
+            self.fatal_error.get_or_insert((error.kind(), error.to_string()));
         }
         result
     }

@@ -12,7 +12,7 @@ use super::error::ReadError;
 use super::file_cache::{VolumeFile, VolumeFiles};
 use super::scan::ScannedFile;
 use super::span_cache::{MAX_SPAN_BYTES, SpanCache};
-use crate::aligned::{AlignedBuf, BLOCK, align_up};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader};
 use crate::identity::Secret;
 use crate::location::FrameLocation;
@@ -24,7 +24,7 @@ const SCAN_CHUNK_BYTES: usize = 1024 * 1024;
 #[derive(Clone)]
 pub struct VolumeReader {
     files: Arc<VolumeFiles>,
-    spans: Arc<SpanCache>,
+    span_cache: Arc<SpanCache>,
     secret: Secret,
 }
 
@@ -38,13 +38,13 @@ impl VolumeReader {
     /// Maximum size of a span, the aligned chunk of a file that is read and cached as a unit.
     pub const SPAN_BYTES_MAX: u64 = MAX_SPAN_BYTES;
 
-    pub(super) fn new(files: Arc<VolumeFiles>, spans: Arc<SpanCache>, secret: Secret) -> Self {
-        Self { files, spans, secret }
+    pub(super) fn new(files: Arc<VolumeFiles>, span_cache: Arc<SpanCache>, secret: Secret) -> Self {
+        Self { files, span_cache, secret }
     }
 
     /// Returns each file's number and length in ascending order. The last file is still being written.
     pub fn all_files(&self) -> Vec<(u64, u64)> {
-        self.files.all()
+        self.files.synced_lengths()
     }
 
     /// Stops serving reads from a released file. Returns whether no read is in progress.
@@ -61,26 +61,26 @@ impl VolumeReader {
         let end = align_up(file.synced_len());
         let mut bytes = AlignedBuf::with_capacity(0);
         bytes.set_len(end as usize);
-        for (chunk, offset) in
+        for (chunk, byte_offset) in
             bytes.bytes_mut().chunks_mut(SCAN_CHUNK_BYTES).zip((0u64..).step_by(SCAN_CHUNK_BYTES))
         {
-            file.read_at_uncached(chunk, offset)?;
+            file.read_at_uncached(chunk, byte_offset)?;
         }
         Ok(Some(ScannedFile::parse(bytes.bytes(), &self.secret, number)))
     }
 
     /// Returns the span size in bytes. Spans start at multiples of this size.
     pub fn span_bytes(&self) -> u64 {
-        self.spans.span_bytes
+        self.span_cache.span_bytes
     }
 
     /// Returns the number of spans in memory.
     pub fn cached_spans(&self) -> usize {
-        self.spans.cached_count()
+        self.span_cache.cached_count()
     }
 
-    pub(super) fn spans(&self) -> &SpanCache {
-        &self.spans
+    pub(super) fn span_cache(&self) -> &SpanCache {
+        &self.span_cache
     }
 
     pub(super) fn file(&self, number: u64) -> Option<Arc<VolumeFile>> {
@@ -92,7 +92,7 @@ impl VolumeReader {
     /// # Errors
     /// Fails on an I/O error, a corrupt frame, or a location outside the synced data.
     pub fn read(&self, location: FrameLocation) -> Result<Frame, ReadError> {
-        self.read_with(location, |file, buf, offset| file.read_at(buf, offset))
+        self.read_with(location, |file, buf, byte_offset| file.read_at(buf, byte_offset))
     }
 
     /// Like [`VolumeReader::read`], but bypasses the page cache where possible, for verification.
@@ -100,7 +100,7 @@ impl VolumeReader {
     /// # Errors
     /// Same as [`VolumeReader::read`].
     pub fn read_uncached(&self, location: FrameLocation) -> Result<Frame, ReadError> {
-        self.read_with(location, |file, buf, offset| file.read_at_uncached(buf, offset))
+        self.read_with(location, |file, buf, byte_offset| file.read_at_uncached(buf, byte_offset))
     }
 
     /// Like [`VolumeReader::read`], but checks the frame's shard and seq. Use this for locations from the index.
@@ -114,12 +114,12 @@ impl VolumeReader {
         seq: Seq,
     ) -> Result<Frame, ReadError> {
         let frame = self.read(location)?;
-        check_identity(frame.header, location, shard, seq).map(|()| frame)
+        check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame)
     }
 
     /// Returns the newest file's number and synced length, which advance with every write.
-    pub fn end(&self) -> (u64, u64) {
-        self.files.last().map_or((0, 0), |file| (file.number(), file.synced_len()))
+    pub fn write_position(&self) -> (u64, u64) {
+        self.files.current_file().map_or((0, 0), |file| (file.number(), file.synced_len()))
     }
 
     /// Returns the bytes stored in the volume, excluding spare files.
@@ -129,12 +129,12 @@ impl VolumeReader {
 
     /// Prefetches the next spans. Call this while processing the previous read.
     pub fn read_ahead(&self) {
-        self.spans.read_ahead(|file| self.file(file));
+        self.span_cache.read_ahead(|file| self.file(file));
     }
 
     /// Frees the span cache if it has not been used since the last call.
     pub fn evict_idle_spans(&self) {
-        self.spans.evict_if_idle();
+        self.span_cache.evict_if_idle();
     }
 
     /// Like [`VolumeReader::read_expecting`], but bypasses the page cache.
@@ -148,7 +148,7 @@ impl VolumeReader {
         seq: Seq,
     ) -> Result<Frame, ReadError> {
         let frame = self.read_uncached(location)?;
-        check_identity(frame.header, location, shard, seq).map(|()| frame)
+        check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame)
     }
 
     /// Reads only a frame's header, whose chain hash is valid even if the payload is damaged.
@@ -161,10 +161,10 @@ impl VolumeReader {
         shard: ShardId,
         seq: Seq,
     ) -> Result<FrameHeader, ReadError> {
-        let head = FrameLocation { len: FRAME_HEADER_BYTES as u32, ..location };
-        let bytes = self.read_bytes(head, |file, buf, offset| file.read_at(buf, offset))?;
+        let header_location = FrameLocation { len: FRAME_HEADER_BYTES as u32, ..location };
+        let bytes = self.read_bytes(header_location, |file, buf, byte_offset| file.read_at(buf, byte_offset))?;
         let header = FrameHeader::decode(&bytes).map_err(|source| ReadError::Damaged { location, source })?;
-        check_identity(header, location, shard, seq).map(|()| header)
+        check_shard_and_seq(header, location, shard, seq).map(|()| header)
     }
 
     fn read_with(
@@ -181,8 +181,8 @@ impl VolumeReader {
         location: FrameLocation,
         read: impl FnOnce(&VolumeFile, &mut [u8], u64) -> io::Result<()>,
     ) -> Result<Vec<u8>, ReadError> {
-        let Some(file) = self.files.get(location.file) else {
-            let was_removed = self.files.was_removed(location.file);
+        let Some(file) = self.files.get(location.file_number) else {
+            let was_removed = self.files.was_removed(location.file_number);
             return Err(if was_removed {
                 ReadError::Released(location)
             } else {
@@ -190,18 +190,18 @@ impl VolumeReader {
             });
         };
         let len = location.len as usize;
-        let end = location.offset.checked_add(len as u64).ok_or(ReadError::OutOfBounds(location))?;
+        let end = location.byte_offset.checked_add(len as u64).ok_or(ReadError::OutOfBounds(location))?;
         let valid_lengths = FRAME_HEADER_BYTES..=FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX;
-        if location.offset < BLOCK as u64 || end > file.synced_len() || !valid_lengths.contains(&len) {
+        if location.byte_offset < BLOCK_BYTES as u64 || end > file.synced_len() || !valid_lengths.contains(&len) {
             return Err(ReadError::OutOfBounds(location));
         }
         let mut bytes = vec![0; len];
-        read(&file, &mut bytes, location.offset).map_err(|source| ReadError::Io { location, source })?;
+        read(&file, &mut bytes, location.byte_offset).map_err(|source| ReadError::Io { location, source })?;
         Ok(bytes)
     }
 }
 
-pub(super) fn check_identity(
+pub(super) fn check_shard_and_seq(
     header: FrameHeader,
     location: FrameLocation,
     shard: ShardId,

@@ -17,8 +17,8 @@ use super::file_header::{FileHeader, FileHeaderError, file_name};
 use super::integrity::RoundIntegrity;
 use super::released::ReleasedFiles;
 use super::replay::{RecoveredShard, Replay};
-use super::replay_point::{EMPTY_LOG, ReplayPoint};
-use crate::aligned::{AlignedBuf, BLOCK, align_up};
+use super::replay_point::{EMPTY_LOG_TAIL, ReplayPoint};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use crate::identity::Secret;
@@ -37,7 +37,7 @@ pub struct Recovered {
     /// Damage made some entries unidentifiable, so promises, truncations or whole shards may have been lost.
     pub has_hidden_entries: bool,
     /// Number of intact write rounds read.
-    pub rounds: u64,
+    pub intact_rounds: u64,
     /// Number of files not read because the index fully covers them.
     pub files_skipped: usize,
     /// The unacknowledged round that the last process was writing when it stopped, if any.
@@ -49,7 +49,7 @@ pub struct Recovered {
 pub struct TornTail {
     pub file: u64,
     /// Byte offset of the round in the file.
-    pub offset: u64,
+    pub byte_offset: u64,
     /// The round's intended length, as far as it is known.
     pub bytes: u64,
 }
@@ -59,7 +59,7 @@ pub struct TornTail {
 pub struct Damage {
     pub file: u64,
     /// Byte offset at which the damage starts.
-    pub offset: u64,
+    pub byte_offset: u64,
     pub kind: DamageKind,
 }
 
@@ -95,17 +95,17 @@ impl fmt::Display for Damage {
                 }
             }
         }
-        write!(f, ", in file {} starting at byte {}", self.file, self.offset)
+        write!(f, ", in file {} starting at byte {}", self.file, self.byte_offset)
     }
 }
 
 /// The position at which the next round is written.
 pub(super) struct WritePosition {
-    pub number: u64,
+    pub file_number: u64,
     pub generation: u64,
     pub file: Arc<dyn DiskFile>,
-    pub offset: u64,
-    pub len: u64,
+    pub byte_offset: u64,
+    pub file_len: u64,
     /// The rest of the file may hold old data from before it was recycled.
     pub has_leftovers: bool,
 }
@@ -116,19 +116,19 @@ pub(super) struct RecoveryOutcome {
     /// `None` if the volume must roll to a new file first.
     pub position: Option<WritePosition>,
     pub next_round: u64,
-    pub last_is_empty: bool,
+    pub last_round_empty: bool,
     /// The last file holds new frames, not only rewritten ones.
     pub has_new_frames: bool,
     /// The first round of each file, as far as that is known.
     pub first_rounds: BTreeMap<u64, u64>,
-    pub released: ReleasedFiles,
+    pub released_files: ReleasedFiles,
 }
 
 /// Bytes that are not an intact write round. They are damage if a later round follows, and otherwise a torn write or
 /// free space.
 struct SuspectRange {
     file: u64,
-    offset: u64,
+    byte_offset: u64,
     /// The header and remaining body of a round whose header is intact.
     bad_round: Option<(RoundHeader, Vec<u8>)>,
 }
@@ -140,12 +140,12 @@ pub(super) struct Recovery<'a> {
     recovered: Recovered,
     /// Number of the next expected round.
     expected_round: u64,
-    pending: Option<SuspectRange>,
-    last_is_empty: bool,
+    suspect_range: Option<SuspectRange>,
+    last_round_empty: bool,
     /// Whether the file being read holds new frames.
     has_new_frames: bool,
     first_rounds: BTreeMap<u64, u64>,
-    released: ReleasedFiles,
+    released_files: ReleasedFiles,
     /// Called with the number and contents of each file read.
     on_file: &'a dyn Fn(u64, &[u8]),
 }
@@ -155,63 +155,63 @@ impl<'a> Recovery<'a> {
     pub fn run(
         disk: &Arc<dyn Disk>,
         secret: &'a Secret,
-        numbers: &[u64],
+        file_numbers: &[u64],
         released: &ReleasedFiles,
         replay_point: Option<&ReplayPoint>,
-        applied_from: &'a dyn Fn(ShardId) -> Seq,
+        applied_seq_of: &'a dyn Fn(ShardId) -> Seq,
         on_file: &'a dyn Fn(u64, &[u8]),
     ) -> Result<RecoveryOutcome, VolumeError> {
         let new_recovery = || Self {
             secret,
             files: VolumeFiles::new(Arc::clone(disk)),
-            replay: Replay::new(applied_from),
+            replay: Replay::new(applied_seq_of),
             recovered: Recovered::default(),
             expected_round: 1,
-            pending: None,
-            last_is_empty: false,
+            suspect_range: None,
+            last_round_empty: false,
             has_new_frames: false,
             first_rounds: BTreeMap::new(),
-            released: released.clone(),
+            released_files: released.clone(),
             on_file,
         };
         let mut recovery = new_recovery();
-        let replay_point = replay_point.filter(|replay_point| replay_point.is_covered(applied_from));
-        if replay_point.is_some_and(|replay_point| recovery.skip_to(replay_point, numbers).is_none()) {
+        let replay_point = replay_point.filter(|replay_point| replay_point.is_fully_applied(applied_seq_of));
+        if replay_point.is_some_and(|replay_point| recovery.skip_to(replay_point, file_numbers).is_none()) {
             recovery = new_recovery();
         }
         let mut position = None;
         let mut buf = AlignedBuf::with_capacity(0);
-        for number in &numbers[recovery.recovered.files_skipped..] {
+        for number in &file_numbers[recovery.recovered.files_skipped..] {
             position = recovery.recover_file(*number, &mut buf)?;
         }
         if let Some(position) = &mut position {
-            let name = file_name(position.number);
-            let opened = recovery.files.cache().retry_on_fd_limit(|| disk.open_for_rounds(&name));
-            position.file = opened.map_err(|source| VolumeError::Io { action: "open", name, source })?;
+            let name = file_name(position.file_number);
+            let open_result = recovery.files.cache().retry_on_fd_limit(|| disk.open_for_rounds(&name));
+            position.file = open_result.map_err(|source| VolumeError::Io { action: "open", name, source })?;
         }
         Ok(recovery.finish(position))
     }
 
     /// Skips the files before a replay point. Returns `None` if the point does not match this volume's files.
-    fn skip_to(&mut self, replay_point: &ReplayPoint, numbers: &[u64]) -> Option<()> {
-        let count = numbers.iter().position(|number| *number == replay_point.file)?;
+    fn skip_to(&mut self, replay_point: &ReplayPoint, file_numbers: &[u64]) -> Option<()> {
+        let skipped_files = file_numbers.iter().position(|number| *number == replay_point.start_file)?;
         // Every file that the replay point covers must exist, unless it has since been released.
         let expected_files =
-            (replay_point.first_file..=replay_point.file).filter(|file| !self.released.has_file(*file));
-        if !expected_files.eq(numbers[..=count].iter().copied()) {
+            (replay_point.first_file..=replay_point.start_file).filter(|file| !self.released_files.has_file(*file));
+        if !expected_files.eq(file_numbers[..=skipped_files].iter().copied()) {
             return None;
         }
-        for number in &numbers[..count] {
+        for number in &file_numbers[..skipped_files] {
             let header = self.read_file_header(*number)?;
             self.first_rounds.insert(*number, header.first_round);
-            self.files.add(*number, header.len - header.len % BLOCK as u64);
+            self.files.add(*number, header.len - header.len % BLOCK_BYTES as u64);
         }
-        let header = self.read_file_header(replay_point.file)?;
+        let header = self.read_file_header(replay_point.start_file)?;
         if (header.generation, header.first_round) != (replay_point.generation, replay_point.first_round) {
             return None;
         }
-        for (shard, (seq, location)) in &replay_point.tails {
-            if (*seq, *location) == EMPTY_LOG {
+        for (shard, (seq, location)) in &replay_point.log_tails {
+            if (*seq, *location) == EMPTY_LOG_TAIL {
                 self.replay.begin_empty(*shard);
                 continue;
             }
@@ -225,7 +225,7 @@ impl<'a> Recovery<'a> {
             self.replay.add_record(Record::Promise(*promise), &|_| None);
         }
         self.expected_round = replay_point.first_round;
-        self.recovered.files_skipped = count;
+        self.recovered.files_skipped = skipped_files;
         Some(())
     }
 
@@ -239,64 +239,64 @@ impl<'a> Recovery<'a> {
     /// Replays one file, and returns the write position to use if it is the last.
     fn recover_file(
         &mut self,
-        number: u64,
+        file_number: u64,
         buf: &mut AlignedBuf,
     ) -> Result<Option<WritePosition>, VolumeError> {
-        let name = file_name(number);
+        let name = file_name(file_number);
         let io_error = |action| {
             let name = name.clone();
             move |source| VolumeError::Io { action, name, source }
         };
-        let file = self.files.cache().get(number).map_err(io_error("open"))?;
+        let file = self.files.cache().get(file_number).map_err(io_error("open"))?;
         // Sync before reading, because an earlier process may have died before its fsync and recovery must see only
         // durable data.
         file.sync_data().map_err(io_error("sync"))?;
-        let len = file.len().map_err(io_error("read"))?;
-        buf.set_len((len - len % BLOCK as u64) as usize);
+        let file_len = file.len().map_err(io_error("read"))?;
+        buf.set_len((file_len - file_len % BLOCK_BYTES as u64) as usize);
         file.read_at_uncached(buf.bytes_mut(), 0).map_err(io_error("read"))?;
-        (self.on_file)(number, buf.bytes());
-        self.files.add(number, buf.len() as u64);
+        (self.on_file)(file_number, buf.bytes());
+        self.files.add(file_number, buf.len() as u64);
 
-        let header = match FileHeader::find(buf.bytes(), self.secret, number) {
+        let header = match FileHeader::find(buf.bytes(), self.secret, file_number) {
             Ok(header) => header,
             Err(FileHeaderError::Newer(version)) => {
                 return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
             }
             Err(FileHeaderError::Damaged) => {
-                self.record_damage(number, 0, DamageKind::FileHeader);
-                self.recover_without_header(number, buf.bytes())?;
+                self.record_damage(file_number, 0, DamageKind::FileHeader);
+                self.recover_without_header(file_number, buf.bytes())?;
                 return Ok(None);
             }
         };
-        self.first_rounds.insert(number, header.first_round);
-        self.confirm_rounds_before(header.first_round, number, 0);
+        self.first_rounds.insert(file_number, header.first_round);
+        self.confirm_rounds_before(header.first_round, file_number, 0);
         self.has_new_frames = false;
-        self.replay_rounds(number, header.generation, header.data_offset() as usize, buf.bytes())?;
-        let offset = match &self.pending {
-            Some(pending) => pending.offset,
+        self.replay_rounds(file_number, header.generation, header.data_start_byte() as usize, buf.bytes())?;
+        let byte_offset = match &self.suspect_range {
+            Some(pending) => pending.byte_offset,
             None => buf.len() as u64,
         };
         // A truncated file is read but no longer written.
-        let has_full_length = header.len == len;
-        let (generation, len) = (header.generation, header.len);
-        let mut rest = buf.bytes().chunks(BLOCK).skip(offset as usize / BLOCK);
-        let has_leftovers = !self.released.is_empty() && rest.any(|block| *block != [0; BLOCK]);
-        Ok(has_full_length.then_some(WritePosition { number, generation, file, offset, len, has_leftovers }))
+        let has_full_length = header.len == file_len;
+        let (generation, file_len) = (header.generation, header.len);
+        let mut remaining_bytes = buf.bytes().chunks(BLOCK_BYTES).skip(byte_offset as usize / BLOCK_BYTES);
+        let has_leftovers = !self.released_files.is_empty() && remaining_bytes.any(|block| *block != [0; BLOCK_BYTES]);
+        Ok(has_full_length.then_some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers }))
     }
 
     /// Replays a file whose header is damaged. Its existence proves that all earlier rounds were synced, and its
     /// generation equals its number.
     fn recover_without_header(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
-        let mut blocks = bytes.chunks_exact(BLOCK).zip(0u64..);
+        let mut blocks = bytes.chunks_exact(BLOCK_BYTES).zip(0u64..);
         let is_round = |(block, i): (&[u8], u64)| {
-            RoundHeader::decode(block, self.secret, number, i * BLOCK as u64).is_ok()
+            RoundHeader::decode(block, self.secret, number, i * BLOCK_BYTES as u64).is_ok()
         };
         if blocks.any(is_round) {
-            return self.replay_rounds(number, number, BLOCK, bytes);
+            return self.replay_rounds(number, number, BLOCK_BYTES, bytes);
         }
-        let next = self.next_number();
-        self.confirm_rounds_before(next, number, 0);
-        self.mark_hidden();
+        let next_round = self.min_next_round();
+        self.confirm_rounds_before(next_round, number, 0);
+        self.record_hidden_entries();
         Ok(())
     }
 
@@ -304,54 +304,54 @@ impl<'a> Recovery<'a> {
         &mut self,
         file: u64,
         generation: u64,
-        mut offset: usize,
+        mut byte_offset: usize,
         bytes: &[u8],
     ) -> Result<(), VolumeError> {
         let seed = CrcSeed::new(self.secret, generation);
-        while offset < bytes.len() {
-            let header = match RoundHeader::decode(&bytes[offset..], self.secret, generation, offset as u64) {
-                Ok(header) if header.number >= self.next_number() => header,
+        while byte_offset < bytes.len() {
+            let header = match RoundHeader::decode(&bytes[byte_offset..], self.secret, generation, byte_offset as u64) {
+                Ok(header) if header.number >= self.min_next_round() => header,
                 Err(RoundError::Version(version)) => {
                     let detail = format!("round version {version}");
                     return Err(VolumeError::Newer { name: file_name(file), detail });
                 }
                 Ok(_) | Err(RoundError::NotARound) => {
-                    self.pending.get_or_insert(SuspectRange { file, offset: offset as u64, bad_round: None });
-                    offset += BLOCK;
+                    self.suspect_range.get_or_insert(SuspectRange { file, byte_offset: byte_offset as u64, bad_round: None });
+                    byte_offset += BLOCK_BYTES;
                     continue;
                 }
             };
-            self.confirm_rounds_before(header.number, file, offset as u64);
-            let body_offset = offset + ROUND_HEADER_BYTES;
+            self.confirm_rounds_before(header.number, file, byte_offset as u64);
+            let body_offset = byte_offset + ROUND_HEADER_BYTES;
             let body_end = body_offset.saturating_add(header.body_len as usize).min(bytes.len());
             let body = &bytes[body_offset..body_end];
             if body.len() == header.body_len as usize && seed.crc(body) == header.body_crc {
                 let damage = self.replay_entries(file, body_offset as u64, body, RoundIntegrity::Intact)?;
                 if damage.1 {
-                    self.mark_hidden();
+                    self.record_hidden_entries();
                 }
                 if damage != (Vec::new(), false) {
                     // The round's CRC matches but an entry's does not, so the entry was corrupted in memory before the
                     // write.
                     let detail =
                         DamageKind::Round { number: header.number, frames: damage.0, hidden: damage.1 };
-                    self.record_damage(file, offset as u64, detail);
+                    self.record_damage(file, byte_offset as u64, detail);
                 }
                 self.expected_round = header.number + 1;
-                self.recovered.rounds += 1;
-                self.last_is_empty = header.entries == 0;
+                self.recovered.intact_rounds += 1;
+                self.last_round_empty = header.entry_count == 0;
             } else {
                 let bad_round = Some((header, body.to_vec()));
-                self.pending = Some(SuspectRange { file, offset: offset as u64, bad_round });
+                self.suspect_range = Some(SuspectRange { file, byte_offset: byte_offset as u64, bad_round });
             }
-            offset += header.padded_len() as usize;
+            byte_offset += header.padded_len() as usize;
         }
         Ok(())
     }
 
     /// Returns the lowest number that the next round found may have.
-    fn next_number(&self) -> u64 {
-        match &self.pending {
+    fn min_next_round(&self) -> u64 {
+        match &self.suspect_range {
             Some(SuspectRange { bad_round: Some((header, _)), .. }) => header.number + 1,
             _ => self.expected_round,
         }
@@ -359,14 +359,14 @@ impl<'a> Recovery<'a> {
 
     /// Reports bad or absent write rounds before round `number` as damage. Finding that round, or a file created for
     /// it, proves that they were synced.
-    fn confirm_rounds_before(&mut self, number: u64, file: u64, offset: u64) {
-        let mut from = (file, offset);
-        if let Some(pending) = self.pending.take() {
-            from = (pending.file, pending.offset);
+    fn confirm_rounds_before(&mut self, number: u64, file: u64, byte_offset: u64) {
+        let mut damage_start = (file, byte_offset);
+        if let Some(pending) = self.suspect_range.take() {
+            damage_start = (pending.file, pending.byte_offset);
             // If the next file reuses a round's number, that round's write failed and was never acknowledged.
             if let Some((header, body)) = pending.bad_round.filter(|(header, _)| header.number < number) {
-                self.report_lost_rounds(header.number, from);
-                let body_offset = pending.offset + ROUND_HEADER_BYTES as u64;
+                self.report_lost_rounds(header.number, damage_start);
+                let body_offset = pending.byte_offset + ROUND_HEADER_BYTES as u64;
                 let seed = CrcSeed::new(self.secret, header.generation);
                 let integrity = RoundIntegrity::classify_damaged(&header, seed, &body);
                 // The round header is intact and of a supported version, so an entry that claims a newer version is
@@ -376,48 +376,48 @@ impl<'a> Recovery<'a> {
                     .unwrap_or((Vec::new(), true));
                 hidden |= integrity == RoundIntegrity::Unknown;
                 if hidden {
-                    self.mark_hidden();
+                    self.record_hidden_entries();
                 }
                 self.record_damage(
-                    from.0,
-                    from.1,
+                    damage_start.0,
+                    damage_start.1,
                     DamageKind::Round { number: header.number, frames, hidden },
                 );
                 self.expected_round = header.number + 1;
-                from.1 += header.padded_len();
+                damage_start.1 += header.padded_len();
             }
         }
-        self.report_lost_rounds(number, from);
+        self.report_lost_rounds(number, damage_start);
     }
 
     /// Reports the write rounds from the expected one up to `end_round` as lost, except for those in released files.
-    fn report_lost_rounds(&mut self, before: u64, (file, offset): (u64, u64)) {
-        while self.expected_round < before {
-            if let Some(last) = self.released.range_end_for_round(self.expected_round) {
+    fn report_lost_rounds(&mut self, end_round: u64, (file, byte_offset): (u64, u64)) {
+        while self.expected_round < end_round {
+            if let Some(last) = self.released_files.range_end_for_round(self.expected_round) {
                 self.expected_round = last + 1;
                 continue;
             }
             let end = self
-                .released
+                .released_files
                 .next_released_round(self.expected_round)
-                .map_or(before, |next| next.min(before));
+                .map_or(end_round, |next_round| next_round.min(end_round));
             self.record_damage(
                 file,
-                offset,
+                byte_offset,
                 DamageKind::Rounds { first: self.expected_round, last: end - 1 },
             );
-            self.mark_hidden();
+            self.record_hidden_entries();
             self.expected_round = end;
         }
     }
 
-    fn mark_hidden(&mut self) {
+    fn record_hidden_entries(&mut self) {
         self.recovered.has_hidden_entries = true;
-        self.replay.mark_hidden();
+        self.replay.record_hidden_entries();
     }
 
-    fn record_damage(&mut self, file: u64, offset: u64, kind: DamageKind) {
-        self.recovered.damage.push(Damage { file, offset, kind });
+    fn record_damage(&mut self, file: u64, byte_offset: u64, kind: DamageKind) {
+        self.recovered.damage.push(Damage { file, byte_offset, kind });
     }
 
     /// Replays a round's entries by following their headers. Returns the damaged frames and whether the walk stopped
@@ -425,41 +425,41 @@ impl<'a> Recovery<'a> {
     /// shard's log.
     fn replay_entries(
         &mut self,
-        file: u64,
+        file_number: u64,
         body_offset: u64,
         body: &[u8],
         integrity: RoundIntegrity,
     ) -> Result<(Vec<(ShardId, Seq)>, bool), VolumeError> {
-        let mut damaged = Vec::new();
-        let mut offset = 0;
+        let mut damaged_frames = Vec::new();
+        let mut byte_offset = 0;
         // The frame announced by the preceding Moved record.
-        let mut moved: Option<(ShardId, Seq)> = None;
-        let newer_error = |detail: String| VolumeError::Newer { name: file_name(file), detail };
-        let may_have_stale_entries = integrity == RoundIntegrity::Unknown && !self.released.is_empty();
-        while let Some(kind) = body.get(offset) {
-            let rest = &body[offset..];
+        let mut announced_move: Option<(ShardId, Seq)> = None;
+        let newer_error = |detail: String| VolumeError::Newer { name: file_name(file_number), detail };
+        let may_have_stale_entries = integrity == RoundIntegrity::Unknown && !self.released_files.is_empty();
+        while let Some(kind) = body.get(byte_offset) {
+            let remaining_bytes = &body[byte_offset..];
             let files = &self.files;
             let read = |location: FrameLocation| read_header(files, location);
             if *kind < RECORD_KIND_MIN {
-                let header = match FrameHeader::decode(rest) {
-                    Ok(header) if header.frame_len() <= rest.len() => header,
+                let header = match FrameHeader::decode(remaining_bytes) {
+                    Ok(header) if header.frame_len() <= remaining_bytes.len() => header,
                     Err(error @ (FrameError::Version(_) | FrameError::Kind(_) | FrameError::Reserved)) => {
                         return Err(newer_error(error.to_string()));
                     }
-                    Ok(_) | Err(_) => return Ok((damaged, true)),
+                    Ok(_) | Err(_) => return Ok((damaged_frames, true)),
                 };
                 if may_have_stale_entries && !self.replay.advances_log(&header) {
-                    return Ok((damaged, true));
+                    return Ok((damaged_frames, true));
                 }
                 let len = header.frame_len();
                 // The round's CRC covers the payloads, so they need no second pass if it matched.
                 let is_intact = integrity == RoundIntegrity::Intact
-                    || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+                    || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..len]) == header.payload_crc;
                 if !is_intact {
-                    damaged.push((header.shard_id(), header.seq));
+                    damaged_frames.push((header.shard_id(), header.seq));
                 }
-                let location = FrameLocation { file, offset: body_offset + offset as u64, len: len as u32 };
-                match moved.take() {
+                let location = FrameLocation { file_number, byte_offset: body_offset + byte_offset as u64, len: len as u32 };
+                match announced_move.take() {
                     None => {
                         self.has_new_frames = true;
                         self.replay.add_frame(header, location, is_intact, &read);
@@ -467,40 +467,40 @@ impl<'a> Recovery<'a> {
                     Some(announced) if announced == (header.shard_id(), header.seq) => {
                         self.replay.add_moved(header, location, is_intact);
                     }
-                    Some(_) => return Ok((damaged, true)),
+                    Some(_) => return Ok((damaged_frames, true)),
                 }
-                offset += len;
+                byte_offset += len;
             } else {
-                match Record::decode(rest) {
-                    Ok(_) if may_have_stale_entries => return Ok((damaged, true)),
+                match Record::decode(remaining_bytes) {
+                    Ok(_) if may_have_stale_entries => return Ok((damaged_frames, true)),
                     // A Moved record must be followed by its frame.
-                    Ok(_) if moved.is_some() => return Ok((damaged, true)),
-                    Ok(Record::Moved { shard, seq }) => moved = Some((shard, seq)),
+                    Ok(_) if announced_move.is_some() => return Ok((damaged_frames, true)),
+                    Ok(Record::Moved { shard, seq }) => announced_move = Some((shard, seq)),
                     Ok(record) => self.replay.add_record(record, &read),
                     Err(error @ RecordError::Unknown { .. }) => return Err(newer_error(error.to_string())),
-                    Err(RecordError::Short(_) | RecordError::Crc) => return Ok((damaged, true)),
+                    Err(RecordError::Short(_) | RecordError::Crc) => return Ok((damaged_frames, true)),
                 }
-                offset += RECORD_BYTES;
+                byte_offset += RECORD_BYTES;
             }
         }
-        Ok((damaged, moved.is_some()))
+        Ok((damaged_frames, announced_move.is_some()))
     }
 
     fn finish(mut self, position: Option<WritePosition>) -> RecoveryOutcome {
         if let Some(position) = &position {
             // No round follows the suspect range, so it is a torn write. Readers must not see it.
-            if let Some(SuspectRange { bad_round: Some((header, _)), .. }) = &self.pending {
-                let (file, offset) = (position.number, position.offset);
-                self.recovered.torn_tail = Some(TornTail { file, offset, bytes: header.padded_len() });
+            if let Some(SuspectRange { bad_round: Some((header, _)), .. }) = &self.suspect_range {
+                let (file, byte_offset) = (position.file_number, position.byte_offset);
+                self.recovered.torn_tail = Some(TornTail { file, byte_offset, bytes: header.padded_len() });
             }
-            if let Some(volume_file) = self.files.get(position.number) {
-                volume_file.set_synced(position.offset);
+            if let Some(volume_file) = self.files.get(position.file_number) {
+                volume_file.set_synced_len(position.byte_offset);
             }
         } else {
             // Report the last file's unreadable tail as damage now, because it will never be overwritten and the next
             // file would prove it damaged anyway.
-            let next = self.next_number();
-            self.confirm_rounds_before(next, 0, 0);
+            let next_round = self.min_next_round();
+            self.confirm_rounds_before(next_round, 0, 0);
         }
         let (shards, promises) = self.replay.finish();
         self.recovered.shards = shards;
@@ -510,10 +510,10 @@ impl<'a> Recovery<'a> {
             files: Arc::new(self.files),
             position,
             next_round: self.expected_round,
-            last_is_empty: self.last_is_empty,
+            last_round_empty: self.last_round_empty,
             has_new_frames: self.has_new_frames,
             first_rounds: self.first_rounds,
-            released: self.released,
+            released_files: self.released_files,
         }
     }
 }
@@ -521,14 +521,14 @@ impl<'a> Recovery<'a> {
 /// Re-reads a frame header. An unreadable header is treated as absent, so the log starts afresh.
 fn read_header(files: &VolumeFiles, location: FrameLocation) -> Option<FrameHeader> {
     let mut bytes = [0u8; FRAME_HEADER_BYTES];
-    files.get(location.file)?.read_at_uncached(&mut bytes, location.offset).ok()?;
+    files.get(location.file_number)?.read_at_uncached(&mut bytes, location.byte_offset).ok()?;
     FrameHeader::decode(&bytes).ok()
 }
 
 /// Returns the longest round that fits in a file of `len` bytes, leaving two blocks for the header and one for an empty
 /// round.
 pub(super) fn max_round_len(len: u64) -> u64 {
-    (len - len % BLOCK as u64).saturating_sub(3 * BLOCK as u64)
+    (len - len % BLOCK_BYTES as u64).saturating_sub(3 * BLOCK_BYTES as u64)
 }
 
 /// The length on disk of a round with `body` bytes of entries.

@@ -3,9 +3,9 @@
 use std::ops::RangeInclusive;
 
 /// Encoded size of one range in a file header.
-pub(super) const RANGE_BYTES: usize = 32;
+pub(super) const ENCODED_RANGE_BYTES: usize = 32;
 /// Maximum number of ranges that fit in a file header.
-pub(super) const MAX_RANGES: usize = 126;
+pub(super) const MAX_RELEASED_RANGES: usize = 126;
 /// When only this many slots remain in the header's list of released ranges, files are compacted to merge ranges.
 const MIN_FREE_RANGES: usize = 26;
 
@@ -32,16 +32,16 @@ impl ReleasedFiles {
     }
 
     /// Returns the files in `from..to` that were not released.
-    pub fn unreleased(&self, from: u64, to: u64) -> Vec<RangeInclusive<u64>> {
-        let (mut next, mut unreleased) = (from, Vec::new());
-        for (first, last) in self.0.iter().map(|range| range.files).filter(|files| files.0 < to) {
-            if next < first {
-                unreleased.push(next..=first - 1);
+    pub fn unreleased_files(&self, from: u64, to: u64) -> Vec<RangeInclusive<u64>> {
+        let (mut next_file, mut unreleased) = (from, Vec::new());
+        for (first_file, last_file) in self.0.iter().map(|range| range.files).filter(|files| files.0 < to) {
+            if next_file < first_file {
+                unreleased.push(next_file..=first_file - 1);
             }
-            next = next.max(last.saturating_add(1));
+            next_file = next_file.max(last_file.saturating_add(1));
         }
-        if next < to {
-            unreleased.push(next..=to - 1);
+        if next_file < to {
+            unreleased.push(next_file..=to - 1);
         }
         unreleased
     }
@@ -62,7 +62,7 @@ impl ReleasedFiles {
     /// If the list is nearly full, returns the files between the two closest ranges. Releasing them merges those
     /// ranges.
     pub(super) fn smallest_gap(&self) -> Option<RangeInclusive<u64>> {
-        if self.0.len() + MIN_FREE_RANGES < MAX_RANGES {
+        if self.0.len() + MIN_FREE_RANGES < MAX_RELEASED_RANGES {
             return None;
         }
         let gaps = self.0.windows(2).map(|pair| pair[0].files.1 + 1..=pair[1].files.0 - 1);
@@ -71,18 +71,18 @@ impl ReleasedFiles {
 
     /// Adds a file with its rounds. Returns `false` if the list is full.
     pub(super) fn add(&mut self, file: u64, rounds: (u64, u64)) -> bool {
-        let before =
+        let preceding_index =
             self.0.iter().position(|range| range.files.1 + 1 == file && range.rounds.1 + 1 == rounds.0);
-        let after =
+        let following_index =
             self.0.iter().position(|range| file + 1 == range.files.0 && rounds.1 + 1 == range.rounds.0);
-        match (before, after) {
-            (Some(before), Some(after)) => {
-                let last = self.0.remove(after);
-                (self.0[before].files.1, self.0[before].rounds.1) = (last.files.1, last.rounds.1);
+        match (preceding_index, following_index) {
+            (Some(preceding_index), Some(following_index)) => {
+                let following_range = self.0.remove(following_index);
+                (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) = (following_range.files.1, following_range.rounds.1);
             }
-            (Some(before), None) => (self.0[before].files.1, self.0[before].rounds.1) = (file, rounds.1),
-            (None, Some(after)) => (self.0[after].files.0, self.0[after].rounds.0) = (file, rounds.0),
-            (None, None) if self.0.len() >= MAX_RANGES => return false,
+            (Some(preceding_index), None) => (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) = (file, rounds.1),
+            (None, Some(following_index)) => (self.0[following_index].files.0, self.0[following_index].rounds.0) = (file, rounds.0),
+            (None, None) if self.0.len() >= MAX_RELEASED_RANGES => return false,
             (None, None) => {
                 let index = self.0.partition_point(|range| range.files.0 < file);
                 self.0.insert(index, ReleasedRange { files: (file, file), rounds });
@@ -98,13 +98,13 @@ impl ReleasedFiles {
     }
 
     pub(super) fn decode(bytes: &[u8], count: usize) -> Option<Self> {
-        let number =
-            |bytes: &[u8]| bytes.iter().rev().fold(0u64, |number, byte| number << 8 | u64::from(*byte));
-        let range = |range: &[u8]| ReleasedRange {
-            files: (number(&range[..8]), number(&range[8..16])),
-            rounds: (number(&range[16..24]), number(&range[24..])),
+        let decode_u64 =
+            |bytes: &[u8]| bytes.iter().rev().fold(0u64, |decode_u64, byte| decode_u64 << 8 | u64::from(*byte));
+        let decode_range = |decode_range: &[u8]| ReleasedRange {
+            files: (decode_u64(&decode_range[..8]), decode_u64(&decode_range[8..16])),
+            rounds: (decode_u64(&decode_range[16..24]), decode_u64(&decode_range[24..])),
         };
-        Some(Self(bytes.get(..count * RANGE_BYTES)?.chunks_exact(RANGE_BYTES).map(range).collect()))
+        Some(Self(bytes.get(..count * ENCODED_RANGE_BYTES)?.chunks_exact(ENCODED_RANGE_BYTES).map(decode_range).collect()))
     }
 }
 
@@ -125,8 +125,8 @@ mod tests {
         assert_eq!(released.0, ranges);
         assert_eq!(ReleasedFiles::decode(&released.encode(), 2), Some(released.clone()));
         assert_eq!([1, 2, 4, 6].map(|file| released.has_file(file)), [true, false, true, false]);
-        assert_eq!(released.unreleased(1, 8), [2..=2, 6..=7]);
-        assert!(released.unreleased(3, 6).is_empty() && released.unreleased(2, 2).is_empty());
+        assert_eq!(released.unreleased_files(1, 8), [2..=2, 6..=7]);
+        assert!(released.unreleased_files(3, 6).is_empty() && released.unreleased_files(2, 2).is_empty());
         assert_eq!(
             (
                 released.range_end_for_round(25),

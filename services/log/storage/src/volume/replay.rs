@@ -17,34 +17,34 @@ use crate::seq_ranges::SeqRanges;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredShard {
     /// The header of the last frame, whose payload may be missing.
-    pub last: Option<FrameHeader>,
+    pub last_header: Option<FrameHeader>,
     pub last_location: Option<FrameLocation>,
     /// The log's last seq according to its latest frame or truncation.
-    pub end: Seq,
+    pub end_seq: Seq,
     /// The frames after the applied mark given to recovery, in order, excluding missing ones.
     pub frames: Vec<(Seq, FrameLocation)>,
     /// Damaged frames, in order. They must be quarantined and fetched from another replica.
-    pub missing: Vec<RangeInclusive<Seq>>,
+    pub missing_seqs: Vec<RangeInclusive<Seq>>,
     /// The first seq from which damage may have hidden frames or truncations. Those frames must not be applied until
     /// another replica confirms their chain hash, and until then the shard answers a fence with "unsure".
     pub unsure_from: Option<Seq>,
     /// The seq up to which the log is recorded as committed and applied. The index may be behind it.
-    pub applied: Seq,
+    pub applied_seq: Seq,
     /// Whether damage may have destroyed a promise to reject lower leader epochs. Later frames cannot rule this out, as
     /// they may be from earlier epochs.
     pub promise_hidden: bool,
     /// New locations of rewritten frames at or below the applied mark, in case the index lost them in a crash.
-    pub moved: Vec<(Seq, FrameLocation)>,
+    pub moved_frames: Vec<(Seq, FrameLocation)>,
     /// The first seq that an earlier process lost after possibly reporting it as flushed. Cleared once the replica has
     /// caught up with a leader.
-    pub doubt: Option<Seq>,
+    pub doubt_from: Option<Seq>,
 }
 
 impl RecoveredShard {
     /// Whether nothing is damaged or in doubt.
     pub(super) fn is_clean(&self) -> bool {
-        let is_intact = self.missing.is_empty() && self.unsure_from.is_none() && !self.promise_hidden;
-        is_intact && self.doubt.is_none()
+        let is_intact = self.missing_seqs.is_empty() && self.unsure_from.is_none() && !self.promise_hidden;
+        is_intact && self.doubt_from.is_none()
     }
 }
 
@@ -52,30 +52,30 @@ impl RecoveredShard {
 pub(super) type ReadHeader<'a> = &'a dyn Fn(FrameLocation) -> Option<FrameHeader>;
 
 pub(super) struct Replay<'a> {
-    applied_from: &'a dyn Fn(ShardId) -> Seq,
+    applied_seq_of: &'a dyn Fn(ShardId) -> Seq,
     shards: BTreeMap<ShardId, ShardReplay>,
     promises: BTreeMap<ShardId, Promise>,
     /// The value of `hidden_damage_count` at each shard's last promise.
     hidden_at_promise: BTreeMap<ShardId, u64>,
     /// Number of damaged regions so far in which entries could not be identified.
-    hidden_count: u64,
+    hidden_damage_count: u64,
 }
 
 struct ShardReplay {
-    applied: Seq,
+    applied_seq: Seq,
     /// The frames after `applied_seq`, and the last one at or before it.
     frames: Vec<ReplayedFrame>,
-    last: Option<FrameHeader>,
-    end: Seq,
-    missing: SeqRanges,
+    last_header: Option<FrameHeader>,
+    end_seq: Seq,
+    missing_seqs: SeqRanges,
     /// Rewritten frames whose latest copy is intact.
-    moved: BTreeMap<Seq, (FrameHeader, FrameLocation)>,
+    moved_frames: BTreeMap<Seq, (FrameHeader, FrameLocation)>,
     unsure_from: Option<Seq>,
-    doubt: Option<Seq>,
-    applied_record: Seq,
+    doubt_from: Option<Seq>,
+    recorded_applied_seq: Seq,
     /// Frames whose chain hash does not follow from the frame read before them. Their real predecessor may have been
     /// rewritten later in the volume, with the truncation between them recorded in a released file.
-    unchained: Vec<FrameHeader>,
+    unchained_frames: Vec<FrameHeader>,
     /// The value of `hidden_damage_count` when this shard's last frame was read. Only later damage can hide frames that
     /// follow it.
     hidden_at_last_frame: u64,
@@ -89,13 +89,13 @@ struct ReplayedFrame {
 }
 
 impl<'a> Replay<'a> {
-    pub fn new(applied_from: &'a dyn Fn(ShardId) -> Seq) -> Self {
+    pub fn new(applied_seq_of: &'a dyn Fn(ShardId) -> Seq) -> Self {
         Self {
-            applied_from,
+            applied_seq_of,
             shards: BTreeMap::new(),
             promises: BTreeMap::new(),
             hidden_at_promise: BTreeMap::new(),
-            hidden_count: 0,
+            hidden_damage_count: 0,
         }
     }
 
@@ -103,7 +103,7 @@ impl<'a> Replay<'a> {
     pub fn begin_after(&mut self, header: FrameHeader, location: FrameLocation) {
         let shard = self.shard(header.shard_id());
         shard.frames = vec![ReplayedFrame { seq: header.seq, location, is_intact: true }];
-        (shard.last, shard.end) = (Some(header), header.last_seq());
+        (shard.last_header, shard.end_seq) = (Some(header), header.last_seq());
     }
 
     /// Starts a shard whose log was fully truncated before the replay point.
@@ -115,13 +115,13 @@ impl<'a> Replay<'a> {
     pub fn advances_log(&self, header: &FrameHeader) -> bool {
         let existing = self.shards.get(&header.shard_id());
         existing.is_none_or(|shard| {
-            header.seq > shard.applied_record.max(shard.last.map_or(Seq::ZERO, |last| last.last_seq()))
+            header.seq > shard.recorded_applied_seq.max(shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()))
         })
     }
 
     /// Records that unidentified entries were lost at this point.
-    pub fn mark_hidden(&mut self) {
-        self.hidden_count += 1;
+    pub fn record_hidden_entries(&mut self) {
+        self.hidden_damage_count += 1;
     }
 
     /// Adds the next frame. If `is_intact` is false, its payload is lost.
@@ -132,7 +132,7 @@ impl<'a> Replay<'a> {
         is_intact: bool,
         read_header: ReadHeader<'_>,
     ) {
-        let hidden_count = self.hidden_count;
+        let hidden_count = self.hidden_damage_count;
         self.shard(header.shard_id()).add_frame(header, location, is_intact, hidden_count, read_header);
     }
 
@@ -140,8 +140,8 @@ impl<'a> Replay<'a> {
     pub fn add_moved(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool) {
         let shard = self.shard(header.shard_id());
         // A frame that waited for disk space may be written after a checkpoint that already covers it.
-        let previous = shard.moved.range(..=header.seq).next_back().map(|(_, (existing, _))| existing);
-        if previous.is_some_and(|existing| {
+        let previous_header = shard.moved_frames.range(..=header.seq).next_back().map(|(_, (existing, _))| existing);
+        if previous_header.is_some_and(|existing| {
             existing.kind == FrameKind::Checkpoint
                 && existing.last_seq() >= header.last_seq()
                 && (existing.seq, existing.last_seq()) != (header.seq, header.last_seq())
@@ -149,27 +149,27 @@ impl<'a> Replay<'a> {
             return;
         }
         // A checkpoint replaces all the frames that it covers.
-        shard.moved.retain(|seq, _| !(header.seq..=header.last_seq()).contains(seq));
+        shard.moved_frames.retain(|seq, _| !(header.seq..=header.last_seq()).contains(seq));
         if is_intact {
-            shard.moved.insert(header.seq, (header, location));
+            shard.moved_frames.insert(header.seq, (header, location));
         } else {
             shard.mark_missing(header.seq..=header.last_seq());
         }
     }
 
     fn shard(&mut self, id: ShardId) -> &mut ShardReplay {
-        let applied_from = self.applied_from;
+        let applied_from = self.applied_seq_of;
         self.shards.entry(id).or_insert_with(|| ShardReplay {
-            applied: applied_from(id),
+            applied_seq: applied_from(id),
             frames: Vec::new(),
-            last: None,
-            end: Seq::ZERO,
-            missing: SeqRanges::default(),
-            moved: BTreeMap::new(),
+            last_header: None,
+            end_seq: Seq::ZERO,
+            missing_seqs: SeqRanges::default(),
+            moved_frames: BTreeMap::new(),
             unsure_from: None,
-            doubt: None,
-            applied_record: Seq::ZERO,
-            unchained: Vec::new(),
+            doubt_from: None,
+            recorded_applied_seq: Seq::ZERO,
+            unchained_frames: Vec::new(),
             // Start at 0, because a shard first seen after unreadable damage may have had frames inside it.
             hidden_at_last_frame: 0,
         })
@@ -179,26 +179,26 @@ impl<'a> Replay<'a> {
         match record {
             Record::Promise(promise) => {
                 self.promises.insert(promise.shard, promise);
-                self.hidden_at_promise.insert(promise.shard, self.hidden_count);
+                self.hidden_at_promise.insert(promise.shard, self.hidden_damage_count);
             }
             Record::Truncation { shard, from } => {
-                let hidden_count = self.hidden_count;
+                let hidden_count = self.hidden_damage_count;
                 let shard = self.shard(shard);
                 shard.truncate(from, read_header);
-                shard.end = from.prev();
+                shard.end_seq = from.prev();
                 if hidden_count > 0 {
                     // Frames before the truncation point must have existed, so mark any that were not read as missing.
-                    let first = shard.last.map_or(Seq::ZERO, |last| last.last_seq()).next();
-                    shard.mark_missing(first..=from.prev());
+                    let first_missing = shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
+                    shard.mark_missing(first_missing..=from.prev());
                 }
             }
             Record::Doubt { shard, from } => {
-                let hidden_count = self.hidden_count;
+                let hidden_count = self.hidden_damage_count;
                 self.shard(shard).apply_doubt(from, hidden_count);
             }
             Record::Applied { shard, through } => {
                 let shard = self.shard(shard);
-                shard.applied_record = shard.applied_record.max(through);
+                shard.recorded_applied_seq = shard.recorded_applied_seq.max(through);
             }
             // Recovery passes the following frame to `add_moved`.
             Record::Moved { .. } => {}
@@ -206,7 +206,7 @@ impl<'a> Replay<'a> {
     }
 
     pub fn finish(self) -> (BTreeMap<ShardId, RecoveredShard>, BTreeMap<ShardId, Promise>) {
-        let hidden_count = self.hidden_count;
+        let hidden_count = self.hidden_damage_count;
         let hidden_at_promise = self.hidden_at_promise;
         let finish = |(id, shard): (ShardId, ShardReplay)| {
             let promise_hidden = hidden_at_promise.get(&id).copied().unwrap_or(0) < hidden_count;
@@ -228,22 +228,22 @@ impl ShardReplay {
     ) {
         let seq = header.seq;
         let hidden_since_last_frame = self.hidden_at_last_frame < hidden_count;
-        if self.last.is_some_and(|last| seq <= last.last_seq()) {
+        if self.last_header.is_some_and(|last_header| seq <= last_header.last_seq()) {
             // A log goes backwards only through a truncation, so one was hidden.
             self.truncate(seq, read_header);
         }
-        match self.last {
-            Some(last) if seq == last.last_seq().next() => {
-                if !header.follows(last.chain) {
-                    self.unchained.push(header);
+        match self.last_header {
+            Some(last_header) if seq == last_header.last_seq().next() => {
+                if !header.follows(last_header.chain_hash) {
+                    self.unchained_frames.push(header);
                 }
             }
-            Some(last) => {
-                self.mark_missing(last.last_seq().next()..=seq.prev());
+            Some(last_header) => {
+                self.mark_missing(last_header.last_seq().next()..=seq.prev());
                 // Frames of one epoch come from one leader, which never truncates its own log, so equal epochs rule
                 // out a truncation in the gap. Applied frames are never truncated, and the chain from the applied mark
                 // validates the rest.
-                if hidden_since_last_frame && last.log_epoch != header.log_epoch && seq.prev() > self.applied
+                if hidden_since_last_frame && last_header.log_epoch != header.log_epoch && seq.prev() > self.applied_seq
                 {
                     self.mark_unsure();
                 }
@@ -251,39 +251,39 @@ impl ShardReplay {
             None => {
                 // The first frame of an empty log may have any seq. But if entries were hidden, earlier frames may
                 // have existed and been applied.
-                let first = Seq::ZERO.next();
-                if hidden_count > 0 && first < seq {
-                    self.mark_missing(first..=seq.prev());
+                let first_missing = Seq::ZERO.next();
+                if hidden_count > 0 && first_missing < seq {
+                    self.mark_missing(first_missing..=seq.prev());
                 }
             }
         }
-        if seq <= self.applied {
+        if seq <= self.applied_seq {
             self.frames.clear();
         }
         self.frames.push(ReplayedFrame { seq, location, is_intact });
         if is_intact {
             // Unmark this intact frame as missing. An earlier doubt record may have marked it, because doubts are
             // rewritten even after a truncation below them.
-            self.missing.remove(seq..=header.last_seq());
+            self.missing_seqs.remove(seq..=header.last_seq());
         } else {
             self.mark_missing(seq..=header.last_seq());
         }
-        (self.last, self.end) = (Some(header), header.last_seq());
+        (self.last_header, self.end_seq) = (Some(header), header.last_seq());
         self.hidden_at_last_frame = hidden_count;
     }
 
     fn truncate(&mut self, from: Seq, read_header: ReadHeader<'_>) {
-        if self.last.is_none_or(|last| last.last_seq() < from) {
+        if self.last_header.is_none_or(|last_header| last_header.last_seq() < from) {
             return;
         }
         while self.frames.pop_if(|existing| existing.seq >= from).is_some() {}
-        self.last = self.frames.last().and_then(|existing| read_header(existing.location));
-        self.missing.remove(from..=Seq(u64::MAX));
-        self.moved.retain(|seq, _| *seq < from);
-        if from <= self.applied.next() {
-            self.unchained.clear();
+        self.last_header = self.frames.last().and_then(|existing| read_header(existing.location));
+        self.missing_seqs.remove(from..=Seq(u64::MAX));
+        self.moved_frames.retain(|seq, _| *seq < from);
+        if from <= self.applied_seq.next() {
+            self.unchained_frames.clear();
         }
-        self.unsure_from = self.unsure_from.filter(|unsure| *unsure < from);
+        self.unsure_from = self.unsure_from.filter(|unsure_seq| *unsure_seq < from);
     }
 
     /// Applies a record of possibly lost frames. The process that wrote it had seen all earlier damage, so that damage
@@ -292,64 +292,64 @@ impl ShardReplay {
         let Some(from) = from else {
             // The doubt is cleared because the replica caught up with its leader. Frames past the log's end are then
             // no longer missing.
-            self.missing.remove(self.end.next()..=Seq(u64::MAX));
-            self.doubt = None;
+            self.missing_seqs.remove(self.end_seq.next()..=Seq(u64::MAX));
+            self.doubt_from = None;
             return;
         };
-        let first = self.last.map_or(Seq::ZERO, |last| last.last_seq()).next();
-        self.mark_missing(first..=from.prev());
-        self.doubt = Some(self.doubt.map_or(from, |existing| existing.min(from)));
+        let first_missing = self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
+        self.mark_missing(first_missing..=from.prev());
+        self.doubt_from = Some(self.doubt_from.map_or(from, |existing| existing.min(from)));
         self.unsure_from = None;
-        self.unchained.clear();
+        self.unchained_frames.clear();
         self.hidden_at_last_frame = hidden_count;
     }
 
     fn mark_missing(&mut self, range: RangeInclusive<Seq>) {
-        self.missing.insert(range);
+        self.missing_seqs.insert(range);
     }
 
     /// Marks everything after the applied seq as unsure. Applied frames are committed and never truncated.
     fn mark_unsure(&mut self) {
-        let from = self.applied.next();
-        self.unsure_from = Some(self.unsure_from.map_or(from, |unsure| unsure.min(from)));
+        let from = self.applied_seq.next();
+        self.unsure_from = Some(self.unsure_from.map_or(from, |unsure_seq| unsure_seq.min(from)));
     }
 
     fn finish(mut self, hidden_count: u64) -> RecoveredShard {
-        let moved = &self.moved;
+        let moved = &self.moved_frames;
         let follows_moved = |header: &FrameHeader| {
-            let previous = moved.range(..header.seq).next_back().map(|(_, (previous, _))| previous);
-            previous.is_some_and(|previous| {
+            let previous_header = moved.range(..header.seq).next_back().map(|(_, (previous_header, _))| previous_header);
+            previous_header.is_some_and(|previous_header| {
                 // A checkpoint may also cover the frame while its file still exists. That does not prove the chain,
                 // but if nothing is hidden, only a released file can have held the truncation.
-                (hidden_count == 0 && previous.last_seq() >= header.seq)
-                    || (previous.last_seq() == header.seq.prev() && header.follows(previous.chain))
+                (hidden_count == 0 && previous_header.last_seq() >= header.seq)
+                    || (previous_header.last_seq() == header.seq.prev() && header.follows(previous_header.chain_hash))
             })
         };
-        if self.hidden_at_last_frame < hidden_count || !self.unchained.iter().all(follows_moved) {
+        if self.hidden_at_last_frame < hidden_count || !self.unchained_frames.iter().all(follows_moved) {
             self.mark_unsure();
         }
         if hidden_count > 0
-            && let Some(newest) = self.moved.keys().next_back().copied()
+            && let Some(newest_moved_seq) = self.moved_frames.keys().next_back().copied()
         {
             // A repaired frame shows that the log reached it, though damage may hide all frames after the last one that was read.
-            self.mark_missing(self.last.map_or(Seq::ZERO, |last| last.last_seq()).next()..=newest.prev());
+            self.mark_missing(self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next()..=newest_moved_seq.prev());
         }
-        for (header, _) in self.moved.values() {
-            self.missing.remove(header.seq..=header.last_seq());
+        for (header, _) in self.moved_frames.values() {
+            self.missing_seqs.remove(header.seq..=header.last_seq());
         }
-        let mut last_location = self.last.and(self.frames.last()).map(|existing| existing.location);
+        let mut last_location = self.last_header.and(self.frames.last()).map(|existing| existing.location);
         // If the last frames were rewritten and their original files released, the copies define the log's end.
-        if let Some((header, location)) = self.moved.values().next_back()
-            && header.last_seq() >= self.end
-            && self.last.is_none_or(|last| last.last_seq() <= header.last_seq())
+        if let Some((header, location)) = self.moved_frames.values().next_back()
+            && header.last_seq() >= self.end_seq
+            && self.last_header.is_none_or(|last_header| last_header.last_seq() <= header.last_seq())
         {
-            (self.last, self.end, last_location) = (Some(*header), header.last_seq(), Some(*location));
+            (self.last_header, self.end_seq, last_location) = (Some(*header), header.last_seq(), Some(*location));
         }
-        let unapplied_moved = self.moved.split_off(&self.applied.next());
+        let unapplied_moved = self.moved_frames.split_off(&self.applied_seq.next());
         let mut frames: BTreeMap<Seq, FrameLocation> = self
             .frames
             .iter()
-            .filter(|frame| frame.is_intact && frame.seq > self.applied)
+            .filter(|frame| frame.is_intact && frame.seq > self.applied_seq)
             .map(|frame| (frame.seq, frame.location))
             .collect();
         for (seq, (header, location)) in unapplied_moved {
@@ -359,16 +359,16 @@ impl ShardReplay {
             frames.insert(seq, location);
         }
         RecoveredShard {
-            last: self.last,
+            last_header: self.last_header,
             last_location,
-            end: self.end,
-            applied: self.applied_record.max(self.applied),
+            end_seq: self.end_seq,
+            applied_seq: self.recorded_applied_seq.max(self.applied_seq),
             frames: frames.into_iter().collect(),
-            missing: self.missing.iter().collect(),
+            missing_seqs: self.missing_seqs.iter().collect(),
             unsure_from: self.unsure_from,
             promise_hidden: false,
-            moved: self.moved.into_iter().map(|(seq, (_, location))| (seq, location)).collect(),
-            doubt: self.doubt,
+            moved_frames: self.moved_frames.into_iter().map(|(seq, (_, location))| (seq, location)).collect(),
+            doubt_from: self.doubt_from,
         }
     }
 }

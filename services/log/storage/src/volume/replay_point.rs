@@ -19,13 +19,13 @@ use crate::index::{CursorKind, Index, IndexError};
 use crate::location::FrameLocation;
 use crate::record::Promise;
 
-const VERSION: u8 = 1;
+const REPLAY_POINT_VERSION: u8 = 1;
 /// Maximum number of unsaved replay points; more than the files filled between two index flushes. Beyond it they are
 /// thinned out.
-const MAX_PENDING: usize = 256;
+const MAX_PENDING_POINTS: usize = 256;
 /// Placeholder tail for a fully truncated log. An older release finds no frame at this location, so it falls back to
 /// reading the whole volume.
-pub(super) const EMPTY_LOG: (Seq, FrameLocation) = (Seq::ZERO, FrameLocation { file: 0, offset: 0, len: 0 });
+pub(super) const EMPTY_LOG_TAIL: (Seq, FrameLocation) = (Seq::ZERO, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
 
 /// A summary of all volume files before a given file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub struct ReplayPoint {
     /// The first file of the volume.
     pub(super) first_file: u64,
     /// The file at which recovery starts.
-    pub(super) file: u64,
+    pub(super) start_file: u64,
     /// Generation of `start_file`, which distinguishes reuses of a recycled file.
     pub(super) generation: u64,
     /// Number of the first write round in `start_file`.
     pub(super) first_round: u64,
     /// Seq and location of each shard's last frame before `start_file`, or [`EMPTY_LOG_TAIL`].
-    pub(super) tails: BTreeMap<ShardId, (Seq, FrameLocation)>,
+    pub(super) log_tails: BTreeMap<ShardId, (Seq, FrameLocation)>,
     /// Each shard's last leader-epoch promise before `start_file`.
     pub(super) promises: BTreeMap<ShardId, Promise>,
 }
@@ -54,21 +54,21 @@ impl ReplayPoint {
     }
 
     /// Returns whether all frames before this point are applied.
-    pub(super) fn is_covered(&self, applied: &dyn Fn(ShardId) -> Seq) -> bool {
-        self.tails.iter().all(|(shard, (seq, _))| *seq <= applied(*shard))
+    pub(super) fn is_fully_applied(&self, applied_seq_of: &dyn Fn(ShardId) -> Seq) -> bool {
+        self.log_tails.iter().all(|(shard, (seq, _))| *seq <= applied_seq_of(*shard))
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
-        for number in [self.first_file, self.file, self.generation, self.first_round] {
+        let mut out = vec![REPLAY_POINT_VERSION];
+        for number in [self.first_file, self.start_file, self.generation, self.first_round] {
             out.put_u64_le(number);
         }
-        out.put_u32_le(self.tails.len() as u32);
-        for (shard, (seq, location)) in &self.tails {
+        out.put_u32_le(self.log_tails.len() as u32);
+        for (shard, (seq, location)) in &self.log_tails {
             put_shard(&mut out, *shard);
             out.put_u64_le(seq.0);
-            out.put_u64_le(location.file);
-            out.put_u64_le(location.offset);
+            out.put_u64_le(location.file_number);
+            out.put_u64_le(location.byte_offset);
             out.put_u32_le(location.len);
         }
         out.put_u32_le(self.promises.len() as u32);
@@ -82,20 +82,20 @@ impl ReplayPoint {
 
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let bytes = &mut bytes;
-        if bytes.try_get_u8().ok()? != VERSION {
+        if bytes.try_get_u8().ok()? != REPLAY_POINT_VERSION {
             return None;
         }
         let mut numbers = [0; 4];
         for number in &mut numbers {
             *number = bytes.try_get_u64_le().ok()?;
         }
-        let [first_file, file, generation, first_round] = numbers;
-        let (mut tails, mut promises) = (BTreeMap::new(), BTreeMap::new());
+        let [first_file, file_number, generation, first_round] = numbers;
+        let (mut log_tails, mut promises) = (BTreeMap::new(), BTreeMap::new());
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let (shard, seq) = (get_shard(bytes)?, Seq(bytes.try_get_u64_le().ok()?));
-            let (file, offset) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
-            let location = FrameLocation { file, offset, len: bytes.try_get_u32_le().ok()? };
-            tails.insert(shard, (seq, location));
+            let (file_number, byte_offset) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+            let location = FrameLocation { file_number, byte_offset, len: bytes.try_get_u32_le().ok()? };
+            log_tails.insert(shard, (seq, location));
         }
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let shard = get_shard(bytes)?;
@@ -103,7 +103,7 @@ impl ReplayPoint {
             let boot = Boot(bytes.try_get_u64_le().ok()?);
             promises.insert(shard, Promise { shard, epoch, boot });
         }
-        bytes.is_empty().then_some(Self { first_file, file, generation, first_round, tails, promises })
+        bytes.is_empty().then_some(Self { first_file, start_file: file_number, generation, first_round, log_tails, promises })
     }
 }
 
@@ -126,17 +126,17 @@ pub struct PendingReplayPoints(Arc<Mutex<VecDeque<ReplayPoint>>>);
 
 impl PendingReplayPoints {
     pub(super) fn push(&self, replay_point: ReplayPoint) {
-        let mut pending = self.0.lock();
-        if pending.len() == MAX_PENDING {
+        let mut pending_points = self.0.lock();
+        if pending_points.len() == MAX_PENDING_POINTS {
             // Drop every second point instead of one end, because the oldest may never be fully applied and a lagging
             // index may never reach the newest.
-            let mut retain = false;
-            pending.retain(|_| {
-                retain = !retain;
-                retain
+            let mut should_keep = false;
+            pending_points.retain(|_| {
+                should_keep = !should_keep;
+                should_keep
             });
         }
-        pending.push_back(replay_point);
+        pending_points.push_back(replay_point);
     }
 
     /// Returns the number of files started since the last saved replay point.
@@ -159,16 +159,16 @@ impl PendingReplayPoints {
         }
         // These applied marks are already in the index, so they become durable no later than the replay point.
         let marks: BTreeMap<ShardId, Seq> =
-            index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-        let applied = |shard: ShardId| marks.get(&shard).copied().unwrap_or(Seq::ZERO);
-        let mut pending = self.0.lock();
+            index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+        let applied_seq_of = |shard: ShardId| marks.get(&shard).copied().unwrap_or(Seq::ZERO);
+        let mut pending_points = self.0.lock();
         // Search from the newest point, because an earlier one may refer to truncated frames that will never be
         // applied.
-        let last = pending.iter().rposition(|replay_point| replay_point.is_covered(&applied));
-        let last = last.and_then(|last| pending.drain(..=last).next_back());
+        let latest_applied = pending_points.iter().rposition(|replay_point| replay_point.is_covered(&applied_seq_of));
+        let latest_applied = latest_applied.and_then(|latest_applied| pending_points.drain(..=latest_applied).next_back());
         // Release the lock, so that the writer does not wait for the index when it starts a new file.
-        drop(pending);
-        match last {
+        drop(pending_points);
+        match latest_applied {
             Some(replay_point) => index.put_cursor(CursorKind::ReplayPoint, &[], &replay_point.encode()),
             None => Ok(()),
         }
@@ -190,10 +190,10 @@ mod tests {
         let promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(7), boot: Boot(9) };
         let replay_point = ReplayPoint {
             first_file: 1,
-            file: 5,
+            start_file: 5,
             generation: 6,
             first_round: 77,
-            tails: [(shard(0), (Seq(8), FrameLocation { file: 4, offset: 4096, len: 100 }))].into(),
+            log_tails: [(shard(0), (Seq(8), FrameLocation { file_number: 4, byte_offset: 4096, len: 100 }))].into(),
             promises: [(shard(0), promise(0)), (shard(1), promise(1))].into(),
         };
         let bytes = replay_point.encode();
@@ -202,6 +202,6 @@ mod tests {
             assert_eq!(ReplayPoint::decode(&bytes[..len]), None, "{len} bytes of it");
         }
         assert_eq!(ReplayPoint::decode(&[&bytes[..], &[0]].concat()), None, "more than it");
-        assert_eq!(ReplayPoint::decode(&[&[VERSION + 1], &bytes[1..]].concat()), None, "another version");
+        assert_eq!(ReplayPoint::decode(&[&[REPLAY_POINT_VERSION + 1], &bytes[1..]].concat()), None, "another version");
     }
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::aligned::BLOCK;
-use crate::disk::{Disk, is_full};
+use crate::aligned::BLOCK_BYTES;
+use crate::disk::{Disk, is_disk_full};
 
-const FILE_PREFIX: &str = "reserve-";
+const RESERVE_FILE_PREFIX: &str = "reserve-";
 /// Temporary file used to test an allocation, because free-space figures ignore quotas.
 const PROBE_FILE: &str = "reserve-probe";
 /// The reserve is split into this many parts. All but `FREE_PARTS` of them are files.
@@ -27,23 +27,23 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const AMPLE_SPACE_FACTOR: u64 = 8;
 /// Space needed before the volume opens: the boot counter, and the databases' startup writes.
-const STARTUP_BYTES: u64 = 32 << 20;
+const MIN_STARTUP_FREE_BYTES: u64 = 32 << 20;
 
 /// Disk space held back for writes that must succeed on a full disk.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
-    bytes: u64,
+    total_bytes: u64,
     piece_bytes: u64,
     /// Number of existing reserve files ("pieces"), which are numbered from zero.
     piece_count: AtomicU64,
     /// Held while creating or deleting reserve files, and while using the space that one freed.
     resize_lock: Mutex<()>,
     /// The file system does not support preallocation.
-    is_unsupported: AtomicBool,
+    preallocation_unsupported: AtomicBool,
     /// The disk rejected a write despite reporting enough free space.
     has_quota: AtomicBool,
     stopped: Mutex<bool>,
-    wake: Condvar,
+    stop_signal: Condvar,
 }
 
 /// The result of one check of the reserve.
@@ -57,8 +57,8 @@ enum ReserveAction {
 impl Reserve {
     /// Adopts existing reserve files and creates missing ones if there is space. If `max_piece_bytes` caps their size,
     /// the difference is left as free space.
-    pub fn open(disk: Arc<dyn Disk>, bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
-        let piece_bytes = (bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK as u64 * BLOCK as u64;
+    pub fn open(disk: Arc<dyn Disk>, total_bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
+        let piece_bytes = (total_bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
         let names = list_pieces(&*disk)?;
         let is_complete = |number: &u64| {
             let name = piece_name(*number);
@@ -72,14 +72,14 @@ impl Reserve {
         }
         let reserve = Self {
             disk,
-            bytes,
+            total_bytes,
             piece_bytes,
             piece_count: AtomicU64::new(piece_count),
             resize_lock: Mutex::default(),
-            is_unsupported: AtomicBool::new(false),
+            preallocation_unsupported: AtomicBool::new(false),
             has_quota: AtomicBool::new(false),
             stopped: Mutex::default(),
-            wake: Condvar::new(),
+            stop_signal: Condvar::new(),
         };
         reserve.restore()?;
         Ok(reserve)
@@ -89,15 +89,15 @@ impl Reserve {
     pub fn leaves_room_for(&self, bytes: u64) -> io::Result<bool> {
         self.restore()?;
         let piece_count = self.piece_count.load(Ordering::Acquire);
-        let is_complete = piece_count == self.target_pieces() || self.is_unsupported.load(Ordering::Relaxed);
+        let is_complete = piece_count == self.target_pieces() || self.preallocation_unsupported.load(Ordering::Relaxed);
         Ok(is_complete
-            && self.disk.available()? >= bytes.saturating_add(self.bytes - piece_count * self.piece_bytes))
+            && self.disk.available_bytes()? >= bytes.saturating_add(self.total_bytes - piece_count * self.piece_bytes))
     }
 
     /// Returns how many bytes must be freed before the volume can take `bytes` with a complete reserve.
-    pub fn shortfall(&self, bytes: u64) -> io::Result<u64> {
+    pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
         let allocated_bytes = self.piece_count.load(Ordering::Acquire) * self.piece_bytes;
-        Ok(bytes.saturating_add(self.bytes - allocated_bytes).saturating_sub(self.disk.available()?))
+        Ok(bytes.saturating_add(self.total_bytes - allocated_bytes).saturating_sub(self.disk.available_bytes()?))
     }
 
     /// Records that a quota applies: a write failed despite reported free space.
@@ -116,13 +116,13 @@ impl Reserve {
 
     /// Deletes enough reserve files to fit `bytes`, for a write that will free more. Fails without deleting any if
     /// `min_spare_bytes` would not remain.
-    pub fn lend<T>(&self, bytes: u64, spare: u64, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub fn lend<T>(&self, bytes: u64, min_spare_bytes: u64, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let _guard = self.resize_lock.lock();
-        let obtainable = self
+        let obtainable_bytes = self
             .disk
-            .available()?
+            .available_bytes()?
             .saturating_add(self.piece_count.load(Ordering::Relaxed) * self.piece_bytes);
-        if obtainable < bytes.saturating_add(spare) {
+        if obtainable_bytes < bytes.saturating_add(min_spare_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         while self.piece_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(bytes) {
@@ -141,14 +141,14 @@ impl Reserve {
             let poll_interval = self.poll_interval();
             let mut stopped = self.stopped.lock();
             if !*stopped {
-                self.wake.wait_for(&mut stopped, poll_interval);
+                self.stop_signal.wait_for(&mut stopped, poll_interval);
             }
             if *stopped {
                 return;
             }
             drop(stopped);
-            let Ok(available) = self.disk.available() else { continue };
-            match self.next_action(available, was_exhausted) {
+            let Ok(available_bytes) = self.disk.available_bytes() else { continue };
+            match self.next_action(available_bytes, was_exhausted) {
                 ReserveAction::Release => {
                     let _guard = self.resize_lock.lock();
                     self.release_piece();
@@ -157,31 +157,31 @@ impl Reserve {
                 ReserveAction::Allocate => _ = self.restore(),
                 ReserveAction::Wait => {}
             }
-            was_exhausted = self.is_exhausted(available);
+            was_exhausted = self.is_exhausted(available_bytes);
         }
     }
 
     /// Stops [`Reserve::maintain`].
     pub fn stop(&self) {
         *self.stopped.lock() = true;
-        self.wake.notify_all();
+        self.stop_signal.notify_all();
     }
 
     fn target_pieces(&self) -> u64 {
         if self.piece_bytes > 0 { RESERVE_PARTS - FREE_PARTS } else { 0 }
     }
 
-    fn is_exhausted(&self, available: u64) -> bool {
-        available < self.piece_bytes / EXHAUSTED_DIVISOR
+    fn is_exhausted(&self, available_bytes: u64) -> bool {
+        available_bytes < self.piece_bytes / EXHAUSTED_DIVISOR
     }
 
     /// Decides whether to delete or recreate a reserve file. One is deleted only if the disk is full at two consecutive
     /// checks, so that the process filling it does not take that space too.
-    fn next_action(&self, available: u64, was_exhausted: bool) -> ReserveAction {
+    fn next_action(&self, available_bytes: u64, was_exhausted: bool) -> ReserveAction {
         let piece_count = self.piece_count.load(Ordering::Acquire);
-        if piece_count > 0 && was_exhausted && self.is_exhausted(available) {
+        if piece_count > 0 && was_exhausted && self.is_exhausted(available_bytes) {
             ReserveAction::Release
-        } else if piece_count < self.target_pieces() && available >= (FREE_PARTS + 1) * self.piece_bytes {
+        } else if piece_count < self.target_pieces() && available_bytes >= (FREE_PARTS + 1) * self.piece_bytes {
             ReserveAction::Allocate
         } else {
             ReserveAction::Wait
@@ -190,7 +190,7 @@ impl Reserve {
 
     fn poll_interval(&self) -> Duration {
         let has_ample_space =
-            self.disk.available().is_ok_and(|available| available / AMPLE_SPACE_FACTOR >= self.bytes);
+            self.disk.available_bytes().is_ok_and(|available_bytes| available_bytes / AMPLE_SPACE_FACTOR >= self.total_bytes);
         if has_ample_space { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }
     }
 
@@ -198,16 +198,16 @@ impl Reserve {
     fn restore(&self) -> io::Result<()> {
         // Do nothing if another thread is using the space of a deleted reserve file.
         let Some(_guard) = self.resize_lock.try_lock() else { return Ok(()) };
-        while self.next_action(self.disk.available()?, false) == ReserveAction::Allocate
-            && !self.is_unsupported.load(Ordering::Relaxed)
+        while self.next_action(self.disk.available_bytes()?, false) == ReserveAction::Allocate
+            && !self.preallocation_unsupported.load(Ordering::Relaxed)
             && self.can_allocate((FREE_PARTS + 1) * self.piece_bytes)
         {
             let piece_count = self.piece_count.load(Ordering::Relaxed);
             match self.allocate(&piece_name(piece_count), self.piece_bytes) {
                 Ok(()) => self.piece_count.store(piece_count + 1, Ordering::Release),
-                Err(error) if is_full(&error) => break,
+                Err(error) if is_disk_full(&error) => break,
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                    self.is_unsupported.store(true, Ordering::Relaxed);
+                    self.preallocation_unsupported.store(true, Ordering::Relaxed);
                 }
                 Err(error) => return Err(error),
             }
@@ -217,7 +217,7 @@ impl Reserve {
 
     /// Returns whether `bytes` are available, testing with a real allocation if a quota applies.
     fn can_allocate(&self, bytes: u64) -> bool {
-        self.disk.available().is_ok_and(|available| available >= bytes)
+        self.disk.available_bytes().is_ok_and(|available_bytes| available_bytes >= bytes)
             && (!self.has_quota.load(Ordering::Relaxed)
                 || self.allocate(PROBE_FILE, bytes).and_then(|()| self.disk.remove(PROBE_FILE)).is_ok())
     }
@@ -229,13 +229,13 @@ impl Reserve {
     }
 
     fn release_piece(&self) {
-        let Some(last) = self.piece_count.load(Ordering::Relaxed).checked_sub(1) else { return };
-        match self.disk.remove(&piece_name(last)) {
+        let Some(last_piece) = self.piece_count.load(Ordering::Relaxed).checked_sub(1) else { return };
+        match self.disk.remove(&piece_name(last_piece)) {
             Ok(()) => {
-                self.piece_count.store(last, Ordering::Release);
+                self.piece_count.store(last_piece, Ordering::Release);
                 tracing::warn!(
                     given_up = self.piece_bytes,
-                    left = last * self.piece_bytes,
+                    left = last_piece * self.piece_bytes,
                     "the disk is full, so the node released part of its reserved space; free some space soon"
                 );
             }
@@ -249,22 +249,22 @@ impl Reserve {
 /// Deletes reserve files until the disk has enough free space for startup.
 pub(crate) fn free_space_for_startup(disk: &dyn Disk) -> io::Result<()> {
     let mut pieces = list_pieces(disk)?;
-    while disk.available()? < STARTUP_BYTES
-        && let Some(last) = pieces.pop()
+    while disk.available_bytes()? < MIN_STARTUP_FREE_BYTES
+        && let Some(last_piece) = pieces.pop()
     {
-        disk.remove(&last)?;
+        disk.remove(&last_piece)?;
     }
     Ok(())
 }
 
 fn piece_name(number: u64) -> String {
-    format!("{FILE_PREFIX}{number}")
+    format!("{RESERVE_FILE_PREFIX}{number}")
 }
 
 /// Returns the names of the reserve files, sorted.
 fn list_pieces(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list()?;
-    names.retain(|name| name.starts_with(FILE_PREFIX));
+    names.retain(|name| name.starts_with(RESERVE_FILE_PREFIX));
     names.sort();
     Ok(names)
 }
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
     use crate::disk::SimDisk;
 
-    const PIECE_BYTES: u64 = 4 * BLOCK as u64;
+    const PIECE_BYTES: u64 = 4 * BLOCK_BYTES as u64;
     const RESERVE_BYTES: u64 = RESERVE_PARTS * PIECE_BYTES;
 
     fn open(disk: &SimDisk) -> Reserve {
@@ -290,26 +290,26 @@ mod tests {
         assert!(reserve.leaves_room_for(RESERVE_BYTES).unwrap());
         assert!(!reserve.leaves_room_for(RESERVE_BYTES + 1).unwrap());
         assert_eq!(
-            [0, RESERVE_BYTES, RESERVE_BYTES + 1].map(|bytes| reserve.shortfall(bytes).unwrap()),
+            [0, RESERVE_BYTES, RESERVE_BYTES + 1].map(|bytes| reserve.shortfall_bytes(bytes).unwrap()),
             [0, 0, 1]
         );
         // Another process fills the disk.
-        let other = disk.create("other").unwrap();
-        let available = disk.available().unwrap();
-        other.write_at(&vec![1; available as usize], 0).unwrap();
-        assert!(is_full(&other.write_at(&[1], available).unwrap_err()));
+        let other_file = disk.create("other").unwrap();
+        let available_bytes = disk.available_bytes().unwrap();
+        other_file.write_at(&vec![1; available_bytes as usize], 0).unwrap();
+        assert!(is_disk_full(&other_file.write_at(&[1], available_bytes).unwrap_err()));
         assert!(!reserve.leaves_room_for(0).unwrap());
         for piece in 1..=RESERVE_PARTS - FREE_PARTS {
             reserve.with_free_space(|| {
-                assert_eq!(disk.available().unwrap(), PIECE_BYTES);
+                assert_eq!(disk.available_bytes().unwrap(), PIECE_BYTES);
                 // The deleted reserve file is not recreated while its space is in use.
                 assert!(!reserve.leaves_room_for(0).unwrap());
                 let table = disk.create(&format!("table-{piece}")).unwrap();
                 table.write_at(&vec![2; PIECE_BYTES as usize], 0).unwrap();
             });
         }
-        assert_eq!(disk.available().unwrap(), 0);
-        assert_eq!(reserve.shortfall(1).unwrap(), RESERVE_BYTES + 1);
+        assert_eq!(disk.available_bytes().unwrap(), 0);
+        assert_eq!(reserve.shortfall_bytes(1).unwrap(), RESERVE_BYTES + 1);
         reserve.with_free_space(|| {});
         disk.remove("other").unwrap();
         assert!(reserve.leaves_room_for(0).unwrap(), "made again");
@@ -340,12 +340,12 @@ mod tests {
     fn frees_space_for_startup_on_full_disk() {
         let disk = SimDisk::new(1);
         drop(open(&disk));
-        disk.set_capacity(disk.used_bytes() + STARTUP_BYTES);
+        disk.set_capacity(disk.used_bytes() + MIN_STARTUP_FREE_BYTES);
         free_space_for_startup(&disk).unwrap();
         assert_eq!(disk.used_bytes(), (RESERVE_PARTS - FREE_PARTS) * PIECE_BYTES, "there is room");
-        disk.set_capacity(disk.used_bytes() + STARTUP_BYTES - 2 * PIECE_BYTES);
+        disk.set_capacity(disk.used_bytes() + MIN_STARTUP_FREE_BYTES - 2 * PIECE_BYTES);
         free_space_for_startup(&disk).unwrap();
-        assert_eq!(disk.available().unwrap(), STARTUP_BYTES);
+        assert_eq!(disk.available_bytes().unwrap(), MIN_STARTUP_FREE_BYTES);
         assert_eq!(
             open(&disk).piece_count.load(Ordering::Relaxed),
             RESERVE_PARTS - FREE_PARTS,
@@ -365,7 +365,7 @@ mod tests {
             RESERVE_PARTS - FREE_PARTS,
             "nobody knows yet"
         );
-        assert!(is_full(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
+        assert!(is_disk_full(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
         reserve.mark_quota();
         reserve.with_free_space(|| {});
         assert_eq!(reserve.piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS - 1);

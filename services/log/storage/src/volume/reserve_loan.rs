@@ -9,7 +9,7 @@ use std::io;
 use meridian_types::{Seq, ShardId};
 
 use super::reserve::Reserve;
-use super::{MAX_RECORDS_PER_ROUND, StageResult, Tail, Volume, padded_round_len};
+use super::{MAX_RECORDS_PER_ROUND, StageResult, LogTail, Volume, padded_round_len};
 use crate::location::FrameLocation;
 use crate::record::{Entry, Promise, RECORD_BYTES};
 use crate::round::RoundBuilder;
@@ -43,8 +43,8 @@ impl ReserveLoan {
 /// A staged write that is set aside while it waits for disk space.
 pub(super) struct SuspendedRound {
     round: RoundBuilder,
-    staged: Vec<Option<(u64, u32)>>,
-    tails: HashMap<ShardId, Tail>,
+    frame_ranges: Vec<Option<(u64, u32)>>,
+    tails: HashMap<ShardId, LogTail>,
     promises: Vec<Promise>,
     doubts: Vec<(ShardId, Option<Seq>)>,
 }
@@ -55,15 +55,15 @@ impl Volume {
     ///
     /// # Errors
     /// See [`WriteError`]. After [`WriteError::NoSpace`] some entries may have been written.
-    pub(crate) fn write_priority(
+    pub(crate) fn write_priority_entries(
         &mut self,
         entries: &[Entry],
         may_borrow: bool,
     ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
-        let suspended = self.suspend_round();
-        let written = self.write_in_rounds(entries, may_borrow);
-        self.resume_round(suspended);
-        written
+        let suspended_round = self.suspend_round();
+        let write_result = self.write_in_rounds(entries, may_borrow);
+        self.resume_round(suspended_round);
+        write_result
     }
 
     fn write_in_rounds(
@@ -71,11 +71,11 @@ impl Volume {
         entries: &[Entry],
         may_borrow: bool,
     ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
-        let (mut locations, limit) = (Vec::with_capacity(entries.len()), self.config.max_round_bytes);
+        let (mut locations, limit_bytes) = (Vec::with_capacity(entries.len()), self.config.max_round_bytes);
         for entry in entries {
-            if self.stage(entry, limit)? == StageResult::Full {
+            if self.stage(entry, limit_bytes)? == StageResult::Full {
                 self.commit_priority(&mut locations, may_borrow)?;
-                self.stage(entry, limit)?;
+                self.stage(entry, limit_bytes)?;
             }
         }
         self.commit_priority(&mut locations, may_borrow)?;
@@ -89,21 +89,21 @@ impl Volume {
     ) -> Result<(), WriteError> {
         // Leave room in a borrowed file for the metadata records that must be rewritten before compacted files are
         // released.
-        let records = self.promises.len() + self.doubts.len() + 2 * self.tails.len();
-        let release_bytes = padded_round_len((records * RECORD_BYTES) as u64)
+        let record_count = self.promises.len() + self.doubt_start_seqs.len() + 2 * self.log_tails.len();
+        let release_bytes = padded_round_len((record_count * RECORD_BYTES) as u64)
             + self.config.file_bytes / STARTUP_SPACE_DIVISOR;
         let is_used_up =
-            self.is_borrowed()? && !self.has_room_in_file(self.round.padded_len() + release_bytes);
-        let committed = if is_used_up { Err(WriteError::NoSpace) } else { self.commit(locations) };
-        match committed {
-            Err(WriteError::NoSpace) if may_borrow && self.loan != ReserveLoan::ThisProcess => {
+            self.is_borrowed()? && !self.has_room_in_file(self.staged_round.padded_len() + release_bytes);
+        let commit_result = if is_used_up { Err(WriteError::NoSpace) } else { self.commit_round(locations) };
+        match commit_result {
+            Err(WriteError::NoSpace) if may_borrow && self.reserve_loan != ReserveLoan::ThisProcess => {
                 let next_file_bytes = self.config.file_bytes;
-                let result = self.pool.lend(next_file_bytes).and_then(|spare_name| self.roll_to(spare_name));
+                let result = self.pool.borrow_from_reserve(next_file_bytes).and_then(|spare_name| self.roll_to(spare_name));
                 self.poison_if_fatal(result)?;
-                self.loan = ReserveLoan::ThisProcess;
-                self.commit(locations)
+                self.reserve_loan = ReserveLoan::ThisProcess;
+                self.commit_round(locations)
             }
-            committed => committed,
+            commit_result => commit_result,
         }
     }
 
@@ -114,29 +114,29 @@ impl Volume {
 
     /// Returns whether the current file is still borrowed. The loan ends once the disk has space again.
     fn is_borrowed(&mut self) -> Result<bool, WriteError> {
-        if self.loan != ReserveLoan::NotBorrowed
+        if self.reserve_loan != ReserveLoan::NotBorrowed
             && self.pool.reserve().leaves_room_for(0).map_err(WriteError::Fatal)?
         {
-            self.loan = ReserveLoan::NotBorrowed;
+            self.reserve_loan = ReserveLoan::NotBorrowed;
         }
-        Ok(self.loan != ReserveLoan::NotBorrowed)
+        Ok(self.reserve_loan != ReserveLoan::NotBorrowed)
     }
 
     pub(super) fn suspend_round(&mut self) -> SuspendedRound {
         let capacity = self.config.max_round_bytes.min(MAX_RECORDS_PER_ROUND * RECORD_BYTES);
         SuspendedRound {
-            round: std::mem::replace(&mut self.round, RoundBuilder::new(capacity)),
-            staged: std::mem::take(&mut self.staged),
+            round: std::mem::replace(&mut self.staged_round, RoundBuilder::new(capacity)),
+            frame_ranges: std::mem::take(&mut self.staged_frame_ranges),
             tails: std::mem::take(&mut self.staged_tails),
             promises: std::mem::take(&mut self.staged_promises),
             doubts: std::mem::take(&mut self.staged_doubts),
         }
     }
 
-    pub(super) fn resume_round(&mut self, suspended: SuspendedRound) {
-        self.discard();
-        let SuspendedRound { round, staged, tails, promises, doubts } = suspended;
-        (self.round, self.staged) = (round, staged);
+    pub(super) fn resume_round(&mut self, suspended_round: SuspendedRound) {
+        self.discard_round();
+        let SuspendedRound { round, frame_ranges, tails, promises, doubts } = suspended_round;
+        (self.staged_round, self.staged_frame_ranges) = (round, frame_ranges);
         (self.staged_tails, self.staged_promises, self.staged_doubts) = (tails, promises, doubts);
     }
 }

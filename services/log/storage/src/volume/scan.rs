@@ -5,7 +5,7 @@
 use meridian_types::ShardId;
 
 use super::file_header::{FileHeader, FileHeaderError};
-use crate::aligned::BLOCK;
+use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::identity::Secret;
 use crate::location::FrameLocation;
@@ -49,18 +49,18 @@ impl ScannedFile {
     /// Parses the contents of file `number`.
     pub fn parse(bytes: &[u8], secret: &Secret, number: u64) -> Self {
         let header = FileHeader::find(bytes, secret, number);
-        let (generation, mut offset) = header
+        let (generation, mut byte_offset) = header
             .as_ref()
-            .map_or((number, BLOCK), |header| (header.generation, header.data_offset() as usize));
+            .map_or((number, BLOCK_BYTES), |header| (header.generation, header.data_start_byte() as usize));
         let mut rounds = Vec::new();
-        while offset < bytes.len() {
+        while byte_offset < bytes.len() {
             // Rounds of another generation are leftovers from before the file was recycled.
-            let Ok(round) = RoundHeader::decode(&bytes[offset..], secret, generation, offset as u64) else {
-                offset += BLOCK;
+            let Ok(round) = RoundHeader::decode(&bytes[byte_offset..], secret, generation, byte_offset as u64) else {
+                byte_offset += BLOCK_BYTES;
                 continue;
             };
-            rounds.push(ScannedRound::parse(bytes, offset, round, secret, number));
-            offset += round.padded_len() as usize;
+            rounds.push(ScannedRound::parse(bytes, byte_offset, round, secret, number));
+            byte_offset += round.padded_len() as usize;
         }
         Self { header, rounds }
     }
@@ -83,48 +83,48 @@ impl ScannedEntry {
 
 impl ScannedRound {
     /// Returns the byte offset at which the next write round starts.
-    pub fn end(&self) -> u64 {
-        self.header.offset + self.header.padded_len()
+    pub fn end_byte(&self) -> u64 {
+        self.header.byte_offset + self.header.padded_len()
     }
 
     /// Returns the number of entries that cannot be parsed because their header, or an earlier one, is damaged.
     pub fn unreadable_entries(&self) -> u64 {
-        u64::from(self.header.entries).saturating_sub(self.entries.len() as u64)
+        u64::from(self.header.entry_count).saturating_sub(self.entries.len() as u64)
     }
 
-    fn parse(bytes: &[u8], offset: usize, header: RoundHeader, secret: &Secret, file: u64) -> Self {
-        let from = offset + ROUND_HEADER_BYTES;
-        let to = from.saturating_add(header.body_len as usize).min(bytes.len());
-        let body = &bytes[from..to];
+    fn parse(bytes: &[u8], byte_offset: usize, header: RoundHeader, secret: &Secret, file: u64) -> Self {
+        let body_start = byte_offset + ROUND_HEADER_BYTES;
+        let body_end = body_start.saturating_add(header.body_len as usize).min(bytes.len());
+        let body = &bytes[body_start..body_end];
         let seed = CrcSeed::new(secret, header.generation);
         let is_intact = body.len() == header.body_len as usize && seed.crc(body) == header.body_crc;
-        Self { header, is_intact, entries: parse_entries(body, from as u64, file, is_intact) }
+        Self { header, is_intact, entries: parse_entries(body, body_start as u64, file, is_intact) }
     }
 }
 
 /// Parses entries by following their headers, until one is unreadable.
-fn parse_entries(body: &[u8], body_offset: u64, file: u64, round_is_intact: bool) -> Vec<ScannedEntry> {
-    let (mut entries, mut offset, mut is_moved) = (Vec::new(), 0, false);
-    while let Some(kind) = body.get(offset) {
-        let rest = &body[offset..];
+fn parse_entries(body: &[u8], body_offset: u64, file_number: u64, round_is_intact: bool) -> Vec<ScannedEntry> {
+    let (mut entries, mut byte_offset, mut is_moved) = (Vec::new(), 0, false);
+    while let Some(kind) = body.get(byte_offset) {
+        let remaining_bytes = &body[byte_offset..];
         if *kind < RECORD_KIND_MIN {
-            let Some(header) = FrameHeader::decode(rest).ok().filter(|frame| frame.frame_len() <= rest.len())
+            let Some(header) = FrameHeader::decode(remaining_bytes).ok().filter(|frame| frame.frame_len() <= remaining_bytes.len())
             else {
                 break;
             };
             let len = header.frame_len();
             let is_intact =
-                round_is_intact || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
-            let location = FrameLocation { file, offset: body_offset + offset as u64, len: len as u32 };
+                round_is_intact || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+            let location = FrameLocation { file_number, byte_offset: body_offset + byte_offset as u64, len: len as u32 };
             entries.push(ScannedEntry::Frame { header, location, is_moved, is_intact });
-            (is_moved, offset) = (false, offset + len);
+            (is_moved, byte_offset) = (false, byte_offset + len);
         } else {
-            let Ok(record) = Record::decode(rest) else { break };
+            let Ok(record) = Record::decode(remaining_bytes) else { break };
             is_moved = matches!(record, Record::Moved { .. });
             if !is_moved {
                 entries.push(ScannedEntry::Record(record));
             }
-            offset += RECORD_BYTES;
+            byte_offset += RECORD_BYTES;
         }
     }
     entries

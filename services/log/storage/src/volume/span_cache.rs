@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::file_cache::VolumeFile;
-use crate::aligned::{AlignedBuf, BLOCK};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 
 pub(super) const MAX_SPAN_BYTES: u64 = 2 * 1024 * 1024;
 const MIN_SPANS_PER_FILE: u64 = 16;
@@ -23,16 +23,16 @@ const MAX_CACHED_SPANS: usize = 6;
 pub(super) struct SpanCache {
     /// Size of a span. Spans start at multiples of this size.
     pub span_bytes: u64,
-    cached: Mutex<VecDeque<CachedSpan>>,
-    buffers: Arc<Mutex<Vec<AlignedBuf>>>,
+    cached_spans: Mutex<VecDeque<CachedSpan>>,
+    buffer_pool: Arc<Mutex<Vec<AlignedBuf>>>,
     /// File number and span number of the span to prefetch, which follows the most recently used one.
     prefetch_target: Mutex<Option<(u64, u64)>>,
-    is_used: AtomicBool,
+    recently_used: AtomicBool,
 }
 
 struct CachedSpan {
-    file: u64,
-    number: u64,
+    file_number: u64,
+    span_number: u64,
     /// Filled by the first reader while others wait. `None` if the read failed.
     bytes: Arc<OnceLock<Option<Bytes>>>,
 }
@@ -40,25 +40,25 @@ struct CachedSpan {
 impl SpanCache {
     /// Creates a cache for volume files of size `file_bytes`.
     pub fn new(file_bytes: u64) -> Self {
-        let block = BLOCK as u64;
+        let block = BLOCK_BYTES as u64;
         let span_bytes = (file_bytes / MIN_SPANS_PER_FILE / block * block).clamp(block, MAX_SPAN_BYTES);
-        let (cached, buffers, prefetch_target) = Default::default();
-        Self { span_bytes, cached, buffers, prefetch_target, is_used: AtomicBool::new(false) }
+        let (cached_spans, buffer_pool, prefetch_target) = Default::default();
+        Self { span_bytes, cached_spans, buffer_pool, prefetch_target, recently_used: AtomicBool::new(false) }
     }
 
     /// Returns a span, or `None` if it is not fully synced or cannot be read.
-    pub fn get(&self, file: u64, number: u64, volume_file: &VolumeFile) -> Option<Bytes> {
-        let from = number.checked_mul(self.span_bytes)?;
-        if from.checked_add(self.span_bytes)? > volume_file.synced_len() {
+    pub fn get(&self, file_number: u64, span_number: u64, volume_file: &VolumeFile) -> Option<Bytes> {
+        let start_byte = span_number.checked_mul(self.span_bytes)?;
+        if start_byte.checked_add(self.span_bytes)? > volume_file.synced_len() {
             return None;
         }
-        self.is_used.store(true, Ordering::Relaxed);
+        self.recently_used.store(true, Ordering::Relaxed);
         let bytes = {
-            let mut cached = self.cached.lock();
-            let position = cached.iter().position(|span| (span.file, span.number) == (file, number));
+            let mut cached = self.cached_spans.lock();
+            let position = cached.iter().position(|span| (span.file_number, span.span_number) == (file_number, span_number));
             let span = position.and_then(|index| cached.remove(index)).unwrap_or_else(|| CachedSpan {
-                file,
-                number,
+                file_number,
+                span_number,
                 bytes: Arc::default(),
             });
             let bytes = Arc::clone(&span.bytes);
@@ -68,11 +68,11 @@ impl SpanCache {
             }
             bytes
         };
-        let read = bytes.get_or_init(|| self.read(volume_file, from)).clone();
-        if read.is_none() {
-            self.cached.lock().retain(|span| !Arc::ptr_eq(&span.bytes, &bytes));
+        let span_data = bytes.get_or_init(|| self.read(volume_file, start_byte)).clone();
+        if span_data.is_none() {
+            self.cached_spans.lock().retain(|span| !Arc::ptr_eq(&span.bytes, &bytes));
         }
-        read
+        span_data
     }
 
     /// Records that span `number` of `file` was read, so that the next span is prefetched.
@@ -98,21 +98,21 @@ impl SpanCache {
 
     /// Frees all memory if nothing was read since the last call.
     pub fn evict_if_idle(&self) {
-        if !self.is_used.swap(false, Ordering::Relaxed) {
-            self.cached.lock().clear();
-            self.buffers.lock().clear();
+        if !self.recently_used.swap(false, Ordering::Relaxed) {
+            self.cached_spans.lock().clear();
+            self.buffer_pool.lock().clear();
         }
     }
 
     pub fn cached_count(&self) -> usize {
-        self.cached.lock().len()
+        self.cached_spans.lock().len()
     }
 
-    fn read(&self, volume_file: &VolumeFile, from: u64) -> Option<Bytes> {
-        let buffer = self.buffers.lock().pop();
+    fn read(&self, volume_file: &VolumeFile, start_byte: u64) -> Option<Bytes> {
+        let buffer = self.buffer_pool.lock().pop();
         let mut buffer = buffer.unwrap_or_else(|| AlignedBuf::zeroed(self.span_bytes as usize));
-        volume_file.read_at_uncached(buffer.bytes_mut(), from).ok()?;
-        Some(Bytes::from_owner(PooledBuffer { buffer: Some(buffer), pool: Arc::clone(&self.buffers) }))
+        volume_file.read_at_uncached(buffer.bytes_mut(), start_byte).ok()?;
+        Some(Bytes::from_owner(PooledBuffer { buffer: Some(buffer), pool: Arc::clone(&self.buffer_pool) }))
     }
 }
 

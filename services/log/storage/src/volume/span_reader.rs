@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use meridian_types::{Seq, ShardId};
 
 use super::error::ReadError;
-use super::reader::{VolumeReader, check_identity};
+use super::reader::{VolumeReader, check_shard_and_seq};
 use crate::frame::{FRAME_HEADER_BYTES, Frame};
 use crate::location::FrameLocation;
 
@@ -32,7 +32,7 @@ impl SpanReader {
     /// Same as [`VolumeReader::read_expecting`].
     pub fn read(&mut self, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<Frame, ReadError> {
         let frame = self.frame_bytes(location).and_then(|bytes| Frame::parse(bytes).ok());
-        match frame.filter(|frame| check_identity(frame.header, location, shard, seq).is_ok()) {
+        match frame.filter(|frame| check_shard_and_seq(frame.header, location, shard, seq).is_ok()) {
             Some(frame) => Ok(frame),
             None => self.reader.read_expecting(location, shard, seq),
         }
@@ -44,22 +44,22 @@ impl SpanReader {
         if len < FRAME_HEADER_BYTES {
             return None;
         }
-        let end = location.offset.checked_add(u64::from(location.len))?;
-        let (first, last) = (location.offset / span_bytes, (end - 1) / span_bytes);
-        if last > first + 1 {
+        let end_byte = location.byte_offset.checked_add(u64::from(location.len))?;
+        let (first_span, last_span) = (location.byte_offset / span_bytes, (end_byte - 1) / span_bytes);
+        if last_span > first_span + 1 {
             return None;
         }
-        let head = self.span(location.file, first)?;
-        self.reader.spans().record_use(location.file, last);
-        let from = (location.offset % span_bytes) as usize;
-        if first == last {
-            return Some(head.slice(from..from + len));
+        let first_span_bytes = self.span(location.file_number, first_span)?;
+        self.reader.span_cache().record_use(location.file_number, last_span);
+        let start_in_span = (location.byte_offset % span_bytes) as usize;
+        if first_span == last_span {
+            return Some(first_span_bytes.slice(start_in_span..start_in_span + len));
         }
-        let rest = self.span(location.file, last)?;
-        let mut joined = BytesMut::with_capacity(len);
-        joined.extend_from_slice(&head[from..]);
-        joined.extend_from_slice(&rest[..len - joined.len()]);
-        Some(joined.freeze())
+        let last_span_bytes = self.span(location.file_number, last_span)?;
+        let mut frame_buf = BytesMut::with_capacity(len);
+        frame_buf.extend_from_slice(&first_span_bytes[start_in_span..]);
+        frame_buf.extend_from_slice(&last_span_bytes[..len - frame_buf.len()]);
+        Some(frame_buf.freeze())
     }
 
     fn span(&mut self, file: u64, number: u64) -> Option<Bytes> {
@@ -69,7 +69,7 @@ impl SpanReader {
             return bytes.clone();
         }
         let volume_file = self.reader.file(file);
-        let bytes = volume_file.and_then(|volume_file| self.reader.spans().get(file, number, &volume_file));
+        let bytes = volume_file.and_then(|volume_file| self.reader.span_cache().get(file, number, &volume_file));
         self.spans.push((file, number, bytes.clone()));
         bytes
     }

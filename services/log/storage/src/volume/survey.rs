@@ -16,12 +16,12 @@ use crate::identity::{DiskIdentity, Secret, VOLUME_MARKER_FILE};
 pub(super) struct DirListing {
     pub identity: DiskIdentity,
     /// Whether the marker shows that the directory has had volume files.
-    pub has_marker: bool,
+    pub has_volume_marker: bool,
     /// Numbers of the unreleased files, in ascending order.
-    pub numbers: Vec<u64>,
+    pub file_numbers: Vec<u64>,
     /// Released files that still exist.
     pub awaiting_removal: Vec<u64>,
-    pub released: ReleasedFiles,
+    pub released_files: ReleasedFiles,
 }
 
 impl DirListing {
@@ -33,15 +33,15 @@ impl DirListing {
             name: "the data directory".into(),
             source,
         })?;
-        let has_marker = names.iter().any(|name| name == VOLUME_MARKER_FILE);
-        let mut numbers: Vec<u64> = names.iter().filter_map(|name| file_number(name)).collect();
-        numbers.sort_unstable();
-        if has_marker && numbers.is_empty() {
+        let has_volume_marker = names.iter().any(|name| name == VOLUME_MARKER_FILE);
+        let mut file_numbers: Vec<u64> = names.iter().filter_map(|name| file_number(name)).collect();
+        file_numbers.sort_unstable();
+        if has_volume_marker && file_numbers.is_empty() {
             return Err(VolumeError::FilesMissing);
         }
-        let released = read_released_files(disk, &identity.secret, &numbers);
-        let (awaiting_removal, numbers) = numbers.into_iter().partition(|number| released.has_file(*number));
-        Ok(Self { identity, has_marker, numbers, awaiting_removal, released })
+        let released_files = read_released_files(disk, &identity.secret, &file_numbers);
+        let (awaiting_removal, file_numbers) = file_numbers.into_iter().partition(|number| released_files.has_file(*number));
+        Ok(Self { identity, has_volume_marker, file_numbers, awaiting_removal, released_files })
     }
 }
 
@@ -53,13 +53,13 @@ impl DirListing {
 pub fn survey(
     disk: &Arc<ReadOnlyDisk>,
     replay_point: Option<&ReplayPoint>,
-    applied_from: &dyn Fn(ShardId) -> Seq,
+    applied_seq_of: &dyn Fn(ShardId) -> Seq,
     on_file: &dyn Fn(u64, &[u8]),
 ) -> Result<Recovered, VolumeError> {
     let disk: Arc<dyn Disk> = disk.clone();
-    let DirListing { identity, numbers, released, .. } = DirListing::read(&*disk)?;
+    let DirListing { identity, file_numbers, released_files, .. } = DirListing::read(&*disk)?;
     let secret = &identity.secret;
-    let outcome = Recovery::run(&disk, secret, &numbers, &released, replay_point, applied_from, on_file)?;
+    let outcome = Recovery::run(&disk, secret, &file_numbers, &released_files, replay_point, applied_seq_of, on_file)?;
     Ok(outcome.recovered)
 }
 
@@ -67,5 +67,5 @@ pub fn survey(
 pub(crate) fn read_released_files(disk: &dyn Disk, secret: &Secret, numbers: &[u64]) -> ReleasedFiles {
     let read_header =
         |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
-    numbers.iter().rev().find_map(read_header).map(|header| header.released).unwrap_or_default()
+    numbers.iter().rev().find_map(read_header).map(|header| header.released_files).unwrap_or_default()
 }

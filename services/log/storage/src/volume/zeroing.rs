@@ -15,9 +15,9 @@ const MAX_COST_RATIO: f64 = 0.9;
 /// Measured write costs, in seconds per byte.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ZeroingBenefit {
-    zeroed_write: AverageCost,
-    preallocated_write: AverageCost,
-    zeroing: AverageCost,
+    zeroed_write_cost: AverageCost,
+    preallocated_write_cost: AverageCost,
+    zeroing_cost: AverageCost,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,18 +35,18 @@ impl AverageCost {
 impl ZeroingBenefit {
     /// Records the time for a large write and its fsync, over zeros or into preallocated space.
     pub fn record_round(&mut self, is_over_zeros: bool, bytes: u64, elapsed: Duration) {
-        if is_over_zeros { &mut self.zeroed_write } else { &mut self.preallocated_write }.add(bytes, elapsed);
+        if is_over_zeros { &mut self.zeroed_write_cost } else { &mut self.preallocated_write_cost }.add(bytes, elapsed);
     }
 
     /// Records the time to write and sync zeros.
     pub fn record_zeroing(&mut self, bytes: u64, elapsed: Duration) {
-        self.zeroing.add(bytes, elapsed);
+        self.zeroing_cost.add(bytes, elapsed);
     }
 
     /// Returns whether zeroing first makes writes cheaper overall.
     pub fn is_worthwhile(&self) -> bool {
-        match (self.zeroed_write.0, self.preallocated_write.0, self.zeroing.0) {
-            (Some(zeroed), Some(preallocated), Some(zeros)) => zeroed + zeros < preallocated * MAX_COST_RATIO,
+        match (self.zeroed_write_cost.0, self.preallocated_write_cost.0, self.zeroing_cost.0) {
+            (Some(zeroed_cost), Some(preallocated_cost), Some(zeroing_cost)) => zeroed_cost + zeroing_cost < preallocated_cost * MAX_COST_RATIO,
             _ => false,
         }
     }
@@ -57,15 +57,15 @@ mod tests {
     use super::*;
 
     /// Measures a simulated disk with the given write rates in MB/s.
-    fn simulate(zeroed_write: f64, preallocated_write: f64, zeros: f64) -> ZeroingBenefit {
+    fn simulate(zeroed_write: f64, preallocated_write: f64, zeroing_mb_per_sec: f64) -> ZeroingBenefit {
         let time_per_mb = |rate: f64| Duration::from_secs_f64(1.0 / rate);
         let mut benefit = ZeroingBenefit::default();
         for round in 0..200 {
-            let stall = if round % 40 == 9 { 50 } else { 1 };
+            let stall_factor = if round % 40 == 9 { 50 } else { 1 };
             assert!(round > 0 || !benefit.is_worthwhile());
-            benefit.record_round(true, 1_000_000, time_per_mb(zeroed_write) * stall);
+            benefit.record_round(true, 1_000_000, time_per_mb(zeroed_write) * stall_factor);
             benefit.record_round(false, 1_000_000, time_per_mb(preallocated_write));
-            benefit.record_zeroing(1_000_000, time_per_mb(zeros));
+            benefit.record_zeroing(1_000_000, time_per_mb(zeroing_mb_per_sec));
         }
         benefit
     }

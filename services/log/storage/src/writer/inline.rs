@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// Maximum size of a write that the submitting thread may perform itself.
 pub(super) const MAX_INLINE_BYTES: u64 = 64 * 1024;
 /// An inline write slower than this delays the submitting thread's other work too much.
-const SLOW_ROUND_THRESHOLD: Duration = Duration::from_micros(500);
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 /// Pause in inline writing after a slow write; doubles with each further one.
 const BASE_BACKOFF: Duration = Duration::from_millis(125);
 const MAX_BACKOFF_EXPONENT: u32 = 6;
@@ -28,7 +28,7 @@ pub(super) struct InlineWriter {
 
 impl InlineWriter {
     /// Enables inline writing with the given callback.
-    pub fn set(&mut self, notify: InlineNotifier) {
+    pub fn enable(&mut self, notify: InlineNotifier) {
         self.notify = Some(notify);
     }
 
@@ -52,7 +52,7 @@ impl InlineWriter {
 
     /// Updates the backoff after an inline round that ended at `now`.
     pub fn record_round(&mut self, elapsed: Duration, now: Instant) {
-        if elapsed <= SLOW_ROUND_THRESHOLD {
+        if elapsed <= SLOW_WRITE_THRESHOLD {
             self.backoff_exponent = self.backoff_exponent.saturating_sub(1);
             return;
         }
@@ -67,26 +67,26 @@ mod tests {
 
     #[test]
     fn slow_rounds_back_off_exponentially() {
-        let mut inline = InlineWriter::default();
-        assert!(inline.notifier_for(1).is_none(), "there is none");
-        inline.set(Arc::new(|| {}));
-        assert!(inline.notifier_for(MAX_INLINE_BYTES).is_some());
-        assert!(inline.notifier_for(MAX_INLINE_BYTES + 1).is_none());
+        let mut inline_writer = InlineWriter::default();
+        assert!(inline_writer.notifier_for(1).is_none(), "there is none");
+        inline_writer.enable(Arc::new(|| {}));
+        assert!(inline_writer.notifier_for(MAX_INLINE_BYTES).is_some());
+        assert!(inline_writer.notifier_for(MAX_INLINE_BYTES + 1).is_none());
         let now = Instant::now();
-        let mut paused = Vec::new();
+        let mut pause_durations = Vec::new();
         for _ in 0..9 {
-            inline.record_round(2 * SLOW_ROUND_THRESHOLD, now);
-            paused.push(inline.paused_until.unwrap() - now);
+            inline_writer.record_round(2 * SLOW_WRITE_THRESHOLD, now);
+            pause_durations.push(inline_writer.paused_until.unwrap() - now);
         }
-        assert_eq!(paused[..3], [BASE_BACKOFF, 2 * BASE_BACKOFF, 4 * BASE_BACKOFF]);
-        assert_eq!(paused[8], 64 * BASE_BACKOFF, "and not for ever");
-        assert!(inline.notifier_for(1).is_none());
-        inline.paused_until = Some(now.checked_sub(SLOW_ROUND_THRESHOLD).unwrap());
-        assert!(inline.notifier_for(1).is_some());
+        assert_eq!(pause_durations[..3], [BASE_BACKOFF, 2 * BASE_BACKOFF, 4 * BASE_BACKOFF]);
+        assert_eq!(pause_durations[8], 64 * BASE_BACKOFF, "and not for ever");
+        assert!(inline_writer.notifier_for(1).is_none());
+        inline_writer.paused_until = Some(now.checked_sub(SLOW_WRITE_THRESHOLD).unwrap());
+        assert!(inline_writer.notifier_for(1).is_some());
         for _ in 0..MAX_BACKOFF_EXPONENT {
-            inline.record_round(SLOW_ROUND_THRESHOLD, now);
+            inline_writer.record_round(SLOW_WRITE_THRESHOLD, now);
         }
-        inline.record_round(2 * SLOW_ROUND_THRESHOLD, now);
-        assert_eq!(inline.paused_until.unwrap() - now, BASE_BACKOFF, "a quick disk is forgiven");
+        inline_writer.record_round(2 * SLOW_WRITE_THRESHOLD, now);
+        assert_eq!(inline_writer.paused_until.unwrap() - now, BASE_BACKOFF, "a quick disk is forgiven");
     }
 }

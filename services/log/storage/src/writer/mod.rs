@@ -97,10 +97,10 @@ struct Shared {
     round_writer: Mutex<Option<RoundWriter>>,
     queue: Mutex<Queue>,
     /// Wakes the writer thread.
-    wake: Condvar,
+    writer_wakeup: Condvar,
     queued_bytes: AtomicU64,
     synced_rounds: AtomicU64,
-    blocked: AtomicBool,
+    is_out_of_space: AtomicBool,
     pool: Arc<FilePool>,
     replay_points: PendingReplayPoints,
 }
@@ -109,12 +109,12 @@ struct Shared {
 struct Queue {
     submissions: VecDeque<Submission>,
     /// Total encoded size of `submissions`.
-    bytes: u64,
-    inline: InlineWriter,
+    total_bytes: u64,
+    inline_writer: InlineWriter,
     /// Time of the last write, from which the idle delay is measured.
-    last_round: Option<Instant>,
+    last_write_at: Option<Instant>,
     /// The writer thread is waiting without a timeout.
-    parked: bool,
+    is_parked: bool,
     /// Shutdown was requested: write the queue, then stop.
     stopping: bool,
     /// The writer has stopped and accepts no submissions.
@@ -123,7 +123,7 @@ struct Queue {
 
 impl Queue {
     fn take(&mut self) -> VecDeque<Submission> {
-        self.bytes = 0;
+        self.total_bytes = 0;
         std::mem::take(&mut self.submissions)
     }
 }
@@ -144,10 +144,10 @@ impl VolumeWriter {
             replay_points: volume.replay_points(),
             round_writer: Mutex::new(Some(RoundWriter::new(volume))),
             queue: Mutex::default(),
-            wake: Condvar::new(),
+            writer_wakeup: Condvar::new(),
             queued_bytes: AtomicU64::new(0),
             synced_rounds: AtomicU64::new(0),
-            blocked: AtomicBool::new(false),
+            is_out_of_space: AtomicBool::new(false),
         });
         let handle = WriterHandle { shared: Arc::clone(&shared) };
         let on_fatal: Arc<dyn Fn(io::Error) + Send + Sync> = Arc::from(on_fatal);
@@ -194,13 +194,13 @@ impl WriterHandle {
         }
         self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         queue.submissions.push_back(submission);
-        queue.bytes += bytes;
-        let round_bytes = queue.bytes;
-        let inline = queue.inline.notifier_for(round_bytes);
+        queue.total_bytes += bytes;
+        let round_bytes = queue.total_bytes;
+        let inline_notifier = queue.inline_writer.notifier_for(round_bytes);
         drop(queue);
-        match inline {
+        match inline_notifier {
             Some(notify) => notify(),
-            None => _ = self.shared.wake.notify_one(),
+            None => _ = self.shared.writer_wakeup.notify_one(),
         }
     }
 
@@ -209,7 +209,7 @@ impl WriterHandle {
     /// `notify` runs on the submitting thread and must arrange for [`WriterHandle::write_inline`] to be called soon;
     /// everything queued by then is written together. It is called once more when the writer stops.
     pub fn set_inline_writer(&self, notify: impl Fn() + Send + Sync + 'static) {
-        self.shared.queue.lock().inline.set(Arc::new(notify));
+        self.shared.queue.lock().inline_writer.enable(Arc::new(notify));
     }
 
     /// Writes the queue on this thread, blocking for one write and sync, and runs the callbacks before returning.
@@ -218,7 +218,7 @@ impl WriterHandle {
     pub fn write_inline(&self) -> bool {
         let wake_thread = match self.shared.round_writer.try_lock() {
             Some(mut round_writer) => match round_writer.as_mut() {
-                Some(rounds) => rounds.write_inline(&self.shared),
+                Some(writer_state) => writer_state.write_inline(&self.shared),
                 None => return false,
             },
             None => true,
@@ -226,7 +226,7 @@ impl WriterHandle {
         if wake_thread {
             // The writer thread checks the queue and starts waiting under this lock, so the wake-up cannot be lost.
             let _queue = self.shared.queue.lock();
-            self.shared.wake.notify_one();
+            self.shared.writer_wakeup.notify_one();
         }
         true
     }
@@ -239,15 +239,15 @@ impl WriterHandle {
     /// Returns whether the disk has no space for another volume file, in which case publishing should stop. Clears
     /// automatically once space returns. The current file still accepts entries.
     pub fn is_full(&self) -> bool {
-        self.shared.blocked.load(Ordering::Acquire) || self.shared.pool.is_exhausted()
+        self.shared.is_out_of_space.load(Ordering::Acquire) || self.shared.pool.is_exhausted()
     }
 
     /// Returns how many bytes must be freed before `bytes` more can be written without touching the reserve.
     ///
     /// # Errors
     /// Fails if the disk's free space cannot be read.
-    pub fn shortfall(&self, bytes: u64) -> io::Result<u64> {
-        self.shared.pool.shortfall(bytes)
+    pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
+        self.shared.pool.shortfall_bytes(bytes)
     }
 
     /// Runs `write`, such as an index flush, with space from the reserve if the disk is full.
@@ -263,7 +263,7 @@ impl WriterHandle {
     /// Fails if the disk fails. The writer thread then ends the process.
     pub fn release(&self, files: &[(u64, u64)], applied: &[(ShardId, Seq)]) -> io::Result<Option<Vec<u64>>> {
         let mut round_writer = self.shared.round_writer.lock();
-        match round_writer.as_mut().map(|rounds| rounds.release(files, applied)) {
+        match round_writer.as_mut().map(|writer_state| writer_state.release(files, applied)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(released)) => Ok(Some(released)),
             Some(Err(error)) => Err(into_io(error)),
@@ -276,13 +276,13 @@ impl WriterHandle {
     ///
     /// # Errors
     /// Fails if the disk fails. The writer thread then ends the process.
-    pub fn write_priority(
+    pub fn write_priority_entries(
         &self,
         entries: &[Entry],
         may_borrow: bool,
     ) -> io::Result<Option<Vec<Option<FrameLocation>>>> {
         let mut round_writer = self.shared.round_writer.lock();
-        match round_writer.as_mut().map(|rounds| rounds.write_priority(entries, may_borrow)) {
+        match round_writer.as_mut().map(|writer_state| writer_state.write_priority_entries(entries, may_borrow)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(locations)) => Ok(Some(locations)),
             Some(Err(error)) => Err(into_io(error)),
@@ -332,13 +332,13 @@ impl WriterHandle {
     ///
     /// A running thread takes everything that is queued, including submissions that were offered to the inline writer.
     pub fn is_parked(&self) -> bool {
-        self.shared.queue.lock().parked
+        self.shared.queue.lock().is_parked
     }
 
     /// Asks the writer to write its queue and stop. Later submissions are dropped.
     pub fn shutdown(&self) {
         self.shared.queue.lock().stopping = true;
-        self.shared.wake.notify_one();
+        self.shared.writer_wakeup.notify_one();
         self.shared.pool.stop();
     }
 }
@@ -351,16 +351,16 @@ impl Shared {
 
     /// Closes the volume and discards unwritten submissions. Their callbacks are dropped outside the locks.
     fn close(&self) {
-        let rounds = self.round_writer.lock().take();
+        let writer_state = self.round_writer.lock().take();
         let mut queue = self.queue.lock();
         queue.stopped = true;
-        let dropped = queue.take();
-        let inline = queue.inline.disable();
+        let dropped_submissions = queue.take();
+        let inline_notifier = queue.inline_writer.disable();
         drop(queue);
-        drop((rounds, dropped));
+        drop((writer_state, dropped_submissions));
         self.queued_bytes.store(0, Ordering::Relaxed);
         self.pool.stop();
-        if let Some(notify) = inline {
+        if let Some(notify) = inline_notifier {
             notify();
         }
     }
@@ -369,12 +369,12 @@ impl Shared {
     /// sync.
     fn wait(&self, mut queue: MutexGuard<'_, Queue>, last_round_is_empty: bool, idle_delay: Duration) {
         if last_round_is_empty {
-            queue.parked = true;
-            self.wake.wait(&mut queue);
-            queue.parked = false;
+            queue.is_parked = true;
+            self.writer_wakeup.wait(&mut queue);
+            queue.is_parked = false;
         } else {
-            let since = queue.last_round.unwrap_or_else(Instant::now);
-            self.wake.wait_until(&mut queue, since + idle_delay);
+            let last_write_at = queue.last_write_at.unwrap_or_else(Instant::now);
+            self.writer_wakeup.wait_until(&mut queue, last_write_at + idle_delay);
         }
     }
 }
@@ -382,16 +382,16 @@ impl Shared {
 fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
     loop {
         let mut round_writer = shared.round_writer.lock();
-        let Some(rounds) = round_writer.as_mut() else { return Ok(()) };
+        let Some(writer_state) = round_writer.as_mut() else { return Ok(()) };
         let mut queue = shared.queue.lock();
         if queue.stopped {
             return Ok(());
         }
-        let nothing_to_do = queue.submissions.is_empty() && rounds.is_drained();
+        let nothing_to_do = queue.submissions.is_empty() && writer_state.is_drained();
         if !nothing_to_do {
-            rounds.enqueue_all(queue.take());
+            writer_state.enqueue_all(queue.take());
             drop(queue);
-            match rounds.write(shared) {
+            match writer_state.write(shared) {
                 Ok(()) => {}
                 Err(WriteError::NoSpace) => {
                     // Release the lock so that compaction can write and free space.
@@ -404,20 +404,20 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
                 }
                 Err(error) => return Err(into_io(error)),
             }
-            shared.queue.lock().last_round = Some(Instant::now());
+            shared.queue.lock().last_write_at = Some(Instant::now());
             continue;
         }
-        let last_round_is_empty = rounds.last_round_is_empty();
-        let stop = queue.stopping;
-        if stop || !last_round_is_empty && queue.last_round.is_none_or(|at| at.elapsed() >= config.idle_delay)
+        let last_round_is_empty = writer_state.last_round_is_empty();
+        let is_stopping = queue.stopping;
+        if is_stopping || !last_round_is_empty && queue.last_write_at.is_none_or(|at| at.elapsed() >= config.idle_delay)
         {
             // Do not hold the queue lock during disk I/O.
             drop(queue);
-            rounds.write_idle()?;
-            if stop {
+            writer_state.write_idle()?;
+            if is_stopping {
                 return Ok(());
             }
-            shared.queue.lock().last_round = Some(Instant::now());
+            shared.queue.lock().last_write_at = Some(Instant::now());
             continue;
         }
         drop(round_writer);
@@ -435,27 +435,27 @@ fn into_io(error: WriteError) -> io::Error {
 
 /// Refills the file pool, and erases old data from recycled files when the volume is idle.
 fn run_pool_filler(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io::Error) + Send + Sync)) {
-    let (mut filled, mut since) = (0, Instant::now());
+    let (mut filled_files, mut last_fill_at) = (0, Instant::now());
     while !shared.is_stopping() {
-        let is_short = shared.pool.wait_until_short(config.full_retry_interval);
-        if filled != shared.pool.filled_count() {
-            (filled, since) = (shared.pool.filled_count(), Instant::now());
+        let is_below_target = shared.pool.wait_until_below_target(config.full_retry_interval);
+        if filled_files != shared.pool.filled_count() {
+            (filled_files, last_fill_at) = (shared.pool.filled_count(), Instant::now());
         }
         let mut result = Ok(());
-        if since.elapsed() >= LEFTOVER_ERASE_DELAY {
-            since = Instant::now();
+        if last_fill_at.elapsed() >= LEFTOVER_ERASE_DELAY {
+            last_fill_at = Instant::now();
             result = shared.round_writer.lock().as_mut().map_or(Ok(()), RoundWriter::erase_leftovers);
             // Delete the files outside the writer's lock, so that writes are not delayed.
             result = result.and_then(|()| shared.pool.remove_recycled());
         }
-        if is_short {
+        if is_below_target {
             result = result.and_then(|()| shared.pool.fill(config.zeroing_duty_percent));
         }
         match result {
             Ok(()) => {}
             Err(WriteError::Fatal(error)) => {
                 shared.queue.lock().stopped = true;
-                shared.wake.notify_one();
+                shared.writer_wakeup.notify_one();
                 return on_fatal(error);
             }
             Err(_) => thread::sleep(config.full_retry_interval),

@@ -23,27 +23,27 @@ struct PendingSubmission {
     /// Number of entries whose locations are known.
     written_entries: usize,
     /// Marks the frames that need not be written because a queued truncation drops them. Empty if there are none.
-    skipped: Vec<bool>,
+    skipped_entries: Vec<bool>,
     locations: Vec<Option<FrameLocation>>,
 }
 
 /// Owns the volume and the submissions being written to it.
 pub(super) struct RoundWriter {
     volume: Volume,
-    pending: VecDeque<PendingSubmission>,
+    pending_submissions: VecDeque<PendingSubmission>,
     round_locations: Vec<Option<FrameLocation>>,
-    round_bytes: usize,
+    max_round_bytes: usize,
 }
 
 impl RoundWriter {
     pub fn new(volume: Volume) -> Self {
-        let round_bytes = volume.config().max_round_bytes;
-        Self { volume, pending: VecDeque::new(), round_locations: Vec::new(), round_bytes }
+        let max_round_bytes = volume.config().max_round_bytes;
+        Self { volume, pending_submissions: VecDeque::new(), round_locations: Vec::new(), max_round_bytes }
     }
 
     /// Returns whether all accepted submissions are complete.
     pub fn is_drained(&self) -> bool {
-        self.pending.is_empty()
+        self.pending_submissions.is_empty()
     }
 
     /// Returns whether an empty round follows the last round with entries.
@@ -75,12 +75,12 @@ impl RoundWriter {
     }
 
     /// See [`Volume::write_priority_entries`].
-    pub fn write_priority(
+    pub fn write_priority_entries(
         &mut self,
         entries: &[Entry],
         may_borrow: bool,
     ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
-        self.volume.write_priority(entries, may_borrow)
+        self.volume.write_priority_entries(entries, may_borrow)
     }
 
     /// See [`Volume::files_blocking_release`].
@@ -100,23 +100,23 @@ impl RoundWriter {
     }
 
     fn enqueue(&mut self, submission: Submission) {
-        let entries = submission.entries.len();
+        let entry_count = submission.entries.len();
         let bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
         let mut pending = PendingSubmission {
             submission,
             bytes,
             next_entry: 0,
             written_entries: 0,
-            skipped: Vec::new(),
-            locations: vec![None; entries],
+            skipped_entries: Vec::new(),
+            locations: vec![None; entry_count],
         };
-        for index in 0..entries {
+        for index in 0..entry_count {
             if let Entry::Truncation { shard, from } = pending.submission.entries[index] {
-                self.pending.iter_mut().for_each(|earlier| earlier.skip(shard, from, usize::MAX));
-                pending.skip(shard, from, index);
+                self.pending_submissions.iter_mut().for_each(|earlier_submission| earlier_submission.skip_truncated_frames(shard, from, usize::MAX));
+                pending.skip_truncated_frames(shard, from, index);
             }
         }
-        self.pending.push_back(pending);
+        self.pending_submissions.push_back(pending);
     }
 
     /// Writes the queue if it is small and can be written quickly. Returns whether the writer thread must be woken.
@@ -133,7 +133,7 @@ impl RoundWriter {
             return false;
         }
         // Rolling to a new file takes several syncs, which is too slow to do inline.
-        if queue.bytes > MAX_INLINE_BYTES || !self.volume.has_room_in_file(2 * MAX_INLINE_BYTES) {
+        if queue.total_bytes > MAX_INLINE_BYTES || !self.volume.has_room_in_file(2 * MAX_INLINE_BYTES) {
             return true;
         }
         let submissions = queue.take();
@@ -141,12 +141,12 @@ impl RoundWriter {
         self.enqueue_all(submissions);
         let start = Instant::now();
         let result = self.write(shared);
-        let ended = Instant::now();
+        let ended_at = Instant::now();
         let mut queue = shared.queue.lock();
-        queue.inline.record_round(ended - start, ended);
-        queue.last_round = Some(ended);
+        queue.inline_writer.record_round(ended_at - start, ended_at);
+        queue.last_write_at = Some(ended_at);
         // Wake the writer thread if it must retry, report a failure, write more, or start its idle timer.
-        result.is_err() || !self.is_drained() || !queue.submissions.is_empty() || queue.parked
+        result.is_err() || !self.is_drained() || !queue.submissions.is_empty() || queue.is_parked
     }
 
     /// Writes one round and completes the finished submissions. Call it again after [`WriteError::NoSpace`].
@@ -154,13 +154,13 @@ impl RoundWriter {
         if self.volume.staged_bytes() == 0 {
             self.stage()?;
         }
-        let empty = self.volume.staged_bytes() == 0;
+        let is_empty_round = self.volume.staged_bytes() == 0;
         self.round_locations.clear();
-        let committed =
-            self.volume.reject_if_borrowed().and_then(|()| self.volume.commit(&mut self.round_locations));
-        shared.blocked.store(matches!(committed, Err(WriteError::NoSpace)), Ordering::Release);
-        committed?;
-        if !empty {
+        let commit_result =
+            self.volume.reject_if_borrowed().and_then(|()| self.volume.commit_round(&mut self.round_locations));
+        shared.is_out_of_space.store(matches!(commit_result, Err(WriteError::NoSpace)), Ordering::Release);
+        commit_result?;
+        if !is_empty_round {
             shared.synced_rounds.fetch_add(1, Ordering::Relaxed);
         }
         self.complete_submissions(shared);
@@ -168,10 +168,10 @@ impl RoundWriter {
     }
 
     fn stage(&mut self) -> Result<(), WriteError> {
-        for pending in &mut self.pending {
+        for pending in &mut self.pending_submissions {
             while let Some(entry) = pending.submission.entries.get(pending.next_entry) {
                 if !pending.is_skipped(pending.next_entry)
-                    && self.volume.stage(entry, self.round_bytes)? == StageResult::Full
+                    && self.volume.stage(entry, self.max_round_bytes)? == StageResult::Full
                 {
                     return Ok(());
                 }
@@ -184,7 +184,7 @@ impl RoundWriter {
     /// Assigns the round's locations and runs the callbacks of finished submissions.
     fn complete_submissions(&mut self, shared: &Shared) {
         let mut round_locations = self.round_locations.drain(..);
-        for pending in &mut self.pending {
+        for pending in &mut self.pending_submissions {
             for index in pending.written_entries..pending.next_entry {
                 if !pending.is_skipped(index) {
                     pending.locations[index] = round_locations.next().flatten();
@@ -196,30 +196,30 @@ impl RoundWriter {
             }
         }
         drop(round_locations);
-        while let Some(completed) =
-            self.pending.pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
+        while let Some(completed_submission) =
+            self.pending_submissions.pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
         {
-            shared.queued_bytes.fetch_sub(completed.bytes, Ordering::Relaxed);
-            (completed.submission.on_flushed)(Flushed { locations: completed.locations });
+            shared.queued_bytes.fetch_sub(completed_submission.bytes, Ordering::Relaxed);
+            (completed_submission.submission.on_flushed)(Flushed { locations: completed_submission.locations });
         }
     }
 }
 
 impl PendingSubmission {
     fn is_skipped(&self, index: usize) -> bool {
-        self.skipped.get(index).copied().unwrap_or(false)
+        self.skipped_entries.get(index).copied().unwrap_or(false)
     }
 
     /// Skips the shard's unstaged frames from seq `from` on, among the entries before `end_index`.
-    fn skip(&mut self, shard: ShardId, from: Seq, until: usize) {
-        let until = until.min(self.submission.entries.len());
-        for index in self.next_entry..until {
+    fn skip_truncated_frames(&mut self, shard: ShardId, from: Seq, end_index: usize) {
+        let end_index = end_index.min(self.submission.entries.len());
+        for index in self.next_entry..end_index {
             if let Entry::Frame(frame) = &self.submission.entries[index]
                 && frame.header.shard_id() == shard
                 && frame.header.seq >= from
             {
-                self.skipped.resize(self.submission.entries.len(), false);
-                self.skipped[index] = true;
+                self.skipped_entries.resize(self.submission.entries.len(), false);
+                self.skipped_entries[index] = true;
             }
         }
     }

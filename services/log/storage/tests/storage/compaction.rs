@@ -14,7 +14,7 @@ use meridian_storage::index::{
     RecentBatch,
 };
 use meridian_storage::{
-    Chain, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation,
+    ChainHash, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation,
     PendingReplayPoints, PowerLoss, Recovered, ReplayPoint, SimDisk, StateRow, Volume, VolumeConfig,
     WriteError,
 };
@@ -25,9 +25,9 @@ use meridian_types::{
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const SHARDS: u16 = 2;
-const SEEDS: u64 = 100;
-const RESTARTS: u64 = 5;
+const SHARD_COUNT: u16 = 2;
+const SEED_COUNT: u64 = 100;
+const RESTARTS_PER_SEED: u64 = 5;
 const RETAINED_STREAM: StreamId = StreamId(1);
 const TRIMMED_STREAM: StreamId = StreamId(2);
 const CONFIG: VolumeConfig =
@@ -35,10 +35,10 @@ const CONFIG: VolumeConfig =
 
 #[derive(Default)]
 struct Coverage {
-    compacted: u64,
-    released: u64,
-    reused: usize,
-    without_index: u64,
+    compacted_files: u64,
+    released_files: u64,
+    reused_files: usize,
+    recoveries_without_index: u64,
     partial_recoveries: u64,
     frames_read: u64,
 }
@@ -53,7 +53,7 @@ struct Harness {
     /// Every frame ever synced, in seq order.
     logs: BTreeMap<ShardId, Vec<Frame>>,
     /// Chain hashes of the truncated frames.
-    truncated: BTreeSet<[u8; 16]>,
+    truncated_chain_hashes: BTreeSet<[u8; 16]>,
     coverage: Coverage,
 }
 
@@ -62,7 +62,7 @@ fn retained_data_survives_compaction_and_power_cuts() {
     let mut coverage = Coverage::default();
     for seed in seeds() {
         let mut harness = Harness::new(seed, std::mem::take(&mut coverage));
-        for _ in 0..RESTARTS {
+        for _ in 0..RESTARTS_PER_SEED {
             harness.run_until_crash();
             if harness.rng.random_bool(0.5) {
                 harness.index.flush().expect("a flush");
@@ -76,16 +76,16 @@ fn retained_data_survives_compaction_and_power_cuts() {
         coverage = harness.coverage;
     }
     let Coverage {
-        compacted: result,
-        released,
-        reused,
-        without_index,
+        compacted_files: result,
+        released_files,
+        reused_files,
+        recoveries_without_index,
         partial_recoveries: files_skipped,
         frames_read,
     } = coverage;
-    let counts = [result, released, reused as u64, without_index, files_skipped, frames_read];
+    let counts = [result, released_files, reused_files as u64, recoveries_without_index, files_skipped, frames_read];
     assert!(
-        std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEEDS / 2),
+        std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEED_COUNT / 2),
         "{counts:?}"
     );
 }
@@ -107,7 +107,7 @@ fn survives_crash_at_each_compaction_step() {
             let result = harness.compact(&mut volume, 1);
             if !harness.disk.crashed() {
                 assert!(
-                    result.is_ok() && harness.coverage.released > 1 && step > 10,
+                    result.is_ok() && harness.coverage.released_files > 1 && step > 10,
                     "{result:?}, {step} steps"
                 );
                 break;
@@ -136,11 +136,11 @@ fn compaction_bounds_volume_size() {
             harness.compact(&mut volume, 1).expect("compact");
         }
     }
-    let live: u64 =
+    let live_bytes: u64 =
         shards().flat_map(|shard| harness.live_frames(shard)).map(|frame| frame.encoded_len() as u64).sum();
     let stored_bytes = volume.reader().stored_bytes();
     // Allow for overhead, because each write is padded to whole blocks and these frames are small.
-    assert!(stored_bytes < 3 * live + 8 * CONFIG.file_bytes, "{stored_bytes} bytes hold {live}");
+    assert!(stored_bytes < 3 * live_bytes + 8 * CONFIG.file_bytes, "{stored_bytes} bytes hold {live_bytes}");
 }
 
 /// A replica removed from its set may hold frames that are never applied. Once truncated, they do not pin a file.
@@ -150,18 +150,18 @@ fn truncated_frames_do_not_pin_file() {
     let mut volume = harness.recover();
     let frame = next_frame(removed_shard(), &[], &mut harness.rng);
     volume.write_round(&[Entry::Frame(frame)]).expect("write round");
-    let (file, _) = volume.reader().end();
-    while volume.reader().end().0 == file {
+    let (file, _) = volume.reader().write_position();
+    while volume.reader().write_position().0 == file {
         harness.append(&mut volume).expect("append");
     }
     harness.trim(TRIMMED_STREAM, 0);
     harness.compact(&mut volume, 1).expect("compact");
-    assert_eq!(harness.coverage.released, 0, "it may yet be committed");
+    assert_eq!(harness.coverage.released_files, 0, "it may yet be committed");
     volume
         .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
         .expect("write truncation");
     harness.compact(&mut volume, 1).expect("compact");
-    assert_eq!(harness.coverage.released, 1);
+    assert_eq!(harness.coverage.released_files, 1);
     drop(volume);
     assert!(harness.recover().log_ends().get(&removed_shard()).is_none_or(|end| *end == Seq::ZERO));
 }
@@ -202,9 +202,9 @@ fn truncation_survives_restart_at_replay_point() {
     let mut volume = harness.open(None).0;
     let frame = next_frame(removed_shard(), &[], &mut harness.rng);
     volume.write_round(&[Entry::Frame(frame)]).expect("write round");
-    let (frame_file, _) = volume.reader().end();
+    let (frame_file, _) = volume.reader().write_position();
     volume.release(&[], &[]).expect("roll to a new file");
-    let (truncation_file, _) = volume.reader().end();
+    let (truncation_file, _) = volume.reader().write_position();
     volume
         .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
         .expect("write truncation");
@@ -220,12 +220,12 @@ fn truncation_survives_restart_at_replay_point() {
     assert_eq!(recovered.files_skipped, 2);
     let reader = volume.reader();
     let compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
-        let scanned = reader.scan(file).expect("scan file").expect("a file");
-        Compaction::plan(&scanned, ends, &harness.index, &reader).expect("plan compaction")
+        let scanned_file = reader.scan(file).expect("scan file").expect("a file");
+        Compaction::plan(&scanned_file, ends, &harness.index, &reader).expect("plan compaction")
     };
     assert!(compaction(frame_file, &BTreeMap::new()).is_none(), "a writer that has ended knows of no log");
     assert!(compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
-    let last_round = compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round();
+    let last_round = compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round_number();
     let released = volume.release(&[(truncation_file, last_round)], &[]).expect("release file");
     assert_eq!(released, [truncation_file]);
     volume.recycle(truncation_file).expect("recycle file");
@@ -243,20 +243,20 @@ fn truncation_survives_restart_at_replay_point() {
 fn checkpoint_may_cover_frame_still_on_disk() {
     let mut harness = Harness::new(7, Coverage::default());
     let mut volume = harness.open(None).0;
-    let uncommitted = next_frame(removed_shard(), &[], &mut harness.rng);
-    let first = next_frame(removed_shard(), &[], &mut harness.rng);
-    let second = next_frame(removed_shard(), std::slice::from_ref(&first), &mut harness.rng);
-    let mut checkpoint = DroppedRun::new(&first.header, Timestamp(1));
-    checkpoint.add(&second.header, Timestamp(1));
+    let uncommitted_frame = next_frame(removed_shard(), &[], &mut harness.rng);
+    let first_frame = next_frame(removed_shard(), &[], &mut harness.rng);
+    let second_frame = next_frame(removed_shard(), std::slice::from_ref(&first_frame), &mut harness.rng);
+    let mut checkpoint = DroppedRun::new(&first_frame.header, Timestamp(1));
+    checkpoint.add(&second_frame.header, Timestamp(1));
 
-    volume.write_round(&[Entry::Frame(uncommitted)]).expect("write round");
+    volume.write_round(&[Entry::Frame(uncommitted_frame)]).expect("write round");
     volume.release(&[], &[]).expect("roll to a new file");
-    let (truncation_file, _) = volume.reader().end();
+    let (truncation_file, _) = volume.reader().write_position();
     let truncation = Entry::Truncation { shard: removed_shard(), from: Seq(1) };
-    volume.write_round(&[truncation, Entry::Frame(first)]).expect("write truncation");
+    volume.write_round(&[truncation, Entry::Frame(first_frame)]).expect("write truncation");
     volume.release(&[], &[]).expect("roll to a new file");
     let last_round = volume.next_round() - 1;
-    let result = [Entry::Frame(second), Entry::Moved(checkpoint.frame())];
+    let result = [Entry::Frame(second_frame), Entry::Moved(checkpoint.to_checkpoint())];
     let locations = volume.write_round(&result).expect("write round");
     assert_eq!(
         volume.release(&[(truncation_file, last_round)], &[]).expect("release file"),
@@ -267,23 +267,23 @@ fn checkpoint_may_cover_frame_still_on_disk() {
 
     let (_, recovered) = harness.open(None);
     let recovered_shard = &recovered.shards[&removed_shard()];
-    assert!(recovered.damage.is_empty() && recovered_shard.missing.is_empty(), "{recovered:?}");
-    assert_eq!((recovered_shard.unsure_from, recovered_shard.end), (None, Seq(2)));
+    assert!(recovered.damage.is_empty() && recovered_shard.missing_seqs.is_empty(), "{recovered:?}");
+    assert_eq!((recovered_shard.unsure_from, recovered_shard.end_seq), (None, Seq(2)));
     assert_eq!(recovered_shard.frames, [(Seq(1), locations[1].expect("a place"))], "the checkpoint alone");
 }
 
 /// Returns a shard whose local replica was removed from its set.
 fn removed_shard() -> ShardId {
-    ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(SHARDS) }
+    ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(SHARD_COUNT) }
 }
 
 fn seeds() -> std::ops::Range<u64> {
     let single_seed = std::env::var("MERIDIAN_SEED").ok().and_then(|seed| seed.parse().ok());
-    single_seed.map_or(0..SEEDS, |seed: u64| seed..seed + 1)
+    single_seed.map_or(0..SEED_COUNT, |seed: u64| seed..seed + 1)
 }
 
 fn shards() -> impl Iterator<Item = ShardId> {
-    (0..SHARDS).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) })
+    (0..SHARD_COUNT).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) })
 }
 
 fn lane(shard: ShardId, stream: StreamId) -> Lane {
@@ -298,8 +298,8 @@ impl Harness {
         let kv = Arc::new(MemoryKeyValue::new());
         let index = Index::open(kv.clone()).expect("create index");
         let (rng, replay_points) = (StdRng::seed_from_u64(seed), PendingReplayPoints::default());
-        let (logs, truncated) = Default::default();
-        Self { seed, rng, disk, kv, index, replay_points, logs, truncated, coverage }
+        let (logs, truncated_chain_hashes) = Default::default();
+        Self { seed, rng, disk, kv, index, replay_points, logs, truncated_chain_hashes, coverage }
     }
 
     /// Opens the volume without the replay that a shard does at startup.
@@ -342,18 +342,18 @@ impl Harness {
         let index = self.rng.random_range(0..shard_ids.len());
         let mut log = self.logs.get(&shard_ids[index]).cloned().unwrap_or_default();
         let from = log.last().map_or(Seq(1), |last| last.header.seq.next());
-        let before = log.len();
+        let committed_len = log.len();
         for _ in 0..self.rng.random_range(1..6) {
             log.push(next_frame(shard_ids[index], &log, &mut self.rng));
         }
-        let entries: Vec<Entry> = log.drain(before..).map(Entry::Frame).collect();
+        let entries: Vec<Entry> = log.drain(committed_len..).map(Entry::Frame).collect();
         volume.write_round(&entries)?;
         for _ in 0..self.rng.random_range(0..8) {
             self.append_to(volume, shard_ids.iter().copied().filter(|shard| *shard != shard_ids[index]))?;
         }
         volume.write_round(&[Entry::Truncation { shard: shard_ids[index], from }])?;
-        self.truncated.extend(entries.iter().filter_map(|entry| match entry {
-            Entry::Frame(frame) => Some(frame.header.chain.0),
+        self.truncated_chain_hashes.extend(entries.iter().filter_map(|entry| match entry {
+            Entry::Frame(frame) => Some(frame.header.chain_hash.0),
             _ => None,
         }));
         Ok(())
@@ -398,7 +398,7 @@ impl Harness {
     }
 
     fn apply_frame(&mut self, frame: &Frame, location: FrameLocation) {
-        self.index.apply(frame.header.shard_id(), &[effects(frame, location)]).expect("apply frame");
+        self.index.apply(frame.header.shard_id(), &[frame_effects(frame, location)]).expect("apply frame");
     }
 
     /// Trims a stream's lanes down to their newest events.
@@ -406,26 +406,26 @@ impl Harness {
         for shard in shards() {
             let lane = lane(shard, stream);
             let Some(state) = self.index.lane(lane).expect("a lane") else { continue };
-            let before = Offset(state.end.0.saturating_sub(retained_events));
-            while self.index.trim(lane, before, Timestamp(1)).expect("a trim").has_more {}
+            let trim_offset = Offset(state.end.0.saturating_sub(retained_events));
+            while self.index.trim(lane, trim_offset, Timestamp(1)).expect("a trim").has_more {}
         }
     }
 
     /// Compacts and releases the files with the most dead bytes.
     fn compact(&mut self, volume: &mut Volume, min_files: u64) -> Result<(), WriteError> {
         let reader = volume.reader();
-        let (last, _) = reader.end();
+        let (current_file, _) = reader.write_position();
         self.index.flush().expect("a flush");
-        let mut dead: Vec<_> =
-            self.index.dead_bytes_by_file().into_iter().filter(|(file, _)| *file < last).collect();
-        dead.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
+        let mut dead_bytes: Vec<_> =
+            self.index.dead_bytes_by_file().into_iter().filter(|(file, _)| *file < current_file).collect();
+        dead_bytes.sort_by_key(|(_, dead_bytes)| std::cmp::Reverse(dead_bytes.bytes));
         let mut compacted_files = Vec::new();
-        for (file, _) in dead.into_iter().take(if min_files > 0 { 100 } else { 2 }) {
-            let Some(scanned) = reader.scan(file).ok().flatten() else { continue };
-            let compaction = Compaction::plan(&scanned, &volume.log_ends(), &self.index, &reader)
+        for (file, _) in dead_bytes.into_iter().take(if min_files > 0 { 100 } else { 2 }) {
+            let Some(scanned_file) = reader.scan(file).ok().flatten() else { continue };
+            let compaction = Compaction::plan(&scanned_file, &volume.log_ends(), &self.index, &reader)
                 .expect("plan compaction");
             let Some(mut compaction) = compaction else { continue };
-            let last_round = compaction.last_round();
+            let last_round = compaction.last_round_number();
             while let Some(step) = compaction.next_step(&reader, 8 << 10).expect("read compaction step") {
                 let locations = volume.write_round(&step.entries)?;
                 let shard = step.shard;
@@ -433,7 +433,7 @@ impl Harness {
                     .apply_compaction(shard, &step.into_result(&locations), Timestamp(1))
                     .expect("an index");
             }
-            self.coverage.compacted += 1;
+            self.coverage.compacted_files += 1;
             compacted_files.push((file, last_round));
         }
         if compacted_files.is_empty() {
@@ -442,9 +442,9 @@ impl Harness {
         self.replay_points.save_to(&self.index, false).expect("save replay point");
         self.index.flush().expect("a flush");
         let applied: Vec<_> =
-            self.index.shards().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
+            self.index.applied_marks().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
         let released = volume.release(&compacted_files, &applied)?;
-        self.coverage.released += released.len() as u64;
+        self.coverage.released_files += released.len() as u64;
         if self.rng.random_bool(0.7) {
             self.replay_points.save_to(&self.index, false).expect("save replay point");
             self.index.flush().expect("a flush");
@@ -454,7 +454,7 @@ impl Harness {
             self.index.remove_file(file).expect("an index");
         }
         let names = self.disk.list().map_err(WriteError::Fatal)?;
-        self.coverage.reused += names.iter().filter(|name| name.ends_with("-used")).count();
+        self.coverage.reused_files += names.iter().filter(|name| name.ends_with("-used")).count();
         Ok(())
     }
 
@@ -474,18 +474,18 @@ impl Harness {
         if index_is_lost {
             self.kv = Arc::new(MemoryKeyValue::new());
             self.index = Index::open(self.kv.clone()).expect("create index");
-            self.coverage.without_index += 1;
+            self.coverage.recoveries_without_index += 1;
         }
-        let applied = |shard| self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let applied = |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
-        let opened = Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
-        let (volume, recovered) = opened.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let open_result = Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
+        let (volume, recovered) = open_result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         self.coverage.partial_recoveries += u64::from(recovered.files_skipped > 0);
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
         self.replay_points = volume.replay_points();
         for (shard, recovered_shard) in &recovered.shards {
             assert!(
-                recovered_shard.unsure_from.is_none() && recovered_shard.missing.is_empty(),
+                recovered_shard.unsure_from.is_none() && recovered_shard.missing_seqs.is_empty(),
                 "seed {seed}: {shard}: {recovered_shard:?}"
             );
         }
@@ -493,33 +493,33 @@ impl Harness {
         self.replay(&recovered, &volume);
         for shard in shards() {
             let log = self.logs.entry(shard).or_default();
-            let mark = self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+            let mark = self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
             // The log may be longer than the model's, because a write in flight at the power cut may have survived.
             assert!(mark.0 >= log.len() as u64, "seed {seed}: {shard} has {mark} of {}", log.len());
-            let mut next = Seq(1);
-            for (first, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {
-                assert_eq!(first, next, "seed {seed}: {shard} has a hole");
-                let frame = reader.read_expecting(location, shard, first);
-                let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {first}: {error}"));
+            let mut next_seq = Seq(1);
+            for (first_seq, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {
+                assert_eq!(first_seq, next_seq, "seed {seed}: {shard} has a hole");
+                let frame = reader.read_expecting(location, shard, first_seq);
+                let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {first_seq}: {error}"));
                 if frame.header.kind != FrameKind::Checkpoint {
-                    match log.get(first.0 as usize - 1) {
-                        Some(written) => assert_eq!(frame, *written, "seed {seed}: {shard} {first}"),
+                    match log.get(first_seq.0 as usize - 1) {
+                        Some(written_frames) => assert_eq!(frame, *written_frames, "seed {seed}: {shard} {first_seq}"),
                         None => {
-                            let reappeared = self.truncated.contains(&frame.header.chain.0);
-                            assert!(!reappeared, "seed {seed}: {shard} {first} was truncated");
+                            let reappeared = self.truncated_chain_hashes.contains(&frame.header.chain_hash.0);
+                            assert!(!reappeared, "seed {seed}: {shard} {first_seq} was truncated");
                             log.push(frame.clone());
                         }
                     }
                 }
-                next = frame.header.last_seq().next();
+                next_seq = frame.header.last_seq().next();
                 self.coverage.frames_read += 1;
             }
-            assert_eq!(next, mark.next(), "seed {seed}: {shard}");
+            assert_eq!(next_seq, mark.next(), "seed {seed}: {shard}");
             let rows = self.index.state_rows(shard, &[], None, usize::MAX).expect("rows");
             assert_eq!(rows, expected_state_rows(log), "seed {seed}: {shard}");
             for stream in [RETAINED_STREAM, TRIMMED_STREAM] {
-                let written: Vec<_> = log.iter().filter(|frame| frame.header.stream == stream).collect();
-                let end = written.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
+                let written_frames: Vec<_> = log.iter().filter(|frame| frame.header.stream == stream).collect();
+                let end = written_frames.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
                 let state = self.index.lane(lane(shard, stream)).expect("a lane");
                 assert_eq!(
                     state.map_or(Offset::ZERO, |state| state.end),
@@ -529,7 +529,7 @@ impl Harness {
                 let producers = self.index.producers_of(lane(shard, stream), ProducerId(0), usize::MAX);
                 assert_eq!(
                     producers.expect("producers"),
-                    expected_producers(&written),
+                    expected_producers(&written_frames),
                     "seed {seed}: {shard} {stream}"
                 );
                 let start = if stream == RETAINED_STREAM {
@@ -541,14 +541,14 @@ impl Harness {
                     stream == TRIMMED_STREAM || state.is_none_or(|state| state.start == start),
                     "seed {seed}: {shard}"
                 );
-                let retained = written.iter().filter(|frame| frame.header.next_offset() > start);
-                let indexed = self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
+                let retained_frames = written_frames.iter().filter(|frame| frame.header.next_offset() > start);
+                let indexed_frames = self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
                 assert!(
-                    retained.map(|frame| frame.header.seq).eq(indexed.iter().map(|frame| frame.seq)),
+                    retained_frames.map(|frame| frame.header.seq).eq(indexed_frames.iter().map(|frame| frame.seq)),
                     "seed {seed}: {shard} {stream}"
                 );
-                for located in indexed {
-                    let frame = reader.read_expecting(located.location, shard, located.seq);
+                for indexed_frame in indexed_frames {
+                    let frame = reader.read_expecting(indexed_frame.location, shard, indexed_frame.seq);
                     assert!(frame.is_ok(), "seed {seed}: {shard} {stream} {frame:?}");
                 }
             }
@@ -560,7 +560,7 @@ impl Harness {
     fn replay(&self, recovered: &Recovered, volume: &Volume) {
         let reader = volume.reader();
         for (&shard, recovered_shard) in &recovered.shards {
-            for &(seq, location) in &recovered_shard.moved {
+            for &(seq, location) in &recovered_shard.moved_frames {
                 let indexed_location = self.index.location(shard, seq).expect("a place");
                 let frame = reader.read_expecting(location, shard, seq).expect("read rewritten frame");
                 let Some(indexed_location) =
@@ -569,11 +569,11 @@ impl Harness {
                     continue;
                 };
                 if frame.header.kind == FrameKind::Checkpoint {
-                    let dropped =
+                    let dropped_runs =
                         vec![(DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)];
                     let result = CompactionResult {
-                        file: indexed_location.file,
-                        dropped,
+                        file_number: indexed_location.file_number,
+                        dropped_runs,
                         ..CompactionResult::default()
                     };
                     self.index.apply_compaction(shard, &result, Timestamp(1)).expect("an index");
@@ -585,10 +585,10 @@ impl Harness {
                 let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
                 if frame.header.kind == FrameKind::Checkpoint {
                     self.index
-                        .skip(shard, &DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)
+                        .skip_dropped_run(shard, &DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)
                         .expect("skip dropped range");
                 } else {
-                    let run = [effects(&frame, location)];
+                    let run = [frame_effects(&frame, location)];
                     self.index
                         .apply(shard, &run)
                         .unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
@@ -607,20 +607,20 @@ impl Harness {
 
 /// Computes a log's state rows: the last value of each key, unless it was purged.
 fn expected_state_rows(log: &[Frame]) -> Vec<StateRow> {
-    let mut last: BTreeMap<Bytes, (Seq, Bytes)> = BTreeMap::new();
+    let mut latest_rows: BTreeMap<Bytes, (Seq, Bytes)> = BTreeMap::new();
     for frame in log.iter().filter(|frame| frame.header.kind == FrameKind::CursorCommit) {
         for row in StateRow::decode_all(&frame.payload).expect("rows") {
             if let Some(through) = row.purges_through() {
-                last.retain(|_, (seq, _)| *seq > through);
+                latest_rows.retain(|_, (seq, _)| *seq > through);
             }
-            last.insert(row.key, (frame.header.seq, row.value));
+            latest_rows.insert(row.key, (frame.header.seq, row.value));
         }
     }
-    last.into_iter().map(|(key, (_, value))| StateRow { key, value }).collect()
+    latest_rows.into_iter().map(|(key, (_, value))| StateRow { key, value }).collect()
 }
 
 /// Builds a frame with random state rows.
-fn cursor_commit_frame(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> Frame {
+fn cursor_commit_frame(fields: FrameHeader, chain_hash: ChainHash, rng: &mut StdRng) -> Frame {
     let fields = FrameHeader {
         kind: FrameKind::CursorCommit,
         stream: StreamId(0),
@@ -638,39 +638,39 @@ fn cursor_commit_frame(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> F
     if rows.len() == 3 {
         rows.push(StateRow::purge_marker(Seq(fields.seq.0 / 2)));
     }
-    Frame::build(fields, chain, StateRow::encode_all(&rows))
+    Frame::build(fields, chain_hash, StateRow::encode_all(&rows))
 }
 
 /// Builds a random next frame; few of them go to the retained lane.
 fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Frame {
-    let last = log.last().map(|last| last.header);
+    let last_header = log.last().map(|last_header| last_header.header);
     let stream = if rng.random_bool(0.1) { RETAINED_STREAM } else { TRIMMED_STREAM };
-    let end = log.iter().rev().find(|frame| frame.header.stream == stream);
+    let last_in_lane = log.iter().rev().find(|frame| frame.header.stream == stream);
     let fields = FrameHeader {
         kind: FrameKind::Events,
         origin: shard.origin,
         shard: shard.no,
-        seq: last.map_or(Seq(1), |last| last.seq.next()),
+        seq: last_header.map_or(Seq(1), |last_header| last_header.seq.next()),
         log_epoch: LogEpoch(1),
-        hlc: last.map_or(Hlc(1), |last| Hlc(last.hlc.0 + rng.random_range(1..9))),
+        hlc: last_header.map_or(Hlc(1), |last_header| Hlc(last_header.hlc.0 + rng.random_range(1..9))),
         tenant: TenantId::DEFAULT,
         stream,
         partition: Partition(u32::from(shard.no.0)),
-        base_offset: end.map_or(Offset::ZERO, |frame| frame.header.next_offset()),
+        base_offset: last_in_lane.map_or(Offset::ZERO, |frame| frame.header.next_offset()),
         events: rng.random_range(1..9),
         payload_len: 0,
         payload_crc: 0,
-        chain: Chain::GENESIS,
+        chain_hash: ChainHash::GENESIS,
     };
-    let chain = last.map_or(Chain::GENESIS, |last| last.chain);
+    let chain_hash = last_header.map_or(ChainHash::GENESIS, |last_header| last_header.chain_hash);
     if rng.random_bool(0.1) {
-        return cursor_commit_frame(fields, chain, rng);
+        return cursor_commit_frame(fields, chain_hash, rng);
     }
     let payload = vec![rng.random(); rng.random_range(0..3_000)];
-    Frame::build(fields, chain, Bytes::from(payload))
+    Frame::build(fields, chain_hash, Bytes::from(payload))
 }
 
-fn effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
+fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     let header = frame.header;
     let state_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
     let producer = Some(producer_of(&header));
@@ -698,9 +698,9 @@ fn producer_of(header: &FrameHeader) -> ProducerBatch {
 }
 
 /// Computes the producer state that results from every frame written to a lane.
-fn expected_producers(written: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
+fn expected_producers(written_frames: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
     let mut producers: BTreeMap<ProducerId, ProducerState> = BTreeMap::new();
-    for Frame { header, .. } in written {
+    for Frame { header, .. } in written_frames {
         let ProducerBatch { id, epoch, first_sequence, last_sequence } = producer_of(header);
         let state = producers.entry(id).or_insert(ProducerState { epoch, batches: Vec::new() });
         if epoch > state.epoch {
@@ -708,8 +708,8 @@ fn expected_producers(written: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
         }
         let FrameHeader { base_offset, seq, hlc, .. } = *header;
         state.batches.push(RecentBatch { first_sequence, last_sequence, base_offset, seq, hlc });
-        let old = state.batches.len().saturating_sub(MAX_RECENT_BATCHES);
-        state.batches.drain(..old);
+        let excess_batches = state.batches.len().saturating_sub(MAX_RECENT_BATCHES);
+        state.batches.drain(..excess_batches);
     }
     producers.into_iter().collect()
 }

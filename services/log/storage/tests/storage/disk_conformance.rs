@@ -4,18 +4,18 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use meridian_storage::disk::DirectoryMovedError;
-use meridian_storage::{BLOCK, Disk, RealDisk, SimDisk};
+use meridian_storage::{BLOCK_BYTES, Disk, RealDisk, SimDisk};
 
 fn check_conformance(disk: &dyn Disk) {
     assert!(disk.list().unwrap().is_empty());
-    let kind = |result: std::io::Result<()>| result.map_err(|error| error.kind());
+    let error_kind = |result: std::io::Result<()>| result.map_err(|error| error.kind());
     assert_eq!(disk.open("none").map(drop).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
-    assert_eq!(kind(disk.remove("none")), Err(ErrorKind::NotFound));
-    assert_eq!(kind(disk.rename("none", "other")), Err(ErrorKind::NotFound));
+    assert_eq!(error_kind(disk.remove("none")), Err(ErrorKind::NotFound));
+    assert_eq!(error_kind(disk.rename("none", "other")), Err(ErrorKind::NotFound));
 
     let file = disk.create("one.part").unwrap();
     assert!(file.is_empty().unwrap());
-    let bytes: Vec<u8> = (0..4 * BLOCK).map(|i| (i / 7) as u8).collect();
+    let bytes: Vec<u8> = (0..4 * BLOCK_BYTES).map(|i| (i / 7) as u8).collect();
     file.write_at(&bytes, 0).unwrap();
     file.write_at(b"in the middle", 5000).unwrap();
     file.sync_data().unwrap();
@@ -23,30 +23,30 @@ fn check_conformance(disk: &dyn Disk) {
     expected[5000..5013].copy_from_slice(b"in the middle");
     assert_eq!(file.len().unwrap(), expected.len() as u64);
     // Read aligned and unaligned ranges, with and without the page cache.
-    for (offset, len) in [(0, 4 * BLOCK), (4096, 4096), (1, 1), (4990, 40), (8191, 2), (16000, 384)] {
-        let mut read = vec![0; len];
-        file.read_at(&mut read, offset as u64).unwrap();
-        assert_eq!(read, expected[offset..offset + len]);
-        read.fill(0);
-        file.read_at_uncached(&mut read, offset as u64).unwrap();
-        assert_eq!(read, expected[offset..offset + len]);
+    for (position, len) in [(0, 4 * BLOCK_BYTES), (4096, 4096), (1, 1), (4990, 40), (8191, 2), (16000, 384)] {
+        let mut read_buf = vec![0; len];
+        file.read_at(&mut read_buf, position as u64).unwrap();
+        assert_eq!(read_buf, expected[position..position + len]);
+        read_buf.fill(0);
+        file.read_at_uncached(&mut read_buf, position as u64).unwrap();
+        assert_eq!(read_buf, expected[position..position + len]);
     }
-    for offset in [16380u64, 16384, 1 << 40] {
-        let mut read = [0; 10];
-        assert_eq!(kind(file.read_at(&mut read, offset)), Err(ErrorKind::UnexpectedEof), "{offset}");
-        assert_eq!(kind(file.read_at_uncached(&mut read, offset)), Err(ErrorKind::UnexpectedEof), "{offset}");
+    for position in [16380u64, 16384, 1 << 40] {
+        let mut read_buf = [0; 10];
+        assert_eq!(error_kind(file.read_at(&mut read_buf, position)), Err(ErrorKind::UnexpectedEof), "{position}");
+        assert_eq!(error_kind(file.read_at_uncached(&mut read_buf, position)), Err(ErrorKind::UnexpectedEof), "{position}");
     }
 
     // Zero ranges in the middle and at the end of the file.
-    for (offset, len) in [(4096, 0), (4096, 4096), (8192, 8192)] {
-        file.zero(offset, len).unwrap();
+    for (position, len) in [(4096, 0), (4096, 4096), (8192, 8192)] {
+        file.zero(position, len).unwrap();
         file.sync_data().unwrap();
-        expected[offset as usize..(offset + len) as usize].fill(0);
-        let mut read = vec![1; 4 * BLOCK];
-        file.read_at(&mut read, 0).unwrap();
-        assert_eq!((&read, file.len().unwrap()), (&expected, 4 * BLOCK as u64));
-        file.read_at_uncached(&mut read, 0).unwrap();
-        assert_eq!(read, expected);
+        expected[position as usize..(position + len) as usize].fill(0);
+        let mut read_buf = vec![1; 4 * BLOCK_BYTES];
+        file.read_at(&mut read_buf, 0).unwrap();
+        assert_eq!((&read_buf, file.len().unwrap()), (&expected, 4 * BLOCK_BYTES as u64));
+        file.read_at_uncached(&mut read_buf, 0).unwrap();
+        assert_eq!(read_buf, expected);
     }
     file.write_at(b"in the middle", 5000).unwrap();
 
@@ -55,20 +55,20 @@ fn check_conformance(disk: &dyn Disk) {
     disk.rename("one.part", "one").unwrap();
     disk.sync_dir().unwrap();
     assert_eq!(disk.list().unwrap(), ["one"]);
-    let mut read = [0; 13];
-    disk.open("one").unwrap().read_at(&mut read, 5000).unwrap();
-    assert_eq!(&read, b"in the middle");
-    file.read_at(&mut read, 5000).unwrap();
-    assert_eq!(&read, b"in the middle");
+    let mut read_buf = [0; 13];
+    disk.open("one").unwrap().read_at(&mut read_buf, 5000).unwrap();
+    assert_eq!(&read_buf, b"in the middle");
+    file.read_at(&mut read_buf, 5000).unwrap();
+    assert_eq!(&read_buf, b"in the middle");
 
     // Recreating a file truncates it, and writing past the end fills the gap with zeros.
     let file = disk.create("one").unwrap();
     assert_eq!(file.len().unwrap(), 0);
     file.write_at(b"x", 9).unwrap();
-    let mut read = [1; 10];
-    file.read_at(&mut read, 0).unwrap();
-    assert_eq!(&read, b"\0\0\0\0\0\0\0\0\0x");
-    assert!(disk.available().unwrap() > 0);
+    let mut read_buf = [1; 10];
+    file.read_at(&mut read_buf, 0).unwrap();
+    assert_eq!(&read_buf, b"\0\0\0\0\0\0\0\0\0x");
+    assert!(disk.available_bytes().unwrap() > 0);
     disk.remove("one").unwrap();
     disk.sync_dir().unwrap();
     assert!(disk.list().unwrap().is_empty());
@@ -76,47 +76,47 @@ fn check_conformance(disk: &dyn Disk) {
 
 /// Checks that readers see uncached writes, even to ranges that they read before.
 fn check_uncached_writes_are_visible(disk: &dyn Disk) {
-    let raw = vec![7u8; 5 * BLOCK];
-    let start = raw.as_ptr().align_offset(BLOCK);
-    let blocks = &raw[start..start + 2 * BLOCK];
+    let allocation = vec![7u8; 5 * BLOCK_BYTES];
+    let start = allocation.as_ptr().align_offset(BLOCK_BYTES);
+    let blocks = &allocation[start..start + 2 * BLOCK_BYTES];
     let reader = disk.create("two").unwrap();
-    reader.write_at(&vec![1; 16 * BLOCK], 0).unwrap();
+    reader.write_at(&vec![1; 16 * BLOCK_BYTES], 0).unwrap();
     assert_eq!(disk.open_uncached("none").map(drop).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
     let writer = disk.open_uncached("two").unwrap();
-    let mut read = vec![0; 16 * BLOCK];
-    let mut expected = vec![1; 16 * BLOCK];
-    for offset in [0, 3, 7, 14] {
-        reader.read_at(&mut read, 0).unwrap();
-        assert_eq!(read, expected);
-        writer.write_at(blocks, (offset * BLOCK) as u64).unwrap();
+    let mut read_buf = vec![0; 16 * BLOCK_BYTES];
+    let mut expected = vec![1; 16 * BLOCK_BYTES];
+    for position in [0, 3, 7, 14] {
+        reader.read_at(&mut read_buf, 0).unwrap();
+        assert_eq!(read_buf, expected);
+        writer.write_at(blocks, (position * BLOCK_BYTES) as u64).unwrap();
         writer.sync_data().unwrap();
-        expected[offset * BLOCK..(offset + 2) * BLOCK].fill(7);
+        expected[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(7);
     }
     // Unaligned writes also succeed.
     writer.write_at(b"here", 5001).unwrap();
     expected[5001..5005].copy_from_slice(b"here");
     for file in [&reader, &writer] {
-        file.read_at(&mut read, 0).unwrap();
-        assert_eq!(read, expected);
-        file.read_at_uncached(&mut read, 0).unwrap();
-        assert_eq!(read, expected);
+        file.read_at(&mut read_buf, 0).unwrap();
+        assert_eq!(read_buf, expected);
+        file.read_at_uncached(&mut read_buf, 0).unwrap();
+        assert_eq!(read_buf, expected);
     }
     // Rounds may be written with or without the page cache; readers see them either way.
-    let rounds = disk.open_for_rounds("two").unwrap();
-    let mut raw = vec![0u8; 3 * BLOCK];
-    let aligned_start = raw.as_ptr().align_offset(BLOCK);
+    let rounds_file = disk.open_for_rounds("two").unwrap();
+    let mut allocation = vec![0u8; 3 * BLOCK_BYTES];
+    let aligned_start = allocation.as_ptr().align_offset(BLOCK_BYTES);
     for round in 0..100 {
-        let offset = round * 5 % 14;
-        let blocks = &mut raw[aligned_start..][..2 * BLOCK];
+        let position = round * 5 % 14;
+        let blocks = &mut allocation[aligned_start..][..2 * BLOCK_BYTES];
         blocks.fill(round as u8);
-        rounds.write_at(blocks, (offset * BLOCK) as u64).unwrap();
-        rounds.sync_data().unwrap();
-        expected[offset * BLOCK..(offset + 2) * BLOCK].fill(round as u8);
-        for file in [&reader, &rounds] {
-            file.read_at(&mut read, 0).unwrap();
-            assert_eq!(read, expected);
-            file.read_at_uncached(&mut read, 0).unwrap();
-            assert_eq!(read, expected);
+        rounds_file.write_at(blocks, (position * BLOCK_BYTES) as u64).unwrap();
+        rounds_file.sync_data().unwrap();
+        expected[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(round as u8);
+        for file in [&reader, &rounds_file] {
+            file.read_at(&mut read_buf, 0).unwrap();
+            assert_eq!(read_buf, expected);
+            file.read_at_uncached(&mut read_buf, 0).unwrap();
+            assert_eq!(read_buf, expected);
         }
     }
     disk.remove("two").unwrap();
@@ -151,28 +151,28 @@ fn real_disk_conforms_without_direct_io() {
 #[test]
 fn directory_lock_is_exclusive() {
     let dir = tempfile::tempdir().unwrap();
-    let first = RealDisk::open(dir.path()).unwrap();
-    let second = RealDisk::open(dir.path()).map(drop).map_err(|error| error.kind());
-    assert_eq!(second, Err(ErrorKind::WouldBlock));
-    drop(first);
+    let lock_holder = RealDisk::open(dir.path()).unwrap();
+    let second_open = RealDisk::open(dir.path()).map(drop).map_err(|error| error.kind());
+    assert_eq!(second_open, Err(ErrorKind::WouldBlock));
+    drop(lock_holder);
     RealDisk::open(dir.path()).unwrap();
 }
 
 #[test]
 fn distinguishes_moved_directory_from_missing_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (original, moved) = (dir.path().join("home"), dir.path().join("elsewhere"));
-    let disk = RealDisk::open(&original).unwrap();
+    let (original_dir, moved_dir) = (dir.path().join("home"), dir.path().join("elsewhere"));
+    let disk = RealDisk::open(&original_dir).unwrap();
     disk.create("one").unwrap();
     let open_status = |name| {
         disk.open(name).map(drop).map_err(|error| (error.kind(), DirectoryMovedError::is_cause_of(&error)))
     };
     assert_eq!(open_status("two"), Err((ErrorKind::NotFound, false)));
-    std::fs::rename(&original, &moved).unwrap();
+    std::fs::rename(&original_dir, &moved_dir).unwrap();
     assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)));
-    std::fs::create_dir(&original).unwrap();
+    std::fs::create_dir(&original_dir).unwrap();
     assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)), "the directory was replaced");
-    std::fs::remove_dir(&original).unwrap();
-    std::fs::rename(&moved, &original).unwrap();
+    std::fs::remove_dir(&original_dir).unwrap();
+    std::fs::rename(&moved_dir, &original_dir).unwrap();
     assert_eq!(open_status("one"), Ok(()));
 }

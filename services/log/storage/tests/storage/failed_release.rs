@@ -24,8 +24,8 @@ fn retains_file_if_rewriting_promises_fails() {
         } else {
             disk.fail_sync(0);
         }
-        let released = volume.release(&[first_file], &[]);
-        assert!(matches!(released, Err(WriteError::Fatal(_))), "seed {seed}: {released:?}");
+        let release_result = volume.release(&[first_file], &[]);
+        assert!(matches!(release_result, Err(WriteError::Fatal(_))), "seed {seed}: {release_result:?}");
 
         drop(volume);
         disk.lose_power(PowerLoss::KeepRandom);

@@ -5,32 +5,32 @@ use bytes::Bytes;
 use meridian_storage::record::Record;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, file_name};
-use meridian_storage::{Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, Promise, Volume, VolumeConfig};
+use meridian_storage::{ChainHash, Disk, DiskIdentity, Entry, Frame, FrameHeader, Promise, Volume, VolumeConfig};
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-fn frames() -> impl Strategy<Value = Frame> {
+fn frame_strategy() -> impl Strategy<Value = Frame> {
     (any::<u16>(), any::<u64>(), any::<u32>(), any::<[u8; 16]>(), vec(any::<u8>(), 0..600)).prop_map(
         |(no, seq, epoch, prev, payload)| {
             Frame::build(
                 header_fields(shard(no), Seq(seq), LogEpoch(epoch)),
-                Chain(prev),
+                ChainHash(prev),
                 Bytes::from(payload),
             )
         },
     )
 }
 
-fn entries() -> impl Strategy<Value = Entry> {
+fn entry_strategy() -> impl Strategy<Value = Entry> {
     prop_oneof![
-        frames().prop_map(Entry::Frame),
+        frame_strategy().prop_map(Entry::Frame),
         (any::<u16>(), any::<u32>(), any::<u64>()).prop_map(|(no, epoch, boot)| {
             Entry::Promise(Promise { shard: shard(no), epoch: LeaderEpoch(epoch), boot: Boot(boot) })
         }),
         (any::<u16>(), any::<u64>())
             .prop_map(|(no, from)| Entry::Truncation { shard: shard(no), from: Seq(from) }),
-        frames().prop_map(Entry::Moved),
+        frame_strategy().prop_map(Entry::Moved),
         (any::<u16>(), any::<u64>()).prop_map(|(no, from)| {
             Entry::Doubt { shard: shard(no), from: (from > 0).then_some(Seq(from)) }
         }),
@@ -46,12 +46,12 @@ proptest! {
         let _ = Frame::parse(Bytes::from(bytes.clone()));
         let _ = FrameHeader::decode(&bytes);
         let _ = Record::decode(&bytes);
-        let _ = RoundHeader::decode_any(&bytes, &secret, offset);
+        let _ = RoundHeader::decode_any_generation(&bytes, &secret, offset);
         let _ = FileHeader::decode(&bytes.repeat(20), &secret);
     }
 
     #[test]
-    fn rejects_modified_frame(frame in frames(), flip in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
+    fn rejects_modified_frame(frame in frame_strategy(), flip in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
         let encoded = frame.to_bytes();
         prop_assert_eq!(Frame::parse(encoded.clone()).unwrap(), frame);
         let mut flipped = encoded.to_vec();
@@ -65,7 +65,7 @@ proptest! {
 
     #[test]
     fn detects_bit_flip_in_round(
-        round_entries in vec(entries(), 0..6),
+        round_entries in vec(entry_strategy(), 0..6),
         flip in any::<prop::sample::Index>(),
         bit in 0..8u8,
         number in any::<u64>(),
@@ -101,18 +101,18 @@ proptest! {
         let (file, next) = (disk.open(&file_name(1)).unwrap(), volume.next_round());
         // Write rounds with valid CRCs but arbitrary entries and lengths.
         for (i, (body, len)) in bodies.iter().enumerate() {
-            let offset = (2 + i as u64) * 4096;
+            let byte_offset = (2 + i as u64) * 4096;
             let seed = CrcSeed::new(&secret, 1);
             let body_len = if i == 0 { *len } else { body.len() as u32 };
             let header = RoundHeader {
-                generation: 1, number: next + i as u64, offset, body_len, entries: 1, body_crc: seed.crc(body),
+                generation: 1, number: next + i as u64, byte_offset, body_len, entry_count: 1, body_crc: seed.crc(body),
             };
-            file.write_at(&[&header.encode(seed)[..], body].concat(), offset).unwrap();
+            file.write_at(&[&header.encode(seed)[..], body].concat(), byte_offset).unwrap();
         }
         let _ = Volume::open(disk.clone(), config, &|_| Seq::ZERO);
-        for (block, offset, bytes) in garbage {
-            let offset = (block * 4096 + offset).min(8 * 4096 - bytes.len() as u64);
-            file.write_at(&bytes, offset).unwrap();
+        for (block, byte_offset, bytes) in garbage {
+            let byte_offset = (block * 4096 + byte_offset).min(8 * 4096 - bytes.len() as u64);
+            file.write_at(&bytes, byte_offset).unwrap();
         }
         if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &|_| Seq::ZERO) {
             let result = volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(1) }]);

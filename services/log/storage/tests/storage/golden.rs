@@ -5,14 +5,14 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use crate::common::{SECRET, formatted_disk, header_fields, shard};
+use crate::common::{VOLUME_SECRET, formatted_disk, header_fields, shard};
 use bytes::Bytes;
 use meridian_storage::index::RecentBatch;
 use meridian_storage::record::Record;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, ReleasedFiles};
 use meridian_storage::{
-    Chain, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, Promise, Volume, VolumeConfig,
+    ChainHash, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, Promise, Volume, VolumeConfig,
 };
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId,
@@ -36,12 +36,12 @@ fn assert_golden(name: &str, bytes: &[u8]) {
     // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
     // checkout.
     let path = PathBuf::from(format!("golden/{name}.hex"));
-    let actual = to_hex(bytes);
+    let actual_hex = to_hex(bytes);
     if std::env::var("MERIDIAN_GOLDEN").is_ok_and(|value| value == "write") {
-        std::fs::write(&path, &actual).unwrap();
+        std::fs::write(&path, &actual_hex).unwrap();
     }
-    let expected = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(actual, expected, "{name}: what is written has changed; old volumes could not be read");
+    let expected_hex = std::fs::read_to_string(&path).unwrap_or_default();
+    assert_eq!(actual_hex, expected_hex, "{name}: what is written has changed; old volumes could not be read");
 }
 
 fn sample_frame(kind: FrameKind) -> Frame {
@@ -59,9 +59,9 @@ fn sample_frame(kind: FrameKind) -> Frame {
         events: 0x3334_3536,
         payload_len: 0,
         payload_crc: 0,
-        chain: Chain::GENESIS,
+        chain_hash: ChainHash::GENESIS,
     };
-    Frame::build(fields, Chain([0xee; 16]), Bytes::from(format!("the payload of {kind:?}")))
+    Frame::build(fields, ChainHash([0xee; 16]), Bytes::from(format!("the payload of {kind:?}")))
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn frame_encoding_is_stable() {
         assert_golden(&format!("frame_{kind:?}").to_lowercase(), &frame.to_bytes());
         assert_eq!(Frame::parse(frame.to_bytes()).unwrap(), frame);
         let is_checkpoint = kind == FrameKind::Checkpoint;
-        assert!(frame.follows(Chain([0xee; 16])) && frame.follows(Chain::GENESIS) == is_checkpoint);
+        assert!(frame.follows(ChainHash([0xee; 16])) && frame.follows(ChainHash::GENESIS) == is_checkpoint);
     }
 }
 
@@ -82,12 +82,12 @@ fn checkpoint_encoding_is_stable() {
         first_sequence: 0x5152_5354,
         last_sequence: 0x5556_5758,
         base_offset: Offset(0x595a_5b5c_5d5e_5f60),
-        seq: run.first(),
+        seq: run.first_seq(),
         hlc: Hlc(0x6162_6364_6566_6768),
     };
     let producer = (StreamId(0x6970), Partition(0x7172), ProducerId(0x7374_7576_7778_797a));
     run.record_batch(producer, ProducerEpoch(0x7b7c), batch);
-    assert_golden("checkpoint", &run.frame().to_bytes());
+    assert_golden("checkpoint", &run.to_checkpoint().to_bytes());
 }
 
 #[test]
@@ -95,12 +95,12 @@ fn record_encoding_is_stable() {
     let promise =
         Promise { shard: shard(3), epoch: LeaderEpoch(0x0102_0304), boot: Boot(0x0506_0708_090a_0b0c) };
     let truncation = Record::Truncation { shard: shard(4), from: Seq(0x0d0e_0f10_1112_1314) };
-    let moved = Record::Moved { shard: shard(5), seq: Seq(0x1516_1718_191a_1b1c) };
+    let moved_entry = Record::Moved { shard: shard(5), seq: Seq(0x1516_1718_191a_1b1c) };
     let doubt = Record::Doubt { shard: shard(6), from: Some(Seq(0x1d1e_1f20_2122_2324)) };
     let cases = [
         ("record_promise", Record::Promise(promise)),
         ("record_truncation", truncation),
-        ("record_moved", moved),
+        ("record_moved", moved_entry),
         ("record_doubt", doubt),
         ("record_applied", Record::Applied { shard: shard(7), through: Seq(0x2526_2728_292a_2b2c) }),
         ("record_doubt_over", Record::Doubt { shard: shard(6), from: None }),
@@ -120,13 +120,13 @@ fn round_encoding_is_stable() {
     round.push(&Entry::Truncation { shard: shard(1), from: Seq(1) });
     round.push(&Entry::Frame(Frame::build(
         header_fields(shard(1), Seq(1), LogEpoch(2)),
-        Chain::GENESIS,
+        ChainHash::GENESIS,
         Bytes::from_static(b"an event"),
     )));
     let bytes = round.seal(&secret, 5, 7, 8192);
     assert_golden("round", bytes);
     let header = RoundHeader::decode(bytes, &secret, 5, 8192).unwrap();
-    assert_eq!((header.number, header.entries, header.body_len), (7, 3, 32 + 32 + 88 + 8));
+    assert_eq!((header.number, header.entry_count, header.body_len), (7, 3, 32 + 32 + 88 + 8));
     assert_eq!(header.encode(CrcSeed::new(&secret, 5)), bytes[..64]);
     assert!(RoundHeader::decode(bytes, &secret, 6, 8192).is_err(), "another generation");
     assert!(RoundHeader::decode(bytes, &secret, 5, 4096).is_err(), "another place");
@@ -137,16 +137,16 @@ fn moved_frame_encoding_is_stable() {
     let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let mut round = RoundBuilder::new(4096);
     round.push(&Entry::Doubt { shard: shard(1), from: Some(Seq(9)) });
-    let moved = Frame::build(
+    let moved_entry = Frame::build(
         header_fields(shard(1), Seq(3), LogEpoch(2)),
-        Chain([7; 16]),
+        ChainHash([7; 16]),
         Bytes::from_static(b"again"),
     );
-    assert_eq!(round.push(&Entry::Moved(moved)), 64 + 32 + 32, "the place is the frame's");
+    assert_eq!(round.push(&Entry::Moved(moved_entry)), 64 + 32 + 32, "the place is the frame's");
     let bytes = round.seal(&secret, 5, 7, 8192);
     assert_golden("round_moved", bytes);
     let header = RoundHeader::decode(bytes, &secret, 5, 8192).unwrap();
-    assert_eq!((header.entries, header.body_len), (2, 32 + 32 + 88 + 5));
+    assert_eq!((header.entry_count, header.body_len), (2, 32 + 32 + 88 + 5));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn file_header_encoding_is_stable() {
         generation: 0x090a_0b0c_0d0e_0f10,
         first_round: 0x1112_1314_1516_1718,
         len: 0x191a_1b1c_1d1e_1f20,
-        released: ReleasedFiles::default(),
+        released_files: ReleasedFiles::default(),
     };
     assert_golden("file_header", &header.encode(&secret));
     assert_eq!(FileHeader::decode(&header.encode(&secret), &secret), Ok(header));
@@ -182,10 +182,10 @@ fn volume_layout_is_stable() {
     let disk = formatted_disk(1);
     let config =
         VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
-    assert_eq!(DiskIdentity::next_boot(&*disk).unwrap(), Boot(1));
+    assert_eq!(DiskIdentity::increment_boot(&*disk).unwrap(), Boot(1));
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
     let frame =
-        Frame::build(header_fields(shard(0), Seq(1), LogEpoch(1)), Chain::GENESIS, Bytes::from_static(b"x"));
+        Frame::build(header_fields(shard(0), Seq(1), LogEpoch(1)), ChainHash::GENESIS, Bytes::from_static(b"x"));
     volume.write_round(&[Entry::Frame(frame)]).unwrap();
     volume.write_idle_round().unwrap();
     let names = meridian_storage::Disk::list(&*disk).unwrap();
@@ -194,5 +194,5 @@ fn volume_layout_is_stable() {
     assert_golden("boot", &disk.contents("volume.boot").unwrap());
     assert_golden("meta", &disk.contents("volume.meta").unwrap());
     assert_eq!(volume.identity().secret, DiskIdentity::read(&*disk).unwrap().secret);
-    assert!(!format!("{:?}", volume.identity()).contains("48"), "the secret {SECRET:?} is not shown");
+    assert!(!format!("{:?}", volume.identity()).contains("48"), "the secret {VOLUME_SECRET:?} is not shown");
 }

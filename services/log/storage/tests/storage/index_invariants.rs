@@ -8,7 +8,7 @@ use meridian_storage::index::{
     Batch, CursorKind, Family, FrameEffects, Index, IndexError, KeyValue, MemoryKeyValue, RowError,
     TransactionStep, Usage, keys,
 };
-use meridian_storage::{Chain, Frame, FrameHeader, FrameLocation};
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameLocation};
 use meridian_types::{Offset, ProducerEpoch, ProducerId, Seq, ShardNo, TenantId, Timestamp};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -25,20 +25,20 @@ fn single_lane_frames(workload: &mut Workload, count: usize) -> Vec<FrameEffects
     let frames = workload.frames(shard, Seq(1), 400);
     let lane = frames.iter().find(|frame| frame.header.events > 0).expect("events").header.lane();
     let lane_frames = frames.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
-    let mut rechained = Vec::new();
+    let mut rechained_frames = Vec::new();
     for frame in lane_frames.take(count) {
-        push_chained(&mut rechained, frame.clone());
+        push_chained(&mut rechained_frames, frame.clone());
     }
-    rechained
+    rechained_frames
 }
 
 /// Appends `frame` with the next seq and a matching chain.
 fn push_chained(frames: &mut Vec<FrameEffects>, frame: FrameEffects) {
-    let (seq, chain) =
-        frames.last().map_or((Seq(1), Chain::GENESIS), |last| (last.header.seq.next(), last.header.chain));
+    let (seq, chain_hash) =
+        frames.last().map_or((Seq(1), ChainHash::GENESIS), |last| (last.header.seq.next(), last.header.chain_hash));
     let payload = Bytes::from(vec![7; frame.header.payload_len as usize]);
-    let built = Frame::build(FrameHeader { seq, ..frame.header }, chain, payload);
-    frames.push(FrameEffects { header: built.header, ..frame });
+    let built_frame = Frame::build(FrameHeader { seq, ..frame.header }, chain_hash, payload);
+    frames.push(FrameEffects { header: built_frame.header, ..frame });
 }
 
 #[test]
@@ -51,96 +51,96 @@ fn matches_model_across_crashes() {
         for _ in 0..rng.random_range(1..60) {
             match rng.random_range(0..20) {
                 0 => {
-                    let durable: Vec<_> = shards.iter().map(|&shard| index.durable_mark(shard)).collect();
+                    let durable_mark: Vec<_> = shards.iter().map(|&shard| index.durable_mark(shard)).collect();
                     kv.crash();
                     index = Index::open(kv.clone()).expect("reopen index after crash");
-                    for (&shard, durable) in shards.iter().zip(durable) {
+                    for (&shard, durable_mark) in shards.iter().zip(durable_mark) {
                         // The in-memory store persists exactly what was flushed.
-                        assert_eq!(index.applied(shard).expect("a mark"), durable, "seed {seed}");
-                        assert_eq!(index.durable_mark(shard), durable, "seed {seed}");
+                        assert_eq!(index.applied_mark(shard).expect("a mark"), durable_mark, "seed {seed}");
+                        assert_eq!(index.durable_mark(shard), durable_mark, "seed {seed}");
                     }
-                    workload.check(&index);
+                    workload.check_index(&index);
                 }
                 1 | 2 => {
                     index.flush().expect("a flush");
                     for &shard in &shards {
-                        assert_eq!(index.durable_mark(shard), index.applied(shard).expect("a mark"));
+                        assert_eq!(index.durable_mark(shard), index.applied_mark(shard).expect("a mark"));
                     }
                 }
                 _ => {
                     let shard = shards[rng.random_range(0..shards.len())];
-                    let from = index.applied(shard).expect("a mark").map_or(Seq(1), |mark| mark.seq.next());
+                    let from = index.applied_mark(shard).expect("a mark").map_or(Seq(1), |mark| mark.seq.next());
                     let run = workload.frames(shard, from, rng.random_range(0..20));
                     index.apply(shard, run).expect("apply frames");
                 }
             }
         }
-        workload.check(&index);
+        workload.check_index(&index);
     }
 }
 
 #[test]
-fn rejected_run_changes_nothing() {
+fn applying_invalid_frames_leaves_index_unchanged() {
     let mut workload = Workload::new(1);
     let (_, index) = open();
-    let valid = single_lane_frames(&mut workload, 4);
-    let shard = valid[0].header.shard_id();
-    let lane = valid[0].header.lane();
-    index.apply(shard, &valid[..2]).expect("two frames");
-    let before = (index.applied(shard), index.lane(lane), index.locations(shard, Seq(0), 99));
+    let valid_frames = single_lane_frames(&mut workload, 4);
+    let shard = valid_frames[0].header.shard_id();
+    let lane = valid_frames[0].header.lane();
+    index.apply(shard, &valid_frames[..2]).expect("two frames");
+    let state_before = (index.applied_mark(shard), index.lane(lane), index.locations(shard, Seq(0), 99));
 
-    let altered = |change: &dyn Fn(&mut FrameHeader)| {
-        let mut run = valid[..3].to_vec();
-        let mut bad = valid[3].clone();
-        change(&mut bad.header);
-        push_chained(&mut run, bad);
+    let with_altered_header = |change: &dyn Fn(&mut FrameHeader)| {
+        let mut run = valid_frames[..3].to_vec();
+        let mut bad_frame = valid_frames[3].clone();
+        change(&mut bad_frame.header);
+        push_chained(&mut run, bad_frame);
         run[2..].to_vec()
     };
-    let gap = altered(&|header| header.base_offset = header.base_offset.plus(1));
-    let overlap = altered(&|header| header.base_offset.0 -= 1);
-    let empty = altered(&|header| header.events = 0);
-    let other = altered(&|header| header.shard = ShardNo(header.shard.0 ^ 1));
-    let mut unchained = valid[2..].to_vec();
-    unchained[1].header.chain = Chain([9; 16]);
-    let (end, seq) = (valid[3].header.base_offset, Seq(4));
+    let with_gap = with_altered_header(&|header| header.base_offset = header.base_offset.plus(1));
+    let with_overlap = with_altered_header(&|header| header.base_offset.0 -= 1);
+    let without_events = with_altered_header(&|header| header.events = 0);
+    let from_other_shard = with_altered_header(&|header| header.shard = ShardNo(header.shard.0 ^ 1));
+    let mut with_broken_chain = valid_frames[2..].to_vec();
+    with_broken_chain[1].header.chain_hash = ChainHash([9; 16]);
+    let (end, seq) = (valid_frames[3].header.base_offset, Seq(4));
 
     let cases = [
-        (vec![valid[3].clone()], IndexError::OutOfOrder { shard, expected: Seq(3), got: Seq(4) }),
+        (vec![valid_frames[3].clone()], IndexError::OutOfOrder { shard, expected: Seq(3), got: Seq(4) }),
         (
-            vec![valid[1].clone(), valid[2].clone()],
+            vec![valid_frames[1].clone(), valid_frames[2].clone()],
             IndexError::OutOfOrder { shard, expected: Seq(3), got: Seq(2) },
         ),
         (
-            vec![valid[2].clone(), valid[2].clone()],
+            vec![valid_frames[2].clone(), valid_frames[2].clone()],
             IndexError::OutOfOrder { shard, expected: Seq(4), got: Seq(3) },
         ),
-        (gap, IndexError::LaneGap { lane, end, got: end.plus(1), seq }),
-        (overlap, IndexError::LaneGap { lane, end, got: Offset(end.0 - 1), seq }),
-        (empty, IndexError::InvalidEventCount { lane, seq, events: 0 }),
-        (other.clone(), IndexError::WrongShard { shard, got: other[1].header.shard_id(), seq }),
-        (unchained, IndexError::ChainMismatch { shard, seq }),
+        (with_gap, IndexError::LaneGap { lane, end, got: end.plus(1), seq }),
+        (with_overlap, IndexError::LaneGap { lane, end, got: Offset(end.0 - 1), seq }),
+        (without_events, IndexError::InvalidEventCount { lane, seq, events: 0 }),
+        (from_other_shard.clone(), IndexError::WrongShard { shard, got: from_other_shard[1].header.shard_id(), seq }),
+        (with_broken_chain, IndexError::ChainMismatch { shard, seq }),
     ];
     for (run, expected) in cases {
         assert_eq!(index.apply(shard, &run), Err(expected));
-        assert_eq!((index.applied(shard), index.lane(lane), index.locations(shard, Seq(0), 99)), before);
+        assert_eq!((index.applied_mark(shard), index.lane(lane), index.locations(shard, Seq(0), 99)), state_before);
     }
-    index.apply(shard, &valid[2..]).expect("apply valid frames");
-    assert_eq!(index.applied(shard), Ok(valid.last().map(mark_of)));
+    index.apply(shard, &valid_frames[2..]).expect("apply valid frames");
+    assert_eq!(index.applied_mark(shard), Ok(valid_frames.last().map(mark_of)));
 }
 
 #[test]
 fn rejects_lane_in_second_shard() {
     let (_, index) = open();
-    let valid = single_lane_frames(&mut Workload::new(2), 2);
-    let home = valid[0].header.shard_id();
-    index.apply(home, &valid[..1]).expect("a frame");
+    let valid_frames = single_lane_frames(&mut Workload::new(2), 2);
+    let home_shard = valid_frames[0].header.shard_id();
+    index.apply(home_shard, &valid_frames[..1]).expect("a frame");
     let mut moved_frames = Vec::new();
-    let mut frame = valid[1].clone();
-    frame.header.shard = ShardNo(home.no.0 ^ 1);
+    let mut frame = valid_frames[1].clone();
+    frame.header.shard = ShardNo(home_shard.no.0 ^ 1);
     push_chained(&mut moved_frames, frame.clone());
-    let got = frame.header.shard_id();
-    let error = IndexError::LaneShardMismatch { lane: frame.header.lane(), home, got, seq: Seq(1) };
-    assert_eq!(index.apply(got, &moved_frames), Err(error));
+    let other_shard = frame.header.shard_id();
+    let error = IndexError::LaneShardMismatch { lane: frame.header.lane(), home: home_shard, got: other_shard, seq: Seq(1) };
+    assert_eq!(index.apply(other_shard, &moved_frames), Err(error));
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn concurrent_appliers_apply_each_run_once() {
                             Ok(()) => return true,
                             // Retry while earlier frames are missing, and give up if the other thread has already
                             // applied these.
-                            Err(IndexError::OutOfOrder { expected, got, .. }) if expected < got => {
+                            Err(IndexError::OutOfOrder { expected, got: other_shard, .. }) if expected < other_shard => {
                                 std::thread::yield_now();
                             }
                             Err(IndexError::OutOfOrder { .. }) => return false,
@@ -228,7 +228,7 @@ fn concurrent_appliers_apply_each_run_once() {
         workers.into_iter().map(|worker| worker.join().expect("a worker")).sum()
     });
     assert_eq!(applied_runs, shards.len() * 200 / 5);
-    workload.check(&index);
+    workload.check_index(&index);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn rejects_newer_format_without_writing() {
 }
 
 #[test]
-fn keeps_format_3_until_first_transaction() {
+fn index_stays_at_format_3_until_first_transaction() {
     let (kv, index) = open();
     let has_format =
         |format: u32| kv.get(Family::Default, keys::FORMAT_KEY) == Ok(Some(format.to_le_bytes().to_vec()));
@@ -284,18 +284,18 @@ fn keeps_format_3_until_first_transaction() {
 fn rewrite_as_format_1(index: &Index, kv: &MemoryKeyValue, from: Seq) {
     for shard in shards() {
         for (seq, location) in index.locations(shard, from, usize::MAX).expect("places") {
-            let [file, at, len] = [
-                &location.file.to_le_bytes()[..],
-                &location.offset.to_le_bytes(),
+            let [file, offset_bytes, len] = [
+                &location.file_number.to_le_bytes()[..],
+                &location.byte_offset.to_le_bytes(),
                 &location.len.to_le_bytes(),
             ];
-            put(kv, Family::Places, &keys::location(shard, seq), &[&[1], file, at, len].concat());
+            put(kv, Family::Places, &keys::location(shard, seq), &[&[1], file, offset_bytes, len].concat());
         }
         for lane in lanes_in(shard) {
             for frame in index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") {
                 let location = [
-                    &frame.location.file.to_le_bytes()[..],
-                    &frame.location.offset.to_le_bytes(),
+                    &frame.location.file_number.to_le_bytes()[..],
+                    &frame.location.byte_offset.to_le_bytes(),
                     &frame.location.len.to_le_bytes(),
                 ];
                 let (events, no) = (frame.events.to_le_bytes(), frame.shard.no.0.to_le_bytes());
@@ -323,52 +323,52 @@ fn upgrades_format_1_index() {
         let index = Index::open(kv.clone()).expect("an index of format 1");
         let format = kv.get(Family::Default, keys::FORMAT_KEY).expect("a read");
         assert_eq!(format, Some(keys::BASE_FORMAT.to_le_bytes().to_vec()));
-        workload.check(&index);
+        workload.check_index(&index);
         for shard in shards() {
             for run in workload.frames(shard, Seq(51), 200).to_vec().chunks(70) {
                 index.apply(shard, run).expect("frames");
             }
         }
-        workload.check(&index);
+        workload.check_index(&index);
         // Relocation works in rows of either format and leaves other frames untouched.
         for shard in shards() {
             let frames = workload.frames(shard, Seq(1), 250).to_vec();
-            let moved: Vec<_> = (frames.iter().step_by(3))
+            let relocations: Vec<_> = (frames.iter().step_by(3))
                 .map(|frame| {
-                    (frame.header, FrameLocation { file: 1000 + frame.location.file, ..frame.location })
+                    (frame.header, FrameLocation { file_number: 1000 + frame.location.file_number, ..frame.location })
                 })
                 .collect();
-            index.relocate(shard, &moved).expect("relocate applied frames");
+            index.relocate(shard, &relocations).expect("relocate applied frames");
             let locations = index.locations(shard, Seq(1), usize::MAX).expect("places");
             assert_eq!(locations.len(), frames.len());
             for (number, ((seq, location), frame)) in locations.into_iter().zip(&frames).enumerate() {
-                let file = if number % 3 == 0 { 1000 + frame.location.file } else { frame.location.file };
+                let file_number = if number % 3 == 0 { 1000 + frame.location.file_number } else { frame.location.file_number };
                 assert_eq!(
                     (seq, location),
-                    (frame.header.seq, FrameLocation { file, ..frame.location }),
+                    (frame.header.seq, FrameLocation { file_number, ..frame.location }),
                     "seed {seed}"
                 );
                 assert_eq!(index.location(shard, seq), Ok(Some(location)));
                 if frame.header.events > 0 {
-                    let located = index.locate(frame.header.lane(), frame.header.base_offset);
-                    assert_eq!(located.expect("a read").expect("a frame").location, location);
+                    let located_frame = index.locate(frame.header.lane(), frame.header.base_offset);
+                    assert_eq!(located_frame.expect("a read").expect("a frame").location, location);
                 }
             }
             // The second of two relocations names the wrong frame, so neither takes effect.
             let events = frames.iter().find(|frame| frame.header.events > 0).expect("a frame of events");
             let seq = events.header.seq.next();
-            let other =
-                (FrameHeader { seq, ..events.header }, FrameLocation { file: 5000, ..events.location });
-            let before = index.locations(shard, Seq(1), usize::MAX);
-            let error = index.relocate(shard, &[(frames[1].header, other.1), other]);
+            let wrong_relocation =
+                (FrameHeader { seq, ..events.header }, FrameLocation { file_number: 5000, ..events.location });
+            let state_before = index.locations(shard, Seq(1), usize::MAX);
+            let error = index.relocate(shard, &[(frames[1].header, wrong_relocation.1), wrong_relocation]);
             assert_eq!(error, Err(IndexError::NotApplied { shard, seq }), "seed {seed}");
-            assert_eq!(index.locations(shard, Seq(1), usize::MAX), before);
+            assert_eq!(index.locations(shard, Seq(1), usize::MAX), state_before);
         }
     }
 }
 
 #[test]
-fn rejects_rows_without_format() {
+fn open_rejects_rows_without_format_version() {
     let kv = Arc::new(MemoryKeyValue::new());
     put(&*kv, Family::Marks, b"row", b"row");
     assert_eq!(Index::open(kv).err(), Some(IndexError::NoFormat));
@@ -378,14 +378,14 @@ fn rejects_rows_without_format() {
 fn error_identifies_damaged_row() {
     let (kv, index) = open();
     let shard = shards()[0];
-    let row =
+    let row_error =
         |error| IndexError::InvalidRow { family: Family::Marks, key: keys::shard(shard).to_vec(), error };
     put(&*kv, Family::Marks, &keys::shard(shard), &[1, 2, 3]);
-    assert_eq!(index.applied(shard), Err(row(RowError::Short)));
-    assert_eq!(index.shards(), Err(row(RowError::Short)));
-    assert_eq!(index.apply(shard, Workload::new(6).frames(shard, Seq(1), 1)), Err(row(RowError::Short)));
+    assert_eq!(index.applied_mark(shard), Err(row_error(RowError::Short)));
+    assert_eq!(index.applied_marks(), Err(row_error(RowError::Short)));
+    assert_eq!(index.apply(shard, Workload::new(6).frames(shard, Seq(1), 1)), Err(row_error(RowError::Short)));
     put(&*kv, Family::Marks, &keys::shard(shard), &[200, 2, 3]);
-    assert_eq!(index.applied(shard), Err(row(RowError::Version(200))));
+    assert_eq!(index.applied_mark(shard), Err(row_error(RowError::Version(200))));
 }
 
 #[test]
@@ -395,7 +395,7 @@ fn empty_index_returns_nothing() {
     assert_eq!(index.lane(lane), Ok(None));
     assert_eq!(index.locate(lane, Offset(0)), Ok(None));
     assert_eq!(index.read_lane(lane, Offset(5), 9), Ok(Vec::new()));
-    assert_eq!(index.applied(shards()[0]), Ok(None));
+    assert_eq!(index.applied_mark(shards()[0]), Ok(None));
     assert_eq!(index.durable_mark(shards()[0]), None);
     assert_eq!(index.usage(TenantId::DEFAULT, lane.stream), Ok(Usage::default()));
 }

@@ -27,7 +27,7 @@ const START_MARKER: &str = "started";
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Each shard's applied seq, keyed by its index in [`shards`] to keep the output lines short.
-type Marks = BTreeMap<usize, Seq>;
+type AppliedSeqs = BTreeMap<usize, Seq>;
 
 fn parse_number(text: &str) -> u64 {
     text.parse().expect("a number")
@@ -46,14 +46,14 @@ fn open(dir: &Path) -> Index {
 }
 
 /// Applies and flushes until it is killed.
-fn run_child(dir: &Path, seed: u64, round: u64) -> ! {
+fn run_child(dir: &Path, seed: u64, kill_number: u64) -> ! {
     let index = open(dir);
     let mut workload = Workload::new(seed);
-    let mut rng = StdRng::seed_from_u64(seed.wrapping_add(round));
+    let mut rng = StdRng::seed_from_u64(seed.wrapping_add(kill_number));
     let shards = shards();
     let mut out = std::io::stdout().lock();
     writeln!(out, "\n{START_MARKER}").expect("write to parent");
-    let applied = |shard| index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+    let applied = |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
     loop {
         let shard_index = rng.random_range(0..shards.len());
         let from = applied(shards[shard_index]).next();
@@ -81,67 +81,67 @@ fn flushed_rows_survive_kills() {
         let arguments: Vec<&str> = arguments.splitn(3, ' ').collect();
         run_child(Path::new(arguments[2]), parse_number(arguments[0]), parse_number(arguments[1]));
     }
-    let kills = env_or("INDEX_KILLS", || 25);
+    let kill_count = env_or("INDEX_KILLS", || 25);
     let seed = env_or("INDEX_KILL_SEED", rand::random);
-    println!("index_kill: {kills} kills, INDEX_KILL_SEED={seed}");
+    println!("index_kill: {kill_count} kills, INDEX_KILL_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().expect("create temp dir");
     let mut workload = Workload::new(seed);
-    let (mut marks_at_open, mut lost, mut beyond_flush) = (Marks::new(), 0, 0);
-    for round in 0..kills {
+    let (mut marks_at_open, mut marks_rolled_back, mut marks_past_flush) = (AppliedSeqs::new(), 0, 0);
+    for kill_number in 0..kill_count {
         // Most children live until they have applied something, however slow the machine; the rest may die while
         // opening.
-        let after_applied = rng.random_bool(0.8);
-        let wait = Duration::from_millis(rng.random_range(0..250));
-        let (applied, flushed) = run_and_kill(dir.path(), seed, round, after_applied, wait);
+        let wait_for_first_apply = rng.random_bool(0.8);
+        let kill_delay = Duration::from_millis(rng.random_range(0..250));
+        let (applied_marks, flushed_marks) = run_and_kill(dir.path(), seed, kill_number, wait_for_first_apply, kill_delay);
         let index = open(dir.path());
         for (shard_index, shard) in shards().into_iter().enumerate() {
-            let actual = index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-            let mark_in = |marks: &Marks| marks.get(&shard_index).copied().unwrap_or(Seq::ZERO);
-            let durable = mark_in(&flushed).max(mark_in(&marks_at_open));
-            let context = format!("seed {seed}, kill {round}, shard {shard}");
-            assert!(actual >= durable, "{context}: {actual} is applied, {durable} was flushed");
+            let recovered_seq = index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+            let mark_in = |marks: &AppliedSeqs| marks.get(&shard_index).copied().unwrap_or(Seq::ZERO);
+            let durable_seq = mark_in(&flushed_marks).max(mark_in(&marks_at_open));
+            let context = format!("seed {seed}, kill {kill_number}, shard {shard}");
+            assert!(recovered_seq >= durable_seq, "{context}: {recovered_seq} is applied, {durable_seq} was flushed");
             // Allow up to 30 more frames, because the child may have applied them without yet reporting it.
-            let reported = mark_in(&applied).max(durable);
+            let reported_seq = mark_in(&applied_marks).max(durable_seq);
             assert!(
-                actual.0 <= reported.0 + 30,
-                "{context}: {actual} is applied, but the last reported was {reported}"
+                recovered_seq.0 <= reported_seq.0 + 30,
+                "{context}: {recovered_seq} is applied, but the last reported was {reported_seq}"
             );
-            lost += u64::from(actual < reported);
-            beyond_flush += u64::from(actual > durable);
-            marks_at_open.insert(shard_index, actual);
+            marks_rolled_back += u64::from(recovered_seq < reported_seq);
+            marks_past_flush += u64::from(recovered_seq > durable_seq);
+            marks_at_open.insert(shard_index, recovered_seq);
         }
-        workload.check(&index);
+        workload.check_index(&index);
     }
     let frames: u64 = marks_at_open.values().map(|seq| seq.0).sum();
     println!(
-        "index_kill: ok: {frames} frames applied; {lost} marks fell back, {beyond_flush} were past the last flush"
+        "index_kill: ok: {frames} frames applied; {marks_rolled_back} marks fell back, {marks_past_flush} were past the last flush"
     );
     // The test proves nothing unless some kill lost unflushed data.
-    assert!(lost > 0, "no kill has lost anything: the test did not test (seed {seed})");
+    assert!(marks_rolled_back > 0, "no kill has lost anything: the test did not test (seed {seed})");
 }
 
 /// Runs and kills a child. Returns the applied and flushed marks that it reported.
-fn run_and_kill(dir: &Path, seed: u64, round: u64, after_applied: bool, wait: Duration) -> (Marks, Marks) {
+fn run_and_kill(dir: &Path, seed: u64, kill_number: u64, wait_for_first_apply: bool, kill_delay: Duration) -> (AppliedSeqs, AppliedSeqs) {
     let program = std::env::current_exe().expect("this program");
     let mut child = Command::new(program)
         .args(["--exact", "index_kill::flushed_rows_survive_kills", "--nocapture", "--test-threads", "1"])
-        .env(CHILD_ENV, format!("{seed} {round} {}", dir.display()))
+        .env(CHILD_ENV, format!("{seed} {kill_number} {}", dir.display()))
         .stdout(Stdio::piped())
         .spawn()
         .expect("a child");
     let mut output = BufReader::new(child.stdout.take().expect("a pipe"));
     let (progress_tx, progress_rx) = std::sync::mpsc::channel();
     let listener = std::thread::spawn(move || {
-        let (mut applied, mut flushed) = (Marks::new(), Marks::new());
+        let (mut applied_marks, mut flushed_marks) = (AppliedSeqs::new(), AppliedSeqs::new());
         output.by_ref().lines().map_while(Result::ok).take_while(|line| line != START_MARKER).for_each(drop);
         let mut line = String::new();
         // The kill may truncate the last line; ignore an incomplete one.
         while output.read_line(&mut line).is_ok_and(|_| line.ends_with('\n')) {
             let words: Vec<&str> = line.split_whitespace().collect();
             let marks = match words.as_slice() {
-                ["flushed", _, _] => &mut flushed,
-                ["applied", _, _] => &mut applied,
+                ["flushed", _, _] => &mut flushed_marks,
+                ["applied", _, _] => &mut applied_marks,
                 _ => panic!("unexpected output from the child: {line:?}"),
             };
             marks.insert(parse_number(words[1]) as usize, Seq(parse_number(words[2])));
@@ -149,16 +149,16 @@ fn run_and_kill(dir: &Path, seed: u64, round: u64, after_applied: bool, wait: Du
             let _ = progress_tx.send(());
             line.clear();
         }
-        (applied, flushed)
+        (applied_marks, flushed_marks)
     });
-    if after_applied && progress_rx.recv_timeout(FIRST_LINE_TIMEOUT).is_err() {
+    if wait_for_first_apply && progress_rx.recv_timeout(FIRST_LINE_TIMEOUT).is_err() {
         let _ = child.kill();
-        panic!("the child has applied nothing in {FIRST_LINE_TIMEOUT:?} (seed {seed}, kill {round})");
+        panic!("the child has applied nothing in {FIRST_LINE_TIMEOUT:?} (seed {seed}, kill {kill_number})");
     }
-    let deadline = Instant::now() + wait;
+    let deadline = Instant::now() + kill_delay;
     while Instant::now() < deadline {
         if let Some(status) = child.try_wait().expect("a child") {
-            panic!("the child exited unexpectedly: {status} (seed {seed}, kill {round})");
+            panic!("the child exited unexpectedly: {status} (seed {seed}, kill {kill_number})");
         }
         std::thread::sleep(Duration::from_millis(1));
     }

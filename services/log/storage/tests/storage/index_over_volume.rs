@@ -13,7 +13,7 @@ use bytes::Bytes;
 use meridian_storage::index::{CursorKind, FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, PendingReplayPoints,
+    ChainHash, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, PendingReplayPoints,
     PowerLoss, Promise, ReadError, ReplayPoint, SimDisk, Volume, VolumeConfig, WriteError,
 };
 use meridian_types::{
@@ -23,9 +23,9 @@ use meridian_types::{
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const SHARDS: u16 = 3;
-const SEEDS: u64 = 500;
-const RESTARTS: u64 = 4;
+const SHARD_COUNT: u16 = 3;
+const SEED_COUNT: u64 = 500;
+const RESTARTS_PER_SEED: u64 = 4;
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 1, reserve_bytes: 0 };
 
@@ -49,9 +49,9 @@ struct Harness {
 #[derive(Default)]
 struct Coverage {
     index_behind: u64,
-    replayed: u64,
+    replayed_frames: u64,
     frames_read: u64,
-    truncated: u64,
+    truncations: u64,
     partial_recoveries: u64,
     full_recoveries: u64,
 }
@@ -59,9 +59,9 @@ struct Coverage {
 #[test]
 fn index_never_points_past_volume() {
     let mut coverage = Coverage::default();
-    for seed in 0..SEEDS {
+    for seed in 0..SEED_COUNT {
         let mut harness = Harness::new(seed, std::mem::take(&mut coverage));
-        for _ in 0..RESTARTS {
+        for _ in 0..RESTARTS_PER_SEED {
             harness.run_until_crash();
             harness.lose_power();
         }
@@ -70,13 +70,13 @@ fn index_never_points_past_volume() {
         coverage = harness.coverage;
     }
     assert!(
-        coverage.index_behind > SEEDS
-            && coverage.replayed > SEEDS
-            && coverage.frames_read > SEEDS
-            && coverage.truncated > SEEDS / 10
+        coverage.index_behind > SEED_COUNT
+            && coverage.replayed_frames > SEED_COUNT
+            && coverage.frames_read > SEED_COUNT
+            && coverage.truncations > SEED_COUNT / 10
     );
     assert!(
-        coverage.partial_recoveries > SEEDS / 4 && coverage.full_recoveries > SEEDS,
+        coverage.partial_recoveries > SEED_COUNT / 4 && coverage.full_recoveries > SEED_COUNT,
         "{} and {}",
         coverage.partial_recoveries,
         coverage.full_recoveries
@@ -96,16 +96,16 @@ fn rejects_location_of_another_frame() {
         .flat_map(|(&shard, log)| log.iter().map(move |(&seq, &(_, location))| (shard, seq, location)))
         .collect();
     for &(shard, seq, location) in &locations {
-        let unknown_file = FrameLocation { file: location.file + 99, ..location };
+        let unknown_file = FrameLocation { file_number: location.file_number + 99, ..location };
         assert!(matches!(reader.read_expecting(unknown_file, shard, seq), Err(ReadError::OutOfBounds(_))));
-        let misaligned = FrameLocation { offset: location.offset + 8, ..location };
+        let misaligned = FrameLocation { byte_offset: location.byte_offset + 8, ..location };
         assert!(reader.read_expecting(misaligned, shard, seq).is_err());
         for &(other_shard, other_seq, _) in &locations {
-            let read = reader.read_expecting(location, other_shard, other_seq);
+            let read_result = reader.read_expecting(location, other_shard, other_seq);
             if (other_shard, other_seq) == (shard, seq) {
-                assert_eq!(read.expect("read matching frame").header.seq, seq);
+                assert_eq!(read_result.expect("read matching frame").header.seq, seq);
             } else {
-                assert!(matches!(read, Err(ReadError::WrongFrame { .. })), "{read:?}");
+                assert!(matches!(read_result, Err(ReadError::WrongFrame { .. })), "{read_result:?}");
             }
         }
     }
@@ -141,26 +141,26 @@ fn ignores_invalid_replay_point() {
         assert!(sabotage(&harness), "{case}");
         let replay_point = ReplayPoint::load(&harness.index).expect("an index");
         let open = |replay_point: Option<&ReplayPoint>| {
-            let applied = |shard| harness.applied(shard);
+            let applied = |shard| harness.applied_seq(shard);
             Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point, &applied).expect(case).1
         };
-        let (partial, full) = (open(replay_point.as_ref()), open(None));
-        assert_eq!((&partial.shards, &partial.promises), (&full.shards, &full.promises), "{case}");
-        assert_eq!(partial.files_skipped > 0, case == "nothing", "{case}");
+        let (partial_recovery, full_recovery) = (open(replay_point.as_ref()), open(None));
+        assert_eq!((&partial_recovery.shards, &partial_recovery.promises), (&full_recovery.shards, &full_recovery.promises), "{case}");
+        assert_eq!(partial_recovery.files_skipped > 0, case == "nothing", "{case}");
         let damaging_cases =
             ["a file is lost", "a header is damaged", "the file to begin at has another header"];
         assert_eq!(
-            !partial.damage.is_empty(),
+            !partial_recovery.damage.is_empty(),
             damaging_cases.contains(&case),
             "{case}: {:?}",
-            partial.damage
+            partial_recovery.damage
         );
 
         // The replay point is also ignored if the index is behind it.
         let nothing_applied = |_: ShardId| Seq::ZERO;
-        let all =
+        let open_result =
             Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point.as_ref(), &nothing_applied);
-        assert_eq!(all.expect(case).1.files_skipped, 0, "{case}");
+        assert_eq!(open_result.expect(case).1.files_skipped, 0, "{case}");
     }
 }
 
@@ -183,8 +183,8 @@ impl Harness {
         }
     }
 
-    fn applied(&self, shard: ShardId) -> Seq {
-        self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq)
+    fn applied_seq(&self, shard: ShardId) -> Seq {
+        self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq)
     }
 
     /// Runs one process until the disk crashes.
@@ -214,7 +214,7 @@ impl Harness {
         let mut entries = Vec::new();
         let mut headers = Vec::new();
         for shard in shards() {
-            let applied = self.applied(shard);
+            let applied = self.applied_seq(shard);
             let log = logs.entry(shard).or_default();
             let last = log.keys().next_back().copied().unwrap_or(Seq::ZERO);
             if last > applied && self.rng.random_bool(0.1) {
@@ -222,7 +222,7 @@ impl Harness {
                 entries.push(Entry::Truncation { shard, from });
                 headers.push(None);
                 log.retain(|seq, _| *seq < from);
-                self.coverage.truncated += 1;
+                self.coverage.truncations += 1;
             }
             if self.rng.random_bool(0.1) {
                 let (epoch, boot) = (LeaderEpoch(self.rng.random()), Boot(self.rng.random()));
@@ -232,7 +232,7 @@ impl Harness {
             for _ in 0..self.rng.random_range(0..4) {
                 let last = log.values().next_back().map(|(header, _)| *header);
                 let frame = next_frame(shard, last.as_ref(), &mut self.rng);
-                log.insert(frame.header.seq, (frame.header, FrameLocation { file: 0, offset: 0, len: 0 }));
+                log.insert(frame.header.seq, (frame.header, FrameLocation { file_number: 0, byte_offset: 0, len: 0 }));
                 headers.push(Some(frame.header));
                 entries.push(Entry::Frame(frame));
             }
@@ -249,10 +249,10 @@ impl Harness {
     /// Applies some of the synced but unapplied frames.
     fn apply(&mut self, shard: ShardId) {
         let Some(log) = self.logs.get(&shard) else { return };
-        let unapplied = log.range((Bound::Excluded(self.applied(shard)), Bound::Unbounded));
+        let unapplied_frames = log.range((Bound::Excluded(self.applied_seq(shard)), Bound::Unbounded));
         let count = self.rng.random_range(0..6);
         let run: Vec<FrameEffects> =
-            unapplied.take(count).map(|(_, (header, location))| effects(header, *location)).collect();
+            unapplied_frames.take(count).map(|(_, (header, location))| frame_effects(header, *location)).collect();
         self.index.apply(shard, &run).expect("apply frames");
     }
 
@@ -270,19 +270,19 @@ impl Harness {
 
     /// Opens the volume, checks the index against it, and replays the frames above the marks.
     fn recover(&mut self) -> Volume {
-        let applied = |shard| self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let applied = |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let disk = || Arc::new(self.disk.clone());
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
-        let (_, full) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
+        let (_, full_recovery) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
         // Recovery from a replay point must match a full recovery.
-        let (partial_volume, partial) = Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied)
+        let (partial_volume, partial_recovery) = Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied)
             .expect("open volume at replay point");
-        assert_eq!(partial.shards, full.shards, "seed {}, {replay_point:?}", self.seed);
-        assert_eq!(partial.promises, full.promises, "seed {}, {replay_point:?}", self.seed);
-        self.coverage.partial_recoveries += u64::from(partial.files_skipped > 0);
-        self.coverage.full_recoveries += u64::from(partial.files_skipped == 0);
+        assert_eq!(partial_recovery.shards, full_recovery.shards, "seed {}, {replay_point:?}", self.seed);
+        assert_eq!(partial_recovery.promises, full_recovery.promises, "seed {}, {replay_point:?}", self.seed);
+        self.coverage.partial_recoveries += u64::from(partial_recovery.files_skipped > 0);
+        self.coverage.full_recoveries += u64::from(partial_recovery.files_skipped == 0);
         let (volume, recovered) = if self.rng.random_bool(0.8) {
-            (partial_volume, partial)
+            (partial_volume, partial_recovery)
         } else {
             drop(partial_volume);
             Volume::open(disk(), CONFIG, &applied).expect("reopen volume")
@@ -292,38 +292,38 @@ impl Harness {
         let seed = self.seed;
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
 
-        for (shard, mark) in self.index.shards().expect("marks") {
-            let last = recovered.shards.get(&shard).and_then(|shard| shard.last).map(|header| header.seq);
+        for (shard, mark) in self.index.applied_marks().expect("marks") {
+            let last_seq = recovered.shards.get(&shard).and_then(|shard| shard.last_header).map(|header| header.seq);
             assert!(
-                last >= Some(mark.seq),
-                "seed {seed}: {shard} is applied to {}, stored to {last:?}",
+                last_seq >= Some(mark.seq),
+                "seed {seed}: {shard} is applied to {}, stored to {last_seq:?}",
                 mark.seq
             );
             let locations = self.index.locations(shard, Seq(1), usize::MAX).expect("places");
             assert_eq!(locations.len() as u64, mark.seq.0, "seed {seed}: {shard}");
-            let mut chain = Chain::GENESIS;
+            let mut chain_hash = ChainHash::GENESIS;
             for (seq, location) in locations {
                 let frame = reader.read_expecting(location, shard, seq);
                 let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {seq}: {error}"));
-                assert!(frame.follows(chain), "seed {seed}: {shard} {seq} is of another history");
-                chain = frame.header.chain;
+                assert!(frame.follows(chain_hash), "seed {seed}: {shard} {seq} is of another history");
+                chain_hash = frame.header.chain_hash;
                 self.coverage.frames_read += 1;
             }
-            assert_eq!(chain, mark.chain, "seed {seed}: {shard}");
+            assert_eq!(chain_hash, mark.chain_hash, "seed {seed}: {shard}");
         }
 
-        let before = std::mem::take(&mut self.logs);
-        for (&shard, stored) in &recovered.shards {
-            let mut log: Log = before.get(&shard).cloned().unwrap_or_default();
+        let previous_logs = std::mem::take(&mut self.logs);
+        for (&shard, recovered_shard) in &recovered.shards {
+            let mut log: Log = previous_logs.get(&shard).cloned().unwrap_or_default();
             log.retain(|seq, _| *seq <= applied(shard));
-            for &(seq, location) in &stored.frames {
+            for &(seq, location) in &recovered_shard.frames {
                 let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
                 log.insert(seq, (frame.header, location));
-                self.coverage.replayed += 1;
+                self.coverage.replayed_frames += 1;
             }
-            self.coverage.index_behind += u64::from(!stored.frames.is_empty());
+            self.coverage.index_behind += u64::from(!recovered_shard.frames.is_empty());
             let run: Vec<FrameEffects> =
-                stored.frames.iter().map(|(seq, location)| effects(&log[seq].0, *location)).collect();
+                recovered_shard.frames.iter().map(|(seq, location)| frame_effects(&log[seq].0, *location)).collect();
             // Leave some frames unapplied, as if they were not yet known to be committed.
             let run = &run[..self.rng.random_range(0..=run.len())];
             self.index.apply(shard, run).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -334,32 +334,32 @@ impl Harness {
 }
 
 fn shards() -> impl Iterator<Item = ShardId> {
-    (0..SHARDS).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) })
+    (0..SHARD_COUNT).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) })
 }
 
 /// Builds the frame after `last_header`. Each shard has one lane in this test.
-fn next_frame(shard: ShardId, last: Option<&FrameHeader>, rng: &mut StdRng) -> Frame {
+fn next_frame(shard: ShardId, last_header: Option<&FrameHeader>, rng: &mut StdRng) -> Frame {
     let fields = FrameHeader {
         kind: FrameKind::Events,
         origin: shard.origin,
         shard: shard.no,
-        seq: last.map_or(Seq(1), |last| last.seq.next()),
+        seq: last_header.map_or(Seq(1), |last_header| last_header.seq.next()),
         log_epoch: LogEpoch(1),
-        hlc: last.map_or(Hlc(1), |last| Hlc(last.hlc.0 + rng.random_range(1..9))),
+        hlc: last_header.map_or(Hlc(1), |last_header| Hlc(last_header.hlc.0 + rng.random_range(1..9))),
         tenant: TenantId::DEFAULT,
         stream: StreamId(u64::from(shard.no.0) + 1),
         partition: Partition(0),
-        base_offset: last.map_or(Offset::ZERO, FrameHeader::next_offset),
+        base_offset: last_header.map_or(Offset::ZERO, FrameHeader::next_offset),
         events: rng.random_range(1..9),
         payload_len: 0,
         payload_crc: 0,
-        chain: Chain::GENESIS,
+        chain_hash: ChainHash::GENESIS,
     };
     let payload = vec![rng.random(); rng.random_range(0..3_000)];
-    Frame::build(fields, last.map_or(Chain::GENESIS, |last| last.chain), Bytes::from(payload))
+    Frame::build(fields, last_header.map_or(ChainHash::GENESIS, |last_header| last_header.chain_hash), Bytes::from(payload))
 }
 
-fn effects(header: &FrameHeader, location: FrameLocation) -> FrameEffects {
+fn frame_effects(header: &FrameHeader, location: FrameLocation) -> FrameEffects {
     FrameEffects {
         transaction: None,
         header: *header,

@@ -10,7 +10,7 @@ use crate::common::{VolumeModel, export_files, formatted_disk, frame, seeds, sha
 use meridian_storage::index::{Index, KeyValue as _, RocksConfig, RocksKeyValue};
 use meridian_storage::inspect::{StoredIndex, StoredVolume, list_files, scan_file};
 use meridian_storage::{
-    AppliedMark, Chain, DamageKind, Disk as _, DiskIdentity, DroppedRun, Entry, FrameEffects, IdentityError,
+    AppliedMark, ChainHash, DamageKind, Disk as _, DiskIdentity, DroppedRun, Entry, FrameEffects, IdentityError,
     Promise, ReadOnlyDisk, ScannedEntry, SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::{Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Seq, Timestamp};
@@ -56,17 +56,17 @@ fn summarises_surviving_frames() {
             volume.write_round(&[entry]).unwrap();
         }
         let (dir, read_only) = export_read_only(&disk);
-        let before = snapshot_dir(dir.path());
+        let snapshot_before = snapshot_dir(dir.path());
         let report = read(&read_only).unwrap();
-        assert!(before == snapshot_dir(dir.path()));
+        assert!(snapshot_before == snapshot_dir(dir.path()));
         assert!(report.contents.files.len() > 1 && report.contents.corrupt_frames.is_empty());
         for (id, log) in &model.shards {
-            let stored = &report.contents.shards[id];
+            let shard_contents = &report.contents.shards[id];
             let epochs: Vec<_> =
                 log.iter().map(|(frame, _)| (frame.header.log_epoch, frame.header.seq)).collect();
-            assert_eq!(stored.epochs, epochs, "seed {seed}: {id}");
-            assert_eq!(stored.first, log.first().map_or(Seq::ZERO, |_| Seq(1)), "seed {seed}: {id}");
-            assert_eq!(stored.truncations, truncations.get(id).copied().unwrap_or(0), "seed {seed}: {id}");
+            assert_eq!(shard_contents.epochs, epochs, "seed {seed}: {id}");
+            assert_eq!(shard_contents.first_seq, log.first().map_or(Seq::ZERO, |_| Seq(1)), "seed {seed}: {id}");
+            assert_eq!(shard_contents.truncations, truncations.get(id).copied().unwrap_or(0), "seed {seed}: {id}");
             let ends = log.last().map(|(frame, _)| (frame.header.lane(), frame.header.next_offset()));
             let lane = report.contents.lanes.iter().find(|(_, lane)| lane.shard == *id);
             assert_eq!(lane.map(|(lane, report)| (*lane, report.end)), ends, "seed {seed}: {id}");
@@ -74,11 +74,11 @@ fn summarises_surviving_frames() {
         }
         // A scan of the individual entries agrees with the summary.
         let secret = DiskIdentity::read(&*read_only).unwrap().secret;
-        let scanned = list_files(&read_only)
+        let scanned_files = list_files(&read_only)
             .unwrap()
             .into_iter()
             .map(|file| scan_file(&read_only, &secret, file).unwrap());
-        let rounds: Vec<_> = scanned.flat_map(|file| file.rounds).collect();
+        let rounds: Vec<_> = scanned_files.flat_map(|file| file.rounds).collect();
         assert!(rounds.iter().all(|round| round.is_intact && round.unreadable_entries() == 0));
         let frames = rounds.iter().flat_map(|round| &round.entries);
         let frames = frames.filter(|entry| matches!(entry, ScannedEntry::Frame { .. })).count() as u64;
@@ -92,17 +92,17 @@ fn reports_lanes_of_compacted_frames() {
     let disk = formatted_disk(1);
     let (mut volume, mut model, mut frames) = (open(&disk), VolumeModel::default(), Vec::new());
     for _ in 0..3 {
-        let next = model.next_frame(shard(0), LogEpoch(1), vec![7; 100]);
-        let entries = [Entry::Frame(next.clone())];
+        let next_frame = model.next_frame(shard(0), LogEpoch(1), vec![7; 100]);
+        let entries = [Entry::Frame(next_frame.clone())];
         model.apply(&entries, None);
         volume.write_round(&entries).unwrap();
-        frames.push(next);
+        frames.push(next_frame);
     }
-    let (file, _) = volume.reader().end();
+    let (file, _) = volume.reader().write_position();
     volume.release(&[], &[]).unwrap();
     let last_round = volume.next_round() - 1;
     // The first frame is dropped and replaced by a checkpoint.
-    let checkpoint = DroppedRun::new(&frames[0].header, Timestamp(1)).frame();
+    let checkpoint = DroppedRun::new(&frames[0].header, Timestamp(1)).to_checkpoint();
     volume.write_round(&[checkpoint, frames[1].clone(), frames[2].clone()].map(Entry::Moved)).unwrap();
     assert_eq!(volume.release(&[(file, last_round)], &[]).unwrap(), [file]);
     volume.recycle(file).unwrap();
@@ -112,7 +112,7 @@ fn reports_lanes_of_compacted_frames() {
         let contents = read(&read_only).unwrap().contents;
         let lanes =
             contents.lanes.iter().map(|(lane, report)| (*lane, report.shard, report.start..report.end));
-        (lanes.collect::<Vec<_>>(), contents.shards[&shard(0)].first)
+        (lanes.collect::<Vec<_>>(), contents.shards[&shard(0)].first_seq)
     };
     let lane = frames[0].header.lane();
     assert_eq!(summary(), (vec![(lane, shard(0), Offset(20)..Offset(40))], Seq(1)));
@@ -131,18 +131,18 @@ fn reports_damage_in_files_that_startup_skips() {
     let open_index = Index::open(rocks.clone()).unwrap();
     let promise = Promise { shard: shard(0), epoch: LeaderEpoch(3), boot: Boot(1) };
     volume.write_round(&[Entry::Promise(promise)]).unwrap();
-    let (mut chain, mut locations) = (Chain::GENESIS, Vec::new());
+    let (mut chain_hash, mut locations) = (ChainHash::GENESIS, Vec::new());
     for seq in 1..=30 {
-        let mut next = frame(shard(0), Seq(seq), LogEpoch(1), chain, vec![1; 3000]);
+        let mut next_frame = frame(shard(0), Seq(seq), LogEpoch(1), chain_hash, vec![1; 3000]);
         // Lanes begin at offset 0.
-        next.header.base_offset = Offset((seq - 1) * 10);
-        let next = meridian_storage::Frame::build(next.header, chain, next.payload);
-        chain = next.header.chain;
-        let location = volume.write_round(&[Entry::Frame(next.clone())]).unwrap()[0].unwrap();
+        next_frame.header.base_offset = Offset((seq - 1) * 10);
+        let next_frame = meridian_storage::Frame::build(next_frame.header, chain_hash, next_frame.payload);
+        chain_hash = next_frame.header.chain_hash;
+        let location = volume.write_round(&[Entry::Frame(next_frame.clone())]).unwrap()[0].unwrap();
         locations.push(location);
         let effects = FrameEffects {
             transaction: None,
-            header: next.header,
+            header: next_frame.header,
             location,
             max_timestamp: Timestamp(seq),
             producer: None,
@@ -155,29 +155,29 @@ fn reports_damage_in_files_that_startup_skips() {
     open_index.flush().unwrap();
     drop((open_index, rocks, volume));
 
-    let before = snapshot_dir(&index);
-    let stored = StoredIndex::read(&index).unwrap();
-    assert!(before == snapshot_dir(&index), "a look changes nothing");
-    assert_eq!(stored.format, Some(2));
-    assert_eq!(stored.marks[&shard(0)].seq, Seq(30));
-    assert!(stored.lanes.values().all(|lane| lane.end == Offset(300)) && stored.replay_point.is_some());
+    let snapshot_before = snapshot_dir(&index);
+    let stored_index = StoredIndex::read(&index).unwrap();
+    assert!(snapshot_before == snapshot_dir(&index), "a look changes nothing");
+    assert_eq!(stored_index.format, Some(2));
+    assert_eq!(stored_index.marks[&shard(0)].seq, Seq(30));
+    assert!(stored_index.lanes.values().all(|lane| lane.end == Offset(300)) && stored_index.replay_point.is_some());
 
     // Flip a bit in the first frame's payload.
-    disk.flip_bits(&meridian_storage::volume::file_name(1), locations[0].offset + 100, 1);
+    disk.flip_bits(&meridian_storage::volume::file_name(1), locations[0].byte_offset + 100, 1);
     let (_dir, read_only) = export_read_only(&disk);
-    let report = StoredVolume::read(&read_only, &stored, &|_| {}).unwrap();
+    let report = StoredVolume::read(&read_only, &stored_index, &|_| {}).unwrap();
     assert!(report.startup_recovery.files_skipped > 0 && report.startup_recovery.damage.is_empty());
     assert_eq!((report.full_recovery.files_skipped, report.full_recovery.damage.len()), (0, 1));
-    assert_eq!(report.full_recovery.shards[&shard(0)].missing, [Seq(1)..=Seq(1)]);
+    assert_eq!(report.full_recovery.shards[&shard(0)].missing_seqs, [Seq(1)..=Seq(1)]);
     assert_eq!(report.contents.shards[&shard(0)].matches_index, Some(true));
     let recovered =
-        Volume::open_at(disk.clone(), CONFIG, stored.replay_point.as_ref(), &|_| Seq(30)).unwrap().1;
+        Volume::open_at(disk.clone(), CONFIG, stored_index.replay_point.as_ref(), &|_| Seq(30)).unwrap().1;
     assert_eq!(report.startup_recovery, recovered, "as a start has it");
 
     // Use an index that belongs to another log.
-    let other = AppliedMark { chain: Chain::GENESIS, ..stored.marks[&shard(0)] };
-    let other = StoredIndex { marks: [(shard(0), other)].into(), ..StoredIndex::default() };
-    let report = StoredVolume::read(&read_only, &other, &|_| {}).unwrap();
+    let foreign_log = AppliedMark { chain_hash: ChainHash::GENESIS, ..stored_index.marks[&shard(0)] };
+    let foreign_log = StoredIndex { marks: [(shard(0), foreign_log)].into(), ..StoredIndex::default() };
+    let report = StoredVolume::read(&read_only, &foreign_log, &|_| {}).unwrap();
     assert_eq!(report.contents.shards[&shard(0)].matches_index, Some(false));
 }
 
@@ -185,10 +185,10 @@ fn reports_damage_in_files_that_startup_skips() {
 fn reports_torn_tail_like_recovery() {
     let disk = formatted_disk(1);
     let mut volume = open(&disk);
-    let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 5000]);
-    let location = volume.write_round(&[Entry::Frame(first)]).unwrap()[0].unwrap();
+    let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 5000]);
+    let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
     drop(volume);
-    disk.zero(&meridian_storage::volume::file_name(1), location.offset + 4096, 4096);
+    disk.zero(&meridian_storage::volume::file_name(1), location.byte_offset + 4096, 4096);
     let report = read(&export_read_only(&disk).1).unwrap();
     let recovered = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().1;
     assert!(recovered.torn_tail.is_some() && recovered.damage.is_empty());
@@ -199,20 +199,20 @@ fn reports_torn_tail_like_recovery() {
 #[test]
 fn reports_missing_file_numbers() {
     let disk = formatted_disk(1);
-    let (mut volume, mut model, mut last) = (open(&disk), VolumeModel::default(), 0);
-    while last < 6 {
+    let (mut volume, mut model, mut last_number) = (open(&disk), VolumeModel::default(), 0);
+    while last_number < 6 {
         let entry = Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 3000]));
         model.apply(std::slice::from_ref(&entry), None);
-        last = volume.write_round(&[entry]).unwrap()[0].unwrap().file;
+        last_number = volume.write_round(&[entry]).unwrap()[0].unwrap().file_number;
     }
-    let missing_after_removing = |removed: &[u64]| {
+    let missing_after_removing = |removed_files: &[u64]| {
         let (dir, read_only) = export_read_only(&disk);
-        for file in removed {
+        for file in removed_files {
             std::fs::remove_file(dir.path().join(meridian_storage::volume::file_name(*file))).unwrap();
         }
         let report = read(&read_only).unwrap();
         let missing_for = |kind: &DamageKind| match kind {
-            DamageKind::Rounds { first, last } => report.contents.missing_files(*first, *last),
+            DamageKind::Rounds { first: first_round, last: last_number } => report.contents.missing_files(*first_round, *last_number),
             other => panic!("{other:?}"),
         };
         report.full_recovery.damage.iter().map(|damage| missing_for(&damage.kind)).collect::<Vec<_>>()
@@ -236,11 +236,11 @@ fn does_not_upgrade_older_index() {
     rocks.write(batch).unwrap();
     rocks.flush().unwrap();
     drop(rocks);
-    let before = snapshot_dir(dir.path());
+    let snapshot_before = snapshot_dir(dir.path());
     assert_eq!(StoredIndex::read(dir.path()).unwrap().format, Some(1));
-    assert!(before == snapshot_dir(dir.path()));
-    let absent = StoredIndex::read(&dir.path().join("nowhere")).unwrap();
-    assert_eq!(absent.format, None);
+    assert!(snapshot_before == snapshot_dir(dir.path()));
+    let missing_index = StoredIndex::read(&dir.path().join("nowhere")).unwrap();
+    assert_eq!(missing_index.format, None);
     assert!(!dir.path().join("nowhere").exists());
 }
 
@@ -258,13 +258,13 @@ fn works_read_only_and_fails_like_startup() {
     let disk = formatted_disk(1);
     let mut volume = open(&disk);
     volume
-        .write_round(&[Entry::Frame(frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1]))])
+        .write_round(&[Entry::Frame(frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1]))])
         .unwrap();
     let (dir, read_only) = export_read_only(&disk);
     set_read_only(dir.path(), true);
     let report = read(&read_only).unwrap();
-    let last = report.full_recovery.shards[&shard(0)].last.unwrap();
-    assert_eq!((last.seq, last.hlc), (Seq(1), Hlc(1 << 16)));
+    let last_header = report.full_recovery.shards[&shard(0)].last_header.unwrap();
+    assert_eq!((last_header.seq, last_header.hlc), (Seq(1), Hlc(1 << 16)));
     set_read_only(dir.path(), false);
 
     for error in [read_only.create("x").err(), read_only.remove("volume.meta").err()] {
@@ -275,8 +275,8 @@ fn works_read_only_and_fails_like_startup() {
 
     // A file cut short after its last write has lost no data, so it is not damaged.
     std::fs::File::options().write(true).open(dir.path().join(&name)).unwrap().set_len(10 * 4096).unwrap();
-    let truncated = read(&read_only).unwrap();
-    assert!(truncated.contents.files[0].is_truncated && truncated.full_recovery.damage.is_empty());
+    let truncated_report = read(&read_only).unwrap();
+    assert!(truncated_report.contents.files[0].is_truncated && truncated_report.full_recovery.damage.is_empty());
     std::fs::remove_file(dir.path().join(&name)).unwrap();
     assert!(matches!(read(&read_only), Err(VolumeError::FilesMissing)));
     std::fs::write(dir.path().join("volume.meta"), vec![0; 8192]).unwrap();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
-use meridian_storage::{Chain, DroppedRun, Frame, FrameHeader, FrameKind, FrameLocation};
+use meridian_storage::{ChainHash, DroppedRun, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{
     Hlc, Incarnation, Lane, LogEpoch, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId,
     TenantId, Timestamp,
@@ -17,12 +17,12 @@ fn lane() -> Lane {
 }
 
 fn location(seq: Seq) -> FrameLocation {
-    FrameLocation { file: 1, offset: 4096 * seq.0, len: 100 }
+    FrameLocation { file_number: 1, byte_offset: 4096 * seq.0, len: 100 }
 }
 
 /// Builds chained headers whose HLC time equals their seq.
-fn headers(count: u64) -> Vec<FrameHeader> {
-    let mut chain = Chain::GENESIS;
+fn build_headers(count: u64) -> Vec<FrameHeader> {
+    let mut chain_hash = ChainHash::GENESIS;
     let header = |seq| {
         let fields = FrameHeader {
             kind: FrameKind::Events,
@@ -38,10 +38,10 @@ fn headers(count: u64) -> Vec<FrameHeader> {
             events: EVENTS_PER_FRAME as u32,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
-        let header = Frame::build(fields, chain, Bytes::from_static(b"ten events")).header;
-        chain = header.chain;
+        let header = Frame::build(fields, chain_hash, Bytes::from_static(b"ten events")).header;
+        chain_hash = header.chain_hash;
         header
     };
     (1..=count).map(header).collect()
@@ -51,7 +51,7 @@ fn headers(count: u64) -> Vec<FrameHeader> {
 /// clock.
 fn index_with_gap(extra_frames: u64) -> Index {
     let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
-    let headers = headers(9);
+    let headers = build_headers(9);
     let effects = |seq: u64, time| FrameEffects {
         transaction: None,
         header: headers[seq as usize - 1],
@@ -65,14 +65,14 @@ fn index_with_gap(extra_frames: u64) -> Index {
     let mut run = DroppedRun::new(&headers[0], Timestamp(1));
     (2..=6).for_each(|seq| run.add(&headers[seq as usize - 1], Timestamp(seq)));
     let run = run.for_replica(Seq(4), |_, _| Some(Offset::ZERO));
-    let skipped = index.skip(SHARD, &run, location(Seq(4))).unwrap();
+    let skip_counts = index.skip_dropped_run(SHARD, &run, location(Seq(4))).unwrap();
     assert_eq!(
-        (skipped.events, skipped.bytes),
+        (skip_counts.events, skip_counts.bytes),
         (3 * EVENTS_PER_FRAME, 30),
         "what it had is not counted again"
     );
-    let late: Vec<_> = (7..7 + extra_frames).map(|seq| effects(seq, 5)).collect();
-    index.apply(SHARD, &late).unwrap();
+    let late_frames: Vec<_> = (7..7 + extra_frames).map(|seq| effects(seq, 5)).collect();
+    index.apply(SHARD, &late_frames).unwrap();
     index
 }
 
@@ -101,10 +101,10 @@ fn time_lookup_finds_earlier_events_after_gap() {
 #[test]
 fn reports_skipped_bytes_and_trimmed_lanes() {
     let index = index_with_gap(1);
-    assert_eq!(index.changes().skipped(lane()), Some(30..60));
-    assert_eq!(index.changes().take(SHARD), None);
+    assert_eq!(index.lane_changes().last_skipped_range(lane()), Some(30..60));
+    assert_eq!(index.lane_changes().take_changed(SHARD), None);
     index.trim(lane(), Offset(u64::MAX), Timestamp(100)).unwrap();
-    assert_eq!(index.changes().take(SHARD), Some([lane()].into()));
+    assert_eq!(index.lane_changes().take_changed(SHARD), Some([lane()].into()));
     let state = index.lane(lane()).unwrap().unwrap();
     assert_eq!((state.bytes, state.start), (70, state.end), "what it adds up to stays");
 }

@@ -8,7 +8,7 @@ use meridian_storage::inspect::{StoredIndex, StoredVolume};
 use meridian_storage::round::RoundHeader;
 use meridian_storage::volume::{file_name, file_number};
 use meridian_storage::{
-    BLOCK, Chain, Disk as _, DiskIdentity, Entry, Frame, PowerLoss, Promise, ReadOnlyDisk, Recovered, Secret,
+    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, Entry, Frame, PowerLoss, Promise, ReadOnlyDisk, Recovered, Secret,
     SimDisk, Volume, VolumeConfig, WriteError,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
@@ -18,7 +18,7 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 0, reserve_bytes: 0 };
 /// Payload size at which a write takes two blocks and the second block starts with its promise record.
-const PAYLOAD_BYTES: usize = BLOCK - 64 - 88;
+const PAYLOAD_BYTES: usize = BLOCK_BYTES - 64 - 88;
 
 /// The acknowledged contents of one shard's log.
 struct TestLog {
@@ -26,7 +26,7 @@ struct TestLog {
     frames: Vec<Frame>,
     promise: Option<Promise>,
     /// The highest seq in any released file.
-    applied: Seq,
+    applied_seq: Seq,
 }
 
 fn shard_id() -> ShardId {
@@ -39,15 +39,15 @@ fn secret() -> Secret {
 
 impl TestLog {
     fn new(seed: u64) -> Self {
-        Self { disk: formatted_disk(seed), frames: Vec::new(), promise: None, applied: Seq::ZERO }
+        Self { disk: formatted_disk(seed), frames: Vec::new(), promise: None, applied_seq: Seq::ZERO }
     }
 
     /// Builds the entries of the next write: two frames, and a promise to go between them.
     fn next_round(&self, payload: usize) -> (Vec<Frame>, Promise) {
-        let mut chain = self.frames.last().map_or(Chain::GENESIS, |last| last.header.chain);
+        let mut chain_hash = self.frames.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
         let mut next = |seq: u64| {
-            let next = frame(shard_id(), Seq(seq), LogEpoch(1), chain, vec![seq as u8; payload]);
-            chain = next.header.chain;
+            let next = frame(shard_id(), Seq(seq), LogEpoch(1), chain_hash, vec![seq as u8; payload]);
+            chain_hash = next.header.chain_hash;
             next
         };
         let len = self.frames.len() as u64;
@@ -71,31 +71,31 @@ impl TestLog {
         files.pop();
         let with_last_round = |(file, _): (u64, u64)| {
             let scanned = reader.scan(file).ok().flatten()?;
-            let before = scanned.header.ok()?.first_round - 1;
-            Some((file, scanned.rounds.last().map_or(before, |round| round.header.number)))
+            let previous_round = scanned.header.ok()?.first_round - 1;
+            Some((file, scanned.rounds.last().map_or(previous_round, |round| round.header.number)))
         };
         let files: Vec<(u64, u64)> = files.into_iter().filter_map(with_last_round).collect();
-        self.applied = Seq(self.frames.len() as u64);
-        for file in volume.release(&files, &[(shard_id(), self.applied)])? {
+        self.applied_seq = Seq(self.frames.len() as u64);
+        for file in volume.release(&files, &[(shard_id(), self.applied_seq)])? {
             volume.recycle(file).map_err(WriteError::Fatal)?;
         }
         Ok(())
     }
 
     fn open(&self) -> (Volume, Recovered) {
-        let applied = self.applied;
+        let applied = self.applied_seq;
         Volume::open(self.disk.clone(), CONFIG, &|_| applied).expect("open volume")
     }
 
     /// Returns whether the recovered state matches this log exactly.
     fn matches_recovered(&self, volume: &Volume, recovered: &Recovered) -> bool {
         assert!(recovered.damage.is_empty() && !recovered.has_hidden_entries, "{:?}", recovered.damage);
-        let actual = recovered.shards.get(&shard_id()).cloned().unwrap_or_default();
-        assert!(actual.missing.is_empty() && actual.unsure_from.is_none());
+        let recovered_state = recovered.shards.get(&shard_id()).cloned().unwrap_or_default();
+        assert!(recovered_state.missing_seqs.is_empty() && recovered_state.unsure_from.is_none());
         let read =
             |(seq, location): &(Seq, _)| volume.reader().read_expecting(*location, shard_id(), *seq).ok();
-        let frames: Option<Vec<Frame>> = actual.frames.iter().map(read).collect();
-        frames.as_deref() == Some(&self.frames[self.applied.0 as usize..])
+        let frames: Option<Vec<Frame>> = recovered_state.frames.iter().map(read).collect();
+        frames.as_deref() == Some(&self.frames[self.applied_seq.0 as usize..])
             && recovered.promises.get(&shard_id()).copied() == self.promise
     }
 
@@ -105,8 +105,8 @@ impl TestLog {
         let numbers = names.iter().filter_map(|name| file_number(name));
         let rounds = numbers.flat_map(|number| {
             let bytes = self.disk.contents(&file_name(number)).expect("a file");
-            let round = |offset| RoundHeader::decode_any(&bytes[offset..], &secret(), offset as u64).ok();
-            let rounds: Vec<_> = (0..bytes.len()).step_by(BLOCK).filter_map(round).collect();
+            let round = |offset| RoundHeader::decode_any_generation(&bytes[offset..], &secret(), offset as u64).ok();
+            let rounds: Vec<_> = (0..bytes.len()).step_by(BLOCK_BYTES).filter_map(round).collect();
             rounds.into_iter().filter(move |round| round.generation != number)
         });
         rounds.count()
@@ -118,15 +118,15 @@ fn inspect(disk: &SimDisk) -> Recovered {
     let dir = tempfile::tempdir().expect("create a directory");
     export_files(disk, dir.path());
     let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).expect("open the directory"));
-    let actual = StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect volume");
-    assert!(actual.contents.corrupt_frames.is_empty());
-    actual.full_recovery
+    let recovered_state = StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect volume");
+    assert!(recovered_state.contents.corrupt_frames.is_empty());
+    recovered_state.full_recovery
 }
 
 /// After a power cut at any step, exactly the synced rounds are recovered, plus at most the one in flight.
 #[test]
 fn stale_rounds_never_reappear() {
-    let (mut recycled, mut torn, mut survived) = (0, 0, 0);
+    let (mut runs_with_leftovers, mut torn_writes, mut surviving_writes) = (0, 0, 0);
     for seed in seeds(120) {
         let mut rng = Rng::seed_from_u64(seed);
         let mut log = TestLog::new(seed);
@@ -134,14 +134,14 @@ fn stale_rounds_never_reappear() {
             let (mut volume, recovered) = log.open();
             if !log.matches_recovered(&volume, &recovered) {
                 // The write in flight at the crash survived whole, so add it to the model.
-                let payload = recovered.shards[&shard_id()].last.expect("a frame").payload_len as usize;
+                let payload = recovered.shards[&shard_id()].last_header.expect("a frame").payload_len as usize;
                 let (frames, promise) = log.next_round(payload);
                 log.frames.extend(frames);
                 log.promise = Some(promise);
                 assert!(log.matches_recovered(&volume, &recovered), "seed {seed}: {recovered:?}");
-                survived += 1;
+                surviving_writes += 1;
             }
-            torn += usize::from(recovered.torn_tail.is_some());
+            torn_writes += usize::from(recovered.torn_tail.is_some());
             log.disk.crash_at(log.disk.ops() + rng.random_range(40..250));
             let mut payload = PAYLOAD_BYTES;
             loop {
@@ -162,16 +162,16 @@ fn stale_rounds_never_reappear() {
             let loss =
                 [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][rng.random_range(0..3)];
             log.disk.lose_power(loss);
-            recycled += usize::from(log.leftover_rounds() > 0);
+            runs_with_leftovers += usize::from(log.leftover_rounds() > 0);
         }
         if seed.is_multiple_of(50) {
             let inspected = inspect(&log.disk);
-            let actual = Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
-            assert_eq!(inspected, actual, "seed {seed}");
+            let recovered_state = Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
+            assert_eq!(inspected, recovered_state, "seed {seed}");
         }
     }
-    println!("used again {recycled}, torn {torn}, survived {survived}");
-    let counts = [recycled, torn, survived];
+    println!("used again {runs_with_leftovers}, torn {torn_writes}, survived {surviving_writes}");
+    let counts = [runs_with_leftovers, torn_writes, surviving_writes];
     assert!(std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > 10), "{counts:?}");
 }
 
@@ -191,26 +191,26 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
             .map(|name| (name.clone(), log.disk.contents(&name).expect("a file")))
             .collect();
         // Fill the current file and roll into a recycled one.
-        let (mut last, synced) = volume.reader().end();
-        assert!(synced <= CONFIG.file_bytes);
-        while volume.reader().end().0 == last {
+        let (mut current_file, synced_len) = volume.reader().write_position();
+        assert!(synced_len <= CONFIG.file_bytes);
+        while volume.reader().write_position().0 == current_file {
             log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
-        last = volume.reader().end().0;
-        let written = log.disk.contents(&file_name(last)).expect("a file");
+        current_file = volume.reader().write_position().0;
+        let new_contents = log.disk.contents(&file_name(current_file)).expect("a file");
         // Pick a file whose old rounds had the same offsets, after a two-block header.
-        let tail = 8 * BLOCK..;
+        let tail_range = 8 * BLOCK_BYTES..;
         let is_same_file = |bytes: &&Vec<u8>| {
-            bytes[tail.clone()] == written[tail.clone()]
-                && RoundHeader::decode_any(&bytes[2 * BLOCK..], &secret(), 2 * BLOCK as u64).is_ok()
+            bytes[tail_range.clone()] == new_contents[tail_range.clone()]
+                && RoundHeader::decode_any_generation(&bytes[2 * BLOCK_BYTES..], &secret(), 2 * BLOCK_BYTES as u64).is_ok()
         };
-        if let Some(before) = spare_files.values().find(is_same_file) {
+        if let Some(old_contents) = spare_files.values().find(is_same_file) {
             for _ in 0..2 {
                 log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
             }
-            assert_eq!(volume.reader().end().0, last);
+            assert_eq!(volume.reader().write_position().0, current_file);
             volume.write_idle_round().expect("write idle round");
-            return (log, last, before.clone());
+            return (log, current_file, old_contents.clone());
         }
     }
 }
@@ -218,46 +218,46 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
 /// A disk that acknowledges and then drops a write exposes the old data, which may be intact older entries.
 #[test]
 fn stale_entries_are_not_accepted_after_lost_write() {
-    let (log, file, before) = log_in_recycled_file();
+    let (log, file, old_contents) = log_in_recycled_file();
     let name = file_name(file);
-    let written = log.disk.contents(&name).expect("a file");
-    let is_written = |block: &usize| written[block * BLOCK..][..BLOCK] != before[block * BLOCK..][..BLOCK];
-    let blocks: Vec<usize> = (2..written.len() / BLOCK).filter(is_written).collect();
+    let new_contents = log.disk.contents(&name).expect("a file");
+    let is_written = |block: &usize| new_contents[block * BLOCK_BYTES..][..BLOCK_BYTES] != old_contents[block * BLOCK_BYTES..][..BLOCK_BYTES];
+    let blocks: Vec<usize> = (2..new_contents.len() / BLOCK_BYTES).filter(is_written).collect();
     assert!(blocks.len() >= 6);
     let intact_frames = inspect(&log.disk).shards[&shard_id()].frames.clone();
     let mut begins_with_a_record = 0;
     // Skip the final empty round, since no later round proves that it was written.
     for block in &blocks[..blocks.len() - 1] {
-        let offset = block * BLOCK;
-        begins_with_a_record += usize::from(before[offset] == 0x81);
+        let offset = block * BLOCK_BYTES;
+        begins_with_a_record += usize::from(old_contents[offset] == 0x81);
         let write_block = |bytes: &[u8]| {
             let open = log.disk.open(&name).expect("a file");
-            open.write_at(&bytes[offset..offset + BLOCK], offset as u64).expect("write block");
+            open.write_at(&bytes[offset..offset + BLOCK_BYTES], offset as u64).expect("write block");
         };
-        write_block(&before);
+        write_block(&old_contents);
         let inspected = inspect(&log.disk);
-        write_block(&written);
+        write_block(&new_contents);
         assert!(
             inspected.has_hidden_entries && !inspected.damage.is_empty(),
             "block {block}: {:?}",
             inspected.damage
         );
-        let actual = &inspected.shards[&shard_id()];
+        let recovered_state = &inspected.shards[&shard_id()];
         let promise = inspected.promises.get(&shard_id()).copied();
-        assert!(promise == log.promise || actual.promise_hidden, "block {block}: {promise:?}");
+        assert!(promise == log.promise || recovered_state.promise_hidden, "block {block}: {promise:?}");
         // Only that round's frames are lost, and the loss is reported.
-        let lost: Vec<Seq> = intact_frames
+        let lost_seqs: Vec<Seq> = intact_frames
             .iter()
-            .filter(|frame| !actual.frames.contains(frame))
+            .filter(|frame| !recovered_state.frames.contains(frame))
             .map(|(seq, _)| *seq)
             .collect();
         assert!(
-            lost.len() <= 2 && actual.frames.len() + lost.len() == intact_frames.len(),
-            "block {block}: {lost:?}"
+            lost_seqs.len() <= 2 && recovered_state.frames.len() + lost_seqs.len() == intact_frames.len(),
+            "block {block}: {lost_seqs:?}"
         );
-        for seq in lost {
-            let is_missing = actual.missing.iter().any(|missing| missing.contains(&seq));
-            assert!(is_missing || actual.unsure_from.is_some_and(|from| from <= seq), "block {block}: {seq}");
+        for seq in lost_seqs {
+            let is_missing = recovered_state.missing_seqs.iter().any(|missing| missing.contains(&seq));
+            assert!(is_missing || recovered_state.unsure_from.is_some_and(|from| from <= seq), "block {block}: {seq}");
         }
     }
     assert!(begins_with_a_record > 0, "the test aims right");
@@ -266,7 +266,7 @@ fn stale_entries_are_not_accepted_after_lost_write() {
 
 /// Deleted events are erased from the disk even if nothing more is written.
 #[test]
-fn erases_leftovers() {
+fn erases_old_data_from_recycled_files() {
     let mut log = TestLog::new(1);
     let (mut volume, _) = log.open();
     let mut had_leftovers = false;
@@ -277,12 +277,12 @@ fn erases_leftovers() {
         }
         had_leftovers |= log.leftover_rounds() > 0;
         // Only the current file may still contain data from before it was recycled.
-        let newest = volume.reader().end().0;
+        let newest_file = volume.reader().write_position().0;
         for (file, _) in volume.reader().all_files() {
             let scanned = log.disk.contents(&file_name(file)).expect("a file");
             let end = volume.reader().scan(file).expect("a file").expect("a file");
-            let end = end.rounds.last().map_or(2 * BLOCK, |last| last.end() as usize);
-            assert!(file == newest || scanned[end..].iter().all(|byte| *byte == 0), "file {file}");
+            let end = end.rounds.last().map_or(2 * BLOCK_BYTES, |last| last.end_byte() as usize);
+            assert!(file == newest_file || scanned[end..].iter().all(|byte| *byte == 0), "file {file}");
         }
     }
     assert!(had_leftovers);
@@ -306,14 +306,14 @@ fn released_list_survives_damaged_header_copy() {
     }
     log.release(&mut volume).expect("release files");
     log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
-    let name = file_name(volume.reader().end().0);
+    let name = file_name(volume.reader().write_position().0);
     drop(volume);
-    for copy in [0, BLOCK as u64] {
+    for header_copy_start in [0, BLOCK_BYTES as u64] {
         for offset in [0, 9, 17, 50, 60, 4094] {
-            assert!(log.disk.flip_bits(&name, copy + offset, 1));
+            assert!(log.disk.flip_bits(&name, header_copy_start + offset, 1));
             let (volume, recovered) = log.open();
-            assert!(log.matches_recovered(&volume, &recovered), "byte {offset} of {copy}");
-            assert!(log.disk.flip_bits(&name, copy + offset, 1));
+            assert!(log.matches_recovered(&volume, &recovered), "byte {offset} of {header_copy_start}");
+            assert!(log.disk.flip_bits(&name, header_copy_start + offset, 1));
         }
     }
 }
@@ -331,9 +331,9 @@ fn old_records_do_not_complete_a_torn_round() {
         // Blocks 0 and 1 are the file's header and an empty round.
         volume.write_round(&promises(1)).unwrap();
         volume.write_round(&promises(2)).unwrap();
-        let leftover = disk.contents(&file).unwrap()[2 * BLOCK..3 * BLOCK].to_vec();
-        let raw = disk.open(&file).unwrap();
-        raw.write_at(&leftover, 4 * BLOCK as u64).and_then(|()| raw.sync_data()).unwrap();
+        let leftover_block = disk.contents(&file).unwrap()[2 * BLOCK_BYTES..3 * BLOCK_BYTES].to_vec();
+        let raw_file = disk.open(&file).unwrap();
+        raw_file.write_at(&leftover_block, 4 * BLOCK_BYTES as u64).and_then(|()| raw_file.sync_data()).unwrap();
 
         disk.crash_at(disk.ops() + 1 + seed % 4);
         let _ = volume.write_round(&promises(3));

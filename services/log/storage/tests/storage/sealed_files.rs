@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::common::{VolumeModel, export_files, formatted_disk, seeds, shard};
 use meridian_storage::inspect::{SealedFilesReport, StoredIndex, StoredVolume};
 use meridian_storage::volume::file_name;
-use meridian_storage::{BLOCK, Entry, ReadOnlyDisk, SimDisk, Volume, VolumeConfig};
+use meridian_storage::{BLOCK_BYTES, Entry, ReadOnlyDisk, SimDisk, Volume, VolumeConfig};
 use meridian_types::{LogEpoch, Seq};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -23,7 +23,7 @@ fn write_volume(rng: &mut Rng, disk: &Arc<SimDisk>) -> (Volume, u64) {
             model.next_frame(shard(rng.random_range(0..3)), LogEpoch(1), vec![7; rng.random_range(0..4000)]);
         let entry = Entry::Frame(frame);
         model.apply(std::slice::from_ref(&entry), None);
-        last_file = volume.write_round(&[entry]).unwrap()[0].unwrap().file;
+        last_file = volume.write_round(&[entry]).unwrap()[0].unwrap().file_number;
     }
     (volume, last_file)
 }
@@ -40,11 +40,11 @@ fn reports_damage_like_recovery_and_ignores_current_file() {
         let (volume, last_file) = write_volume(&mut rng, &disk);
         let dir = tempfile::tempdir().unwrap();
         // Simulate a write in progress in the current file.
-        disk.zero(&file_name(last_file), BLOCK as u64 * rng.random_range(1..4), 2 * BLOCK as u64);
+        disk.zero(&file_name(last_file), BLOCK_BYTES as u64 * rng.random_range(1..4), 2 * BLOCK_BYTES as u64);
         export_files(&disk, dir.path());
         let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
         assert_eq!((report.files as u64, report.damage), (last_file - 1, vec![]), "seed {seed}");
-        assert!(report.missing.is_empty(), "seed {seed}: {:?}", report.missing);
+        assert!(report.missing_files.is_empty(), "seed {seed}: {:?}", report.missing_files);
 
         disk.flip_bits(&file_name(rng.random_range(1..last_file)), rng.random_range(0..CONFIG.file_bytes), 1);
         export_files(&disk, dir.path());
@@ -62,7 +62,7 @@ fn reports_damage_like_recovery_and_ignores_current_file() {
 fn ignores_files_removed_during_scan() {
     let disk = formatted_disk(1);
     let (_volume, last_file) = write_volume(&mut Rng::seed_from_u64(1), &disk);
-    disk.flip_bits(&file_name(1), BLOCK as u64 + 20, 1);
+    disk.flip_bits(&file_name(1), BLOCK_BYTES as u64 + 20, 1);
     let dir = tempfile::tempdir().unwrap();
     export_files(&disk, dir.path());
     assert_eq!(SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap().damage.len(), 1);
@@ -73,7 +73,7 @@ fn ignores_files_removed_during_scan() {
     };
     let report = SealedFilesReport::read(&open_read_only(dir.path()), &remove_files).unwrap();
     assert_eq!((report.files as u64, report.damage), (last_file - 2, vec![]));
-    assert!(report.missing.is_empty(), "{:?}", report.missing);
+    assert!(report.missing_files.is_empty(), "{:?}", report.missing_files);
 }
 
 #[test]
@@ -85,5 +85,5 @@ fn reports_unreleased_file_as_missing() {
     std::fs::remove_file(dir.path().join(file_name(2))).unwrap();
     let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
     assert_eq!((report.files as u64, report.damage), (last_file - 2, vec![]));
-    assert_eq!(report.missing, [2..=2]);
+    assert_eq!(report.missing_files, [2..=2]);
 }

@@ -18,17 +18,17 @@ use rand::{RngExt, SeedableRng};
 /// Counts the situations exercised over all seeds, to check that the test covers them.
 #[derive(Debug, Default)]
 struct Coverage {
-    opened: u64,
-    acknowledged: u64,
-    torn: u64,
+    successful_opens: u64,
+    acknowledged_writes: u64,
+    torn_writes: u64,
     survived_unacknowledged: u64,
     crashed_in_open: u64,
     crashed_in_write: u64,
     sync_errors: u64,
     write_errors: u64,
-    no_space: u64,
+    no_space_errors: u64,
     truncations: u64,
-    files: u64,
+    rolled_files: u64,
 }
 
 struct Harness {
@@ -38,11 +38,11 @@ struct Harness {
     /// The disk given to the volume, which may have an injected bug.
     volume_disk: Arc<dyn Disk>,
     config: VolumeConfig,
-    acknowledged: VolumeModel,
+    acked_model: VolumeModel,
     /// The expected state if the write in flight at the crash reached the disk.
-    with_in_flight: Option<VolumeModel>,
+    in_flight_model: Option<VolumeModel>,
     /// Each shard's applied seq; frames up to it are never truncated.
-    applied: Vec<u64>,
+    applied_seqs: Vec<u64>,
     epoch: u32,
 }
 
@@ -68,33 +68,33 @@ impl Harness {
             volume_disk,
             rng,
             config,
-            acknowledged: VolumeModel::default(),
-            with_in_flight: None,
-            applied: vec![0; shards],
+            acked_model: VolumeModel::default(),
+            in_flight_model: None,
+            applied_seqs: vec![0; shards],
             epoch: 1,
         }
     }
 
     /// Opens the volume and checks it against the model. `None` if a crash or I/O error interrupts the open.
     fn open(&mut self, coverage: &mut Coverage) -> Option<Volume> {
-        let from_start = self.rng.random_bool(0.5);
-        let marks = self.applied.clone();
-        let applied = move |id: ShardId| Seq(if from_start { 0 } else { marks[id.no.0 as usize] });
+        let replay_from_start = self.rng.random_bool(0.5);
+        let marks = self.applied_seqs.clone();
+        let applied = move |id: ShardId| Seq(if replay_from_start { 0 } else { marks[id.no.0 as usize] });
         let (volume, recovered) = match Volume::open(self.volume_disk.clone(), self.config, &applied) {
             Ok(opened) => opened,
             Err(VolumeError::Io { .. }) => return None,
             Err(error) => panic!("seed {}: {error}", self.seed),
         };
-        coverage.opened += 1;
-        coverage.torn += u64::from(recovered.torn_tail.is_some());
+        coverage.successful_opens += 1;
+        coverage.torn_writes += u64::from(recovered.torn_tail.is_some());
         let reader = volume.reader();
-        if let Some(difference) = self.acknowledged.first_difference(&recovered, &reader, &applied) {
-            let in_flight = self.with_in_flight.take();
+        if let Some(difference) = self.acked_model.first_difference(&recovered, &reader, &applied) {
+            let in_flight = self.in_flight_model.take();
             match in_flight.map(|model| (model.first_difference(&recovered, &reader, &applied), model)) {
                 Some((None, model)) => {
                     coverage.survived_unacknowledged += 1;
                     // Recovery found the in-flight write, so it now counts as acknowledged.
-                    self.acknowledged = model;
+                    self.acked_model = model;
                 }
                 other => panic!(
                     "seed {}: recovered state matches neither the acknowledged rounds ({difference}) nor those plus the in-flight round ({:?})",
@@ -103,39 +103,39 @@ impl Harness {
                 ),
             }
         }
-        self.with_in_flight = None;
+        self.in_flight_model = None;
         Some(volume)
     }
 
     fn random_entries(&mut self, coverage: &mut Coverage) -> Vec<Entry> {
-        let mut after = self.acknowledged.clone();
+        let mut updated_model = self.acked_model.clone();
         let mut entries = Vec::new();
         for _ in 0..self.rng.random_range(1..6) {
-            let no = self.rng.random_range(0..self.applied.len());
-            let id = shard(no as u16);
-            let len = after.shards.get(&id).map_or(0, |log| log.len() as u64);
+            let shard_no = self.rng.random_range(0..self.applied_seqs.len());
+            let id = shard(shard_no as u16);
+            let len = updated_model.shards.get(&id).map_or(0, |log| log.len() as u64);
             let entry = match self.rng.random_range(0..20) {
                 0 => Entry::Promise(Promise {
                     shard: id,
                     epoch: LeaderEpoch(self.rng.random()),
                     boot: Boot(self.rng.random()),
                 }),
-                1 | 2 if len > self.applied[no] => {
+                1 | 2 if len > self.applied_seqs[shard_no] => {
                     self.epoch += 1;
                     coverage.truncations += 1;
                     Entry::Truncation {
                         shard: id,
-                        from: Seq(self.rng.random_range(self.applied[no] + 1..=len + 1)),
+                        from: Seq(self.rng.random_range(self.applied_seqs[shard_no] + 1..=len + 1)),
                     }
                 }
                 _ => {
                     let max_len = [0, 10, 600, 4000, 9000][self.rng.random_range(0..5)];
                     let payload =
                         (0..self.rng.random_range(0..=max_len)).map(|_| self.rng.random()).collect();
-                    Entry::Frame(after.next_frame(id, LogEpoch(self.epoch), payload))
+                    Entry::Frame(updated_model.next_frame(id, LogEpoch(self.epoch), payload))
                 }
             };
-            after.apply(std::slice::from_ref(&entry), None);
+            updated_model.apply(std::slice::from_ref(&entry), None);
             entries.push(entry);
         }
         entries
@@ -148,8 +148,8 @@ impl Harness {
                 0 if volume.write_idle_round().is_err() => return,
                 1 if matches!(volume.fill_pool(), Err(WriteError::Fatal(_))) => return,
                 2 => {
-                    for (no, applied) in self.applied.iter_mut().enumerate() {
-                        let log = self.acknowledged.shards.get(&shard(no as u16)).map_or(0, Vec::len) as u64;
+                    for (shard_no, applied) in self.applied_seqs.iter_mut().enumerate() {
+                        let log = self.acked_model.shards.get(&shard(shard_no as u16)).map_or(0, Vec::len) as u64;
                         *applied = self.rng.random_range(*applied..=log);
                     }
                 }
@@ -159,21 +159,21 @@ impl Harness {
             let entries = self.random_entries(coverage);
             match volume.write_round(&entries) {
                 Ok(locations) => {
-                    self.acknowledged.apply(&entries, Some(&locations));
-                    coverage.acknowledged += 1;
+                    self.acked_model.apply(&entries, Some(&locations));
+                    coverage.acknowledged_writes += 1;
                 }
                 Err(WriteError::NoSpace) => {
-                    coverage.no_space += 1;
+                    coverage.no_space_errors += 1;
                     self.disk.set_capacity(u64::MAX);
                 }
                 Err(WriteError::TooLarge { .. }) => {}
                 Err(WriteError::Fatal(_)) => {
-                    let mut model = self.acknowledged.clone();
+                    let mut model = self.acked_model.clone();
                     model.apply(&entries, None);
-                    self.with_in_flight = Some(model);
+                    self.in_flight_model = Some(model);
                     // Fault 9: the volume stays failed even though the disk works again.
-                    let retry = volume.write_round(&entries);
-                    assert!(matches!(retry, Err(WriteError::Fatal(_))), "seed {}: {retry:?}", self.seed);
+                    let retry_result = volume.write_round(&entries);
+                    assert!(matches!(retry_result, Err(WriteError::Fatal(_))), "seed {}: {retry_result:?}", self.seed);
                     assert!(volume.write_idle_round().is_err() && volume.fill_pool().is_err());
                     return;
                 }
@@ -183,8 +183,8 @@ impl Harness {
     }
 
     fn run_one_process(&mut self, coverage: &mut Coverage) {
-        let fault = self.rng.random_range(0..5);
-        match fault {
+        let fault_kind = self.rng.random_range(0..5);
+        match fault_kind {
             0 => self.disk.crash_at(self.disk.ops() + self.rng.random_range(1..60)),
             1 => self.disk.fail_sync(self.rng.random_range(0..20)),
             2 => self.disk.fail_write(self.rng.random_range(0..20)),
@@ -193,10 +193,10 @@ impl Harness {
         if let Some(mut volume) = self.open(coverage) {
             self.write(&mut volume, coverage);
             coverage.crashed_in_write += u64::from(self.disk.crashed());
-            coverage.sync_errors += u64::from(fault == 1 && self.with_in_flight.is_some());
-            coverage.write_errors += u64::from(fault == 2 && self.with_in_flight.is_some());
+            coverage.sync_errors += u64::from(fault_kind == 1 && self.in_flight_model.is_some());
+            coverage.write_errors += u64::from(fault_kind == 2 && self.in_flight_model.is_some());
         } else {
-            assert!(fault < 3, "seed {}: open failed on a disk without trouble", self.seed);
+            assert!(fault_kind < 3, "seed {}: open failed on a disk without trouble", self.seed);
             coverage.crashed_in_open += 1;
         }
         self.disk.set_capacity(u64::MAX);
@@ -220,7 +220,7 @@ impl Harness {
         self.disk.lose_power(PowerLoss::KeepNone);
         assert!(self.open(coverage).is_some(), "seed {seed}");
         let names = self.disk.list().unwrap();
-        coverage.files += names.iter().filter(|name| name.ends_with(".rounds")).count() as u64 - 1;
+        coverage.rolled_files += names.iter().filter(|name| name.ends_with(".rounds")).count() as u64 - 1;
     }
 }
 
@@ -233,17 +233,17 @@ fn recovers_exactly_the_acknowledged_rounds() {
     println!("{coverage:?}");
     if std::env::var("MERIDIAN_SEED").is_err() {
         let counts = [
-            coverage.opened / 10,
-            coverage.acknowledged,
-            coverage.torn,
+            coverage.successful_opens / 10,
+            coverage.acknowledged_writes,
+            coverage.torn_writes,
             coverage.survived_unacknowledged,
             coverage.crashed_in_open,
             coverage.crashed_in_write,
             coverage.sync_errors,
             coverage.write_errors,
-            coverage.no_space,
+            coverage.no_space_errors,
             coverage.truncations,
-            coverage.files,
+            coverage.rolled_files,
         ];
         assert!(counts.iter().all(|count| *count > 50), "something hardly ever happened: {coverage:?}");
     }
@@ -303,8 +303,8 @@ impl Disk for BuggyDisk {
         if matches!(self.bug, DiskBug::NoSyncDir) { Ok(()) } else { self.disk.sync_dir() }
     }
 
-    fn available(&self) -> io::Result<u64> {
-        self.disk.available()
+    fn available_bytes(&self) -> io::Result<u64> {
+        self.disk.available_bytes()
     }
 }
 
@@ -322,8 +322,8 @@ impl DiskFile for BuggyFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let written = self.file.write_at(bytes, offset);
-        if matches!(self.bug, DiskBug::NoWriteErrors) { Ok(()) } else { written }
+        let write_result = self.file.write_at(bytes, offset);
+        if matches!(self.bug, DiskBug::NoWriteErrors) { Ok(()) } else { write_result }
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -342,13 +342,13 @@ impl DiskFile for BuggyFile {
 /// Checks the test itself: the model must detect the omission of any step that makes a round durable.
 #[test]
 fn model_detects_injected_disk_bugs() {
-    for (bug, tries) in [
+    for (bug, seed_count) in [
         (DiskBug::NoSync, 20),
         (DiskBug::NoWriteErrors, 40),
         (DiskBug::NoSyncDir, 40),
         (DiskBug::CachedReads, 600),
     ] {
-        let failing_seed = (0..tries).find(|seed| {
+        let failing_seed = (0..seed_count).find(|seed| {
             let run = || Harness::new(*seed, Some(bug)).run(&mut Coverage::default());
             std::panic::catch_unwind(run).is_err()
         });
@@ -359,7 +359,7 @@ fn model_detects_injected_disk_bugs() {
 
 /// Fault 8: crashes at each operation of creating a volume and rolling files, with every kind of power loss.
 #[test]
-fn survives_crash_at_each_step_of_roll() {
+fn survives_crash_at_each_step_of_file_roll() {
     let config =
         VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
     let applied = |_: ShardId| Seq::ZERO;
@@ -372,12 +372,12 @@ fn survives_crash_at_each_step_of_roll() {
             if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &applied) {
                 for _ in 0..14 {
                     let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 3000]))];
-                    let mut after = model.clone();
-                    after.apply(&entries, None);
+                    let mut updated_model = model.clone();
+                    updated_model.apply(&entries, None);
                     match volume.write_round(&entries) {
                         Ok(locations) => model.apply(&entries, Some(&locations)),
                         Err(_) => {
-                            in_flight = Some(after);
+                            in_flight = Some(updated_model);
                             break;
                         }
                     }
@@ -432,34 +432,34 @@ fn truncated_frame_never_reappears() {
             disk.crash_at(disk.ops() + step);
             'writes: for _ in 0..4 {
                 let mut rounds = Vec::new();
-                let mut after = model.clone();
+                let mut updated_model = model.clone();
                 let mut round = Vec::new();
                 for _ in 0..4 {
                     let frame =
-                        Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 900]));
-                    after.apply(std::slice::from_ref(&frame), None);
+                        Entry::Frame(updated_model.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 900]));
+                    updated_model.apply(std::slice::from_ref(&frame), None);
                     round.push(frame);
                 }
                 rounds.push(round);
                 epoch += 1;
                 // Write the truncation either in its own round or together with the replacement frame.
-                let last = after.shards[&shard(0)].len() as u64;
-                let truncation = Entry::Truncation { shard: shard(0), from: Seq(last - 1) };
-                after.apply(std::slice::from_ref(&truncation), None);
+                let last_seq = updated_model.shards[&shard(0)].len() as u64;
+                let truncation = Entry::Truncation { shard: shard(0), from: Seq(last_seq - 1) };
+                updated_model.apply(std::slice::from_ref(&truncation), None);
                 let replacement =
-                    Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 700]));
+                    Entry::Frame(updated_model.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 700]));
                 if seed % 2 == 0 {
                     rounds.push(vec![truncation, replacement]);
                 } else {
                     rounds.extend([vec![truncation], vec![replacement]]);
                 }
                 for round in rounds {
-                    let mut after = model.clone();
-                    after.apply(&round, None);
+                    let mut updated_model = model.clone();
+                    updated_model.apply(&round, None);
                     match volume.write_round(&round) {
                         Ok(locations) => model.apply(&round, Some(&locations)),
                         Err(_) => {
-                            in_flight = Some(after);
+                            in_flight = Some(updated_model);
                             break 'writes;
                         }
                     }

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use crate::common::{
-    SECRET, VolumeModel, export_files, formatted_disk, frame, header_fields, seeds, shard, snapshot_dir,
+    VOLUME_SECRET, VolumeModel, export_files, formatted_disk, frame, header_fields, seeds, shard, snapshot_dir,
 };
 use bytes::Bytes;
 use meridian_storage::inspect::{StoredIndex, StoredVolume};
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    BLOCK, Chain, DamageKind, Disk, DiskIdentity, Entry, FRAME_HEADER_BYTES, Frame, FrameLocation, PowerLoss,
+    BLOCK_BYTES, ChainHash, DamageKind, Disk, DiskIdentity, Entry, FRAME_HEADER_BYTES, Frame, FrameLocation, PowerLoss,
     Promise, ReadError, ReadOnlyDisk, Recovered, Secret, SimDisk, Volume, VolumeConfig, VolumeError,
     VolumeReader,
 };
@@ -35,17 +35,17 @@ fn volume_files(disk: &SimDisk) -> Vec<String> {
 fn secret() -> Secret {
     let disk = SimDisk::new(0);
     let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-    DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, SECRET).unwrap().secret
+    DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, VOLUME_SECRET).unwrap().secret
 }
 
 /// The rounds in a file, in order.
 fn round_headers(disk: &SimDisk, name: &str) -> Vec<RoundHeader> {
     let bytes = disk.contents(name).unwrap();
-    let mut offset = BLOCK;
+    let mut byte_offset = BLOCK_BYTES;
     let mut headers = Vec::new();
-    while offset < bytes.len() {
-        let Ok(header) = RoundHeader::decode_any(&bytes[offset..], &secret(), offset as u64) else { break };
-        offset += header.padded_len() as usize;
+    while byte_offset < bytes.len() {
+        let Ok(header) = RoundHeader::decode_any_generation(&bytes[byte_offset..], &secret(), byte_offset as u64) else { break };
+        byte_offset += header.padded_len() as usize;
         headers.push(header);
     }
     headers
@@ -92,34 +92,34 @@ fn build_volume(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, VolumeModel) {
 }
 
 /// Checks that every acknowledged frame and promise is either intact or reported as damaged.
-fn check_invariant(model: &VolumeModel, recovered: &Recovered, reader: &VolumeReader) -> Result<(), String> {
+fn check_intact_or_reported(model: &VolumeModel, recovered: &Recovered, reader: &VolumeReader) -> Result<(), String> {
     for (id, promise) in &model.promises {
         if recovered.promises.get(id) != Some(promise) && !recovered.has_hidden_entries {
             return Err(format!("{id}: its promise was lost silently"));
         }
     }
     for (id, log) in &model.shards {
-        let Some(actual) = recovered.shards.get(id) else {
+        let Some(recovered_shard) = recovered.shards.get(id) else {
             if log.is_empty() || recovered.has_hidden_entries {
                 continue;
             }
             return Err(format!("{id} was lost silently"));
         };
-        let unsure = |seq: Seq| actual.unsure_from.is_some_and(|from| from <= seq);
+        let is_unsure = |seq: Seq| recovered_shard.unsure_from.is_some_and(|from| from <= seq);
         for (frame, _) in log {
             let seq = frame.header.seq;
             let location =
-                actual.frames.iter().find(|(frame_seq, _)| *frame_seq == seq).map(|(_, location)| *location);
-            let reported = actual.missing.iter().any(|range| range.contains(&seq)) || unsure(seq);
+                recovered_shard.frames.iter().find(|(frame_seq, _)| *frame_seq == seq).map(|(_, location)| *location);
+            let is_reported = recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq)) || is_unsure(seq);
             match location.map(|location| reader.read_expecting(location, *id, seq)) {
                 Some(Ok(read)) if read == *frame => {}
-                Some(Ok(_)) if unsure(seq) => {}
-                None if reported => {}
-                other => return Err(format!("{id}:{seq} of {}: {other:?} in {actual:?}", log.len())),
+                Some(Ok(_)) if is_unsure(seq) => {}
+                None if is_reported => {}
+                other => return Err(format!("{id}:{seq} of {}: {other:?} in {recovered_shard:?}", log.len())),
             }
         }
         if let Some((seq, _)) =
-            actual.frames.iter().find(|(seq, _)| seq.0 > log.len() as u64 && !unsure(*seq))
+            recovered_shard.frames.iter().find(|(seq, _)| seq.0 > log.len() as u64 && !is_unsure(*seq))
         {
             return Err(format!("{id}:{seq} was truncated and is back"));
         }
@@ -131,17 +131,17 @@ fn check_invariant(model: &VolumeModel, recovered: &Recovered, reader: &VolumeRe
 fn inspect(disk: &SimDisk) -> StoredVolume {
     let dir = tempfile::tempdir().unwrap();
     export_files(disk, dir.path());
-    let before = snapshot_dir(dir.path());
+    let snapshot_before = snapshot_dir(dir.path());
     let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
     let inspected =
         StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect damaged volume");
-    assert!(before == snapshot_dir(dir.path()), "a look changes nothing");
+    assert!(snapshot_before == snapshot_dir(dir.path()), "a look changes nothing");
     inspected
 }
 
 #[test]
 fn reports_mid_log_damage_without_truncating() {
-    let (mut in_payload, mut hidden, mut unsure, mut headers, mut lost_files, mut harmless) =
+    let (mut payload_hits, mut hidden, mut unsure, mut headers, mut lost_files, mut harmless_runs) =
         (0, 0, 0, 0, 0, 0);
     for seed in seeds(3_000) {
         let mut rng = Rng::seed_from_u64(seed);
@@ -150,9 +150,9 @@ fn reports_mid_log_damage_without_truncating() {
         let file_index = rng.random_range(0..names.len());
         let (name, is_last) = (&names[file_index], file_index + 1 == names.len());
         let file_rounds = round_headers(&disk, name);
-        let end = file_rounds.last().map_or(BLOCK as u64, |last| {
+        let end = file_rounds.last().map_or(BLOCK_BYTES as u64, |last| {
             // Exclude the final empty round, since no later round proves that it was written.
-            if is_last { last.offset } else { last.offset + last.padded_len() }
+            if is_last { last.byte_offset } else { last.byte_offset + last.padded_len() }
         });
         let number = file_index as u64 + 1;
         let mut damaged_frame = None;
@@ -165,21 +165,21 @@ fn reports_mid_log_damage_without_truncating() {
                 disk.flip_bits(name, rng.random_range(0..48), 1 << rng.random_range(0..8));
                 headers += 1;
             }
-            2 | 3 if end > BLOCK as u64 => {
-                let offset = rng.random_range(1..end / BLOCK as u64) * BLOCK as u64;
-                let blocks = rng.random_range(1..4).min((end - offset) / BLOCK as u64);
-                disk.zero(name, offset, blocks * BLOCK as u64);
+            2 | 3 if end > BLOCK_BYTES as u64 => {
+                let byte_offset = rng.random_range(1..end / BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
+                let blocks = rng.random_range(1..4).min((end - byte_offset) / BLOCK_BYTES as u64);
+                disk.zero(name, byte_offset, blocks * BLOCK_BYTES as u64);
             }
-            _ if end > BLOCK as u64 => {
-                let offset = rng.random_range(BLOCK as u64..end);
-                disk.flip_bits(name, offset, 1 << rng.random_range(0..8));
+            _ if end > BLOCK_BYTES as u64 => {
+                let byte_offset = rng.random_range(BLOCK_BYTES as u64..end);
+                disk.flip_bits(name, byte_offset, 1 << rng.random_range(0..8));
                 damaged_frame =
                     model.shards.iter().flat_map(|(id, log)| log.iter().map(move |f| (*id, f))).find_map(
                         |(id, (frame, location))| {
                             let location = (*location)?;
-                            let payload = location.offset + FRAME_HEADER_BYTES as u64
-                                ..location.offset + u64::from(location.len);
-                            (location.file == number && payload.contains(&offset))
+                            let payload = location.byte_offset + FRAME_HEADER_BYTES as u64
+                                ..location.byte_offset + u64::from(location.len);
+                            (location.file_number == number && payload.contains(&byte_offset))
                                 .then_some((id, frame.header.seq))
                         },
                     );
@@ -198,14 +198,14 @@ fn reports_mid_log_damage_without_truncating() {
             );
         }
         let reader = volume.reader();
-        check_invariant(&model, &recovered, &reader).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
+        check_intact_or_reported(&model, &recovered, &reader).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
         assert_eq!(recovered.torn_tail, None, "seed {seed}: damage was taken for a torn tail");
         hidden += u64::from(recovered.has_hidden_entries);
         unsure += recovered.shards.values().filter(|shard| shard.unsure_from.is_some()).count();
-        harmless += u64::from(recovered.damage.is_empty());
+        harmless_runs += u64::from(recovered.damage.is_empty());
         if let Some((id, seq)) = damaged_frame {
             // With the round header intact, only the damaged frame is lost.
-            in_payload += 1;
+            payload_hits += 1;
             assert!(!recovered.has_hidden_entries, "seed {seed}");
             assert!(
                 matches!(&recovered.damage[..], [only] if matches!(
@@ -215,12 +215,12 @@ fn reports_mid_log_damage_without_truncating() {
                 "seed {seed}: {:?}",
                 recovered.damage
             );
-            for (other, actual) in &recovered.shards {
+            for (other, recovered_shard) in &recovered.shards {
                 let expected: Vec<_> = (*other == id).then_some(seq..=seq).into_iter().collect();
-                assert_eq!(actual.missing, expected, "seed {seed}: {other}");
-                assert_eq!(actual.unsure_from, None, "seed {seed}: {other}");
+                assert_eq!(recovered_shard.missing_seqs, expected, "seed {seed}: {other}");
+                assert_eq!(recovered_shard.unsure_from, None, "seed {seed}: {other}");
                 assert_eq!(
-                    actual.last,
+                    recovered_shard.last_header,
                     model.shards[other].last().map(|(frame, _)| frame.header),
                     "seed {seed}: {other}"
                 );
@@ -228,34 +228,34 @@ fn reports_mid_log_damage_without_truncating() {
         }
 
         // The volume stays writable across a roll, and reports the same damage when reopened.
-        let mut written: Vec<(ShardId, Frame)> = Vec::new();
+        let mut written_frames: Vec<(ShardId, Frame)> = Vec::new();
         for _ in 0..8 {
             let id = shard(rng.random_range(0..3));
-            let before =
-                written.iter().rev().find(|(shard_id, _)| *shard_id == id).map(|(_, frame)| frame.header);
-            let last = before.or_else(|| recovered.shards.get(&id).and_then(|actual| actual.last));
-            let (seq, chain) = last.map_or((Seq(1), Chain::GENESIS), |last| (last.seq.next(), last.chain));
-            let next = frame(id, seq, LogEpoch(1000), chain, vec![3; 3000]);
-            volume.write_round(&[Entry::Frame(next.clone())]).unwrap();
-            written.push((id, next));
+            let last_written =
+                written_frames.iter().rev().find(|(shard_id, _)| *shard_id == id).map(|(_, frame)| frame.header);
+            let last = last_written.or_else(|| recovered.shards.get(&id).and_then(|recovered_shard| recovered_shard.last_header));
+            let (seq, chain_hash) = last.map_or((Seq(1), ChainHash::GENESIS), |last| (last.seq.next(), last.chain_hash));
+            let next_frame = frame(id, seq, LogEpoch(1000), chain_hash, vec![3; 3000]);
+            volume.write_round(&[Entry::Frame(next_frame.clone())]).unwrap();
+            written_frames.push((id, next_frame));
         }
         disk.lose_power(PowerLoss::KeepRandom);
         let (volume, reopened) = open(&disk);
         let reader = volume.reader();
-        for (id, frame) in written {
-            let actual = &reopened.shards[&id];
-            let location = actual.frames.iter().find(|(seq, _)| *seq == frame.header.seq);
+        for (id, frame) in written_frames {
+            let recovered_shard = &reopened.shards[&id];
+            let location = recovered_shard.frames.iter().find(|(seq, _)| *seq == frame.header.seq);
             let read = location.map(|(seq, location)| reader.read_expecting(*location, id, *seq).unwrap());
             assert_eq!(read, Some(frame), "seed {seed}: written after the damage");
         }
         assert_eq!(reopened.damage, recovered.damage, "seed {seed}");
     }
     println!(
-        "in payload {in_payload}, hidden {hidden}, unsure {unsure}, headers {headers}, files {lost_files}, \
-         harmless {harmless}"
+        "in payload {payload_hits}, hidden {hidden}, unsure {unsure}, headers {headers}, files {lost_files}, \
+         harmless {harmless_runs}"
     );
     if std::env::var("MERIDIAN_SEED").is_err() {
-        assert!([in_payload, hidden, headers, lost_files, harmless].iter().all(|count| *count > 50));
+        assert!([payload_hits, hidden, headers, lost_files, harmless_runs].iter().all(|count| *count > 50));
         assert!(unsure > 50);
     }
 }
@@ -265,10 +265,10 @@ fn reports_mid_log_damage_without_truncating() {
 fn every_read_detects_bit_flips() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
-    let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, b"some bytes".to_vec());
-    let location = volume.write_round(&[Entry::Frame(first.clone())]).unwrap()[0].unwrap();
+    let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, b"some bytes".to_vec());
+    let location = volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap()[0].unwrap();
     let reader = volume.reader();
-    for byte in location.offset..location.offset + u64::from(location.len) {
+    for byte in location.byte_offset..location.byte_offset + u64::from(location.len) {
         for bit in 0..8 {
             disk.flip_bits(&file_name(1), byte, 1 << bit);
             assert!(matches!(reader.read(location), Err(ReadError::Damaged { .. })));
@@ -280,23 +280,23 @@ fn every_read_detects_bit_flips() {
             disk.flip_bits(&file_name(1), byte, 1 << bit);
         }
     }
-    assert_eq!(reader.read_expecting(location, shard(0), Seq(1)).unwrap(), first);
+    assert_eq!(reader.read_expecting(location, shard(0), Seq(1)).unwrap(), first_frame);
     assert!(matches!(
         reader.read_expecting(location, shard(0), Seq(2)),
         Err(ReadError::WrongFrame { found_seq: Seq(1), .. })
     ));
-    let mut outside = location;
-    for (file, offset, len) in [
-        (2, location.offset, location.len),
+    let mut out_of_bounds = location;
+    for (file, byte_offset, len) in [
+        (2, location.byte_offset, location.len),
         (1, 0, 88),
-        (1, location.offset + 4096, 88),
+        (1, location.byte_offset + 4096, 88),
         (1, u64::MAX - 8, 88),
     ] {
-        (outside.file, outside.offset, outside.len) = (file, offset, len);
-        assert!(matches!(reader.read(outside), Err(ReadError::OutOfBounds(_))), "{outside:?}");
+        (out_of_bounds.file_number, out_of_bounds.byte_offset, out_of_bounds.len) = (file, byte_offset, len);
+        assert!(matches!(reader.read(out_of_bounds), Err(ReadError::OutOfBounds(_))), "{out_of_bounds:?}");
         assert!(
-            matches!(reader.read_extent(outside, outside).read(outside), Err(ReadError::OutOfBounds(_))),
-            "{outside:?}"
+            matches!(reader.read_extent(out_of_bounds, out_of_bounds).read(out_of_bounds), Err(ReadError::OutOfBounds(_))),
+            "{out_of_bounds:?}"
         );
     }
 }
@@ -306,17 +306,17 @@ fn extent_reads_match_single_reads() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
     let mut locations = Vec::new();
-    let mut chain = Chain::GENESIS;
+    let mut chain_hash = ChainHash::GENESIS;
     // Write frames of many sizes across several files.
     for seq in 1..200 {
         let payload = vec![seq as u8; (seq as usize * 97) % 9000];
-        let frame = frame(shard(0), Seq(seq), LogEpoch(1), chain, payload);
-        chain = frame.header.chain;
+        let frame = frame(shard(0), Seq(seq), LogEpoch(1), chain_hash, payload);
+        chain_hash = frame.header.chain_hash;
         locations.push(volume.write_round(&[Entry::Frame(frame)]).unwrap()[0].unwrap());
     }
-    assert!(locations.last().unwrap().file > locations[0].file);
+    assert!(locations.last().unwrap().file_number > locations[0].file_number);
     let reader = volume.reader();
-    for extent in locations.chunk_by(|a, b| a.file == b.file) {
+    for extent in locations.chunk_by(|a, b| a.file_number == b.file_number) {
         let read = reader.read_extent(extent[0], *extent.last().unwrap());
         for location in extent {
             assert_eq!(read.read(*location).unwrap(), reader.read(*location).unwrap());
@@ -325,9 +325,9 @@ fn extent_reads_match_single_reads() {
         assert_eq!(read.read(locations[0]).unwrap(), reader.read(locations[0]).unwrap());
     }
     // Only the damaged frame fails; its neighbours are still readable.
-    disk.flip_bits(&file_name(locations[100].file), locations[100].offset + 3, 1);
+    disk.flip_bits(&file_name(locations[100].file_number), locations[100].byte_offset + 3, 1);
     let file: Vec<FrameLocation> =
-        locations.iter().copied().filter(|location| location.file == locations[100].file).collect();
+        locations.iter().copied().filter(|location| location.file_number == locations[100].file_number).collect();
     let read = reader.read_extent(file[0], *file.last().unwrap());
     for location in file {
         assert_eq!(read.read(location).is_err(), location == locations[100], "{location:?}");
@@ -339,18 +339,18 @@ fn extent_reads_match_single_reads() {
 fn reports_hidden_log_start_as_missing() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
-    let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
-    let second = frame(shard(0), Seq(2), LogEpoch(1), first.header.chain, vec![2; 10]);
-    let location = volume.write_round(&[Entry::Frame(first)]).unwrap()[0].unwrap();
+    let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
+    let second_frame = frame(shard(0), Seq(2), LogEpoch(1), first_frame.header.chain_hash, vec![2; 10]);
+    let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
     // A doubt record accounts only for damage that existed when it was written, not for later damage.
     volume.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(1)) }]).unwrap();
-    volume.write_round(&[Entry::Frame(second), Entry::Doubt { shard: shard(0), from: None }]).unwrap();
+    volume.write_round(&[Entry::Frame(second_frame), Entry::Doubt { shard: shard(0), from: None }]).unwrap();
     drop(volume);
     // Damage the frame's header, so that it cannot be identified.
-    disk.flip_bits(&file_name(1), location.offset, 1);
+    disk.flip_bits(&file_name(1), location.byte_offset, 1);
     for applied in 0..=2 {
         let (_, recovered) = Volume::open(disk.clone(), CONFIG, &|_| Seq(applied)).unwrap();
-        let missing = &recovered.shards[&shard(0)].missing;
+        let missing = &recovered.shards[&shard(0)].missing_seqs;
         assert_eq!(
             (recovered.has_hidden_entries, missing),
             (true, &vec![Seq(1)..=Seq(1)]),
@@ -368,13 +368,13 @@ fn reports_possibly_hidden_promise() {
     let promise =
         |epoch| Entry::Promise(Promise { shard: shard(0), epoch: LeaderEpoch(epoch), boot: Boot(1) });
     volume.write_round(&[promise(6)]).unwrap();
-    let first = frame(shard(0), Seq(1), LogEpoch(3), Chain::GENESIS, vec![1; 10]);
-    volume.write_round(&[Entry::Frame(first)]).unwrap();
+    let first_frame = frame(shard(0), Seq(1), LogEpoch(3), ChainHash::GENESIS, vec![1; 10]);
+    volume.write_round(&[Entry::Frame(first_frame)]).unwrap();
     volume.write_idle_round().unwrap();
     let is_hidden = || open(&disk).1.shards[&shard(0)].promise_hidden;
     assert!(!is_hidden());
-    let offset = round_headers(&disk, &file_name(1))[1].offset;
-    disk.flip_bits(&file_name(1), offset + 64, 1);
+    let byte_offset = round_headers(&disk, &file_name(1))[1].byte_offset;
+    disk.flip_bits(&file_name(1), byte_offset + 64, 1);
     assert!(is_hidden());
     open(&disk).0.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(2)) }]).unwrap();
     assert!(is_hidden(), "it may have been damaged after that");
@@ -388,48 +388,48 @@ fn reports_possibly_hidden_promise() {
 fn frame_replaced_below_doubt_is_not_missing() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
-    let mut frames = vec![frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10])];
+    let mut frames = vec![frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10])];
     for (seq, epoch) in [(2, 1), (2, 2)] {
         frames.push(frame(
             shard(0),
             Seq(seq),
             LogEpoch(epoch),
-            frames[0].header.chain,
+            frames[0].header.chain_hash,
             vec![epoch as u8; 10],
         ));
     }
     let doubt = |from| Entry::Doubt { shard: shard(0), from };
-    let [first, second, other] = <[_; 3]>::try_from(frames).unwrap().map(Entry::Frame);
-    volume.write_round(&[first, second, doubt(Some(Seq(3)))]).unwrap();
+    let [first_frame, second_frame, replacement_frame] = <[_; 3]>::try_from(frames).unwrap().map(Entry::Frame);
+    volume.write_round(&[first_frame, second_frame, doubt(Some(Seq(3)))]).unwrap();
     volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(2) }]).unwrap();
-    volume.write_round(&[doubt(Some(Seq(3))), other, doubt(None)]).unwrap();
+    volume.write_round(&[doubt(Some(Seq(3))), replacement_frame, doubt(None)]).unwrap();
     volume.write_idle_round().unwrap();
     drop(volume);
-    let actual = open(&disk).1.shards.remove(&shard(0)).unwrap();
-    assert_eq!((actual.end, actual.missing, actual.unsure_from, actual.doubt), (Seq(2), vec![], None, None));
+    let recovered_shard = open(&disk).1.shards.remove(&shard(0)).unwrap();
+    assert_eq!((recovered_shard.end_seq, recovered_shard.missing_seqs, recovered_shard.unsure_from, recovered_shard.doubt_from), (Seq(2), vec![], None, None));
 }
 
 #[test]
 fn falls_back_to_last_intact_applied_mark() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
-    let mut chain = Chain::GENESIS;
+    let mut chain_hash = ChainHash::GENESIS;
     for seq in 1..=3 {
-        let next = frame(shard(0), Seq(seq), LogEpoch(1), chain, vec![1; 10]);
-        chain = next.header.chain;
+        let next_frame = frame(shard(0), Seq(seq), LogEpoch(1), chain_hash, vec![1; 10]);
+        chain_hash = next_frame.header.chain_hash;
         let applied = Entry::Applied { shard: shard(0), through: Seq(seq - 1) };
-        volume.write_round(&[Entry::Frame(next), applied]).unwrap();
+        volume.write_round(&[Entry::Frame(next_frame), applied]).unwrap();
     }
     volume.write_idle_round().unwrap();
     drop(volume);
     let marks = || {
-        let actual = open(&disk).1.shards.remove(&shard(0)).unwrap();
-        (actual.end, actual.applied, actual.unsure_from)
+        let recovered_shard = open(&disk).1.shards.remove(&shard(0)).unwrap();
+        (recovered_shard.end_seq, recovered_shard.applied_seq, recovered_shard.unsure_from)
     };
     assert_eq!(marks(), (Seq(3), Seq(2), None));
     // Round index 0 is the empty round written at startup.
-    let third = round_headers(&disk, &file_name(1))[3].offset;
-    disk.flip_bits(&file_name(1), third + 64, 1);
+    let third_write_start = round_headers(&disk, &file_name(1))[3].byte_offset;
+    disk.flip_bits(&file_name(1), third_write_start + 64, 1);
     assert_eq!(marks(), (Seq(2), Seq(1), Some(Seq(1))));
 }
 
@@ -439,20 +439,20 @@ fn falls_back_to_last_intact_applied_mark() {
 fn reports_new_damage_before_old_doubt() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
-    let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
-    let location = volume.write_round(&[Entry::Frame(first)]).unwrap()[0].unwrap();
+    let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
+    let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
     let doubt = |from| Entry::Doubt { shard: shard(0), from };
     volume.write_round(&[doubt(Some(Seq(1))), Entry::Truncation { shard: shard(0), from: Seq(2) }]).unwrap();
     volume.write_round(&[doubt(None)]).unwrap();
     drop(volume);
     let (_, undamaged) = open(&disk);
     assert_eq!(
-        (undamaged.shards[&shard(0)].missing.len(), undamaged.shards[&shard(0)].unsure_from),
+        (undamaged.shards[&shard(0)].missing_seqs.len(), undamaged.shards[&shard(0)].unsure_from),
         (0, None)
     );
-    disk.flip_bits(&file_name(1), location.offset, 1);
+    disk.flip_bits(&file_name(1), location.byte_offset, 1);
     let (_, recovered) = open(&disk);
-    assert_eq!(recovered.shards[&shard(0)].missing, [Seq(1)..=Seq(1)]);
+    assert_eq!(recovered.shards[&shard(0)].missing_seqs, [Seq(1)..=Seq(1)]);
 }
 
 /// Writes a payload that looks like a round sealed with `secret`, and destroys the real round's header. Returns the
@@ -460,37 +460,37 @@ fn reports_new_damage_before_old_doubt() {
 fn recover_with_forged_round(secret: &Secret) -> Option<Seq> {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
-    let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
-    volume.write_round(&[Entry::Frame(first.clone())]).unwrap();
+    let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
+    volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap();
     // The next round starts at block 3, and its payload 152 bytes later. The forged round starts at block 4.
-    let (offset, number) = (4 * BLOCK as u64, volume.next_round() + 1);
-    let mut inner = RoundBuilder::new(BLOCK);
-    let fake = Frame::build(
+    let (byte_offset, number) = (4 * BLOCK_BYTES as u64, volume.next_round() + 1);
+    let mut forged_round = RoundBuilder::new(BLOCK_BYTES);
+    let forged_frame = Frame::build(
         header_fields(shard(0), Seq(2), LogEpoch(9)),
-        first.header.chain,
+        first_frame.header.chain_hash,
         Bytes::from_static(b"fake"),
     );
-    inner.push(&Entry::Frame(fake));
-    let mut payload = vec![0; BLOCK - 152];
-    payload.extend_from_slice(inner.seal(secret, 1, number, offset));
+    forged_round.push(&Entry::Frame(forged_frame));
+    let mut payload = vec![0; BLOCK_BYTES - 152];
+    payload.extend_from_slice(forged_round.seal(secret, 1, number, byte_offset));
     payload.extend_from_slice(&[0; 100]);
-    let carrier = frame(shard(1), Seq(1), LogEpoch(1), Chain::GENESIS, payload);
-    let location = volume.write_round(&[Entry::Frame(carrier)]).unwrap()[0].unwrap();
-    assert_eq!(location.offset, 3 * BLOCK as u64 + 64, "the test aims right");
+    let carrier_frame = frame(shard(1), Seq(1), LogEpoch(1), ChainHash::GENESIS, payload);
+    let location = volume.write_round(&[Entry::Frame(carrier_frame)]).unwrap()[0].unwrap();
+    assert_eq!(location.byte_offset, 3 * BLOCK_BYTES as u64 + 64, "the test aims right");
     volume.write_idle_round().unwrap();
-    disk.zero(&file_name(1), 3 * BLOCK as u64, 512);
+    disk.zero(&file_name(1), 3 * BLOCK_BYTES as u64, 512);
     let (_, recovered) = open(&disk);
     assert!(recovered.has_hidden_entries && recovered.torn_tail.is_none());
-    recovered.shards[&shard(0)].last.map(|last| last.seq)
+    recovered.shards[&shard(0)].last_header.map(|last| last.seq)
 }
 
 #[test]
-fn payload_cannot_forge_round() {
-    let other = SimDisk::new(0);
+fn payload_cannot_forge_round_header_without_volume_secret() {
+    let foreign = SimDisk::new(0);
     let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-    let other =
-        DiskIdentity::format_with(&other, cluster, NodeId(1), uuid, *b"guessed by some1").unwrap().secret;
-    assert_eq!(recover_with_forged_round(&other), Some(Seq(1)));
+    let foreign =
+        DiskIdentity::format_with(&foreign, cluster, NodeId(1), uuid, *b"guessed by some1").unwrap().secret;
+    assert_eq!(recover_with_forged_round(&foreign), Some(Seq(1)));
     // The forgery succeeds with the volume's own secret, which shows that the secret is the protection.
     assert_eq!(recover_with_forged_round(&secret()), Some(Seq(2)));
 }
@@ -499,19 +499,19 @@ fn payload_cannot_forge_round() {
 fn rounds_of_another_generation_are_free_space() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
-    let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
-    volume.write_round(&[Entry::Frame(first.clone())]).unwrap();
+    let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
+    volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap();
     // Build the file's next round as an earlier generation would have written it.
-    let mut stale = RoundBuilder::new(BLOCK);
-    stale.push(&Entry::Frame(frame(shard(0), Seq(2), LogEpoch(1), first.header.chain, vec![2; 10])));
-    let (number, offset) = (volume.next_round(), 3 * BLOCK as u64);
+    let mut stale_round = RoundBuilder::new(BLOCK_BYTES);
+    stale_round.push(&Entry::Frame(frame(shard(0), Seq(2), LogEpoch(1), first_frame.header.chain_hash, vec![2; 10])));
+    let (number, byte_offset) = (volume.next_round(), 3 * BLOCK_BYTES as u64);
     for (generation, last) in [(7, Seq(1)), (1, Seq(2))] {
-        let bytes = stale.seal(&secret(), generation, number, offset).to_vec();
-        disk.open(&file_name(1)).unwrap().write_at(&bytes, offset).unwrap();
+        let bytes = stale_round.seal(&secret(), generation, number, byte_offset).to_vec();
+        disk.open(&file_name(1)).unwrap().write_at(&bytes, byte_offset).unwrap();
         let (_, recovered) = open(&disk);
-        assert_eq!(recovered.shards[&shard(0)].last.map(|l| l.seq), Some(last), "generation {generation}");
+        assert_eq!(recovered.shards[&shard(0)].last_header.map(|l| l.seq), Some(last), "generation {generation}");
         assert!(recovered.damage.is_empty());
-        disk.zero(&file_name(1), offset, BLOCK as u64);
+        disk.zero(&file_name(1), byte_offset, BLOCK_BYTES as u64);
     }
 }
 
@@ -520,40 +520,40 @@ fn rejects_newer_version_without_writing() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
     volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(1) }]).unwrap();
-    let offset = 3 * BLOCK as u64;
+    let byte_offset = 3 * BLOCK_BYTES as u64;
     let seal = |mut header: [u8; 64]| {
         let crc = CrcSeed::new(&secret(), 1).crc(&header[..60]);
         header[60..].copy_from_slice(&crc.to_le_bytes());
         header
     };
     // Test a round of a newer version, and a current round with an unknown record kind.
-    let mut round = RoundBuilder::new(BLOCK);
+    let mut round = RoundBuilder::new(BLOCK_BYTES);
     let mut newer_round = [0; 64];
-    newer_round.copy_from_slice(&round.seal(&secret(), 1, volume.next_round(), offset)[..64]);
+    newer_round.copy_from_slice(&round.seal(&secret(), 1, volume.next_round(), byte_offset)[..64]);
     newer_round[4] = 2;
     let mut record = [0u8; 32];
     record[0] = 0x90;
     record[1] = 1;
     let crc = crc32c::crc32c(&record[..28]);
     record[28..].copy_from_slice(&crc.to_le_bytes());
-    let mut unknown = RoundHeader {
+    let mut unknown_record_round = RoundHeader {
         generation: 1,
         number: volume.next_round(),
-        offset,
+        byte_offset,
         body_len: 32,
-        entries: 1,
+        entry_count: 1,
         body_crc: CrcSeed::new(&secret(), 1).crc(&record),
     }
     .encode(CrcSeed::new(&secret(), 1))
     .to_vec();
-    unknown.extend_from_slice(&record);
-    for bytes in [seal(newer_round).to_vec(), unknown] {
-        disk.open(&file_name(1)).unwrap().write_at(&bytes, offset).unwrap();
-        let before: Vec<_> = disk.list().unwrap().iter().map(|name| disk.contents(name)).collect();
+    unknown_record_round.extend_from_slice(&record);
+    for bytes in [seal(newer_round).to_vec(), unknown_record_round] {
+        disk.open(&file_name(1)).unwrap().write_at(&bytes, byte_offset).unwrap();
+        let files_before: Vec<_> = disk.list().unwrap().iter().map(|name| disk.contents(name)).collect();
         let result = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO);
         assert!(matches!(result, Err(VolumeError::Newer { .. })), "{result:?}");
-        let after: Vec<_> = disk.list().unwrap().iter().map(|name| disk.contents(name)).collect();
-        assert!(before == after);
+        let files_after: Vec<_> = disk.list().unwrap().iter().map(|name| disk.contents(name)).collect();
+        assert!(files_before == files_after);
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::common::{frame, seeds, shard};
 use meridian_storage::{
-    Chain, DiskIdentity, Entry, Frame, RealDisk, Recovered, Submission, Volume, VolumeConfig, VolumeWriter,
+    ChainHash, DiskIdentity, Entry, Frame, RealDisk, Recovered, Submission, Volume, VolumeConfig, VolumeWriter,
     WriterConfig,
 };
 use meridian_types::{Boot, ClusterUuid, LogEpoch, NodeId, Seq, ShardId};
@@ -18,7 +18,7 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
 const CHILD_ENV: &str = "MERIDIAN_TEST_KILLED_CHILD";
-const SHARDS: u16 = 4;
+const SHARD_COUNT: u16 = 4;
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 512 * 1024, max_round_bytes: 64 * 1024, spare_files: 1, reserve_bytes: 0 };
 
@@ -37,39 +37,39 @@ fn payload(shard: ShardId, seq: Seq, epoch: LogEpoch) -> Vec<u8> {
 /// Appends to the recovered volume until the process is killed.
 fn run_child(dir: &Path) {
     let disk = RealDisk::open(dir).unwrap();
-    let epoch = LogEpoch(DiskIdentity::next_boot(&disk).unwrap().0 as u32);
+    let epoch = LogEpoch(DiskIdentity::increment_boot(&disk).unwrap().0 as u32);
     drop(disk);
     let (volume, recovered) = open(dir);
     let on_fatal = Box::new(|error| panic!("{error}"));
     let (handle, _thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
     // Each shard's last seq, and the chain hashes that this process knows.
-    let mut logs: Vec<(ShardId, Seq, Vec<Chain>)> = (0..SHARDS)
+    let mut logs: Vec<(ShardId, Seq, Vec<ChainHash>)> = (0..SHARD_COUNT)
         .map(|no| {
-            let last = recovered.shards.get(&shard(no)).and_then(|recovered_shard| recovered_shard.last);
-            let (seq, chain) = last.map_or((Seq::ZERO, Chain::GENESIS), |last| (last.seq, last.chain));
+            let last = recovered.shards.get(&shard(no)).and_then(|recovered_shard| recovered_shard.last_header);
+            let (seq, chain) = last.map_or((Seq::ZERO, ChainHash::GENESIS), |last| (last.seq, last.chain_hash));
             (shard(no), seq, vec![chain])
         })
         .collect();
     println!("\nREADY {epoch}");
     let mut rng = Rng::seed_from_u64(u64::from(epoch.0));
     loop {
-        for (id, seq, chains) in &mut logs {
+        for (id, seq, chain_hashes) in &mut logs {
             let mut entries = Vec::new();
-            if rng.random_range(0..20) == 0 && chains.len() > 1 {
-                chains.pop();
+            if rng.random_range(0..20) == 0 && chain_hashes.len() > 1 {
+                chain_hashes.pop();
                 *seq = seq.prev();
                 entries.push(Entry::Truncation { shard: *id, from: seq.next() });
             }
             for _ in 0..rng.random_range(1..4) {
                 *seq = seq.next();
-                let prev = *chains.last().unwrap();
-                let next = frame(*id, *seq, epoch, prev, payload(*id, *seq, epoch));
-                chains.push(next.header.chain);
-                entries.push(Entry::Frame(next));
+                let prev = *chain_hashes.last().unwrap();
+                let next_frame = frame(*id, *seq, epoch, prev, payload(*id, *seq, epoch));
+                chain_hashes.push(next_frame.header.chain_hash);
+                entries.push(Entry::Frame(next_frame));
             }
             let (id, last, truncates) = (*id, *seq, matches!(entries[0], Entry::Truncation { .. }));
-            let first = Seq(last.0 + 1 - (entries.len() - usize::from(truncates)) as u64);
-            let line = format!("{} {} {} {}", id.no, first, last, u8::from(truncates));
+            let first_seq = Seq(last.0 + 1 - (entries.len() - usize::from(truncates)) as u64);
+            let line = format!("{} {} {} {}", id.no, first_seq, last, u8::from(truncates));
             println!("TRY {line}");
             let on_flushed = Box::new(move |_| {
                 // Use a single write, so that the line is atomic.
@@ -87,7 +87,7 @@ fn run_child(dir: &Path) {
 #[derive(Default)]
 struct ShardModel {
     /// The epoch of each seq, as last acknowledged or recovered.
-    confirmed: BTreeMap<u64, u32>,
+    confirmed_epochs: BTreeMap<u64, u32>,
     /// The current child's submissions: (first seq, last seq, truncates, acknowledged).
     attempts: Vec<(u64, u64, bool, bool)>,
 }
@@ -97,7 +97,7 @@ fn kill_minus_nine() {
     if let Ok(dir) = std::env::var(CHILD_ENV) {
         run_child(Path::new(&dir));
     }
-    let kills = seeds(32).end;
+    let kill_count = seeds(32).end;
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
     DiskIdentity::format(&disk, ClusterUuid::default(), NodeId(1)).unwrap();
@@ -107,8 +107,8 @@ fn kill_minus_nine() {
     println!("VOLUME_KILL_SEED={seed}");
     let mut rng = Rng::seed_from_u64(seed);
     let mut logs: BTreeMap<u16, ShardModel> = BTreeMap::new();
-    let (mut acknowledged, mut ready, mut lost_unacknowledged) = (0, 0, 0);
-    for kill in 0..kills {
+    let (mut acked_submissions, mut kills_after_ready, mut lost_unacknowledged) = (0, 0, 0);
+    for kill in 0..kill_count {
         let mut process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "volume_kill::kill_minus_nine", "--nocapture", "--test-threads", "1"])
             .env(CHILD_ENV, dir.path())
@@ -128,67 +128,67 @@ fn kill_minus_nine() {
                 line.clear();
                 assert!(lines.read_line(&mut line).unwrap() > 0, "kill {kill}: the child ended");
             }
-            ready += 1;
+            kills_after_ready += 1;
         }
         while after_ack && !output.last().is_some_and(|line: &String| line.starts_with("ACK")) {
             let mut line = String::new();
             assert!(lines.read_line(&mut line).unwrap() > 0, "kill {kill}: the child ended");
             output.push(line.trim_end().to_owned());
         }
-        let wait = Duration::from_micros(rng.random_range(0..30_000));
+        let kill_delay = Duration::from_micros(rng.random_range(0..30_000));
         let reader = std::thread::spawn(move || {
             for line in lines.split(b'\n').map_while(Result::ok) {
                 output.push(String::from_utf8_lossy(&line).into_owned());
             }
             output
         });
-        std::thread::sleep(wait);
+        std::thread::sleep(kill_delay);
         process.kill().unwrap();
         assert!(!process.wait().unwrap().success());
         for line in reader.join().unwrap() {
-            let Some((verb, rest)) = line.split_once(' ') else { continue };
-            let numbers: Vec<u64> = rest.split(' ').filter_map(|n| n.parse().ok()).collect();
-            let [no, first, last, truncates] = numbers[..] else { continue };
+            let Some((verb, arguments)) = line.split_once(' ') else { continue };
+            let numbers: Vec<u64> = arguments.split(' ').filter_map(|n| n.parse().ok()).collect();
+            let [no, first_seq, last, truncates] = numbers[..] else { continue };
             let log = logs.entry(no as u16).or_default();
             match verb {
-                "TRY" => log.attempts.push((first, last, truncates == 1, false)),
+                "TRY" => log.attempts.push((first_seq, last, truncates == 1, false)),
                 "ACK" => {
                     let pending_attempt = log
                         .attempts
                         .iter_mut()
-                        .find(|attempt| (attempt.0, attempt.1, attempt.3) == (first, last, false));
+                        .find(|attempt| (attempt.0, attempt.1, attempt.3) == (first_seq, last, false));
                     pending_attempt.expect("an acknowledged submission must have been attempted").3 = true;
-                    acknowledged += 1;
+                    acked_submissions += 1;
                 }
                 _ => {}
             }
         }
-        lost_unacknowledged += verify(dir.path(), &mut logs, seed, kill);
+        lost_unacknowledged += verify_volume(dir.path(), &mut logs, seed, kill);
     }
-    println!("{kills} kills, {ready} of them when ready, {acknowledged} submissions acknowledged");
-    assert!(acknowledged >= kills / 2 && lost_unacknowledged > 0, "{acknowledged}, {lost_unacknowledged}");
+    println!("{kill_count} kills, {kills_after_ready} of them when ready, {acked_submissions} submissions acknowledged");
+    assert!(acked_submissions >= kill_count / 2 && lost_unacknowledged > 0, "{acked_submissions}, {lost_unacknowledged}");
 }
 
 /// Checks the volume left by the killed child. Returns the number of unacknowledged submissions that were lost.
-fn verify(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, kill: u64) -> u64 {
+fn verify_volume(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, kill: u64) -> u64 {
     let disk = RealDisk::open(dir).unwrap();
-    let epoch = DiskIdentity::next_boot(&disk).unwrap(); // a separate boot, so that no epoch is reused
+    let epoch = DiskIdentity::increment_boot(&disk).unwrap(); // a separate boot, so that no epoch is reused
     drop(disk);
     let epoch = Boot(epoch.0 - 1).0 as u32;
     let (volume, recovered) = open(dir);
     let context = format!("seed {seed}, kill {kill}");
     assert!(recovered.damage.is_empty(), "{context}: {:?}", recovered.damage);
     let reader = volume.reader();
-    let mut lost = 0;
-    for no in 0..SHARDS {
+    let mut lost_submissions = 0;
+    for no in 0..SHARD_COUNT {
         let id = shard(no);
         let log = logs.entry(no).or_default();
         let recovered_shard = recovered.shards.get(&id).cloned().unwrap_or_default();
         assert!(
-            recovered_shard.missing.is_empty() && recovered_shard.unsure_from.is_none(),
+            recovered_shard.missing_seqs.is_empty() && recovered_shard.unsure_from.is_none(),
             "{context}: {recovered_shard:?}"
         );
-        let actual: BTreeMap<u64, u32> = recovered_shard
+        let recovered_epochs: BTreeMap<u64, u32> = recovered_shard
             .frames
             .iter()
             .map(|(seq, location)| {
@@ -204,29 +204,29 @@ fn verify(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, kill: u64
             .collect();
         // The log must equal the previous state plus a prefix of the attempts that includes all acknowledged ones. A
         // submission can span rounds, so any of its frames may be the last.
-        let mut expected = log.confirmed.clone();
+        let mut expected = log.confirmed_epochs.clone();
         let mut candidates = Vec::from([(expected.clone(), 0)]);
-        let acknowledged = log.attempts.iter().rposition(|attempt| attempt.3).map_or(0, |last| last + 1);
-        for (i, (first, last, truncates, _)) in log.attempts.iter().enumerate() {
+        let acked_submissions = log.attempts.iter().rposition(|attempt| attempt.3).map_or(0, |last| last + 1);
+        for (i, (first_seq, last, truncates, _)) in log.attempts.iter().enumerate() {
             if *truncates {
-                expected.split_off(first);
+                expected.split_off(first_seq);
                 candidates.push((expected.clone(), i));
             }
-            for seq in *first..=*last {
+            for seq in *first_seq..=*last {
                 expected.insert(seq, epoch);
                 candidates.push((expected.clone(), if seq == *last { i + 1 } else { i }));
             }
         }
-        let matching = candidates.iter().rev().find(|(expected, _)| *expected == actual);
-        let (_, complete) =
-            matching.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
+        let matching_candidate = candidates.iter().rev().find(|(expected, _)| *expected == recovered_epochs);
+        let (_, stored_submissions) =
+            matching_candidate.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
         assert!(
-            *complete >= acknowledged,
-            "{context}: {id}: {acknowledged} submissions were acknowledged, {complete} are there"
+            *stored_submissions >= acked_submissions,
+            "{context}: {id}: {acked_submissions} submissions were acknowledged, {stored_submissions} are there"
         );
-        lost += (log.attempts.len() - complete) as u64;
-        log.confirmed = actual;
+        lost_submissions += (log.attempts.len() - stored_submissions) as u64;
+        log.confirmed_epochs = recovered_epochs;
         log.attempts.clear();
     }
-    lost
+    lost_submissions
 }

@@ -31,8 +31,8 @@ fn is_written_opened_and_read() {
         assert!(report.contains("ok. 1 passed"), "{report}{}", String::from_utf8_lossy(&output.stderr));
         return;
     }
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, FD_LIMIT, hard).unwrap();
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, FD_LIMIT, hard_limit).unwrap();
     // Prefer tmpfs, since hundreds of real syncs would add nothing to this test.
     let tmpfs = Path::new("/dev/shm");
     let dir = if tmpfs.is_dir() { tempfile::tempdir_in(tmpfs) } else { tempfile::tempdir() }.unwrap();

@@ -10,7 +10,7 @@ use crate::common::{formatted_disk, frame, header_fields, seeds, shard};
 use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    BLOCK, Chain, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, Recovered, SimDisk,
+    BLOCK_BYTES, ChainHash, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, Recovered, SimDisk,
     Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::{LogEpoch, Offset, Seq, ShardId, Timestamp};
@@ -35,16 +35,16 @@ impl Fixture {
 
     fn open(&self) -> Result<(Volume, Recovered, Index), VolumeError> {
         let index = self.index();
-        let applied = |id| index.applied(id).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let applied = |id| index.applied_mark(id).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let (volume, recovered) = Volume::open(self.disk.clone(), CONFIG, &applied)?;
         Ok((volume, recovered, index))
     }
 
-    fn new(seed: u64, rng: &mut Rng, frames: u64, applied: u64, flushed: u64) -> Self {
+    fn new(seed: u64, rng: &mut Rng, frames: u64, applied_count: u64, flushed_count: u64) -> Self {
         let (disk, kv, shard_id) = (formatted_disk(seed), Arc::new(MemoryKeyValue::new()), shard(0));
         let mut fixture = Self { disk, kv, shard_id, log: Vec::new() };
         let (mut volume, _, index) = fixture.open().expect("create volume");
-        let mut chain = Chain::GENESIS;
+        let mut chain_hash = ChainHash::GENESIS;
         for seq in 1..=frames {
             let fields = meridian_storage::FrameHeader {
                 kind: FrameKind::Events,
@@ -52,10 +52,10 @@ impl Fixture {
                 ..header_fields(shard_id, Seq(seq), LogEpoch(1))
             };
             let payload = vec![seq as u8; rng.random_range(10..1500)];
-            let next = Frame::build(fields, chain, bytes::Bytes::from(payload));
-            chain = next.header.chain;
-            let location = volume.write_round(&[Entry::Frame(next.clone())]).unwrap()[0].unwrap();
-            fixture.log.push((next, location));
+            let next_frame = Frame::build(fields, chain_hash, bytes::Bytes::from(payload));
+            chain_hash = next_frame.header.chain_hash;
+            let location = volume.write_round(&[Entry::Frame(next_frame.clone())]).unwrap()[0].unwrap();
+            fixture.log.push((next_frame, location));
         }
         volume.write_idle_round().unwrap();
         let effects = |(frame, location): &(Frame, FrameLocation)| FrameEffects {
@@ -66,22 +66,22 @@ impl Fixture {
             max_timestamp: Timestamp(0),
             state_rows: None,
         };
-        let (first, rest) = fixture.log[..applied as usize].split_at(flushed as usize);
-        index.apply(shard_id, &first.iter().map(effects).collect::<Vec<_>>()).unwrap();
+        let (flushed_frames, unflushed_frames) = fixture.log[..applied_count as usize].split_at(flushed_count as usize);
+        index.apply(shard_id, &flushed_frames.iter().map(effects).collect::<Vec<_>>()).unwrap();
         index.flush().unwrap();
-        index.apply(shard_id, &rest.iter().map(effects).collect::<Vec<_>>()).unwrap();
+        index.apply(shard_id, &unflushed_frames.iter().map(effects).collect::<Vec<_>>()).unwrap();
         fixture
     }
 
-    fn damage(&self, seq: u64, rng: &mut Rng, destroy_header: bool) {
+    fn damage_frame(&self, seq: u64, rng: &mut Rng, destroy_header: bool) {
         let location = self.log[seq as usize - 1].1;
         if destroy_header {
             // Destroy the round's header, which hides all its entries from recovery.
-            self.disk.zero(&file_name(location.file), location.offset - location.offset % BLOCK as u64, 64);
+            self.disk.zero(&file_name(location.file_number), location.byte_offset - location.byte_offset % BLOCK_BYTES as u64, 64);
         } else {
             let offset =
-                location.offset + rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
-            self.disk.flip_bits(&file_name(location.file), offset, 1 << rng.random_range(0..8));
+                location.byte_offset + rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
+            self.disk.flip_bits(&file_name(location.file_number), offset, 1 << rng.random_range(0..8));
         }
     }
 
@@ -94,29 +94,29 @@ impl Fixture {
         index: &Index,
     ) -> BTreeMap<Seq, Option<FrameLocation>> {
         let recovered_shard = recovered.shards.get(&self.shard_id).cloned().unwrap_or_default();
-        for (seq, location) in &recovered_shard.moved {
-            let repaired =
+        for (seq, location) in &recovered_shard.moved_frames {
+            let repaired_frame =
                 volume.reader().read_expecting(*location, self.shard_id, *seq).expect("read repaired frame");
-            index.relocate(self.shard_id, &[(repaired.header, *location)]).expect("relocate applied frame");
+            index.relocate(self.shard_id, &[(repaired_frame.header, *location)]).expect("relocate applied frame");
         }
-        let listed: BTreeMap<Seq, FrameLocation> = recovered_shard.frames.iter().copied().collect();
+        let recovered_locations: BTreeMap<Seq, FrameLocation> = recovered_shard.frames.iter().copied().collect();
         (1..=self.log.len() as u64)
             .map(|seq| {
                 let seq = Seq(seq);
-                let unsure = recovered_shard.unsure_from.is_some_and(|from| from <= seq);
-                let missing = unsure || recovered_shard.missing.iter().any(|range| range.contains(&seq));
+                let is_unsure = recovered_shard.unsure_from.is_some_and(|from| from <= seq);
+                let is_missing = is_unsure || recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq));
                 let location =
-                    index.location(self.shard_id, seq).unwrap().or_else(|| listed.get(&seq).copied());
-                (seq, location.filter(|_| !missing))
+                    index.location(self.shard_id, seq).unwrap().or_else(|| recovered_locations.get(&seq).copied());
+                (seq, location.filter(|_| !is_missing))
             })
             .collect()
     }
 
-    fn check(&self, seed: u64, volume: &Volume, frame_locations: &BTreeMap<Seq, Option<FrameLocation>>) {
+    fn check_frames_readable(&self, seed: u64, volume: &Volume, frame_locations: &BTreeMap<Seq, Option<FrameLocation>>) {
         for (seq, location) in frame_locations {
             if let Some(location) = location {
-                let read = volume.reader().read_expecting(*location, self.shard_id, *seq);
-                assert_eq!(read.ok().as_ref(), Some(&self.log[seq.0 as usize - 1].0), "seed {seed}: {seq}");
+                let read_back = volume.reader().read_expecting(*location, self.shard_id, *seq);
+                assert_eq!(read_back.ok().as_ref(), Some(&self.log[seq.0 as usize - 1].0), "seed {seed}: {seq}");
             }
         }
     }
@@ -124,24 +124,24 @@ impl Fixture {
 
 #[test]
 fn damaged_frame_is_always_quarantined_or_repaired() {
-    let (mut crashed, mut repaired, mut repaired_twice, mut rolled_back) = (0, 0, 0, 0);
+    let (mut crashed_runs, mut repaired, mut repaired_twice, mut rolled_back) = (0, 0, 0, 0);
     for seed in seeds(400) {
         let mut rng = Rng::seed_from_u64(seed);
         let applied = rng.random_range(4..12);
-        let flushed = rng.random_range(0..=applied);
-        let fixture = Fixture::new(seed, &mut rng, applied, applied, flushed);
-        let damaged: Vec<u64> = (1..applied).filter(|_| rng.random_bool(0.3)).collect();
-        for seq in &damaged {
-            fixture.damage(*seq, &mut rng, false);
+        let flushed_count = rng.random_range(0..=applied);
+        let fixture = Fixture::new(seed, &mut rng, applied, applied, flushed_count);
+        let damaged_seqs: Vec<u64> = (1..applied).filter(|_| rng.random_bool(0.3)).collect();
+        for seq in &damaged_seqs {
+            fixture.damage_frame(*seq, &mut rng, false);
         }
         // The damage is found while the process runs, so the index has lost nothing yet.
         let (mut volume, _, index) = fixture.open().expect("open damaged volume");
         fixture.disk.crash_at(fixture.disk.ops() + rng.random_range(1..12));
         let repairs: Vec<Entry> =
-            damaged.iter().map(|seq| Entry::Moved(fixture.log[*seq as usize - 1].0.clone())).collect();
-        let written = volume.write_round(&repairs);
-        if let Ok(locations) = &written {
-            let moved: Vec<_> = damaged
+            damaged_seqs.iter().map(|seq| Entry::Moved(fixture.log[*seq as usize - 1].0.clone())).collect();
+        let repair_result = volume.write_round(&repairs);
+        if let Ok(locations) = &repair_result {
+            let relocations: Vec<_> = damaged_seqs
                 .iter()
                 .zip(locations)
                 .map(|(seq, location)| {
@@ -149,17 +149,17 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
                 })
                 .collect();
             if rng.random_bool(0.7) {
-                index.relocate(fixture.shard_id, &moved).expect("relocate applied frames");
+                index.relocate(fixture.shard_id, &relocations).expect("relocate applied frames");
                 if rng.random_bool(0.5) {
                     index.flush().unwrap();
                 }
             }
             // The log continues after the repair.
             let (last, _) = fixture.log.last().expect("some");
-            let next = frame(fixture.shard_id, Seq(applied + 1), LogEpoch(1), last.header.chain, vec![1; 50]);
-            let _ = volume.write_round(&[Entry::Frame(next)]).and_then(|_| volume.write_idle_round());
+            let next_frame = frame(fixture.shard_id, Seq(applied + 1), LogEpoch(1), last.header.chain_hash, vec![1; 50]);
+            let _ = volume.write_round(&[Entry::Frame(next_frame)]).and_then(|_| volume.write_idle_round());
         } else {
-            crashed += 1;
+            crashed_runs += 1;
         }
         drop((volume, index));
         fixture.kv.crash();
@@ -168,25 +168,25 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         );
 
         let (volume, recovered, index) = fixture.open().expect("open damaged volume");
-        let mark = index.applied(fixture.shard_id).unwrap().map_or(Seq::ZERO, |mark| mark.seq);
+        let mark = index.applied_mark(fixture.shard_id).unwrap().map_or(Seq::ZERO, |mark| mark.seq);
         rolled_back +=
-            u64::from(mark < Seq(applied) && written.is_ok() && damaged.iter().any(|seq| *seq > mark.0));
+            u64::from(mark < Seq(applied) && repair_result.is_ok() && damaged_seqs.iter().any(|seq| *seq > mark.0));
         let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
-        fixture.check(seed, &volume, &frame_locations);
+        fixture.check_frames_readable(seed, &volume, &frame_locations);
         for seq in 1..=applied {
-            let is_damaged = damaged.contains(&seq);
+            let is_damaged = damaged_seqs.contains(&seq);
             let location = frame_locations[&Seq(seq)];
-            if written.is_ok() || !is_damaged {
+            if repair_result.is_ok() || !is_damaged {
                 assert!(location.is_some(), "seed {seed}: {seq} is quarantined: {:?}", recovered.shards);
                 repaired += u64::from(is_damaged);
             }
         }
         // Damage the repaired copy too, and repair it again.
-        if let (Ok(_), Some(seq)) = (&written, damaged.first()) {
+        if let (Ok(_), Some(seq)) = (&repair_result, damaged_seqs.first()) {
             let location = frame_locations[&Seq(*seq)].expect("checked above");
             fixture.disk.flip_bits(
-                &file_name(location.file),
-                location.offset + FRAME_HEADER_BYTES as u64 + 1,
+                &file_name(location.file_number),
+                location.byte_offset + FRAME_HEADER_BYTES as u64 + 1,
                 4,
             );
             drop((volume, index));
@@ -194,19 +194,19 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
             let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
             if frame_locations[&Seq(*seq)].is_none() {
                 repaired_twice += 1;
-                let original = fixture.log[*seq as usize - 1].0.clone();
-                volume.write_round(&[Entry::Moved(original)]).expect("write repair");
+                let original_frame = fixture.log[*seq as usize - 1].0.clone();
+                volume.write_round(&[Entry::Moved(original_frame)]).expect("write repair");
                 drop((volume, index));
                 let (volume, recovered, index) = fixture.open().expect("open damaged volume");
                 let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
                 assert!(frame_locations[&Seq(*seq)].is_some(), "seed {seed}");
-                fixture.check(seed, &volume, &frame_locations);
+                fixture.check_frames_readable(seed, &volume, &frame_locations);
             }
         }
     }
-    println!("crashed {crashed}, repaired {repaired}, twice {repaired_twice}, rolled back {rolled_back}");
+    println!("crashed {crashed_runs}, repaired {repaired}, twice {repaired_twice}, rolled back {rolled_back}");
     if std::env::var("MERIDIAN_SEED").is_err() {
-        assert!([crashed, repaired, repaired_twice, rolled_back].iter().all(|count| *count > 20));
+        assert!([crashed_runs, repaired, repaired_twice, rolled_back].iter().all(|count| *count > 20));
     }
 }
 
@@ -216,17 +216,17 @@ fn rewritten_frames_replace_lost_rounds() {
         let mut rng = Rng::seed_from_u64(seed);
         let fixture = Fixture::new(seed, &mut rng, 10, 10, 10);
         for seq in [4, 5, 9] {
-            fixture.damage(seq, &mut rng, true);
+            fixture.damage_frame(seq, &mut rng, true);
         }
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert_eq!(recovered_shard.missing, [Seq(4)..=Seq(5), Seq(9)..=Seq(9)], "seed {seed}");
+        assert_eq!(recovered_shard.missing_seqs, [Seq(4)..=Seq(5), Seq(9)..=Seq(9)], "seed {seed}");
         let repairs = [4, 5, 9].map(|seq| Entry::Moved(fixture.log[seq - 1].0.clone()));
         volume.write_round(&repairs).expect("write repairs");
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
-            recovered_shard.missing.is_empty() && recovered_shard.unsure_from.is_none(),
+            recovered_shard.missing_seqs.is_empty() && recovered_shard.unsure_from.is_none(),
             "seed {seed}: {recovered_shard:?}"
         );
         // A rebuilt index replays all the frames.
@@ -236,8 +236,8 @@ fn rewritten_frames_replace_lost_rounds() {
         let seqs: Vec<u64> = recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect();
         assert_eq!(seqs, (1..=10).collect::<Vec<_>>(), "seed {seed}");
         for (seq, location) in &recovered_shard.frames {
-            let read = volume.reader().read_expecting(*location, fixture.shard_id, *seq).expect("a frame");
-            assert_eq!(read, fixture.log[seq.0 as usize - 1].0, "seed {seed}");
+            let read_back = volume.reader().read_expecting(*location, fixture.shard_id, *seq).expect("a frame");
+            assert_eq!(read_back, fixture.log[seq.0 as usize - 1].0, "seed {seed}");
         }
     }
 }
@@ -246,7 +246,7 @@ fn rewritten_frames_replace_lost_rounds() {
 fn truncation_drops_later_rewritten_frames() {
     let mut rng = Rng::seed_from_u64(1);
     let fixture = Fixture::new(1, &mut rng, 6, 6, 2);
-    fixture.damage(5, &mut rng, false);
+    fixture.damage_frame(5, &mut rng, false);
     let (mut volume, _, _) = fixture.open().expect("open damaged volume");
     volume.write_round(&[Entry::Moved(fixture.log[4].0.clone())]).unwrap();
     volume.write_round(&[Entry::Truncation { shard: fixture.shard_id, from: Seq(4) }]).unwrap();
@@ -254,7 +254,7 @@ fn truncation_drops_later_rewritten_frames() {
     let (_, recovered, _) = fixture.open().expect("open damaged volume");
     let recovered_shard = &recovered.shards[&fixture.shard_id];
     assert_eq!(recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), [3]);
-    assert!(recovered_shard.missing.is_empty() && recovered_shard.moved.is_empty(), "{recovered_shard:?}");
+    assert!(recovered_shard.missing_seqs.is_empty() && recovered_shard.moved_frames.is_empty(), "{recovered_shard:?}");
 }
 
 #[test]
@@ -262,13 +262,13 @@ fn doubt_covers_earlier_damage_until_cleared() {
     for (seed, destroy_header) in [(1, false), (2, true), (3, false), (4, true)] {
         let mut rng = Rng::seed_from_u64(seed);
         let fixture = Fixture::new(seed, &mut rng, 10, 6, 6);
-        fixture.damage(8, &mut rng, destroy_header);
+        fixture.damage_frame(8, &mut rng, destroy_header);
         // Also destroy the last round, whose contents are then unknown.
-        fixture.damage(10, &mut rng, true);
+        fixture.damage_frame(10, &mut rng, true);
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
-            recovered_shard.missing.contains(&(Seq(8)..=Seq(8))) && recovered_shard.unsure_from.is_some(),
+            recovered_shard.missing_seqs.contains(&(Seq(8)..=Seq(8))) && recovered_shard.unsure_from.is_some(),
             "{recovered_shard:?}"
         );
 
@@ -278,25 +278,25 @@ fn doubt_covers_earlier_damage_until_cleared() {
             .unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert_eq!((recovered_shard.doubt, recovered_shard.unsure_from), (Some(Seq(8)), None), "seed {seed}");
-        assert_eq!(recovered_shard.last.map(|last| last.seq), Some(Seq(7)), "seed {seed}");
-        assert!(recovered_shard.missing.is_empty(), "seed {seed}: {recovered_shard:?}");
+        assert_eq!((recovered_shard.doubt_from, recovered_shard.unsure_from), (Some(Seq(8)), None), "seed {seed}");
+        assert_eq!(recovered_shard.last_header.map(|last| last.seq), Some(Seq(7)), "seed {seed}");
+        assert!(recovered_shard.missing_seqs.is_empty(), "seed {seed}: {recovered_shard:?}");
 
         // The replica follows a new leader, whose history differs from here on.
-        let next = frame(fixture.shard_id, Seq(8), LogEpoch(2), fixture.log[6].0.header.chain, vec![9; 40]);
-        volume.write_round(&[doubt(Some(Seq(8))), Entry::Frame(next.clone())]).unwrap();
+        let next_frame = frame(fixture.shard_id, Seq(8), LogEpoch(2), fixture.log[6].0.header.chain_hash, vec![9; 40]);
+        volume.write_round(&[doubt(Some(Seq(8))), Entry::Frame(next_frame.clone())]).unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!(
-            (recovered_shard.doubt, recovered_shard.last),
-            (Some(Seq(8)), Some(next.header)),
+            (recovered_shard.doubt_from, recovered_shard.last_header),
+            (Some(Seq(8)), Some(next_frame.header)),
             "seed {seed}"
         );
         volume.write_round(&[doubt(None)]).unwrap();
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert_eq!((recovered_shard.doubt, recovered_shard.unsure_from), (None, None), "seed {seed}");
-        assert!(recovered_shard.missing.is_empty(), "seed {seed}: {recovered_shard:?}");
+        assert_eq!((recovered_shard.doubt_from, recovered_shard.unsure_from), (None, None), "seed {seed}");
+        assert!(recovered_shard.missing_seqs.is_empty(), "seed {seed}: {recovered_shard:?}");
     }
 }
 
@@ -305,32 +305,32 @@ fn log_continues_after_lost_applied_frames() {
     let mut rng = Rng::seed_from_u64(1);
     let fixture = Fixture::new(1, &mut rng, 8, 8, 8);
     for seq in 6..=8 {
-        fixture.damage(seq, &mut rng, true);
+        fixture.damage_frame(seq, &mut rng, true);
     }
     let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
-    assert_eq!(recovered.shards[&fixture.shard_id].last.map(|last| last.seq), Some(Seq(5)));
-    let next = frame(fixture.shard_id, Seq(9), LogEpoch(1), fixture.log[7].0.header.chain, vec![9; 40]);
+    assert_eq!(recovered.shards[&fixture.shard_id].last_header.map(|last| last.seq), Some(Seq(5)));
+    let next_frame = frame(fixture.shard_id, Seq(9), LogEpoch(1), fixture.log[7].0.header.chain_hash, vec![9; 40]);
     let doubt = Entry::Doubt { shard: fixture.shard_id, from: Some(Seq(9)) };
-    volume.write_round(&[doubt, Entry::Frame(next)]).expect("append after the applied mark");
+    volume.write_round(&[doubt, Entry::Frame(next_frame)]).expect("append after the applied mark");
     let (_, recovered, _) = fixture.open().expect("open damaged volume");
     let recovered_shard = &recovered.shards[&fixture.shard_id];
-    assert_eq!(recovered_shard.missing, [Seq(6)..=Seq(8)]);
-    assert_eq!(recovered_shard.last.map(|last| last.seq), Some(Seq(9)));
+    assert_eq!(recovered_shard.missing_seqs, [Seq(6)..=Seq(8)]);
+    assert_eq!(recovered_shard.last_header.map(|last| last.seq), Some(Seq(9)));
 }
 
 #[test]
 fn reports_hidden_frame_before_repaired_frame() {
     let mut rng = Rng::seed_from_u64(0);
     let fixture = Fixture::new(0, &mut rng, 5, 5, 5);
-    fixture.damage(5, &mut rng, false);
+    fixture.damage_frame(5, &mut rng, false);
     let (mut volume, _, _) = fixture.open().unwrap();
     volume.write_round(&[Entry::Moved(fixture.log[4].0.clone())]).unwrap();
     volume.write_idle_round().unwrap();
     drop(volume);
-    fixture.damage(4, &mut rng, true);
-    fixture.damage(5, &mut rng, true);
+    fixture.damage_frame(4, &mut rng, true);
+    fixture.damage_frame(5, &mut rng, true);
     let (_, recovered, _) = fixture.open().unwrap();
-    assert_eq!(recovered.shards[&fixture.shard_id].missing, [Seq(4)..=Seq(4)]);
+    assert_eq!(recovered.shards[&fixture.shard_id].missing_seqs, [Seq(4)..=Seq(4)]);
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn doubt_cleared_after_truncation_leaves_nothing_missing() {
     let (_, recovered, _) = fixture.open().unwrap();
     let recovered_shard = &recovered.shards[&shard];
     assert_eq!(
-        (recovered_shard.end, recovered_shard.doubt, recovered_shard.missing.as_slice()),
+        (recovered_shard.end_seq, recovered_shard.doubt_from, recovered_shard.missing_seqs.as_slice()),
         (Seq(3), None, &[][..])
     );
 }

@@ -13,10 +13,10 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 4 << 20, max_round_bytes: 1 << 20, spare_files: 1, reserve_bytes: 0 };
 
-type Frames = Vec<(ShardId, Seq, FrameLocation)>;
+type FramePositions = Vec<(ShardId, Seq, FrameLocation)>;
 
 /// Writes several files with frames of many sizes, some longer than a span.
-fn build_volume(disk: &Arc<SimDisk>) -> (Volume, Frames) {
+fn build_volume(disk: &Arc<SimDisk>) -> (Volume, FramePositions) {
     let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
     let mut rng = Rng::seed_from_u64(1);
     let (mut model, mut frames) = (VolumeModel::default(), Vec::new());
@@ -30,7 +30,7 @@ fn build_volume(disk: &Arc<SimDisk>) -> (Volume, Frames) {
         model.apply(&entries, Some(&locations));
         frames.push((id, seq, locations[0].unwrap()));
     }
-    assert!(frames.last().unwrap().2.file > 3, "several files");
+    assert!(frames.last().unwrap().2.file_number > 3, "several files");
     (volume, frames)
 }
 
@@ -39,7 +39,7 @@ fn concurrent_span_reads_match_single_reads() {
     let disk = formatted_disk(1);
     let (volume, frames) = build_volume(&disk);
     let reader = volume.reader();
-    let span = reader.span_bytes();
+    let span_bytes = reader.span_bytes();
     std::thread::scope(|scope| {
         for thread in 0..3 {
             let (reader, mut frames) = (reader.clone(), frames.clone());
@@ -56,7 +56,7 @@ fn concurrent_span_reads_match_single_reads() {
                             span_reader = reader.span_reader();
                         }
                         assert_eq!(span_reader.read(location, id, seq).unwrap(), expected);
-                        assert!(pass > 0 || location.offset / span > 14 || reader.cached_spans() > 0);
+                        assert!(pass > 0 || location.byte_offset / span_bytes > 14 || reader.cached_spans() > 0);
                     }
                     reader.evict_idle_spans();
                 }
@@ -66,7 +66,7 @@ fn concurrent_span_reads_match_single_reads() {
     for &(id, seq, location) in &frames {
         let wrong_seq = reader.span_reader().read(location, id, seq.next());
         assert!(matches!(wrong_seq, Err(ReadError::WrongFrame { .. })), "{wrong_seq:?}");
-        let unknown_file = FrameLocation { file: location.file + 99, ..location };
+        let unknown_file = FrameLocation { file_number: location.file_number + 99, ..location };
         assert!(matches!(reader.span_reader().read(unknown_file, id, seq), Err(ReadError::OutOfBounds(_))));
     }
 }
@@ -76,16 +76,16 @@ fn damage_affects_only_the_damaged_frame() {
     let disk = formatted_disk(2);
     let (volume, frames) = build_volume(&disk);
     let reader = volume.reader();
-    let (_, _, damaged) = frames[1];
-    assert!(disk.flip_bits(&file_name(damaged.file), damaged.offset + u64::from(damaged.len) - 1, 4));
+    let (_, _, damaged_location) = frames[1];
+    assert!(disk.flip_bits(&file_name(damaged_location.file_number), damaged_location.byte_offset + u64::from(damaged_location.len) - 1, 4));
     for (number, &(id, seq, location)) in frames.iter().enumerate() {
-        let read = reader.span_reader().read(location, id, seq);
-        assert_eq!(read.is_err(), number == 1, "{read:?}");
+        let read_result = reader.span_reader().read(location, id, seq);
+        assert_eq!(read_result.is_err(), number == 1, "{read_result:?}");
     }
     // A cached span keeps serving the bytes it read, and is evicted once idle.
     let (id, seq, location) = frames[0];
     assert!(reader.span_reader().read(location, id, seq).is_ok());
-    assert!(disk.flip_bits(&file_name(location.file), location.offset + 40, 4));
+    assert!(disk.flip_bits(&file_name(location.file_number), location.byte_offset + 40, 4));
     assert!(reader.read_expecting(location, id, seq).is_err());
     assert!(reader.span_reader().read(location, id, seq).is_ok(), "from memory");
     reader.evict_idle_spans();

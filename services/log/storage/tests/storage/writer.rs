@@ -14,15 +14,15 @@ use meridian_storage::{
 };
 use meridian_types::{LogEpoch, Seq, ShardId};
 
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 * 4096, max_round_bytes: 8 * 4096, spare_files: 1, reserve_bytes: 0 };
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Fixture {
+struct WriterFixture {
     disk: Arc<SimDisk>,
     handle: WriterHandle,
     thread: JoinHandle<()>,
-    fatal: Receiver<io::Error>,
+    fatal_errors: Receiver<io::Error>,
 }
 
 /// Selects the thread that performs small write rounds (one write and fsync each).
@@ -65,15 +65,15 @@ fn spawn_inline_writer(handle: &WriterHandle) {
     std::thread::Builder::new().name("inline".into()).spawn(write).unwrap();
 }
 
-fn start(disk: Arc<SimDisk>, mode: WriteMode) -> Fixture {
-    let (volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
-    let (sender, fatal) = channel();
+fn start_writer(disk: Arc<SimDisk>, mode: WriteMode) -> WriterFixture {
+    let (volume, _) = Volume::open(disk.clone(), VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
+    let (sender, fatal_errors) = channel();
     let on_fatal = Box::new(move |error| sender.send(error).unwrap());
     let (handle, thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
     if mode == WriteMode::Inline {
         spawn_inline_writer(&handle);
     }
-    Fixture { disk, handle, thread, fatal }
+    WriterFixture { disk, handle, thread, fatal_errors }
 }
 
 fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receiver<Flushed> {
@@ -85,10 +85,10 @@ fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receive
 }
 
 /// Builds a shard's frames with seqs `1..=frame_count`.
-fn build_log(shard: ShardId, n: u64, len: usize) -> Vec<Frame> {
+fn build_log(shard: ShardId, frame_count: u64, payload_bytes: usize) -> Vec<Frame> {
     let mut model = VolumeModel::default();
-    for _ in 0..n {
-        let frame = Entry::Frame(model.next_frame(shard, LogEpoch(1), vec![shard.no.0 as u8; len]));
+    for _ in 0..frame_count {
+        let frame = Entry::Frame(model.next_frame(shard, LogEpoch(1), vec![shard.no.0 as u8; payload_bytes]));
         model.apply(&[frame], None);
     }
     model.shards.remove(&shard).unwrap_or_default().into_iter().map(|(frame, _)| frame).collect()
@@ -103,18 +103,18 @@ fn wait_for(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Waits for a complete spare file. The rename is the last disk operation in creating it.
-fn wait_for_spare_file(fixture: &Fixture) {
+fn wait_for_spare_file(fixture: &WriterFixture) {
     let is_spare = |name: &String| name.starts_with("stock-") && !name.ends_with(".part");
     wait_for("the stock", || fixture.disk.list().unwrap().iter().any(is_spare));
 }
 
 fn batches_submissions_into_few_rounds(mode: WriteMode) {
-    let fixture = start(formatted_disk(1), mode);
-    let rounds = Arc::new(AtomicU64::new(0));
+    let fixture = start_writer(formatted_disk(1), mode);
+    let acknowledged_count = Arc::new(AtomicU64::new(0));
     let logs: Vec<_> = (0..8).map(|no| (shard(no), build_log(shard(no), 100, 300))).collect();
     std::thread::scope(|scope| {
         for (id, log) in &logs {
-            let (handle, rounds) = (fixture.handle.clone(), Arc::clone(&rounds));
+            let (handle, acknowledged_count) = (fixture.handle.clone(), Arc::clone(&acknowledged_count));
             scope.spawn(move || {
                 let mut receivers = Vec::new();
                 for frame in log {
@@ -123,19 +123,19 @@ fn batches_submissions_into_few_rounds(mode: WriteMode) {
                 for receiver in receivers {
                     let flushed = receiver.recv_timeout(TIMEOUT).unwrap();
                     assert!(matches!(flushed.locations[..], [Some(_)]));
-                    rounds.fetch_add(1, Ordering::Relaxed);
+                    acknowledged_count.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
     });
-    assert_eq!(rounds.load(Ordering::Relaxed), 800);
+    assert_eq!(acknowledged_count.load(Ordering::Relaxed), 800);
     assert_eq!(fixture.handle.queued_bytes(), 0);
     assert!(fixture.handle.synced_rounds() < 800, "{} rounds", fixture.handle.synced_rounds());
     // Everything was acknowledged, so it must survive losing the page cache.
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
     fixture.disk.lose_power(PowerLoss::KeepNone);
-    let (volume, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    let (volume, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
     let model = VolumeModel {
         shards: logs
             .into_iter()
@@ -148,15 +148,15 @@ fn batches_submissions_into_few_rounds(mode: WriteMode) {
 
 fn acknowledges_only_after_sync(mode: WriteMode) {
     // Cut the power at the moment of the last acknowledgement.
-    for n in 1..20 {
-        let fixture = start(formatted_disk(n), mode);
-        let log = build_log(shard(0), n, 2000);
+    for frame_count in 1..20 {
+        let fixture = start_writer(formatted_disk(frame_count), mode);
+        let log = build_log(shard(0), frame_count, 2000);
         let (sender, receiver) = channel();
         for frame in &log {
             let (disk, sender) = (fixture.disk.clone(), sender.clone());
-            let last = frame.header.seq.0 == n;
+            let is_last_frame = frame.header.seq.0 == frame_count;
             let on_flushed = Box::new(move |_| {
-                if last {
+                if is_last_frame {
                     disk.lose_power(PowerLoss::KeepNone);
                     sender.send(()).unwrap();
                 }
@@ -167,31 +167,31 @@ fn acknowledges_only_after_sync(mode: WriteMode) {
         receiver.recv_timeout(TIMEOUT).unwrap();
         fixture.handle.shutdown();
         fixture.thread.join().unwrap();
-        let (_, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
-        assert_eq!(recovered.shards[&shard(0)].last, log.last().map(|frame| frame.header));
+        let (_, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
+        assert_eq!(recovered.shards[&shard(0)].last_header, log.last().map(|frame| frame.header));
     }
 }
 
 /// A failed fsync is never retried (fault 9 of the fault model).
 fn failed_sync_stops_writer_without_acknowledging(mode: WriteMode) {
-    let fixture = start(formatted_disk(1), mode);
+    let fixture = start_writer(formatted_disk(1), mode);
     let log = build_log(shard(0), 3, 10);
     submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
     // Wait for the file pool thread to finish, so that the injected sync failure hits the writer.
     wait_for_spare_file(&fixture);
     fixture.disk.fail_sync(0);
-    let second = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
-    assert_eq!(fixture.fatal.recv_timeout(TIMEOUT).unwrap().to_string(), "simulated EIO");
+    let second_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
+    assert_eq!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string(), "simulated EIO");
     fixture.thread.join().unwrap();
     // The disk works again, but the stopped writer must not acknowledge new submissions.
-    let third = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert_eq!(second.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
-    assert_eq!(third.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
-    assert!(fixture.fatal.try_recv().is_err(), "the error is reported once");
+    let third_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
+    assert_eq!(second_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert_eq!(third_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert!(fixture.fatal_errors.try_recv().is_err(), "the error is reported once");
 }
 
 fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
-    let fixture = start(formatted_disk(1), mode);
+    let fixture = start_writer(formatted_disk(1), mode);
     let log = build_log(shard(0), 400, 2000);
     wait_for_spare_file(&fixture);
     fixture.disk.set_capacity(fixture.disk.used_bytes());
@@ -201,87 +201,87 @@ fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
         .collect();
     wait_for("full", || fixture.handle.is_full());
     wait_for("the room left is used", || {
-        let queued = fixture.handle.queued_bytes();
-        queued > 0 && queued < 400 * 1500
+        let queued_bytes = fixture.handle.queued_bytes();
+        queued_bytes > 0 && queued_bytes < 400 * 1500
     });
-    let last = receivers.last().unwrap();
-    assert!(last.recv_timeout(Duration::from_millis(250)).is_err(), "not answered while the disk is full");
+    let last_ack = receivers.last().unwrap();
+    assert!(last_ack.recv_timeout(Duration::from_millis(250)).is_err(), "not answered while the disk is full");
     fixture.disk.set_capacity(u64::MAX);
     for receiver in &receivers[..399] {
         receiver.recv_timeout(TIMEOUT).unwrap();
     }
-    last.recv_timeout(TIMEOUT).unwrap();
+    last_ack.recv_timeout(TIMEOUT).unwrap();
     wait_for("room again", || !fixture.handle.is_full());
-    assert!(fixture.fatal.try_recv().is_err());
+    assert!(fixture.fatal_errors.try_recv().is_err());
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
 }
 
 /// Queued frames that a later truncation drops are never written (fault 35 of the fault model).
 fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
-    let fixture = start(formatted_disk(1), mode);
-    let old = build_log(shard(0), 6, 100);
+    let fixture = start_writer(formatted_disk(1), mode);
+    let old_frames = build_log(shard(0), 6, 100);
     // Block the writer in a flush callback, so that the following submissions queue up.
     let (resume_tx, resume_rx) = channel::<()>();
-    let entries = old[..2].iter().cloned().map(Entry::Frame).collect();
+    let entries = old_frames[..2].iter().cloned().map(Entry::Frame).collect();
     let on_flushed = Box::new(move |_| resume_rx.recv().unwrap());
     fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
     wait_for("the first round", || fixture.handle.synced_rounds() == 1);
-    let frames: Vec<_> = old[2..5].iter().cloned().map(Entry::Frame).collect();
-    let third = submit(&fixture.handle, shard(0), frames);
-    let other =
+    let frames: Vec<_> = old_frames[2..5].iter().cloned().map(Entry::Frame).collect();
+    let third_ack = submit(&fixture.handle, shard(0), frames);
+    let other_shard_ack =
         submit(&fixture.handle, shard(1), build_log(shard(1), 2, 10).into_iter().map(Entry::Frame).collect());
     let mut model = VolumeModel::default();
-    model.apply(&old[..3].iter().cloned().map(Entry::Frame).collect::<Vec<_>>(), None);
+    model.apply(&old_frames[..3].iter().cloned().map(Entry::Frame).collect::<Vec<_>>(), None);
     let replacement = model.next_frame(shard(0), LogEpoch(2), vec![9; 50]);
-    let truncation = submit(
+    let truncation_ack = submit(
         &fixture.handle,
         shard(0),
         vec![
-            Entry::Frame(old[5].clone()),
+            Entry::Frame(old_frames[5].clone()),
             Entry::Truncation { shard: shard(0), from: Seq(4) },
             Entry::Frame(replacement.clone()),
         ],
     );
     resume_tx.send(()).unwrap();
-    let third = third.recv_timeout(TIMEOUT).unwrap().locations;
-    assert!(matches!(third[..], [Some(_), None, None]), "{third:?}");
-    assert!(other.recv_timeout(TIMEOUT).unwrap().locations.iter().all(Option::is_some));
-    let truncation = truncation.recv_timeout(TIMEOUT).unwrap().locations;
-    assert!(matches!(truncation[..], [None, None, Some(_)]), "{truncation:?}");
+    let third_ack = third_ack.recv_timeout(TIMEOUT).unwrap().locations;
+    assert!(matches!(third_ack[..], [Some(_), None, None]), "{third_ack:?}");
+    assert!(other_shard_ack.recv_timeout(TIMEOUT).unwrap().locations.iter().all(Option::is_some));
+    let truncation_ack = truncation_ack.recv_timeout(TIMEOUT).unwrap().locations;
+    assert!(matches!(truncation_ack[..], [None, None, Some(_)]), "{truncation_ack:?}");
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
-    let (volume, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    let (volume, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
     let recovered_shard = &recovered.shards[&shard(0)];
-    assert_eq!(recovered_shard.frames.last(), Some(&(Seq(4), truncation[2].unwrap())));
-    assert_eq!(volume.reader().read(third[0].unwrap()).unwrap(), old[2]);
-    assert_eq!(volume.reader().read(truncation[2].unwrap()).unwrap(), replacement);
+    assert_eq!(recovered_shard.frames.last(), Some(&(Seq(4), truncation_ack[2].unwrap())));
+    assert_eq!(volume.reader().read(third_ack[0].unwrap()).unwrap(), old_frames[2]);
+    assert_eq!(volume.reader().read(truncation_ack[2].unwrap()).unwrap(), replacement);
 }
 
 /// 20 ms after its last write, the writer appends one empty write round, which lets recovery tell a torn tail from
 /// damage.
 fn writes_one_empty_round_when_idle(mode: WriteMode) {
-    let fixture = start(formatted_disk(1), mode);
+    let fixture = start_writer(formatted_disk(1), mode);
     let frame = build_log(shard(0), 1, 10).remove(0);
     wait_for_spare_file(&fixture);
-    let before = fixture.disk.ops();
+    let disk_ops_before = fixture.disk.ops();
     submit(&fixture.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(TIMEOUT).unwrap();
     // Expect four disk operations: a write and an fsync for the frame, and again for the empty write round.
-    wait_for("the empty round", || fixture.disk.ops() == before + 4);
+    wait_for("the empty round", || fixture.disk.ops() == disk_ops_before + 4);
     std::thread::sleep(Duration::from_millis(120));
-    assert_eq!(fixture.disk.ops(), before + 4);
+    assert_eq!(fixture.disk.ops(), disk_ops_before + 4);
     assert_eq!(fixture.handle.synced_rounds(), 1);
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
 }
 
 fn out_of_order_frame_is_fatal(mode: WriteMode) {
-    let fixture = start(formatted_disk(1), mode);
+    let fixture = start_writer(formatted_disk(1), mode);
     let log = build_log(shard(0), 3, 10);
     submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
-    let out_of_order = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert!(fixture.fatal.recv_timeout(TIMEOUT).unwrap().to_string().contains("frame 3 after 1"));
-    assert_eq!(out_of_order.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    let out_of_order_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
+    assert!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string().contains("frame 3 after 1"));
+    assert_eq!(out_of_order_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
     fixture.thread.join().unwrap();
 }
 
@@ -297,7 +297,7 @@ fn completing_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
 
 #[test]
 fn writes_only_small_rounds_inline() {
-    let fixture = start(formatted_disk(1), WriteMode::Inline);
+    let fixture = start_writer(formatted_disk(1), WriteMode::Inline);
     let log = build_log(shard(0), 80, 1000);
     // Wait for the writer thread to park, because a running thread would take the submission from the inline writer.
     wait_for("the parking of the thread", || fixture.handle.is_parked());
@@ -313,13 +313,13 @@ fn writes_only_small_rounds_inline() {
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
     fixture.disk.lose_power(PowerLoss::KeepNone);
-    let (_, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
-    assert_eq!(recovered.shards[&shard(0)].last, log.last().map(|frame| frame.header));
+    let (_, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
+    assert_eq!(recovered.shards[&shard(0)].last_header, log.last().map(|frame| frame.header));
 }
 
 #[test]
 fn notifies_inline_writer_on_shutdown() {
-    let fixture = start(formatted_disk(1), WriteMode::Thread);
+    let fixture = start_writer(formatted_disk(1), WriteMode::Thread);
     let (notify_tx, notify_rx) = channel();
     fixture.handle.set_inline_writer(move || _ = notify_tx.send(()));
     fixture.handle.shutdown();
@@ -331,18 +331,18 @@ fn notifies_inline_writer_on_shutdown() {
 
 #[test]
 fn busy_writer_thread_takes_new_submissions() {
-    let fixture = start(formatted_disk(1), WriteMode::Inline);
+    let fixture = start_writer(formatted_disk(1), WriteMode::Inline);
     let log = build_log(shard(0), 80, 1000);
     let (resume_tx, resume_rx) = channel::<()>();
     let entries = log[..70].iter().cloned().map(Entry::Frame).collect();
     let on_flushed = Box::new(move |_| resume_rx.recv().unwrap());
     fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
     wait_for("a round", || fixture.handle.synced_rounds() > 0);
-    let small = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[70].clone())]);
+    let small_write_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[70].clone())]);
     // The inline writer finds the volume locked and does not wait for it.
-    assert!(small.recv_timeout(Duration::from_millis(100)).is_err());
+    assert!(small_write_ack.recv_timeout(Duration::from_millis(100)).is_err());
     resume_tx.send(()).unwrap();
-    small.recv_timeout(TIMEOUT).unwrap();
+    small_write_ack.recv_timeout(TIMEOUT).unwrap();
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
 }

@@ -13,7 +13,7 @@ async fn preserves_key_order_across_partition_increase() {
     node.create_stream("jobs", 2).await;
     put_queue(&node, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
     // Publish more events than the queue reads ahead.
-    let (keys, steps) = (500, 12);
+    let (key_count, steps) = (500, 12);
     for step in 0..steps {
         if step == steps / 2 {
             let settings = Some(v1::StreamSettings { partitions: 5, ..Default::default() });
@@ -25,10 +25,10 @@ async fn preserves_key_order_across_partition_increase() {
             key: Some(key.to_string().into()),
             ..value_event(&format!("{step:02}"))
         };
-        node.publish(publish_request("jobs", (0..keys).map(event).collect())).await.unwrap();
+        node.publish(publish_request("jobs", (0..key_count).map(event).collect())).await.unwrap();
     }
-    let (mut handled, mut count) = (BTreeMap::<_, Vec<Vec<u8>>>::new(), 0);
-    while count < keys * steps {
+    let (mut values_by_key, mut count) = (BTreeMap::<_, Vec<Vec<u8>>>::new(), 0);
+    while count < key_count * steps {
         let leased = receive(queues(&node), v1::ReceiveRequest { max_events: 1_000, ..receive_request("a") })
             .await
             .unwrap();
@@ -36,10 +36,10 @@ async fn preserves_key_order_across_partition_increase() {
         count += leased.len();
         let mut settlements = Vec::new();
         for leased in leased {
-            handled
+            values_by_key
                 .entry(leased.event.as_ref().unwrap().key.clone())
                 .or_default()
-                .push(value(&leased).to_vec());
+                .push(leased_value(&leased).to_vec());
             settlements.push(v1::Settlement { lease: leased.lease, outcome: Some(Outcome::Done(true)) });
         }
         let (stream, group) = (Some(stream_ref("jobs")), "billing".to_owned());
@@ -48,7 +48,7 @@ async fn preserves_key_order_across_partition_increase() {
             .await
             .unwrap();
     }
-    assert_eq!(handled.values().find(|steps| !steps.is_sorted()), None);
+    assert_eq!(values_by_key.values().find(|steps| !steps.is_sorted()), None);
 }
 
 /// A mirror link serves shards with a small backlog first, so a key's newer event arrives long before its older one.
@@ -60,15 +60,15 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
     crate::add_partitions::increase_partitions(&us, "jobs", 16).await;
     put_queue(&eu, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
     let shard = |partition| shard_of(stream, Partition(partition), 4);
-    let added = (1..16).find(|partition| shard(*partition) != shard(0)).unwrap();
-    let ballast = StreamId(us.create_stream("ballast", 16).await.id);
+    let added_partition = (1..16).find(|partition| shard(*partition) != shard(0)).unwrap();
+    let backlog_stream = StreamId(us.create_stream("ballast", 16).await.id);
     let same_shard_partition =
-        (0..16).find(|partition| shard_of(ballast, Partition(*partition), 4) == shard(0)).unwrap();
+        (0..16).find(|partition| shard_of(backlog_stream, Partition(*partition), 4) == shard(0)).unwrap();
     eu.request_stop();
     eu.wait_stopped().await;
-    let large = "x".repeat(512 * 1024);
-    us.publish_values("ballast", same_shard_partition, &[large.as_str(); 64]).await;
-    for (partition, value) in [(0, "older"), (added, "newer")] {
+    let large_value = "x".repeat(512 * 1024);
+    us.publish_values("ballast", same_shard_partition, &[large_value.as_str(); 64]).await;
+    for (partition, value) in [(0, "older"), (added_partition, "newer")] {
         // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
         tokio::time::sleep(Duration::from_millis(5)).await;
         let event = v1::Event { key: Some("k".into()), partition: Some(partition), ..value_event(value) };
@@ -76,7 +76,7 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
     }
     eu.restart().await;
 
-    let subscribed = async {
+    let subscription_values = async {
         let endpoints = vec![format!("http://{}", eu.config.listen.client)];
         let client = Client::connect(endpoints, ClientOptions::default()).unwrap();
         let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };
@@ -89,17 +89,17 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
         }
         values
     };
-    let queued = async {
+    let queue_values = async {
         let mut values = Vec::new();
         while values.len() < 2 {
             let leased = receive_one(&eu, receive_request("a")).await;
-            values.push(value(&leased).to_vec());
+            values.push(leased_value(&leased).to_vec());
             settle(queues(&eu), &leased, Outcome::Done(true)).await.unwrap();
         }
         values
     };
-    let (subscribed, queued) = tokio::join!(Box::pin(subscribed), Box::pin(queued));
+    let (subscription_values, queue_values) = tokio::join!(Box::pin(subscription_values), Box::pin(queue_values));
     let expected = ["older", "newer"].map(|value| value.as_bytes().to_vec());
-    assert_eq!(subscribed, expected);
-    assert_eq!(queued, expected);
+    assert_eq!(subscription_values, expected);
+    assert_eq!(queue_values, expected);
 }

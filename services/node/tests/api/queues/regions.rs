@@ -9,8 +9,8 @@ async fn start_with_leased_job() -> (TestNode, TestNode, v1::LeasedEvent) {
     us.create_stream("jobs", 1).await;
     us.publish_values("jobs", 0, &["done", "leased"]).await;
     settle(queues(&us), &receive_one(&us, receive_request("a")).await, Outcome::Done(true)).await.unwrap();
-    let leased = receive_one(&us, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
-    (us, eu, leased)
+    let leased_job = receive_one(&us, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
+    (us, eu, leased_job)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -18,9 +18,9 @@ async fn other_region_rejects_regional_queue_worker() {
     let (us, eu, _) = start_with_leased_job().await;
     let response =
         queues(&us).receive(v1::ReceiveRequest { wait_ms: 0, ..receive_request("a") }).await.unwrap();
-    let pinned = v1::ReceiveRequest { region: response.into_inner().region, ..receive_request("a") };
+    let pinned_request = v1::ReceiveRequest { region: response.into_inner().region, ..receive_request("a") };
     wait_until("eu refuses the worker", async || {
-        let error = receive(queues(&eu), pinned.clone()).await.unwrap_err();
+        let error = receive(queues(&eu), pinned_request.clone()).await.unwrap_err();
         error.reason == Reason::NotLeader && error.message.contains("belongs to region us")
     })
     .await;
@@ -29,10 +29,10 @@ async fn other_region_rejects_regional_queue_worker() {
         !groups(&eu).list_groups(list_us.clone()).await.unwrap().into_inner().groups.is_empty()
     })
     .await;
-    let restarted = v1::ReceiveRequest { failed_over: true, ..receive_request("a") };
-    assert_reason(receive(queues(&eu), restarted).await, Reason::NotLeader, "it would repeat the history");
+    let failover_request = v1::ReceiveRequest { failed_over: true, ..receive_request("a") };
+    assert_reason(receive(queues(&eu), failover_request).await, Reason::NotLeader, "it would repeat the history");
     assert_eq!(
-        value(&receive_one(&eu, receive_request("b")).await),
+        leased_value(&receive_one(&eu, receive_request("b")).await),
         b"done",
         "a region may still have its own queue"
     );
@@ -40,55 +40,55 @@ async fn other_region_rejects_regional_queue_worker() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promoted_queue_fails_over() {
-    let (mut us, eu, leased) = start_with_leased_job().await;
+    let (mut us, eu, leased_job) = start_with_leased_job().await;
     let scope = v1::GroupScope::Global.into();
     let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
     let update = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
     groups(&us).update_group(update).await.unwrap();
     assert!(put_queue(&us, v1::QueueSettings { max_tries: 7, ..Default::default() }).await.existed);
     eu.publish_values("jobs", 0, &["new"]).await;
-    let moved = || v1::ReceiveRequest { region: "us".into(), ..receive_request("a") };
+    let us_queue_request = || v1::ReceiveRequest { region: "us".into(), ..receive_request("a") };
     for _ in 0..4 {
-        assert_eq!(receive(queues(&eu), moved()).await.unwrap(), [], "us has a worker");
+        assert_eq!(receive(queues(&eu), us_queue_request()).await.unwrap(), [], "us has a worker");
     }
 
     us.request_stop();
     us.wait_stopped().await;
-    let standby = get_group(&eu).await;
+    let standby_group = get_group(&eu).await;
     assert_eq!(
-        (standby.lag.unwrap().events, standby.queue_counts.unwrap().leased),
+        (standby_group.lag.unwrap().events, standby_group.queue_counts.unwrap().leased),
         (2, 1),
         "from the replicated rows"
     );
-    let mut received = Vec::new();
+    let mut received_jobs = Vec::new();
     wait_until("eu takes over", async || {
-        received =
-            receive(queues(&eu), v1::ReceiveRequest { max_events: 9, ..moved() }).await.unwrap_or_default();
-        !received.is_empty()
+        received_jobs =
+            receive(queues(&eu), v1::ReceiveRequest { max_events: 9, ..us_queue_request() }).await.unwrap_or_default();
+        !received_jobs.is_empty()
     })
     .await;
-    assert_eq!(received.iter().map(value).collect::<Vec<_>>(), [b"new"]);
-    settle(queues(&eu), &leased, Outcome::Done(true)).await.unwrap();
+    assert_eq!(received_jobs.iter().map(leased_value).collect::<Vec<_>>(), [b"new"]);
+    settle(queues(&eu), &leased_job, Outcome::Done(true)).await.unwrap();
     let group = get_group(&eu).await;
     assert_eq!((group.active_region.as_str(), group.queue.unwrap().max_tries), ("eu", 7));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn former_active_region_stops_exporting_metrics() {
-    let (us, eu, leased) = start_with_leased_job().await;
+    let (us, eu, leased_job) = start_with_leased_job().await;
     let scope = v1::GroupScope::Global.into();
     let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
     let update = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
     groups(&us).update_group(update).await.unwrap();
-    settle(queues(&us), &leased, Outcome::Done(true)).await.unwrap();
+    settle(queues(&us), &leased_job, Outcome::Done(true)).await.unwrap();
     us.publish_values("jobs", 0, &["new"]).await;
-    let lag = r#"meridian_group_lag_events{stream="jobs",group="billing"}"#;
-    wait_until("us exports the lag", async || us.metric(lag).await == 1).await;
+    let lag_metric = r#"meridian_group_lag_events{stream="jobs",group="billing"}"#;
+    wait_until("us exports the lag", async || us.metric(lag_metric).await == 1).await;
 
     wait_until("eu takes over", async || {
         !receive(queues(&eu), receive_request("b")).await.unwrap_or_default().is_empty()
     })
     .await;
-    wait_until("only eu exports the lag", async || (us.metric(lag).await, eu.metric(lag).await) == (0, 1))
+    wait_until("only eu exports the lag", async || (us.metric(lag_metric).await, eu.metric(lag_metric).await) == (0, 1))
         .await;
 }

@@ -5,19 +5,19 @@ use kafka_protocol::messages::{
     AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
-use meridian_batch::within_transaction;
+use meridian_batch::set_transactional_flag;
 
 use super::*;
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
 
-async fn trim(node: &TestNode, stream: u64, first: u64) {
-    let mut before = Cursor::start(StreamId(stream));
-    before.set(Origin::first(RegionId(1)), Partition(0), Offset(first));
-    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: before.to_bytes().into() };
+async fn trim(node: &TestNode, stream: u64, first_kept_offset: u64) {
+    let mut trim_cursor = Cursor::start(StreamId(stream));
+    trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(first_kept_offset));
+    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: trim_cursor.to_bytes().into() };
     node.streams().trim_stream(trim).await.unwrap();
 }
 
-async fn counts(node: &TestNode) -> v1::QueueCounts {
+async fn queue_counts(node: &TestNode) -> v1::QueueCounts {
     get_group(node).await.queue_counts.unwrap()
 }
 
@@ -50,24 +50,24 @@ async fn dropped_jobs_are_lost_with_and_without_workers() {
     node.publish_values("jobs", 0, &["before the queue", "dropped", "dropped too", "kept"]).await;
     trim(&node, stream, 1).await;
     put_queue(&node, v1::QueueSettings::default()).await;
-    assert_eq!(counts(&node).await.dropped, 0);
+    assert_eq!(queue_counts(&node).await.dropped, 0);
 
     trim(&node, stream, 3).await;
     assert_eq!(node.metric(r#"meridian_queue_lost_events{stream="jobs",group="billing"}"#).await, 2);
-    assert_eq!((counts(&node).await.dropped, state_at(&node, 1).await), (2, State::Lost));
+    assert_eq!((queue_counts(&node).await.dropped, state_at(&node, 1).await), (2, State::Lost));
     let cursor = Cursor::from_bytes(&get_group(&node).await.cursor).unwrap();
     assert_eq!(cursor.next(Origin::first(RegionId(1)), Partition(0)), Offset(3));
-    let retained = receive_one(&node, receive_request("a")).await;
-    assert_eq!(value(&retained), b"kept");
-    settle(queues(&node), &retained, Outcome::Done(true)).await.unwrap();
+    let retained_job = receive_one(&node, receive_request("a")).await;
+    assert_eq!(leased_value(&retained_job), b"kept");
+    settle(queues(&node), &retained_job, Outcome::Done(true)).await.unwrap();
 
     node.request_stop();
     node.wait_stopped().await;
     node.restart().await;
     assert_eq!((state_at(&node, 2).await, state_at(&node, 3).await), (State::Lost, State::Done));
-    assert_eq!(counts(&node).await.dropped, 2);
+    assert_eq!(queue_counts(&node).await.dropped, 2);
     reset_to_start(&node).await;
-    assert_eq!(counts(&node).await.dropped, 0);
+    assert_eq!(queue_counts(&node).await.dropped, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,9 +79,9 @@ async fn a_dropped_event_is_redriven_from_its_dead_letter() {
     trim(&node, stream, 1).await;
     assert_eq!((state_at(&node, 0).await, redrive(&node, "").await), (State::Dead, (1, 0)));
     assert_eq!(state_at(&node, 0).await, State::Waiting);
-    let again = receive_one(&node, receive_request("a")).await;
-    let event = again.event.as_ref().unwrap();
-    assert_eq!((value(&again), event.offset, event.headers.len()), (&b"fails at first"[..], 0, 0));
+    let redriven_job = receive_one(&node, receive_request("a")).await;
+    let event = redriven_job.event.as_ref().unwrap();
+    assert_eq!((leased_value(&redriven_job), event.offset, event.headers.len()), (&b"fails at first"[..], 0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,12 +89,12 @@ async fn redrive_of_empty_dead_letter_counts_as_lost() {
     let node = TestNode::start().await;
     let stream = node.create_stream("jobs", 1).await.id;
     node.publish_values("jobs", 0, &["trimmed while leased"]).await;
-    let leased = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
+    let leased_job = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
     trim(&node, stream, 1).await;
-    settle(queues(&node), &leased, Outcome::Reject("never".into())).await.unwrap();
+    settle(queues(&node), &leased_job, Outcome::Reject("never".into())).await.unwrap();
     assert_eq!(state_at(&node, 0).await, State::Dead);
     wait_until("the redrive meets its letter", async || redrive(&node, "").await == (0, 1)).await;
-    assert_eq!((state_at(&node, 0).await, counts(&node).await.dropped), (State::Lost, 1));
+    assert_eq!((state_at(&node, 0).await, queue_counts(&node).await.dropped), (State::Lost, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,16 +126,16 @@ async fn aborted_transaction_is_not_counted_as_lost() {
     let producer = client.call(4, init.with_transaction_timeout_ms(600_000)).await;
     let (producer, epoch) = (producer.producer_id, producer.producer_epoch);
     let partitions = AddPartitionsToTxnTopic::default().with_name(topic("jobs")).with_partitions(vec![0]);
-    let add = AddPartitionsToTxnRequest::default()
+    let add_partitions_request = AddPartitionsToTxnRequest::default()
         .with_v3_and_below_transactional_id(id.clone())
         .with_v3_and_below_producer_id(producer)
         .with_v3_and_below_producer_epoch(epoch)
         .with_v3_and_below_topics(vec![partitions]);
-    client.call(3, add).await;
-    let batch = within_transaction(batch_of(&["x", "y"], Some((producer.0, epoch, 0))));
+    client.call(3, add_partitions_request).await;
+    let batch = set_transactional_flag(batch_of(&["x", "y"], Some((producer.0, epoch, 0))));
     assert_eq!(client.produce("jobs", batch, 60_000).await, Ok(0));
-    let end = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
-    assert_eq!(client.call(3, end.with_producer_epoch(epoch).with_committed(false)).await.error_code, 0);
+    let end_txn_request = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
+    assert_eq!(client.call(3, end_txn_request.with_producer_epoch(epoch).with_committed(false)).await.error_code, 0);
     wait_until("the queue has passed the events and the marker", async || {
         let cursor = Cursor::from_bytes(&get_group(&node).await.cursor).unwrap();
         cursor.next(Origin::first(RegionId(1)), Partition(0)) == Offset(3)
@@ -143,5 +143,5 @@ async fn aborted_transaction_is_not_counted_as_lost() {
     .await;
     node.publish_values("jobs", 0, &["lost"]).await;
     trim(&node, stream, 4).await;
-    assert_eq!(counts(&node).await.dropped, 1);
+    assert_eq!(queue_counts(&node).await.dropped, 1);
 }

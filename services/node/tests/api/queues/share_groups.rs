@@ -3,9 +3,9 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_are_validated_stored_and_deleted() {
+async fn share_group_settings_are_validated_stored_and_deleted() {
     let node = TestNode::start().await;
-    let put = async |group: &str, lease_ms| {
+    let put_settings = async |group: &str, lease_ms| {
         let settings = Some(v1::ShareGroupSettings { group: group.into(), lease_ms, max_tries: 0 });
         let request = v1::PutShareGroupSettingsRequest { tenant: String::new(), settings };
         queues(&node)
@@ -14,17 +14,17 @@ async fn settings_are_validated_stored_and_deleted() {
             .map(|response| response.get_ref().changed)
             .map_err(api_error)
     };
-    let leases = async |group: &str| {
+    let lease_durations_ms = async |group: &str| {
         let request = v1::ListShareGroupSettingsRequest { tenant: String::new(), group: group.into() };
         let rows = queues(&node).list_share_group_settings(request).await.unwrap().into_inner().settings;
         rows.iter().map(|row| row.lease_ms).collect::<Vec<_>>()
     };
-    assert_eq!(put("mails", 999).await.unwrap_err().reason, Reason::InvalidArgument);
-    assert_eq!(put("", 1000).await.unwrap_err().reason, Reason::BadName);
-    assert!(put("mails", 2000).await.unwrap());
-    assert!(!put("mails", 2000).await.unwrap(), "the settings are unchanged");
-    put("bills", 1000).await.unwrap();
-    assert_eq!((leases("").await, leases("mails").await), (vec![1000, 2000], vec![2000]));
-    put("mails", 0).await.unwrap();
-    assert_eq!(leases("").await, [1000]);
+    assert_eq!(put_settings("mails", 999).await.unwrap_err().reason, Reason::InvalidArgument);
+    assert_eq!(put_settings("", 1000).await.unwrap_err().reason, Reason::BadName);
+    assert!(put_settings("mails", 2000).await.unwrap());
+    assert!(!put_settings("mails", 2000).await.unwrap(), "the settings are unchanged");
+    put_settings("bills", 1000).await.unwrap();
+    assert_eq!((lease_durations_ms("").await, lease_durations_ms("mails").await), (vec![1000, 2000], vec![2000]));
+    put_settings("mails", 0).await.unwrap();
+    assert_eq!(lease_durations_ms("").await, [1000]);
 }

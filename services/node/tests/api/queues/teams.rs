@@ -9,22 +9,22 @@ use crate::access;
 async fn default_dead_letters_do_not_reach_another_team() {
     let node = access::start_with_auth().await;
     let owner = access::owner_admin(&node);
-    owner.create_stream("jobs", access::with_partitions(1)).await.unwrap();
-    access::create_service(&owner, "europe", &[("developer", "default/jobs.eu*")]).await;
-    let key = access::create_service(&owner, "mailer", &[("consumer", "default/jobs")]).await;
-    let mailer = access::client(&node, &key).admin();
-    let create =
+    owner.create_stream("jobs", access::stream_settings(1)).await.unwrap();
+    access::create_service_account(&owner, "europe", &[("developer", "default/jobs.eu*")]).await;
+    let key = access::create_service_account(&owner, "mailer", &[("consumer", "default/jobs")]).await;
+    let mailer = access::client_with_key(&node, &key).admin();
+    let create_queue =
         async |queue: &str| mailer.put_queue("jobs", queue, Default::default(), StartFrom::Start).await;
 
-    assert_eq!(create("us.mails").await.unwrap().0.dead_letters, "jobs.us_mails.dead");
-    let error = create("eu.mails").await.unwrap_err().to_string();
+    assert_eq!(create_queue("us.mails").await.unwrap().0.dead_letters, "jobs.us_mails.dead");
+    let error = create_queue("eu.mails").await.unwrap_err().to_string();
     assert!(error.contains("does not have permission") && error.contains("jobs.eu_mails.dead"), "{error}");
-    let implicit = access::with_key(v1::ReceiveRequest { group: "eu".into(), ..receive_request("a") }, &key);
-    let error = queues(&node).receive(implicit).await.map_err(api_error);
+    let implicit_create_request = access::with_api_key(v1::ReceiveRequest { group: "eu".into(), ..receive_request("a") }, &key);
+    let error = queues(&node).receive(implicit_create_request).await.map_err(api_error);
     assert_reason(error, Reason::PermissionDenied, "jobs.eu.dead is the other team's");
 
     // A queue keeps its default dead-letter stream name from release 0.2.0 without needing extra permission.
-    let old = v1::QueueSettings { dead_letters: "jobs.us.old.dead".into(), ..Default::default() };
-    owner.put_queue("jobs", "us.old", old, StartFrom::Start).await.unwrap();
-    assert_eq!(create("us.old").await.unwrap().0.dead_letters, "jobs.us.old.dead");
+    let legacy_settings = v1::QueueSettings { dead_letters: "jobs.us.old.dead".into(), ..Default::default() };
+    owner.put_queue("jobs", "us.old", legacy_settings, StartFrom::Start).await.unwrap();
+    assert_eq!(create_queue("us.old").await.unwrap().0.dead_letters, "jobs.us.old.dead");
 }

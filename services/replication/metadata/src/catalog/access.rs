@@ -22,7 +22,7 @@ pub struct Access {
     accounts: RedBlackTreeMapSync<PrincipalName, Arc<ServiceAccountRow>>,
     keys: RedBlackTreeMapSync<KeyId, Arc<StoredKey>>,
     pub(super) grants: Grants,
-    homes: RedBlackTreeMapSync<PrincipalName, HomeTenant>,
+    home_tenants: RedBlackTreeMapSync<PrincipalName, HomeTenant>,
 }
 
 impl Access {
@@ -31,9 +31,9 @@ impl Access {
         accounts: impl IntoIterator<Item = ServiceAccountRow>,
         keys: impl IntoIterator<Item = StoredKey>,
         grants: impl IntoIterator<Item = Grant>,
-        homes: impl IntoIterator<Item = (PrincipalName, HomeTenant)>,
+        home_tenants: impl IntoIterator<Item = (PrincipalName, HomeTenant)>,
     ) -> Self {
-        let mut access = Self { homes: homes.into_iter().collect(), ..Self::default() };
+        let mut access = Self { home_tenants: home_tenants.into_iter().collect(), ..Self::default() };
         for account in accounts {
             access.accounts.insert_mut(account.name.clone(), Arc::new(account));
         }
@@ -58,7 +58,7 @@ impl Access {
     /// key of the principal matches.
     pub fn verify_scram_proof(&self, proof: &Proof) -> Option<(&Arc<StoredKey>, Signature)> {
         let mut candidates = self.keys().filter(|key| key.principal == proof.principal);
-        candidates.find_map(|key| Some((key, key.scram.as_ref()?.check(proof)?)))
+        candidates.find_map(|key| Some((key, key.scram.as_ref()?.verify_proof(proof)?)))
     }
 
     /// Checks that `principal` has `permission` on `resource`.
@@ -92,29 +92,29 @@ impl Access {
         &self,
         name: Option<&PrincipalName>,
     ) -> impl Iterator<Item = &Arc<ServiceAccountRow>> {
-        let after = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.accounts.range::<PrincipalName, _>(after).map(|(_, row)| row)
+        let bounds = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.accounts.range::<PrincipalName, _>(bounds).map(|(_, row)| row)
     }
 
-    pub fn home(&self, principal: &PrincipalName) -> Option<&HomeTenant> {
-        self.homes.get(principal)
+    pub fn home_tenant(&self, principal: &PrincipalName) -> Option<&HomeTenant> {
+        self.home_tenants.get(principal)
     }
 
     /// Home tenants in the order of their principals, starting after `name` if it is given.
-    pub fn homes_after(
+    pub fn home_tenants_after(
         &self,
         name: Option<&PrincipalName>,
     ) -> impl Iterator<Item = (&PrincipalName, &HomeTenant)> {
-        let after = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.homes.range::<PrincipalName, _>(after)
+        let bounds = (name.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.home_tenants.range::<PrincipalName, _>(bounds)
     }
 
     /// Returns the tenant that the principal's requests default to, if adding `grant` would change that default.
     pub fn tenant_displaced_by(&self, grant: &Grant) -> Option<TenantName> {
-        let [current] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
+        let [current_tenant] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
         // A principal with a grant on the whole cluster uses the default tenant.
-        let granted = grant.resource.tenant().cloned().unwrap_or_default();
-        (granted != current && self.home(&grant.principal).is_none()).then_some(current)
+        let granted_tenant = grant.resource.tenant().cloned().unwrap_or_default();
+        (granted_tenant != current_tenant && self.home_tenant(&grant.principal).is_none()).then_some(current_tenant)
     }
 
     pub fn key(&self, id: KeyId) -> Option<&Arc<StoredKey>> {
@@ -128,8 +128,8 @@ impl Access {
 
     /// Iterates over API keys in id order, starting after `id` if it is given.
     pub fn keys_after(&self, id: Option<KeyId>) -> impl Iterator<Item = &Arc<StoredKey>> {
-        let after = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.keys.range::<KeyId, _>(after).map(|(_, key)| key)
+        let bounds = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.keys.range::<KeyId, _>(bounds).map(|(_, key)| key)
     }
 
     /// Whether any principal that can manage access has an API key that is valid at `now`.
@@ -159,7 +159,7 @@ impl Access {
     pub(super) fn create_account(
         &mut self,
         row: ServiceAccountRow,
-        at: Timestamp,
+        now: Timestamp,
     ) -> Result<bool, CatalogError> {
         if row.name.kind() != PrincipalKind::Service || row.description.len() > MAX_DESCRIPTION_BYTES {
             return Err(CatalogError::new(
@@ -176,7 +176,7 @@ impl Access {
         {
             return Ok(false);
         }
-        let created_at = existing.map_or(at, |existing| existing.created_at);
+        let created_at = existing.map_or(now, |existing| existing.created_at);
         self.accounts.insert_mut(row.name.clone(), Arc::new(ServiceAccountRow { created_at, ..row }));
         Ok(true)
     }
@@ -188,7 +188,7 @@ impl Access {
             self.keys.remove_mut(&id);
         }
         self.grants.remove_principal(name);
-        self.homes.remove_mut(name);
+        self.home_tenants.remove_mut(name);
         self.accounts.remove_mut(name)
     }
 
@@ -199,17 +199,17 @@ impl Access {
         true
     }
 
-    pub(super) fn set_home(
+    pub(super) fn set_home_tenant(
         &mut self,
         principal: PrincipalName,
         home: Option<HomeTenant>,
     ) -> Result<bool, CatalogError> {
-        let Some(home) = home else { return Ok(self.homes.remove_mut(&principal)) };
+        let Some(home) = home else { return Ok(self.home_tenants.remove_mut(&principal)) };
         self.check_principal(&principal)?;
-        if self.home(&principal).is_some_and(|existing| home.automatic || *existing == home) {
+        if self.home_tenant(&principal).is_some_and(|existing| home.automatic || *existing == home) {
             return Ok(false);
         }
-        self.homes.insert_mut(principal, home);
+        self.home_tenants.insert_mut(principal, home);
         Ok(true)
     }
 
@@ -217,8 +217,8 @@ impl Access {
         let deleted = self.grants.remove(grant);
         let is_orphaned =
             |home: &HomeTenant| home.automatic && !self.grants.has_any_in(&grant.principal, &home.tenant);
-        if deleted && self.home(&grant.principal).is_some_and(is_orphaned) {
-            self.homes.remove_mut(&grant.principal);
+        if deleted && self.home_tenant(&grant.principal).is_some_and(is_orphaned) {
+            self.home_tenants.remove_mut(&grant.principal);
         }
         deleted
     }
@@ -227,11 +227,11 @@ impl Access {
     /// nothing.
     pub(super) fn remove_tenant(&mut self, tenant: &TenantName) {
         self.grants.remove_tenant(tenant);
-        let others = self.homes.iter().filter(|(_, home)| home.tenant != *tenant);
-        self.homes = others.map(|(principal, home)| (principal.clone(), home.clone())).collect();
+        let remaining_homes = self.home_tenants.iter().filter(|(_, home)| home.tenant != *tenant);
+        self.home_tenants = remaining_homes.map(|(principal, home)| (principal.clone(), home.clone())).collect();
     }
 
-    pub(super) fn create_key(&mut self, key: StoredKey, at: Timestamp) -> Result<bool, CatalogError> {
+    pub(super) fn create_key(&mut self, key: StoredKey, now: Timestamp) -> Result<bool, CatalogError> {
         self.check_principal(&key.principal)?;
         match self.key(key.id) {
             Some(existing) if existing.hash == key.hash && existing.principal == key.principal => Ok(false),
@@ -240,7 +240,7 @@ impl Access {
                 format!("a different API key with id {} already exists", key.id),
             )),
             None => {
-                self.keys.insert_mut(key.id, Arc::new(StoredKey { created_at: at, last_used: None, ..key }));
+                self.keys.insert_mut(key.id, Arc::new(StoredKey { created_at: now, last_used: None, ..key }));
                 Ok(true)
             }
         }
@@ -250,12 +250,12 @@ impl Access {
         self.keys.remove_mut(&id)
     }
 
-    pub(super) fn record_key_use(&mut self, ids: &[KeyId], at: Timestamp) -> bool {
+    pub(super) fn record_key_use(&mut self, ids: &[KeyId], now: Timestamp) -> bool {
         let mut changed = false;
         for id in ids {
             // Skip keys that were revoked in the meantime.
-            if let Some(key) = self.key(*id).filter(|key| key.last_used.is_none_or(|last| last < at)) {
-                let key = StoredKey { last_used: Some(at), ..StoredKey::clone(key) };
+            if let Some(key) = self.key(*id).filter(|key| key.last_used.is_none_or(|last_used| last_used < now)) {
+                let key = StoredKey { last_used: Some(now), ..StoredKey::clone(key) };
                 self.keys.insert_mut(*id, Arc::new(key));
                 changed = true;
             }

@@ -46,22 +46,22 @@ impl Catalog {
     /// Whether `principal` may publish to at least one stream of `tenant`. False if the principal or the tenant was
     /// deleted.
     pub fn can_publish_in(&self, principal: &str, tenant: TenantId) -> bool {
-        let resolved = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
-        resolved.is_some_and(|(principal, tenant)| {
+        let principal_and_tenant = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
+        principal_and_tenant.is_some_and(|(principal, tenant)| {
             self.access.grants.allows_any_in(&principal, Permission::Publish, &tenant.name)
         })
     }
 
     /// Applies an access change, unless it would leave the cluster without an owner.
-    pub(super) fn change_access(&mut self, change: AccessChange, at: Timestamp) -> Reply {
+    pub(super) fn change_access(&mut self, change: AccessChange, now: Timestamp) -> Reply {
         let mut access = self.access.clone();
-        let mut deleted = None;
+        let mut deleted_account = None;
         let changed = match change {
-            AccessChange::CreateTenant(name) => return self.create_tenant(name, at),
-            AccessChange::DeleteTenant(name) => return self.delete_tenant(&name, at),
-            AccessChange::CreateServiceAccount(row) => access.create_account(row, at)?,
-            AccessChange::DeleteServiceAccount(name) => access.delete_account(deleted.insert(name)),
-            AccessChange::CreateApiKey(key) => access.create_key(key, at)?,
+            AccessChange::CreateTenant(name) => return self.create_tenant(name, now),
+            AccessChange::DeleteTenant(name) => return self.delete_tenant(&name, now),
+            AccessChange::CreateServiceAccount(row) => access.create_account(row, now)?,
+            AccessChange::DeleteServiceAccount(name) => access.delete_account(deleted_account.insert(name)),
+            AccessChange::CreateApiKey(key) => access.create_key(key, now)?,
             AccessChange::RevokeApiKey(id) => access.revoke_key(id),
             AccessChange::CreateGrant(grant) => {
                 access.check_principal(&grant.principal)?;
@@ -72,16 +72,16 @@ impl Catalog {
                 access.grants.insert(&grant)
             }
             AccessChange::DeleteGrant(grant) => access.delete_grant(&grant),
-            AccessChange::RecordKeyUse(ids) => access.record_key_use(&ids, at),
+            AccessChange::RecordKeyUse(ids) => access.record_key_use(&ids, now),
             AccessChange::SetHomeTenant(principal, home) => {
                 if let Some(home) = &home {
                     self.require_tenant(&home.tenant)?;
                 }
-                access.set_home(principal, home)?
+                access.set_home_tenant(principal, home)?
             }
             AccessChange::ClearDescription(name) => access.clear_description(&name),
         };
-        if changed && self.access.has_owner(at) && !access.has_owner(at) {
+        if changed && self.access.has_owner(now) && !access.has_owner(now) {
             return Err(CatalogError::new(
                 Code::LastOwner,
                 "this change would leave the cluster without an owner that has a valid API key; first \
@@ -90,28 +90,28 @@ impl Catalog {
             ));
         }
         self.access = access;
-        if let Some(account) = deleted.filter(|_| changed) {
+        if let Some(account) = deleted_account.filter(|_| changed) {
             self.billing.remove_principal_quota(&account);
-            self.billing.remove_owner(&account, at);
+            self.billing.remove_owner(&account, now);
         }
         Ok(Outcome::AccessChanged(changed))
     }
 
     pub(super) fn insert_tenant(&mut self, row: TenantRow) {
-        self.tenant_names.insert_mut(row.name.clone(), row.id);
+        self.tenant_ids_by_name.insert_mut(row.name.clone(), row.id);
         self.tenants.insert_mut(row.id, Arc::new(row));
     }
 
     pub(super) fn require_tenant(&self, name: &TenantName) -> Result<TenantId, CatalogError> {
-        let row = self.tenant_by_name(name).map(|row| row.id);
-        row.ok_or_else(|| {
+        let tenant_id = self.tenant_by_name(name).map(|tenant_id| tenant_id.id);
+        tenant_id.ok_or_else(|| {
             let message =
                 format!("tenant {name} does not exist; create it with `meridian tenant create {name}`");
             CatalogError::new(Code::TenantNotFound, message)
         })
     }
 
-    fn create_tenant(&mut self, name: TenantName, at: Timestamp) -> Reply {
+    fn create_tenant(&mut self, name: TenantName, now: Timestamp) -> Reply {
         if name.is_system() {
             return Err(system_tenant_error());
         }
@@ -119,14 +119,14 @@ impl Catalog {
             return Ok(Outcome::AccessChanged(false));
         }
         self.billing.outbox.check_capacity()?;
-        let row = TenantRow { id: TenantId(self.next_tenant), name };
-        self.next_tenant += 1;
-        self.billing.record_tenant(&row, Lifecycle::Created, at);
+        let row = TenantRow { id: TenantId(self.next_tenant_id), name };
+        self.next_tenant_id += 1;
+        self.billing.record_tenant(&row, Lifecycle::Created, now);
         self.insert_tenant(row);
         Ok(Outcome::AccessChanged(true))
     }
 
-    fn delete_tenant(&mut self, name: &TenantName, at: Timestamp) -> Reply {
+    fn delete_tenant(&mut self, name: &TenantName, now: Timestamp) -> Reply {
         let Ok(id) = self.require_tenant(name) else { return Ok(Outcome::AccessChanged(false)) };
         if id == TenantId::SYSTEM {
             return Err(system_tenant_error());
@@ -147,12 +147,12 @@ impl Catalog {
             );
         }
         self.tenants.remove_mut(&id);
-        self.tenant_names.remove_mut(name);
+        self.tenant_ids_by_name.remove_mut(name);
         self.access.remove_tenant(name);
         self.share_groups.remove_tenant(id);
         self.billing.remove_tenant_quota(id);
-        self.billing.remove_member(id, at);
-        self.billing.record_tenant(&TenantRow { id, name: name.clone() }, Lifecycle::Deleted, at);
+        self.billing.remove_tenant_membership(id, now);
+        self.billing.record_tenant(&TenantRow { id, name: name.clone() }, Lifecycle::Deleted, now);
         Ok(Outcome::AccessChanged(true))
     }
 }

@@ -17,14 +17,14 @@ fn grant(principal: &str, role: &str, resource: &str) -> Grant {
     }
 }
 
-fn key(id: u64, principal: &str, expires: Option<u64>) -> StoredKey {
+fn stored_key(id: u64, principal: &str, expires_at_ms: Option<u64>) -> StoredKey {
     StoredKey {
         id: KeyId(id),
         principal: principal_name(principal),
         hash: ApiKey::new(KeyId(id), [id as u8; 32]).hash(),
         scram: None,
         created_at: Timestamp(0),
-        expires_at: expires.map(Timestamp),
+        expires_at: expires_at_ms.map(Timestamp),
         last_used: None,
     }
 }
@@ -35,13 +35,13 @@ fn create_account(name: &str) -> AccessChange {
 }
 
 /// Applies an access change in its encoded form and returns whether it changed anything.
-fn apply_access(catalog: &mut Catalog, ms: u64, change: AccessChange) -> Result<bool, CatalogErrorCode> {
-    let command = command_at(ms, Change::ChangeAccess(change));
+fn apply_access(catalog: &mut Catalog, now_ms: u64, change: AccessChange) -> Result<bool, CatalogErrorCode> {
+    let command = command_at(now_ms, Change::ChangeAccess(change));
     let reply = StateMachine::apply(catalog, &command.to_bytes()).unwrap();
     match reply_from_bytes(&reply).unwrap() {
         Ok(Outcome::AccessChanged(changed)) => Ok(changed),
         Ok(other) => panic!("{other:?}"),
-        Err(refusal) => Err(refusal.code),
+        Err(error) => Err(error.code),
     }
 }
 
@@ -50,7 +50,7 @@ fn catalog_with_owner() -> Catalog {
     let mut catalog = bootstrapped_catalog();
     let changes = [
         AccessChange::CreateGrant(grant("user:ada", "owner", "cluster")),
-        AccessChange::CreateApiKey(key(1, "user:ada", None)),
+        AccessChange::CreateApiKey(stored_key(1, "user:ada", None)),
     ];
     for change in changes {
         assert_eq!(apply_access(&mut catalog, 5, change), Ok(true));
@@ -64,7 +64,7 @@ fn changes_are_idempotent_and_survive_snapshot() {
     let changes = [
         AccessChange::CreateTenant("shop".parse().unwrap()),
         create_account("service:billing"),
-        AccessChange::CreateApiKey(key(2, "service:billing", Some(100))),
+        AccessChange::CreateApiKey(stored_key(2, "service:billing", Some(100))),
         AccessChange::CreateGrant(grant("service:billing", "publisher", "shop/orders.*")),
         AccessChange::CreateGrant(grant("service:billing", "consumer", "shop/orders@billing")),
         AccessChange::RecordKeyUse(vec![KeyId(2), KeyId(77)]),
@@ -91,10 +91,10 @@ fn changes_are_idempotent_and_survive_snapshot() {
     );
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&catalog));
 
-    let billing = || principal_name("service:billing");
+    let billing_account = || principal_name("service:billing");
     for expected in [true, false] {
         assert_eq!(
-            apply_access(&mut catalog, 9, AccessChange::DeleteServiceAccount(billing())),
+            apply_access(&mut catalog, 9, AccessChange::DeleteServiceAccount(billing_account())),
             Ok(expected)
         );
         assert_eq!(
@@ -104,18 +104,18 @@ fn changes_are_idempotent_and_survive_snapshot() {
     }
     let access = catalog.access();
     assert!(
-        access.key(KeyId(2)).is_none() && !access.grants().has_any_in(&billing(), &"shop".parse().unwrap())
+        access.key(KeyId(2)).is_none() && !access.grants().has_any_in(&billing_account(), &"shop".parse().unwrap())
     );
 }
 
 #[test]
 fn rejects_removing_last_owner_with_valid_key() {
-    let ada = || grant("user:ada", "owner", "cluster");
+    let owner_grant = || grant("user:ada", "owner", "cluster");
     let mut catalog = catalog_with_owner();
-    for change in [AccessChange::RevokeApiKey(KeyId(1)), AccessChange::DeleteGrant(ada())] {
-        let before = catalog.access().clone();
+    for change in [AccessChange::RevokeApiKey(KeyId(1)), AccessChange::DeleteGrant(owner_grant())] {
+        let access_before = catalog.access().clone();
         assert_eq!(apply_access(&mut catalog, 9, change), Err(CatalogErrorCode::LastOwner));
-        assert_eq!(*catalog.access(), before);
+        assert_eq!(*catalog.access(), access_before);
     }
     apply_access(&mut catalog, 9, AccessChange::CreateGrant(grant("user:bob", "owner", "cluster"))).unwrap();
     assert_eq!(
@@ -123,7 +123,7 @@ fn rejects_removing_last_owner_with_valid_key() {
         Err(CatalogErrorCode::LastOwner),
         "an owner without a key can do nothing"
     );
-    apply_access(&mut catalog, 9, AccessChange::CreateApiKey(key(2, "user:bob", Some(50)))).unwrap();
+    apply_access(&mut catalog, 9, AccessChange::CreateApiKey(stored_key(2, "user:bob", Some(50)))).unwrap();
     let revoke = || AccessChange::RevokeApiKey(KeyId(1));
     assert_eq!(
         apply_access(&mut catalog, 50, revoke()),
@@ -132,7 +132,7 @@ fn rejects_removing_last_owner_with_valid_key() {
     );
     assert_eq!(apply_access(&mut catalog, 49, revoke()), Ok(true));
     // No owner has a valid key any more, so the last-owner check does not apply.
-    assert_eq!(apply_access(&mut catalog, 50, AccessChange::DeleteGrant(ada())), Ok(true));
+    assert_eq!(apply_access(&mut catalog, 50, AccessChange::DeleteGrant(owner_grant())), Ok(true));
 }
 
 #[test]
@@ -145,9 +145,9 @@ fn rejects_invalid_or_dangling_references() {
             AccessChange::CreateGrant(grant("service:x", "viewer", "cluster")),
             CatalogErrorCode::AccountNotFound,
         ),
-        (AccessChange::CreateApiKey(key(3, "service:x", None)), CatalogErrorCode::AccountNotFound),
-        (AccessChange::CreateApiKey(key(3, "node:1", None)), CatalogErrorCode::Malformed),
-        (AccessChange::CreateApiKey(key(1, "user:eve", None)), CatalogErrorCode::Malformed),
+        (AccessChange::CreateApiKey(stored_key(3, "service:x", None)), CatalogErrorCode::AccountNotFound),
+        (AccessChange::CreateApiKey(stored_key(3, "node:1", None)), CatalogErrorCode::Malformed),
+        (AccessChange::CreateApiKey(stored_key(1, "user:eve", None)), CatalogErrorCode::Malformed),
         (AccessChange::CreateGrant(grant("user:ada", "viewer", "shop/x")), CatalogErrorCode::TenantNotFound),
         (AccessChange::CreateGrant(grant("user:ada", "owner", "default/x@y")), CatalogErrorCode::Malformed),
         (AccessChange::CreateTenant(tenant("system")), CatalogErrorCode::TenantInUse),
@@ -185,17 +185,17 @@ fn rejects_invalid_or_dangling_references() {
 
 #[test]
 fn verifies_only_keys_created_with_scram() {
-    let (mut catalog, billing) = (catalog_with_owner(), principal_name("service:billing"));
+    let (mut catalog, billing_account) = (catalog_with_owner(), principal_name("service:billing"));
     let secret = |id: u64| ApiKey::new(KeyId(id), [id as u8; 32]);
     let create_scram_key = |id| {
-        let scram = Some(Box::new(secret(id).verifiers(&billing)));
-        AccessChange::CreateApiKey(StoredKey { scram, ..key(id, "service:billing", None) })
+        let scram = Some(Box::new(secret(id).verifiers(&billing_account)));
+        AccessChange::CreateApiKey(StoredKey { scram, ..stored_key(id, "service:billing", None) })
     };
     catalog.feature_level = FeatureLevel::Scram.number() - 1;
     apply_access(&mut catalog, 9, create_account("service:billing")).unwrap();
     assert_eq!(apply_access(&mut catalog, 9, create_scram_key(2)), Err(CatalogErrorCode::FeatureLevel));
     assert_eq!(
-        apply_access(&mut catalog, 9, AccessChange::CreateApiKey(key(2, "service:billing", None))),
+        apply_access(&mut catalog, 9, AccessChange::CreateApiKey(stored_key(2, "service:billing", None))),
         Ok(true)
     );
     catalog.feature_level = FeatureLevel::Scram.number();
@@ -211,7 +211,7 @@ fn verifies_only_keys_created_with_scram() {
             hash,
             "message".into(),
             &secret(id).reveal(),
-            Salt::for_principal(&billing),
+            Salt::for_principal(&billing_account),
         );
         restored.access().verify_scram_proof(&proof).map(|(key, _)| key.id.0)
     };
@@ -228,7 +228,7 @@ fn verifies_only_keys_created_with_scram() {
 fn clears_home_tenant_with_its_tenant_grant_or_account() {
     use AccessChange::{CreateGrant, CreateTenant, DeleteGrant, DeleteServiceAccount, DeleteTenant};
     let lender = "service:lender";
-    let loans = || grant(lender, "publisher", "bank/loans");
+    let loans_grant = || grant(lender, "publisher", "bank/loans");
     let set_home = |tenant: &str, automatic| {
         AccessChange::SetHomeTenant(
             principal_name(lender),
@@ -240,13 +240,13 @@ fn clears_home_tenant_with_its_tenant_grant_or_account() {
         (CreateTenant("bank".parse().unwrap()), None),
         (CreateTenant("shop".parse().unwrap()), None),
         (create_account(lender), None),
-        (CreateGrant(loans()), None),
+        (CreateGrant(loans_grant()), None),
         (set_home("bank", true), Some("bank")),
         (set_home("shop", true), Some("bank")),
-        (DeleteGrant(loans()), None),
-        (CreateGrant(loans()), None),
+        (DeleteGrant(loans_grant()), None),
+        (CreateGrant(loans_grant()), None),
         (set_home("bank", false), Some("bank")),
-        (DeleteGrant(loans()), Some("bank")),
+        (DeleteGrant(loans_grant()), Some("bank")),
         (DeleteTenant("bank".parse().unwrap()), None),
         (set_home("shop", false), Some("shop")),
         (AccessChange::SetHomeTenant(principal_name(lender), None), None),
@@ -256,7 +256,7 @@ fn clears_home_tenant_with_its_tenant_grant_or_account() {
         apply_access(&mut catalog, 6, step.clone()).unwrap();
         catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
         assert_eq!(
-            catalog.access().home(&principal_name(lender)).map(|home| home.tenant.as_str()),
+            catalog.access().home_tenant(&principal_name(lender)).map(|home| home.tenant.as_str()),
             home,
             "{step:?}"
         );

@@ -13,7 +13,7 @@ use super::command::AccessChange;
 use super::error::{CatalogError, CatalogErrorCode};
 use super::rows::ServiceAccountRow;
 
-fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, CatalogError> {
+fn parse_field<T: FromStr<Err: Display>>(text: &str) -> Result<T, CatalogError> {
     text.parse().map_err(|error: T::Err| CatalogError::new(CatalogErrorCode::Malformed, error.to_string()))
 }
 
@@ -51,23 +51,23 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
         let empty_error =
             || CatalogError::new(CatalogErrorCode::Malformed, "the access control change is empty");
         Ok(match wire.change.ok_or_else(empty_error)? {
-            WireChange::CreateTenant(name) => Self::CreateTenant(parse(&name)?),
-            WireChange::DeleteTenant(name) => Self::DeleteTenant(parse(&name)?),
+            WireChange::CreateTenant(name) => Self::CreateTenant(parse_field(&name)?),
+            WireChange::DeleteTenant(name) => Self::DeleteTenant(parse_field(&name)?),
             WireChange::CreateServiceAccount(row) => Self::CreateServiceAccount(row.try_into()?),
-            WireChange::DeleteServiceAccount(name) => Self::DeleteServiceAccount(parse(&name)?),
+            WireChange::DeleteServiceAccount(name) => Self::DeleteServiceAccount(parse_field(&name)?),
             WireChange::CreateApiKey(key) => Self::CreateApiKey(key_from_wire(&key)?),
             WireChange::RevokeApiKey(id) => Self::RevokeApiKey(KeyId(id)),
             WireChange::CreateGrant(grant) => Self::CreateGrant(grant_from_wire(&grant)?),
             WireChange::DeleteGrant(grant) => Self::DeleteGrant(grant_from_wire(&grant)?),
-            WireChange::NoteKeysUsed(used) => Self::RecordKeyUse(used.ids.into_iter().map(KeyId).collect()),
+            WireChange::NoteKeysUsed(used_keys) => Self::RecordKeyUse(used_keys.ids.into_iter().map(KeyId).collect()),
             WireChange::SetHomeTenant(row) if row.tenant.is_empty() => {
-                Self::SetHomeTenant(parse(&row.principal)?, None)
+                Self::SetHomeTenant(parse_field(&row.principal)?, None)
             }
             WireChange::SetHomeTenant(row) => {
                 let (principal, home) = home_from_wire(&row)?;
                 Self::SetHomeTenant(principal, Some(home))
             }
-            WireChange::ClearDescription(name) => Self::ClearDescription(parse(&name)?),
+            WireChange::ClearDescription(name) => Self::ClearDescription(parse_field(&name)?),
         })
     }
 }
@@ -87,7 +87,7 @@ impl TryFrom<v1::CatalogServiceAccount> for ServiceAccountRow {
 
     fn try_from(wire: v1::CatalogServiceAccount) -> Result<Self, CatalogError> {
         let created_at = Timestamp(wire.created_at_ms);
-        Ok(Self { name: parse(&wire.name)?, description: wire.description, created_at })
+        Ok(Self { name: parse_field(&wire.name)?, description: wire.description, created_at })
     }
 }
 
@@ -119,7 +119,7 @@ fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
     let scram = verifier(&wire.scram_sha256).zip(verifier(&wire.scram_sha512));
     Ok(StoredKey {
         id: KeyId(wire.id),
-        principal: parse(&wire.principal)?,
+        principal: parse_field(&wire.principal)?,
         hash: KeyHash(hash),
         scram: scram.map(|(sha256, sha512)| Box::new(Verifiers { sha256, sha512 })),
         created_at: Timestamp(wire.created_at_ms),
@@ -138,9 +138,9 @@ fn grant_to_wire(grant: &Grant) -> v1::CatalogGrant {
 
 fn grant_from_wire(wire: &v1::CatalogGrant) -> Result<Grant, CatalogError> {
     Ok(Grant {
-        principal: parse(&wire.principal)?,
-        role: parse(&wire.role)?,
-        resource: parse(&wire.resource)?,
+        principal: parse_field(&wire.principal)?,
+        role: parse_field(&wire.role)?,
+        resource: parse_field(&wire.resource)?,
     })
 }
 
@@ -153,7 +153,7 @@ fn home_to_wire(principal: &PrincipalName, home: Option<&HomeTenant>) -> v1::Cat
 }
 
 fn home_from_wire(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName, HomeTenant), CatalogError> {
-    Ok((parse(&wire.principal)?, HomeTenant { tenant: parse(&wire.tenant)?, automatic: wire.automatic }))
+    Ok((parse_field(&wire.principal)?, HomeTenant { tenant: parse_field(&wire.tenant)?, automatic: wire.automatic }))
 }
 
 /// Writes all access control rows into a snapshot.
@@ -162,7 +162,7 @@ pub(super) fn write_snapshot(access: &Access, state: &mut v1::CatalogState) {
     state.api_keys = access.keys().map(|key| key_to_wire(key)).collect();
     state.grants = access.grants().iter_after(None).map(|grant| grant_to_wire(&grant)).collect();
     state.home_tenants =
-        access.homes_after(None).map(|(name, home)| home_to_wire(name, Some(home))).collect();
+        access.home_tenants_after(None).map(|(name, home)| home_to_wire(name, Some(home))).collect();
 }
 
 /// Reads the access control rows from a snapshot.

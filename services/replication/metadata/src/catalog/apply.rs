@@ -12,7 +12,7 @@ use meridian_types::{
 use super::MAX_FEATURE_LEVEL;
 use super::access_changes::system_tenant_error;
 use super::audit::change_audit;
-use super::billing_changes::{billing_level, change_billing};
+use super::billing_changes::{required_billing_level, change_billing};
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
 use super::deletions::{record_deletion, settle_deletion};
 use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
@@ -49,7 +49,7 @@ fn required_level(change: &Change) -> FeatureLevel {
         Change::SettleDeletion(_) => FeatureLevel::Deletions,
         Change::ChangeAccess(change) => change.required_level(),
         Change::Audit(_) => FeatureLevel::Audit,
-        Change::Billing(command) => billing_level(command),
+        Change::Billing(command) => required_billing_level(command),
     }
 }
 
@@ -59,8 +59,8 @@ fn first_stream_id(cluster: ClusterUuid, feature_level: u32) -> u64 {
     if feature_level < FeatureLevel::MinRegions.number() {
         return 1;
     }
-    let (high, _) = cluster.0.as_u64_pair();
-    1 + (high >> 32) % STREAM_ID_RANGES * STREAM_ID_RANGE_SIZE
+    let (uuid_high_bits, _) = cluster.0.as_u64_pair();
+    1 + (uuid_high_bits >> 32) % STREAM_ID_RANGES * STREAM_ID_RANGE_SIZE
 }
 
 impl Catalog {
@@ -69,17 +69,17 @@ impl Catalog {
     /// # Errors
     /// [`CatalogError`] if the command is rejected. The state is then unchanged.
     pub fn apply(&mut self, command: Command) -> Reply {
-        if let Some(recorded) =
+        if let Some(recorded_reply) =
             self.recent_replies.iter().rev().find(|entry| entry.request_id == command.request_id)
         {
-            return Ok(recorded.outcome.clone());
+            return Ok(recorded_reply.outcome.clone());
         }
-        let Command { request_id, at, change } = command;
+        let Command { request_id, proposed_at, change } = command;
         let outcome = match change {
-            Change::Genesis(genesis) => self.bootstrap(genesis, at)?,
+            Change::Genesis(genesis) => self.bootstrap(genesis, proposed_at)?,
             change => {
-                self.check_available(&change)?;
-                self.apply_change(change, at)?
+                self.check_change_supported(&change)?;
+                self.apply_change(change, proposed_at)?
             }
         };
         self.revision += 1;
@@ -90,19 +90,19 @@ impl Catalog {
         Ok(outcome)
     }
 
-    fn check_available(&self, change: &Change) -> Result<(), CatalogError> {
+    fn check_change_supported(&self, change: &Change) -> Result<(), CatalogError> {
         if self.bootstrap_info.is_none() {
             return Err(reject(
                 Code::NotFounded,
                 "the cluster is not bootstrapped yet; wait for its founders to start",
             ));
         }
-        let required = required_level(change).number();
-        if required > self.feature_level {
+        let required_feature_level = required_level(change).number();
+        if required_feature_level > self.feature_level {
             return Err(reject(
                 Code::FeatureLevel,
                 format!(
-                    "this operation needs feature level {required}, but the cluster is at level {}; upgrade \
+                    "this operation needs feature level {required_feature_level}, but the cluster is at level {}; upgrade \
                      every node, then raise the feature level",
                     self.feature_level
                 ),
@@ -114,10 +114,10 @@ impl Catalog {
     fn apply_change(&mut self, change: Change, at: Timestamp) -> Reply {
         match change {
             Change::Genesis(genesis) => self.bootstrap(genesis, at),
-            Change::CreateStream(create) => self.create_stream(create, at),
+            Change::CreateStream(request) => self.create_stream(request, at),
             Change::UpdateStream(update) => self.update_stream(update),
             Change::DeleteStream(id) => self.delete_stream(id, at),
-            Change::TrimStream(before) => self.trim_stream(&before),
+            Change::TrimStream(trim_cursor) => self.trim_stream(&trim_cursor),
             Change::RecordTrimTimes(times) => self.record_trim_times(times),
             Change::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
                 Err(reject(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
@@ -134,7 +134,7 @@ impl Catalog {
         }
     }
 
-    fn bootstrap(&mut self, genesis: Genesis, at: Timestamp) -> Reply {
+    fn bootstrap(&mut self, genesis: Genesis, bootstrapped_at: Timestamp) -> Reply {
         if let Some(bootstrap) = self.bootstrap_info {
             return Err(reject(
                 Code::AlreadyFounded,
@@ -151,7 +151,7 @@ impl Catalog {
         let regions: BTreeSet<RegionId> = genesis.regions.iter().map(|region| region.id).collect();
         check_founders(&genesis, &regions)?;
 
-        self.bootstrap_info = Some(BootstrapInfo { cluster: genesis.cluster, at });
+        self.bootstrap_info = Some(BootstrapInfo { cluster: genesis.cluster, bootstrapped_at });
         self.feature_level = genesis.feature_level;
         for region in genesis.regions {
             self.regions.insert_mut(region.id, Arc::new(region));
@@ -164,16 +164,16 @@ impl Catalog {
         }
         let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default() };
         self.insert_tenant(tenant);
-        self.next_tenant = TenantId::DEFAULT.0 + 1;
-        self.next_stream = first_stream_id(genesis.cluster, genesis.feature_level);
+        self.next_tenant_id = TenantId::DEFAULT.0 + 1;
+        self.next_stream_id = first_stream_id(genesis.cluster, genesis.feature_level);
         Ok(Outcome::Bootstrapped(genesis.cluster))
     }
 
-    fn create_stream(&mut self, create: CreateStream, at: Timestamp) -> Reply {
-        if create.tenant == TenantId::SYSTEM {
+    fn create_stream(&mut self, request: CreateStream, at: Timestamp) -> Reply {
+        if request.tenant == TenantId::SYSTEM {
             return Err(system_tenant_error());
         }
-        self.insert_stream(create, at)
+        self.insert_stream(request, at)
     }
 
     /// Creates a system stream, and the system tenant if necessary. The stream has one partition, so each region's events stay in order.
@@ -189,8 +189,8 @@ impl Catalog {
         self.insert_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, at)
     }
 
-    fn insert_stream(&mut self, create: CreateStream, at: Timestamp) -> Reply {
-        let CreateStream { tenant, name, settings } = create;
+    fn insert_stream(&mut self, request: CreateStream, at: Timestamp) -> Reply {
+        let CreateStream { tenant, name, settings } = request;
         self.check_settings(&settings)?;
         if self.tenant(tenant).is_none() {
             return Err(reject(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
@@ -216,7 +216,7 @@ impl Catalog {
             check_quota(self, tenant, 1, settings.partitions)?;
             self.billing.outbox.check_capacity()?;
         }
-        let id = StreamId(self.next_stream);
+        let id = StreamId(self.next_stream_id);
         let past_partition_counts = vec![];
         let (version, created_at) = (1, at);
         let stream = StreamRow {
@@ -229,10 +229,10 @@ impl Catalog {
             past_partition_counts,
         };
         let stream = Arc::new(stream);
-        self.next_stream += 1;
+        self.next_stream_id += 1;
         self.streams.insert_mut(id, Arc::clone(&stream));
-        let names = self.stream_ids.get(&tenant).cloned().unwrap_or_default().insert(name, id);
-        self.stream_ids.insert_mut(tenant, names);
+        let ids_by_name = self.stream_ids_by_name.get(&tenant).cloned().unwrap_or_default().insert(name, id);
+        self.stream_ids_by_name.insert_mut(tenant, ids_by_name);
         update_partition_count(self, tenant, 0, stream.settings.partitions);
         self.billing.record_stream(&stream, Lifecycle::Created, at);
         Ok(Outcome::StreamCreated { stream, created: true })
@@ -242,13 +242,13 @@ impl Catalog {
         let UpdateStream { id, settings, expected_version } = update;
         self.check_settings(&settings)?;
         let stream = self.require_user_stream(id)?;
-        if let Some(expected) = expected_version
-            && expected != stream.version
+        if let Some(expected_stream_version) = expected_version
+            && expected_stream_version != stream.version
         {
             return Err(reject(
                 Code::VersionConflict,
                 format!(
-                    "stream {} is at version {}, not {expected}; fetch the stream's current settings and retry",
+                    "stream {} is at version {}, not {expected_stream_version}; fetch the stream's current settings and retry",
                     stream.name, stream.version
                 ),
             ));
@@ -272,8 +272,8 @@ impl Catalog {
         let mut past_partition_counts = stream.past_partition_counts.clone();
         if settings.partitions > stream.settings.partitions {
             past_partition_counts.push(stream.settings.partitions);
-            let surplus = past_partition_counts.len().saturating_sub(MAX_PARTITION_HISTORY);
-            past_partition_counts.drain(..surplus);
+            let excess_entries = past_partition_counts.len().saturating_sub(MAX_PARTITION_HISTORY);
+            past_partition_counts.drain(..excess_entries);
         }
         let version = stream.version + 1;
         let stream =
@@ -296,14 +296,14 @@ impl Catalog {
             ));
         }
         self.streams.remove_mut(&id);
-        self.trimmed.remove_mut(&id);
+        self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
-        if let Some(names) = self.stream_ids.get(&stream.tenant) {
-            let names = names.remove(&stream.name);
-            if names.is_empty() {
-                self.stream_ids.remove_mut(&stream.tenant);
+        if let Some(ids_by_name) = self.stream_ids_by_name.get(&stream.tenant) {
+            let ids_by_name = ids_by_name.remove(&stream.name);
+            if ids_by_name.is_empty() {
+                self.stream_ids_by_name.remove_mut(&stream.tenant);
             } else {
-                self.stream_ids.insert_mut(stream.tenant, names);
+                self.stream_ids_by_name.insert_mut(stream.tenant, ids_by_name);
             }
         }
         update_partition_count(self, stream.tenant, stream.settings.partitions, 0);
@@ -379,10 +379,10 @@ fn check_regions(regions: &[RegionRow]) -> Result<(), CatalogError> {
         if region.incarnation != Incarnation(1) {
             return Err(malformed(format!("region {} must start at incarnation 1", region.name)));
         }
-        if !(1..=SHARDS).contains(&region.shards) {
+        if !(1..=SHARDS).contains(&region.shard_count) {
             return Err(malformed(format!(
                 "region {} must have 1 to {SHARDS} shards, not {}",
-                region.name, region.shards
+                region.name, region.shard_count
             )));
         }
     }

@@ -12,7 +12,7 @@ fn apply_encoded(catalog: &mut Catalog, change: Change) -> Reply {
     reply_from_bytes(&reply).unwrap()
 }
 
-fn audit(catalog: &mut Catalog, change: AuditChange) -> Reply {
+fn apply_audit_change(catalog: &mut Catalog, change: AuditChange) -> Reply {
     apply_encoded(catalog, Change::Audit(change))
 }
 
@@ -24,14 +24,14 @@ fn pending_events(catalog: &Catalog) -> Vec<Bytes> {
 fn audit_stream_is_created_once_and_immutable() {
     let mut catalog = bootstrapped_catalog();
     assert!(catalog.audit_stream().is_none());
-    let Ok(Outcome::StreamCreated { stream, created: true }) = audit(&mut catalog, AuditChange::Open) else {
+    let Ok(Outcome::StreamCreated { stream, created: true }) = apply_audit_change(&mut catalog, AuditChange::CreateStream) else {
         panic!("not opened");
     };
     assert_eq!(
         (stream.tenant, stream.name.as_str(), stream.settings.partitions),
         (TenantId::SYSTEM, "audit", 1)
     );
-    let second_open = audit(&mut catalog, AuditChange::Open).unwrap();
+    let second_open = apply_audit_change(&mut catalog, AuditChange::CreateStream).unwrap();
     assert_eq!(second_open, Outcome::StreamCreated { stream: stream.clone(), created: false });
 
     let name = |name: &str| StreamName::new(name).unwrap();
@@ -45,17 +45,17 @@ fn audit_stream_is_created_once_and_immutable() {
         Change::ChangeAccess(AccessChange::DeleteTenant(TenantName::system())),
         Change::ChangeAccess(AccessChange::CreateTenant(TenantName::system())),
     ] {
-        let before = catalog.clone();
+        let catalog_before = catalog.clone();
         assert_eq!(
             error_code(apply_encoded(&mut catalog, change.clone())),
             CatalogErrorCode::TenantInUse,
             "{change:?}"
         );
-        assert_eq!(catalog, before);
+        assert_eq!(catalog, catalog_before);
     }
     // The system tenant does not use up a tenant id.
-    let shop = AccessChange::CreateTenant(TenantName::new("shop").unwrap());
-    apply_encoded(&mut catalog, Change::ChangeAccess(shop)).unwrap();
+    let create_shop_tenant = AccessChange::CreateTenant(TenantName::new("shop").unwrap());
+    apply_encoded(&mut catalog, Change::ChangeAccess(create_shop_tenant)).unwrap();
     assert_eq!(catalog.tenant_by_name(&TenantName::new("shop").unwrap()).unwrap().id, TenantId(2));
 }
 
@@ -64,14 +64,14 @@ fn buffers_events_in_order_until_published() {
     let mut catalog = bootstrapped_catalog();
     let event = |number: usize| Bytes::from(format!("{{\"id\":\"{number}\"}}"));
     for number in 0..3 {
-        assert_eq!(audit(&mut catalog, AuditChange::Buffer(event(number))), Ok(Outcome::AuditUpdated));
+        assert_eq!(apply_audit_change(&mut catalog, AuditChange::Buffer(event(number))), Ok(Outcome::AuditUpdated));
     }
     assert_eq!(pending_events(&catalog), [0, 1, 2].map(event));
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&catalog));
-    let first_two: Vec<u64> = catalog.pending_audit_events().map(|(number, _)| number).take(2).collect();
+    let first_two_numbers: Vec<u64> = catalog.pending_audit_events().map(|(number, _)| number).take(2).collect();
     for _ in 0..2 {
-        let published = AuditChange::Published(first_two.clone());
-        assert_eq!(audit(&mut catalog, published), Ok(Outcome::AuditUpdated), "the same again is no error");
+        let published = AuditChange::Published(first_two_numbers.clone());
+        assert_eq!(apply_audit_change(&mut catalog, published), Ok(Outcome::AuditUpdated), "the same again is no error");
         assert_eq!(pending_events(&catalog), [event(2)]);
     }
 }
@@ -80,11 +80,11 @@ fn buffers_events_in_order_until_published() {
 fn limits_size_and_number_of_pending_events() {
     let mut catalog = bootstrapped_catalog();
     let buffer_event = |bytes: usize| AuditChange::Buffer(vec![b'x'; bytes].into());
-    assert_eq!(error_code(audit(&mut catalog, buffer_event(20_000))), CatalogErrorCode::Malformed);
-    while audit(&mut catalog, buffer_event(1)).is_ok() {
+    assert_eq!(error_code(apply_audit_change(&mut catalog, buffer_event(20_000))), CatalogErrorCode::Malformed);
+    while apply_audit_change(&mut catalog, buffer_event(1)).is_ok() {
         assert!(pending_events(&catalog).len() <= 1000);
     }
-    assert_eq!(error_code(audit(&mut catalog, buffer_event(1))), CatalogErrorCode::AuditFull);
+    assert_eq!(error_code(apply_audit_change(&mut catalog, buffer_event(1))), CatalogErrorCode::AuditFull);
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn rejects_audit_changes_below_feature_level() {
         resource: "cluster".parse().unwrap(),
     };
     for change in [
-        Change::Audit(AuditChange::Open),
+        Change::Audit(AuditChange::CreateStream),
         Change::ChangeAccess(AccessChange::CreateGrant(grant(Role::Auditor))),
         Change::ChangeAccess(AccessChange::DeleteGrant(grant(Role::Auditor))),
     ] {

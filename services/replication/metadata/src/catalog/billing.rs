@@ -22,10 +22,10 @@ pub struct Billing {
     pub(super) organisations: RedBlackTreeMapSync<String, OrganisationRow>,
     /// The name of each tenant's organisation.
     pub(super) tenant_organisations: RedBlackTreeMapSync<TenantId, String>,
-    pub(super) cards: RedBlackTreeMapSync<String, CardRow>,
+    pub(super) rate_cards: RedBlackTreeMapSync<String, RateCardRow>,
     /// The last version of each deleted rate card. Invoices refer to a card by name and version, so a new card of that
     /// name continues from there.
-    pub(super) deleted_cards: RedBlackTreeMapSync<String, u64>,
+    pub(super) deleted_card_versions: RedBlackTreeMapSync<String, u64>,
     pub(super) tenant_quotas: RedBlackTreeMapSync<TenantId, Arc<v1::Quota>>,
     pub(super) principal_quotas: RedBlackTreeMapSync<PrincipalName, Arc<v1::Quota>>,
     pub(super) quota_version: u64,
@@ -44,7 +44,7 @@ impl Eq for Billing {}
 pub(super) struct MeteringStart {
     pub metering: v1::Metering,
     /// The first stream id that was unassigned when metering started.
-    pub next_stream: StreamId,
+    pub first_metered_stream: StreamId,
     pub incarnations: BTreeMap<RegionId, Incarnation>,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct MeteringStart {
 pub struct OrganisationRow {
     pub organisation: Arc<v1::Organisation>,
     /// The last invoiced month, as YYYY-MM. Empty if there is no invoice.
-    pub sealed_through: String,
+    pub last_invoiced_month: String,
     /// Currency of the organisation's invoices. Empty if there is no invoice.
     pub currency: String,
     pub(super) budgets: RedBlackTreeMapSync<String, Arc<v1::Budget>>,
@@ -73,10 +73,10 @@ impl OrganisationRow {
 
 /// The current version of a rate card.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct CardRow {
+pub struct RateCardRow {
     pub card: Arc<v1::RateCard>,
     /// The last month billed with this card, as YYYY-MM. Empty if it was never used.
-    pub sealed_through: String,
+    pub last_invoiced_month: String,
 }
 
 /// Iterates over the rows whose names sort at or after `name`.
@@ -96,20 +96,20 @@ impl Billing {
     /// Whether both the stream and the origin existed before metering started.
     pub fn predates_metering(&self, stream: StreamId, origin: Origin) -> bool {
         self.metering_start.as_ref().is_some_and(|start| {
-            let at_start = start.incarnations.get(&origin.region);
-            stream < start.next_stream && at_start.is_some_and(|at_start| origin.incarnation <= *at_start)
+            let initial_incarnation = start.incarnations.get(&origin.region);
+            stream < start.first_metered_stream && initial_incarnation.is_some_and(|initial_incarnation| origin.incarnation <= *initial_incarnation)
         })
     }
 
     /// Number of the newest billing fact, or 0 if there is none.
-    pub fn last_fact(&self) -> u64 {
-        self.outbox.last_number()
+    pub fn last_fact_number(&self) -> u64 {
+        self.outbox.last_fact_number()
     }
 
     /// Iterates over the billing facts (records of billing changes) not yet known to be durable in the usage stream,
     /// oldest first.
     pub fn pending_facts(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
-        self.outbox.pending()
+        self.outbox.pending_facts()
     }
 
     /// A counter that increases with each change to an organisation or rate card, and with each invoice and credit
@@ -140,19 +140,19 @@ impl Billing {
         rows_from(&self.organisations, name)
     }
 
-    pub fn card(&self, name: &str) -> Option<&CardRow> {
-        self.cards.get(name)
+    pub fn card(&self, name: &str) -> Option<&RateCardRow> {
+        self.rate_cards.get(name)
     }
 
     /// Iterates over rate cards in name order, starting at `name`.
-    pub fn cards_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a CardRow> + use<'a> {
-        rows_from(&self.cards, name)
+    pub fn cards_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a RateCardRow> + use<'a> {
+        rows_from(&self.rate_cards, name)
     }
 
     /// Returns the version that the next rate card called `name` will get.
     pub fn next_card_version(&self, name: &str) -> u64 {
-        let last = self.card(name).map(|row| row.card.version);
-        last.or_else(|| self.deleted_cards.get(name).copied()).unwrap_or(0) + 1
+        let last_version = self.card(name).map(|row| row.card.version);
+        last_version.or_else(|| self.deleted_card_versions.get(name).copied()).unwrap_or(0) + 1
     }
 
     pub fn tenant_quota(&self, tenant: TenantId) -> Option<&Arc<v1::Quota>> {
@@ -179,16 +179,16 @@ impl Billing {
     }
 
     /// Queues a billing fact (a record of a billing change) for the usage stream, if usage is metered.
-    pub(super) fn record_fact(&mut self, fact: Fact, at: Timestamp) {
+    pub(super) fn record_fact(&mut self, fact: Fact, now: Timestamp) {
         if self.metering_start.is_some() {
-            self.outbox.push(fact, at);
+            self.outbox.push(fact, now);
         }
     }
 
     /// Queues a billing fact that affects invoices, and increments `terms_version`.
-    pub(super) fn record_terms_fact(&mut self, fact: Fact, at: Timestamp) {
+    pub(super) fn record_terms_fact(&mut self, fact: Fact, now: Timestamp) {
         self.terms_version += 1;
-        self.record_fact(fact, at);
+        self.record_fact(fact, now);
     }
 }
 
@@ -206,23 +206,23 @@ pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> 
     };
     let organisation = |row: &OrganisationRow| v1::CatalogOrganisation {
         organisation: Some(clone_row(&row.organisation)),
-        sealed_through: row.sealed_through.clone(),
+        sealed_through: row.last_invoiced_month.clone(),
         currency: row.currency.clone(),
         budgets: row.budgets().map(clone_row).collect(),
     };
-    let card = |row: &CardRow| v1::CatalogRateCard {
+    let card = |row: &RateCardRow| v1::CatalogRateCard {
         card: Some(clone_row(&row.card)),
-        sealed_through: row.sealed_through.clone(),
+        sealed_through: row.last_invoiced_month.clone(),
     };
     (*billing != Billing::default()).then(|| v1::CatalogBillingState {
         metering: billing.metering().copied(),
-        first_metered_stream_id: start.map_or(0, |start| start.next_stream.0),
+        first_metered_stream_id: start.map_or(0, |start| start.first_metered_stream.0),
         origins_at_start: start.iter().flat_map(|start| &start.incarnations).map(origin).collect(),
-        last_fact: billing.last_fact(),
+        last_fact: billing.last_fact_number(),
         waiting: billing.pending_facts().map(clone_row).collect(),
         organisations: billing.organisations().map(organisation).collect(),
-        rate_cards: billing.cards.values().map(card).collect(),
-        deleted_rate_cards: billing.deleted_cards.iter().map(|(name, last)| (name.clone(), *last)).collect(),
+        rate_cards: billing.rate_cards.values().map(card).collect(),
+        deleted_rate_cards: billing.deleted_card_versions.iter().map(|(name, last_version)| (name.clone(), *last_version)).collect(),
         tenant_quotas: billing.tenant_quotas().map(|(tenant, quota)| (tenant.0, clone_row(quota))).collect(),
         principal_quotas: billing.principal_quotas.values().map(clone_row).collect(),
         quota_version: billing.quota_version,
@@ -241,14 +241,14 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
         Ok((region, Incarnation(to_u16("incarnation", origin.incarnation)?)))
     };
     let incarnations = state.origins_at_start.iter().map(incarnation).collect::<Result<_, CatalogError>>()?;
-    let next_stream = StreamId(state.first_metered_stream_id);
+    let first_metered_stream = StreamId(state.first_metered_stream_id);
     let tenant_quotas = state.tenant_quotas.into_iter();
     let mut billing = Billing {
         metering_start: state
             .metering
-            .map(|metering| Arc::new(MeteringStart { metering, next_stream, incarnations })),
+            .map(|metering| Arc::new(MeteringStart { metering, first_metered_stream, incarnations })),
         outbox: Outbox::from_rows(state.last_fact, state.waiting),
-        deleted_cards: state.deleted_rate_cards.into_iter().collect(),
+        deleted_card_versions: state.deleted_rate_cards.into_iter().collect(),
         tenant_quotas: tenant_quotas.map(|(tenant, quota)| (TenantId(tenant), Arc::new(quota))).collect(),
         quota_version: state.quota_version,
         terms_version: state.terms_version,
@@ -257,15 +257,15 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
         credit_note_count: state.credit_notes,
         ..Billing::default()
     };
-    for v1::CatalogOrganisation { organisation, sealed_through, currency, budgets } in state.organisations {
+    for v1::CatalogOrganisation { organisation, sealed_through: last_invoiced_month, currency, budgets } in state.organisations {
         let organisation =
             Arc::new(organisation.ok_or_else(|| malformed("a billing row has no organisation"))?);
         let budgets = budgets.into_iter().map(|budget| (budget.name.clone(), Arc::new(budget))).collect();
-        billing.insert_organisation(OrganisationRow { organisation, sealed_through, currency, budgets });
+        billing.insert_organisation(OrganisationRow { organisation, last_invoiced_month, currency, budgets });
     }
-    for v1::CatalogRateCard { card, sealed_through } in state.rate_cards {
+    for v1::CatalogRateCard { card, sealed_through: last_invoiced_month } in state.rate_cards {
         let card = Arc::new(card.ok_or_else(|| malformed("a billing row has no rate card"))?);
-        billing.cards.insert_mut(card.name.clone(), CardRow { card, sealed_through });
+        billing.rate_cards.insert_mut(card.name.clone(), RateCardRow { card, last_invoiced_month });
     }
     for quota in state.principal_quotas {
         billing.principal_quotas.insert_mut(parse_principal(&quota.principal)?, Arc::new(quota));

@@ -11,7 +11,7 @@ use meridian_types::Timestamp;
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
-use super::billing::{Billing, CardRow};
+use super::billing::{Billing, RateCardRow};
 use super::command::BillingChange;
 use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::fields::{check_labels, check_name};
@@ -25,13 +25,13 @@ use crate::catalog::FeatureLevel;
 /// Size limit of a rate card's text.
 pub const MAX_CARD_BYTES: usize = 64 * 1024;
 /// Limited because every node keeps all rate cards in memory.
-const MAX_CARDS: usize = 1000;
+const MAX_RATE_CARDS: usize = 1000;
 
-const MAX_BUDGETS: usize = 100;
-const MAX_THRESHOLDS: usize = 10;
+const MAX_BUDGETS_PER_ORGANISATION: usize = 100;
+const MAX_BUDGET_THRESHOLDS: usize = 10;
 const MAX_THRESHOLD_PERCENT: u32 = 1000;
 /// Length limit of a budget amount as text. It exceeds the length of any decimal number used in pricing.
-const MAX_AMOUNT_BYTES: usize = 40;
+const MAX_AMOUNT_TEXT_BYTES: usize = 40;
 
 /// Formats the number of the `count`th invoice or credit note, such as `INV-000001`.
 pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
@@ -40,7 +40,7 @@ pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
 }
 
 /// The feature level that a billing command requires.
-pub(super) fn billing_level(command: &v1::CatalogBilling) -> FeatureLevel {
+pub(super) fn required_billing_level(command: &v1::CatalogBilling) -> FeatureLevel {
     match command.change {
         Some(BillingChange::ContinueNumbers(_)) => FeatureLevel::V0_3,
         _ => FeatureLevel::Billing,
@@ -48,49 +48,49 @@ pub(super) fn billing_level(command: &v1::CatalogBilling) -> FeatureLevel {
 }
 
 /// Applies a billing command. Repeating a change, or deleting an object that does not exist, is not an error.
-pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling, at: Timestamp) -> Reply {
+pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling, now: Timestamp) -> Reply {
     let v1::CatalogBilling { expected_version, change } = command;
     let terms_version =
         || expected_version.ok_or_else(|| malformed("this billing change requires an expected version"));
-    let mut first_number = 0;
+    let mut first_invoice_number = 0;
     let changed = match change.ok_or_else(|| malformed("the billing change is empty"))? {
-        BillingChange::StartMetering(window_ms) => start_metering(catalog, window_ms, at)?,
+        BillingChange::StartMetering(window_ms) => start_metering(catalog, window_ms, now)?,
         BillingChange::PutOrganisation(organisation) => {
-            put_organisation(catalog, organisation, expected_version, at)?
+            put_organisation(catalog, organisation, expected_version, now)?
         }
-        BillingChange::DeleteOrganisation(name) => catalog.billing.delete_organisation(&name, at),
-        BillingChange::PutQuota(quota) => put_quota(catalog, quota, at)?,
+        BillingChange::DeleteOrganisation(name) => catalog.billing.delete_organisation(&name, now),
+        BillingChange::PutQuota(quota) => put_quota(catalog, quota, now)?,
         BillingChange::DeleteQuota(quota) => delete_quota(catalog, &quota.tenant, &quota.principal)?,
         BillingChange::PutBudget(budget) => catalog.billing.put_budget(budget)?,
         BillingChange::DeleteBudget(budget) => {
             catalog.billing.delete_budget(&budget.organisation, &budget.name)
         }
-        BillingChange::PutRateCard(card) => catalog.billing.put_card(card, terms_version()?, at)?,
+        BillingChange::PutRateCard(card) => catalog.billing.put_card(card, terms_version()?, now)?,
         BillingChange::DeleteRateCard(name) => catalog.billing.delete_card(&name)?,
-        BillingChange::Seal(sealed) => {
-            first_number = catalog.billing.invoice_count + 1;
-            catalog.billing.seal_invoices(sealed.invoices, terms_version()?, at)?
+        BillingChange::Seal(invoice_batch) => {
+            first_invoice_number = catalog.billing.invoice_count + 1;
+            catalog.billing.seal_invoices(invoice_batch.invoices, terms_version()?, now)?
         }
         BillingChange::Credit(note) => {
-            first_number = catalog.billing.credit_note_count + 1;
-            catalog.billing.issue_credit_note(note, terms_version()?, at)?
+            first_invoice_number = catalog.billing.credit_note_count + 1;
+            catalog.billing.issue_credit_note(note, terms_version()?, now)?
         }
-        BillingChange::Published(through) => catalog.billing.outbox.remove_through(through),
-        BillingChange::ContinueNumbers(restored) => {
+        BillingChange::Published(last_published_fact) => catalog.billing.outbox.remove_through(last_published_fact),
+        BillingChange::ContinueNumbers(restored_numbers) => {
             let v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance } =
-                restored;
+                restored_numbers;
             let balance_changed = match opening_balance {
-                Some(balance) => catalog.billing.set_opening_balance(&organisation, balance, at)?,
+                Some(balance) => catalog.billing.set_opening_balance(&organisation, balance, now)?,
                 None => false,
             };
-            let adopts_numbers = catalog.billing.invoice_count == 0 && invoices > 0;
-            if adopts_numbers {
+            let continues_numbering = catalog.billing.invoice_count == 0 && invoices > 0;
+            if continues_numbering {
                 (catalog.billing.invoice_count, catalog.billing.credit_note_count) = (invoices, credit_notes);
             }
-            adopts_numbers || balance_changed
+            continues_numbering || balance_changed
         }
     };
-    Ok(Outcome::BillingChanged { changed, revision: catalog.revision + 1, first_number })
+    Ok(Outcome::BillingChanged { changed, revision: catalog.revision + 1, first_invoice_number })
 }
 
 impl Billing {
@@ -114,12 +114,12 @@ impl Billing {
             return Err(malformed(message));
         }
         let Some(existing) = self.card(name) else {
-            let message = format!("the limit of {MAX_CARDS} rate cards is reached; delete an unused one");
-            return if self.cards.size() < MAX_CARDS { Ok(()) } else { Err(malformed(message)) };
+            let message = format!("the limit of {MAX_RATE_CARDS} rate cards is reached; delete an unused one");
+            return if self.rate_cards.size() < MAX_RATE_CARDS { Ok(()) } else { Err(malformed(message)) };
         };
         // The currency is fixed once billed, because late usage goes on the next invoice and an invoice has a single
         // currency.
-        let is_billed = !existing.sealed_through.is_empty()
+        let is_billed = !existing.last_invoiced_month.is_empty()
             || self
                 .organisations()
                 .any(|row| row.organisation.rate_card == *name && !row.currency.is_empty());
@@ -138,7 +138,7 @@ impl Billing {
         &mut self,
         card: v1::RateCard,
         terms_version: u64,
-        at: Timestamp,
+        now: Timestamp,
     ) -> Result<bool, CatalogError> {
         let existing = self.card(&card.name);
         if existing.is_some_and(|existing| existing.card.text == card.text) {
@@ -146,12 +146,12 @@ impl Billing {
         }
         self.check_card(&card)?;
         self.check_terms_version(terms_version)?;
-        let sealed_through = existing.map(|existing| existing.sealed_through.clone()).unwrap_or_default();
-        let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: at.0, ..card };
+        let last_invoiced_month = existing.map(|existing| existing.last_invoiced_month.clone()).unwrap_or_default();
+        let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: now.0, ..card };
         // If metering has not started, this queues nothing: `start_metering` records all rate cards later.
-        self.record_terms_fact(Fact::RateCard(card.clone()), at);
-        self.deleted_cards.remove_mut(&card.name);
-        self.cards.insert_mut(card.name.clone(), CardRow { card: Arc::new(card), sealed_through });
+        self.record_terms_fact(Fact::RateCard(card.clone()), now);
+        self.deleted_card_versions.remove_mut(&card.name);
+        self.rate_cards.insert_mut(card.name.clone(), RateCardRow { card: Arc::new(card), last_invoiced_month });
         Ok(true)
     }
 
@@ -165,8 +165,8 @@ impl Billing {
             );
             return Err(reject(Code::CardInUse, message));
         }
-        self.cards.remove_mut(name);
-        self.deleted_cards.insert_mut(name.to_owned(), version);
+        self.rate_cards.remove_mut(name);
+        self.deleted_card_versions.insert_mut(name.to_owned(), version);
         self.terms_version += 1;
         Ok(true)
     }
@@ -175,27 +175,27 @@ impl Billing {
         let v1::Budget { organisation, name, amount, labels, thresholds } = &budget;
         check_name("a budget", name)?;
         check_labels("a budget", labels)?;
-        if !(1..=MAX_AMOUNT_BYTES).contains(&amount.len()) {
+        if !(1..=MAX_AMOUNT_TEXT_BYTES).contains(&amount.len()) {
             return Err(malformed(
                 "a budget amount must be a decimal number greater than 0, such as 1500.00",
             ));
         }
         let is_in_range = thresholds.iter().all(|threshold| (1..=MAX_THRESHOLD_PERCENT).contains(threshold));
-        if thresholds.len() > MAX_THRESHOLDS
+        if thresholds.len() > MAX_BUDGET_THRESHOLDS
             || !is_in_range
             || !thresholds.is_sorted_by(|left, next| left < next)
         {
             return Err(malformed(format!(
-                "a budget can have at most {MAX_THRESHOLDS} thresholds, in ascending order, from 1 to \
+                "a budget can have at most {MAX_BUDGET_THRESHOLDS} thresholds, in ascending order, from 1 to \
                  {MAX_THRESHOLD_PERCENT} per cent"
             )));
         }
         let mut row = self.require_organisation(organisation)?.clone();
         match row.budgets.get(name) {
             Some(existing) if **existing == budget => return Ok(false),
-            None if row.budgets.size() >= MAX_BUDGETS => {
+            None if row.budgets.size() >= MAX_BUDGETS_PER_ORGANISATION => {
                 let message = format!(
-                    "organisation {organisation} has reached the limit of {MAX_BUDGETS} budgets; delete one"
+                    "organisation {organisation} has reached the limit of {MAX_BUDGETS_PER_ORGANISATION} budgets; delete one"
                 );
                 return Err(malformed(message));
             }
@@ -219,11 +219,11 @@ impl Billing {
         &mut self,
         invoices: Vec<v1::Invoice>,
         terms_version: u64,
-        at: Timestamp,
+        now: Timestamp,
     ) -> Result<bool, CatalogError> {
         self.check_metered()?;
         self.check_terms_version(terms_version)?;
-        let mut billed = BTreeSet::new();
+        let mut billed_organisations = BTreeSet::new();
         for invoice in &invoices {
             let v1::Invoice { organisation: name, month, .. } = invoice;
             let row = self.require_organisation(name)?;
@@ -234,7 +234,7 @@ impl Billing {
                 )));
             }
             // YYYY-MM strings sort chronologically.
-            if *month <= row.sealed_through || !billed.insert(name) {
+            if *month <= row.last_invoiced_month || !billed_organisations.insert(name) {
                 let message =
                     format!("organisation {name} already has an invoice for {month} or a later month");
                 return Err(reject(Code::MonthSealed, message));
@@ -243,16 +243,16 @@ impl Billing {
         let changed = !invoices.is_empty();
         for invoice in invoices {
             if let Some(row) = self.organisations.get_mut(&invoice.organisation) {
-                (row.sealed_through, row.currency) = (invoice.month.clone(), invoice.currency.clone());
+                (row.last_invoiced_month, row.currency) = (invoice.month.clone(), invoice.currency.clone());
             }
-            if let Some(row) = self.cards.get_mut(&invoice.rate_card)
-                && row.sealed_through < invoice.month
+            if let Some(row) = self.rate_cards.get_mut(&invoice.rate_card)
+                && row.last_invoiced_month < invoice.month
             {
-                row.sealed_through.clone_from(&invoice.month);
+                row.last_invoiced_month.clone_from(&invoice.month);
             }
             self.invoice_count += 1;
             let number = invoice_number(invoice.kind(), self.invoice_count);
-            self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..invoice }), at);
+            self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..invoice }), now);
         }
         Ok(changed)
     }
@@ -262,7 +262,7 @@ impl Billing {
         &mut self,
         note: v1::Invoice,
         terms_version: u64,
-        at: Timestamp,
+        now: Timestamp,
     ) -> Result<bool, CatalogError> {
         self.check_metered()?;
         self.check_terms_version(terms_version)?;
@@ -271,7 +271,7 @@ impl Billing {
         }
         self.credit_note_count += 1;
         let number = invoice_number(note.kind(), self.credit_note_count);
-        self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..note }), at);
+        self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..note }), now);
         Ok(true)
     }
 }

@@ -10,25 +10,25 @@ use crate::catalog::FeatureLevel;
 /// Applies an encoded change. Asserts that a rejection leaves the state unchanged and that the state survives a
 /// snapshot.
 fn apply_checked(catalog: &mut Catalog, change: Change) -> Reply {
-    let before = catalog.clone();
+    let catalog_before = catalog.clone();
     let reply =
         reply_from_bytes(&StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap()).unwrap();
-    assert!(reply.is_ok() || *catalog == before, "{reply:?}");
+    assert!(reply.is_ok() || *catalog == catalog_before, "{reply:?}");
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&*catalog));
     reply
 }
 
 /// Applies a billing change and returns whether it changed anything.
 fn apply_billing(catalog: &mut Catalog, change: BillingChange) -> Result<bool, CatalogErrorCode> {
-    bill_at(catalog, change, None)
+    apply_billing_at_version(catalog, change, None)
 }
 
-fn bill_at(
+fn apply_billing_at_version(
     catalog: &mut Catalog,
-    what: BillingChange,
+    change: BillingChange,
     version: Option<u64>,
 ) -> Result<bool, CatalogErrorCode> {
-    match apply_checked(catalog, Change::billing(what, version)).map_err(|refusal| refusal.code)? {
+    match apply_checked(catalog, Change::billing(change, version)).map_err(|error| error.code)? {
         Outcome::BillingChanged { changed, revision, .. } if revision == catalog.revision() => Ok(changed),
         other => panic!("{other:?}"),
     }
@@ -38,7 +38,7 @@ fn apply_access(catalog: &mut Catalog, change: AccessChange) {
     apply_checked(catalog, Change::ChangeAccess(change)).unwrap();
 }
 
-fn with_tenants(names: &[&str]) -> Catalog {
+fn catalog_with_tenants(names: &[&str]) -> Catalog {
     let mut catalog = bootstrapped_catalog();
     names
         .iter()
@@ -66,7 +66,7 @@ fn put_organisation(organisation: v1::Organisation) -> BillingChange {
 fn put_card(catalog: &mut Catalog, name: &str, text: &str, currency: &str) -> Result<bool, CatalogErrorCode> {
     let (name, text, currency) = (name.into(), text.into(), currency.into());
     let card = v1::RateCard { name, text, currency, ..Default::default() };
-    bill_at(catalog, BillingChange::PutRateCard(card), Some(catalog.billing().terms_version()))
+    apply_billing_at_version(catalog, BillingChange::PutRateCard(card), Some(catalog.billing().terms_version()))
 }
 
 fn invoice(catalog: &Catalog, name: &str, month: &str) -> v1::Invoice {
@@ -82,9 +82,9 @@ fn invoice(catalog: &Catalog, name: &str, month: &str) -> v1::Invoice {
     }
 }
 
-fn seal(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, CatalogErrorCode> {
+fn seal_invoices(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, CatalogErrorCode> {
     let invoices = invoices.iter().map(|(name, month)| invoice(catalog, name, month)).collect();
-    bill_at(
+    apply_billing_at_version(
         catalog,
         BillingChange::Seal(v1::CatalogInvoices { invoices }),
         Some(catalog.billing().terms_version()),
@@ -106,24 +106,24 @@ fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
         Fact::RateCard(card) => format!("card {} v{}", card.name, card.version),
         Fact::Invoice(invoice) => format!("{} {}", invoice.number, invoice.organisation),
     });
-    let (facts, through): (Vec<String>, _) = (facts.collect(), catalog.billing().last_fact());
+    let (facts, last_fact_number): (Vec<String>, _) = (facts.collect(), catalog.billing().last_fact_number());
     let numbers = catalog.billing().pending_facts().map(|fact| fact.number);
-    assert!(numbers.eq(through + 1 - facts.len() as u64..=through), "without gaps");
-    assert_eq!(apply_billing(catalog, BillingChange::Published(through)), Ok(!facts.is_empty()));
+    assert!(numbers.eq(last_fact_number + 1 - facts.len() as u64..=last_fact_number), "without gaps");
+    assert_eq!(apply_billing(catalog, BillingChange::Published(last_fact_number)), Ok(!facts.is_empty()));
     facts
 }
 
 #[test]
 fn snapshot_omits_unused_billing_state() {
-    let mut catalog = with_tenants(&["shop"]);
+    let mut catalog = catalog_with_tenants(&["shop"]);
     let orders = create_stream(&mut catalog, "orders", 2);
     apply_checked(&mut catalog, Change::DeleteStream(orders)).unwrap();
     apply_access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
     assert_eq!(v1::CatalogState::decode(catalog.snapshot()).unwrap().billing, None);
 
     catalog.feature_level = FeatureLevel::Billing.number() - 1;
-    let start = BillingChange::StartMetering(1000);
-    assert_eq!(apply_billing(&mut catalog, start), Err(CatalogErrorCode::FeatureLevel));
+    let start_metering = BillingChange::StartMetering(1000);
+    assert_eq!(apply_billing(&mut catalog, start_metering), Err(CatalogErrorCode::FeatureLevel));
     let grant = AccessChange::CreateGrant("user:ada billing cluster".parse().unwrap());
     assert_eq!(
         error_code(apply_checked(&mut catalog, Change::ChangeAccess(grant))),
@@ -133,20 +133,20 @@ fn snapshot_omits_unused_billing_state() {
 
 #[test]
 fn metering_starts_once_and_records_existing_objects() {
-    let mut catalog = with_tenants(&["shop"]);
-    apply_checked(&mut catalog, Change::Audit(AuditChange::Open)).unwrap();
-    let old = create_stream(&mut catalog, "old", 1);
+    let mut catalog = catalog_with_tenants(&["shop"]);
+    apply_checked(&mut catalog, Change::Audit(AuditChange::CreateStream)).unwrap();
+    let old_stream = create_stream(&mut catalog, "old", 1);
     assert_eq!(put_card(&mut catalog, "list", "a", "EUR"), Ok(true));
-    let start = BillingChange::StartMetering;
+    let start_metering = BillingChange::StartMetering;
     for invalid in [0, 500, 7000, 7_200_000] {
         assert_eq!(
-            apply_billing(&mut catalog, start(invalid)),
+            apply_billing(&mut catalog, start_metering(invalid)),
             Err(CatalogErrorCode::Malformed),
             "{invalid}"
         );
     }
     assert_eq!(
-        (apply_billing(&mut catalog, start(1000)), apply_billing(&mut catalog, start(2000))),
+        (apply_billing(&mut catalog, start_metering(1000)), apply_billing(&mut catalog, start_metering(2000))),
         (Ok(true), Ok(false))
     );
     let expected = [
@@ -160,28 +160,28 @@ fn metering_starts_once_and_records_existing_objects() {
     ];
     assert_eq!(drain_facts(&mut catalog), expected);
 
-    let usage = catalog.usage_stream().unwrap().clone();
-    assert_eq!((usage.settings.partitions, usage.settings.has_retention()), (1, false));
-    assert!(meridian_types::limits::event_bytes(&usage.settings.labels) > MAX_BILLING_COMMAND_BYTES);
-    assert_eq!(usage.settings.labels["window.ms"], "1000");
+    let usage_stream = catalog.usage_stream().unwrap().clone();
+    assert_eq!((usage_stream.settings.partitions, usage_stream.settings.has_retention()), (1, false));
+    assert!(meridian_types::limits::event_bytes(&usage_stream.settings.labels) > MAX_BILLING_COMMAND_BYTES);
+    assert_eq!(usage_stream.settings.labels["window.ms"], "1000");
     assert_eq!(
-        error_code(apply_checked(&mut catalog, Change::DeleteStream(usage.id))),
+        error_code(apply_checked(&mut catalog, Change::DeleteStream(usage_stream.id))),
         CatalogErrorCode::TenantInUse
     );
-    assert_ne!(catalog.audit_stream(), Some(&usage));
+    assert_ne!(catalog.audit_stream(), Some(&usage_stream));
 
-    let new = create_stream(&mut catalog, "new", 1);
-    apply_checked(&mut catalog, Change::DeleteStream(old)).unwrap();
+    let new_stream = create_stream(&mut catalog, "new", 1);
+    apply_checked(&mut catalog, Change::DeleteStream(old_stream)).unwrap();
     assert_eq!(drain_facts(&mut catalog), ["stream new", "stream old deleted"]);
-    let first = Origin::first(RegionId(1));
-    let restored = Origin { incarnation: Incarnation(2), ..first };
+    let first_origin = Origin::first(RegionId(1));
+    let restored_origin = Origin { incarnation: Incarnation(2), ..first_origin };
     let predates = |stream, origin| catalog.billing().predates_metering(stream, origin);
-    assert_eq!([predates(old, first), predates(new, first), predates(old, restored)], [true, false, false]);
+    assert_eq!([predates(old_stream, first_origin), predates(new_stream, first_origin), predates(old_stream, restored_origin)], [true, false, false]);
 }
 
 #[test]
 fn tenant_belongs_to_one_organisation_until_deletion() {
-    let mut catalog = with_tenants(&["a", "b"]);
+    let mut catalog = catalog_with_tenants(&["a", "b"]);
     assert_eq!(
         apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["b", "a"]))),
         Ok(true)
@@ -219,7 +219,7 @@ fn tenant_belongs_to_one_organisation_until_deletion() {
         (1, Ok(false)),
     ] {
         assert_eq!(
-            bill_at(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"])), Some(expected)),
+            apply_billing_at_version(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"])), Some(expected)),
             reply
         );
     }
@@ -301,8 +301,8 @@ fn enforces_stream_and_partition_quotas() {
 }
 
 #[test]
-fn deleting_holder_removes_quota_and_ownership() {
-    let mut catalog = with_tenants(&["shop"]);
+fn deleting_tenant_or_account_removes_its_quota_and_ownership() {
+    let mut catalog = catalog_with_tenants(&["shop"]);
     let quota = |tenant: &str, principal: &str, stored_bytes| {
         let (tenant, principal) = (tenant.into(), principal.into());
         BillingChange::PutQuota(v1::Quota { tenant, principal, stored_bytes, ..Default::default() })
@@ -369,26 +369,26 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
     for name in ["a", "b"] {
         apply_billing(&mut catalog, put_organisation(organisation(name, "list", &[]))).unwrap();
     }
-    let (invoices, under) = (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().terms_version());
+    let (invoices, terms_version) = (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().terms_version());
     put_card(&mut catalog, "list", "b", "EUR").unwrap();
     assert_eq!(
-        bill_at(&mut catalog, BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(under)),
+        apply_billing_at_version(&mut catalog, BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(terms_version)),
         Err(CatalogErrorCode::VersionConflict)
     );
     drain_facts(&mut catalog);
 
-    let under = catalog.billing().terms_version();
-    assert_eq!(seal(&mut catalog, &[("a", "2026-01"), ("b", "2026-01")]), Ok(true));
+    let terms_version = catalog.billing().terms_version();
+    assert_eq!(seal_invoices(&mut catalog, &[("a", "2026-01"), ("b", "2026-01")]), Ok(true));
     let card = v1::RateCard { name: "list".into(), currency: "EUR".into(), ..Default::default() };
     assert_eq!(
-        bill_at(&mut catalog, BillingChange::PutRateCard(card), Some(under)),
+        apply_billing_at_version(&mut catalog, BillingChange::PutRateCard(card), Some(terms_version)),
         Err(CatalogErrorCode::VersionConflict)
     );
     for duplicates in [[("a", "2026-02"), ("b", "2026-01")], [("a", "2026-02"), ("a", "2026-02")]] {
-        assert_eq!(seal(&mut catalog, &duplicates), Err(CatalogErrorCode::MonthSealed));
+        assert_eq!(seal_invoices(&mut catalog, &duplicates), Err(CatalogErrorCode::MonthSealed));
     }
-    assert_eq!(seal(&mut catalog, &[("b", "2026-02")]), Ok(true));
-    assert_eq!(catalog.billing().card("list").unwrap().sealed_through, "2026-02");
+    assert_eq!(seal_invoices(&mut catalog, &[("b", "2026-02")]), Ok(true));
+    assert_eq!(catalog.billing().card("list").unwrap().last_invoiced_month, "2026-02");
 
     let kind = v1::invoice::Kind::CreditNote.into();
     let note = v1::Invoice { kind, corrects: "INV-000001".into(), ..invoice(&catalog, "a", "2026-01") };
@@ -398,9 +398,9 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
         Err(CatalogErrorCode::Malformed),
         "a version is required"
     );
-    assert_eq!(bill_at(&mut catalog, credit.clone(), version), Ok(true));
+    assert_eq!(apply_billing_at_version(&mut catalog, credit.clone(), version), Ok(true));
     assert_eq!(
-        bill_at(&mut catalog, credit, version),
+        apply_billing_at_version(&mut catalog, credit, version),
         Err(CatalogErrorCode::VersionConflict),
         "it may be too much by now"
     );
@@ -414,21 +414,21 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
 }
 
 #[test]
-fn full_outbox_blocks_creation_but_not_deletion() {
+fn full_billing_outbox_blocks_creation_but_not_deletion() {
     let mut catalog = bootstrapped_catalog();
     let orders = create_stream(&mut catalog, "orders", 1);
     apply_billing(&mut catalog, BillingChange::StartMetering(1000)).unwrap();
-    let large = v1::RateCard { text: "x".repeat(64 << 20), ..Default::default() };
-    catalog.billing.record_fact(Fact::RateCard(large), Timestamp(5));
-    let shop = Change::ChangeAccess(AccessChange::CreateTenant("shop".parse().unwrap()));
+    let oversized_card = v1::RateCard { text: "x".repeat(64 << 20), ..Default::default() };
+    catalog.billing.record_fact(Fact::RateCard(oversized_card), Timestamp(5));
+    let create_shop_tenant = Change::ChangeAccess(AccessChange::CreateTenant("shop".parse().unwrap()));
     for creation in [
         create_stream_change("more", 1),
-        shop,
+        create_shop_tenant,
         Change::billing(put_organisation(organisation("acme", "", &[])), None),
     ] {
         assert_eq!(error_code(catalog.apply(command_at(6, creation))), CatalogErrorCode::FactsFull);
     }
-    catalog.apply(command_at(6, Change::Audit(AuditChange::Open))).unwrap();
+    catalog.apply(command_at(6, Change::Audit(AuditChange::CreateStream))).unwrap();
     catalog.apply(command_at(6, Change::DeleteStream(orders))).unwrap();
     catalog.apply(command_at(7, Change::billing(BillingChange::Published(u64::MAX), None))).unwrap();
     create_stream(&mut catalog, "more", 1);
@@ -444,7 +444,7 @@ fn only_billing_commands_may_be_large() {
 
 #[test]
 fn only_a_restore_sets_an_opening_balance_and_only_before_the_first_invoice() {
-    let mut catalog = with_tenants(&[]);
+    let mut catalog = catalog_with_tenants(&[]);
     catalog.feature_level = FeatureLevel::V0_3.number();
     let balance =
         |month: &str| Some(v1::OpeningBalance { invoiced_through: month.into(), ..Default::default() });
@@ -455,18 +455,18 @@ fn only_a_restore_sets_an_opening_balance_and_only_before_the_first_invoice() {
             ..Default::default()
         })
     };
-    let forged = || {
+    let put_with_forged_balance = || {
         put_organisation(v1::Organisation {
             opening_balance: balance("2020-01"),
             ..organisation("acme", "", &[])
         })
     };
     assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(false), "there is no such organisation");
-    assert_eq!(apply_billing(&mut catalog, forged()), Ok(true));
+    assert_eq!(apply_billing(&mut catalog, put_with_forged_balance()), Ok(true));
     assert_eq!(catalog.billing().organisation("acme").unwrap().organisation.opening_balance, None);
     assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(true));
     assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(false));
-    assert_eq!(apply_billing(&mut catalog, forged()), Ok(false));
-    assert_eq!(seal(&mut catalog, &[("acme", "2026-03")]), Ok(true));
+    assert_eq!(apply_billing(&mut catalog, put_with_forged_balance()), Ok(false));
+    assert_eq!(seal_invoices(&mut catalog, &[("acme", "2026-03")]), Ok(true));
     assert_eq!(apply_billing(&mut catalog, restore("2026-02")), Ok(false));
 }

@@ -32,14 +32,14 @@ impl RequestId {
 pub struct Command {
     pub request_id: RequestId,
     /// Time of the proposal, by the proposer's clock.
-    pub at: Timestamp,
+    pub proposed_at: Timestamp,
     pub change: Change,
 }
 
 impl Command {
     /// Creates a command with a random request id.
-    pub fn new(at: Timestamp, change: Change) -> Self {
-        Self { request_id: RequestId::random(), at, change }
+    pub fn new(proposed_at: Timestamp, change: Change) -> Self {
+        Self { request_id: RequestId::random(), proposed_at, change }
     }
 }
 
@@ -116,7 +116,7 @@ pub enum AccessChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuditChange {
     /// Creates the audit stream if it does not exist.
-    Open,
+    CreateStream,
     /// Stores an audit event in the catalog until its region can publish it.
     Buffer(Bytes),
     /// Removes the buffered audit events with these numbers, because they are now in the audit stream.
@@ -171,22 +171,22 @@ pub struct RestoreRegion {
     /// The voters that lost their majority: those of the region's placement group or of one of its shards.
     pub voters: Vec<NodeId>,
     /// Nodes whose disks are lost or abandoned. Their ids and disks are rejected permanently.
-    pub lost: Vec<NodeId>,
+    pub lost_nodes: Vec<NodeId>,
     /// How much data survives from the ending incarnation, from earlier ones, and from other regions' past
     /// incarnations. Publishing waits until the region has recovered its own part, and nodes that store some of it join
     /// the first replica sets. For an incarnation of this region that is not listed, the record of an earlier restore
     /// applies, if any.
-    pub past: Vec<PastIncarnation>,
+    pub past_incarnations: Vec<PastIncarnation>,
 }
 
 impl fmt::Display for RestoreRegion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { region, incarnation, voters, lost, .. } = self;
+        let Self { region, incarnation, voters, lost_nodes, .. } = self;
         write!(
             f,
             "region {region} after incarnation {incarnation}; voters: {}; lost: {}",
             listed(voters),
-            listed(lost)
+            listed(lost_nodes)
         )
     }
 }

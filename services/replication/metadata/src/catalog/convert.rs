@@ -19,9 +19,9 @@ use super::command::{
 };
 use super::error::{CatalogError, CatalogErrorCode, malformed};
 use super::fields::{invalid_name, parse_cursor, parse_uuid, to_u16};
-use super::past_incarnation::{PastIncarnation, from_legacy};
+use super::past_incarnation::{PastIncarnation, from_legacy_field};
 use super::reply::{Outcome, Reply};
-use super::rows::{Deletion, NodeRow, RegionRetention, RegionRow, StreamRow, StreamSettings, TenantRow};
+use super::rows::{StreamDeletion, NodeRow, RegionRetention, RegionRow, StreamRow, StreamSettings, TenantRow};
 
 impl From<&Command> for v1::CatalogCommand {
     fn from(command: &Command) -> Self {
@@ -44,8 +44,8 @@ impl From<&Command> for v1::CatalogCommand {
             }),
             Change::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
             Change::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
-            Change::TrimStream(before) => {
-                WireChange::TrimStream(v1::CatalogTrimStream { before: before.to_bytes().into() })
+            Change::TrimStream(trim_cursor) => {
+                WireChange::TrimStream(v1::CatalogTrimStream { before: trim_cursor.to_bytes().into() })
             }
             Change::DeleteStream(id) => WireChange::DeleteStream(v1::CatalogDeleteStream { stream_id: id.0 }),
             Change::RegisterNode(node) => {
@@ -56,9 +56,9 @@ impl From<&Command> for v1::CatalogCommand {
                 region: u32::from(restore.region.0),
                 incarnation: u32::from(restore.incarnation.0),
                 voters: restore.voters.iter().map(|node| node.0).collect(),
-                lost: restore.lost.iter().map(|node| node.0).collect(),
+                lost: restore.lost_nodes.iter().map(|node| node.0).collect(),
                 recovered: Vec::new(),
-                past: restore.past.iter().map(Into::into).collect(),
+                past: restore.past_incarnations.iter().map(Into::into).collect(),
             }),
             Change::SettleDeletion(settle) => WireChange::SettleDeletion(v1::CatalogSettleDeletion {
                 stream_id: settle.stream.0,
@@ -74,7 +74,7 @@ impl From<&Command> for v1::CatalogCommand {
         };
         Self {
             request_id: Bytes::copy_from_slice(command.request_id.0.as_bytes()),
-            at_ms: command.at.0,
+            at_ms: command.proposed_at.0,
             change: Some(change),
         }
     }
@@ -116,8 +116,8 @@ impl TryFrom<v1::CatalogCommand> for Command {
                     region,
                     incarnation,
                     voters: restore.voters.into_iter().map(NodeId).collect(),
-                    lost: restore.lost.into_iter().map(NodeId).collect(),
-                    past: past_from_wire(region, incarnation.0, restore.recovered, restore.past)?,
+                    lost_nodes: restore.lost.into_iter().map(NodeId).collect(),
+                    past_incarnations: past_incarnations_from_wire(region, incarnation.0, restore.recovered, restore.past)?,
                 })
             }
             WireChange::SettleDeletion(settle) => Change::SettleDeletion(SettleDeletion {
@@ -133,14 +133,14 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::Billing(change) => Change::Billing(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
         };
-        Ok(Self { request_id: parse_request_id(&wire.request_id)?, at: Timestamp(wire.at_ms), change })
+        Ok(Self { request_id: parse_request_id(&wire.request_id)?, proposed_at: Timestamp(wire.at_ms), change })
     }
 }
 
 impl From<&AuditChange> for v1::CatalogAudit {
     fn from(change: &AuditChange) -> Self {
         let change = match change {
-            AuditChange::Open => WireAudit::Open(v1::CatalogOpenAudit {}),
+            AuditChange::CreateStream => WireAudit::Open(v1::CatalogOpenAudit {}),
             AuditChange::Buffer(event) => WireAudit::Keep(event.clone()),
             AuditChange::Published(numbers) => {
                 WireAudit::Published(v1::CatalogAuditPublished { numbers: numbers.clone() })
@@ -155,7 +155,7 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
 
     fn try_from(wire: v1::CatalogAudit) -> Result<Self, CatalogError> {
         Ok(match wire.change.ok_or_else(|| malformed("the audit stream change is empty"))? {
-            WireAudit::Open(_) => Self::Open,
+            WireAudit::Open(_) => Self::CreateStream,
             WireAudit::Keep(event) => Self::Buffer(event),
             WireAudit::Published(published) => Self::Published(published.numbers),
         })
@@ -164,14 +164,14 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
 
 /// Decodes the surviving data of past incarnations. `recovered` is the legacy field, which describes only
 /// `ended_incarnation`.
-fn past_from_wire(
+fn past_incarnations_from_wire(
     region: RegionId,
     ended_incarnation: u16,
     recovered: Vec<u64>,
     wire: Vec<v1::PastShards>,
 ) -> Result<Vec<PastIncarnation>, CatalogError> {
-    let reported = wire.into_iter().map(PastIncarnation::try_from);
-    from_legacy(region, ended_incarnation, recovered).map(Ok).into_iter().chain(reported).collect()
+    let past_incarnations = wire.into_iter().map(PastIncarnation::try_from);
+    from_legacy_field(region, ended_incarnation, recovered).map(Ok).into_iter().chain(past_incarnations).collect()
 }
 
 pub(super) fn parse_request_id(bytes: &[u8]) -> Result<RequestId, CatalogError> {
@@ -236,10 +236,10 @@ impl From<&RegionRow> for v1::CatalogRegion {
             id: u32::from(region.id.0),
             name: region.name.to_string(),
             incarnation: u32::from(region.incarnation.0),
-            shards: u32::from(region.shards),
+            shards: u32::from(region.shard_count),
             founders: region.founders.iter().map(|node| node.0).collect(),
             recovered: Vec::new(),
-            past: region.past.iter().map(Into::into).collect(),
+            past: region.past_incarnations.iter().map(Into::into).collect(),
         }
     }
 }
@@ -253,9 +253,9 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
             id: RegionId(id),
             name: RegionName::new(wire.name).map_err(|e| invalid_name(&e))?,
             incarnation: Incarnation(incarnation),
-            shards: to_u16("shards", wire.shards)?,
+            shard_count: to_u16("shards", wire.shards)?,
             founders: wire.founders.into_iter().map(NodeId).collect(),
-            past: past_from_wire(RegionId(id), incarnation.saturating_sub(1), wire.recovered, wire.past)?,
+            past_incarnations: past_incarnations_from_wire(RegionId(id), incarnation.saturating_sub(1), wire.recovered, wire.past)?,
         })
     }
 }
@@ -270,7 +270,7 @@ impl From<&NodeRow> for v1::CatalogNode {
             client_address: node.client_address.clone(),
             max_feature_level: node.max_feature_level,
             added: node.added_after_genesis,
-            replaces: node.replaces.map_or(0, |old| old.0),
+            replaces: node.replaces.map_or(0, |replaced_node| replaced_node.0),
         }
     }
 }
@@ -336,12 +336,12 @@ impl TryFrom<v1::CatalogStream> for StreamRow {
     }
 }
 
-impl From<&Deletion> for v1::CatalogDeletion {
-    fn from(deletion: &Deletion) -> Self {
+impl From<&StreamDeletion> for v1::CatalogDeletion {
+    fn from(deletion: &StreamDeletion) -> Self {
         let pending_nodes = deletion.pending_nodes.iter();
         Self {
             stream: Some(deletion.stream.as_ref().into()),
-            at_ms: deletion.at.0,
+            at_ms: deletion.deleted_at.0,
             unheard: pending_nodes
                 .map(|(node, region)| v1::CatalogUnheard { node: node.0, region: u32::from(region.0) })
                 .collect(),
@@ -350,7 +350,7 @@ impl From<&Deletion> for v1::CatalogDeletion {
     }
 }
 
-impl TryFrom<v1::CatalogDeletion> for Deletion {
+impl TryFrom<v1::CatalogDeletion> for StreamDeletion {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogDeletion) -> Result<Self, CatalogError> {
@@ -358,7 +358,7 @@ impl TryFrom<v1::CatalogDeletion> for Deletion {
         let pending_nodes = wire.unheard.into_iter();
         Ok(Self {
             stream: Arc::new(stream.try_into()?),
-            at: Timestamp(wire.at_ms),
+            deleted_at: Timestamp(wire.at_ms),
             pending_nodes: pending_nodes
                 .map(|row| Ok((NodeId(row.node), RegionId(to_u16("region", row.region)?))))
                 .collect::<Result<_, CatalogError>>()?,
@@ -405,8 +405,8 @@ impl From<&Outcome> for v1::CatalogReply {
             Outcome::ShareGroupStored(changed) => {
                 WireReply::ShareGroupStored(v1::CatalogShareGroupStored { changed: *changed })
             }
-            &Outcome::BillingChanged { changed, revision, first_number } => {
-                WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number })
+            &Outcome::BillingChanged { changed, revision, first_invoice_number } => {
+                WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number: first_invoice_number })
             }
             Outcome::FeatureLevelRaised(level) => {
                 WireReply::FeatureLevelRaised(v1::CatalogFeatureLevelRaised { level: *level })
@@ -459,8 +459,8 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
         WireReply::AuditNoted(_) => Outcome::AuditUpdated,
         WireReply::ShareGroupStored(reply) => Outcome::ShareGroupStored(reply.changed),
-        WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number }) => {
-            Outcome::BillingChanged { changed, revision, first_number }
+        WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number: first_invoice_number }) => {
+            Outcome::BillingChanged { changed, revision, first_invoice_number }
         }
         WireReply::FeatureLevelRaised(raised) => Outcome::FeatureLevelRaised(raised.level),
     }))

@@ -12,25 +12,25 @@ use meridian_types::{Cursor, RegionId, Timestamp};
 use super::command::SettleDeletion;
 use super::error::malformed;
 use super::reply::{Outcome, Reply};
-use super::rows::{Deletion, StreamRow};
+use super::rows::{StreamDeletion, StreamRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
 /// Starts tracking a stream's deletion, which no node has acknowledged yet.
-pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: Timestamp) {
+pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, deleted_at: Timestamp) {
     if !catalog.has_level(FeatureLevel::Deletions) {
         return;
     }
     let pending_nodes = catalog.nodes().map(|node| (node.id, node.region)).collect();
     let (id, stream) = (stream.id, Arc::clone(stream));
-    let deletion = Deletion { stream, at, pending_nodes, resolved_before: Cursor::start(id) };
+    let deletion = StreamDeletion { stream, deleted_at, pending_nodes, resolved_before: Cursor::start(id) };
     catalog.deletions.insert_mut(id, Arc::new(deletion));
 }
 
 /// Records progress on a stream's deletion. Does nothing if every node has already acknowledged it, or if it was never
 /// tracked.
-pub(super) fn settle_deletion(catalog: &mut Catalog, settle: SettleDeletion) -> Reply {
-    let SettleDeletion { stream, acked_nodes, resolved_before } = settle;
+pub(super) fn settle_deletion(catalog: &mut Catalog, progress: SettleDeletion) -> Reply {
+    let SettleDeletion { stream, acked_nodes, resolved_before } = progress;
     if resolved_before.as_ref().is_some_and(|resolved_before| resolved_before.stream != stream) {
         return Err(malformed(format!("the cursor does not belong to stream {stream}")));
     }
@@ -40,16 +40,16 @@ pub(super) fn settle_deletion(catalog: &mut Catalog, settle: SettleDeletion) -> 
         if pending_nodes.is_empty() {
             catalog.deletions.remove_mut(&stream);
         } else {
-            let regions: BTreeSet<RegionId> = pending_nodes.values().copied().collect();
-            let mut merged = Cursor::start(stream);
-            for (lane, next) in
+            let pending_regions: BTreeSet<RegionId> = pending_nodes.values().copied().collect();
+            let mut merged_cursor = Cursor::start(stream);
+            for (lane, next_offset) in
                 deletion.resolved_before.lanes().chain(resolved_before.iter().flat_map(Cursor::lanes))
             {
-                if regions.contains(&lane.origin.region) {
-                    merged.advance(lane.origin, lane.partition, next);
+                if pending_regions.contains(&lane.origin.region) {
+                    merged_cursor.advance(lane.origin, lane.partition, next_offset);
                 }
             }
-            let deletion = Deletion { pending_nodes, resolved_before: merged, ..Deletion::clone(deletion) };
+            let deletion = StreamDeletion { pending_nodes, resolved_before: merged_cursor, ..StreamDeletion::clone(deletion) };
             catalog.deletions.insert_mut(stream, Arc::new(deletion));
         }
     }

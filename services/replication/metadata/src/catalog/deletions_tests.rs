@@ -10,10 +10,10 @@ fn tracks_deletion_until_every_node_acknowledges() {
     catalog.apply(command_at(5, create_stream_change("orders", 4))).unwrap();
     catalog.apply(command_at(6, Change::DeleteStream(StreamId(1)))).unwrap();
     catalog.apply(command_at(7, create_stream_change("orders", 4))).unwrap();
-    let settle = |catalog: &mut Catalog, acked_nodes: &[u32], resolved: &[(u16, u64)]| {
+    let settle = |catalog: &mut Catalog, acked_nodes: &[u32], resolved_offsets: &[(u16, u64)]| {
         let mut cursor = Cursor::start(StreamId(1));
-        for (region, next) in resolved {
-            cursor.set(Origin::first(RegionId(*region)), Partition(0), Offset(*next));
+        for (region, next_offset) in resolved_offsets {
+            cursor.set(Origin::first(RegionId(*region)), Partition(0), Offset(*next_offset));
         }
         let acked_nodes = acked_nodes.iter().copied().map(NodeId).collect();
         let settle = SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(cursor) };
@@ -25,7 +25,7 @@ fn tracks_deletion_until_every_node_acknowledges() {
         origin: Origin::first(RegionId(region)),
     };
     let deletion = catalog.deletion(StreamId(1)).unwrap();
-    assert_eq!((deletion.at, deletion.pending_nodes.len()), (Timestamp(6), 2), "no node has reported yet");
+    assert_eq!((deletion.deleted_at, deletion.pending_nodes.len()), (Timestamp(6), 2), "no node has reported yet");
 
     // Region 1 has seen the deletion, and had region 2's events only up to offset 30.
     settle(&mut catalog, &[1], &[(1, 50), (2, 30)]);
@@ -37,10 +37,10 @@ fn tracks_deletion_until_every_node_acknowledges() {
     assert_eq!(deletion.resolved_before.lanes().count(), 1, "what is settled is not kept");
 
     settle(&mut catalog, &[], &[(2, 20)]);
-    let next = |catalog: &Catalog| catalog.deletion(StreamId(1)).unwrap().first_stray_offset(lane(2, 0));
-    assert_eq!(next(&catalog), Some(Offset(30)), "a decision is not taken back");
+    let next_offset = |catalog: &Catalog| catalog.deletion(StreamId(1)).unwrap().first_stray_offset(lane(2, 0));
+    assert_eq!(next_offset(&catalog), Some(Offset(30)), "a decision is not taken back");
     settle(&mut catalog, &[], &[(2, 130)]);
-    assert_eq!(next(&catalog), Some(Offset(130)));
+    assert_eq!(next_offset(&catalog), Some(Offset(130)));
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
     settle(&mut catalog, &[2], &[]);
     assert_eq!(catalog.deletions().count(), 0);

@@ -29,7 +29,7 @@ pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> 
     })
 }
 
-fn decode(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError> {
+fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError> {
     let command = v1::CatalogCommand::decode(command)
         .map_err(|e| UnsupportedError(format!("cannot decode a catalog command: {e}; upgrade this node")))?;
     let is_known = match &command.change {
@@ -50,18 +50,18 @@ impl StateMachine for Catalog {
     const GROUP: &'static str = "catalog";
 
     fn check(command: &[u8]) -> Result<(), UnsupportedError> {
-        decode(command).map(|_| ())
+        decode_command(command).map(|_| ())
     }
 
     fn max_command_bytes(command: &[u8]) -> usize {
-        match decode(command).map(|command| command.change) {
+        match decode_command(command).map(|command| command.change) {
             Ok(Some(Change::Billing(_))) => MAX_BILLING_COMMAND_BYTES,
             _ => MAX_COMMAND_BYTES,
         }
     }
 
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError> {
-        let reply = match Command::try_from(decode(command)?) {
+        let reply = match Command::try_from(decode_command(command)?) {
             Ok(command) => Catalog::apply(self, command),
             Err(error) => Err(error),
         };

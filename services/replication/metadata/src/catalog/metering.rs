@@ -18,14 +18,14 @@ use super::state::Catalog;
 pub const HOUR_MS: u64 = 3_600_000;
 
 /// Size limit of a usage stream event: one billing command plus its envelope.
-const MAX_EVENT_BYTES: usize = MAX_BILLING_COMMAND_BYTES + 1024 * 1024;
+const MAX_USAGE_EVENT_BYTES: usize = MAX_BILLING_COMMAND_BYTES + 1024 * 1024;
 
 /// Creates the usage stream and records the existing regions, tenants, streams and rate cards in it. Returns false if
 /// metering had already started.
 pub(super) fn start_metering(
     catalog: &mut Catalog,
     window_ms: u64,
-    at: Timestamp,
+    now: Timestamp,
 ) -> Result<bool, CatalogError> {
     let window = MeteringWindow::from_millis(window_ms)
         .map_err(|expected| malformed(format!("invalid usage window of {window_ms} ms: {expected}")))?;
@@ -33,29 +33,29 @@ pub(super) fn start_metering(
         return Ok(false);
     }
     let mut settings = StreamSettings::default();
-    MaxMessageBytes(MAX_EVENT_BYTES as u64).set(&mut settings.labels);
+    MaxMessageBytes(MAX_USAGE_EVENT_BYTES as u64).set(&mut settings.labels);
     // Store the metering window as a stream label, so that backups can read it without `GetMetering`, which makes a
     // node read all usage.
     window.set(&mut settings.labels);
-    catalog.create_system_stream(USAGE_STREAM, settings, at)?;
-    let metering = v1::Metering { since_ms: at.0, window_ms };
+    catalog.create_system_stream(USAGE_STREAM, settings, now)?;
+    let metering = v1::Metering { since_ms: now.0, window_ms };
     let incarnations = catalog.regions().map(|region| (region.id, region.incarnation)).collect();
-    let next_stream = StreamId(catalog.next_stream);
-    catalog.billing.metering_start = Some(Arc::new(MeteringStart { metering, next_stream, incarnations }));
+    let first_metered_stream = StreamId(catalog.next_stream_id);
+    catalog.billing.metering_start = Some(Arc::new(MeteringStart { metering, first_metered_stream, incarnations }));
 
-    catalog.billing.record_fact(Fact::Metering(metering), at);
+    catalog.billing.record_fact(Fact::Metering(metering), now);
     for region in catalog.regions.values() {
         let fact = v1::RegionFact { id: region.id.0.into(), name: region.name.to_string() };
-        catalog.billing.record_fact(Fact::Region(fact), at);
+        catalog.billing.record_fact(Fact::Region(fact), now);
     }
     for tenant in catalog.tenants.values() {
-        catalog.billing.record_tenant(tenant, Lifecycle::Created, at);
+        catalog.billing.record_tenant(tenant, Lifecycle::Created, now);
     }
     for stream in catalog.streams.values() {
-        catalog.billing.record_stream(stream, Lifecycle::Created, at);
+        catalog.billing.record_stream(stream, Lifecycle::Created, now);
     }
-    for row in catalog.billing.cards.clone().values() {
-        catalog.billing.record_fact(Fact::RateCard(v1::RateCard::clone(&row.card)), at);
+    for row in catalog.billing.rate_cards.clone().values() {
+        catalog.billing.record_fact(Fact::RateCard(v1::RateCard::clone(&row.card)), now);
     }
     Ok(true)
 }
@@ -69,18 +69,18 @@ pub(super) enum Lifecycle {
 
 /// These methods skip the system tenant, because it is never metered.
 impl Billing {
-    pub(super) fn record_tenant(&mut self, tenant: &TenantRow, lifecycle: Lifecycle, at: Timestamp) {
+    pub(super) fn record_tenant(&mut self, tenant: &TenantRow, lifecycle: Lifecycle, now: Timestamp) {
         if tenant.id != TenantId::SYSTEM {
             let (name, deleted) = (tenant.name.to_string(), lifecycle == Lifecycle::Deleted);
-            self.record_fact(Fact::Tenant(v1::TenantFact { id: tenant.id.0, name, deleted }), at);
+            self.record_fact(Fact::Tenant(v1::TenantFact { id: tenant.id.0, name, deleted }), now);
         }
     }
 
-    pub(super) fn record_stream(&mut self, stream: &StreamRow, lifecycle: Lifecycle, at: Timestamp) {
+    pub(super) fn record_stream(&mut self, stream: &StreamRow, lifecycle: Lifecycle, now: Timestamp) {
         if stream.tenant != TenantId::SYSTEM {
             let (name, deleted) = (stream.name.to_string(), lifecycle == Lifecycle::Deleted);
             let fact = v1::StreamFact { id: stream.id.0, tenant: stream.tenant.0, name, deleted };
-            self.record_fact(Fact::Stream(fact), at);
+            self.record_fact(Fact::Stream(fact), now);
         }
     }
 }

@@ -19,7 +19,7 @@ impl Catalog {
     }
 
     /// Replaces the origin and shard ids in `text` with their display names.
-    pub fn with_names(&self, text: &str) -> String {
+    pub fn replace_ids_with_names(&self, text: &str) -> String {
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '.';
         let mut output = String::with_capacity(text.len());
         for part in text.split_inclusive(is_separator) {
@@ -46,13 +46,13 @@ mod tests {
     fn replaces_origin_ids_with_names() {
         let mut catalog = Catalog::default();
         for (id, name, incarnation) in [(1, "us", 2), (2, "eu", 1)] {
-            let row = RegionRow::first(RegionId(id), RegionName::new(name).unwrap(), 16);
+            let row = RegionRow::first_incarnation(RegionId(id), RegionName::new(name).unwrap(), 16);
             let row = RegionRow { incarnation: Incarnation(incarnation), ..row };
             catalog.regions.insert_mut(row.id, Arc::new(row));
         }
         let input = "shard r1.2/0 of r2.1, not (r1.1/3): lane 7:0@r2.1; r9.1/4 and 1.5 s";
         let expected = "shard us/0 of eu, not (us@1/3): lane 7:0@eu; r9.1/4 and 1.5 s";
-        assert_eq!(catalog.with_names(input), expected);
+        assert_eq!(catalog.replace_ids_with_names(input), expected);
         let shard = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
         assert_eq!(catalog.shard_name(shard), "us@1/3");
     }

@@ -30,11 +30,11 @@ impl Catalog {
         }
         self.check_id_and_disk(&node)?;
         self.check_addresses(&node)?;
-        let (added_after_genesis, existing) = match self.node(node.id) {
-            Some(existing) => (existing.added_after_genesis, existing.replaces),
+        let (added_after_genesis, existing_entry) = match self.node(node.id) {
+            Some(existing_entry) => (existing_entry.added_after_genesis, existing_entry.replaces),
             None => (true, None),
         };
-        let replaces = self.check_replaced(&node, existing)?;
+        let replaces = self.check_replaced_node(&node, existing_entry)?;
         let node = Arc::new(NodeRow { added_after_genesis, replaces, ..node });
         self.nodes.insert_mut(node.id, Arc::clone(&node));
         Ok(Outcome::NodeRegistered(node))
@@ -51,20 +51,20 @@ impl Catalog {
                 ),
             ));
         }
-        if let Some((removed, _)) = self.removed_nodes.iter().find(|(_, disk)| **disk == node.disk) {
+        if let Some((removed_node, _)) = self.removed_nodes.iter().find(|(_, disk)| **disk == node.disk) {
             return Err(reject(
                 Code::NodeRemoved,
                 format!(
-                    "disk {} belongs to node {removed}, which was permanently removed; format an empty \
+                    "disk {} belongs to node {removed_node}, which was permanently removed; format an empty \
                      directory with `meridian format`",
                     node.disk
                 ),
             ));
         }
-        if let Some(other) = self.nodes().find(|other| other.disk == node.disk && other.id != node.id) {
+        if let Some(other_node) = self.nodes().find(|other_node| other_node.disk == node.disk && other_node.id != node.id) {
             return Err(reject(
                 Code::NodeChanged,
-                format!("disk {} belongs to node {}; start the node with that id", node.disk, other.id),
+                format!("disk {} belongs to node {}; start the node with that id", node.disk, other_node.id),
             ));
         }
         match self.node(node.id) {
@@ -97,41 +97,41 @@ impl Catalog {
     }
 
     /// Validates and returns the id of the node that `node` replaces. Once recorded, that id cannot change.
-    fn check_replaced(
+    fn check_replaced_node(
         &self,
         node: &NodeRow,
-        existing: Option<NodeId>,
+        recorded_replaced: Option<NodeId>,
     ) -> Result<Option<NodeId>, CatalogError> {
-        let Some(old) = node.replaces.filter(|old| existing != Some(*old)) else { return Ok(existing) };
-        if let Some(existing) = existing {
+        let Some(replaced_node) = node.replaces.filter(|replaced_node| recorded_replaced != Some(*replaced_node)) else { return Ok(recorded_replaced) };
+        if let Some(recorded_replaced) = recorded_replaced {
             let message =
-                format!("node {} already replaces node {existing}, so it cannot replace node {old}", node.id);
+                format!("node {} already replaces node {recorded_replaced}, so it cannot replace node {replaced_node}", node.id);
             return Err(reject(Code::NodeChanged, message));
         }
-        match self.node(old) {
-            Some(row) if old != node.id && row.region == node.region => {}
-            _ if self.is_removed(old) => {
+        match self.node(replaced_node) {
+            Some(row) if replaced_node != node.id && row.region == node.region => {}
+            _ if self.is_removed(replaced_node) => {
                 let message =
-                    format!("node {old} was already removed; add node {} without --replaces", node.id);
+                    format!("node {replaced_node} was already removed; add node {} without --replaces", node.id);
                 return Err(reject(Code::NodeRemoved, message));
             }
             _ => {
                 let message = format!(
-                    "cannot replace node {old}: it is not another node in the same region; see `meridian node list`"
+                    "cannot replace node {replaced_node}: it is not another node in the same region; see `meridian node list`"
                 );
                 return Err(reject(Code::NodeNotFound, message));
             }
         }
-        if let Some(other) = self.nodes().find(|other| other.replaces == Some(old)) {
+        if let Some(other_node) = self.nodes().find(|other_node| other_node.replaces == Some(replaced_node)) {
             return Err(reject(
                 Code::NodeChanged,
                 format!(
-                    "node {} already replaces node {old}; add node {} without --replaces",
-                    other.id, node.id
+                    "node {} already replaces node {replaced_node}; add node {} without --replaces",
+                    other_node.id, node.id
                 ),
             ));
         }
-        Ok(Some(old))
+        Ok(Some(replaced_node))
     }
 
     /// Rejects an address that another node uses, unless that node is being replaced. Two nodes at one address would
@@ -153,18 +153,18 @@ impl Catalog {
                 && (node.replaces == Some(id) || self.nodes().any(|row| row.replaces == Some(id)))
         };
         for address in [&node.peer_address, &node.client_address] {
-            let uses_address = |other: &&Arc<NodeRow>| {
-                other.id != node.id
-                    && [&other.peer_address, &other.client_address].contains(&address)
-                    && !is_replaced(other.id)
+            let uses_address = |other_node: &&Arc<NodeRow>| {
+                other_node.id != node.id
+                    && [&other_node.peer_address, &other_node.client_address].contains(&address)
+                    && !is_replaced(other_node.id)
             };
-            if let Some(other) = self.nodes().find(uses_address) {
+            if let Some(other_node) = self.nodes().find(uses_address) {
                 return Err(reject(
                     Code::AddressTaken,
                     format!(
                         "{address} is the address of node {0}; give node {1} its own address. If node \
                          {0} is lost, add node {1} with `--replaces {0}`",
-                        other.id, node.id
+                        other_node.id, node.id
                     ),
                 ));
             }
@@ -193,10 +193,10 @@ impl Catalog {
         // Forget the past-incarnation data that only the removed node stored, so that recovery stops waiting for it.
         if let Some(region) = self
             .region(node.region)
-            .filter(|row| row.past.iter().any(|past| past.node_seqs.contains_key(&id)))
+            .filter(|row| row.past_incarnations.iter().any(|past| past.node_seqs.contains_key(&id)))
         {
             let mut row = RegionRow::clone(region);
-            row.past.iter_mut().for_each(|past| drop(past.node_seqs.remove(&id)));
+            row.past_incarnations.iter_mut().for_each(|past| drop(past.node_seqs.remove(&id)));
             self.regions.insert_mut(row.id, Arc::new(row));
         }
         Ok(Outcome::NodeRemoved(id))
@@ -227,13 +227,13 @@ mod tests {
     use crate::testing::{genesis, node_row};
 
     #[test]
-    fn replacement_may_reuse_addresses() {
+    fn replacement_node_may_reuse_addresses_of_replaced_node() {
         let mut catalog = Catalog::default();
         let mut apply = |change: Change| {
             catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|error| error.code)
         };
-        let register_at_address_of = |id: u32, other: u32, replaces: Option<u32>| {
-            let NodeRow { peer_address, client_address, .. } = node_row(other, 1);
+        let register_at_address_of = |id: u32, other_node: u32, replaces: Option<u32>| {
+            let NodeRow { peer_address, client_address, .. } = node_row(other_node, 1);
             let replaces = replaces.map(NodeId);
             Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..node_row(id, 1) })
         };

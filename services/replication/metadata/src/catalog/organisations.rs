@@ -9,19 +9,19 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
 use super::access_changes::system_tenant_error;
-use super::billing::{Billing, CardRow, OrganisationRow};
+use super::billing::{Billing, RateCardRow, OrganisationRow};
 use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::fields::{check_labels, check_name, invalid_name, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
 use super::state::Catalog;
 
 /// Limited because every node keeps organisations in memory, and an organisation's invoice must fit in one command.
-const MAX_TENANTS: usize = 5000;
-const MAX_OWNERS: usize = 100;
+const MAX_TENANTS_PER_ORGANISATION: usize = 5000;
+const MAX_OWNERS_PER_ORGANISATION: usize = 100;
 const MAX_DISPLAY_NAME_BYTES: usize = 256;
 /// Limit on the total size of the tenants' names and labels. The organisation's labels count once per tenant, as on an
 /// invoice.
-const MAX_TENANTS_BYTES: usize = 1024 * 1024;
+const MAX_TENANT_LIST_BYTES: usize = 1024 * 1024;
 
 /// Validates an organisation's name and size limits, which needs no catalog state.
 ///
@@ -35,16 +35,16 @@ pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Catalog
     let label_bytes = |labels: &BTreeMap<String, String>| -> usize {
         labels.iter().map(|(key, value)| key.len() + value.len()).sum()
     };
-    let shared_bytes = label_bytes(labels);
-    let tenants_bytes =
-        tenants.iter().map(|tenant| tenant.name.len() + label_bytes(&tenant.labels) + shared_bytes).sum();
+    let organisation_label_bytes = label_bytes(labels);
+    let tenant_list_bytes =
+        tenants.iter().map(|tenant| tenant.name.len() + label_bytes(&tenant.labels) + organisation_label_bytes).sum();
     for (count, max, unit) in [
         (display_name.len(), MAX_DISPLAY_NAME_BYTES, "bytes in its display name"),
-        (owners.len(), MAX_OWNERS, "owners"),
-        (tenants.len(), MAX_TENANTS, "tenants"),
+        (owners.len(), MAX_OWNERS_PER_ORGANISATION, "owners"),
+        (tenants.len(), MAX_TENANTS_PER_ORGANISATION, "tenants"),
         (
-            tenants_bytes,
-            MAX_TENANTS_BYTES,
+            tenant_list_bytes,
+            MAX_TENANT_LIST_BYTES,
             "bytes of tenant names and labels (the organisation's labels count once per tenant)",
         ),
     ] {
@@ -59,7 +59,7 @@ pub(super) fn put_organisation(
     catalog: &mut Catalog,
     mut requested: v1::Organisation,
     expected_version: Option<u64>,
-    at: Timestamp,
+    now: Timestamp,
 ) -> Result<bool, CatalogError> {
     check_organisation(&requested)?;
     let existing = catalog.billing.organisation(&requested.name).cloned().unwrap_or_default();
@@ -80,7 +80,7 @@ pub(super) fn put_organisation(
     requested.owners.dedup();
     requested.owners.iter().try_for_each(|owner| catalog.access.check_principal(&parse_principal(owner)?))?;
     resolve_tenants(catalog, &mut requested)?;
-    catalog.billing.check_assigned_card(&requested, &existing)?;
+    catalog.billing.check_assigned_rate_card(&requested, &existing)?;
 
     (requested.id, requested.version) = (existing.organisation.id, version);
     requested.created_at_ms = existing.organisation.created_at_ms;
@@ -89,12 +89,12 @@ pub(super) fn put_organisation(
         return Ok(false);
     }
     catalog.billing.outbox.check_capacity()?;
-    start_metering(catalog, HOUR_MS, at)?;
+    start_metering(catalog, HOUR_MS, now)?;
     if version == 0 {
         catalog.billing.organisations_created += 1;
-        (requested.id, requested.created_at_ms) = (catalog.billing.organisations_created, at.0);
+        (requested.id, requested.created_at_ms) = (catalog.billing.organisations_created, now.0);
     }
-    catalog.billing.update_organisation(existing, requested, at);
+    catalog.billing.update_organisation(existing, requested, now);
     Ok(true)
 }
 
@@ -139,7 +139,7 @@ impl Billing {
         })
     }
 
-    fn check_assigned_card(
+    fn check_assigned_rate_card(
         &self,
         requested: &v1::Organisation,
         existing: &OrganisationRow,
@@ -149,7 +149,7 @@ impl Billing {
             return Ok(());
         }
         check_name("a rate card", rate_card)?;
-        let Some(CardRow { card, .. }) = self.card(rate_card) else {
+        let Some(RateCardRow { card, .. }) = self.card(rate_card) else {
             let message = format!("rate card {rate_card} does not exist; see `meridian rate-card list`");
             return Err(reject(Code::BillingNotFound, message));
         };
@@ -171,16 +171,16 @@ impl Billing {
         &mut self,
         name: &str,
         balance: v1::OpeningBalance,
-        at: Timestamp,
+        now: Timestamp,
     ) -> Result<bool, CatalogError> {
         let row = self.organisation(name).filter(|row| {
-            row.sealed_through.is_empty() && row.organisation.opening_balance.as_ref() != Some(&balance)
+            row.last_invoiced_month.is_empty() && row.organisation.opening_balance.as_ref() != Some(&balance)
         });
         let Some(row) = row.cloned() else { return Ok(false) };
         self.outbox.check_capacity()?;
         let mut organisation = v1::Organisation::clone(&row.organisation);
         organisation.opening_balance = Some(balance);
-        self.update_organisation(row, organisation, at);
+        self.update_organisation(row, organisation, now);
         Ok(true)
     }
 
@@ -189,10 +189,10 @@ impl Billing {
         &mut self,
         row: OrganisationRow,
         mut organisation: v1::Organisation,
-        at: Timestamp,
+        now: Timestamp,
     ) {
         organisation.version += 1;
-        self.record_terms_fact(Fact::Organisation(organisation.clone()), at);
+        self.record_terms_fact(Fact::Organisation(organisation.clone()), now);
         self.release_tenants(&row);
         self.insert_organisation(OrganisationRow { organisation: Arc::new(organisation), ..row });
     }
@@ -210,29 +210,29 @@ impl Billing {
         }
     }
 
-    pub(super) fn delete_organisation(&mut self, name: &str, at: Timestamp) -> bool {
+    pub(super) fn delete_organisation(&mut self, name: &str, now: Timestamp) -> bool {
         let Some(row) = self.organisation(name).cloned() else { return false };
         self.release_tenants(&row);
-        self.record_terms_fact(Fact::OrganisationDeleted(row.organisation.id), at);
+        self.record_terms_fact(Fact::OrganisationDeleted(row.organisation.id), now);
         self.organisations.remove_mut(name)
     }
 
     /// Removes a deleted tenant from its organisation.
-    pub(super) fn remove_member(&mut self, tenant: TenantId, at: Timestamp) {
+    pub(super) fn remove_tenant_membership(&mut self, tenant: TenantId, now: Timestamp) {
         if let Some(row) = self.organisation_of(tenant).cloned() {
             let mut organisation = v1::Organisation::clone(&row.organisation);
             organisation.tenants.retain(|member| member.id != tenant.0);
-            self.update_organisation(row, organisation, at);
+            self.update_organisation(row, organisation, now);
         }
     }
 
     /// Removes a deleted account from all owner lists, so that a new account of that name inherits nothing.
-    pub(super) fn remove_owner(&mut self, account: &PrincipalName, at: Timestamp) {
-        let owned = self.organisations().filter(|row| row.is_owned_by(account));
-        for row in owned.cloned().collect::<Vec<_>>() {
+    pub(super) fn remove_owner(&mut self, account: &PrincipalName, now: Timestamp) {
+        let owned_organisations = self.organisations().filter(|row| row.is_owned_by(account));
+        for row in owned_organisations.cloned().collect::<Vec<_>>() {
             let mut organisation = v1::Organisation::clone(&row.organisation);
             organisation.owners.retain(|owner| owner != account.as_str());
-            self.update_organisation(row, organisation, at);
+            self.update_organisation(row, organisation, now);
         }
     }
 }

@@ -34,7 +34,7 @@ impl PastIncarnation {
                 .collect();
             if !is_local {
                 past.remote_seqs =
-                    past.remote_seqs.iter().zip(&seqs).map(|(longest, seq)| *longest.max(seq)).collect();
+                    past.remote_seqs.iter().zip(&seqs).map(|(highest_seq, seq)| *highest_seq.max(seq)).collect();
             } else if seqs.iter().any(|seq| *seq > Seq::ZERO) {
                 past.node_seqs.insert(*node, seqs);
             }
@@ -73,10 +73,10 @@ impl PastIncarnation {
 /// entry is limited to about 48 KiB.
 impl From<&PastIncarnation> for v1::PastShards {
     fn from(past: &PastIncarnation) -> Self {
-        let through: Vec<u64> =
+        let highest_seqs: Vec<u64> =
             (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
         let deficits = |seqs: &[Seq]| -> Vec<u64> {
-            through.iter().zip(seqs).map(|(through, seq)| through.saturating_sub(seq.0)).collect()
+            highest_seqs.iter().zip(seqs).map(|(highest_seqs, seq)| highest_seqs.saturating_sub(seq.0)).collect()
         };
         let holders =
             past.node_seqs.iter().map(|(node, seqs)| v1::PastHolder { node: node.0, lacks: deficits(seqs) });
@@ -89,7 +89,7 @@ impl From<&PastIncarnation> for v1::PastShards {
             } else {
                 remote_seqs
             },
-            through,
+            through: highest_seqs,
         }
     }
 }
@@ -108,7 +108,7 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
             wire.through
                 .iter()
                 .zip(deficits)
-                .map(|(through, deficits)| Seq(through.saturating_sub(deficits)))
+                .map(|(highest_seqs, deficits)| Seq(highest_seqs.saturating_sub(deficits)))
                 .collect()
         };
         let remote_seqs = seqs(wire.elsewhere_lacks, 0);
@@ -119,7 +119,7 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
 }
 
 /// Converts the legacy `recovered` field, which holds the seqs to recover for the previous incarnation.
-pub(super) fn from_legacy(
+pub(super) fn from_legacy_field(
     region: RegionId,
     ended_incarnation: u16,
     recovered: Vec<u64>,

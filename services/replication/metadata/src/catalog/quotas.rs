@@ -25,18 +25,18 @@ impl QuotaHolder {
     ///
     /// # Errors
     /// Fails unless exactly one field is set and holds a valid name.
-    pub fn from_fields(tenant: &str, name: &str) -> Result<Self, CatalogError> {
-        match (tenant.is_empty(), name.is_empty()) {
+    pub fn from_fields(tenant: &str, principal: &str) -> Result<Self, CatalogError> {
+        match (tenant.is_empty(), principal.is_empty()) {
             (false, true) => TenantName::new(tenant).map(Self::Tenant).map_err(|error| invalid_name(&error)),
-            (true, false) => parse_principal(name).map(Self::Principal),
+            (true, false) => parse_principal(principal).map(Self::Principal),
             _ => Err(malformed("a quota must specify exactly one tenant or one principal")),
         }
     }
 }
 
 /// Updates a tenant's partition total when one of its streams goes from `old_partitions` to `new_partitions`.
-pub(super) fn update_partition_count(catalog: &mut Catalog, tenant: TenantId, before: u32, after: u32) {
-    match (catalog.partition_count(tenant) + u64::from(after)).saturating_sub(before.into()) {
+pub(super) fn update_partition_count(catalog: &mut Catalog, tenant: TenantId, old_partitions: u32, new_partitions: u32) {
+    match (catalog.partition_count(tenant) + u64::from(new_partitions)).saturating_sub(old_partitions.into()) {
         0 => drop(catalog.partition_counts.remove_mut(&tenant)),
         count => catalog.partition_counts.insert_mut(tenant, count),
     }
@@ -46,12 +46,12 @@ pub(super) fn update_partition_count(catalog: &mut Catalog, tenant: TenantId, be
 pub(super) fn check_quota(
     catalog: &Catalog,
     tenant: TenantId,
-    streams: u32,
+    new_streams: u32,
     partitions: u32,
 ) -> Result<(), CatalogError> {
     let Some(quota) = catalog.billing.tenant_quota(tenant) else { return Ok(()) };
     for (resource, limit, used, additional) in [
-        ("streams", quota.streams, catalog.stream_count(tenant) as u64, streams),
+        ("streams", quota.streams, catalog.stream_count(tenant) as u64, new_streams),
         ("partitions", quota.partitions, catalog.partition_count(tenant), partitions),
     ] {
         let total = used + u64::from(additional);
@@ -74,7 +74,7 @@ pub(super) fn check_quota(
 pub(super) fn put_quota(
     catalog: &mut Catalog,
     quota: v1::Quota,
-    at: Timestamp,
+    now: Timestamp,
 ) -> Result<bool, CatalogError> {
     let quota = Arc::new(quota);
     match QuotaHolder::from_fields(&quota.tenant, &quota.principal)? {
@@ -85,7 +85,7 @@ pub(super) fn put_quota(
             }
             // These limits need metering, because stored and mirrored bytes are known only from the usage stream.
             if quota.stored_bytes.or(quota.mirrored_bytes).is_some() {
-                start_metering(catalog, HOUR_MS, at)?;
+                start_metering(catalog, HOUR_MS, now)?;
             }
             catalog.billing.tenant_quotas.insert_mut(tenant, quota);
         }

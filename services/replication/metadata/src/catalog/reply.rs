@@ -42,7 +42,7 @@ pub enum Outcome {
         /// The first catalog revision that includes the change.
         revision: u64,
         /// Sequence number of the first invoice or credit note issued. Any others follow consecutively.
-        first_number: u64,
+        first_invoice_number: u64,
     },
     /// Contains the cluster's feature level after the command.
     FeatureLevelRaised(u32),

@@ -18,16 +18,16 @@ use super::state::Catalog;
 /// The data must be on this node, because deduplication looks up producers only locally. So the placement driver puts a
 /// past shard's replicas on the same nodes as the current shard's.
 pub fn has_recovered(required: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
-    required.iter().all(|(required, through)| applied(*required).is_some_and(|applied| applied >= *through))
+    required.iter().all(|(required, required_seq)| applied(*required).is_some_and(|applied| applied >= *required_seq))
 }
 
 impl Catalog {
     /// Returns the shards that a node of `home_origin` stores: those of all incarnations of all regions, except later
     /// incarnations of its own region, which a later process serves.
-    pub fn shards_for(&self, home: Origin) -> Vec<ShardId> {
+    pub fn shards_for(&self, home_origin: Origin) -> Vec<ShardId> {
         let origins = self.regions().flat_map(|region| region.origins().map(move |origin| (region, origin)));
         origins
-            .filter(|(_, origin)| !home.is_past(*origin))
+            .filter(|(_, origin)| !home_origin.is_past(*origin))
             .flat_map(|(region, origin)| region.shards_of(origin))
             .collect()
     }
@@ -36,9 +36,9 @@ impl Catalog {
     /// source's current shards and all past shards, because any region may hold the longest copy of a past shard.
     pub fn mirrored_shards(&self, source: RegionId) -> Vec<(ShardId, bool)> {
         let shards = |row: &Arc<RegionRow>| {
-            let (row, current) = (row.clone(), row.origin());
-            let origins = row.origins().filter(move |origin| *origin != current || current.region == source);
-            origins.flat_map(move |origin| row.shards_of(origin).map(move |shard| (shard, origin != current)))
+            let (row, current_origin) = (row.clone(), row.origin());
+            let origins = row.origins().filter(move |origin| *origin != current_origin || current_origin.region == source);
+            origins.flat_map(move |origin| row.shards_of(origin).map(move |shard| (shard, origin != current_origin)))
         };
         self.regions().flat_map(shards).collect()
     }
@@ -66,15 +66,15 @@ impl Catalog {
             )));
         }
         let founders = self.check_lost_nodes(&region, &restore)?;
-        let past = self.merge_past(&region, &restore, &founders)?;
-        for id in &restore.lost {
+        let past_incarnations = self.merge_past_incarnations(&region, &restore, &founders)?;
+        for id in &restore.lost_nodes {
             if let Some(row) = self.node(*id).cloned() {
                 self.nodes.remove_mut(id);
                 self.removed_nodes.insert_mut(*id, row.disk);
             }
         }
         let incarnation = Incarnation(region.incarnation.0 + 1);
-        let row = RegionRow { incarnation, founders, past, ..RegionRow::clone(&region) };
+        let row = RegionRow { incarnation, founders, past_incarnations, ..RegionRow::clone(&region) };
         let row = Arc::new(row);
         self.regions.insert_mut(row.id, Arc::clone(&row));
         Ok(Outcome::RegionRestored(row))
@@ -82,21 +82,21 @@ impl Catalog {
 
     /// Returns the surviving data of each past incarnation, as given by `restore` or else by an earlier restore of the
     /// region.
-    fn merge_past(
+    fn merge_past_incarnations(
         &self,
         region: &RegionRow,
         restore: &RestoreRegion,
         founders: &[NodeId],
     ) -> Result<Vec<PastIncarnation>, CatalogError> {
         let mut by_origin: BTreeMap<Origin, PastIncarnation> = BTreeMap::new();
-        let previous = region.past.iter().filter(|past| past.origin.region == region.id);
-        for mut past in previous.chain(&restore.past).cloned() {
+        let previous = region.past_incarnations.iter().filter(|past| past.origin.region == region.id);
+        for mut past in previous.chain(&restore.past_incarnations).cloned() {
             let Origin { region: region_id, incarnation } = past.origin;
             let row = self
                 .region(region_id)
                 .ok_or_else(|| malformed(format!("region {region_id} does not exist")))?;
             let has_ended = incarnation < row.incarnation || past.origin == region.origin();
-            let covers_all_shards = |seqs: &Vec<Seq>| seqs.len() == usize::from(row.shards);
+            let covers_all_shards = |seqs: &Vec<Seq>| seqs.len() == usize::from(row.shard_count);
             if !has_ended
                 || !covers_all_shards(&past.remote_seqs)
                 || !past.node_seqs.values().all(covers_all_shards)
@@ -104,7 +104,7 @@ impl Catalog {
                 return Err(malformed(format!(
                     "cannot record the end of incarnation {incarnation} of region {}: the incarnation \
                      must have ended, and the request must give an end position for each of its {} shards",
-                    row.name, row.shards
+                    row.name, row.shard_count
                 )));
             }
             if let Some(previous) = by_origin.get(&past.origin) {
@@ -118,39 +118,39 @@ impl Catalog {
 
     /// Returns every incarnation that will have ended once `region` is restored, with its shard count.
     pub fn past_origins_after_restore(&self, region: RegionId) -> Vec<(Origin, u16)> {
-        let past = |row: &Arc<RegionRow>| {
-            let (shards, current) = (row.shards, row.origin());
-            let is_past = move |origin: &Origin| *origin != current || current.region == region;
+        let ended_origins = |row: &Arc<RegionRow>| {
+            let (shards, current_origin) = (row.shard_count, row.origin());
+            let is_past = move |origin: &Origin| *origin != current_origin || current_origin.region == region;
             row.origins().filter(is_past).map(move |origin| (origin, shards))
         };
-        self.regions().flat_map(past).collect()
+        self.regions().flat_map(ended_origins).collect()
     }
 
     /// Returns the region's nodes that have a replacement but are not removed yet. Their disks are lost or abandoned.
     pub fn replaced_nodes(&self, region: &RegionName) -> BTreeSet<NodeId> {
         let Some(region) = self.region_by_name(region).map(|row| row.id) else { return BTreeSet::new() };
         let rows = || self.nodes().filter(|row| row.region == region);
-        let replaced: BTreeSet<NodeId> = rows().filter_map(|row| row.replaces).collect();
-        rows().map(|row| row.id).filter(|id| replaced.contains(id)).collect()
+        let replaced_ids: BTreeSet<NodeId> = rows().filter_map(|row| row.replaces).collect();
+        rows().map(|row| row.id).filter(|id| replaced_ids.contains(id)).collect()
     }
 
     /// Returns the region's nodes that have not been replaced.
     pub fn remaining_nodes(&self, region: &RegionName) -> BTreeSet<NodeId> {
-        let lost = self.replaced_nodes(region);
+        let lost_nodes = self.replaced_nodes(region);
         let region_id = self.region_by_name(region).map(|row| row.id);
         let rows = self.nodes().filter(|row| Some(row.region) == region_id);
-        rows.map(|row| row.id).filter(|id| !lost.contains(id)).collect()
+        rows.map(|row| row.id).filter(|id| !lost_nodes.contains(id)).collect()
     }
 
     /// Returns the nodes that may hold the region's data and must be queried before a restore. Excludes the lost nodes
     /// and `new_nodes`, the replacements that know of no voters.
-    pub fn possible_holders(
+    pub fn nodes_to_query(
         &self,
         restore: &RestoreRegion,
         new_nodes: &BTreeSet<NodeId>,
     ) -> Vec<Arc<NodeRow>> {
         let is_candidate =
-            |row: &&Arc<NodeRow>| !restore.lost.contains(&row.id) && !new_nodes.contains(&row.id);
+            |row: &&Arc<NodeRow>| !restore.lost_nodes.contains(&row.id) && !new_nodes.contains(&row.id);
         self.nodes().filter(is_candidate).cloned().collect()
     }
 
@@ -160,21 +160,21 @@ impl Catalog {
         region: &RegionRow,
         restore: &RestoreRegion,
     ) -> Result<Vec<NodeId>, CatalogError> {
-        let lost: BTreeSet<NodeId> = restore.lost.iter().copied().collect();
+        let lost_nodes: BTreeSet<NodeId> = restore.lost_nodes.iter().copied().collect();
         let voters: BTreeSet<NodeId> = restore.voters.iter().copied().collect();
         let is_in_region = |id: &NodeId| self.node(*id).is_some_and(|row| row.region == region.id);
-        if let Some(id) = lost.iter().find(|id| !is_in_region(id) && !self.is_removed(**id)) {
+        if let Some(id) = lost_nodes.iter().find(|id| !is_in_region(id) && !self.is_removed(**id)) {
             return Err(reject(
                 Code::NodeNotFound,
                 format!("node {id} is not in region {}; see `meridian node list`", region.name),
             ));
         }
-        let surviving = voters.difference(&lost).count();
-        if voters.is_empty() || surviving > voters.len() / 2 {
+        let surviving_voters = voters.difference(&lost_nodes).count();
+        if voters.is_empty() || surviving_voters > voters.len() / 2 {
             return Err(reject(
                 Code::RegionHealthy,
                 format!(
-                    "region {} does not need a restore: it still has {surviving} of {} voters, which is a \
+                    "region {} does not need a restore: it still has {surviving_voters} of {} voters, which is a \
                      majority. Start the remaining nodes, or replace the lost nodes one at a time. \
                      Voters are counted for the region or for one shard",
                     region.name,
@@ -182,7 +182,7 @@ impl Catalog {
                 ),
             ));
         }
-        let survivors = self.nodes().filter(|row| row.region == region.id && !lost.contains(&row.id));
+        let survivors = self.nodes().filter(|row| row.region == region.id && !lost_nodes.contains(&row.id));
         let founders: Vec<NodeId> = survivors.map(|row| row.id).collect();
         if founders.is_empty() {
             return Err(reject(

@@ -9,7 +9,7 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, RegionId, StreamId};
 
 use super::error::malformed;
 use super::reply::{Outcome, Reply};
-use super::rows::Deletion;
+use super::rows::StreamDeletion;
 use super::state::Catalog;
 use super::trim_times::TrimTimes;
 use crate::catalog::FeatureLevel;
@@ -20,9 +20,9 @@ pub struct RetentionPolicy {
     /// How long events are retained after they were received. `None` if unlimited.
     pub max_age: Option<Duration>,
     /// Payload bytes retained per lane. `None` if unlimited.
-    pub max_bytes: Option<u64>,
+    pub max_bytes_per_lane: Option<u64>,
     /// Events before this cursor are deleted. The cursor may point past the end of a lane.
-    pub trimmed: Option<Cursor>,
+    pub trim_cursor: Option<Cursor>,
     /// Whether the stream is permanently deleted, so that nothing is retained.
     pub deleted: bool,
 }
@@ -30,12 +30,12 @@ pub struct RetentionPolicy {
 impl Catalog {
     /// Whether no stream was trimmed between the `previous` catalog version and this version.
     pub fn has_same_trims(&self, previous: &Self) -> bool {
-        self.trimmed.ptr_eq(&previous.trimmed)
+        self.trim_cursors.ptr_eq(&previous.trim_cursors)
     }
 
     /// Returns the offset that a lane was trimmed to. Retention may have deleted more.
     pub fn trimmed_before(&self, lane: Lane) -> Offset {
-        self.trimmed.get(&lane.stream).map_or(Offset::ZERO, |before| before.next(lane.origin, lane.partition))
+        self.trim_cursors.get(&lane.stream).map_or(Offset::ZERO, |cutoff| cutoff.next(lane.origin, lane.partition))
     }
 
     /// Returns a stream's retention in `region`. A stream that this catalog replica does not know yet is retained in
@@ -46,18 +46,18 @@ impl Catalog {
         }
         if let Some(row) = self.stream(stream) {
             let retention = self.region(region).map(|region| row.settings.retention_in(&region.name));
-            let (ms, max_bytes) = retention.unwrap_or_default();
-            let trimmed = self.trimmed.get(&stream).map(|before| Cursor::clone(before));
+            let (max_age_ms, max_bytes_per_lane) = retention.unwrap_or_default();
+            let trim_cursor = self.trim_cursors.get(&stream).map(|cutoff| Cursor::clone(cutoff));
             return RetentionPolicy {
-                max_age: ms.map(Duration::from_millis),
-                max_bytes,
-                trimmed,
+                max_age: max_age_ms.map(Duration::from_millis),
+                max_bytes_per_lane,
+                trim_cursor,
                 deleted: false,
             };
         }
         match self.deletion(stream) {
             Some(deletion) => RetentionPolicy {
-                trimmed: Some(self.deletable_before(deletion)),
+                trim_cursor: Some(self.deletable_before(deletion)),
                 ..RetentionPolicy::default()
             },
             None => RetentionPolicy { deleted: self.is_deleted(stream), ..RetentionPolicy::default() },
@@ -66,29 +66,29 @@ impl Catalog {
 
     /// Returns the cursor before which a deleted stream's events can be dropped. Events published after the deletion
     /// are excluded until an operator discards or republishes them.
-    fn deletable_before(&self, deletion: &Deletion) -> Cursor {
+    fn deletable_before(&self, deletion: &StreamDeletion) -> Cursor {
         let stream = deletion.stream.id;
         let origins = self.regions().flat_map(|region| region.origins());
-        let mut before = Cursor::start(stream);
+        let mut cutoff = Cursor::start(stream);
         for origin in origins {
             for partition in (0..deletion.stream.settings.partitions).map(Partition) {
-                let strays = deletion.first_stray_offset(Lane { stream, partition, origin });
-                before.set(origin, partition, strays.unwrap_or(Offset(u64::MAX)));
+                let first_stray_offset = deletion.first_stray_offset(Lane { stream, partition, origin });
+                cutoff.set(origin, partition, first_stray_offset.unwrap_or(Offset(u64::MAX)));
             }
         }
-        before
+        cutoff
     }
 
     /// The HLC of a lane's newest trimmed event, if the trim left older events in another lane.
     pub fn trim_time(&self, lane: Lane) -> Option<Hlc> {
-        self.trim_times.get(&lane.stream)?.lanes.get(&lane).copied()
+        self.trim_times.get(&lane.stream)?.hlc_by_lane.get(&lane).copied()
     }
 
     pub(super) fn record_trim_times(&mut self, mut times: TrimTimes) -> Reply {
         let stream = self.require_user_stream(times.stream)?.id;
-        for (lane, existing) in self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.lanes)
+        for (lane, existing) in self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.hlc_by_lane)
         {
-            let hlc = times.lanes.entry(*lane).or_insert(*existing);
+            let hlc = times.hlc_by_lane.entry(*lane).or_insert(*existing);
             *hlc = (*hlc).max(*existing);
         }
         self.trim_times.insert_mut(stream, Arc::new(times));
@@ -96,22 +96,22 @@ impl Catalog {
     }
 
     /// Advances a stream's trim cursor. The cursor never moves back.
-    pub(super) fn trim_stream(&mut self, before: &Cursor) -> Reply {
-        let stream = self.require_user_stream(before.stream)?;
+    pub(super) fn trim_stream(&mut self, cutoff: &Cursor) -> Reply {
+        let stream = self.require_user_stream(cutoff.stream)?;
         let mut trimmed = self
-            .trimmed
+            .trim_cursors
             .get(&stream.id)
             .map_or_else(|| Cursor::start(stream.id), |existing| Cursor::clone(existing));
-        for (lane, next) in before.lanes() {
+        for (lane, next_offset) in cutoff.lanes() {
             let origin_region = self.region(lane.origin.region);
             let is_known =
                 origin_region.is_some_and(|region| region.origins().any(|origin| origin == lane.origin));
             if !is_known || lane.partition.0 >= stream.settings.partitions {
                 return Err(malformed(format!("stream {} has no lane {lane}", stream.name)));
             }
-            trimmed.advance(lane.origin, lane.partition, next);
+            trimmed.advance(lane.origin, lane.partition, next_offset);
         }
-        self.trimmed.insert_mut(stream.id, Arc::new(trimmed));
+        self.trim_cursors.insert_mut(stream.id, Arc::new(trimmed));
         Ok(Outcome::StreamTrimmed(stream.id))
     }
 }

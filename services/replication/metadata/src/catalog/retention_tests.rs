@@ -8,25 +8,25 @@ const EU: RegionId = RegionId(2);
 
 fn cursor(stream: u64, lanes: &[(RegionId, u32, u64)]) -> Cursor {
     let mut cursor = Cursor::start(StreamId(stream));
-    for (region, partition, next) in lanes {
-        cursor.set(Origin::first(*region), Partition(*partition), Offset(*next));
+    for (region, partition, next_offset) in lanes {
+        cursor.set(Origin::first(*region), Partition(*partition), Offset(*next_offset));
     }
     cursor
 }
 
-fn with_retention(region_retention: &[(&str, RegionRetention)]) -> StreamSettings {
+fn settings_with_retention(region_retention: &[(&str, RegionRetention)]) -> StreamSettings {
     StreamSettings {
         retention_ms: Some(7_000),
         retention_bytes: Some(10),
         region_retention: region_retention
             .iter()
-            .map(|(name, regional)| (RegionName::new(*name).unwrap(), *regional))
+            .map(|(name, region_override)| (RegionName::new(*name).unwrap(), *region_override))
             .collect(),
         ..settings(2)
     }
 }
 
-fn update(settings: StreamSettings) -> Change {
+fn update_stream_change(settings: StreamSettings) -> Change {
     Change::UpdateStream(UpdateStream { id: StreamId(1), settings, expected_version: None })
 }
 
@@ -36,22 +36,22 @@ fn region_retention_overrides_stream_retention() {
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
     let limits = |catalog: &Catalog, region| {
         let policy = catalog.retention_policy(StreamId(1), region);
-        assert!(!policy.deleted && policy.trimmed.is_none());
-        (policy.max_age.map(|age| age.as_millis()), policy.max_bytes)
+        assert!(!policy.deleted && policy.trim_cursor.is_none());
+        (policy.max_age.map(|age| age.as_millis()), policy.max_bytes_per_lane)
     };
     assert_eq!(limits(&catalog, EU), (None, None), "for ever");
-    let regional = RegionRetention { retention_ms: Some(1_000), retention_bytes: None };
-    catalog.apply(command_at(2, update(with_retention(&[("eu", regional)])))).unwrap();
+    let region_override = RegionRetention { retention_ms: Some(1_000), retention_bytes: None };
+    catalog.apply(command_at(2, update_stream_change(settings_with_retention(&[("eu", region_override)])))).unwrap();
     assert_eq!(
         (limits(&catalog, US), limits(&catalog, EU)),
         ((Some(7_000), Some(10)), (Some(1_000), Some(10)))
     );
     let unlimited = RegionRetention { retention_ms: Some(u64::MAX), retention_bytes: Some(u64::MAX) };
-    catalog.apply(command_at(3, update(with_retention(&[("eu", unlimited)])))).unwrap();
+    catalog.apply(command_at(3, update_stream_change(settings_with_retention(&[("eu", unlimited)])))).unwrap();
     assert_eq!((limits(&catalog, US), limits(&catalog, EU)), ((Some(7_000), Some(10)), (None, None)));
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
     assert_eq!(
-        error_code(catalog.apply(command_at(4, update(with_retention(&[("mars", regional)]))))),
+        error_code(catalog.apply(command_at(4, update_stream_change(settings_with_retention(&[("mars", region_override)]))))),
         CatalogErrorCode::RegionNotFound
     );
     assert_eq!(
@@ -71,11 +71,11 @@ fn trim_applies_to_all_regions_and_only_advances() {
     }
     let expected = Some(cursor(1, &[(US, 0, 5), (EU, 1, 9)]));
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
-    assert_eq!(catalog.retention_policy(StreamId(1), US).trimmed, expected);
+    assert_eq!(catalog.retention_policy(StreamId(1), US).trim_cursor, expected);
     for (lane, before) in expected.iter().flat_map(|trimmed| trimmed.lanes()) {
         assert_eq!(catalog.trimmed_before(lane), before);
     }
-    assert_eq!(catalog.retention_policy(StreamId(1), EU).trimmed, expected);
+    assert_eq!(catalog.retention_policy(StreamId(1), EU).trim_cursor, expected);
     let before = catalog.clone();
     for (lanes, expected_code) in [
         (cursor(1, &[(US, 2, 1)]), CatalogErrorCode::Malformed),
@@ -86,7 +86,7 @@ fn trim_applies_to_all_regions_and_only_advances() {
     }
     assert_eq!(catalog, before);
     catalog.apply(command_at(4, Change::DeleteStream(StreamId(1)))).unwrap();
-    assert!(catalog.trimmed.is_empty());
+    assert!(catalog.trim_cursors.is_empty());
 }
 
 /// Node 2 of region 2 is partitioned when the stream is deleted.
@@ -101,19 +101,19 @@ fn deleted_stream_retains_only_unresolved_events() {
             SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(resolved_before) };
         catalog.apply(command_at(3, Change::SettleDeletion(settle))).unwrap();
     };
-    let next = |catalog: &Catalog, region, partition| {
+    let next_offset = |catalog: &Catalog, region, partition| {
         let policy = catalog.retention_policy(StreamId(1), US);
         assert!(!policy.deleted);
-        policy.trimmed.unwrap().next(Origin::first(region), Partition(partition)).0
+        policy.trim_cursor.unwrap().next(Origin::first(region), Partition(partition)).0
     };
     assert_eq!(
-        (next(&catalog, US, 0), next(&catalog, EU, 1)),
+        (next_offset(&catalog, US, 0), next_offset(&catalog, EU, 1)),
         (0, 0),
         "no node has acknowledged the deletion"
     );
     settle(&mut catalog, &[1], cursor(1, &[(EU, 0, 30)]));
-    assert_eq!((next(&catalog, US, 0), next(&catalog, US, 1)), (u64::MAX, u64::MAX));
-    assert_eq!((next(&catalog, EU, 0), next(&catalog, EU, 1)), (30, 0));
+    assert_eq!((next_offset(&catalog, US, 0), next_offset(&catalog, US, 1)), (u64::MAX, u64::MAX));
+    assert_eq!((next_offset(&catalog, EU, 0), next_offset(&catalog, EU, 1)), (30, 0));
     settle(&mut catalog, &[2], cursor(1, &[]));
     assert_eq!(
         catalog.retention_policy(StreamId(1), EU),
@@ -122,7 +122,7 @@ fn deleted_stream_retains_only_unresolved_events() {
 }
 
 #[test]
-fn retains_everything_below_feature_level() {
+fn retains_all_events_below_retention_feature_level() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
     catalog.apply(command_at(1, create_stream_change("gone", 2))).unwrap();
@@ -133,8 +133,8 @@ fn retains_everything_below_feature_level() {
     assert!(catalog.retention_policy(StreamId(2), US).deleted);
     catalog.feature_level = FeatureLevel::Retention.number() - 1;
     assert_eq!(catalog.retention_policy(StreamId(2), US), RetentionPolicy::default());
-    for change in [update(with_retention(&[])), Change::TrimStream(cursor(1, &[]))] {
+    for change in [update_stream_change(settings_with_retention(&[])), Change::TrimStream(cursor(1, &[]))] {
         assert_eq!(error_code(catalog.apply(command_at(2, change))), CatalogErrorCode::FeatureLevel);
     }
-    catalog.apply(command_at(2, update(settings(3)))).unwrap();
+    catalog.apply(command_at(2, update_stream_change(settings(3)))).unwrap();
 }

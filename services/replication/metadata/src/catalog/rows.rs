@@ -20,17 +20,17 @@ pub struct RegionRow {
     /// The current incarnation.
     pub incarnation: Incarnation,
     /// Number of shards in each incarnation.
-    pub shards: u16,
+    pub shard_count: u16,
     /// The nodes that bootstrap this incarnation's placement. Empty if they are the genesis nodes.
     pub founders: Vec<NodeId>,
     /// Surviving data of past incarnations, as of this region's last restore.
-    pub past: Vec<PastIncarnation>,
+    pub past_incarnations: Vec<PastIncarnation>,
 }
 
 impl RegionRow {
     /// Creates a region at incarnation 1.
-    pub const fn first(id: RegionId, name: RegionName, shards: u16) -> RegionRow {
-        RegionRow { id, name, incarnation: Incarnation(1), shards, founders: vec![], past: vec![] }
+    pub const fn first_incarnation(id: RegionId, name: RegionName, shard_count: u16) -> RegionRow {
+        RegionRow { id, name, incarnation: Incarnation(1), shard_count, founders: vec![], past_incarnations: vec![] }
     }
 
     /// The origin of the region's current incarnation.
@@ -50,18 +50,18 @@ impl RegionRow {
     pub fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
         // Filtering by the shard's origin stays correct if the region was restored again and the caller does not know
         // yet.
-        let earlier = self.past.iter().filter(|past| past.origin.is_past(shard.origin));
+        let earlier_incarnations = self.past_incarnations.iter().filter(|past| past.origin.is_past(shard.origin));
         let target = |past: &PastIncarnation| {
             Some((ShardId { origin: past.origin, ..shard }, past.highest_seq(shard.no.0)?))
         };
-        earlier.filter_map(target).collect()
+        earlier_incarnations.filter_map(target).collect()
     }
 
     /// Returns, for each shard of a past incarnation, the nodes of this region that stored some of it at the restore,
     /// with their highest seqs.
-    pub fn holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
+    pub fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let mut holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
-        for past in &self.past {
+        for past in &self.past_incarnations {
             for (node, seqs) in &past.node_seqs {
                 for (no, seq) in (0..).zip(seqs).filter(|(_, seq)| **seq > Seq::ZERO) {
                     let shard = ShardId { origin: past.origin, no: ShardNo(no) };
@@ -74,7 +74,7 @@ impl RegionRow {
 
     /// Iterates over the shards of one of this region's origins.
     pub fn shards_of(&self, origin: Origin) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.shards).map(move |no| ShardId { origin, no: ShardNo(no) })
+        (0..self.shard_count).map(move |no| ShardId { origin, no: ShardNo(no) })
     }
 }
 
@@ -167,13 +167,13 @@ impl StreamSettings {
 
     /// Returns the retention in `region`, as milliseconds and bytes per lane. `None` means unlimited.
     pub fn retention_in(&self, region: &RegionName) -> (Option<u64>, Option<u64>) {
-        let regional = self.region_retention.get(region).copied().unwrap_or_default();
-        let bound = |regional: Option<u64>, default: Option<u64>| {
-            regional.or(default).filter(|bound| *bound < u64::MAX)
+        let region_override = self.region_retention.get(region).copied().unwrap_or_default();
+        let effective_limit = |region_override: Option<u64>, default: Option<u64>| {
+            region_override.or(default).filter(|effective_limit| *effective_limit < u64::MAX)
         };
         (
-            bound(regional.retention_ms, self.retention_ms),
-            bound(regional.retention_bytes, self.retention_bytes),
+            effective_limit(region_override.retention_ms, self.retention_ms),
+            effective_limit(region_override.retention_bytes, self.retention_bytes),
         )
     }
 
@@ -185,17 +185,17 @@ impl StreamSettings {
                 differences.push(format!("{field} {actual}, not {requested}"));
             }
         };
-        let bound = |bound: Option<u64>| bound.map_or_else(|| "none".to_owned(), |bound| bound.to_string());
+        let format_limit = |format_limit: Option<u64>| format_limit.map_or_else(|| "none".to_owned(), |format_limit| format_limit.to_string());
         compare("partitions", self.partitions.to_string(), requested.partitions.to_string());
-        compare("retention_ms", bound(self.retention_ms), bound(requested.retention_ms));
-        compare("retention_bytes", bound(self.retention_bytes), bound(requested.retention_bytes));
+        compare("retention_ms", format_limit(self.retention_ms), format_limit(requested.retention_ms));
+        compare("retention_bytes", format_limit(self.retention_bytes), format_limit(requested.retention_bytes));
         compare("labels", format!("{:?}", self.labels), format!("{:?}", requested.labels));
         let regions = |settings: &Self| {
             let actual = settings.region_retention.iter().map(|(region, actual)| {
                 format!(
                     "{region}: {} ms, {} bytes",
-                    bound(actual.retention_ms),
-                    bound(actual.retention_bytes)
+                    format_limit(actual.retention_ms),
+                    format_limit(actual.retention_bytes)
                 )
             });
             actual.collect::<Vec<_>>().join("; ")
@@ -230,26 +230,26 @@ pub struct StreamRow {
 
 /// A deleted stream, and the nodes that may not have seen the deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Deletion {
+pub struct StreamDeletion {
     /// The stream as it was before deletion.
     pub stream: Arc<StreamRow>,
     /// Deletion time, by the proposer's clock.
-    pub at: Timestamp,
+    pub deleted_at: Timestamp,
     /// Nodes that may have accepted events for the stream since its deletion, with their regions.
     pub pending_nodes: BTreeMap<NodeId, RegionId>,
     /// Events before this cursor were discarded or republished. Covers only the lanes of regions in `pending_nodes`.
     pub resolved_before: Cursor,
 }
 
-impl Deletion {
+impl StreamDeletion {
     /// Returns the offset from which `lane` may hold events published after the deletion. `None` if it holds none.
     pub fn first_stray_offset(&self, lane: Lane) -> Option<Offset> {
-        let is_affected = lane.stream == self.stream.id && self.may_hold_strays(lane.origin.region);
+        let is_affected = lane.stream == self.stream.id && self.may_have_stray_events(lane.origin.region);
         is_affected.then(|| self.resolved_before.next(lane.origin, lane.partition))
     }
 
     /// Whether `region` may hold events published after the deletion.
-    pub fn may_hold_strays(&self, region: RegionId) -> bool {
+    pub fn may_have_stray_events(&self, region: RegionId) -> bool {
         self.pending_nodes.values().any(|node_region| *node_region == region)
     }
 }

@@ -9,7 +9,7 @@ use rpds::RedBlackTreeMapSync;
 use super::error::{CatalogError, malformed};
 
 /// Maximum number of share groups with settings in one tenant, so that all of them fit in one response.
-const MAX_GROUPS: usize = 10_000;
+const MAX_GROUPS_PER_TENANT: usize = 10_000;
 
 /// The settings of share groups, by tenant and group name. A tenant without settings has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,12 +28,12 @@ impl ShareGroups {
             self.0.insert_mut(tenant, BTreeMap::new());
         }
         let groups = self.0.get_mut(&tenant).expect("the entry was just inserted");
-        let is_set = settings.lease_ms > 0 || settings.max_tries > 0;
-        let changed = groups.remove(&settings.group).as_ref() != is_set.then_some(&settings);
-        if is_set {
-            if groups.len() >= MAX_GROUPS {
+        let has_settings = settings.lease_ms > 0 || settings.max_tries > 0;
+        let changed = groups.remove(&settings.group).as_ref() != has_settings.then_some(&settings);
+        if has_settings {
+            if groups.len() >= MAX_GROUPS_PER_TENANT {
                 return Err(malformed(format!(
-                    "cannot store the settings of share group {}: the tenant already has settings for {MAX_GROUPS} \
+                    "cannot store the settings of share group {}: the tenant already has settings for {MAX_GROUPS_PER_TENANT} \
                      groups; delete those of unused groups",
                     settings.group
                 )));

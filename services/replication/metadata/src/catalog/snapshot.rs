@@ -13,31 +13,31 @@ use super::convert::{parse_request_id, reply_from_wire};
 use super::error::CatalogError;
 use super::fields::parse_cursor;
 use super::quotas::update_partition_count;
-use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
+use super::rows::{StreamDeletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::state::{BootstrapInfo, Catalog, RecordedReply};
 use super::{access_wire, billing};
 use crate::machine::UnsupportedError;
 
 /// Version of the [`v1::CatalogState`] layout. Adding a field keeps the version; changing a field's meaning increments
 /// it.
-const LAYOUT_VERSION: u32 = 1;
+const SNAPSHOT_LAYOUT_VERSION: u32 = 1;
 
 impl Catalog {
     /// Encodes the catalog. Equal states produce equal bytes, because lists and maps are sorted by key.
     pub fn to_bytes(&self) -> Bytes {
         let mut state = v1::CatalogState {
-            version: LAYOUT_VERSION,
+            version: SNAPSHOT_LAYOUT_VERSION,
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
-            founded_at_ms: self.bootstrap_info.map_or(0, |bootstrap| bootstrap.at.0),
+            founded_at_ms: self.bootstrap_info.map_or(0, |bootstrap| bootstrap.bootstrapped_at.0),
             feature_level: self.feature_level,
             revision: self.revision,
             regions: self.regions.values().map(|row| row.as_ref().into()).collect(),
             nodes: self.nodes.values().map(|row| row.as_ref().into()).collect(),
             tenants: self.tenants.values().map(|row| row.as_ref().into()).collect(),
             streams: self.streams.values().map(|row| row.as_ref().into()).collect(),
-            next_stream_id: self.next_stream,
-            next_tenant_id: self.next_tenant,
-            answered: self.recent_replies.iter().map(|recorded| recorded_reply_to_wire(recorded)).collect(),
+            next_stream_id: self.next_stream_id,
+            next_tenant_id: self.next_tenant_id,
+            answered: self.recent_replies.iter().map(|recorded_reply| recorded_reply_to_wire(recorded_reply)).collect(),
             removed_nodes: self
                 .removed_nodes
                 .iter()
@@ -49,7 +49,7 @@ impl Catalog {
                 .iter()
                 .map(|(number, event)| v1::CatalogAuditEvent { number: *number, event: event.clone() })
                 .collect(),
-            trimmed: self.trimmed.values().map(|before| before.to_bytes().into()).collect(),
+            trimmed: self.trim_cursors.values().map(|trim_cursor| trim_cursor.to_bytes().into()).collect(),
             trim_times: self.trim_times.values().map(|times| times.as_ref().into()).collect(),
             share_groups: self.share_groups.to_wire(),
             billing: billing::to_snapshot(&self.billing),
@@ -64,30 +64,30 @@ impl Catalog {
     /// # Errors
     /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedError> {
-        let damaged = |reason: &str| UnsupportedError(format!("the catalog snapshot is damaged: {reason}"));
-        let mut state = v1::CatalogState::decode(bytes).map_err(|e| damaged(&e.to_string()))?;
-        if state.version != LAYOUT_VERSION {
+        let damaged_error = |reason: &str| UnsupportedError(format!("the catalog snapshot is damaged: {reason}"));
+        let mut state = v1::CatalogState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
+        if state.version != SNAPSHOT_LAYOUT_VERSION {
             return Err(UnsupportedError(format!(
-                "the catalog snapshot has layout {}, but this release supports layout {LAYOUT_VERSION}; run the \
+                "the catalog snapshot has layout {}, but this release supports layout {SNAPSHOT_LAYOUT_VERSION}; run the \
                  newer release",
                 state.version
             )));
         }
-        let to_unsupported = |error: CatalogError| damaged(&error.message);
+        let to_unsupported = |error: CatalogError| damaged_error(&error.message);
         let mut catalog = Self {
             feature_level: state.feature_level,
             revision: state.revision,
-            next_stream: state.next_stream_id,
-            next_tenant: state.next_tenant_id,
+            next_stream_id: state.next_stream_id,
+            next_tenant_id: state.next_tenant_id,
             ..Self::default()
         };
         catalog.access = access_wire::read_snapshot(&mut state).map_err(to_unsupported)?;
         catalog.billing = billing::from_snapshot(state.billing).map_err(to_unsupported)?;
         if !state.cluster_uuid.is_empty() {
             let cluster =
-                Uuid::parse_str(&state.cluster_uuid).map_err(|_| damaged("invalid cluster UUID"))?;
+                Uuid::parse_str(&state.cluster_uuid).map_err(|_| damaged_error("invalid cluster UUID"))?;
             catalog.bootstrap_info =
-                Some(BootstrapInfo { cluster: ClusterUuid(cluster), at: Timestamp(state.founded_at_ms) });
+                Some(BootstrapInfo { cluster: ClusterUuid(cluster), bootstrapped_at: Timestamp(state.founded_at_ms) });
         }
         for region in state.regions {
             let region = RegionRow::try_from(region).map_err(to_unsupported)?;
@@ -97,10 +97,10 @@ impl Catalog {
             let node = NodeRow::try_from(node).map_err(to_unsupported)?;
             catalog.nodes.insert_mut(node.id, Arc::new(node));
         }
-        for removed in state.removed_nodes {
+        for removed_node in state.removed_nodes {
             let disk =
-                Uuid::parse_str(&removed.disk_uuid).map_err(|_| damaged("invalid UUID of a removed disk"))?;
-            catalog.removed_nodes.insert_mut(NodeId(removed.id), DiskUuid(disk));
+                Uuid::parse_str(&removed_node.disk_uuid).map_err(|_| damaged_error("invalid UUID of a removed disk"))?;
+            catalog.removed_nodes.insert_mut(NodeId(removed_node.id), DiskUuid(disk));
         }
         for tenant in state.tenants {
             let tenant = TenantRow::try_from(tenant).map_err(to_unsupported)?;
@@ -108,19 +108,19 @@ impl Catalog {
         }
         for stream in state.streams {
             let stream = StreamRow::try_from(stream).map_err(to_unsupported)?;
-            let mut names = catalog.stream_ids.get(&stream.tenant).cloned().unwrap_or_default();
-            names.insert_mut(stream.name.clone(), stream.id);
-            catalog.stream_ids.insert_mut(stream.tenant, names);
+            let mut ids_by_name = catalog.stream_ids_by_name.get(&stream.tenant).cloned().unwrap_or_default();
+            ids_by_name.insert_mut(stream.name.clone(), stream.id);
+            catalog.stream_ids_by_name.insert_mut(stream.tenant, ids_by_name);
             update_partition_count(&mut catalog, stream.tenant, 0, stream.settings.partitions);
             catalog.streams.insert_mut(stream.id, Arc::new(stream));
         }
         for deletion in state.deletions {
-            let deletion = Deletion::try_from(deletion).map_err(to_unsupported)?;
+            let deletion = StreamDeletion::try_from(deletion).map_err(to_unsupported)?;
             catalog.deletions.insert_mut(deletion.stream.id, Arc::new(deletion));
         }
-        for before in state.trimmed {
-            let before = parse_cursor(&before).map_err(to_unsupported)?;
-            catalog.trimmed.insert_mut(before.stream, Arc::new(before));
+        for trim_cursor in state.trimmed {
+            let trim_cursor = parse_cursor(&trim_cursor).map_err(to_unsupported)?;
+            catalog.trim_cursors.insert_mut(trim_cursor.stream, Arc::new(trim_cursor));
         }
         for times in state.trim_times {
             let times = super::trim_times::TrimTimes::try_from(times).map_err(to_unsupported)?;
@@ -129,12 +129,12 @@ impl Catalog {
         for row in state.share_groups {
             catalog.share_groups.put(row).map_err(to_unsupported)?;
         }
-        for pending in state.audit_waiting {
-            catalog.pending_audit_events.insert_mut(pending.number, pending.event);
+        for audit_event in state.audit_waiting {
+            catalog.pending_audit_events.insert_mut(audit_event.number, audit_event.event);
         }
-        for recorded in state.answered {
-            let request_id: RequestId = parse_request_id(&recorded.request_id).map_err(to_unsupported)?;
-            let reply = recorded.reply.ok_or_else(|| damaged("a recorded request has no reply"))?;
+        for recorded_reply in state.answered {
+            let request_id: RequestId = parse_request_id(&recorded_reply.request_id).map_err(to_unsupported)?;
+            let reply = recorded_reply.reply.ok_or_else(|| damaged_error("a recorded request has no reply"))?;
             let outcome = reply_from_wire(reply).map_err(to_unsupported)?.map_err(to_unsupported)?;
             catalog.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome }));
         }
@@ -142,9 +142,9 @@ impl Catalog {
     }
 }
 
-fn recorded_reply_to_wire(recorded: &RecordedReply) -> v1::CatalogAnswered {
+fn recorded_reply_to_wire(recorded_reply: &RecordedReply) -> v1::CatalogAnswered {
     v1::CatalogAnswered {
-        request_id: Bytes::copy_from_slice(recorded.request_id.0.as_bytes()),
-        reply: Some((&recorded.outcome).into()),
+        request_id: Bytes::copy_from_slice(recorded_reply.request_id.0.as_bytes()),
+        reply: Some((&recorded_reply.outcome).into()),
     }
 }

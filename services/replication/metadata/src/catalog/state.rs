@@ -17,7 +17,7 @@ use super::billing::Billing;
 use super::command::RequestId;
 use super::feature_level::FeatureLevel;
 use super::reply::Outcome;
-use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
+use super::rows::{StreamDeletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::share_groups::ShareGroups;
 use super::trim_times::TrimTimes;
 
@@ -37,23 +37,23 @@ pub struct Catalog {
     /// its region abandoned.
     pub(crate) removed_nodes: RedBlackTreeMapSync<NodeId, DiskUuid>,
     pub(crate) tenants: RedBlackTreeMapSync<TenantId, Arc<TenantRow>>,
-    pub(crate) tenant_names: RedBlackTreeMapSync<TenantName, TenantId>,
+    pub(crate) tenant_ids_by_name: RedBlackTreeMapSync<TenantName, TenantId>,
     pub(crate) access: Access,
     pub(crate) streams: RedBlackTreeMapSync<StreamId, Arc<StreamRow>>,
-    pub(crate) deletions: RedBlackTreeMapSync<StreamId, Arc<Deletion>>,
+    pub(crate) deletions: RedBlackTreeMapSync<StreamId, Arc<StreamDeletion>>,
     /// Trim cursor of each trimmed stream. Not part of the stream's row, because rows go into replies and a cursor can
     /// be large.
-    pub(crate) trimmed: RedBlackTreeMapSync<StreamId, Arc<Cursor>>,
+    pub(crate) trim_cursors: RedBlackTreeMapSync<StreamId, Arc<Cursor>>,
     pub(crate) trim_times: RedBlackTreeMapSync<StreamId, Arc<TrimTimes>>,
-    pub(crate) stream_ids: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
+    pub(crate) stream_ids_by_name: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
     /// Audit events that no region has published yet, by number.
     pub(crate) pending_audit_events: RedBlackTreeMapSync<u64, Bytes>,
     pub(crate) billing: Billing,
     pub(crate) share_groups: ShareGroups,
     /// Total number of partitions in each tenant's streams.
     pub(crate) partition_counts: RedBlackTreeMapSync<TenantId, u64>,
-    pub(crate) next_stream: u64,
-    pub(crate) next_tenant: u32,
+    pub(crate) next_stream_id: u64,
+    pub(crate) next_tenant_id: u32,
     pub(crate) recent_replies: VecDeque<Arc<RecordedReply>>,
 }
 
@@ -61,7 +61,7 @@ pub struct Catalog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BootstrapInfo {
     pub cluster: ClusterUuid,
-    pub at: Timestamp,
+    pub bootstrapped_at: Timestamp,
 }
 
 /// The outcome of an applied command, stored to answer retries.
@@ -84,7 +84,7 @@ impl Catalog {
 
     /// When the cluster was bootstrapped, by the founder's clock.
     pub fn bootstrapped_at(&self) -> Option<Timestamp> {
-        self.bootstrap_info.map(|info| info.at)
+        self.bootstrap_info.map(|info| info.bootstrapped_at)
     }
 
     /// The current feature level. Commands that need a higher one are rejected.
@@ -131,7 +131,7 @@ impl Catalog {
 
     /// Whether the disk belonged to a permanently removed node.
     pub fn is_removed_disk(&self, disk: DiskUuid) -> bool {
-        self.removed_nodes.values().any(|removed| *removed == disk)
+        self.removed_nodes.values().any(|removed_disk| *removed_disk == disk)
     }
 
     pub fn tenant(&self, id: TenantId) -> Option<&Arc<TenantRow>> {
@@ -139,7 +139,7 @@ impl Catalog {
     }
 
     pub fn tenant_by_name(&self, name: &TenantName) -> Option<&Arc<TenantRow>> {
-        self.tenant_names.get(name).and_then(|id| self.tenants.get(id))
+        self.tenant_ids_by_name.get(name).and_then(|id| self.tenants.get(id))
     }
 
     /// Iterates over tenants in name order, starting after `after` if it is given.
@@ -147,8 +147,8 @@ impl Catalog {
         &'a self,
         after: Option<&TenantName>,
     ) -> impl Iterator<Item = &'a Arc<TenantRow>> + use<'a> {
-        let from = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
-        let names = self.tenant_names.range::<TenantName, _>((from, Bound::Unbounded));
+        let lower_bound = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
+        let names = self.tenant_ids_by_name.range::<TenantName, _>((lower_bound, Bound::Unbounded));
         names.filter_map(|(_, id)| self.tenants.get(id))
     }
 
@@ -161,7 +161,7 @@ impl Catalog {
     }
 
     pub fn stream_by_name(&self, tenant: TenantId, name: &StreamName) -> Option<&Arc<StreamRow>> {
-        self.stream_ids.get(&tenant)?.get(name).and_then(|id| self.streams.get(id))
+        self.stream_ids_by_name.get(&tenant)?.get(name).and_then(|id| self.streams.get(id))
     }
 
     /// Iterates over a tenant's streams in name order, starting after `after` if it is given.
@@ -179,15 +179,15 @@ impl Catalog {
         tenant: TenantId,
         after: Option<&StreamName>,
     ) -> impl Iterator<Item = (&'a StreamName, StreamId)> + use<'a> {
-        let from = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
-        let names = self.stream_ids.get(&tenant).into_iter();
+        let lower_bound = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
+        let names = self.stream_ids_by_name.get(&tenant).into_iter();
         let names =
-            names.flat_map(move |names| names.range::<StreamName, _>((from.clone(), Bound::Unbounded)));
+            names.flat_map(move |names| names.range::<StreamName, _>((lower_bound.clone(), Bound::Unbounded)));
         names.map(|(name, id)| (name, *id))
     }
 
     pub fn stream_count(&self, tenant: TenantId) -> usize {
-        self.stream_ids.get(&tenant).map_or(0, |names| names.size())
+        self.stream_ids_by_name.get(&tenant).map_or(0, |names| names.size())
     }
 
     /// Iterates over all streams in id order.
@@ -196,14 +196,14 @@ impl Catalog {
     }
 
     /// Whether `id` was ever assigned to a stream.
-    pub fn is_assigned(&self, id: StreamId) -> bool {
-        id.0 < self.next_stream && id.0 > 0
+    pub fn is_stream_id_assigned(&self, id: StreamId) -> bool {
+        id.0 < self.next_stream_id && id.0 > 0
     }
 
     /// Whether the stream existed and was deleted. False for an unassigned id, because this catalog replica may be
     /// lagging.
     pub fn is_deleted(&self, id: StreamId) -> bool {
-        self.is_assigned(id) && !self.streams.contains_key(&id)
+        self.is_stream_id_assigned(id) && !self.streams.contains_key(&id)
     }
 
     /// Iterates over the deleted streams that had the same name as `stream`, newest first. Only deletions that are
@@ -250,12 +250,12 @@ impl Catalog {
     }
 
     /// Iterates, in stream id order, over the stream deletions that some node has not acknowledged yet.
-    pub fn deletions(&self) -> impl Iterator<Item = &Arc<Deletion>> {
+    pub fn deletions(&self) -> impl Iterator<Item = &Arc<StreamDeletion>> {
         self.deletions.values()
     }
 
     /// Returns the stream's deletion, if some node has not acknowledged it yet.
-    pub fn deletion(&self, stream: StreamId) -> Option<&Arc<Deletion>> {
+    pub fn deletion(&self, stream: StreamId) -> Option<&Arc<StreamDeletion>> {
         self.deletions.get(&stream)
     }
 }

@@ -26,11 +26,11 @@ use super::*;
 use crate::catalog::FeatureLevel;
 use crate::machine::StateMachine;
 
-fn region(id: u16, name: &str) -> RegionRow {
-    RegionRow::first(RegionId(id), RegionName::new(name).unwrap(), 16)
+fn region_row(id: u16, name: &str) -> RegionRow {
+    RegionRow::first_incarnation(RegionId(id), RegionName::new(name).unwrap(), 16)
 }
 
-fn node(id: u32, region: u16, disk: u128) -> NodeRow {
+fn node_row(id: u32, region: u16, disk: u128) -> NodeRow {
     NodeRow {
         id: NodeId(id),
         region: RegionId(region),
@@ -47,8 +47,8 @@ fn genesis() -> Genesis {
     Genesis {
         cluster: ClusterUuid(Uuid::from_u128(0xC1)),
         feature_level: MAX_FEATURE_LEVEL,
-        regions: vec![region(1, "us"), region(2, "eu")],
-        nodes: vec![node(1, 1, 0xD1), node(2, 2, 0xD2)],
+        regions: vec![region_row(1, "us"), region_row(2, "eu")],
+        nodes: vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2)],
     }
 }
 
@@ -86,7 +86,7 @@ fn stream_ids_differ_between_clusters() {
             (ClusterUuid(Uuid::parse_str(uuid).unwrap()), feature_level);
         let mut catalog = Catalog::default();
         catalog.apply(Command::new(Timestamp(1), Change::Genesis(genesis))).unwrap();
-        catalog.next_stream
+        catalog.next_stream_id
     };
     let (uuid_a, uuid_b) = ("6f71486f-ab92-4814-8514-c13f427dfde7", "00318c3e-bba2-4fca-b528-5c03d70f69da");
     let ids = [first_stream_id(uuid_a, MAX_FEATURE_LEVEL), first_stream_id(uuid_b, MAX_FEATURE_LEVEL)];
@@ -133,7 +133,7 @@ fn rejects_invalid_genesis() {
     assert!(is_rejected(|g| g.feature_level = MAX_FEATURE_LEVEL + 1));
     assert!(is_rejected(|g| g.regions[1].id = RegionId(1)));
     assert!(is_rejected(|g| g.regions[1].name = g.regions[0].name.clone()));
-    assert!(is_rejected(|g| g.regions[0].shards = 0));
+    assert!(is_rejected(|g| g.regions[0].shard_count = 0));
     assert!(is_rejected(|g| g.regions[0].incarnation = Incarnation(2)));
     assert!(is_rejected(|g| g.nodes[1].id = NodeId(1)));
     assert!(is_rejected(|g| g.nodes[1].disk = g.nodes[0].disk));
@@ -184,8 +184,8 @@ fn stream_lifecycle_never_reuses_ids() {
     for partitions in 10..50 {
         catalog.apply(command_at(9, update(partitions, None))).unwrap();
     }
-    let history = &catalog.stream(StreamId(1)).expect("the stream exists").past_partition_counts;
-    assert_eq!((history.len(), history.last()), (16, Some(&48)));
+    let partition_history = &catalog.stream(StreamId(1)).expect("the stream exists").past_partition_counts;
+    assert_eq!((partition_history.len(), partition_history.last()), (16, Some(&48)));
     let restored = Catalog::from_bytes(&catalog.to_bytes()).expect("a snapshot");
     assert_eq!(restored, catalog);
 
@@ -292,33 +292,33 @@ fn paginates_streams_by_name() {
 #[test]
 fn rejects_node_with_changed_disk_or_region() {
     let mut catalog = bootstrapped_catalog();
-    let mut moved = node(1, 1, 0xD1);
-    moved.peer_address = "10.0.0.1:7000".into();
-    catalog.apply(command_at(1, Change::RegisterNode(moved.clone()))).unwrap();
-    assert_eq!(**catalog.node(NodeId(1)).unwrap(), moved);
+    let mut readdressed_node = node_row(1, 1, 0xD1);
+    readdressed_node.peer_address = "10.0.0.1:7000".into();
+    catalog.apply(command_at(1, Change::RegisterNode(readdressed_node.clone()))).unwrap();
+    assert_eq!(**catalog.node(NodeId(1)).unwrap(), readdressed_node);
     let register =
         |catalog: &mut Catalog, node| error_code(catalog.apply(command_at(1, Change::RegisterNode(node))));
-    assert_eq!(register(&mut catalog, node(1, 1, 0xEE)), CatalogErrorCode::NodeChanged);
-    assert_eq!(register(&mut catalog, node(1, 2, 0xD1)), CatalogErrorCode::NodeChanged);
-    assert_eq!(register(&mut catalog, node(3, 1, 0xD1)), CatalogErrorCode::NodeChanged);
-    assert_eq!(register(&mut catalog, node(3, 9, 0xD3)), CatalogErrorCode::RegionNotFound);
-    assert_eq!(register(&mut catalog, node(0, 1, 0xD3)), CatalogErrorCode::Malformed);
-    catalog.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3)))).unwrap();
+    assert_eq!(register(&mut catalog, node_row(1, 1, 0xEE)), CatalogErrorCode::NodeChanged);
+    assert_eq!(register(&mut catalog, node_row(1, 2, 0xD1)), CatalogErrorCode::NodeChanged);
+    assert_eq!(register(&mut catalog, node_row(3, 1, 0xD1)), CatalogErrorCode::NodeChanged);
+    assert_eq!(register(&mut catalog, node_row(3, 9, 0xD3)), CatalogErrorCode::RegionNotFound);
+    assert_eq!(register(&mut catalog, node_row(0, 1, 0xD3)), CatalogErrorCode::Malformed);
+    catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3)))).unwrap();
     assert_eq!(catalog.disk_of(NodeId(3)), Some(DiskUuid(Uuid::from_u128(0xD3))));
-    let added = |id| catalog.node(NodeId(id)).unwrap().added_after_genesis;
-    assert_eq!((added(1), added(3)), (false, true), "who founded is never forgotten");
+    let was_added_later = |id| catalog.node(NodeId(id)).unwrap().added_after_genesis;
+    assert_eq!((was_added_later(1), was_added_later(3)), (false, true), "who founded is never forgotten");
 }
 
 #[test]
 fn feature_level_gates_commands_and_needs_upgraded_nodes() {
-    const NEXT: u32 = MAX_FEATURE_LEVEL + 1;
+    const NEXT_FEATURE_LEVEL: u32 = MAX_FEATURE_LEVEL + 1;
     let mut catalog = bootstrapped_catalog();
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT + 1)))),
+        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL + 1)))),
         CatalogErrorCode::FeatureLevel
     );
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT)))),
+        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)))),
         CatalogErrorCode::FeatureLevel,
         "nodes of this level are there"
     );
@@ -326,38 +326,38 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
     assert_eq!(unchanged, Ok(Outcome::FeatureLevelRaised(MAX_FEATURE_LEVEL)));
 
     for id in [1, 2] {
-        let upgraded = NodeRow { max_feature_level: NEXT, ..node(id, id as u16, 0xD0 + u128::from(id)) };
+        let upgraded = NodeRow { max_feature_level: NEXT_FEATURE_LEVEL, ..node_row(id, id as u16, 0xD0 + u128::from(id)) };
         catalog.apply(command_at(1, Change::RegisterNode(upgraded))).unwrap();
     }
-    let before = catalog.clone();
-    let raised = catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT)));
-    assert_eq!(raised, Ok(Outcome::FeatureLevelRaised(NEXT)));
+    let catalog_before = catalog.clone();
+    let raised = catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)));
+    assert_eq!(raised, Ok(Outcome::FeatureLevelRaised(NEXT_FEATURE_LEVEL)));
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3))))),
+        error_code(catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))),
         CatalogErrorCode::FeatureLevel
     );
 
     // This build does not support `NEXT_FEATURE_LEVEL`, so applying the raise must fail.
-    let mut old = before;
-    let raise = command_at(1, Change::RaiseFeatureLevel(NEXT)).to_bytes();
-    assert!(StateMachine::apply(&mut old, &raise).is_err());
+    let mut old_catalog = catalog_before;
+    let raise = command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)).to_bytes();
+    assert!(StateMachine::apply(&mut old_catalog, &raise).is_err());
     assert!(Catalog::restore(&catalog.snapshot()).is_err());
 
-    let mut low_level = bootstrapped_catalog();
-    low_level.feature_level = 0;
+    let mut low_level_catalog = bootstrapped_catalog();
+    low_level_catalog.feature_level = 0;
     assert_eq!(
-        error_code(low_level.apply(command_at(1, create_stream_change("a", 1)))),
+        error_code(low_level_catalog.apply(command_at(1, create_stream_change("a", 1)))),
         CatalogErrorCode::FeatureLevel
     );
     // In a cluster bootstrapped by older builds, nodes can update their addresses but cannot be added or removed.
-    low_level.feature_level = 1;
-    low_level.apply(command_at(1, Change::RegisterNode(node(1, 1, 0xD1)))).unwrap();
+    low_level_catalog.feature_level = 1;
+    low_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(1, 1, 0xD1)))).unwrap();
     assert_eq!(
-        error_code(low_level.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3))))),
+        error_code(low_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))),
         CatalogErrorCode::FeatureLevel
     );
     assert_eq!(
-        error_code(low_level.apply(command_at(1, Change::RemoveNode(NodeId(2))))),
+        error_code(low_level_catalog.apply(command_at(1, Change::RemoveNode(NodeId(2))))),
         CatalogErrorCode::FeatureLevel
     );
 }
@@ -375,7 +375,7 @@ fn rejects_id_and_disk_of_removed_node() {
     }
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     assert!(catalog.node(NodeId(2)).is_none() && catalog.is_removed(NodeId(2)));
-    for returning in [node(2, 2, 0xD2), node(2, 2, 0xD9), node(9, 2, 0xD2)] {
+    for returning in [node_row(2, 2, 0xD2), node_row(2, 2, 0xD9), node_row(9, 2, 0xD2)] {
         let rejected = catalog.apply(command_at(5, Change::RegisterNode(returning)));
         assert_eq!(error_code(rejected), CatalogErrorCode::NodeRemoved);
     }
@@ -383,15 +383,15 @@ fn rejects_id_and_disk_of_removed_node() {
         error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(1))))),
         CatalogErrorCode::LastNode
     );
-    catalog.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3)))).unwrap();
+    catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3)))).unwrap();
     catalog.apply(command_at(1, Change::RemoveNode(NodeId(1)))).unwrap();
 }
 
 #[test]
 fn rejects_duplicate_addresses() {
     let mut catalog = bootstrapped_catalog();
-    let (first, new_node) = (node(1, 1, 0xD1), node(3, 1, 0xD3));
-    let (peer, client) = (&first.peer_address, &first.client_address);
+    let (existing_node, new_node) = (node_row(1, 1, 0xD1), node_row(3, 1, 0xD3));
+    let (peer, client) = (&existing_node.peer_address, &existing_node.client_address);
     for (peer, client) in [
         (peer, &new_node.client_address),
         (&new_node.peer_address, client),
@@ -400,12 +400,12 @@ fn rejects_duplicate_addresses() {
     ] {
         let conflicting =
             NodeRow { peer_address: peer.clone(), client_address: client.clone(), ..new_node.clone() };
-        let before = catalog.clone();
+        let catalog_before = catalog.clone();
         assert_eq!(
             error_code(catalog.apply(command_at(1, Change::RegisterNode(conflicting)))),
             CatalogErrorCode::AddressTaken
         );
-        assert_eq!(catalog, before);
+        assert_eq!(catalog, catalog_before);
     }
     let same_addresses = NodeRow { client_address: new_node.peer_address.clone(), ..new_node.clone() };
     assert_eq!(
@@ -418,14 +418,14 @@ fn rejects_duplicate_addresses() {
 #[test]
 fn deduplicates_retried_command() {
     let mut catalog = bootstrapped_catalog();
-    let first = command_at(1, create_stream_change("a", 1));
-    let first_reply = catalog.apply(first.clone());
+    let create_command = command_at(1, create_stream_change("a", 1));
+    let first_reply = catalog.apply(create_command.clone());
     catalog.apply(command_at(2, Change::DeleteStream(StreamId(1)))).unwrap();
-    let state = catalog.clone();
-    assert_eq!(catalog.apply(first), first_reply);
-    assert_eq!(catalog, state);
+    let catalog_before = catalog.clone();
+    assert_eq!(catalog.apply(create_command), first_reply);
+    assert_eq!(catalog, catalog_before);
     let restored = Catalog::restore(&catalog.snapshot()).unwrap();
-    assert_eq!(restored, state, "remembered over snapshots too");
+    assert_eq!(restored, catalog_before, "remembered over snapshots too");
 }
 
 #[test]
@@ -471,9 +471,9 @@ fn any_change() -> impl Strategy<Value = Change> {
         }),
         3 => (0u64..12).prop_map(|id| Change::DeleteStream(StreamId(id))),
         2 => any_trim(),
-        2 => (0u32..5, 1u16..4, 0xD0u128..0xD6).prop_map(|(id, r, d)| Change::RegisterNode(node(id, r, d))),
+        2 => (0u32..5, 1u16..4, 0xD0u128..0xD6).prop_map(|(id, r, d)| Change::RegisterNode(node_row(id, r, d))),
         2 => (0u32..5).prop_map(|id| Change::RemoveNode(NodeId(id))),
-        2 => any_settlement(),
+        2 => any_deletion_progress(),
         1 => (0u32..4).prop_map(Change::RaiseFeatureLevel),
         1 => Just(Change::Genesis(genesis())),
     ]
@@ -481,23 +481,23 @@ fn any_change() -> impl Strategy<Value = Change> {
 
 fn any_trim() -> impl Strategy<Value = Change> {
     (0u64..12, proptest::collection::vec((1u16..4, 0u32..2, 0u64..9), 0..3)).prop_map(|(id, lanes)| {
-        let mut before = Cursor::start(StreamId(id));
-        for (region, partition, next) in lanes {
-            before.set(Origin::first(RegionId(region)), Partition(partition), Offset(next));
+        let mut trim_cursor = Cursor::start(StreamId(id));
+        for (region, partition, next_offset) in lanes {
+            trim_cursor.set(Origin::first(RegionId(region)), Partition(partition), Offset(next_offset));
         }
-        Change::TrimStream(before)
+        Change::TrimStream(trim_cursor)
     })
 }
 
-fn any_settlement() -> impl Strategy<Value = Change> {
+fn any_deletion_progress() -> impl Strategy<Value = Change> {
     let lanes = proptest::collection::vec((1u16..4, 0u32..2, 0u64..9), 0..3);
     (0u64..12, proptest::collection::vec(0u32..5, 0..5), proptest::option::of(lanes)).prop_map(
         |(id, acked_nodes, resolved_before)| {
             let stream = StreamId(id);
             let resolved_before = resolved_before.map(|lanes| {
                 let mut cursor = Cursor::start(stream);
-                for (region, partition, next) in lanes {
-                    cursor.set(Origin::first(RegionId(region)), Partition(partition), Offset(next));
+                for (region, partition, next_offset) in lanes {
+                    cursor.set(Origin::first(RegionId(region)), Partition(partition), Offset(next_offset));
                 }
                 cursor
             });
@@ -512,7 +512,7 @@ fn any_commands() -> impl Strategy<Value = Vec<Command>> {
     proptest::collection::vec(
         (0u128..60, 0u64..1000, any_change()).prop_map(|(request, ms, change)| Command {
             request_id: RequestId(Uuid::from_u128(request)),
-            at: Timestamp(ms),
+            proposed_at: Timestamp(ms),
             change,
         }),
         0..80,
@@ -521,40 +521,40 @@ fn any_commands() -> impl Strategy<Value = Vec<Command>> {
 
 proptest! {
     #[test]
-    fn apply_is_deterministic(commands in any_commands(), cut in 0usize..80) {
-        let mut straight = Catalog::default();
-        let mut bytes_in = Catalog::default();
-        let mut over_snapshots = Catalog::default();
+    fn apply_is_deterministic(commands in any_commands(), snapshot_index in 0usize..80) {
+        let mut direct_catalog = Catalog::default();
+        let mut encoded_catalog = Catalog::default();
+        let mut snapshotted_catalog = Catalog::default();
         let mut ids = BTreeSet::new();
         for (i, command) in commands.iter().enumerate() {
-            let logged = command.to_bytes();
-            let returning = meridian_wire::v1::CatalogCommand::decode(logged.as_ref()).unwrap();
+            let encoded_command = command.to_bytes();
+            let returning = meridian_wire::v1::CatalogCommand::decode(encoded_command.as_ref()).unwrap();
             prop_assert_eq!(&Command::try_from(returning).unwrap(), command, "survives the log");
-            if i == cut {
-                over_snapshots = Catalog::restore(&over_snapshots.snapshot()).unwrap();
+            if i == snapshot_index {
+                snapshotted_catalog = Catalog::restore(&snapshotted_catalog.snapshot()).unwrap();
             }
-            let before = straight.clone();
-            let reply = straight.apply(command.clone());
-            let first_reply = StateMachine::apply(&mut bytes_in, &logged).unwrap();
+            let before = direct_catalog.clone();
+            let reply = direct_catalog.apply(command.clone());
+            let first_reply = StateMachine::apply(&mut encoded_catalog, &encoded_command).unwrap();
             prop_assert_eq!(&machine::reply_from_bytes(&first_reply).unwrap(), &reply, "survives the wire");
-            prop_assert_eq!(&over_snapshots.apply(command.clone()), &reply);
+            prop_assert_eq!(&snapshotted_catalog.apply(command.clone()), &reply);
             match reply {
-                Err(_) => prop_assert_eq!(&before, &straight, "a refusal changes nothing"),
-                Ok(Outcome::StreamCreated { stream, created: true }) if before != straight => {
+                Err(_) => prop_assert_eq!(&before, &direct_catalog, "a refusal changes nothing"),
+                Ok(Outcome::StreamCreated { stream, created: true }) if before != direct_catalog => {
                     prop_assert!(ids.insert(stream.id), "an id given twice");
                 }
                 Ok(_) => {}
             }
         }
-        prop_assert_eq!(straight.snapshot(), bytes_in.snapshot());
-        prop_assert_eq!(straight.snapshot(), over_snapshots.snapshot());
-        prop_assert_eq!(&Catalog::restore(&straight.snapshot()).unwrap(), &straight);
-        for stream in straight.streams() {
-            prop_assert_eq!(straight.stream_by_name(stream.tenant, &stream.name).map(|s| s.id), Some(stream.id));
+        prop_assert_eq!(direct_catalog.snapshot(), encoded_catalog.snapshot());
+        prop_assert_eq!(direct_catalog.snapshot(), snapshotted_catalog.snapshot());
+        prop_assert_eq!(&Catalog::restore(&direct_catalog.snapshot()).unwrap(), &direct_catalog);
+        for stream in direct_catalog.streams() {
+            prop_assert_eq!(direct_catalog.stream_by_name(stream.tenant, &stream.name).map(|s| s.id), Some(stream.id));
             prop_assert!((1..=1024).contains(&stream.settings.partitions));
         }
-        let named: usize = straight.stream_ids.values().map(rpds::RedBlackTreeMap::size).sum();
-        prop_assert_eq!(named, straight.streams().count());
+        let named_stream_count: usize = direct_catalog.stream_ids_by_name.values().map(rpds::RedBlackTreeMap::size).sum();
+        prop_assert_eq!(named_stream_count, direct_catalog.streams().count());
     }
 
     #[test]
@@ -573,8 +573,8 @@ fn restore_change(incarnation: u16, voters: &[u32], lost: &[u32], recovered: usi
         region: RegionId(1),
         incarnation: Incarnation(incarnation),
         voters: ids(voters),
-        lost: ids(lost),
-        past: vec![PastIncarnation {
+        lost_nodes: ids(lost),
+        past_incarnations: vec![PastIncarnation {
             origin,
             remote_seqs: vec![Seq(7); recovered],
             ..PastIncarnation::default()
@@ -584,12 +584,12 @@ fn restore_change(incarnation: u16, voters: &[u32], lost: &[u32], recovered: usi
 
 /// Returns a catalog whose region 1 has founders 1, 3 and 4, and nodes 5 and 6 to replace two lost disks.
 fn catalog_with_replacements() -> Catalog {
-    let nodes = vec![node(1, 1, 0xD1), node(3, 1, 0xD3), node(4, 1, 0xD4), node(2, 2, 0xD2)];
+    let nodes = vec![node_row(1, 1, 0xD1), node_row(3, 1, 0xD3), node_row(4, 1, 0xD4), node_row(2, 2, 0xD2)];
     let mut catalog = Catalog::default();
     let genesis = Genesis { nodes, ..genesis() };
     catalog.apply(command_at(1, Change::Genesis(genesis))).unwrap();
     for (id, disk) in [(5, 0xD5), (6, 0xD6)] {
-        catalog.apply(command_at(2, Change::RegisterNode(node(id, 1, disk)))).unwrap();
+        catalog.apply(command_at(2, Change::RegisterNode(node_row(id, 1, disk)))).unwrap();
     }
     catalog
 }
@@ -600,13 +600,13 @@ fn restore_starts_next_incarnation() {
     let restored = catalog.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
     let row = Arc::clone(catalog.region(RegionId(1)).unwrap());
     assert_eq!(restored, Outcome::RegionRestored(Arc::clone(&row)));
-    assert_eq!((row.incarnation, row.shards, row.past[0].remote_seqs.len()), (Incarnation(2), 16, 16));
+    assert_eq!((row.incarnation, row.shard_count, row.past_incarnations[0].remote_seqs.len()), (Incarnation(2), 16, 16));
     assert_eq!(row.founders, [NodeId(1), NodeId(5), NodeId(6)]);
     assert_eq!(row.origins().map(|origin| origin.incarnation.0).collect::<Vec<_>>(), [1, 2]);
     for lost in [3, 4] {
         assert!(catalog.is_removed(NodeId(lost)) && catalog.node(NodeId(lost)).is_none());
     }
-    let reused_disk = catalog.apply(command_at(4, Change::RegisterNode(node(9, 1, 0xD3))));
+    let reused_disk = catalog.apply(command_at(4, Change::RegisterNode(node_row(9, 1, 0xD3))));
     assert_eq!(error_code(reused_disk), CatalogErrorCode::NodeRemoved, "given up for ever");
     let bytes = catalog.snapshot();
     assert_eq!(Catalog::restore(&bytes).unwrap(), catalog, "and all of it is in a snapshot");
@@ -628,12 +628,12 @@ fn rejects_repeated_or_unneeded_restore() {
     assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[1, 3, 4, 5, 6], 16)), CatalogErrorCode::LastNode);
     let mut restored = catalog.clone();
     restored.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
-    let after = restored.clone();
+    let after_first_restore = restored.clone();
     assert_eq!(
         error_code(restored.apply(command_at(4, restore_change(1, &[1, 3, 4], &[3, 4], 16)))),
         CatalogErrorCode::VersionConflict
     );
-    assert_eq!(restored, after, "a refusal changes nothing");
+    assert_eq!(restored, after_first_restore, "a refusal changes nothing");
 }
 
 #[test]
@@ -645,46 +645,46 @@ fn records_surviving_data_per_incarnation() {
         remote_seqs: vec![Seq(remote_seq); 16],
         node_seqs: node_seqs.iter().map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16])).collect(),
     };
-    let restored = |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past: Vec<PastIncarnation>| {
+    let restore_region = |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past_incarnations: Vec<PastIncarnation>| {
         let Change::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else {
             unreachable!()
         };
-        let command = command_at(9, Change::RestoreRegion(RestoreRegion { past, ..restore }));
+        let command = command_at(9, Change::RestoreRegion(RestoreRegion { past_incarnations, ..restore }));
         let wire = meridian_wire::v1::CatalogCommand::from(&command);
         assert_eq!(Command::try_from(wire).unwrap(), command);
         catalog.apply(command).map(|_| catalog.region(RegionId(1)).unwrap().clone())
     };
     let shard = |origin: Origin| ShardId { origin, no: ShardNo(3) };
-    let first = [(1, 6), (4, 9), (5, 0)];
-    let row = restored(&mut catalog, 1, &[3, 4], vec![past_incarnation(us(1), 5, &first)]).unwrap();
+    let first_node_seqs = [(1, 6), (4, 9), (5, 0)];
+    let row = restore_region(&mut catalog, 1, &[3, 4], vec![past_incarnation(us(1), 5, &first_node_seqs)]).unwrap();
     assert_eq!(row.recovery_targets(shard(us(2))), [(shard(us(1)), Seq(6))]);
     assert_eq!(row.recovery_targets(shard(us(1))), [], "what is over waits for nothing");
     let holders = BTreeMap::from([(NodeId(1), Seq(6))]);
-    assert_eq!(row.holders().get(&shard(us(1))), Some(&holders), "not who is lost, nor who has nothing");
+    assert_eq!(row.past_shard_holders().get(&shard(us(1))), Some(&holders), "not who is lost, nor who has nothing");
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
 
-    let mut repeated = catalog.clone();
-    let row = restored(&mut repeated, 2, &[5], vec![past_incarnation(us(2), 4, &[(1, 3), (6, 4)])]).unwrap();
+    let mut restored_twice = catalog.clone();
+    let row = restore_region(&mut restored_twice, 2, &[5], vec![past_incarnation(us(2), 4, &[(1, 3), (6, 4)])]).unwrap();
     assert_eq!(row.recovery_targets(shard(us(3))), [(shard(us(1)), Seq(6)), (shard(us(2)), Seq(4))]);
     let unreported = vec![past_incarnation(us(1), 5, &[]), past_incarnation(us(2), 4, &[])];
-    let row = restored(&mut catalog.clone(), 2, &[5], unreported).unwrap();
+    let row = restore_region(&mut catalog.clone(), 2, &[5], unreported).unwrap();
     assert_eq!(
         row.recovery_targets(shard(us(3)))[0].1,
         Seq(6),
         "node 1 omitted the shard from this report, but still stores it"
     );
-    repeated.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
-    let row = repeated.region(RegionId(1)).unwrap();
+    restored_twice.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
+    let row = restored_twice.region(RegionId(1)).unwrap();
     let remaining = [(shard(us(1)), Seq(5)), (shard(us(2)), Seq(4))];
     assert_eq!(
         row.recovery_targets(shard(us(3))),
         remaining,
         "what a removed node alone held is waited for no more"
     );
-    assert_eq!((row.holders().get(&shard(us(1))), row.holders().len()), (None, 16));
-    let mut repeated = catalog.clone();
-    let row = restored(
-        &mut repeated,
+    assert_eq!((row.past_shard_holders().get(&shard(us(1))), row.past_shard_holders().len()), (None, 16));
+    let mut restored_twice = catalog.clone();
+    let row = restore_region(
+        &mut restored_twice,
         2,
         &[1],
         vec![past_incarnation(us(1), 7, &[(6, 7)]), past_incarnation(us(2), 4, &[])],
@@ -695,9 +695,9 @@ fn records_surviving_data_per_incarnation() {
         [(shard(us(1)), Seq(7)), (shard(us(2)), Seq(4))],
         "less is left by now"
     );
-    assert_eq!(row.holders().get(&shard(us(1))), Some(&BTreeMap::from([(NodeId(6), Seq(7))])));
+    assert_eq!(row.past_shard_holders().get(&shard(us(1))), Some(&BTreeMap::from([(NodeId(6), Seq(7))])));
     for invalid in [us(3), Origin { region: RegionId(2), ..us(1) }, Origin { region: RegionId(9), ..us(1) }] {
-        let rejected = restored(&mut catalog.clone(), 2, &[5], vec![past_incarnation(invalid, 4, &[])]);
+        let rejected = restore_region(&mut catalog.clone(), 2, &[5], vec![past_incarnation(invalid, 4, &[])]);
         assert_eq!(rejected.unwrap_err().code, CatalogErrorCode::Malformed, "{invalid} is not over");
     }
 }
@@ -727,29 +727,29 @@ fn decodes_legacy_restore() {
     };
     let mut catalog = catalog_with_replacements();
     catalog.apply(command).unwrap();
-    assert_eq!(RegionRow::try_from(region).unwrap().past, catalog.region(RegionId(1)).unwrap().past);
+    assert_eq!(RegionRow::try_from(region).unwrap().past_incarnations, catalog.region(RegionId(1)).unwrap().past_incarnations);
 }
 
 #[test]
 fn node_replaces_one_other_node_of_its_region() {
     let mut catalog = bootstrapped_catalog();
     let replacement = |id: u32, replaces: u32| {
-        let row = node(id, 1, 0xD0 + u128::from(id));
+        let row = node_row(id, 1, 0xD0 + u128::from(id));
         Change::RegisterNode(NodeRow { replaces: Some(NodeId(replaces)), ..row })
     };
-    let code = |catalog: &mut Catalog, change| catalog.apply(command_at(9, change)).unwrap_err().code;
-    assert_eq!(code(&mut catalog, replacement(9, 9)), CatalogErrorCode::NodeNotFound, "itself");
-    assert_eq!(code(&mut catalog, replacement(9, 2)), CatalogErrorCode::NodeNotFound, "another region's");
-    assert_eq!(code(&mut catalog, replacement(9, 77)), CatalogErrorCode::NodeNotFound);
+    let rejection_code = |catalog: &mut Catalog, change| catalog.apply(command_at(9, change)).unwrap_err().code;
+    assert_eq!(rejection_code(&mut catalog, replacement(9, 9)), CatalogErrorCode::NodeNotFound, "itself");
+    assert_eq!(rejection_code(&mut catalog, replacement(9, 2)), CatalogErrorCode::NodeNotFound, "another region's");
+    assert_eq!(rejection_code(&mut catalog, replacement(9, 77)), CatalogErrorCode::NodeNotFound);
     catalog.apply(command_at(9, replacement(9, 1))).unwrap();
     catalog.apply(command_at(9, replacement(9, 1))).unwrap();
-    assert_eq!(code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeChanged, "node 9 does already");
+    assert_eq!(rejection_code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeChanged, "node 9 does already");
     let Change::RegisterNode(registered) = replacement(9, 1) else { unreachable!() };
     catalog.apply(command_at(9, Change::RegisterNode(NodeRow { replaces: None, ..registered }))).unwrap();
     assert_eq!(catalog.node(NodeId(9)).unwrap().replaces, Some(NodeId(1)), "`replaces` is never cleared");
     catalog.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
     catalog.apply(command_at(9, replacement(9, 1))).unwrap();
-    assert_eq!(code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeRemoved);
+    assert_eq!(rejection_code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeRemoved);
 }
 
 #[test]

@@ -13,14 +13,14 @@ use super::error::{CatalogError, malformed};
 pub struct TrimTimes {
     pub stream: StreamId,
     /// Only lanes whose trim left older events in another lane are listed.
-    pub lanes: BTreeMap<Lane, Hlc>,
+    pub hlc_by_lane: BTreeMap<Lane, Hlc>,
 }
 
 impl From<&TrimTimes> for v1::CatalogTrimTimes {
     fn from(times: &TrimTimes) -> Self {
         let time =
             |(lane, hlc): (&Lane, &Hlc)| v1::CatalogTrimTime { lane: Some((*lane).into()), hlc: hlc.0 };
-        Self { stream_id: times.stream.0, lanes: times.lanes.iter().map(time).collect() }
+        Self { stream_id: times.stream.0, lanes: times.hlc_by_lane.iter().map(time).collect() }
     }
 }
 
@@ -28,10 +28,10 @@ impl TryFrom<v1::CatalogTrimTimes> for TrimTimes {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogTrimTimes) -> Result<Self, CatalogError> {
-        let mut times = Self { stream: StreamId(wire.stream_id), lanes: BTreeMap::new() };
+        let mut times = Self { stream: StreamId(wire.stream_id), hlc_by_lane: BTreeMap::new() };
         for time in wire.lanes {
             let lane = Lane::try_from(&time.lane.unwrap_or_default());
-            times.lanes.insert(lane.map_err(|error| malformed(error.to_string()))?, Hlc(time.hlc));
+            times.hlc_by_lane.insert(lane.map_err(|error| malformed(error.to_string()))?, Hlc(time.hlc));
         }
         Ok(times)
     }

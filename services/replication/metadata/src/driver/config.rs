@@ -40,21 +40,21 @@ pub struct Config {
     /// Delay before retrying a leadership transfer that re-elected the draining leader.
     pub transfer_retry_interval: Duration,
     /// A shard's replica is replaced once its node has been dead for this long.
-    pub grace: Duration,
+    pub dead_member_grace: Duration,
     /// A learner that has been dead for this long is removed.
-    pub learner_grace: Duration,
+    pub dead_learner_grace: Duration,
     /// Maximum number of shards whose replica sets change at the same time.
-    pub max_concurrent_changes: usize,
+    pub max_concurrent_set_changes: usize,
     /// The node that runs the driver. It always counts as live, even if its heartbeats are late.
     pub local_node: Option<NodeId>,
     /// The region's current origin. Shards of any other origin are mirrors. If `None`, no shard is treated as a mirror.
-    pub home: Option<Origin>,
+    pub home_origin: Option<Origin>,
     /// For each shard of a past incarnation, the nodes that stored some of it at the restore, with their highest seqs.
     /// These nodes may have the only copy.
-    pub holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
+    pub past_shard_holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
     /// How long a new driver waits for all nodes that store part of a past incarnation's shard. A node with more data
     /// than any live node is awaited until it returns or is removed.
-    pub holders_wait: Duration,
+    pub past_holders_timeout: Duration,
 }
 
 impl Default for Config {
@@ -74,13 +74,13 @@ impl Default for Config {
             takeover_timeout: Duration::from_secs(1),
             max_takeover_timeout: Duration::from_secs(60),
             transfer_retry_interval: Duration::from_secs(5),
-            grace: Duration::from_secs(300),
-            learner_grace: Duration::from_secs(30),
-            max_concurrent_changes: 8,
+            dead_member_grace: Duration::from_secs(300),
+            dead_learner_grace: Duration::from_secs(30),
+            max_concurrent_set_changes: 8,
             local_node: None,
-            home: None,
-            holders: BTreeMap::new(),
-            holders_wait: Duration::from_secs(10),
+            home_origin: None,
+            past_shard_holders: BTreeMap::new(),
+            past_holders_timeout: Duration::from_secs(10),
         }
     }
 }

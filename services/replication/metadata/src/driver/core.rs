@@ -12,7 +12,7 @@ use super::input::{FenceOutcome, FenceResponse, Heartbeat, Input};
 use super::liveness::Liveness;
 use super::rank::{Ranking, rank};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
-use crate::placement::{ChangeMembers, Placement, ShardRow};
+use crate::placement::{ChangeReplicaSet, Placement, ShardRow};
 
 /// Drives a region's placement while this node leads the placement group. Created on gaining leadership and dropped on
 /// losing it.
@@ -45,8 +45,8 @@ impl Driver {
 
     /// Records a heartbeat received before the driver was created, so that the timeout of a node that died earlier does
     /// not start over.
-    pub fn seed_heartbeat(&mut self, heartbeat: Heartbeat, at: Timestamp) {
-        self.liveness.record_heartbeat(heartbeat, at);
+    pub fn seed_heartbeat(&mut self, heartbeat: Heartbeat, timestamp: Timestamp) {
+        self.liveness.record_heartbeat(heartbeat, timestamp);
     }
 
     #[cfg(test)]
@@ -56,7 +56,7 @@ impl Driver {
 
     /// Handles an input and appends the resulting effects to `effects`. `state` is the latest placement that this node
     /// has applied, and `now` is in milliseconds on a monotonic clock.
-    pub fn step(&mut self, state: &Placement, input: Input, now: Timestamp, out: &mut Vec<Effect>) {
+    pub fn step(&mut self, state: &Placement, input: Input, now: Timestamp, effects: &mut Vec<Effect>) {
         self.handle_input(state, input, now);
         let mut plan = self.new_plan(now);
         let mut trackers = std::mem::take(&mut self.trackers);
@@ -71,7 +71,7 @@ impl Driver {
             match row.leader() {
                 None => self.run_election(ctx, tracker, &mut plan),
                 Some(elected) => {
-                    tracker.round = None;
+                    tracker.election_round = None;
                     self.supervise_leader(ctx, elected, tracker, &mut plan);
                 }
             }
@@ -79,7 +79,7 @@ impl Driver {
         self.create_missing_shards(state, &mut trackers, now, &mut plan);
         self.trackers = trackers;
         self.returned_nodes.clear();
-        plan.into_effects(out);
+        plan.into_effects(effects);
     }
 
     fn handle_input(&mut self, state: &Placement, input: Input, now: Timestamp) {
@@ -91,12 +91,12 @@ impl Driver {
                     if self.liveness.record_heartbeat(heartbeat, now) {
                         self.returned_nodes.insert(node);
                     }
-                    self.on_boot(node, boot);
+                    self.record_node_boot(node, boot);
                 }
             }
             Input::Suspect { node } => {
                 if state.node(node).is_some() {
-                    self.liveness.suspect(node, now);
+                    self.liveness.mark_suspect(node, now);
                 }
             }
             Input::Fenced { node, boot, responses } => {
@@ -105,7 +105,7 @@ impl Driver {
                     if known_boot != Boot(0) && known_boot < boot {
                         self.returned_nodes.insert(node);
                     }
-                    self.on_boot(node, boot);
+                    self.record_node_boot(node, boot);
                     for response in responses {
                         self.on_fence_response(node, boot, response);
                     }
@@ -121,19 +121,19 @@ impl Driver {
         }
     }
 
-    fn on_boot(&mut self, node: NodeId, boot: Boot) {
-        for round in self.trackers.values_mut().filter_map(|tracker| tracker.round.as_mut()) {
+    fn record_node_boot(&mut self, node: NodeId, boot: Boot) {
+        for round in self.trackers.values_mut().filter_map(|tracker| tracker.election_round.as_mut()) {
             round.on_boot(node, boot);
         }
     }
 
     /// Records a fence response. Responses for any epoch but the latest are stale and ignored.
     fn on_fence_response(&mut self, node: NodeId, boot: Boot, response: FenceResponse) {
-        let round = self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.round.as_mut());
+        let round = self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
         let Some(round) = round.filter(|round| round.epoch == response.epoch) else { return };
         match response.outcome {
-            FenceOutcome::Promised { end, unsure_from } => {
-                round.record_promise(node, Promise { boot, end, unsure_from });
+            FenceOutcome::Promised { end: log_end, unsure_from } => {
+                round.record_promise(node, Promise { boot, log_end, unsure_from });
             }
             FenceOutcome::Rejected { promised } if promised >= round.epoch => {
                 round.higher_promise = round.higher_promise.max(Some(promised));
@@ -144,7 +144,7 @@ impl Driver {
 
     fn new_plan(&mut self, now: Timestamp) -> StepPlan {
         self.proposal_failed_at =
-            self.proposal_failed_at.filter(|at| !has_elapsed(*at, now, self.config.propose_backoff));
+            self.proposal_failed_at.filter(|timestamp| !has_elapsed(*timestamp, now, self.config.propose_backoff));
         StepPlan::new(self.proposal_failed_at.is_some())
     }
 
@@ -157,18 +157,18 @@ impl Driver {
         if row.latest_epoch == LeaderEpoch(0) {
             // Start above every epoch promised in past incarnations, because a replica with such a promise follows no
             // lower epoch.
-            let after = self.config.home.map_or(row.latest_epoch, Origin::epochs_after);
-            self.begin_epoch(ctx, after, tracker, plan);
+            let min_epoch_exclusive = self.config.home_origin.map_or(row.latest_epoch, Origin::epochs_after);
+            self.begin_epoch(ctx, min_epoch_exclusive, tracker, plan);
             return;
         }
         let mut round = tracker
-            .round
+            .election_round
             .take()
             .filter(|round| round.epoch == row.latest_epoch)
             .unwrap_or(ElectionRound::new(row.latest_epoch));
         if let Some(promised) = round.higher_promise {
             self.begin_epoch(ctx, promised, tracker, plan);
-            tracker.round = Some(round);
+            tracker.election_round = Some(round);
             return;
         }
         for node in row.voters() {
@@ -180,17 +180,17 @@ impl Driver {
             }
         }
         let avoided_node = tracker.failed_leader.map(|(_, node)| node);
-        let fitness = |node| Eligibility {
-            live: self.is_live(state, node, now),
-            active: self.is_preferred_leader(state, node),
-            avoided: avoided_node == Some(node),
+        let eligibility = |node| Eligibility {
+            is_live: self.is_live(state, node, now),
+            is_preferred: self.is_preferred_leader(state, node),
+            failed_to_lead: avoided_node == Some(node),
         };
-        if let Some((node, boot)) = round.winner(shard, row, fitness, &self.config, now) {
+        if let Some((node, boot)) = round.choose_winner(shard, row, eligibility, &self.config, now) {
             plan.propose(
                 tracker,
                 Some(row),
                 now,
-                ChangeMembers::Elect { shard, epoch: row.latest_epoch, node, boot },
+                ChangeReplicaSet::Elect { shard, epoch: row.latest_epoch, node, boot },
             );
         } else if round.needs_revert(row, |node| self.is_live(state, node, now)) {
             // Revert the replica set change, so that a premature change does not leave the shard leaderless
@@ -200,23 +200,23 @@ impl Driver {
                 tracker,
                 Some(row),
                 now,
-                ChangeMembers::ChangeMembers { shard, version: row.version, members },
+                ChangeReplicaSet::ChangeReplicaSet { shard, version: row.version, members },
             );
         }
-        tracker.round = Some(round);
+        tracker.election_round = Some(round);
     }
 
     /// Proposes a leader epoch above both `min_epoch_exclusive` and the shard's latest epoch.
     pub(super) fn begin_epoch(
         &self,
         ctx: ShardContext<'_>,
-        after: LeaderEpoch,
+        min_epoch_exclusive: LeaderEpoch,
         tracker: &mut ShardTracker,
         plan: &mut StepPlan,
     ) -> bool {
         let ShardContext { shard, row, now, .. } = ctx;
-        let epoch = LeaderEpoch(after.max(row.latest_epoch).0.saturating_add(1));
-        plan.propose(tracker, Some(row), now, ChangeMembers::BeginEpoch { shard, epoch })
+        let epoch = LeaderEpoch(min_epoch_exclusive.max(row.latest_epoch).0.saturating_add(1));
+        plan.propose(tracker, Some(row), now, ChangeReplicaSet::BeginEpoch { shard, epoch })
     }
 
     /// Whether the node belongs to the region and is sending heartbeats.
@@ -226,7 +226,7 @@ impl Driver {
 
     /// Whether the node is a good choice as leader: it is active and its disk is not full.
     pub(super) fn is_preferred_leader(&self, state: &Placement, node: NodeId) -> bool {
-        state.is_active(node) && !self.liveness.is_full(node)
+        state.is_active(node) && !self.liveness.is_disk_full(node)
     }
 
     pub(super) fn can_take_replica(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {
@@ -235,7 +235,7 @@ impl Driver {
 
     /// Whether the node is live and has disk space, regardless of whether it is draining.
     fn has_capacity(&self, node: NodeId, now: Timestamp) -> bool {
-        self.liveness.has_reported(node) && self.liveness.is_live(node, now) && !self.liveness.is_full(node)
+        self.liveness.has_reported(node) && self.liveness.is_live(node, now) && !self.liveness.is_disk_full(node)
     }
 
     /// Proposes the desired shards that the placement lacks, once it is known which nodes are live.
@@ -261,7 +261,7 @@ impl Driver {
         for shard in self.desired_shards.iter().filter(|shard| state.shard(**shard).is_none()) {
             if let Some(members) = self.initial_replica_set(state, *shard, &candidates, now) {
                 let tracker = trackers.entry(*shard).or_default();
-                plan.propose(tracker, None, now, ChangeMembers::CreateShard { shard: *shard, members });
+                plan.propose(tracker, None, now, ChangeReplicaSet::CreateShard { shard: *shard, members });
             }
         }
     }
@@ -278,22 +278,22 @@ impl Driver {
     ) -> Option<Vec<NodeId>> {
         let is_reachable =
             |node: &NodeId| self.liveness.has_reported(*node) && self.is_live(state, *node, now);
-        let previous =
-            self.previous_incarnation_shard(shard).filter(|previous| self.desired_shards.contains(previous));
-        let preferred: Vec<(NodeId, Seq)> = match previous {
-            Some(previous) => {
-                let members = &state.shard(previous)?.members;
+        let previous_shard =
+            self.previous_incarnation_shard(shard).filter(|previous_shard| self.desired_shards.contains(previous_shard));
+        let preferred_nodes: Vec<(NodeId, Seq)> = match previous_shard {
+            Some(previous_shard) => {
+                let members = &state.shard(previous_shard)?.members;
                 members.iter().filter(|node| is_reachable(node)).map(|node| (*node, Seq::ZERO)).collect()
             }
             None => self.live_holders(state, shard, is_reachable, now)?,
         };
-        let seq_of = |node: &NodeId| preferred.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
+        let seq_of = |node: &NodeId| preferred_nodes.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
         // A node with a full disk is still eligible for a shard that it already holds.
         let mut members: Vec<NodeId> =
-            preferred.iter().map(|(node, _)| *node).chain(candidates.iter().copied()).collect();
+            preferred_nodes.iter().map(|(node, _)| *node).chain(candidates.iter().copied()).collect();
         members.sort_by_key(|node| std::cmp::Reverse((seq_of(node), rank(Ranking::Replica, shard, *node))));
         members.dedup();
-        members.truncate(state.replication());
+        members.truncate(state.replication_factor());
         members.sort_unstable();
         (!members.is_empty()).then_some(members)
     }
@@ -301,7 +301,7 @@ impl Driver {
     /// Returns the same shard of the previous incarnation, if `shard` belongs to the region's current one.
     fn previous_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
         let home =
-            self.config.home.filter(|home| *home == shard.origin && home.incarnation > Incarnation(1))?;
+            self.config.home_origin.filter(|home| *home == shard.origin && home.incarnation > Incarnation(1))?;
         let incarnation = Incarnation(home.incarnation.0 - 1);
         Some(ShardId { origin: Origin { incarnation, ..home }, ..shard })
     }
@@ -315,12 +315,12 @@ impl Driver {
         is_reachable: impl Fn(&NodeId) -> bool,
         now: Timestamp,
     ) -> Option<Vec<(NodeId, Seq)>> {
-        let holders = self.config.holders.get(&shard).into_iter().flatten();
+        let holders = self.config.past_shard_holders.get(&shard).into_iter().flatten();
         let holders =
             holders.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
         let (reachable, unreachable): (Vec<_>, Vec<_>) = holders.partition(|(node, _)| is_reachable(node));
         let max_seq = reachable.iter().map(|(_, seq)| *seq).max().unwrap_or_default();
-        let in_grace_period = !self.liveness.has_run_for(self.config.holders_wait, now);
+        let in_grace_period = !self.liveness.has_run_for(self.config.past_holders_timeout, now);
         let must_wait = unreachable.iter().any(|(_, seq)| in_grace_period || *seq > max_seq);
         (!must_wait).then_some(reachable)
     }
@@ -330,7 +330,7 @@ impl ShardTracker {
     /// Clears the pending proposal once the shard's row has changed or the proposal has timed out.
     fn clear_finished_proposal(&mut self, row: Option<&ShardRow>, config: &Config, now: Timestamp) {
         let is_pending = |proposal: &super::tracker::PendingProposal| {
-            proposal.row.as_ref() == row && !has_elapsed(proposal.proposed_at, now, config.propose_timeout)
+            proposal.row_when_proposed.as_ref() == row && !has_elapsed(proposal.proposed_at, now, config.propose_timeout)
         };
         self.proposal = self.proposal.take().filter(is_pending);
     }

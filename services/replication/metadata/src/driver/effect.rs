@@ -2,25 +2,25 @@
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
-use crate::placement::{ChangeMembers, ElectedLeader};
+use crate::placement::{ChangeReplicaSet, ElectedLeader};
 
 /// An action for the caller. A step produces at most one proposal, and at most one message of each kind per node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Propose these changes as one command, and report the outcome as [`super::Input::StateChanged`] or
     /// [`super::Input::ProposalFailed`].
-    Propose(Vec<ChangeMembers>),
+    Propose(Vec<ChangeReplicaSet>),
     /// Ask a node to promise these epochs, so that it rejects leaders of lower ones. Pass its response back as
     /// [`super::Input::Fenced`].
     Fence { node: NodeId, epochs: Vec<(ShardId, LeaderEpoch)> },
     /// Send election results to a node. No response is expected, because heartbeats show whether the elected node
     /// leads.
-    Announce { node: NodeId, elections: Vec<Election> },
+    Announce { node: NodeId, elections: Vec<ElectionResult> },
 }
 
 /// The result of an election: a shard's leader and replica set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Election {
+pub struct ElectionResult {
     pub shard: ShardId,
     pub elected: ElectedLeader,
     /// Version of the replica set.

@@ -18,7 +18,7 @@ use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId, Timestamp}
 use super::config::{Config, has_elapsed};
 use super::rank::{Ranking, rank};
 use super::rules;
-use crate::placement::{ShardRow, majority};
+use crate::placement::{ShardRow, majority_size};
 
 /// Number of fence requests sent to a replica before exponential backoff starts.
 const ATTEMPTS_BEFORE_BACKOFF: u32 = 4;
@@ -28,7 +28,7 @@ const ATTEMPTS_BEFORE_BACKOFF: u32 = 4;
 pub(super) struct ElectionRound {
     pub epoch: LeaderEpoch,
     promises: BTreeMap<NodeId, Promise>,
-    attempts: BTreeMap<NodeId, FenceAttempts>,
+    fence_attempts: BTreeMap<NodeId, FenceAttempts>,
     /// When a candidate first became electable.
     electable_since: Option<Timestamp>,
     /// An epoch that a replica promised to another election. If set, this election cannot be won.
@@ -40,7 +40,7 @@ pub(super) struct ElectionRound {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Promise {
     pub boot: Boot,
-    pub end: LogEnd,
+    pub log_end: LogEnd,
     pub unsure_from: Option<Seq>,
 }
 
@@ -54,11 +54,11 @@ struct FenceAttempts {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Eligibility {
     /// Only live nodes are elected.
-    pub live: bool,
+    pub is_live: bool,
     /// Whether the node is not draining and has disk space.
-    pub active: bool,
+    pub is_preferred: bool,
     /// Whether the node won the last election but failed to lead.
-    pub avoided: bool,
+    pub failed_to_lead: bool,
 }
 
 impl ElectionRound {
@@ -66,7 +66,7 @@ impl ElectionRound {
         Self {
             epoch,
             promises: BTreeMap::new(),
-            attempts: BTreeMap::new(),
+            fence_attempts: BTreeMap::new(),
             electable_since: None,
             higher_promise: None,
         }
@@ -80,13 +80,13 @@ impl ElectionRound {
     pub fn on_boot(&mut self, node: NodeId, boot: Boot) {
         if self.promises.get(&node).is_some_and(|promise| promise.boot < boot) {
             self.promises.remove(&node);
-            self.attempts.remove(&node);
+            self.fence_attempts.remove(&node);
         }
     }
 
     /// Makes the next fence request to `node` due immediately, for when the node is reachable again.
     pub fn reset_backoff(&mut self, node: NodeId) {
-        self.attempts.remove(&node);
+        self.fence_attempts.remove(&node);
     }
 
     /// Whether a fence request to `node` is due. If so, records it as sent.
@@ -95,21 +95,21 @@ impl ElectionRound {
             Some(promise) if promise.unsure_from.is_none() => return false,
             // Keep querying a replica with a damaged log, because the damage may be repaired in the meantime.
             Some(_) => config.max_fence_retry_interval,
-            None => self.attempts.get(&node).map_or(Duration::ZERO, |attempts| {
+            None => self.fence_attempts.get(&node).map_or(Duration::ZERO, |attempts| {
                 let exponent = attempts.count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
                 config.fence_retry_interval.saturating_mul(1 << exponent).min(config.max_fence_retry_interval)
             }),
         };
-        if self.attempts.get(&node).is_some_and(|attempts| !has_elapsed(attempts.last_sent_at, now, wait)) {
+        if self.fence_attempts.get(&node).is_some_and(|attempts| !has_elapsed(attempts.last_sent_at, now, wait)) {
             return false;
         }
-        let tries = self.attempts.get(&node).map_or(0, |attempts| attempts.count);
-        self.attempts.insert(node, FenceAttempts { last_sent_at: now, count: tries.saturating_add(1) });
+        let attempt_count = self.fence_attempts.get(&node).map_or(0, |attempts| attempts.count);
+        self.fence_attempts.insert(node, FenceAttempts { last_sent_at: now, count: attempt_count.saturating_add(1) });
         true
     }
 
     /// Returns the node to elect now, or `None` to keep waiting.
-    pub fn winner(
+    pub fn choose_winner(
         &mut self,
         shard: ShardId,
         row: &ShardRow,
@@ -117,36 +117,36 @@ impl ElectionRound {
         config: &Config,
         now: Timestamp,
     ) -> Option<(NodeId, Boot)> {
-        let is_mirror = config.home.is_some_and(|home| home != shard.origin);
-        let is_first_election = is_mirror && row.elected.is_none();
+        let is_mirror = config.home_origin.is_some_and(|home| home != shard.origin);
+        let is_first_election = is_mirror && row.last_elected.is_none();
         let may_win = |promise: &Promise| {
-            self.can_win(row, promise) || (is_mirror && self.is_longest_of_all(row, promise))
+            self.can_win(row, promise) || (is_mirror && self.has_longest_log(row, promise))
         };
-        let best = row
+        let best_candidate = row
             .members
             .iter()
             .filter_map(|node| Some((*node, *self.promises.get(node)?)))
-            .filter(|(node, promise)| eligibility(*node).live && may_win(promise))
+            .filter(|(node, promise)| eligibility(*node).is_live && may_win(promise))
             .max_by_key(|(node, promise)| {
-                let Eligibility { active, avoided, .. } = eligibility(*node);
+                let Eligibility { is_preferred, failed_to_lead, .. } = eligibility(*node);
                 // A mirror's longest log may hold the only copy of its data, so prefer it even on a draining node.
-                let preferred = if is_mirror {
-                    (!avoided, promise.end, active)
+                let preference = if is_mirror {
+                    (!failed_to_lead, promise.log_end, is_preferred)
                 } else {
-                    (active && !avoided, promise.end, true)
+                    (is_preferred && !failed_to_lead, promise.log_end, true)
                 };
-                (preferred, rank(Ranking::Leader, shard, *node))
+                (preference, rank(Ranking::Leader, shard, *node))
             });
-        let Some((node, promise)) = best else {
+        let Some((node, promise)) = best_candidate else {
             self.electable_since = None;
             return None;
         };
-        let since = *self.electable_since.get_or_insert(now);
+        let electable_since = *self.electable_since.get_or_insert(now);
         let voters = row.voters();
         let is_pending = |node: &&NodeId| !self.promises.contains_key(*node);
         let has_longer_log =
-            |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.end > promise.end);
-        let awaits_live_voter = voters.iter().filter(is_pending).any(|node| eligibility(*node).live);
+            |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.log_end > promise.log_end);
+        let awaits_live_voter = voters.iter().filter(is_pending).any(|node| eligibility(*node).is_live);
         let wait = if is_first_election && awaits_live_voter {
             config.first_leader_wait
         } else if voters.iter().any(|node| has_longer_log(&node))
@@ -162,7 +162,7 @@ impl ElectionRound {
         } else {
             Duration::ZERO
         };
-        has_elapsed(since, now, wait).then_some((node, promise.boot))
+        has_elapsed(electable_since, now, wait).then_some((node, promise.boot))
     }
 
     /// Whether the replica set change must be reverted: all live voters have responded and no current member can win,
@@ -172,33 +172,33 @@ impl ElectionRound {
             let promises = row.members.iter().filter_map(|node| Some((*node, self.promises.get(node)?)));
             promises.into_iter().any(|(node, promise)| is_live(node) && self.can_win(row, promise))
         };
-        let Some(previous) = row.previous_members.clone() else { return false };
-        let reverted =
-            ShardRow { members: previous, previous_members: Some(row.members.clone()), ..row.clone() };
+        let Some(previous_members) = row.previous_members.clone() else { return false };
+        let reverted_row =
+            ShardRow { members: previous_members, previous_members: Some(row.members.clone()), ..row.clone() };
         let all_responded =
             row.voters().iter().all(|node| !is_live(*node) || self.promises.contains_key(node));
-        all_responded && !can_win(row) && can_win(&reverted)
+        all_responded && !can_win(row) && can_win(&reverted_row)
     }
 
     /// Whether all voters have responded and none has a longer log than `candidate`.
-    fn is_longest_of_all(&self, row: &ShardRow, candidate: &Promise) -> bool {
+    fn has_longest_log(&self, row: &ShardRow, candidate: &Promise) -> bool {
         let is_no_longer =
-            |node: &NodeId| self.promises.get(node).is_some_and(|promise| promise.end <= candidate.end);
+            |node: &NodeId| self.promises.get(node).is_some_and(|promise| promise.log_end <= candidate.log_end);
         row.voters().iter().all(is_no_longer)
     }
 
     /// Whether the promises prove that `candidate` has every committed frame.
     fn can_win(&self, row: &ShardRow, candidate: &Promise) -> bool {
         let has_support = |set: &[NodeId]| {
-            let behind = set.iter().filter(|node| {
+            let supporters = set.iter().filter(|node| {
                 self.promises
                     .get(node)
-                    .is_some_and(|promise| is_intact(promise) && is_behind(promise, candidate))
+                    .is_some_and(|promise| is_intact(promise) && is_not_ahead(promise, candidate))
             });
             // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
             // fewer than a majority. In an even set, support from half is enough. The supporters have promised, so the
             // rest cannot commit in a lower epoch either.
-            behind.count() + majority(set) > set.len()
+            supporters.count() + majority_size(set) > set.len()
         };
         is_intact(candidate) && rules::electing_sets(row).all(has_support)
     }
@@ -210,6 +210,6 @@ fn is_intact(promise: &Promise) -> bool {
 }
 
 /// Whether a replica has nothing that the candidate lacks.
-fn is_behind(promise: &Promise, candidate: &Promise) -> bool {
-    promise.end <= candidate.end
+fn is_not_ahead(promise: &Promise, candidate: &Promise) -> bool {
+    promise.log_end <= candidate.log_end
 }

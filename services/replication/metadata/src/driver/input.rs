@@ -44,9 +44,9 @@ pub struct LeaderReport {
     pub shard: ShardId,
     pub epoch: LeaderEpoch,
     /// Whether the leader has committed a frame in this epoch.
-    pub settled: bool,
+    pub committed_in_epoch: bool,
     /// The highest applied seq that a majority of the replica set has.
-    pub durable: Seq,
+    pub durable_seq: Seq,
     /// The learner, if it is close to the end of the log.
     pub caught_up_learner: Option<NodeId>,
 }

@@ -7,9 +7,9 @@ use meridian_types::{NodeId, Timestamp};
 
 use super::config::has_elapsed;
 use super::core::Driver;
-use super::effect::Election;
+use super::effect::ElectionResult;
 use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
-use crate::placement::{ChangeMembers, ElectedLeader, Placement, majority};
+use crate::placement::{ChangeReplicaSet, ElectedLeader, Placement, majority_size};
 
 impl Driver {
     /// Takes the next step for a shard that has a leader, one action at a time.
@@ -34,7 +34,7 @@ impl Driver {
             return;
         }
         self.announce(ctx, elected, report.is_some(), tracker, plan);
-        let has_alternative =
+        let has_other_live_member =
             row.members.iter().any(|node| *node != elected.node && self.is_live(state, *node, now));
         match report {
             Some(_) => {
@@ -42,11 +42,11 @@ impl Driver {
                 tracker.takeover_failures = 0;
             }
             None => {
-                let since = *tracker.not_leading_since.get_or_insert(now);
-                let has_reported_since = self.liveness.last_heartbeat(elected.node) > since;
-                if has_alternative
+                let not_leading_since = *tracker.not_leading_since.get_or_insert(now);
+                let has_reported_since = self.liveness.last_heartbeat(elected.node) > not_leading_since;
+                if has_other_live_member
                     && has_reported_since
-                    && has_elapsed(since, now, self.takeover_timeout(tracker.takeover_failures))
+                    && has_elapsed(not_leading_since, now, self.takeover_timeout(tracker.takeover_failures))
                 {
                     if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
                         tracker.takeover_failures = tracker.takeover_failures.saturating_add(1);
@@ -64,8 +64,8 @@ impl Driver {
         }
         let Some(report) = report else { return };
         if row.previous_members.is_some() {
-            if report.settled {
-                plan.propose(tracker, Some(row), now, ChangeMembers::Settle { shard, epoch: elected.epoch });
+            if report.committed_in_epoch {
+                plan.propose(tracker, Some(row), now, ChangeReplicaSet::FinishSetChange { shard, epoch: elected.epoch });
             }
             return;
         }
@@ -80,7 +80,7 @@ impl Driver {
             "the leader restarted"
         } else if !state.is_active(leader.node) {
             "the leader is draining"
-        } else if self.liveness.is_full(leader.node) {
+        } else if self.liveness.is_disk_full(leader.node) {
             "the leader's disk is full"
         } else {
             "the elected node is not acting as leader"
@@ -98,14 +98,14 @@ impl Driver {
         plan: &mut StepPlan,
     ) {
         let ShardContext { shard, row, now, .. } = ctx;
-        let election = Election {
+        let election = ElectionResult {
             shard,
             elected,
             version: row.version,
             members: row.members.clone(),
             learner: row.learner,
         };
-        let is_new =
+        let is_new_election =
             tracker.announcement.as_ref().is_none_or(|announcement| announcement.election != election);
         let should_resend = !is_leading
             && tracker.announcement.as_ref().is_some_and(|announcement| {
@@ -113,11 +113,11 @@ impl Driver {
                     && self.liveness.last_heartbeat(elected.node) > announcement.sent_at
             });
         for node in row.members.iter().chain(row.learner.iter()) {
-            if is_new || self.returned_nodes.contains(node) || (should_resend && *node == elected.node) {
+            if is_new_election || self.returned_nodes.contains(node) || (should_resend && *node == elected.node) {
                 plan.announce(*node, &election);
             }
         }
-        if is_new || should_resend {
+        if is_new_election || should_resend {
             tracker.announcement = Some(Announcement { election, sent_at: now });
         }
     }
@@ -133,9 +133,9 @@ impl Driver {
         let ShardContext { state, row, now, .. } = ctx;
         let can_lead =
             |node: &&NodeId| self.is_preferred_leader(state, **node) && self.is_live(state, **node, now);
-        let needed = if state.is_active(elected.node) { majority(&row.members) } else { 1 };
+        let required_successors = if state.is_active(elected.node) { majority_size(&row.members) } else { 1 };
         !self.is_preferred_leader(state, elected.node)
-            && row.members.iter().filter(can_lead).count() >= needed
+            && row.members.iter().filter(can_lead).count() >= required_successors
             && tracker
                 .last_transfer_at
                 .is_none_or(|ctx| has_elapsed(ctx, now, self.config.transfer_retry_interval))

@@ -72,7 +72,7 @@ impl Liveness {
         boot == status.boot
     }
 
-    pub(super) fn suspect(&mut self, node: NodeId, now: Timestamp) {
+    pub(super) fn mark_suspect(&mut self, node: NodeId, now: Timestamp) {
         self.nodes.entry(node).or_default().suspected_at.get_or_insert(now);
     }
 
@@ -83,12 +83,12 @@ impl Liveness {
             return true;
         }
         let status = self.nodes.get(&node);
-        let suspected = status.and_then(|status| status.suspected_at);
-        if suspected.is_some_and(|since| has_elapsed(since, now, self.suspect_timeout)) {
+        let suspected_at = status.and_then(|status| status.suspected_at);
+        if suspected_at.is_some_and(|since| has_elapsed(since, now, self.suspect_timeout)) {
             return false;
         }
         match status.and_then(|status| status.last_heartbeat_at) {
-            Some(at) => !has_elapsed(at, now, self.heartbeat_timeout),
+            Some(heartbeat_at) => !has_elapsed(heartbeat_at, now, self.heartbeat_timeout),
             None => !has_elapsed(self.started_at, now, self.startup_grace),
         }
     }
@@ -100,8 +100,8 @@ impl Liveness {
 
     /// Whether the node is dead and has sent no heartbeat for `duration`, counting from the driver's start if it never
     /// sent one.
-    pub fn is_dead_for(&self, node: NodeId, wait: Duration, now: Timestamp) -> bool {
-        !self.is_live(node, now) && has_elapsed(self.last_heartbeat(node), now, wait)
+    pub fn is_dead_for(&self, node: NodeId, duration: Duration, now: Timestamp) -> bool {
+        !self.is_live(node, now) && has_elapsed(self.last_heartbeat(node), now, duration)
     }
 
     /// Time of the node's last heartbeat, or the driver's start time if there was none.
@@ -110,7 +110,7 @@ impl Liveness {
     }
 
     /// Whether the node's free disk space is down to the reserve.
-    pub fn is_full(&self, node: NodeId) -> bool {
+    pub fn is_disk_full(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|status| status.disk_full)
     }
 
@@ -128,7 +128,7 @@ impl Liveness {
         self.has_run_for(self.startup_grace, now)
     }
 
-    pub(super) fn has_run_for(&self, wait: Duration, now: Timestamp) -> bool {
-        has_elapsed(self.started_at, now, wait)
+    pub(super) fn has_run_for(&self, duration: Duration, now: Timestamp) -> bool {
+        has_elapsed(self.started_at, now, duration)
     }
 }

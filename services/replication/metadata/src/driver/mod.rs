@@ -22,6 +22,6 @@ mod tracker;
 
 pub use config::Config;
 pub use core::Driver;
-pub use effect::{Effect, Election};
+pub use effect::{Effect, ElectionResult};
 pub use input::{FenceOutcome, FenceResponse, Heartbeat, Input, LeaderReport};
 pub use liveness::Liveness;

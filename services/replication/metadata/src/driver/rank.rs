@@ -15,11 +15,11 @@ pub(super) enum Ranking {
 /// rank differently.
 pub(super) fn rank(ranking: Ranking, shard: ShardId, node: NodeId) -> u64 {
     let shard = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
-    mix(mix(mix(ranking as u64) ^ shard) ^ u64::from(node.0))
+    splitmix64(splitmix64(splitmix64(ranking as u64) ^ shard) ^ u64::from(node.0))
 }
 
 /// The finalizer of splitmix64 (Steele, Lea, Flood 2014), after its increment.
-fn mix(value: u64) -> u64 {
+fn splitmix64(value: u64) -> u64 {
     let mut z = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);

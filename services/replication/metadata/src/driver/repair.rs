@@ -9,16 +9,16 @@ use super::core::Driver;
 use super::input::LeaderReport;
 use super::rank::{Ranking, rank};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
-use crate::placement::{ChangeMembers, Move, Placement, ShardRow, majority};
+use crate::placement::{ChangeReplicaSet, ReplicaMove, Placement, ShardRow, majority_size};
 
 /// The next change that a replica set needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RepairAction {
     Nothing,
     /// Add a replica, on the given node if there is one.
-    Add(Option<NodeId>),
+    AddReplica(Option<NodeId>),
     /// Remove this surplus replica.
-    Remove(NodeId),
+    RemoveReplica(NodeId),
     /// Cancel the replica move that an operator requested, because it is finished or impossible.
     CancelMove,
 }
@@ -36,27 +36,27 @@ impl Driver {
         let ShardContext { state, shard, row, now } = ctx;
         let action = match row.pending_move {
             // An operator cannot move a past incarnation's shard, because it follows the current shard's replica set.
-            Some(_) if self.current_shard(shard).is_some() => RepairAction::CancelMove,
-            Some(moving) => self.action_for_move(ctx, moving, report, plan),
+            Some(_) if self.current_incarnation_shard(shard).is_some() => RepairAction::CancelMove,
+            Some(requested_move) => self.action_for_move(ctx, requested_move, report, plan),
             None => self.next_action(ctx, report, plan),
         };
         if let Some(learner) = row.learner {
-            let allows_learner = |to: Option<NodeId>| to.is_none_or(|to| to == learner);
+            let allows_learner = |target_node: Option<NodeId>| target_node.is_none_or(|target_node| target_node == learner);
             let is_needed = match action {
-                RepairAction::Add(to) if allows_learner(to) => true,
+                RepairAction::AddReplica(target_node) if allows_learner(target_node) => true,
                 // Keep the learner if an automatic repair needs it. The operator's move waits for that repair.
-                RepairAction::Add(_) => self.next_action(ctx, report, plan) == RepairAction::Add(None),
+                RepairAction::AddReplica(_) => self.next_action(ctx, report, plan) == RepairAction::AddReplica(None),
                 _ => false,
             };
             let is_unusable = !state.is_active(learner)
-                || self.liveness.is_full(learner)
-                || self.liveness.is_dead_for(learner, self.config.learner_grace, now);
+                || self.liveness.is_disk_full(learner)
+                || self.liveness.is_dead_for(learner, self.config.dead_learner_grace, now);
             if !is_needed || is_unusable {
                 plan.propose(
                     tracker,
                     Some(row),
                     now,
-                    ChangeMembers::SetLearner { shard, version: row.version, node: None },
+                    ChangeReplicaSet::SetLearner { shard, version: row.version, node: None },
                 );
             } else if report.caught_up_learner == Some(learner) {
                 let mut members = row.members.clone();
@@ -69,17 +69,17 @@ impl Driver {
         match action {
             RepairAction::Nothing => {}
             RepairAction::CancelMove => {
-                plan.propose(tracker, Some(row), now, ChangeMembers::CancelMove { shard });
+                plan.propose(tracker, Some(row), now, ChangeReplicaSet::CancelMove { shard });
             }
-            RepairAction::Remove(node) => {
+            RepairAction::RemoveReplica(node) => {
                 let members = row.members.iter().filter(|member| **member != node).copied().collect();
                 self.propose_members(ctx, members, tracker, plan);
             }
-            RepairAction::Add(to) => {
-                if plan.changing_shards >= self.config.max_concurrent_changes {
+            RepairAction::AddReplica(target_node) => {
+                if plan.changing_shards >= self.config.max_concurrent_set_changes {
                     return;
                 }
-                let Some(node) = to.or_else(|| self.least_loaded_node(ctx, plan)) else { return };
+                let Some(node) = target_node.or_else(|| self.least_loaded_node(ctx, plan)) else { return };
                 if !self.can_take_replica(state, node, now) {
                     return;
                 }
@@ -88,7 +88,7 @@ impl Driver {
                     tracker,
                     Some(row),
                     now,
-                    ChangeMembers::SetLearner { shard, version, node: Some(node) },
+                    ChangeReplicaSet::SetLearner { shard, version, node: Some(node) },
                 ) {
                     plan.changing_shards += 1;
                     *replica_counts(state, plan).entry(node).or_default() += 1;
@@ -108,14 +108,14 @@ impl Driver {
     ) {
         let ShardContext { state, shard, row, now } = ctx;
         let can_elect = |set: &[NodeId]| {
-            set.iter().filter(|node| self.is_live(state, **node, now)).count() >= majority(set)
+            set.iter().filter(|node| self.is_live(state, **node, now)).count() >= majority_size(set)
         };
         if can_elect(&members) && can_elect(&row.members) {
             plan.propose(
                 tracker,
                 Some(row),
                 now,
-                ChangeMembers::ChangeMembers { shard, version: row.version, members },
+                ChangeReplicaSet::ChangeReplicaSet { shard, version: row.version, members },
             );
         }
     }
@@ -123,52 +123,52 @@ impl Driver {
     fn action_for_move(
         &self,
         ctx: ShardContext<'_>,
-        moving: Move,
+        requested_move: ReplicaMove,
         report: LeaderReport,
         plan: &mut StepPlan,
     ) -> RepairAction {
         let ShardContext { state, row, now, .. } = ctx;
-        let Move { from, to } = moving;
+        let ReplicaMove { from, to: target_node } = requested_move;
         if !row.members.contains(&from) {
             return RepairAction::CancelMove;
         }
-        if row.members.contains(&to) {
-            return RepairAction::Remove(from);
+        if row.members.contains(&target_node) {
+            return RepairAction::RemoveReplica(from);
         }
-        if !state.is_active(to)
-            || self.liveness.is_full(to)
-            || self.liveness.is_dead_for(to, self.config.learner_grace, now)
+        if !state.is_active(target_node)
+            || self.liveness.is_disk_full(target_node)
+            || self.liveness.is_dead_for(target_node, self.config.dead_learner_grace, now)
         {
             return RepairAction::CancelMove;
         }
         match self.next_action(ctx, report, plan) {
-            RepairAction::Remove(node) => RepairAction::Remove(node),
-            _ => RepairAction::Add(Some(to)),
+            RepairAction::RemoveReplica(node) => RepairAction::RemoveReplica(node),
+            _ => RepairAction::AddReplica(Some(target_node)),
         }
     }
 
     fn next_action(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> RepairAction {
         let ShardContext { state, shard, row, .. } = ctx;
-        let active = state.nodes().filter(|(id, _)| state.is_active(*id)).count();
-        let target = state.replication().min(active).max(1);
-        if let Some(current) = self.current_shard(shard) {
-            return self.action_for_past_shard(ctx, current, report, target);
+        let active_node_count = state.nodes().filter(|(id, _)| state.is_active(*id)).count();
+        let target_replicas = state.replication_factor().min(active_node_count).max(1);
+        if let Some(current_shard) = self.current_incarnation_shard(shard) {
+            return self.action_for_past_shard(ctx, current_shard, report, target_replicas);
         }
-        if row.members.len() > target {
-            return RepairAction::Remove(self.member_to_remove(ctx, report, plan));
+        if row.members.len() > target_replicas {
+            return RepairAction::RemoveReplica(self.member_to_remove(ctx, report, plan));
         }
         let needs_replica =
-            row.members.len() < target || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
-        if needs_replica { RepairAction::Add(None) } else { RepairAction::Nothing }
+            row.members.len() < target_replicas || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
+        if needs_replica { RepairAction::AddReplica(None) } else { RepairAction::Nothing }
     }
 
     fn must_be_replaced(&self, ctx: ShardContext<'_>, node: NodeId) -> bool {
-        !ctx.state.is_active(node) || self.liveness.is_dead_for(node, self.config.grace, ctx.now)
+        !ctx.state.is_active(node) || self.liveness.is_dead_for(node, self.config.dead_member_grace, ctx.now)
     }
 
     /// Returns the same shard of the current incarnation, if `shard` belongs to a past one.
-    fn current_shard(&self, shard: ShardId) -> Option<ShardId> {
-        let origin = self.config.home.filter(|home| shard.origin.is_past(*home))?;
+    fn current_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
+        let origin = self.config.home_origin.filter(|home| shard.origin.is_past(*home))?;
         Some(ShardId { origin, ..shard })
     }
 
@@ -177,43 +177,43 @@ impl Driver {
     fn action_for_past_shard(
         &self,
         ctx: ShardContext<'_>,
-        current: ShardId,
+        current_shard: ShardId,
         report: LeaderReport,
-        target: usize,
+        target_replicas: usize,
     ) -> RepairAction {
         let ShardContext { state, row, now, .. } = ctx;
-        let Some(current) = state.shard(current) else { return RepairAction::Nothing };
-        if let Some(node) = self.missing_colocated_replica(ctx, current) {
-            return RepairAction::Add(Some(node));
+        let Some(current_shard) = state.shard(current_shard) else { return RepairAction::Nothing };
+        if let Some(node) = self.missing_colocated_replica(ctx, current_shard) {
+            return RepairAction::AddReplica(Some(node));
         }
-        let removable = self.removable_past_members(ctx, current, report);
+        let removable = self.removable_past_members(ctx, current_shard, report);
         // Members that should leave but cannot yet are not counted. Otherwise another replica would be added and
         // removed forever.
         let is_stuck = |node: &&NodeId| self.must_be_replaced(ctx, **node) && !removable.contains(node);
-        let stuck = row.members.iter().filter(is_stuck).count();
-        if row.members.len() - stuck > target.max(current.members.len()) {
-            return removable.first().map_or(RepairAction::Nothing, |node| RepairAction::Remove(*node));
+        let stuck_count = row.members.iter().filter(is_stuck).count();
+        if row.members.len() - stuck_count > target_replicas.max(current_shard.members.len()) {
+            return removable.first().map_or(RepairAction::Nothing, |node| RepairAction::RemoveReplica(*node));
         }
         // If the current shard's nodes are full, place the replica elsewhere until one has space.
-        let is_blocked = current.members.iter().any(|node| {
-            !row.members.contains(node) && self.is_live(state, *node, now) && self.liveness.is_full(*node)
+        let is_blocked = current_shard.members.iter().any(|node| {
+            !row.members.contains(node) && self.is_live(state, *node, now) && self.liveness.is_disk_full(*node)
         });
-        let healthy = row.members.iter().filter(|node| !self.must_be_replaced(ctx, **node)).count();
-        if is_blocked && healthy < target { RepairAction::Add(None) } else { RepairAction::Nothing }
+        let healthy_count = row.members.iter().filter(|node| !self.must_be_replaced(ctx, **node)).count();
+        if is_blocked && healthy_count < target_replicas { RepairAction::AddReplica(None) } else { RepairAction::Nothing }
     }
 
     /// Returns a member of the current shard that lacks a replica of the past incarnation's shard. The leader is
     /// preferred, because it accepts no publishes until it can look up producers there.
-    fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current: &ShardRow) -> Option<NodeId> {
+    fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current_shard: &ShardRow) -> Option<NodeId> {
         let ShardContext { state, row, now, .. } = ctx;
         let lacks_replica = |node: &NodeId| {
-            current.members.contains(node)
+            current_shard.members.contains(node)
                 && !row.members.contains(node)
                 && self.can_take_replica(state, *node, now)
         };
         // Keep a learner that is already suitable.
-        let preferred = [row.learner, current.elected.map(|elected| elected.node)];
-        let mut candidates = preferred.into_iter().flatten().chain(current.members.iter().copied());
+        let preferred_nodes = [row.learner, current_shard.last_elected.map(|elected| elected.node)];
+        let mut candidates = preferred_nodes.into_iter().flatten().chain(current_shard.members.iter().copied());
         candidates.find(lacks_replica)
     }
 
@@ -223,23 +223,23 @@ impl Driver {
     fn removable_past_members(
         &self,
         ctx: ShardContext<'_>,
-        current: &ShardRow,
+        current_shard: &ShardRow,
         report: LeaderReport,
     ) -> Vec<NodeId> {
         let ShardContext { state, shard, row, now } = ctx;
-        let held_seq =
-            |node: &NodeId| self.config.holders.get(&shard).and_then(|held_seq| held_seq.get(node)).copied();
+        let stored_seq =
+            |node: &NodeId| self.config.past_shard_holders.get(&shard).and_then(|stored_seq| stored_seq.get(node)).copied();
         let removable = |node: &&NodeId| {
-            let is_dead = self.liveness.is_dead_for(**node, self.config.grace, now);
+            let is_dead = self.liveness.is_dead_for(**node, self.config.dead_member_grace, now);
             let is_replicated =
-                report.settled && held_seq(node).is_none_or(|held_seq| held_seq <= report.durable);
+                report.committed_in_epoch && stored_seq(node).is_none_or(|stored_seq| stored_seq <= report.durable_seq);
             let is_abandoned = is_dead && !state.is_active(**node);
-            !current.members.contains(node)
+            !current_shard.members.contains(node)
                 && (is_abandoned || (is_replicated && (is_dead || self.is_live(state, **node, now))))
         };
         let mut removable: Vec<NodeId> = row.members.iter().filter(removable).copied().collect();
         removable.sort_by_key(|node| {
-            let is_leader = row.elected.is_some_and(|elected| elected.node == *node);
+            let is_leader = row.last_elected.is_some_and(|elected| elected.node == *node);
             (state.is_active(*node), self.is_live(state, *node, now), is_leader)
         });
         removable
@@ -249,35 +249,35 @@ impl Driver {
     /// non-leader.
     fn member_to_remove(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> NodeId {
         let ShardContext { state, shard, row, now } = ctx;
-        let load = replica_counts(state, plan);
-        let key = |node: &NodeId| {
+        let replicas_per_node = replica_counts(state, plan);
+        let removal_order = |node: &NodeId| {
             let live = self.is_live(state, *node, now);
             let is_leader =
                 self.liveness.leader_report(*node, shard).is_some_and(|other| other.epoch == report.epoch);
-            let is_moving = row.pending_move.is_some_and(|moving| moving.from == *node);
+            let is_moving = row.pending_move.is_some_and(|requested_move| requested_move.from == *node);
             (
                 state.is_active(*node),
                 live,
                 if live { Timestamp(0) } else { self.liveness.last_heartbeat(*node) },
                 is_leader,
                 is_moving,
-                std::cmp::Reverse(load.get(node).copied().unwrap_or(0)),
+                std::cmp::Reverse(replicas_per_node.get(node).copied().unwrap_or(0)),
                 rank(Ranking::Replica, shard, *node),
             )
         };
-        row.members.iter().copied().min_by_key(key).unwrap_or_default()
+        row.members.iter().copied().min_by_key(removal_order).unwrap_or_default()
     }
 
     /// The node with the fewest replicas among those that can take one.
     fn least_loaded_node(&self, ctx: ShardContext<'_>, plan: &mut StepPlan) -> Option<NodeId> {
         let ShardContext { state, shard, row, now } = ctx;
-        let load = replica_counts(state, plan);
+        let replicas_per_node = replica_counts(state, plan);
         state
             .nodes()
             .map(|(id, _)| id)
             .filter(|id| !row.members.contains(id) && self.can_take_replica(state, *id, now))
             .min_by_key(|id| {
-                (load.get(id).copied().unwrap_or(0), std::cmp::Reverse(rank(Ranking::Replica, shard, *id)))
+                (replicas_per_node.get(id).copied().unwrap_or(0), std::cmp::Reverse(rank(Ranking::Replica, shard, *id)))
             })
     }
 }
@@ -285,12 +285,12 @@ impl Driver {
 /// Returns the number of replicas on each node, including learners.
 fn replica_counts<'a>(state: &Placement, plan: &'a mut StepPlan) -> &'a mut BTreeMap<NodeId, usize> {
     plan.replica_counts.get_or_insert_with(|| {
-        let mut load = BTreeMap::new();
+        let mut replicas_per_node = BTreeMap::new();
         for (_, row) in state.shards() {
             for node in row.members.iter().chain(row.learner.iter()) {
-                *load.entry(*node).or_default() += 1;
+                *replicas_per_node.entry(*node).or_default() += 1;
             }
         }
-        load
+        replicas_per_node
     })
 }

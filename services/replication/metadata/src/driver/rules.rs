@@ -9,6 +9,6 @@ use crate::placement::ShardRow;
 /// Returns the replica sets in which an election needs a majority: the current set and, during a set change, the
 /// previous set.
 pub(super) fn electing_sets(row: &ShardRow) -> impl Iterator<Item = &[NodeId]> {
-    let previous = row.previous_members.as_deref().filter(|_| !mutant::is(Mutant::OneMajority));
-    std::iter::once(&row.members[..]).chain(previous)
+    let previous_members = row.previous_members.as_deref().filter(|_| !mutant::is(Mutant::OneMajority));
+    std::iter::once(&row.members[..]).chain(previous_members)
 }

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use meridian_types::{LeaderEpoch, NodeId, ShardId, Timestamp};
 
-use super::effect::{Effect, Election};
+use super::effect::{Effect, ElectionResult};
 use super::election::ElectionRound;
-use crate::placement::{ChangeMembers, Placement, ShardRow};
+use crate::placement::{ChangeReplicaSet, Placement, ShardRow};
 
 /// Limited so that a command fits in one Raft message.
-const MAX_BATCH_CHANGES: usize = 500;
+const MAX_CHANGES_PER_PROPOSAL: usize = 500;
 
 /// The driver's in-memory state for one shard. Losing this state only delays elections, and never makes them unsafe.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ShardTracker {
     pub proposal: Option<PendingProposal>,
-    pub round: Option<ElectionRound>,
+    pub election_round: Option<ElectionRound>,
     pub announcement: Option<Announcement>,
     /// When the elected node was first seen not leading the shard.
     pub not_leading_since: Option<Timestamp>,
@@ -32,7 +32,7 @@ pub(super) struct ShardTracker {
 pub(super) struct PendingProposal {
     pub proposed_at: Timestamp,
     /// The shard's row at the time of the proposal.
-    pub row: Option<ShardRow>,
+    pub row_when_proposed: Option<ShardRow>,
     /// Whether the proposal starts a replica set change.
     pub adds_learner: bool,
 }
@@ -40,7 +40,7 @@ pub(super) struct PendingProposal {
 /// The election result that was last sent to the replicas.
 #[derive(Clone, Debug)]
 pub(super) struct Announcement {
-    pub election: Election,
+    pub election: ElectionResult,
     pub sent_at: Timestamp,
 }
 
@@ -56,11 +56,11 @@ pub(super) struct ShardContext<'a> {
 /// The effects collected during one step.
 #[derive(Debug, Default)]
 pub(super) struct StepPlan {
-    changes: Vec<ChangeMembers>,
-    fences: BTreeMap<NodeId, Vec<(ShardId, LeaderEpoch)>>,
-    announcements: BTreeMap<NodeId, Vec<Election>>,
+    changes: Vec<ChangeReplicaSet>,
+    fence_requests: BTreeMap<NodeId, Vec<(ShardId, LeaderEpoch)>>,
+    announcements: BTreeMap<NodeId, Vec<ElectionResult>>,
     /// Whether proposals are suspended in this step.
-    paused: bool,
+    proposals_paused: bool,
     /// Number of shards whose replica set is changing.
     pub changing_shards: usize,
     /// Number of replicas on each node, including learners. Computed on first use.
@@ -68,8 +68,8 @@ pub(super) struct StepPlan {
 }
 
 impl StepPlan {
-    pub fn new(paused: bool) -> Self {
-        Self { paused, ..Self::default() }
+    pub fn new(proposals_paused: bool) -> Self {
+        Self { proposals_paused, ..Self::default() }
     }
 
     /// Adds a change to this step's proposal. Returns false instead if proposals are paused, the shard has a pending
@@ -79,31 +79,31 @@ impl StepPlan {
         tracker: &mut ShardTracker,
         row: Option<&ShardRow>,
         now: Timestamp,
-        change: ChangeMembers,
+        change: ChangeReplicaSet,
     ) -> bool {
-        if self.paused || tracker.proposal.is_some() || self.changes.len() >= MAX_BATCH_CHANGES {
+        if self.proposals_paused || tracker.proposal.is_some() || self.changes.len() >= MAX_CHANGES_PER_PROPOSAL {
             return false;
         }
-        let adds_learner = matches!(change, ChangeMembers::SetLearner { node: Some(_), .. });
-        tracker.proposal = Some(PendingProposal { proposed_at: now, row: row.cloned(), adds_learner });
+        let adds_learner = matches!(change, ChangeReplicaSet::SetLearner { node: Some(_), .. });
+        tracker.proposal = Some(PendingProposal { proposed_at: now, row_when_proposed: row.cloned(), adds_learner });
         self.changes.push(change);
         true
     }
 
     pub fn fence(&mut self, node: NodeId, shard: ShardId, epoch: LeaderEpoch) {
-        self.fences.entry(node).or_default().push((shard, epoch));
+        self.fence_requests.entry(node).or_default().push((shard, epoch));
     }
 
-    pub fn announce(&mut self, node: NodeId, election: &Election) {
+    pub fn announce(&mut self, node: NodeId, election: &ElectionResult) {
         self.announcements.entry(node).or_default().push(election.clone());
     }
 
-    pub fn into_effects(self, out: &mut Vec<Effect>) {
+    pub fn into_effects(self, effects: &mut Vec<Effect>) {
         if !self.changes.is_empty() {
-            out.push(Effect::Propose(self.changes));
+            effects.push(Effect::Propose(self.changes));
         }
-        out.extend(self.fences.into_iter().map(|(node, epochs)| Effect::Fence { node, epochs }));
-        out.extend(
+        effects.extend(self.fence_requests.into_iter().map(|(node, epochs)| Effect::Fence { node, epochs }));
+        effects.extend(
             self.announcements.into_iter().map(|(node, elections)| Effect::Announce { node, elections }),
         );
     }

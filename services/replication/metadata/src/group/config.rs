@@ -14,7 +14,7 @@ use crate::store::NodeIdentity;
 pub type FatalHandler = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Returns the production [`FatalHandler`], which aborts the process.
-pub fn abort() -> FatalHandler {
+pub fn abort_handler() -> FatalHandler {
     Arc::new(|reason| {
         tracing::error!(reason, "Raft failed; aborting the process");
         std::process::abort();
@@ -41,7 +41,7 @@ pub struct Config {
     /// Number of entries retained after a snapshot covers them, so that a node that was briefly down needs no snapshot.
     pub retained_entries: u64,
     /// Worker threads of the Raft runtime, at least 2.
-    pub threads: usize,
+    pub worker_threads: usize,
 }
 
 impl Config {
@@ -57,7 +57,7 @@ impl Config {
             max_election_timeout: Duration::from_secs(4),
             entries_per_snapshot: 10_000,
             retained_entries: 50_000,
-            threads: 2,
+            worker_threads: 2,
         }
     }
 
@@ -71,17 +71,17 @@ impl Config {
         }
     }
 
-    pub(super) fn owner(&self) -> NodeIdentity {
+    pub(super) fn node_identity(&self) -> NodeIdentity {
         NodeIdentity { node: self.node, disk: self.disk }
     }
 
     pub(super) fn to_openraft(&self, group: &str) -> Result<openraft::Config, StartError> {
-        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: group.to_owned(),
-            heartbeat_interval: ms(self.heartbeat_interval),
-            election_timeout_min: ms(self.min_election_timeout),
-            election_timeout_max: ms(self.max_election_timeout),
+            heartbeat_interval: to_millis(self.heartbeat_interval),
+            election_timeout_min: to_millis(self.min_election_timeout),
+            election_timeout_max: to_millis(self.max_election_timeout),
             install_snapshot_timeout: 120_000,
             max_payload_entries: 256,
             replication_lag_threshold: self.retained_entries.max(2 * self.entries_per_snapshot),

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::StartError;
 use super::propose::{BootstrapError, ProposeError};
-use super::session::Shared;
+use super::session::SharedGroupState;
 use super::stray::StrayMessage;
 use crate::catalog::{self, Catalog, CatalogErrorCode, Change, Command, Reply};
 use crate::machine::StateMachine;
@@ -24,7 +24,7 @@ pub type CatalogHandle = GroupHandle<Catalog>;
 pub type PlacementHandle = GroupHandle<Placement>;
 
 /// A handle to a Raft group, usable on any runtime.
-pub struct GroupHandle<M: StateMachine>(pub(super) Arc<Shared<M>>);
+pub struct GroupHandle<M: StateMachine>(pub(super) Arc<SharedGroupState<M>>);
 
 impl<M: StateMachine> Clone for GroupHandle<M> {
     fn clone(&self) -> Self {
@@ -54,7 +54,7 @@ pub struct Status {
     pub leader: Option<NodeId>,
     pub term: u64,
     /// Index of the last entry in the local log.
-    pub last_index: Option<u64>,
+    pub last_log_index: Option<u64>,
     /// The index of the last entry that is in [`GroupHandle::state`].
     pub applied_index: Option<u64>,
     /// Index of the last entry in the local snapshot.
@@ -66,18 +66,18 @@ pub struct Status {
 }
 
 impl<M: StateMachine> GroupHandle<M> {
-    pub(super) fn new(shared: Arc<Shared<M>>) -> Self {
+    pub(super) fn new(shared: Arc<SharedGroupState<M>>) -> Self {
         Self(shared)
     }
 
     /// Returns the last state that this node has applied. Never blocks, but may be stale.
     pub fn state(&self) -> Arc<M> {
-        Arc::clone(&self.0.store.published.version().machine)
+        Arc::clone(&self.0.store.published_state.version().machine)
     }
 
     /// Watches the number of applied log entries, which is updated after the state.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
-        self.0.store.published.watch_applied()
+        self.0.store.published_state.watch_applied()
     }
 
     /// Whether Raft has ever stored anything on this node. If not, the cluster may not be bootstrapped yet.
@@ -93,7 +93,7 @@ impl<M: StateMachine> GroupHandle<M> {
 
     /// Watches the latest Raft message that reached this node but was addressed to another disk UUID.
     pub fn stray_messages(&self) -> watch::Receiver<Option<StrayMessage>> {
-        self.0.peers.stray.subscribe()
+        self.0.peers.stray_message.subscribe()
     }
 
     /// Proposes an encoded command and returns the encoded reply.
@@ -102,7 +102,7 @@ impl<M: StateMachine> GroupHandle<M> {
     /// [`ProposeError`] if no leader responded in time.
     pub async fn propose_bytes(&self, command: Bytes, timeout: Duration) -> Result<Bytes, ProposeError> {
         let (_, reply) =
-            self.run(move |shared| async move { shared.propose(command, timeout).await }).await??;
+            self.run_on_runtime(move |shared| async move { shared.propose(command, timeout).await }).await??;
         Ok(reply)
     }
 
@@ -111,12 +111,12 @@ impl<M: StateMachine> GroupHandle<M> {
     /// # Errors
     /// [`ProposeError`] if no leader with a majority responded in time.
     pub async fn barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
-        self.run(move |shared| async move { shared.barrier(timeout).await }).await?
+        self.run_on_runtime(move |shared| async move { shared.barrier(timeout).await }).await?
     }
 
     pub fn status(&self) -> Status {
-        let version = self.0.store.published.version();
-        let applied_index = version.applied.map(|id| id.index);
+        let version = self.0.store.published_state.version();
+        let applied_index = version.last_applied_id.map(|id| id.index);
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
         let voters = version.membership.voter_ids().filter_map(to_node_id).collect();
         let learners = version.membership.membership().learner_ids().filter_map(to_node_id).collect();
@@ -127,7 +127,7 @@ impl<M: StateMachine> GroupHandle<M> {
                 role: Role::Stopped,
                 leader: None,
                 term: 0,
-                last_index: None,
+                last_log_index: None,
                 applied_index,
                 snapshot_index: None,
                 voters,
@@ -148,7 +148,7 @@ impl<M: StateMachine> GroupHandle<M> {
             },
             leader: metrics.current_leader.and_then(|id| u32::try_from(id).ok().map(NodeId)),
             term: metrics.current_term,
-            last_index: metrics.last_log_index,
+            last_log_index: metrics.last_log_index,
             applied_index,
             snapshot_index: metrics.snapshot.map(|id| id.index),
             voters,
@@ -159,7 +159,7 @@ impl<M: StateMachine> GroupHandle<M> {
 
     /// Stops only Raft, for tests. The state stays readable.
     pub async fn stop(&self) {
-        let _ = self.run(|shared| async move { shared.stop().await }).await;
+        let _ = self.run_on_runtime(|shared| async move { shared.stop().await }).await;
     }
 
     /// Restarts Raft after [`GroupHandle::stop`].
@@ -167,13 +167,13 @@ impl<M: StateMachine> GroupHandle<M> {
     /// # Errors
     /// [`StartError`] if Raft rejects its storage.
     pub async fn start(&self) -> Result<(), StartError> {
-        self.run(|shared| async move { shared.start().await })
+        self.run_on_runtime(|shared| async move { shared.start().await })
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?
     }
 
     /// Runs `work` on the group's runtime.
-    pub(super) async fn run<T, F>(&self, work: impl FnOnce(Arc<Shared<M>>) -> F) -> Result<T, ProposeError>
+    pub(super) async fn run_on_runtime<T, F>(&self, work: impl FnOnce(Arc<SharedGroupState<M>>) -> F) -> Result<T, ProposeError>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
@@ -206,7 +206,7 @@ impl GroupHandle<Catalog> {
     ) -> Result<(Reply, u64), ProposeError> {
         let command = command.to_bytes();
         let (index, reply) =
-            self.run(move |shared| async move { shared.propose(command, timeout).await }).await??;
+            self.run_on_runtime(move |shared| async move { shared.propose(command, timeout).await }).await??;
         Ok((catalog::reply_from_bytes(&reply)?, index + 1))
     }
 
@@ -232,7 +232,7 @@ impl GroupHandle<Catalog> {
         let dry_run = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
         Catalog::default().apply(dry_run)?;
         let founders = genesis.nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
-        self.run(move |shared| async move { initialize(&shared, cluster, founders).await }).await??;
+        self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, founders).await }).await??;
         match self.propose(command, timeout).await? {
             Ok(_) => Ok(()),
             Err(error)
@@ -266,10 +266,10 @@ impl GroupHandle<Placement> {
         }
         let cluster = bootstrap.cluster;
         // Validate first, so that an invalid change does not initialise the voters.
-        Placement::default().apply_change(placement::ChangeMembers::Bootstrap(bootstrap.clone()))?;
+        Placement::default().apply_change(placement::ChangeReplicaSet::Bootstrap(bootstrap.clone()))?;
         let members = bootstrap.nodes.iter().map(|node| (node.node, node.peer_address.clone())).collect();
-        self.run(move |shared| async move { initialize(&shared, cluster, members).await }).await??;
-        let command = placement::Command { changes: vec![placement::ChangeMembers::Bootstrap(bootstrap)] };
+        self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, members).await }).await??;
+        let command = placement::Command { changes: vec![placement::ChangeReplicaSet::Bootstrap(bootstrap)] };
         let reply = self.propose_bytes(command.to_bytes(), timeout).await?;
         let outcomes = placement::reply_from_bytes(&reply).map_err(ProposeError::from)?;
         match outcomes.into_iter().next() {
@@ -282,12 +282,12 @@ impl GroupHandle<Placement> {
 }
 
 /// Initialises Raft with the founders as voters, unless it is already initialised.
-async fn initialize<M: StateMachine>(
-    shared: &Shared<M>,
+async fn initialize_raft<M: StateMachine>(
+    shared: &SharedGroupState<M>,
     cluster: ClusterUuid,
     founders: Vec<(NodeId, String)>,
 ) -> Result<(), BootstrapError> {
-    shared.store.bind(cluster)?;
+    shared.store.bind_to_cluster(cluster)?;
     let members: BTreeMap<u64, BasicNode> =
         founders.into_iter().map(|(node, addr)| (u64::from(node.0), BasicNode { addr })).collect();
     let Some(raft) = shared.raft() else {

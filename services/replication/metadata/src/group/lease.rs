@@ -10,11 +10,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::handle::GroupHandle;
-use super::session::Lease;
+use super::session::ReadLease;
 use crate::machine::StateMachine;
 
 /// The shortest read lease. The lease lasts `min_election_timeout` if that is longer, as over slow links.
-const MIN_LEASE: Duration = Duration::from_secs(2);
+const MIN_LEASE_DURATION: Duration = Duration::from_secs(2);
 /// How often a waiting task checks whether there is a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -26,7 +26,7 @@ pub struct StaleStateError(String);
 impl<M: StateMachine> GroupHandle<M> {
     /// How long after a commit a node without the change may still consider its state current.
     pub fn lease_duration(&self) -> Duration {
-        self.0.config.min_election_timeout.max(MIN_LEASE)
+        self.0.config.min_election_timeout.max(MIN_LEASE_DURATION)
     }
 
     fn renewal_interval(&self) -> Duration {
@@ -40,7 +40,7 @@ impl<M: StateMachine> GroupHandle<M> {
                 let (started_at, term) = (Instant::now(), self.status().term);
                 if self.barrier(2 * self.lease_duration()).await.is_ok() {
                     let expires_at = Some(started_at + self.lease_duration());
-                    *self.0.lease.lock() = Lease { expires_at, failed_in_term: None };
+                    *self.0.lease.lock() = ReadLease { expires_at, failed_in_term: None };
                     sleep_until(started_at + self.renewal_interval()).await;
                     continue;
                 }
@@ -55,9 +55,9 @@ impl<M: StateMachine> GroupHandle<M> {
     ///
     /// # Errors
     /// As [`GroupHandle::fail_fast_barrier`].
-    pub async fn confirm_current(&self) -> Result<(), StaleStateError> {
-        let has_lease = self.0.lease.lock().expires_at.is_some_and(|at| Instant::now() < at);
-        if has_lease { Ok(()) } else { self.sync().await }
+    pub async fn confirm_state_current(&self) -> Result<(), StaleStateError> {
+        let has_lease = self.0.lease.lock().expires_at.is_some_and(|expires_at| Instant::now() < expires_at);
+        if has_lease { Ok(()) } else { self.fail_fast_barrier().await }
     }
 
     /// Waits until the local state has every acknowledged change, but does not wait out an election or an outage.
@@ -65,7 +65,7 @@ impl<M: StateMachine> GroupHandle<M> {
     /// # Errors
     /// Fails immediately if the leader is unreachable or the latest lease renewal failed, and otherwise if the barrier
     /// fails.
-    pub async fn sync(&self) -> Result<(), StaleStateError> {
+    pub async fn fail_fast_barrier(&self) -> Result<(), StaleStateError> {
         // With this timeout, a dead leader counts as unreachable by the time the last lease expires.
         let leader_timeout = self.lease_duration() - self.renewal_interval();
         let outage = async {

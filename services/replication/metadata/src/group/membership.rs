@@ -11,37 +11,37 @@ use openraft::{BasicNode, ChangeMembers, Instant as _, ServerState};
 use tokio::time::timeout;
 
 use super::handle::GroupHandle;
-use super::session::Shared;
+use super::session::SharedGroupState;
 use crate::machine::StateMachine;
-use crate::members::{DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_step};
+use crate::members::{DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A membership change that times out continues in the background, and the next poll sees its progress.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that lags by at most this many entries counts as caught up.
-const MAX_CAUGHT_UP_LAG: u64 = 64;
+const CAUGHT_UP_LAG_ENTRIES: u64 = 64;
 
 /// Returns the nodes that a group should currently have.
 pub type DesiredMembersFn = Arc<dyn Fn() -> BTreeMap<NodeId, DesiredMember> + Send + Sync>;
 
 impl<M: StateMachine> GroupHandle<M> {
     /// Moves the membership towards `desired` whenever this node leads the group. Never returns.
-    pub async fn reconcile_members(self, rule: VoterPolicy, desired: DesiredMembersFn) {
+    pub async fn reconcile_members(self, voter_policy: VoterPolicy, desired: DesiredMembersFn) {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let Some(view) = self.leader_view() else { continue };
             let desired = desired();
-            let Some(step) = next_step(rule, &desired, &view) else { continue };
+            let Some(step) = next_membership_step(voter_policy, &desired, &view) else { continue };
             let address = match &step {
                 MembershipStep::AddLearner(node) => {
-                    desired.get(node).map(|row| row.address.clone()).unwrap_or_default()
+                    desired.get(node).map(|row| row.peer_address.clone()).unwrap_or_default()
                 }
                 _ => String::new(),
             };
             tracing::info!(group = M::GROUP, %step, "changing Raft membership");
-            let result = self.run(move |shared| async move { shared.apply_step(step, address).await }).await;
+            let result = self.run_on_runtime(move |shared| async move { shared.apply_membership_step(step, address).await }).await;
             if let Err(error) = result.unwrap_or_else(|stopped| Err(stopped.to_string())) {
                 tracing::warn!(group = M::GROUP, error, "failed to change Raft membership; will retry");
             }
@@ -59,19 +59,19 @@ impl<M: StateMachine> GroupHandle<M> {
             return None;
         }
         let membership = metrics.membership_config.membership();
-        let (matched, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+        let (matched_log_ids, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
         let unreachable_after = shared.config.max_election_timeout * 2;
         let member_state = |id: &u64| {
             if *id == metrics.id {
                 return MemberState::CaughtUp;
             }
             let heartbeats = heartbeats.get(id).and_then(Option::as_ref);
-            if heartbeats.is_none_or(|at| at.elapsed() > unreachable_after) {
+            if heartbeats.is_none_or(|heartbeat_at| heartbeat_at.elapsed() > unreachable_after) {
                 return MemberState::Unreachable;
             }
-            let matched_index = matched.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
+            let matched_index = matched_log_ids.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
             let is_caught_up =
-                matched_index + MAX_CAUGHT_UP_LAG >= metrics.last_log_index.unwrap_or(0) && matched_index > 0;
+                matched_index + CAUGHT_UP_LAG_ENTRIES >= metrics.last_log_index.unwrap_or(0) && matched_index > 0;
             if is_caught_up { MemberState::CaughtUp } else { MemberState::Lagging }
         };
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
@@ -86,8 +86,8 @@ impl<M: StateMachine> GroupHandle<M> {
     }
 }
 
-impl<M: StateMachine> Shared<M> {
-    async fn apply_step(&self, step: MembershipStep, address: String) -> Result<(), String> {
+impl<M: StateMachine> SharedGroupState<M> {
+    async fn apply_membership_step(&self, step: MembershipStep, address: String) -> Result<(), String> {
         let raft = self.raft().ok_or("Raft is stopped")?;
         let to_raft_id = |node: NodeId| u64::from(node.0);
         let change = match step {
@@ -103,10 +103,10 @@ impl<M: StateMachine> Shared<M> {
             }
         };
         // `false`: removed voters are not retained as learners.
-        match timeout(CHANGE_TIMEOUT, raft.change_membership(change, false)).await {
+        match timeout(MEMBERSHIP_CHANGE_TIMEOUT, raft.change_membership(change, false)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("timed out after {CHANGE_TIMEOUT:?}")),
+            Err(_) => Err(format!("timed out after {MEMBERSHIP_CHANGE_TIMEOUT:?}")),
         }
     }
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-pub use config::{Config, FatalHandler, abort};
+pub use config::{Config, FatalHandler, abort_handler};
 pub use handle::{CatalogHandle, GroupHandle, PlacementHandle, Role, Status};
 pub use lease::StaleStateError;
 pub use membership::DesiredMembersFn;
@@ -37,12 +37,12 @@ use crate::catalog::Catalog;
 use crate::machine::StateMachine;
 use crate::placement::Placement;
 use crate::store::{Store, StoreError};
-use session::Shared;
+use session::SharedGroupState;
 
 /// The Raft group that replicates the catalog.
-pub type CatalogGroup = Group<Catalog>;
+pub type CatalogGroup = RaftGroup<Catalog>;
 /// The Raft group that replicates a region's placement.
-pub type PlacementGroup = Group<Placement>;
+pub type PlacementGroup = RaftGroup<Placement>;
 
 /// How long to wait for the runtime's remaining tasks on close.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,13 +64,13 @@ pub enum StartError {
     Raft(String),
 }
 
-/// A running Raft group. Dropping it stops Raft abruptly, like a crash; [`Group::close`] stops it gracefully.
-pub struct Group<M: StateMachine> {
-    shared: Arc<Shared<M>>,
+/// A running Raft group. Dropping it stops Raft abruptly, like a crash; [`RaftGroup::close`] stops it gracefully.
+pub struct RaftGroup<M: StateMachine> {
+    shared: Arc<SharedGroupState<M>>,
     runtime: Option<Runtime>,
 }
 
-impl<M: StateMachine> Group<M> {
+impl<M: StateMachine> RaftGroup<M> {
     /// Opens the store and starts Raft. The state is readable on return, even without a quorum.
     ///
     /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`abort`] does, because the
@@ -84,7 +84,7 @@ impl<M: StateMachine> Group<M> {
         on_fatal: FatalHandler,
     ) -> Result<Self, StartError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(config.threads.max(2))
+            .worker_threads(config.worker_threads.max(2))
             .thread_name(format!("raft-{}", M::GROUP))
             .enable_all()
             .build()
@@ -94,9 +94,9 @@ impl<M: StateMachine> Group<M> {
         let mut guard = RuntimeGuard(Some(runtime));
         let result = handle
             .spawn(async move {
-                let store = Store::<M>::open(&config.dir, config.owner())?;
+                let store = Store::<M>::open(&config.dir, config.node_identity())?;
                 let runtime = tokio::runtime::Handle::current();
-                let shared = Shared::new(config, store, channels, on_fatal, runtime);
+                let shared = SharedGroupState::new(config, store, channels, on_fatal, runtime);
                 if let Err(error) = shared.start().await {
                     shared.store.disk.close();
                     return Err(error);
@@ -128,9 +128,9 @@ impl<M: StateMachine> Group<M> {
     }
 }
 
-impl<M: StateMachine> Drop for Group<M> {
+impl<M: StateMachine> Drop for RaftGroup<M> {
     fn drop(&mut self) {
-        self.shared.abandon();
+        self.shared.mark_stopping();
         drop(RuntimeGuard(self.runtime.take()));
     }
 }

@@ -21,7 +21,7 @@ use super::peers::Peers;
 use crate::machine::StateMachine;
 use crate::raft::{
     InvalidMessageError, Snapshot, TypeConfig, Vote, entry_to_wire, log_id_from_wire, log_id_to_wire,
-    meta_to_wire, vote_from_wire, vote_to_wire,
+    snapshot_meta_to_wire, vote_from_wire, vote_to_wire,
 };
 
 const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
@@ -42,21 +42,21 @@ impl<M> Network<M> {
 impl<M: StateMachine> RaftNetworkFactory<TypeConfig> for Network<M> {
     type Network = Peer<M>;
 
-    async fn new_client(&mut self, target: u64, _node: &BasicNode) -> Peer<M> {
-        Peer { peers: Arc::clone(&self.peers), target, append_timeout: self.append_timeout }
+    async fn new_client(&mut self, target_node_id: u64, _node: &BasicNode) -> Peer<M> {
+        Peer { peers: Arc::clone(&self.peers), target_node_id, append_timeout: self.append_timeout }
     }
 }
 
 /// The Raft client for one other node.
 pub(super) struct Peer<M> {
     peers: Arc<Peers<M>>,
-    target: u64,
+    target_node_id: u64,
     append_timeout: Duration,
 }
 
 impl<M: StateMachine> Peer<M> {
     fn node(&self) -> Result<NodeId, RPCError<TypeConfig>> {
-        u32::try_from(self.target).map(NodeId).map_err(|_| unreachable("the node id exceeds 32 bits"))
+        u32::try_from(self.target_node_id).map(NodeId).map_err(|_| unreachable_error("the node id exceeds 32 bits"))
     }
 
     async fn call_with_timeout<T>(
@@ -71,7 +71,7 @@ impl<M: StateMachine> Peer<M> {
             Err(_) => Err(RPCError::Timeout(Timeout {
                 action,
                 id: u64::from(self.peers.local_node().0),
-                target: self.target,
+                target: self.target_node_id,
                 timeout,
             })),
         }
@@ -84,9 +84,9 @@ impl<M: StateMachine> Peer<M> {
         pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let node = self.node()?;
-        let mut client = self.peers.client(node).map_err(unreachable)?;
+        let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let request = v1::RaftVoteRequest {
-            header: Some(self.peers.header(node)),
+            header: Some(self.peers.build_header(node)),
             vote: Some(vote_to_wire(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(log_id_to_wire),
             leadership_transfer: rpc.leadership_transfer,
@@ -95,8 +95,8 @@ impl<M: StateMachine> Peer<M> {
         let response =
             self.call_with_timeout(RPCTypes::Vote, option.soft_ttl(), client.vote(request)).await?;
         let vote = vote_from_wire(response.vote.as_ref()).map_err(invalid_response)?;
-        let last = response.last_log_id.as_ref().map(log_id_from_wire);
-        Ok(VoteResponse::new(vote, last, response.granted))
+        let last_log_id = response.last_log_id.as_ref().map(log_id_from_wire);
+        Ok(VoteResponse::new(vote, last_log_id, response.granted))
     }
 }
 
@@ -109,9 +109,9 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let node = self.node()?;
-        let mut client = self.peers.client(node).map_err(unreachable)?;
+        let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let request = v1::RaftAppendRequest {
-            header: Some(self.peers.header(node)),
+            header: Some(self.peers.build_header(node)),
             vote: Some(vote_to_wire(&rpc.vote)),
             prev_log_id: rpc.prev_log_id.as_ref().map(log_id_to_wire),
             entries: rpc.entries.iter().map(entry_to_wire).collect(),
@@ -156,19 +156,19 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let node = self.node()?;
-        let mut client = self.peers.client(node).map_err(unreachable)?;
+        let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let data = snapshot.snapshot;
-        let begin = v1::RaftSnapshotBegin {
-            header: Some(self.peers.header(node)),
+        let snapshot_header = v1::RaftSnapshotBegin {
+            header: Some(self.peers.build_header(node)),
             vote: Some(vote_to_wire(&vote)),
-            meta: Some(meta_to_wire(&snapshot.meta)),
+            meta: Some(snapshot_meta_to_wire(&snapshot.meta)),
             length: data.len() as u64,
             crc32c: crc32c::crc32c(&data),
         };
-        let data_chunks = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES).map(move |offset| {
-            Chunk::Data(data.slice(offset..data.len().min(offset + SNAPSHOT_CHUNK_BYTES)))
+        let data_chunks = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES).map(move |byte_offset| {
+            Chunk::Data(data.slice(byte_offset..data.len().min(byte_offset + SNAPSHOT_CHUNK_BYTES)))
         });
-        let chunks = std::iter::once(Chunk::Begin(begin))
+        let chunks = std::iter::once(Chunk::Begin(snapshot_header))
             .chain(data_chunks)
             .map(|chunk| v1::RaftSnapshotChunk { chunk: Some(chunk) });
         let send = self.call_with_timeout(
@@ -187,17 +187,17 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
 }
 
 /// Creates an error that makes openraft back off before retrying.
-fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
+fn unreachable_error(error: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
 
 fn invalid_response(error: InvalidMessageError) -> RPCError<TypeConfig> {
-    unreachable(error)
+    unreachable_error(error)
 }
 
 fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded => RPCError::Network(NetworkError::from_string(status)),
-        _ => unreachable(status),
+        _ => unreachable_error(status),
     }
 }

@@ -46,31 +46,31 @@ pub struct ConnectError {
 
 /// The local node's identity and its channels to the other members.
 pub(super) struct Peers<M> {
-    local: NodeIdentity,
+    local_identity: NodeIdentity,
     generation: u16,
     channels: Arc<dyn PeerChannels>,
     store: Store<M>,
     /// The latest Raft message that reached this node but was addressed to another disk UUID.
-    pub(super) stray: watch::Sender<Option<StrayMessage>>,
+    pub(super) stray_message: watch::Sender<Option<StrayMessage>>,
 }
 
 impl<M: StateMachine> Peers<M> {
     pub(super) fn new(
-        local: NodeIdentity,
+        local_identity: NodeIdentity,
         generation: u16,
         channels: Arc<dyn PeerChannels>,
         store: Store<M>,
     ) -> Self {
-        Self { local, generation, channels, store, stray: watch::Sender::new(None) }
+        Self { local_identity, generation, channels, store, stray_message: watch::Sender::new(None) }
     }
 
     pub(super) fn local_node(&self) -> NodeId {
-        self.local.node
+        self.local_identity.node
     }
 
     /// The cluster recorded in the state machine or, before bootstrap, the one that the store is bound to.
     pub(super) fn cluster(&self) -> Option<ClusterUuid> {
-        self.store.published.version().machine.cluster().or_else(|| self.store.cluster())
+        self.store.published_state.version().machine.cluster().or_else(|| self.store.cluster())
     }
 
     pub(super) fn client(&self, to: NodeId) -> Result<RaftServiceClient<Channel>, ConnectError> {
@@ -80,31 +80,31 @@ impl<M: StateMachine> Peers<M> {
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    pub(super) fn header(&self, to: NodeId) -> RaftHeader {
-        let machine = Arc::clone(&self.store.published.version().machine);
+    pub(super) fn build_header(&self, to: NodeId) -> RaftHeader {
+        let machine = Arc::clone(&self.store.published_state.version().machine);
         let to_disk = machine.disk_of(to);
         RaftHeader {
             group: M::GROUP.to_owned(),
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
-            from_node: self.local.node.0,
-            from_disk: self.local.disk.to_string(),
+            from_node: self.local_identity.node.0,
+            from_disk: self.local_identity.disk.to_string(),
             to_node: to.0,
             to_disk: to_disk.map_or_else(String::new, |disk| disk.to_string()),
             // Generation 1 is sent as 0, as builds without generations do.
             generation: if self.generation == 1 { 0 } else { u32::from(self.generation) },
-            founded_at_ms: machine.bootstrapped_at().map_or(0, |at| at.0),
+            founded_at_ms: machine.bootstrapped_at().map_or(0, |bootstrapped_at| bootstrapped_at.0),
         }
     }
 
     /// Records a message that was meant for another disk, unless a removed node sent it.
     fn record_stray(&self, header: &RaftHeader) {
-        let from = NodeId(header.from_node);
+        let from_node = NodeId(header.from_node);
         if let Some(cluster) = parse_uuid(&header.cluster_uuid).map(ClusterUuid)
-            && !self.store.published.version().machine.is_removed(from)
+            && !self.store.published_state.version().machine.is_removed(from_node)
         {
             let bootstrapped_at = (header.founded_at_ms > 0).then_some(Timestamp(header.founded_at_ms));
-            let message = StrayMessage { cluster, bootstrapped_at, from, to: NodeId(header.to_node) };
-            self.stray.send_replace(Some(message));
+            let message = StrayMessage { cluster, bootstrapped_at, from_node, to_node: NodeId(header.to_node) };
+            self.stray_message.send_replace(Some(message));
         }
     }
 
@@ -128,34 +128,34 @@ impl<M: StateMachine> Peers<M> {
                 M::GROUP
             ));
         }
-        let is_for_other_disk = !header.to_disk.is_empty() && header.to_disk != self.local.disk.to_string();
+        let is_for_other_disk = !header.to_disk.is_empty() && header.to_disk != self.local_identity.disk.to_string();
         if is_for_other_disk {
             self.record_stray(header);
         }
-        if header.to_node != self.local.node.0 {
+        if header.to_node != self.local_identity.node.0 {
             return reject(format!(
                 "the message reached node {}, but is addressed to node {}; an address points to the wrong node",
-                self.local.node, header.to_node
+                self.local_identity.node, header.to_node
             ));
         }
         if is_for_other_disk {
             return reject(format!(
                 "node {} is registered with disk {}, but this node has disk {}: a node that lost its \
                  disk must rejoin as a new node",
-                self.local.node, header.to_disk, self.local.disk
+                self.local_identity.node, header.to_disk, self.local_identity.disk
             ));
         }
         let from = NodeId(header.from_node);
         // Reject a removed node, whatever its Raft term, unless it is still a Raft member, because its vote may be
         // needed to commit its removal.
-        let version = self.store.published.version();
-        let is_member = version.membership.nodes().any(|(id, _)| *id == u64::from(from.0));
-        if version.machine.is_removed(from) && !is_member {
+        let applied_version = self.store.published_state.version();
+        let is_member = applied_version.membership.nodes().any(|(id, _)| *id == u64::from(from.0));
+        if applied_version.machine.is_removed(from) && !is_member {
             let message = format!("node {from} was permanently removed");
             return Err(ApiError::new(Reason::NodeRemoved, message));
         }
         let disk = parse_uuid(&header.from_disk).map(DiskUuid);
-        let registered_disk = self.store.published.version().machine.disk_of(from);
+        let registered_disk = self.store.published_state.version().machine.disk_of(from);
         if disk.is_none() || registered_disk.is_some() && registered_disk != disk {
             return reject(format!(
                 "node {from} has disk {:?}, which is not its registered disk: a node that lost its disk \
@@ -171,7 +171,7 @@ impl<M: StateMachine> Peers<M> {
             Some(local_cluster) => reject(format!(
                 "node {from} belongs to cluster {cluster}, but this is cluster {local_cluster}"
             )),
-            None => match self.store.bind(cluster) {
+            None => match self.store.bind_to_cluster(cluster) {
                 Ok(()) => Ok(from),
                 Err(error) => reject(error.to_string()),
             },

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use super::handle::GroupHandle;
-use super::session::Shared;
+use super::session::SharedGroupState;
 use crate::machine::StateMachine;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -23,18 +23,18 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Fixed time given to an older build, which lacks the catch-up RPC, to apply a change.
 const LEGACY_NODE_WAIT: Duration = Duration::from_secs(1);
 
-impl<M: StateMachine> Shared<M> {
+impl<M: StateMachine> SharedGroupState<M> {
     /// Whether `node` confirms before `deadline` that it has applied `entry_count` log entries.
-    async fn has_applied(&self, node: NodeId, entries: u64, deadline: Instant) -> bool {
+    async fn has_applied(&self, node: NodeId, entry_count: u64, deadline: Instant) -> bool {
         if node == self.config.node {
-            return self.wait_for_applied(entries, deadline).await >= entries;
+            return self.wait_for_applied(entry_count, deadline).await >= entry_count;
         }
         let mut failing_since: Option<Instant> = None;
         loop {
             let now = Instant::now();
             let remaining = deadline.saturating_duration_since(now);
-            match self.query_applied(node, entries, remaining.min(ATTEMPT_TIMEOUT)).await {
-                Ok(applied) if applied >= entries => return true,
+            match self.query_applied(node, entry_count, remaining.min(ATTEMPT_TIMEOUT)).await {
+                Ok(applied) if applied >= entry_count => return true,
                 Ok(_) => failing_since = None,
                 Err(status) if status.code() == Code::Unimplemented => {
                     sleep(LEGACY_NODE_WAIT.min(remaining)).await;
@@ -58,10 +58,10 @@ impl<M: StateMachine> Shared<M> {
     }
 
     /// Waits up to `wait` for `node` to apply `entry_count` log entries, and returns how many it has applied.
-    async fn query_applied(&self, node: NodeId, entries: u64, wait: Duration) -> Result<u64, Status> {
+    async fn query_applied(&self, node: NodeId, entry_count: u64, wait: Duration) -> Result<u64, Status> {
         let mut client = self.peers.client(node).map_err(|error| Status::unavailable(error.to_string()))?;
         let timeout_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        let request = v1::RaftCatchUpRequest { header: Some(self.peers.header(node)), entries, timeout_ms };
+        let request = v1::RaftCatchUpRequest { header: Some(self.peers.build_header(node)), entries: entry_count, timeout_ms };
         match timeout(wait + ROUND_TRIP_MARGIN, client.catch_up(request)).await {
             Ok(response) => Ok(response?.into_inner().entries),
             Err(_) => Err(Status::deadline_exceeded("timed out")),
@@ -70,9 +70,9 @@ impl<M: StateMachine> Shared<M> {
 
     /// Waits until this node has applied `entry_count` log entries or `deadline` passes, and returns how many it has
     /// applied.
-    pub(super) async fn wait_for_applied(&self, entries: u64, deadline: Instant) -> u64 {
-        let mut applied = self.store.published.watch_applied();
-        let _ = timeout_at(deadline, applied.wait_for(|count| *count >= entries)).await;
+    pub(super) async fn wait_for_applied(&self, entry_count: u64, deadline: Instant) -> u64 {
+        let mut applied = self.store.published_state.watch_applied();
+        let _ = timeout_at(deadline, applied.wait_for(|count| *count >= entry_count)).await;
         *applied.borrow()
     }
 }
@@ -82,20 +82,20 @@ impl<M: StateMachine> GroupHandle<M> {
     /// that are unreachable or have not confirmed by the deadline.
     pub async fn wait_for_propagation(
         &self,
-        entries: u64,
+        entry_count: u64,
         nodes: BTreeSet<NodeId>,
-        until: std::time::Instant,
+        std_deadline: std::time::Instant,
     ) -> BTreeSet<NodeId> {
         let targets = nodes.clone();
-        let unconfirmed = self.run(move |shared| async move {
-            let deadline = Instant::from_std(until);
+        let unconfirmed_nodes = self.run_on_runtime(move |shared| async move {
+            let deadline = Instant::from_std(std_deadline);
             let checks = targets.into_iter().map(|node| {
-                let applied = timeout_at(deadline, shared.has_applied(node, entries, deadline));
+                let applied = timeout_at(deadline, shared.has_applied(node, entry_count, deadline));
                 async move { (!applied.await.unwrap_or(false)).then_some(node) }
             });
             join_all(checks).await.into_iter().flatten().collect()
         });
         // If the local group has stopped, no node has confirmed.
-        unconfirmed.await.unwrap_or(nodes)
+        unconfirmed_nodes.await.unwrap_or(nodes)
     }
 }

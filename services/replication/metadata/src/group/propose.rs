@@ -13,7 +13,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use tokio::time::{Instant, timeout_at};
 
-use super::session::{GroupRaft, Shared};
+use super::session::{GroupRaft, SharedGroupState};
 use crate::catalog::CatalogError;
 use crate::machine::{StateMachine, UnsupportedError};
 use crate::raft::CommandBytes;
@@ -87,19 +87,19 @@ pub enum BootstrapError {
 }
 
 /// The result of one attempt to reach the leader.
-pub(super) enum Attempt<T> {
+pub(super) enum AttemptOutcome<T> {
     Done(T),
     /// The contacted node is not the leader. Contains the leader that the node knows of, if any.
     NotLeader(Option<NodeId>),
     /// The attempt failed before anything was appended to the Raft log.
     Failed(String),
     /// The attempt failed, but the command may have been appended to the Raft log.
-    Unknown(String),
+    OutcomeUnknown(String),
 }
 
 /// A request that only the leader can serve.
 #[derive(Clone)]
-enum Request {
+enum LeaderRequest {
     Command(Bytes),
     Barrier,
 }
@@ -107,7 +107,7 @@ enum Request {
 /// The log index to wait for, and the reply if the request was a command.
 type LeaderResponse = (u64, Bytes);
 
-impl<M: StateMachine> Shared<M> {
+impl<M: StateMachine> SharedGroupState<M> {
     /// Proposes a command and waits until the local state includes it. Returns the command's log index and the reply.
     pub(super) async fn propose(
         &self,
@@ -120,7 +120,7 @@ impl<M: StateMachine> Shared<M> {
             return Err(ProposeError::TooLarge { bytes: command.len(), max_bytes });
         }
         let deadline = Instant::now() + timeout;
-        let (index, reply) = self.send_to_leader(Request::Command(command), timeout, deadline).await?;
+        let (index, reply) = self.send_to_leader(LeaderRequest::Command(command), timeout, deadline).await?;
         // The command is committed, so a timeout while waiting for the local replica is not an error.
         let _ = self.wait_for_index(index, deadline).await;
         Ok((index, reply))
@@ -129,7 +129,7 @@ impl<M: StateMachine> Shared<M> {
     /// Waits until the local state includes every change acknowledged before this call.
     pub(super) async fn barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + timeout;
-        let (index, _) = self.send_to_leader(Request::Barrier, timeout, deadline).await?;
+        let (index, _) = self.send_to_leader(LeaderRequest::Barrier, timeout, deadline).await?;
         if self.wait_for_index(index, deadline).await {
             return Ok(());
         }
@@ -138,48 +138,48 @@ impl<M: StateMachine> Shared<M> {
     }
 
     async fn wait_for_index(&self, index: u64, deadline: Instant) -> bool {
-        let mut applied = self.store.published.watch_applied();
-        let reached = applied.wait_for(|count| *count > index);
-        matches!(timeout_at(deadline, reached).await, Ok(Ok(_)))
+        let mut applied = self.store.published_state.watch_applied();
+        let index_applied = applied.wait_for(|count| *count > index);
+        matches!(timeout_at(deadline, index_applied).await, Ok(Ok(_)))
     }
 
     async fn send_to_leader(
         &self,
-        request: Request,
+        request: LeaderRequest,
         timeout: Duration,
         deadline: Instant,
     ) -> Result<LeaderResponse, ProposeError> {
         let group = M::GROUP;
         let mut outcome_unknown = false;
         let mut last_error = String::from("no leader is known");
-        let mut hint = None;
+        let mut leader_hint = None;
         loop {
             let Some(raft) = self.raft() else { return Err(ProposeError::Stopped { group }) };
-            let leader = hint.take().or_else(|| current_leader(&raft));
+            let leader = leader_hint.take().or_else(|| current_leader(&raft));
             let attempt = match leader {
-                None => Attempt::NotLeader(None),
+                None => AttemptOutcome::NotLeader(None),
                 Some(leader) if leader == self.peers.local_node() => {
                     self.handle_locally(&raft, request.clone(), deadline).await
                 }
                 Some(leader) => self.forward(leader, request.clone(), deadline).await,
             };
             match attempt {
-                Attempt::Done(response) => return Ok(response),
-                Attempt::NotLeader(redirect) => {
+                AttemptOutcome::Done(response) => return Ok(response),
+                AttemptOutcome::NotLeader(redirect) => {
                     if let Some(leader) = leader {
                         last_error = format!("node {leader} is no longer the leader");
                     }
                     // Follow one redirect only, so that two nodes that name each other cause no loop.
-                    hint = redirect.filter(|_| leader.is_some() && leader == current_leader(&raft));
+                    leader_hint = redirect.filter(|_| leader.is_some() && leader == current_leader(&raft));
                 }
-                Attempt::Failed(error) => last_error = error,
-                Attempt::Unknown(error) => {
+                AttemptOutcome::Failed(error) => last_error = error,
+                AttemptOutcome::OutcomeUnknown(error) => {
                     outcome_unknown = true;
                     last_error = error;
                 }
             }
             if Instant::now() + RETRY_INTERVAL >= deadline {
-                return Err(match outcome_unknown && matches!(request, Request::Command(_)) {
+                return Err(match outcome_unknown && matches!(request, LeaderRequest::Command(_)) {
                     true => ProposeError::OutcomeUnknown { group, waited: timeout, last_error },
                     false => ProposeError::NoLeader { group, waited: timeout, last_error },
                 });
@@ -191,15 +191,15 @@ impl<M: StateMachine> Shared<M> {
     async fn handle_locally(
         &self,
         raft: &GroupRaft<M>,
-        request: Request,
+        request: LeaderRequest,
         deadline: Instant,
-    ) -> Attempt<LeaderResponse> {
+    ) -> AttemptOutcome<LeaderResponse> {
         match request {
-            Request::Command(command) => self.propose_locally(raft, command, deadline).await,
-            Request::Barrier => match self.local_read_index(raft, deadline).await {
-                Attempt::Done(index) => Attempt::Done((index, Bytes::new())),
-                Attempt::NotLeader(leader) => Attempt::NotLeader(leader),
-                Attempt::Failed(error) | Attempt::Unknown(error) => Attempt::Failed(error),
+            LeaderRequest::Command(command) => self.propose_locally(raft, command, deadline).await,
+            LeaderRequest::Barrier => match self.local_read_index(raft, deadline).await {
+                AttemptOutcome::Done(index) => AttemptOutcome::Done((index, Bytes::new())),
+                AttemptOutcome::NotLeader(leader) => AttemptOutcome::NotLeader(leader),
+                AttemptOutcome::Failed(error) | AttemptOutcome::OutcomeUnknown(error) => AttemptOutcome::Failed(error),
             },
         }
     }
@@ -210,71 +210,71 @@ impl<M: StateMachine> Shared<M> {
         raft: &GroupRaft<M>,
         command: Bytes,
         deadline: Instant,
-    ) -> Attempt<LeaderResponse> {
-        let written = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
-        match written {
+    ) -> AttemptOutcome<LeaderResponse> {
+        let write_result = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
+        match write_result {
             Err(_) => {
-                Attempt::Unknown("this node is the leader, but cannot reach a majority of the voters".into())
+                AttemptOutcome::OutcomeUnknown("this node is the leader, but cannot reach a majority of the voters".into())
             }
-            Ok(Ok(written)) => Attempt::Done((written.log_id.index, written.data.0)),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
-                Attempt::NotLeader(to.leader_id.and_then(to_node_id))
+            Ok(Ok(write_result)) => AttemptOutcome::Done((write_result.log_id.index, write_result.data.0)),
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(redirect)))) => {
+                AttemptOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
             }
             // The entry may still commit, if the next leader's log contains it.
-            Ok(Err(error)) => Attempt::Unknown(error.to_string()),
+            Ok(Err(error)) => AttemptOutcome::OutcomeUnknown(error.to_string()),
         }
     }
 
     /// Returns the index that a linearizable read must wait for. Succeeds only on the leader.
-    pub(super) async fn local_read_index(&self, raft: &GroupRaft<M>, deadline: Instant) -> Attempt<u64> {
+    pub(super) async fn local_read_index(&self, raft: &GroupRaft<M>, deadline: Instant) -> AttemptOutcome<u64> {
         match timeout_at(deadline, raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Err(_) => {
-                Attempt::Failed("this node is the leader, but cannot reach a majority of the voters".into())
+                AttemptOutcome::Failed("this node is the leader, but cannot reach a majority of the voters".into())
             }
-            Ok(Ok((id, _))) => Attempt::Done(id.index()),
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {
-                Attempt::NotLeader(to.leader_id.and_then(to_node_id))
+            Ok(Ok((id, _))) => AttemptOutcome::Done(id.index()),
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(redirect)))) => {
+                AttemptOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
             }
-            Ok(Err(error)) => Attempt::Failed(error.to_string()),
+            Ok(Err(error)) => AttemptOutcome::Failed(error.to_string()),
         }
     }
 
-    async fn forward(&self, leader: NodeId, request: Request, deadline: Instant) -> Attempt<LeaderResponse> {
+    async fn forward(&self, leader: NodeId, request: LeaderRequest, deadline: Instant) -> AttemptOutcome<LeaderResponse> {
         let mut client = match self.peers.client(leader) {
             Ok(client) => client,
-            Err(error) => return Attempt::Failed(error.to_string()),
+            Err(error) => return AttemptOutcome::Failed(error.to_string()),
         };
         // A leader that does not respond within an election timeout has been replaced.
         let deadline = deadline.min(Instant::now() + self.config.max_election_timeout);
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
-        let header = Some(self.peers.header(leader));
-        let timed_out = || Attempt::Unknown(format!("node {leader}, the last known leader, is unreachable"));
-        let failed = |status: tonic::Status| {
-            Attempt::Unknown(format!("node {leader}, the last known leader: {}", status.message()))
+        let header = Some(self.peers.build_header(leader));
+        let timed_out = || AttemptOutcome::OutcomeUnknown(format!("node {leader}, the last known leader, is unreachable"));
+        let rpc_failure = |status: tonic::Status| {
+            AttemptOutcome::OutcomeUnknown(format!("node {leader}, the last known leader: {}", status.message()))
         };
         match request {
-            Request::Command(command) => {
+            LeaderRequest::Command(command) => {
                 let call = client.propose(v1::RaftProposeRequest { header, command, timeout_ms });
                 match timeout_at(deadline, call).await {
                     Err(_) => timed_out(),
-                    Ok(Err(status)) => failed(status),
+                    Ok(Err(status)) => rpc_failure(status),
                     Ok(Ok(response)) => match response.into_inner().result {
-                        Some(ProposeResult::Proposed(done)) => Attempt::Done((done.index, done.reply)),
-                        Some(ProposeResult::NotLeader(to)) => Attempt::NotLeader(to.leader.map(NodeId)),
-                        None => Attempt::Unknown(format!("node {leader} sent an empty response")),
+                        Some(ProposeResult::Proposed(proposed)) => AttemptOutcome::Done((proposed.index, proposed.reply)),
+                        Some(ProposeResult::NotLeader(redirect)) => AttemptOutcome::NotLeader(redirect.leader.map(NodeId)),
+                        None => AttemptOutcome::OutcomeUnknown(format!("node {leader} sent an empty response")),
                     },
                 }
             }
-            Request::Barrier => {
+            LeaderRequest::Barrier => {
                 let call = client.barrier(v1::RaftBarrierRequest { header, timeout_ms });
                 match timeout_at(deadline, call).await {
                     Err(_) => timed_out(),
-                    Ok(Err(status)) => failed(status),
+                    Ok(Err(status)) => rpc_failure(status),
                     Ok(Ok(response)) => match response.into_inner().result {
-                        Some(BarrierResult::ReadIndex(index)) => Attempt::Done((index, Bytes::new())),
-                        Some(BarrierResult::NotLeader(to)) => Attempt::NotLeader(to.leader.map(NodeId)),
-                        None => Attempt::Failed(format!("node {leader} sent an empty response")),
+                        Some(BarrierResult::ReadIndex(index)) => AttemptOutcome::Done((index, Bytes::new())),
+                        Some(BarrierResult::NotLeader(redirect)) => AttemptOutcome::NotLeader(redirect.leader.map(NodeId)),
+                        None => AttemptOutcome::Failed(format!("node {leader} sent an empty response")),
                     },
                 }
             }

@@ -11,44 +11,44 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
 
 use super::handle::{GroupHandle, Role};
-use super::session::{GroupRaft, Shared};
+use super::session::{GroupRaft, SharedGroupState};
 use crate::machine::StateMachine;
 use crate::members::QuorumStatus;
 
 /// A leader is reported only if it contacted this node, or had a quorum, within this time, because Raft's own metrics
 /// may be stale.
-const LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
+const MAX_LEADER_CONTACT_AGE: Duration = Duration::from_secs(3);
 /// Timeout for probing nodes at another node's request. The requester waits slightly longer.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl<M: StateMachine> Shared<M> {
+impl<M: StateMachine> SharedGroupState<M> {
     /// Returns the local view of the group. A leader is reported only if it recently had a quorum or contacted this
     /// node.
     pub(super) fn quorum_status(&self, raft: &GroupRaft<M>) -> QuorumStatus {
-        self.quorum_status_within(raft, LEADER_CONTACT_WINDOW)
+        self.quorum_status_within(raft, MAX_LEADER_CONTACT_AGE)
     }
 
-    fn quorum_status_within(&self, raft: &GroupRaft<M>, window: Duration) -> QuorumStatus {
+    fn quorum_status_within(&self, raft: &GroupRaft<M>, max_contact_age: Duration) -> QuorumStatus {
         let metrics = raft.metrics().borrow_watched().clone();
         let leader = if metrics.state == ServerState::Leader {
-            let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < window);
+            let has_quorum = metrics.last_quorum_acked.is_some_and(|contact_at| contact_at.elapsed() < max_contact_age);
             has_quorum.then_some(self.config.node)
         } else {
             let last_contact = *self.last_leader_contact.lock();
-            last_contact.filter(|(_, at)| at.elapsed() < window).map(|(leader, _)| leader)
+            last_contact.filter(|(_, contact_at)| contact_at.elapsed() < max_contact_age).map(|(leader, _)| leader)
         };
         let to_node_id = |id: &u64| u32::try_from(*id).ok().map(NodeId);
-        let sets = metrics.membership_config.get_joint_config().iter();
+        let voter_configs = metrics.membership_config.get_joint_config().iter();
         QuorumStatus {
-            voter_sets: sets.map(|ids| ids.iter().filter_map(to_node_id).collect()).collect(),
+            voter_sets: voter_configs.map(|ids| ids.iter().filter_map(to_node_id).collect()).collect(),
             leader,
         }
     }
 }
 
-impl<M: StateMachine> Shared<M> {
+impl<M: StateMachine> SharedGroupState<M> {
     /// Returns those of `nodes` that respond within `timeout`.
-    pub(super) async fn probe(&self, nodes: &BTreeSet<NodeId>, timeout: Duration) -> Vec<NodeId> {
+    pub(super) async fn probe_nodes(&self, nodes: &BTreeSet<NodeId>, timeout: Duration) -> Vec<NodeId> {
         let probes = nodes.iter().map(|node| async move {
             let is_reachable =
                 *node == self.config.node || self.request_status(*node, Vec::new(), timeout).await.is_some();
@@ -64,7 +64,7 @@ impl<M: StateMachine> Shared<M> {
         timeout: Duration,
     ) -> Option<v1::RaftStandingResponse> {
         let mut client = self.peers.client(node).ok()?;
-        let header = Some(self.peers.header(node));
+        let header = Some(self.peers.build_header(node));
         let response = client.standing(v1::RaftStandingRequest { header, probe });
         Some(tokio::time::timeout(timeout, response).await.ok()?.ok()?.into_inner())
     }
@@ -73,12 +73,12 @@ impl<M: StateMachine> Shared<M> {
 impl<M: StateMachine> GroupHandle<M> {
     /// Returns the leader, if it was recently in contact. Never blocks.
     pub fn leader(&self) -> Option<NodeId> {
-        self.leader_within(LEADER_CONTACT_WINDOW)
+        self.leader_within(MAX_LEADER_CONTACT_AGE)
     }
 
     /// Returns the leader, if it contacted this node or had a quorum within `max_contact_age`.
-    pub(super) fn leader_within(&self, window: Duration) -> Option<NodeId> {
-        let recent_leader = self.0.raft().and_then(|raft| self.0.quorum_status_within(&raft, window).leader);
+    pub(super) fn leader_within(&self, max_contact_age: Duration) -> Option<NodeId> {
+        let recent_leader = self.0.raft().and_then(|raft| self.0.quorum_status_within(&raft, max_contact_age).leader);
         // A sole voter counts as leader without recent contact, because it needs no acknowledgements.
         let status = self.status();
         let is_sole_voter = status.role == Role::Leader && status.voters == [status.node];
@@ -87,7 +87,7 @@ impl<M: StateMachine> GroupHandle<M> {
 
     /// Returns the view of the group from `node`, which may be this node. `None` if it does not respond in time.
     pub async fn quorum_status_of(&self, node: NodeId, timeout: Duration) -> Option<QuorumStatus> {
-        let task = self.run(move |shared| async move {
+        let task = self.run_on_runtime(move |shared| async move {
             if node == shared.config.node {
                 return shared.raft().map(|raft| shared.quorum_status(&raft));
             }
@@ -104,9 +104,9 @@ impl<M: StateMachine> GroupHandle<M> {
         witnesses: Vec<NodeId>,
         timeout: Duration,
     ) -> BTreeMap<NodeId, NodeId> {
-        let task = self.run(move |shared| async move {
+        let task = self.run_on_runtime(move |shared| async move {
             let local_node = shared.config.node;
-            let local = async { (local_node, shared.probe(&suspects, timeout).await) };
+            let local = async { (local_node, shared.probe_nodes(&suspects, timeout).await) };
             let probe: Vec<u32> = suspects.iter().map(|node| node.0).collect();
             let remote = witnesses.into_iter().filter(|node| *node != local_node).map(|witness| {
                 let response = shared.request_status(witness, probe.clone(), timeout);

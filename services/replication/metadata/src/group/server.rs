@@ -19,14 +19,14 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::handle::GroupHandle;
 use super::peers::MAX_MESSAGE_BYTES;
-use super::propose::Attempt;
+use super::propose::AttemptOutcome;
 use super::quorum_status::PROBE_TIMEOUT;
-use super::session::{GroupRaft, Shared};
+use super::session::{GroupRaft, SharedGroupState};
 use crate::catalog::Catalog;
 use crate::machine::StateMachine;
 use crate::placement::Placement;
 use crate::raft::{
-    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire, meta_from_wire,
+    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire, snapshot_meta_from_wire,
     vote_from_wire, vote_to_wire,
 };
 
@@ -49,12 +49,12 @@ impl<M: StateMachine> RaftServer<M> {
         Self(handle)
     }
 
-    async fn run<T, F>(&self, work: impl FnOnce(Arc<Shared<M>>) -> F) -> Result<Response<T>, Status>
+    async fn run<T, F>(&self, work: impl FnOnce(Arc<SharedGroupState<M>>) -> F) -> Result<Response<T>, Status>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        match self.0.run(work).await {
+        match self.0.run_on_runtime(work).await {
             Ok(response) => response.map(Response::new),
             Err(_) => Err(stopped_error::<M>()),
         }
@@ -74,8 +74,8 @@ fn raft_error(error: impl std::fmt::Display) -> Status {
 }
 
 /// Validates the caller's header and returns the running Raft instance.
-fn admit<M: StateMachine>(
-    shared: &Shared<M>,
+fn validate_request<M: StateMachine>(
+    shared: &SharedGroupState<M>,
     header: Option<&v1::RaftHeader>,
 ) -> Result<GroupRaft<M>, Status> {
     let raft = shared.raft().ok_or_else(stopped_error::<M>)?;
@@ -83,7 +83,7 @@ fn admit<M: StateMachine>(
     Ok(raft)
 }
 
-fn deadline(timeout_ms: u64) -> Instant {
+fn capped_deadline(timeout_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(timeout_ms).min(MAX_REQUEST_TIMEOUT)
 }
 
@@ -94,7 +94,7 @@ impl<M: StateMachine> RaftServer<M> {
     ) -> Result<Response<v1::RaftAppendResponse>, Status> {
         self.run(|shared| async move {
             let request = request.into_inner();
-            let raft = admit(&shared, request.header.as_ref())?;
+            let raft = validate_request(&shared, request.header.as_ref())?;
             let from = NodeId(request.header.as_ref().map_or(0, |header| header.from_node));
             let rpc = AppendEntriesRequest {
                 vote: vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
@@ -130,7 +130,7 @@ impl<M: StateMachine> RaftServer<M> {
     ) -> Result<Response<v1::RaftVoteResponse>, Status> {
         self.run(|shared| async move {
             let request = request.into_inner();
-            let raft = admit(&shared, request.header.as_ref())?;
+            let raft = validate_request(&shared, request.header.as_ref())?;
             let mut rpc = VoteRequest::new(
                 vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
                 request.last_log_id.as_ref().map(log_id_from_wire),
@@ -152,26 +152,26 @@ impl<M: StateMachine> RaftServer<M> {
 
     async fn install_snapshot(
         &self,
-        begin: v1::RaftSnapshotBegin,
+        snapshot_header: v1::RaftSnapshotBegin,
         mut chunks: Streaming<v1::RaftSnapshotChunk>,
     ) -> Result<Response<v1::RaftSnapshotResponse>, Status> {
         self.run(|shared| async move {
-            let raft = admit(&shared, begin.header.as_ref())?;
-            let _permit = shared.install_permit.try_acquire().map_err(|_| {
+            let raft = validate_request(&shared, snapshot_header.header.as_ref())?;
+            let _permit = shared.snapshot_install_permit.try_acquire().map_err(|_| {
                 Status::from(
                     ApiError::new(Reason::Overloaded, "another snapshot is being received")
                         .retry_after(Duration::from_secs(1)),
                 )
             })?;
-            let snapshot = receive_snapshot(&mut chunks, &begin).await?;
-            let meta = meta_from_wire(
-                begin
+            let snapshot = receive_snapshot(&mut chunks, &snapshot_header).await?;
+            let meta = snapshot_meta_from_wire(
+                snapshot_header
                     .meta
                     .ok_or(InvalidMessageError("the snapshot has no position"))
                     .map_err(invalid_argument)?,
             )
             .map_err(invalid_argument)?;
-            let vote = vote_from_wire(begin.vote.as_ref()).map_err(invalid_argument)?;
+            let vote = vote_from_wire(snapshot_header.vote.as_ref()).map_err(invalid_argument)?;
             let snapshot = Snapshot { meta, snapshot: snapshot.into() };
             let response = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_error)?;
             Ok(v1::RaftSnapshotResponse { vote: Some(vote_to_wire(&response.vote)) })
@@ -185,16 +185,16 @@ impl<M: StateMachine> RaftServer<M> {
     ) -> Result<Response<v1::RaftProposeResponse>, Status> {
         self.run(|shared| async move {
             let request = request.into_inner();
-            let raft = admit(&shared, request.header.as_ref())?;
+            let raft = validate_request(&shared, request.header.as_ref())?;
             M::check(&request.command)
                 .map_err(|error| Status::from(ApiError::new(Reason::VersionUnsupported, error.0)))?;
-            let attempt = shared.propose_locally(&raft, request.command, deadline(request.timeout_ms)).await;
+            let attempt = shared.propose_locally(&raft, request.command, capped_deadline(request.timeout_ms)).await;
             let result = match attempt {
-                Attempt::Done((index, reply)) => ProposeResult::Proposed(v1::RaftProposed { index, reply }),
-                Attempt::NotLeader(leader) => {
+                AttemptOutcome::Done((index, reply)) => ProposeResult::Proposed(v1::RaftProposed { index, reply }),
+                AttemptOutcome::NotLeader(leader) => {
                     ProposeResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                Attempt::Failed(reason) | Attempt::Unknown(reason) => return Err(raft_error(reason)),
+                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => return Err(raft_error(reason)),
             };
             Ok(v1::RaftProposeResponse { result: Some(result) })
         })
@@ -207,13 +207,13 @@ impl<M: StateMachine> RaftServer<M> {
     ) -> Result<Response<v1::RaftBarrierResponse>, Status> {
         self.run(|shared| async move {
             let request = request.into_inner();
-            let raft = admit(&shared, request.header.as_ref())?;
-            let result = match shared.local_read_index(&raft, deadline(request.timeout_ms)).await {
-                Attempt::Done(index) => BarrierResult::ReadIndex(index),
-                Attempt::NotLeader(leader) => {
+            let raft = validate_request(&shared, request.header.as_ref())?;
+            let result = match shared.local_read_index(&raft, capped_deadline(request.timeout_ms)).await {
+                AttemptOutcome::Done(index) => BarrierResult::ReadIndex(index),
+                AttemptOutcome::NotLeader(leader) => {
                     BarrierResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                Attempt::Failed(reason) | Attempt::Unknown(reason) => return Err(raft_error(reason)),
+                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => return Err(raft_error(reason)),
             };
             Ok(v1::RaftBarrierResponse { result: Some(result) })
         })
@@ -222,15 +222,15 @@ impl<M: StateMachine> RaftServer<M> {
 }
 
 impl<M: StateMachine> RaftServer<M> {
-    async fn standing(
+    async fn report_quorum_status(
         &self,
         request: Request<v1::RaftStandingRequest>,
     ) -> Result<Response<v1::RaftStandingResponse>, Status> {
         self.run(|shared| async move {
             let request = request.into_inner();
-            let raft = admit(&shared, request.header.as_ref())?;
-            let probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
-            let reachable = shared.probe(&probe, PROBE_TIMEOUT).await;
+            let raft = validate_request(&shared, request.header.as_ref())?;
+            let nodes_to_probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
+            let reachable = shared.probe_nodes(&nodes_to_probe, PROBE_TIMEOUT).await;
             let reachable = reachable.into_iter().map(|node| node.0).collect();
             Ok(v1::RaftStandingResponse { heard: reachable, ..shared.quorum_status(&raft).to_wire() })
         })
@@ -245,8 +245,8 @@ impl<M: StateMachine> RaftServer<M> {
     ) -> Result<Response<v1::RaftCatchUpResponse>, Status> {
         self.run(|shared| async move {
             let request = request.into_inner();
-            admit(&shared, request.header.as_ref())?;
-            let entries = shared.wait_for_applied(request.entries, deadline(request.timeout_ms)).await;
+            validate_request(&shared, request.header.as_ref())?;
+            let entries = shared.wait_for_applied(request.entries, capped_deadline(request.timeout_ms)).await;
             Ok(v1::RaftCatchUpResponse { entries })
         })
         .await
@@ -270,13 +270,13 @@ impl RaftRouter {
     ///
     /// # Errors
     /// Fails if the header names a different sender than the connection.
-    fn placement(
+    fn route_to_placement(
         &self,
         header: Option<&v1::RaftHeader>,
         extensions: &Extensions,
     ) -> Result<Option<&RaftServer<Placement>>, ApiError> {
         let Some(header) = header else { return Ok(None) };
-        ConnectedNode::check(extensions, NodeId(header.from_node))?;
+        ConnectedNode::verify_claimed_node(extensions, NodeId(header.from_node))?;
         Ok(self.placement.as_ref().filter(|_| header.group == Placement::GROUP))
     }
 
@@ -294,7 +294,7 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftAppendRequest>,
     ) -> Result<Response<v1::RaftAppendResponse>, Status> {
-        match self.placement(request.get_ref().header.as_ref(), request.extensions())? {
+        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
             Some(placement) => placement.append(request).await,
             None => self.catalog.append(request).await,
         }
@@ -304,7 +304,7 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftVoteRequest>,
     ) -> Result<Response<v1::RaftVoteResponse>, Status> {
-        match self.placement(request.get_ref().header.as_ref(), request.extensions())? {
+        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
             Some(placement) => placement.vote(request).await,
             None => self.catalog.vote(request).await,
         }
@@ -315,12 +315,12 @@ impl RaftService for RaftRouter {
         request: Request<Streaming<v1::RaftSnapshotChunk>>,
     ) -> Result<Response<v1::RaftSnapshotResponse>, Status> {
         let (_, extensions, mut chunks) = request.into_parts();
-        let Some(Chunk::Begin(begin)) = chunks.message().await?.and_then(|message| message.chunk) else {
+        let Some(Chunk::Begin(snapshot_header)) = chunks.message().await?.and_then(|message| message.chunk) else {
             return Err(invalid_argument(InvalidMessageError("the snapshot does not start with a header")));
         };
-        match self.placement(begin.header.as_ref(), &extensions)? {
-            Some(placement) => placement.install_snapshot(begin, chunks).await,
-            None => self.catalog.install_snapshot(begin, chunks).await,
+        match self.route_to_placement(snapshot_header.header.as_ref(), &extensions)? {
+            Some(placement) => placement.install_snapshot(snapshot_header, chunks).await,
+            None => self.catalog.install_snapshot(snapshot_header, chunks).await,
         }
     }
 
@@ -328,7 +328,7 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftProposeRequest>,
     ) -> Result<Response<v1::RaftProposeResponse>, Status> {
-        match self.placement(request.get_ref().header.as_ref(), request.extensions())? {
+        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
             Some(placement) => placement.propose(request).await,
             None => self.catalog.propose(request).await,
         }
@@ -338,7 +338,7 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftBarrierRequest>,
     ) -> Result<Response<v1::RaftBarrierResponse>, Status> {
-        match self.placement(request.get_ref().header.as_ref(), request.extensions())? {
+        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
             Some(placement) => placement.barrier(request).await,
             None => self.catalog.barrier(request).await,
         }
@@ -348,9 +348,9 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftStandingRequest>,
     ) -> Result<Response<v1::RaftStandingResponse>, Status> {
-        match self.placement(request.get_ref().header.as_ref(), request.extensions())? {
-            Some(placement) => placement.standing(request).await,
-            None => self.catalog.standing(request).await,
+        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
+            Some(placement) => placement.report_quorum_status(request).await,
+            None => self.catalog.report_quorum_status(request).await,
         }
     }
 
@@ -358,7 +358,7 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftCatchUpRequest>,
     ) -> Result<Response<v1::RaftCatchUpResponse>, Status> {
-        match self.placement(request.get_ref().header.as_ref(), request.extensions())? {
+        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
             Some(placement) => placement.catch_up(request).await,
             None => self.catalog.catch_up(request).await,
         }
@@ -368,9 +368,9 @@ impl RaftService for RaftRouter {
 /// Receives a snapshot and verifies its length and checksum against `snapshot_header`.
 async fn receive_snapshot(
     chunks: &mut Streaming<v1::RaftSnapshotChunk>,
-    begin: &v1::RaftSnapshotBegin,
+    snapshot_header: &v1::RaftSnapshotBegin,
 ) -> Result<Vec<u8>, Status> {
-    if begin.length > MAX_SNAPSHOT_BYTES {
+    if snapshot_header.length > MAX_SNAPSHOT_BYTES {
         return Err(invalid_argument(InvalidMessageError("the snapshot exceeds 1 GiB")));
     }
     let mut bytes = Vec::new();
@@ -378,14 +378,14 @@ async fn receive_snapshot(
         let Some(Chunk::Data(data)) = message.chunk else {
             return Err(invalid_argument(InvalidMessageError("a snapshot chunk has no data")));
         };
-        if (bytes.len() + data.len()) as u64 > begin.length {
+        if (bytes.len() + data.len()) as u64 > snapshot_header.length {
             return Err(invalid_argument(InvalidMessageError(
                 "the snapshot is longer than its declared size",
             )));
         }
         bytes.extend_from_slice(&data);
     }
-    if bytes.len() as u64 != begin.length || crc32c::crc32c(&bytes) != begin.crc32c {
+    if bytes.len() as u64 != snapshot_header.length || crc32c::crc32c(&bytes) != snapshot_header.crc32c {
         return Err(invalid_argument(InvalidMessageError(
             "the snapshot was truncated or corrupted in transit",
         )));

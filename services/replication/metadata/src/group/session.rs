@@ -23,37 +23,37 @@ use crate::store::{MachineStore, Store};
 pub(super) type GroupRaft<M> = Raft<TypeConfig, MachineStore<M>>;
 
 /// State shared by all handles of a group.
-pub(super) struct Shared<M: StateMachine> {
+pub(super) struct SharedGroupState<M: StateMachine> {
     pub config: Config,
     pub store: Store<M>,
     pub peers: Arc<Peers<M>>,
     pub runtime: Handle,
     /// Allows one incoming snapshot at a time, because each is buffered in memory.
-    pub install_permit: Semaphore,
+    pub snapshot_install_permit: Semaphore,
     /// The leader whose append was last accepted, and when. Tracked here because Raft's own metrics keep naming a dead
     /// leader until a later vote, which may never come.
     pub last_leader_contact: parking_lot::Mutex<Option<(NodeId, Instant)>>,
-    pub lease: parking_lot::Mutex<Lease>,
+    pub lease: parking_lot::Mutex<ReadLease>,
     on_fatal: FatalHandler,
-    session: ArcSwapOption<Session<M>>,
+    session: ArcSwapOption<RaftSession<M>>,
     lifecycle_lock: Mutex<()>,
 }
 
 /// The outcome of the latest renewals of the read lease.
 #[derive(Default)]
-pub(super) struct Lease {
+pub(super) struct ReadLease {
     pub expires_at: Option<tokio::time::Instant>,
     /// The Raft term in which the latest lease renewal began, if that renewal failed.
     pub failed_in_term: Option<u64>,
 }
 
-struct Session<M: StateMachine> {
+struct RaftSession<M: StateMachine> {
     raft: GroupRaft<M>,
     /// Set before Raft is stopped deliberately.
     stopping: Arc<AtomicBool>,
 }
 
-impl<M: StateMachine> Shared<M> {
+impl<M: StateMachine> SharedGroupState<M> {
     pub(super) fn new(
         config: Config,
         store: Store<M>,
@@ -61,13 +61,13 @@ impl<M: StateMachine> Shared<M> {
         on_fatal: FatalHandler,
         runtime: Handle,
     ) -> Arc<Self> {
-        let peers = Arc::new(Peers::new(config.owner(), config.generation, channels, store.clone()));
+        let peers = Arc::new(Peers::new(config.node_identity(), config.generation, channels, store.clone()));
         Arc::new(Self {
             config,
             store,
             peers,
             runtime,
-            install_permit: Semaphore::new(1),
+            snapshot_install_permit: Semaphore::new(1),
             last_leader_contact: parking_lot::Mutex::new(None),
             lease: parking_lot::Mutex::default(),
             on_fatal,
@@ -94,8 +94,8 @@ impl<M: StateMachine> Shared<M> {
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
         let stopping = Arc::new(AtomicBool::new(false));
-        self.runtime.spawn(monitor(raft.clone(), Arc::clone(&stopping), Arc::clone(&self.on_fatal)));
-        self.session.store(Some(Arc::new(Session { raft, stopping })));
+        self.runtime.spawn(monitor_raft(raft.clone(), Arc::clone(&stopping), Arc::clone(&self.on_fatal)));
+        self.session.store(Some(Arc::new(RaftSession { raft, stopping })));
         Ok(())
     }
 
@@ -111,7 +111,7 @@ impl<M: StateMachine> Shared<M> {
     }
 
     /// Marks the session as stopping, so that the imminent runtime shutdown is not reported as a failure.
-    pub(super) fn abandon(&self) {
+    pub(super) fn mark_stopping(&self) {
         if let Some(session) = self.session.swap(None) {
             session.stopping.store(true, Ordering::SeqCst);
         }
@@ -119,13 +119,13 @@ impl<M: StateMachine> Shared<M> {
 }
 
 /// Logs each new leader, and turns a failure of Raft into a failure of the process.
-async fn monitor<M: StateMachine>(raft: GroupRaft<M>, stopping: Arc<AtomicBool>, on_fatal: FatalHandler) {
+async fn monitor_raft<M: StateMachine>(raft: GroupRaft<M>, stopping: Arc<AtomicBool>, on_fatal: FatalHandler) {
     let mut metrics = raft.metrics();
     drop(raft);
     let mut logged_leader = None;
     let reason = loop {
         // Clone immediately, because holding the reference blocks the Raft core.
-        let (running, leader, term) = {
+        let (running_state, leader, term) = {
             let metrics = metrics.borrow_watched();
             (metrics.running_state.clone(), metrics.current_leader, metrics.current_term)
         };
@@ -134,7 +134,7 @@ async fn monitor<M: StateMachine>(raft: GroupRaft<M>, stopping: Arc<AtomicBool>,
         {
             tracing::info!(group = M::GROUP, leader, term, "Raft leader elected");
         }
-        match running {
+        match running_state {
             Ok(()) => {}
             Err(Fatal::Stopped) => break "it stopped unexpectedly".to_owned(),
             Err(fatal) => break fatal.to_string(),

@@ -10,8 +10,8 @@ pub struct StrayMessage {
     pub cluster: ClusterUuid,
     /// When the sender's cluster was bootstrapped. `None` if the sender runs release 0.2.0 or earlier.
     pub bootstrapped_at: Option<Timestamp>,
-    pub from: NodeId,
-    pub to: NodeId,
+    pub from_node: NodeId,
+    pub to_node: NodeId,
 }
 
 impl StrayMessage {
@@ -26,7 +26,7 @@ impl StrayMessage {
         // If the sender sent no time, compare node ids: a node keeps its disk within one bootstrap, so a sender that
         // knows this node by another disk belongs to a different bootstrap.
         self.cluster == cluster
-            && self.bootstrapped_at.map_or(self.to == local_node, |sender_time| sender_time < bootstrapped_at)
+            && self.bootstrapped_at.map_or(self.to_node == local_node, |sender_time| sender_time < bootstrapped_at)
     }
 }
 
@@ -42,8 +42,8 @@ mod tests {
             let message = StrayMessage {
                 cluster: ClusterUuid(Uuid::from_u128(cluster)),
                 bootstrapped_at: bootstrapped_at.map(Timestamp),
-                from: NodeId(2),
-                to: NodeId(to),
+                from_node: NodeId(2),
+                to_node: NodeId(to),
             };
             message.is_from_earlier_bootstrap(ClusterUuid(Uuid::from_u128(1)), Timestamp(100), NodeId(1))
         };

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 
 use super::*;
 use crate::catalog::{Change, Command};
-use crate::testing::{disk, genesis};
+use crate::testing::{disk_uuid, genesis};
 
 struct NoPeers;
 
@@ -25,7 +25,7 @@ fn config(dir: &std::path::Path) -> Config {
         heartbeat_interval: Duration::from_millis(50),
         min_election_timeout: Duration::from_millis(150),
         max_election_timeout: Duration::from_millis(300),
-        ..Config::catalog(NodeId(1), disk(1), dir)
+        ..Config::catalog(NodeId(1), disk_uuid(1), dir)
     }
 }
 
@@ -52,8 +52,8 @@ async fn disk_failure_is_fatal_but_stop_is_not() {
 
     // From here on every write fails, as with EIO.
     group.shared.store.disk.close();
-    let raise = Command::new(Timestamp(2), Change::RaiseFeatureLevel(1));
-    assert!(handle.propose(raise, Duration::from_secs(1)).await.is_err());
+    let raise_level_command = Command::new(Timestamp(2), Change::RaiseFeatureLevel(1));
+    assert!(handle.propose(raise_level_command, Duration::from_secs(1)).await.is_err());
     let reason = tokio::time::timeout(Duration::from_secs(10), fatal_rx.recv()).await.unwrap().unwrap();
     assert!(reason.contains("closed"), "{reason}");
     assert_eq!(fatal_calls.load(Ordering::SeqCst), 1);

@@ -39,7 +39,7 @@ impl VoterPolicy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMember {
     pub region: RegionId,
-    pub address: String,
+    pub peer_address: String,
 }
 
 /// A member's state, as seen by the leader.
@@ -95,7 +95,7 @@ impl fmt::Display for MembershipStep {
 }
 
 /// Returns the next membership change, or `None` if none is needed or possible now.
-pub fn next_step(
+pub fn next_membership_step(
     policy: VoterPolicy,
     desired: &BTreeMap<NodeId, DesiredMember>,
     view: &LeaderView,
@@ -111,8 +111,8 @@ pub fn next_step(
         return Some(MembershipStep::AddLearner(*node));
     }
     let voters = desired_voters(policy, desired, view);
-    let reachable = voters.iter().filter(|node| !view.has_state(**node, MemberState::Unreachable)).count();
-    if voters != view.voters && reachable > voters.len() / 2 {
+    let reachable_count = voters.iter().filter(|node| !view.has_state(**node, MemberState::Unreachable)).count();
+    if voters != view.voters && reachable_count > voters.len() / 2 {
         return Some(MembershipStep::SetVoters(voters));
     }
     let is_obsolete = |node: &&NodeId| !desired.contains_key(node) && !view.voters.contains(node);
@@ -129,19 +129,19 @@ fn desired_voters(
 ) -> BTreeSet<NodeId> {
     let regions: BTreeSet<RegionId> = desired.values().map(|node| node.region).collect();
     let max_per_region = policy.voters_per_region(regions.len());
-    let retained: BTreeSet<NodeId> =
+    let retained_voters: BTreeSet<NodeId> =
         view.voters.iter().copied().filter(|node| desired.contains_key(node)).collect();
     let mut region_counts: BTreeMap<RegionId, usize> = BTreeMap::new();
-    for node in retained.iter().filter_map(|node| desired.get(node)) {
+    for node in retained_voters.iter().filter_map(|node| desired.get(node)) {
         *region_counts.entry(node.region).or_default() += 1;
     }
-    let largest_before = region_counts.values().copied().max().unwrap_or(0);
+    let max_votes_before = region_counts.values().copied().max().unwrap_or(0);
     let mut candidates: Vec<(NodeId, RegionId)> = desired
         .iter()
-        .filter(|(node, _)| !retained.contains(node) && view.is_caught_up(**node))
+        .filter(|(node, _)| !retained_voters.contains(node) && view.is_caught_up(**node))
         .map(|(node, row)| (*node, row.region))
         .collect();
-    let (mut set, mut best) = (retained.clone(), retained);
+    let (mut candidate_voters, mut best_voters) = (retained_voters.clone(), retained_voters);
     // Add from the regions with the fewest voters first.
     while let Some(index) = (0..candidates.len())
         .filter(|index| region_counts.get(&candidates[*index].1).copied().unwrap_or(0) < max_per_region)
@@ -150,13 +150,13 @@ fn desired_voters(
         })
     {
         let (node, region) = candidates.remove(index);
-        set.insert(node);
+        candidate_voters.insert(node);
         *region_counts.entry(region).or_default() += 1;
-        let largest = region_counts.values().copied().max().unwrap_or(0);
-        let is_balanced = region_counts.len() < 3 || largest * 2 < set.len() || largest <= largest_before;
-        if !set.len().is_multiple_of(2) && is_balanced {
-            best.clone_from(&set);
+        let max_region_votes = region_counts.values().copied().max().unwrap_or(0);
+        let is_balanced = region_counts.len() < 3 || max_region_votes * 2 < candidate_voters.len() || max_region_votes <= max_votes_before;
+        if !candidate_voters.len().is_multiple_of(2) && is_balanced {
+            best_voters.clone_from(&candidate_voters);
         }
     }
-    best
+    best_voters
 }

@@ -16,8 +16,8 @@ pub struct QuorumStatus {
 
 impl QuorumStatus {
     /// Whether any voter set lacks a majority without `lost_nodes`.
-    pub fn loses_quorum_without(&self, lost: &BTreeSet<NodeId>) -> bool {
-        self.voter_sets.iter().any(|voters| voters.difference(lost).count() <= voters.len() / 2)
+    pub fn loses_quorum_without(&self, lost_nodes: &BTreeSet<NodeId>) -> bool {
+        self.voter_sets.iter().any(|voters| voters.difference(lost_nodes).count() <= voters.len() / 2)
     }
 
     pub(crate) fn to_wire(&self) -> v1::RaftStandingResponse {
@@ -45,21 +45,21 @@ impl QuorumStatus {
 mod tests {
     use super::*;
 
-    fn status_of(configs: &[&[u32]]) -> QuorumStatus {
+    fn status_with_voters(configs: &[&[u32]]) -> QuorumStatus {
         let config = |ids: &&[u32]| ids.iter().map(|id| NodeId(*id)).collect();
         QuorumStatus { voter_sets: configs.iter().map(config).collect(), leader: None }
     }
 
     #[test]
     fn loses_quorum_if_either_voter_set_loses_majority() {
-        let lost = BTreeSet::from([NodeId(1), NodeId(2)]);
-        assert!(status_of(&[&[1, 2, 3]]).loses_quorum_without(&lost));
-        assert!(status_of(&[&[1, 2, 3, 4]]).loses_quorum_without(&lost), "half is no majority");
-        assert!(!status_of(&[&[1, 2, 3, 4, 5]]).loses_quorum_without(&lost));
-        assert!(status_of(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).loses_quorum_without(&lost), "both must agree");
-        assert!(!status_of(&[&[3, 4, 5]]).loses_quorum_without(&lost));
-        assert!(!status_of(&[]).loses_quorum_without(&lost), "who knows of no members knows nothing");
-        let status = QuorumStatus { leader: Some(NodeId(7)), ..status_of(&[&[1], &[2, 3]]) };
+        let lost_nodes = BTreeSet::from([NodeId(1), NodeId(2)]);
+        assert!(status_with_voters(&[&[1, 2, 3]]).loses_quorum_without(&lost_nodes));
+        assert!(status_with_voters(&[&[1, 2, 3, 4]]).loses_quorum_without(&lost_nodes), "half is no majority");
+        assert!(!status_with_voters(&[&[1, 2, 3, 4, 5]]).loses_quorum_without(&lost_nodes));
+        assert!(status_with_voters(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).loses_quorum_without(&lost_nodes), "both must agree");
+        assert!(!status_with_voters(&[&[3, 4, 5]]).loses_quorum_without(&lost_nodes));
+        assert!(!status_with_voters(&[]).loses_quorum_without(&lost_nodes), "who knows of no members knows nothing");
+        let status = QuorumStatus { leader: Some(NodeId(7)), ..status_with_voters(&[&[1], &[2, 3]]) };
         assert_eq!(QuorumStatus::from_wire(status.to_wire()), status);
     }
 }

@@ -7,7 +7,7 @@ use super::*;
 /// Builds the desired members from (node, region) pairs. Region 1 is `us`, 2 is `eu`, and so on.
 fn desired_members(nodes: &[(u32, u16)]) -> BTreeMap<NodeId, DesiredMember> {
     let row = |&(id, region): &(u32, u16)| {
-        (NodeId(id), DesiredMember { region: RegionId(region), address: format!("n{id}:1") })
+        (NodeId(id), DesiredMember { region: RegionId(region), peer_address: format!("n{id}:1") })
     };
     nodes.iter().map(row).collect()
 }
@@ -28,7 +28,7 @@ fn leader_view(voters: &[u32], caught_up: &[u32], lagging: &[u32], unreachable: 
     LeaderView { voters: node_set(voters), members: members.into_iter().flatten().collect(), is_joint: false }
 }
 
-const US_OF_THREE: &[(u32, u16)] = &[(1, 1), (2, 1), (3, 1)];
+const THREE_US_NODES: &[(u32, u16)] = &[(1, 1), (2, 1), (3, 1)];
 
 fn desired_with(nodes: &[(u32, u16)], extra: &[(u32, u16)]) -> BTreeMap<NodeId, DesiredMember> {
     desired_members(&[nodes, extra].concat())
@@ -36,15 +36,15 @@ fn desired_with(nodes: &[(u32, u16)], extra: &[(u32, u16)]) -> BTreeMap<NodeId, 
 
 #[test]
 fn fourth_node_stays_learner() {
-    let four = desired_with(US_OF_THREE, &[(4, 1)]);
+    let four_nodes = desired_with(THREE_US_NODES, &[(4, 1)]);
     for policy in [VoterPolicy::Catalog, VoterPolicy::Placement] {
-        let before = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
-        assert_eq!(next_step(policy, &four, &before), Some(MembershipStep::AddLearner(NodeId(4))));
+        let view_before = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
+        assert_eq!(next_membership_step(policy, &four_nodes, &view_before), Some(MembershipStep::AddLearner(NodeId(4))));
         let learner_lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
-        assert_eq!(next_step(policy, &four, &learner_lagging), None);
+        assert_eq!(next_membership_step(policy, &four_nodes, &learner_lagging), None);
         let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
         assert_eq!(
-            next_step(policy, &four, &learner_caught_up),
+            next_membership_step(policy, &four_nodes, &learner_caught_up),
             None,
             "a fourth voter would let no more of them fail"
         );
@@ -53,25 +53,25 @@ fn fourth_node_stays_learner() {
 
 #[test]
 fn replaces_removed_voter_with_caught_up_learner() {
-    let without_one = desired_members(&[(2, 1), (3, 1), (4, 1)]);
+    let without_node_1 = desired_members(&[(2, 1), (3, 1), (4, 1)]);
     let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &without_one, &learner_caught_up),
+        next_membership_step(VoterPolicy::Placement, &without_node_1, &learner_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[2, 3, 4])))
     );
-    let dead = leader_view(&[1, 2, 3], &[2, 3, 4], &[], &[1]);
+    let node_1_dead = leader_view(&[1, 2, 3], &[2, 3, 4], &[], &[1]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &without_one, &dead),
+        next_membership_step(VoterPolicy::Placement, &without_node_1, &node_1_dead),
         Some(MembershipStep::SetVoters(node_set(&[2, 3, 4])))
     );
     // The change does not wait for a lagging learner.
     let lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &without_one, &lagging),
+        next_membership_step(VoterPolicy::Placement, &without_node_1, &lagging),
         Some(MembershipStep::SetVoters(node_set(&[2, 3])))
     );
-    let done = leader_view(&[2, 3, 4], &[2, 3, 4], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &done), None);
+    let final_view = leader_view(&[2, 3, 4], &[2, 3, 4], &[], &[]);
+    assert_eq!(next_membership_step(VoterPolicy::Placement, &without_node_1, &final_view), None);
 }
 
 #[test]
@@ -79,45 +79,45 @@ fn new_voter_set_needs_reachable_majority() {
     // Node 1 is removed and node 2 is dead. One of {2, 3} is no majority, so the change would never commit.
     let remaining = desired_members(&[(2, 1), (3, 1)]);
     let half_reachable = leader_view(&[1, 2, 3], &[1, 3], &[], &[2]);
-    assert_eq!(next_step(VoterPolicy::Placement, &remaining, &half_reachable), None);
-    let returned = leader_view(&[1, 2, 3], &[1, 3], &[2], &[]);
+    assert_eq!(next_membership_step(VoterPolicy::Placement, &remaining, &half_reachable), None);
+    let node_2_reachable = leader_view(&[1, 2, 3], &[1, 3], &[2], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &remaining, &returned),
+        next_membership_step(VoterPolicy::Placement, &remaining, &node_2_reachable),
         Some(MembershipStep::SetVoters(node_set(&[2, 3])))
     );
 }
 
 #[test]
 fn grows_voters_to_three_then_five() {
-    let three = desired_members(US_OF_THREE);
+    let three_nodes = desired_members(THREE_US_NODES);
     let one_caught_up = leader_view(&[1], &[1, 2], &[3], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &three, &one_caught_up),
+        next_membership_step(VoterPolicy::Placement, &three_nodes, &one_caught_up),
         None,
         "two voters are worse than one"
     );
     let both_caught_up = leader_view(&[1], &[1, 2, 3], &[], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &three, &both_caught_up),
+        next_membership_step(VoterPolicy::Placement, &three_nodes, &both_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
     );
-    let seven = desired_with(US_OF_THREE, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
+    let seven_nodes = desired_with(THREE_US_NODES, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &seven, &all_caught_up),
+        next_membership_step(VoterPolicy::Placement, &seven_nodes, &all_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
-    assert_eq!(next_step(VoterPolicy::Catalog, &seven, &all_caught_up), None, "three of a region");
+    assert_eq!(next_membership_step(VoterPolicy::Catalog, &seven_nodes, &all_caught_up), None, "three of a region");
     let founders = leader_view(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &seven, &founders),
+        next_membership_step(VoterPolicy::Placement, &seven_nodes, &founders),
         None,
         "founders vote until they are removed"
     );
     // Two founders grow to three voters.
-    let two = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
+    let two_voters = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &three, &two),
+        next_membership_step(VoterPolicy::Placement, &three_nodes, &two_voters),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
     );
 }
@@ -125,30 +125,30 @@ fn grows_voters_to_three_then_five() {
 #[test]
 fn no_region_gains_half_of_catalog_votes() {
     let three_regions: &[(u32, u16)] = &[(1, 1), (2, 2), (3, 3)];
-    let more_us = desired_with(three_regions, &[(4, 1), (5, 1)]);
+    let extra_us_nodes = desired_with(three_regions, &[(4, 1), (5, 1)]);
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Catalog, &more_us, &all_caught_up), None, "us alone would decide");
+    assert_eq!(next_membership_step(VoterPolicy::Catalog, &extra_us_nodes, &all_caught_up), None, "us alone would decide");
     let extra = desired_with(three_regions, &[(4, 1), (5, 2)]);
     assert_eq!(
-        next_step(VoterPolicy::Catalog, &extra, &all_caught_up),
+        next_membership_step(VoterPolicy::Catalog, &extra, &all_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
     // In a cluster that was bootstrapped unbalanced, a change that makes it no worse is allowed.
     let unbalanced = desired_members(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
     let remaining = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Catalog, &unbalanced, &remaining),
+        next_membership_step(VoterPolicy::Catalog, &unbalanced, &remaining),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
     // With five regions, each has one voter.
-    let five = desired_members(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
+    let five_regions = desired_members(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
     let learner_caught_up = leader_view(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Catalog, &five, &learner_caught_up), None);
+    assert_eq!(next_membership_step(VoterPolicy::Catalog, &five_regions, &learner_caught_up), None);
     // With two regions the tie is broken, so that the cluster can survive losing one of them.
-    let two = desired_members(&[(1, 1), (2, 2), (3, 1)]);
-    let tie = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
+    let two_regions = desired_members(&[(1, 1), (2, 2), (3, 1)]);
+    let tied_view = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
     assert_eq!(
-        next_step(VoterPolicy::Catalog, &two, &tie),
+        next_membership_step(VoterPolicy::Catalog, &two_regions, &tied_view),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
     );
 }
@@ -157,30 +157,30 @@ fn no_region_gains_half_of_catalog_votes() {
 fn finishes_joint_change_first_and_removes_learners_last() {
     let mut joint = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
     joint.is_joint = true;
-    let four = desired_with(US_OF_THREE, &[(4, 1)]);
-    assert_eq!(next_step(VoterPolicy::Placement, &four, &joint), Some(MembershipStep::FinishJoint));
+    let four_nodes = desired_with(THREE_US_NODES, &[(4, 1)]);
+    assert_eq!(next_membership_step(VoterPolicy::Placement, &four_nodes, &joint), Some(MembershipStep::FinishJoint));
     let obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
     assert_eq!(
-        next_step(VoterPolicy::Placement, &desired_members(US_OF_THREE), &obsolete_learner),
+        next_membership_step(VoterPolicy::Placement, &desired_members(THREE_US_NODES), &obsolete_learner),
         Some(MembershipStep::RemoveLearner(NodeId(4)))
     );
 }
 
 /// A random change to the cluster. Each resulting step must be committable by the live nodes.
 #[derive(Clone, Debug)]
-enum Event {
+enum ClusterEvent {
     Add(u32, u16),
     Remove(u32),
     Crash(u32),
     Recover(u32),
 }
 
-fn any_event() -> impl Strategy<Value = Event> {
+fn any_event() -> impl Strategy<Value = ClusterEvent> {
     prop_oneof![
-        3 => (1u32..12, 1u16..5).prop_map(|(id, region)| Event::Add(id, region)),
-        2 => (1u32..12).prop_map(Event::Remove),
-        2 => (1u32..12).prop_map(Event::Crash),
-        2 => (1u32..12).prop_map(Event::Recover),
+        3 => (1u32..12, 1u16..5).prop_map(|(id, region)| ClusterEvent::Add(id, region)),
+        2 => (1u32..12).prop_map(ClusterEvent::Remove),
+        2 => (1u32..12).prop_map(ClusterEvent::Crash),
+        2 => (1u32..12).prop_map(ClusterEvent::Recover),
     ]
 }
 
@@ -193,11 +193,11 @@ proptest! {
         let mut state = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
         for event in events {
             match event {
-                Event::Add(id, region) => drop(nodes.entry(id).or_insert(if placement { 1 } else { region })),
-                Event::Remove(id) if nodes.len() > 1 => drop(nodes.remove(&id)),
-                Event::Crash(id) => drop(dead.insert(id)),
-                Event::Recover(id) => drop(dead.remove(&id)),
-                Event::Remove(_) => {}
+                ClusterEvent::Add(id, region) => drop(nodes.entry(id).or_insert(if placement { 1 } else { region })),
+                ClusterEvent::Remove(id) if nodes.len() > 1 => drop(nodes.remove(&id)),
+                ClusterEvent::Crash(id) => drop(dead.insert(id)),
+                ClusterEvent::Recover(id) => drop(dead.remove(&id)),
+                ClusterEvent::Remove(_) => {}
             }
             let rows: Vec<(u32, u16)> = nodes.iter().map(|(id, region)| (*id, *region)).collect();
             let desired = desired_members(&rows);
@@ -209,7 +209,7 @@ proptest! {
             }
             // Without a majority there is no leader that could do anything.
             let mut steps = 0;
-            while has_live_majority(&state.voters) && let Some(step) = next_step(policy, &desired, &state) {
+            while has_live_majority(&state.voters) && let Some(step) = next_membership_step(policy, &desired, &state) {
                 steps += 1;
                 prop_assert!(steps < 40, "it does not come to rest: {step:?}, {state:?}");
                 match step {

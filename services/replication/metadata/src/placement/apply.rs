@@ -3,7 +3,7 @@
 
 use meridian_types::{NodeId, ShardId};
 
-use super::command::{ChangeMembers, Command};
+use super::command::{ChangeReplicaSet, Command};
 use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, Reply, reject};
 use super::rows::{NodeRow, ShardRow};
 use super::state::Placement;
@@ -18,36 +18,36 @@ impl Placement {
     ///
     /// # Errors
     /// [`PlacementError`] if the change is rejected. The state is then unchanged.
-    pub fn apply_change(&mut self, change: ChangeMembers) -> Outcome {
-        if self.region_info.is_none() && !matches!(change, ChangeMembers::Bootstrap(_)) {
+    pub fn apply_change(&mut self, change: ChangeReplicaSet) -> Outcome {
+        if self.region_info.is_none() && !matches!(change, ChangeReplicaSet::Bootstrap(_)) {
             return Err(reject(
                 Code::NotFounded,
                 "the region is not bootstrapped yet; wait for its first nodes to start",
             ));
         }
         match change {
-            ChangeMembers::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
-            ChangeMembers::Join(join) => self.join(join),
-            ChangeMembers::Drain { node } => self.drain(node),
-            ChangeMembers::Undrain { node } => self.undrain(node),
-            ChangeMembers::Remove { node } => self.remove(node),
-            ChangeMembers::SetReplication { replicas } => self.set_replication(replicas),
-            ChangeMembers::CreateShard { shard, members } => self.create_shard(shard, members),
-            ChangeMembers::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
-            ChangeMembers::Elect { shard, epoch, node, boot } => self.elect(shard, epoch, node, boot),
-            ChangeMembers::SetLearner { shard, version, node } => self.set_learner(shard, version, node),
-            ChangeMembers::ChangeMembers { shard, version, members } => {
+            ChangeReplicaSet::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
+            ChangeReplicaSet::JoinNode(join) => self.join(join),
+            ChangeReplicaSet::Drain { node } => self.drain(node),
+            ChangeReplicaSet::Undrain { node } => self.undrain(node),
+            ChangeReplicaSet::RemoveNode { node } => self.remove_node(node),
+            ChangeReplicaSet::SetReplication { replicas } => self.set_replication(replicas),
+            ChangeReplicaSet::CreateShard { shard, members } => self.create_shard(shard, members),
+            ChangeReplicaSet::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
+            ChangeReplicaSet::Elect { shard, epoch, node, boot } => self.elect(shard, epoch, node, boot),
+            ChangeReplicaSet::SetLearner { shard, version, node } => self.set_learner(shard, version, node),
+            ChangeReplicaSet::ChangeReplicaSet { shard, version, members } => {
                 self.change_members(shard, version, members)
             }
-            ChangeMembers::Settle { shard, epoch } => self.settle(shard, epoch),
-            ChangeMembers::Move { shard, from, to } => self.begin_move(shard, from, to),
-            ChangeMembers::CancelMove { shard } => self.cancel_move(shard),
-            ChangeMembers::PutSkip(skip) => {
+            ChangeReplicaSet::FinishSetChange { shard, epoch } => self.finish_set_change(shard, epoch),
+            ChangeReplicaSet::Move { shard, from, to } => self.begin_move(shard, from, to),
+            ChangeReplicaSet::CancelMove { shard } => self.cancel_move(shard),
+            ChangeReplicaSet::PutSkip(skip) => {
                 self.put_skip(skip);
                 Ok(())
             }
-            ChangeMembers::RemoveSkip(skip) => {
-                self.skips.remove(&(skip.lane, skip.first));
+            ChangeReplicaSet::RemoveSkip(skip) => {
+                self.skipped_transactions.remove(&(skip.lane, skip.first_offset));
                 Ok(())
             }
         }

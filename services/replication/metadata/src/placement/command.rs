@@ -2,28 +2,28 @@
 
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, NodeId, RegionId, SetVersion, ShardId};
 
-use super::rows::Skip;
+use super::rows::SkippedTransaction;
 
 /// A batch of changes, which are applied or rejected independently and in order. Retrying a change is safe: it either
 /// succeeds again or is rejected as stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Command {
-    pub changes: Vec<ChangeMembers>,
+    pub changes: Vec<ChangeReplicaSet>,
 }
 
 /// A change to a region's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ChangeMembers {
+pub enum ChangeReplicaSet {
     /// Bootstraps the region. Valid only as the first change.
     Bootstrap(Bootstrap),
     /// Adds a node, or updates a known node's addresses.
-    Join(Join),
+    JoinNode(JoinRequest),
     /// Moves all replicas off a node.
     Drain { node: NodeId },
     /// Lets a node take replicas again.
     Undrain { node: NodeId },
     /// Removes a drained node. Its id and disk are rejected permanently.
-    Remove { node: NodeId },
+    RemoveNode { node: NodeId },
     /// Sets the replication factor. Replica sets adjust one node at a time.
     SetReplication {
         /// At least 1, and at most the number of active nodes.
@@ -59,7 +59,7 @@ pub enum ChangeMembers {
         node: Option<NodeId>,
     },
     /// Adds or removes one member, and starts the next epoch.
-    ChangeMembers {
+    ChangeReplicaSet {
         shard: ShardId,
         /// Must match the replica set's current version.
         version: SetVersion,
@@ -67,7 +67,7 @@ pub enum ChangeMembers {
         members: Vec<NodeId>,
     },
     /// Drops the previous replica set, once an epoch of the current set has committed a frame.
-    Settle {
+    FinishSetChange {
         shard: ShardId,
         /// The epoch that committed a frame.
         epoch: LeaderEpoch,
@@ -83,9 +83,9 @@ pub enum ChangeMembers {
     /// Cancels a [`PlacementChange::Move`].
     CancelMove { shard: ShardId },
     /// Records that readers stop waiting for another region's open transaction, or updates that record.
-    PutSkip(Skip),
+    PutSkip(SkippedTransaction),
     /// Removes the record of a skipped transaction.
-    RemoveSkip(Skip),
+    RemoveSkip(SkippedTransaction),
 }
 
 /// The change that bootstraps a region's placement.
@@ -95,14 +95,14 @@ pub struct Bootstrap {
     pub cluster: ClusterUuid,
     pub region: RegionId,
     /// Replicas per shard, at least 1.
-    pub replication: u8,
+    pub replication_factor: u8,
     /// The region's founders.
-    pub nodes: Vec<Join>,
+    pub nodes: Vec<JoinRequest>,
 }
 
 /// A node's identity and addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Join {
+pub struct JoinRequest {
     /// Node ids start at 1.
     pub node: NodeId,
     /// The disk is part of the node's identity.

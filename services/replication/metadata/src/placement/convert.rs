@@ -5,7 +5,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::placement_change::Change as Wire;
 use uuid::Uuid;
 
-use super::command::{Bootstrap, ChangeMembers, Command, Join};
+use super::command::{Bootstrap, ChangeReplicaSet, Command, JoinRequest};
 use super::reply::{PlacementError, PlacementErrorCode, Reply, malformed};
 
 pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, PlacementError> {
@@ -38,68 +38,68 @@ impl From<&Command> for v1::PlacementCommand {
     }
 }
 
-impl From<&ChangeMembers> for v1::PlacementChange {
-    fn from(change: &ChangeMembers) -> Self {
+impl From<&ChangeReplicaSet> for v1::PlacementChange {
+    fn from(change: &ChangeReplicaSet) -> Self {
         let change = match change {
-            ChangeMembers::Bootstrap(bootstrap) => Wire::Found(bootstrap.into()),
-            ChangeMembers::Join(join) => Wire::Join(join.into()),
-            ChangeMembers::Drain { node } => Wire::Drain(v1::PlacementDrain { node: node.0 }),
-            ChangeMembers::Undrain { node } => Wire::Undrain(v1::PlacementUndrain { node: node.0 }),
-            ChangeMembers::Remove { node } => Wire::Remove(v1::PlacementRemove { node: node.0 }),
-            ChangeMembers::SetReplication { replicas } => {
+            ChangeReplicaSet::Bootstrap(bootstrap) => Wire::Found(bootstrap.into()),
+            ChangeReplicaSet::JoinNode(join) => Wire::Join(join.into()),
+            ChangeReplicaSet::Drain { node } => Wire::Drain(v1::PlacementDrain { node: node.0 }),
+            ChangeReplicaSet::Undrain { node } => Wire::Undrain(v1::PlacementUndrain { node: node.0 }),
+            ChangeReplicaSet::RemoveNode { node } => Wire::Remove(v1::PlacementRemove { node: node.0 }),
+            ChangeReplicaSet::SetReplication { replicas } => {
                 Wire::SetReplication(v1::PlacementSetReplication { replicas: u32::from(*replicas) })
             }
-            ChangeMembers::CreateShard { shard, members } => Wire::Create(v1::PlacementCreate {
+            ChangeReplicaSet::CreateShard { shard, members } => Wire::Create(v1::PlacementCreate {
                 shard: Some((*shard).into()),
                 members: nodes_to_wire(members),
             }),
-            ChangeMembers::BeginEpoch { shard, epoch } => {
+            ChangeReplicaSet::BeginEpoch { shard, epoch } => {
                 Wire::Begin(v1::PlacementBegin { shard: Some((*shard).into()), epoch: epoch.0 })
             }
-            ChangeMembers::Elect { shard, epoch, node, boot } => Wire::Elect(v1::PlacementElect {
+            ChangeReplicaSet::Elect { shard, epoch, node, boot } => Wire::Elect(v1::PlacementElect {
                 shard: Some((*shard).into()),
                 epoch: epoch.0,
                 node: node.0,
                 boot: boot.0,
             }),
-            ChangeMembers::SetLearner { shard, version, node } => Wire::Learner(v1::PlacementLearner {
+            ChangeReplicaSet::SetLearner { shard, version, node } => Wire::Learner(v1::PlacementLearner {
                 shard: Some((*shard).into()),
                 version: version.0,
                 node: node.map(|node| node.0),
             }),
-            ChangeMembers::ChangeMembers { shard, version, members } => {
+            ChangeReplicaSet::ChangeReplicaSet { shard, version, members } => {
                 Wire::ChangeSet(v1::PlacementChangeSet {
                     shard: Some((*shard).into()),
                     version: version.0,
                     members: nodes_to_wire(members),
                 })
             }
-            ChangeMembers::Settle { shard, epoch } => {
+            ChangeReplicaSet::FinishSetChange { shard, epoch } => {
                 Wire::Settle(v1::PlacementSettle { shard: Some((*shard).into()), epoch: epoch.0 })
             }
-            ChangeMembers::Move { shard, from, to } => {
+            ChangeReplicaSet::Move { shard, from, to } => {
                 Wire::Move(v1::PlacementMove { shard: Some((*shard).into()), from: from.0, to: to.0 })
             }
-            ChangeMembers::CancelMove { shard } => {
+            ChangeReplicaSet::CancelMove { shard } => {
                 Wire::CancelMove(v1::PlacementCancelMove { shard: Some((*shard).into()) })
             }
-            ChangeMembers::PutSkip(skip) => Wire::PutSkip(skip.into()),
-            ChangeMembers::RemoveSkip(skip) => Wire::ForgetSkip(skip.into()),
+            ChangeReplicaSet::PutSkip(skip) => Wire::PutSkip(skip.into()),
+            ChangeReplicaSet::RemoveSkip(skip) => Wire::ForgetSkip(skip.into()),
         };
         Self { change: Some(change) }
     }
 }
 
-impl TryFrom<v1::PlacementChange> for ChangeMembers {
+impl TryFrom<v1::PlacementChange> for ChangeReplicaSet {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementChange) -> Result<Self, PlacementError> {
         Ok(match wire.change.ok_or_else(|| malformed("the change is empty"))? {
             Wire::Found(bootstrap) => Self::Bootstrap(bootstrap.try_into()?),
-            Wire::Join(join) => Self::Join(join.try_into()?),
+            Wire::Join(join) => Self::JoinNode(join.try_into()?),
             Wire::Drain(drain) => Self::Drain { node: NodeId(drain.node) },
             Wire::Undrain(undrain) => Self::Undrain { node: NodeId(undrain.node) },
-            Wire::Remove(remove) => Self::Remove { node: NodeId(remove.node) },
+            Wire::Remove(remove) => Self::RemoveNode { node: NodeId(remove.node) },
             Wire::SetReplication(set) => {
                 Self::SetReplication { replicas: narrow_int("replicas", set.replicas)? }
             }
@@ -121,18 +121,18 @@ impl TryFrom<v1::PlacementChange> for ChangeMembers {
                 version: SetVersion(learner.version),
                 node: learner.node.map(NodeId),
             },
-            Wire::ChangeSet(change) => Self::ChangeMembers {
+            Wire::ChangeSet(change) => Self::ChangeReplicaSet {
                 shard: shard_from_wire_ref(change.shard)?,
                 version: SetVersion(change.version),
                 members: nodes_from_wire(change.members),
             },
             Wire::Settle(settle) => {
-                Self::Settle { shard: shard_from_wire_ref(settle.shard)?, epoch: LeaderEpoch(settle.epoch) }
+                Self::FinishSetChange { shard: shard_from_wire_ref(settle.shard)?, epoch: LeaderEpoch(settle.epoch) }
             }
-            Wire::Move(moved) => Self::Move {
-                shard: shard_from_wire_ref(moved.shard)?,
-                from: NodeId(moved.from),
-                to: NodeId(moved.to),
+            Wire::Move(move_request) => Self::Move {
+                shard: shard_from_wire_ref(move_request.shard)?,
+                from: NodeId(move_request.from),
+                to: NodeId(move_request.to),
             },
             Wire::CancelMove(cancel) => Self::CancelMove { shard: shard_from_wire_ref(cancel.shard)? },
             Wire::PutSkip(skip) => Self::PutSkip(skip.try_into()?),
@@ -146,7 +146,7 @@ impl From<&Bootstrap> for v1::PlacementFound {
         Self {
             cluster_uuid: bootstrap.cluster.to_string(),
             region: u32::from(bootstrap.region.0),
-            replication: u32::from(bootstrap.replication),
+            replication: u32::from(bootstrap.replication_factor),
             nodes: bootstrap.nodes.iter().map(Into::into).collect(),
         }
     }
@@ -159,14 +159,14 @@ impl TryFrom<v1::PlacementFound> for Bootstrap {
         Ok(Self {
             cluster: ClusterUuid(parse_uuid("cluster uuid", &wire.cluster_uuid)?),
             region: RegionId(narrow_int("region", wire.region)?),
-            replication: narrow_int("replication", wire.replication)?,
+            replication_factor: narrow_int("replication", wire.replication)?,
             nodes: wire.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }
 }
 
-impl From<&Join> for v1::PlacementJoin {
-    fn from(join: &Join) -> Self {
+impl From<&JoinRequest> for v1::PlacementJoin {
+    fn from(join: &JoinRequest) -> Self {
         Self {
             node: join.node.0,
             disk_uuid: join.disk.to_string(),
@@ -176,7 +176,7 @@ impl From<&Join> for v1::PlacementJoin {
     }
 }
 
-impl TryFrom<v1::PlacementJoin> for Join {
+impl TryFrom<v1::PlacementJoin> for JoinRequest {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementJoin) -> Result<Self, PlacementError> {

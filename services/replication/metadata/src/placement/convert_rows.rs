@@ -6,7 +6,7 @@ use meridian_wire::v1::placement_node::State as WireState;
 
 use super::convert::{nodes_from_wire, nodes_to_wire, parse_uuid, shard_from_wire_ref};
 use super::reply::{PlacementError, malformed};
-use super::rows::{ElectedLeader, Move, NodeRow, NodeState, ShardRow};
+use super::rows::{ElectedLeader, ReplicaMove, NodeRow, NodeState, ShardRow};
 
 pub(super) fn node_to_wire(id: NodeId, row: &NodeRow) -> v1::PlacementNode {
     let state = match row.state {
@@ -49,14 +49,14 @@ pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
         members: nodes_to_wire(&row.members),
         learner: row.learner.map(|node| node.0),
         previous: row.previous_members.as_deref().map(nodes_to_wire).unwrap_or_default(),
-        changed_in: row.change_epoch.0,
+        changed_in: row.set_change_epoch.0,
         begun: row.latest_epoch.0,
-        elected: row.elected.map(|elected| v1::PlacementElected {
+        elected: row.last_elected.map(|elected| v1::PlacementElected {
             epoch: elected.epoch.0,
             node: elected.node.0,
             boot: elected.boot.0,
         }),
-        moving: row.pending_move.map(|moving| v1::PlacementMoving { from: moving.from.0, to: moving.to.0 }),
+        moving: row.pending_move.map(|requested_move| v1::PlacementMoving { from: requested_move.from.0, to: requested_move.to.0 }),
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, Shar
         }
     };
     let members = set(wire.members)?;
-    let previous = set(wire.previous)?;
+    let previous_members = set(wire.previous)?;
     if members.is_empty() {
         return Err(malformed(format!("shard {id} has no members")));
     }
@@ -79,15 +79,15 @@ pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, Shar
         version: SetVersion(wire.version),
         members,
         learner: wire.learner.map(NodeId),
-        previous_members: (!previous.is_empty()).then_some(previous),
-        change_epoch: LeaderEpoch(wire.changed_in),
+        previous_members: (!previous_members.is_empty()).then_some(previous_members),
+        set_change_epoch: LeaderEpoch(wire.changed_in),
         latest_epoch: LeaderEpoch(wire.begun),
-        elected: wire.elected.map(|elected| ElectedLeader {
+        last_elected: wire.elected.map(|elected| ElectedLeader {
             epoch: LeaderEpoch(elected.epoch),
             node: NodeId(elected.node),
             boot: Boot(elected.boot),
         }),
-        pending_move: wire.moving.map(|moving| Move { from: NodeId(moving.from), to: NodeId(moving.to) }),
+        pending_move: wire.moving.map(|requested_move| ReplicaMove { from: NodeId(requested_move.from), to: NodeId(requested_move.to) }),
     };
     Ok((id, row))
 }

@@ -20,27 +20,27 @@ impl Placement {
             ));
         }
         let members = sorted_members(shard, members)?;
-        if members.len() > self.replication() {
+        if members.len() > self.replication_factor() {
             return Err(reject(
                 Code::BadSet,
                 format!(
                     "shard {shard} can have at most {}, not {}",
-                    counted(self.replication(), "replica"),
+                    counted(self.replication_factor(), "replica"),
                     members.len()
                 ),
             ));
         }
-        if let Some(unknown) = members.iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(node_not_found(*unknown));
+        if let Some(unknown_node) = members.iter().find(|node| !self.nodes.contains_key(node)) {
+            return Err(node_not_found(*unknown_node));
         }
         let row = ShardRow {
             version: SetVersion(1),
             members,
             learner: None,
             previous_members: None,
-            change_epoch: LeaderEpoch(0),
+            set_change_epoch: LeaderEpoch(0),
             latest_epoch: LeaderEpoch(0),
-            elected: None,
+            last_elected: None,
             pending_move: None,
         };
         self.shards.insert(shard, row);
@@ -94,13 +94,13 @@ impl Placement {
                 format!("node {node} has no replica of shard {shard} and cannot lead it; elect a member"),
             ));
         }
-        row.elected = Some(elected);
+        row.last_elected = Some(elected);
         Ok(())
     }
 
-    pub(super) fn settle(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
+    pub(super) fn finish_set_change(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
         let row = self.shard_mut(shard)?;
-        if row.leader().is_none_or(|leader| leader.epoch != epoch) || epoch < row.change_epoch {
+        if row.leader().is_none_or(|leader| leader.epoch != epoch) || epoch < row.set_change_epoch {
             return Err(reject(
                 Code::StaleEpoch,
                 format!(

@@ -5,7 +5,7 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId};
 use meridian_wire::v1;
 use prost::Message as _;
 
-use super::command::{ChangeMembers, Command};
+use super::command::{ChangeReplicaSet, Command};
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Placement;
@@ -28,7 +28,7 @@ pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
     Ok(reply_from_wire(wire))
 }
 
-fn decode(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedError> {
+fn decode_command(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedError> {
     let command = v1::PlacementCommand::decode(command).map_err(|e| {
         UnsupportedError(format!("cannot decode a placement command: {e}; upgrade this node"))
     })?;
@@ -43,14 +43,14 @@ impl StateMachine for Placement {
     const GROUP: &'static str = "placement";
 
     fn check(command: &[u8]) -> Result<(), UnsupportedError> {
-        decode(command).map(|_| ())
+        decode_command(command).map(|_| ())
     }
 
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError> {
-        let reply: Reply = decode(command)?
+        let reply: Reply = decode_command(command)?
             .changes
             .into_iter()
-            .map(|change| ChangeMembers::try_from(change).and_then(|change| self.apply_change(change)))
+            .map(|change| ChangeReplicaSet::try_from(change).and_then(|change| self.apply_change(change)))
             .collect();
         Ok(reply_to_wire(&reply).encode_to_vec().into())
     }

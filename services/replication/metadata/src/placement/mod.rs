@@ -19,8 +19,8 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use command::{Bootstrap, ChangeMembers, Command, Join};
+pub use command::{Bootstrap, ChangeReplicaSet, Command, JoinRequest};
 pub use machine::reply_from_bytes;
 pub use reply::{Outcome, PlacementError, PlacementErrorCode, Reply};
-pub use rows::{ElectedLeader, Move, NodeRow, NodeState, RegionInfo, ShardRow, Skip, majority};
+pub use rows::{ElectedLeader, ReplicaMove, NodeRow, NodeState, RegionInfo, ShardRow, SkippedTransaction, majority_size};
 pub use state::Placement;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use meridian_types::{NodeId, counted, there_are};
 
 use super::apply::node_not_found;
-use super::command::{Bootstrap, Join};
+use super::command::{Bootstrap, JoinRequest};
 use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed, reject};
 use super::rows::{NodeRow, NodeState, RegionInfo};
 use super::state::Placement;
@@ -24,7 +24,7 @@ impl Placement {
                 ),
             ));
         }
-        if request.cluster.0.is_nil() || request.replication == 0 || request.nodes.is_empty() {
+        if request.cluster.0.is_nil() || request.replication_factor == 0 || request.nodes.is_empty() {
             return Err(malformed(
                 "bootstrapping a region needs a cluster UUID, a replication factor of at least 1, and a node",
             ));
@@ -37,13 +37,13 @@ impl Placement {
                 return Err(malformed(format!("node {} or its disk is listed twice", node.node)));
             }
         }
-        let Bootstrap { cluster, region, replication, nodes } = request;
-        self.region_info = Some(RegionInfo { cluster, region, replication });
+        let Bootstrap { cluster, region, replication_factor, nodes } = request;
+        self.region_info = Some(RegionInfo { cluster, region, replication_factor });
         self.nodes = nodes.into_iter().map(|join| (join.node, node_row(join, NodeState::Active))).collect();
         Ok(())
     }
 
-    pub(super) fn join(&mut self, join: Join) -> Outcome {
+    pub(super) fn join(&mut self, join: JoinRequest) -> Outcome {
         check_join(&join)?;
         if self.removed_nodes.contains(&join.node) {
             return Err(reject(
@@ -65,10 +65,10 @@ impl Placement {
                 ),
             ));
         }
-        if let Some((other, _)) = self.nodes().find(|(id, row)| row.disk == join.disk && *id != join.node) {
+        if let Some((other_node, _)) = self.nodes().find(|(id, row)| row.disk == join.disk && *id != join.node) {
             return Err(reject(
                 Code::UsedDisk,
-                format!("disk {} belongs to node {other}; start the node with that id", join.disk),
+                format!("disk {} belongs to node {other_node}; start the node with that id", join.disk),
             ));
         }
         let state = match self.nodes.get(&join.node) {
@@ -93,12 +93,12 @@ impl Placement {
         if self.require_node(node)?.state == NodeState::Draining {
             return Ok(());
         }
-        let other_active =
+        let other_active_count =
             self.nodes().filter(|(id, row)| *id != node && row.state == NodeState::Active).count();
-        let replication = self.replication();
+        let replication = self.replication_factor();
         let hosted_shards = || self.shards.iter().filter(|(_, row)| row.members.contains(&node));
-        let stuck = hosted_shards().filter(|(_, row)| row.members.len().min(replication) > other_active);
-        if let Some((shard, row)) = stuck.min_by_key(|(_, row)| row.members.len()) {
+        let unmovable_shards = hosted_shards().filter(|(_, row)| row.members.len().min(replication) > other_active_count);
+        if let Some((shard, row)) = unmovable_shards.min_by_key(|(_, row)| row.members.len()) {
             return Err(if row.members.len() == 1 {
                 reject(
                     Code::LastReplica,
@@ -113,7 +113,7 @@ impl Placement {
                     format!(
                         "shard {shard} has {}, but without node {node}, {}; add a node first",
                         counted(row.members.len(), "replica"),
-                        there_are(other_active, "active node")
+                        there_are(other_active_count, "active node")
                     ),
                 )
             });
@@ -123,24 +123,24 @@ impl Placement {
     }
 
     pub(super) fn set_replication(&mut self, replicas: u8) -> Outcome {
-        let active = self.nodes().filter(|(_, row)| row.state == NodeState::Active).count();
+        let active_count = self.nodes().filter(|(_, row)| row.state == NodeState::Active).count();
         if replicas == 0 {
             return Err(malformed(
                 "a shard needs at least one replica; three replicas tolerate the loss of any one node",
             ));
         }
-        if usize::from(replicas) > active.max(self.replication()) {
+        if usize::from(replicas) > active_count.max(self.replication_factor()) {
             return Err(reject(
                 Code::NoRoom,
                 format!(
                     "a replica count of {replicas} requires at least {replicas} active nodes, but {}; \
                      add nodes first",
-                    there_are(active, "active node")
+                    there_are(active_count, "active node")
                 ),
             ));
         }
         if let Some(info) = &mut self.region_info {
-            info.replication = replicas;
+            info.replication_factor = replicas;
         }
         Ok(())
     }
@@ -150,7 +150,7 @@ impl Placement {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, node: NodeId) -> Outcome {
+    pub(super) fn remove_node(&mut self, node: NodeId) -> Outcome {
         if self.removed_nodes.contains(&node) {
             return Ok(());
         }
@@ -166,13 +166,13 @@ impl Placement {
                 ),
             ));
         }
-        let assigned = self.shards.values().filter(|row| row.involves(node)).count();
-        if assigned > 0 {
+        let assigned_shard_count = self.shards.values().filter(|row| row.involves_node(node)).count();
+        if assigned_shard_count > 0 {
             return Err(reject(
                 Code::InUse,
                 format!(
                     "node {node} is still assigned to {}; drain it and wait until its replicas have moved",
-                    counted(assigned, "shard")
+                    counted(assigned_shard_count, "shard")
                 ),
             ));
         }
@@ -189,12 +189,12 @@ impl Placement {
     }
 }
 
-fn node_row(join: Join, state: NodeState) -> NodeRow {
-    let Join { node: _, disk, peer_address, client_address } = join;
+fn node_row(join: JoinRequest, state: NodeState) -> NodeRow {
+    let JoinRequest { node: _, disk, peer_address, client_address } = join;
     NodeRow { disk, peer_address, client_address, state }
 }
 
-fn check_join(join: &Join) -> Result<(), PlacementError> {
+fn check_join(join: &JoinRequest) -> Result<(), PlacementError> {
     if join.node.0 == 0 || join.disk.0.is_nil() {
         return Err(malformed("a node needs an id of at least 1 and a disk UUID"));
     }

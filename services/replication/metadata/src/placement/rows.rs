@@ -11,7 +11,7 @@ pub struct RegionInfo {
     pub cluster: ClusterUuid,
     pub region: RegionId,
     /// Replicas per shard, at least 1.
-    pub replication: u8,
+    pub replication_factor: u8,
 }
 
 /// Whether a node can be assigned replicas.
@@ -45,7 +45,7 @@ pub struct ElectedLeader {
 
 /// An operator's request to move a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Move {
+pub struct ReplicaMove {
     /// The member to replace.
     pub from: NodeId,
     /// The node that receives the replica.
@@ -65,19 +65,19 @@ pub struct ShardRow {
     /// both.
     pub previous_members: Option<Vec<NodeId>>,
     /// The epoch that the last replica set change started, or 0 if the set never changed.
-    pub change_epoch: LeaderEpoch,
+    pub set_change_epoch: LeaderEpoch,
     /// The highest epoch started, or 0 if there is none.
     pub latest_epoch: LeaderEpoch,
     /// The last elected leader. Superseded if [`ShardRow::latest_epoch`] is higher.
-    pub elected: Option<ElectedLeader>,
+    pub last_elected: Option<ElectedLeader>,
     /// A replica move that an operator requested and that has not finished.
-    pub pending_move: Option<Move>,
+    pub pending_move: Option<ReplicaMove>,
 }
 
 impl ShardRow {
     /// Returns the leader elected in the latest epoch, if that election has finished.
     pub fn leader(&self) -> Option<ElectedLeader> {
-        self.elected.filter(|elected| elected.epoch == self.latest_epoch)
+        self.last_elected.filter(|elected| elected.epoch == self.latest_epoch)
     }
 
     /// Whether the node is in the current or the previous replica set.
@@ -88,7 +88,7 @@ impl ShardRow {
 
     /// Whether the node is a voter, the learner or part of a pending move. Voters include the previous replica set,
     /// because elections may still need it.
-    pub fn involves(&self, node: NodeId) -> bool {
+    pub fn involves_node(&self, node: NodeId) -> bool {
         self.is_voter(node)
             || self.learner == Some(node)
             || self.pending_move.is_some_and(|pending| pending.from == node || pending.to == node)
@@ -106,21 +106,21 @@ impl ShardRow {
 
 /// An open transaction of another region that this region's readers no longer wait for in one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Skip {
+pub struct SkippedTransaction {
     /// The transaction's lane, which another region writes.
     pub lane: Lane,
     /// The producer of the transaction.
     pub producer: ProducerId,
-    pub first: Offset,
+    pub first_offset: Offset,
     /// The end of the lane when the transaction was skipped. Readers wait again for later batches, because their
     /// arrival shows that the origin region is back.
-    pub next: Offset,
+    pub lane_end_offset: Offset,
     pub skipped_at: Timestamp,
     /// When this region learned that the skipped transaction had committed after all. `None` if it has not.
     pub committed_at: Option<Timestamp>,
 }
 
 /// Returns the size of a majority of `members`.
-pub fn majority(members: &[NodeId]) -> usize {
+pub fn majority_size(members: &[NodeId]) -> usize {
     members.len() / 2 + 1
 }

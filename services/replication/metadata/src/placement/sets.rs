@@ -4,7 +4,7 @@ use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
 use super::apply::node_not_found;
 use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed, reject};
-use super::rows::{Move, NodeState, ShardRow};
+use super::rows::{ReplicaMove, NodeState, ShardRow};
 use super::state::Placement;
 
 impl Placement {
@@ -15,7 +15,7 @@ impl Placement {
         node: Option<NodeId>,
     ) -> Outcome {
         let row = self.require_shard(shard)?;
-        check_version(shard, row, version)?;
+        check_set_version(shard, row, version)?;
         if let Some(node) = node {
             self.check_new_member(shard, row, node)?;
         }
@@ -31,7 +31,7 @@ impl Placement {
     ) -> Outcome {
         let members = sorted_members(shard, members)?;
         let row = self.require_shard(shard)?;
-        check_version(shard, row, version)?;
+        check_set_version(shard, row, version)?;
         // Allow reverting a leaderless change, because the previous set may have an electable member when the new set
         // has none. This is safe because elections need both sets, whichever is current.
         let is_revert = row.previous_members.as_ref() == Some(&members) && row.leader().is_none();
@@ -79,21 +79,21 @@ impl Placement {
         let row = self.shard_mut(shard)?;
         row.version = row.version.next();
         row.latest_epoch = LeaderEpoch(row.latest_epoch.0 + 1);
-        row.change_epoch = row.latest_epoch;
+        row.set_change_epoch = row.latest_epoch;
         row.previous_members = Some(std::mem::replace(&mut row.members, members));
         row.learner = row.learner.filter(|learner| !added.contains(learner));
-        row.pending_move = row.pending_move.filter(|moving| !removed.contains(&moving.from));
+        row.pending_move = row.pending_move.filter(|requested_move| !removed.contains(&requested_move.from));
         Ok(())
     }
 
     pub(super) fn begin_move(&mut self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
         let row = self.require_shard(shard)?;
-        let moving = Some(Move { from, to });
-        if row.pending_move == moving {
+        let requested_move = Some(ReplicaMove { from, to });
+        if row.pending_move == requested_move {
             return Ok(());
         }
         self.check_move(shard, from, to)?;
-        self.shard_mut(shard)?.pending_move = moving;
+        self.shard_mut(shard)?.pending_move = requested_move;
         Ok(())
     }
 
@@ -111,17 +111,17 @@ impl Placement {
                 Code::NotMember,
                 format!(
                     "node {from} has no replica of shard {shard}; choose a source node from {:?}",
-                    raw_ids(&row.members)
+                    raw_node_ids(&row.members)
                 ),
             ));
         }
         self.check_new_member(shard, row, to)?;
-        if let Some(other) = row.pending_move {
+        if let Some(pending_move) = row.pending_move {
             return Err(reject(
                 Code::Busy,
                 format!(
                     "shard {shard} is already being moved from node {} to {}; wait, or cancel that move",
-                    other.from, other.to
+                    pending_move.from, pending_move.to
                 ),
             ));
         }
@@ -175,7 +175,7 @@ pub(super) fn sorted_members(
     Ok(members)
 }
 
-fn check_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome {
+fn check_set_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome {
     if row.version == version {
         return Ok(());
     }
@@ -189,6 +189,6 @@ fn check_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome
     ))
 }
 
-fn raw_ids(nodes: &[NodeId]) -> Vec<u32> {
+fn raw_node_ids(nodes: &[NodeId]) -> Vec<u32> {
     nodes.iter().map(|node| node.0).collect()
 }

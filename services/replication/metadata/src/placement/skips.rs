@@ -6,55 +6,55 @@ use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::v1;
 
 use super::reply::{PlacementError, malformed};
-use super::rows::Skip;
+use super::rows::SkippedTransaction;
 use super::state::Placement;
 use crate::catalog::FeatureLevel;
 
 impl Placement {
     /// All skipped transactions, by lane and offset.
-    pub fn skips(&self) -> impl Iterator<Item = &Skip> {
-        self.skips.values()
+    pub fn skips(&self) -> impl Iterator<Item = &SkippedTransaction> {
+        self.skipped_transactions.values()
     }
 
     /// The skipped transactions of one lane, by offset.
-    pub fn skips_of(&self, lane: Lane) -> impl Iterator<Item = &Skip> {
-        self.skips.range((lane, Offset::ZERO)..=(lane, Offset(u64::MAX))).map(|(_, skip)| skip)
+    pub fn skips_of(&self, lane: Lane) -> impl Iterator<Item = &SkippedTransaction> {
+        self.skipped_transactions.range((lane, Offset::ZERO)..=(lane, Offset(u64::MAX))).map(|(_, skip)| skip)
     }
 
     /// The offset of a lane before which readers do not wait for open transactions.
     pub fn skipped_before(&self, lane: Lane) -> Offset {
-        self.skips_of(lane).map(|skip| skip.next).max().unwrap_or(Offset::ZERO)
+        self.skips_of(lane).map(|skip| skip.lane_end_offset).max().unwrap_or(Offset::ZERO)
     }
 
     /// Whether a node that supports at most this feature level can apply this region's log.
     pub fn is_readable_at(&self, max_feature_level: u32) -> bool {
-        !self.has_skipped || max_feature_level >= FeatureLevel::V0_3.number()
+        !self.has_skipped_transactions || max_feature_level >= FeatureLevel::V0_3.number()
     }
 
     /// Merges `skip` into any existing record of the same transaction, so that a repeated or late proposal never undoes
     /// progress.
-    pub(super) fn put_skip(&mut self, skip: Skip) {
-        self.has_skipped = true;
-        let existing = self.skips.entry((skip.lane, skip.first)).or_insert(skip);
-        existing.next = existing.next.max(skip.next);
+    pub(super) fn put_skip(&mut self, skip: SkippedTransaction) {
+        self.has_skipped_transactions = true;
+        let existing = self.skipped_transactions.entry((skip.lane, skip.first_offset)).or_insert(skip);
+        existing.lane_end_offset = existing.lane_end_offset.max(skip.lane_end_offset);
         existing.committed_at = existing.committed_at.or(skip.committed_at);
     }
 }
 
-impl From<&Skip> for v1::PlacementSkip {
-    fn from(skip: &Skip) -> Self {
+impl From<&SkippedTransaction> for v1::PlacementSkip {
+    fn from(skip: &SkippedTransaction) -> Self {
         Self {
             lane: Some(skip.lane.into()),
             producer_id: skip.producer.0,
-            first: skip.first.0,
-            next: skip.next.0,
+            first: skip.first_offset.0,
+            next: skip.lane_end_offset.0,
             skipped_at_ms: skip.skipped_at.0,
             committed_at_ms: skip.committed_at.map(|at| at.0),
         }
     }
 }
 
-impl TryFrom<v1::PlacementSkip> for Skip {
+impl TryFrom<v1::PlacementSkip> for SkippedTransaction {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementSkip) -> Result<Self, PlacementError> {
@@ -62,8 +62,8 @@ impl TryFrom<v1::PlacementSkip> for Skip {
         Ok(Self {
             lane: Lane::try_from(&lane).map_err(|error| malformed(error.to_string()))?,
             producer: ProducerId(wire.producer_id),
-            first: Offset(wire.first),
-            next: Offset(wire.next),
+            first_offset: Offset(wire.first),
+            lane_end_offset: Offset(wire.next),
             skipped_at: Timestamp(wire.skipped_at_ms),
             committed_at: wire.committed_at_ms.map(Timestamp),
         })

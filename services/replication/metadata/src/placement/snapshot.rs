@@ -8,28 +8,28 @@ use prost::Message as _;
 use super::convert::{narrow_int, parse_uuid};
 use super::convert_rows::{node_from_wire, node_to_wire, shard_from_wire, shard_to_wire};
 use super::reply::PlacementError;
-use super::rows::{RegionInfo, Skip};
+use super::rows::{RegionInfo, SkippedTransaction};
 use super::state::Placement;
 use crate::machine::UnsupportedError;
 
 /// Version of the [`v1::PlacementState`] layout. Adding a field keeps the version; changing a field's meaning
 /// increments it.
-const LAYOUT_VERSION: u32 = 1;
+const SNAPSHOT_LAYOUT_VERSION: u32 = 1;
 
 impl Placement {
     /// Encodes the placement. Equal states produce equal bytes, because lists are sorted by key.
     pub fn to_bytes(&self) -> Bytes {
         let state = v1::PlacementState {
-            version: LAYOUT_VERSION,
+            version: SNAPSHOT_LAYOUT_VERSION,
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
             region: self.region_info.map_or(0, |info| u32::from(info.region.0)),
-            replication: self.region_info.map_or(0, |info| u32::from(info.replication)),
+            replication: self.region_info.map_or(0, |info| u32::from(info.replication_factor)),
             nodes: self.nodes().map(|(id, row)| node_to_wire(id, row)).collect(),
             removed_nodes: self.removed_nodes.iter().map(|node| node.0).collect(),
             removed_disks: self.removed_disks.iter().map(ToString::to_string).collect(),
             shards: self.shards().map(|(id, row)| shard_to_wire(id, row)).collect(),
             skips: self.skips().map(Into::into).collect(),
-            has_skipped: self.has_skipped,
+            has_skipped: self.has_skipped_transactions,
         };
         state.encode_to_vec().into()
     }
@@ -39,20 +39,20 @@ impl Placement {
     /// # Errors
     /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedError> {
-        let damaged = |reason: &str| {
+        let damaged_error = |reason: &str| {
             UnsupportedError(format!(
                 "the placement snapshot is damaged or was written by a newer release: {reason}"
             ))
         };
-        let state = v1::PlacementState::decode(bytes).map_err(|e| damaged(&e.to_string()))?;
-        if state.version != LAYOUT_VERSION {
+        let state = v1::PlacementState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
+        if state.version != SNAPSHOT_LAYOUT_VERSION {
             return Err(UnsupportedError(format!(
-                "the placement snapshot has layout {}, but this release supports layout {LAYOUT_VERSION}; run \
+                "the placement snapshot has layout {}, but this release supports layout {SNAPSHOT_LAYOUT_VERSION}; run \
                  the newer release",
                 state.version
             )));
         }
-        let to_unsupported = |error: PlacementError| damaged(&error.message);
+        let to_unsupported = |error: PlacementError| damaged_error(&error.message);
         let info = if state.cluster_uuid.is_empty() {
             None
         } else {
@@ -61,7 +61,7 @@ impl Placement {
                     parse_uuid("cluster uuid", &state.cluster_uuid).map_err(to_unsupported)?,
                 ),
                 region: RegionId(narrow_int("region", state.region).map_err(to_unsupported)?),
-                replication: narrow_int("replication", state.replication).map_err(to_unsupported)?,
+                replication_factor: narrow_int("replication", state.replication).map_err(to_unsupported)?,
             })
         };
         Ok(Self {
@@ -85,11 +85,11 @@ impl Placement {
                 .map(shard_from_wire)
                 .collect::<Result<_, _>>()
                 .map_err(to_unsupported)?,
-            has_skipped: state.has_skipped || !state.skips.is_empty(),
-            skips: state
+            has_skipped_transactions: state.has_skipped || !state.skips.is_empty(),
+            skipped_transactions: state
                 .skips
                 .into_iter()
-                .map(|wire| Skip::try_from(wire).map(|skip| ((skip.lane, skip.first), skip)))
+                .map(|wire| SkippedTransaction::try_from(wire).map(|skip| ((skip.lane, skip.first_offset), skip)))
                 .collect::<Result<_, _>>()
                 .map_err(to_unsupported)?,
         })

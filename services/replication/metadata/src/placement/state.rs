@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{ClusterUuid, DiskUuid, Lane, NodeId, Offset, ShardId};
 
-use super::rows::{NodeRow, NodeState, RegionInfo, ShardRow, Skip};
+use super::rows::{NodeRow, NodeState, RegionInfo, ShardRow, SkippedTransaction};
 
 /// The placement of a region. It is small, with one row per node and one per shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,10 +17,10 @@ pub struct Placement {
     pub(crate) removed_disks: BTreeSet<DiskUuid>,
     pub(crate) shards: BTreeMap<ShardId, ShardRow>,
     /// Skipped transactions, by lane and first offset.
-    pub(crate) skips: BTreeMap<(Lane, Offset), Skip>,
+    pub(crate) skipped_transactions: BTreeMap<(Lane, Offset), SkippedTransaction>,
     /// Whether any transaction was ever skipped. It remains set after the last record is removed, because the Raft log
     /// may still contain changes that older builds cannot apply.
-    pub(crate) has_skipped: bool,
+    pub(crate) has_skipped_transactions: bool,
 }
 
 impl Placement {
@@ -35,8 +35,8 @@ impl Placement {
     }
 
     /// The replication factor, or 0 before the region is bootstrapped.
-    pub fn replication(&self) -> usize {
-        self.region_info.map_or(0, |info| usize::from(info.replication))
+    pub fn replication_factor(&self) -> usize {
+        self.region_info.map_or(0, |info| usize::from(info.replication_factor))
     }
 
     pub fn node(&self, id: NodeId) -> Option<&NodeRow> {

@@ -78,7 +78,7 @@ pub(crate) fn entry_from_wire(wire: v1::RaftEntry) -> Result<Entry, InvalidMessa
     Ok(Entry { log_id, payload })
 }
 
-pub(crate) fn meta_to_wire(meta: &SnapshotMeta) -> v1::RaftSnapshotMeta {
+pub(crate) fn snapshot_meta_to_wire(meta: &SnapshotMeta) -> v1::RaftSnapshotMeta {
     v1::RaftSnapshotMeta {
         last_log_id: meta.last_log_id.as_ref().map(log_id_to_wire),
         membership: Some(v1::RaftStoredMembership {
@@ -88,13 +88,13 @@ pub(crate) fn meta_to_wire(meta: &SnapshotMeta) -> v1::RaftSnapshotMeta {
     }
 }
 
-pub(crate) fn meta_from_wire(wire: v1::RaftSnapshotMeta) -> Result<SnapshotMeta, InvalidMessageError> {
-    let stored = wire.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?;
+pub(crate) fn snapshot_meta_from_wire(wire: v1::RaftSnapshotMeta) -> Result<SnapshotMeta, InvalidMessageError> {
+    let stored_membership = wire.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?;
     let membership = membership_from_wire(
-        stored.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?,
+        stored_membership.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?,
     )?;
     Ok(SnapshotMeta {
         last_log_id: wire.last_log_id.as_ref().map(log_id_from_wire),
-        last_membership: StoredMembership::new(stored.log_id.as_ref().map(log_id_from_wire), membership),
+        last_membership: StoredMembership::new(stored_membership.log_id.as_ref().map(log_id_from_wire), membership),
     })
 }

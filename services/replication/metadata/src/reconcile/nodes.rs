@@ -8,18 +8,18 @@ use meridian_types::{NodeId, Seq, ShardId, counted};
 use crate::catalog::Catalog;
 use crate::members::{LeaderView, MemberState};
 use crate::placement::{
-    ChangeMembers, Join, NodeState, Outcome, Placement, PlacementError, PlacementErrorCode,
+    ChangeReplicaSet, JoinRequest, NodeState, Outcome, Placement, PlacementError, PlacementErrorCode,
 };
 
 /// The changes needed for the catalog and a placement to agree on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeChanges {
     /// Placement changes for nodes that join or whose addresses changed.
-    pub joins: Vec<ChangeMembers>,
+    pub joins: Vec<ChangeReplicaSet>,
     /// Placement changes that drain replaced nodes and remove them once they are empty.
-    pub leaves: Vec<ChangeMembers>,
+    pub removal_steps: Vec<ChangeReplicaSet>,
     /// Nodes that placement has permanently removed but the catalog still lists.
-    pub removed: Vec<NodeId>,
+    pub removed_from_placement: Vec<NodeId>,
 }
 
 /// Computes the required changes from the leader's view of the group. A node joins only once it has caught up, so
@@ -29,7 +29,7 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
     let mut changes = NodeChanges::default();
     for node in catalog.nodes().filter(|node| node.region == info.region) {
         if placement.is_removed(node.id) {
-            changes.removed.push(node.id);
+            changes.removed_from_placement.push(node.id);
             continue;
         }
         let needs_join = match placement.node(node.id) {
@@ -39,7 +39,7 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
             }
         };
         if needs_join {
-            changes.joins.push(ChangeMembers::Join(Join {
+            changes.joins.push(ChangeReplicaSet::JoinNode(JoinRequest {
                 node: node.id,
                 disk: node.disk,
                 peer_address: node.peer_address.clone(),
@@ -47,14 +47,14 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
             }));
         }
     }
-    changes.leaves =
+    changes.removal_steps =
         replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
     // Remove a replaced node that stores unplaced data only while it is unreachable, because removal abandons that
     // data.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
-    let holders = || catalog.region(info.region).map(|region| region.holders()).unwrap_or_default();
-    changes.leaves.retain(|change| match *change {
-        ChangeMembers::Remove { node } if is_reachable(node) => {
+    let holders = || catalog.region(info.region).map(|region| region.past_shard_holders()).unwrap_or_default();
+    changes.removal_steps.retain(|change| match *change {
+        ChangeReplicaSet::RemoveNode { node } if is_reachable(node) => {
             check_removal(&holders(), placement, node).is_ok()
         }
         _ => true,
@@ -76,8 +76,8 @@ pub fn check_removal(
     node: NodeId,
 ) -> Outcome {
     let held_shards = holders.iter().filter(|(_, held_shards)| held_shards.contains_key(&node));
-    let unplaced = held_shards.filter(|(shard, _)| placement.shard(**shard).is_none()).count();
-    if unplaced == 0 || placement.is_removed(node) {
+    let unplaced_count = held_shards.filter(|(shard, _)| placement.shard(**shard).is_none()).count();
+    if unplaced_count == 0 || placement.is_removed(node) {
         return Ok(());
     }
     Err(PlacementError::new(
@@ -86,24 +86,24 @@ pub fn check_removal(
             "node {node} still stores {} from before the region was restored. Keep the node running, \
              drain it, and wait until this data is placed on other nodes. If the node is lost, replace \
              it, or remove it after it has been down for placement.grace",
-            counted(unplaced, "shard")
+            counted(unplaced_count, "shard")
         ),
     ))
 }
 
 /// Iterates over the nodes whose replacements have joined the placement.
 fn replaced_nodes(catalog: &Catalog, placement: &Placement) -> impl Iterator<Item = NodeId> {
-    let joined = catalog.nodes().filter(|row| placement.node(row.id).is_some());
-    joined.filter_map(|row| row.replaces).filter(|old| placement.node(*old).is_some())
+    let joined_nodes = catalog.nodes().filter(|row| placement.node(row.id).is_some());
+    joined_nodes.filter_map(|row| row.replaces).filter(|old_node| placement.node(*old_node).is_some())
 }
 
 /// Returns the next change that takes `node` out of the region. `None` while its replicas are still moving.
-fn next_removal_step(placement: &Placement, node: NodeId) -> Option<ChangeMembers> {
+fn next_removal_step(placement: &Placement, node: NodeId) -> Option<ChangeReplicaSet> {
     if placement.node(node)?.state != NodeState::Draining {
-        return Some(ChangeMembers::Drain { node });
+        return Some(ChangeReplicaSet::Drain { node });
     }
-    let is_used = placement.shards().any(|(_, row)| row.involves(node));
-    (!is_used).then_some(ChangeMembers::Remove { node })
+    let is_used = placement.shards().any(|(_, row)| row.involves_node(node));
+    (!is_used).then_some(ChangeReplicaSet::RemoveNode { node })
 }
 
 #[cfg(test)]
@@ -115,8 +115,8 @@ mod tests {
     use crate::placement::Bootstrap;
     use crate::testing::{CLUSTER, genesis, node_row};
 
-    fn join(node: &NodeRow) -> Join {
-        Join {
+    fn join(node: &NodeRow) -> JoinRequest {
+        JoinRequest {
             node: node.id,
             disk: node.disk,
             peer_address: node.peer_address.clone(),
@@ -141,18 +141,18 @@ mod tests {
         let bootstrap = Bootstrap {
             cluster: CLUSTER,
             region: RegionId(1),
-            replication: 3,
+            replication_factor: 3,
             nodes: vec![join(&node_row(1, 1))],
         };
-        placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
+        placement.apply_change(ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
             NodeChanges::default(),
             "node 2 is another region's"
         );
 
-        let mut third = node_row(3, 1);
-        apply(&mut catalog, catalog::Change::RegisterNode(third.clone()));
+        let mut third_node = node_row(3, 1);
+        apply(&mut catalog, catalog::Change::RegisterNode(third_node.clone()));
         for state in [MemberState::Unreachable, MemberState::Lagging] {
             view.members = BTreeMap::from([(NodeId(3), state)]);
             assert_eq!(
@@ -165,27 +165,27 @@ mod tests {
         let changes = required_node_changes(&catalog, &placement, &view);
         assert_eq!(
             changes,
-            NodeChanges { joins: vec![ChangeMembers::Join(join(&third))], ..NodeChanges::default() }
+            NodeChanges { joins: vec![ChangeReplicaSet::JoinNode(join(&third_node))], ..NodeChanges::default() }
         );
         placement.apply_change(changes.joins[0].clone()).unwrap();
         assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
 
-        placement.apply_change(ChangeMembers::Drain { node: NodeId(3) }).unwrap();
-        third.client_address = "http://127.0.0.1:1".to_owned();
-        apply(&mut catalog, catalog::Change::RegisterNode(third.clone()));
+        placement.apply_change(ChangeReplicaSet::Drain { node: NodeId(3) }).unwrap();
+        third_node.client_address = "http://127.0.0.1:1".to_owned();
+        apply(&mut catalog, catalog::Change::RegisterNode(third_node.clone()));
         let changes = required_node_changes(&catalog, &placement, &LeaderView::default());
         assert_eq!(
             changes.joins,
-            [ChangeMembers::Join(join(&third))],
+            [ChangeReplicaSet::JoinNode(join(&third_node))],
             "where it is counts, also while it is silent"
         );
         placement.apply_change(changes.joins[0].clone()).unwrap();
         assert_eq!(placement.node(NodeId(3)).unwrap().state, NodeState::Draining, "it drains all the same");
 
-        placement.apply_change(ChangeMembers::Remove { node: NodeId(3) }).unwrap();
+        placement.apply_change(ChangeReplicaSet::RemoveNode { node: NodeId(3) }).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
-            NodeChanges { removed: vec![NodeId(3)], ..NodeChanges::default() }
+            NodeChanges { removed_from_placement: vec![NodeId(3)], ..NodeChanges::default() }
         );
         apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
         assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
@@ -198,14 +198,14 @@ mod tests {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         };
         apply(&mut catalog, catalog::Change::Genesis(genesis(&[1, 2])));
-        let old = NodeRow { region: RegionId(1), ..node_row(3, 1) };
-        let new = NodeRow { replaces: Some(NodeId(3)), ..node_row(4, 1) };
-        apply(&mut catalog, catalog::Change::RegisterNode(old.clone()));
+        let old_node = NodeRow { region: RegionId(1), ..node_row(3, 1) };
+        let new_node = NodeRow { replaces: Some(NodeId(3)), ..node_row(4, 1) };
+        apply(&mut catalog, catalog::Change::RegisterNode(old_node.clone()));
         let mut placement = Placement::default();
-        let nodes = [node_row(1, 1), old].iter().map(join).collect();
-        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 1, nodes };
-        placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
-        apply(&mut catalog, catalog::Change::RegisterNode(new.clone()));
+        let nodes = [node_row(1, 1), old_node].iter().map(join).collect();
+        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 1, nodes };
+        placement.apply_change(ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
+        apply(&mut catalog, catalog::Change::RegisterNode(new_node.clone()));
         let view = LeaderView {
             members: BTreeMap::from([(NodeId(4), MemberState::Lagging)]),
             ..LeaderView::default()
@@ -216,31 +216,31 @@ mod tests {
             "nothing is given up before the new node is there"
         );
 
-        placement.apply_change(ChangeMembers::Join(join(&new))).unwrap();
+        placement.apply_change(ChangeReplicaSet::JoinNode(join(&new_node))).unwrap();
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!(changes.leaves, [ChangeMembers::Drain { node: NodeId(3) }]);
-        placement.apply_change(changes.leaves[0].clone()).unwrap();
+        assert_eq!(changes.removal_steps, [ChangeReplicaSet::Drain { node: NodeId(3) }]);
+        placement.apply_change(changes.removal_steps[0].clone()).unwrap();
         let mut with_replica = placement.clone();
         let origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
         let shard = ShardId { origin, no: ShardNo(0) };
-        with_replica.apply_change(ChangeMembers::Undrain { node: NodeId(3) }).unwrap();
-        with_replica.apply_change(ChangeMembers::CreateShard { shard, members: vec![NodeId(3)] }).unwrap();
-        with_replica.apply_change(ChangeMembers::Drain { node: NodeId(3) }).unwrap();
+        with_replica.apply_change(ChangeReplicaSet::Undrain { node: NodeId(3) }).unwrap();
+        with_replica.apply_change(ChangeReplicaSet::CreateShard { shard, members: vec![NodeId(3)] }).unwrap();
+        with_replica.apply_change(ChangeReplicaSet::Drain { node: NodeId(3) }).unwrap();
         assert_eq!(
-            required_node_changes(&catalog, &with_replica, &view).leaves,
+            required_node_changes(&catalog, &with_replica, &view).removal_steps,
             [],
             "its replica is to move first"
         );
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!(changes.leaves, [ChangeMembers::Remove { node: NodeId(3) }], "it holds nothing");
-        placement.apply_change(changes.leaves[0].clone()).unwrap();
+        assert_eq!(changes.removal_steps, [ChangeReplicaSet::RemoveNode { node: NodeId(3) }], "it holds nothing");
+        placement.apply_change(changes.removal_steps[0].clone()).unwrap();
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!((changes.leaves, changes.removed), (vec![], vec![NodeId(3)]));
+        assert_eq!((changes.removal_steps, changes.removed_from_placement), (vec![], vec![NodeId(3)]));
         apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
         assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
     }
 
-    const OLD_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
+    const PAST_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
 
     /// Returns region 1 right after a restore, with no shard placed. Only node 3 stores [`PAST_SHARD`], and node 4
     /// replaces node 3.
@@ -248,7 +248,7 @@ mod tests {
         let mut seqs = vec![Seq::ZERO; 16];
         seqs[0] = Seq(7);
         let past = PastIncarnation {
-            origin: OLD_SHARD.origin,
+            origin: PAST_SHARD.origin,
             remote_seqs: vec![Seq::ZERO; 16],
             node_seqs: [(NodeId(3), seqs)].into(),
         };
@@ -256,8 +256,8 @@ mod tests {
             region: RegionId(1),
             incarnation: Incarnation(1),
             voters: vec![NodeId(1), NodeId(3)],
-            lost: vec![NodeId(1)],
-            past: vec![past],
+            lost_nodes: vec![NodeId(1)],
+            past_incarnations: vec![past],
         };
         let mut catalog = Catalog::default();
         for change in [
@@ -270,30 +270,30 @@ mod tests {
         }
         let mut placement = Placement::default();
         let nodes = [node_row(3, 1), node_row(4, 1)].iter().map(join).collect();
-        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 1, nodes };
-        placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
-        placement.apply_change(ChangeMembers::Drain { node: NodeId(3) }).unwrap();
+        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 1, nodes };
+        placement.apply_change(ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
+        placement.apply_change(ChangeReplicaSet::Drain { node: NodeId(3) }).unwrap();
         (catalog, placement)
     }
 
     #[test]
     fn rejects_removing_holder_of_unplaced_shards() {
         let (catalog, mut placement) = restored_region();
-        let holders = catalog.region(RegionId(1)).unwrap().holders();
+        let holders = catalog.region(RegionId(1)).unwrap().past_shard_holders();
         let error = check_removal(&holders, &placement, NodeId(3)).unwrap_err();
         assert!(error.message.contains("node 3 stores 1 shard from before"), "{error}");
         assert_eq!(check_removal(&holders, &placement, NodeId(4)), Ok(()), "node 4 holds nothing");
 
         let mut after_removal = placement.clone();
-        after_removal.apply_change(ChangeMembers::Remove { node: NodeId(3) }).unwrap();
+        after_removal.apply_change(ChangeReplicaSet::RemoveNode { node: NodeId(3) }).unwrap();
         assert_eq!(check_removal(&holders, &after_removal, NodeId(3)), Ok(()), "a removal can be repeated");
 
         placement
-            .apply_change(ChangeMembers::CreateShard { shard: OLD_SHARD, members: vec![NodeId(3)] })
+            .apply_change(ChangeReplicaSet::CreateShard { shard: PAST_SHARD, members: vec![NodeId(3)] })
             .unwrap();
         assert_eq!(check_removal(&holders, &placement, NodeId(3)), Ok(()));
         assert!(
-            placement.apply_change(ChangeMembers::Remove { node: NodeId(3) }).is_err(),
+            placement.apply_change(ChangeReplicaSet::RemoveNode { node: NodeId(3) }).is_err(),
             "now placement refuses it"
         );
     }
@@ -303,10 +303,10 @@ mod tests {
         let (catalog, placement) = restored_region();
         let leaves = |state| {
             let view = LeaderView { members: BTreeMap::from([(NodeId(3), state)]), ..LeaderView::default() };
-            required_node_changes(&catalog, &placement, &view).leaves
+            required_node_changes(&catalog, &placement, &view).removal_steps
         };
         assert_eq!(leaves(MemberState::CaughtUp), []);
         assert_eq!(leaves(MemberState::Lagging), []);
-        assert_eq!(leaves(MemberState::Unreachable), [ChangeMembers::Remove { node: NodeId(3) }]);
+        assert_eq!(leaves(MemberState::Unreachable), [ChangeReplicaSet::RemoveNode { node: NodeId(3) }]);
     }
 }

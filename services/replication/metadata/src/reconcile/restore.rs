@@ -16,43 +16,43 @@ pub fn required_restore(
     region: &RegionName,
     statuses: &BTreeMap<NodeId, QuorumStatus>,
 ) -> Option<RestoreRegion> {
-    let lost = catalog.replaced_nodes(region);
+    let lost_nodes = catalog.replaced_nodes(region);
     let row = catalog.region_by_name(region)?;
-    let informed: Vec<&QuorumStatus> =
+    let statuses_with_voters: Vec<&QuorumStatus> =
         statuses.values().filter(|status| !status.voter_sets.is_empty()).collect();
     // A Raft leader that has lost its majority keeps sending heartbeats, so its followers and learners keep naming it. Only the
     // leader knows whether a majority responds, so its own report overrides theirs.
     let is_leading =
         |node: NodeId| statuses.get(&node).is_none_or(|self_report| self_report.leader == Some(node));
     let has_leader = statuses.values().filter_map(|status| status.leader).any(is_leading);
-    if lost.is_empty() || has_leader || !informed.iter().all(|status| status.loses_quorum_without(&lost)) {
+    if lost_nodes.is_empty() || has_leader || !statuses_with_voters.iter().all(|status| status.loses_quorum_without(&lost_nodes)) {
         return None;
     }
-    let voters = match informed.first() {
+    let voters = match statuses_with_voters.first() {
         // The catalog checks only one voter set, so pass the one that lost its majority.
         Some(status) => {
             let mut sets = status.voter_sets.iter();
-            sets.find(|set| set.difference(&lost).count() <= set.len() / 2)?.clone()
+            sets.find(|set| set.difference(&lost_nodes).count() <= set.len() / 2)?.clone()
         }
         // The region was restored, and lost a majority of its founders before they bootstrapped it.
         None if !row.founders.is_empty() => {
             let founders: BTreeSet<NodeId> = row.founders.iter().copied().collect();
-            Some(founders).filter(|set| set.difference(&lost).count() <= set.len() / 2)?
+            Some(founders).filter(|set| set.difference(&lost_nodes).count() <= set.len() / 2)?
         }
         // No former member remains, so take the nodes that are not replacements as the voters.
         None => {
             let original_nodes =
                 catalog.nodes().filter(|node| node.region == row.id && node.replaces.is_none());
             let original_ids: BTreeSet<NodeId> = original_nodes.map(|node| node.id).collect();
-            Some(original_ids).filter(|original_ids| original_ids.is_subset(&lost))?
+            Some(original_ids).filter(|original_ids| original_ids.is_subset(&lost_nodes))?
         }
     };
     Some(RestoreRegion {
         region: row.id,
         incarnation: row.incarnation,
         voters: voters.into_iter().collect(),
-        lost: lost.into_iter().collect(),
-        past: Vec::new(),
+        lost_nodes: lost_nodes.into_iter().collect(),
+        past_incarnations: Vec::new(),
     })
 }
 
@@ -69,14 +69,14 @@ pub fn required_shard_restore(
 ) -> Option<RestoreRegion> {
     let row = catalog.region_by_name(region)?;
     // A node counts as lost only after its replacement has joined.
-    let joined = catalog.nodes().filter(|node| placement.node(node.id).is_some());
-    let replaced: BTreeSet<NodeId> = joined.filter_map(|node| node.replaces).collect();
-    let lost: BTreeSet<NodeId> = catalog
+    let joined_nodes = catalog.nodes().filter(|node| placement.node(node.id).is_some());
+    let replaced_ids: BTreeSet<NodeId> = joined_nodes.filter_map(|node| node.replaces).collect();
+    let lost_nodes: BTreeSet<NodeId> = catalog
         .replaced_nodes(region)
         .into_iter()
-        .filter(|id| unreachable.contains(id) && replaced.contains(id))
+        .filter(|id| unreachable.contains(id) && replaced_ids.contains(id))
         .collect();
-    let is_lost = |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost.contains(id)).count() <= set.len();
+    let has_lost_majority = |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() <= set.len();
     // Ignore mirrored shards, which can be fetched again from their origin.
     let local_shards = placement.shards().filter(|(shard, _)| shard.origin.region == row.id);
     let mut sets =
@@ -84,9 +84,9 @@ pub fn required_shard_restore(
     Some(RestoreRegion {
         region: row.id,
         incarnation: row.incarnation,
-        voters: sets.find(is_lost)?.clone(),
-        lost: lost.into_iter().collect(),
-        past: Vec::new(),
+        voters: sets.find(has_lost_majority)?.clone(),
+        lost_nodes: lost_nodes.into_iter().collect(),
+        past_incarnations: Vec::new(),
     })
 }
 

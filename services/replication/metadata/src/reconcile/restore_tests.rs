@@ -4,7 +4,7 @@ use meridian_types::{Origin, RegionId, ShardId, ShardNo, Timestamp};
 
 use super::*;
 use crate::catalog::{Change, Command, NodeRow};
-use crate::placement::{self, Bootstrap, Join};
+use crate::placement::{self, Bootstrap, JoinRequest};
 use crate::testing::{CLUSTER, genesis, node_row};
 
 fn command_at(ms: u64, change: Change) -> Command {
@@ -40,12 +40,12 @@ fn leader_without_majority_does_not_block_restore() {
         restore_for(&catalog, &us, &[with_leader(None), with_leader(Some(12)), QuorumStatus::default()])
             .unwrap();
     assert_eq!(restore.voters, voters);
-    assert_eq!(restore.lost, [NodeId(1), NodeId(11)]);
+    assert_eq!(restore.lost_nodes, [NodeId(1), NodeId(11)]);
 
-    let confirmed = [with_leader(Some(12)), with_leader(Some(12)), QuorumStatus::default()];
-    assert_eq!(restore_for(&catalog, &us, &confirmed), None, "a majority responds to node 12");
-    let replaced = [with_leader(None), with_leader(Some(11)), QuorumStatus::default()];
-    assert_eq!(restore_for(&catalog, &us, &replaced), None, "node 11 is running and may have a majority");
+    let leader_confirmed = [with_leader(Some(12)), with_leader(Some(12)), QuorumStatus::default()];
+    assert_eq!(restore_for(&catalog, &us, &leader_confirmed), None, "a majority responds to node 12");
+    let replaced_leader_statuses = [with_leader(None), with_leader(Some(11)), QuorumStatus::default()];
+    assert_eq!(restore_for(&catalog, &us, &replaced_leader_statuses), None, "node 11 is running and may have a majority");
 }
 
 #[test]
@@ -55,16 +55,16 @@ fn restores_once_every_known_voter_set_lost_majority() {
     let set = |ids: &[u32]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
     let with_voters = |ids: &[u32]| QuorumStatus { voter_sets: vec![set(ids)], leader: None };
     let no_members = QuorumStatus::default();
-    let add = |catalog: &mut Catalog, id: u32, replaces: Option<u32>| {
+    let add_node = |catalog: &mut Catalog, id: u32, replaces: Option<u32>| {
         let row = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
         catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
     };
     for id in [11, 12] {
-        add(&mut catalog, id, None);
+        add_node(&mut catalog, id, None);
     }
     assert_eq!(restore_for(&catalog, &us, &[with_voters(&[1, 11, 12])]), None);
     assert_eq!(restore_for(&catalog, &us, &[]), None);
-    add(&mut catalog, 21, Some(1));
+    add_node(&mut catalog, 21, Some(1));
     assert_eq!(
         restore_for(&catalog, &us, &[with_voters(&[1, 11, 12])]),
         None,
@@ -75,25 +75,25 @@ fn restores_once_every_known_voter_set_lost_majority() {
         None,
         "11 and 12 took part, and are not lost"
     );
-    add(&mut catalog, 22, Some(11));
+    add_node(&mut catalog, 22, Some(11));
     assert_eq!(catalog.remaining_nodes(&us), set(&[12, 21, 22]));
     let restore =
         restore_for(&catalog, &us, &[with_voters(&[1, 11, 12]), no_members.clone(), no_members.clone()])
             .unwrap();
     assert_eq!(
-        (&restore.lost[..], &restore.voters[..]),
+        (&restore.lost_nodes[..], &restore.voters[..]),
         (&[NodeId(1), NodeId(11)][..], &[NodeId(1), NodeId(11), NodeId(12)][..])
     );
     // Node 12 was down while nodes 21 and 22 became voters, so its view is stale.
-    let stale = [with_voters(&[1, 11, 12]), with_voters(&[12, 21, 22]), with_voters(&[12, 21, 22])];
-    assert_eq!(restore_for(&catalog, &us, &stale), None);
+    let stale_statuses = [with_voters(&[1, 11, 12]), with_voters(&[12, 21, 22]), with_voters(&[12, 21, 22])];
+    assert_eq!(restore_for(&catalog, &us, &stale_statuses), None);
     let with_live_leader = QuorumStatus { leader: Some(NodeId(11)), ..with_voters(&[1, 11, 12]) };
     assert_eq!(restore_for(&catalog, &us, &[with_live_leader]), None, "somebody leads: it is not lost");
-    let joint = QuorumStatus { voter_sets: vec![set(&[1, 11, 12]), set(&[1, 11, 12, 21, 22])], leader: None };
-    assert_eq!(restore_for(&catalog, &us, &[joint]).unwrap().voters, [NodeId(1), NodeId(11), NodeId(12)]);
+    let joint_status = QuorumStatus { voter_sets: vec![set(&[1, 11, 12]), set(&[1, 11, 12, 21, 22])], leader: None };
+    assert_eq!(restore_for(&catalog, &us, &[joint_status]).unwrap().voters, [NodeId(1), NodeId(11), NodeId(12)]);
 
     let holder_ids = |new_nodes: &[u32]| -> Vec<u32> {
-        catalog.possible_holders(&restore, &set(new_nodes)).iter().map(|row| row.id.0).collect()
+        catalog.nodes_to_query(&restore, &set(new_nodes)).iter().map(|row| row.id.0).collect()
     };
     assert_eq!((holder_ids(&[21, 22]), holder_ids(&[22])), (vec![2, 12], vec![2, 12, 21]));
     catalog.apply(command_at(9, Change::RestoreRegion(restore.clone()))).unwrap();
@@ -101,10 +101,10 @@ fn restores_once_every_known_voter_set_lost_majority() {
 
     // Two founders of the new incarnation are lost before they bootstrap it.
     assert_eq!(catalog.region_by_name(&us).unwrap().founders, [NodeId(12), NodeId(21), NodeId(22)]);
-    add(&mut catalog, 31, Some(21));
+    add_node(&mut catalog, 31, Some(21));
     let no_reports = [no_members.clone(), no_members.clone()];
     assert_eq!(restore_for(&catalog, &us, &no_reports), None, "two of three can found it");
-    add(&mut catalog, 32, Some(22));
+    add_node(&mut catalog, 32, Some(22));
     let second_restore = restore_for(&catalog, &us, &no_reports).unwrap();
     assert_eq!(second_restore.voters, [NodeId(12), NodeId(21), NodeId(22)]);
 }
@@ -114,50 +114,50 @@ fn restores_if_only_a_shard_lost_majority() {
     let mut catalog = bootstrapped_catalog();
     let us = RegionName::new("r1").unwrap();
     let set = |ids: &[u32]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
-    let add = |catalog: &mut Catalog, placement: &mut Placement, id: u32, replaces: Option<u32>| {
+    let add_node = |catalog: &mut Catalog, placement: &mut Placement, id: u32, replaces: Option<u32>| {
         let row = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
         let NodeRow { disk, peer_address, client_address, .. } = row.clone();
         catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
-        let join = Join { node: NodeId(id), disk, peer_address, client_address };
+        let join = JoinRequest { node: NodeId(id), disk, peer_address, client_address };
         match placement.region_info() {
-            Some(_) => placement.apply_change(placement::ChangeMembers::Join(join)).unwrap(),
+            Some(_) => placement.apply_change(placement::ChangeReplicaSet::JoinNode(join)).unwrap(),
             None => {
                 let bootstrap =
-                    Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 3, nodes: vec![join] };
-                placement.apply_change(placement::ChangeMembers::Bootstrap(bootstrap)).unwrap();
+                    Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 3, nodes: vec![join] };
+                placement.apply_change(placement::ChangeReplicaSet::Bootstrap(bootstrap)).unwrap();
             }
         }
     };
     let mut placement = Placement::default();
     for id in 11..=15 {
-        add(&mut catalog, &mut placement, id, None);
+        add_node(&mut catalog, &mut placement, id, None);
     }
     let shard = |no: u16| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) };
     // A mirrored shard can be fetched again, whichever replicas are lost.
     let mirrored_shard = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(0) };
     let members = [13, 14, 15].map(NodeId).to_vec();
-    placement.apply_change(placement::ChangeMembers::CreateShard { shard: mirrored_shard, members }).unwrap();
+    placement.apply_change(placement::ChangeReplicaSet::CreateShard { shard: mirrored_shard, members }).unwrap();
     for (no, members) in [(0, [11, 12, 13]), (1, [12, 13, 14])] {
         let members = members.map(NodeId).to_vec();
-        placement.apply_change(placement::ChangeMembers::CreateShard { shard: shard(no), members }).unwrap();
+        placement.apply_change(placement::ChangeReplicaSet::CreateShard { shard: shard(no), members }).unwrap();
     }
-    add(&mut catalog, &mut placement, 21, Some(11));
+    add_node(&mut catalog, &mut placement, 21, Some(11));
     assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "placement empties it");
-    let before = placement.clone();
-    add(&mut catalog, &mut placement, 22, Some(12));
+    let placement_before = placement.clone();
+    add_node(&mut catalog, &mut placement, 22, Some(12));
     assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "node 12 is reachable");
     let unreachable = set(&[11, 12, 15]);
     assert_eq!(
-        required_shard_restore(&catalog, &us, &before, &unreachable),
+        required_shard_restore(&catalog, &us, &placement_before, &unreachable),
         None,
         "node 22 is not there yet"
     );
     let restore = required_shard_restore(&catalog, &us, &placement, &unreachable).unwrap();
     assert_eq!(restore.voters, [NodeId(11), NodeId(12), NodeId(13)]);
-    assert_eq!(restore.lost, [NodeId(11), NodeId(12)], "node 15 may come back");
-    let (mut other_catalog, mut other_placement) = (catalog.clone(), before);
+    assert_eq!(restore.lost_nodes, [NodeId(11), NodeId(12)], "node 15 may come back");
+    let (mut other_catalog, mut other_placement) = (catalog.clone(), placement_before);
     for id in [24, 25] {
-        add(&mut other_catalog, &mut other_placement, id, Some(id - 10));
+        add_node(&mut other_catalog, &mut other_placement, id, Some(id - 10));
     }
     assert_eq!(
         required_shard_restore(&other_catalog, &us, &other_placement, &set(&[14, 15])),
@@ -175,5 +175,5 @@ fn restores_if_all_original_nodes_are_lost() {
     let row = NodeRow { replaces: Some(NodeId(1)), ..node_row(21, 1) };
     catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
     let restore = restore_for(&catalog, &us, &[QuorumStatus::default()]).unwrap();
-    assert_eq!((restore.voters, restore.lost), (vec![NodeId(1)], vec![NodeId(1)]));
+    assert_eq!((restore.voters, restore.lost_nodes), (vec![NodeId(1)], vec![NodeId(1)]));
 }

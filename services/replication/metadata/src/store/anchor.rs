@@ -29,10 +29,10 @@ use prost::Message as _;
 
 use super::error::StoreError;
 
-const MAGIC: &[u8; 8] = b"MRDNANCH";
-const VERSION: u32 = 1;
+const ANCHOR_MAGIC: &[u8; 8] = b"MRDNANCH";
+const ANCHOR_FORMAT_VERSION: u32 = 1;
 const SLOT_BYTES: usize = 4096;
-const HEADER_BYTES: usize = 20;
+const SLOT_HEADER_BYTES: usize = 20;
 const CRC_RANGE: std::ops::Range<usize> = 16..20;
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
@@ -48,7 +48,7 @@ pub(crate) struct Anchor {
 /// File operations of the anchor. Tests substitute a fake whose cache and disk can differ.
 trait SlotFile: fmt::Debug + Send + Sync {
     fn read(&self) -> io::Result<Vec<u8>>;
-    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    fn write(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -60,8 +60,8 @@ impl SlotFile for File {
         Ok(bytes)
     }
 
-    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
+    fn write(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, byte_offset)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -77,7 +77,7 @@ impl Anchor {
         let mut bytes = Vec::with_capacity(2 * SLOT_BYTES);
         for generation in [0, 1] {
             state.generation = generation;
-            bytes.extend_from_slice(&encode(path, &state)?);
+            bytes.extend_from_slice(&encode_slot(path, &state)?);
         }
         let file = OpenOptions::new()
             .read(true)
@@ -119,7 +119,7 @@ impl Anchor {
         if bytes.len() != 2 * SLOT_BYTES {
             return Err(StoreError::damaged(path, format!("its size is not {} bytes", 2 * SLOT_BYTES)));
         }
-        let slots = [decode(path, &bytes[..SLOT_BYTES])?, decode(path, &bytes[SLOT_BYTES..])?];
+        let slots = [decode_slot(path, &bytes[..SLOT_BYTES])?, decode_slot(path, &bytes[SLOT_BYTES..])?];
         for (slot, state) in slots.iter().enumerate() {
             if state.generation % 2 != slot as u64 {
                 return Err(StoreError::damaged(
@@ -128,17 +128,17 @@ impl Anchor {
                 ));
             }
         }
-        let [even, odd] = slots;
-        if even.generation.abs_diff(odd.generation) != 1 {
+        let [even_slot, odd_slot] = slots;
+        if even_slot.generation.abs_diff(odd_slot.generation) != 1 {
             return Err(StoreError::damaged(
                 path,
                 format!(
                     "its slots contain writes {} and {}: a write was lost",
-                    even.generation, odd.generation
+                    even_slot.generation, odd_slot.generation
                 ),
             ));
         }
-        let state = if even.generation > odd.generation { even } else { odd };
+        let state = if even_slot.generation > odd_slot.generation { even_slot } else { odd_slot };
         Ok(Self { path: path.to_owned(), file, state })
     }
 
@@ -147,16 +147,16 @@ impl Anchor {
     pub(crate) fn rewrite_slots(&self) -> Result<(), StoreError> {
         let slots = self.file.read().map_err(StoreError::io(&self.path))?;
         for generation in [self.state.generation + 1, self.state.generation] {
-            let offset = (generation % 2) as usize * SLOT_BYTES;
-            self.write_slot(&slots[offset..offset + SLOT_BYTES], offset as u64)?;
+            let byte_offset = (generation % 2) as usize * SLOT_BYTES;
+            self.write_slot(&slots[byte_offset..byte_offset + SLOT_BYTES], byte_offset as u64)?;
         }
         // Sync the directory entry too, in case the process was killed before it did.
         sync_parent_dir(&self.path)
     }
 
-    fn write_slot(&self, slot: &[u8], offset: u64) -> Result<(), StoreError> {
+    fn write_slot(&self, slot: &[u8], byte_offset: u64) -> Result<(), StoreError> {
         // Keep the write's error kind, because a write that fails for lack of space can be retried.
-        self.file.write(slot, offset).map_err(StoreError::io(&self.path))?;
+        self.file.write(slot, byte_offset).map_err(StoreError::io(&self.path))?;
         // Drop the sync's error kind so that nothing retries, because the disk's contents are unknown after a failed
         // sync.
         let sync = self.file.sync().map_err(|error| io::Error::other(error.to_string()));
@@ -169,15 +169,15 @@ impl Anchor {
 
     /// Applies `change` and syncs it. After an error the process must exit, because the disk's contents are unknown.
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut RaftAnchor)) -> Result<(), StoreError> {
-        let mut next = self.state.clone();
-        change(&mut next);
-        if next == self.state {
+        let mut next_state = self.state.clone();
+        change(&mut next_state);
+        if next_state == self.state {
             return Ok(());
         }
-        next.generation = self.state.generation + 1;
-        let slot = encode(&self.path, &next)?;
-        self.write_slot(&slot, (next.generation % 2) * SLOT_BYTES as u64)?;
-        self.state = next;
+        next_state.generation = self.state.generation + 1;
+        let slot = encode_slot(&self.path, &next_state)?;
+        self.write_slot(&slot, (next_state.generation % 2) * SLOT_BYTES as u64)?;
+        self.state = next_state;
         Ok(())
     }
 }
@@ -188,42 +188,42 @@ pub(crate) fn sync_parent_dir(path: &Path) -> Result<(), StoreError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(StoreError::io(dir))
 }
 
-fn encode(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
+fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
     let body = state.encode_to_vec();
-    if HEADER_BYTES + body.len() > SECTOR_BYTES {
+    if SLOT_HEADER_BYTES + body.len() > SECTOR_BYTES {
         return Err(StoreError::Io {
             path: path.to_owned(),
             source: std::io::Error::other("the anchor does not fit in a sector"),
         });
     }
     let mut slot = vec![0; SLOT_BYTES];
-    slot[..8].copy_from_slice(MAGIC);
-    slot[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    slot[..8].copy_from_slice(ANCHOR_MAGIC);
+    slot[8..12].copy_from_slice(&ANCHOR_FORMAT_VERSION.to_le_bytes());
     slot[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
-    slot[HEADER_BYTES..HEADER_BYTES + body.len()].copy_from_slice(&body);
+    slot[SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + body.len()].copy_from_slice(&body);
     let crc = crc32c::crc32c(&slot);
     slot[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
     Ok(slot)
 }
 
-fn decode(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
-    let read_u32 = |offset: usize| {
-        u32::from_le_bytes([slot[offset], slot[offset + 1], slot[offset + 2], slot[offset + 3]])
+fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
+    let read_u32 = |byte_offset: usize| {
+        u32::from_le_bytes([slot[byte_offset], slot[byte_offset + 1], slot[byte_offset + 2], slot[byte_offset + 3]])
     };
     let damaged = |reason: &str| StoreError::damaged(path, reason);
-    let mut zeroed = slot.to_vec();
-    zeroed[CRC_RANGE].fill(0);
-    if &slot[..8] != MAGIC || crc32c::crc32c(&zeroed) != read_u32(CRC_RANGE.start) {
+    let mut slot_without_crc = slot.to_vec();
+    slot_without_crc[CRC_RANGE].fill(0);
+    if &slot[..8] != ANCHOR_MAGIC || crc32c::crc32c(&slot_without_crc) != read_u32(CRC_RANGE.start) {
         return Err(damaged("a slot fails its checksum"));
     }
-    if read_u32(8) != VERSION {
+    if read_u32(8) != ANCHOR_FORMAT_VERSION {
         return Err(StoreError::NewerVersion {
             path: path.to_owned(),
             detail: format!("anchor version {}", read_u32(8)),
         });
     }
     let body = slot
-        .get(HEADER_BYTES..HEADER_BYTES + read_u32(12) as usize)
+        .get(SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + read_u32(12) as usize)
         .ok_or_else(|| damaged("a slot has an invalid length"))?;
     RaftAnchor::decode(body).map_err(|error| damaged(&error.to_string()))
 }
@@ -243,16 +243,16 @@ mod tests {
     }
 
     #[test]
-    fn persists_last_update() {
+    fn reopened_anchor_has_latest_vote() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
         assert!(Anchor::open(&path).unwrap().is_none());
         let mut anchor = Anchor::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
         for term in 1..5 {
             anchor.update(|state| state.vote = vote(term)).unwrap();
-            let read = Anchor::open(&path).unwrap().unwrap();
-            assert_eq!(read.state(), anchor.state());
-            assert_eq!(read.state().vote, vote(term));
+            let reopened = Anchor::open(&path).unwrap().unwrap();
+            assert_eq!(reopened.state(), anchor.state());
+            assert_eq!(reopened.state().vote, vote(term));
         }
     }
 
@@ -265,7 +265,7 @@ mod tests {
     struct FakeFileState {
         cache: Vec<u8>,
         disk: Vec<u8>,
-        dirty: BTreeSet<usize>,
+        dirty_sectors: BTreeSet<usize>,
         fail_next_sync: bool,
     }
 
@@ -274,23 +274,23 @@ mod tests {
             Ok(self.0.lock().cache.clone())
         }
 
-        fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        fn write(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()> {
             let state = &mut *self.0.lock();
-            let offset = offset as usize;
-            state.cache[offset..offset + bytes.len()].copy_from_slice(bytes);
-            state.dirty.extend((offset..offset + bytes.len()).step_by(SECTOR_BYTES));
+            let byte_offset = byte_offset as usize;
+            state.cache[byte_offset..byte_offset + bytes.len()].copy_from_slice(bytes);
+            state.dirty_sectors.extend((byte_offset..byte_offset + bytes.len()).step_by(SECTOR_BYTES));
             Ok(())
         }
 
         fn sync(&self) -> io::Result<()> {
             let state = &mut *self.0.lock();
-            let dirty = std::mem::take(&mut state.dirty);
+            let dirty = std::mem::take(&mut state.dirty_sectors);
             if std::mem::take(&mut state.fail_next_sync) {
                 return Err(io::Error::other("EIO"));
             }
-            for offset in dirty {
-                state.disk[offset..offset + SECTOR_BYTES]
-                    .copy_from_slice(&state.cache[offset..offset + SECTOR_BYTES]);
+            for byte_offset in dirty {
+                state.disk[byte_offset..byte_offset + SECTOR_BYTES]
+                    .copy_from_slice(&state.cache[byte_offset..byte_offset + SECTOR_BYTES]);
             }
             Ok(())
         }
@@ -331,31 +331,31 @@ mod tests {
             anchor.update(|state| state.vote = vote(term)).unwrap();
             versions.push(std::fs::read(&path).unwrap());
         }
-        let good = versions.last().unwrap().clone();
+        let intact_bytes = versions.last().unwrap().clone();
         let assert_damaged = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
             assert!(matches!(Anchor::open(&path), Err(StoreError::Damaged { .. })));
             assert_eq!(std::fs::read(&path).unwrap(), bytes);
         };
-        for offset in 0..good.len() {
-            let mut corrupted = good.clone();
-            corrupted[offset] ^= 1 << (offset % 8);
+        for byte_offset in 0..intact_bytes.len() {
+            let mut corrupted = intact_bytes.clone();
+            corrupted[byte_offset] ^= 1 << (byte_offset % 8);
             assert_damaged(&corrupted);
         }
-        for length in [0, 1, SLOT_BYTES, good.len() - 1] {
-            assert_damaged(&good[..length]);
+        for length in [0, 1, SLOT_BYTES, intact_bytes.len() - 1] {
+            assert_damaged(&intact_bytes[..length]);
         }
         // Write 4 never reached the disk but write 5 did, so the slots hold writes 2 and 5.
-        let mut lost_write = good.clone();
+        let mut lost_write = intact_bytes.clone();
         lost_write[..SLOT_BYTES].copy_from_slice(&versions[1][..SLOT_BYTES]);
         assert_damaged(&lost_write);
-        let mut duplicated = good.clone();
+        let mut duplicated = intact_bytes.clone();
         duplicated.copy_within(..SLOT_BYTES, SLOT_BYTES);
         assert_damaged(&duplicated);
     }
 
     #[test]
-    fn reports_newer_version() {
+    fn rejects_anchor_with_newer_format_version() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
         Anchor::create(&path, RaftAnchor::default()).unwrap();

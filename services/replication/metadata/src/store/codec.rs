@@ -16,7 +16,7 @@ use super::error::StoreError;
 use crate::raft::{Entry, LogId, entry_from_wire, entry_to_wire, log_id_from_wire, log_id_to_wire};
 
 /// The RocksDB key of the last purged log id.
-pub(super) const PURGED_KEY: &[u8] = b"p";
+pub(super) const LAST_PURGED_KEY: &[u8] = b"p";
 
 pub(super) fn entry_key(index: u64) -> [u8; 9] {
     let mut key = [b'l'; 9];
@@ -25,7 +25,7 @@ pub(super) fn entry_key(index: u64) -> [u8; 9] {
 }
 
 /// The first RocksDB key that sorts after all log entries.
-pub(super) const ENTRIES_END: &[u8] = b"m";
+pub(super) const ENTRIES_END_KEY: &[u8] = b"m";
 
 /// Parses the log index from an entry's RocksDB key.
 pub(super) fn index_from_key(key: &[u8]) -> Option<u64> {
@@ -49,11 +49,11 @@ pub(super) fn decode_entry(path: &Path, key: &[u8], bytes: &[u8]) -> Result<Entr
 }
 
 pub(super) fn encode_purged(purged: &LogId) -> Vec<u8> {
-    encode_value(PURGED_KEY, &log_id_to_wire(purged))
+    encode_value(LAST_PURGED_KEY, &log_id_to_wire(purged))
 }
 
 pub(super) fn decode_purged(path: &Path, bytes: &[u8]) -> Result<LogId, StoreError> {
-    let wire: v1::RaftLogId = decode_value(PURGED_KEY, bytes)
+    let wire: v1::RaftLogId = decode_value(LAST_PURGED_KEY, bytes)
         .map_err(|reason| StoreError::damaged(path, format!("the purge mark: {reason}")))?;
     Ok(log_id_from_wire(&wire))
 }

@@ -7,7 +7,7 @@ use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::anchor::Anchor;
-use super::codec::{ENTRIES_END, decode_entry, encode_entry, encode_purged, entry_key, index_from_key};
+use super::codec::{ENTRIES_END_KEY, decode_entry, encode_entry, encode_purged, entry_key, index_from_key};
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, log_id_to_wire};
 
@@ -15,23 +15,23 @@ use crate::raft::{Entry, LogId, log_id_to_wire};
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The open log, anchor and snapshot files of one Raft group.
-pub(crate) struct Disk {
+pub(crate) struct GroupFiles {
     /// The group's directory.
     pub(super) dir: PathBuf,
     db: RwLock<Option<DB>>,
-    writer: Mutex<Writer>,
+    writer: Mutex<WriterState>,
 }
 
 /// State guarded by the write lock.
-pub(super) struct Writer {
+pub(super) struct WriterState {
     pub anchor: Anchor,
     /// Id of the last entry, or the last purged id if the log is empty.
-    pub last: Option<LogId>,
-    pub purged: Option<LogId>,
+    pub last_log_id: Option<LogId>,
+    pub last_purged_id: Option<LogId>,
 }
 
-impl Disk {
-    pub(super) fn new(dir: PathBuf, db: DB, writer: Writer) -> Self {
+impl GroupFiles {
+    pub(super) fn new(dir: PathBuf, db: DB, writer: WriterState) -> Self {
         Self { dir, db: RwLock::new(Some(db)), writer: Mutex::new(writer) }
     }
 
@@ -48,7 +48,7 @@ impl Disk {
         dir.join("snapshots")
     }
 
-    pub(super) fn writer(&self) -> MutexGuard<'_, Writer> {
+    pub(super) fn writer(&self) -> MutexGuard<'_, WriterState> {
         self.writer.lock()
     }
 
@@ -82,7 +82,7 @@ impl Disk {
 
     /// Appends consecutive entries. The log and the anchor are synced on return.
     pub(super) fn append(&self, entries: &[Entry]) -> Result<(), StoreError> {
-        let Some(last) = entries.last().map(|entry| entry.log_id) else { return Ok(()) };
+        let Some(last_id) = entries.last().map(|entry| entry.log_id) else { return Ok(()) };
         run_blocking(|| {
             let mut writer = self.writer();
             let mut batch = WriteBatch::default();
@@ -90,45 +90,45 @@ impl Disk {
                 batch.put(entry_key(entry.log_id.index), encode_entry(entry));
             }
             self.write(batch)?;
-            writer.last = Some(last);
-            writer.anchor.update(|anchor| anchor.last_log_id = Some(log_id_to_wire(&last)))
+            writer.last_log_id = Some(last_id);
+            writer.anchor.update(|anchor| anchor.last_log_id = Some(log_id_to_wire(&last_id)))
         })
     }
 
     /// Deletes the log entries after `last_kept_id`, or all entries if it is `None`.
-    pub(super) fn truncate(&self, after: Option<LogId>) -> Result<(), StoreError> {
+    pub(super) fn truncate(&self, last_kept_id: Option<LogId>) -> Result<(), StoreError> {
         run_blocking(|| {
             let mut writer = self.writer();
-            let from = after.map_or(0, |id| id.index + 1);
-            if writer.last.is_none_or(|last| last.index < from) {
+            let first_deleted_index = last_kept_id.map_or(0, |id| id.index + 1);
+            if writer.last_log_id.is_none_or(|last| last.index < first_deleted_index) {
                 return Ok(());
             }
-            let last = after.max(writer.purged);
+            let last = last_kept_id.max(writer.last_purged_id);
             // Update the anchor first, so that a crash in between leaves extra entries, never missing ones.
             writer.anchor.update(|anchor| anchor.last_log_id = last.as_ref().map(log_id_to_wire))?;
             let mut batch = WriteBatch::default();
-            batch.delete_range(entry_key(from).as_slice(), ENTRIES_END);
+            batch.delete_range(entry_key(first_deleted_index).as_slice(), ENTRIES_END_KEY);
             self.write(batch)?;
-            writer.last = last;
+            writer.last_log_id = last;
             Ok(())
         })
     }
 
     /// Deletes the log entries up to and including `purge_through`.
-    pub(super) fn purge(&self, upto: LogId) -> Result<(), StoreError> {
+    pub(super) fn purge(&self, purge_through: LogId) -> Result<(), StoreError> {
         run_blocking(|| {
             let mut writer = self.writer();
-            if writer.purged.is_some_and(|purged| purged >= upto) {
+            if writer.last_purged_id.is_some_and(|purged| purged >= purge_through) {
                 return Ok(());
             }
             let mut batch = WriteBatch::default();
-            batch.delete_range(entry_key(0).as_slice(), entry_key(upto.index + 1).as_slice());
-            batch.put(super::codec::PURGED_KEY, encode_purged(&upto));
+            batch.delete_range(entry_key(0).as_slice(), entry_key(purge_through.index + 1).as_slice());
+            batch.put(super::codec::LAST_PURGED_KEY, encode_purged(&purge_through));
             self.write(batch)?;
-            writer.purged = Some(upto);
-            if writer.last.is_none_or(|last| last.index <= upto.index) {
-                writer.last = Some(upto);
-                writer.anchor.update(|anchor| anchor.last_log_id = Some(log_id_to_wire(&upto)))?;
+            writer.last_purged_id = Some(purge_through);
+            if writer.last_log_id.is_none_or(|last| last.index <= purge_through.index) {
+                writer.last_log_id = Some(purge_through);
+                writer.anchor.update(|anchor| anchor.last_log_id = Some(log_id_to_wire(&purge_through)))?;
             }
             Ok(())
         })
@@ -172,17 +172,17 @@ impl Disk {
 }
 
 /// A RocksDB key and value.
-type Record = (Box<[u8]>, Box<[u8]>);
+type KeyValue = (Box<[u8]>, Box<[u8]>);
 
 /// Iterates over the entry records from index `start`, in order.
-pub(super) fn entries_from(db: &DB, start: u64) -> impl Iterator<Item = Result<Record, rocksdb::Error>> + '_ {
+pub(super) fn entries_from(db: &DB, start: u64) -> impl Iterator<Item = Result<KeyValue, rocksdb::Error>> + '_ {
     let mut options = rocksdb::ReadOptions::default();
-    options.set_iterate_range(entry_key(start).to_vec()..ENTRIES_END.to_vec());
+    options.set_iterate_range(entry_key(start).to_vec()..ENTRIES_END_KEY.to_vec());
     db.iterator_opt(rocksdb::IteratorMode::Start, options)
 }
 
 pub(super) fn rocksdb_error(dir: &Path, error: &rocksdb::Error) -> StoreError {
-    let path = Disk::log_dir(dir);
+    let path = GroupFiles::log_dir(dir);
     match error.kind() {
         rocksdb::ErrorKind::Corruption => StoreError::damaged(path, error.to_string()),
         _ => StoreError::RocksDb { path, message: error.to_string() },

@@ -7,22 +7,22 @@ use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
-use super::disk::{Disk, run_blocking};
+use super::disk::{GroupFiles, run_blocking};
 use crate::raft::{
     Entry, LogId, TypeConfig, Vote, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire,
 };
 
 /// Size limit of the entries in one message, unless a single entry is larger.
-const MAX_BATCH_BYTES: usize = 256 * 1024;
+const MAX_ENTRY_BATCH_BYTES: usize = 256 * 1024;
 
 /// Stores the Raft log and the vote.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    disk: Arc<Disk>,
+    disk: Arc<GroupFiles>,
 }
 
 impl LogStore {
-    pub(super) fn new(disk: Arc<Disk>) -> Self {
+    pub(super) fn new(disk: Arc<GroupFiles>) -> Self {
         Self { disk }
     }
 }
@@ -46,7 +46,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        Ok(run_blocking(|| self.disk.read(start, end, Some(MAX_BATCH_BYTES)))?)
+        Ok(run_blocking(|| self.disk.read(start, end, Some(MAX_ENTRY_BATCH_BYTES)))?)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -67,7 +67,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let writer = self.disk.writer();
-        Ok(LogState { last_purged_log_id: writer.purged, last_log_id: writer.last })
+        Ok(LogState { last_purged_log_id: writer.last_purged_id, last_log_id: writer.last_log_id })
     }
 
     async fn get_log_reader(&mut self) -> Self {

@@ -9,19 +9,19 @@ use futures::{Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
-use super::disk::{Disk, run_blocking};
+use super::disk::{GroupFiles, run_blocking};
 use super::published::{PublishedState, StateVersion};
 use crate::machine::{StateMachine, UnsupportedError};
 use crate::raft::{Entry, LogId, ReplyBytes, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Applies Raft log entries, makes each resulting state visible to readers, and stores snapshots.
 pub(crate) struct MachineStore<M> {
-    disk: Arc<Disk>,
+    disk: Arc<GroupFiles>,
     published: Arc<PublishedState<M>>,
 }
 
 impl<M> MachineStore<M> {
-    pub(super) fn new(disk: Arc<Disk>, published: Arc<PublishedState<M>>) -> Self {
+    pub(super) fn new(disk: Arc<GroupFiles>, published: Arc<PublishedState<M>>) -> Self {
         Self { disk, published }
     }
 }
@@ -48,7 +48,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let version = self.published.version();
-        Ok((version.applied, version.membership.clone()))
+        Ok((version.last_applied_id, version.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -62,20 +62,20 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
         let mut replies = Vec::new();
         {
             let _guard = self.published.update_lock.lock();
-            let previous = self.published.version();
-            let mut machine = M::clone(&previous.machine);
-            let mut membership = previous.membership.clone();
-            let mut applied = previous.applied;
+            let previous_version = self.published.version();
+            let mut machine = M::clone(&previous_version.machine);
+            let mut membership = previous_version.membership.clone();
+            let mut last_applied_id = previous_version.last_applied_id;
             for (entry, responder) in batch {
                 // A stopped Raft instance may still deliver entries that its successor has already applied.
-                if applied.is_some_and(|applied| applied.index >= entry.log_id.index) {
+                if last_applied_id.is_some_and(|last_applied_id| last_applied_id.index >= entry.log_id.index) {
                     continue;
                 }
                 let reply = apply_entry(&mut machine, &mut membership, &entry).map_err(io::Error::other)?;
-                applied = Some(entry.log_id);
+                last_applied_id = Some(entry.log_id);
                 replies.extend(responder.map(|responder| (responder, reply)));
             }
-            self.published.publish(StateVersion { machine: Arc::new(machine), applied, membership });
+            self.published.publish(StateVersion { machine: Arc::new(machine), last_applied_id, membership });
         }
         // Reply only after the new state is visible to readers, so that the caller sees its own change.
         for (responder, reply) in replies {
@@ -92,10 +92,10 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
         let machine = M::restore(&snapshot).map_err(io::Error::other)?;
         self.disk.save_snapshot(meta, snapshot)?;
         let _guard = self.published.update_lock.lock();
-        if self.published.version().applied < meta.last_log_id {
+        if self.published.version().last_applied_id < meta.last_log_id {
             self.published.publish(StateVersion {
                 machine: Arc::new(machine),
-                applied: meta.last_log_id,
+                last_applied_id: meta.last_log_id,
                 membership: meta.last_membership.clone(),
             });
         }
@@ -109,7 +109,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
 
 /// Builds a snapshot of one version of the state while later log entries are applied.
 pub(crate) struct SnapshotBuilder<M> {
-    disk: Arc<Disk>,
+    disk: Arc<GroupFiles>,
     version: Arc<StateVersion<M>>,
 }
 
@@ -118,7 +118,7 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let meta = SnapshotMeta {
-            last_log_id: self.version.applied,
+            last_log_id: self.version.last_applied_id,
             last_membership: self.version.membership.clone(),
         };
         let state = run_blocking(|| self.version.machine.snapshot());

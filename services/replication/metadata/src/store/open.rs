@@ -11,8 +11,8 @@ use rocksdb::DB;
 use uuid::Uuid;
 
 use super::anchor::{Anchor, sync_parent_dir};
-use super::codec::{PURGED_KEY, decode_entry, decode_purged};
-use super::disk::{Disk, Writer, db_options, entries_from, rocksdb_error, run_blocking};
+use super::codec::{LAST_PURGED_KEY, decode_entry, decode_purged};
+use super::disk::{GroupFiles, WriterState, db_options, entries_from, rocksdb_error, run_blocking};
 use super::error::StoreError;
 use super::log::LogStore;
 use super::machine::{MachineStore, apply_entry};
@@ -30,21 +30,21 @@ pub(crate) struct NodeIdentity {
 
 /// One group's storage on one node.
 pub(crate) struct Store<M> {
-    pub disk: Arc<Disk>,
-    pub published: Arc<PublishedState<M>>,
+    pub disk: Arc<GroupFiles>,
+    pub published_state: Arc<PublishedState<M>>,
 }
 
 impl<M> Clone for Store<M> {
     fn clone(&self) -> Self {
-        Self { disk: Arc::clone(&self.disk), published: Arc::clone(&self.published) }
+        Self { disk: Arc::clone(&self.disk), published_state: Arc::clone(&self.published_state) }
     }
 }
 
 impl<M: StateMachine> Store<M> {
     /// Opens the store in `dir`, creating it if needed, and recovers the applied state.
     pub(crate) fn open(dir: &Path, owner: NodeIdentity) -> Result<Self, StoreError> {
-        fs::create_dir_all(Disk::snapshot_dir(dir)).map_err(StoreError::io(dir))?;
-        match Anchor::open(&Disk::anchor_path(dir))? {
+        fs::create_dir_all(GroupFiles::snapshot_dir(dir)).map_err(StoreError::io(dir))?;
+        match Anchor::open(&GroupFiles::anchor_path(dir))? {
             Some(anchor) => Self::reopen(dir, owner, anchor),
             None => Self::create(dir, owner),
         }
@@ -52,10 +52,10 @@ impl<M: StateMachine> Store<M> {
 
     fn create(dir: &Path, owner: NodeIdentity) -> Result<Self, StoreError> {
         check_log_is_empty::<M>(dir)?;
-        let log_dir = Disk::log_dir(dir);
+        let log_dir = GroupFiles::log_dir(dir);
         let db = DB::open(&db_options(true), &log_dir).map_err(|e| rocksdb_error(dir, &e))?;
         let anchor = Anchor::create(
-            &Disk::anchor_path(dir),
+            &GroupFiles::anchor_path(dir),
             RaftAnchor {
                 group: M::GROUP.to_owned(),
                 node: owner.node.0,
@@ -65,15 +65,15 @@ impl<M: StateMachine> Store<M> {
         )?;
         // The directory itself must be durable, or a vote stored in it could be lost.
         sync_parent_dir(dir)?;
-        let writer = Writer { anchor, last: None, purged: None };
+        let writer = WriterState { anchor, last_log_id: None, last_purged_id: None };
         let version = StateVersion {
             machine: Arc::new(M::default()),
-            applied: None,
+            last_applied_id: None,
             membership: StoredMembership::default(),
         };
         Ok(Self {
-            disk: Arc::new(Disk::new(dir.to_owned(), db, writer)),
-            published: Arc::new(PublishedState::new(version)),
+            disk: Arc::new(GroupFiles::new(dir.to_owned(), db, writer)),
+            published_state: Arc::new(PublishedState::new(version)),
         })
     }
 
@@ -81,12 +81,12 @@ impl<M: StateMachine> Store<M> {
         let recovered = read_store::<M>(dir, owner, anchor.state())?;
         // Reopen the log for writing, because it may so far exist only in the page cache. Opening RocksDB flushes it
         // to a table and writes a new manifest.
-        let db = DB::open(&db_options(false), Disk::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
+        let db = DB::open(&db_options(false), GroupFiles::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
         anchor.rewrite_slots()?;
-        let writer = Writer { anchor, last: recovered.last, purged: recovered.purged };
+        let writer = WriterState { anchor, last_log_id: recovered.last_log_id, last_purged_id: recovered.last_purged_id };
         Ok(Self {
-            disk: Arc::new(Disk::new(dir.to_owned(), db, writer)),
-            published: Arc::new(PublishedState::new(recovered.version)),
+            disk: Arc::new(GroupFiles::new(dir.to_owned(), db, writer)),
+            published_state: Arc::new(PublishedState::new(recovered.version)),
         })
     }
 
@@ -95,7 +95,7 @@ impl<M: StateMachine> Store<M> {
     }
 
     pub(crate) fn machine(&self) -> MachineStore<M> {
-        MachineStore::new(Arc::clone(&self.disk), Arc::clone(&self.published))
+        MachineStore::new(Arc::clone(&self.disk), Arc::clone(&self.published_state))
     }
 
     /// The cluster that this store is bound to, known before the genesis is applied.
@@ -104,7 +104,7 @@ impl<M: StateMachine> Store<M> {
     }
 
     /// Binds the store to a cluster permanently.
-    pub(crate) fn bind(&self, cluster: ClusterUuid) -> Result<(), StoreError> {
+    pub(crate) fn bind_to_cluster(&self, cluster: ClusterUuid) -> Result<(), StoreError> {
         run_blocking(|| {
             let mut writer = self.disk.writer();
             let bound_cluster = writer.anchor.state().cluster_uuid.clone();
@@ -123,21 +123,21 @@ impl<M: StateMachine> Store<M> {
     pub(crate) fn is_initialized(&self) -> bool {
         let writer = self.disk.writer();
         let anchor = writer.anchor.state();
-        writer.last.is_some() || anchor.vote.is_some() || anchor.snapshot.is_some()
+        writer.last_log_id.is_some() || anchor.vote.is_some() || anchor.snapshot.is_some()
     }
 }
 
 /// Checks a directory that has no anchor. A crash during creation leaves an empty log, so a non-empty log means that
 /// the anchor was lost.
 pub(super) fn check_log_is_empty<M: StateMachine>(dir: &Path) -> Result<(), StoreError> {
-    let log_dir = Disk::log_dir(dir);
+    let log_dir = GroupFiles::log_dir(dir);
     if log_dir.join("CURRENT").exists() {
-        check_logs(&log_dir)?;
+        check_wal_files(&log_dir)?;
         let db = DB::open_for_read_only(&db_options(false), &log_dir, false)
             .map_err(|e| rocksdb_error(dir, &e))?;
-        if scan::<M>(dir, &db, &RaftAnchor::default())?.has_log() {
+        if replay_log::<M>(dir, &db, &RaftAnchor::default())?.has_log() {
             return Err(StoreError::damaged(
-                Disk::anchor_path(dir),
+                GroupFiles::anchor_path(dir),
                 "it is missing, but the log is not empty",
             ));
         }
@@ -152,19 +152,19 @@ pub(super) fn read_store<M: StateMachine>(
     anchor: &RaftAnchor,
 ) -> Result<RecoveredState<M>, StoreError> {
     check_owner::<M>(dir, owner, anchor)?;
-    let log_dir = Disk::log_dir(dir);
+    let log_dir = GroupFiles::log_dir(dir);
     if !log_dir.join("CURRENT").exists() {
         return Err(StoreError::damaged(log_dir, "it is missing"));
     }
-    check_logs(&log_dir)?;
+    check_wal_files(&log_dir)?;
     // Open read-only, because a normal open would discard unreadable data.
     let db = DB::open_for_read_only(&db_options(false), &log_dir, false)
         .map_err(|error| StoreError::damaged(&log_dir, error.to_string()))?;
-    scan::<M>(dir, &db, anchor)
+    replay_log::<M>(dir, &db, anchor)
 }
 
 /// Rejects WAL files with a kind of damage that would make RocksDB hang on opening.
-fn check_logs(log_dir: &Path) -> Result<(), StoreError> {
+fn check_wal_files(log_dir: &Path) -> Result<(), StoreError> {
     match find_hanging_rocks_log(log_dir).map_err(StoreError::io(log_dir))? {
         Some(log) => Err(StoreError::damaged(log, "it contains a record of an unknown type")),
         None => Ok(()),
@@ -193,40 +193,40 @@ fn check_owner<M: StateMachine>(
 
 /// The state recovered from the anchor, snapshot and log.
 pub(super) struct RecoveredState<M> {
-    pub last: Option<LogId>,
-    pub purged: Option<LogId>,
+    pub last_log_id: Option<LogId>,
+    pub last_purged_id: Option<LogId>,
     pub version: StateVersion<M>,
 }
 
 impl<M> RecoveredState<M> {
     fn has_log(&self) -> bool {
-        self.last.is_some() || self.purged.is_some()
+        self.last_log_id.is_some() || self.last_purged_id.is_some()
     }
 }
 
 /// Reads the whole Raft log, checks it against the anchor file, and applies the committed entries.
-fn scan<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<RecoveredState<M>, StoreError> {
-    let log_dir = Disk::log_dir(dir);
+fn replay_log<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<RecoveredState<M>, StoreError> {
+    let log_dir = GroupFiles::log_dir(dir);
     let damaged = |detail: String| StoreError::damaged(&log_dir, detail);
     if let Some(vote) = &anchor.vote {
-        vote_from_wire(Some(vote)).map_err(|e| StoreError::damaged(Disk::anchor_path(dir), e.0))?;
+        vote_from_wire(Some(vote)).map_err(|e| StoreError::damaged(GroupFiles::anchor_path(dir), e.0))?;
     }
-    let expected = anchor.last_log_id.as_ref().map(log_id_from_wire);
+    let anchored_last_id = anchor.last_log_id.as_ref().map(log_id_from_wire);
     let committed = anchor.committed.as_ref().map(log_id_from_wire);
     let snapshot_id = anchor.snapshot.as_ref().map(log_id_from_wire);
-    let purged = match db.get(PURGED_KEY).map_err(|e| rocksdb_error(dir, &e))? {
+    let last_purged_id = match db.get(LAST_PURGED_KEY).map_err(|e| rocksdb_error(dir, &e))? {
         Some(bytes) => Some(decode_purged(&log_dir, &bytes)?),
         None => None,
     };
-    if purged > snapshot_id {
-        return Err(damaged(format!("it starts after {purged:?}, but the snapshot ends at {snapshot_id:?}")));
+    if last_purged_id > snapshot_id {
+        return Err(damaged(format!("it starts after {last_purged_id:?}, but the snapshot ends at {snapshot_id:?}")));
     }
 
     let newer_version = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion {
         path: log_dir.clone(),
         detail: detail.0,
     };
-    let (mut machine, mut applied, mut membership) = match snapshot_id {
+    let (mut machine, mut last_applied_id, mut membership) = match snapshot_id {
         Some(id) => {
             let snapshot = read_snapshot_file(dir, &id)?;
             let machine = M::restore(&snapshot.snapshot).map_err(newer_version)?;
@@ -235,36 +235,36 @@ fn scan<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<Rec
         None => (M::default(), None, StoredMembership::default()),
     };
 
-    let mut last = purged;
+    let mut last_log_id = last_purged_id;
     for item in entries_from(db, 0) {
         let (key, value) = item.map_err(|e| rocksdb_error(dir, &e))?;
         let entry = decode_entry(&log_dir, &key, &value)?;
         let id = entry.log_id;
-        if id.index != entry_count(last.as_ref()) || last.is_some_and(|last| last.leader_id > id.leader_id) {
-            return Err(damaged(format!("{id} follows {last:?}: entries are missing")));
+        if id.index != entry_count(last_log_id.as_ref()) || last_log_id.is_some_and(|last_log_id| last_log_id.leader_id > id.leader_id) {
+            return Err(damaged(format!("{id} follows {last_log_id:?}: entries are missing")));
         }
-        for recorded in [expected, committed].into_iter().flatten() {
-            if recorded.index == id.index && recorded != id {
-                return Err(damaged(format!("found entry {id} where {recorded} was expected")));
+        for anchored_id in [anchored_last_id, committed].into_iter().flatten() {
+            if anchored_id.index == id.index && anchored_id != id {
+                return Err(damaged(format!("found entry {id} where {anchored_id} was expected")));
             }
         }
-        if id.index >= entry_count(applied.as_ref()) && id.index < entry_count(committed.as_ref()) {
+        if id.index >= entry_count(last_applied_id.as_ref()) && id.index < entry_count(committed.as_ref()) {
             apply_entry(&mut machine, &mut membership, &entry).map_err(newer_version)?;
-            applied = Some(id);
+            last_applied_id = Some(id);
         }
-        last = Some(id);
+        last_log_id = Some(id);
     }
-    if entry_count(last.as_ref()) < entry_count(expected.as_ref()) {
-        return Err(damaged(format!("it ends at {last:?}, but {expected:?} was acknowledged")));
+    if entry_count(last_log_id.as_ref()) < entry_count(anchored_last_id.as_ref()) {
+        return Err(damaged(format!("it ends at {last_log_id:?}, but {anchored_last_id:?} was acknowledged")));
     }
-    if entry_count(applied.as_ref()) < entry_count(committed.as_ref()) {
+    if entry_count(last_applied_id.as_ref()) < entry_count(committed.as_ref()) {
         return Err(damaged(format!(
-            "it can be replayed only up to {applied:?}, but {committed:?} was committed"
+            "it can be replayed only up to {last_applied_id:?}, but {committed:?} was committed"
         )));
     }
     Ok(RecoveredState {
-        last,
-        purged,
-        version: StateVersion { machine: Arc::new(machine), applied, membership },
+        last_log_id,
+        last_purged_id,
+        version: StateVersion { machine: Arc::new(machine), last_applied_id, membership },
     })
 }

@@ -11,7 +11,7 @@ use crate::raft::{LogId, StoredMembership};
 /// A version of the state machine and its position in the log.
 pub(crate) struct StateVersion<M> {
     pub machine: Arc<M>,
-    pub applied: Option<LogId>,
+    pub last_applied_id: Option<LogId>,
     pub membership: StoredMembership,
 }
 
@@ -19,15 +19,15 @@ pub(crate) struct StateVersion<M> {
 pub(crate) struct PublishedState<M> {
     version: ArcSwap<StateVersion<M>>,
     /// Number of applied log entries, which is the last applied index plus one.
-    applied: watch::Sender<u64>,
+    applied_count: watch::Sender<u64>,
     /// Serialises updates: locked while the next version of the state is built.
     pub(super) update_lock: Mutex<()>,
 }
 
 impl<M> PublishedState<M> {
     pub(super) fn new(version: StateVersion<M>) -> Self {
-        let applied = watch::Sender::new(entry_count(version.applied.as_ref()));
-        Self { version: ArcSwap::from_pointee(version), applied, update_lock: Mutex::new(()) }
+        let applied_count = watch::Sender::new(entry_count(version.last_applied_id.as_ref()));
+        Self { version: ArcSwap::from_pointee(version), applied_count, update_lock: Mutex::new(()) }
     }
 
     pub(crate) fn version(&self) -> Arc<StateVersion<M>> {
@@ -35,13 +35,13 @@ impl<M> PublishedState<M> {
     }
 
     pub(crate) fn watch_applied(&self) -> watch::Receiver<u64> {
-        self.applied.subscribe()
+        self.applied_count.subscribe()
     }
 
     pub(super) fn publish(&self, version: StateVersion<M>) {
-        let applied = entry_count(version.applied.as_ref());
+        let applied = entry_count(version.last_applied_id.as_ref());
         self.version.store(Arc::new(version));
-        self.applied.send_replace(applied);
+        self.applied_count.send_replace(applied);
     }
 }
 

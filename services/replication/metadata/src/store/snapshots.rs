@@ -17,31 +17,31 @@ use meridian_wire::v1::RaftSnapshotFile;
 use prost::Message as _;
 
 use super::anchor::sync_parent_dir;
-use super::disk::{Disk, run_blocking};
+use super::disk::{GroupFiles, run_blocking};
 use super::error::StoreError;
 use crate::raft::{
-    LogId, Snapshot, SnapshotMeta, log_id_from_wire, log_id_to_wire, meta_from_wire, meta_to_wire,
+    LogId, Snapshot, SnapshotMeta, log_id_from_wire, log_id_to_wire, snapshot_meta_from_wire, snapshot_meta_to_wire,
 };
 
-const MAGIC: &[u8; 8] = b"MRDNSNAP";
-const VERSION: u32 = 1;
-const HEADER_BYTES: usize = 24;
+const SNAPSHOT_MAGIC: &[u8; 8] = b"MRDNSNAP";
+const SNAPSHOT_FORMAT_VERSION: u32 = 1;
+const SNAPSHOT_HEADER_BYTES: usize = 24;
 const CRC_RANGE: std::ops::Range<usize> = 12..16;
 
-impl Disk {
+impl GroupFiles {
     /// Saves a snapshot and deletes the previous one. Ignores a snapshot that is not newer than the stored one.
     pub(super) fn save_snapshot(&self, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
         let Some(id) = meta.last_log_id else { return Ok(()) };
         run_blocking(|| {
             let mut writer = self.writer();
-            let previous = writer.anchor.state().snapshot.as_ref().map(log_id_from_wire);
-            if previous.is_some_and(|previous| previous >= id) {
+            let previous_id = writer.anchor.state().snapshot.as_ref().map(log_id_from_wire);
+            if previous_id.is_some_and(|previous_id| previous_id >= id) {
                 return Ok(());
             }
             write_snapshot_file(&snapshot_path(&self.dir, &id), meta, state)?;
             writer.anchor.update(|anchor| anchor.snapshot = Some(log_id_to_wire(&id)))?;
-            if let Some(previous) = previous {
-                let path = snapshot_path(&self.dir, &previous);
+            if let Some(previous_id) = previous_id {
+                let path = snapshot_path(&self.dir, &previous_id);
                 fs::remove_file(&path).map_err(StoreError::io(path))?;
             }
             Ok(())
@@ -60,14 +60,14 @@ impl Disk {
 
 fn snapshot_path(dir: &Path, id: &LogId) -> PathBuf {
     let name = format!("{:020}-{}-{}.snapshot", id.index, id.leader_id.term, id.leader_id.node_id);
-    Disk::snapshot_dir(dir).join(name)
+    GroupFiles::snapshot_dir(dir).join(name)
 }
 
 fn write_snapshot_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
-    let body = RaftSnapshotFile { meta: Some(meta_to_wire(meta)), state }.encode_to_vec();
-    let mut header = [0; HEADER_BYTES];
-    header[..8].copy_from_slice(MAGIC);
-    header[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    let body = RaftSnapshotFile { meta: Some(snapshot_meta_to_wire(meta)), state }.encode_to_vec();
+    let mut header = [0; SNAPSHOT_HEADER_BYTES];
+    header[..8].copy_from_slice(SNAPSHOT_MAGIC);
+    header[8..12].copy_from_slice(&SNAPSHOT_FORMAT_VERSION.to_le_bytes());
     header[16..].copy_from_slice(&(body.len() as u64).to_le_bytes());
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
     header[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
@@ -93,29 +93,29 @@ pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, Sto
         }
         Err(error) => return Err(StoreError::io(&path)(error)),
     };
-    if bytes.len() < HEADER_BYTES {
+    if bytes.len() < SNAPSHOT_HEADER_BYTES {
         return Err(damaged("it is truncated"));
     }
-    let mut header = [0; HEADER_BYTES];
-    header.copy_from_slice(&bytes[..HEADER_BYTES]);
-    let read_u32 = |offset: usize| {
-        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+    let mut header = [0; SNAPSHOT_HEADER_BYTES];
+    header.copy_from_slice(&bytes[..SNAPSHOT_HEADER_BYTES]);
+    let read_u32 = |byte_offset: usize| {
+        u32::from_le_bytes([bytes[byte_offset], bytes[byte_offset + 1], bytes[byte_offset + 2], bytes[byte_offset + 3]])
     };
     let length = u64::from(read_u32(16)) | u64::from(read_u32(20)) << 32;
     header[CRC_RANGE].fill(0);
-    let body = bytes.slice(HEADER_BYTES..);
+    let body = bytes.slice(SNAPSHOT_HEADER_BYTES..);
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
-    if &header[..8] != MAGIC || body.len() as u64 != length || crc != read_u32(CRC_RANGE.start) {
+    if &header[..8] != SNAPSHOT_MAGIC || body.len() as u64 != length || crc != read_u32(CRC_RANGE.start) {
         return Err(damaged("it is truncated or fails its checksum"));
     }
-    if read_u32(8) != VERSION {
+    if read_u32(8) != SNAPSHOT_FORMAT_VERSION {
         return Err(StoreError::NewerVersion { path, detail: format!("snapshot version {}", read_u32(8)) });
     }
     let file = RaftSnapshotFile::decode(body).map_err(|error| damaged(&error.to_string()))?;
     let meta = file
         .meta
         .ok_or_else(|| damaged("it has no metadata"))
-        .and_then(|meta| meta_from_wire(meta).map_err(|error| damaged(error.0)))?;
+        .and_then(|meta| snapshot_meta_from_wire(meta).map_err(|error| damaged(error.0)))?;
     if meta.last_log_id.as_ref() != Some(id) {
         return Err(damaged("it has an unexpected log id"));
     }

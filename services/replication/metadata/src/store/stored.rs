@@ -9,7 +9,7 @@ use std::sync::Arc;
 use meridian_types::{DiskUuid, NodeId};
 
 use super::anchor::Anchor;
-use super::disk::Disk;
+use super::disk::GroupFiles;
 use super::error::StoreError;
 use super::open::{NodeIdentity, check_log_is_empty, read_store};
 use super::published::entry_count;
@@ -23,11 +23,11 @@ pub struct StoredGroup<M> {
     /// The Raft term of this node's last vote.
     pub term: u64,
     /// Number of entries ever appended to the log, including purged ones.
-    pub entries: u64,
+    pub appended_entries: u64,
     /// Number of entries that were purged because a snapshot covers them.
-    pub purged: u64,
+    pub purged_entries: u64,
     /// Number of entries applied to the state.
-    pub applied: u64,
+    pub applied_entries: u64,
 }
 
 impl<M: StateMachine> StoredGroup<M> {
@@ -36,7 +36,7 @@ impl<M: StateMachine> StoredGroup<M> {
     /// # Errors
     /// Fails whenever a start would reject the directory.
     pub fn read(dir: &Path, node: NodeId, disk: DiskUuid) -> Result<Option<Self>, StoreError> {
-        let Some(anchor) = Anchor::peek(&Disk::anchor_path(dir))? else {
+        let Some(anchor) = Anchor::peek(&GroupFiles::anchor_path(dir))? else {
             check_log_is_empty::<M>(dir)?;
             return Ok(None);
         };
@@ -44,9 +44,9 @@ impl<M: StateMachine> StoredGroup<M> {
         Ok(Some(Self {
             machine: recovered.version.machine,
             term: anchor.vote.map_or(0, |vote| vote.term),
-            entries: entry_count(recovered.last.as_ref()),
-            purged: entry_count(recovered.purged.as_ref()),
-            applied: entry_count(recovered.version.applied.as_ref()),
+            appended_entries: entry_count(recovered.last_log_id.as_ref()),
+            purged_entries: entry_count(recovered.last_purged_id.as_ref()),
+            applied_entries: entry_count(recovered.version.last_applied_id.as_ref()),
         }))
     }
 }

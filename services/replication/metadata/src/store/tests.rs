@@ -45,7 +45,7 @@ fn log_id(term: u64, index: u64) -> LogId {
 fn entry(term: u64, index: u64, change: Change) -> Entry {
     let command = Command {
         request_id: catalog::RequestId(Uuid::from_u128(u128::from(index) + 1)),
-        at: Timestamp(index),
+        proposed_at: Timestamp(index),
         change,
     };
     Entry::new(log_id(term, index), EntryPayload::Normal(CommandBytes(command.to_bytes())))
@@ -67,9 +67,9 @@ fn create_stream(name: String) -> Change {
 #[derive(Debug, PartialEq)]
 struct StoreContents {
     vote: Option<Vote>,
-    last: Option<LogId>,
-    purged: Option<LogId>,
-    applied: Option<LogId>,
+    last_log_id: Option<LogId>,
+    last_purged_id: Option<LogId>,
+    last_applied_id: Option<LogId>,
     entries: Vec<LogId>,
     catalog: Catalog,
     snapshot: Option<LogId>,
@@ -78,12 +78,12 @@ struct StoreContents {
 async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io::Error> {
     let mut log = store.log();
     let state = log.get_log_state().await?;
-    let version = store.published.version();
+    let version = store.published_state.version();
     Ok(StoreContents {
         vote: log.read_vote().await?,
-        last: state.last_log_id,
-        purged: state.last_purged_log_id,
-        applied: version.applied,
+        last_log_id: state.last_log_id,
+        last_purged_id: state.last_purged_log_id,
+        last_applied_id: version.last_applied_id,
         entries: log.try_get_log_entries(0..).await?.iter().map(|e| e.log_id).collect(),
         catalog: Catalog::clone(&version.machine),
         snapshot: store.machine().get_current_snapshot().await?.and_then(|s| s.meta.last_log_id),
@@ -91,7 +91,7 @@ async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io:
 }
 
 /// Fills a store with a vote, a purged prefix, a snapshot, committed entries after it and an uncommitted tail.
-async fn populate(dir: &Path) -> StoreContents {
+async fn populate_store(dir: &Path) -> StoreContents {
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
@@ -105,7 +105,7 @@ async fn populate(dir: &Path) -> StoreContents {
     // The recovered entries are now in a table file. Later ones go to the write-ahead log.
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log();
-    assert_eq!(store.published.version().applied, Some(log_id(1, 19)));
+    assert_eq!(store.published_state.version().last_applied_id, Some(log_id(1, 19)));
     store.machine().get_snapshot_builder().await.build_snapshot().await.unwrap();
     log.purge(log_id(1, 9)).await.unwrap();
     store.disk.append(&entries[20..]).unwrap();
@@ -129,10 +129,10 @@ async fn populate(dir: &Path) -> StoreContents {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reopen_recovers_log_and_state_without_quorum() {
     let dir = TempDir::new().unwrap();
-    let contents = populate(dir.path()).await;
+    let contents = populate_store(dir.path()).await;
     assert_eq!(contents.vote, Some(Vote::new(2, 3)));
-    assert_eq!((contents.purged, contents.last), (Some(log_id(1, 9)), Some(log_id(1, 49))));
-    assert_eq!((contents.snapshot, contents.applied), (Some(log_id(1, 19)), Some(log_id(1, 44))));
+    assert_eq!((contents.last_purged_id, contents.last_log_id), (Some(log_id(1, 9)), Some(log_id(1, 49))));
+    assert_eq!((contents.snapshot, contents.last_applied_id), (Some(log_id(1, 19)), Some(log_id(1, 44))));
     assert_eq!(contents.entries, (10..50).map(|i| log_id(1, i)).collect::<Vec<_>>());
     assert_eq!(contents.catalog.streams().count(), 44);
     assert_eq!(contents.catalog.cluster(), Some(crate::testing::CLUSTER));
@@ -149,7 +149,7 @@ async fn truncation_survives_reopen() {
     store.disk.close();
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
     let contents = read_contents(&store).await.unwrap();
-    assert_eq!(contents.last, Some(log_id(2, 6)));
+    assert_eq!(contents.last_log_id, Some(log_id(2, 6)));
     assert_eq!(contents.entries.len(), 7);
     store.log().truncate_after(None).await.unwrap();
     store.disk.close();
@@ -169,17 +169,17 @@ async fn truncation_survives_reopen() {
 fn rejects_directory_of_other_owner() {
     let dir = TempDir::new().unwrap();
     Store::<Catalog>::open(dir.path(), OWNER).unwrap().disk.close();
-    for other in [
+    for other_owner in [
         NodeIdentity { node: NodeId(2), ..OWNER },
         NodeIdentity { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER },
     ] {
-        assert!(matches!(Store::<Catalog>::open(dir.path(), other), Err(StoreError::WrongOwner { .. })));
+        assert!(matches!(Store::<Catalog>::open(dir.path(), other_owner), Err(StoreError::WrongOwner { .. })));
     }
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-    store.bind(crate::testing::CLUSTER).unwrap();
-    store.bind(crate::testing::CLUSTER).unwrap();
-    let other = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
-    assert!(matches!(store.bind(other), Err(StoreError::WrongOwner { .. })));
+    store.bind_to_cluster(crate::testing::CLUSTER).unwrap();
+    store.bind_to_cluster(crate::testing::CLUSTER).unwrap();
+    let other_owner = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
+    assert!(matches!(store.bind_to_cluster(other_owner), Err(StoreError::WrongOwner { .. })));
 }
 
 fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -197,14 +197,14 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Whether a file contains stored data. RocksDB's info log, lock and option files do not, and they change on every
 /// open.
-fn is_data(path: &Path) -> bool {
+fn is_data_file(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy();
     !name.starts_with("LOG") && name != "LOCK" && !name.starts_with("OPTIONS") && name != "IDENTITY"
 }
 
-fn restore_files(dir: &Path, intact: &BTreeMap<PathBuf, Vec<u8>>) {
+fn restore_files(dir: &Path, intact_files: &BTreeMap<PathBuf, Vec<u8>>) {
     let _ = fs::remove_dir_all(dir);
-    for (path, bytes) in intact {
+    for (path, bytes) in intact_files {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     }
@@ -213,13 +213,13 @@ fn restore_files(dir: &Path, intact: &BTreeMap<PathBuf, Vec<u8>>) {
 /// Opens a damaged store and returns whether it was rejected. Asserts that a rejected store is unmodified and that an
 /// opened one is complete.
 async fn is_rejected(dir: &Path, expected: &StoreContents, case: &str) -> bool {
-    let before = read_files(dir);
+    let files_before = read_files(dir);
     match Store::<Catalog>::open(dir, OWNER) {
         Err(error) => {
-            let mut after = read_files(dir);
-            for (path, bytes) in before.iter().filter(|(path, _)| is_data(path)) {
+            let mut files_after = read_files(dir);
+            for (path, bytes) in files_before.iter().filter(|(path, _)| is_data_file(path)) {
                 assert_eq!(
-                    after.remove(path).as_ref(),
+                    files_after.remove(path).as_ref(),
                     Some(bytes),
                     "{case}: {} was changed",
                     path.display()
@@ -242,22 +242,22 @@ async fn is_rejected(dir: &Path, expected: &StoreContents, case: &str) -> bool {
 async fn rejects_corruption_without_modifying_files() {
     let dir = TempDir::new().unwrap();
     let root = dir.path().join("store");
-    let contents = populate(&root).await;
+    let contents = populate_store(&root).await;
     // Without a clean close the last entries are in the write-ahead log alone.
     let store = Store::<Catalog>::open(&root, OWNER).unwrap();
     store
         .disk
         .append(&(50..60).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
         .unwrap();
-    let intact = read_files(&root);
+    let intact_files = read_files(&root);
     store.disk.close();
     let contents = {
-        restore_files(&root, &intact);
+        restore_files(&root, &intact_files);
         let store = Store::<Catalog>::open(&root, OWNER).unwrap();
         let reopened = self::read_contents(&store).await.unwrap();
         store.disk.close();
-        assert_eq!(reopened.last, Some(log_id(1, 59)));
-        assert_eq!(reopened.applied, contents.applied);
+        assert_eq!(reopened.last_log_id, Some(log_id(1, 59)));
+        assert_eq!(reopened.last_applied_id, contents.last_applied_id);
         reopened
     };
 
@@ -269,8 +269,8 @@ async fn rejects_corruption_without_modifying_files() {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as usize % bound.max(1)
     };
-    let mut counts: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
-    for (path, bytes) in intact.iter().filter(|(path, bytes)| is_data(path) && !bytes.is_empty()) {
+    let mut rejected_and_harmless: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
+    for (path, bytes) in intact_files.iter().filter(|(path, bytes)| is_data_file(path) && !bytes.is_empty()) {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let kind = if name == "anchor" {
             "vote"
@@ -284,39 +284,39 @@ async fn rejects_corruption_without_modifying_files() {
             "manifest"
         };
         for _ in 0..12 {
-            let offset = random(bytes.len());
+            let byte_offset = random(bytes.len());
             let bit = random(8);
             let mut corrupted = bytes.clone();
-            corrupted[offset] ^= 1 << bit;
-            restore_files(&root, &intact);
+            corrupted[byte_offset] ^= 1 << bit;
+            restore_files(&root, &intact_files);
             fs::write(path, &corrupted).unwrap();
-            let case = format!("seed {seed}: {name} byte {offset} bit {bit}");
-            let counts = counts.entry(kind).or_default();
+            let case = format!("seed {seed}: {name} byte {byte_offset} bit {bit}");
+            let rejected_and_harmless = rejected_and_harmless.entry(kind).or_default();
             if is_rejected(&root, &contents, &case).await {
-                counts.0 += 1;
+                rejected_and_harmless.0 += 1;
             } else {
-                counts.1 += 1;
+                rejected_and_harmless.1 += 1;
             }
         }
         for len in [0, bytes.len() / 2, bytes.len() - 1] {
-            restore_files(&root, &intact);
+            restore_files(&root, &intact_files);
             fs::write(path, &bytes[..len]).unwrap();
             let case = format!("seed {seed}: {name} cut to {len}");
             let rejected = is_rejected(&root, &contents, &case).await;
             assert!(rejected || kind == "manifest", "{case} opened");
         }
-        restore_files(&root, &intact);
+        restore_files(&root, &intact_files);
         fs::remove_file(path).unwrap();
         assert!(
             is_rejected(&root, &contents, &format!("{name} removed")).await || kind == "manifest",
             "{name} removed"
         );
     }
-    println!("(refused, harmless): {counts:?}");
+    println!("(refused, harmless): {rejected_and_harmless:?}");
     for kind in ["vote", "snapshot", "write-ahead log"] {
-        assert_eq!(counts[kind].1, 0, "every bit of a {kind} counts");
-        assert!(counts[kind].0 > 0);
+        assert_eq!(rejected_and_harmless[kind].1, 0, "every bit of a {kind} counts");
+        assert!(rejected_and_harmless[kind].0 > 0);
     }
     // A table also holds filters and statistics that are never read, so some bit flips are harmless.
-    assert!(counts["table"].0 > 0);
+    assert!(rejected_and_harmless["table"].0 > 0);
 }

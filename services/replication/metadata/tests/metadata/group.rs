@@ -13,7 +13,7 @@ use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader, RaftProposeRequest};
 use meridian_wire::{ApiError, Reason};
 
-fn has_stream(node: &Node, name: &str) -> bool {
+fn has_stream(node: &TestNode, name: &str) -> bool {
     node.handle().state().stream_by_name(TenantId::DEFAULT, &StreamName::new(name).unwrap()).is_some()
 }
 
@@ -51,15 +51,15 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
     bootstrap(&net, &nodes).await;
 
     let command = create_stream_command("once");
-    let first = nodes[0].handle().propose(command.clone(), TEST_TIMEOUT).await.unwrap();
-    let retried = nodes[1].handle().propose(command, TEST_TIMEOUT).await.unwrap();
-    assert_eq!(first, retried);
-    assert!(matches!(first, Ok(Outcome::StreamCreated { created: true, .. })));
+    let first_reply = nodes[0].handle().propose(command.clone(), TEST_TIMEOUT).await.unwrap();
+    let retried_reply = nodes[1].handle().propose(command, TEST_TIMEOUT).await.unwrap();
+    assert_eq!(first_reply, retried_reply);
+    assert!(matches!(first_reply, Ok(Outcome::StreamCreated { created: true, .. })));
 
-    let mut changed = nodes[1].handle().watch_applied();
-    changed.mark_unchanged();
+    let mut applied_rx = nodes[1].handle().watch_applied();
+    applied_rx.mark_unchanged();
     create_stream(&nodes[0].handle(), "word-of-it").await;
-    tokio::time::timeout(TEST_TIMEOUT, changed.changed()).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, applied_rx.changed()).await.unwrap().unwrap();
     wait_for_convergence(&nodes).await;
     for node in &mut nodes {
         node.stop().await;
@@ -99,18 +99,18 @@ async fn follower_restored_from_disk_snapshot_catches_up() {
     let follower = (leader + 1) % 3;
     let (dir, backups) = (nodes[follower].config.dir.clone(), tempfile::tempdir().unwrap());
     let snapshot = backups.path().join("snapshot");
-    let copy = |from: &Path, to: &Path| {
+    let copy_dir = |from: &Path, to: &Path| {
         assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
     };
     nodes[follower].stop().await;
-    copy(&dir, &snapshot);
+    copy_dir(&dir, &snapshot);
     nodes[follower].restart().await;
     create_stream(&nodes[leader].handle(), "after-the-snapshot").await;
     wait_for_convergence(&nodes).await;
 
     nodes[follower].stop().await;
     std::fs::remove_dir_all(&dir).unwrap();
-    copy(&snapshot, &dir);
+    copy_dir(&snapshot, &dir);
     nodes[follower].restart().await;
     create_stream(&nodes[leader].handle(), "after-the-restore").await;
     wait_for_convergence(&nodes).await;
@@ -126,30 +126,30 @@ async fn follower_restored_from_disk_snapshot_catches_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_failures_lose_no_commands() {
     let (_net, mut nodes) = start_cluster(3, |_| ()).await;
-    let mut created = 0;
+    let mut created_count = 0;
     for round in 0..3 {
         let leader = wait_for_leader(&nodes).await;
-        let other = (leader + 1) % 3;
+        let other_index = (leader + 1) % 3;
         for _ in 0..5 {
-            create_stream(&nodes[other].handle(), &format!("s{created}")).await;
-            created += 1;
+            create_stream(&nodes[other_index].handle(), &format!("s{created_count}")).await;
+            created_count += 1;
         }
-        let before = nodes[leader].handle().state();
+        let state_before = nodes[leader].handle().state();
         nodes[leader].stop().await;
         for _ in 0..5 {
-            create_stream(&nodes[other].handle(), &format!("s{created}")).await;
-            created += 1;
+            create_stream(&nodes[other_index].handle(), &format!("s{created_count}")).await;
+            created_count += 1;
         }
         nodes[leader].restart().await;
-        let after = nodes[leader].handle().state();
+        let state_after = nodes[leader].handle().state();
         assert!(
-            after.revision() >= before.revision(),
+            state_after.revision() >= state_before.revision(),
             "round {round}: what it showed it shows at once again"
         );
-        assert!(before.streams().all(|stream| after.stream(stream.id) == Some(stream)), "round {round}");
+        assert!(state_before.streams().all(|stream| state_after.stream(stream.id) == Some(stream)), "round {round}");
     }
     let state = wait_for_convergence(&nodes).await;
-    assert_eq!(state.streams().count(), created);
+    assert_eq!(state.streams().count(), created_count);
     for node in &mut nodes {
         node.stop().await;
     }
@@ -185,12 +185,12 @@ async fn node_behind_purged_log_receives_snapshot() {
     .await;
 
     // The node also recovers from its own snapshot and log alone.
-    let before = nodes[2].handle().state();
+    let state_before = nodes[2].handle().state();
     for node in &mut nodes {
         node.stop().await;
     }
     nodes[2].restart().await;
-    assert_eq!(nodes[2].handle().state().to_bytes(), before.to_bytes());
+    assert_eq!(nodes[2].handle().state().to_bytes(), state_before.to_bytes());
     nodes[2].stop().await;
 }
 
@@ -203,32 +203,32 @@ async fn serves_reads_and_times_out_commands_without_quorum() {
         node.handle().stop().await;
         assert_eq!(node.handle().status().role, Role::Stopped);
     }
-    let third = nodes[2].handle();
+    let third_handle = nodes[2].handle();
     for phase in ["now", "after a restart"] {
         assert!(has_stream(&nodes[2], "known"), "{phase}");
-        let third = nodes[2].handle();
+        let third_handle = nodes[2].handle();
         let timeout = Duration::from_secs(2);
         let start = Instant::now();
-        let error = third.propose(create_stream_command("lost"), timeout).await.unwrap_err();
+        let error = third_handle.propose(create_stream_command("lost"), timeout).await.unwrap_err();
         assert!(start.elapsed() < timeout * 10, "took {:?}", start.elapsed());
         assert!(
             matches!(error, ProposeError::NoLeader { .. } | ProposeError::OutcomeUnknown { .. }),
             "{error}"
         );
         assert_eq!(ApiError::from(error).reason, Reason::CatalogUnavailable);
-        assert!(third.barrier(Duration::from_millis(500)).await.is_err());
+        assert!(third_handle.barrier(Duration::from_millis(500)).await.is_err());
         assert!(has_stream(&nodes[2], "known"), "{phase}");
         nodes[2].stop().await;
-        assert!(third.state().cluster().is_some(), "a handle outlives its group");
+        assert!(third_handle.state().cluster().is_some(), "a handle outlives its group");
         assert!(matches!(
-            third.propose(create_stream_command("x"), timeout).await,
+            third_handle.propose(create_stream_command("x"), timeout).await,
             Err(ProposeError::Stopped { .. })
         ));
         nodes[2].restart().await;
     }
-    assert!(third.state().cluster().is_some());
-    let stopped = nodes[0].handle().propose(create_stream_command("x"), TEST_TIMEOUT).await;
-    assert!(matches!(stopped, Err(ProposeError::Stopped { .. })));
+    assert!(third_handle.state().cluster().is_some());
+    let stopped_result = nodes[0].handle().propose(create_stream_command("x"), TEST_TIMEOUT).await;
+    assert!(matches!(stopped_result, Err(ProposeError::Stopped { .. })));
     assert!(has_stream(&nodes[0], "known"), "a stopped node serves what it knows");
     for node in &nodes[..2] {
         node.handle().start().await.unwrap();
@@ -244,8 +244,8 @@ async fn serves_reads_and_times_out_commands_without_quorum() {
 async fn partitioned_leader_cannot_commit_or_read() {
     let (net, mut nodes) = start_cluster(3, |_| ()).await;
     let old_leader = wait_for_leader(&nodes).await;
-    let others: Vec<usize> = (0..3).filter(|i| *i != old_leader).collect();
-    for other in &others {
+    let follower_indexes: Vec<usize> = (0..3).filter(|i| *i != old_leader).collect();
+    for other in &follower_indexes {
         net.cut_links(nodes[old_leader].id, nodes[*other].id);
     }
     let command = create_stream_command("cut-off");
@@ -256,11 +256,11 @@ async fn partitioned_leader_cannot_commit_or_read() {
         nodes[old_leader].handle().barrier(Duration::from_secs(1)).await.is_err(),
         "no linearizable read from it"
     );
-    create_stream(&nodes[others[0]].handle(), "with-the-rest").await;
+    create_stream(&nodes[follower_indexes[0]].handle(), "with-the-rest").await;
     assert!(!has_stream(&nodes[old_leader], "with-the-rest"));
     net.heal();
     // Retrying the command on any node applies it once, whether or not the first entry survived.
-    nodes[others[1]].handle().propose(command.clone(), TEST_TIMEOUT).await.unwrap().unwrap();
+    nodes[follower_indexes[1]].handle().propose(command.clone(), TEST_TIMEOUT).await.unwrap().unwrap();
     nodes[old_leader].handle().propose(command, TEST_TIMEOUT).await.unwrap().unwrap();
     let state = wait_for_convergence(&nodes).await;
     assert_eq!(state.streams().count(), 2);
@@ -281,17 +281,17 @@ async fn resumes_interrupted_bootstrap() {
     for node in &mut nodes {
         node.restart().await;
     }
-    let first = nodes[0].handle();
-    assert!(first.is_initialized());
-    assert_eq!((first.state().cluster(), first.cluster()), (None, Some(CLUSTER)));
-    first.bootstrap(command.clone(), TEST_TIMEOUT).await.unwrap();
-    first.bootstrap(command, TEST_TIMEOUT).await.unwrap();
+    let first_handle = nodes[0].handle();
+    assert!(first_handle.is_initialized());
+    assert_eq!((first_handle.state().cluster(), first_handle.cluster()), (None, Some(CLUSTER)));
+    first_handle.bootstrap(command.clone(), TEST_TIMEOUT).await.unwrap();
+    first_handle.bootstrap(command, TEST_TIMEOUT).await.unwrap();
     let state = wait_for_convergence(&nodes).await;
     assert_eq!((state.cluster(), state.revision()), (Some(CLUSTER), 1));
 
-    let mut other = genesis(&net, &[1, 2, 3]);
-    other.cluster = meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xBAD));
-    let error = first.bootstrap(command_at(1, Change::Genesis(other)), TEST_TIMEOUT).await.unwrap_err();
+    let mut foreign_genesis = genesis(&net, &[1, 2, 3]);
+    foreign_genesis.cluster = meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xBAD));
+    let error = first_handle.bootstrap(command_at(1, Change::Genesis(foreign_genesis)), TEST_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, BootstrapError::Store(_)), "{error}");
     for node in &mut nodes {
         node.stop().await;
@@ -304,10 +304,10 @@ async fn concurrent_bootstraps_apply_once() {
     let (net, mut nodes) = start_nodes(3, |_| ()).await;
     nodes[0].stop().await;
     let command = command_at(1, Change::Genesis(genesis(&net, &[1, 2, 3])));
-    let other = command_at(2, Change::Genesis(genesis(&net, &[1, 2, 3])));
-    let (second, third) = (nodes[1].handle(), nodes[2].handle());
+    let other_command = command_at(2, Change::Genesis(genesis(&net, &[1, 2, 3])));
+    let (second_handle, third_handle) = (nodes[1].handle(), nodes[2].handle());
     let (second_result, third_result) =
-        tokio::join!(second.bootstrap(command.clone(), TEST_TIMEOUT), third.bootstrap(other, TEST_TIMEOUT));
+        tokio::join!(second_handle.bootstrap(command.clone(), TEST_TIMEOUT), third_handle.bootstrap(other_command, TEST_TIMEOUT));
     second_result.unwrap();
     third_result.unwrap();
     nodes[0].restart().await;
@@ -327,7 +327,7 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
     let (net, mut nodes) = start_cluster(3, |_| ()).await;
     create_stream(&nodes[0].handle(), "known").await;
     wait_for_convergence(&nodes).await;
-    let valid_header = header();
+    let valid_header = valid_raft_header();
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(1))).await.unwrap();
     let barrier_request = |header: Option<RaftHeader>| RaftBarrierRequest { header, timeout_ms: 30_000 };
     client.barrier(barrier_request(Some(valid_header.clone()))).await.expect("a valid header is accepted");
@@ -356,19 +356,19 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
     // A node with a known id but a wiped disk has a new UUID and an empty directory. It receives no entries and has no
     // vote.
     nodes[2].stop().await;
-    let wiped = Node::new(3, &net, |config| config.disk = disk(9)).await;
-    nodes[2] = wiped;
+    let wiped_node = TestNode::new(3, &net, |config| config.disk = disk_uuid(9)).await;
+    nodes[2] = wiped_node;
     create_stream(&nodes[0].handle(), "with-two-of-three").await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(nodes[2].handle().state().cluster(), None);
     assert!(!nodes[2].handle().is_initialized());
     // Send a message for the old disk by hand, because the other nodes' channels still use the wiped node's old port.
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(3))).await.unwrap();
-    let for_old_disk = RaftHeader { to_node: 3, to_disk: disk(3).to_string(), ..header() };
+    let for_old_disk = RaftHeader { to_node: 3, to_disk: disk_uuid(3).to_string(), ..valid_raft_header() };
     client.barrier(barrier_request(Some(for_old_disk))).await.expect_err("it has another disk");
     let stray = *nodes[2].handle().stray_messages().borrow();
     let stray = stray.expect("a message for its old disk is recorded");
-    assert_eq!((stray.to.0, Some(stray.cluster)), (3, nodes[0].handle().state().cluster()));
+    assert_eq!((stray.to_node.0, Some(stray.cluster)), (3, nodes[0].handle().state().cluster()));
     for node in &mut nodes {
         node.stop().await;
     }
@@ -406,11 +406,11 @@ async fn change_propagates_to_all_reachable_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lease_confirms_state_locally_until_partition() {
+async fn read_lease_confirms_state_locally_until_network_partition() {
     let (net, mut nodes) = start_cluster(3, |_| ()).await;
     wait_for_leader(&nodes).await;
     let handle = nodes[2].handle();
-    let poll_current = || handle.confirm_current().now_or_never();
+    let poll_current = || handle.confirm_state_current().now_or_never();
     let renewal_task = tokio::spawn(handle.clone().renew_lease_loop());
     wait_until("the node holds a lease", || poll_current() == Some(Ok(()))).await;
 
@@ -418,7 +418,7 @@ async fn lease_confirms_state_locally_until_partition() {
     net.cut_links(2, 3);
     create_stream(&nodes[0].handle(), "missed").await;
     tokio::time::sleep(handle.lease_duration()).await;
-    assert!(handle.confirm_current().await.is_err(), "no lease outlasts a change by more than its duration");
+    assert!(handle.confirm_state_current().await.is_err(), "no lease outlasts a change by more than its duration");
     wait_until("the node refuses without waiting", || matches!(poll_current(), Some(Err(_)))).await;
 
     net.heal();

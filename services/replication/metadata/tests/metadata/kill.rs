@@ -7,7 +7,7 @@ use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{abort_on_fatal, command_at, disk};
+use crate::common::{abort_on_fatal, command_at, disk_uuid};
 use meridian_metadata::catalog::{
     Change, CreateStream, Genesis, NodeRow, Outcome, RegionRow, StreamSettings,
 };
@@ -18,9 +18,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use tonic::transport::Channel;
 
 /// Minimum number of kills. A slow machine runs up to ten times as many, until enough commands were acknowledged.
-const ROUNDS: usize = 40;
+const MIN_KILLS: usize = 40;
 const CHILD_DIR_ENV: &str = "MERIDIAN_KILL_CHILD";
-const TIMEOUT: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct NoPeers;
 
@@ -31,14 +31,14 @@ impl PeerChannels for NoPeers {
 }
 
 /// Starts a group that snapshots and purges often, so that kills hit those paths too.
-async fn start(dir: &Path) -> CatalogGroup {
+async fn start_group(dir: &Path) -> CatalogGroup {
     let config = Config {
         heartbeat_interval: Duration::from_millis(50),
         min_election_timeout: Duration::from_millis(150),
         max_election_timeout: Duration::from_millis(300),
         entries_per_snapshot: 15,
         retained_entries: 5,
-        ..Config::catalog(NodeId(1), disk(1), dir)
+        ..Config::catalog(NodeId(1), disk_uuid(1), dir)
     };
     CatalogGroup::start(config, Arc::new(NoPeers), abort_on_fatal()).await.unwrap()
 }
@@ -47,11 +47,11 @@ fn genesis() -> Genesis {
     Genesis {
         cluster: crate::common::CLUSTER,
         feature_level: 1,
-        regions: vec![RegionRow::first(RegionId(1), RegionName::new("only").unwrap(), 1)],
+        regions: vec![RegionRow::first_incarnation(RegionId(1), RegionName::new("only").unwrap(), 1)],
         nodes: vec![NodeRow {
             id: NodeId(1),
             region: RegionId(1),
-            disk: disk(1),
+            disk: disk_uuid(1),
             peer_address: "127.0.0.1:1".into(),
             client_address: "http://127.0.0.1:2".into(),
             max_feature_level: 1,
@@ -62,8 +62,8 @@ fn genesis() -> Genesis {
 }
 
 fn print_line(line: &str) {
-    let mut out = std::io::stdout().lock();
-    out.write_all(line.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()).unwrap();
+    let mut stdout = std::io::stdout().lock();
+    stdout.write_all(line.as_bytes()).and_then(|()| stdout.write_all(b"\n")).and_then(|()| stdout.flush()).unwrap();
 }
 
 /// The process that gets killed. Does nothing unless `CHILD_DIR_ENV` is set.
@@ -72,21 +72,21 @@ fn child() {
     let Ok(dir) = std::env::var(CHILD_DIR_ENV) else { return };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let group = start(Path::new(&dir)).await;
+        let group = start_group(Path::new(&dir)).await;
         let handle = group.handle();
         print_line("open");
-        handle.bootstrap(command_at(1, Change::Genesis(genesis())), TIMEOUT).await.unwrap();
+        handle.bootstrap(command_at(1, Change::Genesis(genesis())), STEP_TIMEOUT).await.unwrap();
         print_line("founded");
         // A command logged but not acknowledged before the kill may be applied now, so wait for it before choosing the
         // next name.
-        handle.barrier(TIMEOUT).await.unwrap();
+        handle.barrier(STEP_TIMEOUT).await.unwrap();
         for n in handle.state().streams().last().map_or(1, |stream| stream.id.0 + 1).. {
             let create = CreateStream {
                 tenant: TenantId::DEFAULT,
                 name: StreamName::new(format!("s{n}")).unwrap(),
                 settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
             };
-            match handle.propose(command_at(n, Change::CreateStream(create)), TIMEOUT).await.unwrap().unwrap()
+            match handle.propose(command_at(n, Change::CreateStream(create)), STEP_TIMEOUT).await.unwrap().unwrap()
             {
                 Outcome::StreamCreated { stream, created: true } => {
                     print_line(&format!("ack {} {}", stream.id, stream.name))
@@ -104,29 +104,29 @@ fn acknowledged_commands_survive_sigkill() {
     println!("MERIDIAN_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();
-    let store = dir.path().join("catalog");
-    let mut acked: Vec<(StreamId, String)> = Vec::new();
+    let store_dir = dir.path().join("catalog");
+    let mut acked_streams: Vec<(StreamId, String)> = Vec::new();
     let mut bootstrapped = false;
     let mut round = 0;
-    while round < ROUNDS || (acked.len() <= ROUNDS && round < 10 * ROUNDS) {
+    while round < MIN_KILLS || (acked_streams.len() <= MIN_KILLS && round < 10 * MIN_KILLS) {
         // Kill during startup, after opening, or while writing.
-        let max_delay_us = if round < ROUNDS { 250_000 } else { 2_000_000 };
+        let max_delay_us = if round < MIN_KILLS { 250_000 } else { 2_000_000 };
         let kill_delay = Duration::from_micros(rng.random_range(0..max_delay_us));
         let lines_to_await = rng.random_range(0..4);
         let mut child = Process::new(std::env::current_exe().unwrap())
             .args(["--exact", "kill::child", "--nocapture"])
-            .env(CHILD_DIR_ENV, &store)
+            .env(CHILD_DIR_ENV, &store_dir)
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
         let (line_tx, line_rx) = std::sync::mpsc::channel();
-        let out = child.stdout.take().unwrap();
+        let stdout = child.stdout.take().unwrap();
         let reader = std::thread::spawn(move || {
-            let mut out = BufReader::new(out);
+            let mut stdout = BufReader::new(stdout);
             let mut lines = Vec::new();
             let mut line = String::new();
             // A line without a newline was cut off by the kill and is ignored.
-            while out.read_line(&mut line).unwrap() > 0 && line.ends_with('\n') {
+            while stdout.read_line(&mut line).unwrap() > 0 && line.ends_with('\n') {
                 let _ = line_tx.send(());
                 lines.push(std::mem::take(&mut line).trim_end().to_owned());
             }
@@ -135,7 +135,7 @@ fn acknowledged_commands_survive_sigkill() {
         if lines_to_await > 0 {
             // Lines from the test harness count too, which only shifts the kill point.
             for _ in 0..lines_to_await + 2 {
-                line_rx.recv_timeout(TIMEOUT).expect("the child prints a line");
+                line_rx.recv_timeout(STEP_TIMEOUT).expect("the child prints a line");
             }
         }
         std::thread::sleep(kill_delay);
@@ -148,7 +148,7 @@ fn acknowledged_commands_survive_sigkill() {
         );
         for line in reader.join().unwrap() {
             match line.split(' ').collect::<Vec<_>>()[..] {
-                ["ack", id, name] => acked.push((StreamId(id.parse().unwrap()), name.to_owned())),
+                ["ack", id, name] => acked_streams.push((StreamId(id.parse().unwrap()), name.to_owned())),
                 ["founded"] => bootstrapped = true,
                 _ => {}
             }
@@ -158,13 +158,13 @@ fn acknowledged_commands_survive_sigkill() {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(async {
-            let group = start(&store).await;
+            let group = start_group(&store_dir).await;
             let state = group.handle().state();
             assert!(
                 !bootstrapped || state.cluster().is_some(),
                 "seed {seed} round {round}: the genesis is gone"
             );
-            for (id, name) in &acked {
+            for (id, name) in &acked_streams {
                 let stored_name = state.stream(*id).map(|stream| stream.name.as_str());
                 assert_eq!(stored_name, Some(name.as_str()), "seed {seed} round {round}: {id} is gone");
             }
@@ -172,6 +172,6 @@ fn acknowledged_commands_survive_sigkill() {
         });
         round += 1;
     }
-    println!("{round} kills, {} acknowledged", acked.len());
-    assert!(acked.len() > ROUNDS, "too few were acknowledged to say anything: {}", acked.len());
+    println!("{round} kills, {} acknowledged", acked_streams.len());
+    assert!(acked_streams.len() > MIN_KILLS, "too few were acknowledged to say anything: {}", acked_streams.len());
 }

@@ -14,24 +14,24 @@ use meridian_wire::v1::{RaftBarrierRequest, RaftHeader};
 use meridian_wire::{ApiError, Reason};
 
 /// Spawns a task that reconciles the group's membership with the catalog whenever `node` leads.
-fn spawn_reconciler(node: &Node) {
+fn spawn_reconciler(node: &TestNode) {
     let handle = node.handle();
     let catalog = handle.clone();
     let desired = move || -> BTreeMap<NodeId, DesiredMember> {
         let state = catalog.state();
         let row = |node: &Arc<NodeRow>| {
-            (node.id, DesiredMember { region: node.region, address: node.peer_address.clone() })
+            (node.id, DesiredMember { region: node.region, peer_address: node.peer_address.clone() })
         };
         state.nodes().map(row).collect()
     };
     tokio::spawn(handle.reconcile_members(VoterPolicy::Catalog, Arc::new(desired)));
 }
 
-fn register(net: &TestNetwork, id: u32, region: u16) -> Change {
+fn register_node_change(net: &TestNetwork, id: u32, region: u16) -> Change {
     Change::RegisterNode(NodeRow {
         id: NodeId(id),
         region: RegionId(region),
-        disk: disk(id),
+        disk: disk_uuid(id),
         peer_address: net.address(id).to_string(),
         client_address: format!("http://127.0.0.1:{}", 8000 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
@@ -40,12 +40,12 @@ fn register(net: &TestNetwork, id: u32, region: u16) -> Change {
     })
 }
 
-async fn propose(node: &Node, change: Change) {
+async fn propose(node: &TestNode, change: Change) {
     node.handle().propose(command_at(5, change), TEST_TIMEOUT).await.unwrap().unwrap();
 }
 
 /// Waits until all running nodes, apart from `except`, report these voters and learners.
-async fn wait_for_members(nodes: &[Node], except: Option<u32>, voters: &[u32], learners: &[u32]) {
+async fn wait_for_members(nodes: &[TestNode], except: Option<u32>, voters: &[u32], learners: &[u32]) {
     let ids = |ids: &[u32]| ids.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
     wait_until(&format!("voters {voters:?}, learners {learners:?}"), || {
         nodes.iter().filter(|node| node.is_up() && Some(node.id) != except).all(|node| {
@@ -63,45 +63,45 @@ async fn membership_changes_survive_leader_failures() {
     create_stream(&nodes[0].handle(), "before").await;
 
     // The fourth node stays a learner, because four voters tolerate no more failures than three.
-    nodes.push(Node::new(4, &net, |_| ()).await);
+    nodes.push(TestNode::new(4, &net, |_| ()).await);
     spawn_reconciler(&nodes[3]);
     assert!(nodes[3].handle().state().cluster().is_none());
-    propose(&nodes[1], register(&net, 4, 1)).await;
+    propose(&nodes[1], register_node_change(&net, 4, 1)).await;
     wait_for_members(&nodes, None, &[1, 2, 3], &[4]).await;
     wait_until("it knows itself", || nodes[3].handle().state().node(NodeId(4)).is_some()).await;
     assert_eq!(nodes[3].handle().status().role, Role::Learner);
     create_stream(&nodes[3].handle(), "asked-of-a-learner").await;
 
     // With a fifth node, nodes 4 and 5 both become voters, even though the leader has just died.
-    let dead = wait_for_leader(&nodes).await;
-    nodes[dead].stop().await;
-    nodes.push(Node::new(5, &net, |_| ()).await);
+    let dead_index = wait_for_leader(&nodes).await;
+    nodes[dead_index].stop().await;
+    nodes.push(TestNode::new(5, &net, |_| ()).await);
     spawn_reconciler(&nodes[4]);
-    let other = (dead + 1) % 3;
-    propose(&nodes[other], register(&net, 5, 2)).await;
+    let other_index = (dead_index + 1) % 3;
+    propose(&nodes[other_index], register_node_change(&net, 5, 2)).await;
     wait_for_members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
     create_stream(&nodes[4].handle(), "with-four-of-five").await;
-    nodes[dead].restart().await;
-    spawn_reconciler(&nodes[dead]);
+    nodes[dead_index].restart().await;
+    spawn_reconciler(&nodes[dead_index]);
     wait_for_members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
 
     // Remove a permanently lost node, and then the leader.
-    nodes[dead].stop().await;
-    let lost = nodes[dead].id;
-    propose(&nodes[other], Change::RemoveNode(NodeId(lost))).await;
-    let remaining: Vec<u32> = (1..=5).filter(|id| *id != lost).collect();
-    wait_for_members(&nodes, None, &remaining, &[]).await;
+    nodes[dead_index].stop().await;
+    let lost_id = nodes[dead_index].id;
+    propose(&nodes[other_index], Change::RemoveNode(NodeId(lost_id))).await;
+    let remaining_ids: Vec<u32> = (1..=5).filter(|id| *id != lost_id).collect();
+    wait_for_members(&nodes, None, &remaining_ids, &[]).await;
     let leader_index = wait_for_leader(&nodes).await;
     let removed_id = nodes[leader_index].id;
     propose(&nodes[leader_index], Change::RemoveNode(NodeId(removed_id))).await;
-    let remaining: Vec<u32> = remaining.into_iter().filter(|id| *id != removed_id).collect();
-    wait_for_members(&nodes, Some(removed_id), &remaining, &[]).await;
+    let remaining_ids: Vec<u32> = remaining_ids.into_iter().filter(|id| *id != removed_id).collect();
+    wait_for_members(&nodes, Some(removed_id), &remaining_ids, &[]).await;
     nodes[leader_index].stop().await;
 
-    let survivor = nodes.iter().position(|node| node.id == remaining[0]).unwrap();
-    create_stream(&nodes[survivor].handle(), "with-three").await;
+    let survivor_index = nodes.iter().position(|node| node.id == remaining_ids[0]).unwrap();
+    create_stream(&nodes[survivor_index].handle(), "with-three").await;
     let state = wait_for_convergence(&nodes).await;
-    assert_eq!(state.nodes().map(|node| node.id.0).collect::<Vec<_>>(), remaining);
+    assert_eq!(state.nodes().map(|node| node.id.0).collect::<Vec<_>>(), remaining_ids);
     assert_eq!(state.streams().count(), 4);
 
     // Messages from a removed node are rejected.
@@ -109,22 +109,22 @@ async fn membership_changes_survive_leader_failures() {
         group: "catalog".into(),
         cluster_uuid: CLUSTER.to_string(),
         from_node: removed_id,
-        from_disk: disk(removed_id).to_string(),
-        to_node: remaining[0],
-        to_disk: disk(remaining[0]).to_string(),
+        from_disk: disk_uuid(removed_id).to_string(),
+        to_node: remaining_ids[0],
+        to_disk: disk_uuid(remaining_ids[0]).to_string(),
         generation: 0,
         founded_at_ms: 0,
     };
     let mut client =
-        RaftServiceClient::connect(format!("http://{}", net.address(remaining[0]))).await.unwrap();
+        RaftServiceClient::connect(format!("http://{}", net.address(remaining_ids[0]))).await.unwrap();
     let request = RaftBarrierRequest { header: Some(header), timeout_ms: 1000 };
     let status = client.barrier(request).await.unwrap_err();
     assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::NodeRemoved);
 
     // The three remaining voters still tolerate one failure.
-    nodes[survivor].stop().await;
-    let last = nodes.iter().position(Node::is_up).unwrap();
-    create_stream(&nodes[last].handle(), "with-two-of-three").await;
+    nodes[survivor_index].stop().await;
+    let running_index = nodes.iter().position(TestNode::is_up).unwrap();
+    create_stream(&nodes[running_index].handle(), "with-two-of-three").await;
     for node in &mut nodes {
         node.stop().await;
     }
@@ -136,15 +136,15 @@ async fn shrinks_from_two_voters_to_one() {
     nodes.iter().for_each(spawn_reconciler);
     let leader_index = wait_for_leader(&nodes).await;
     propose(&nodes[leader_index], Change::RemoveNode(NodeId(nodes[leader_index].id))).await;
-    let (removed_id, survivor) = (nodes[leader_index].id, 1 - leader_index);
-    wait_for_members(&nodes, Some(removed_id), &[nodes[survivor].id], &[]).await;
+    let (removed_id, survivor_index) = (nodes[leader_index].id, 1 - leader_index);
+    wait_for_members(&nodes, Some(removed_id), &[nodes[survivor_index].id], &[]).await;
     nodes[leader_index].stop().await;
-    create_stream(&nodes[survivor].handle(), "alone").await;
-    tokio::time::timeout(Duration::from_secs(30), nodes[survivor].handle().barrier(TEST_TIMEOUT))
+    create_stream(&nodes[survivor_index].handle(), "alone").await;
+    tokio::time::timeout(Duration::from_secs(30), nodes[survivor_index].handle().barrier(TEST_TIMEOUT))
         .await
         .unwrap()
         .unwrap();
-    nodes[survivor].stop().await;
+    nodes[survivor_index].stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -153,9 +153,9 @@ async fn grows_from_one_voter_to_three() {
     spawn_reconciler(&nodes[0]);
     for id in [2, 3] {
         assert_eq!(nodes[0].handle().status().voters, [NodeId(1)], "two voters are worse than one");
-        nodes.push(Node::new(id, &net, |_| ()).await);
+        nodes.push(TestNode::new(id, &net, |_| ()).await);
         spawn_reconciler(&nodes[id as usize - 1]);
-        propose(&nodes[0], register(&net, id, 1)).await;
+        propose(&nodes[0], register_node_change(&net, id, 1)).await;
         wait_until("it has the catalog", || {
             nodes[id as usize - 1].handle().state().node(NodeId(id)).is_some()
         })

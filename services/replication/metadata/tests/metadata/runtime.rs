@@ -28,23 +28,23 @@ impl PeerChannels for RecordingChannels {
 
 #[test]
 fn grants_vote_while_caller_runtime_is_stalled() {
-    let main = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let caller_runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let dir = TempDir::new().unwrap();
     let config = config(1, dir.path().join("catalog"));
-    let group = main
+    let group = caller_runtime
         .block_on(CatalogGroup::start(config, Arc::new(RecordingChannels::default()), abort_on_fatal()))
         .unwrap();
-    let servers = RaftRouter::new(group.server(), None);
+    let router = RaftRouter::new(group.server(), None);
     let request = v1::RaftVoteRequest {
-        header: Some(header()),
+        header: Some(valid_raft_header()),
         vote: Some(v1::RaftVote { term: 7, node: 2, committed: false }),
         last_log_id: None,
         leadership_transfer: false,
         pre_vote: false,
     };
-    let mut call = pin!(servers.vote(Request::new(request)));
+    let mut call = pin!(router.vote(Request::new(request)));
     // Poll once and then leave this runtime idle, so that any progress happens on another one.
-    let first_poll = main.block_on(async { futures::poll!(call.as_mut()) });
+    let first_poll = caller_runtime.block_on(async { futures::poll!(call.as_mut()) });
     let start = std::time::Instant::now();
     while group.handle().status().term != 7 {
         assert!(start.elapsed() < TEST_TIMEOUT, "the vote waits for the runtime of whoever took the call");
@@ -52,10 +52,10 @@ fn grants_vote_while_caller_runtime_is_stalled() {
     }
     let response = match first_poll {
         std::task::Poll::Ready(response) => response,
-        std::task::Poll::Pending => main.block_on(call),
+        std::task::Poll::Pending => caller_runtime.block_on(call),
     };
     assert!(response.unwrap().into_inner().granted);
-    main.block_on(group.close());
+    caller_runtime.block_on(group.close());
 }
 
 #[tokio::test]
@@ -74,8 +74,8 @@ async fn requests_channels_only_on_raft_threads() {
         command_at(1, meridian_metadata::catalog::Change::Genesis(genesis(&net, &[1, 2, 3])));
     assert!(group.handle().bootstrap(genesis_command, Duration::from_secs(3)).await.is_err(), "alone");
     assert!(group.handle().barrier(Duration::from_millis(100)).await.is_err(), "alone");
-    let threads = channels.0.lock().unwrap().clone();
-    assert!(!threads.is_empty());
-    assert!(threads.iter().all(|thread| thread == "raft-catalog"), "{threads:?}");
+    let thread_names = channels.0.lock().unwrap().clone();
+    assert!(!thread_names.is_empty());
+    assert!(thread_names.iter().all(|thread| thread == "raft-catalog"), "{thread_names:?}");
     group.close().await;
 }

@@ -3,7 +3,7 @@
 use meridian_shard::Ack;
 use meridian_storage::Frame;
 
-use super::SHARDS;
+use super::SHARD_COUNT;
 use super::site::SimShard;
 
 /// An upper bound on the size of a simulated frame.
@@ -12,47 +12,47 @@ pub const MAX_FRAME_BYTES: u64 = 3_000;
 pub struct Invariants {
     seed: u64,
     /// Every frame that each origin shard has ever committed.
-    committed: Vec<Vec<Frame>>,
-    frozen: Option<usize>,
+    committed_frames: Vec<Vec<Frame>>,
+    frozen_shard: Option<usize>,
     /// Shard, last seq and size of each batch that is handed to a mirror and not yet known to be durable.
-    buffered: Vec<(usize, u64, u64)>,
+    buffered_batches: Vec<(usize, u64, u64)>,
 }
 
 impl Invariants {
     pub fn new(seed: u64) -> Self {
-        Self { seed, committed: vec![Vec::new(); SHARDS], frozen: None, buffered: Vec::new() }
+        Self { seed, committed_frames: vec![Vec::new(); SHARD_COUNT], frozen_shard: None, buffered_batches: Vec::new() }
     }
 
     /// Records the origin's newly committed frames.
-    pub fn record_committed(&mut self, index: usize, origin: &SimShard) {
-        if self.frozen == Some(index) {
+    pub fn record_committed(&mut self, shard_index: usize, origin: &SimShard) {
+        if self.frozen_shard == Some(shard_index) {
             return;
         }
-        let recorded = self.committed[index].len();
-        let committed = origin.committed() as usize;
+        let recorded_count = self.committed_frames[shard_index].len();
+        let committed_count = origin.committed_seq() as usize;
         // Invariant 1 across restarts: a leader that has applied its epoch's first frame has every committed frame.
         assert!(
-            committed >= recorded || !origin.is_ready(),
-            "seed {}: {index} was committed to {recorded}",
+            committed_count >= recorded_count || !origin.is_ready(),
+            "seed {}: {shard_index} was committed to {recorded_count}",
             self.seed
         );
-        if committed > recorded {
-            self.committed[index].extend_from_slice(&origin.durable[recorded..committed]);
+        if committed_count > recorded_count {
+            self.committed_frames[shard_index].extend_from_slice(&origin.durable_frames[recorded_count..committed_count]);
         }
     }
 
     /// Stops recording a shard whose origin is about to diverge, so that the mirror is checked against the old history.
-    pub fn freeze(&mut self, index: usize) {
-        self.frozen = Some(index);
+    pub fn freeze(&mut self, shard_index: usize) {
+        self.frozen_shard = Some(shard_index);
     }
 
     /// Invariant 1: every acknowledged frame is on disk.
-    pub fn check_ack(&self, index: usize, ack: Ack, origin: &SimShard) {
-        let stored = origin.durable.get(ack.seq.0 as usize - 1);
-        let stored = stored
-            .unwrap_or_else(|| panic!("seed {}: {index}/{} acknowledged unflushed", self.seed, ack.seq));
+    pub fn check_ack(&self, shard_index: usize, ack: Ack, origin: &SimShard) {
+        let stored_frame = origin.durable_frames.get(ack.seq.0 as usize - 1);
+        let stored_frame = stored_frame
+            .unwrap_or_else(|| panic!("seed {}: {shard_index}/{} acknowledged unflushed", self.seed, ack.seq));
         assert_eq!(
-            (stored.header.base_offset, stored.header.hlc),
+            (stored_frame.header.base_offset, stored_frame.header.hlc),
             (ack.base_offset, ack.hlc),
             "seed {}",
             self.seed
@@ -60,65 +60,65 @@ impl Invariants {
     }
 
     /// Invariant 4: only committed frames leave the region.
-    pub fn check_pushed(&self, index: usize, frames: &[Frame]) {
+    pub fn check_pushed(&self, shard_index: usize, frames: &[Frame]) {
         for frame in frames {
-            self.assert_committed(index, frame, "left its region");
+            self.assert_committed(shard_index, frame, "left its region");
         }
     }
 
     /// Invariants 3 and 5: a mirror is a byte-exact prefix of its origin's committed log. Gaps and duplicates are
     /// checked at flush time.
-    pub fn check_mirrored(&self, index: usize, frame: &Frame) {
-        self.assert_committed(index, frame, "was appended to the copy");
+    pub fn check_mirrored(&self, shard_index: usize, frame: &Frame) {
+        self.assert_committed(shard_index, frame, "was appended to the copy");
     }
 
-    fn assert_committed(&self, index: usize, frame: &Frame, action: &str) {
+    fn assert_committed(&self, shard_index: usize, frame: &Frame, action: &str) {
         let (seed, seq) = (self.seed, frame.header.seq);
-        let expected = self.committed[index].get(seq.0 as usize - 1);
+        let committed_frame = self.committed_frames[shard_index].get(seq.0 as usize - 1);
         assert!(
-            expected == Some(frame),
-            "seed {seed}: frame {index}/{seq} {action}, and is not what its origin committed"
+            committed_frame == Some(frame),
+            "seed {seed}: frame {shard_index}/{seq} {action}, and is not what its origin committed"
         );
     }
 
     /// Asserts that the mirror has every committed frame and no fault.
-    pub fn check_caught_up(&self, index: usize, mirror: &SimShard) {
-        assert!(mirror.durable == self.committed[index], "seed {}: copy {index} differs", self.seed);
-        assert!(!mirror.has_faulted(), "seed {}: copy {index} has faulted", self.seed);
+    pub fn check_caught_up(&self, shard_index: usize, mirror: &SimShard) {
+        assert!(mirror.durable_frames == self.committed_frames[shard_index], "seed {}: copy {shard_index} differs", self.seed);
+        assert!(!mirror.has_faulted(), "seed {}: copy {shard_index} has faulted", self.seed);
     }
 
-    pub fn record_buffered(&mut self, index: usize, frames: &[Frame]) {
-        if let Some(last) = frames.last() {
-            self.buffered.push((index, last.header.seq.0, super::total_bytes(frames)));
+    pub fn record_buffered(&mut self, shard_index: usize, frames: &[Frame]) {
+        if let Some(last_frame) = frames.last() {
+            self.buffered_batches.push((shard_index, last_frame.header.seq.0, super::total_bytes(frames)));
         }
     }
 
     /// Discards the buffered batches after the sink has crashed.
     pub fn clear_buffered(&mut self) {
-        self.buffered.clear();
+        self.buffered_batches.clear();
     }
 
     /// Invariant 8: unused credit plus buffered bytes stay within the budget, apart from one frame per connection.
     pub fn check_credit(
         &mut self,
-        credit: u64,
+        credit_bytes: u64,
         unused_credit: &[i64],
         max_connections: u64,
         mirrors: &[SimShard],
     ) {
-        self.buffered.retain(|&(index, seq, _)| mirrors[index].applied() < seq);
-        let buffered_bytes: u64 = self.buffered.iter().map(|&(_, _, bytes)| bytes).sum();
+        self.buffered_batches.retain(|&(shard_index, seq, _)| mirrors[shard_index].applied_seq() < seq);
+        let buffered_bytes: u64 = self.buffered_batches.iter().map(|&(_, _, bytes)| bytes).sum();
         // Allow for the credit overdraft of closed connections, whose frames are still buffered although no connection
         // accounts for them.
-        let overdrawn = (max_connections - 1) * MAX_FRAME_BYTES;
-        let outstanding = unused_credit.iter().sum::<i64>().saturating_add_unsigned(buffered_bytes);
-        let limit = credit.max(buffered_bytes) + overdrawn;
+        let max_overdraft_bytes = (max_connections - 1) * MAX_FRAME_BYTES;
+        let outstanding_bytes = unused_credit.iter().sum::<i64>().saturating_add_unsigned(buffered_bytes);
+        let limit_bytes = credit_bytes.max(buffered_bytes) + max_overdraft_bytes;
         assert!(
-            outstanding <= limit as i64,
-            "seed {}: {outstanding} bytes against a credit of {credit}",
+            outstanding_bytes <= limit_bytes as i64,
+            "seed {}: {outstanding_bytes} bytes against a credit of {credit_bytes}",
             self.seed
         );
-        let limit = credit + MAX_FRAME_BYTES + overdrawn;
-        assert!(buffered_bytes <= limit, "seed {}: {buffered_bytes} bytes wait, credit {credit}", self.seed);
+        let limit_bytes = credit_bytes + MAX_FRAME_BYTES + max_overdraft_bytes;
+        assert!(buffered_bytes <= limit_bytes, "seed {}: {buffered_bytes} bytes wait, credit {credit_bytes}", self.seed);
     }
 }

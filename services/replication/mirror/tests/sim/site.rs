@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use meridian_mirror::{FaultReason, MirrorState, ShardFault, SourceMark};
 use meridian_shard::{
     Ack, Effect, Election, Input, Placement, Publish, Recovery, Replica, ReplicationError, ShardKind,
-    SoleReplica, Totals,
+    SoleReplica, ShardTotals,
 };
-use meridian_storage::{AppliedMark, Chain, Frame, FrameKind};
+use meridian_storage::{AppliedMark, ChainHash, Frame, FrameKind};
 use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
 
 const NODE: NodeId = NodeId(1);
@@ -29,9 +29,9 @@ enum QueuedWrite {
 
 #[derive(Clone, Default)]
 struct Index {
-    applied: Option<AppliedMark>,
-    lanes: BTreeMap<(StreamId, Partition), Offset>,
-    totals: Totals,
+    applied_mark: Option<AppliedMark>,
+    lane_end_offsets: BTreeMap<(StreamId, Partition), Offset>,
+    totals: ShardTotals,
 }
 
 impl Index {
@@ -39,31 +39,31 @@ impl Index {
         let header = &frame.header;
         assert_eq!(header.seq, self.seq().next(), "the index takes frame after frame");
         if header.kind == FrameKind::Events {
-            self.lanes.insert((header.stream, header.partition), header.next_offset());
+            self.lane_end_offsets.insert((header.stream, header.partition), header.next_offset());
             self.totals.events += u64::from(header.events);
             self.totals.bytes += u64::from(header.payload_len);
         }
-        self.applied = Some(AppliedMark {
+        self.applied_mark = Some(AppliedMark {
             seq: header.seq,
             log_epoch: header.log_epoch,
             hlc: header.hlc,
-            chain: header.chain,
+            chain_hash: header.chain_hash,
         });
     }
 
     fn seq(&self) -> Seq {
-        self.applied.map_or(Seq::ZERO, |mark| mark.seq)
+        self.applied_mark.map_or(Seq::ZERO, |mark| mark.seq)
     }
 
     fn hlc(&self) -> Hlc {
-        self.applied.map_or(Hlc::ZERO, |mark| mark.hlc)
+        self.applied_mark.map_or(Hlc::ZERO, |mark| mark.hlc)
     }
 }
 
 /// A shard's volatile state, which is lost in a crash.
-struct Process {
+struct VolatileState {
     replica: Replica,
-    queued: VecDeque<QueuedWrite>,
+    queued_writes: VecDeque<QueuedWrite>,
     index: Index,
     election: Election,
     fault: Option<ReplicationError>,
@@ -72,70 +72,70 @@ struct Process {
 /// One shard on one node.
 pub struct SimShard {
     pub id: ShardId,
-    home: ShardKind,
+    kind: ShardKind,
     /// The frames on disk. Frame n is at index n − 1.
-    pub durable: Vec<Frame>,
-    promised: LeaderEpoch,
-    checkpoint: Index,
-    process: Option<Process>,
+    pub durable_frames: Vec<Frame>,
+    promised_epoch: LeaderEpoch,
+    checkpointed_index: Index,
+    process: Option<VolatileState>,
 }
 
 impl SimShard {
-    pub fn new(id: ShardId, home: ShardKind) -> Self {
-        let (durable, promised, checkpoint) = (Vec::new(), LeaderEpoch(0), Index::default());
-        Self { id, home, durable, promised, checkpoint, process: None }
+    pub fn new(id: ShardId, kind: ShardKind) -> Self {
+        let (durable_frames, promised_epoch, checkpointed_index) = (Vec::new(), LeaderEpoch(0), Index::default());
+        Self { id, kind, durable_frames, promised_epoch, checkpointed_index, process: None }
     }
 
     /// Opens the shard, replays the frames missing from its index and starts an election.
-    pub fn start(&mut self, boot: u64, now: u64, observations: &mut Vec<Observation>) {
-        let index = self.checkpoint.clone();
+    pub fn start(&mut self, boot: u64, now_ms: u64, observations: &mut Vec<Observation>) {
+        let index = self.checkpointed_index.clone();
         let recovery =
-            Recovery { applied: index.applied, lanes: index.lanes.clone(), promised: self.promised };
-        let mut replica = Replica::recover(self.id, NODE, Boot(boot), self.home, recovery, 64);
-        for frame in &self.durable[index.seq().0 as usize..] {
+            Recovery { applied: index.applied_mark, next_offsets: index.lane_end_offsets.clone(), promised_epoch: self.promised_epoch };
+        let mut replica = Replica::recover(self.id, NODE, Boot(boot), self.kind, recovery, 64);
+        for frame in &self.durable_frames[index.seq().0 as usize..] {
             replica.replay(frame).expect("the frames on disk are in order");
         }
         let election = SoleReplica { node: NODE, boot: Boot(boot) }
-            .start_election(self.id, replica.promised(), replica.end().end())
+            .start_election(self.id, replica.promised_epoch(), replica.log_end().to_log_end())
             .expect("the only node elects itself");
         let epoch = election.epoch;
-        self.process = Some(Process { replica, queued: VecDeque::new(), index, election, fault: None });
-        self.step(Input::Fence { epoch }, now, observations);
+        self.process = Some(VolatileState { replica, queued_writes: VecDeque::new(), index, election, fault: None });
+        self.step(Input::Fence { epoch }, now_ms, observations);
     }
 
     /// Crashes the process. The first `retained_count` queued writes reach the disk without being confirmed.
-    pub fn crash(&mut self, retained: usize) {
+    pub fn crash(&mut self, retained_count: usize) {
         let Some(process) = self.process.take() else { return };
-        for queued in process.queued.into_iter().take(retained) {
-            match queued {
-                QueuedWrite::Frame(frame) => self.durable.push(frame),
-                QueuedWrite::Promise(epoch) => self.promised = epoch,
+        for write in process.queued_writes.into_iter().take(retained_count) {
+            match write {
+                QueuedWrite::Frame(frame) => self.durable_frames.push(frame),
+                QueuedWrite::Promise(epoch) => self.promised_epoch = epoch,
             }
         }
     }
 
-    pub fn step(&mut self, input: Input, now: u64, observations: &mut Vec<Observation>) {
+    pub fn step(&mut self, input: Input, now_ms: u64, observations: &mut Vec<Observation>) {
         let Some(process) = &mut self.process else { return };
         let mut effects = Vec::new();
-        process.replica.step(input, Timestamp(now), &mut effects);
+        process.replica.step(input, Timestamp(now_ms), &mut effects);
         for effect in effects {
             let Some(process) = &mut self.process else { return };
             match effect {
                 Effect::Append(frame) => {
                     observations.push(Observation::Appended(frame.clone()));
-                    process.queued.push_back(QueuedWrite::Frame(frame));
+                    process.queued_writes.push_back(QueuedWrite::Frame(frame));
                 }
-                Effect::Promise(promise) => process.queued.push_back(QueuedWrite::Promise(promise.epoch)),
+                Effect::Promise(promise) => process.queued_writes.push_back(QueuedWrite::Promise(promise.epoch)),
                 Effect::Apply { through } => {
-                    for frame in &self.durable[process.index.seq().0 as usize..through.0 as usize] {
+                    for frame in &self.durable_frames[process.index.seq().0 as usize..through.0 as usize] {
                         process.index.apply(frame);
                     }
-                    self.step(Input::Applied(through), now, observations);
+                    self.step(Input::Applied(through), now_ms, observations);
                 }
                 Effect::Ack { ack, .. } => observations.push(Observation::Acked(ack)),
                 Effect::RespondToFence(_) => {
                     let election = process.election.clone();
-                    self.step(Input::Elected(election), now, observations);
+                    self.step(Input::Elected(election), now_ms, observations);
                 }
                 Effect::Reject { .. } | Effect::ReadConfirmed { .. } => {}
                 Effect::WriteDoubt { .. }
@@ -150,24 +150,24 @@ impl SimShard {
         }
     }
 
-    pub fn publish(&mut self, publish: Publish, now: u64, observations: &mut Vec<Observation>) {
-        self.step(Input::Publish(publish), now, observations);
+    pub fn publish(&mut self, publish: Publish, now_ms: u64, observations: &mut Vec<Observation>) {
+        self.step(Input::Publish(publish), now_ms, observations);
     }
 
     /// Confirms the oldest queued write. Returns false if there was none.
-    pub fn flush_one(&mut self, now: u64, observations: &mut Vec<Observation>) -> bool {
+    pub fn flush_one(&mut self, now_ms: u64, observations: &mut Vec<Observation>) -> bool {
         let Some(process) = &mut self.process else { return false };
-        match process.queued.pop_front() {
+        match process.queued_writes.pop_front() {
             Some(QueuedWrite::Frame(frame)) => {
-                let (seq, chain) = (frame.header.seq, frame.header.chain);
-                self.durable.push(frame);
-                assert_eq!(self.durable.len() as u64, seq.0, "a log has no hole and no twin");
-                self.step(Input::Flushed { seq, chain }, now, observations);
+                let (seq, chain) = (frame.header.seq, frame.header.chain_hash);
+                self.durable_frames.push(frame);
+                assert_eq!(self.durable_frames.len() as u64, seq.0, "a log has no hole and no twin");
+                self.step(Input::Flushed { seq, chain }, now_ms, observations);
                 true
             }
             Some(QueuedWrite::Promise(epoch)) => {
-                self.promised = epoch;
-                self.step(Input::Promised { epoch }, now, observations);
+                self.promised_epoch = epoch;
+                self.step(Input::Promised { epoch }, now_ms, observations);
                 true
             }
             None => false,
@@ -175,27 +175,27 @@ impl SimShard {
     }
 
     pub fn queued_writes(&self) -> usize {
-        self.process.as_ref().map_or(0, |process| process.queued.len())
+        self.process.as_ref().map_or(0, |process| process.queued_writes.len())
     }
 
     /// Makes the current index durable.
-    pub fn checkpoint(&mut self) {
+    pub fn checkpointed_index(&mut self) {
         if let Some(process) = &self.process {
-            self.checkpoint = process.index.clone();
+            self.checkpointed_index = process.index.clone();
         }
     }
 
-    pub fn committed(&self) -> u64 {
+    pub fn committed_seq(&self) -> u64 {
         self.process.as_ref().map_or(0, |process| process.replica.marks().committed.0)
     }
 
-    pub fn applied(&self) -> u64 {
+    pub fn applied_seq(&self) -> u64 {
         self.process.as_ref().map_or(0, |process| process.index.seq().0)
     }
 
     /// Returns the number of appended frames, or of frames on disk while the process is down.
-    pub fn appended(&self) -> u64 {
-        self.process.as_ref().map_or(self.durable.len() as u64, |process| process.replica.marks().appended.0)
+    pub fn appended_seq(&self) -> u64 {
+        self.process.as_ref().map_or(self.durable_frames.len() as u64, |process| process.replica.marks().appended.0)
     }
 
     pub fn is_ready(&self) -> bool {
@@ -210,7 +210,7 @@ impl SimShard {
     pub fn source_mark(&self) -> SourceMark {
         let index = self.process.as_ref().map(|process| &process.index);
         SourceMark {
-            seq: Seq(self.applied()),
+            seq: Seq(self.applied_seq()),
             totals: index.map(|index| index.totals).unwrap_or_default(),
             hlc: index.map(Index::hlc).unwrap_or_default(),
             is_origin_leader: self.is_ready(),
@@ -223,10 +223,10 @@ impl SimShard {
         let process = self.process.as_ref()?;
         let marks = process.replica.marks();
         Some(MirrorState {
-            appended: marks.appended,
-            chain: process.replica.chain(),
-            durable: marks.applied,
-            applied: marks.applied,
+            appended_seq: marks.appended,
+            chain_hash: process.replica.chain_hash(),
+            durable_seq: marks.applied,
+            applied_seq: marks.applied,
             is_past_incarnation: false,
             totals: process.index.totals,
             hlc: process.index.hlc(),
@@ -242,34 +242,34 @@ impl SimShard {
     }
 
     /// Returns the chain hash at an applied frame.
-    pub fn chain_at(&self, seq: Seq) -> Option<Chain> {
+    pub fn chain_hash_at(&self, seq: Seq) -> Option<ChainHash> {
         match seq.0 {
-            0 => Some(Chain::GENESIS),
-            n if n <= self.applied() => Some(self.durable[n as usize - 1].header.chain),
+            0 => Some(ChainHash::GENESIS),
+            n if n <= self.applied_seq() => Some(self.durable_frames[n as usize - 1].header.chain_hash),
             _ => None,
         }
     }
 
     /// Returns applied frames starting at `from_seq`, up to `max_bytes` but at least one if available.
-    pub fn read(&self, from: Seq, max_bytes: u64) -> Vec<Frame> {
+    pub fn read(&self, from_seq: Seq, max_bytes: u64) -> Vec<Frame> {
         let mut bytes = 0;
-        let applied = &self.durable[..self.applied() as usize];
-        let read = applied.iter().skip(from.0 as usize - 1).take_while(|frame| {
+        let applied_frames = &self.durable_frames[..self.applied_seq() as usize];
+        let frames = applied_frames.iter().skip(from_seq.0 as usize - 1).take_while(|frame| {
             let fits = bytes == 0 || bytes + frame.encoded_len() as u64 <= max_bytes;
             bytes += frame.encoded_len() as u64;
             fits
         });
-        read.cloned().collect()
+        frames.cloned().collect()
     }
 
     /// Simulates restoring an old disk: only the first `retained_count` frames remain, and the promised epoch is
     /// optionally reset.
-    pub fn rewind(&mut self, retained: usize, reset_promise: bool) {
+    pub fn rewind(&mut self, retained_count: usize, reset_promise: bool) {
         assert!(self.process.is_none());
-        self.durable.truncate(retained);
-        self.checkpoint = Index::default();
+        self.durable_frames.truncate(retained_count);
+        self.checkpointed_index = Index::default();
         if reset_promise {
-            self.promised = LeaderEpoch(0);
+            self.promised_epoch = LeaderEpoch(0);
         }
     }
 }

@@ -9,7 +9,7 @@ use tonic::codegen::{Service, StdError, http};
 use tonic::{Code, Status, transport};
 
 use super::cluster_pin::ClusterPin;
-use super::dial::{ConnectErrorSlot, LazyConnection, TLS_REQUIRED};
+use super::dial::{ConnectErrorSlot, LazyConnection, TLS_REQUIRED_MESSAGE};
 
 /// A transport channel and the credentials sent on it.
 #[derive(Clone)]
@@ -46,20 +46,20 @@ impl Future for ResponseFuture {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let result = ready!(Pin::new(&mut self.inner).poll(context));
-        let result = result.map_err(|error| explain_error(error, &self.connect_error));
+        let result = result.map_err(|error| explain_transport_error(error, &self.connect_error));
         Poll::Ready(result.and_then(|response| {
-            self.cluster_pin.accept(response.headers())?;
+            self.cluster_pin.check_and_pin(response.headers())?;
             Ok(response)
         }))
     }
 }
 
 /// Replaces a generic "transport error" with its cause, if known.
-fn explain_error(error: transport::Error, connect_error: &ConnectErrorSlot) -> StdError {
+fn explain_transport_error(error: transport::Error, connect_error: &ConnectErrorSlot) -> StdError {
     let status = Status::from_error(error.into());
     // tonic reports HTTP/2's INADEQUATE_SECURITY as `PermissionDenied`, which here means that the port requires TLS.
     if status.code() == Code::PermissionDenied {
-        connect_error.record(TLS_REQUIRED);
+        connect_error.record(TLS_REQUIRED_MESSAGE);
     }
     let Some(cause) = connect_error.get() else { return status.into() };
     let mut status = Status::unavailable(cause.to_string());
@@ -76,7 +76,7 @@ impl Service<http::Request<Body>> for Channel {
         self.connection
             .transport
             .poll_ready(context)
-            .map_err(|error| explain_error(error, &self.connection.connect_error))
+            .map_err(|error| explain_transport_error(error, &self.connection.connect_error))
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {

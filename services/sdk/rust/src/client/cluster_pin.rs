@@ -22,15 +22,15 @@ impl ClusterPin {
 
     /// Pins the bootstrap ID of a response, or rejects it if it conflicts with the pinned ID. A conflict is possible if
     /// the request was sent before any ID was pinned.
-    pub(super) fn accept(&self, response: &HeaderMap) -> Result<(), Status> {
-        let Some(received) = response.get(BOOTSTRAP_KEY) else { return Ok(()) };
-        let mut pinned = self.0.lock();
-        if pinned.as_ref().is_some_and(|pinned| is_split_brain(pinned.as_bytes(), received.as_bytes())) {
+    pub(super) fn check_and_pin(&self, response: &HeaderMap) -> Result<(), Status> {
+        let Some(received_id) = response.get(BOOTSTRAP_KEY) else { return Ok(()) };
+        let mut pinned_id = self.0.lock();
+        if pinned_id.as_ref().is_some_and(|pinned_id| is_split_brain(pinned_id.as_bytes(), received_id.as_bytes())) {
             return Err(Status::unavailable(
                 "split brain: the node belongs to a separately bootstrapped cluster with the same UUID",
             ));
         }
-        *pinned = Some(received.clone());
+        *pinned_id = Some(received_id.clone());
         Ok(())
     }
 }
@@ -45,7 +45,7 @@ mod tests {
         let respond = |value: &'static str| {
             let (mut response, mut request) = (HeaderMap::new(), HeaderMap::new());
             response.insert(BOOTSTRAP_KEY, HeaderValue::from_static(value));
-            let is_accepted = pin.accept(&response).is_ok();
+            let is_accepted = pin.check_and_pin(&response).is_ok();
             pin.attach(&mut request);
             (is_accepted, request[BOOTSTRAP_KEY].to_str().unwrap().to_owned())
         };
@@ -53,6 +53,6 @@ mod tests {
         assert_eq!(respond("a/2"), (false, "a/1".to_owned()));
         assert_eq!(respond("a/1"), (true, "a/1".to_owned()));
         assert_eq!(respond("b/2"), (true, "b/2".to_owned()));
-        assert!(pin.accept(&HeaderMap::new()).is_ok(), "older nodes name no founding");
+        assert!(pin.check_and_pin(&HeaderMap::new()).is_ok(), "older nodes name no founding");
     }
 }

@@ -9,19 +9,19 @@ use tonic::codegen::http::HeaderValue;
 use crate::{ApiKey, ApiKeyError, read_api_key};
 
 /// How often the key file is read again.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The current `Authorization` header, and the file it comes from, if any.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Credentials {
-    value: Option<HeaderValue>,
-    file: Option<KeyFile>,
+    auth_header: Option<HeaderValue>,
+    key_file: Option<KeyFile>,
 }
 
 #[derive(Clone, Debug)]
 struct KeyFile {
     path: PathBuf,
-    last_read: Instant,
+    last_read_at: Instant,
     /// Whether the last reload failed, so that the warning is logged only once.
     is_invalid: bool,
 }
@@ -29,37 +29,37 @@ struct KeyFile {
 impl Credentials {
     /// Uses a fixed key.
     pub fn from_key(key: &ApiKey) -> Self {
-        Self { value: bearer_header(key), file: None }
+        Self { auth_header: bearer_header(key), key_file: None }
     }
 
     /// Uses the key in a file, and follows changes to it.
     pub fn from_file(path: &Path) -> Result<Self, ApiKeyError> {
-        let value = bearer_header(&read_api_key(path)?);
+        let auth_header = bearer_header(&read_api_key(path)?);
         Ok(Self {
-            value,
-            file: Some(KeyFile { path: path.to_owned(), last_read: Instant::now(), is_invalid: false }),
+            auth_header,
+            key_file: Some(KeyFile { path: path.to_owned(), last_read_at: Instant::now(), is_invalid: false }),
         })
     }
 
     /// Returns the `Authorization` header, reloading the file if that is due.
-    pub fn value(&mut self) -> Option<HeaderValue> {
-        if self.file.as_ref().is_some_and(|file| file.last_read.elapsed() >= RELOAD_INTERVAL) {
+    pub fn auth_header(&mut self) -> Option<HeaderValue> {
+        if self.key_file.as_ref().is_some_and(|file| file.last_read_at.elapsed() >= KEY_RELOAD_INTERVAL) {
             self.reload();
         }
-        self.value.clone()
+        self.auth_header.clone()
     }
 
     /// Reloads the key and returns whether it differs from the rejected one.
-    pub fn differs_from(&mut self, rejected: Option<&HeaderValue>) -> bool {
+    pub fn differs_from(&mut self, rejected_header: Option<&HeaderValue>) -> bool {
         self.reload();
-        self.value.is_some() && self.value.as_ref() != rejected
+        self.auth_header.is_some() && self.auth_header.as_ref() != rejected_header
     }
 
     fn reload(&mut self) {
-        let Some(file) = &mut self.file else { return };
-        file.last_read = Instant::now();
+        let Some(file) = &mut self.key_file else { return };
+        file.last_read_at = Instant::now();
         match read_api_key(&file.path) {
-            Ok(key) => (self.value, file.is_invalid) = (bearer_header(&key), false),
+            Ok(key) => (self.auth_header, file.is_invalid) = (bearer_header(&key), false),
             // Keep the previous API key, because the file may be only partly written.
             Err(error) => {
                 if !std::mem::replace(&mut file.is_invalid, true) {
@@ -85,7 +85,7 @@ mod tests {
 
     use super::*;
 
-    fn write(path: &Path, text: &str) {
+    fn write_private_file(path: &Path, text: &str) {
         let mut file = std::fs::OpenOptions::new()
             .write(true)
             .create(true)
@@ -99,21 +99,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reloads_rotated_key_and_ignores_invalid_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, next) = (dir.path().join("key"), dir.path().join("next"));
-        let [old, new] = [1, 2].map(|id| ApiKey::new(KeyId(id), [9; 32]));
-        write(&path, &old.reveal());
+        let (path, new_key_path) = (dir.path().join("key"), dir.path().join("next"));
+        let [old_key, new_key] = [1, 2].map(|id| ApiKey::new(KeyId(id), [9; 32]));
+        write_private_file(&path, &old_key.reveal());
         let mut credentials = Credentials::from_file(&path).unwrap();
-        assert_eq!(credentials.value(), bearer_header(&old));
-        assert!(!credentials.differs_from(bearer_header(&old).as_ref()));
+        assert_eq!(credentials.auth_header(), bearer_header(&old_key));
+        assert!(!credentials.differs_from(bearer_header(&old_key).as_ref()));
 
-        write(&path, "half a k");
-        tokio::time::advance(RELOAD_INTERVAL).await;
-        assert_eq!(credentials.value(), bearer_header(&old));
-        write(&next, &new.reveal());
-        std::fs::rename(&next, &path).unwrap();
-        assert_eq!(credentials.value(), bearer_header(&old), "not each call looks");
-        assert!(credentials.differs_from(bearer_header(&old).as_ref()), "who was refused looks at once");
-        assert_eq!(credentials.value(), bearer_header(&new));
-        assert!(!Credentials::from_key(&old).differs_from(bearer_header(&old).as_ref()));
+        write_private_file(&path, "half a k");
+        tokio::time::advance(KEY_RELOAD_INTERVAL).await;
+        assert_eq!(credentials.auth_header(), bearer_header(&old_key));
+        write_private_file(&new_key_path, &new_key.reveal());
+        std::fs::rename(&new_key_path, &path).unwrap();
+        assert_eq!(credentials.auth_header(), bearer_header(&old_key), "not each call looks");
+        assert!(credentials.differs_from(bearer_header(&old_key).as_ref()), "who was refused looks at once");
+        assert_eq!(credentials.auth_header(), bearer_header(&new_key));
+        assert!(!Credentials::from_key(&old_key).differs_from(bearer_header(&old_key).as_ref()));
     }
 }

@@ -43,10 +43,10 @@ impl LazyTls {
     }
 
     fn client(&self) -> Result<ClientTls, TlsError> {
-        let mut cached = self.0.lock();
-        match &*cached {
+        let mut cached_tls = self.0.lock();
+        match &*cached_tls {
             Some(tls) => Ok(tls.clone()),
-            None => Ok(cached.insert(ClientTls::read(TlsFiles::default())?).clone()),
+            None => Ok(cached_tls.insert(ClientTls::read(TlsFiles::default())?).clone()),
         }
     }
 }
@@ -167,10 +167,10 @@ struct InspectedStream {
 }
 
 /// Explains a server's first bytes if they are not HTTP/2.
-fn diagnose_first_bytes(first: &[u8]) -> Option<&'static str> {
-    match first {
+fn diagnose_first_bytes(first_bytes: &[u8]) -> Option<&'static str> {
+    match first_bytes {
         // A TLS alert record.
-        [21, 3, ..] => Some(TLS_REQUIRED),
+        [21, 3, ..] => Some(TLS_REQUIRED_MESSAGE),
         [b'H', b'T', b'T', b'P', ..] => Some(
             "the server responded with HTTP/1 instead of gRPC; connect to the node's client listener \
              (port 7401 by default)",
@@ -180,7 +180,7 @@ fn diagnose_first_bytes(first: &[u8]) -> Option<&'static str> {
 }
 
 /// The error for connecting to a TLS port in plaintext.
-pub(super) const TLS_REQUIRED: &str =
+pub(super) const TLS_REQUIRED_MESSAGE: &str =
     "this port requires TLS, but the client connected in plaintext; use https://";
 
 impl InspectedStream {
@@ -199,24 +199,24 @@ impl AsyncRead for InspectedStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let before = buf.filled().len();
-        let read = ready!(Pin::new(&mut this.stream).poll_read(context, buf));
-        let read = read.inspect_err(|error| this.record_io_error(error));
-        if !this.has_read && buf.filled().len() > before {
+        let previous_len = buf.filled().len();
+        let read_result = ready!(Pin::new(&mut this.stream).poll_read(context, buf));
+        let read_result = read_result.inspect_err(|error| this.record_io_error(error));
+        if !this.has_read && buf.filled().len() > previous_len {
             this.has_read = true;
-            if let Some(message) = diagnose_first_bytes(&buf.filled()[before..]) {
+            if let Some(message) = diagnose_first_bytes(&buf.filled()[previous_len..]) {
                 this.connect_error.record(message);
             }
         }
-        Poll::Ready(read)
+        Poll::Ready(read_result)
     }
 }
 
 impl AsyncWrite for InspectedStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = ready!(Pin::new(&mut this.stream).poll_write(context, bytes));
-        Poll::Ready(written.inspect_err(|error| this.record_io_error(error)))
+        let write_result = ready!(Pin::new(&mut this.stream).poll_write(context, bytes));
+        Poll::Ready(write_result.inspect_err(|error| this.record_io_error(error)))
     }
 
     fn poll_write_vectored(
@@ -225,8 +225,8 @@ impl AsyncWrite for InspectedStream {
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(context, bytes));
-        Poll::Ready(written.inspect_err(|error| this.record_io_error(error)))
+        let write_result = ready!(Pin::new(&mut this.stream).poll_write_vectored(context, bytes));
+        Poll::Ready(write_result.inspect_err(|error| this.record_io_error(error)))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -235,8 +235,8 @@ impl AsyncWrite for InspectedStream {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let flushed = ready!(Pin::new(&mut this.stream).poll_flush(context));
-        Poll::Ready(flushed.inspect_err(|error| this.record_io_error(error)))
+        let flush_result = ready!(Pin::new(&mut this.stream).poll_flush(context));
+        Poll::Ready(flush_result.inspect_err(|error| this.record_io_error(error)))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

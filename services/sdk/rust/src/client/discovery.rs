@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::nodes::NodeIndex;
-use super::{Client, Inner, cluster};
+use super::{Client, Inner, cluster_client};
 use crate::fault;
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,11 +26,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The state of topology refreshes.
 #[derive(Default)]
 pub(super) struct Discovery {
-    running: bool,
-    last_refresh: Option<Instant>,
+    is_refreshing: bool,
+    last_refresh_at: Option<Instant>,
     /// Number of refreshes started. Each refresh begins at a different node, because a node that is cut off from its
     /// region has stale information.
-    rounds: usize,
+    refresh_count: usize,
 }
 
 /// Marks a refresh as finished when dropped, even if the runtime shuts down first.
@@ -38,7 +38,7 @@ struct RefreshGuard(Arc<Inner>);
 
 impl Drop for RefreshGuard {
     fn drop(&mut self) {
-        self.0.discovery.lock().running = false;
+        self.0.discovery.lock().is_refreshing = false;
         self.0.discovery_version.send_modify(|version| *version += 1);
     }
 }
@@ -63,36 +63,36 @@ type TopologyResult = Result<(v1::GetTopologyResponse, Option<v1::ListShardsResp
 
 impl Client {
     /// Starts the initial discovery in the background. Returns true if this call started it.
-    pub(crate) fn discover(&self) -> bool {
-        let is_first = self.inner.options.discover && self.inner.discovery.lock().rounds == 0;
+    pub(crate) fn start_discovery(&self) -> bool {
+        let is_first = self.inner.options.discover && self.inner.discovery.lock().refresh_count == 0;
         if is_first {
-            self.refresh();
+            self.refresh_topology();
         }
         is_first
     }
 
     /// Refreshes the topology in the background, unless a refresh is running.
-    pub(crate) fn refresh(&self) {
+    pub(crate) fn refresh_topology(&self) {
         if !self.inner.options.discover {
             return;
         }
-        let (start_at, round) = {
+        let (start_at, refresh_index) = {
             let mut discovery = self.inner.discovery.lock();
-            if discovery.running {
+            if discovery.is_refreshing {
                 return;
             }
             let now = Instant::now();
-            let start_at = discovery.last_refresh.map_or(now, |last| (last + MIN_REFRESH_INTERVAL).max(now));
-            discovery.running = true;
-            discovery.last_refresh = Some(start_at);
-            discovery.rounds += 1;
-            (start_at, discovery.rounds - 1)
+            let start_at = discovery.last_refresh_at.map_or(now, |last_refresh_at| (last_refresh_at + MIN_REFRESH_INTERVAL).max(now));
+            discovery.is_refreshing = true;
+            discovery.last_refresh_at = Some(start_at);
+            discovery.refresh_count += 1;
+            (start_at, discovery.refresh_count - 1)
         };
         let guard = RefreshGuard(Arc::clone(&self.inner));
         let client = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep_until(start_at).await;
-            if tokio::time::timeout(REFRESH_TIMEOUT, client.query_nodes(round)).await.is_err() {
+            if tokio::time::timeout(REFRESH_TIMEOUT, client.query_nodes(refresh_index)).await.is_err() {
                 tracing::debug!(endpoints = client.endpoints(), "failed to discover the shard leaders");
             }
             drop(guard);
@@ -108,7 +108,7 @@ impl Client {
     /// batches go to the right nodes.
     pub(crate) async fn wait_for_discovery(&self, stream: StreamId, partitions: u32) {
         let mut updates = self.discovery_updates();
-        self.discover();
+        self.start_discovery();
         if !self.inner.options.discover {
             return;
         }
@@ -130,7 +130,7 @@ impl Client {
             let probe = async {
                 // Use a temporary connection, because most consumers do not need a connection to every node.
                 let channel = client.dedicated_channel(node);
-                Ok::<_, Status>(cluster(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner())
+                Ok::<_, Status>(cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner())
             };
             let reason = match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
                 Ok(Ok(topology)) if client.inner.state.lock().nodes.matches_identity(node, &topology) => {
@@ -145,19 +145,19 @@ impl Client {
         });
     }
 
-    async fn query_nodes(&self, round: usize) {
+    async fn query_nodes(&self, refresh_index: usize) {
         let mut candidates = self.inner.state.lock().nodes.candidates(Instant::now());
-        let usable = {
+        let usable_count = {
             let state = self.inner.state.lock();
             candidates.iter().take_while(|node| state.nodes.is_usable(**node, Instant::now())).count()
         };
-        candidates[..usable].rotate_left(round % usable.max(1));
+        candidates[..usable_count].rotate_left(refresh_index % usable_count.max(1));
         let mut candidates = candidates.into_iter();
-        let mut in_flight: Vec<(NodeIndex, Instant)> = Vec::new();
+        let mut pending_queries: Vec<(NodeIndex, Instant)> = Vec::new();
         let mut responses = FuturesUnordered::new();
         loop {
             if let Some(node) = candidates.next() {
-                in_flight.push((node, Instant::now()));
+                pending_queries.push((node, Instant::now()));
                 responses.push(self.query_node(node));
             }
             let response = tokio::time::timeout(HEDGE_DELAY, responses.next()).await;
@@ -165,20 +165,20 @@ impl Client {
             let Some((node, result)) = response else { return };
             match result {
                 Ok((topology, _)) if !self.inner.state.lock().nodes.matches_identity(node, &topology) => {
-                    in_flight.retain(|(other, _)| *other != node);
+                    pending_queries.retain(|(queried_node, _)| *queried_node != node);
                     self.mark_failed(node);
                 }
                 Ok((topology, shards)) => {
                     let options = &self.inner.options;
                     self.inner.state.lock().apply_topology(node, topology, shards.as_ref(), options);
-                    in_flight.retain(|(other, sent_at)| *other != node && sent_at.elapsed() >= HEDGE_DELAY);
+                    pending_queries.retain(|(queried_node, sent_at)| *queried_node != node && sent_at.elapsed() >= HEDGE_DELAY);
                     // Mark as failed the nodes that were queried earlier and have not responded.
-                    in_flight.into_iter().for_each(|(slow_node, _)| self.mark_failed(slow_node));
+                    pending_queries.into_iter().for_each(|(slow_node, _)| self.mark_failed(slow_node));
                     return;
                 }
                 Err(status) => {
                     tracing::debug!(endpoint = self.endpoint_of(node), %status, "the node did not report the shard leaders");
-                    in_flight.retain(|(other, _)| *other != node);
+                    pending_queries.retain(|(queried_node, _)| *queried_node != node);
                     self.mark_failed(node);
                 }
             }
@@ -186,11 +186,11 @@ impl Client {
     }
 
     async fn query_node(&self, node: NodeIndex) -> (NodeIndex, TopologyResult) {
-        let (mut first, mut second) =
-            (cluster(self.shared_channel(node)), cluster(self.shared_channel(node)));
+        let (mut topology_client, mut shards_client) =
+            (cluster_client(self.shared_channel(node)), cluster_client(self.shared_channel(node)));
         let (topology, shards) = futures::join!(
-            first.get_topology(v1::GetTopologyRequest {}),
-            second.list_shards(v1::ListShardsRequest::default())
+            topology_client.get_topology(v1::GetTopologyRequest {}),
+            shards_client.list_shards(v1::ListShardsRequest::default())
         );
         let result = topology.and_then(|topology| {
             let shards = match shards {

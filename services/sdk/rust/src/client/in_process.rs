@@ -36,7 +36,7 @@ impl super::Client {
         // The fake is the only node, so skip discovery.
         let options = crate::ClientOptions { discover: false, ..options };
         let client = Self::connect(vec!["http://fake:1".to_owned()], options).expect("an endpoint");
-        client.inner.state.lock().in_process = Some(connector);
+        client.inner.state.lock().in_process_connector = Some(connector);
         client
     }
 }

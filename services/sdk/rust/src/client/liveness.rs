@@ -13,18 +13,18 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use super::{Channel, cluster};
+use super::{Channel, cluster_client};
 
 /// Interval of HTTP/2 pings, sent only on a quiet connection with an open call. Servers allow one per five minutes.
 const PING_INTERVAL: Duration = Duration::from_secs(330);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node that has sent nothing for this long is probed.
-const PROBE_AFTER: Duration = Duration::from_secs(5);
+const PROBE_IDLE_THRESHOLD: Duration = Duration::from_secs(5);
 /// How long a node may take to respond to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Configures an endpoint's HTTP/2 pings.
-pub(super) fn keep_alive(endpoint: Endpoint) -> Endpoint {
+pub(super) fn configure_keep_alive(endpoint: Endpoint) -> Endpoint {
     endpoint
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
@@ -34,9 +34,9 @@ pub(super) fn keep_alive(endpoint: Endpoint) -> Endpoint {
 /// Checks that a connection's node is responsive while a response is expected.
 pub(crate) struct LivenessMonitor {
     send_probe: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
-    last_received: Instant,
+    last_received_at: Instant,
     /// The probe in flight, which resolves to whether it was answered in time.
-    probe: Option<BoxFuture<'static, bool>>,
+    pending_probe: Option<BoxFuture<'static, bool>>,
 }
 
 impl LivenessMonitor {
@@ -46,27 +46,27 @@ impl LivenessMonitor {
     }
 
     fn with_probe(send_probe: impl Fn() -> BoxFuture<'static, ()> + Send + 'static) -> Self {
-        Self { send_probe: Box::new(send_probe), last_received: Instant::now(), probe: None }
+        Self { send_probe: Box::new(send_probe), last_received_at: Instant::now(), pending_probe: None }
     }
 
     /// Records that the node sent something.
     pub(crate) fn record_activity(&mut self) {
-        (self.last_received, self.probe) = (Instant::now(), None);
+        (self.last_received_at, self.pending_probe) = (Instant::now(), None);
     }
 
     /// Resolves when a probe times out. Cancel-safe.
-    pub(crate) async fn until_unresponsive(&mut self) -> Status {
+    pub(crate) async fn wait_until_unresponsive(&mut self) -> Status {
         loop {
-            if self.probe.is_none() {
-                tokio::time::sleep_until(self.last_received + PROBE_AFTER).await;
+            if self.pending_probe.is_none() {
+                tokio::time::sleep_until(self.last_received_at + PROBE_IDLE_THRESHOLD).await;
             }
             let send_probe = &self.send_probe;
-            let probe = self.probe.get_or_insert_with(|| {
+            let probe = self.pending_probe.get_or_insert_with(|| {
                 let result = tokio::time::timeout(PROBE_TIMEOUT, send_probe());
                 result.map(|result| result.is_ok()).boxed()
             });
             if !probe.await {
-                self.probe = None;
+                self.pending_probe = None;
                 return Status::unavailable("the node is connected but not responding");
             }
             self.record_activity();
@@ -76,7 +76,7 @@ impl LivenessMonitor {
 
 /// Sends a cheap request. Any response, even an error, shows that the node is alive.
 async fn probe_node(channel: Channel) {
-    let _ = cluster(channel).get_topology(v1::GetTopologyRequest {}).await;
+    let _ = cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await;
 }
 
 #[cfg(test)]
@@ -94,10 +94,10 @@ mod tests {
     use super::super::dial::{ConnectErrorSlot, LazyConnection};
     use super::*;
 
-    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    const PING: u8 = 6;
-    const ACK: u8 = 1;
+    const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const PING_FRAME_TYPE: u8 = 6;
+    const ACK_FLAG: u8 = 1;
     const HOUR: Duration = Duration::from_secs(3600);
 
     /// A connector that yields a single connection.
@@ -120,17 +120,17 @@ mod tests {
 
     /// Acts as a server that answers only pings, and records their times.
     async fn record_pings(mut stream: DuplexStream, pings: Arc<Mutex<Vec<Instant>>>) {
-        stream.write_all(&SETTINGS).await.unwrap();
-        stream.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
-        let mut head = [0; 9];
-        while stream.read_exact(&mut head).await.is_ok() {
-            let [a, b, c, kind, flags, ..] = head;
+        stream.write_all(&EMPTY_SETTINGS_FRAME).await.unwrap();
+        stream.read_exact(&mut [0; HTTP2_PREFACE.len()]).await.unwrap();
+        let mut frame_header = [0; 9];
+        while stream.read_exact(&mut frame_header).await.is_ok() {
+            let [a, b, c, kind, flags, ..] = frame_header;
             let mut content = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
             stream.read_exact(&mut content).await.unwrap();
-            if kind == PING && flags & ACK == 0 {
+            if kind == PING_FRAME_TYPE && flags & ACK_FLAG == 0 {
                 pings.lock().push(Instant::now());
-                head[4] = ACK;
-                stream.write_all(&[&head[..], &content].concat()).await.unwrap();
+                frame_header[4] = ACK_FLAG;
+                stream.write_all(&[&frame_header[..], &content].concat()).await.unwrap();
             }
         }
     }
@@ -142,11 +142,11 @@ mod tests {
         let (client_io, server_io) = tokio::io::duplex(64 * 1024);
         let pings = Arc::default();
         tokio::spawn(record_pings(server_io, Arc::clone(&pings)));
-        let endpoint = keep_alive(Endpoint::from_static("http://node"));
+        let endpoint = configure_keep_alive(Endpoint::from_static("http://node"));
         let channel = endpoint.connect_with_connector_lazy(OneShotConnector(Some(client_io)));
-        let dialed =
+        let connection =
             LazyConnection { transport: channel.clone(), connect_error: ConnectErrorSlot::default() };
-        let call = tokio::spawn(probe_node(Channel::new(dialed, None, Default::default())));
+        let call = tokio::spawn(probe_node(Channel::new(connection, None, Default::default())));
         tokio::time::sleep(HOUR).await;
         assert!(!call.is_finished(), "the connection stays");
         let ping_times = std::mem::take(&mut *pings.lock());
@@ -157,36 +157,36 @@ mod tests {
         );
         call.abort();
         tokio::time::sleep(2 * HOUR).await;
-        let idle = pings.lock().len();
-        assert!(idle <= 1, "{idle} without a call");
+        let idle_ping_count = pings.lock().len();
+        assert!(idle_ping_count <= 1, "{idle_ping_count} without a call");
     }
 
     #[tokio::test(start_paused = true)]
     async fn probes_quiet_node_and_fails_without_response() {
-        let probes = Arc::new(AtomicU32::new(0));
+        let probe_count = Arc::new(AtomicU32::new(0));
         let mut monitor = LivenessMonitor::with_probe({
-            let probes = probes.clone();
-            move || match probes.fetch_add(1, Ordering::Relaxed) {
+            let probe_count = probe_count.clone();
+            move || match probe_count.fetch_add(1, Ordering::Relaxed) {
                 0..3 => std::future::ready(()).boxed(),
                 _ => std::future::pending().boxed(),
             }
         });
         let start = Instant::now();
         // Cancelling and polling again causes no extra probes.
-        while tokio::time::timeout(Duration::from_secs(1), monitor.until_unresponsive()).await.is_err() {
-            assert!(start.elapsed() < 10 * PROBE_AFTER);
+        while tokio::time::timeout(Duration::from_secs(1), monitor.wait_until_unresponsive()).await.is_err() {
+            assert!(start.elapsed() < 10 * PROBE_IDLE_THRESHOLD);
         }
-        assert_eq!(probes.load(Ordering::Relaxed), 4);
+        assert_eq!(probe_count.load(Ordering::Relaxed), 4);
         let elapsed = start.elapsed();
         assert!(
-            (4 * PROBE_AFTER + PROBE_TIMEOUT..5 * PROBE_AFTER + PROBE_TIMEOUT).contains(&elapsed),
+            (4 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT..5 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT).contains(&elapsed),
             "{elapsed:?}"
         );
 
         let mut monitor = LivenessMonitor::with_probe(|| panic!("an active node must not be probed"));
         for _ in 0..10 {
             let result =
-                tokio::time::timeout(PROBE_AFTER - Duration::from_secs(1), monitor.until_unresponsive())
+                tokio::time::timeout(PROBE_IDLE_THRESHOLD - Duration::from_secs(1), monitor.wait_until_unresponsive())
                     .await;
             assert!(result.is_err());
             monitor.record_activity();

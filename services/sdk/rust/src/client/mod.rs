@@ -45,12 +45,12 @@ use self::dial::{ConnectErrorSlot, LazyConnection, LazyTls};
 use self::discovery::Discovery;
 pub(crate) use self::in_process::InProcessConnector;
 pub(crate) use self::liveness::LivenessMonitor;
-use self::liveness::keep_alive;
+use self::liveness::configure_keep_alive;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
 use self::routes::Routes;
 use self::targeted::Forwarding;
-pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster};
+pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
 use crate::backoff::Backoff;
 use crate::fault::{self, ConnectError, Fault};
 use crate::node_errors::NodeErrors;
@@ -60,9 +60,9 @@ use crate::{
 };
 
 /// The HTTP/2 receive window of a connection. The default of 64 KiB would throttle a WAN link.
-const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+const HTTP2_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// The largest window that HTTP/2 allows.
-const MAX_WINDOW_BYTES: u32 = (1 << 31) - 1;
+const MAX_HTTP2_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// Maximum gRPC message size. It fits the largest batch plus the enclosing message.
 pub(crate) const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 1024 * 1024;
 /// The minimum time allowed for a call's last attempt.
@@ -104,16 +104,16 @@ struct State {
     routes: Routes,
     tls: LazyTls,
     /// If set, replaces the network with an in-process connector.
-    in_process: Option<InProcessConnector>,
+    in_process_connector: Option<InProcessConnector>,
     /// The URL scheme for discovered addresses. It follows the configured endpoints, so that an API key meant for TLS
     /// is never sent in plaintext.
-    scheme: &'static str,
+    discovered_url_scheme: &'static str,
     /// Whether any node has ever responded.
     has_connected: bool,
     /// Since when no contacted node has responded.
     unresponsive_since: Option<Instant>,
     /// The errors since the last successful call.
-    errors: NodeErrors,
+    recent_errors: NodeErrors,
 }
 
 struct NodeConnection {
@@ -121,7 +121,7 @@ struct NodeConnection {
     connect_error: ConnectErrorSlot,
     /// The shared channel for unary calls. Long-lived gRPC streams get their own connections, so that they do not
     /// compete for one HTTP/2 flow-control window.
-    channel: Option<LazyConnection>,
+    shared_channel: Option<LazyConnection>,
     /// Whether the node forwards calls to other nodes, once known. Cleared on failure, because a reconnect may reach a
     /// different node.
     forwarding: Option<Forwarding>,
@@ -163,7 +163,7 @@ impl Client {
             .map(|text| NodeConnection::new(text, &options))
             .collect::<Result<Vec<_>, SdkError>>()?;
         let state = State {
-            scheme: if endpoints.iter().any(|text| text.starts_with(HTTPS_SCHEME)) {
+            discovered_url_scheme: if endpoints.iter().any(|text| text.starts_with(HTTPS_SCHEME)) {
                 HTTPS_SCHEME
             } else {
                 HTTP_SCHEME
@@ -172,10 +172,10 @@ impl Client {
             connections,
             routes: Routes::default(),
             tls: LazyTls::default(),
-            in_process: None,
+            in_process_connector: None,
             has_connected: false,
             unresponsive_since: None,
-            errors: NodeErrors::default(),
+            recent_errors: NodeErrors::default(),
         };
         let inner = Inner {
             endpoint_list,
@@ -269,37 +269,37 @@ impl Client {
     /// # Errors
     /// See [`Client::connect`].
     pub fn with_options(&self, options: ClientOptions) -> Result<Self, SdkError> {
-        let other = Self::connect(vec![self.inner.endpoint_list.clone()], options)?;
+        let new_client = Self::connect(vec![self.inner.endpoint_list.clone()], options)?;
         let (tls, scheme, in_process) = {
             let state = self.inner.state.lock();
-            (state.tls.clone(), state.scheme, state.in_process.clone())
+            (state.tls.clone(), state.discovered_url_scheme, state.in_process_connector.clone())
         };
-        other.inner.state.lock().in_process = in_process;
+        new_client.inner.state.lock().in_process_connector = in_process;
         if scheme == HTTPS_SCHEME {
-            other.inner.state.lock().enable_tls(tls, other.options());
+            new_client.inner.state.lock().enable_tls(tls, new_client.options());
         }
-        *other.inner.credentials.lock() = self.inner.credentials.lock().clone();
+        *new_client.inner.credentials.lock() = self.inner.credentials.lock().clone();
         let use_own_tenant = self.inner.use_own_tenant.load(Ordering::Relaxed);
-        Ok(if use_own_tenant { other.in_own_tenant() } else { other })
+        Ok(if use_own_tenant { new_client.in_own_tenant() } else { new_client })
     }
 
     /// Returns a remote `http://` endpoint to which this client sends its API key unencrypted, if there is one. Anyone
     /// on the network path can read the key.
     #[doc(alias = "insecure_endpoint")]
     pub fn shows_key_in_plain_to(&self) -> Option<String> {
-        self.inner.credentials.lock().value()?;
+        self.inner.credentials.lock().auth_header()?;
         let state = self.inner.state.lock();
-        let is_plain = |connection: &&NodeConnection| {
+        let is_plaintext = |connection: &&NodeConnection| {
             let uri = connection.endpoint.uri();
             uri.scheme_str() == Some("http") && !is_loopback(uri.host().unwrap_or_default())
         };
-        let uri_text = state.connections.iter().find(is_plain)?.endpoint.uri().to_string();
+        let uri_text = state.connections.iter().find(is_plaintext)?.endpoint.uri().to_string();
         Some(uri_text.trim_end_matches('/').to_owned())
     }
 
     /// Wraps a connection so that each call carries the credentials.
-    fn with_credentials(&self, dialed: LazyConnection) -> Channel {
-        Channel::new(dialed, self.inner.credentials.lock().value(), self.inner.cluster_pin.clone())
+    fn with_credentials(&self, connection: LazyConnection) -> Channel {
+        Channel::new(connection, self.inner.credentials.lock().auth_header(), self.inner.cluster_pin.clone())
     }
 
     /// Makes an authentication failure retryable if the API key has changed since `authorization` was sent.
@@ -372,15 +372,15 @@ impl Client {
         let state = self.inner.state.lock();
         let is_unresponsive =
             state.unresponsive_since.is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER);
-        let text = state.errors.last_rejection().map(str::to_owned).or_else(|| state.any_connect_error());
-        let text = text.or_else(|| state.errors.best_message().map(str::to_owned));
-        text.or_else(|| is_unresponsive.then(|| "no response".to_owned()))
+        let message = state.recent_errors.last_rejection().map(str::to_owned).or_else(|| state.any_connect_error());
+        let message = message.or_else(|| state.recent_errors.best_message().map(str::to_owned));
+        message.or_else(|| is_unresponsive.then(|| "no response".to_owned()))
     }
 
     /// Like [`Client::trouble`], but only for an error from a node that is reachable and cannot serve the request yet.
     #[doc(alias = "last_server_error")]
     pub fn refusal(&self) -> Option<String> {
-        self.inner.state.lock().errors.last_rejection().map(str::to_owned)
+        self.inner.state.lock().recent_errors.last_rejection().map(str::to_owned)
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {
@@ -405,52 +405,52 @@ impl Client {
     /// Creates a separate connection whose HTTP/2 window fits `bytes` of batches plus one message. A consumer that
     /// grants this much credit can then buffer everything itself, so a slow reader never ties up server memory.
     pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, bytes: u64) -> Channel {
-        let bytes = u32::try_from(bytes).unwrap_or(MAX_WINDOW_BYTES).saturating_mul(2);
-        let window = bytes.saturating_add(MAX_MESSAGE_BYTES as u32).clamp(WINDOW_BYTES, MAX_WINDOW_BYTES);
-        let dialed = {
+        let bytes = u32::try_from(bytes).unwrap_or(MAX_HTTP2_WINDOW_BYTES).saturating_mul(2);
+        let window_bytes = bytes.saturating_add(MAX_MESSAGE_BYTES as u32).clamp(HTTP2_WINDOW_BYTES, MAX_HTTP2_WINDOW_BYTES);
+        let connection = {
             let state = self.inner.state.lock();
             let NodeConnection { endpoint, connect_error, .. } = &state.connections[node.0];
-            let endpoint = endpoint.clone().initial_stream_window_size(window);
+            let endpoint = endpoint.clone().initial_stream_window_size(window_bytes);
             LazyConnection::new(
-                &endpoint.initial_connection_window_size(window),
+                &endpoint.initial_connection_window_size(window_bytes),
                 state.transport_settings(),
                 connect_error,
             )
         };
-        self.with_credentials(dialed)
+        self.with_credentials(connection)
     }
 
     /// Creates a connection to an address that a node advertises.
     fn channel_to_address(&self, address: &str, timeout: Duration) -> Result<Channel, SdkError> {
         let options = &self.inner.options;
-        let dialed = {
+        let connection = {
             let state = self.inner.state.lock();
-            let endpoint = build_endpoint(&with_scheme(state.scheme, address), options)?;
+            let endpoint = build_endpoint(&with_scheme(state.discovered_url_scheme, address), options)?;
             let endpoint = endpoint.connect_timeout(options.connect_timeout.min(timeout));
             LazyConnection::new(&endpoint, state.transport_settings(), &ConnectErrorSlot::default())
         };
-        Ok(self.with_credentials(dialed))
+        Ok(self.with_credentials(connection))
     }
 
     /// Returns the shared connection for unary calls to a node.
     fn shared_channel(&self, node: NodeIndex) -> Channel {
-        let dialed = {
+        let connection = {
             let state = &mut *self.inner.state.lock();
-            let NodeConnection { endpoint, connect_error, channel, .. } = &mut state.connections[node.0];
-            let settings = (&state.tls, state.in_process.as_ref());
-            channel.get_or_insert_with(|| LazyConnection::new(endpoint, settings, connect_error)).clone()
+            let NodeConnection { endpoint, connect_error, shared_channel, .. } = &mut state.connections[node.0];
+            let settings = (&state.tls, state.in_process_connector.as_ref());
+            shared_channel.get_or_insert_with(|| LazyConnection::new(endpoint, settings, connect_error)).clone()
         };
-        self.with_credentials(dialed)
+        self.with_credentials(connection)
     }
 
     /// Returns the node to use for calls that any node can serve.
     pub(crate) fn current_node(&self) -> NodeIndex {
-        let is_first = self.discover();
+        let started_discovery = self.start_discovery();
         let mut state = self.inner.state.lock();
-        if is_first {
+        if started_discovery {
             state.unresponsive_since = Some(Instant::now());
         }
-        state.nodes.current(Instant::now())
+        state.nodes.current_node(Instant::now())
     }
 
     /// Returns the node for each partition of a stream: its shard's last known leader or, if that is unknown or
@@ -458,32 +458,32 @@ impl Client {
     pub(crate) fn partition_targets(&self, stream: StreamId, partitions: u32) -> PartitionTargets {
         let now = Instant::now();
         let mut state = self.inner.state.lock();
-        let current = state.nodes.current(now);
+        let current_node = state.nodes.current_node(now);
         let mut retry_at: Option<Instant> = None;
-        let mut to_probe = Vec::new();
+        let mut nodes_to_probe = Vec::new();
         let target = |partition| {
             let leader = state.routes.leader(stream, Partition(partition));
-            let Some(leader) = leader.and_then(|id| state.nodes.index_of(id)) else { return current };
+            let Some(leader) = leader.and_then(|id| state.nodes.index_of(id)) else { return current_node };
             if state.nodes.is_usable(leader, now) {
                 return leader;
             }
             if state.nodes.begin_probe(leader, now) {
-                to_probe.push(leader);
+                nodes_to_probe.push(leader);
             }
             let avoided_until =
                 state.nodes.avoided_until(leader).filter(|avoided_until| *avoided_until > now);
             retry_at = retry_at.into_iter().chain(avoided_until).min();
-            current
+            current_node
         };
         let nodes = (0..partitions).map(target).collect();
         drop(state);
-        to_probe.into_iter().for_each(|node| self.probe_address(node));
+        nodes_to_probe.into_iter().for_each(|node| self.probe_address(node));
         PartitionTargets { nodes, retry_at }
     }
 
     /// Whether the region has more than one node.
     pub(crate) fn has_several_nodes(&self) -> bool {
-        self.inner.state.lock().nodes.has_several()
+        self.inner.state.lock().nodes.has_several_nodes()
     }
 
     /// Returns a node's endpoint, for messages.
@@ -504,10 +504,10 @@ impl Client {
     /// Returns an error if every reachable node blocks this client for a reason that retrying cannot fix.
     pub(crate) fn fatal_connect_error(&self) -> Option<SdkError> {
         let state = self.inner.state.lock();
-        let blocked_nodes = state.nodes.reachable().map(|node| Some((node, state.blocking_error(node)?)));
-        let (node, block) = blocked_nodes.collect::<Option<Vec<_>>>()?.into_iter().next()?;
+        let blocked_nodes = state.nodes.reachable_nodes().map(|node| Some((node, state.blocking_error(node)?)));
+        let (node, connect_error) = blocked_nodes.collect::<Option<Vec<_>>>()?.into_iter().next()?;
         let endpoints = state.nodes.endpoint(node).to_owned();
-        Some(SdkError::Foreign { endpoints, code: String::new(), message: block.to_string() })
+        Some(SdkError::Foreign { endpoints, code: String::new(), message: connect_error.to_string() })
     }
 
     /// Whether connections to this node fail for a reason that needs an operator, so that another node should be tried
@@ -519,19 +519,19 @@ impl Client {
     /// Updates a node's health after a call or stream ended, and refreshes the topology if needed.
     pub(crate) fn on_call_failed(&self, node: NodeIndex, fault: Option<&Fault>) {
         if let Some(fault) = fault {
-            self.inner.state.lock().errors.record_failure(node, fault);
+            self.inner.state.lock().recent_errors.record_failure(node, fault);
         }
         match fault {
             // The node is up but cannot serve this request right now.
             Some(Fault::Retry { reason: Some(reason), .. }) if *reason != Reason::NotReady => {
                 self.inner.state.lock().nodes.rotate_from(node, Instant::now());
                 if *reason == Reason::NotLeader {
-                    self.refresh();
+                    self.refresh_topology();
                 }
             }
             Some(Fault::Retry { .. }) | None => {
                 self.inner.state.lock().mark_failed(node);
-                self.refresh();
+                self.refresh_topology();
             }
             // Do not switch nodes, because any other node would respond the same way.
             Some(Fault::Rejected(_) | Fault::Foreign { .. }) => {}
@@ -576,7 +576,7 @@ impl Client {
                 tokio::select! {
                     biased;
                     result = call((node, channel)) => result,
-                    timeout_status = liveness.until_unresponsive() => Err(timeout_status),
+                    timeout_status = liveness.wait_until_unresponsive() => Err(timeout_status),
                 }
             };
             let fault = match tokio::time::timeout_at(attempt_deadline, result).await {
@@ -593,7 +593,7 @@ impl Client {
                 // The deadline may have cut this attempt short, so prefer an earlier attempt's error.
                 Err(_) => Fault::transport(errors.best_message().unwrap_or("request timed out")),
             };
-            let Fault::Retry { after, ref text, .. } = fault else {
+            let Fault::Retry { retry_after, ref text, .. } = fault else {
                 return Err(fault.into_error(self.endpoints(), start.elapsed()));
             };
             if let Some(error) = self.fatal_connect_error() {
@@ -606,8 +606,8 @@ impl Client {
                 return Err(final_fault.into_error(self.endpoints(), start.elapsed()));
             }
             self.on_call_failed(node, Some(&fault));
-            let delay = if self.is_blocked(node) { Duration::ZERO } else { backoff.next() };
-            let delay = delay.max(after.unwrap_or_default());
+            let delay = if self.is_blocked(node) { Duration::ZERO } else { backoff.next_delay() };
+            let delay = delay.max(retry_after.unwrap_or_default());
             tokio::time::sleep_until((Instant::now() + delay).min(deadline)).await;
         }
     }
@@ -645,11 +645,11 @@ fn ambiguous_tenant_error(identity: &v1::WhoAmIResponse) -> SdkError {
 }
 
 impl NodeConnection {
-    fn new(text: &str, options: &ClientOptions) -> Result<Self, SdkError> {
+    fn new(address: &str, options: &ClientOptions) -> Result<Self, SdkError> {
         Ok(Self {
-            endpoint: build_endpoint(text, options)?,
+            endpoint: build_endpoint(address, options)?,
             connect_error: ConnectErrorSlot::default(),
-            channel: None,
+            shared_channel: None,
             forwarding: None,
         })
     }
@@ -658,14 +658,14 @@ impl NodeConnection {
 impl State {
     /// Returns the settings for opening connections.
     fn transport_settings(&self) -> (&LazyTls, Option<&InProcessConnector>) {
-        (&self.tls, self.in_process.as_ref())
+        (&self.tls, self.in_process_connector.as_ref())
     }
 
     /// Switches to TLS, except for endpoints configured with `http://`.
     fn enable_tls(&mut self, tls: LazyTls, options: &ClientOptions) {
         let seeds: Vec<NodeIndex> = self.nodes.seeds().collect();
-        let is_plain = |node: &NodeIndex| self.nodes.endpoint(*node).starts_with(HTTP_SCHEME);
-        self.scheme = if seeds.iter().all(is_plain) { HTTP_SCHEME } else { HTTPS_SCHEME };
+        let is_plaintext = |node: &NodeIndex| self.nodes.endpoint(*node).starts_with(HTTP_SCHEME);
+        self.discovered_url_scheme = if seeds.iter().all(is_plaintext) { HTTP_SCHEME } else { HTTPS_SCHEME };
         for node in seeds {
             let text = self.nodes.endpoint(node);
             let text = if text.contains("://") { text.to_owned() } else { with_scheme(HTTPS_SCHEME, text) };
@@ -682,20 +682,20 @@ impl State {
         self.connections[node.0]
             .connect_error
             .get()
-            .filter(|block| block.is_client_cert || !self.has_connected)
+            .filter(|connect_error| connect_error.is_client_cert || !self.has_connected)
     }
 
     /// Describes the connection error of any reachable node.
     fn any_connect_error(&self) -> Option<String> {
         let connect_error = |node: NodeIndex| self.connections[node.0].connect_error.get();
-        self.nodes.reachable().find_map(connect_error).map(|block| block.to_string())
+        self.nodes.reachable_nodes().find_map(connect_error).map(|blocking_error| blocking_error.to_string())
     }
 
     fn mark_healthy(&mut self, node: NodeIndex) {
         self.nodes.mark_healthy(node);
         self.has_connected = true;
         self.unresponsive_since = None;
-        self.errors.clear();
+        self.recent_errors.clear();
     }
 
     fn mark_failed(&mut self, node: NodeIndex) {
@@ -712,7 +712,7 @@ impl State {
         options: &ClientOptions,
     ) {
         for row in &mut topology.nodes {
-            row.endpoint = with_scheme(self.scheme, &row.endpoint);
+            row.endpoint = with_scheme(self.discovered_url_scheme, &row.endpoint);
         }
         // Ignore nodes with an invalid address.
         topology.nodes.retain(|row| build_endpoint(&row.endpoint, options).is_ok());
@@ -720,7 +720,7 @@ impl State {
         for node in self.nodes.apply_topology(responder, &topology) {
             let Ok(connection) = NodeConnection::new(self.nodes.endpoint(node), options) else { continue };
             match self.connections.get_mut(node.0) {
-                Some(existing) => *existing = connection,
+                Some(existing_connection) => *existing_connection = connection,
                 None => self.connections.push(connection),
             }
         }
@@ -728,28 +728,28 @@ impl State {
     }
 }
 
-fn build_endpoint(text: &str, options: &ClientOptions) -> Result<Endpoint, SdkError> {
-    let invalid = |reason: String| SdkError::Endpoint { endpoint: text.to_owned(), reason };
-    let url = if text.contains("://") { text.to_owned() } else { with_scheme(HTTP_SCHEME, text) };
-    let endpoint = Endpoint::from_shared(url).map_err(|error| invalid(error.to_string()))?;
+fn build_endpoint(address: &str, options: &ClientOptions) -> Result<Endpoint, SdkError> {
+    let invalid_endpoint = |reason: String| SdkError::Endpoint { endpoint: address.to_owned(), reason };
+    let url = if address.contains("://") { address.to_owned() } else { with_scheme(HTTP_SCHEME, address) };
+    let endpoint = Endpoint::from_shared(url).map_err(|error| invalid_endpoint(error.to_string()))?;
     if !matches!(endpoint.uri().scheme_str(), Some("http" | "https")) {
-        return Err(invalid("the scheme must be https:// or http://".to_owned()));
+        return Err(invalid_endpoint("the scheme must be https:// or http://".to_owned()));
     }
     if endpoint.uri().port_u16().is_none() {
-        return Err(invalid("the address has no port".to_owned()));
+        return Err(invalid_endpoint("the address has no port".to_owned()));
     }
     let endpoint = endpoint
         .connect_timeout(options.connect_timeout)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_WINDOW_BYTES)
         .max_frame_size(MAX_HTTP_FRAME_BYTES);
-    Ok(keep_alive(endpoint))
+    Ok(configure_keep_alive(endpoint))
 }
 
 /// Returns `address` with its scheme replaced by `scheme`.
 fn with_scheme(scheme: &str, address: &str) -> String {
-    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
-    format!("{scheme}{rest}")
+    let authority = address.split_once("://").map_or(address, |(_, authority)| authority);
+    format!("{scheme}{authority}")
 }
 
 /// Whether traffic to `host` stays on this machine.

@@ -37,7 +37,7 @@ struct NodeEntry {
     /// Whether the region reports the node as dead.
     is_dead: bool,
     avoid_until: Option<Instant>,
-    failures: u32,
+    consecutive_failures: u32,
 }
 
 impl NodeEntry {
@@ -52,7 +52,7 @@ impl NodeEntry {
             is_probing: false,
             is_dead: false,
             avoid_until: None,
-            failures: 0,
+            consecutive_failures: 0,
         }
     }
 }
@@ -61,16 +61,16 @@ impl NodeEntry {
 #[derive(Debug)]
 pub(crate) struct NodeTable {
     entries: Vec<NodeEntry>,
-    current: NodeIndex,
+    current_node: NodeIndex,
     /// The cluster UUID that the seed nodes report.
     cluster_uuid: String,
 }
 
 impl NodeTable {
     /// Creates a table from the configured endpoints, of which there must be at least one.
-    pub(crate) fn new(given: impl IntoIterator<Item = String>) -> Self {
-        let entries = given.into_iter().map(|endpoint| NodeEntry::new(endpoint, None)).collect();
-        Self { entries, current: NodeIndex(0), cluster_uuid: String::new() }
+    pub(crate) fn new(seed_endpoints: impl IntoIterator<Item = String>) -> Self {
+        let entries = seed_endpoints.into_iter().map(|endpoint| NodeEntry::new(endpoint, None)).collect();
+        Self { entries, current_node: NodeIndex(0), cluster_uuid: String::new() }
     }
 
     /// Returns the nodes that the caller configured.
@@ -79,14 +79,14 @@ impl NodeTable {
     }
 
     /// Returns the nodes that are believed to be reachable from here.
-    pub(crate) fn reachable(&self) -> impl Iterator<Item = NodeIndex> {
+    pub(crate) fn reachable_nodes(&self) -> impl Iterator<Item = NodeIndex> {
         (0..self.entries.len())
             .map(NodeIndex)
             .filter(|node| self.entries[node.0].is_verified && !self.entries[node.0].is_removed)
     }
 
     /// Whether more than one node is known and not removed.
-    pub(crate) fn has_several(&self) -> bool {
+    pub(crate) fn has_several_nodes(&self) -> bool {
         self.entries.iter().filter(|node| !node.is_removed).count() > 1
     }
 
@@ -140,57 +140,57 @@ impl NodeTable {
 
     /// Returns all nodes that are not removed, with the current one first and unusable ones last.
     pub(crate) fn candidates(&mut self, now: Instant) -> Vec<NodeIndex> {
-        let current = self.current(now).0;
-        let mut order: Vec<NodeIndex> = (0..self.entries.len())
+        let current = self.current_node(now).0;
+        let mut ordered_nodes: Vec<NodeIndex> = (0..self.entries.len())
             .map(|step| NodeIndex((current + step) % self.entries.len()))
             .filter(|node| !self.entries[node.0].is_removed)
             .collect();
-        order.sort_by_key(|node| !self.is_usable(*node, now));
-        order
+        ordered_nodes.sort_by_key(|node| !self.is_usable(*node, now));
+        ordered_nodes
     }
 
     /// Returns the node for calls that any node can serve. It changes only after a failure.
-    pub(crate) fn current(&mut self, now: Instant) -> NodeIndex {
-        if !self.is_usable(self.current, now) {
-            self.current = self.next_usable(self.current, now).unwrap_or_else(|| self.earliest_retry());
+    pub(crate) fn current_node(&mut self, now: Instant) -> NodeIndex {
+        if !self.is_usable(self.current_node, now) {
+            self.current_node = self.next_usable(self.current_node, now).unwrap_or_else(|| self.earliest_retry_node());
         }
-        self.current
+        self.current_node
     }
 
     /// Returns the next usable node after `node`, preferring those not reported dead.
     fn next_usable(&self, node: NodeIndex, now: Instant) -> Option<NodeIndex> {
-        let ring = || (1..self.entries.len()).map(|step| NodeIndex((node.0 + step) % self.entries.len()));
-        let alive = ring().find(|next| self.is_usable(*next, now) && !self.entries[next.0].is_dead);
-        alive.or_else(|| ring().find(|next| self.is_usable(*next, now)))
+        let following_nodes = || (1..self.entries.len()).map(|step| NodeIndex((node.0 + step) % self.entries.len()));
+        let live_node = following_nodes().find(|candidate| self.is_usable(*candidate, now) && !self.entries[candidate.0].is_dead);
+        live_node.or_else(|| following_nodes().find(|candidate| self.is_usable(*candidate, now)))
     }
 
     /// Returns the node whose backoff ends first, for when all have failed.
-    fn earliest_retry(&self) -> NodeIndex {
-        let remaining = (0..self.entries.len())
+    fn earliest_retry_node(&self) -> NodeIndex {
+        let verified_indexes = (0..self.entries.len())
             .filter(|index| self.entries[*index].is_verified && !self.entries[*index].is_removed);
-        remaining.min_by_key(|index| self.entries[*index].avoid_until).map_or(self.current, NodeIndex)
+        verified_indexes.min_by_key(|index| self.entries[*index].avoid_until).map_or(self.current_node, NodeIndex)
     }
 
     /// Records that a node was unreachable or unresponsive.
     pub(crate) fn mark_failed(&mut self, node: NodeIndex, now: Instant) {
         let node = &mut self.entries[node.0];
         let max_backoff = if node.is_seed { BACKOFF_RANGE.1 } else { MAX_DISCOVERED_BACKOFF };
-        node.avoid_until = Some(now + exponential_delay(BACKOFF_RANGE.0, max_backoff, node.failures));
-        node.failures = node.failures.saturating_add(1);
+        node.avoid_until = Some(now + exponential_delay(BACKOFF_RANGE.0, max_backoff, node.consecutive_failures));
+        node.consecutive_failures = node.consecutive_failures.saturating_add(1);
         (node.is_verified, node.is_probing) = (node.is_seed, false);
     }
 
     /// Moves on from a node that responded but could not serve the request, if it is still the current one.
     pub(crate) fn rotate_from(&mut self, node: NodeIndex, now: Instant) {
-        if self.current == node {
-            self.current = self.next_usable(node, now).unwrap_or(node);
+        if self.current_node == node {
+            self.current_node = self.next_usable(node, now).unwrap_or(node);
         }
     }
 
     /// Records that a node responded.
     pub(crate) fn mark_healthy(&mut self, node: NodeIndex) {
         let node = &mut self.entries[node.0];
-        (node.avoid_until, node.failures) = (None, 0);
+        (node.avoid_until, node.consecutive_failures) = (None, 0);
         (node.is_verified, node.is_probing) = (true, false);
     }
 
@@ -205,7 +205,7 @@ impl NodeTable {
             self.cluster_uuid.clone_from(&topology.cluster_uuid);
         }
         let rows = || topology.nodes.iter().filter(|row| row.region == topology.region);
-        let mut changed = Vec::new();
+        let mut changed_nodes = Vec::new();
         for row in rows() {
             let id = NodeId(row.id);
             let has_endpoint = |node: &NodeEntry| is_same_endpoint(&node.endpoint, &row.endpoint);
@@ -214,15 +214,15 @@ impl NodeTable {
                 .or_else(|| self.entries.iter().position(|n| n.is_seed && has_endpoint(n)).map(NodeIndex));
             let index = index.unwrap_or_else(|| {
                 self.entries.push(NodeEntry::new(row.endpoint.clone(), Some(id)));
-                changed.push(NodeIndex(self.entries.len() - 1));
+                changed_nodes.push(NodeIndex(self.entries.len() - 1));
                 NodeIndex(self.entries.len() - 1)
             });
             let node = &mut self.entries[index.0];
             (node.id, node.is_dead) = (Some(id), row.live == Some(false));
             if !node.is_seed && !is_same_endpoint(&node.endpoint, &row.endpoint) {
                 node.endpoint.clone_from(&row.endpoint);
-                (node.is_verified, node.avoid_until, node.failures) = (false, None, 0);
-                changed.push(index);
+                (node.is_verified, node.avoid_until, node.consecutive_failures) = (false, None, 0);
+                changed_nodes.push(index);
             }
         }
         // Retain the nodes of every seed's region, so that a queue worker can return to its own region.
@@ -235,13 +235,13 @@ impl NodeTable {
                 .iter()
                 .any(|row| node.id == Some(NodeId(row.id)) && regions.contains(&&row.region));
         }
-        changed
+        changed_nodes
     }
 }
 
 fn is_same_endpoint(a: &str, b: &str) -> bool {
     let normalise = |text: &str| {
-        let text = text.split_once("://").map_or(text, |(_, rest)| rest);
+        let text = text.split_once("://").map_or(text, |(_, authority)| authority);
         text.trim_end_matches('/').to_ascii_lowercase()
     };
     normalise(a) == normalise(b)
@@ -267,8 +267,8 @@ mod tests {
     #[test]
     fn discovers_nodes_of_own_region_only() {
         let mut nodes = NodeTable::new(["a:1".to_owned()]);
-        let us = topology(1, &[(1, "us", "http://A:1/"), (2, "us", "b:1"), (9, "eu", "c:1")]);
-        assert_eq!(nodes.apply_topology(NodeIndex(0), &us), [NodeIndex(1)]);
+        let us_topology = topology(1, &[(1, "us", "http://A:1/"), (2, "us", "b:1"), (9, "eu", "c:1")]);
+        assert_eq!(nodes.apply_topology(NodeIndex(0), &us_topology), [NodeIndex(1)]);
         assert_eq!(
             (nodes.index_of(NodeId(1)), nodes.index_of(NodeId(2))),
             (Some(NodeIndex(0)), Some(NodeIndex(1)))
@@ -284,7 +284,7 @@ mod tests {
         assert_eq!(nodes.endpoint(NodeIndex(1)), "b:2");
         nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "a:1")]));
         assert_eq!(nodes.index_of(NodeId(2)), None);
-        assert!(!nodes.has_several());
+        assert!(!nodes.has_several_nodes());
     }
 
     #[test]
@@ -308,64 +308,64 @@ mod tests {
     #[test]
     fn uses_discovered_address_only_after_successful_probe() {
         let mut nodes = NodeTable::new(["proxy:1".to_owned()]);
-        let us = topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:2")]);
-        nodes.apply_topology(NodeIndex(0), &us);
-        let (mut now, discovered) = (Instant::now(), NodeIndex(1));
-        assert!(!nodes.is_usable(discovered, now));
+        let us_topology = topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:2")]);
+        nodes.apply_topology(NodeIndex(0), &us_topology);
+        let (mut now, discovered_node) = (Instant::now(), NodeIndex(1));
+        assert!(!nodes.is_usable(discovered_node, now));
         nodes.mark_failed(NodeIndex(0), now);
-        assert_eq!(nodes.current(now), NodeIndex(0), "better one that failed than one that never worked");
-        assert!(nodes.begin_probe(discovered, now) && nodes.has_active_probe());
-        assert!(!nodes.begin_probe(discovered, now), "once at a time");
+        assert_eq!(nodes.current_node(now), NodeIndex(0), "better one that failed than one that never worked");
+        assert!(nodes.begin_probe(discovered_node, now) && nodes.has_active_probe());
+        assert!(!nodes.begin_probe(discovered_node, now), "once at a time");
         // Behind a port mapping, the address may belong to another node.
         assert!(nodes.matches_identity(
-            discovered,
+            discovered_node,
             &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }
         ));
-        for wrong in [
+        for wrong_identity in [
             GetTopologyResponse { node: 1, ..GetTopologyResponse::default() },
             GetTopologyResponse { node: 2, cluster_uuid: "another".into(), ..GetTopologyResponse::default() },
         ] {
-            assert!(!nodes.matches_identity(discovered, &wrong));
+            assert!(!nodes.matches_identity(discovered_node, &wrong_identity));
         }
         for _ in 0..20 {
-            nodes.mark_failed(discovered, now);
-            assert!(!nodes.begin_probe(discovered, now), "not at once again");
-            now = nodes.avoided_until(discovered).unwrap();
-            assert!(nodes.begin_probe(discovered, now));
+            nodes.mark_failed(discovered_node, now);
+            assert!(!nodes.begin_probe(discovered_node, now), "not at once again");
+            now = nodes.avoided_until(discovered_node).unwrap();
+            assert!(nodes.begin_probe(discovered_node, now));
         }
-        nodes.mark_healthy(discovered);
-        assert!(nodes.is_usable(discovered, now) && !nodes.has_active_probe());
+        nodes.mark_healthy(discovered_node);
+        assert!(nodes.is_usable(discovered_node, now) && !nodes.has_active_probe());
         nodes.mark_failed(NodeIndex(0), now);
-        assert_eq!(nodes.current(now), discovered);
+        assert_eq!(nodes.current_node(now), discovered_node);
         // After a failure or a move, the address is probed again before use.
-        nodes.mark_failed(discovered, now);
-        assert!(!nodes.is_usable(discovered, now + MAX_DISCOVERED_BACKOFF));
-        nodes.mark_healthy(discovered);
+        nodes.mark_failed(discovered_node, now);
+        assert!(!nodes.is_usable(discovered_node, now + MAX_DISCOVERED_BACKOFF));
+        nodes.mark_healthy(discovered_node);
         nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:3")]));
-        assert!(!nodes.is_usable(discovered, now) && nodes.begin_probe(discovered, now));
+        assert!(!nodes.is_usable(discovered_node, now) && nodes.begin_probe(discovered_node, now));
     }
 
     #[test]
-    fn fails_over_to_next_healthy_node_and_stays() {
+    fn fails_over_to_next_healthy_node_without_failing_back() {
         let mut nodes = NodeTable::new(["a:1", "b:1", "c:1"].map(str::to_owned));
         let mut now = Instant::now();
-        assert_eq!(nodes.current(now), NodeIndex(0));
+        assert_eq!(nodes.current_node(now), NodeIndex(0));
         nodes.mark_failed(NodeIndex(0), now);
         nodes.mark_failed(NodeIndex(1), now);
-        assert_eq!(nodes.current(now), NodeIndex(2));
+        assert_eq!(nodes.current_node(now), NodeIndex(2));
         now += BACKOFF_RANGE.1;
-        assert_eq!(nodes.current(now), NodeIndex(2), "it works: no reason to go back");
+        assert_eq!(nodes.current_node(now), NodeIndex(2), "it works: no reason to go back");
         nodes.mark_failed(NodeIndex(2), now);
         nodes.mark_failed(NodeIndex(0), now);
         nodes.mark_failed(NodeIndex(1), now);
-        assert_eq!(nodes.current(now), NodeIndex(2), "all failed; it failed least often");
+        assert_eq!(nodes.current_node(now), NodeIndex(2), "all failed; it failed least often");
         nodes.mark_healthy(NodeIndex(0));
-        assert_eq!(nodes.current(now), NodeIndex(0));
+        assert_eq!(nodes.current_node(now), NodeIndex(0));
         nodes.rotate_from(NodeIndex(1), now);
-        assert_eq!(nodes.current(now), NodeIndex(0), "that one was not in use");
+        assert_eq!(nodes.current_node(now), NodeIndex(0), "that one was not in use");
         now += BACKOFF_RANGE.1;
         nodes.rotate_from(NodeIndex(0), now);
-        assert_eq!(nodes.current(now), NodeIndex(1));
+        assert_eq!(nodes.current_node(now), NodeIndex(1));
     }
 
     #[test]
@@ -374,7 +374,7 @@ mod tests {
         let now = Instant::now();
         nodes.mark_failed(NodeIndex(0), now);
         nodes.rotate_from(NodeIndex(0), now);
-        assert_eq!(nodes.current(now), NodeIndex(0));
+        assert_eq!(nodes.current_node(now), NodeIndex(0));
         assert_eq!(nodes.candidates(now), [NodeIndex(0)]);
     }
 
@@ -384,11 +384,11 @@ mod tests {
         let mut response = topology(1, &[(1, "us", "a:1"), (2, "us", "b:1"), (3, "us", "c:1")]);
         response.nodes[1].live = Some(false);
         nodes.apply_topology(NodeIndex(0), &response);
-        (1..3).for_each(|discovered| nodes.mark_healthy(NodeIndex(discovered)));
+        (1..3).for_each(|discovered_node| nodes.mark_healthy(NodeIndex(discovered_node)));
         let now = Instant::now();
         nodes.mark_failed(NodeIndex(0), now);
-        assert_eq!(nodes.current(now), NodeIndex(2));
+        assert_eq!(nodes.current_node(now), NodeIndex(2));
         nodes.mark_failed(NodeIndex(2), now);
-        assert_eq!(nodes.current(now), NodeIndex(1));
+        assert_eq!(nodes.current_node(now), NodeIndex(1));
     }
 }

@@ -12,18 +12,18 @@ use meridian_wire::v1::{GetTopologyResponse, ListShardsResponse};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Routes {
     /// The region's current origin (its ID and incarnation) and its number of shards.
-    home: Option<(Origin, u16)>,
+    origin_and_shard_count: Option<(Origin, u16)>,
     leaders: HashMap<ShardNo, (LeaderEpoch, Option<NodeId>)>,
 }
 
 impl Routes {
     /// Applies a node's report. `shards` is `None` if the node's release does not report shard leaders.
     pub(crate) fn update(&mut self, topology: &GetTopologyResponse, shards: Option<&ListShardsResponse>) {
-        let home = home_origin(topology);
-        if self.home != home {
-            *self = Self { home, leaders: HashMap::new() };
+        let origin_and_shard_count = parse_region_origin(topology);
+        if self.origin_and_shard_count != origin_and_shard_count {
+            *self = Self { origin_and_shard_count, leaders: HashMap::new() };
         }
-        let (Some((origin, _)), Some(shards)) = (home, shards) else { return };
+        let (Some((origin, _)), Some(shards)) = (origin_and_shard_count, shards) else { return };
         for row in &shards.shards {
             let (Some(row_origin), Ok(number)) = (&row.origin, u16::try_from(row.number)) else { continue };
             if (row_origin.region, row_origin.incarnation)
@@ -31,22 +31,22 @@ impl Routes {
             {
                 continue;
             }
-            let reported = (LeaderEpoch(row.epoch), row.leader.map(NodeId));
-            let current = self.leaders.entry(ShardNo(number)).or_insert(reported);
-            if reported.0 > current.0 || (reported.0 == current.0 && current.1.is_none()) {
-                *current = reported;
+            let reported_leader = (LeaderEpoch(row.epoch), row.leader.map(NodeId));
+            let cached_leader = self.leaders.entry(ShardNo(number)).or_insert(reported_leader);
+            if reported_leader.0 > cached_leader.0 || (reported_leader.0 == cached_leader.0 && cached_leader.1.is_none()) {
+                *cached_leader = reported_leader;
             }
         }
     }
 
     /// The node that leads the shard of a partition.
     pub(crate) fn leader(&self, stream: StreamId, partition: Partition) -> Option<NodeId> {
-        let (_, shards) = self.home?;
+        let (_, shards) = self.origin_and_shard_count?;
         self.leaders.get(&shard_of(stream, partition, shards))?.1
     }
 }
 
-fn home_origin(topology: &GetTopologyResponse) -> Option<(Origin, u16)> {
+fn parse_region_origin(topology: &GetTopologyResponse) -> Option<(Origin, u16)> {
     let row = topology.regions.iter().find(|row| row.name == topology.region)?;
     let region = RegionId(u16::try_from(row.id).ok()?);
     let incarnation = Incarnation(u16::try_from(row.incarnation).ok()?);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn highest_epoch_wins() {
+    fn keeps_leader_reported_with_highest_epoch() {
         let mut routes = Routes::default();
         let leader = |routes: &Routes| routes.leader(STREAM, Partition(0)).map(|node| node.0);
         assert_eq!(leader(&routes), None);

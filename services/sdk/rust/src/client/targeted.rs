@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meridian_types::NodeId;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{ApiError, NODE_KEY, Reason, v1};
+use meridian_wire::{ApiError, NODE_METADATA_KEY, Reason, v1};
 use parking_lot::Mutex;
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
@@ -31,25 +31,25 @@ pub(crate) struct TargetNodeHeader(Option<NodeId>);
 impl Interceptor for TargetNodeHeader {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Self(Some(node)) = self {
-            request.metadata_mut().insert(NODE_KEY, node.0.into());
+            request.metadata_mut().insert(NODE_METADATA_KEY, node.0.into());
         }
         Ok(request)
     }
 }
 
 /// Creates a client for whichever node the channel leads to.
-pub(crate) fn cluster(channel: Channel) -> ClusterClient {
-    cluster_for(channel, None)
+pub(crate) fn cluster_client(channel: Channel) -> ClusterClient {
+    cluster_client_for(channel, None)
 }
 
-fn cluster_for(channel: Channel, node: Option<NodeId>) -> ClusterClient {
+fn cluster_client_for(channel: Channel, node: Option<NodeId>) -> ClusterClient {
     ClusterServiceClient::new(InterceptedService::new(channel, TargetNodeHeader(node)))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Returns the node that served a response, if its version reports that.
 fn responding_node(metadata: &MetadataMap) -> Option<NodeId> {
-    metadata.get(NODE_KEY)?.to_str().ok()?.parse().ok().map(NodeId)
+    metadata.get(NODE_METADATA_KEY)?.to_str().ok()?.parse().ok().map(NodeId)
 }
 
 /// Whether the connected node forwards calls meant for other nodes.
@@ -64,7 +64,7 @@ pub(super) enum Forwarding {
 pub(crate) struct TargetNodes {
     nodes: Vec<NodeId>,
     /// Selects the node to call from `nodes`. It advances only after a retryable failure.
-    cursor: AtomicUsize,
+    node_cursor: AtomicUsize,
     /// Channels to the nodes that had to be dialled directly.
     direct_channels: Mutex<HashMap<NodeId, Channel>>,
 }
@@ -73,15 +73,15 @@ pub(crate) struct TargetNodes {
 struct RotationGuard<'a> {
     cursor: &'a AtomicUsize,
     position: usize,
-    stays: bool,
+    keep_node: bool,
 }
 
 impl Drop for RotationGuard<'_> {
     fn drop(&mut self) {
-        if !self.stays {
+        if !self.keep_node {
             // Among concurrent calls, only the first advances the cursor.
-            let next = self.position.wrapping_add(1);
-            let _ = self.cursor.compare_exchange(self.position, next, Ordering::Relaxed, Ordering::Relaxed);
+            let next_position = self.position.wrapping_add(1);
+            let _ = self.cursor.compare_exchange(self.position, next_position, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 }
@@ -89,41 +89,41 @@ impl Drop for RotationGuard<'_> {
 impl TargetNodes {
     /// `nodes` must not be empty.
     pub(crate) fn new(nodes: Vec<NodeId>) -> Self {
-        Self { nodes, cursor: AtomicUsize::new(0), direct_channels: Mutex::default() }
+        Self { nodes, node_cursor: AtomicUsize::new(0), direct_channels: Mutex::default() }
     }
 
     /// Makes one attempt to call a target node through `connected_node`.
     pub(crate) async fn call<T, F>(
         &self,
         client: &Client,
-        (via, channel): (NodeIndex, Channel),
+        (connected_node, channel): (NodeIndex, Channel),
         call: &impl Fn(ClusterClient) -> F,
     ) -> Result<Response<T>, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let position = self.cursor.load(Ordering::Relaxed);
-        let mut guard = RotationGuard { cursor: &self.cursor, position, stays: false };
+        let position = self.node_cursor.load(Ordering::Relaxed);
+        let mut guard = RotationGuard { cursor: &self.node_cursor, position, keep_node: false };
         let node = self.nodes[position % self.nodes.len()];
-        let response = self.call_node(client, (via, channel), node, call).await;
-        guard.stays = response.as_ref().err().is_none_or(|status| !is_retryable(status));
+        let response = self.call_node(client, (connected_node, channel), node, call).await;
+        guard.keep_node = response.as_ref().err().is_none_or(|status| !is_retryable(status));
         response
     }
 
     async fn call_node<T, F>(
         &self,
         client: &Client,
-        (via, channel): (NodeIndex, Channel),
+        (connected_node, channel): (NodeIndex, Channel),
         node: NodeId,
         call: &impl Fn(ClusterClient) -> F,
     ) -> Result<Response<T>, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let forward_error = match client.forwarding_support(via, channel.clone()).await? {
-            Forwarding::Unsupported(id) if id == node => return call(cluster(channel)).await,
+        let forward_error = match client.forwarding_support(connected_node, channel.clone()).await? {
+            Forwarding::Unsupported(id) if id == node => return call(cluster_client(channel)).await,
             Forwarding::Unsupported(_) => None,
-            Forwarding::Supported => match call(cluster_for(channel.clone(), Some(node))).await {
+            Forwarding::Supported => match call(cluster_client_for(channel.clone(), Some(node))).await {
                 Err(status) if is_node_unreachable(&status) => Some(status),
                 // The wrong node responded, because a load balancer led to a node that does not forward. Dial the
                 // target directly.
@@ -133,7 +133,7 @@ impl TargetNodes {
         };
         match self.dial(client, channel, node).await {
             Ok(channel) => {
-                let response = call(cluster(channel)).await;
+                let response = call(cluster_client(channel)).await;
                 if response.as_ref().is_err_and(is_retryable) {
                     self.direct_channels.lock().remove(&node);
                 }
@@ -149,28 +149,28 @@ impl TargetNodes {
         if let Some(cached) = self.direct_channels.lock().get(&node) {
             return Ok(cached.clone());
         }
-        let unreachable = |reason: String| {
+        let unreachable_error = |reason: String| {
             ApiError::new(Reason::NodeUnreachable, format!("node {node} is unreachable: {reason}"))
         };
-        let to_error = |status: Status| unreachable(fault::describe_status(&status));
-        let topology = cluster(channel).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
+        let to_error = |status: Status| unreachable_error(fault::describe_status(&status));
+        let topology = cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
         let row = topology.into_inner().nodes.into_iter().find(|row| row.id == node.0);
         let address = row.map(|row| row.endpoint).ok_or_else(|| {
             ApiError::new(Reason::NodeNotFound, format!("node {node} does not exist in this cluster"))
         })?;
-        let direct = client
+        let direct_channel = client
             .channel_to_address(&address, DIAL_TIMEOUT)
-            .map_err(|error| unreachable(error.to_string()))?;
+            .map_err(|error| unreachable_error(error.to_string()))?;
         let to_error =
-            |status: Status| unreachable(format!("{address}: {}", fault::describe_status(&status)));
+            |status: Status| unreachable_error(format!("{address}: {}", fault::describe_status(&status)));
         let responder =
-            cluster(direct.clone()).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
+            cluster_client(direct_channel.clone()).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
         let responder = responder.get_ref().node;
         if responder != node.0 {
-            return Err(unreachable(format!("{address} belongs to node {responder}")));
+            return Err(unreachable_error(format!("{address} belongs to node {responder}")));
         }
-        self.direct_channels.lock().insert(node, direct.clone());
-        Ok(direct)
+        self.direct_channels.lock().insert(node, direct_channel.clone());
+        Ok(direct_channel)
     }
 }
 
@@ -185,16 +185,16 @@ fn is_node_unreachable(status: &Status) -> bool {
 
 impl Client {
     /// Finds out whether the connected node forwards calls. Cached per connection.
-    async fn forwarding_support(&self, via: NodeIndex, channel: Channel) -> Result<Forwarding, Status> {
-        if let Some(cached) = self.inner.state.lock().connections[via.0].forwarding {
+    async fn forwarding_support(&self, connected_node: NodeIndex, channel: Channel) -> Result<Forwarding, Status> {
+        if let Some(cached) = self.inner.state.lock().connections[connected_node.0].forwarding {
             return Ok(cached);
         }
-        let response = cluster(channel).get_topology(v1::GetTopologyRequest {}).await?;
+        let response = cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?;
         let forwarding = match responding_node(response.metadata()) {
             Some(_) => Forwarding::Supported,
             None => Forwarding::Unsupported(NodeId(response.get_ref().node)),
         };
-        self.inner.state.lock().connections[via.0].forwarding = Some(forwarding);
+        self.inner.state.lock().connections[connected_node.0].forwarding = Some(forwarding);
         Ok(forwarding)
     }
 }

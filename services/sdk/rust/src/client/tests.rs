@@ -9,9 +9,9 @@ fn validates_endpoints_before_dialling() {
     assert_eq!(connect("localhost:7401"), Ok(()));
     assert_eq!(connect("localhost:7401, http://localhost:7402"), Ok(()));
     assert_eq!(connect("https://localhost:7401"), Ok(()));
-    for bad in ["", "localhost", "http://localhost", "https://localhost", "ftp://a:1", "http://a b:1", "a:1,"]
+    for invalid_endpoint in ["", "localhost", "http://localhost", "https://localhost", "ftp://a:1", "http://a b:1", "a:1,"]
     {
-        assert!(matches!(connect(bad), Err(SdkError::Endpoint { .. })), "{bad:?}");
+        assert!(matches!(connect(invalid_endpoint), Err(SdkError::Endpoint { .. })), "{invalid_endpoint:?}");
     }
     assert!(matches!(
         Client::connect(vec![], ClientOptions::default()).map(|_| ()),
@@ -27,8 +27,8 @@ fn detects_api_key_sent_in_plaintext_to_remote_host() {
         assert_eq!(client.shows_key_in_plain_to(), None, "no key, no harm");
         client.with_api_key(&key).shows_key_in_plain_to()
     };
-    for safe in ["http://127.0.0.1:1,http://[::1]:1,localhost:1", "https://a.example:1"] {
-        assert_eq!(insecure_endpoint(safe), None, "{safe}");
+    for safe_endpoints in ["http://127.0.0.1:1,http://[::1]:1,localhost:1", "https://a.example:1"] {
+        assert_eq!(insecure_endpoint(safe_endpoints), None, "{safe_endpoints}");
     }
     assert_eq!(insecure_endpoint("https://a:1,b:2").as_deref(), Some("http://b:2"));
 }
@@ -47,7 +47,7 @@ fn discovered_addresses_use_scheme_of_seeds() {
         let topology = v1::GetTopologyResponse { node: 1, region: "us".into(), nodes, ..Default::default() };
         let mut state = client.inner.state.lock();
         state.apply_topology(NodeIndex(0), topology, None, client.options());
-        state.connections.iter().map(|dial| dial.endpoint.uri().to_string()).collect::<Vec<_>>()
+        state.connections.iter().map(|connection| connection.endpoint.uri().to_string()).collect::<Vec<_>>()
     };
     assert_eq!(dialled_uris("https://a:1"), ["https://a:1/", "https://b:1/", "https://c:1/"]);
     assert_eq!(dialled_uris("a:1"), ["http://a:1/", "http://b:1/", "http://c:1/"]);

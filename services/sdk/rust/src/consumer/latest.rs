@@ -49,12 +49,12 @@ impl Client {
     /// # Errors
     /// See [`Client::latest`].
     pub async fn open_transactions(&self, stream: &str) -> Result<Vec<(Lane, Offset)>, SdkError> {
-        let mut open = Vec::new();
-        for first in self.fetch_latest(stream).await?.open_transactions {
-            let lane = Lane::try_from(&first.lane.unwrap_or_default());
-            open.push((lane.map_err(|error| SdkError::Protocol(error.to_string()))?, Offset(first.offset)));
+        let mut open_transactions = Vec::new();
+        for transaction_start in self.fetch_latest(stream).await?.open_transactions {
+            let lane = Lane::try_from(&transaction_start.lane.unwrap_or_default());
+            open_transactions.push((lane.map_err(|error| SdkError::Protocol(error.to_string()))?, Offset(transaction_start.offset)));
         }
-        Ok(open)
+        Ok(open_transactions)
     }
 
     async fn fetch_latest(&self, stream: &str) -> Result<v1::LatestResponse, SdkError> {

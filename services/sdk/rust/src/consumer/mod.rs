@@ -19,7 +19,7 @@ use tonic::Status;
 use tonic::codegen::http::HeaderValue;
 
 pub use self::latest::Latest;
-use self::resume::{Admission, ReadPosition};
+use self::resume::{BatchAction, ReadPosition};
 use crate::backoff::Backoff;
 use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, events};
 use crate::fault::{self, Fault};
@@ -170,21 +170,21 @@ pub struct Consumer {
     /// The ID of the deleted stream, when reading one.
     deleted_stream: Option<StreamId>,
     options: ConsumerOptions,
-    resume: ReadPosition,
+    position: ReadPosition,
     /// Events with an earlier timestamp are skipped.
     not_before: Option<Timestamp>,
     /// Whether only the latest event of each key is delivered.
     latest_by_key: bool,
     subscription: Option<Subscription>,
-    batch: Option<OpenBatch>,
+    current_batch: Option<OpenBatch>,
     backoff: Backoff,
     /// The earliest time for the next connection attempt.
     retry_at: Option<Instant>,
     /// Since when no response has arrived.
     failing_since: Option<Instant>,
     /// The first and the latest time that a node reported the next data as damaged.
-    damage_reported: Option<(Instant, Instant)>,
-    stalls: StallReporter,
+    damage_report_times: Option<(Instant, Instant)>,
+    stall_reporter: StallReporter,
 }
 
 struct Subscription {
@@ -204,15 +204,15 @@ struct Subscription {
 struct OpenBatch {
     lane: Lane,
     hlc: Hlc,
-    first: Offset,
+    first_new_offset: Offset,
     records: Records,
-    base: Offset,
+    base_offset: Offset,
     /// The batch as received. Its length is the credit it used.
     encoded: Bytes,
 }
 
 /// The part of a response that is relevant to the caller.
-enum Received {
+enum ReceivedItem {
     /// A batch is ready in `Consumer::current_batch`.
     Batch,
     Gap(Gap),
@@ -226,7 +226,7 @@ impl Consumer {
             tenant: String::new(),
             stream: StreamName::new(stream).map_err(SdkError::from)?.into(),
         };
-        let resume = ReadPosition::new(options.from.clone());
+        let position = ReadPosition::new(options.from.clone());
         let backoff = client.backoff();
         let not_before = match options.from {
             StartFrom::Time(time) => Some(time),
@@ -237,16 +237,16 @@ impl Consumer {
             stream,
             deleted_stream: None,
             options,
-            resume,
+            position,
             not_before,
             latest_by_key: false,
             subscription: None,
-            batch: None,
+            current_batch: None,
             backoff,
             retry_at: None,
             failing_since: None,
-            damage_reported: None,
-            stalls: StallReporter::default(),
+            damage_report_times: None,
+            stall_reporter: StallReporter::default(),
         })
     }
 
@@ -283,7 +283,7 @@ impl Consumer {
     /// The cursor still includes the other partitions, at their start positions.
     #[must_use]
     pub fn only_partitions(mut self, partitions: impl IntoIterator<Item = Partition>) -> Self {
-        self.resume.set_partitions(partitions);
+        self.position.set_partitions(partitions);
         self
     }
 
@@ -293,17 +293,17 @@ impl Consumer {
     /// The list is updated with each [`Mark`], so only while the consumer is being read. New entries are also logged as
     /// warnings.
     pub fn stalled_transactions(&self) -> StalledTransactions {
-        self.stalls.watch()
+        self.stall_reporter.watch()
     }
 
     /// Makes the server stop sending events once the stream has more than `stream_partitions` partitions.
     pub(crate) fn with_assigned_partition_count(mut self, stream_partitions: u32) -> Self {
-        self.resume.assigned_stream_partitions = stream_partitions;
+        self.position.assigned_stream_partitions = stream_partitions;
         self
     }
 
-    pub(crate) fn with_stall_reporter(self, stalls: StallReporter) -> Self {
-        Self { stalls, ..self }
+    pub(crate) fn with_stall_reporter(self, stall_reporter: StallReporter) -> Self {
+        Self { stall_reporter, ..self }
     }
 
     pub(crate) fn for_deleted_stream(self, id: StreamId) -> Self {
@@ -314,7 +314,7 @@ impl Consumer {
     ///
     /// Returns `None` until the server has reported the start position.
     pub fn cursor(&self) -> Option<&Cursor> {
-        self.resume.cursor()
+        self.position.cursor()
     }
 
     /// Returns the next buffered event without waiting, or `None` if there is none.
@@ -332,9 +332,9 @@ impl Consumer {
                 return Ok(Item::Event(event));
             }
             match self.next_message().await? {
-                Received::Batch => {}
-                Received::Gap(gap) => return Ok(Item::Gap(gap)),
-                Received::Mark(mark) => return Ok(Item::Mark(mark)),
+                ReceivedItem::Batch => {}
+                ReceivedItem::Gap(gap) => return Ok(Item::Gap(gap)),
+                ReceivedItem::Mark(mark) => return Ok(Item::Mark(mark)),
             }
         }
     }
@@ -347,29 +347,29 @@ impl Consumer {
     /// See [`Consumer::next`].
     pub async fn next_batch(&mut self) -> Result<StoredItem, ConsumeError> {
         loop {
-            if let Some(batch) = self.batch.take() {
-                let OpenBatch { lane, hlc, records, base, encoded, .. } = batch;
+            if let Some(batch) = self.current_batch.take() {
+                let OpenBatch { lane, hlc, records, base_offset, encoded, .. } = batch;
                 let events = records.info().events;
-                self.resume.advance(lane, base.plus(u64::from(events)));
+                self.position.advance(lane, base_offset.plus(u64::from(events)));
                 self.refund_credit(encoded.len() as u64);
-                return Ok(StoredItem::Batch(StoredBatch { lane, base, events, hlc, bytes: encoded }));
+                return Ok(StoredItem::Batch(StoredBatch { lane, base: base_offset, events, hlc, bytes: encoded }));
             }
             match self.next_message().await? {
-                Received::Batch => {}
-                Received::Gap(gap) => return Ok(StoredItem::Gap(gap)),
-                Received::Mark(mark) => return Ok(StoredItem::Mark(mark)),
+                ReceivedItem::Batch => {}
+                ReceivedItem::Gap(gap) => return Ok(StoredItem::Gap(gap)),
+                ReceivedItem::Mark(mark) => return Ok(StoredItem::Mark(mark)),
             }
         }
     }
 
     /// Waits for the next batch, gap or mark, reconnecting as needed. A batch is left in `self.current_batch`.
-    async fn next_message(&mut self) -> Result<Received, ConsumeError> {
+    async fn next_message(&mut self) -> Result<ReceivedItem, ConsumeError> {
         if self.stream.tenant.is_empty() {
             self.stream.tenant = self.client.tenant().await?.into();
         }
         loop {
-            if let Some(at) = self.retry_at {
-                tokio::time::sleep_until(at).await;
+            if let Some(retry_at) = self.retry_at {
+                tokio::time::sleep_until(retry_at).await;
                 self.retry_at = None;
             }
             let subscription = match &mut self.subscription {
@@ -377,7 +377,7 @@ impl Consumer {
                 None => self.subscription.insert(Subscription::open(
                     &self.client,
                     (&self.stream, self.deleted_stream),
-                    &self.resume,
+                    &self.position,
                     (self.not_before, self.latest_by_key),
                     self.options.credit_bytes,
                 )),
@@ -389,8 +389,8 @@ impl Consumer {
                 let since = *self.failing_since.get_or_insert_with(Instant::now);
                 let attempt_timeout = self.client.options().attempt_timeout;
                 let deadline = (subscription.opened_at + attempt_timeout).min(since + self.options.timeout);
-                let first = tokio::time::timeout_at(deadline, subscription.responses.next()).await;
-                first.unwrap_or_else(|_| {
+                let first_response = tokio::time::timeout_at(deadline, subscription.responses.next()).await;
+                first_response.unwrap_or_else(|_| {
                     // The overall timeout may have cut this attempt short, so prefer an earlier attempt's error.
                     let text = self.client.trouble().unwrap_or_else(|| "request timed out".to_owned());
                     Some(Err(Status::deadline_exceeded(text)))
@@ -420,12 +420,12 @@ impl Consumer {
     }
 
     fn next_in_batch(&mut self) -> Option<ConsumedEvent> {
-        let batch = self.batch.as_mut()?;
-        for record in batch.records.by_ref().filter(|record| record.offset >= batch.first) {
-            self.resume.advance(batch.lane, record.offset.plus(1));
+        let batch = self.current_batch.as_mut()?;
+        for record in batch.records.by_ref().filter(|record| record.offset >= batch.first_new_offset) {
+            self.position.advance(batch.lane, record.offset.plus(1));
             let event = record.event;
             // Filter each event by time, because batches arrive whole and their events are not ordered by time.
-            if self.not_before.is_some_and(|first| event.timestamp < first) {
+            if self.not_before.is_some_and(|min_timestamp| event.timestamp < min_timestamp) {
                 continue;
             }
             return Some(ConsumedEvent {
@@ -439,7 +439,7 @@ impl Consumer {
             });
         }
         let bytes = batch.encoded.len() as u64;
-        self.batch = None;
+        self.current_batch = None;
         self.refund_credit(bytes);
         None
     }
@@ -457,14 +457,14 @@ impl Consumer {
         }
     }
 
-    fn handle_response(&mut self, message: v1::SubscribeResponse) -> Result<Option<Received>, ConsumeError> {
+    fn handle_response(&mut self, message: v1::SubscribeResponse) -> Result<Option<ReceivedItem>, ConsumeError> {
         match message.response {
             Some(Response::Started(started)) => {
                 let (cursor, stream) = (cursor(&started.cursor)?, StreamId(started.stream_id));
-                if let Some(deleted) = self.deleted_stream.filter(|deleted| *deleted != stream) {
+                if let Some(deleted_stream) = self.deleted_stream.filter(|deleted_stream| *deleted_stream != stream) {
                     // A node of 0.1.0 does not support deleted streams, and serves the current stream of that name.
                     let text = format!(
-                        "the subscription is for stream {stream}, expected the deleted stream {deleted}"
+                        "the subscription is for stream {stream}, expected the deleted stream {deleted_stream}"
                     );
                     return Err(ConsumeError::Protocol(text));
                 }
@@ -473,29 +473,29 @@ impl Consumer {
                      key; upgrade the node, or read all events";
                     return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, text)).into());
                 }
-                self.resume.on_started(stream, cursor)?;
+                self.position.on_started(stream, cursor)?;
                 Ok(None)
             }
             Some(Response::Batch(batch)) => {
                 self.handle_batch(batch)?;
-                Ok(self.batch.is_some().then_some(Received::Batch))
+                Ok(self.current_batch.is_some().then_some(ReceivedItem::Batch))
             }
             Some(Response::Gap(gap)) => {
                 let lane = lane(gap.lane.as_ref())?;
-                let new_range = self.resume.on_gap(lane, Offset(gap.first), Offset(gap.next))?;
+                let new_range = self.position.on_gap(lane, Offset(gap.first), Offset(gap.next))?;
                 Ok(new_range
-                    .map(|(first, next)| Received::Gap(Gap { lane, first, next, reason: gap.reason })))
+                    .map(|(first, next)| ReceivedItem::Gap(Gap { lane, first, next, reason: gap.reason })))
             }
             Some(Response::Skipped(skipped)) => {
                 let lane = lane(skipped.lane.as_ref())?;
-                self.resume.on_gap(lane, Offset(skipped.first), Offset(skipped.next))?;
+                self.position.on_gap(lane, Offset(skipped.first), Offset(skipped.next))?;
                 Ok(None)
             }
             Some(Response::Mark(mark)) => {
-                self.resume.on_mark(&cursor(&mark.cursor)?)?;
-                self.stalls.report(mark.stalled);
-                let cursor = self.resume.cursor().cloned();
-                Ok(cursor.map(|cursor| Received::Mark(Mark { cursor, caught_up: mark.caught_up })))
+                self.position.on_mark(&cursor(&mark.cursor)?)?;
+                self.stall_reporter.report(mark.stalled);
+                let cursor = self.position.cursor().cloned();
+                Ok(cursor.map(|cursor| ReceivedItem::Mark(Mark { cursor, caught_up: mark.caught_up })))
             }
             Some(Response::Events(_)) => {
                 Err(ConsumeError::Protocol("received events, expected batches".to_owned()))
@@ -507,28 +507,28 @@ impl Consumer {
 
     fn handle_batch(&mut self, batch: v1::Batch) -> Result<(), ConsumeError> {
         let lane = lane(batch.lane.as_ref())?;
-        let (base, bytes) = (Offset(batch.base_offset), batch.batch.len() as u64);
-        match self.resume.admit(lane, base, batch.events, Offset(batch.first_wanted))? {
-            Admission::Skip => self.refund_credit(bytes),
-            Admission::From(first) => {
-                let damaged = |fault| ConsumeError::Damaged { lane, offset: base, fault };
-                let mut records = decode(batch.batch.clone(), &Limits::STORED).map_err(damaged)?;
+        let (base_offset, bytes) = (Offset(batch.base_offset), batch.batch.len() as u64);
+        match self.position.classify_batch(lane, base_offset, batch.events, Offset(batch.first_wanted))? {
+            BatchAction::Skip => self.refund_credit(bytes),
+            BatchAction::From(first_new_offset) => {
+                let to_damaged_error = |fault| ConsumeError::Damaged { lane, offset: base_offset, fault };
+                let mut records = decode(batch.batch.clone(), &Limits::STORED).map_err(to_damaged_error)?;
                 let (events, first_offset) =
                     (records.info().events, records.clone().next().map(|r| r.offset));
-                if events != batch.events || first_offset != Some(base) {
+                if events != batch.events || first_offset != Some(base_offset) {
                     return Err(ConsumeError::Protocol(format!(
-                        "the batch does not match its description: expected {} events from offset {base} \
+                        "the batch does not match its description: expected {} events from offset {base_offset} \
                          in lane {lane}, but received {events} events from offset {}",
                         batch.events,
                         first_offset.unwrap_or_default(),
                     )));
                 }
                 // Skip the events that were already delivered.
-                for _ in base.0..first.0 {
+                for _ in base_offset.0..first_new_offset.0 {
                     records.next();
                 }
-                self.batch =
-                    Some(OpenBatch { lane, hlc: Hlc(batch.hlc), first, records, base, encoded: batch.batch });
+                self.current_batch =
+                    Some(OpenBatch { lane, hlc: Hlc(batch.hlc), first_new_offset, records, base_offset, encoded: batch.batch });
             }
         }
         Ok(())
@@ -542,7 +542,7 @@ impl Consumer {
         let fault = self.retry_if_damaged(fault, now);
         let fault = self.retry_if_recently_deleted(fault, waited);
         match fault {
-            Fault::Retry { after, ref text, .. } if waited < self.options.timeout => {
+            Fault::Retry { retry_after, ref text, .. } if waited < self.options.timeout => {
                 if let Some(fatal) = self.client.fatal_connect_error() {
                     return Err(fatal.into());
                 }
@@ -554,9 +554,9 @@ impl Consumer {
                 if let Some(node) = node {
                     self.client.on_call_failed(node, Some(&fault));
                 }
-                let remaining = self.options.timeout - waited;
+                let remaining_time = self.options.timeout - waited;
                 let delay =
-                    self.backoff.next().max(after.unwrap_or_default()).min(remaining.max(MIN_RETRY_DELAY));
+                    self.backoff.next_delay().max(retry_after.unwrap_or_default()).min(remaining_time.max(MIN_RETRY_DELAY));
                 self.retry_at = Some(now + delay);
                 Ok(())
             }
@@ -575,7 +575,7 @@ impl Consumer {
     /// Converts a rejection into `OtherStream` if the server reports the ID of a new stream with the same name.
     fn recreated_error(&self, error: ApiError) -> ConsumeError {
         let found = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
-        match (self.resume.cursor(), found) {
+        match (self.position.cursor(), found) {
             (Some(cursor), Some(found)) => ConsumeError::OtherStream { expected: cursor.stream, found },
             _ => SdkError::Refused(error).into(),
         }
@@ -587,10 +587,10 @@ impl Consumer {
             Fault::Rejected(error)
                 if error.reason == Reason::StreamNotFound
                     && !error.metadata.contains_key("stream_id")
-                    && self.resume.cursor().is_some()
-                    && waited < RECREATE_GRACE.min(self.options.timeout) =>
+                    && self.position.cursor().is_some()
+                    && waited < STREAM_RECREATE_GRACE.min(self.options.timeout) =>
             {
-                Fault::Retry { after: None, reason: Some(error.reason), text: error.to_string() }
+                Fault::Retry { retry_after: None, reason: Some(error.reason), text: error.to_string() }
             }
             fault => fault,
         }
@@ -604,19 +604,19 @@ impl Consumer {
             return fault;
         }
         let timeout = self.options.timeout;
-        let recent = self.damage_reported.filter(|(_, last)| now.saturating_duration_since(*last) < timeout);
-        let first = recent.map_or(now, |(first, _)| first);
-        self.damage_reported = Some((first, now));
-        if now.saturating_duration_since(first) >= timeout {
+        let recent_damage = self.damage_report_times.filter(|(_, last_reported_at)| now.saturating_duration_since(*last_reported_at) < timeout);
+        let first_reported_at = recent_damage.map_or(now, |(first_reported_at, _)| first_reported_at);
+        self.damage_report_times = Some((first_reported_at, now));
+        if now.saturating_duration_since(first_reported_at) >= timeout {
             return fault;
         }
-        let after = Some(error.retry_after.unwrap_or(DAMAGED_RETRY_DELAY));
-        Fault::Retry { after, reason: Some(error.reason), text: error.to_string() }
+        let retry_after = Some(error.retry_after.unwrap_or(DAMAGED_RETRY_DELAY));
+        Fault::Retry { retry_after, reason: Some(error.reason), text: error.to_string() }
     }
 }
 
 /// How long to wait for a deleted stream to be recreated.
-const RECREATE_GRACE: Duration = Duration::from_secs(2);
+const STREAM_RECREATE_GRACE: Duration = Duration::from_secs(2);
 /// Delay before rereading damaged data. It gives a repair time to finish, because reopening a subscription is costly.
 const DAMAGED_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -624,8 +624,8 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 impl Subscription {
     fn open(
         client: &Client,
-        (stream, deleted): (&v1::StreamRef, Option<StreamId>),
-        resume: &ReadPosition,
+        (stream, deleted_stream): (&v1::StreamRef, Option<StreamId>),
+        position: &ReadPosition,
         (not_before, latest_by_key): (Option<Timestamp>, bool),
         credit_bytes: u64,
     ) -> Self {
@@ -635,20 +635,20 @@ impl Subscription {
         let (requests, outgoing) = mpsc::channel(CREDIT_QUEUE_LEN);
         let start = v1::SubscribeStart {
             stream: Some(stream.clone()),
-            from: Some(start_position(resume, not_before)),
+            from: Some(start_position(position, not_before)),
             credit_bytes,
             not_before_ms: not_before.map(|time| time.0),
-            stream_id: resume.cursor().map(|cursor| cursor.stream).or(deleted).map_or(0, |id| id.0),
-            deleted: deleted.is_some(),
+            stream_id: position.cursor().map(|cursor| cursor.stream).or(deleted_stream).map_or(0, |id| id.0),
+            deleted: deleted_stream.is_some(),
             latest_by_key,
             // With this limit, batches of any size arrive as stored.
             max_message_bytes: MAX_MESSAGE_BYTES as u64,
-            only_partitions: resume.partitions().map(|partition| partition.0).collect(),
-            assigned_stream_partitions: resume.assigned_stream_partitions,
+            only_partitions: position.partitions().map(|partition| partition.0).collect(),
+            assigned_stream_partitions: position.assigned_stream_partitions,
             ..v1::SubscribeStart::default()
         };
-        let first = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        let outgoing = futures::stream::once(async { first }).chain(ReceiverStream::new(outgoing));
+        let start_request = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
+        let outgoing = futures::stream::once(async { start_request }).chain(ReceiverStream::new(outgoing));
         let responses = futures::stream::once(async move {
             events(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)
         })
@@ -674,14 +674,14 @@ impl Subscription {
                 self.liveness.record_activity();
                 response
             }
-            status = self.liveness.until_unresponsive() => Some(Err(status)),
+            status = self.liveness.wait_until_unresponsive() => Some(Err(status)),
         }
     }
 }
 
-fn start_position(resume: &ReadPosition, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
+fn start_position(position: &ReadPosition, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
     use v1::subscribe_start::From;
-    match (resume.start(), not_before) {
+    match (position.start(), not_before) {
         // Let the server seek to the time.
         (StartFrom::Start, Some(time)) => From::TimeMs(time.0),
         (StartFrom::Start, None) => From::Earliest(v1::Earliest {}),

@@ -12,7 +12,7 @@ use crate::StartFrom;
 /// A consumer's position, preserved across connections.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadPosition {
-    from: StartFrom,
+    start_from: StartFrom,
     cursor: Option<Cursor>,
     /// The partitions to read. Empty means all.
     partitions: BTreeSet<Partition>,
@@ -22,7 +22,7 @@ pub(crate) struct ReadPosition {
 
 /// The part of a batch that is new to the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
+pub(crate) enum BatchAction {
     /// The batch was already read, or its partition is not selected.
     Skip,
     /// The events from this offset on are new.
@@ -30,12 +30,12 @@ pub(crate) enum Admission {
 }
 
 impl ReadPosition {
-    pub(crate) fn new(from: StartFrom) -> Self {
-        let cursor = match &from {
+    pub(crate) fn new(start_from: StartFrom) -> Self {
+        let cursor = match &start_from {
             StartFrom::Cursor(cursor) => Some(cursor.clone()),
             _ => None,
         };
-        Self { from, cursor, partitions: BTreeSet::new(), assigned_stream_partitions: 0 }
+        Self { start_from, cursor, partitions: BTreeSet::new(), assigned_stream_partitions: 0 }
     }
 
     /// Restricts reading to these partitions. The client filters too, because older nodes send all partitions.
@@ -48,7 +48,7 @@ impl ReadPosition {
         self.partitions.iter().copied()
     }
 
-    fn includes(&self, lane: Lane) -> bool {
+    fn includes_lane(&self, lane: Lane) -> bool {
         self.partitions.is_empty() || self.partitions.contains(&lane.partition)
     }
 
@@ -59,7 +59,7 @@ impl ReadPosition {
 
     /// Returns where a subscription starts: the configured position at first, and later the current cursor.
     pub(crate) fn start(&self) -> StartFrom {
-        self.cursor.clone().map_or_else(|| self.from.clone(), StartFrom::Cursor)
+        self.cursor.clone().map_or_else(|| self.start_from.clone(), StartFrom::Cursor)
     }
 
     /// Handles the server's start position, which is adopted only if there is no cursor yet.
@@ -84,26 +84,26 @@ impl ReadPosition {
     }
 
     /// Decides which events of a batch to deliver. `first_wanted` is the first offset that the server considers new.
-    pub(crate) fn admit(
+    pub(crate) fn classify_batch(
         &mut self,
         lane: Lane,
-        base: Offset,
+        base_offset: Offset,
         events: u32,
         first_wanted: Offset,
-    ) -> Result<Admission, ConsumeError> {
-        if !self.includes(lane) {
-            return Ok(Admission::Skip);
+    ) -> Result<BatchAction, ConsumeError> {
+        if !self.includes_lane(lane) {
+            return Ok(BatchAction::Skip);
         }
-        let next = self.next_offset(lane, first_wanted)?;
-        let end = base.plus(u64::from(events));
-        if end <= next {
-            return Ok(Admission::Skip);
+        let expected_offset = self.next_offset(lane, first_wanted)?;
+        let end_offset = base_offset.plus(u64::from(events));
+        if end_offset <= expected_offset {
+            return Ok(BatchAction::Skip);
         }
-        let first = base.max(first_wanted);
-        if first > next {
-            return Err(ConsumeError::Hole { lane, expected: next, found: first });
+        let first_offset = base_offset.max(first_wanted);
+        if first_offset > expected_offset {
+            return Err(ConsumeError::Hole { lane, expected: expected_offset, found: first_offset });
         }
-        Ok(Admission::From(next))
+        Ok(BatchAction::From(expected_offset))
     }
 
     /// Records that a lane was delivered up to `next`.
@@ -120,7 +120,7 @@ impl ReadPosition {
         first: Offset,
         next: Offset,
     ) -> Result<Option<(Offset, Offset)>, ConsumeError> {
-        if !self.includes(lane) {
+        if !self.includes_lane(lane) {
             return Ok(None);
         }
         let expected = self.next_offset(lane, first)?;
@@ -136,16 +136,16 @@ impl ReadPosition {
 
     /// Checks that everything before the mark has been received.
     pub(crate) fn on_mark(&mut self, mark: &Cursor) -> Result<(), ConsumeError> {
-        for (lane, sent) in mark.lanes() {
-            if !self.includes(lane) {
+        for (lane, mark_offset) in mark.lanes() {
+            if !self.includes_lane(lane) {
                 continue;
             }
-            let next = self.next_offset(lane, sent)?;
-            if sent > next {
-                return Err(ConsumeError::Hole { lane, expected: next, found: sent });
+            let expected_offset = self.next_offset(lane, mark_offset)?;
+            if mark_offset > expected_offset {
+                return Err(ConsumeError::Hole { lane, expected: expected_offset, found: mark_offset });
             }
             // Add lanes without events to the cursor too.
-            self.advance(lane, next);
+            self.advance(lane, expected_offset);
         }
         Ok(())
     }
@@ -162,9 +162,9 @@ impl ReadPosition {
                 cursor.stream
             )));
         }
-        let is_new = !cursor.has(lane.origin, lane.partition);
-        Ok(match self.from {
-            StartFrom::End | StartFrom::Time(_) if is_new => server_start,
+        let is_new_lane = !cursor.has(lane.origin, lane.partition);
+        Ok(match self.start_from {
+            StartFrom::End | StartFrom::Time(_) if is_new_lane => server_start,
             _ => cursor.next(lane.origin, lane.partition),
         })
     }
@@ -182,16 +182,16 @@ mod tests {
         Lane { stream: STREAM, partition: Partition(0), origin: Origin::first(RegionId(region)) }
     }
 
-    fn started(from: StartFrom) -> ReadPosition {
+    fn started_position(from: StartFrom) -> ReadPosition {
         let mut position = ReadPosition::new(from);
         position.on_started(STREAM, Cursor::start(STREAM)).unwrap();
         position
     }
 
-    fn read(position: &mut ReadPosition, base: u64, events: u32) -> Vec<u64> {
-        match position.admit(lane(1), Offset(base), events, Offset(base)).unwrap() {
-            Admission::Skip => vec![],
-            Admission::From(first) => (first.0..base + u64::from(events))
+    fn read(position: &mut ReadPosition, base_offset: u64, events: u32) -> Vec<u64> {
+        match position.classify_batch(lane(1), Offset(base_offset), events, Offset(base_offset)).unwrap() {
+            BatchAction::Skip => vec![],
+            BatchAction::From(first) => (first.0..base_offset + u64::from(events))
                 .inspect(|offset| position.advance(lane(1), Offset(offset + 1)))
                 .collect(),
         }
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn deduplicates_repeated_batch() {
-        let mut position = started(StartFrom::Start);
+        let mut position = started_position(StartFrom::Start);
         assert_eq!(read(&mut position, 0, 3), [0, 1, 2]);
         assert_eq!(read(&mut position, 0, 3), [] as [u64; 0]);
         // This batch overlaps the previous one and extends it.
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn resumes_after_last_delivered_event() {
-        let mut position = started(StartFrom::Start);
+        let mut position = started_position(StartFrom::Start);
         position.advance(lane(1), Offset(2));
         let StartFrom::Cursor(cursor) = position.start() else { panic!("the position should be a cursor") };
         assert_eq!(cursor.next(lane(1).origin, Partition(0)), Offset(2));
@@ -219,10 +219,10 @@ mod tests {
 
     #[test]
     fn rejects_missing_offsets() {
-        let mut position = started(StartFrom::Start);
+        let mut position = started_position(StartFrom::Start);
         let hole = ConsumeError::Hole { lane: lane(1), expected: Offset(0), found: Offset(2) };
-        assert_eq!(position.admit(lane(1), Offset(2), 1, Offset(2)), Err(hole.clone()));
-        assert_eq!(position.admit(lane(1), Offset(0), 5, Offset(2)), Err(hole.clone()));
+        assert_eq!(position.classify_batch(lane(1), Offset(2), 1, Offset(2)), Err(hole.clone()));
+        assert_eq!(position.classify_batch(lane(1), Offset(0), 5, Offset(2)), Err(hole.clone()));
         let mut mark = Cursor::start(STREAM);
         mark.set(lane(1).origin, Partition(0), Offset(2));
         assert_eq!(position.on_mark(&mark), Err(hole));
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn gap_accounts_for_missing_offsets() {
-        let mut position = started(StartFrom::Start);
+        let mut position = started_position(StartFrom::Start);
         assert_eq!(read(&mut position, 0, 2), [0, 1]);
         assert_eq!(position.on_gap(lane(1), Offset(1), Offset(5)), Ok(Some((Offset(2), Offset(5)))));
         assert_eq!(position.on_gap(lane(1), Offset(1), Offset(5)), Ok(None));
@@ -240,19 +240,19 @@ mod tests {
 
     #[test]
     fn time_start_accepts_server_offset_for_new_lane() {
-        let mut position = started(StartFrom::Time(Timestamp(1)));
-        assert_eq!(position.admit(lane(1), Offset(4), 4, Offset(6)), Ok(Admission::From(Offset(6))));
+        let mut position = started_position(StartFrom::Time(Timestamp(1)));
+        assert_eq!(position.classify_batch(lane(1), Offset(4), 4, Offset(6)), Ok(BatchAction::From(Offset(6))));
         position.advance(lane(1), Offset(8));
         // After its first batch, the lane is checked for missing offsets as usual.
         assert!(matches!(
-            position.admit(lane(1), Offset(9), 1, Offset(9)),
+            position.classify_batch(lane(1), Offset(9), 1, Offset(9)),
             Err(ConsumeError::Hole { expected: Offset(8), .. })
         ));
     }
 
     #[test]
     fn mark_adds_lanes_without_events() {
-        let mut position = started(StartFrom::End);
+        let mut position = started_position(StartFrom::End);
         let mut mark = Cursor::start(STREAM);
         mark.set(lane(3).origin, Partition(0), Offset(7));
         position.on_mark(&mark).unwrap();
@@ -261,14 +261,14 @@ mod tests {
 
     #[test]
     fn ignores_unselected_partitions() {
-        let mut position = started(StartFrom::Start);
+        let mut position = started_position(StartFrom::Start);
         position.set_partitions([Partition(0)]);
-        let other = Lane { partition: Partition(1), ..lane(1) };
+        let unselected_lane = Lane { partition: Partition(1), ..lane(1) };
         // These skipped offsets would be errors in a selected partition.
-        assert_eq!(position.admit(other, Offset(3), 2, Offset(3)), Ok(Admission::Skip));
-        assert_eq!(position.on_gap(other, Offset(7), Offset(9)), Ok(None));
+        assert_eq!(position.classify_batch(unselected_lane, Offset(3), 2, Offset(3)), Ok(BatchAction::Skip));
+        assert_eq!(position.on_gap(unselected_lane, Offset(7), Offset(9)), Ok(None));
         let mut mark = Cursor::start(STREAM);
-        mark.set(other.origin, other.partition, Offset(12));
+        mark.set(unselected_lane.origin, unselected_lane.partition, Offset(12));
         assert_eq!(position.on_mark(&mark), Ok(()));
         assert_eq!(position.cursor(), Some(&Cursor::start(STREAM)), "its place there stays as it was");
         assert_eq!(read(&mut position, 0, 3), [0, 1, 2]);
@@ -276,11 +276,11 @@ mod tests {
 
     #[test]
     fn detects_recreated_stream() {
-        let mut position = started(StartFrom::Start);
-        let other = StreamId(10);
+        let mut position = started_position(StartFrom::Start);
+        let recreated_stream = StreamId(10);
         assert_eq!(
-            position.on_started(other, Cursor::start(other)),
-            Err(ConsumeError::OtherStream { expected: STREAM, found: other })
+            position.on_started(recreated_stream, Cursor::start(recreated_stream)),
+            Err(ConsumeError::OtherStream { expected: STREAM, found: recreated_stream })
         );
     }
 }

@@ -7,60 +7,60 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_types::{Cursor, Hlc};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::stream::{REGION, Stream};
+use super::stream::{REGION_NAME, Stream};
 
 /// The session timeout if the member specifies none.
-const DEFAULT_SESSION_MS: u64 = 10_000;
+const DEFAULT_SESSION_TIMEOUT_MS: u64 = 10_000;
 
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) scope: v1::GroupScope,
     created_ms: u64,
-    committed_ms: u64,
+    last_commit_ms: u64,
     pub(super) generation: u64,
     members: BTreeMap<String, Member>,
     /// Members that were replaced by another process with the same instance ID.
-    fenced: BTreeSet<String>,
+    fenced_members: BTreeSet<String>,
     /// The owner of each partition, indexed by partition number.
     assignments: Vec<Assignment>,
-    pub(super) committed: Cursor,
+    pub(super) committed_cursor: Cursor,
 }
 
 #[derive(Debug)]
 struct Member {
-    instance: String,
+    instance_id: String,
     host: String,
     last_heartbeat_ms: u64,
-    session_ms: u64,
+    session_timeout_ms: u64,
 }
 
 /// The ownership of one partition.
 #[derive(Debug, Default)]
 struct Assignment {
-    member: Option<String>,
+    owner: Option<String>,
     epoch: u64,
     is_revoked: bool,
-    repeated_before: Hlc,
+    redelivered_before: Hlc,
 }
 
 impl Assignment {
     fn is_owned_by(&self, member: &str) -> bool {
-        self.member.as_deref() == Some(member)
+        self.owner.as_deref() == Some(member)
     }
 }
 
 impl Group {
-    pub(super) fn new(scope: v1::GroupScope, start: Cursor, now: u64) -> Self {
+    pub(super) fn new(scope: v1::GroupScope, start: Cursor, now_ms: u64) -> Self {
         let scope = if scope == v1::GroupScope::Unspecified { v1::GroupScope::Region } else { scope };
         Self {
             scope,
-            created_ms: now,
-            committed_ms: 0,
+            created_ms: now_ms,
+            last_commit_ms: 0,
             generation: 1,
             members: BTreeMap::new(),
-            fenced: BTreeSet::new(),
+            fenced_members: BTreeSet::new(),
             assignments: Vec::new(),
-            committed: start,
+            committed_cursor: start,
         }
     }
 
@@ -69,10 +69,10 @@ impl Group {
         &mut self,
         request: &v1::HeartbeatRequest,
         partitions: u32,
-        (now, latest_hlc): (u64, Hlc),
+        (now_ms, latest_hlc): (u64, Hlc),
     ) -> Result<(), ApiError> {
-        self.expire_members(now, latest_hlc);
-        if self.fenced.contains(&request.member) {
+        self.expire_members(now_ms, latest_hlc);
+        if self.fenced_members.contains(&request.member) {
             let message = format!("another process joined with instance id {}", request.instance);
             return Err(ApiError::new(Reason::GroupMemberFenced, message));
         }
@@ -82,22 +82,22 @@ impl Group {
                 self.unassign(|assignment| assignment.is_owned_by(&request.member));
             }
         } else {
-            let session_ms =
-                if request.session_timeout_ms == 0 { DEFAULT_SESSION_MS } else { request.session_timeout_ms };
+            let session_timeout_ms =
+                if request.session_timeout_ms == 0 { DEFAULT_SESSION_TIMEOUT_MS } else { request.session_timeout_ms };
             let member = Member {
-                instance: request.instance.clone(),
+                instance_id: request.instance.clone(),
                 host: request.host.clone(),
-                last_heartbeat_ms: now,
-                session_ms,
+                last_heartbeat_ms: now_ms,
+                session_timeout_ms,
             };
             self.members.insert(request.member.clone(), member);
-            let owned: Vec<u32> = request.holds.iter().map(|claim| claim.partition).collect();
+            let claimed_partitions: Vec<u32> = request.holds.iter().map(|claim| claim.partition).collect();
             for (partition, assignment) in (0..).zip(&mut self.assignments) {
                 if assignment.is_revoked
                     && assignment.is_owned_by(&request.member)
-                    && !owned.contains(&partition)
+                    && !claimed_partitions.contains(&partition)
                 {
-                    (assignment.member, assignment.is_revoked) = (None, false);
+                    (assignment.owner, assignment.is_revoked) = (None, false);
                 }
             }
         }
@@ -108,14 +108,14 @@ impl Group {
 
     /// Removes members whose session has expired. Events stored so far in their partitions are flagged as possible
     /// redeliveries, because those members may have processed more than they committed.
-    fn expire_members(&mut self, now: u64, latest_hlc: Hlc) {
-        let is_dead = |member: &Member| now >= member.last_heartbeat_ms.saturating_add(member.session_ms);
-        let dead = self.members.iter().filter(|(_, member)| is_dead(member));
-        let dead: Vec<String> = dead.map(|(name, _)| name.clone()).collect();
-        for name in dead {
+    fn expire_members(&mut self, now_ms: u64, latest_hlc: Hlc) {
+        let is_dead = |member: &Member| now_ms >= member.last_heartbeat_ms.saturating_add(member.session_timeout_ms);
+        let expired_members = self.members.iter().filter(|(_, member)| is_dead(member));
+        let expired_members: Vec<String> = expired_members.map(|(name, _)| name.clone()).collect();
+        for name in expired_members {
             self.members.remove(&name);
             let owned = self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&name));
-            owned.for_each(|assignment| assignment.repeated_before = Hlc(latest_hlc.0 + 1));
+            owned.for_each(|assignment| assignment.redelivered_before = Hlc(latest_hlc.0 + 1));
             self.unassign(|assignment| assignment.is_owned_by(&name));
         }
     }
@@ -123,7 +123,7 @@ impl Group {
     /// Lets a new process take over from the member with the same instance ID.
     fn replace_instance(&mut self, request: &v1::HeartbeatRequest, latest_hlc: Hlc) {
         let is_predecessor = |name: &String, member: &Member| {
-            !request.instance.is_empty() && member.instance == request.instance && *name != request.member
+            !request.instance.is_empty() && member.instance_id == request.instance && *name != request.member
         };
         let predecessor = self.members.iter().find(|(name, member)| is_predecessor(name, member));
         let Some(predecessor) = predecessor.map(|(name, _)| name.clone()) else { return };
@@ -131,16 +131,16 @@ impl Group {
         for assignment in
             self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&predecessor))
         {
-            (assignment.member, assignment.is_revoked) = (Some(request.member.clone()), false);
-            (assignment.epoch, assignment.repeated_before) = (assignment.epoch + 1, Hlc(latest_hlc.0 + 1));
+            (assignment.owner, assignment.is_revoked) = (Some(request.member.clone()), false);
+            (assignment.epoch, assignment.redelivered_before) = (assignment.epoch + 1, Hlc(latest_hlc.0 + 1));
         }
-        self.fenced.insert(predecessor);
+        self.fenced_members.insert(predecessor);
         self.generation += 1;
     }
 
     fn unassign(&mut self, predicate: impl Fn(&Assignment) -> bool) {
         for assignment in self.assignments.iter_mut().filter(|assignment| predicate(assignment)) {
-            (assignment.member, assignment.is_revoked) = (None, false);
+            (assignment.owner, assignment.is_revoked) = (None, false);
         }
         self.generation += 1;
     }
@@ -148,26 +148,26 @@ impl Group {
     /// Balances partition counts to within one, moving as few partitions as possible.
     fn rebalance(&mut self) {
         let with_count = |member: &String| {
-            let retained = self
+            let retained_count = self
                 .assignments
                 .iter()
                 .filter(|assignment| assignment.is_owned_by(member) && !assignment.is_revoked);
-            (retained.count(), member.clone())
+            (retained_count.count(), member.clone())
         };
         let mut members: Vec<(usize, String)> = self.members.keys().map(with_count).collect();
         // The members with the most partitions keep the remainder.
-        members.sort_by_key(|(retained, _)| std::cmp::Reverse(*retained));
-        let (partitions, count) = (self.assignments.len(), members.len().max(1));
+        members.sort_by_key(|(retained_count, _)| std::cmp::Reverse(*retained_count));
+        let (partitions, member_count) = (self.assignments.len(), members.len().max(1));
         let mut has_changed = false;
-        for (rank, (mut retained, member)) in members.into_iter().enumerate() {
-            let quota = partitions / count + usize::from(rank < partitions % count);
+        for (rank, (mut retained_count, member)) in members.into_iter().enumerate() {
+            let fair_share = partitions / member_count + usize::from(rank < partitions % member_count);
             for assignment in &mut self.assignments {
-                if retained > quota && assignment.is_owned_by(&member) && !assignment.is_revoked {
+                if retained_count > fair_share && assignment.is_owned_by(&member) && !assignment.is_revoked {
                     assignment.is_revoked = true;
-                    retained -= 1;
-                } else if retained < quota && assignment.member.is_none() {
-                    (assignment.member, assignment.epoch) = (Some(member.clone()), assignment.epoch + 1);
-                    retained += 1;
+                    retained_count -= 1;
+                } else if retained_count < fair_share && assignment.owner.is_none() {
+                    (assignment.owner, assignment.epoch) = (Some(member.clone()), assignment.epoch + 1);
+                    retained_count += 1;
                 } else {
                     continue;
                 }
@@ -178,14 +178,14 @@ impl Group {
     }
 
     /// Returns the partitions assigned to a member.
-    pub(super) fn assigned(&self, member: &str) -> Vec<v1::AssignedPartition> {
+    pub(super) fn assigned_partitions(&self, member: &str) -> Vec<v1::AssignedPartition> {
         let assignments =
             (0..).zip(&self.assignments).filter(|(_, assignment)| assignment.is_owned_by(member));
         let row = |(partition, assignment): (u32, &Assignment)| v1::AssignedPartition {
             partition,
             epoch: assignment.epoch,
             give_up: assignment.is_revoked,
-            repeated_before_hlc: assignment.repeated_before.0,
+            repeated_before_hlc: assignment.redelivered_before.0,
             // Always 0, because the fake bus has no other region.
             repeated_region: 0,
         };
@@ -199,30 +199,30 @@ impl Group {
         &mut self,
         request: &v1::CommitRequest,
         cursor: &Cursor,
-        fixed: Option<Vec<v1::AssignedPartition>>,
-        (now, latest_hlc): (u64, Hlc),
+        fixed_assignment: Option<Vec<v1::AssignedPartition>>,
+        (now_ms, latest_hlc): (u64, Hlc),
     ) -> Vec<u32> {
-        self.expire_members(now, latest_hlc);
-        self.committed_ms = now;
-        let assigned = fixed.unwrap_or_else(|| self.assigned(&request.member));
-        let mut lost = Vec::new();
+        self.expire_members(now_ms, latest_hlc);
+        self.last_commit_ms = now_ms;
+        let assigned = fixed_assignment.unwrap_or_else(|| self.assigned_partitions(&request.member));
+        let mut lost_partitions = Vec::new();
         for claim in &request.holds {
             if !assigned.iter().any(|row| (row.partition, row.epoch) == (claim.partition, claim.epoch)) {
-                lost.push(claim.partition);
+                lost_partitions.push(claim.partition);
                 continue;
             }
-            for (lane, next) in cursor.lanes().filter(|(lane, _)| lane.partition.0 == claim.partition) {
-                self.committed.set(lane.origin, lane.partition, next);
+            for (lane, next_offset) in cursor.lanes().filter(|(lane, _)| lane.partition.0 == claim.partition) {
+                self.committed_cursor.set(lane.origin, lane.partition, next_offset);
             }
         }
-        lost
+        lost_partitions
     }
 
     /// Moves the committed position. Fails if the group has members.
-    pub(super) fn reset(&mut self, to: Cursor, now: u64) -> Result<(), ApiError> {
-        self.expire_members(now, Hlc::ZERO);
+    pub(super) fn reset(&mut self, new_cursor: Cursor, now_ms: u64) -> Result<(), ApiError> {
+        self.expire_members(now_ms, Hlc::ZERO);
         self.ensure_no_members()?;
-        self.committed = to;
+        self.committed_cursor = new_cursor;
         Ok(())
     }
 
@@ -234,36 +234,36 @@ impl Group {
         Err(ApiError::new(Reason::GroupInUse, format!("the group has members: {}", names.join(", "))))
     }
 
-    pub(super) fn describe(&self, stream: &Stream, now: u64) -> v1::Group {
+    pub(super) fn describe(&self, stream: &Stream, now_ms: u64) -> v1::Group {
         let members = self.members.iter().map(|(name, member)| v1::GroupMember {
             member: name.clone(),
-            instance: member.instance.clone(),
+            instance: member.instance_id.clone(),
             host: member.host.clone(),
-            silent_ms: now.saturating_sub(member.last_heartbeat_ms),
-            partitions: self.assigned(name).len() as u32,
+            silent_ms: now_ms.saturating_sub(member.last_heartbeat_ms),
+            partitions: self.assigned_partitions(name).len() as u32,
         });
         let partitions = (0..).zip(&self.assignments).map(|(partition, assignment)| v1::GroupPartition {
             partition,
-            member: assignment.member.clone().unwrap_or_default(),
-            lag: Some(lag(events_between(&self.committed, &stream.end(), Some(partition)))),
+            member: assignment.owner.clone().unwrap_or_default(),
+            lag: Some(event_lag(events_between(&self.committed_cursor, &stream.end_cursor(), Some(partition)))),
         });
         v1::Group {
             scope: self.scope.into(),
-            active_region: REGION.to_owned(),
+            active_region: REGION_NAME.to_owned(),
             members: members.collect(),
             partitions: partitions.collect(),
-            cursor: self.committed.to_bytes().into(),
-            lag: Some(lag(events_between(&self.committed, &stream.end(), None))),
+            cursor: self.committed_cursor.to_bytes().into(),
+            lag: Some(event_lag(events_between(&self.committed_cursor, &stream.end_cursor(), None))),
             generation: self.generation,
             created_ms: self.created_ms,
-            committed_ms: self.committed_ms,
+            committed_ms: self.last_commit_ms,
             ..v1::Group::default()
         }
     }
 }
 
 /// Builds a lag with only an event count, since the fake tracks no bytes or times.
-pub(super) fn lag(events: u64) -> v1::GroupLag {
+pub(super) fn event_lag(events: u64) -> v1::GroupLag {
     v1::GroupLag { events, ..v1::GroupLag::default() }
 }
 
@@ -272,5 +272,5 @@ pub(super) fn events_between(from: &Cursor, to: &Cursor, partition_filter: Optio
     let lanes = to.lanes().filter(|(lane, _)| {
         partition_filter.is_none_or(|partition_filter| lane.partition.0 == partition_filter)
     });
-    lanes.map(|(lane, next)| next.0.saturating_sub(from.next(lane.origin, lane.partition).0)).sum()
+    lanes.map(|(lane, next_offset)| next_offset.0.saturating_sub(from.next(lane.origin, lane.partition).0)).sum()
 }

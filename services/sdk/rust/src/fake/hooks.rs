@@ -31,9 +31,9 @@ pub struct Hooks {
 impl Hooks {
     /// Unassigns the revoked partitions that the member's heartbeat no longer claims. Returns whether there were any.
     pub(super) fn release_revoked(&mut self, request: &v1::HeartbeatRequest) -> bool {
-        let before = self.assignment.len();
-        let is_held = |partition: u32| request.holds.iter().any(|held| held.partition == partition);
-        self.assignment.retain(|row| !row.give_up || is_held(row.partition));
-        self.assignment.len() < before
+        let previous_len = self.assignment.len();
+        let is_claimed = |partition: u32| request.holds.iter().any(|claim| claim.partition == partition);
+        self.assignment.retain(|row| !row.give_up || is_claimed(row.partition));
+        self.assignment.len() < previous_len
     }
 }

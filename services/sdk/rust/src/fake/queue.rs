@@ -49,29 +49,29 @@ struct QueuedEvent {
     hlc: Hlc,
     event: v1::StoredEvent,
     tries: u32,
-    state: State,
+    state: DeliveryState,
     /// The latest lease. Even after it expires, it stays valid until the event is leased again.
-    lease: Bytes,
+    lease_token: Bytes,
     worker: String,
     /// The reason for the last failed try.
-    reason: String,
+    last_failure_reason: String,
 }
 
 #[derive(Debug)]
-enum State {
+enum DeliveryState {
     /// Available to workers from `available_at_ms` on.
     Waiting {
-        from_ms: u64,
+        available_at_ms: u64,
     },
     Leased {
-        until_ms: u64,
+        expires_at_ms: u64,
     },
     Dead,
 }
 
 impl QueuedEvent {
     fn is_dead(&self) -> bool {
-        matches!(self.state, State::Dead)
+        matches!(self.state, DeliveryState::Dead)
     }
 }
 
@@ -110,10 +110,10 @@ pub(super) fn effective_settings(
 }
 
 impl Queue {
-    pub(super) fn new(settings: v1::QueueSettings, start: Cursor, now: u64) -> Self {
+    pub(super) fn new(settings: v1::QueueSettings, start: Cursor, now_ms: u64) -> Self {
         Self {
             settings,
-            created_ms: now,
+            created_ms: now_ms,
             cursor: start,
             events: BTreeMap::new(),
             last_event_id: 0,
@@ -123,95 +123,95 @@ impl Queue {
     }
 
     /// Reads new events from the stream and expires overdue leases.
-    pub(super) fn sync(&mut self, stream: &Stream, now: u64) {
+    pub(super) fn sync(&mut self, stream: &Stream, now_ms: u64) {
         while let Some(batch) = stream.next_batch(&mut self.cursor, &[]) {
             let lane = stream.lane(batch.lane.as_ref().map_or(0, |lane| lane.partition));
             let hlc = Hlc(batch.hlc);
             for record in records(&batch) {
                 self.last_event_id += 1;
                 let event = event_to_wire(record.event, record.offset);
-                let state = State::Waiting { from_ms: hlc.time().0 + self.settings.delay_ms };
-                let queued = QueuedEvent {
+                let state = DeliveryState::Waiting { available_at_ms: hlc.time().0 + self.settings.delay_ms };
+                let queued_event = QueuedEvent {
                     lane,
                     hlc,
                     event,
                     tries: 0,
                     state,
-                    lease: Bytes::new(),
+                    lease_token: Bytes::new(),
                     worker: String::new(),
-                    reason: String::new(),
+                    last_failure_reason: String::new(),
                 };
-                self.events.insert(self.last_event_id, queued);
+                self.events.insert(self.last_event_id, queued_event);
             }
         }
         let is_expired =
-            |queued: &QueuedEvent| matches!(queued.state, State::Leased { until_ms } if until_ms <= now);
-        let expired = self.events.iter().filter(|(_, queued)| is_expired(queued));
-        let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
-        for id in expired {
-            self.record_failure(id, "the lease expired".to_owned(), Some(now));
+            |queued_event: &QueuedEvent| matches!(queued_event.state, DeliveryState::Leased { expires_at_ms } if expires_at_ms <= now_ms);
+        let expired_ids = self.events.iter().filter(|(_, queued_event)| is_expired(queued_event));
+        let expired_ids: Vec<u64> = expired_ids.map(|(id, _)| *id).collect();
+        for id in expired_ids {
+            self.record_failure(id, "the lease expired".to_owned(), Some(now_ms));
         }
     }
 
     /// Leases ready events to a worker.
-    pub(super) fn lease(&mut self, request: &v1::ReceiveRequest, now: u64) -> Vec<v1::LeasedEvent> {
+    pub(super) fn lease(&mut self, request: &v1::ReceiveRequest, now_ms: u64) -> Vec<v1::LeasedEvent> {
         let lease_ms = if request.lease_ms == 0 { self.settings.lease_ms } else { request.lease_ms };
         let limit = (request.max_events as usize).clamp(1, MAX_EVENTS_PER_CALL);
-        let mut keys = HashSet::new();
-        let mut leased = Vec::new();
+        let mut seen_keys = HashSet::new();
+        let mut leased_events = Vec::new();
         let is_requested = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
-        for queued in
-            self.events.values_mut().filter(|queued| !queued.is_dead() && is_requested(queued.lane.into()))
+        for queued_event in
+            self.events.values_mut().filter(|queued_event| !queued_event.is_dead() && is_requested(queued_event.lane.into()))
         {
-            if leased.len() == limit {
+            if leased_events.len() == limit {
                 break;
             }
-            let is_first = match &queued.event.key {
-                Some(key) if self.settings.ordered_by_key => keys.insert(key.clone()),
+            let is_first_of_key = match &queued_event.event.key {
+                Some(key) if self.settings.ordered_by_key => seen_keys.insert(key.clone()),
                 _ => true,
             };
-            let is_ready = matches!(queued.state, State::Waiting { from_ms } if from_ms <= now);
-            if !is_first || !is_ready {
+            let is_ready = matches!(queued_event.state, DeliveryState::Waiting { available_at_ms } if available_at_ms <= now_ms);
+            if !is_first_of_key || !is_ready {
                 continue;
             }
             self.last_lease_id += 1;
             let lease = Bytes::copy_from_slice(&self.last_lease_id.to_be_bytes());
-            queued.tries += 1;
-            queued.state = State::Leased { until_ms: now + lease_ms };
-            (queued.lease, queued.worker) = (lease.clone(), request.worker.clone());
-            leased.push(v1::LeasedEvent {
+            queued_event.tries += 1;
+            queued_event.state = DeliveryState::Leased { expires_at_ms: now_ms + lease_ms };
+            (queued_event.lease_token, queued_event.worker) = (lease.clone(), request.worker.clone());
+            leased_events.push(v1::LeasedEvent {
                 lease,
-                lane: Some(queued.lane.into()),
-                hlc: queued.hlc.0,
-                event: Some(queued.event.clone()),
-                tries: queued.tries,
+                lane: Some(queued_event.lane.into()),
+                hlc: queued_event.hlc.0,
+                event: Some(queued_event.event.clone()),
+                tries: queued_event.tries,
                 lease_ms,
             });
         }
-        leased
+        leased_events
     }
 
     /// Applies the outcome of a leased event. Returns false if the lease is no longer valid.
-    pub(super) fn settle(&mut self, settlement: v1::Settlement, now: u64) -> bool {
-        let is_match = |queued: &QueuedEvent| queued.lease == settlement.lease && !queued.is_dead();
-        let found = self.events.iter_mut().find(|(_, queued)| is_match(queued));
-        let Some((&id, queued)) = found.filter(|_| !settlement.lease.is_empty()) else { return false };
-        let lease = std::mem::take(&mut queued.lease);
+    pub(super) fn settle(&mut self, settlement: v1::Settlement, now_ms: u64) -> bool {
+        let is_match = |queued_event: &QueuedEvent| queued_event.lease_token == settlement.lease && !queued_event.is_dead();
+        let matching_event = self.events.iter_mut().find(|(_, queued_event)| is_match(queued_event));
+        let Some((&id, queued_event)) = matching_event.filter(|_| !settlement.lease.is_empty()) else { return false };
+        let lease = std::mem::take(&mut queued_event.lease_token);
         match settlement.outcome {
             Some(Outcome::Done(_)) | None => {
                 self.events.remove(&id);
             }
-            Some(Outcome::ExtendMs(time)) => {
-                (queued.lease, queued.state) = (lease, State::Leased { until_ms: now + time });
+            Some(Outcome::ExtendMs(extension_ms)) => {
+                (queued_event.lease_token, queued_event.state) = (lease, DeliveryState::Leased { expires_at_ms: now_ms + extension_ms });
             }
             Some(Outcome::GiveBack(nack)) if nack.untried => {
-                queued.tries -= 1;
-                queued.state = State::Waiting { from_ms: now + nack.delay_ms.unwrap_or(0) };
+                queued_event.tries -= 1;
+                queued_event.state = DeliveryState::Waiting { available_at_ms: now_ms + nack.delay_ms.unwrap_or(0) };
             }
             Some(Outcome::GiveBack(nack)) => {
-                let doubled = self.settings.retry_after_ms.saturating_mul(1 << (queued.tries - 1).min(20));
-                let delay = nack.delay_ms.unwrap_or(doubled.min(MAX_DELAY_MS));
-                self.record_failure(id, nack.reason, Some(now + delay));
+                let backoff_ms = self.settings.retry_after_ms.saturating_mul(1 << (queued_event.tries - 1).min(20));
+                let delay = nack.delay_ms.unwrap_or(backoff_ms.min(MAX_DELAY_MS));
+                self.record_failure(id, nack.reason, Some(now_ms + delay));
             }
             Some(Outcome::Reject(reason)) => self.record_failure(id, reason, None),
         }
@@ -220,18 +220,18 @@ impl Queue {
 
     /// Records a failed try. Schedules a retry at `retry_at_ms` if tries remain, and otherwise dead-letters the event.
     fn record_failure(&mut self, id: u64, reason: String, retry_at_ms: Option<u64>) {
-        let Some(queued) = self.events.get_mut(&id) else { return };
-        queued.reason = reason;
-        queued.state = match retry_at_ms {
-            Some(from_ms) if queued.tries < self.settings.max_tries => State::Waiting { from_ms },
+        let Some(queued_event) = self.events.get_mut(&id) else { return };
+        queued_event.last_failure_reason = reason;
+        queued_event.state = match retry_at_ms {
+            Some(available_at_ms) if queued_event.tries < self.settings.max_tries => DeliveryState::Waiting { available_at_ms },
             _ => {
                 self.dead_letters.push(DeadLetter {
-                    lane: queued.lane,
-                    event: queued.event.clone(),
-                    tries: queued.tries,
-                    reason: queued.reason.clone(),
+                    lane: queued_event.lane,
+                    event: queued_event.event.clone(),
+                    tries: queued_event.tries,
+                    reason: queued_event.last_failure_reason.clone(),
                 });
-                State::Dead
+                DeliveryState::Dead
             }
         };
     }
@@ -242,45 +242,45 @@ impl Queue {
     }
 
     /// Returns the next time at which a delay or lease ends.
-    pub(super) fn next_due(&self, now: u64) -> Option<u64> {
-        let due = self.events.values().filter_map(|queued| match queued.state {
-            State::Waiting { from_ms } => Some(from_ms),
-            State::Leased { until_ms } => Some(until_ms),
-            State::Dead => None,
+    pub(super) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
+        let deadline_ms = self.events.values().filter_map(|queued_event| match queued_event.state {
+            DeliveryState::Waiting { available_at_ms } => Some(available_at_ms),
+            DeliveryState::Leased { expires_at_ms } => Some(expires_at_ms),
+            DeliveryState::Dead => None,
         });
-        due.filter(|due| *due > now).min()
+        deadline_ms.filter(|deadline_ms| *deadline_ms > now_ms).min()
     }
 
     /// Reports an event's state in the queue and the reason for it.
-    pub(super) fn explain(&self, lane: Lane, offset: Offset, now: u64) -> v1::GetQueuedEventResponse {
-        let is_match = |queued: &QueuedEvent| queued.lane == lane && queued.event.offset == offset.0;
-        let Some((id, queued)) = self.events.iter().find(|(_, queued)| is_match(queued)) else {
+    pub(super) fn explain(&self, lane: Lane, offset: Offset, now_ms: u64) -> v1::GetQueuedEventResponse {
+        let is_match = |queued_event: &QueuedEvent| queued_event.lane == lane && queued_event.event.offset == offset.0;
+        let Some((id, queued_event)) = self.events.iter().find(|(_, queued_event)| is_match(queued_event)) else {
             let is_ingested = offset < self.cursor.next(ORIGIN, lane.partition);
             let state = if is_ingested { EventState::Done } else { EventState::Unspecified };
             return v1::GetQueuedEventResponse { state: state.into(), ..Default::default() };
         };
         let response = v1::GetQueuedEventResponse {
-            tries: queued.tries,
-            reason: queued.reason.clone(),
+            tries: queued_event.tries,
+            reason: queued_event.last_failure_reason.clone(),
             ..v1::GetQueuedEventResponse::default()
         };
-        let is_earlier = |other: &QueuedEvent| !other.is_dead() && other.event.key == queued.event.key;
-        let earlier = self.events.range(..*id).map(|(_, other)| other).find(|other| is_earlier(other));
-        let earlier = earlier.filter(|_| self.settings.ordered_by_key && queued.event.key.is_some());
-        match &queued.state {
-            State::Dead => v1::GetQueuedEventResponse { state: EventState::Dead.into(), ..response },
-            State::Leased { until_ms } => v1::GetQueuedEventResponse {
+        let is_earlier = |other: &QueuedEvent| !other.is_dead() && other.event.key == queued_event.event.key;
+        let blocking_event = self.events.range(..*id).map(|(_, other)| other).find(|other| is_earlier(other));
+        let blocking_event = blocking_event.filter(|_| self.settings.ordered_by_key && queued_event.event.key.is_some());
+        match &queued_event.state {
+            DeliveryState::Dead => v1::GetQueuedEventResponse { state: EventState::Dead.into(), ..response },
+            DeliveryState::Leased { expires_at_ms } => v1::GetQueuedEventResponse {
                 state: EventState::Leased.into(),
-                worker: queued.worker.clone(),
-                until_ms: *until_ms,
+                worker: queued_event.worker.clone(),
+                until_ms: *expires_at_ms,
                 ..response
             },
-            State::Waiting { from_ms } if *from_ms > now => v1::GetQueuedEventResponse {
+            DeliveryState::Waiting { available_at_ms } if *available_at_ms > now_ms => v1::GetQueuedEventResponse {
                 state: EventState::Delayed.into(),
-                until_ms: *from_ms,
+                until_ms: *available_at_ms,
                 ..response
             },
-            State::Waiting { .. } => match earlier {
+            DeliveryState::Waiting { .. } => match blocking_event {
                 None => v1::GetQueuedEventResponse { state: EventState::Waiting.into(), ..response },
                 Some(other) => v1::GetQueuedEventResponse {
                     state: EventState::BehindKey.into(),
@@ -293,27 +293,27 @@ impl Queue {
     }
 
     /// Requeues up to `limit` dead events, or all if it is 0. Returns how many.
-    pub(super) fn redrive(&mut self, limit: u32, now: u64) -> u32 {
+    pub(super) fn redrive(&mut self, limit: u32, now_ms: u64) -> u32 {
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
-        let mut redriven = 0;
-        for queued in self.events.values_mut().filter(|queued| queued.is_dead()).take(limit) {
-            (queued.tries, queued.state) = (0, State::Waiting { from_ms: now });
-            queued.lease = Bytes::new();
-            redriven += 1;
+        let mut redriven_count = 0;
+        for queued_event in self.events.values_mut().filter(|queued_event| queued_event.is_dead()).take(limit) {
+            (queued_event.tries, queued_event.state) = (0, DeliveryState::Waiting { available_at_ms: now_ms });
+            queued_event.lease_token = Bytes::new();
+            redriven_count += 1;
         }
-        redriven
+        redriven_count
     }
 
     /// Moves the queue to another position and discards its unfinished events.
-    pub(super) fn reset(&mut self, to: Cursor) -> Result<(), ApiError> {
+    pub(super) fn reset(&mut self, new_cursor: Cursor) -> Result<(), ApiError> {
         self.ensure_no_leases()?;
-        self.cursor = to;
+        self.cursor = new_cursor;
         self.events.clear();
         Ok(())
     }
 
     pub(super) fn ensure_no_leases(&self) -> Result<(), ApiError> {
-        let is_leased = |queued: &QueuedEvent| matches!(queued.state, State::Leased { .. });
+        let is_leased = |queued_event: &QueuedEvent| matches!(queued_event.state, DeliveryState::Leased { .. });
         if self.events.values().any(is_leased) {
             return Err(ApiError::new(Reason::GroupInUse, "the queue has events leased to workers"));
         }
@@ -325,20 +325,20 @@ impl Queue {
         &self.cursor
     }
 
-    pub(super) fn describe(&self, now: u64) -> v1::Group {
+    pub(super) fn describe(&self, now_ms: u64) -> v1::Group {
         let mut counts = v1::QueueCounts::default();
-        for queued in self.events.values() {
-            match queued.state {
-                State::Dead => counts.dead += 1,
-                State::Leased { .. } => counts.leased += 1,
-                State::Waiting { from_ms } => counts.delayed += u64::from(from_ms > now),
+        for queued_event in self.events.values() {
+            match queued_event.state {
+                DeliveryState::Dead => counts.dead += 1,
+                DeliveryState::Leased { .. } => counts.leased += 1,
+                DeliveryState::Waiting { available_at_ms } => counts.delayed += u64::from(available_at_ms > now_ms),
             }
         }
-        let unfinished = self.events.values().filter(|queued| !queued.is_dead()).count();
+        let unfinished_count = self.events.values().filter(|queued_event| !queued_event.is_dead()).count();
         v1::Group {
             scope: v1::GroupScope::Region.into(),
             cursor: self.cursor.to_bytes().into(),
-            lag: Some(v1::GroupLag { events: unfinished as u64, ..v1::GroupLag::default() }),
+            lag: Some(v1::GroupLag { events: unfinished_count as u64, ..v1::GroupLag::default() }),
             created_ms: self.created_ms,
             queue: Some(self.settings.clone()),
             queue_counts: Some(counts),

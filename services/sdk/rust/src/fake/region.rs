@@ -23,7 +23,7 @@ use crate::StartFrom;
 pub(super) struct Region {
     state: Mutex<State>,
     /// Publishes the state's change counter.
-    changed: watch::Sender<u64>,
+    change_notifier: watch::Sender<u64>,
     clock_base: (Instant, Timestamp),
 }
 
@@ -34,25 +34,25 @@ pub(super) enum PollResult<T> {
 }
 
 impl Region {
-    pub(super) fn new(now: Timestamp) -> Self {
-        let (state, changed) = (Mutex::new(State::default()), watch::Sender::new(0));
-        Self { state, changed, clock_base: (Instant::now(), now) }
+    pub(super) fn new(now_ms: Timestamp) -> Self {
+        let (state, change_rx) = (Mutex::new(State::default()), watch::Sender::new(0));
+        Self { state, change_notifier: change_rx, clock_base: (Instant::now(), now_ms) }
     }
 
     /// Milliseconds since 1970, by Tokio's clock.
-    fn now(&self) -> u64 {
+    fn now_ms(&self) -> u64 {
         let (base_instant, base_time) = self.clock_base;
         base_time.0 + base_instant.elapsed().as_millis() as u64
     }
 
     /// Runs `action` on the locked state, and wakes long polls if it changed.
     pub(super) fn with_state<T>(&self, action: impl FnOnce(&mut State, u64) -> T) -> T {
-        let now = self.now();
+        let now_ms = self.now_ms();
         let (result, changes) = {
             let mut state = self.state.lock();
-            (action(&mut state, now), state.changes)
+            (action(&mut state, now_ms), state.change_count)
         };
-        self.changed.send_if_modified(|version| std::mem::replace(version, changes) != changes);
+        self.change_notifier.send_if_modified(|version| std::mem::replace(version, changes) != changes);
         result
     }
 
@@ -61,21 +61,21 @@ impl Region {
         &self,
         mut poll: impl FnMut(&mut State, u64) -> Result<PollResult<T>, ApiError>,
     ) -> Result<T, ApiError> {
-        let mut changed = self.subscribe();
+        let mut change_rx = self.subscribe();
         loop {
-            changed.mark_unchanged();
+            change_rx.mark_unchanged();
             match self.with_state(&mut poll)? {
                 PollResult::Ready(result) => return Ok(result),
                 PollResult::RetryAt(retry_at) => {
-                    let wait = Duration::from_millis(retry_at.saturating_sub(self.now()));
-                    let _ = tokio::time::timeout(wait, changed.changed()).await;
+                    let wait = Duration::from_millis(retry_at.saturating_sub(self.now_ms()));
+                    let _ = tokio::time::timeout(wait, change_rx.changed()).await;
                 }
             }
         }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
-        self.changed.subscribe()
+        self.change_notifier.subscribe()
     }
 }
 
@@ -88,9 +88,9 @@ pub(super) struct State {
     pub(super) groups: BTreeMap<(StreamId, String), Group>,
     queues: BTreeMap<(StreamId, String), Queue>,
     hlc: Hlc,
-    last_stream: u64,
-    last_producer: i64,
-    changes: u64,
+    last_stream_id: u64,
+    last_producer_id: i64,
+    change_count: u64,
     /// `None` except in Meridian's own tests.
     pub(super) hooks: Option<Hooks>,
 }
@@ -137,11 +137,11 @@ impl State {
     }
 
     /// Creates a stream. The flag is false if it already existed.
-    pub(super) fn create(
+    pub(super) fn create_stream(
         &mut self,
         stream_ref: Option<&v1::StreamRef>,
         settings: v1::StreamSettings,
-        now: u64,
+        now_ms: u64,
     ) -> Result<(v1::Stream, bool), ApiError> {
         if !(1..=1024).contains(&settings.partitions) {
             return Err(ApiError::new(
@@ -150,20 +150,20 @@ impl State {
             ));
         }
         if let Ok(existing) = self.stream(stream_ref) {
-            if existing.row.settings.as_ref() == Some(&settings) {
-                return Ok((existing.row.clone(), false));
+            if existing.metadata.settings.as_ref() == Some(&settings) {
+                return Ok((existing.metadata.clone(), false));
             }
             return Err(ApiError::new(
                 Reason::StreamExists,
                 "the stream already exists with different settings",
             ));
         }
-        self.last_stream += 1;
+        self.last_stream_id += 1;
         let row = v1::Stream {
-            id: self.last_stream,
+            id: self.last_stream_id,
             name: stream_ref.cloned(),
             settings: Some(settings),
-            created_at_ms: now,
+            created_at_ms: now_ms,
             version: 1,
             ..v1::Stream::default()
         };
@@ -171,7 +171,7 @@ impl State {
         Ok((row, true))
     }
 
-    pub(super) fn update(&mut self, request: v1::UpdateStreamRequest) -> Result<v1::Stream, ApiError> {
+    pub(super) fn update_stream(&mut self, request: v1::UpdateStreamRequest) -> Result<v1::Stream, ApiError> {
         let partitions = self.stream(request.stream.as_ref())?.partitions();
         let settings = request.settings.unwrap_or_default();
         if settings.partitions < partitions {
@@ -180,76 +180,76 @@ impl State {
         let stream_ref = request.stream.as_ref();
         let stream =
             self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
-        if request.expected_version != 0 && request.expected_version != stream.row.version {
+        if request.expected_version != 0 && request.expected_version != stream.metadata.version {
             return Err(ApiError::new(Reason::VersionConflict, "the stream is not at the expected version"));
         }
-        stream.row.settings = Some(settings);
-        stream.row.version += 1;
+        stream.metadata.settings = Some(settings);
+        stream.metadata.version += 1;
         stream.resize_partitions();
-        self.changes += 1;
-        Ok(stream.row.clone())
+        self.change_count += 1;
+        Ok(stream.metadata.clone())
     }
 
-    pub(super) fn delete(&mut self, stream_ref: Option<&v1::StreamRef>) -> Result<(), ApiError> {
+    pub(super) fn delete_stream(&mut self, stream_ref: Option<&v1::StreamRef>) -> Result<(), ApiError> {
         let id = self.stream(stream_ref)?.id();
         self.streams.remove(&stream_key(stream_ref));
         self.groups.retain(|(stream, _), _| *stream != id);
         self.queues.retain(|(stream, _), _| *stream != id);
-        self.changes += 1;
+        self.change_count += 1;
         Ok(())
     }
 
     pub(super) fn new_producer(&mut self) -> i64 {
-        self.last_producer += 1;
-        self.last_producer
+        self.last_producer_id += 1;
+        self.last_producer_id
     }
 
     pub(super) fn publish(
         &mut self,
         request: &v1::PublishBatchesRequest,
-        now: u64,
+        now_ms: u64,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let hlc = self.hlc.tick(Timestamp(now));
+        let hlc = self.hlc.tick(Timestamp(now_ms));
         let stream_ref = request.stream.as_ref();
         self.stream_with_id(stream_ref, request.stream_id)?;
-        if let Some(required) =
-            request.durability.map(|durability| durability.regions).filter(|required| *required > 1)
+        if let Some(required_regions) =
+            request.durability.map(|durability| durability.regions).filter(|required_regions| *required_regions > 1)
         {
-            let message = format!("{required} regions are required, but the fake bus has only one");
+            let message = format!("{required_regions} regions are required, but the fake bus has only one");
             return Err(ApiError::new(Reason::DurabilityUnavailable, message));
         }
         let stream =
             self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
         let published = stream.publish(request, hlc)?;
-        (self.hlc, self.changes) = (hlc, self.changes + 1);
+        (self.hlc, self.change_count) = (hlc, self.change_count + 1);
         Ok(published)
     }
 
     /// Appends a batch of any origin, without waking readers.
-    pub(super) fn mirror(
+    pub(super) fn append_mirrored(
         &mut self,
-        of: Option<&v1::StreamRef>,
+        stream_ref: Option<&v1::StreamRef>,
         lane: (Partition, Origin),
         batch: Bytes,
-        now: u64,
+        now_ms: u64,
     ) -> Result<(), ApiError> {
-        self.hlc = self.hlc.tick(Timestamp(now));
+        self.hlc = self.hlc.tick(Timestamp(now_ms));
         self.streams
-            .get_mut(&stream_key(of))
-            .ok_or_else(|| stream_not_found(of))?
+            .get_mut(&stream_key(stream_ref))
+            .ok_or_else(|| stream_not_found(stream_ref))?
             .mirror(lane, batch, self.hlc)
     }
 
     /// Logs a call in the hooks. Returns whether there are hooks.
-    pub(super) fn record(&mut self, log: impl FnOnce(&mut Hooks)) -> bool {
+    pub(super) fn record_call(&mut self, log: impl FnOnce(&mut Hooks)) -> bool {
         let Some(hooks) = &mut self.hooks else { return false };
         log(hooks);
-        self.changes += 1;
+        self.change_count += 1;
         true
     }
 
     /// Returns whether there are hooks and `switch` is on.
-    pub(super) fn is_on(&self, switch: impl FnOnce(&Hooks) -> bool) -> bool {
+    pub(super) fn is_hook_enabled(&self, switch: impl FnOnce(&Hooks) -> bool) -> bool {
         self.hooks.as_ref().is_some_and(switch)
     }
 
@@ -257,7 +257,7 @@ impl State {
     pub(super) fn heartbeat(
         &mut self,
         request: &v1::HeartbeatRequest,
-        now: u64,
+        now_ms: u64,
     ) -> Result<v1::HeartbeatResponse, ApiError> {
         let stream = find_stream(&self.streams, request.stream.as_ref())?;
         let key = (stream.id(), request.group.clone());
@@ -269,38 +269,38 @@ impl State {
             Entry::Occupied(existing) => existing.into_mut(),
             Entry::Vacant(slot) => {
                 let start = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
-                slot.insert(Group::new(request.scope(), start, now))
+                slot.insert(Group::new(request.scope(), start, now_ms))
             }
         };
         if request.scope() != v1::GroupScope::Unspecified && request.scope() != group.scope {
             return Err(ApiError::new(Reason::InvalidArgument, "the group exists with a different scope"));
         }
-        let before = group.generation;
-        group.on_heartbeat(request, stream.partitions(), (now, self.hlc))?;
+        let previous_generation = group.generation;
+        group.on_heartbeat(request, stream.partitions(), (now_ms, self.hlc))?;
         let partitions = match &mut self.hooks {
             Some(hooks) => {
                 group.generation += u64::from(hooks.release_revoked(request));
                 hooks.assignment.clone()
             }
-            None => group.assigned(&request.member),
+            None => group.assigned_partitions(&request.member),
         };
-        self.changes += u64::from(group.generation != before);
+        self.change_count += u64::from(group.generation != previous_generation);
         Ok(v1::HeartbeatResponse {
             stream_id: stream.id().0,
             generation: group.generation,
             partitions,
-            cursor: group.committed.to_bytes().into(),
+            cursor: group.committed_cursor.to_bytes().into(),
             next_within_ms: request.session_timeout_ms,
             active_region: String::new(),
             stream_partitions: stream.partitions(),
         })
     }
 
-    pub(super) fn commit(&mut self, request: &v1::CommitRequest, now: u64) -> Result<Vec<u32>, ApiError> {
+    pub(super) fn commit(&mut self, request: &v1::CommitRequest, now_ms: u64) -> Result<Vec<u32>, ApiError> {
         let latest_hlc = self.hlc;
-        let fixed = self.hooks.as_ref().map(|hooks| hooks.assignment.clone());
+        let fixed_assignment = self.hooks.as_ref().map(|hooks| hooks.assignment.clone());
         let group = self.group((request.stream.as_ref(), &request.group))?;
-        Ok(group.commit(request, &parse_cursor(&request.cursor)?, fixed, (now, latest_hlc)))
+        Ok(group.commit(request, &parse_cursor(&request.cursor)?, fixed_assignment, (now_ms, latest_hlc)))
     }
 
     fn group(&mut self, (stream_ref, name): (Option<&v1::StreamRef>, &str)) -> Result<&mut Group, ApiError> {
@@ -312,10 +312,10 @@ impl State {
     pub(super) fn create_group(
         &mut self,
         request: &v1::CreateGroupRequest,
-        now: u64,
+        now_ms: u64,
     ) -> Result<(v1::Group, bool), ApiError> {
         let stream_ref = (request.stream.as_ref(), request.group.as_str());
-        if let Ok(existing) = self.describe(stream_ref, now) {
+        if let Ok(existing) = self.describe_group(stream_ref, now_ms) {
             if existing.queue.is_some() || ![0, existing.scope].contains(&request.scope) {
                 return Err(ApiError::new(
                     Reason::GroupExists,
@@ -327,23 +327,23 @@ impl State {
         let stream = find_stream(&self.streams, stream_ref.0)?;
         let start = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
         let key = (stream.id(), request.group.clone());
-        self.groups.insert(key, Group::new(request.scope(), start, now));
-        Ok((self.describe(stream_ref, now)?, false))
+        self.groups.insert(key, Group::new(request.scope(), start, now_ms));
+        Ok((self.describe_group(stream_ref, now_ms)?, false))
     }
 
     /// Describes a group or a queue.
-    pub(super) fn describe(
+    pub(super) fn describe_group(
         &mut self,
         (stream_ref, name): (Option<&v1::StreamRef>, &str),
-        now: u64,
+        now_ms: u64,
     ) -> Result<v1::Group, ApiError> {
         let stream = find_stream(&self.streams, stream_ref)?;
         let key = (stream.id(), name.to_owned());
         let description = match (self.groups.get(&key), self.queues.get_mut(&key)) {
-            (Some(group), _) => group.describe(stream, now),
+            (Some(group), _) => group.describe(stream, now_ms),
             (None, Some(queue)) => {
-                queue.sync(stream, now);
-                queue.describe(now)
+                queue.sync(stream, now_ms);
+                queue.describe(now_ms)
             }
             (None, None) => return Err(group_not_found(name)),
         };
@@ -351,19 +351,19 @@ impl State {
     }
 
     /// Lists the groups and queues of one stream, or of all.
-    pub(super) fn list(&mut self, stream_ref: Option<&v1::StreamRef>, now: u64) -> Vec<v1::GroupSummary> {
+    pub(super) fn list_groups(&mut self, stream_ref: Option<&v1::StreamRef>, now_ms: u64) -> Vec<v1::GroupSummary> {
         let is_selected = |row: &v1::Stream| {
             stream_ref.is_none_or(|stream_ref| stream_ref.stream.is_empty())
                 || row.name.as_ref() == stream_ref
         };
-        let rows = self.streams.values().map(|stream| &stream.row).filter(|row| is_selected(row));
+        let rows = self.streams.values().map(|stream| &stream.metadata).filter(|row| is_selected(row));
         let streams: Vec<(StreamId, Option<v1::StreamRef>)> =
             rows.map(|row| (StreamId(row.id), row.name.clone())).collect();
         let keys: Vec<(StreamId, String)> = self.groups.keys().chain(self.queues.keys()).cloned().collect();
         let mut summaries = Vec::new();
         for (id, stream) in &streams {
             for (_, name) in keys.iter().filter(|(stream_ref, _)| stream_ref == id) {
-                let Ok(group) = self.describe((stream.as_ref(), name), now) else { continue };
+                let Ok(group) = self.describe_group((stream.as_ref(), name), now_ms) else { continue };
                 summaries.push(v1::GroupSummary {
                     members: group.members.len() as u32,
                     is_queue: group.queue.is_some(),
@@ -379,28 +379,28 @@ impl State {
     }
 
     /// Resets a group or queue, and returns its positions before and after.
-    pub(super) fn reset(
+    pub(super) fn reset_group(
         &mut self,
         request: &v1::ResetGroupRequest,
-        now: u64,
+        now_ms: u64,
     ) -> Result<(Cursor, Cursor), ApiError> {
         let stream = find_stream(&self.streams, request.stream.as_ref())?;
-        let to = stream.start_cursor(&parse_start(request.to.as_ref())?)?;
+        let new_cursor = stream.start_cursor(&parse_start(request.to.as_ref())?)?;
         let key = (stream.id(), request.group.clone());
         if let Some(queue) = self.queues.get_mut(&key) {
-            let before = queue.cursor().clone();
+            let previous_cursor = queue.cursor().clone();
             if !request.dry_run {
-                queue.reset(to.clone())?;
-                self.changes += 1;
+                queue.reset(new_cursor.clone())?;
+                self.change_count += 1;
             }
-            return Ok((before, to));
+            return Ok((previous_cursor, new_cursor));
         }
         let group = self.groups.get_mut(&key).ok_or_else(|| group_not_found(&request.group))?;
-        let before = group.committed.clone();
+        let previous_cursor = group.committed_cursor.clone();
         if !request.dry_run {
-            group.reset(to.clone(), now)?;
+            group.reset(new_cursor.clone(), now_ms)?;
         }
-        Ok((before, to))
+        Ok((previous_cursor, new_cursor))
     }
 
     pub(super) fn delete_group(
@@ -425,12 +425,12 @@ impl State {
         (stream_ref, name): (Option<&v1::StreamRef>, &str),
         settings: v1::QueueSettings,
         start: &StartFrom,
-        now: u64,
+        now_ms: u64,
     ) -> Result<(v1::QueueSettings, bool), ApiError> {
         let stream = find_stream(&self.streams, stream_ref)?;
         let key = (stream.id(), name.to_owned());
         if self.groups.contains_key(&key) {
-            return Err(not_a_queue(name));
+            return Err(not_a_queue_error(name));
         }
         let settings =
             effective_settings(settings, stream_ref.map_or("", |stream_ref| &stream_ref.stream), name)?;
@@ -441,11 +441,11 @@ impl State {
             }
             None => {
                 let start = stream.start_cursor(start)?;
-                self.queues.insert(key, Queue::new(settings.clone(), start, now));
+                self.queues.insert(key, Queue::new(settings.clone(), start, now_ms));
                 false
             }
         };
-        self.changes += 1;
+        self.change_count += 1;
         Ok((settings, existed))
     }
 
@@ -453,11 +453,11 @@ impl State {
     pub(super) fn ensure_queue(
         &mut self,
         (stream_ref, name): (Option<&v1::StreamRef>, &str),
-        now: u64,
+        now_ms: u64,
     ) -> Result<(), ApiError> {
         let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
         if !self.groups.contains_key(&key) && !self.queues.contains_key(&key) {
-            self.put_queue((stream_ref, name), v1::QueueSettings::default(), &StartFrom::Start, now)?;
+            self.put_queue((stream_ref, name), v1::QueueSettings::default(), &StartFrom::Start, now_ms)?;
         }
         Ok(())
     }
@@ -466,40 +466,40 @@ impl State {
     pub(super) fn with_queue<T>(
         &mut self,
         (stream_ref, name): (Option<&v1::StreamRef>, &str),
-        now: u64,
+        now_ms: u64,
         action: impl FnOnce(&mut Queue) -> T,
     ) -> Result<T, ApiError> {
         let stream = find_stream(&self.streams, stream_ref)?;
         let key = (stream.id(), name.to_owned());
         if self.groups.contains_key(&key) {
-            return Err(not_a_queue(name));
+            return Err(not_a_queue_error(name));
         }
         let queue = self.queues.get_mut(&key).ok_or_else(|| group_not_found(name))?;
         // With hooks, leases never expire, so that a slow test sees no redelivery.
-        queue.sync(stream, if self.hooks.is_some() { 0 } else { now });
+        queue.sync(stream, if self.hooks.is_some() { 0 } else { now_ms });
         let result = action(queue);
-        let (dead_letters, target) = (queue.take_dead_letters(), queue.settings.dead_letters.clone());
+        let (dead_letters, dead_letter_stream) = (queue.take_dead_letters(), queue.settings.dead_letters.clone());
         if !dead_letters.is_empty() {
-            let target = v1::StreamRef { stream: target, ..stream_ref.cloned().unwrap_or_default() };
-            self.publish_dead_letters((name, target), dead_letters, now)?;
+            let dead_letter_stream = v1::StreamRef { stream: dead_letter_stream, ..stream_ref.cloned().unwrap_or_default() };
+            self.publish_dead_letters((name, dead_letter_stream), dead_letters, now_ms)?;
         }
         Ok(result)
     }
 
     /// Wakes the workers that are long-polling.
     pub(super) fn mark_changed(&mut self) {
-        self.changes += 1;
+        self.change_count += 1;
     }
 
     fn publish_dead_letters(
         &mut self,
-        (queue, target): (&str, v1::StreamRef),
+        (queue, dead_letter_stream): (&str, v1::StreamRef),
         dead_letters: Vec<DeadLetter>,
-        now: u64,
+        now_ms: u64,
     ) -> Result<(), ApiError> {
-        if self.stream(Some(&target)).is_err() {
+        if self.stream(Some(&dead_letter_stream)).is_err() {
             let settings = v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() };
-            self.create(Some(&target), settings, now)?;
+            self.create_stream(Some(&dead_letter_stream), settings, now_ms)?;
         }
         for DeadLetter { lane, event, tries, reason } in dead_letters {
             let Lane { stream, partition, origin: Origin { region, incarnation } } = lane;
@@ -525,15 +525,15 @@ impl State {
             let mut batch = BatchBuilder::new(Codec::None);
             let batch = batch.push(&event).and_then(|()| batch.build());
             let batch = batch.map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
-            let stream = Some(target.clone());
+            let stream = Some(dead_letter_stream.clone());
             let request = v1::PublishBatchesRequest { stream, batch, ..v1::PublishBatchesRequest::default() };
-            self.publish(&request, now)?;
+            self.publish(&request, now_ms)?;
         }
         Ok(())
     }
 }
 
-fn not_a_queue(name: &str) -> ApiError {
+fn not_a_queue_error(name: &str) -> ApiError {
     ApiError::new(Reason::InvalidArgument, format!("{name} is a consumer group, not a work queue"))
 }
 

@@ -13,39 +13,39 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::StartFrom;
 
 /// The name of the fake's only region.
-pub(super) const REGION: &str = "fake";
+pub(super) const REGION_NAME: &str = "fake";
 pub(super) const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 
 /// How many recent batches per producer are deduplicated.
-const DEDUP_WINDOW: usize = 5;
+const DEDUP_WINDOW_BATCHES: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct Stream {
-    pub(super) row: v1::Stream,
-    logs: BTreeMap<(Partition, Origin), Log>,
+    pub(super) metadata: v1::Stream,
+    logs: BTreeMap<(Partition, Origin), LaneLog>,
 }
 
 #[derive(Debug, Default)]
-struct Log {
+struct LaneLog {
     batches: Vec<StoredBatch>,
-    end: Offset,
-    sessions: HashMap<ProducerId, Session>,
+    end_offset: Offset,
+    sessions: HashMap<ProducerId, ProducerSession>,
 }
 
 /// The state of one producer in one lane.
 #[derive(Debug)]
-struct Session {
-    next: Sequence,
+struct ProducerSession {
+    next_sequence: Sequence,
     /// The first sequence, offset and time of the producer's latest batches.
-    recent: VecDeque<(Sequence, Offset, Hlc)>,
+    recent_batches: VecDeque<(Sequence, Offset, Hlc)>,
 }
 
-impl Log {
-    fn append(&mut self, batch: Bytes, events: u32, hlc: Hlc) {
-        let stored =
-            StoredBatch { base: self.end, events, hlc, bytes: stamped(batch, self.end, LogEpoch(1)) };
-        self.end = stored.end();
-        self.batches.push(stored);
+impl LaneLog {
+    fn append(&mut self, batch: Bytes, event_count: u32, hlc: Hlc) {
+        let stored_batch =
+            StoredBatch { base_offset: self.end_offset, event_count, hlc, bytes: stamped(batch, self.end_offset, LogEpoch(1)) };
+        self.end_offset = stored_batch.end_offset();
+        self.batches.push(stored_batch);
     }
 
     /// Records the batch that is about to be appended, or rejects it if it is not the producer's next one.
@@ -54,15 +54,15 @@ impl Log {
         if sequence != Sequence::ZERO && !self.sessions.contains_key(&id) {
             return Err(ApiError::new(Reason::ProducerExpired, "the producer's session has expired"));
         }
-        let session = self.sessions.entry(id).or_insert(Session { next: sequence, recent: VecDeque::new() });
-        if sequence != session.next {
-            let message = format!("expected sequence {}, but received {sequence}", session.next);
+        let session = self.sessions.entry(id).or_insert(ProducerSession { next_sequence: sequence, recent_batches: VecDeque::new() });
+        if sequence != session.next_sequence {
+            let message = format!("expected sequence {}, but received {sequence}", session.next_sequence);
             return Err(ApiError::new(Reason::OutOfSequence, message));
         }
-        session.next = sequence.plus(events);
-        session.recent.push_back((sequence, self.end, hlc));
-        if session.recent.len() > DEDUP_WINDOW {
-            session.recent.pop_front();
+        session.next_sequence = sequence.plus(events);
+        session.recent_batches.push_back((sequence, self.end_offset, hlc));
+        if session.recent_batches.len() > DEDUP_WINDOW_BATCHES {
+            session.recent_batches.pop_front();
         }
         Ok(())
     }
@@ -70,32 +70,32 @@ impl Log {
 
 #[derive(Debug)]
 struct StoredBatch {
-    base: Offset,
-    events: u32,
+    base_offset: Offset,
+    event_count: u32,
     hlc: Hlc,
     bytes: Bytes,
 }
 
 impl StoredBatch {
-    fn end(&self) -> Offset {
-        self.base.plus(u64::from(self.events))
+    fn end_offset(&self) -> Offset {
+        self.base_offset.plus(u64::from(self.event_count))
     }
 
     fn to_batch(&self, lane: Lane, first_wanted: Offset) -> v1::Batch {
         v1::Batch {
             lane: Some(lane.into()),
-            base_offset: self.base.0,
-            events: self.events,
+            base_offset: self.base_offset.0,
+            events: self.event_count,
             hlc: self.hlc.0,
             batch: self.bytes.clone(),
-            first_wanted: self.base.max(first_wanted).0,
+            first_wanted: self.base_offset.max(first_wanted).0,
         }
     }
 }
 
 impl Stream {
-    pub(super) fn new(row: v1::Stream) -> Self {
-        let mut stream = Self { row, logs: BTreeMap::new() };
+    pub(super) fn new(metadata: v1::Stream) -> Self {
+        let mut stream = Self { metadata, logs: BTreeMap::new() };
         stream.resize_partitions();
         stream
     }
@@ -108,11 +108,11 @@ impl Stream {
     }
 
     pub(super) fn id(&self) -> StreamId {
-        StreamId(self.row.id)
+        StreamId(self.metadata.id)
     }
 
     pub(super) fn partitions(&self) -> u32 {
-        self.row.settings.as_ref().map_or(0, |settings| settings.partitions)
+        self.metadata.settings.as_ref().map_or(0, |settings| settings.partitions)
     }
 
     pub(super) fn lane(&self, partition: u32) -> Lane {
@@ -120,14 +120,14 @@ impl Stream {
     }
 
     /// Returns the position after the last event of each partition.
-    pub(super) fn end(&self) -> Cursor {
-        self.cursor_at(|log| log.end)
+    pub(super) fn end_cursor(&self) -> Cursor {
+        self.cursor_at(|log| log.end_offset)
     }
 
-    fn cursor_at(&self, next: impl Fn(&Log) -> Offset) -> Cursor {
+    fn cursor_at(&self, offset_for: impl Fn(&LaneLog) -> Offset) -> Cursor {
         let mut cursor = Cursor::start(self.id());
         for (&(partition, origin), log) in &self.logs {
-            cursor.set(origin, partition, next(log));
+            cursor.set(origin, partition, offset_for(log));
         }
         cursor
     }
@@ -136,13 +136,13 @@ impl Stream {
     pub(super) fn start_cursor(&self, from: &StartFrom) -> Result<Cursor, ApiError> {
         match from {
             StartFrom::Start => Ok(Cursor::start(self.id())),
-            StartFrom::End => Ok(self.end()),
+            StartFrom::End => Ok(self.end_cursor()),
             StartFrom::Time(time) => Ok(self.cursor_at(|log| {
-                let reaches_time = |stored: &&StoredBatch| {
-                    let view = BatchView::new(&stored.bytes);
+                let reaches_time = |stored_batch: &&StoredBatch| {
+                    let view = BatchView::new(&stored_batch.bytes);
                     view.is_ok_and(|view| view.max_timestamp().unsigned_abs() >= time.0)
                 };
-                log.batches.iter().find(reaches_time).map_or(log.end, |stored| stored.base)
+                log.batches.iter().find(reaches_time).map_or(log.end_offset, |stored_batch| stored_batch.base_offset)
             })),
             StartFrom::Cursor(cursor) if cursor.stream == self.id() => Ok(cursor.clone()),
             StartFrom::Cursor(cursor) => {
@@ -160,7 +160,7 @@ impl Stream {
         hlc: Hlc,
     ) -> Result<v1::PublishedBatch, ApiError> {
         let event_bytes =
-            self.row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
+            self.metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
         let info = validate(&request.batch, &Limits { event_bytes, ..Limits::DEFAULT })
             .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
         let (lane, partitions) = (self.lane(request.partition), self.partitions());
@@ -171,16 +171,16 @@ impl Stream {
             );
             ApiError::new(Reason::NoSuchPartition, message)
         })?;
-        let duplicate_of = info.producer.and_then(|producer| {
-            let mut recent = log.sessions.get(&producer.id)?.recent.iter();
+        let original_position = info.producer.and_then(|producer| {
+            let mut recent = log.sessions.get(&producer.id)?.recent_batches.iter();
             recent.find(|(first, ..)| *first == producer.sequence).map(|(_, base, hlc)| (*base, *hlc))
         });
-        if duplicate_of.is_none() && request.partitions > 0 && request.partitions < partitions {
+        if original_position.is_none() && request.partitions > 0 && request.partitions < partitions {
             let error = ApiError::new(Reason::PartitionsChanged, "partitions were added to the stream");
             return Err(error.with("partitions", partitions));
         }
-        let (base, hlc) = duplicate_of.unwrap_or((log.end, hlc));
-        if duplicate_of.is_none() {
+        let (base, hlc) = original_position.unwrap_or((log.end_offset, hlc));
+        if original_position.is_none() {
             if let Some(producer) = info.producer {
                 log.advance_session(producer, info.events, hlc)?;
             }
@@ -190,28 +190,28 @@ impl Stream {
             lane: Some(lane.into()),
             offset: base.0,
             hlc: hlc.0,
-            regions: vec![REGION.to_owned()],
+            regions: vec![REGION_NAME.to_owned()],
             missing_regions: 0,
         };
-        Ok(v1::PublishedBatch { first: Some(first), events: info.events, duplicate: duplicate_of.is_some() })
+        Ok(v1::PublishedBatch { first: Some(first), events: info.events, duplicate: original_position.is_some() })
     }
 
     /// Returns the earliest stored batch after `read_cursor` and advances the cursor past it. An empty `partitions`
     /// means all.
-    pub(super) fn next_batch(&self, next: &mut Cursor, partitions: &[u32]) -> Option<v1::Batch> {
+    pub(super) fn next_batch(&self, read_cursor: &mut Cursor, partitions: &[u32]) -> Option<v1::Batch> {
         let logs = self
             .logs
             .iter()
             .filter(|((partition, _), _)| partitions.is_empty() || partitions.contains(&partition.0));
         let candidates = logs.filter_map(|(&(partition, origin), log)| {
-            let next_offset = next.next(origin, partition);
-            let stored =
-                log.batches.get(log.batches.partition_point(|stored| stored.end() <= next_offset))?;
-            Some((Lane { stream: self.id(), partition, origin }, next_offset, stored))
+            let next_offset = read_cursor.next(origin, partition);
+            let stored_batch =
+                log.batches.get(log.batches.partition_point(|stored_batch| stored_batch.end_offset() <= next_offset))?;
+            Some((Lane { stream: self.id(), partition, origin }, next_offset, stored_batch))
         });
-        let (lane, next_offset, stored) = candidates.min_by_key(|(.., stored)| stored.hlc)?;
-        next.set(lane.origin, lane.partition, stored.end());
-        Some(stored.to_batch(lane, next_offset))
+        let (lane, next_offset, stored_batch) = candidates.min_by_key(|(.., stored_batch)| stored_batch.hlc)?;
+        read_cursor.set(lane.origin, lane.partition, stored_batch.end_offset());
+        Some(stored_batch.to_batch(lane, next_offset))
     }
 
     /// Appends a batch to a lane of any origin, without checking its producer.
@@ -232,7 +232,7 @@ impl Stream {
         let mut lanes = BTreeMap::new();
         for (&(partition, origin), log) in &self.logs {
             let lane = Lane { stream: self.id(), partition, origin };
-            let batches = log.batches.iter().map(|stored| stored.to_batch(lane, stored.base));
+            let batches = log.batches.iter().map(|stored_batch| stored_batch.to_batch(lane, stored_batch.base_offset));
             lanes.insert((partition, origin), batches.collect());
         }
         lanes
@@ -243,10 +243,10 @@ impl Stream {
         let stream = self.id();
         for (&(partition, origin), log) in &mut self.logs {
             let lane = Lane { stream, partition, origin };
-            for stored in log.batches.iter_mut().filter(|stored| filter(lane, stored.base)) {
-                let mut bytes = stored.bytes.to_vec();
-                bytes[stored.bytes.len() - 1] ^= 1;
-                stored.bytes = bytes.into();
+            for stored_batch in log.batches.iter_mut().filter(|stored_batch| filter(lane, stored_batch.base_offset)) {
+                let mut bytes = stored_batch.bytes.to_vec();
+                bytes[stored_batch.bytes.len() - 1] ^= 1;
+                stored_batch.bytes = bytes.into();
             }
         }
     }
@@ -258,8 +258,8 @@ impl Stream {
 
 /// Returns a batch's events from `first_wanted` on.
 pub(super) fn records(batch: &v1::Batch) -> impl Iterator<Item = Record> + use<> {
-    let first = Offset(batch.first_wanted);
+    let first_offset = Offset(batch.first_wanted);
     // Ignore decoding errors, because the batch was validated when it was published.
     let records = decode(batch.batch.clone(), &Limits::STORED).into_iter().flatten();
-    records.filter(move |record| record.offset >= first)
+    records.filter(move |record| record.offset >= first_offset)
 }

@@ -18,7 +18,7 @@ use super::serve::FakeService;
 use super::{FakeBus, stream_ref};
 
 /// The stored batches of each lane of a stream.
-type Lanes = BTreeMap<(Partition, Origin), Vec<v1::Batch>>;
+type BatchesByLane = BTreeMap<(Partition, Origin), Vec<v1::Batch>>;
 
 #[doc(hidden)]
 impl FakeBus {
@@ -38,7 +38,7 @@ impl FakeBus {
     /// Waits until the hooks satisfy `condition`.
     pub async fn until(&self, condition: impl Fn(&Hooks) -> bool) {
         let mut changes = self.region.subscribe();
-        while !self.region.with_state(|state, _| state.is_on(&condition)) {
+        while !self.region.with_state(|state, _| state.is_hook_enabled(&condition)) {
             let _ = changes.changed().await;
         }
     }
@@ -59,14 +59,14 @@ impl FakeBus {
 
     /// Appends a batch of any origin, as a mirror does. Does not wake readers; [`Self::hooks`] does.
     pub fn mirror(&self, stream: &str, lane: (Partition, Origin), batch: Bytes) -> Result<(), ApiError> {
-        self.region.with_state(|state, now| state.mirror(Some(&stream_ref(stream)), lane, batch, now))
+        self.region.with_state(|state, now| state.append_mirrored(Some(&stream_ref(stream)), lane, batch, now))
     }
 
     /// Returns a stream and all its batches.
-    pub fn snapshot(&self, stream: &str) -> Result<(v1::Stream, Lanes), ApiError> {
+    pub fn snapshot(&self, stream: &str) -> Result<(v1::Stream, BatchesByLane), ApiError> {
         self.region.with_state(|state, _| {
             let stream = state.stream(Some(&stream_ref(stream)))?;
-            Ok((stream.row.clone(), stream.batches()))
+            Ok((stream.metadata.clone(), stream.batches()))
         })
     }
 

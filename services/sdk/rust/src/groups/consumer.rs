@@ -55,10 +55,10 @@ pub struct GroupConsumer {
     /// The assignment version that `reader` was opened for. `None` if it must be reopened.
     reader_version: Option<u64>,
     /// Partitions to release when the application requests the next item.
-    revoking: Vec<Partition>,
+    revoking_partitions: Vec<Partition>,
     /// Since when the stream has been missing.
-    missing_since: Option<Instant>,
-    stalls: StallReporter,
+    stream_missing_since: Option<Instant>,
+    stall_reporter: StallReporter,
 }
 
 impl Client {
@@ -87,9 +87,9 @@ impl Client {
             heartbeat_task,
             reader: None,
             reader_version: None,
-            revoking: Vec::new(),
-            missing_since: None,
-            stalls: StallReporter::default(),
+            revoking_partitions: Vec::new(),
+            stream_missing_since: None,
+            stall_reporter: StallReporter::default(),
         })
     }
 }
@@ -98,11 +98,11 @@ impl Client {
 struct PollGuard(Arc<Session>);
 
 impl PollGuard {
-    fn begin(session: &Arc<Session>, revoked: &[Partition]) -> Self {
+    fn begin(session: &Arc<Session>, revoked_partitions: &[Partition]) -> Self {
         let needs_wake = session.with_member(|member, now| {
             let rejoins = member.on_poll(now);
-            member.finish(revoked);
-            rejoins || !revoked.is_empty()
+            member.finish_revoked(revoked_partitions);
+            rejoins || !revoked_partitions.is_empty()
         });
         if needs_wake {
             session.wake_task();
@@ -158,7 +158,7 @@ impl GroupConsumer {
     /// See [`GroupConsumer::next`].
     pub async fn next_item(&mut self) -> Result<Option<GroupItem>, GroupError> {
         let session = Arc::clone(&self.session);
-        let _guard = PollGuard::begin(&session, &std::mem::take(&mut self.revoking));
+        let _guard = PollGuard::begin(&session, &std::mem::take(&mut self.revoking_partitions));
         // On a single-threaded runtime, yield so that heartbeats go out even while events are ready.
         tokio::task::coop::consume_budget().await;
         loop {
@@ -166,9 +166,9 @@ impl GroupConsumer {
                 return Ok(None);
             }
             let (notification, version) =
-                session.with_member(|member, _| (member.next_notification(), member.version()));
+                session.with_member(|member, _| (member.next_notification(), member.plan_version()));
             if let Some(notification) = notification {
-                if let Some(item) = self.dispatch(notification)? {
+                if let Some(item) = self.dispatch_notification(notification)? {
                     return Ok(Some(item));
                 }
                 continue;
@@ -186,7 +186,7 @@ impl GroupConsumer {
             };
             match item {
                 Ok(item) => {
-                    self.missing_since = None;
+                    self.stream_missing_since = None;
                     if let Some(item) = self.deliver(item) {
                         return Ok(Some(item));
                     }
@@ -202,7 +202,7 @@ impl GroupConsumer {
     /// Returns a watch channel with the stalled transactions that block this member's partitions. See
     /// [`Consumer::stalled_transactions`].
     pub fn stalled_transactions(&self) -> StalledTransactions {
-        self.stalls.watch()
+        self.stall_reporter.watch()
     }
 
     /// Commits all delivered events, and waits until the commit is durable.
@@ -220,8 +220,8 @@ impl GroupConsumer {
     /// # Errors
     /// See [`GroupConsumer::commit`].
     pub async fn commit_event(&mut self, event: &GroupEvent) -> Result<(), GroupError> {
-        let (lane, next) = (event.lane, event.offset.plus(1));
-        if !self.session.with_member(|member, _| member.mark_processed(lane, event.epoch, next)) {
+        let (lane, next_offset) = (event.lane, event.offset.plus(1));
+        if !self.session.with_member(|member, _| member.mark_processed(lane, event.epoch, next_offset)) {
             return Err(GroupError::Lost { partitions: vec![lane.partition] });
         }
         self.flush_commit().await
@@ -240,12 +240,12 @@ impl GroupConsumer {
     ///
     /// Paused partitions stay assigned to this member. If a rebalance reassigns a partition, its pause is cleared.
     pub fn pause(&mut self, partitions: &[Partition]) {
-        self.session.with_member(|member, _| member.pause(partitions, true));
+        self.session.with_member(|member, _| member.set_paused(partitions, true));
     }
 
     /// Resumes delivery from paused partitions, at the position where it stopped.
     pub fn resume(&mut self, partitions: &[Partition]) {
-        self.session.with_member(|member, _| member.pause(partitions, false));
+        self.session.with_member(|member, _| member.set_paused(partitions, false));
     }
 
     /// Returns the partitions assigned to this member.
@@ -273,22 +273,22 @@ impl GroupConsumer {
     /// redelivered.
     pub async fn close(mut self) -> Result<(), GroupError> {
         run_hook(self.options.on_revoked.as_ref(), &self.partitions());
-        let committed = self.session.commit().await;
+        let commit_result = self.session.commit().await;
         // Stop the task so that no heartbeat follows the leave request.
         self.heartbeat_task.shutdown().await;
         self.session.leave().await;
-        run_hook(self.options.on_lost.as_ref(), &committed?);
+        run_hook(self.options.on_lost.as_ref(), &commit_result?);
         Ok(())
     }
 
     /// Runs the hook for a notification, and returns an item if the application must see it too.
-    fn dispatch(&mut self, notification: Notification) -> Result<Option<GroupItem>, GroupError> {
+    fn dispatch_notification(&mut self, notification: Notification) -> Result<Option<GroupItem>, GroupError> {
         match notification {
             Notification::Assigned(partitions) => run_hook(self.options.on_assigned.as_ref(), &partitions),
             Notification::Lost(partitions) => run_hook(self.options.on_lost.as_ref(), &partitions),
             Notification::Revoked(partitions) => {
                 run_hook(self.options.on_revoked.as_ref(), &partitions);
-                self.revoking.clone_from(&partitions);
+                self.revoking_partitions.clone_from(&partitions);
                 return Ok(Some(GroupItem::Revoking(partitions)));
             }
             Notification::Ended(error) => return Err(error),
@@ -298,19 +298,19 @@ impl GroupConsumer {
 
     /// Opens a reader for the member's current partitions and positions.
     fn open_reader(&mut self) -> Result<(), GroupError> {
-        let (plan, version) = self.session.with_member(|member, _| (member.read_plan(), member.version()));
+        let (plan, version) = self.session.with_member(|member, _| (member.read_plan(), member.plan_version()));
         self.reader = None;
-        if let Some(ReadPlan { from, partitions, stream_partitions }) = plan {
+        if let Some(ReadPlan { start_cursor, partitions, stream_partition_count }) = plan {
             let options = ConsumerOptions {
-                from: StartFrom::Cursor(from),
+                from: StartFrom::Cursor(start_cursor),
                 credit_bytes: self.options.credit_bytes,
                 ..ConsumerOptions::default()
             };
             let reader =
-                self.client.consumer(&self.stream, options)?.with_assigned_partition_count(stream_partitions);
-            self.reader = Some(reader.only_partitions(partitions).with_stall_reporter(self.stalls.clone()));
+                self.client.consumer(&self.stream, options)?.with_assigned_partition_count(stream_partition_count);
+            self.reader = Some(reader.only_partitions(partitions).with_stall_reporter(self.stall_reporter.clone()));
         } else {
-            self.stalls.report(Vec::new());
+            self.stall_reporter.report(Vec::new());
         }
         self.reader_version = Some(version);
         Ok(())
@@ -329,20 +329,20 @@ impl GroupConsumer {
         }
     }
 
-    fn try_deliver(&self, lane: Lane, next: Offset, hlc: Hlc) -> Option<DeliveryInfo> {
+    fn try_deliver(&self, lane: Lane, next_offset: Offset, hlc: Hlc) -> Option<DeliveryInfo> {
         let version = self.reader_version?;
-        self.session.with_member(|member, now| member.deliver((lane, next, hlc), version, now))
+        self.session.with_member(|member, now| member.record_delivery((lane, next_offset, hlc), version, now))
     }
 
     /// Drops the reader, so that the next attempt restarts from the member's position.
     fn on_read_error(&mut self, error: ConsumeError) -> Result<(), GroupError> {
         (self.reader, self.reader_version) = (None, None);
-        let since = *self.missing_since.get_or_insert_with(Instant::now);
+        let since = *self.stream_missing_since.get_or_insert_with(Instant::now);
         // Keep retrying a deleted stream, because if it was recreated the group soon reports the new stream.
         if is_stream_deleted(&error) && since.elapsed() < self.options.session_timeout {
             return Ok(());
         }
-        self.missing_since = None;
+        self.stream_missing_since = None;
         Err(error.into())
     }
 }

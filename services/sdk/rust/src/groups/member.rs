@@ -17,7 +17,7 @@ const MIN_HEARTBEAT_GAP: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed heartbeat or commit.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The wake-up interval when nothing is due.
-const IDLE_WAKEUP: Duration = Duration::from_secs(3600);
+const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A member's timing settings.
 #[derive(Clone, Copy, Debug)]
@@ -25,7 +25,7 @@ pub(super) struct MemberConfig {
     /// How long the group waits for a heartbeat.
     pub(super) session_timeout: Duration,
     /// Maximum time between the application's requests for events.
-    pub(super) max_handling: Duration,
+    pub(super) max_poll_interval: Duration,
     /// Interval of automatic commits. `None` if the application commits manually.
     pub(super) commit_interval: Option<Duration>,
 }
@@ -74,10 +74,10 @@ pub(super) enum Effect {
 pub(super) struct Heartbeat {
     pub(super) id: u64,
     pub(super) generation: u64,
-    pub(super) owned: Vec<(Partition, u64)>,
+    pub(super) owned_epochs: Vec<(Partition, u64)>,
     /// How long the server may delay its response while waiting for a change.
-    pub(super) wait: Duration,
-    pub(super) leaves: bool,
+    pub(super) long_poll_timeout: Duration,
+    pub(super) is_leaving: bool,
 }
 
 /// A member's partitions according to the group.
@@ -90,7 +90,7 @@ pub(super) struct Assignment {
     /// The group's active region if it is not the member's region, and otherwise empty.
     pub(super) active_region: String,
     /// The stream's partition count that the assignment was made for.
-    pub(super) stream_partitions: u32,
+    pub(super) stream_partition_count: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,9 +98,9 @@ pub(super) struct AssignedPartition {
     pub(super) partition: Partition,
     pub(super) epoch: u64,
     pub(super) is_revoked: bool,
-    pub(super) repeated_before: Hlc,
+    pub(super) redelivered_before: Hlc,
     /// If set, any event that was published in that region may be a redelivery.
-    pub(super) repeated_region: Option<RegionId>,
+    pub(super) redelivered_region: Option<RegionId>,
 }
 
 /// A membership change for the application. Notifications are delivered in order.
@@ -117,11 +117,11 @@ pub(super) enum Notification {
 /// The partitions to read and their start positions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReadPlan {
-    pub(super) from: Cursor,
+    pub(super) start_cursor: Cursor,
     /// The partitions to read. Never empty.
     pub(super) partitions: Vec<Partition>,
     /// See [`Assignment::stream_partition_count`].
-    pub(super) stream_partitions: u32,
+    pub(super) stream_partition_count: u32,
 }
 
 /// Details of an event that may be delivered.
@@ -134,7 +134,7 @@ pub(super) struct DeliveryInfo {
 /// Processed positions that are not committed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PendingCommit {
-    pub(super) owned: Vec<(Partition, u64)>,
+    pub(super) owned_epochs: Vec<(Partition, u64)>,
     pub(super) cursor: Cursor,
 }
 
@@ -159,8 +159,8 @@ enum PartitionState {
 #[derive(Debug)]
 struct OwnedPartition {
     epoch: u64,
-    repeated_before: Hlc,
-    repeated_region: Option<RegionId>,
+    redelivered_before: Hlc,
+    redelivered_region: Option<RegionId>,
     state: PartitionState,
     offsets: BTreeMap<Origin, LaneOffsets>,
 }
@@ -185,27 +185,27 @@ pub(super) struct Member {
     config: MemberConfig,
     membership: Membership,
     stream: StreamId,
-    stream_partitions: u32,
+    stream_partition_count: u32,
     generation: u64,
-    owned: BTreeMap<Partition, OwnedPartition>,
-    paused: BTreeSet<Partition>,
+    owned_partitions: BTreeMap<Partition, OwnedPartition>,
+    paused_partitions: BTreeSet<Partition>,
     active_region: String,
     /// When the last successful heartbeat was sent. `None` if the member has not joined.
     session_renewed_at: Option<Instant>,
     /// The ID of the latest heartbeat.
     heartbeat_id: u64,
     heartbeat_in_flight: bool,
-    next_heartbeat: Instant,
+    next_heartbeat_at: Instant,
     is_committing: bool,
-    next_commit: Instant,
+    next_commit_at: Instant,
     /// The earliest time to retry after a failed commit.
     commit_retry_at: Instant,
     /// Since when the application has been busy. `None` while it waits for an event.
     busy_since: Option<Instant>,
-    last_delivered: Option<Lane>,
+    last_delivered_lane: Option<Lane>,
     notifications: VecDeque<Notification>,
     /// Incremented whenever the read plan changes.
-    version: u64,
+    plan_version: u64,
 }
 
 impl Member {
@@ -214,22 +214,22 @@ impl Member {
             config,
             membership: Membership::Active,
             stream: StreamId(0),
-            stream_partitions: 0,
+            stream_partition_count: 0,
             generation: 0,
-            owned: BTreeMap::new(),
-            paused: BTreeSet::new(),
+            owned_partitions: BTreeMap::new(),
+            paused_partitions: BTreeSet::new(),
             active_region: String::new(),
             session_renewed_at: None,
             heartbeat_id: 0,
             heartbeat_in_flight: false,
-            next_heartbeat: now,
+            next_heartbeat_at: now,
             is_committing: false,
-            next_commit: now + config.commit_interval.unwrap_or(IDLE_WAKEUP),
+            next_commit_at: now + config.commit_interval.unwrap_or(IDLE_WAKEUP_INTERVAL),
             commit_retry_at: now,
             busy_since: Some(now),
-            last_delivered: None,
+            last_delivered_lane: None,
             notifications: VecDeque::new(),
-            version: 0,
+            plan_version: 0,
         }
     }
 
@@ -240,7 +240,7 @@ impl Member {
             Input::HeartbeatAcked { heartbeat_id, sent_at, assignment } if self.is_awaiting(heartbeat_id) => {
                 self.heartbeat_in_flight = false;
                 self.session_renewed_at = Some(sent_at);
-                self.next_heartbeat = now + MIN_HEARTBEAT_GAP;
+                self.next_heartbeat_at = now + MIN_HEARTBEAT_GAP;
                 self.apply_assignment(assignment);
             }
             Input::HeartbeatFailed { heartbeat_id, error } if self.is_awaiting(heartbeat_id) => {
@@ -253,18 +253,18 @@ impl Member {
         self.expire_session(now);
         let mut effects = Vec::new();
         if self.membership == Membership::Active {
-            if self.busy_since.is_some_and(|since| now >= since + self.config.max_handling) {
+            if self.busy_since.is_some_and(|since| now >= since + self.config.max_poll_interval) {
                 // Leave without notifying the group, so that the events being processed stay uncommitted and are
                 // flagged as possible redeliveries.
-                self.deactivate(GroupError::HandledTooLong { allowed: self.config.max_handling });
+                self.deactivate(GroupError::HandledTooLong { allowed: self.config.max_poll_interval });
             } else {
                 self.release_finished(now);
                 if self.is_commit_due(now) {
                     self.is_committing = true;
                     effects.push(Effect::Commit);
                 }
-                if !self.heartbeat_in_flight && now >= self.next_heartbeat {
-                    effects.push(Effect::Heartbeat(self.heartbeat(false)));
+                if !self.heartbeat_in_flight && now >= self.next_heartbeat_at {
+                    effects.push(Effect::Heartbeat(self.start_heartbeat(false)));
                 }
             }
         }
@@ -277,87 +277,87 @@ impl Member {
     /// Returns when `step` must next be called if no input arrives.
     pub(super) fn next_deadline(&self, now: Instant) -> Instant {
         if self.membership != Membership::Active {
-            return now + IDLE_WAKEUP;
+            return now + IDLE_WAKEUP_INTERVAL;
         }
-        let heartbeat = (!self.heartbeat_in_flight).then_some(self.next_heartbeat);
-        let session = self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
+        let heartbeat_deadline = (!self.heartbeat_in_flight).then_some(self.next_heartbeat_at);
+        let session_deadline = self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
         // If the application is waiting, count from now, because it may receive an event immediately.
-        let handling = Some(self.busy_since.unwrap_or(now) + self.config.max_handling);
+        let poll_deadline = Some(self.busy_since.unwrap_or(now) + self.config.max_poll_interval);
         let auto_commits = self.config.commit_interval.is_some() && !self.is_committing;
-        let commit = auto_commits.then_some(self.next_commit.max(self.commit_retry_at));
-        let finish = (self.has_finished() && !self.is_committing).then_some(self.commit_retry_at);
-        [heartbeat, session, handling, commit, finish]
+        let commit_deadline = auto_commits.then_some(self.next_commit_at.max(self.commit_retry_at));
+        let release_deadline = (self.has_finished_partitions() && !self.is_committing).then_some(self.commit_retry_at);
+        [heartbeat_deadline, session_deadline, poll_deadline, commit_deadline, release_deadline]
             .into_iter()
             .flatten()
             .min()
-            .unwrap_or(now + IDLE_WAKEUP)
+            .unwrap_or(now + IDLE_WAKEUP_INTERVAL)
     }
 
     fn is_awaiting(&self, heartbeat_id: u64) -> bool {
         self.membership == Membership::Active && self.heartbeat_in_flight && heartbeat_id == self.heartbeat_id
     }
 
-    fn heartbeat(&mut self, leaves: bool) -> Heartbeat {
+    fn start_heartbeat(&mut self, is_leaving: bool) -> Heartbeat {
         self.heartbeat_id += 1;
         self.heartbeat_in_flight = true;
-        let wait =
+        let long_poll_timeout =
             if self.session_renewed_at.is_none() { Duration::ZERO } else { self.config.session_timeout / 3 };
         Heartbeat {
             id: self.heartbeat_id,
             generation: self.generation,
-            owned: self.owned_epochs(),
-            wait,
-            leaves,
+            owned_epochs: self.owned_epochs(),
+            long_poll_timeout,
+            is_leaving,
         }
     }
 
     fn owned_epochs(&self) -> Vec<(Partition, u64)> {
-        self.owned.iter().map(|(partition, owned)| (*partition, owned.epoch)).collect()
+        self.owned_partitions.iter().map(|(partition, owned)| (*partition, owned.epoch)).collect()
     }
 
     fn apply_assignment(&mut self, assignment: Assignment) {
         if assignment.cursor.stream != self.stream {
             // The stream was recreated, so the owned partitions no longer exist.
-            self.lose_all();
+            self.lose_all_partitions();
             self.stream = assignment.cursor.stream;
         }
         self.generation = assignment.generation;
         self.active_region = assignment.active_region;
         let still_assigned: BTreeSet<(Partition, u64)> =
             assignment.partitions.iter().map(|row| (row.partition, row.epoch)).collect();
-        self.lose_where(|partition, owned| !still_assigned.contains(&(partition, owned.epoch)));
-        let (mut assigned, mut revoked) = (Vec::new(), Vec::new());
+        self.lose_partitions_where(|partition, owned| !still_assigned.contains(&(partition, owned.epoch)));
+        let (mut newly_assigned, mut newly_revoked) = (Vec::new(), Vec::new());
         for row in assignment.partitions {
-            if let Some(owned) = self.owned.get_mut(&row.partition) {
-                (owned.repeated_before, owned.repeated_region) = (row.repeated_before, row.repeated_region);
+            if let Some(owned) = self.owned_partitions.get_mut(&row.partition) {
+                (owned.redelivered_before, owned.redelivered_region) = (row.redelivered_before, row.redelivered_region);
                 if row.is_revoked && owned.state == PartitionState::Reading {
                     owned.state = PartitionState::Revoked;
-                    revoked.push(row.partition);
+                    newly_revoked.push(row.partition);
                 }
             } else if !row.is_revoked {
                 // Take over only unrevoked partitions: a revoked one that this member does not own was already
                 // released, and the group has not learnt of that yet.
-                self.owned.insert(row.partition, OwnedPartition::new(&row, &assignment.cursor));
-                assigned.push(row.partition);
+                self.owned_partitions.insert(row.partition, OwnedPartition::new(&row, &assignment.cursor));
+                newly_assigned.push(row.partition);
             }
         }
         // A change in the partition count needs a new read plan, because the old subscription gets no more events.
-        let count_changed = self.stream_partitions != assignment.stream_partitions;
-        self.stream_partitions = assignment.stream_partitions;
-        if count_changed || !assigned.is_empty() || !revoked.is_empty() {
-            self.version += 1;
+        let count_changed = self.stream_partition_count != assignment.stream_partition_count;
+        self.stream_partition_count = assignment.stream_partition_count;
+        if count_changed || !newly_assigned.is_empty() || !newly_revoked.is_empty() {
+            self.plan_version += 1;
         }
-        if !revoked.is_empty() {
-            self.notifications.push_back(Notification::Revoked(revoked));
+        if !newly_revoked.is_empty() {
+            self.notifications.push_back(Notification::Revoked(newly_revoked));
         }
-        if !assigned.is_empty() {
-            self.notifications.push_back(Notification::Assigned(assigned));
+        if !newly_assigned.is_empty() {
+            self.notifications.push_back(Notification::Assigned(newly_assigned));
         }
     }
 
     fn on_heartbeat_failed(&mut self, error: SdkError, now: Instant) {
         self.heartbeat_in_flight = false;
-        self.next_heartbeat = now + RETRY_DELAY.min(self.config.session_timeout / 6);
+        self.next_heartbeat_at = now + RETRY_DELAY.min(self.config.session_timeout / 6);
         match error {
             SdkError::Refused(error) if error.reason == Reason::GroupMemberFenced => {
                 let error = GroupError::Fenced(error);
@@ -375,7 +375,7 @@ impl Member {
     /// Drops all partitions and rejoins if the session has expired, because other members may own them by now.
     fn expire_session(&mut self, now: Instant) {
         if self.session_renewed_at.is_some_and(|renewed_at| now >= renewed_at + self.config.session_timeout) {
-            self.lose_all();
+            self.lose_all_partitions();
             self.rejoin(now);
         }
     }
@@ -385,60 +385,60 @@ impl Member {
     fn rejoin(&mut self, now: Instant) {
         self.session_renewed_at = None;
         // Ignore the response to any heartbeat in flight.
-        (self.heartbeat_in_flight, self.next_heartbeat) = (false, now);
+        (self.heartbeat_in_flight, self.next_heartbeat_at) = (false, now);
     }
 
     fn deactivate(&mut self, error: GroupError) {
-        self.lose_all();
+        self.lose_all_partitions();
         self.session_renewed_at = None;
         self.membership = Membership::Inactive;
         self.notifications.push_back(Notification::Ended(error));
     }
 
-    fn lose_all(&mut self) {
-        self.lose_where(|_, _| true);
+    fn lose_all_partitions(&mut self) {
+        self.lose_partitions_where(|_, _| true);
     }
 
     /// Drops the matching partitions together with their uncommitted progress.
-    fn lose_where(&mut self, is_lost: impl Fn(Partition, &OwnedPartition) -> bool) {
-        let mut lost = Vec::new();
-        self.owned.retain(|partition, owned| {
-            let remove = is_lost(*partition, owned);
-            if remove {
-                lost.push(*partition);
+    fn lose_partitions_where(&mut self, is_lost: impl Fn(Partition, &OwnedPartition) -> bool) {
+        let mut lost_partitions = Vec::new();
+        self.owned_partitions.retain(|partition, owned| {
+            let should_remove = is_lost(*partition, owned);
+            if should_remove {
+                lost_partitions.push(*partition);
             }
-            !remove
+            !should_remove
         });
-        if !lost.is_empty() {
-            self.paused.retain(|partition| !lost.contains(partition));
-            self.version += 1;
-            self.notifications.push_back(Notification::Lost(lost));
+        if !lost_partitions.is_empty() {
+            self.paused_partitions.retain(|partition| !lost_partitions.contains(partition));
+            self.plan_version += 1;
+            self.notifications.push_back(Notification::Lost(lost_partitions));
         }
     }
 
-    fn has_finished(&self) -> bool {
-        self.owned.values().any(|owned| owned.state == PartitionState::Finished)
+    fn has_finished_partitions(&self) -> bool {
+        self.owned_partitions.values().any(|owned| owned.state == PartitionState::Finished)
     }
 
     /// Releases the finished and committed partitions, and makes a heartbeat due immediately.
     fn release_finished(&mut self, now: Instant) {
-        let before = self.owned.len();
-        self.owned.retain(|_, owned| owned.state != PartitionState::Finished || !owned.is_committed());
-        if self.owned.len() < before {
-            (self.heartbeat_in_flight, self.next_heartbeat) = (false, now);
+        let previous_count = self.owned_partitions.len();
+        self.owned_partitions.retain(|_, owned| owned.state != PartitionState::Finished || !owned.is_committed());
+        if self.owned_partitions.len() < previous_count {
+            (self.heartbeat_in_flight, self.next_heartbeat_at) = (false, now);
         }
     }
 
     fn is_commit_due(&mut self, now: Instant) -> bool {
-        let mut is_due = self.has_finished();
+        let mut is_due = self.has_finished_partitions();
         if let Some(interval) = self.config.commit_interval
-            && now >= self.next_commit
+            && now >= self.next_commit_at
         {
             is_due = true;
-            self.next_commit = now + interval;
+            self.next_commit_at = now + interval;
         }
         let is_possible = !self.is_committing && now >= self.commit_retry_at;
-        is_due && is_possible && self.owned.values().any(|owned| !owned.is_committed())
+        is_due && is_possible && self.owned_partitions.values().any(|owned| !owned.is_committed())
     }
 
     fn on_commit_ended(&mut self, outcome: CommitOutcome, now: Instant) {
@@ -448,7 +448,7 @@ impl Member {
         }
         if outcome == CommitOutcome::Rejected {
             // Release the partitions anyway. Their new owners reprocess the uncommitted events.
-            let finished = self.owned.values_mut().filter(|owned| owned.state == PartitionState::Finished);
+            let finished = self.owned_partitions.values_mut().filter(|owned| owned.state == PartitionState::Finished);
             finished.flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
                 offsets.committed = offsets.processed;
             });
@@ -459,13 +459,13 @@ impl Member {
 impl OwnedPartition {
     fn new(row: &AssignedPartition, cursor: &Cursor) -> Self {
         let lanes = cursor.lanes().filter(|(lane, _)| lane.partition == row.partition);
-        let offsets = |next| LaneOffsets { delivered: next, processed: next, committed: next };
+        let offsets = |next_offset| LaneOffsets { delivered: next_offset, processed: next_offset, committed: next_offset };
         Self {
             epoch: row.epoch,
-            repeated_before: row.repeated_before,
-            repeated_region: row.repeated_region,
+            redelivered_before: row.redelivered_before,
+            redelivered_region: row.redelivered_region,
             state: PartitionState::Reading,
-            offsets: lanes.map(|(lane, next)| (lane.origin, offsets(next))).collect(),
+            offsets: lanes.map(|(lane, next_offset)| (lane.origin, offsets(next_offset))).collect(),
         }
     }
 }
@@ -480,12 +480,12 @@ impl Member {
         if self.config.commit_interval.is_some() {
             self.mark_last_processed();
         }
-        let rejoins = self.membership == Membership::Inactive && self.notifications.is_empty();
-        if rejoins {
+        let should_rejoin = self.membership == Membership::Inactive && self.notifications.is_empty();
+        if should_rejoin {
             self.membership = Membership::Active;
             self.rejoin(now);
         }
-        rejoins
+        should_rejoin
     }
 
     /// Records that the application has stopped waiting for an event.
@@ -494,8 +494,8 @@ impl Member {
     }
 
     fn mark_last_processed(&mut self) {
-        let Some(lane) = self.last_delivered.take() else { return };
-        let owned = self.owned.get_mut(&lane.partition);
+        let Some(lane) = self.last_delivered_lane.take() else { return };
+        let owned = self.owned_partitions.get_mut(&lane.partition);
         if let Some(offsets) = owned.and_then(|owned| owned.offsets.get_mut(&lane.origin)) {
             offsets.processed = offsets.delivered;
         }
@@ -511,54 +511,54 @@ impl Member {
     }
 
     /// A counter that increases whenever the read plan changes.
-    pub(super) fn version(&self) -> u64 {
-        self.version
+    pub(super) fn plan_version(&self) -> u64 {
+        self.plan_version
     }
 
     /// Returns the partitions to read, or `None` if there are none.
     pub(super) fn read_plan(&self) -> Option<ReadPlan> {
-        let mut from = Cursor::start(self.stream);
+        let mut start_cursor = Cursor::start(self.stream);
         let mut partitions = Vec::new();
-        for (&partition, owned) in &self.owned {
-            if owned.state == PartitionState::Reading && !self.paused.contains(&partition) {
+        for (&partition, owned) in &self.owned_partitions {
+            if owned.state == PartitionState::Reading && !self.paused_partitions.contains(&partition) {
                 partitions.push(partition);
                 for (&origin, offsets) in &owned.offsets {
-                    from.set(origin, partition, offsets.delivered);
+                    start_cursor.set(origin, partition, offsets.delivered);
                 }
             }
         }
         (!partitions.is_empty()).then_some(ReadPlan {
-            from,
+            start_cursor,
             partitions,
-            stream_partitions: self.stream_partitions,
+            stream_partition_count: self.stream_partition_count,
         })
     }
 
     /// Records the delivery of a lane up to `next_offset`, read under plan `version`. Returns `None` if the plan is
     /// outdated or the partition is not owned.
-    pub(super) fn deliver(
+    pub(super) fn record_delivery(
         &mut self,
-        (lane, next, hlc): (Lane, Offset, Hlc),
+        (lane, next_offset, hlc): (Lane, Offset, Hlc),
         version: u64,
         now: Instant,
     ) -> Option<DeliveryInfo> {
         self.expire_session(now);
-        if version != self.version {
+        if version != self.plan_version {
             return None;
         }
-        let owned = self.owned.get_mut(&lane.partition)?;
-        owned.offsets.entry(lane.origin).or_default().delivered = next;
-        self.last_delivered = Some(lane);
+        let owned = self.owned_partitions.get_mut(&lane.partition)?;
+        owned.offsets.entry(lane.origin).or_default().delivered = next_offset;
+        self.last_delivered_lane = Some(lane);
         let may_be_repeated =
-            hlc < owned.repeated_before || owned.repeated_region == Some(lane.origin.region);
+            hlc < owned.redelivered_before || owned.redelivered_region == Some(lane.origin.region);
         Some(DeliveryInfo { epoch: owned.epoch, may_be_repeated })
     }
 
     /// Records that the application has finished with revoked partitions.
-    pub(super) fn finish(&mut self, partitions: &[Partition]) {
+    pub(super) fn finish_revoked(&mut self, partitions: &[Partition]) {
         for partition in partitions {
             if let Some(owned) =
-                self.owned.get_mut(partition).filter(|owned| owned.state == PartitionState::Revoked)
+                self.owned_partitions.get_mut(partition).filter(|owned| owned.state == PartitionState::Revoked)
             {
                 owned.state = PartitionState::Finished;
             }
@@ -567,32 +567,32 @@ impl Member {
 
     /// Marks all delivered events as processed.
     pub(super) fn mark_all_processed(&mut self) {
-        self.owned.values_mut().flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
+        self.owned_partitions.values_mut().flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
             offsets.processed = offsets.delivered;
         });
     }
 
     /// Marks a lane as processed up to `next_offset`. Returns false if its partition is no longer owned in `epoch`.
-    pub(super) fn mark_processed(&mut self, lane: Lane, epoch: u64, next: Offset) -> bool {
-        let owned = self.owned.get_mut(&lane.partition).filter(|owned| owned.epoch == epoch);
+    pub(super) fn mark_processed(&mut self, lane: Lane, epoch: u64, next_offset: Offset) -> bool {
+        let owned = self.owned_partitions.get_mut(&lane.partition).filter(|owned| owned.epoch == epoch);
         let Some(owned) = owned.filter(|_| lane.stream == self.stream) else { return false };
         let offsets = owned.offsets.entry(lane.origin).or_default();
-        offsets.processed = offsets.processed.max(next);
+        offsets.processed = offsets.processed.max(next_offset);
         true
     }
 
     /// Pauses or resumes delivery from partitions.
-    pub(super) fn pause(&mut self, partitions: &[Partition], is_paused: bool) {
-        for partition in partitions.iter().filter(|partition| self.owned.contains_key(*partition)) {
+    pub(super) fn set_paused(&mut self, partitions: &[Partition], is_paused: bool) {
+        for partition in partitions.iter().filter(|partition| self.owned_partitions.contains_key(*partition)) {
             let has_changed =
-                if is_paused { self.paused.insert(*partition) } else { self.paused.remove(partition) };
-            self.version += u64::from(has_changed);
+                if is_paused { self.paused_partitions.insert(*partition) } else { self.paused_partitions.remove(partition) };
+            self.plan_version += u64::from(has_changed);
         }
     }
 
     /// Returns the owned partitions that are not revoked.
     pub(super) fn partitions(&self) -> Vec<Partition> {
-        let active = self.owned.iter().filter(|(_, owned)| owned.state == PartitionState::Reading);
+        let active = self.owned_partitions.iter().filter(|(_, owned)| owned.state == PartitionState::Reading);
         active.map(|(partition, _)| *partition).collect()
     }
 
@@ -605,7 +605,7 @@ impl Member {
     pub(super) fn pending_commit(&self) -> Option<PendingCommit> {
         let mut cursor = Cursor::start(self.stream);
         let mut epochs = Vec::new();
-        for (&partition, owned) in self.owned.iter().filter(|(_, owned)| !owned.is_committed()) {
+        for (&partition, owned) in self.owned_partitions.iter().filter(|(_, owned)| !owned.is_committed()) {
             epochs.push((partition, owned.epoch));
             for (&origin, offsets) in
                 owned.offsets.iter().filter(|(_, offsets)| offsets.processed > offsets.committed)
@@ -613,7 +613,7 @@ impl Member {
                 cursor.set(origin, partition, offsets.processed);
             }
         }
-        (!epochs.is_empty()).then_some(PendingCommit { owned: epochs, cursor })
+        (!epochs.is_empty()).then_some(PendingCommit { owned_epochs: epochs, cursor })
     }
 
     /// Records a successful commit, and drops the `lost` partitions.
@@ -621,16 +621,16 @@ impl Member {
         if commit.cursor.stream != self.stream {
             return;
         }
-        self.lose_where(|partition, owned| {
-            lost.contains(&partition) && commit.owned.contains(&(partition, owned.epoch))
+        self.lose_partitions_where(|partition, owned| {
+            lost.contains(&partition) && commit.owned_epochs.contains(&(partition, owned.epoch))
         });
-        for (lane, next) in commit.cursor.lanes() {
-            let Some(owned) = self.owned.get_mut(&lane.partition) else { continue };
-            if !commit.owned.contains(&(lane.partition, owned.epoch)) {
+        for (lane, next_offset) in commit.cursor.lanes() {
+            let Some(owned) = self.owned_partitions.get_mut(&lane.partition) else { continue };
+            if !commit.owned_epochs.contains(&(lane.partition, owned.epoch)) {
                 continue;
             }
             if let Some(offsets) = owned.offsets.get_mut(&lane.origin) {
-                offsets.committed = next;
+                offsets.committed = next_offset;
             }
         }
     }
@@ -639,6 +639,6 @@ impl Member {
     /// partitions stay assigned until the session expires.
     pub(super) fn final_heartbeat(&mut self, leaves: bool) -> Option<Heartbeat> {
         let is_member = self.membership == Membership::Active;
-        is_member.then(|| Heartbeat { wait: Duration::ZERO, ..self.heartbeat(leaves) })
+        is_member.then(|| Heartbeat { long_poll_timeout: Duration::ZERO, ..self.start_heartbeat(leaves) })
     }
 }

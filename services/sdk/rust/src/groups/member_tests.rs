@@ -25,8 +25,8 @@ fn assigned(partition: u32, epoch: u64) -> AssignedPartition {
         partition: Partition(partition),
         epoch,
         is_revoked: false,
-        repeated_before: Hlc(5),
-        repeated_region: None,
+        redelivered_before: Hlc(5),
+        redelivered_region: None,
     }
 }
 
@@ -34,7 +34,7 @@ fn revoked(partition: u32, epoch: u64) -> AssignedPartition {
     AssignedPartition { is_revoked: true, ..assigned(partition, epoch) }
 }
 
-fn unreachable() -> SdkError {
+fn unreachable_error() -> SdkError {
     SdkError::Unreachable { endpoints: "a:1".into(), waited: SECOND, last: "no answer".into() }
 }
 
@@ -48,7 +48,7 @@ impl Fixture {
     fn new(commit_interval: Option<Duration>) -> Self {
         let now = Instant::now();
         let config =
-            MemberConfig { session_timeout: SESSION_TIMEOUT, max_handling: 6 * SECOND, commit_interval };
+            MemberConfig { session_timeout: SESSION_TIMEOUT, max_poll_interval: 6 * SECOND, commit_interval };
         Self { member: Member::new(config, now), now }
     }
 
@@ -57,7 +57,7 @@ impl Fixture {
         let mut fixture = Self::new(Some(5 * SECOND));
         let heartbeat = fixture.next_heartbeat();
         assert_eq!(
-            (heartbeat.generation, heartbeat.wait),
+            (heartbeat.generation, heartbeat.long_poll_timeout),
             (0, Duration::ZERO),
             "the first is answered at once"
         );
@@ -86,12 +86,12 @@ impl Fixture {
         heartbeat.expect("a heartbeat is due")
     }
 
-    fn advance(&mut self, time: Duration) {
+    fn advance_clock(&mut self, time: Duration) {
         self.now += time;
     }
 
-    fn respond(&mut self, heartbeat: u64, generation: u64, partitions: &[AssignedPartition]) -> Vec<Effect> {
-        self.respond_for_stream(STREAM, heartbeat, generation, partitions)
+    fn respond(&mut self, heartbeat_id: u64, generation: u64, partitions: &[AssignedPartition]) -> Vec<Effect> {
+        self.respond_for_stream(STREAM, heartbeat_id, generation, partitions)
     }
 
     fn respond_for_stream(
@@ -107,7 +107,7 @@ impl Fixture {
         }
         let partitions = rows.to_vec();
         let assignment =
-            Assignment { generation, partitions, cursor, active_region: String::new(), stream_partitions: 0 };
+            Assignment { generation, partitions, cursor, active_region: String::new(), stream_partition_count: 0 };
         self.step(Input::HeartbeatAcked { heartbeat_id: heartbeat, sent_at: self.now, assignment })
     }
 
@@ -116,20 +116,20 @@ impl Fixture {
     }
 
     /// Tries to deliver the event before `next_offset`, and returns whether that was allowed.
-    fn deliver(&mut self, partition: u32, next: u64) -> bool {
-        let version = self.member.version();
-        self.member.deliver((lane(partition), Offset(next), Hlc(7)), version, self.now).is_some()
+    fn deliver(&mut self, partition: u32, next_offset: u64) -> bool {
+        let version = self.member.plan_version();
+        self.member.record_delivery((lane(partition), Offset(next_offset), Hlc(7)), version, self.now).is_some()
     }
 
     fn read_positions(&self) -> Vec<(u32, u64)> {
         let Some(plan) = self.member.read_plan() else { return vec![] };
-        let position = |partition: &Partition| (partition.0, plan.from.next(lane(0).origin, *partition).0);
+        let position = |partition: &Partition| (partition.0, plan.start_cursor.next(lane(0).origin, *partition).0);
         plan.partitions.iter().map(position).collect()
     }
 
     fn pending_commit(&self) -> Vec<(u32, u64)> {
         let Some(pending) = self.member.pending_commit() else { return vec![] };
-        pending.cursor.lanes().map(|(lane, next)| (lane.partition.0, next.0)).collect()
+        pending.cursor.lanes().map(|(lane, next_offset)| (lane.partition.0, next_offset.0)).collect()
     }
 
     fn commit(&mut self, lost: &[Partition]) {
@@ -142,11 +142,11 @@ impl Fixture {
 fn sends_one_heartbeat_at_a_time_with_owned_partitions() {
     let mut fixture = Fixture::joined(&[0, 2]);
     assert!(fixture.step(Input::Tick).is_empty(), "not at once, whatever the group does");
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    assert_eq!((heartbeat.generation, heartbeat.wait, heartbeat.leaves), (1, SESSION_TIMEOUT / 3, false));
-    assert_eq!(heartbeat.owned, [(Partition(0), 1), (Partition(2), 1)]);
-    fixture.advance(SECOND);
+    assert_eq!((heartbeat.generation, heartbeat.long_poll_timeout, heartbeat.is_leaving), (1, SESSION_TIMEOUT / 3, false));
+    assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1), (Partition(2), 1)]);
+    fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).is_empty(), "one at a time");
 }
 
@@ -154,41 +154,41 @@ fn sends_one_heartbeat_at_a_time_with_owned_partitions() {
 fn new_assignment_preserves_existing_positions() {
     let mut fixture = Fixture::joined(&[0]);
     assert!(fixture.deliver(0, 14));
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    let old_version = fixture.member.version();
+    let old_version = fixture.member.plan_version();
     fixture.respond(heartbeat.id, 2, &[assigned(0, 1), assigned(1, 1)]);
     assert_eq!(fixture.notifications(), [Notification::Assigned(vec![Partition(1)])]);
     assert_eq!(fixture.read_positions(), [(0, 14), (1, 10)]);
-    let late = fixture.member.deliver((lane(0), Offset(15), Hlc(7)), old_version, fixture.now);
-    assert_eq!(late, None, "the subscription from before is over: it comes again on the new one");
+    let late_delivery = fixture.member.record_delivery((lane(0), Offset(15), Hlc(7)), old_version, fixture.now);
+    assert_eq!(late_delivery, None, "the subscription from before is over: it comes again on the new one");
 }
 
 #[test]
 fn marks_events_before_owner_failure_as_repeated() {
     let mut fixture = Fixture::joined(&[0]);
-    let version = fixture.member.version();
-    let is_marked = [3, 4, 5, 6].map(|hlc| {
-        let delivery = fixture.member.deliver((lane(0), Offset(10 + hlc), Hlc(hlc)), version, fixture.now);
+    let version = fixture.member.plan_version();
+    let redelivery_flags = [3, 4, 5, 6].map(|hlc| {
+        let delivery = fixture.member.record_delivery((lane(0), Offset(10 + hlc), Hlc(hlc)), version, fixture.now);
         delivery.unwrap().may_be_repeated
     });
-    assert_eq!(is_marked, [true, true, false, false]);
+    assert_eq!(redelivery_flags, [true, true, false, false]);
 }
 
 #[test]
 fn tolerates_failed_heartbeats_within_session() {
     let mut fixture = Fixture::joined(&[0]);
     for _ in 0..3 {
-        fixture.advance(2 * SECOND);
+        fixture.advance_clock(2 * SECOND);
         let heartbeat = fixture.next_heartbeat();
-        assert_eq!(heartbeat.owned, [(Partition(0), 1)]);
-        fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable() });
+        assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1)]);
+        fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable_error() });
     }
     assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
-    fixture.advance(2 * SECOND);
+    fixture.advance_clock(2 * SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
-    fixture.advance(SESSION_TIMEOUT - SECOND);
+    fixture.advance_clock(SESSION_TIMEOUT - SECOND);
     assert!(fixture.deliver(0, 11), "its time begins with the heartbeat that was answered");
 }
 
@@ -197,16 +197,16 @@ fn stops_delivery_when_session_expires_locally() {
     let mut fixture = Fixture::joined(&[0]);
     assert!(fixture.deliver(0, 11));
     fixture.member.on_poll(fixture.now);
-    fixture.advance(SECOND);
-    let unanswered = fixture.next_heartbeat();
-    fixture.advance(SESSION_TIMEOUT - SECOND);
+    fixture.advance_clock(SECOND);
+    let unanswered_heartbeat = fixture.next_heartbeat();
+    fixture.advance_clock(SESSION_TIMEOUT - SECOND);
     assert!(!fixture.deliver(0, 12), "before the task has looked");
     assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)])]);
     assert!(fixture.pending_commit().is_empty(), "others may have it");
     let heartbeat = fixture.next_heartbeat();
     assert!(heartbeat.generation > 0, "the generation distinguishes it from a replacement process");
-    assert!(heartbeat.owned.is_empty() && heartbeat.wait == Duration::ZERO, "the member rejoins");
-    fixture.respond(unanswered.id, 1, &[assigned(0, 1)]);
+    assert!(heartbeat.owned_epochs.is_empty() && heartbeat.long_poll_timeout == Duration::ZERO, "the member rejoins");
+    fixture.respond(unanswered_heartbeat.id, 1, &[assigned(0, 1)]);
     assert!(fixture.read_positions().is_empty(), "that answer is too late");
     fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);
     assert_eq!(fixture.read_positions(), [(0, 10)], "from what was committed");
@@ -215,21 +215,21 @@ fn stops_delivery_when_session_expires_locally() {
 #[test]
 fn ignores_response_to_older_heartbeat() {
     let mut fixture = Fixture::joined(&[0, 1]);
-    fixture.advance(SECOND);
-    let older = fixture.next_heartbeat();
-    fixture.respond(older.id, 2, &[assigned(0, 1), revoked(1, 1)]);
+    fixture.advance_clock(SECOND);
+    let older_heartbeat = fixture.next_heartbeat();
+    fixture.respond(older_heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
     fixture.notifications();
-    fixture.advance(SECOND);
-    let waiting = fixture.next_heartbeat();
-    fixture.member.finish(&[Partition(1)]);
-    let newer = fixture.next_heartbeat();
-    assert_eq!(newer.owned, [(Partition(0), 1)]);
-    for stale in [older, waiting] {
-        fixture.respond(stale.id, 9, &[assigned(5, 1)]);
+    fixture.advance_clock(SECOND);
+    let pending_heartbeat = fixture.next_heartbeat();
+    fixture.member.finish_revoked(&[Partition(1)]);
+    let newer_heartbeat = fixture.next_heartbeat();
+    assert_eq!(newer_heartbeat.owned_epochs, [(Partition(0), 1)]);
+    for stale_heartbeat in [older_heartbeat, pending_heartbeat] {
+        fixture.respond(stale_heartbeat.id, 9, &[assigned(5, 1)]);
     }
     assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
     // The group sent this response before it learnt that partition 1 was released.
-    fixture.respond(newer.id, 2, &[assigned(0, 1), revoked(1, 1)]);
+    fixture.respond(newer_heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
     assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
 }
 
@@ -237,35 +237,35 @@ fn ignores_response_to_older_heartbeat() {
 fn retains_revoked_partition_until_finished_and_committed() {
     let mut fixture = Fixture::joined(&[0, 1]);
     assert!(fixture.deliver(1, 11));
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
     assert_eq!(fixture.notifications(), [Notification::Revoked(vec![Partition(1)])]);
     assert_eq!(fixture.read_positions(), [(0, 10)]);
-    fixture.advance(SECOND);
-    assert_eq!(fixture.next_heartbeat().owned.len(), 2, "it is handled still");
+    fixture.advance_clock(SECOND);
+    assert_eq!(fixture.next_heartbeat().owned_epochs.len(), 2, "it is handled still");
     // The application requests the next event.
     fixture.member.on_poll(fixture.now);
-    fixture.member.finish(&[Partition(1)]);
+    fixture.member.finish_revoked(&[Partition(1)]);
     assert_eq!(fixture.step(Input::Tick), [Effect::Commit]);
     assert_eq!(fixture.pending_commit(), [(1, 11)]);
     fixture.step(Input::CommitEnded(CommitOutcome::Failed));
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     assert_eq!(fixture.step(Input::Tick), [Effect::Commit], "it is tried again, and held all the while");
     fixture.commit(&[]);
     let effects = fixture.step(Input::CommitEnded(CommitOutcome::Committed));
     let [Effect::Heartbeat(heartbeat)] = effects.as_slice() else { panic!("{effects:?}") };
-    assert_eq!(heartbeat.owned, [(Partition(0), 1)], "the others hear it at once");
+    assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1)], "the others hear it at once");
 }
 
 #[test]
 fn revoked_partition_can_be_lost_before_release() {
     let mut fixture = Fixture::joined(&[0, 1]);
     assert!(fixture.deliver(1, 11));
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);
     assert_eq!(
@@ -273,16 +273,16 @@ fn revoked_partition_can_be_lost_before_release() {
         [Notification::Revoked(vec![Partition(1)]), Notification::Lost(vec![Partition(1)])]
     );
     fixture.member.on_poll(fixture.now);
-    fixture.member.finish(&[Partition(1)]);
+    fixture.member.finish_revoked(&[Partition(1)]);
     assert_eq!((fixture.pending_commit(), fixture.step(Input::Tick)), (vec![], vec![]));
     assert!(!fixture.member.mark_processed(lane(1), 1, Offset(11)));
 }
 
 #[test]
-fn new_epoch_resets_partition() {
+fn new_assignment_epoch_restarts_partition_at_committed_offset() {
     let mut fixture = Fixture::joined(&[0]);
     assert!(fixture.deliver(0, 15));
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 4, &[assigned(0, 3)]);
     assert_eq!(
@@ -299,7 +299,7 @@ fn new_epoch_resets_partition() {
 fn recreated_stream_starts_at_group_position() {
     let mut fixture = Fixture::joined(&[0]);
     assert!(fixture.deliver(0, 15));
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond_for_stream(StreamId(10), heartbeat.id, 2, &[assigned(0, 1)]);
     assert_eq!(
@@ -307,7 +307,7 @@ fn recreated_stream_starts_at_group_position() {
         [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]
     );
     assert_eq!(fixture.read_positions(), [(0, 10)]);
-    assert_eq!(fixture.member.read_plan().unwrap().from.stream, StreamId(10));
+    assert_eq!(fixture.member.read_plan().unwrap().start_cursor.stream, StreamId(10));
     assert!(!fixture.member.mark_processed(lane(0), 1, Offset(15)), "an event of the old stream");
 }
 
@@ -315,16 +315,16 @@ fn recreated_stream_starts_at_group_position() {
 fn commits_event_only_after_next_is_requested() {
     let mut fixture = Fixture::joined(&[0]);
     assert!(fixture.deliver(0, 11));
-    fixture.advance(5 * SECOND);
+    fixture.advance_clock(5 * SECOND);
     let effects = fixture.step(Input::Tick);
     assert!(!effects.contains(&Effect::Commit), "it is handled just now");
     fixture.member.on_poll(fixture.now);
     assert!(fixture.deliver(0, 12));
     fixture.member.mark_busy(fixture.now);
-    fixture.advance(4 * SECOND);
+    fixture.advance_clock(4 * SECOND);
     // Renew the session, which would otherwise expire.
     fixture.respond(2, 1, &[assigned(0, 1)]);
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).contains(&Effect::Commit));
     assert_eq!(fixture.pending_commit(), [(0, 11)]);
     fixture.commit(&[Partition(0)]);
@@ -352,9 +352,9 @@ fn manual_mode_commits_only_marked_events() {
 fn paused_partition_stays_assigned_and_resumes() {
     let mut fixture = Fixture::joined(&[0, 1]);
     assert!(fixture.deliver(0, 13));
-    fixture.member.pause(&[Partition(0), Partition(7)], true);
+    fixture.member.set_paused(&[Partition(0), Partition(7)], true);
     assert_eq!((fixture.read_positions(), fixture.member.partitions().len()), (vec![(1, 10)], 2));
-    fixture.member.pause(&[Partition(0)], false);
+    fixture.member.set_paused(&[Partition(0)], false);
     assert_eq!(fixture.read_positions(), [(0, 13), (1, 10)]);
 }
 
@@ -363,10 +363,10 @@ fn stuck_application_loses_partitions_and_can_rejoin() {
     let mut fixture = Fixture::joined(&[0]);
     assert!(fixture.deliver(0, 11));
     fixture.member.mark_busy(fixture.now);
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
-    fixture.advance(5 * SECOND);
+    fixture.advance_clock(5 * SECOND);
     let effects = fixture.step(Input::Tick);
     assert_eq!(
         effects,
@@ -375,23 +375,23 @@ fn stuck_application_loses_partitions_and_can_rejoin() {
     );
     let error = GroupError::HandledTooLong { allowed: 6 * SECOND };
     assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Ended(error)]);
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).is_empty(), "it is away");
     assert!(fixture.member.on_poll(fixture.now));
-    assert!(fixture.next_heartbeat().owned.is_empty());
+    assert!(fixture.next_heartbeat().owned_epochs.is_empty());
 }
 
 #[test]
 fn fenced_member_never_rejoins() {
     let mut fixture = Fixture::joined(&[0]);
-    fixture.advance(SECOND);
+    fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    let fenced = ApiError::new(Reason::GroupMemberFenced, "another one came");
-    fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: fenced.clone().into() });
-    let ended = Some(Notification::Ended(GroupError::Fenced(fenced)));
+    let fenced_error = ApiError::new(Reason::GroupMemberFenced, "another one came");
+    fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: fenced_error.clone().into() });
+    let ended_notification = Some(Notification::Ended(GroupError::Fenced(fenced_error)));
     assert_eq!(fixture.member.next_notification(), Some(Notification::Lost(vec![Partition(0)])));
     for _ in 0..3 {
-        assert_eq!(fixture.member.next_notification(), ended);
+        assert_eq!(fixture.member.next_notification(), ended_notification);
         assert!(!fixture.member.on_poll(fixture.now));
         assert!(fixture.step(Input::Tick).is_empty());
     }
@@ -401,8 +401,8 @@ fn fenced_member_never_rejoins() {
 fn failed_join_reports_error_and_retries_on_poll() {
     let mut fixture = Fixture::new(None);
     let heartbeat = fixture.next_heartbeat();
-    fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable() });
-    assert_eq!(fixture.notifications(), [Notification::Ended(GroupError::Client(unreachable()))]);
+    fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable_error() });
+    assert_eq!(fixture.notifications(), [Notification::Ended(GroupError::Client(unreachable_error()))]);
     assert!(fixture.member.on_poll(fixture.now));
     fixture.next_heartbeat();
 }

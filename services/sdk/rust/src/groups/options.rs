@@ -8,7 +8,7 @@ use meridian_types::Partition;
 use meridian_wire::v1;
 
 use crate::StartFrom;
-use crate::options::{MAX_HANDLING, setters};
+use crate::options::{DEFAULT_HANDLER_TIMEOUT, setters};
 
 /// A callback for assigned, revoked or lost partitions.
 pub(super) type Hook = Arc<dyn Fn(&[Partition]) + Send + Sync>;
@@ -57,7 +57,7 @@ impl Default for GroupOptions {
             start: StartFrom::Start,
             scope: None,
             session_timeout: Duration::from_secs(10),
-            max_handling: MAX_HANDLING,
+            max_handling: DEFAULT_HANDLER_TIMEOUT,
             commit_every: Some(Duration::from_secs(5)),
             credit_bytes: 8 * 1024 * 1024,
             on_assigned: None,

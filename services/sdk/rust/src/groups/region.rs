@@ -10,13 +10,13 @@ use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::client::{Channel, Client, NodeIndex, cluster, groups};
+use crate::client::{Channel, Client, NodeIndex, cluster_client, groups};
 
 /// Remembers the region that a group member belongs to.
 #[derive(Default)]
 pub(super) struct RegionPin {
     /// The region that last answered a heartbeat.
-    home: Mutex<Option<String>>,
+    pinned_region: Mutex<Option<String>>,
     /// The cached topology that each node has reported.
     topologies: Mutex<BTreeMap<NodeIndex, Arc<v1::GetTopologyResponse>>>,
 }
@@ -25,7 +25,7 @@ impl RegionPin {
     /// Pins the region of the node that responded to a heartbeat.
     pub(super) fn record_response(&self, node: NodeIndex) {
         let region = self.topologies.lock().get(&node).map(|topology| topology.region.clone());
-        *self.home.lock() = region;
+        *self.pinned_region.lock() = region;
     }
 
     /// Checks that the member may send its calls to this node.
@@ -40,34 +40,34 @@ impl RegionPin {
         member: &v1::HeartbeatRequest,
     ) -> Result<(), Status> {
         // No check is needed with one endpoint, because the client then knows the nodes of only one region.
-        let Some((first, _)) = client.endpoints().split_once(',') else { return Ok(()) };
+        let Some((first_endpoint, _)) = client.endpoints().split_once(',') else { return Ok(()) };
         if member.scope() == v1::GroupScope::Global {
             return Ok(());
         }
         let topology = self.topology(node, channel.clone()).await?;
-        let home = self.home.lock().clone();
-        let is_first = |row: &v1::Node| {
-            row.region == topology.region && strip_scheme(&row.endpoint) == strip_scheme(first)
+        let pinned_region = self.pinned_region.lock().clone();
+        let is_first_endpoint = |row: &v1::Node| {
+            row.region == topology.region && strip_scheme(&row.endpoint) == strip_scheme(first_endpoint)
         };
-        let is_home = match &home {
-            Some(home) => *home == topology.region,
-            None => node == NodeIndex(0) || topology.nodes.iter().any(is_first),
+        let is_member_region = match &pinned_region {
+            Some(pinned_region) => *pinned_region == topology.region,
+            None => node == NodeIndex(0) || topology.nodes.iter().any(is_first_endpoint),
         };
-        if is_home {
+        if is_member_region {
             return Ok(());
         }
-        match (group_scope(channel.clone(), member, "").await?, home) {
+        match (group_scope(channel.clone(), member, "").await?, pinned_region) {
             (Some(v1::GroupScope::Global), _) | (Some(_), None) => Ok(()),
-            (_, Some(home)) => Err(wrong_region_error(&member.group, &home)),
+            (_, Some(pinned_region)) => Err(wrong_region_error(&member.group, &pinned_region)),
             // The member is starting while its first endpoint is down. Check the other regions first, so that it does
             // not create a duplicate group here.
             (None, None) => {
-                for other in &topology.regions {
-                    let scope = group_scope(channel.clone(), member, &other.name).await?;
-                    if other.name != topology.region
+                for other_region in &topology.regions {
+                    let scope = group_scope(channel.clone(), member, &other_region.name).await?;
+                    if other_region.name != topology.region
                         && scope.is_some_and(|scope| scope != v1::GroupScope::Global)
                     {
-                        return Err(wrong_region_error(&member.group, &other.name));
+                        return Err(wrong_region_error(&member.group, &other_region.name));
                     }
                 }
                 Ok(())
@@ -84,7 +84,7 @@ impl RegionPin {
         if let Some(topology) = cached {
             return Ok(topology);
         }
-        let topology = Arc::new(cluster(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner());
+        let topology = Arc::new(cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner());
         self.topologies.lock().insert(node, Arc::clone(&topology));
         Ok(topology)
     }
@@ -103,12 +103,12 @@ async fn group_scope(
         region: region.to_owned(),
         ..v1::ListGroupsRequest::default()
     };
-    let listed = groups(channel).list_groups(request).await?.into_inner().groups;
-    Ok(listed.iter().find(|row| row.group == member.group && !row.is_queue).map(v1::GroupSummary::scope))
+    let listed_groups = groups(channel).list_groups(request).await?.into_inner().groups;
+    Ok(listed_groups.iter().find(|row| row.group == member.group && !row.is_queue).map(v1::GroupSummary::scope))
 }
 
 fn strip_scheme(endpoint: &str) -> &str {
-    endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
+    endpoint.split_once("://").map_or(endpoint, |(_, authority)| authority).trim_end_matches('/')
 }
 
 fn wrong_region_error(group: &str, region: &str) -> Status {

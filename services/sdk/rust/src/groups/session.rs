@@ -49,7 +49,7 @@ impl Stopper {
     }
 
     /// Waits until `stop` is called. Cancel-safe.
-    pub(crate) async fn stopped(&self) {
+    pub(crate) async fn wait_for_stop(&self) {
         while !self.signal.is_stopped.load(Ordering::Acquire) {
             self.signal.notify.notified().await;
         }
@@ -89,7 +89,7 @@ pub(super) struct Session {
     /// The fields that are the same in every heartbeat.
     request_template: v1::HeartbeatRequest,
     member: Mutex<Member>,
-    region: RegionPin,
+    region_pin: RegionPin,
     /// Serialises commits, so that an older one cannot overwrite a newer one.
     commit_lock: tokio::sync::Mutex<()>,
     /// Wakes the background task after the application has changed the member's state.
@@ -119,21 +119,21 @@ impl Session {
         };
         let config = MemberConfig {
             session_timeout: options.session_timeout.min(MAX_DURATION),
-            max_handling: options.max_handling.min(MAX_DURATION),
+            max_poll_interval: options.max_handling.min(MAX_DURATION),
             commit_interval: options.commit_every.map(|interval| interval.min(MAX_DURATION)),
         };
         let session = Arc::new(Self {
             client: client.clone(),
             request_template,
             member: Mutex::new(Member::new(config, now())),
-            region: RegionPin::default(),
+            region_pin: RegionPin::default(),
             commit_lock: tokio::sync::Mutex::new(()),
             task_wake: Notify::new(),
             signal: Arc::default(),
         });
         let mut guard = JoinGuard(Some(Arc::clone(&session)));
-        let first = session.member.lock().step(Input::Tick, now());
-        for effect in first {
+        let initial_effects = session.member.lock().step(Input::Tick, now());
+        for effect in initial_effects {
             if let Effect::Heartbeat(heartbeat) = effect {
                 let input = Arc::clone(&session).heartbeat(heartbeat).await;
                 if let Input::HeartbeatFailed { error, .. } = input {
@@ -157,8 +157,8 @@ impl Session {
 
     /// Runs the background task until it is dropped.
     pub(super) async fn run(self: Arc<Self>) {
-        let mut heartbeat: Option<BoxFuture<'static, Input>> = None;
-        let mut commit: Option<BoxFuture<'static, Input>> = None;
+        let mut pending_heartbeat: Option<BoxFuture<'static, Input>> = None;
+        let mut pending_commit: Option<BoxFuture<'static, Input>> = None;
         let mut input = Input::Tick;
         loop {
             let (effects, deadline) = {
@@ -168,16 +168,16 @@ impl Session {
             for effect in effects {
                 match effect {
                     Effect::Heartbeat(next_heartbeat) => {
-                        heartbeat = Some(Arc::clone(&self).heartbeat(next_heartbeat).boxed())
+                        pending_heartbeat = Some(Arc::clone(&self).heartbeat(next_heartbeat).boxed())
                     }
-                    Effect::Commit => commit = Some(Arc::clone(&self).auto_commit().boxed()),
+                    Effect::Commit => pending_commit = Some(Arc::clone(&self).auto_commit().boxed()),
                     Effect::Notify => self.signal.notify.notify_one(),
                 }
             }
             input = tokio::select! {
                 biased;
-                finished = await_optional(&mut heartbeat) => finished,
-                finished = await_optional(&mut commit) => finished,
+                completed_input = await_optional(&mut pending_heartbeat) => completed_input,
+                completed_input = await_optional(&mut pending_commit) => completed_input,
                 () = self.task_wake.notified() => Input::Tick,
                 () = tokio::time::sleep_until(deadline.into()) => Input::Tick,
             };
@@ -210,12 +210,12 @@ impl Session {
     /// Sends a heartbeat, retrying until a node responds.
     async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Input {
         // A joining member has no session to lose, so it can use the longer timeout.
-        let response_timeout = match heartbeat.wait {
+        let response_timeout = match heartbeat.long_poll_timeout {
             Duration::ZERO => self.client.options().attempt_timeout,
             _ => Duration::from_millis(self.request_template.session_timeout_ms) / 6,
         };
         // Stay within the client's retry limit, which also applies to long polls.
-        let max_wait = heartbeat.wait.min(self.client.options().retry_for / 2);
+        let max_wait = heartbeat.long_poll_timeout.min(self.client.options().retry_for / 2);
         let sent_at = Mutex::new(None);
         let session = &*self;
         let attempt = |(node, channel): (NodeIndex, Channel)| {
@@ -247,9 +247,9 @@ impl Session {
         channel: Channel,
         request: v1::HeartbeatRequest,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-        self.region.check(&self.client, node, channel.clone(), &self.request_template).await?;
+        self.region_pin.check(&self.client, node, channel.clone(), &self.request_template).await?;
         let response = groups(channel).heartbeat(request).await?;
-        self.region.record_response(node);
+        self.region_pin.record_response(node);
         Ok(response)
     }
 
@@ -259,14 +259,14 @@ impl Session {
         channel: Channel,
         request: v1::CommitRequest,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        self.region.check(&self.client, node, channel.clone(), &self.request_template).await?;
+        self.region_pin.check(&self.client, node, channel.clone(), &self.request_template).await?;
         groups(channel).commit(request).await
     }
 
     fn request_for(&self, heartbeat: &Heartbeat, wait: Duration) -> v1::HeartbeatRequest {
         v1::HeartbeatRequest {
-            holds: owned_to_wire(&heartbeat.owned),
-            leaves: heartbeat.leaves,
+            holds: owned_to_wire(&heartbeat.owned_epochs),
+            leaves: heartbeat.is_leaving,
             wait_ms: millis(wait),
             generation: heartbeat.generation,
             ..self.request_template.clone()
@@ -297,7 +297,7 @@ impl Session {
             stream: self.request_template.stream.clone(),
             group: self.request_template.group.clone(),
             member: self.request_template.member.clone(),
-            holds: owned_to_wire(&pending.owned),
+            holds: owned_to_wire(&pending.owned_epochs),
             cursor: pending.cursor.to_bytes().into(),
             ..v1::CommitRequest::default()
         };
@@ -305,10 +305,10 @@ impl Session {
             |(node, channel): (NodeIndex, Channel)| self.send_commit(node, channel, request.clone()).boxed();
         let response =
             self.client.call_with_node(self.client.options().attempt_timeout, attempt).await?.value;
-        let lost: Vec<Partition> = response.lost.into_iter().map(Partition).collect();
-        self.member.lock().on_committed(&pending, &lost);
+        let lost_partitions: Vec<Partition> = response.lost.into_iter().map(Partition).collect();
+        self.member.lock().on_committed(&pending, &lost_partitions);
         self.wake_task();
-        Ok(lost)
+        Ok(lost_partitions)
     }
 
     /// Sends the final heartbeat. If it fails, the other members wait for the session to expire.
@@ -324,8 +324,8 @@ impl Session {
 
     async fn send_final_heartbeat(self: Arc<Self>) -> Result<(), String> {
         // A static member does not leave, so that it gets its partitions back on restart.
-        let leaves = self.request_template.instance.is_empty();
-        let heartbeat = self.member.lock().final_heartbeat(leaves);
+        let is_leaving = self.request_template.instance.is_empty();
+        let heartbeat = self.member.lock().final_heartbeat(is_leaving);
         let Some(heartbeat) = heartbeat else { return Ok(()) };
         let timeout = Duration::from_millis(self.request_template.session_timeout_ms);
         match tokio::time::timeout(timeout, self.heartbeat(heartbeat)).await {
@@ -358,14 +358,14 @@ fn parse_assignment(response: v1::HeartbeatResponse) -> Result<Assignment, SdkEr
         partition: Partition(row.partition),
         epoch: row.epoch,
         is_revoked: row.give_up,
-        repeated_before: Hlc(row.repeated_before_hlc),
-        repeated_region: u16::try_from(row.repeated_region).ok().filter(|region| *region > 0).map(RegionId),
+        redelivered_before: Hlc(row.repeated_before_hlc),
+        redelivered_region: u16::try_from(row.repeated_region).ok().filter(|region| *region > 0).map(RegionId),
     });
     Ok(Assignment {
         generation: response.generation,
         partitions: partitions.collect(),
         cursor,
         active_region: response.active_region,
-        stream_partitions: response.stream_partitions,
+        stream_partition_count: response.stream_partitions,
     })
 }

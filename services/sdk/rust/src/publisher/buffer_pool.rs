@@ -20,7 +20,7 @@ impl BufferPool {
 
     /// Returns the size at which a growing batch moves into a pooled buffer. With this size, a batch is copied only
     /// once and occupies at most eight times its length.
-    pub(super) fn threshold(&self) -> usize {
+    pub(super) fn min_pooled_batch_bytes(&self) -> usize {
         self.buffer_bytes / 8
     }
 
@@ -56,19 +56,19 @@ mod tests {
     #[test]
     fn reuses_only_unshared_buffers_of_matching_size() {
         let mut pool = BufferPool::new(1000);
-        let acked = batch(1000, 900);
-        let address = acked.as_ptr();
-        pool.recycle(acked);
-        let reused = pool.take();
-        assert_eq!((reused.as_ptr(), reused.len(), reused.capacity()), (address, 0, 1000));
+        let acked_batch = batch(1000, 900);
+        let address = acked_batch.as_ptr();
+        pool.recycle(acked_batch);
+        let reused_buffer = pool.take();
+        assert_eq!((reused_buffer.as_ptr(), reused_buffer.len(), reused_buffer.capacity()), (address, 0, 1000));
 
-        let shared = batch(1000, 900);
-        pool.recycle(shared.clone());
+        let shared_batch = batch(1000, 900);
+        pool.recycle(shared_batch.clone());
         pool.recycle(batch(1000, 100));
         pool.recycle(batch(999, 900));
         pool.recycle(batch(2001, 1900));
         assert!(pool.buffers.is_empty());
-        assert_eq!(shared[..], [7; 900]);
+        assert_eq!(shared_batch[..], [7; 900]);
 
         (0..MAX_POOL_BYTES / 900).for_each(|_| pool.recycle(batch(1000, 900)));
         assert_eq!(pool.buffers.len(), MAX_POOL_BYTES / 1000);

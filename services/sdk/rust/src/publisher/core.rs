@@ -31,7 +31,7 @@ use super::durability::DurabilityRequirement;
 use super::error::{PublishError, Stored};
 use super::partition::{BatchState, DroppedBatch, Partition, Session, stored_after_attempts};
 use super::receipt::Waiters;
-use crate::backoff::{exponential_delay, jitter};
+use crate::backoff::{exponential_delay, apply_jitter};
 use crate::client::NodeIndex;
 use crate::fault::{self, Fault};
 use crate::node_errors::NodeErrors;
@@ -59,12 +59,12 @@ pub(crate) struct Settings {
     /// The partition count used to map keys to partitions.
     pub(crate) partitions: u32,
     pub(crate) codec: Codec,
-    pub(crate) batch_bytes: usize,
+    pub(crate) max_batch_bytes: usize,
     /// The stream's maximum event size when the publisher started.
-    pub(crate) event_bytes: usize,
+    pub(crate) max_event_bytes: usize,
     pub(crate) progress_timeout: Duration,
     pub(crate) response_timeout: Duration,
-    pub(crate) session_idle: Duration,
+    pub(crate) session_idle_timeout: Duration,
     pub(crate) min_backoff: Duration,
     pub(crate) max_backoff: Duration,
 }
@@ -73,7 +73,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BatchPosition {
     pub(crate) lane: Lane,
-    pub(crate) first: Offset,
+    pub(crate) first_offset: Offset,
     pub(crate) hlc: Hlc,
     pub(crate) regions: Arc<[String]>,
     /// How many required regions had not confirmed the batch in time.
@@ -83,7 +83,7 @@ pub(crate) struct BatchPosition {
 
 /// The result of queuing an event.
 #[derive(Debug)]
-pub(crate) struct Pushed<T> {
+pub(crate) struct PushResult<T> {
     pub(crate) ticket: T,
     /// The node whose sender must be woken, because it has new work.
     pub(crate) wake_node: Option<NodeIndex>,
@@ -93,13 +93,13 @@ pub(crate) struct Pushed<T> {
 
 /// A batch's acknowledgement or error, with the callers that wait for it.
 #[derive(Debug)]
-pub(crate) struct Outcome<W> {
+pub(crate) struct ResolvedBatch<W> {
     pub(crate) waiters: W,
     pub(crate) result: Result<BatchPosition, PublishError>,
 }
 
 /// A request in flight on a connection.
-struct Attempt {
+struct InFlightRequest {
     node: NodeIndex,
     partition: usize,
     sequence: Sequence,
@@ -110,22 +110,22 @@ struct Attempt {
 /// A connection to a node.
 struct Connection {
     /// Number of requests without a response.
-    pending: usize,
+    pending_requests: usize,
     /// When the last response arrived, or a request was sent on an idle connection.
-    last_response: Instant,
+    last_response_at: Instant,
     /// When the connection's slowness last triggered a leader refresh.
-    last_probe: Instant,
+    last_probe_at: Instant,
 }
 
 impl Connection {
     /// Returns when to refresh the leaders if no response arrives.
     fn probe_at(&self) -> Option<Instant> {
-        (self.pending > 0).then(|| self.last_response.max(self.last_probe) + LEADER_PROBE_AFTER)
+        (self.pending_requests > 0).then(|| self.last_response_at.max(self.last_probe_at) + LEADER_PROBE_AFTER)
     }
 
     /// Whether requests have been unanswered for at least [`LEADER_PROBE_AFTER`].
     fn is_slow(&self, now: Instant) -> bool {
-        self.pending > 0 && now >= self.last_response + LEADER_PROBE_AFTER
+        self.pending_requests > 0 && now >= self.last_response_at + LEADER_PROBE_AFTER
     }
 }
 
@@ -136,16 +136,16 @@ pub(crate) struct Core<W> {
     partitions: Vec<Partition<W>>,
     /// Whether partitions were added and the earlier requests are being drained.
     is_repartitioning: bool,
-    spare: BufferPool,
+    buffer_pool: BufferPool,
     /// The partition for events without a key, until its batch is closed.
     sticky_partition: usize,
     /// The partition at which the search for the next batch starts, so that none starves.
     scan_cursor: usize,
     session: Option<Session>,
-    generation: u64,
+    session_generation: u64,
     connections: BTreeMap<NodeIndex, Connection>,
-    attempts: HashMap<u64, Attempt>,
-    next_request: u64,
+    in_flight_requests: HashMap<u64, InFlightRequest>,
+    next_request_id: u64,
     /// Whether the region has more than one node.
     has_several_nodes: bool,
     /// Whether the partition leaders may have changed and should be looked up again.
@@ -153,27 +153,27 @@ pub(crate) struct Core<W> {
     /// Whether the publisher's background tasks have new work and must be woken.
     needs_wake: bool,
     /// The number of queued events that are neither acknowledged nor failed yet.
-    pending: u64,
+    pending_events: u64,
     /// When the last acknowledgement arrived, or an event was queued while none was pending.
-    last_progress: Instant,
+    last_progress_at: Instant,
     region_health: RegionHealth,
-    errors: NodeErrors,
+    node_errors: NodeErrors,
     /// The stream that replaced the deleted one. Set until all requests to the deleted stream have a response.
-    recreated: Option<RecreatedStream>,
+    recreated_stream: Option<RecreatedStream>,
     /// When a node first reported that the stream does not exist.
-    missing_since: Option<Instant>,
+    stream_missing_since: Option<Instant>,
     fatal_error: Option<PublishError>,
-    outcomes: VecDeque<Outcome<W>>,
+    outcomes: VecDeque<ResolvedBatch<W>>,
     rng: StdRng,
 }
 
 impl<W: Waiters> Core<W> {
     pub(crate) fn new(settings: Settings, now: Instant, rng: StdRng) -> Self {
         let partitions = (0..settings.partitions)
-            .map(|_| Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now))
+            .map(|_| Partition::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now))
             .collect();
         Self {
-            spare: BufferPool::new(settings.batch_bytes),
+            buffer_pool: BufferPool::new(settings.max_batch_bytes),
             settings,
             durability: DurabilityRequirement::default(),
             partitions,
@@ -181,19 +181,19 @@ impl<W: Waiters> Core<W> {
             sticky_partition: 0,
             scan_cursor: 0,
             session: None,
-            generation: 0,
+            session_generation: 0,
             connections: BTreeMap::new(),
-            attempts: HashMap::new(),
-            next_request: 1,
+            in_flight_requests: HashMap::new(),
+            next_request_id: 1,
             has_several_nodes: false,
             leaders_stale: false,
             needs_wake: false,
-            pending: 0,
-            last_progress: now,
-            region_health: RegionHealth::since(now),
-            errors: NodeErrors::default(),
-            recreated: None,
-            missing_since: None,
+            pending_events: 0,
+            last_progress_at: now,
+            region_health: RegionHealth::healthy_at(now),
+            node_errors: NodeErrors::default(),
+            recreated_stream: None,
+            stream_missing_since: None,
             fatal_error: None,
             outcomes: VecDeque::new(),
             rng,
@@ -214,7 +214,7 @@ impl<W: Waiters> Core<W> {
         event: &Event,
         partition: Option<meridian_types::Partition>,
         waiter: W::Entry,
-    ) -> Result<Pushed<W::Ticket>, PublishError> {
+    ) -> Result<PushResult<W::Ticket>, PublishError> {
         if let Some(error) = &self.fatal_error {
             return Err(error.for_later_event());
         }
@@ -235,18 +235,18 @@ impl<W: Waiters> Core<W> {
         };
         let partition = &mut self.partitions[index];
         if !partition.has_work() {
-            partition.expire_session(now, self.settings.session_idle);
+            partition.expire_session(now, self.settings.session_idle_timeout);
         }
         // Only the first queued event wakes the sender, which then takes all of them.
-        let is_first = !partition.has_unsequenced();
-        let ticket = partition.push(event, by_key, waiter, &mut self.spare).map_err(PublishError::Event)?;
-        let wake_node = is_first.then(|| partition.target());
-        let is_blocked = is_first && !partition.is_ready(now, self.session.as_ref());
-        if self.pending == 0 {
-            (self.last_progress, self.region_health) = (now, RegionHealth::since(now));
+        let is_first_queued = !partition.has_unsequenced();
+        let ticket = partition.push(event, by_key, waiter, &mut self.buffer_pool).map_err(PublishError::Event)?;
+        let wake_node = is_first_queued.then(|| partition.target_node());
+        let is_blocked = is_first_queued && !partition.is_ready(now, self.session.as_ref());
+        if self.pending_events == 0 {
+            (self.last_progress_at, self.region_health) = (now, RegionHealth::healthy_at(now));
         }
-        self.pending += 1;
-        Ok(Pushed { ticket, wake_node, is_blocked })
+        self.pending_events += 1;
+        Ok(PushResult { ticket, wake_node, is_blocked })
     }
 
     fn close_batch(&mut self, index: usize) {
@@ -264,8 +264,8 @@ impl<W: Waiters> Core<W> {
     }
 
     pub(crate) fn on_session(&mut self, id: ProducerId, epoch: ProducerEpoch) {
-        self.generation += 1;
-        self.session = Some(Session { id, epoch, generation: self.generation });
+        self.session_generation += 1;
+        self.session = Some(Session { id, epoch, generation: self.session_generation });
     }
 
     // Leaders.
@@ -274,7 +274,7 @@ impl<W: Waiters> Core<W> {
     pub(crate) fn set_targets(&mut self, now: Instant, targets: &[NodeIndex], has_several_nodes: bool) {
         self.has_several_nodes = has_several_nodes;
         for (partition, target) in self.partitions.iter_mut().zip(targets) {
-            if partition.target() != *target {
+            if partition.target_node() != *target {
                 partition.set_target(now, *target);
                 self.needs_wake = true;
             }
@@ -298,9 +298,9 @@ impl<W: Waiters> Core<W> {
         if self.fatal_error.is_some() {
             return Vec::new();
         }
-        let ready = self.partitions.iter().filter(|p| p.is_ready(now, self.session.as_ref()));
+        let ready_partitions = self.partitions.iter().filter(|p| p.is_ready(now, self.session.as_ref()));
         let mut nodes: Vec<NodeIndex> =
-            ready.map(Partition::target).filter(|node| !self.connections.contains_key(node)).collect();
+            ready_partitions.map(Partition::target_node).filter(|node| !self.connections.contains_key(node)).collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -308,10 +308,10 @@ impl<W: Waiters> Core<W> {
 
     /// Whether [`Core::next_request`] would return a request for `node`.
     pub(crate) fn can_send(&self, now: Instant, node: NodeIndex) -> bool {
-        let ready = |p: &Partition<W>| p.target() == node && p.is_ready(now, self.session.as_ref());
+        let is_ready_for_node = |p: &Partition<W>| p.target_node() == node && p.is_ready(now, self.session.as_ref());
         self.fatal_error.is_none()
             && self.connections.contains_key(&node)
-            && self.partitions.iter().any(ready)
+            && self.partitions.iter().any(is_ready_for_node)
     }
 
     /// Takes the next request to send to `node`.
@@ -323,7 +323,7 @@ impl<W: Waiters> Core<W> {
         let count = self.partitions.len();
         for step in 0..count {
             let index = (self.scan_cursor + step) % count;
-            if self.partitions[index].target() != node {
+            if self.partitions[index].target_node() != node {
                 continue;
             }
             match self.partitions[index].next_to_send(now, self.session.as_ref()) {
@@ -333,16 +333,16 @@ impl<W: Waiters> Core<W> {
                     if index == self.sticky_partition {
                         self.sticky_partition = (index + 1) % count;
                     }
-                    if connection.pending == 0 {
-                        connection.last_response = now;
+                    if connection.pending_requests == 0 {
+                        connection.last_response_at = now;
                     }
-                    connection.pending += 1;
-                    let request_id = self.next_request;
-                    self.next_request += 1;
+                    connection.pending_requests += 1;
+                    let request_id = self.next_request_id;
+                    self.next_request_id += 1;
                     let sequence = batch.sequence;
-                    self.attempts.insert(
+                    self.in_flight_requests.insert(
                         request_id,
-                        Attempt { node, partition: index, sequence, is_abandoned: false },
+                        InFlightRequest { node, partition: index, sequence, is_abandoned: false },
                     );
                     return Some(PublishBatchesRequest {
                         request_id,
@@ -355,9 +355,9 @@ impl<W: Waiters> Core<W> {
                         partitions: if batch.by_key { self.settings.partitions } else { 0 },
                     });
                 }
-                Err((error, DroppedBatch { waiters, events, .. })) => {
+                Err((error, DroppedBatch { waiters, event_count, .. })) => {
                     // The codec ran out of memory. Earlier batches are still pending, so stop the publisher.
-                    self.resolve(waiters, events, Err(PublishError::Event(error.clone())));
+                    self.record_outcome(waiters, event_count, Err(PublishError::Event(error.clone())));
                     self.fail_all(now, PublishError::Event(error));
                     return None;
                 }
@@ -369,7 +369,7 @@ impl<W: Waiters> Core<W> {
     // Connections.
 
     pub(crate) fn on_connected(&mut self, now: Instant, node: NodeIndex) {
-        self.connections.insert(node, Connection { pending: 0, last_response: now, last_probe: now });
+        self.connections.insert(node, Connection { pending_requests: 0, last_response_at: now, last_probe_at: now });
     }
 
     pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
@@ -379,25 +379,25 @@ impl<W: Waiters> Core<W> {
             self.mark_never_sent(node);
         }
         self.connections.remove(&node);
-        self.attempts.retain(|_, attempt| attempt.node != node);
+        self.in_flight_requests.retain(|_, attempt| attempt.node != node);
         for partition in self.partitions.iter_mut().filter(|partition| partition.has_in_flight_at(node)) {
             partition.on_disconnected();
         }
         // Wake the other connections, because this node's unanswered batches may now go to another node.
         self.needs_wake = true;
         if let Some(fault) = fault {
-            self.errors.record_failure(node, fault);
+            self.node_errors.record_failure(node, fault);
         }
     }
 
     /// Decrements the send count of the batches in flight to `node`, because their requests never reached it.
     pub(crate) fn mark_never_sent(&mut self, node: NodeIndex) {
         for attempt in
-            self.attempts.values_mut().filter(|attempt| attempt.node == node && !attempt.is_abandoned)
+            self.in_flight_requests.values_mut().filter(|attempt| attempt.node == node && !attempt.is_abandoned)
         {
             // Mark the request so that its batch's send count is not decremented twice.
             attempt.is_abandoned = true;
-            let window = &mut self.partitions[attempt.partition].window;
+            let window = &mut self.partitions[attempt.partition].sequenced_batches;
             if let Some(batch) = window.iter_mut().find(|batch| batch.sequence == attempt.sequence) {
                 batch.attempts = batch.attempts.saturating_sub(1);
             }
@@ -407,14 +407,14 @@ impl<W: Waiters> Core<W> {
     /// Whether no partition sends to `node` or awaits a response from it. Its connection should then be closed, so that
     /// abandoned requests do not delay later ones.
     pub(crate) fn is_unneeded(&self, node: NodeIndex) -> bool {
-        let is_awaited = |attempt: &Attempt| attempt.node == node && !attempt.is_abandoned;
-        self.partitions.iter().all(|partition| partition.target() != node)
-            && !self.attempts.values().any(is_awaited)
+        let is_awaited = |attempt: &InFlightRequest| attempt.node == node && !attempt.is_abandoned;
+        self.partitions.iter().all(|partition| partition.target_node() != node)
+            && !self.in_flight_requests.values().any(is_awaited)
     }
 
     /// Records an error that is being retried.
     pub(crate) fn on_transient_error(&mut self, node: NodeIndex, fault: &Fault) {
-        self.errors.record_failure(node, fault);
+        self.node_errors.record_failure(node, fault);
     }
 
     /// Whether a node's requests have been unanswered for so long that it should be reconnected.
@@ -424,15 +424,15 @@ impl<W: Waiters> Core<W> {
 
     /// Returns when a connection's unanswered requests time out.
     pub(crate) fn response_deadline(&self, node: NodeIndex) -> Option<Instant> {
-        let connection = self.connections.get(&node).filter(|connection| connection.pending > 0)?;
-        Some(connection.last_response + self.settings.response_timeout)
+        let connection = self.connections.get(&node).filter(|connection| connection.pending_requests > 0)?;
+        Some(connection.last_response_at + self.settings.response_timeout)
     }
 
     pub(crate) fn on_response(&mut self, now: Instant, response: PublishBatchesResponse) {
         // Ignore the partition count in the response to an abandoned request, because it may describe a deleted
         // stream.
-        if self.attempts.get(&response.request_id).is_some_and(|attempt| !attempt.is_abandoned) {
-            self.on_partitions(now, repartition::reported_partitions(&response));
+        if self.in_flight_requests.get(&response.request_id).is_some_and(|attempt| !attempt.is_abandoned) {
+            self.on_partition_count(now, repartition::reported_partitions(&response));
         }
         self.region_health.on_response(now, &response);
         self.apply_response(now, response);
@@ -440,7 +440,7 @@ impl<W: Waiters> Core<W> {
     }
 
     fn apply_response(&mut self, now: Instant, response: PublishBatchesResponse) {
-        let Some(attempt) = self.attempts.remove(&response.request_id) else {
+        let Some(attempt) = self.in_flight_requests.remove(&response.request_id) else {
             return self.fail_all(
                 now,
                 PublishError::Protocol(format!(
@@ -449,10 +449,10 @@ impl<W: Waiters> Core<W> {
                 )),
             );
         };
-        let Attempt { node, partition: index, sequence, is_abandoned } = attempt;
+        let InFlightRequest { node, partition: index, sequence, is_abandoned } = attempt;
         if let Some(connection) = self.connections.get_mut(&node) {
-            connection.last_response = now;
-            connection.pending = connection.pending.saturating_sub(1);
+            connection.last_response_at = now;
+            connection.pending_requests = connection.pending_requests.saturating_sub(1);
         }
         // Ignore the response to an abandoned request, whose partition may no longer exist.
         if is_abandoned {
@@ -461,21 +461,21 @@ impl<W: Waiters> Core<W> {
         let partition = &mut self.partitions[index];
         // Count the response even if its batch has already failed, so that the partition stops waiting for it.
         partition.on_response();
-        self.needs_wake |= partition.target() != node;
-        let Some(batch) = partition.window.iter_mut().find(|batch| batch.sequence == sequence) else {
+        self.needs_wake |= partition.target_node() != node;
+        let Some(batch) = partition.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence) else {
             return;
         };
         let BatchState::Sent { was_oldest } = batch.state else { return };
-        let (events, tries) = (batch.events, batch.attempts);
+        let (events, attempt_count) = (batch.event_count, batch.attempts);
         let error = match response.result {
             Some(BatchOutcome::Published(published)) => match parse_ack(&published, index, events) {
                 Ok(position) => {
-                    let waiters = partition.acknowledge(sequence, &mut self.spare);
-                    self.last_progress = now;
-                    self.errors.clear();
-                    self.missing_since = None;
+                    let waiters = partition.acknowledge(sequence, &mut self.buffer_pool);
+                    self.last_progress_at = now;
+                    self.node_errors.clear();
+                    self.stream_missing_since = None;
                     if let Some(waiters) = waiters {
-                        self.resolve(waiters, events, Ok(position));
+                        self.record_outcome(waiters, events, Ok(position));
                     }
                     return self.fail_rejected(now, index);
                 }
@@ -487,13 +487,13 @@ impl<W: Waiters> Core<W> {
             }
         };
         batch.state = BatchState::Unsent;
-        let error = match fault::classify_message(&error) {
-            Fault::Retry { after, reason, text } => {
+        let error = match fault::classify_stream_error(&error) {
+            Fault::Retry { retry_after, reason, text } => {
                 if matches!(reason, Some(Reason::NotLeader | Reason::NotReady)) {
                     (self.leaders_stale, self.needs_wake) = (true, true);
                 }
                 partition.clear_sequence_errors();
-                return self.schedule_retry(now, index, after, text);
+                return self.schedule_retry(now, index, retry_after, text);
             }
             Fault::Rejected(error) if error.reason == Reason::StreamRecreated => {
                 // Do not count this attempt, because it cannot have stored the batch.
@@ -502,7 +502,7 @@ impl<W: Waiters> Core<W> {
             }
             Fault::Rejected(error) if error.reason == Reason::StreamNotFound => {
                 batch.attempts -= 1;
-                if now < *self.missing_since.get_or_insert(now) + RECREATE_GRACE {
+                if now < *self.stream_missing_since.get_or_insert(now) + RECREATE_GRACE {
                     return self.schedule_retry(now, index, error.retry_after, error.to_string());
                 }
                 return self.fail_pending(now, &error);
@@ -510,7 +510,7 @@ impl<W: Waiters> Core<W> {
             // This sequence error only follows from the rejection of an earlier batch, so resend both in order. If the
             // earlier batch starts the session, the server does not know the session yet.
             Fault::Rejected(error) if !was_oldest && is_sequence_error(error.reason) => {
-                return partition.rewind(now);
+                return partition.schedule_resend(now);
             }
             Fault::Rejected(error)
                 if self.has_several_nodes && is_sequence_error(error.reason) && {
@@ -523,9 +523,9 @@ impl<W: Waiters> Core<W> {
             }
             Fault::Rejected(error)
                 if error.reason == Reason::PartitionsChanged
-                    && (self.is_repartitioning || self.recreated.is_some()) =>
+                    && (self.is_repartitioning || self.recreated_stream.is_some()) =>
             {
-                return partition.return_from(sequence);
+                return partition.mark_not_stored_from(sequence);
             }
             Fault::Rejected(error) => error,
             Fault::Foreign { code, message } => {
@@ -535,29 +535,29 @@ impl<W: Waiters> Core<W> {
         if error.reason == Reason::ProducerFenced {
             return self.fail_all(now, PublishError::ProducerFenced { message: error.message });
         }
-        partition.reject(sequence, rejection_error(index, tries, error));
+        partition.reject(sequence, rejection_error(index, attempt_count, error));
         self.fail_rejected(now, index);
     }
 
     /// Resends a partition's batches after a backoff.
-    fn schedule_retry(&mut self, now: Instant, index: usize, after: Option<Duration>, text: String) {
+    fn schedule_retry(&mut self, now: Instant, index: usize, retry_after: Option<Duration>, text: String) {
         let partition = &mut self.partitions[index];
         let delay =
-            exponential_delay(self.settings.min_backoff, self.settings.max_backoff, partition.rejections);
-        partition.rejections = partition.rejections.saturating_add(1);
-        let delay = jitter(delay, &mut self.rng).max(after.unwrap_or_default());
-        partition.rewind(now + delay);
-        self.errors.record_rejection(partition.target(), text);
+            exponential_delay(self.settings.min_backoff, self.settings.max_backoff, partition.consecutive_rejections);
+        partition.consecutive_rejections = partition.consecutive_rejections.saturating_add(1);
+        let delay = apply_jitter(delay, &mut self.rng).max(retry_after.unwrap_or_default());
+        partition.schedule_resend(now + delay);
+        self.node_errors.record_rejection(partition.target_node(), text);
     }
 
     /// Fails the partition's oldest pending batch and all later ones, if the server rejected it.
     fn fail_rejected(&mut self, now: Instant, index: usize) {
-        let oldest = self.partitions[index].window.front_mut();
-        let Some(error) = oldest.and_then(|batch| batch.rejection.take()) else { return };
+        let oldest_batch = self.partitions[index].sequenced_batches.front_mut();
+        let Some(error) = oldest_batch.and_then(|batch| batch.rejection.take()) else { return };
         let earlier = Arc::new(error.clone());
-        let mut first = Some(error);
-        for DroppedBatch { waiters, events, attempts } in self.partitions[index].drop_all(now) {
-            let error = first.take().unwrap_or_else(|| PublishError::Abandoned {
+        let mut oldest_batch_error = Some(error);
+        for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
+            let error = oldest_batch_error.take().unwrap_or_else(|| PublishError::Abandoned {
                 earlier: Arc::clone(&earlier),
                 // If the earlier batch was not stored, neither was this batch, because the server accepts no gap in
                 // the sequence.
@@ -567,7 +567,7 @@ impl<W: Waiters> Core<W> {
                     stored_after_attempts(attempts)
                 },
             });
-            self.resolve(waiters, events, Err(error));
+            self.record_outcome(waiters, event_count, Err(error));
         }
     }
 
@@ -578,12 +578,12 @@ impl<W: Waiters> Core<W> {
         if self.fatal_error.is_some() {
             return None;
         }
-        let progress = (self.pending > 0).then(|| self.last_progress + self.settings.progress_timeout);
-        let probe = self.connections.values().filter_map(Connection::probe_at).min();
-        let pauses = self.partitions.iter().filter_map(Partition::wakes_at).min();
-        let moves =
-            self.partitions.iter().filter_map(Partition::moving_since).min().map(|at| at + OLD_LEADER_GRACE);
-        [progress, probe, pauses, moves].into_iter().flatten().min()
+        let progress_deadline = (self.pending_events > 0).then(|| self.last_progress_at + self.settings.progress_timeout);
+        let probe_deadline = self.connections.values().filter_map(Connection::probe_at).min();
+        let pause_deadline = self.partitions.iter().filter_map(Partition::wakes_at).min();
+        let old_leader_deadline =
+            self.partitions.iter().filter_map(Partition::target_changed_at).min().map(|at| at + OLD_LEADER_GRACE);
+        [progress_deadline, probe_deadline, pause_deadline, old_leader_deadline].into_iter().flatten().min()
     }
 
     pub(crate) fn on_tick(&mut self, now: Instant) {
@@ -592,26 +592,26 @@ impl<W: Waiters> Core<W> {
         }
         for connection in self.connections.values_mut() {
             if connection.probe_at().is_some_and(|at| now >= at) {
-                connection.last_probe = now;
+                connection.last_probe_at = now;
                 (self.leaders_stale, self.needs_wake) = (true, true);
             }
         }
         self.abandon_old_leaders(now);
         self.rebatch(now);
-        let waited = now.saturating_duration_since(self.last_progress);
-        if self.fatal_error.is_some() || self.pending == 0 || waited < self.settings.progress_timeout {
+        let waited = now.saturating_duration_since(self.last_progress_at);
+        if self.fatal_error.is_some() || self.pending_events == 0 || waited < self.settings.progress_timeout {
             return;
         }
         let sent = self
             .partitions
             .iter()
-            .flat_map(|partition| &partition.window)
+            .flat_map(|partition| &partition.sequenced_batches)
             .filter(|batch| batch.attempts > 0 && batch.state != BatchState::Acked)
-            .map(|batch| u64::from(batch.events))
+            .map(|batch| u64::from(batch.event_count))
             .sum();
-        let last = self.errors.best_message().unwrap_or("no response").to_owned();
+        let last = self.node_errors.best_message().unwrap_or("no response").to_owned();
         let error =
-            PublishError::Stalled { waited, events: self.pending, sent, last, stored: Stored::Unknown };
+            PublishError::Stalled { waited, events: self.pending_events, sent, last, stored: Stored::Unknown };
         self.fail_all(now, error);
     }
 
@@ -626,11 +626,11 @@ impl<W: Waiters> Core<W> {
         for (index, partition) in self.partitions.iter_mut().enumerate() {
             let is_on_slow_node = slow_nodes.iter().any(|node| partition.has_in_flight_at(*node));
             if partition
-                .moving_since()
+                .target_changed_at()
                 .is_some_and(|since| is_on_slow_node || now >= since + OLD_LEADER_GRACE)
             {
                 partition.on_disconnected();
-                let attempts = self.attempts.values_mut();
+                let attempts = self.in_flight_requests.values_mut();
                 attempts
                     .filter(|attempt| attempt.partition == index)
                     .for_each(|attempt| attempt.is_abandoned = true);
@@ -648,11 +648,11 @@ impl<W: Waiters> Core<W> {
         }
         let earlier = Arc::new(error.clone());
         for index in 0..self.partitions.len() {
-            for DroppedBatch { waiters, events, attempts } in self.partitions[index].drop_all(now) {
+            for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
                 let error = match error.clone() {
-                    PublishError::Stalled { waited, events, sent, last, .. } => PublishError::Stalled {
+                    PublishError::Stalled { waited, events: event_count, sent, last, .. } => PublishError::Stalled {
                         waited,
-                        events,
+                        events: event_count,
                         sent,
                         last,
                         stored: stored_after_attempts(attempts),
@@ -662,25 +662,25 @@ impl<W: Waiters> Core<W> {
                     }
                     error => error,
                 };
-                self.resolve(waiters, events, Err(error));
+                self.record_outcome(waiters, event_count, Err(error));
             }
         }
-        self.attempts.clear();
+        self.in_flight_requests.clear();
         self.fatal_error = Some(error);
     }
 
-    fn resolve(&mut self, waiters: W, events: u32, result: Result<BatchPosition, PublishError>) {
-        self.pending = self.pending.saturating_sub(u64::from(events));
-        self.outcomes.push_back(Outcome { waiters, result });
+    fn record_outcome(&mut self, waiters: W, events: u32, result: Result<BatchPosition, PublishError>) {
+        self.pending_events = self.pending_events.saturating_sub(u64::from(events));
+        self.outcomes.push_back(ResolvedBatch { waiters, result });
     }
 
-    pub(crate) fn take_outcomes(&mut self) -> VecDeque<Outcome<W>> {
+    pub(crate) fn take_outcomes(&mut self) -> VecDeque<ResolvedBatch<W>> {
         std::mem::take(&mut self.outcomes)
     }
 
     /// Returns the number of queued events that are neither acknowledged nor failed yet.
-    pub(crate) fn pending(&self) -> u64 {
-        self.pending
+    pub(crate) fn pending_events(&self) -> u64 {
+        self.pending_events
     }
 
     /// Returns the error that stopped the publisher, if any.
@@ -690,7 +690,7 @@ impl<W: Waiters> Core<W> {
 
     /// Returns the transient error that is being retried, if any.
     pub(crate) fn last_error(&self) -> Option<&str> {
-        self.errors.best_message()
+        self.node_errors.best_message()
     }
 }
 
@@ -700,10 +700,10 @@ const fn is_sequence_error(reason: Reason) -> bool {
 }
 
 /// Converts the server's rejection of a batch that was sent `attempt_count` times into a `PublishError`.
-fn rejection_error(index: usize, tries: u32, error: ApiError) -> PublishError {
+fn rejection_error(index: usize, attempt_count: u32, error: ApiError) -> PublishError {
     let partition = meridian_types::Partition(index as u32);
     // With a single attempt, the rejection proves that the batch is not stored.
-    let stored = if tries <= 1 { Stored::No } else { Stored::Unknown };
+    let stored = if attempt_count <= 1 { Stored::No } else { Stored::Unknown };
     let message = error.message.clone();
     match error.reason {
         Reason::ProducerExpired => PublishError::ProducerExpired { partition, message, stored },
@@ -715,8 +715,8 @@ fn rejection_error(index: usize, tries: u32, error: ApiError) -> PublishError {
 
 /// Validates an acknowledgement and returns the batch's position.
 fn parse_ack(published: &PublishedBatch, partition: usize, events: u32) -> Result<BatchPosition, String> {
-    let first = published.first.as_ref().ok_or("an acknowledgement has no position")?;
-    let lane = first.lane.as_ref().ok_or("an acknowledgement has no lane")?;
+    let first_position = published.first.as_ref().ok_or("an acknowledgement has no position")?;
+    let lane = first_position.lane.as_ref().ok_or("an acknowledgement has no lane")?;
     let lane = Lane::try_from(lane).map_err(|error| error.to_string())?;
     if lane.partition.0 as usize != partition {
         return Err(format!(
@@ -732,10 +732,10 @@ fn parse_ack(published: &PublishedBatch, partition: usize, events: u32) -> Resul
     }
     Ok(BatchPosition {
         lane,
-        first: Offset(first.offset),
-        hlc: Hlc(first.hlc),
-        regions: first.regions.clone().into(),
-        missing_regions: first.missing_regions,
+        first_offset: Offset(first_position.offset),
+        hlc: Hlc(first_position.hlc),
+        regions: first_position.regions.clone().into(),
+        missing_regions: first_position.missing_regions,
         duplicate: published.duplicate,
     })
 }

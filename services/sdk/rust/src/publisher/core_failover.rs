@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use rand::RngExt as _;
 
-use super::server::Server;
+use super::server::FakeServer;
 use super::*;
 
 impl Harness {
@@ -19,19 +19,19 @@ impl Harness {
     }
 }
 
-fn contents(requests: &[PublishBatchesRequest]) -> Vec<(i64, i32, Vec<u64>)> {
+fn decode_requests(requests: &[PublishBatchesRequest]) -> Vec<(i64, i32, Vec<u64>)> {
     requests.iter().map(decode_request).collect()
 }
 
 #[test]
 fn failover_fails_in_doubt_events_and_resends_rest() {
     let mut fixture = Harness::ready();
-    (0..7).for_each(|_| _ = fixture.push());
-    let sent = fixture.send();
-    fixture.ack(&sent[0], 0);
+    (0..7).for_each(|_| _ = fixture.push_event());
+    let sent_requests = fixture.send();
+    fixture.ack(&sent_requests[0], 0);
     fixture.advance(Duration::from_secs(10));
     fixture.fail_over(false);
-    let outcomes = fixture.outcomes();
+    let outcomes = fixture.take_outcomes();
     assert_eq!((outcomes.len(), &outcomes[0]), (5, &(0, None)));
     for (event, error) in &outcomes[1..] {
         let Some(PublishError::Stalled { events: 6, sent: 4, stored: Stored::Unknown, .. }) = error else {
@@ -40,36 +40,36 @@ fn failover_fails_in_doubt_events_and_resends_rest() {
         let text = error.as_ref().map(ToString::to_string).unwrap_or_default();
         assert!(text.contains("it is unknown whether this event is stored"), "{text}");
     }
-    let resent = fixture.send();
-    assert_eq!(contents(&resent), [(1, 0, vec![5]), (1, 1, vec![6])]);
-    resent.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
-    assert_eq!((fixture.acked(), fixture.core.pending()), (vec![5, 6], 0));
+    let resent_requests = fixture.send();
+    assert_eq!(decode_requests(&resent_requests), [(1, 0, vec![5]), (1, 1, vec![6])]);
+    resent_requests.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
+    assert_eq!((fixture.take_acked_events(), fixture.core.pending_events()), (vec![5, 6], 0));
 }
 
 #[test]
 fn failover_resends_in_doubt_events_if_duplicates_allowed() {
     let mut fixture = Harness::ready();
-    (0..6).for_each(|_| _ = fixture.push());
-    let sent = fixture.send();
+    (0..6).for_each(|_| _ = fixture.push_event());
+    let sent_requests = fixture.send();
     // Even a permanently rejected batch is resent, because the other region may accept it.
-    fixture.reject(&sent[1], Reason::BadBatch);
+    fixture.reject(&sent_requests[1], Reason::BadBatch);
     fixture.fail_over(true);
-    assert!(fixture.outcomes().is_empty());
-    let resent = fixture.send();
+    assert!(fixture.take_outcomes().is_empty());
+    let resent_requests = fixture.send();
     let expected: Vec<(i64, i32, Vec<u64>)> = (0..5).map(|number| (1, number as i32, vec![number])).collect();
-    assert_eq!(contents(&resent), expected);
-    resent.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
+    assert_eq!(decode_requests(&resent_requests), expected);
+    resent_requests.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
     fixture.send().iter().for_each(|request| fixture.ack(request, 5));
-    assert_eq!(fixture.acked(), [0, 1, 2, 3, 4, 5]);
+    assert_eq!(fixture.take_acked_events(), [0, 1, 2, 3, 4, 5]);
 }
 
 #[test]
 fn quota_rejection_is_in_doubt_only_after_earlier_attempt() {
-    let quota = Fault::Retry { after: None, reason: Some(Reason::QuotaExceeded), text: String::new() };
-    for (first, in_doubt) in [(&quota, 0), (&Fault::transport("connection reset"), 1)] {
+    let quota_fault = Fault::Retry { retry_after: None, reason: Some(Reason::QuotaExceeded), text: String::new() };
+    for (first_fault, expected_failures) in [(&quota_fault, 0), (&Fault::transport("connection reset"), 1)] {
         let mut fixture = Harness::ready();
-        _ = fixture.push();
-        for (fault, was_established) in [(first, true), (&quota, false)] {
+        _ = fixture.push_event();
+        for (fault, was_established) in [(first_fault, true), (&quota_fault, false)] {
             assert_eq!(fixture.send().len(), 1);
             if !was_established {
                 fixture.core.mark_never_sent(NODE);
@@ -78,14 +78,14 @@ fn quota_rejection_is_in_doubt_only_after_earlier_attempt() {
             fixture.core.on_connected(fixture.now, NODE);
         }
         fixture.fail_over(false);
-        assert_eq!(fixture.outcomes().len(), in_doubt);
+        assert_eq!(fixture.take_outcomes().len(), expected_failures);
     }
 }
 
 #[test]
 fn batches_for_failed_connect_are_not_in_doubt() {
     let mut fixture = Harness::ready();
-    (0..2).for_each(|_| _ = fixture.push());
+    (0..2).for_each(|_| _ = fixture.push_event());
     for _ in 0..3 {
         assert_eq!(fixture.send().len(), 2);
         fixture.core.mark_never_sent(NODE);
@@ -93,8 +93,8 @@ fn batches_for_failed_connect_are_not_in_doubt() {
         fixture.core.on_connected(fixture.now, NODE);
     }
     fixture.fail_over(false);
-    assert!(fixture.outcomes().is_empty());
-    assert_eq!(contents(&fixture.send()), [(1, 0, vec![0]), (1, 1, vec![1])]);
+    assert!(fixture.take_outcomes().is_empty());
+    assert_eq!(decode_requests(&fixture.send()), [(1, 0, vec![0]), (1, 1, vec![1])]);
 }
 
 #[test]
@@ -103,14 +103,14 @@ fn region_is_healthy_while_it_processes_batches() {
     fixture.advance(Duration::from_secs(50));
     assert_eq!(fixture.core.unserved_since(), None, "no request is pending");
     let start = fixture.now;
-    (0..4).for_each(|_| _ = fixture.push());
-    let sent = fixture.send();
+    (0..4).for_each(|_| _ = fixture.push_event());
+    let sent_requests = fixture.send();
     fixture.advance(Duration::from_secs(5));
     assert_eq!((fixture.core.unserved_since(), fixture.core.is_out_of_service()), (Some(start), false));
-    fixture.reject(&sent[0], Reason::NotLeader);
+    fixture.reject(&sent_requests[0], Reason::NotLeader);
     assert_eq!((fixture.core.unserved_since(), fixture.core.is_out_of_service()), (Some(start), true));
     // An overloaded region is still up.
-    fixture.reject(&sent[1], Reason::Overloaded);
+    fixture.reject(&sent_requests[1], Reason::Overloaded);
     assert_eq!((fixture.core.unserved_since(), fixture.core.is_out_of_service()), (Some(fixture.now), false));
     fixture.advance(Duration::from_secs(5));
     // Simulate a successful health check of the region.
@@ -124,29 +124,29 @@ type AppendResult = Result<(u64, bool), Reason>;
 /// Connections break, responses are lost or late, and at a random point another region takes over.
 #[test]
 fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
-    let (mut duplicates, mut unknown) = (0, 0);
+    let (mut duplicates, mut unknown_outcomes) = (0, 0);
     for seed in 0..2000 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (partitions, allow_duplicates) = (rng.random_range(1..4), seed % 2 == 0);
         let mut fixture = Harness::new(partitions, rng.random_range(1..400));
-        let (mut regions, mut current) = ([Server::new(partitions), Server::new(partitions)], 0);
-        let mut wire: VecDeque<PublishBatchesRequest> = VecDeque::new();
+        let (mut regions, mut current_region) = ([FakeServer::new(partitions), FakeServer::new(partitions)], 0);
+        let mut in_flight_requests: VecDeque<PublishBatchesRequest> = VecDeque::new();
         // Requests still in flight to a region from which no response will return.
-        let mut orphaned: VecDeque<(usize, PublishBatchesRequest)> = VecDeque::new();
+        let mut orphaned_requests: VecDeque<(usize, PublishBatchesRequest)> = VecDeque::new();
         let mut responses: Vec<(PublishBatchesRequest, AppendResult)> = Vec::new();
         let mut results: HashMap<u64, Option<PublishError>> = HashMap::new();
-        let (total, mut connected, mut steps) = (80, false, 0);
-        let failover_after = rng.random_range(1..total);
-        while (results.len() as u64) < total {
+        let (total_events, mut connected, mut steps) = (80, false, 0);
+        let events_before_failover = rng.random_range(1..total_events);
+        while (results.len() as u64) < total_events {
             steps += 1;
             assert!(steps < 50_000, "seed {seed}: no end");
-            let should_fail_over = current == 0 && fixture.next_event > failover_after;
+            let should_fail_over = current_region == 0 && fixture.next_event > events_before_failover;
             match rng.random_range(0..14) {
-                0..3 if fixture.next_event < total => _ = fixture.push(),
-                3..6 => wire.extend(fixture.core.next_request(fixture.now, NODE)),
+                0..3 if fixture.next_event < total_events => _ = fixture.push_event(),
+                3..6 => in_flight_requests.extend(fixture.core.next_request(fixture.now, NODE)),
                 6..8 => {
-                    if let Some(request) = wire.pop_front() {
-                        let result = regions[current].append(&request);
+                    if let Some(request) = in_flight_requests.pop_front() {
+                        let result = regions[current_region].append(&request);
                         responses.push((request, result));
                     }
                 }
@@ -159,16 +159,16 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
                     }
                 }
                 10 => {
-                    if let Some((region, request)) = orphaned.pop_front() {
+                    if let Some((region, request)) = orphaned_requests.pop_front() {
                         let _ = regions[region].append(&request);
                     }
                 }
                 roll @ 11..13 if connected && rng.random_bool(0.1) => {
-                    orphaned.extend(wire.drain(..).map(|request| (current, request)));
+                    orphaned_requests.extend(in_flight_requests.drain(..).map(|request| (current_region, request)));
                     responses.clear();
                     if roll == 11 && should_fail_over {
                         fixture.core.switch_region(fixture.now, allow_duplicates);
-                        current = 1;
+                        current_region = 1;
                     } else {
                         fixture.core.on_disconnected(NODE, None);
                     }
@@ -185,7 +185,7 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
                     fixture.advance(Duration::from_millis(rng.random_range(0..300)));
                 }
             }
-            for (event, error) in fixture.outcomes() {
+            for (event, error) in fixture.take_outcomes() {
                 assert!(results.insert(event, error).is_none(), "seed {seed}: two outcomes");
             }
         }
@@ -207,8 +207,8 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
             };
             assert!(is_valid, "seed {seed}: event {event} is stored {count} times after {error:?}");
             duplicates += usize::from(count == 2);
-            unknown += usize::from(error.is_some());
+            unknown_outcomes += usize::from(error.is_some());
         }
     }
-    assert!(duplicates > 0 && unknown > 0, "{duplicates} came twice, and of {unknown} nobody knows");
+    assert!(duplicates > 0 && unknown_outcomes > 0, "{duplicates} came twice, and of {unknown_outcomes} nobody knows");
 }

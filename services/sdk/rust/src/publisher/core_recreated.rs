@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use rand::RngExt as _;
 
-use super::server::Server;
+use super::server::FakeServer;
 use super::*;
 
 /// Builds the error response which says that the stream was recreated with ID `id`.
@@ -22,7 +22,7 @@ fn recreated_response(request: &PublishBatchesRequest, id: u64, partitions: u32)
 #[test]
 fn resends_unstored_events_to_new_stream() {
     let mut fixture = Harness::ready();
-    (0..7).for_each(|_| _ = fixture.push());
+    (0..7).for_each(|_| _ = fixture.push_event());
     let requests = fixture.send();
     assert!(requests.iter().all(|request| request.stream_id == 1));
     fixture.ack(&requests[0], 0);
@@ -31,31 +31,31 @@ fn resends_unstored_events_to_new_stream() {
         assert!(fixture.send().is_empty(), "what is outstanding is waited for");
     }
     fixture.core.on_response(fixture.now, recreated_response(&requests[4], 9, 1));
-    assert_eq!(fixture.core.stream(), StreamId(9));
+    assert_eq!(fixture.core.stream_id(), StreamId(9));
     assert!(fixture.core.needs_session(), "the new stream knows nothing of the producer");
     assert!(fixture.send().is_empty());
     fixture.start_session();
-    let resent = fixture.send();
-    assert!(resent.iter().all(|request| request.stream_id == 9));
-    let first: Vec<_> = resent.iter().map(decode_request).collect();
-    assert_eq!(first[..4], [(1, 0, vec![1]), (1, 1, vec![2]), (1, 2, vec![3]), (1, 3, vec![4])]);
-    resent.iter().enumerate().for_each(|(offset, request)| fixture.ack(request, offset as u64));
-    let rest = fixture.send();
-    rest.iter().for_each(|request| fixture.ack(request, 5));
-    assert_eq!(fixture.acked(), [0, 1, 2, 3, 4, 5, 6]);
+    let resent_requests = fixture.send();
+    assert!(resent_requests.iter().all(|request| request.stream_id == 9));
+    let decoded_requests: Vec<_> = resent_requests.iter().map(decode_request).collect();
+    assert_eq!(decoded_requests[..4], [(1, 0, vec![1]), (1, 1, vec![2]), (1, 2, vec![3]), (1, 3, vec![4])]);
+    resent_requests.iter().enumerate().for_each(|(offset, request)| fixture.ack(request, offset as u64));
+    let remaining_requests = fixture.send();
+    remaining_requests.iter().for_each(|request| fixture.ack(request, 5));
+    assert_eq!(fixture.take_acked_events(), [0, 1, 2, 3, 4, 5, 6]);
 }
 
 #[test]
 fn fails_events_possibly_stored_in_deleted_stream() {
     let mut fixture = Harness::ready();
-    (0..3).for_each(|_| _ = fixture.push());
+    (0..3).for_each(|_| _ = fixture.push_event());
     fixture.send();
     fixture.core.on_disconnected(NODE, None);
     fixture.core.on_connected(fixture.now, NODE);
     for request in fixture.send() {
         fixture.core.on_response(fixture.now, recreated_response(&request, 9, 1));
     }
-    let outcomes = fixture.outcomes();
+    let outcomes = fixture.take_outcomes();
     let Some(PublishError::Refused { error, stored: Stored::Unknown }) = &outcomes[0].1 else {
         panic!("{outcomes:?}")
     };
@@ -66,36 +66,36 @@ fn fails_events_possibly_stored_in_deleted_stream() {
         assert!(matches!(error, Some(PublishError::Abandoned { stored: Stored::Unknown, .. })), "{error:?}");
     }
     // Later events go to the new stream.
-    let next = fixture.push();
+    let next_event = fixture.push_event();
     fixture.start_session();
     fixture.advance(Duration::ZERO);
     let request = fixture.send().remove(0);
-    assert_eq!((request.stream_id, decode_request(&request)), (9, (1, 0, vec![next])));
+    assert_eq!((request.stream_id, decode_request(&request)), (9, (1, 0, vec![next_event])));
 }
 
 #[test]
 fn waits_briefly_for_missing_stream() {
     let mut fixture = Harness::ready();
-    (0..2).for_each(|_| _ = fixture.push());
+    (0..2).for_each(|_| _ = fixture.push_event());
     fixture.send().iter().for_each(|request| fixture.reject(request, Reason::StreamNotFound));
-    assert!(fixture.outcomes().is_empty());
+    assert!(fixture.take_outcomes().is_empty());
     fixture.advance(Duration::from_secs(3));
     for request in fixture.send() {
         fixture.core.on_response(fixture.now, recreated_response(&request, 9, 1));
     }
     fixture.start_session();
-    let resent = fixture.send();
-    assert!(resent.iter().all(|request| request.stream_id == 9));
-    resent.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
-    assert_eq!(fixture.acked(), [0, 1]);
+    let resent_requests = fixture.send();
+    assert!(resent_requests.iter().all(|request| request.stream_id == 9));
+    resent_requests.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
+    assert_eq!(fixture.take_acked_events(), [0, 1]);
 
-    fixture.push();
+    fixture.push_event();
     for _ in 0..3 {
-        assert!(fixture.outcomes().is_empty());
+        assert!(fixture.take_outcomes().is_empty());
         fixture.send().iter().for_each(|request| fixture.reject(request, Reason::StreamNotFound));
         fixture.advance(Duration::from_secs(3));
     }
-    let outcomes = fixture.outcomes();
+    let outcomes = fixture.take_outcomes();
     assert!(
         matches!(outcomes[..], [(2, Some(PublishError::Refused { stored: Stored::No, .. }))]),
         "{outcomes:?}"
@@ -122,10 +122,10 @@ fn handles_new_stream_with_different_partition_count() {
         fixture.core.set_targets(fixture.now, &vec![NODE; partitions as usize], false);
         fixture.start_session();
         fixture.advance(Duration::ZERO);
-        let resent = fixture.send();
-        assert!(resent.iter().all(|request| request.stream_id == 9 && request.partition < partitions));
-        resent.iter().for_each(|request| fixture.ack(request, 0));
-        let outcomes = fixture.outcomes();
+        let resent_requests = fixture.send();
+        assert!(resent_requests.iter().all(|request| request.stream_id == 9 && request.partition < partitions));
+        resent_requests.iter().for_each(|request| fixture.ack(request, 0));
+        let outcomes = fixture.take_outcomes();
         assert_eq!(outcomes.len(), 2);
         for (event, error) in outcomes {
             let is_rejected = matches!(error, Some(PublishError::Refused { stored: Stored::No, .. }));
@@ -146,14 +146,14 @@ fn ignores_late_response_for_removed_partition() {
         let target = Some(meridian_types::Partition(partition));
         fixture.core.push(fixture.now, &event, target, partition.into()).unwrap();
     }
-    let sent = fixture.send();
+    let sent_requests = fixture.send();
     // Partition 1 gets another leader, and the old one does not respond to its request.
     fixture.core.set_targets(fixture.now, &[NODE, OTHER_NODE], true);
     fixture.advance(Duration::from_secs(1));
-    fixture.core.on_response(fixture.now, recreated_response(&sent[0], 9, 1));
+    fixture.core.on_response(fixture.now, recreated_response(&sent_requests[0], 9, 1));
     assert_eq!(fixture.core.partitions(), 1);
-    fixture.ack(&sent[1], 0);
-    let outcomes = fixture.outcomes();
+    fixture.ack(&sent_requests[1], 0);
+    let outcomes = fixture.take_outcomes();
     assert!(
         matches!(outcomes[..], [(1, Some(PublishError::Refused { stored: Stored::Unknown, .. }))]),
         "{outcomes:?}"
@@ -164,25 +164,25 @@ fn ignores_late_response_for_removed_partition() {
 /// at most once, acknowledged ones exactly once, and in order.
 #[test]
 fn random_recreation_never_duplicates_loses_or_reorders() {
-    let mut continued = 0;
+    let mut runs_using_new_stream = 0;
     for seed in 0..2000 {
         let mut rng = StdRng::seed_from_u64(seed);
         let partitions = rng.random_range(1..4);
         let mut fixture = Harness::new(partitions, rng.random_range(1..400));
-        let (mut old, mut new, mut is_recreated) = (Server::new(partitions), Server::new(partitions), false);
-        let (mut wire, mut orphaned, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
+        let (mut old_stream, mut new_stream, mut is_recreated) = (FakeServer::new(partitions), FakeServer::new(partitions), false);
+        let (mut in_flight_requests, mut orphaned_requests, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut results: HashMap<u64, Option<Stored>> = HashMap::new();
-        let (total, mut connected, mut steps) = (80, false, 0);
-        let recreated_after = rng.random_range(1..total);
-        while (results.len() as u64) < total {
+        let (total_events, mut connected, mut steps) = (80, false, 0);
+        let events_before_recreation = rng.random_range(1..total_events);
+        while (results.len() as u64) < total_events {
             steps += 1;
             assert!(steps < 50_000, "seed {seed}: no end");
-            is_recreated |= fixture.next_event > recreated_after && rng.random_bool(0.1);
+            is_recreated |= fixture.next_event > events_before_recreation && rng.random_bool(0.1);
             let mut serve = |request: PublishBatchesRequest| {
                 let response = match (request.stream_id, is_recreated) {
                     (1, true) => return recreated_response(&request, 2, partitions),
-                    (1, false) => old.append(&request),
-                    _ => new.append(&request),
+                    (1, false) => old_stream.append(&request),
+                    _ => new_stream.append(&request),
                 };
                 match response {
                     Ok((offset, duplicate)) => ack_response(&request, offset, duplicate),
@@ -197,19 +197,19 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
                 }
             };
             match rng.random_range(0..13) {
-                0..3 if fixture.next_event < total => _ = fixture.push(),
-                3..6 => wire.extend(fixture.core.next_request(fixture.now, NODE)),
-                6..8 => responses.extend(wire.pop_front().map(&mut serve)),
+                0..3 if fixture.next_event < total_events => _ = fixture.push_event(),
+                3..6 => in_flight_requests.extend(fixture.core.next_request(fixture.now, NODE)),
+                6..8 => responses.extend(in_flight_requests.pop_front().map(&mut serve)),
                 8..10 if !responses.is_empty() => {
                     let delayed_response = responses.remove(rng.random_range(0..responses.len()));
                     fixture.core.on_response(fixture.now, delayed_response);
                 }
-                10 => drop(orphaned.pop_front().map(&mut serve)),
+                10 => drop(orphaned_requests.pop_front().map(&mut serve)),
                 11 if connected && rng.random_bool(0.1) => {
                     if rng.random_bool(0.5) {
-                        orphaned.append(&mut wire);
+                        orphaned_requests.append(&mut in_flight_requests);
                     }
-                    wire.clear();
+                    in_flight_requests.clear();
                     responses.clear();
                     fixture.core.on_disconnected(NODE, None);
                     connected = false;
@@ -225,10 +225,10 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
                     fixture.advance(Duration::from_millis(rng.random_range(0..300)));
                 }
             }
-            for (event, error) in fixture.outcomes() {
+            for (event, error) in fixture.take_outcomes() {
                 let stored = error.map(|error| {
-                    let is_explained = error.to_string().contains("deleted and created again");
-                    assert!(is_explained, "seed {seed}: {error}");
+                    let mentions_recreation = error.to_string().contains("deleted and created again");
+                    assert!(mentions_recreation, "seed {seed}: {error}");
                     error.stored()
                 });
                 assert!(results.insert(event, stored).is_none(), "seed {seed}: two outcomes");
@@ -237,7 +237,7 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
         // Count how often each event is stored across both streams.
         let mut store_counts: HashMap<u64, usize> = HashMap::new();
         for partition in 0..partitions {
-            let events = [old.events(partition), new.events(partition)].concat();
+            let events = [old_stream.events(partition), new_stream.events(partition)].concat();
             assert!(events.is_sorted(), "seed {seed}: {events:?}");
             events.iter().for_each(|event| *store_counts.entry(*event).or_default() += 1);
         }
@@ -250,7 +250,7 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
             };
             assert!(is_valid, "seed {seed}: event {event} is stored {count} times after {error:?}");
         }
-        continued += usize::from(!new.log.is_empty());
+        runs_using_new_stream += usize::from(!new_stream.log.is_empty());
     }
-    assert!(continued > 1000, "{continued} publishers went on");
+    assert!(runs_using_new_stream > 1000, "{runs_using_new_stream} publishers went on");
 }

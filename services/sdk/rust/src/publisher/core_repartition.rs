@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use meridian_types::partition_for_key;
 use rand::RngExt as _;
 
-use super::server::Server;
+use super::server::FakeServer;
 use super::*;
 
 /// Builds the response of a node that knows of `partitions` partitions.
@@ -32,21 +32,21 @@ fn event(number: u64, key: Option<u64>) -> Event {
     Event { key, value, timestamp: Timestamp(1), ..Event::default() }
 }
 
-fn key_that_moves(from: u32, to: u32) -> u64 {
+fn find_remapped_key(old_partition_count: u32, new_partition_count: u32) -> u64 {
     let partition_of =
         |key: u64, partition_count| partition_for_key(format!("key{key}").as_bytes(), partition_count);
     (0..)
-        .find(|key| partition_of(*key, from) != partition_of(*key, to))
+        .find(|key| partition_of(*key, old_partition_count) != partition_of(*key, new_partition_count))
         .expect("some key changes its partition")
 }
 
 #[test]
 fn remaps_rejected_and_queued_events_in_order() {
     let mut fixture = Harness::new(2, 1);
-    let mut server = Server::new(2);
+    let mut server = FakeServer::new(2);
     fixture.start_session();
     fixture.core.on_connected(fixture.now, NODE);
-    let key = key_that_moves(2, 8);
+    let key = find_remapped_key(2, 8);
     let push = |fixture: &mut Harness| {
         fixture
             .core
@@ -55,25 +55,25 @@ fn remaps_rejected_and_queued_events_in_order() {
         fixture.next_event += 1;
     };
     (0..4).for_each(|_| push(&mut fixture));
-    let sent = fixture.send();
-    assert!(sent.len() == 4 && sent.iter().all(|request| request.partitions == 2));
-    let first = server.append(&sent[0]);
+    let sent_requests = fixture.send();
+    assert!(sent_requests.len() == 4 && sent_requests.iter().all(|request| request.partitions == 2));
+    let first_result = server.append(&sent_requests[0]);
     server.partitions = 8;
-    let results: Vec<_> = sent[1..].iter().map(|request| server.append(request)).collect();
+    let results: Vec<_> = sent_requests[1..].iter().map(|request| server.append(request)).collect();
     assert_eq!(results, [Err(Reason::PartitionsChanged); 3]);
     // The last batch is rejected before the first is acknowledged.
-    for (request, result) in sent[1..].iter().zip(results).rev() {
+    for (request, result) in sent_requests[1..].iter().zip(results).rev() {
         fixture.core.on_response(fixture.now, response(request, result, 8));
         push(&mut fixture);
         assert!(fixture.send().is_empty() && !fixture.core.needs_session(), "the first is still under way");
     }
-    fixture.core.on_response(fixture.now, response(&sent[0], first, 2));
-    assert_eq!((fixture.acked(), fixture.core.partitions()), (vec![0], 8));
+    fixture.core.on_response(fixture.now, response(&sent_requests[0], first_result, 2));
+    assert_eq!((fixture.take_acked_events(), fixture.core.partitions()), (vec![0], 8));
     fixture.start_session();
-    let sent = fixture.send();
+    let sent_requests = fixture.send();
     let key_partition = partition_for_key(format!("key{key}").as_bytes(), 8).0;
-    assert!(sent.iter().all(|request| (request.partition, request.partitions) == (key_partition, 8)));
-    for request in &sent {
+    assert!(sent_requests.iter().all(|request| (request.partition, request.partitions) == (key_partition, 8)));
+    for request in &sent_requests {
         let result = server.append(request);
         fixture.core.on_response(fixture.now, response(request, result, 8));
     }
@@ -81,12 +81,12 @@ fn remaps_rejected_and_queued_events_in_order() {
         let result = server.append(request);
         fixture.core.on_response(fixture.now, response(request, result, 8));
     }
-    assert_eq!(fixture.acked(), [1, 2, 3, 4, 5, 6]);
+    assert_eq!(fixture.take_acked_events(), [1, 2, 3, 4, 5, 6]);
     assert_eq!(server.log.iter().map(|(_, number)| *number).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 6]);
 }
 
 #[test]
-fn keeps_explicit_partition_and_accepts_new_one() {
+fn partition_increase_keeps_explicit_partitions_and_allows_new_ones() {
     let mut fixture = Harness::new(2, 1);
     fixture.start_session();
     fixture.core.on_connected(fixture.now, NODE);
@@ -97,107 +97,107 @@ fn keeps_explicit_partition_and_accepts_new_one() {
         fixture.core.push(fixture.now, &event(number, Some(number)), partition(index), number).map(drop)
     };
     push(&mut fixture, 1).unwrap();
-    let sent = fixture.send();
-    assert_eq!((sent[0].partition, sent[0].partitions), (1, 0), "it stands, however many there are");
-    let missing = PublishError::NoSuchPartition { partition: meridian_types::Partition(5), partitions: 2 };
-    assert_eq!(push(&mut fixture, 5), Err(missing));
-    fixture.core.on_partitions(fixture.now, 8);
+    let sent_requests = fixture.send();
+    assert_eq!((sent_requests[0].partition, sent_requests[0].partitions), (1, 0), "it stands, however many there are");
+    let no_such_partition = PublishError::NoSuchPartition { partition: meridian_types::Partition(5), partitions: 2 };
+    assert_eq!(push(&mut fixture, 5), Err(no_such_partition));
+    fixture.core.on_partition_count(fixture.now, 8);
     push(&mut fixture, 5).unwrap();
     push(&mut fixture, 1).unwrap();
     assert!(fixture.send().is_empty(), "one is under way");
-    fixture.core.on_response(fixture.now, ack_response(&sent[0], 0, false));
-    let sent = fixture.send();
+    fixture.core.on_response(fixture.now, ack_response(&sent_requests[0], 0, false));
+    let sent_requests = fixture.send();
     let positions: Vec<_> =
-        sent.iter().map(|request| (request.partition, decode_request(request).2)).collect();
+        sent_requests.iter().map(|request| (request.partition, decode_request(request).2)).collect();
     assert!(positions.contains(&(5, vec![2])) && positions.contains(&(1, vec![3])), "{positions:?}");
     // A lower partition count, reported by a lagging node, is ignored.
-    fixture.core.on_partitions(fixture.now, 4);
+    fixture.core.on_partition_count(fixture.now, 4);
     assert_eq!(fixture.core.partitions(), 8);
 }
 
 #[test]
-fn resends_batch_rejected_behind_returned_batch() {
+fn resends_later_batch_after_partitions_changed_error() {
     let mut fixture = Harness::new(1, 1);
     fixture.start_session();
     fixture.core.on_connected(fixture.now, NODE);
-    for explicit in [None, Some(meridian_types::Partition(0))] {
+    for explicit_partition in [None, Some(meridian_types::Partition(0))] {
         fixture
             .core
-            .push(fixture.now, &event(fixture.next_event, Some(1)), explicit, fixture.next_event)
+            .push(fixture.now, &event(fixture.next_event, Some(1)), explicit_partition, fixture.next_event)
             .unwrap();
         fixture.next_event += 1;
     }
-    let sent = fixture.send();
-    assert_eq!(sent.iter().map(|request| request.partitions).collect::<Vec<_>>(), [1, 0]);
-    fixture.core.on_response(fixture.now, response(&sent[1], Err(Reason::ProducerExpired), 2));
-    fixture.core.on_response(fixture.now, response(&sent[0], Err(Reason::PartitionsChanged), 2));
+    let sent_requests = fixture.send();
+    assert_eq!(sent_requests.iter().map(|request| request.partitions).collect::<Vec<_>>(), [1, 0]);
+    fixture.core.on_response(fixture.now, response(&sent_requests[1], Err(Reason::ProducerExpired), 2));
+    fixture.core.on_response(fixture.now, response(&sent_requests[0], Err(Reason::PartitionsChanged), 2));
     fixture.start_session();
-    let numbers = |sent: Vec<PublishBatchesRequest>| {
-        let mut all: Vec<u64> = sent.iter().flat_map(|request| decode_request(request).2).collect();
-        all.sort_unstable();
-        all
+    let numbers = |sent_requests: Vec<PublishBatchesRequest>| {
+        let mut event_numbers: Vec<u64> = sent_requests.iter().flat_map(|request| decode_request(request).2).collect();
+        event_numbers.sort_unstable();
+        event_numbers
     };
     assert_eq!(numbers(fixture.send()), [0, 1]);
-    assert!(fixture.outcomes().is_empty());
+    assert!(fixture.take_outcomes().is_empty());
 }
 
 /// Partitions are added at random points, while requests and responses are lost, late or rejected.
 #[test]
 fn random_partition_increase_preserves_key_order_exactly_once() {
-    const KEYS: u64 = 5;
+    const KEY_COUNT: u64 = 5;
     for seed in 0..3000 {
         let mut rng = StdRng::seed_from_u64(seed);
         let partitions = rng.random_range(1..4);
         let mut fixture = Harness::new(partitions, rng.random_range(1..400));
-        let mut server = Server::new(partitions);
-        let (mut wire, mut orphaned, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
+        let mut server = FakeServer::new(partitions);
+        let (mut in_flight_requests, mut orphaned_requests, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         // The events that name an explicit partition.
-        let mut explicit: HashMap<u64, u32> = HashMap::new();
-        let mut count_at_store: Vec<u32> = Vec::new();
-        let total = 120;
+        let mut explicit_partition: HashMap<u64, u32> = HashMap::new();
+        let mut partition_count_at_append: Vec<u32> = Vec::new();
+        let total_events = 120;
         let mut connected = false;
         let mut steps = 0;
-        while (positions.len() as u64) < total {
+        while (positions.len() as u64) < total_events {
             steps += 1;
             assert!(steps < 100_000, "seed {seed}: no end");
             match rng.random_range(0..14) {
-                0..3 if fixture.next_event < total => {
+                0..3 if fixture.next_event < total_events => {
                     let number = fixture.next_event;
                     let position =
                         rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partitions()));
-                    explicit.extend(position.map(|position| (number, position)));
-                    let event = event(number, Some(number % KEYS));
+                    explicit_partition.extend(position.map(|position| (number, position)));
+                    let event = event(number, Some(number % KEY_COUNT));
                     let position = position.map(meridian_types::Partition);
                     fixture.core.push(fixture.now, &event, position, number).unwrap();
                     fixture.next_event += 1;
                 }
-                3..6 => wire.extend(fixture.core.next_request(fixture.now, NODE)),
+                3..6 => in_flight_requests.extend(fixture.core.next_request(fixture.now, NODE)),
                 6..8 => {
-                    if let Some(request) = wire.pop_front() {
+                    if let Some(request) = in_flight_requests.pop_front() {
                         let result = if rng.random_bool(0.1) {
                             Err(Reason::Overloaded)
                         } else {
                             server.append(&request)
                         };
                         // The responding node may not know of all partitions, but rejections always report them.
-                        let reported = if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
+                        let reported_partitions = if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
                             server.partitions
                         } else {
                             partitions
                         };
-                        responses.push((request, result, reported));
+                        responses.push((request, result, reported_partitions));
                     }
                 }
                 8..10 if !responses.is_empty() => {
-                    let (request, result, reported) = responses.remove(rng.random_range(0..responses.len()));
-                    fixture.core.on_response(fixture.now, response(&request, result, reported));
+                    let (request, result, reported_partitions) = responses.remove(rng.random_range(0..responses.len()));
+                    fixture.core.on_response(fixture.now, response(&request, result, reported_partitions));
                 }
                 10 if connected && rng.random_bool(0.3) => {
                     if rng.random_bool(0.5) {
-                        orphaned.append(&mut wire);
+                        orphaned_requests.append(&mut in_flight_requests);
                     }
-                    wire.clear();
+                    in_flight_requests.clear();
                     responses.clear();
                     fixture.core.on_disconnected(NODE, None);
                     connected = false;
@@ -206,7 +206,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                     server.partitions += rng.random_range(1..6);
                 }
                 12 => {
-                    if let Some(request) = orphaned.pop_front() {
+                    if let Some(request) = orphaned_requests.pop_front() {
                         let _ = server.append(&request);
                     }
                 }
@@ -221,31 +221,31 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                     fixture.advance(Duration::from_millis(rng.random_range(0..300)));
                 }
             }
-            count_at_store.resize(server.log.len(), server.partitions);
-            for Outcome { waiters, result } in fixture.core.take_outcomes() {
+            partition_count_at_append.resize(server.log.len(), server.partitions);
+            for ResolvedBatch { waiters, result } in fixture.core.take_outcomes() {
                 let position = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
-                    let location = (position.lane.partition.0, position.first.0 + index as u64);
+                    let location = (position.lane.partition.0, position.first_offset.0 + index as u64);
                     assert!(positions.insert(waiter, location).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
-        assert_eq!(fixture.core.pending(), 0, "seed {seed}");
+        assert_eq!(fixture.core.pending_events(), 0, "seed {seed}");
         let mut log_ends: HashMap<u32, u64> = HashMap::new();
-        let mut last: HashMap<(u64, Option<u32>), u64> = HashMap::new();
-        for (&(partition, number), &partition_count) in server.log.iter().zip(&count_at_store) {
+        let mut last_event_by_key: HashMap<(u64, Option<u32>), u64> = HashMap::new();
+        for (&(partition, number), &partition_count) in server.log.iter().zip(&partition_count_at_append) {
             let end = log_ends.entry(partition).or_default();
             assert_eq!(positions.remove(&number), Some((partition, *end)), "seed {seed}: event {number}");
             *end += 1;
-            let (key, position) = (number % KEYS, explicit.get(&number).copied());
+            let (key, position) = (number % KEY_COUNT, explicit_partition.get(&number).copied());
             let expected = partition_for_key(format!("key{key}").as_bytes(), partition_count).0;
             assert_eq!(
                 partition,
                 position.unwrap_or(expected),
                 "seed {seed}: event {number} of {partition_count}"
             );
-            let previous = last.insert((key, position), number);
-            assert!(previous < Some(number), "seed {seed}: {previous:?} is stored before {number}");
+            let previous_event = last_event_by_key.insert((key, position), number);
+            assert!(previous_event < Some(number), "seed {seed}: {previous_event:?} is stored before {number}");
         }
         assert!(positions.is_empty(), "seed {seed}: not stored: {positions:?}");
     }

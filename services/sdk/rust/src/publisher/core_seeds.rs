@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use rand::RngExt as _;
 
-use super::server::Server;
+use super::server::FakeServer;
 use super::*;
 
 /// A node's index, a request that it received, and its result.
@@ -18,19 +18,19 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
         let mut rng = StdRng::seed_from_u64(seed);
         let partitions = rng.random_range(1..4);
         let mut harness = Harness::new(partitions, rng.random_range(1..400));
-        let mut server = Server::new(partitions);
+        let mut server = FakeServer::new(partitions);
         let (mut in_flight, mut late_requests, mut responses) =
             (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
-        let total = 120;
-        let mut sent: Vec<Vec<u64>> = vec![vec![]; partitions as usize];
+        let total_events = 120;
+        let mut pushed_events: Vec<Vec<u64>> = vec![vec![]; partitions as usize];
         let mut connected = false;
         let mut steps = 0;
-        while (positions.len() as u64) < total {
+        while (positions.len() as u64) < total_events {
             steps += 1;
             assert!(steps < 50_000, "seed {seed}: no end");
             match rng.random_range(0..13) {
-                0..3 if harness.next_event < total => {
+                0..3 if harness.next_event < total_events => {
                     let partition = rng.random_range(0..partitions);
                     let number = harness.next_event;
                     let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
@@ -38,7 +38,7 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
                     let location = Some(meridian_types::Partition(partition));
                     harness.core.push(harness.now, &event, location, number).unwrap();
                     harness.next_event += 1;
-                    sent[partition as usize].push(number);
+                    pushed_events[partition as usize].push(number);
                 }
                 3..6 => in_flight.extend(harness.core.next_request(harness.now, NODE)),
                 6..8 => {
@@ -86,17 +86,17 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
                     harness.advance(Duration::from_millis(rng.random_range(0..300)));
                 }
             }
-            for Outcome { waiters, result } in harness.core.take_outcomes() {
+            for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
                 let location = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
-                    let position = (location.lane.partition.0, location.first.0 + index as u64);
+                    let position = (location.lane.partition.0, location.first_offset.0 + index as u64);
                     assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
-        for (partition, sent) in sent.iter().enumerate() {
+        for (partition, pushed_events) in pushed_events.iter().enumerate() {
             let log = server.events(partition as u32);
-            assert_eq!(&log, sent, "seed {seed}: partition {partition}");
+            assert_eq!(&log, pushed_events, "seed {seed}: partition {partition}");
             for (offset, number) in log.iter().enumerate() {
                 assert_eq!(positions[number], (partition as u32, offset as u64), "seed {seed}");
             }
@@ -111,7 +111,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
         let mut rng = StdRng::seed_from_u64(seed);
         let (partitions, nodes) = (rng.random_range(1..4u32), rng.random_range(2..4usize));
         let mut harness = Harness::new(partitions, rng.random_range(1..400));
-        let mut server = Server::new(partitions);
+        let mut server = FakeServer::new(partitions);
         let mut leaders: Vec<usize> = (0..partitions).map(|_| rng.random_range(0..nodes)).collect();
         let mut targets: Vec<NodeIndex> = vec![NODE; partitions as usize];
         harness.core.set_targets(harness.now, &targets, true);
@@ -120,16 +120,16 @@ fn stores_each_event_once_in_order_across_leader_changes() {
         let mut late_requests: VecDeque<PublishBatchesRequest> = VecDeque::new();
         let mut connected = vec![false; nodes];
         let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
-        let mut sent: Vec<Vec<u64>> = vec![vec![]; partitions as usize];
-        let total = 120;
+        let mut pushed_events: Vec<Vec<u64>> = vec![vec![]; partitions as usize];
+        let total_events = 120;
         let mut steps = 0;
-        while (positions.len() as u64) < total {
+        while (positions.len() as u64) < total_events {
             steps += 1;
             assert!(steps < 100_000, "seed {seed}: no end");
             let node = rng.random_range(0..nodes);
             let index = NodeIndex(node);
             match rng.random_range(0..16) {
-                0..3 if harness.next_event < total => {
+                0..3 if harness.next_event < total_events => {
                     let partition = rng.random_range(0..partitions);
                     let number = harness.next_event;
                     let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
@@ -137,7 +137,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                     let location = Some(meridian_types::Partition(partition));
                     harness.core.push(harness.now, &event, location, number).unwrap();
                     harness.next_event += 1;
-                    sent[partition as usize].push(number);
+                    pushed_events[partition as usize].push(number);
                 }
                 3..6 => in_flight[node].extend(harness.core.next_request(harness.now, index)),
                 6..9 => {
@@ -200,17 +200,17 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                     harness.advance(Duration::from_millis(rng.random_range(0..200)));
                 }
             }
-            for Outcome { waiters, result } in harness.core.take_outcomes() {
+            for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
                 let location = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
-                    let position = (location.lane.partition.0, location.first.0 + index as u64);
+                    let position = (location.lane.partition.0, location.first_offset.0 + index as u64);
                     assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
-        for (partition, sent) in sent.iter().enumerate() {
+        for (partition, pushed_events) in pushed_events.iter().enumerate() {
             let log = server.events(partition as u32);
-            assert_eq!(&log, sent, "seed {seed}: partition {partition}");
+            assert_eq!(&log, pushed_events, "seed {seed}: partition {partition}");
             for (offset, number) in log.iter().enumerate() {
                 assert_eq!(positions[number], (partition as u32, offset as u64), "seed {seed}");
             }

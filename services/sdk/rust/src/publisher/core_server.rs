@@ -11,7 +11,7 @@ use super::decode_request;
 /// The next expected sequence, and the last five batches as (sequence, event count, offset).
 type ProducerState = (i32, VecDeque<(i32, i32, u64)>);
 
-pub(super) struct Server {
+pub(super) struct FakeServer {
     pub(super) partitions: u32,
     /// The stored events as (partition, event), in append order.
     pub(super) log: Vec<(u32, u64)>,
@@ -20,7 +20,7 @@ pub(super) struct Server {
     producers: HashMap<(i64, u32), ProducerState>,
 }
 
-impl Server {
+impl FakeServer {
     pub(super) fn new(partitions: u32) -> Self {
         Self { partitions, log: vec![], end_offsets: HashMap::new(), producers: HashMap::new() }
     }
@@ -36,13 +36,13 @@ impl Server {
 
     /// Appends a batch. Returns the offset of its first event, and whether the batch was a duplicate.
     pub(super) fn append(&mut self, request: &PublishBatchesRequest) -> Result<(u64, bool), Reason> {
-        let (producer, sequence, numbers) = decode_request(request);
-        let (partition, events) = (request.partition, numbers.len() as i32);
+        let (producer, sequence, event_numbers) = decode_request(request);
+        let (partition, events) = (request.partition, event_numbers.len() as i32);
         assert!(partition < self.partitions && request.partitions <= self.partitions);
         let producer_state = self.producers.get(&(producer, partition));
-        let original = producer_state
-            .and_then(|(_, recent)| recent.iter().find(|(s, e, _)| (*s, *e) == (sequence, events)));
-        if let Some((.., offset)) = original {
+        let original_batch = producer_state
+            .and_then(|(_, recent_batches)| recent_batches.iter().find(|(s, e, _)| (*s, *e) == (sequence, events)));
+        if let Some((.., offset)) = original_batch {
             return Ok((*offset, true));
         }
         if request.partitions > 0 && request.partitions < self.partitions {
@@ -51,19 +51,19 @@ impl Server {
         if sequence != 0 && producer_state.is_none() {
             return Err(Reason::ProducerExpired);
         }
-        let (next, recent) = self.producers.entry((producer, partition)).or_default();
-        if sequence != *next {
+        let (next_sequence, recent_batches) = self.producers.entry((producer, partition)).or_default();
+        if sequence != *next_sequence {
             return Err(Reason::OutOfSequence);
         }
         let end = self.end_offsets.entry(partition).or_default();
         let offset = *end;
         *end += events as u64;
-        *next += events;
-        recent.push_back((sequence, events, offset));
-        if recent.len() > 5 {
-            recent.pop_front();
+        *next_sequence += events;
+        recent_batches.push_back((sequence, events, offset));
+        if recent_batches.len() > 5 {
+            recent_batches.pop_front();
         }
-        self.log.extend(numbers.into_iter().map(|number| (partition, number)));
+        self.log.extend(event_numbers.into_iter().map(|number| (partition, number)));
         Ok((offset, false))
     }
 }

@@ -22,7 +22,7 @@ use meridian_wire::{ApiError, Reason};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::core::{Core, Outcome, Settings};
+use super::core::{Core, ResolvedBatch, Settings};
 use super::error::{PublishError, Stored};
 use super::receipt::Waiters;
 use crate::client::NodeIndex;
@@ -32,17 +32,17 @@ use crate::fault::Fault;
 const NODE: NodeIndex = NodeIndex(0);
 const OTHER_NODE: NodeIndex = NodeIndex(1);
 
-fn settings(partitions: u32, batch_bytes: usize) -> Settings {
+fn settings(partitions: u32, max_batch_bytes: usize) -> Settings {
     Settings {
         stream: v1::StreamRef { tenant: "default".into(), stream: "s".into() },
         stream_id: StreamId(1),
         partitions,
         codec: Codec::None,
-        batch_bytes,
-        event_bytes: meridian_types::limits::EVENT_BYTES,
+        max_batch_bytes,
+        max_event_bytes: meridian_types::limits::EVENT_BYTES,
         progress_timeout: Duration::from_secs(120),
         response_timeout: Duration::from_secs(40),
-        session_idle: Duration::from_secs(1800),
+        session_idle_timeout: Duration::from_secs(1800),
         min_backoff: Duration::from_millis(50),
         max_backoff: Duration::from_secs(2),
     }
@@ -70,14 +70,14 @@ struct Harness {
     core: Core<Vec<u64>>,
     now: Instant,
     next_event: u64,
-    sessions: i64,
+    session_count: i64,
 }
 
 impl Harness {
     fn new(partitions: u32, batch_bytes: usize) -> Self {
         let now = Instant::now();
         let core = Core::new(settings(partitions, batch_bytes), now, StdRng::seed_from_u64(1));
-        Self { core, now, next_event: 0, sessions: 0 }
+        Self { core, now, next_event: 0, session_count: 0 }
     }
 
     /// Creates a connected harness with a session, in which every event is a batch of its own.
@@ -89,11 +89,11 @@ impl Harness {
     }
 
     fn start_session(&mut self) {
-        self.core.on_session(ProducerId(self.sessions), ProducerEpoch(0));
-        self.sessions += 1;
+        self.core.on_session(ProducerId(self.session_count), ProducerEpoch(0));
+        self.session_count += 1;
     }
 
-    fn push(&mut self) -> u64 {
+    fn push_event(&mut self) -> u64 {
         let number = self.next_event;
         self.next_event += 1;
         let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
@@ -124,17 +124,17 @@ impl Harness {
     }
 
     /// Takes the outcomes as (event, error), in the order in which they were decided.
-    fn outcomes(&mut self) -> Vec<(u64, Option<PublishError>)> {
+    fn take_outcomes(&mut self) -> Vec<(u64, Option<PublishError>)> {
         let outcomes = self.core.take_outcomes();
-        let flatten = |outcome: Outcome<Vec<u64>>| {
+        let flatten = |outcome: ResolvedBatch<Vec<u64>>| {
             let error = outcome.result.err();
             outcome.waiters.into_iter().map(move |waiter| (waiter, error.clone())).collect::<Vec<_>>()
         };
         outcomes.into_iter().flat_map(flatten).collect()
     }
 
-    fn acked(&mut self) -> Vec<u64> {
-        self.outcomes().into_iter().filter(|(_, error)| error.is_none()).map(|(event, _)| event).collect()
+    fn take_acked_events(&mut self) -> Vec<u64> {
+        self.take_outcomes().into_iter().filter(|(_, error)| error.is_none()).map(|(event, _)| event).collect()
     }
 }
 
@@ -154,7 +154,7 @@ fn ack_response(request: &PublishBatchesRequest, offset: u64, duplicate: bool) -
         partition: request.partition,
         origin: Some(v1::Origin { region: 1, incarnation: 1 }),
     };
-    let first = v1::Position {
+    let first_position = v1::Position {
         lane: Some(lane),
         offset,
         hlc: 1,
@@ -162,7 +162,7 @@ fn ack_response(request: &PublishBatchesRequest, offset: u64, duplicate: bool) -
         ..v1::Position::default()
     };
     let events = decode_request(request).2.len() as u32;
-    let published = v1::PublishedBatch { first: Some(first), events, duplicate };
+    let published = v1::PublishedBatch { first: Some(first_position), events, duplicate };
     PublishBatchesResponse {
         request_id: request.request_id,
         result: Some(BatchOutcome::Published(published)),
@@ -176,28 +176,28 @@ fn sends_immediately_until_window_is_full_then_batches() {
     harness.start_session();
     harness.core.on_connected(harness.now, NODE);
     for _ in 0..5 {
-        harness.push();
+        harness.push_event();
         assert_eq!(harness.send().len(), 1);
     }
     for _ in 0..7 {
-        harness.push();
+        harness.push_event();
     }
     assert!(harness.send().is_empty(), "five batches are in flight");
-    let first = PublishBatchesRequest { request_id: 1, ..PublishBatchesRequest::default() };
+    let first_request = PublishBatchesRequest { request_id: 1, ..PublishBatchesRequest::default() };
     // The first response frees a slot, and all queued events are sent as one batch.
-    let mut response = single_event_ack(&first);
+    let mut response = single_event_ack(&first_request);
     response.request_id = 1;
     harness.core.on_response(harness.now, response);
-    let next = harness.send();
-    assert_eq!(next.len(), 1);
-    assert_eq!(decode_request(&next[0]), (0, 5, vec![5, 6, 7, 8, 9, 10, 11]));
+    let next_requests = harness.send();
+    assert_eq!(next_requests.len(), 1);
+    assert_eq!(decode_request(&next_requests[0]), (0, 5, vec![5, 6, 7, 8, 9, 10, 11]));
 }
 
 fn single_event_ack(request: &PublishBatchesRequest) -> PublishBatchesResponse {
     let lane =
         v1::Lane { stream_id: 1, partition: 0, origin: Some(v1::Origin { region: 1, incarnation: 1 }) };
-    let first = v1::Position { lane: Some(lane), offset: 0, hlc: 1, ..v1::Position::default() };
-    let published = v1::PublishedBatch { first: Some(first), events: 1, duplicate: false };
+    let first_position = v1::Position { lane: Some(lane), offset: 0, hlc: 1, ..v1::Position::default() };
+    let published = v1::PublishedBatch { first: Some(first_position), events: 1, duplicate: false };
     PublishBatchesResponse {
         request_id: request.request_id,
         result: Some(BatchOutcome::Published(published)),
@@ -211,7 +211,7 @@ fn closes_full_batches_and_spreads_keyless_events_round_robin() {
     harness.start_session();
     harness.core.on_connected(harness.now, NODE);
     for _ in 0..30 {
-        harness.push();
+        harness.push_event();
     }
     let requests = harness.send();
     assert!(requests.iter().all(|request| request.batch.len() <= 200));
@@ -227,43 +227,43 @@ fn closes_full_batches_and_spreads_keyless_events_round_robin() {
 #[test]
 fn resends_identical_batches_in_order_after_disconnect() {
     let mut harness = Harness::ready();
-    (0..3).for_each(|_| _ = harness.push());
-    let before = harness.send();
+    (0..3).for_each(|_| _ = harness.push_event());
+    let original_request = harness.send();
     harness.core.on_disconnected(NODE, None);
-    harness.push();
+    harness.push_event();
     assert!(harness.send().is_empty(), "nobody to send to");
     harness.core.on_connected(harness.now, NODE);
-    let after = harness.send();
-    assert_eq!(after.len(), 4);
-    for (before, after) in before.iter().zip(&after) {
-        assert_eq!(before.batch, after.batch);
-        assert_ne!(before.request_id, after.request_id);
+    let resent_request = harness.send();
+    assert_eq!(resent_request.len(), 4);
+    for (original_request, resent_request) in original_request.iter().zip(&resent_request) {
+        assert_eq!(original_request.batch, resent_request.batch);
+        assert_ne!(original_request.request_id, resent_request.request_id);
     }
-    for (offset, request) in after.iter().enumerate() {
+    for (offset, request) in resent_request.iter().enumerate() {
         harness.ack(request, offset as u64);
     }
-    assert_eq!(harness.acked(), [0, 1, 2, 3]);
+    assert_eq!(harness.take_acked_events(), [0, 1, 2, 3]);
 }
 
 #[test]
 fn window_spans_five_batches_from_oldest_unacked() {
     let mut harness = Harness::ready();
-    (0..10).for_each(|_| _ = harness.push());
-    let first = harness.send();
-    assert_eq!(first.len(), 5);
+    (0..10).for_each(|_| _ = harness.push_event());
+    let first_requests = harness.send();
+    assert_eq!(first_requests.len(), 5);
     // Acknowledge all but the oldest batch. If five more were sent now, the server would forget the oldest.
-    for (offset, request) in first.iter().enumerate().skip(1) {
+    for (offset, request) in first_requests.iter().enumerate().skip(1) {
         harness.ack(request, offset as u64);
     }
     assert!(harness.send().is_empty());
-    harness.ack(&first[0], 0);
+    harness.ack(&first_requests[0], 0);
     assert_eq!(harness.send().len(), 5);
 }
 
 #[test]
 fn transient_error_resends_batch_and_its_successors() {
     let mut harness = Harness::ready();
-    (0..3).for_each(|_| _ = harness.push());
+    (0..3).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
     harness.reject(&requests[0], Reason::Overloaded);
     harness.advance(Duration::from_secs(3));
@@ -271,30 +271,30 @@ fn transient_error_resends_batch_and_its_successors() {
     harness.reject(&requests[1], Reason::OutOfSequence);
     harness.reject(&requests[2], Reason::OutOfSequence);
     harness.advance(Duration::from_secs(3));
-    let resent = harness.send();
-    assert_eq!(resent.iter().map(|r| decode_request(r).1).collect::<Vec<_>>(), [0, 1, 2]);
-    resent.iter().enumerate().for_each(|(offset, request)| harness.ack(request, offset as u64));
-    assert_eq!(harness.acked(), [0, 1, 2]);
+    let resent_requests = harness.send();
+    assert_eq!(resent_requests.iter().map(|r| decode_request(r).1).collect::<Vec<_>>(), [0, 1, 2]);
+    resent_requests.iter().enumerate().for_each(|(offset, request)| harness.ack(request, offset as u64));
+    assert_eq!(harness.take_acked_events(), [0, 1, 2]);
 }
 
 #[test]
 fn transient_error_on_first_batch_does_not_expire_session() {
     let mut harness = Harness::ready();
-    (0..2).for_each(|_| _ = harness.push());
+    (0..2).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
     harness.reject(&requests[0], Reason::Overloaded);
     // The server does not know the producer, and sees a non-zero sequence.
     harness.reject(&requests[1], Reason::ProducerExpired);
     harness.advance(Duration::from_secs(3));
-    let resent = harness.send();
-    resent.iter().enumerate().for_each(|(offset, request)| harness.ack(request, offset as u64));
-    assert_eq!(harness.acked(), [0, 1]);
+    let resent_requests = harness.send();
+    resent_requests.iter().enumerate().for_each(|(offset, request)| harness.ack(request, offset as u64));
+    assert_eq!(harness.take_acked_events(), [0, 1]);
 }
 
 #[test]
 fn honours_retry_after() {
     let mut harness = Harness::ready();
-    harness.push();
+    harness.push_event();
     let request = harness.send().remove(0);
     let error = ApiError::new(Reason::Overloaded, "later").retry_after(Duration::from_secs(9));
     let result = Some(BatchOutcome::Error(error.into()));
@@ -312,14 +312,14 @@ fn honours_retry_after() {
 #[test]
 fn failed_batch_fails_later_batches_only() {
     let mut harness = Harness::ready();
-    (0..7).for_each(|_| _ = harness.push());
+    (0..7).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
     // The second batch is rejected before the first has a response, so there is no outcome yet.
     harness.reject(&requests[1], Reason::BadBatch);
-    assert!(harness.outcomes().is_empty());
+    assert!(harness.take_outcomes().is_empty());
     harness.reject(&requests[2], Reason::OutOfSequence);
     harness.ack(&requests[0], 0);
-    let outcomes = harness.outcomes();
+    let outcomes = harness.take_outcomes();
     assert_eq!(outcomes[0], (0, None));
     assert!(matches!(&outcomes[1], (1, Some(PublishError::Refused { stored: Stored::No, .. }))));
     assert_eq!(outcomes.len(), 7);
@@ -330,30 +330,30 @@ fn failed_batch_fails_later_batches_only() {
         assert_eq!(*number, event as u64);
     }
     // Later events use a new session, and are sent once the old responses have arrived.
-    harness.push();
+    harness.push_event();
     assert!(harness.core.needs_session());
     harness.start_session();
     assert!(harness.send().is_empty(), "batches 4 and 5 are still out");
     harness.reject(&requests[3], Reason::OutOfSequence);
     harness.reject(&requests[4], Reason::OutOfSequence);
     harness.advance(Duration::ZERO);
-    let next = harness.send();
-    assert_eq!(decode_request(&next[0]), (1, 0, vec![7]));
+    let next_requests = harness.send();
+    assert_eq!(decode_request(&next_requests[0]), (1, 0, vec![7]));
 }
 
 #[test]
 fn expired_session_reports_whether_batch_may_be_stored() {
-    for (broken, stored) in [(false, Stored::No), (true, Stored::Unknown)] {
+    for (disconnects, stored) in [(false, Stored::No), (true, Stored::Unknown)] {
         let mut harness = Harness::ready();
-        harness.push();
+        harness.push_event();
         let mut request = harness.send().remove(0);
-        if broken {
+        if disconnects {
             harness.core.on_disconnected(NODE, None);
             harness.core.on_connected(harness.now, NODE);
             request = harness.send().remove(0);
         }
         harness.reject(&request, Reason::ProducerExpired);
-        let outcomes = harness.outcomes();
+        let outcomes = harness.take_outcomes();
         assert!(
             matches!(&outcomes[0].1, Some(PublishError::ProducerExpired { stored: s, .. }) if *s == stored),
             "{outcomes:?}"
@@ -364,20 +364,20 @@ fn expired_session_reports_whether_batch_may_be_stored() {
 #[test]
 fn out_of_sequence_on_oldest_batch_is_not_retried() {
     let mut harness = Harness::ready();
-    harness.push();
+    harness.push_event();
     let request = harness.send().remove(0);
     harness.reject(&request, Reason::OutOfSequence);
-    assert!(matches!(harness.outcomes()[0].1, Some(PublishError::OutOfSequence { .. })));
+    assert!(matches!(harness.take_outcomes()[0].1, Some(PublishError::OutOfSequence { .. })));
 }
 
 #[test]
 fn fenced_producer_stops() {
     let mut harness = Harness::ready();
-    harness.push();
-    harness.push();
+    harness.push_event();
+    harness.push_event();
     let requests = harness.send();
     harness.reject(&requests[0], Reason::ProducerFenced);
-    let outcomes = harness.outcomes();
+    let outcomes = harness.take_outcomes();
     assert_eq!(outcomes.len(), 2);
     assert!(matches!(outcomes[1].1, Some(PublishError::ProducerFenced { .. })));
     let event = Event { value: Some(Bytes::new()), timestamp: Timestamp(1), ..Event::default() };
@@ -389,7 +389,7 @@ fn fenced_producer_stops() {
 fn progress_timeout_stops_publisher_and_reports_unacked_events() {
     let mut harness = Harness::ready();
     harness.advance(Duration::from_secs(500));
-    (0..7).for_each(|_| _ = harness.push());
+    (0..7).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
     harness.advance(Duration::from_secs(100));
     harness.ack(&requests[0], 0);
@@ -397,7 +397,7 @@ fn progress_timeout_stops_publisher_and_reports_unacked_events() {
     assert!(harness.core.fatal_error().is_none(), "progress was made 119 s ago");
     harness.core.on_transient_error(NODE, &Fault::transport("connection refused"));
     harness.advance(Duration::from_secs(1));
-    let outcomes = harness.outcomes();
+    let outcomes = harness.take_outcomes();
     let Some(PublishError::Stalled { events, sent, last, stored, .. }) = &outcomes[1].1 else {
         panic!("{outcomes:?}")
     };
@@ -410,7 +410,7 @@ fn detects_unresponsive_connection() {
     let mut harness = Harness::ready();
     harness.advance(Duration::from_secs(100));
     assert!(!harness.core.is_timed_out(harness.now, NODE), "no request was sent");
-    harness.push();
+    harness.push_event();
     harness.send();
     harness.advance(Duration::from_secs(39));
     assert!(!harness.core.is_timed_out(harness.now, NODE));
@@ -421,16 +421,16 @@ fn detects_unresponsive_connection() {
 #[test]
 fn idle_partition_starts_new_session() {
     let mut harness = Harness::ready();
-    harness.push();
+    harness.push_event();
     let request = harness.send().remove(0);
     harness.ack(&request, 0);
     harness.advance(Duration::from_secs(1799));
-    harness.push();
+    harness.push_event();
     let request = harness.send().remove(0);
     assert_eq!(decode_request(&request), (0, 1, vec![1]));
     harness.ack(&request, 1);
     harness.advance(Duration::from_secs(1800));
-    harness.push();
+    harness.push_event();
     assert!(harness.send().is_empty());
     assert!(harness.core.needs_session());
     harness.start_session();
@@ -440,23 +440,23 @@ fn idle_partition_starts_new_session() {
 #[test]
 fn rejects_only_the_event_that_exceeds_a_limit() {
     let mut harness = Harness::ready();
-    let large = Bytes::from(vec![0; meridian_types::limits::EVENT_BYTES + 1]);
-    let event = Event { value: Some(large), timestamp: Timestamp(1), ..Event::default() };
+    let oversized_value = Bytes::from(vec![0; meridian_types::limits::EVENT_BYTES + 1]);
+    let event = Event { value: Some(oversized_value), timestamp: Timestamp(1), ..Event::default() };
     let result = harness.core.push(harness.now, &event, None, 9);
     assert!(matches!(result, Err(PublishError::Event(_))), "{result:?}");
-    let small = Event { value: None, timestamp: Timestamp(1), ..Event::default() };
-    let missing = harness.core.push(harness.now, &small, Some(meridian_types::Partition(1)), 9);
-    assert!(matches!(missing, Err(PublishError::NoSuchPartition { partitions: 1, .. })));
-    assert_eq!(harness.core.pending(), 0);
+    let small_event = Event { value: None, timestamp: Timestamp(1), ..Event::default() };
+    let missing_partition_result = harness.core.push(harness.now, &small_event, Some(meridian_types::Partition(1)), 9);
+    assert!(matches!(missing_partition_result, Err(PublishError::NoSuchPartition { partitions: 1, .. })));
+    assert_eq!(harness.core.pending_events(), 0);
     assert!(!harness.core.can_send(harness.now, NODE), "nothing is to be sent");
-    let number = harness.push();
+    let number = harness.push_event();
     assert_eq!(decode_request(&harness.send()[0]).2, [number]);
 }
 
 #[test]
 fn accepts_events_up_to_stream_size_limit() {
     let mut harness = Harness::ready();
-    let settings = Settings { event_bytes: 5 << 20, ..settings(1, 1) };
+    let settings = Settings { max_event_bytes: 5 << 20, ..settings(1, 1) };
     harness.core = Core::new(settings, harness.now, StdRng::seed_from_u64(1));
     harness.start_session();
     harness.core.on_connected(harness.now, NODE);
@@ -469,7 +469,7 @@ fn accepts_events_up_to_stream_size_limit() {
 }
 
 /// Creates a ready harness that is also connected to a second node.
-fn two_nodes() -> Harness {
+fn two_node_harness() -> Harness {
     let mut harness = Harness::ready();
     harness.core.on_connected(harness.now, OTHER_NODE);
     harness.core.set_targets(harness.now, &[NODE], true);
@@ -481,7 +481,7 @@ impl Harness {
         std::iter::from_fn(|| self.core.next_request(self.now, node)).collect()
     }
 
-    fn move_to(&mut self, node: NodeIndex) {
+    fn set_leader(&mut self, node: NodeIndex) {
         self.core.set_targets(self.now, &[node], true);
     }
 }
@@ -492,61 +492,61 @@ fn sequences(requests: &[PublishBatchesRequest]) -> Vec<i32> {
 
 #[test]
 fn switches_leader_after_in_flight_requests_complete() {
-    let mut harness = two_nodes();
-    (0..3).for_each(|_| _ = harness.push());
-    let old = harness.send_to(NODE);
-    harness.move_to(OTHER_NODE);
-    harness.push();
+    let mut harness = two_node_harness();
+    (0..3).for_each(|_| _ = harness.push_event());
+    let old_leader_requests = harness.send_to(NODE);
+    harness.set_leader(OTHER_NODE);
+    harness.push_event();
     assert!(harness.send_to(OTHER_NODE).is_empty(), "three are still at the old leader");
     assert!(harness.send_to(NODE).is_empty(), "nothing new goes to it");
-    harness.ack(&old[0], 0);
-    harness.reject(&old[1], Reason::NotLeader);
+    harness.ack(&old_leader_requests[0], 0);
+    harness.reject(&old_leader_requests[1], Reason::NotLeader);
     assert!(harness.core.take_leaders_stale());
     harness.advance(Duration::from_millis(100));
     assert!(harness.send_to(OTHER_NODE).is_empty(), "one is still there");
-    harness.reject(&old[2], Reason::OutOfSequence);
+    harness.reject(&old_leader_requests[2], Reason::OutOfSequence);
     harness.advance(Duration::from_millis(100));
-    let new = harness.send_to(OTHER_NODE);
-    assert_eq!(sequences(&new), [1, 2, 3]);
-    assert_eq!((&new[0].batch, &new[1].batch), (&old[1].batch, &old[2].batch));
+    let new_leader_requests = harness.send_to(OTHER_NODE);
+    assert_eq!(sequences(&new_leader_requests), [1, 2, 3]);
+    assert_eq!((&new_leader_requests[0].batch, &new_leader_requests[1].batch), (&old_leader_requests[1].batch, &old_leader_requests[2].batch));
     assert!(harness.core.is_unneeded(NODE));
-    new.iter().zip(1..).for_each(|(request, offset)| harness.ack(request, offset));
-    assert_eq!(harness.acked(), [0, 1, 2, 3]);
+    new_leader_requests.iter().zip(1..).for_each(|(request, offset)| harness.ack(request, offset));
+    assert_eq!(harness.take_acked_events(), [0, 1, 2, 3]);
 }
 
 #[test]
 fn abandons_hung_leader_and_ignores_its_late_responses() {
-    let mut harness = two_nodes();
-    (0..2).for_each(|_| _ = harness.push());
-    let old = harness.send_to(NODE);
+    let mut harness = two_node_harness();
+    (0..2).for_each(|_| _ = harness.push_event());
+    let old_leader_requests = harness.send_to(NODE);
     assert!(!harness.core.take_leaders_stale());
     harness.advance(Duration::from_millis(300));
     assert!(harness.core.take_leaders_stale(), "the leaders need a refresh");
     harness.advance(Duration::from_millis(200));
     assert!(!harness.core.take_leaders_stale(), "the leaders were just refreshed");
-    harness.move_to(OTHER_NODE);
+    harness.set_leader(OTHER_NODE);
     harness.advance(Duration::ZERO);
-    let new = harness.send_to(OTHER_NODE);
-    assert_eq!(sequences(&new), [0, 1]);
+    let new_leader_requests = harness.send_to(OTHER_NODE);
+    assert_eq!(sequences(&new_leader_requests), [0, 1]);
     assert!(
         harness.core.is_unneeded(NODE),
         "what was left there would be in the way of what goes there next"
     );
     // Whether the old leader stored the batches or not, its responses do not apply to the resent requests.
-    harness.ack(&old[0], 70);
-    harness.reject(&old[1], Reason::NotLeader);
-    assert!(harness.outcomes().is_empty());
-    new.iter().zip(0..).for_each(|(request, offset)| harness.ack(request, offset));
-    assert_eq!(harness.acked(), [0, 1]);
+    harness.ack(&old_leader_requests[0], 70);
+    harness.reject(&old_leader_requests[1], Reason::NotLeader);
+    assert!(harness.take_outcomes().is_empty());
+    new_leader_requests.iter().zip(0..).for_each(|(request, offset)| harness.ack(request, offset));
+    assert_eq!(harness.take_acked_events(), [0, 1]);
 }
 
 #[test]
 fn waits_briefly_for_responsive_deposed_leader() {
-    let mut harness = two_nodes();
-    (0..2).for_each(|_| _ = harness.push());
-    let old = harness.send_to(NODE);
-    harness.ack(&old[0], 0);
-    harness.move_to(OTHER_NODE);
+    let mut harness = two_node_harness();
+    (0..2).for_each(|_| _ = harness.push_event());
+    let old_leader_requests = harness.send_to(NODE);
+    harness.ack(&old_leader_requests[0], 0);
+    harness.set_leader(OTHER_NODE);
     harness.advance(Duration::from_millis(299));
     assert!(harness.send_to(OTHER_NODE).is_empty(), "its answer may be on the way");
     harness.advance(Duration::from_millis(1));
@@ -560,18 +560,18 @@ fn abandons_old_leader_even_if_it_serves_other_partitions() {
     harness.core.set_targets(harness.now, &[NODE, NODE], true);
     harness.core.on_connected(harness.now, NODE);
     harness.core.on_connected(harness.now, OTHER_NODE);
-    (0..2).for_each(|_| _ = harness.push());
-    let old = harness.send_to(NODE);
+    (0..2).for_each(|_| _ = harness.push_event());
+    let old_leader_requests = harness.send_to(NODE);
     harness.core.set_targets(harness.now, &[OTHER_NODE, NODE], true);
     harness.advance(Duration::from_millis(290));
-    harness.ack(&old[1], 0);
-    harness.push();
-    harness.push();
+    harness.ack(&old_leader_requests[1], 0);
+    harness.push_event();
+    harness.push_event();
     let later_requests = harness.send_to(NODE);
     harness.advance(Duration::from_millis(209));
     assert!(!later_requests.is_empty() && harness.send_to(OTHER_NODE).is_empty());
     harness.advance(Duration::from_millis(1));
-    assert_eq!(decode_request(&harness.send_to(OTHER_NODE)[0]).2, decode_request(&old[0]).2);
+    assert_eq!(decode_request(&harness.send_to(OTHER_NODE)[0]).2, decode_request(&old_leader_requests[0]).2);
 }
 
 #[test]
@@ -581,39 +581,39 @@ fn disconnect_affects_only_that_nodes_partitions() {
     harness.core.set_targets(harness.now, &[NODE, OTHER_NODE], true);
     harness.core.on_connected(harness.now, NODE);
     harness.core.on_connected(harness.now, OTHER_NODE);
-    (0..2).for_each(|_| _ = harness.push());
+    (0..2).for_each(|_| _ = harness.push_event());
     let (first_requests, other_requests) = (harness.send_to(NODE), harness.send_to(OTHER_NODE));
     assert_eq!((first_requests[0].partition, other_requests[0].partition), (0, 1));
     harness.core.on_disconnected(NODE, None);
     assert_eq!(harness.core.nodes_to_connect(harness.now), [NODE]);
     harness.core.set_targets(harness.now, &[OTHER_NODE, OTHER_NODE], true);
     assert!(harness.core.nodes_to_connect(harness.now).is_empty());
-    let resent = harness.send_to(OTHER_NODE);
-    assert_eq!((resent.len(), &resent[0].batch), (1, &first_requests[0].batch));
+    let resent_requests = harness.send_to(OTHER_NODE);
+    assert_eq!((resent_requests.len(), &resent_requests[0].batch), (1, &first_requests[0].batch));
     harness.ack(&other_requests[0], 0);
-    harness.ack(&resent[0], 0);
-    assert_eq!(harness.acked(), [1, 0]);
+    harness.ack(&resent_requests[0], 0);
+    assert_eq!(harness.take_acked_events(), [1, 0]);
 }
 
 #[test]
 fn retries_sequence_errors_from_possibly_deposed_leader() {
     for (reason, recovers) in [(Reason::OutOfSequence, true), (Reason::ProducerExpired, false)] {
-        let mut harness = two_nodes();
-        harness.push();
+        let mut harness = two_node_harness();
+        harness.push_event();
         let first = harness.send_to(NODE);
         harness.ack(&first[0], 0);
-        harness.acked();
-        harness.push();
+        harness.take_acked_events();
+        harness.push_event();
         for attempt in 0.. {
             let Some(request) = harness.send_to(NODE).pop() else { panic!("try {attempt}") };
             assert_eq!(decode_request(&request).1, 1);
             if recovers && attempt == 3 {
                 harness.ack(&request, 1);
-                assert_eq!(harness.acked(), [1]);
+                assert_eq!(harness.take_acked_events(), [1]);
                 break;
             }
             harness.reject(&request, reason);
-            if !recovers && let Some((event, error)) = harness.outcomes().pop() {
+            if !recovers && let Some((event, error)) = harness.take_outcomes().pop() {
                 assert!(matches!(error, Some(PublishError::ProducerExpired { .. })), "{error:?}");
                 assert!(event == 1 && attempt > 2);
                 break;

@@ -81,7 +81,7 @@ impl Client {
         let Failover { regions, timeout, republish } = failover;
         let clients = std::iter::once(self.clone()).chain(regions).collect();
         let mut regions =
-            Regions { stream: stream.to_owned(), clients, current: 0, failover_timeout: timeout, republish };
+            FailoverRegions { stream: stream.to_owned(), clients, current_index: 0, failover_timeout: timeout, republish };
         let target = regions.nearest_reachable().await?;
         regions.switch_to(target);
         Publisher::start(regions, target, options).await
@@ -89,11 +89,11 @@ impl Client {
 }
 
 /// The regions that a publisher can use, nearest first.
-pub(super) struct Regions {
+pub(super) struct FailoverRegions {
     stream: String,
     clients: Vec<Client>,
     /// The index in `clients` of the region in use.
-    current: usize,
+    current_index: usize,
     failover_timeout: Duration,
     republish: bool,
 }
@@ -101,18 +101,18 @@ pub(super) struct Regions {
 /// A reachable region, and the stream's metadata in that region.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RegionTarget {
-    region: usize,
-    pub(super) stream: StreamId,
+    region_index: usize,
+    pub(super) stream_id: StreamId,
     pub(super) partitions: u32,
-    pub(super) event_bytes: usize,
+    pub(super) max_event_bytes: usize,
 }
 
 impl RegionTarget {
     /// Creates the target for the region at this index in the publisher's list of clients.
-    pub(super) fn new(region: usize, row: &v1::Stream) -> Self {
-        let partitions = row.settings.as_ref().map_or(0, |settings| settings.partitions);
-        let event_bytes = row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        Self { region, stream: StreamId(row.id), partitions, event_bytes }
+    pub(super) fn new(region_index: usize, stream_row: &v1::Stream) -> Self {
+        let partitions = stream_row.settings.as_ref().map_or(0, |settings| settings.partitions);
+        let max_event_bytes = stream_row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
+        Self { region_index, stream_id: StreamId(stream_row.id), partitions, max_event_bytes }
     }
 }
 
@@ -126,13 +126,13 @@ pub(super) enum ProbeResult {
     Unreachable,
 }
 
-impl Regions {
+impl FailoverRegions {
     /// Creates a set of one region, without failover.
     pub(super) fn single(client: Client, stream: &str) -> Self {
         Self {
             stream: stream.to_owned(),
             clients: vec![client],
-            current: 0,
+            current_index: 0,
             failover_timeout: Duration::ZERO,
             republish: false,
         }
@@ -140,7 +140,7 @@ impl Regions {
 
     /// Returns the client of the region in use.
     pub(super) fn client(&self) -> &Client {
-        &self.clients[self.current]
+        &self.clients[self.current_index]
     }
 
     pub(super) fn stream(&self) -> &str {
@@ -160,21 +160,21 @@ impl Regions {
 
     /// Makes `target` the region in use.
     pub(super) fn switch_to(&mut self, target: RegionTarget) {
-        self.current = target.region;
+        self.current_index = target.region_index;
     }
 
     /// Probes for another reachable region. If `include_current` is set, the region in use is probed too and takes
     /// precedence.
     pub(super) fn probe(&self, include_current: bool) -> BoxFuture<'static, ProbeResult> {
-        let (current, stream) = (self.client().clone(), self.stream.clone());
-        let others: Vec<(usize, Client)> =
-            self.clients.iter().cloned().enumerate().filter(|(region, _)| *region != self.current).collect();
+        let (current_client, stream) = (self.client().clone(), self.stream.clone());
+        let other_regions: Vec<(usize, Client)> =
+            self.clients.iter().cloned().enumerate().filter(|(region, _)| *region != self.current_index).collect();
         let probe = async move {
-            let (is_current_reachable, other) = futures::join!(
-                async { include_current && with_probe_timeout(current.admin().topology()).await.is_some() },
-                first_reachable(&others, &stream)
+            let (is_current_reachable, reachable_region) = futures::join!(
+                async { include_current && with_probe_timeout(current_client.admin().topology()).await.is_some() },
+                first_reachable(&other_regions, &stream)
             );
-            match other {
+            match reachable_region {
                 _ if is_current_reachable => ProbeResult::Current,
                 Some(target) => ProbeResult::Other(target),
                 None => {
@@ -195,15 +195,15 @@ impl Regions {
             match tokio::time::timeout(self.failover_timeout, admin.get_stream_to("publish", &self.stream))
                 .await
             {
-                Ok(Ok(row)) => return Ok(RegionTarget::new(region, &row)),
+                Ok(Ok(stream_row)) => return Ok(RegionTarget::new(region, &stream_row)),
                 Ok(Err(SdkError::Unreachable { last: text, .. })) => last = Some(text),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => last = client.trouble().or(last),
             }
         }
-        let names: Vec<&str> = self.clients.iter().map(Client::endpoints).collect();
+        let endpoints: Vec<&str> = self.clients.iter().map(Client::endpoints).collect();
         let last = last.unwrap_or_else(|| "request timed out".to_owned());
-        Err(SdkError::Unreachable { endpoints: names.join(", "), waited: started.elapsed(), last })
+        Err(SdkError::Unreachable { endpoints: endpoints.join(", "), waited: started.elapsed(), last })
     }
 }
 
@@ -212,13 +212,13 @@ async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>
 }
 
 /// Returns the first reachable region in `other_regions`, after its partition leaders are known.
-async fn first_reachable(others: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
-    for (region, client) in others {
-        let Some(row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await else {
+async fn first_reachable(other_regions: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
+    for (region, client) in other_regions {
+        let Some(stream_row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await else {
             continue;
         };
-        let target = RegionTarget::new(*region, &row);
-        client.wait_for_discovery(target.stream, target.partitions).await;
+        let target = RegionTarget::new(*region, &stream_row);
+        client.wait_for_discovery(target.stream_id, target.partitions).await;
         return Some(target);
     }
     None

@@ -31,7 +31,7 @@ use self::durability::DurabilityRequirement;
 pub use self::error::{PublishError, Stored};
 pub use self::event::{Ack, Event};
 pub use self::failover::Failover;
-use self::failover::{RegionTarget, Regions};
+use self::failover::{RegionTarget, FailoverRegions};
 pub use self::receipt::Delivery;
 use self::receipt::{AcceptedEvent, Promise};
 use self::wake::Wakers;
@@ -81,16 +81,16 @@ pub enum TrySendError {
 pub(super) struct Shared {
     core: Mutex<Core<Promise>>,
     /// The client of the region currently published to.
-    region: watch::Sender<Client>,
+    region_client: watch::Sender<Client>,
     /// One permit per byte that may be unacknowledged.
-    memory: Semaphore,
-    wake: Wakers,
+    memory_permits: Semaphore,
+    wakers: Wakers,
     /// Signals that a producer session may be needed.
     session_needed: Notify,
     /// Signals that acknowledgements or errors were delivered to waiting callers.
-    settled: Notify,
+    outcomes_delivered: Notify,
     /// The first failure since the last flush.
-    failure: Mutex<Option<PublishError>>,
+    first_failure: Mutex<Option<PublishError>>,
     /// Signals that an event names an unknown partition, so the partition count must be refreshed.
     refresh_needed: Notify,
     /// Counts the completed refreshes of the partition count.
@@ -103,46 +103,46 @@ impl Publisher {
         stream: &str,
         options: PublisherOptions,
     ) -> Result<Self, PublishError> {
-        let row = client.admin().get_stream_to("publish", stream).await?;
-        Self::start(Regions::single(client, stream), RegionTarget::new(0, &row), options).await
+        let stream_row = client.admin().get_stream_to("publish", stream).await?;
+        Self::start(FailoverRegions::single(client, stream), RegionTarget::new(0, &stream_row), options).await
     }
 
     /// Starts the publisher and its tasks. `stream_info` describes the stream in the initial region.
     async fn start(
-        regions: Regions,
+        regions: FailoverRegions,
         stream_info: RegionTarget,
         options: PublisherOptions,
     ) -> Result<Self, PublishError> {
         let (client, stream) = (regions.client().clone(), regions.stream().to_owned());
-        let name = client.stream_ref(&stream).await?;
+        let stream_ref = client.stream_ref(&stream).await?;
         let partitions = stream_info.partitions;
         if partitions == 0 || partitions > meridian_types::limits::PARTITIONS {
             return Err(SdkError::Protocol(format!("stream {stream} has {partitions} partitions")).into());
         }
         let settings = Settings {
-            stream: name,
-            stream_id: stream_info.stream,
+            stream: stream_ref,
+            stream_id: stream_info.stream_id,
             partitions,
             codec: options.codec,
-            batch_bytes: options.batch_bytes,
-            event_bytes: stream_info.event_bytes,
+            max_batch_bytes: options.batch_bytes,
+            max_event_bytes: stream_info.max_event_bytes,
             progress_timeout: options.progress_timeout,
             response_timeout: options.answer_timeout,
-            session_idle: options.session_idle,
+            session_idle_timeout: options.session_idle,
             min_backoff: client.options().min_backoff,
             max_backoff: client.options().max_backoff,
         };
-        client.wait_for_discovery(stream_info.stream, partitions).await;
-        let memory = options.memory_bytes.clamp(MIN_MEMORY_BYTES, u32::MAX as usize);
+        client.wait_for_discovery(stream_info.stream_id, partitions).await;
+        let memory_limit_bytes = options.memory_bytes.clamp(MIN_MEMORY_BYTES, u32::MAX as usize);
         let rng = StdRng::from_rng(&mut rand::rng());
         let shared = Arc::new(Shared {
             core: Mutex::new(Core::new(settings, shell::now(), rng)),
-            region: watch::Sender::new(client),
-            memory: Semaphore::new(memory),
-            wake: Wakers::default(),
+            region_client: watch::Sender::new(client),
+            memory_permits: Semaphore::new(memory_limit_bytes),
+            wakers: Wakers::default(),
             session_needed: Notify::new(),
-            settled: Notify::new(),
-            failure: Mutex::new(None),
+            outcomes_delivered: Notify::new(),
+            first_failure: Mutex::new(None),
             refresh_needed: Notify::new(),
             refresh_count: watch::Sender::new(0),
         });
@@ -193,19 +193,19 @@ impl Publisher {
         consume_budget().await;
         let partition = event.partition;
         let event = with_timestamp(event);
-        let cost = memory_cost(event.bytes());
-        let permit = match self.shared.memory.try_acquire_many(cost) {
-            Err(TryAcquireError::NoPermits) => self.shared.memory.acquire_many(cost).await.ok(),
+        let memory_cost_bytes = memory_cost(event.bytes());
+        let permit = match self.shared.memory_permits.try_acquire_many(memory_cost_bytes) {
+            Err(TryAcquireError::NoPermits) => self.shared.memory_permits.acquire_many(memory_cost_bytes).await.ok(),
             permit => permit.ok(),
         };
         let permit = permit.ok_or_else(|| self.shared.closed_error())?;
-        let mut result = self.enqueue(&event, partition, cost);
+        let mut result = self.enqueue(&event, partition, memory_cost_bytes);
         if let Err(PublishError::NoSuchPartition { .. }) = result {
             // Partitions may have been added while the publisher was idle.
             let mut refreshes = self.shared.refresh_count.subscribe();
             self.shared.refresh_needed.notify_one();
             let _ = refreshes.changed().await;
-            result = self.enqueue(&event, partition, cost);
+            result = self.enqueue(&event, partition, memory_cost_bytes);
         }
         if result.is_ok() {
             permit.forget();
@@ -220,14 +220,14 @@ impl Publisher {
     /// limit or the publisher has stopped.
     pub fn try_send(&self, event: Event) -> Result<Delivery, TrySendError> {
         let event = event.with_current_trace();
-        let cost = memory_cost(event.bytes());
-        let permit = match self.shared.memory.try_acquire_many(cost) {
+        let memory_cost_bytes = memory_cost(event.bytes());
+        let permit = match self.shared.memory_permits.try_acquire_many(memory_cost_bytes) {
             Ok(permit) => permit,
             Err(TryAcquireError::NoPermits) => return Err(TrySendError::Full(Box::new(event))),
             Err(TryAcquireError::Closed) => return Err(self.shared.closed_error().into()),
         };
         let partition = event.partition;
-        let result = self.enqueue(&with_timestamp(event), partition, cost);
+        let result = self.enqueue(&with_timestamp(event), partition, memory_cost_bytes);
         match &result {
             Ok(_) => permit.forget(),
             // Refresh the partition count, so that a later call may succeed.
@@ -242,13 +242,13 @@ impl Publisher {
         &self,
         event: &meridian_batch::Event,
         partition: Option<meridian_types::Partition>,
-        cost: u32,
+        memory_cost_bytes: u32,
     ) -> Result<Delivery, PublishError> {
         let now = shell::now();
-        let waiter = AcceptedEvent { accepted_at: now, cost: cost as usize };
+        let waiter = AcceptedEvent { accepted_at: now, memory_cost_bytes: memory_cost_bytes as usize };
         let pushed = self.shared.core.lock().push(now, event, partition, waiter)?;
         if let Some(node) = pushed.wake_node {
-            self.shared.wake.wake_node(node, pushed.is_blocked);
+            self.shared.wakers.wake_node(node, pushed.is_blocked);
         }
         Ok(pushed.ticket)
     }
@@ -259,22 +259,22 @@ impl Publisher {
     /// The error of the first event that failed since the last flush.
     pub async fn flush(&self) -> Result<(), PublishError> {
         loop {
-            let settled = self.shared.settled.notified();
+            let settled = self.shared.outcomes_delivered.notified();
             tokio::pin!(settled);
             settled.as_mut().enable();
-            if self.shared.core.lock().pending() == 0 {
+            if self.shared.core.lock().pending_events() == 0 {
                 break;
             }
             settled.await;
         }
         // Deliver the core's latest acknowledgements and errors first, so that the flush reports all failures.
-        self.shared.settle(shell::now());
-        self.shared.failure.lock().take().map_or(Ok(()), Err)
+        self.shared.deliver_outcomes(shell::now());
+        self.shared.first_failure.lock().take().map_or(Ok(()), Err)
     }
 
     /// Returns the number of events that are neither acknowledged nor failed yet.
     pub fn unacknowledged(&self) -> u64 {
-        self.shared.core.lock().pending()
+        self.shared.core.lock().pending_events()
     }
 
     /// Returns the transient error that the publisher is currently retrying, if any.
@@ -290,15 +290,15 @@ impl Drop for Publisher {
             task.abort();
         }
         self.shared.core.lock().fail_all(shell::now(), PublishError::Closed);
-        self.shared.settle(shell::now());
+        self.shared.deliver_outcomes(shell::now());
     }
 }
 
 impl Shared {
     /// Delivers the core's acknowledgements and errors to the waiting callers, and releases the memory of those events.
-    fn settle(&self, now: Instant) {
+    fn deliver_outcomes(&self, now: Instant) {
         // Hold the lock throughout, so that a flush that sees no pending events also sees all their failures.
-        let mut failure = self.failure.lock();
+        let mut failure = self.first_failure.lock();
         let (outcomes, has_failed) = {
             let mut core = self.core.lock();
             (core.take_outcomes(), core.fatal_error().is_some())
@@ -308,13 +308,13 @@ impl Shared {
             if let Err(error) = &outcome.result {
                 failure.get_or_insert_with(|| error.clone());
             }
-            self.memory.add_permits(outcome.waiters.settle(now, outcome.result));
+            self.memory_permits.add_permits(outcome.waiters.settle(now, outcome.result));
         }
         if has_failed {
-            self.memory.close();
+            self.memory_permits.close();
         }
         if has_outcomes || has_failed {
-            self.settled.notify_waiters();
+            self.outcomes_delivered.notify_waiters();
         }
     }
 

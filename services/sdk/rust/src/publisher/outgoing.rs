@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use crate::client::Channel;
 use bytes::Bytes;
 use http_body::{Body, Frame};
-use meridian_wire::frame_head;
+use meridian_wire::encode_frame_head;
 use meridian_wire::v1::PublishBatchesRequest;
 use tonic::body::Body as AnyBody;
 use tonic::codegen::{Service, StdError, http};
@@ -20,7 +20,7 @@ use crate::client::NodeIndex;
 use crate::shell;
 
 /// The protobuf field number of `PublishBatchesRequest.batch`.
-const BATCH_FIELD: u32 = 4;
+const BATCH_FIELD_NUMBER: u32 = 4;
 
 /// The request body of a `PublishBatches` call.
 pub(super) struct RequestBody {
@@ -47,7 +47,7 @@ impl RequestBody {
         if let Some(first) = self.first_request.take() {
             return Some(first);
         }
-        let (request, failed) = {
+        let (request, has_failed) = {
             let mut core = self.shared.core.lock();
             if self.connection.is_ended() {
                 return None;
@@ -56,7 +56,7 @@ impl RequestBody {
             (request, core.fatal_error().is_some())
         };
         // Wake the connection task so that it reports failures and starts the response timeout.
-        if failed || request.is_some() && !self.connection.is_timer_armed() {
+        if has_failed || request.is_some() && !self.connection.is_timer_armed() {
             self.connection.wake_task();
         }
         request
@@ -81,7 +81,7 @@ impl Body for RequestBody {
         }
         let Some(mut request) = self.next_request() else { return Poll::Pending };
         let batch = std::mem::take(&mut request.batch);
-        let head = frame_head(&request, BATCH_FIELD, batch.len());
+        let head = encode_frame_head(&request, BATCH_FIELD_NUMBER, batch.len());
         self.pending_batch = Some(batch);
         Poll::Ready(Some(Ok(Frame::data(head))))
     }

@@ -18,9 +18,9 @@ use crate::client::NodeIndex;
 
 /// The maximum number of batches in flight per partition. Matches Kafka's `max.in.flight.requests.per.connection` with
 /// idempotence.
-pub(super) const MAX_IN_FLIGHT: usize = 5;
+pub(super) const MAX_IN_FLIGHT_BATCHES: usize = 5;
 /// An upper bound on the bytes of a record's varints, used to decide whether an event fits in a batch.
-const RECORD_OVERHEAD: usize = 40;
+const RECORD_OVERHEAD_BYTES: usize = 40;
 
 /// A producer session issued by the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) struct Session {
 /// A batch that has no sequence number yet.
 struct PendingBatch<W> {
     builder: BatchBuilder,
-    keyed: KeyedRuns,
+    keyed_runs: KeyedRuns,
     waiters: W,
 }
 
@@ -69,15 +69,15 @@ pub(super) enum BatchState {
     Acked,
     /// Neither this batch nor later ones are stored, and they never will be under these sequences, for example after a
     /// partition increase.
-    Returned,
+    NotStored,
 }
 
 /// A batch with an assigned sequence number.
 pub(super) struct SequencedBatch<W> {
     pub(super) sequence: Sequence,
-    pub(super) events: u32,
+    pub(super) event_count: u32,
     pub(super) bytes: Bytes,
-    keyed: KeyedRuns,
+    keyed_runs: KeyedRuns,
     /// The callers that wait for the batch's events, or `None` once the batch is acknowledged.
     waiters: Option<W>,
     pub(super) state: BatchState,
@@ -98,38 +98,38 @@ pub(super) struct OutgoingBatch {
 /// A batch that is not stored, and whose events may need to be repartitioned.
 pub(super) struct ReclaimedBatch<W> {
     pub(super) batch: Bytes,
-    pub(super) keyed: KeyedRuns,
+    pub(super) keyed_runs: KeyedRuns,
     pub(super) waiters: W,
 }
 
 /// A batch whose events will not be sent again.
 pub(super) struct DroppedBatch<W> {
     pub(super) waiters: W,
-    pub(super) events: u32,
+    pub(super) event_count: u32,
     pub(super) attempts: u32,
 }
 
 pub(super) struct Partition<W> {
     codec: Codec,
-    batch_bytes: usize,
-    event_bytes: usize,
+    max_batch_bytes: usize,
+    max_event_bytes: usize,
     session: Option<Session>,
     /// The generation of the last session that this partition used.
-    generation: u64,
+    last_session_generation: u64,
     next_sequence: Sequence,
-    pub(super) window: VecDeque<SequencedBatch<W>>,
-    closed: VecDeque<PendingBatch<W>>,
-    open: Option<PendingBatch<W>>,
+    pub(super) sequenced_batches: VecDeque<SequencedBatch<W>>,
+    closed_batches: VecDeque<PendingBatch<W>>,
+    open_batch: Option<PendingBatch<W>>,
     /// Set while the stream's partitions change. No new batch is sent.
     is_draining: bool,
     /// The number of requests awaiting a response. Until it is 0, nothing is resent or sent to another node.
-    pub(super) outstanding: usize,
+    pub(super) outstanding_requests: usize,
     /// The node that receives this partition's next batches.
-    target: NodeIndex,
+    target_node: NodeIndex,
     /// The node that has the outstanding requests.
     in_flight_node: Option<NodeIndex>,
     /// When `target_node` began to differ from `in_flight_node`.
-    moving_since: Option<Instant>,
+    target_changed_at: Option<Instant>,
     /// The start time and count of consecutive sequence errors that no earlier batch explains.
     sequence_errors: Option<(Instant, u32)>,
     /// Sending resumes after this time, once all outstanding requests have a response.
@@ -137,40 +137,40 @@ pub(super) struct Partition<W> {
     /// Set when the stream was deleted. Nothing is sent until all outstanding requests have a response.
     is_stream_gone: bool,
     /// The number of rejections since the last acknowledgement, used for the backoff.
-    pub(super) rejections: u32,
-    last_used: Instant,
+    pub(super) consecutive_rejections: u32,
+    last_used_at: Instant,
 }
 
 impl<W: Waiters> Partition<W> {
-    pub(super) fn new(codec: Codec, batch_bytes: usize, event_bytes: usize, now: Instant) -> Self {
+    pub(super) fn new(codec: Codec, max_batch_bytes: usize, max_event_bytes: usize, now: Instant) -> Self {
         Self {
             codec,
-            batch_bytes,
-            event_bytes,
+            max_batch_bytes,
+            max_event_bytes,
             session: None,
-            generation: 0,
+            last_session_generation: 0,
             next_sequence: Sequence::ZERO,
-            window: VecDeque::new(),
-            closed: VecDeque::new(),
-            open: None,
+            sequenced_batches: VecDeque::new(),
+            closed_batches: VecDeque::new(),
+            open_batch: None,
             is_draining: false,
-            outstanding: 0,
-            target: NodeIndex(0),
+            outstanding_requests: 0,
+            target_node: NodeIndex(0),
             in_flight_node: None,
-            moving_since: None,
+            target_changed_at: None,
             sequence_errors: None,
             paused_until: None,
             is_stream_gone: false,
-            rejections: 0,
-            last_used: now,
+            consecutive_rejections: 0,
+            last_used_at: now,
         }
     }
 
     /// Returns whether `event` would exceed the size limit of the open batch.
     pub(super) fn would_overflow(&self, event: &Event) -> bool {
-        let overhead = RECORD_OVERHEAD + 10 * event.headers.len();
-        self.open.as_ref().is_some_and(|open| {
-            !open.builder.is_empty() && open.builder.bytes() + event.bytes() + overhead > self.batch_bytes
+        let overhead = RECORD_OVERHEAD_BYTES + 10 * event.headers.len();
+        self.open_batch.as_ref().is_some_and(|open| {
+            !open.builder.is_empty() && open.builder.bytes() + event.bytes() + overhead > self.max_batch_bytes
         })
     }
 
@@ -185,20 +185,20 @@ impl<W: Waiters> Partition<W> {
         if self.would_overflow(event) {
             self.close();
         }
-        let limits = Limits { event_bytes: self.event_bytes, ..Limits::DEFAULT };
+        let limits = Limits { event_bytes: self.max_event_bytes, ..Limits::DEFAULT };
         loop {
-            let open = self.open.get_or_insert_with(|| PendingBatch {
+            let open = self.open_batch.get_or_insert_with(|| PendingBatch {
                 builder: BatchBuilder::new(self.codec).with_limits(limits),
-                keyed: KeyedRuns::default(),
+                keyed_runs: KeyedRuns::default(),
                 waiters: W::default(),
             });
-            let threshold = pool.threshold();
+            let threshold = pool.min_pooled_batch_bytes();
             if open.builder.bytes() < threshold && open.builder.bytes() + event.bytes() >= threshold {
                 open.builder.move_into(pool.take());
             }
             match open.builder.push(event) {
                 Ok(()) => {
-                    open.keyed.add(open.builder.events() - 1, by_key);
+                    open.keyed_runs.add(open.builder.events() - 1, by_key);
                     return Ok(open.waiters.add(waiter));
                 }
                 Err(error) if error.is_full() && !open.builder.is_empty() => self.close(),
@@ -209,67 +209,67 @@ impl<W: Waiters> Partition<W> {
 
     /// Closes the open batch, unless it is empty.
     pub(super) fn close(&mut self) {
-        self.closed.extend(self.open.take_if(|open| !open.builder.is_empty()));
+        self.closed_batches.extend(self.open_batch.take_if(|open| !open.builder.is_empty()));
     }
 
     /// Returns whether any batch still needs a sequence number.
     pub(super) fn has_unsequenced(&self) -> bool {
-        !self.closed.is_empty() || self.open.as_ref().is_some_and(|open| !open.builder.is_empty())
+        !self.closed_batches.is_empty() || self.open_batch.as_ref().is_some_and(|open| !open.builder.is_empty())
     }
 
     /// Returns whether any batch is queued or unacknowledged.
     pub(super) fn has_work(&self) -> bool {
-        !self.window.is_empty() || self.has_unsequenced()
+        !self.sequenced_batches.is_empty() || self.has_unsequenced()
     }
 
     /// Drops the session if the partition was idle for so long that the server may have forgotten it.
-    pub(super) fn expire_session(&mut self, now: Instant, idle: Duration) {
-        if self.window.is_empty() && now.saturating_duration_since(self.last_used) >= idle {
+    pub(super) fn expire_session(&mut self, now: Instant, idle_timeout: Duration) {
+        if self.sequenced_batches.is_empty() && now.saturating_duration_since(self.last_used_at) >= idle_timeout {
             self.session = None;
         }
     }
 
     /// Returns whether queued batches cannot be sent until a new producer session starts.
-    pub(super) fn needs_session(&self, current: Option<&Session>) -> bool {
+    pub(super) fn needs_session(&self, current_session: Option<&Session>) -> bool {
         self.session.is_none()
             && !self.is_draining
-            && self.window.is_empty()
+            && self.sequenced_batches.is_empty()
             && self.has_unsequenced()
-            && current.is_none_or(|session| session.generation <= self.generation)
+            && current_session.is_none_or(|session| session.generation <= self.last_session_generation)
     }
 
     /// Returns the index of the next batch to send. All earlier batches were sent or acknowledged, because batches are
     /// sequenced, rewound and sent in order.
     fn first_unsent(&self) -> Option<usize> {
-        self.window
+        self.sequenced_batches
             .iter()
             .position(|batch| batch.state == BatchState::Unsent || batch.rejection.is_some())
-            .filter(|index| self.window[*index].rejection.is_none())
+            .filter(|index| self.sequenced_batches[*index].rejection.is_none())
     }
 
-    fn can_sequence_next(&self, current: Option<&Session>) -> bool {
+    fn can_sequence_next(&self, current_session: Option<&Session>) -> bool {
         self.has_unsequenced()
             && !self.is_draining
-            && self.window.len() < MAX_IN_FLIGHT
-            && self.window.iter().all(|batch| batch.rejection.is_none())
-            && (self.session.is_some() || current.is_some_and(|session| session.generation > self.generation))
+            && self.sequenced_batches.len() < MAX_IN_FLIGHT_BATCHES
+            && self.sequenced_batches.iter().all(|batch| batch.rejection.is_none())
+            && (self.session.is_some() || current_session.is_some_and(|session| session.generation > self.last_session_generation))
     }
 
     /// Returns the node that receives this partition's next batches.
-    pub(super) fn target(&self) -> NodeIndex {
-        self.target
+    pub(super) fn target_node(&self) -> NodeIndex {
+        self.target_node
     }
 
     /// Sets the target node. Sending to it starts once no request is outstanding at the previous node.
     pub(super) fn set_target(&mut self, now: Instant, target: NodeIndex) {
-        self.target = target;
+        self.target_node = target;
         let is_moving = self.in_flight_node.is_some_and(|at| at != target);
-        self.moving_since = if is_moving { self.moving_since.or(Some(now)) } else { None };
+        self.target_changed_at = if is_moving { self.target_changed_at.or(Some(now)) } else { None };
     }
 
     /// Returns when the partition began to wait for responses from its previous target.
-    pub(super) fn moving_since(&self) -> Option<Instant> {
-        self.moving_since
+    pub(super) fn target_changed_at(&self) -> Option<Instant> {
+        self.target_changed_at
     }
 
     /// Returns whether requests are outstanding at `node`.
@@ -292,33 +292,33 @@ impl<W: Waiters> Partition<W> {
 
     /// Records the response to one outstanding request.
     pub(super) fn on_response(&mut self) {
-        self.outstanding = self.outstanding.saturating_sub(1);
-        if self.outstanding == 0 {
-            (self.in_flight_node, self.moving_since) = (None, None);
+        self.outstanding_requests = self.outstanding_requests.saturating_sub(1);
+        if self.outstanding_requests == 0 {
+            (self.in_flight_node, self.target_changed_at) = (None, None);
         }
     }
 
     /// Returns whether [`Partition::next_to_send`] would return a batch.
-    pub(super) fn is_ready(&self, now: Instant, current: Option<&Session>) -> bool {
-        if self.is_stream_gone || self.in_flight_node.is_some_and(|at| at != self.target) {
+    pub(super) fn is_ready(&self, now: Instant, current_session: Option<&Session>) -> bool {
+        if self.is_stream_gone || self.in_flight_node.is_some_and(|at| at != self.target_node) {
             return false;
         }
-        if let Some(pause) = self.paused_until
-            && (self.outstanding > 0 || now < pause)
+        if let Some(pause_end) = self.paused_until
+            && (self.outstanding_requests > 0 || now < pause_end)
         {
             return false;
         }
-        self.first_unsent().is_some() || self.can_sequence_next(current)
+        self.first_unsent().is_some() || self.can_sequence_next(current_session)
     }
 
     /// Ends the retry backoff if it has elapsed and no request is outstanding.
     pub(super) fn on_time(&mut self, now: Instant) {
-        self.paused_until = self.paused_until.filter(|pause| self.outstanding > 0 || now < *pause);
+        self.paused_until = self.paused_until.filter(|pause_end| self.outstanding_requests > 0 || now < *pause_end);
     }
 
     /// Returns when the retry backoff ends, if nothing else prevents sending.
     pub(super) fn wakes_at(&self) -> Option<Instant> {
-        self.paused_until.filter(|_| self.outstanding == 0 && self.has_work())
+        self.paused_until.filter(|_| self.outstanding_requests == 0 && self.has_work())
     }
 
     /// Returns the next batch to send, retries first, or `None` if nothing can be sent now.
@@ -328,29 +328,29 @@ impl<W: Waiters> Partition<W> {
     pub(super) fn next_to_send(
         &mut self,
         now: Instant,
-        current: Option<&Session>,
+        current_session: Option<&Session>,
     ) -> Result<Option<OutgoingBatch>, (BatchError, DroppedBatch<W>)> {
-        if !self.is_ready(now, current) {
+        if !self.is_ready(now, current_session) {
             return Ok(None);
         }
         self.paused_until = None;
         if self.first_unsent().is_none() {
-            self.sequence_next(current)?;
+            self.sequence_next(current_session)?;
         }
         let Some(index) = self.first_unsent() else { return Ok(None) };
-        let was_oldest = self.window.iter().take(index).all(|batch| batch.state == BatchState::Acked);
-        let batch = &mut self.window[index];
-        let by_key = batch.keyed.has_any();
+        let was_oldest = self.sequenced_batches.iter().take(index).all(|batch| batch.state == BatchState::Acked);
+        let batch = &mut self.sequenced_batches[index];
+        let by_key = batch.keyed_runs.has_any();
         batch.state = BatchState::Sent { was_oldest };
         batch.attempts += 1;
-        self.outstanding += 1;
-        self.in_flight_node = Some(self.target);
-        self.last_used = now;
+        self.outstanding_requests += 1;
+        self.in_flight_node = Some(self.target_node);
+        self.last_used_at = now;
         Ok(Some(OutgoingBatch { sequence: batch.sequence, bytes: batch.bytes.clone(), by_key }))
     }
 
-    fn sequence_next(&mut self, current: Option<&Session>) -> Result<(), (BatchError, DroppedBatch<W>)> {
-        let session = match (self.session, current) {
+    fn sequence_next(&mut self, current_session: Option<&Session>) -> Result<(), (BatchError, DroppedBatch<W>)> {
+        let session = match (self.session, current_session) {
             (Some(session), _) => session,
             (None, Some(&session)) => {
                 self.start_session(session);
@@ -358,24 +358,24 @@ impl<W: Waiters> Partition<W> {
             }
             (None, None) => return Ok(()),
         };
-        if self.closed.is_empty() {
+        if self.closed_batches.is_empty() {
             self.close();
         }
-        let Some(PendingBatch { builder, keyed, waiters }) = self.closed.pop_front() else { return Ok(()) };
-        let (events, sequence) = (builder.events(), self.next_sequence);
+        let Some(PendingBatch { builder, keyed_runs, waiters }) = self.closed_batches.pop_front() else { return Ok(()) };
+        let (event_count, sequence) = (builder.events(), self.next_sequence);
         let producer = Producer { id: session.id, epoch: session.epoch, sequence };
         let bytes = match builder.with_producer(producer).build() {
             Ok(bytes) => bytes,
-            Err(error) => return Err((error, DroppedBatch { waiters, events, attempts: 0 })),
+            Err(error) => return Err((error, DroppedBatch { waiters, event_count, attempts: 0 })),
         };
-        self.next_sequence = sequence.plus(events);
+        self.next_sequence = sequence.plus(event_count);
         let (state, attempts, rejection) = (BatchState::Unsent, 0, None);
         let waiters = Some(waiters);
-        self.window.push_back(SequencedBatch {
+        self.sequenced_batches.push_back(SequencedBatch {
             sequence,
-            events,
+            event_count,
             bytes,
-            keyed,
+            keyed_runs,
             waiters,
             state,
             attempts,
@@ -386,7 +386,7 @@ impl<W: Waiters> Partition<W> {
 
     fn start_session(&mut self, session: Session) {
         self.session = Some(session);
-        self.generation = session.generation;
+        self.last_session_generation = session.generation;
         self.next_sequence = Sequence::ZERO;
     }
 
@@ -402,19 +402,19 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns whether the stream was deleted and no request to it is outstanding.
     pub(super) fn is_old_stream_drained(&self) -> bool {
-        self.is_stream_gone && self.outstanding == 0
+        self.is_stream_gone && self.outstanding_requests == 0
     }
 
     /// Ends the session and marks unacknowledged batches as not stored. Returns `false` if one of them may be stored in
     /// the deleted stream.
-    pub(super) fn return_all(&mut self) -> bool {
+    pub(super) fn mark_all_not_stored(&mut self) -> bool {
         self.session = None;
-        let mut unresolved = self
-            .window
+        let mut unresolved_batches = self
+            .sequenced_batches
             .iter_mut()
-            .filter(|batch| !matches!(batch.state, BatchState::Acked | BatchState::Returned));
-        unresolved.all(|batch| {
-            batch.state = BatchState::Returned;
+            .filter(|batch| !matches!(batch.state, BatchState::Acked | BatchState::NotStored));
+        unresolved_batches.all(|batch| {
+            batch.state = BatchState::NotStored;
             batch.attempts == 0 && batch.rejection.is_none()
         })
     }
@@ -424,34 +424,34 @@ impl<W: Waiters> Partition<W> {
     /// Batches that no attempt can have stored are marked as `NotStored`. So are the others if `republish` is set;
     /// otherwise they are given up and returned to the caller.
     pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
-        (self.session, self.paused_until, self.sequence_errors, self.rejections) = (None, None, None, 0);
-        let mut in_doubt = Vec::new();
+        (self.session, self.paused_until, self.sequence_errors, self.consecutive_rejections) = (None, None, None, 0);
+        let mut possibly_stored_batches = Vec::new();
         let is_unresolved =
-            |batch: &&mut SequencedBatch<W>| !matches!(batch.state, BatchState::Acked | BatchState::Returned);
-        for batch in self.window.iter_mut().filter(is_unresolved) {
+            |batch: &&mut SequencedBatch<W>| !matches!(batch.state, BatchState::Acked | BatchState::NotStored);
+        for batch in self.sequenced_batches.iter_mut().filter(is_unresolved) {
             let is_rejected =
                 batch.rejection.as_ref().is_some_and(|rejection| rejection.stored() == Stored::No);
             if republish || is_rejected || batch.attempts == 0 {
-                batch.state = BatchState::Returned;
+                batch.state = BatchState::NotStored;
             } else if let Some(waiters) = batch.waiters.take() {
                 batch.state = BatchState::Acked;
-                in_doubt.push(DroppedBatch { waiters, events: batch.events, attempts: batch.attempts });
+                possibly_stored_batches.push(DroppedBatch { waiters, event_count: batch.event_count, attempts: batch.attempts });
             }
         }
-        in_doubt
+        possibly_stored_batches
     }
 
     /// Schedules unacknowledged batches to be resent in order, after `until` and once all outstanding requests have a
     /// response.
-    pub(super) fn rewind(&mut self, until: Instant) {
-        self.paused_until = Some(self.paused_until.map_or(until, |pause| pause.max(until)));
+    pub(super) fn schedule_resend(&mut self, until: Instant) {
+        self.paused_until = Some(self.paused_until.map_or(until, |pause_end| pause_end.max(until)));
     }
 
     /// Marks all in-flight batches as unsent, because the connection was lost or abandoned.
     pub(super) fn on_disconnected(&mut self) {
-        self.outstanding = 0;
-        (self.in_flight_node, self.moving_since) = (None, None);
-        for batch in &mut self.window {
+        self.outstanding_requests = 0;
+        (self.in_flight_node, self.target_changed_at) = (None, None);
+        for batch in &mut self.sequenced_batches {
             if matches!(batch.state, BatchState::Sent { .. }) {
                 batch.state = BatchState::Unsent;
             }
@@ -465,15 +465,15 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns whether no request is outstanding and every sent batch is known to be stored or not stored.
     pub(super) fn is_drained(&self) -> bool {
-        self.outstanding == 0
-            && self.window.iter().all(|batch| matches!(batch.state, BatchState::Acked | BatchState::Returned))
+        self.outstanding_requests == 0
+            && self.sequenced_batches.iter().all(|batch| matches!(batch.state, BatchState::Acked | BatchState::NotStored))
     }
 
     /// Marks a batch as not stored after a partition increase. Later batches cannot be stored either, because their
     /// sequences no longer follow.
-    pub(super) fn return_from(&mut self, sequence: Sequence) {
-        let after = self.window.iter_mut().skip_while(|batch| batch.sequence != sequence);
-        after.for_each(|batch| batch.state = BatchState::Returned);
+    pub(super) fn mark_not_stored_from(&mut self, sequence: Sequence) {
+        let later_batches = self.sequenced_batches.iter_mut().skip_while(|batch| batch.sequence != sequence);
+        later_batches.for_each(|batch| batch.state = BatchState::NotStored);
     }
 
     /// Removes and returns all unstored batches in order, and resumes sending. If any was sequenced, the session ends,
@@ -482,15 +482,15 @@ impl<W: Waiters> Partition<W> {
         self.close();
         (self.is_stream_gone, self.is_draining) = (false, false);
         let mut reclaimed = Vec::new();
-        for batch in self.window.drain(..).filter(|batch| batch.state == BatchState::Returned) {
+        for batch in self.sequenced_batches.drain(..).filter(|batch| batch.state == BatchState::NotStored) {
             self.session = None;
-            let SequencedBatch { bytes, keyed, waiters: Some(waiters), .. } = batch else { continue };
-            reclaimed.push(ReclaimedBatch { batch: bytes, keyed, waiters });
+            let SequencedBatch { bytes, keyed_runs, waiters: Some(waiters), .. } = batch else { continue };
+            reclaimed.push(ReclaimedBatch { batch: bytes, keyed_runs, waiters });
         }
-        for PendingBatch { builder, keyed, waiters } in self.closed.drain(..) {
+        for PendingBatch { builder, keyed_runs, waiters } in self.closed_batches.drain(..) {
             // Skip compression, because the batch is decoded again immediately.
             match builder.with_codec(Codec::None).build() {
-                Ok(batch) => reclaimed.push(ReclaimedBatch { batch, keyed, waiters }),
+                Ok(batch) => reclaimed.push(ReclaimedBatch { batch, keyed_runs, waiters }),
                 Err(error) => unreachable!("a closed batch is non-empty and has no producer: {error}"),
             }
         }
@@ -499,7 +499,7 @@ impl<W: Waiters> Partition<W> {
 
     /// Marks a batch as permanently rejected.
     pub(super) fn reject(&mut self, sequence: Sequence, error: PublishError) {
-        if let Some(batch) = self.window.iter_mut().find(|batch| batch.sequence == sequence) {
+        if let Some(batch) = self.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence) {
             batch.rejection = Some(error);
         }
     }
@@ -507,15 +507,15 @@ impl<W: Waiters> Partition<W> {
     /// Marks a batch as acknowledged and takes its waiters.
     pub(super) fn acknowledge(&mut self, sequence: Sequence, pool: &mut BufferPool) -> Option<W> {
         let mut waiters = None;
-        if let Some(batch) = self.window.iter_mut().find(|batch| batch.sequence == sequence) {
+        if let Some(batch) = self.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence) {
             batch.state = BatchState::Acked;
             pool.recycle(std::mem::take(&mut batch.bytes));
             waiters = batch.waiters.take();
         }
-        while self.window.front().is_some_and(|batch| batch.state == BatchState::Acked) {
-            self.window.pop_front();
+        while self.sequenced_batches.front().is_some_and(|batch| batch.state == BatchState::Acked) {
+            self.sequenced_batches.pop_front();
         }
-        self.rejections = 0;
+        self.consecutive_rejections = 0;
         self.sequence_errors = None;
         waiters
     }
@@ -526,12 +526,12 @@ impl<W: Waiters> Partition<W> {
         self.close();
         self.session = None;
         self.sequence_errors = None;
-        self.rewind(now);
-        let window = self.window.drain(..).filter_map(|batch| {
-            Some(DroppedBatch { waiters: batch.waiters?, events: batch.events, attempts: batch.attempts })
+        self.schedule_resend(now);
+        let window = self.sequenced_batches.drain(..).filter_map(|batch| {
+            Some(DroppedBatch { waiters: batch.waiters?, event_count: batch.event_count, attempts: batch.attempts })
         });
-        let closed = self.closed.drain(..).map(|batch| DroppedBatch {
-            events: batch.builder.events(),
+        let closed = self.closed_batches.drain(..).map(|batch| DroppedBatch {
+            event_count: batch.builder.events(),
             waiters: batch.waiters,
             attempts: 0,
         });

@@ -36,7 +36,7 @@ pub(super) trait Waiters: Default {
 pub(super) struct AcceptedEvent {
     pub(super) accepted_at: Instant,
     /// The event's share of the publisher's memory limit, in bytes.
-    pub(super) cost: usize,
+    pub(super) memory_cost_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -73,15 +73,15 @@ impl Receipt {
 #[derive(Debug, Default)]
 pub(super) struct Promise {
     receipt: Arc<Receipt>,
-    events: u32,
-    cost: usize,
+    event_count: u32,
+    memory_cost_bytes: usize,
 }
 
 impl Promise {
     /// Sets the outcome of the events, and returns the bytes of memory to release.
     pub(super) fn settle(self, settled_at: Instant, result: Result<BatchPosition, PublishError>) -> usize {
         self.receipt.settle(Resolution::Final(Outcome { settled_at, result }));
-        self.cost
+        self.memory_cost_bytes
     }
 }
 
@@ -90,9 +90,9 @@ impl Waiters for Promise {
     type Ticket = Delivery;
 
     fn add(&mut self, event: AcceptedEvent) -> Delivery {
-        let index = self.events;
-        self.events += 1;
-        self.cost += event.cost;
+        let index = self.event_count;
+        self.event_count += 1;
+        self.memory_cost_bytes += event.memory_cost_bytes;
         Delivery {
             receipt: Arc::clone(&self.receipt),
             accepted_at: event.accepted_at,
@@ -102,10 +102,10 @@ impl Waiters for Promise {
     }
 
     fn entries(&self, now: Instant) -> Vec<AcceptedEvent> {
-        let events = self.events.max(1) as usize;
+        let events = self.event_count.max(1) as usize;
         // Split the batch's memory cost evenly among its events, and charge the remainder to the first.
-        let cost = |index| self.cost / events + if index == 0 { self.cost % events } else { 0 };
-        (0..self.events).map(|index| AcceptedEvent { accepted_at: now, cost: cost(index) }).collect()
+        let cost = |index| self.memory_cost_bytes / events + if index == 0 { self.memory_cost_bytes % events } else { 0 };
+        (0..self.event_count).map(|index| AcceptedEvent { accepted_at: now, memory_cost_bytes: cost(index) }).collect()
     }
 
     fn redirect(self, tickets: Vec<Delivery>) {
@@ -147,7 +147,7 @@ impl Future for Delivery {
             if this.receipt.resolution.get().is_some() {
                 continue;
             }
-            match this.waker_slot.and_then(|place| wakers.get_mut(place as usize)) {
+            match this.waker_slot.and_then(|slot| wakers.get_mut(slot as usize)) {
                 Some(waker) => waker.clone_from(context.waker()),
                 None => {
                     this.waker_slot = Some(wakers.len() as u32);
@@ -189,8 +189,8 @@ impl Delivery {
             let (receipt, index) = match self.receipt.resolution.get()? {
                 Resolution::Final(outcome) => return Some(self.ack(outcome)),
                 Resolution::Redirected(tickets) => {
-                    let next = &tickets[self.index as usize];
-                    (Arc::clone(&next.receipt), next.index)
+                    let redirected_delivery = &tickets[self.index as usize];
+                    (Arc::clone(&redirected_delivery.receipt), redirected_delivery.index)
                 }
             };
             (self.receipt, self.index, self.waker_slot) = (receipt, index, None);
@@ -200,7 +200,7 @@ impl Delivery {
     fn ack(&self, outcome: &Outcome) -> Result<Ack, PublishError> {
         outcome.result.as_ref().map_err(PublishError::clone).map(|position| Ack {
             lane: position.lane,
-            offset: position.first.plus(u64::from(self.index)),
+            offset: position.first_offset.plus(u64::from(self.index)),
             hlc: position.hlc,
             regions: Arc::clone(&position.regions),
             duplicate: position.duplicate,
@@ -231,7 +231,7 @@ mod tests {
     fn batch_position() -> BatchPosition {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         let regions = vec!["us".into()].into();
-        BatchPosition { lane, first: Offset(10), hlc: Hlc(1), regions, missing_regions: 1, duplicate: false }
+        BatchPosition { lane, first_offset: Offset(10), hlc: Hlc(1), regions, missing_regions: 1, duplicate: false }
     }
 
     fn poll(delivery: &mut Delivery, counter: &Arc<WakeCounter>) -> Poll<Result<Ack, PublishError>> {
@@ -241,42 +241,42 @@ mod tests {
 
     fn promise(events: usize) -> (Promise, Vec<Delivery>, Instant) {
         let (mut promise, accepted_at) = (Promise::default(), Instant::now());
-        let deliveries = (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, cost: 100 })).collect();
+        let deliveries = (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 100 })).collect();
         (promise, deliveries, accepted_at)
     }
 
     #[test]
     fn acks_each_event_with_its_offset_and_wakes_each_waiter_once() {
-        let (promise, mut deliveries, at) = promise(4);
+        let (promise, mut deliveries, accepted_at) = promise(4);
         let counters: Vec<Arc<WakeCounter>> = (0..4).map(|_| Arc::default()).collect();
         // The first delivery is polled by two tasks in turn, the second twice, and the third only after settling. The
         // last is dropped.
-        let early = Arc::new(WakeCounter::default());
-        assert!(poll(&mut deliveries[0], &early).is_pending());
+        let replaced_waker = Arc::new(WakeCounter::default());
+        assert!(poll(&mut deliveries[0], &replaced_waker).is_pending());
         assert!(poll(&mut deliveries[0], &counters[0]).is_pending());
         assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
         assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
         assert!(poll(&mut deliveries[3], &counters[3]).is_pending());
         deliveries.pop();
-        assert_eq!(promise.settle(at + Duration::from_millis(7), Ok(batch_position())), 400);
-        let woken = |counter: &Arc<WakeCounter>| counter.0.load(Ordering::Relaxed);
-        assert_eq!((woken(&early), woken(&counters[0]), woken(&counters[1])), (0, 1, 1));
+        assert_eq!(promise.settle(accepted_at + Duration::from_millis(7), Ok(batch_position())), 400);
+        let wake_count = |counter: &Arc<WakeCounter>| counter.0.load(Ordering::Relaxed);
+        assert_eq!((wake_count(&replaced_waker), wake_count(&counters[0]), wake_count(&counters[1])), (0, 1, 1));
         for (index, delivery) in deliveries.iter_mut().enumerate() {
             let Poll::Ready(Ok(ack)) = poll(delivery, &counters[2]) else {
                 panic!("the delivery should be acknowledged")
             };
             assert_eq!((ack.offset, ack.latency), (Offset(10 + index as u64), Duration::from_millis(7)));
         }
-        assert_eq!((woken(&counters[2]), deliveries[2].missing_regions()), (0, 1));
+        assert_eq!((wake_count(&counters[2]), deliveries[2].missing_regions()), (0, 1));
     }
 
     #[test]
     fn error_or_dropped_promise_fails_every_delivery() {
-        let (failing, mut deliveries, at) = promise(2);
-        failing.settle(at, Err(PublishError::Protocol("nonsense".into())));
-        let (dropped, more, _) = promise(1);
-        deliveries.extend(more);
-        drop(dropped);
+        let (failing_promise, mut deliveries, accepted_at) = promise(2);
+        failing_promise.settle(accepted_at, Err(PublishError::Protocol("nonsense".into())));
+        let (dropped_promise, more_deliveries, _) = promise(1);
+        deliveries.extend(more_deliveries);
+        drop(dropped_promise);
         let counter = Arc::default();
         let mut errors = Vec::new();
         for delivery in &mut deliveries {
@@ -289,27 +289,27 @@ mod tests {
 
     #[test]
     fn deliveries_follow_events_to_their_new_batches() {
-        let (first, mut deliveries, accepted_at) = promise(3);
+        let (original_promise, mut deliveries, accepted_at) = promise(3);
         let counters: Vec<Arc<WakeCounter>> = (0..3).map(|_| Arc::default()).collect();
         assert!(poll(&mut deliveries[0], &counters[0]).is_pending());
         assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
-        let (mut one, mut other) = (Promise::default(), Promise::default());
-        one.add(AcceptedEvent { accepted_at, cost: 7 });
-        let parts = first.entries(accepted_at + Duration::from_secs(1));
+        let (mut acked_promise, mut failed_promise) = (Promise::default(), Promise::default());
+        acked_promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 7 });
+        let entries = original_promise.entries(accepted_at + Duration::from_secs(1));
         let mut tickets = Vec::new();
-        for (index, part) in parts.into_iter().enumerate() {
-            tickets.push(if index == 1 { other.add(part) } else { one.add(part) });
+        for (index, entry) in entries.into_iter().enumerate() {
+            tickets.push(if index == 1 { failed_promise.add(entry) } else { acked_promise.add(entry) });
         }
-        first.redirect(tickets);
-        let woken = || counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
-        assert_eq!(woken(), [1, 1, 0]);
+        original_promise.redirect(tickets);
+        let wake_count = || counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
+        assert_eq!(wake_count(), [1, 1, 0]);
         for (delivery, counter) in deliveries.iter_mut().zip(&counters) {
             assert!(poll(delivery, counter).is_pending());
         }
-        let late = accepted_at + Duration::from_secs(2);
-        let costs = (one.settle(late, Ok(batch_position())), other.settle(late, Err(PublishError::Closed)));
+        let settled_at = accepted_at + Duration::from_secs(2);
+        let costs = (acked_promise.settle(settled_at, Ok(batch_position())), failed_promise.settle(settled_at, Err(PublishError::Closed)));
         assert_eq!(costs, (207, 100), "the publisher gets back what they took");
-        assert_eq!(woken(), [2, 2, 1]);
+        assert_eq!(wake_count(), [2, 2, 1]);
         assert_eq!((deliveries[0].missing_regions(), deliveries[1].missing_regions()), (1, 0));
         let mut outcome = |index: usize| match poll(&mut deliveries[index], &counters[index]) {
             Poll::Ready(result) => result.map(|ack| (ack.offset, ack.latency)),
@@ -323,8 +323,8 @@ mod tests {
     #[test]
     fn concurrent_settle_never_loses_a_wakeup() {
         for _ in 0..300 {
-            let (promise, mut deliveries, at) = promise(64);
-            let settler = std::thread::spawn(move || promise.settle(at, Ok(batch_position())));
+            let (promise, mut deliveries, accepted_at) = promise(64);
+            let settler = std::thread::spawn(move || promise.settle(accepted_at, Ok(batch_position())));
             let acks = futures::executor::block_on(futures::future::join_all(&mut deliveries));
             assert!(acks.iter().all(Result::is_ok));
             assert_eq!(settler.join().unwrap(), 6400);

@@ -14,7 +14,7 @@ use tonic::{Response, Status};
 use super::Shared;
 use super::core::LEADER_PROBE_AFTER;
 use super::error::{PublishError, Stored};
-use super::failover::{ProbeResult, RegionTarget, Regions};
+use super::failover::{ProbeResult, RegionTarget, FailoverRegions};
 use super::outgoing::{ChannelWithBody, RequestBody};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndOnDrop};
@@ -31,7 +31,7 @@ pub(super) async fn run_in_current_region<F: Future<Output = ()>>(
     shared: Arc<Shared>,
     work: impl Fn(Arc<Shared>, Client) -> F,
 ) {
-    let mut region = shared.region.subscribe();
+    let mut region = shared.region_client.subscribe();
     loop {
         let client = region.borrow_and_update().clone();
         tokio::select! {
@@ -54,7 +54,7 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
                 Ok(epoch) if epoch >= 0 && session.id >= 0 => {
                     backoff.reset();
                     shared.core.lock().on_session(ProducerId(session.id), ProducerEpoch(epoch));
-                    shared.wake.wake_all();
+                    shared.wakers.wake_all();
                     continue;
                 }
                 _ => {
@@ -65,7 +65,7 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
             Err(failed) => failed,
         };
         match fault {
-            Fault::Retry { after, ref text, .. } => {
+            Fault::Retry { retry_after, ref text, .. } => {
                 if let Some(auth_error) = client.fatal_connect_error() {
                     return shared.fail(auth_error.into());
                 }
@@ -75,9 +75,9 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
                     "failed to start a producer session, retrying"
                 );
                 shared.core.lock().on_transient_error(node, &fault);
-                tokio::time::sleep(backoff.next().max(after.unwrap_or_default())).await;
+                tokio::time::sleep(backoff.next_delay().max(retry_after.unwrap_or_default())).await;
             }
-            fault => return shared.fail(final_error(fault, &client)),
+            fault => return shared.fail(to_publish_error(fault, &client)),
         }
     }
 }
@@ -87,10 +87,10 @@ pub(super) async fn refresh_partition_count(shared: Arc<Shared>, client: Client,
     loop {
         shared.refresh_needed.notified().await;
         match client.admin().get_stream(&stream).await {
-            Ok(row) => {
-                let count = row.settings.map_or(0, |settings| settings.partitions);
-                shared.core.lock().on_stream(shell::now(), StreamId(row.id), count);
-                shared.wake.wake_all();
+            Ok(stream_row) => {
+                let count = stream_row.settings.map_or(0, |settings| settings.partitions);
+                shared.core.lock().on_stream_metadata(shell::now(), StreamId(stream_row.id), count);
+                shared.wakers.wake_all();
             }
             Err(error) => tracing::debug!(%error, stream, "failed to refresh the partition count"),
         }
@@ -119,11 +119,11 @@ struct ClosedConnection {
 /// The reconnect backoff of a node whose connection failed.
 struct ReconnectBackoff {
     backoff: Backoff,
-    until: Instant,
+    retry_at: Instant,
 }
 
 /// Sends batches until the publisher stops, failing over between regions as needed.
-pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: Regions) {
+pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: FailoverRegions) {
     loop {
         let mut connections = JoinSet::new();
         let Some(target) = send_in_region(&shared, &regions, &mut connections).await else { return };
@@ -138,7 +138,7 @@ pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: Regions) {
 /// fail over to, or `None` if the publisher has stopped.
 async fn send_in_region(
     shared: &Arc<Shared>,
-    regions: &Regions,
+    regions: &FailoverRegions,
     connections: &mut JoinSet<ClosedConnection>,
 ) -> Option<RegionTarget> {
     let client = regions.client();
@@ -149,10 +149,10 @@ async fn send_in_region(
         let now = shell::now();
         let (stream, partitions) = {
             let core = shared.core.lock();
-            (core.stream(), core.partitions())
+            (core.stream_id(), core.partitions())
         };
         let targets = client.partition_targets(stream, partitions);
-        let (stale, nodes_to_connect) = {
+        let (leaders_stale, nodes_to_connect) = {
             let mut core = shared.core.lock();
             core.set_targets(now, &targets.nodes, client.has_several_nodes());
             (core.take_leaders_stale(), core.nodes_to_connect(now))
@@ -160,10 +160,10 @@ async fn send_in_region(
         if shared.tick() {
             return None;
         }
-        if stale {
-            client.refresh();
+        if leaders_stale {
+            client.refresh_topology();
         }
-        let mut next_check = targets.retry_at.map(tokio::time::Instant::into_std);
+        let mut next_check_at = targets.retry_at.map(tokio::time::Instant::into_std);
         if probe.is_none() {
             if shared.is_region_lost(regions, now) {
                 let is_out_of_service = shared.core.lock().is_out_of_service();
@@ -171,25 +171,25 @@ async fn send_in_region(
             } else {
                 // Set the timer even if nothing is pending, so that sending the next event need not wake this task.
                 let since = shared.core.lock().unserved_since().unwrap_or(now);
-                next_check = next_check.into_iter().chain(regions.failover_deadline(since)).min();
+                next_check_at = next_check_at.into_iter().chain(regions.failover_deadline(since)).min();
             }
         }
         for node in nodes_to_connect {
             match backoffs.get(&node) {
-                Some(reconnect) if reconnect.until > now => {
-                    next_check = next_check.into_iter().chain([reconnect.until]).min();
+                Some(reconnect) if reconnect.retry_at > now => {
+                    next_check_at = next_check_at.into_iter().chain([reconnect.retry_at]).min();
                 }
                 _ => {
                     shared.core.lock().on_connected(now, node);
-                    let connection = shared.wake.register(node);
+                    let connection = shared.wakers.register(node);
                     connections.spawn(run_connection(Arc::clone(shared), client.clone(), node, connection));
                 }
             }
         }
         tokio::select! {
-            Some(closed) = connections.join_next() => {
-                let error = match closed {
-                    Ok(closed) => shared.on_connection_closed(client, &mut backoffs, closed),
+            Some(closed_connection) = connections.join_next() => {
+                let error = match closed_connection {
+                    Ok(closed_connection) => shared.on_connection_closed(client, &mut backoffs, closed_connection),
                     Err(_) => Some(PublishError::Closed),
                 };
                 if let Some(error) = error {
@@ -204,9 +204,9 @@ async fn send_in_region(
                 ProbeResult::Other(_) | ProbeResult::Unreachable => {}
             },
             _ = leader_updates.changed() => {}
-            () = shared.wake.connector_woken() => {}
+            () = shared.wakers.wait_for_connector_wake() => {}
             () = shared.wait_for_deadline() => {}
-            () = sleep_until_deadline(next_check) => {}
+            () = sleep_until_deadline(next_check_at) => {}
         }
     }
 }
@@ -221,8 +221,8 @@ async fn run_connection(
     // Marks the connection as closed before the core is notified.
     let _close_guard = EndOnDrop(Arc::clone(&connection));
     // Take the first request before connecting, so that the response timeout also covers a hung connect.
-    let first = shared.core.lock().next_request(shell::now(), node);
-    let body = Some(RequestBody::new(Arc::clone(&shared), Arc::clone(&connection), node, first));
+    let first_request = shared.core.lock().next_request(shell::now(), node);
+    let body = Some(RequestBody::new(Arc::clone(&shared), Arc::clone(&connection), node, first_request));
     let channel = client.dedicated_channel(node);
     let credentials = channel.authorization();
     let mut service = events_with_service(ChannelWithBody { channel, body });
@@ -242,7 +242,7 @@ async fn run_connection(
             // Clear the flag before querying the core, so that a concurrent send wakes this task.
             connection.set_timer_armed(false);
         }
-        let (can_send, is_unresponsive, deadline, unneeded) = {
+        let (can_send, is_unresponsive, deadline, is_unneeded) = {
             let core = shared.core.lock();
             (
                 core.can_send(now, node),
@@ -254,7 +254,7 @@ async fn run_connection(
         if is_unresponsive {
             break CloseReason::Broken(Some(Fault::transport("the node is connected but not responding")));
         }
-        if unneeded {
+        if is_unneeded {
             break CloseReason::Unneeded;
         }
         timer.schedule(deadline);
@@ -274,16 +274,16 @@ async fn run_connection(
                     break CloseReason::Broken(fault.map(|fault| client.retry_if_key_rotated(fault, credentials.as_ref())));
                 }
             },
-            () = connection.woken() => {}
+            () = connection.wait_for_wake() => {}
             () = timer.fired() => {}
         }
     };
     ClosedConnection { node, has_responded, reason }
 }
 
-async fn sleep_until_deadline(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at.into()).await,
+async fn sleep_until_deadline(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => pending().await,
     }
 }
@@ -291,22 +291,22 @@ async fn sleep_until_deadline(at: Option<Instant>) {
 /// Applies `first_response` and all other responses that have already arrived.
 fn apply_responses(
     shared: &Shared,
-    first: Option<Result<PublishBatchesResponse, Status>>,
-    mut rest: impl Stream<Item = Result<PublishBatchesResponse, Status>> + Unpin,
+    first_response: Option<Result<PublishBatchesResponse, Status>>,
+    mut response_stream: impl Stream<Item = Result<PublishBatchesResponse, Status>> + Unpin,
 ) -> Result<(), Option<Fault>> {
-    let mut next = Some(first);
-    while let Some(item) = next {
+    let mut next_response = Some(first_response);
+    while let Some(item) = next_response {
         match item {
             Some(Ok(response)) => shared.core.lock().on_response(shell::now(), response),
             Some(Err(status)) => return Err(Some(fault::classify_status(&status))),
             None => return Err(None),
         }
-        next = rest.next().now_or_never();
+        next_response = response_stream.next().now_or_never();
     }
     Ok(())
 }
 
-fn final_error(fault: Fault, client: &Client) -> PublishError {
+fn to_publish_error(fault: Fault, client: &Client) -> PublishError {
     match fault.into_error(client.endpoints(), std::time::Duration::ZERO) {
         crate::SdkError::Refused(error) => PublishError::Refused { error, stored: Stored::Unknown },
         error => PublishError::Client(error),
@@ -319,10 +319,10 @@ impl Shared {
         &self,
         client: &Client,
         backoffs: &mut HashMap<NodeIndex, ReconnectBackoff>,
-        closed: ClosedConnection,
+        closed_connection: ClosedConnection,
     ) -> Option<PublishError> {
-        let ClosedConnection { node, has_responded, reason } = closed;
-        if !self.wake.remove(node) {
+        let ClosedConnection { node, has_responded, reason } = closed_connection;
+        if !self.wakers.remove(node) {
             self.core.lock().mark_never_sent(node);
         }
         let fault = match reason {
@@ -335,47 +335,47 @@ impl Shared {
         let now = shell::now();
         let reconnect = backoffs
             .entry(node)
-            .or_insert_with(|| ReconnectBackoff { backoff: client.backoff(), until: now });
+            .or_insert_with(|| ReconnectBackoff { backoff: client.backoff(), retry_at: now });
         if has_responded {
             reconnect.backoff.reset();
         }
         client.on_call_failed(node, fault.as_ref());
-        let after = match fault {
+        let retry_after = match fault {
             None => None,
-            Some(Fault::Retry { after, .. }) => after,
-            Some(fault) => return Some(final_error(fault, client)),
+            Some(Fault::Retry { retry_after, .. }) => retry_after,
+            Some(fault) => return Some(to_publish_error(fault, client)),
         };
         if let Some(auth_error) = client.fatal_connect_error() {
             return Some(auth_error.into());
         }
         tracing::debug!(endpoint = client.endpoint_of(node), ?fault, "publishing interrupted");
-        reconnect.until = now + reconnect.backoff.next().max(after.unwrap_or_default());
+        reconnect.retry_at = now + reconnect.backoff.next_delay().max(retry_after.unwrap_or_default());
         self.core.lock().on_disconnected(node, fault.as_ref());
         None
     }
 
     /// Returns whether the failover timeout has expired. Always `false` if there is no other region.
-    fn is_region_lost(&self, regions: &Regions, now: Instant) -> bool {
+    fn is_region_lost(&self, regions: &FailoverRegions, now: Instant) -> bool {
         let since = self.core.lock().unserved_since();
         since.and_then(|since| regions.failover_deadline(since)).is_some_and(|until| until <= now)
     }
 
     /// Continues in another region. All connections to the previous region must be closed.
-    fn fail_over(&self, regions: &Regions, target: RegionTarget) {
+    fn fail_over(&self, regions: &FailoverRegions, target: RegionTarget) {
         let (now, client) = (shell::now(), regions.client());
         tracing::warn!(
             endpoints = client.endpoints(),
             "the previous region is unavailable; failing over to the region at these endpoints"
         );
-        let never_connected = self.wake.remove_all();
+        let never_connected = self.wakers.remove_all();
         {
             let mut core = self.core.lock();
             never_connected.into_iter().for_each(|node| core.mark_never_sent(node));
             core.switch_region(now, regions.should_republish());
-            core.on_stream(now, target.stream, target.partitions);
+            core.on_stream_metadata(now, target.stream_id, target.partitions);
         }
-        self.settle(now);
-        self.region.send_replace(client.clone());
+        self.deliver_outcomes(now);
+        self.region_client.send_replace(client.clone());
         // Refresh the partition count from the new region, because callers may be waiting for it.
         self.refresh_needed.notify_one();
     }
@@ -384,31 +384,31 @@ impl Shared {
     /// stopped.
     fn tick(&self) -> bool {
         let now = shell::now();
-        let (failed, wants_session, has_changes) = {
+        let (has_failed, wants_session, needs_wake) = {
             let mut core = self.core.lock();
             core.on_tick(now);
             (core.fatal_error().is_some(), core.needs_session(), core.take_needs_wake())
         };
-        self.settle(now);
+        self.deliver_outcomes(now);
         if wants_session {
             self.session_needed.notify_one();
         }
-        if has_changes {
-            self.wake.wake_all();
+        if needs_wake {
+            self.wakers.wake_all();
         }
-        failed
+        has_failed
     }
 
     /// Sleeps until the core's next deadline.
     async fn wait_for_deadline(&self) {
-        let wake = self.core.lock().next_deadline();
-        sleep_until_deadline(wake).await;
+        let deadline = self.core.lock().next_deadline();
+        sleep_until_deadline(deadline).await;
     }
 
     fn fail(&self, error: PublishError) {
         let now = shell::now();
         self.core.lock().fail_all(now, error);
-        self.settle(now);
-        self.wake.wake_all();
+        self.deliver_outcomes(now);
+        self.wakers.wake_all();
     }
 }

@@ -16,34 +16,34 @@ use crate::client::NodeIndex;
 /// requests from the core directly, so that no event waits for the task.
 #[derive(Default)]
 pub(super) struct ConnectionWaker {
-    task: Notify,
-    outgoing: AtomicWaker,
+    task_notify: Notify,
+    outgoing_waker: AtomicWaker,
     /// Set once the request body has started to pull requests. Until then, the connection's task takes the first
     /// request.
     is_streaming: AtomicBool,
     /// Set if the connection task's timer fires soon enough to detect a slow response to a request that is sent now.
     timer_armed: AtomicBool,
-    ended: AtomicBool,
+    is_ended: AtomicBool,
 }
 
 impl ConnectionWaker {
     /// Waits until the connection's task is woken.
-    pub(super) async fn woken(&self) {
-        self.task.notified().await;
+    pub(super) async fn wait_for_wake(&self) {
+        self.task_notify.notified().await;
     }
 
     pub(super) fn wake_task(&self) {
-        self.task.notify_one();
+        self.task_notify.notify_one();
     }
 
     /// Wakes the outgoing half to check for a request to send.
     pub(super) fn wake_outgoing(&self) {
-        self.outgoing.wake();
+        self.outgoing_waker.wake();
     }
 
     /// Registers the waker of the outgoing half, and marks that half as started.
     pub(super) fn register_outgoing(&self, waker: &Waker) {
-        self.outgoing.register(waker);
+        self.outgoing_waker.register(waker);
         self.is_streaming.store(true, Ordering::SeqCst);
     }
 
@@ -63,8 +63,8 @@ impl ConnectionWaker {
     /// Stops the outgoing half from taking requests. Call this before notifying the core of the disconnect, or a
     /// request taken afterwards would count towards the next connection.
     pub(super) fn end(&self) {
-        self.ended.store(true, Ordering::SeqCst);
-        self.outgoing.wake();
+        self.is_ended.store(true, Ordering::SeqCst);
+        self.outgoing_waker.wake();
     }
 
     /// Ends the connection, and returns whether anything may have been sent on it.
@@ -75,13 +75,13 @@ impl ConnectionWaker {
     }
 
     pub(super) fn is_ended(&self) -> bool {
-        self.ended.load(Ordering::SeqCst)
+        self.is_ended.load(Ordering::SeqCst)
     }
 
     fn wake(&self, is_delayed: bool) {
-        self.outgoing.wake();
+        self.outgoing_waker.wake();
         if is_delayed || !self.is_streaming() {
-            self.task.notify_one();
+            self.task_notify.notify_one();
         }
     }
 }
@@ -99,14 +99,14 @@ impl Drop for EndOnDrop {
 /// The wakers of a publisher's tasks.
 #[derive(Default)]
 pub(super) struct Wakers {
-    connector: Notify,
+    connector_notify: Notify,
     connections: RwLock<HashMap<NodeIndex, Arc<ConnectionWaker>>>,
 }
 
 impl Wakers {
     /// Waits until the task that opens connections is woken.
-    pub(super) async fn connector_woken(&self) {
-        self.connector.notified().await;
+    pub(super) async fn wait_for_connector_wake(&self) {
+        self.connector_notify.notified().await;
     }
 
     /// Registers a new connection to `node`.
@@ -134,13 +134,13 @@ impl Wakers {
     pub(super) fn wake_node(&self, node: NodeIndex, is_delayed: bool) {
         match self.connections.read().get(&node) {
             Some(connection) => connection.wake(is_delayed),
-            None => self.connector.notify_one(),
+            None => self.connector_notify.notify_one(),
         }
     }
 
     /// Wakes every task.
     pub(super) fn wake_all(&self) {
-        self.connector.notify_one();
+        self.connector_notify.notify_one();
         for connection in self.connections.read().values() {
             connection.wake_outgoing();
             connection.wake_task();

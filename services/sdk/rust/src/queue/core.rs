@@ -14,14 +14,14 @@ use meridian_wire::v1::{GiveBack, Settlement};
 const MAX_EVENTS_PER_CALL: usize = 1000;
 /// The shortest lease extension that a queue accepts. The lower bound is needed because a one-second lease arrives with
 /// slightly less time left.
-const MIN_LEASE: Duration = Duration::from_secs(1);
-const MAX_LEASE: Duration = Duration::from_secs(12 * 3600);
+const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
+const MAX_LEASE_DURATION: Duration = Duration::from_secs(12 * 3600);
 /// The delay before retrying a call that failed on every node.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long to wait after a stop for an in-flight receive, so that its events can be returned to the queue.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Caps configured durations, so that adding them to an `Instant` cannot overflow.
-const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
+const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The sleep time when no deadline is pending.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -33,13 +33,13 @@ pub(super) struct WorkerLimits {
     /// The number of events that can be leased in addition to those being handled.
     pub(super) prefetch: usize,
     /// The time limit for one handler.
-    pub(super) max_handling: Duration,
+    pub(super) handler_timeout: Duration,
 }
 
 /// An event with its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LeasedEvent<E> {
-    pub(super) lease: Bytes,
+    pub(super) lease_token: Bytes,
     /// The duration of the lease.
     pub(super) duration: Duration,
     pub(super) event: E,
@@ -96,7 +96,7 @@ pub(super) enum Effect<E> {
 struct ActiveLease<E> {
     /// The event that waits for a handler, or `None` once its handler is running.
     event: Option<E>,
-    lease: Bytes,
+    lease_token: Bytes,
     duration: Duration,
     expires_at: Instant,
     is_extending: bool,
@@ -152,7 +152,7 @@ impl<E> Core<E> {
             Input::Tick => {}
             Input::Received(events) => {
                 self.is_receiving = false;
-                events.into_iter().for_each(|leased| self.add_lease(leased, now));
+                events.into_iter().for_each(|leased_event| self.add_lease(leased_event, now));
             }
             Input::ReceiveFailed => {
                 self.is_receiving = false;
@@ -160,8 +160,8 @@ impl<E> Core<E> {
             }
             Input::HandlerFinished { job_id, outcome } => self.settle(job_id, outcome),
             Input::ExtendDeadline { job_id, duration } => {
-                if let Some(active) = self.leases.get_mut(&job_id) {
-                    active.handler_deadline = Some(now + duration.min(FOREVER));
+                if let Some(active_lease) = self.leases.get_mut(&job_id) {
+                    active_lease.handler_deadline = Some(now + duration.min(MAX_DURATION));
                 }
             }
             Input::Settled { lost } => self.on_settled(&lost, &mut effects),
@@ -170,7 +170,7 @@ impl<E> Core<E> {
         }
         self.cancel_timed_out(now, &mut effects);
         if self.stopped_at.is_some() {
-            self.give_back_untried();
+            self.return_unstarted_events();
         } else {
             self.start_handlers(now, &mut effects);
         }
@@ -193,14 +193,14 @@ impl<E> Core<E> {
 
     /// Returns the time at which the next `Input::Tick` is due.
     pub(super) fn next_deadline(&self, now: Instant) -> Instant {
-        let receive = (self.free_capacity() > 0 && !self.is_receiving).then_some(self.next_receive_at);
-        let settle = self.can_settle().then_some(self.next_settle_at);
+        let receive_at = (self.free_capacity() > 0 && !self.is_receiving).then_some(self.next_receive_at);
+        let settle_at = self.can_settle().then_some(self.next_settle_at);
         let grace_end = self.stopped_at.map(|at| at + STOP_GRACE_PERIOD).filter(|at| *at > now);
-        let active = self.leases.values().flat_map(|active| {
-            let extend = (!active.is_extending).then(|| active.extend_at());
-            [extend, active.handler_deadline]
+        let lease_deadlines = self.leases.values().flat_map(|lease_deadlines| {
+            let extend = (!lease_deadlines.is_extending).then(|| lease_deadlines.extend_at());
+            [extend, lease_deadlines.handler_deadline]
         });
-        let deadlines = active.chain([receive, settle, grace_end]).flatten();
+        let deadlines = lease_deadlines.chain([receive_at, settle_at, grace_end]).flatten();
         deadlines.min().unwrap_or(now + IDLE_INTERVAL)
     }
 
@@ -227,35 +227,35 @@ impl<E> Core<E> {
         self.in_flight_settlements.is_empty() && !self.queued_settlements.is_empty()
     }
 
-    fn add_lease(&mut self, leased: LeasedEvent<E>, now: Instant) {
-        let duration = leased.duration.clamp(MIN_LEASE, MAX_LEASE);
+    fn add_lease(&mut self, leased_event: LeasedEvent<E>, now: Instant) {
+        let duration = leased_event.duration.clamp(MIN_LEASE_DURATION, MAX_LEASE_DURATION);
         self.last_job_id += 1;
-        let active = ActiveLease {
-            event: Some(leased.event),
-            lease: leased.lease,
+        let active_lease = ActiveLease {
+            event: Some(leased_event.event),
+            lease_token: leased_event.lease_token,
             duration,
             expires_at: now + duration,
             is_extending: false,
             handler_deadline: None,
         };
-        self.leases.insert(self.last_job_id, active);
+        self.leases.insert(self.last_job_id, active_lease);
     }
 
     /// Releases an event and queues its outcome for reporting.
     fn settle(&mut self, job_id: u64, outcome: Outcome) {
         // The entry is missing if the lease was lost or the handler timed out.
-        if let Some(ActiveLease { lease, expires_at: lease_until, .. }) = self.leases.remove(&job_id) {
-            let settlement = Settlement { lease, outcome: Some(outcome) };
+        if let Some(ActiveLease { lease_token, expires_at: lease_until, .. }) = self.leases.remove(&job_id) {
+            let settlement = Settlement { lease: lease_token, outcome: Some(outcome) };
             self.queued_settlements.push_back(PendingSettlement { job_id, lease_until, settlement });
         }
     }
 
     fn cancel_timed_out(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
-        let is_timed_out = |active: &ActiveLease<E>| active.handler_deadline.is_some_and(|at| now >= at);
+        let is_timed_out = |active_lease: &ActiveLease<E>| active_lease.handler_deadline.is_some_and(|at| now >= at);
         let timed_out: Vec<u64> = self
             .leases
             .iter()
-            .filter(|(_, active)| is_timed_out(active))
+            .filter(|(_, active_lease)| is_timed_out(active_lease))
             .map(|(job_id, _)| *job_id)
             .collect();
         for job_id in timed_out {
@@ -267,40 +267,40 @@ impl<E> Core<E> {
     }
 
     fn start_handlers(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
-        let running = self.leases.values().filter(|active| active.event.is_none()).count();
-        let free = self.limits.concurrency.saturating_sub(running);
-        let handler_deadline = now + self.limits.max_handling.min(FOREVER);
-        let waiting = self.leases.iter_mut().filter(|(_, active)| active.event.is_some());
-        for (&job_id, active) in waiting.take(free) {
-            if let Some(event) = active.event.take() {
-                active.handler_deadline = Some(handler_deadline);
+        let running_handlers = self.leases.values().filter(|active_lease| active_lease.event.is_none()).count();
+        let free_slots = self.limits.concurrency.saturating_sub(running_handlers);
+        let handler_deadline = now + self.limits.handler_timeout.min(MAX_DURATION);
+        let unstarted_jobs = self.leases.iter_mut().filter(|(_, active_lease)| active_lease.event.is_some());
+        for (&job_id, active_lease) in unstarted_jobs.take(free_slots) {
+            if let Some(event) = active_lease.event.take() {
+                active_lease.handler_deadline = Some(handler_deadline);
                 effects.push(Effect::StartHandler { job_id, event });
             }
         }
     }
 
     /// Returns unstarted events to the queue, so that other workers can receive them immediately.
-    fn give_back_untried(&mut self) {
-        let waiting = self.leases.iter().filter(|(_, active)| active.event.is_some());
-        let waiting: Vec<u64> = waiting.map(|(job_id, _)| *job_id).collect();
-        for job_id in waiting {
+    fn return_unstarted_events(&mut self) {
+        let unstarted_jobs = self.leases.iter().filter(|(_, active_lease)| active_lease.event.is_some());
+        let unstarted_jobs: Vec<u64> = unstarted_jobs.map(|(job_id, _)| *job_id).collect();
+        for job_id in unstarted_jobs {
             let given_back = GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
             self.settle(job_id, Outcome::GiveBack(given_back));
         }
     }
 
     fn extend_leases(&mut self, now: Instant) {
-        for (&job_id, active) in &mut self.leases {
-            if active.is_extending || now < active.extend_at() {
+        for (&job_id, active_lease) in &mut self.leases {
+            if active_lease.is_extending || now < active_lease.extend_at() {
                 continue;
             }
-            active.is_extending = true;
-            let time = u64::try_from(active.duration.as_millis()).unwrap_or(u64::MAX);
+            active_lease.is_extending = true;
+            let extension_ms = u64::try_from(active_lease.duration.as_millis()).unwrap_or(u64::MAX);
             let settlement =
-                Settlement { lease: active.lease.clone(), outcome: Some(Outcome::ExtendMs(time)) };
+                Settlement { lease: active_lease.lease_token.clone(), outcome: Some(Outcome::ExtendMs(extension_ms)) };
             self.queued_settlements.push_back(PendingSettlement {
                 job_id,
-                lease_until: active.expires_at,
+                lease_until: active_lease.expires_at,
                 settlement,
             });
         }
@@ -310,12 +310,12 @@ impl<E> Core<E> {
         for (pending, is_lost) in std::mem::take(&mut self.in_flight_settlements).into_iter().zip(lost) {
             // Only lease extensions are still in `leases`, because other settlements release their event when they are
             // queued.
-            let Some(active) = self.leases.get_mut(&pending.job_id) else { continue };
+            let Some(active_lease) = self.leases.get_mut(&pending.job_id) else { continue };
             if !is_lost {
-                (active.expires_at, active.is_extending) = (self.settle_sent_at + active.duration, false);
+                (active_lease.expires_at, active_lease.is_extending) = (self.settle_sent_at + active_lease.duration, false);
                 continue;
             }
-            if active.event.is_none() {
+            if active_lease.event.is_none() {
                 effects.push(Effect::CancelHandler { job_id: pending.job_id });
             }
             self.leases.remove(&pending.job_id);
@@ -325,9 +325,9 @@ impl<E> Core<E> {
     fn on_settle_failed(&mut self, now: Instant) {
         self.next_settle_at = now + RETRY_BACKOFF;
         for pending in std::mem::take(&mut self.in_flight_settlements).into_iter().rev() {
-            if let Some(active) = self.leases.get_mut(&pending.job_id) {
+            if let Some(active_lease) = self.leases.get_mut(&pending.job_id) {
                 // The failed settlement was a lease extension, so let `extend_leases` request it again.
-                active.is_extending = false;
+                active_lease.is_extending = false;
             } else if now < pending.lease_until && !is_extension(&pending) {
                 self.queued_settlements.push_front(pending);
             }

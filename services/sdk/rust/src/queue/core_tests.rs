@@ -8,8 +8,8 @@ use meridian_wire::v1::{GiveBack, Settlement};
 
 use super::core::{Core, Effect, Input, LeasedEvent, WorkerLimits};
 
-const LEASE: Duration = Duration::from_secs(30);
-const MAX_HANDLING: Duration = Duration::from_secs(300);
+const LEASE_DURATION: Duration = Duration::from_secs(30);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(300);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A worker core with a manual clock.
@@ -20,9 +20,9 @@ struct TestWorker {
 
 impl TestWorker {
     fn new(concurrency: usize, prefetch: usize) -> Self {
-        let (rules, now) =
-            (WorkerLimits { concurrency, prefetch, max_handling: MAX_HANDLING }, Instant::now());
-        Self { core: Core::new(rules, now), now }
+        let (limits, now) =
+            (WorkerLimits { concurrency, prefetch, handler_timeout: HANDLER_TIMEOUT }, Instant::now());
+        Self { core: Core::new(limits, now), now }
     }
 
     /// Creates a worker that has already received `events`.
@@ -39,7 +39,7 @@ impl TestWorker {
 
     fn receive(&mut self, events: &[&'static str]) -> Vec<Effect<&'static str>> {
         let leased =
-            |event: &&'static str| LeasedEvent { lease: lease(event), duration: LEASE, event: *event };
+            |event: &&'static str| LeasedEvent { lease_token: lease_token(event), duration: LEASE_DURATION, event: *event };
         self.step(Input::Received(events.iter().map(leased).collect()))
     }
 
@@ -48,7 +48,7 @@ impl TestWorker {
     }
 
     /// Advances the clock to the core's next deadline. Returns the elapsed time and the effects.
-    fn sleep(&mut self) -> (Duration, Vec<Effect<&'static str>>) {
+    fn advance_to_deadline(&mut self) -> (Duration, Vec<Effect<&'static str>>) {
         let (started, deadline) = (self.now, self.core.next_deadline(self.now));
         assert!(deadline > self.now, "it would look for ever");
         self.now = deadline;
@@ -56,19 +56,19 @@ impl TestWorker {
     }
 }
 
-fn lease(event: &str) -> Bytes {
+fn lease_token(event: &str) -> Bytes {
     Bytes::copy_from_slice(event.as_bytes())
 }
 
-fn settle(settlements: &[(&'static str, Outcome)]) -> Effect<&'static str> {
+fn settle_effect(settlements: &[(&'static str, Outcome)]) -> Effect<&'static str> {
     let to_settlement = |(event, outcome): &(&'static str, Outcome)| Settlement {
-        lease: lease(event),
+        lease: lease_token(event),
         outcome: Some(outcome.clone()),
     };
     Effect::Settle(settlements.iter().map(to_settlement).collect())
 }
 
-fn untried() -> Outcome {
+fn untried_outcome() -> Outcome {
     Outcome::GiveBack(GiveBack { delay_ms: Some(0), reason: String::new(), untried: true })
 }
 
@@ -82,42 +82,42 @@ fn respects_concurrency_and_prefetch_limits() {
         started,
         [Effect::StartHandler { job_id: 1, event: "a" }, Effect::StartHandler { job_id: 2, event: "b" }]
     );
-    let next = [
+    let expected_effects = [
         Effect::StartHandler { job_id: 3, event: "c" },
         Effect::Receive { max_events: 1 },
-        settle(&[("b", Outcome::Done(true))]),
+        settle_effect(&[("b", Outcome::Done(true))]),
     ];
-    assert_eq!(worker.complete(2), next);
+    assert_eq!(worker.complete(2), expected_effects);
     assert_eq!(worker.step(Input::ReceiveFailed), [], "no node answers");
-    assert_eq!(worker.sleep(), (SECOND, vec![Effect::Receive { max_events: 1 }]));
+    assert_eq!(worker.advance_to_deadline(), (SECOND, vec![Effect::Receive { max_events: 1 }]));
 }
 
 #[test]
 fn batches_results_while_settle_call_is_in_flight() {
     let mut worker = TestWorker::with_events(3, &["a", "b", "c"]);
-    assert!(worker.complete(1).contains(&settle(&[("a", Outcome::Done(true))])), "at once");
+    assert!(worker.complete(1).contains(&settle_effect(&[("a", Outcome::Done(true))])), "at once");
     assert_eq!(worker.complete(3), []);
     assert_eq!(worker.complete(2), []);
-    let both = settle(&[("c", Outcome::Done(true)), ("b", Outcome::Done(true))]);
-    assert_eq!(worker.step(Input::Settled { lost: vec![false] }), [both]);
+    let batched_settle = settle_effect(&[("c", Outcome::Done(true)), ("b", Outcome::Done(true))]);
+    assert_eq!(worker.step(Input::Settled { lost: vec![false] }), [batched_settle]);
 }
 
 #[test]
 fn extends_leases_and_cancels_handler_on_lost_lease() {
     let mut worker = TestWorker::with_events(1, &["a", "b"]);
-    let extended = settle(&[("a", Outcome::ExtendMs(30_000)), ("b", Outcome::ExtendMs(30_000))]);
+    let extend_effect = settle_effect(&[("a", Outcome::ExtendMs(30_000)), ("b", Outcome::ExtendMs(30_000))]);
     for _ in 0..3 {
-        assert_eq!(worker.sleep(), (LEASE / 2, vec![extended.clone()]), "that which waits, too");
+        assert_eq!(worker.advance_to_deadline(), (LEASE_DURATION / 2, vec![extend_effect.clone()]), "that which waits, too");
         assert_eq!(worker.step(Input::Settled { lost: vec![false, false] }), []);
     }
-    assert_eq!(worker.sleep(), (LEASE / 2, vec![extended]));
+    assert_eq!(worker.advance_to_deadline(), (LEASE_DURATION / 2, vec![extend_effect]));
     let lost = worker.step(Input::Settled { lost: vec![true, false] });
-    let next = [
+    let expected_effects = [
         Effect::CancelHandler { job_id: 1 },
         Effect::StartHandler { job_id: 2, event: "b" },
         Effect::Receive { max_events: 1 },
     ];
-    assert_eq!(lost, next);
+    assert_eq!(lost, expected_effects);
     assert_eq!(worker.complete(1), [], "it is another worker's to settle");
 }
 
@@ -126,21 +126,21 @@ fn extends_short_lease_by_at_least_the_minimum() {
     let mut worker = TestWorker::new(1, 0);
     worker.step(Input::Tick);
     let remaining = Duration::from_millis(997);
-    worker.step(Input::Received(vec![LeasedEvent { lease: lease("a"), duration: remaining, event: "a" }]));
-    assert_eq!(worker.sleep(), (SECOND / 2, vec![settle(&[("a", Outcome::ExtendMs(1000))])]));
+    worker.step(Input::Received(vec![LeasedEvent { lease_token: lease_token("a"), duration: remaining, event: "a" }]));
+    assert_eq!(worker.advance_to_deadline(), (SECOND / 2, vec![settle_effect(&[("a", Outcome::ExtendMs(1000))])]));
 }
 
 #[test]
 fn cancels_handler_at_its_deadline() {
     let mut worker = TestWorker::with_events(2, &["a", "b"]);
-    worker.step(Input::ExtendDeadline { job_id: 2, duration: 2 * MAX_HANDLING });
+    worker.step(Input::ExtendDeadline { job_id: 2, duration: 2 * HANDLER_TIMEOUT });
     let started = worker.now;
-    let mut cancelled = Vec::new();
-    while worker.now < started + 3 * MAX_HANDLING && cancelled.len() < 2 {
-        let (_, effects) = worker.sleep();
+    let mut cancelled_jobs = Vec::new();
+    while worker.now < started + 3 * HANDLER_TIMEOUT && cancelled_jobs.len() < 2 {
+        let (_, effects) = worker.advance_to_deadline();
         for effect in effects {
             match effect {
-                Effect::CancelHandler { job_id } => cancelled.push((job_id, worker.now - started)),
+                Effect::CancelHandler { job_id } => cancelled_jobs.push((job_id, worker.now - started)),
                 Effect::Settle(settlements) => {
                     worker.step(Input::Settled { lost: vec![false; settlements.len()] });
                 }
@@ -148,16 +148,16 @@ fn cancels_handler_at_its_deadline() {
             }
         }
     }
-    assert_eq!(cancelled, [(1, MAX_HANDLING), (2, 2 * MAX_HANDLING)]);
+    assert_eq!(cancelled_jobs, [(1, HANDLER_TIMEOUT), (2, 2 * HANDLER_TIMEOUT)]);
 }
 
 #[test]
 fn stop_returns_unstarted_events_and_waits_for_handlers() {
     let mut worker = TestWorker::with_events(1, &["a", "b"]);
-    assert_eq!(worker.step(Input::Stop), [settle(&[("b", untried())])]);
+    assert_eq!(worker.step(Input::Stop), [settle_effect(&[("b", untried_outcome())])]);
     assert_eq!(worker.step(Input::Settled { lost: vec![false] }), []);
     assert!(!worker.core.is_finished(worker.now));
-    assert_eq!(worker.complete(1), [settle(&[("a", Outcome::Done(true))])]);
+    assert_eq!(worker.complete(1), [settle_effect(&[("a", Outcome::Done(true))])]);
     assert!(!worker.core.is_finished(worker.now), "the queue does not know yet");
     worker.step(Input::Settled { lost: vec![false] });
     assert!(worker.core.is_finished(worker.now));
@@ -169,26 +169,26 @@ fn returns_events_received_after_stop() {
     worker.step(Input::Tick);
     assert_eq!(worker.step(Input::Stop), []);
     assert!(!worker.core.is_finished(worker.now));
-    assert_eq!(worker.receive(&["a"]), [settle(&[("a", untried())])]);
+    assert_eq!(worker.receive(&["a"]), [settle_effect(&[("a", untried_outcome())])]);
     worker.step(Input::Settled { lost: vec![false] });
     assert!(worker.core.is_finished(worker.now));
 
-    let mut idle = TestWorker::new(2, 0);
-    idle.step(Input::Tick);
-    idle.step(Input::Stop);
-    let (waited, _) = idle.sleep();
-    assert!(idle.core.is_finished(idle.now) && waited < SECOND, "nothing is on its way");
+    let mut idle_worker = TestWorker::new(2, 0);
+    idle_worker.step(Input::Tick);
+    idle_worker.step(Input::Stop);
+    let (waited, _) = idle_worker.advance_to_deadline();
+    assert!(idle_worker.core.is_finished(idle_worker.now) && waited < SECOND, "nothing is on its way");
 }
 
 #[test]
 fn retries_failed_settlement_until_lease_expires() {
     let mut worker = TestWorker::with_events(1, &["a"]);
-    let done = settle(&[("a", Outcome::Done(true))]);
-    assert_eq!(worker.complete(1), [Effect::Receive { max_events: 1 }, done.clone()]);
+    let settle_done = settle_effect(&[("a", Outcome::Done(true))]);
+    assert_eq!(worker.complete(1), [Effect::Receive { max_events: 1 }, settle_done.clone()]);
     let started = worker.now;
-    while worker.now < started + LEASE {
+    while worker.now < started + LEASE_DURATION {
         assert_eq!(worker.step(Input::SettleFailed), []);
-        assert_eq!(worker.sleep(), (SECOND, vec![done.clone()]));
+        assert_eq!(worker.advance_to_deadline(), (SECOND, vec![settle_done.clone()]));
     }
     worker.step(Input::SettleFailed);
     worker.step(Input::Stop);

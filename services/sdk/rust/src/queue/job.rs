@@ -23,16 +23,16 @@ pub struct Job {
     /// The number of this delivery attempt, starting at 1.
     pub tries: u32,
     job_id: u64,
-    extensions: mpsc::UnboundedSender<(u64, Duration)>,
+    deadline_extensions: mpsc::UnboundedSender<(u64, Duration)>,
 }
 
 impl Job {
     pub(super) fn new(
         (event, tries): (ConsumedEvent, u32),
         job_id: u64,
-        extensions: mpsc::UnboundedSender<(u64, Duration)>,
+        deadline_extensions: mpsc::UnboundedSender<(u64, Duration)>,
     ) -> Self {
-        Self { event, tries, job_id, extensions }
+        Self { event, tries, job_id, deadline_extensions }
     }
 
     /// Sets the handler's deadline to `time` from now, overriding the worker's `max_handling`.
@@ -40,7 +40,7 @@ impl Job {
     /// You do not need to extend the lease: the worker renews it while the handler runs.
     pub fn extend(&self, time: Duration) {
         // Ignore a send error, because nothing waits for this handler once the worker has stopped.
-        let _ = self.extensions.send((self.job_id, time));
+        let _ = self.deadline_extensions.send((self.job_id, time));
     }
 
     /// Returns the underlying event.
@@ -90,8 +90,8 @@ impl JobError {
     /// Sets the delay before the retry, up to 15 min. Has no effect on an error created with [`JobError::reject`].
     #[must_use]
     pub fn after(mut self, time: Duration) -> Self {
-        if let Disposition::Retry(after) = &mut self.disposition {
-            *after = Some(time.min(MAX_RETRY_DELAY));
+        if let Disposition::Retry(retry_delay) = &mut self.disposition {
+            *retry_delay = Some(time.min(MAX_RETRY_DELAY));
         }
         self
     }
@@ -101,8 +101,8 @@ impl JobError {
         let reason = self.reason.chars().take(MAX_REASON_CHARS).collect();
         match self.disposition {
             Disposition::Reject => Outcome::Reject(reason),
-            Disposition::Retry(after) => {
-                Outcome::GiveBack(v1::GiveBack { delay_ms: after.map(millis), reason, untried: false })
+            Disposition::Retry(retry_delay) => {
+                Outcome::GiveBack(v1::GiveBack { delay_ms: retry_delay.map(millis), reason, untried: false })
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::options::{MAX_HANDLING, setters};
+use crate::options::{DEFAULT_HANDLER_TIMEOUT, setters};
 
 /// Options for a [`QueueWorker`](crate::QueueWorker).
 ///
@@ -21,7 +21,7 @@ pub struct WorkerOptions {
 
 impl Default for WorkerOptions {
     fn default() -> Self {
-        Self { concurrency: 10, prefetch: 0, max_handling: MAX_HANDLING, lease: Duration::ZERO }
+        Self { concurrency: 10, prefetch: 0, max_handling: DEFAULT_HANDLER_TIMEOUT, lease: Duration::ZERO }
     }
 }
 

@@ -70,7 +70,7 @@ pub struct QueueWorker {
     queue: String,
     options: WorkerOptions,
     stopper: Stopper,
-    stalls: StallReporter,
+    stall_reporter: StallReporter,
 }
 
 impl Client {
@@ -83,7 +83,7 @@ impl Client {
             queue: queue.to_owned(),
             options,
             stopper: Stopper::new(),
-            stalls: StallReporter::default(),
+            stall_reporter: StallReporter::default(),
         }
     }
 }
@@ -92,7 +92,7 @@ impl QueueWorker {
     /// Returns a watch channel with the stalled transactions that block the queue because their region is unreachable.
     /// New entries are also logged as warnings.
     pub fn stalled_transactions(&self) -> StalledTransactions {
-        self.stalls.watch()
+        self.stall_reporter.watch()
     }
 
     /// Returns a handle that stops this worker from another task or thread.
@@ -119,30 +119,30 @@ impl QueueWorker {
             client: self.client.clone(),
             stream: self.client.stream_ref(&self.stream).await?,
             queue: self.queue.clone(),
-            worker: hostname(),
+            worker_hostname: hostname(),
             worker_id: Uuid::new_v4().to_string(),
-            region: Mutex::default(),
-            stalls: self.stalls.clone(),
+            serving_region: Mutex::default(),
+            stall_reporter: self.stall_reporter.clone(),
             lease_ms: millis(self.options.lease),
         });
         let limits = WorkerLimits {
             concurrency: self.options.concurrency,
             prefetch: self.options.prefetch,
-            max_handling: self.options.max_handling,
+            handler_timeout: self.options.max_handling,
         };
         let mut core = Core::new(limits, now());
         let mut handlers = Handlers::new(work);
-        let (mut receive, mut settle) = (None, None);
-        let (mut has_received, mut missing_since, mut is_stopping, mut result) = (false, None, false, Ok(()));
+        let (mut receive_call, mut settle_call) = (None, None);
+        let (mut has_received, mut queue_missing_since, mut is_stopping, mut result) = (false, None, false, Ok(()));
         let mut input = Input::Tick;
         loop {
             for effect in core.step(input, now()) {
                 match effect {
                     Effect::Receive { max_events } => {
-                        receive = Some(Arc::clone(&rpc).receive(max_events).boxed())
+                        receive_call = Some(Arc::clone(&rpc).receive(max_events).boxed())
                     }
                     Effect::Settle(settlements) => {
-                        settle = Some(Arc::clone(&rpc).settle(settlements).boxed())
+                        settle_call = Some(Arc::clone(&rpc).settle(settlements).boxed())
                     }
                     Effect::StartHandler { job_id, event } => handlers.start(job_id, event),
                     Effect::CancelHandler { job_id } => handlers.cancel(job_id),
@@ -152,17 +152,17 @@ impl QueueWorker {
                 return result;
             }
             input = tokio::select! {
-                received = await_optional(&mut receive) => match received {
+                receive_result = await_optional(&mut receive_call) => match receive_result {
                     Ok(events) => {
-                        (has_received, missing_since) = (true, None);
+                        (has_received, queue_missing_since) = (true, None);
                         Input::Received(events)
                     }
                     Err(error) => {
-                        let is_missing = matches!(&error, SdkError::Refused(error) if QUEUE_MISSING_REASONS.contains(&error.reason));
-                        missing_since = missing_since.filter(|_| is_missing).or_else(|| is_missing.then(now));
+                        let is_queue_missing = matches!(&error, SdkError::Refused(error) if QUEUE_MISSING_REASONS.contains(&error.reason));
+                        queue_missing_since = queue_missing_since.filter(|_| is_queue_missing).or_else(|| is_queue_missing.then(now));
                         // Keep trying for a while, because a deleted stream may be recreated soon and the next receive
                         // call then recreates the queue.
-                        let may_be_recreated = missing_since.is_some_and(|since| now().saturating_duration_since(since) < QUEUE_MISSING_TIMEOUT);
+                        let may_be_recreated = queue_missing_since.is_some_and(|since| now().saturating_duration_since(since) < QUEUE_MISSING_TIMEOUT);
                         let is_transient =
                             has_received && (may_be_recreated || matches!(error, SdkError::Unreachable { .. }));
                         if is_transient || is_stopping {
@@ -174,15 +174,15 @@ impl QueueWorker {
                         Input::ReceiveFailed
                     }
                 },
-                settled = await_optional(&mut settle) => match settled {
+                settle_result = await_optional(&mut settle_call) => match settle_result {
                     Ok(lost) => Input::Settled { lost },
                     Err(error) => {
                         tracing::warn!(queue = self.queue, %error, "failed to report the results of events to the queue");
                         Input::SettleFailed
                     }
                 },
-                handler_input = handlers.next() => handler_input,
-                () = self.stopper.stopped(), if !is_stopping => {
+                handler_input = handlers.next_input() => handler_input,
+                () = self.stopper.wait_for_stop(), if !is_stopping => {
                     is_stopping = true;
                     Input::Stop
                 }
@@ -198,10 +198,10 @@ type DeadlineExtension = (u64, Duration);
 /// The running handlers. Dropping this cancels them.
 struct Handlers<F> {
     handler: Arc<F>,
-    running: JoinSet<(u64, Result<(), JobError>)>,
-    handles: HashMap<u64, AbortHandle>,
+    running_tasks: JoinSet<(u64, Result<(), JobError>)>,
+    abort_handles: HashMap<u64, AbortHandle>,
     /// The channel on which handlers request more time.
-    extensions: (mpsc::UnboundedSender<DeadlineExtension>, mpsc::UnboundedReceiver<DeadlineExtension>),
+    deadline_extensions: (mpsc::UnboundedSender<DeadlineExtension>, mpsc::UnboundedReceiver<DeadlineExtension>),
 }
 
 impl<F, R> Handlers<F>
@@ -212,25 +212,25 @@ where
     fn new(work: F) -> Self {
         Self {
             handler: Arc::new(work),
-            running: JoinSet::new(),
-            handles: HashMap::new(),
-            extensions: mpsc::unbounded_channel(),
+            running_tasks: JoinSet::new(),
+            abort_handles: HashMap::new(),
+            deadline_extensions: mpsc::unbounded_channel(),
         }
     }
 
     fn start(&mut self, job_id: u64, event: EventAttempt) {
-        let job = Job::new(event, job_id, self.extensions.0.clone());
+        let job = Job::new(event, job_id, self.deadline_extensions.0.clone());
         let work = Arc::clone(&self.handler);
         let future = async move { work(job).await };
-        let handle = self.running.spawn(async move {
+        let handle = self.running_tasks.spawn(async move {
             let result = AssertUnwindSafe(future).catch_unwind().await;
             (job_id, result.unwrap_or_else(|panic| Err(JobError::retry(panic_message(&*panic)))))
         });
-        self.handles.insert(job_id, handle);
+        self.abort_handles.insert(job_id, handle);
     }
 
     fn cancel(&mut self, job_id: u64) {
-        if let Some(handle) = self.handles.remove(&job_id) {
+        if let Some(handle) = self.abort_handles.remove(&job_id) {
             tracing::warn!(
                 "cancelled a handler: the handler timed out, or the worker lost the event's lease"
             );
@@ -239,17 +239,17 @@ where
     }
 
     /// Waits until a handler finishes or requests more time. Cancel safe.
-    async fn next(&mut self) -> Input<EventAttempt> {
+    async fn next_input(&mut self) -> Input<EventAttempt> {
         loop {
             tokio::select! {
-                Some(joined) = self.running.join_next() => {
+                Some(join_result) = self.running_tasks.join_next() => {
                     // A join error means that the handler was cancelled.
-                    let Ok((job_id, result)) = joined else { continue };
-                    self.handles.remove(&job_id);
+                    let Ok((job_id, result)) = join_result else { continue };
+                    self.abort_handles.remove(&job_id);
                     let outcome = result.map_or_else(JobError::into_outcome, |()| Outcome::Done(true));
                     return Input::HandlerFinished { job_id, outcome };
                 }
-                Some((job_id, duration)) = self.extensions.1.recv() => return Input::ExtendDeadline { job_id, duration },
+                Some((job_id, duration)) = self.deadline_extensions.1.recv() => return Input::ExtendDeadline { job_id, duration },
             }
         }
     }
@@ -276,11 +276,11 @@ struct QueueRpc {
     client: Client,
     stream: v1::StreamRef,
     queue: String,
-    worker: String,
+    worker_hostname: String,
     worker_id: String,
     /// The region that served the last `Receive`. Other regions reject the worker, unless the queue is global.
-    region: Mutex<String>,
-    stalls: StallReporter,
+    serving_region: Mutex<String>,
+    stall_reporter: StallReporter,
     lease_ms: u64,
 }
 
@@ -296,27 +296,27 @@ impl QueueRpc {
             let request = v1::ReceiveRequest {
                 stream: Some(self.stream.clone()),
                 group: self.queue.clone(),
-                worker: self.worker.clone(),
+                worker: self.worker_hostname.clone(),
                 max_events: u32::try_from(max_events).unwrap_or(u32::MAX),
                 wait_ms: millis(wait),
                 lease_ms: self.lease_ms,
                 lanes: Vec::new(),
                 worker_id: self.worker_id.clone(),
-                region: self.region.lock().clone(),
+                region: self.serving_region.lock().clone(),
                 failed_over: node != NodeIndex(0),
             };
             async move {
                 match queues(channel).receive(request).await {
                     Err(status) => wait_out_quota(status, max_wait).await,
-                    received => received,
+                    receive_result => receive_result,
                 }
             }
         };
         let response = self.client.call_with_node(max_wait + options.attempt_timeout, send).await?.value;
         if !response.region.is_empty() {
-            *self.region.lock() = response.region;
+            *self.serving_region.lock() = response.region;
         }
-        self.stalls.report(response.stalled);
+        self.stall_reporter.report(response.stalled);
         response.events.into_iter().map(decode_leased_event).collect()
     }
 
@@ -326,7 +326,7 @@ impl QueueRpc {
             stream: Some(self.stream.clone()),
             group: self.queue.clone(),
             settlements,
-            region: self.region.lock().clone(),
+            region: self.serving_region.lock().clone(),
         };
         let send = |channel| {
             let request = request.clone();
@@ -360,24 +360,24 @@ impl QueueRpc {
     }
 }
 
-fn decode_leased_event(row: v1::LeasedEvent) -> Result<LeasedEvent<EventAttempt>, SdkError> {
-    let lane = row.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
-    let (Some(lane), Some(event)) = (lane, row.event) else {
+fn decode_leased_event(wire_event: v1::LeasedEvent) -> Result<LeasedEvent<EventAttempt>, SdkError> {
+    let lane = wire_event.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
+    let (Some(lane), Some(event)) = (lane, wire_event.event) else {
         return Err(SdkError::Protocol("a lease has no event or no lane".to_owned()));
     };
     let headers = event.headers.into_iter().map(|header| Header { key: header.key, value: header.value });
     let event = ConsumedEvent {
         lane,
         offset: Offset(event.offset),
-        hlc: Hlc(row.hlc),
+        hlc: Hlc(wire_event.hlc),
         timestamp: Timestamp(event.timestamp_ms),
         key: event.key,
         value: event.value,
         headers: headers.collect(),
     };
     Ok(LeasedEvent {
-        lease: row.lease,
-        duration: Duration::from_millis(row.lease_ms),
-        event: (event, row.tries),
+        lease_token: wire_event.lease,
+        duration: Duration::from_millis(wire_event.lease_ms),
+        event: (event, wire_event.tries),
     })
 }

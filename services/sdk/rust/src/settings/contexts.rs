@@ -34,8 +34,8 @@ impl FromStr for ContextName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_good = |c: char| c.is_alphanumeric() || "-_.@".contains(c);
-        if text.is_empty() || text.starts_with('-') || !text.chars().all(is_good) {
+        let is_allowed_char = |c: char| c.is_alphanumeric() || "-_.@".contains(c);
+        if text.is_empty() || text.starts_with('-') || !text.chars().all(is_allowed_char) {
             return Err(format!(
                 "invalid context name {text:?}: use letters, digits and - _ . @, and do not start with -"
             ));
@@ -119,9 +119,9 @@ impl Contexts {
     fn not_found(&self, name: &ContextName) -> SettingsError {
         let names: Vec<&str> = self.contexts.keys().map(|name| name.0.as_str()).collect();
         let suggestion = did_you_mean(&name.0, names.iter().copied());
-        let available = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        let available_names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         SettingsError::Invalid(format!(
-            "context {name} does not exist{suggestion}; available contexts: {available} (create one with `meridian \
+            "context {name} does not exist{suggestion}; available contexts: {available_names} (create one with `meridian \
              context add`)"
         ))
     }
@@ -182,9 +182,9 @@ pub fn path(env_var: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
 
 /// Returns the parsed contexts and the file's text.
 pub fn load_from(path: &Path) -> Result<(Contexts, String), SettingsError> {
-    let invalid = |error: String| SettingsError::Invalid(format!("{}: {error}", path.display()));
-    let text = read_private(path).map_err(|error| invalid(error.to_string()))?;
-    Ok((parse(&text).map_err(invalid)?, text))
+    let invalid_file_error = |error: String| SettingsError::Invalid(format!("{}: {error}", path.display()));
+    let text = read_private(path).map_err(|error| invalid_file_error(error.to_string()))?;
+    Ok((parse(&text).map_err(invalid_file_error)?, text))
 }
 
 /// Reads a file that only its owner may read. A missing file counts as empty.
@@ -219,14 +219,14 @@ pub fn parse(text: &str) -> Result<Contexts, String> {
 
 /// Rejects unknown TOML keys, because a misspelt one would otherwise be ignored silently.
 fn check_keys(location: &str, table: &toml::Table, valid_keys: &[&str]) -> Result<(), String> {
-    let Some(unknown) = table.keys().find(|key| !valid_keys.contains(&key.as_str())) else { return Ok(()) };
-    let suggestion = did_you_mean(unknown, valid_keys.iter().copied());
-    Err(format!("unknown key {unknown} in {location}{suggestion}; valid keys: {}", valid_keys.join(", ")))
+    let Some(unknown_key) = table.keys().find(|key| !valid_keys.contains(&key.as_str())) else { return Ok(()) };
+    let suggestion = did_you_mean(unknown_key, valid_keys.iter().copied());
+    Err(format!("unknown key {unknown_key} in {location}{suggestion}; valid keys: {}", valid_keys.join(", ")))
 }
 
 /// Loads the current user's contexts.
-pub fn load(variable: &dyn Fn(&str) -> Option<String>) -> Result<Contexts, SettingsError> {
-    path(variable).map_or(Ok(Contexts::default()), |path| Ok(load_from(&path)?.0))
+pub fn load(env_var: &dyn Fn(&str) -> Option<String>) -> Result<Contexts, SettingsError> {
+    path(env_var).map_or(Ok(Contexts::default()), |path| Ok(load_from(&path)?.0))
 }
 
 #[cfg(test)]
@@ -237,7 +237,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn at(endpoint: &str) -> Context {
+    fn context_with_endpoint(endpoint: &str) -> Context {
         Context { endpoints: vec![endpoint.to_owned()], ..Context::default() }
     }
 
@@ -245,18 +245,18 @@ mod tests {
     fn first_context_is_current_until_changed() {
         let mut contexts = Contexts::default();
         let current = |contexts: &Contexts| contexts.current().unwrap().map(ToString::to_string);
-        contexts.add(name("prod"), at("a:1"), false).unwrap();
-        contexts.add(name("lab"), at("b:1"), false).unwrap();
+        contexts.add(name("prod"), context_with_endpoint("a:1"), false).unwrap();
+        contexts.add(name("lab"), context_with_endpoint("b:1"), false).unwrap();
         assert_eq!(current(&contexts).as_deref(), Some("prod"));
-        contexts.add(name("lab"), at("b:1"), false).unwrap();
-        let message = contexts.add(name("lab"), at("c:1"), false).unwrap_err().to_string();
+        contexts.add(name("lab"), context_with_endpoint("b:1"), false).unwrap();
+        let message = contexts.add(name("lab"), context_with_endpoint("c:1"), false).unwrap_err().to_string();
         assert!(message.contains("--replace"), "{message}");
-        contexts.add(name("lab"), at("c:1"), true).unwrap();
+        contexts.add(name("lab"), context_with_endpoint("c:1"), true).unwrap();
 
         contexts.select(&name("lab")).unwrap();
         contexts.rename(&name("lab"), name("test")).unwrap();
         assert_eq!(current(&contexts).as_deref(), Some("test"));
-        assert_eq!(contexts.get(&name("test")).unwrap(), &at("c:1"));
+        assert_eq!(contexts.get(&name("test")).unwrap(), &context_with_endpoint("c:1"));
         assert!(contexts.rename(&name("test"), name("prod")).is_err());
         assert!(!contexts.delete(&name("prod")).unwrap());
         assert!(contexts.delete(&name("test")).unwrap(), "it was in use");
@@ -267,17 +267,17 @@ mod tests {
 
     #[test]
     fn validates_context_names() {
-        for good in ["prod", "eu-1.example", "ada@prod", "läb"] {
-            assert_eq!(name(good).to_string(), good);
+        for valid_name in ["prod", "eu-1.example", "ada@prod", "läb"] {
+            assert_eq!(name(valid_name).to_string(), valid_name);
         }
-        for bad in ["", "two words", "-x", "a/b", "a\nb"] {
-            assert!(bad.parse::<ContextName>().is_err(), "{bad:?}");
+        for invalid_name in ["", "two words", "-x", "a/b", "a\nb"] {
+            assert!(invalid_name.parse::<ContextName>().is_err(), "{invalid_name:?}");
         }
     }
 
     #[test]
     fn reports_unknown_key_and_missing_context() {
-        let full = Context {
+        let full_context = Context {
             cluster: Some("c".into()),
             endpoints: vec!["a:1".to_owned()],
             region: Some("us".to_owned()),
@@ -289,7 +289,7 @@ mod tests {
                 api_key_file: Some("api".into()),
             },
         };
-        let keys: Vec<String> = toml::Table::try_from(&full).unwrap().keys().cloned().collect();
+        let keys: Vec<String> = toml::Table::try_from(&full_context).unwrap().keys().cloned().collect();
         assert_eq!(keys.len(), CONTEXT_KEYS.len());
         assert!(keys.iter().all(|key| CONTEXT_KEYS.contains(&key.as_str())), "{keys:?}");
 
@@ -298,12 +298,12 @@ mod tests {
             message.starts_with("unknown key endpoint in context prod (did you mean endpoints?)"),
             "{message}"
         );
-        let mut dangling = parse("current = \"prd\"\n[contexts.prod]\nendpoints = [\"a:1\"]").unwrap();
-        let message = dangling.current().unwrap_err().to_string();
+        let mut dangling_contexts = parse("current = \"prd\"\n[contexts.prod]\nendpoints = [\"a:1\"]").unwrap();
+        let message = dangling_contexts.current().unwrap_err().to_string();
         assert!(message.contains("context prd does not exist (did you mean prod?)"), "{message}");
         assert!(message.contains("`meridian context use`"), "{message}");
-        dangling.select(&name("prod")).unwrap();
-        assert_eq!(dangling.current().unwrap(), Some(&name("prod")));
+        dangling_contexts.select(&name("prod")).unwrap();
+        assert_eq!(dangling_contexts.current().unwrap(), Some(&name("prod")));
     }
 
     #[test]

@@ -129,18 +129,18 @@ impl Credentials {
 mod tests {
     use super::*;
 
-    fn ca(file: &str) -> CredentialFiles {
+    fn ca_files(file: &str) -> CredentialFiles {
         CredentialFiles { tls_ca: Some(file.into()), ..CredentialFiles::default() }
     }
 
     #[test]
     fn merge_does_not_mix_identities() {
-        let owner = CredentialFiles { api_key_file: Some("owner.key".into()), ..ca("ca.crt") };
-        let billing = CredentialFiles { tls_cert: Some("billing.crt".into()), ..CredentialFiles::default() };
-        let merged = Credentials::from(billing.clone()).or(owner.clone().into()).files;
-        assert_eq!(merged, CredentialFiles { tls_ca: Some("ca.crt".into()), ..billing });
+        let owner_files = CredentialFiles { api_key_file: Some("owner.key".into()), ..ca_files("ca.crt") };
+        let billing_files = CredentialFiles { tls_cert: Some("billing.crt".into()), ..CredentialFiles::default() };
+        let merged = Credentials::from(billing_files.clone()).or(owner_files.clone().into()).files;
+        assert_eq!(merged, CredentialFiles { tls_ca: Some("ca.crt".into()), ..billing_files });
         assert_eq!(
-            Credentials::from(ca("other")).or(owner.into()).files.api_key_file,
+            Credentials::from(ca_files("other")).or(owner_files.into()).files.api_key_file,
             Some("owner.key".into())
         );
     }
@@ -153,7 +153,7 @@ mod tests {
             Credentials::from_env(&env_var)
         };
         assert!(!from_vars(&[]).unwrap().has_identity());
-        assert_eq!(from_vars(&[(TLS_CA_VAR, "ca.crt")]).unwrap(), ca("ca.crt").into());
+        assert_eq!(from_vars(&[(TLS_CA_VAR, "ca.crt")]).unwrap(), ca_files("ca.crt").into());
         assert_eq!(from_vars(&[(API_KEY_FILE_VAR, "k")]).unwrap().files.api_key_file, Some("k".into()));
         assert!(from_vars(&[(API_KEY_VAR, "mk_…")]).unwrap().has_identity());
         assert!(from_vars(&[(TLS_KEY_VAR, "k")]).unwrap_err().to_string().contains(TLS_CERT_VAR));
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn resolves_relative_paths() {
-        assert_eq!(ca("ca.crt").relative_to(Path::new("/w")), ca("/w/ca.crt"));
-        assert_eq!(ca("/a/ca.crt").relative_to(Path::new("/w")), ca("/a/ca.crt"));
+        assert_eq!(ca_files("ca.crt").relative_to(Path::new("/w")), ca_files("/w/ca.crt"));
+        assert_eq!(ca_files("/a/ca.crt").relative_to(Path::new("/w")), ca_files("/a/ca.crt"));
     }
 }

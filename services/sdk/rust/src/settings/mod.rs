@@ -120,7 +120,7 @@ impl Resolved {
             (Destination::Nodes(nodes), _) => Ok(nodes.clone()),
             (Destination::Cluster(file), Some(name)) => Ok(file.region(name)?.endpoints()),
             (Destination::Cluster(file), None) => match &file.regions[..] {
-                [only] => Ok(only.endpoints()),
+                [only_region] => Ok(only_region.endpoints()),
                 _ => Err(SettingsError::NoRegion(file.region_names())),
             },
         }
@@ -141,14 +141,14 @@ impl Resolved {
         contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
     ) -> Result<Self, SettingsError> {
         let context = options.context.as_ref().map(|name| contexts()?.get(name).cloned()).transpose()?;
-        let from_options = match (&options.cluster, &options.endpoints[..], &context) {
+        let source_from_options = match (&options.cluster, &options.endpoints[..], &context) {
             (Some(file), _, _) => Some(ClusterSource::Cluster(file.clone())),
             (None, [_, ..], _) => Some(ClusterSource::Nodes(options.endpoints.clone())),
             (None, [], Some(context)) => Some(context_source(context)),
             (None, [], None) => None,
         };
-        let is_from_options = from_options.is_some();
-        let (source, context) = match from_options {
+        let is_from_options = source_from_options.is_some();
+        let (source, context) = match source_from_options {
             Some(source) => (source, context),
             None => default_source(env, contexts)?,
         };
@@ -165,12 +165,12 @@ impl Resolved {
             ClusterSource::Unspecified => Destination::Unspecified,
         };
         let env_credentials = Credentials::from_env(env)?;
-        let fallback = if is_from_options {
+        let fallback_credentials = if is_from_options {
             cluster_credentials.or(env_credentials)
         } else {
             env_credentials.or(cluster_credentials)
         };
-        let credentials = Credentials::from(options.credentials.clone()).or(fallback);
+        let credentials = Credentials::from(options.credentials.clone()).or(fallback_credentials);
         let settings = Self {
             region: options.region.clone().or(context.region.filter(|_| options.cluster.is_none())),
             tenant: options.tenant.clone().or(context.tenant),
@@ -182,16 +182,16 @@ impl Resolved {
             credentials,
             whom: destination,
         };
-        settings.check(options)?;
+        settings.reject_unused_settings(options)?;
         Ok(settings)
     }
 
     /// Rejects TLS files with a plaintext endpoint, a region together with endpoints, and an unknown region.
-    fn check(&self, options: &Settings) -> Result<(), SettingsError> {
+    fn reject_unused_settings(&self, options: &Settings) -> Result<(), SettingsError> {
         match &self.whom {
             Destination::Nodes(nodes) if options.credentials.requires_tls() => {
-                let plaintext = nodes.iter().find(|url| url.starts_with("http://"));
-                plaintext.map_or(Ok(()), |url| Err(SettingsError::PlaintextEndpoint(url.clone())))
+                let plaintext_url = nodes.iter().find(|url| url.starts_with("http://"));
+                plaintext_url.map_or(Ok(()), |url| Err(SettingsError::PlaintextEndpoint(url.clone())))
             }
             Destination::Nodes(_) if self.region.is_some() => Err(SettingsError::RegionWithEndpoints),
             Destination::Cluster(file) => match &self.region {
@@ -221,8 +221,8 @@ fn cluster_env_var(
         [CLUSTER_VAR, ENDPOINT_VAR, CONTEXT_VAR].into_iter().filter_map(|name| Some((name, env(name)?)));
     match &vars.collect::<Vec<_>>()[..] {
         [] => Ok(None),
-        [one] => Ok(Some(one.clone())),
-        [(one, _), (other, _), ..] => Err(SettingsError::ConflictingVariables(one, other)),
+        [first_var] => Ok(Some(first_var.clone())),
+        [(first_var, _), (second_var, _), ..] => Err(SettingsError::ConflictingVariables(first_var, second_var)),
     }
 }
 
@@ -292,7 +292,7 @@ mod tests {
 
     const NO_VARS: [(&str, &str); 0] = [];
 
-    fn key(file: &str) -> CredentialFiles {
+    fn api_key_files(file: &str) -> CredentialFiles {
         CredentialFiles { api_key_file: Some(file.into()), ..CredentialFiles::default() }
     }
 
@@ -302,13 +302,13 @@ mod tests {
         for name in ["one", "other"] {
             let tenant = TenantName::new(name).ok();
             let endpoints = vec![format!("https://{name}:1")];
-            let context = Context { endpoints, tenant, credentials: key(name), ..Context::default() };
+            let context = Context { endpoints, tenant, credentials: api_key_files(name), ..Context::default() };
             contexts.add(name.parse().unwrap(), context, false).unwrap();
         }
         contexts
     }
 
-    fn settings(options: &Settings, vars: &[(&str, &str)]) -> Result<Resolved, String> {
+    fn resolve_settings(options: &Settings, vars: &[(&str, &str)]) -> Result<Resolved, String> {
         let env = |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
         Resolved::new(options, &env, &|| Ok(contexts())).map_err(|failure| failure.to_string())
     }
@@ -324,33 +324,33 @@ mod tests {
     #[test]
     fn options_override_environment_and_context() {
         let with_context = Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
-        let one = settings(&Settings::default(), &NO_VARS).unwrap();
-        assert_eq!((one.whom, one.tenant), (nodes(&["https://one:1"]), TenantName::new("one").ok()));
+        let from_current_context = resolve_settings(&Settings::default(), &NO_VARS).unwrap();
+        assert_eq!((from_current_context.whom, from_current_context.tenant), (nodes(&["https://one:1"]), TenantName::new("one").ok()));
         let vars = [(ENDPOINT_VAR, "a:1, b:1")];
-        assert_eq!(settings(&Settings::default(), &vars).unwrap().whom, nodes(&["a:1", "b:1"]));
-        assert_eq!(settings(&with_context, &vars).unwrap().whom, nodes(&["https://other:1"]));
-        assert_eq!(settings(&endpoint_options("c:1"), &vars).unwrap().whom, nodes(&["c:1"]));
-        let other = settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
-        assert_eq!(other.whom, nodes(&["https://other:1"]));
-        let both =
-            settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")]).unwrap_err();
-        assert!(both.contains("both set"), "{both}");
+        assert_eq!(resolve_settings(&Settings::default(), &vars).unwrap().whom, nodes(&["a:1", "b:1"]));
+        assert_eq!(resolve_settings(&with_context, &vars).unwrap().whom, nodes(&["https://other:1"]));
+        assert_eq!(resolve_settings(&endpoint_options("c:1"), &vars).unwrap().whom, nodes(&["c:1"]));
+        let from_env_context = resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
+        assert_eq!(from_env_context.whom, nodes(&["https://other:1"]));
+        let conflict_error =
+            resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")]).unwrap_err();
+        assert!(conflict_error.contains("both set"), "{conflict_error}");
         assert_eq!(
-            settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")]).unwrap().whom,
+            resolve_settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")]).unwrap().whom,
             nodes(&["c:1"])
         );
         assert!(
-            settings(&Settings::default(), &[(CONTEXT_VAR, "none")])
+            resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "none")])
                 .unwrap_err()
                 .contains("available contexts: one, other")
         );
     }
 
     #[test]
-    fn sends_key_only_to_its_own_cluster() {
+    fn sends_context_api_key_only_to_that_contexts_cluster() {
         let credentials =
-            |options: &Settings, vars: &[(&str, &str)]| settings(options, vars).unwrap().credentials;
-        let key_credentials = |file: &str| Credentials::from(key(file));
+            |options: &Settings, vars: &[(&str, &str)]| resolve_settings(options, vars).unwrap().credentials;
+        let key_credentials = |file: &str| Credentials::from(api_key_files(file));
         assert_eq!(credentials(&Settings::default(), &NO_VARS), key_credentials("one"));
         assert_eq!(
             credentials(&endpoint_options("c:1"), &NO_VARS),
@@ -373,23 +373,23 @@ mod tests {
             key_credentials("other"),
             "an option, and the context that it names, override the environment"
         );
-        with_context.credentials = key("explicit");
+        with_context.credentials = api_key_files("explicit");
         assert_eq!(credentials(&with_context, &env_key), key_credentials("explicit"));
     }
 
     #[test]
     fn records_ignored_context_without_identity() {
-        let ignored = |options: &Settings, vars: &[(&str, &str)]| {
-            settings(options, vars).unwrap().left_out.map(|name| name.to_string())
+        let ignored_context = |options: &Settings, vars: &[(&str, &str)]| {
+            resolve_settings(options, vars).unwrap().left_out.map(|name| name.to_string())
         };
-        let one = Some("one".to_owned());
-        assert_eq!(ignored(&endpoint_options("c:1"), &NO_VARS), one);
-        assert_eq!(ignored(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), one);
-        assert_eq!(ignored(&endpoint_options("c:1"), &[(CONTEXT_VAR, "other")]).as_deref(), Some("other"));
-        assert_eq!(ignored(&Settings::default(), &NO_VARS), None);
-        assert_eq!(ignored(&endpoint_options("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]), None);
+        let current_context_name = Some("one".to_owned());
+        assert_eq!(ignored_context(&endpoint_options("c:1"), &NO_VARS), current_context_name);
+        assert_eq!(ignored_context(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), current_context_name);
+        assert_eq!(ignored_context(&endpoint_options("c:1"), &[(CONTEXT_VAR, "other")]).as_deref(), Some("other"));
+        assert_eq!(ignored_context(&Settings::default(), &NO_VARS), None);
+        assert_eq!(ignored_context(&endpoint_options("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]), None);
         let with_context = Settings { context: Some("other".parse().unwrap()), ..endpoint_options("c:1") };
-        assert_eq!(ignored(&with_context, &NO_VARS), None);
+        assert_eq!(ignored_context(&with_context, &NO_VARS), None);
     }
 
     #[test]
@@ -404,10 +404,10 @@ mod tests {
         assert_eq!(current(&[]), Ok(Some("one".to_owned())));
         assert_eq!(current(&[(CONTEXT_VAR, "other")]), Ok(Some("other".to_owned())));
         assert_eq!(current(&[(ENDPOINT_VAR, "a:1")]), Ok(None));
-        let unknown = current(&[(CONTEXT_VAR, "othr")]).unwrap_err();
+        let unknown_context_error = current(&[(CONTEXT_VAR, "othr")]).unwrap_err();
         assert!(
-            unknown.contains("MERIDIAN_CONTEXT: context othr does not exist (did you mean other?)"),
-            "{unknown}"
+            unknown_context_error.contains("MERIDIAN_CONTEXT: context othr does not exist (did you mean other?)"),
+            "{unknown_context_error}"
         );
     }
 
@@ -418,17 +418,17 @@ mod tests {
         let text = r#"{"regions":[{"name":"us","nodes":[{"endpoint":"https://127.0.0.1:1"}]}],"api_key_file":"owner.key"}"#;
         std::fs::write(&file, text).unwrap();
         let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
-        let file_credentials = Credentials::from(key("owner.key").relative_to(dir.path()));
+        let file_credentials = Credentials::from(api_key_files("owner.key").relative_to(dir.path()));
         let source = Settings { cluster: Some(file.clone()), ..Settings::default() };
         assert_eq!(
-            settings(&source, &env_key).unwrap().credentials,
+            resolve_settings(&source, &env_key).unwrap().credentials,
             file_credentials,
             "the option alone is enough"
         );
         let vars = [(CLUSTER_VAR, file.to_str().unwrap()), env_key[0]];
-        assert_eq!(settings(&Settings::default(), &vars).unwrap().credentials, key("own").into());
-        assert_eq!(settings(&Settings::default(), &vars[..1]).unwrap().credentials, file_credentials);
-        let error = settings(&Settings { region: Some("mars".into()), ..source }, &NO_VARS).unwrap_err();
+        assert_eq!(resolve_settings(&Settings::default(), &vars).unwrap().credentials, api_key_files("own").into());
+        assert_eq!(resolve_settings(&Settings::default(), &vars[..1]).unwrap().credentials, file_credentials);
+        let error = resolve_settings(&Settings { region: Some("mars".into()), ..source }, &NO_VARS).unwrap_err();
         assert!(error.contains("available regions: us"), "{error}");
     }
 
@@ -440,23 +440,23 @@ mod tests {
             {"name":"eu","nodes":[{"endpoint":"http://127.0.0.1:2"}]}]}"#;
         std::fs::write(&file, text).unwrap();
         let cluster = Settings { cluster: Some(file), ..Settings::default() };
-        let no_region = settings(&cluster, &NO_VARS).unwrap().endpoints();
+        let no_region = resolve_settings(&cluster, &NO_VARS).unwrap().endpoints();
         assert_eq!(no_region, Err(SettingsError::NoRegion("us, eu".to_owned())));
 
-        let eu = settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NO_VARS).unwrap();
+        let eu = resolve_settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NO_VARS).unwrap();
         let client = eu.connect(eu.endpoints().unwrap(), ClientOptions::default()).unwrap();
         assert!(client.endpoints().contains("127.0.0.1:2"), "{}", client.endpoints());
 
-        let both = Settings { endpoints: vec!["http://127.0.0.1:1".into()], ..cluster };
-        assert!(matches!(both.connect(ClientOptions::default()), Err(SettingsError::Invalid(_))));
+        let conflicting_settings = Settings { endpoints: vec!["http://127.0.0.1:1".into()], ..cluster };
+        assert!(matches!(conflicting_settings.connect(ClientOptions::default()), Err(SettingsError::Invalid(_))));
     }
 
     #[test]
-    fn rejects_options_without_effect() {
-        let mut plain = endpoint_options("http://a:1");
-        plain.credentials.tls_ca = Some("ca.pem".into());
-        assert!(settings(&plain, &NO_VARS).unwrap_err().contains("http://a:1 is a plaintext URL"));
+    fn rejects_ca_without_tls_and_region_without_cluster_file() {
+        let mut plaintext_settings = endpoint_options("http://a:1");
+        plaintext_settings.credentials.tls_ca = Some("ca.pem".into());
+        assert!(resolve_settings(&plaintext_settings, &NO_VARS).unwrap_err().contains("http://a:1 is a plaintext URL"));
         let region = Settings { region: Some("us".into()), ..Settings::default() };
-        assert!(settings(&region, &[(ENDPOINT_VAR, "a:1")]).unwrap_err().contains("requires a cluster.json"));
+        assert!(resolve_settings(&region, &[(ENDPOINT_VAR, "a:1")]).unwrap_err().contains("requires a cluster.json"));
     }
 }

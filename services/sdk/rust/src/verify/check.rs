@@ -29,46 +29,46 @@ const MAX_RETENTION_RETRIES: usize = 3;
 
 /// A lane and its offset range in each region. An entry is `None` if the region could not be queried.
 #[derive(Clone)]
-struct LaneExtents {
+struct LaneRanges {
     lane: Lane,
     origin: String,
-    extents: Vec<Option<Extent>>,
+    region_ranges: Vec<Option<OffsetRange>>,
 }
 
 #[derive(Clone, Copy)]
-struct Extent {
+struct OffsetRange {
     start: Offset,
     end: Offset,
 }
 
-impl LaneExtents {
-    fn known_extents(&self) -> impl Iterator<Item = &Extent> {
-        self.extents.iter().flatten()
+impl LaneRanges {
+    fn known_ranges(&self) -> impl Iterator<Item = &OffsetRange> {
+        self.region_ranges.iter().flatten()
     }
 
     /// Returns the range that all queried regions store.
     fn common_range(&self) -> LaneRange {
-        let start = self.known_extents().map(|extent| extent.start).max().unwrap_or_default();
+        let start = self.known_ranges().map(|extent| extent.start).max().unwrap_or_default();
         // If the ranges do not overlap, the common range is empty.
-        let end = self.known_extents().map(|extent| extent.end).min().unwrap_or_default().max(start);
+        let end = self.known_ranges().map(|extent| extent.end).min().unwrap_or_default().max(start);
         LaneRange { lane: self.lane, start, end }
     }
 
     /// Returns the part of the lane before the range that all regions store, or `None` unless at least two regions
     /// still store some of that part.
     fn earlier_range(&self) -> Option<Self> {
-        let until = self.common_range().start;
-        let clipped = |extent: &Option<Extent>| {
-            let extent = extent.map(|Extent { start, end }| Extent { start, end: end.min(until) });
+        let common_start = self.common_range().start;
+        let clip = |extent: &Option<OffsetRange>| {
+            let extent = extent.map(|OffsetRange { start, end }| OffsetRange { start, end: end.min(common_start) });
             extent.filter(|extent| extent.start < extent.end)
         };
-        let earlier = Self { extents: self.extents.iter().map(clipped).collect(), ..self.clone() };
-        (earlier.known_extents().count() > 1).then_some(earlier)
+        let earlier_part = Self { region_ranges: self.region_ranges.iter().map(clip).collect(), ..self.clone() };
+        (earlier_part.known_ranges().count() > 1).then_some(earlier_part)
     }
 
     /// Returns the highest end offset that any region reported.
     fn max_end(&self) -> Offset {
-        self.known_extents().map(|extent| extent.end).max().unwrap_or_default()
+        self.known_ranges().map(|extent| extent.end).max().unwrap_or_default()
     }
 }
 
@@ -108,30 +108,30 @@ pub async fn verify_telling<C: Copies>(
         .collect();
     let mut extents = collect_lanes(&responses);
     refresh_lagging_regions(mirrors, &mut extents).await;
-    let earlier = extents
+    let earlier_parts = extents
         .iter()
-        .flat_map(|lane| std::iter::successors(lane.earlier_range(), LaneExtents::earlier_range));
-    let earlier: Vec<LaneExtents> = earlier.collect();
-    extents.extend(earlier);
-    let mut reads = read_all(mirrors, &extents, on_progress).await;
+        .flat_map(|lane| std::iter::successors(lane.earlier_range(), LaneRanges::earlier_range));
+    let earlier_parts: Vec<LaneRanges> = earlier_parts.collect();
+    extents.extend(earlier_parts);
+    let mut reads = read_common_ranges(mirrors, &extents, on_progress).await;
     for _ in 0..MAX_RETENTION_RETRIES {
         if !reread_trimmed_lanes(mirrors, &mut extents, &mut reads).await {
             break;
         }
     }
     let regions: Vec<RegionReport> =
-        regions.into_iter().enumerate().map(|(at, region)| mark_unreachable(region, at, &reads)).collect();
+        regions.into_iter().enumerate().map(|(region_index, region)| mark_unreachable(region, region_index, &reads)).collect();
     let lane_ids: Vec<Lane> = extents.iter().map(|extents| extents.lane).collect();
-    let checked: Vec<(LaneReport, u64)> = stream::iter(extents.into_iter().zip(reads))
+    let lane_results: Vec<(LaneReport, u64)> = stream::iter(extents.into_iter().zip(reads))
         .map(|(extents, results)| check_lane(stream, mirrors, &regions, extents, results))
         .buffered(MAX_CONCURRENT_LANES)
         .collect()
         .await;
-    let events = checked.iter().map(|(_, events)| events).sum();
+    let events = lane_results.iter().map(|(_, events)| events).sum();
     let mut lanes: BTreeMap<(Partition, Origin), LaneReport> = BTreeMap::new();
-    for (lane, (part, _)) in lane_ids.into_iter().zip(checked) {
+    for (lane, (part, _)) in lane_ids.into_iter().zip(lane_results) {
         let key = (lane.partition, lane.origin);
-        lanes.entry(key).and_modify(|merged| merge_failures(merged, &part)).or_insert(part);
+        lanes.entry(key).and_modify(|lane_report| merge_failures(lane_report, &part)).or_insert(part);
     }
     let lanes: Vec<LaneReport> = lanes.into_values().collect();
     let all_answered = regions.iter().all(|region| region.status == RegionStatus::Answered);
@@ -140,31 +140,31 @@ pub async fn verify_telling<C: Copies>(
 }
 
 /// Merges the failures found in an earlier range of a lane into the lane's report.
-fn merge_failures(merged: &mut LaneReport, earlier: &LaneReport) {
+fn merge_failures(lane_report: &mut LaneReport, earlier_report: &LaneReport) {
     let is_intact = |status: &CopyStatus| matches!(status, CopyStatus::Ok | CopyStatus::Behind { .. });
-    for (mirror, part) in merged.copies.iter_mut().zip(&earlier.copies) {
+    for (mirror, part) in lane_report.copies.iter_mut().zip(&earlier_report.copies) {
         if part.start.is_some() && !is_intact(&part.status) && is_intact(&mirror.status) {
             mirror.status = part.status.clone();
-            merged.agree = false;
+            lane_report.agree = false;
         }
     }
 }
 
 /// Collects every lane that any region stores. A region that responded without listing a lane has an empty range for
 /// it.
-fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneExtents> {
-    let empty = Extent { start: Offset::ZERO, end: Offset::ZERO };
-    let defaults: Vec<Option<Extent>> = responses.iter().map(|a| a.as_ref().ok().map(|_| empty)).collect();
-    let mut lanes: BTreeMap<(Partition, Origin), LaneExtents> = BTreeMap::new();
+fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRanges> {
+    let empty = OffsetRange { start: Offset::ZERO, end: Offset::ZERO };
+    let default_ranges: Vec<Option<OffsetRange>> = responses.iter().map(|a| a.as_ref().ok().map(|_| empty)).collect();
+    let mut lanes: BTreeMap<(Partition, Origin), LaneRanges> = BTreeMap::new();
     for (region, extents) in responses.iter().enumerate() {
         for extent in extents.as_ref().map_or(&[][..], Vec::as_slice) {
             let lane_extents =
-                lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| LaneExtents {
+                lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| LaneRanges {
                     lane: extent.lane,
                     origin: extent.origin.clone(),
-                    extents: defaults.clone(),
+                    region_ranges: default_ranges.clone(),
                 });
-            lane_extents.extents[region] = Some(Extent { start: extent.start, end: extent.end });
+            lane_extents.region_ranges[region] = Some(OffsetRange { start: extent.start, end: extent.end });
         }
     }
     lanes.into_values().collect()
@@ -172,22 +172,22 @@ fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneEx
 
 /// Queries apparently lagging regions again, because regions respond at different times while events arrive, so even
 /// the origin may seem behind. End offsets are capped at the highest one from the first query.
-async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneExtents]) {
+async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneRanges]) {
     let is_behind = |region: usize| {
         extents
             .iter()
-            .any(|extents| extents.extents[region].is_some_and(|extent| extent.end < extents.max_end()))
+            .any(|extents| extents.region_ranges[region].is_some_and(|extent| extent.end < extents.max_end()))
     };
-    let lagging = (0..mirrors.len()).filter(|region| is_behind(*region));
-    let responses = join_all(lagging.map(async |region| (region, mirrors[region].lanes().await))).await;
+    let lagging_regions = (0..mirrors.len()).filter(|region| is_behind(*region));
+    let responses = join_all(lagging_regions.map(async |region| (region, mirrors[region].lanes().await))).await;
     for (region, response) in responses {
-        for reported in response.unwrap_or_default() {
-            let Some(lane) = extents.iter_mut().find(|extents| extents.lane == reported.lane) else {
+        for reported_extent in response.unwrap_or_default() {
+            let Some(lane) = extents.iter_mut().find(|extents| extents.lane == reported_extent.lane) else {
                 continue;
             };
             let max_end = lane.max_end();
-            if let Some(extent) = &mut lane.extents[region] {
-                extent.end = extent.end.max(reported.end.min(max_end));
+            if let Some(extent) = &mut lane.region_ranges[region] {
+                extent.end = extent.end.max(reported_extent.end.min(max_end));
             }
         }
     }
@@ -197,44 +197,44 @@ async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneEx
 /// Returns whether any lane was reread.
 async fn reread_trimmed_lanes<C: Copies>(
     mirrors: &[C],
-    extents: &mut [LaneExtents],
+    extents: &mut [LaneRanges],
     reads: &mut [Vec<ReadResult>],
 ) -> bool {
-    let is_short =
+    let has_damage =
         |results: &Vec<ReadResult>| results.iter().any(|mirror| matches!(mirror, ReadResult::Damaged { .. }));
-    if !reads.iter().any(is_short) {
+    if !reads.iter().any(has_damage) {
         return false;
     }
     let old_starts: Vec<Offset> = extents.iter().map(|lane| lane.common_range().start).collect();
     for (region, response) in join_all(mirrors.iter().map(Copies::lanes)).await.into_iter().enumerate() {
-        for reported in response.unwrap_or_default() {
-            let parts = extents.iter_mut().filter(|extents| extents.lane == reported.lane);
-            for extent in parts.filter_map(|part| part.extents[region].as_mut()) {
-                extent.start = extent.start.max(reported.start.min(extent.end));
+        for reported_extent in response.unwrap_or_default() {
+            let parts = extents.iter_mut().filter(|extents| extents.lane == reported_extent.lane);
+            for extent in parts.filter_map(|part| part.region_ranges[region].as_mut()) {
+                extent.start = extent.start.max(reported_extent.start.min(extent.end));
             }
         }
     }
-    let trimmed: Vec<usize> = (0..extents.len())
-        .filter(|lane| is_short(&reads[*lane]) && extents[*lane].common_range().start > old_starts[*lane])
+    let trimmed_lanes: Vec<usize> = (0..extents.len())
+        .filter(|lane| has_damage(&reads[*lane]) && extents[*lane].common_range().start > old_starts[*lane])
         .collect();
-    let lanes: Vec<LaneExtents> = trimmed.iter().map(|lane| extents[*lane].clone()).collect();
-    for (lane, results) in trimmed.iter().zip(read_all(mirrors, &lanes, &|_| {}).await) {
+    let lanes: Vec<LaneRanges> = trimmed_lanes.iter().map(|lane| extents[*lane].clone()).collect();
+    for (lane, results) in trimmed_lanes.iter().zip(read_common_ranges(mirrors, &lanes, &|_| {}).await) {
         reads[*lane] = results;
     }
-    !trimmed.is_empty()
+    !trimmed_lanes.is_empty()
 }
 
 /// Reads the common range of every lane in all regions concurrently. The results are indexed by lane, then region.
-async fn read_all<C: Copies>(
+async fn read_common_ranges<C: Copies>(
     mirrors: &[C],
-    extents: &[LaneExtents],
+    extents: &[LaneRanges],
     on_progress: &(dyn Fn(Progress) + Sync),
 ) -> Vec<Vec<ReadResult>> {
     // Skip regions that could not be queried.
-    let lanes_in = |region: usize| extents.iter().filter(move |extents| extents.extents[region].is_some());
+    let lanes_in = |region: usize| extents.iter().filter(move |extents| extents.region_ranges[region].is_some());
     let ranges: Vec<Vec<LaneRange>> =
-        (0..mirrors.len()).map(|region| lanes_in(region).map(LaneExtents::common_range).collect()).collect();
-    let of: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();
+        (0..mirrors.len()).map(|region| lanes_in(region).map(LaneRanges::common_range).collect()).collect();
+    let total_events: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();
     let reads = Mutex::new(vec![Digested::default(); mirrors.len()]);
     let report = |region: usize, digested: Digested| {
         let mut reads = reads.lock();
@@ -242,7 +242,7 @@ async fn read_all<C: Copies>(
         let (events, bytes) =
             reads.iter().fold((0, 0), |sum, reads| (sum.0 + reads.events, sum.1 + reads.bytes));
         drop(reads);
-        on_progress(Progress { events, of, bytes });
+        on_progress(Progress { events, of: total_events, bytes });
     };
     let digests = join_all(mirrors.iter().zip(&ranges).enumerate().map(|(region, (mirror, ranges))| {
         let report = &report;
@@ -259,8 +259,8 @@ async fn read_all<C: Copies>(
     }))
     .await;
     let mut digests: Vec<_> = digests.into_iter().map(Vec::into_iter).collect();
-    let mut result_for = |extents: &LaneExtents, region: usize| {
-        extents.extents[region].and_then(|_| digests[region].next()).unwrap_or(ReadResult::NotQueried)
+    let mut result_for = |extents: &LaneRanges, region: usize| {
+        extents.region_ranges[region].and_then(|_| digests[region].next()).unwrap_or(ReadResult::NotQueried)
     };
     extents
         .iter()
@@ -272,7 +272,7 @@ async fn check_lane<C: Copies>(
     stream: &str,
     mirrors: &[C],
     regions: &[RegionReport],
-    extents: LaneExtents,
+    extents: LaneRanges,
     results: Vec<ReadResult>,
 ) -> (LaneReport, u64) {
     let LaneRange { start, end, .. } = extents.common_range();
@@ -280,24 +280,24 @@ async fn check_lane<C: Copies>(
     let reference = select_reference(mirrors, &results, &extents.origin);
     let mut reports = Vec::with_capacity(mirrors.len());
     for (index, result) in results.iter().enumerate() {
-        let extent = extents.extents[index];
-        let missing = extent.map_or(0, |extent| max_end.0 - extent.end.0);
+        let extent = extents.region_ranges[index];
+        let missing_events = extent.map_or(0, |extent| max_end.0 - extent.end.0);
         let (digest, status) = match result {
             ReadResult::Digest(digest) => {
                 let status = match reference {
-                    Some((other, expected)) if expected != *digest => CopyStatus::Differs {
-                        differs_at: first_difference(
+                    Some((reference_index, expected)) if expected != *digest => CopyStatus::Differs {
+                        differs_at: find_first_difference(
                             &mirrors[index],
-                            &mirrors[other],
+                            &mirrors[reference_index],
                             extents.lane,
                             start,
                             end,
                         )
                         .await
                         .0,
-                        from: mirrors[other].region().to_owned(),
+                        from: mirrors[reference_index].region().to_owned(),
                     },
-                    _ if missing > 0 => CopyStatus::Behind { behind_by: missing },
+                    _ if missing_events > 0 => CopyStatus::Behind { behind_by: missing_events },
                     _ => CopyStatus::Ok,
                 };
                 (Some(*digest), status)
@@ -396,7 +396,7 @@ fn select_reference<C: Copies>(
 
 /// Bisects `[start, end)` for the first offset of the first frame in which two regions differ. Each region reads the
 /// range about twice. If a region stops responding, returns the start of the remaining range.
-async fn first_difference<C: Copies>(a: &C, b: &C, lane: Lane, start: Offset, end: Offset) -> Offset {
+async fn find_first_difference<C: Copies>(a: &C, b: &C, lane: Lane, start: Offset, end: Offset) -> Offset {
     let (mut low, mut high) = (start.0, end.0);
     while high - low > 1 {
         let middle = low + (high - low) / 2;

@@ -17,7 +17,7 @@ struct FakeRegion {
     region: &'static str,
     lanes: Vec<(Lane, &'static str, Vec<Frame>)>,
     /// The offset of a corrupt frame.
-    damaged: Option<u64>,
+    damaged_offset: Option<u64>,
     list_error: Option<ReadError>,
     /// The error returned by `digest`, even though listing the lanes succeeds.
     read_error: Option<ReadError>,
@@ -49,7 +49,7 @@ fn region(name: &'static str) -> FakeRegion {
     FakeRegion {
         region: name,
         lanes,
-        damaged: None,
+        damaged_offset: None,
         list_error: None,
         read_error: None,
         late_frames,
@@ -67,12 +67,12 @@ impl Copies for FakeRegion {
         if let Some(error) = &self.list_error {
             return Err(error.clone());
         }
-        let (late_frames, dropped) = (self.late_frames.take(), self.dropped_frames());
+        let (late_frames, dropped_frames) = (self.late_frames.take(), self.dropped_frames());
         self.was_listed.set(true);
         let extent = |(lane, origin, frames): &(Lane, &str, Vec<Frame>)| LaneExtent {
             lane: *lane,
             origin: (*origin).to_owned(),
-            start: Offset(frames.get(dropped).map_or(0, |frame| frame.0)),
+            start: Offset(frames.get(dropped_frames).map_or(0, |frame| frame.0)),
             end: Offset(frames.iter().rev().nth(late_frames).map_or(0, |frame| frame.0 + frame.1)),
             bytes: 0,
         };
@@ -85,27 +85,27 @@ impl Copies for FakeRegion {
         }
         // Stand in for a real digest with a hash that changes if any frame differs.
         let mut digest = RangeDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
-        let mut state = 7u64;
-        let stored = self.lanes.iter().find(|stored| stored.0 == lane).map_or(&[][..], |stored| &stored.2);
-        for &(first, events, content) in
-            stored.iter().skip(self.dropped_frames()).filter(|f| (start.0..end.0).contains(&f.0))
+        let mut hash = 7u64;
+        let stored_frames = self.lanes.iter().find(|stored_frames| stored_frames.0 == lane).map_or(&[][..], |stored_frames| &stored_frames.2);
+        for &(first_offset, events, content) in
+            stored_frames.iter().skip(self.dropped_frames()).filter(|f| (start.0..end.0).contains(&f.0))
         {
-            if self.damaged == Some(first) {
-                digest.damaged = Some((Offset(first), "crc".to_owned()));
+            if self.damaged_offset == Some(first_offset) {
+                digest.damaged = Some((Offset(first_offset), "crc".to_owned()));
                 break;
             }
-            for part in [first, events, u64::from(content)] {
-                state = (state ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+            for part in [first_offset, events, u64::from(content)] {
+                hash = (hash ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
             }
             digest.events += events;
             digest.frames += 1;
         }
-        digest.blake3[..8].copy_from_slice(&state.to_le_bytes());
+        digest.blake3[..8].copy_from_slice(&hash.to_le_bytes());
         Ok(digest)
     }
 }
 
-fn check(regions: &[FakeRegion]) -> Report {
+fn run_verify(regions: &[FakeRegion]) -> Report {
     futures::executor::block_on(verify("s", regions))
 }
 
@@ -115,7 +115,7 @@ fn statuses(report: &Report, lane: usize) -> Vec<CopyStatus> {
 
 #[test]
 fn identical_mirrors_agree() {
-    let report = check(&[region("us"), region("eu"), region("ap")]);
+    let report = run_verify(&[region("us"), region("eu"), region("ap")]);
     assert!(report.agree);
     assert_eq!((report.events, report.lanes.len()), (180, 2));
     let digests: Vec<_> = report.lanes[0].copies.iter().map(|mirror| mirror.digest.clone()).collect();
@@ -125,8 +125,8 @@ fn identical_mirrors_agree() {
 
 #[test]
 fn empty_regions_agree() {
-    let empty = FakeRegion { lanes: vec![], ..region("us") };
-    let report = check(&[empty.clone(), FakeRegion { region: "eu", ..empty }]);
+    let empty_region = FakeRegion { lanes: vec![], ..region("us") };
+    let report = run_verify(&[empty_region.clone(), FakeRegion { region: "eu", ..empty_region }]);
     assert!(report.agree);
     assert_eq!(report.events, 0);
 }
@@ -135,7 +135,7 @@ fn empty_regions_agree() {
 fn region_listed_early_during_writes_is_not_behind() {
     let us = region("us");
     us.late_frames.set(2);
-    let report = check(&[us, region("eu"), region("ap")]);
+    let report = run_verify(&[us, region("eu"), region("ap")]);
     assert!(report.agree, "{report:?}");
     assert_eq!((report.events, report.lanes[0].copies[0].end), (180, Some(120)), "and all is compared");
 }
@@ -144,7 +144,7 @@ fn region_listed_early_during_writes_is_not_behind() {
 fn shorter_mirror_is_only_behind() {
     let mut eu = region("eu");
     eu.lanes[0].2.truncate(30);
-    let report = check(&[region("us"), eu, region("ap")]);
+    let report = run_verify(&[region("us"), eu, region("ap")]);
     assert!(!report.agree);
     assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Behind { behind_by: 30 }, CopyStatus::Ok]);
     assert!(report.lanes[1].agree);
@@ -155,7 +155,7 @@ fn shorter_mirror_is_only_behind() {
 fn unlisted_lane_counts_as_entirely_missing() {
     let mut eu = region("eu");
     eu.lanes.remove(0);
-    let report = check(&[region("us"), eu]);
+    let report = run_verify(&[region("us"), eu]);
     assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Behind { behind_by: 120 }]);
 }
 
@@ -164,9 +164,9 @@ fn locates_difference_in_any_frame() {
     for frame in 0..40 {
         let mut eu = region("eu");
         eu.lanes[0].2[frame].2 ^= 1;
-        let report = check(&[eu, region("us"), region("ap")]);
-        let differs = CopyStatus::Differs { differs_at: frame as u64 * 3, from: "us".to_owned() };
-        assert_eq!(statuses(&report, 0), [differs, CopyStatus::Ok, CopyStatus::Ok]);
+        let report = run_verify(&[eu, region("us"), region("ap")]);
+        let differs_status = CopyStatus::Differs { differs_at: frame as u64 * 3, from: "us".to_owned() };
+        assert_eq!(statuses(&report, 0), [differs_status, CopyStatus::Ok, CopyStatus::Ok]);
         assert!(!report.agree);
     }
 }
@@ -176,16 +176,16 @@ fn uses_majority_as_reference_without_origin() {
     let mut eu = region("eu");
     eu.lanes[0].2[5].2 ^= 1;
     let us = FakeRegion { list_error: Some(ReadError::Unreachable("refused".into())), ..region("us") };
-    let report = check(&[us, eu, region("ap"), region("sa")]);
-    let differs = CopyStatus::Differs { differs_at: 15, from: "ap".to_owned() };
-    assert_eq!(statuses(&report, 0), [CopyStatus::Unreachable, differs, CopyStatus::Ok, CopyStatus::Ok]);
+    let report = run_verify(&[us, eu, region("ap"), region("sa")]);
+    let differs_status = CopyStatus::Differs { differs_at: 15, from: "ap".to_owned() };
+    assert_eq!(statuses(&report, 0), [CopyStatus::Unreachable, differs_status, CopyStatus::Ok, CopyStatus::Ok]);
 }
 
 #[test]
 fn distinguishes_unreachable_from_rejecting_region() {
     let ap = FakeRegion { list_error: Some(ReadError::Unreachable("timeout".into())), ..region("ap") };
     let eu = FakeRegion { list_error: Some(ReadError::Refused("no such stream".into())), ..region("eu") };
-    let report = check(&[region("us"), eu, ap]);
+    let report = run_verify(&[region("us"), eu, ap]);
     assert!(!report.agree);
     assert_eq!(report.silent_regions(), 2);
     assert_eq!(report.regions[2].status, RegionStatus::Unreachable { error: "timeout".into() });
@@ -201,7 +201,7 @@ fn reports_read_error_of_region() {
         read_error: Some(ReadError::Unreachable("its folder was moved".into())),
         ..region("eu")
     };
-    let report = check(&[region("us"), eu]);
+    let report = run_verify(&[region("us"), eu]);
     assert!(!report.agree);
     assert_eq!(report.regions[0].status, RegionStatus::Answered);
     assert_eq!(report.regions[1].status, RegionStatus::Unreachable { error: "its folder was moved".into() });
@@ -210,8 +210,8 @@ fn reports_read_error_of_region() {
 
 #[test]
 fn distinguishes_damage_from_difference() {
-    let ap = FakeRegion { damaged: Some(33), ..region("ap") };
-    let report = check(&[region("us"), region("eu"), ap]);
+    let ap = FakeRegion { damaged_offset: Some(33), ..region("ap") };
+    let report = run_verify(&[region("us"), region("eu"), ap]);
     assert!(!report.agree);
     let damaged = CopyStatus::Damaged { damaged_at: Some(33), damage: "crc".into() };
     assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, damaged]);
@@ -228,7 +228,7 @@ fn mirror_with_missing_events_is_damaged() {
             mirror
         })
         .collect();
-    let report = check(&regions);
+    let report = run_verify(&regions);
     assert!(!report.agree);
     assert!(matches!(statuses(&report, 0)[0], CopyStatus::Damaged { damaged_at: None, .. }));
 }
@@ -240,16 +240,16 @@ fn different_framing_is_a_difference_not_damage() {
     let mut us = region("us");
     us.lanes[0].2.truncate(20);
     us.lanes[0].2.extend((0..20).map(|frame| (60 + frame * 7, 7, 99)));
-    let report = check(&[us, region("eu"), region("ap")]);
-    let differs = CopyStatus::Differs { differs_at: 60, from: "us".to_owned() };
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, differs.clone(), differs]);
+    let report = run_verify(&[us, region("eu"), region("ap")]);
+    let differs_status = CopyStatus::Differs { differs_at: 60, from: "us".to_owned() };
+    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, differs_status.clone(), differs_status]);
 }
 
 #[test]
 fn compares_only_common_range() {
     let mut us = region("us");
     us.lanes[0].2.drain(..4);
-    let report = check(&[us, region("eu")]);
+    let report = run_verify(&[us, region("eu")]);
     assert!(report.agree, "retention may have begun in one region first: {report:?}");
     assert_eq!(report.events, 120 - 12 + 60);
 }
@@ -260,13 +260,13 @@ fn compares_trimmed_range_among_remaining_regions() {
     eu.lanes[0].2.drain(..30);
     ap.lanes[0].2.drain(..10);
     let mut regions = [region("us"), eu, ap, region("sa")];
-    let report = check(&regions);
+    let report = run_verify(&regions);
     assert_eq!((report.agree, report.events, report.lanes.len()), (true, 180, 2), "{report:?}");
 
     regions[3].lanes[0].2[5].2 ^= 1;
-    let report = check(&regions);
-    let differs = CopyStatus::Differs { differs_at: 15, from: "us".to_owned() };
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, CopyStatus::Ok, differs]);
+    let report = run_verify(&regions);
+    let differs_status = CopyStatus::Differs { differs_at: 15, from: "us".to_owned() };
+    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, CopyStatus::Ok, differs_status]);
     assert!(!report.agree);
 }
 
@@ -274,7 +274,7 @@ fn compares_trimmed_range_among_remaining_regions() {
 fn concurrent_trim_is_not_damage() {
     let (mut us, eu) = (region("us"), region("eu"));
     us.trimmed_frames = 4;
-    let report = check(&[us, eu]);
+    let report = run_verify(&[us, eu]);
     assert!(report.agree, "{report:?}");
     assert_eq!(report.events, 120 - 12 + 60 - 12);
 }
@@ -283,7 +283,7 @@ fn concurrent_trim_is_not_damage() {
 fn report_serialises_to_documented_json() {
     let mut eu = region("eu");
     eu.lanes[0].2.truncate(39);
-    let report = check(&[region("us"), eu]);
+    let report = run_verify(&[region("us"), eu]);
     let json = serde_json::to_value(&report).unwrap();
     assert_eq!(json["agree"], false);
     assert_eq!(json["events"], 117 + 60);

@@ -33,13 +33,13 @@ async fn creates_lists_updates_and_deletes_streams() {
         .map(|stream| stream.name.unwrap_or_default().stream)
         .collect();
     assert_eq!(names, ["a", "b", "c", "d", "s"]);
-    let updated = admin.update_stream("a", settings(4), 1).await.unwrap();
-    assert_eq!(updated.version, 2);
-    let stale = admin.update_stream("a", settings(5), 1).await;
-    assert!(matches!(stale, Err(SdkError::Refused(e)) if e.reason == Reason::VersionConflict));
+    let updated_stream = admin.update_stream("a", settings(4), 1).await.unwrap();
+    assert_eq!(updated_stream.version, 2);
+    let stale_update = admin.update_stream("a", settings(5), 1).await;
+    assert!(matches!(stale_update, Err(SdkError::Refused(e)) if e.reason == Reason::VersionConflict));
     admin.delete_stream("a").await.unwrap();
-    let missing = admin.delete_stream("a").await;
-    assert!(matches!(missing, Err(SdkError::Refused(e)) if e.reason == Reason::StreamNotFound));
+    let second_delete = admin.delete_stream("a").await;
+    assert!(matches!(second_delete, Err(SdkError::Refused(e)) if e.reason == Reason::StreamNotFound));
 }
 
 #[tokio::test]
@@ -61,7 +61,7 @@ async fn sends_replication_and_restore_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dials_target_node_directly_without_forwarding() {
-    let mut nodes = FakeServer::region(7, 1, 3);
+    let mut nodes = FakeServer::start_region(7, 1, 3);
     let admin = client(&[nodes[0].endpoint()]).admin();
     for id in 1..=3 {
         assert_eq!(admin.at([NodeId(id)]).topology().await.unwrap().node, id);
@@ -69,9 +69,9 @@ async fn dials_target_node_directly_without_forwarding() {
     // Advertise node 1's address for node 3. The client must notice that it has reached the wrong node.
     let wrong_endpoint = nodes[0].endpoint();
     nodes[0].control.lock().placement.endpoints.insert(3, wrong_endpoint);
-    let impatient = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
-    let impatient = Client::connect(vec![nodes[0].endpoint()], impatient).unwrap().admin();
-    let result = impatient.at([NodeId(3)]).drain_node(NodeId(2), false).await;
+    let short_retry = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
+    let short_retry = Client::connect(vec![nodes[0].endpoint()], short_retry).unwrap().admin();
+    let result = short_retry.at([NodeId(3)]).drain_node(NodeId(2), false).await;
     let Err(SdkError::Unreachable { last, .. }) = result else { panic!("{result:?}") };
     assert!(last.contains("belongs to node 1"), "{last}");
     assert_eq!(nodes[0].control.lock().placement.admin_requests, [""; 0]);
@@ -81,21 +81,21 @@ async fn dials_target_node_directly_without_forwarding() {
 }
 
 #[tokio::test]
-async fn change_succeeds_despite_lost_response() {
+async fn stream_changes_succeed_despite_lost_responses() {
     for seed in 0..40 {
         let server = FakeServer::start(seed, 1);
         let proxy = CutProxy::start(server.address, seed, 600).await;
-        let proxied = client(std::slice::from_ref(&proxy.endpoint)).admin();
+        let proxied_admin = client(std::slice::from_ref(&proxy.endpoint)).admin();
         // Heal the proxy after a moment, or every connection would be cut before a response.
         tokio::spawn(async move {
             tokio::time::sleep(std::time::Duration::from_millis(30)).await;
             proxy.heal();
             tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         });
-        proxied.create_stream("x", settings(1)).await.unwrap();
-        let updated = proxied.update_stream("x", settings(2), 1).await;
-        assert_eq!(updated.unwrap_or_else(|error| panic!("seed {seed}: {error}")).version, 2);
-        proxied.delete_stream("x").await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        proxied_admin.create_stream("x", settings(1)).await.unwrap();
+        let updated_stream = proxied_admin.update_stream("x", settings(2), 1).await;
+        assert_eq!(updated_stream.unwrap_or_else(|error| panic!("seed {seed}: {error}")).version, 2);
+        proxied_admin.delete_stream("x").await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 

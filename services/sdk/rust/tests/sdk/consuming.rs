@@ -14,9 +14,9 @@ use rand::{RngExt as _, SeedableRng as _};
 const PARTITIONS: u32 = 2;
 
 /// Stores batches of 1 to 20 numbered events from three origins in each partition. Returns the numbers in each lane.
-fn fill(server: &FakeServer, batches: u64, from: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
+fn store_batches(server: &FakeServer, batches: u64, first_number: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
-    let mut number = from;
+    let mut number = first_number;
     for batch in 0..batches {
         let (partition, region) = ((batch % 2) as u32, 1 + (batch % 3) as u16);
         let mut builder = BatchBuilder::new(Codec::Lz4);
@@ -34,7 +34,7 @@ fn fill(server: &FakeServer, batches: u64, from: u64) -> BTreeMap<(u32, u16), Ve
 }
 
 /// Reads until caught up, and returns the event numbers of each lane.
-async fn read(consumer: &mut Consumer) -> BTreeMap<(u32, u16), Vec<u64>> {
+async fn read_until_caught_up(consumer: &mut Consumer) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
     let mut use_try_next = false;
     loop {
@@ -48,8 +48,8 @@ async fn read(consumer: &mut Consumer) -> BTreeMap<(u32, u16), Vec<u64>> {
         match item {
             Item::Event(event) => {
                 let text = String::from_utf8(event.value.unwrap().to_vec()).unwrap();
-                let key = (event.lane.partition.0, event.lane.origin.region.0);
-                lanes.entry(key).or_default().push(text.parse().unwrap());
+                let lane_key = (event.lane.partition.0, event.lane.origin.region.0);
+                lanes.entry(lane_key).or_default().push(text.parse().unwrap());
             }
             Item::Gap(gap) => panic!("{gap:?}"),
             Item::Mark(mark) if mark.caught_up => return lanes,
@@ -64,25 +64,25 @@ fn options(from: StartFrom, credit_bytes: u64) -> ConsumerOptions {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_connections_cause_no_gaps_or_duplicates() {
-    let mut cuts = 0;
+    let mut cut_connections = 0;
     for seed in 0..12 {
         let server = FakeServer::start(seed, PARTITIONS);
-        let expected = fill(&server, 600, 0);
+        let expected = store_batches(&server, 600, 0);
         let proxy = CutProxy::start(server.address, seed, 30_000).await;
         // Even seeds use so little credit that it must be granted repeatedly.
-        let credit = if seed % 2 == 0 { 4_000 } else { 8 << 20 };
+        let credit_bytes = if seed % 2 == 0 { 4_000 } else { 8 << 20 };
         let client = client(std::slice::from_ref(&proxy.endpoint));
-        let mut consumer = client.consumer("s", options(StartFrom::Start, credit)).unwrap();
-        assert_eq!(read(&mut consumer).await, expected, "seed {seed}");
-        cuts += proxy.cuts();
+        let mut consumer = client.consumer("s", options(StartFrom::Start, credit_bytes)).unwrap();
+        assert_eq!(read_until_caught_up(&mut consumer).await, expected, "seed {seed}");
+        cut_connections += proxy.cut_count();
     }
-    assert!(cuts > 20, "{cuts} cuts");
+    assert!(cut_connections > 20, "{cut_connections} cuts");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delivers_intact_batches_despite_cut_connections() {
     let server = FakeServer::start(3, PARTITIONS);
-    let expected = fill(&server, 600, 0);
+    let expected = store_batches(&server, 600, 0);
     let proxy = CutProxy::start(server.address, 3, 30_000).await;
     let client = client(std::slice::from_ref(&proxy.endpoint));
     let mut consumer = client.consumer("s", options(StartFrom::Start, 20_000)).unwrap();
@@ -105,39 +105,39 @@ async fn delivers_intact_batches_despite_cut_connections() {
         }
     }
     assert_eq!((lanes, batches), (expected, 600));
-    assert!(proxy.cuts() > 0);
+    assert!(proxy.cut_count() > 0);
 }
 
 #[tokio::test]
 async fn filters_partitions_when_node_sends_all() {
     let server = FakeServer::start(7, PARTITIONS);
     server.bus.hooks(|hooks| hooks.ignores_filters = true);
-    let mut expected = fill(&server, 60, 0);
+    let mut expected = store_batches(&server, 60, 0);
     expected.retain(|(partition, _), _| *partition == 1);
     let client = client(&[server.endpoint()]);
     // The flow control credit is so small that the consumer stalls unless it also returns credit for batches that it
     // filters out.
     let consumer = client.consumer("s", options(StartFrom::Start, 4_000)).unwrap();
     let mut consumer = consumer.only_partitions([Partition(1)]);
-    assert_eq!(read(&mut consumer).await, expected);
+    assert_eq!(read_until_caught_up(&mut consumer).await, expected);
 }
 
 /// Stores batches with unordered timestamps. Returns each lane's events at or after `not_before_ms`.
-fn fill_out_of_order(server: &FakeServer, seed: u64, from: u64, time: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
-    let mut rng = StdRng::seed_from_u64(seed ^ from);
+fn fill_out_of_order(server: &FakeServer, seed: u64, first_number: u64, not_before_ms: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
+    let mut rng = StdRng::seed_from_u64(seed ^ first_number);
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
-    let mut number = from;
+    let mut number = first_number;
     for batch in 0..400 {
         let (partition, region) = ((batch % 2) as u32, 1 + (batch % 3) as u16);
         let mut builder = BatchBuilder::new(Codec::Lz4);
-        let base_time = rng.random_range(0..2 * time);
+        let base_time = rng.random_range(0..2 * not_before_ms);
         for _ in 0..rng.random_range(1..10) {
-            let event_time = base_time + rng.random_range(0..time / 10);
+            let event_time = base_time + rng.random_range(0..not_before_ms / 10);
             let value = Some(Bytes::from(format!("{number:0100}")));
             let event =
                 meridian_batch::Event { value, timestamp: Timestamp(event_time), ..Default::default() };
             builder.push(&event).unwrap();
-            if event_time >= time {
+            if event_time >= not_before_ms {
                 lanes.entry((partition, region)).or_default().push(number);
             }
             number += 1;
@@ -150,40 +150,40 @@ fn fill_out_of_order(server: &FakeServer, seed: u64, from: u64, time: u64) -> BT
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn not_before_excludes_older_events_across_reconnects() {
-    const TIME: u64 = 1_000;
-    let mut cuts = 0;
+    const NOT_BEFORE_MS: u64 = 1_000;
+    let mut cut_connections = 0;
     for seed in 0..8 {
         let server = FakeServer::start(seed, PARTITIONS);
         server.bus.hooks(|hooks| hooks.ignores_filters = seed % 4 == 3);
         let proxy = CutProxy::start(server.address, seed, 20_000).await;
         let client = client(std::slice::from_ref(&proxy.endpoint));
-        let from = if seed % 2 == 0 { StartFrom::Time(Timestamp(TIME)) } else { StartFrom::Start };
-        let mut consumer = client.consumer("s", options(from, 4_000)).unwrap().not_before(Timestamp(TIME));
-        let first = fill_out_of_order(&server, seed, 0, TIME);
-        assert_eq!(read(&mut consumer).await, first, "seed {seed}");
-        let second = fill_out_of_order(&server, seed, 100_000, TIME);
+        let from = if seed % 2 == 0 { StartFrom::Time(Timestamp(NOT_BEFORE_MS)) } else { StartFrom::Start };
+        let mut consumer = client.consumer("s", options(from, 4_000)).unwrap().not_before(Timestamp(NOT_BEFORE_MS));
+        let first_expected = fill_out_of_order(&server, seed, 0, NOT_BEFORE_MS);
+        assert_eq!(read_until_caught_up(&mut consumer).await, first_expected, "seed {seed}");
+        let second_expected = fill_out_of_order(&server, seed, 100_000, NOT_BEFORE_MS);
         let mut received = BTreeMap::new();
-        while received != second {
-            for (lane, numbers) in read(&mut consumer).await {
+        while received != second_expected {
+            for (lane, numbers) in read_until_caught_up(&mut consumer).await {
                 received.entry(lane).or_insert_with(Vec::new).extend(numbers);
             }
-            assert!(received.iter().all(|(lane, numbers)| second[lane].starts_with(numbers)), "seed {seed}");
+            assert!(received.iter().all(|(lane, numbers)| second_expected[lane].starts_with(numbers)), "seed {seed}");
         }
-        cuts += proxy.cuts();
+        cut_connections += proxy.cut_count();
     }
-    assert!(cuts > 8, "{cuts} cuts");
+    assert!(cut_connections > 8, "{cut_connections} cuts");
 }
 
 #[tokio::test]
 async fn reaches_latest_position_after_all_earlier_events() {
     let server = FakeServer::start(1, PARTITIONS);
     let client = client(&[server.endpoint()]);
-    let empty = client.latest("s").await.unwrap();
-    assert!(Cursor::start(empty.cursor.stream).has_reached(&empty.cursor), "nothing is before it");
-    assert_eq!(empty.confirmed, Origin::first(RegionId(1)));
-    let expected = fill(&server, 60, 0);
+    let empty_position = client.latest("s").await.unwrap();
+    assert!(Cursor::start(empty_position.cursor.stream).has_reached(&empty_position.cursor), "nothing is before it");
+    assert_eq!(empty_position.confirmed, Origin::first(RegionId(1)));
+    let expected = store_batches(&server, 60, 0);
     let latest = client.latest("s").await.unwrap();
-    fill(&server, 60, 100_000);
+    store_batches(&server, 60, 100_000);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
     let mut received: BTreeMap<(u32, u16), u64> = BTreeMap::new();
     while !consumer.cursor().is_some_and(|cursor| cursor.has_reached(&latest.cursor)) {
@@ -194,15 +194,15 @@ async fn reaches_latest_position_after_all_earlier_events() {
     for (lane, values) in expected {
         assert!(received[&lane] >= values.len() as u64, "{lane:?}: {} of {}", received[&lane], values.len());
     }
-    let absent = client.latest("absent").await.unwrap_err();
-    let SdkError::Refused(rejection) = &absent else { panic!("{absent}") };
+    let missing_stream_error = client.latest("absent").await.unwrap_err();
+    let SdkError::Refused(rejection) = &missing_stream_error else { panic!("{missing_stream_error}") };
     assert_eq!(rejection.reason, Reason::StreamNotFound);
 }
 
 #[tokio::test]
 async fn latest_by_key_fails_on_node_without_support() {
     let server = FakeServer::start(1, PARTITIONS);
-    fill(&server, 3, 0);
+    store_batches(&server, 3, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap().latest_by_key();
     let error = consumer.next().await.unwrap_err();
@@ -213,11 +213,11 @@ async fn latest_by_key_fails_on_node_without_support() {
 #[tokio::test]
 async fn retries_damaged_data_until_timeout() {
     let server = FakeServer::start(1, PARTITIONS);
-    let expected = fill(&server, 60, 0);
+    let expected = store_batches(&server, 60, 0);
     let client = client(&[server.endpoint()]);
     server.set_faults(Faults { damaged_subscriptions: 2, ..Faults::default() });
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
-    assert_eq!(read(&mut consumer).await, expected, "repaired meanwhile");
+    assert_eq!(read_until_caught_up(&mut consumer).await, expected, "repaired meanwhile");
 
     server.set_faults(Faults { damaged_subscriptions: u32::MAX, ..Faults::default() });
     let started = std::time::Instant::now();
@@ -237,27 +237,27 @@ async fn retries_damaged_data_until_timeout() {
 #[tokio::test]
 async fn resumes_from_saved_cursor() {
     let server = FakeServer::start(1, PARTITIONS);
-    let mut expected = fill(&server, 100, 0);
+    let mut expected = store_batches(&server, 100, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
     let mut received: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
-    let mut add = |lanes: BTreeMap<(u32, u16), Vec<u64>>| {
+    let mut add_received = |lanes: BTreeMap<(u32, u16), Vec<u64>>| {
         lanes.into_iter().for_each(|(lane, numbers)| received.entry(lane).or_default().extend(numbers));
     };
     for _ in 0..137 {
         let Item::Event(event) = consumer.next().await.unwrap() else { continue };
         let text = String::from_utf8(event.value.unwrap().to_vec()).unwrap();
-        let key = (event.lane.partition.0, event.lane.origin.region.0);
-        add(BTreeMap::from([(key, vec![text.parse().unwrap()])]));
+        let lane_key = (event.lane.partition.0, event.lane.origin.region.0);
+        add_received(BTreeMap::from([(lane_key, vec![text.parse().unwrap()])]));
     }
     // Take the cursor mid-batch, and pass it as text to a new consumer.
     let cursor: Cursor = consumer.cursor().unwrap().to_string().parse().unwrap();
     let mut consumer = client.consumer("s", options(StartFrom::Cursor(cursor), 1 << 20)).unwrap();
-    add(read(&mut consumer).await);
-    for (lane, numbers) in fill(&server, 50, 10_000) {
+    add_received(read_until_caught_up(&mut consumer).await);
+    for (lane, numbers) in store_batches(&server, 50, 10_000) {
         expected.entry(lane).or_default().extend(numbers);
     }
-    add(read(&mut consumer).await);
+    add_received(read_until_caught_up(&mut consumer).await);
     assert_eq!(received, expected);
 }
 
@@ -267,7 +267,7 @@ async fn resumes_from_saved_cursor() {
 async fn does_not_mistake_same_named_stream_for_deleted_one() {
     let server = FakeServer::start(1, PARTITIONS);
     server.bus.hooks(|hooks| hooks.ignores_filters = true);
-    fill(&server, 10, 0);
+    store_batches(&server, 10, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer =
         client.consumer_of_deleted("s", StreamId(99), options(StartFrom::Start, 1 << 20)).unwrap();
@@ -278,27 +278,27 @@ async fn does_not_mistake_same_named_stream_for_deleted_one() {
 #[tokio::test]
 async fn start_from_end_delivers_only_new_events() {
     let server = FakeServer::start(2, PARTITIONS);
-    fill(&server, 30, 0);
+    store_batches(&server, 30, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::End, 1 << 20)).unwrap();
-    assert!(read(&mut consumer).await.is_empty());
-    let expected = fill(&server, 30, 500);
-    assert_eq!(read(&mut consumer).await, expected);
+    assert!(read_until_caught_up(&mut consumer).await.is_empty());
+    let expected = store_batches(&server, 30, 500);
+    assert_eq!(read_until_caught_up(&mut consumer).await, expected);
 }
 
 #[tokio::test]
 async fn resumes_after_node_restart() {
     let mut server = FakeServer::start(3, PARTITIONS);
-    let mut expected = fill(&server, 60, 0);
+    let mut expected = store_batches(&server, 60, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
-    let mut received = read(&mut consumer).await;
+    let mut received = read_until_caught_up(&mut consumer).await;
     server.kill();
-    for (lane, numbers) in fill(&server, 60, 1000) {
+    for (lane, numbers) in store_batches(&server, 60, 1000) {
         expected.entry(lane).or_default().extend(numbers);
     }
     server.restart();
-    for (lane, numbers) in read(&mut consumer).await {
+    for (lane, numbers) in read_until_caught_up(&mut consumer).await {
         received.entry(lane).or_default().extend(numbers);
     }
     assert_eq!(received, expected);
@@ -337,7 +337,7 @@ async fn node_that_never_accepts_is_unreachable() {
 #[tokio::test]
 async fn damaged_batch_fails_instead_of_being_skipped() {
     let server = FakeServer::start(5, PARTITIONS);
-    fill(&server, 10, 0);
+    store_batches(&server, 10, 0);
     server.bus.corrupt(|_, _| true);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{FakeServer, client, small_batches};
+use crate::support::{FakeServer, client, small_batch_options};
 use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, ClientOptions, Event, Reason, SdkError};
 
@@ -19,7 +19,7 @@ fn mark_mirrored(server: &FakeServer) {
 async fn acks_locally_then_awaits_second_region() {
     let server = FakeServer::start(1, 1);
     let client = client(&[server.endpoint()]);
-    let publisher = client.publisher("s", small_batches()).await.unwrap().in_regions(2, SHORT_TIMEOUT);
+    let publisher = client.publisher("s", small_batch_options()).await.unwrap().in_regions(2, SHORT_TIMEOUT);
     let mut delivery = publisher.send(Event::new("1")).await.unwrap();
     assert_eq!(delivery.missing_regions(), 0, "nothing is known yet");
     let ack = (&mut delivery).await.unwrap();
@@ -34,12 +34,12 @@ async fn acks_locally_then_awaits_second_region() {
         let (client, ack) = (client.clone(), ack.clone());
         async move { client.await_durable("s", &ack, 2, LONG_TIMEOUT).await }
     });
-    server.wait_until(|control| control.awaited.len() > 1).await;
+    server.wait_until(|control| control.await_durable_calls.len() > 1).await;
     mark_mirrored(&server);
     assert_eq!(waiter.await.unwrap().unwrap(), ["us", "eu"]);
-    let mut next = publisher.send(Event::new("2")).await.unwrap();
-    assert_eq!((&mut next).await.unwrap().regions.to_vec(), ["us", "eu"]);
-    assert_eq!(next.missing_regions(), 0);
+    let mut next_delivery = publisher.send(Event::new("2")).await.unwrap();
+    assert_eq!((&mut next_delivery).await.unwrap().regions.to_vec(), ["us", "eu"]);
+    assert_eq!(next_delivery.missing_regions(), 0);
 
     let missing_stream = client.await_durable("nowhere", &ack, 2, SHORT_TIMEOUT).await;
     assert!(
@@ -53,14 +53,14 @@ async fn await_durable_splits_long_wait_into_several_calls() {
     let server = FakeServer::start(2, 1);
     let options = ClientOptions { retry_for: Duration::from_secs(2), ..ClientOptions::default() };
     let client = Client::connect(vec![server.endpoint()], options).unwrap();
-    let publisher = client.publisher("s", small_batches()).await.unwrap();
+    let publisher = client.publisher("s", small_batch_options()).await.unwrap();
     let ack = publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     let waiter = tokio::spawn(async move { client.await_durable("s", &ack, 2, Duration::MAX).await });
-    server.wait_until(|control| control.awaited.len() > 2).await;
+    server.wait_until(|control| control.await_durable_calls.len() > 2).await;
     mark_mirrored(&server);
     assert_eq!(waiter.await.unwrap().unwrap(), ["us", "eu"]);
-    let awaited = server.control.lock().awaited.clone();
-    assert!(awaited.iter().all(|request| *request == (2, 1000)), "{awaited:?}");
+    let await_requests = server.control.lock().await_durable_calls.clone();
+    assert!(await_requests.iter().all(|request| *request == (2, 1000)), "{await_requests:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,7 +69,7 @@ async fn reports_missing_regions_required_by_stream_settings() {
     let client = client(&[server.endpoint()]);
     let settings = StreamSettings { partitions: 1, min_regions: 2, ..StreamSettings::default() };
     client.admin().update_stream("s", settings, 0).await.unwrap();
-    let publisher = client.publisher("s", small_batches()).await.unwrap().in_regions(1, SHORT_TIMEOUT);
+    let publisher = client.publisher("s", small_batch_options()).await.unwrap().in_regions(1, SHORT_TIMEOUT);
     let mut delivery = publisher.send(Event::new("1")).await.unwrap();
     (&mut delivery).await.unwrap();
     assert_eq!(delivery.missing_regions(), 1);

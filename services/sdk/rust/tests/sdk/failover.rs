@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::support::{FakeServer, client, small_batches};
+use crate::support::{FakeServer, client, small_batch_options};
 use meridian_sdk::types::Partition;
 use meridian_sdk::{Ack, Client, ConsumerOptions, Delivery, Event, Item, Publisher, StartFrom};
 
@@ -12,11 +12,11 @@ const PARTITIONS: u32 = 4;
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(20);
 
 /// Starts two nodes that lead alternate shards. The client is given only the first node's address.
-async fn region(seed: u64) -> (Vec<FakeServer>, Client, Publisher) {
-    let nodes = FakeServer::region(seed, PARTITIONS, 2);
+async fn start_region(seed: u64) -> (Vec<FakeServer>, Client, Publisher) {
+    let nodes = FakeServer::start_region(seed, PARTITIONS, 2);
     nodes[0].control.lock().placement.set_leaders(|shard| Some(1 + u32::from(shard) % 2));
     let client = client(&[nodes[0].endpoint()]);
-    let publisher = client.publisher("s", small_batches()).await.unwrap();
+    let publisher = client.publisher("s", small_batch_options()).await.unwrap();
     (nodes, client, publisher)
 }
 
@@ -30,7 +30,7 @@ async fn send(publisher: &Publisher, numbers: std::ops::Range<u32>) -> Vec<Deliv
     deliveries
 }
 
-async fn acks(deliveries: Vec<Delivery>) -> Vec<Ack> {
+async fn await_acks(deliveries: Vec<Delivery>) -> Vec<Ack> {
     let mut acks = Vec::new();
     for delivery in deliveries {
         acks.push(delivery.await.unwrap());
@@ -42,7 +42,7 @@ async fn acks(deliveries: Vec<Delivery>) -> Vec<Ack> {
 fn assert_stored(node: &FakeServer, acks: &[Ack]) {
     for partition in 0..PARTITIONS {
         let stored: Vec<(u64, u32)> = node
-            .read(partition)
+            .stored_records(partition)
             .into_iter()
             .map(|record| {
                 let value = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
@@ -59,11 +59,11 @@ fn assert_stored(node: &FakeServer, acks: &[Ack]) {
 
 #[tokio::test]
 async fn sends_batches_directly_to_leaders() {
-    let (nodes, _, publisher) = region(1).await;
-    let acks = acks(send(&publisher, 0..2000).await).await;
+    let (nodes, _, publisher) = start_region(1).await;
+    let acks = await_acks(send(&publisher, 0..2000).await).await;
     assert_stored(&nodes[0], &acks);
     let control = nodes[0].control.lock();
-    assert_eq!(control.placement.forwarded, 0);
+    assert_eq!(control.placement.forwarded_batches, 0);
     // Both nodes lead some of the four partitions.
     assert_eq!(control.placement.batches_received.len(), 2, "{:?}", control.placement.batches_received);
 }
@@ -71,39 +71,39 @@ async fn sends_batches_directly_to_leaders() {
 /// Simulates a port mapping, or advertised addresses in a network that the client cannot reach.
 #[tokio::test]
 async fn unreachable_leader_address_does_not_delay_events() {
-    let nodes = FakeServer::region(8, PARTITIONS, 2);
-    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let nodes = FakeServer::start_region(8, PARTITIONS, 2);
+    let unresponsive_listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     // The first address never responds, and the second belongs to another node.
-    for address in [format!("http://{}", unresponsive.local_addr().unwrap()), nodes[0].endpoint()] {
+    for address in [format!("http://{}", unresponsive_listener.local_addr().unwrap()), nodes[0].endpoint()] {
         {
             let mut control = nodes[0].control.lock();
             control.placement.endpoints.insert(2, address);
             control.placement.set_leaders(|_| Some(2));
-            control.placement.forwarded = 0;
+            control.placement.forwarded_batches = 0;
         }
         let started = Instant::now();
         let client = client(&[nodes[0].endpoint()]);
-        let publisher = client.publisher("s", small_batches()).await.unwrap();
-        acks(send(&publisher, 0..2000).await).await;
+        let publisher = client.publisher("s", small_batch_options()).await.unwrap();
+        await_acks(send(&publisher, 0..2000).await).await;
         assert!(started.elapsed() < MAX_FAILOVER_TIME, "{:?}", started.elapsed());
-        assert!(nodes[0].control.lock().placement.forwarded > 0);
+        assert!(nodes[0].control.lock().placement.forwarded_batches > 0);
         assert_eq!(client.trouble(), None);
     }
 }
 
 #[tokio::test]
 async fn publishes_to_node_that_does_not_list_leaders() {
-    let nodes = FakeServer::region(2, PARTITIONS, 2);
+    let nodes = FakeServer::start_region(2, PARTITIONS, 2);
     nodes[0].control.lock().placement.is_old_version = true;
-    let publisher = client(&[nodes[0].endpoint()]).publisher("s", small_batches()).await.unwrap();
-    let acks = acks(send(&publisher, 0..500).await).await;
+    let publisher = client(&[nodes[0].endpoint()]).publisher("s", small_batch_options()).await.unwrap();
+    let acks = await_acks(send(&publisher, 0..500).await).await;
     assert_stored(&nodes[0], &acks);
     assert_eq!(nodes[0].control.lock().placement.batches_received.keys().copied().collect::<Vec<_>>(), [1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_changes_cause_only_retries() {
-    let (nodes, _, publisher) = region(3).await;
+    let (nodes, _, publisher) = start_region(3).await;
     let mut deliveries = Vec::new();
     for round in 0..8 {
         deliveries.extend(send(&publisher, round * 500..round * 500 + 300).await);
@@ -111,51 +111,51 @@ async fn leader_changes_cause_only_retries() {
         let rejected_before = {
             let mut control = nodes[0].control.lock();
             control.placement.set_leaders(|_| None);
-            control.placement.leaderless
+            control.placement.leaderless_rejections
         };
         deliveries.extend(send(&publisher, round * 500 + 300..round * 500 + 500).await);
-        nodes[0].wait_until(|control| control.placement.leaderless > rejected_before).await;
+        nodes[0].wait_until(|control| control.placement.leaderless_rejections > rejected_before).await;
         nodes[0].control.lock().placement.set_leaders(|shard| Some(1 + (u32::from(shard) + round) % 2));
     }
-    let acks = acks(deliveries).await;
+    let acks = await_acks(deliveries).await;
     assert_stored(&nodes[0], &acks);
     // Eventually the publisher sends directly to the new leaders.
-    let before = nodes[0].control.lock().placement.forwarded;
+    let forwarded_before = nodes[0].control.lock().placement.forwarded_batches;
     publisher.flush().await.unwrap();
     publisher.send(Event::new("4000").to_partition(Partition(0))).await.unwrap().await.unwrap();
-    let after = nodes[0].control.lock().placement.forwarded;
-    assert!(after <= before + 1, "{before} {after}");
+    let forwarded_after = nodes[0].control.lock().placement.forwarded_batches;
+    assert!(forwarded_after <= forwarded_before + 1, "{forwarded_before} {forwarded_after}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deduplicates_unacked_batches_of_crashed_node() {
     for victim in 0..2usize {
-        let (mut nodes, _, publisher) = region(4).await;
-        let first = send(&publisher, 0..400).await;
+        let (mut nodes, _, publisher) = start_region(4).await;
+        let flushed_deliveries = send(&publisher, 0..400).await;
         publisher.flush().await.unwrap();
-        nodes[0].control.lock().placement.unresponsive.insert(victim as u32 + 1);
-        let rest = send(&publisher, 400..2000).await;
-        nodes[0].wait_until(|control| control.unanswered >= 3).await;
+        nodes[0].control.lock().placement.unresponsive_nodes.insert(victim as u32 + 1);
+        let pending_deliveries = send(&publisher, 400..2000).await;
+        nodes[0].wait_until(|control| control.unanswered_batches >= 3).await;
         nodes[victim].kill();
         let survivor = 2 - victim as u32;
         nodes[0].control.lock().placement.set_leaders(|_| Some(survivor));
-        let acks = acks(first.into_iter().chain(rest).collect()).await;
+        let acks = await_acks(flushed_deliveries.into_iter().chain(pending_deliveries).collect()).await;
         assert_stored(&nodes[0], &acks);
         let control = nodes[0].control.lock();
-        assert!(control.duplicates >= 3, "{} were stored before", control.duplicates);
+        assert!(control.duplicate_batches >= 3, "{} were stored before", control.duplicate_batches);
         assert!(acks.iter().any(|ack| ack.duplicate));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandons_hung_node_after_leader_change() {
-    let (nodes, _, publisher) = region(5).await;
+    let (nodes, _, publisher) = start_region(5).await;
     let started = Instant::now();
-    nodes[0].control.lock().placement.unresponsive.insert(1);
+    nodes[0].control.lock().placement.unresponsive_nodes.insert(1);
     let deliveries = send(&publisher, 0..1000).await;
-    nodes[0].wait_until(|control| control.unanswered >= 3).await;
+    nodes[0].wait_until(|control| control.unanswered_batches >= 3).await;
     nodes[0].control.lock().placement.set_leaders(|_| Some(2));
-    let acks = acks(deliveries).await;
+    let acks = await_acks(deliveries).await;
     assert_stored(&nodes[0], &acks);
     assert!(started.elapsed() < MAX_FAILOVER_TIME, "{:?}", started.elapsed());
 }
@@ -163,7 +163,7 @@ async fn abandons_hung_node_after_leader_change() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscription_resumes_on_another_node() {
     for victim in 0..2 {
-        let (mut nodes, client, publisher) = region(6).await;
+        let (mut nodes, client, publisher) = start_region(6).await;
         let options = ConsumerOptions {
             from: StartFrom::Start,
             timeout: MAX_FAILOVER_TIME,
@@ -171,13 +171,13 @@ async fn subscription_resumes_on_another_node() {
         };
         let mut consumer = client.consumer("s", options).unwrap();
         let mut received: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-        let (mut count, mut published) = (0, 0);
+        let (mut received_count, mut published_count) = (0, 0);
         for round in 0..4u32 {
-            let deliveries = send(&publisher, published..published + 500).await;
-            published += 500;
+            let deliveries = send(&publisher, published_count..published_count + 500).await;
+            published_count += 500;
             // In the second round, kill a node halfway through the events just sent.
-            while count < published {
-                if round == 1 && count == published - 250 {
+            while received_count < published_count {
+                if round == 1 && received_count == published_count - 250 {
                     let survivor = 2 - victim as u32;
                     nodes[0].control.lock().placement.set_leaders(|_| Some(survivor));
                     nodes[victim].kill();
@@ -187,12 +187,12 @@ async fn subscription_resumes_on_another_node() {
                 let lane = received.entry(event.lane.partition.0).or_default();
                 assert_eq!(event.offset.0, lane.len() as u64);
                 lane.push(value.parse().unwrap());
-                count += 1;
+                received_count += 1;
             }
-            acks(deliveries).await;
+            await_acks(deliveries).await;
         }
         for (partition, numbers) in received {
-            let expected: Vec<u32> = (0..published).filter(|n| n % PARTITIONS == partition).collect();
+            let expected: Vec<u32> = (0..published_count).filter(|n| n % PARTITIONS == partition).collect();
             assert_eq!(numbers, expected, "partition {partition}");
         }
     }
@@ -200,7 +200,7 @@ async fn subscription_resumes_on_another_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unary_calls_fail_over_to_reachable_node() {
-    let (mut nodes, client, _publisher) = region(7).await;
+    let (mut nodes, client, _publisher) = start_region(7).await;
     let started = Instant::now();
     assert_eq!(client.admin().list_shards().await.unwrap().node, 1);
     nodes[0].kill();

@@ -85,32 +85,32 @@ async fn reports_event_state_and_redrives_dead_letters() {
     let client = FakeBus::new().with_stream("jobs", 1).client();
     let admin = client.admin();
     let settings = v1::QueueSettings { max_tries: 1, ..v1::QueueSettings::default() };
-    let (effective, is_new) =
+    let (effective_settings, is_new) =
         admin.put_queue("jobs", "work", settings.clone(), StartFrom::Start).await.unwrap();
-    assert!(is_new && effective.dead_letters == "jobs.work.dead" && effective.lease_ms == 30_000);
+    assert!(is_new && effective_settings.dead_letters == "jobs.work.dead" && effective_settings.lease_ms == 30_000);
     assert!(!admin.put_queue("jobs", "work", settings, StartFrom::End).await.unwrap().1);
     publish(&client, "jobs", &["a", "b"]).await;
     let lane = read(&client, "jobs", StartFrom::Start, 1).await[0].lane;
     let state = async |offset| admin.queued_event("jobs", "work", lane, Offset(offset)).await.unwrap();
     assert_eq!(state(0).await.state(), State::Waiting);
 
-    let run_worker = |is_broken: bool| {
+    let run_worker = |handler_fails: bool| {
         let worker = client.queue_worker("jobs", "work", WorkerOptions::default().concurrency(1));
         let stopper = worker.stopper();
         async move {
             let run = worker.run(move |job: Job| {
-                let is_last = job.value.as_deref() == Some(&b"b"[..]) || !is_broken;
+                let is_last = job.value.as_deref() == Some(&b"b"[..]) || !handler_fails;
                 if is_last {
                     stopper.stop();
                 }
-                async move { if is_broken { Err(JobError::retry("broken")) } else { Ok(()) } }
+                async move { if handler_fails { Err(JobError::retry("broken")) } else { Ok(()) } }
             });
             run.await.unwrap();
         }
     };
     run_worker(true).await;
-    let dead = state(1).await;
-    assert_eq!((dead.state(), dead.tries, dead.reason.as_str()), (State::Dead, 1, "broken"));
+    let dead_letter = state(1).await;
+    assert_eq!((dead_letter.state(), dead_letter.tries, dead_letter.reason.as_str()), (State::Dead, 1, "broken"));
     assert_eq!(texts(&read(&client, "jobs.work.dead", StartFrom::Start, 2).await), ["a", "b"]);
     assert_eq!(admin.redrive("jobs", "work", 1).await.unwrap().redriven, 1);
     run_worker(false).await;
@@ -126,8 +126,8 @@ async fn queue_honours_start_position_and_is_distinct_from_group() {
     admin.put_queue("jobs", "new", v1::QueueSettings::default(), future_time).await.unwrap();
     let group = admin.get_group("jobs", "new").await.unwrap();
     assert_eq!(group.lag.unwrap().events, 0, "all is older");
-    let joined = client.group_consumer("jobs", "new", GroupOptions::default()).await;
-    assert!(joined.err().unwrap().to_string().contains("is a work queue"));
+    let join_result = client.group_consumer("jobs", "new", GroupOptions::default()).await;
+    assert!(join_result.err().unwrap().to_string().contains("is a work queue"));
     admin.create_group("jobs", "members", StartFrom::Start, None).await.unwrap();
     let worker = client.queue_worker("jobs", "members", WorkerOptions::default());
     let result = worker.run(|_| async { Ok(()) }).await;

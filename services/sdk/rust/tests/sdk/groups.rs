@@ -12,7 +12,7 @@ use meridian_sdk::{GroupConsumer, GroupError, GroupEvent, GroupItem, GroupOption
 use parking_lot::Mutex;
 
 /// Stores batches of three events in a partition, alternating between two origins.
-fn fill(server: &FakeServer, partition: u32, batches: u16) {
+fn store_batches(server: &FakeServer, partition: u32, batches: u16) {
     for batch in 0..batches {
         let mut builder = BatchBuilder::new(Codec::Lz4);
         for event in 0..3 {
@@ -27,10 +27,10 @@ fn fill(server: &FakeServer, partition: u32, batches: u16) {
 
 /// Starts a region with `batches` batches in each of three partitions, and assigns the given partitions to the group
 /// member.
-fn region(batches: u16, assigned: &[u32]) -> FakeServer {
+fn start_region(batches: u16, assigned_partitions: &[u32]) -> FakeServer {
     let server = FakeServer::start(1, 3);
-    (0..3).for_each(|partition| fill(&server, partition, batches));
-    server.assign(assigned);
+    (0..3).for_each(|partition| store_batches(&server, partition, batches));
+    server.assign(assigned_partitions);
     server
 }
 
@@ -43,12 +43,12 @@ fn text(event: &GroupEvent) -> String {
 }
 
 /// Reads `events` events, asserts that none repeats, and returns the count per partition.
-async fn read(consumer: &mut GroupConsumer, events: usize) -> BTreeMap<u32, usize> {
-    let mut seen = BTreeMap::new();
+async fn count_by_partition(consumer: &mut GroupConsumer, events: usize) -> BTreeMap<u32, usize> {
+    let mut seen_values = BTreeMap::new();
     let mut counts = BTreeMap::new();
     for _ in 0..events {
         let event = consumer.next().await.unwrap().unwrap();
-        assert_eq!(seen.insert(text(&event), ()), None, "{} came twice", text(&event));
+        assert_eq!(seen_values.insert(text(&event), ()), None, "{} came twice", text(&event));
         *counts.entry(event.lane.partition.0).or_default() += 1;
     }
     counts
@@ -56,10 +56,10 @@ async fn read(consumer: &mut GroupConsumer, events: usize) -> BTreeMap<u32, usiz
 
 #[tokio::test]
 async fn next_member_resumes_from_offsets_committed_on_close() {
-    let server = region(4, &[0, 2]);
+    let server = start_region(4, &[0, 2]);
     let options = GroupOptions::default().commit_every(Duration::from_secs(3600));
     let mut consumer = join(&server, options.clone()).await;
-    assert_eq!(read(&mut consumer, 24).await, BTreeMap::from([(0, 12), (2, 12)]));
+    assert_eq!(count_by_partition(&mut consumer, 24).await, BTreeMap::from([(0, 12), (2, 12)]));
     assert_eq!(consumer.partitions(), [Partition(0), Partition(2)]);
     let stopper = consumer.stopper();
     // Run the consumer in its own task, as services do.
@@ -68,17 +68,17 @@ async fn next_member_resumes_from_offsets_committed_on_close() {
     let (result, consumer) = next_task.await.unwrap();
     assert_eq!(result, Ok(None));
     consumer.close().await.unwrap();
-    let last = server.last_heartbeat();
-    assert!(last.leaves, "{last:?}");
-    assert_eq!([0, 1, 2].map(|partition| server.committed("billing", partition)), [12, 0, 12]);
-    fill(&server, 2, 1);
-    let mut next = join(&server, options).await;
-    assert_eq!(read(&mut next, 3).await, BTreeMap::from([(2, 3)]), "from where the first one was");
+    let last_heartbeat = server.last_heartbeat();
+    assert!(last_heartbeat.leaves, "{last_heartbeat:?}");
+    assert_eq!([0, 1, 2].map(|partition| server.committed_offset_sum("billing", partition)), [12, 0, 12]);
+    store_batches(&server, 2, 1);
+    let mut next_member = join(&server, options).await;
+    assert_eq!(count_by_partition(&mut next_member, 3).await, BTreeMap::from([(2, 3)]), "from where the first one was");
 }
 
 #[tokio::test]
 async fn cancelled_join_leaves_group() {
-    let server = region(1, &[0]);
+    let server = start_region(1, &[0]);
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
     let client = client(&[server.endpoint()]);
     tokio::select! {
@@ -93,26 +93,26 @@ async fn cancelled_join_leaves_group() {
 
 #[tokio::test]
 async fn adds_newly_assigned_partitions() {
-    let server = region(4, &[0]);
-    let assigned = Arc::new(Mutex::new(Vec::new()));
+    let server = start_region(4, &[0]);
+    let assigned_partitions = Arc::new(Mutex::new(Vec::new()));
     let options = GroupOptions::default().on_assigned({
-        let assigned = Arc::clone(&assigned);
-        move |partitions| assigned.lock().extend_from_slice(partitions)
+        let assigned_partitions = Arc::clone(&assigned_partitions);
+        move |partitions| assigned_partitions.lock().extend_from_slice(partitions)
     });
     let mut consumer = join(&server, options).await;
     // Stop in the middle of a batch.
-    assert_eq!(read(&mut consumer, 5).await, BTreeMap::from([(0, 5)]));
+    assert_eq!(count_by_partition(&mut consumer, 5).await, BTreeMap::from([(0, 5)]));
     server.assign(&[0, 1]);
-    assert_eq!(read(&mut consumer, 19).await, BTreeMap::from([(0, 7), (1, 12)]));
-    assert_eq!(*assigned.lock(), [Partition(0), Partition(1)]);
+    assert_eq!(count_by_partition(&mut consumer, 19).await, BTreeMap::from([(0, 7), (1, 12)]));
+    assert_eq!(*assigned_partitions.lock(), [Partition(0), Partition(1)]);
 }
 
 #[tokio::test]
 async fn releases_revoked_partition_after_commit() {
-    let server = region(4, &[1]);
+    let server = start_region(4, &[1]);
     let options = GroupOptions::default().commit_every(Duration::from_secs(3600));
     let mut consumer = join(&server, options).await;
-    read(&mut consumer, 5).await;
+    count_by_partition(&mut consumer, 5).await;
     server.revoke(1);
     // The member has received the revocation, but keeps the partition while the fifth event is being handled.
     let generation = server.group("billing").generation;
@@ -123,53 +123,53 @@ async fn releases_revoked_partition_after_commit() {
     let stopper = consumer.stopper();
     let next_task = tokio::spawn(async move { consumer.next().await });
     server.bus.until(|hooks| hooks.assignment.is_empty()).await;
-    assert_eq!(server.committed("billing", 1), 5);
+    assert_eq!(server.committed_offset_sum("billing", 1), 5);
     stopper.stop();
     assert_eq!(next_task.await.unwrap(), Ok(None));
 }
 
 #[tokio::test]
 async fn does_not_commit_lost_partitions() {
-    let server = region(4, &[0, 1]);
-    let lost = Arc::new(Mutex::new(Vec::new()));
+    let server = start_region(4, &[0, 1]);
+    let lost_partitions = Arc::new(Mutex::new(Vec::new()));
     let options = GroupOptions::default().manual_commit().on_lost({
-        let lost = Arc::clone(&lost);
-        move |partitions| lost.lock().extend_from_slice(partitions)
+        let lost_partitions = Arc::clone(&lost_partitions);
+        move |partitions| lost_partitions.lock().extend_from_slice(partitions)
     });
     let mut consumer = join(&server, options).await;
-    let mut last = BTreeMap::new();
+    let mut last_event_by_partition = BTreeMap::new();
     for _ in 0..24 {
         let event = consumer.next().await.unwrap().unwrap();
-        last.insert(event.lane.partition.0, event);
+        last_event_by_partition.insert(event.lane.partition.0, event);
     }
-    consumer.commit_event(&last[&0]).await.unwrap();
-    let committed = server.committed("billing", 0);
-    assert_eq!(committed, last[&0].offset.0 + 1, "of one origin");
+    consumer.commit_event(&last_event_by_partition[&0]).await.unwrap();
+    let committed = server.committed_offset_sum("billing", 0);
+    assert_eq!(committed, last_event_by_partition[&0].offset.0 + 1, "of one origin");
     // Reassign partition 1 before this member is notified.
     server.assign(&[0]);
     let partitions = vec![Partition(1)];
-    assert_eq!(consumer.commit_event(&last[&1]).await, Err(GroupError::Lost { partitions }));
+    assert_eq!(consumer.commit_event(&last_event_by_partition[&1]).await, Err(GroupError::Lost { partitions }));
     consumer.commit().await.unwrap();
-    let handled = |partition| server.committed("billing", partition);
-    assert_eq!([0, 1].map(handled), [12, 0]);
-    fill(&server, 0, 1);
-    assert_eq!(read(&mut consumer, 3).await, BTreeMap::from([(0, 3)]));
-    assert_eq!(*lost.lock(), [Partition(1)]);
+    let committed_offset = |partition| server.committed_offset_sum("billing", partition);
+    assert_eq!([0, 1].map(committed_offset), [12, 0]);
+    store_batches(&server, 0, 1);
+    assert_eq!(count_by_partition(&mut consumer, 3).await, BTreeMap::from([(0, 3)]));
+    assert_eq!(*lost_partitions.lock(), [Partition(1)]);
 }
 
 #[tokio::test]
 async fn loses_partitions_after_session_timeout() {
-    let server = region(1, &[0]);
-    let lost = Arc::new(tokio::sync::Notify::new());
+    let server = start_region(1, &[0]);
+    let lost_partitions = Arc::new(tokio::sync::Notify::new());
     let options = GroupOptions::default().session_timeout(Duration::from_secs(3)).manual_commit().on_lost({
-        let lost = Arc::clone(&lost);
-        move |_| lost.notify_one()
+        let lost_partitions = Arc::clone(&lost_partitions);
+        move |_| lost_partitions.notify_one()
     });
     let mut consumer = join(&server, options).await;
-    read(&mut consumer, 3).await;
+    count_by_partition(&mut consumer, 3).await;
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
     let next_task = tokio::spawn(async move { consumer.next().await });
-    lost.notified().await;
+    lost_partitions.notified().await;
     server.assign(&[0]);
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = false);
     let event = next_task.await.unwrap().unwrap().unwrap();
@@ -180,7 +180,7 @@ async fn loses_partitions_after_session_timeout() {
 
 #[tokio::test]
 async fn reports_missing_stream_and_fencing() {
-    let server = region(1, &[0]);
+    let server = start_region(1, &[0]);
     let client = client(&[server.endpoint()]);
     let missing_stream = client.group_consumer("nowhere", "billing", GroupOptions::default()).await;
     let error = missing_stream.err().unwrap();
@@ -190,10 +190,10 @@ async fn reports_missing_stream_and_fencing() {
     );
     let options = GroupOptions::default().instance("pod-0");
     let mut consumer = client.group_consumer("s", "billing", options.clone()).await.unwrap();
-    read(&mut consumer, 3).await;
+    count_by_partition(&mut consumer, 3).await;
     let _successor = client.group_consumer("s", "billing", options).await.unwrap();
     for _ in 0..2 {
-        let fenced = consumer.next().await;
-        assert!(matches!(fenced, Err(GroupError::Fenced(_))), "{fenced:?}");
+        let fenced_result = consumer.next().await;
+        assert!(matches!(fenced_result, Err(GroupError::Fenced(_))), "{fenced_result:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests that events carry the sender's trace context, with OpenTelemetry used directly or through `tracing`.
 
-use crate::support::{FakeServer, client, small_batches};
+use crate::support::{FakeServer, client, small_batch_options};
 use meridian_sdk::{Event, Publisher, Trace};
 use opentelemetry::trace::{FutureExt as _, TraceContextExt as _, Tracer as _, TracerProvider as _};
 use opentelemetry::{Context, global};
@@ -8,21 +8,21 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::Instrument as _;
 use tracing_subscriber::prelude::*;
 
-async fn server() -> (FakeServer, Publisher) {
+async fn start_server_and_publisher() -> (FakeServer, Publisher) {
     let server = FakeServer::start(1, 1);
-    let publisher = client(&[server.endpoint()]).publisher("s", small_batches()).await.unwrap();
+    let publisher = client(&[server.endpoint()]).publisher("s", small_batch_options()).await.unwrap();
     (server, publisher)
 }
 
 /// Flushes the publisher and returns the trace of each stored event.
 async fn stored_traces(server: &FakeServer, publisher: &Publisher) -> Vec<Option<Trace>> {
     publisher.flush().await.unwrap();
-    server.read(0).into_iter().map(|record| Trace::of(&record.event.headers)).collect()
+    server.stored_records(0).into_iter().map(|record| Trace::of(&record.event.headers)).collect()
 }
 
 #[tokio::test]
 async fn event_carries_current_trace_context() {
-    let (server, publisher) = server().await;
+    let (server, publisher) = start_server_and_publisher().await;
     let tracer = SdkTracerProvider::builder().build().tracer("service");
     let context = Context::new().with_span(tracer.start("request"));
     let span = context.span().span_context().clone();
@@ -35,8 +35,8 @@ async fn event_carries_current_trace_context() {
     let traces = stored_traces(&server, &publisher).await;
     assert_eq!((traces.len(), &traces[0]), (3, &None));
     for trace in &traces[1..] {
-        let restored = trace.as_ref().expect("a trace").to_context();
-        let restored_span = restored.span().span_context().clone();
+        let restored_context = trace.as_ref().expect("a trace").to_context();
+        let restored_span = restored_context.span().span_context().clone();
         assert_eq!((restored_span.trace_id(), restored_span.span_id()), (span.trace_id(), span.span_id()));
         assert!(restored_span.is_sampled() && restored_span.is_remote());
     }
@@ -44,7 +44,7 @@ async fn event_carries_current_trace_context() {
 
 #[tokio::test]
 async fn propagates_tracing_crate_spans() {
-    let (server, publisher) = server().await;
+    let (server, publisher) = start_server_and_publisher().await;
     let provider = SdkTracerProvider::builder().build();
     global::set_tracer_provider(provider.clone());
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("service"));

@@ -10,12 +10,12 @@ use meridian_sdk::{
 use tokio::sync::{Notify, Semaphore};
 use v1::settlement::Outcome;
 
-const LEASE: Duration = Duration::from_secs(30);
+const LEASE_DURATION: Duration = Duration::from_secs(30);
 
 /// Starts a region whose queue contains `events`.
-fn region(events: &[&str]) -> FakeServer {
+fn start_region_with_queue(events: &[&str]) -> FakeServer {
     let server = FakeServer::start(1, 1);
-    server.fill_queue("thumbnails", LEASE, events);
+    server.fill_queue("thumbnails", LEASE_DURATION, events);
     server
 }
 
@@ -29,7 +29,7 @@ fn text(event: &ConsumedEvent) -> String {
 
 #[tokio::test]
 async fn reports_outcome_of_each_event() {
-    let server = region(&["good", "7", "seven", "never", "later", "broken"]);
+    let server = start_region_with_queue(&["good", "7", "seven", "never", "later", "broken"]);
     let worker = worker(&server, WorkerOptions::default().concurrency(3));
     let stopper = worker.stopper();
     let run = worker.run(|job: Job| async move {
@@ -53,7 +53,7 @@ async fn reports_outcome_of_each_event() {
     let give_back = |delay_ms, reason: &str| {
         Outcome::GiveBack(v1::GiveBack { delay_ms, reason: reason.into(), untried: false })
     };
-    let outcomes = ["good", "7", "seven", "never", "later", "broken"].map(|event| server.outcome(event));
+    let outcomes = ["good", "7", "seven", "never", "later", "broken"].map(|event| server.last_settlement(event));
     let expected = [
         Outcome::Done(true),
         Outcome::Done(true),
@@ -63,37 +63,37 @@ async fn reports_outcome_of_each_event() {
         give_back(None, "the handler panicked: a bug"),
     ];
     assert_eq!(outcomes, expected.map(Some));
-    let receives = server.bus.hooks(|hooks| hooks.receives.clone());
-    assert!(receives.iter().all(|request| (1..=3).contains(&request.max_events)));
+    let receive_requests = server.bus.hooks(|hooks| hooks.receives.clone());
+    assert!(receive_requests.iter().all(|request| (1..=3).contains(&request.max_events)));
 }
 
 #[tokio::test]
 async fn stop_finishes_running_jobs_and_returns_the_rest() {
-    let server = region(&["a", "b", "c"]);
+    let server = start_region_with_queue(&["a", "b", "c"]);
     let worker = worker(&server, WorkerOptions::default().concurrency(1).prefetch(2));
-    let (started, finish_permits) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
+    let (handler_started, finish_permits) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
     let run = worker.run({
-        let (started, finish_permits) = (Arc::clone(&started), Arc::clone(&finish_permits));
+        let (handler_started, finish_permits) = (Arc::clone(&handler_started), Arc::clone(&finish_permits));
         move |_| {
-            let (started, finish_permits) = (Arc::clone(&started), Arc::clone(&finish_permits));
+            let (handler_started, finish_permits) = (Arc::clone(&handler_started), Arc::clone(&finish_permits));
             async move {
-                started.notify_one();
+                handler_started.notify_one();
                 finish_permits.acquire().await?.forget();
                 Ok(())
             }
         }
     });
     let driver = async {
-        started.notified().await;
+        handler_started.notified().await;
         worker.stopper().stop();
         server.bus.until(|hooks| hooks.settlements.len() == 2).await;
         finish_permits.add_permits(1);
     };
     let (result, ()) = tokio::join!(run, driver);
     assert_eq!(result, Ok(()));
-    assert_eq!(server.outcome("a"), Some(Outcome::Done(true)));
+    assert_eq!(server.last_settlement("a"), Some(Outcome::Done(true)));
     for event in ["b", "c"] {
-        let outcome = server.outcome(event);
+        let outcome = server.last_settlement(event);
         assert!(
             matches!(&outcome, Some(Outcome::GiveBack(give_back)) if give_back.untried),
             "{event}: {outcome:?}"
@@ -114,11 +114,11 @@ async fn cancels_handler_when_lease_is_lost() {
     let server = FakeServer::start(1, 1);
     server.fill_queue("thumbnails", Duration::from_secs(1), ["a"]);
     let worker = worker(&server, WorkerOptions::default());
-    let dropped = Arc::new(Notify::new());
+    let handler_dropped = Arc::new(Notify::new());
     let run = worker.run({
-        let dropped = Arc::clone(&dropped);
+        let handler_dropped = Arc::clone(&handler_dropped);
         move |_| {
-            let guard = NotifyOnDrop(Arc::clone(&dropped));
+            let guard = NotifyOnDrop(Arc::clone(&handler_dropped));
             async move {
                 let _guard = guard;
                 std::future::pending().await
@@ -129,12 +129,12 @@ async fn cancels_handler_when_lease_is_lost() {
         // Wait for two lease extensions before the lease is lost.
         server.bus.until(|hooks| hooks.settlements.len() == 2).await;
         server.bus.hooks(|hooks| hooks.loses_leases = true);
-        dropped.notified().await;
+        handler_dropped.notified().await;
         worker.stopper().stop();
     };
     let (result, ()) = tokio::join!(run, driver);
     assert_eq!(result, Ok(()));
-    let outcomes = server.outcomes();
+    let outcomes = server.settlement_outcomes();
     assert!(outcomes.iter().all(|outcome| *outcome == Outcome::ExtendMs(1000)), "{outcomes:?}");
 }
 

@@ -192,7 +192,7 @@ fn cursor_error(error: &CursorError) -> u64 {
     }
 }
 
-fn codec(codec: Codec) -> u8 {
+fn codec_number(codec: Codec) -> u8 {
     match codec {
         Codec::None => 0,
         Codec::Gzip => 1,
@@ -220,7 +220,7 @@ fn region_status(status: &RegionStatus) -> &str {
 
 /// An application's own implementation of `Copies`.
 struct CustomRegion {
-    damaged: Option<ReadError>,
+    digest_error: Option<ReadError>,
 }
 
 impl Copies for CustomRegion {
@@ -234,7 +234,7 @@ impl Copies for CustomRegion {
     }
 
     async fn digest(&self, _: Lane, start: Offset, end: Offset) -> Result<RangeDigest, ReadError> {
-        match &self.damaged {
+        match &self.digest_error {
             None => Ok(RangeDigest {
                 blake3: [7; 32],
                 events: end.0 - start.0,
@@ -366,17 +366,17 @@ fn cursor_text_and_item_types_are_unchanged() {
     assert_trait_bounds();
     let mut cursor = Cursor::start(LANE.stream);
     cursor.set(LANE.origin, LANE.partition, Offset(4));
-    let saved = cursor.to_string();
+    let cursor_text = cursor.to_string();
     // The text that release 0.1.0 printed for this cursor.
-    assert_eq!(saved, "AQcAAAAAAAAAAQAAAAEAAgABAAAABAAAAAAAAABgp02k_ynIrg");
-    assert_eq!(saved.parse(), Ok(cursor.clone()));
+    assert_eq!(cursor_text, "AQcAAAAAAAAAAQAAAAEAAgABAAAABAAAAAAAAABgp02k_ynIrg");
+    assert_eq!(cursor_text.parse(), Ok(cursor.clone()));
     assert_eq!(cursor_error(&Cursor::from_bytes(&[9; 40]).unwrap_err()), 9);
-    assert_eq!(describe_start(&consumer_options(StartFrom::Cursor(cursor.clone())).from), saved);
+    assert_eq!(describe_start(&consumer_options(StartFrom::Cursor(cursor.clone())).from), cursor_text);
     assert_eq!(next_offset(Item::Mark(Mark { cursor, caught_up: true })), Offset(4));
     let (hlc, timestamp) = (Hlc::at(Timestamp(5)), Timestamp(5));
     let (key, value, headers) = (None, None, vec![header()]);
-    let read = ConsumedEvent { lane: LANE, offset: Offset(8), hlc, timestamp, key, value, headers };
-    assert_eq!(next_offset(Item::Event(read)), Offset(9));
+    let consumed_event = ConsumedEvent { lane: LANE, offset: Offset(8), hlc, timestamp, key, value, headers };
+    assert_eq!(next_offset(Item::Event(consumed_event)), Offset(9));
     let gap = Gap { lane: LANE, first: Offset(1), next: Offset(3), reason: "lost".to_owned() };
     assert_eq!(next_offset(Item::Gap(gap)), Offset(3));
 }
@@ -387,7 +387,7 @@ fn key_partitioning_is_unchanged() {
     assert_eq!(murmur2(b"ada"), 2_460_771_469);
     assert_eq!(partition_for_key(b"ada", 16), Partition(13));
     assert_eq!(shard_of(StreamId(7), Partition(1), limits::DEFAULT_SHARDS), ShardNo(3));
-    assert_eq!(Codec::ALL.map(codec), [0, 1, 2, 3, 4]);
+    assert_eq!(Codec::ALL.map(codec_number), [0, 1, 2, 3, 4]);
 }
 
 #[tokio::test]
@@ -417,7 +417,7 @@ async fn error_classification_is_unchanged() {
 
 #[tokio::test]
 async fn verifies_custom_copies_implementation() {
-    let report = verify("orders", &[CustomRegion { damaged: None }, CustomRegion { damaged: None }]).await;
+    let report = verify("orders", &[CustomRegion { digest_error: None }, CustomRegion { digest_error: None }]).await;
     let Report { agree, events, stream, regions, lanes } = report;
     assert!(agree && events == 3 && stream == "orders");
     let errors: Vec<&str> =
@@ -430,6 +430,6 @@ async fn verifies_custom_copies_implementation() {
             assert_eq!(digest, Some("07".repeat(32)));
         }
     }
-    let damaged = CustomRegion { damaged: Some(ReadError::Refused("torn".to_owned())) };
-    assert!(!verify("orders", &[CustomRegion { damaged: None }, damaged]).await.agree);
+    let damaged = CustomRegion { digest_error: Some(ReadError::Refused("torn".to_owned())) };
+    assert!(!verify("orders", &[CustomRegion { digest_error: None }, damaged]).await.agree);
 }

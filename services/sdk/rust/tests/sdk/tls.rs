@@ -20,22 +20,22 @@ const FAIL_FAST_LIMIT: Duration = Duration::from_secs(2);
 /// A CA, with its certificate in a file.
 struct Ca {
     authority: Authority,
-    file: PathBuf,
+    certificate_path: PathBuf,
 }
 
 impl Ca {
     fn new(dir: &TempDir, name: &str) -> Self {
         let authority = Authority::new("example.com", Validity::lasting(HOUR)).unwrap();
-        let file = authority.issued().write(dir.path(), name).unwrap().certificate.unwrap();
-        Self { authority, file }
+        let certificate_path = authority.certificate_and_key().write(dir.path(), name).unwrap().certificate.unwrap();
+        Self { authority, certificate_path }
     }
 
     fn issue(&self, name: &str, subject: &Subject, validity: Validity) -> TlsFiles {
-        let dir = self.file.parent().unwrap();
+        let dir = self.certificate_path.parent().unwrap();
         self.authority.issue(subject, validity).unwrap().write(dir, name).unwrap()
     }
 
-    fn server(&self, host: &str) -> TlsFiles {
+    fn issue_for_server(&self, host: &str) -> TlsFiles {
         self.issue(host, &Subject::Server(vec![host.to_owned()]), Validity::lasting(HOUR))
     }
 }
@@ -56,10 +56,10 @@ impl TlsProxy {
             // Aborting this task also aborts the connections.
             let mut connections = tokio::task::JoinSet::new();
             loop {
-                let (io, from) = listener.accept().await.unwrap();
+                let (io, peer_address) = listener.accept().await.unwrap();
                 let tls = acceptor.clone();
                 connections.spawn(async move {
-                    let Ok(mut client) = tls.accept(io, from).await else { return };
+                    let Ok(mut client) = tls.accept(io, peer_address).await else { return };
                     let mut server = TcpStream::connect(upstream).await.unwrap();
                     let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
                 });
@@ -83,10 +83,10 @@ impl Drop for TlsProxy {
 async fn publishes_and_consumes_over_tls() {
     let (dir, region) = (TempDir::new().unwrap(), FakeServer::start(70, 2));
     let ca = Ca::new(&dir, "ca");
-    let server_files = TlsFiles { ca: Some(ca.file.clone()), ..ca.server("127.0.0.1") };
+    let server_files = TlsFiles { ca: Some(ca.certificate_path.clone()), ..ca.issue_for_server("127.0.0.1") };
     let proxy = TlsProxy::start(server_files, &region).await;
     let client_files = ca.issue("billing", &Subject::Service("billing".into()), Validity::lasting(HOUR));
-    let tls = TlsOptions::default().with_ca(&ca.file);
+    let tls = TlsOptions::default().with_ca(&ca.certificate_path);
     let tls = tls.with_certificate(client_files.certificate.unwrap(), client_files.key.unwrap());
     // Setting a CA implies TLS, even for an endpoint without a scheme.
     let client = client(&[proxy.address.to_string()]).with_tls(&tls).unwrap();
@@ -110,24 +110,24 @@ async fn publishes_and_consumes_over_tls() {
 #[tokio::test]
 async fn handshake_failures_are_explained_immediately() {
     let (dir, region) = (TempDir::new().unwrap(), FakeServer::start(71, 1));
-    let (ca, other) = (Ca::new(&dir, "ca"), Ca::new(&dir, "other"));
-    let trusting = |ca: &Ca| TlsOptions::default().with_ca(&ca.file);
-    let good = TlsProxy::start(ca.server("127.0.0.1"), &region).await;
-    let wrong_host = TlsProxy::start(ca.server("db.example"), &region).await;
-    let past = std::time::SystemTime::now() - HOUR;
+    let (ca, other_ca) = (Ca::new(&dir, "ca"), Ca::new(&dir, "other"));
+    let trusting = |ca: &Ca| TlsOptions::default().with_ca(&ca.certificate_path);
+    let valid_proxy = TlsProxy::start(ca.issue_for_server("127.0.0.1"), &region).await;
+    let wrong_host = TlsProxy::start(ca.issue_for_server("db.example"), &region).await;
+    let an_hour_ago = std::time::SystemTime::now() - HOUR;
     let server = Subject::Server(vec!["127.0.0.1".to_owned()]);
-    let expired = ca.issue("old", &server, Validity { from: past - HOUR, until: past });
+    let expired = ca.issue("old", &server, Validity { not_before: an_hour_ago - HOUR, not_after: an_hour_ago });
     let expired = TlsProxy::start(expired, &region).await;
-    let plain = good.endpoint().replace("https", "http");
+    let plaintext_endpoint = valid_proxy.endpoint().replace("https", "http");
     let tls_to_plain = region.endpoint().replace("http", "https");
 
     for (endpoint, tls, expected) in [
-        (good.endpoint(), trusting(&other), "is signed by an unknown CA, which is not among the CAs in"),
-        (good.endpoint(), TlsOptions::default(), "--tls-ca"),
+        (valid_proxy.endpoint(), trusting(&other_ca), "is signed by an unknown CA, which is not among the CAs in"),
+        (valid_proxy.endpoint(), TlsOptions::default(), "--tls-ca"),
         (wrong_host.endpoint(), trusting(&ca), "is for db.example, not for 127.0.0.1"),
         (expired.endpoint(), trusting(&ca), "expired at"),
         (tls_to_plain, trusting(&ca), "in plaintext"),
-        (plain, trusting(&ca), "plaintext; use https://"),
+        (plaintext_endpoint, trusting(&ca), "plaintext; use https://"),
     ] {
         let (started, client) = (Instant::now(), client(&[endpoint]).with_tls(&tls).unwrap());
         let error = client.admin().list_streams().await.unwrap_err();
@@ -139,8 +139,8 @@ async fn handshake_failures_are_explained_immediately() {
         assert!(started.elapsed() < FAIL_FAST_LIMIT, "{text}: after {:?}", started.elapsed());
     }
     // An untrusted node does not stop the client from trying the next one.
-    let both = client(&[wrong_host.endpoint(), good.endpoint()]).with_tls(&trusting(&ca)).unwrap();
-    assert_eq!(both.admin().list_streams().await.unwrap().len(), 1);
+    let two_node_client = client(&[wrong_host.endpoint(), valid_proxy.endpoint()]).with_tls(&trusting(&ca)).unwrap();
+    assert_eq!(two_node_client.admin().list_streams().await.unwrap().len(), 1);
 }
 
 /// Revocation is not retried even on a client that worked before, because waiting cannot fix it.
@@ -150,16 +150,16 @@ async fn revoked_certificate_fails_immediately() {
     let ca = Ca::new(&dir, "ca");
     let crl = dir.path().join("ca.crl");
     let revoke = |revoked: &[CertificateNames]| {
-        std::fs::write(&crl, ca.authority.revocation_list(None, revoked).unwrap()).unwrap();
+        std::fs::write(&crl, ca.authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
     };
     revoke(&[]);
     let server_files =
-        TlsFiles { ca: Some(ca.file.clone()), crl: Some(crl.clone()), ..ca.server("127.0.0.1") };
+        TlsFiles { ca: Some(ca.certificate_path.clone()), crl: Some(crl.clone()), ..ca.issue_for_server("127.0.0.1") };
     let proxy = TlsProxy::start(server_files, &region).await;
     let client_files = ca.issue("billing", &Subject::Service("billing".into()), Validity::lasting(HOUR));
     let certificate = client_files.certificate.unwrap();
     let tls =
-        TlsOptions::default().with_ca(&ca.file).with_certificate(&certificate, client_files.key.unwrap());
+        TlsOptions::default().with_ca(&ca.certificate_path).with_certificate(&certificate, client_files.key.unwrap());
     let client = client(&[proxy.endpoint()]).with_tls(&tls).unwrap();
     let publisher = client.publisher("s", PublisherOptions::default()).await.unwrap();
     publisher.send(Event::new("before")).await.unwrap().await.unwrap();
@@ -191,15 +191,15 @@ async fn revoked_certificate_fails_immediately() {
 #[tokio::test]
 async fn running_client_reloads_ca() {
     let (dir, region) = (TempDir::new().unwrap(), FakeServer::start(72, 1));
-    let (ca, next) = (Ca::new(&dir, "ca"), Ca::new(&dir, "next"));
-    let proxy = TlsProxy::start(ca.server("127.0.0.1"), &region).await;
-    let client = client(&[proxy.endpoint()]).with_tls(&TlsOptions::default().with_ca(&ca.file)).unwrap();
+    let (ca, new_ca) = (Ca::new(&dir, "ca"), Ca::new(&dir, "next"));
+    let proxy = TlsProxy::start(ca.issue_for_server("127.0.0.1"), &region).await;
+    let client = client(&[proxy.endpoint()]).with_tls(&TlsOptions::default().with_ca(&ca.certificate_path)).unwrap();
     client.admin().list_streams().await.unwrap();
 
     // Issue a server certificate from the new CA, overwriting the old certificate files.
-    next.server("127.0.0.1");
+    new_ca.issue_for_server("127.0.0.1");
     assert!(proxy.tls.refresh().unwrap());
-    std::fs::copy(&next.file, &ca.file).unwrap();
+    std::fs::copy(&new_ca.certificate_path, &ca.certificate_path).unwrap();
     // Use a consumer, because it opens a new connection and so needs the reloaded CA.
     let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
     assert!(matches!(consumer.next().await, Ok(Item::Mark(_))));
@@ -208,34 +208,34 @@ async fn running_client_reloads_ca() {
 fn write_key_file(path: &Path, key: &ApiKey) {
     use std::io::Write as _;
     use std::os::unix::fs::OpenOptionsExt as _;
-    let next = path.with_extension("next");
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next).unwrap();
+    let temp_path = path.with_extension("next");
+    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path).unwrap();
     file.write_all(key.reveal().as_bytes()).unwrap();
-    std::fs::rename(next, path).unwrap();
+    std::fs::rename(temp_path, path).unwrap();
 }
 
 #[tokio::test]
 async fn running_publisher_reloads_api_key() {
     let (dir, mut region) = (TempDir::new().unwrap(), FakeServer::start(73, 1));
     let path = dir.path().join("key");
-    let [old, new] = [1, 2].map(|id| ApiKey::new(meridian_access::KeyId(id), [7; 32]));
+    let [old_key, new_key] = [1, 2].map(|id| ApiKey::new(meridian_access::KeyId(id), [7; 32]));
     let require_key = |region: &FakeServer, key: &ApiKey| {
         region.control.lock().authorization = Some(format!("Bearer {}", key.reveal()));
     };
-    write_key_file(&path, &old);
-    require_key(&region, &old);
+    write_key_file(&path, &old_key);
+    require_key(&region, &old_key);
     let client = client(&[region.endpoint()]).with_api_key_file(&path).unwrap();
     let publisher = client.publisher("s", PublisherOptions::default()).await.unwrap();
     publisher.send(Event::new("before")).await.unwrap().await.unwrap();
 
-    write_key_file(&path, &new);
-    require_key(&region, &new);
+    write_key_file(&path, &new_key);
+    require_key(&region, &new_key);
     // The restart ends the RPC streams that were opened with the old key.
     region.restart();
     publisher.send(Event::new("after")).await.unwrap().await.unwrap();
 
     // If the key file has not changed, the rejection is final.
-    require_key(&region, &old);
+    require_key(&region, &old_key);
     let result = client.with_options(ClientOptions::default()).unwrap().admin().list_streams().await;
     assert!(matches!(result, Err(SdkError::Refused(_))), "{result:?}");
 }

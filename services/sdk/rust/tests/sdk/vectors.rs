@@ -33,7 +33,7 @@ fn decode_hex(hex: &Value) -> Option<Bytes> {
     Some((0..digits.len()).step_by(2).map(byte).collect())
 }
 
-fn events() -> Vec<Event> {
+fn load_events() -> Vec<Event> {
     let header =
         |pair: &Value| Header { key: pair[0].as_str().unwrap().to_owned(), value: decode_hex(&pair[1]) };
     let event = |row: &Value| Event {
@@ -45,7 +45,7 @@ fn events() -> Vec<Event> {
     read_json(&vector_path("events.json")).as_array().unwrap().iter().map(event).collect()
 }
 
-fn cursor(lanes: &Value) -> Cursor {
+fn cursor_from_json(lanes: &Value) -> Cursor {
     let mut cursor = Cursor::start(StreamId(lanes["stream"].as_u64().unwrap()));
     for lane in lanes["lanes"].as_array().unwrap() {
         let number = |index: usize| lane[index].as_u64().unwrap();
@@ -75,13 +75,13 @@ fn build_vectors(events: &[Event]) -> Value {
     json!({
         "batches": Codec::ALL.map(batch).into_iter().collect::<BTreeMap<_, _>>(),
         "partitions": keys.iter().map(partition_row).collect::<Vec<_>>(),
-        "cursors": [{ "text": cursor(&lanes).to_string(), "is": lanes }],
+        "cursors": [{ "text": cursor_from_json(&lanes).to_string(), "is": lanes }],
     })
 }
 
 #[test]
 fn clients_agree_on_shared_vectors() {
-    let events = events();
+    let events = load_events();
     if std::env::var_os("MERIDIAN_WRITE_VECTORS").is_some() {
         let text = serde_json::to_string_pretty(&build_vectors(&events)).unwrap() + "\n";
         std::fs::write(vector_path("rust.json"), text).unwrap();
@@ -104,8 +104,8 @@ fn clients_agree_on_shared_vectors() {
         }
         for row in vectors["cursors"].as_array().unwrap() {
             let text = row["text"].as_str().unwrap();
-            assert_eq!(text.parse::<Cursor>().unwrap(), cursor(&row["is"]), "{client}");
-            assert_eq!(cursor(&row["is"]).to_string(), text, "{client}");
+            assert_eq!(text.parse::<Cursor>().unwrap(), cursor_from_json(&row["is"]), "{client}");
+            assert_eq!(cursor_from_json(&row["is"]).to_string(), text, "{client}");
         }
     }
 }

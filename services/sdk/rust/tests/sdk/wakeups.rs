@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::support::{FakeServer, Faults, client, small_batches};
+use crate::support::{FakeServer, Faults, client, small_batch_options};
 use meridian_sdk::types::Partition;
 use meridian_sdk::{Event, PublishError, PublisherOptions};
 use tokio::time::{sleep, timeout};
@@ -14,12 +14,12 @@ const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn starts_new_session_after_server_forgets_producer() {
     let server = FakeServer::start(6, 1);
-    let options = PublisherOptions { progress_timeout: Duration::from_secs(1), ..small_batches() };
+    let options = PublisherOptions { progress_timeout: Duration::from_secs(1), ..small_batch_options() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     server.bus.expire_producers();
-    let expired = publisher.send(Event::new("2")).await.unwrap().await;
-    assert!(matches!(expired, Err(PublishError::ProducerExpired { .. })), "{expired:?}");
+    let expired_result = publisher.send(Event::new("2")).await.unwrap().await;
+    assert!(matches!(expired_result, Err(PublishError::ProducerExpired { .. })), "{expired_result:?}");
     publisher.flush().await.unwrap_err();
     // Wait until every pending timer has fired.
     sleep(Duration::from_secs(3)).await;
@@ -30,11 +30,11 @@ async fn starts_new_session_after_server_forgets_producer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn starts_new_session_after_long_idle() {
     let server = FakeServer::start(6, 1);
-    let second = Duration::from_secs(1);
-    let options = PublisherOptions { progress_timeout: second, session_idle: second, ..small_batches() };
+    let one_second = Duration::from_secs(1);
+    let options = PublisherOptions { progress_timeout: one_second, session_idle: one_second, ..small_batch_options() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
-    sleep(3 * second).await;
+    sleep(3 * one_second).await;
     let delivery = publisher.send(Event::new("2")).await.unwrap();
     timeout(WAKE_TIMEOUT, delivery).await.unwrap().unwrap();
 }
@@ -42,7 +42,7 @@ async fn starts_new_session_after_long_idle() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn detects_unresponsive_node_while_other_partition_backs_off() {
     let server = FakeServer::start(6, 2);
-    let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batches() };
+    let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batch_options() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     let event_for = |partition| Event::new("x").to_partition(Partition(partition));
     publisher.send(event_for(0)).await.unwrap().await.unwrap();
@@ -51,17 +51,17 @@ async fn detects_unresponsive_node_while_other_partition_backs_off() {
     server.set_faults(Faults { reject_partition_zero, drop_requests: true, ..Faults::default() });
     let _paused = publisher.send(event_for(0)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    let unanswered = publisher.send(event_for(1)).await.unwrap();
+    let unanswered_delivery = publisher.send(event_for(1)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     server.set_faults(Faults { reject_partition_zero, ..Faults::default() });
-    timeout(WAKE_TIMEOUT, unanswered).await.unwrap().unwrap();
+    timeout(WAKE_TIMEOUT, unanswered_delivery).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn detects_unresponsive_node_after_new_session() {
     for seed in 0..8 {
         let server = FakeServer::start(seed, 1);
-        let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batches() };
+        let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batch_options() };
         let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
         publisher.send(Event::new("1")).await.unwrap().await.unwrap();
         server.bus.expire_producers();
@@ -82,7 +82,7 @@ async fn dropped_publishers_leave_no_connection() {
     let server = FakeServer::start(6, 1);
     let client = client(&[server.endpoint()]);
     for _ in 0..10 {
-        let publisher = client.publisher("s", small_batches()).await.unwrap();
+        let publisher = client.publisher("s", small_batch_options()).await.unwrap();
         publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     }
     let all_closed = async {
@@ -107,7 +107,7 @@ fn established_connections(port: u16) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepts_unlimited_batch_size_option() {
     let server = FakeServer::start(6, 1);
-    let options = PublisherOptions { batch_bytes: usize::MAX, ..small_batches() };
+    let options = PublisherOptions { batch_bytes: usize::MAX, ..small_batch_options() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     publisher.send(Event::new(vec![1; 20_000])).await.unwrap().await.unwrap();
 }

@@ -96,38 +96,38 @@ async fn load_ledger(
 pub async fn replay(Replay { invoice_selector, options }: Replay) -> Outcome {
     let client = options.connection.client_in(options.region.clone())?;
     let admin = client.admin();
-    let sealed = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
+    let sealed_invoice = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
     let report = if options.at_node {
-        let invoice_ref = v1::InvoiceRef { number: sealed.number.clone(), ..Default::default() };
+        let invoice_ref = v1::InvoiceRef { number: sealed_invoice.number.clone(), ..Default::default() };
         admin.check_invoice(invoice_ref).await.map_err(to_failure)?
     } else {
         check_usage_access(&client).await?;
-        meridian_invoice::replay(&load_ledger(&client, &sealed, &mut |_| {}).await?, &sealed)
+        meridian_invoice::replay(&load_ledger(&client, &sealed_invoice, &mut |_| {}).await?, &sealed_invoice)
     };
-    let is_same = report.differences.is_empty();
+    let is_identical = report.differences.is_empty();
     if options.json {
         output::json(&json!({
-            "number": report.number, "same": is_same, "at_node": options.at_node, "frames": report.frames,
+            "number": report.number, "same": is_identical, "at_node": options.at_node, "frames": report.frames,
             "sealed_digest": report.sealed_digest, "replayed_digest": report.replayed_digest, "differences": report.differences,
         }))?;
     } else {
-        output::text(replay_page(&sealed, &report, options.at_node).text())?;
+        output::text(replay_page(&sealed_invoice, &report, options.at_node).text())?;
     }
-    Ok(if is_same { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if is_identical { Exit::Ok } else { Exit::CheckFailed })
 }
 
-fn replay_page(sealed: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node: bool) -> Page {
+fn replay_page(sealed_invoice: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node: bool) -> Page {
     let mut page = Page::default();
     let (location, frames) =
         (if at_node { "on a node" } else { "locally" }, human::pluralise(report.frames, "usage frame"));
-    page.line(format_args!("{}, recomputed {location} from {frames}", page::title(sealed)));
+    page.line(format_args!("{}, recomputed {location} from {frames}", page::title(sealed_invoice)));
     page.line(format_args!("sealed:   {}", human::escape(&report.sealed_digest)));
     page.line(format_args!("replayed: {}", human::escape(&report.replayed_digest)));
     for difference in &report.differences {
         page.line(format_args!("DIFFERS: {}", human::escape(difference)));
     }
     if report.differences.is_empty() {
-        page.line(human::escape(&format!("identical: {} {}", sealed.total, sealed.currency)));
+        page.line(human::escape(&format!("identical: {} {}", sealed_invoice.total, sealed_invoice.currency)));
     }
     page
 }
@@ -244,20 +244,20 @@ mod tests {
 
     #[test]
     fn differing_replay_is_not_reported_as_identical() {
-        let sealed = v1::Invoice {
+        let sealed_invoice = v1::Invoice {
             number: "INV-000001".into(),
             total: "1.50".into(),
             currency: "EUR".into(),
             ..Default::default()
         };
         let mut report = v1::CheckInvoiceResponse { frames: 1200, ..Default::default() };
-        let page = replay_page(&sealed, &report, false);
+        let page = replay_page(&sealed_invoice, &report, false);
         assert!(
             page.text().contains("locally from 1,200 usage frames")
                 && page.text().ends_with("identical: 1.50 EUR\n")
         );
         report.differences.push("line 2: 1.40 and 1.50".into());
-        let page = replay_page(&sealed, &report, true);
+        let page = replay_page(&sealed_invoice, &report, true);
         assert!(
             page.text().contains("on a node") && page.text().ends_with("DIFFERS: line 2: 1.40 and 1.50\n")
         );

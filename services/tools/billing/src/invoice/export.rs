@@ -39,9 +39,9 @@ impl FileFormat {
         let name = file.to_string_lossy().to_lowercase();
         let extensions =
             [(".html", Self::Html), (".pdf", Self::Pdf), (".focus.csv", Self::Focus), (".csv", Self::Csv)];
-        let kind =
-            extensions.into_iter().find_map(|(extension, kind)| name.ends_with(extension).then_some(kind));
-        kind.ok_or_else(|| {
+        let file_format =
+            extensions.into_iter().find_map(|(extension, file_format)| name.ends_with(extension).then_some(file_format));
+        file_format.ok_or_else(|| {
             Failure::input(format!(
                 "cannot infer the format from the file name {}; add --format html, pdf, csv or focus",
                 file.display()
@@ -51,18 +51,18 @@ impl FileFormat {
 }
 
 impl OutputArgs {
-    fn file(&self) -> Option<&Path> {
+    fn output_path(&self) -> Option<&Path> {
         self.out.as_deref().filter(|out| *out != Path::new("-"))
     }
 
     fn format(&self, is_terminal: bool) -> Result<Format, Failure> {
-        let kind = match (self.format, &self.out) {
-            (Some(kind), _) => kind,
+        let file_format = match (self.format, &self.out) {
+            (Some(file_format), _) => file_format,
             (None, Some(out)) => FileFormat::from_extension(out)?,
             (None, None) => return Ok(Format::Unspecified),
         };
-        match kind {
-            FileFormat::Pdf if is_terminal && self.file().is_none() => Err(Failure::input(
+        match file_format {
+            FileFormat::Pdf if is_terminal && self.output_path().is_none() => Err(Failure::input(
                 "cannot write a PDF to a terminal: add --out FILE, or redirect the output",
             )),
             FileFormat::Pdf => Ok(Format::Pdf),
@@ -109,7 +109,7 @@ impl OutputArgs {
         credit_notes: &[v1::Invoice],
         file: &[u8],
     ) -> Outcome {
-        match self.file() {
+        match self.output_path() {
             Some(out) => {
                 let write_error = |error| Failure::input(format!("cannot write {}: {error}", out.display()));
                 std::fs::write(out, file).map_err(write_error)?;

@@ -150,8 +150,8 @@ pub async fn run(command: Command) -> Outcome {
             };
             // A sealed invoice excludes usage that was recorded later. The cost API reports how much that is.
             let request = v1::GetCostRequest { organisation, month: invoice_ref.month, ..Default::default() };
-            let left_out = admin.cost(request).await.map(|cost| cost.left_out).unwrap_or_default();
-            left_out.iter().for_each(|reason| eprintln!("not included: {}", human::escape(reason)));
+            let exclusion_reasons = admin.cost(request).await.map(|cost| cost.left_out).unwrap_or_default();
+            exclusion_reasons.iter().for_each(|reason| eprintln!("not included: {}", human::escape(reason)));
             Ok(exit)
         }
         Command::Show(Show { invoice_selector, output_args, connection }) => {
@@ -189,9 +189,9 @@ async fn seal(
     )
     .await?;
     if json {
-        let sealed: Value = response.sealed.iter().map(page::summary_json).collect();
+        let sealed_json: Value = response.sealed.iter().map(page::summary_json).collect();
         output::json(
-            &json!({ "sealed": sealed, "sealed_before": response.sealed_before, "left_out": response.left_out }),
+            &json!({ "sealed": sealed_json, "sealed_before": response.sealed_before, "left_out": response.left_out }),
         )?;
     } else if !response.sealed.is_empty() {
         output::text(page::list_page(&response.sealed).text())?;
@@ -240,9 +240,9 @@ async fn credit(
     let (amount, line) = (amount.unwrap_or_default(), line.unwrap_or(0));
     let request = v1::CreateCreditNoteRequest { invoice: invoice.number, amount, line, reason };
     let response = admin.create_credit_note(request).await.map_err(to_failure)?;
-    let note = response.credit_note.unwrap_or_default();
+    let credit_note = response.credit_note.unwrap_or_default();
     if !response.created {
-        eprintln!("{} already exists", page::title(&note));
+        eprintln!("{} already exists", page::title(&credit_note));
     } else if line != 0 && is_remainder {
         eprintln!(
             "credited the remaining amount of line {line} (after earlier credit notes, and at most the \
@@ -250,9 +250,9 @@ async fn credit(
         );
     }
     if json {
-        output::json(&page::summary_json(&note))
+        output::json(&page::summary_json(&credit_note))
     } else {
-        output::text(page::list_page(&[note]).text())
+        output::text(page::list_page(&[credit_note]).text())
     }?;
     Ok(Exit::Ok)
 }

@@ -28,18 +28,18 @@ pub fn title(invoice: &v1::Invoice) -> String {
 pub fn detail_page(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
     let mut page = Page::default();
     page.line(title(invoice));
-    let early = if invoice.early { ", before the end of the month" } else { "" };
-    let sealed =
-        (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", timestamp::format_utc(invoice.sealed_at_ms)));
-    let card = (!invoice.rate_card.is_empty())
+    let early_suffix = if invoice.early { ", before the end of the month" } else { "" };
+    let sealed_at_text =
+        (invoice.sealed_at_ms > 0).then(|| format!("{}{early_suffix}", timestamp::format_utc(invoice.sealed_at_ms)));
+    let rate_card_text = (!invoice.rate_card.is_empty())
         .then(|| format!("{}, version {}", invoice.rate_card, invoice.rate_card_version));
     for (name, value) in [
         ("from:", &invoice.issuer),
         ("to:", &invoice.display_name),
         ("corrects:", &invoice.corrects),
         ("reason:", &invoice.reason),
-        ("rate card:", &card.unwrap_or_default()),
-        ("sealed:", &sealed.unwrap_or_default()),
+        ("rate card:", &rate_card_text.unwrap_or_default()),
+        ("sealed:", &sealed_at_text.unwrap_or_default()),
         ("digest:", &invoice.digest),
     ] {
         if !value.is_empty() {
@@ -94,8 +94,8 @@ pub fn add_lines_table(page: &mut Page, lines: &[v1::InvoiceLine], currency: &st
 /// Formats a table with one row per invoice.
 pub fn list_page(invoices: &[v1::Invoice]) -> Page {
     let rows = invoices.iter().cloned().map(|row| {
-        let sealed = timestamp::format_utc(row.sealed_at_ms);
-        vec![row.number, row.organisation, row.month, row.total, row.currency, sealed, row.corrects]
+        let sealed_at_text = timestamp::format_utc(row.sealed_at_ms);
+        vec![row.number, row.organisation, row.month, row.total, row.currency, sealed_at_text, row.corrects]
     });
     let columns = [
         Text("number"),

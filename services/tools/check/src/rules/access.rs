@@ -10,17 +10,17 @@ use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
 /// Remaining certificate lifetime below which the check warns. Matches the Prometheus alert for certificate expiry.
-const EXPIRY_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
-const EXPIRY_PROBLEM: Duration = Duration::from_secs(24 * 3600);
+const CERT_EXPIRY_WARNING_THRESHOLD: Duration = Duration::from_secs(7 * 24 * 3600);
+const CERT_EXPIRY_PROBLEM_THRESHOLD: Duration = Duration::from_secs(24 * 3600);
 
 pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
         let condition = node.condition()?;
         // Use the node's own clock, since the node validates certificates against it.
-        let now = condition.answered_at_ms;
+        let node_now_ms = condition.answered_at_ms;
         // Nodes also reject expired certificates. Exclude those here, because `check_expiry` reports them.
         let is_rejected = |certificate: &&CertificateEnd| {
-            !certificate.refusal.is_empty() && certificate.expires_at_ms > now
+            !certificate.refusal.is_empty() && certificate.expires_at_ms > node_now_ms
         };
         if let Some(CertificateEnd { listener, refusal, .. }) =
             condition.certificates.iter().find(is_rejected)
@@ -33,32 +33,32 @@ pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
                 "docs/operate/tls.md#rotate-certificates",
             ));
         }
-        let earliest = condition.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
-        Some(check_expiry(node, earliest, now))
+        let first_to_expire = condition.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
+        Some(check_expiry(node, first_to_expire, node_now_ms))
     };
     facts.nodes.iter().filter_map(check_node).collect()
 }
 
-fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, now: u64) -> Finding {
-    let remaining = Duration::from_millis(certificate.expires_at_ms.saturating_sub(now));
-    let verdict = match remaining {
-        remaining if remaining < EXPIRY_PROBLEM => Verdict::Problem,
-        remaining if remaining < EXPIRY_WARNING => Verdict::Warning,
+fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, node_now_ms: u64) -> Finding {
+    let time_to_expiry = Duration::from_millis(certificate.expires_at_ms.saturating_sub(node_now_ms));
+    let verdict = match time_to_expiry {
+        time_to_expiry if time_to_expiry < CERT_EXPIRY_PROBLEM_THRESHOLD => Verdict::Problem,
+        time_to_expiry if time_to_expiry < CERT_EXPIRY_WARNING_THRESHOLD => Verdict::Warning,
         _ => Verdict::Ok,
     };
     let kind = if certificate.is_ca { "CA" } else { "certificate" };
     let (listener, expires_at) = (&certificate.listener, timestamp::format_utc(certificate.expires_at_ms));
-    let message = if remaining.is_zero() {
+    let message = if time_to_expiry.is_zero() {
         format!("the {kind} of the {listener} listener expired at {expires_at}")
     } else {
         format!(
             "the {kind} of the {listener} listener expires in {}, at {expires_at}",
-            human::approx_time(remaining)
+            human::approx_time(time_to_expiry)
         )
     };
     Finding::new(Check::Certificates, verdict, message)
         .at_node(&node.info.region, node.info.id)
-        .with_measurement(remaining.as_secs_f64(), EXPIRY_WARNING.as_secs_f64(), "seconds")
+        .with_measurement(time_to_expiry.as_secs_f64(), CERT_EXPIRY_WARNING_THRESHOLD.as_secs_f64(), "seconds")
         .with_advice(
             "Replace the certificate files; the node reloads them automatically",
             "docs/operate/tls.md#rotate-certificates",
@@ -68,7 +68,7 @@ fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, now: u64) -> Fin
 pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
         let details = match node.settings() {
-            Some(settings) => find_exposures(settings),
+            Some(settings) => find_insecure_settings(settings),
             None if node.report().is_some() => {
                 let details = "cannot check the node's settings: this version of the CLI does not recognise some of them";
                 vec![(
@@ -98,17 +98,17 @@ pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
 }
 
 /// Returns the verdict, message, advice and manual link for each insecure setting.
-fn find_exposures(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static str)> {
+fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static str)> {
     let NodeConfig { listen, tls, auth, raft, .. } = settings;
     let is_exposed = |listener: &str| {
-        let mut listeners = listen.all().into_iter();
+        let mut listeners = listen.named_addresses().into_iter();
         listeners.any(|(name, address)| name == listener && !address.ip().is_loopback())
     };
     let client_listener = ["client", "kafka"].into_iter().find(|listener| is_exposed(listener));
-    let mut exposures = Vec::new();
+    let mut insecure_settings = Vec::new();
     if let Some(listener) = client_listener.filter(|_| !auth.required) {
         let address = listen.kafka.filter(|_| listener == "kafka").unwrap_or(listen.client);
-        exposures.push((
+        insecure_settings.push((
             Verdict::Problem,
             format!("authentication is disabled: anyone who can reach {address} can read, publish and delete everything"),
             "Enable authentication: set auth.required = true",
@@ -120,7 +120,7 @@ fn find_exposures(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, 
             Some(_) => "the client listener also accepts plaintext connections",
             None => "the client listener has no certificate: events and API keys are sent unencrypted",
         };
-        exposures.push((
+        insecure_settings.push((
             Verdict::Warning,
             message.to_owned(),
             "Enable TLS on the listener",
@@ -139,7 +139,7 @@ fn find_exposures(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, 
             ),
         };
         let advice = "Enable mutual TLS (mTLS) between nodes, or restrict that network to the nodes";
-        exposures.push((
+        insecure_settings.push((
             verdict,
             message.to_owned(),
             advice,
@@ -148,7 +148,7 @@ fn find_exposures(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, 
     }
     if is_exposed("admin") && !tls.requires_tls("admin") {
         let message = "the admin listener has no certificate: logins and metrics are sent unencrypted";
-        exposures.push((
+        insecure_settings.push((
             Verdict::Warning,
             message.to_owned(),
             "Enable TLS on the listener",
@@ -157,12 +157,12 @@ fn find_exposures(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, 
     }
     if raft.test_switch {
         let message = "raft.test_switch is enabled: anyone who can reach the admin listener can stop the node's Raft group";
-        exposures.push((
+        insecure_settings.push((
             Verdict::Problem,
             message.to_owned(),
             "Remove the setting; it is only for tests",
             "docs/operate/security.md#other-security-settings",
         ));
     }
-    exposures
+    insecure_settings
 }

@@ -8,10 +8,10 @@ use super::super::facts::{ClockReading, ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, threshold_verdict};
 
 /// Clock skew at which the check warns, because event timestamps and ages are wrong by the same amount.
-const SKEW_WARNING: Duration = Duration::from_secs(1);
+const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(1);
 /// Clock skew at which the check reports a problem, because it affects when certificates and API keys become valid and
 /// expire.
-const SKEW_PROBLEM: Duration = Duration::from_secs(60);
+const SKEW_PROBLEM_THRESHOLD: Duration = Duration::from_secs(60);
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let mut clocks: Vec<(&NodeFacts, ClockReading)> =
@@ -20,32 +20,32 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let Some((median_node, median_clock)) = clocks.get(clocks.len().saturating_sub(1) / 2).copied() else {
         return Vec::new();
     };
-    let others = clocks.iter().filter(|(node, _)| node.info.id != median_node.info.id);
-    others.map(|(node, clock)| compare(facts, node, *clock, median_node, median_clock)).collect()
+    let other_clocks = clocks.iter().filter(|(node, _)| node.info.id != median_node.info.id);
+    other_clocks.map(|(node, clock)| compare_with_median(facts, node, *clock, median_node, median_clock)).collect()
 }
 
-fn compare(
+fn compare_with_median(
     facts: &ClusterFacts,
     node: &NodeFacts,
     clock: ClockReading,
     median_node: &NodeFacts,
     median_clock: ClockReading,
 ) -> Finding {
-    let offset_ms = clock.ahead_ms.saturating_sub(median_clock.ahead_ms);
+    let clock_offset_ms = clock.ahead_ms.saturating_sub(median_clock.ahead_ms);
     let uncertainty_ms = clock.uncertainty_ms.saturating_add(median_clock.uncertainty_ms);
-    let skew = Duration::from_millis(offset_ms.unsigned_abs());
+    let skew = Duration::from_millis(clock_offset_ms.unsigned_abs());
     // Do not count skew that network delay could explain.
     let min_skew = skew.saturating_sub(Duration::from_millis(uncertainty_ms));
     let message = format!(
         "clock is {} {} node {} (uncertainty {})",
         human::time(skew),
-        if offset_ms < 0 { "behind" } else { "ahead of" },
-        facts.names.label(median_node.info.id),
+        if clock_offset_ms < 0 { "behind" } else { "ahead of" },
+        facts.node_names.label(median_node.info.id),
         human::time(Duration::from_millis(uncertainty_ms)),
     );
-    Finding::new(Check::Clocks, threshold_verdict(min_skew, SKEW_WARNING, SKEW_PROBLEM), message)
+    Finding::new(Check::Clocks, threshold_verdict(min_skew, SKEW_WARNING_THRESHOLD, SKEW_PROBLEM_THRESHOLD), message)
         .at_node(&node.info.region, node.info.id)
-        .with_measurement(min_skew.as_secs_f64(), SKEW_WARNING.as_secs_f64(), "seconds")
+        .with_measurement(min_skew.as_secs_f64(), SKEW_WARNING_THRESHOLD.as_secs_f64(), "seconds")
         .with_advice(
             "Synchronise the clocks of all machines with chrony or systemd-timesyncd",
             "docs/operate/monitoring.md#production-readiness",

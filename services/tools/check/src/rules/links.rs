@@ -10,50 +10,50 @@ use super::super::facts::ClusterFacts;
 use super::super::finding::{Check, Finding, Verdict};
 
 /// A mirror that lags by this much and is not catching up is a problem.
-const MAX_LAG: Duration = Duration::from_secs(60);
+const MAX_MIRROR_LAG: Duration = Duration::from_secs(60);
 /// Fraction of a link's capacity at which the check warns.
-const MAX_UTILISATION: f64 = 0.7;
+const MAX_LINK_UTILISATION: f64 = 0.7;
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let links = facts.overview.links.iter();
     // Links of an unreachable region are covered by that region's own finding.
-    let reachable = links.filter(|link| facts.is_reachable(&link.origin) && facts.is_reachable(&link.region));
-    reachable.filter_map(|link| check_link(facts, link)).collect()
+    let reachable_links = links.filter(|link| facts.is_reachable(&link.origin) && facts.is_reachable(&link.region));
+    reachable_links.filter_map(|link| check_link(facts, link)).collect()
 }
 
 fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
     let status = link.link.as_ref()?;
     let origin = &link.origin;
     let lag = Duration::from_millis(status.backlog.unwrap_or_default().oldest_ms);
-    let finding =
+    let new_finding =
         |verdict, message: String| Finding::new(Check::Links, verdict, message).in_region(&link.region);
-    let network_manual = "docs/operate/failures.md#a-link-between-regions-fails";
+    let network_manual_link = "docs/operate/failures.md#a-link-between-regions-fails";
     Some(match link.state() {
         State::Unspecified => return None,
         State::Faulted => {
             let reason =
                 status.faults.first().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
-            finding(Verdict::Problem, format!("mirroring from {origin} has stopped with a fault{reason}"))
+            new_finding(Verdict::Problem, format!("mirroring from {origin} has stopped with a fault{reason}"))
                 .with_advice(
                     "Preserve the data in both regions; do not delete anything",
                     "docs/operate/failures.md#a-mirror-diverges-from-its-origin",
                 )
         }
         State::Stalled | State::Connecting | State::Unreachable => {
-            finding(Verdict::Problem, format!("no events are arriving from {origin}"))
-                .with_advice("Check the network between the two regions", network_manual)
+            new_finding(Verdict::Problem, format!("no events are arriving from {origin}"))
+                .with_advice("Check the network between the two regions", network_manual_link)
         }
         State::Relayed => {
-            finding(Verdict::Warning, format!("events from {origin} are relayed through {}", status.relay))
-                .with_advice("Check the direct network link between the two regions", network_manual)
+            new_finding(Verdict::Warning, format!("events from {origin} are relayed through {}", status.relay))
+                .with_advice("Check the direct network link between the two regions", network_manual_link)
         }
-        State::CatchingUp if link.caught_up_in_ms.is_none() && lag >= MAX_LAG => {
+        State::CatchingUp if link.caught_up_in_ms.is_none() && lag >= MAX_MIRROR_LAG => {
             let lag_text = human::approx_time(lag);
-            finding(
+            new_finding(
                 Verdict::Problem,
                 format!("the mirror of {origin} is {lag_text} behind and is not catching up"),
             )
-            .with_measurement(lag.as_secs_f64(), MAX_LAG.as_secs_f64(), "seconds")
+            .with_measurement(lag.as_secs_f64(), MAX_MIRROR_LAG.as_secs_f64(), "seconds")
             .with_advice(
                 "The publish rate exceeds the throughput of the link",
                 "docs/operate/configuration.md#high-latency-links-between-regions",
@@ -61,15 +61,15 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
         }
         State::CatchingUp | State::Live => match LinkLoad::estimate(facts, link) {
             Some(load) => load.check(link),
-            None => finding(Verdict::Ok, format!("the mirror of {origin} is keeping up")),
+            None => new_finding(Verdict::Ok, format!("the mirror of {origin} is keeping up")),
         },
     })
 }
 
 /// The peak publish rate and the estimated capacity of a link, in bytes per second.
 struct LinkLoad {
-    peak_rate: f64,
-    capacity: f64,
+    peak_bytes_per_sec: f64,
+    capacity_bytes_per_sec: f64,
     round_trip: Duration,
 }
 
@@ -77,26 +77,26 @@ impl LinkLoad {
     fn estimate(facts: &ClusterFacts, link: &WorldLink) -> Option<Self> {
         let origin = facts.overview.regions.iter().find(|region| region.name == link.origin)?;
         let samples = origin.history.iter().map(|sample| &sample.published).chain([&origin.published]);
-        let peak_rate = samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
+        let peak_bytes_per_sec = samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
         let round_trip = Duration::from_micros(link.link.as_ref()?.round_trip_us?);
         let nodes = facts.nodes_in_service(&link.region).filter_map(|node| node.settings());
         // Sum over the nodes, because each has its own connection for the shards it leads. Count half of each
         // flow-control credit, because only that much is in flight under packet loss.
-        let credit: f64 = nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
-        let capacity = credit / round_trip.max(Duration::from_micros(1)).as_secs_f64();
-        (credit > 0.0).then_some(Self { peak_rate, capacity, round_trip })
+        let in_flight_bytes: f64 = nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
+        let capacity_bytes_per_sec = in_flight_bytes / round_trip.max(Duration::from_micros(1)).as_secs_f64();
+        (in_flight_bytes > 0.0).then_some(Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip })
     }
 
     fn check(&self, link: &WorldLink) -> Finding {
-        let Self { peak_rate, capacity, round_trip } = *self;
+        let Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip } = *self;
         let origin = &link.origin;
-        let (peak_text, round_trip_text) = (human::bytes(peak_rate as u64), human::time(round_trip));
+        let (peak_text, round_trip_text) = (human::bytes(peak_bytes_per_sec as u64), human::time(round_trip));
         let summary = format!(
             "the mirror of {origin} is keeping up (round trip {round_trip_text}, peak publish rate {peak_text}/s in the \
              last hour)"
         );
-        let (verdict, message) = if peak_rate >= capacity * MAX_UTILISATION {
-            let capacity_text = human::bytes(capacity as u64);
+        let (verdict, message) = if peak_bytes_per_sec >= capacity_bytes_per_sec * MAX_LINK_UTILISATION {
+            let capacity_text = human::bytes(capacity_bytes_per_sec as u64);
             (
                 Verdict::Warning,
                 format!("{summary}, but at this latency the link is limited to about {capacity_text}/s"),
@@ -106,7 +106,7 @@ impl LinkLoad {
         };
         Finding::new(Check::Links, verdict, message)
             .in_region(&link.region)
-            .with_measurement(peak_rate, capacity * MAX_UTILISATION, "bytes/second")
+            .with_measurement(peak_bytes_per_sec, capacity_bytes_per_sec * MAX_LINK_UTILISATION, "bytes/second")
             .with_advice(
                 "Increase limits.link_credit_bytes in the receiving region",
                 "docs/operate/configuration.md#high-latency-links-between-regions",

@@ -21,11 +21,11 @@ use super::finding::{Check, Finding, Verdict};
 
 /// Runs all checks in order, and omits the findings of those in `skip`.
 pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
-    let health_checks = [nodes::check, shards::check, links::check, disks::check_data];
+    let health_checks = [nodes::check, shards::check, links::check, disks::check_data_integrity];
     let readiness_checks = [
         quorum::check,
         disks::check_sync_latency,
-        disks::check_space,
+        disks::check_disk_space,
         clocks::check,
         processes::check_open_files,
         processes::check_memory,

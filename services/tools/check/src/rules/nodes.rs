@@ -1,11 +1,11 @@
 //! Checks that regions and nodes are reachable and in service.
 
-use super::super::facts::{ClusterFacts, NoReport, NodeFacts};
+use super::super::facts::{ClusterFacts, NoReportReason, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
-    let unreachable = facts.overview.regions.iter().filter(|region| !region.unreachable.is_empty());
-    let regions = unreachable.map(|region| {
+    let unreachable_regions = facts.overview.regions.iter().filter(|region| !region.unreachable.is_empty());
+    let region_findings = unreachable_regions.map(|region| {
         Finding::new(Check::Nodes, Verdict::Problem, format!("unreachable: {}", region.unreachable))
             .in_region(&region.name)
             .with_advice(
@@ -13,24 +13,24 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
                 "docs/operate/failures.md#a-region-fails",
             )
     });
-    regions.chain(facts.nodes.iter().filter_map(check_node)).collect()
+    region_findings.chain(facts.nodes.iter().filter_map(check_node)).collect()
 }
 
 fn check_node(node: &NodeFacts) -> Option<Finding> {
     use Verdict::{Ok, Problem, Warning};
     let (verdict, message, advice, manual) = match &node.report {
         // An unreachable region has its own finding.
-        Err(NoReport::RegionUnreachable) => return None,
-        Err(reason @ (NoReport::Dead | NoReport::RequestFailed(_))) => (
+        Err(NoReportReason::RegionUnreachable) => return None,
+        Err(reason @ (NoReportReason::Dead | NoReportReason::RequestFailed(_))) => (
             Problem,
             reason.to_string(),
             "Restart or replace the node",
             "docs/operate/failures.md#a-node-fails",
         ),
-        Err(reason @ NoReport::NotJoined) => {
+        Err(reason @ NoReportReason::NotJoined) => {
             (Warning, reason.to_string(), "Start or remove the node", "docs/operate/nodes.md#add-a-node")
         }
-        Err(reason @ NoReport::OldVersion) => (
+        Err(reason @ NoReportReason::OldVersion) => (
             Warning,
             reason.to_string(),
             "Upgrade the node so that it can be checked",
@@ -44,9 +44,9 @@ fn check_node(node: &NodeFacts) -> Option<Finding> {
             "docs/operate/tls.md#troubleshoot-tls-errors",
         ),
         Result::Ok(_) => match node.info.unreached.first() {
-            Some(unreached) => (
+            Some(failed_address) => (
                 Problem,
-                format!("unreachable at its advertised address {}: {}", unreached.address, unreached.why),
+                format!("unreachable at its advertised address {}: {}", failed_address.address, failed_address.why),
                 "Correct the advertised address",
                 "docs/operate/nodes.md#change-a-nodes-addresses",
             ),

@@ -7,7 +7,7 @@ use meridian_connect::names::host_or_address;
 use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
-const SETTINGS_MANUAL: &str = "docs/operate/configuration.md#recommended-settings";
+const SETTINGS_MANUAL_LINK: &str = "docs/operate/configuration.md#recommended-settings";
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let regions = facts.overview.regions.iter().map(|region| region.name.as_str());
@@ -27,9 +27,9 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
 
 /// Checks that the region has enough nodes to tolerate a failure.
 fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
-    let count = facts.nodes_in_service(region).count();
+    let node_count = facts.nodes_in_service(region).count();
     let is_single_region = facts.overview.regions.len() == 1;
-    let (verdict, message) = match count {
+    let (verdict, message) = match node_count {
         0 | 1 if is_single_region => {
             (Verdict::Problem, "a single node stores the only replica of all data".to_owned())
         }
@@ -42,21 +42,21 @@ fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
             (Verdict::Warning, "only two nodes: a majority needs both, so no failure is tolerated".to_owned())
         }
         _ => {
-            let even_note = if count.is_multiple_of(2) {
+            let even_note = if node_count.is_multiple_of(2) {
                 " (one node fewer would tolerate as many failures)"
             } else {
                 ""
             };
             (
                 Verdict::Ok,
-                format!("{count} nodes, of which {} can fail at the same time{even_note}", (count - 1) / 2),
+                format!("{node_count} nodes, of which {} can fail at the same time{even_note}", (node_count - 1) / 2),
             )
         }
     };
     Finding::new(Check::Quorum, verdict, message)
         .in_region(region)
-        .with_measurement(count as f64, 3.0, "nodes")
-        .with_advice("Run three nodes to tolerate the failure of one", SETTINGS_MANUAL)
+        .with_measurement(node_count as f64, 3.0, "nodes")
+        .with_advice("Run three nodes to tolerate the failure of one", SETTINGS_MANUAL_LINK)
 }
 
 /// Checks the region's replication factor. Skipped below three nodes, which `check_node_count` already reports.
@@ -73,29 +73,29 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
             Verdict::Warning,
             "two replicas per shard: a majority needs both, so no failure is tolerated".to_owned(),
         ),
-        even if even.is_multiple_of(2) => {
-            let odd = even - 1;
-            (Verdict::Warning, format!("{even} replicas per shard tolerate no more failures than {odd}"))
+        even_count if even_count.is_multiple_of(2) => {
+            let odd_count = even_count - 1;
+            (Verdict::Warning, format!("{even_count} replicas per shard tolerate no more failures than {odd_count}"))
         }
-        odd => (Verdict::Ok, format!("{odd} replicas per shard, of which {} can fail", odd / 2)),
+        odd_count => (Verdict::Ok, format!("{odd_count} replicas per shard, of which {} can fail", odd_count / 2)),
     };
     let finding = Finding::new(Check::Quorum, verdict, message).in_region(region);
     Some(finding.with_advice(
         "Set an odd replication factor, usually 3, with `meridian region set-replication`",
-        SETTINGS_MANUAL,
+        SETTINGS_MANUAL_LINK,
     ))
 }
 
 /// Warns if several nodes of a region run on the same host.
 fn check_shared_hosts(facts: &ClusterFacts, region: &str) -> Option<Finding> {
-    let mut hosts: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+    let mut nodes_by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for NodeFacts { info, .. } in facts.nodes_in_service(region).filter(|node| !node.info.endpoint.is_empty())
     {
-        hosts.entry(host_or_address(&info.endpoint)).or_default().push(info.id);
+        nodes_by_host.entry(host_or_address(&info.endpoint)).or_default().push(info.id);
     }
-    let (host, nodes) = hosts.into_iter().find(|(_, nodes)| nodes.len() > 1)?;
+    let (host, nodes) = nodes_by_host.into_iter().find(|(_, nodes)| nodes.len() > 1)?;
     let message =
-        format!("nodes {} share the host {host} and would fail together", facts.names.labels(&nodes));
+        format!("nodes {} share the host {host} and would fail together", facts.node_names.labels(&nodes));
     let finding = Finding::new(Check::Quorum, Verdict::Warning, message).in_region(region);
     Some(finding.with_advice(
         "Run each node on its own machine",
@@ -114,19 +114,19 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
         let finding = Finding::new(Check::Quorum, Verdict::Warning, message);
         return Some(finding.with_advice(
             "Regions are fixed when a cluster is bootstrapped; use three to tolerate the loss of one",
-            SETTINGS_MANUAL,
+            SETTINGS_MANUAL_LINK,
         ));
     }
-    let votes = |region: &str| {
+    let voters_in_region = |region: &str| {
         facts.nodes.iter().filter(|node| node.info.region == region && voters.contains(&node.info.id)).count()
     };
     let regions = facts.overview.regions.iter().map(|region| region.name.as_str());
-    let critical: Vec<&str> =
-        regions.filter(|region| (voters.len() - votes(region)) * 2 <= voters.len()).collect();
-    let (verdict, message) = if critical.is_empty() {
+    let critical_regions: Vec<&str> =
+        regions.filter(|region| (voters.len() - voters_in_region(region)) * 2 <= voters.len()).collect();
+    let (verdict, message) = if critical_regions.is_empty() {
         (Verdict::Ok, "streams can be created and deleted while any one region is down".to_owned())
     } else {
-        let message = format!("while {} is down, no stream can be created or deleted", critical.join(" or "));
+        let message = format!("while {} is down, no stream can be created or deleted", critical_regions.join(" or "));
         (Verdict::Warning, message)
     };
     let finding = Finding::new(Check::Quorum, verdict, message);

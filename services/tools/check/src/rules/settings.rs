@@ -10,18 +10,18 @@ use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
 pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
-    let mut versions: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+    let mut nodes_by_version: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for node in &facts.nodes {
         if let Some(usage) = node.report().and_then(|report| report.response.usage.as_ref()) {
-            versions.entry(&usage.version).or_default().push(node.info.id);
+            nodes_by_version.entry(&usage.version).or_default().push(node.info.id);
         }
     }
-    let (verdict, message) = match versions.keys().next() {
+    let (verdict, message) = match nodes_by_version.keys().next() {
         None => return Vec::new(),
-        Some(only) if versions.len() == 1 => (Verdict::Ok, format!("all nodes run version {only}")),
+        Some(only_version) if nodes_by_version.len() == 1 => (Verdict::Ok, format!("all nodes run version {only_version}")),
         Some(_) => {
             let entries =
-                versions.iter().map(|(version, nodes)| format!("{version} on {}", facts.names.labels(nodes)));
+                nodes_by_version.iter().map(|(version, nodes)| format!("{version} on {}", facts.node_names.labels(nodes)));
             (Verdict::Warning, format!("versions differ: {}", entries.collect::<Vec<_>>().join("; ")))
         }
     };
@@ -36,20 +36,20 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
 fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
     let levels =
         || facts.nodes.iter().filter_map(|node| Some((node.info.id, node.condition()?.max_feature_level)));
-    let highest = levels().map(|(_, level)| level).max()?;
-    let behind: Vec<u32> = levels().filter(|(_, level)| *level < highest).map(|(node, _)| node).collect();
-    if behind.is_empty() {
+    let highest_level = levels().map(|(_, level)| level).max()?;
+    let outdated_nodes: Vec<u32> = levels().filter(|(_, level)| *level < highest_level).map(|(node, _)| node).collect();
+    if outdated_nodes.is_empty() {
         return None;
     }
     let message = format!(
         "the cluster stays at feature level {} until you upgrade {}; the other nodes already support \
-         level {highest}",
+         level {highest_level}",
         facts.overview.feature_level,
-        facts.names.labels(&behind)
+        facts.node_names.labels(&outdated_nodes)
     );
     let finding = Finding::new(Check::Versions, Verdict::Warning, message);
     let finding =
-        finding.with_measurement(facts.overview.feature_level.into(), highest.into(), "feature level");
+        finding.with_measurement(facts.overview.feature_level.into(), highest_level.into(), "feature level");
     Some(finding.with_advice("Upgrade the listed nodes", "docs/operate/upgrading.md#feature-levels"))
 }
 
@@ -65,12 +65,12 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
 fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let mut nodes =
         facts.nodes_in_service(region).filter_map(|node| Some((node.info.id, &node.settings()?.placement)));
-    let (first, placement) = nodes.next()?;
-    let other = nodes.find(|(_, other)| *other != placement);
-    let (verdict, message) = match other {
+    let (first_node_id, placement) = nodes.next()?;
+    let differing_node = nodes.find(|(_, differing_node)| *differing_node != placement);
+    let (verdict, message) = match differing_node {
         None => (Verdict::Ok, "all nodes have the same [placement] settings".to_owned()),
-        Some((other, _)) => {
-            let nodes = facts.names.labels(&[first, other]);
+        Some((differing_node, _)) => {
+            let nodes = facts.node_names.labels(&[first_node_id, differing_node]);
             (Verdict::Warning, format!("[placement] differs between nodes {nodes}"))
         }
     };
@@ -97,23 +97,23 @@ fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
 
 /// Checks that the node's election timeout is long enough for the slowest link between regions.
 fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Finding> {
-    let configured = node.settings()?.raft.election_min;
+    let configured_timeout = node.settings()?.raft.election_min;
     let links = facts.overview.links.iter().filter_map(|link| link.link.as_ref()?.round_trip_us);
     let max_round_trip = Duration::from_micros(links.max()?);
-    let required: Span = RaftSection::min_election_timeout(max_round_trip);
-    let seconds = |span: Span| Duration::from(span).as_secs_f64();
-    let (verdict, message) = if configured < required {
+    let required_timeout: Span = RaftSection::min_election_timeout(max_round_trip);
+    let to_seconds = |span: Span| Duration::from(span).as_secs_f64();
+    let (verdict, message) = if configured_timeout < required_timeout {
         (
             Verdict::Problem,
             format!(
-                "raft.election_min is {configured}, but the latency between regions requires at least {required}"
+                "raft.election_min is {configured_timeout}, but the latency between regions requires at least {required_timeout}"
             ),
         )
     } else {
-        (Verdict::Ok, format!("raft.election_min is {configured}; at least {required} is required"))
+        (Verdict::Ok, format!("raft.election_min is {configured_timeout}; at least {required_timeout} is required"))
     };
     let finding = Finding::new(Check::Settings, verdict, message).at_node(&node.info.region, node.info.id);
-    let finding = finding.with_measurement(seconds(configured), seconds(required), "seconds");
+    let finding = finding.with_measurement(to_seconds(configured_timeout), to_seconds(required_timeout), "seconds");
     Some(finding.with_advice(
         "Increase raft.election_min on all nodes",
         "docs/operate/configuration.md#high-latency-links-between-regions",

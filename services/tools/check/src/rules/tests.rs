@@ -11,17 +11,17 @@ use meridian_sdk::v1::{
     WorldLink, WorldRegion,
 };
 
-use super::super::facts::{ClockReading, ClusterFacts, NoReport, NodeFacts, NodeReport, RegionFacts};
+use super::super::facts::{ClockReading, ClusterFacts, NoReportReason, NodeFacts, NodeReport, RegionFacts};
 use super::super::finding::Verdict::{Ok as Fine, Problem, Warning};
 use super::super::finding::{Check, Finding, Verdict};
 use super::evaluate;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
-const NOW: u64 = 1_800_000_000_000;
-const DAY: u64 = 24 * 3_600_000;
+const NOW_MS: u64 = 1_800_000_000_000;
+const DAY_MS: u64 = 24 * 3_600_000;
 
 /// Returns node settings secured as described in `docs/operate/security.md`.
-fn settings(id: u32, region: &str) -> NodeConfig {
+fn secure_settings(id: u32, region: &str) -> NodeConfig {
     let entry = |(number, name): (usize, &&str)| format!("{{ id = {}, name = \"{name}\" }}", number + 1);
     let regions: Vec<String> = REGIONS.iter().enumerate().map(entry).collect();
     let text = format!(
@@ -37,12 +37,12 @@ fn settings(id: u32, region: &str) -> NodeConfig {
     NodeConfig::parse(Path::new("node.toml"), &text).unwrap()
 }
 
-fn node(id: u32, region: &str) -> NodeFacts {
+fn healthy_node(id: u32, region: &str) -> NodeFacts {
     let endpoint = format!("https://{region}-{id}.example:7401");
     let info = Node { id, region: region.into(), endpoint, live: Some(true), ..Node::default() };
     let usage = NodeUsage {
         version: "1.2.3".into(),
-        started_at_ms: NOW - DAY,
+        started_at_ms: NOW_MS - DAY_MS,
         disk_bytes: 100 << 30,
         disk_free_bytes: 60 << 30,
         stored_bytes: 40 << 30,
@@ -51,12 +51,12 @@ fn node(id: u32, region: &str) -> NodeFacts {
     let certificate = |is_ca, days| CertificateEnd {
         listener: "client".into(),
         is_ca,
-        expires_at_ms: NOW + days * DAY,
+        expires_at_ms: NOW_MS + days * DAY_MS,
         refusal: String::new(),
     };
     let condition = NodeCondition {
-        asked_at_ms: NOW,
-        answered_at_ms: NOW,
+        asked_at_ms: NOW_MS,
+        answered_at_ms: NOW_MS,
         disk_syncs: Some(DiskSyncs { count: 99, median_us: 400, p99_us: 2_000, measured: false }),
         open_files: Some(300),
         most_open_files: Some(65_536),
@@ -73,20 +73,20 @@ fn node(id: u32, region: &str) -> NodeFacts {
         ..GetNodeResponse::default()
     };
     let clock = Some(ClockReading { ahead_ms: 700, uncertainty_ms: 40 });
-    NodeFacts { info, report: Ok(NodeReport { response, settings: Some(settings(id, region)), clock }) }
+    NodeFacts { info, report: Ok(NodeReport { response, settings: Some(secure_settings(id, region)), clock }) }
 }
 
 /// Returns the facts of three regions with three nodes each, which pass all checks.
 fn healthy_cluster() -> ClusterFacts {
     let nodes: Vec<NodeFacts> =
-        (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| node(id, region)).collect();
-    let rows: Vec<Node> = nodes.iter().map(|node| node.info.clone()).collect();
+        (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| healthy_node(id, region)).collect();
+    let node_infos: Vec<Node> = nodes.iter().map(|node| node.info.clone()).collect();
     let rate = Some(Rate { events: 1_000.0, bytes: 1e6 });
     let region = |name: &&str| WorldRegion {
         name: (*name).into(),
         age_ms: Some(0),
         published: rate,
-        history: vec![RegionSample { at_ms: NOW, published: rate, at_risk_events: None }],
+        history: vec![RegionSample { at_ms: NOW_MS, published: rate, at_risk_events: None }],
         ..WorldRegion::default()
     };
     let link = |origin: &str, region: &str| WorldLink {
@@ -100,7 +100,7 @@ fn healthy_cluster() -> ClusterFacts {
     let links =
         pairs.filter(|(origin, region)| origin != region).map(|(origin, region)| link(origin, region));
     let region_facts = |name: &&str| {
-        let members: Vec<u32> = rows.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
+        let members: Vec<u32> = node_infos.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
         let shard = Shard { leader: members.first().copied(), members, ..Shard::default() };
         RegionFacts {
             name: (*name).into(),
@@ -117,20 +117,20 @@ fn healthy_cluster() -> ClusterFacts {
             ..GetWorldResponse::default()
         },
         regions: REGIONS.iter().map(region_facts).collect(),
-        names: NodeNames::new(None, &rows),
+        node_names: NodeNames::new(None, &node_infos),
         nodes,
     }
 }
 
 /// A finding as (check, verdict, node or region, message).
-type Actual = (Check, Verdict, String, String);
+type ActualFinding = (Check, Verdict, String, String);
 /// An expected finding as (check, verdict, node or region, substring of the message).
-type Expected = (Check, Verdict, &'static str, &'static str);
+type ExpectedFinding = (Check, Verdict, &'static str, &'static str);
 /// A change to a healthy cluster, and all findings that it must produce.
-type Case = (fn(&mut ClusterFacts), &'static [Expected]);
+type Case = (fn(&mut ClusterFacts), &'static [ExpectedFinding]);
 
 /// Returns the warnings and problems for `facts`.
-fn failed_findings(facts: &ClusterFacts) -> Vec<Actual> {
+fn failed_findings(facts: &ClusterFacts) -> Vec<ActualFinding> {
     let location = |finding: &Finding| match (finding.node, &finding.region) {
         (Some(node), _) => node.to_string(),
         (None, region) => region.clone().unwrap_or_default(),
@@ -156,11 +156,11 @@ fn settings_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeConfig {
 }
 
 /// Reduces a region to `size` nodes.
-fn shrink(facts: &mut ClusterFacts, region: &str, size: usize) {
-    let mut remaining = size;
+fn shrink_region(facts: &mut ClusterFacts, region: &str, size: usize) {
+    let mut nodes_to_keep = size;
     facts.nodes.retain(|node| {
-        let keep = node.info.region != region || remaining > 0;
-        remaining -= usize::from(node.info.region == region && remaining > 0);
+        let keep = node.info.region != region || nodes_to_keep > 0;
+        nodes_to_keep -= usize::from(node.info.region == region && nodes_to_keep > 0);
         keep
     });
     let members: Vec<u32> = facts.nodes_in_service(region).map(|node| node.info.id).collect();
@@ -174,15 +174,15 @@ fn shrink(facts: &mut ClusterFacts, region: &str, size: usize) {
 const CASES: &[Case] = &[
     (|_| {}, &[]),
     (
-        |facts| facts.nodes[1].report = Err(NoReport::Dead),
+        |facts| facts.nodes[1].report = Err(NoReportReason::Dead),
         &[(Check::Nodes, Problem, "2", "the node sends no heartbeats to its region")],
     ),
     (
-        |facts| facts.nodes[1].report = Err(NoReport::RequestFailed("refused".into())),
+        |facts| facts.nodes[1].report = Err(NoReportReason::RequestFailed("refused".into())),
         &[(Check::Nodes, Problem, "2", "refused")],
     ),
     (
-        |facts| facts.nodes[1].report = Err(NoReport::OldVersion),
+        |facts| facts.nodes[1].report = Err(NoReportReason::OldVersion),
         &[(Check::Nodes, Warning, "2", "version 0.1.0")],
     ),
     (
@@ -190,7 +190,7 @@ const CASES: &[Case] = &[
             facts.overview.regions[1].unreachable = "no answer".into();
             facts.regions.remove(1);
             let eu = facts.nodes.iter_mut().filter(|node| node.info.region == "eu");
-            eu.for_each(|node| node.report = Err(NoReport::RegionUnreachable));
+            eu.for_each(|node| node.report = Err(NoReportReason::RegionUnreachable));
             facts.overview.links.iter_mut().for_each(|link| link.state = State::Unreachable.into());
             facts.overview.links.retain(|link| link.origin == "eu" || link.region == "eu");
         },
@@ -258,13 +258,13 @@ const CASES: &[Case] = &[
         |facts| condition_mut(facts, 2).quarantined_frames = 3,
         &[(Check::Data, Problem, "3", "3 frames damaged and not yet repaired")],
     ),
-    (|facts| shrink(facts, "us", 2), &[(Check::Quorum, Warning, "us", "two nodes: a majority needs both")]),
-    (|facts| shrink(facts, "us", 1), &[(Check::Quorum, Warning, "us", "one node: if the node goes down")]),
+    (|facts| shrink_region(facts, "us", 2), &[(Check::Quorum, Warning, "us", "two nodes: a majority needs both")]),
+    (|facts| shrink_region(facts, "us", 1), &[(Check::Quorum, Warning, "us", "one node: if the node goes down")]),
     (
         |facts| {
-            shrink(facts, "eu", 0);
-            shrink(facts, "ap", 0);
-            shrink(facts, "us", 1);
+            shrink_region(facts, "eu", 0);
+            shrink_region(facts, "ap", 0);
+            shrink_region(facts, "us", 1);
             facts.overview.regions.truncate(1);
             facts.regions.truncate(1);
             facts.overview.links.clear();
@@ -276,7 +276,7 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            shrink(facts, "ap", 0);
+            shrink_region(facts, "ap", 0);
             facts.overview.regions.truncate(2);
             facts.regions.truncate(2);
             facts.overview.links.retain(|link| link.origin != "ap" && link.region != "ap");
@@ -295,7 +295,7 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            facts.nodes.push(node(10, "us"));
+            facts.nodes.push(healthy_node(10, "us"));
             facts.regions[0].topology.replication = 4;
             facts.regions[0].shards.shards.iter_mut().for_each(|shard| shard.members.push(10));
         },
@@ -321,9 +321,9 @@ const CASES: &[Case] = &[
         |facts| {
             usage_mut(facts, 0).disk_free_bytes = 15 << 30;
             usage_mut(facts, 1).disk_free_bytes = 2 << 30;
-            usage_mut(facts, 2).full_in_ms = Some(2 * DAY);
+            usage_mut(facts, 2).full_in_ms = Some(2 * DAY_MS);
             usage_mut(facts, 3).full_in_ms = Some(3_600_000);
-            usage_mut(facts, 4).full_in_ms = Some(30 * DAY);
+            usage_mut(facts, 4).full_in_ms = Some(30 * DAY_MS);
         },
         &[
             (Check::DiskSpace, Warning, "1", "85% full (capacity 100.0 GiB)"),
@@ -358,9 +358,9 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            condition_mut(facts, 0).certificates[0].expires_at_ms = NOW + 3 * DAY;
-            condition_mut(facts, 1).certificates[1].expires_at_ms = NOW + 3_600_000;
-            condition_mut(facts, 2).certificates[0].expires_at_ms = NOW - DAY;
+            condition_mut(facts, 0).certificates[0].expires_at_ms = NOW_MS + 3 * DAY_MS;
+            condition_mut(facts, 1).certificates[1].expires_at_ms = NOW_MS + 3_600_000;
+            condition_mut(facts, 2).certificates[0].expires_at_ms = NOW_MS - DAY_MS;
         },
         &[
             (Check::Certificates, Warning, "1", "the certificate of the client listener expires in 3 d"),
@@ -433,7 +433,7 @@ const CASES: &[Case] = &[
             facts.nodes.iter_mut().for_each(|node| node.info.endpoint = "http://127.0.0.1:7401".into());
             settings_mut(facts, 0).auth.required = false;
             condition_mut(facts, 1).disk_syncs = None;
-            facts.nodes[2].report = Err(NoReport::Dead);
+            facts.nodes[2].report = Err(NoReportReason::Dead);
         },
         &[
             (Check::Development, Problem, "", "a development cluster"),
@@ -449,8 +449,8 @@ fn skipping_development_check_runs_readiness_checks() {
     let checks =
         |skip: &[Check]| evaluate(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>();
     assert!(!checks(&[]).contains(&Check::Clocks), "it follows from the first");
-    let checked = checks(&[Check::Development]);
-    assert!(checked.contains(&Check::Clocks) && !checked.contains(&Check::Development), "{checked:?}");
+    let checks_run = checks(&[Check::Development]);
+    assert!(checks_run.contains(&Check::Clocks) && !checks_run.contains(&Check::Development), "{checks_run:?}");
 }
 
 #[test]
@@ -459,7 +459,7 @@ fn each_change_produces_exactly_its_findings() {
         let mut facts = healthy_cluster();
         change(&mut facts);
         let actual = failed_findings(&facts);
-        let is_match = |(actual, expected): (&Actual, &Expected)| {
+        let is_match = |(actual, expected): (&ActualFinding, &ExpectedFinding)| {
             (actual.0, actual.1, actual.2.as_str()) == (expected.0, expected.1, expected.2)
                 && actual.3.contains(expected.3)
         };

@@ -3,32 +3,32 @@
 use meridian_sdk::settings::contexts::{CONTEXT_KEYS, Context, ContextName, Contexts};
 use toml_edit::{DocumentMut, Item, Table, TableLike, TomlError, Value};
 
-const CURRENT: &str = "current";
-const CONTEXTS: &str = "contexts";
+const CURRENT_CONTEXT_KEY: &str = "current";
+const CONTEXTS_TABLE_KEY: &str = "contexts";
 
 /// Applies the differences between `old_contexts` and `new_contexts` to `text`.
 ///
 /// # Errors
 /// Fails if `text` is not valid TOML.
-pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<String, TomlError> {
+pub(super) fn apply_changes(text: &str, old_contexts: &Contexts, new_contexts: &Contexts) -> Result<String, TomlError> {
     let mut file: DocumentMut = text.parse()?;
-    if before.current != after.current {
-        match &after.current {
-            Some(name) => set_value(file.as_table_mut(), CURRENT, Value::from(name.as_str())),
+    if old_contexts.current != new_contexts.current {
+        match &new_contexts.current {
+            Some(name) => set_value(file.as_table_mut(), CURRENT_CONTEXT_KEY, Value::from(name.as_str())),
             None => remove_current(&mut file),
         }
     }
-    let is_new = |name: &&ContextName| !before.contexts.contains_key(*name);
-    let removed = before.contexts.iter().filter(|(name, _)| !after.contexts.contains_key(*name));
-    for (name, context) in removed {
-        let renamed = after.contexts.keys().filter(is_new).find(|new| after.contexts[*new] == *context);
-        match renamed {
-            Some(new) => rename(&mut file, name.as_str(), new.as_str()),
-            None => remove(&mut file, name.as_str()),
+    let is_new = |name: &&ContextName| !old_contexts.contexts.contains_key(*name);
+    let removed_contexts = old_contexts.contexts.iter().filter(|(name, _)| !new_contexts.contexts.contains_key(*name));
+    for (name, context) in removed_contexts {
+        let renamed_to = new_contexts.contexts.keys().filter(is_new).find(|new_name| new_contexts.contexts[*new_name] == *context);
+        match renamed_to {
+            Some(new_name) => rename_context(&mut file, name.as_str(), new_name.as_str()),
+            None => remove_context(&mut file, name.as_str()),
         }
     }
-    for (name, context) in &after.contexts {
-        if before.contexts.get(name) != Some(context) {
+    for (name, context) in &new_contexts.contexts {
+        if old_contexts.contexts.get(name) != Some(context) {
             write_context(&mut file, name.as_str(), context)?;
         }
     }
@@ -37,10 +37,10 @@ pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<St
 
 /// Returns the `contexts` table, whether standard or inline, and creates it if it is missing.
 fn contexts_table(file: &mut DocumentMut) -> Option<&mut dyn TableLike> {
-    let mut empty = Table::new();
+    let mut empty_table = Table::new();
     // An implicit table has no `[contexts]` header.
-    empty.set_implicit(true);
-    file.entry(CONTEXTS).or_insert(Item::Table(empty)).as_table_like_mut()
+    empty_table.set_implicit(true);
+    file.entry(CONTEXTS_TABLE_KEY).or_insert(Item::Table(empty_table)).as_table_like_mut()
 }
 
 fn write_context(file: &mut DocumentMut, name: &str, context: &Context) -> Result<(), TomlError> {
@@ -75,7 +75,7 @@ fn set_value(table: &mut dyn TableLike, key: &str, mut value: Value) {
     }
 }
 
-fn rename(file: &mut DocumentMut, name: &str, new_name: &str) {
+fn rename_context(file: &mut DocumentMut, name: &str, new_name: &str) {
     if let Some(contexts) = contexts_table(file)
         && let Some(context) = contexts.remove(name)
     {
@@ -84,16 +84,16 @@ fn rename(file: &mut DocumentMut, name: &str, new_name: &str) {
     }
 }
 
-fn remove(file: &mut DocumentMut, name: &str) {
-    let removed = contexts_table(file).and_then(|contexts| contexts.remove(name));
-    if let Some(Item::Table(table)) = removed {
+fn remove_context(file: &mut DocumentMut, name: &str) {
+    let removed_item = contexts_table(file).and_then(|contexts| contexts.remove(name));
+    if let Some(Item::Table(table)) = removed_item {
         let prefix = table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
         keep_detached_comments(file, &prefix, table.position().unwrap_or(isize::MAX));
     }
 }
 
 fn remove_current(file: &mut DocumentMut) {
-    if let Some((key, _)) = file.as_table_mut().remove_entry(CURRENT) {
+    if let Some((key, _)) = file.as_table_mut().remove_entry(CURRENT_CONTEXT_KEY) {
         let prefix =
             key.leaf_decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
         keep_detached_comments(file, &prefix, isize::MIN);
@@ -103,26 +103,26 @@ fn remove_current(file: &mut DocumentMut) {
 /// Keeps comments that stood above a removed item but were separated from it by a blank line. They move above the next
 /// table, or to the end of the file.
 fn keep_detached_comments(file: &mut DocumentMut, prefix: &str, position: isize) {
-    let Some((detached, _)) = prefix.rsplit_once("\n\n").filter(|(detached, _)| !detached.trim().is_empty())
+    let Some((detached_comments, _)) = prefix.rsplit_once("\n\n").filter(|(detached_comments, _)| !detached_comments.trim().is_empty())
     else {
         return;
     };
-    let detached = format!("{detached}\n");
+    let detached_comments = format!("{detached_comments}\n");
     let tables = contexts_table(file).into_iter().flat_map(|contexts| contexts.iter_mut());
     let tables = tables.filter_map(|(_, item)| item.as_table_mut());
-    let next = tables
+    let next_table = tables
         .filter(|table| table.position().is_some_and(|table_position| table_position > position))
         .min_by_key(|table| table.position());
-    match next {
-        Some(next) => {
-            let prefix = next.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default();
-            let prefix = format!("{detached}{prefix}");
-            next.decor_mut().set_prefix(prefix);
+    match next_table {
+        Some(next_table) => {
+            let prefix = next_table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default();
+            let prefix = format!("{detached_comments}{prefix}");
+            next_table.decor_mut().set_prefix(prefix);
         }
         None => {
-            let end = file.trailing().as_str().unwrap_or_default();
-            let end = format!("{detached}{end}");
-            file.set_trailing(end);
+            let trailing_text = file.trailing().as_str().unwrap_or_default();
+            let trailing_text = format!("{detached_comments}{trailing_text}");
+            file.set_trailing(trailing_text);
         }
     }
 }
@@ -148,53 +148,53 @@ endpoints = ["http://127.0.0.1:7401"]
 # The end.
 "#;
 
-    fn name(text: &str) -> ContextName {
+    fn context_name(text: &str) -> ContextName {
         text.parse().unwrap()
     }
 
     /// Applies `change`, checks that the edited text parses to the changed contexts, and returns the text.
     fn apply_edit(text: &str, change: impl FnOnce(&mut Contexts)) -> String {
-        let before = parse(text).unwrap();
-        let mut contexts = before.clone();
+        let old_contexts = parse(text).unwrap();
+        let mut contexts = old_contexts.clone();
         change(&mut contexts);
-        let edited = edit(text, &before, &contexts).unwrap();
-        assert_eq!(parse(&edited).unwrap(), contexts, "{edited}");
-        edited
+        let edited_text = apply_changes(text, &old_contexts, &contexts).unwrap();
+        assert_eq!(parse(&edited_text).unwrap(), contexts, "{edited_text}");
+        edited_text
     }
 
     #[test]
     fn preserves_comments_and_formatting() {
         assert_eq!(apply_edit(FILE, |_| {}), FILE);
-        let selected = apply_edit(FILE, |contexts| contexts.select(&name("lab")).unwrap());
-        assert_eq!(selected, FILE.replace("\"prod\" # not lab", "\"lab\" # not lab"));
-        let renamed = apply_edit(FILE, |contexts| contexts.rename(&name("prod"), name("shop")).unwrap());
+        let after_select = apply_edit(FILE, |contexts| contexts.select(&context_name("lab")).unwrap());
+        assert_eq!(after_select, FILE.replace("\"prod\" # not lab", "\"lab\" # not lab"));
+        let after_rename = apply_edit(FILE, |contexts| contexts.rename(&context_name("prod"), context_name("shop")).unwrap());
         assert_eq!(
-            renamed,
+            after_rename,
             FILE.replace("\"prod\" #", "\"shop\" #").replace("contexts.prod", "contexts.shop")
         );
-        let changed = apply_edit(FILE, |contexts| {
-            let mut prod = contexts.get(&name("prod")).unwrap().clone();
+        let after_replace = apply_edit(FILE, |contexts| {
+            let mut prod = contexts.get(&context_name("prod")).unwrap().clone();
             prod.endpoints = vec!["https://b:7401".to_owned()];
             prod.credentials.tls_ca = Some("/ca.crt".into());
             prod.credentials.api_key_file = None;
-            contexts.add(name("prod"), prod, true).unwrap();
+            contexts.add(context_name("prod"), prod, true).unwrap();
         });
         assert_eq!(
-            changed,
+            after_replace,
             FILE.replace("[ \"https://a:7401\" ]", "[\"https://b:7401\"]")
                 .replace("api_key_file = '/home/ada/prod.key'", "tls_ca = \"/ca.crt\"")
         );
-        let added = apply_edit(FILE, |contexts| {
-            let new = Context { region: Some("us".into()), ..Context::default() };
-            contexts.add(name("ada@new"), new, false).unwrap();
+        let after_add = apply_edit(FILE, |contexts| {
+            let new_context = Context { region: Some("us".into()), ..Context::default() };
+            contexts.add(context_name("ada@new"), new_context, false).unwrap();
         });
-        assert!(added.contains("\n\n[contexts.\"ada@new\"]\nregion = \"us\"\n"), "{added}");
-        assert!(added.starts_with(FILE.split("# The end").next().unwrap()), "{added}");
+        assert!(after_add.contains("\n\n[contexts.\"ada@new\"]\nregion = \"us\"\n"), "{after_add}");
+        assert!(after_add.starts_with(FILE.split("# The end").next().unwrap()), "{after_add}");
     }
 
     #[test]
     fn removes_only_attached_comments() {
-        let without_prod = apply_edit(FILE, |contexts| _ = contexts.delete(&name("prod")).unwrap());
+        let without_prod = apply_edit(FILE, |contexts| _ = contexts.delete(&context_name("prod")).unwrap());
         assert!(
             without_prod.contains("# Clusters of the shop.\n")
                 && without_prod.contains("# Mine.\n[contexts.lab]"),
@@ -204,7 +204,7 @@ endpoints = ["http://127.0.0.1:7401"]
             !without_prod.contains("most of the time") && !without_prod.contains("Ask ops"),
             "{without_prod}"
         );
-        let without_both = apply_edit(&without_prod, |contexts| _ = contexts.delete(&name("lab")).unwrap());
+        let without_both = apply_edit(&without_prod, |contexts| _ = contexts.delete(&context_name("lab")).unwrap());
         assert!(
             without_both.contains("# Clusters of the shop.\n") && without_both.contains("# The end."),
             "{without_both}"
@@ -213,16 +213,16 @@ endpoints = ["http://127.0.0.1:7401"]
 
     #[test]
     fn creates_file_and_preserves_inline_tables() {
-        let created =
-            apply_edit("", |contexts| contexts.add(name("prod"), Context::default(), false).unwrap());
-        assert_eq!(created, "current = \"prod\"\n\n[contexts.prod]\n");
-        let inline = "contexts = { prod = { region = \"us\" }, lab = { region = \"eu\" } }\n";
-        let moved = apply_edit(inline, |contexts| {
-            let ap = Context { region: Some("ap".into()), ..Context::default() };
-            contexts.add(name("prod"), ap, true).unwrap();
+        let new_file_text =
+            apply_edit("", |contexts| contexts.add(context_name("prod"), Context::default(), false).unwrap());
+        assert_eq!(new_file_text, "current = \"prod\"\n\n[contexts.prod]\n");
+        let inline_table_text = "contexts = { prod = { region = \"us\" }, lab = { region = \"eu\" } }\n";
+        let after_region_change = apply_edit(inline_table_text, |contexts| {
+            let ap_context = Context { region: Some("ap".into()), ..Context::default() };
+            contexts.add(context_name("prod"), ap_context, true).unwrap();
         });
-        assert_eq!(moved, inline.replace("us", "ap"));
-        apply_edit(inline, |contexts| _ = contexts.delete(&name("lab")).unwrap());
-        apply_edit(inline, |contexts| contexts.add(name("new"), Context::default(), false).unwrap());
+        assert_eq!(after_region_change, inline_table_text.replace("us", "ap"));
+        apply_edit(inline_table_text, |contexts| _ = contexts.delete(&context_name("lab")).unwrap());
+        apply_edit(inline_table_text, |contexts| contexts.add(context_name("new"), Context::default(), false).unwrap());
     }
 }

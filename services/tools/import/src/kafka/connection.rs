@@ -58,9 +58,9 @@ impl Connection {
     }
 
     /// Returns the highest of `versions` that the broker supports.
-    pub fn version<R: Request>(&self, versions: RangeInclusive<i16>) -> Result<i16, ImportError> {
-        let supported = self.api_versions.get(&R::KEY);
-        versions.rev().find(|version| supported.is_some_and(|range| range.contains(version))).ok_or_else(
+    pub fn negotiate_version<R: Request>(&self, versions: RangeInclusive<i16>) -> Result<i16, ImportError> {
+        let supported_versions = self.api_versions.get(&R::KEY);
+        versions.rev().find(|version| supported_versions.is_some_and(|range| range.contains(version))).ok_or_else(
             || {
                 let name = ApiKey::try_from(R::KEY).map(|key| format!("{key:?}")).unwrap_or_default();
                 ImportError::Rejected(format!(
@@ -95,11 +95,11 @@ impl Connection {
         self.stream.write_all(&frame).await?;
         self.stream.flush().await?;
 
-        let is_first = self.api_versions.is_empty();
+        let is_first_response = self.api_versions.is_empty();
         let length = self.stream.read_u32().await?;
-        if length as usize > if is_first { MAX_FIRST_RESPONSE_BYTES } else { MAX_RESPONSE_BYTES } {
-            let is_alert = length >> 16 == 0x1503;
-            return Err(if is_alert {
+        if length as usize > if is_first_response { MAX_FIRST_RESPONSE_BYTES } else { MAX_RESPONSE_BYTES } {
+            let is_tls_alert = length >> 16 == 0x1503;
+            return Err(if is_tls_alert {
                 io::ErrorKind::Unsupported.into()
             } else {
                 invalid_response("invalid response length")
@@ -109,7 +109,7 @@ impl Connection {
         self.stream.read_exact(&mut response).await?;
         // Reject an implausible list length before decoding, because the decoder preallocates that many entries and
         // the peer may not be Kafka.
-        if is_first && response.get(6..8) != Some(&[0, 0]) {
+        if is_first_response && response.get(6..8) != Some(&[0, 0]) {
             return Err(invalid_response("invalid ApiVersions response"));
         }
         let mut response = Bytes::from(response);
@@ -125,9 +125,9 @@ impl Connection {
         let address = &self.address;
         match response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(response) => {
-                let supported =
+                let supported_versions =
                     response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version));
-                self.api_versions = supported.collect();
+                self.api_versions = supported_versions.collect();
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(ImportError::Input(format!(
@@ -148,7 +148,7 @@ impl Connection {
     async fn authenticate(&mut self, credentials: &SaslCredentials) -> Result<(), ImportError> {
         let name = credentials.mechanism.name();
         let request = SaslHandshakeRequest::default().with_mechanism(name.into());
-        let response = self.call(&request, self.version::<SaslHandshakeRequest>(1..=1)?).await?;
+        let response = self.call(&request, self.negotiate_version::<SaslHandshakeRequest>(1..=1)?).await?;
         let address = self.address.clone();
         if response.error_code != 0 {
             let mechanisms: Vec<&str> = response.mechanisms.iter().map(StrBytes::as_str).collect();
@@ -168,20 +168,20 @@ impl Connection {
                 .await
                 .map(drop);
         }
-        let unverified = || {
+        let verification_error = || {
             ImportError::Rejected(format!(
                 "{address} failed {name} server verification: the broker did not prove that it knows the password"
             ))
         };
         let nonce = Uuid::new_v4().simple().to_string();
         let scram = Scram::new(credentials, &nonce);
-        let (second, expected) = scram
+        let (client_final, expected_signature) = scram
             .client_final(&self.sasl_step(credentials, scram.client_first()).await?)
-            .ok_or_else(unverified)?;
-        if scram::verify_server_signature(&self.sasl_step(credentials, second).await?, &expected) {
+            .ok_or_else(verification_error)?;
+        if scram::verify_server_signature(&self.sasl_step(credentials, client_final).await?, &expected_signature) {
             Ok(())
         } else {
-            Err(unverified())
+            Err(verification_error())
         }
     }
 
@@ -192,7 +192,7 @@ impl Connection {
         message: String,
     ) -> Result<String, ImportError> {
         let request = SaslAuthenticateRequest::default().with_auth_bytes(message.into());
-        let response = self.call(&request, self.version::<SaslAuthenticateRequest>(0..=2)?).await?;
+        let response = self.call(&request, self.negotiate_version::<SaslAuthenticateRequest>(0..=2)?).await?;
         if response.error_code == 0 {
             return Ok(String::from_utf8_lossy(&response.auth_bytes).into_owned());
         }
@@ -208,8 +208,8 @@ impl Connection {
 }
 
 async fn dial(address: &Address, settings: &KafkaSettings) -> Result<MaybeTlsStream<TcpStream>, ImportError> {
-    let dialed = timeout(HANDSHAKE_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
-    let stream = dialed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let connect_result = timeout(HANDSHAKE_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
+    let stream = connect_result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream)).map_err(|error| {
         ImportError::Unreachable(match error.kind() {
             io::ErrorKind::ConnectionRefused => format!("cannot connect to {address}: connection refused"),

@@ -11,7 +11,7 @@ use crate::ImportError;
 use crate::offset_map::KafkaOffset;
 
 /// The number of groups queried concurrently, each over its own connection.
-const CONCURRENT_GROUPS: usize = 4;
+const MAX_CONCURRENT_GROUP_QUERIES: usize = 4;
 /// The protocol type of share groups. They have no positions to copy, but are reported to the user.
 const SHARE_PROTOCOL: &str = "share";
 
@@ -27,7 +27,7 @@ pub(crate) struct Group {
 
 #[derive(Clone, Debug)]
 pub(crate) struct CommittedOffset {
-    pub next: KafkaOffset,
+    pub next_offset: KafkaOffset,
     /// The metadata that the consumer committed with the offset.
     pub metadata: String,
 }
@@ -35,8 +35,8 @@ pub(crate) struct CommittedOffset {
 impl KafkaClient {
     /// Returns the selected groups. Each broker lists the groups that it coordinates.
     pub async fn groups(&self, is_selected: impl Fn(&str) -> bool) -> Result<Vec<Group>, ImportError> {
-        let brokers: Vec<BrokerId> = self.brokers.lock().keys().copied().collect();
-        let mut listed = BTreeMap::new();
+        let brokers: Vec<BrokerId> = self.broker_addresses.lock().keys().copied().collect();
+        let mut listed_groups = BTreeMap::new();
         for broker in brokers {
             let response = self.call(broker, 0..=4, |_| ListGroupsRequest::default()).await?;
             check_error_code(response.error_code, || "the list of groups".to_owned())?;
@@ -44,31 +44,31 @@ impl KafkaClient {
             let is_consumer = |group: &ListedGroup| {
                 matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE_PROTOCOL)
             };
-            let selected = response
+            let selected_groups = response
                 .groups
                 .into_iter()
                 .filter(|group| is_consumer(group) && is_selected(&group.group_id));
-            listed.extend(selected.map(|group| (group.group_id.to_string(), (broker, group))));
+            listed_groups.extend(selected_groups.map(|group| (group.group_id.to_string(), (broker, group))));
         }
         let requests: Vec<_> =
-            listed.into_values().map(|(broker, group)| self.describe_group(broker, group)).collect();
-        stream::iter(requests).buffered(CONCURRENT_GROUPS).try_collect().await
+            listed_groups.into_values().map(|(broker, group)| self.describe_group(broker, group)).collect();
+        stream::iter(requests).buffered(MAX_CONCURRENT_GROUP_QUERIES).try_collect().await
     }
 
-    async fn describe_group(&self, broker: BrokerId, listed: ListedGroup) -> Result<Group, ImportError> {
-        let id = listed.group_id;
+    async fn describe_group(&self, broker: BrokerId, listed_group: ListedGroup) -> Result<Group, ImportError> {
+        let id = listed_group.group_id;
         let subject = || format!("group {}", id.as_str());
-        let has_members = match listed.group_state.as_str() {
+        let has_members = match listed_group.group_state.as_str() {
             // Before Kafka 2.6, the list has no group state.
             "" => {
                 let request = |_| DescribeGroupsRequest::default().with_groups(vec![id.clone()]);
-                let described = self.call(broker, 0..=5, request).await?.groups;
-                described.iter().try_for_each(|group| check_error_code(group.error_code, subject))?;
-                described.iter().any(|group| !group.members.is_empty())
+                let described_groups = self.call(broker, 0..=5, request).await?.groups;
+                described_groups.iter().try_for_each(|group| check_error_code(group.error_code, subject))?;
+                described_groups.iter().any(|group| !group.members.is_empty())
             }
             state => !matches!(state, "Empty" | "Dead"),
         };
-        if listed.protocol_type.as_str() == SHARE_PROTOCOL {
+        if listed_group.protocol_type.as_str() == SHARE_PROTOCOL {
             return Ok(Group {
                 name: id.to_string(),
                 is_share: true,
@@ -82,11 +82,11 @@ impl KafkaClient {
         let mut positions = BTreeMap::new();
         for topic in response.topics {
             for partition in topic.partitions {
-                let Some(next) = KafkaOffset::from_wire(partition.committed_offset) else { continue };
+                let Some(next_offset) = KafkaOffset::from_wire(partition.committed_offset) else { continue };
                 let metadata = partition.metadata.unwrap_or_default().to_string();
                 positions.insert(
                     TopicPartition::new(&topic.name, partition.partition_index),
-                    CommittedOffset { next, metadata },
+                    CommittedOffset { next_offset, metadata },
                 );
             }
         }
@@ -117,7 +117,7 @@ mod tests {
     ];
 
     /// Serves a mock broker that has `GROUPS` and no committed offsets.
-    async fn serve(mut stream: TcpStream) {
+    async fn serve_mock_broker(mut stream: TcpStream) {
         while let Ok(length) = stream.read_u32().await {
             let mut request = vec![0; length as usize];
             stream.read_exact(&mut request).await.unwrap();
@@ -126,14 +126,14 @@ mod tests {
             let (key, version) =
                 (ApiKey::try_from(header.request_api_key).unwrap(), header.request_api_version);
             let mut response = BytesMut::new();
-            let head = ResponseHeader::default().with_correlation_id(header.correlation_id);
-            head.encode(&mut response, key.response_header_version(version)).unwrap();
-            let encoded = match key {
+            let response_header = ResponseHeader::default().with_correlation_id(header.correlation_id);
+            response_header.encode(&mut response, key.response_header_version(version)).unwrap();
+            let encode_result = match key {
                 ApiKey::ApiVersions => {
-                    let offer = |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
-                    let offered = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(offer);
+                    let api_version = |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
+                    let supported_apis = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(api_version);
                     ApiVersionsResponse::default()
-                        .with_api_keys(offered.into())
+                        .with_api_keys(supported_apis.into())
                         .encode(&mut response, version)
                 }
                 ApiKey::ListGroups => {
@@ -148,7 +148,7 @@ mod tests {
                     OffsetFetchResponse::default().encode(&mut response, version)
                 }
             };
-            encoded.unwrap();
+            encode_result.unwrap();
             stream.write_u32(response.len().try_into().unwrap()).await.unwrap();
             stream.write_all(&response).await.unwrap();
         }
@@ -160,11 +160,11 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream));
+                tokio::spawn(serve_mock_broker(stream));
             }
         });
         let kafka = KafkaClient::new(KafkaSettings::read(Some(&address), None).unwrap());
-        kafka.brokers.lock().insert(BrokerId(1), kafka.settings.servers[0].clone());
+        kafka.broker_addresses.lock().insert(BrokerId(1), kafka.settings.bootstrap_servers[0].clone());
         let groups = kafka.groups(|_| true).await.unwrap();
         let groups: Vec<_> =
             groups.iter().map(|group| (group.name.as_str(), group.is_share, group.has_members)).collect();

@@ -72,11 +72,11 @@ impl KafkaClient {
         topic_partitions: &[(TopicPartition, Option<BrokerId>)],
         spec: OffsetSpec,
     ) -> Result<HashMap<TopicPartition, KafkaOffset>, ImportError> {
-        let mut by_leader: BTreeMap<BrokerId, Vec<&TopicPartition>> = BTreeMap::new();
+        let mut partitions_by_leader: BTreeMap<BrokerId, Vec<&TopicPartition>> = BTreeMap::new();
         for (topic_partition, leader) in topic_partitions {
             let leader =
                 leader.ok_or_else(|| ImportError::Unreachable(format!("{topic_partition} has no leader")))?;
-            by_leader.entry(leader).or_default().push(topic_partition);
+            partitions_by_leader.entry(leader).or_default().push(topic_partition);
         }
         let timestamp = if spec == OffsetSpec::Start { -2 } else { -1 };
         let partition = |topic_partition: &&TopicPartition| {
@@ -84,8 +84,8 @@ impl KafkaClient {
             ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp)
         };
         let mut requests = Vec::new();
-        for (leader, topic_partitions) in by_leader {
-            let topics = topic_partitions.chunk_by(|one, next| one.topic == next.topic).map(|item| {
+        for (leader, topic_partitions) in partitions_by_leader {
+            let topics = topic_partitions.chunk_by(|previous, next| previous.topic == next.topic).map(|item| {
                 ListOffsetsTopic::default()
                     .with_name(item[0].topic_name())
                     .with_partitions(item.iter().map(partition).collect())
@@ -124,11 +124,11 @@ impl KafkaClient {
         targets: &[(&TopicPartition, Uuid, KafkaOffset)],
     ) -> Result<Vec<FetchResult>, ImportError> {
         let request = |version: i16| {
-            let topics = targets.chunk_by(|one, next| one.0.topic == next.0.topic).map(|item| {
-                let partitions = item.iter().map(|(topic_partition, _, from)| {
+            let topics = targets.chunk_by(|previous, next| previous.0.topic == next.0.topic).map(|item| {
+                let partitions = item.iter().map(|(topic_partition, _, fetch_offset)| {
                     FetchPartition::default()
                         .with_partition(topic_partition.partition.0.cast_signed())
-                        .with_fetch_offset(from.0.cast_signed())
+                        .with_fetch_offset(fetch_offset.0.cast_signed())
                         .with_partition_max_bytes(PARTITION_MAX_BYTES)
                 });
                 let topic = FetchTopic::default().with_partitions(partitions.collect());
@@ -152,12 +152,12 @@ impl KafkaClient {
         };
         let response = self.call(leader, 4..=max_version, request).await?;
         check_error_code(response.error_code, || "events".to_owned())?;
-        let names: HashMap<Uuid, &str> =
+        let topic_names: HashMap<Uuid, &str> =
             targets.iter().map(|(topic_partition, id, _)| (*id, &*topic_partition.topic)).collect();
         let mut data_by_partition = HashMap::new();
         for topic in response.responses {
-            let by_id = names.get(&topic.topic_id).filter(|_| topic.topic.is_empty());
-            let name = by_id.copied().unwrap_or(topic.topic.as_str());
+            let name_by_id = topic_names.get(&topic.topic_id).filter(|_| topic.topic.is_empty());
+            let name = name_by_id.copied().unwrap_or(topic.topic.as_str());
             data_by_partition.extend(
                 topic
                     .partitions
@@ -189,12 +189,12 @@ fn to_fetch_result(topic_partition: &TopicPartition, data: PartitionData) -> Fet
     if let Err(error) = check_error_code(data.error_code, || topic_partition.to_string()) {
         return FetchResult::Failed(error);
     }
-    let aborted = data.aborted_transactions.into_iter().flatten();
-    let aborted = aborted.map(|item| {
+    let aborted_transactions = data.aborted_transactions.into_iter().flatten();
+    let aborted_transactions = aborted_transactions.map(|item| {
         (ProducerId(item.producer_id.0), KafkaOffset::from_wire(item.first_offset).unwrap_or_default())
     });
     FetchResult::Records(FetchedRecords {
         records: data.records.unwrap_or_default(),
-        aborted: aborted.collect(),
+        aborted_transactions: aborted_transactions.collect(),
     })
 }

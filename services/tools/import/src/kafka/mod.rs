@@ -26,16 +26,16 @@ use crate::settings::{Address, KafkaSettings};
 pub(crate) struct KafkaClient {
     settings: KafkaSettings,
     /// The broker addresses from the last metadata response.
-    brokers: Mutex<BTreeMap<BrokerId, Address>>,
+    broker_addresses: Mutex<BTreeMap<BrokerId, Address>>,
     /// The broker address that last responded to `call_any_broker`.
     last_responder: Mutex<Option<Address>>,
-    idle: Mutex<HashMap<Address, Vec<Connection>>>,
+    idle_connections: Mutex<HashMap<Address, Vec<Connection>>>,
 }
 
 impl KafkaClient {
     /// Creates a client without connecting.
     pub fn new(settings: KafkaSettings) -> Self {
-        Self { settings, brokers: Mutex::default(), last_responder: Mutex::default(), idle: Mutex::default() }
+        Self { settings, broker_addresses: Mutex::default(), last_responder: Mutex::default(), idle_connections: Mutex::default() }
     }
 
     /// Sends a request to a broker, in the highest of `versions` that it supports.
@@ -43,13 +43,13 @@ impl KafkaClient {
         &self,
         broker: BrokerId,
         versions: RangeInclusive<i16>,
-        request: impl Fn(i16) -> R,
+        build_request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
-        let address = self.brokers.lock().get(&broker).cloned();
+        let address = self.broker_addresses.lock().get(&broker).cloned();
         let address =
             address.ok_or_else(|| ImportError::Unreachable(format!("broker {} is unavailable", broker.0)))?;
-        self.call_address(&address, versions, request).await.map_err(|error| match error {
-            ImportError::Unreachable(reason) if !self.settings.servers.contains(&address) => {
+        self.call_address(&address, versions, build_request).await.map_err(|error| match error {
+            ImportError::Unreachable(reason) if !self.settings.bootstrap_servers.contains(&address) => {
                 ImportError::Unreachable(format!(
                     "{reason} (broker {} advertises this address in advertised.listeners)",
                     broker.0
@@ -60,20 +60,20 @@ impl KafkaClient {
     }
 
     /// Sends a request to the first known address that responds.
-    async fn call_any<R: Request>(
+    async fn call_any_broker<R: Request>(
         &self,
         versions: RangeInclusive<i16>,
-        request: impl Fn(i16) -> R,
+        build_request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
         let mut addresses: Vec<Address> = self.last_responder.lock().iter().cloned().collect();
-        for address in self.settings.servers.iter().chain(self.brokers.lock().values()) {
+        for address in self.settings.bootstrap_servers.iter().chain(self.broker_addresses.lock().values()) {
             if !addresses.contains(address) {
                 addresses.push(address.clone());
             }
         }
         let mut errors = Vec::new();
         for address in addresses {
-            match self.call_address(&address, versions.clone(), &request).await {
+            match self.call_address(&address, versions.clone(), &build_request).await {
                 Err(ImportError::Unreachable(reason)) => errors.push(reason),
                 response => {
                     *self.last_responder.lock() = Some(address);
@@ -88,19 +88,19 @@ impl KafkaClient {
         &self,
         address: &Address,
         versions: RangeInclusive<i16>,
-        request: impl Fn(i16) -> R,
+        build_request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
-        let mut idle = self.idle.lock().get_mut(address).and_then(Vec::pop);
+        let mut idle_connection = self.idle_connections.lock().get_mut(address).and_then(Vec::pop);
         loop {
-            let is_new = idle.is_none();
-            let mut connection = match idle.take() {
+            let is_new = idle_connection.is_none();
+            let mut connection = match idle_connection.take() {
                 Some(connection) => connection,
                 None => Box::pin(Connection::open(address, &self.settings)).await?,
             };
-            let version = connection.version::<R>(versions.clone())?;
-            match connection.call(&request(version), version).await {
+            let version = connection.negotiate_version::<R>(versions.clone())?;
+            match connection.call(&build_request(version), version).await {
                 Ok(response) => {
-                    self.idle.lock().entry(address.clone()).or_default().push(connection);
+                    self.idle_connections.lock().entry(address.clone()).or_default().push(connection);
                     return Ok(response);
                 }
                 // Retry on a new connection, because brokers close those that are idle or whose authentication has

@@ -10,7 +10,7 @@ use crate::settings::{SaslCredentials, SaslMechanism};
 
 /// The accepted PBKDF2 iteration counts, from Kafka's minimum to far above its maximum. Fewer would make the password
 /// cheap to crack, and more would take minutes.
-const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
+const ALLOWED_ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
 
 /// The state of one SCRAM exchange.
 pub(super) struct Scram<'a> {
@@ -30,30 +30,30 @@ impl<'a> Scram<'a> {
 
     /// Returns the client-final message and the expected server signature, or `None` if the server-first message is
     /// invalid.
-    pub fn client_final(&self, server: &str) -> Option<(String, hmac::Tag)> {
-        let nonce = attribute(server, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
-        let salt = STANDARD.decode(attribute(server, "s=")?).ok()?;
-        let iterations = attribute(server, "i=")?.parse().ok().filter(|count| ITERATIONS.contains(count))?;
-        let (derive, mac) = match self.credentials.mechanism {
+    pub fn client_final(&self, server_first: &str) -> Option<(String, hmac::Tag)> {
+        let nonce = attribute(server_first, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
+        let salt = STANDARD.decode(attribute(server_first, "s=")?).ok()?;
+        let iterations = attribute(server_first, "i=")?.parse().ok().filter(|count| ALLOWED_ITERATIONS.contains(count))?;
+        let (pbkdf2_algorithm, hmac_algorithm) = match self.credentials.mechanism {
             SaslMechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
             _ => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),
         };
-        let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(mac, key), text.as_bytes());
-        let mut salted = vec![0; mac.digest_algorithm().output_len()];
+        let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac_algorithm, key), text.as_bytes());
+        let mut salted_password = vec![0; hmac_algorithm.digest_algorithm().output_len()];
         pbkdf2::derive(
-            derive,
+            pbkdf2_algorithm,
             NonZeroU32::new(iterations)?,
             &salt,
             self.credentials.password.as_bytes(),
-            &mut salted,
+            &mut salted_password,
         );
-        let without_proof = format!("c=biws,r={nonce}");
-        let auth_message = format!("{},{server},{without_proof}", self.client_first_bare());
-        let key = sign(&salted, "Client Key");
-        let signature = sign(digest::digest(mac.digest_algorithm(), key.as_ref()).as_ref(), &auth_message);
+        let final_without_proof = format!("c=biws,r={nonce}");
+        let auth_message = format!("{},{server_first},{final_without_proof}", self.client_first_bare());
+        let key = sign(&salted_password, "Client Key");
+        let signature = sign(digest::digest(hmac_algorithm.digest_algorithm(), key.as_ref()).as_ref(), &auth_message);
         let proof: Vec<u8> = key.as_ref().iter().zip(signature.as_ref()).map(|(a, b)| a ^ b).collect();
-        let expected = sign(sign(&salted, "Server Key").as_ref(), &auth_message);
-        Some((format!("{without_proof},p={}", STANDARD.encode(proof)), expected))
+        let expected_signature = sign(sign(&salted_password, "Server Key").as_ref(), &auth_message);
+        Some((format!("{final_without_proof},p={}", STANDARD.encode(proof)), expected_signature))
     }
 
     fn client_first_bare(&self) -> String {
@@ -62,10 +62,10 @@ impl<'a> Scram<'a> {
 }
 
 /// Returns whether the server-final message proves that the server knows the password.
-pub(super) fn verify_server_signature(server: &str, expected: &hmac::Tag) -> bool {
-    let signature = attribute(server, "v=").and_then(|signature| STANDARD.decode(signature).ok());
+pub(super) fn verify_server_signature(server_final: &str, expected_signature: &hmac::Tag) -> bool {
+    let signature = attribute(server_final, "v=").and_then(|signature| STANDARD.decode(signature).ok());
     signature.is_some_and(|signature| {
-        constant_time::verify_slices_are_equal(&signature, expected.as_ref()).is_ok()
+        constant_time::verify_slices_are_equal(&signature, expected_signature.as_ref()).is_ok()
     })
 }
 
@@ -87,15 +87,15 @@ mod tests {
         let scram = Scram::new(&credentials, "rOprNGfwEbeRWgbNEkqO");
         assert_eq!(scram.client_first(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
-        let server = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
-        let (client_final, expected) = scram.client_final(&server).unwrap();
+        let server_first = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
+        let (client_final, expected_signature) = scram.client_final(&server_first).unwrap();
         assert_eq!(client_final, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
-        assert!(verify_server_signature("v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=", &expected));
+        assert!(verify_server_signature("v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=", &expected_signature));
         assert!(
-            !verify_server_signature("v=", &expected) && !verify_server_signature("e=other-error", &expected)
+            !verify_server_signature("v=", &expected_signature) && !verify_server_signature("e=other-error", &expected_signature)
         );
-        for bad in [server.replace("rOpr", "xxxx"), server.replace("4096", "1"), String::new()] {
-            assert!(scram.client_final(&bad).is_none(), "{bad}");
+        for invalid_message in [server_first.replace("rOpr", "xxxx"), server_first.replace("4096", "1"), String::new()] {
+            assert!(scram.client_final(&invalid_message).is_none(), "{invalid_message}");
         }
     }
 }

@@ -25,8 +25,8 @@ pub(crate) type TopicConfig = BTreeMap<String, String>;
 
 impl KafkaClient {
     /// Returns all topics that this user may see, by name. Requesting all topics never auto-creates one.
-    pub async fn topics(&self) -> Result<BTreeMap<String, Topic>, ImportError> {
-        let response = self.call_any(4..=12, |_| MetadataRequest::default().with_topics(None)).await?;
+    pub async fn list_topics(&self) -> Result<BTreeMap<String, Topic>, ImportError> {
+        let response = self.call_any_broker(4..=12, |_| MetadataRequest::default().with_topics(None)).await?;
         let brokers = response.brokers.iter().filter_map(|broker| {
             Some((
                 broker.node_id,
@@ -39,7 +39,7 @@ impl KafkaClient {
                 "Kafka returned no brokers: it may still be starting".to_owned(),
             ));
         }
-        *self.brokers.lock() = brokers;
+        *self.broker_addresses.lock() = brokers;
         let cluster = response.cluster_id.unwrap_or_default().to_string();
         let topics = response.topics.into_iter().filter_map(|mut topic| {
             let name = topic.name?.to_string();
@@ -55,14 +55,14 @@ impl KafkaClient {
         Ok(topics.collect())
     }
 
-    pub async fn configs(&self, topic: &str) -> Result<TopicConfig, ImportError> {
+    pub async fn fetch_topic_config(&self, topic: &str) -> Result<TopicConfig, ImportError> {
         let resource = DescribeConfigsResource::default()
             .with_resource_type(TOPIC_RESOURCE_TYPE)
             .with_resource_name(topic.to_owned().into())
             .with_configuration_keys(None);
         let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
         let mut configs = TopicConfig::new();
-        for result in self.call_any(1..=4, request).await?.results {
+        for result in self.call_any_broker(1..=4, request).await?.results {
             check_error_code(result.error_code, || format!("the configuration of topic {topic}"))?;
             let entries = result.configs.into_iter();
             configs

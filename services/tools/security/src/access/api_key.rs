@@ -50,7 +50,7 @@ pub struct Revoke {
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
     match human::parse_time(text)? {
         Duration::ZERO => Err("the lifetime must be greater than zero; use a duration such as 90d, or omit the flag for no expiry".to_owned()),
-        time => Ok(time),
+        lifetime => Ok(lifetime),
     }
 }
 
@@ -66,8 +66,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::List(args) => list(args).await,
         Command::Revoke(DeleteArgs { inner: Revoke { id, connection }, ignore_not_found }) => {
             let id = parse_key_id(&id)?;
-            let revoked = connection.admin()?.revoke_api_key(&id.to_string()).await?;
-            report_deletion(revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
+            let was_revoked = connection.admin()?.revoke_api_key(&id.to_string()).await?;
+            report_deletion(was_revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
         }
     }
 }
@@ -75,7 +75,7 @@ pub async fn run(command: Command) -> Outcome {
 async fn create(args: Create) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expires_at_ms =
-        args.expires_in.map_or(0, |time| u64::try_from((now + time).as_millis()).unwrap_or(u64::MAX));
+        args.expires_in.map_or(0, |lifetime| u64::try_from((now + lifetime).as_millis()).unwrap_or(u64::MAX));
     let admin = args.connection.admin()?;
     if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
         return Err(Failure::input(format!(
@@ -86,19 +86,19 @@ async fn create(args: Create) -> Outcome {
     }
     // Create the file before the API key, so that a key is never issued without a place to save it.
     let file = args.file.as_deref().map(private_file::create).transpose()?;
-    let created = admin.create_api_key(&args.principal, expires_at_ms).await;
-    let created = created.inspect_err(|_| {
+    let created_key = admin.create_api_key(&args.principal, expires_at_ms).await;
+    let created_key = created_key.inspect_err(|_| {
         if let Some(path) = &args.file {
             let _ = std::fs::remove_file(path);
         }
     });
     let grant = Grant { principal: args.principal.clone(), ..Grant::default() };
-    let created = suggest::for_grant(&admin, &grant, created).await?;
-    let id = created.key.map(|key| key.id).unwrap_or_default();
+    let created_key = suggest::for_grant(&admin, &grant, created_key).await?;
+    let id = created_key.key.map(|key| key.id).unwrap_or_default();
     match (file, &args.file) {
         (Some(mut file), Some(path)) => {
-            let written = writeln!(file, "{}", created.secret).and_then(|()| file.sync_all());
-            written.map_err(|error| {
+            let write_result = writeln!(file, "{}", created_key.secret).and_then(|()| file.sync_all());
+            write_result.map_err(|error| {
                 Failure::input(format!(
                     "cannot write {}: {error}; revoke API key {id} and try again",
                     path.display()
@@ -107,7 +107,7 @@ async fn create(args: Create) -> Outcome {
             eprintln!("created API key {id} for {} and wrote it to {}", args.principal, path.display());
         }
         _ => {
-            output::line(&created.secret)?;
+            output::line(&created_key.secret)?;
             eprintln!(
                 "created API key {id} for {}; store it now, because it cannot be shown again",
                 args.principal
@@ -118,8 +118,8 @@ async fn create(args: Create) -> Outcome {
 }
 
 async fn list(args: List) -> Outcome {
-    let time = |ms: u64, label: &str, never: &str| {
-        if ms == 0 { never.to_owned() } else { format!("{label} {}", timestamp::format_utc(ms)) }
+    let format_time = |ms: u64, label: &str, unset_text: &str| {
+        if ms == 0 { unset_text.to_owned() } else { format!("{label} {}", timestamp::format_utc(ms)) }
     };
     for key in args.connection.admin()?.list_api_keys().await? {
         if args.json {
@@ -137,8 +137,8 @@ async fn list(args: List) -> Outcome {
             key.id,
             key.principal,
             timestamp::format_utc(key.created_at_ms),
-            time(key.expires_at_ms, "expires", "does not expire"),
-            time(key.last_used_ms, "last used", "never used"),
+            format_time(key.expires_at_ms, "expires", "does not expire"),
+            format_time(key.last_used_ms, "last used", "never used"),
         ))?;
     }
     Ok(Exit::Ok)

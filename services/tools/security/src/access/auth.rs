@@ -65,7 +65,7 @@ struct IdentityRow {
     api_key: Option<String>,
     expires_at_ms: Option<u64>,
     certificate_expires_at_ms: Option<u64>,
-    grants: Vec<super::grant::Row>,
+    grants: Vec<super::grant::GrantRow>,
     /// The default tenant for commands that name none. `None` if it is ambiguous.
     tenant: Option<String>,
 }
@@ -73,20 +73,20 @@ struct IdentityRow {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Whoami(args) => who_am_i(args).await,
-        Command::Can(args) => can(args).await,
-        Command::NewOwner(args) => new_owner(&args),
+        Command::Can(args) => check_permission(args).await,
+        Command::NewOwner(args) => create_owner_key(&args),
     }
 }
 
 async fn who_am_i(args: WhoAmI) -> Outcome {
     let identity = args.connection.admin()?.who_am_i().await?;
     let non_empty = |text: String| (!text.is_empty()).then_some(text);
-    let time = |ms: u64| (ms > 0).then_some(ms);
+    let non_zero = |ms: u64| (ms > 0).then_some(ms);
     let row = IdentityRow {
         principal: non_empty(identity.principal),
         api_key: non_empty(identity.api_key_id),
-        expires_at_ms: time(identity.api_key_expires_at_ms),
-        certificate_expires_at_ms: time(identity.certificate_expires_at_ms),
+        expires_at_ms: non_zero(identity.api_key_expires_at_ms),
+        certificate_expires_at_ms: non_zero(identity.certificate_expires_at_ms),
         grants: identity.grants.into_iter().map(Into::into).collect(),
         tenant: non_empty(identity.tenant),
     };
@@ -122,8 +122,8 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
     Ok(Exit::Ok)
 }
 
-async fn can(args: Can) -> Outcome {
-    let (admin, resource) = (args.connection.admin()?, args.connection.resource(&args.resource).await?);
+async fn check_permission(args: Can) -> Outcome {
+    let (admin, resource) = (args.connection.admin()?, args.connection.qualified_resource(&args.resource).await?);
     let response = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
     if response.allowed {
         output::line("yes")?;
@@ -133,7 +133,7 @@ async fn can(args: Can) -> Outcome {
     Ok(Exit::CheckFailed)
 }
 
-fn new_owner(args: &NewOwner) -> Outcome {
+fn create_owner_key(args: &NewOwner) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
     data_dir::read_identity(&config).map_err(|error| Failure::input(error.to_string()))?;
     if !config.is_founder() {

@@ -36,15 +36,15 @@ pub struct Grant {
 }
 
 impl Grant {
-    async fn to_wire(&self) -> Result<v1::Grant, Failure> {
-        let resource = self.connection.resource(&self.resource).await?;
+    async fn to_proto(&self) -> Result<v1::Grant, Failure> {
+        let resource = self.connection.qualified_resource(&self.resource).await?;
         Ok(v1::Grant { principal: self.principal.clone(), role: self.role.to_string(), resource })
     }
 }
 
 /// A grant in command output.
 #[derive(Debug, Serialize)]
-pub struct Row {
+pub struct GrantRow {
     /// The principal that holds the role.
     pub principal: String,
     /// The granted role.
@@ -53,7 +53,7 @@ pub struct Row {
     pub resource: String,
 }
 
-impl From<v1::Grant> for Row {
+impl From<v1::Grant> for GrantRow {
     fn from(grant: v1::Grant) -> Self {
         Self { principal: grant.principal, role: grant.role, resource: grant.resource }
     }
@@ -62,20 +62,20 @@ impl From<v1::Grant> for Row {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(grant) => {
-            let message = grant.to_wire().await?;
+            let wire_grant = grant.to_proto().await?;
             let admin = grant.connection.admin()?;
-            let created = admin.create_grant(message.clone()).await;
-            let created = suggest::for_grant(&admin, &message, created).await?;
-            print_result(if created { "now has role" } else { "already has role" }, &message);
+            let created = admin.create_grant(wire_grant.clone()).await;
+            let created = suggest::for_grant(&admin, &wire_grant, created).await?;
+            print_result(if created { "now has role" } else { "already has role" }, &wire_grant);
         }
         Command::Delete(DeleteArgs { inner: grant, ignore_not_found }) => {
-            let message = grant.to_wire().await?;
-            let deleted = grant.connection.admin()?.delete_grant(message.clone()).await?;
-            print_result(if deleted { "no longer has role" } else { "does not have role" }, &message);
-            return Ok(if deleted || ignore_not_found { Exit::Ok } else { Exit::Rejected });
+            let wire_grant = grant.to_proto().await?;
+            let was_deleted = grant.connection.admin()?.delete_grant(wire_grant.clone()).await?;
+            print_result(if was_deleted { "no longer has role" } else { "does not have role" }, &wire_grant);
+            return Ok(if was_deleted || ignore_not_found { Exit::Ok } else { Exit::Rejected });
         }
         Command::List(List { json, connection }) => {
-            for row in connection.admin()?.list_grants().await?.into_iter().map(Row::from) {
+            for row in connection.admin()?.list_grants().await?.into_iter().map(GrantRow::from) {
                 match json {
                     true => output::json(&row)?,
                     false => {

@@ -51,12 +51,12 @@ pub struct DeleteArgs<T: Args> {
 
 impl ConnectionArgs {
     fn admin(&self) -> Result<Admin, Failure> {
-        Ok(self.target.any_region(self.timeout)?.admin())
+        Ok(self.target.any_region_client(self.timeout)?.admin())
     }
 
     /// Qualifies a stream, group or prefix with the current tenant. `cluster` and `TENANT/…` are returned unchanged.
-    async fn resource(&self, text: &str) -> Result<String, Failure> {
-        qualify_resource(&self.target.any_region(self.timeout)?.tenant().await?, text)
+    async fn qualified_resource(&self, text: &str) -> Result<String, Failure> {
+        qualify_resource(&self.target.any_region_client(self.timeout)?.tenant().await?, text)
     }
 }
 

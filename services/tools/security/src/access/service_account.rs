@@ -43,8 +43,8 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(Create { name, description, connection }) => {
             let name = service_principal(&name);
-            let changed = connection.admin()?.create_service_account(&name, &description).await?;
-            if changed {
+            let was_changed = connection.admin()?.create_service_account(&name, &description).await?;
+            if was_changed {
                 eprintln!("created {name}");
             } else {
                 eprintln!("{name} already exists");
@@ -52,8 +52,8 @@ pub async fn run(command: Command) -> Outcome {
         }
         Command::Delete(DeleteArgs { inner: Delete { name, connection }, ignore_not_found }) => {
             let name = service_principal(&name);
-            let deleted = connection.admin()?.delete_service_account(&name).await?;
-            return report_deletion(deleted, ignore_not_found, "deleted", name);
+            let was_deleted = connection.admin()?.delete_service_account(&name).await?;
+            return report_deletion(was_deleted, ignore_not_found, "deleted", name);
         }
         Command::List(List { json, connection }) => {
             for row in connection.admin()?.list_service_accounts().await? {

@@ -34,8 +34,8 @@ pub struct TenantArgs {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(TenantArgs { name, connection }) => {
-            let created = connection.admin()?.create_tenant(&name).await?;
-            if created {
+            let was_created = connection.admin()?.create_tenant(&name).await?;
+            if was_created {
                 eprintln!("created tenant {name}");
             } else {
                 eprintln!("tenant {name} already exists");
@@ -46,16 +46,16 @@ pub async fn run(command: Command) -> Outcome {
             // The organisations are needed only for a billing notice, so ignore errors: the caller may lack access,
             // and older nodes have no organisations.
             let organisations = admin.list_organisations().await.unwrap_or_default();
-            let owner = organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
-            let deleted = admin.delete_tenant(&name).await?;
-            if let Some(owner) = owner.filter(|_| deleted) {
+            let billed_organisation = organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
+            let was_deleted = admin.delete_tenant(&name).await?;
+            if let Some(billed_organisation) = billed_organisation.filter(|_| was_deleted) {
                 eprintln!(
                     "organisation {} is still billed for this tenant's past usage. If you recreate the \
                      tenant, it will not belong to any organisation",
-                    owner.name
+                    billed_organisation.name
                 );
             }
-            return report_deletion(deleted, ignore_not_found, "deleted", format_args!("tenant {name}"));
+            return report_deletion(was_deleted, ignore_not_found, "deleted", format_args!("tenant {name}"));
         }
         Command::Home(command) => return home_tenant::run(command).await,
         Command::List(List { json, connection }) => {

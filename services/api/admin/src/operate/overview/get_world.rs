@@ -17,22 +17,22 @@ pub(crate) async fn cluster_overview(
     request: &v1::GetWorldRequest,
 ) -> Result<v1::GetWorldResponse, ApiError> {
     admin.check_readable()?;
-    let rows = admin.region_rows();
-    let id = |row: &v1::Region| RegionId(u16::try_from(row.id).unwrap_or_default());
-    join_all(rows.iter().map(|row| refresh_region(admin, id(row)))).await;
+    let region_rows = admin.region_rows();
+    let id = |catalog_entry: &v1::Region| RegionId(u16::try_from(catalog_entry.id).unwrap_or_default());
+    join_all(region_rows.iter().map(|catalog_entry| refresh_region(admin, id(catalog_entry)))).await;
     let at_ms = admin.clock().now().0;
-    let after_ms = match request.history_ms {
+    let history_start_ms = match request.history_ms {
         0 => u64::MAX,
-        history => at_ms.saturating_sub(history.min(HISTORY_RETENTION_MS)),
+        history_ms => at_ms.saturating_sub(history_ms.min(HISTORY_RETENTION_MS)),
     };
     let nodes = admin.node_rows();
-    let reports = rows.into_iter().map(|row| {
-        let (status, error) = admin.reads().overview_state().cached_status(id(&row), after_ms);
-        let nodes = nodes.iter().filter(|node| node.region == row.name);
+    let reports = region_rows.into_iter().map(|catalog_entry| {
+        let (status, error) = admin.reads().overview_state().cached_status(id(&catalog_entry), history_start_ms);
+        let nodes = nodes.iter().filter(|node| node.region == catalog_entry.name);
         let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
-        let v1::Region { id, name, incarnation, shards } = row;
-        let row = v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
-        RegionReport { row, status, error }
+        let v1::Region { id, name, incarnation, shards } = catalog_entry;
+        let catalog_entry = v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
+        RegionReport { catalog_entry, status, error }
     });
     let (regions, links) = build_overview(&reports.collect::<Vec<_>>());
     Ok(v1::GetWorldResponse {

@@ -19,7 +19,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub(super) async fn query_legacy_region(nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
     let query = join_all(nodes.iter().map(|node| async {
         let (lag, topology) =
-            join(legacy_lag(&node.client_address), legacy_topology(&node.client_address)).await;
+            join(fetch_legacy_lag(&node.client_address), fetch_legacy_topology(&node.client_address)).await;
         (lag.map_err(|error| format!("node {}: {error}", node.id)), topology)
     }));
     let (lags, topologies): (Vec<_>, Vec<_>) = query.await.into_iter().unzip();
@@ -31,7 +31,7 @@ pub(super) async fn query_legacy_region(nodes: &[Arc<NodeRow>]) -> Result<v1::Re
 }
 
 /// Returns the replication lag of a 0.1.0 node's links.
-pub(super) async fn legacy_lag(address: &str) -> Result<v1::GetLagResponse, String> {
+pub(super) async fn fetch_legacy_lag(address: &str) -> Result<v1::GetLagResponse, String> {
     let query = async {
         let mut client = ClusterServiceClient::new(connect_as_client(address).await?);
         let response = client.get_lag(v1::GetLagRequest {}).await;
@@ -40,7 +40,7 @@ pub(super) async fn legacy_lag(address: &str) -> Result<v1::GetLagResponse, Stri
     with_timeout(query).await
 }
 
-async fn legacy_topology(address: &str) -> Result<v1::GetTopologyResponse, String> {
+async fn fetch_legacy_topology(address: &str) -> Result<v1::GetTopologyResponse, String> {
     let query = async {
         let mut client = ClusterServiceClient::new(connect_as_client(address).await?);
         let response = client.get_topology(v1::GetTopologyRequest {}).await;

@@ -4,7 +4,7 @@ use futures::future::{join, join_all};
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, v1};
 
-use super::legacy_nodes::legacy_lag;
+use super::legacy_nodes::fetch_legacy_lag;
 use crate::admin::Admin;
 use meridian_overview::{RegionStatusParts, merge_links, sum_ingest_rates};
 use meridian_reads::node_report::node_report;
@@ -25,29 +25,29 @@ pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::Re
 /// See [`region_report`].
 pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
     admin.check_readable()?;
-    let home = admin.local_node().region.as_str();
-    let nodes = admin.node_rows().into_iter().filter(|node| node.region == home);
+    let local_region_name = admin.local_node().region.as_str();
+    let nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);
     let nodes = join_all(nodes.map(|node| async move {
         let report = fetch_node_report(admin, &node).await;
         (node, report)
     }));
     let (at_risk, nodes) = join(admin.at_risk(), nodes).await;
     let (outbound, at_risk) = at_risk?;
-    let arrivals = sum_ingest_rates(&nodes);
-    let (mut rows, mut inbound) = (Vec::new(), Vec::new());
+    let ingest_rates = sum_ingest_rates(&nodes);
+    let (mut node_rows, mut inbound_links) = (Vec::new(), Vec::new());
     for (node, report) in nodes {
         let v1::NodeWord { usage, inbound: links, .. } = report.unwrap_or_default();
-        rows.push(v1::WorldNode { node: Some(node), usage });
-        inbound.extend(links);
+        node_rows.push(v1::WorldNode { node: Some(node), usage });
+        inbound_links.extend(links);
     }
-    let region = admin.region_rows().into_iter().find(|row| row.name == home).unwrap_or_default();
+    let region = admin.region_rows().into_iter().find(|row| row.name == local_region_name).unwrap_or_default();
     let parts = RegionStatusParts {
         region,
-        inbound: merge_links(inbound),
+        inbound: merge_links(inbound_links),
         outbound,
         at_risk: Some(at_risk),
-        nodes: rows,
-        arrivals,
+        nodes: node_rows,
+        ingest_rates,
     };
     let history = admin.reads().overview_state().history.lock();
     let report = parts.into_status_at(admin.clock().now().0, &history);
@@ -64,7 +64,7 @@ pub(crate) async fn fetch_node_report(admin: &Admin, node: &v1::Node) -> Option<
     }
     let reason = match admin.reads().peers().node_status(NodeId(node.id)).await {
         Ok(Some(report)) => return Some(report),
-        Ok(None) => match legacy_lag(&node.endpoint).await {
+        Ok(None) => match fetch_legacy_lag(&node.endpoint).await {
             Ok(lag) => return Some(v1::NodeWord { inbound: lag.inbound, ..v1::NodeWord::default() }),
             Err(reason) => reason,
         },

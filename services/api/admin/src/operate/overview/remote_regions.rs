@@ -49,8 +49,8 @@ pub(super) async fn query_region(
         return Err("the region has no nodes".to_owned());
     }
     // Spread the queries of this region's nodes over different remote nodes.
-    let first = admin.local_node().node.0 as usize % nodes.len();
-    nodes.rotate_left(first);
+    let first_node_index = admin.local_node().node.0 as usize % nodes.len();
+    nodes.rotate_left(first_node_index);
     nodes.sort_by_key(|node| Some(node.id) != query.last_responder);
     let result = tokio::time::timeout(QUERY_TIMEOUT, query_any_node(admin, nodes, query.since_ms)).await;
     result.unwrap_or_else(|_| Err(format!("no response within {:.1} s", QUERY_TIMEOUT.as_secs_f64())))
@@ -62,21 +62,21 @@ async fn query_any_node(
     nodes: Vec<Arc<NodeRow>>,
     since_ms: u64,
 ) -> Result<v1::RegionWord, String> {
-    let (mut pending, mut remaining) = (FuturesUnordered::new(), nodes.iter());
+    let (mut pending_queries, mut unqueried_nodes) = (FuturesUnordered::new(), nodes.iter());
     let (mut is_legacy, mut last_error) = (false, String::new());
     loop {
-        if let Some(node) = remaining.next() {
-            pending.push(query_node(admin, node.id, since_ms));
-        } else if pending.is_empty() {
+        if let Some(node) = unqueried_nodes.next() {
+            pending_queries.push(query_node(admin, node.id, since_ms));
+        } else if pending_queries.is_empty() {
             break;
         }
         tokio::select! {
-            Some(response) = pending.next() => match response {
+            Some(response) = pending_queries.next() => match response {
                 Ok(report) => return Ok(report),
                 Err(QueryError::Unsupported) => is_legacy = true,
                 Err(QueryError::Failed(reason)) => last_error = reason,
             },
-            () = tokio::time::sleep(HEDGE_DELAY), if remaining.len() > 0 => {}
+            () = tokio::time::sleep(HEDGE_DELAY), if unqueried_nodes.len() > 0 => {}
         }
     }
     if is_legacy { query_legacy_region(&nodes).await } else { Err(last_error) }
@@ -88,15 +88,15 @@ pub(super) async fn query_node(
     node: NodeId,
     since_ms: u64,
 ) -> Result<v1::RegionWord, QueryError> {
-    let failed = |reason: String| QueryError::Failed(format!("node {node}: {reason}"));
-    let channel = admin.channels().channel(node).map_err(|error| failed(error.reason))?;
+    let query_error = |reason: String| QueryError::Failed(format!("node {node}: {reason}"));
+    let channel = admin.channels().channel(node).map_err(|error| query_error(error.reason))?;
     let request =
         v1::TellRegionRequest { from: Some(admin.local_node().to_hello()), to_node: node.0, since_ms };
     match WorldServiceClient::new(channel).tell_region(request).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Err(QueryError::Unsupported),
         // A Meridian error has a useful message, but a connection error is explained only by its root cause.
-        Err(status) => Err(failed(match ApiError::from_status(&status) {
+        Err(status) => Err(query_error(match ApiError::from_status(&status) {
             Some(error) => error.message,
             None => root_cause(&status),
         })),

@@ -21,30 +21,30 @@ pub async fn run_overview_sampler(admin: Admin) {
     recover_history(&admin).await;
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut disk_period, mut region_period) = (None, None);
+    let (mut last_disk_period, mut last_region_period) = (None, None);
     loop {
         ticker.tick().await;
         let totals: BTreeMap<_, _> =
-            admin.host().all().iter().map(|shard| (shard.id, shard.progress().totals)).collect();
+            admin.host().all_shards().iter().map(|shard| (shard.id, shard.progress().totals)).collect();
         let overview = admin.reads().overview_state();
-        overview.arrivals.lock().record(overview.now(), totals);
-        let period = admin.clock().now().0 / SAMPLE_INTERVAL_MS;
-        if disk_period.replace(period) != Some(period) {
+        overview.ingest_samples.lock().record(overview.now(), totals);
+        let sample_period = admin.clock().now().0 / SAMPLE_INTERVAL_MS;
+        if last_disk_period.replace(sample_period) != Some(sample_period) {
             sample_disk(&admin).await;
         }
         // A failed region sample is retried on every tick, so that a starting node takes its first as soon as it is
         // ready.
-        if region_period != Some(period) && sample_region(&admin, period * SAMPLE_INTERVAL_MS).await {
-            region_period = Some(period);
+        if last_region_period != Some(sample_period) && sample_region(&admin, sample_period * SAMPLE_INTERVAL_MS).await {
+            last_region_period = Some(sample_period);
         }
     }
 }
 
 /// Fetches the region's history from another of its nodes after a restart.
 async fn recover_history(admin: &Admin) {
-    let home = admin.local_node().region.as_str();
-    let others = admin.node_rows().into_iter().filter(|node| node.region == home);
-    for node in others.filter(|node| node.id != admin.local_node().node.0) {
+    let local_region_name = admin.local_node().region.as_str();
+    let region_nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);
+    for node in region_nodes.filter(|node| node.id != admin.local_node().node.0) {
         let query = query_node(admin, NodeId(node.id), 0);
         if let Ok(Ok(mut report)) = tokio::time::timeout(HISTORY_FETCH_TIMEOUT, query).await {
             let samples = report.region.as_ref().map_or(0, |region| region.history.len());
@@ -59,9 +59,9 @@ async fn sample_disk(admin: &Admin) {
     let node = admin.reads().clone();
     let result = run_blocking(move || Ok((node.node_info().disk_usage(), node.host().stored_bytes()))).await;
     match result {
-        Ok((Ok(disk), events)) => {
+        Ok((Ok(disk), stored_bytes)) => {
             let overview = admin.reads().overview_state();
-            overview.disk.lock().record(overview.now(), disk, events);
+            overview.disk_samples.lock().record(overview.now(), disk, stored_bytes);
         }
         Ok((Err(error), _)) => tracing::debug!(%error, "failed to read disk usage"),
         Err(error) => tracing::debug!(%error, "the disk usage task failed"),

@@ -14,13 +14,13 @@ use crate::operate::overview::local_region::region_report;
 #[derive(Clone)]
 pub struct OverviewServer {
     admin: Arc<OnceLock<Admin>>,
-    vetting: PeerValidator,
+    peer_validator: PeerValidator,
 }
 
 impl OverviewServer {
     /// Creates a server that accepts only the nodes that pass `peer_validator`.
-    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: PeerValidator) -> Self {
-        Self { admin, vetting }
+    pub fn new(admin: Arc<OnceLock<Admin>>, peer_validator: PeerValidator) -> Self {
+        Self { admin, peer_validator }
     }
 
     pub fn into_service(self) -> WorldServiceServer<Self> {
@@ -44,8 +44,8 @@ impl WorldService for OverviewServer {
             )
         })?;
         let peer = PeerHello::from_inbound(hello, &extensions)?;
-        peer.check(admin.local_node())?;
-        (self.vetting)(&peer)?;
+        peer.check_compatible(admin.local_node())?;
+        (self.peer_validator)(&peer)?;
         let node_id = admin.local_node().node;
         if request.to_node != node_id.0 {
             let message = format!("this is node {node_id}, not node {}", request.to_node);

@@ -55,7 +55,7 @@ impl Account {
         let sub_budget = |budget: &ByteBudget| budget.sub_budget(budget.capacity() / READER_BUDGET_DIVISOR);
         let new_budgets = || ReaderBudgets {
             delivery: sub_budget(&node_budgets.delivery),
-            unpacked: sub_budget(&node_budgets.unpacked),
+            unpacked: sub_budget(&node_budgets.unpacked_batches),
         };
         let reader_budgets =
             || previous.and_then(|previous| previous.reader_budgets.clone()).unwrap_or_else(new_budgets);
@@ -113,28 +113,28 @@ impl CallerQuotas {
     }
 
     /// Returns the rate limit that requires the longest wait, if any is exceeded.
-    fn most_exceeded<'a>(
+    fn most_exceeded_limit<'a>(
         &'a self,
-        rates: &'a [LimitKind],
+        rate_limits: &'a [LimitKind],
     ) -> Option<(&'a Arc<Allowance>, UsageMark, RateExceeded)> {
         let overage = |allowance: &'a Arc<Allowance>| {
-            let mark = allowance.mark();
+            let mark = allowance.usage_mark();
             Some((allowance, mark, allowance.overage(mark, self.started_at.elapsed())?))
         };
-        self.allowances(rates).filter_map(overage).max_by_key(|(.., overage)| overage.wait)
+        self.allowances(rate_limits).filter_map(overage).max_by_key(|(.., overage)| overage.wait)
     }
 
     /// Returns how long the caller would have to wait for these rate limits.
-    pub fn wait_time(&self, rates: &[LimitKind]) -> Duration {
-        self.most_exceeded(rates).map_or(Duration::ZERO, |(.., overage)| overage.wait)
+    pub fn wait_time(&self, rate_limits: &[LimitKind]) -> Duration {
+        self.most_exceeded_limit(rate_limits).map_or(Duration::ZERO, |(.., overage)| overage.wait)
     }
 
     /// Admits the caller immediately if its wait would be at most `grace`.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
-    pub fn check(&self, rates: &[LimitKind], grace: Duration) -> Result<(), ApiError> {
-        match self.most_exceeded(rates) {
+    pub fn check(&self, rate_limits: &[LimitKind], grace: Duration) -> Result<(), ApiError> {
+        match self.most_exceeded_limit(rate_limits) {
             Some((allowance, _, overage)) if overage.wait > grace => {
                 Err(allowance.rate_exceeded_error(overage))
             }
@@ -143,12 +143,12 @@ impl CallerQuotas {
     }
 
     /// Starts a wait for the current debt of these rate limits to be paid off. Returns `None` if no wait is needed.
-    pub fn throttle(&self, rates: &[LimitKind]) -> Option<Throttle> {
-        let (allowance, mark, _) = self.most_exceeded(rates)?;
+    pub fn throttle(&self, rate_limits: &[LimitKind]) -> Option<Throttle> {
+        let (allowance, usage_mark, _) = self.most_exceeded_limit(rate_limits)?;
         allowance.record_limited();
         Some(Throttle {
             allowance: allowance.clone(),
-            mark,
+            usage_mark,
             started_at: self.started_at,
             last_polled_at: Instant::now(),
         })
@@ -180,7 +180,7 @@ impl CallerQuotas {
 /// A wait until earlier usage of a rate limit is paid off. The waiter has consumed nothing, so cancelling is free.
 pub struct Throttle {
     allowance: Arc<Allowance>,
-    mark: UsageMark,
+    usage_mark: UsageMark,
     started_at: Instant,
     last_polled_at: Instant,
 }
@@ -204,7 +204,7 @@ impl Throttle {
         if self.allowance.is_retired() {
             return ThrottleStatus::LimitChanged;
         }
-        let overage = self.allowance.overage(self.mark, now - self.started_at);
+        let overage = self.allowance.overage(self.usage_mark, now - self.started_at);
         overage.map_or(ThrottleStatus::Ready, |overage| {
             ThrottleStatus::WaitUntil(now + overage.wait.min(RECHECK_INTERVAL))
         })
@@ -242,45 +242,45 @@ mod tests {
         assert!(quotas.check(&[LimitKind::Egress], Duration::ZERO).is_ok(), "reads are still allowed");
 
         let (mut throttle, start) = (quotas.throttle(PUBLISH_LIMITS).unwrap(), Instant::now());
-        while let ThrottleStatus::WaitUntil(at) = throttle.poll() {
-            tokio::time::sleep_until(at).await;
+        while let ThrottleStatus::WaitUntil(wake_at) = throttle.poll() {
+            tokio::time::sleep_until(wake_at).await;
         }
         assert_eq!(start.elapsed().as_secs(), 3);
     }
 
     #[tokio::test(start_paused = true)]
     async fn debt_resets_only_when_its_own_limit_changes() {
-        let (first, started_at) = (account("tenant:shop", ingress(1000), None), Instant::now());
+        let (original_account, started_at) = (account("tenant:shop", ingress(1000), None), Instant::now());
         let quotas = |account: &Arc<Account>| CallerQuotas::new([Some(account.clone()), None], started_at);
-        quotas(&first).consume(LimitKind::Ingress, 9000);
-        let second =
-            account("tenant:shop", v1::Quota { connections: Some(1), ..ingress(1000) }, Some(&first));
-        assert_eq!(quotas(&second).wait_time(PUBLISH_LIMITS), Duration::from_secs(8));
-        let mut throttle = quotas(&second).throttle(PUBLISH_LIMITS).unwrap();
-        let third = account("tenant:shop", ingress(1001), Some(&second));
-        second.allowances().for_each(|allowance| allowance.retire());
+        quotas(&original_account).consume(LimitKind::Ingress, 9000);
+        let same_rate_account =
+            account("tenant:shop", v1::Quota { connections: Some(1), ..ingress(1000) }, Some(&original_account));
+        assert_eq!(quotas(&same_rate_account).wait_time(PUBLISH_LIMITS), Duration::from_secs(8));
+        let mut throttle = quotas(&same_rate_account).throttle(PUBLISH_LIMITS).unwrap();
+        let raised_rate_account = account("tenant:shop", ingress(1001), Some(&same_rate_account));
+        same_rate_account.allowances().for_each(|allowance| allowance.retire());
         assert_eq!(
-            (throttle.poll(), quotas(&third).wait_time(PUBLISH_LIMITS)),
+            (throttle.poll(), quotas(&raised_rate_account).wait_time(PUBLISH_LIMITS)),
             (ThrottleStatus::LimitChanged, Duration::ZERO)
         );
     }
 
     #[tokio::test]
-    async fn counts_connections_on_other_nodes() {
-        let shop = account("tenant:shop", v1::Quota { connections: Some(3), ..v1::Quota::default() }, None);
+    async fn connection_quota_counts_connections_on_other_nodes() {
+        let shop_account = account("tenant:shop", v1::Quota { connections: Some(3), ..v1::Quota::default() }, None);
         let (allowance, peer_demand) =
-            (&shop.allowances[0], v1::QuotaDemand { used: 2, ..Default::default() });
+            (&shop_account.allowances[0], v1::QuotaDemand { used: 2, ..Default::default() });
         let peers = PeerDemands { demands: &[&peer_demand], local_index: 1, node_count: 2 };
         let refresh = || allowance.refresh(&peers, Duration::ZERO, Duration::ZERO).demand;
         assert_eq!(refresh(), None);
-        let quotas = CallerQuotas::new([Some(shop.clone()), None], Instant::now());
-        let (first, second) = (Connection::default(), Connection::default());
+        let quotas = CallerQuotas::new([Some(shop_account.clone()), None], Instant::now());
+        let (first_connection, second_connection) = (Connection::default(), Connection::default());
         assert!(
-            quotas.admit_connection(Some(&first)).is_ok() && quotas.admit_connection(Some(&second)).is_err()
+            quotas.admit_connection(Some(&first_connection)).is_ok() && quotas.admit_connection(Some(&second_connection)).is_err()
         );
         assert_eq!(refresh().map(|demand| (demand.used, demand.reached)), Some((1, true)));
         assert_eq!(allowance.status().used, Some(3));
-        drop(first);
-        assert!(quotas.admit_connection(Some(&second)).is_ok());
+        drop(first_connection);
+        assert!(quotas.admit_connection(Some(&second_connection)).is_ok());
     }
 }

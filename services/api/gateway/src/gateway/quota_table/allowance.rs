@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::limit::LimitKind;
 
 /// A limit is reported as reached for this long after it last throttled a caller.
-const REACHED_HOLD_TIME: Duration = Duration::from_secs(10);
+const LIMIT_REACHED_HOLD_TIME: Duration = Duration::from_secs(10);
 /// Time constant of the moving average of the reported rate.
 const SMOOTHING_TIME_CONSTANT: Duration = Duration::from_secs(2);
 /// Upper bound on the suggested retry delay, because the quota may be raised in the meantime.
@@ -29,18 +29,18 @@ const CONNECT_RETRY_AFTER: Duration = Duration::from_secs(1);
 struct LimitUsage {
     connection_slots: Arc<ConnectionLimiter>,
     /// The amount charged to the rate limit. Like `limited_count` and `waited_micros`, it is reset at each refresh.
-    consumed: AtomicU64,
+    consumed_since_refresh: AtomicU64,
     limited_count: AtomicU64,
     waited_micros: AtomicU64,
     /// Usage according to the ledger, for the stored-bytes and mirrored-bytes limits.
     ledger_usage: AtomicU64,
-    observed: Mutex<ObservedUsage>,
+    observed_usage: Mutex<ObservedUsage>,
 }
 
 #[derive(Default)]
 struct ObservedUsage {
     /// This node's consumption per second.
-    smoothed_rate: f64,
+    smoothed_rate_per_sec: f64,
     /// When the limit last throttled or rejected a caller.
     reached_at: Option<Duration>,
     status: LimitStatus,
@@ -69,7 +69,7 @@ pub struct RefreshResult {
     /// The demand to report to other nodes, or `None` if this node uses nothing.
     pub demand: Option<v1::QuotaDemand>,
     pub limited_count: u64,
-    pub waited: Duration,
+    pub throttled_time: Duration,
 }
 
 /// One limit of one quota, with its rate limiter and usage.
@@ -78,8 +78,8 @@ pub struct Allowance {
     pub subject: String,
     pub kind: LimitKind,
     pub limit: u64,
-    rate: RateCounter,
-    pace: ArcSwap<RefillClock>,
+    rate_counter: RateCounter,
+    refill_clock: ArcSwap<RefillClock>,
     usage: Arc<LimitUsage>,
     is_retired: AtomicBool,
 }
@@ -91,10 +91,10 @@ impl Allowance {
         if previous.is_none() {
             usage.connection_slots.set_limit(limit);
         }
-        let pace = ArcSwap::from_pointee(RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), now));
-        let (subject, rate, is_retired) =
+        let refill_clock = ArcSwap::from_pointee(RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), now));
+        let (subject, rate_counter, is_retired) =
             (subject.to_owned(), RateCounter::default(), AtomicBool::new(false));
-        Self { subject, kind, limit, rate, pace, usage, is_retired }
+        Self { subject, kind, limit, rate_counter, refill_clock, usage, is_retired }
     }
 
     /// Marks this limit as replaced or removed.
@@ -108,18 +108,18 @@ impl Allowance {
 
     /// Charges `amount` to the rate limit.
     pub fn consume(&self, amount: u64, now: Duration) {
-        self.rate.consume(&self.pace.load(), now, amount);
-        self.usage.consumed.fetch_add(amount, Relaxed);
+        self.rate_counter.consume(&self.refill_clock.load(), now, amount);
+        self.usage.consumed_since_refresh.fetch_add(amount, Relaxed);
     }
 
     /// Returns a snapshot of the total consumed so far, for use with [`Self::overage`].
-    pub fn mark(&self) -> UsageMark {
-        self.rate.mark()
+    pub fn usage_mark(&self) -> UsageMark {
+        self.rate_counter.mark()
     }
 
     /// Returns the excess and wait time for a caller that arrived at `mark`, or `None` if it may proceed.
     pub fn overage(&self, mark: UsageMark, now: Duration) -> Option<RateExceeded> {
-        self.pace.load().throttle(mark, now)
+        self.refill_clock.load().throttle(mark, now)
     }
 
     /// Returns the slots of a connection limit.
@@ -139,7 +139,7 @@ impl Allowance {
 
     pub fn set_ledger_usage(&self, used: u64) {
         self.usage.ledger_usage.store(used, Relaxed);
-        self.usage.observed.lock().status.used = Some(used);
+        self.usage.observed_usage.lock().status.used = Some(used);
     }
 
     /// Checks that the usage in the ledger is below the limit.
@@ -161,7 +161,7 @@ impl Allowance {
     pub fn rate_exceeded_error(&self, overage: RateExceeded) -> ApiError {
         let wait = overage.wait.min(MAX_RETRY_AFTER);
         let advice = format!("try again in {} ms", wait.as_millis());
-        self.reject(Reason::QuotaExceeded, overage.excess, &advice).retry_after(wait)
+        self.reject(Reason::QuotaExceeded, overage.excess_units, &advice).retry_after(wait)
     }
 
     /// Counts a rejected connection and returns its error.
@@ -187,56 +187,56 @@ impl Allowance {
 
     /// Returns the status as of the last refresh.
     pub fn status(&self) -> LimitStatus {
-        self.usage.observed.lock().status
+        self.usage.observed_usage.lock().status
     }
 
     /// Recomputes this node's share of the limit. `elapsed` is the time since the last refresh.
     pub fn refresh(&self, peers: &PeerDemands<'_>, now: Duration, elapsed: Duration) -> RefreshResult {
-        let LimitUsage { consumed, limited_count, waited_micros, connection_slots, observed, .. } =
+        let LimitUsage { consumed_since_refresh, limited_count, waited_micros, connection_slots, observed_usage, .. } =
             &*self.usage;
         let (limited_count, waited) = (limited_count.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
-        let mut observed = observed.lock();
+        let mut observed_usage = observed_usage.lock();
         if limited_count > 0 || waited > 0 {
-            observed.reached_at = Some(now);
+            observed_usage.reached_at = Some(now);
         }
         let (owed, used) = match self.kind {
             LimitKind::Stored | LimitKind::Mirrored => (0.0, None),
             LimitKind::Connections => {
-                let mut open: Vec<u64> = peers.demands.iter().map(|peer| peer.used).collect();
-                open.insert(peers.local_index, connection_slots.open());
-                connection_slots.set_limit(node_connection_limit(self.limit, &open, peers.local_index));
-                (0.0, Some(open[peers.local_index]))
+                let mut open_connections: Vec<u64> = peers.demands.iter().map(|peer| peer.used).collect();
+                open_connections.insert(peers.local_index, connection_slots.open_connections());
+                connection_slots.set_limit(node_connection_limit(self.limit, &open_connections, peers.local_index));
+                (0.0, Some(open_connections[peers.local_index]))
             }
             LimitKind::Ingress | LimitKind::Egress | LimitKind::Requests => {
                 let (old_weight, total_weight) = (
                     SMOOTHING_TIME_CONSTANT.as_secs_f64(),
                     (SMOOTHING_TIME_CONSTANT + elapsed).as_secs_f64(),
                 );
-                observed.smoothed_rate =
-                    (observed.smoothed_rate * old_weight + consumed.swap(0, Relaxed) as f64) / total_weight;
-                (self.update_rate_share(peers, now), Some(observed.smoothed_rate.round() as u64))
+                observed_usage.smoothed_rate_per_sec =
+                    (observed_usage.smoothed_rate_per_sec * old_weight + consumed_since_refresh.swap(0, Relaxed) as f64) / total_weight;
+                (self.update_rate_share(peers, now), Some(observed_usage.smoothed_rate_per_sec.round() as u64))
             }
         };
-        let reached = observed.reached_at.is_some_and(|at| now.saturating_sub(at) < REACHED_HOLD_TIME);
-        observed.status.is_reached = reached || peers.demands.iter().any(|peer| peer.reached);
+        let reached = observed_usage.reached_at.is_some_and(|reached_time| now.saturating_sub(reached_time) < LIMIT_REACHED_HOLD_TIME);
+        observed_usage.status.is_reached = reached || peers.demands.iter().any(|peer| peer.reached);
         if let Some(local_used) = used {
             let total = peers.demands.iter().fold(local_used, |total, peer| total.saturating_add(peer.used));
-            observed.status.used = Some(total);
+            observed_usage.status.used = Some(total);
         }
         let (used, limit) = (used.unwrap_or(0), self.kind as u32);
         let demand = || v1::QuotaDemand { subject: self.subject.clone(), limit, owed, used, reached };
         let demand = (owed > 0.0 || used > 0 || reached).then(demand);
-        RefreshResult { demand, limited_count, waited: Duration::from_micros(waited) }
+        RefreshResult { demand, limited_count, throttled_time: Duration::from_micros(waited) }
     }
 
     /// Recomputes this node's share of the rate limit. Returns the node's debt: the usage not yet covered by refills.
     fn update_rate_share(&self, peers: &PeerDemands<'_>, now: Duration) -> f64 {
-        let pace = self.pace.load();
-        let owed = pace.debt(self.rate.mark(), now);
+        let refill_clock = self.refill_clock.load();
+        let owed = refill_clock.debt(self.rate_counter.mark(), now);
         let peer_debts: Vec<f64> = peers.demands.iter().map(|peer| peer.owed).collect();
         let share = RateShare::compute(self.limit, owed, &peer_debts, peers.node_count);
-        if share != pace.share() {
-            self.pace.store(Arc::new(pace.with_share(share, now)));
+        if share != refill_clock.share() {
+            self.refill_clock.store(Arc::new(refill_clock.with_share(share, now)));
         }
         owed
     }

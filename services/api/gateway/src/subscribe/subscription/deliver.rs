@@ -19,9 +19,9 @@ use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_B
 use crate::subscribe::delivery_tracker::{DeliveryTracker, count_delivered};
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
 use crate::subscribe::response_packer::ResponseChunk;
-use crate::subscribe::time_filter::Selection;
+use crate::subscribe::time_filter::BatchSelection;
 use meridian_reads::gap_search::ReadMode;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, damaged};
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, damaged_batch_error};
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
@@ -35,7 +35,7 @@ const UNKNOWN_OUTCOME_REASON: &str = "this region does not know whether the tran
  was skipped while its origin was unreachable, or its end marker was lost. If the transaction turns out \
  to be committed, these offsets can be read again";
 /// How often a reader of individual events is sent a cursor, since it cannot derive one itself.
-const CURSOR_INTERVAL: Duration = Duration::from_secs(1);
+const CURSOR_SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an idle subscription sends a mark. Many proxies close streams that are idle for a minute.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Limits the lanes per send, so that the subscription stays responsive to its other inputs.
@@ -48,11 +48,11 @@ const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
 impl Subscription {
     /// Reads and sends the due lanes. Small reads are sent together, because each send wakes two more tasks and the
     /// reader.
-    pub(super) async fn send_due(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
+    pub(super) async fn send_due_lanes(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
         self.drain_local_appends();
         for _ in 0..self.plan.due_count().min(MAX_LANES_PER_SEND) {
             match self.deliver_next_lane(out).await {
-                Ok(true) if self.credit > 0 && self.payer().wait_time(&[LimitKind::Egress]).is_zero() => {}
+                Ok(true) if self.credit_bytes > 0 && self.caller_quotas().wait_time(&[LimitKind::Egress]).is_zero() => {}
                 Ok(_) => break,
                 Err(CloseReason::Error(error)) => {
                     // Deliver the events read before the error.
@@ -63,7 +63,7 @@ impl Subscription {
             }
         }
         self.flush(out).await?;
-        if self.format.is_events() && self.last_mark_at.elapsed() >= CURSOR_INTERVAL {
+        if self.format.is_events() && self.last_mark_at.elapsed() >= CURSOR_SEND_INTERVAL {
             let mark = self.build_mark();
             self.send(out, mark).await?;
         }
@@ -73,22 +73,22 @@ impl Subscription {
     /// Returns whether partitions were added since the group's assignment. If so, another group member may have a key's
     /// earlier events.
     fn is_assignment_stale(&self) -> bool {
-        let assigned = self.assigned_stream_partitions;
+        let assigned_partitions = self.assigned_stream_partitions;
         let row = || self.gateway.readable_stream(self.stream, self.is_deleted);
-        assigned > 0 && row().is_some_and(|row| row.settings.partitions > assigned)
+        assigned_partitions > 0 && row().is_some_and(|row| row.settings.partitions > assigned_partitions)
     }
 
     /// Reads the next due lane and packs its new events. Returns whether another lane may be added before flushing.
     async fn deliver_next_lane(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<bool, CloseReason> {
-        let Some(due) = self.plan.next() else { return Ok(false) };
-        if self.repairs.is_waiting(due.lane) {
+        let Some(due_read) = self.plan.next_read() else { return Ok(false) };
+        if self.repairs.is_waiting(due_read.lane) {
             return Ok(false);
         }
-        if self.must_wait(due.lane) {
+        if self.must_wait(due_read.lane) {
             return Ok(true);
         }
-        let buffered = self.take_buffered(due);
-        let is_fresh = buffered.is_none();
+        let buffered = self.take_buffered(due_read);
+        let is_new_read = buffered.is_none();
         let read = match buffered {
             Some((batches, end)) => {
                 let (budget, _) = self.read_budget();
@@ -96,48 +96,48 @@ impl Subscription {
                 let permit = self.with_keepalive(out, budget.acquire(bytes as u64)).await?;
                 Some((batches, end, permit.unwrap_or_default()))
             }
-            None => self.read(due, out).await?,
+            None => self.read_lane(due_read, out).await?,
         };
         let Some((mut batches, end, permit)) = read else { return Ok(false) };
         // Checked after the read, which may have returned events stored after a partition increase.
         if self.is_assignment_stale() {
-            self.plan.mark_behind(due.lane);
+            self.plan.mark_behind(due_read.lane);
             return Ok(false);
         }
-        if self.keys.as_mut().is_some_and(|keys| keys.needs_scan_before(&batches)) {
+        if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches)) {
             // Drop these batches and read them again later, because indexing needs their memory.
-            self.plan.requeue(due.lane);
+            self.plan.requeue(due_read.lane);
             return Ok(false);
         }
-        if is_fresh && !self.hold_back(due.lane, &mut batches, end).await {
+        if is_new_read && !self.hold_back(due_read.lane, &mut batches, end).await {
             return Ok(false);
         }
         let is_small = permit.bytes() <= SMALL_READ_BYTES;
-        let first_new = batches.iter().find(|batch| batch.next() > due.from);
-        let reason = if first_new.is_some_and(|batch| batch.fate == TransactionStatus::Unknown) {
+        let first_new = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
+        let reason = if first_new.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown) {
             UNKNOWN_OUTCOME_REASON
         } else {
             NOT_RETAINED_REASON
         };
-        let NewBatches { batches, gap } = self.plan.apply_read(due.lane, batches, end);
-        if self.gaps.contains_key(&due.lane) {
+        let NewBatches { batches, gap } = self.plan.apply_read(due_read.lane, batches, end);
+        if self.gaps.contains_key(&due_read.lane) {
             // The lane may have grown since the gap was found.
-            self.plan.requeue(due.lane);
+            self.plan.requeue(due_read.lane);
         }
-        self.advance_merge(due.lane);
-        if let Some(Gap { first, next }) = gap {
+        self.advance_merge(due_read.lane);
+        if let Some(Gap { first_offset, next_offset }) = gap {
             self.caught_up_sent = false;
-            let (lane, reason) = (Some(due.lane.into()), reason.to_owned());
-            self.send(out, ResponseKind::Gap(v1::Gap { lane, first: first.0, next: next.0, reason })).await?;
+            let (lane, reason) = (Some(due_read.lane.into()), reason.to_owned());
+            self.send(out, ResponseKind::Gap(v1::Gap { lane, first: first_offset.0, next: next_offset.0, reason })).await?;
         }
-        let selected = self.format.time_filter().select(batches);
-        let size = |selected: &Selection| match selected {
-            Selection::Deliver(batch, _) => batch.batch.len(),
-            Selection::Skipped { .. } => 0,
+        let selections = self.format.time_filter().select(batches);
+        let size = |selections: &BatchSelection| match selections {
+            BatchSelection::Deliver(batch, _) => batch.batch.len(),
+            BatchSelection::Skipped { .. } => 0,
         };
-        let bytes = selected.iter().map(|selected| size(selected) + RESPONSE_OVERHEAD_BYTES).sum();
+        let bytes = selections.iter().map(|selections| size(selections) + RESPONSE_OVERHEAD_BYTES).sum();
         self.packer.start_lane(permit, bytes);
-        self.pack_batches(due.lane, selected, out).await?;
+        self.pack_batches(due_read.lane, selections, out).await?;
         self.packer.finish_lane();
         Ok(is_small)
     }
@@ -146,26 +146,26 @@ impl Subscription {
     async fn pack_batches(
         &mut self,
         lane: Lane,
-        selected: Vec<Selection>,
+        selections: Vec<BatchSelection>,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<(), CloseReason> {
         let mut tracker = DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.traces());
-        let is_shared = self.keys.is_none() && self.audience.should_share();
+        let is_shared = self.key_index.is_none() && self.stream_readers.should_share_responses();
         let form = self.format.shared_form().filter(|_| is_shared).map(|form| (lane, form));
-        let mut selected = selected.into_iter();
+        let mut selections = selections.into_iter();
         loop {
             if let Some(form) = form {
-                let copied = self.packer.add_shared(&self.audience, form, selected.as_slice());
-                if copied.batches > 0 {
-                    self.credit = self.credit.saturating_sub(saturating_i64(copied.credit));
-                    self.record_copied(lane, selected.by_ref().take(copied.batches), &mut tracker);
+                let copied = self.packer.add_shared(&self.stream_readers, form, selections.as_slice());
+                if copied.batch_count > 0 {
+                    self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(copied.credit));
+                    self.record_copied(lane, selections.by_ref().take(copied.batch_count), &mut tracker);
                 }
             }
-            let Some(next) = selected.next() else { break };
+            let Some(next) = selections.next() else { break };
             self.caught_up_sent = false;
             let (batch, first) = match next {
-                Selection::Deliver(batch, first) => (batch, first),
-                Selection::Skipped { first, next } => {
+                BatchSelection::Deliver(batch, first) => (batch, first),
+                BatchSelection::Skipped { first, next } => {
                     if !self.format.is_events() {
                         self.pack(out, delivery_format::skipped_response(lane, first, next)).await?;
                     }
@@ -174,13 +174,13 @@ impl Subscription {
             };
             let bytes = batch.batch.len() as u64;
             let split = self.split_batch(out, lane, &batch, first).await?;
-            let total_events = batch.next().0 - first.0;
+            let total_events = batch.next_offset().0 - first.0;
             let events = split.as_ref().map_or(total_events, |(parts, _)| parts.delivered_count());
             if events > 0 {
                 self.record_delivery(lane, events, bytes * events / total_events);
                 tracker.add(&batch, first);
             }
-            let shared = form.filter(|_| first == batch.base).map(|form| (form, (first, batch.next())));
+            let shared = form.filter(|_| first == batch.base_offset).map(|form| (form, (first, batch.next_offset())));
             if shared.is_some() {
                 self.packer.start_sharing();
             }
@@ -188,17 +188,17 @@ impl Subscription {
                 None => self.pack(out, delivery_format::batch_response(lane, batch, first)).await?,
                 Some((parts, _permit)) => {
                     for part in parts {
-                        let part = part.map_err(|error| damaged(lane, first, &error))?;
+                        let part = part.map_err(|error| damaged_batch_error(lane, first, &error))?;
                         self.pack(out, part).await?;
                     }
                 }
             }
             if let Some((form, batch)) = shared {
-                self.packer.finish_sharing(&self.audience, form, batch);
+                self.packer.finish_sharing(&self.stream_readers, form, batch);
             }
             self.packer.mark_packed(bytes);
         }
-        self.deliveries.push(tracker);
+        self.delivery_trackers.push(tracker);
         Ok(())
     }
 
@@ -206,13 +206,13 @@ impl Subscription {
     fn record_copied(
         &mut self,
         lane: Lane,
-        batches: impl Iterator<Item = Selection>,
+        batches: impl Iterator<Item = BatchSelection>,
         tracker: &mut DeliveryTracker,
     ) {
         let (mut events, mut bytes) = (0, 0);
-        for selected in batches {
-            if let Selection::Deliver(batch, first) = selected {
-                events += u64::from(batch.events);
+        for selections in batches {
+            if let BatchSelection::Deliver(batch, first) = selections {
+                events += u64::from(batch.event_count);
                 bytes += batch.batch.len() as u64;
                 tracker.add(&batch, first);
             }
@@ -232,7 +232,7 @@ impl Subscription {
         out: &ResponseStream<ResponseChunk>,
         part: delivery_format::ResponsePart,
     ) -> Result<(), CloseReason> {
-        self.credit = self.credit.saturating_sub(saturating_i64(part.credit));
+        self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(part.credit));
         let bytes = usize::try_from(part.credit).unwrap_or(usize::MAX);
         match self.packer.add(part.response, bytes) {
             Some(chunk) => self.enqueue(out, chunk).await,
@@ -245,7 +245,7 @@ impl Subscription {
         if let Some(chunk) = self.packer.take() {
             self.enqueue(out, chunk).await?;
         }
-        for tracker in self.deliveries.drain(..) {
+        for tracker in self.delivery_trackers.drain(..) {
             tracker.record_sent(self.started_at, self.gateway.clock(), self.gateway.metrics());
         }
         Ok(())
@@ -260,8 +260,8 @@ impl Subscription {
         batch: &LaneBatch,
         first: Offset,
     ) -> Result<Option<(BatchSplitter, BytePermit)>, CloseReason> {
-        let sends_whole = self.format.sends_whole(batch);
-        if sends_whole && self.keys.is_none() {
+        let sends_whole = self.format.sends_whole_batch(batch);
+        if sends_whole && self.key_index.is_none() {
             return Ok(None);
         }
         let (format, max_bytes, bytes) =
@@ -271,11 +271,11 @@ impl Subscription {
             () = out.sender.closed() => return Err(CloseReason::Disconnected),
             permit = budget.acquire(max_bytes) => permit.unwrap_or_default(),
         };
-        let (batch, newest) = (batch.clone(), self.keys.as_ref().map(KeyIndex::newest));
+        let (batch, newest_by_key) = (batch.clone(), self.key_index.as_ref().map(KeyIndex::newest_by_key));
         let run_split = move || -> Result<BatchSplitter, ApiError> {
-            let mut parts = format.split(lane, batch, first).map_err(|error| damaged(lane, first, &error))?;
-            if let Some(newest) = newest {
-                parts.filter_superseded(&mut newest.lock())?;
+            let mut parts = format.split(lane, batch, first).map_err(|error| damaged_batch_error(lane, first, &error))?;
+            if let Some(newest_by_key) = newest_by_key {
+                parts.filter_superseded(&mut newest_by_key.lock())?;
             }
             Ok(parts)
         };
@@ -284,7 +284,7 @@ impl Subscription {
         } else {
             // Decompress on a blocking thread.
             let split = tokio::task::spawn_blocking(run_split).await;
-            split.map_err(|_| CloseReason::Error(self.gateway.not_ready()))??
+            split.map_err(|_| CloseReason::Error(self.gateway.not_ready_error()))??
         };
         if sends_whole && parts.delivers_all() {
             return Ok(None);
@@ -296,22 +296,22 @@ impl Subscription {
 
     /// Reads the next batches of a lane, with their permit. Returns `None` if the lane must be read later or from
     /// another source.
-    async fn read(
+    async fn read_lane(
         &mut self,
-        due: DueRead,
+        due_read: DueRead,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<Option<LaneRead>, CloseReason> {
         let (gateway, holdings) = (self.gateway.clone(), self.holdings.clone());
         let (budget, limit) = self.read_budget();
-        let DueRead { lane, shard, from, source } = due;
+        let DueRead { lane, shard, from_offset, source } = due_read;
         let reader = LaneReader {
             reads: gateway.reads(),
             lane,
-            from,
-            limit: self.merge_read_limit(lane, limit),
+            start_offset: from_offset,
+            max_bytes: self.merge_read_limit(lane, limit),
             mode: ReadMode::Subscription,
             source,
-            holdings: (self.can_read_remote() && self.plan.has_known_start(lane)).then_some(&*holdings),
+            remote_ranges: (self.can_read_remote() && self.plan.has_known_start(lane)).then_some(&*holdings),
             budget: &budget,
             holds_memory: false,
         };
@@ -371,7 +371,7 @@ impl Subscription {
                 () = out.sender.closed() => return Err(CloseReason::Disconnected),
                 () = tokio::time::sleep_until(self.next_keepalive_at()) => {
                     let cursor = self.plan.cursor().to_bytes().into();
-                    let mark = v1::Mark { cursor, caught_up: false, stalled: self.stalled.clone() };
+                    let mark = v1::Mark { cursor, caught_up: false, stalled: self.reported_stalls.clone() };
                     self.send_keepalive(out, ResponseKind::Mark(mark));
                 }
             }
@@ -380,16 +380,16 @@ impl Subscription {
 
     /// Deleted streams and latest-by-key reads use only the events stored in this region.
     fn can_read_remote(&self) -> bool {
-        !self.is_deleted && self.keys.is_none()
+        !self.is_deleted && self.key_index.is_none()
     }
 
     /// Builds a mark with the cursor and whether the reader has caught up.
     pub(super) fn build_mark(&mut self) -> ResponseKind {
         self.last_mark_at = Instant::now();
         let caught_up = self.caught_up_sent && self.plan.has_caught_up() && self.gateway.is_ready();
-        self.stalled = self.stalled_transactions();
+        self.reported_stalls = self.stalled_transactions();
         let cursor = self.plan.cursor().to_bytes().into();
-        ResponseKind::Mark(v1::Mark { cursor, caught_up, stalled: self.stalled.clone() })
+        ResponseKind::Mark(v1::Mark { cursor, caught_up, stalled: self.reported_stalls.clone() })
     }
 
     /// When an idle subscription's next mark is due.
@@ -445,5 +445,5 @@ impl Subscription {
 }
 
 fn encode_response(response: ResponseKind) -> Bytes {
-    meridian_wire::framed(&v1::SubscribeResponse { response: Some(response) })
+    meridian_wire::encode_grpc_frame(&v1::SubscribeResponse { response: Some(response) })
 }

@@ -29,11 +29,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The index of event keys, and the scan progress, of a latest-by-key subscription.
 pub(super) struct KeyIndex {
-    newest: Arc<Mutex<NewestByKey>>,
+    newest_by_key: Arc<Mutex<NewestByKey>>,
     /// For each lane, the events before the start cursor that are not indexed yet.
-    unindexed: Vec<UnindexedRange>,
+    unindexed_ranges: Vec<UnindexedRange>,
     /// The scan that must finish before more events are delivered.
-    pending_scan: Option<Scan>,
+    pending_scan: Option<KeyScan>,
 }
 
 /// The events `[start, indexed_from)` of a lane, which the reader has read but which are not indexed.
@@ -43,7 +43,7 @@ struct UnindexedRange {
     indexed_from: Offset,
 }
 
-enum Scan {
+enum KeyScan {
     /// Scans the events after the reader's cursor.
     Unread,
     /// Scans the already read events that were stored at or after this HLC.
@@ -52,11 +52,11 @@ enum Scan {
 
 impl KeyIndex {
     pub fn new(newest: NewestByKey) -> Self {
-        Self { newest: Arc::new(Mutex::new(newest)), unindexed: Vec::new(), pending_scan: Some(Scan::Unread) }
+        Self { newest_by_key: Arc::new(Mutex::new(newest)), unindexed_ranges: Vec::new(), pending_scan: Some(KeyScan::Unread) }
     }
 
-    pub fn newest(&self) -> Arc<Mutex<NewestByKey>> {
-        self.newest.clone()
+    pub fn newest_by_key(&self) -> Arc<Mutex<NewestByKey>> {
+        self.newest_by_key.clone()
     }
 
     pub fn needs_scan(&self) -> bool {
@@ -64,10 +64,10 @@ impl KeyIndex {
     }
 
     /// Schedules a scan if one is needed before `batches` can be delivered, and returns whether it did.
-    pub fn needs_scan_before(&mut self, batches: &[LaneBatch]) -> bool {
-        let first = batches.iter().find(|batch| batch.events > 0);
-        let since = first.and_then(|first| self.newest.lock().required_lookback(Hlc(first.hlc)));
-        self.pending_scan = since.map(Scan::Since);
+    pub fn schedule_scan_for(&mut self, batches: &[LaneBatch]) -> bool {
+        let first_batch = batches.iter().find(|batch| batch.event_count > 0);
+        let since = first_batch.and_then(|first_batch| self.newest_by_key.lock().required_lookback(Hlc(first_batch.hlc)));
+        self.pending_scan = since.map(KeyScan::Since);
         self.needs_scan()
     }
 }
@@ -75,14 +75,14 @@ impl KeyIndex {
 impl Subscription {
     /// Runs the pending scan, sending keepalive marks meanwhile.
     pub(super) async fn scan_keys(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
-        let Some(keys) = &mut self.keys else { return Ok(()) };
-        let Some(scan) = keys.pending_scan.take() else { return Ok(()) };
-        let scanner = KeyScanner { gateway: self.gateway.clone(), newest: keys.newest() };
-        let (unindexed, cursor) = (std::mem::take(&mut keys.unindexed), self.plan.cursor().clone());
+        let Some(key_index) = &mut self.key_index else { return Ok(()) };
+        let Some(scan) = key_index.pending_scan.take() else { return Ok(()) };
+        let scanner = KeyScanner { gateway: self.gateway.clone(), newest_by_key: key_index.newest_by_key() };
+        let (unindexed, cursor) = (std::mem::take(&mut key_index.unindexed_ranges), self.plan.cursor().clone());
         let mut scan_future = Box::pin(async move {
             match scan {
-                Scan::Unread => scanner.scan_unread(cursor).await,
-                Scan::Since(since) => scanner.scan_since(since, unindexed).await,
+                KeyScan::Unread => scanner.scan_unread(cursor).await,
+                KeyScan::Since(since) => scanner.scan_since(since, unindexed).await,
             }
         });
         let unindexed = loop {
@@ -95,8 +95,8 @@ impl Subscription {
                 }
             }
         };
-        if let Some(keys) = &mut self.keys {
-            keys.unindexed = unindexed;
+        if let Some(key_index) = &mut self.key_index {
+            key_index.unindexed_ranges = unindexed;
         }
         Ok(())
     }
@@ -104,7 +104,7 @@ impl Subscription {
 
 struct KeyScanner {
     gateway: Gateway,
-    newest: Arc<Mutex<NewestByKey>>,
+    newest_by_key: Arc<Mutex<NewestByKey>>,
 }
 
 impl KeyScanner {
@@ -129,18 +129,18 @@ impl KeyScanner {
         mut unindexed: Vec<UnindexedRange>,
     ) -> Result<Vec<UnindexedRange>, ApiError> {
         for UnindexedRange { lane, start, indexed_from } in &mut unindexed {
-            let first = self.first_offset_since(since, *lane, *start, *indexed_from).await?;
-            self.index_range(*lane, first, *indexed_from).await?;
-            *indexed_from = first;
+            let first_offset = self.first_offset_since(since, *lane, *start, *indexed_from).await?;
+            self.index_range(*lane, first_offset, *indexed_from).await?;
+            *indexed_from = first_offset;
         }
-        self.newest.lock().set_indexed_since(since);
+        self.newest_by_key.lock().set_indexed_since(since);
         Ok(unindexed)
     }
 
     /// Returns the stream's extents once this region has every event before `cursor`. Otherwise the reader could be
     /// sent an event older than one it already has.
     async fn extents_covering(&self, cursor: &Cursor) -> Result<Vec<Extent>, ApiError> {
-        let mut started = Instant::now();
+        let mut wait_started_at = Instant::now();
         loop {
             // The stream was deleted, which the subscription reports separately.
             let Some(row) = self.gateway.readable_stream(cursor.stream, false) else { return Ok(Vec::new()) };
@@ -148,7 +148,7 @@ impl KeyScanner {
             let extents = match self.gateway.reads().extents(row.id, shards, None).await {
                 Err(error) if error.reason == Reason::ShardUnreachable => {
                     // Wait indefinitely for an unreachable shard, as all readers do.
-                    started = Instant::now();
+                    wait_started_at = Instant::now();
                     continue;
                 }
                 extents => extents?,
@@ -156,10 +156,10 @@ impl KeyScanner {
             let ends: BTreeMap<Lane, Offset> =
                 extents.iter().map(|extent| (extent.lane, extent.end)).collect();
             let is_stored = |(lane, next): &(Lane, Offset)| ends.get(lane).is_some_and(|end| end >= next);
-            let missing =
+            let missing_position =
                 cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).find(|read| !is_stored(read));
-            let Some((lane, next)) = missing else { return Ok(extents) };
-            if started.elapsed() >= CATCH_UP_TIMEOUT {
+            let Some((lane, next)) = missing_position else { return Ok(extents) };
+            if wait_started_at.elapsed() >= CATCH_UP_TIMEOUT {
                 let message = format!(
                     "cannot determine the latest event of each key: your cursor is at offset {next} of \
                      lane {lane}, but this region is missing some earlier events. Resume in the region \
@@ -182,15 +182,15 @@ impl KeyScanner {
     ) -> Result<Offset, ApiError> {
         let (mut start, mut end) = (start, end);
         // Probe the last offset first, because usually no event is that recent.
-        let mut middle = end.0.saturating_sub(1);
+        let mut probe_offset = end.0.saturating_sub(1);
         while start < end {
-            let (batches, _permit) = self.read(lane, Offset(middle)).await?;
-            match batches.iter().find(|batch| batch.events > 0) {
-                Some(batch) if Hlc(batch.hlc) < since => start = batch.next(),
-                Some(batch) => end = batch.base.min(Offset(middle)),
-                None => end = Offset(middle),
+            let (batches, _permit) = self.read(lane, Offset(probe_offset)).await?;
+            match batches.iter().find(|batch| batch.event_count > 0) {
+                Some(batch) if Hlc(batch.hlc) < since => start = batch.next_offset(),
+                Some(batch) => end = batch.base_offset.min(Offset(probe_offset)),
+                None => end = Offset(probe_offset),
             }
-            middle = start.0 + end.0.saturating_sub(start.0) / 2;
+            probe_offset = start.0 + end.0.saturating_sub(start.0) / 2;
         }
         Ok(end)
     }
@@ -199,16 +199,16 @@ impl KeyScanner {
     async fn index_range(&self, lane: Lane, mut next: Offset, end: Offset) -> Result<(), ApiError> {
         while next < end {
             let (batches, _permit) = self.read(lane, next).await?;
-            next = batches.last().map_or(end, LaneBatch::next);
+            next = batches.last().map_or(end, LaneBatch::next_offset);
             // Batches are decompressed one at a time, so one batch's worth of memory is enough.
-            let _decompress_permit = self.gateway.budgets().unpacked.acquire(BATCH_BYTES as u64).await;
-            let newest = self.newest.clone();
+            let _decompress_permit = self.gateway.budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+            let newest = self.newest_by_key.clone();
             let task = tokio::task::spawn_blocking(move || {
                 let mut newest = newest.lock();
-                let mut events = batches.into_iter().filter(|batch| batch.events > 0 && !batch.is_hidden());
+                let mut events = batches.into_iter().filter(|batch| batch.event_count > 0 && !batch.is_hidden());
                 events.try_for_each(|batch| newest.index_batch(lane, batch))
             });
-            task.await.map_err(|_| self.gateway.not_ready())??;
+            task.await.map_err(|_| self.gateway.not_ready_error())??;
         }
         Ok(())
     }

@@ -25,27 +25,27 @@ use meridian_transport::byte_budget::BytePermit;
 const FAMILY_READ_BYTES: usize = 256 * 1024;
 const MIN_READ_BYTES: usize = 4 * 1024;
 /// Maximum bytes buffered for one lane. Larger reads are discarded and read again.
-const MAX_BUFFER_BYTES: usize = 128 * 1024;
+const MAX_LANE_BUFFER_BYTES: usize = 128 * 1024;
 /// How often to look up the time of a partition increase while it is unknown.
 const HORIZON_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The lane merge and its buffers for one subscription.
 pub(super) struct MergeState {
-    lanes: LaneMerge,
+    lane_merge: LaneMerge,
     buffers: BTreeMap<Lane, HeldBackBatches>,
     /// When the time of the partition increase was last looked up for each origin.
     horizon_checked_at: BTreeMap<Origin, Instant>,
-    bounds: UnreadBounds,
+    unread_bounds: UnreadBounds,
 }
 
 impl MergeState {
     pub fn new(order: DeliveryOrder) -> Self {
-        let bounds = UnreadBounds { order, mirrors: BTreeMap::new() };
+        let unread_bounds = UnreadBounds { order, mirrors: BTreeMap::new() };
         Self {
-            lanes: LaneMerge::default(),
+            lane_merge: LaneMerge::default(),
             buffers: BTreeMap::new(),
             horizon_checked_at: BTreeMap::new(),
-            bounds,
+            unread_bounds,
         }
     }
 }
@@ -58,7 +58,7 @@ struct UnreadBounds {
 }
 
 struct MirrorEnds {
-    shared: Arc<SharedEnds>,
+    shared_ends: Arc<SharedEnds>,
     /// The snapshot of the origin's end offsets that the merge currently uses.
     ends: Arc<OriginEnds>,
 }
@@ -75,18 +75,18 @@ impl Subscription {
     /// reported as stalled.
     pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
         let Some(merge) = &mut self.merge else { return };
-        let (gateway, home) = (&self.gateway, self.gateway.host().local_origin().region);
-        let is_mirrored = |origin: &Origin| origin.region != home && !row.past_partition_counts.is_empty();
-        let mirrored: Vec<Origin> = origins.iter().copied().filter(is_mirrored).collect();
-        let merged = if merge.bounds.order == DeliveryOrder::ByKey { origins } else { mirrored.as_slice() };
-        merge.lanes.update_lanes(row.id, merged, row.settings.partitions, &row.past_partition_counts);
-        for origin in mirrored {
+        let (gateway, local_region) = (&self.gateway, self.gateway.host().local_origin().region);
+        let is_mirrored = |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
+        let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(is_mirrored).collect();
+        let merged_origins = if merge.unread_bounds.order == DeliveryOrder::ByKey { origins } else { mirrored_origins.as_slice() };
+        merge.lane_merge.update_lanes(row.id, merged_origins, row.settings.partitions, &row.past_partition_counts);
+        for origin in mirrored_origins {
             if self.is_deleted || !gateway.reads().has_live_origin(Lane { origin, ..Lane::default() }) {
-                merge.bounds.mirrors.remove(&origin);
+                merge.unread_bounds.mirrors.remove(&origin);
                 continue;
             }
-            let shared = gateway.reads().origin_ends().get(row.id, origin);
-            merge.bounds.mirrors.insert(origin, MirrorEnds { ends: shared.latest(), shared });
+            let shared_ends = gateway.reads().origin_ends().get(row.id, origin);
+            merge.unread_bounds.mirrors.insert(origin, MirrorEnds { ends: shared_ends.latest(), shared_ends });
         }
         self.retry_held_back();
     }
@@ -95,8 +95,8 @@ impl Subscription {
     pub(super) fn refresh_origin_ends(&mut self) {
         let Some(merge) = &mut self.merge else { return };
         let mut has_changed = false;
-        for mirror in merge.bounds.mirrors.values_mut() {
-            let latest = mirror.shared.latest();
+        for mirror in merge.unread_bounds.mirrors.values_mut() {
+            let latest = mirror.shared_ends.latest();
             has_changed |= !Arc::ptr_eq(&latest, &mirror.ends);
             mirror.ends = latest;
         }
@@ -107,7 +107,7 @@ impl Subscription {
 
     fn retry_held_back(&mut self) {
         let Some(merge) = &self.merge else { return };
-        for lane in merge.lanes.held_back_lanes() {
+        for lane in merge.lane_merge.held_back_lanes() {
             self.plan.requeue(lane);
             self.request_origin_ends(lane);
         }
@@ -116,26 +116,26 @@ impl Subscription {
     /// Asks the origin region for its end offsets, for a mirrored lane that is held back.
     fn request_origin_ends(&self, lane: Lane) {
         if let Some(merge) = &self.merge
-            && let Some(MirrorEnds { shared, ends }) = merge.bounds.mirrors.get(&lane.origin)
-            && let Some(hlc) = merge.lanes.held_back_hlc(lane)
-            && shared.request(ends, hlc, &self.notify, Instant::now())
+            && let Some(MirrorEnds { shared_ends, ends }) = merge.unread_bounds.mirrors.get(&lane.origin)
+            && let Some(hlc) = merge.lane_merge.held_back_hlc(lane)
+            && shared_ends.request(ends, hlc, &self.notify, Instant::now())
         {
-            self.gateway.reads().spawn_origin_lookups(lane.stream, lane.origin, shared.clone());
+            self.gateway.reads().spawn_origin_lookups(lane.stream, lane.origin, shared_ends.clone());
         }
     }
 
     /// Whether a lane's next batch is known, and waits for another lane.
     pub(super) fn must_wait(&self, lane: Lane) -> bool {
         self.merge.as_ref().is_some_and(|merge| {
-            merge.lanes.must_wait(lane, merge.bounds.unread(&self.plan, &self.appends, &self.stalled))
+            merge.lane_merge.must_wait(lane, merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls))
         })
     }
 
     /// Reduces a read's byte limit if some of its batches may have to wait for other lanes.
     pub(super) fn merge_read_limit(&self, lane: Lane, limit: usize) -> usize {
         let Some(merge) = &self.merge else { return limit };
-        let lanes = &merge.lanes;
-        match lanes.barrier(lane, merge.bounds.unread(&self.plan, &self.appends, &self.stalled)) {
+        let lanes = &merge.lane_merge;
+        match lanes.barrier(lane, merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls)) {
             Some(_) => limit.min((FAMILY_READ_BYTES / lanes.family_size(lane)).max(MIN_READ_BYTES)),
             None => limit,
         }
@@ -145,19 +145,19 @@ impl Subscription {
     /// must be read.
     pub(super) fn take_buffered(&mut self, due: DueRead) -> Option<(Vec<LaneBatch>, Offset)> {
         let mut buffer = self.merge.as_mut()?.buffers.remove(&due.lane)?;
-        if buffer.batches.first()?.base > due.from {
+        if buffer.batches.first()?.base_offset > due.from_offset {
             // A gap is reported from a fresh read, after other regions were asked for its events.
             return None;
         }
         let (limit, end) = (self.read_budget().1, buffer.end);
         let merge = self.merge.as_mut()?;
-        let released = merge.lanes.release(
+        let released_count = merge.lane_merge.release(
             due.lane,
             &buffer.batches,
             limit,
-            merge.bounds.unread(&self.plan, &self.appends, &self.stalled),
+            merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
         );
-        let batches = buffer.batches.drain(..released).collect();
+        let batches = buffer.batches.drain(..released_count).collect();
         if buffer.batches.is_empty() {
             // The lane may have received new events since it was read.
             self.plan.requeue(due.lane);
@@ -170,14 +170,14 @@ impl Subscription {
     /// Removes from a fresh read the batches that must wait for other lanes. Returns `false` if the lane's source was
     /// lost and the read must be discarded.
     pub(super) async fn hold_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) -> bool {
-        let Some(partitions) = self.merge.as_ref().map(|merge| merge.lanes.partitions()) else { return true };
+        let Some(partitions) = self.merge.as_ref().map(|merge| merge.lane_merge.partition_count()) else { return true };
         // Check for new partitions and appends after the read, so that everything stored before its batches is
         // covered.
         let row = self.gateway.readable_stream(self.stream, self.is_deleted);
         if let Some(row) = row.filter(|row| row.settings.partitions > partitions) {
             self.update_lanes(&row);
         }
-        if self.merge.as_ref().is_some_and(|merge| merge.lanes.family_size(lane) > 0) {
+        if self.merge.as_ref().is_some_and(|merge| merge.lane_merge.family_size(lane) > 0) {
             if !batches.is_empty() {
                 self.look_up_horizon(lane).await;
             }
@@ -193,18 +193,18 @@ impl Subscription {
         if !self.plan.is_served(lane) {
             return;
         }
-        let released = merge.lanes.release(
+        let released_count = merge.lane_merge.release(
             lane,
             batches,
             usize::MAX,
-            merge.bounds.unread(&self.plan, &self.appends, &self.stalled),
+            merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
         );
-        let held_back = batches.split_off(released);
+        let held_back = batches.split_off(released_count);
         let bytes: usize = held_back.iter().map(|batch| batch.batch.len()).sum();
         // Avoid the delivery budget: lanes that hold part of it while waiting for other lanes' reads could deadlock.
         let budget = &self.gateway.budgets().cursors;
-        if (1..=MAX_BUFFER_BYTES).contains(&bytes)
-            && budget.used() < budget.capacity() / 2
+        if (1..=MAX_LANE_BUFFER_BYTES).contains(&bytes)
+            && budget.used_bytes() < budget.capacity() / 2
             && let Some(permit) = budget.try_acquire(bytes as u64)
         {
             merge.buffers.insert(lane, HeldBackBatches { batches: held_back, end, _permit: permit });
@@ -214,12 +214,12 @@ impl Subscription {
     /// Queues the lane that can proceed after a read of `lane` was applied.
     pub(super) fn advance_merge(&mut self, lane: Lane) {
         let Some(merge) = &self.merge else { return };
-        if merge.lanes.held_back_hlc(lane).is_some() {
+        if merge.lane_merge.held_back_hlc(lane).is_some() {
             self.plan.mark_behind(lane);
             self.request_origin_ends(lane);
         }
-        if let Some(first) = merge.lanes.first_held_back(lane) {
-            self.plan.requeue(first);
+        if let Some(next_lane) = merge.lane_merge.first_held_back(lane) {
+            self.plan.requeue(next_lane);
         }
     }
 
@@ -227,16 +227,16 @@ impl Subscription {
     /// merge.
     async fn look_up_horizon(&mut self, lane: Lane) {
         let Some(merge) = &mut self.merge else { return };
-        let last = Lane { partition: Partition(merge.lanes.partitions().saturating_sub(1)), ..lane };
+        let last_partition_lane = Lane { partition: Partition(merge.lane_merge.partition_count().saturating_sub(1)), ..lane };
         let is_outdated =
-            |at: &Instant| !merge.lanes.has_horizon(lane.origin) && at.elapsed() >= HORIZON_LOOKUP_INTERVAL;
-        if !merge.lanes.is_added(last) || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated)
+            |at: &Instant| !merge.lane_merge.has_horizon(lane.origin) && at.elapsed() >= HORIZON_LOOKUP_INTERVAL;
+        if !merge.lane_merge.is_added_partition(last_partition_lane) || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated)
         {
             return;
         }
         merge.horizon_checked_at.insert(lane.origin, Instant::now());
-        if let Some(hlc) = Box::pin(first_batch_hlc(&self.gateway, last)).await {
-            merge.lanes.record_batch(last, hlc);
+        if let Some(hlc) = Box::pin(first_batch_hlc(&self.gateway, last_partition_lane)).await {
+            merge.lane_merge.record_batch(last_partition_lane, hlc);
         }
     }
 }
@@ -253,7 +253,7 @@ async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
 impl UnreadBounds {
     /// Returns the `unread` callback for [`LaneMerge`]. The merge does not wait for transactions of an origin that was
     /// reported to the reader as stalled.
-    fn unread(
+    fn unread_hlc_bound(
         &self,
         plan: &ReadPlan,
         appends: &LaneWatch,
@@ -264,17 +264,17 @@ impl UnreadBounds {
                 return Some(Hlc::ZERO);
             }
             let mut lanes = stalled.iter().filter_map(|row| Lane::try_from(row.lane.as_ref()?).ok());
-            let open = plan.blocked_since(lane).filter(|_| {
+            let open_transaction_hlc = plan.blocked_since(lane).filter(|_| {
                 self.order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin)
             });
-            let unmirrored = self.mirrors.get(&lane.origin).and_then(|mirror| {
+            let unmirrored_hlc = self.mirrors.get(&lane.origin).and_then(|mirror| {
                 // HLCs increase within a shard, so the shard's next HLC is a lower bound for this lane too.
-                let in_shard = appends.next_hlc(plan.shard(lane)?);
+                let shard_hlc = appends.next_hlc(plan.shard(lane)?);
                 let open_event = u64::from(plan.blocked_since(lane).is_some());
                 let next = plan.cursor().next(lane.origin, lane.partition).plus(open_event);
-                Some(mirror.ends.lower_bound(lane, next).max(in_shard))
+                Some(mirror.ends.lower_bound(lane, next).max(shard_hlc))
             });
-            open.into_iter().chain(unmirrored).min()
+            open_transaction_hlc.into_iter().chain(unmirrored_hlc).min()
         }
     }
 }

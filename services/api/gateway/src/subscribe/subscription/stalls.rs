@@ -6,8 +6,8 @@ use meridian_wire::v1::stalled_transaction::State;
 
 use super::Subscription;
 use crate::gateway::Gateway;
-use meridian_metadata::placement::Skip;
-use meridian_overview::STALLED_AFTER;
+use meridian_metadata::placement::SkippedTransaction;
+use meridian_overview::STALL_THRESHOLD;
 use meridian_types::Offset;
 
 const MAX_STALLED_PER_MARK: usize = 100;
@@ -15,14 +15,14 @@ const MAX_STALLED_PER_MARK: usize = 100;
 impl Subscription {
     /// The transactions that block this reader and whose origin is unreachable.
     pub(super) fn stalled_transactions(&self) -> Vec<v1::StalledTransaction> {
-        let (gateway, tracker) = (&self.gateway, self.gateway.reads().overview_state());
-        let stalled = self.plan.blocked().filter(|(lane, offset, hlc)| {
+        let (gateway, overview_state) = (&self.gateway, self.gateway.reads().overview_state());
+        let stalled = self.plan.blocked_lanes().filter(|(lane, offset, hlc)| {
             // Ignore recent transactions, which may still complete through a relay. Use `abs_diff`, because the
             // origin's clock may be ahead.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
-            let is_unreachable = tracker.stalls.lock().is_unreachable(lane.origin.region, tracker.now());
+            let is_unreachable = overview_state.stalls.lock().is_unreachable(lane.origin.region, overview_state.now());
             is_unreachable
-                && u128::from(age_ms) >= STALLED_AFTER.as_millis()
+                && u128::from(age_ms) >= STALL_THRESHOLD.as_millis()
                 && *offset >= gateway.reads().skipped_before(*lane)
         });
         let rows =
@@ -32,12 +32,12 @@ impl Subscription {
 
     /// Requeues lanes whose blocking transaction was skipped. A skip appends nothing, so nothing else wakes their
     /// readers.
-    pub(super) fn resume_skipped(&mut self) {
-        let skipped = self
+    pub(super) fn resume_skipped_lanes(&mut self) {
+        let skipped_lanes = self
             .plan
-            .blocked()
+            .blocked_lanes()
             .filter(|(lane, offset, _)| *offset < self.gateway.reads().skipped_before(*lane));
-        let lanes: Vec<Lane> = skipped.map(|(lane, ..)| lane).collect();
+        let lanes: Vec<Lane> = skipped_lanes.map(|(lane, ..)| lane).collect();
         for lane in lanes {
             self.plan.requeue(lane);
         }
@@ -88,13 +88,13 @@ pub fn describe_transaction(
     }
 }
 
-pub fn describe_skip(gateway: &Gateway, skip: &Skip) -> v1::StalledTransaction {
+pub fn describe_skip(gateway: &Gateway, skip: &SkippedTransaction) -> v1::StalledTransaction {
     let (state, since) =
         skip.committed_at.map_or((State::Skipped, skip.skipped_at), |at| (State::Committed, at));
     v1::StalledTransaction {
         producer_id: skip.producer.0,
-        next: skip.next.0,
+        next: skip.lane_end_offset.0,
         age_ms: gateway.clock().now().0.saturating_sub(since.0),
-        ..describe_transaction(gateway, skip.lane, skip.first, state)
+        ..describe_transaction(gateway, skip.lane, skip.first_offset, state)
     }
 }

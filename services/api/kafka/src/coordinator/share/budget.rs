@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering::Relaxed;
 /// A memory limit in bytes. Clones share one counter.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
-    used: Arc<AtomicUsize>,
-    limit: usize,
+    used_bytes: Arc<AtomicUsize>,
+    limit_bytes: usize,
 }
 
 impl MemoryBudget {
     /// Creates a budget that rejects reservations that would raise the shared `used` counter above `limit`.
-    pub fn new(used: Arc<AtomicUsize>, limit: usize) -> Self {
-        Self { used, limit }
+    pub fn new(used_bytes: Arc<AtomicUsize>, limit_bytes: usize) -> Self {
+        Self { used_bytes, limit_bytes }
     }
 
     /// Reserves `bytes`. Returns `None` if that would exceed the limit.
@@ -37,9 +37,9 @@ impl Reservation {
     pub fn resize(&mut self, bytes: usize) -> bool {
         let resized = |total: usize| {
             Some(total - self.bytes + bytes)
-                .filter(|total| bytes <= self.bytes || *total <= self.budget.limit)
+                .filter(|total| bytes <= self.bytes || *total <= self.budget.limit_bytes)
         };
-        let fits = self.budget.used.fetch_update(Relaxed, Relaxed, resized).is_ok();
+        let fits = self.budget.used_bytes.fetch_update(Relaxed, Relaxed, resized).is_ok();
         if fits {
             self.bytes = bytes;
         }

@@ -19,7 +19,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Minimum time between scans for expired members.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Memory charged per subscribed topic, in addition to its name.
-const TOPIC_BYTES: usize = 100;
+const TOPIC_OVERHEAD_BYTES: usize = 100;
 
 /// A member's client details, subscription and assignment.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct MemberProfile {
 impl MemberProfile {
     fn bytes(&self) -> usize {
         let strings = [&self.client, &self.host].into_iter().chain(&self.rack).chain(&self.topic_names);
-        MEMBER_OVERHEAD_BYTES + strings.map(|text| text.len() + TOPIC_BYTES).sum::<usize>()
+        MEMBER_OVERHEAD_BYTES + strings.map(|text| text.len() + TOPIC_OVERHEAD_BYTES).sum::<usize>()
     }
 }
 
@@ -89,13 +89,13 @@ impl Members {
         profile: MemberProfile,
         now: Instant,
     ) -> Result<i32, ResponseError> {
-        let count = self.live_groups(now).get(group).map_or(0, GroupMembers::len);
+        let member_count = self.live_groups(now).get(group).map_or(0, GroupMembers::len);
         let bytes = profile.bytes() + id.len();
         let Some(member) = self.groups.get_mut(group).and_then(|members| members.get_mut(id)) else {
             if known_epoch != 0 {
                 return Err(ResponseError::UnknownMemberId);
             }
-            let reservation = self.budget.reserve(bytes).filter(|_| count < MAX_MEMBERS);
+            let reservation = self.budget.reserve(bytes).filter(|_| member_count < MAX_MEMBERS);
             let reservation = reservation.ok_or(ResponseError::GroupMaxSizeReached)?;
             let member = Member { profile, epoch: 1, last_heartbeat: now, reservation };
             self.groups.entry(group.clone()).or_default().insert(id.into(), member);

@@ -66,9 +66,9 @@ impl<C: Caller> ConnectionSessions<C> {
     pub fn open(&self, caller: C, member: ShareMemberId) -> Result<Arc<ShareSession<C>>, ResponseError> {
         let session = Arc::new(ShareSession::new(caller, member.clone(), &self.share_groups.budget)?);
         self.share_groups.sessions.lock().insert(member, session.clone());
-        let mut opened = self.sessions.lock();
-        opened.retain(|existing| existing.strong_count() > 0);
-        opened.push(Arc::downgrade(&session));
+        let mut open_sessions = self.sessions.lock();
+        open_sessions.retain(|existing| existing.strong_count() > 0);
+        open_sessions.push(Arc::downgrade(&session));
         Ok(session)
     }
 }

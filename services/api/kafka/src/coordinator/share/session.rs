@@ -112,7 +112,7 @@ pub(crate) async fn settle<C: Caller>(
     for (index, (lease, _)) in outcomes.iter().enumerate() {
         by_stream.entry(&lease.stream).or_default().push(index);
     }
-    let mut settled = vec![Ok(false); outcomes.len()];
+    let mut settle_results = vec![Ok(false); outcomes.len()];
     for (stream, indexes) in by_stream {
         for chunk in indexes.chunks(MAX_EVENTS_PER_CALL) {
             let settlements = chunk.iter().map(|index| {
@@ -130,16 +130,16 @@ pub(crate) async fn settle<C: Caller>(
                     chunk
                         .iter()
                         .zip(response.leases)
-                        .for_each(|(index, result)| settled[*index] = Ok(result.error.is_none()));
+                        .for_each(|(index, result)| settle_results[*index] = Ok(result.error.is_none()));
                 }
                 // The queue is gone, and its leases with it.
                 Err(error) if matches!(error.reason, Reason::GroupNotFound | Reason::StreamNotFound) => {}
                 Err(error) => {
                     let error = Arc::new(error);
-                    chunk.iter().for_each(|index| settled[*index] = Err(error.clone()));
+                    chunk.iter().for_each(|index| settle_results[*index] = Err(error.clone()));
                 }
             }
         }
     }
-    settled
+    settle_results
 }

@@ -15,9 +15,9 @@ use super::budget::{MemoryBudget, Reservation};
 const MAX_PARTITIONS: usize = 5_000;
 const MAX_LEASES: usize = 10_000;
 /// Memory charged per session, per partition and per lease.
-const SESSION_BYTES: usize = 2 << 10;
-const PARTITION_BYTES: usize = 48;
-const LEASE_BYTES: usize = 200;
+const BYTES_PER_SESSION: usize = 2 << 10;
+const BYTES_PER_PARTITION: usize = 48;
+const BYTES_PER_LEASE: usize = 200;
 
 /// The partition and offset by which Kafka clients identify an event.
 pub(crate) type RecordPosition = (TopicPartition, i64);
@@ -48,22 +48,22 @@ pub(crate) enum AckType {
 /// Acknowledgements for a range of offsets: one type code for the whole range, or one per offset.
 #[derive(Clone, Debug)]
 pub(crate) struct AckBatch {
-    pub first: i64,
-    pub last: i64,
+    pub first_offset: i64,
+    pub last_offset: i64,
     pub ack_types: Vec<i8>,
 }
 
 impl AckBatch {
     fn ack_types(&self) -> Option<Vec<AckType>> {
-        const BY_CODE: [AckType; 5] =
+        const ACK_TYPES_BY_CODE: [AckType; 5] =
             [AckType::Gap, AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew];
-        let is_complete = self.ack_types.len() == 1 || self.ack_types.len() as u64 == self.count();
-        let decode = |code: &i8| BY_CODE.get(usize::try_from(*code).ok()?).copied();
+        let is_complete = self.ack_types.len() == 1 || self.ack_types.len() as u64 == self.offset_count();
+        let decode = |code: &i8| ACK_TYPES_BY_CODE.get(usize::try_from(*code).ok()?).copied();
         self.ack_types.iter().map(decode).collect::<Option<_>>().filter(|_| is_complete)
     }
 
-    fn count(&self) -> u64 {
-        self.last.abs_diff(self.first).saturating_add(1)
+    fn offset_count(&self) -> u64 {
+        self.last_offset.abs_diff(self.first_offset).saturating_add(1)
     }
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct SessionState {
 impl SessionState {
     /// Creates an empty session. Returns `None` if the memory budget is exhausted.
     pub fn new(budget: &MemoryBudget) -> Option<Self> {
-        let reservation = budget.reserve(SESSION_BYTES)?;
+        let reservation = budget.reserve(BYTES_PER_SESSION)?;
         Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), reservation })
     }
 
@@ -123,13 +123,13 @@ impl SessionState {
 
     /// Returns how many more events the session may lease. Expired leases are kept while there is capacity, because the
     /// backend accepts a late acknowledgement until the event is redelivered.
-    pub fn lease_capacity(&mut self, requested: usize, now: Instant) -> usize {
+    pub fn lease_capacity(&mut self, requested_leases: usize, now: Instant) -> usize {
         let fits =
-            |state: &mut Self| state.leases.len() + requested <= MAX_LEASES && state.reserve(requested);
+            |state: &mut Self| state.leases.len() + requested_leases <= MAX_LEASES && state.reserve(requested_leases);
         if !fits(self) {
             self.leases.retain(|_, lease| now < lease.expires_at);
         }
-        let limit = requested.min(MAX_LEASES.saturating_sub(self.leases.len()));
+        let limit = requested_leases.min(MAX_LEASES.saturating_sub(self.leases.len()));
         let has_capacity = self.reserve(limit);
         // Release the reservation, so that a waiting fetch does not block other sessions.
         self.reserve(0);
@@ -156,26 +156,26 @@ impl SessionState {
     ) -> Result<ResolvedAcks, ResponseError> {
         let (mut resolved, mut previous_offset) = (ResolvedAcks::default(), -1);
         for batch in batches {
-            let is_ascending = previous_offset < batch.first && batch.first <= batch.last;
+            let is_ascending = previous_offset < batch.first_offset && batch.first_offset <= batch.last_offset;
             let ack_types =
                 batch.ack_types().filter(|_| is_ascending).ok_or(ResponseError::InvalidRequest)?;
-            previous_offset = batch.last;
-            let offsets_per_type = if ack_types.len() == 1 { batch.count() } else { 1 };
-            let mut unmatched = offsets_per_type
+            previous_offset = batch.last_offset;
+            let offsets_per_type = if ack_types.len() == 1 { batch.offset_count() } else { 1 };
+            let mut unmatched_count = offsets_per_type
                 * ack_types.iter().filter(|ack_type| **ack_type != AckType::Gap).count() as u64;
-            for (position, lease) in self.leases.range((partition, batch.first)..=(partition, batch.last)) {
-                let ack_type = ack_types[(position.1.abs_diff(batch.first) / offsets_per_type) as usize];
-                unmatched -= u64::from(ack_type != AckType::Gap);
+            for (position, lease) in self.leases.range((partition, batch.first_offset)..=(partition, batch.last_offset)) {
+                let ack_type = ack_types[(position.1.abs_diff(batch.first_offset) / offsets_per_type) as usize];
+                unmatched_count -= u64::from(ack_type != AckType::Gap);
                 resolved.leases.push((*position, lease.clone(), ack_type));
             }
-            resolved.has_unknown_offsets |= unmatched > 0;
+            resolved.has_unknown_offsets |= unmatched_count > 0;
         }
         Ok(resolved)
     }
 
     /// Removes a lease that the backend has settled.
     pub fn on_settled(&mut self, position: &RecordPosition, lease: &Lease) {
-        if self.leases.get(position).is_some_and(|current| current.token == lease.token) {
+        if self.leases.get(position).is_some_and(|stored_lease| stored_lease.token == lease.token) {
             self.leases.remove(position);
             self.reserve(0);
         }
@@ -183,8 +183,8 @@ impl SessionState {
 
     /// Extends a lease that the backend has renewed.
     pub fn on_renewed(&mut self, position: &RecordPosition, lease: &Lease, now: Instant) {
-        if let Some(current) = self.leases.get_mut(position).filter(|current| current.token == lease.token) {
-            current.expires_at = now + current.duration;
+        if let Some(stored_lease) = self.leases.get_mut(position).filter(|stored_lease| stored_lease.token == lease.token) {
+            stored_lease.expires_at = now + stored_lease.duration;
         }
     }
 
@@ -195,8 +195,8 @@ impl SessionState {
 
     /// Resizes the memory reservation to the current usage plus `extra_leases`. Returns whether that fits.
     fn reserve(&mut self, extra_leases: usize) -> bool {
-        let leases = (self.leases.len() + extra_leases) * LEASE_BYTES;
-        self.reservation.resize(SESSION_BYTES + self.partitions.len() * PARTITION_BYTES + leases)
+        let leases = (self.leases.len() + extra_leases) * BYTES_PER_LEASE;
+        self.reservation.resize(BYTES_PER_SESSION + self.partitions.len() * BYTES_PER_PARTITION + leases)
     }
 }
 
@@ -223,9 +223,9 @@ mod tests {
     fn ack_type_applies_per_offset_or_per_range() {
         let state = state_with_leases(1 << 20, &[3, 4, 6], Instant::now());
         let resolve = |batches: &[(i64, i64, &[i8])]| {
-            let batch = |&(first, last, ack_types): &(i64, i64, &[i8])| AckBatch {
-                first,
-                last,
+            let batch = |&(first_offset, last_offset, ack_types): &(i64, i64, &[i8])| AckBatch {
+                first_offset,
+                last_offset,
                 ack_types: ack_types.into(),
             };
             let resolved =
@@ -237,10 +237,10 @@ mod tests {
         assert_eq!(resolve(&[(3, 6, &[1, 2, 0, 3])]), Some(("3 Accept, 4 Release, 6 Reject".into(), false)));
         assert_eq!(resolve(&[(3, 4, &[1]), (6, 6, &[0])]), Some(("3 Accept, 4 Accept, 6 Gap".into(), false)));
         assert_eq!(resolve(&[(4, i64::MAX, &[1])]), Some(("4 Accept, 6 Accept".into(), true)));
-        let bad: [(i64, i64, &[i8]); 5] =
+        let invalid_acks: [(i64, i64, &[i8]); 5] =
             [(4, 3, &[1]), (-1, 3, &[1]), (3, 3, &[5]), (3, 3, &[]), (3, 6, &[1, 1])];
-        for bad in bad {
-            assert_eq!(resolve(&[bad]), None, "{bad:?}");
+        for invalid_acks in invalid_acks {
+            assert_eq!(resolve(&[invalid_acks]), None, "{invalid_acks:?}");
         }
         assert_eq!(resolve(&[(3, 4, &[1]), (4, 4, &[2])]), None);
     }
@@ -249,7 +249,7 @@ mod tests {
     fn evicts_expired_leases_when_memory_is_needed() {
         let now = Instant::now();
         let expires_at = now + LEASE_DURATION;
-        let mut state = state_with_leases(SESSION_BYTES + 3 * LEASE_BYTES, &[0, 1], expires_at);
+        let mut state = state_with_leases(BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], expires_at);
         assert_eq!([state.lease_capacity(1, now), state.lease_capacity(2, now)], [1, 0]);
         assert_eq!((state.lease_capacity(1, expires_at), state.leases.len()), (1, 2));
         assert_eq!((state.lease_capacity(3, expires_at), state.leases.len()), (3, 0));
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn renewed_lease_is_not_evicted() {
         let now = Instant::now();
-        let mut state = state_with_leases(SESSION_BYTES + 3 * LEASE_BYTES, &[0, 1], now);
+        let mut state = state_with_leases(BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], now);
         let lease = state.leases[&(PARTITION, 1)].clone();
         state.on_renewed(&(PARTITION, 1), &lease, now);
         assert_eq!((state.lease_capacity(2, now), state.leases.len()), (2, 1));

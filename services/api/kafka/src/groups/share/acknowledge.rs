@@ -78,7 +78,7 @@ pub(super) fn resume_session<C: Caller>(
     member_id: &ShareMemberId,
     epoch: i32,
 ) -> Result<Arc<ShareSession<C>>, ShareError> {
-    let share_session = session.groups().shares.find(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
+    let share_session = session.groups().share_groups.find(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
     if epoch != FINAL_EPOCH && !share_session.state.lock().advance_epoch(epoch) {
         return Err(ResponseError::InvalidShareSessionEpoch.into());
     }
@@ -88,7 +88,7 @@ pub(super) fn resume_session<C: Caller>(
 /// Closes a share session and releases its leases, so that other members can get those events before the client has its
 /// response.
 pub(super) async fn close_session<C: Caller>(session: &Session<C>, share_session: &Arc<ShareSession<C>>) {
-    session.groups().shares.close(share_session);
+    session.groups().share_groups.close(share_session);
     share_session.release_all().await;
 }
 
@@ -98,39 +98,39 @@ pub(super) async fn acknowledge<C: Caller>(
     share_session: &ShareSession<C>,
     acks: &Acknowledgements,
 ) -> AckResults {
-    let lease_lost = |partition: TopicPartition| -> Result<(), ShareError> {
+    let lease_lost_error = |partition: TopicPartition| -> Result<(), ShareError> {
         find::by_id(caller, partition.topic).ok_or(ResponseError::UnknownTopicId)?;
         let message = "this member's lease on an event has expired; consider a longer lease for the queue";
         Err(ShareError::new(ResponseError::InvalidRecordState, message))
     };
     let (mut results, mut positions, mut outcomes) = (BTreeMap::new(), Vec::new(), Vec::new());
     for (partition, batches) in acks {
-        let resolved = share_session.state.lock().resolve_acks(*partition, batches).map_err(ShareError::from);
-        let result = resolved.and_then(|resolved| {
-            for (position, lease, ack_type) in resolved.leases {
+        let resolved_acks = share_session.state.lock().resolve_acks(*partition, batches).map_err(ShareError::from);
+        let result = resolved_acks.and_then(|resolved_acks| {
+            for (position, lease, ack_type) in resolved_acks.leases {
                 positions.push(position);
-                let outcome = to_outcome(ack_type, lease.duration);
+                let outcome = ack_to_outcome(ack_type, lease.duration);
                 outcomes.push((lease, outcome));
             }
-            if resolved.has_unknown_offsets { lease_lost(*partition) } else { Ok(()) }
+            if resolved_acks.has_unknown_offsets { lease_lost_error(*partition) } else { Ok(()) }
         });
         results.insert(*partition, result);
     }
-    let settled = settle(caller, &share_session.member.group, &outcomes).await;
-    let renewed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::ExtendMs(_)));
-    if let Some(shortest) = renewed.map(|(lease, _)| lease.duration).min() {
-        share_session.set_lease_duration(shortest);
+    let settle_result = settle(caller, &share_session.member.group, &outcomes).await;
+    let renewals = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::ExtendMs(_)));
+    if let Some(shortest_lease) = renewals.map(|(lease, _)| lease.duration).min() {
+        share_session.set_lease_duration(shortest_lease);
     }
     let (mut state, now) = (share_session.state.lock(), Instant::now());
-    for ((position, (lease, outcome)), settled) in positions.iter().zip(&outcomes).zip(settled) {
-        if matches!((&settled, outcome), (Ok(true), Outcome::ExtendMs(_))) {
+    for ((position, (lease, outcome)), settle_result) in positions.iter().zip(&outcomes).zip(settle_result) {
+        if matches!((&settle_result, outcome), (Ok(true), Outcome::ExtendMs(_))) {
             state.on_renewed(position, lease, now);
-        } else if settled.is_ok() {
+        } else if settle_result.is_ok() {
             state.on_settled(position, lease);
         }
-        let failure = match settled {
+        let failure = match settle_result {
             Ok(true) => continue,
-            Ok(false) => lease_lost(position.0),
+            Ok(false) => lease_lost_error(position.0),
             // Clients retry the acknowledgement after REQUEST_TIMED_OUT, but give up after a leader error.
             Err(error) if error.reason.is_passing() => {
                 Err(ShareError::new(ResponseError::RequestTimedOut, &error.message))
@@ -142,7 +142,7 @@ pub(super) async fn acknowledge<C: Caller>(
     results
 }
 
-fn to_outcome(ack_type: AckType, duration: Duration) -> Outcome {
+fn ack_to_outcome(ack_type: AckType, duration: Duration) -> Outcome {
     let release =
         |reason: &str| Outcome::GiveBack(v1::GiveBack { reason: reason.to_owned(), ..Default::default() });
     match ack_type {
@@ -161,9 +161,9 @@ pub(crate) async fn share_acknowledge<C: Caller>(
     session: &Session<C>,
     request: ShareAcknowledgeRequest,
 ) -> (ShareAcknowledgeResponse, i32) {
-    let handled = handle_acknowledge(session, request).await;
-    let (error, message) = error_fields(&handled);
-    let (results, lease_ms) = handled.unwrap_or_default();
+    let ack_result = handle_acknowledge(session, request).await;
+    let (error, message) = error_fields(&ack_result);
+    let (results, lease_ms) = ack_result.unwrap_or_default();
     let partitions = results.into_iter().map(|(partition, result)| {
         let (error, message) = error_fields(&result);
         let data = PartitionData::default()

@@ -19,7 +19,7 @@ use super::acknowledge::{
     Acknowledgements, FINAL_EPOCH, INITIAL_EPOCH, acknowledge, close_session, collect_acks, resume_session,
     share_member_id,
 };
-use super::records::{Record, encode_batches};
+use super::records::{LeasedRecord, encode_batches};
 use super::{ShareError, error_fields};
 use crate::coordinator::share::session::{MAX_EVENTS_PER_CALL, ShareSession, release_leases};
 use crate::coordinator::share::session_state::{AckBatch, Lease};
@@ -31,19 +31,19 @@ use crate::{Caller, Direction};
 
 /// Maximum time that a fetch waits for events. Kept short, because a disconnected client's events stay leased until the
 /// wait ends.
-const MAX_WAIT: Duration = Duration::from_secs(5);
+const MAX_FETCH_WAIT: Duration = Duration::from_secs(5);
 /// Wait per stream when a session reads several. Waiting on all of them at once would lease events that do not fit in
 /// the response, or that arrive after it.
 const STREAM_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// Clients retry immediately after any response, so a fetch that cannot be served is delayed by this long.
 const EMPTY_RESPONSE_DELAY: Duration = Duration::from_millis(500);
 /// Shortest renewal that the backend accepts. It reports the remaining time of a lease, which may be slightly less.
-const MIN_LEASE: Duration = Duration::from_secs(1);
+const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum length of the client id within a worker name.
 const MAX_CLIENT_ID_BYTES: usize = 200;
 
 /// The lanes of one stream that a session fetches, each with its Kafka partition and leader epoch.
-type Lanes = BTreeMap<Lane, (TopicPartition, i32)>;
+type SessionLanes = BTreeMap<Lane, (TopicPartition, i32)>;
 
 /// Handles ShareFetch.
 pub(crate) async fn share_fetch<C: Caller>(
@@ -63,7 +63,7 @@ async fn handle_fetch<C: Caller>(
 ) -> Result<ShareFetchResponse, ShareError> {
     let (caller, epoch) = (session.caller(), request.share_session_epoch);
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
-    let deadline = Instant::now() + wait.min(MAX_WAIT);
+    let deadline = Instant::now() + wait.min(MAX_FETCH_WAIT);
     let member_id = share_member_id(caller, request.group_id.as_ref(), request.member_id.as_ref())?;
     let mut acks = collect_acks!(request.topics);
     let share_session = if epoch == INITIAL_EPOCH {
@@ -82,29 +82,29 @@ async fn handle_fetch<C: Caller>(
     } else {
         resume_session(session, &member_id, epoch)?
     };
-    let forgotten = request.forgotten_topics_data.iter().flat_map(|topic| {
+    let forgotten_partitions = request.forgotten_topics_data.iter().flat_map(|topic| {
         topic.partitions.iter().map(|&partition| TopicPartition { topic: topic.topic_id, partition })
     });
-    let session_partitions = share_session.state.lock().update_partitions(acks.keys().copied(), forgotten);
+    let session_partitions = share_session.state.lock().update_partitions(acks.keys().copied(), forgotten_partitions);
     let session_partitions =
-        session_partitions.inspect_err(|_| session.groups().shares.close(&share_session))?;
+        session_partitions.inspect_err(|_| session.groups().share_groups.close(&share_session))?;
     acks.retain(|_, ack_batches| !ack_batches.is_empty());
-    let mut fetch =
+    let mut builder =
         ResponseBuilder { session, share_session: &share_session, deadline, partitions: BTreeMap::new() };
     for (partition, result) in acknowledge(caller, &share_session, &acks).await {
-        let data = fetch.partition_mut(partition);
+        let data = builder.partition_mut(partition);
         (data.acknowledge_error_code, data.acknowledge_error_message) = error_fields(&result);
     }
-    let count = |number: i32| usize::try_from(number).unwrap_or(0);
+    let to_usize = |number: i32| usize::try_from(number).unwrap_or(0);
     if epoch == FINAL_EPOCH {
         close_session(session, &share_session).await;
     } else if request.max_records > 0 {
-        let streams = fetch.resolve_streams(&session_partitions);
-        if !fetch.poll_streams(streams, count(request.max_records), count(request.max_bytes)).await {
+        let streams = builder.resolve_streams(&session_partitions);
+        if !builder.poll_streams(streams, to_usize(request.max_records), to_usize(request.max_bytes)).await {
             sleep_until(deadline.min(Instant::now() + EMPTY_RESPONSE_DELAY)).await;
         }
     }
-    let topics = group_by_topic(fetch.partitions.into_iter()).into_iter();
+    let topics = group_by_topic(builder.partitions.into_iter()).into_iter();
     let topics = topics.map(|(id, partitions)| {
         ShareFetchableTopicResponse::default().with_topic_id(id).with_partitions(partitions)
     });
@@ -134,15 +134,15 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     }
 
     /// Resolves partitions to lanes by stream, and sets an error on unknown ones.
-    fn resolve_streams(&mut self, partitions: &[TopicPartition]) -> Vec<(StreamName, Lanes)> {
-        let mut streams: BTreeMap<StreamName, Lanes> = BTreeMap::new();
+    fn resolve_streams(&mut self, partitions: &[TopicPartition]) -> Vec<(StreamName, SessionLanes)> {
+        let mut streams: BTreeMap<StreamName, SessionLanes> = BTreeMap::new();
         for (id, partitions) in group_by_topic(partitions.iter().map(|partition| (*partition, *partition))) {
             let topic = find::by_id(self.session.caller(), id);
             for partition in partitions {
                 match topic.as_ref().map(|topic| (topic, topic.lane(partition.partition))) {
                     Some((topic, Some(lane))) => {
                         let lanes = streams.entry(topic.stream().name.clone()).or_default();
-                        lanes.insert(lane, (partition, topic.epoch()));
+                        lanes.insert(lane, (partition, topic.leader_epoch()));
                     }
                     Some(_) => self.set_error(partition, ResponseError::UnknownTopicOrPartition.into()),
                     None => self.set_error(partition, ResponseError::UnknownTopicId.into()),
@@ -156,37 +156,37 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     /// be served now.
     async fn poll_streams(
         &mut self,
-        mut streams: Vec<(StreamName, Lanes)>,
-        events: usize,
-        bytes: usize,
+        mut streams: Vec<(StreamName, SessionLanes)>,
+        max_events: usize,
+        max_bytes: usize,
     ) -> bool {
-        let events = self
+        let max_events = self
             .share_session
             .state
             .lock()
-            .lease_capacity(events.min(MAX_EVENTS_PER_CALL), Instant::now().into_std());
-        let mut unpolled = streams.len();
-        while events > 0 && !streams.is_empty() {
-            let remaining = self.deadline.saturating_duration_since(Instant::now());
+            .lease_capacity(max_events.min(MAX_EVENTS_PER_CALL), Instant::now().into_std());
+        let mut unpolled_streams = streams.len();
+        while max_events > 0 && !streams.is_empty() {
+            let time_left = self.deadline.saturating_duration_since(Instant::now());
             let wait = match streams.len() {
-                1 => remaining,
-                _ if unpolled > 0 => Duration::ZERO,
-                _ => remaining.min(STREAM_POLL_TIMEOUT),
+                1 => time_left,
+                _ if unpolled_streams > 0 => Duration::ZERO,
+                _ => time_left.min(STREAM_POLL_TIMEOUT),
             };
             let index = self.share_session.round_robin.fetch_add(1, Relaxed) % streams.len();
             let (stream, lanes) = &streams[index];
             let wake_at = Instant::now() + wait;
-            match self.receive(stream, lanes, events, wait).await {
+            match self.lease_events(stream, lanes, max_events, wait).await {
                 Ok(leased) if leased.is_empty() => sleep_unless_elapsed(wake_at).await,
-                Ok(leased) => return self.add_events(stream, lanes, leased, bytes).await,
+                Ok(leased) => return self.add_events(stream, lanes, leased, max_bytes).await,
                 Err(error) => {
                     let failure = ShareError::for_partition(&error);
                     let (_, lanes) = streams.remove(index);
                     lanes.into_values().for_each(|(partition, _)| self.set_error(partition, failure.clone()));
                 }
             }
-            unpolled = unpolled.saturating_sub(1);
-            if unpolled == 0 && Instant::now() >= self.deadline {
+            unpolled_streams = unpolled_streams.saturating_sub(1);
+            if unpolled_streams == 0 && Instant::now() >= self.deadline {
                 return true;
             }
         }
@@ -194,11 +194,11 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     }
 
     /// Leases events from a stream's queue. The first call creates the queue.
-    async fn receive(
+    async fn lease_events(
         &self,
         stream: &StreamName,
-        lanes: &Lanes,
-        events: usize,
+        lanes: &SessionLanes,
+        max_events: usize,
         wait: Duration,
     ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
         let client = self.session.client_id();
@@ -208,16 +208,16 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             worker: format!(
                 "{}@{}",
                 &client[..client.floor_char_boundary(MAX_CLIENT_ID_BYTES)],
-                self.session.address()
+                self.session.client_address()
             ),
-            max_events: events as u32,
+            max_events: max_events as u32,
             wait_ms: wait.as_millis() as u64,
             lanes: lanes.keys().map(|lane| (*lane).into()).collect(),
             ..v1::ReceiveRequest::default()
         };
         let response = self.session.caller().call(request).await;
         match response {
-            Ok(v1::ReceiveResponse { events, .. }) => Ok(events),
+            Ok(v1::ReceiveResponse { events: max_events, .. }) => Ok(max_events),
             // The queue was deleted during the wait. The next call recreates it.
             Err(error) if error.reason == Reason::GroupNotFound => Ok(Vec::new()),
             // Return no events and no error, because the response reports the throttle time.
@@ -231,14 +231,14 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     async fn add_events(
         &mut self,
         stream: &StreamName,
-        lanes: &Lanes,
+        lanes: &SessionLanes,
         leased: Vec<v1::LeasedEvent>,
         max_bytes: usize,
     ) -> bool {
         let (stream, now): (Arc<str>, _) = (stream.as_str().into(), Instant::now().into_std());
         let lease_ms = leased.iter().map(|leased| leased.lease_ms).min().unwrap_or(0);
-        let (mut leases, mut to_release, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let mut records: BTreeMap<(TopicPartition, i32), Vec<Record>> = BTreeMap::new();
+        let (mut leases, mut leases_to_release, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut records: BTreeMap<(TopicPartition, i32), Vec<LeasedRecord>> = BTreeMap::new();
         for leased in leased {
             // Copy the token, so that the lease does not keep the events' buffer alive.
             let token = leased.lease.to_vec().into();
@@ -247,26 +247,26 @@ impl<C: Caller> ResponseBuilder<'_, C> {
                 stream: stream.clone(),
                 token,
                 expires_at: now + duration,
-                duration: duration.max(MIN_LEASE),
+                duration: duration.max(MIN_LEASE_DURATION),
             };
             // A node on the previous release ignores the lane filter.
             let target = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
-            let entry = target.zip(leased.event.map(|event| Record::new(event, leased.tries)));
+            let entry = target.zip(leased.event.map(|event| LeasedRecord::new(event, leased.tries)));
             // Count events that do not fit as well, so that smaller ones cannot overtake them.
-            bytes += entry.as_ref().map_or(0, |(_, record)| record.max_bytes());
+            bytes += entry.as_ref().map_or(0, |(_, record)| record.max_encoded_bytes());
             // As in Kafka, the first event may exceed the limit, or it could never be delivered.
             match entry.filter(|_| leases.is_empty() || bytes <= max_bytes) {
                 Some((target, record)) => {
                     leases.push(((target.0, record.offset), lease));
                     records.entry(*target).or_default().push(record);
                 }
-                None => to_release.push(lease),
+                None => leases_to_release.push(lease),
             }
         }
-        let mut encoded = Vec::new();
+        let mut encoded_partitions = Vec::new();
         for ((partition, epoch), records) in records {
             match encode_batches(records, epoch) {
-                Ok(batches) => encoded.push((partition, batches)),
+                Ok(batches) => encoded_partitions.push((partition, batches)),
                 // Keep the leases of events that cannot be encoded, so that each delivery counts as an attempt and
                 // they are eventually dead-lettered.
                 Err(error) => {
@@ -277,25 +277,25 @@ impl<C: Caller> ResponseBuilder<'_, C> {
         let reservation = self
             .session
             .groups()
-            .shares
+            .share_groups
             .budget
-            .reserve(encoded.iter().map(|(_, (bytes, _))| bytes.len()).sum());
+            .reserve(encoded_partitions.iter().map(|(_, (bytes, _))| bytes.len()).sum());
         let reservation = reservation
             .filter(|_| !leases.is_empty() && self.share_session.state.lock().insert_leases(&leases));
         let is_added = reservation.is_some();
         if let Some(reservation) = reservation {
             self.session.attach_guard(Box::new(reservation));
             self.share_session.set_lease_duration(Duration::from_millis(lease_ms));
-            for (partition, (bytes, acquired)) in encoded {
+            for (partition, (bytes, acquired_ranges)) in encoded_partitions {
                 let data = self.partition_mut(partition);
-                (data.records, data.acquired_records) = (Some(bytes), acquired);
+                (data.records, data.acquired_records) = (Some(bytes), acquired_ranges);
             }
         } else {
-            drop(encoded);
-            to_release.extend(leases.into_iter().map(|(_, lease)| lease));
+            drop(encoded_partitions);
+            leases_to_release.extend(leases.into_iter().map(|(_, lease)| lease));
         }
-        let untried = v1::GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
-        release_leases(self.session.caller(), &self.share_session.member.group, to_release, untried).await;
+        let untried_release = v1::GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
+        release_leases(self.session.caller(), &self.share_session.member.group, leases_to_release, untried_release).await;
         is_added
     }
 }

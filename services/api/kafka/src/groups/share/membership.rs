@@ -18,7 +18,7 @@ use super::{ShareError, error_fields};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::share::members::{Member, MemberProfile};
-use crate::groups::native_groups::{get_any, list_queues};
+use crate::groups::native_groups::{get_group_or_queue, list_queues};
 use crate::groups::{owned_str, permissions, str_bytes};
 use crate::session::Session;
 use crate::topic::{find, names};
@@ -37,7 +37,7 @@ fn is_visible<C: Caller>(caller: &C, member: &Member) -> bool {
 
 /// Whether a share group has Kafka members that the client may see.
 pub(in crate::groups) fn has_members<C: Caller>(session: &Session<C>, name: &GroupName) -> bool {
-    let mut groups = session.groups().shares.members.lock();
+    let mut groups = session.groups().share_groups.members.lock();
     let mut members = groups.live_groups(Instant::now()).get(name).into_iter().flatten();
     members.any(|(_, member)| is_visible(session.caller(), member))
 }
@@ -51,11 +51,11 @@ pub(crate) async fn share_group_heartbeat<C: Caller>(
     let result = handle_heartbeat(session, &request).await;
     let (error, message) = error_fields(&result);
     let response = ShareGroupHeartbeatResponse::default().with_error_code(error).with_error_message(message);
-    let Ok((epoch, assigned)) = result else { return response.with_assignment(None) };
-    let assignment = assigned.map(|assigned| {
+    let Ok((epoch, assigned_topics)) = result else { return response.with_assignment(None) };
+    let assignment = assigned_topics.map(|assigned_topics| {
         let all_partitions =
-            |(id, count)| TopicPartitions::default().with_topic_id(id).with_partitions((0..count).collect());
-        Assignment::default().with_topic_partitions(assigned.into_iter().map(all_partitions).collect())
+            |(id, partition_count)| TopicPartitions::default().with_topic_id(id).with_partitions((0..partition_count).collect());
+        Assignment::default().with_topic_partitions(assigned_topics.into_iter().map(all_partitions).collect())
     });
     response
         .with_member_id(Some(request.member_id))
@@ -69,7 +69,7 @@ async fn handle_heartbeat<C: Caller>(
     session: &Session<C>,
     request: &ShareGroupHeartbeatRequest,
 ) -> Result<(i32, Option<BTreeMap<Uuid, i32>>), ShareError> {
-    let (caller, members) = (session.caller(), &session.groups().shares.members);
+    let (caller, members) = (session.caller(), &session.groups().share_groups.members);
     let name = GroupName::resolve(caller, &request.group_id)?;
     let (id, known_epoch) = (request.member_id.as_str(), request.member_epoch);
     if id.is_empty()
@@ -84,40 +84,40 @@ async fn handle_heartbeat<C: Caller>(
         members.lock().leave(&name, id);
         return Ok((LEAVE_EPOCH, None));
     }
-    let existing = members
+    let existing_profile = members
         .lock()
         .live_groups(Instant::now())
         .get(&name)
         .and_then(|groups| Some(groups.get(id)?.profile.clone()));
-    let previous = existing
+    let previous_profile = existing_profile
         .or_else(|| (known_epoch == 0).then(MemberProfile::default))
         .ok_or(ResponseError::UnknownMemberId)?;
-    let requested = request.subscribed_topic_names.as_ref();
-    let subscription = requested
-        .map_or(previous.topic_names, |requested| requested.iter().map(|name| owned_str(name)).collect());
+    let requested_topics = request.subscribed_topic_names.as_ref();
+    let subscription = requested_topics
+        .map_or(previous_profile.topic_names, |requested_topics| requested_topics.iter().map(|name| owned_str(name)).collect());
     let topic_names: Vec<&str> = subscription.iter().map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, id, &topic_names).await?;
-    let mut assigned = BTreeMap::new();
+    let mut assigned_topics = BTreeMap::new();
     for topic_name in topic_names {
         let topic = names::resolve(topic_name, |stream| caller.cached_stream(stream));
         let Some(topic) = topic.filter(|topic| context.streams.contains_key(&topic.stream().id)) else {
             continue;
         };
-        let is_new = assigned.insert(topic.id(), topic.stream().partitions.cast_signed()).is_none();
-        if is_new && !previous.assignment.contains_key(&topic.id()) {
+        let is_new = assigned_topics.insert(topic.id(), topic.stream().partitions.cast_signed()).is_none();
+        if is_new && !previous_profile.assignment.contains_key(&topic.id()) {
             prepare_queue(caller, &topic.stream().name, &name).await?;
         }
     }
-    let rack = request.rack_id.as_deref().map(owned_str).or(previous.rack);
+    let rack = request.rack_id.as_deref().map(owned_str).or(previous_profile.rack);
     let profile = MemberProfile {
         client: owned_str(session.client_id()),
         host: context.host,
         rack,
         topic_names: subscription,
-        assignment: assigned.clone(),
+        assignment: assigned_topics.clone(),
     };
     let epoch = members.lock().handle_heartbeat(&name, (id, known_epoch), profile, Instant::now())?;
-    Ok((epoch, (epoch != known_epoch || requested.is_some()).then_some(assigned)))
+    Ok((epoch, (epoch != known_epoch || requested_topics.is_some()).then_some(assigned_topics)))
 }
 
 /// Creates a stream's queue if the group has preset settings, because the first fetch would create it with the
@@ -130,7 +130,7 @@ async fn prepare_queue<C: Caller>(
     stream: &StreamName,
     name: &GroupName,
 ) -> Result<(), ShareError> {
-    let Some(group) = get_any(caller, stream.as_str(), &name.name).await? else {
+    let Some(group) = get_group_or_queue(caller, stream.as_str(), &name.name).await? else {
         if let Some(settings) = preset_settings(caller, &name.name).await? {
             put_queue_settings(caller, name.name.as_str(), vec![(stream.to_string(), settings)]).await?;
         }
@@ -153,10 +153,10 @@ pub(crate) async fn share_group_describe<C: Caller>(
 ) -> ShareGroupDescribeResponse {
     let mut groups = Vec::with_capacity(request.group_ids.len());
     for id in request.group_ids {
-        let described = describe(session, &id).await;
-        let (error, message) = error_fields(&described);
+        let description = describe(session, &id).await;
+        let (error, message) = error_fields(&description);
         groups.push(
-            described
+            description
                 .unwrap_or_default()
                 .with_group_id(id)
                 .with_error_code(error)
@@ -179,7 +179,7 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
         }
         permissions::check_view(caller, &name, &[]).await?;
     }
-    let mut groups = session.groups().shares.members.lock();
+    let mut groups = session.groups().share_groups.members.lock();
     let members = groups.live_groups(Instant::now()).get(&name).into_iter().flatten();
     let members = members.filter(|(_, member)| is_visible(caller, member));
     let members: Vec<_> = members.map(|(id, member)| describe_member(caller, id, member)).collect();
@@ -194,10 +194,10 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
 
 fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::Member {
     let profile = &member.profile;
-    let assigned = profile.assignment.iter().filter_map(|(id, count)| {
+    let assigned_topics = profile.assignment.iter().filter_map(|(id, partition_count)| {
         let name = TopicName(str_bytes(find::by_id(caller, *id)?.name()));
         let topic = shown::TopicPartitions::default().with_topic_id(*id).with_topic_name(name);
-        Some(topic.with_partitions((0..*count).collect()))
+        Some(topic.with_partitions((0..*partition_count).collect()))
     });
     shown::Member::default()
         .with_member_id(str_bytes(id))
@@ -208,5 +208,5 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::M
         .with_subscribed_topic_names(
             profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
         )
-        .with_assignment(shown::Assignment::default().with_topic_partitions(assigned.collect()))
+        .with_assignment(shown::Assignment::default().with_topic_partitions(assigned_topics.collect()))
 }

@@ -20,7 +20,7 @@ pub(crate) use offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
 pub(crate) use settings::{
-    list_queue_settings, preset_queue, put_queue_settings, store_preset, stored_preset,
+    list_queue_settings, prepare_preset_queue, put_queue_settings, store_preset, stored_preset,
 };
 
 use kafka_protocol::ResponseError;

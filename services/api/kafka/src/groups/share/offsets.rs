@@ -71,7 +71,7 @@ pub(crate) async fn describe_share_group_offsets<C: Caller>(
     for requested in request.groups {
         let group =
             DescribeShareGroupOffsetsResponseGroup::default().with_group_id(requested.group_id.clone());
-        let topics = describe(session.caller(), requested).await;
+        let topics = describe_offsets(session.caller(), requested).await;
         let (error, message) = error_fields(&topics);
         groups.push(
             group.with_error_code(error).with_error_message(message).with_topics(topics.unwrap_or_default()),
@@ -80,7 +80,7 @@ pub(crate) async fn describe_share_group_offsets<C: Caller>(
     DescribeShareGroupOffsetsResponse::default().with_groups(groups)
 }
 
-async fn describe<C: Caller>(
+async fn describe_offsets<C: Caller>(
     caller: &C,
     requested: DescribeShareGroupOffsetsRequestGroup,
 ) -> Result<Vec<DescribeShareGroupOffsetsResponseTopic>, ShareError> {
@@ -92,8 +92,8 @@ async fn describe<C: Caller>(
             let queues = list_queues(caller, name.name.as_str()).await?;
             let streams: Vec<_> =
                 queues.iter().filter_map(|queue| caller.cached_stream(stream_name(queue))).collect();
-            let all = names::all(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
-            all.map(|(name, topic)| (TopicName(str_bytes(name)), partitions_of(&topic).collect())).collect()
+            let visible_topics = names::topics_by_name(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
+            visible_topics.map(|(name, topic)| (TopicName(str_bytes(name)), partitions_of(&topic).collect())).collect()
         }
     };
     let mut topics = Vec::with_capacity(requested_topics.len());
@@ -105,17 +105,17 @@ async fn describe<C: Caller>(
         };
         let partitions = partitions.into_iter().map(|partition| {
             let lane = topic.as_ref().and_then(|topic| topic.lane(partition));
-            let next =
+            let start_offset =
                 cursor.as_ref().zip(lane).map(|(cursor, lane)| cursor.next(lane.origin, lane.partition));
             DescribeShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition)
-                .with_start_offset(next.map_or(NO_OFFSET, |next| next.0.cast_signed()))
-                .with_leader_epoch(topic.as_ref().map_or(-1, Topic::epoch))
+                .with_start_offset(start_offset.map_or(NO_OFFSET, |start_offset| start_offset.0.cast_signed()))
+                .with_leader_epoch(topic.as_ref().map_or(-1, Topic::leader_epoch))
         });
         let id = topic.as_ref().map_or(Uuid::nil(), Topic::id);
-        let described =
+        let topic_response =
             DescribeShareGroupOffsetsResponseTopic::default().with_topic_name(topic_name).with_topic_id(id);
-        topics.push(described.with_partitions(partitions.collect()));
+        topics.push(topic_response.with_partitions(partitions.collect()));
     }
     Ok(topics)
 }
@@ -139,19 +139,19 @@ async fn set_start_offsets<C: Caller>(
     stream: &StreamView,
     lanes: impl Iterator<Item = (Lane, Offset)>,
 ) -> Result<(), ApiError> {
-    let current = queue_cursor(caller, stream, name).await?;
-    let mut cursor = current.clone().unwrap_or_else(|| Cursor::start(stream.id));
-    lanes.for_each(|(lane, next)| cursor.set(lane.origin, lane.partition, next));
+    let current_cursor = queue_cursor(caller, stream, name).await?;
+    let mut cursor = current_cursor.clone().unwrap_or_else(|| Cursor::start(stream.id));
+    lanes.for_each(|(lane, start_offset)| cursor.set(lane.origin, lane.partition, start_offset));
     let (stream, group) = (Some(stream_ref(stream.name.as_str())), name.name.to_string());
     let cursor = cursor.to_bytes().into();
-    if current.is_none() {
+    if current_cursor.is_none() {
         let settings = preset_settings(caller, &name.name).await?;
         let request =
             v1::PutQueueRequest { stream, group, settings, start_cursor: Some(cursor), ..Default::default() };
         caller.call(request).await?;
     } else {
-        let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(cursor)) });
-        let request = v1::ResetGroupRequest { stream, group, to, dry_run: false };
+        let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(cursor)) });
+        let request = v1::ResetGroupRequest { stream, group, to: reset_target, dry_run: false };
         caller.call(request).await?;
     }
     Ok(())
@@ -163,29 +163,29 @@ pub(crate) async fn alter_share_group_offsets<C: Caller>(
     _version: i16,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
-    let topics = alter(session, request).await;
+    let topics = alter_offsets(session, request).await;
     let (error, message) = error_fields(&topics);
     let response =
         AlterShareGroupOffsetsResponse::default().with_error_code(error).with_error_message(message);
     response.with_responses(topics.unwrap_or_default())
 }
 
-async fn alter<C: Caller>(
+async fn alter_offsets<C: Caller>(
     session: &Session<C>,
     request: AlterShareGroupOffsetsRequest,
 ) -> Result<Vec<AlterShareGroupOffsetsResponseTopic>, ShareError> {
     let (caller, name) = (session.caller(), require_empty_group(session, &request.group_id)?);
     let mut topics = Vec::with_capacity(request.topics.len());
-    for requested in request.topics {
+    for requested_topic in request.topics {
         let (topic, mut lanes, mut partitions) =
-            (find_topic(caller, &requested.topic_name).await, Vec::new(), Vec::new());
-        for partition in requested.partitions {
+            (find_topic(caller, &requested_topic.topic_name).await, Vec::new(), Vec::new());
+        for partition in requested_topic.partitions {
             let target = topic.clone().and_then(|topic| {
                 let lane =
                     topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-                let next =
+                let start_offset =
                     u64::try_from(partition.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
-                Ok((lane, Offset(next)))
+                Ok((lane, Offset(start_offset)))
             });
             let (error, message) = error_fields(&target);
             let response = AlterShareGroupOffsetsResponsePartition::default()
@@ -196,7 +196,7 @@ async fn alter<C: Caller>(
         if let Some(topic) = topic.as_ref().ok().filter(|_| !lanes.is_empty()) {
             set_start_offsets(caller, &name, topic.stream(), lanes.into_iter()).await?;
         }
-        let response = AlterShareGroupOffsetsResponseTopic::default().with_topic_name(requested.topic_name);
+        let response = AlterShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
         topics.push(response.with_topic_id(topic_id(&topic)).with_partitions(partitions));
     }
     Ok(topics)
@@ -208,14 +208,14 @@ pub(crate) async fn delete_share_group_offsets<C: Caller>(
     _version: i16,
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
-    let topics = delete(session, request).await;
+    let topics = delete_offsets(session, request).await;
     let (error, message) = error_fields(&topics);
     let response =
         DeleteShareGroupOffsetsResponse::default().with_error_code(error).with_error_message(message);
     response.with_responses(topics.unwrap_or_default())
 }
 
-async fn delete<C: Caller>(
+async fn delete_offsets<C: Caller>(
     session: &Session<C>,
     request: DeleteShareGroupOffsetsRequest,
 ) -> Result<Vec<DeleteShareGroupOffsetsResponseTopic>, ShareError> {
@@ -228,15 +228,15 @@ async fn delete<C: Caller>(
         |topic: &Topic| queues.iter().any(|queue| stream_name(queue) == topic.stream().name.as_str());
     let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Uuid, Topic>)> = BTreeMap::new();
     let mut topics = Vec::with_capacity(request.topics.len());
-    for requested in request.topics {
+    for requested_topic in request.topics {
         let not_consumed = || {
             ShareError::new(ResponseError::UnknownTopicOrPartition, "the group does not consume this topic")
         };
-        let topic = find_topic(caller, &requested.topic_name)
+        let topic = find_topic(caller, &requested_topic.topic_name)
             .await
             .and_then(|topic| Some(topic).filter(is_consumed).ok_or_else(not_consumed));
         let (error, message) = error_fields(&topic);
-        let response = DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested.topic_name);
+        let response = DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
         topics.push(
             response.with_topic_id(topic_id(&topic)).with_error_code(error).with_error_message(message),
         );
@@ -246,7 +246,7 @@ async fn delete<C: Caller>(
         }
     }
     for (stream, stream_topics) in streams.into_values() {
-        if stream_topics.len() == stream.writers.len() {
+        if stream_topics.len() == stream.writer_regions.len() {
             delete_group(caller, stream.name.as_str(), &name.name).await?;
             continue;
         }

@@ -15,13 +15,13 @@ const HEADER_OVERHEAD_BYTES: usize = 10;
 
 /// A leased event with its offset and delivery count.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct LeasedRecord {
     pub offset: i64,
     pub delivery_count: i16,
     pub event: Event,
 }
 
-impl Record {
+impl LeasedRecord {
     pub fn new(stored: v1::StoredEvent, attempts: u32) -> Self {
         let v1::StoredEvent { offset, timestamp_ms, key, value, headers } = stored;
         let headers = headers.into_iter().map(|header| Header { key: header.key, value: header.value });
@@ -34,7 +34,7 @@ impl Record {
     }
 
     /// Returns an upper bound on the encoded size, assuming that the event needs its own batch.
-    pub fn max_bytes(&self) -> usize {
+    pub fn max_encoded_bytes(&self) -> usize {
         HEADER_BYTES
             + EVENT_OVERHEAD_BYTES
             + self.event.bytes()
@@ -47,23 +47,23 @@ impl Record {
 /// # Errors
 /// An event exceeds the limits that it was published under.
 pub(super) fn encode_batches(
-    mut records: Vec<Record>,
+    mut records: Vec<LeasedRecord>,
     epoch: i32,
 ) -> Result<(Bytes, Vec<AcquiredRecords>), BatchError> {
     records.sort_unstable_by_key(|record| record.offset);
-    let (mut bytes, mut acquired) = (BytesMut::new(), Vec::new());
-    for run in records.chunk_by(|previous, next| {
+    let (mut bytes, mut acquired_ranges) = (BytesMut::new(), Vec::new());
+    for consecutive_records in records.chunk_by(|previous, next| {
         previous.offset + 1 == next.offset && previous.delivery_count == next.delivery_count
     }) {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
-        run.iter().try_for_each(|record| batch.push(&record.event))?;
-        let (first, last) = (&run[0], &run[run.len() - 1]);
-        let (offset, epoch) = (Offset(first.offset.cast_unsigned()), LogEpoch(epoch.cast_unsigned()));
+        consecutive_records.iter().try_for_each(|record| batch.push(&record.event))?;
+        let (first_record, last_record) = (&consecutive_records[0], &consecutive_records[consecutive_records.len() - 1]);
+        let (offset, epoch) = (Offset(first_record.offset.cast_unsigned()), LogEpoch(epoch.cast_unsigned()));
         bytes.extend_from_slice(&stamped(batch.build()?, offset, epoch));
-        let range = AcquiredRecords::default().with_first_offset(first.offset).with_last_offset(last.offset);
-        acquired.push(range.with_delivery_count(first.delivery_count));
+        let range = AcquiredRecords::default().with_first_offset(first_record.offset).with_last_offset(last_record.offset);
+        acquired_ranges.push(range.with_delivery_count(first_record.delivery_count));
     }
-    Ok((bytes.freeze(), acquired))
+    Ok((bytes.freeze(), acquired_ranges))
 }
 
 #[cfg(test)]
@@ -76,7 +76,7 @@ mod tests {
     fn encodes_large_event() {
         let event = Event { value: Some(vec![7; 5 << 20].into()), ..Event::default() };
         let (batch, _) =
-            encode_batches(vec![Record { offset: 3, delivery_count: 1, event: event.clone() }], 0).unwrap();
+            encode_batches(vec![LeasedRecord { offset: 3, delivery_count: 1, event: event.clone() }], 0).unwrap();
         let decoded = decode(batch, &Limits::STORED).unwrap().next().unwrap();
         assert!(decoded.offset == Offset(3) && decoded.event == event);
     }

@@ -12,7 +12,7 @@ use crate::groups::native_groups::{get_queue, list_queues, stream_name, stream_r
 use crate::topic::internal::SHARE_STATE_STREAM;
 
 /// How long to wait for all nodes to learn of the presets stream.
-const CREATE_TIMEOUT_MS: u64 = 2000;
+const CREATE_STREAM_TIMEOUT_MS: u64 = 2000;
 
 /// Returns the stream and settings of each visible queue with this name.
 ///
@@ -25,9 +25,9 @@ pub(crate) async fn list_queue_settings<C: Caller>(
     let name =
         StreamName::new(name).map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
     let mut entries = Vec::new();
-    for listed in list_queues(caller, name.as_str()).await? {
-        let settings = get_queue(caller, stream_name(&listed), &name).await?.and_then(|queue| queue.queue);
-        entries.extend(settings.map(|settings| (stream_name(&listed).to_owned(), settings)));
+    for queue_summary in list_queues(caller, name.as_str()).await? {
+        let settings = get_queue(caller, stream_name(&queue_summary), &name).await?.and_then(|queue| queue.queue);
+        entries.extend(settings.map(|settings| (stream_name(&queue_summary).to_owned(), settings)));
     }
     Ok(entries)
 }
@@ -58,8 +58,8 @@ pub(crate) async fn stored_preset<C: Caller>(
     name: &StreamName,
 ) -> Result<Option<v1::QueueSettings>, ApiError> {
     let request = v1::ListShareGroupSettingsRequest { tenant: String::new(), group: name.to_string() };
-    let stored = caller.call(request).await?.settings.pop();
-    Ok(stored.map(|row| v1::QueueSettings {
+    let catalog_preset = caller.call(request).await?.settings.pop();
+    Ok(catalog_preset.map(|row| v1::QueueSettings {
         lease_ms: row.lease_ms,
         max_tries: row.max_tries,
         ..Default::default()
@@ -85,13 +85,13 @@ pub(crate) async fn store_preset<C: Caller>(
 ///
 /// # Errors
 /// `CreateStream` fails.
-pub(crate) async fn preset_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
+pub(crate) async fn prepare_preset_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
     if caller.cached_stream(SHARE_STATE_STREAM).is_none() {
         let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
         let request = v1::CreateStreamRequest {
             stream: Some(stream_ref(SHARE_STATE_STREAM)),
             settings,
-            timeout_ms: CREATE_TIMEOUT_MS,
+            timeout_ms: CREATE_STREAM_TIMEOUT_MS,
         };
         caller.call(request).await?;
     }
@@ -106,15 +106,15 @@ pub(super) async fn preset_settings<C: Caller>(
     caller: &C,
     name: &StreamName,
 ) -> Result<Option<v1::QueueSettings>, ApiError> {
-    let stored = stored_preset(caller, name).await?;
-    if stored.is_some() || caller.cached_stream(SHARE_STATE_STREAM).is_none() {
-        return Ok(stored);
+    let catalog_preset = stored_preset(caller, name).await?;
+    if catalog_preset.is_some() || caller.cached_stream(SHARE_STATE_STREAM).is_none() {
+        return Ok(catalog_preset);
     }
-    let kept = match get_queue(caller, SHARE_STATE_STREAM, name).await {
-        Ok(kept) => kept.and_then(|kept| kept.queue),
+    let placeholder_settings = match get_queue(caller, SHARE_STATE_STREAM, name).await {
+        Ok(placeholder_settings) => placeholder_settings.and_then(|placeholder_settings| placeholder_settings.queue),
         Err(error) if error.reason.is_passing() => return Err(error),
         Err(_) => None,
     };
     // Do not inherit the dead-letter stream, because each queue has its own.
-    Ok(kept.map(|kept| v1::QueueSettings { dead_letters: String::new(), ..kept }))
+    Ok(placeholder_settings.map(|placeholder_settings| v1::QueueSettings { dead_letters: String::new(), ..placeholder_settings }))
 }

@@ -32,8 +32,8 @@ use crate::topic::names::{self, Topic};
 /// Stands in for all queues named `mails`. An event's lease token is its value.
 #[derive(Default)]
 struct FakeQueue {
-    ready: Vec<v1::LeasedEvent>,
-    settled: Vec<String>,
+    ready_events: Vec<v1::LeasedEvent>,
+    settlements: Vec<String>,
     cursor: Bytes,
     /// Error to return from the next Settle call.
     next_error: Option<Reason>,
@@ -52,8 +52,8 @@ fn group_id() -> GroupId {
 impl Fixture {
     /// Clients have all permissions for the share group `mails` and the consumer group `billing`.
     fn new() -> Self {
-        let (backend, shared) = (FakeBackend::default(), Arc::<Mutex<FakeQueue>>::default());
-        shared.lock().cursor = Cursor::start(backend.stream("orders", 2).id).to_bytes().into();
+        let (backend, shared_queue) = (FakeBackend::default(), Arc::<Mutex<FakeQueue>>::default());
+        shared_queue.lock().cursor = Cursor::start(backend.create_stream("orders", 2).id).to_bytes().into();
         backend.on(|request: v1::CheckAccessRequest| {
             if request.resource.contains('^') {
                 return Err(ApiError::new(Reason::InvalidArgument, "no stream can be called so"));
@@ -64,15 +64,15 @@ impl Fixture {
         backend.on(|_: v1::HeartbeatRequest| {
             Err::<v1::HeartbeatResponse, _>(ApiError::new(Reason::PermissionDenied, "only denials are sent"))
         });
-        let queue = shared.clone();
+        let queue = shared_queue.clone();
         backend.on(move |request: v1::ReceiveRequest| {
             let mut queue = queue.lock();
             let matching =
-                queue.ready.extract_if(.., |event| request.lanes.contains(event.lane.as_ref().unwrap()));
+                queue.ready_events.extract_if(.., |event| request.lanes.contains(event.lane.as_ref().unwrap()));
             let events = matching.take(request.max_events as usize).collect();
             Ok(v1::ReceiveResponse { events, ..Default::default() })
         });
-        let queue = shared.clone();
+        let queue = shared_queue.clone();
         backend.on(move |request: v1::SettleRequest| {
             let mut queue = queue.lock();
             if let Some(reason) = queue.next_error.take() {
@@ -87,13 +87,13 @@ impl Fixture {
                     Outcome::ExtendMs(9_000) => "longer",
                     Outcome::ExtendMs(other) => panic!("renewed for {other} ms"),
                 };
-                queue.settled.push(format!("{} {label}", String::from_utf8_lossy(&settlement.lease)));
+                queue.settlements.push(format!("{} {label}", String::from_utf8_lossy(&settlement.lease)));
                 let is_lost = settlement.lease == "late";
                 v1::SettledLease { error: is_lost.then(|| ApiError::new(Reason::LeaseLost, "").into()) }
             });
             Ok(v1::SettleResponse { leases: leases.collect() })
         });
-        let queue = shared.clone();
+        let queue = shared_queue.clone();
         backend.on(move |request: v1::GetGroupRequest| {
             let settings = (request.group == "mails").then(v1::QueueSettings::default);
             let group =
@@ -106,7 +106,7 @@ impl Fixture {
                 v1::GroupSummary { stream, group: "mails".into(), is_queue: true, ..Default::default() };
             Ok(v1::ListGroupsResponse { groups: vec![queue], ..Default::default() })
         });
-        let queue = shared.clone();
+        let queue = shared_queue.clone();
         backend.on(move |request: v1::ResetGroupRequest| {
             let Some(v1::group_start::From::Cursor(cursor)) = request.to.unwrap().from else {
                 panic!("no cursor")
@@ -116,7 +116,7 @@ impl Fixture {
         });
         backend.on(|_: v1::ListShareGroupSettingsRequest| Ok(v1::ListShareGroupSettingsResponse::default()));
         backend.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
-        Self { backend, groups: Arc::default(), queue: shared }
+        Self { backend, groups: Arc::default(), queue: shared_queue }
     }
 
     fn connect(&self) -> Session<FakeCaller> {
@@ -130,14 +130,14 @@ impl Fixture {
     /// Queues events in a topic's first partition, each given as offset, attempt count and value.
     fn enqueue(&self, topic: &str, events: &[(u64, u32, &'static str)]) {
         let lane = Some(self.topic(topic).lane(0).unwrap().into());
-        self.queue.lock().ready.extend(events.iter().map(|&(offset, tries, value)| {
+        self.queue.lock().ready_events.extend(events.iter().map(|&(offset, tries, value)| {
             let event = Some(v1::StoredEvent { offset, value: Some(value.into()), ..Default::default() });
             v1::LeasedEvent { lease: value.into(), lane, hlc: 0, event, tries, lease_ms: 9_000 }
         }));
     }
 
     /// Builds a fetch of each topic's first partition. `acks` holds offsets and acknowledge types.
-    fn request(&self, epoch: i32, topics: &[&str], acks: &[(i64, i8)]) -> ShareFetchRequest {
+    fn fetch_request(&self, epoch: i32, topics: &[&str], acks: &[(i64, i8)]) -> ShareFetchRequest {
         let batches = acks.iter().map(|&(offset, ack_type)| {
             let batch = AcknowledgementBatch::default().with_first_offset(offset).with_last_offset(offset);
             batch.with_acknowledge_types(vec![ack_type])
@@ -157,7 +157,7 @@ impl Fixture {
     }
 
     fn take_settled(&self) -> Vec<String> {
-        std::mem::take(&mut self.queue.lock().settled)
+        std::mem::take(&mut self.queue.lock().settlements)
     }
 }
 
@@ -168,7 +168,7 @@ async fn fetch(session: &Session<FakeCaller>, request: ShareFetchRequest) -> Sha
 }
 
 /// Returns each event as `value offset/delivery_count`, using an independent decoder.
-fn delivered(response: &ShareFetchResponse) -> Vec<String> {
+fn delivered_events(response: &ShareFetchResponse) -> Vec<String> {
     let mut events = Vec::new();
     for partition in response.responses.iter().flat_map(|topic| &topic.partitions) {
         let batches = RecordBatchDecoder::decode_all(&mut partition.records.clone().unwrap()).unwrap();
@@ -193,15 +193,15 @@ async fn session_fetches_own_partitions_and_settles_each_event() {
     let session = fixture.connect();
     fixture.enqueue("eu.orders", &[(0, 1, "far")]);
     fixture.enqueue("orders", &[(7, 1, "c"), (8, 1, "d"), (2, 3, "a"), (6, 2, "b")]);
-    let response = fetch(&session, fixture.request(0, &["orders"], &[])).await;
-    assert_eq!(delivered(&response), ["a 2/3", "b 6/2", "c 7/1", "d 8/1"]);
+    let response = fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
+    assert_eq!(delivered_events(&response), ["a 2/3", "b 6/2", "c 7/1", "d 8/1"]);
     assert_eq!(response.acquisition_lock_timeout_ms, 9_000);
-    let response = fetch(&session, fixture.request(1, &["orders"], &[(2, 1), (6, 2), (7, 3), (8, 0)])).await;
-    assert_eq!((ack_error_code(&response), delivered(&response)), (0, vec![]));
+    let response = fetch(&session, fixture.fetch_request(1, &["orders"], &[(2, 1), (6, 2), (7, 3), (8, 0)])).await;
+    assert_eq!((ack_error_code(&response), delivered_events(&response)), (0, vec![]));
     assert_eq!(fixture.take_settled(), ["a done", "b again", "c dead", "d again"]);
-    let response = fetch(&session, fixture.request(2, &["orders"], &[(2, 1)])).await;
+    let response = fetch(&session, fixture.fetch_request(2, &["orders"], &[(2, 1)])).await;
     assert_eq!(ack_error_code(&response), ResponseError::InvalidRecordState.code());
-    assert_eq!(delivered(&fetch(&session, fixture.request(3, &["eu.orders"], &[])).await), ["far 0/1"]);
+    assert_eq!(delivered_events(&fetch(&session, fixture.fetch_request(3, &["eu.orders"], &[])).await), ["far 0/1"]);
 }
 
 #[tokio::test]
@@ -209,12 +209,12 @@ async fn failed_ack_can_be_retried_and_lost_lease_is_reported() {
     let fixture = Fixture::new();
     let session = fixture.connect();
     fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "late")]);
-    fetch(&session, fixture.request(0, &["orders"], &[])).await;
+    fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     fixture.queue.lock().next_error = Some(Reason::NotLeader);
     let mut codes = Vec::new();
     for (epoch, offset) in [(1, 0), (2, 0), (3, 1)] {
         codes.push(ack_error_code(
-            &fetch(&session, fixture.request(epoch, &["orders"], &[(offset, 1)])).await,
+            &fetch(&session, fixture.fetch_request(epoch, &["orders"], &[(offset, 1)])).await,
         ));
     }
     assert_eq!(codes, [ResponseError::RequestTimedOut.code(), 0, ResponseError::InvalidRecordState.code()]);
@@ -224,8 +224,8 @@ async fn failed_ack_can_be_retried_and_lost_lease_is_reported() {
 async fn rejects_ack_for_deleted_topic() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    fetch(&session, fixture.request(0, &["orders"], &[])).await;
-    let mut request = fixture.request(1, &["orders"], &[(0, 1)]).with_max_records(0);
+    fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
+    let mut request = fixture.fetch_request(1, &["orders"], &[(0, 1)]).with_max_records(0);
     request.topics[0].topic_id = uuid::Uuid::max();
     assert_eq!(ack_error_code(&fetch(&session, request).await), ResponseError::UnknownTopicId.code());
 }
@@ -235,37 +235,37 @@ async fn renewed_lease_stays_with_member() {
     let fixture = Fixture::new();
     let session = fixture.connect();
     fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "late")]);
-    fetch(&session, fixture.request(0, &["orders"], &[])).await;
+    fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     let mut codes = Vec::new();
     for (epoch, acks) in (1..).zip([(0, 4), (0, 4), (0, 1), (1, 4), (1, 1)]) {
-        codes.push(ack_error_code(&fetch(&session, fixture.request(epoch, &["orders"], &[acks])).await));
+        codes.push(ack_error_code(&fetch(&session, fixture.fetch_request(epoch, &["orders"], &[acks])).await));
     }
-    let lost = ResponseError::InvalidRecordState.code();
-    assert_eq!(codes, [0, 0, 0, lost, lost]);
+    let lease_lost_code = ResponseError::InvalidRecordState.code();
+    assert_eq!(codes, [0, 0, 0, lease_lost_code, lease_lost_code]);
     assert_eq!(fixture.take_settled(), ["a longer", "a longer", "a done", "late longer"]);
-    let next =
+    let ack_request =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
-    assert_eq!(share_acknowledge(&session, next.with_share_session_epoch(6)).await.1, 9_000);
+    assert_eq!(share_acknowledge(&session, ack_request.with_share_session_epoch(6)).await.1, 9_000);
 }
 
 #[tokio::test]
 async fn releases_leases_when_session_or_connection_closes() {
     let fixture = Fixture::new();
-    let (session, other) = (fixture.connect(), fixture.connect());
+    let (session, other_session) = (fixture.connect(), fixture.connect());
     fixture.enqueue("orders", &[(0, 1, "a")]);
-    fetch(&session, fixture.request(0, &["orders"], &[])).await;
+    fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     let close =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
-    let (closed, _) = share_acknowledge(&other, close.with_share_session_epoch(-1)).await;
-    assert_eq!((closed.error_code, fixture.take_settled()), (0, vec!["a again".to_owned()]));
+    let (close_response, _) = share_acknowledge(&other_session, close.with_share_session_epoch(-1)).await;
+    assert_eq!((close_response.error_code, fixture.take_settled()), (0, vec!["a again".to_owned()]));
     fixture.enqueue("orders", &[(1, 1, "b")]);
-    fetch(&session, fixture.request(0, &["orders"], &[])).await;
+    fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     fixture.enqueue("orders", &[(2, 1, "c")]);
-    fetch(&other, fixture.request(0, &["orders"], &[])).await;
+    fetch(&other_session, fixture.fetch_request(0, &["orders"], &[])).await;
     drop(session);
     tokio::task::yield_now().await;
     assert_eq!(fixture.take_settled(), ["b again"], "the replacement session continues");
-    drop(other);
+    drop(other_session);
     tokio::task::yield_now().await;
     assert_eq!(fixture.take_settled(), ["c again"]);
 }
@@ -275,12 +275,12 @@ async fn rejects_out_of_order_and_unauthorized_requests() {
     let fixture = Fixture::new();
     let session = fixture.connect();
     let requests = [
-        (fixture.request(1, &[], &[]), ResponseError::ShareSessionNotFound.code()),
-        (fixture.request(0, &["orders"], &[(0, 1)]), ResponseError::InvalidRequest.code()),
-        (fixture.request(0, &["orders"], &[]).with_group_id(Some(GroupId("other".into()))), 30),
-        (fixture.request(0, &["orders"], &[]), 0),
-        (fixture.request(2, &[], &[]), ResponseError::InvalidShareSessionEpoch.code()),
-        (fixture.request(1, &[], &[]), 0),
+        (fixture.fetch_request(1, &[], &[]), ResponseError::ShareSessionNotFound.code()),
+        (fixture.fetch_request(0, &["orders"], &[(0, 1)]), ResponseError::InvalidRequest.code()),
+        (fixture.fetch_request(0, &["orders"], &[]).with_group_id(Some(GroupId("other".into()))), 30),
+        (fixture.fetch_request(0, &["orders"], &[]), 0),
+        (fixture.fetch_request(2, &[], &[]), ResponseError::InvalidShareSessionEpoch.code()),
+        (fixture.fetch_request(1, &[], &[]), 0),
     ];
     for (index, (request, code)) in requests.into_iter().enumerate() {
         assert_eq!(fetch(&session, request).await.error_code, code, "{index}");
@@ -293,17 +293,17 @@ async fn releases_events_that_do_not_fit_without_counting_attempt() {
     let session = fixture.connect();
     fixture.enqueue("orders", &[(0, 1, "large"), (1, 1, "b"), (2, 1, "c")]);
     let response =
-        fetch(&session, fixture.request(0, &["orders"], &[]).with_max_records(2).with_max_bytes(1)).await;
+        fetch(&session, fixture.fetch_request(0, &["orders"], &[]).with_max_records(2).with_max_bytes(1)).await;
     assert_eq!(
-        (delivered(&response), fixture.take_settled()),
+        (delivered_events(&response), fixture.take_settled()),
         (vec!["large 0/1".to_owned()], vec!["b untried".to_owned()])
     );
-    let mut reservation = fixture.groups.shares.budget.reserve(0).unwrap();
+    let mut reservation = fixture.groups.share_groups.budget.reserve(0).unwrap();
     let _ = (0..).step_by(16).take_while(|bytes| reservation.resize(*bytes)).count();
-    assert_eq!(delivered(&fetch(&session, fixture.request(1, &[], &[])).await), [""; 0]);
-    assert_eq!(fixture.queue.lock().ready.len(), 1, "nothing is leased while the node has no room");
+    assert_eq!(delivered_events(&fetch(&session, fixture.fetch_request(1, &[], &[])).await), [""; 0]);
+    assert_eq!(fixture.queue.lock().ready_events.len(), 1, "nothing is leased while the node has no room");
     drop(reservation);
-    assert_eq!(delivered(&fetch(&session, fixture.request(2, &[], &[])).await), ["c 2/1"]);
+    assert_eq!(delivered_events(&fetch(&session, fixture.fetch_request(2, &[], &[])).await), ["c 2/1"]);
 }
 
 #[tokio::test]
@@ -314,9 +314,9 @@ async fn only_first_event_may_exceed_max_bytes() {
     for (epoch, max_bytes, events) in [(0, 1500, 1), (1, 2100, 1), (2, 2500, 2)] {
         fixture.enqueue("orders", &[(0, 1, large), (2, 1, large), (4, 1, large), (5, 1, "small")]);
         let response =
-            fetch(&session, fixture.request(epoch, &["orders"], &[]).with_max_bytes(max_bytes)).await;
+            fetch(&session, fixture.fetch_request(epoch, &["orders"], &[]).with_max_bytes(max_bytes)).await;
         assert_eq!(
-            (delivered(&response).len(), fixture.take_settled().len()),
+            (delivered_events(&response).len(), fixture.take_settled().len()),
             (events, 4 - events),
             "{max_bytes}"
         );
@@ -328,14 +328,14 @@ async fn only_first_event_may_exceed_max_bytes() {
 #[tokio::test]
 async fn polls_streams_round_robin() {
     let fixture = Fixture::new();
-    fixture.backend.stream("parcels", 1);
+    fixture.backend.create_stream("parcels", 1);
     let session = fixture.connect();
     fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "b"), (2, 1, "c")]);
     fixture.enqueue("parcels", &[(0, 1, "p")]);
     let mut events = Vec::new();
     for epoch in 0..5 {
-        let request = fixture.request(epoch, &["orders", "parcels"], &[]).with_max_records(1);
-        events.extend(delivered(&fetch(&session, request).await));
+        let request = fixture.fetch_request(epoch, &["orders", "parcels"], &[]).with_max_records(1);
+        events.extend(delivered_events(&fetch(&session, request).await));
     }
     assert_eq!(events, ["a 0/1", "p 0/1", "b 1/1", "c 2/1"]);
 }
@@ -361,9 +361,9 @@ async fn invalid_topic_name_yields_empty_assignment() {
     let join = ShareGroupHeartbeatRequest::default()
         .with_member_id("one".into())
         .with_subscribed_topic_names(Some(vec![TopicName("^orders$".into())]));
-    let joined = share_group_heartbeat(&session, 1, join.clone().with_group_id(group_id())).await;
+    let join_response = share_group_heartbeat(&session, 1, join.clone().with_group_id(group_id())).await;
     assert_eq!(
-        (joined.error_code, joined.assignment.map(|assigned| assigned.topic_partitions.len())),
+        (join_response.error_code, join_response.assignment.map(|assigned| assigned.topic_partitions.len())),
         (0, Some(0))
     );
     let rejected = share_group_heartbeat(&session, 1, join.with_group_id(GroupId("other".into()))).await;
@@ -393,8 +393,8 @@ async fn member_gets_all_partitions_and_blocks_group_deletion() {
         let request = ShareGroupDescribeRequest::default().with_group_ids(vec![group_id()]);
         let members = share_group_describe(&session, 1, request).await.groups[0].members.len();
         let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id()]);
-        let deleted = delete_groups(&session, 2, request).await.results[0].error_code;
-        format!("{} {} {members} {deleted}", listed.group_type, listed.group_state)
+        let delete_code = delete_groups(&session, 2, request).await.results[0].error_code;
+        format!("{} {} {members} {delete_code}", listed.group_type, listed.group_state)
     };
     assert_eq!(summary().await, "share Stable 1 68");
     heartbeat(&session, "mails", -1).await;
@@ -408,24 +408,24 @@ async fn new_queue_uses_preset_settings() {
     let queues = Arc::<Mutex<std::collections::BTreeMap<String, v1::QueueSettings>>>::default();
     let backend = fixture.backend.clone();
     fixture.backend.on(move |request: v1::CreateStreamRequest| {
-        backend.stream(&request.stream.unwrap().stream, 1);
+        backend.create_stream(&request.stream.unwrap().stream, 1);
         Ok(v1::CreateStreamResponse::default())
     });
-    let shared = queues.clone();
+    let shared_queue = queues.clone();
     fixture.backend.on(move |request: v1::PutQueueRequest| {
-        shared.lock().insert(request.stream.unwrap().stream, request.settings.unwrap());
+        shared_queue.lock().insert(request.stream.unwrap().stream, request.settings.unwrap());
         Ok(v1::PutQueueResponse::default())
     });
-    let shared = queues.clone();
+    let shared_queue = queues.clone();
     fixture.backend.on(move |request: v1::GetGroupRequest| {
-        let queue = shared.lock().get(&request.stream.unwrap().stream).cloned();
+        let queue = shared_queue.lock().get(&request.stream.unwrap().stream).cloned();
         let group = queue.map(|queue| v1::Group { queue: Some(queue), ..Default::default() });
         Ok(v1::GetGroupResponse { group })
     });
-    let (stream, defaults) = preset_queue(&fixture.backend.caller()).await.unwrap();
+    let (stream, defaults) = prepare_preset_queue(&fixture.backend.caller()).await.unwrap();
     assert!(fixture.topic(&stream).is_hidden());
-    let set = v1::QueueSettings { lease_ms: 15_000, dead_letters: "its own".into(), ..defaults };
-    put_queue_settings(&fixture.backend.caller(), "mails", vec![(stream, set)]).await.unwrap();
+    let custom_settings = v1::QueueSettings { lease_ms: 15_000, dead_letters: "its own".into(), ..defaults };
+    put_queue_settings(&fixture.backend.caller(), "mails", vec![(stream, custom_settings)]).await.unwrap();
     assert_eq!(heartbeat(&fixture.connect(), "mails", 0).await.error_code, 0);
     assert_eq!(queues.lock()["orders"], v1::QueueSettings { lease_ms: 15_000, ..Default::default() });
 
@@ -456,13 +456,13 @@ async fn altering_one_partition_leaves_others_unchanged() {
     let topic = AlterShareGroupOffsetsRequestTopic::default().with_topic_name(TopicName("orders".into()));
     let request = AlterShareGroupOffsetsRequest::default().with_group_id(group_id());
     let request = request.with_topics(vec![topic.with_partitions(partitions.into())]);
-    let altered = alter_share_group_offsets(&session, 0, request.clone()).await;
+    let alter_response = alter_share_group_offsets(&session, 0, request.clone()).await;
     assert_eq!(
-        altered.responses[0].partitions.iter().map(|entry| entry.error_code).collect::<Vec<_>>(),
+        alter_response.responses[0].partitions.iter().map(|entry| entry.error_code).collect::<Vec<_>>(),
         [0, 3]
     );
-    let all = DescribeShareGroupOffsetsRequestGroup::default().with_group_id(group_id()).with_topics(None);
-    let describe_request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![all]);
+    let all_topics_request = DescribeShareGroupOffsetsRequestGroup::default().with_group_id(group_id()).with_topics(None);
+    let describe_request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![all_topics_request]);
     let topics = describe_share_group_offsets(&session, 0, describe_request).await.groups.remove(0).topics;
     let summaries = topics.iter().map(|topic| {
         let starts: Vec<i64> = topic.partitions.iter().map(|entry| entry.start_offset).collect();

@@ -16,7 +16,7 @@ fn some_bytes() -> impl Strategy<Value = Bytes> {
     // Repeat bytes so that every codec can compress them. The sizes straddle the one-byte varint limit and the codecs'
     // block sizes.
     (vec(any::<u8>(), 0..40), prop_oneof![8 => 0..8usize, 1 => 1000..3000usize])
-        .prop_map(|(unit, repeats)| Bytes::from(unit.repeat(repeats)))
+        .prop_map(|(pattern, repeats)| Bytes::from(pattern.repeat(repeats)))
 }
 
 fn header() -> impl Strategy<Value = Header> {
@@ -24,8 +24,8 @@ fn header() -> impl Strategy<Value = Header> {
 }
 
 fn timestamp() -> impl Strategy<Value = Timestamp> {
-    let last = MAX_TIMESTAMP as u64;
-    prop_oneof![Just(0), Just(last), 0..=last, 1_700_000_000_000..1_700_000_100_000u64].prop_map(Timestamp)
+    let max_timestamp = MAX_TIMESTAMP as u64;
+    prop_oneof![Just(0), Just(max_timestamp), 0..=max_timestamp, 1_700_000_000_000..1_700_000_100_000u64].prop_map(Timestamp)
 }
 
 pub fn events() -> impl Strategy<Value = Vec<Event>> {

@@ -9,7 +9,7 @@ use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence};
 use meridian_shard::{HostConfig, NoPeers, Placement, Publish, RequestId, ShardHost, SoleReplica};
 use meridian_storage::index::{Index, MemoryKeyValue};
 use meridian_storage::{
-    Chain, DiskIdentity, Frame, FrameHeader, FrameKind, Recovered, SimDisk, Volume, VolumeConfig,
+    ChainHash, DiskIdentity, Frame, FrameHeader, FrameKind, Recovered, SimDisk, Volume, VolumeConfig,
     VolumeError, VolumeWriter, WriterConfig, WriterHandle,
 };
 use meridian_types::{
@@ -23,16 +23,16 @@ pub const STREAM: StreamId = StreamId(1);
 pub const LOCAL_ORIGIN: Origin = Origin::first(RegionId(1));
 /// A shard of another region, which this node mirrors.
 pub const MIRROR_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(5) };
-pub const SHARDS: u16 = 2;
+pub const SHARD_COUNT: u16 = 2;
 const LOCAL_NODE: NodeId = NodeId(1);
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 16 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// The simulated node's disk, index store and settings, which survive a restart.
-pub struct Machine {
+pub struct SimNode {
     pub disk: SimDisk,
     pub kv: Arc<MemoryKeyValue>,
-    pub boot: u64,
+    pub boot_count: u64,
     /// The origin that the node's region writes as.
     pub local_origin: Origin,
     /// Creates the shard placement policy each time the node starts.
@@ -40,25 +40,25 @@ pub struct Machine {
     /// Idle time after which the applied mark is written to the volume.
     pub mark_delay: Duration,
     /// Idle time after which the writer appends an empty write round, as proof that the previous write was synced.
-    pub writer_idle: Duration,
+    pub writer_idle_delay: Duration,
     /// Disk space that the volume keeps free.
     pub reserve_bytes: u64,
 }
 
 /// One run of the node, from start to shutdown or crash.
-pub struct Process {
+pub struct NodeProcess {
     pub host: Arc<ShardHost>,
     pub index: Arc<Index>,
-    pub recovered: Recovered,
+    pub recovery: Recovered,
     writer: WriterHandle,
-    thread: JoinHandle<()>,
+    writer_thread: JoinHandle<()>,
     /// Becomes true when the disk has failed.
-    pub failed: watch::Receiver<bool>,
+    pub disk_failed: watch::Receiver<bool>,
     /// Fatal errors other than a disk failure, collected here instead of exiting the process.
     fatal_errors: Arc<Mutex<Vec<String>>>,
 }
 
-impl Machine {
+impl SimNode {
     pub fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
         DiskIdentity::format_with(&disk, ClusterUuid::default(), LOCAL_NODE, DiskUuid::default(), [7; 16])
@@ -66,80 +66,80 @@ impl Machine {
         Self {
             disk,
             kv: Arc::new(MemoryKeyValue::new()),
-            boot: 0,
+            boot_count: 0,
             local_origin: LOCAL_ORIGIN,
             placement: |sole_replica| Arc::new(sole_replica),
             mark_delay: Duration::from_secs(3600),
-            writer_idle: Duration::from_millis(1),
-            reserve_bytes: CONFIG.reserve_bytes,
+            writer_idle_delay: Duration::from_millis(1),
+            reserve_bytes: VOLUME_CONFIG.reserve_bytes,
         }
     }
 
     /// Starts a process on the current runtime. Returns `None` if the disk failed during startup.
-    pub fn start(&mut self) -> Option<Process> {
-        self.boot += 1;
+    pub fn start(&mut self) -> Option<NodeProcess> {
+        self.boot_count += 1;
         let index = Arc::new(Index::open(self.kv.clone()).expect("an index"));
-        let applied = |shard| index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-        let config = VolumeConfig { reserve_bytes: self.reserve_bytes, ..CONFIG };
-        let (volume, recovered) = match Volume::open(Arc::new(self.disk.clone()), config, &applied) {
-            Ok(opened) => opened,
+        let applied_seq = |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let config = VolumeConfig { reserve_bytes: self.reserve_bytes, ..VOLUME_CONFIG };
+        let (volume, recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq) {
+            Ok(open_result) => open_result,
             Err(VolumeError::Io { .. }) => return None,
             Err(error) => panic!("{error}"),
         };
         let reader = volume.reader();
-        let (failed_tx, failed) = watch::channel(false);
-        let config = WriterConfig { idle_delay: self.writer_idle, ..WriterConfig::default() };
+        let (failed_tx, disk_failed) = watch::channel(false);
+        let config = WriterConfig { idle_delay: self.writer_idle_delay, ..WriterConfig::default() };
         let on_fatal = Box::new(move |_| {
             failed_tx.send_replace(true);
         });
-        let (writer, thread) = VolumeWriter::spawn(volume, config, on_fatal).expect("two threads");
+        let (writer, writer_thread) = VolumeWriter::spawn(volume, config, on_fatal).expect("two threads");
         let fatal_errors = Arc::new(Mutex::new(Vec::new()));
         let error_sink = fatal_errors.clone();
-        let opened = ShardHost::open(
+        let open_result = ShardHost::open(
             HostConfig {
                 local_node: LOCAL_NODE,
-                boot: Boot(self.boot),
+                boot: Boot(self.boot_count),
                 local_origin: self.local_origin,
-                shards: SHARDS,
-                tail_bytes: 2_000,
+                shard_count: SHARD_COUNT,
+                tail_cache_bytes: 2_000,
                 producer_cache_size: 4,
                 flush_interval: Duration::from_secs(3600),
-                mark_delay: self.mark_delay,
+                applied_mark_delay: self.mark_delay,
             },
             index.clone(),
             reader,
             writer.clone(),
             Arc::new(SystemClock),
-            (self.placement)(SoleReplica { node: LOCAL_NODE, boot: Boot(self.boot) }),
+            (self.placement)(SoleReplica { node: LOCAL_NODE, boot: Boot(self.boot_count) }),
             Arc::new(NoPeers),
             Arc::new(|_| 0),
-            recovered.clone(),
+            recovery.clone(),
             Arc::new(move |message| error_sink.lock().push(message)),
             None,
         );
-        let Ok(host) = opened else {
+        let Ok(host) = open_result else {
             // Stop the writer, so that it cannot touch the disk after the next process starts.
             writer.shutdown();
-            thread.join().expect("the writer");
+            writer_thread.join().expect("the writer");
             return None;
         };
-        Some(Process { host: Arc::new(host), index, recovered, writer, thread, failed, fatal_errors })
+        Some(NodeProcess { host: Arc::new(host), index, recovery, writer, writer_thread, disk_failed, fatal_errors })
     }
 
     /// Shuts a process down cleanly, so that the volume records that its last write was synced. The index reverts to
     /// its last flush. The process's runtime must already be dropped.
-    pub fn shut_down(&mut self, process: Process) {
-        let Process { host, writer, thread, fatal_errors, index, .. } = process;
+    pub fn shut_down(&mut self, process: NodeProcess) {
+        let NodeProcess { host, writer, writer_thread, fatal_errors, index, .. } = process;
         drop((host, index));
         writer.shutdown();
-        thread.join().expect("the writer");
+        writer_thread.join().expect("the writer");
         assert!(fatal_errors.lock().is_empty(), "{:?}", fatal_errors.lock());
         self.kv.crash();
     }
 
     /// Kills a process during its next disk operation. The index reverts to its last flush. The process's runtime must
     /// already be dropped, and the caller then decides whether the disk loses power.
-    pub fn kill(&mut self, process: Process) {
+    pub fn kill(&mut self, process: NodeProcess) {
         if !self.disk.crashed() {
             self.disk.crash_at(self.disk.ops() + 1);
         }
@@ -147,14 +147,14 @@ impl Machine {
     }
 }
 
-impl Process {
+impl NodeProcess {
     /// Waits until every shard is ready or damaged. Returns `false` if the disk failed first.
     pub async fn wait_ready(&self) -> bool {
-        for shard in self.host.all() {
-            let mut watch = shard.watch();
-            let mut failed = self.failed.clone();
+        for shard in self.host.all_shards() {
+            let mut watch = shard.watch_progress();
+            let mut failed = self.disk_failed.clone();
             tokio::select! {
-                result = watch.wait_for(|p| p.ready || p.damaged) => {
+                result = watch.wait_for(|p| p.is_ready || p.is_damaged) => {
                     result.expect("a task");
                 }
                 _ = failed.wait_for(|failed| *failed) => return false,
@@ -164,8 +164,8 @@ impl Process {
     }
 
     /// Awaits `future`, or returns `None` if the disk fails first.
-    pub async fn unless_failed<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        let mut failed = self.failed.clone();
+    pub async fn unless_disk_fails<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let mut failed = self.disk_failed.clone();
         tokio::select! {
             output = future => Some(output),
             _ = failed.wait_for(|failed| *failed) => None,
@@ -179,10 +179,10 @@ pub fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// Returns a partition that maps to the local shard `shard_no`.
-pub fn partition_in(shard_no: u16) -> Partition {
+pub fn partition_in_shard(shard_no: u16) -> Partition {
     (0..)
         .map(Partition)
-        .find(|&partition| shard_of(STREAM, partition, SHARDS) == ShardNo(shard_no))
+        .find(|&partition| shard_of(STREAM, partition, SHARD_COUNT) == ShardNo(shard_no))
         .expect("one")
 }
 
@@ -191,16 +191,16 @@ pub fn local_shard(shard_no: u16) -> ShardId {
 }
 
 /// Builds an idempotent publish request whose events are derived from `partition` and `sequence`.
-pub fn publish(partition: Partition, sequence: i32, events: u32, bytes: usize) -> Publish {
+pub fn build_publish(partition: Partition, sequence: i32, event_count: u32, padding_bytes: usize) -> Publish {
     let producer = Producer {
         id: ProducerId(i64::from(partition.0) + 100),
         epoch: ProducerEpoch(0),
         sequence: Sequence::new(sequence).expect("a sequence"),
     };
     let mut builder = BatchBuilder::new(Codec::None).with_producer(producer);
-    for i in 0..events {
+    for i in 0..event_count {
         let mut value = format!("{partition} {sequence} {i} ").into_bytes();
-        value.resize(value.len() + bytes, b'.');
+        value.resize(value.len() + padding_bytes, b'.');
         builder.push(&Event { value: Some(Bytes::from(value)), ..Event::default() }).expect("a small event");
     }
     Publish {
@@ -209,7 +209,7 @@ pub fn publish(partition: Partition, sequence: i32, events: u32, bytes: usize) -
         stream: STREAM,
         partition,
         batch: builder.build().expect("a small batch"),
-        events,
+        event_count,
         producer: Some(producer),
         partitioning: None,
     }
@@ -233,9 +233,9 @@ pub fn origin_frames(count: u64) -> Vec<Frame> {
             events: 0,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
-        let previous_chain = frames.last().map_or(Chain::GENESIS, |frame| frame.header.chain);
+        let previous_chain = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
         frames.push(Frame::build(fields, previous_chain, Bytes::from(vec![seq as u8; 200])));
     }
     frames

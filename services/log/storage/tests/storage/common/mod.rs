@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_storage::{
-    Chain, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise, Recovered,
+    ChainHash, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise, Recovered,
     SimDisk, VolumeReader,
 };
 use meridian_types::{
@@ -16,10 +16,10 @@ use meridian_types::{
 };
 use uuid::Uuid;
 
-pub const SECRET: [u8; 16] = *b"0123456789abcdef";
+pub const VOLUME_SECRET: [u8; 16] = *b"0123456789abcdef";
 
 /// Returns the seeds to run: `base` of them, multiplied by `MERIDIAN_SEEDS`.
-pub fn seeds(base: u64) -> std::ops::Range<u64> {
+pub fn seeds(base_count: u64) -> std::ops::Range<u64> {
     let multiplier =
         std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
     // `MERIDIAN_SEED=n` reruns a single seed.
@@ -28,7 +28,7 @@ pub fn seeds(base: u64) -> std::ops::Range<u64> {
             let seed = seed.parse().expect("MERIDIAN_SEED is a number");
             seed..seed + 1
         }
-        Err(_) => 0..base * multiplier,
+        Err(_) => 0..base_count * multiplier,
     }
 }
 
@@ -43,7 +43,7 @@ pub fn formatted_disk(seed: u64) -> Arc<SimDisk> {
         ClusterUuid(Uuid::from_u128(1)),
         NodeId(1),
         DiskUuid(Uuid::from_u128(2)),
-        SECRET,
+        VOLUME_SECRET,
     )
     .expect("format empty disk");
     Arc::new(disk)
@@ -64,11 +64,11 @@ pub fn header_fields(shard: ShardId, seq: Seq, epoch: LogEpoch) -> FrameHeader {
         events: 10,
         payload_len: 0,
         payload_crc: 0,
-        chain: Chain::GENESIS,
+        chain_hash: ChainHash::GENESIS,
     }
 }
 
-pub fn frame(shard: ShardId, seq: Seq, epoch: LogEpoch, prev: Chain, payload: Vec<u8>) -> Frame {
+pub fn frame(shard: ShardId, seq: Seq, epoch: LogEpoch, prev: ChainHash, payload: Vec<u8>) -> Frame {
     Frame::build(header_fields(shard, seq, epoch), prev, Bytes::from(payload))
 }
 
@@ -82,13 +82,13 @@ pub fn export_files(disk: &SimDisk, dir: &Path) {
 
 /// Captures a directory's file names, contents and change times, to check that inspection modifies nothing.
 pub fn snapshot_dir(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, [i64; 4])> {
-    let state = |path: PathBuf| {
+    let snapshot_entry = |path: PathBuf| {
         let metadata = path.metadata().expect("read metadata");
         let bytes = if metadata.is_dir() { Vec::new() } else { std::fs::read(&path).expect("read file") };
         (path, (bytes, [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()]))
     };
     let files = std::fs::read_dir(dir).expect("read directory").map(|file| file.expect("a file").path());
-    files.chain([dir.to_owned()]).map(state).collect()
+    files.chain([dir.to_owned()]).map(snapshot_entry).collect()
 }
 
 /// The expected logs and promises of a volume, with the locations of acknowledged frames.
@@ -121,10 +121,10 @@ impl VolumeModel {
 
     /// Builds the shard's next frame.
     pub fn next_frame(&self, shard: ShardId, epoch: LogEpoch, payload: Vec<u8>) -> Frame {
-        let last = self.shards.get(&shard).and_then(|log| log.last());
-        let (seq, chain) =
-            last.map_or((Seq(1), Chain::GENESIS), |(f, _)| (f.header.seq.next(), f.header.chain));
-        frame(shard, seq, epoch, chain, payload)
+        let last_frame = self.shards.get(&shard).and_then(|log| log.last());
+        let (seq, chain_hash) =
+            last_frame.map_or((Seq(1), ChainHash::GENESIS), |(f, _)| (f.header.seq.next(), f.header.chain_hash));
+        frame(shard, seq, epoch, chain_hash, payload)
     }
 
     /// Returns the first difference from the recovered volume, or `None` if it matches and is undamaged.
@@ -132,7 +132,7 @@ impl VolumeModel {
         &self,
         recovered: &Recovered,
         reader: &VolumeReader,
-        applied: &dyn Fn(ShardId) -> Seq,
+        applied_seq_of: &dyn Fn(ShardId) -> Seq,
     ) -> Option<String> {
         if recovered.has_hidden_entries || !recovered.damage.is_empty() {
             return Some(format!("damage: {:?}", recovered.damage));
@@ -140,28 +140,28 @@ impl VolumeModel {
         if recovered.promises != self.promises {
             return Some(format!("promises {:?}, not {:?}", recovered.promises, self.promises));
         }
-        if let Some(unknown) = recovered.shards.keys().find(|id| !self.shards.contains_key(id)) {
-            return Some(format!("shard {unknown} is none of ours"));
+        if let Some(unknown_shard) = recovered.shards.keys().find(|id| !self.shards.contains_key(id)) {
+            return Some(format!("shard {unknown_shard} is none of ours"));
         }
         for (id, log) in &self.shards {
-            let actual = recovered.shards.get(id).cloned().unwrap_or_default();
-            if !actual.missing.is_empty() || actual.unsure_from.is_some() {
-                return Some(format!("{id}: missing {:?}, unsure {:?}", actual.missing, actual.unsure_from));
+            let recovered_shard = recovered.shards.get(id).cloned().unwrap_or_default();
+            if !recovered_shard.missing_seqs.is_empty() || recovered_shard.unsure_from.is_some() {
+                return Some(format!("{id}: missing {:?}, unsure {:?}", recovered_shard.missing_seqs, recovered_shard.unsure_from));
             }
-            if actual.last != log.last().map(|(frame, _)| frame.header) {
-                return Some(format!("{id}: last {:?}, expected {} frames", actual.last, log.len()));
+            if recovered_shard.last_header != log.last().map(|(frame, _)| frame.header) {
+                return Some(format!("{id}: last {:?}, expected {} frames", recovered_shard.last_header, log.len()));
             }
-            let expected = &log[log.len().min(applied(*id).0 as usize)..];
-            if actual.frames.len() != expected.len() {
-                return Some(format!("{id}: {} frames, expected {}", actual.frames.len(), expected.len()));
+            let expected = &log[log.len().min(applied_seq_of(*id).0 as usize)..];
+            if recovered_shard.frames.len() != expected.len() {
+                return Some(format!("{id}: {} frames, expected {}", recovered_shard.frames.len(), expected.len()));
             }
-            for ((seq, location), (frame, acknowledged)) in actual.frames.iter().zip(expected) {
-                let read = reader.read_expecting(*location, *id, *seq);
-                if read.as_ref().ok() != Some(frame) || *seq != frame.header.seq {
-                    return Some(format!("{id}:{seq} reads {read:?}"));
+            for ((seq, location), (frame, acked_location)) in recovered_shard.frames.iter().zip(expected) {
+                let read_result = reader.read_expecting(*location, *id, *seq);
+                if read_result.as_ref().ok() != Some(frame) || *seq != frame.header.seq {
+                    return Some(format!("{id}:{seq} reads {read_result:?}"));
                 }
-                if acknowledged.is_some_and(|acknowledged| acknowledged != *location) {
-                    return Some(format!("{id}:{seq} has moved from {acknowledged:?} to {location:?}"));
+                if acked_location.is_some_and(|acked_location| acked_location != *location) {
+                    return Some(format!("{id}:{seq} has moved from {acked_location:?} to {location:?}"));
                 }
             }
             // Invariant: every location that was handed out stays readable.

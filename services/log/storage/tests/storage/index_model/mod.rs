@@ -7,7 +7,7 @@ use meridian_storage::index::{
     AppliedMark, FrameEffects, Index, IndexedFrame, LaneState, MAX_RECENT_BATCHES, ProducerBatch,
     ProducerState, RecentBatch, Usage,
 };
-use meridian_storage::{Chain, Frame, FrameHeader, FrameKind, FrameLocation};
+use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{
     Hlc, Lane, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId,
     ShardNo, StreamId, TenantId, Timestamp, shard_of,
@@ -16,9 +16,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Number of shards in each of the two origins.
-pub const SHARDS: u16 = 3;
-pub const STREAMS: u64 = 3;
-pub const PARTITIONS: u32 = 4;
+pub const SHARDS_PER_ORIGIN: u16 = 3;
+pub const STREAM_COUNT: u64 = 3;
+pub const PARTITIONS_PER_STREAM: u32 = 4;
 const TENANT: TenantId = TenantId::DEFAULT;
 const START_TIME_MS: u64 = 1_700_000_000_000;
 
@@ -27,15 +27,15 @@ pub fn shards() -> Vec<ShardId> {
     let origins = [Origin::first(RegionId(1)), Origin::first(RegionId(2))];
     origins
         .into_iter()
-        .flat_map(|origin| (0..SHARDS).map(move |no| ShardId { origin, no: ShardNo(no) }))
+        .flat_map(|origin| (0..SHARDS_PER_ORIGIN).map(move |no| ShardId { origin, no: ShardNo(no) }))
         .collect()
 }
 
 /// Returns all lanes of a shard.
 pub fn lanes_in(shard: ShardId) -> Vec<Lane> {
-    (1..=STREAMS)
-        .flat_map(|stream| (0..PARTITIONS).map(move |partition| (StreamId(stream), Partition(partition))))
-        .filter(|&(stream, partition)| shard_of(stream, partition, SHARDS) == shard.no)
+    (1..=STREAM_COUNT)
+        .flat_map(|stream| (0..PARTITIONS_PER_STREAM).map(move |partition| (StreamId(stream), Partition(partition))))
+        .filter(|&(stream, partition)| shard_of(stream, partition, SHARDS_PER_ORIGIN) == shard.no)
         .map(|(stream, partition)| Lane { stream, partition, origin: shard.origin })
         .collect()
 }
@@ -45,9 +45,9 @@ pub struct LogGenerator {
     shard: ShardId,
     lanes: Vec<Lane>,
     rng: StdRng,
-    last: AppliedMark,
-    ends: BTreeMap<Lane, Offset>,
-    sequences: BTreeMap<(Lane, ProducerId, ProducerEpoch), i32>,
+    last_mark: AppliedMark,
+    lane_ends: BTreeMap<Lane, Offset>,
+    next_sequences: BTreeMap<(Lane, ProducerId, ProducerEpoch), i32>,
     location: FrameLocation,
 }
 
@@ -59,21 +59,21 @@ impl LogGenerator {
             shard,
             lanes: lanes_in(shard),
             rng: StdRng::seed_from_u64(seed ^ shard_salt.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
-            last: AppliedMark {
+            last_mark: AppliedMark {
                 seq: Seq::ZERO,
                 log_epoch: LogEpoch(1),
                 hlc: Hlc::at(Timestamp(START_TIME_MS)),
-                chain: Chain::GENESIS,
+                chain_hash: ChainHash::GENESIS,
             },
-            ends: BTreeMap::new(),
-            sequences: BTreeMap::new(),
-            location: FrameLocation { file: 1, offset: 4096, len: 0 },
+            lane_ends: BTreeMap::new(),
+            next_sequences: BTreeMap::new(),
+            location: FrameLocation { file_number: 1, byte_offset: 4096, len: 0 },
         }
     }
 
     pub fn next_frame(&mut self) -> FrameEffects {
         let kind = match self.rng.random_range(0..20) {
-            _ if self.lanes.is_empty() || self.last.seq == Seq::ZERO => FrameKind::EpochStart,
+            _ if self.lanes.is_empty() || self.last_mark.seq == Seq::ZERO => FrameKind::EpochStart,
             0 => FrameKind::EpochStart,
             1 => FrameKind::Tick,
             2 => FrameKind::CursorCommit,
@@ -84,16 +84,16 @@ impl LogGenerator {
             _ => Lane { stream: StreamId(0), partition: Partition(0), origin: self.shard.origin },
         };
         let events = if kind == FrameKind::Events { self.rng.random_range(1..20) } else { 0 };
-        let end = self.ends.entry(lane).or_insert(Offset::ZERO);
+        let end = self.lane_ends.entry(lane).or_insert(Offset::ZERO);
         let base_offset = *end;
         *end = end.plus(u64::from(events));
-        let log_epoch = LogEpoch(self.last.log_epoch.0 + u32::from(kind == FrameKind::EpochStart));
-        let hlc = Hlc(self.last.hlc.0 + self.rng.random_range(1..1 << 20));
+        let log_epoch = LogEpoch(self.last_mark.log_epoch.0 + u32::from(kind == FrameKind::EpochStart));
+        let hlc = Hlc(self.last_mark.hlc.0 + self.rng.random_range(1..1 << 20));
         let fields = FrameHeader {
             kind,
             origin: self.shard.origin,
             shard: self.shard.no,
-            seq: self.last.seq.next(),
+            seq: self.last_mark.seq.next(),
             log_epoch,
             hlc,
             tenant: TENANT,
@@ -103,16 +103,16 @@ impl LogGenerator {
             events,
             payload_len: 0,
             payload_crc: 0,
-            chain: Chain::GENESIS,
+            chain_hash: ChainHash::GENESIS,
         };
         let payload = vec![self.rng.random(); self.rng.random_range(0..300)];
-        let frame = Frame::build(fields, self.last.chain, Bytes::from(payload));
+        let frame = Frame::build(fields, self.last_mark.chain_hash, Bytes::from(payload));
         let header = frame.header;
-        self.last = AppliedMark { seq: header.seq, log_epoch, hlc, chain: header.chain };
-        self.location.offset += u64::from(self.location.len) + 4096 * self.rng.random_range(0..2);
+        self.last_mark = AppliedMark { seq: header.seq, log_epoch, hlc, chain_hash: header.chain_hash };
+        self.location.byte_offset += u64::from(self.location.len) + 4096 * self.rng.random_range(0..2);
         self.location.len = u32::try_from(frame.encoded_len()).expect("a small frame");
-        if self.location.offset > 1 << 20 {
-            self.location = FrameLocation { file: self.location.file + 1, offset: 4096, ..self.location };
+        if self.location.byte_offset > 1 << 20 {
+            self.location = FrameLocation { file_number: self.location.file_number + 1, byte_offset: 4096, ..self.location };
         }
         // Client timestamps arrive out of order.
         let max_timestamp = Timestamp(hlc.time().0.saturating_sub(self.rng.random_range(0..2_000)));
@@ -131,11 +131,11 @@ impl LogGenerator {
     fn next_producer_batch(&mut self, lane: Lane, events: u32) -> ProducerBatch {
         let id = ProducerId(self.rng.random_range(0..4));
         // Epochs increase over time, but an old epoch occasionally writes again.
-        let epoch = ProducerEpoch((self.last.seq.0 / 40) as i16 - i16::from(self.rng.random_bool(0.1)));
-        let next = self.sequences.entry((lane, id, epoch)).or_insert(0);
-        let first_sequence = *next;
-        *next += events as i32;
-        ProducerBatch { id, epoch, first_sequence, last_sequence: *next - 1 }
+        let epoch = ProducerEpoch((self.last_mark.seq.0 / 40) as i16 - i16::from(self.rng.random_bool(0.1)));
+        let next_sequence = self.next_sequences.entry((lane, id, epoch)).or_insert(0);
+        let first_sequence = *next_sequence;
+        *next_sequence += events as i32;
+        ProducerBatch { id, epoch, first_sequence, last_sequence: *next_sequence - 1 }
     }
 }
 
@@ -163,16 +163,16 @@ impl Workload {
     }
 
     /// Asserts that the index matches the model for the frames up to its marks.
-    pub fn check(&mut self, index: &Index) {
+    pub fn check_index(&mut self, index: &Index) {
         let seed = self.seed;
-        let marks: BTreeMap<ShardId, AppliedMark> = index.shards().expect("marks").into_iter().collect();
+        let marks: BTreeMap<ShardId, AppliedMark> = index.applied_marks().expect("marks").into_iter().collect();
         let mut lanes = Vec::new();
         let mut usage: BTreeMap<StreamId, Usage> = BTreeMap::new();
         for shard in shards() {
             let count = marks.get(&shard).map_or(0, |mark| mark.seq.0 as usize);
             let frames = self.frames(shard, Seq(1), count).to_vec();
             let context = format!("seed {seed}, shard {shard}, {count} frames");
-            assert_eq!(index.applied(shard).expect("a mark"), frames.last().map(mark_of), "{context}");
+            assert_eq!(index.applied_mark(shard).expect("a mark"), frames.last().map(mark_of), "{context}");
             let locations: Vec<_> = frames.iter().map(|frame| (frame.header.seq, frame.location)).collect();
             assert!(index.locations(shard, Seq(0), usize::MAX).expect("places") == locations, "{context}");
             for lane in lanes_in(shard) {
@@ -191,7 +191,7 @@ impl Workload {
         }
         lanes.sort_by_key(|(lane, _)| *lane);
         assert_eq!(index.all_lanes().expect("lanes"), lanes, "seed {seed}");
-        for stream in (1..=STREAMS).map(StreamId) {
+        for stream in (1..=STREAM_COUNT).map(StreamId) {
             let stream_lanes: Vec<_> =
                 lanes.iter().filter(|(lane, _)| lane.stream == stream).copied().collect();
             assert_eq!(index.lanes_of(stream).expect("lanes"), stream_lanes, "seed {seed}");
@@ -203,8 +203,8 @@ impl Workload {
 
 /// Returns the applied mark after `frame`.
 pub fn mark_of(frame: &FrameEffects) -> AppliedMark {
-    let FrameHeader { seq, log_epoch, hlc, chain, .. } = frame.header;
-    AppliedMark { seq, log_epoch, hlc, chain }
+    let FrameHeader { seq, log_epoch, hlc, chain_hash, .. } = frame.header;
+    AppliedMark { seq, log_epoch, hlc, chain_hash }
 }
 
 fn indexed_frame(frame: &FrameEffects) -> IndexedFrame {
@@ -218,33 +218,33 @@ fn indexed_frame(frame: &FrameEffects) -> IndexedFrame {
 }
 
 fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str) -> Option<LaneState> {
-    let state = frames.last().map(|last| LaneState {
-        shard: last.header.shard_id(),
+    let state = frames.last().map(|last_frame| LaneState {
+        shard: last_frame.header.shard_id(),
         tenant: TENANT,
         start: Offset::ZERO,
-        end: last.header.next_offset(),
-        last_hlc: last.header.hlc,
-        last_timestamp: last.max_timestamp,
+        end: last_frame.header.next_offset(),
+        last_hlc: last_frame.header.hlc,
+        last_timestamp: last_frame.max_timestamp,
         max_timestamp: frames.iter().map(|frame| frame.max_timestamp).max().expect("at least one frame"),
         bytes: frames.iter().map(|frame| u64::from(frame.header.payload_len)).sum(),
         events: frames.iter().map(|frame| u64::from(frame.header.events)).sum(),
         dropped_bytes: 0,
     });
     assert_eq!(index.lane(lane).expect("a lane"), state, "{context}");
-    let indexed: Vec<IndexedFrame> = frames.iter().map(indexed_frame).collect();
-    assert!(index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") == indexed, "{context}");
+    let indexed_frames: Vec<IndexedFrame> = frames.iter().map(indexed_frame).collect();
+    assert!(index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") == indexed_frames, "{context}");
 
     let end = state.map_or(0, |state| state.end.0);
     for offset in (0..end + 2).step_by(1 + end as usize / 40).map(Offset) {
         let contains_offset =
             |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
-        let expected = indexed.iter().find(contains_offset).copied();
+        let expected = indexed_frames.iter().find(contains_offset).copied();
         assert_eq!(index.locate(lane, offset).expect("a frame"), expected, "{context}, offset {offset}");
-        let following: Vec<IndexedFrame> =
-            indexed.iter().filter(|candidate| candidate.next_offset() > offset).take(3).copied().collect();
+        let following_frames: Vec<IndexedFrame> =
+            indexed_frames.iter().filter(|candidate| candidate.next_offset() > offset).take(3).copied().collect();
         assert_eq!(
             index.read_lane(lane, offset, 3).expect("frames"),
-            following,
+            following_frames,
             "{context}, offset {offset}"
         );
     }
@@ -256,8 +256,8 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
         .chain([0, u64::MAX])
         .collect();
     for time in times.into_iter().map(Timestamp) {
-        let first = frames.iter().find(|frame| frame.max_timestamp >= time);
-        let expected = first.map(|frame| frame.header.base_offset);
+        let first_match = frames.iter().find(|frame| frame.max_timestamp >= time);
+        let expected = first_match.map(|frame| frame.header.base_offset);
         assert_eq!(index.offset_at(lane, time).expect("an offset"), expected, "{context}, time {}", time.0);
     }
 

@@ -11,7 +11,7 @@ fn started_election() -> Harness {
 }
 
 /// Sorts `nodes` by shard 0's leader ranking, best first.
-fn by_preference(nodes: &[u32]) -> Vec<u32> {
+fn sort_by_leader_rank(nodes: &[u32]) -> Vec<u32> {
     let mut nodes = nodes.to_vec();
     nodes.sort_by_key(|node| std::cmp::Reverse(rank::rank(rank::Ranking::Leader, shard(0), NodeId(*node))));
     nodes
@@ -24,9 +24,9 @@ fn elects_first_leader() {
     for node in 1..=3 {
         harness.promise_intact(node, log_end(0, 0));
     }
-    assert_eq!(harness.leader().unwrap().node, NodeId(by_preference(&[1, 2, 3])[0]));
-    let notified: Vec<NodeId> = harness.announcements.iter().map(|(node, _)| *node).collect();
-    assert_eq!(notified, ids(&[1, 2, 3]), "every member is notified immediately");
+    assert_eq!(harness.leader().unwrap().node, NodeId(sort_by_leader_rank(&[1, 2, 3])[0]));
+    let notified_nodes: Vec<NodeId> = harness.announcements.iter().map(|(node, _)| *node).collect();
+    assert_eq!(notified_nodes, node_ids(&[1, 2, 3]), "every member is notified immediately");
 }
 
 #[test]
@@ -42,20 +42,20 @@ fn compares_logs_by_epoch_then_length() {
 #[test]
 fn waits_briefly_for_preferred_node() {
     let mut harness = started_election();
-    let order = by_preference(&[1, 2, 3]);
-    harness.promise_intact(order[1], log_end(1, 5));
-    harness.promise_intact(order[2], log_end(1, 5));
+    let ranked_nodes = sort_by_leader_rank(&[1, 2, 3]);
+    harness.promise_intact(ranked_nodes[1], log_end(1, 5));
+    harness.promise_intact(ranked_nodes[2], log_end(1, 5));
     assert_eq!(harness.leader(), None);
     harness.run(20, &[]);
     assert_eq!(harness.leader(), None);
-    harness.promise_intact(order[0], log_end(1, 5));
-    assert_eq!(harness.leader().unwrap().node, NodeId(order[0]));
+    harness.promise_intact(ranked_nodes[0], log_end(1, 5));
+    assert_eq!(harness.leader().unwrap().node, NodeId(ranked_nodes[0]));
 
     let mut harness = started_election();
-    harness.promise_intact(order[1], log_end(1, 5));
-    harness.promise_intact(order[2], log_end(1, 5));
+    harness.promise_intact(ranked_nodes[1], log_end(1, 5));
+    harness.promise_intact(ranked_nodes[2], log_end(1, 5));
     harness.run(60, &[]);
-    assert_eq!(harness.leader().unwrap().node, NodeId(order[1]), "but no more than a moment");
+    assert_eq!(harness.leader().unwrap().node, NodeId(ranked_nodes[1]), "but no more than a moment");
 }
 
 #[test]
@@ -73,10 +73,10 @@ fn damaged_replica_supports_no_candidate() {
 
 #[test]
 fn mirror_elects_longest_damaged_log_after_all_respond() {
-    for (home, elects) in [(RegionId(1), false), (RegionId(2), true)] {
+    for (home, expects_leader) in [(RegionId(1), false), (RegionId(2), true)] {
         let mut harness = started_election();
-        let config = Config { home: Some(Origin::first(home)), ..Config::default() };
-        harness.driver = Driver::new(config, Timestamp(harness.now));
+        let config = Config { home_origin: Some(Origin::first(home)), ..Config::default() };
+        harness.driver = Driver::new(config, Timestamp(harness.now_ms));
         harness.heartbeat_all();
         harness.run(1_000, &[1, 2, 3]);
         harness.promise(1, log_end(1, 9), Some(4));
@@ -85,15 +85,15 @@ fn mirror_elects_longest_damaged_log_after_all_respond() {
         assert_eq!(harness.leader(), None, "the third may have more");
         harness.promise_intact(3, log_end(1, 8));
         harness.run(100, &[1, 2, 3]);
-        assert_eq!(harness.leader().map(|leader| leader.node), elects.then_some(NodeId(1)));
+        assert_eq!(harness.leader().map(|leader| leader.node), expects_leader.then_some(NodeId(1)));
     }
 }
 
 /// Returns a harness in the first election of a mirrored shard, with heartbeats received from all nodes.
 fn started_mirror_election() -> Harness {
     let mut harness = started_election();
-    let config = Config { home: Some(Origin::first(RegionId(2))), ..Config::default() };
-    harness.driver = Driver::new(config, Timestamp(harness.now));
+    let config = Config { home_origin: Some(Origin::first(RegionId(2))), ..Config::default() };
+    harness.driver = Driver::new(config, Timestamp(harness.now_ms));
     harness.heartbeat_all();
     harness.run(1_000, &[1, 2, 3]);
     harness
@@ -101,26 +101,26 @@ fn started_mirror_election() -> Harness {
 
 #[test]
 fn first_past_shard_election_waits_for_live_replicas() {
-    for slow in 1..=3 {
+    for slow_node in 1..=3 {
         let mut harness = started_mirror_election();
-        for node in (1..=3).filter(|node| *node != slow) {
+        for node in (1..=3).filter(|node| *node != slow_node) {
             harness.promise_intact(node, log_end(0, 0));
         }
         harness.run(5_000, &[1, 2, 3]);
         assert_eq!(harness.leader(), None, "two that hold nothing, and one that lives");
-        harness.promise_intact(slow, log_end(1, 9));
-        assert_eq!(harness.leader().map(|leader| leader.node), Some(NodeId(slow)), "at once");
+        harness.promise_intact(slow_node, log_end(1, 9));
+        assert_eq!(harness.leader().map(|leader| leader.node), Some(NodeId(slow_node)), "at once");
 
         let mut harness = started_mirror_election();
-        for node in (1..=3).filter(|node| *node != slow) {
+        for node in (1..=3).filter(|node| *node != slow_node) {
             harness.promise_intact(node, log_end(0, 0));
         }
-        let alive: Vec<u32> = (1..=3).filter(|node| *node != slow).collect();
-        harness.run(1_500, &alive);
+        let live_nodes: Vec<u32> = (1..=3).filter(|node| *node != slow_node).collect();
+        harness.run(1_500, &live_nodes);
         assert!(harness.leader().is_some(), "the election does not wait for an unreachable node");
 
         let mut harness = started_mirror_election();
-        for node in &alive {
+        for node in &live_nodes {
             harness.promise_intact(*node, log_end(0, 0));
         }
         harness.run(12_000, &[1, 2, 3]);
@@ -131,14 +131,14 @@ fn first_past_shard_election_waits_for_live_replicas() {
 #[test]
 fn draining_node_leads_past_shard_until_others_catch_up() {
     let mut harness = started_mirror_election();
-    harness.apply(ChangeMembers::Join(join(4)));
-    harness.apply(ChangeMembers::Drain { node: NodeId(3) });
+    harness.apply(ChangeReplicaSet::JoinNode(join_request(4)));
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(3) });
     for epoch in 1..=2 {
         harness.promise_intact(1, log_end(0, 0));
         harness.promise_intact(2, log_end(0, 0));
         harness.promise_intact(3, log_end(1, 9));
         let elected = ElectedLeader { epoch: LeaderEpoch(epoch), node: NodeId(3), boot: Boot(1) };
-        assert_eq!(harness.row().elected, Some(elected), "even when it is to give way");
+        assert_eq!(harness.row().last_elected, Some(elected), "even when it is to give way");
     }
     harness.run(6_000, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 3, "the leadership transfer is retried");
@@ -180,7 +180,7 @@ fn longer_damaged_log_does_not_block_election() {
 fn discards_promise_after_restart() {
     let mut harness = started_election();
     harness.promise_intact(1, log_end(1, 9));
-    harness.boots.insert(1, 2);
+    harness.boot_numbers.insert(1, 2);
     harness.heartbeat(1);
     assert_eq!(harness.fence_count(1), 2, "the fence is resent immediately");
     harness.promise_intact(2, log_end(1, 5));
@@ -229,7 +229,7 @@ fn ignores_response_for_older_epoch() {
     let mut harness = started_election();
     let promised = FenceOutcome::Promised { end: log_end(0, 0), unsure_from: None };
     let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised }];
-    harness.apply(ChangeMembers::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
+    harness.apply(ChangeReplicaSet::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
     harness.step(Input::StateChanged);
     for node in [1, 2, 3] {
         harness.step(Input::Fenced { node: NodeId(node), boot: Boot(1), responses: responses.clone() });
@@ -241,7 +241,7 @@ fn ignores_response_for_older_epoch() {
 #[test]
 fn new_driver_continues_started_epoch() {
     let mut harness = started_election();
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now));
+    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
     harness.step(Input::Tick);
     assert_eq!(harness.fence_count(1), 2);
     for node in 1..=3 {
@@ -267,15 +267,15 @@ fn retries_proposal_only_after_timeout() {
 }
 
 #[test]
-fn unsettled_change_needs_both_sets() {
+fn election_during_set_change_needs_old_and_new_sets() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::SetLearner {
+    harness.apply(ChangeReplicaSet::SetLearner {
         shard: shard(0),
         version: harness.row().version,
         node: Some(NodeId(4)),
     });
     let version = harness.row().version;
-    harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members: ids(&[1, 2, 3, 4]) });
+    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[1, 2, 3, 4]) });
     harness.step(Input::StateChanged);
     assert_eq!((1..=4).map(|node| harness.fence_count(node)).collect::<Vec<_>>(), [1, 1, 1, 1]);
     harness.promise_intact(4, log_end(1, 9));
@@ -291,7 +291,7 @@ fn unsettled_change_needs_both_sets() {
 fn removed_member_is_fenced_and_cannot_win() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     let version = harness.row().version;
-    harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members: ids(&[2, 3]) });
+    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
     harness.step(Input::StateChanged);
     assert_eq!(harness.fence_count(1), 1);
     harness.promise_intact(1, log_end(1, 20));
@@ -309,15 +309,15 @@ fn removed_member_is_fenced_and_cannot_win() {
 fn reverts_change_if_only_removed_member_can_lead() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     let version = harness.row().version;
-    harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members: ids(&[2, 3]) });
+    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
     harness.step(Input::StateChanged);
     harness.promise_intact(1, log_end(1, 20));
     harness.promise_intact(2, log_end(1, 9));
     harness.run(1_000, &[1, 2, 3]);
-    assert_eq!(harness.row().members, ids(&[2, 3]), "the third lives and may have as much");
+    assert_eq!(harness.row().members, node_ids(&[2, 3]), "the third lives and may have as much");
     harness.promise(3, log_end(1, 8), Some(9));
     let row = harness.row();
-    assert_eq!((&row.members, &row.previous_members), (&ids(&[1, 2, 3]), &Some(ids(&[2, 3]))));
+    assert_eq!((&row.members, &row.previous_members), (&node_ids(&[1, 2, 3]), &Some(node_ids(&[2, 3]))));
     harness.promise_intact(1, log_end(1, 20));
     harness.promise_intact(2, log_end(1, 9));
     harness.promise(3, log_end(1, 8), Some(9));
@@ -326,15 +326,15 @@ fn reverts_change_if_only_removed_member_can_lead() {
 }
 
 #[test]
-fn quorum_of_new_set_alone_is_not_enough() {
+fn quorum_of_new_replica_set_alone_elects_no_leader() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::SetLearner {
+    harness.apply(ChangeReplicaSet::SetLearner {
         shard: shard(0),
         version: harness.row().version,
         node: Some(NodeId(4)),
     });
-    let (version, members) = (harness.row().version, ids(&[1, 2, 3, 4]));
-    harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members });
+    let (version, members) = (harness.row().version, node_ids(&[1, 2, 3, 4]));
+    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members });
     harness.step(Input::StateChanged);
     harness.promise_intact(3, log_end(1, 9));
     harness.promise_intact(4, log_end(1, 9));
@@ -350,10 +350,10 @@ fn quorum_of_new_set_alone_is_not_enough() {
 }
 
 #[test]
-fn half_of_even_set_is_enough() {
+fn half_of_even_replica_set_can_elect_leader() {
     let mut harness = Harness::with_leader(2, &[1, 2], 1);
-    let (version, members) = (harness.row().version, ids(&[2]));
-    harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members });
+    let (version, members) = (harness.row().version, node_ids(&[2]));
+    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members });
     harness.step(Input::StateChanged);
     harness.promise_intact(1, log_end(1, 20));
     harness.promise_intact(2, log_end(1, 9));

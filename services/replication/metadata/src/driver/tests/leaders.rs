@@ -19,8 +19,8 @@ fn replaces_dead_leader_once() {
 #[test]
 fn new_driver_waits_for_startup_grace() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    harness.now += 10_000;
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now));
+    harness.now_ms += 10_000;
+    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
     harness.run(400, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
     harness.run(200, &[2, 3]);
@@ -30,22 +30,22 @@ fn new_driver_waits_for_startup_grace() {
 #[test]
 fn new_driver_uses_seeded_heartbeats() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    harness.now += 10_000;
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now));
-    for (node, ago) in [(1, 1200), (2, 90), (3, 10)] {
+    harness.now_ms += 10_000;
+    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
+    for (node, heartbeat_age_ms) in [(1, 1200), (2, 90), (3, 10)] {
         let heartbeat =
             Heartbeat { node: NodeId(node), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
-        harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now - ago));
+        harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - heartbeat_age_ms));
     }
     harness.step(Input::Tick);
     assert_eq!(harness.epochs_begun(), 1, "it has been silent for long enough");
 
     // A node with a recent heartbeat gets its full timeout.
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    harness.now += 10_000;
-    harness.driver = Driver::new(Config::default(), Timestamp(harness.now));
+    harness.now_ms += 10_000;
+    harness.driver = Driver::new(Config::default(), Timestamp(harness.now_ms));
     let heartbeat = Heartbeat { node: NodeId(1), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
-    harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now - 300));
+    harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - 300));
     harness.run(600, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
     harness.run(200, &[2, 3]);
@@ -55,7 +55,7 @@ fn new_driver_uses_seeded_heartbeats() {
 #[test]
 fn heartbeat_clears_suspicion_after_broken_connection() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    harness.now = 50;
+    harness.now_ms = 50;
     harness.step(Input::Suspect { node: NodeId(1) });
     harness.run(50, &[1, 2, 3]);
     harness.run(300, &[1, 2, 3]);
@@ -70,7 +70,7 @@ fn heartbeat_clears_suspicion_after_broken_connection() {
 #[test]
 fn restarted_leader_needs_new_election() {
     let mut harness = Harness::with_leader(1, &[1], 1);
-    harness.boots.insert(1, 2);
+    harness.boot_numbers.insert(1, 2);
     harness.heartbeat(1);
     assert_eq!((harness.epochs_begun(), harness.row().latest_epoch), (1, LeaderEpoch(2)));
     harness.promise_intact(1, log_end(1, 4));
@@ -80,12 +80,12 @@ fn restarted_leader_needs_new_election() {
 #[test]
 fn ignores_heartbeat_of_older_boot() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    harness.boots.insert(2, 5);
+    harness.boot_numbers.insert(2, 5);
     harness.heartbeat(2);
-    harness.boots.insert(2, 4);
-    harness.now = 950;
+    harness.boot_numbers.insert(2, 4);
+    harness.now_ms = 950;
     harness.heartbeat(2);
-    harness.now = 1_100;
+    harness.now_ms = 1_100;
     assert!(!harness.driver.liveness().is_live(NodeId(2), Timestamp(1_100)));
 }
 
@@ -110,7 +110,7 @@ fn resends_announcement_until_elected_node_leads() {
 }
 
 #[test]
-fn announces_to_returned_node() {
+fn announces_election_to_node_that_is_reachable_again() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.run(2_000, &[1, 2]);
     harness.announcements.clear();
@@ -147,7 +147,7 @@ fn backs_off_elections_if_no_node_can_lead() {
 }
 
 #[test]
-fn never_skips_only_replica() {
+fn never_replaces_leader_that_is_the_only_replica() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.non_leading_nodes = vec![1];
     harness.run(1_000, &[1, 2, 3]);
@@ -162,7 +162,7 @@ fn never_skips_only_replica() {
 #[test]
 fn draining_leader_steps_down() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
     harness.step(Input::StateChanged);
     assert_eq!(harness.epochs_begun(), 1);
     harness.promise_intact(1, log_end(1, 12));
@@ -175,7 +175,7 @@ fn draining_leader_steps_down() {
 fn draining_leader_stays_without_live_successor() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.run(2_000, &[1, 4]);
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
     harness.run(2_000, &[1, 4]);
     assert_eq!(harness.epochs_begun(), 0);
 }
@@ -185,7 +185,7 @@ fn draining_leader_stays_without_live_successor() {
 fn leader_with_full_disk_steps_down() {
     let all_nodes = [1, 2, 3, 4];
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.full_nodes = vec![1];
+    harness.disk_full_nodes = vec![1];
     harness.run(100, &all_nodes);
     assert_eq!(harness.epochs_begun(), 1);
     harness.promise_intact(1, log_end(1, 12));
@@ -193,7 +193,7 @@ fn leader_with_full_disk_steps_down() {
     harness.promise_intact(3, log_end(1, 9));
     assert_ne!(harness.leader().unwrap().node, NodeId(1), "what only node 1 has was not committed");
     // With all disks full, no node is a better leader.
-    harness.full_nodes = vec![1, 2, 3, 4];
+    harness.disk_full_nodes = vec![1, 2, 3, 4];
     harness.run(20_000, &all_nodes);
     assert_eq!(harness.epochs_begun(), 1);
 }
@@ -201,28 +201,28 @@ fn leader_with_full_disk_steps_down() {
 /// The leader must not step down, because a completely full disk cannot record an election promise and the shard would
 /// stay leaderless.
 #[test]
-fn full_leader_stays_unless_majority_has_space() {
-    for (full, live) in [(vec![2], vec![1, 2, 3, 4]), (vec![], vec![1, 2, 4])] {
+fn leader_with_full_disk_stays_unless_majority_has_space() {
+    for (disk_full_nodes, live_nodes) in [(vec![2], vec![1, 2, 3, 4]), (vec![], vec![1, 2, 4])] {
         let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-        harness.full_nodes = full;
-        harness.run(2_000, &live);
-        harness.full_nodes.push(1);
-        harness.run(20_000, &live);
-        assert_eq!(harness.epochs_begun(), 0, "{live:?}");
+        harness.disk_full_nodes = disk_full_nodes;
+        harness.run(2_000, &live_nodes);
+        harness.disk_full_nodes.push(1);
+        harness.run(20_000, &live_nodes);
+        assert_eq!(harness.epochs_begun(), 0, "{live_nodes:?}");
     }
 }
 
 #[test]
 fn set_change_settles_after_leader_commits() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::SetLearner {
+    harness.apply(ChangeReplicaSet::SetLearner {
         shard: shard(0),
         version: harness.row().version,
         node: Some(NodeId(4)),
     });
     let version = harness.row().version;
-    harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members: ids(&[1, 2, 3, 4]) });
-    harness.settled = false;
+    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[1, 2, 3, 4]) });
+    harness.reports_committed = false;
     harness.step(Input::StateChanged);
     for node in 1..=4 {
         harness.promise_intact(node, log_end(1, 9));
@@ -231,18 +231,18 @@ fn set_change_settles_after_leader_commits() {
     harness.hold_proposals = true;
     harness.run(500, &[1, 2, 3, 4]);
     assert!(harness.row().previous_members.is_some());
-    harness.settled = true;
+    harness.reports_committed = true;
     harness.run(100, &[1, 2, 3, 4]);
     assert_eq!(
-        harness.proposed,
+        harness.proposed_changes,
         [
-            ChangeMembers::Elect {
+            ChangeReplicaSet::Elect {
                 shard: shard(0),
                 epoch: LeaderEpoch(2),
                 node: harness.leader().unwrap().node,
                 boot: Boot(1)
             },
-            ChangeMembers::Settle { shard: shard(0), epoch: LeaderEpoch(2) }
+            ChangeReplicaSet::FinishSetChange { shard: shard(0), epoch: LeaderEpoch(2) }
         ]
     );
 }
@@ -251,17 +251,17 @@ fn set_change_settles_after_leader_commits() {
 fn local_node_is_always_live() {
     let mut harness = Harness::with_leader(1, &[1], 1);
     let config = Config { local_node: Some(NodeId(1)), ..Config::default() };
-    harness.driver = Driver::new(config, Timestamp(harness.now));
+    harness.driver = Driver::new(config, Timestamp(harness.now_ms));
     harness.run(5_000, &[]);
     harness.heartbeat(1);
     harness.run(5_000, &[]);
     assert_eq!(harness.epochs_begun(), 0, "its heartbeats are late, but it runs the driver");
 
     harness.hold_proposals = true;
-    harness.boots.insert(1, 2);
+    harness.boot_numbers.insert(1, 2);
     harness.heartbeat(1);
     assert_eq!(harness.epochs_begun(), 1);
     let reason =
-        harness.driver.election_reason(&harness.state, harness.leader().unwrap(), Timestamp(harness.now));
+        harness.driver.election_reason(&harness.state, harness.leader().unwrap(), Timestamp(harness.now_ms));
     assert_eq!(reason, "the leader restarted");
 }

@@ -14,31 +14,31 @@ use meridian_types::{
 };
 
 use super::*;
-use crate::placement::{Bootstrap, ChangeMembers, ElectedLeader, Join, Placement, ShardRow};
-use crate::testing::{CLUSTER, disk};
+use crate::placement::{Bootstrap, ChangeReplicaSet, ElectedLeader, JoinRequest, Placement, ShardRow};
+use crate::testing::{CLUSTER, disk_uuid};
 
 pub(super) fn shard(no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }
 }
 
-pub(super) fn ids(nodes: &[u32]) -> Vec<NodeId> {
+pub(super) fn node_ids(nodes: &[u32]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-pub(super) fn join(node: u32) -> Join {
+pub(super) fn join_request(node: u32) -> JoinRequest {
     let address = format!("127.0.0.1:{node}");
-    Join { node: NodeId(node), disk: disk(node), peer_address: address.clone(), client_address: address }
+    JoinRequest { node: NodeId(node), disk: disk_uuid(node), peer_address: address.clone(), client_address: address }
 }
 
 /// Returns a bootstrapped region with `nodes` nodes and replication factor 3.
 pub(super) fn bootstrapped_region(nodes: u32) -> Placement {
     let mut state = Placement::default();
-    let nodes = (1..=nodes).map(join).collect();
+    let nodes = (1..=nodes).map(join_request).collect();
     state
-        .apply_change(ChangeMembers::Bootstrap(Bootstrap {
+        .apply_change(ChangeReplicaSet::Bootstrap(Bootstrap {
             cluster: CLUSTER,
             region: RegionId(1),
-            replication: 3,
+            replication_factor: 3,
             nodes,
         }))
         .unwrap();
@@ -53,20 +53,20 @@ pub(super) fn log_end(epoch: u32, seq: u64) -> LogEnd {
 pub(super) struct Harness {
     pub driver: Driver,
     pub state: Placement,
-    pub now: u64,
+    pub now_ms: u64,
     pub hold_proposals: bool,
     /// All changes proposed so far.
-    pub proposed: Vec<ChangeMembers>,
+    pub proposed_changes: Vec<ChangeReplicaSet>,
     pub fence_requests: Vec<(NodeId, ShardId, LeaderEpoch)>,
-    pub announcements: Vec<(NodeId, Election)>,
-    pub full_nodes: Vec<u32>,
+    pub announcements: Vec<(NodeId, ElectionResult)>,
+    pub disk_full_nodes: Vec<u32>,
     /// Whether leaders report, in their heartbeats, that they have committed a frame in their epoch.
-    pub settled: bool,
-    pub durable: u64,
-    pub caught_up: Option<u32>,
+    pub reports_committed: bool,
+    pub reported_durable_seq: u64,
+    pub caught_up_learner: Option<u32>,
     /// Nodes whose heartbeats omit the shards that they were elected to lead.
     pub non_leading_nodes: Vec<u32>,
-    pub boots: std::collections::BTreeMap<u32, u64>,
+    pub boot_numbers: std::collections::BTreeMap<u32, u64>,
 }
 
 impl Harness {
@@ -74,38 +74,38 @@ impl Harness {
         Self {
             driver: Driver::new(Config::default(), Timestamp(0)),
             state: bootstrapped_region(nodes),
-            now: 0,
+            now_ms: 0,
             hold_proposals: false,
-            proposed: Vec::new(),
+            proposed_changes: Vec::new(),
             fence_requests: Vec::new(),
             announcements: Vec::new(),
-            full_nodes: Vec::new(),
-            settled: true,
-            durable: 0,
-            caught_up: None,
+            disk_full_nodes: Vec::new(),
+            reports_committed: true,
+            reported_durable_seq: 0,
+            caught_up_learner: None,
             non_leading_nodes: Vec::new(),
-            boots: (1..=nodes).map(|node| (node, 1)).collect(),
+            boot_numbers: (1..=nodes).map(|node| (node, 1)).collect(),
         }
     }
 
     /// Creates a harness in which shard 0 exists but has no leader.
     pub fn with_shard(nodes: u32, members: &[u32]) -> Self {
         let mut harness = Self::new(nodes);
-        harness.apply(ChangeMembers::CreateShard { shard: shard(0), members: ids(members) });
+        harness.apply(ChangeReplicaSet::CreateShard { shard: shard(0), members: node_ids(members) });
         harness
     }
 
     /// Creates a harness in which `leader` leads shard 0 in epoch 1.
     pub fn with_leader(nodes: u32, members: &[u32], leader: u32) -> Self {
         let mut harness = Self::with_shard(nodes, members);
-        harness.apply(ChangeMembers::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(1) });
+        harness.apply(ChangeReplicaSet::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(1) });
         let node = NodeId(leader);
-        harness.apply(ChangeMembers::Elect { shard: shard(0), epoch: LeaderEpoch(1), node, boot: Boot(1) });
+        harness.apply(ChangeReplicaSet::Elect { shard: shard(0), epoch: LeaderEpoch(1), node, boot: Boot(1) });
         harness.heartbeat_all();
         harness
     }
 
-    pub fn apply(&mut self, change: ChangeMembers) {
+    pub fn apply(&mut self, change: ChangeReplicaSet) {
         self.state.apply_change(change).unwrap();
     }
 
@@ -118,15 +118,15 @@ impl Harness {
     }
 
     pub fn step(&mut self, input: Input) {
-        let mut out = Vec::new();
-        self.driver.step(&self.state, input, Timestamp(self.now), &mut out);
-        let mut proposals = 0;
-        for effect in out {
+        let mut effects = Vec::new();
+        self.driver.step(&self.state, input, Timestamp(self.now_ms), &mut effects);
+        let mut proposal_count = 0;
+        for effect in effects {
             match effect {
                 Effect::Propose(changes) => {
-                    proposals += 1;
-                    assert_eq!(proposals, 1, "one proposal a step");
-                    self.proposed.extend(changes.clone());
+                    proposal_count += 1;
+                    assert_eq!(proposal_count, 1, "one proposal a step");
+                    self.proposed_changes.extend(changes.clone());
                     if !self.hold_proposals {
                         for change in changes {
                             self.state.apply_change(change).unwrap();
@@ -145,7 +145,7 @@ impl Harness {
     }
 
     pub fn heartbeat(&mut self, node: u32) {
-        let boot = Boot(self.boots[&node]);
+        let boot = Boot(self.boot_numbers[&node]);
         let led_shards = self
             .state
             .shards()
@@ -155,26 +155,26 @@ impl Harness {
             .map(|(shard, leader)| LeaderReport {
                 shard,
                 epoch: leader.epoch,
-                settled: self.settled,
-                durable: Seq(self.durable),
-                caught_up_learner: self.caught_up.map(NodeId),
+                committed_in_epoch: self.reports_committed,
+                durable_seq: Seq(self.reported_durable_seq),
+                caught_up_learner: self.caught_up_learner.map(NodeId),
             })
             .collect();
-        let disk_full = self.full_nodes.contains(&node);
+        let disk_full = self.disk_full_nodes.contains(&node);
         self.step(Input::Heartbeat(Heartbeat { node: NodeId(node), boot, disk_full, led_shards }));
     }
 
     pub fn heartbeat_all(&mut self) {
-        for node in self.boots.keys().copied().collect::<Vec<_>>() {
+        for node in self.boot_numbers.keys().copied().collect::<Vec<_>>() {
             self.heartbeat(node);
         }
     }
 
     /// Advances time by `duration_ms`, with a tick every 10 ms and heartbeats from `live_nodes` every 100 ms.
-    pub fn run(&mut self, ms: u64, live_nodes: &[u32]) {
-        for _ in 0..ms / 10 {
-            self.now += 10;
-            if self.now.is_multiple_of(100) {
+    pub fn run(&mut self, duration_ms: u64, live_nodes: &[u32]) {
+        for _ in 0..duration_ms / 10 {
+            self.now_ms += 10;
+            if self.now_ms.is_multiple_of(100) {
                 for node in live_nodes {
                     self.heartbeat(*node);
                 }
@@ -195,12 +195,12 @@ impl Harness {
 
     pub fn respond_to_fence(&mut self, node: u32, outcome: FenceOutcome) {
         let response = FenceResponse { shard: shard(0), epoch: self.row().latest_epoch, outcome };
-        let boot = Boot(self.boots[&node]);
+        let boot = Boot(self.boot_numbers[&node]);
         self.step(Input::Fenced { node: NodeId(node), boot, responses: vec![response] });
     }
 
     pub fn epochs_begun(&self) -> usize {
-        self.proposed.iter().filter(|change| matches!(change, ChangeMembers::BeginEpoch { .. })).count()
+        self.proposed_changes.iter().filter(|change| matches!(change, ChangeReplicaSet::BeginEpoch { .. })).count()
     }
 
     pub fn fence_count(&self, node: u32) -> usize {
@@ -209,12 +209,12 @@ impl Harness {
 }
 
 #[test]
-fn ranks_spread_evenly() {
+fn leader_ranking_spreads_shards_evenly_over_nodes() {
     let mut first_choices = [0usize; 5];
     for no in 0..320 {
-        let best =
+        let best_node =
             (0..5u32).max_by_key(|node| rank::rank(rank::Ranking::Leader, shard(no), NodeId(node + 1)));
-        first_choices[best.unwrap() as usize] += 1;
+        first_choices[best_node.unwrap() as usize] += 1;
     }
     assert!(first_choices.iter().all(|count| (40..90).contains(count)), "{first_choices:?}");
 }

@@ -6,13 +6,13 @@ use rand::RngExt as _;
 use super::sim_cluster::{STEP_MS, SimCluster};
 use super::*;
 
-const SEEDS: u64 = 400;
+const SEED_COUNT: u64 = 400;
 
 /// Injects one random fault or operator action. Called about every 100 ms.
 fn inject_fault(cluster: &mut SimCluster) {
     let nodes = cluster.nodes.len() as u32;
     let node = NodeId(cluster.rng.random_range(1..=nodes));
-    let other = NodeId(cluster.rng.random_range(1..=nodes));
+    let other_node = NodeId(cluster.rng.random_range(1..=nodes));
     match cluster.rng.random_range(0..17) {
         0 | 1 => cluster.crash(node),
         2..=5 => {
@@ -20,59 +20,59 @@ fn inject_fault(cluster: &mut SimCluster) {
             cluster.restart(node, damage_logs);
         }
         6 => {
-            cluster.cut_links.insert((node, other));
+            cluster.cut_links.insert((node, other_node));
         }
         7 | 8 => cluster.cut_links.clear(),
         9 => {
             let keep_old_driver = cluster.rng.random();
-            cluster.depose(keep_old_driver);
+            cluster.replace_driver(keep_old_driver);
         }
         10 => cluster.max_delay_ms = cluster.rng.random_range(0..150),
         11 => cluster.loss_percent = cluster.rng.random_range(0..15),
         12 => {
-            let _ = cluster.state.apply_change(ChangeMembers::Drain { node });
+            let _ = cluster.state.apply_change(ChangeReplicaSet::Drain { node });
         }
         13 => {
-            let _ = cluster.state.apply_change(ChangeMembers::Undrain { node });
+            let _ = cluster.state.apply_change(ChangeReplicaSet::Undrain { node });
         }
         14 => {
             let shards = cluster.state.shards().count() as u16;
             let shard = shard(cluster.rng.random_range(0..shards));
-            let _ = cluster.state.apply_change(ChangeMembers::Move { shard, from: node, to: other });
+            let _ = cluster.state.apply_change(ChangeReplicaSet::Move { shard, from: node, to: other_node });
         }
         15 => {
             let replicas = cluster.rng.random_range(1..=3);
-            let _ = cluster.state.apply_change(ChangeMembers::SetReplication { replicas });
+            let _ = cluster.state.apply_change(ChangeReplicaSet::SetReplication { replicas });
         }
         _ => cluster.repair_logs(),
     }
     if cluster.drivers.is_empty() {
-        cluster.depose(false);
+        cluster.replace_driver(false);
     }
 }
 
-fn heal(cluster: &mut SimCluster) {
+fn clear_all_faults(cluster: &mut SimCluster) {
     cluster.cut_links.clear();
     (cluster.loss_percent, cluster.max_delay_ms) = (0, 10);
     cluster.repair_logs();
     for node in cluster.nodes.keys().copied().collect::<Vec<_>>() {
         cluster.restart(node, false);
     }
-    cluster.depose(false);
+    cluster.replace_driver(false);
 }
 
 /// Runs one seed and returns the number of elections and of replica set changes.
 fn run_seed(seed: u64) -> (usize, usize) {
     let nodes = 3 + (seed % 3) as u32;
     let mut cluster = SimCluster::new(seed, nodes, 2);
-    cluster.depose(false);
+    cluster.replace_driver(false);
     for _ in 0..8_000 / STEP_MS {
         if cluster.rng.random_ratio(1, 10) {
             inject_fault(&mut cluster);
         }
         cluster.step();
     }
-    heal(&mut cluster);
+    clear_all_faults(&mut cluster);
     for _ in 0..10_000 / STEP_MS {
         cluster.step();
     }
@@ -84,18 +84,18 @@ fn run_seed(seed: u64) -> (usize, usize) {
         cluster.step();
     }
     assert_eq!(cluster.epochs_begun, epochs_begun, "seed {seed}: epochs begin although nothing happens");
-    (cluster.elections, cluster.set_changes)
+    (cluster.election_count, cluster.set_change_count)
 }
 
 #[test]
 fn elections_are_safe_and_live_under_faults() {
-    let mut total = (0, 0);
-    for seed in 0..SEEDS {
+    let mut elections_and_changes = (0, 0);
+    for seed in 0..SEED_COUNT {
         let run = std::panic::catch_unwind(|| run_seed(seed));
         let (elections, changes) = run.unwrap_or_else(|_| panic!("seed {seed} fails"));
-        total = (total.0 + elections, total.1 + changes);
+        elections_and_changes = (elections_and_changes.0 + elections, elections_and_changes.1 + changes);
     }
-    assert!(total.0 > 8 * SEEDS as usize && total.1 > SEEDS as usize, "too little happened: {total:?}");
+    assert!(elections_and_changes.0 > 8 * SEED_COUNT as usize && elections_and_changes.1 > SEED_COUNT as usize, "too little happened: {elections_and_changes:?}");
 }
 
 /// Node 1's outgoing links are cut, so it receives messages but its heartbeats are lost. It must not be elected
@@ -104,21 +104,21 @@ fn elections_are_safe_and_live_under_faults() {
 fn one_way_partition_causes_few_elections() {
     for seed in 0..20 {
         let mut cluster = SimCluster::new(seed, 3, 2);
-        cluster.depose(false);
+        cluster.replace_driver(false);
         for _ in 0..2_000 / STEP_MS {
             cluster.step();
         }
-        let before = cluster.epochs_begun;
-        for other in [2, 3] {
-            cluster.cut_links.insert((NodeId(1), NodeId(other)));
+        let epochs_before = cluster.epochs_begun;
+        for other_node in [2, 3] {
+            cluster.cut_links.insert((NodeId(1), NodeId(other_node)));
         }
         for _ in 0..30_000 / STEP_MS {
             cluster.step();
         }
         assert!(
-            cluster.epochs_begun - before <= 4,
+            cluster.epochs_begun - epochs_before <= 4,
             "seed {seed}: {} epochs in 30 s",
-            cluster.epochs_begun - before
+            cluster.epochs_begun - epochs_before
         );
     }
 }

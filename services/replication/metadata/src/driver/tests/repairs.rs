@@ -2,7 +2,7 @@
 
 use super::*;
 
-const GRACE_MS: u64 = 300_000;
+const DEAD_MEMBER_GRACE_MS: u64 = 300_000;
 
 impl Harness {
     /// Finishes an election of shard 0 by having every live replica report the same log.
@@ -15,9 +15,9 @@ impl Harness {
     }
 
     /// Runs until the replica set is stable, with learners that catch up immediately.
-    fn settle(&mut self, live_nodes: &[u32]) {
+    fn run_until_stable(&mut self, live_nodes: &[u32]) {
         for _ in 0..50 {
-            self.caught_up = self.row().learner.map(|node| node.0);
+            self.caught_up_learner = self.row().learner.map(|node| node.0);
             self.run(100, live_nodes);
             self.promise_all(live_nodes);
         }
@@ -27,16 +27,16 @@ impl Harness {
 #[test]
 fn creates_desired_shards_on_live_nodes() {
     let mut harness = Harness::new(4);
-    harness.full_nodes = vec![4];
+    harness.disk_full_nodes = vec![4];
     harness.hold_proposals = true;
     harness.step(Input::DesiredShards((0..20).map(shard).collect()));
     harness.run(400, &[1, 2, 4]);
-    assert_eq!(harness.proposed, [], "node 3 may still report");
+    assert_eq!(harness.proposed_changes, [], "node 3 may still report");
     harness.run(200, &[1, 2, 4]);
-    assert_eq!(harness.proposed.len(), 20);
-    for change in &harness.proposed {
-        let ChangeMembers::CreateShard { members, .. } = change else { panic!("{change:?}") };
-        assert_eq!(*members, ids(&[1, 2]), "as many as there are; not the full one");
+    assert_eq!(harness.proposed_changes.len(), 20);
+    for change in &harness.proposed_changes {
+        let ChangeReplicaSet::CreateShard { members, .. } = change else { panic!("{change:?}") };
+        assert_eq!(*members, node_ids(&[1, 2]), "as many as there are; not the full one");
     }
 }
 
@@ -44,29 +44,29 @@ fn creates_desired_shards_on_live_nodes() {
 fn places_shards_even_if_all_nodes_are_draining() {
     let mut harness = Harness::new(2);
     harness.hold_proposals = true;
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
     harness.step(Input::DesiredShards(vec![shard(0)]));
     harness.run(600, &[1, 2]);
     assert_eq!(
-        harness.proposed,
-        [ChangeMembers::CreateShard { shard: shard(0), members: ids(&[2]) }],
+        harness.proposed_changes,
+        [ChangeReplicaSet::CreateShard { shard: shard(0), members: node_ids(&[2]) }],
         "not at the drained one"
     );
 
     let mut harness = Harness::new(2);
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
-    harness.apply(ChangeMembers::Drain { node: NodeId(2) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(2) });
     harness.step(Input::DesiredShards(vec![shard(0)]));
     harness.run(600, &[1, 2]);
-    assert_eq!(harness.state.shard(shard(0)).unwrap().members, ids(&[1, 2]));
+    assert_eq!(harness.state.shard(shard(0)).unwrap().members, node_ids(&[1, 2]));
 }
 
 /// Returns a restored region of six nodes with replication factor 3. `holders` gives each node's seq in past shard 0.
 fn restored_region(holders: &[(u32, u64)]) -> Harness {
     let mut harness = Harness::new(6);
     let holders = holders.iter().map(|(node, seq)| (NodeId(*node), Seq(*seq))).collect();
-    let home = Some(Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin });
-    let config = Config { home, holders: [(shard(0), holders)].into(), ..Config::default() };
+    let home_origin = Some(Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin });
+    let config = Config { home_origin, past_shard_holders: [(shard(0), holders)].into(), ..Config::default() };
     harness.driver = Driver::new(config, Timestamp(0));
     harness.hold_proposals = true;
     harness.step(Input::DesiredShards(vec![shard(0), shard(1)]));
@@ -74,10 +74,10 @@ fn restored_region(holders: &[(u32, u64)]) -> Harness {
 }
 
 /// Returns the last proposed initial replica sets of shards 0 and 1.
-fn initial_sets(harness: &Harness) -> [Option<Vec<NodeId>>; 2] {
+fn initial_replica_sets(harness: &Harness) -> [Option<Vec<NodeId>>; 2] {
     [0, 1].map(|no| {
-        harness.proposed.iter().rev().find_map(|change| match change {
-            ChangeMembers::CreateShard { shard: target, members } if *target == shard(no) => {
+        harness.proposed_changes.iter().rev().find_map(|change| match change {
+            ChangeReplicaSet::CreateShard { shard: target, members } if *target == shard(no) => {
                 Some(members.clone())
             }
             _ => None,
@@ -91,20 +91,20 @@ fn initial_set_of_past_shard_includes_holders() {
     nodes.sort_by_key(|node| std::cmp::Reverse(rank::rank(rank::Ranking::Replica, shard(0), NodeId(*node))));
     let (top_ranked, low_ranked) = (nodes[0], &nodes[3..]);
     let sorted_set = |holders: &[u32]| {
-        let mut set = ids(holders);
+        let mut set = node_ids(holders);
         set.sort_unstable();
         Some(set)
     };
     // A node that stores part of the past shard is chosen even if its disk is full.
     let mut harness = restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7)]);
-    harness.full_nodes = vec![low_ranked[0]];
+    harness.disk_full_nodes = vec![low_ranked[0]];
     harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
-    assert_eq!(initial_sets(&harness)[0], sorted_set(&[low_ranked[0], low_ranked[1], top_ranked]));
+    assert_eq!(initial_replica_sets(&harness)[0], sorted_set(&[low_ranked[0], low_ranked[1], top_ranked]));
     // More nodes store part of the past shard than the replica set has room for.
     let mut harness =
         restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7), (top_ranked, 1), (low_ranked[2], 8)]);
     harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
-    assert_eq!(initial_sets(&harness)[0], sorted_set(low_ranked));
+    assert_eq!(initial_replica_sets(&harness)[0], sorted_set(low_ranked));
 }
 
 #[test]
@@ -113,12 +113,12 @@ fn colocates_new_shard_with_past_shard() {
     for (no, holder) in (0..4).flat_map(|no| (1..=6).map(move |holder| (no, holder))) {
         let (past, current) = (shard(no), ShardId { origin: home, ..shard(no) });
         let mut harness = Harness::new(6);
-        let holders = [(past, [(NodeId(holder), Seq(9))].into())].into();
-        let config = Config { home: Some(home), holders, ..Config::default() };
+        let past_shard_holders = [(past, [(NodeId(holder), Seq(9))].into())].into();
+        let config = Config { home_origin: Some(home), past_shard_holders, ..Config::default() };
         harness.driver = Driver::new(config, Timestamp(0));
         harness.step(Input::DesiredShards(vec![past, current]));
-        let others: Vec<u32> = (1..=6).filter(|node| *node != holder).collect();
-        harness.run(1_000, &others);
+        let other_nodes: Vec<u32> = (1..=6).filter(|node| *node != holder).collect();
+        harness.run(1_000, &other_nodes);
         assert!(
             harness.state.shard(past).is_none() && harness.state.shard(current).is_none(),
             "the holder is waited for"
@@ -135,45 +135,45 @@ fn waits_for_longest_holder_until_removed() {
     let mut harness = restored_region(&[(5, 9), (6, 7)]);
     harness.run(60_000, &[1, 2, 3, 4, 6]);
     assert!(
-        initial_sets(&harness)[0].is_none() && initial_sets(&harness)[1].is_some(),
+        initial_replica_sets(&harness)[0].is_none() && initial_replica_sets(&harness)[1].is_some(),
         "other shards wait for nobody"
     );
-    harness.apply(ChangeMembers::Drain { node: NodeId(5) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
     harness.run(1_000, &[1, 2, 3, 4, 6]);
-    assert_eq!(initial_sets(&harness)[0], None, "it may yet come");
+    assert_eq!(initial_replica_sets(&harness)[0], None, "it may yet come");
     harness.run(200, &[1, 2, 3, 4, 5, 6]);
-    assert!(initial_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(5)), "and is welcome as it goes");
+    assert!(initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(5)), "and is welcome as it goes");
 
     let mut harness = restored_region(&[(5, 9), (6, 7)]);
-    harness.apply(ChangeMembers::Drain { node: NodeId(5) });
-    harness.apply(ChangeMembers::Remove { node: NodeId(5) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
+    harness.apply(ChangeReplicaSet::RemoveNode { node: NodeId(5) });
     harness.run(1_000, &[1, 2, 3, 4, 6]);
-    assert!(initial_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(6)));
+    assert!(initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(6)));
 }
 
 #[test]
 fn waits_for_equal_holder_until_timeout() {
     let mut harness = restored_region(&[(5, 9), (6, 9)]);
     harness.run(9_000, &[1, 2, 3, 4, 6]);
-    assert_eq!(initial_sets(&harness)[0], None, "the node may have more than it reported");
+    assert_eq!(initial_replica_sets(&harness)[0], None, "the node may have more than it reported");
     harness.run(2_000, &[1, 2, 3, 4, 6]);
-    let set = initial_sets(&harness)[0].clone().unwrap();
+    let set = initial_replica_sets(&harness)[0].clone().unwrap();
     assert!(set.contains(&NodeId(6)) && !set.contains(&NodeId(5)), "{set:?}");
 }
 
 #[test]
 fn replaces_dead_member_after_grace() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.run(GRACE_MS - 1_000, &[1, 2, 4]);
+    harness.run(DEAD_MEMBER_GRACE_MS - 1_000, &[1, 2, 4]);
     assert_eq!(harness.row().learner, None);
     harness.run(2_000, &[1, 2, 4]);
     assert_eq!(harness.row().learner, Some(NodeId(4)));
     harness.run(2_000, &[1, 2, 4]);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3]), "not before it has caught up");
-    harness.settle(&[1, 2, 4]);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]), "not before it has caught up");
+    harness.run_until_stable(&[1, 2, 4]);
     assert_eq!(
         (harness.row().members.clone(), harness.row().previous_members.clone()),
-        (ids(&[1, 2, 4]), None)
+        (node_ids(&[1, 2, 4]), None)
     );
     assert_eq!(harness.epochs_begun(), 0, "each change has begun its own epoch");
 }
@@ -185,22 +185,22 @@ fn past_shard_follows_current_shard() {
     for unreachable in [None, Some(1)] {
         let mut harness = Harness::with_leader(5, &[1, 2, 3], 2);
         let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
-        harness.driver = Driver::new(Config { home: Some(home), ..Config::default() }, Timestamp(0));
+        harness.driver = Driver::new(Config { home_origin: Some(home), ..Config::default() }, Timestamp(0));
         let current = ShardId { origin: home, ..shard(0) };
-        harness.apply(ChangeMembers::CreateShard { shard: current, members: ids(&[3, 4, 5]) });
+        harness.apply(ChangeReplicaSet::CreateShard { shard: current, members: node_ids(&[3, 4, 5]) });
         harness.heartbeat_all();
-        let live: Vec<u32> = (1..=5).filter(|node| Some(*node) != unreachable).collect();
-        harness.settle(&live);
+        let live_nodes: Vec<u32> = (1..=5).filter(|node| Some(*node) != unreachable).collect();
+        harness.run_until_stable(&live_nodes);
         let expected: &[u32] = if unreachable.is_some() { &[1, 3, 4, 5] } else { &[3, 4, 5] };
-        assert_eq!(harness.row().members, ids(expected), "{unreachable:?}");
-        for change in &harness.proposed {
-            if let ChangeMembers::ChangeMembers { shard: target, members, .. } = change {
+        assert_eq!(harness.row().members, node_ids(expected), "{unreachable:?}");
+        for change in &harness.proposed_changes {
+            if let ChangeReplicaSet::ChangeReplicaSet { shard: target, members, .. } = change {
                 assert!(*target == shard(0) && members.len() >= 3, "nobody goes before another has come");
             }
         }
-        harness.run(GRACE_MS, &live);
-        harness.settle(&live);
-        assert_eq!(harness.row().members, ids(&[3, 4, 5]), "dead for long");
+        harness.run(DEAD_MEMBER_GRACE_MS, &live_nodes);
+        harness.run_until_stable(&live_nodes);
+        assert_eq!(harness.row().members, node_ids(&[3, 4, 5]), "dead for long");
     }
 }
 
@@ -210,16 +210,16 @@ fn past_shard_harness(nodes: u32, current: &[u32]) -> Harness {
     past_shard_harness_with_full(nodes, current, vec![])
 }
 
-fn past_shard_harness_with_full(nodes: u32, current: &[u32], full: Vec<u32>) -> Harness {
+fn past_shard_harness_with_full(nodes: u32, current: &[u32], disk_full_nodes: Vec<u32>) -> Harness {
     let mut harness = Harness::with_leader(nodes, &[1, 2, 3], 2);
-    harness.full_nodes = full;
+    harness.disk_full_nodes = disk_full_nodes;
     let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
-    let holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
-    let config = Config { home: Some(home), holders, ..Config::default() };
+    let past_shard_holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
+    let config = Config { home_origin: Some(home), past_shard_holders, ..Config::default() };
     harness.driver = Driver::new(config, Timestamp(0));
-    harness.apply(ChangeMembers::CreateShard {
+    harness.apply(ChangeReplicaSet::CreateShard {
         shard: ShardId { origin: home, ..shard(0) },
-        members: ids(current),
+        members: node_ids(current),
     });
     harness.heartbeat_all();
     harness
@@ -227,185 +227,185 @@ fn past_shard_harness_with_full(nodes: u32, current: &[u32], full: Vec<u32>) -> 
 
 #[test]
 fn keeps_longest_holder_until_majority_catches_up() {
-    for (settled, durable, stays) in [(true, 9, true), (false, 10, true), (true, 10, false)] {
+    for (settled, durable, keeps_holder) in [(true, 9, true), (false, 10, true), (true, 10, false)] {
         let mut harness = past_shard_harness(3, &[2, 3]);
-        harness.apply(ChangeMembers::SetReplication { replicas: 2 });
-        (harness.settled, harness.durable) = (settled, durable);
+        harness.apply(ChangeReplicaSet::SetReplication { replicas: 2 });
+        (harness.reports_committed, harness.reported_durable_seq) = (settled, durable);
         harness.run(3_000, &[1, 2, 3]);
-        let dropped =
-            harness.proposed.iter().any(|change| matches!(change, ChangeMembers::ChangeMembers { .. }));
-        assert_eq!(dropped, !stays, "settled: {settled}, durable up to {durable}");
+        let removed_member =
+            harness.proposed_changes.iter().any(|change| matches!(change, ChangeReplicaSet::ChangeReplicaSet { .. }));
+        assert_eq!(removed_member, !keeps_holder, "settled: {settled}, durable up to {durable}");
     }
 }
 
 #[test]
 fn removes_dead_longest_holder_only_if_drained() {
     let mut harness = past_shard_harness(4, &[2, 3, 4]);
-    harness.durable = 9;
-    harness.settle(&[2, 3, 4]);
-    harness.run(GRACE_MS, &[2, 3, 4]);
-    harness.settle(&[2, 3, 4]);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3, 4]), "dead for long");
+    harness.reported_durable_seq = 9;
+    harness.run_until_stable(&[2, 3, 4]);
+    harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
+    harness.run_until_stable(&[2, 3, 4]);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]), "dead for long");
     // Node 1 returns, is drained, and restarts during the drain.
     harness.run(1_000, &[1, 2, 3, 4]);
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
-    harness.settle(&[2, 3, 4]);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3, 4]), "it may come back with what it holds");
-    harness.run(GRACE_MS, &[2, 3, 4]);
-    harness.settle(&[2, 3, 4]);
-    assert_eq!(harness.row().members, ids(&[2, 3, 4]), "it is drained, and dead for long");
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.run_until_stable(&[2, 3, 4]);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]), "it may come back with what it holds");
+    harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
+    harness.run_until_stable(&[2, 3, 4]);
+    assert_eq!(harness.row().members, node_ids(&[2, 3, 4]), "it is drained, and dead for long");
 }
 
 #[test]
 fn past_shard_removes_draining_member_first() {
     let mut harness = past_shard_harness(4, &[2, 3, 4]);
-    harness.settle(&[1, 2, 3, 4]);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3, 4]));
+    harness.run_until_stable(&[1, 2, 3, 4]);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]));
     // Remove node 4 from the current shard's replica set.
     let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     let current = ShardId { origin: home, ..shard(0) };
-    let (version, members) = (harness.state.shard(current).unwrap().version, ids(&[2, 3]));
-    harness.apply(ChangeMembers::ChangeMembers { shard: current, version, members });
-    harness.durable = 10;
-    harness.apply(ChangeMembers::Drain { node: NodeId(4) });
-    harness.settle(&[1, 2, 3, 4]);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3]));
+    let (version, members) = (harness.state.shard(current).unwrap().version, node_ids(&[2, 3]));
+    harness.apply(ChangeReplicaSet::ChangeReplicaSet { shard: current, version, members });
+    harness.reported_durable_seq = 10;
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(4) });
+    harness.run_until_stable(&[1, 2, 3, 4]);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]));
 }
 
 #[test]
 fn places_past_shard_elsewhere_while_nodes_are_full() {
     let mut harness = past_shard_harness_with_full(5, &[2, 3, 4], vec![4]);
-    harness.durable = 10;
+    harness.reported_durable_seq = 10;
     let all_nodes = [1, 2, 3, 4, 5];
-    harness.settle(&all_nodes);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3]), "it lacks nobody");
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
-    harness.settle(&all_nodes);
-    assert_eq!(harness.row().members, ids(&[2, 3, 5]));
-    harness.full_nodes = vec![];
-    harness.settle(&all_nodes);
-    assert_eq!(harness.row().members, ids(&[2, 3, 4]));
+    harness.run_until_stable(&all_nodes);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]), "it lacks nobody");
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.run_until_stable(&all_nodes);
+    assert_eq!(harness.row().members, node_ids(&[2, 3, 5]));
+    harness.disk_full_nodes = vec![];
+    harness.run_until_stable(&all_nodes);
+    assert_eq!(harness.row().members, node_ids(&[2, 3, 4]));
 }
 
 /// Node 1 is long dead but cannot be removed, because it holds more than a majority has. Node 4, which should get a
 /// replica, is full.
 #[test]
-fn unremovable_member_causes_no_churn() {
+fn unremovable_member_causes_no_repeated_set_changes() {
     for is_drained in [false, true] {
         let mut harness = past_shard_harness_with_full(5, &[2, 3, 4], vec![4]);
-        harness.durable = 9;
+        harness.reported_durable_seq = 9;
         if is_drained {
-            harness.apply(ChangeMembers::Drain { node: NodeId(1) });
+            harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
             harness.run(10_000, &[2, 3, 4, 5]);
         } else {
-            harness.run(GRACE_MS, &[2, 3, 4, 5]);
+            harness.run(DEAD_MEMBER_GRACE_MS, &[2, 3, 4, 5]);
         }
-        harness.settle(&[2, 3, 4, 5]);
-        assert_eq!(harness.row().members, ids(&[1, 2, 3, 5]), "drained: {is_drained}");
-        let proposed = harness.proposed.len();
-        harness.settle(&[2, 3, 4, 5]);
-        assert_eq!(harness.proposed.len(), proposed, "drained: {is_drained}");
+        harness.run_until_stable(&[2, 3, 4, 5]);
+        assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 5]), "drained: {is_drained}");
+        let proposed = harness.proposed_changes.len();
+        harness.run_until_stable(&[2, 3, 4, 5]);
+        assert_eq!(harness.proposed_changes.len(), proposed, "drained: {is_drained}");
     }
 }
 
 #[test]
 fn cancels_move_of_past_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
-    harness.apply(ChangeMembers::Move { shard: shard(0), from: NodeId(1), to: NodeId(4) });
-    harness.settle(&[1, 2, 3, 4]);
-    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (ids(&[1, 2, 3]), None));
+    harness.apply(ChangeReplicaSet::Move { shard: shard(0), from: NodeId(1), to: NodeId(4) });
+    harness.run_until_stable(&[1, 2, 3, 4]);
+    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[1, 2, 3]), None));
 }
 
 #[test]
 fn past_shard_leaves_node_after_current_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
-    harness.durable = 10;
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
+    harness.reported_durable_seq = 10;
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
     harness.run(5_000, &[1, 2, 3, 4]);
-    let changes_past_shard = |change: &&ChangeMembers| matches!(change, ChangeMembers::SetLearner { shard: target, .. } | ChangeMembers::ChangeMembers { shard: target, .. } if *target == shard(0));
-    assert_eq!(harness.proposed.iter().find(changes_past_shard), None, "it would have to come back");
+    let changes_past_shard = |change: &&ChangeReplicaSet| matches!(change, ChangeReplicaSet::SetLearner { shard: target, .. } | ChangeReplicaSet::ChangeReplicaSet { shard: target, .. } if *target == shard(0));
+    assert_eq!(harness.proposed_changes.iter().find(changes_past_shard), None, "it would have to come back");
 }
 
 #[test]
 fn keeps_member_that_returns_in_time() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.run(GRACE_MS + 1_000, &[1, 2, 4]);
+    harness.run(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4]);
     assert_eq!(harness.row().learner, Some(NodeId(4)));
     harness.run(500, &[1, 2, 3, 4]);
-    assert_eq!((harness.row().learner, harness.row().members.clone()), (None, ids(&[1, 2, 3])));
+    assert_eq!((harness.row().learner, harness.row().members.clone()), (None, node_ids(&[1, 2, 3])));
 }
 
 #[test]
 fn no_learner_on_a_full_or_draining_node() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
-    harness.full_nodes = vec![4];
-    harness.apply(ChangeMembers::Drain { node: NodeId(5) });
-    harness.run(GRACE_MS + 1_000, &[1, 2, 4, 5]);
+    harness.disk_full_nodes = vec![4];
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
+    harness.run(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4, 5]);
     assert_eq!(harness.row().learner, None);
 }
 
 #[test]
 fn replaces_draining_member_immediately() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::Drain { node: NodeId(1) });
-    harness.settle(&[1, 2, 3, 4]);
-    assert_eq!(harness.row().members, ids(&[2, 3, 4]));
-    harness.apply(ChangeMembers::Remove { node: NodeId(1) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(1) });
+    harness.run_until_stable(&[1, 2, 3, 4]);
+    assert_eq!(harness.row().members, node_ids(&[2, 3, 4]));
+    harness.apply(ChangeReplicaSet::RemoveNode { node: NodeId(1) });
 }
 
 #[test]
-fn grows_undersized_set() {
+fn adds_replicas_to_undersized_replica_set() {
     let mut harness = Harness::with_leader(3, &[1], 1);
-    harness.settle(&[1, 2, 3]);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3]));
+    harness.run_until_stable(&[1, 2, 3]);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3]));
 }
 
 #[test]
 fn executes_operator_move() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
-    harness.settle(&[1, 2, 3, 4, 5]);
-    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (ids(&[2, 3, 5]), None));
+    harness.apply(ChangeReplicaSet::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
+    harness.run_until_stable(&[1, 2, 3, 4, 5]);
+    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[2, 3, 5]), None));
 }
 
 #[test]
 fn cancels_move_to_draining_node() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
-    harness.apply(ChangeMembers::Drain { node: NodeId(5) });
-    harness.settle(&[1, 2, 3, 4, 5]);
-    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (ids(&[1, 2, 3]), None));
+    harness.apply(ChangeReplicaSet::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(5) });
+    harness.run_until_stable(&[1, 2, 3, 4, 5]);
+    assert_eq!((harness.row().members.clone(), harness.row().pending_move), (node_ids(&[1, 2, 3]), None));
 }
 
 #[test]
 fn new_set_needs_live_majority() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::Drain { node: NodeId(2) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(2) });
     harness.run(3_000, &[1, 2, 4]);
     assert_eq!(harness.row().learner, Some(NodeId(4)));
     // Node 4 joins and then dies. Without node 2, only node 1 of {1, 3, 4} would be live.
-    (harness.caught_up, harness.settled) = (Some(4), false);
+    (harness.caught_up_learner, harness.reports_committed) = (Some(4), false);
     harness.run(100, &[1, 2, 4]);
     harness.promise_all(&[1, 2, 4]);
     harness.run(2_000, &[1, 2]);
-    harness.settled = true;
-    harness.settle(&[1, 2]);
-    assert_eq!(harness.row().members, ids(&[1, 2, 3, 4]));
+    harness.reports_committed = true;
+    harness.run_until_stable(&[1, 2]);
+    assert_eq!(harness.row().members, node_ids(&[1, 2, 3, 4]));
 }
 
 #[test]
 fn limits_concurrent_set_changes() {
     let mut harness = Harness::new(4);
     for no in 0..20 {
-        harness.apply(ChangeMembers::CreateShard { shard: shard(no), members: ids(&[1, 2, 3]) });
-        harness.apply(ChangeMembers::BeginEpoch { shard: shard(no), epoch: LeaderEpoch(1) });
+        harness.apply(ChangeReplicaSet::CreateShard { shard: shard(no), members: node_ids(&[1, 2, 3]) });
+        harness.apply(ChangeReplicaSet::BeginEpoch { shard: shard(no), epoch: LeaderEpoch(1) });
         let (node, boot) = (NodeId(1), Boot(1));
-        harness.apply(ChangeMembers::Elect { shard: shard(no), epoch: LeaderEpoch(1), node, boot });
+        harness.apply(ChangeReplicaSet::Elect { shard: shard(no), epoch: LeaderEpoch(1), node, boot });
     }
-    harness.apply(ChangeMembers::Drain { node: NodeId(3) });
+    harness.apply(ChangeReplicaSet::Drain { node: NodeId(3) });
     harness.run(3_000, &[1, 2, 3, 4]);
-    let changing = harness.state.shards().filter(|(_, row)| row.learner.is_some()).count();
-    assert_eq!(changing, 8);
+    let changing_shards = harness.state.shards().filter(|(_, row)| row.learner.is_some()).count();
+    assert_eq!(changing_shards, 8);
 }
 
 #[test]
@@ -413,8 +413,8 @@ fn sets_follow_replication_factor() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     let all_nodes = [1, 2, 3, 4, 5];
     for replicas in [5, 3, 1, 3] {
-        harness.apply(ChangeMembers::SetReplication { replicas });
-        harness.settle(&all_nodes);
+        harness.apply(ChangeReplicaSet::SetReplication { replicas });
+        harness.run_until_stable(&all_nodes);
         let row = harness.row();
         assert_eq!(
             (row.members.len(), row.previous_members.clone(), row.learner),

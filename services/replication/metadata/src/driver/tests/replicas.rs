@@ -12,17 +12,17 @@ pub(super) type Log = Vec<u32>;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replica {
-    pub promised: u32,
+    pub promised_epoch: u32,
     pub log: Log,
     /// The epoch in which this replica leads. Cleared by a crash.
     pub leader_epoch: Option<u32>,
     pub members: Vec<NodeId>,
     pub learner: Option<NodeId>,
     /// Length of this leader's log that each node has acknowledged.
-    pub acked: BTreeMap<NodeId, usize>,
+    pub acked_lens: BTreeMap<NodeId, usize>,
     /// The leader's epoch, and the length of its log that this follower has matched.
-    pub matched: (u32, usize),
-    pub committed: usize,
+    pub matched_epoch_and_len: (u32, usize),
+    pub committed_len: usize,
     /// The full log before simulated damage truncated it. While this is set, the replica reports that it may have lost
     /// frames.
     pub undamaged_log: Option<Log>,
@@ -32,10 +32,10 @@ pub(super) struct Replica {
 pub(super) enum Message {
     ToDriver(usize, Input),
     Fence(usize, Vec<(ShardId, LeaderEpoch)>),
-    Announce(Vec<Election>),
+    Announce(Vec<ElectionResult>),
     Append { shard: ShardId, epoch: u32, log: Log },
     Ack { shard: ShardId, epoch: u32, len: usize },
-    Propose(usize, Vec<ChangeMembers>),
+    Propose(usize, Vec<ChangeReplicaSet>),
 }
 
 impl SimCluster {
@@ -46,15 +46,15 @@ impl SimCluster {
             .iter()
             .filter_map(|(shard, replica)| {
                 let epoch = replica.leader_epoch?;
-                let settled = replica.committed > 0 && replica.log[replica.committed - 1] == epoch;
+                let committed_in_epoch = replica.committed_len > 0 && replica.log[replica.committed_len - 1] == epoch;
                 let caught_up_learner = replica
                     .learner
-                    .filter(|node| replica.acked.get(node).is_some_and(|len| len + 2 >= replica.log.len()));
+                    .filter(|node| replica.acked_lens.get(node).is_some_and(|len| len + 2 >= replica.log.len()));
                 Some(LeaderReport {
                     shard: *shard,
                     epoch: LeaderEpoch(epoch),
-                    settled,
-                    durable: Seq::ZERO,
+                    committed_in_epoch,
+                    durable_seq: Seq::ZERO,
                     caught_up_learner,
                 })
             })
@@ -74,21 +74,21 @@ impl SimCluster {
     pub(super) fn replicate(&mut self, id: NodeId) {
         let appends_frame = self.rng.random_ratio(1, 3);
         let node = self.nodes.get_mut(&id).unwrap();
-        let mut out = Vec::new();
+        let mut appends = Vec::new();
         for (shard, replica) in &mut node.replicas {
             let Some(epoch) = replica.leader_epoch else { continue };
             if appends_frame && replica.log.len() < 120 {
                 replica.log.push(epoch);
             }
-            replica.acked.insert(id, replica.log.len());
-            let others = replica.members.iter().chain(replica.learner.iter()).filter(|to| **to != id);
-            out.extend(others.map(|to| (*to, *shard, epoch, replica.log.clone())));
+            replica.acked_lens.insert(id, replica.log.len());
+            let followers = replica.members.iter().chain(replica.learner.iter()).filter(|to| **to != id);
+            appends.extend(followers.map(|to| (*to, *shard, epoch, replica.log.clone())));
         }
-        for (to, shard, epoch, log) in out {
+        for (to, shard, epoch, log) in appends {
             self.send(id, to, Message::Append { shard, epoch, log });
         }
         for shard in self.nodes[&id].replicas.keys().copied().collect::<Vec<_>>() {
-            self.commit(id, shard);
+            self.advance_commit(id, shard);
         }
     }
 
@@ -99,7 +99,7 @@ impl SimCluster {
             _ => {}
         }
         let node = self.nodes.get_mut(&to).unwrap();
-        if !node.up {
+        if !node.is_up {
             return;
         }
         let boot = node.boot;
@@ -108,13 +108,13 @@ impl SimCluster {
                 let mut responses = Vec::new();
                 for (shard, epoch) in epochs {
                     let replica = node.replicas.entry(shard).or_default();
-                    let outcome = if epoch.0 < replica.promised {
-                        FenceOutcome::Rejected { promised: LeaderEpoch(replica.promised) }
+                    let outcome = if epoch.0 < replica.promised_epoch {
+                        FenceOutcome::Rejected { promised: LeaderEpoch(replica.promised_epoch) }
                     } else {
-                        if epoch.0 > replica.promised {
+                        if epoch.0 > replica.promised_epoch {
                             replica.leader_epoch = None;
                         }
-                        replica.promised = epoch.0;
+                        replica.promised_epoch = epoch.0;
                         let end = log_end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
                         let unsure_from =
                             replica.undamaged_log.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
@@ -134,14 +134,14 @@ impl SimCluster {
                     let epoch = election.elected.epoch.0;
                     if election.elected.node != to
                         || election.elected.boot.0 != boot
-                        || epoch < replica.promised
+                        || epoch < replica.promised_epoch
                     {
                         continue;
                     }
                     if replica.leader_epoch != Some(epoch) {
-                        replica.promised = epoch;
+                        replica.promised_epoch = epoch;
                         replica.leader_epoch = Some(epoch);
-                        replica.acked.clear();
+                        replica.acked_lens.clear();
                         replica.members = election.members.clone();
                         replica.log.push(epoch);
                     }
@@ -150,25 +150,25 @@ impl SimCluster {
             }
             Message::Append { shard, epoch, log } => {
                 let replica = node.replicas.entry(shard).or_default();
-                if epoch < replica.promised || replica.leader_epoch == Some(epoch) {
+                if epoch < replica.promised_epoch || replica.leader_epoch == Some(epoch) {
                     return;
                 }
-                replica.promised = epoch;
+                replica.promised_epoch = epoch;
                 replica.leader_epoch = None;
-                if replica.matched.0 != epoch || replica.matched.1 < log.len() {
-                    replica.matched = (epoch, log.len());
+                if replica.matched_epoch_and_len.0 != epoch || replica.matched_epoch_and_len.1 < log.len() {
+                    replica.matched_epoch_and_len = (epoch, log.len());
                     replica.log = log;
                     replica.undamaged_log = None;
                 }
-                let len = replica.matched.1;
+                let len = replica.matched_epoch_and_len.1;
                 self.send(to, from, Message::Ack { shard, epoch, len });
             }
             Message::Ack { shard, epoch, len } => {
                 let replica = node.replicas.entry(shard).or_default();
                 if replica.leader_epoch == Some(epoch) {
-                    let acked = replica.acked.entry(from).or_default();
+                    let acked = replica.acked_lens.entry(from).or_default();
                     *acked = len.max(*acked);
-                    self.commit(to, shard);
+                    self.advance_commit(to, shard);
                 }
             }
             Message::Propose(..) | Message::ToDriver(..) => {}
@@ -176,23 +176,23 @@ impl SimCluster {
     }
 
     /// Advances the commit point, and asserts that no leader contradicts what another has committed.
-    pub(super) fn commit(&mut self, id: NodeId, shard: ShardId) {
+    pub(super) fn advance_commit(&mut self, id: NodeId, shard: ShardId) {
         let Some(replica) = self.nodes.get_mut(&id).and_then(|node| node.replicas.get_mut(&shard)) else {
             return;
         };
         let Some(epoch) = replica.leader_epoch else { return };
-        let mut ends: Vec<usize> =
-            replica.members.iter().map(|node| replica.acked.get(node).copied().unwrap_or(0)).collect();
-        ends.sort_unstable_by(|a, b| b.cmp(a));
-        let majority_len = ends[replica.members.len() / 2];
-        if majority_len <= replica.committed || replica.log[majority_len - 1] != epoch {
+        let mut acked_lens: Vec<usize> =
+            replica.members.iter().map(|node| replica.acked_lens.get(node).copied().unwrap_or(0)).collect();
+        acked_lens.sort_unstable_by(|a, b| b.cmp(a));
+        let majority_len = acked_lens[replica.members.len() / 2];
+        if majority_len <= replica.committed_len || replica.log[majority_len - 1] != epoch {
             return;
         }
-        replica.committed = majority_len;
-        let history = self.committed.entry(shard).or_default();
+        replica.committed_len = majority_len;
+        let history = self.committed_logs.entry(shard).or_default();
         let prefix = &replica.log[..majority_len];
         let common_len = history.len().min(prefix.len());
-        assert_eq!(history[..common_len], prefix[..common_len], "two histories of {shard} at {}", self.now);
+        assert_eq!(history[..common_len], prefix[..common_len], "two histories of {shard} at {}", self.now_ms);
         if prefix.len() > history.len() {
             *history = prefix.to_vec();
         }

@@ -14,17 +14,17 @@ pub(super) const STEP_MS: u64 = 10;
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub boot: u64,
-    pub up: bool,
+    pub is_up: bool,
     pub replicas: BTreeMap<ShardId, Replica>,
 }
 
 #[derive(Debug)]
 struct Envelope {
-    deliver_at: u64,
+    deliver_at_ms: u64,
     from: NodeId,
     to: NodeId,
     /// The receiver's boot at send time. Logs are streamed over a connection, which a restart breaks.
-    boot: u64,
+    receiver_boot: u64,
     message: Message,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct DriverInstance {
 
 pub(super) struct SimCluster {
     pub rng: Rng,
-    pub now: u64,
+    pub now_ms: u64,
     pub config: Config,
     pub state: Placement,
     pub nodes: BTreeMap<NodeId, Node>,
@@ -51,11 +51,11 @@ pub(super) struct SimCluster {
     pub loss_percent: u32,
     pub max_delay_ms: u64,
     /// The longest log that any leader of each shard has committed.
-    pub(super) committed: BTreeMap<ShardId, Log>,
-    elected: BTreeMap<(ShardId, u32), (NodeId, Boot)>,
+    pub(super) committed_logs: BTreeMap<ShardId, Log>,
+    elected_leaders: BTreeMap<(ShardId, u32), (NodeId, Boot)>,
     pub epochs_begun: usize,
-    pub set_changes: usize,
-    pub elections: usize,
+    pub set_change_count: usize,
+    pub election_count: usize,
 }
 
 impl SimCluster {
@@ -63,17 +63,17 @@ impl SimCluster {
         let mut rng = Rng::seed_from_u64(seed);
         let mut state = bootstrapped_region(nodes);
         for no in 0..shards {
-            let first = rng.random_range(0..nodes);
-            let members = (0..nodes.min(3)).map(|i| NodeId((first + i) % nodes + 1)).collect();
-            state.apply_change(ChangeMembers::CreateShard { shard: shard(no), members }).unwrap();
+            let first_member = rng.random_range(0..nodes);
+            let members = (0..nodes.min(3)).map(|i| NodeId((first_member + i) % nodes + 1)).collect();
+            state.apply_change(ChangeReplicaSet::CreateShard { shard: shard(no), members }).unwrap();
         }
-        let node = Node { boot: 1, up: true, replicas: BTreeMap::new() };
+        let node = Node { boot: 1, is_up: true, replicas: BTreeMap::new() };
         Self {
             rng,
-            now: 0,
+            now_ms: 0,
             config: Config {
-                grace: Duration::from_millis(2_500),
-                learner_grace: Duration::from_millis(1_500),
+                dead_member_grace: Duration::from_millis(2_500),
+                dead_learner_grace: Duration::from_millis(1_500),
                 ..Config::default()
             },
             state,
@@ -84,48 +84,48 @@ impl SimCluster {
             cut_links: BTreeSet::new(),
             loss_percent: 0,
             max_delay_ms: 10,
-            committed: BTreeMap::new(),
-            elected: BTreeMap::new(),
+            committed_logs: BTreeMap::new(),
+            elected_leaders: BTreeMap::new(),
             epochs_begun: 0,
-            set_changes: 0,
-            elections: 0,
+            set_change_count: 0,
+            election_count: 0,
         }
     }
 
     /// Moves the placement leadership to a random node. With `keep_old_driver`, the old driver keeps running on a stale
     /// view.
-    pub fn depose(&mut self, keep_old_driver: bool) {
+    pub fn replace_driver(&mut self, keep_old_driver: bool) {
         if keep_old_driver {
-            self.drivers.retain(|_, leadership| !leadership.is_deposed);
-            self.drivers.values_mut().for_each(|leadership| leadership.is_deposed = true);
+            self.drivers.retain(|_, driver_id| !driver_id.is_deposed);
+            self.drivers.values_mut().for_each(|driver_id| driver_id.is_deposed = true);
         } else {
             self.drivers.clear();
         }
-        let up: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.up).map(|(id, _)| *id).collect();
-        let at = if up.is_empty() { NodeId(1) } else { up[self.rng.random_range(0..up.len())] };
-        let driver = Driver::new(self.config.clone(), Timestamp(self.now));
+        let running_nodes: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect();
+        let driver_node = if running_nodes.is_empty() { NodeId(1) } else { running_nodes[self.rng.random_range(0..running_nodes.len())] };
+        let driver = Driver::new(self.config.clone(), Timestamp(self.now_ms));
         self.drivers.insert(
             self.next_driver_id,
-            DriverInstance { driver, view: self.state.clone(), node: at, is_deposed: false },
+            DriverInstance { driver, view: self.state.clone(), node: driver_node, is_deposed: false },
         );
         self.next_driver_id += 1;
     }
 
     pub fn crash(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).unwrap();
-        node.up = false;
+        node.is_up = false;
         for replica in node.replicas.values_mut() {
-            let Replica { promised, log, undamaged_log, .. } = std::mem::take(replica);
-            *replica = Replica { promised, log, undamaged_log, ..Replica::default() };
+            let Replica { promised_epoch, log, undamaged_log, .. } = std::mem::take(replica);
+            *replica = Replica { promised_epoch, log, undamaged_log, ..Replica::default() };
         }
-        self.drivers.retain(|_, leadership| leadership.node != id);
+        self.drivers.retain(|_, driver_id| driver_id.node != id);
     }
 
     /// Restarts a crashed node. With `damage_logs`, the node's logs are truncated at random and marked as damaged.
     pub fn restart(&mut self, id: NodeId, damage_logs: bool) {
         let node = self.nodes.get_mut(&id).unwrap();
-        if !node.up {
-            node.up = true;
+        if !node.is_up {
+            node.is_up = true;
             node.boot += 1;
             for replica in
                 node.replicas.values_mut().filter(|replica| damage_logs && replica.undamaged_log.is_none())
@@ -150,46 +150,46 @@ impl SimCluster {
         if self.cut_links.contains(&(from, to)) && from != to {
             return;
         }
-        let copies = match self.rng.random_range(0..100) {
+        let delivery_count = match self.rng.random_range(0..100) {
             roll if roll < self.loss_percent => 0,
             roll if roll < 2 * self.loss_percent => 2,
             _ => 1,
         };
-        for _ in 0..copies {
-            let deliver_at = self.now + STEP_MS + self.rng.random_range(0..=self.max_delay_ms);
-            let boot = self.nodes[&to].boot;
-            self.in_flight.push(Envelope { deliver_at, from, to, boot, message: message.clone() });
+        for _ in 0..delivery_count {
+            let deliver_at_ms = self.now_ms + STEP_MS + self.rng.random_range(0..=self.max_delay_ms);
+            let receiver_boot = self.nodes[&to].boot;
+            self.in_flight.push(Envelope { deliver_at_ms, from, to, receiver_boot, message: message.clone() });
         }
     }
 
     /// Advances the whole cluster by one step.
     pub fn step(&mut self) {
-        self.now += STEP_MS;
-        let (due, later) = std::mem::take(&mut self.in_flight)
+        self.now_ms += STEP_MS;
+        let (due, not_yet_due) = std::mem::take(&mut self.in_flight)
             .into_iter()
-            .partition(|envelope| envelope.deliver_at <= self.now);
-        self.in_flight = later;
-        for Envelope { from, to, boot, message, .. } in due {
+            .partition(|envelope| envelope.deliver_at_ms <= self.now_ms);
+        self.in_flight = not_yet_due;
+        for Envelope { from, to, receiver_boot, message, .. } in due {
             let streamed = matches!(message, Message::Append { .. } | Message::Ack { .. });
-            if !streamed || boot == self.nodes[&to].boot {
+            if !streamed || receiver_boot == self.nodes[&to].boot {
                 self.deliver(from, to, message);
             }
         }
-        for leadership in self.drivers.keys().copied().collect::<Vec<_>>() {
-            let catches_up = self.drivers[&leadership].is_deposed && self.rng.random_ratio(1, 40);
+        for driver_id in self.drivers.keys().copied().collect::<Vec<_>>() {
+            let catches_up = self.drivers[&driver_id].is_deposed && self.rng.random_ratio(1, 40);
             if catches_up {
-                self.drivers.get_mut(&leadership).unwrap().view = self.state.clone();
+                self.drivers.get_mut(&driver_id).unwrap().view = self.state.clone();
             }
-            if self.now.is_multiple_of(20) {
-                self.step_driver(leadership, Input::Tick);
+            if self.now_ms.is_multiple_of(20) {
+                self.step_driver(driver_id, Input::Tick);
             }
         }
-        if self.now.is_multiple_of(100) {
+        if self.now_ms.is_multiple_of(100) {
             for id in self.running_nodes() {
                 self.send_heartbeat(id);
             }
         }
-        if self.now.is_multiple_of(50) {
+        if self.now_ms.is_multiple_of(50) {
             for id in self.running_nodes() {
                 self.replicate(id);
             }
@@ -197,22 +197,22 @@ impl SimCluster {
     }
 
     pub fn running_nodes(&self) -> Vec<NodeId> {
-        self.nodes.iter().filter(|(_, node)| node.up).map(|(id, _)| *id).collect()
+        self.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn step_driver(&mut self, leadership: usize, input: Input) {
-        let mut out = Vec::new();
-        let Some(instance) = self.drivers.get_mut(&leadership) else { return };
+    pub(super) fn step_driver(&mut self, driver_id: usize, input: Input) {
+        let mut effects = Vec::new();
+        let Some(instance) = self.drivers.get_mut(&driver_id) else { return };
         if !instance.is_deposed {
             instance.view.clone_from(&self.state);
         }
-        instance.driver.step(&instance.view, input, Timestamp(self.now), &mut out);
+        instance.driver.step(&instance.view, input, Timestamp(self.now_ms), &mut effects);
         let driver_node = instance.node;
-        for effect in out {
+        for effect in effects {
             match effect {
-                Effect::Propose(changes) => self.propose(leadership, driver_node, changes),
+                Effect::Propose(changes) => self.propose(driver_id, driver_node, changes),
                 Effect::Fence { node, epochs } => {
-                    self.send(driver_node, node, Message::Fence(leadership, epochs))
+                    self.send(driver_node, node, Message::Fence(driver_id, epochs))
                 }
                 Effect::Announce { node, elections } => {
                     self.send(driver_node, node, Message::Announce(elections))
@@ -222,48 +222,48 @@ impl SimCluster {
     }
 
     /// Sends a proposal. Proposals of a deposed driver get an extra delay.
-    fn propose(&mut self, leadership: usize, driver_node: NodeId, changes: Vec<ChangeMembers>) {
-        let before = self.in_flight.len();
-        self.send(driver_node, driver_node, Message::Propose(leadership, changes));
-        if self.drivers.get(&leadership).is_some_and(|leadership| leadership.is_deposed) {
+    fn propose(&mut self, driver_id: usize, driver_node: NodeId, changes: Vec<ChangeReplicaSet>) {
+        let first_new_index = self.in_flight.len();
+        self.send(driver_node, driver_node, Message::Propose(driver_id, changes));
+        if self.drivers.get(&driver_id).is_some_and(|driver_id| driver_id.is_deposed) {
             let extra_delay = self.rng.random_range(0..800);
-            self.in_flight[before..].iter_mut().for_each(|envelope| envelope.deliver_at += extra_delay);
+            self.in_flight[first_new_index..].iter_mut().for_each(|envelope| envelope.deliver_at_ms += extra_delay);
         }
     }
 
     /// Applies a proposal from any driver, in arrival order.
-    pub(super) fn apply_proposal(&mut self, leadership: usize, changes: Vec<ChangeMembers>) {
+    pub(super) fn apply_proposal(&mut self, driver_id: usize, changes: Vec<ChangeReplicaSet>) {
         if self.rng.random_ratio(self.loss_percent, 200) {
-            return self.step_driver(leadership, Input::ProposalFailed);
+            return self.step_driver(driver_id, Input::ProposalFailed);
         }
         for change in changes {
             if self.state.apply_change(change.clone()).is_err() {
                 continue;
             }
             match change {
-                ChangeMembers::BeginEpoch { .. } => self.epochs_begun += 1,
-                ChangeMembers::ChangeMembers { .. } => self.set_changes += 1,
-                ChangeMembers::Elect { shard, epoch, node, boot } => {
+                ChangeReplicaSet::BeginEpoch { .. } => self.epochs_begun += 1,
+                ChangeReplicaSet::ChangeReplicaSet { .. } => self.set_change_count += 1,
+                ChangeReplicaSet::Elect { shard, epoch, node, boot } => {
                     self.check_elected(shard, epoch, node, boot)
                 }
                 _ => {}
             }
         }
-        for leadership in self.drivers.keys().copied().collect::<Vec<_>>() {
-            self.step_driver(leadership, Input::StateChanged);
+        for driver_id in self.drivers.keys().copied().collect::<Vec<_>>() {
+            self.step_driver(driver_id, Input::StateChanged);
         }
     }
 
     fn check_elected(&mut self, shard: ShardId, epoch: LeaderEpoch, node: NodeId, boot: Boot) {
-        let first = *self.elected.entry((shard, epoch.0)).or_insert((node, boot));
-        assert_eq!(first, (node, boot), "two elected for {shard} in epoch {epoch}");
-        self.elections += 1;
+        let first_elected = *self.elected_leaders.entry((shard, epoch.0)).or_insert((node, boot));
+        assert_eq!(first_elected, (node, boot), "two elected for {shard} in epoch {epoch}");
+        self.election_count += 1;
         if self.nodes[&node].boot != boot.0 {
             return; // Skip the log check, because the elected node has restarted since it was fenced.
         }
         let log =
             self.nodes[&node].replicas.get(&shard).map(|replica| replica.log.clone()).unwrap_or_default();
-        let committed = self.committed.get(&shard).cloned().unwrap_or_default();
+        let committed = self.committed_logs.get(&shard).cloned().unwrap_or_default();
         assert!(log.starts_with(&committed), "{node} leads {shard} in {epoch} and lacks what was committed");
     }
 
@@ -273,8 +273,8 @@ impl SimCluster {
             let leader = row.leader().ok_or_else(|| format!("{shard} has no leader: {row:?}"))?;
             let replica = self.nodes[&leader.node].replicas.get(&shard);
             let replica = replica.ok_or_else(|| format!("{shard}: the leader has no replica"))?;
-            let last = replica.committed.checked_sub(1).map(|last| replica.log[last]);
-            if replica.leader_epoch != Some(leader.epoch.0) || last != Some(leader.epoch.0) {
+            let last_committed = replica.committed_len.checked_sub(1).map(|last_committed| replica.log[last_committed]);
+            if replica.leader_epoch != Some(leader.epoch.0) || last_committed != Some(leader.epoch.0) {
                 return Err(format!("{shard} is not led as elected: {row:?}, {replica:?}"));
             }
         }

@@ -27,20 +27,20 @@ pub const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a valid header for a message from node 2 to node 1.
-pub fn header() -> RaftHeader {
+pub fn valid_raft_header() -> RaftHeader {
     RaftHeader {
         group: "catalog".into(),
         cluster_uuid: CLUSTER.to_string(),
         from_node: 2,
-        from_disk: disk(2).to_string(),
+        from_disk: disk_uuid(2).to_string(),
         to_node: 1,
-        to_disk: disk(1).to_string(),
+        to_disk: disk_uuid(1).to_string(),
         generation: 0,
         founded_at_ms: 0,
     }
 }
 
-pub fn disk(node: u32) -> DiskUuid {
+pub fn disk_uuid(node: u32) -> DiskUuid {
     DiskUuid(Uuid::from_u128(0xD0 + u128::from(node)))
 }
 
@@ -71,7 +71,7 @@ pub fn config(node: u32, dir: impl Into<PathBuf>) -> Config {
         heartbeat_interval: Duration::from_millis(200),
         min_election_timeout: Duration::from_millis(1000),
         max_election_timeout: Duration::from_millis(2000),
-        ..Config::catalog(NodeId(node), disk(node), dir)
+        ..Config::catalog(NodeId(node), disk_uuid(node), dir)
     }
 }
 
@@ -132,20 +132,20 @@ impl PeerChannels for NodeChannels {
 }
 
 /// One node and its files.
-pub struct Node {
+pub struct TestNode {
     pub id: u32,
     pub config: Config,
     net: Arc<TestNetwork>,
     _dir: TempDir,
     /// Bound but not listening, so that no other socket is assigned the port while the node is down.
     _port: TcpSocket,
-    running: Option<Running>,
+    running: Option<RunningNode>,
 }
 
-struct Running {
+struct RunningNode {
     group: CatalogGroup,
     /// The gRPC server's runtime. It is shut down with the node, so that connections close as if the process had died.
-    server: Runtime,
+    server_runtime: Runtime,
 }
 
 pub fn abort_on_fatal() -> FatalHandler {
@@ -156,7 +156,7 @@ pub fn abort_on_fatal() -> FatalHandler {
     })
 }
 
-impl Node {
+impl TestNode {
     pub async fn new(id: u32, net: &Arc<TestNetwork>, configure: impl Fn(&mut Config)) -> Self {
         let dir = TempDir::new().unwrap();
         let mut config = config(id, dir.path().join("catalog"));
@@ -177,13 +177,13 @@ impl Node {
         let group =
             CatalogGroup::start(self.config.clone(), Arc::new(channels), abort_on_fatal()).await.unwrap();
         let service = RaftRouter::new(group.server(), None).into_service();
-        let server = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        server.spawn(async move {
+        let server_runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        server_runtime.spawn(async move {
             listener.set_nonblocking(true).unwrap();
             let incoming = TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).unwrap());
             Server::builder().add_service(service).serve_with_incoming(incoming).await.unwrap();
         });
-        self.running = Some(Running { group, server });
+        self.running = Some(RunningNode { group, server_runtime });
     }
 
     pub fn handle(&self) -> CatalogHandle {
@@ -193,7 +193,7 @@ impl Node {
     /// Stops the node without notifying the others.
     pub async fn stop(&mut self) {
         if let Some(running) = self.running.take() {
-            running.server.shutdown_background();
+            running.server_runtime.shutdown_background();
             running.group.close().await;
         }
     }
@@ -222,14 +222,14 @@ pub fn genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
         feature_level: MAX_FEATURE_LEVEL,
         regions: nodes
             .iter()
-            .map(|&id| RegionRow::first(RegionId(id as u16), RegionName::new(format!("r{id}")).unwrap(), 16))
+            .map(|&id| RegionRow::first_incarnation(RegionId(id as u16), RegionName::new(format!("r{id}")).unwrap(), 16))
             .collect(),
         nodes: nodes
             .iter()
             .map(|&id| NodeRow {
                 id: NodeId(id),
                 region: RegionId(id as u16),
-                disk: disk(id),
+                disk: disk_uuid(id),
                 peer_address: net.address(id).to_string(),
                 client_address: format!("http://127.0.0.1:{}", 8000 + id),
                 max_feature_level: MAX_FEATURE_LEVEL,
@@ -240,7 +240,7 @@ pub fn genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
     }
 }
 
-pub async fn start_nodes(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<Node>) {
+pub async fn start_nodes(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<TestNode>) {
     // RUST_LOG=openraft=debug shows what Raft does.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
@@ -249,18 +249,18 @@ pub async fn start_nodes(count: u32, configure: impl Fn(&mut Config)) -> (Arc<Te
     let net = Arc::new(TestNetwork::default());
     let mut nodes = Vec::new();
     for id in 1..=count {
-        nodes.push(Node::new(id, &net, &configure).await);
+        nodes.push(TestNode::new(id, &net, &configure).await);
     }
     (net, nodes)
 }
 
-pub async fn bootstrap(net: &TestNetwork, nodes: &[Node]) {
+pub async fn bootstrap(net: &TestNetwork, nodes: &[TestNode]) {
     let ids: Vec<u32> = nodes.iter().map(|node| node.id).collect();
     let command = command_at(1, Change::Genesis(genesis(net, &ids)));
     nodes[0].handle().bootstrap(command, TEST_TIMEOUT).await.unwrap();
 }
 
-pub async fn start_cluster(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<Node>) {
+pub async fn start_cluster(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<TestNode>) {
     let (net, nodes) = start_nodes(count, configure).await;
     bootstrap(&net, &nodes).await;
     (net, nodes)
@@ -275,7 +275,7 @@ pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) 
 }
 
 /// Waits for a leader and returns its index in `nodes`.
-pub async fn wait_for_leader(nodes: &[Node]) -> usize {
+pub async fn wait_for_leader(nodes: &[TestNode]) -> usize {
     let mut leader_index = None;
     wait_until("a leader", || {
         // A restarted node may still consider itself leader in an older term.
@@ -289,7 +289,7 @@ pub async fn wait_for_leader(nodes: &[Node]) -> usize {
 }
 
 /// Waits until all running nodes have the same state, and returns it.
-pub async fn wait_for_convergence(nodes: &[Node]) -> Arc<Catalog> {
+pub async fn wait_for_convergence(nodes: &[TestNode]) -> Arc<Catalog> {
     let states = || -> Vec<Arc<Catalog>> {
         nodes.iter().filter(|node| node.is_up()).map(|node| node.handle().state()).collect()
     };

@@ -74,7 +74,7 @@ impl EventService for FakeService {
             )
             .into());
         };
-        if self.0.with_state(|state, _| state.is_on(|hooks| hooks.ignores_filters)) {
+        if self.0.with_state(|state, _| state.is_hook_enabled(|hooks| hooks.ignores_filters)) {
             (start.stream_id, start.only_partitions, start.not_before_ms) = (0, Vec::new(), None);
         }
         let from = match &start.from {
@@ -83,18 +83,18 @@ impl EventService for FakeService {
             Some(From::TimeMs(time)) => StartFrom::Time(Timestamp(*time)),
             Some(From::Cursor(cursor)) => StartFrom::Cursor(parse_cursor(cursor)?),
         };
-        let (next, partitions) = self.0.with_state(|state, _| {
+        let (start_cursor, partitions) = self.0.with_state(|state, _| {
             let stream = state.stream_with_id(start.stream.as_ref(), start.stream_id)?;
             Ok::<_, ApiError>((stream.start_cursor(&from)?, stream.partitions()))
         })?;
         let started = v1::SubscribeStarted {
-            stream_id: next.stream.0,
+            stream_id: start_cursor.stream.0,
             partitions,
-            cursor: next.to_bytes().into(),
+            cursor: start_cursor.to_bytes().into(),
             latest_by_key: false,
         };
         let (messages, receiver) = mpsc::channel(RESPONSE_QUEUE_LEN);
-        tokio::spawn(serve_subscription(self.clone(), (start, started), next, requests, messages));
+        tokio::spawn(serve_subscription(self.clone(), (start, started), start_cursor, requests, messages));
         Ok(Response::new(ReceiverStream::new(receiver).boxed()))
     }
 
@@ -107,14 +107,14 @@ impl EventService for FakeService {
         request: Request<v1::LatestRequest>,
     ) -> Result<Response<v1::LatestResponse>, Status> {
         let stream_ref = request.into_inner().stream;
-        let (end, partitions) = self.0.with_state(|state, _| {
+        let (end_cursor, partitions) = self.0.with_state(|state, _| {
             let stream = state.stream(stream_ref.as_ref())?;
-            Ok::<_, ApiError>((stream.end(), stream.partitions()))
+            Ok::<_, ApiError>((stream.end_cursor(), stream.partitions()))
         })?;
         Ok(Response::new(v1::LatestResponse {
-            stream_id: end.stream.0,
+            stream_id: end_cursor.stream.0,
             partitions,
-            cursor: end.to_bytes().into(),
+            cursor: end_cursor.to_bytes().into(),
             confirmed: Some(ORIGIN.into()),
             open_transactions: Vec::new(),
         }))
@@ -143,13 +143,13 @@ async fn serve_subscription(
 ) -> Option<()> {
     let send =
         async |message| messages.send(Ok(v1::SubscribeResponse { response: Some(message) })).await.ok();
-    let mut changed = service.0.subscribe();
-    let mut credit = start.credit_bytes as i64;
+    let mut change_rx = service.0.subscribe();
+    let mut credit_bytes = start.credit_bytes as i64;
     let mut last_mark: Option<Cursor> = None;
     send(Message::Started(started)).await?;
     loop {
-        changed.mark_unchanged();
-        while credit > 0 {
+        change_rx.mark_unchanged();
+        while credit_bytes > 0 {
             let batch = service.0.with_state(|state, _| {
                 // If the stream was deleted, the reader finds out when it resubscribes.
                 let stream = state.stream(start.stream.as_ref()).ok()?;
@@ -161,10 +161,10 @@ async fn serve_subscription(
                 send(Message::Skipped(v1::Skipped { lane: batch.lane, first, next })).await?;
                 continue;
             }
-            credit -= batch.batch.len() as i64;
+            credit_bytes -= batch.batch.len() as i64;
             send(Message::Batch(batch)).await?;
         }
-        if credit > 0 && last_mark.as_ref() != Some(&next) {
+        if credit_bytes > 0 && last_mark.as_ref() != Some(&next) {
             send(Message::Mark(v1::Mark {
                 cursor: next.to_bytes().into(),
                 caught_up: true,
@@ -175,10 +175,10 @@ async fn serve_subscription(
         }
         tokio::select! {
             request = requests.next() => match request?.ok()?.request? {
-                ClientMessage::Credit(grant) => credit = credit.saturating_add_unsigned(grant.bytes),
+                ClientMessage::Credit(grant) => credit_bytes = credit_bytes.saturating_add_unsigned(grant.bytes),
                 ClientMessage::Start(_) => return None,
             },
-            changed = changed.changed() => changed.ok()?,
+            change_rx = change_rx.changed() => change_rx.ok()?,
         }
     }
 }

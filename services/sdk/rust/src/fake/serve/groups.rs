@@ -15,19 +15,19 @@ impl GroupService for FakeService {
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
         let request = request.into_inner();
-        self.0.with_state(|state, _| state.record(|hooks| hooks.heartbeats.push(request.clone())));
-        let mut deadline = None;
+        self.0.with_state(|state, _| state.record_call(|hooks| hooks.heartbeats.push(request.clone())));
+        let mut deadline_ms = None;
         let response = self.0.poll_until_ready(|state, now| {
-            let deadline = *deadline.get_or_insert(now + request.wait_ms);
-            if state.is_on(|hooks| hooks.mutes_heartbeats) {
+            let deadline_ms = *deadline_ms.get_or_insert(now + request.wait_ms);
+            if state.is_hook_enabled(|hooks| hooks.mutes_heartbeats) {
                 return Ok(PollResult::RetryAt(u64::MAX));
             }
             let response = state.heartbeat(&request, now)?;
             let has_changed = response.generation != request.generation || request.leaves;
-            Ok(if has_changed || now >= deadline {
+            Ok(if has_changed || now >= deadline_ms {
                 PollResult::Ready(response)
             } else {
-                PollResult::RetryAt(deadline)
+                PollResult::RetryAt(deadline_ms)
             })
         });
         Ok(Response::new(response.await?))
@@ -63,7 +63,7 @@ impl GroupService for FakeService {
         request: Request<v1::GetGroupRequest>,
     ) -> Result<Response<v1::GetGroupResponse>, Status> {
         let v1::GetGroupRequest { stream, group } = request.into_inner();
-        let group = self.0.with_state(|state, now| state.describe((stream.as_ref(), &group), now))?;
+        let group = self.0.with_state(|state, now| state.describe_group((stream.as_ref(), &group), now))?;
         Ok(Response::new(v1::GetGroupResponse { group: Some(group) }))
     }
 
@@ -72,7 +72,7 @@ impl GroupService for FakeService {
         request: Request<v1::ListGroupsRequest>,
     ) -> Result<Response<v1::ListGroupsResponse>, Status> {
         let v1::ListGroupsRequest { stream, group, .. } = request.into_inner();
-        let mut groups = self.0.with_state(|state, now| state.list(stream.as_ref(), now));
+        let mut groups = self.0.with_state(|state, now| state.list_groups(stream.as_ref(), now));
         groups.retain(|row| group.is_empty() || row.group == group);
         Ok(Response::new(v1::ListGroupsResponse { groups, next_page_token: String::new() }))
     }
@@ -82,12 +82,12 @@ impl GroupService for FakeService {
         request: Request<v1::ResetGroupRequest>,
     ) -> Result<Response<v1::ResetGroupResponse>, Status> {
         let request = request.into_inner();
-        let (before, after) = self.0.with_state(|state, now| state.reset(&request, now))?;
+        let (previous_cursor, new_cursor) = self.0.with_state(|state, now| state.reset_group(&request, now))?;
         Ok(Response::new(v1::ResetGroupResponse {
-            again: events_between(&after, &before, None),
-            skipped: events_between(&before, &after, None),
-            before: before.to_bytes().into(),
-            after: after.to_bytes().into(),
+            again: events_between(&new_cursor, &previous_cursor, None),
+            skipped: events_between(&previous_cursor, &new_cursor, None),
+            before: previous_cursor.to_bytes().into(),
+            after: new_cursor.to_bytes().into(),
         }))
     }
 

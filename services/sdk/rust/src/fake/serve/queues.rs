@@ -35,22 +35,22 @@ impl QueueService for FakeService {
     ) -> Result<Response<v1::ReceiveResponse>, Status> {
         let request = request.into_inner();
         let queue_ref = (request.stream.as_ref(), request.group.as_str());
-        self.0.with_state(|state, _| state.record(|hooks| hooks.receives.push(request.clone())));
-        let mut deadline = None;
+        self.0.with_state(|state, _| state.record_call(|hooks| hooks.receives.push(request.clone())));
+        let mut deadline_ms = None;
         let events = self.0.poll_until_ready(|state, now| {
-            let deadline = *deadline.get_or_insert(now + request.wait_ms);
+            let deadline_ms = *deadline_ms.get_or_insert(now + request.wait_ms);
             state.ensure_queue(queue_ref, now)?;
-            let (events, due) = state
-                .with_queue(queue_ref, now, |queue| (queue.lease(&request, now), queue.next_due(now)))?;
-            let retry_at = due.map_or(deadline, |due| due.min(deadline));
-            Ok(if events.is_empty() && now < deadline {
+            let (events, next_due_ms) = state
+                .with_queue(queue_ref, now, |queue| (queue.lease(&request, now), queue.next_deadline_ms(now)))?;
+            let retry_at = next_due_ms.map_or(deadline_ms, |next_due_ms| next_due_ms.min(deadline_ms));
+            Ok(if events.is_empty() && now < deadline_ms {
                 PollResult::RetryAt(retry_at)
             } else {
                 PollResult::Ready(events)
             })
         });
         let events = events.await?;
-        self.0.with_state(|state, _| state.record(|hooks| hooks.leases.extend_from_slice(&events)));
+        self.0.with_state(|state, _| state.record_call(|hooks| hooks.leases.extend_from_slice(&events)));
         Ok(Response::new(v1::ReceiveResponse { events, ..Default::default() }))
     }
 
@@ -60,16 +60,16 @@ impl QueueService for FakeService {
     ) -> Result<Response<v1::SettleResponse>, Status> {
         let v1::SettleRequest { stream, group, settlements, .. } = request.into_inner();
         let leases = self.0.with_state(|state, now| {
-            state.record(|hooks| hooks.settlements.extend_from_slice(&settlements));
-            let is_lost = state.is_on(|hooks| hooks.loses_leases);
+            state.record_call(|hooks| hooks.settlements.extend_from_slice(&settlements));
+            let is_lost = state.is_hook_enabled(|hooks| hooks.loses_leases);
             state.mark_changed();
             state.with_queue((stream.as_ref(), &group), now, |queue| {
-                let settled =
+                let lease_validity =
                     settlements.into_iter().map(|settlement| !is_lost && queue.settle(settlement, now));
                 let lease_lost = || {
                     ApiError::new(Reason::LeaseLost, "the lease has expired or was already settled").into()
                 };
-                settled
+                lease_validity
                     .map(|is_valid| v1::SettledLease { error: (!is_valid).then(lease_lost) })
                     .collect::<Vec<_>>()
             })

@@ -18,7 +18,7 @@ impl StreamService for FakeService {
         let v1::CreateStreamRequest { stream, settings, .. } = request.into_inner();
         let settings = settings.unwrap_or_default();
         let (stream, created) =
-            self.0.with_state(|state, now| state.create(stream.as_ref(), settings, now))?;
+            self.0.with_state(|state, now| state.create_stream(stream.as_ref(), settings, now))?;
         Ok(Response::new(v1::CreateStreamResponse { stream: Some(stream), created, unheard: vec![] }))
     }
 
@@ -29,7 +29,7 @@ impl StreamService for FakeService {
         let stream_ref = request.into_inner().stream;
         let stream = self
             .0
-            .with_state(|state, _| state.stream(stream_ref.as_ref()).map(|stream| stream.row.clone()))?;
+            .with_state(|state, _| state.stream(stream_ref.as_ref()).map(|stream| stream.metadata.clone()))?;
         Ok(Response::new(v1::GetStreamResponse { stream: Some(stream) }))
     }
 
@@ -43,15 +43,15 @@ impl StreamService for FakeService {
             name.is_some_and(|name| name.tenant == tenant && name.stream.contains(&name_contains))
         };
         let streams: Vec<v1::Stream> = self.0.with_state(|state, _| {
-            state.streams.values().map(|stream| stream.row.clone()).filter(is_selected).collect()
+            state.streams.values().map(|stream| stream.metadata.clone()).filter(is_selected).collect()
         });
         let total = streams.len();
         let page_size =
             if self.0.with_state(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { total };
-        let first: usize = page_token.parse().unwrap_or(0);
-        let next = first + page_size;
-        let next_page_token = if next < total { next.to_string() } else { String::new() };
-        let streams = streams.into_iter().skip(first).take(page_size).collect();
+        let page_start: usize = page_token.parse().unwrap_or(0);
+        let page_end = page_start + page_size;
+        let next_page_token = if page_end < total { page_end.to_string() } else { String::new() };
+        let streams = streams.into_iter().skip(page_start).take(page_size).collect();
         Ok(Response::new(v1::ListStreamsResponse { streams, next_page_token, total: total as u64 }))
     }
 
@@ -60,7 +60,7 @@ impl StreamService for FakeService {
         request: Request<v1::UpdateStreamRequest>,
     ) -> Result<Response<v1::UpdateStreamResponse>, Status> {
         let request = request.into_inner();
-        let stream = self.0.with_state(|state, _| state.update(request))?;
+        let stream = self.0.with_state(|state, _| state.update_stream(request))?;
         Ok(Response::new(v1::UpdateStreamResponse { stream: Some(stream) }))
     }
 
@@ -69,7 +69,7 @@ impl StreamService for FakeService {
         request: Request<v1::DeleteStreamRequest>,
     ) -> Result<Response<v1::DeleteStreamResponse>, Status> {
         let stream_ref = request.into_inner().stream;
-        self.0.with_state(|state, _| state.delete(stream_ref.as_ref()))?;
+        self.0.with_state(|state, _| state.delete_stream(stream_ref.as_ref()))?;
         Ok(Response::new(v1::DeleteStreamResponse::default()))
     }
 
@@ -78,7 +78,7 @@ impl StreamService for FakeService {
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
         let is_logged =
-            self.0.with_state(|state, _| state.record(|hooks| hooks.trims.push(request.into_inner())));
+            self.0.with_state(|state, _| state.record_call(|hooks| hooks.trims.push(request.into_inner())));
         if is_logged { Ok(Response::new(v1::TrimStreamResponse {})) } else { unsupported("trim streams") }
     }
 

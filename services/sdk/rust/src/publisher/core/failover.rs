@@ -15,35 +15,35 @@ use super::super::receipt::Waiters;
 use super::Core;
 
 /// The errors of a region that has no majority or no leader yet.
-const OUT_OF_SERVICE: [Reason; 4] =
+const OUT_OF_SERVICE_REASONS: [Reason; 4] =
     [Reason::NotLeader, Reason::NotReady, Reason::ShardUnreachable, Reason::DeadlineExceeded];
 
 /// Tracks whether the current region is processing batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RegionHealth {
     /// When the region last processed a batch, or an event was queued while none was pending.
-    last_served: Instant,
+    last_served_at: Instant,
     /// Whether the region has reported, after `last_served_at`, that it cannot process batches.
     is_out_of_service: bool,
 }
 
 impl RegionHealth {
-    pub(super) fn since(last_served: Instant) -> Self {
-        Self { last_served, is_out_of_service: false }
+    pub(super) fn healthy_at(last_served_at: Instant) -> Self {
+        Self { last_served_at, is_out_of_service: false }
     }
 
     /// Updates the health from a response.
     pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
         let is_out_of_service = match &response.result {
             Some(BatchOutcome::Error(error)) => {
-                OUT_OF_SERVICE.iter().any(|reason| error.reason == reason.as_str())
+                OUT_OF_SERVICE_REASONS.iter().any(|reason| error.reason == reason.as_str())
             }
             _ => false,
         };
         if is_out_of_service {
             self.is_out_of_service = true;
         } else {
-            *self = Self::since(now);
+            *self = Self::healthy_at(now);
         }
     }
 }
@@ -51,7 +51,7 @@ impl RegionHealth {
 impl<W: Waiters> Core<W> {
     /// Returns when the current region last processed a batch, or `None` if no events are pending.
     pub(crate) fn unserved_since(&self) -> Option<Instant> {
-        (self.pending > 0 && self.fatal_error.is_none()).then_some(self.region_health.last_served)
+        (self.pending_events > 0 && self.fatal_error.is_none()).then_some(self.region_health.last_served_at)
     }
 
     /// Whether the region has reported that it cannot process batches. Silence does not count, because the region may
@@ -62,14 +62,14 @@ impl<W: Waiters> Core<W> {
 
     /// Restarts the failover timer, because the region has proved to be up.
     pub(crate) fn reset_region_timer(&mut self, now: Instant) {
-        self.region_health = RegionHealth::since(now);
+        self.region_health = RegionHealth::healthy_at(now);
     }
 
     /// Drops all connections and prepares to publish to another region. With `allow_duplicates`, batches that the old
     /// region may have stored are resent too.
     pub(crate) fn switch_region(&mut self, now: Instant, allow_duplicates: bool) {
         self.connections.clear();
-        self.attempts.clear();
+        self.in_flight_requests.clear();
         self.partitions.iter_mut().for_each(Partition::on_disconnected);
         // Finish any pending switch to a recreated stream now, because the responses that it waits for will never
         // come.
@@ -77,22 +77,22 @@ impl<W: Waiters> Core<W> {
         if self.fatal_error.is_some() {
             return;
         }
-        let leave = |partition: &mut Partition<W>| partition.leave_region(allow_duplicates);
-        let in_doubt: Vec<DroppedBatch<W>> = self.partitions.iter_mut().flat_map(leave).collect();
+        let leave_region = |partition: &mut Partition<W>| partition.leave_region(allow_duplicates);
+        let possibly_stored_batches: Vec<DroppedBatch<W>> = self.partitions.iter_mut().flat_map(leave_region).collect();
         let error = PublishError::Stalled {
-            waited: now.saturating_duration_since(self.region_health.last_served),
-            events: self.pending,
-            sent: in_doubt.iter().map(|batch| u64::from(batch.events)).sum(),
-            last: self.errors.best_message().unwrap_or("no response").to_owned(),
+            waited: now.saturating_duration_since(self.region_health.last_served_at),
+            events: self.pending_events,
+            sent: possibly_stored_batches.iter().map(|batch| u64::from(batch.event_count)).sum(),
+            last: self.node_errors.best_message().unwrap_or("no response").to_owned(),
             stored: Stored::Unknown,
         };
-        for DroppedBatch { waiters, events, .. } in in_doubt {
-            self.resolve(waiters, events, Err(error.clone()));
+        for DroppedBatch { waiters, event_count, .. } in possibly_stored_batches {
+            self.record_outcome(waiters, event_count, Err(error.clone()));
         }
         // Rebatch all other events under a new session, as after a partition increase.
-        (self.session, self.is_repartitioning, self.missing_since) = (None, true, None);
+        (self.session, self.is_repartitioning, self.stream_missing_since) = (None, true, None);
         self.rebatch(now);
-        self.errors.clear();
+        self.node_errors.clear();
         self.reset_region_timer(now);
     }
 }

@@ -25,14 +25,14 @@ pub(super) struct RecreatedStream {
 
 impl<W: Waiters> Core<W> {
     /// The stream that events are published to.
-    pub(crate) fn stream(&self) -> StreamId {
+    pub(crate) fn stream_id(&self) -> StreamId {
         self.settings.stream_id
     }
 
     /// Handles the reported ID and partition count of the stream. Older values are ignored, since the node may lag.
-    pub(crate) fn on_stream(&mut self, now: Instant, id: StreamId, partitions: u32) {
+    pub(crate) fn on_stream_metadata(&mut self, now: Instant, id: StreamId, partitions: u32) {
         if id == self.settings.stream_id {
-            self.on_partitions(now, partitions);
+            self.on_partition_count(now, partitions);
         } else if id > self.settings.stream_id && (1..=PARTITIONS).contains(&partitions) {
             let error = ApiError::new(Reason::StreamRecreated, "the stream was deleted and created again");
             self.switch_stream(now, id, RecreatedStream { partitions, error });
@@ -65,30 +65,30 @@ impl<W: Waiters> Core<W> {
         if self.fatal_error.is_some() {
             return;
         }
-        (self.settings.stream_id, self.missing_since) = (id, None);
+        (self.settings.stream_id, self.stream_missing_since) = (id, None);
         self.add_partitions(now, recreated.partitions);
         self.partitions.iter_mut().for_each(Partition::mark_stream_gone);
-        self.recreated = Some(recreated);
+        self.recreated_stream = Some(recreated);
         // Wake the background tasks, because the new stream's shards may have other leaders.
         self.needs_wake = true;
     }
 
     /// Fails the batches that may be in the deleted stream, and the later ones of their partitions.
-    pub(super) fn fail_in_doubt(&mut self, now: Instant, recreated: &RecreatedStream) {
+    pub(super) fn fail_possibly_stored(&mut self, now: Instant, recreated: &RecreatedStream) {
         for index in 0..self.partitions.len() {
-            if self.partitions[index].return_all() {
+            if self.partitions[index].mark_all_not_stored() {
                 continue;
             }
             let rejection = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
             let earlier = Arc::new(rejection(Stored::Unknown));
-            let dropped = self.partitions[index].drop_all(now);
-            for (position, DroppedBatch { waiters, events, attempts }) in dropped.into_iter().enumerate() {
+            let dropped_batches = self.partitions[index].drop_all(now);
+            for (position, DroppedBatch { waiters, event_count, attempts }) in dropped_batches.into_iter().enumerate() {
                 let stored = stored_after_attempts(attempts);
                 let error = match position {
                     0 => rejection(stored),
                     _ => PublishError::Abandoned { earlier: Arc::clone(&earlier), stored },
                 };
-                self.resolve(waiters, events, Err(error));
+                self.record_outcome(waiters, event_count, Err(error));
             }
         }
     }
@@ -96,10 +96,10 @@ impl<W: Waiters> Core<W> {
     /// Fails all pending events because the stream does not exist. Later events may still succeed.
     pub(super) fn fail_pending(&mut self, now: Instant, error: &ApiError) {
         for index in 0..self.partitions.len() {
-            for DroppedBatch { waiters, events, attempts } in self.partitions[index].drop_all(now) {
+            for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
                 let error =
                     PublishError::Refused { error: error.clone(), stored: stored_after_attempts(attempts) };
-                self.resolve(waiters, events, Err(error));
+                self.record_outcome(waiters, event_count, Err(error));
             }
         }
     }
@@ -112,7 +112,7 @@ impl<W: Waiters> Core<W> {
             error: recreated.error.clone(),
             stored: Stored::No,
         });
-        self.resolve(waiters, 1, Err(error));
+        self.record_outcome(waiters, 1, Err(error));
         ticket
     }
 }

@@ -24,15 +24,15 @@ impl<W: Waiters> Core<W> {
 
     /// Returns the maximum event size.
     pub(crate) fn event_bytes(&self) -> usize {
-        self.settings.event_bytes
+        self.settings.max_event_bytes
     }
 
     /// Handles a reported partition count. A count that is not higher is ignored, since the node may lag.
-    pub(crate) fn on_partitions(&mut self, now: Instant, count: u32) {
+    pub(crate) fn on_partition_count(&mut self, now: Instant, count: u32) {
         if count <= self.partitions()
             || count > PARTITIONS
             || self.fatal_error.is_some()
-            || self.recreated.is_some()
+            || self.recreated_stream.is_some()
         {
             return;
         }
@@ -47,14 +47,14 @@ impl<W: Waiters> Core<W> {
     pub(super) fn add_partitions(&mut self, now: Instant, count: u32) {
         let settings = &self.settings;
         let new_partition =
-            || Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now);
+            || Partition::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now);
         let count = self.partitions.len().max(count as usize);
         self.partitions.resize_with(count, new_partition);
     }
 
     /// Moves all unsent events to their new partitions, once no request is in flight.
     pub(super) fn rebatch(&mut self, now: Instant) {
-        let is_drained = match &self.recreated {
+        let is_drained = match &self.recreated_stream {
             Some(_) => self.partitions.iter().all(Partition::is_old_stream_drained),
             None => self.is_repartitioning && self.partitions.iter().all(Partition::is_drained),
         };
@@ -62,19 +62,19 @@ impl<W: Waiters> Core<W> {
             return;
         }
         self.is_repartitioning = false;
-        let recreated = self.recreated.take();
+        let recreated = self.recreated_stream.take();
         if let Some(recreated) = &recreated {
-            self.fail_in_doubt(now, recreated);
+            self.fail_possibly_stored(now, recreated);
         }
         self.settings.partitions = recreated.as_ref().map_or(self.partitions(), |new| new.partitions);
         let count = self.settings.partitions as usize;
-        let take_back = |(index, partition): (usize, &mut Partition<W>)| {
+        let reclaim_batches = |(index, partition): (usize, &mut Partition<W>)| {
             partition.reclaim().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
         };
-        let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(take_back).collect();
+        let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(reclaim_batches).collect();
         self.partitions.truncate(count);
         self.sticky_partition %= count;
-        for (index, ReclaimedBatch { batch, keyed, waiters }) in batches {
+        for (index, ReclaimedBatch { batch, keyed_runs, waiters }) in batches {
             let events = match decode(batch, &Limits::STORED) {
                 Ok(events) => events,
                 // The batch was built locally within these limits.
@@ -82,16 +82,16 @@ impl<W: Waiters> Core<W> {
             };
             let mut tickets = Vec::with_capacity(events.len());
             for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.entries(now))) {
-                let by_key = keyed.contains(position);
-                let target = match &event.key {
+                let by_key = keyed_runs.contains(position);
+                let target_partition = match &event.key {
                     Some(key) if by_key => partition_for_key(key, self.settings.partitions).0 as usize,
                     _ => index,
                 };
-                let Some(partition) = self.partitions.get_mut(target) else {
+                let Some(partition) = self.partitions.get_mut(target_partition) else {
                     tickets.push(self.fail_event(waiter, recreated.as_ref()));
                     continue;
                 };
-                match partition.push(&event, by_key, waiter, &mut self.spare) {
+                match partition.push(&event, by_key, waiter, &mut self.buffer_pool) {
                     Ok(ticket) => tickets.push(ticket),
                     Err(error) => unreachable!("an event from a valid batch must fit a new one: {error}"),
                 }
@@ -104,7 +104,7 @@ impl<W: Waiters> Core<W> {
 
 /// Returns the partition count that a response reports, or 0 if it reports none.
 pub(super) fn reported_partitions(response: &PublishBatchesResponse) -> u32 {
-    let from_error = match &response.result {
+    let count_in_error = match &response.result {
         // Also read the count in the error, because the partition's leader may know of more partitions than the
         // responding node.
         Some(BatchOutcome::Error(error)) if error.reason == Reason::PartitionsChanged.as_str() => {
@@ -112,5 +112,5 @@ pub(super) fn reported_partitions(response: &PublishBatchesResponse) -> u32 {
         }
         _ => None,
     };
-    response.partitions.max(from_error.unwrap_or(0))
+    response.partitions.max(count_in_error.unwrap_or(0))
 }

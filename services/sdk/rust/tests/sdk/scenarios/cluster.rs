@@ -11,7 +11,7 @@ use tempfile::TempDir;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct TestCluster {
-    dev: Child,
+    dev_process: Child,
     dir: TempDir,
     endpoint: String,
 }
@@ -36,23 +36,23 @@ impl TestCluster {
     pub fn start(binary: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let log = File::create(dir.path().join("dev.log")).unwrap();
-        let mut dev = Command::new(binary);
-        dev.args(["dev", "--processes", "--regions", "us", "--nodes", "1", "--until-stdin-ends", "--data"])
+        let mut dev_command = Command::new(binary);
+        dev_command.args(["dev", "--processes", "--regions", "us", "--nodes", "1", "--until-stdin-ends", "--data"])
             .arg(dir.path())
             .stdin(Stdio::piped())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
         if let Ok(port) = std::env::var("MERIDIAN_PORTS") {
-            dev.args(["--base-port", &port]);
+            dev_command.args(["--base-port", &port]);
         }
-        let mut cluster = Self { dev: dev.spawn().unwrap(), dir, endpoint: String::new() };
+        let mut cluster = Self { dev_process: dev_command.spawn().unwrap(), dir, endpoint: String::new() };
         let deadline = Instant::now() + READY_TIMEOUT;
         while cluster.endpoint.is_empty() {
             if let Ok(text) = std::fs::read(cluster.dir.path().join("cluster.json")) {
                 let mut file: ClusterFile = serde_json::from_slice(&text).unwrap();
                 cluster.endpoint = file.regions.remove(0).nodes.remove(0).endpoint;
             }
-            let exit_status = cluster.dev.try_wait().unwrap();
+            let exit_status = cluster.dev_process.try_wait().unwrap();
             if exit_status.is_some() || Instant::now() > deadline {
                 let output = std::fs::read_to_string(cluster.dir.path().join("dev.log"));
                 panic!("the cluster did not start ({exit_status:?}):\n{}", output.unwrap_or_default());
@@ -70,7 +70,7 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         // Closing stdin stops the nodes.
-        drop(self.dev.stdin.take());
-        let _ = self.dev.wait();
+        drop(self.dev_process.stdin.take());
+        let _ = self.dev_process.wait();
     }
 }

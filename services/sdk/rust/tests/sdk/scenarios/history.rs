@@ -60,11 +60,11 @@ enum Entry {
 
 impl History {
     /// Records an action, unless the member was killed.
-    pub fn record(&self, member: &str, action: Action, delivered: &DeliveredEvent) {
+    pub fn record(&self, member: &str, action: Action, delivered_event: &DeliveredEvent) {
         let mut entries = self.entries.lock();
-        let is_dead = |entry: &Entry| matches!(entry, Entry::Killed(dead) if dead == member);
+        let is_dead = |entry: &Entry| matches!(entry, Entry::Killed(killed_member) if killed_member == member);
         if !entries.iter().any(is_dead) {
-            entries.push(Entry::Action(member.to_owned(), action, delivered.clone()));
+            entries.push(Entry::Action(member.to_owned(), action, delivered_event.clone()));
         }
         drop(entries);
         self.changed.send_replace(());
@@ -75,15 +75,15 @@ impl History {
     }
 
     /// Returns how many events a member has handled or failed.
-    pub fn finished(&self, member: &str) -> usize {
+    pub fn finished_count(&self, member: &str) -> usize {
         let is_finished_by_member = |entry: &&Entry| matches!(entry, Entry::Action(owner, action, _) if owner == member && *action != Action::Started);
         self.entries.lock().iter().filter(is_finished_by_member).count()
     }
 
-    pub fn handled(&self) -> BTreeSet<u64> {
+    pub fn handled_events(&self) -> BTreeSet<u64> {
         let entries = self.entries.lock();
         let handled = entries.iter().filter_map(|entry| match entry {
-            Entry::Action(_, Action::Handled, delivered) => Some(delivered.number),
+            Entry::Action(_, Action::Handled, delivered_event) => Some(delivered_event.number),
             _ => None,
         });
         handled.collect()
@@ -102,53 +102,53 @@ impl History {
         let mut max_offsets: BTreeMap<Lane, Offset> = BTreeMap::new();
         let mut handled = BTreeSet::new();
         for entry in self.entries.lock().iter() {
-            let Entry::Action(member, Action::Handled, delivered) = entry else { continue };
-            let before = max_offsets.get(&delivered.lane).copied();
+            let Entry::Action(member, Action::Handled, delivered_event) = entry else { continue };
+            let previous_max_offset = max_offsets.get(&delivered_event.lane).copied();
             assert!(
-                delivered.may_be_repeated || before.is_none_or(|before| delivered.offset > before),
-                "{member} handled {delivered:?} behind {before:?}, and it was not marked"
+                delivered_event.may_be_repeated || previous_max_offset.is_none_or(|previous_max_offset| delivered_event.offset > previous_max_offset),
+                "{member} handled {delivered_event:?} behind {previous_max_offset:?}, and it was not marked"
             );
-            max_offsets.insert(delivered.lane, before.unwrap_or_default().max(delivered.offset));
-            let is_first = handled.insert(delivered.number);
+            max_offsets.insert(delivered_event.lane, previous_max_offset.unwrap_or_default().max(delivered_event.offset));
+            let is_first = handled.insert(delivered_event.number);
             if scenario.expect.repeats == Some(false) {
-                assert!(is_first && !delivered.may_be_repeated, "{member} handled {delivered:?} again");
+                assert!(is_first && !delivered_event.may_be_repeated, "{member} handled {delivered_event:?} again");
             }
         }
     }
 
     /// Checks the invariants of a work queue. `next_with_same_key` maps each event to the next event with the same key.
-    pub fn check_queue(&self, scenario: &Scenario, next_of_key: &BTreeMap<u64, u64>) {
+    pub fn check_queue(&self, scenario: &Scenario, next_with_same_key: &BTreeMap<u64, u64>) {
         let entries = self.entries.lock();
-        let mut killed = BTreeSet::new();
+        let mut killed_members = BTreeSet::new();
         let mut in_progress: BTreeMap<u64, &str> = BTreeMap::new();
         let mut handled: BTreeMap<u64, &str> = BTreeMap::new();
         let mut tries: BTreeMap<u64, u32> = BTreeMap::new();
         // The history indexes of each event's first and last attempt.
         let mut attempt_spans: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
-        for (time, entry) in entries.iter().enumerate() {
-            let (member, action, delivered) = match entry {
-                Entry::Action(member, action, delivered) => (member.as_str(), *action, delivered),
+        for (entry_index, entry) in entries.iter().enumerate() {
+            let (member, action, delivered_event) = match entry {
+                Entry::Action(member, action, delivered_event) => (member.as_str(), *action, delivered_event),
                 Entry::Killed(member) => {
-                    killed.insert(member.as_str());
+                    killed_members.insert(member.as_str());
                     in_progress.retain(|_, owner| *owner != member.as_str());
                     continue;
                 }
             };
-            let number = delivered.number;
+            let number = delivered_event.number;
             match action {
                 Action::Started => {
-                    let other = in_progress.insert(number, member);
-                    assert_eq!(other, None, "{member} got {delivered:?}, which another has");
-                    let before = handled.get(&number);
+                    let other_owner = in_progress.insert(number, member);
+                    assert_eq!(other_owner, None, "{member} got {delivered_event:?}, which another has");
+                    let previous_handler = handled.get(&number);
                     assert!(
-                        before.is_none_or(|owner| killed.contains(owner)),
-                        "{member} got {delivered:?}, which is done"
+                        previous_handler.is_none_or(|owner| killed_members.contains(owner)),
+                        "{member} got {delivered_event:?}, which is done"
                     );
-                    let previous_attempt = tries.insert(number, delivered.tries).unwrap_or(0);
-                    let is_next = delivered.tries == previous_attempt + 1
-                        || (delivered.tries > previous_attempt && !killed.is_empty());
-                    assert!(is_next, "{member} got {delivered:?} after try {previous_attempt}");
-                    attempt_spans.entry(number).or_insert((time, time)).1 = time;
+                    let previous_attempt = tries.insert(number, delivered_event.tries).unwrap_or(0);
+                    let is_next_attempt = delivered_event.tries == previous_attempt + 1
+                        || (delivered_event.tries > previous_attempt && !killed_members.is_empty());
+                    assert!(is_next_attempt, "{member} got {delivered_event:?} after try {previous_attempt}");
+                    attempt_spans.entry(number).or_insert((entry_index, entry_index)).1 = entry_index;
                 }
                 Action::Handled | Action::Failed => {
                     in_progress.remove(&number);
@@ -159,11 +159,11 @@ impl History {
             }
         }
         if scenario.queue.as_ref().is_some_and(|queue| queue.ordered_by_key) {
-            assert!(!next_of_key.is_empty(), "there are no keys");
-            for (event, next) in next_of_key {
+            assert!(!next_with_same_key.is_empty(), "there are no keys");
+            for (event, next_event) in next_with_same_key {
                 assert!(
-                    attempt_spans[event].1 < attempt_spans[next].0,
-                    "{next} was tried before {event} was done"
+                    attempt_spans[event].1 < attempt_spans[next_event].0,
+                    "{next_event} was tried before {event} was done"
                 );
             }
         }

@@ -56,7 +56,7 @@ async fn run(client: &Client, name: &str, scenario: Scenario) {
     let mut runner = ScenarioRunner::start(client, name, scenario).await;
     let history = Arc::clone(&runner.history);
     if tokio::time::timeout(SCENARIO_TIMEOUT, runner.run_steps()).await.is_err() {
-        panic!("{name} timed out; handled so far: {:?}", history.handled());
+        panic!("{name} timed out; handled so far: {:?}", history.handled_events());
     }
 }
 
@@ -67,10 +67,10 @@ struct ScenarioRunner {
     scenario: Arc<Scenario>,
     history: Arc<History>,
     members: BTreeMap<String, Member>,
-    published: u64,
+    published_count: u64,
     /// The number of the latest published event with each key.
-    last_of_key: BTreeMap<u64, u64>,
-    next_of_key: BTreeMap<u64, u64>,
+    last_event_by_key: BTreeMap<u64, u64>,
+    next_with_same_key: BTreeMap<u64, u64>,
 }
 
 struct Member {
@@ -103,9 +103,9 @@ impl ScenarioRunner {
             scenario: Arc::new(scenario),
             history: Arc::default(),
             members: BTreeMap::new(),
-            published: 0,
-            last_of_key: BTreeMap::new(),
-            next_of_key: BTreeMap::new(),
+            published_count: 0,
+            last_event_by_key: BTreeMap::new(),
+            next_with_same_key: BTreeMap::new(),
         }
     }
 
@@ -122,9 +122,9 @@ impl ScenarioRunner {
                     assert!(self.members.insert(join.clone(), member).is_none(), "{join} is there");
                 }
                 Step::Handle { handle, by } => {
-                    let count = self.history.finished(by) + handle;
+                    let count = self.history.finished_count(by) + handle;
                     self.members[by].permits.add_permits(*handle);
-                    self.history.wait_until(|history| history.finished(by) >= count).await;
+                    self.history.wait_until(|history| history.finished_count(by) >= count).await;
                 }
                 Step::Leave { leave } => {
                     let member = self.members.remove(leave).expect("the member has joined");
@@ -138,19 +138,19 @@ impl ScenarioRunner {
                 }
             }
         }
-        let dead = &scenario.expect.dead;
+        let dead_letters = &scenario.expect.dead;
         self.members.values().for_each(|member| member.permits.add_permits(UNLIMITED_PERMITS));
-        let expected: BTreeSet<u64> = (0..self.published).filter(|event| !dead.contains(event)).collect();
-        self.history.wait_until(|history| history.handled().is_superset(&expected)).await;
+        let expected: BTreeSet<u64> = (0..self.published_count).filter(|event| !dead_letters.contains(event)).collect();
+        self.history.wait_until(|history| history.handled_events().is_superset(&expected)).await;
         if scenario.queue.is_some() {
-            self.check_dead_letters(dead).await;
+            self.check_dead_letters(dead_letters).await;
         }
         for (_, member) in std::mem::take(&mut self.members) {
             member.leave().await;
         }
-        assert_eq!(self.history.handled(), expected);
+        assert_eq!(self.history.handled_events(), expected);
         match &scenario.queue {
-            Some(_) => self.history.check_queue(&scenario, &self.next_of_key),
+            Some(_) => self.history.check_queue(&scenario, &self.next_with_same_key),
             None => self.history.check_group(&scenario),
         }
     }
@@ -158,13 +158,13 @@ impl ScenarioRunner {
     async fn publish(&mut self, events: u64, keys: Option<u64>) {
         let publisher = self.client.publisher(&self.stream, PublisherOptions::default()).await.unwrap();
         let mut deliveries = Vec::new();
-        for number in self.published..self.published + events {
+        for number in self.published_count..self.published_count + events {
             let event = Event::new(number.to_string());
             let event = match keys {
                 Some(keys) => {
                     let key = number % keys;
-                    if let Some(last) = self.last_of_key.insert(key, number) {
-                        self.next_of_key.insert(last, number);
+                    if let Some(previous_event) = self.last_event_by_key.insert(key, number) {
+                        self.next_with_same_key.insert(previous_event, number);
                     }
                     event.with_key(format!("k{key}"))
                 }
@@ -178,13 +178,13 @@ impl ScenarioRunner {
         for delivery in deliveries {
             delivery.await.unwrap();
         }
-        self.published += events;
+        self.published_count += events;
     }
 
     async fn join(&self, name: &str) -> Member {
         let mut options = GroupOptions::default();
-        if let Some(time) = self.scenario.group.as_ref().and_then(|group| group.session_ms) {
-            options = options.session_timeout(Duration::from_millis(time));
+        if let Some(session_timeout_ms) = self.scenario.group.as_ref().and_then(|group| group.session_ms) {
+            options = options.session_timeout(Duration::from_millis(session_timeout_ms));
         }
         let mut consumer = self.client.group_consumer(&self.stream, GROUP_NAME, options).await.unwrap();
         let (permits, stopper) = (Arc::new(Semaphore::new(0)), consumer.stopper());
@@ -192,10 +192,10 @@ impl ScenarioRunner {
             (Arc::clone(&self.history), Arc::clone(&permits), name.to_owned());
         let task = tokio::spawn(async move {
             while let Some(event) = consumer.next().await.unwrap() {
-                let delivered = DeliveredEvent::from(&event);
-                history.record(&name, Action::Started, &delivered);
+                let delivered_event = DeliveredEvent::from(&event);
+                history.record(&name, Action::Started, &delivered_event);
                 task_permits.acquire().await.unwrap().forget();
-                history.record(&name, Action::Handled, &delivered);
+                history.record(&name, Action::Handled, &delivered_event);
             }
             consumer.close().await.unwrap();
         });
@@ -234,20 +234,20 @@ impl ScenarioRunner {
             }
         }
         let mut consumer = self.client.consumer(&stream, ConsumerOptions::default()).unwrap();
-        let mut dead = Vec::new();
+        let mut dead_letters = Vec::new();
         loop {
             match consumer.next().await.unwrap() {
                 Item::Event(event) => {
                     let value = event.value.expect("a value");
-                    dead.push(std::str::from_utf8(&value).unwrap().parse::<u64>().unwrap());
+                    dead_letters.push(std::str::from_utf8(&value).unwrap().parse::<u64>().unwrap());
                 }
-                Item::Mark(mark) if mark.caught_up && dead.len() >= expected.len() => break,
+                Item::Mark(mark) if mark.caught_up && dead_letters.len() >= expected.len() => break,
                 Item::Mark(_) => {}
                 Item::Gap(gap) => panic!("{gap:?}"),
             }
         }
-        dead.sort_unstable();
-        assert_eq!(dead, expected.iter().copied().collect::<Vec<_>>(), "the dead letters");
+        dead_letters.sort_unstable();
+        assert_eq!(dead_letters, expected.iter().copied().collect::<Vec<_>>(), "the dead letters");
     }
 }
 
@@ -270,14 +270,14 @@ struct JobHandler {
 
 impl JobHandler {
     async fn handle(self: Arc<Self>, job: Job) -> Result<(), JobError> {
-        let delivered = DeliveredEvent::from(&job);
-        self.history.record(&self.name, Action::Started, &delivered);
+        let delivered_event = DeliveredEvent::from(&job);
+        self.history.record(&self.name, Action::Started, &delivered_event);
         self.permits.acquire().await?.forget();
-        let fails = self.scenario.fails.get(&delivered.number).is_some_and(|tries| job.tries <= *tries);
-        let rejects = self.scenario.rejects.contains(&delivered.number);
-        let action = if fails || rejects { Action::Failed } else { Action::Handled };
-        self.history.record(&self.name, action, &delivered);
-        match (rejects, fails) {
+        let should_fail = self.scenario.fails.get(&delivered_event.number).is_some_and(|tries| job.tries <= *tries);
+        let should_reject = self.scenario.rejects.contains(&delivered_event.number);
+        let action = if should_fail || should_reject { Action::Failed } else { Action::Handled };
+        self.history.record(&self.name, action, &delivered_event);
+        match (should_reject, should_fail) {
             (true, _) => Err(JobError::reject("it can never be handled")),
             (_, true) => Err(JobError::retry("not this time")),
             _ => Ok(()),

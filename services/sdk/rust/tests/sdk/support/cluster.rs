@@ -8,7 +8,7 @@ use meridian_wire::v1::get_retention_request::WhatIf;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
-use super::control::{Node, REGION, ResponseStream, SHARDS, stream_name};
+use super::control::{Node, REGION, ResponseStream, SHARD_COUNT, stream_name};
 
 #[tonic::async_trait]
 impl ClusterService for Node {
@@ -18,7 +18,7 @@ impl ClusterService for Node {
         &self,
         _: Request<v1::GetTopologyRequest>,
     ) -> Result<Response<v1::GetTopologyResponse>, Status> {
-        let region = v1::Region { id: 1, name: REGION.into(), incarnation: 1, shards: SHARDS.into() };
+        let region = v1::Region { id: 1, name: REGION.into(), incarnation: 1, shards: SHARD_COUNT.into() };
         let control = self.control.lock();
         let nodes = control.placement.endpoints.iter().map(|(id, endpoint)| v1::Node {
             id: *id,
@@ -148,7 +148,7 @@ impl ClusterService for Node {
     }
 
     async fn get_lag(&self, _: Request<v1::GetLagRequest>) -> Result<Response<v1::GetLagResponse>, Status> {
-        Ok(Response::new(v1::GetLagResponse { at_risk: at_risk(), ..v1::GetLagResponse::default() }))
+        Ok(Response::new(v1::GetLagResponse { at_risk: fixed_at_risk(), ..v1::GetLagResponse::default() }))
     }
 
     async fn get_world(
@@ -160,12 +160,12 @@ impl ClusterService for Node {
         if control.placement.is_old_version {
             return Err(Status::unimplemented(""));
         }
-        let nodes = nodes.into_iter().map(|node| v1::WorldNode { node: Some(node), usage: Some(usage()) });
+        let nodes = nodes.into_iter().map(|node| v1::WorldNode { node: Some(node), usage: Some(fixed_node_usage()) });
         let region = v1::WorldRegion {
             id: 1,
             name: REGION.into(),
             age_ms: Some(0),
-            at_risk: at_risk(),
+            at_risk: fixed_at_risk(),
             nodes: nodes.collect(),
             ..v1::WorldRegion::default()
         };
@@ -187,7 +187,7 @@ impl ClusterService for Node {
         }
         Ok(Response::new(v1::GetNodeResponse {
             node: nodes.into_iter().find(|node| node.id == self.id),
-            usage: Some(usage()),
+            usage: Some(fixed_node_usage()),
             configuration: format!("[node]\nid = {}\n", self.id),
             metrics: "# EOF\n".into(),
             ..v1::GetNodeResponse::default()
@@ -202,7 +202,7 @@ impl ClusterService for Node {
         let stream_id = row.id;
         let name = |origin: Origin| match origin.region.0 {
             1 => REGION.to_owned(),
-            other => format!("r{other}"),
+            region_id => format!("r{region_id}"),
         };
         let lanes = lanes.iter().map(|(&(partition, origin), batches)| v1::LaneEnds {
             lane: Some(Lane { stream: StreamId(stream_id), partition, origin }.into()),
@@ -221,41 +221,41 @@ impl ClusterService for Node {
         &self,
         request: Request<v1::GetRetentionRequest>,
     ) -> Result<Response<v1::GetRetentionResponse>, Status> {
-        const HOUR: u64 = 3_600_000;
+        const HOUR_MS: u64 = 3_600_000;
         let v1::GetRetentionRequest { stream, what_if } = request.into_inner();
         let (row, lanes) = self.bus.snapshot(stream_name(stream.as_ref()))?;
         let trim = self.bus.hooks(|hooks| hooks.trims.iter().rfind(|trim| trim.stream == stream).cloned());
-        let trimmed = trim.map(|trim| Cursor::from_bytes(&trim.before).unwrap());
+        let trim_cursor = trim.map(|trim| Cursor::from_bytes(&trim.before).unwrap());
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         let settings = row.settings.clone().unwrap_or_default();
-        let has_expired = |settings: &v1::StreamSettings| settings.retention_ms.is_some_and(|ms| ms <= HOUR);
+        let has_expired = |settings: &v1::StreamSettings| settings.retention_ms.is_some_and(|ms| ms <= HOUR_MS);
         let lanes = lanes.iter().filter(|(_, batches)| !batches.is_empty());
         let lanes = lanes.map(|(&(partition, origin), batches)| {
             let end = end_offset(batches);
-            let all_or_none = |all: bool| if all { end } else { 0 };
+            let all_or_none = |drops_all: bool| if drops_all { end } else { 0 };
             let kept_from = match &what_if {
                 None => all_or_none(has_expired(&settings)),
                 Some(WhatIf::Settings(settings)) => all_or_none(has_expired(settings)),
-                Some(WhatIf::ReceivedBeforeMs(time)) => all_or_none(*time > now - HOUR),
+                Some(WhatIf::ReceivedBeforeMs(time)) => all_or_none(*time > now - HOUR_MS),
                 Some(WhatIf::TrimmedBefore(before)) => {
                     Cursor::from_bytes(before).unwrap().next(origin, partition).0
                 }
             };
-            let first = trimmed.as_ref().map_or(0, |trimmed| trimmed.next(origin, partition).0);
+            let first = trim_cursor.as_ref().map_or(0, |trim_cursor| trim_cursor.next(origin, partition).0);
             v1::KeptLane {
                 lane: Some(Lane { stream: StreamId(row.id), partition, origin }.into()),
                 origin_region: REGION.to_owned(),
                 first,
                 next: end,
                 bytes: total_bytes(batches),
-                oldest_ms: (first < end).then_some(now - HOUR),
+                oldest_ms: (first < end).then_some(now - HOUR_MS),
                 kept_from: kept_from.max(first),
                 unread_by: vec![],
                 is_held: false,
             }
         });
         let retention = match &what_if {
-            Some(WhatIf::Settings(proposed)) => proposed.retention_ms,
+            Some(WhatIf::Settings(proposed_settings)) => proposed_settings.retention_ms,
             _ => settings.retention_ms,
         };
         Ok(Response::new(v1::GetRetentionResponse {
@@ -265,7 +265,7 @@ impl ClusterService for Node {
             retention_bytes: settings.retention_bytes,
             lanes: lanes.collect(),
             now_ms: now,
-            disk_full_at_ms: retention.filter(|ms| *ms > 720 * HOUR).map(|_| now + 720 * HOUR),
+            disk_full_at_ms: retention.filter(|ms| *ms > 720 * HOUR_MS).map(|_| now + 720 * HOUR_MS),
         }))
     }
 
@@ -289,7 +289,7 @@ impl ClusterService for Node {
     ) -> Result<Response<v1::DigestLaneResponse>, Status> {
         let v1::DigestLaneRequest { stream, lane, start, end } = request.into_inner();
         let range = v1::LaneRange { lane, start, end, of_batches: false };
-        Ok(Response::new(digest(&self.bus, stream.as_ref(), &range)?))
+        Ok(Response::new(digest_range(&self.bus, stream.as_ref(), &range)?))
     }
 
     async fn digest_lanes(
@@ -303,7 +303,7 @@ impl ClusterService for Node {
         let (mut responses, mut digests) = (Vec::new(), Vec::new());
         let (mut events, mut bytes) = (0, 0);
         for (range, number) in ranges.iter().zip(0..) {
-            let digest = digest(&self.bus, stream.as_ref(), range)?;
+            let digest = digest_range(&self.bus, stream.as_ref(), range)?;
             events += digest.events;
             bytes += digest.bytes;
             responses.push(Ok(v1::DigestLanesResponse { events, bytes, digests: vec![] }));
@@ -323,11 +323,11 @@ fn total_bytes(batches: &[v1::Batch]) -> u64 {
     batches.iter().map(|batch| batch.batch.len() as u64).sum()
 }
 
-fn at_risk() -> Option<v1::AtRisk> {
+fn fixed_at_risk() -> Option<v1::AtRisk> {
     Some(v1::AtRisk { events: 7, bytes: 70, oldest_ms: 700, ..v1::AtRisk::default() })
 }
 
-fn usage() -> v1::NodeUsage {
+fn fixed_node_usage() -> v1::NodeUsage {
     v1::NodeUsage {
         version: "9.9.9".into(),
         started_at_ms: 1_709_553_600_000,
@@ -338,7 +338,7 @@ fn usage() -> v1::NodeUsage {
     }
 }
 
-fn digest(
+fn digest_range(
     bus: &FakeBus,
     stream: Option<&v1::StreamRef>,
     range: &v1::LaneRange,

@@ -16,7 +16,7 @@ use tonic::Status;
 pub const REGION: &str = "us";
 
 /// The number of shards in the region.
-pub const SHARDS: u16 = 16;
+pub const SHARD_COUNT: u16 = 16;
 
 /// Faults that the server injects, randomly or always.
 #[derive(Clone, Debug, Default)]
@@ -28,7 +28,7 @@ pub struct Faults {
     /// If set, batches are neither stored nor acknowledged.
     pub drop_requests: bool,
     /// The delay before each publish response.
-    pub delay: Duration,
+    pub response_delay: Duration,
     /// If set, batches for partition 0 are rejected with this retry delay.
     pub reject_partition_zero: Option<Duration>,
     /// If set, marks never report `caught_up`, as on an isolated node.
@@ -49,15 +49,15 @@ pub struct Placement {
     /// Whether the nodes lack the cluster calls that were added after the first release.
     pub is_old_version: bool,
     /// Nodes that store batches but never respond.
-    pub unresponsive: BTreeSet<u32>,
+    pub unresponsive_nodes: BTreeSet<u32>,
     /// Nodes that are not running.
-    pub down: BTreeSet<u32>,
+    pub down_nodes: BTreeSet<u32>,
     /// The number of batches that each node received, by node id.
     pub batches_received: BTreeMap<u32, u64>,
     /// The number of batches that a follower forwarded to the leader.
-    pub forwarded: u64,
+    pub forwarded_batches: u64,
     /// The number of batches rejected because there was no leader.
-    pub leaderless: u64,
+    pub leaderless_rejections: u64,
     /// A log of the administrative requests received.
     pub admin_requests: Vec<String>,
 }
@@ -65,7 +65,7 @@ pub struct Placement {
 impl Placement {
     /// Sets the leader of every shard and increments its epoch.
     pub fn set_leaders(&mut self, leader: impl Fn(u16) -> Option<u32>) {
-        for shard in 0..SHARDS {
+        for shard in 0..SHARD_COUNT {
             let epoch = self.leaders.get(&shard).map_or(0, |current| current.0);
             self.leaders.insert(shard, (epoch + 1, leader(shard)));
         }
@@ -73,19 +73,19 @@ impl Placement {
 }
 
 #[derive(Default)]
-pub struct Control {
+pub struct RegionControl {
     pub faults: Faults,
     pub placement: Placement,
     /// The number of batches that were already stored when they arrived.
-    pub duplicates: u64,
+    pub duplicate_batches: u64,
     /// The number of batches that got no response, because the request was dropped or the node is unresponsive.
-    pub unanswered: u64,
+    pub unanswered_batches: u64,
     /// The number of subscriptions that were started.
-    pub subscriptions: usize,
+    pub subscriptions_started: usize,
     /// The other regions that have every stored event. Call `FakeServer::notify` after changing it.
     pub mirrored_to: Vec<String>,
     /// The region count and the deadline in milliseconds of each `AwaitDurable` call.
-    pub awaited: Vec<(u32, u64)>,
+    pub await_durable_calls: Vec<(u32, u64)>,
     /// The `authorization` header that callers must send.
     pub authorization: Option<String>,
 }
@@ -96,9 +96,9 @@ pub struct Node {
     pub id: u32,
     pub seed: u64,
     pub bus: FakeBus,
-    pub control: Arc<Mutex<Control>>,
+    pub control: Arc<Mutex<RegionControl>>,
     /// Signals a change of `control`.
-    pub changed: watch::Sender<()>,
+    pub control_changed: watch::Sender<()>,
 }
 
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

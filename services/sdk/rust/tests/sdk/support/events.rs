@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::control::{Node, REGION, ResponseStream, SHARDS, stream_name};
+use super::control::{Node, REGION, ResponseStream, SHARD_COUNT, stream_name};
 
 /// The longest time for which a response is held back.
 const MAX_REORDER_DELAY: Duration = Duration::from_millis(5);
@@ -30,7 +30,7 @@ fn overloaded(retry_after: Duration) -> ApiError {
 
 impl Node {
     /// Returns the id and the settings of a stream, or `None` if it does not exist.
-    async fn stream(&self, stream: Option<v1::StreamRef>) -> Option<(StreamId, v1::StreamSettings)> {
+    async fn find_stream(&self, stream: Option<v1::StreamRef>) -> Option<(StreamId, v1::StreamSettings)> {
         let request = Request::new(v1::GetStreamRequest { stream });
         let row = self.bus.service().get_stream(request).await.ok()?.into_inner().stream?;
         Some((StreamId(row.id), row.settings?))
@@ -40,13 +40,13 @@ impl Node {
     fn route(&self, stream: StreamId, partition: Partition) -> Result<(), ApiError> {
         let placement = &mut self.control.lock().placement;
         *placement.batches_received.entry(self.id).or_default() += 1;
-        let ShardNo(shard) = shard_of(stream, partition, SHARDS);
+        let ShardNo(shard) = shard_of(stream, partition, SHARD_COUNT);
         let Some(&(_, leader)) = placement.leaders.get(&shard) else { return Ok(()) };
         match leader {
             Some(leader) if leader == self.id => {}
-            Some(leader) if !placement.down.contains(&leader) => placement.forwarded += 1,
+            Some(leader) if !placement.down_nodes.contains(&leader) => placement.forwarded_batches += 1,
             _ => {
-                placement.leaderless += 1;
+                placement.leaderless_rejections += 1;
                 let error = ApiError::new(Reason::NotLeader, "an election is under way");
                 return Err(error.retry_after(Duration::from_millis(5)));
             }
@@ -57,27 +57,27 @@ impl Node {
     /// Stores a batch, and waits for the regions that the request or its stream requires.
     async fn append(&self, mut request: v1::PublishBatchesRequest) -> Result<v1::PublishedBatch, ApiError> {
         let (stream, settings) =
-            self.stream(request.stream.clone()).await.unwrap_or((StreamId(0), Default::default()));
+            self.find_stream(request.stream.clone()).await.unwrap_or((StreamId(0), Default::default()));
         self.route(stream, Partition(request.partition))?;
         // Remove the durability requirement from the request, because the fake bus has one region and would reject
         // more.
         let regions = request.durability.take().map_or(0, |durability| durability.regions);
         let mut published = self.bus.publish(&request)?;
-        self.control.lock().duplicates += u64::from(published.duplicate);
-        if let Some(first) = &mut published.first {
-            self.await_regions(first, regions.max(settings.min_regions), request.deadline_ms).await;
+        self.control.lock().duplicate_batches += u64::from(published.duplicate);
+        if let Some(first_position) = &mut published.first {
+            self.await_regions(first_position, regions.max(settings.min_regions), request.deadline_ms).await;
         }
         Ok(published)
     }
 
     /// Waits until `count` regions have the stored events or the deadline passes, and lists the regions in `position`.
     async fn await_regions(&self, position: &mut v1::Position, count: u32, deadline_ms: u64) {
-        let mut changes = self.changed.subscribe();
+        let mut changes = self.control_changed.subscribe();
         let regions = || [&[REGION.to_owned()][..], &self.control.lock().mirrored_to].concat();
-        let reached = async { while regions().len() < count as usize && changes.changed().await.is_ok() {} };
+        let enough_regions = async { while regions().len() < count as usize && changes.changed().await.is_ok() {} };
         let timeout =
             if deadline_ms == 0 { DEFAULT_DURABILITY_TIMEOUT } else { Duration::from_millis(deadline_ms) };
-        let _ = tokio::time::timeout(timeout, reached).await;
+        let _ = tokio::time::timeout(timeout, enough_regions).await;
         position.regions = regions();
         position.missing_regions = count.saturating_sub(position.regions.len() as u32);
     }
@@ -89,10 +89,10 @@ impl Node {
         responses: mpsc::Sender<Result<v1::PublishBatchesResponse, Status>>,
     ) {
         let mut rng = StdRng::seed_from_u64(self.seed);
-        let mut delayed: Vec<v1::PublishBatchesResponse> = Vec::new();
+        let mut delayed_responses: Vec<v1::PublishBatchesResponse> = Vec::new();
         loop {
             // Delayed responses must be sent even if no further request arrives.
-            let timeout = if delayed.is_empty() { Duration::MAX } else { MAX_REORDER_DELAY };
+            let timeout = if delayed_responses.is_empty() { Duration::MAX } else { MAX_REORDER_DELAY };
             match tokio::time::timeout(timeout, requests.next()).await {
                 Ok(Some(Ok(request))) => {
                     let (request_id, stream) = (request.request_id, request.stream.clone());
@@ -105,7 +105,7 @@ impl Node {
                         continue;
                     }
                     if faults.drop_requests {
-                        self.control.lock().unanswered += 1;
+                        self.control.lock().unanswered_batches += 1;
                         continue;
                     }
                     let result = if rng.random_bool(faults.overload_probability) {
@@ -113,25 +113,25 @@ impl Node {
                     } else {
                         self.append(request).await
                     };
-                    let is_silent = self.control.lock().placement.unresponsive.contains(&self.id);
-                    self.control.lock().unanswered += u64::from(is_silent);
-                    self.changed.send_replace(());
-                    if is_silent {
+                    let is_unresponsive = self.control.lock().placement.unresponsive_nodes.contains(&self.id);
+                    self.control.lock().unanswered_batches += u64::from(is_unresponsive);
+                    self.control_changed.send_replace(());
+                    if is_unresponsive {
                         continue;
                     }
-                    tokio::time::sleep(faults.delay).await;
-                    let partitions = self.stream(stream).await.map_or(0, |(_, settings)| settings.partitions);
+                    tokio::time::sleep(faults.response_delay).await;
+                    let partitions = self.find_stream(stream).await.map_or(0, |(_, settings)| settings.partitions);
                     let result =
                         Some(result.map_or_else(|error| Outcome::Error(error.into()), Outcome::Published));
-                    delayed.push(v1::PublishBatchesResponse { request_id, result, partitions });
-                    if rng.random_bool(faults.reorder_probability) && delayed.len() < 4 {
+                    delayed_responses.push(v1::PublishBatchesResponse { request_id, result, partitions });
+                    if rng.random_bool(faults.reorder_probability) && delayed_responses.len() < 4 {
                         continue;
                     }
                 }
                 Ok(_) => break,
                 Err(_) => {}
             }
-            while let Some(response) = delayed.pop() {
+            while let Some(response) = delayed_responses.pop() {
                 let _ = responses.send(Ok(response)).await;
             }
         }
@@ -177,12 +177,12 @@ impl EventService for Node {
         let mut position = position.unwrap_or_default();
         let (_, lanes) = self.bus.snapshot(stream_name(stream.as_ref()))?;
         let lane = position.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
-        let last = lane.and_then(|lane| lanes.get(&(lane.partition, lane.origin))?.last());
-        if last.is_none_or(|batch| batch.base_offset + u64::from(batch.events) <= position.offset) {
+        let last_batch = lane.and_then(|lane| lanes.get(&(lane.partition, lane.origin))?.last());
+        if last_batch.is_none_or(|batch| batch.base_offset + u64::from(batch.events) <= position.offset) {
             return Err(ApiError::new(Reason::InvalidArgument, "there is no such event").into());
         }
-        self.control.lock().awaited.push((regions, deadline_ms));
-        self.changed.send_replace(());
+        self.control.lock().await_durable_calls.push((regions, deadline_ms));
+        self.control_changed.send_replace(());
         self.await_regions(&mut position, regions, deadline_ms).await;
         Ok(Response::new(v1::AwaitDurableResponse { position: Some(position) }))
     }
@@ -201,7 +201,7 @@ impl EventService for Node {
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let responses = self.bus.service().subscribe(request).await?.into_inner();
-        self.control.lock().subscriptions += 1;
+        self.control.lock().subscriptions_started += 1;
         let (control, mut batches) = (self.control.clone(), 0);
         let responses = responses.flat_map(move |mut response| {
             let faults = &mut control.lock().faults;

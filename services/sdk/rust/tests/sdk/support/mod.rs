@@ -29,7 +29,7 @@ pub fn client(endpoints: &[String]) -> Client {
 }
 
 /// Returns publisher options with a small batch size, so that tests produce many batches.
-pub fn small_batches() -> PublisherOptions {
+pub fn small_batch_options() -> PublisherOptions {
     PublisherOptions {
         batch_bytes: 2048,
         progress_timeout: Duration::from_secs(30),

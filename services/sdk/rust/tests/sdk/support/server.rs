@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Request;
 
-use super::control::{Control, Faults, Node};
+use super::control::{RegionControl, Faults, Node};
 
 /// The stream that every test region starts with.
 const STREAM: &str = "s";
@@ -35,9 +35,9 @@ pub struct FakeServer {
     /// Bound but not listening, so that no other socket is assigned the port while the server is down.
     _port: TcpSocket,
     pub bus: FakeBus,
-    pub control: Arc<Mutex<Control>>,
+    pub control: Arc<Mutex<RegionControl>>,
     id: u32,
-    changed: watch::Sender<()>,
+    control_changed: watch::Sender<()>,
     runtime: Option<tokio::runtime::Runtime>,
     seed: u64,
 }
@@ -45,27 +45,27 @@ pub struct FakeServer {
 impl FakeServer {
     /// Starts a single-node region with one stream, `s`.
     pub fn start(seed: u64, partitions: u32) -> Self {
-        Self::region(seed, partitions, 1).remove(0)
+        Self::start_region(seed, partitions, 1).remove(0)
     }
 
     /// Starts a region of `nodes` nodes, numbered from 1, with one stream, `s`. The nodes share one store, and no
     /// leaders are assigned.
-    pub fn region(seed: u64, partitions: u32, nodes: u32) -> Vec<Self> {
+    pub fn start_region(seed: u64, partitions: u32, nodes: u32) -> Vec<Self> {
         let bus = FakeBus::new().with_stream(STREAM, partitions);
         // Installs the hooks.
         bus.hooks(|_| ());
-        let control = Arc::new(Mutex::new(Control::default()));
-        let changed = watch::Sender::new(());
+        let control = Arc::new(Mutex::new(RegionControl::default()));
+        let control_changed = watch::Sender::new(());
         let start = |id| {
             let port = TcpSocket::new_v4().unwrap();
             port.set_reuseaddr(true).unwrap();
             port.bind(([127, 0, 0, 1], 0).into()).unwrap();
             let address = port.local_addr().unwrap();
             let listener = TcpListener::bind(address).unwrap();
-            let (bus, control, changed) = (bus.clone(), Arc::clone(&control), changed.clone());
+            let (bus, control, control_changed) = (bus.clone(), Arc::clone(&control), control_changed.clone());
             control.lock().placement.endpoints.insert(id, format!("http://{address}"));
             let seed = seed + u64::from(id);
-            let mut server = Self { address, _port: port, bus, control, id, changed, runtime: None, seed };
+            let mut server = Self { address, _port: port, bus, control, id, control_changed, runtime: None, seed };
             server.run(listener);
             server
         };
@@ -73,8 +73,8 @@ impl FakeServer {
     }
 
     /// Waits until `condition` holds. It is checked again whenever a node has handled a batch.
-    pub async fn wait_until(&self, condition: impl Fn(&Control) -> bool) {
-        let mut changes = self.changed.subscribe();
+    pub async fn wait_until(&self, condition: impl Fn(&RegionControl) -> bool) {
+        let mut changes = self.control_changed.subscribe();
         while !condition(&self.control.lock()) {
             changes.changed().await.unwrap();
         }
@@ -91,7 +91,7 @@ impl FakeServer {
     /// Wakes the calls that wait for mirrored batches or for other regions.
     pub fn notify(&self) {
         self.bus.hooks(|_| ());
-        self.changed.send_replace(());
+        self.control_changed.send_replace(());
     }
 
     /// Appends a batch that originated in `region`. Waiting readers see it after [`Self::notify`].
@@ -100,7 +100,7 @@ impl FakeServer {
     }
 
     /// Returns the events that were published to a partition in this region, in order.
-    pub fn read(&self, partition: u32) -> Vec<Record> {
+    pub fn stored_records(&self, partition: u32) -> Vec<Record> {
         let (_, lanes) = self.bus.snapshot(STREAM).unwrap();
         let batches = &lanes[&(Partition(partition), Origin::first(RegionId(1)))];
         batches.iter().flat_map(|batch| decode(batch.batch.clone(), &Limits::DEFAULT).unwrap()).collect()
@@ -126,7 +126,7 @@ impl FakeServer {
     }
 
     /// Returns the sum of a group's committed offsets over all lanes of a partition.
-    pub fn committed(&self, group: &str, partition: u32) -> u64 {
+    pub fn committed_offset_sum(&self, group: &str, partition: u32) -> u64 {
         let cursor = Cursor::from_bytes(&self.group(group).cursor).unwrap();
         cursor.lanes().filter(|(lane, _)| lane.partition.0 == partition).map(|(_, next)| next.0).sum()
     }
@@ -160,7 +160,7 @@ impl FakeServer {
     }
 
     /// Returns the last settlement of the queued event with this value.
-    pub fn outcome(&self, value: &str) -> Option<Outcome> {
+    pub fn last_settlement(&self, value: &str) -> Option<Outcome> {
         let has_value = |event: &v1::StoredEvent| event.value.as_deref() == Some(value.as_bytes());
         self.bus.hooks(|hooks| {
             let leased = hooks.leases.iter().rfind(|leased| leased.event.as_ref().is_some_and(has_value))?;
@@ -169,7 +169,7 @@ impl FakeServer {
     }
 
     /// Returns the outcomes of all settlements, oldest first.
-    pub fn outcomes(&self) -> Vec<Outcome> {
+    pub fn settlement_outcomes(&self) -> Vec<Outcome> {
         self.bus.hooks(|hooks| {
             hooks.settlements.iter().map(|settlement| settlement.outcome.clone().unwrap()).collect()
         })
@@ -181,7 +181,7 @@ impl FakeServer {
 
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            self.control.lock().placement.down.insert(self.id);
+            self.control.lock().placement.down_nodes.insert(self.id);
             runtime.shutdown_background();
         }
     }
@@ -206,11 +206,11 @@ impl FakeServer {
         let node = Node {
             bus: self.bus.clone(),
             control: Arc::clone(&self.control),
-            changed: self.changed.clone(),
+            control_changed: self.control_changed.clone(),
             seed: self.seed,
             id: self.id,
         };
-        self.control.lock().placement.down.remove(&self.id);
+        self.control.lock().placement.down_nodes.remove(&self.id);
         listener.set_nonblocking(true).unwrap();
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
